@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Every row of the fault matrix (docs/fault-matrix.md) at full length, one after the other; ROW="4 5" only some. The tests of a row are in
+# Every row of the fault matrix (docs/internals/fault-matrix.md) at full length, one after the other; ROW="4 5" only some. The tests of a row are in
 # tests/fault-matrix.txt. What is long: 200 kills (EVERSHARD_KILLS), 30 power cuts (EVERSHARD_TEST_POWER_CUTS), disks that hang for 30 s, five
 # rounds of what takes seconds. As root also on file systems that are full or frozen, and with the kernel's killer of processes that take too much
 # memory; else such tests are skipped, and the table says so.
@@ -62,8 +62,8 @@ filter_of() {
 broken=""
 printf '%3s  %-90s  %7s  %s\n' row "what goes wrong" seconds "and then"
 for row in $rows; do
-    what="$(awk -F ' \\| ' -v row="| $row" '$1 == row { print $2 }' docs/fault-matrix.md)"
-    [ -n "$what" ] || fail "no row $row in docs/fault-matrix.md"
+    what="$(awk -F ' \\| ' -v row="| $row" '$1 == row { print $2 }' docs/internals/fault-matrix.md)"
+    [ -n "$what" ] || fail "no row $row in docs/internals/fault-matrix.md"
     began="$(date +%s)"
     : > "$EVERSHARD_TEST_SKIPPED"
     if cargo nextest run "${cargo_args[@]}" --profile chaos --color never -E "$(filter_of "$row")" > "$output" 2>&1; then

@@ -1,4 +1,4 @@
-//! Holds docs/formats.md to the code: every magic, golden file and fuzz test of the source is in its tables, and what its
+//! Holds docs/internals/formats.md to the code: every magic, golden file and fuzz test of the source is in its tables, and what its
 //! tables name exists.
 
 use std::collections::BTreeSet;
@@ -35,7 +35,8 @@ fn sources() -> Vec<(String, String)> {
 
 /// The rows of the tables: cells without the spaces around them.
 fn rows() -> Vec<Vec<String>> {
-    let text = std::fs::read_to_string(root().join("docs/formats.md")).expect("docs/formats.md");
+    let text =
+        std::fs::read_to_string(root().join("docs/internals/formats.md")).expect("docs/internals/formats.md");
     let cells = |line: &str| line.trim_matches('|').split('|').map(|cell| cell.trim().to_owned()).collect();
     let is_row = |line: &&str| line.starts_with("| ") && !line.starts_with("| format ");
     text.lines().filter(is_row).map(cells).collect()
@@ -54,7 +55,7 @@ fn every_golden_file_is_in_the_tables() {
     let quoted = quoted();
     let missing: Vec<String> =
         tracked().into_iter().filter(is_golden).filter(ours).filter(|name| !quoted.contains(name)).collect();
-    assert!(missing.is_empty(), "golden files that docs/formats.md does not name: {missing:?}");
+    assert!(missing.is_empty(), "golden files that docs/internals/formats.md does not name: {missing:?}");
 }
 
 #[test]
@@ -66,7 +67,7 @@ fn what_the_tables_name_exists() {
         } else {
             Path::new(&root()).join(&name).is_file()
         };
-        assert!(exists, "docs/formats.md names {name}");
+        assert!(exists, "docs/internals/formats.md names {name}");
     }
     assert!(rows().len() > 20, "the tables are read: {:?}", rows());
     for row in rows() {
@@ -90,7 +91,7 @@ fn fuzz_tests() -> BTreeSet<String> {
 fn every_fuzz_test_is_in_the_tables() {
     let quoted = quoted();
     let missing: Vec<String> = fuzz_tests().into_iter().filter(|name| !quoted.contains(name)).collect();
-    assert!(missing.is_empty(), "fuzz tests that docs/formats.md does not name: {missing:?}");
+    assert!(missing.is_empty(), "fuzz tests that docs/internals/formats.md does not name: {missing:?}");
 }
 
 #[test]
@@ -109,7 +110,7 @@ fn every_magic_is_in_the_tables_beside_its_file() {
                 |row: &Vec<String>| row[1] == format!("`{file}`") && row[2] == magic && row[3] == version;
             assert!(
                 rows().iter().any(is_it),
-                "docs/formats.md has no row for {file}, {magic}, version {version}"
+                "docs/internals/formats.md has no row for {file}, {magic}, version {version}"
             );
             found += 1;
         }

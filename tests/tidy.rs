@@ -1,6 +1,6 @@
 //! Holds the house in order: who may depend on whom, what every file begins with, what no file may contain.
 //!
-//! The plan of the house is in docs/architecture/; this test is what makes it true.
+//! The plan of the house is in docs/internals/architecture.md; this test is what makes it true.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -242,13 +242,13 @@ fn every_mutant_is_in_the_code_the_script_and_the_document() {
     assert_eq!(asked, chosen, "what the code asks for, and what can be chosen");
     assert!(names.len() > 10, "{names:?}");
     let script = read(Path::new("scripts/mutants.sh")).unwrap_or_default();
-    let document = read(Path::new("docs/testing.md")).unwrap_or_default();
+    let document = read(Path::new("docs/internals/testing.md")).unwrap_or_default();
     for name in names.values() {
         assert!(
             script.lines().any(|line| line.starts_with(&format!("{name} "))),
             "not in the script: {name}"
         );
-        assert!(document.contains(&format!("\n| `{name}` | ")), "not in docs/testing.md: {name}");
+        assert!(document.contains(&format!("\n| `{name}` | ")), "not in docs/internals/testing.md: {name}");
     }
 }
 
@@ -266,16 +266,16 @@ fn every_cluster_version_is_in_the_operators_guide() {
         }));
     }
     assert!(versions.len() >= 5, "{versions:?}");
-    let guide = read(Path::new("docs/operators-guide.md")).unwrap_or_default();
+    let guide = read(Path::new("docs/operations/upgrade.md")).unwrap_or_default();
     for version in versions {
-        assert!(guide.contains(&format!("\n| {version} | ")), "not in docs/operators-guide.md: {version}");
+        assert!(guide.contains(&format!("\n| {version} | ")), "not in docs/operations/upgrade.md: {version}");
     }
 }
 
 /// The rows of the fault matrix are those of its document, and their tests are there under their names.
 #[test]
 fn every_row_of_the_fault_matrix_has_its_tests() {
-    let document = read(Path::new("docs/fault-matrix.md")).unwrap_or_default();
+    let document = read(Path::new("docs/internals/fault-matrix.md")).unwrap_or_default();
     let number = |line: &str| line.strip_prefix("| ")?.split(' ').next()?.parse::<u32>().ok();
     let told: BTreeSet<u32> = document.lines().filter_map(number).collect();
     let files = tracked();
@@ -306,7 +306,7 @@ fn every_row_of_the_fault_matrix_has_its_tests() {
             problems.push(line.to_owned());
         }
     }
-    assert_eq!(told, tested, "rows of docs/fault-matrix.md, and of tests/fault-matrix.txt");
+    assert_eq!(told, tested, "rows of docs/internals/fault-matrix.md, and of tests/fault-matrix.txt");
     assert_none(problems, "tests of the fault matrix that are not there");
 }
 

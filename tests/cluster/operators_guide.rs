@@ -1,4 +1,4 @@
-//! The commands of docs/operators-guide.md do what it says: run in its order, by a shell, against a real cluster.
+//! The commands of docs/operations/backup-restore.md do what it says: run in its order, by a shell, against a real cluster.
 
 use std::process::Stdio;
 use std::time::Duration;
@@ -12,7 +12,7 @@ use crate::support::trainer::{Trainer, in_step};
 use crate::support::{Cluster, ports};
 
 const DIM: usize = 4;
-const GUIDE: &str = include_str!("../../docs/operators-guide.md");
+const GUIDE: &str = include_str!("../../docs/operations/backup-restore.md");
 /// All of it, on a busy machine.
 const WITHIN: Duration = Duration::from_secs(240);
 
