@@ -6,7 +6,7 @@
 
 SHELL := /usr/bin/env bash
 .DEFAULT_GOAL := help
-.PHONY: help setup build test quick demo lint bench bench-storage chaos soak seeds fuzz mutants clean clean-cache
+.PHONY: help setup build test quick demo lint bench bench-peers bench-growth bench-storage bench-failover chaos soak seeds fuzz mutants clean clean-cache
 
 help:
 	@scripts/help.sh
@@ -30,11 +30,10 @@ lint:
 	@scripts/lint.sh
 
 bench:
-	@scripts/bench.sh
-	@scripts/bench_storage.sh
+	@for name in peers growth storage failover; do scripts/bench.sh $$name || exit; done
 
-bench-storage:
-	@scripts/bench_storage.sh
+bench-peers bench-growth bench-storage bench-failover:
+	@scripts/bench.sh $(@:bench-%=%) $(ARGS)
 
 chaos:
 	@ROW="$(ROW)" scripts/chaos.sh

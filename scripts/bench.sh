@@ -1,7 +1,10 @@
 #!/usr/bin/env bash
-# Figures on this machine; nothing is asserted. See docs/performance.md for what they are compared with.
+# Builds, then runs one script of python/bench: scripts/bench.sh peers|growth|storage|failover [OPTION...]
 source "$(dirname "$0")/common.sh"
 
+script="python/bench/${1:-}.py"
+[ -f "$script" ] || fail "usage: scripts/bench.sh peers|growth|storage|failover [OPTION...]"
 scripts/setup.sh bench
 scripts/build.sh bench
-exec "$VENV/bin/python" python/bench/workload.py "$@"
+export EVERSHARD_BIN="${EVERSHARD_BIN:-$PWD/bin/evershard}"
+exec "$VENV/bin/python" "$script" "${@:2}"

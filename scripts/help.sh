@@ -10,10 +10,13 @@ Evershard: a parameter server for distributed ML training that does not lose any
   make build    release binaries in bin/, the Python wheel installed in .venv
   make quick    the tests that need no cluster (a minute or two)
   make lint     formatting and clippy, warnings are errors
-  make bench    pull, push and step with 1 and 4 workers, R = 1 and 3, fsync and memory; then the next one
-  make bench-storage  throughput against memory budget, restart time against table size, snapshots, memory a row, bytes written
+  make bench    the four benchmarks below; each alone takes options (ARGS=--help)
+  make bench-peers     Evershard and the installed peers in turns, against the performance targets (20 minutes)
+  make bench-growth    rate, CPU and memory by batch size, dim, tables per step and table size
+  make bench-storage   restart time by table size, space after removing rows, snapshot transfer
+  make bench-failover  the longest step of a worker when a leader is killed
   make chaos    every row of the fault matrix at full length (ROW=7 for one): kills, partitions, power cuts, disks, clocks, damage
-  make soak     the demo's model trained under every fault for HOURS=8 hours, with curves of what the servers take (docs/chaos.md)
+  make soak     the demo's model trained under every fault for HOURS=8 hours, with curves of what the servers take (docs/operations/chaos-testing.md)
   make seeds    the simulations with SEEDS=20000 seeds that no test run has seen
   make fuzz     every decoder against damaged bytes for MINUTES=10 minutes (ONLY=name for some of them)
   make mutants  known bugs, switched on one at a time: each must make a test fail (ONLY=name for one of them)

@@ -9,17 +9,14 @@ from __future__ import annotations
 
 import argparse
 import statistics
-import sys
 import tempfile
 import threading
 import time
 
-import numpy as np
-from increments import DIM, push, zipf_ids
+from system_evershard import fill
+from workload import Workload
 
 import evershard as es
-
-SEED = 20261201
 
 
 def main() -> None:
@@ -33,18 +30,17 @@ def main() -> None:
     parser.add_argument("--pairs", type=int, default=5, help="windows with a checkpoint, and as many without")
     args = parser.parse_args()
     with tempfile.TemporaryDirectory(prefix="evershard-bench-") as folder, es.local(args.nodes, args.shards, folder + "/es") as cluster:
-        table = cluster.create_table("bench", dim=DIM, optimizer=es.Adagrad(lr=0.05))
-        push(table, np.arange(args.rows), np.random.default_rng(SEED))
+        workload = Workload(rows=args.rows, batch=args.batch)
+        (table,) = fill(cluster, workload)
         job, stop, steps = cluster.job("bench", workers=args.workers), threading.Event(), [0] * args.workers
 
         def work(rank: int) -> None:
-            ids = zipf_ids(args.rows, 64 * args.batch, np.random.default_rng(rank)).reshape(64, args.batch)
-            gradients = np.random.default_rng(rank).normal(0, 0.01, (args.batch, DIM)).astype(np.float32)
+            ids, gradients = workload.ids(), workload.gradients()
             with job.worker(rank) as worker:
                 while not stop.is_set():
-                    batch = ids[steps[rank] % len(ids)]
+                    batch = next(ids)
                     worker.pull(table, batch)
-                    worker.push(table, batch, gradients)
+                    worker.push(table, batch, next(gradients))
                     worker.tick()
                     steps[rank] += 1
 
@@ -55,7 +51,7 @@ def main() -> None:
             time.sleep(0.1)
         target = f"file://{folder}/ckpt"
         cluster.checkpoint(target, "first")
-        print(f"{args.rows} rows x {DIM} Adagrad, {args.shards} shards, {args.nodes} servers, {args.workers} workers, windows of {args.window:g} s")
+        print(f"{args.rows} rows x {workload.dim} Adagrad, {args.shards} shards, {args.nodes} servers, {args.workers} workers, windows of {args.window:g} s")
         print(f"{'without':>9} {'with one':>9} {'ratio':>7} {'hold ms':>8} {'added MiB':>10} {'took s':>7}   (steps a second)")
         ratios, holds = [], []
         for pair in range(args.pairs):
@@ -81,4 +77,4 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    main()

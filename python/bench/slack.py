@@ -17,20 +17,20 @@ from __future__ import annotations
 import argparse
 import collections
 import os
-import pathlib
 import tempfile
 import threading
 import time
-from typing import NamedTuple, Optional
+from typing import NamedTuple
 
 import numpy as np
 
-os.environ.setdefault("EVERSHARD_BIN", str(pathlib.Path(__file__).resolve().parents[2] / "bin" / "evershard"))
 os.environ.setdefault("OMP_NUM_THREADS", "1")
 
-import evershard as es  # noqa: E402
-from evershard.torch import Embedding, EmbeddingGroup, Prefetch  # noqa: E402
-from workload import wait_caught_up  # noqa: E402
+from monitor import wait_caught_up
+from workload import Workload
+
+import evershard as es
+from evershard.torch import Embedding, EmbeddingGroup, Prefetch
 
 WORKERS, SHARDS, DIM, IDS, BATCH = 4, 8, 16, 100_000, 256
 #: The first steps connect, and make rows.
@@ -40,12 +40,12 @@ WARM_UP = 10
 class Slack(NamedTuple):
     """How a staleness is used; None for any number of steps."""
 
-    gate: Optional[int]
+    gate: int | None
     in_flight: int
     ahead: int
 
     @classmethod
-    def halved(cls, staleness: Optional[int], of_any: int) -> "Slack":
+    def halved(cls, staleness: int | None, of_any: int) -> Slack:
         """A gate of 1, and the rest for flight; without a bound, as much as is told."""
         if staleness is None:
             return cls(None, of_any, of_any)
@@ -66,14 +66,14 @@ def run(cluster: es.LocalCluster, name: str, slack: Slack, args: argparse.Namesp
     together = threading.Barrier(WORKERS)
 
     def work(rank: int) -> None:
-        random = np.random.default_rng(rank)
+        ids = Workload(rows=IDS, batch=BATCH, zipf=0).ids()
         with es.connect(",".join(cluster.endpoints), timeout=60) as client:
             table = client.create_table(name, dim=DIM, optimizer=es.Adagrad(lr=0.1))
             group = EmbeddingGroup({"row": Embedding(table=table)})
             job = client.job(name, workers=WORKERS, staleness=slack.gate, lease=30.0)
             with job.worker(rank, steps_in_flight=slack.in_flight) as worker:
                 group.worker = worker
-                batches = ({"row": random.integers(0, IDS, BATCH)} for _ in range(args.steps))
+                batches = ({"row": next(ids)} for _ in range(args.steps))
                 together.wait()
                 with Prefetch(group, batches, depth=slack.ahead) as ready:
                     for batch in ready:
@@ -113,7 +113,7 @@ def run(cluster: es.LocalCluster, name: str, slack: Slack, args: argparse.Namesp
 def main() -> None:
     """Prints a line for each staleness and way of using it."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    words = lambda text: None if text == "any" else int(text)  # noqa: E731
+    words = lambda text: None if text == "any" else int(text)
     parser.add_argument("--staleness", type=words, nargs="+", default=[0, 2, 5, 10, 20, 30, None], metavar="N|any")
     parser.add_argument("--ways", nargs="+", default=["gate", "flight"], choices=["gate", "flight"])
     parser.add_argument("--step-ms", type=float, default=50.0, help="what a step computes")

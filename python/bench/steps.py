@@ -7,17 +7,14 @@ servers and eight shards on this machine, fsync; workers are threads of one proc
 from __future__ import annotations
 
 import argparse
-import os
-import pathlib
 import tempfile
 import threading
 import time
 
 import numpy as np
+from workload import Workload
 
-os.environ.setdefault("EVERSHARD_BIN", str(pathlib.Path(__file__).resolve().parents[2] / "bin" / "evershard"))
-
-import evershard as es  # noqa: E402
+import evershard as es
 
 DIM, IDS = 64, 100_000
 MODES = [("summed", 0, "sum"), ("in step", 0, "apart"), ("no bound", None, "apart")]
@@ -29,14 +26,16 @@ def run(cluster: es.Cluster, mode: str, staleness, aggregate: str, args, batch: 
     table = cluster.create_table(name, dim=DIM, optimizer=es.Adagrad(lr=0.1))
     job = cluster.job(name, workers=args.workers, staleness=staleness, aggregate=aggregate)
     ticks: list[float] = []
+    workload = Workload(rows=IDS, dim=DIM, batch=batch, zipf=0)
+    streams = [(workload.ids(), workload.gradients()) for _ in range(args.workers)]
 
     def work(rank: int) -> None:
-        random = np.random.default_rng(rank)
+        batches, gradients = streams[rank]
         with job.worker(rank) as worker:
             for _ in range(args.steps):
-                ids = random.integers(0, IDS, batch).astype(np.uint64)
-                rows = worker.pull(table, ids)
-                worker.push_async(table, ids, np.full_like(rows, 0.01))
+                ids = next(batches)
+                worker.pull(table, ids)
+                worker.push_async(table, ids, next(gradients))
                 began = time.monotonic()
                 worker.tick(b"")
                 if rank == 0:

@@ -1,0 +1,39 @@
+"""Measures the longest step of a worker when a shard leader is killed with SIGKILL, at R=3."""
+
+from __future__ import annotations
+
+import argparse
+import random
+import statistics
+import time
+
+from monitor import wait_caught_up
+from system_evershard import fill, local, traffic
+from workload import Workload
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--rows", type=int, default=Workload.rows)
+    parser.add_argument("--kills", type=int, default=12)
+    args = parser.parse_args()
+    workload, gaps = Workload(rows=args.rows), []
+    with local(3) as cluster:
+        fill(cluster, workload)
+        for _ in range(args.kills):
+            wait_caught_up(cluster)
+            with traffic(cluster, workload, "step") as latencies:
+                time.sleep(1 + random.random())
+                node = random.choice([s["leader"] for s in cluster.routing()["shards"] if s["leader"]])
+                latencies.clear()
+                cluster.kill_node(node)
+                time.sleep(2.5)
+            gaps.append(1e3 * max(latencies))
+            cluster.start_node(node)
+    print(
+        f"longest step over {args.kills} kills: p50 {statistics.median(gaps):.0f} ms, max {max(gaps):.0f} ms"
+    )
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,177 @@
+"""Runs Evershard and the installed peers in turns, and prints the ratios: `make bench-peers`.
+
+Each turn runs one case on one system, with new servers and no other system running.
+
+Systems: r1 and r3 (Evershard with 1 and 3 replicas, default settings), openembedding, torch, baseline.
+Cases: pull, step (pull, then push), step-bf16, step-cold, dense-pull, dense-push, load and load-cold.
+Cold cases keep only a part of the table in memory. When both --systems and --cases are given, r1 and r3
+run any case, including push and push-pull (one call).
+
+A quick run: peers.py --systems r3 --cases step --workers 1 --seconds 5 --no-restart
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import os
+import shlex
+import subprocess
+import sys
+import tempfile
+from collections.abc import Iterator
+from dataclasses import asdict
+from pathlib import Path
+
+import monitor
+import report
+import system_evershard
+import system_openembedding
+import system_torch
+from runner import Result
+from workload import LOAD_BATCH, Workload
+
+import evershard as es
+
+REPLICAS = {"r1": 1, "r3": 3}
+PEERS = {"openembedding": system_openembedding, "torch": system_torch}
+#: The default systems of each case, ordered so that the two sides of a ratio run close together.
+TURNS = {
+    "pull": ["r1", "openembedding", "r3"],
+    "step-cold": ["r1"],
+    "step": ["r1", "openembedding", "r3"],
+    "step-bf16": ["r3"],
+    "push": [],
+    "push-pull": [],
+    "dense-pull": ["r1", "torch"],
+    "dense-push": ["r1", "torch"],
+    "load": ["r3", "baseline"],
+    "load-cold": ["r3", "baseline"],
+}
+
+
+def plan(systems: list[str], cases: list[str]) -> list[tuple[str, str]]:
+    """The (system, case) turns of one round. An empty list selects the defaults."""
+    turns = []
+    for case in cases or TURNS:
+        extra = list(REPLICAS) if cases and (systems or not TURNS[case]) else []
+        turns += [
+            (name, case) for name in dict.fromkeys(TURNS[case] + extra) if not systems or name in systems
+        ]
+    return turns
+
+
+def run_evershard(
+    args: argparse.Namespace, workload: Workload, nodes: int, case: str, seconds: float
+) -> Iterator[Result]:
+    flags = shlex.split(args.server_args)
+    if case.endswith("cold"):
+        flags += system_evershard.budget_args(workload, args.memory_percent)
+    with system_evershard.local(nodes, args.shards, args.durability, flags) as cluster:
+        if case.startswith("load"):
+            yield system_evershard.load(cluster, workload, args.load_batch)
+            return
+        if case.startswith("dense"):
+            system_evershard.fill_dense(cluster)
+        else:
+            system_evershard.fill(cluster, workload)
+        monitor.settle(cluster, seconds)
+        # A run inherits the backlog of the previous one. Only the last ends in a restart, which empties memory.
+        for number, workers in enumerate(args.workers, 1):
+            result = system_evershard.measure(cluster, workload, case, workers, seconds)
+            if case.startswith("step") and number == len(args.workers) and not args.no_restart:
+                result["restart_s"] = system_evershard.restart(cluster, workload)
+            yield result
+
+
+def run_baseline(args: argparse.Namespace, case: str) -> Result:
+    """Runs this script on the other build's package and server."""
+    package, binary = args.baseline
+    with tempfile.NamedTemporaryFile() as output:
+        overrides = [
+            "--systems=r3",
+            f"--cases={case}",
+            "--rounds=1",
+            "--server-args=",
+            f"--json={output.name}",
+        ]
+        environment = {**os.environ, "PYTHONPATH": package, "EVERSHARD_BIN": binary}
+        subprocess.check_output([sys.executable, *sys.argv, *overrides], env=environment)
+        return dict(json.load(output))
+
+
+def run_turn(args: argparse.Namespace, workload: Workload, system: str, case: str) -> Iterator[Result]:
+    seconds = args.seconds or (15 if case in ("pull", "dense-pull") else 60)
+    if system in REPLICAS:
+        yield from run_evershard(args, workload, REPLICAS[system], case, seconds)
+    elif system in PEERS:
+        for workers in args.workers:
+            yield PEERS[system].measure(workload, case, workers, args.peer_seconds or seconds)
+    elif args.baseline:
+        yield run_baseline(args, case)
+
+
+def parse_args() -> argparse.Namespace:
+    def names(text: str) -> list[str]:
+        return text.split(",")
+
+    def positive(text: str) -> int:
+        if int(text) < 1:
+            raise argparse.ArgumentTypeError(f"expected 1 or more, not {text}")
+        return int(text)
+
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    add = parser.add_argument
+    add("--systems", type=names, default=[], help="comma-separated (default: all)")
+    add("--cases", type=names, default=[], help="comma-separated (default: those of the summary)")
+    add("--workers", type=lambda text: list(map(positive, names(text))), default=[1, 4], help="default: 1,4")
+    add("--seconds", type=float, help="length of a run (default: 60, or 15 if it only pulls)")
+    add("--peer-seconds", type=float, help="another length for the peers, which have no background work")
+    add("--rounds", type=positive, default=1, help="repeat all turns and report medians")
+    add("--rows", type=positive, default=Workload.rows)
+    add("--zipf", type=float, default=Workload.zipf, help="exponent; 0 draws ids uniformly")
+    add("--memory-percent", type=positive, default=20, help="rows in memory in the cold cases (default: 20)")
+    add("--load-batch", type=positive, default=LOAD_BATCH, help="rows per call in the load cases")
+    add("--shards", type=positive, default=8)
+    add("--durability", choices=["fsync", "memory"], default="fsync")
+    add("--server-args", default="", help="more server flags, as --server-args='--flag value'")
+    add("--no-restart", action="store_true", help="skip the restart after the step cases")
+    add("--baseline", nargs=2, metavar=("PACKAGE_DIR", "BINARY"), help="a build to compare load times with")
+    add("--json", type=Path, metavar="FILE", help="append one JSON line per run")
+    args = parser.parse_args()
+    for given, known in ((args.systems, [*REPLICAS, *PEERS, "baseline"]), (args.cases, list(TURNS))):
+        if unknown := set(given) - set(known):
+            parser.error(f"unknown name {min(unknown)!r}; choose from {', '.join(known)}")
+    if args.baseline and not Path(args.baseline[0], "evershard", "__init__.py").is_file():
+        parser.error(f"--baseline: {args.baseline[0]} does not contain an evershard package")
+    if not plan(args.systems, args.cases):
+        parser.error("none of these systems runs any of these cases")
+    return args
+
+
+def main() -> int:
+    args = parse_args()
+    workload, turns = Workload(rows=args.rows, zipf=args.zipf), plan(args.systems, args.cases)
+    print(f"{report.machine()}; {workload}; {args.shards} shards, {args.durability}", flush=True)
+    for name, peer in PEERS.items():
+        if name in dict(turns) and not peer.installed():
+            print(f"skipping {name}: {peer.INSTALL}")
+            turns = [turn for turn in turns if turn[0] != name]
+    results, status = [], 0
+    for system, case in turns * args.rounds:
+        try:
+            for measured in run_turn(args, workload, system, case):
+                results.append({**asdict(workload), **measured, "system": system, "case": case})
+                print(report.describe(results[-1]), flush=True)
+                report.append_json(args.json, results[-1])
+        except (es.EvershardError, OSError, RuntimeError, subprocess.CalledProcessError) as error:
+            print(f"{system} {case} failed: {error}", file=sys.stderr)
+            status = 1
+    print(f"\n{report.summary(results, args.memory_percent)}")
+    return status
+
+
+if __name__ == "__main__":
+    sys.exit(main())

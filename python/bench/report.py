@@ -1,0 +1,123 @@
+"""Benchmark results as text: each run, and the summary against the performance targets."""
+
+from __future__ import annotations
+
+import json
+import os
+import platform
+import statistics
+from collections.abc import Sequence
+from pathlib import Path
+
+from runner import Result
+
+RATE = "batches_per_s"
+#: Label, field, "system case" of the numerator and of the denominator (if any), required, target.
+SUMMARY = [
+    ("pull, R=1", RATE, "r1 pull", "openembedding pull", ">= 0.8", "1.2"),
+    ("pull, R=3", RATE, "r3 pull", "openembedding pull", ">= 0.6", "1.0"),
+    ("step, R=1", RATE, "r1 step", "openembedding step", ">= 0.7", "1.2"),
+    ("step, R=3", RATE, "r3 step", "openembedding step", ">= 0.25", "0.5"),
+    ("step, R=3, bf16", RATE, "r3 step-bf16", "openembedding step", "", "0.7"),
+    ("CPU per row of one R=3 server", "cpu_ms_per_server", "r3 step", "openembedding step", "<= 2.5", "1.0"),
+    ("dense 16 MiB pull, R=1", RATE, "r1 dense-pull", "torch dense-pull", ">= 0.7", "1.0"),
+    ("dense 16 MiB push, R=1", RATE, "r1 dense-push", "torch dense-push", ">= 0.25", "0.5"),
+    ("step, R=1, {percent} % in memory", RATE, "r1 step-cold", "r1 step", ">= 0.5", "0.8"),
+    ("flush + compaction CPU share, R=1", "background_share", "r1 step", "", "<= 0.15", ""),
+    ("flush + compaction CPU share, R=3", "background_share", "r3 step", "", "<= 0.15", ""),
+    ("stores over live data, R=1", "store_over_live", "r1 step", "", "<= 2", ""),
+    ("stores over live data, R=3", "store_over_live", "r3 step", "", "<= 2", ""),
+    ("restart seconds, R=1", "restart_s", "r1 step", "", "<= 5", ""),
+    ("restart seconds, R=3", "restart_s", "r3 step", "", "<= 5", ""),
+    ("baseline load time, R=3", "load_s", "baseline load", "r3 load", ">= 3", ""),
+    ("baseline load time, {percent} % in memory", "load_s", "baseline load-cold", "r3 load-cold", ">= 3", ""),
+]
+
+
+def machine() -> str:
+    return f"{platform.machine()}, {len(os.sched_getaffinity(0))} cores, Linux {platform.release()}"
+
+
+def append_json(path: Path | None, result: Result) -> None:
+    if path:
+        with path.open("a") as file:
+            print(json.dumps(result), file=file)
+
+
+def table(header: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
+    """An aligned Markdown table."""
+    widths = [max(map(len, column)) for column in zip(header, *rows)]
+    lines = [header, ["-" * width for width in widths], *rows]
+    return "\n".join("| " + " | ".join(map(str.ljust, line, widths)) + " |" for line in lines)
+
+
+def describe(result: Result) -> str:
+    def amount(field: str) -> str:
+        if result[field] is None:
+            return "n/a"
+        return f"{result[field] / 2**20:.0f} MiB" if field.endswith("bytes") else f"{result[field]:.0f}"
+
+    lines = ["{system} {case}, {workers} worker(s): ".format_map(result)]
+    if "load_s" in result:
+        lines[0] += "{rows} rows in {load_s:.2f} s".format_map(result)
+    else:
+        lines[0] += "{batches_per_s:.1f} batches/s".format_map(result)
+        if not result["case"].startswith("dense"):
+            lines[0] += f" ({result[RATE] * result['batch'] / 1e6:.2f} M rows/s)"
+        lines[0] += ", p50 {p50_ms:.2f} ms, p99 {p99_ms:.2f} ms, max {max_ms:.0f} ms".format_map(result)
+        lines.append(
+            "CPU per batch: servers {server_cpu_ms:.2f} ms, client {client_cpu_ms:.2f} ms".format_map(result)
+        )
+    if "background_share" in result:
+        shares = [f"{name} {share:.0%}" for name, share in result["thread_shares"].items() if share >= 0.01]
+        lines.append(f"flush + compaction {result['background_share']:.1%}; threads: {', '.join(shares)}")
+    if "store_over_live" in result:
+        lines.append(
+            f"backlog per node: dirty rows {amount('dirty_rows')}, unflushed log {amount('unflushed_log_bytes')} "
+            f"({amount('unflushed_entries')} entries), compaction {amount('compaction_pending_bytes')}"
+        )
+        lines.append(
+            f"space per node: stores {result['store_over_live']:.2f} x live data, "
+            f"log {amount('log_disk_bytes')}, RSS {amount('resident_bytes')}"
+        )
+    if written := result.get("write_amplification"):
+        lines.append(
+            "written per pushed byte: " + ", ".join(f"{part} {n:.2f}" for part, n in written.items())
+        )
+    if "restart_s" in result:
+        lines.append(f"restart to serving: {result['restart_s']:.2f} s")
+    return "\n    ".join(lines)
+
+
+def summary(results: list[Result], percent: int) -> str:
+    """Ratios of medians over the rounds. Omits rows without measurements."""
+
+    def median(field: str, turn: str, workers: int) -> float | None:
+        runs = [
+            run for run in results if f"{run['system']} {run['case']}" == turn and run["workers"] == workers
+        ]
+        found = [run[field] for run in runs if field in run]
+        return statistics.median(found) if found else None
+
+    counts, rows = sorted({run["workers"] for run in results}), []
+    for label, field, numerator, denominator, required, target in SUMMARY:
+        ratios = {}
+        for workers in counts:
+            top = median(field, numerator, workers)
+            bottom = median(field, denominator, workers) if denominator else 1.0
+            if top is not None and bottom:
+                ratios[workers] = top / bottom
+        if ratios:
+            shown = " / ".join(f"{ratios[n]:.2f}" if n in ratios else "-" for n in counts)
+            met = verdict(list(ratios.values()), required)
+            rows.append([label.format(percent=percent), denominator, shown, required, target, met])
+    header = ["case", "relative to", " / ".join(map(str, counts)) + " workers", "required", "target", "met"]
+    return table(header, rows) if rows else ""
+
+
+def verdict(figures: list[float], required: str) -> str:
+    if not required:
+        return ""
+    relation, limit = required.split()
+    met = min(figures) >= float(limit) if relation == ">=" else max(figures) <= float(limit)
+    return "yes" if met else "NO"

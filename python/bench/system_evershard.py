@@ -1,0 +1,149 @@
+"""Evershard under the workload: loading, the operation of each case, and restart."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, contextmanager
+from functools import partial
+
+import monitor
+import runner
+import usage
+from workload import DENSE_FLOATS, LEARNING_RATE, Workload, values
+
+import evershard as es
+
+
+def local(
+    nodes: int, shards: int = 8, durability: str = "fsync", server_args: Sequence[str] = ()
+) -> closing[es.LocalCluster]:
+    """A temporary cluster whose client outlasts write stalls."""
+    timeout = runner.TIMEOUT_SECONDS
+    return closing(es.local(nodes, shards, durability=durability, server_args=server_args, timeout=timeout))
+
+
+def budget_args(workload: Workload, percent: int) -> list[str]:
+    """Server flags that keep this share of the rows in memory, or the smallest accepted budget."""
+    table_bytes = workload.live_bytes + 36 * workload.rows
+    return ["--memory-budget", str(max(table_bytes * percent // 100, 16 << 20))]
+
+
+def create_tables(cluster: es.Cluster, workload: Workload) -> list[es.Table]:
+    """Creates the tables, or opens them if they exist."""
+    optimizer, initializer = es.Adagrad(lr=LEARNING_RATE), es.Normal(std=0.01)
+    return [
+        cluster.create_table(f"bench-{number}", workload.dim, optimizer, initializer)
+        for number in range(workload.tables)
+    ]
+
+
+def fill(cluster: es.Cluster, workload: Workload) -> list[es.Table]:
+    """Pushes to every row once. Assigning would leave the accumulators constant, and so compressible."""
+    tables = create_tables(cluster, workload)
+    for table in tables:
+        for ids, gradients in workload.all_rows():
+            table.push(ids, gradients)
+    return tables
+
+
+def fill_dense(cluster: es.Cluster) -> None:
+    tensor = cluster.create_tensor("dense", DENSE_FLOATS, optimizer=es.SGD(lr=LEARNING_RATE))
+    tensor.assign(next(values(1, DENSE_FLOATS))[0])
+
+
+def load(cluster: es.LocalCluster, workload: Workload, batch: int) -> runner.Result:
+    """Times the assignment of every row of a new table, `batch` rows per call."""
+    (table,), chunks = create_tables(cluster, workload), workload.all_rows(batch)
+    start = time.monotonic()
+    for ids, rows in chunks:
+        table.assign(ids, rows)
+    return {"workers": 1, "load_s": time.monotonic() - start, **monitor.state(cluster, workload.live_bytes)}
+
+
+def operation(cluster: es.Cluster, workload: Workload, case: str) -> runner.Operation:
+    if case.startswith("dense"):
+        tensor, dense = cluster.tensor("dense"), values(1, DENSE_FLOATS)
+        return tensor.pull if case == "dense-pull" else lambda: tensor.push(next(dense)[0])
+    encoding = "bf16" if case == "step-bf16" else "f32"
+    tables = [table.with_encoding(encoding) for table in create_tables(cluster, workload)]
+    table, ids, gradients = tables[0], workload.ids(), workload.gradients()
+
+    def step() -> None:
+        batch = next(ids)
+        table.pull(batch)
+        table.push(batch, next(gradients))
+
+    def step_many() -> None:
+        batches = next(ids).reshape(len(tables), -1)
+        cluster.pull_many(list(zip(tables, batches)))
+        cluster.push_many(list(zip(tables, batches, next(gradients).reshape(*batches.shape, -1))))
+
+    if case.startswith("step"):
+        return step if len(tables) == 1 else step_many
+    operations: dict[str, runner.Operation] = {
+        "pull": lambda: table.pull(next(ids)),
+        "push": lambda: table.push(next(ids), next(gradients)),
+        "push-pull": lambda: table.push_pull(next(ids), next(gradients)),
+    }
+    return operations[case]
+
+
+@contextmanager
+def client(endpoints: Sequence[str], workload: Workload, case: str, _rank: int) -> Iterator[runner.Operation]:
+    with es.connect(endpoints, timeout=runner.TIMEOUT_SECONDS) as cluster:
+        yield operation(cluster, workload, case)
+
+
+def measure(
+    cluster: es.LocalCluster, workload: Workload, case: str, workers: int, seconds: float
+) -> runner.Result:
+    """One run on a filled cluster, with the backlog that it leaves."""
+    before = monitor.metrics(cluster)
+    result = runner.measure(
+        partial(client, cluster.endpoints, workload, case), monitor.pids(cluster), workers, seconds
+    )
+    return {
+        **result,
+        **monitor.state(cluster, 4 * DENSE_FLOATS if case.startswith("dense") else workload.live_bytes),
+        "background_share": usage.background(result["thread_shares"]),
+        "write_amplification": monitor.write_amplification(before, monitor.metrics(cluster)),
+    }
+
+
+@contextmanager
+def traffic(cluster: es.Cluster, workload: Workload, case: str) -> Iterator[list[float]]:
+    """Runs one worker during the block. Yields the growing list of its latencies in seconds."""
+    stop = threading.Event()
+    latencies: list[float] = []
+    with client(cluster.endpoints, workload, case, 0) as once, ThreadPoolExecutor(1) as pool:
+
+        def repeat() -> None:
+            while not stop.is_set():
+                start = time.monotonic()
+                once()
+                latencies.append(time.monotonic() - start)
+
+        worker = pool.submit(repeat)
+        try:
+            yield latencies
+        finally:
+            stop.set()
+            worker.result()
+
+
+def restart(cluster: es.LocalCluster, workload: Workload) -> float:
+    """Kills all nodes with SIGKILL. Returns the seconds from their start to a new client's first step."""
+    for node in monitor.nodes(cluster):
+        cluster.kill_node(node)
+    ids, gradients = next(workload.ids()), next(workload.gradients())
+    monitor.wait_until(lambda: not any(cluster.dir.glob("node-*/pid")), "the killed nodes to exit")
+    start = time.monotonic()
+    for node in monitor.nodes(cluster):
+        cluster.start_node(node)
+    timeout = runner.TIMEOUT_SECONDS
+    with es.connect(cluster.endpoints, timeout=timeout, connect_timeout=timeout) as fresh:
+        fresh.table("bench-0").push_pull(ids, gradients)
+        return time.monotonic() - start

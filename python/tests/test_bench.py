@@ -1,0 +1,77 @@
+"""The benchmark harness draws the stated workload and computes its figures correctly."""
+
+import itertools
+import os
+import sys
+import zlib
+from pathlib import Path
+from xml.etree import ElementTree
+
+import numpy as np
+import pytest
+
+sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "bench"))
+
+import chart
+import monitor
+import peers
+import report
+import usage
+from workload import Workload
+
+
+def test_no_batch_repeats_within_or_across_runs() -> None:
+    batches = [ids.tobytes() for _ in range(2) for ids in itertools.islice(Workload(rows=5000).ids(), 500)]
+    assert len(set(batches)) == 1000
+
+
+@pytest.mark.parametrize("zipf", [1.05, 0.0])
+def test_ids_follow_the_distribution_into_its_tail(zipf: float) -> None:
+    rows = 999_983
+    ids = np.concatenate(list(itertools.islice(Workload(rows=rows, zipf=zipf).ids(), 1000)))
+    weights = np.arange(1, rows + 1) ** -zipf
+    expected, counts = len(ids) * weights / weights.sum(), np.bincount(ids)
+    assert ids.max() < rows
+    assert np.count_nonzero(counts) == pytest.approx((1 - np.exp(-expected)).sum(), rel=0.01)
+    if zipf:
+        assert np.sort(counts)[::-1][:5] == pytest.approx(expected[:5], rel=0.05)
+
+
+def test_a_load_covers_every_row_with_incompressible_values() -> None:
+    ids, rows = map(np.concatenate, zip(*Workload(rows=20_000).all_rows()))
+    assert np.array_equal(ids, np.arange(20_000))
+    assert len(zlib.compress(rows.tobytes(), 1)) > 0.9 * rows.nbytes
+
+
+def test_cpu_of_new_and_exited_threads_is_counted() -> None:
+    ticks = os.sysconf("SC_CLK_TCK")
+    assert usage.parse_stat(f"7 (a (b)-12) S {'0 ' * 10}{ticks} {ticks} 9 9") == ("a (b)", 2)
+    before = {usage.PROCESSES: ("", 9.0), 1: ("flusher", 1.0), 2: ("apply", 8.0)}
+    after = {usage.PROCESSES: ("", 19.0), 1: ("flusher", 3.0), 3: ("rocksdb:low", 5.0)}
+    threads = usage.cpu_by_thread(before, after)
+    assert threads == {"flusher": 2, "rocksdb:low": 5, "(other)": 3}
+    assert usage.background(threads) == 7
+
+
+def test_metrics_are_summed_over_labels() -> None:
+    found = monitor.parse_metrics('# TYPE\nevershard_a{s="0"} 1\nevershard_a{s="1"} 2\nevershard_b 4')
+    assert found == {"a": 3, 'a{s="0"}': 1, 'a{s="1"}': 2, "b": 4}
+
+
+def test_the_default_turns_are_those_of_the_summary() -> None:
+    needed = {turn for row in report.SUMMARY for turn in row[2:4] if turn}
+    assert {" ".join(turn) for turn in peers.plan([], [])} == needed
+    assert peers.plan(["r3", "torch"], ["step-cold"]) == [("r3", "step-cold")]
+
+
+def test_a_requirement_must_hold_for_every_worker_count() -> None:
+    fields = ("system", "workers", "batches_per_s", "cpu_ms_per_server")
+    runs = [("r3", 1, 30, 2), ("r3", 4, 20, 1), ("openembedding", 1, 100, 1), ("openembedding", 4, 100, 1)]
+    rate, cpu = report.summary([dict(zip(fields, run), case="step") for run in runs], 20).splitlines()[2:]
+    assert "0.30 / 0.20" in rate and "NO" in rate
+    assert "2.00 / 1.00" in cpu and "yes" in cpu
+
+
+def test_the_chart_is_well_formed() -> None:
+    root = ElementTree.fromstring(chart.svg([[("a < b", {"1": 2.0, "4": 0.0})]]))
+    assert len(root.findall("{*}path")) == 2
