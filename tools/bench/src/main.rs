@@ -1,8 +1,7 @@
-//! `evershard-bench`: measures a running cluster over its real sockets.
+//! `evershard-bench`: a load generator for a running cluster.
 //!
-//! The workload is that of the peers' scripts: a table of 1 M rows x 64 floats, batches of 4096 ids drawn from Zipf 1.05,
-//! popularity shuffled over the ids, Adagrad at the servers. Figures are medians over runs; durability and replicas are
-//! those of the cluster it is pointed at, and belong to every figure quoted.
+//! By default it sends batches of 4096 fresh Zipf ids to an Adagrad table of 1 M rows x 64 floats. Rates include
+//! the time to draw the ids; latencies do not. Published figures come from `python/bench`, not from this tool.
 
 mod workload;
 
@@ -49,9 +48,9 @@ struct Args {
     /// Exponent of Zipf's law, by which ids are drawn; 0: all are equally likely.
     #[arg(long, default_value_t = 1.05)]
     zipf: f64,
-    /// Batches of 4096 ids that differ, before a worker begins anew: enough of them touch every row.
-    #[arg(long, default_value_t = 32)]
-    batches: usize,
+    /// Repeat a worker's ids after this many batches of 4096 within a run [default: never].
+    #[arg(long)]
+    batches: Option<usize>,
     /// One JSON line a figure instead of a table.
     #[arg(long)]
     json: bool,
@@ -128,13 +127,10 @@ async fn fill(table: &Table, rows: u64) -> Result<(), Error> {
     if probe.iter().any(|v| *v != 0.0) {
         return Ok(());
     }
-    // Trained weights do not compress, and these must not: 24 bits of each differ (SplitMix64's increments, cut).
-    let draw = |n: usize| ((n as u64).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 40) as f32;
-    let values: Vec<f32> = (1..=16_384 * DIM).map(|n| 0.02 * (draw(n) / 16_777_216.0 - 0.5)).collect();
     let mut first = 0;
     while first < rows {
         let ids: Vec<u64> = (first..rows.min(first + 16_384)).collect();
-        table.assign(&ids, &values[..ids.len() * DIM]).await?;
+        table.assign(&ids, &workload::values(ids.len() * DIM)).await?;
         first += 16_384;
     }
     Ok(())
@@ -143,27 +139,26 @@ async fn fill(table: &Table, rows: u64) -> Result<(), Error> {
 async fn measure(args: &Args, name: &str, case: Case, workers: usize) -> Result<(f64, Vec<u64>), Error> {
     let gate = Arc::new(Barrier::new(workers));
     let mut running = JoinSet::new();
-    for rank in 0..workers {
+    for _ in 0..workers {
         let (endpoints, name, gate) = (args.endpoints.clone(), name.to_string(), gate.clone());
         let seconds = args.seconds;
         let draws = Draws { rows: args.rows, zipf: args.zipf, batches: args.batches };
         running.spawn(async move {
             let client = Client::connect(&endpoints, ClientOptions::default()).await?;
             let table = client.table(&name).await?;
-            let workload = Workload::new(rank as u64, draws, DIM);
+            let mut workload = Workload::new(draws);
+            let gradients = workload::values(workload::BATCH * DIM);
             let mut out = vec![0.0; workload::BATCH * DIM];
-            for batch in workload.batches.iter().take(3) {
-                once(&table, case, batch, &workload.gradients, &mut out).await?;
+            for _ in 0..3 {
+                once(&table, case, &workload.next_batch(), &gradients, &mut out).await?;
             }
             gate.wait().await;
             let begin = Instant::now();
             let mut spent = Vec::new();
-            for batch in workload.batches.iter().cycle() {
+            while begin.elapsed().as_secs_f64() < seconds {
+                let batch = workload.next_batch();
                 let since = Instant::now();
-                if begin.elapsed().as_secs_f64() >= seconds {
-                    break;
-                }
-                once(&table, case, batch, &workload.gradients, &mut out).await?;
+                once(&table, case, &batch, &gradients, &mut out).await?;
                 spent.push(since.elapsed().as_micros() as u64);
             }
             let rate = spent.len() as f64 * workload::BATCH as f64 / begin.elapsed().as_secs_f64();

@@ -1,4 +1,4 @@
-//! Batches of Zipf or uniform ids and normal gradients, from a fixed seed.
+//! Batches of Zipf or uniform ids that differ in every run, and incompressible values.
 
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
@@ -15,41 +15,55 @@ pub(crate) struct Draws {
     pub(crate) rows: u64,
     /// The exponent of Zipf's law; 0: all ids are equally likely.
     pub(crate) zipf: f64,
-    /// Batches that differ, before they begin anew.
-    pub(crate) batches: usize,
+    /// Repeat after this many batches; `None`: never.
+    pub(crate) batches: Option<usize>,
 }
 
-/// What one worker sends.
+/// The ids that one worker sends.
 pub(crate) struct Workload {
-    pub(crate) batches: Vec<Vec<u64>>,
-    /// `BATCH x dim`.
-    pub(crate) gradients: Vec<f32>,
+    draws: Draws,
+    /// Ids by popularity rank, the same for all workers and runs. Empty for uniform ids.
+    shuffle: Vec<u64>,
+    /// Cumulative weights by popularity rank. Empty for uniform ids.
+    cdf: Vec<f64>,
+    seed: u64,
+    drawn: usize,
 }
 
 impl Workload {
-    pub(crate) fn new(rank: u64, draws: Draws, dim: usize) -> Self {
-        let mut rng = StdRng::seed_from_u64(SEED ^ (rank + 1));
-        let batches = if draws.zipf == 0.0 {
-            (0..draws.batches)
-                .map(|_| (0..BATCH).map(|_| rng.random_range(0..draws.rows)).collect())
-                .collect()
-        } else {
-            let mut shuffle: Vec<u64> = (0..draws.rows).collect();
-            shuffle.shuffle(&mut StdRng::seed_from_u64(SEED));
-            let mut cdf: Vec<f64> = Vec::with_capacity(draws.rows as usize);
-            let mut total = 0.0;
-            for rank in 1..=draws.rows {
-                total += (rank as f64).powf(-draws.zipf);
-                cdf.push(total);
-            }
-            let mut draw = || {
-                let at = cdf.partition_point(|c| *c < rng.random::<f64>() * total);
-                shuffle[at.min(shuffle.len() - 1)]
-            };
-            (0..draws.batches).map(|_| (0..BATCH).map(|_| draw()).collect()).collect()
-        };
-        let mut rng = StdRng::seed_from_u64(SEED ^ (rank + 1) ^ 1 << 32);
-        let gradients = (0..BATCH * dim).map(|_| (rng.random::<f32>() - 0.5) * 0.02).collect();
-        Workload { batches, gradients }
+    pub(crate) fn new(draws: Draws) -> Self {
+        let ranked = if draws.zipf == 0.0 { 0 } else { draws.rows };
+        let mut shuffle: Vec<u64> = (0..ranked).collect();
+        shuffle.shuffle(&mut StdRng::seed_from_u64(SEED));
+        let mut cdf: Vec<f64> = Vec::with_capacity(shuffle.len());
+        let mut total = 0.0;
+        for rank in 1..=ranked {
+            total += (rank as f64).powf(-draws.zipf);
+            cdf.push(total);
+        }
+        Workload { draws, shuffle, cdf, seed: rand::random(), drawn: 0 }
     }
+
+    pub(crate) fn next_batch(&mut self) -> Vec<u64> {
+        if Some(self.drawn) == self.draws.batches {
+            self.drawn = 0;
+        }
+        self.drawn += 1;
+        let mut rng = StdRng::seed_from_u64(self.seed.wrapping_add(self.drawn as u64));
+        (0..BATCH).map(|_| self.draw(&mut rng)).collect()
+    }
+
+    fn draw(&self, rng: &mut StdRng) -> u64 {
+        let Some(&total) = self.cdf.last() else {
+            return rng.random_range(0..self.draws.rows);
+        };
+        let weight = rng.random::<f64>() * total;
+        self.shuffle[self.cdf.partition_point(|sum| *sum < weight)]
+    }
+}
+
+/// Random floats, which like trained weights do not compress.
+pub(crate) fn values(count: usize) -> Vec<f32> {
+    let mut rng = rand::rng();
+    (0..count).map(|_| (rng.random::<f32>() - 0.5) * 0.02).collect()
 }
