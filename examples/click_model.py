@@ -47,7 +47,7 @@ class ClickModel(nn.Module):
         # knowing of each other's: an accumulator that does not begin at 0 keeps these steps short, and the model learns faster.
         optimizer = es.Adagrad(lr=0.05, initial_accumulator=10.0)
         vectors = cluster.create_table(f"{name}.vectors", dim=DIM, optimizer=optimizer, initializer=es.Normal(std=0.01))
-        weights = cluster.create_table(f"{name}.weights", dim=1, optimizer=optimizer)
+        weights = cluster.create_table(f"{name}.weights", dim=1, optimizer=optimizer, initializer=es.Zeros())
         self.dense = DenseParameters(self.layers, cluster, f"{name}.dense", optimizer=es.Adagrad(lr=0.01))
         self.group = EmbeddingGroup({"vector": Embedding(table=vectors), "weight": Embedding(table=weights)}, self.dense)
 

@@ -35,6 +35,7 @@ from evershard.definitions import (
     Zeros,
 )
 from evershard.errors import *  # noqa: F403 - the errors' own __all__
+from evershard.hashing import hash_ids
 from evershard.job import Job, Worker
 from evershard.local import LocalCluster, local
 from evershard.schedules import Cosine, Schedule, StepDecay, WarmUp
@@ -73,6 +74,7 @@ __all__ = [
     "Zeros",
     "__version__",
     "connect",
+    "hash_ids",
     "local",
     *errors.__all__,
 ]

@@ -19,8 +19,9 @@ import numpy as np
 
 from evershard import _evershard
 from evershard.arrays import as_ids
+from evershard.catalog import Catalog, Definition
 from evershard.definitions import Admission, CheckpointEvery, Eviction, Initializer, Optimizer
-from evershard.errors import AlreadyClosed, InvalidArgument
+from evershard.errors import AlreadyClosed, Conflict, InvalidArgument
 from evershard.job import Job
 from evershard.schedules import Cosine, StepDecay, WarmUp
 from evershard.table import Table
@@ -66,6 +67,7 @@ class Cluster:
         self._endpoints: Tuple[str, ...] = tuple(part.strip() for part in parts if part.strip())
         self._options: Dict[str, Any] = options
         self._closed = False
+        self._catalog = Catalog()
         self._native: Optional[_evershard.Connection] = None
         self._pid = os.getpid()
         # A signal handler that comes while it connects may use the cluster itself.
@@ -102,7 +104,14 @@ class Cluster:
         native = self._connection()
         kinds = (_definition(optimizer), _definition(initializer))
         rules = (_definition(admission), _definition(eviction))
-        handle = native.create_table(name, dim, kinds, rules, non_finite)
+        definition = Definition(optimizer, initializer, (dim, non_finite, admission, eviction))
+        try:
+            handle = native.create_table(name, dim, kinds, rules, non_finite)
+        except Conflict:
+            if not self._catalog.accept_scheduled(self, name, definition):
+                raise
+            handle = native.table(name)
+        self._catalog.add(name, definition)
         return Table(self, handle, native)
 
     def table(self, name: str) -> Table:
@@ -141,13 +150,22 @@ class Cluster:
     def _create_tensors(self, tensors: Sequence[tuple]) -> List[Tensor]:
         """Several at the same time: the arguments of `create_tensor` each."""
         native = self._connection()
-        definitions = []
+        definitions, known = [], {}
         for name, shape, dtype, optimizer, initializer in tensors:
             sizes = [int(size) for size in (np.atleast_1d(shape) if np.ndim(shape) == 0 else shape)]
             if any(size < 1 for size in sizes):
                 raise InvalidArgument(f"tensor {name!r}: sizes are at least 1, not {sizes}")
             definitions.append((name, sizes, dtype_name(dtype), _definition(optimizer), _definition(initializer)))
-        return [Tensor(self, handle, native) for handle in native.create_tensors(definitions)]
+            known[name] = Definition(optimizer, initializer, (sizes, dtype_name(dtype)))
+        try:
+            handles = native.create_tensors(definitions)
+        except Conflict:
+            if not all(self._catalog.accept_scheduled(self, *entry) for entry in known.items()):
+                raise
+            handles = [native.tensor(name) for name in known]
+        for entry in known.items():
+            self._catalog.add(*entry)
+        return [Tensor(self, handle, native) for handle in handles]
 
     def tensor(self, name: str) -> Tensor:
         """The existing tensor of that name.
@@ -164,6 +182,10 @@ class Cluster:
         return sorted(table["name"] for table in self.routing()["tables"])
 
     def _set_optimizer(self, table: Union[Table, Tensor], optimizer: Optimizer) -> None:
+        self._send_optimizer(table, optimizer)
+        self._catalog.set_optimizer(table.name, optimizer)
+
+    def _send_optimizer(self, table: Union[Table, Tensor], optimizer: Optimizer) -> None:
         native = self._connection()
         definition = _definition(optimizer)
         if definition is None:
@@ -178,6 +200,7 @@ class Cluster:
             UnknownTable: there is none of that name.
         """
         self._connection().drop_table(name)
+        self._catalog.forget(name)
 
     # --- several tables at once -------------------------------------------------------------------------------------
 
@@ -405,7 +428,7 @@ class Cluster:
                     native = self._native = _evershard.Connection(list(self._endpoints), **self._options)
         return native
 
-    def _groups(self, native: _evershard.Connection, items: Sequence[tuple], lr: Optional[float]) -> list:
+    def _groups(self, native: _evershard.Connection, items: Sequence[tuple], lr: Optional[float], in_job: bool = False) -> list:
         """Pushes as the native module takes them: one for each learning rate, each table once in it."""
         groups: Dict[Optional[float], Dict[int, list]] = {}
         for item in items:
@@ -413,6 +436,8 @@ class Cluster:
                 item = (item[0], None, item[1])
             table, ids, grads = item[:3]
             rate = item[3] if len(item) > 3 and item[3] is not None else lr
+            if rate is None and not in_job:
+                self._catalog.check_push_outside_job(table.name)
             handle = table._in(self, native)
             group = groups.setdefault(rate, {})
             if isinstance(table, Tensor):

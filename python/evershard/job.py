@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Any, Dict, Optional, Sequence
 import numpy as np
 
 from evershard.definitions import CheckpointEvery
-from evershard.errors import InvalidArgument, UnknownJob
+from evershard.errors import Fenced, InvalidArgument, UnknownJob
 from evershard.steps_in_flight import StepsInFlight
 from evershard.tensor import Tensor
 
@@ -60,6 +60,10 @@ class Job:
         self._aggregate = aggregate
         self._checkpoints = checkpoints
 
+    @property
+    def _sums_steps(self) -> bool:
+        return self.staleness == 0 and self._aggregate != "apart"
+
     def worker(self, rank: Optional[int] = None, *, steps_in_flight: int = 0) -> "Worker":
         """Takes a rank, as a new incarnation of its worker: whoever had it is fenced when this returns.
 
@@ -67,7 +71,7 @@ class Job:
             rank: 0 to ``workers - 1``; the number of ranks there are, to add one more. By default ``$RANK``, as
                 ``torchrun`` sets it.
             steps_in_flight: how many steps may be ended, and their pushes and ticks not over, while the next is computed: so
-                many steps hide what holds these up (docs/jobs.md). They add to the job's staleness: at the beginning of its
+                many steps hide what holds these up (docs/guide/training-modes.md). They add to the job's staleness: at the beginning of its
                 step *c* the worker reads, from every other worker, at least the first *c - staleness - steps_in_flight*
                 steps, and as many of its own, but for the staleness. 0 in a job with a staleness of 0.
 
@@ -130,6 +134,7 @@ class Worker:
         #: Its fencing epoch: of two that claim the rank, the higher one has it.
         self.epoch: int = handle.epoch
         self._handle = handle
+        self._has_left = False
         self._steps: Optional[StepsInFlight] = None
         if steps_in_flight > 0:
             self._steps = StepsInFlight(handle, steps_in_flight)
@@ -211,6 +216,7 @@ class Worker:
             self._steps.stop()
             self._steps.join()
         self._handle.leave()
+        self._has_left = True
 
     def __enter__(self) -> "Worker":
         return self
@@ -238,7 +244,7 @@ class Worker:
 
     def _push_many(self, items: Sequence[tuple], and_wait: bool) -> None:
         cluster = self.job.cluster
-        groups = cluster._groups(cluster._connection(), items, None)
+        groups = cluster._groups(cluster._connection(), items, None, in_job=True)
         if any(lr is not None for _, lr in groups):
             raise InvalidArgument("a worker's pushes are at the table's own learning rate")
         for group, _ in groups:
@@ -247,6 +253,12 @@ class Worker:
                 continue
             self._drain(goes_on=True)
             self._handle.push_many(group, and_wait)
+
+    def _require_current(self) -> None:
+        """Waits for steps in flight, and raises if the worker has lost its rank. Precedes writes that are not fenced."""
+        self._drain(goes_on=True)
+        if not any((w["rank"], w["epoch"], w["state"]) == (self.rank, self.epoch, "live") for w in self.job.describe()["workers"]):
+            raise Fenced(f"{self!r} no longer has its rank: join the job again")
 
     def _drain(self, goes_on: bool = False) -> None:
         """Waits for steps in flight; `goes_on`: before something else is done."""

@@ -11,7 +11,7 @@
 Sums are by id, in float32, in the order of the backward passes: what ``Parameter.grad`` holds after the same passes in
 PyTorch. Not divided by their number: divide the losses, as there.
 
-Not here: who gives the gradients (torch.py).
+Not here: who gives the gradients (torch_exchange.py).
 """
 
 from __future__ import annotations
@@ -56,6 +56,7 @@ class Accumulation:
         self._owner = owner
         self._target: Optional[Tuple[Any, Any]] = None
         self._sums: Dict[tuple, _Item] = {}
+        self._members: set = set()
 
     def add(self, cluster: Any, worker: Any, items: List[_Item]) -> None:
         """Takes the gradients of one backward pass; the ids of an item are distinct."""
@@ -82,13 +83,22 @@ class Accumulation:
 
     def __exit__(self, kind: Any, *rest: Any) -> None:
         self._owner.accumulation = None
+        if kind is None:
+            self._send()
+        self._sums = {}
+
+    def _send(self) -> None:
         sums, self._sums = self._sums, {}
-        if kind is None and self._target is not None:
+        if self._target is not None:
             send(*self._target, list(sums.values()))
+            for member in self._members:
+                member._after_push(self._target[1])
 
 
 def _added(ids: np.ndarray, sums: np.ndarray, more_ids: np.ndarray, more: np.ndarray) -> Tuple[np.ndarray, np.ndarray]:
     """Both sums as one; the ids of each are distinct, those of the result as well."""
+    if np.array_equal(ids, more_ids):
+        return ids, sums + more
     distinct, places = np.unique(np.concatenate([ids, np.asarray(more_ids, np.uint64)]), return_inverse=True)
     places = places.reshape(-1)
     total = np.zeros((len(distinct), sums.shape[1]), np.float32)

@@ -5,26 +5,28 @@ Not here: embeddings, and how pulls and pushes go together with autograd.
 
 from __future__ import annotations
 
-from typing import Any, Callable, Dict, List, NamedTuple, Optional, Tuple
+import copy
+import warnings
+from functools import partial
+from typing import Any, Dict, Iterable, List, Mapping, NamedTuple, Optional, Tuple
 
 import torch
 from torch import nn
 
 from evershard.errors import UnknownTable
 from evershard.tensor import Tensor
+from evershard.torch_buffers import Buffers
+from evershard.torch_dense_layer import DenseLayer
+from evershard.torch_exchange import Request, eager, run
+from evershard.torch_handle import Handle
+from evershard.torch_member import NO_CONTEXT, Member
+from evershard.torch_state import warn_shared
+from evershard.torch_upload import are_initialized, upload_tensors
 
 __all__ = ["DenseParameters"]
 
 _DTYPES = {torch.float32: "float32", torch.float16: "float16", torch.bfloat16: "bfloat16"}
-
-
-class _TensorRequest(NamedTuple):
-    """One whole tensor for one forward pass, as a `_Request` of evershard.torch."""
-
-    table: Tensor
-    ids: None
-    lr: Optional[float]
-    finish: Callable[[torch.Tensor], Any]
+_FROZEN = Handle(torch.empty(0), requires_grad=False)
 
 
 class _Place(NamedTuple):
@@ -37,7 +39,7 @@ class _Place(NamedTuple):
     number: int
 
 
-class DenseParameters:
+class DenseParameters(Member):
     """The parameters of a module, each kept on the cluster as a tensor, so that all workers train the same ones.
 
     The module's trainable ``Parameter`` objects are taken out (frozen ones and empty ones stay; shared ones stay shared);
@@ -46,8 +48,10 @@ class DenseParameters:
     tensor ``<name>.<its name in module.named_parameters()>``, of its own shape and dtype (``float32``, ``float16`` or
     ``bfloat16``; the servers keep ``float32``, so that small steps are not lost).
 
-    One worker calls :meth:`initialize` once, before anybody trains, to publish its module's initial values. Not again after a
-    restart: it would undo what the layers have learned.
+    Persistent buffers, such as BatchNorm's statistics, are pulled with the parameters and written with the gradients.
+
+    If an ``optimizer`` is given and all tensors are still zero, the first pull publishes the module's initial values. One
+    process writes them while the others wait, so this is safe on all ranks and after a restart.
 
     Args:
         module: loses its trainable parameters to the cluster.
@@ -63,10 +67,6 @@ class DenseParameters:
         dense = DenseParameters(net, cluster, "net", optimizer=es.Adam(lr=1e-3))
         with job.worker(rank) as worker:
             dense.worker = worker
-            if worker.clock == 0:
-                if rank == 0:
-                    dense.initialize()
-                worker.barrier()                # the others do not read before
             ...
             dense.pull()
             loss_of(net(batch)).backward()      # one push
@@ -118,8 +118,20 @@ class DenseParameters:
         for place in places:
             # A module that is in several places has several names, and one parameter.
             place.owner._parameters.pop(place.name, None)
-        for number, values in enumerate(initial):
-            self._load(number, values)
+            setattr(place.owner, place.name, initial[place.number])
+        self._creates = optimizer is not None
+        self._attach()
+
+    def _attach(self) -> None:
+        self._is_prepared = False
+        self._buffers = Buffers(self.module, self.name)
+        self._handles = [Handle(torch.empty(0, device="cpu")) for _ in self._initial]
+        for handle, values in zip(self._handles, self._initial):
+            handle.follow(lambda _, values=values: values)
+        owners: Dict[nn.Module, Dict[str, int]] = {}
+        for place in self._places:
+            owners.setdefault(place.owner, {})[place.name] = place.number
+        self._layers = [DenseLayer(self, owner, numbers) for owner, numbers in owners.items()]
 
     @property
     def numel(self) -> int:
@@ -128,33 +140,93 @@ class DenseParameters:
 
     def initialize(self) -> None:
         """Publishes the values that the module was constructed with. Overwrites what is there: call it in one worker."""
-        for tensor, values in zip(self.tensors.values(), self._initial):
-            tensor.assign(values)
+        self._prepare(overwrite=True)
 
+    @eager
     def pull(self) -> None:
         """Loads the values now on the cluster into the module."""
-        from evershard.torch import _run
-
         plans = self._plans()
-        _run(plans, [self.module.training] * len(plans), self.worker)
+        run(plans, [self.module.training] * len(plans))
 
     def state_dict(self) -> Dict[str, torch.Tensor]:
-        """A copy of the values on the cluster, by parameter name; fits the module as it was before."""
-        pulled = self.cluster.pull_many(list(self.tensors.values()))
-        values = [torch.from_numpy(p).to(initial.dtype) for p, initial in zip(pulled, self._initial)]
-        return {place.full_name: values[place.number].clone() for place in self._places}
+        """A copy of the parameters and buffers on the cluster, by name; fits the module as it was before."""
+        self._prepare()
+        buffers = self._buffers
+        pulled = [torch.from_numpy(p) for p in self.cluster.pull_many([*self.tensors.values(), *buffers.tensors.values()])]
+        state = {p.full_name: pulled[p.number].to(self._initial[p.number].dtype, copy=True) for p in self._places}
+        return {**state, **{name: buffers.cast(name, v) for name, v in zip(buffers.tensors, pulled[len(self.tensors) :])}}
 
-    def _plans(self) -> List[_TensorRequest]:
-        def loads(number: int) -> Callable[[torch.Tensor], None]:
-            return lambda values: self._load(number, values)
+    def load_state_dict(self, state: Mapping[str, torch.Tensor]) -> None:
+        """Overwrites the parameters and buffers on the cluster, and pulls them. Optimizer state is kept."""
+        self._prepare()
+        tensors = {**self.tensors, **self._buffers.tensors}
+        for name, tensor in tensors.items():
+            if name not in state or tuple(state[name].shape) != tensor.shape:
+                raise ValueError(f"the state needs {name!r} with the shape {list(tensor.shape)}")
+        for name, tensor in tensors.items():
+            tensor.assign(state[name])
+        self.pull()
 
-        return [_TensorRequest(tensor, None, self.lr, loads(n)) for n, tensor in enumerate(self.tensors.values())]
+    def _prepare(self, overwrite: bool = False) -> None:
+        """Opens the buffers' tensors and publishes initial values, on first use."""
+        if not hasattr(self, "_layers"):
+            # An older pickle. Its module may still be incomplete while this object is unpickled.
+            self._creates = False
+            self._attach()
+        if self._is_prepared and not overwrite:
+            return
+        tensors, buffers = list(self.tensors.values()), self._buffers
+        buffers.open(self.cluster, create=self._creates or overwrite)
+        if self._creates or overwrite:
+            upload_tensors(list(buffers.tensors.values()), [self.module.get_buffer(name) for name in buffers.tensors], overwrite)
+            upload_tensors(tensors, self._initial, overwrite)
+        elif not are_initialized(tensors, self._initial):
+            warnings.warn(f"all weights of {self.name!r} are zero: call initialize() in one process first", stacklevel=2)
+        self._is_prepared = True
+
+    def _plans(self) -> List[Request]:
+        self._prepare()
+        plans = [Request(self, h, t, None, self.lr, partial(self._load, n)) for n, (t, h) in enumerate(self._weights())]
+        for name, tensor in self._buffers.tensors.items():
+            load = partial(self._buffers.load, name, self._current_worker(), self._buffers.version)
+            plans.append(Request(self, _FROZEN, tensor, None, None, load))
+        return plans
 
     def _load(self, number: int, values: torch.Tensor) -> None:
-        values = values.to(self._initial[number].dtype)
         for place in self._places:
             if place.number == number:
+                values = values.to(getattr(place.owner, place.name))
                 setattr(place.owner, place.name, values)
+
+    def _reopen(self, numbers: Iterable[int]) -> None:
+        """Looks up these parameters and all buffers by name again, since ``restore(tables=...)`` replaces them."""
+        entries = list(self.tensors.items())
+        for name, tensor in (entries[number] for number in numbers):
+            self.tensors[name] = self.cluster.tensor(tensor.name).with_encoding(tensor.encoding)
+        self._is_prepared = False
+
+    def _weights(self) -> List[Tuple[Tensor, Handle]]:
+        return list(zip(self.tensors.values(), self._handles))
+
+    def _list_handles(self) -> None:
+        for layer in self._layers:
+            layer.owner._parameters.update(layer.handles)
+
+    def _after_push(self, worker: Any) -> None:
+        self._buffers.publish(worker)
+
+    def __getstate__(self) -> Dict[str, Any]:
+        warn_shared()
+        return {**vars(self), **NO_CONTEXT}
+
+    def __deepcopy__(self, memo: Dict[int, Any]) -> "DenseParameters":
+        # PyTorch refuses to copy tensors that have a graph. A layer's hooks lead here before its values are copied.
+        for place in self._places:
+            values = getattr(place.owner, place.name)
+            memo.setdefault(id(values), values.detach().clone())
+        clone = memo[id(self)] = object.__new__(type(self))
+        vars(clone).update(copy.deepcopy(self.__getstate__(), memo))
+        return clone
 
 
 def _take_out(module: nn.Module) -> Tuple[List[_Place], List[torch.Tensor]]:

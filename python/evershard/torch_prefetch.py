@@ -24,7 +24,7 @@ Rows that nobody writes to are the same as without prefetching, and so is the mo
 In a job with a staleness of 0 every pull must have all of the last step: nothing is pulled ahead there. :class:`Prefetch` then
 pulls each batch when it is asked for (:attr:`Prefetch.depth` is 0), and the same program runs in step.
 
-Not here: what is pulled, and what becomes of it (torch.py).
+Not here: what is pulled, and what becomes of it (torch_modules.py).
 """
 
 from __future__ import annotations
@@ -251,6 +251,6 @@ def _in_step(worker: Any) -> bool:
 def _refuse_what_learns(inputs: Mapping[str, Any]) -> None:
     """An input made ahead of the last optimizer step must not be what that step changes."""
     for name, value in inputs.items():
-        for part in value if isinstance(value, tuple) else (value,):
+        for part in value if isinstance(value, (tuple, list)) else (value,):
             if getattr(part, "requires_grad", False):
                 raise ValueError(f"input {name!r} requires a gradient: it cannot be made ahead of the step that changes it")

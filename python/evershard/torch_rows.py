@@ -1,20 +1,31 @@
 """What the modules of :mod:`evershard.torch` have in common: a table, and ids to distinct rows of it.
 
-Not here: pulling and pushing (torch.py).
+Not here: pulling and pushing (torch_exchange.py).
 """
 
 from __future__ import annotations
 
-from typing import Any, Dict, Optional, Tuple
+import warnings
+from typing import Any, Callable, Dict, List, Optional, Tuple
 
 import numpy as np
 import torch
-from torch import nn
+from torch import fx, nn
 
+from evershard import torch_state
+from evershard.definitions import FTRL
 from evershard.errors import UnknownTable
-from evershard.torch_accumulate import Accumulating
+from evershard.torch_exchange import Request
+from evershard.torch_handle import Handle
+from evershard.torch_member import NO_CONTEXT, Member
+from evershard.torch_upload import upload_rows
+from evershard.torch_weight import RemoteWeight
 
 __all__ = ["Rows", "ids_of"]
+
+#: Options of PyTorch's embeddings, with their defaults.
+OPTIONS = {"max_norm": None, "norm_type": 2.0, "scale_grad_by_freq": False, "sparse": False}
+_NO_TRACING = "a model with weights on the cluster cannot be traced, scripted or exported: use evershard.torch.materialize(model)"
 
 
 def _table(table, cluster, dim, optimizer, initializer):
@@ -40,6 +51,8 @@ def _table(table, cluster, dim, optimizer, initializer):
 
 def ids_of(ids: Any) -> Tuple[np.ndarray, Tuple[int, ...]]:
     """Ids as ``int64[n]`` (a u64 id keeps its bits) and their shape."""
+    if torch.jit.is_tracing() or isinstance(ids, fx.Proxy) or type(ids).__name__ in ("FakeTensor", "FunctionalTensor"):
+        raise RuntimeError(_NO_TRACING)
     array = ids.detach().cpu().numpy() if isinstance(ids, torch.Tensor) else np.asarray(ids)
     if array.dtype.kind not in "iu" and array.size:
         raise TypeError(f"ids must be integers, not {array.dtype}")
@@ -48,11 +61,27 @@ def ids_of(ids: Any) -> Tuple[np.ndarray, Tuple[int, ...]]:
     return np.ascontiguousarray(array, np.int64).reshape(-1), array.shape
 
 
-class Rows(Accumulating, nn.Module):
+class Rows(Member, nn.Module):
     """What `Embedding` and `EmbeddingBag` share: a table, and ids to distinct rows."""
 
-    def __init__(self, num_embeddings, embedding_dim, padding_idx, table, cluster, optimizer, initializer, lr, encoding):
+    #: Made from PyTorch weights: the padding row is read from the table, and id tensors must be int32 or int64.
+    _is_converted = False
+    _handle: Handle
+    max_norm: Optional[float]
+    norm_type: float
+    scale_grad_by_freq: bool
+
+    def __init__(
+        self, num_embeddings, embedding_dim, padding_idx, table, cluster, optimizer, initializer, lr, encoding,
+        device=None, dtype=torch.float32, **options,
+    ):
         super().__init__()
+        if num_embeddings is not None and num_embeddings < 0:
+            raise ValueError(f"num_embeddings must be at least 0, or None for any id, not {num_embeddings}")
+        if None not in (padding_idx, num_embeddings) and not -num_embeddings <= padding_idx < num_embeddings:
+            raise ValueError(f"padding_idx {padding_idx} must be within num_embeddings {num_embeddings}")
+        vars(self).update(OPTIONS, **options, _handle=Handle(torch.empty(0, device="cpu")))
+        self.to(device=device, dtype=dtype or torch.float32)
         self.table = _table(table, cluster, embedding_dim, optimizer, initializer)
         if encoding is not None:
             self.table = self.table.with_encoding(encoding)
@@ -67,9 +96,72 @@ class Rows(Accumulating, nn.Module):
         self.lr = lr
         #: The :class:`evershard.Worker` whose steps the gradients are part of; None: each push counts by itself.
         self.worker: Any = None
+        catalog = self.table.cluster._catalog
+        rule, start, layout = catalog.get(self.table.name)
+        if layout and start is None and rule is not None and not isinstance(rule, FTRL) and not self.table.size():
+            catalog.warn_once(
+                f"the rows of table {self.table.name!r} start as zeros, unlike PyTorch's: create it with "
+                "initializer=es.Normal(std=1.0, seed=...), or with es.Zeros() if zeros are intended"
+            )
+
+    @classmethod
+    def from_pretrained(
+        cls, embeddings: torch.Tensor, freeze: bool = True, *, table: Any, cluster: Any = None, optimizer: Any = None, **options: Any
+    ) -> Any:
+        """As in PyTorch; `options` go to the constructor. Rows that the table already has are kept, as with `convert`."""
+        if embeddings.dim() != 2 or not embeddings.numel():
+            raise ValueError(f"embeddings must have the shape [rows, dim], not {list(embeddings.shape)}")
+        rows, dim = embeddings.shape
+        if freeze and optimizer is None and isinstance(table, str) and cluster is not None and table not in cluster.tables():
+            cluster.create_table(table, dim)
+        table = _table(table, cluster, dim, optimizer, options.pop("initializer", None))
+        upload_rows(table, embeddings)
+        sample = np.linspace(0, rows - 1, min(rows, 1024), dtype=np.int64)
+        if not np.array_equal(table.pull(sample), embeddings.detach()[sample].cpu().float().numpy()):
+            warnings.warn(
+                f"table {table.name!r} keeps its existing rows, which differ from the pretrained ones: "
+                "to replace them, call table.clear() first",
+                stacklevel=2,
+            )
+        module = cls(rows, dim, table=table, **{"device": embeddings.device, "dtype": embeddings.dtype, **options})
+        module._is_converted = True
+        module._list_handles()
+        return module.requires_grad_(not freeze)
+
+    def _weights(self) -> List[Tuple[Any, Handle]]:
+        return [(self.table, self._handle)]
+
+    def _list_handles(self) -> None:
+        """Adds the handle to ``parameters()``. Until then the module has none, and saved optimizer states fit."""
+        self._parameters["weight"] = self._handle
+
+    def __getattr__(self, name: str) -> Any:
+        if name != "weight":
+            return super().__getattr__(name)
+        if name not in self._parameters:
+            raise AttributeError(RemoteWeight.REMEDY)
+        return RemoteWeight(self)
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        if name == "weight" and name in self._parameters and value is not self._handle:
+            raise AttributeError(RemoteWeight.REMEDY)
+        super().__setattr__(name, value)
+
+    def _apply(self, fn: Any, *args: Any, **kwargs: Any) -> Any:
+        self._handle.follow(fn)
+        if self._parameters.get("weight") is not self._handle:
+            return super()._apply(fn, *args, **kwargs)
+        self._parameters["weight"] = None
+        try:
+            return super()._apply(fn, *args, **kwargs)
+        finally:
+            self._list_handles()
+
+    def __prepare_scriptable__(self) -> Any:
+        raise RuntimeError(_NO_TRACING)
 
     def _distinct(self, ids: np.ndarray) -> Tuple[np.ndarray, torch.Tensor, Optional[int]]:
-        """Distinct ids to pull, for each id the row it means, and the row that stands for padding (last, not pulled)."""
+        """Distinct ids to pull, for each id the row it means, and the row that stands for padding (last and not pulled, unless converted)."""
         limit = self.num_embeddings
         if limit is not None and len(ids) and (ids.min() < 0 or ids.max() >= limit):
             raise IndexError(f"id out of range for {limit} embeddings: {ids[(ids < 0) | (ids >= limit)][0]}")
@@ -79,36 +171,80 @@ class Rows(Accumulating, nn.Module):
         if self.padding_idx is not None:
             at = np.searchsorted(distinct, self.padding_idx)
             if at < len(distinct) and distinct[at] == self.padding_idx:
-                distinct = np.delete(distinct, at)
-                padding = len(distinct)
-                inverse = np.where(inverse == at, padding, inverse - (inverse > at))
+                padding = int(at)
+                if not self._is_converted:
+                    distinct = np.delete(distinct, at)
+                    padding = len(distinct)
+                    inverse = np.where(inverse == at, padding, inverse - (inverse > at))
         return distinct.view(np.uint64), torch.from_numpy(inverse.astype(np.int64, copy=False)), padding
 
-    def _with_padding(self, rows: torch.Tensor, padding: Optional[int]) -> torch.Tensor:
-        return rows if padding is None else torch.cat([rows, rows.new_zeros(1, self.embedding_dim)])
+    def _request(self, found: tuple, compute: Callable[..., torch.Tensor]) -> Request:
+        """`found` comes from `_distinct`. `compute` takes the indices, the weight and the padding index."""
+        distinct, inverse, padding = found
 
-    def get_extra_state(self) -> Dict[str, Any]:
+        def finish(rows: torch.Tensor) -> torch.Tensor:
+            if self.max_norm is not None:
+                self._renormalize(distinct, rows, self.max_norm)
+            if padding == len(distinct):
+                rows = torch.cat([rows, rows.new_zeros(1, self.embedding_dim)])
+            weight = rows.to(self._handle.like)
+            return compute(inverse.to(weight.device), weight, padding)
+
+        return Request(self, self._handle, self.table, distinct, self.lr, finish, padding if self._is_converted else None)
+
+    def _renormalize(self, ids: np.ndarray, rows: torch.Tensor, max_norm: float) -> None:
+        """Applies ``max_norm`` to the rows, and in training also to the table."""
+        if rows.requires_grad:
+            worker = self._current_worker()
+            if worker is not None and not worker.job._sums_steps:
+                raise ValueError("max_norm would overwrite other workers' updates: use staleness=0, or normalize the output")
+            # Prefetched rows are too old to be written back.
+            rows.data.copy_(torch.from_numpy(self.table.pull(ids)))
+        before = rows.data.clone()
+        torch.embedding_renorm_(rows.data, torch.arange(len(rows)), max_norm, self.norm_type)
+        changed = (rows.data != before).any(1)
+        if rows.requires_grad and changed.any():
+            if worker is not None:
+                worker._require_current()
+            self.table.assign(ids[changed.numpy()], rows.data[changed])
+
+    def get_extra_state(self) -> Any:
         """For ``state_dict()``: which table the weights are in. The weights stay on the cluster."""
-        return {"table": self.table.name, "number": self.table.number, "dim": self.table.dim}
+        return torch_state.describe(self.table, as_tensor=self._parameters.get("weight") is self._handle)
 
     def set_extra_state(self, state: Any) -> None:
-        """For ``load_state_dict()``: loads nothing, and checks that the module's table is the one that was saved.
+        """For ``load_state_dict()``: reopens the table that was saved, and warns that no rows are loaded.
 
         Raises:
-            ValueError: it is another table, one of another dim, or was dropped and made anew since.
+            ValueError: it is another table, one of another dim, or this client dropped it and it is empty.
         """
-        if not isinstance(state, dict) or not {"table", "number", "dim"} <= state.keys():
-            raise ValueError(f"this is not what an evershard.torch module saves: {state!r}")
-        here = self.get_extra_state()
-        if state["table"] != here["table"]:
-            raise ValueError(f"the state is of table {state['table']!r}, but the module has table {here['table']!r}")
-        if state["dim"] != here["dim"]:
-            raise ValueError(f"table {here['table']!r} has dim {here['dim']}, but had {state['dim']} when the state was saved")
-        if state["number"] != here["number"]:
-            raise ValueError(
-                f"table {here['table']!r} is not the one that was saved: its number is {here['number']}, and was "
-                f"{state['number']}. It was dropped and made anew, or is in another cluster"
-            )
+        if state is not self:
+            self.table = torch_state.reopen(self.table, state)
+
+    def _save_to_state_dict(self, destination: Any, prefix: str, keep_vars: bool) -> None:
+        super()._save_to_state_dict(destination, prefix, keep_vars)
+        if self._parameters.get("weight") is self._handle:
+            del destination[prefix + "weight"]
+
+    def _load_from_state_dict(self, state: Any, prefix: str, *rest: Any) -> None:  # type: ignore[override]
+        if self._parameters.get("weight") is self._handle:
+            weight, shape = state.get(prefix + "weight"), (self.num_embeddings, self.embedding_dim)
+            state = {**state, prefix + "weight": self._handle}
+            if weight is not None:
+                if tuple(weight.shape) != shape:
+                    raise RuntimeError(f"size mismatch for {prefix}weight: the state has {tuple(weight.shape)}, the module {shape}")
+                torch_state.assign(self.table, weight)
+                # Leaves nothing for `set_extra_state` to do.
+                state[prefix + "_extra_state"] = self
+        super()._load_from_state_dict(state, prefix, *rest)
+
+    def __getstate__(self) -> Dict[str, Any]:
+        torch_state.warn_shared()
+        return {**vars(self), **NO_CONTEXT, "_compiled_call_impl": None}
+
+    def __setstate__(self, state: Dict[str, Any]) -> None:
+        # Older pickles have neither options nor a handle.
+        super().__setstate__({**OPTIONS, "_handle": Handle(torch.empty(0)), **state})
 
     def extra_repr(self) -> str:
         padding = "" if self.padding_idx is None else f", padding_idx={self.padding_idx}"

@@ -57,3 +57,23 @@ def movielens():
     done = subprocess.run(command, capture_output=True, text=True, timeout=120, check=False)
     if done.returncode != 0:
         pytest.skip(f"MovieLens 100k is neither cached nor downloadable: {done.stderr.strip().splitlines()[-1]}")
+
+
+@pytest.fixture(scope="session")
+def small(binary, tmp_path_factory):
+    """One node and two shards without fsync, for tests that take many steps."""
+    with es.local(1, 2, str(tmp_path_factory.mktemp("small")), durability="memory") as cluster:
+        yield cluster
+
+
+@pytest.fixture
+def calls(monkeypatch):
+    """The names of the `pull_many` and `push_many` calls of all clusters: one for each round trip."""
+    made = []
+
+    def counting(method):
+        return lambda *args, **kwargs: made.append(method.__name__) or method(*args, **kwargs)
+
+    for method in (es.Cluster.pull_many, es.Cluster.push_many):
+        monkeypatch.setattr(es.Cluster, method.__name__, counting(method))
+    return made

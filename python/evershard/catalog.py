@@ -1,0 +1,110 @@
+"""The definitions that one client has given to tables and tensors, and the warnings that follow from them.
+
+The native module does not report definitions, so a table that was only opened by name has no entry here.
+
+A learning-rate scheduler in a job changes the rate in a table's definition. A restarted script still asks
+for the original rate, so the table `SCHEDULED` has one row for each original definition that stays valid.
+"""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+
+from evershard.errors import UnknownTable
+from evershard.hashing import hash_ids
+
+SCHEDULED = "evershard.scheduled"
+
+
+class Definition(NamedTuple):
+    """The arguments of ``create_table`` or ``create_tensor``."""
+
+    optimizer: Any = None
+    initializer: Any = None
+    #: The remaining arguments, starting with the dim or shape. Empty if only the optimizer is known.
+    layout: tuple = ()
+
+
+class Catalog:
+    """Definitions by table name."""
+
+    def __init__(self) -> None:
+        self.definitions: dict[str, Definition] = {}
+        #: Tables whose rate on the servers may differ from that in `definitions`.
+        self.scheduled: set[str] = set()
+        #: Tables that this client has dropped.
+        self.dropped: set[str] = set()
+        self._warned: set[str] = set()
+
+    def get(self, name: str) -> Definition:
+        """The table's definition; an empty one if it is unknown."""
+        return self.definitions.get(name, Definition())
+
+    def add(self, name: str, definition: Definition) -> None:
+        """Records a definition that the servers accepted."""
+        if name not in self.definitions and hasattr(definition.initializer, "seed"):
+            for other, known in list(self.definitions.items()):
+                if known.initializer == definition.initializer and known.layout[0] == definition.layout[0]:
+                    self.warn_once(
+                        f"tables {other!r} and {name!r} start with identical random rows: "
+                        "give each initializer its own seed=",
+                        key=repr(known.initializer),
+                    )
+                    break
+        self.definitions[name] = definition
+
+    def set_optimizer(self, name: str, optimizer: Any) -> None:
+        """Records that the user replaced the table's optimizer."""
+        self.definitions[name] = self.get(name)._replace(optimizer=optimizer)
+        self.scheduled.discard(name)
+
+    def forget(self, name: str) -> None:
+        """Records that the table was dropped."""
+        self.definitions.pop(name, None)
+        self.dropped.add(name)
+        self.scheduled.discard(name)
+
+    def mark_scheduled(self, tables: Sequence[Any]) -> None:
+        """Keeps the current definitions valid for later clients. Call it before changing the rates."""
+        new = [table for table in tables if table.name not in self.scheduled]
+        if new:
+            ids = [_fingerprint(table, self.get(table.name)) for table in new]
+            new[0].cluster.create_table(SCHEDULED, 1).assign(ids, [[1.0]] * len(ids))
+            self.scheduled.update(table.name for table in new)
+
+    def accept_scheduled(self, cluster: Any, name: str, definition: Definition) -> bool:
+        """Whether the existing table had this definition before a scheduler changed its rate."""
+        try:
+            records = cluster.table(SCHEDULED)
+        except UnknownTable:
+            return False
+        table = cluster.tensor(name) if isinstance(definition.layout[0], list) else cluster.table(name)
+        if not records.pull(_fingerprint(table, definition)).any():
+            return False
+        self.scheduled.add(name)
+        return True
+
+    def check_push_outside_job(self, name: str) -> None:
+        """Warns if a push without a worker and without its own rate will not use the expected rate."""
+        if getattr(self.get(name).optimizer, "schedule", None) is not None:
+            self.warn_once(
+                f"the schedule of table {name!r} never advances outside a job: push through a worker of "
+                "cluster.job(), or use a PyTorch scheduler with evershard.torch.Optimizer"
+            )
+        if name in self.scheduled:
+            self.warn_once(
+                f"table {name!r} has the learning rate that a scheduler set last: "
+                "use evershard.torch.Optimizer, or reset the rate with set_optimizer()"
+            )
+
+    def warn_once(self, message: str, key: str = "") -> None:
+        """Issues a ``UserWarning`` once per client and `key`, which defaults to the message."""
+        if (key or message) not in self._warned:
+            self._warned.add(key or message)
+            warnings.warn(message, stacklevel=4)
+
+
+def _fingerprint(table: Any, definition: Definition) -> int:
+    return int(hash_ids(repr((table.number, *definition))))

@@ -1,0 +1,89 @@
+"""Keeps ``to()`` and ``state_dict()`` working on a layer whose parameters `DenseParameters` has taken."""
+
+from __future__ import annotations
+
+import warnings
+from functools import partial
+from typing import Any
+
+import torch
+from torch import nn
+
+from evershard.errors import AlreadyClosed
+
+
+def layers_of(module: nn.Module) -> list[DenseLayer]:
+    """One entry for each `DenseParameters` that has parameters of this module itself."""
+    return vars(module).get("_cluster_layers", [])
+
+
+class DenseLayer:
+    """The hooks of one `DenseParameters` on one module."""
+
+    def __init__(self, dense: Any, owner: nn.Module, numbers: dict[str, int]):
+        self.dense = dense
+        self.owner = owner
+        #: For each attribute, its position in ``dense.tensors``.
+        self.numbers = numbers
+        self.handles = {f"_{name}_handle": dense._handles[number] for name, number in numbers.items()}
+        vars(owner).update(_cluster_layers=[*layers_of(owner), self], _apply=partial(_apply, owner))
+        self._hooks = (
+            owner._register_state_dict_hook(partial(DenseLayer._save, self)).id,
+            owner._register_load_state_dict_pre_hook(partial(DenseLayer._check, self)).id,
+        )
+
+    def remove(self) -> None:
+        """Removes the hooks, the handles and the pulled values."""
+        del (
+            self.owner._state_dict_hooks[self._hooks[0]],
+            self.owner._load_state_dict_pre_hooks[self._hooks[1]],
+        )
+        for name in ("_cluster_layers", "_apply", *self.numbers, *self.handles):
+            vars(self.owner).pop(name, None)
+            self.owner._parameters.pop(name, None)
+
+    def pull(self) -> dict[str, torch.Tensor]:
+        """The values on the cluster, by attribute."""
+        tensors = list(self.dense.tensors.values())
+        pulled = self.dense.cluster.pull_many([tensors[number] for number in self.numbers.values()])
+        return {
+            name: torch.from_numpy(v).to(getattr(self.owner, name)) for name, v in zip(self.numbers, pulled)
+        }
+
+    def _save(self, module: nn.Module, state: dict, prefix: str, metadata: Any) -> None:
+        for name in self.handles:
+            state.pop(prefix + name, None)
+        try:
+            self.dense._prepare()
+            state.update({prefix + name: values for name, values in self.pull().items()})
+        except AlreadyClosed:
+            warnings.warn(
+                "state_dict() lacks the weights on the cluster: call it before close()", stacklevel=1
+            )
+
+    def _check(self, state: dict, prefix: str, *_: Any) -> None:
+        state.update({prefix + name: h for name, h in self.handles.items() if name in self.owner._parameters})
+        # A restarted worker that loads its local state must not roll back the weights that all workers share.
+        self.dense._reopen(self.numbers.values())
+        for name, current in self.pull().items():
+            saved = state.pop(prefix + name, None)
+            if saved is None or not torch.equal(saved.to(current), current):
+                warnings.warn(
+                    f"load_state_dict() did not restore the weights of {self.dense.name!r} on the cluster: "
+                    "use DenseParameters.load_state_dict() or cluster.restore()",
+                    stacklevel=1,
+                )
+
+
+def _apply(owner: nn.Module, convert: Any, *args: Any, **kwargs: Any) -> nn.Module:
+    listed = {}
+    for layer in layers_of(owner):
+        for name, (key, handle) in zip(layer.numbers, layer.handles.items()):
+            setattr(owner, name, convert(getattr(owner, name)))
+            handle.follow(convert)
+            if key in owner._parameters:
+                listed[key] = owner._parameters.pop(key)
+    try:
+        return type(owner)._apply(owner, convert, *args, **kwargs)
+    finally:
+        owner._parameters.update(listed)

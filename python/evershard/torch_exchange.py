@@ -1,0 +1,136 @@
+"""Connects pulled rows to autograd, and routes their gradients at the end of the backward pass.
+
+A gradient goes to the module's `Optimizer`, else to an open ``accumulate()`` block, else into one summed push.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Sequence
+from typing import Any, NamedTuple
+
+import numpy as np
+import torch
+from torch.autograd.function import once_differentiable
+
+from evershard.torch_accumulate import Accumulation
+from evershard.torch_backward import after_backward
+from evershard.torch_handle import Handle
+from evershard.torch_member import Member
+
+#: Decorates code that ``torch.compile`` must run as it is. PyTorch 1.13 has no compiler.
+eager: Callable[[Any], Any] = getattr(torch, "_disable_dynamo", lambda function: function)
+#: Set from when an enabled ``GradScaler`` scales a loss until the next gradients are delivered.
+loss_scaling = threading.Event()
+
+
+class Request(NamedTuple):
+    """The rows that a module needs for one lookup."""
+
+    member: Member
+    handle: Handle
+    table: Any
+    #: Distinct ids; None for a whole dense tensor.
+    ids: np.ndarray | None
+    lr: float | None
+    #: Computes the module's output from the rows.
+    finish: Callable[[torch.Tensor], Any]
+    #: The position in `ids` of a padding row, which is never pushed.
+    padding: int | None = None
+
+
+def pull(requests: Sequence[Request]) -> list[torch.Tensor]:
+    """Reads the rows of all requests in one round trip."""
+    if not requests:
+        return []
+    cluster = requests[0].table.cluster
+    if any(request.table.cluster is not cluster for request in requests):
+        raise ValueError("the tables of an EmbeddingGroup must belong to one cluster")
+    return [torch.from_numpy(rows) for rows in cluster.pull_many([(r.table, r.ids) for r in requests])]
+
+
+def run(
+    requests: Sequence[Request],
+    training: Sequence[bool],
+    group: Any = None,
+    rows: Sequence[torch.Tensor] | None = None,
+) -> list[Any]:
+    """Returns each request's output, pulling the rows unless they are given."""
+    workers = [_worker_of(request, group) for request in requests]
+    values = list(pull(requests) if rows is None else rows)
+    if torch.is_grad_enabled():
+        # With an Optimizer, eval() does not stop gradients, as in PyTorch.
+        trained = [
+            at
+            for at, request in enumerate(requests)
+            if (training[at] or request.member._optimizer is not None) and request.handle.requires_grad
+        ]
+        if trained:
+            routes = [(requests[at], workers[at], group) for at in trained]
+            handles = [requests[at].handle for at in trained]
+            for at, tracked in zip(trained, _Track.apply(routes, [values[at] for at in trained], *handles)):
+                values[at] = tracked
+    return [request.finish(value) for request, value in zip(requests, values)]
+
+
+def _worker_of(request: Request, group: Any) -> Any:
+    worker = getattr(group, "worker", None) or request.member._current_worker()
+    if worker is not None:
+        if request.lr is not None and request.member._optimizer is None:
+            raise ValueError("lr= is not for a worker's pushes, which are summed: give the table a schedule")
+        if worker.job.cluster is not request.table.cluster:
+            raise ValueError("the worker's job must be of the cluster that the tables are in")
+    return worker
+
+
+class _Track(torch.autograd.Function):
+    """The identity on pulled rows, as a function of their handles."""
+
+    @staticmethod
+    def forward(ctx: Any, routes: list, rows: list, *handles: Handle) -> tuple:
+        ctx.routes = routes
+        ctx.set_materialize_grads(False)
+        return tuple(values.detach() for values in rows)
+
+    @staticmethod
+    @once_differentiable
+    def backward(ctx: Any, *grads: torch.Tensor | None) -> tuple:
+        after_backward(
+            _deliver, [(*route, grad.detach()) for route, grad in zip(ctx.routes, grads) if grad is not None]
+        )
+        # DDP waits for a gradient of every parameter.
+        return (None, None, *(request.handle.like for request, _, _ in ctx.routes))
+
+
+@eager
+def _deliver(gradients: list) -> None:
+    pushes: dict[tuple, Accumulation] = {}
+    optimizers = set()
+    for request, worker, group, grad in gradients:
+        member, cluster = request.member, request.table.cluster
+        ids, rows = request.ids, grad.contiguous().numpy()
+        if request.padding is not None:
+            ids, rows = np.delete(ids, request.padding), np.delete(rows, request.padding, 0)
+        if member._optimizer is not None:
+            optimizers.add(member._optimizer)
+        if ids is not None and not len(ids):
+            continue
+        if member._optimizer is not None:
+            member._optimizer._accumulate(request, ids, rows.copy())
+        else:
+            if loss_scaling.is_set():
+                cluster._catalog.warn_once(
+                    "backward() pushes gradients before GradScaler can unscale them: "
+                    "create an evershard.torch.Optimizer and pass it to scaler.step()"
+                )
+            sums = member._current_accumulation(group) or pushes.setdefault(
+                (cluster, worker), Accumulation(member)
+            )
+            sums.add(cluster, worker, [(request.table, ids, rows, request.lr)])
+            sums._members.add(member)
+    loss_scaling.clear()
+    # All ranks must run their collectives in the same order.
+    for optimizer in sorted(optimizers, key=lambda optimizer: optimizer._weights[0].table.name):
+        optimizer._after_backward()
+    for sums in pushes.values():
+        sums._send()

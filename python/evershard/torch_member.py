@@ -1,0 +1,38 @@
+"""The training context of an embedding module or `DenseParameters`: its own, or that of its groups."""
+
+from __future__ import annotations
+
+import weakref
+from typing import Any
+
+from evershard.torch_accumulate import Accumulating, Accumulation
+
+#: Attributes that belong to one process and are not copied or pickled.
+NO_CONTEXT = {"worker": None, "accumulation": None, "_optimizer": None, "_groups": ()}
+
+
+class Member(Accumulating):
+    """Has weights on the cluster, and may belong to any number of `EmbeddingGroup` objects."""
+
+    worker: Any = None
+    _optimizer: Any = None
+    _groups: Any = ()
+
+    def _join(self, group: Any) -> None:
+        if group not in self._groups:
+            self._groups = weakref.WeakSet([*self._groups, group])
+
+    def _current_worker(self) -> Any:
+        if self.worker is not None:
+            return self.worker
+        workers = [g.worker for g in self._groups if g.worker is not None and not g.worker._has_left]
+        if len({(worker.job.name, worker.rank) for worker in workers}) > 1:
+            raise ValueError("this module is in groups with different workers: call it through one group")
+        return max(workers, key=lambda worker: worker.epoch, default=None)
+
+    def _current_accumulation(self, group: Any) -> Accumulation | None:
+        owners = (self, *self._groups) if group is None else (group, self, *self._groups)
+        return next((owner.accumulation for owner in owners if owner.accumulation is not None), None)
+
+    def _after_push(self, worker: Any) -> None:
+        """Called when the member's gradients have been sent."""

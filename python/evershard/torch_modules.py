@@ -1,0 +1,309 @@
+"""`Embedding`, `EmbeddingBag` and `EmbeddingGroup`: from a module's arguments to requests for rows."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+import numpy as np
+import torch
+from torch import nn
+from torch.nn import functional
+
+from evershard.torch_accumulate import Accumulating
+from evershard.torch_dense import DenseParameters
+from evershard.torch_exchange import Request, eager, pull, run
+from evershard.torch_lookahead import lookup
+from evershard.torch_member import NO_CONTEXT
+from evershard.torch_prefetch import Prefetched
+from evershard.torch_rows import Rows, ids_of
+
+
+class _InvalidOffsets(ValueError, RuntimeError):
+    """PyTorch raises either of the two, depending on the mistake."""
+
+
+def arguments_of(value: Any, is_bag: bool) -> tuple:
+    """A group's input as a member's arguments. A ``DataLoader`` turns a tuple into a list of tensors."""
+    if isinstance(value, list) and value and isinstance(value[0], torch.Tensor) and value[0].dim():
+        has_weights = len(value) == 3 and (value[2] is None or torch.as_tensor(value[2]).is_floating_point())
+        if (len(value) == 1 and (not is_bag or value[0].dim() == 2)) or (
+            is_bag and (len(value) == 2 or has_weights)
+        ):
+            return tuple(value)
+    return value if isinstance(value, tuple) else (value,)
+
+
+class Embedding(Rows):
+    """``torch.nn.Embedding`` over a table of the cluster: ids of any shape ``S`` to ``float32[*S, dim]``.
+
+    Args:
+        num_embeddings: ids must be below this (``IndexError``); None: any 64-bit id is valid.
+        embedding_dim: must be the table's dim when given; needed when the table is created here.
+        padding_idx: this id reads as zeros and gets no gradient; the servers never see it.
+        table: an :class:`evershard.Table`, or the name of one in ``cluster``.
+        cluster: an :class:`evershard.Cluster`, for a table given by name.
+        optimizer, initializer: create the table (idempotent), as :meth:`evershard.Cluster.create_table`.
+        lr: learning rate of every push, in place of the table's; may be changed between steps.
+        gradient_encoding: how gradients travel, as for :meth:`evershard.Table.with_encoding`; the table handle's by default.
+        max_norm, norm_type, scale_grad_by_freq: as in PyTorch.
+        sparse: has no effect, because only the rows that were used are ever updated.
+        device, dtype: of the output; ``to()`` changes them. The servers store float32.
+    """
+
+    def __init__(
+        self,
+        num_embeddings: int | None = None,
+        embedding_dim: int | None = None,
+        padding_idx: int | None = None,
+        *,
+        table: Any,
+        cluster: Any = None,
+        optimizer: Any = None,
+        initializer: Any = None,
+        lr: float | None = None,
+        gradient_encoding: str | None = None,
+        max_norm: float | None = None,
+        norm_type: float = 2.0,
+        scale_grad_by_freq: bool = False,
+        sparse: bool = False,
+        device: Any = None,
+        dtype: torch.dtype | None = None,
+    ):
+        super().__init__(
+            num_embeddings,
+            embedding_dim,
+            padding_idx,
+            table,
+            cluster,
+            optimizer,
+            initializer,
+            lr,
+            gradient_encoding,
+            device,
+            dtype,
+            max_norm=max_norm,
+            norm_type=norm_type,
+            scale_grad_by_freq=scale_grad_by_freq,
+            sparse=sparse,
+        )
+
+    def _plan(self, input: Any) -> tuple[np.ndarray, Any]:
+        """The flat ids, and the function for `_request`."""
+        ids, shape = ids_of(input)
+        if (
+            self._is_converted
+            and isinstance(input, torch.Tensor)
+            and input.dtype not in (torch.int32, torch.int64)
+        ):
+            raise TypeError(f"ids must be int32 or int64, not {input.dtype}")
+
+        def compute(indices: torch.Tensor, weight: torch.Tensor, padding: int | None) -> torch.Tensor:
+            return functional.embedding(
+                indices.view(shape), weight, padding, scale_grad_by_freq=self.scale_grad_by_freq
+            )
+
+        return ids, compute
+
+    def forward(self, input: Any) -> torch.Tensor:
+        """Rows of ``input`` (integer tensor or array of any shape): ``[*input.shape, dim]``."""
+        return _forward(self, input)
+
+
+class EmbeddingBag(Rows):
+    """``torch.nn.EmbeddingBag`` over a table of the cluster: bags of ids to the sum, mean or maximum of their rows.
+
+    ``mode`` is ``"sum"``, ``"mean"`` or ``"max"``; an empty bag gives zeros. The other arguments are as for :class:`Embedding`;
+    ids equal to ``padding_idx`` do not count in the mean.
+    """
+
+    def __init__(
+        self,
+        num_embeddings: int | None = None,
+        embedding_dim: int | None = None,
+        mode: str = "mean",
+        padding_idx: int | None = None,
+        *,
+        table: Any,
+        cluster: Any = None,
+        optimizer: Any = None,
+        initializer: Any = None,
+        lr: float | None = None,
+        gradient_encoding: str | None = None,
+        include_last_offset: bool = False,
+        max_norm: float | None = None,
+        norm_type: float = 2.0,
+        scale_grad_by_freq: bool = False,
+        sparse: bool = False,
+        device: Any = None,
+        dtype: torch.dtype | None = None,
+    ):
+        if mode not in ("sum", "mean", "max"):
+            raise ValueError(f"mode must be 'sum', 'mean' or 'max', not {mode!r}")
+        super().__init__(
+            num_embeddings,
+            embedding_dim,
+            padding_idx,
+            table,
+            cluster,
+            optimizer,
+            initializer,
+            lr,
+            gradient_encoding,
+            device,
+            dtype,
+            max_norm=max_norm,
+            norm_type=norm_type,
+            scale_grad_by_freq=scale_grad_by_freq,
+            sparse=sparse,
+        )
+        self.mode = mode
+        self.include_last_offset = include_last_offset
+
+    def _plan(
+        self, input: Any, offsets: Any = None, per_sample_weights: torch.Tensor | None = None
+    ) -> tuple[np.ndarray, Any]:
+        """The flat ids, and the function for `_request`."""
+        if isinstance(input, (list, tuple)) and len(arguments_of(list(input), True)) > 1:
+            raise TypeError(
+                "pass ids and offsets as separate arguments, or join equal bags with torch.stack()"
+            )
+        ids, shape = ids_of(input)
+        if len(shape) == 2 and offsets is None:
+            starts = np.arange(shape[0], dtype=np.int64) * shape[1]
+            last_included = False
+        elif len(shape) == 1 and offsets is not None:
+            starts, offsets_shape = ids_of(offsets)
+            if len(offsets_shape) != 1 or (
+                len(starts) and (starts[0] or starts[-1] > len(ids) or (starts[1:] < starts[:-1]).any())
+            ):
+                raise _InvalidOffsets(
+                    f"offsets must be one-dimensional and ascend from 0 to at most {len(ids)}"
+                )
+            last_included = self.include_last_offset
+        else:
+            raise ValueError("give ids of shape [bags, n], or flat ids of shape [n] with offsets")
+        if per_sample_weights is not None and tuple(per_sample_weights.shape) != shape:
+            raise ValueError(
+                f"per_sample_weights must have the ids' shape {shape}, not {tuple(per_sample_weights.shape)}"
+            )
+        starts_tensor = torch.from_numpy(np.array(starts))
+        weights = None if per_sample_weights is None else per_sample_weights.reshape(-1)
+
+        def compute(indices: torch.Tensor, weight: torch.Tensor, padding: int | None) -> torch.Tensor:
+            return functional.embedding_bag(
+                indices,
+                weight,
+                starts_tensor.to(weight.device),
+                scale_grad_by_freq=self.scale_grad_by_freq,
+                mode=self.mode,
+                per_sample_weights=weights,
+                include_last_offset=last_included,
+                padding_idx=padding,
+            )
+
+        return ids, compute
+
+    def forward(
+        self, input: Any, offsets: Any = None, per_sample_weights: torch.Tensor | None = None
+    ) -> torch.Tensor:
+        """Bags to ``float32[bags, dim]``.
+
+        Args:
+            input: ids of shape ``[bags, n]``, or flat ids ``[n]`` with ``offsets``.
+            offsets: ``[bags]``, where each bag begins in the flat ids.
+            per_sample_weights: a factor for each id (mode ``"sum"`` only); gradients flow to it.
+        """
+        return _forward(self, input, offsets, per_sample_weights)
+
+
+@eager
+def _forward(module: Any, *arguments: Any) -> torch.Tensor:
+    ids, compute = module._plan(*arguments)
+    found, rows = lookup(module, ids)
+    return run([module._request(found, compute)], [module.training], rows=None if rows is None else [rows])[0]
+
+
+class EmbeddingGroup(Accumulating, nn.Module):
+    """Several embeddings pulled at the same time, and their gradients pushed together: tables share messages.
+
+    A member that is called directly also uses the group's worker and its ``accumulate()`` block.
+
+    Args:
+        embeddings: name -> :class:`Embedding` or :class:`EmbeddingBag`, all of one cluster.
+        dense: a :class:`DenseParameters` that is pulled and pushed along with them.
+
+    Example::
+
+        group = EmbeddingGroup({"user": Embedding(table=users), "genre": EmbeddingBag(table=genres)})
+        out = group({"user": user_ids, "genre": (genre_ids, offsets)})
+        loss_of(out["user"], out["genre"]).backward()      # one push for both tables
+    """
+
+    def __init__(
+        self, embeddings: Mapping[str, Embedding | EmbeddingBag], dense: DenseParameters | None = None
+    ):
+        super().__init__()
+        self.embeddings = nn.ModuleDict(dict(embeddings))
+        self.dense = dense
+        #: As for :class:`Embedding`; counts for all that is in the group, which needs none of its own.
+        self.worker: Any = None
+        #: Distinct rows that the last forward pass pulled, over all tables.
+        self.last_rows = 0
+
+    def _members(self) -> list[Any]:
+        """Returns the members, and links those that were added since the last call."""
+        members: list[Any] = [part for part in (*self.embeddings.values(), self.dense) if part is not None]
+        for member in members:
+            member._join(self)
+        return members
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        super().__setattr__(name, value)
+        if name in ("dense", "worker", "accumulation"):
+            self._members()
+
+    def __getstate__(self) -> dict[str, Any]:
+        return {**vars(self), **NO_CONTEXT, "_compiled_call_impl": None}
+
+    @eager
+    def forward(self, inputs: Mapping[str, Any] | Prefetched) -> dict[str, torch.Tensor]:
+        """Outputs by name, for the inputs by name: ids, or a tuple of the embedding's arguments. Or for what a
+        :class:`Prefetch` gave, whose rows are here already."""
+        rows = None
+        if isinstance(inputs, Prefetched):
+            rows, requests = inputs.rows_for(self), inputs.requests
+            inputs = inputs.inputs
+        else:
+            requests = self._plan(inputs)
+        trains = [self.training and self.embeddings[name].training for name in inputs]
+        if self.dense is not None:
+            trains.extend([self.training] * (len(requests) - len(trains)))
+        self.last_rows = sum(len(request.ids) for request in requests if request.ids is not None)
+        if not requests:
+            return {}
+        return dict(zip(inputs, run(requests, trains, self, rows)))
+
+    def _plan(self, inputs: Mapping[str, Any]) -> list[Request]:
+        """What a forward pass pulls, in the order of `inputs`; the dense parameters last."""
+        for part in self._members():
+            if part.worker is not None and part.worker is not self.worker:
+                # Its gradients would be pushed past the worker's steps.
+                raise ValueError(
+                    "a part of this group has a worker, and the group has not, or another: set that of the group"
+                )
+        unknown = [name for name in inputs if name not in self.embeddings]
+        if unknown:
+            raise KeyError(f"no such embedding in the group: {', '.join(unknown)}")
+        requests = []
+        for name, value in inputs.items():
+            module: Any = self.embeddings[name]
+            ids, compute = module._plan(*arguments_of(value, isinstance(module, EmbeddingBag)))
+            requests.append(module._request(module._distinct(ids), compute))
+        if self.dense is not None:
+            requests.extend(self.dense._plans())
+        return requests
+
+    def _pull(self, requests: list[Request]) -> list[torch.Tensor]:
+        """The rows that a forward pass with these requests needs."""
+        return pull(requests)

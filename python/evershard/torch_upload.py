@@ -1,0 +1,51 @@
+"""Copies PyTorch weights to and from the cluster. Initial values never replace trained ones."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import partial
+from typing import Any
+
+import numpy as np
+import torch
+
+from evershard.initialize_once import initialize_once
+
+CHUNK_VALUES = 1 << 22
+
+
+def chunks(rows: int, dim: int) -> list[slice]:
+    """Splits a table's rows into ranges of bounded size."""
+    step = max(CHUNK_VALUES // dim, 1)
+    return [slice(start, min(start + step, rows)) for start in range(0, rows, step)]
+
+
+def has_row(table: Any, row: int) -> bool:
+    """Whether the row was ever written."""
+    return bool(table.pull([row], return_exists=True)[1][0])
+
+
+def upload_rows(table: Any, weight: torch.Tensor, first: int = 0) -> None:
+    """Writes the rows that the table lacks, as ids `first` and up. Safe to call from every process."""
+
+    def write(chunk: slice) -> None:
+        ids = np.r_[chunk] + first
+        missing = ~table.pull(ids, return_exists=True)[1]
+        table.assign(ids[missing], weight[chunk].detach().cpu().float().numpy()[missing])
+
+    # The last row is written last and alone, so its existence proves that the upload is complete.
+    last = len(weight) - 1
+    writes = [partial(write, chunk) for chunk in (*chunks(last, table.dim), slice(last, last + 1))]
+    initialize_once(table, partial(has_row, table, first + last), writes)
+
+
+def are_initialized(tensors: Sequence[Any], values: Sequence[torch.Tensor]) -> bool:
+    """False if all tensors are still zero although their initial values are not."""
+    return any(tensor.pull().any() for tensor in tensors) or not any(v.is_meta or v.any() for v in values)
+
+
+def upload_tensors(tensors: Sequence[Any], values: Sequence[torch.Tensor], overwrite: bool) -> None:
+    """Writes the initial values of dense tensors. Without `overwrite`, safe to call from every process."""
+    writes = [partial(tensor.assign, value) for tensor, value in zip(tensors, values)]
+    if writes:
+        initialize_once(tensors[0], lambda: not overwrite and are_initialized(tensors, values), writes)

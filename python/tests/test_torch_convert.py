@@ -1,0 +1,209 @@
+"""convert() and materialize() against the original model."""
+
+import copy
+import io
+import pickle
+from functools import partial
+
+import numpy as np
+import pytest
+import torch
+from torch import nn
+from torch_models import ADAGRAD, DIM, ROWS, Net, assert_same, batch, on_ranks, pair, train
+
+import evershard as es
+import evershard.torch as est
+from evershard import initialize_once, torch_upload
+
+pytestmark = pytest.mark.filterwarnings("ignore:.*is shared with another model")
+
+
+@pytest.mark.parametrize(
+    ("kind", "options"),
+    [
+        ("Embedding", {"padding_idx": 3}),
+        ("Embedding", {"sparse": True}),
+        ("Embedding", {"max_norm": 1.5, "norm_type": 1.0}),
+        ("Embedding", {"scale_grad_by_freq": True}),
+        ("EmbeddingBag", {"mode": "max", "padding_idx": -2}),
+        ("EmbeddingBag", {"mode": "sum", "max_norm": 1.0}),
+    ],
+)
+def test_options_match(small, name, kind, options):
+    weight = torch.randn(ROWS, DIM, generator=torch.Generator().manual_seed(0))
+    ours, plain = pair(
+        small, name, lambda: getattr(nn, kind).from_pretrained(weight.clone(), False, **options)
+    )
+    built = getattr(est, kind).from_pretrained(
+        weight, False, table=f"{name}b", cluster=small, optimizer=ADAGRAD, **options
+    )
+    assert isinstance(est.convert(ours, small, ADAGRAD, name=name), type(plain))
+    for module in (ours, built):
+        train(module, copy.deepcopy(plain), lambda model, step: model(batch(step)).sin().sum())
+
+
+def test_frozen_weights_stay(small, name):
+    ours, plain = pair(small, name)
+    for model in (ours, plain):
+        model.user.weight.requires_grad = False
+        model.eval()
+    train(ours, plain, lambda model, step: model(batch(step)))
+    pretrained = partial(est.Embedding.from_pretrained, table=name, cluster=small)
+    assert not pretrained(torch.ones(2, 2))([1]).requires_grad
+    with pytest.warns(UserWarning, match="keeps its existing rows"):
+        assert pretrained(torch.zeros(2, 2))([1]).tolist() == [[1, 1]]
+
+
+def test_dtype_follows_to(small, name):
+    ours, plain = pair(small, name)
+    train(ours.double(), plain.double(), lambda model, step: model(batch(step)))
+    assert (
+        est.Embedding(table=ours.user.table, device="cpu", dtype=torch.bfloat16)([1]).dtype == torch.bfloat16
+    )
+
+
+def test_a_step_is_one_pull_and_one_push(small, name, calls):
+    ours, _ = pair(small, name)
+    ours(batch(0))
+    calls.clear()
+    ours(ids=batch(1)).backward()
+    assert calls == ["pull_many", "push_many"]
+
+
+def test_wrong_predictions_and_failed_calls_leave_no_stale_rows(small, name):
+    class Shifting(Net):
+        def forward(self, ids, shift=0, first=lambda: None):
+            first()
+            return super().forward((ids + shift) % ROWS)
+
+    ours, plain = pair(small, name, Shifting)
+    train(ours, plain, lambda model, step: model(batch(step) + 100 * (step == 4), step % 2 * (step < 3)), 6)
+    with pytest.raises(ZeroDivisionError):
+        ours(batch(0), 0, lambda: 1 / 0)
+    with es.connect(small.endpoints) as other:
+        other.table(ours.user.table.name).clear()
+    assert not ours.user(batch(0)[:, 0]).any()
+    ours(batch(0))
+    assert ours(batch(0), 0, ours.item.table.clear) == ours(batch(0))
+
+
+def test_all_ranks_convert_and_a_restart_keeps_trained_rows(small, name, monkeypatch):
+    monkeypatch.setattr(torch_upload, "CHUNK_VALUES", 2 * DIM)
+
+    def start(rank):
+        with es.connect(small.endpoints) as cluster:
+            model = nn.Embedding.from_pretrained(torch.full((ROWS, DIM), 100.0 * rank), freeze=False)
+            est.convert(model, cluster, es.SGD(lr=1.0), name=name)(torch.arange(ROWS)).sum().backward()
+
+    on_ranks(4, start)
+    start(9)
+    assert np.unique(small.table(name).pull(np.arange(ROWS))).tolist() in ([-5], [95], [195], [295])
+    assert not [job for job in small.jobs() if job["name"].startswith("evershard.")]
+    grown = est.convert(nn.Embedding(ROWS + 1, DIM), small, es.SGD(lr=1.0), name=name)
+    assert grown([0])[0, 0] % 100 == 95 and grown([ROWS]).any()
+    with pytest.raises(es.Conflict):
+        est.convert(nn.Embedding(ROWS, DIM), small, ADAGRAD, name=name)
+
+
+def test_an_interrupted_initialization_is_repeated(small, name, monkeypatch):
+    table, written = small.create_table(name, 1), []
+    with monkeypatch.context() as patch, pytest.raises(ZeroDivisionError):
+        patch.setattr(initialize_once, "LEASE_SECONDS", 2.0)
+        initialize_once.initialize_once(table, lambda: False, [lambda: 1 / 0])
+    for _ in range(2):
+        initialize_once.initialize_once(table, lambda: True, [lambda: written.append(1)])
+    assert written == [1]
+
+
+def test_the_meta_device_gets_pytorchs_distribution(small, name):
+    def make(device):
+        return nn.ModuleList(nn.Embedding(2000, 8, padding_idx=0, device=device) for _ in range(2))
+
+    model = est.convert(make("meta"), small, ADAGRAD, name=name).to_empty(device="cpu")
+    first, second = (module.weight for module in est.materialize(model))
+    assert abs(first.mean()) < 0.05 and abs(first.std() - 1) < 0.05 and abs((first * second).mean()) < 0.05
+    assert not first[0].any() and model[0].table.size() == 1
+    with pytest.raises(es.Conflict, match="meta device"):
+        est.convert(make("cpu"), small, ADAGRAD, name=name)
+    _, plain = pair(small, name)
+    for optimizer in (None, ADAGRAD):
+        assert_same(est.convert(Net("meta"), small, optimizer, name=name).user, plain.user)
+
+
+def test_what_cannot_move_stays_local(small, name):
+    class Scaled(nn.Embedding):
+        def forward(self, ids):
+            return 2 * super().forward(ids)
+
+    model = nn.Sequential(nn.Embedding(3, 2), nn.Linear(2, 3), Scaled(3, 2), nn.Embedding(3, 2))
+    model[1].weight = model[0].weight
+    with pytest.warns(UserWarning, match="stays local") as caught:
+        est.convert(model, small, ADAGRAD, name=name, exclude=["3"])
+    assert len(caught) == 2 and not any(isinstance(module, est.Embedding) for module in model)
+
+
+def test_what_cannot_work_names_the_alternative(small, name):
+    ours, _ = pair(small, name)
+    tools = [torch.jit.script, torch.fx.symbolic_trace, lambda model: torch.jit.trace(model, batch(0))]
+    if hasattr(torch, "export"):
+        tools.append(lambda model: torch.export.export(model, (batch(0),)))
+    for tool in tools:
+        with pytest.raises(RuntimeError, match="materialize"):
+            tool(ours)
+        tool(est.materialize(ours))
+    for use in (nn.init.zeros_, torch.sum, lambda weight: weight.data, lambda weight: weight[0]):
+        with pytest.raises((AttributeError, RuntimeError), match="exclude="):
+            use(ours.user.weight)
+    with pytest.raises(RuntimeError, match="Optimizer"):
+        torch.autograd.grad(ours(batch(0)), list(ours.parameters()))
+    with pytest.warns(UserWarning, match="weight_decay"):
+        sum(parameter.square().sum() for parameter in ours.parameters())
+
+
+@pytest.mark.skipif(not hasattr(torch, "compile"), reason="needs PyTorch 2")
+def test_compile_matches(small, name):
+    ours, plain = pair(small, name)
+    compiled = {ours: torch.compile(ours, backend="aot_eager"), plain: plain}
+    train(ours, plain, lambda model, step: compiled[model](batch(step)))
+
+
+def test_saving_and_loading(small, name):
+    ours, plain = pair(small, name)
+    best, state = est.materialize(ours), copy.deepcopy(ours.state_dict())
+    assert b"evershard" not in pickle.dumps(best) and best.item.weight is best.history.weight
+    assert all(type(value) is torch.Tensor for value in state.values())
+    ours(batch(0)).backward()
+    with pytest.warns(UserWarning, match="restored no rows"):
+        ours.load_state_dict(state)
+    ours.load_state_dict(best.state_dict())
+    assert_same(ours, plain)
+    with small.job(name, 1).worker(0) as worker:
+        est.Optimizer(ours, worker)
+        file = io.BytesIO()
+        with pytest.warns(UserWarning, match="materialize"):
+            torch.save(ours, file)
+        with pytest.warns(UserWarning, match="materialize"):
+            clone = copy.deepcopy(ours)
+    for model in (clone, torch.load(io.BytesIO(file.getvalue()), weights_only=False)):
+        torch.testing.assert_close(model(batch(1)), plain(batch(1)))
+
+
+def test_safetensors_takes_the_state(small, name):
+    safetensors = pytest.importorskip("safetensors.torch")
+    ours, _ = pair(small, name)
+    with pytest.warns(UserWarning, match="restored no rows"):
+        ours.load_state_dict(safetensors.load(safetensors.save(ours.state_dict())))
+
+
+def test_a_state_fits_after_restoring_tables(binary, tmp_path):
+    with es.local(1, 1) as cluster:
+        ours, plain = pair(cluster, "model")
+        dense = est.DenseParameters(ours, cluster, "dense", optimizer=ADAGRAD)
+        state = ours.state_dict()
+        cluster.checkpoint(tmp_path.as_uri(), "best")
+        dense.pull()
+        ours(batch(0)).backward()
+        cluster.restore(tmp_path.as_uri(), "best", tables=cluster.tables())
+        with pytest.warns(UserWarning, match="restored no rows"):
+            ours.load_state_dict(state)
+        assert_same(ours, plain)

@@ -1,0 +1,103 @@
+"""DenseParameters: buffers, initial values, devices and saving."""
+
+import copy
+import pickle
+
+import pytest
+import torch
+from torch import nn
+from torch_models import ADAGRAD, adagrad, assert_same, batch, on_ranks
+
+import evershard.torch as est
+
+
+def make(seed=0):
+    torch.manual_seed(seed)
+    return nn.Sequential(nn.BatchNorm1d(3), nn.Linear(3, 1))
+
+
+def backward(model, seed):
+    model(batch(seed) / 10).square().mean().backward()
+
+
+@pytest.mark.parametrize("with_optimizer", [False, True])
+def test_a_reader_gets_the_trained_weights_and_buffers(small, name, with_optimizer):
+    ours, plain, reader = make(), make(), make(1)
+    dense, optimizer = est.DenseParameters(ours, small, name, optimizer=ADAGRAD), adagrad(plain)
+    optimizers = [optimizer, est.Optimizer(ours)] if with_optimizer else [optimizer]
+    for step in range(5):
+        with dense.accumulate():
+            for seed in (step, step + 10):
+                dense.pull()
+                backward(ours, seed)
+                backward(plain, seed)
+        for each in optimizers:
+            each.step()
+            each.zero_grad()
+    est.DenseParameters(reader, small, name, optimizer=ADAGRAD).pull()
+    for state in (reader.state_dict(), ours.state_dict(), dense.state_dict()):
+        torch.testing.assert_close(dict(state), dict(plain.state_dict()))
+
+
+@pytest.mark.parametrize("aggregate", ["sum", "mean"])
+def test_a_repeated_step_changes_buffers_once(small, name, aggregate):
+    job, models, plain = small.job(name, 2, aggregate=aggregate), [make(), make()], [make(), make()]
+
+    def run(rank):
+        dense = est.DenseParameters(models[rank], small, name, optimizer=ADAGRAD)
+        for _ in range(2):
+            dense.worker = job.worker(rank)
+            dense.pull()
+            backward(models[rank], rank)
+        dense.worker.tick()
+        dense.worker.leave()
+        backward(plain[rank], rank)
+        return dense.state_dict()
+
+    state = on_ranks(2, run)[0]
+    assert state["0.num_batches_tracked"] == 1
+    torch.testing.assert_close(
+        state["0.running_var"], (plain[0][0].running_var + plain[1][0].running_var) / 2
+    )
+
+
+def test_prefetched_buffers_do_not_undo_later_updates(small, name):
+    ours, plain = make(), make()
+    group = est.EmbeddingGroup({}, est.DenseParameters(ours, small, name, optimizer=ADAGRAD))
+    for seed, pulled in enumerate(list(est.Prefetch(group, [{}] * 4))):
+        group(pulled)
+        backward(ours, seed)
+        backward(plain, seed)
+    torch.testing.assert_close(group.dense.state_dict()["0.running_mean"], plain[0].running_mean)
+
+
+def test_weights_follow_to(small, name):
+    layer = nn.Linear(2, 2)
+    dense = est.DenseParameters(layer, small, name, optimizer=ADAGRAD)
+    layer.to("meta", torch.float64)
+    dense.pull()
+    assert layer.weight.is_meta and layer.weight.dtype == torch.float64
+
+
+def test_saving_and_loading(small, name):
+    ours = make()
+    dense = est.DenseParameters(ours, small, name, optimizer=ADAGRAD)
+    dense.pull()
+    state = copy.deepcopy(ours.state_dict())
+    backward(ours, 0)
+    with pytest.warns(UserWarning, match="DenseParameters.load_state_dict"):
+        ours.load_state_dict(state)
+    dense.load_state_dict(state)
+    with pytest.warns(UserWarning, match="materialize"):
+        clones = [copy.deepcopy(ours), pickle.loads(pickle.dumps(ours))]
+    for model in (ours, *clones):
+        assert_same(model, make())
+    assert b"evershard" not in pickle.dumps(est.materialize(ours))
+
+
+def test_a_model_stored_without_buffers_opens(small, name):
+    for key, value in make().named_parameters():
+        small.create_tensor(f"{name}.{key}", value.shape, optimizer=ADAGRAD).assign(value)
+    with pytest.warns(UserWarning, match="stay local"):
+        est.DenseParameters(make(1), small, name).pull()
+    assert_same(est.DenseParameters(make(1), small, name, optimizer=ADAGRAD).module, make())

@@ -1,0 +1,90 @@
+"""A small model and training loop that the PyTorch tests run with and without the cluster."""
+
+import copy
+import os
+import subprocess
+import sys
+from concurrent.futures import ThreadPoolExecutor
+
+import torch
+from torch import nn
+
+import evershard as es
+import evershard.torch as est
+from evershard.local import free_ports
+
+ROWS, DIM = 20, 4
+# A positive accumulator keeps Adagrad from amplifying rounding errors in gradients near zero.
+ADAGRAD = es.Adagrad(lr=0.1, initial_accumulator=0.1)
+
+
+def adagrad(model):
+    return torch.optim.Adagrad(model.parameters(), lr=0.1, initial_accumulator_value=0.1)
+
+
+class Net(nn.Module):
+    """Three lookups in two tables, one of them tied."""
+
+    def __init__(self, device=None):
+        super().__init__()
+        self.user = nn.Embedding(ROWS, DIM, padding_idx=0, device=device)
+        self.item = nn.Embedding(ROWS, DIM, device=device)
+        self.history = nn.EmbeddingBag(ROWS, DIM, device=device)
+        self.history.weight = self.item.weight
+        self.head = nn.Linear(DIM, 1, device=device)
+
+    def forward(self, ids):
+        rows = self.user(ids[:, 0]) * self.item(ids[:, 1]) + self.history(ids)
+        return (self.head(rows) - ids[:, :1] % 2).square().mean()
+
+
+def batch(seed):
+    return torch.randint(ROWS, (8, 3), generator=torch.Generator().manual_seed(seed))
+
+
+def pair(cluster, name, make=Net, optimizer=ADAGRAD):
+    """A converted model and its plain twin."""
+    torch.manual_seed(0)
+    plain = make()
+    return est.convert(copy.deepcopy(plain), cluster, optimizer, name=name), plain
+
+
+def assert_same(ours, plain):
+    torch.testing.assert_close(est.materialize(ours).state_dict(), plain.state_dict(), rtol=0, atol=1e-5)
+
+
+def train(ours, plain, loss_of, steps=3):
+    """Trains both models with `loss_of(model, step)`, and compares each loss and the final weights."""
+    runs = [(ours, est.Optimizer(ours, local=adagrad(ours))), (plain, adagrad(plain))]
+    for step in range(steps):
+        losses = []
+        for model, optimizer in runs:
+            losses.append(loss_of(model, step))
+            losses[-1].backward()
+            optimizer.step()
+            optimizer.zero_grad()
+        torch.testing.assert_close(*losses, rtol=1e-5, atol=1e-5)
+    assert_same(ours, plain)
+
+
+def on_ranks(count, function):
+    with ThreadPoolExecutor(count) as pool:
+        return list(pool.map(function, range(count), timeout=120))
+
+
+def torchrun(logs, restarts, *arguments):
+    """Runs two ranks on loopback and returns their output."""
+    command = [
+        sys.executable,
+        "-m",
+        "torch.distributed.run",
+        "--nproc_per_node=2",
+        f"--max_restarts={restarts}",
+    ]
+    command += ["--master_addr=127.0.0.1", f"--master_port={free_ports(1)}", "--monitor_interval=0.2"]
+    # PyTorch 1.13 on Python 3.11 cannot parse its own defaults for these options.
+    command += ["--redirects=1", "--tee=1", f"--log_dir={logs}", *map(str, arguments)]
+    environment = {**os.environ, "OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo"}
+    done = subprocess.run(command, capture_output=True, text=True, timeout=300, check=False, env=environment)
+    assert done.returncode == 0, done.stdout + done.stderr
+    return done.stdout
