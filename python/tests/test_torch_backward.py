@@ -77,6 +77,9 @@ def test_freezing_reaches_tables_and_dense_parameters(cluster, sgd, name):
         model.requires_grad_(trains)
         dense.pull()
         assert model[0](IDS).requires_grad == model[1].weight.requires_grad == trains
+    group = est.EmbeddingGroup({"frozen": model[0].requires_grad_(False)}, dense)
+    model[1](group({"frozen": IDS})["frozen"]).sum().backward()
+    assert sgd.size() == 0
 
 
 @pytest.mark.parametrize("rest", [(), (None,), (torch.arange(4.0),)])

@@ -82,8 +82,7 @@ def test_wrong_predictions_and_failed_calls_leave_no_stale_rows(small, name):
         ours(batch(0), 0, lambda: 1 / 0)
     with es.connect(small.endpoints) as other:
         other.table(ours.user.table.name).clear()
-    assert not ours.user(batch(0)[:, 0]).any()
-    ours(batch(0))
+    torch.testing.assert_close(ours(batch(0)), est.materialize(ours)(batch(0)))
     assert ours(batch(0), 0, ours.item.table.clear) == ours(batch(0))
 
 
