@@ -78,12 +78,13 @@ def test_wrong_predictions_and_failed_calls_leave_no_stale_rows(small, name):
 
     ours, plain = pair(small, name, Shifting)
     train(ours, plain, lambda model, step: model(batch(step) + 100 * (step == 4), step % 2 * (step < 3)), 6)
+    ours(batch(9))
     with pytest.raises(ZeroDivisionError):
-        ours(batch(0), 0, lambda: 1 / 0)
+        ours(batch(9), 0, lambda: 1 / 0)
     with es.connect(small.endpoints) as other:
         other.table(ours.user.table.name).clear()
-    torch.testing.assert_close(ours(batch(0)), est.materialize(ours)(batch(0)))
-    assert ours(batch(0), 0, ours.item.table.clear) == ours(batch(0))
+    torch.testing.assert_close(ours(batch(9)), est.materialize(ours)(batch(9)))
+    assert ours(batch(9), 0, ours.item.table.clear) == ours(batch(9))
 
 
 def test_all_ranks_convert_and_a_restart_keeps_trained_rows(small, name, monkeypatch):
