@@ -161,7 +161,7 @@ proptest! {
         let meant = ShardCommand::decode(&valid);
         let found = ShardCommand::decode(&flipped);
         prop_assert!(meant.is_ok());
-        // The kind is outside the checksum (the record and the frame around it cover it): docs/formats.md.
+        // The kind is outside the checksum (the record and the frame around it cover it): docs/internals/formats.md.
         let same_kind = valid[0] == flipped[0];
         prop_assert!(found.is_err() || !same_kind || found == meant, "{:?}", found);
     }

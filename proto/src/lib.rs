@@ -1,8 +1,9 @@
 //! Evershard's words on the wire and in the log: generated gRPC types, the push body, keys and limits.
 //!
-//! Both ends of every wire use this crate, so it holds layouts and maximums, and no behaviour. It knows nothing of
+//! Both ends of every wire use this crate, so it holds layouts, maximums and framing. It knows nothing of
 //! storage, of Raft or of optimizers.
 
+pub mod checksum;
 pub mod digest;
 pub mod encoding;
 #[cfg(test)]
@@ -12,6 +13,7 @@ pub mod limits;
 pub mod load_body;
 pub mod push_body;
 pub mod shard_command;
+pub mod stream;
 pub mod tensor;
 
 /// Metadata of gRPC calls: the recovery epoch of whoever asks (see `Routing` in `admin.proto`).

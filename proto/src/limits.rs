@@ -6,7 +6,9 @@ pub const PUSH_BODY_BYTES_MAX: usize = 256 * 1024;
 pub const PUSH_BODY_BYTES_HARD_MAX: usize = 2 * 1024 * 1024;
 /// Bytes of a part of a step: most are of the length of a push.
 pub const STEP_BODY_BYTES_HARD_MAX: usize = 7 * 1024 * 1024;
-/// Bytes of rows in one pull reply: the client cuts there.
+/// The client splits pulls into replies of this size, so that gathering, sending and copying out overlap.
+pub const PULL_PART_BYTES: usize = 512 * 1024;
+/// Bytes of rows in one pull reply.
 pub const PULL_REPLY_BYTES_MAX: usize = 1024 * 1024;
 /// Floats in a row.
 pub const DIM_MAX: u32 = 64 * 1024;

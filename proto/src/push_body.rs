@@ -358,5 +358,14 @@ pub fn checksum_of(body: &[u8]) -> u32 {
     le_u32(body, 4)
 }
 
+/// The checksum of all of `body`, header included, derived from the one that it was sealed with.
+///
+/// # Panics
+/// When there is no whole header.
+#[must_use]
+pub fn checksum_with_header(body: &[u8]) -> u32 {
+    crate::checksum::concat(crc32fast::hash(&body[..8]), checksum_of(body), body.len() - 8)
+}
+
 #[cfg(test)]
 mod tests;

@@ -140,7 +140,7 @@ fn value_of<'a>(server_args: &'a [String], flag: &str) -> Option<&'a str> {
 }
 
 fn given(server_args: &[String], flag: &str) -> Option<u64> {
-    value_of(server_args, flag)?.parse().ok()
+    value_of(server_args, flag)?.parse::<bytesize::ByteSize>().ok().map(|size| size.as_u64())
 }
 
 /// The server program: as given, beside this one, or as PATH has it.

@@ -106,10 +106,10 @@ pub(crate) struct Trend {
 }
 
 impl Calm {
-    /// Of servers with so many shards, each of which keeps so much log. Half of a log may be of no use before it is tidied up.
+    /// Of servers with so many shards, each of which keeps so much log. Two thirds of a log may be of no use before it is tidied up.
     pub(crate) fn new(shards: usize, log_kept_bytes: u64) -> Self {
         // One more group knows the cluster.
-        let log_bytes = (shards as u64 + 1).saturating_mul(log_kept_bytes).saturating_mul(2);
+        let log_bytes = (shards as u64 + 1).saturating_mul(log_kept_bytes).saturating_mul(3);
         Calm { servers: BTreeMap::new(), log_mib: log_bytes >> 20 }
     }
 

@@ -1,6 +1,6 @@
 //! Which bytes on their way a checksum of ours covers: those of a field that has its crc32 in the field right behind it, or in its own head.
 //! Frames between servers are of the first kind (`LaneFrame` in raft.proto), votes and heartbeats as well as entries, and so are the rows of a
-//! reply; what clients push is of the second (docs/formats.md).
+//! reply; what clients push is of the second (docs/internals/formats.md).
 //!
 //! A bit that flips there must be noticed. The few bytes around them (numbers and lengths of messages, heads of gRPC and HTTP/2) have no checksum
 //! but TCP's: a bit that flips there may say something else than was said, and only TLS would notice.
