@@ -29,16 +29,14 @@ const CACHE_BYTES: usize = 32 << 20;
 
 const CHANGES: &[Change] = &[
     ("as set", |_| ()),
-    ("blocks of 4 KiB", |options| options.block_bytes = 4 << 10),
+    ("blocks of 16 KiB", |options| options.block_bytes = 16 << 10),
     ("blocks of 64 KiB", |options| options.block_bytes = 64 << 10),
-    ("no compression", |options| options.compression = false),
+    ("LZ4", |options| options.compression = true),
     ("filters of 6 bits", |options| options.filter_bits_per_row = 6.0),
     ("compaction at 8 runs", |options| options.level_0_files = 8),
-    ("compaction at 2 runs", |options| options.level_0_files = 2),
+    ("compaction at 4 runs", |options| options.level_0_files = 4),
     ("files of 16 MiB", |options| options.file_bytes = 16 << 20),
     ("files of 32 MiB", |options| options.file_bytes = 32 << 20),
-    ("first level 256 MiB", |options| options.first_level_bytes = 256 << 20),
-    ("first level 32 MiB", |options| options.first_level_bytes = 32 << 20),
     ("compaction 64 MiB/s", |options| options.compaction_bytes_per_s = 64 << 20),
     ("compaction unlimited", |options| options.compaction_bytes_per_s = 1 << 40),
 ];

@@ -14,6 +14,7 @@
 //!
 //! Not here: what a row or a log entry means (the server), agreement (the raft crate).
 
+mod chunk;
 pub mod codec;
 pub mod disk;
 pub mod durable_file;

@@ -32,6 +32,8 @@ use evershard_storage::table::{FlushCursor, RowHeader, RowShape, Table};
 const SHAPE: RowShape = RowShape::plain(1, 1);
 const LAST: u64 = 130;
 const NO_COMPACTION: &str = "STORE_CRASH_NO_COMPACTION";
+/// Makes every flush of a child replace the whole store.
+const REWRITE: &str = "STORE_CRASH_REWRITE";
 const KEYS: u64 = 12;
 
 const FLUSH_POINTS: [&str; 6] = [
@@ -136,7 +138,11 @@ impl Memory {
         let noted = self.applied;
         let drop_owed = std::mem::take(&mut self.drop_owed);
         let mut owed = Vec::new();
+        let rewrites = std::env::var(REWRITE).is_ok();
         for table in &mut self.tables {
+            if rewrites {
+                table.mark_dirty(0..table.slots());
+            }
             table.begin_flush();
             let (mut cursor, mut rows) = (FlushCursor::default(), Vec::new());
             while !cursor.is_done() {
@@ -152,6 +158,9 @@ impl Memory {
         let mut run = store.begin_run().unwrap();
         if drop_owed {
             run.drop_table(1);
+        }
+        if rewrites {
+            run.replace_all();
         }
         for ((number, table), rows) in (0..).zip(&self.tables).zip(&owed) {
             table.flush_rows(rows, |key, header, floats| run.put(number, key, header, floats).unwrap());

@@ -48,8 +48,8 @@ pub fn encode_row(header: RowHeader, floats: &[f32], value: &mut Vec<u8>) {
     value.extend_from_slice(&header.steps.to_le_bytes());
     let start = value.len();
     value.resize(start + floats.len() * 4, 0);
-    for (bytes, float) in value[start..].chunks_exact_mut(4).zip(floats) {
-        bytes.copy_from_slice(&float.to_le_bytes());
+    for (bytes, float) in value[start..].as_chunks_mut().0.iter_mut().zip(floats) {
+        *bytes = float.to_le_bytes();
     }
 }
 
@@ -78,9 +78,7 @@ pub fn decode_row(value: &[u8], floats: &mut Vec<f32>) -> Result<RowHeader, RowV
         return Err(DecodeError::Invalid { field: "floats" }.into());
     }
     floats.clear();
-    floats.extend(
-        rest.chunks_exact(4).map(|bytes| f32::from_le_bytes([bytes[0], bytes[1], bytes[2], bytes[3]])),
-    );
+    floats.extend(rest.as_chunks().0.iter().map(|bytes| f32::from_le_bytes(*bytes)));
     Ok(header)
 }
 

@@ -10,6 +10,7 @@
 //!
 //! Not here: RocksDB, which does its own I/O.
 
+mod direct_disk;
 mod durable_file;
 mod fatal;
 mod free_space;
@@ -17,10 +18,12 @@ mod hints;
 mod read_only_disk;
 mod real_disk;
 
+pub use direct_disk::DirectDisk;
 pub use durable_file::{WriteError, read_whole, write_durably};
 pub use fatal::{FatalHandler, stop_process, sync_folder_or_stop, sync_or_stop, write_durably_or_stop};
 pub use free_space::FreeSpace;
 pub use hints::forget_cached;
+pub(crate) use hints::read_ahead;
 pub use read_only_disk::ReadOnlyDisk;
 pub use real_disk::RealDisk;
 

@@ -5,11 +5,11 @@
 //!
 //! Not here: which segments may go (`retire`).
 
-use super::LogError;
 use super::retire;
 use super::segment::{Segment, Space, file_name, spare_name};
 use super::shared::Shared;
 use super::stall::Who;
+use super::{Driver, LogError};
 use parking_lot::{Condvar, Mutex};
 use std::io;
 use std::sync::Arc;
@@ -18,6 +18,13 @@ use std::time::{Duration, Instant};
 
 /// Segments kept for next ones to be made of.
 const SPARES_MAX: usize = 3;
+/// The same under load, on a disk with space to spare. A round of flushes frees many segments at once, and writing to
+/// a recycled one is several times faster than writing to a new one.
+const BUSY_SPARES_MAX: usize = 24;
+/// The additional spares are removed when no segment has been freed for this long.
+const SURPLUS_KEPT: Duration = Duration::from_secs(10);
+/// Zeroing a segment stops once the writer has appended this much meanwhile.
+const BUSY_BYTES: u64 = 1 << 20;
 /// Between two tries to make a spare while the disk is full.
 const FULL_PAUSE: Duration = Duration::from_millis(500);
 
@@ -32,6 +39,8 @@ struct Due {
     spare: bool,
     /// When to try again to make one.
     spare_at: Option<Instant>,
+    /// When to remove the spares beyond [`SPARES_MAX`].
+    surplus_until: Option<Instant>,
     trims: Vec<(Arc<Segment>, u64)>,
     retire: bool,
     stop: bool,
@@ -122,8 +131,14 @@ impl Chores {
 
     /// Keeps a segment that is not needed any more for a next one to be made of; gives it back if there are enough.
     pub(super) fn offer_spare(&self, shared: &Shared, segment: Segment) -> Result<(), Segment> {
-        if self.due.lock().spares.len() >= SPARES_MAX {
-            return Err(segment);
+        let spares = self.due.lock().spares.len();
+        if spares >= SPARES_MAX {
+            let free = shared.disk.free_bytes(&shared.options.directory).unwrap_or(0);
+            let ample = (4 * BUSY_SPARES_MAX as u64 * shared.options.segment_bytes).max(4 << 30);
+            if spares >= BUSY_SPARES_MAX || free < ample || shared.driver != Driver::Threaded {
+                return Err(segment);
+            }
+            self.due.lock().surplus_until = Some(Instant::now() + SURPLUS_KEPT);
         }
         // Whole, so that it is there for good when the disk is full; else it gives its space back.
         let filled = segment.reserved();
@@ -162,10 +177,11 @@ impl Chores {
                     if due.spare_at.take_if(|at| *at <= Instant::now()).is_some() {
                         due.spare = true;
                     }
-                    if due.has_work() || sync_at.is_some_and(|at| at <= Instant::now()) {
+                    let work_at = sync_at.into_iter().chain(due.surplus_until).min();
+                    if due.has_work() || work_at.is_some_and(|at| at <= Instant::now()) {
                         break;
                     }
-                    match sync_at.into_iter().chain(due.spare_at).min() {
+                    match work_at.into_iter().chain(due.spare_at).min() {
                         Some(at) => {
                             let _timed_out = self.arrived.wait_until(&mut due, at);
                         }
@@ -206,6 +222,7 @@ impl Chores {
         self.prepare(shared);
         self.trim(shared);
         self.keep_spare(shared);
+        self.remove_surplus(shared);
         let retire = std::mem::take(&mut self.due.lock().retire);
         if retire {
             retire::run(shared);
@@ -230,13 +247,14 @@ impl Chores {
             (number, due.spares.pop())
         };
         let bytes = shared.options.segment_bytes;
+        let began_at = shared.progress.lock().written.offset;
         // Under a fast writer zeros would only take its bandwidth: then the rest is allocated.
         let is_urgent = || {
             // What is acknowledged waits for its sync no longer than one step of this.
             shared.stall.watch(Who::Chores, || self.sync(shared));
             let written = shared.progress.lock().written;
             self.is_urgent.load(Ordering::Relaxed)
-                || (written.segment + 1 == number && written.offset > bytes / 2)
+                || (written.segment + 1 == number && written.offset > (bytes / 2).min(began_at + BUSY_BYTES))
         };
         let space = Space { bytes, filled: bytes, is_urgent: &is_urgent };
         let synced = shared.progress.lock().synced;
@@ -285,6 +303,21 @@ impl Chores {
                 shared.room.note_full(&error);
                 self.due.lock().spare_at = Some(Instant::now() + FULL_PAUSE);
             }
+        }
+    }
+
+    fn remove_surplus(&self, shared: &Shared) {
+        let surplus = {
+            let mut due = self.due.lock();
+            if due.surplus_until.take_if(|until| *until <= Instant::now()).is_none() {
+                return;
+            }
+            let kept = due.spares.len().min(SPARES_MAX);
+            due.spares.split_off(kept)
+        };
+        for spare in surplus {
+            // A file that stays is removed when the log is opened next.
+            let _ = shared.disk.remove_file(&spare.path);
         }
     }
 

@@ -70,10 +70,16 @@ impl GroupLog {
     /// Appends; readable on return. The first entry must follow the last one there is (or the purged one); on a blank
     /// log it may have any index.
     pub fn append(&self, entries: Vec<Entry>, durable: DurableCallback) {
-        if let Some(entry) = entries.iter().find(|entry| entry.payload.len() > BODY_BYTES_MAX) {
+        self.append_with_checksums(entries.into_iter().map(|entry| (entry, None)).collect(), durable);
+    }
+
+    /// As [`GroupLog::append`], with the CRC-32 of each payload where the caller has just verified it.
+    pub fn append_with_checksums(&self, entries: Vec<(Entry, Option<u32>)>, durable: DurableCallback) {
+        if let Some((entry, _)) = entries.iter().find(|(entry, _)| entry.payload.len() > BODY_BYTES_MAX) {
             return durable(Err(too_long(entry.payload.len())));
         }
-        let entries: Vec<SealedEntry> = entries.into_iter().map(SealedEntry::copied).collect();
+        let entries: Vec<SealedEntry> =
+            entries.into_iter().map(|(entry, crc)| SealedEntry::copied(entry, crc)).collect();
         self.change(durable, |index| {
             let ticket = index.append(&entries).map_err(|misplaced| {
                 let (found, expected) = (misplaced.found, misplaced.expected);
@@ -145,6 +151,20 @@ impl GroupLog {
     /// As [`GroupLog::read`], from memory; `None` when some of it is on the disk only, or was damaged in memory: then `read`
     /// should run off the runtime.
     pub fn read_cached(&self, range: Range<u64>, bytes_max: u64) -> Option<Vec<Entry>> {
+        self.cached(range, bytes_max, SealedEntry::open)
+    }
+
+    /// As [`GroupLog::read_cached`], but returns each payload's expected CRC-32 instead of verifying it.
+    pub fn read_cached_unverified(&self, range: Range<u64>, bytes_max: u64) -> Option<Vec<(Entry, u32)>> {
+        self.cached(range, bytes_max, SealedEntry::open_unverified)
+    }
+
+    fn cached<T>(
+        &self,
+        range: Range<u64>,
+        bytes_max: u64,
+        open: fn(SealedEntry) -> Option<T>,
+    ) -> Option<Vec<T>> {
         let sources = {
             let index = self.group.lock();
             if index.needs_disk(&range) || index.is_spoiled() {
@@ -153,7 +173,7 @@ impl GroupLog {
             index.sources(range, bytes_max)
         };
         let cached = |source| match source {
-            Source::Memory(sealed) => sealed.open(),
+            Source::Memory(sealed) => open(sealed),
             Source::Disk(_) => None,
         };
         sources.into_iter().map(cached).collect()
@@ -212,6 +232,11 @@ impl GroupLog {
     /// Bytes of the log after `index`.
     pub fn bytes_since(&self, index: u64) -> u64 {
         self.group.lock().bytes_since(index)
+    }
+
+    /// How many groups share the node's log.
+    pub fn groups_on_node(&self) -> usize {
+        self.shared.groups.read().len()
     }
 
     /// Forgets the group. All handles of it refuse from now on.

@@ -51,3 +51,4 @@ pub use options::{Driver, Durability, LogOptions, system_boot_id};
 pub use record::BODY_BYTES_MAX;
 pub use recovery::inspection::{InspectedSegment, LogInspection, LogRecord, RecordContent};
 pub use room::LogRoom;
+pub use segment::is_segment_path;

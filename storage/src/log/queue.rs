@@ -18,8 +18,13 @@ use bytes::Bytes;
 use parking_lot::{Condvar, Mutex};
 use std::collections::VecDeque;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use tokio::sync::watch;
+
+/// How long a writer that was idle waits for one more entry.
+const LINGER: Duration = Duration::from_micros(60);
+/// Below this range a sync is too quick to be worth a wait; above it, its fixed cost no longer matters.
+const LINGER_BYTES: std::ops::Range<u64> = (24 << 10)..(240 << 10);
 
 /// One thing for the writer to do.
 #[derive(Debug)]
@@ -132,6 +137,13 @@ impl Queue {
         let mut state = self.state.lock();
         if state.urgent == 0 && state.stopped.is_none() {
             let _timed_out = self.arrived.wait_for(&mut state, timeout);
+            // The entries of one step arrive microseconds apart. Syncing the first one alone would delay all others.
+            let until = Instant::now() + 4 * LINGER;
+            while LINGER_BYTES.contains(&state.bytes) && Instant::now() < until {
+                if self.arrived.wait_for(&mut state, LINGER).timed_out() {
+                    break;
+                }
+            }
         }
         take(&mut state, bytes_max)
     }

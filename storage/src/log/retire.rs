@@ -3,7 +3,7 @@
 //! Only the oldest segment can go, and only when recovery needs nothing in it: so what comes later in the log (a
 //! truncation, a purge, a forgotten group) never goes before what it speaks about. A group that does not move would
 //! hold its segment for ever; so what the oldest segment still holds is copied to the end when it is little, or when
-//! more than half of the log is of no use.
+//! more than two thirds of the log is of no use.
 //!
 //! Invariants:
 //! - Everything that made a segment useless is synced before the segment goes.
@@ -22,6 +22,9 @@ use std::sync::atomic::Ordering;
 
 /// Bytes copied forward at a time.
 const CHUNK_BYTES: u64 = 4 << 20;
+
+/// More live bytes than this in a segment belong to an active group, whose next flush frees them without a copy.
+const LEFTOVER_BYTES_MAX: u64 = 1 << 20;
 
 /// Lets the segments go that nobody needs, and makes the next one useless if that is due.
 pub(super) fn run(shared: &Shared) {
@@ -70,15 +73,16 @@ fn remove_before(shared: &Shared, number: u64) -> bool {
 }
 
 /// Whether to copy forward what this segment, the oldest, still holds: because it is next to nothing (a vote, a purge
-/// marker), or because more than half of the whole log is of no use. Either way copying frees more than it writes.
+/// marker), or because more than two thirds of the log is of no use. Either way copying frees more than it writes.
 fn is_worth_moving(shared: &Shared, groups: &[Arc<Group>], segment: u64, active: u64) -> bool {
     let (_, bytes) = shared.segments.totals();
     let live: u64 = groups.iter().map(|group| group.lock().live_bytes()).sum();
-    if bytes > 2 * live + 2 * shared.options.segment_bytes {
+    // Groups that are flushed in turn leave half of the log unused in the steady state.
+    if bytes > 3 * live + 2 * shared.options.segment_bytes {
         return true;
     }
     let live_here: u64 = groups.iter().map(|group| group.lock().live_bytes_in(segment)).sum();
-    segment + 1 < active && live_here <= shared.options.segment_bytes / 8
+    segment + 1 < active && live_here <= (shared.options.segment_bytes / 8).min(LEFTOVER_BYTES_MAX)
 }
 
 /// Queues copies of what the groups still need of this segment, a chunk of it.

@@ -2,8 +2,8 @@
 //!
 //! It waits in the writer's queue, and whoever applies it or sends it to a follower has it from memory. A bit that flips there
 //! meanwhile shows when the entry is looked at again. It shows on the disk too: the record's checksum is made of this one, not
-//! of the bytes as they are when they are written. So a payload is summed once on its way to the disk, as without a seal, and
-//! once each time it leaves memory.
+//! of the bytes as they are when they are written. A caller that already knows the payload's checksum passes it in,
+//! and the payload is not read for the seal at all.
 //!
 //! Not here: what is done about damage (`reader`), the record (`record`).
 
@@ -15,26 +15,27 @@ use bytes::Bytes;
 #[derive(Debug, Clone)]
 pub(super) struct SealedEntry {
     pub(super) entry: Entry,
-    crc: u32,
+    payload_crc: u32,
+    head_crc: u32,
 }
 
 impl SealedEntry {
     /// The same with a payload of its own. One that came with others is a piece of the buffer in which they arrived, and would keep all of
     /// that in memory for as long as the log's cache has the entry. What is sealed is what came, so a copy that went wrong shows.
-    pub(super) fn copied(entry: Entry) -> Self {
-        let SealedEntry { entry, crc } = SealedEntry::new(entry);
-        SealedEntry { entry: Entry { payload: Bytes::copy_from_slice(&entry.payload), ..entry }, crc }
+    pub(super) fn copied(entry: Entry, payload_crc: Option<u32>) -> Self {
+        let payload_crc = payload_crc.unwrap_or_else(|| crc32fast::hash(&entry.payload));
+        let entry = Entry { payload: Bytes::copy_from_slice(&entry.payload), ..entry };
+        SealedEntry { head_crc: head_crc(&entry), payload_crc, entry }
     }
 
     /// Reads every byte of the payload: not for under a lock.
     pub(super) fn new(entry: Entry) -> Self {
-        let crc = crc(&entry);
-        SealedEntry { entry, crc }
+        SealedEntry { head_crc: head_crc(&entry), payload_crc: crc32fast::hash(&entry.payload), entry }
     }
 
     /// Whether it is what was appended. Reads every byte, too.
     pub(super) fn is_whole(&self) -> bool {
-        crc(&self.entry) == self.crc
+        head_crc(&self.entry) == self.head_crc && crc32fast::hash(&self.entry.payload) == self.payload_crc
     }
 
     /// The entry, if it is what was appended.
@@ -42,21 +43,20 @@ impl SealedEntry {
         self.is_whole().then_some(self.entry)
     }
 
+    /// The entry and the checksum that its payload must have. Verifies everything but the payload.
+    pub(super) fn open_unverified(self) -> Option<(Entry, u32)> {
+        (head_crc(&self.entry) == self.head_crc).then_some((self.entry, self.payload_crc))
+    }
+
     /// The checksum of the payload for a record in the segment of `seed`: of the one that was appended, not read again. Nor does it
     /// fit if anything else of the entry has changed.
     pub(super) fn body_crc(&self, seed: Seed) -> u32 {
-        seed.crc_from(start(&self.entry), self.crc, self.entry.payload.len())
+        seed.crc_from(head_crc(&self.entry) ^ self.head_crc, self.payload_crc, self.entry.payload.len())
     }
 }
 
-fn crc(entry: &Entry) -> u32 {
-    let mut hasher = crc32fast::Hasher::new_with_initial(start(entry));
-    hasher.update(&entry.payload);
-    hasher.finalize()
-}
-
-/// Where the payload's checksum starts: at that of all else.
-fn start(entry: &Entry) -> u32 {
+/// The checksum of everything but the payload.
+fn head_crc(entry: &Entry) -> u32 {
     let mut bytes = [0; 40];
     let numbers = [entry.index, entry.term, entry.leader, entry.time_ms, u64::from(entry.kind)];
     for (field, number) in bytes.chunks_exact_mut(8).zip(numbers) {

@@ -218,6 +218,12 @@ pub(super) fn is_spare_name(name: &str) -> bool {
     name.starts_with(SPARE_PREFIX)
 }
 
+/// Whether a file is a segment or a spare. Writes to these never need to preserve the bytes behind them.
+pub fn is_segment_path(path: &Path) -> bool {
+    let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
+    is_spare_name(name) || parse_file_name(name).is_some()
+}
+
 /// `00000000000000000017.log`.
 pub(super) fn file_name(number: u64) -> String {
     format!("{number:020}{SUFFIX}")

@@ -5,10 +5,12 @@
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::thread::JoinHandle;
 use std::time::Duration;
 
-use parking_lot::{MappedRwLockReadGuard, RwLock, RwLockReadGuard};
+use parking_lot::{MappedRwLockReadGuard, Mutex, RwLock, RwLockReadGuard};
 use rocksdb::checkpoint::Checkpoint;
 use rocksdb::statistics::Ticker;
 use rocksdb::{DB, IngestExternalFileOptions, Options, ReadOptions};
@@ -40,6 +42,7 @@ pub(super) struct Database {
     /// Compacted before the last reopening.
     compacted_before: AtomicU64,
     retired: AtomicBool,
+    batches_read: AtomicU64,
 }
 
 /// What a folder is opened for.
@@ -54,7 +57,9 @@ pub(super) enum Access {
 }
 
 struct Open {
-    db: DB,
+    db: Arc<DB>,
+    /// Waits for the compaction that [`Database::compact_in_background`] started last.
+    compacting: Mutex<Option<JoinHandle<()>>>,
     /// The options it was opened with: they hold its counters.
     options: Options,
 }
@@ -79,6 +84,7 @@ impl Database {
             dead,
             compacted_before: AtomicU64::new(0),
             retired: AtomicBool::new(false),
+            batches_read: AtomicU64::new(0),
         })
     }
 
@@ -127,6 +133,12 @@ impl Database {
         self.dead.set_floors(floors);
     }
 
+    /// Carries over what the folder that this one replaces was told and has counted.
+    pub(super) fn inherit(&self, old: &Database) {
+        self.dead.set_kept_above(Some(old.dead.kept_above()));
+        self.compacted_before.store(old.compacted_bytes(), Ordering::Relaxed);
+    }
+
     /// The folder is no longer the one that counts: remove it when the last user is gone.
     pub(super) fn retire(&self) {
         self.retired.store(true, Ordering::Release);
@@ -147,7 +159,7 @@ impl Database {
         open: RwLockReadGuard<'a, Option<Open>>,
     ) -> Result<MappedRwLockReadGuard<'a, DB>, StoreError> {
         let open = RwLockReadGuard::try_map(open, Option::as_ref);
-        open.map(|open| MappedRwLockReadGuard::map(open, |open| &open.db)).map_err(|_| StoreError::Rocks {
+        open.map(|open| MappedRwLockReadGuard::map(open, |open| &*open.db)).map_err(|_| StoreError::Rocks {
             path: self.path.clone(),
             doing: "answer",
             message: "it was closed after an error and could not be opened again".to_owned(),
@@ -227,6 +239,7 @@ impl Database {
         mut found: impl FnMut(usize, Option<(RowHeader, &[f32])>),
     ) -> Result<(), StoreError> {
         const BATCH: usize = 256;
+        const CACHE_FILL_EVERY: u64 = 16;
         let mut floats = Vec::new();
         for (batch, keys) in keys.chunks(BATCH).enumerate() {
             // Anew for each batch: a reopening waits for no more than that.
@@ -236,7 +249,13 @@ impl Database {
             };
             let bytes: Vec<[u8; DiskKey::ROW_BYTES]> =
                 keys.iter().map(|&key| DiskKey::Row { table, key }.to_bytes()).collect();
-            let values = db.batched_multi_get_cf(&family, &bytes, false);
+            // A row that is read stays in memory, so its block is rarely needed again. Filling the cache now and then is
+            // enough to bring in the indexes and filters.
+            let mut options = ReadOptions::default();
+            options.fill_cache(
+                self.batches_read.fetch_add(1, Ordering::Relaxed).is_multiple_of(CACHE_FILL_EVERY),
+            );
+            let values = db.batched_multi_get_cf_opt(&family, &bytes, false, &options);
             for (offset, (value, &key)) in values.into_iter().zip(keys).enumerate() {
                 let position = batch * BATCH + offset;
                 match value.map_err(|error| self.read_error(&error))? {
@@ -277,6 +296,20 @@ impl Database {
         self.db()?.delete_file_in_range(first, last).map_err(self.error("drop a table's files"))
     }
 
+    /// Starts a compaction of all files. Returns false if the previous one is still running, or none could be started.
+    pub(super) fn compact_in_background(&self) -> bool {
+        let open = self.open.read_recursive();
+        let Some(open) = open.as_ref() else { return false };
+        let mut compacting = open.compacting.lock();
+        if compacting.as_ref().is_some_and(|thread| !thread.is_finished()) {
+            return false;
+        }
+        let db = Arc::clone(&open.db);
+        let compact = move || db.compact_range(None::<&[u8]>, None::<&[u8]>);
+        *compacting = std::thread::Builder::new().name("rocksdb:reclaim".into()).spawn(compact).ok();
+        compacting.is_some()
+    }
+
     /// Whether a compaction failed since the folder was opened last.
     pub(super) fn has_failed(&self) -> bool {
         self.number("rocksdb.background-errors") > 0
@@ -287,6 +320,13 @@ impl Database {
         let text =
             self.db().ok().and_then(|db| db.property_value("rocksdb.num-files-at-level0").ok().flatten());
         text.and_then(|text| text.parse().ok()).unwrap_or(0)
+    }
+
+    /// Bytes of the files above the deepest level. RocksDB's own estimate is 0 under size-tiered compaction.
+    pub(super) fn unmerged_bytes(&self) -> u64 {
+        let files = self.db().ok().and_then(|db| db.live_files().ok()).unwrap_or_default();
+        let deepest = files.iter().map(|file| file.level).max().unwrap_or(0).max(1);
+        files.iter().filter(|file| file.level < deepest).map(|file| file.size as u64).sum()
     }
 
     /// Bytes that compaction has written since the folder was opened first.
@@ -310,6 +350,17 @@ impl Database {
 impl Open {
     fn compacted_bytes(&self) -> u64 {
         self.options.get_ticker_count(Ticker::CompactWriteBytes)
+    }
+}
+
+impl Drop for Open {
+    fn drop(&mut self) {
+        if let Some(thread) = self.compacting.get_mut().take() {
+            self.db.cancel_all_background_work(false);
+            if thread.join().is_err() {
+                tracing::error!("a compaction thread panicked");
+            }
+        }
     }
 }
 
@@ -377,7 +428,7 @@ fn open_folder(
         // A bit of CURRENT names another MANIFEST; one that was cut names files that a compaction has replaced since.
         StoreError::corrupt(path, format_args!("a file is gone that CURRENT or {manifest} names: {error}"))
     })?;
-    Ok(Open { db, options })
+    Ok(Open { db: Arc::new(db), compacting: Mutex::default(), options })
 }
 
 impl Drop for Database {

@@ -47,6 +47,10 @@ impl Dead {
         self.kept_above.store(index.unwrap_or(u64::MAX), Ordering::Release);
     }
 
+    pub(super) fn kept_above(&self) -> u64 {
+        self.kept_above.load(Ordering::Acquire)
+    }
+
     pub(super) fn set_floors(&self, floors: &BTreeMap<u32, u64>) {
         if **self.floors.read() != *floors {
             *self.floors.write() = Arc::new(floors.clone());

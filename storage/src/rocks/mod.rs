@@ -23,6 +23,7 @@ mod inspection;
 mod install;
 mod meta_record;
 mod options;
+mod rewrite;
 mod run;
 mod state;
 mod store;

@@ -15,6 +15,17 @@ use super::dead_rows::{Dead, DeadRows};
 use super::error::StoreError;
 use crate::disk::{FatalHandler, stop_process};
 
+/// Size-tiered compaction. Every flush spans the whole key range, so leveled compaction would rewrite a level for every
+/// few flushes. Here runs of similar size are merged once there are `level_0_files` of them. The server, which knows how
+/// much of a store is obsolete, bounds the space with `ReplicaStore::reclaim_space`; the limit here is a backstop.
+fn tiered(options: &RocksOptions) -> String {
+    let runs_max = options.level_0_files;
+    format!(
+        "compaction_style=kCompactionStyleUniversal;compaction_options_universal=\
+         {{size_ratio=50;min_merge_width=4;max_read_amp={runs_max};max_size_amplification_percent=200}}"
+    )
+}
+
 /// What an operator may set; one for all replicas of a node.
 #[derive(Debug, Clone, PartialEq)]
 pub struct RocksOptions {
@@ -28,15 +39,15 @@ pub struct RocksOptions {
     pub run_file_bytes_max: u64,
     /// Files of this size come out of compaction.
     pub file_bytes: u64,
-    /// Bytes of the first level below level 0; each further one has ten times as many.
+    /// Has no effect: compaction is size-tiered.
     pub first_level_bytes: u64,
     /// Bytes of a block: what a read from the disk reads at the least, and what one entry of an index stands for.
     pub block_bytes: usize,
     /// Bits of the bloom filters for each row.
     pub filter_bits_per_row: f64,
-    /// Runs in level 0 that begin a compaction.
+    /// Sorted runs from which compaction is considered.
     pub level_0_files: u8,
-    /// Whether compaction compresses (LZ4).
+    /// Whether compaction compresses (LZ4). Trained floats do not compress.
     pub compression: bool,
     /// Bytes a second that compaction of all replicas together may write, handed out ten times a second: so that it writes evenly, not
     /// in bursts that the log's syncs wait behind. Far more than flushes bring, or runs would pile up.
@@ -52,10 +63,10 @@ impl Default for RocksOptions {
             run_file_bytes_max: 256 << 20,
             file_bytes: 64 << 20,
             first_level_bytes: 64 << 20,
-            block_bytes: 16 << 10,
+            block_bytes: 4 << 10,
             filter_bits_per_row: 10.0,
-            level_0_files: 4,
-            compression: true,
+            level_0_files: 12,
+            compression: false,
             compaction_bytes_per_s: 256 << 20,
         }
     }
@@ -98,7 +109,10 @@ impl RocksShared {
         // Every run is taken in under a snapshot (`Database::ingest`), and letting go of one would have RocksDB write files of the
         // last level again only to forget their sequence numbers.
         let mut base = Options::default()
-            .get_options_from_string("bottommost_file_compaction_delay=4294967295")
+            .get_options_from_string(format!(
+                "bottommost_file_compaction_delay=4294967295;{}",
+                tiered(&options)
+            ))
             .map_err(|error| StoreError::rocks(Path::new("."), "make options", &error))?;
         let rate = i64::try_from(options.compaction_bytes_per_s).unwrap_or(i64::MAX);
         base.set_ratelimiter(rate.max(1 << 20), 100_000, 10);
@@ -166,13 +180,10 @@ impl RocksShared {
         options.set_skip_stats_update_on_db_open(true);
         options.set_table_cache_num_shard_bits(2);
 
-        // Shape: each flush cycle ingests one run over the whole range of keys, which lands in level 0. Few levels with sizes
-        // that follow the data (dynamic) keep space near 1.1 x. A small first level: a store of a gigabyte has fewer sorted runs to
-        // look through then, and reads of rows on disk are two to three times as fast (docs/performance.md).
-        options.set_level_compaction_dynamic_level_bytes(true);
         options.set_level_zero_file_num_compaction_trigger(i32::from(self.options.level_0_files));
         options.set_target_file_size_base(self.options.file_bytes);
-        options.set_max_bytes_for_level_base(self.options.first_level_bytes);
+        options.set_periodic_compaction_seconds(0);
+        options.set_ttl(0);
         options.set_max_background_jobs(2);
         options.set_max_subcompactions(1);
         // Write compaction output back in small steps: not in one burst that the log's fdatasync waits behind.
@@ -196,8 +207,10 @@ impl RocksShared {
     fn tables(&self) -> BlockBasedOptions {
         let mut tables = BlockBasedOptions::default();
         tables.set_block_cache(&self.cache);
-        // Rows are 100 B to 1 KiB: 16 KiB blocks keep the index at a fiftieth to a tenth of a percent.
+        // Keys are hashed, so a cold read uses one row of its block.
         tables.set_block_size(self.options.block_bytes);
+        // Delta-encodes the index, so that a search touches fewer cache lines.
+        tables.set_index_block_restart_interval(8);
         // The first with a checksum over the end of a file too, which says where its index is.
         tables.set_format_version(6);
         // A pull of an id never seen asks every level: the filter answers for it.

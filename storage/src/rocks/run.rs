@@ -30,6 +30,8 @@ pub struct RunWriter<'store> {
     files: Vec<PathBuf>,
     writer: Option<SstFileWriter<'store>>,
     dropped: Vec<u32>,
+    pub(super) replaces_all: bool,
+    is_read_soon: bool,
     last: Option<(u32, u64)>,
     rows: u64,
     bytes: u64,
@@ -57,6 +59,8 @@ impl<'store> RunWriter<'store> {
             files: Vec::new(),
             writer: None,
             dropped: Vec::new(),
+            replaces_all: false,
+            is_read_soon: false,
             last: None,
             rows: 0,
             bytes: 0,
@@ -93,6 +97,17 @@ impl<'store> RunWriter<'store> {
         if !self.dropped.contains(&table) {
             self.dropped.push(table);
         }
+    }
+
+    /// Declares that this run holds every row and tombstone that is still needed. Its commit discards all older files.
+    pub fn replace_all(&mut self) {
+        self.replaces_all = true;
+        self.dropped.clear();
+    }
+
+    /// Loads the finished files into the page cache, which RocksDB's writer evicts them from.
+    pub fn expect_reads(&mut self) {
+        self.is_read_soon = true;
     }
 
     /// Rows and tombstones so far.
@@ -149,6 +164,9 @@ impl<'store> RunWriter<'store> {
         }
         for file in &self.files {
             durable::sync_file(file)?;
+            if self.is_read_soon {
+                crate::disk::read_ahead(file);
+            }
         }
         Ok(self.files.clone())
     }

@@ -68,7 +68,7 @@ pub struct StoreMetrics {
     pub rows_estimate: u64,
     /// Files in level 0: runs waiting for compaction.
     pub level_0_files: u64,
-    /// Bytes that compaction owes.
+    /// Bytes of the runs that are not yet merged into the oldest one.
     pub compaction_pending_bytes: u64,
     /// Memory that is not the shared cache.
     pub memory_bytes: u64,
@@ -306,6 +306,10 @@ impl ReplicaStore {
         let files = if run.is_empty() { Vec::new() } else { run.finish()? };
 
         fail::fail_point!("flush::before_complete_at");
+        if run.replaces_all {
+            let state = FlushedState { complete_at, ..replay };
+            return super::rewrite::replace(self, &mut changes, &files, MetaRecord { state, ..record });
+        }
         let mut raised = record;
         if !files.is_empty() && complete_at > raised.state.complete_at {
             raised.state.complete_at = complete_at;
@@ -375,6 +379,12 @@ impl ReplicaStore {
         }
     }
 
+    /// Starts to compact the whole store in the background, which frees the space of overwritten and removed rows. Returns false if it
+    /// cannot start now.
+    pub fn reclaim_space(&self) -> bool {
+        self.database().compact_in_background()
+    }
+
     /// Figures as of now.
     #[must_use]
     pub fn metrics(&self) -> StoreMetrics {
@@ -383,7 +393,7 @@ impl ReplicaStore {
             disk_bytes: database.number("rocksdb.live-sst-files-size"),
             rows_estimate: database.number("rocksdb.estimate-num-keys"),
             level_0_files: database.level_0_files(),
-            compaction_pending_bytes: database.number("rocksdb.estimate-pending-compaction-bytes"),
+            compaction_pending_bytes: database.unmerged_bytes(),
             memory_bytes: database.number("rocksdb.cur-size-all-mem-tables")
                 + database.number("rocksdb.estimate-table-readers-mem"),
             compacted_bytes: database.compacted_bytes(),

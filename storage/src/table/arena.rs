@@ -10,15 +10,28 @@
 //!
 //! Not here: finding a slot by key (`index`), dirty bits (`dirty`).
 
-use super::chunk::{Chunk, Pages};
 use super::row::{RowHead, RowShape};
 use super::slot::Slot;
+use crate::chunk::{Chunk, Pages};
 
 /// Chunks are about this large: big enough that the small pages behind the last whole huge page do not matter.
 const CHUNK_BYTES: usize = if cfg!(miri) { 4096 } else { 16 << 20 };
 
+/// A table uses small pages up to this size.
+const SMALL_TABLE_BYTES: usize = 4 << 20;
 const HEAD_BYTES: usize = size_of::<RowHead>();
 const CACHE_LINE: usize = 64;
+
+/// Prefetches the header and the first `floats` of the row at `start`.
+#[inline]
+pub(super) fn prefetch_row(start: *const u8, floats: usize) {
+    // The trip count does not depend on the row's alignment, so the loop is predictable.
+    let last = (HEAD_BYTES + floats * size_of::<f32>()).min(2048) - 1;
+    for line in 0..last / CACHE_LINE + 1 {
+        prefetch(start.wrapping_add(line * CACHE_LINE));
+    }
+    prefetch(start.wrapping_add(last));
+}
 
 /// Rows of one shape.
 #[derive(Debug)]
@@ -162,12 +175,15 @@ impl Arena {
                     "2^32 rows of a table wait to be flushed in one replica: it needs more shards"
                 );
                 if (number >> self.chunk_shift) as usize == self.chunks.len() {
-                    let pages = if self.chunks.is_empty() { Pages::Small } else { Pages::Huge };
-                    if let [first] = self.chunks.as_slice() {
-                        // The table is not small after all.
-                        first.advise(Pages::Huge);
+                    let chunk = Chunk::zeroed(self.stride << self.chunk_shift, Pages::Huge);
+                    if self.chunks.is_empty() {
+                        chunk.advise(Pages::Small);
                     }
-                    self.chunks.push(Chunk::zeroed(self.stride << self.chunk_shift, pages));
+                    self.chunks.push(chunk);
+                }
+                if number as usize == SMALL_TABLE_BYTES / self.stride {
+                    // The table is not small after all.
+                    self.chunks[0].advise(Pages::Huge);
                 }
                 self.used = number + 1;
                 number
@@ -189,7 +205,7 @@ impl Arena {
     }
 
     #[inline]
-    fn pointer(&self, slot: Slot) -> *mut u8 {
+    pub(super) fn pointer(&self, slot: Slot) -> *mut u8 {
         let number = slot.number();
         assert!(number < self.used, "slot {number} of another table, or from before it was cleared");
         let chunk = &self.chunks[(number >> self.chunk_shift) as usize];
@@ -247,12 +263,7 @@ impl Arena {
     /// Asks for the cache lines of a row's head and its first `floats`, at most 2 KiB of them (the hardware streams the rest).
     #[inline]
     pub(super) fn prefetch(&self, slot: Slot, floats: usize) {
-        let start = self.pointer(slot);
-        let first = start.addr() & (CACHE_LINE - 1);
-        let bytes = (HEAD_BYTES + floats * size_of::<f32>()).min(2048);
-        for line in 0..(first + bytes).div_ceil(CACHE_LINE) {
-            prefetch(start.wrapping_add(line * CACHE_LINE));
-        }
+        prefetch_row(self.pointer(slot), floats);
     }
 }
 

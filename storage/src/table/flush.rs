@@ -43,6 +43,16 @@ impl Table {
         self.dirty.flushing()
     }
 
+    /// Marks the rows in these slots as dirty, so that the next flush writes them although they have not changed.
+    pub fn mark_dirty(&mut self, slots: std::ops::Range<u32>) {
+        let is_full = self.entries == u64::from(self.arena.used());
+        for number in slots.start..slots.end.min(self.arena.used()) {
+            if is_full || self.row_at(number).is_some() {
+                self.dirty.mark(number);
+            }
+        }
+    }
+
     /// Begins a flush: it owes every row that is dirty now. Answers how many. Short, whatever the size of the table. A flush
     /// begun before and never ended counts as failed.
     pub fn begin_flush(&mut self) -> u64 {

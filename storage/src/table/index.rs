@@ -15,10 +15,10 @@
 
 use super::arena::Arena;
 use super::bucket::Bucket;
-use super::chunk::{Chunk, Pages};
 use super::hash::{KeyHash, KeyHasher};
 use super::segment::Segment;
 use super::slot::Slot;
+use crate::chunk::{Chunk, Pages};
 
 const SMALL_BUCKETS: u32 = if cfg!(miri) { 1 } else { 64 };
 /// 64 KiB of buckets, 10 240 entries when crowded.

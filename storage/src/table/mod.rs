@@ -25,7 +25,6 @@
 
 mod arena;
 mod bucket;
-mod chunk;
 mod dirty;
 mod flush;
 mod hash;
@@ -40,6 +39,7 @@ mod tests;
 
 pub use dirty::SlotSet;
 pub use flush::{DirtyRow, FlushCursor};
+pub use lookup::Probe;
 pub use residency::{AllDepartures, Departures, UsedRow};
 pub use row::{RowHeader, RowMut, RowRef, RowShape};
 pub use slot::Slot;

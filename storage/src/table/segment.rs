@@ -9,7 +9,6 @@
 
 use std::ptr::NonNull;
 
-use super::arena::prefetch;
 use super::bucket::Bucket;
 use super::hash::KeyHash;
 use super::slot::Slot;
@@ -67,12 +66,6 @@ impl Segment {
     #[inline]
     pub(super) fn home(&self, hash: KeyHash) -> &Bucket {
         self.bucket(hash.bucket(self.mask))
-    }
-
-    /// Asks for the key's own bucket to be brought near.
-    #[inline]
-    pub(super) fn prefetch(&self, hash: KeyHash) {
-        prefetch(std::ptr::from_ref(self.home(hash)).cast());
     }
 
     /// The slot that has this hash's tag and is the one, says `is_it`.

@@ -227,6 +227,15 @@ fn a_power_cut_at_any_io_of_a_flush_that_clears_a_table_loses_nothing() {
     cut_at_every_io(folder.path(), one_flush(folder.path(), ROWS_AND_A_CLEARING.1));
 }
 
+#[test]
+fn a_power_cut_at_any_io_of_a_rewrite_loses_nothing() {
+    let folder = tempfile::tempdir().unwrap();
+    prepare_flush(folder.path(), ROWS.0);
+    let mut child = one_flush(folder.path(), ROWS.1);
+    child.env(crate::REWRITE, "1");
+    cut_at_every_io(folder.path(), child);
+}
+
 /// Nothing of what was received counts as synced before the install has synced it.
 #[test]
 fn a_power_cut_at_any_io_of_an_install_leaves_the_old_state_or_the_new() {

@@ -14,7 +14,7 @@ const HUGE_PAGE_BYTES: usize = 2 << 20;
 
 /// How the kernel should back a chunk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Pages {
+pub(crate) enum Pages {
     /// 4 KiB pages: for tables that may stay small, of which a node has many.
     Small,
     /// 2 MiB pages where the kernel has them: 10-30 % on random row reads.
@@ -23,7 +23,7 @@ pub(super) enum Pages {
 
 /// Zeroed memory, aligned to at least 64 bytes, freed on drop.
 #[derive(Debug)]
-pub(super) struct Chunk {
+pub(crate) struct Chunk {
     start: NonNull<u8>,
     bytes: usize,
 }
@@ -35,15 +35,21 @@ unsafe impl Sync for Chunk {}
 
 impl Chunk {
     /// Memory of at least `bytes` (not 0), all zero. Out of memory is answered as the allocator would: the process ends.
-    pub(super) fn zeroed(bytes: usize, pages: Pages) -> Self {
+    pub(crate) fn zeroed(bytes: usize, pages: Pages) -> Self {
         debug_assert!(bytes > 0);
         Self::map(bytes.max(1), pages)
     }
 
     /// The first byte; valid for as long as the chunk lives, also when the chunk itself moves.
     #[inline]
-    pub(super) fn start(&self) -> NonNull<u8> {
+    pub(crate) fn start(&self) -> NonNull<u8> {
         self.start
+    }
+
+    /// The whole chunk, for owners that never use [`Chunk::start`].
+    pub(crate) fn as_bytes_mut(&mut self) -> &mut [u8] {
+        // SAFETY: the chunk owns this many initialised bytes, and is borrowed exclusively for as long as the slice lives.
+        unsafe { std::slice::from_raw_parts_mut(self.start.as_ptr(), self.bytes) }
     }
 
     #[cfg(not(miri))]
@@ -87,7 +93,7 @@ impl Chunk {
     }
 
     /// Tells the kernel which pages the chunk wants from here on. It may not listen.
-    pub(super) fn advise(&self, pages: Pages) {
+    pub(crate) fn advise(&self, pages: Pages) {
         // SAFETY: the chunk owns this range, which is page-aligned; the advice changes how it is backed, never what it holds.
         #[cfg(not(miri))]
         unsafe {
