@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# The fuzz tests of every format (docs/formats.md) for about MINUTES minutes (default 10): short rounds, each with a fresh seed, until the time is over.
+# The fuzz tests of every format (docs/internals/formats.md) for about MINUTES minutes (default 10): short rounds, each with a fresh seed, until the time is over.
 # ONLY=part-of-a-name runs some of them.
 source "$(dirname "$0")/common.sh"
 

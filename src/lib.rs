@@ -1,7 +1,7 @@
 //! The Evershard server: what a push and a pull mean, and the node that serves them.
 //!
 //! `server.rs` builds the rooms in order and shuts them down in reverse. A push walks `service` -> `ingest` -> the raft
-//! crate -> `apply`; a pull walks `service` -> `read`. docs/architecture walks through each.
+//! crate -> `apply`; a pull walks `service` -> `read`. docs/internals/architecture.md walks through each.
 
 pub mod apply;
 pub mod checkpoint;

@@ -72,7 +72,11 @@ fn run_server(args: &ServerArgs) -> Result<(), Box<dyn std::error::Error>> {
     telemetry::init_logging();
     vital_threads::end_with_them();
     open_files::raise_limit();
-    let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
+    let mut runtime = tokio::runtime::Builder::new_multi_thread();
+    if std::env::var_os("TOKIO_WORKER_THREADS").is_none() {
+        runtime.worker_threads(config::HostShare::detect(args.nodes_on_host).runtime_threads());
+    }
+    let runtime = runtime.enable_all().build()?;
     runtime.block_on(async {
         let stop = CancellationToken::new();
         let mut terminate = signal(SignalKind::terminate())?;

@@ -30,7 +30,9 @@ use crate::cluster::{
     agent, archive, checkpoint_schedule, disk_keeper, evictions, freshness, scrub_schedule, tables,
 };
 use crate::config::ServerConfig;
-use crate::service::{AdminDoor, CheckpointDoor, ClientBounds, JobDoor, NodeDoor, ParameterDoor, ReadPool};
+use crate::service::{
+    AdminDoor, CheckpointDoor, ClientBounds, JobDoor, NodeDoor, ParameterDoor, ParameterRoutes, ReadPool,
+};
 use crate::telemetry::{HttpError, HttpServer, Readiness, Stopwatch};
 use crate::vital_threads::{end_if_hung, end_process};
 
@@ -76,6 +78,12 @@ pub async fn run(config: ServerConfig, stop: CancellationToken) -> Result<(), Se
     let address = config.listen;
     let mut steps = Stopwatch::start();
     tracing::info!(node = config.node_id, data = %config.data.display(), build = env!("CARGO_PKG_VERSION"), "starting");
+    tracing::info!(
+        memory_budget = config.memory_budget,
+        apply_threads = config.apply_threads,
+        read_threads = config.read_threads,
+        "resource limits (memory_budget is in bytes; 0 is unlimited)"
+    );
     let listener =
         TcpListener::bind(address).await.map_err(|source| ServerError::Bind { address, source })?;
     let readiness = Readiness::starting();
@@ -213,8 +221,21 @@ async fn open_node(config: ServerConfig, readiness: Readiness) -> Result<Arc<Nod
 /// # Errors
 /// That one is of a version that this build does not know. It is whole, so it gets no successor, and the node would be without it for ever.
 async fn start_listed(node: &Arc<Node>) -> Result<(), NodeError> {
-    for listed in node.listed().into_iter().filter(|r| r.started) {
-        match node.start_replica(listed).await {
+    let started: Vec<_> = node.listed().into_iter().filter(|r| r.started).collect();
+    let (mut outcomes, mut shards) = (Vec::new(), Vec::new());
+    for listed in &started {
+        // Shards read the meta group's state when they open, and a replica must not race with its successor.
+        if listed.group == crate::meta::state::META_GROUP
+            || started.iter().filter(|r| r.group == listed.group).count() > 1
+        {
+            outcomes.push((*listed, node.start_replica(*listed).await));
+        } else {
+            shards.push(*listed);
+        }
+    }
+    outcomes.extend(node.start_replicas(shards).await);
+    for (listed, outcome) in outcomes {
+        match outcome {
             Ok(()) => {}
             Err(error) if error.is_other_version() => return Err(error),
             Err(error) => {
@@ -263,12 +284,7 @@ async fn serve_doors(
         .max_concurrent_streams(Some(STREAMS_PER_CONNECTION_MAX))
         .add_service(health_service)
         .add_service(reflection)
-        .add_service(InterceptedService::new(
-            ParameterServiceServer::new(parameter)
-                .max_decoding_message_size(bounded)
-                .max_encoding_message_size(bounded),
-            admit.clone(),
-        ))
+        .add_service(InterceptedService::new(ParameterRoutes(parameter), admit.clone()))
         .add_service(InterceptedService::new(
             AdminServiceServer::new(AdminDoor::new(node.clone())).max_decoding_message_size(bounded),
             admit.clone(),

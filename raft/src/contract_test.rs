@@ -101,7 +101,7 @@ async fn a_committed_position_counts_only_with_the_entry_it_names() {
 async fn an_entry_that_memory_damaged_is_sent_and_applied_as_it_was_appended() {
     let (guard, mut store, _applier) = Builder.build().await.expect("builds");
     let entry = |index: u64| {
-        let command = Command { time_ms: index, payload: Bytes::from(vec![index as u8; 100]) };
+        let command = Command { time_ms: index, payload: Bytes::from(vec![index as u8; 100]), crc: None };
         RaftEntry { log_id: id(1, index), payload: Payload::Normal(command) }
     };
     let appended: Vec<RaftEntry> = (1..=5).map(entry).collect();
@@ -118,4 +118,34 @@ async fn an_entry_that_memory_damaged_is_sent_and_applied_as_it_was_appended() {
     let applied: Vec<RaftEntry> = store.entries_stream(1..6).await.try_collect().await.expect("readable");
     assert_eq!(applied, appended);
     assert_eq!(guard.log.stats().damaged_in_memory, 2);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_corrupt_cached_entry_fails_its_frame_checksum_and_the_retry_is_intact() {
+    use crate::transport::codec::append_body;
+    use crate::type_config::{Tokio, Vote};
+
+    let (guard, mut store, _applier) = Builder.build().await.expect("builds");
+    let entry = |index: u64| {
+        let command = Command { time_ms: index, payload: Bytes::from(vec![index as u8; 100]), crc: None };
+        RaftEntry { log_id: id(1, index), payload: Payload::Normal(command) }
+    };
+    store.blocking_append((1..=4).map(entry).collect::<Vec<_>>()).await.expect("appended");
+    flip_cached_bit(&guard.log.group(1, 1).expect("exists"), 4, 77).expect("cached");
+    let mut accepted = Vec::new();
+    for (start, end, is_intact) in [(1, 2, true), (2, 4, true), (4, 5, false), (4, 5, true)] {
+        let entries = store.limited_get_log_entries(start, end).await.expect("readable");
+        let request = openraft::raft::AppendEntriesRequest {
+            vote: Vote::new(1, 1),
+            prev_log_id: None,
+            entries,
+            leader_commit: None,
+        };
+        let body = append_body::<Tokio>(&request);
+        assert_eq!(body.crc() == crc32fast::hash(&body.into_bytes()), is_intact, "entries {start}..{end}");
+        if is_intact {
+            accepted.extend(request.entries);
+        }
+    }
+    assert_eq!(accepted, (1..=4).map(entry).collect::<Vec<_>>());
 }

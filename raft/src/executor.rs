@@ -16,7 +16,7 @@ use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::thread::JoinHandle;
 
-use crossbeam_channel::{Receiver, Sender};
+use crossbeam_channel::Sender;
 use tokio::sync::oneshot;
 
 /// A piece of blocking work.
@@ -44,7 +44,8 @@ const FILE_WORKERS: usize = 2;
 
 /// A fixed pool of named threads. Ends its threads, after what is queued, when dropped.
 pub struct ApplyThreads {
-    queues: Vec<Sender<Work>>,
+    /// Unlike crossbeam's, these receivers sleep at once instead of yielding the core back and forth first.
+    queues: Vec<std::sync::mpsc::Sender<Work>>,
     reads: Option<Sender<Work>>,
     files: Option<Sender<Work>>,
     long: Option<Sender<Work>>,
@@ -68,7 +69,7 @@ impl ApplyThreads {
             threads: Vec::new(),
         };
         for number in 0..threads.max(1) {
-            let (queue, work) = crossbeam_channel::unbounded::<Work>();
+            let (queue, work) = std::sync::mpsc::channel::<Work>();
             pool.threads.push(spawn(format!("apply-{number}"), work)?);
             pool.queues.push(queue);
         }
@@ -111,7 +112,10 @@ impl ApplyExecutor for ApplyThreads {
     }
 }
 
-fn spawn(name: String, work: Receiver<Work>) -> std::io::Result<JoinHandle<()>> {
+fn spawn(
+    name: String,
+    work: impl IntoIterator<Item = Work> + Send + 'static,
+) -> std::io::Result<JoinHandle<()>> {
     std::thread::Builder::new().name(name).spawn(move || {
         for piece in work {
             run_caught(piece);

@@ -54,7 +54,7 @@ fn stored_membership() -> StoredMembership {
 }
 
 fn append() -> AppendEntriesRequest<C> {
-    let command = Command { time_ms: 6, payload: Bytes::from_static(b"payload") };
+    let command = Command { time_ms: 6, payload: Bytes::from_static(b"payload"), crc: None };
     let payloads = [Payload::Blank, Payload::Normal(command), Payload::Membership(membership())];
     let entries = (8..).zip(payloads).map(|(index, payload)| RaftEntry { log_id: log_id(index), payload });
     AppendEntriesRequest {

@@ -100,7 +100,15 @@ impl<RT: Runtime> Group<RT> {
     /// At once: [`ProposeError::Exhausted`], [`ProposeError::TooLarge`], [`ProposeError::Stopped`],
     /// [`ProposeError::Halted`]. The others come with the answer.
     pub fn propose(&self, command: Bytes) -> Result<Answer<RT>, ProposeError> {
-        self.submit(None, command)
+        self.submit(None, command, None)
+    }
+
+    /// The same for a command whose CRC-32 the caller has verified. That checksum protects it up to apply on every replica.
+    ///
+    /// # Errors
+    /// As [`Group::propose`].
+    pub fn propose_with_checksum(&self, command: Bytes, crc: u32) -> Result<Answer<RT>, ProposeError> {
+        self.submit(None, command, Some(crc))
     }
 
     /// The same, stamped with `time_ms` by the caller.
@@ -108,10 +116,15 @@ impl<RT: Runtime> Group<RT> {
     /// # Errors
     /// As [`Group::propose`].
     pub fn propose_at(&self, time_ms: u64, command: Bytes) -> Result<Answer<RT>, ProposeError> {
-        self.submit(Some(time_ms), command)
+        self.submit(Some(time_ms), command, None)
     }
 
-    fn submit(&self, time_ms: Option<u64>, payload: Bytes) -> Result<Answer<RT>, ProposeError> {
+    fn submit(
+        &self,
+        time_ms: Option<u64>,
+        payload: Bytes,
+        crc: Option<u32>,
+    ) -> Result<Answer<RT>, ProposeError> {
         let inner = &*self.inner;
         let limit = inner.options.limits.command_bytes;
         if payload.len() > limit {
@@ -122,7 +135,7 @@ impl<RT: Runtime> Group<RT> {
         }
         let exhausted = || ProposeError::Exhausted { in_flight_bytes: inner.budget.bytes() };
         let held = inner.budget.take(payload.len() as u64).ok_or_else(exhausted)?;
-        let (proposal, answer) = Proposal::pair(time_ms, payload, held, &inner.state);
+        let (proposal, answer) = Proposal::pair(time_ms, payload, crc, held, &inner.state);
         match inner.proposals.try_send(proposal) {
             Ok(()) => Ok(answer),
             Err(mpsc::error::TrySendError::Full(_)) => Err(exhausted()),

@@ -13,7 +13,6 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use evershard_proto::v1::raft_service_server::RaftServiceServer;
 use evershard_storage::log::GroupLog;
 use futures_util::future::join_all;
 use parking_lot::RwLock;
@@ -68,6 +67,7 @@ impl GroupRegistry {
     /// [`GroupError::Config`] naming the setting that is wrong.
     pub fn new(options: RaftOptions, executor: Arc<dyn ApplyExecutor>) -> Result<Arc<Self>, GroupError> {
         options.validate()?;
+        crate::runtime::align_ticks(options.timing.heartbeat);
         let router = Arc::new(Router::default());
         let peers = PeerPool::new(&options, Arc::clone(router.recovery()));
         let snapshots = SnapshotTraffic::new(&options.limits);
@@ -216,6 +216,6 @@ impl GroupRegistry {
 /// The gRPC service through which peers reach the groups of `registry`; mount it in the node's server. Build that server
 /// with [`crate::tuned`] for large payloads.
 #[must_use]
-pub fn peer_service(registry: &Arc<GroupRegistry>) -> RaftServiceServer<PeerService> {
-    PeerService::new(&registry.host.options, Arc::clone(&registry.host.router)).into_server()
+pub fn peer_service(registry: &Arc<GroupRegistry>) -> PeerService {
+    PeerService::new(&registry.host.options, Arc::clone(&registry.host.router))
 }

@@ -37,6 +37,7 @@ mod proposer;
 mod purge;
 mod quorum_clock;
 mod reply;
+mod runtime;
 mod snapshot;
 pub mod state_machine;
 mod status;

@@ -7,8 +7,8 @@
 //! - openraft hears of durability only after the bytes are durable, and in order;
 //! - votes, truncations and purges are durable before their call returns; the committed position is lazily so, and
 //!   counts after a restart only if the log holds the entry it names;
-//! - what is applied or sent is what was appended here: the log sums it then, and again whenever it leaves memory, once for the
-//!   applier and once for each follower. A frame's checksum would only seal the damage, and apply compares none;
+//! - what is applied or sent is what was appended here: a payload is verified before apply, and travels to followers under
+//!   the checksum that it was appended with. If a follower refuses it, the retry verifies the cached copy;
 //! - reads of what memory has no longer, or not as it was, run on a blocking thread;
 //! - entries for a follower are bounded by bytes, and there is always at least one.
 //!
@@ -34,7 +34,7 @@ use crate::cursor::{DecodeError, Reader, put_log_id, put_vote};
 use crate::executor::{self, ApplyExecutor};
 use crate::options::RaftLimits;
 use crate::state_machine::StateMachine;
-use crate::transport::codec::{payload_of, payload_parts};
+use crate::transport::codec::{ENTRY_COMMAND, payload_crc, payload_of, payload_parts};
 use crate::type_config::{LeaderId, LogId, Payload, RaftEntry, Runtime, TypeConfig, Vote};
 
 const VERSION: u8 = 1;
@@ -46,6 +46,8 @@ pub(crate) struct LogStore<RT> {
     state_machine: Arc<dyn StateMachine>,
     append_bytes: u64,
     apply_bytes: u64,
+    /// Where this reader's last read for a follower ended.
+    sent_to: Option<u64>,
     _runtime: PhantomData<fn() -> RT>,
 }
 
@@ -57,6 +59,7 @@ impl<RT> Clone for LogStore<RT> {
             state_machine: Arc::clone(&self.state_machine),
             append_bytes: self.append_bytes,
             apply_bytes: self.apply_bytes,
+            sent_to: None,
             _runtime: PhantomData,
         }
     }
@@ -75,6 +78,7 @@ impl<RT: Runtime> LogStore<RT> {
             state_machine,
             append_bytes: limits.append_bytes as u64,
             apply_bytes: limits.apply_bytes as u64,
+            sent_to: None,
             _runtime: PhantomData,
         }
     }
@@ -110,7 +114,8 @@ impl<RT: Runtime> LogStore<RT> {
                 read.map_err(io::Error::other)??
             }
         };
-        let entries: Vec<RaftEntry> = entries.into_iter().map(raft_entry).collect::<io::Result<_>>()?;
+        let entries: Vec<RaftEntry> =
+            entries.into_iter().map(|entry| raft_entry(entry, None)).collect::<io::Result<_>>()?;
         if announce {
             self.announce(&entries);
         }
@@ -185,7 +190,17 @@ impl<RT: Runtime> RaftLogReader<TypeConfig<RT>> for LogStore<RT> {
     }
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<RaftEntry>, io::Error> {
-        self.read(start, end, self.append_bytes).await
+        let is_next = self.sent_to == Some(start);
+        let entries = if is_next && let Some(cached) = self.log.read_cached_unverified(start..end, self.append_bytes)
+            // Other kinds are encoded again, so their checksums do not travel.
+            && cached.iter().all(|(entry, _)| entry.kind == ENTRY_COMMAND)
+        {
+            cached.into_iter().map(|(entry, crc)| raft_entry(entry, Some(crc))).collect::<io::Result<_>>()?
+        } else {
+            self.read(start, end, self.append_bytes).await?
+        };
+        self.sent_to = Some(start + entries.len() as u64);
+        Ok(entries)
     }
 
     async fn get_key_log_ids(&mut self, range: RangeInclusive<LogId>) -> Result<Vec<LogId>, io::Error> {
@@ -272,8 +287,8 @@ impl<RT: Runtime> RaftLogStorage<TypeConfig<RT>> for LogStore<RT> {
         let entries: Vec<RaftEntry> = entries.into_iter().collect();
         self.log.admitted().await;
         self.announce(&entries);
-        let entries = entries.iter().map(log_entry).collect();
-        self.log.append(entries, Box::new(move |result| callback.io_completed(result)));
+        let entries = entries.iter().map(|entry| (log_entry(entry), payload_crc(&entry.payload))).collect();
+        self.log.append_with_checksums(entries, Box::new(move |result| callback.io_completed(result)));
         Ok(())
     }
 
@@ -308,9 +323,12 @@ fn log_entry(entry: &RaftEntry) -> Entry {
     Entry { index: entry.log_id.index(), term: leader.term, leader: leader.node_id, kind, time_ms, payload }
 }
 
-fn raft_entry(entry: Entry) -> io::Result<RaftEntry> {
+fn raft_entry(entry: Entry, crc: Option<u32>) -> io::Result<RaftEntry> {
     let log_id = log_id(&entry.id());
-    let payload = payload_of(entry.kind, entry.time_ms, entry.payload).map_err(unreadable)?;
+    let mut payload = payload_of(entry.kind, entry.time_ms, entry.payload).map_err(unreadable)?;
+    if let Payload::Normal(command) = &mut payload {
+        command.crc = crc;
+    }
     Ok(RaftEntry { log_id, payload })
 }
 

@@ -48,6 +48,7 @@ impl<RT: Runtime> Future for Answer<RT> {
 pub(crate) struct Proposal<RT: Runtime> {
     time_ms: Option<u64>,
     payload: Bytes,
+    crc: Option<u32>,
     reply: Reply<ClientWriteResult<TypeConfig<RT>>>,
 }
 
@@ -56,11 +57,12 @@ impl<RT: Runtime> Proposal<RT> {
     pub(crate) fn pair(
         time_ms: Option<u64>,
         payload: Bytes,
+        crc: Option<u32>,
         held: InFlight,
         state: &Arc<ApplierState>,
     ) -> (Self, Answer<RT>) {
         let (reply, receiver) = Reply::pair(Some(held));
-        (Self { time_ms, payload, reply }, Answer { receiver, state: Arc::clone(state) })
+        (Self { time_ms, payload, crc, reply }, Answer { receiver, state: Arc::clone(state) })
     }
 }
 
@@ -81,7 +83,7 @@ pub(crate) async fn run_proposer<RT: Runtime>(
         };
         let replicated = leader.is_ready().then(|| state_machine.clock_ms());
         let time_ms = proposal.time_ms.unwrap_or_else(|| clock.now_ms(replicated));
-        let command = Command { time_ms, payload: proposal.payload };
+        let command = Command { time_ms, payload: proposal.payload, crc: proposal.crc };
         if raft.client_write_ff(command, Some(proposal.reply)).await.is_err() {
             // openraft is gone; dropping the queue tells everyone who waits.
             return;

@@ -7,7 +7,7 @@
 //! - what is not archived yet stays, up to `archive_hold_log_bytes`, when there is an archive: beyond that the disk goes before it, and
 //!   the archive has a gap;
 //! - at least `retain_log_bytes` of log stay for followers that lag (when there is so much), so that a short absence
-//!   costs no snapshot.
+//!   costs no snapshot. A node with more than eight shards divides eight times that amount among its groups.
 //!
 //! Not here: flushing (the state machine), removing segments (`evershard_storage::log`).
 
@@ -61,7 +61,7 @@ async fn purge_once<RT: Runtime>(inner: &GroupInner<RT>, executor: &dyn ApplyExe
         return;
     }
     let log = inner.log.clone();
-    let retain = inner.options.limits.retain_log_bytes;
+    let retain = retention(inner.options.limits.retain_log_bytes, log.groups_on_node());
     let links = inner.links.clone();
     let hold = inner.options.limits.archive_hold_log_bytes;
     let archived = inner.archived.load(Ordering::Acquire);
@@ -81,6 +81,14 @@ async fn purge_once<RT: Runtime>(inner: &GroupInner<RT>, executor: &dyn ApplyExe
         // An error says that the group stopped meanwhile.
         let _ = inner.raft.trigger().purge_log(upto).await;
     }
+}
+
+/// One group's share of the log that a node retains for lagging followers.
+fn retention(per_group: u64, groups_on_node: usize) -> u64 {
+    const FULL_SHARES: u64 = 8;
+    // One of the groups is the meta group, whose log is small.
+    let shards = groups_on_node.saturating_sub(1).max(1) as u64;
+    per_group.min(per_group.saturating_mul(FULL_SHARES) / shards)
 }
 
 /// The last index at or below `mark` with at least `retain` bytes of log after it; `None` when nothing can go.
@@ -110,6 +118,11 @@ fn bisect(first: u64, last: u64, holds: impl Fn(u64) -> bool) -> Option<u64> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn retention_is_bounded_per_node() {
+        assert_eq!([1, 9, 17, 257].map(|groups| super::retention(64 << 20, groups) >> 20), [64, 64, 32, 2]);
+    }
 
     #[test]
     fn finds_the_last_index_that_leaves_enough() {

@@ -20,21 +20,29 @@ use openraft::impls::leader_id_adv;
 use crate::reply::Reply;
 use crate::state_machine::LogPosition;
 
+/// The production runtime.
+pub use crate::runtime::Tokio;
 /// The asynchronous runtime that drives groups: tokio in production, openraft's simulator in tests.
 pub use openraft::AsyncRuntime as Runtime;
-/// The production runtime.
-pub use openraft_rt_tokio::TokioRuntime as Tokio;
 
 /// openraft's knobs, over runtime `RT`.
 pub(crate) struct TypeConfig<RT>(PhantomData<fn() -> RT>);
 
 /// A proposed command with the leader's clock.
-#[derive(Clone, PartialEq, Eq)]
+#[derive(Clone, Eq)]
 pub(crate) struct Command {
     /// The leader's clock when it proposed, in milliseconds since 1970.
     pub time_ms: u64,
     /// Opaque here.
     pub payload: Bytes,
+    /// The CRC-32 that `payload` must have, if known: saves the log and the transport a pass over it.
+    pub crc: Option<u32>,
+}
+
+impl PartialEq for Command {
+    fn eq(&self, other: &Self) -> bool {
+        self.time_ms == other.time_ms && self.payload == other.payload
+    }
 }
 
 /// A member as the log knows it: the process that holds the replica, and where it listens.

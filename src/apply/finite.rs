@@ -16,7 +16,6 @@ use crate::model::{BadRows, BadValue};
 
 const MAGNITUDE: u32 = 0x7fff_ffff;
 const INFINITY: u32 = 0x7f80_0000;
-const LANES: usize = 16;
 
 /// The largest magnitude among decoded values, as bits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -59,20 +58,11 @@ impl Magnitude {
 }
 
 fn largest_f32(payload: &[u8]) -> u32 {
-    let mut lanes = [0u32; LANES];
-    let chunks = payload.chunks_exact(LANES * 4);
-    let rest = chunks.remainder();
-    for chunk in chunks {
-        for (lane, raw) in lanes.iter_mut().zip(chunk.chunks_exact(4)) {
-            *lane = (*lane).max(bits(raw) & MAGNITUDE);
-        }
-    }
-    let rest = rest.chunks_exact(4).map(|raw| bits(raw) & MAGNITUDE);
-    lanes.into_iter().chain(rest).fold(0, u32::max)
+    payload.as_chunks().0.iter().fold(0, |most, raw| most.max(u32::from_le_bytes(*raw) & MAGNITUDE))
 }
 
 fn largest_u16(payload: &[u8]) -> u16 {
-    payload.chunks_exact(2).fold(0, |most, raw| most.max(u16::from_le_bytes([raw[0], raw[1]]) & 0x7fff))
+    payload.as_chunks().0.iter().fold(0, |most, raw| most.max(u16::from_le_bytes(*raw) & 0x7fff))
 }
 
 /// Multiplying by one scale keeps the order of magnitudes; a scale that is not finite makes every value so, zeros too.
@@ -134,13 +124,6 @@ pub(super) fn add(section: &Section<'_>, row: usize, clip: bool, sums: &mut [f32
         zip_row(section.encoding, row, sums, |sum, value| *sum += clipped(value));
     } else {
         zip_row(section.encoding, row, sums, |sum, value| *sum += value);
-    }
-}
-
-fn bits(raw: &[u8]) -> u32 {
-    match *raw {
-        [a, b, c, d] => u32::from_le_bytes([a, b, c, d]),
-        _ => 0,
     }
 }
 

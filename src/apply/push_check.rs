@@ -39,10 +39,12 @@ pub fn validate_push(
     if body.seq == 0 {
         return Err(PushRefusal::SeqZero { shard: scope.shard });
     }
-    for (position, section) in body.sections().enumerate() {
-        if body.sections().take(position).any(|other| other.table == section.table) {
+    let mut tables = Vec::new();
+    for section in body.sections() {
+        if tables.contains(&section.table) {
             return Err(PushRefusal::RepeatedTable { shard: scope.shard, table: section.table });
         }
+        tables.push(section.table);
         let schema = schemas
             .get(&section.table)
             .ok_or(PushRefusal::UnknownTable { shard: scope.shard, table: section.table })?;

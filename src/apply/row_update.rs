@@ -14,7 +14,7 @@
 use evershard_proto::key::id_of;
 use evershard_proto::push_body::{Operation, Section};
 use evershard_storage::mutants::Mutant;
-use evershard_storage::table::{RowHeader, Slot, Table};
+use evershard_storage::table::{Probe, RowHeader, Slot, Table};
 
 use super::Target;
 use super::duplicates::Distinct;
@@ -27,7 +27,6 @@ use crate::shard::TableEntry;
 /// Buffers of a row update.
 #[derive(Debug, Default)]
 pub(super) struct RowUpdateScratch {
-    slots: Vec<Option<Slot>>,
     values: Vec<f32>,
 }
 
@@ -71,15 +70,22 @@ impl<'a> RowUpdate<'a> {
         scratch.values.clear();
         scratch.values.resize(self.schema.dim() as usize, 0.0);
         for (batch, keys) in distinct.keys().chunks(Table::BATCH).enumerate() {
-            entry.table.find_batch(keys, &mut scratch.slots);
-            for (offset, (key, slot)) in keys.iter().zip(&scratch.slots).enumerate() {
+            let probe = Probe::new(entry.table, keys, entry.table.shape().floats());
+            for (offset, key) in keys.iter().enumerate() {
+                let slot = probe.slot(entry.table, offset);
+                // Otherwise `cold_rows` has counted it. Counting twice would make a row that is used once look hot.
+                if entry.table.is_whole()
+                    && let Some(slot) = slot
+                {
+                    entry.table.count_use(slot);
+                }
                 let position = batch * Table::BATCH + offset - shift;
                 distinct.values(self.section, position, &mut scratch.values);
                 self.happened.occurrences = distinct.occurrences(position);
                 let is_gone = |slot| entry.table.row(slot).is_tombstone();
                 shift += usize::from(Mutant::GradientsShifted.is_on() && slot.is_some_and(is_gone));
                 if self.make_finite(*key, &mut scratch.values, &mut bad_sums) {
-                    self.change(*key, *slot, &mut scratch.values, &mut entry);
+                    self.change(*key, slot, &mut scratch.values, &mut entry);
                 }
             }
         }
@@ -127,7 +133,9 @@ impl<'a> RowUpdate<'a> {
         let (header, weights, state) = row.split_mut();
         if fresh {
             *header = RowHeader::default();
-            self.schema.fill_new_row(id_of(self.section.table, key), weights, state);
+            // Assigned weights need no initial values.
+            let initialised = if self.section.operation == Operation::Set { 0 } else { weights.len() };
+            self.schema.fill_new_row(id_of(self.section.table, key), &mut weights[..initialised], state);
         }
         header.version = self.index;
         match (self.section.operation, &mut self.stepper) {

@@ -419,6 +419,7 @@ impl Node {
         // What grew, and not the sum of what there is: a replica that goes takes nothing away.
         let compacted = self.replicas.shards().iter().map(|replica| replica.take_compacted_bytes()).sum();
         written("compaction").increment(compacted);
+        self.flusher.report_backlog();
         // During a restore two groups have the same shard: the one that serves is meant.
         let groups: BTreeSet<u64> = serving(&self.meta_state()).map(|group| group.group).collect();
         let mut replicas = self.replicas.shards();

@@ -33,7 +33,7 @@ pub enum IdentityError {
     /// Its bytes are not what was written: nobody knows what this node held.
     #[error(
         "{path} is damaged: {what}. This node cannot know what it held; while the other nodes have a majority, wipe its data \
-         directory (`evershard-doctor set-aside` does, and deletes nothing) and start it: it is filled again from its peers (docs/recovery.md)"
+         directory (`evershard-doctor set-aside` does, and deletes nothing) and start it: it is filled again from its peers (docs/operations/disaster-recovery.md)"
     )]
     Malformed {
         /// The file.
@@ -45,7 +45,7 @@ pub enum IdentityError {
     #[error(
         "{path} is no new data directory: its file `identity` is gone, and {found} is there. This node cannot know what it held; while the \
          other nodes have a majority, wipe its data directory (`evershard-doctor set-aside {path}` does, and deletes nothing) and start \
-         it: it is filled again from its peers (docs/recovery.md)"
+         it: it is filled again from its peers (docs/operations/disaster-recovery.md)"
     )]
     Gone {
         /// The data directory.

@@ -20,7 +20,7 @@ use evershard_proto::v1::{DiskStatus, ErrorKind, MetaState, NodeStatus};
 use evershard_raft::{
     ApplyThreads, GroupRegistry, NotServing, RaftLimits, RaftOptions, RaftTiming, peer_service,
 };
-use evershard_storage::disk::RealDisk;
+use evershard_storage::disk::{DirectDisk, Disk, RealDisk};
 use evershard_storage::log::{Driver, Durability as LogDurability, GroupKey, Log, LogError, LogOptions};
 use evershard_storage::rocks::{RocksOptions, RocksShared};
 use parking_lot::{Mutex, RwLock};
@@ -167,8 +167,14 @@ impl Node {
         };
         // Started replicas without a log: they would forget what they acknowledged. None is created in its place.
         options.must_exist = identity.as_ref().is_some_and(|i| i.replicas.iter().any(|r| r.started));
+        let disk: Arc<dyn Disk> = match config.durability {
+            Durability::Fsync => {
+                Arc::new(DirectDisk { is_append_only: evershard_storage::log::is_segment_path })
+            }
+            Durability::Memory => Arc::new(RealDisk),
+        };
         let (log, mut recovery) =
-            Log::open(options, Arc::new(RealDisk), Driver::Threaded).map_err(|error| match error {
+            Log::open(options, disk, Driver::Threaded).map_err(|error| match error {
                 LogError::Gone { .. } => NodeError::LogGone { path: data.clone() },
                 other => NodeError::of_log(data, other),
             })?;
@@ -208,16 +214,25 @@ impl Node {
         .map_err(|source| NodeError::Io { path: data.clone(), source })?;
         let block_cache_bytes = block_cache_bytes(config.memory_budget);
         let compaction_bytes_per_s = config.compaction_bytes_per_s;
-        let rocks = RocksOptions { block_cache_bytes, compaction_bytes_per_s, ..RocksOptions::default() };
+        let background_threads = (config.apply_threads / 2).clamp(2, 32) as u8;
+        let rocks = RocksOptions {
+            block_cache_bytes,
+            background_threads,
+            compaction_bytes_per_s,
+            ..RocksOptions::default()
+        };
         let rocks = RocksShared::new(rocks)?;
-        let flusher =
-            Flusher::start(Duration::from_millis(config.flush_interval_ms), config.flush_dirty_bytes)
-                .map_err(|source| NodeError::Io { path: data.clone(), source })?;
+        let flusher = Flusher::with_threads(
+            Duration::from_millis(config.flush_interval_ms),
+            config.flush_dirty_bytes,
+            config.apply_threads.div_ceil(4),
+        )
+        .map_err(|source| NodeError::Io { path: data.clone(), source })?;
         let budget = MemoryBudget::new(config.memory_budget);
         let sweeper =
             Sweeper::start(&budget).map_err(|source| NodeError::Io { path: data.clone(), source })?;
-        let prefetcher =
-            Prefetcher::start().map_err(|source| NodeError::Io { path: data.clone(), source })?;
+        let prefetcher = Prefetcher::with_threads(config.read_threads)
+            .map_err(|source| NodeError::Io { path: data.clone(), source })?;
         let scrubber = Scrubber::start().map_err(|source| NodeError::Io { path: data.clone(), source })?;
         let archive = Archive::open(&config.archive)?;
         let replays = data.join(part_replayer::FOLDER);

@@ -18,6 +18,7 @@ use evershard_raft::Group;
 use evershard_storage::durable_file::DurableFileError;
 use evershard_storage::log::{GroupKey, GroupLog};
 use evershard_storage::rocks::{ReplicaIdentity, ReplicaStore};
+use futures_util::StreamExt;
 
 use super::error::NodeError;
 use super::identity::{Identity, ListedReplica};
@@ -104,6 +105,21 @@ impl Node {
     /// ([`NodeError::is_other_version`]); damage is not an error here but a quarantine.
     pub async fn start_replica(self: &Arc<Self>, listed: ListedReplica) -> Result<(), NodeError> {
         let _one_at_a_time = self.changing.lock().await;
+        self.start_locked(listed).await
+    }
+
+    /// Starts replicas of distinct groups concurrently, so that their replays use all apply threads.
+    pub(crate) async fn start_replicas(
+        self: &Arc<Self>,
+        listed: Vec<ListedReplica>,
+    ) -> Vec<(ListedReplica, Result<(), NodeError>)> {
+        let _one_at_a_time = self.changing.lock().await;
+        let starts = futures_util::stream::iter(listed)
+            .map(|listed| async move { (listed, self.start_locked(listed).await) });
+        starts.buffer_unordered(2 * self.config.apply_threads).collect().await
+    }
+
+    async fn start_locked(self: &Arc<Self>, listed: ListedReplica) -> Result<(), NodeError> {
         // As it is now: it may have been lost, or deleted, while this waited.
         let Some(listed) = self.listed().into_iter().find(|known| known.replica == listed.replica) else {
             return Ok(());
@@ -196,6 +212,7 @@ impl Node {
             let machine = ShardMachine::open(options, store)?;
             let log = node.log.group(listed.group, listed.replica)?;
             expect_no_gap(listed, &directory, machine.flushed_index(), &log)?;
+            crate::shard::preload(&machine, log.bytes_since(machine.flushed_index()))?;
             Ok((Arc::new(machine), log))
         })
         .await?;

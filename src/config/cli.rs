@@ -2,11 +2,12 @@
 //! environment, the file and the defaults as they are.
 
 use std::net::SocketAddr;
+use std::num::NonZeroU64;
 use std::path::PathBuf;
 
 use serde::Serialize;
 
-use super::Durability;
+use super::{Durability, size};
 
 /// Flags of `evershard server`.
 #[derive(Debug, Clone, Default, clap::Args, Serialize)]
@@ -19,6 +20,10 @@ pub struct ServerArgs {
     #[arg(long)]
     #[serde(skip)]
     pub print_config: bool,
+    /// How many nodes share this host. The default memory budget and thread counts are divided by it [default: 1].
+    #[arg(long, value_name = "N")]
+    #[serde(skip)]
+    pub nodes_on_host: Option<NonZeroU64>,
     /// This node's number, unique in the cluster.
     #[arg(long, value_name = "N")]
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -64,35 +69,36 @@ pub struct ServerArgs {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub election_max_ms: Option<u64>,
     /// Bytes of a log segment.
-    #[arg(long, value_name = "BYTES")]
+    #[arg(long, value_name = "BYTES", value_parser = size::parse)]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub log_segment_bytes: Option<u64>,
-    /// Log kept per group for followers that lag.
-    #[arg(long, value_name = "BYTES")]
+    /// Log retained per shard for lagging followers. A node retains at most eight times this [default: 64MiB].
+    #[arg(long, value_name = "BYTES", value_parser = size::parse)]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub log_retain_bytes: Option<u64>,
-    /// Rows in memory over all shards; more than that stay on disk and come back on use (0: no limit).
-    #[arg(long, value_name = "BYTES")]
+    /// Memory for the rows of all shards, such as 4GiB; other rows are read from disk on use. 0 is unlimited
+    /// [default: 60 % of the RAM or cgroup limit above 512MiB].
+    #[arg(long, value_name = "BYTES", value_parser = size::parse)]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub memory_budget: Option<u64>,
     /// Log kept, beyond --log-retain-bytes and per group, behind a raft snapshot that is being sent. If more is pushed than
     /// this while one is on its way, its receiver needs another at once: raise it, or --snapshot-bytes-per-second.
-    #[arg(long, value_name = "BYTES")]
+    #[arg(long, value_name = "BYTES", value_parser = size::parse)]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub log_hold_bytes: Option<u64>,
-    /// Longest time between two flush cycles of a shard.
+    /// Time between flushes of a shard; up to 30 times longer while many rows keep changing [default: 2000].
     #[arg(long, value_name = "MS")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub flush_interval_ms: Option<u64>,
     /// Dirty bytes of a shard that start a flush cycle at once.
-    #[arg(long, value_name = "BYTES")]
+    #[arg(long, value_name = "BYTES", value_parser = size::parse)]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub flush_dirty_bytes: Option<u64>,
-    /// Threads that apply log entries.
+    /// Threads that apply log entries [default: half the cores, at least 2].
     #[arg(long, value_name = "N")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub apply_threads: Option<usize>,
-    /// Threads that answer pulls.
+    /// Threads that answer large pulls, and that read cold rows [default: half the cores, at least 2].
     #[arg(long, value_name = "N")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub read_threads: Option<usize>,
@@ -118,24 +124,24 @@ pub struct ServerArgs {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub archive_interval_ms: Option<u64>,
     /// Log that each group keeps while the archive cannot take it. Beyond that the archive has a gap.
-    #[arg(long, value_name = "BYTES")]
+    #[arg(long, value_name = "BYTES", value_parser = size::parse)]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub archive_hold_bytes: Option<u64>,
     /// Bytes a second of raft snapshots that this node sends, over all receivers (0: no limit). Lower it when pushes slow
     /// down while a replica is rebuilt; raise it when a rebuild takes longer than --log-hold-bytes lasts.
-    #[arg(long, visible_alias = "snapshot-rate", value_name = "BYTES")]
+    #[arg(long, visible_alias = "snapshot-rate", value_name = "BYTES", value_parser = size::parse)]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub snapshot_bytes_per_second: Option<u64>,
     /// The same while this node takes in pushes (0: no other limit): a snapshot may take its time, a training step may not.
-    #[arg(long, value_name = "BYTES")]
+    #[arg(long, value_name = "BYTES", value_parser = size::parse)]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub snapshot_busy_bytes_per_second: Option<u64>,
     /// Bytes a second that this node writes of checkpoints, over all that are made at once (0: no limit).
-    #[arg(long, value_name = "BYTES")]
+    #[arg(long, value_name = "BYTES", value_parser = size::parse)]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub checkpoint_bytes_per_second: Option<u64>,
     /// With less free space pushes are refused and leadership moves (0: 256 MiB, less on a small disk).
-    #[arg(long, alias = "disk-low-water", value_name = "BYTES")]
+    #[arg(long, alias = "disk-low-water", value_name = "BYTES", value_parser = size::parse)]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub disk_low_water_bytes: Option<u64>,
     /// A node whose disk hangs for this long gives up its leaderships.

@@ -7,6 +7,8 @@
 
 pub mod cli;
 mod error;
+mod host;
+mod size;
 mod sources;
 
 use std::net::SocketAddr;
@@ -15,6 +17,7 @@ use std::path::PathBuf;
 use serde::{Deserialize, Serialize};
 
 pub use error::ConfigError;
+pub use host::HostShare;
 pub use sources::load;
 
 /// When a push is acknowledged. Every figure names it.
@@ -55,42 +58,53 @@ pub struct ServerConfig {
     /// See `election_min_ms`; also the leader's lease.
     pub election_max_ms: u64,
     /// Bytes of a log segment.
+    #[serde(deserialize_with = "size::deserialize")]
     pub log_segment_bytes: u64,
-    /// Recent log entries kept in memory, over all groups. The buffers that they were received in, which they keep alive, are up
-    /// to two and a half times as large.
+    /// Recent log entries kept in memory, over all groups.
+    #[serde(deserialize_with = "size::deserialize")]
     pub log_cache_bytes: u64,
-    /// Log kept for followers that lag, per group, although the flush has passed it.
+    /// Log kept for followers that lag, per group, although the flush has passed it. A node keeps at most eight times this.
+    #[serde(deserialize_with = "size::deserialize")]
     pub log_retain_bytes: u64,
     /// Rows in memory, over all shards: above it rows that are not used leave, and come back from disk on use. 0: no limit.
+    #[serde(deserialize_with = "size::deserialize")]
     pub memory_budget: u64,
     /// What compaction of all replicas together may write, at the most, in bytes a second, so as not to get in the way of the log.
+    #[serde(deserialize_with = "size::deserialize")]
     pub compaction_bytes_per_s: u64,
     /// Log kept beyond `log_retain_bytes`, per group, behind a raft snapshot while it is being sent: less than is pushed in
     /// that time, and the receiver needs another one at once.
+    #[serde(deserialize_with = "size::deserialize")]
     pub log_hold_bytes: u64,
-    /// Time between two flush cycles of a shard, at the most.
+    /// Time between two flush cycles of a shard. Up to 30 times longer while many rows keep changing.
     pub flush_interval_ms: u64,
     /// A shard with this many dirty bytes is flushed without waiting for the interval.
+    #[serde(deserialize_with = "size::deserialize")]
     pub flush_dirty_bytes: u64,
     /// Threads that apply log entries.
     pub apply_threads: usize,
     /// Threads that answer pulls.
     pub read_threads: usize,
     /// Proposed and not yet applied bytes, per group: above it pushes are answered EXHAUSTED.
+    #[serde(deserialize_with = "size::deserialize")]
     pub group_in_flight_bytes: u64,
     /// With less free on the disk of the data directory pushes are answered EXHAUSTED and leadership moves to nodes with
     /// room; 0: 256 MiB, adapted to small disks and large log segments.
+    #[serde(deserialize_with = "size::deserialize")]
     pub disk_low_water_bytes: u64,
     /// A node whose log waits for its disk for this long gives up its leaderships; so does one whose disk does not answer a probe,
     /// which is made as often as this.
     pub disk_stall_ms: u64,
     /// Requests being answered, and their replies until they are sent, per client stream. Pulls that wait for the disk take half of
     /// it at the most, over all clients: above that they are answered EXHAUSTED.
+    #[serde(deserialize_with = "size::deserialize")]
     pub stream_in_flight_bytes: u64,
     /// Requests being answered, and their replies until they are sent, over all client streams: above it streams wait.
+    #[serde(deserialize_with = "size::deserialize")]
     pub node_in_flight_bytes: u64,
     /// Gradients kept for steps that are summed over workers and not complete yet: above it workers wait. The gradients of all
     /// workers for one step must fit.
+    #[serde(deserialize_with = "size::deserialize")]
     pub step_buffer_bytes: u64,
     /// A client that leaves replies lying for this long, and takes none, loses its stream: what is held for it is wanted by others.
     pub reply_patience_seconds: u32,
@@ -108,12 +122,16 @@ pub struct ServerConfig {
     /// How often what was committed since is archived.
     pub archive_interval_ms: u64,
     /// Log kept, per group, although nothing but the archive needs it: beyond that it goes, and the archive has a gap.
+    #[serde(deserialize_with = "size::deserialize")]
     pub archive_hold_bytes: u64,
     /// Bytes a second of raft snapshots sent, over all receivers; 0: no limit.
+    #[serde(deserialize_with = "size::deserialize")]
     pub snapshot_bytes_per_second: u64,
     /// The same while this node's log takes in pushes; 0: no other limit.
+    #[serde(deserialize_with = "size::deserialize")]
     pub snapshot_busy_bytes_per_second: u64,
     /// Bytes a second that this node writes of checkpoints, over all of them; 0: no limit.
+    #[serde(deserialize_with = "size::deserialize")]
     pub checkpoint_bytes_per_second: u64,
     /// Listen on other than loopback although there is no TLS.
     pub insecure: bool,
@@ -121,6 +139,12 @@ pub struct ServerConfig {
 
 impl Default for ServerConfig {
     fn default() -> Self {
+        Self::for_host(HostShare::detect(None))
+    }
+}
+
+impl ServerConfig {
+    fn for_host(host: HostShare) -> Self {
         let loopback = |port| SocketAddr::from(([127, 0, 0, 1], port));
         ServerConfig {
             node_id: 1,
@@ -137,13 +161,13 @@ impl Default for ServerConfig {
             log_segment_bytes: 64 << 20,
             log_cache_bytes: 64 << 20,
             log_retain_bytes: 64 << 20,
-            memory_budget: 0,
+            memory_budget: host.memory_budget(),
             compaction_bytes_per_s: 256 << 20,
             log_hold_bytes: 2 << 30,
             flush_interval_ms: 2000,
-            flush_dirty_bytes: 64 << 20,
-            apply_threads: 2,
-            read_threads: 2,
+            flush_dirty_bytes: 256 << 20,
+            apply_threads: host.pool_threads(),
+            read_threads: host.pool_threads(),
             group_in_flight_bytes: 8 << 20,
             disk_low_water_bytes: 0,
             disk_stall_ms: 1000,
@@ -164,9 +188,7 @@ impl Default for ServerConfig {
             insecure: false,
         }
     }
-}
 
-impl ServerConfig {
     /// Checks every field and fills in `advertise`.
     ///
     /// # Errors

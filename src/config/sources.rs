@@ -10,7 +10,7 @@ use serde::de::{self, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer};
 
 use super::cli::ServerArgs;
-use super::{ConfigError, ServerConfig};
+use super::{ConfigError, HostShare, ServerConfig};
 
 /// `EVERSHARD_*` variables that are not fields of the server's configuration.
 const OTHER_VARIABLES: [&str; 12] = [
@@ -33,7 +33,8 @@ const OTHER_VARIABLES: [&str; 12] = [
 /// # Errors
 /// [`ConfigError`]: an unknown key, an unreadable file, or a value that makes no sense.
 pub fn load(args: &ServerArgs) -> Result<ServerConfig, ConfigError> {
-    let mut figment = Figment::from(Serialized::defaults(ServerConfig::default()));
+    let mut figment =
+        Figment::from(Serialized::defaults(ServerConfig::for_host(HostShare::detect(args.nodes_on_host))));
     if let Some(path) = &args.config {
         if !path.is_file() {
             return Err(ConfigError::NoFile { path: path.clone() });

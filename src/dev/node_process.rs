@@ -130,6 +130,7 @@ pub(crate) fn spawn(layout: &Layout, settings: &Settings, node: u64, tie: Tie) -
         .arg(layout.data(node))
         .args(["--peers", &settings.addresses().join(",")])
         .args(["--durability", settings.durability_flag()])
+        .args(["--nodes-on-host", &settings.nodes.to_string()])
         .args(&settings.server_args)
         .stdin(Stdio::null())
         .stdout(log)

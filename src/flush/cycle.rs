@@ -7,7 +7,7 @@ use evershard_raft::state_machine::{LogPosition, SnapshotMark};
 use evershard_storage::rocks::{FlushedState, RunWriter, StoreError};
 use evershard_storage::table::{DirtyRow, FlushCursor, RowHeader, Table};
 
-use super::DurableIndex;
+use super::{DurableIndex, space};
 use crate::shard::{Debts, ShardError, ShardMachine, rows_a_lock, store_position};
 
 /// Rows copied under one taking of the lock for reading.
@@ -38,6 +38,11 @@ struct Noted {
     unsettled: Vec<u32>,
     /// See [`Debts`].
     stored_to: u64,
+    /// The run will hold everything that is still needed of the store.
+    is_complete: bool,
+    /// See [`Debts`].
+    growth: i64,
+    growth_before: i64,
 }
 
 /// Runs one cycle; `None` when there was nothing to flush, or while a snapshot is linked or installed: other replicas must not wait for
@@ -55,11 +60,18 @@ pub fn flush_replica(
         return Ok(None);
     }
     settle_absent(machine, &mut debts)?;
-    let Some(noted) = note(machine, &debts) else { return Ok(None) };
+    space::reclaim(machine, &mut debts);
+    let wants_rewrite = space::prepare_rewrite(machine, &debts);
+    let Some(noted) = note(machine, &debts, wants_rewrite) else { return Ok(None) };
     let mut cycle = Cycle { machine, noted, tombstones: Vec::new() };
-    match cycle.run(log) {
+    let outcome = cycle.run(log);
+    // A run that failed may have been ingested all the same.
+    debts.tombstones_to =
+        cycle.tombstones.iter().map(|(_, version)| *version).fold(debts.tombstones_to, u64::max);
+    match outcome {
         Ok(report) => {
-            cycle.finish(&mut debts);
+            cycle.finish(&mut debts, report.bytes);
+            space::reclaim(machine, &mut debts);
             Ok(Some(report))
         }
         Err(error) => {
@@ -85,7 +97,7 @@ fn settle_absent(machine: &ShardMachine, debts: &mut Debts) -> Result<(), ShardE
 }
 
 /// Step 1: between two entries, so that rows, small state and position belong together.
-fn note(machine: &ShardMachine, debts: &Debts) -> Option<Noted> {
+fn note(machine: &ShardMachine, debts: &Debts, wants_rewrite: bool) -> Option<Noted> {
     let _between_entries = machine.lock_applier();
     let state = machine.lock_small();
     let position = state.position?;
@@ -99,12 +111,21 @@ fn note(machine: &ShardMachine, debts: &Debts) -> Option<Noted> {
             entry.table.begin_flush();
         }
     }
+    let kept_above = state.small.kept_above.map(|index| set.scans().tombstones_needed_above(index));
+    let is_complete = wants_rewrite
+        && machine.ready()
+        && set.tables().values().all(|table| table.is_whole() && table.flushing_rows() == table.resident())
+        && !set.scans_need_the_store()
+        && !space::needs_tombstones(debts, kept_above);
     Some(Noted {
         position,
         membership: state.membership.clone(),
         small_state: state.small.encode(),
         floors: state.small.floors.clone(),
-        kept_above: state.small.kept_above.map(|index| set.scans().tombstones_needed_above(index)),
+        kept_above,
+        is_complete,
+        growth: set.tables().values().map(space::growth).sum(),
+        growth_before: debts.growth,
         tables,
         // A scan that has not opened the store yet may need the rows of a table that was dropped since it began.
         unsettled: if set.scans_need_the_store() { Vec::new() } else { debts.unsettled(&state.small) },
@@ -148,6 +169,14 @@ impl Cycle<'_> {
                     run.drop_table(*number);
                 }
             }
+        }
+        self.noted.is_complete &= dropped_at <= self.noted.position.index;
+        if self.noted.is_complete {
+            run.replace_all();
+        }
+        let is_bulk_load = self.noted.growth - self.noted.growth_before > run.bytes() as i64 / 2;
+        if self.machine.rows().may_lack_rows() && !is_bulk_load {
+            run.expect_reads();
         }
         let complete_at = run.version_max().max(dropped_at).max(self.noted.position.index);
         if !log.wait_durable(complete_at) {
@@ -210,11 +239,16 @@ impl Cycle<'_> {
     }
 
     /// After the commit: what was flushed is clean, and the snapshot mark moves.
-    fn finish(self, debts: &mut Debts) {
+    fn finish(self, debts: &mut Debts, run_bytes: u64) {
         for number in &self.noted.tables {
             if let Some(entry) = self.machine.rows().write().table_mut(*number) {
                 entry.table.commit_flush();
             }
+        }
+        if self.noted.is_complete {
+            space::count_rewrite(debts, self.tombstones.len(), self.noted.growth);
+        } else {
+            space::count_run(self.machine, debts, run_bytes, self.noted.growth);
         }
         debts.tombstones.extend(self.tombstones);
         // Replay begins behind these: nobody needs them any more. The store forgets its own when it compacts.

@@ -4,11 +4,15 @@
 
 use std::time::Duration;
 
-/// Log bytes behind the last flushes of all replicas together, from which on some are due at once. A restart replays them
-/// before the node serves, however many shards they are of.
-const LOG_BYTES_MAX: u64 = 256 << 20;
+/// The [`replay_cost`] of all replicas together at which some are due at once: about three seconds on two cores.
+const REPLAY_COST_MAX: u64 = 1920 << 20;
+/// Flushes that are due only by age write at most this many bytes per second per node. Rows that change again
+/// meanwhile are then written once.
+const ROUTINE_BYTES_PER_S: f64 = (6 << 20) as f64;
+/// That rate postpones a flush by at most this many intervals.
+const ROUTINE_INTERVALS_MAX: u32 = 30;
 /// Less log than this behind the last flush is replayed in a moment.
-const LOG_BYTES_FEW: u64 = 1 << 20;
+const REPLAY_COST_FEW: u64 = 1 << 20;
 /// How many intervals a flush may wait then.
 const INTERVALS_MAX: u32 = 5;
 /// After a cycle that was put off.
@@ -16,19 +20,27 @@ const RETRY: Duration = Duration::from_secs(1);
 /// A cycle of length t puts the next one off by at least this many t.
 const REST: u32 = 10;
 
+/// Estimates the work of a restart, in units of replaying one byte of log. Each entry has a fixed overhead, and each
+/// dirty row has to be read from the store once.
+pub(super) fn replay_cost(log_bytes: u64, entries: u64, dirty_rows: u64) -> u64 {
+    log_bytes + entries * 4096 + dirty_rows * 2048
+}
+
 /// What a replica has to write, and how its last cycle went.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Unflushed {
     /// Since the last cycle ended.
     pub(super) age: Duration,
+    /// Since the replica last applied an entry.
+    pub(super) idle: Duration,
     /// How long that one took, without its pauses.
     pub(super) took: Duration,
     /// It came to nothing, and is to be tried again.
     pub(super) put_off: bool,
     /// It was flushed in this round: the others come first.
     pub(super) had_turn: bool,
-    /// Applied log behind the last flush: what a restart would replay, and not after another flush.
-    pub(super) log_bytes: u64,
+    /// The [`replay_cost`] of the applied log behind the last flush: what a restart would replay, and not after another flush.
+    pub(super) replay_cost: u64,
     pub(super) dirty_bytes: u64,
     /// So many make it due at once.
     pub(super) dirty_bytes_max: u64,
@@ -37,40 +49,47 @@ pub(super) struct Unflushed {
 }
 
 impl Unflushed {
-    /// `interval` is how old a flush may grow, `log_bytes_max` how much log may be behind it.
-    fn is_due(&self, interval: Duration, log_bytes_max: u64) -> bool {
+    /// `interval` is how old a flush may grow, and `under_load` the same while entries keep arriving.
+    fn is_due(&self, interval: Duration, under_load: Duration, replay_cost_max: u64) -> bool {
         if self.had_turn || (self.put_off && self.age < RETRY) {
             return false;
         }
-        let intervals = if self.log_bytes < LOG_BYTES_FEW { INTERVALS_MAX } else { 1 };
-        self.age >= (interval * intervals).max(self.took * REST)
+        let intervals = if self.replay_cost < REPLAY_COST_FEW { INTERVALS_MAX } else { 1 };
+        let postponed = if self.idle < interval { under_load } else { Duration::ZERO };
+        self.age >= (interval * intervals).max(self.took * REST).max(postponed)
             || self.dirty_bytes >= self.dirty_bytes_max
             || self.waits_for_room
-            || self.log_bytes >= log_bytes_max
+            || self.replay_cost >= replay_cost_max
     }
 }
 
 /// Which of the node's replicas is flushed next: of those that are due the one for which entries wait, then the one with most
 /// to replay. To be asked again after each flush, because that may have been enough for the node.
 pub(super) fn next(replicas: &[Unflushed], interval: Duration) -> Option<usize> {
-    let log_bytes_max = log_bytes_max(replicas);
-    let due = replicas.iter().enumerate().filter(|(_, replica)| replica.is_due(interval, log_bytes_max));
-    due.max_by_key(|(_, replica)| (replica.waits_for_room, replica.log_bytes)).map(|(place, _)| place)
+    let replay_cost_max = replay_cost_max(replicas);
+    let dirty: u64 = replicas.iter().map(|replica| replica.dirty_bytes).sum();
+    let under_load =
+        Duration::from_secs_f64(dirty as f64 / ROUTINE_BYTES_PER_S).min(interval * ROUTINE_INTERVALS_MAX);
+    let due = replicas
+        .iter()
+        .enumerate()
+        .filter(|(_, replica)| replica.is_due(interval, under_load, replay_cost_max));
+    due.max_by_key(|(_, replica)| (replica.waits_for_room, replica.replay_cost)).map(|(place, _)| place)
 }
 
 /// How much log makes a replica due at once: any amount is fine while the node is within its budget. Beyond it, an even share:
 /// one of them always has that, and flushes of less would be many and spare the restart little.
-fn log_bytes_max(replicas: &[Unflushed]) -> u64 {
-    let all: u64 = replicas.iter().map(|replica| replica.log_bytes).sum();
-    if all < LOG_BYTES_MAX {
+fn replay_cost_max(replicas: &[Unflushed]) -> u64 {
+    let all: u64 = replicas.iter().map(|replica| replica.replay_cost).sum();
+    if all < REPLAY_COST_MAX {
         return u64::MAX;
     }
-    (LOG_BYTES_MAX / replicas.len() as u64).max(LOG_BYTES_FEW)
+    (REPLAY_COST_MAX / replicas.len() as u64).max(REPLAY_COST_FEW)
 }
 
 /// Whether a flush has no time to lose, with so much log behind its replica's last one, and behind those of all.
-pub(super) fn log_presses(log_bytes: u64, log_bytes_of_all: u64) -> bool {
-    log_bytes >= LOG_BYTES_MAX / 2 || log_bytes_of_all >= LOG_BYTES_MAX
+pub(super) fn log_presses(replay_cost: u64, replay_cost_of_all: u64) -> bool {
+    replay_cost >= REPLAY_COST_MAX / 2 || replay_cost_of_all >= REPLAY_COST_MAX
 }
 
 #[cfg(test)]
@@ -83,10 +102,11 @@ mod tests {
     /// Flushed just now, and pushed to since.
     const FRESH: Unflushed = Unflushed {
         age: MOMENT,
+        idle: Duration::ZERO,
         took: MOMENT,
         put_off: false,
         had_turn: false,
-        log_bytes: LOG_BYTES_FEW,
+        replay_cost: REPLAY_COST_FEW,
         dirty_bytes: 1,
         dirty_bytes_max: DIRTY_MAX,
         waits_for_room: false,
@@ -97,8 +117,8 @@ mod tests {
         next(&[unflushed], INTERVAL).is_some()
     }
 
-    fn behind(log_bytes: u64) -> Unflushed {
-        Unflushed { log_bytes, ..FRESH }
+    fn behind(replay_cost: u64) -> Unflushed {
+        Unflushed { replay_cost, ..FRESH }
     }
 
     #[test]
@@ -110,7 +130,7 @@ mod tests {
 
     #[test]
     fn with_hardly_any_log_behind_it_the_last_one_lasts_longer() {
-        let idle = Unflushed { log_bytes: LOG_BYTES_FEW - 1, ..FRESH };
+        let idle = Unflushed { replay_cost: REPLAY_COST_FEW - 1, ..FRESH };
         assert!(!is_due(Unflushed { age: INTERVAL * INTERVALS_MAX - MOMENT, ..idle }));
         assert!(is_due(Unflushed { age: INTERVAL * INTERVALS_MAX, ..idle }));
     }
@@ -124,6 +144,17 @@ mod tests {
     }
 
     #[test]
+    fn many_dirty_rows_postpone_a_flush_only_while_pushes_arrive() {
+        let busy = Unflushed { dirty_bytes: 12 << 20, age: Duration::from_secs(15), ..FRESH };
+        assert_eq!(next(&[busy; 8], INTERVAL), None);
+        assert!(next(&[Unflushed { age: Duration::from_secs(16), ..busy }; 8], INTERVAL).is_some());
+        assert!(next(&[Unflushed { age: INTERVAL, idle: INTERVAL, ..busy }; 8], INTERVAL).is_some());
+        assert!(
+            next(&[Unflushed { age: INTERVAL * ROUTINE_INTERVALS_MAX, ..busy }; 800], INTERVAL).is_some()
+        );
+    }
+
+    #[test]
     fn dirty_bytes_make_it_due_at_once() {
         assert!(!is_due(Unflushed { dirty_bytes: DIRTY_MAX - 1, ..FRESH }));
         assert!(is_due(Unflushed { dirty_bytes: DIRTY_MAX, ..FRESH }));
@@ -131,20 +162,20 @@ mod tests {
 
     #[test]
     fn a_long_log_makes_it_due_at_once() {
-        assert!(!is_due(Unflushed { log_bytes: LOG_BYTES_MAX - 1, ..FRESH }));
-        assert!(is_due(Unflushed { log_bytes: LOG_BYTES_MAX, ..FRESH }));
+        assert!(!is_due(Unflushed { replay_cost: REPLAY_COST_MAX - 1, ..FRESH }));
+        assert!(is_due(Unflushed { replay_cost: REPLAY_COST_MAX, ..FRESH }));
     }
 
     #[test]
     fn entries_that_wait_for_room_make_it_due_at_once() {
-        assert!(is_due(Unflushed { waits_for_room: true, log_bytes: 0, ..FRESH }));
+        assert!(is_due(Unflushed { waits_for_room: true, replay_cost: 0, ..FRESH }));
     }
 
     #[test]
     fn one_that_was_put_off_is_not_tried_again_soon_whatever_presses() {
         let pressed = Unflushed {
             put_off: true,
-            log_bytes: LOG_BYTES_MAX,
+            replay_cost: REPLAY_COST_MAX,
             dirty_bytes: DIRTY_MAX,
             waits_for_room: true,
             ..FRESH
@@ -160,40 +191,40 @@ mod tests {
         let mut flushes = 0;
         for _ in 0..1000 {
             for replica in &mut replicas {
-                replica.log_bytes += 1 << 20;
+                replica.replay_cost += 8 << 20;
             }
             while let Some(place) = next(&replicas, INTERVAL) {
-                assert!(replicas[place].log_bytes >= LOG_BYTES_MAX / SHARDS);
-                replicas[place].log_bytes = 0;
+                assert!(replicas[place].replay_cost >= REPLAY_COST_MAX / SHARDS);
+                replicas[place].replay_cost = 0;
                 flushes += 1;
             }
-            let all: u64 = replicas.iter().map(|replica| replica.log_bytes).sum();
-            assert!(all < LOG_BYTES_MAX, "{all} bytes are to be replayed");
+            let all: u64 = replicas.iter().map(|replica| replica.replay_cost).sum();
+            assert!(all < REPLAY_COST_MAX, "{all} bytes are to be replayed");
         }
         assert!(flushes > SHARDS);
     }
 
     #[test]
     fn shards_with_little_log_are_not_flushed_for_the_one_with_much() {
-        let mut replicas = [behind(LOG_BYTES_FEW); 8];
-        replicas[3] = behind(LOG_BYTES_MAX);
+        let mut replicas = [behind(REPLAY_COST_FEW); 8];
+        replicas[3] = behind(REPLAY_COST_MAX);
         assert_eq!(next(&replicas, INTERVAL), Some(3));
         replicas[3] = behind(0);
         assert_eq!(next(&replicas, INTERVAL), None);
-        replicas[3] = Unflushed { put_off: true, ..behind(LOG_BYTES_MAX) };
+        replicas[3] = Unflushed { put_off: true, ..behind(REPLAY_COST_MAX) };
         assert_eq!(next(&replicas, INTERVAL), None, "nor when that one cannot be flushed");
     }
 
     #[test]
     fn many_shards_are_not_flushed_for_next_to_nothing() {
-        let shards = 2 * (LOG_BYTES_MAX / LOG_BYTES_FEW) as usize;
-        assert_eq!(next(&vec![behind(LOG_BYTES_FEW - 1); shards], INTERVAL), None);
-        assert!(next(&vec![behind(LOG_BYTES_FEW); shards], INTERVAL).is_some());
+        let shards = 2 * (REPLAY_COST_MAX / REPLAY_COST_FEW) as usize;
+        assert_eq!(next(&vec![behind(REPLAY_COST_FEW - 1); shards], INTERVAL), None);
+        assert!(next(&vec![behind(REPLAY_COST_FEW); shards], INTERVAL).is_some());
     }
 
     #[test]
     fn who_waits_for_room_comes_first_then_who_has_most_to_replay_and_each_once_a_round() {
-        let old = |log_bytes| Unflushed { age: INTERVAL, ..behind(log_bytes) };
+        let old = |replay_cost| Unflushed { age: INTERVAL, ..behind(replay_cost) };
         let waiting = Unflushed { waits_for_room: true, ..FRESH };
         let mut replicas = [old(2 << 20), old(4 << 20), waiting, old(3 << 20), FRESH];
         let mut order = Vec::new();
@@ -206,8 +237,8 @@ mod tests {
 
     #[test]
     fn a_flush_has_no_time_to_lose_with_half_the_budget_behind_it_or_all_of_it_behind_the_node() {
-        assert!(!log_presses(LOG_BYTES_MAX / 2 - 1, LOG_BYTES_MAX - 1));
-        assert!(log_presses(LOG_BYTES_MAX / 2, LOG_BYTES_MAX / 2));
-        assert!(log_presses(0, LOG_BYTES_MAX));
+        assert!(!log_presses(REPLAY_COST_MAX / 2 - 1, REPLAY_COST_MAX - 1));
+        assert!(log_presses(REPLAY_COST_MAX / 2, REPLAY_COST_MAX / 2));
+        assert!(log_presses(0, REPLAY_COST_MAX));
     }
 }

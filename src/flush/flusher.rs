@@ -1,10 +1,8 @@
-//! The thread that flushes: one per node, over all its replicas, one cycle at a time.
+//! The threads that flush a node's replicas. A replica runs one cycle at a time.
 //!
-//! A replica is due when its last cycle is older than the interval (five intervals, when its log has hardly grown since: the
-//! replay would be over in a moment), or earlier when it has many dirty bytes, or when the node has much log behind the last
-//! flushes of all its replicas and this one a good part of it. A cycle that took long makes the next one wait ten times as
-//! long: flushing takes a tenth of the thread's time at most, unless memory or log press. `due` decides it, and who comes
-//! first; in a round each replica has one turn at most. How fast a cycle writes is the `pacer`'s to say.
+//! A replica is due when its last cycle is old, when it has many dirty bytes, or when a restart of the node would take
+//! too long. `due` decides that and the order; in a round each replica has at most one turn. `pacer` limits how fast a
+//! cycle writes.
 //!
 //! Now and then, and at its end, the thread also has each replica remember which rows are hot.
 //!
@@ -31,7 +29,7 @@ use crate::telemetry::metric_definitions as metric;
 const REMEMBER: Duration = Duration::from_secs(60);
 const REMEMBER_REST: u32 = 100;
 /// How often the thread looks who is due.
-const LOOK: Duration = Duration::from_millis(100);
+const LOOK: Duration = Duration::from_millis(50);
 
 /// Called after a cycle: the snapshot mark has moved.
 pub type OnFlushed = Arc<dyn Fn() + Send + Sync>;
@@ -56,6 +54,8 @@ struct ReplicaState {
     ended: Instant,
     took: Duration,
     put_off: bool,
+    /// The applied index, and when it was first seen.
+    applied: (u64, Instant),
     /// When the hot rows are to be remembered next.
     remember_at: Instant,
 }
@@ -77,7 +77,7 @@ struct State {
 /// Owns the thread; stopping or dropping it ends and joins it.
 pub struct Flusher {
     shared: Arc<Shared>,
-    thread: Mutex<Option<JoinHandle<()>>>,
+    threads: Mutex<Vec<JoinHandle<()>>>,
 }
 
 impl std::fmt::Debug for Flusher {
@@ -93,10 +93,24 @@ impl Flusher {
     /// # Errors
     /// When the system has no thread to give.
     pub fn start(interval: Duration, dirty_bytes_max: u64) -> std::io::Result<Self> {
+        Self::with_threads(interval, dirty_bytes_max, 1)
+    }
+
+    pub(crate) fn with_threads(
+        interval: Duration,
+        dirty_bytes_max: u64,
+        threads: usize,
+    ) -> std::io::Result<Self> {
         let shared = Arc::new(Shared { interval, dirty_bytes_max, ..Shared::default() });
-        let mine = Arc::clone(&shared);
-        let thread = std::thread::Builder::new().name("flusher".into()).spawn(move || run(&mine))?;
-        Ok(Flusher { shared, thread: Mutex::new(Some(thread)) })
+        let flusher = Flusher { shared, threads: Mutex::default() };
+        for _ in 0..threads {
+            let shared = Arc::clone(&flusher.shared);
+            flusher
+                .threads
+                .lock()
+                .push(std::thread::Builder::new().name("flusher".into()).spawn(move || run(&shared))?);
+        }
+        Ok(flusher)
     }
 
     /// Takes care of a replica: `on_flushed` after each cycle, `on_failed` once if it cannot go on. Both are called on the
@@ -114,6 +128,7 @@ impl Flusher {
             ended: Instant::now(),
             took: Duration::ZERO,
             put_off: false,
+            applied: (0, Instant::now()),
             remember_at: Instant::now() + REMEMBER,
         };
         self.shared.state.lock().replicas.push(Arc::new(Replica {
@@ -159,14 +174,25 @@ impl Flusher {
         }
     }
 
+    /// Sets the gauges of the work that flushes and compaction have yet to do.
+    pub(crate) fn report_backlog(&self) {
+        let replicas = self.shared.state.lock().replicas.clone();
+        let sum = |of: fn(&Replica) -> u64| replicas.iter().map(|replica| of(replica)).sum::<u64>() as f64;
+        metrics::gauge!(metric::DIRTY_ROWS).set(sum(|r| r.machine.dirty_rows()));
+        metrics::gauge!(metric::UNFLUSHED_LOG_BYTES)
+            .set(sum(|r| r.log.bytes_since(r.machine.flushed_index())));
+        metrics::gauge!(metric::COMPACTION_PENDING_BYTES)
+            .set(sum(|r| r.machine.store().metrics().compaction_pending_bytes));
+    }
+
     /// Ends the thread after its running cycle. Fine when it has ended.
     pub fn stop(&self) {
         self.shared.state.lock().stopping = true;
         self.shared.roused.notify_all();
-        if let Some(thread) = self.thread.lock().take()
-            && thread.join().is_err()
-        {
-            tracing::error!("the flusher's thread had panicked");
+        for thread in self.threads.lock().drain(..) {
+            if thread.join().is_err() {
+                tracing::error!("the flusher's thread had panicked");
+            }
         }
     }
 }
@@ -216,12 +242,14 @@ fn flush_due(shared: &Shared, replicas: &[Arc<Replica>]) {
     while !shared.is_stopping() {
         // Anew after each flush: the others' logs have grown meanwhile, and the node may be within its budget again.
         let looks = replicas.iter().zip(&had_turn);
-        let unflushed: Vec<_> = looks.map(|(replica, had_turn)| shared.look(replica, *had_turn)).collect();
+        let unflushed: Vec<_> =
+            looks.map(|(replica, had_turn)| shared.look(replica, *had_turn, replicas.len())).collect();
         let Some(place) = due::next(&unflushed, shared.interval) else { return };
         had_turn[place] = true;
         let replica = &replicas[place];
         if replica.begin() {
             let failed = replica.flush(shared, replicas, rate);
+            replica.state.lock().removed |= failed;
             replica.end();
             if failed {
                 shared.state.lock().replicas.retain(|other| !Arc::ptr_eq(other, replica));
@@ -231,19 +259,24 @@ fn flush_due(shared: &Shared, replicas: &[Arc<Replica>]) {
 }
 
 impl Shared {
-    fn look(&self, replica: &Replica, had_turn: bool) -> Unflushed {
-        let (age, took, put_off) = {
-            let state = replica.state.lock();
-            (state.ended.elapsed(), state.took, state.put_off)
+    fn look(&self, replica: &Replica, had_turn: bool, replicas: usize) -> Unflushed {
+        let (age, idle, took, put_off) = {
+            let mut state = replica.state.lock();
+            let applied = replica.machine.rows().applied();
+            if state.applied.0 != applied {
+                state.applied = (applied, Instant::now());
+            }
+            (state.ended.elapsed(), state.applied.1.elapsed(), state.took, state.put_off)
         };
         Unflushed {
             age,
+            idle,
             took,
             put_off,
             had_turn,
-            log_bytes: replica.log_bytes(),
+            replay_cost: replica.replay_cost(),
             dirty_bytes: replica.machine.dirty_bytes(),
-            dirty_bytes_max: self.dirty_bytes_max.min(replica.dirty_share()),
+            dirty_bytes_max: self.dirty_bytes_max.min(replica.dirty_share(replicas)),
             waits_for_room: replica.machine.waits_for_flush(),
         }
     }
@@ -266,29 +299,30 @@ impl Shared {
         self.is_stopping()
             || replica.state.lock().removed
             || replica.machine.waits_for_flush()
-            || replica.machine.dirty_bytes() >= self.dirty_bytes_max.min(replica.dirty_share()) / 2
-            || due::log_presses(replica.log_bytes(), replicas.iter().map(|other| other.log_bytes()).sum())
+            || replica.machine.dirty_bytes()
+                >= self.dirty_bytes_max.min(replica.dirty_share(replicas.len())) / 2
+            || due::log_presses(replica.replay_cost(), replicas.iter().map(|other| other.replay_cost()).sum())
     }
 }
 
 impl Replica {
     /// Dirty rows cannot leave memory: no replica may let them grow to more than this part of the node's budget.
-    fn dirty_share(&self) -> u64 {
-        const PARTS: u64 = 16;
-        self.machine.rows().budget().limit().map_or(u64::MAX, |limit| limit / PARTS)
+    fn dirty_share(&self, replicas: usize) -> u64 {
+        let parts = (2 * replicas as u64).max(16);
+        self.machine.rows().budget().limit().map_or(u64::MAX, |limit| limit / parts)
     }
 
-    /// Log that a flush would spare a restart. Entries that are not applied yet do not count, because no flush helps against
+    /// Work that a flush would spare a restart. Entries that are not applied yet do not count, because no flush helps against
     /// them: else a replica that replays a long log would be flushed over and over meanwhile.
-    fn log_bytes(&self) -> u64 {
-        let unapplied = self.log.bytes_since(self.machine.rows().applied());
-        self.log.bytes_since(self.machine.flushed_index()).saturating_sub(unapplied)
+    fn replay_cost(&self) -> u64 {
+        let (flushed, applied) = (self.machine.flushed_index(), self.machine.rows().applied());
+        let bytes = self.log.bytes_since(flushed).saturating_sub(self.log.bytes_since(applied));
+        due::replay_cost(bytes, applied.saturating_sub(flushed), self.machine.dirty_rows())
     }
 
     fn begin(&self) -> bool {
         let mut state = self.state.lock();
-        state.busy = !state.removed;
-        state.busy
+        !state.removed && !std::mem::replace(&mut state.busy, true)
     }
 
     fn end(&self) {

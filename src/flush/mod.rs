@@ -18,6 +18,7 @@ mod due;
 mod durable_index;
 mod flusher;
 mod pacer;
+mod space;
 
 pub use cycle::{FlushReport, flush_replica};
 pub use durable_index::DurableIndex;

@@ -1,7 +1,7 @@
 //! What a gradient does to a row: pure functions on slices, with no idea of tables, sessions or logs.
 //!
 //! A row's optimizer state lies next to its weights: nothing for SGD, one float for row-wise Adagrad, one to three times
-//! `dim` for the others (`Optimizer::state_floats`, docs/optimizers.md).
+//! `dim` for the others (`Optimizer::state_floats`, docs/guide/optimizers.md).
 //! Step counts live in the row's header, so that each row counts its own (lazy Adam).
 //!
 //! Invariants:
@@ -200,6 +200,10 @@ impl Stepper {
 /// Overflow can end in NaN (an infinity less an infinity). Sign and payload of a NaN are the processor's and the
 /// compiler's choice, so every one becomes the same: replicas' bytes are compared.
 fn make_nan_one(values: &mut [f32]) {
+    // Checking first is vectorised and saves a second store of every value.
+    if !values.iter().fold(false, |any, value| any | value.is_nan()) {
+        return;
+    }
     for value in values {
         *value = if value.is_nan() { f32::from_bits(0x7fc0_0000) } else { *value };
     }

@@ -79,14 +79,16 @@ impl ParameterDoor {
         replica.expect_unsealed()?;
         let refused = |error| RequestError::from_not_serving(group, &error);
         let until = Instant::now() + FRESH_WITHIN;
+        // The slow paths are boxed to keep the future of every ordinary pull small.
         match terms.consistency {
             Consistency::Leader => {
                 replica.raft.serving_lease().map_err(refused)?;
                 wait_index(replica, terms.min_index, until).await
             }
             Consistency::Linearizable => {
-                let index = replica.raft.read_point().await.map_err(refused)?;
-                if replica.reader.applied() >= index || replica.raft.wait_applied(index, APPLIED_WITHIN).await
+                let index = Box::pin(replica.raft.read_point()).await.map_err(refused)?;
+                if replica.reader.applied() >= index
+                    || Box::pin(replica.raft.wait_applied(index, APPLIED_WITHIN)).await
                 {
                     return wait_index(replica, terms.min_index, until).await;
                 }
@@ -94,7 +96,7 @@ impl ParameterDoor {
                     format!("group {group}: the leader has not applied {index} within {APPLIED_WITHIN:?}");
                 Err(RequestError::new(ErrorKind::Unavailable, what).in_group(group).retry_soon())
             }
-            Consistency::Bounded => self.wait_fresh(replica, terms).await,
+            Consistency::Bounded => Box::pin(self.wait_fresh(replica, terms)).await,
             Consistency::Any => wait_index(replica, terms.min_index, until).await,
         }
     }
@@ -116,7 +118,7 @@ impl ParameterDoor {
             }
             match self.freshness.index_for(group, terms.bound) {
                 Some(index) if index > replica.reader.applied() => {
-                    replica.raft.wait_applied(index, left).await;
+                    Box::pin(replica.raft.wait_applied(index, left)).await;
                 }
                 _ => {
                     self.freshness.hurry(group);
@@ -170,7 +172,7 @@ fn check_index(replica: &ShardReplica, min_index: u64, index: u64) -> Result<(),
 
 async fn wait_index(replica: &ShardReplica, min_index: u64, until: Instant) -> Result<(), RequestError> {
     if replica.reader.applied() < min_index {
-        replica.raft.wait_applied(min_index, until.saturating_duration_since(Instant::now())).await;
+        Box::pin(replica.raft.wait_applied(min_index, until.saturating_duration_since(Instant::now()))).await;
     }
     check_index(replica, min_index, replica.reader.applied())
 }

@@ -12,13 +12,15 @@
 use std::sync::Arc;
 
 use evershard_proto::limits::PULL_REPLY_BYTES_MAX;
+use evershard_proto::stream::BATCH_BYTES;
 use evershard_proto::v1::exchange_reply::Reply;
 use evershard_proto::v1::exchange_request::Request;
-use evershard_proto::v1::{ErrorKind, ExchangeReply, ExchangeRequest, PullRequest, PushPullReply};
+use evershard_proto::v1::{ErrorKind, ExchangeReply, ExchangeRequest, PullRequest};
 use prost::Message;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::task::JoinSet;
-use tonic::Streaming;
+use tokio_stream::{Stream, StreamExt};
+use tonic::Status;
 
 use super::RequestError;
 use super::parameter::ParameterDoor;
@@ -26,19 +28,29 @@ use super::replies::{Held, Permits, Replies, replies};
 use crate::telemetry::metric_definitions as metric;
 
 /// Serves one stream until the client or the node ends it.
-pub(super) fn serve(door: ParameterDoor, mut requests: Streaming<ExchangeRequest>) -> Replies {
+pub(super) fn serve(
+    door: ParameterDoor,
+    mut requests: impl Stream<Item = Result<ExchangeRequest, Status>> + Send + Unpin + 'static,
+) -> Replies {
     let (sender, receiver, watch) = replies();
     let tasks = door.tasks.clone();
+    let door = Arc::new(door);
     tasks.spawn(async move {
         let stuck = watch.stuck(door.bounds.reply_patience);
         let mut stuck = std::pin::pin!(stuck);
         let budget = Arc::new(Semaphore::new(door.bounds.stream_bytes));
         let mut answers = JoinSet::new();
+        let mut begun_bytes = 0;
         loop {
+            // Lets replies leave, and pushes reach the log, while they are still in the CPU cache.
+            if begun_bytes >= BATCH_BYTES {
+                begun_bytes = 0;
+                tokio::task::yield_now().await;
+            }
             // Whatever became of the request before: what has been answered is not kept.
             while answers.try_join_next().is_some() {}
             let next = async {
-                match requests.message().await {
+                match requests.try_next().await {
                     Ok(Some(request)) => {
                         return door.admit(&request, &budget).await.map(|permits| (request, permits));
                     }
@@ -54,6 +66,7 @@ pub(super) fn serve(door: ParameterDoor, mut requests: Streaming<ExchangeRequest
                 None
             };
             let next = tokio::select! {
+                biased;
                 () = door.stop.cancelled() => break,
                 () = sender.closed() => break,
                 () = &mut stuck => {
@@ -64,6 +77,7 @@ pub(super) fn serve(door: ParameterDoor, mut requests: Streaming<ExchangeRequest
                 next = next => next,
             };
             let Some((request, permits)) = next else { break };
+            begun_bytes += permits.0.num_permits();
             let replies = sender.clone();
             let door = door.clone();
             let id = request.id;
@@ -91,12 +105,10 @@ pub(super) fn serve(door: ParameterDoor, mut requests: Streaming<ExchangeRequest
                 }
                 Some(Request::PushPull(both)) => {
                     // Waits for the rows before the next request is taken, so that the push keeps its place.
-                    let begun = door.pull_then_begin(both).await;
+                    let begun = door.begin_push_pull(both).await;
                     answers.spawn(async move {
                         let reply = match begun {
-                            Ok((rows, begun)) => ParameterDoor::finish_push(begun).await.map(|push| {
-                                Reply::PushPull(PushPullReply { pull: Some(rows), push: Some(push) })
-                            }),
+                            Ok(begun) => door.finish_push_pull(begun).await.map(Reply::PushPull),
                             Err(error) => Err(error),
                         };
                         send(&replies, id, reply, permits).await;

@@ -4,14 +4,14 @@ use std::convert::Infallible;
 use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll};
 
-use evershard_proto::v1::raft_service_server::{RaftService, RaftServiceServer};
+use evershard_raft::PeerService;
 use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::{BoxFuture, Service, http};
 use tonic::server::NamedService;
 
-/// A [`RaftServiceServer`] that comes once, when the node learns its cluster.
-pub struct LateRaftService<S>(Arc<OnceLock<RaftServiceServer<S>>>);
+/// A service that comes once, when the node learns its cluster.
+pub struct LateRaftService<S>(Arc<OnceLock<S>>);
 
 impl<S> Clone for LateRaftService<S> {
     fn clone(&self) -> Self {
@@ -27,16 +27,16 @@ impl<S> Default for LateRaftService<S> {
 
 impl<S> LateRaftService<S> {
     /// Opens the door. Answers false when it was open already.
-    pub fn open(&self, server: RaftServiceServer<S>) -> bool {
+    pub fn open(&self, server: S) -> bool {
         self.0.set(server).is_ok()
     }
 }
 
-impl<S> NamedService for LateRaftService<S> {
-    const NAME: &'static str = <RaftServiceServer<S> as NamedService>::NAME;
+impl<S: NamedService> NamedService for LateRaftService<S> {
+    const NAME: &'static str = S::NAME;
 }
 
-impl<S: RaftService> Service<http::Request<Body>> for LateRaftService<S> {
+impl Service<http::Request<Body>> for LateRaftService<PeerService> {
     type Response = http::Response<Body>;
     type Error = Infallible;
     type Future = BoxFuture<Self::Response, Self::Error>;
@@ -47,7 +47,7 @@ impl<S: RaftService> Service<http::Request<Body>> for LateRaftService<S> {
 
     fn call(&mut self, request: http::Request<Body>) -> Self::Future {
         match self.0.get() {
-            Some(server) => server.clone().call(request),
+            Some(server) => Box::pin(server.clone().call(request)),
             None => {
                 let refused = Status::unavailable("this node does not belong to a cluster yet").into_http();
                 Box::pin(std::future::ready(Ok(refused)))

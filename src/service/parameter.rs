@@ -16,7 +16,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
-use evershard_proto::push_body::{CLUSTER_VERSION_IDS, PUSH_VERSION_IDS, PushBody, PushBodyError};
+use evershard_proto::push_body::{
+    CLUSTER_VERSION_IDS, PUSH_VERSION_IDS, PushBody, PushBodyError, checksum_with_header,
+};
 use evershard_proto::v1::parameter_service_server::ParameterService;
 use evershard_proto::v1::{
     ErrorKind, ExchangeRequest, MetaState, NonFiniteReport, NonFiniteReportReply, PullReply, PullRequest,
@@ -45,7 +47,7 @@ use crate::read::{ColdPull, Marks, PullInfo, ReadError};
 use crate::telemetry::metric_definitions as metric;
 
 /// A pull whose reply is at most this long is answered on the runtime's own thread.
-const INLINE_PULL_BYTES_MAX: usize = 64 * 1024;
+const INLINE_PULL_BYTES_MAX: usize = 256 * 1024;
 /// For room, by a call that is not on a stream.
 const CALL_WAITS: Duration = Duration::from_secs(5);
 /// For a push in the log to be applied, which without a quorum may take for ever. Its client has asked again long since, and what it holds
@@ -185,7 +187,7 @@ impl ParameterDoor {
             }
             return Err(out_of_order(group, refused));
         }
-        match replica.raft.propose(request.body.clone()) {
+        match replica.raft.propose_with_checksum(request.body.clone(), checksum_with_header(&request.body)) {
             Ok(answer) => Ok(BegunPush { answer, replica, term, session, since }),
             Err(error) => {
                 replica.door.retract(term, session);
@@ -273,17 +275,40 @@ impl ParameterDoor {
         })
     }
 
-    /// Rows, then the push to them.
-    pub(super) async fn pull_then_begin(
+    /// Begins the push of a combined request. Reads the rows first, unless the updated ones are wanted.
+    pub(super) async fn begin_push_pull(
         &self,
         request: PushPullRequest,
-    ) -> Result<(PullReply, BegunPush), RequestError> {
+    ) -> Result<(CombinedPull, BegunPush), RequestError> {
         let (Some(pull), Some(push)) = (request.pull, request.push) else {
             return Err(RequestError::new(ErrorKind::Invalid, "push_pull needs both a pull and a push"));
         };
-        let rows = self.pull_rows(pull).await?;
-        Ok((rows, self.begin_push(&push)?))
+        let pull = if request.updated {
+            CombinedPull::After(pull)
+        } else {
+            CombinedPull::Before(self.pull_rows(pull).await?)
+        };
+        Ok((pull, self.begin_push(&push)?))
     }
+
+    pub(super) async fn finish_push_pull(
+        &self,
+        (pull, push): (CombinedPull, BegunPush),
+    ) -> Result<PushPullReply, RequestError> {
+        let push = Some(Self::finish_push(push).await?);
+        let pull = match pull {
+            CombinedPull::Before(rows) => Some(rows),
+            // An error would tell the client that its push was not applied.
+            CombinedPull::After(request) => self.pull_rows(request).await.ok(),
+        };
+        Ok(PushPullReply { pull, push })
+    }
+}
+
+/// The pull of a combined request, by its order relative to the push.
+pub(super) enum CombinedPull {
+    Before(PullReply),
+    After(PullRequest),
 }
 
 fn count_push(outcome: &'static str) {
@@ -418,9 +443,8 @@ impl ParameterService for ParameterDoor {
         let request = request.into_inner();
         let reply_bytes = request.pull.as_ref().map_or(0, |pull| self.reply_bytes(pull));
         let _admitted = self.admit_call(request.encoded_len() + reply_bytes).await?;
-        let (pull, begun) = self.pull_then_begin(request).await?;
-        let push = Self::finish_push(begun).await?;
-        Ok(Response::new(PushPullReply { pull: Some(pull), push: Some(push) }))
+        let begun = self.begin_push_pull(request).await?;
+        Ok(Response::new(self.finish_push_pull(begun).await?))
     }
 
     async fn report_non_finite(

@@ -13,7 +13,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use evershard_storage::rocks::StoreError;
-use evershard_storage::table::{Departures, RowHeader, RowShape};
+use evershard_storage::table::{Departures, Probe, RowHeader, RowShape, Table};
 
 use super::error::ShardError;
 use super::rows::Rows;
@@ -126,7 +126,7 @@ impl Absent {
     }
 
     /// Adds a key that is absent from `table`, under the lock.
-    pub(crate) fn push(&mut self, table: &evershard_storage::table::Table, key: u64) {
+    pub(crate) fn push(&mut self, table: &Table, key: u64) {
         self.keys.push(key);
         self.seen.push(table.departures(key));
     }
@@ -138,11 +138,12 @@ impl Rows {
         let set = self.read();
         let table = set.table(number).filter(|table| !table.is_whole())?;
         let mut absent = Absent::new(&set, number);
-        table.visit(keys, |position, row| {
-            if row.is_none() {
-                absent.push(table, keys[position]);
-            }
-        });
+        for keys in keys.chunks(Table::BATCH) {
+            let probe = Probe::new(table, keys, 0);
+            (0..keys.len())
+                .filter(|at| probe.slot(table, *at).is_none())
+                .for_each(|at| absent.push(table, keys[at]));
+        }
         Some((absent, table.shape())).filter(|(absent, _)| !absent.keys.is_empty())
     }
 

@@ -1,4 +1,4 @@
-//! Threads that bring rows to memory before the pushes that need them are applied: two per node, over all its replicas.
+//! Threads that bring rows to memory before the pushes that need them are applied, shared by all replicas of a node.
 //!
 //! A push is known to a replica when it is appended to the log; it is applied when a quorum has it, a sync and a round trip later,
 //! and after all pushes before it. In that time its cold rows can be read, and apply finds them in memory. What was not read in
@@ -13,7 +13,7 @@ use std::thread::JoinHandle;
 
 use bytes::Bytes;
 use crossbeam_channel::{Receiver, Sender, bounded};
-use evershard_proto::push_body::{KIND_PUSH, PushBody};
+use evershard_proto::push_body::{KIND_PUSH, Operation, PushBody};
 use evershard_proto::shard_command::{KIND_EVICT, KIND_STEP, ShardCommand};
 
 use super::cold::Fetched;
@@ -68,8 +68,12 @@ impl Prefetcher {
     /// # Errors
     /// When the system has no thread to give.
     pub fn start() -> std::io::Result<Self> {
+        Self::with_threads(THREADS)
+    }
+
+    pub(crate) fn with_threads(threads: usize) -> std::io::Result<Self> {
         let (queue, hints) = bounded(QUEUE_MAX);
-        let threads = (0..THREADS).map(|number| {
+        let threads = (0..threads).map(|number| {
             let hints = hints.clone();
             std::thread::Builder::new().name(format!("prefetch-{number}")).spawn(move || run(&hints))
         });
@@ -126,7 +130,8 @@ fn run(hints: &Receiver<Hint>) {
             None => PushBody::parse_without_checksum(&hint.command),
         };
         let Ok(body) = parsed else { continue };
-        for section in body.sections() {
+        // Assigned rows are mostly new, and apply would have to look for each of those again.
+        for section in body.sections().filter(|section| section.operation != Operation::Set) {
             keys.clear();
             keys.extend(section.keys());
             fetch(&rows, section.table, &keys, &mut fetched);

@@ -35,6 +35,12 @@ pub(crate) struct Debts {
     pub(crate) settled: BTreeSet<u32>,
     /// No row on disk has a higher version, but for those of runs that failed since: they are dirty in memory, all of them.
     pub(crate) stored_to: u64,
+    /// No tombstone on disk has a higher version.
+    pub(crate) tombstones_to: u64,
+    /// An estimate of the bytes on disk that belong to overwritten or removed rows. `None` until the first flush.
+    pub(crate) obsolete_bytes: Option<u64>,
+    /// By how many bytes the live rows had grown since opening, as of the last flush.
+    pub(crate) growth: i64,
 }
 
 impl Debts {
@@ -68,7 +74,7 @@ pub(crate) fn recover(identity: &ReplicaIdentity, state: &FlushedState) -> Resul
     let tables = small.schemas.iter().map(|(number, schema)| (*number, table(schema.shape()))).collect();
     let position = state.replay_from.map(log_position);
     let applied = AppliedState { position, membership: state.membership.clone(), small };
-    let debts = Debts { stored_to: state.complete_at, ..Debts::default() };
+    let debts = Debts { stored_to: state.complete_at, tombstones_to: state.complete_at, ..Debts::default() };
     Ok(Recovered { applied, tables, complete_at: state.complete_at, debts })
 }
 

@@ -78,6 +78,11 @@ impl ShardMachine {
         }
     }
 
+    /// How many rows a flush would write now.
+    pub(crate) fn dirty_rows(&self) -> u64 {
+        self.rows.read().tables().values().map(|table| table.dirty_rows()).sum()
+    }
+
     /// About how many bytes a flush would write now.
     #[must_use]
     pub fn dirty_bytes(&self) -> u64 {

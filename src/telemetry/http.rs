@@ -5,6 +5,7 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use axum::Router;
@@ -15,6 +16,8 @@ use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
 use super::metric_definitions;
+
+const UPKEEP_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Metrics could not be set up or served.
 #[derive(Debug, thiserror::Error)]
@@ -116,6 +119,14 @@ impl HttpServer {
     /// What the system said.
     pub async fn serve(self, stop: CancellationToken) -> std::io::Result<()> {
         let HttpServer { listener, handle, readiness } = self;
+        // The recorder buffers every histogram sample until its upkeep runs, whether or not metrics are scraped.
+        let recorder = handle.clone();
+        let upkeep = async move {
+            loop {
+                tokio::time::sleep(UPKEEP_INTERVAL).await;
+                recorder.run_upkeep();
+            }
+        };
         let router = Router::new()
             .route("/livez", get(|| async { "alive\n" }))
             .route(
@@ -130,13 +141,11 @@ impl HttpServer {
                     }
                 }),
             )
-            .route(
-                "/metrics",
-                get(move || async move {
-                    handle.run_upkeep();
-                    handle.render()
-                }),
-            );
-        axum::serve(listener, router).with_graceful_shutdown(async move { stop.cancelled().await }).await
+            .route("/metrics", get(move || async move { handle.render() }));
+        let served = axum::serve(listener, router).with_graceful_shutdown(stop.cancelled_owned());
+        tokio::select! {
+            served = served => served,
+            never = upkeep => never,
+        }
     }
 }

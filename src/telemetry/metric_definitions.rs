@@ -44,6 +44,12 @@ pub const PREFETCHED_ROWS_TOTAL: &str = "evershard_prefetched_rows_total";
 pub const APPLY_COLD_ROWS_TOTAL: &str = "evershard_apply_cold_rows_total";
 /// Pushes whose rows were not prefetched because too many waited.
 pub const PREFETCHES_DROPPED_TOTAL: &str = "evershard_prefetches_dropped_total";
+/// Bytes of files that compaction has not yet merged into the oldest run, over all replicas.
+pub const COMPACTION_PENDING_BYTES: &str = "evershard_compaction_pending_bytes";
+/// Rows changed since their last flush, over all replicas.
+pub const DIRTY_ROWS: &str = "evershard_dirty_rows";
+/// Bytes of log that a restart would replay.
+pub const UNFLUSHED_LOG_BYTES: &str = "evershard_unflushed_log_bytes";
 /// Bytes that rows take in memory, over all replicas.
 pub const MEMORY_USED_BYTES: &str = "evershard_memory_used_bytes";
 /// Bytes that rows may take in memory; 0 when there is no limit.
@@ -140,6 +146,9 @@ pub fn describe() {
     describe_counter!(PREFETCHED_ROWS_TOTAL, Unit::Count, "Rows brought to memory ahead of apply");
     describe_counter!(APPLY_COLD_ROWS_TOTAL, Unit::Count, "Rows that apply read from disk itself");
     describe_counter!(PREFETCHES_DROPPED_TOTAL, Unit::Count, "Pushes not prefetched: too many waited");
+    describe_gauge!(COMPACTION_PENDING_BYTES, Unit::Bytes, "Bytes of files that wait to be merged");
+    describe_gauge!(DIRTY_ROWS, Unit::Count, "Rows changed since their last flush");
+    describe_gauge!(UNFLUSHED_LOG_BYTES, Unit::Bytes, "Log that a restart would replay");
     describe_gauge!(MEMORY_USED_BYTES, Unit::Bytes, "What rows take in memory");
     describe_gauge!(MEMORY_BUDGET_BYTES, Unit::Bytes, "What rows may take in memory; 0: no limit");
     describe_gauge!(

@@ -1,6 +1,6 @@
 //! What a network can do to a cluster, a kind at a time, by `evershard-chaos`: whatever happened, no promise is broken once it is over.
 //!
-//! Each test is a row of docs/fault-matrix.md. It fails as well when one of its faults met nothing. `EVERSHARD_TEST_ROUNDS` is the number of
+//! Each test is a row of docs/internals/fault-matrix.md. It fails as well when one of its faults met nothing. `EVERSHARD_TEST_ROUNDS` is the number of
 //! clusters that each is done to (1; `make chaos` more), one after the other, at other moments each.
 
 use crate::chaos_tool::{ELECTIONS, ends_with};

@@ -1,7 +1,7 @@
 //! Bytes that mean harm, at every port of every node while clients go on: noise, heads that break off, lengths that nobody could send, calls of every
 //! service with a body of noise. No node ends, none takes memory for what it was only promised, and nothing changes.
 //!
-//! Not here: well-formed messages with senseless content (`bad_input`); hostile files (`damage`, and the fuzz tests that `docs/formats.md` lists).
+//! Not here: well-formed messages with senseless content (`bad_input`); hostile files (`damage`, and the fuzz tests that `docs/internals/formats.md` lists).
 
 use std::time::Duration;
 

@@ -249,7 +249,7 @@ impl<RT: Runtime> SnapshotSender<RT> {
 
     fn put(&self, chunk: Chunk, tries: u32) -> InFlight {
         let body = chunk.clone();
-        let reply = self.call(FrameKind::SnapshotChunk, Body::lazy(move || body.encode()));
+        let reply = self.call(FrameKind::SnapshotChunk, Body::ready(body.encode()));
         self.traffic.counters().bytes_sent.add(chunk.data.len() as u64);
         InFlight { chunk, tries, reply }
     }

@@ -285,7 +285,7 @@ async fn wait_for_turn<RT: Runtime>(next_at: &Mutex<Option<RT::Instant>>, bytes:
         at
     };
     if at > now {
-        RT::sleep_until(at).await;
+        RT::sleep(at.saturating_duration_since(RT::Instant::now())).await;
     }
 }
 

@@ -1,6 +1,6 @@
 //! What travels in a lane frame's body, written by hand: little-endian, versioned, one layout per kind.
 //!
-//! AppendEntries is laid out once into one buffer (the only copy on the way out); on receive every payload is a slice
+//! AppendEntries refers to its payloads until the transport copies them out; on receive every payload is a slice
 //! of the frame. No serde touches a payload.
 //!
 //! Invariants:
@@ -16,6 +16,7 @@ use openraft::raft::{
     VoteResponse,
 };
 
+use super::Body;
 use crate::cursor::{
     DecodeError, LOG_ID_BYTES, Reader, VOTE_BYTES, put_log_id, put_option_log_id, put_string, put_vote,
 };
@@ -23,6 +24,8 @@ use crate::membership_codec;
 use crate::type_config::{Command, Membership, Payload, RaftEntry, Runtime, TypeConfig};
 
 const VERSION: u8 = 1;
+/// version, vote, previous, commit, number of entries.
+const APPEND_HEAD_BYTES: usize = 1 + VOTE_BYTES + 2 * (1 + LOG_ID_BYTES) + 4;
 /// term, leader, index, kind, time, payload length.
 const ENTRY_HEAD_BYTES: usize = LOG_ID_BYTES + 1 + 8 + 4;
 
@@ -165,11 +168,16 @@ pub(crate) fn payload_parts(payload: &Payload) -> (u8, u64, Bytes) {
     }
 }
 
+/// The checksum that a payload is known to have.
+pub(crate) fn payload_crc(payload: &Payload) -> Option<u32> {
+    if let Payload::Normal(command) = payload { command.crc } else { None }
+}
+
 /// The reverse of [`payload_parts`].
 pub(crate) fn payload_of(kind: u8, time_ms: u64, payload: Bytes) -> Result<Payload, DecodeError> {
     match kind {
         ENTRY_BLANK => Ok(Payload::Blank),
-        ENTRY_COMMAND => Ok(Payload::Normal(Command { time_ms, payload })),
+        ENTRY_COMMAND => Ok(Payload::Normal(Command { time_ms, payload, crc: None })),
         ENTRY_MEMBERSHIP => {
             let membership: Membership = membership_codec::decode(payload)?.membership().clone();
             Ok(Payload::Membership(membership))
@@ -182,7 +190,7 @@ pub(crate) fn payload_of(kind: u8, time_ms: u64, payload: Bytes) -> Result<Paylo
 pub(crate) fn append_bytes<RT: Runtime>(request: &AppendEntriesRequest<TypeConfig<RT>>) -> usize {
     let payloads: usize =
         request.entries.iter().map(|entry| ENTRY_HEAD_BYTES + payload_bytes(&entry.payload)).sum();
-    1 + VOTE_BYTES + 2 * (1 + LOG_ID_BYTES) + 4 + payloads
+    APPEND_HEAD_BYTES + payloads
 }
 
 /// Bytes of an entry's payload, about.
@@ -195,7 +203,12 @@ pub(crate) fn payload_bytes(payload: &Payload) -> usize {
 }
 
 pub(crate) fn encode_append<RT: Runtime>(request: &AppendEntriesRequest<TypeConfig<RT>>) -> Bytes {
-    let mut out = BytesMut::with_capacity(append_bytes(request));
+    append_body(request).into_bytes()
+}
+
+pub(crate) fn append_body<RT: Runtime>(request: &AppendEntriesRequest<TypeConfig<RT>>) -> Body {
+    let mut body = Body::default();
+    let mut out = BytesMut::with_capacity(APPEND_HEAD_BYTES + request.entries.len() * ENTRY_HEAD_BYTES);
     out.put_u8(VERSION);
     put_vote(&mut out, &request.vote);
     put_option_log_id(&mut out, request.prev_log_id.as_ref());
@@ -207,9 +220,23 @@ pub(crate) fn encode_append<RT: Runtime>(request: &AppendEntriesRequest<TypeConf
         out.put_u8(kind);
         out.put_u64_le(time_ms);
         out.put_u32_le(payload.len() as u32);
-        out.put_slice(&payload);
+        body.push(out.split().freeze(), None);
+        body.push(payload, payload_crc(&entry.payload));
     }
-    out.freeze()
+    body.push(out.freeze(), None);
+    body
+}
+
+/// Decodes a body whose verified checksum is `crc`. The payload of a single entry inherits its checksum from it.
+pub(crate) fn decode_verified_append<RT: Runtime>(
+    body: &Bytes,
+    crc: u32,
+) -> Result<AppendEntriesRequest<TypeConfig<RT>>, DecodeError> {
+    let mut request = decode_append::<RT>(body.clone())?;
+    if let [RaftEntry { payload: Payload::Normal(command), .. }] = &mut request.entries[..] {
+        command.crc = Some(evershard_proto::checksum::suffix(body, crc, body.len() - command.payload.len()));
+    }
+    Ok(request)
 }
 
 pub(crate) fn decode_append<RT: Runtime>(

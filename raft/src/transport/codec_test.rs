@@ -25,8 +25,10 @@ fn vote() -> impl Strategy<Value = Vote> {
 }
 
 fn payload() -> impl Strategy<Value = Payload> {
-    let command = (any::<u64>(), proptest::collection::vec(any::<u8>(), 0..600))
-        .prop_map(|(time_ms, raw)| Payload::Normal(Command { time_ms, payload: Bytes::from(raw) }));
+    let command =
+        (any::<u64>(), proptest::collection::vec(any::<u8>(), 0..600)).prop_map(|(time_ms, raw)| {
+            Payload::Normal(Command { time_ms, payload: Bytes::from(raw), crc: None })
+        });
     let membership =
         proptest::collection::btree_map(any::<u64>(), "[a-z:/0-9]{0,30}", 1..5).prop_map(|nodes| {
             let voters = nodes.keys().copied().collect();
@@ -123,7 +125,7 @@ fn payloads_are_slices_of_the_frame() {
         prev_log_id: None,
         entries: vec![RaftEntry {
             log_id: LogId::new(LeaderId { term: 1, node_id: 1 }, 0),
-            payload: Payload::Normal(Command { time_ms: 5, payload: Bytes::from(vec![7; 1000]) }),
+            payload: Payload::Normal(Command { time_ms: 5, payload: Bytes::from(vec![7; 1000]), crc: None }),
         }],
         leader_commit: None,
     };

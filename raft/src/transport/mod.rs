@@ -12,6 +12,7 @@
 //! Not here: which replicas exist (`group_registry`).
 
 pub(crate) mod acknowledged;
+mod body;
 pub mod codec;
 #[cfg(test)]
 mod codec_test;
@@ -25,6 +26,7 @@ pub mod router;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 
+pub use self::body::Body;
 pub use self::codec::{FrameKind, Refusal};
 pub use self::router::{Connection, IncomingFrame, ReplyFrame, Router};
 use crate::type_config::Peer;
@@ -104,31 +106,6 @@ pub enum TransportError {
         /// What is wrong.
         reason: String,
     },
-}
-
-/// A frame's body, laid out only when its turn to be sent has come.
-pub struct Body {
-    make: Box<dyn FnOnce() -> Bytes + Send>,
-}
-
-impl Body {
-    /// Laid out already.
-    #[must_use]
-    pub fn ready(bytes: Bytes) -> Self {
-        Self { make: Box::new(move || bytes) }
-    }
-
-    /// Laid out by `make`.
-    #[must_use]
-    pub fn lazy(make: impl FnOnce() -> Bytes + Send + 'static) -> Self {
-        Self { make: Box::new(make) }
-    }
-
-    /// Lays it out.
-    #[must_use]
-    pub fn into_bytes(self) -> Bytes {
-        (self.make)()
-    }
 }
 
 /// The body of the answer.

@@ -17,18 +17,17 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use evershard_proto::limits::MESSAGE_BYTES_MAX;
+use evershard_proto::stream::{self, Incoming};
 use evershard_proto::v1::LaneFrame;
-use evershard_proto::v1::raft_service_client::RaftServiceClient;
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
-use tonic::metadata::MetadataValue;
+use tonic::metadata::{MetadataMap, MetadataValue};
 use tonic::transport::Endpoint;
-use tonic::{Request, Streaming};
 
+use super::body::OutgoingFrame;
 use super::peer_service::{CLUSTER_KEY, LANE_KEY, RECOVERY_KEY, SOURCE_KEY, TARGET_KEY, WINDOW_BYTES};
 use super::{Body, FrameKind, Lane, Refusal, ReplyFuture, Target, Transport, TransportError};
 use crate::options::RaftOptions;
@@ -37,7 +36,7 @@ use crate::type_config::Peer;
 /// Calls that wait for a lane.
 const QUEUE_MAX: usize = 4096;
 /// Frames laid out and not yet taken by the connection.
-const LAID_OUT_MAX: usize = 4;
+const LAID_OUT_MAX: usize = 32;
 const BACKOFF_MIN: Duration = Duration::from_millis(20);
 const BACKOFF_MAX: Duration = Duration::from_millis(500);
 const KEEP_ALIVE_EVERY: Duration = Duration::from_secs(2);
@@ -192,7 +191,7 @@ impl LaneTask {
         }
     }
 
-    async fn connect(&self) -> Result<(mpsc::Sender<LaneFrame>, Streaming<LaneFrame>), String> {
+    async fn connect(&self) -> Result<(mpsc::Sender<OutgoingFrame>, Incoming<LaneFrame>), String> {
         let keep_alive_within =
             if self.lane == Lane::Snapshot { KEEP_ALIVE_BEHIND_CHUNKS } else { KEEP_ALIVE_WITHIN };
         let endpoint = Endpoint::from_shared(self.peer.address.clone())
@@ -206,12 +205,8 @@ impl LaneTask {
             .keep_alive_while_idle(true);
         let opening = async {
             let channel = endpoint.connect().await.map_err(|error| chain(&error))?;
-            let mut client = RaftServiceClient::new(channel)
-                .max_decoding_message_size(MESSAGE_BYTES_MAX)
-                .max_encoding_message_size(MESSAGE_BYTES_MAX);
             let (frames, laid_out) = mpsc::channel(LAID_OUT_MAX);
-            let mut request = Request::new(ReceiverStream::new(laid_out));
-            let metadata = request.metadata_mut();
+            let mut metadata = MetadataMap::new();
             let cluster =
                 MetadataValue::try_from(self.cluster_id.as_str()).map_err(|error| error.to_string())?;
             metadata.insert(CLUSTER_KEY, cluster);
@@ -219,8 +214,10 @@ impl LaneTask {
             metadata.insert(LANE_KEY, MetadataValue::from_static(self.lane.name()));
             metadata.insert(SOURCE_KEY, MetadataValue::from(self.node));
             metadata.insert(TARGET_KEY, MetadataValue::from(self.peer.node));
-            let replies = client.lane(request).await.map_err(|status| status.to_string())?;
-            Ok((frames, replies.into_inner()))
+            let replies = stream::call(channel, stream::LANE_PATH, metadata, ReceiverStream::new(laid_out))
+                .await
+                .map_err(|status| status.to_string())?;
+            Ok((frames, replies))
         };
         tokio::time::timeout(2 * self.connect_timeout, opening)
             .await
@@ -231,8 +228,8 @@ impl LaneTask {
     async fn serve(
         &mut self,
         first: Call,
-        frames: mpsc::Sender<LaneFrame>,
-        mut replies: Streaming<LaneFrame>,
+        frames: mpsc::Sender<OutgoingFrame>,
+        mut replies: Incoming<LaneFrame>,
     ) -> Option<String> {
         let mut next = Some(first);
         let reason = loop {
@@ -269,7 +266,7 @@ impl LaneTask {
         Some(reason)
     }
 
-    fn lay_out(&mut self, call: Call) -> Option<LaneFrame> {
+    fn lay_out(&mut self, call: Call) -> Option<OutgoingFrame> {
         if call.answer.is_closed() {
             return None;
         }
@@ -285,15 +282,10 @@ impl LaneTask {
         let id = self.next_id;
         self.next_id += 1;
         self.waiting.insert(id, call.answer);
-        let body = call.body.into_bytes();
-        let body_crc32 = crc32fast::hash(&body);
-        Some(LaneFrame {
-            id,
-            group: call.group,
-            replica: call.replica,
-            kind: call.kind as u32,
+        let Call { group, replica, kind, body, .. } = call;
+        Some(OutgoingFrame {
+            head: LaneFrame { id, group, replica, kind: kind as u32, ..LaneFrame::default() },
             body,
-            body_crc32,
         })
     }
 

@@ -8,17 +8,22 @@
 //!
 //! Not here: what frames mean (`router`, `endpoint`), TLS (the server).
 
-use std::pin::Pin;
+use std::convert::Infallible;
+use std::future::{Ready, ready};
 use std::sync::Arc;
+use std::task::{Context, Poll};
 
-use evershard_proto::limits::MESSAGE_BYTES_MAX;
+use evershard_proto::stream::{self, FRAME_BYTES, Incoming};
 use evershard_proto::v1::LaneFrame;
-use evershard_proto::v1::raft_service_server::{RaftService, RaftServiceServer};
-use futures_util::{Stream, StreamExt};
+use evershard_proto::v1::raft_service_server::SERVICE_NAME;
+use futures_util::StreamExt;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
+use tonic::Status;
+use tonic::body::Body;
+use tonic::codegen::{Service, http};
 use tonic::metadata::MetadataMap;
-use tonic::{Request, Response, Status, Streaming};
+use tonic::server::NamedService;
 
 use super::{Connection, FrameKind, IncomingFrame, Lane, Refusal, ReplyFrame, Router};
 use crate::options::RaftOptions;
@@ -33,11 +38,11 @@ pub(crate) const TARGET_KEY: &str = "evershard-target-node";
 
 /// HTTP/2 windows on both ends of a lane.
 pub(crate) const WINDOW_BYTES: u32 = 32 * 1024 * 1024;
-const FRAME_BYTES: u32 = 1024 * 1024;
 /// Answers of one connection that wait to be written.
 const REPLIES_MAX: usize = 1024;
 
 /// See the module.
+#[derive(Clone)]
 pub struct PeerService {
     cluster_id: String,
     node: u64,
@@ -62,12 +67,6 @@ pub fn tuned(server: tonic::transport::Server) -> tonic::transport::Server {
 impl PeerService {
     pub(crate) fn new(options: &RaftOptions, router: Arc<Router<Tokio>>) -> Self {
         Self { cluster_id: options.cluster_id.clone(), node: options.node, router }
-    }
-
-    pub(crate) fn into_server(self) -> RaftServiceServer<Self> {
-        RaftServiceServer::new(self)
-            .max_decoding_message_size(MESSAGE_BYTES_MAX)
-            .max_encoding_message_size(MESSAGE_BYTES_MAX)
     }
 
     fn check(&self, metadata: &MetadataMap, recovery_epoch: u64) -> Result<Lane, Status> {
@@ -95,34 +94,48 @@ impl PeerService {
         let lane = text(LANE_KEY)?;
         Lane::of(lane).ok_or_else(|| Status::invalid_argument(format!("unknown lane {lane:?}")))
     }
-}
 
-#[tonic::async_trait]
-impl RaftService for PeerService {
-    type LaneStream = Pin<Box<dyn Stream<Item = Result<LaneFrame, Status>> + Send>>;
-
-    async fn lane(
-        &self,
-        request: Request<Streaming<LaneFrame>>,
-    ) -> Result<Response<Self::LaneStream>, Status> {
+    fn open_lane(&self, request: http::Request<Body>) -> Result<http::Response<Body>, Status> {
+        let (head, body) = request.into_parts();
+        if head.uri.path() != stream::LANE_PATH {
+            return Err(Status::unimplemented("unknown method"));
+        }
         let recovery_epoch = self.router.recovery_epoch();
-        let lane = self.check(request.metadata(), recovery_epoch)?;
+        let lane = self.check(&MetadataMap::from_headers(head.headers), recovery_epoch)?;
         if self.router.closed().is_cancelled() {
             return Err(Status::unavailable("this node is shutting down"));
         }
         let (replies, answered) = mpsc::channel(REPLIES_MAX);
         let connection = Connection::new(Arc::clone(&self.router), lane, replies.clone());
         let router = Arc::clone(&self.router);
-        tokio::spawn(receive(connection, request.into_inner(), replies, router, recovery_epoch));
+        tokio::spawn(receive(connection, Incoming::new(body), replies, router, recovery_epoch));
         let frames = ReceiverStream::new(answered).map(|reply| Ok(lay_out(reply)));
-        Ok(Response::new(Box::pin(frames)))
+        Ok(stream::respond(frames))
+    }
+}
+
+impl NamedService for PeerService {
+    const NAME: &'static str = SERVICE_NAME;
+}
+
+impl Service<http::Request<Body>> for PeerService {
+    type Response = http::Response<Body>;
+    type Error = Infallible;
+    type Future = Ready<Result<Self::Response, Infallible>>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, request: http::Request<Body>) -> Self::Future {
+        ready(Ok(self.open_lane(request).unwrap_or_else(Status::into_http)))
     }
 }
 
 /// Reads one stream until it ends; the connection's sessions end with it.
 async fn receive(
     mut connection: Connection<Tokio>,
-    mut frames: Streaming<LaneFrame>,
+    mut frames: Incoming<LaneFrame>,
     replies: mpsc::Sender<ReplyFrame>,
     router: Arc<Router<Tokio>>,
     recovery_epoch: u64,
@@ -165,8 +178,8 @@ fn checked(frame: LaneFrame) -> Result<IncomingFrame, String> {
         return Err(format!("crc32 {found:08x}, expected {:08x}", frame.body_crc32));
     }
     let kind = FrameKind::of(frame.kind).ok_or_else(|| format!("kind {}", frame.kind))?;
-    let LaneFrame { id, group, replica, body, .. } = frame;
-    Ok(IncomingFrame { id, group, replica, kind, body })
+    let LaneFrame { id, group, replica, body, body_crc32, .. } = frame;
+    Ok(IncomingFrame { id, group, replica, kind, body, body_crc32 })
 }
 
 fn lay_out(reply: ReplyFrame) -> LaneFrame {

@@ -3,6 +3,7 @@
 //! Invariants:
 //! - requests are queued on the lane in order, and results are yielded in that order;
 //! - at most `bytes_max` (or one request) and `REQUESTS_MAX` are unanswered;
+//! - a request that only announces a commit waits briefly, and is dropped unanswered if another one follows it;
 //! - no answer for `idle_max` while something is unanswered ends the stream with a timeout.
 //!
 //! Not here: reading the log (openraft's replication does, bounded by `log_store`).
@@ -20,14 +21,24 @@ use openraft::raft::{AppendEntriesRequest, StreamAppendError, StreamAppendResult
 use openraft::{Instant as _, RPCTypes};
 
 use super::acknowledged::Acknowledged;
-use super::codec::{append_bytes, decode_append_reply, encode_append, encode_append_reply};
+use super::codec::{append_body, append_bytes, decode_append_reply, encode_append_reply};
 use super::network::rpc_error;
-use super::{Body, FrameKind, Lane, ReplyFuture, Target, Transport, TransportError};
+use super::{FrameKind, Lane, ReplyFuture, Target, Transport, TransportError};
 use crate::quorum_clock::QuorumClock;
 use crate::type_config::{LogId, Runtime, TypeConfig};
 
 /// Unanswered requests at most. The receiver's session queue is as long.
 pub(crate) const REQUESTS_MAX: usize = 64;
+
+/// How long a commit announcement waits for the next entries, which carry the commit index anyway.
+const COMMIT_DELAY: Duration = Duration::from_millis(2);
+/// Workers and other nodes wait for what followers of this group apply, so its commits are announced at once.
+const META_GROUP: u64 = 0;
+
+struct Delayed<RT: Runtime> {
+    request: AppendEntriesRequest<TypeConfig<RT>>,
+    due: Pin<Box<RT::Sleep>>,
+}
 
 struct Unanswered<RT: Runtime> {
     bytes: usize,
@@ -47,6 +58,9 @@ pub(crate) struct Pipeline<RT: Runtime, S> {
     term: u64,
     unanswered: VecDeque<Unanswered<RT>>,
     unanswered_bytes: usize,
+    /// The last entry sent on this stream.
+    sent: Option<LogId>,
+    delayed: Option<Delayed<RT>>,
     bytes_max: usize,
     idle_max: Duration,
     progress_at: RT::Instant,
@@ -77,6 +91,8 @@ where
             term: 0,
             unanswered: VecDeque::new(),
             unanswered_bytes: 0,
+            sent: None,
+            delayed: None,
             bytes_max,
             idle_max,
             progress_at: RT::Instant::now(),
@@ -89,24 +105,44 @@ where
             let Some(input) = &mut self.input else { return };
             match input.poll_next_unpin(cx) {
                 Poll::Ready(Some(request)) => {
-                    if self.unanswered.is_empty() {
-                        self.progress_at = RT::Instant::now();
+                    let superseded = self.delayed.take();
+                    let is_commit_only =
+                        request.entries.is_empty() && self.sent.is_some() && request.prev_log_id == self.sent;
+                    if is_commit_only && self.target.group != META_GROUP {
+                        let due = superseded.map_or_else(|| Box::pin(RT::sleep(COMMIT_DELAY)), |old| old.due);
+                        self.delayed = Some(Delayed { request, due });
+                    } else {
+                        self.send(&request);
                     }
-                    self.term = request.vote.leader_id.term;
-                    let bytes = append_bytes(&request);
-                    let last = request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id);
-                    let body = Body::lazy(move || encode_append(&request));
-                    let sent_at = RT::Instant::now();
-                    let reply = self.transport.call(&self.target, Lane::Log, FrameKind::Append, body);
-                    let reply =
-                        if Mutant::CommitWithoutQuorum.is_on() { kept::<RT>(last, reply) } else { reply };
-                    self.unanswered_bytes += bytes;
-                    self.unanswered.push_back(Unanswered { bytes, sent_at, reply });
                 }
-                Poll::Ready(None) => self.input = None,
-                Poll::Pending => return,
+                end @ (Poll::Ready(None) | Poll::Pending) => {
+                    if end.is_ready() {
+                        self.input = None;
+                    }
+                    let is_due = |delayed: &mut Delayed<RT>| {
+                        end.is_ready() || delayed.due.as_mut().poll(cx).is_ready()
+                    };
+                    if let Some(delayed) = self.delayed.take_if(is_due) {
+                        self.send(&delayed.request);
+                    }
+                    return;
+                }
             }
         }
+    }
+
+    fn send(&mut self, request: &AppendEntriesRequest<TypeConfig<RT>>) {
+        let sent_at = RT::Instant::now();
+        if self.unanswered.is_empty() {
+            self.progress_at = sent_at;
+        }
+        self.term = request.vote.leader_id.term;
+        self.sent = request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id);
+        let reply = self.transport.call(&self.target, Lane::Log, FrameKind::Append, append_body(request));
+        let reply = if Mutant::CommitWithoutQuorum.is_on() { kept::<RT>(self.sent, reply) } else { reply };
+        let bytes = append_bytes(request);
+        self.unanswered_bytes += bytes;
+        self.unanswered.push_back(Unanswered { bytes, sent_at, reply });
     }
 
     /// Ready when nothing was answered for too long.

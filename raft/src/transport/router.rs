@@ -49,6 +49,8 @@ pub struct IncomingFrame {
     pub kind: FrameKind,
     /// Laid out by kind.
     pub body: Bytes,
+    /// The verified checksum of `body`.
+    pub body_crc32: u32,
 }
 
 /// An answer.
@@ -309,7 +311,7 @@ impl<RT: Runtime> AppendRun<'_, RT> {
         frame: IncomingFrame,
         input: &mpsc::Sender<AppendEntriesRequest<TypeConfig<RT>>>,
     ) {
-        match codec::decode_append::<RT>(frame.body.clone()) {
+        match codec::decode_verified_append::<RT>(&frame.body, frame.body_crc32) {
             Ok(request) if !self.endpoint.has_room(&request) => {
                 refuse(self.replies, &frame, Refusal::NoRoom).await;
             }

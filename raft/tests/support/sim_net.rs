@@ -316,6 +316,7 @@ impl Transport for SimTransport {
             group: target.group,
             replica: target.replica,
             kind,
+            body_crc32: body.crc(),
             body: body.into_bytes(),
         };
         self.net.send(self.node, &target.peer, lane, frame)

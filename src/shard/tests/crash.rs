@@ -201,6 +201,7 @@ proptest! {
         entries in log(100),
         events in events(),
         budget in prop::sample::select(&[0u64, 400, 1500][..]),
+        preloads in any::<bool>(),
     ) {
         let undisturbed = Replica::new(1, KeyRange::ALL);
         for entry in &entries {
@@ -209,6 +210,9 @@ proptest! {
         let mut replica = Replica::with_budget(2, KeyRange::ALL, budget);
         live_through(&mut replica, &entries, events);
         replica.crash();
+        if preloads {
+            crate::shard::preload(replica.machine(), u64::MAX).expect("readable");
+        }
         while next(replica.machine(), &entries) {}
         prop_assert!(replica.machine().ready());
         prop_assert_eq!(fingerprint(replica.machine()), fingerprint(undisturbed.machine()));

@@ -345,3 +345,31 @@ fn a_replica_that_replays_cannot_give_its_rows() {
     assert_eq!(begun(&mut ticket), Err(SkipReason::Replaying));
     assert_eq!(machine.remembered_above(), Some(7), "the entry does its part all the same");
 }
+
+#[test]
+fn a_rewrite_keeps_clean_rows_and_waits_until_no_delta_needs_a_tombstone() {
+    let mut replica = filled();
+    let machine = replica.machine();
+    let rows_flushed_after_push = |index, seq| {
+        apply(
+            machine,
+            command(index, one(1, seq, TABLE, Operation::Gradient, &[(3, &[-1.0]), (4, &[-1.0])])),
+        );
+        flush(machine).expect("dirty rows").rows
+    };
+    let mut chain = Chain::default();
+    cut_now(machine, 6, 0, &mut chain);
+    apply(machine, command(7, one(1, 5, TABLE, Operation::Remove, &[(2, &[])])));
+    flush(machine);
+    let flushed = rows_flushed_after_push(8, 6);
+    cut_now(machine, 9, 6, &mut chain);
+    assert_eq!(chain.digest(&shapes(machine)), machine.digest().expect("ready").1);
+    assert_eq!(flushed, 2, "only the dirty rows");
+
+    cut_now(machine, 10, 9, &mut chain);
+    assert_eq!(rows_flushed_after_push(11, 7), 3, "the clean row too");
+    assert_eq!(machine.store().metrics().rows_estimate, 3, "the older files are gone");
+    let expected = machine.digest().expect("ready").1;
+    replica.crash();
+    assert_eq!(replica.machine().digest().expect("ready").1, expected);
+}

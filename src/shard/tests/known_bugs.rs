@@ -1,4 +1,4 @@
-//! Known bugs of others that a shard's machine could have, as scenarios: see docs/testing.md, which names the others too.
+//! Known bugs of others that a shard's machine could have, as scenarios: see docs/internals/testing.md, which names the others too.
 
 use bytes::Bytes;
 use evershard_proto::push_body::Operation;

@@ -5,7 +5,7 @@
 //! it leaves open, and the test fails when most of them miss the moment. Whatever else a bug breaks, the oracle of all simulations
 //! sees: an entry that differs, an acknowledged one that is gone, a read that is too old.
 //!
-//! Not here: those that other tests have already (the table in docs/testing.md names them all).
+//! Not here: those that other tests have already (the table in docs/internals/testing.md names them all).
 
 mod frames;
 mod leaders;

@@ -1,0 +1,83 @@
+//! Frees the disk space of overwritten and removed rows.
+//!
+//! If all rows of a replica are in memory and many are dirty, the flush writes all of them and discards the older files.
+//! This *rewrite* costs at most three ordinary flushes and replaces a compaction that would read and write everything
+//! again. All other stores rely on RocksDB's compaction, which is started here when 40 % of a store is obsolete.
+
+use evershard_storage::table::Table;
+
+use crate::shard::{Debts, ShardMachine};
+
+/// Below this size, compacting a store is cheaper than creating a new one.
+const STORE_BYTES_MIN: u64 = if cfg!(test) { 1 } else { 2 << 20 };
+/// Less is not worth a compaction.
+const OBSOLETE_BYTES_MIN: u64 = 256 << 10;
+/// The key and header of a row on disk.
+const STORED_HEAD_BYTES: u64 = 29;
+const SLOTS_PER_LOCK: u32 = 1 << 14;
+
+/// If a rewrite is worthwhile, marks every row as dirty and returns true.
+pub(super) fn prepare_rewrite(machine: &ShardMachine, debts: &Debts) -> bool {
+    let (on_disk, dirty) = (machine.store().metrics().disk_bytes, machine.dirty_bytes());
+    let kept_above = machine.lock_small().small.kept_above;
+    let slots: Vec<(u32, u32)> = {
+        let set = machine.rows().read();
+        let resident: u64 = set.tables().values().map(|t| t.resident() * t.row_bytes() as u64).sum();
+        // New rows supersede nothing on disk, so a bulk load does not qualify.
+        let is_worthwhile =
+            on_disk >= STORE_BYTES_MIN && dirty > resident / 3 && on_disk + dirty > resident + resident / 4;
+        let is_possible = set.tables().values().all(Table::is_whole) && !needs_tombstones(debts, kept_above);
+        // Dirty rows cannot be evicted.
+        if !is_worthwhile || !is_possible || !machine.rows().budget().has_room_for(resident) {
+            return false;
+        }
+        set.tables().iter().map(|(number, table)| (*number, table.slots())).collect()
+    };
+    for (number, slots) in slots {
+        for first in (0..slots).step_by(SLOTS_PER_LOCK as usize) {
+            if let Some(entry) = machine.rows().write().table_mut(number) {
+                entry.table.mark_dirty(first..first.saturating_add(SLOTS_PER_LOCK));
+            }
+        }
+    }
+    true
+}
+
+/// Whether the next incremental checkpoint may need tombstones that exist only on disk.
+pub(super) fn needs_tombstones(debts: &Debts, kept_above: Option<u64>) -> bool {
+    kept_above.is_some_and(|index| debts.tombstones_to > index)
+}
+
+/// By how many bytes a table's live rows have grown since it was opened.
+pub(super) fn growth(table: &Table) -> i64 {
+    table.live_changes() * (STORED_HEAD_BYTES as i64 + table.shape().floats() as i64 * 4)
+}
+
+/// Accounts for a committed run: whatever it added beyond the growth of the live rows made as many bytes obsolete.
+pub(super) fn count_run(machine: &ShardMachine, debts: &mut Debts, run_bytes: u64, growth: i64) {
+    let before = debts.obsolete_bytes.unwrap_or_else(|| {
+        // The count does not survive a restart. Guess from the files that were never merged.
+        let metrics = machine.store().metrics();
+        metrics.compaction_pending_bytes.saturating_sub(run_bytes).min(metrics.disk_bytes / 4)
+    });
+    debts.obsolete_bytes = Some((before + run_bytes).saturating_add_signed(debts.growth - growth));
+    debts.growth = growth;
+}
+
+/// Accounts for a committed rewrite, which leaves nothing obsolete but its tombstones.
+pub(super) fn count_rewrite(debts: &mut Debts, tombstones: usize, growth: i64) {
+    debts.obsolete_bytes = Some(tombstones as u64 * STORED_HEAD_BYTES);
+    debts.growth = growth;
+}
+
+/// Compacts the store once 40 % of it is obsolete. RocksDB can tell neither new rows from overwritten ones, nor
+/// tombstones from small rows.
+pub(super) fn reclaim(machine: &ShardMachine, debts: &mut Debts) {
+    let (store, obsolete) = (machine.store(), debts.obsolete_bytes.unwrap_or(0));
+    if obsolete >= OBSOLETE_BYTES_MIN
+        && obsolete >= store.metrics().disk_bytes / 5 * 2
+        && store.reclaim_space()
+    {
+        debts.obsolete_bytes = Some(0);
+    }
+}

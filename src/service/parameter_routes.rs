@@ -1,0 +1,41 @@
+//! Routes `ParameterService`: `Exchange` goes through the batching framer, all other methods through tonic's codec.
+
+use std::convert::Infallible;
+use std::task::{Context, Poll};
+
+use evershard_proto::limits::MESSAGE_BYTES_MAX;
+use evershard_proto::stream::{self, Incoming};
+use evershard_proto::v1::parameter_service_server::{ParameterServiceServer, SERVICE_NAME};
+use tonic::body::Body;
+use tonic::codegen::{BoxFuture, Service, http};
+use tonic::server::NamedService;
+
+use super::{ParameterDoor, exchange};
+
+#[derive(Clone)]
+pub(crate) struct ParameterRoutes(pub(crate) ParameterDoor);
+
+impl NamedService for ParameterRoutes {
+    const NAME: &'static str = SERVICE_NAME;
+}
+
+impl Service<http::Request<Body>> for ParameterRoutes {
+    type Response = http::Response<Body>;
+    type Error = Infallible;
+    type Future = BoxFuture<Self::Response, Infallible>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, request: http::Request<Body>) -> Self::Future {
+        if request.uri().path() == stream::EXCHANGE_PATH {
+            let replies = exchange::serve(self.0.clone(), Incoming::new(request.into_body()));
+            return Box::pin(std::future::ready(Ok(stream::respond(replies))));
+        }
+        ParameterServiceServer::new(self.0.clone())
+            .max_decoding_message_size(MESSAGE_BYTES_MAX)
+            .max_encoding_message_size(MESSAGE_BYTES_MAX)
+            .call(request)
+    }
+}
