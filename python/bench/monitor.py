@@ -70,13 +70,16 @@ def write_amplification(before: dict[str, float], after: dict[str, float]) -> di
 
 
 def settle(cluster: es.LocalCluster, timeout: float) -> None:
-    """Waits until flush and compaction have been idle for half a second, or for `timeout` seconds."""
-    deadline = time.monotonic() + timeout
+    """Waits until flush and compaction have nothing left to do, or for `timeout` seconds."""
+    deadline, idle = time.monotonic() + timeout, 0
     while time.monotonic() < deadline:
         before = usage.sample_cpu(pids(cluster))
         time.sleep(0.5)
         if usage.background(usage.cpu_by_thread(before, usage.sample_cpu(pids(cluster)))) < 0.025:
-            return
+            idle += 1
+            # Gauges are updated once a second.
+            if idle >= 3 and not metrics(cluster).get("unflushed_log_bytes"):
+                return
 
 
 def ctl(cluster: es.Cluster, *args: str) -> Any:

@@ -33,9 +33,9 @@ def budget_args(workload: Workload, percent: int) -> list[str]:
 
 def create_tables(cluster: es.Cluster, workload: Workload) -> list[es.Table]:
     """Creates the tables, or opens them if they exist."""
-    optimizer, initializer = es.Adagrad(lr=LEARNING_RATE), es.Normal(std=0.01)
+    optimizer = es.Adagrad(lr=LEARNING_RATE)
     return [
-        cluster.create_table(f"bench-{number}", workload.dim, optimizer, initializer)
+        cluster.create_table(f"bench-{number}", workload.dim, optimizer, es.Normal(std=0.01, seed=number))
         for number in range(workload.tables)
     ]
 
@@ -86,7 +86,7 @@ def operation(cluster: es.Cluster, workload: Workload, case: str) -> runner.Oper
     operations: dict[str, runner.Operation] = {
         "pull": lambda: table.pull(next(ids)),
         "push": lambda: table.push(next(ids), next(gradients)),
-        "push-pull": lambda: table.push_pull(next(ids), next(gradients)),
+        "push-pull": lambda: table.push_pull(next(ids), next(gradients), updated=True),
     }
     return operations[case]
 
@@ -135,15 +135,14 @@ def traffic(cluster: es.Cluster, workload: Workload, case: str) -> Iterator[list
 
 
 def restart(cluster: es.LocalCluster, workload: Workload) -> float:
-    """Kills all nodes with SIGKILL. Returns the seconds from their start to a new client's first step."""
-    for node in monitor.nodes(cluster):
-        cluster.kill_node(node)
+    """Kills node 1 with SIGKILL. Returns the seconds from its start until it serves the rows of a new step."""
+    cluster.kill_node(1)
     ids, gradients = next(workload.ids()), next(workload.gradients())
-    monitor.wait_until(lambda: not any(cluster.dir.glob("node-*/pid")), "the killed nodes to exit")
+    monitor.wait_until(lambda: not (cluster.dir / "node-1/pid").exists(), "the killed node to exit")
     start = time.monotonic()
-    for node in monitor.nodes(cluster):
-        cluster.start_node(node)
+    cluster.start_node(1)
     timeout = runner.TIMEOUT_SECONDS
     with es.connect(cluster.endpoints, timeout=timeout, connect_timeout=timeout) as fresh:
         fresh.table("bench-0").push_pull(ids, gradients)
+        fresh.table("bench-0").pull(ids, consistency="bounded", max_staleness_ms=1000, node=1)
         return time.monotonic() - start

@@ -29,6 +29,13 @@ def _as_array(value: Any) -> np.ndarray:
     return np.asarray(value)
 
 
+def _flat(array: np.ndarray, dtype: type) -> np.ndarray:
+    # np.require is slow even when it has nothing to do.
+    if type(array) is not np.ndarray or array.dtype != dtype or not array.flags.carray:
+        array = np.require(array, dtype, _LAYOUT)
+    return array.reshape(-1)
+
+
 def as_ids(ids: Any) -> Tuple[np.ndarray, Tuple[int, ...]]:
     """Ids of any shape as ``uint64[n]``, and that shape.
 
@@ -54,7 +61,7 @@ def as_ids(ids: Any) -> Tuple[np.ndarray, Tuple[int, ...]]:
         array, shape = np.array(values, np.uint64), flat.shape
     else:
         raise TypeError(f"ids must be integers, not {array.dtype}")
-    return np.require(array, requirements=_LAYOUT).reshape(-1), shape
+    return _flat(array, np.uint64), shape
 
 
 def _u64(value: Any) -> int:
@@ -76,4 +83,4 @@ def as_rows(values: Any) -> Tuple[np.ndarray, Tuple[int, ...]]:
     if array.dtype.kind not in "fiub" and array.size:
         raise TypeError(f"rows must be numbers, not {array.dtype}")
     shape = array.shape
-    return np.require(array, np.float32, _LAYOUT).reshape(-1), shape
+    return _flat(array, np.float32), shape

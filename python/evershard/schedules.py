@@ -3,7 +3,7 @@
 They are the ``schedule=`` of any optimizer. The clock is :meth:`evershard.Worker.tick`'s, and travels with each push; outside
 a job it is 0, so a table with a warm-up then stays at its first step. A push with an ``lr`` of its own is not scheduled.
 
-Not here: their arithmetic, which runs on the servers (docs/optimizers.md).
+Not here: their arithmetic, which runs on the servers (docs/guide/optimizers.md).
 """
 
 from __future__ import annotations

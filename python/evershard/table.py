@@ -114,6 +114,8 @@ class Table:
         """
         native = self.cluster._connection()
         array, rows = self._checked(ids, grads)
+        if lr is None:
+            self.cluster._catalog.check_push_outside_job(self.name)
         native.push_many([(self._encoded(native, encoding), array, rows)], lr)
 
     def push_async(
@@ -125,18 +127,26 @@ class Table:
         """
         native = self.cluster._connection()
         array, rows = self._checked(ids, grads)
+        if lr is None:
+            self.cluster._catalog.check_push_outside_job(self.name)
         return native.push_begin([([(self._encoded(native, encoding), array, rows)], lr)])
 
-    def push_pull(self, ids: Any, grads: Any, *, lr: Optional[float] = None) -> np.ndarray:
-        """Reads rows, then pushes gradients to them: a pull and a push in one call.
+    def push_pull(self, ids: Any, grads: Any, *, lr: Optional[float] = None, updated: bool = False) -> np.ndarray:
+        """Pushes gradients and reads the same rows, in one call.
+
+        Args:
+            updated: Return the rows after the push, in one round trip. By default, the rows before the push are
+                returned. That takes two round trips, because they cannot be read again if a reply is lost.
 
         Returns:
-            The rows as they were before this push, ``float32[*ids.shape, dim]``.
+            ``float32[*ids.shape, dim]``.
         """
         native = self.cluster._connection()
         array, rows = self._checked(ids, grads)
         shape = np.shape(grads)
-        return native.push_pull(self._in(self.cluster, native), array, rows, lr).reshape(shape)
+        if lr is None:
+            self.cluster._catalog.check_push_outside_job(self.name)
+        return native.push_pull(self._in(self.cluster, native), array, rows, lr, updated).reshape(shape)
 
     def assign(self, ids: Any, values: Any) -> None:
         """Sets the rows' weights to ``values`` ``[*ids.shape, dim]``; optimizer state is kept. Exactly once."""

@@ -23,7 +23,7 @@ use crate::parts::{Floats, Ids, OwnedPull, OwnedPush, Rows, Span, new_rows, push
 use crate::pending::PendingPush;
 use crate::process_bound::ProcessBound;
 use crate::routing;
-use crate::runtime::wait;
+use crate::runtime::{transfer, wait};
 use crate::scan::ScanHandle;
 use crate::table_handle::TableHandle;
 use crate::tensor_handle::{TensorHandle, TensorVersionHandle};
@@ -46,6 +46,16 @@ impl Connection {
         T: Send,
     {
         wait(py, operation)?.map_err(|error| exception(py, error))
+    }
+
+    /// The same for a pull or push of this many floats.
+    fn transfer<T: Send>(
+        &self,
+        py: Python<'_>,
+        floats: usize,
+        operation: impl Future<Output = Result<T, Error>> + Send,
+    ) -> PyResult<T> {
+        transfer(py, floats, operation)?.map_err(|error| exception(py, error))
     }
 }
 
@@ -174,7 +184,11 @@ impl Connection {
         };
         let mut target = rows.try_readwrite()?;
         let options = PullOptions { consistency, max_staleness_ms, want_exists, absent, node };
-        let info = self.run(py, table.pull_with(ids, options, target.as_slice_mut()?))?;
+        let info = self.transfer(
+            py,
+            ids.len() * table.dim(),
+            table.pull_with(ids, options, target.as_slice_mut()?),
+        )?;
         drop(target);
         let exists = want_exists
             .then(|| PyArray1::from_vec(py, info.exists.into_iter().map(|byte| byte != 0).collect()));
@@ -188,11 +202,15 @@ impl Connection {
             requests.iter().map(|request| request.target(py)).collect::<PyResult<_>>()?;
         let mut targets: Vec<PyReadwriteArray1<'py, f32>> =
             results.iter().map(PyArrayMethods::try_readwrite).collect::<Result<_, _>>()?;
+        // A tensor is copied out block by block, between I/O events, whatever its size.
+        let sparse =
+            requests.iter().zip(&targets).filter(|(request, _)| matches!(request, OwnedPull::Rows(..)));
+        let floats = sparse.map(|(_, target)| target.as_array().len()).sum();
         let mut parts = Vec::with_capacity(requests.len());
         for (request, target) in requests.iter().zip(&mut targets) {
             parts.push(request.part(target.as_slice_mut()?)?);
         }
-        self.run(py, client.pull_parts(&mut parts))?;
+        self.transfer(py, floats, client.pull_parts(&mut parts))?;
         drop(parts);
         drop(targets);
         Ok(results)
@@ -219,8 +237,9 @@ impl Connection {
         let client = self.client.get()?;
         let parts = push_parts(&items)?;
         let options = PushOptions { lr, ..PushOptions::default() };
-        let handle = self.run(py, client.push_parts_begin(&parts, options))?;
-        self.run(py, handle.wait()).map(|_| ())
+        let floats = items.iter().map(OwnedPush::floats).sum();
+        self.transfer(py, floats, async { client.push_parts_begin(&parts, options).await?.wait().await })
+            .map(|_| ())
     }
 
     /// The same in groups of one learning rate each, without waiting.
@@ -238,7 +257,8 @@ impl Connection {
         PendingPush::new(self.run(py, client.push_groups_begin(&parts))?)
     }
 
-    /// The rows as they were, then the push.
+    /// The rows as they were, then the push; or, with `updated`, the push and then the rows.
+    #[pyo3(signature = (table, ids, grads, lr, updated = false))]
     fn push_pull<'py>(
         &self,
         py: Python<'py>,
@@ -246,15 +266,20 @@ impl Connection {
         ids: Ids<'py>,
         grads: Floats<'py>,
         lr: Option<f32>,
+        updated: bool,
     ) -> PyResult<Rows<'py>> {
         let table = table.table()?;
         let (ids, grads) = (ids.as_slice()?, grads.as_slice()?);
         let rows = new_rows(py, ids.len() * table.dim())?;
         let mut target = rows.readwrite();
         let out = target.as_slice_mut()?;
-        self.run(py, async move {
+        self.transfer(py, grads.len(), async move {
+            let options = PushOptions { lr, ..PushOptions::default() };
+            if updated {
+                return table.push_pull_updated(ids, grads, options, out).await;
+            }
             table.pull(ids, out).await?;
-            table.push_with(ids, grads, PushOptions { lr, ..PushOptions::default() }).await
+            table.push_with(ids, grads, options).await
         })?;
         drop(target);
         Ok(rows)

@@ -10,6 +10,7 @@
 mod checkpoints;
 mod connection;
 mod definitions;
+mod driver;
 mod errors;
 mod parts;
 mod pending;

@@ -5,6 +5,7 @@
 use evershard::{Error, PullPart, PushPart};
 use numpy::{PyArray1, PyReadonlyArray1};
 use pyo3::prelude::*;
+use pyo3::sync::PyOnceLock;
 
 use crate::table_handle::TableHandle;
 use crate::tensor_handle::TensorHandle;
@@ -16,12 +17,13 @@ pub(crate) type Rows<'py> = Bound<'py, PyArray1<f32>>;
 /// Rows of a tensor: the first one, and the one behind the last.
 pub(crate) type Span = (u64, u64);
 
-/// A new array of zeros.
+/// A new, uninitialised array: a pull that succeeds writes all of it.
 ///
 /// # Errors
 /// `MemoryError`: numpy's own function says so where `PyArray1::zeros` panics, and a tensor may be larger than the machine.
 pub(crate) fn new_rows(py: Python<'_>, floats: usize) -> PyResult<Rows<'_>> {
-    let made = py.import("numpy")?.call_method1("zeros", (floats, "float32"))?;
+    static EMPTY: PyOnceLock<Py<PyAny>> = PyOnceLock::new();
+    let made = EMPTY.import(py, "numpy", "empty")?.call1((floats, numpy::dtype::<f32>(py)))?;
     Ok(made.cast_into::<PyArray1<f32>>()?)
 }
 
@@ -35,6 +37,11 @@ pub(crate) enum OwnedPush<'py> {
 }
 
 impl OwnedPush<'_> {
+    pub(crate) fn floats(&self) -> usize {
+        let (OwnedPush::Rows(_, _, values) | OwnedPush::Tensor(_, _, values)) = self;
+        values.as_array().len()
+    }
+
     fn part(&self) -> PyResult<PushPart<'_>> {
         Ok(match self {
             OwnedPush::Rows(table, ids, gradients) => PushPart::Rows {

@@ -10,21 +10,25 @@
 
 use std::future::Future;
 use std::pin::pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicPtr, Ordering};
 use std::time::Duration;
 
 use pyo3::exceptions::PyRuntimeError;
 use pyo3::prelude::*;
-use tokio::runtime::{Builder, Runtime};
+use tokio::runtime::Runtime;
+
+use crate::driver::{Driver, Io};
 
 /// How long a Ctrl-C may go unnoticed.
 const SIGNAL_POLL: Duration = Duration::from_millis(50);
-/// Threads for sockets and codecs; the calling thread works as well.
-const WORKER_THREADS: usize = 2;
+
+/// A call with more floats than this overlaps its copying with the I/O of the background thread.
+const INLINE_FLOATS_MAX: usize = 1 << 20;
 
 struct Owned {
     pid: u32,
-    runtime: Runtime,
+    driver: Arc<Driver>,
 }
 
 /// Not a mutex: a forked child must not find it locked.
@@ -35,6 +39,10 @@ static CURRENT: AtomicPtr<Owned> = AtomicPtr::new(std::ptr::null_mut());
 /// # Errors
 /// The threads could not be started.
 pub(crate) fn runtime() -> PyResult<&'static Runtime> {
+    Ok(&driver()?.runtime)
+}
+
+fn driver() -> PyResult<&'static Driver> {
     let pid = std::process::id();
     loop {
         let current = CURRENT.load(Ordering::Acquire);
@@ -42,15 +50,11 @@ pub(crate) fn runtime() -> PyResult<&'static Runtime> {
         if let Some(owned) = unsafe { current.as_ref() }
             && owned.pid == pid
         {
-            return Ok(&owned.runtime);
+            return Ok(&owned.driver);
         }
-        let runtime = Builder::new_multi_thread()
-            .worker_threads(WORKER_THREADS)
-            .thread_name("evershard")
-            .enable_all()
-            .build()
+        let driver = Driver::start()
             .map_err(|error| PyRuntimeError::new_err(format!("cannot start threads: {error}")))?;
-        let made = Box::into_raw(Box::new(Owned { pid, runtime }));
+        let made = Box::into_raw(Box::new(Owned { pid, driver }));
         if CURRENT.compare_exchange(current, made, Ordering::AcqRel, Ordering::Acquire).is_err() {
             // Another thread of this process was first.
             // SAFETY: `made` came from `Box::into_raw` just now and nobody else has seen it.
@@ -68,11 +72,24 @@ where
     F: Future + Send,
     F::Output: Send,
 {
-    let runtime = runtime()?;
+    wait_with(py, Io::Background, future)
+}
+
+/// As [`wait`], for a pull or push of this many floats that is complete when the future is.
+pub(crate) fn transfer<F>(py: Python<'_>, floats: usize, future: F) -> PyResult<F::Output>
+where
+    F: Future<Output: Send> + Send,
+{
+    wait_with(py, if floats < INLINE_FLOATS_MAX { Io::Inline } else { Io::Background }, future)
+}
+
+fn wait_with<F: Future<Output: Send> + Send>(py: Python<'_>, io: Io, future: F) -> PyResult<F::Output> {
+    let driver = driver()?;
     let mut future = pin!(future);
     loop {
-        let polled = py
-            .detach(|| runtime.block_on(async { tokio::time::timeout(SIGNAL_POLL, future.as_mut()).await }));
+        let polled = py.detach(|| {
+            driver.block_on(io, async { tokio::time::timeout(SIGNAL_POLL, future.as_mut()).await })
+        });
         match polled {
             Ok(output) => return Ok(output),
             // Outside of the runtime: a handler may call Evershard itself.

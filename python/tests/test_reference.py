@@ -81,6 +81,9 @@ def test_every_setting_is_listed_with_its_default(binary):
     # --print-config shows this setting after deriving it from `listen`.
     assert actual["advertise"] == f"http://{actual['listen']}"
     actual["advertise"] = "empty"
+    for name in ("memory_budget", "apply_threads", "read_threads"):
+        assert int(actual[name]) > 0
+        actual[name] = "auto"
 
     documented = {}
     for setting, default, _ in rows(read("docs/reference/configuration.md")):

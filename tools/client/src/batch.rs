@@ -49,40 +49,32 @@ pub(crate) fn check_count(ids: &[u64]) -> Result<(), Error> {
 impl Batch {
     /// Finds the distinct ids, as many as [`check_count`] allows.
     pub(crate) fn new(table: u32, ids: &[u64]) -> Self {
-        let slots = (ids.len() * 2).next_power_of_two().max(16);
-        let mut batch = Batch {
-            keys: Vec::with_capacity(ids.len()),
-            first: Vec::with_capacity(ids.len()),
-            last: Vec::with_capacity(ids.len()),
-            next: vec![END; ids.len()],
-            slots: vec![0; slots],
-        };
-        let mask = slots - 1;
-        for (row, id) in ids.iter().enumerate() {
+        let mut slots = vec![0_u32; (ids.len() * 2).next_power_of_two().max(16)];
+        let (mut keys, mut next) = (vec![0; ids.len()], vec![END; ids.len()]);
+        let (mut first, mut last) = (vec![0; ids.len()], vec![0; ids.len()]);
+        let (mask, mut count) = (slots.len() - 1, 0);
+        for (row, id) in (0..).zip(ids) {
             let key = key_of(table, *id);
-            let row = row as u32;
+            // Whether an id is new is unpredictable, so nothing branches on it: each is entered as if it were, and the
+            // entry is kept only if it is.
+            (keys[count], first[count], last[count]) = (key, row, row);
             // The key is mixed already: its low bits are as good as any hash.
             let mut at = key as usize & mask;
-            loop {
-                match batch.slots[at] {
-                    0 => {
-                        batch.keys.push(key);
-                        batch.first.push(row);
-                        batch.last.push(row);
-                        batch.slots[at] = batch.keys.len() as u32;
-                        break;
-                    }
-                    taken if batch.keys[taken as usize - 1] == key => {
-                        let last = &mut batch.last[taken as usize - 1];
-                        batch.next[*last as usize] = row;
-                        *last = row;
-                        break;
-                    }
-                    _ => at = (at + 1) & mask,
+            let distinct = loop {
+                let candidate = (slots[at] as usize).wrapping_sub(1).min(count);
+                if keys[candidate] == key {
+                    break candidate;
                 }
-            }
+                at = (at + 1) & mask;
+            };
+            slots[at] = distinct as u32 + 1;
+            next[last[distinct] as usize] = row;
+            next[row as usize] = END;
+            last[distinct] = row;
+            count += usize::from(distinct == count);
         }
-        batch
+        keys.truncate(count);
+        Batch { keys, first, last, next, slots }
     }
 
     /// Distinct ids.
@@ -93,6 +85,13 @@ impl Batch {
     /// The key of a distinct id.
     pub(crate) fn key(&self, distinct: u32) -> u64 {
         self.keys[distinct as usize]
+    }
+
+    /// The distinct id that has this key.
+    pub(crate) fn find(&self, key: u64) -> Option<u32> {
+        let mask = self.slots.len() - 1;
+        let mut probes = (key as usize & mask..).map_while(|at| self.slots[at & mask].checked_sub(1));
+        probes.find(|distinct| self.key(*distinct) == key)
     }
 
     /// The rows of a distinct id, in order of appearance.
@@ -121,7 +120,9 @@ impl Batch {
     /// Splits by shard, and cuts so that `row_bytes` a distinct id stay within `bytes_max`.
     pub(crate) fn split(&self, routing: &RoutingTable, row_bytes: usize, bytes_max: usize) -> Vec<Part> {
         let rows_max = (bytes_max / row_bytes.max(1)).max(1);
-        let mut by_shard: Vec<Vec<u32>> = vec![Vec::new(); routing.shards.len()];
+        let expected = self.keys.len() / routing.shards.len().max(1) * 5 / 4;
+        let mut by_shard: Vec<Vec<u32>> =
+            routing.shards.iter().map(|_| Vec::with_capacity(expected)).collect();
         for (distinct, key) in self.keys.iter().enumerate() {
             by_shard[routing.shard_of(*key)].push(distinct as u32);
         }
@@ -137,9 +138,8 @@ impl Batch {
 
 /// Adds the row `from` to little-endian floats in place.
 pub(crate) fn add_row(to: &mut [u8], from: &[f32]) {
-    for (raw, value) in to.chunks_exact_mut(4).zip(from) {
-        let sum = f32::from_le_bytes([raw[0], raw[1], raw[2], raw[3]]) + value;
-        raw.copy_from_slice(&sum.to_le_bytes());
+    for (raw, value) in to.as_chunks_mut().0.iter_mut().zip(from) {
+        *raw = (f32::from_le_bytes(*raw) + value).to_le_bytes();
     }
 }
 

@@ -102,7 +102,7 @@ impl GroupCall {
             tokio::time::sleep(pause).await;
             if kind != ErrorKind::Exhausted && detail.leader_address.is_empty() {
                 // Whoever answers knows more than we do; nobody answering is known at the next try.
-                let _ = inner.routing.refresh(self.deadline).await;
+                let _ = Box::pin(inner.routing.refresh(self.deadline)).await;
             }
         }
     }

@@ -13,17 +13,16 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use evershard_proto::limits::MESSAGE_BYTES_MAX;
+use evershard_proto::stream::{self, Incoming};
 use evershard_proto::v1::exchange_reply::Reply;
 use evershard_proto::v1::exchange_request::Request;
-use evershard_proto::v1::parameter_service_client::ParameterServiceClient;
 use evershard_proto::v1::{ErrorDetail, ErrorKind, ExchangeRequest};
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
-use tonic::Streaming;
+use tonic::metadata::MetadataMap;
 use tonic::transport::{Channel, Endpoint};
 
 const WINDOW_BYTES: u32 = 32 << 20;
@@ -88,6 +87,7 @@ impl NodeChannels {
         Ok(endpoint
             .connect_timeout(self.connect_timeout)
             .tcp_nodelay(true)
+            .max_frame_size(stream::FRAME_BYTES)
             .initial_stream_window_size(WINDOW_BYTES)
             .initial_connection_window_size(WINDOW_BYTES)
             .http2_keep_alive_interval(PING)
@@ -145,7 +145,7 @@ impl NodeChannels {
     async fn connect(
         &self,
         address: &str,
-    ) -> Result<(mpsc::Sender<ExchangeRequest>, Streaming<evershard_proto::v1::ExchangeReply>), ErrorDetail>
+    ) -> Result<(mpsc::Sender<ExchangeRequest>, Incoming<evershard_proto::v1::ExchangeReply>), ErrorDetail>
     {
         let unreachable = |e: &dyn std::error::Error| passing(format!("{address}: {}", innermost(e)));
         let endpoint = self.endpoint(address)?;
@@ -155,16 +155,14 @@ impl NodeChannels {
             .map_err(|_| passing(format!("{address}: no connection within {:?}", self.connect_timeout)))?
             .map_err(|e| unreachable(&e))?;
         let (requests, outgoing) = mpsc::channel(QUEUE_MAX);
-        let mut client = ParameterServiceClient::new(channel)
-            .max_decoding_message_size(MESSAGE_BYTES_MAX)
-            .max_encoding_message_size(MESSAGE_BYTES_MAX);
-        let opened =
-            tokio::time::timeout(self.connect_timeout, client.exchange(ReceiverStream::new(outgoing)));
+        let call =
+            stream::call(channel, stream::EXCHANGE_PATH, MetadataMap::new(), ReceiverStream::new(outgoing));
+        let opened = tokio::time::timeout(self.connect_timeout, call);
         let replies = opened
             .await
             .map_err(|_| passing(format!("{address}: no stream within {:?}", self.connect_timeout)))?
             .map_err(|status| crate::error::detail_of(&status))?;
-        Ok((requests, replies.into_inner()))
+        Ok((requests, replies))
     }
 }
 
@@ -173,7 +171,7 @@ async fn exchange(
     first: Outgoing,
     waiting: &mut mpsc::Receiver<Outgoing>,
     requests: mpsc::Sender<ExchangeRequest>,
-    mut replies: Streaming<evershard_proto::v1::ExchangeReply>,
+    mut replies: Incoming<evershard_proto::v1::ExchangeReply>,
     recovery: &AtomicU64,
 ) {
     let mut unanswered: HashMap<u64, oneshot::Sender<Result<Reply, ErrorDetail>>> = HashMap::new();

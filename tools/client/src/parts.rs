@@ -10,6 +10,7 @@ use std::ops::Range;
 use evershard_proto::push_body::Operation;
 
 use crate::push::{self, Content, PushHandle, PushOptions, PushReceipt};
+use crate::tensor::Blocks;
 use crate::{Client, Error, Table, Tensor, TensorVersion};
 
 /// What to push to one table or tensor.
@@ -102,20 +103,32 @@ pub(crate) struct Prepared<'a> {
     table: &'a Table,
     ids: Cow<'a, [u64]>,
     values: Cow<'a, [f32]>,
+    continues: bool,
 }
 
 impl<'a> Prepared<'a> {
     /// # Errors
     /// What can be said of one part alone.
-    pub(crate) fn new(part: &PushPart<'a>) -> Result<Self, Error> {
+    fn pieces(part: &PushPart<'a>) -> Result<Vec<Self>, Error> {
         let blocks = |tensor: &'a Tensor, rows: Range<u64>, gradient: &'a [f32]| {
             let blocks = tensor.gradient(&rows, gradient)?;
-            Ok(Prepared { table: tensor.table(), ids: Cow::Owned(blocks.ids), values: blocks.values })
+            Ok(blocks
+                .into_iter()
+                .map(|Blocks { ids, values, continues }| Prepared {
+                    table: tensor.table(),
+                    ids: Cow::Owned(ids),
+                    values,
+                    continues,
+                })
+                .collect())
         };
         match part {
-            PushPart::Rows { table, ids, gradients } => {
-                Ok(Prepared { table, ids: Cow::Borrowed(ids), values: Cow::Borrowed(gradients) })
-            }
+            PushPart::Rows { table, ids, gradients } => Ok(vec![Prepared {
+                table,
+                ids: Cow::Borrowed(ids),
+                values: Cow::Borrowed(gradients),
+                continues: false,
+            }]),
             PushPart::Tensor { tensor, gradient } => blocks(tensor, 0..tensor.layout().rows(), gradient),
             PushPart::TensorRows { tensor, rows, gradient } => blocks(tensor, rows.clone(), gradient),
         }
@@ -126,11 +139,15 @@ impl<'a> Prepared<'a> {
     /// # Errors
     /// Of the first part that cannot be pushed.
     pub(crate) fn all(parts: &[PushPart<'a>]) -> Result<Vec<Self>, Error> {
-        parts.iter().map(Prepared::new).collect()
+        let pieces: Vec<_> = parts.iter().map(Prepared::pieces).collect::<Result<_, _>>()?;
+        Ok(pieces.into_iter().flatten().collect())
     }
 
     pub(crate) fn content(&self, options: PushOptions) -> Content<'_> {
-        self.table.content(Operation::Gradient, &self.ids, &self.values, options)
+        Content {
+            continues: self.continues,
+            ..self.table.content(Operation::Gradient, &self.ids, &self.values, options)
+        }
     }
 }
 

@@ -1,4 +1,4 @@
-//! Pulling rows: one request a shard and megabyte, each tried again until it is answered or the deadline is over.
+//! Pulling rows: one request per shard and 512 KiB, each tried again until it is answered or the deadline is over.
 //!
 //! Invariant: a row of the output is written from one reply, whole.
 
@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::time::Instant;
 
 use bytes::{BufMut, BytesMut};
-use evershard_proto::limits::PULL_REPLY_BYTES_MAX;
+use evershard_proto::limits::PULL_PART_BYTES;
 use evershard_proto::v1::exchange_reply::Reply;
 use evershard_proto::v1::exchange_request::Request;
 use evershard_proto::v1::{Consistency, ErrorKind, PullReply, PullRequest};
@@ -80,7 +80,13 @@ pub(crate) async fn pull(
     options: PullOptions,
     out: &mut [f32],
 ) -> Result<PullInfo, Error> {
-    let (ids, dim) = (wanted.ids, wanted.dim);
+    let dim = wanted.dim;
+    check_output(wanted.ids, dim, out)?;
+    let take = |place: usize, row: &[u8]| get_row(&mut out[place * dim..(place + 1) * dim], row);
+    pull_each(inner, wanted, options, take).await.map(|pulled| pulled.info)
+}
+
+pub(crate) fn check_output(ids: &[u64], dim: usize, out: &[f32]) -> Result<(), Error> {
     if out.len() != ids.len() * dim {
         let what = format!(
             "the output has {} floats, {} ids of dim {dim} need {}",
@@ -90,8 +96,7 @@ pub(crate) async fn pull(
         );
         return Err(Error::refused(ErrorKind::LengthMismatch, what));
     }
-    let take = |place: usize, row: &[u8]| get_row(&mut out[place * dim..(place + 1) * dim], row);
-    pull_each(inner, wanted, options, take).await.map(|pulled| pulled.info)
+    Ok(())
 }
 
 /// Pulls rows; `take` is given the place among the ids and the little-endian floats of each that travels. When groups turn out to be no
@@ -130,7 +135,8 @@ async fn pull_once(
     let (since, mut taken) = (Instant::now(), 0);
     let routing = inner.routing.table(deadline).await?;
     let batch = Batch::new(table, ids);
-    let mut parts = batch.split(&routing, dim * 4, PULL_REPLY_BYTES_MAX).into_iter();
+    let mut parts = batch.split(&routing, dim * 4, PULL_PART_BYTES).into_iter();
+    let zeros = vec![0; if options.absent == Absent::Zeros { dim * 4 } else { 0 }];
     let mut asked = FuturesUnordered::new();
     loop {
         while asked.len() < inner.options.pulls_in_flight
@@ -146,7 +152,6 @@ async fn pull_once(
         let index = pulled.info.indexes.entry(part.group).or_insert(reply.index);
         *index = reply.index.min(*index);
         let mut rows = reply.rows.chunks_exact(dim * 4);
-        let zeros = vec![0; dim * 4];
         for (at, distinct) in part.distinct.iter().enumerate() {
             if !reply.changed.is_empty() && reply.changed[at] == 0 {
                 continue;

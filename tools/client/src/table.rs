@@ -229,6 +229,27 @@ impl Table {
         self.push(ids, gradients).await
     }
 
+    /// Pushes gradients and returns the updated rows, in one round trip. The rows include this push, and may include
+    /// concurrent ones.
+    ///
+    /// # Errors
+    /// As [`Table::push`]. If only the read fails, [`Error::PartialPush`] lists every id as applied.
+    pub async fn push_pull_updated(
+        &self,
+        ids: &[u64],
+        gradients: &[f32],
+        options: PushOptions,
+        out: &mut [f32],
+    ) -> Result<PushReceipt, Error> {
+        push::push_and_read(
+            &self.inner,
+            self.content(Operation::Gradient, ids, gradients, options),
+            options,
+            out,
+        )
+        .await
+    }
+
     async fn begin(
         &self,
         operation: Operation,
@@ -253,7 +274,18 @@ impl Table {
         };
         let (name, dim) = (self.name(), self.dim());
         let counts = counts_occurrences(&self.definition);
-        Content { table: self.number, name, dim, operation, encoding, ids, values, non_finite, counts }
+        Content {
+            table: self.number,
+            name,
+            dim,
+            operation,
+            encoding,
+            ids,
+            values,
+            non_finite,
+            counts,
+            continues: false,
+        }
     }
 }
 

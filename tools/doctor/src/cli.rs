@@ -53,7 +53,7 @@ pub(crate) enum Command {
     #[command(
         after_help = "Looks at the directory's identity, every record of the log, the meta record of every replica, and every row in RocksDB,
 all with their checksums. It reads all of it: that takes as long as the disk needs. What is damaged is not lost as long as the
-other nodes have a majority: start the node, and its damaged replicas are filled again from their peers (docs/recovery.md).
+other nodes have a majority: start the node, and its damaged replicas are filled again from their peers (docs/operations/disaster-recovery.md).
 
 Example:
   evershard-doctor check /data/es --output json | jq '.findings[] | select(.verdict == \"damaged\")'"

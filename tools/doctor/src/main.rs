@@ -9,7 +9,7 @@
 //! Data goes to stdout, talk to stderr. Exit codes: 0 all is whole, 1 damage was found or the command failed, 2 wrong usage or not
 //! confirmed, 3 a node runs there. One file per command: `commands/<noun>/<verb>.rs`.
 //!
-//! Not here: repairing anything. A damaged replica is replaced by its peers (docs/recovery.md).
+//! Not here: repairing anything. A damaged replica is replaced by its peers (docs/operations/disaster-recovery.md).
 
 /// Talk that nobody hears any more (`2>&1 | head`) is no failure: the standard macro of this name panics then, in the middle of a
 /// command.

@@ -6,7 +6,7 @@
 //! - [`skip`]: what any test says that cannot be made on this machine.
 //!
 //! A format's fuzz test is a property test named `fuzz_...`: `make test` runs it for a moment, `make fuzz` for as long as
-//! asked. docs/formats.md lists all of them, and `tests/formats.rs` holds that list to the code.
+//! asked. docs/internals/formats.md lists all of them, and `tests/formats.rs` holds that list to the code.
 //!
 //! Only for tests: nothing that runs in production names this crate.
 

@@ -9,6 +9,9 @@ use crate::Error;
 use crate::batch::check_count;
 use crate::non_finite::Found;
 
+/// From this size on, a table's part of a push gains nothing from sharing messages with other tables.
+pub(crate) const STREAM_BYTES_MIN: usize = 2 << 20;
+
 /// One table's part of a push, checked.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Content<'a> {
@@ -25,6 +28,8 @@ pub(crate) struct Content<'a> {
     pub(crate) non_finite: NonFinitePolicy,
     /// Whether the table counts how often an id comes.
     pub(crate) counts: bool,
+    /// Further blocks of the tensor of the preceding content.
+    pub(crate) continues: bool,
 }
 
 impl Content<'_> {
@@ -33,7 +38,7 @@ impl Content<'_> {
         self.encoding == Encoding::Int8 || matches!(self.operation, Operation::Set | Operation::Remove)
     }
 
-    fn check(&self, found: &mut Found) -> Result<(), Error> {
+    fn check(&self, found: &mut Found) -> Result<bool, Error> {
         check_count(self.ids)?;
         let expected = if self.operation.has_values() { self.ids.len() * self.dim } else { 0 };
         if self.values.len() == expected {
@@ -51,9 +56,15 @@ impl Content<'_> {
 
     /// Refuses the push whole, before a part of it is sent: the servers, each of which sees its shard's rows only, would
     /// refuse some messages and apply others.
-    fn check_finite(&self, found: &mut Found) -> Result<(), Error> {
-        if self.non_finite != NonFinitePolicy::Reject || all_finite(self.values) {
-            return Ok(());
+    fn check_finite(&self, found: &mut Found) -> Result<bool, Error> {
+        if self.non_finite != NonFinitePolicy::Reject {
+            return Ok(true);
+        }
+        let largest = largest_magnitude(self.values);
+        if largest.is_finite() {
+            // Rounding at most doubles what each row adds to a sum.
+            let limit = if self.encoding == Encoding::F16 { half::f16::MAX.to_f32() } else { f32::MAX };
+            return Ok(largest * self.ids.len() as f32 <= limit / 4.0 && self.encoding != Encoding::Int8);
         }
         let at = self.values.iter().position(|value| !value.is_finite()).unwrap_or_default();
         let (row, column) = (at / self.dim, at % self.dim);
@@ -69,20 +80,25 @@ impl Content<'_> {
 
 /// Whether no value is NaN or infinite: without a branch per value, so that it costs a read of the memory.
 pub(super) fn all_finite(values: &[f32]) -> bool {
-    const INFINITY_BITS: u32 = f32::INFINITY.to_bits();
-    let largest = |block: &[f32]| block.iter().fold(0, |most, v| most.max(v.to_bits() & 0x7fff_ffff));
-    values.chunks(4096).all(|block| largest(block) < INFINITY_BITS)
+    largest_magnitude(values).is_finite()
+}
+
+/// NaN counts as the largest.
+fn largest_magnitude(values: &[f32]) -> f32 {
+    f32::from_bits(values.iter().fold(0, |most, value| most.max(value.to_bits() & 0x7fff_ffff)))
 }
 
 /// Refuses what cannot be meant, before anything of it is sent. What is not finite is in `found` then.
-pub(crate) fn check(contents: &[Content<'_>], found: &mut Found) -> Result<(), Error> {
+/// Returns true if no sum or encoding can overflow, so that packing cannot refuse anything either.
+pub(crate) fn check(contents: &[Content<'_>], found: &mut Found) -> Result<bool, Error> {
+    let mut is_safe = true;
     for (position, content) in contents.iter().enumerate() {
-        content.check(found)?;
-        if contents[..position].iter().any(|c| c.table == content.table) {
+        is_safe &= content.check(found)?;
+        if !content.continues && contents[..position].iter().any(|c| c.table == content.table) {
             return Err(Error::invalid(format!("table {:?} is twice in one push", content.name)));
         }
     }
-    Ok(())
+    Ok(is_safe)
 }
 
 #[cfg(test)]

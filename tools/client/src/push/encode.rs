@@ -17,6 +17,13 @@ use half::{bf16, f16};
 pub(super) fn encode_row(encoding: Encoding, values: &[f32], clip: bool, place: &mut [u8]) {
     match encoding {
         Encoding::F32 => crate::batch::put_row(place, values),
+        // Branch-free rounding, which is vectorised.
+        Encoding::Bf16 if !clip && super::content::all_finite(values) => {
+            for (raw, value) in place.as_chunks_mut().0.iter_mut().zip(values) {
+                let bits = value.to_bits();
+                *raw = (((bits + 0x7fff + ((bits >> 16) & 1)) >> 16) as u16).to_le_bytes();
+            }
+        }
         Encoding::Bf16 => {
             for (raw, value) in place.chunks_exact_mut(2).zip(values) {
                 let mut encoded = bf16::from_f32_const(*value);

@@ -14,6 +14,7 @@ mod encode;
 mod handle;
 mod id_order;
 mod packing;
+mod read_back;
 mod residuals;
 mod row_encoder;
 mod row_sum;
@@ -23,17 +24,21 @@ use std::time::Instant;
 
 use tokio::sync::oneshot;
 
-pub(crate) use content::Content;
 use content::check;
-use evershard_proto::push_body::{Encoding, PushBodyBuilder};
+pub(crate) use content::{Content, STREAM_BYTES_MIN};
+use evershard_proto::push_body::{Encoding, Operation, PushBodyBuilder};
+use evershard_proto::stream::BATCH_BYTES;
 use evershard_proto::v1::ErrorKind;
 pub use handle::PushHandle;
+pub(crate) use read_back::push_and_read;
 pub(crate) use residuals::Residuals;
 
 use crate::Error;
+use crate::batch::{Batch, Part};
 use crate::client::{Client, Inner};
 use crate::non_finite::Found;
-use crate::push_lane::{MessageContent, Settled, Submission, Unsent};
+use crate::push_lane::{MessageContent, ReadBack, Settled, Submission, Unsent};
+use crate::routing_cache::RoutingTable;
 
 /// How to push.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
@@ -64,7 +69,7 @@ pub(crate) async fn begin(
     begin_all(inner, &[(contents.to_vec(), options)]).await
 }
 
-/// The same of several groups, each with options of its own. All are packed before anything is sent, and one handle tells of all of
+/// The same of several groups, each with options of its own. Whatever packing may refuse is packed before anything is sent, and one handle tells of all of
 /// them: what is refused as a whole has changed nothing, and a retry is one of the whole push.
 pub(crate) async fn begin_all(
     inner: &Arc<Inner>,
@@ -72,39 +77,104 @@ pub(crate) async fn begin_all(
 ) -> Result<PushHandle, Error> {
     let deadline = Client::deadline(inner);
     let mut handle = PushHandle::new(inner.clone());
+    let mut is_safe = true;
     // Before any is packed: that changes what encodings left out of earlier pushes.
     for (contents, options) in groups {
-        check_whole(inner, contents, *options).await?;
+        is_safe &= check_whole(inner, contents, *options).await?;
     }
-    let mut packed = Vec::new();
-    for (contents, options) in groups {
-        let (messages, rows) = pack_checked(inner, contents, *options, deadline).await?;
-        handle.receipt.messages += messages.len();
-        handle.receipt.rows += rows;
+    let (mut packed, mut streamed) = (Vec::new(), Vec::new());
+    for (at, (contents, options)) in groups.iter().enumerate() {
+        // A later group may name the same table, and must not overtake this one.
+        let is_last = at + 1 == groups.len();
+        let streams = |content: &&Content<'_>| {
+            let least = if contents.len() == 1 { BATCH_BYTES } else { STREAM_BYTES_MIN };
+            is_safe && is_last && content.encoding != Encoding::Int8 && size_of_val(content.values) >= least
+        };
+        let (later, now): (Vec<Content<'_>>, Vec<_>) = contents.iter().partition(streams);
+        let (messages, _) = pack_checked(inner, &now, *options, deadline).await?;
         packed.extend(messages.into_iter().map(|message| (message, options.clock)));
+        for content in later {
+            streamed.push((content, *options, inner.routing.table(deadline).await?));
+        }
     }
     for (message, clock) in packed {
-        let rows = message.ids.len() as u64;
-        let content = MessageContent { builder: message.builder, clock, rows };
-        let settles = submit(inner, message.group, content, deadline).await?;
-        handle.add(message.group, message.ids, settles);
+        send(inner, &mut handle, message, clock, None, deadline).await?;
+    }
+    for (content, options, routing) in streamed {
+        stream(inner, &mut handle, &content, options, &routing, deadline).await?;
     }
     Ok(handle)
 }
 
+/// Sends each message as soon as it is packed, so that the servers work while the rest is packed.
+async fn stream(
+    inner: &Inner,
+    handle: &mut PushHandle,
+    content: &Content<'_>,
+    options: PushOptions,
+    routing: &RoutingTable,
+    deadline: Instant,
+) -> Result<(), Error> {
+    if content.operation == Operation::Set {
+        let mut residuals = inner.residuals.lock();
+        content.ids.iter().for_each(|id| residuals.forget(content.table, *id));
+    }
+    let batch = Batch::new(content.table, content.ids);
+    // Shards take turns, and those of one node are adjacent so that they share a frame.
+    let mut parts: Vec<((usize, Option<String>), Part)> = Vec::new();
+    for part in packing::split(content, &batch, routing) {
+        let turn =
+            parts.last().filter(|(_, last)| last.group == part.group).map_or(0, |((turn, _), _)| turn + 1);
+        parts.push(((turn, inner.routing.leader(part.group)), part));
+    }
+    parts.sort_by(|a, b| a.0.cmp(&b.0));
+    let (mut found, mut unsent_bytes, mut last_node) = (Found::default(), 0, None);
+    for ((_, node), part) in parts {
+        if unsent_bytes >= BATCH_BYTES || (unsent_bytes > 0 && node != last_node) {
+            // The connection's tasks may share this thread.
+            tokio::task::yield_now().await;
+            unsent_bytes = 0;
+        }
+        let message = packing::pack_part(content, &batch, part, routing, options.lr, &mut found)?;
+        (unsent_bytes, last_node) = (unsent_bytes + message.builder.len(), node);
+        send(inner, handle, message, options.clock, None, deadline).await?;
+    }
+    inner.reports.tell(found);
+    Ok(())
+}
+
+/// Submits a message as part of the push that `handle` tracks.
+async fn send(
+    inner: &Inner,
+    handle: &mut PushHandle,
+    message: packing::Packed,
+    clock: u64,
+    read_back: Option<Box<ReadBack>>,
+    deadline: Instant,
+) -> Result<(), Error> {
+    handle.receipt.messages += 1;
+    handle.receipt.rows += message.ids.len();
+    let content =
+        MessageContent { builder: message.builder, clock, rows: message.ids.len() as u64, read_back };
+    let settles = submit(inner, message.group, content, deadline).await?;
+    handle.add(message.group, message.ids, settles);
+    Ok(())
+}
+
 /// Refuses what cannot be meant, and tells the servers of values that are not finite if that is why: they never see them.
-async fn check_whole(inner: &Inner, contents: &[Content<'_>], options: PushOptions) -> Result<(), Error> {
+/// Returns whether packing is certain to succeed.
+async fn check_whole(inner: &Inner, contents: &[Content<'_>], options: PushOptions) -> Result<bool, Error> {
     // A message has NaN where it has none, and the servers look at the others: here, so that nothing of the push is applied.
     if let Some(lr) = options.lr.filter(|lr| !(lr.is_finite() && *lr >= 0.0)) {
         let what = format!("push refused: learning rate {lr} must be finite and at least 0");
         return Err(Error::refused(ErrorKind::Invalid, what));
     }
     let mut found = Found::default();
-    if let Err(refused) = check(contents, &mut found) {
+    let checked = check(contents, &mut found);
+    if checked.is_err() {
         inner.reports.tell_refusal(found).await;
-        return Err(refused);
     }
-    Ok(())
+    checked
 }
 
 /// Packs a push that was checked, and tells the servers what is not finite of it and does not reach them.
@@ -147,7 +217,7 @@ pub(crate) async fn clear(inner: &Arc<Inner>, table: u32) -> Result<PushHandle, 
     for shard in &routing.shards {
         let mut builder = PushBodyBuilder::new(0);
         builder.clear(table);
-        let content = MessageContent { builder, clock: 0, rows: 0 };
+        let content = MessageContent { builder, clock: 0, rows: 0, read_back: None };
         let settles = submit(inner, shard.group, content, deadline).await?;
         handle.add(shard.group, Vec::new(), settles);
     }

@@ -24,7 +24,7 @@ use super::residuals::Residuals;
 use super::row_encoder::RowEncoder;
 use super::row_sum::sum_rows;
 use crate::Error;
-use crate::batch::Batch;
+use crate::batch::{Batch, Part};
 use crate::non_finite::Found;
 use crate::routing_cache::RoutingTable;
 
@@ -44,6 +44,24 @@ pub(super) struct Packed {
 impl Packed {
     fn new(group: u64, bytes: usize) -> Self {
         Packed { group, builder: PushBodyBuilder::new(HEADER_BYTES + bytes), ids: Vec::new(), sections: 0 }
+    }
+
+    fn add(
+        &mut self,
+        encoder: &mut RowEncoder<'_, '_>,
+        batch: &Batch,
+        mut part: Part,
+        routing: &RoutingTable,
+        lr: Option<f32>,
+    ) -> Result<(), Error> {
+        let all_ids = encoder.content.ids;
+        let id_of = |d: u32| all_ids[batch.first_row(d)];
+        let has_ids = routing.routing.cluster_version >= CLUSTER_VERSION_IDS;
+        let ids = if has_ids { id_order::in_order(&mut part.distinct, id_of) } else { None };
+        fill(&mut self.builder, encoder, batch, (&part.distinct, ids.as_deref()), lr)?;
+        self.ids.extend(part.distinct.iter().map(|d| id_of(*d)));
+        self.sections += 1;
+        Ok(())
     }
 
     fn takes(&self, group: u64, table: u32, bytes: usize) -> bool {
@@ -67,35 +85,21 @@ pub(super) fn pack(
     residuals: &mut Residuals,
     found: &mut Found,
 ) -> Result<(Vec<Packed>, usize), Error> {
-    let has_ids = routing.routing.cluster_version >= CLUSTER_VERSION_IDS;
     let mut left_out = Vec::new();
     let mut messages: Vec<Packed> = Vec::new();
     let mut rows = 0;
     for content in contents.iter().filter(|c| !c.ids.is_empty()) {
-        let row_bytes =
-            if content.operation.has_values() { content.encoding.row_bytes(content.dim) } else { 0 };
-        let row_bytes = row_bytes + if is_counted(content) { 4 } else { 0 };
         let batch = Batch::new(content.table, content.ids);
         rows += batch.len();
-        let room = PUSH_BODY_BYTES_MAX - HEADER_BYTES - SECTION_BYTES;
-        let room = match content.operation {
-            Operation::Remove => room.min(REMOVED_BYTES_MAX / (content.dim * 4).max(1) * KEY_BYTES),
-            _ => room,
-        };
-        for mut part in batch.split(routing, row_bytes + KEY_BYTES, room) {
-            let bytes = SECTION_BYTES + part.distinct.len() * (row_bytes + KEY_BYTES);
+        for part in split(content, &batch, routing) {
+            let bytes = section_bytes(content, &part);
             let open = messages.iter().position(|m| m.takes(part.group, content.table, bytes));
             let at = open.unwrap_or_else(|| {
                 messages.push(Packed::new(part.group, bytes));
                 messages.len() - 1
             });
-            let message = &mut messages[at];
-            message.sections += 1;
-            let id_of = |d: u32| content.ids[batch.first_row(d)];
-            let ids = if has_ids { id_order::in_order(&mut part.distinct, id_of) } else { None };
             let mut encoder = RowEncoder { content, residuals, left_out: &mut left_out, found: &mut *found };
-            fill(&mut message.builder, &mut encoder, &batch, (&part.distinct, ids.as_deref()), lr)?;
-            message.ids.extend(part.distinct.iter().map(|d| id_of(*d)));
+            messages[at].add(&mut encoder, &batch, part, routing, lr)?;
         }
     }
     // Nothing can be refused here any more.
@@ -106,6 +110,40 @@ pub(super) fn pack(
         residuals.put(table, id, values);
     }
     Ok((messages, rows))
+}
+
+/// Packs one part as a message of its own. Not for int8, whose residuals it does not keep.
+pub(super) fn pack_part(
+    content: &Content<'_>,
+    batch: &Batch,
+    part: Part,
+    routing: &RoutingTable,
+    lr: Option<f32>,
+    found: &mut Found,
+) -> Result<Packed, Error> {
+    let mut message = Packed::new(part.group, section_bytes(content, &part));
+    let mut encoder = RowEncoder { content, residuals: &Residuals::new(0), left_out: &mut Vec::new(), found };
+    message.add(&mut encoder, batch, part, routing, lr)?;
+    Ok(message)
+}
+
+/// Splits a batch into parts that each fit a message. The parts of a shard are adjacent.
+pub(super) fn split(content: &Content<'_>, batch: &Batch, routing: &RoutingTable) -> Vec<Part> {
+    let room = PUSH_BODY_BYTES_MAX - HEADER_BYTES - SECTION_BYTES;
+    let room = match content.operation {
+        Operation::Remove => room.min(REMOVED_BYTES_MAX / (content.dim * 4).max(1) * KEY_BYTES),
+        _ => room,
+    };
+    batch.split(routing, row_bytes(content), room)
+}
+
+fn row_bytes(content: &Content<'_>) -> usize {
+    let values = if content.operation.has_values() { content.encoding.row_bytes(content.dim) } else { 0 };
+    KEY_BYTES + values + if is_counted(content) { 4 } else { 0 }
+}
+
+fn section_bytes(content: &Content<'_>, part: &Part) -> usize {
+    SECTION_BYTES + part.distinct.len() * row_bytes(content)
 }
 
 fn fill(

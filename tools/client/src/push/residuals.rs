@@ -51,6 +51,9 @@ impl Residuals {
     }
 
     pub(super) fn forget(&mut self, table: u32, id: u64) {
+        if self.young.is_empty() && self.old.is_empty() {
+            return;
+        }
         if let Some(values) = self.young.remove(&(table, id)) {
             self.young_bytes -= ENTRY_BYTES + size_of_val(&*values);
         }

@@ -59,9 +59,14 @@ impl RowEncoder<'_, '_> {
             values.iter_mut().for_each(|value| *value = clipped(*value));
         }
         encode_row(encoding, values, false, place);
+        // Both 16-bit encodings hold this range, so there is no overflow to look for.
+        let limit = half::f16::MAX.to_f32_const();
+        if !feedback && values.iter().fold(true, |fits, value| fits & (value.abs() <= limit)) {
+            return Ok(());
+        }
         let decoded = &mut vec![0.0; values.len()][..];
         decode_row(encoding, place, decoded);
-        if let Some(column) = decoded.iter().position(|value| !value.is_finite()) {
+        if let Some(column) = first_bad(decoded) {
             let first = (id, column, values[column]);
             match non_finite {
                 NonFinitePolicy::Reject => {

@@ -64,6 +64,10 @@ pub(super) fn sum_rows(
 }
 
 fn first_not_finite(row: &[u8]) -> Option<usize> {
+    // Without an early exit, this scan is vectorised.
+    if row.as_chunks().0.iter().fold(true, |finite, raw| finite & f32::from_le_bytes(*raw).is_finite()) {
+        return None;
+    }
     (0..row.len() / 4).find(|column| !get_value(row, *column).is_finite())
 }
 
@@ -153,6 +157,7 @@ mod tests {
             for row in rows {
                 let mut found = Found::default();
                 let content = Content {
+                    continues: false,
                     table: 1,
                     name: "t",
                     dim: 2,

@@ -22,8 +22,7 @@ use std::time::Instant;
 use evershard_proto::limits::PUSHES_IN_FLIGHT_MAX;
 use evershard_proto::push_body::{PushBodyBuilder, under_session};
 use evershard_proto::v1::exchange_reply::Reply;
-use evershard_proto::v1::exchange_request::Request;
-use evershard_proto::v1::{ErrorDetail, ErrorKind, PushRequest};
+use evershard_proto::v1::{ErrorDetail, ErrorKind};
 use futures_util::future::BoxFuture;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::sync::mpsc;
@@ -151,6 +150,7 @@ impl Lane {
             seq,
             body: content.builder.finish(session, seq, content.clock),
             rows: content.rows,
+            read_back: content.read_back,
             waiter: Some((deadline, done)),
             attempts: 0,
             turned_away: 0,
@@ -181,7 +181,7 @@ impl Lane {
         let (epoch, first_unacked) = (self.epoch, self.unacked[0].seq);
         let message = &self.unacked[at];
         let (seq, empty) = (message.seq, message.refusal.is_some());
-        let request = Request::Push(PushRequest { group: self.group, body: message.body.clone() });
+        let request = message.request(self.group);
         let within = self.context.options.attempt_timeout;
         // A node that takes nothing any more must not hold up the lane: it is the lane that tells whose deadline is over.
         let until = Instant::now() + within;
@@ -206,7 +206,7 @@ impl Lane {
     /// Takes in what became of a try.
     fn hear(&mut self, attempt: Attempt) {
         let Some(at) = self.unacked.iter().position(|m| m.seq == attempt.seq) else { return };
-        let detail = match attempt.result {
+        let detail = match attempt.result.map(|reply| self.unacked[at].deliver_rows(reply)) {
             // Whichever body it answers: an empty one is answered so only when the content was applied before.
             Ok(Reply::Push(reply)) => {
                 self.backoff.reset();

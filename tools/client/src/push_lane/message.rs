@@ -6,6 +6,9 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use evershard_proto::push_body::PushBodyBuilder;
+use evershard_proto::v1::exchange_reply::Reply;
+use evershard_proto::v1::exchange_request::Request;
+use evershard_proto::v1::{PullReply, PullRequest, PushPullReply, PushPullRequest, PushRequest};
 use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
 
 use crate::Refusal;
@@ -16,6 +19,14 @@ pub(crate) struct MessageContent {
     pub(crate) builder: PushBodyBuilder,
     pub(crate) clock: u64,
     pub(crate) rows: u64,
+    pub(crate) read_back: Option<Box<ReadBack>>,
+}
+
+/// A pull that travels with a push and is answered after it. Best effort: `rows` is dropped if no reply has them.
+#[derive(Debug)]
+pub(crate) struct ReadBack {
+    pub(crate) request: PullRequest,
+    pub(crate) rows: oneshot::Sender<PullReply>,
 }
 
 /// A message that has no number yet.
@@ -63,6 +74,7 @@ pub(super) struct Message {
     pub(super) seq: u64,
     pub(super) body: Bytes,
     pub(super) rows: u64,
+    pub(super) read_back: Option<Box<ReadBack>>,
     /// `None` once parked.
     pub(super) waiter: Option<(Instant, oneshot::Sender<Settled>)>,
     /// Times its content was sent.
@@ -82,6 +94,30 @@ pub(super) struct Message {
 }
 
 impl Message {
+    /// The request for the next attempt.
+    pub(super) fn request(&self, group: u64) -> Request {
+        let push = PushRequest { group, body: self.body.clone() };
+        match &self.read_back {
+            // Only on the first attempt: an error about the pull must never be taken for a verdict on an earlier copy.
+            Some(read) if self.attempts == 0 && self.refusal.is_none() => {
+                let pull = Some(read.request.clone());
+                Request::PushPull(PushPullRequest { pull, push: Some(push), updated: true })
+            }
+            _ => Request::Push(push),
+        }
+    }
+
+    /// Hands the rows of a combined reply to the caller, and returns the reply to the push alone.
+    pub(super) fn deliver_rows(&mut self, reply: Reply) -> Reply {
+        let Reply::PushPull(PushPullReply { pull, push: Some(push) }) = reply else { return reply };
+        // An older server reads the rows before the push.
+        let updated = pull.filter(|pull| pull.index >= push.applied_index);
+        if let Some((read, rows)) = self.read_back.take().zip(updated) {
+            let _ = read.rows.send(rows);
+        }
+        Reply::Push(push)
+    }
+
     /// Whether a copy of its content may be applied, by what was answered: one was neither turned away nor refused.
     pub(super) fn may_be_applied(&self) -> bool {
         self.attempts > self.turned_away + u32::from(self.refusal.is_some())

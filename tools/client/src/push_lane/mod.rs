@@ -18,7 +18,7 @@ use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-pub(crate) use message::{MessageContent, ParkedPush, Settled, Submission, Unsent};
+pub(crate) use message::{MessageContent, ParkedPush, ReadBack, Settled, Submission, Unsent};
 
 use crate::ClientOptions;
 use crate::node_channel::NodeChannels;

@@ -24,7 +24,7 @@ use evershard_proto::v1::{ErrorKind, Optimizer, TableDefinition, TensorDtype, op
 
 use crate::batch::get_row;
 use crate::pull::{self, PullOptions, Pulled, Wanted};
-use crate::push::{self, PushHandle, PushOptions, PushReceipt};
+use crate::push::{self, Content, PushHandle, PushOptions, PushReceipt, STREAM_BYTES_MIN};
 use crate::{Client, Error, Table};
 
 pub use version::TensorVersion;
@@ -41,6 +41,8 @@ pub struct Tensor {
 pub(crate) struct Blocks<'a> {
     pub(crate) ids: Vec<u64>,
     pub(crate) values: Cow<'a, [f32]>,
+    /// Not the first piece of its part.
+    pub(crate) continues: bool,
 }
 
 impl Tensor {
@@ -225,8 +227,7 @@ impl Tensor {
         options: PushOptions,
     ) -> Result<PushHandle, Error> {
         let blocks = self.gradient(&rows, gradient)?;
-        let content = self.table.content(Operation::Gradient, &blocks.ids, &blocks.values, options);
-        push::begin(&self.table.inner, &[content], options).await
+        self.begin(Operation::Gradient, &blocks, options).await
     }
 
     /// Sets the whole tensor; optimizer state is kept. Blocks change one by one: whoever pulls meanwhile may see some of them.
@@ -261,9 +262,7 @@ impl Tensor {
             );
             return Err(Error::invalid(what));
         }
-        let (blocks, options) = (self.blocks_of(&elements, values), PushOptions::default());
-        let content = self.table.content(Operation::Set, &blocks.ids, &blocks.values, options);
-        push::begin(&self.table.inner, &[content], options).await
+        self.begin(Operation::Set, &self.blocks_of(&elements, values), PushOptions::default()).await
     }
 
     /// Adds to the whole tensor, past the optimizer.
@@ -288,13 +287,31 @@ impl Tensor {
         rows: &Range<u64>,
         values: &[f32],
     ) -> Result<PushReceipt, Error> {
-        let (blocks, options) = (self.blocks(rows, values)?, PushOptions::default());
-        let content = self.table.content(operation, &blocks.ids, &blocks.values, options);
-        push::begin(&self.table.inner, &[content], options).await?.wait().await
+        self.begin(operation, &self.blocks(rows, values)?, PushOptions::default()).await?.wait().await
+    }
+
+    async fn begin(
+        &self,
+        operation: Operation,
+        pieces: &[Blocks<'_>],
+        options: PushOptions,
+    ) -> Result<PushHandle, Error> {
+        let contents: Vec<_> = pieces
+            .iter()
+            .map(|piece| Content {
+                continues: piece.continues,
+                ..self.table.content(operation, &piece.ids, &piece.values, options)
+            })
+            .collect();
+        push::begin(&self.table.inner, &contents, options).await
     }
 
     /// A gradient as blocks, if it can be pushed.
-    pub(crate) fn gradient<'a>(&self, rows: &Range<u64>, gradient: &'a [f32]) -> Result<Blocks<'a>, Error> {
+    pub(crate) fn gradient<'a>(
+        &self,
+        rows: &Range<u64>,
+        gradient: &'a [f32],
+    ) -> Result<Vec<Blocks<'a>>, Error> {
         if !self.definition().optimizer.as_ref().is_some_and(leaves_zeros_alone) {
             self.require_whole_blocks(rows, "pushed (with this optimizer)")?;
         }
@@ -316,24 +333,44 @@ impl Tensor {
     }
 
     /// Elements of rows, with zeros for what else is in their blocks.
-    fn blocks<'a>(&self, rows: &Range<u64>, values: &'a [f32]) -> Result<Blocks<'a>, Error> {
+    fn blocks<'a>(&self, rows: &Range<u64>, values: &'a [f32]) -> Result<Vec<Blocks<'a>>, Error> {
         let elements = self.elements_of(rows)?;
         self.check_length(&elements, values.len())?;
         Ok(self.blocks_of(&elements, values))
     }
 
+    /// Splits the partial blocks off the ends of a large part, so that only those are copied for padding.
+    fn blocks_of<'a>(&self, elements: &Range<u64>, values: &'a [f32]) -> Vec<Blocks<'a>> {
+        if size_of_val(values) < STREAM_BYTES_MIN {
+            return vec![self.padded(elements, values, false)];
+        }
+        let (Range { start, end }, dim) = (elements.clone(), u64::from(self.layout.dim()));
+        let whole = start.next_multiple_of(dim)..end / dim * dim;
+        let pieces =
+            [start..whole.start, whole.clone(), whole.end..end].into_iter().filter(|p| !p.is_empty());
+        pieces
+            .map(|p| {
+                self.padded(
+                    &p,
+                    &values[(p.start - start) as usize..(p.end - start) as usize],
+                    p.start > start,
+                )
+            })
+            .collect()
+    }
+
     /// As many elements as there are values.
-    fn blocks_of<'a>(&self, elements: &Range<u64>, values: &'a [f32]) -> Blocks<'a> {
+    fn padded<'a>(&self, elements: &Range<u64>, values: &'a [f32], continues: bool) -> Blocks<'a> {
         let ids: Vec<u64> = self.layout.blocks_of(elements).collect();
         let dim = self.layout.dim() as usize;
         if ids.len() * dim == values.len() {
-            return Blocks { ids, values: Cow::Borrowed(values) };
+            return Blocks { ids, values: Cow::Borrowed(values), continues };
         }
         // Fits: below `dim`.
         let before = (elements.start % u64::from(self.layout.dim())) as usize;
         let mut padded = vec![0.0; ids.len() * dim];
         padded[before..before + values.len()].copy_from_slice(values);
-        Blocks { ids, values: Cow::Owned(padded) }
+        Blocks { ids, values: Cow::Owned(padded), continues }
     }
 
     fn check_length(&self, elements: &Range<u64>, length: usize) -> Result<(), Error> {

@@ -38,7 +38,7 @@ shard and the meta group must have a leader.";
 /// Rename what a node left, so that it starts empty and is filled again by its peers.
 #[derive(Debug, Args)]
 #[command(
-    after_help = "For a node that refuses to start because of what is damaged there (docs/recovery.md). One that starts replaces its damaged replicas
+    after_help = "For a node that refuses to start because of what is damaged there (docs/operations/disaster-recovery.md). One that starts replaces its damaged replicas
 by itself. Nothing is deleted: the content of DIR is renamed into DIR.damaged-<seconds>, or, where DIR is a disk of its own, into
 DIR/damaged-<seconds>. The disk must have room for both until the node is filled again.
 

@@ -10,6 +10,7 @@ use evershard_proto::v1::{ErrorKind, NonFiniteAction};
 fn more_tables_than_a_message_takes_go_in_several() {
     let tables = PUSH_TABLES_MAX as u32 + 1;
     let content = |table| Content {
+        continues: false,
         table,
         name: "t",
         dim: 1,
@@ -51,7 +52,18 @@ fn gradients<'a>(ids: &'a [u64], values: &'a [f32], encoding: Encoding) -> Conte
     let dim = values.len() / ids.len();
     let non_finite = NonFinitePolicy::Reject;
     let operation = Operation::Gradient;
-    Content { table: 1, name: "t", dim, operation, encoding, ids, values, non_finite, counts: true }
+    Content {
+        continues: false,
+        table: 1,
+        name: "t",
+        dim,
+        operation,
+        encoding,
+        ids,
+        values,
+        non_finite,
+        counts: true,
+    }
 }
 
 /// What the servers read, by key: how often it came, and its bytes.
@@ -106,7 +118,7 @@ fn rows_have_ids_where_the_cluster_knows_them_and_that_is_shorter() {
     assert_eq!(later, [5; 4]);
 }
 
-/// Figures for docs/encodings.md, not a test: bytes and time of a push with keys and with ids.
+/// Figures for docs/guide/gradient-compression.md, not a test: bytes and time of a push with keys and with ids.
 #[test]
 #[ignore = "a measurement: --release, --ignored, --nocapture"]
 fn measure_bytes_and_time_of_a_push_of_zipf_ids() {
@@ -157,6 +169,7 @@ fn measure_bytes_and_time_of_a_push_of_zipf_ids() {
 fn each_section_is_named_for_itself_and_the_last_value_of_an_id_counts() {
     let (near, far) = ([3u64, 1, 3], [evershard_proto::key::mix64(1), evershard_proto::key::mix64(2)]);
     let of = |table, operation, ids, values| Content {
+        continues: false,
         table,
         operation,
         counts: false,
@@ -211,6 +224,7 @@ fn a_message_removes_no_more_than_servers_have_memory_for() {
 #[test]
 fn a_table_that_counts_is_told_how_often_each_id_came() {
     let content = |counts, non_finite, values| Content {
+        continues: false,
         table: 1,
         name: "t",
         dim: 1,
@@ -244,6 +258,7 @@ fn a_push_with_a_sum_beyond_the_range_is_refused_whole() {
         let ids = &[7, 8, 7];
         let encoding = Encoding::F32;
         let content = Content {
+            continues: false,
             table: 1,
             name: "t",
             dim: 1,
@@ -295,8 +310,18 @@ fn decoded_and_found(
     found: &mut Found,
 ) -> Result<Vec<[f32; 2]>, Error> {
     let operation = Operation::Gradient;
-    let content =
-        Content { table: 1, name: "t", dim: 2, operation, encoding, ids, values, non_finite, counts: false };
+    let content = Content {
+        continues: false,
+        table: 1,
+        name: "t",
+        dim: 2,
+        operation,
+        encoding,
+        ids,
+        values,
+        non_finite,
+        counts: false,
+    };
     let (messages, _) = pack(&[content], &crate::routing_cache::table_for_tests(1), None, residuals, found)?;
     let mut rows = Vec::new();
     for message in messages {
@@ -396,6 +421,7 @@ fn a_refused_push_leaves_residuals_as_they_were_and_values_end_them() {
     assert!(refused.is_err(), "the sum of 8 is infinite");
     assert_eq!(residuals.get(1, 7).map(<[f32]>::to_vec), before);
     let content = Content {
+        continues: false,
         table: 1,
         name: "t",
         dim: 2,
