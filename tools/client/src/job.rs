@@ -129,7 +129,7 @@ impl Job {
     /// # Errors
     /// [`Error::Refused`]: UNKNOWN_JOB, JOB_ABORTED, INVALID; [`Error::Unavailable`].
     pub async fn worker(&self, rank: u32) -> Result<Worker, Error> {
-        let nonce: [u8; 16] = rand::random();
+        let nonce = crate::nonce::nonce();
         let request = JoinJobRequest {
             job: self.definition.name.clone(),
             rank,

@@ -33,6 +33,7 @@ mod job;
 pub mod metrics;
 mod node_channel;
 mod non_finite;
+mod nonce;
 mod options;
 mod parts;
 mod pull;

@@ -83,7 +83,7 @@ impl Sessions {
 
     /// A session of its own, for a lane that gave one up, until [`Sessions::release`].
     pub(crate) async fn open(&self, deadline: Instant) -> Result<u64, Error> {
-        let nonce: [u8; 16] = rand::random();
+        let nonce = crate::nonce::nonce();
         let request = OpenSessionRequest { nonce: nonce.to_vec().into(), worker: self.worker };
         let asked_at = Instant::now();
         let reply = self
