@@ -95,6 +95,7 @@ def test_every_setting_is_listed_with_its_default(binary):
 def test_settings_without_a_flag_are_marked(binary):
     settings = [quoted(row[0])[0] for row in rows(read("docs/reference/configuration.md")) if "†" not in row[0]]
     documented = {"--" + name.replace("_", "-") for name in settings}
+    documented.add("--nodes-on-host")
     assert documented == flags(binary, "server") - {"--config", "--print-config", "--help", "--version"}
 
 

@@ -74,6 +74,7 @@ pub(super) fn count_rewrite(debts: &mut Debts, tombstones: usize, growth: i64) {
 /// tombstones from small rows.
 pub(super) fn reclaim(machine: &ShardMachine, debts: &mut Debts) {
     let (store, obsolete) = (machine.store(), debts.obsolete_bytes.unwrap_or(0));
+    store.delete_obsolete_files();
     if obsolete >= OBSOLETE_BYTES_MIN
         && obsolete >= store.metrics().disk_bytes / 5 * 2
         && store.reclaim_space()

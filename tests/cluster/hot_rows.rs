@@ -160,9 +160,9 @@ async fn rows_in_memory_do_not_wait_for_the_threads_that_read_the_disk() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rows_in_memory_do_not_wait_for_the_room_that_cold_pulls_take() {
     const CLIENTS: u64 = 4;
-    /// Close to the largest reply that there is.
-    const COLD_ROWS: u64 = 1900;
-    const PULLS: u64 = 2 * NODE_BYTES / MIB / CLIENTS;
+    /// Close to the largest reply that the client asks for.
+    const COLD_ROWS: u64 = 950;
+    const PULLS: u64 = 2 * NODE_BYTES / (MIB / 2) / CLIENTS;
     let run = Run::start().await;
     run.hold_disk().await;
     let before = run.cold_rows().await;

@@ -15,6 +15,18 @@ pub fn forget_cached(file: &File, offset: u64, bytes: u64) {
     let _ = unsafe { libc::posix_fadvise(file.as_raw_fd(), offset, bytes, libc::POSIX_FADV_DONTNEED) };
 }
 
+/// Starts reading a whole file into the page cache. Only a hint.
+pub(crate) fn read_ahead(path: &std::path::Path) {
+    // The kernel caps each request at about the size of one device transfer.
+    const STEP: libc::off_t = 1 << 20;
+    let Ok(file) = File::open(path) else { return };
+    let length = file.metadata().map_or(0, |metadata| metadata.len()) as libc::off_t;
+    for offset in (0..length).step_by(STEP as usize) {
+        // SAFETY: `posix_fadvise` takes a descriptor that `file` keeps open for the call, and no pointers.
+        let _ = unsafe { libc::posix_fadvise(file.as_raw_fd(), offset, STEP, libc::POSIX_FADV_WILLNEED) };
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -26,17 +38,5 @@ mod tests {
         std::fs::write(&path, [7; 10_000]).unwrap();
         forget_cached(&File::open(&path).unwrap(), 0, 10_000);
         assert_eq!(std::fs::read(&path).unwrap(), [7; 10_000]);
-    }
-}
-
-/// Starts reading a whole file into the page cache. Only a hint.
-pub(crate) fn read_ahead(path: &std::path::Path) {
-    // The kernel caps each request at about the size of one device transfer.
-    const STEP: libc::off_t = 1 << 20;
-    let Ok(file) = File::open(path) else { return };
-    let length = file.metadata().map_or(0, |metadata| metadata.len()) as libc::off_t;
-    for offset in (0..length).step_by(STEP as usize) {
-        // SAFETY: `posix_fadvise` takes a descriptor that `file` keeps open for the call, and no pointers.
-        let _ = unsafe { libc::posix_fadvise(file.as_raw_fd(), offset, STEP, libc::POSIX_FADV_WILLNEED) };
     }
 }

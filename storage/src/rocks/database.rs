@@ -310,6 +310,18 @@ impl Database {
         compacting.is_some()
     }
 
+    /// RocksDB leaves the inputs of a compaction until its next one if a read or an ingestion was using them.
+    pub(super) fn delete_obsolete_files(&self) -> Result<(), StoreError> {
+        if self.number("rocksdb.obsolete-sst-files-size") == 0 {
+            return Ok(());
+        }
+        // Enabling deletions runs them. The calls nest, so a concurrent link is not disturbed.
+        let db = self.db()?;
+        db.disable_file_deletions()
+            .and_then(|()| db.enable_file_deletions())
+            .map_err(self.error("delete files"))
+    }
+
     /// Whether a compaction failed since the folder was opened last.
     pub(super) fn has_failed(&self) -> bool {
         self.number("rocksdb.background-errors") > 0

@@ -385,6 +385,13 @@ impl ReplicaStore {
         self.database().compact_in_background()
     }
 
+    /// Deletes files that compaction has replaced and that are no longer in use.
+    pub fn delete_obsolete_files(&self) {
+        if let Err(error) = self.database().delete_obsolete_files() {
+            tracing::debug!(%error, "cannot delete obsolete files now");
+        }
+    }
+
     /// Figures as of now.
     #[must_use]
     pub fn metrics(&self) -> StoreMetrics {
