@@ -40,9 +40,7 @@ if [ -z "${EVERSHARD_TEST_MEMORY_CGROUP:-}" ]; then
     fi
 fi
 
-# With the same features as `make test`, so that nothing is built twice.
-cargo_args=(--locked --workspace --features evershard/failpoints)
-cargo nextest run "${cargo_args[@]}" --no-run
+cargo nextest run "${WORKSPACE[@]}" --no-run
 output="$(mktemp)"
 # Tests say there why they were skipped.
 EVERSHARD_TEST_SKIPPED="$(mktemp)"
@@ -66,7 +64,7 @@ for row in $rows; do
     [ -n "$what" ] || fail "no row $row in docs/internals/fault-matrix.md"
     began="$(date +%s)"
     : > "$EVERSHARD_TEST_SKIPPED"
-    if cargo nextest run "${cargo_args[@]}" --profile chaos --color never -E "$(filter_of "$row")" > "$output" 2>&1; then
+    if cargo nextest run "${WORKSPACE[@]}" --profile chaos --color never -E "$(filter_of "$row")" > "$output" 2>&1; then
         skipped="$(wc -l < "$EVERSHARD_TEST_SKIPPED")"
         verdict="holds"
         [ "$skipped" -eq 0 ] || verdict="holds, $skipped skipped: $(sed 's/^[^ ]* //' "$EVERSHARD_TEST_SKIPPED" | sort -u | paste -sd ';')"

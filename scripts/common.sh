@@ -5,17 +5,49 @@ cd "$(dirname "${BASH_SOURCE[0]}")/.."
 EVERSHARD_CACHE="${EVERSHARD_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/evershard}"
 export EVERSHARD_CACHE
 export CARGO_TARGET_DIR="${CARGO_TARGET_DIR:-$EVERSHARD_CACHE/target}"
-# The wheel is for the system's Python, which has python3-torch; a Python earlier on PATH may not.
-SYSTEM_PYTHON="${PYTHON:-/usr/bin/python3}"
-VENV=".venv"
+VENV="${VENV:-.venv}"
+# Every test command selects the same packages and features, so that nothing is compiled twice.
+WORKSPACE=(--locked --workspace --features evershard/failpoints)
 
 say() { printf '\033[1mevershard:\033[0m %s\n' "$*" >&2; }
 fail() { printf 'evershard: %s\n' "$*" >&2; exit 1; }
 
-# RocksDB is built once per machine; cargo only links it. Call before the first cargo command.
-use_rocksdb() {
+# conda_environment NAME SIZE PACKAGE...: installs conda-forge packages into the cache, once, and prints the prefix.
+# Fails without micromamba, or if the packages are unavailable.
+conda_environment() {
+    local prefix="$EVERSHARD_CACHE/$1"
+    if [ ! -e "$prefix/.complete" ]; then
+        command -v micromamba > /dev/null || return 1
+        say "installing ${*:3} from conda-forge into $prefix ($2 download)"
+        micromamba create --quiet --yes --prefix "$prefix" --override-channels -c conda-forge "${@:3}" >&2 || return 1
+        touch "$prefix/.complete"
+    fi
+    echo "$prefix"
+}
+
+# For release builds, which must be self-contained. RocksDB is compiled once per machine; cargo only links it.
+use_static_rocksdb() {
     ROCKSDB_LIB_DIR="$(scripts/rocksdb.sh)"
     export ROCKSDB_LIB_DIR ROCKSDB_STATIC=1
+}
+
+# For development builds: conda-forge's build of the version in Cargo.lock, unless ROCKSDB_STATIC is set.
+use_rocksdb() {
+    local version prefix
+    version="$(sed -n '/^name = "librocksdb-sys"/{n;s/.*+\(.*\)"/\1/p}' Cargo.lock)"
+    if [ -z "${ROCKSDB_STATIC:-}" ] &&
+        prefix="$(conda_environment "rocksdb-$version" "25 MB" "rocksdb=$version=*_default")"; then
+        export ROCKSDB_LIB_DIR="$prefix/lib" RUSTFLAGS="${RUSTFLAGS:-} -Clink-arg=-Wl,-rpath,$prefix/lib"
+    else
+        use_static_rocksdb
+    fi
+}
+
+# Makes Python use this checkout with the development build, through a copy of the package in directory $1.
+use_development_package() {
+    cp -r python/evershard "$1/"
+    cp "$CARGO_TARGET_DIR/debug/lib_evershard.so" "$1/evershard/_evershard.abi3.so"
+    export PYTHONPATH="$1" EVERSHARD_BIN="$CARGO_TARGET_DIR/debug/evershard"
 }
 
 # True when the profile in this folder (release, debug) was never built to its end on this machine.

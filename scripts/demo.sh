@@ -3,6 +3,11 @@
 source "$(dirname "$0")/common.sh"
 
 scripts/setup.sh demo
-scripts/build.sh demo
-say "the demo (under 5 minutes; its report goes to demo/report.json and demo/report.png)"
-exec "$VENV/bin/python" demo/run.py "$@"
+use_rocksdb
+say "building the server, evershardctl and the Python module (development profile)"
+cargo build --locked --no-default-features -p evershard -p evershardctl -p evershard-python
+
+package="$(mktemp -d)"
+trap 'rm -rf "$package"' EXIT
+use_development_package "$package"
+"$VENV/bin/python" -m evershard.demo --out demo "$@"

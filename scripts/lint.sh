@@ -1,11 +1,12 @@
 #!/usr/bin/env bash
-# Formatting and clippy over everything, warnings are errors. cargo-deny too, where it is installed.
+# rustfmt, clippy, ruff and mypy; warnings are errors. cargo-deny too, where it is installed.
 source "$(dirname "$0")/common.sh"
 
-scripts/setup.sh build
+scripts/setup.sh test
 use_rocksdb
 cargo fmt --all --check
-cargo clippy --locked --workspace --all-targets --features evershard/failpoints -- -D warnings
+cargo clippy "${WORKSPACE[@]}" --all-targets -- -D warnings
+scripts/lint-python.sh
 if command -v cargo-deny > /dev/null; then
     cargo deny --offline check bans licenses sources
 else

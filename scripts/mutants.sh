@@ -29,9 +29,7 @@ fi
 unset EVERSHARD_MUTANT
 scripts/setup.sh test
 use_rocksdb
-# With the same features as `make test`, so that nothing is built twice.
-cargo_args=(--locked --workspace --features evershard/failpoints)
-cargo nextest run "${cargo_args[@]}" --no-run
+cargo nextest run "${WORKSPACE[@]}" --no-run
 scratch="$(mktemp -d)"
 output="$scratch/output"
 trap 'rm -rf "$scratch"' EXIT
@@ -39,7 +37,7 @@ trap 'rm -rf "$scratch"' EXIT
 # Runs the tests that the filter $1 chooses: 0 when all passed, 1 when one failed. Anything else is no answer, and ends this script.
 passes() {
     local status=0
-    cargo nextest run "${cargo_args[@]}" --retries 0 --color never --failure-output immediate -E "$1" < /dev/null > "$output" 2>&1 || status=$?
+    cargo nextest run "${WORKSPACE[@]}" --color never --failure-output immediate -E "$1" < /dev/null > "$output" 2>&1 || status=$?
     case "$status" in
         0) return 0 ;;
         100) return 1 ;; # nextest: a test failed

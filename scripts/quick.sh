@@ -4,5 +4,5 @@ source "$(dirname "$0")/common.sh"
 
 scripts/setup.sh test
 use_rocksdb
-cargo nextest run --locked --workspace --features evershard/failpoints \
+cargo nextest run "${WORKSPACE[@]}" \
     -E 'not (package(evershard) and binary(/^(cluster|simulation)$/))' "$@"

@@ -2,22 +2,21 @@
 # Builds librocksdb.a once per machine into a cache outside the checkout and prints the folder that holds it.
 #
 # Cargo would build RocksDB's 343 C++ files again for every clean target folder; with ROCKSDB_LIB_DIR pointing here the
-# archive is only linked. The folder's name carries the version and the flags, so another version or another instruction
-# set never picks up a stale archive.
+# archive is only linked. The folder's name carries the version and the flags, so another version or
+# compiler never picks up a stale archive.
 #
 # Most of the time such a build takes is reading the same headers for each file. Here a dozen files are compiled as one,
 # which takes a third of the time. A dozen in which two files clash (both have a static function of one name, say) is
-# compiled file by file. The flags are those of librocksdb-sys's own build script.
+# compiled file by file. The definitions are those of librocksdb-sys's own build script; -O2 is RocksDB's default.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
 ROCKSDB_SYS_VERSION="0.19.0"      # librocksdb-sys, as pinned by Cargo.lock: RocksDB 11.8.1
-TARGET_CPU="haswell"              # as in .cargo/config.toml
 FILES_AT_ONCE=12
 CACHE="${EVERSHARD_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/evershard}"
 CXX="${CXX:-g++}"
 COMPILER="$($CXX -dumpfullversion 2>/dev/null || echo none)"
-DIR="$CACHE/rocksdb-$ROCKSDB_SYS_VERSION-lz4-O3-$TARGET_CPU-$(uname -m)-cxx$COMPILER"
+DIR="$CACHE/rocksdb-$ROCKSDB_SYS_VERSION-lz4-O2-$(uname -m)-cxx$COMPILER"
 
 say() { echo "evershard: $*" >&2; }
 
@@ -62,9 +61,9 @@ started=$(date +%s)
         printf "#include \"%s\"\n", $1 > unit
     }'
 
-export CXX SYS LZ4 TARGET_CPU
+export CXX SYS LZ4
 compile() {
-    "$CXX" -O3 -std=c++20 -fPIC -ffunction-sections -fdata-sections -fno-omit-frame-pointer -w "-march=$TARGET_CPU" \
+    "$CXX" -O2 -std=c++20 -fPIC -ffunction-sections -fdata-sections -fno-omit-frame-pointer -w \
         -include cstdint -DNDEBUG -DLZ4 -DHAVE_ALIGNED_NEW -DHAVE_UINT128_EXTENSION -DOS_LINUX -DROCKSDB_PLATFORM_POSIX \
         -DROCKSDB_LIB_IO_POSIX -DROCKSDB_SCHED_GETCPU_PRESENT -DROCKSDB_AUXV_GETAUXVAL_PRESENT -DROCKSDB_FALLOCATE_PRESENT \
         -DROCKSDB_RANGESYNC_PRESENT -I "$SYS" -I "$SYS/rocksdb" -I "$SYS/rocksdb/include" \

@@ -1,32 +1,35 @@
 #!/usr/bin/env bash
-# Everything that must hold: Rust tests (with crash points compiled in), doc tests, Python tests. All of one profile, so that the
-# workspace is compiled once; what `make build` made is left alone.
+# Lint, Rust tests (with failpoints), doc tests and Python tests, all on one development build.
 source "$(dirname "$0")/common.sh"
 
-scripts/setup.sh test
+scripts/lint.sh
 use_rocksdb
+say "building the tests"
+cargo build --lib --tests "${WORKSPACE[@]}"
 
-if first_time debug; then
-    say "first build of the tests on this machine: 12-15 minutes on 2 cores"
-fi
 scratch="$(mktemp -d)"
 trap 'rm -rf "$scratch"' EXIT
-say "Rust tests (cluster tests start real processes, two clusters at a time)"
-# Of the whole workspace each time: dependencies have the same features then, and are compiled once.
-everything=(--locked --workspace --features evershard/failpoints)
-EVERSHARD_TEST_SKIPPED="$scratch/skipped" cargo nextest run "${everything[@]}"
+export EVERSHARD_TEST_SKIPPED="$scratch/skipped"
+
+say "Rust tests that need a real disk (after $SECONDS s)"
+on_disk='test(/^(kill_leader|all_killed|power_cut)::/) or (package(evershard-storage) and not binary(store_crash))'
+cargo nextest run "${WORKSPACE[@]}" -E "$on_disk"
+
+# The other tests would mostly wait for each other's fsync calls.
+if [ -z "${TMPDIR:-}" ] && free="$(findmnt -nb -o AVAIL -O rw,nonoexec /dev/shm | tail -n 1)" && [ "$free" -gt $((6 << 30)) ]; then
+    export TMPDIR=/dev/shm
+fi
+say "other Rust tests, with files in ${TMPDIR:-/tmp} (after $SECONDS s)"
+cargo nextest run "${WORKSPACE[@]}" -E "not ($on_disk)"
 if [ -s "$scratch/skipped" ]; then
-    say "skipped, for want of what this machine does not have or allow:"
+    say "skipped on this machine:"
     sort -u "$scratch/skipped" | sed 's/^/  /' >&2
 fi
 
-say "doc tests"
-cargo test --doc "${everything[@]}" --quiet
+say "doc tests (after $SECONDS s)"
+cargo test --doc "${WORKSPACE[@]}" --quiet
 
-say "Python tests"
-cargo build --lib --tests "${everything[@]}" --quiet
-package="$scratch/package"
-mkdir "$package"
-cp -r python/evershard "$package/"
-cp "$CARGO_TARGET_DIR/debug/lib_evershard.so" "$package/evershard/_evershard.abi3.so"
-PYTHONPATH="$package" EVERSHARD_BIN="$CARGO_TARGET_DIR/debug/evershard" "$VENV/bin/python" -m pytest -q -rfEs python/tests
+say "Python tests (after $SECONDS s)"
+use_development_package "$scratch"
+"$VENV/bin/python" -m pytest -q -rfEs -n 3 --dist loadfile python/tests
+say "all passed in $SECONDS s"

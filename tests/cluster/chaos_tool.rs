@@ -11,8 +11,8 @@ use tokio::process::Command;
 
 use crate::dev_cluster::Dev;
 use crate::support::binaries::{chaos_binary, ctl_binary};
+use crate::support::eventually;
 use crate::support::trainer::Trainer;
-use crate::support::{eventually, promise};
 
 /// Flags of servers: no election happens only because the machine is busy. After each round the tool watches terms stand still for three times the
 /// longest.
@@ -46,7 +46,9 @@ pub(crate) async fn ends(out: &Path, run: &[&str], verdict: &str) -> Value {
 pub(crate) async fn ends_with(flags: &[&str], out: &Path, run: &[&str], verdict: &str) -> Value {
     let output = chaos(out, &[run, flags].concat()).output().await.unwrap();
     let report = report(&output);
-    promise::check(&report["promises"]);
+    for promise in ["sums", "reads", "order", "staleness", "replicas"] {
+        assert_ne!(report["promises"][promise]["verdict"], "invalid", "{report:#}");
+    }
     assert_eq!(report["verdict"], verdict, "{:#}", report["promises"]);
     let code = match verdict {
         "valid" => 0,

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use crate::support::binaries::{ctl_binary, evershard};
 use crate::support::trainer::Trainer;
-use crate::support::{PATIENCE, ports, promise};
+use crate::support::{PATIENCE, ports};
 use serde_json::Value;
 use tempfile::TempDir;
 
@@ -20,7 +20,6 @@ pub(crate) struct Dev {
 
 impl Dev {
     fn start(dir: TempDir, flags: &[&str]) -> Self {
-        promise::watch();
         let mut command = evershard();
         command.arg("dev").arg("--dir").arg(dir.path()).args(flags).stdout(Stdio::piped());
         // SAFETY: prctl takes a signal number by value and is async-signal-safe.

@@ -16,7 +16,7 @@ use tonic::transport::{Channel, Endpoint};
 use super::look::Look;
 use super::node::{Node, NodeSettings};
 use super::proxy::Proxy;
-use super::{eventually, ports, promise};
+use super::{eventually, ports};
 
 /// What a test wants of its cluster.
 #[derive(Debug, Clone)]
@@ -104,7 +104,6 @@ impl Cluster {
 
     /// Everything but the processes.
     pub(crate) async fn prepare(options: Options) -> Self {
-        promise::watch();
         let dir = tempfile::Builder::new().prefix("evershard-test-").tempdir().unwrap();
         let free = ports::free(usize::try_from(options.nodes).unwrap() * 3);
         let mut proxies = BTreeMap::new();

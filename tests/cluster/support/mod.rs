@@ -22,7 +22,6 @@ pub(crate) mod node;
 pub(crate) mod ports;
 pub(crate) mod power;
 pub(crate) mod preload;
-pub(crate) mod promise;
 pub(crate) mod proxy;
 pub(crate) mod pusher;
 pub(crate) mod raw;

@@ -1,0 +1,50 @@
+#!/usr/bin/env bash
+# Creates the virtual environment and installs what it lacks for the purposes named (build, test, bench, demo).
+# PyTorch comes from $PYTHON or python3 if that has it, otherwise from conda-forge, otherwise from pip.
+source "$(dirname "$0")/common.sh"
+
+# site_of PYTHON PACKAGE: prints the directory that holds the package, without importing it. Fails if there is none.
+site_of() {
+    "$1" -I -c 'import importlib.util, pathlib, site, sys
+sys.path.append(site.getusersitepackages())
+print(pathlib.Path(importlib.util.find_spec(sys.argv[1]).origin).parents[1])' "$2" 2> /dev/null
+}
+
+if [ ! -x "$VENV/bin/python" ]; then
+    python="${PYTHON:-python3}"
+    if torch_site="$(site_of "$python" torch)"; then
+        say "using the PyTorch in $torch_site"
+    elif [ -z "${PYTHON:-}" ] && prefix="$(conda_environment pytorch-2.14 "340 MB" python=3.13 pytorch-cpu=2.14.1 numpy=2)"; then
+        python="$prefix/bin/python"
+    fi
+    say "creating $VENV from $python"
+    "$python" -m venv --system-site-packages "$VENV"
+    # A virtual environment does not inherit the packages of the virtual environment that created it.
+    [ -z "$torch_site" ] || echo "$torch_site" > "$(site_of "$VENV/bin/python" pip)/inherited.pth"
+fi
+
+missing=()
+# need PACKAGE [REQUIREMENT]
+need() { site_of "$VENV/bin/python" "$1" > /dev/null || missing+=("${2:-$1}"); }
+need numpy
+[ "$*" = build ] || need torch
+for purpose in "$@"; do
+    case "$purpose" in
+        demo) need matplotlib ;;
+        test)
+            need pytest "pytest>=8,<10"
+            need xdist pytest-xdist
+            need ruff "ruff==0.17.8"
+            need mypy
+            need safetensors
+            need pyarrow
+            ;;
+    esac
+done
+if [ "${#missing[@]}" -gt 0 ]; then
+    say "installing ${missing[*]} with pip into $VENV"
+    [[ " ${missing[*]} " != *" torch "* ]] || say "torch is a 3 GB download; to avoid it, set PYTHON to a Python that has it"
+    # An installed PyTorch may not work with another NumPy.
+    numpy="$("$VENV/bin/python" -c 'import numpy; print("numpy==" + numpy.__version__)' 2> /dev/null || echo numpy)"
+    "$VENV/bin/python" -m pip install --quiet --disable-pip-version-check "$numpy" "${missing[@]}"
+fi
