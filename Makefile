@@ -6,7 +6,7 @@
 
 SHELL := /usr/bin/env bash
 .DEFAULT_GOAL := help
-.PHONY: help setup build test quick demo lint bench bench-peers bench-growth bench-storage bench-failover chaos soak seeds fuzz mutants clean clean-cache
+.PHONY: help setup build dist test test-install test-upgrade quick demo lint bench bench-peers bench-growth bench-storage bench-failover chaos soak seeds fuzz mutants clean clean-cache
 
 help:
 	@scripts/help.sh
@@ -17,8 +17,17 @@ setup:
 build:
 	@scripts/build.sh
 
+dist:
+	@scripts/dist.sh
+
 test:
 	@scripts/test.sh
+
+test-install:
+	@scripts/test-install.sh $(ONLY)
+
+test-upgrade:
+	@scripts/test-upgrade.sh
 
 quick:
 	@scripts/quick.sh

@@ -24,11 +24,9 @@ ROOT = pathlib.Path(__file__).resolve().parent.parent
 os.environ.setdefault("OMP_NUM_THREADS", "1")
 if (ROOT / "bin" / "evershard").exists():
     os.environ.setdefault("EVERSHARD_BIN", str(ROOT / "bin" / "evershard"))
-# The data of the demo, which some examples train on as well.
-sys.path.insert(0, str(ROOT / "demo"))
 
 import evershard as es  # noqa: E402
-from data import auc  # noqa: E402, F401 - examples take it from here
+from evershard.demo.data import auc  # noqa: E402, F401 - examples take it from here
 
 #: A worker that is not heard of for this long is dead, and the others go on without it.
 LEASE_S = 30.0

@@ -9,7 +9,7 @@ beside the bottom's vector, go through a top perceptron to a logit (Naumov et al
 the layers, one push takes the gradients of both. The workers are at most 2 steps apart, and pull the rows of the next batch
 while they compute this one. The test AUC is 0.773 to 0.783; by the means of films and people it is 0.760.
 
-Not here: data, processes, clusters (demo/data.py, common.py).
+Not here: data, processes, clusters (evershard.demo.data, common.py).
 """
 
 from __future__ import annotations
@@ -17,13 +17,13 @@ from __future__ import annotations
 import argparse
 from typing import Any
 
-import common  # First: it finds the server binary and the data.
+import common  # First: it finds the server binary.
 import numpy as np
 import torch
 from torch import nn
 
-import data
 import evershard as es
+from evershard.demo import data
 from evershard.torch import DenseParameters, Embedding, EmbeddingBag, EmbeddingGroup, Prefetch
 
 CATEGORIES = ("user", "item", "age", "occupation", "hour", "genre")

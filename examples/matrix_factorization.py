@@ -8,18 +8,18 @@ vector and, in its last column, the bias. The workers go in step (staleness 0): 
 applied once, so the model depends neither on who is faster nor on who dies. The test RMSE is 0.910; by the means of films and
 people it is 0.941.
 
-Not here: data, processes, clusters (demo/data.py, common.py).
+Not here: data, processes, clusters (evershard.demo.data, common.py).
 """
 
 from __future__ import annotations
 
 import argparse
 
-import common  # First: it finds the server binary and the data.
+import common  # First: it finds the server binary.
 import numpy as np
 
-import data
 import evershard as es
+from evershard.demo import data
 
 DIM = 32
 #: Of the squares of the weights that a rating takes part with.

@@ -4,7 +4,6 @@ source "$(dirname "$0")/common.sh"
 
 script="python/bench/${1:-}.py"
 [ -f "$script" ] || fail "usage: scripts/bench.sh peers|growth|storage|failover [OPTION...]"
-scripts/setup.sh bench
 scripts/build.sh bench
 export EVERSHARD_BIN="${EVERSHARD_BIN:-$PWD/bin/evershard}"
 exec "$VENV/bin/python" "$script" "${@:2}"

@@ -6,10 +6,17 @@ scripts/setup.sh "${1:-build}"
 if first_time release; then
     say "first build on this machine: RocksDB (5-8 minutes on 2 cores, once) and all dependencies (10-15 minutes); later builds take seconds"
 fi
-use_rocksdb
+use_static_rocksdb
 
-say "building the binaries (release)"
-cargo build --release --locked -p evershard -p evershardctl -p evershard-doctor -p evershard-bench -p evershard-chaos
+"$VENV/bin/python" -c 'import hatchling' 2> /dev/null || {
+    say "installing hatchling with pip into $VENV"
+    "$VENV/bin/python" -m pip install --quiet --disable-pip-version-check "hatchling>=1.27,<2"
+}
+
+say "building the binaries and the wheel (release)"
+rm -rf "$VENV/wheel"
+# python/hatch_build.py runs cargo. The wheel gets stripped copies; those in bin/ keep their symbols.
+"$VENV/bin/python" -m hatchling build --target wheel --directory "$VENV/wheel"
 mkdir -p bin
 for binary in evershard evershardctl evershard-doctor evershard-bench evershard-chaos; do
     # A running cluster keeps the file it started from: replace, never overwrite.
@@ -19,12 +26,7 @@ for binary in evershard evershardctl evershard-doctor evershard-bench evershard-
     fi
 done
 
-say "building the Python wheel"
-wheels="$CARGO_TARGET_DIR/wheels/$(pwd | cksum | cut -d' ' -f1)"
-mkdir -p "$wheels"
-rm -f "$wheels"/*.whl
-"$VENV/bin/maturin" build --release --locked --quiet --interpreter "$VENV/bin/python" --manifest-path python/Cargo.toml -o "$wheels"
-wheel="$(ls "$wheels"/*.whl)"
+wheel="$(ls "$VENV"/wheel/*.whl)"
 digest="$(sha256sum "$wheel" | cut -d' ' -f1)"
 if [ "$(cat "$VENV/.evershard-wheel" 2> /dev/null || true)" != "$digest" ]; then
     "$VENV/bin/python" -m pip install --quiet --disable-pip-version-check --force-reinstall --no-deps "$wheel"

@@ -8,8 +8,11 @@ Evershard: a parameter server for distributed ML training that does not lose any
   make test     everything that must hold: unit, cluster, crash and Python tests
 
   make build    release binaries in bin/, the Python wheel installed in .venv
+  make dist     the wheel, the sdist and a tarball of the binaries in dist/
+  make test-install    check each way to install (ONLY=wheel, sdist, pip or cargo for one)
+  make test-upgrade    the previous release's client against new servers, and a rolling upgrade under load
   make quick    the tests that need no cluster (a minute or two)
-  make lint     formatting and clippy, warnings are errors
+  make lint     rustfmt, clippy, ruff and mypy; warnings are errors
   make bench    the four benchmarks below; each alone takes options (ARGS=--help)
   make bench-peers     Evershard and the installed peers in turns, against the performance targets (20 minutes)
   make bench-growth    rate, CPU and memory by batch size, dim, tables per step and table size
@@ -20,12 +23,11 @@ Evershard: a parameter server for distributed ML training that does not lose any
   make seeds    the simulations with SEEDS=20000 seeds that no test run has seen
   make fuzz     every decoder against damaged bytes for MINUTES=10 minutes (ONLY=name for some of them)
   make mutants  known bugs, switched on one at a time: each must make a test fail (ONLY=name for one of them)
-  make clean    remove bin/, .venv and what the demo left
+  make clean    remove bin/, dist/, .venv and what the demo left
   make clean-cache  also remove the build cache (RocksDB is then built again: 5-8 minutes on 2 cores)
 
 Each installs what it misses (Debian, Ubuntu and the like; others are told what to install).
-The first run builds RocksDB and all dependencies: 30-60 minutes on 2 cores. After that 'make demo' takes 2 minutes,
-'make test' 25.
+The first run compiles all dependencies; README.md has measured times.
 Builds go to \${EVERSHARD_CACHE:-~/.cache/evershard}, shared by every checkout on this machine.
 
 After 'make build':

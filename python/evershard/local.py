@@ -6,6 +6,7 @@ Not here: what the processes do; this starts ``evershard dev`` and connects to i
 from __future__ import annotations
 
 import atexit
+import importlib.metadata
 import os
 import pathlib
 import selectors
@@ -50,7 +51,8 @@ def local(
         options: as for :func:`evershard.connect`.
 
     The servers end with ``close()``, the ``with`` block, or this process. The binary is ``$EVERSHARD_BIN``, or
-    ``evershard`` on ``PATH``, or ``bin/evershard`` of the checkout around the working directory.
+    the one installed with this package, or ``evershard`` on ``PATH``, or ``bin/evershard`` of the checkout around the
+    working directory.
 
     Example::
 
@@ -174,6 +176,10 @@ def find_binary() -> str:
         if not os.access(named, os.X_OK):
             raise InvalidArgument(f"EVERSHARD_BIN={named} is not an executable file")
         return named
+    for distribution in importlib.metadata.distributions(name="evershard"):
+        for file in distribution.files or ():
+            if file.name == "evershard" and os.access(file.locate(), os.X_OK):
+                return os.path.realpath(file.locate())
     on_path = shutil.which("evershard")
     if on_path:
         return on_path

@@ -13,8 +13,8 @@ from typing import Callable
 
 import evershard as es
 
-from kills import Kill, Killer, leaders
-from training import Training
+from evershard.demo.kills import Kill, Killer, leaders
+from evershard.demo.training import Training
 
 REDRAW_S = 0.25
 LINE_EVERY_S = 5.0

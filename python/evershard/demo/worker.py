@@ -27,8 +27,7 @@ import torch
 
 import evershard as es
 
-import data
-import model
+from evershard.demo import data, model
 
 AUDIT_ROWS = 2000
 AUDIT_DIM = 8

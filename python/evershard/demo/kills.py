@@ -20,7 +20,7 @@ from typing import Any, Optional
 
 import evershard as es
 
-from training import Training
+from evershard.demo.training import Training
 
 DEAD_S = 2.0
 RECOVER_SECONDS = 90.0

@@ -20,11 +20,8 @@ import numpy as np
 
 import evershard as es
 
-import data
-import model
-import worker
+from evershard.demo import data, model, worker
 
-HERE = pathlib.Path(__file__).resolve().parent
 EVALUATE_EVERY_S = 2.5
 RATE_WINDOW_S = 2.0
 READY_SECONDS = 120.0
@@ -219,7 +216,7 @@ class Training:
         self._cluster.close()
 
     def _start(self, rank: int, common: list[str], steps: Optional[int]) -> subprocess.Popen:
-        command = [sys.executable, str(HERE / "worker.py"), "--endpoints", self.endpoints, "--prefix", self.name]
+        command = [sys.executable, "-m", worker.__name__, "--endpoints", self.endpoints, "--prefix", self.name]
         command += ["--rank", str(rank), "--workers", str(self.workers), "--account", str(self._accounts[rank]), *common]
         command += [] if steps is None else ["--steps", str(steps)]
         environment = {**os.environ, "OMP_NUM_THREADS": "1", "PYTHONUNBUFFERED": "1"}

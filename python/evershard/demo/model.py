@@ -20,7 +20,7 @@ from torch import nn
 import evershard as es
 from evershard.torch import DenseParameters, Embedding, EmbeddingBag, EmbeddingGroup
 
-from data import Ratings
+from evershard.demo.data import Ratings
 
 FEATURES = ("user", "item", "age", "occupation", "hour", "genre")
 DIM = 16

@@ -1,0 +1,63 @@
+"""Hatchling build hook: compiles the Rust module and programs, and adds stripped copies to the wheel."""
+
+from __future__ import annotations
+
+import os
+import platform
+import shutil
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+from typing import Any
+
+from hatchling.builders.hooks.plugin import interface  # type: ignore[import-not-found, unused-ignore]
+
+PROGRAMS = ("evershard", "evershardctl", "evershard-doctor", "evershard-chaos")
+# `make build` also needs evershard-bench. A separate cargo command would select other features and recompile.
+PACKAGES = (*PROGRAMS, "evershard-bench", "evershard-python")
+MODULE = "evershard/_evershard.abi3.so"
+
+
+def compile_release(root: Path) -> Path:
+    """Runs cargo and returns the directory that holds its output."""
+    if sys.platform != "linux":
+        sys.exit("Evershard builds only on Linux.")
+    for tool, source in (("cargo", "Rust (https://rustup.rs)"), ("strip", "binutils")):
+        if not shutil.which(tool):
+            sys.exit(f"Building Evershard from source needs `{tool}` on PATH: install {source}.")
+    target = root / (os.environ.get("CARGO_TARGET_DIR") or "target")
+    # An abi3 module needs no interpreter. Without one, PyO3 is not recompiled for each environment.
+    env = {**os.environ, "CARGO_TARGET_DIR": str(target), "PYO3_NO_PYTHON": "1"}
+    try:
+        if not env.get("ROCKSDB_LIB_DIR"):
+            rocksdb = subprocess.check_output(["bash", "scripts/rocksdb.sh"], cwd=root, text=True)
+            env.update(ROCKSDB_LIB_DIR=rocksdb.strip(), ROCKSDB_STATIC="1")
+        packages = [word for name in PACKAGES for word in ("-p", name)]
+        subprocess.check_call(["cargo", "build", "--release", "--locked", *packages], cwd=root, env=env)
+    except subprocess.CalledProcessError as error:
+        sys.exit(f"`{' '.join(error.cmd)}` failed; see above. The build needs Rust, g++ and libclang.")
+    return target / "release"
+
+
+class CargoHook(interface.BuildHookInterface):  # type: ignore[misc, type-arg, unused-ignore]
+    def initialize(self, version: str, build_data: dict[str, Any]) -> None:
+        release = compile_release(Path(self.root))
+        self._staging = tempfile.TemporaryDirectory(prefix="evershard-wheel-")
+
+        def stripped(name: str) -> str:
+            copy = os.path.join(self._staging.name, name)
+            subprocess.check_call(["strip", "-o", copy, release / name])
+            return copy
+
+        module = stripped("lib_evershard.so")
+        if version == "editable":
+            shutil.move(module, Path(self.root, "python", MODULE))
+        else:
+            build_data["force_include"][module] = MODULE
+        build_data["shared_scripts"].update({stripped(name): name for name in PROGRAMS})
+        # scripts/dist.sh replaces the platform with the manylinux tag that the binaries qualify for.
+        build_data.update(pure_python=False, tag=f"cp39-abi3-linux_{platform.machine()}")
+
+    def finalize(self, version: str, build_data: dict[str, Any], artifact_path: str) -> None:
+        self._staging.cleanup()

@@ -1,0 +1,34 @@
+#!/usr/bin/env bash
+# Writes the wheel, the sdist and a tarball of the wheel's binaries to dist/.
+source "$(dirname "$0")/common.sh"
+
+scripts/build.sh
+python="$VENV/bin/python"
+"$python" -c 'import auditwheel, wheel.wheelfile' 2> /dev/null || {
+    say "installing auditwheel and wheel with pip into $VENV"
+    "$python" -m pip install --quiet --disable-pip-version-check "auditwheel>=6" "wheel>=0.40"
+}
+
+scratch="$(mktemp -d)"
+trap 'rm -rf "$scratch"' EXIT
+rm -rf dist
+out="$scratch/dist"
+"$python" -m hatchling build --target sdist --directory "$out" > /dev/null
+cp "$VENV"/wheel/*.whl "$out"
+
+# auditwheel derives the tag from the libraries and symbol versions that the binaries need.
+audit="$("$python" -m auditwheel show "$out"/*.whl)"
+[[ "${audit//$'\n'/ }" =~ following\ platform\ tag:\ \"(manylinux[^\"]+) ]] || fail "the wheel is not self-contained: $audit"
+platform="${BASH_REMATCH[1]}"
+"$python" -m wheel tags --remove --platform-tag "$platform" "$out"/*.whl > /dev/null
+
+name="$(basename "$out"/*.tar.gz .tar.gz)-$platform"
+"$python" -m wheel unpack --dest "$scratch/wheel" "$out"/*.whl > /dev/null
+install -D -t "$scratch/$name" "$scratch"/wheel/*/*.data/scripts/*
+cp LICENSE "$scratch/$name"
+tar -C "$scratch" --owner=0 --group=0 -czf "$out/$name.tar.gz" "$name"
+
+large="$(find "$out" -type f -size +60000000c -printf '%f (%s bytes) ')"
+[ -z "$large" ] || fail "larger than 60 MB: $large"
+mv "$out" dist
+du --apparent-size --si dist/*
