@@ -14,10 +14,11 @@ import argparse
 import os
 import signal
 
-import evershard as es
-import evershard.torch as est
 import torch
 from torch import nn
+
+import evershard as es
+import evershard.torch as est
 
 IDS, DIM, BATCH, LR = 100, 8, 64, 0.1
 

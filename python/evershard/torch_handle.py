@@ -54,7 +54,7 @@ class Handle(nn.Parameter):
         """Applies the conversion of ``Module.to()``. The handle stays off the meta device."""
         like = convert(self.detach())
         self.data = torch.empty(0, dtype=like.dtype, device="cpu" if like.is_meta else like.device)
-        vars(self).pop("like", None)
+        self.__dict__.pop("like", None)
         # The hidden gradient must have the parameter's dtype.
         torch.Tensor.grad.__set__(self, None)  # type: ignore[union-attr]
 

@@ -45,7 +45,7 @@ class Embedding(Rows):
         cluster: an :class:`evershard.Cluster`, for a table given by name.
         optimizer, initializer: create the table (idempotent), as :meth:`evershard.Cluster.create_table`.
         lr: learning rate of every push, in place of the table's; may be changed between steps.
-        gradient_encoding: how gradients travel, as for :meth:`evershard.Table.with_encoding`; the table handle's by default.
+        gradient_encoding: as for :meth:`evershard.Table.with_encoding`; the table handle's by default.
         max_norm, norm_type, scale_grad_by_freq: as in PyTorch.
         sparse: has no effect, because only the rows that were used are ever updated.
         device, dtype: of the output; ``to()`` changes them. The servers store float32.
@@ -113,8 +113,8 @@ class Embedding(Rows):
 class EmbeddingBag(Rows):
     """``torch.nn.EmbeddingBag`` over a table of the cluster: bags of ids to the sum, mean or maximum of their rows.
 
-    ``mode`` is ``"sum"``, ``"mean"`` or ``"max"``; an empty bag gives zeros. The other arguments are as for :class:`Embedding`;
-    ids equal to ``padding_idx`` do not count in the mean.
+    ``mode`` is ``"sum"``, ``"mean"`` or ``"max"``; an empty bag gives zeros. The other arguments are as for
+    :class:`Embedding`; ids equal to ``padding_idx`` do not count in the mean.
     """
 
     def __init__(

@@ -137,7 +137,7 @@ def test_the_code_of_the_guide_runs(binary, tmp_path, monkeypatch):
             r"```python\n(.*?)```", (ROOT / "docs/guide/pytorch.md").read_text(), re.DOTALL
         ):
             try:
-                exec(code, names)  # noqa: S102
+                exec(code, names)
             except ModuleNotFoundError as error:
                 assert error.name == "torchrec"
     finally:
