@@ -1,0 +1,142 @@
+"""Follows docs/operations/upgrade.md under load. No call may fail, and every sum must be exact after every step.
+
+Usage: rolling_upgrade.py OLD_SERVER NEW_SERVER DIRECTORY. scripts/test-upgrade.sh runs it with the old client.
+"""
+
+import contextlib
+import http.client
+import json
+import subprocess
+import sys
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import numpy as np
+
+import evershard as es
+from evershard.local import free_ports
+
+NODES, ROWS, DIM = (1, 2, 3), 2000, 8
+SUM = {"optimizer": es.SGD(lr=1.0), "initializer": es.Zeros()}
+
+
+def wait_until(condition, what):
+    deadline = time.monotonic() + 120
+    while not condition():
+        assert time.monotonic() < deadline, f"timed out waiting for {what}"
+        time.sleep(0.05)
+
+
+class Servers:
+    def __init__(self, directory):
+        first = free_ports(2 * len(NODES))
+        self.directory, self.processes = directory, {}
+        self.ports = {node: first + 2 * (node - 1) for node in NODES}
+        self.urls = {node: f"http://127.0.0.1:{port}" for node, port in self.ports.items()}
+        self.endpoints = ",".join(self.urls.values())
+
+    def start(self, node, binary):
+        command = [binary, "server", f"--node-id={node}", f"--data={self.directory}/{node}"]
+        command += [f"--listen=127.0.0.1:{self.ports[node]}", f"--http=127.0.0.1:{self.ports[node] + 1}"]
+        with open(self.directory / f"{node}.log", "ab") as log:
+            self.processes[node] = subprocess.Popen(command, stdout=log, stderr=log)
+        self.wait_for(node, "/livez")
+
+    def wait_for(self, node, path):
+        def responds():
+            assert self.processes[node].poll() is None, f"node {node} exited"
+            connection = http.client.HTTPConnection("127.0.0.1", self.ports[node] + 1, timeout=5)
+            with contextlib.suppress(OSError), contextlib.closing(connection):
+                connection.request("GET", path)
+                return connection.getresponse().status == 200
+
+        wait_until(responds, f"{path} of node {node}")
+
+    def ctl(self, server, *arguments):
+        command = [server.with_name("evershardctl"), "--endpoints", self.endpoints, "--output=json", *arguments]
+        return json.loads(subprocess.check_output(command, timeout=120))
+
+    def close(self):
+        for process in self.processes.values():
+            process.kill()
+            process.wait()
+
+
+class Load:
+    """Two clients, each with a table and a tensor. One pushes directly, the other through a synchronous job."""
+
+    def __init__(self, endpoints):
+        self.steps, self.stop = {"direct": 0, "job": 0}, threading.Event()
+        pool = ThreadPoolExecutor(len(self.steps))
+        self.clients = [pool.submit(self.run, endpoints, name) for name in self.steps]
+
+    def run(self, endpoints, name):
+        with es.connect(endpoints) as cluster:
+            table, dense = cluster.create_table(name, dim=DIM, **SUM), cluster.create_tensor(f"{name}.sum", DIM, **SUM)
+            worker = cluster.job(name, workers=1, staleness=0).worker(0) if name == "job" else None
+            random, sums = np.random.default_rng(0), np.zeros((ROWS, DIM), np.float32)
+            while not self.stop.is_set():
+                ids, grads = random.integers(0, ROWS, 200), random.integers(-3, 4, (200, DIM)).astype(np.float32)
+                (worker or cluster).push_many([(table, ids, grads), (dense, grads.sum(0))])
+                if worker:
+                    worker.tick()
+                np.subtract.at(sums, ids, grads)
+                rows, total = cluster.pull_many([(table, np.arange(ROWS)), dense])
+                np.testing.assert_array_equal(rows, sums)
+                np.testing.assert_array_equal(total, sums.sum(0))
+                self.steps[name] += 1
+
+    def advance(self):
+        def advanced():
+            if any(client.done() for client in self.clients):
+                self.close()
+            return all(self.steps[name] >= before[name] + 100 for name in before)
+
+        before = dict(self.steps)
+        wait_until(advanced, "100 more steps")
+
+    def close(self):
+        self.stop.set()
+        for client in self.clients:
+            client.result()
+
+
+def upgrade(servers, load, old, new):
+    def check(stage):
+        """Compares the replicas after more steps, and returns the cluster version."""
+        load.advance()
+        shards = servers.ctl(new, "scrub")["shards"]
+        assert shards and all(shard["equal"] and len(shard["digests"]) == len(NODES) for shard in shards), shards
+        version = servers.ctl(new, "status")["cluster"]["cluster_version"]
+        print(f"{stage}: cluster version {version}, equal replicas, exact sums after {load.steps} steps", flush=True)
+        return version
+
+    load.advance()
+    servers.ctl(old, "checkpoint", "create", "--name=before", "--to", (servers.directory / "checkpoints").as_uri())
+    version = check("old servers")
+    for node in NODES:
+        servers.processes[node].terminate()
+        assert servers.processes[node].wait(60) == 0
+        load.advance()
+        servers.start(node, new)
+        servers.wait_for(node, "/readyz")
+        assert check(f"node {node} upgraded") == version
+    servers.ctl(new, "cluster", "raise-version", "--yes")
+    assert check("version raised") > version
+
+
+def main(old, new, directory):
+    with contextlib.closing(Servers(directory)) as servers:
+        for node in NODES:
+            servers.start(node, old)
+        # A low version leaves something to raise even if both builds support the same versions.
+        members = [f"--node={node}={url}" for node, url in servers.urls.items()]
+        servers.ctl(old, "cluster", "init", "--shards=4", "--cluster-version=1", *members)
+        with contextlib.closing(Load(servers.endpoints)) as load:
+            upgrade(servers, load, old, new)
+
+
+if __name__ == "__main__":
+    main(*map(Path, sys.argv[1:]))

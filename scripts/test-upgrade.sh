@@ -1,0 +1,36 @@
+#!/usr/bin/env bash
+# Upgrades a cluster from the last release under load, then runs that release's client tests against new servers.
+# RELEASE_DIR names a built release (bin/ and the unpacked wheel) and EVERSHARD_BIN a new server, with
+# evershardctl beside it. What is not named is built.
+source "$(dirname "$0")/common.sh"
+
+commit=0b40d03
+git cat-file -e "$commit" || fail "commit $commit is missing; a shallow clone needs git fetch --unshallow"
+scripts/setup-python.sh test
+
+release="$(realpath -m "${RELEASE_DIR:-$EVERSHARD_CACHE/release-$commit}")"
+if [ -z "${RELEASE_DIR:-}" ] && [ ! -d "$release" ]; then
+    say "building $commit into $release, once"
+    build="$release.build"
+    mkdir -p "$build/result"
+    git archive "$commit" | tar -x -C "$build"
+    CARGO_TARGET_DIR="$build/target" "$build/scripts/build.sh"
+    "$VENV/bin/python" -m zipfile -e "$build"/target/wheels/*/*.whl "$build/result"
+    cp -r "$build/bin" "$build/result/"
+    mv "$build/result" "$release"
+    rm -rf "$build"
+fi
+[ -x "$release/bin/evershard" ] && [ -d "$release/evershard" ] || fail "$release lacks bin/evershard or evershard/"
+[ -n "${EVERSHARD_BIN:-}" ] || scripts/build.sh
+EVERSHARD_BIN="$(realpath -e "${EVERSHARD_BIN:-bin/evershard}")"
+export EVERSHARD_BIN PYTHONPATH="$release"
+
+scratch="$(mktemp -d)"
+say "rolling upgrade from $commit; after a failure, the server logs are in $scratch"
+"$VENV/bin/python" python/tests/rolling_upgrade.py "$release/bin/evershard" "$EVERSHARD_BIN" "$scratch"
+
+say "the client of $commit against new servers"
+git archive "$commit" python/tests | tar -x -C "$scratch"
+"$VENV/bin/python" -m pytest -q --basetemp "$scratch/pytest" \
+    "$scratch"/python/tests/test_{checkpoints,encodings,failover,job,optimizers,rules,table,tensor}.py
+rm -rf "$scratch"
