@@ -4,19 +4,58 @@ The binary is $EVERSHARD_BIN, or what `evershard.local.find_binary` finds. Witho
 with the reason; tests of pure Python run all the same.
 """
 
+import contextlib
+import fcntl
 import itertools
+import multiprocessing
 import os
-import pathlib
-import subprocess
+import signal
+import socket
 import sys
+
+# Set before NumPy and PyTorch load, here and in child processes: their thread pools spin while other tests need the cores.
+os.environ.update(OMP_NUM_THREADS="1", MKL_NUM_THREADS="1", OPENBLAS_NUM_THREADS="1")
 
 import pytest
 
 import evershard as es
-from evershard.local import find_binary
+from evershard.demo import data
+from evershard.local import _free, find_binary
 
-DEMO = pathlib.Path(__file__).resolve().parents[2] / "demo"
+multiprocessing.set_forkserver_preload(["torch", "torch._dynamo", "pytest"])
+
 _numbers = itertools.count(1)
+# For clusters that lose no node: fewer heartbeats while idle, and no elections on a busy machine.
+CALM = ["--heartbeat-ms", "200", "--election-min-ms", "1000", "--election-max-ms", "1500"]
+PORTS_PER_PROCESS = 24
+
+
+@pytest.fixture(scope="session", autouse=True)
+def interruptible():
+    """A shell's background job starts with SIGINT ignored, and child processes would inherit that."""
+    signal.signal(signal.SIGINT, signal.default_int_handler)
+
+
+@pytest.fixture(scope="session", autouse=True)
+def private_ports():
+    """Confines `es.local` to a block of ports, so that no parallel test takes the port of a starting or killed node.
+
+    A process holds a block by binding its first port. The blocks lie between the default range and the kernel's.
+    """
+    with socket.socket() as claim, pytest.MonkeyPatch.context() as patch:
+        for block in range(32000, 32768, PORTS_PER_PROCESS):
+            with contextlib.suppress(OSError):
+                claim.bind(("127.0.0.1", block))
+                break
+        else:
+            pytest.fail("no free block of ports between 32000 and 32768")
+
+        def free_ports(count):
+            firsts = range(block + 1, block + PORTS_PER_PROCESS - count + 1)
+            return next(first for first in firsts if all(map(_free, range(first, first + count))))
+
+        patch.setattr(sys.modules["evershard.local"], "free_ports", free_ports)
+        yield
 
 
 @pytest.fixture(scope="session")
@@ -32,8 +71,8 @@ def binary():
 
 @pytest.fixture(scope="session")
 def cluster(binary, tmp_path_factory):
-    """Three nodes, eight shards; kept for the session, so no test may kill its nodes."""
-    with es.local(3, 8, str(tmp_path_factory.mktemp("cluster"))) as cluster:
+    """Three nodes, four shards; kept for the session, so no test may kill its nodes."""
+    with es.local(3, 4, str(tmp_path_factory.mktemp("cluster")), server_args=CALM) as cluster:
         yield cluster
 
 
@@ -52,11 +91,12 @@ def sgd(cluster, name):
 @pytest.fixture(scope="session")
 def movielens():
     """The data that the demo and two examples train on: in the cache, or downloaded to it."""
-    code = "import sys; sys.path.insert(0, sys.argv[1]); import data; data.ensure_wheel()"
-    command = [sys.executable, "-c", code, str(DEMO)]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=120, check=False)
-    if done.returncode != 0:
-        pytest.skip(f"MovieLens 100k is neither cached nor downloadable: {done.stderr.strip().splitlines()[-1]}")
+    with open(__file__) as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)  # One download at a time.
+        try:
+            data.ensure_wheel()
+        except SystemExit as error:
+            pytest.skip(str(error))
 
 
 @pytest.fixture(scope="session")

@@ -9,7 +9,8 @@ import evershard as es
 from evershard.torch import Embedding, EmbeddingGroup, Prefetch
 
 SIZE, DIM = 24, 4
-METHODS = ["fork", "spawn"]
+# "forkserver" pickles the dataset as "spawn" does, but imports PyTorch only once.
+METHODS = ["fork", "forkserver"]
 
 
 class Looked(Dataset):
@@ -53,6 +54,15 @@ class WithModule(Dataset):
         return self.module(torch.tensor([at]))[0]
 
 
+def drain(loader):
+    """Stops the workers after an error too. Left to the garbage collector, each takes five seconds."""
+    batches = iter(loader)
+    try:
+        list(batches)
+    finally:
+        batches._shutdown_workers()
+
+
 @pytest.fixture
 def rows(cluster, sgd):
     """Row i holds -i, and the parent's connection is in use."""
@@ -77,7 +87,7 @@ def test_workers_pull_while_the_parent_trains(rows, method, persistent):
     assert np.all(rows.pull(np.arange(SIZE) + 1000) == -2)
 
 
-@pytest.mark.parametrize("method", METHODS)
+@pytest.mark.parametrize("method", ["fork", "spawn"])
 def test_workers_push_exactly_once(sgd, method):
     loader = DataLoader(Counting(sgd), batch_size=None, num_workers=2, multiprocessing_context=method)
     assert sorted(loader) == list(range(SIZE))
@@ -111,7 +121,7 @@ def test_the_errors_of_a_worker_process_arrive(cluster, sgd, method):
     cluster.drop_table(sgd.name)
     loader = DataLoader(data, num_workers=1, multiprocessing_context=method)
     with pytest.raises(es.UnknownTable):
-        list(loader)
+        drain(loader)
 
 
 def test_a_worker_of_a_job_does_not_go_along(cluster, sgd, name):
@@ -127,7 +137,7 @@ def test_a_worker_of_a_job_does_not_go_along(cluster, sgd, name):
                 return at
 
         with pytest.raises(es.AlreadyClosed, match="parent process"):
-            list(DataLoader(Pushing(), num_workers=1, multiprocessing_context="fork"))
+            drain(DataLoader(Pushing(), num_workers=1, multiprocessing_context="fork"))
         worker.push(sgd, [0], np.ones((1, DIM)))
         worker.tick()
     assert np.all(sgd.pull([0]) == -1)

@@ -41,9 +41,8 @@ def test_matrix_factorization_in_step_is_the_same_each_time(cluster, name, movie
     assert figure("RMSE", again) == first and "\n0 ratings" in again, "a job that is done has no steps left"
 
 
-@pytest.mark.parametrize("flags", [[], ["--staleness", "0"]])
-def test_dlrm_prints_its_figures(cluster, name, movielens, flags):
-    output = run("dlrm", cluster, "--steps", "20", "--name", name, *flags)
+def test_dlrm_prints_its_figures(cluster, name, movielens):
+    output = run("dlrm", cluster, "--steps", "20", "--name", name, "--staleness", "0")
     assert 0.5 < figure("test AUC", output) < 1.0
     assert "20,480 ratings" in output
 
@@ -60,6 +59,7 @@ def test_a_step_that_takes_more_than_there_is_is_refused_in_one_line(cluster, na
 def test_a_worker_of_dlrm_is_replaced(cluster, name, movielens):
     output = run("dlrm", cluster, "--steps", "60", "--name", name, "--kill-worker")
     assert "kill -9 of worker 0" in output
+    assert 0.5 < figure("test AUC", output) < 1.0
     assert [worker["clock"] for worker in cluster.job(name, workers=2).describe()["workers"]] == [60, 60]
 
 

@@ -67,7 +67,6 @@ def test_a_retry_that_was_broken_off_can_be_made_again(binary, tmp_path):
         table = impatient.table("t")
         table.push([1], [[1.0]])
         os.kill(cluster.pid(1), signal.SIGSTOP)
-        before = signal.signal(signal.SIGINT, signal.default_int_handler)
         try:
             with pytest.raises(es.PartialPush) as failed:
                 table.push([1], [[1.0]])
@@ -75,7 +74,6 @@ def test_a_retry_that_was_broken_off_can_be_made_again(binary, tmp_path):
             with pytest.raises(KeyboardInterrupt):
                 failed.value.retry()
         finally:
-            signal.signal(signal.SIGINT, before)
             os.kill(cluster.pid(1), signal.SIGCONT)
         try:
             failed.value.retry()

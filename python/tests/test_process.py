@@ -82,8 +82,8 @@ def test_nobody_listens(address):
     with socket.socket() as probe:
         probe.bind(("127.0.0.1", 0))
         port = probe.getsockname()[1]
-    with pytest.raises(es.Unavailable, match=str(port)):
-        es.connect(address.format(port=port), connect_timeout=1.0)
+        with pytest.raises(es.Unavailable, match=str(port)):
+            es.connect(address.format(port=port), connect_timeout=1.0)
 
 
 def test_somebody_listens_who_does_not_answer():
@@ -247,7 +247,7 @@ def test_close(cluster, name):
 
 def test_routing_and_stats(cluster, sgd):
     routing = cluster.routing()
-    assert len(routing["nodes"]) == 3 and len(routing["shards"]) == 8
+    assert len(routing["nodes"]) == 3 and len(routing["shards"]) == 4
     assert {shard["leader"] for shard in routing["shards"]} <= {0, 1, 2, 3}
     assert sgd.name in [table["name"] for table in routing["tables"]]
     before = cluster.stats()

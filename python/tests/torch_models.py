@@ -11,7 +11,6 @@ from torch import nn
 
 import evershard as es
 import evershard.torch as est
-from evershard.local import free_ports
 
 ROWS, DIM = 20, 4
 # A positive accumulator keeps Adagrad from amplifying rounding errors in gradients near zero.
@@ -74,6 +73,7 @@ def on_ranks(count, function):
 
 def torchrun(logs, restarts, *arguments):
     """Runs two ranks on loopback and returns their output."""
+    port = sys.modules["evershard.local"].free_ports(1)  # Looked up late, because conftest.py replaces it.
     command = [
         sys.executable,
         "-m",
@@ -81,10 +81,10 @@ def torchrun(logs, restarts, *arguments):
         "--nproc_per_node=2",
         f"--max_restarts={restarts}",
     ]
-    command += ["--master_addr=127.0.0.1", f"--master_port={free_ports(1)}", "--monitor_interval=0.2"]
+    command += ["--master_addr=127.0.0.1", f"--master_port={port}", "--monitor_interval=0.2"]
     # PyTorch 1.13 on Python 3.11 cannot parse its own defaults for these options.
     command += ["--redirects=1", "--tee=1", f"--log_dir={logs}", *map(str, arguments)]
-    environment = {**os.environ, "OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo"}
+    environment = {**os.environ, "GLOO_SOCKET_IFNAME": "lo"}
     done = subprocess.run(command, capture_output=True, text=True, timeout=300, check=False, env=environment)
     assert done.returncode == 0, done.stdout + done.stderr
     return done.stdout
