@@ -335,6 +335,7 @@ fn what_checkpoints_brought_stays_as_it_is() {
         ("shard-load-1.bin", load_command()),
         ("shard-load-state-1.bin", ShardCommand::LoadState(state)),
         ("shard-seal-1.bin", ShardCommand::Seal),
+        ("shard-relative-clocks-1.bin", ShardCommand::RelativeClocks),
     ] {
         let bytes = golden(CRATE, name, &command.encode());
         assert_eq!(ShardCommand::decode(&bytes), Ok(command), "{name}");

@@ -46,3 +46,6 @@ pub const CURSOR_BYTES_MAX: usize = 16 * 1024;
 pub const URL_BYTES_MAX: usize = 2 * 1024;
 /// Bytes of what a worker calls itself.
 pub const WORKER_NAME_BYTES_MAX: usize = 128;
+
+/// Partitions of one job that may be started and unfinished.
+pub const OPEN_PARTITIONS_MAX: usize = 16_384;

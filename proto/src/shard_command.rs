@@ -34,6 +34,8 @@ pub const KIND_LOAD: u8 = 8;
 pub const KIND_LOAD_STATE: u8 = 9;
 /// Another group has the shard's keys from here on.
 pub const KIND_SEAL: u8 = 10;
+/// Table steps continue across jobs from here on.
+pub const KIND_RELATIVE_CLOCKS: u8 = 11;
 /// The cluster version from which on checkpoints are cut: every node's build knows the entry.
 pub const CLUSTER_VERSION_CUTS: u32 = 3;
 /// The cluster version from which on checkpoints are restored: every node's build knows the three entries, and the meta group's.
@@ -41,6 +43,8 @@ pub const CLUSTER_VERSION_RESTORES: u32 = 4;
 /// The cluster version from which on the meta group's counters go on far above after an unsafe recovery: every node's build knows the
 /// entry that says so.
 pub const CLUSTER_VERSION_AFTER_LOSS: u32 = 5;
+/// The cluster version that adds job resizing, data partitions and relative clocks.
+pub const CLUSTER_VERSION_ELASTIC_JOBS: u32 = 6;
 /// The version of all of the above.
 pub const SHARD_COMMAND_VERSION: u8 = 1;
 /// Of a schema entry with a definition that was changed: builds that know no changes must halt, and not refuse it.
@@ -127,6 +131,8 @@ pub enum ShardCommand {
     LoadState(v1::LoadedState),
     /// The shard takes nothing more and answers nothing more: a restore has put another group in its place.
     Seal,
+    /// From here on, `steps_to_live` counts each writer's clock from the step at which it first wrote the table.
+    RelativeClocks,
 }
 
 /// Why bytes are not a shard command.
@@ -213,6 +219,7 @@ impl ShardCommand {
                 bytes.extend_from_slice(&state.encode_to_vec());
             }
             ShardCommand::Seal => bytes[0] = KIND_SEAL,
+            ShardCommand::RelativeClocks => bytes[0] = KIND_RELATIVE_CLOCKS,
         }
         let crc = crc32fast::hash(&bytes[HEADER_BYTES..]);
         bytes[4..8].copy_from_slice(&crc.to_le_bytes());
@@ -240,7 +247,7 @@ impl ShardCommand {
             KIND_STEP => matches!(version, SHARD_COMMAND_VERSION | STEP_VERSION_COUNTED),
             _ => version == SHARD_COMMAND_VERSION,
         };
-        if !(KIND_SCHEMA..=KIND_SEAL).contains(&kind) || !is_known {
+        if !(KIND_SCHEMA..=KIND_RELATIVE_CLOCKS).contains(&kind) || !is_known {
             return Err(ShardCommandError::Unknown { kind, version });
         }
         let malformed = |what: &str| ShardCommandError::Malformed { kind, what: what.into() };
@@ -310,7 +317,8 @@ impl ShardCommand {
                 Ok(ShardCommand::LoadState(state))
             }
             KIND_SEAL if body.is_empty() => Ok(ShardCommand::Seal),
-            KIND_SEAL => Err(malformed("a seal has no body")),
+            KIND_RELATIVE_CLOCKS if body.is_empty() => Ok(ShardCommand::RelativeClocks),
+            KIND_SEAL | KIND_RELATIVE_CLOCKS => Err(malformed("unexpected body")),
             KIND_SCRUB => {
                 Ok(ShardCommand::Scrub { scrub_id: word(0).ok_or_else(|| malformed("cut short"))? })
             }
@@ -373,6 +381,7 @@ mod tests {
             ShardCommand::Cut { checkpoint: 1, above: 9 },
             ShardCommand::LoadState(v1::LoadedState { clock_ms: 5, ..Default::default() }),
             ShardCommand::Seal,
+            ShardCommand::RelativeClocks,
             ShardCommand::Evict {
                 table: u32::MAX,
                 clock_ms: u64::MAX,

@@ -10,7 +10,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, PoisonError};
 use std::thread::ThreadId;
 
-use evershard::{Aggregation, DeadWorkerPolicy, Error, Job, JobDescription, JobOptions, Worker, WorkerState};
+use evershard::{
+    Aggregation, DataPass, DeadWorkerPolicy, Error, Job, JobDescription, JobOptions, PartitionProgress,
+    Worker, WorkerState,
+};
 use numpy::PyReadonlyArray1;
 use pyo3::exceptions::PyRuntimeError;
 use pyo3::prelude::*;
@@ -209,12 +212,36 @@ impl WorkerHandle {
         .map_err(|error| exception(py, error))
     }
 
-    fn tick(&self, py: Python<'_>, cursor: &[u8]) -> PyResult<()> {
+    /// Returns the leased `(partition, offset)` if there is one, and whether the pass is finished.
+    fn lease_partition(
+        &self,
+        py: Python<'_>,
+        number: u64,
+        partitions: u32,
+        fingerprint: u64,
+        held: Vec<u32>,
+    ) -> PyResult<(Option<(u32, u64)>, bool)> {
+        let worker = self.call()?;
+        let pass = DataPass { number, partitions, fingerprint };
+        let reply = wait(py, async {
+            let place = worker.lock().await;
+            place.as_ref().ok_or(Error::Closed)?.lease_partition(pass, held).await
+        })?
+        .map_err(|error| exception(py, error))?;
+        Ok((reply.leased.map(|leased| (leased.partition, leased.offset)), reply.pass_finished))
+    }
+
+    fn tick(&self, py: Python<'_>, cursor: &[u8], progress: Vec<(u32, u64, bool)>) -> PyResult<()> {
+        let progress = progress.into_iter().map(|(partition, offset, finished)| PartitionProgress {
+            partition,
+            offset,
+            finished,
+        });
         let worker = self.call()?;
         let cursor = cursor.to_vec();
         wait(py, async {
             let mut place = worker.lock().await;
-            place.as_mut().ok_or(Error::Closed)?.tick(&cursor).await
+            place.as_mut().ok_or(Error::Closed)?.tick_with_progress(&cursor, progress.collect()).await
         })?
         .map_err(|error| exception(py, error))
     }

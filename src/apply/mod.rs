@@ -45,8 +45,8 @@ pub use push_check::{ShardScope, validate_push};
 pub use push_refusal::PushRefusal;
 pub(crate) use step_sum::{StepOffence, StepSum};
 
-use crate::model::CommandOutcome;
-use crate::shard::{AppliedState, AwaitedCuts, OffenceJournal, Rows, Schemas};
+use crate::model::{CommandOutcome, TableSchema, Writer};
+use crate::shard::{AppliedState, AwaitedCuts, OffenceJournal, Rows};
 
 /// Applies one shard's commands; keeps the buffers that pushes need.
 #[derive(Debug, Default)]
@@ -81,14 +81,12 @@ impl Target<'_> {
         u32::try_from(self.clock_ms / 1000).unwrap_or(u32::MAX)
     }
 
-    /// A push with a clock changed these tables, of which `schemas` are the definitions.
-    fn note_clock(&self, schemas: &Schemas, tables: impl Iterator<Item = u32>, clock: u64) {
-        let asks = |table: &u32| schemas.get(table).is_some_and(|schema| schema.rules().steps_to_live > 0);
-        for table in tables.filter(asks) {
-            let mut state = self.small.lock();
-            let known = state.small.clocks.entry(table).or_default();
-            *known = clock.max(*known);
+    /// Notes a write to a table, and returns the step for its rows: 0 unless the table has `steps_to_live`.
+    fn table_step(&self, schema: &TableSchema, writer: Writer, clock: u64) -> u64 {
+        if schema.rules().steps_to_live == 0 {
+            return 0;
         }
+        self.small.lock().small.advance_table_step(schema.number(), writer, clock)
     }
 }
 
@@ -130,6 +128,10 @@ impl Applier {
             ShardCommand::Cut { checkpoint, above } => Ok(cut::apply(target, cut::Cut { checkpoint, above })),
             ShardCommand::Load(body) => load::apply(target, &mut self.push, &body),
             ShardCommand::LoadState(state) => Ok(load::apply_state(target, &state)),
+            ShardCommand::RelativeClocks => {
+                target.small.lock().small.clock_offsets.get_or_insert_default();
+                Ok(CommandOutcome::Done)
+            }
             ShardCommand::Seal => Ok(seal::apply(target)),
             ShardCommand::Sessions { floor, live } => Ok(sessions::apply(target, floor, &live)),
         }

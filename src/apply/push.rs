@@ -25,7 +25,7 @@ use super::push_check::validate_push;
 use super::push_refusal::PushRefusal;
 use super::remove;
 use super::row_update::{RowUpdate, RowUpdateScratch};
-use crate::model::{Admission, NonFinite, PushOutcome, Refusal, RefusalKind, Source, TableSchema};
+use crate::model::{Admission, NonFinite, PushOutcome, Refusal, RefusalKind, Source, TableSchema, Writer};
 use crate::shard::TableEntry;
 use evershard_storage::table::RowShape;
 
@@ -81,18 +81,27 @@ fn apply_with(
     let refusal = match check(target, &schemas, bytes, keys) {
         Ok(body) => {
             for section in body.sections() {
-                match (section.operation, schemas.get(&section.table)) {
+                let schema = schemas.get(&section.table);
+                let table_step = schema
+                    .map_or(0, |schema| target.table_step(schema, Writer::Session(session), body.clock));
+                match (section.operation, schema) {
                     (Operation::Clear, _) => clear::apply(target, section.table),
                     (Operation::Remove, Some(schema)) => {
                         remove::apply(target, scratch, &section, schema.shape())?;
                     }
                     (_, Some(schema)) => {
-                        change_section(target, scratch, &section, (schema, schema.non_finite()), body.clock)?;
+                        change_section(
+                            target,
+                            scratch,
+                            &section,
+                            (schema, schema.non_finite()),
+                            body.clock,
+                            table_step,
+                        )?;
                     }
                     (_, None) => {}
                 }
             }
-            target.note_clock(&schemas, body.sections().map(|section| section.table), body.clock);
             None
         }
         Err(refusal) => Some(refusal),
@@ -131,6 +140,7 @@ pub(super) fn change_section(
     section: &Section<'_>,
     (schema, policy): (&TableSchema, NonFinite),
     clock: u64,
+    table_step: u64,
 ) -> Result<(), Halt> {
     let dirty = policy != NonFinite::Reject && !Magnitude::of(section).is_finite();
     let skip_rows = dirty && policy == NonFinite::SkipRow;
@@ -148,7 +158,8 @@ pub(super) fn change_section(
         (section.table, schema.shape()),
         distinct.keys(),
         |update, table| {
-            bad_sums = RowUpdate::new(section, (schema, policy), target, clock).run(&distinct, update, table);
+            bad_sums = RowUpdate::new(section, (schema, policy), target, clock, table_step)
+                .run(&distinct, update, table);
         },
     );
     scratch.distinct = distinct;

@@ -48,12 +48,13 @@ impl<'a> RowUpdate<'a> {
         (schema, policy): (&'a TableSchema, NonFinite),
         target: &Target<'_>,
         clock: u64,
+        table_step: u64,
     ) -> Self {
         let stepper = match section.operation {
             Operation::Gradient => schema.optimizer().map(|optimizer| optimizer.stepper(section.lr, clock)),
             Operation::Set | Operation::Add | Operation::Remove | Operation::Clear => None,
         };
-        let happened = RowUse { occurrences: 1, seconds: target.seconds(), clock };
+        let happened = RowUse { occurrences: 1, seconds: target.seconds(), clock: table_step };
         RowUpdate { section, schema, policy, index: target.index, stepper, happened }
     }
 

@@ -23,7 +23,7 @@ pub(super) fn answer(target: &Target<'_>, command: &ShardCommand) -> Option<Comm
     match command {
         ShardCommand::Seal | ShardCommand::Sessions { .. } | ShardCommand::Scrub { .. } => None,
         // A row that goes changes what nobody reads.
-        ShardCommand::Evict { .. } => refuse(target, CommandOutcome::Done),
+        ShardCommand::Evict { .. } | ShardCommand::RelativeClocks => refuse(target, CommandOutcome::Done),
         ShardCommand::Schema { .. }
         | ShardCommand::Step { .. }
         | ShardCommand::Cut { .. }

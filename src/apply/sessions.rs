@@ -7,6 +7,8 @@ use crate::model::CommandOutcome;
 
 /// Applies one sessions entry.
 pub(super) fn apply(target: &Target<'_>, floor: u64, live: &[u64]) -> CommandOutcome {
-    target.small.lock().small.sessions.expire(floor, live);
+    let small = &mut target.small.lock().small;
+    small.sessions.expire(floor, live);
+    small.prune_clock_offsets();
     CommandOutcome::Done
 }

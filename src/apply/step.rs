@@ -17,7 +17,7 @@ use evershard_raft::state_machine::Halt;
 use super::Target;
 use super::push::{PushScratch, change_section};
 use super::push_check::check_section;
-use crate::model::{CommandOutcome, NonFinite, Source, StepAdmission};
+use crate::model::{CommandOutcome, NonFinite, Source, StepAdmission, Writer};
 
 /// One part of a step.
 #[derive(Debug)]
@@ -53,6 +53,7 @@ pub(super) fn apply(
     let scope = target.rows.scope();
     for section in body.sections().filter(|section| section.operation == Operation::Gradient) {
         let Some(schema) = schemas.get(&section.table) else { continue };
+        let table_step = target.table_step(schema, Writer::Job(job), step);
         if check_section(body.version, &section, schema, &scope).is_err() {
             continue;
         }
@@ -61,9 +62,8 @@ pub(super) fn apply(
             NonFinite::Reject => NonFinite::SkipRow,
             policy => policy,
         };
-        change_section(target, scratch, &section, (schema, policy), step)?;
+        change_section(target, scratch, &section, (schema, policy), step, table_step)?;
     }
-    target.note_clock(&schemas, body.sections().map(|section| section.table), step);
     target.small.lock().small.steps.record(job, step, part, of, target.index);
     scratch.offences.count(target, Source::Step { job });
     Ok(CommandOutcome::Done)

@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use evershard_proto::limits::EVICTED_ROWS_MAX;
-use evershard_proto::shard_command::ShardCommand;
+use evershard_proto::shard_command::{CLUSTER_VERSION_ELASTIC_JOBS, ShardCommand};
 use evershard_proto::v1::ErrorKind;
 use tokio_util::sync::CancellationToken;
 
@@ -81,6 +81,13 @@ impl Node {
     ) -> Result<(), RequestError> {
         let group = replica.listed.group;
         let table = schema.number();
+        // For tables created before the cluster version was raised.
+        if schema.rules().steps_to_live > 0
+            && !replica.machine.has_relative_clocks()
+            && self.meta_state().cluster_version >= CLUSTER_VERSION_ELASTIC_JOBS
+        {
+            self.propose_eviction(group, &ShardCommand::RelativeClocks).await?;
+        }
         if schema.rules().expire_seconds > 0 {
             let step = replica.machine.table_step(table);
             let tick = ShardCommand::Evict { table, clock_ms: 0, step, rows: Vec::new() };

@@ -15,7 +15,8 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use evershard_proto::limits::{CURSOR_BYTES_MAX, WORKER_NAME_BYTES_MAX};
+use evershard_proto::limits::{CURSOR_BYTES_MAX, OPEN_PARTITIONS_MAX, WORKER_NAME_BYTES_MAX};
+use evershard_proto::shard_command::CLUSTER_VERSION_ELASTIC_JOBS;
 use evershard_proto::v1::meta_command::Command;
 use evershard_proto::v1::{
     self, EndWorker, ErrorKind, JobDefinition, JobDescription, JoinJobReply, JoinJobRequest, JoinMetaJob,
@@ -147,14 +148,21 @@ impl Node {
     /// # Errors
     /// INVALID, also when a node's build does not know what is asked for, or when this node cannot write to the target of a new schedule;
     /// CONFLICT, UNAVAILABLE.
-    pub async fn create_job(self: &Arc<Self>, definition: JobDefinition) -> Result<(), RequestError> {
+    pub async fn create_job(
+        self: &Arc<Self>,
+        definition: JobDefinition,
+        resize: bool,
+    ) -> Result<(), RequestError> {
         self.require_cluster()?;
         expect_short_name(&definition.name)?;
         jobs::check_definition(&definition).map_err(|what| RequestError::new(ErrorKind::Invalid, what))?;
         self.check_new_schedule(&definition).await?;
         let raise_until = Instant::now() + RAISE_WITHIN;
-        self.require_cluster_version(jobs::needed_cluster_version(&definition), raise_until).await?;
-        let create = Command::CreateJob(v1::CreateJob { definition: Some(definition) });
+        let version =
+            if resize { CLUSTER_VERSION_ELASTIC_JOBS } else { jobs::needed_cluster_version(&definition) };
+        self.require_cluster_version(version, raise_until).await?;
+        let create = v1::CreateJob { definition: Some(definition) };
+        let create = if resize { Command::ResizeJob(create) } else { Command::CreateJob(create) };
         self.propose_meta(create, Instant::now() + RECORD_WITHIN).await.map(|_| ())
     }
 
@@ -252,11 +260,12 @@ impl Node {
         self.worker_leases.renew(term, &worker);
         let asked = request.barriers;
         if is_new {
-            let TickRequest { clock, cursor, .. } = request;
+            let TickRequest { clock, cursor, progress, .. } = request;
+            self.check_progress(&progress)?;
             expect_short("a cursor", cursor.len(), CURSOR_BYTES_MAX)?;
             // A replacement may end its step without a barrier that its predecessor came to. With fewer, the tick would pass for a late one.
             let barriers = asked.max(came_to);
-            let tick = Command::Tick(RecordTick { worker: Some(worker), clock, barriers, cursor });
+            let tick = Command::Tick(RecordTick { worker: Some(worker), clock, barriers, cursor, progress });
             self.propose_meta(tick, Instant::now() + RECORD_WITHIN).await?;
         }
         let wait = Duration::from_millis(request.wait_ms.into()).min(WAIT_MAX);
@@ -319,6 +328,30 @@ impl Node {
                 () = tokio::time::sleep(LOOK_EVERY.min(until - now)) => {}
             }
         }
+    }
+
+    /// Leases a partition of the job's data to a worker.
+    ///
+    /// # Errors
+    /// As [`Node::tick_here`]; CONFLICT if the job is in the middle of another pass.
+    pub async fn lease_partition(
+        self: &Arc<Self>,
+        request: v1::LeasePartitionRequest,
+    ) -> Result<v1::LeasePartitionReply, RequestError> {
+        self.renew_worker_here(&RequestError::need_worker(request.worker)?)?;
+        if request.held.len() > OPEN_PARTITIONS_MAX {
+            return Err(not_leased());
+        }
+        let deadline = Instant::now() + RECORD_WITHIN;
+        self.require_cluster_version(CLUSTER_VERSION_ELASTIC_JOBS, deadline).await?;
+        Ok(self.propose_meta(Command::LeasePartition(request), deadline).await?.lease.unwrap_or_default())
+    }
+
+    /// Keeps oversized progress out of the log, and any progress that an older replica would ignore.
+    pub(super) fn check_progress(&self, progress: &[v1::PartitionProgress]) -> Result<(), RequestError> {
+        let is_supported = self.meta_state().cluster_version >= CLUSTER_VERSION_ELASTIC_JOBS;
+        let limit = if is_supported { OPEN_PARTITIONS_MAX } else { 0 };
+        if progress.len() > limit { Err(not_leased()) } else { Ok(()) }
     }
 
     /// Hears of a worker that is busy.
@@ -386,6 +419,10 @@ impl Node {
             tracing::warn!(%error, "sessions of fenced workers are still listed; tried again");
         }
     }
+}
+
+fn not_leased() -> RequestError {
+    RequestError::new(ErrorKind::Invalid, "the request names more partitions than the worker has leased")
 }
 
 pub(super) fn live<'a>(

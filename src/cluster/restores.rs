@@ -18,7 +18,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use evershard_checkpoint::target::Target;
-use evershard_proto::shard_command::{CLUSTER_VERSION_RESTORES, ShardCommand};
+use evershard_proto::shard_command::{CLUSTER_VERSION_ELASTIC_JOBS, CLUSTER_VERSION_RESTORES, ShardCommand};
 use evershard_proto::v1::meta_command::Command;
 use evershard_proto::v1::restore_checkpoint_event::Event;
 use evershard_proto::v1::{
@@ -133,6 +133,9 @@ impl Node {
         let plan = Plan::of(&target, &request).await?;
         if !request.tables.is_empty() {
             return self.restore_some_tables((&target, &plan), &request, events).await;
+        }
+        if plan.content.jobs.iter().any(|job| !job.data.is_empty()) {
+            self.require_cluster_version(CLUSTER_VERSION_ELASTIC_JOBS, Instant::now() + RAISE_WITHIN).await?;
         }
         let (begin, outline) = plan.begin(self, &request)?;
         if request.dry_run {

@@ -77,7 +77,8 @@ impl Node {
             is_to_record(job, request.step, known.arrived, request.stuck)
         };
         self.worker_leases.renew(term, &worker);
-        let ArriveAtStepRequest { step, cursor, stuck, .. } = request.clone();
+        let ArriveAtStepRequest { step, cursor, stuck, progress, .. } = request.clone();
+        self.check_progress(&progress)?;
         expect_short("a cursor", cursor.len(), CURSOR_BYTES_MAX)?;
         let until = Instant::now() + Duration::from_millis(request.wait_ms.into()).min(WAIT_MAX);
         let recording = if is_new { self.record_when_not_held(term, &worker, until).await } else { None };
@@ -87,7 +88,8 @@ impl Node {
             return Ok(reply(live(&state, &worker)?.0, &worker, request.step));
         }
         if is_new {
-            let arrive = Command::Arrive(RecordArrival { worker: Some(worker), step, cursor, stuck });
+            let arrive =
+                Command::Arrive(RecordArrival { worker: Some(worker), step, cursor, stuck, progress });
             self.propose_meta(arrive, Instant::now() + RECORD_WITHIN).await?;
         }
         drop(recording);

@@ -8,7 +8,6 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use evershard_proto::shard_command::ShardCommand;
 use evershard_proto::v1::{
     ActivateTable, CreateTable, ErrorKind, MetaTable, RemoveTable, SetOptimizerRequest, SetTableOptimizer,
     TableDefinition, TableDescription, TableKind, meta_command::Command,
@@ -18,6 +17,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::node::Node;
 use super::text_limits::expect_short_name;
+use crate::meta::cluster_version::definition_entries;
 use crate::meta::state::{find_table, serving};
 use crate::model::{TableSchema, needed_cluster_version};
 use crate::service::RequestError;
@@ -145,10 +145,10 @@ impl Node {
         dropped: bool,
         deadline: Instant,
     ) -> Result<(), RequestError> {
-        let entry = ShardCommand::Schema { table: table.clone(), dropped };
         let state = self.meta_state();
-        let shards = serving(&state);
-        try_join_all(shards.map(|g| self.propose_to_shard(g.group, &entry, deadline))).await?;
+        for entry in definition_entries(&state, table.clone(), dropped) {
+            try_join_all(serving(&state).map(|g| self.propose_to_shard(g.group, &entry, deadline))).await?;
+        }
         let (number, definition_version) = (table.number, table.definition_version);
         let activate = Command::ActivateTable(ActivateTable { number, dropped, definition_version });
         self.propose_meta(activate, deadline).await?;

@@ -21,7 +21,7 @@ const RARE_MAX: usize = if cfg!(test) { 8 } else { 1 << 16 };
 pub(crate) struct CutOff {
     /// The replicated clock, in milliseconds.
     pub(crate) clock_ms: u64,
-    /// The table's step: the highest clock of its pushes.
+    /// The table's step.
     pub(crate) step: u64,
 }
 

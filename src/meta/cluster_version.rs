@@ -8,8 +8,9 @@
 //!
 //! Not here: finding out what the nodes' builds know (`cluster/cluster_version.rs`).
 
+use evershard_proto::shard_command::{CLUSTER_VERSION_ELASTIC_JOBS, ShardCommand};
 use evershard_proto::v1::meta_command::Command;
-use evershard_proto::v1::{MetaOutcome, MetaState, RaiseClusterVersion, TableDefinition};
+use evershard_proto::v1::{MetaOutcome, MetaState, RaiseClusterVersion, TableDefinition, TableDescription};
 
 use super::state::refused;
 use crate::model::{CLUSTER_VERSION_MAX, needed_cluster_version};
@@ -32,6 +33,19 @@ pub(super) fn check_definition(state: &MetaState, definition: &TableDefinition) 
             definition.name, state.cluster_version
         ))
     })
+}
+
+/// The entries that define a table on a shard, in order.
+#[must_use]
+pub fn definition_entries(state: &MetaState, table: TableDescription, dropped: bool) -> Vec<ShardCommand> {
+    let eviction = table.definition.as_ref().and_then(|definition| definition.eviction.as_ref());
+    let counts_steps = eviction.is_some_and(|eviction| eviction.steps_to_live > 0);
+    let enable = counts_steps && state.cluster_version >= CLUSTER_VERSION_ELASTIC_JOBS;
+    enable
+        .then_some(ShardCommand::RelativeClocks)
+        .into_iter()
+        .chain([ShardCommand::Schema { table, dropped }])
+        .collect()
 }
 
 /// Why this build must halt at a command, if it must: what follows may be what it does not know.

@@ -89,8 +89,13 @@ fn commands() -> Vec<Command> {
         optimizer: Some(sgd(0.25)),
         expected_version: None,
     };
-    let arrive =
-        |worker, step| v1::RecordArrival { worker: Some(worker), step, cursor: "c".into(), stuck: true };
+    let arrive = |worker, step| v1::RecordArrival {
+        worker: Some(worker),
+        step,
+        cursor: "c".into(),
+        stuck: true,
+        progress: vec![],
+    };
     let mut all = founding();
     all.extend([
         Command::RegisterNode(v1::RegisterNode {
@@ -109,11 +114,23 @@ fn commands() -> Vec<Command> {
         Command::FinishReplacement(v1::FinishReplacement { group: 1, old: 4, new: 10 }),
         Command::RaiseAfterLoss(v1::RaiseClusterVersion { version: CLUSTER_VERSION_MAX }),
         join(2),
-        Command::Tick(v1::RecordTick { worker: Some(SECOND), clock: 0, barriers: 1, cursor: "c".into() }),
+        Command::Tick(v1::RecordTick {
+            worker: Some(SECOND),
+            clock: 0,
+            barriers: 1,
+            cursor: "c".into(),
+            progress: vec![],
+        }),
         Command::EndWorker(v1::EndWorker { worker: Some(SECOND), left: false }),
         Command::RemoveJob(v1::RemoveMetaJob { name: "ml".into() }),
         Command::Arrive(arrive(FIRST, 0)),
         Command::Arrive(arrive(SECOND, 0)),
+        Command::LeasePartition(v1::LeasePartitionRequest {
+            worker: Some(SECOND),
+            pass: Some(v1::DataPass { number: 1, partitions: 2, fingerprint: 3 }),
+            held: vec![1],
+            clock: 0,
+        }),
         Command::StepDone(v1::RecordStepDone { job: 1, step: 0 }),
         Command::BeginRestore(restore()),
         Command::CommitRestore(v1::CommitRestore { id: 7 }),

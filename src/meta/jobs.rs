@@ -22,6 +22,7 @@ use evershard_proto::v1::{
     MetaWorker, WorkerIdentity, WorkerState,
 };
 
+use super::partitions;
 use super::state::{conflict, refused};
 use super::steps::{job_sums_steps, publish, sums_steps};
 
@@ -182,7 +183,9 @@ pub fn waits_at(job: &MetaJob, rank: u32, barrier: u64) -> Vec<u32> {
     let policy = definition.dead_worker();
     let is_behind = |worker: &MetaWorker| {
         if sums_steps(definition) {
-            return (own.arrived && !worker.arrived) || worker.barriers < barrier;
+            // Barriers are matched within the step, because a rank may have missed earlier steps and their barriers.
+            let in_step = barrier.saturating_sub(barriers_at_cursor(own));
+            return !worker.arrived && (own.arrived || worker.barriers_in_step < in_step);
         }
         let lags = !definition.asynchronous
             && own.clock.saturating_sub(worker.clock) > u64::from(definition.staleness);
@@ -340,6 +343,11 @@ pub(super) fn apply_tick(state: &mut MetaState, tick: v1::RecordTick) -> MetaOut
         ));
     }
     if tick.clock > worker.clock {
+        let holder = partitions::holder_of(&identity);
+        if let Err(refusal) = partitions::stage(&mut job.data, holder, &tick.progress) {
+            return refused(refusal);
+        }
+        partitions::commit(&mut job.data, &[holder]);
         worker.cursor = tick.cursor;
         worker.barriers_in_step = 0;
     } else {

@@ -6,14 +6,16 @@
 //! Not here: acting on the state (`cluster/`), and telling clients about it (`routing/`).
 
 mod after_loss;
-mod cluster_version;
+pub mod cluster_version;
 #[cfg(test)]
 mod fuzz;
 pub mod jobs;
 mod machine;
+pub mod partitions;
 mod placement;
 mod record;
 mod replay;
+mod resize;
 pub(crate) mod restore;
 mod set_optimizer;
 pub mod state;

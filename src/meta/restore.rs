@@ -36,6 +36,7 @@ pub(super) fn keeps_waiting(state: &MetaState, command: &Command) -> Option<Meta
         | Command::CreateTensor(_)
         | Command::SetOptimizer(_)
         | Command::CreateJob(_)
+        | Command::ResizeJob(_)
         | Command::RemoveJob(_) => true,
         // By name it only asks which number that is.
         Command::RemoveTable(remove) => remove.number > 0,
@@ -277,6 +278,7 @@ fn job_of(job: MetaJob, number: u64, known: Option<&MetaJob>) -> MetaJob {
         workers,
         next_epoch,
         step: job.step,
+        data: job.data,
         // Publications are told from each other by their numbers: they go on.
         publications: known.map_or(0, |known| known.publications),
         ..MetaJob::default()

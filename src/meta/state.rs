@@ -55,6 +55,8 @@ pub fn apply(state: &mut MetaState, command: MetaCommand) -> MetaOutcome {
         Command::ReplaceReplica(replace) => apply_replace(state, &replace),
         Command::FinishReplacement(finish) => apply_finish_replacement(state, &finish),
         Command::CreateJob(create) => jobs::apply_create(state, create),
+        Command::ResizeJob(resize) => super::resize::apply(state, resize),
+        Command::LeasePartition(request) => super::partitions::apply_lease(state, &request),
         Command::JoinJob(join) => jobs::apply_join(state, join),
         Command::Tick(tick) => jobs::apply_tick(state, tick),
         Command::EndWorker(end) => jobs::apply_end_worker(state, &end),

@@ -22,6 +22,7 @@ use evershard_proto::v1::{
 };
 
 use super::jobs::{counts, live_worker, of_kind};
+use super::partitions;
 use super::state::refused;
 
 /// Whether a job's gradients are summed over its workers before they are applied. Said by the definition, and not by its staleness:
@@ -122,6 +123,11 @@ pub(super) fn apply_arrive(state: &mut MetaState, arrive: v1::RecordArrival) -> 
     }
     let worker = &mut job.workers[identity.rank as usize];
     if !worker.arrived {
+        if let Err(refusal) =
+            partitions::stage(&mut job.data, partitions::holder_of(&identity), &arrive.progress)
+        {
+            return refused(refusal);
+        }
         worker.arrived = true;
         worker.arriving_cursor = arrive.cursor;
     }
@@ -139,6 +145,7 @@ pub(super) fn apply_step_done(state: &mut MetaState, done: &v1::RecordStepDone) 
     let Some(publication) = job.publication.take_if(|known| known.step == done.step) else {
         return refused(format!("step {} was not published: its job is at {}", done.step, job.step));
     };
+    partitions::commit(&mut job.data, &publication.contributors);
     job.step = job.step.saturating_add(1);
     let step = job.step;
     for one in &publication.contributors {

@@ -45,7 +45,7 @@ pub struct RowUse {
     pub occurrences: u32,
     /// The replicated clock, in seconds.
     pub seconds: u32,
-    /// The clock of the push.
+    /// The table's step.
     pub clock: u64,
 }
 
@@ -56,8 +56,17 @@ pub struct RowNotes {
     pub frequency: u32,
     /// The replicated clock when it changed last, in seconds.
     pub seconds: u32,
-    /// The highest clock of the pushes that changed it.
+    /// The table's step when it changed last.
     pub clock: u64,
+}
+
+/// Whose clock a write carries.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Writer {
+    /// A session, by number.
+    Session(u64),
+    /// A BSP job, by number.
+    Job(u64),
 }
 
 impl RowRules {

@@ -10,9 +10,9 @@ use std::sync::Arc;
 use evershard_proto::v1::job_service_server::JobService;
 use evershard_proto::v1::{
     ArriveAtStepReply, ArriveAtStepRequest, CompleteStepReply, CompleteStepRequest, CreateJobRequest,
-    ErrorKind, JobDescription, JoinJobReply, JoinJobRequest, LeaveJobReply, LeaveJobRequest, ListJobsReply,
-    ListJobsRequest, RemoveJobReply, RemoveJobRequest, RenewWorkerReply, RenewWorkerRequest, TickReply,
-    TickRequest,
+    ErrorKind, JobDescription, JoinJobReply, JoinJobRequest, LeasePartitionReply, LeasePartitionRequest,
+    LeaveJobReply, LeaveJobRequest, ListJobsReply, ListJobsRequest, RemoveJobReply, RemoveJobRequest,
+    RenewWorkerReply, RenewWorkerRequest, TickReply, TickRequest,
 };
 use tonic::{Request, Response, Status};
 
@@ -39,11 +39,10 @@ impl JobService for JobDoor {
         &self,
         request: Request<CreateJobRequest>,
     ) -> Result<Response<JobDescription>, Status> {
-        let definition = request
-            .into_inner()
-            .definition
+        let CreateJobRequest { definition, resize } = request.into_inner();
+        let definition = definition
             .ok_or_else(|| RequestError::new(ErrorKind::Invalid, "create_job needs a definition"))?;
-        self.node.create_job(definition.clone()).await?;
+        self.node.create_job(definition.clone(), resize).await?;
         Ok(Response::new(JobDescription { definition: Some(definition), ..Default::default() }))
     }
 
@@ -68,6 +67,13 @@ impl JobService for JobDoor {
     ) -> Result<Response<CompleteStepReply>, Status> {
         self.node.complete_step_here(request.into_inner()).await?;
         Ok(Response::new(CompleteStepReply {}))
+    }
+
+    async fn lease_partition(
+        &self,
+        request: Request<LeasePartitionRequest>,
+    ) -> Result<Response<LeasePartitionReply>, Status> {
+        Ok(Response::new(self.node.lease_partition(request.into_inner()).await?))
     }
 
     async fn renew_worker(

@@ -193,7 +193,13 @@ impl ShardMachine {
         self.clock_ms.load(Ordering::Acquire)
     }
 
-    /// The step of a table whose rows live for so many steps: the highest clock of its pushes.
+    /// Whether table steps continue across jobs.
+    #[must_use]
+    pub fn has_relative_clocks(&self) -> bool {
+        self.small.lock().small.clock_offsets.is_some()
+    }
+
+    /// The step of a table whose rows live for so many steps.
     #[must_use]
     pub fn table_step(&self, table: u32) -> u64 {
         self.small.lock().small.clocks.get(&table).copied().unwrap_or(0)

@@ -2,7 +2,7 @@
 //! checksum is that of the record around it.
 //!
 //! ```text
-//! version u8 = 1 to 4 | clock_ms u64
+//! version u8 = 1 to 5 | clock_ms u64
 //! sessions:  floor u64 | live: count u32, number u64 each, ascending
 //!            count u32, each: number u64 | last u64 | results u8, each: code u8 (0 applied) | table u32 when code is not 0
 //! schemas:   count u32, each: length u32 | TableDescription (protobuf)
@@ -10,7 +10,8 @@
 //! steps:     count u32, each: job u64 | steps u64 | parts u32 | of u32 | index u64 (from version 2 on)
 //! floors:    count u32, each: table u32 | index u64 (from version 3 on)
 //! clocks:    count u32, each: table u32 | clock u64 (from version 3 on)
-//! kept:      index u64 (version 4)
+//! offsets:   count u32, each: table u32 | kind u8 (0 session, 1 job) | number u64 | offset u64 (version 5)
+//! kept:      index u64 (version 4); present u8 | index u64 if present (version 5)
 //! ```
 //!
 //! A state without steps and changed definitions is of version 1, and one where no table was cleared, none admits or evicts rows,
@@ -27,7 +28,9 @@ use evershard_storage::mutants::Mutant;
 use prost::Message;
 
 use super::small_state::SmallState;
-use crate::model::{Refusal, Session, SessionTable, StepProgress, StepTable, TableSchema, refusal_kind};
+use crate::model::{
+    Refusal, Session, SessionTable, StepProgress, StepTable, TableSchema, Writer, refusal_kind,
+};
 
 const VERSION: u8 = 1;
 /// With steps, or with definitions that were changed.
@@ -37,6 +40,8 @@ const VERSION_STEPS: u8 = 2;
 const VERSION_NEWER_TABLES: u8 = 3;
 /// Of a shard that was cut for a checkpoint: builds that know no cuts would forget what was removed since.
 const VERSION_CUT: u8 = 4;
+/// With relative clocks.
+const VERSION_OFFSETS: u8 = 5;
 
 /// Bytes that are not a small state of a version this build knows.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -107,6 +112,20 @@ impl SmallState {
                 }
             }
         }
+        if let Some(offsets) = &self.clock_offsets {
+            bytes.put_u32_le(offsets.len() as u32);
+            for (&(table, writer), &offset) in offsets {
+                let (kind, number) = match writer {
+                    Writer::Session(session) => (0, session),
+                    Writer::Job(job) => (1, job),
+                };
+                bytes.put_u32_le(table);
+                bytes.put_u8(kind);
+                bytes.put_u64_le(number);
+                bytes.put_u64_le(offset);
+            }
+            bytes.put_u8(self.kept_above.is_some().into());
+        }
         if let Some(index) = self.kept_above {
             bytes.put_u64_le(index);
         }
@@ -118,7 +137,9 @@ impl SmallState {
     fn version_needed(&self, sessions: &[(u64, &Session)]) -> u8 {
         let is_refused =
             |result: &Option<Refusal>| result.is_some_and(|refusal| refusal.kind.is_of_tensors());
-        if self.kept_above.is_some() {
+        if self.clock_offsets.is_some() {
+            VERSION_OFFSETS
+        } else if self.kept_above.is_some() {
             VERSION_CUT
         } else if self.needs_newer_builds()
             || !self.clocks.is_empty()
@@ -143,7 +164,7 @@ impl SmallState {
         }
         let mut reader = Reader { rest: bytes, all: bytes.len() };
         let version = reader.u8()?;
-        if !(VERSION..=VERSION_CUT).contains(&version) {
+        if !(VERSION..=VERSION_OFFSETS).contains(&version) {
             return Err(reader.error(format!("version {version} is of another build")));
         }
         let clock_ms = reader.u64()?;
@@ -166,12 +187,24 @@ impl SmallState {
                 }
             }
         }
-        let kept_above = if version >= VERSION_CUT { Some(reader.u64()?) } else { None };
+        let clock_offsets = (version >= VERSION_OFFSETS).then(|| reader.clock_offsets()).transpose()?;
+        let is_cut = if version >= VERSION_OFFSETS { reader.flag()? } else { version == VERSION_CUT };
+        let kept_above = if is_cut { Some(reader.u64()?) } else { None };
         if !reader.rest.is_empty() {
             return Err(reader.error("bytes after the end"));
         }
         let schemas = Arc::new(schemas);
-        let state = SmallState { sessions, schemas, dropped, clock_ms, steps, floors, clocks, kept_above };
+        let state = SmallState {
+            sessions,
+            schemas,
+            dropped,
+            clock_ms,
+            steps,
+            floors,
+            clocks,
+            kept_above,
+            clock_offsets,
+        };
         let needed = state.version_needed(&state.sessions.sorted());
         if version != needed {
             return Err(reader.error(format!("version {version} of a state that version {needed} holds")));
@@ -188,6 +221,24 @@ struct Reader<'a> {
 impl<'a> Reader<'a> {
     fn error(&self, what: impl Into<String>) -> SmallStateError {
         SmallStateError { what: what.into(), at: self.all - self.rest.len() }
+    }
+
+    fn flag(&mut self) -> Result<bool, SmallStateError> {
+        match self.u8()? {
+            0 => Ok(false),
+            1 => Ok(true),
+            other => Err(self.error(format!("{other} instead of 0 or 1"))),
+        }
+    }
+
+    fn clock_offsets(&mut self) -> Result<BTreeMap<(u32, Writer), u64>, SmallStateError> {
+        let mut offsets = BTreeMap::new();
+        for _ in 0..self.u32()? {
+            let (table, is_job, number) = (self.u32()?, self.flag()?, self.u64()?);
+            let writer = if is_job { Writer::Job(number) } else { Writer::Session(number) };
+            offsets.insert((table, writer), self.u64()?);
+        }
+        Ok(offsets)
     }
 
     fn take(&mut self, count: usize) -> Result<&'a [u8], SmallStateError> {
@@ -318,6 +369,8 @@ mod tests {
         refused.sessions.record(3, 3, Some(Refusal { kind: RefusalKind::OutOfRange, table: 8 }));
         assert_eq!(refused.encode()[0], VERSION_NEWER_TABLES, "the tensor may be dropped meanwhile");
         let (tensor, rules) = (sample_with_tensor(), sample_with_rules());
+        let uncut = SmallState { kept_above: None, ..sample_with_offsets() };
+        assert_eq!(SmallState::decode(&uncut.encode()), Ok(uncut));
         let cut = SmallState { kept_above: Some(0), ..sample() };
         for state in [
             sample(),
@@ -372,6 +425,17 @@ mod tests {
         state.clocks.insert(10, 99);
         state.floors.insert(9, 71);
         state
+    }
+
+    fn sample_with_offsets() -> SmallState {
+        let offsets = [((10, Writer::Session(4)), 90), ((10, Writer::Job(2)), 7)];
+        SmallState { clock_offsets: Some(offsets.into()), ..sample_with_cut() }
+    }
+
+    #[test]
+    fn version_5_is_stable() {
+        let bytes = golden(env!("CARGO_MANIFEST_DIR"), "small-state-5.bin", &sample_with_offsets().encode());
+        assert_eq!(SmallState::decode(&bytes), Ok(sample_with_offsets()));
     }
 
     fn sample_with_cut() -> SmallState {

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use evershard_raft::state_machine::LogPosition;
 
-use crate::model::{SessionTable, StepTable, TableSchema, needed_cluster_version};
+use crate::model::{SessionTable, StepTable, TableSchema, Writer, needed_cluster_version};
 
 /// What a replica's state holds besides rows. Everything in it follows from the log.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -25,13 +25,44 @@ pub struct SmallState {
     pub steps: StepTable,
     /// Tables that were cleared, and the entry that did it last: rows of lower versions are no rows.
     pub floors: BTreeMap<u32, u64>,
-    /// Of tables whose rows live for so many steps: the highest clock of the pushes that changed them.
+    /// Of tables whose rows live for so many steps: their step. See [`SmallState::advance_table_step`].
     pub clocks: BTreeMap<u32, u64>,
     /// Removed rows of higher versions are remembered, for the next checkpoint; `None` until the first cut.
     pub kept_above: Option<u64>,
+    /// By table and writer, what is added to the writer's clock. `None` until the log enables relative clocks.
+    pub clock_offsets: Option<BTreeMap<(u32, Writer), u64>>,
 }
 
 impl SmallState {
+    /// Advances a table's step for a write at the writer's `clock`, and returns the step to record in the written rows.
+    ///
+    /// Every job counts from 0, so a writer that starts behind the table continues from the table's step.
+    pub(crate) fn advance_table_step(&mut self, table: u32, writer: Writer, clock: u64) -> u64 {
+        let step = self.clocks.entry(table).or_default();
+        let Some(offsets) = &mut self.clock_offsets else {
+            *step = clock.max(*step);
+            return clock;
+        };
+        // Writes outside a job have clock 0, which says nothing about the writer's later clocks.
+        if clock > 0 {
+            let offset = *offsets.entry((table, writer)).or_insert(step.saturating_sub(clock));
+            *step = clock.saturating_add(offset).max(*step);
+        }
+        *step
+    }
+
+    /// Drops the offsets of tables and writers that are gone.
+    pub(crate) fn prune_clock_offsets(&mut self) {
+        let Some(offsets) = &mut self.clock_offsets else { return };
+        offsets.retain(|(table, writer), _| {
+            self.schemas.contains_key(table)
+                && match *writer {
+                    Writer::Session(session) => !self.sessions.expired(session),
+                    Writer::Job(job) => self.steps.progress(job).is_some(),
+                }
+        });
+    }
+
     /// Whether some table admits or evicts rows, or is a dense tensor: earlier builds must not read it.
     #[must_use]
     pub fn needs_newer_builds(&self) -> bool {

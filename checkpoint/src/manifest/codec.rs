@@ -10,8 +10,10 @@ use crate::hash::FileHash;
 
 const MAGIC: &str = "evershard-checkpoint";
 const VERSION: u32 = 1;
+/// With a job's position in its data, which readers of version 1 would drop.
+const VERSION_JOB_DATA: u32 = 2;
 /// For messages.
-pub(super) const VERSION_READ: u32 = VERSION;
+pub(super) const VERSION_READ: u32 = VERSION_JOB_DATA;
 
 #[derive(Serialize, Deserialize)]
 struct Envelope<'a> {
@@ -32,10 +34,11 @@ fn malformed(error: &serde_json::Error) -> ManifestError {
 /// The content contradicts itself, or is longer than a manifest may be: such a checkpoint could not be read.
 pub fn encode(content: &Content) -> Result<Vec<u8>, ManifestError> {
     content.check()?;
+    let version = if content.jobs.iter().all(|job| job.data.is_empty()) { VERSION } else { VERSION_JOB_DATA };
     let text = serde_json::to_string(content).map_err(|error| malformed(&error))?;
     let checksum = FileHash::of(text.as_bytes()).to_string();
     let content = RawValue::from_string(text).map_err(|error| malformed(&error))?;
-    let envelope = Envelope { format: MAGIC.to_owned(), version: VERSION, checksum, content: &content };
+    let envelope = Envelope { format: MAGIC.to_owned(), version, checksum, content: &content };
     let bytes = serde_json::to_vec(&envelope).map_err(|error| malformed(&error))?;
     if bytes.len() > MANIFEST_BYTES_MAX {
         return Err(ManifestError::TooLong { bytes: bytes.len() as u64 });
@@ -55,7 +58,7 @@ pub fn decode(bytes: &[u8]) -> Result<Content, ManifestError> {
     if envelope.format != MAGIC {
         return Err(ManifestError::Malformed { reason: format!("its format is {:?}", envelope.format) });
     }
-    if envelope.version != VERSION {
+    if !(VERSION..=VERSION_READ).contains(&envelope.version) {
         return Err(ManifestError::Version { found: envelope.version });
     }
     let found = FileHash::of(envelope.content.get().as_bytes()).to_string();

@@ -82,6 +82,9 @@ pub struct JobEntry {
     pub step: u64,
     /// In ascending order of their ranks.
     pub workers: Vec<WorkerEntry>,
+    /// Its `v1::JobData`, encoded. Empty unless it leases partitions.
+    #[serde(default, with = "text::base64", skip_serializing_if = "Vec::is_empty")]
+    pub data: Vec<u8>,
 }
 
 /// A worker as of the cut.

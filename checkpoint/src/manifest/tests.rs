@@ -73,6 +73,7 @@ pub(crate) fn sample() -> Content {
         bytes_added: 150,
         parent: Some("day-0".parse().expect("a name")),
         jobs: vec![JobEntry {
+            data: Vec::new(),
             name: "ml".into(),
             number: 2,
             definition: job,
@@ -92,13 +93,21 @@ fn version_1_stays_as_it_is() {
 }
 
 #[test]
+fn job_data_needs_version_2() {
+    let mut content = sample();
+    content.jobs[0].data = vec![0x10, 3];
+    let bytes = golden(env!("CARGO_MANIFEST_DIR"), "manifest-2.json", &encode(&content).expect("valid"));
+    assert_eq!(decode(&bytes).expect("valid"), content);
+}
+
+#[test]
 fn an_edited_manifest_and_one_of_another_version_are_refused() {
     let text = String::from_utf8(encode(&sample()).expect("valid")).expect("text");
     let edited = text.replace("\"rows\":6", "\"rows\":7");
     assert_ne!(edited, text);
     assert!(matches!(decode(edited.as_bytes()), Err(ManifestError::Checksum { .. })));
-    let newer = text.replace("\"version\":1", "\"version\":2");
-    assert!(matches!(decode(newer.as_bytes()), Err(ManifestError::Version { found: 2 })));
+    let newer = text.replace("\"version\":1", "\"version\":3");
+    assert!(matches!(decode(newer.as_bytes()), Err(ManifestError::Version { found: 3 })));
     let other = text.replace("evershard-checkpoint", "something-else");
     assert!(matches!(decode(other.as_bytes()), Err(ManifestError::Malformed { .. })));
     for length in 0..text.len() {

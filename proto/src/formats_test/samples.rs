@@ -107,6 +107,7 @@ pub(super) fn meta_state_with_step() -> v1::MetaState {
 
 pub(super) fn tick_command() -> v1::MetaCommand {
     let command = v1::RecordTick {
+        progress: vec![],
         worker: Some(v1::WorkerIdentity { job: 1, rank: 2, epoch: 3 }),
         clock: 4,
         barriers: 5,

@@ -34,6 +34,7 @@ services! {
     CreateJobRequest CreateReplicaReply CreateReplicaRequest CreateTableRequest DropTableReply DropTableRequest ExchangeReply
     ExchangeRequest GetNodeStatusRequest GetNonFiniteReply GetNonFiniteRequest GetRoutingRequest InitClusterReply
     InitClusterRequest JobDescription JoinJobReply JoinJobRequest JoinReply JoinRequest LaneFrame LeaveJobReply LeaveJobRequest
+    LeasePartitionReply LeasePartitionRequest
     ListJobsReply ListJobsRequest LoadPartEvent LoadPartRequest NodeStatus NonFiniteReport NonFiniteReportReply OpenSessionReply
     OpenSessionRequest ProposeReply ProposeRequest PullReply PullRequest PushPullReply PushPullRequest PushReply PushRequest
     QuarantineReplicaReply QuarantineReplicaRequest RaiseVersionReply RaiseVersionRequest ReadPointsReply ReadPointsRequest

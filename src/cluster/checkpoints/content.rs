@@ -12,7 +12,7 @@ use evershard_proto::v1::{CreateCheckpointRequest, ErrorKind, MetaJob, MetaState
 use prost::Message;
 
 use super::cutting::{Cut, Moment, shard_before};
-use crate::meta::{jobs, steps};
+use crate::meta::{jobs, partitions, steps};
 use crate::service::RequestError;
 
 /// How long workers were waited for, and held.
@@ -150,5 +150,6 @@ pub(in crate::cluster) fn job_entry(job: &MetaJob) -> JobEntry {
         definition: definition.encode_to_vec(),
         step,
         workers: (0..).zip(&job.workers).map(worker).collect(),
+        data: partitions::committed(job).unwrap_or_default().encode_to_vec(),
     }
 }

@@ -153,7 +153,9 @@ impl Plan {
             };
             let step = if sums_steps(&definition) { job.step } else { 0 };
             let workers = job.workers.iter().map(worker).collect();
-            Ok(MetaJob { definition: Some(definition), workers, step, ..MetaJob::default() })
+            let data = (!job.data.is_empty()).then(|| prost::Message::decode(&job.data[..]));
+            let data = data.transpose().map_err(|error| corrupt(&job.name, &error))?;
+            Ok(MetaJob { definition: Some(definition), workers, step, data, ..MetaJob::default() })
         };
         self.content.jobs.iter().map(job).collect()
     }

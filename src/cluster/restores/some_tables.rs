@@ -34,6 +34,7 @@ use super::moved_rows::{Moved, Source};
 use super::plan::{Plan, refused};
 use super::{ABORT_WITHIN, MADE_WITHIN, META_WITHIN, RestoreEvents, another_is_under_way, tell};
 use crate::cluster::node::Node;
+use crate::meta::cluster_version::definition_entries;
 use crate::meta::state::{description, find_table, serving};
 use crate::meta::table_restore::{self, RESTORED_VERSION};
 use crate::service::RequestError;
@@ -257,8 +258,10 @@ impl Node {
         tables: Vec<TableDescription>,
     ) -> Result<(), RequestError> {
         let deadline = Instant::now() + MADE_WITHIN;
-        let entries: Vec<ShardCommand> =
-            tables.into_iter().map(|table| ShardCommand::Schema { table, dropped: false }).collect();
+        let entries: Vec<ShardCommand> = tables
+            .into_iter()
+            .flat_map(|table| definition_entries(&self.meta_state(), table, false))
+            .collect();
         let entries = &entries;
         let told = groups.iter().map(|group| async move {
             for entry in entries {

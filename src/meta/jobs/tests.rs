@@ -41,7 +41,10 @@ fn joined(state: &mut MetaState, rank: u32, nonce: u8) -> WorkerIdentity {
 
 fn tick(state: &mut MetaState, worker: WorkerIdentity, clock: u64) -> MetaOutcome {
     let cursor = format!("at {clock}").into();
-    run(state, Command::Tick(v1::RecordTick { worker: Some(worker), clock, barriers: 0, cursor }))
+    run(
+        state,
+        Command::Tick(v1::RecordTick { worker: Some(worker), clock, barriers: 0, cursor, progress: vec![] }),
+    )
 }
 
 fn end(state: &mut MetaState, worker: WorkerIdentity, left: bool) {
@@ -184,7 +187,13 @@ fn all_come_to_a_barrier_before_anybody_leaves_it() {
         with_job(JobDefinition { asynchronous: true, ..definition(2, 0, DeadWorkerPolicy::Continue) });
     let (a, b) = (joined(&mut state, 0, 1), joined(&mut state, 1, 2));
     let barrier = |state: &mut MetaState, worker| {
-        let tick = v1::RecordTick { worker: Some(worker), clock: 0, barriers: 1, cursor: "x".into() };
+        let tick = v1::RecordTick {
+            worker: Some(worker),
+            clock: 0,
+            barriers: 1,
+            cursor: "x".into(),
+            progress: vec![],
+        };
         assert_eq!(run(state, Command::Tick(tick)).error, "");
     };
     barrier(&mut state, a);
@@ -202,7 +211,8 @@ fn a_replacement_comes_again_to_the_barriers_since_the_last_tick() {
     let mut state = with_job(definition(2, 1, DeadWorkerPolicy::Wait));
     let (a, b) = (joined(&mut state, 0, 1), joined(&mut state, 1, 2));
     let comes = |state: &mut MetaState, worker: WorkerIdentity, clock: u64, barriers: u64| {
-        let tick = v1::RecordTick { worker: Some(worker), clock, barriers, cursor: "x".into() };
+        let tick =
+            v1::RecordTick { worker: Some(worker), clock, barriers, cursor: "x".into(), progress: vec![] };
         assert_eq!(run(state, Command::Tick(tick)).error, "");
     };
     let goes_on_from = |state: &MetaState| barriers_at_cursor(&state.jobs[0].workers[0]);

@@ -38,13 +38,25 @@ fn arrive(
     step: u64,
     cursor: &'static str,
 ) -> v1::MetaOutcome {
-    let arrival = v1::RecordArrival { worker: Some(*worker), step, cursor: cursor.into(), stuck: false };
+    let arrival = v1::RecordArrival {
+        worker: Some(*worker),
+        step,
+        cursor: cursor.into(),
+        stuck: false,
+        progress: vec![],
+    };
     does(state, Command::Arrive(arrival))
 }
 
 /// Some shard lacks what others contribute.
 fn stuck(state: &mut MetaState, worker: &WorkerIdentity, step: u64) {
-    let arrival = v1::RecordArrival { worker: Some(*worker), step, cursor: "other".into(), stuck: true };
+    let arrival = v1::RecordArrival {
+        worker: Some(*worker),
+        step,
+        cursor: "other".into(),
+        stuck: true,
+        progress: vec![],
+    };
     assert_eq!(does(state, Command::Arrive(arrival)).error, "");
 }
 
@@ -217,14 +229,17 @@ fn ticks_of_such_a_job_are_barriers_alone() {
     let joined = join(&mut state, 0, 1);
     let worker = Some(joined);
     let mut tick = |clock, barriers| {
-        does(&mut state, Command::Tick(v1::RecordTick { worker, clock, barriers, cursor: "x".into() }))
+        does(
+            &mut state,
+            Command::Tick(v1::RecordTick { worker, clock, barriers, cursor: "x".into(), progress: vec![] }),
+        )
     };
     assert!(tick(1, 0).error.contains("ArriveAtStep"));
     assert_eq!(tick(0, 1).error, "");
     arrive(&mut state, &joined, 0, "one");
     done(&mut state, 0);
     // It has not heard yet that its step is over.
-    let late = v1::RecordTick { worker, clock: 0, barriers: 2, cursor: "x".into() };
+    let late = v1::RecordTick { worker, clock: 0, barriers: 2, cursor: "x".into(), progress: vec![] };
     assert_eq!(does(&mut state, Command::Tick(late)).error, "");
     assert_eq!((job(&state).workers[0].barriers, job(&state).workers[0].clock), (2, 1));
     let from = crate::meta::jobs::barriers_at_cursor(&job(&state).workers[0]);

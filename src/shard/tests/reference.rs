@@ -105,7 +105,10 @@ impl Reference {
                     }
                 }
             }
-            ShardCommand::Load(_) | ShardCommand::LoadState(_) | ShardCommand::Seal => {
+            ShardCommand::Load(_)
+            | ShardCommand::LoadState(_)
+            | ShardCommand::Seal
+            | ShardCommand::RelativeClocks => {
                 unreachable!("no log of the script has them")
             }
         }

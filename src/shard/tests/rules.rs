@@ -269,6 +269,33 @@ fn the_step_of_a_table_is_the_highest_clock_of_its_pushes() {
 }
 
 #[test]
+fn a_second_job_continues_the_step_of_the_table() {
+    let mut replica = replica(None, Some(Eviction { steps_to_live: 3, ..Default::default() }));
+    apply(replica.machine(), command(2, ShardCommand::RelativeClocks.encode()));
+    // Two jobs, then a push outside a job. Each push writes a row of its own.
+    let pushes = (1..=20)
+        .map(|clock| (1, clock, clock))
+        .chain((1..=6).map(|clock| (2, clock, clock)))
+        .chain([(3, 1, 0)]);
+    for (index, (session, seq, clock)) in (3..).zip(pushes) {
+        let mut builder = PushBodyBuilder::new(0);
+        builder.section(TABLE, Operation::Gradient, Encoding::F32, 1, None, &[key_of(TABLE, index)]).fill(0);
+        applied(&replica, index, builder.finish(session, seq, clock));
+        if index == 25 {
+            flush(replica.machine());
+            replica.crash();
+        }
+    }
+    assert_eq!(replica.machine().table_step(TABLE), 25);
+    let schema = replica.machine().rows().schemas()[&TABLE].clone();
+    let cut_off = CutOff { clock_ms: 0, step: 25 };
+    let found = look(replica.machine().rows(), &schema, cut_off, &mut || true).expect("read").expect("whole");
+    let mut evicted: Vec<u64> = found.rows.iter().map(|row| row.version).collect();
+    evicted.sort_unstable();
+    assert_eq!(evicted, (3..=24).collect::<Vec<_>>());
+}
+
+#[test]
 fn a_look_that_is_told_to_stop_finds_nothing() {
     let replica = replica(None, Some(Eviction { min_l2: 5.0, ..Default::default() }));
     push(&replica, 2, &(0..100).collect::<Vec<_>>());

@@ -147,7 +147,7 @@ impl Job {
     pub async fn set_checkpoints(&self, schedule: CheckpointSchedule) -> Result<(), Error> {
         let definition = JobDefinition { checkpoints: Some(schedule), ..self.definition().clone() };
         call(self.inner(), "schedule checkpoints", |mut client| {
-            let request = CreateJobRequest { definition: Some(definition.clone()) };
+            let request = CreateJobRequest { definition: Some(definition.clone()), resize: false };
             async move { client.create_job(request).await }
         })
         .await

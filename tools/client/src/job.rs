@@ -7,7 +7,8 @@ use std::time::{Duration, Instant};
 use evershard_proto::limits::{CURSOR_BYTES_MAX, WORKERS_MAX};
 use evershard_proto::v1::job_service_client::JobServiceClient;
 use evershard_proto::v1::{
-    CreateJobRequest, JobDefinition, JobDescription, JoinJobRequest, ListJobsRequest, RemoveJobRequest,
+    CreateJobRequest, ErrorKind, JobDefinition, JobDescription, JoinJobRequest, ListJobsRequest,
+    RemoveJobRequest,
 };
 use tonic::{Response, Status};
 
@@ -20,6 +21,9 @@ use crate::worker::Worker;
 
 /// How long one node is waited for, beyond what it was asked to wait.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(6);
+/// How long after its lease a killed worker may still be listed as live.
+const EXPIRY_DELAY: Duration = Duration::from_secs(3);
+const RESIZE_PAUSE: Duration = Duration::from_millis(250);
 /// What may be said of a job with as many workers as there can be: a cursor of each, and whom it waits for.
 const REPLY_BYTES_MAX: usize = WORKERS_MAX as usize * CURSOR_BYTES_MAX * 2;
 
@@ -59,7 +63,8 @@ pub struct Job {
 }
 
 impl Client {
-    /// Creates a job, or finds it as defined.
+    /// Creates a job, or finds it as defined. A job that differs only in `workers` is resized if its workers have stopped; this waits
+    /// for the leases of killed workers to expire.
     ///
     /// # Errors
     /// [`Error::Refused`]: CONFLICT when it exists with another definition, INVALID for one that makes no sense.
@@ -77,12 +82,32 @@ impl Client {
             aggregation: options.aggregation.unwrap_or(by_default) as i32,
             checkpoints: None,
         };
-        call(&self.inner, "create a job", |mut client| {
-            let request = CreateJobRequest { definition: Some(definition.clone()) };
-            async move { client.create_job(request).await }
-        })
-        .await?;
+        let create = |resize| {
+            let request = CreateJobRequest { definition: Some(definition.clone()), resize };
+            call(&self.inner, "create a job", move |mut client| {
+                let request = request.clone();
+                async move { client.create_job(request).await }
+            })
+        };
+        let conflicts = |result: &Result<_, Error>| matches!(result, Err(Error::Refused(refusal)) if refusal.kind == ErrorKind::Conflict);
+        let mut created = create(false).await;
+        if conflicts(&created) && self.can_resize_to(&definition).await? {
+            let until = Instant::now() + (options.lease + EXPIRY_DELAY).min(self.inner.options.deadline);
+            created = create(true).await;
+            while conflicts(&created) && Instant::now() < until {
+                tokio::time::sleep(RESIZE_PAUSE).await;
+                created = create(true).await;
+            }
+        }
+        created?;
         Ok(Job { client: self.clone(), definition })
+    }
+
+    async fn can_resize_to(&self, asked: &JobDefinition) -> Result<bool, Error> {
+        let known = self.jobs(Some(&asked.name)).await?.pop().and_then(|job| job.definition);
+        Ok(known.is_some_and(|known| {
+            JobDefinition { workers: asked.workers, checkpoints: None, ..known } == *asked
+        }))
     }
 
     /// The jobs there are, or the one of a name.

@@ -58,8 +58,9 @@ pub use error::{Error, PartialPush, Refusal};
 pub use evershard_proto::push_body::Encoding;
 pub use evershard_proto::tensor::TensorLayout;
 pub use evershard_proto::v1::{
-    Admission, Consistency, ErrorKind, Eviction, JobDefinition, JobDescription, Optimizer, Routing,
-    SetOptimizerRequest, TableDefinition, TableDescription, TensorDtype, WorkerDescription, WorkerState,
+    Admission, Consistency, DataPass, ErrorKind, Eviction, JobDefinition, JobDescription,
+    LeasePartitionReply, Optimizer, PartitionProgress, Routing, SetOptimizerRequest, TableDefinition,
+    TableDescription, TensorDtype, WorkerDescription, WorkerState,
 };
 pub use job::{Aggregation, DeadWorkerPolicy, Job, JobOptions};
 pub use options::ClientOptions;

@@ -12,6 +12,7 @@
 //! Not here: who waits for whom (the servers), steps that are not summed, and barriers (`meeting`), jobs themselves (`job`).
 
 mod meeting;
+mod renewal;
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -21,21 +22,23 @@ use std::time::Duration;
 use bytes::Bytes;
 use evershard_proto::limits::CURSOR_BYTES_MAX;
 use evershard_proto::v1::{
-    Aggregation, ArriveAtStepReply, ArriveAtStepRequest, CompleteStepRequest, ErrorKind, JoinJobReply,
-    LeaveJobRequest, RenewWorkerRequest, WorkerIdentity,
+    Aggregation, ArriveAtStepReply, ArriveAtStepRequest, CompleteStepRequest, DataPass, ErrorKind,
+    JoinJobReply, LeasePartitionReply, LeasePartitionRequest, LeaveJobRequest, PartitionProgress,
+    RenewWorkerRequest, WorkerIdentity,
 };
 use parking_lot::Mutex;
 use tokio::task::JoinHandle;
-use tokio_util::sync::{CancellationToken, DropGuard};
+use tokio_util::sync::DropGuard;
 
-use crate::client::{Client, Inner};
+use crate::client::Client;
 use crate::contribution::{Contribution, Progress};
 use crate::error::Refusal;
 use crate::job::{call, call_within};
 use crate::parts::Prepared;
 use crate::push::{self, Content, PushOptions, PushReceipt};
 use crate::{Error, PullPart, PushPart, Table};
-use meeting::Meeting;
+use meeting::{Meeting, Position};
+use renewal::{is_end, renew};
 
 /// How long a node is asked to wait for the other workers in one call.
 const WAIT_MS: u32 = 3000;
@@ -54,7 +57,7 @@ pub struct Worker {
     /// What is pushed, in a job that sums its steps.
     contribution: Option<Contribution>,
     /// The cursor of a summed step whose end was begun: what is pushed then would be in no step.
-    ending: Option<Bytes>,
+    ending: Option<Position>,
     /// What was begun, and may be recorded, although its end was not heard of.
     meeting: Option<Meeting>,
     /// Messages that it had pushed when the end of its last step was begun: later ones belong to the next.
@@ -254,21 +257,57 @@ impl Worker {
     /// [`Error::Unavailable`]: the step may have ended, and the same call may be made again. In a job that sums its steps it must be,
     /// before anything is pushed.
     pub async fn tick(&mut self, cursor: &[u8]) -> Result<(), Error> {
+        self.tick_with_progress(cursor, Vec::new()).await
+    }
+
+    /// Leases another partition of the job's data. `held` lists those leased before and not yet reported as finished by a tick.
+    /// If the reply has no partition and the pass is unfinished, tick and ask again.
+    ///
+    /// # Errors
+    /// FENCED, JOB_ABORTED; CONFLICT if the job is in the middle of another pass; [`Error::Unavailable`].
+    pub async fn lease_partition(
+        &self,
+        pass: DataPass,
+        held: Vec<u32>,
+    ) -> Result<LeasePartitionReply, Error> {
+        self.check()?;
+        let request =
+            LeasePartitionRequest { worker: Some(self.identity), pass: Some(pass), held, clock: self.clock };
+        let told = call(&self.client.inner, "lease a partition", |mut client| {
+            let request = request.clone();
+            async move { client.lease_partition(request).await }
+        });
+        told.await.map_err(|error| self.note(error))
+    }
+
+    /// Like [`Worker::tick`], and records with the step how far the worker has consumed its leased partitions.
+    ///
+    /// # Errors
+    /// As [`Worker::tick`]. INVALID for a partition that it does not hold; join the job again then.
+    pub async fn tick_with_progress(
+        &mut self,
+        cursor: &[u8],
+        progress: Vec<PartitionProgress>,
+    ) -> Result<(), Error> {
         self.settle().await?;
         if cursor.len() > CURSOR_BYTES_MAX {
             let what = format!("a cursor has at most {CURSOR_BYTES_MAX} bytes, not {}", cursor.len());
             return Err(Error::invalid(what));
         }
-        let cursor = Bytes::copy_from_slice(cursor);
+        let position = Position { cursor: Bytes::copy_from_slice(cursor), progress };
         if let Some(contribution) = self.contribution.clone() {
-            return self.end_summed_step(&contribution, cursor).await;
+            return self.end_summed_step(&contribution, position).await;
         }
-        self.come_to(Meeting::Step(cursor)).await
+        self.come_to(Meeting::Step(position)).await
     }
 
     /// Everything to every shard; to the meta group that it is there; what the meta group publishes to every shard; and that it
     /// is applied to the meta group. Each may be done again.
-    async fn end_summed_step(&mut self, contribution: &Contribution, cursor: Bytes) -> Result<(), Error> {
+    async fn end_summed_step(
+        &mut self,
+        contribution: &Contribution,
+        position: Position,
+    ) -> Result<(), Error> {
         let inner = self.client.inner.clone();
         let (mut is_delivered, mut is_stuck) = (false, false);
         loop {
@@ -277,8 +316,8 @@ impl Worker {
                 return Err(self.judge(error).await);
             }
             // From here on the shards may apply it, whoever hears of it.
-            let cursor = self.ending.get_or_insert_with(|| cursor.clone()).clone();
-            let arrived = self.arrive(&cursor, is_stuck).await?;
+            let position = self.ending.get_or_insert_with(|| position.clone()).clone();
+            let arrived = self.arrive(&position, is_stuck).await?;
             let ArriveAtStepReply { publication, over, counted, step, waits_for } = arrived;
             (is_delivered, is_stuck) = (false, false);
             if over {
@@ -286,7 +325,7 @@ impl Worker {
                 contribution.move_to(step, !counted);
                 self.clock = step;
                 if counted {
-                    self.cursor = cursor;
+                    self.cursor = position.cursor;
                     self.ending = None;
                     return Ok(());
                 }
@@ -310,11 +349,12 @@ impl Worker {
         }
     }
 
-    async fn arrive(&self, cursor: &Bytes, stuck: bool) -> Result<ArriveAtStepReply, Error> {
+    async fn arrive(&self, position: &Position, stuck: bool) -> Result<ArriveAtStepReply, Error> {
         let request = ArriveAtStepRequest {
             worker: Some(self.identity),
             step: self.clock,
-            cursor: cursor.clone(),
+            cursor: position.cursor.clone(),
+            progress: position.progress.clone(),
             wait_ms: WAIT_MS,
             stuck,
         };
@@ -430,46 +470,6 @@ impl Worker {
                 Error::PartialPush(partial)
             }
             _ => Error::Refused(refusal),
-        }
-    }
-}
-
-/// Whether it is over for this incarnation.
-fn is_end(kind: ErrorKind) -> bool {
-    matches!(kind, ErrorKind::Fenced | ErrorKind::JobAborted | ErrorKind::UnknownJob)
-}
-
-/// Keeps a worker's lease until `stop`, or until it is fenced.
-async fn renew(
-    inner: std::sync::Weak<Inner>,
-    identity: WorkerIdentity,
-    lease_ms: u32,
-    fenced: Arc<Mutex<Option<Refusal>>>,
-    stop: CancellationToken,
-) {
-    let every = Duration::from_millis(u64::from(lease_ms / 4)).max(Duration::from_millis(100));
-    loop {
-        tokio::select! {
-            () = stop.cancelled() => return,
-            () = tokio::time::sleep(every) => {}
-        }
-        let Some(inner) = inner.upgrade() else { return };
-        let request = RenewWorkerRequest { worker: Some(identity) };
-        let asked =
-            call(&inner, "renew a worker", |mut client| async move { client.renew_worker(request).await });
-        let told = tokio::select! {
-            () = stop.cancelled() => return,
-            told = asked => told,
-        };
-        match told {
-            Ok(_) => {}
-            Err(Error::Refused(refusal)) if is_end(refusal.kind) => {
-                *fenced.lock() = Some(refusal);
-                return;
-            }
-            Err(error) => {
-                tracing::warn!(rank = identity.rank, epoch = identity.epoch, %error, "the worker's lease was not renewed");
-            }
         }
     }
 }

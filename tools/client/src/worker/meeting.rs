@@ -13,17 +13,24 @@
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
-use evershard_proto::v1::{TickReply, TickRequest};
+use evershard_proto::v1::{PartitionProgress, TickReply, TickRequest};
 
 use super::{WAIT_MS, Worker};
 use crate::Error;
 use crate::job::call;
 
+/// Where a worker is in its data at the end of a step.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct Position {
+    pub(super) cursor: Bytes,
+    pub(super) progress: Vec<PartitionProgress>,
+}
+
 /// What a worker meets the others at.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Meeting {
     /// The end of its step, with the cursor.
-    Step(Bytes),
+    Step(Position),
     /// Its next barrier.
     Barrier,
 }
@@ -51,9 +58,9 @@ impl Worker {
     /// The meeting that was begun, to its end.
     async fn meet(&mut self) -> Result<(), Error> {
         let Some(meeting) = self.meeting.clone() else { return Ok(()) };
-        let (clock, barriers, cursor) = match &meeting {
-            Meeting::Step(cursor) => (self.clock + 1, self.barriers, cursor.clone()),
-            Meeting::Barrier => (self.clock, self.barriers + 1, Bytes::new()),
+        let (clock, barriers, Position { cursor, progress }) = match &meeting {
+            Meeting::Step(position) => (self.clock + 1, self.barriers, position.clone()),
+            Meeting::Barrier => (self.clock, self.barriers + 1, Position::default()),
         };
         let in_mid_step = meeting == Meeting::Barrier && self.has_pushed();
         let request = TickRequest {
@@ -63,10 +70,11 @@ impl Worker {
             cursor,
             wait_ms: WAIT_MS,
             in_mid_step,
+            progress,
         };
         self.wait_for_others(request).await?;
         (self.clock, self.barriers, self.meeting) = (clock, barriers, None);
-        if let Meeting::Step(cursor) = meeting {
+        if let Meeting::Step(Position { cursor, .. }) = meeting {
             self.cursor = cursor;
         }
         Ok(())

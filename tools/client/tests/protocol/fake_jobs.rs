@@ -72,6 +72,13 @@ impl JobService for FakeJobs {
         Ok(Response::new(TickReply { may_go_on, ..Default::default() }))
     }
 
+    async fn lease_partition(
+        &self,
+        _: Request<evershard_proto::v1::LeasePartitionRequest>,
+    ) -> Result<Response<evershard_proto::v1::LeasePartitionReply>, Status> {
+        Err(Status::unimplemented("not scripted"))
+    }
+
     async fn renew_worker(
         &self,
         _: Request<RenewWorkerRequest>,

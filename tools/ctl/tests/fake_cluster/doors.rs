@@ -183,6 +183,13 @@ impl JobService for FakeNode {
         not_scripted()
     }
 
+    async fn lease_partition(
+        &self,
+        _: Request<pb::LeasePartitionRequest>,
+    ) -> Result<Response<pb::LeasePartitionReply>, Status> {
+        Err(Status::unimplemented("not scripted"))
+    }
+
     async fn renew_worker(
         &self,
         _: Request<pb::RenewWorkerRequest>,

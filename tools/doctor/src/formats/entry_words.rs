@@ -93,6 +93,7 @@ fn shard_command(payload: &[u8]) -> Words {
             words("load", format!("{} rows of table {} from a checkpoint", body.len(), body.table))
         }
         Ok(ShardCommand::LoadState(_)) => words("load", "clocks and steps from a checkpoint"),
+        Ok(ShardCommand::RelativeClocks) => words("clocks", "table steps continue across jobs"),
         Ok(ShardCommand::Seal) => words("seal", "the group ends: another has its keys"),
     }
 }
@@ -164,6 +165,8 @@ fn meta_command(payload: &[u8]) -> Words {
         Command::Arrive(arrival) => {
             words("job", format!("{} has arrived at step {}", worker(arrival.worker.as_ref()), arrival.step))
         }
+        Command::ResizeJob(_) => words("job", "the number of workers changes"),
+        Command::LeasePartition(_) => words("job", "a worker asks for a partition"),
         Command::StepDone(done) => words("job", format!("{}: step {} is over", done.job, done.step)),
         Command::BeginRestore(restore) => {
             words("restore", format!("{:016x} of checkpoint {} begins", restore.id, restore.name))

@@ -7,7 +7,7 @@ use evershard_storage::codec::{DecodeError, Reader};
 use prost::Message;
 
 /// The newest version that is read here.
-const SMALL_STATE_VERSION: u8 = 4;
+const SMALL_STATE_VERSION: u8 = 5;
 
 /// As far as it says something of rows.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -66,7 +66,12 @@ impl SmallState {
                 reader.bytes("clock of a table", 4 + 8)?;
             }
         }
-        if version >= 4 {
+        if version >= 5 {
+            for _ in 0..reader.u32("clock offsets")? {
+                reader.bytes("clock offset", 4 + 1 + 8 + 8)?;
+            }
+        }
+        if version == 4 || (version >= 5 && reader.u8("cut flag")? == 1) {
             reader.u64("last cut")?;
         }
         reader.finish()?;

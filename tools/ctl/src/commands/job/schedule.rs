@@ -58,7 +58,7 @@ pub(crate) async fn run(global: &Global, args: &ScheduleArgs) -> Result<ExitCode
     let definition = JobDefinition { checkpoints: Some(schedule.clone()), ..definition };
     connection
         .call("schedule checkpoints", |node| {
-            let request = CreateJobRequest { definition: Some(definition.clone()) };
+            let request = CreateJobRequest { definition: Some(definition.clone()), resize: false };
             async move { node.jobs().create_job(request).await }
         })
         .await?;

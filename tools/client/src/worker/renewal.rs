@@ -1,0 +1,52 @@
+//! The background task that renews a worker's lease.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use evershard_proto::v1::{ErrorKind, RenewWorkerRequest, WorkerIdentity};
+use parking_lot::Mutex;
+use tokio_util::sync::CancellationToken;
+
+use crate::client::Inner;
+use crate::error::{Error, Refusal};
+use crate::job::call;
+
+/// Whether it is over for this incarnation.
+pub(super) fn is_end(kind: ErrorKind) -> bool {
+    matches!(kind, ErrorKind::Fenced | ErrorKind::JobAborted | ErrorKind::UnknownJob)
+}
+
+/// Keeps a worker's lease until `stop`, or until it is fenced.
+pub(super) async fn renew(
+    inner: std::sync::Weak<Inner>,
+    identity: WorkerIdentity,
+    lease_ms: u32,
+    fenced: Arc<Mutex<Option<Refusal>>>,
+    stop: CancellationToken,
+) {
+    let every = Duration::from_millis(u64::from(lease_ms / 4)).max(Duration::from_millis(100));
+    loop {
+        tokio::select! {
+            () = stop.cancelled() => return,
+            () = tokio::time::sleep(every) => {}
+        }
+        let Some(inner) = inner.upgrade() else { return };
+        let request = RenewWorkerRequest { worker: Some(identity) };
+        let asked =
+            call(&inner, "renew a worker", |mut client| async move { client.renew_worker(request).await });
+        let told = tokio::select! {
+            () = stop.cancelled() => return,
+            told = asked => told,
+        };
+        match told {
+            Ok(_) => {}
+            Err(Error::Refused(refusal)) if is_end(refusal.kind) => {
+                *fenced.lock() = Some(refusal);
+                return;
+            }
+            Err(error) => {
+                tracing::warn!(rank = identity.rank, epoch = identity.epoch, %error, "the worker's lease was not renewed");
+            }
+        }
+    }
+}
