@@ -5,7 +5,7 @@ source "$(dirname "$0")/common.sh"
 scripts/lint.sh
 use_rocksdb
 say "building the tests"
-cargo build --lib --tests "${WORKSPACE[@]}"
+cargo build --lib --tests --examples "${WORKSPACE[@]}"
 
 scratch="$(mktemp -d)"
 trap 'rm -rf "$scratch"' EXIT

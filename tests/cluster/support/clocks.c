@@ -147,7 +147,8 @@ int epoll_wait(int queue, struct epoll_event *events, int count, int timeout_ms)
 int pthread_cond_timedwait(pthread_cond_t *restrict condition, pthread_mutex_t *restrict mutex,
                            const struct timespec *restrict until) {
     struct timespec real = real_time(CLOCK_REALTIME, until);
-    return real_timedwait(condition, mutex, &real);
+    /* A shared library's constructor can start jemalloc's background thread before begin() runs. */
+    return (real_timedwait ? real_timedwait : REAL_OF(pthread_cond_timedwait, "GLIBC_2.3.2"))(condition, mutex, &real);
 }
 
 int pthread_cond_clockwait(pthread_cond_t *restrict condition, pthread_mutex_t *restrict mutex, clockid_t clock,

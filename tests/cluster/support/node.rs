@@ -129,6 +129,8 @@ impl Node {
             .arg("--data")
             .arg(self.data())
             .args(&settings.server_args)
+            // Zeroing segments of the default size would take much of a short test.
+            .env("EVERSHARD_LOG_SEGMENT_BYTES", "8MiB")
             .envs(settings.environment.iter().cloned())
             .stdin(Stdio::null())
             .stdout(log.try_clone().unwrap())
