@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-const FILES: [&str; 7] = [
+const FILES: [&str; 8] = [
     "evershard/v1/parameter.proto",
     "evershard/v1/admin.proto",
     "evershard/v1/checkpoint.proto",
@@ -10,6 +10,7 @@ const FILES: [&str; 7] = [
     "evershard/v1/raft.proto",
     "evershard/v1/command.proto",
     "evershard/v1/replay.proto",
+    "evershard/v1/table.proto",
 ];
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {

@@ -11,6 +11,7 @@ pub mod dev;
 mod eviction;
 pub mod failpoints;
 pub mod flush;
+pub mod gateway;
 pub mod ingest;
 pub mod memory;
 pub mod meta;

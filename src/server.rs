@@ -16,6 +16,7 @@ use evershard_proto::v1::checkpoint_service_server::CheckpointServiceServer;
 use evershard_proto::v1::job_service_server::JobServiceServer;
 use evershard_proto::v1::node_service_server::NodeServiceServer;
 use evershard_proto::v1::parameter_service_server::ParameterServiceServer;
+use evershard_proto::v1::table_service_server::TableServiceServer;
 use tokio::net::TcpListener;
 use tokio::task::{JoinError, JoinSet};
 use tokio_util::sync::CancellationToken;
@@ -30,6 +31,7 @@ use crate::cluster::{
     agent, archive, checkpoint_schedule, disk_keeper, evictions, freshness, scrub_schedule, tables,
 };
 use crate::config::ServerConfig;
+use crate::gateway::Gateway;
 use crate::service::{
     AdminDoor, CheckpointDoor, ClientBounds, JobDoor, NodeDoor, ParameterDoor, ParameterRoutes, ReadPool,
 };
@@ -284,6 +286,7 @@ async fn serve_doors(
         .max_concurrent_streams(Some(STREAMS_PER_CONNECTION_MAX))
         .add_service(health_service)
         .add_service(reflection)
+        .add_service(TableServiceServer::new(Gateway::new(node.clone())).max_decoding_message_size(bounded))
         .add_service(InterceptedService::new(ParameterRoutes(parameter), admit.clone()))
         .add_service(InterceptedService::new(
             AdminServiceServer::new(AdminDoor::new(node.clone())).max_decoding_message_size(bounded),

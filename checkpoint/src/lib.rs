@@ -20,6 +20,8 @@ pub mod name;
 pub mod prune;
 pub mod reader;
 pub mod run;
+#[cfg(feature = "export")]
+mod slots;
 pub mod target;
 #[cfg(test)]
 mod testing;

@@ -22,6 +22,19 @@ use crate::v1;
 const CRATE: &str = env!("CARGO_MANIFEST_DIR");
 
 #[test]
+fn a_push_that_replaces_rows_is_stable() {
+    use crate::push_body::{steps_from_floats, steps_to_floats};
+    let steps = steps_to_floats(u32::MAX - 1);
+    assert_eq!(steps_from_floats(&steps), u32::MAX - 1);
+    let row = [0.5, 2.0, steps[0], steps[1]].map(f32::to_le_bytes).concat();
+    let mut builder = PushBodyBuilder::new(0);
+    builder.section(3, Operation::Replace, Encoding::F32, 4, None, &[7]).copy_from_slice(&row);
+    let bytes = golden(CRATE, "push-body-8.bin", &builder.finish(1, 2, 0));
+    let section = PushBody::parse(&bytes).expect("valid").sections().next().expect("one section");
+    assert_eq!((section.operation, section.payload()), (Operation::Replace, &row[..]));
+}
+
+#[test]
 fn allocations_are_counted() {
     assert!(is_counting());
 }

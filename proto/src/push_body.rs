@@ -2,7 +2,7 @@
 //! same bytes are validated at the door, logged, replicated and applied.
 //!
 //! ```text
-//! header, 40 bytes     kind u8 = 1 | version u8 = 1, 2, 3, 4 or 5 | flags u16 = 0 | crc32 u32 of all that follows
+//! header, 40 bytes     kind u8 = 1 | version u8 = 1, 2, 3, 4, 5 or 8 | flags u16 = 0 | crc32 u32 of all that follows
 //!                      session u64 | seq u64 | clock u64 | sections u32 | reserved u32 = 0
 //! section, 24 bytes    table u32 | operation u8 | encoding u8 | flags u16 | dim u32 | count u32 | lr f32 | bytes of ids u32
 //!   keys               count x u64; or, with flag 2 of version 5, ids in ascending order as differences: see `ids.rs`
@@ -22,6 +22,8 @@
 //! Version 5 says that some section may have ids: sorted, their differences take a byte or three where keys, which are mixed, take
 //! eight. Its number of sections has the highest bit set. The keys of ids are computed whenever they are read. A section without
 //! ids has 0 bytes of them; earlier versions do not look at that number, which is 0 as well.
+//!
+//! Version 8 is laid out as version 1, and allows [`Operation::Replace`]. It is more than one bit away from all other versions.
 //!
 //! The checksum does not cover the version: one flipped bit makes no body of another version that parses. 4 is more than one
 //! bit away from 1, 2 and 3, and 3 holds what no other may. 5 is one bit away from 1 and 4, and has more sections than those may
@@ -60,6 +62,8 @@ pub const PUSH_VERSION_CLEAR: u8 = 3;
 pub const PUSH_VERSION_COUNTED: u8 = 4;
 /// The layout above, any encoding, with or without occurrences, with ids.
 pub const PUSH_VERSION_IDS: u8 = 5;
+/// The layout of version 1, with sections that replace rows. Needs cluster version 6.
+pub const PUSH_VERSION_REPLACE: u8 = 8;
 /// The cluster version from which on a client may send bodies of version 5: every node's build knows them.
 pub const CLUSTER_VERSION_IDS: u32 = 2;
 
@@ -97,13 +101,36 @@ pub enum Operation {
     Remove = 3,
     /// No keys and no payload: all rows of the table are removed on the shard, the only section of its body.
     Clear = 4,
+    /// The payload is whole rows: weights, optimizer state, then [`steps_to_floats`]. The section's `dim` counts all three.
+    Replace = 5,
+}
+
+/// Floats that carry a row's step count in [`Operation::Replace`].
+pub const STEP_FLOATS: usize = 2;
+
+/// The high and low 16 bits of a step count, which are exact and finite as floats.
+#[must_use]
+pub fn steps_to_floats(steps: u32) -> [f32; STEP_FLOATS] {
+    [(steps >> 16) as u16, steps as u16].map(f32::from)
+}
+
+/// The inverse of [`steps_to_floats`].
+#[must_use]
+pub fn steps_from_floats(floats: &[f32]) -> u32 {
+    floats.iter().fold(0, |steps, half| steps << 16 | u32::from(*half as u16))
 }
 
 impl Operation {
     /// Whether its rows come with values.
     #[must_use]
     pub const fn has_values(self) -> bool {
-        matches!(self, Operation::Gradient | Operation::Set | Operation::Add)
+        matches!(self, Operation::Gradient | Operation::Set | Operation::Add | Operation::Replace)
+    }
+
+    /// Whether it overwrites weights, so that the last row of a repeated key wins.
+    #[must_use]
+    pub const fn overwrites(self) -> bool {
+        matches!(self, Operation::Set | Operation::Replace)
     }
 }
 
@@ -197,7 +224,12 @@ fn check_head(bytes: &[u8], bytes_max: usize) -> Result<(), PushBodyError> {
     }
     let is_known = matches!(
         bytes[1],
-        PUSH_VERSION | PUSH_VERSION_ENCODED | PUSH_VERSION_CLEAR | PUSH_VERSION_COUNTED | PUSH_VERSION_IDS
+        PUSH_VERSION
+            | PUSH_VERSION_ENCODED
+            | PUSH_VERSION_CLEAR
+            | PUSH_VERSION_COUNTED
+            | PUSH_VERSION_IDS
+            | PUSH_VERSION_REPLACE
     );
     if bytes[0] != KIND_PUSH || !is_known {
         return Err(PushBodyError::Unknown { kind: bytes[0], version: bytes[1] });
@@ -265,7 +297,7 @@ impl<'a> PushBody<'a> {
     pub fn parse_step(bytes: &'a [u8]) -> Result<Self, PushBodyError> {
         let body = Self::parse_with(bytes, (STEP_BODY_BYTES_HARD_MAX, TABLES_MAX), |_| {})?;
         // Servers lay steps out, with keys: what entry a body with ids may be in, its own version says.
-        if matches!(body.version, PUSH_VERSION_CLEAR | PUSH_VERSION_IDS) {
+        if matches!(body.version, PUSH_VERSION_CLEAR | PUSH_VERSION_IDS | PUSH_VERSION_REPLACE) {
             return Err(PushBodyError::Unknown { kind: KIND_PUSH, version: body.version });
         }
         Ok(body)

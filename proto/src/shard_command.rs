@@ -43,7 +43,7 @@ pub const CLUSTER_VERSION_RESTORES: u32 = 4;
 /// The cluster version from which on the meta group's counters go on far above after an unsafe recovery: every node's build knows the
 /// entry that says so.
 pub const CLUSTER_VERSION_AFTER_LOSS: u32 = 5;
-/// The cluster version that adds job resizing, data partitions and relative clocks.
+/// The cluster version that adds job resizing, data partitions, relative clocks and pushes with optimizer state.
 pub const CLUSTER_VERSION_ELASTIC_JOBS: u32 = 6;
 /// The version of all of the above.
 pub const SHARD_COMMAND_VERSION: u8 = 1;

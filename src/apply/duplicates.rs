@@ -148,7 +148,7 @@ impl Distinct {
     fn again(&mut self, section: &Section<'_>, position: usize, row: usize) {
         let source = self.sources[position];
         match section.operation {
-            Operation::Set => self.sources[position].row = row as u32,
+            Operation::Set | Operation::Replace => self.sources[position].row = row as u32,
             Operation::Remove | Operation::Clear => {}
             Operation::Gradient | Operation::Add => {
                 let start = if source.sum == NONE {

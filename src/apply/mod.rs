@@ -35,7 +35,8 @@ mod step_sum;
 
 use bytes::Bytes;
 use evershard_proto::push_body::{
-    KIND_PUSH, PUSH_VERSION, PUSH_VERSION_CLEAR, PUSH_VERSION_COUNTED, PUSH_VERSION_ENCODED, PUSH_VERSION_IDS,
+    KIND_PUSH, PUSH_VERSION, PUSH_VERSION_CLEAR, PUSH_VERSION_COUNTED, PUSH_VERSION_ENCODED,
+    PUSH_VERSION_IDS, PUSH_VERSION_REPLACE,
 };
 use evershard_proto::shard_command::{ShardCommand, ShardCommandError};
 use evershard_raft::state_machine::Halt;
@@ -100,7 +101,7 @@ impl Applier {
             [
                 KIND_PUSH,
                 PUSH_VERSION | PUSH_VERSION_ENCODED | PUSH_VERSION_CLEAR | PUSH_VERSION_COUNTED
-                | PUSH_VERSION_IDS,
+                | PUSH_VERSION_IDS | PUSH_VERSION_REPLACE,
                 ..,
             ] => Ok(push::apply(target, &mut self.push, command)?.encode()),
             _ => match ShardCommand::decode(command) {

@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use evershard_proto::encoding::decode_row;
 use evershard_proto::key::{id_of, key_of};
-use evershard_proto::push_body::{Encoding, Operation, PUSH_VERSION_ENCODED, PushBody, Section};
+use evershard_proto::push_body::{Encoding, Operation, PUSH_VERSION_ENCODED, PushBody, STEP_FLOATS, Section};
 use evershard_proto::tensor::TensorLayout;
 
 use super::duplicates::Distinct;
@@ -69,17 +69,17 @@ pub(super) fn check_section(
     let (shard, table) = (scope.shard, section.table);
     let name = || schema.name().to_owned();
     if section.operation.has_values() {
-        if section.dim != schema.dim() {
-            return Err(PushRefusal::WrongDim {
-                shard,
-                table,
-                name: name(),
-                expected: schema.dim(),
-                actual: section.dim,
-            });
+        let extra = if section.operation == Operation::Replace {
+            schema.shape().state + STEP_FLOATS as u32
+        } else {
+            0
+        };
+        let expected = schema.dim() + extra;
+        if section.dim != expected {
+            return Err(PushRefusal::WrongDim { shard, table, name: name(), expected, actual: section.dim });
         }
         // Version 1 was refused by builds that are in the log's past: it must be for ever.
-        let encoded = version >= PUSH_VERSION_ENCODED && section.operation != Operation::Set;
+        let encoded = version >= PUSH_VERSION_ENCODED && !section.operation.overwrites();
         if section.encoding != Encoding::F32 && !encoded {
             let encoding = section.encoding.name();
             return Err(PushRefusal::Encoding { shard, table, encoding });
@@ -147,7 +147,7 @@ fn check_padding(
     for (row, _) in section.keys().enumerate().filter(|(_, of)| *of == key) {
         let mut values = vec![0.0; dim];
         decode_row(section.encoding, section.row(row), &mut values);
-        if values[valid..].iter().any(|value| *value != 0.0) {
+        if values[valid..schema.dim() as usize].iter().any(|value| *value != 0.0) {
             let (shard, table, name) = (scope.shard, section.table, schema.name().to_owned());
             return Err(PushRefusal::NotOfTensor { shard, table, name, what: "values beyond the end" });
         }
@@ -172,7 +172,7 @@ fn check_finite(section: &Section<'_>, schema: &TableSchema, scope: &ShardScope)
             value,
         });
     }
-    if section.operation != Operation::Set && !magnitude.sums_stay_finite(section.count()) {
+    if !section.operation.overwrites() && !magnitude.sums_stay_finite(section.count()) {
         // Values near the end of the range: rare, so it may take memory.
         let mut distinct = Distinct::default();
         distinct.collect(section, (false, false), |_| false);

@@ -12,7 +12,7 @@
 //! Not here: which keys and sums (`duplicates`), the arithmetic (`optimizer`), rows that are removed (`remove`).
 
 use evershard_proto::key::id_of;
-use evershard_proto::push_body::{Operation, Section};
+use evershard_proto::push_body::{Operation, Section, steps_from_floats};
 use evershard_storage::mutants::Mutant;
 use evershard_storage::table::{Probe, RowHeader, Slot, Table};
 
@@ -52,7 +52,9 @@ impl<'a> RowUpdate<'a> {
     ) -> Self {
         let stepper = match section.operation {
             Operation::Gradient => schema.optimizer().map(|optimizer| optimizer.stepper(section.lr, clock)),
-            Operation::Set | Operation::Add | Operation::Remove | Operation::Clear => None,
+            Operation::Set | Operation::Replace | Operation::Add | Operation::Remove | Operation::Clear => {
+                None
+            }
         };
         let happened = RowUse { occurrences: 1, seconds: target.seconds(), clock: table_step };
         RowUpdate { section, schema, policy, index: target.index, stepper, happened }
@@ -69,7 +71,7 @@ impl<'a> RowUpdate<'a> {
         // Stays 0, but for a known bug.
         let mut shift = 0;
         scratch.values.clear();
-        scratch.values.resize(self.schema.dim() as usize, 0.0);
+        scratch.values.resize(self.section.dim as usize, 0.0);
         for (batch, keys) in distinct.keys().chunks(Table::BATCH).enumerate() {
             let probe = Probe::new(entry.table, keys, entry.table.shape().floats());
             for (offset, key) in keys.iter().enumerate() {
@@ -135,7 +137,7 @@ impl<'a> RowUpdate<'a> {
         if fresh {
             *header = RowHeader::default();
             // Assigned weights need no initial values.
-            let initialised = if self.section.operation == Operation::Set { 0 } else { weights.len() };
+            let initialised = if self.section.operation.overwrites() { 0 } else { weights.len() };
             self.schema.fill_new_row(id_of(self.section.table, key), &mut weights[..initialised], state);
         }
         header.version = self.index;
@@ -145,6 +147,13 @@ impl<'a> RowUpdate<'a> {
                 stepper.step(weights, state, values, header.steps);
             }
             (Operation::Set, _) => weights.copy_from_slice(values),
+            (Operation::Replace, _) => {
+                let (new_weights, rest) = values.split_at(weights.len());
+                let (new_state, steps) = rest.split_at(state.len());
+                weights.copy_from_slice(new_weights);
+                state.copy_from_slice(new_state);
+                header.steps = steps_from_floats(steps);
+            }
             (Operation::Add, _) => {
                 for (weight, value) in weights.iter_mut().zip(values) {
                     *weight += *value;

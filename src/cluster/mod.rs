@@ -42,5 +42,5 @@ pub mod sessions;
 pub mod status;
 pub mod steps;
 pub mod tables;
-mod text_limits;
+pub(crate) mod text_limits;
 mod unsafe_recovery;

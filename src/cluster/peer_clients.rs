@@ -12,6 +12,7 @@ use evershard_proto::v1::ErrorKind;
 use evershard_proto::v1::admin_service_client::AdminServiceClient;
 use evershard_proto::v1::checkpoint_service_client::CheckpointServiceClient;
 use evershard_proto::v1::node_service_client::NodeServiceClient;
+use evershard_proto::v1::parameter_service_client::ParameterServiceClient;
 use parking_lot::Mutex;
 use tonic::service::interceptor::InterceptedService;
 use tonic::transport::{Channel, Endpoint};
@@ -69,6 +70,17 @@ impl PeerClients {
     /// INVALID when the address is no URI.
     pub fn admin(&self, address: &str) -> Result<AdminServiceClient<Channel>, RequestError> {
         Ok(AdminServiceClient::new(self.channel(address)?).max_decoding_message_size(MESSAGE_BYTES_MAX))
+    }
+
+    /// A client of the data service at `address`.
+    ///
+    /// # Errors
+    /// The address is not a URL.
+    pub fn parameters(
+        &self,
+        address: &str,
+    ) -> Result<ParameterServiceClient<InterceptedService<Channel, RecoveryEpoch>>, RequestError> {
+        Ok(ParameterServiceClient::with_interceptor(self.channel(address)?, self.recovery.clone()))
     }
 
     fn channel(&self, address: &str) -> Result<Channel, RequestError> {

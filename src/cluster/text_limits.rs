@@ -27,7 +27,7 @@ pub(super) fn expect_short(what: &str, bytes: usize, most: usize) -> Result<(), 
 ///
 /// # Errors
 /// INVALID.
-pub(super) fn expect_short_name(name: &str) -> Result<(), RequestError> {
+pub(crate) fn expect_short_name(name: &str) -> Result<(), RequestError> {
     expect_short("a name", name.len(), TABLE_NAME_BYTES_MAX)
 }
 

@@ -17,8 +17,10 @@ use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
 use evershard_proto::push_body::{
-    CLUSTER_VERSION_IDS, PUSH_VERSION_IDS, PushBody, PushBodyError, checksum_with_header,
+    CLUSTER_VERSION_IDS, PUSH_VERSION_IDS, PUSH_VERSION_REPLACE, PushBody, PushBodyError,
+    checksum_with_header,
 };
+use evershard_proto::shard_command::CLUSTER_VERSION_ELASTIC_JOBS;
 use evershard_proto::v1::parameter_service_server::ParameterService;
 use evershard_proto::v1::{
     ErrorKind, ExchangeRequest, MetaState, NonFiniteReport, NonFiniteReportReply, PullReply, PullRequest,
@@ -343,12 +345,15 @@ pub(super) fn checked<'a>(
 /// Whether a body of a version may go into the log: an older build halts at one with ids. A client that sends it has heard
 /// that no node is of such a build; this node, which knows of cluster version `known`, may be about to hear it.
 fn check_version(group: u64, version: u8, known: u32) -> Result<(), RequestError> {
-    if version != PUSH_VERSION_IDS || known >= CLUSTER_VERSION_IDS {
+    let (feature, needed) = match version {
+        PUSH_VERSION_IDS => ("ids in the place of keys", CLUSTER_VERSION_IDS),
+        PUSH_VERSION_REPLACE => ("optimizer state", CLUSTER_VERSION_ELASTIC_JOBS),
+        _ => return Ok(()),
+    };
+    if known >= needed {
         return Ok(());
     }
-    let what = format!(
-        "a push with ids in the place of keys needs cluster version {CLUSTER_VERSION_IDS}, this node knows of {known}"
-    );
+    let what = format!("a push with {feature} needs cluster version {needed}, this node knows of {known}");
     Err(RequestError::new(ErrorKind::Unavailable, what).in_group(group).retry_soon())
 }
 

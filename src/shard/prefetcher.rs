@@ -13,7 +13,7 @@ use std::thread::JoinHandle;
 
 use bytes::Bytes;
 use crossbeam_channel::{Receiver, Sender, bounded};
-use evershard_proto::push_body::{KIND_PUSH, Operation, PushBody};
+use evershard_proto::push_body::{KIND_PUSH, PushBody};
 use evershard_proto::shard_command::{KIND_EVICT, KIND_STEP, ShardCommand};
 
 use super::cold::Fetched;
@@ -131,7 +131,7 @@ fn run(hints: &Receiver<Hint>) {
         };
         let Ok(body) = parsed else { continue };
         // Assigned rows are mostly new, and apply would have to look for each of those again.
-        for section in body.sections().filter(|section| section.operation != Operation::Set) {
+        for section in body.sections().filter(|section| !section.operation.overwrites()) {
             keys.clear();
             keys.extend(section.keys());
             fetch(&rows, section.table, &keys, &mut fetched);

@@ -467,18 +467,19 @@ mod tests {
     }
 
     proptest! {
-        #[test]
-        fn fuzz_small_state(bytes in bytes_or_damaged(prop_oneof![
-            Just(sample().encode().to_vec()),
-            Just(sample_with_steps().encode().to_vec()),
-            Just(sample_with_rules().encode().to_vec()),
-            Just(sample_with_tensor().encode().to_vec()),
-            Just(sample_with_cut().encode().to_vec()),
-        ])) {
-            if let Ok(state) = frugal(bytes.len(), || SmallState::decode(&bytes)) {
-                // What is read as a state can be written, and is the same then.
-                prop_assert_eq!(SmallState::decode(&state.encode()), Ok(state));
+            #[test]
+            fn fuzz_small_state(bytes in bytes_or_damaged(prop_oneof![
+                Just(sample().encode().to_vec()),
+                Just(sample_with_steps().encode().to_vec()),
+                Just(sample_with_rules().encode().to_vec()),
+                Just(sample_with_tensor().encode().to_vec()),
+    Just(sample_with_offsets().encode().to_vec()),
+                Just(sample_with_cut().encode().to_vec()),
+            ])) {
+                if let Ok(state) = frugal(bytes.len(), || SmallState::decode(&bytes)) {
+                    // What is read as a state can be written, and is the same then.
+                    prop_assert_eq!(SmallState::decode(&state.encode()), Ok(state));
+                }
             }
         }
-    }
 }

@@ -12,7 +12,7 @@
 //!
 //! Not here: what fields of definitions mean (`evershardctl checkpoint diff`).
 
-mod rows;
+pub(crate) mod rows;
 #[cfg(test)]
 mod tests;
 

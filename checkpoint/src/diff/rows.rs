@@ -120,7 +120,7 @@ fn same_floats(a: &[f32], b: &[f32]) -> bool {
 }
 
 /// One stream, row by row.
-struct Rows {
+pub(crate) struct Rows {
     rows: TableRows,
     batch: Batch,
     at: usize,
@@ -128,15 +128,15 @@ struct Rows {
 }
 
 impl Rows {
-    async fn new(side: Side<'_>, table: u32) -> Result<Self, TargetError> {
-        let rows = TableRows::new(side.target, side.content, table, Selection::all());
+    pub(crate) async fn new(side: Side<'_>, table: u32, selection: Selection) -> Result<Self, TargetError> {
+        let rows = TableRows::new(side.target, side.content, table, selection);
         let mut rows = Rows { rows, batch: Batch::default(), at: 0, live: 0 };
         rows.fill().await?;
         Ok(rows)
     }
 
     /// The row that it stands at; `None` behind the last.
-    fn row(&self) -> Option<BatchRow<'_>> {
+    pub(crate) fn row(&self) -> Option<BatchRow<'_>> {
         self.batch.row(self.at)
     }
 
@@ -148,7 +148,7 @@ impl Rows {
     }
 
     /// Goes to the next row. Whether that took a new batch.
-    async fn advance(&mut self) -> Result<bool, TargetError> {
+    pub(crate) async fn advance(&mut self) -> Result<bool, TargetError> {
         self.at += 1;
         if self.at < self.batch.len() || self.batch.is_empty() {
             return Ok(false);
@@ -166,7 +166,8 @@ pub(super) async fn diff(
     mut tell: impl FnMut(u64),
 ) -> Result<RowsDiff, TargetError> {
     let (mut found, mut looked_at) = (RowsDiff::default(), 0);
-    let (mut ones, mut others) = (Rows::new(a, table).await?, Rows::new(b, table).await?);
+    let (mut ones, mut others) =
+        (Rows::new(a, table, Selection::all()).await?, Rows::new(b, table, Selection::all()).await?);
     loop {
         let order = match (ones.row(), others.row()) {
             (None, None) => break,

@@ -5,6 +5,7 @@
 //! | sparse | `NAME.ids` u64 `[n]`, `NAME.vectors` f32 `[n, dim]` | `NAME.parquet`: `id`, `vector` |
 //! | dense tensor | `NAME` f32 in its shape | `NAME.parquet`: `value`, row-major; the shape is in the file's metadata |
 //! | with slots | `NAME.slots.SLOT` f32, `NAME.steps` i64: of a tensor the steps are those of its blocks | `SLOT`, `steps` |
+//! | incremental | also `NAME.removed` u64 `[m]` | also `NAME.removed.parquet`: `id` |
 //!
 //! A table walks: what it becomes (`plan`) -> files of the right length, not yet under their names (`out`) -> its rows, one batch at a
 //! time (`rows`) -> each float to its place (`regions`), or to a group of rows (`parquet_file`) -> once all are whole, their names.
@@ -16,6 +17,7 @@
 //!
 //! Blocks on the disk that it writes to. Not here: reading checkpoints (`crate::reader`).
 
+mod changes;
 mod error;
 mod npz;
 mod out;
@@ -98,11 +100,26 @@ pub async fn export(
     content: &Content,
     directory: &Path,
     options: &ExportOptions,
+    tell: impl FnMut(u64),
+) -> Result<Exported, ExportError> {
+    export_since(target, content, None, directory, options, tell).await
+}
+
+/// Like [`export`]. With `since`, a sparse table has only the rows that changed since that checkpoint, and the ids to remove first.
+///
+/// # Errors
+/// As [`export`].
+pub async fn export_since(
+    target: &Target,
+    content: &Content,
+    since: Option<&Content>,
+    directory: &Path,
+    options: &ExportOptions,
     mut tell: impl FnMut(u64),
 ) -> Result<Exported, ExportError> {
-    let plans = plan(target, content, options)?;
+    let source = Source { target, content, since };
+    let plans = plan(source, options).await?;
     let mut out = OutDir::create(directory)?;
-    let source = Source { target, content };
     match options.format {
         Format::Safetensors => safetensors::write(source, &plans, &mut out, options, &mut tell).await?,
         Format::Npz => npz::write(source, &plans, &mut out, options, &mut tell).await?,
@@ -126,4 +143,5 @@ pub async fn export(
 struct Source<'a> {
     target: &'a Target,
     content: &'a Content,
+    since: Option<&'a Content>,
 }

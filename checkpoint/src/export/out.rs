@@ -46,6 +46,7 @@ pub(super) fn failed(path: &Path, action: &'static str) -> impl FnOnce(std::io::
 }
 
 /// A name that is one component of a path, whatever a table is called; two tables never have one.
+#[cfg(any(test, feature = "parquet"))]
 pub(super) fn file_name(text: &str) -> String {
     let mut name = String::with_capacity(text.len());
     for (place, byte) in text.bytes().enumerate() {

@@ -32,6 +32,7 @@ const FLOATS_AT_ONCE: usize = 1 << 16;
 /// What a column of a file is called: as the tensor, without the table's name.
 fn column_name(plan: &TablePlan, tensor: &Tensor) -> String {
     match tensor.name.strip_prefix(&plan.name).unwrap_or_default() {
+        "" if plan.is_removals => "id".to_owned(),
         "" => "value".to_owned(),
         ".ids" => "id".to_owned(),
         ".vectors" => "vector".to_owned(),

@@ -4,11 +4,12 @@ use std::collections::BTreeSet;
 
 use evershard_proto::limits::DIM_MAX;
 use evershard_proto::tensor::TensorLayout;
-use evershard_proto::v1::{Optimizer, TableDefinition, initializer, optimizer};
+use evershard_proto::v1::{TableDefinition, initializer};
 
-use super::{ExportError, ExportOptions};
-use crate::manifest::{Content, TableEntry};
-use crate::target::{Target, TargetError};
+use super::{ExportError, ExportOptions, Source, changes};
+use crate::manifest::TableEntry;
+use crate::slots::{Slot, slots_of};
+use crate::target::TargetError;
 
 /// What a tensor's elements are.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -48,7 +49,7 @@ pub(super) enum Column {
 pub(super) struct TablePlan {
     pub(super) name: String,
     pub(super) number: u32,
-    /// Live rows, as the manifest says.
+    /// Rows to write.
     pub(super) rows: u64,
     pub(super) dim: usize,
     /// Floats of optimizer state a row.
@@ -60,14 +61,8 @@ pub(super) struct TablePlan {
     shape: Vec<u64>,
     slots: Vec<Slot>,
     with_slots: bool,
-}
-
-/// A part of a row's optimizer state, under the name that PyTorch has for it.
-#[derive(Debug, Clone, Copy)]
-struct Slot {
-    name: &'static str,
-    count: usize,
-    initial: f32,
+    /// It holds the removed ids of an incremental export.
+    pub(super) is_removals: bool,
 }
 
 impl Dtype {
@@ -130,6 +125,7 @@ impl TablePlan {
             shape: definition.tensor.map_or_else(Vec::new, |tensor| tensor.shape),
             slots,
             with_slots: options.with_slots,
+            is_removals: false,
         })
     }
 
@@ -143,6 +139,9 @@ impl TablePlan {
     pub(super) fn tensors(&self) -> Vec<(Column, Tensor)> {
         let tensor = |name: String, dtype, shape| Tensor { name, dtype, shape };
         let (name, rows, dim) = (&self.name, self.rows, self.dim as u64);
+        if self.is_removals {
+            return vec![(Column::Ids, tensor(name.clone(), Dtype::U64, vec![rows]))];
+        }
         let values = Column::Floats { start: 0, count: self.dim, initial: self.initial.unwrap_or(0.0) };
         let mut tensors = if self.layout.is_some() {
             vec![(values, tensor(name.clone(), Dtype::F32, self.shape.clone()))]
@@ -177,35 +176,9 @@ fn constant_of(definition: &TableDefinition) -> Option<f32> {
     }
 }
 
-/// The parts of a row's state, in their order; `None` of an optimizer that this build does not know.
-fn slots_of(optimizer: &Optimizer, dim: usize) -> Option<Vec<Slot>> {
-    let slot = |name, initial| Slot { name, count: dim, initial };
-    Some(match optimizer.kind.as_ref()? {
-        optimizer::Kind::Sgd(_) => Vec::new(),
-        optimizer::Kind::Momentum(_) => vec![slot("momentum_buffer", 0.0)],
-        optimizer::Kind::Adagrad(rule) => vec![slot("sum", rule.initial_accumulator)],
-        optimizer::Kind::RowwiseAdagrad(rule) => {
-            vec![Slot { name: "sum", count: 1, initial: rule.initial_accumulator }]
-        }
-        optimizer::Kind::Adam(_) | optimizer::Kind::AdamW(_) => {
-            vec![slot("exp_avg", 0.0), slot("exp_avg_sq", 0.0)]
-        }
-        optimizer::Kind::Ftrl(_) => vec![slot("z", 0.0), slot("n", 0.0)],
-        optimizer::Kind::RmsProp(rule) => {
-            let mut slots = vec![slot("square_avg", 0.0)];
-            slots.extend(rule.centered.then(|| slot("grad_avg", 0.0)));
-            slots.extend((rule.momentum > 0.0).then(|| slot("momentum_buffer", 0.0)));
-            slots
-        }
-    })
-}
-
 /// The tables that are wanted.
-pub(super) fn plan(
-    target: &Target,
-    content: &Content,
-    options: &ExportOptions,
-) -> Result<Vec<TablePlan>, ExportError> {
+pub(super) async fn plan(source: Source<'_>, options: &ExportOptions) -> Result<Vec<TablePlan>, ExportError> {
+    let Source { target, content, since } = source;
     for wanted in &options.tables {
         if !content.tables.iter().any(|table| table.name == *wanted) {
             let existing: Vec<&str> = content.tables.iter().map(|table| table.name.as_str()).collect();
@@ -217,8 +190,28 @@ pub(super) fn plan(
         }
     }
     let is_wanted = |table: &&TableEntry| options.tables.is_empty() || options.tables.contains(&table.name);
-    let plans = content.tables.iter().filter(is_wanted).map(|entry| TablePlan::of(entry, options));
-    let plans = plans.collect::<Result<Vec<_>, _>>()?;
+    let mut plans = Vec::new();
+    for entry in content.tables.iter().filter(is_wanted) {
+        let plan = TablePlan::of(entry, options)?;
+        let Some(earlier) = since.filter(|_| plan.layout.is_none()) else {
+            plans.push(plan);
+            continue;
+        };
+        // The files declare their sizes before their rows.
+        let (mut changed, mut removed) = (0, 0);
+        changes::for_each(source, earlier, plan.number, &mut |_, row| {
+            *(if row.is_some() { &mut changed } else { &mut removed }) += 1;
+            Ok(())
+        })
+        .await?;
+        plans.push(TablePlan { rows: changed, ..plan.clone() });
+        plans.push(TablePlan {
+            name: format!("{}.removed", plan.name),
+            rows: removed,
+            is_removals: true,
+            ..plan
+        });
+    }
     let mut names = BTreeSet::new();
     for plan in &plans {
         if plan.layout.is_some_and(|layout| plan.rows > layout.blocks()) {

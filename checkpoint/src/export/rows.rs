@@ -3,8 +3,8 @@
 use evershard_proto::key::id_of;
 
 use super::plan::TablePlan;
-use super::{ExportError, Source};
-use crate::reader::{Batch, Selection, TableRows};
+use super::{ExportError, Source, changes};
+use crate::reader::{Batch, BatchRow, Selection, TableRows};
 use crate::target::TargetError;
 
 /// Takes the rows of a table, in no order that anybody knows.
@@ -25,35 +25,45 @@ pub(super) async fn read(
             (source.target.url().to_owned(), format!("manifests/{}.json", source.content.name));
         TargetError::Contradiction { target, path, what: format!("table {}: {what}", plan.name) }
     };
-    let mut rows = TableRows::new(source.target, source.content, plan.number, Selection::live());
-    let (mut batch, mut count) = (Batch::default(), 0_u64);
-    while rows.next_batch(&mut batch).await? {
-        for row in batch.rows() {
-            let id = id_of(plan.number, row.key);
-            if (row.weights, row.values.len()) != (plan.dim, plan.dim + plan.state) {
-                let (weights, floats) = (row.weights, row.values.len());
-                let what = format!(
-                    "row {id} has {weights} weights of {floats} floats, which its definition does not say"
-                );
-                return Err(contradiction(what).into());
-            }
-            if plan.layout.is_some_and(|layout| id >= layout.blocks()) {
-                return Err(contradiction(format!("block {id} is none of its shape")).into());
-            }
-            count += 1;
-            if count > plan.rows {
-                break;
-            }
-            sink.row(id, row.head.steps, row.values)?;
+    let mut count = 0_u64;
+    let mut write = |id, row: Option<BatchRow<'_>>| {
+        if row.is_none() != plan.is_removals {
+            return Ok(());
         }
+        count += 1;
         if count > plan.rows {
-            break;
+            return Err(contradiction(format!("it has {count} or more rows, and not {}", plan.rows)).into());
         }
-        tell(batch.len() as u64);
+        let Some(row) = row else { return sink.row(id, 0, &[]) };
+        let (weights, floats) = (row.weights, row.values.len());
+        if (weights, floats) != (plan.dim, plan.dim + plan.state) {
+            let what = format!(
+                "row {id} has {weights} weights of {floats} floats, which its definition does not say"
+            );
+            return Err(contradiction(what).into());
+        }
+        if plan.layout.is_some_and(|layout| id >= layout.blocks()) {
+            return Err(contradiction(format!("block {id} is none of its shape")).into());
+        }
+        sink.row(id, row.head.steps, row.values)
+    };
+    match source.since.filter(|_| plan.layout.is_none()) {
+        Some(_) if plan.rows == 0 => {}
+        Some(earlier) => {
+            changes::for_each(source, earlier, plan.number, &mut write).await?;
+            tell(plan.rows);
+        }
+        None => {
+            let mut rows = TableRows::new(source.target, source.content, plan.number, Selection::live());
+            let mut batch = Batch::default();
+            while rows.next_batch(&mut batch).await? {
+                batch.rows().try_for_each(|row| write(id_of(plan.number, row.key), Some(row)))?;
+                tell(batch.len() as u64);
+            }
+        }
     }
     if count != plan.rows {
-        let more = if count > plan.rows { " or more" } else { "" };
-        return Err(contradiction(format!("it has {count}{more} rows, and not {}", plan.rows)).into());
+        return Err(contradiction(format!("it has {count} rows, and not {}", plan.rows)).into());
     }
     Ok(())
 }

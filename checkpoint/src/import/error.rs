@@ -16,7 +16,7 @@ pub enum ImportError {
         source: std::io::Error,
     },
     /// Another kind of file.
-    #[error("{} is none of safetensors, NumPy .npy and .npz, and Parquet", path.display())]
+    #[error("{} is none of safetensors, NumPy .npy and .npz, Parquet and delimited text", path.display())]
     NotKnown {
         /// Which.
         path: PathBuf,
@@ -30,13 +30,16 @@ pub enum ImportError {
         reason: String,
     },
     /// No array is the table's, or several may be.
-    #[error("nothing in the files is called {name}: say which array it is; there are {existing}")]
+    #[error("cannot tell which vectors are {name}: pass --array with one of: {existing}")]
     NoArray {
         /// What was looked for.
         name: String,
         /// The arrays that there are.
         existing: String,
     },
+    /// The input is ambiguous or inconsistent. The text names the remedy.
+    #[error("{0}")]
+    Input(String),
     /// An array that cannot be what it is taken for.
     #[error("array {name} has the shape {shape:?}, and not {wanted}")]
     Shape {
@@ -76,4 +79,16 @@ pub(super) fn failed(path: &Path, action: &'static str) -> impl FnOnce(std::io::
 /// What is wrong with a file.
 pub(super) fn malformed(path: &Path, reason: impl Into<String>) -> ImportError {
     ImportError::Malformed { path: path.to_owned(), reason: reason.into() }
+}
+
+/// Names for a message. A long list is cut.
+pub(super) fn listed(mut names: Vec<String>) -> String {
+    const SHOWN: usize = 12;
+    let more = names.split_off(names.len().min(SHOWN)).len();
+    let shown = names.iter().map(|name| format!("'{name}'")).collect::<Vec<_>>().join(", ");
+    match (names.len(), more) {
+        (0, _) => "none".into(),
+        (_, 0) => shown,
+        _ => format!("{shown} and {more} more"),
+    }
 }

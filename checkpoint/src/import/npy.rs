@@ -27,14 +27,18 @@ pub(super) struct Head {
 }
 
 fn dtype_of(text: &str) -> Dtype {
-    match text {
-        "<f2" => Dtype::F16,
-        "<f4" => Dtype::F32,
-        "<f8" => Dtype::F64,
-        "<i4" => Dtype::I32,
-        "<u4" => Dtype::U32,
-        "<i8" => Dtype::I64,
-        "<u8" => Dtype::U64,
+    let Some((code, size)) = text.strip_prefix(['<', '>', '|']).and_then(|rest| rest.split_at_checked(1))
+    else {
+        return Dtype::Other;
+    };
+    match (code, size.parse::<u16>().map_or(0, usize::from)) {
+        ("f", 2) => Dtype::F16,
+        ("f", 4) => Dtype::F32,
+        ("f", 8) => Dtype::F64,
+        ("i", size @ (1 | 2 | 4 | 8)) => Dtype::Signed(size),
+        ("u", size @ (1 | 2 | 4 | 8)) => Dtype::Unsigned(size),
+        ("S", size @ 1..) => Dtype::Bytes(size),
+        ("U", size @ 1..) => Dtype::Utf32(4 * size),
         _ => Dtype::Other,
     }
 }
@@ -129,7 +133,7 @@ mod tests {
         );
         assert_eq!(
             read("{'descr': '<u8', 'fortran_order': True, 'shape': (7,), }"),
-            Some((Dtype::U64, true, vec![7]))
+            Some((Dtype::Unsigned(8), true, vec![7]))
         );
         assert_eq!(
             read("{'descr': '<f8', 'fortran_order': True, 'shape': (3, 2), }"),

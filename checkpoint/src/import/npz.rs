@@ -8,10 +8,10 @@ use zip::CompressionMethod;
 use zip::result::ZipError;
 
 use super::ImportError;
+use super::array::unpack;
 use super::array::{Array, Dtype, Place};
 use super::error::{failed, malformed};
 use super::npy::{check_length, read_head};
-use super::stream::unpack;
 
 pub(super) fn arrays(path: &Path) -> Result<Vec<Array>, ImportError> {
     let wrong = |error: ZipError| malformed(path, format!("it is no zip archive that can be read: {error}"));

@@ -1,21 +1,10 @@
 //! Rows on their way in, one batch after the other.
 
+use evershard_proto::push_body::steps_to_floats;
+
 use super::ImportError;
-
-/// Floats of a batch, about: 1 MiB.
-const BATCH_FLOATS: usize = 1 << 18;
-
-/// Gives values, one after another.
-pub(super) trait Floats: Send {
-    /// Adds the next `count`: as many are there, or it is an error.
-    fn floats(&mut self, count: usize, out: &mut Vec<f32>) -> Result<(), ImportError>;
-}
-
-/// Gives ids, one after another.
-pub(super) trait Words: Send {
-    /// Adds the next `count`: as many are there, or it is an error.
-    fn words(&mut self, count: usize, out: &mut Vec<u64>) -> Result<(), ImportError>;
-}
+use super::chunks::{CHUNK, Reader};
+use crate::slots::Slot;
 
 /// Some rows.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -26,11 +15,20 @@ pub struct ImportBatch {
     pub values: Vec<f32>,
 }
 
+/// The optimizer state of the rows.
+pub(super) struct State {
+    pub(super) slots: Vec<(Slot, Reader<f32>)>,
+    pub(super) steps: Reader<u64>,
+    /// A dense tensor in Parquet repeats each block's steps for all of its elements.
+    pub(super) steps_per_element: bool,
+}
+
 /// The rows of a table that is being imported.
 pub struct ImportRows {
     /// None: they are the rows' numbers.
-    ids: Option<Box<dyn Words>>,
-    values: Box<dyn Floats>,
+    ids: Option<Reader<u64>>,
+    values: Reader<f32>,
+    state: Option<State>,
     width: usize,
     values_left: u64,
     next: u64,
@@ -44,12 +42,13 @@ impl std::fmt::Debug for ImportRows {
 
 impl ImportRows {
     pub(super) fn new(
-        ids: Option<Box<dyn Words>>,
-        values: Box<dyn Floats>,
+        ids: Option<Reader<u64>>,
+        values: Reader<f32>,
+        state: Option<State>,
         width: u32,
         elements: u64,
     ) -> Self {
-        ImportRows { ids, values, width: width.max(1) as usize, values_left: elements, next: 0 }
+        ImportRows { ids, values, state, width: width.max(1) as usize, values_left: elements, next: 0 }
     }
 
     /// Writes the next rows over those in `batch`. `false`: there are no more.
@@ -62,13 +61,22 @@ impl ImportRows {
         if self.values_left == 0 {
             return Ok(false);
         }
-        let most = (BATCH_FLOATS / self.width).max(1) * self.width;
+        let most = (CHUNK / self.width).max(1) * self.width;
         let count = usize::try_from(self.values_left).unwrap_or(usize::MAX).min(most);
-        self.values.floats(count, &mut batch.values)?;
+        match &mut self.state {
+            None => self.values.read(count, &mut batch.values)?,
+            Some(state) => {
+                for start in (0..count).step_by(self.width) {
+                    let count = self.width.min(count - start);
+                    self.values.read(count, &mut batch.values)?;
+                    state.append(count, self.width, &mut batch.values)?;
+                }
+            }
+        }
         self.values_left -= count as u64;
         let rows = count.div_ceil(self.width);
         match &mut self.ids {
-            Some(ids) => ids.words(rows, &mut batch.ids)?,
+            Some(ids) => ids.read(rows, &mut batch.ids)?,
             None => batch.ids.extend(self.next..self.next + rows as u64),
         }
         self.next += rows as u64;
@@ -88,11 +96,30 @@ impl ImportRows {
                 return Ok(());
             }
             if only_finite && let Some(at) = batch.values.iter().position(|value| !value.is_finite()) {
-                let (row, column) = (at / self.width, at % self.width);
+                let width = self.width.max(batch.values.len() / batch.ids.len());
+                let (row, column) = (at / width, at % width);
                 let (id, value) = (batch.ids[row], batch.values[at]);
                 return Err(ImportError::NotFinite { row: first + row as u64, id, column, value });
             }
             tell(batch.ids.len() as u64);
         }
+    }
+}
+
+impl State {
+    /// Completes a row after its `count` weights. The last block of a tensor is padded to `width`.
+    fn append(&mut self, count: usize, width: usize, out: &mut Vec<f32>) -> Result<(), ImportError> {
+        out.resize(out.len() + width - count, 0.0);
+        for (slot, reader) in &mut self.slots {
+            let end = out.len() + slot.count;
+            reader.read(count.min(slot.count), out)?;
+            out.resize(end, slot.initial);
+        }
+        let mut steps = Vec::new();
+        self.steps.read(if self.steps_per_element { count } else { 1 }, &mut steps)?;
+        let steps = u32::try_from(steps[0])
+            .map_err(|_| ImportError::Input(format!("step count {} is out of range", steps[0])))?;
+        out.extend(steps_to_floats(steps));
+        Ok(())
     }
 }

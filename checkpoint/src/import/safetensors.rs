@@ -29,10 +29,14 @@ fn dtype_of(text: &str) -> Dtype {
         "BF16" => Dtype::Bf16,
         "F32" => Dtype::F32,
         "F64" => Dtype::F64,
-        "I32" => Dtype::I32,
-        "U32" => Dtype::U32,
-        "I64" => Dtype::I64,
-        "U64" => Dtype::U64,
+        "I8" => Dtype::Signed(1),
+        "I16" => Dtype::Signed(2),
+        "I32" => Dtype::Signed(4),
+        "I64" => Dtype::Signed(8),
+        "U8" => Dtype::Unsigned(1),
+        "U16" => Dtype::Unsigned(2),
+        "U32" => Dtype::Unsigned(4),
+        "U64" => Dtype::Unsigned(8),
         _ => Dtype::Other,
     }
 }

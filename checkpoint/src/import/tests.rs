@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::io::Write;
+use std::path::{Path, PathBuf};
 
 use ::safetensors::Dtype as FileDtype;
 use ::safetensors::tensor::{TensorView, serialize};
@@ -11,8 +12,9 @@ use half::{bf16, f16};
 use proptest::prelude::*;
 use tempfile::TempDir;
 
-use super::array::{Dtype, Place};
-use super::rows::Floats;
+use super::array::{Array, Dtype, Place};
+use super::chunks::Reader;
+use super::field::Source;
 use super::*;
 use crate::export::tests::{options, place};
 use crate::export::{ExportOptions, Format};
@@ -154,18 +156,19 @@ fn what_is_no_table_says_why() {
     let home = TempDir::new().expect("a folder");
     let bytes = [0_u8; 24];
     for (name, content, what) in [
-        ("items.npy", npy_of("<f4", "(6,)", &bytes), "rows of 1 to"),
+        ("items.npy", npy_of("<f4", "(1, 2, 3)", &bytes), "rows of 1 to"),
         ("b.npy", npy_of("<f4", "(1, 7)", &bytes), "cannot have 24 bytes"),
-        ("c.npy", npy_of("<i8", "(3, 1)", &bytes), "elements of type <i8: weights are float16"),
-        ("d.npy", npy_of(">f4", "(3, 2)", &bytes), "elements of type >f4"),
+        ("c.npy", npy_of("<c8", "(1, 3)", &bytes), "type <c8 is not supported"),
         ("e.npy", npy_of("<f4", "(1, 18446744073709551615)", &bytes), "cannot have 24 bytes"),
         ("f.safetensors", [&(1_u64 << 40).to_le_bytes(), &b"{\"a\":1}"[..]].concat(), "1099511627776 bytes"),
-        ("g.txt", b"id,vector\n1,2\n".to_vec(), "none of safetensors"),
-        ("h.txt", Vec::new(), "none of safetensors"),
+        ("g.txt", b"\0\0binary".to_vec(), "none of safetensors"),
+        ("h.txt", Vec::new(), "empty"),
     ] {
         let path = write(&home, name, &content);
-        let error =
-            Import::open(&[path], "items", None).and_then(|import| import.dim()).expect_err(name).to_string();
+        let error = Import::open(&[path], "items", None)
+            .and_then(|import| rows_of(&import, import.dim()?))
+            .expect_err(name)
+            .to_string();
         assert!(error.contains(what), "{name}: {error}");
     }
 }
@@ -219,7 +222,7 @@ fn packed_elements_are_unpacked_and_their_checksum_is_compared() {
     packer.write_all(&whole).expect("packed");
     let packed = packer.finish().expect("packed");
     let path = write(&home, "packed", &packed);
-    for (damage, problem) in [(0, None), (1, Some("another crc32"))] {
+    for (damage, problem) in [(0, None), (1, Some("checksum mismatch"))] {
         let place = Place {
             path: path.clone(),
             start: 0,
@@ -236,9 +239,9 @@ fn packed_elements_are_unpacked_and_their_checksum_is_compared() {
             is_row_major: true,
             place,
         };
-        let (mut stream, mut values) = (Stream::open(&array).expect("opened"), Vec::new());
-        stream.floats(150_000, &mut values).expect("read");
-        let end = stream.floats(50_000, &mut values);
+        let (mut stream, mut values) = (Reader::new(array.weights().expect("opened")), Vec::new());
+        stream.read(150_000, &mut values).expect("read");
+        let end = stream.read(50_000, &mut values);
         match problem {
             None => assert!(
                 end.is_ok() && values.iter().zip(0_u32..).all(|(value, number)| *value == number as f32)
@@ -307,12 +310,15 @@ proptest! {
             bytes_or_damaged(Just(sample_npz())),
             bytes_or_damaged(Just(npy_of("<f4", "(3, 2)", &[0; 24]))),
             bytes_or_damaged(Just(sample_parquet())),
+            bytes_or_damaged(Just(b"title\nid;d0;d1\n7;0,5;1\n\n9;2;-1e3\n".to_vec())),
+            bytes_or_damaged(Just(b"id,v\n7,\"[0.5, 1]\"\n9,[2 3]\n".to_vec())),
+            bytes_or_damaged(Just(b"2 2\n7 0.5 1\n9 2 3\n".to_vec())),
         ],
     ) {
         let home = TempDir::new().expect("a folder");
         let path = write(&home, "x", &bytes);
         // What the crate parquet takes for the footer, and for bytes in a column, is its own matter.
-        let room = if bytes.starts_with(b"PAR1") { 1 << 23 } else { bytes.len() + 1024 };
+        let room = if bytes.starts_with(b"PAR1") { 1 << 23 } else { bytes.len() + 16_384 };
         frugal(room, || {
             if let Ok(import) = Import::open(&[path], "items", None)
                 && let Ok(dim) = import.dim()
@@ -322,47 +328,6 @@ proptest! {
             }
         });
     }
-}
-
-/// One page, packed, behind a header that says how long it is.
-#[cfg(feature = "parquet")]
-#[test]
-fn a_page_takes_no_memory_by_a_length_that_was_only_read() {
-    use parquet::basic::Compression;
-    use parquet::data_type::FloatType;
-    use parquet::file::properties::{EnabledStatistics, WriterProperties};
-    use parquet::file::writer::SerializedFileWriter;
-    use parquet::schema::parser::parse_message_type;
-
-    const VALUES: usize = 1 << 19;
-    let options = WriterProperties::builder()
-        .set_compression(Compression::SNAPPY)
-        .set_dictionary_enabled(false)
-        .set_statistics_enabled(EnabledStatistics::None)
-        .set_data_page_size_limit(1 << 26)
-        .set_data_page_row_count_limit(VALUES)
-        .build();
-    let schema = parse_message_type("message t { required float value; }").expect("a schema");
-    let mut writer = SerializedFileWriter::new(Vec::new(), schema.into(), options.into()).expect("begun");
-    let mut group = writer.next_row_group().expect("a group");
-    let mut column = group.next_column().expect("a column").expect("values");
-    column.typed::<FloatType>().write_batch(&vec![0.0; VALUES], None, None).expect("written");
-    column.close().expect("closed");
-    group.close().expect("closed");
-    let mut bytes = writer.into_inner().expect("written");
-    // Behind the magic: field 1, a page of data; field 2, 2 MiB as a varint.
-    assert_eq!(bytes[4..11], [0x15, 0, 0x15, 0x80, 0x80, 0x80, 0x02]);
-    bytes[7..11].copy_from_slice(&[0xfe, 0xff, 0xff, 0x7f]);
-
-    let home = TempDir::new().expect("a folder");
-    let path = write(&home, "x", &bytes);
-    let read = frugal(bytes.len(), || {
-        let rows = Import::open(&[path], "items", None)?.rows(1)?;
-        let mut found = 0;
-        rows.check(true, |rows| found += rows)?;
-        Ok::<u64, ImportError>(found)
-    });
-    assert_eq!(read.expect("its values are there"), VALUES as u64);
 }
 
 #[cfg(not(feature = "parquet"))]

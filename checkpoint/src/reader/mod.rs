@@ -56,6 +56,7 @@ pub struct TableRows {
     target: Target,
     table: u32,
     selection: Selection,
+    tombstones: bool,
     /// Those not begun yet, the next one last.
     shards: Vec<ShardEntry>,
     part: Option<PartRows>,
@@ -70,7 +71,29 @@ impl TableRows {
             shard.first_key <= *selection.keys.end() && shard.last_key >= *selection.keys.start()
         };
         let shards = content.shards.iter().rev().filter(overlaps).cloned().collect();
-        TableRows { target: target.clone(), table, selection, shards, part: None, shape: None }
+        TableRows {
+            target: target.clone(),
+            table,
+            selection,
+            tombstones: false,
+            shards,
+            part: None,
+            shape: None,
+        }
+    }
+
+    /// The newest record of each key in some links of one shard, tombstones included.
+    #[must_use]
+    pub fn records(target: &Target, shard: ShardEntry, table: u32) -> Self {
+        TableRows {
+            target: target.clone(),
+            table,
+            selection: Selection::all(),
+            tombstones: true,
+            shards: vec![shard],
+            part: None,
+            shape: None,
+        }
     }
 
     /// The floats of its rows, once the first run was opened.
@@ -88,7 +111,8 @@ impl TableRows {
         loop {
             if self.part.is_none() {
                 let Some(shard) = self.shards.pop() else { return Ok(false) };
-                self.part = Some(PartRows::new(&self.target, &shard, self.table, self.selection.clone()));
+                let part = PartRows::new(&self.target, &shard, self.table, self.selection.clone());
+                self.part.insert(part).tombstones = self.tombstones;
             }
             if let Some(part) = &mut self.part {
                 part.next_rows(batch, &mut self.shape).await?;

@@ -19,6 +19,8 @@ pub(super) struct PartRows {
     target: Target,
     table: u32,
     selection: Selection,
+    /// Tombstones are returned too.
+    pub(super) tombstones: bool,
     cursors: Vec<(usize, Cursor)>,
     /// By the key that a run stands at, or begins with; of equal keys the run of the latest link first.
     next: BinaryHeap<Reverse<(u64, Reverse<usize>, usize)>>,
@@ -50,7 +52,16 @@ impl PartRows {
             Reverse((cursor.first_key(), Reverse(*link), place))
         };
         let next = cursors.iter().enumerate().map(at).collect();
-        PartRows { target: target.clone(), table, selection, cursors, next, floors, last: None }
+        PartRows {
+            target: target.clone(),
+            table,
+            selection,
+            tombstones: false,
+            cursors,
+            next,
+            floors,
+            last: None,
+        }
     }
 
     /// Moves the run on; one that is behind its last row, or behind the last key that is wanted, is closed.
@@ -88,7 +99,9 @@ impl PartRows {
                     let target = self.target.url().to_owned();
                     return Err(TargetError::Contradiction { target, path: cursor.path(), what });
                 }
-                let is_row = row.head.is_live() || (self.selection.counting && row.head.is_counting());
+                let is_row = self.tombstones
+                    || row.head.is_live()
+                    || (self.selection.counting && row.head.is_counting());
                 if is_first && is_row && row.head.version >= self.floors[link.0] {
                     batch.push(&row, found);
                     floats += found.floats(&row.head);

@@ -18,6 +18,8 @@ use object_store::path::Path;
 use object_store::{BackoffConfig, ClientOptions, Error, ObjectStore, ObjectStoreScheme, RetryConfig};
 use url::Url;
 
+use super::timeouts;
+
 /// The account is no part of `az://container/path`.
 const AZURE_ACCOUNT: &str = "AZURE_STORAGE_ACCOUNT_NAME";
 
@@ -26,29 +28,25 @@ const AZURE_ACCOUNT: &str = "AZURE_STORAGE_ACCOUNT_NAME";
 pub(super) struct Patience {
     /// Further tries of a request.
     pub(super) retries: usize,
-    /// No further try begins later than that.
-    pub(super) retry_for: Duration,
     /// Between two tries, at first: it grows up to a hundred times that.
     pub(super) pause: Duration,
     /// One try, its body included: 8 MiB at most.
     pub(super) request: Duration,
 }
 
-impl Default for Patience {
-    fn default() -> Self {
-        Patience {
-            retries: 40,
-            retry_for: Duration::from_secs(60),
-            pause: Duration::from_millis(100),
-            request: Duration::from_secs(60),
-        }
-    }
-}
-
 impl Patience {
+    pub(super) fn new(variables: &[(String, String)]) -> Self {
+        Patience { retries: 40, pause: Duration::from_millis(100), request: timeouts::request(variables) }
+    }
+
     fn retry(self) -> RetryConfig {
         let backoff = BackoffConfig { init_backoff: self.pause, max_backoff: self.pause * 100, base: 3.0 };
-        RetryConfig { backoff, max_retries: self.retries, retry_timeout: self.retry_for }
+        // The window starts with the first attempt, so it must outlast one that stalls.
+        RetryConfig {
+            backoff,
+            max_retries: self.retries,
+            retry_timeout: self.request.saturating_add(timeouts::RETRY_MARGIN),
+        }
     }
 
     fn client(self) -> ClientOptions {

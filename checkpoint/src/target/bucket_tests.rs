@@ -19,12 +19,8 @@ use crate::testing::{TABLE, content_of, put_rows, rows_of};
 use crate::verify::verify;
 
 /// As users have it, but hurried.
-const PATIENCE: Patience = Patience {
-    retries: 4,
-    retry_for: Duration::from_secs(6),
-    pause: Duration::from_millis(2),
-    request: Duration::from_millis(1500),
-};
+const PATIENCE: Patience =
+    Patience { retries: 4, pause: Duration::from_millis(2), request: Duration::from_millis(1500) };
 
 fn target_in(bucket: &TestBucket, variables: &[(String, String)]) -> Target {
     let url = bucket.url("one/model");

@@ -26,6 +26,8 @@ mod archived;
 mod bucket;
 #[cfg(all(test, feature = "clouds"))]
 mod bucket_tests;
+#[cfg(feature = "clouds")]
+mod credentials;
 mod directory;
 #[cfg(test)]
 mod dying;
@@ -40,6 +42,7 @@ mod rate;
 mod redact;
 #[cfg(test)]
 mod tests;
+mod timeouts;
 mod unneeded;
 mod writing;
 
@@ -61,6 +64,7 @@ pub(crate) use marks::{Mark, MarkKind, StoreTime};
 pub use open::TargetOptions;
 use put::is_passing;
 pub use rate::Rate;
+pub use timeouts::stall_limit;
 pub(crate) use unneeded::Unneeded;
 pub use writing::Writing;
 

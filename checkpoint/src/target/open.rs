@@ -24,6 +24,11 @@ pub struct TargetOptions {
 
 const NO_PATH: &str = "it names no absolute path";
 
+/// In `abfss://container@account...` the user part is the container.
+fn has_credentials(url: &Url) -> bool {
+    url.password().is_some() || !(url.username().is_empty() || matches!(url.scheme(), "abfs" | "abfss"))
+}
+
 /// A URL without credentials; or what is wrong with it.
 fn parse(text: &str, shown: &str) -> Result<Url, String> {
     let url = Url::parse(text).map_err(|error| match error {
@@ -33,7 +38,7 @@ fn parse(text: &str, shown: &str) -> Result<Url, String> {
         ParseError::RelativeUrlWithoutBase => "it does not begin with file://, s3:// or the like".to_owned(),
         error => error.to_string(),
     })?;
-    if url.password().is_some() || !url.username().is_empty() || url.query().is_some() {
+    if has_credentials(&url) || url.query().is_some() {
         return Err("credentials and options come from the environment, not with the URL".into());
     }
     Ok(url)
@@ -44,7 +49,7 @@ fn shown(url: &str, secrets: &[String]) -> String {
     let Ok(mut url) = Url::parse(url) else { return hide(url, secrets) };
     url.set_query(None);
     url.set_fragment(None);
-    if url.password().is_some() || !url.username().is_empty() {
+    if has_credentials(&url) {
         // A URL that can have a user can do without.
         let _ = (url.set_username(""), url.set_password(None));
     }
@@ -108,10 +113,12 @@ impl Target {
     }
 
     fn open_or_create(text: &str, create: bool, variables: &[(String, String)]) -> Result<Self, TargetError> {
-        let secrets = secrets(variables);
-        let shown = shown(text, &secrets);
+        let shown = shown(text, &secrets(variables));
         let bad = |reason: String| TargetError::Url { url: shown.clone(), reason };
         let url = parse(text, &shown).map_err(bad)?;
+        #[cfg(feature = "clouds")]
+        let variables = &super::credentials::resolve(url.scheme(), variables).map_err(bad)?;
+        let secrets = secrets(variables);
         let of_store = |store, root, directory| Target {
             store,
             root,
@@ -140,7 +147,7 @@ type Bucket = (Arc<dyn ObjectStore>, Path);
 
 #[cfg(feature = "clouds")]
 fn bucket(url: &Url, variables: &[(String, String)], secrets: &[String]) -> Result<Bucket, String> {
-    super::bucket::open(url, variables, super::bucket::Patience::default())
+    super::bucket::open(url, variables, super::bucket::Patience::new(variables))
         .map_err(|error| reason(&error, secrets))
 }
 

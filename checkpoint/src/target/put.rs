@@ -26,7 +26,7 @@ const PART_BYTES: usize = 8 << 20;
 const ABORT_WITHIN: Duration = Duration::from_secs(10);
 /// How often a manifest is put of which nothing is there: a store may refuse whoever meets a removal of the same name.
 const CREATE_TRIES: usize = 3;
-/// No further try begins later than that.
+/// Only the second try may begin later than this, because the first may have stalled.
 const CREATE_WITHIN: Duration = Duration::from_secs(30);
 
 impl Target {
@@ -158,7 +158,11 @@ impl Target {
             match self.is_there(&path, &bytes).await {
                 Ok(Some(true)) if !self.is_directory() => return Ok(()),
                 Ok(Some(false)) => return Err(TargetError::Exists { target, name }),
-                Ok(None) if tries < CREATE_TRIES && began.elapsed() < CREATE_WITHIN && is_passing(&error) => {
+                Ok(None)
+                    if tries < CREATE_TRIES
+                        && (tries == 1 || began.elapsed() < CREATE_WITHIN)
+                        && is_passing(&error) =>
+                {
                     tries += 1;
                 }
                 Ok(None) => return Err(self.store_error("write", &path, &error)),

@@ -34,7 +34,16 @@ pub(super) fn environment() -> Vec<(String, String)> {
 pub(super) fn secrets(variables: &[(String, String)]) -> Vec<String> {
     let is_secret = |name: &str| {
         let is_ours = ["AWS_", "GOOGLE_", "AZURE_"].iter().any(|start| name.starts_with(start));
-        let marks = ["SECRET", "TOKEN", "KEY", "PASSWORD", "SAS", "CREDENTIAL", "SERVICE_ACCOUNT"];
+        let marks = [
+            "SECRET",
+            "TOKEN",
+            "KEY",
+            "PASSWORD",
+            "SAS",
+            "CREDENTIAL",
+            "SERVICE_ACCOUNT",
+            "CONNECTION_STRING",
+        ];
         is_ours && marks.iter().any(|mark| name.contains(mark))
     };
     let values = variables.iter().filter(|(name, _)| is_secret(&name.to_ascii_uppercase()));

@@ -41,6 +41,7 @@ services! {
     RemoveJobReply RemoveJobRequest RenewSessionReply RenewSessionRequest RenewWorkerReply RenewWorkerRequest ReplayCheckpointEvent
     ReplayCheckpointRequest ReplayPartEvent ReplayPartRequest RestoreCheckpointEvent RestoreCheckpointRequest Routing ScrubReply
     ScrubRequest SetOptimizerRequest TableDescription TickReply TickRequest TransferLeaderReply TransferLeaderRequest
+    TablePullReply TablePullRequest TablePushReply TablePushRequest
     UnsafeRecoverReply UnsafeRecoverRequest WritePartEvent WritePartRequest
 }
 

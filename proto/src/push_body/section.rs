@@ -9,7 +9,7 @@
 use super::ids::{self, Ids};
 use super::{
     Encoding, FLAG_COUNTED, FLAG_IDS, Operation, PUSH_VERSION_CLEAR, PUSH_VERSION_COUNTED, PUSH_VERSION_IDS,
-    PushBodyError, SECTION_BYTES, le_u32, le_u64,
+    PUSH_VERSION_REPLACE, PushBodyError, SECTION_BYTES, STEP_FLOATS, le_u32, le_u64,
 };
 use crate::key::key_of;
 use crate::limits::DIM_MAX;
@@ -149,11 +149,14 @@ impl<'a> Section<'a> {
         }
         let (operation, encoding) = kinds_of(version, rest).map_err(malformed)?;
         let dim = le_u32(rest, 8);
-        if dim > DIM_MAX {
+        // No optimizer has more than three floats of state per weight.
+        let dim_max =
+            if operation == Operation::Replace { 4 * DIM_MAX + STEP_FLOATS as u32 } else { DIM_MAX };
+        if dim > dim_max {
             return Err(PushBodyError::TooLarge {
                 what: "dim",
                 actual: dim as usize,
-                limit: DIM_MAX as usize,
+                limit: dim_max as usize,
             });
         }
         let count = le_u32(rest, 12) as usize;
@@ -211,6 +214,7 @@ fn kinds_of(version: u8, head: &[u8]) -> Result<(Operation, Encoding), &'static 
         2 => Operation::Add,
         3 => Operation::Remove,
         4 if version == PUSH_VERSION_CLEAR => Operation::Clear,
+        5 if version == PUSH_VERSION_REPLACE => Operation::Replace,
         _ => return Err("unknown operation"),
     };
     let encoding = match head[5] {

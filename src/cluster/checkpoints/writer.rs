@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use evershard_checkpoint::target::stall_limit;
 use evershard_proto::v1::write_part_event::Event;
 use evershard_proto::v1::{
     CreateCheckpointRequest, ErrorKind, GroupPlacement, MetaState, PartDone, WritePartEvent, WritePartRequest,
@@ -15,8 +16,6 @@ use crate::service::RequestError;
 
 /// For a replica to say that it waits for the cut.
 const BEGIN_WITHIN: Duration = Duration::from_secs(5);
-/// Between two runs of a part: a target may be slow.
-const SILENT_MAX: Duration = Duration::from_secs(120);
 
 /// A replica that writes. Dropping it gives the part up.
 pub(super) struct Writer {
@@ -118,13 +117,13 @@ impl Writer {
     /// The part, once it is whole.
     pub(super) async fn part(&mut self, mut tell: impl FnMut(u64, u64)) -> Result<PartDone, RequestError> {
         loop {
-            match tokio::time::timeout(SILENT_MAX, self.next()).await {
+            match tokio::time::timeout(stall_limit(), self.next()).await {
                 Ok(event) => match event? {
                     Event::Progress(progress) => tell(progress.rows, progress.bytes),
                     Event::Done(done) => return Ok(done),
                     _ => return Err(self.out_of_turn()),
                 },
-                Err(_) => return Err(self.error(&format!("was silent for {SILENT_MAX:?}"))),
+                Err(_) => return Err(self.error(&format!("was silent for {:?}", stall_limit()))),
             }
         }
     }

@@ -5,6 +5,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use evershard_checkpoint::target::stall_limit;
 use evershard_proto::v1::load_part_event::Event as PartEvent;
 use evershard_proto::v1::restore_checkpoint_event::Event;
 use evershard_proto::v1::{
@@ -138,7 +139,7 @@ impl Node {
         let asked = asked.map_err(|_| unavailable("did not answer"))?;
         let mut events = asked.map_err(|status| RequestError::from_status(&status))?.into_inner();
         loop {
-            let next = tokio::time::timeout(SILENT_MAX, events.message()).await;
+            let next = tokio::time::timeout(stall_limit(), events.message()).await;
             match next.map_err(|_| unavailable("was silent"))? {
                 Ok(Some(LoadPartEvent { event: Some(PartEvent::Progress(progress)) })) => {
                     heard(progress.rows, progress.bytes);

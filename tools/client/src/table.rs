@@ -181,6 +181,20 @@ impl Table {
         self.assign_begin(ids, values).await?.wait().await
     }
 
+    /// Begins to set rows together with their optimizer state. `rows` has the layout of [`Operation::Replace`]. Needs cluster version 6.
+    ///
+    /// # Errors
+    /// As [`Table::push_begin`].
+    pub async fn replace_begin(&self, ids: &[u64], rows: &[f32]) -> Result<PushHandle, Error> {
+        let (options, dim) = (PushOptions::default(), (rows.len() / ids.len().max(1)).max(self.dim()));
+        push::begin(
+            &self.inner,
+            &[Content { dim, ..self.content(Operation::Replace, ids, rows, options) }],
+            options,
+        )
+        .await
+    }
+
     /// Begins to set rows, and does not wait.
     ///
     /// # Errors
@@ -270,7 +284,9 @@ impl Table {
         let non_finite = self.definition.non_finite();
         let encoding = match operation {
             Operation::Gradient => options.encoding.unwrap_or(self.encoding),
-            Operation::Set | Operation::Add | Operation::Remove | Operation::Clear => Encoding::F32,
+            Operation::Set | Operation::Replace | Operation::Add | Operation::Remove | Operation::Clear => {
+                Encoding::F32
+            }
         };
         let (name, dim) = (self.name(), self.dim());
         let counts = counts_occurrences(&self.definition);

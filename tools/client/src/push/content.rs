@@ -35,7 +35,8 @@ pub(crate) struct Content<'a> {
 impl Content<'_> {
     /// Whether packing it asks for what earlier pushes of its ids left out, or makes that void.
     pub(crate) fn touches_residuals(&self) -> bool {
-        self.encoding == Encoding::Int8 || matches!(self.operation, Operation::Set | Operation::Remove)
+        self.encoding == Encoding::Int8
+            || matches!(self.operation, Operation::Set | Operation::Replace | Operation::Remove)
     }
 
     fn check(&self, found: &mut Found) -> Result<bool, Error> {

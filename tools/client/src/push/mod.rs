@@ -26,7 +26,7 @@ use tokio::sync::oneshot;
 
 use content::check;
 pub(crate) use content::{Content, STREAM_BYTES_MIN};
-use evershard_proto::push_body::{Encoding, Operation, PushBodyBuilder};
+use evershard_proto::push_body::{Encoding, PushBodyBuilder};
 use evershard_proto::stream::BATCH_BYTES;
 use evershard_proto::v1::ErrorKind;
 pub use handle::PushHandle;
@@ -115,7 +115,7 @@ async fn stream(
     routing: &RoutingTable,
     deadline: Instant,
 ) -> Result<(), Error> {
-    if content.operation == Operation::Set {
+    if content.operation.overwrites() {
         let mut residuals = inner.residuals.lock();
         content.ids.iter().for_each(|id| residuals.forget(content.table, *id));
     }

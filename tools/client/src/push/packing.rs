@@ -56,7 +56,8 @@ impl Packed {
     ) -> Result<(), Error> {
         let all_ids = encoder.content.ids;
         let id_of = |d: u32| all_ids[batch.first_row(d)];
-        let has_ids = routing.routing.cluster_version >= CLUSTER_VERSION_IDS;
+        let has_ids = routing.routing.cluster_version >= CLUSTER_VERSION_IDS
+            && encoder.content.operation != Operation::Replace;
         let ids = if has_ids { id_order::in_order(&mut part.distinct, id_of) } else { None };
         fill(&mut self.builder, encoder, batch, (&part.distinct, ids.as_deref()), lr)?;
         self.ids.extend(part.distinct.iter().map(|d| id_of(*d)));
@@ -103,7 +104,10 @@ pub(super) fn pack(
         }
     }
     // Nothing can be refused here any more.
-    for content in contents.iter().filter(|c| matches!(c.operation, Operation::Set | Operation::Remove)) {
+    for content in contents
+        .iter()
+        .filter(|c| matches!(c.operation, Operation::Set | Operation::Replace | Operation::Remove))
+    {
         content.ids.iter().for_each(|id| residuals.forget(content.table, *id));
     }
     for ((table, id), values) in left_out {

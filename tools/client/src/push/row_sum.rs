@@ -7,7 +7,6 @@
 //!
 //! Not here: which rows are of an id (`batch`), encodings that hold less than f32 (`row_encoder`).
 
-use evershard_proto::push_body::Operation;
 use evershard_proto::v1::{ErrorKind, NonFiniteAction, NonFinitePolicy};
 
 use super::content::{Content, all_finite};
@@ -29,7 +28,7 @@ pub(super) fn sum_rows(
 ) -> Result<bool, Error> {
     let dim = content.dim;
     let row = |at: usize| &content.values[at * dim..(at + 1) * dim];
-    if content.operation == Operation::Set {
+    if content.operation.overwrites() {
         put_row(place, row(batch.last_row(d)));
         return Ok(false);
     }
@@ -131,6 +130,8 @@ pub(super) fn clipped(value: f32) -> f32 {
 
 #[cfg(test)]
 mod tests {
+    use evershard_proto::push_body::Operation;
+
     use super::*;
 
     fn summed(rows: &[[f32; 2]], policy: NonFinitePolicy) -> [f32; 2] {

@@ -265,6 +265,14 @@ impl Tensor {
         self.begin(Operation::Set, &self.blocks_of(&elements, values), PushOptions::default()).await
     }
 
+    /// [`Table::replace_begin`] for blocks. The weights of the last block are padded with zeros.
+    ///
+    /// # Errors
+    /// As [`Table::push_begin`].
+    pub async fn replace_blocks_begin(&self, blocks: &[u64], rows: &[f32]) -> Result<PushHandle, Error> {
+        self.table.replace_begin(blocks, rows).await
+    }
+
     /// Adds to the whole tensor, past the optimizer.
     ///
     /// # Errors

@@ -57,6 +57,7 @@ fn rows(section: &Section<'_>) -> String {
     let (count, table, encoding) = (section.count(), section.table, section.encoding.name());
     match section.operation {
         Operation::Gradient => format!("gradients of {count} rows of table {table} ({encoding})"),
+        Operation::Replace => format!("values and optimizer state for {count} rows of table {table}"),
         Operation::Set => format!("values for {count} rows of table {table}"),
         Operation::Add => format!("sums onto {count} rows of table {table}"),
         Operation::Remove => format!("{count} rows of table {table} go"),

@@ -5,7 +5,7 @@ use std::process::ExitCode;
 
 use clap::{Args, ValueEnum};
 use evershard_checkpoint::export::{
-    ExportOptions, Exported, ExportedTable, FILE_BYTES_DEFAULT, Format, Tensor, export,
+    ExportOptions, Exported, ExportedTable, FILE_BYTES_DEFAULT, Format, Tensor, export_since,
 };
 use evershard_checkpoint::name::CheckpointName;
 use evershard_checkpoint::target::Target;
@@ -50,6 +50,9 @@ pub(crate) struct ExportArgs {
     /// Optimizer state and steps too.
     #[arg(long)]
     with_slots: bool,
+    /// Write only the rows changed since this checkpoint, and the ids to remove first as ITEMS.removed. Dense tensors are written whole.
+    #[arg(long, value_name = "NAME")]
+    since: Option<CheckpointName>,
     /// What elements of a dense tensor get that were never changed and have random initial values, which only a server computes.
     #[arg(long, value_name = "VALUE", allow_negative_numbers = true)]
     fill: Option<f32>,
@@ -120,6 +123,10 @@ fn view<'a>(name: &'a CheckpointName, done: &'a Exported) -> ExportView<'a> {
 pub(crate) async fn run(global: &Global, args: &ExportArgs) -> Result<ExitCode, CtlError> {
     let target = Target::open(&args.from)?;
     let content = patience::manifest(global, &target, &args.name).await?;
+    let since = match &args.since {
+        Some(name) => Some(patience::manifest(global, &target, name).await?),
+        None => None,
+    };
     let options = ExportOptions {
         format: match args.format {
             FormatArg::Safetensors => Format::Safetensors,
@@ -136,7 +143,8 @@ pub(crate) async fn run(global: &Global, args: &ExportArgs) -> Result<ExitCode, 
     // Shown on a terminal only.
     let bar = ProgressBar::new(rows);
     bar.set_style(progress::style("{bar:40} {pos} of {len} rows{speed}"));
-    let done = export(&target, &content, &args.out, &options, |rows| bar.inc(rows)).await;
+    let done =
+        export_since(&target, &content, since.as_ref(), &args.out, &options, |rows| bar.inc(rows)).await;
     bar.finish_and_clear();
     let done = done?;
     let view = view(&args.name, &done);

@@ -6,10 +6,12 @@
 use std::collections::VecDeque;
 use std::path::PathBuf;
 use std::process::ExitCode;
+use std::sync::Arc;
 
 use clap::{Args, ValueEnum};
 use evershard::{Client, ClientOptions, PushHandle, Table, Tensor, definition};
-use evershard_checkpoint::import::{Import, ImportBatch, ImportError, ImportRows};
+use evershard_checkpoint::import::{Import, ImportBatch, ImportError, ImportOptions, ImportRows};
+use evershard_proto::shard_command::CLUSTER_VERSION_ELASTIC_JOBS;
 use evershard_proto::v1::optimizer::Kind;
 use evershard_proto::v1::{
     Adagrad, Adam, AdamW, Ftrl, NonFinitePolicy, Optimizer, RmsProp, RowwiseAdagrad, Sgd, TableDefinition,
@@ -29,30 +31,49 @@ const BATCHES_UNDER_WAY: usize = 8;
 /// Batches that are read and not yet sent.
 const BATCHES_READ: usize = 2;
 
-/// Set rows of a table to what files have: a table that was trained elsewhere.
+/// Import rows from files into a table.
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Reads safetensors, NumPy .npz and .npy, and Parquet: what `checkpoint export` writes, and any array of two dimensions,
-whose rows have their numbers for ids (torch.nn.Embedding.weight). Several files are one model, or one table in Parquet.
-The index of a model in several safetensors files stands for them.
+    after_help = "Reads safetensors, NumPy .npz and .npy, Parquet, CSV, TSV and word vectors in text form. Several files, a directory or a
+safetensors index make one table. Rows are numbered from 0 only if nothing in the input could be ids.
 
-All is read and checked before the first row is written. Optimizer state stays as it is. Doing it again gives the same.
+All input is checked before the first row is written. Repeating an import gives the same result.
 
 Examples:
+  evershardctl table import vectors.npy --ids ids.npy --table items --dry-run
+  evershardctl table import glove.txt --hash-ids --table words --optimizer sgd
   evershardctl table import model/day-1.safetensors --table items
   evershardctl table import bert.safetensors --table words --array embeddings.word_embeddings.weight --optimizer adam --lr 0.001
   evershardctl table import part-*.parquet --table items --optimizer adagrad --lr 0.05"
 )]
 pub(crate) struct ImportArgs {
-    /// The files.
+    /// Files or directories.
     #[arg(required = true, value_name = "FILE")]
     files: Vec<PathBuf>,
     /// The table's name. It is created if there is none, and needs an optimizer then.
     #[arg(long, value_name = "TABLE")]
     table: String,
-    /// What it is called in the files: an array, or a table that was exported.
+    /// The vectors: an array, an exported table, or columns such as x,y or d0..d63 [default: detected].
     #[arg(long, value_name = "NAME")]
     array: Option<String>,
+    /// The ids: a column, an array or a file [default: detected].
+    #[arg(long, value_name = "NAME")]
+    ids: Option<String>,
+    /// Use the row numbers, from 0, as ids.
+    #[arg(long, conflicts_with_all = ["ids", "hash_ids"])]
+    row_numbers: bool,
+    /// Hash string keys to ids, as evershard.hash_ids does.
+    #[arg(long)]
+    hash_ids: bool,
+    /// Whether text files start with column names [default: detected].
+    #[arg(long, value_name = "BOOL")]
+    header: Option<bool>,
+    /// Do not import exported optimizer state.
+    #[arg(long)]
+    weights_only: bool,
+    /// Check the input and report how it is read, without changing the cluster.
+    #[arg(long)]
+    dry_run: bool,
     /// Create a dense tensor in the array's shape, and no sparse table.
     #[arg(long, requires = "optimizer")]
     dense: bool,
@@ -107,6 +128,23 @@ struct ImportedView<'a> {
     created: bool,
     rows: u64,
     shape: &'a [u64],
+    dim: u64,
+    /// `None` for row numbers.
+    id_source: Option<&'a str>,
+    vector_source: String,
+    optimizer_state: bool,
+    notes: Vec<String>,
+    dry_run: bool,
+}
+
+impl ImportedView<'_> {
+    fn explain(&self) {
+        let Self { rows, dim, vector_source, .. } = self;
+        let ids = self.id_source.map_or("row numbers".into(), |name| format!("'{name}'"));
+        let state = if self.optimizer_state { ", with optimizer state" } else { "" };
+        eprintln!("ids: {ids}; vectors: '{vector_source}'; {rows} rows of dim {dim}{state}");
+        self.notes.iter().for_each(|note| eprintln!("note: {note}"));
+    }
 }
 
 /// Where the rows go.
@@ -116,8 +154,12 @@ enum Destination {
 }
 
 impl Destination {
-    async fn begin(&self, batch: &ImportBatch) -> Result<PushHandle, evershard::Error> {
+    async fn begin(&self, batch: &ImportBatch, has_state: bool) -> Result<PushHandle, evershard::Error> {
         match self {
+            Destination::Rows(table) if has_state => table.replace_begin(&batch.ids, &batch.values).await,
+            Destination::Blocks(tensor) if has_state => {
+                tensor.replace_blocks_begin(&batch.ids, &batch.values).await
+            }
             Destination::Rows(table) => table.assign_begin(&batch.ids, &batch.values).await,
             Destination::Blocks(tensor) => {
                 let first = batch.ids.first().copied().unwrap_or(0);
@@ -129,14 +171,14 @@ impl Destination {
 
 /// The definition of a table that is not there.
 fn new_definition(args: &ImportArgs, import: &Import) -> Result<TableDefinition, CtlError> {
-    let Some(optimizer) = args.optimizer else {
+    if args.optimizer.is_none() && !args.dry_run {
         let what = format!(
             "there is no table {}: say how it is trained, and it is created (--optimizer adagrad --lr 0.05)",
             args.table
         );
         return Err(CtlError::Usage { what });
-    };
-    let optimizer = Some(optimizer.definition(args.lr));
+    }
+    let optimizer = args.optimizer.map(|optimizer| optimizer.definition(args.lr));
     if args.dense {
         return Ok(definition::dense(&args.table, import.shape(), optimizer));
     }
@@ -155,22 +197,35 @@ fn check_definition(args: &ImportArgs, import: &Import, known: &TableDefinition)
         return Err(CtlError::Usage { what });
     }
     let (has, fits) = match &known.tensor {
-        Some(tensor) => {
-            (format!("the shape {:?}", tensor.shape), tensor.shape == import.shape() && !import.has_ids())
-        }
+        Some(tensor) => (format!("the shape {:?}", tensor.shape), tensor.shape == import.shape()),
         None => (format!("rows of {} values", known.dim), import.dim()? == known.dim),
     };
     if fits { Ok(()) } else { Err(CtlError::OtherShape { table, has, found: import.shape().to_vec() }) }
 }
 
+/// Runs file work off the runtime.
+async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, ImportError> + Send + 'static,
+) -> Result<T, ImportError> {
+    tokio::task::spawn_blocking(work).await.unwrap_or(Err(ImportError::Ended))
+}
+
 pub(crate) async fn run(global: &Global, args: &ImportArgs) -> Result<ExitCode, CtlError> {
-    let import = Import::open(&args.files, &args.table, args.array.as_deref())?;
+    let ImportArgs { row_numbers, hash_ids, header, weights_only, dry_run, .. } = *args;
+    let (files, table, array, ids) =
+        (args.files.clone(), args.table.clone(), args.array.clone(), args.ids.clone());
+    let options = ImportOptions { table, array, ids, row_numbers, hash_ids, header, weights_only };
+    let mut import = blocking(move || Import::open_with(&files, options)).await?;
     let connection = Connection::open(global).await?;
     let known = super::find(&connection.routing, &args.table).ok().map(|(_, definition)| definition.clone());
     let wanted = match &known {
         Some(known) => check_definition(args, &import, known).map(|()| known.clone())?,
         None => new_definition(args, &import)?,
     };
+    if connection.routing.cluster_version < CLUSTER_VERSION_ELASTIC_JOBS && import.has_state_for(&wanted) {
+        import.skip_state("run `evershardctl cluster raise-version` first");
+    }
+    let import = Arc::new(import);
     let rows = import.shape().first().copied().unwrap_or(1);
     let width = wanted.dim;
     let units = if wanted.tensor.is_some() {
@@ -183,29 +238,36 @@ pub(crate) async fn run(global: &Global, args: &ImportArgs) -> Result<ExitCode, 
     let bar = ProgressBar::new(units);
     bar.set_style(progress::style("{msg} {bar:40} {pos} of {len} rows{speed}"));
     bar.set_message("checking");
-    let (all, counted) = (import.rows(width)?, bar.clone());
-    let only_finite = wanted.non_finite() == NonFinitePolicy::Reject;
-    let checked = tokio::task::spawn_blocking(move || all.check(only_finite, |rows| counted.inc(rows))).await;
-    checked.unwrap_or(Err(ImportError::Ended))?;
-
-    let addresses: Vec<&str> = connection.nodes().map(|(_, node)| node.address.as_str()).collect();
-    let options = ClientOptions { deadline: global.timeout(), ..ClientOptions::default() };
-    let client = Client::connect(&addresses.join(","), options).await?;
-    let into = match (&known, wanted.tensor.is_some()) {
-        (Some(_), true) => Destination::Blocks(client.tensor(&args.table).await?),
-        (Some(_), false) => Destination::Rows(client.table(&args.table).await?),
-        (None, true) => Destination::Blocks(client.create_tensor(wanted).await?),
-        (None, false) => Destination::Rows(client.create_table(wanted).await?),
+    let (source, table, counted) = (import.clone(), wanted.clone(), bar.clone());
+    let notes = blocking(move || {
+        let notes = source.review(&table)?;
+        source
+            .rows_for(&table)?
+            .check(table.non_finite() == NonFinitePolicy::Reject, |rows| counted.inc(rows))?;
+        Ok(notes)
+    });
+    let view = ImportedView {
+        name: &args.table,
+        created: known.is_none() && !dry_run,
+        rows,
+        shape: import.shape(),
+        dim: import.shape().iter().skip(1).product(),
+        id_source: import.id_source(),
+        vector_source: import.vector_source(),
+        optimizer_state: import.has_state_for(&wanted),
+        notes: notes.await?,
+        dry_run,
     };
-    bar.reset();
-    bar.set_message("writing");
-    let written = write(import.rows(width)?, &into, &bar).await;
+    if global.output == Output::Table {
+        bar.suspend(|| view.explain());
+    }
+    let stored =
+        if dry_run { Ok(()) } else { store(global, &connection, import.clone(), wanted, &view, &bar).await };
     bar.finish_and_clear();
-    client.close().await;
-    written?;
-    let view = ImportedView { name: &args.table, created: known.is_none(), rows, shape: import.shape() };
+    stored?;
     match global.output {
         Output::Json => output::json(&view)?,
+        Output::Table if dry_run => eprintln!("dry run: nothing was written"),
         Output::Table => {
             let created = if view.created { ", which is new" } else { "" };
             eprintln!("{rows} rows are in table {}{created}", view.name);
@@ -214,8 +276,41 @@ pub(crate) async fn run(global: &Global, args: &ImportArgs) -> Result<ExitCode, 
     Ok(ExitCode::SUCCESS)
 }
 
+/// Creates the table if necessary, and writes the checked input to it.
+async fn store(
+    global: &Global,
+    connection: &Connection,
+    import: Arc<Import>,
+    table: TableDefinition,
+    view: &ImportedView<'_>,
+    bar: &ProgressBar,
+) -> Result<(), CtlError> {
+    let definition = table.clone();
+    let rows = blocking(move || import.rows_for(&definition)).await?;
+
+    let addresses: Vec<&str> = connection.nodes().map(|(_, node)| node.address.as_str()).collect();
+    let options = ClientOptions { deadline: global.timeout(), ..ClientOptions::default() };
+    let client = Client::connect(&addresses.join(","), options).await?;
+    let into = match (view.created, table.tensor.is_some()) {
+        (false, true) => Destination::Blocks(client.tensor(view.name).await?),
+        (false, false) => Destination::Rows(client.table(view.name).await?),
+        (true, true) => Destination::Blocks(client.create_tensor(table).await?),
+        (true, false) => Destination::Rows(client.create_table(table).await?),
+    };
+    bar.reset();
+    bar.set_message("writing");
+    let written = write(rows, &into, view.optimizer_state, bar).await;
+    client.close().await;
+    written
+}
+
 /// Reads on a thread of its own, and has a few batches under way.
-async fn write(mut rows: ImportRows, into: &Destination, bar: &ProgressBar) -> Result<(), CtlError> {
+async fn write(
+    mut rows: ImportRows,
+    into: &Destination,
+    has_state: bool,
+    bar: &ProgressBar,
+) -> Result<(), CtlError> {
     let (read, mut batches) = mpsc::channel(BATCHES_READ);
     let reading = tokio::task::spawn_blocking(move || {
         let mut batch = ImportBatch::default();
@@ -228,8 +323,10 @@ async fn write(mut rows: ImportRows, into: &Destination, bar: &ProgressBar) -> R
     });
     let mut under_way = VecDeque::new();
     while let Some(batch) = batches.recv().await {
-        under_way
-            .push_back((into.begin(&batch).await.map_err(CtlError::NotWritten)?, batch.ids.len() as u64));
+        under_way.push_back((
+            into.begin(&batch, has_state).await.map_err(CtlError::NotWritten)?,
+            batch.ids.len() as u64,
+        ));
         if under_way.len() >= BATCHES_UNDER_WAY {
             settle(&mut under_way, bar).await?;
         }

@@ -74,7 +74,7 @@ fn of_section(section: &Section<'_>, table: u32, key: u64) -> Option<&'static st
     match section.operation {
         Operation::Clear => Some("goes with all rows of its table"),
         Operation::Gradient => is_named().then_some("gradients"),
-        Operation::Set => is_named().then_some("is set"),
+        Operation::Set | Operation::Replace => is_named().then_some("is set"),
         Operation::Add => is_named().then_some("is added to"),
         Operation::Remove => is_named().then_some("goes"),
     }

@@ -1,0 +1,156 @@
+//! Decides which array or columns hold the vectors.
+
+use std::collections::BTreeMap;
+
+use super::error::listed;
+use super::field::{Field, InputFile, Kind, numbered};
+use super::{ImportError, ImportOptions};
+
+/// An index that pandas wrote without a name.
+pub(super) fn is_unnamed_index(field: &Field) -> bool {
+    field.name.starts_with("__index_level_") || field.name == "Unnamed: 0"
+}
+
+/// The exact name, or else the only match in another letter case.
+pub(super) fn find<'a>(fields: &[&'a Field], name: &str) -> Option<&'a Field> {
+    let similar: Vec<_> =
+        fields.iter().copied().filter(|field| field.name.eq_ignore_ascii_case(name)).collect();
+    similar.iter().copied().find(|field| field.name == name || similar.len() == 1)
+}
+
+/// Columns as `--array` accepts them: `a,b,c`, or `d0..d63` for consecutive numbers.
+pub(super) fn describe(names: &[String]) -> String {
+    let follows = |pair: &[String]| matches!((numbered(&pair[0]), numbered(&pair[1])), (Some((a, m)), Some((b, n))) if a == b && m.checked_add(1) == Some(n));
+    match names {
+        [first, .., last] if names.windows(2).all(follows) => format!("{first}..{last}"),
+        _ => names.join(","),
+    }
+}
+
+fn names(fields: &[&Field]) -> Vec<String> {
+    fields.iter().map(|field| field.name.clone()).collect()
+}
+
+/// Columns named by a prefix and a number, by prefix, in numeric order.
+fn families<'a>(fields: &[&'a Field]) -> BTreeMap<&'a str, Vec<&'a Field>> {
+    let mut sorted: Vec<_> =
+        fields.iter().filter_map(|field| Some((numbered(&field.name)?, *field))).collect();
+    sorted.sort_by_key(|(key, _)| *key);
+    let families = sorted.chunk_by(|a, b| a.0.0 == b.0.0).filter(|family| family.len() > 1);
+    families.map(|family| (family[0].0.0, family.iter().map(|(_, field)| *field).collect())).collect()
+}
+
+fn parse<'a>(fields: &[&'a Field], text: &str) -> Option<Vec<&'a Field>> {
+    if let Some(field) = find(fields, &format!("{text}.vectors")).or_else(|| find(fields, text)) {
+        return Some(vec![field]);
+    }
+    if text.contains(',') {
+        return text
+            .split(',')
+            .map(|item| parse(fields, item.trim()))
+            .collect::<Option<Vec<_>>>()
+            .map(|items| items.concat());
+    }
+    let (first, last) = text.split_once("..")?;
+    let family = families(fields).remove(numbered(first)?.0)?;
+    let place = |name| family.iter().position(|field| field.name == name);
+    family.get(place(first)?..=place(last)?).filter(|range| !range.is_empty()).map(<[_]>::to_vec)
+}
+
+/// The names of the fields that form a row, from left to right.
+pub(super) fn choose(files: &[InputFile], options: &ImportOptions) -> Result<Vec<String>, ImportError> {
+    let mut seen = std::collections::BTreeSet::new();
+    // The types of an empty part say nothing.
+    let mut all: Vec<&Field> = files.iter().flat_map(|file| &file.fields).collect();
+    all.sort_by_key(|field| field.rows() == 0);
+    all.retain(|field| seen.insert(&field.name));
+    let is_tabular = files.iter().all(|file| file.is_tabular);
+    let ids = options.ids.as_ref().and_then(|name| find(&all, name)).map(|field| &field.name);
+    let is_free = |field: &&Field| {
+        Some(&field.name) != ids
+            && !is_unnamed_index(field)
+            && !field.name.contains(".slots.")
+            && !field.is_named_id()
+    };
+    let free: Vec<&Field> = all.iter().copied().filter(is_free).collect();
+    let candidates = candidates(&free, files.iter().any(|file| file.is_tabular));
+    // A lone number beside an encoded embedding is not the vector.
+    let is_encoded = |field: &&Field| {
+        field.kind == Kind::Text
+            && ["emb", "vec"].iter().any(|start| field.name.to_lowercase().starts_with(start))
+    };
+    let is_clear =
+        candidates.len() == 1 && (candidates[0][0].shape.len() > 1 || !free.iter().any(is_encoded));
+    let chosen = match &options.array {
+        Some(text) => parse(&all, text),
+        None => {
+            let usual = if is_tabular {
+                ["vector".into(), "value".into()]
+            } else {
+                [format!("{}.vectors", options.table), options.table.clone()]
+            };
+            let is_exported = files.iter().any(|file| file.table.is_some());
+            let fits = |field: &&Field| {
+                field.kind == Kind::Float && (field.shape.len() > 1 || !is_tabular || is_exported)
+            };
+            let usual = usual.iter().filter_map(|name| find(&all, name)).find(fits);
+            usual.map(|field| vec![field]).or_else(|| is_clear.then(|| candidates[0].clone()))
+        }
+    };
+    let name = options.array.as_ref().unwrap_or(&options.table);
+    if find(&all, &format!("{name}.ids")).is_some()
+        && chosen.as_ref().is_none_or(|chosen| chosen[0].name.ends_with(".vectors"))
+        && find(&all, &format!("{name}.vectors")).is_none()
+    {
+        return Err(ImportError::Input(format!(
+            "the input has {name}.ids without {name}.vectors: name all files of the export"
+        )));
+    }
+    match chosen {
+        Some(chosen) => Ok(names(&chosen)),
+        None if candidates.is_empty() => Err(ImportError::Input(format!(
+            "the input has no numeric vectors; its fields are: {}",
+            listed(names(&all))
+        ))),
+        None => Err(ImportError::NoArray {
+            name: name.clone(),
+            existing: listed(candidates.iter().map(|fields| describe(&names(fields))).collect()),
+        }),
+    }
+}
+
+/// Every plausible reading. Floats are preferred to integers, and lists to single columns.
+fn candidates<'a>(free: &[&'a Field], is_tabular: bool) -> Vec<Vec<&'a Field>> {
+    let select = |keep: &dyn Fn(&Field) -> bool| -> Vec<&'a Field> {
+        free.iter().copied().filter(|field| keep(field)).collect()
+    };
+    let each = |fields: Vec<&'a Field>| -> Vec<Vec<&'a Field>> {
+        fields.into_iter().map(|field| vec![field]).collect()
+    };
+    let scalars = select(&|field| field.shape.len() < 2);
+    let mut found = if is_tabular { families(&scalars).into_values().collect() } else { Vec::new() };
+    found.retain(|family| family.iter().any(|field| field.is_numeric()));
+    let matrices = select(&|field| field.shape.len() > 1 && field.kind == Kind::Float);
+    if !matrices.is_empty() {
+        return [each(matrices), found].concat();
+    }
+    let floats = select(&|field| field.kind == Kind::Float);
+    let other_matrices =
+        each(select(&|field| !field.is_scalar() && field.kind != Kind::Float && field.kind != Kind::Text));
+    if !is_tabular {
+        return [each(floats), other_matrices].concat();
+    }
+    // A float column beside d0..d63 may be one more dimension, and so may an integer column beside x and y.
+    let numeric = select(&|field| field.shape.len() < 2 && field.is_numeric());
+    let covered: usize = found.iter().flatten().filter(|field| field.kind == Kind::Float).count();
+    if covered < floats.len() {
+        let has_family = !found.is_empty();
+        found.push(floats.clone());
+        if !has_family && numeric.len() > floats.len() {
+            found.push(numeric);
+        }
+    } else if found.is_empty() && other_matrices.is_empty() && !numeric.is_empty() {
+        found.push(numeric);
+    }
+    [found, other_matrices].concat()
+}

@@ -1,0 +1,118 @@
+//! Decodes one leaf column of one Parquet row group by its logical type.
+
+use std::fs::File;
+
+use half::f16;
+use parquet::basic::{ConvertedType, LogicalType, Type};
+use parquet::column::reader::{ColumnReader, get_column_reader};
+use parquet::errors::{ParquetError, Result};
+use parquet::file::metadata::RowGroupMetaData;
+use parquet::schema::types::{ColumnDescPtr, ColumnDescriptor};
+
+use super::cell::{Cell, Convert};
+use super::field::Kind;
+use super::parquet_pages::Pages;
+
+pub(super) fn wrong(reason: impl Into<String>) -> ParquetError {
+    ParquetError::General(reason.into())
+}
+
+pub(super) fn kind_of(column: &ColumnDescriptor) -> Kind {
+    use ConvertedType::*;
+    match (column.physical_type(), column.converted_type(), column.logical_type_ref()) {
+        (_, DECIMAL, _) if column.type_scale() == 0 => Kind::Int,
+        (_, DECIMAL, _) | (Type::FLOAT | Type::DOUBLE, ..) | (.., Some(LogicalType::Float16)) => Kind::Float,
+        (Type::INT32 | Type::INT64, NONE, None)
+        | (_, INT_8 | INT_16 | INT_32 | INT_64 | UINT_8 | UINT_16 | UINT_32 | UINT_64, _) => Kind::Int,
+        (Type::BYTE_ARRAY | Type::FIXED_LEN_BYTE_ARRAY, ..) => Kind::Text,
+        _ => Kind::Other,
+    }
+}
+
+fn scaled(value: i128, column: &ColumnDescriptor) -> Result<Cell<'static>> {
+    if column.converted_type() != ConvertedType::DECIMAL {
+        return Ok(Cell::Int(value));
+    }
+    let unit = 10_i128
+        .checked_pow(column.type_scale().try_into()?)
+        .ok_or_else(|| wrong("a decimal has more than 38 digits"))?;
+    // No precision: rounding must not turn a fraction into an id.
+    Ok(if value % unit == 0 { Cell::Int(value / unit) } else { Cell::Float(value as f64 / unit as f64, 0) })
+}
+
+fn from_bytes<'a>(raw: &'a [u8], column: &ColumnDescriptor) -> Result<Cell<'a>> {
+    if column.converted_type() == ConvertedType::DECIMAL {
+        let sign = -i128::from(raw.first().is_some_and(|byte| *byte >= 0x80));
+        let value =
+            raw.iter().try_fold(sign, |value, byte| Some(value.checked_mul(256)? + i128::from(*byte)));
+        return scaled(value.ok_or_else(|| wrong("a decimal has more than 38 digits"))?, column);
+    }
+    Ok(match (column.logical_type_ref(), raw.try_into()) {
+        (Some(LogicalType::Float16), Ok(raw)) => {
+            Cell::Float(f16::from_le_bytes(raw).into(), f16::MANTISSA_DIGITS)
+        }
+        _ => Cell::Text(raw),
+    })
+}
+
+pub(super) struct Leaf {
+    column: ColumnDescPtr,
+    reader: ColumnReader,
+}
+
+impl Leaf {
+    pub(super) fn open(file: File, group: &RowGroupMetaData, place: usize) -> Result<Self> {
+        let column = group.schema_descr().column(place);
+        Ok(Leaf {
+            reader: get_column_reader(column.clone(), Box::new(Pages::open(file, group, place)?)),
+            column,
+        })
+    }
+
+    /// The values of the next `rows` rows, and how many each row has. A null or empty row has none.
+    pub(super) fn read<T>(&mut self, rows: usize, convert: Convert<T>) -> Result<(Vec<T>, Vec<usize>)> {
+        let (column, mut definitions, mut repetitions) = (&*self.column, Vec::new(), Vec::new());
+        let is_unsigned = matches!(column.converted_type(), ConvertedType::UINT_32 | ConvertedType::UINT_64);
+        macro_rules! decode {
+            ($reader:ident, $raw:ident => $cell:expr) => {{
+                let mut stored = Vec::new();
+                $reader.read_records(rows, Some(&mut definitions), Some(&mut repetitions), &mut stored)?;
+                stored.iter().map(|$raw| convert($cell).map_err(wrong)).collect::<Result<Vec<T>>>()?
+            }};
+        }
+        let values = match &mut self.reader {
+            ColumnReader::FloatColumnReader(r) => {
+                decode!(r, v => Cell::Float((*v).into(), f32::MANTISSA_DIGITS))
+            }
+            ColumnReader::DoubleColumnReader(r) => decode!(r, v => Cell::Float(*v, f64::MANTISSA_DIGITS)),
+            ColumnReader::Int32ColumnReader(r) if is_unsigned => {
+                decode!(r, v => Cell::Int(v.cast_unsigned().into()))
+            }
+            ColumnReader::Int64ColumnReader(r) if is_unsigned => {
+                decode!(r, v => Cell::Int(v.cast_unsigned().into()))
+            }
+            ColumnReader::Int32ColumnReader(r) => decode!(r, v => scaled((*v).into(), column)?),
+            ColumnReader::Int64ColumnReader(r) => decode!(r, v => scaled((*v).into(), column)?),
+            ColumnReader::ByteArrayColumnReader(r) => decode!(r, v => from_bytes(v.data(), column)?),
+            ColumnReader::FixedLenByteArrayColumnReader(r) => decode!(r, v => from_bytes(v.data(), column)?),
+            ColumnReader::BoolColumnReader(_) | ColumnReader::Int96ColumnReader(_) => {
+                return Err(wrong("it holds no numbers"));
+            }
+        };
+        let mut lengths = Vec::new();
+        for at in 0..values.len().max(definitions.len()) {
+            let is_present = definitions.get(at).is_none_or(|level| *level == column.max_def_level());
+            match lengths.last_mut() {
+                _ if repetitions.get(at).is_none_or(|level| *level == 0) => {
+                    lengths.push(usize::from(is_present))
+                }
+                Some(length @ 1..) if is_present => *length += 1,
+                _ => return Err(wrong("a list contains a null")),
+            }
+        }
+        if lengths.len() != rows || lengths.iter().sum::<usize>() != values.len() {
+            return Err(wrong("a row group has fewer rows than it declares"));
+        }
+        Ok((values, lengths))
+    }
+}

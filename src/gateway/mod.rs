@@ -1,0 +1,7 @@
+//! The plain gRPC service. It translates table names, ids and floats into calls of the fast protocol, as a client would.
+
+mod request;
+mod router;
+mod service;
+
+pub use service::Gateway;

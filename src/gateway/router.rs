@@ -1,0 +1,91 @@
+//! Sends the gateway's calls to the leaders of their groups.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use evershard_proto::v1::{ErrorKind, GetRoutingRequest, Routing, ShardDescription};
+use parking_lot::Mutex;
+use tokio::time::{Instant, sleep};
+use tonic::{Response, Status};
+
+use crate::cluster::node::Node;
+use crate::cluster::text_limits::expect_short_name;
+use crate::meta::state::META_GROUP;
+use crate::model::TableSchema;
+use crate::routing::routing_table;
+use crate::service::RequestError;
+
+/// Long enough for a failover.
+const RETRY_FOR: Duration = Duration::from_secs(15);
+const PAUSE: Duration = Duration::from_millis(25);
+
+pub(super) struct Router {
+    node: Arc<Node>,
+    /// By group, the address that answered last.
+    leaders: Mutex<HashMap<u64, String>>,
+}
+
+impl Router {
+    pub(super) fn new(node: Arc<Node>) -> Self {
+        Router { node, leaders: Mutex::default() }
+    }
+
+    /// Repeats an idempotent call, given an address, until the group's leader answers it.
+    pub(super) async fn call<T, F>(&self, group: u64, call: impl Fn(String) -> F) -> Result<T, RequestError>
+    where
+        F: Future<Output = Result<Response<T>, Status>>,
+    {
+        use ErrorKind::{Exhausted, NotLeader, Unavailable, UnknownGroup};
+        self.node.require_cluster()?;
+        let deadline = Instant::now() + RETRY_FOR;
+        let mut hint = self.leaders.lock().get(&group).cloned();
+        let mut replicas = self.node.addresses_of_group(group).into_iter().cycle();
+        loop {
+            let address =
+                hint.or_else(|| replicas.next()).ok_or_else(|| RequestError::not_leader(group, None))?;
+            let error = match call(address.clone()).await {
+                Ok(reply) => {
+                    self.leaders.lock().insert(group, address);
+                    return Ok(reply.into_inner());
+                }
+                Err(status) => RequestError::from_status(&status),
+            };
+            if !matches!(error.kind(), NotLeader | Unavailable | UnknownGroup | Exhausted)
+                || Instant::now() >= deadline
+            {
+                return Err(error);
+            }
+            hint = Some(error.0.leader_address).filter(|address| !address.is_empty());
+            sleep(PAUSE).await;
+        }
+    }
+
+    /// A table's schema, and the shards in key order.
+    pub(super) async fn table(
+        &self,
+        name: &str,
+    ) -> Result<(TableSchema, Vec<ShardDescription>), RequestError> {
+        expect_short_name(name)?;
+        let find = |routing: &Routing| {
+            let table = routing
+                .tables
+                .iter()
+                .find(|table| table.definition.as_ref().is_some_and(|definition| definition.name == name));
+            TableSchema::from_description(table?).ok()
+        };
+        let mut routing = routing_table(&self.node.meta_state(), &HashMap::new(), |_| true);
+        if find(&routing).is_none() {
+            // This node may not have heard of it yet.
+            let ask = |address: String| async move {
+                self.node.peers.admin(&address)?.get_routing(GetRoutingRequest { confirmed: true }).await
+            };
+            routing = self.call(META_GROUP, ask).await?;
+        }
+        let schema = find(&routing).ok_or_else(|| {
+            RequestError::new(ErrorKind::UnknownTable, format!("there is no table {name:?}"))
+        })?;
+        routing.shards.sort_by_key(|shard| shard.range_start);
+        Ok((schema, routing.shards))
+    }
+}

@@ -1,0 +1,211 @@
+//! The handlers of `TableService`.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use evershard_proto::limits::PULL_PART_BYTES;
+use evershard_proto::push_body::under_session;
+use evershard_proto::v1::table_service_server::TableService;
+use evershard_proto::v1::{
+    CreateTableRequest, ErrorKind, OpenSessionReply, OpenSessionRequest, PullRequest, PushRequest,
+    RenewSessionReply, RenewSessionRequest, TableDescription, TablePullReply, TablePullRequest,
+    TablePushReply, TablePushRequest,
+};
+use futures_util::future::{join_all, try_join_all};
+use parking_lot::Mutex;
+use tokio::sync::Semaphore;
+use tonic::{Request, Response, Status};
+use tonic_types::{ErrorDetails, StatusExt};
+
+use super::request::{Rows, push_bodies};
+use super::router::Router;
+use crate::cluster::node::Node;
+use crate::meta::state::META_GROUP;
+use crate::service::RequestError;
+
+/// Calls in progress on one node. More are refused.
+const CALLS_MAX: usize = 128;
+
+/// The plain table service.
+pub struct Gateway {
+    node: Arc<Node>,
+    router: Router,
+    calls: Semaphore,
+    /// For pushes without a session: idle sessions and their next sequence numbers, at most one per concurrent call.
+    idle_sessions: Mutex<Vec<(u64, u64)>>,
+}
+
+fn standard_status(error: RequestError) -> Status {
+    let reason = error.kind().as_str_name().trim_start_matches("ERROR_KIND_");
+    let mut details = ErrorDetails::with_error_info(reason, "evershard", HashMap::new());
+    if error.0.retry_after_ms > 0 {
+        details.set_retry_info(Some(Duration::from_millis(error.0.retry_after_ms.into())));
+    }
+    let status = Status::from(error);
+    Status::with_error_details(status.code(), status.message(), details)
+}
+
+impl Gateway {
+    /// A gateway that routes by this node's view of the cluster.
+    #[must_use]
+    pub fn new(node: Arc<Node>) -> Self {
+        Gateway {
+            router: Router::new(node.clone()),
+            node,
+            calls: Semaphore::new(CALLS_MAX),
+            idle_sessions: Mutex::default(),
+        }
+    }
+
+    async fn serve<T>(
+        &self,
+        call: impl Future<Output = Result<T, RequestError>>,
+    ) -> Result<Response<T>, Status> {
+        let Ok(_permit) = self.calls.try_acquire() else {
+            let what = format!(
+                "this node has {CALLS_MAX} TableService calls in progress: retry, or use another node"
+            );
+            return Err(standard_status(RequestError::new(ErrorKind::Exhausted, what).retry_soon()));
+        };
+        call.await.map(Response::new).map_err(standard_status)
+    }
+
+    async fn open(&self, mut request: OpenSessionRequest) -> Result<OpenSessionReply, RequestError> {
+        if request.nonce.is_empty() {
+            request.nonce = Bytes::copy_from_slice(uuid::Uuid::new_v4().as_bytes());
+        }
+        let request = &request;
+        self.router
+            .call(
+                META_GROUP,
+                |to| async move { self.node.peers.admin(&to)?.open_session(request.clone()).await },
+            )
+            .await
+    }
+
+    async fn renew(&self, session: u64) -> Result<RenewSessionReply, RequestError> {
+        let request = RenewSessionRequest { session };
+        self.router
+            .call(META_GROUP, |to| async move { self.node.peers.admin(&to)?.renew_session(request).await })
+            .await
+    }
+
+    async fn borrow_session(&self) -> Result<(u64, u64), RequestError> {
+        let idle = self.idle_sessions.lock().pop();
+        match idle {
+            Some((session, sequence)) if self.renew(session).await.is_ok() => Ok((session, sequence)),
+            _ => Ok((self.open(OpenSessionRequest::default()).await?.session, 1)),
+        }
+    }
+
+    async fn push_rows(&self, request: TablePushRequest) -> Result<TablePushReply, RequestError> {
+        let own = match (request.session, request.sequence) {
+            (0, 0) => None,
+            given @ (1.., 1..) => Some(given),
+            _ => {
+                return Err(RequestError::new(
+                    ErrorKind::Invalid,
+                    "set both session and sequence, which starts at 1, or neither",
+                ));
+            }
+        };
+        let (schema, shards) = self.router.table(&request.table).await?;
+        let groups: Vec<u64> = shards.iter().map(|shard| shard.group).collect();
+        let bodies = tokio::task::spawn_blocking(move || push_bodies(schema, &shards, request)).await;
+        let bodies = bodies.map_err(|error| RequestError::new(ErrorKind::Internal, error.to_string()))??;
+        let (session, sequence) = match own {
+            Some(own) => self.renew(own.0).await.map(|_| own)?,
+            None => self.borrow_session().await?,
+        };
+        let pushes = groups.into_iter().zip(bodies).map(|(group, body)| async move {
+            let request = &PushRequest { group, body: under_session(&body, session, sequence) };
+            self.router
+                .call(group, |to| async move { self.node.peers.parameters(&to)?.push(request.clone()).await })
+                .await
+        });
+        join_all(pushes).await.into_iter().try_for_each(|pushed| pushed.map(drop))?;
+        if own.is_none() {
+            self.idle_sessions.lock().push((session, sequence + 1));
+        }
+        Ok(TablePushReply {})
+    }
+
+    async fn pull_rows(&self, request: TablePullRequest) -> Result<TablePullReply, RequestError> {
+        let (schema, shards) = self.router.table(&request.table).await?;
+        let (rows, dim) = (Rows::new(&schema, &request.ids)?, schema.dim() as usize);
+        let by_shard = rows.by_shard(&shards);
+        let mut pulls = Vec::new();
+        for (shard, positions) in shards.iter().zip(&by_shard) {
+            for positions in positions.chunks((PULL_PART_BYTES / (4 * dim + 8)).max(1)) {
+                let keys = positions.iter().flat_map(|at| rows.keys[*at].to_le_bytes()).collect();
+                let request = PullRequest {
+                    group: shard.group,
+                    table: schema.number(),
+                    keys,
+                    ..PullRequest::default()
+                };
+                pulls.push(async move {
+                    let request = &request;
+                    let pull = |to: String| async move {
+                        self.node.peers.parameters(&to)?.pull(request.clone()).await
+                    };
+                    self.router.call(request.group, pull).await.map(|reply| (positions, reply))
+                });
+            }
+        }
+        let mut values = vec![0.0; rows.keys.len() * dim];
+        for (positions, reply) in try_join_all(pulls).await? {
+            if reply.rows.len() != positions.len() * dim * 4
+                || crc32fast::hash(&reply.rows) != reply.rows_crc32
+            {
+                return Err(RequestError::new(
+                    ErrorKind::Unavailable,
+                    "rows were corrupted between nodes: retry",
+                )
+                .retry_soon());
+            }
+            let places = positions.iter().flat_map(|at| at * dim..(at + 1) * dim);
+            places.zip(reply.rows.as_chunks().0).for_each(|(at, raw)| values[at] = f32::from_le_bytes(*raw));
+        }
+        values.truncate(rows.elements());
+        Ok(TablePullReply { shape: rows.shape, values })
+    }
+}
+
+#[tonic::async_trait]
+impl TableService for Gateway {
+    async fn create_table(
+        &self,
+        request: Request<CreateTableRequest>,
+    ) -> Result<Response<TableDescription>, Status> {
+        let request = request.get_ref();
+        self.serve(self.router.call(META_GROUP, |to| async move {
+            self.node.peers.admin(&to)?.create_table(request.clone()).await
+        }))
+        .await
+    }
+
+    async fn open_session(
+        &self,
+        request: Request<OpenSessionRequest>,
+    ) -> Result<Response<OpenSessionReply>, Status> {
+        self.serve(self.open(request.into_inner())).await
+    }
+
+    async fn renew_session(
+        &self,
+        request: Request<RenewSessionRequest>,
+    ) -> Result<Response<RenewSessionReply>, Status> {
+        self.serve(self.renew(request.get_ref().session)).await
+    }
+
+    async fn pull(&self, request: Request<TablePullRequest>) -> Result<Response<TablePullReply>, Status> {
+        self.serve(self.pull_rows(request.into_inner())).await
+    }
+
+    async fn push(&self, request: Request<TablePushRequest>) -> Result<Response<TablePushReply>, Status> {
+        self.serve(self.push_rows(request.into_inner())).await
+    }
+}
