@@ -38,6 +38,8 @@ for purpose in "$@"; do
             need mypy
             need safetensors
             need pyarrow
+            need grpc_tools grpcio-tools
+            need grpc_status grpcio-status
             ;;
     esac
 done
