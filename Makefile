@@ -6,7 +6,7 @@
 
 SHELL := /usr/bin/env bash
 .DEFAULT_GOAL := help
-.PHONY: help setup build dist test test-install test-upgrade quick demo lint bench bench-peers bench-growth bench-storage bench-failover chaos soak seeds fuzz mutants clean clean-cache
+.PHONY: help setup build dist test test-install test-upgrade test-buckets quick demo lint bench bench-peers bench-growth bench-storage bench-failover chaos soak seeds fuzz mutants clean clean-cache
 
 help:
 	@scripts/help.sh
@@ -28,6 +28,9 @@ test-install:
 
 test-upgrade:
 	@scripts/test-upgrade.sh
+
+test-buckets:
+	@scripts/test-buckets.sh
 
 quick:
 	@scripts/quick.sh

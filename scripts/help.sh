@@ -11,6 +11,7 @@ Evershard: a parameter server for distributed ML training that does not lose any
   make dist     the wheel, the sdist and a tarball of the binaries in dist/
   make test-install    check each way to install (ONLY=wheel, sdist, pip or cargo for one)
   make test-upgrade    the previous release's client against new servers, and a rolling upgrade under load
+  make test-buckets    checkpoint and restore against local SeaweedFS (S3) and Azurite servers (needs micromamba)
   make quick    the tests that need no cluster (a minute or two)
   make lint     rustfmt, clippy, ruff and mypy; warnings are errors
   make bench    the four benchmarks below; each alone takes options (ARGS=--help)
