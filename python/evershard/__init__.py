@@ -38,6 +38,7 @@ from evershard.errors import *  # noqa: F403 - the errors' own __all__
 from evershard.hashing import hash_ids
 from evershard.job import Job, Worker
 from evershard.local import LocalCluster, local
+from evershard.partitions import Partitions
 from evershard.schedules import Cosine, Schedule, StepDecay, WarmUp
 from evershard.table import Table
 from evershard.tensor import Tensor
@@ -60,6 +61,7 @@ __all__ = [
     "LocalCluster",
     "Normal",
     "Optimizer",
+    "Partitions",
     "PendingPush",
     "RMSprop",
     "Schedule",

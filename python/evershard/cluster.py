@@ -273,7 +273,7 @@ class Cluster:
 
         Args:
             name: of the job.
-            workers: ranks are 0 to ``workers - 1``.
+            workers: ranks are 0 to ``workers - 1``. Another number resizes an existing job whose workers have stopped.
             staleness: how many steps the fastest may be ahead of the slowest. 0: all step together, and their gradients are
                 summed, in the order of ranks, and applied once, when the step ends; None: nobody waits.
             on_dead_worker: when a worker's lease ends, the others ``"continue"`` without it, ``"wait"`` for a
@@ -286,7 +286,7 @@ class Cluster:
                 the schedule that the job has, ``CheckpointEvery("")`` ends it.
 
         Raises:
-            Conflict: by the first worker, when the job exists with another definition.
+            Conflict: by the first worker, when the job exists with another definition, or must be resized and has live workers.
         """
         return Job(self, name, workers, staleness, on_dead_worker, lease, aggregate, checkpoints)
 

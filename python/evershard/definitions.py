@@ -192,7 +192,7 @@ class Admission:
 class Eviction:
     """Which rows go by themselves, as soon as one rule says so; 0 is no rule.
 
-    ``expire_seconds``: not changed for longer. ``steps_to_live``: not changed while the table's step (the highest clock of its
+    ``expire_seconds``: not changed for longer. ``steps_to_live``: not changed while the table's step (which follows the clocks of its
     pushes) grew by more. ``min_l2``: the norm of the weights is below. ``max_rows``: of more rows than that over all
     shards, those that came least often.
     """

@@ -23,6 +23,7 @@ import numpy as np
 
 from evershard.definitions import CheckpointEvery
 from evershard.errors import Fenced, InvalidArgument, UnknownJob
+from evershard.open_step import OpenStep
 from evershard.steps_in_flight import StepsInFlight
 from evershard.tensor import Tensor
 
@@ -135,6 +136,7 @@ class Worker:
         self.epoch: int = handle.epoch
         self._handle = handle
         self._has_left = False
+        self._open_step = OpenStep()
         self._steps: Optional[StepsInFlight] = None
         if steps_in_flight > 0:
             self._steps = StepsInFlight(handle, steps_in_flight)
@@ -184,7 +186,7 @@ class Worker:
     def tick(self, cursor: bytes = b"") -> None:
         """Ends the step, and returns when the job's staleness allows the next one. With steps in flight: when no more than those
         are; it then raises what went wrong with an earlier step, and so does every later call. Take the rank again to go on, at
-        the cursor of the last step that is over.
+        the cursor of the last step that is over. It also records the batch last taken from :class:`evershard.Partitions`.
 
         Args:
             cursor: bytes, at most 16 KiB; where a replacement would go on.
@@ -199,13 +201,16 @@ class Worker:
         if not isinstance(cursor, (bytes, bytearray, memoryview)):
             # bytes(3) would be three zeros.
             raise TypeError(f"a cursor is bytes, as str(position).encode() gives them, not {cursor!r}")
-        if self._steps is not None:
-            self._steps.tick(bytes(cursor))
-        else:
-            self._handle.tick(bytes(cursor))
+        (self._steps or self._handle).tick(bytes(cursor), self._open_step.begin_tick())
+        self._open_step.end_tick()
 
     def barrier(self) -> None:
         """Waits until every worker has come to its barrier of the same number."""
+        if self._open_step.iterator is not None and not self.job._sums_steps:
+            raise InvalidArgument(
+                "with leased data, barrier() needs a BSP job that sums its steps, because workers take different "
+                "numbers of batches: rely on the end of the epoch, which waits for all of its samples"
+            )
         self._drain(goes_on=True)
         self._handle.barrier()
 
@@ -247,6 +252,7 @@ class Worker:
         groups = cluster._groups(cluster._connection(), items, None, in_job=True)
         if any(lr is not None for _, lr in groups):
             raise InvalidArgument("a worker's pushes are at the table's own learning rate")
+        self._open_step.needs_tick = True
         for group, _ in groups:
             if self._steps is not None and not and_wait:
                 self._steps.push(group)

@@ -65,9 +65,9 @@ class StepsInFlight:
         group = _copied(group)
         self._add((lambda handle: handle.push_many(group, False), False))
 
-    def tick(self, cursor: bytes) -> None:
+    def tick(self, cursor: bytes, progress: list) -> None:
         """Ends the step; returns when at most `limit` are under way. Broken off, it may be called again."""
-        self._add((lambda handle: handle.tick(cursor), True), cursor)
+        self._add((lambda handle: handle.tick(cursor, progress), True), cursor)
         self._wait(lambda: self._ending <= self.limit)
         self._unheard = None
 

@@ -11,6 +11,7 @@
   ``EmbeddingBagCollection`` replace those of TorchRec, and need it installed.
 * :class:`DenseParameters` keeps a module's other parameters and its buffers on the cluster.
 * :class:`EmbeddingGroup` pulls several of these in one round trip; :class:`Prefetch` pulls batches ahead.
+* :class:`PartitionDataset` yields the batches that a job leases to a worker.
 * :func:`from_environment` and :func:`job_from_environment` read the environment of ``torchrun``.
 
 With an :class:`Optimizer`, ``backward()`` accumulates gradients and ``step()`` pushes them. Without one, each
@@ -30,6 +31,7 @@ from evershard import torch_patches
 from evershard.launch import Launch, from_environment, job_from_environment
 from evershard.torch_accumulate import Accumulating, Accumulation, send  # noqa: F401 - existing import paths
 from evershard.torch_convert import convert
+from evershard.torch_dataset import PartitionDataset
 from evershard.torch_dense import DenseParameters
 from evershard.torch_materialize import materialize
 from evershard.torch_modules import Embedding, EmbeddingBag, EmbeddingGroup
@@ -45,6 +47,7 @@ __all__ = [
     "EmbeddingGroup",
     "Launch",
     "Optimizer",
+    "PartitionDataset",
     "Prefetch",
     "Prefetched",
     "convert",

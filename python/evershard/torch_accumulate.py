@@ -87,6 +87,10 @@ class Accumulation:
             self._send()
         self._sums = {}
 
+    def _check_leased_step(self) -> None:
+        if self._sums:
+            raise RuntimeError("end the accumulate() block before worker.tick(); micro_batches= gives a step several batches")
+
     def _send(self) -> None:
         sums, self._sums = self._sums, {}
         if self._target is not None:

@@ -13,6 +13,7 @@ import numpy as np
 import torch
 from torch.autograd.function import once_differentiable
 
+from evershard.job import Worker
 from evershard.torch_accumulate import Accumulation
 from evershard.torch_backward import after_backward
 from evershard.torch_handle import Handle
@@ -128,6 +129,8 @@ def _deliver(gradients: list) -> None:
             )
             sums.add(cluster, worker, [(request.table, ids, rows, request.lr)])
             sums._members.add(member)
+        if isinstance(worker, Worker):
+            worker._open_step.holders.add(member._optimizer or sums)
     loss_scaling.clear()
     # All ranks must run their collectives in the same order.
     for optimizer in sorted(optimizers, key=lambda optimizer: optimizer._weights[0].table.name):

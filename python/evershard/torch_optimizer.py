@@ -111,6 +111,8 @@ class Optimizer(torch.optim.Optimizer):
         for member in self._members:
             for owner in (member, *member._groups):
                 owner.worker = worker
+        if worker is not None:
+            worker._open_step.holders.add(self)
         # The new worker repeats the unfinished step.
         for weight in self._weights:
             weight.handle.grad = None
@@ -159,6 +161,22 @@ class Optimizer(torch.optim.Optimizer):
         if self._distributed and dist.is_available() and dist.is_initialized():
             return Ranks(None if self._ddp is None else self._ddp.process_group, self._weights)
         return None
+
+    def _check_leased_step(self) -> None:
+        if (self._ddp is not None or self._ranks() is not None) and dist.get_world_size() > 1:
+            raise RuntimeError(
+                "leased data gives the ranks different numbers of batches, so they cannot average gradients: "
+                "use DenseParameters instead of DDP, Optimizer(distributed=False) and aggregate='mean'"
+            )
+        handles = [weight.handle for weight in self._weights]
+        if any(not one.is_applied and one.grad is not None and one.grad.any() for one in handles):
+            grads = [one.grad for group in self.param_groups for one in group["params"] if one.grad is not None]
+            # After an overflow, GradScaler skips step() on purpose.
+            if all((grad._values() if grad.is_sparse else grad).isfinite().all() for grad in grads):
+                raise RuntimeError(
+                    "gradients are not pushed yet: call step() before worker.tick(), or zero_grad() to discard "
+                    "them; micro_batches= gives a step several batches"
+                )
 
     def _after_backward(self) -> None:
         ranks = self._ranks()

@@ -146,7 +146,7 @@ def compare_under_ddp(cluster, name, aggregate):
     ours, plain = map(nn.parallel.DistributedDataParallel, pair(cluster, name))
     sparse = est.Optimizer(ours.module if aggregate == "sum" else ours, worker, local=adagrad(ours))
     runs = ((ours, sparse), (plain, adagrad(plain)))
-    for step in range(10):
+    for step in range(100):
         for model, optimizer in runs:
             for part, context in enumerate((model.no_sync(), contextlib.nullcontext())):
                 with context:
@@ -157,6 +157,9 @@ def compare_under_ddp(cluster, name, aggregate):
         if worker:
             worker.tick()
     assert_same(ours.module, plain.module)
+    if worker:
+        with pytest.raises(RuntimeError, match="DenseParameters instead of DDP"):
+            next(iter(est.PartitionDataset(worker, [range(3)], 2)))
     print("matches", flush=True)
 
 
