@@ -9,6 +9,8 @@ use super::text_records::used;
 /// The numbers of a cell such as `[0.5, 1]` or `0.5 1`.
 pub(super) fn list_items(cell: &[u8]) -> Option<Vec<&[u8]>> {
     let (inner, separators): (_, &[u8]) = match cell.trim_ascii() {
+        // A spreadsheet's negative number.
+        [b'(', inner @ .., b')'] if number(inner).is_some() => return None,
         [b'[' | b'{' | b'(', inner @ .., b']' | b'}' | b')'] => (inner, b", \r\n"),
         // Without a point it may be one number with grouped digits.
         bare if bare.iter().filter(|byte| **byte == b'.').count() > 1 => (bare, b", "),

@@ -9,11 +9,11 @@ use super::error::ManifestError;
 use crate::hash::FileHash;
 
 const MAGIC: &str = "evershard-checkpoint";
-const VERSION: u32 = 1;
+const VERSION_PLAIN: u32 = 1;
 /// With a job's position in its data, which readers of version 1 would drop.
-const VERSION_JOB_DATA: u32 = 2;
+const VERSION: u32 = 2;
 /// For messages.
-pub(super) const VERSION_READ: u32 = VERSION_JOB_DATA;
+pub(super) const VERSION_READ: u32 = VERSION;
 
 #[derive(Serialize, Deserialize)]
 struct Envelope<'a> {
@@ -34,7 +34,7 @@ fn malformed(error: &serde_json::Error) -> ManifestError {
 /// The content contradicts itself, or is longer than a manifest may be: such a checkpoint could not be read.
 pub fn encode(content: &Content) -> Result<Vec<u8>, ManifestError> {
     content.check()?;
-    let version = if content.jobs.iter().all(|job| job.data.is_empty()) { VERSION } else { VERSION_JOB_DATA };
+    let version = if content.jobs.iter().all(|job| job.data.is_empty()) { VERSION_PLAIN } else { VERSION };
     let text = serde_json::to_string(content).map_err(|error| malformed(&error))?;
     let checksum = FileHash::of(text.as_bytes()).to_string();
     let content = RawValue::from_string(text).map_err(|error| malformed(&error))?;
@@ -58,7 +58,7 @@ pub fn decode(bytes: &[u8]) -> Result<Content, ManifestError> {
     if envelope.format != MAGIC {
         return Err(ManifestError::Malformed { reason: format!("its format is {:?}", envelope.format) });
     }
-    if !(VERSION..=VERSION_READ).contains(&envelope.version) {
+    if !(VERSION_PLAIN..=VERSION_READ).contains(&envelope.version) {
         return Err(ManifestError::Version { found: envelope.version });
     }
     let found = FileHash::of(envelope.content.get().as_bytes()).to_string();
