@@ -3,7 +3,7 @@
 use std::io::{ErrorKind, Write};
 use std::process::ExitCode;
 
-use clap::{Parser, Subcommand};
+use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use evershard_server::config::{self, cli::ServerArgs};
 use evershard_server::dev::{self, DevArgs};
 use evershard_server::{failpoints, open_files, server, telemetry, vital_threads};
@@ -37,7 +37,8 @@ enum Command {
 }
 
 fn main() -> ExitCode {
-    let cli = Cli::parse();
+    let matches = Cli::command().mut_subcommand("server", config::cli::show_defaults).get_matches();
+    let cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
     let outcome = match cli.command {
         Command::Server(args) => run_server(&args),
         Command::Dev(args) => run_dev(*args),

@@ -81,7 +81,7 @@ pub enum NotServing {
     #[error("the new leader is still applying what came before it")]
     Recovering,
     /// It leads, but no quorum acknowledged it within the lease.
-    #[error("the leader's lease ran out {age:?} after the last quorum acknowledgement")]
+    #[error("the leader cannot reach a majority of its replicas")]
     LeaseExpired {
         /// Time since the last quorum acknowledgement; `None` when there was none in this term.
         age: Option<Duration>,

@@ -7,7 +7,22 @@ use std::path::PathBuf;
 
 use serde::Serialize;
 
-use super::{Durability, size};
+use super::{Durability, ServerConfig, size};
+
+/// Adds each setting's default to its help. They cannot be clap defaults, which would override the file and the environment.
+#[must_use]
+pub fn show_defaults(command: clap::Command) -> clap::Command {
+    let defaults = toml::Table::try_from(ServerConfig::default()).unwrap_or_default();
+    command.mut_args(|arg| {
+        let help = arg.get_help().map(ToString::to_string).unwrap_or_default();
+        let Some(value) = defaults.get(arg.get_id().as_str()).filter(|_| !help.contains("default:")) else {
+            return arg;
+        };
+        let value = value.to_string();
+        let value = value.trim_matches(['"', '[', ']']);
+        arg.help(format!("{help} [default: {}]", if value.is_empty() { "none" } else { value }))
+    })
+}
 
 /// Flags of `evershard server`.
 #[derive(Debug, Clone, Default, clap::Args, Serialize)]

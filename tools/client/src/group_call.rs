@@ -95,7 +95,7 @@ impl GroupCall {
                 return Err(Error::Unavailable {
                     operation: format!("{} group {group}", self.operation),
                     tried,
-                    last,
+                    last: inner.routing.explain(group, last),
                     elapsed: started.elapsed(),
                 });
             }

@@ -162,7 +162,10 @@ impl PushHandle {
         };
         let unsent = ids_where(|state| matches!(state, State::Unsent(_)));
         let parked = ids_where(|state| !matches!(state, State::Unsent(_)));
-        let cause = self.first_cause.clone();
+        let cause = self.first_cause.clone().map(|cause| match self.parts.first() {
+            Some(part) if lost == 0 => self.inner.routing.explain(part.group, cause),
+            _ => cause,
+        });
         let is_parked = self.parts.iter().any(|part| !matches!(part.state, State::Unsent(_)));
         if applied == 0 && lost == 0 && !is_parked {
             if self.parts.is_empty()

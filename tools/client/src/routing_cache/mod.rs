@@ -9,6 +9,7 @@
 //! Not here: sending.
 
 mod leaders;
+mod outage;
 mod round;
 mod table;
 
@@ -137,6 +138,14 @@ impl RoutingCache {
         let table = Arc::new(RoutingTable::new(routing)?);
         *known = Some(table.clone());
         Ok(table)
+    }
+
+    /// Adds what is known about an outage to the last error of a call that timed out.
+    pub(crate) fn explain(&self, group: u64, cause: String) -> String {
+        match self.known() {
+            Some(table) => outage::explain(&table.routing, group, cause),
+            None => cause,
+        }
     }
 
     /// Nodes to ask: those of the table, then those the user gave.
