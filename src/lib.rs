@@ -1,29 +1,41 @@
 //! The Evershard server: what a push and a pull mean, and the node that serves them.
 //!
-//! `server.rs` builds the rooms in order and shuts them down in reverse. A push walks `service` -> `ingest` -> the raft
+//! `server` builds the components in order and shuts them down in reverse. A push walks `service` -> `ingest` -> the raft
 //! crate -> `apply`; a pull walks `service` -> `read`. docs/internals/architecture.md walks through each.
 
 pub mod apply;
+pub mod backup;
+pub mod catalog;
 pub mod checkpoint;
-pub mod cluster;
 pub mod config;
 pub mod dev;
+pub mod disk;
+pub mod error;
 mod eviction;
 pub mod failpoints;
 pub mod flush;
 pub mod gateway;
+pub mod group;
 pub mod ingest;
+pub mod job;
+pub mod membership;
 pub mod memory;
 pub mod meta;
 pub mod model;
 pub mod open_files;
 pub mod optimizer;
+pub mod peer;
+pub mod placement;
 pub mod read;
+pub mod replica;
 pub mod routing;
+pub mod scrub;
 pub mod server;
 pub mod service;
 pub mod shard;
+pub mod state;
 pub mod telemetry;
+mod ticker;
 pub mod vital_threads;
 
 /// Counts what decoders take.

@@ -59,9 +59,8 @@ mod tests {
     use std::time::Instant;
 
     use super::*;
-    use crate::cluster::node::Node;
     use crate::config::ServerConfig;
-    use crate::telemetry::Readiness;
+    use crate::replica::Storage;
 
     /// Under another name than the one above a thread could end, and the node would go on without it.
     #[test]
@@ -74,7 +73,7 @@ mod tests {
             memory_budget: 1 << 30,
             ..ServerConfig::default()
         };
-        let _node = Node::open(config, Readiness::starting()).expect("a node");
+        let _storage = Storage::open(&config).expect("a node");
         let is_there = |name: &str| {
             let threads = std::fs::read_dir("/proc/self/task").expect("this process has threads");
             let mut names =

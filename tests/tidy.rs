@@ -19,7 +19,7 @@ const ARROWS: [(&str, &[&str]); 13] = [
     ("evershard-formats", &[]),
     ("evershard-test-bucket", &[]),
     ("evershardctl", &["evershard-checkpoint", "evershard-client", "evershard-proto"]),
-    ("evershard-doctor", &["evershard-storage", "evershard-proto"]),
+    ("evershard-doctor", &["evershard", "evershard-raft", "evershard-storage", "evershard-proto"]),
     ("evershard-bench", &["evershard-client", "evershard-proto"]),
     ("evershard-chaos", &["evershard-client", "evershard-proto"]),
     ("evershard-python", &["evershard-client", "evershard-proto"]),
@@ -45,6 +45,23 @@ const ONLY: [(&str, &str); 4] = [
     ("openraft", "evershard-raft"),
     ("openraft-rt-tokio", "evershard-raft"),
     ("pyo3", "evershard-python"),
+];
+/// The modules of `src/`, from the top. Each may import only from later lines.
+const LAYERS: [&[&str]; 14] = [
+    &["lib", "main"],
+    &["server", "dev"],
+    &["service", "gateway", "placement"],
+    &["backup"],
+    &["membership", "catalog", "job", "scrub"],
+    &["group"],
+    &["replica"],
+    &["peer", "disk", "flush", "eviction", "checkpoint"],
+    &["shard"],
+    &["apply", "read", "routing"],
+    &["state", "meta", "ingest"],
+    &["model", "memory"],
+    &["error", "config", "telemetry", "optimizer"],
+    &["ticker", "failpoints", "open_files", "vital_threads"],
 ];
 /// Lines of a file, tests at its end not counted.
 const LINES_MAX: usize = 500;
@@ -117,6 +134,30 @@ fn arrows_between_crates_point_one_way() {
 }
 
 #[test]
+fn imports_between_server_modules_point_down() {
+    let layer = |module: &str| LAYERS.iter().position(|layer| layer.contains(&module));
+    let mut problems = Vec::new();
+    for file in with_extension(&tracked(), "rs").filter(|file| file.starts_with("src") && !is_test(file)) {
+        let path = file.with_extension("");
+        let modules: Vec<&str> =
+            path.iter().skip(1).filter_map(|part| part.to_str()).filter(|part| *part != "mod").collect();
+        let own = layer(modules[0]).unwrap_or_else(|| panic!("add {} to LAYERS", modules[0]));
+        let text = read(file).unwrap_or_default().replace(&"super::".repeat(modules.len()), "crate::");
+        let code = text
+            .lines()
+            .take_while(|line| !line.ends_with("mod tests {"))
+            .filter(|line| !line.trim_start().starts_with("//"));
+        for named in code.flat_map(|line| line.split("crate::").skip(1)) {
+            let other = named.split(|c: char| !c.is_alphanumeric() && c != '_').next().unwrap_or_default();
+            if other != modules[0] && layer(other).is_none_or(|other| other <= own) {
+                problems.push(format!("{}: crate::{named}", file.display()));
+            }
+        }
+    }
+    assert_none(problems, "imports against the layers");
+}
+
+#[test]
 fn each_engine_is_named_by_one_room_only() {
     let mut problems = Vec::new();
     for package in &metadata().packages {
@@ -186,7 +227,7 @@ fn nothing_is_left_unfinished() {
 /// no randomness, and no function whose last bit depends on the platform.
 #[test]
 fn what_applies_entries_is_deterministic() {
-    const ROOMS: [&str; 4] = ["src/apply", "src/model", "src/optimizer", "src/meta/state.rs"];
+    const ROOMS: [&str; 4] = ["src/apply", "src/model", "src/optimizer", "src/meta"];
     const BANNED: [&str; 12] = [
         "Instant",
         "SystemTime",

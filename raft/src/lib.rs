@@ -20,6 +20,7 @@ mod budget;
 #[cfg(test)]
 mod contract_test;
 mod cursor;
+pub mod describe;
 mod endpoint;
 mod error;
 pub mod executor;

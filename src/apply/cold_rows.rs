@@ -8,10 +8,9 @@
 
 use std::collections::BTreeMap;
 
-use evershard_storage::table::Slot;
+use evershard_storage::table::{RowShape, Slot};
 
-use crate::shard::{Fetched, Rows, ShardError, TableEntry};
-use evershard_storage::table::RowShape;
+use crate::state::{Fetched, Rows, ShardError, TableEntry};
 
 /// Rows of one section's keys that were read from the store; reused from section to section.
 #[derive(Debug, Default)]

@@ -12,7 +12,7 @@
 
 use super::Target;
 use crate::model::CommandOutcome;
-use crate::shard::{CutBegun, SkipReason, SmallState, cleared_above};
+use crate::state::{CutBegun, SkipReason, SmallState, cleared_above};
 
 /// The entry.
 #[derive(Debug, Clone, Copy)]

@@ -17,7 +17,7 @@ use evershard_storage::table::Slot;
 use super::Target;
 use super::push::PushScratch;
 use crate::model::CommandOutcome;
-use crate::shard::{TableEntry, rows_a_lock};
+use crate::state::{TableEntry, rows_a_lock};
 
 /// Applies one eviction.
 ///

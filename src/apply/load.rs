@@ -21,7 +21,7 @@ use evershard_storage::table::{RowHeader, Slot};
 use super::Target;
 use super::push::PushScratch;
 use crate::model::CommandOutcome;
-use crate::shard::TableEntry;
+use crate::state::TableEntry;
 
 /// Puts rows in.
 ///

@@ -42,12 +42,13 @@ use evershard_proto::shard_command::{ShardCommand, ShardCommandError};
 use evershard_raft::state_machine::Halt;
 use parking_lot::Mutex;
 
-pub use push_check::{ShardScope, validate_push};
+use crate::model::{CommandOutcome, TableSchema, Writer};
+use crate::state::{AppliedState, AwaitedCuts, OffenceJournal, Rows};
+
+pub use crate::state::ShardScope;
+pub use push_check::validate_push;
 pub use push_refusal::PushRefusal;
 pub(crate) use step_sum::{StepOffence, StepSum};
-
-use crate::model::{CommandOutcome, TableSchema, Writer};
-use crate::shard::{AppliedState, AwaitedCuts, OffenceJournal, Rows};
 
 /// Applies one shard's commands; keeps the buffers that pushes need.
 #[derive(Debug, Default)]

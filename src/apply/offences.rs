@@ -4,11 +4,11 @@
 //! - an entry is counted once: one that halts half-way counts nothing, and everything when it is applied again;
 //! - it depends on the entry and the schemas alone, also where rows hold the entry already: replay counts what was counted.
 //!
-//! Not here: what is done about them (`push`, `row_update`), what is remembered (`shard::offence_journal`).
+//! Not here: what is done about them (`push`, `row_update`), what is remembered (`state::offence_journal`).
 
 use super::Target;
 use crate::model::{Action, BadRows, BadValue, NonFinite, Offence, Source};
-use crate::shard::Side;
+use crate::state::Side;
 
 /// Of the entry that is being applied.
 #[derive(Debug, Default)]

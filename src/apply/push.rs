@@ -12,22 +12,19 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use evershard_proto::push_body::{HEADER_BYTES, Operation, PushBody, Section};
-
 use evershard_raft::state_machine::Halt;
+use evershard_storage::table::RowShape;
 
-use super::Target;
-use super::clear;
 use super::cold_rows::ColdRows;
 use super::duplicates::Distinct;
 use super::finite::{self, Magnitude};
 use super::offences::Offences;
 use super::push_check::validate_push;
 use super::push_refusal::PushRefusal;
-use super::remove;
 use super::row_update::{RowUpdate, RowUpdateScratch};
+use super::{Target, clear, remove};
 use crate::model::{Admission, NonFinite, PushOutcome, Refusal, RefusalKind, Source, TableSchema, Writer};
-use crate::shard::TableEntry;
-use evershard_storage::table::RowShape;
+use crate::state::TableEntry;
 
 /// Buffers that grow to the size of a message and stay.
 #[derive(Debug, Default)]

@@ -17,15 +17,7 @@ use super::duplicates::Distinct;
 use super::finite::{self, Magnitude};
 use super::push_refusal::PushRefusal;
 use crate::model::{BadValue, KeyRange, NonFinite, TableSchema};
-
-/// The shard that checks: its number, for messages, and what it owns.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct ShardScope {
-    /// The shard's number.
-    pub shard: u32,
-    /// The keys it owns.
-    pub range: KeyRange,
-}
+use crate::state::ShardScope;
 
 /// Checks every section of a push: tables, dims, encodings, keys, learning rates and, by each table's policy, values.
 ///

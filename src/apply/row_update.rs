@@ -16,13 +16,12 @@ use evershard_proto::push_body::{Operation, Section, steps_from_floats};
 use evershard_storage::mutants::Mutant;
 use evershard_storage::table::{Probe, RowHeader, Slot, Table};
 
-use super::Target;
 use super::duplicates::Distinct;
-use super::finite;
 use super::offences::add_row;
+use super::{Target, finite};
 use crate::model::{BadRows, NonFinite, RowUse, TableSchema};
 use crate::optimizer::Stepper;
-use crate::shard::TableEntry;
+use crate::state::TableEntry;
 
 /// Buffers of a row update.
 #[derive(Debug, Default)]

@@ -7,8 +7,7 @@
 
 use super::Target;
 use crate::model::CommandOutcome;
-use crate::read::Digest;
-use crate::shard::ScanId;
+use crate::state::{Digest, ScanId};
 
 /// Applies one scrub entry.
 pub(super) fn apply(target: &Target<'_>, scrub_id: u64) -> CommandOutcome {

@@ -17,7 +17,8 @@ use evershard_storage::table::{RowHeader, RowRef, RowShape};
 
 use super::judge::{CutOff, Judge};
 use crate::model::TableSchema;
-use crate::shard::{Fetched, Rows, ShardError};
+use crate::shard::{Rows, ShardError};
+use crate::state::Fetched;
 
 /// Records looked at under one taking of the lock.
 const SLICE: u32 = if cfg!(test) { 3 } else { 1024 };

@@ -8,7 +8,7 @@
 //! - nothing here is exact, and nothing has to be: a row that changed since it was looked at has another version, and stays;
 //! - decided by the replicated clock and the table's replicated step, never by a clock of this node.
 //!
-//! Not here: what an entry does (`apply::evict`), letting go of memory (`crate::memory`), when to look (`cluster/evictions`).
+//! Not here: what an entry does (`apply::evict`), letting go of memory (`crate::memory`), when to look (`catalog::evictions`).
 
 mod judge;
 mod look;

@@ -11,8 +11,8 @@ use evershard_proto::v1::table_push_request::Operation as Plain;
 use evershard_proto::v1::{ErrorKind, ShardDescription, TablePushRequest};
 
 use crate::apply::{ShardScope, validate_push};
+use crate::error::RequestError;
 use crate::model::{KeyRange, TableSchema};
-use crate::service::RequestError;
 
 /// The rows that a request names.
 pub(super) struct Rows {

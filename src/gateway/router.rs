@@ -9,26 +9,28 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 use tonic::{Response, Status};
 
-use crate::cluster::node::Node;
-use crate::cluster::text_limits::expect_short_name;
+use crate::error::RequestError;
+use crate::group::expect_short_name;
 use crate::meta::state::META_GROUP;
 use crate::model::TableSchema;
+use crate::peer::PeerClients;
+use crate::replica::MetaView;
 use crate::routing::routing_table;
-use crate::service::RequestError;
 
 /// Long enough for a failover.
 const RETRY_FOR: Duration = Duration::from_secs(15);
 const PAUSE: Duration = Duration::from_millis(25);
 
 pub(super) struct Router {
-    node: Arc<Node>,
+    view: Arc<MetaView>,
+    peers: Arc<PeerClients>,
     /// By group, the address that answered last.
     leaders: Mutex<HashMap<u64, String>>,
 }
 
 impl Router {
-    pub(super) fn new(node: Arc<Node>) -> Self {
-        Router { node, leaders: Mutex::default() }
+    pub(super) fn new(view: Arc<MetaView>, peers: Arc<PeerClients>) -> Self {
+        Router { view, peers, leaders: Mutex::default() }
     }
 
     /// Repeats an idempotent call, given an address, until the group's leader answers it.
@@ -37,10 +39,10 @@ impl Router {
         F: Future<Output = Result<Response<T>, Status>>,
     {
         use ErrorKind::{Exhausted, NotLeader, Unavailable, UnknownGroup};
-        self.node.require_cluster()?;
+        self.view.require_cluster()?;
         let deadline = Instant::now() + RETRY_FOR;
         let mut hint = self.leaders.lock().get(&group).cloned();
-        let mut replicas = self.node.addresses_of_group(group).into_iter().cycle();
+        let mut replicas = self.view.addresses_of_group(group).into_iter().cycle();
         loop {
             let address =
                 hint.or_else(|| replicas.next()).ok_or_else(|| RequestError::not_leader(group, None))?;
@@ -74,11 +76,11 @@ impl Router {
                 .find(|table| table.definition.as_ref().is_some_and(|definition| definition.name == name));
             TableSchema::from_description(table?).ok()
         };
-        let mut routing = routing_table(&self.node.meta_state(), &HashMap::new(), |_| true);
+        let mut routing = routing_table(&self.view.meta_state(), &HashMap::new(), |_| true);
         if find(&routing).is_none() {
             // This node may not have heard of it yet.
             let ask = |address: String| async move {
-                self.node.peers.admin(&address)?.get_routing(GetRoutingRequest { confirmed: true }).await
+                self.peers.admin(&address)?.get_routing(GetRoutingRequest { confirmed: true }).await
             };
             routing = self.call(META_GROUP, ask).await?;
         }

@@ -21,16 +21,17 @@ use tonic_types::{ErrorDetails, StatusExt};
 
 use super::request::{Rows, push_bodies};
 use super::router::Router;
-use crate::cluster::node::Node;
+use crate::error::RequestError;
 use crate::meta::state::META_GROUP;
-use crate::service::RequestError;
+use crate::peer::PeerClients;
+use crate::replica::MetaView;
 
 /// Calls in progress on one node. More are refused.
 const CALLS_MAX: usize = 128;
 
 /// The plain table service.
 pub struct Gateway {
-    node: Arc<Node>,
+    peers: Arc<PeerClients>,
     router: Router,
     calls: Semaphore,
     /// For pushes without a session: idle sessions and their next sequence numbers, at most one per concurrent call.
@@ -50,10 +51,10 @@ fn standard_status(error: RequestError) -> Status {
 impl Gateway {
     /// A gateway that routes by this node's view of the cluster.
     #[must_use]
-    pub fn new(node: Arc<Node>) -> Self {
+    pub fn new(view: Arc<MetaView>, peers: Arc<PeerClients>) -> Self {
         Gateway {
-            router: Router::new(node.clone()),
-            node,
+            router: Router::new(view, peers.clone()),
+            peers,
             calls: Semaphore::new(CALLS_MAX),
             idle_sessions: Mutex::default(),
         }
@@ -78,17 +79,14 @@ impl Gateway {
         }
         let request = &request;
         self.router
-            .call(
-                META_GROUP,
-                |to| async move { self.node.peers.admin(&to)?.open_session(request.clone()).await },
-            )
+            .call(META_GROUP, |to| async move { self.peers.admin(&to)?.open_session(request.clone()).await })
             .await
     }
 
     async fn renew(&self, session: u64) -> Result<RenewSessionReply, RequestError> {
         let request = RenewSessionRequest { session };
         self.router
-            .call(META_GROUP, |to| async move { self.node.peers.admin(&to)?.renew_session(request).await })
+            .call(META_GROUP, |to| async move { self.peers.admin(&to)?.renew_session(request).await })
             .await
     }
 
@@ -122,7 +120,7 @@ impl Gateway {
         let pushes = groups.into_iter().zip(bodies).map(|(group, body)| async move {
             let request = &PushRequest { group, body: under_session(&body, session, sequence) };
             self.router
-                .call(group, |to| async move { self.node.peers.parameters(&to)?.push(request.clone()).await })
+                .call(group, |to| async move { self.peers.parameters(&to)?.push(request.clone()).await })
                 .await
         });
         join_all(pushes).await.into_iter().try_for_each(|pushed| pushed.map(drop))?;
@@ -148,9 +146,8 @@ impl Gateway {
                 };
                 pulls.push(async move {
                     let request = &request;
-                    let pull = |to: String| async move {
-                        self.node.peers.parameters(&to)?.pull(request.clone()).await
-                    };
+                    let pull =
+                        |to: String| async move { self.peers.parameters(&to)?.pull(request.clone()).await };
                     self.router.call(request.group, pull).await.map(|reply| (positions, reply))
                 });
             }
@@ -181,9 +178,11 @@ impl TableService for Gateway {
         request: Request<CreateTableRequest>,
     ) -> Result<Response<TableDescription>, Status> {
         let request = request.get_ref();
-        self.serve(self.router.call(META_GROUP, |to| async move {
-            self.node.peers.admin(&to)?.create_table(request.clone()).await
-        }))
+        self.serve(
+            self.router.call(META_GROUP, |to| async move {
+                self.peers.admin(&to)?.create_table(request.clone()).await
+            }),
+        )
         .await
     }
 

@@ -71,7 +71,7 @@ impl MemoryBudget {
     }
 
     /// Near the limit: rows that nobody uses should go before others need their place.
-    pub(super) fn is_crowded(&self) -> bool {
+    pub(crate) fn is_crowded(&self) -> bool {
         self.limit != u64::MAX && self.used() > self.limit - self.limit / 32
     }
 }

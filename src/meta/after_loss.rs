@@ -9,8 +9,8 @@
 //! - what the shards were told of a table by lost entries is told anew, as this state has it;
 //! - groups that lost entries made are not taken for groups that are gone: they may be all that is left of a restore.
 //!
-//! Not here: whether every build knows the command (`cluster/cluster_version.rs`), and putting it into the log before anything else
-//! (`cluster/unsafe_recovery.rs`).
+//! Not here: whether every build knows the command (`group/cluster_version.rs`), and putting it into the log before anything else
+//! (`membership/unsafe_recovery.rs`).
 
 use evershard_proto::v1::{MetaOutcome, MetaState, RaiseClusterVersion};
 

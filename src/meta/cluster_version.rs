@@ -6,7 +6,7 @@
 //! - what needs a version is refused while the cluster is of a lower one;
 //! - a build that does not know a version halts where it is raised.
 //!
-//! Not here: finding out what the nodes' builds know (`cluster/cluster_version.rs`).
+//! Not here: finding out what the nodes' builds know (`group/cluster_version.rs`).
 
 use evershard_proto::shard_command::{CLUSTER_VERSION_ELASTIC_JOBS, ShardCommand};
 use evershard_proto::v1::meta_command::Command;

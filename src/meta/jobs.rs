@@ -11,7 +11,7 @@
 //!
 //! Pure, as all of the meta state: when a lease is over is its leader's decision, and comes as a command.
 //!
-//! Not here: leases, waiting, telling the shards of ended sessions (`cluster::jobs`).
+//! Not here: leases, waiting, telling the shards of ended sessions (`job::coordinator`).
 
 use evershard_proto::limits::{
     CURSOR_BYTES_MAX, JOBS_MAX, TABLE_NAME_BYTES_MAX, WORKER_NAME_BYTES_MAX, WORKERS_MAX,

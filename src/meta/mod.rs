@@ -3,7 +3,7 @@
 //! `state.rs`, `set_optimizer.rs`, `cluster_version.rs`, `after_loss.rs`, `jobs.rs`, `steps.rs`, `restore.rs`, `table_restore.rs` and `placement.rs` are the pure core, `machine.rs` drives it
 //! from the log and keeps it on disk; `replay.rs` does so from an archive.
 //!
-//! Not here: acting on the state (`cluster/`), and telling clients about it (`routing/`).
+//! Not here: acting on the state (`placement/`, `catalog/`, `job/`), and telling clients about it (`routing/`).
 
 mod after_loss;
 pub mod cluster_version;
@@ -23,5 +23,5 @@ pub mod steps;
 pub(crate) mod table_restore;
 
 pub use machine::MetaMachine;
-pub use record::MetaRecordError;
+pub use record::{MetaRecord, MetaRecordError};
 pub use replay::MetaReplay;

@@ -9,6 +9,7 @@ use bytes::Bytes;
 use evershard_proto::shard_command::CLUSTER_VERSION_RESTORES;
 use evershard_proto::v1::MetaState;
 use evershard_raft::state_machine::{LogPosition, SnapshotMark};
+use evershard_storage::disk::{Disk, RealDisk};
 use evershard_storage::durable_file::{self, DurableFileError};
 use prost::Message;
 
@@ -52,9 +53,11 @@ impl MetaRecordError {
 
 /// A state and where in the log it stands.
 #[derive(Debug, Clone, Default)]
-pub(super) struct MetaRecord {
-    pub(super) mark: SnapshotMark,
-    pub(super) state: MetaState,
+pub struct MetaRecord {
+    /// Its place in the log.
+    pub mark: SnapshotMark,
+    /// The state as of there.
+    pub state: MetaState,
 }
 
 impl MetaRecord {
@@ -86,9 +89,17 @@ impl MetaRecord {
 
     /// `None` when there is no file.
     pub(super) fn read(directory: &Path) -> Result<Option<Self>, MetaRecordError> {
+        Self::read_on(&RealDisk, directory)
+    }
+
+    /// Reads the record in a replica's directory.
+    ///
+    /// # Errors
+    /// It is unreadable, damaged or of an unknown version.
+    pub fn read_on(disk: &dyn Disk, directory: &Path) -> Result<Option<Self>, MetaRecordError> {
         let path = directory.join(FILE_NAME);
-        let body = match durable_file::read_from(&path, MAGIC, VERSION_PLAIN..=VERSION) {
-            Err(DurableFileError::OtherVersion { found, .. }) if !is_of_version(&path, found)? => {
+        let body = match durable_file::read_on(disk, &path, MAGIC, VERSION_PLAIN..=VERSION) {
+            Err(DurableFileError::OtherVersion { found, .. }) if !is_of_version(disk, &path, found)? => {
                 let what = format!("its header says version {found}, and its body does not");
                 return Err(DurableFileError::Corrupt { path, what }.into());
             }
@@ -117,8 +128,8 @@ impl MetaRecord {
 }
 
 /// Whether the body says too that the file is of a version that this build does not know: see [`VERSION`].
-fn is_of_version(path: &Path, version: u32) -> Result<bool, DurableFileError> {
-    let body = durable_file::read_from(path, MAGIC, 0..=u32::MAX)?;
+fn is_of_version(disk: &dyn Disk, path: &Path, version: u32) -> Result<bool, DurableFileError> {
+    let body = durable_file::read_on(disk, path, MAGIC, 0..=u32::MAX)?;
     Ok(version > VERSION && body.is_some_and(|body| body.starts_with(&version.to_le_bytes())))
 }
 

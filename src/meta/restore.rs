@@ -11,7 +11,7 @@
 //! - no session lives through a flip, and every incarnation of every worker is fenced by it: it rejoins, and goes on from its cursor;
 //! - numbers of groups, replicas, sessions and epochs go on: none comes back.
 //!
-//! Pure, as all of the meta state. Not here: filling, counting, sealing (`cluster::restores`).
+//! Pure, as all of the meta state. Not here: filling, counting, sealing (`backup::restore`).
 
 use std::collections::BTreeSet;
 

@@ -5,7 +5,7 @@
 //!   the higher version, and that is the one which every shard ends with;
 //! - the shape and the meaning of the rows' state stay: another kind of optimizer is a conflict.
 //!
-//! Not here: telling the shards (`cluster/tables.rs`), what a shard does with it (`apply/schema.rs`).
+//! Not here: telling the shards (`catalog/tables.rs`), what a shard does with it (`apply/schema.rs`).
 
 use evershard_proto::v1::{ErrorKind, MetaOutcome, MetaState, MetaTable, SetTableOptimizer, TableDefinition};
 

@@ -10,10 +10,10 @@
 //! - a publication stays until its step is over, although a contributor dies: shards may have all of it. Only when a shard turns
 //!   out to lack parts, or none of the contributors is left, does another one take its place, of the same ranks or fewer: who
 //!   came later is not in shards that have applied the first one. (That none is left is no reason by itself: leaders record no arrival
-//!   beside a publication before a shard was seen to lack parts, see `cluster::steps`. Older logs have such arrivals);
+//!   beside a publication before a shard was seen to lack parts, see `job::steps`. Older logs have such arrivals);
 //! - steps are over one after the other.
 //!
-//! Not here: leases and ranks (`jobs`), waiting (`cluster::steps`).
+//! Not here: leases and ranks (`jobs`), waiting (`job::steps`).
 
 use evershard_proto::limits::CURSOR_BYTES_MAX;
 use evershard_proto::v1::{

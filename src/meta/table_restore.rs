@@ -10,7 +10,7 @@
 //! - a name means one table at every moment: the one before, or the restored one, with all of its rows;
 //! - what finishes twice, or too late, changes nothing: whoever asked looks which tables there are then.
 //!
-//! Pure, as all of the meta state. Not here: filling and counting (`cluster::restores`), restores of everything (`restore`).
+//! Pure, as all of the meta state. Not here: filling and counting (`backup::restore`), restores of everything (`restore`).
 
 use std::collections::BTreeSet;
 

@@ -1,7 +1,7 @@
 //! The words of the trade: tables, key ranges, sessions and what became of a push. No I/O, no clocks, no threads.
 //!
 //! Everything here that is part of a replica's state is changed by `apply` only, in log order, and is encoded by
-//! `shard::small_state`.
+//! `state::small_state`.
 //!
 //! Not here: rows (`evershard_storage::table`), arithmetic (`optimizer`), the push body's layout (`evershard_proto`).
 

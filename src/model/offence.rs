@@ -1,6 +1,6 @@
 //! Values that are not finite, as they are counted and shown: who sent them, and what was done about them.
 //!
-//! Not here: the policy (`schema`), finding them (`apply`), how many are remembered (`shard::offence_journal`).
+//! Not here: the policy (`schema`), finding them (`apply`), how many are remembered (`state::offence_journal`).
 
 /// Who sent values that are not finite.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -7,14 +7,12 @@
 //!
 //! Not here: who may read when (leases, read indexes: the service), rows (`evershard_storage::table`).
 
-mod digest;
 mod error;
 mod marks;
 mod reader;
 mod table_scan;
 
-pub(crate) use digest::AddRow;
-pub use digest::Digest;
+pub use crate::state::Digest;
 pub use error::ReadError;
 pub use marks::Marks;
 pub use reader::{ColdPull, PullInfo, Reader};

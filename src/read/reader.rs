@@ -9,7 +9,7 @@ use evershard_storage::table::{RowHeader, Table};
 
 use super::{Marks, ReadError};
 use crate::model::{KeyRange, TableSchema};
-use crate::shard::{Absent, Fetched, Rows};
+use crate::state::{Absent, Fetched, Rows};
 
 /// Keys read under one taking of the lock: long pulls let apply in between.
 const KEYS_PER_LOCK: usize = 8 * Table::BATCH;

@@ -4,6 +4,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use derive_new::new;
 use evershard_proto::v1::admin_service_server::AdminService;
 use evershard_proto::v1::{
     CreateTableRequest, DropTableReply, DropTableRequest, ErrorKind, GetNodeStatusRequest, GetNonFiniteReply,
@@ -16,9 +17,17 @@ use tonic::{Request, Response, Status};
 
 use super::RequestError;
 use super::non_finite::of_replica;
-use crate::cluster::node::Node;
+use crate::backup::Archive;
+use crate::catalog::Catalog;
+use crate::config::ServerConfig;
+use crate::group::VersionGate;
+use crate::job::Sessions;
+use crate::membership::{Bootstrap, UnsafeRecovery};
 use crate::meta::state::serving;
+use crate::peer::{Liveness, PeerClients, RecoveryEpoch};
+use crate::replica::{MetaView, Replicas, StatusReporter};
 use crate::routing::routing_table;
+use crate::scrub::ScrubCoordinator;
 
 const TRANSFER_WITHIN: Duration = Duration::from_secs(5);
 /// Unless whoever asks for it says otherwise.
@@ -26,28 +35,36 @@ const SCRUB_WITHIN: Duration = Duration::from_secs(120);
 const SCRUB_WITHIN_MAX: Duration = Duration::from_secs(86_400);
 
 /// The admin service.
-#[derive(Clone)]
+#[derive(Clone, new)]
+#[allow(clippy::too_many_arguments)] // One per handle.
 pub struct AdminDoor {
-    node: Arc<Node>,
+    config: Arc<ServerConfig>,
+    replicas: Arc<Replicas>,
+    peers: Arc<PeerClients>,
+    recovery: RecoveryEpoch,
+    archive: Arc<Archive>,
+    liveness: Arc<Liveness>,
+    view: Arc<MetaView>,
+    reporter: Arc<StatusReporter>,
+    versions: Arc<VersionGate>,
+    bootstrap: Arc<Bootstrap>,
+    unsafe_recovery: Arc<UnsafeRecovery>,
+    catalog: Arc<Catalog>,
+    sessions: Arc<Sessions>,
+    scrubs: Arc<ScrubCoordinator>,
 }
 
 impl AdminDoor {
-    /// A door to `node`.
-    #[must_use]
-    pub fn new(node: Arc<Node>) -> Self {
-        AdminDoor { node }
-    }
-
     async fn renew(&self, session: u64) -> Result<(), RequestError> {
-        let error = match self.node.renew_session_here(session) {
+        let error = match self.sessions.renew_session_here(session) {
             Ok(()) => return Ok(()),
             Err(error) => error,
         };
         let leader = error.0.leader_address.clone();
-        if error.kind() != ErrorKind::NotLeader || leader.is_empty() || leader == self.node.config.advertise {
+        if error.kind() != ErrorKind::NotLeader || leader.is_empty() || leader == self.config.advertise {
             return Err(error);
         }
-        let mut client = self.node.peers.admin(&leader)?;
+        let mut client = self.peers.admin(&leader)?;
         match client.renew_session(RenewSessionRequest { session }).await {
             Ok(_) => Ok(()),
             Err(status) => Err(RequestError::from_status(&status)),
@@ -55,8 +72,8 @@ impl AdminDoor {
     }
 
     async fn transfer(&self, request: TransferLeaderRequest) -> Result<(), RequestError> {
-        self.node.require_cluster()?;
-        let state = self.node.meta_state();
+        self.view.require_cluster()?;
+        let state = self.view.meta_state();
         let shard = request.shard;
         let group = serving(&state)
             .find(|g| g.shard == shard)
@@ -65,7 +82,7 @@ impl AdminDoor {
             let what = format!("shard {shard} has no replica on node {}", request.to_node);
             RequestError::new(ErrorKind::Invalid, what)
         })?;
-        let local = self.node.replicas.raft(group.group);
+        let local = self.replicas.raft(group.group);
         let leadership = local.as_ref().map(evershard_raft::Group::leadership).unwrap_or_default();
         match (local, leadership.leader) {
             (_, Some((replica, _))) if replica == to.replica => Ok(()),
@@ -73,19 +90,19 @@ impl AdminDoor {
                 let moved = raft.transfer_leader(to.replica, TRANSFER_WITHIN).await;
                 moved.map_err(|e| RequestError::from_group(group.group, &e))
             }
-            (_, Some((_, peer))) if peer.node != self.node.config.node_id => {
-                let mut client = self.node.peers.admin(&peer.address)?;
+            (_, Some((_, peer))) if peer.node != self.config.node_id => {
+                let mut client = self.peers.admin(&peer.address)?;
                 match client.transfer_leader(request).await {
                     Ok(_) => Ok(()),
                     Err(status) => Err(RequestError::from_status(&status)),
                 }
             }
             (None, _) => {
-                let on = group.replicas.iter().filter(|r| r.node != self.node.config.node_id).map(|r| r.node);
+                let on = group.replicas.iter().filter(|r| r.node != self.config.node_id).map(|r| r.node);
                 let address =
                     on.filter_map(|n| state.nodes.iter().find(|d| d.id == n)).map(|n| &n.address).next();
                 let address = address.ok_or_else(|| RequestError::not_leader(group.group, None))?;
-                let mut client = self.node.peers.admin(address)?;
+                let mut client = self.peers.admin(address)?;
                 match client.transfer_leader(request).await {
                     Ok(_) => Ok(()),
                     Err(status) => Err(RequestError::from_status(&status)),
@@ -102,19 +119,19 @@ impl AdminService for AdminDoor {
         &self,
         request: Request<InitClusterRequest>,
     ) -> Result<Response<InitClusterReply>, Status> {
-        let cluster_id = self.node.init_cluster(request.into_inner()).await?;
+        let cluster_id = self.bootstrap.init_cluster(request.into_inner()).await?;
         Ok(Response::new(InitClusterReply { cluster_id }))
     }
 
     async fn get_routing(&self, request: Request<GetRoutingRequest>) -> Result<Response<Routing>, Status> {
-        self.node.require_cluster()?;
+        self.view.require_cluster()?;
         if request.get_ref().confirmed {
-            self.node.confirm_meta_state().await?;
+            self.view.confirm_meta_state().await?;
         }
-        let leaders = self.node.leaders();
+        let leaders = self.view.leaders();
         // The epoch first: a table is never said to be newer than it is.
-        let recovery_epoch = self.node.recovery.get();
-        let table = routing_table(&self.node.meta_state(), &leaders, |node| self.node.hears_of(node));
+        let recovery_epoch = self.recovery.get();
+        let table = routing_table(&self.view.meta_state(), &leaders, |node| self.liveness.hears_of(node));
         Ok(Response::new(Routing { recovery_epoch, ..table }))
     }
 
@@ -123,11 +140,11 @@ impl AdminService for AdminDoor {
         request: Request<GetNonFiniteRequest>,
     ) -> Result<Response<GetNonFiniteReply>, Status> {
         let table = request.into_inner().table;
-        let state = self.node.meta_state();
+        let state = self.view.meta_state();
         let workers = state.sessions.iter().filter_map(|known| Some((known.session, known.worker?)));
         let workers: HashMap<u64, WorkerIdentity> = workers.collect();
         let worker_of = |session| workers.get(&session).copied();
-        let replicas = self.node.replicas.shards();
+        let replicas = self.replicas.shards();
         let replicas = replicas.iter().map(|replica| of_replica(replica, table, worker_of)).collect();
         Ok(Response::new(GetNonFiniteReply { replicas }))
     }
@@ -140,14 +157,14 @@ impl AdminService for AdminDoor {
             .into_inner()
             .definition
             .ok_or_else(|| RequestError::new(ErrorKind::Invalid, "create_table needs a definition"))?;
-        Ok(Response::new(self.node.create_table(definition).await?))
+        Ok(Response::new(self.catalog.create_table(definition).await?))
     }
 
     async fn set_optimizer(
         &self,
         request: Request<SetOptimizerRequest>,
     ) -> Result<Response<TableDescription>, Status> {
-        Ok(Response::new(self.node.set_optimizer(request.into_inner()).await?))
+        Ok(Response::new(self.catalog.set_optimizer(request.into_inner()).await?))
     }
 
     async fn drop_table(
@@ -156,9 +173,9 @@ impl AdminService for AdminDoor {
     ) -> Result<Response<DropTableReply>, Status> {
         let DropTableRequest { name, number } = request.into_inner();
         let number = match number {
-            0 => self.node.find_table_to_drop(&name).await?,
+            0 => self.catalog.find_table_to_drop(&name).await?,
             _ => {
-                self.node.drop_table(&name, number).await?;
+                self.catalog.drop_table(&name, number).await?;
                 number
             }
         };
@@ -170,8 +187,8 @@ impl AdminService for AdminDoor {
         request: Request<OpenSessionRequest>,
     ) -> Result<Response<OpenSessionReply>, Status> {
         let OpenSessionRequest { nonce, worker } = request.into_inner();
-        let session = self.node.open_session(nonce, worker).await?;
-        Ok(Response::new(OpenSessionReply { session, lease_seconds: self.node.config.session_lease_seconds }))
+        let session = self.sessions.open_session(nonce, worker).await?;
+        Ok(Response::new(OpenSessionReply { session, lease_seconds: self.config.session_lease_seconds }))
     }
 
     async fn renew_session(
@@ -179,7 +196,7 @@ impl AdminService for AdminDoor {
         request: Request<RenewSessionRequest>,
     ) -> Result<Response<RenewSessionReply>, Status> {
         self.renew(request.get_ref().session).await?;
-        Ok(Response::new(RenewSessionReply { lease_seconds: self.node.config.session_lease_seconds }))
+        Ok(Response::new(RenewSessionReply { lease_seconds: self.config.session_lease_seconds }))
     }
 
     async fn get_node_status(
@@ -187,18 +204,19 @@ impl AdminService for AdminDoor {
         request: Request<GetNodeStatusRequest>,
     ) -> Result<Response<NodeStatus>, Status> {
         let request = request.into_inner();
-        let node = self.node.clone();
-        let status = tokio::task::spawn_blocking(move || node.status(&request));
-        Ok(Response::new(status.await.map_err(|_| Status::internal("the status could not be read"))?))
+        let reporter = self.reporter.clone();
+        let status = tokio::task::spawn_blocking(move || reporter.status(&request));
+        let status = status.await.map_err(|_| Status::internal("the status could not be read"))?;
+        Ok(Response::new(NodeStatus { archived: self.archive.marks(), ..status }))
     }
 
     async fn scrub(&self, request: Request<ScrubRequest>) -> Result<Response<ScrubReply>, Status> {
-        self.node.require_cluster()?;
+        self.view.require_cluster()?;
         let ScrubRequest { shards, repair, within_ms } = request.into_inner();
         // A digest reads every row: how long that may take, whoever asks knows best.
         let within = if within_ms == 0 { SCRUB_WITHIN } else { Duration::from_millis(u64::from(within_ms)) };
         let within = within.min(SCRUB_WITHIN_MAX);
-        Ok(Response::new(self.node.scrub(&shards, repair, Instant::now() + within).await?))
+        Ok(Response::new(self.scrubs.scrub(&shards, repair, Instant::now() + within).await?))
     }
 
     async fn transfer_leader(
@@ -213,7 +231,7 @@ impl AdminService for AdminDoor {
         &self,
         request: Request<RaiseVersionRequest>,
     ) -> Result<Response<RaiseVersionReply>, Status> {
-        let version = self.node.raise_cluster_version(request.into_inner().version).await?;
+        let version = self.versions.raise_cluster_version(request.into_inner().version).await?;
         Ok(Response::new(RaiseVersionReply { version }))
     }
 
@@ -221,6 +239,6 @@ impl AdminService for AdminDoor {
         &self,
         request: Request<UnsafeRecoverRequest>,
     ) -> Result<Response<UnsafeRecoverReply>, Status> {
-        Ok(Response::new(self.node.unsafe_recover(request.into_inner()).await?))
+        Ok(Response::new(self.unsafe_recovery.unsafe_recover(request.into_inner()).await?))
     }
 }

@@ -3,6 +3,7 @@
 use std::pin::Pin;
 use std::sync::Arc;
 
+use derive_new::new;
 use evershard_proto::v1::checkpoint_service_server::CheckpointService;
 use evershard_proto::v1::{
     CreateCheckpointEvent, CreateCheckpointRequest, ReplayCheckpointEvent, ReplayCheckpointRequest,
@@ -14,7 +15,9 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
 use super::RequestError;
-use crate::cluster::node::Node;
+use crate::backup::{Checkpointer, Replayer, Restorer};
+use crate::peer::PeerClients;
+use crate::replica::MetaView;
 
 /// Events that wait for the caller.
 const EVENTS_WAITING: usize = 16;
@@ -43,17 +46,13 @@ where
 }
 
 /// The checkpoint service.
-#[derive(Clone)]
+#[derive(Clone, new)]
 pub struct CheckpointDoor {
-    node: Arc<Node>,
-}
-
-impl CheckpointDoor {
-    /// A door to `node`.
-    #[must_use]
-    pub fn new(node: Arc<Node>) -> Self {
-        CheckpointDoor { node }
-    }
+    peers: Arc<PeerClients>,
+    view: Arc<MetaView>,
+    checkpointer: Arc<Checkpointer>,
+    restorer: Arc<Restorer>,
+    replayer: Arc<Replayer>,
 }
 
 #[tonic::async_trait]
@@ -64,15 +63,16 @@ impl CheckpointService for CheckpointDoor {
         &self,
         request: Request<CreateCheckpointRequest>,
     ) -> Result<Response<Self::CreateCheckpointStream>, Status> {
-        self.node.require_cluster()?;
+        self.view.require_cluster()?;
         let mut request = request.into_inner();
-        if let Some(leader) = self.node.meta_leader_elsewhere().filter(|_| !request.forwarded) {
+        if let Some(leader) = self.view.meta_leader_elsewhere().filter(|_| !request.forwarded) {
             request.forwarded = true;
-            let asked = self.node.peers.checkpoints(&leader)?.create_checkpoint(request).await?;
+            let asked = self.peers.checkpoints(&leader)?.create_checkpoint(request).await?;
             return Ok(Response::new(Box::pin(asked.into_inner())));
         }
-        let node = self.node.clone();
-        let events = events_of(|events| async move { node.create_checkpoint_here(request, &events).await });
+        let checkpointer = self.checkpointer.clone();
+        let events =
+            events_of(|events| async move { checkpointer.create_checkpoint_here(request, &events).await });
         Ok(Response::new(events))
     }
 
@@ -82,15 +82,16 @@ impl CheckpointService for CheckpointDoor {
         &self,
         request: Request<RestoreCheckpointRequest>,
     ) -> Result<Response<Self::RestoreCheckpointStream>, Status> {
-        self.node.require_cluster()?;
+        self.view.require_cluster()?;
         let mut request = request.into_inner();
-        if let Some(leader) = self.node.meta_leader_elsewhere().filter(|_| !request.forwarded) {
+        if let Some(leader) = self.view.meta_leader_elsewhere().filter(|_| !request.forwarded) {
             request.forwarded = true;
-            let asked = self.node.peers.checkpoints(&leader)?.restore_checkpoint(request).await?;
+            let asked = self.peers.checkpoints(&leader)?.restore_checkpoint(request).await?;
             return Ok(Response::new(Box::pin(asked.into_inner())));
         }
-        let node = self.node.clone();
-        let events = events_of(|events| async move { node.restore_checkpoint_here(request, &events).await });
+        let restorer = self.restorer.clone();
+        let events =
+            events_of(|events| async move { restorer.restore_checkpoint_here(request, &events).await });
         Ok(Response::new(events))
     }
 
@@ -101,9 +102,10 @@ impl CheckpointService for CheckpointDoor {
         request: Request<ReplayCheckpointRequest>,
     ) -> Result<Response<Self::ReplayCheckpointStream>, Status> {
         // Whoever is asked does it: the cluster stays as it is.
-        self.node.require_cluster()?;
-        let (node, request) = (self.node.clone(), request.into_inner());
-        let events = events_of(|events| async move { node.replay_checkpoint_here(request, &events).await });
+        self.view.require_cluster()?;
+        let (replayer, request) = (self.replayer.clone(), request.into_inner());
+        let events =
+            events_of(|events| async move { replayer.replay_checkpoint_here(request, &events).await });
         Ok(Response::new(events))
     }
 }

@@ -12,7 +12,7 @@
 //! A pause of the process anywhere in between, however long, is found by the check that comes after. One behind that cannot
 //! hurt: what was acknowledged `max_staleness_ms` before the *call* is in the rows, whenever they arrive.
 //!
-//! Not here: how freshness is known (`crate::cluster::freshness`).
+//! Not here: how freshness is known (`crate::group::read_index`).
 
 use std::time::{Duration, Instant};
 
@@ -20,7 +20,7 @@ use evershard_proto::v1::{Consistency, ErrorKind, PullRequest};
 
 use super::RequestError;
 use super::parameter::ParameterDoor;
-use crate::cluster::replicas::ShardReplica;
+use crate::replica::ShardReplica;
 
 /// A replica that is not fresh enough has this long to become it; then the client asks another one.
 const FRESH_WITHIN: Duration = Duration::from_millis(200);

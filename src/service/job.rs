@@ -3,10 +3,11 @@
 //! What needs the meta group's leader is answered NOT_LEADER by the other nodes, with its address: a call that waits for other
 //! workers is not forwarded.
 //!
-//! Not here: what a call means (`cluster::jobs`).
+//! Not here: what a call means (`job::coordinator`).
 
 use std::sync::Arc;
 
+use derive_new::new;
 use evershard_proto::v1::job_service_server::JobService;
 use evershard_proto::v1::{
     ArriveAtStepReply, ArriveAtStepRequest, CompleteStepReply, CompleteStepRequest, CreateJobRequest,
@@ -17,20 +18,15 @@ use evershard_proto::v1::{
 use tonic::{Request, Response, Status};
 
 use super::RequestError;
-use crate::cluster::node::Node;
+use crate::backup::CheckpointScheduler;
+use crate::job::{JobCoordinator, StepCoordinator};
 
 /// The job service.
-#[derive(Clone)]
+#[derive(Clone, new)]
 pub struct JobDoor {
-    node: Arc<Node>,
-}
-
-impl JobDoor {
-    /// A door to `node`.
-    #[must_use]
-    pub fn new(node: Arc<Node>) -> Self {
-        JobDoor { node }
-    }
+    jobs: Arc<JobCoordinator>,
+    steps: Arc<StepCoordinator>,
+    scheduler: Arc<CheckpointScheduler>,
 }
 
 #[tonic::async_trait]
@@ -42,30 +38,32 @@ impl JobService for JobDoor {
         let CreateJobRequest { definition, resize } = request.into_inner();
         let definition = definition
             .ok_or_else(|| RequestError::new(ErrorKind::Invalid, "create_job needs a definition"))?;
-        self.node.create_job(definition.clone(), resize).await?;
+        self.jobs
+            .create_job(definition.clone(), resize, self.scheduler.check_new_schedule(&definition))
+            .await?;
         Ok(Response::new(JobDescription { definition: Some(definition), ..Default::default() }))
     }
 
     async fn join_job(&self, request: Request<JoinJobRequest>) -> Result<Response<JoinJobReply>, Status> {
-        Ok(Response::new(self.node.join_job_here(request.into_inner()).await?))
+        Ok(Response::new(self.jobs.join_job_here(request.into_inner()).await?))
     }
 
     async fn tick(&self, request: Request<TickRequest>) -> Result<Response<TickReply>, Status> {
-        Ok(Response::new(self.node.tick_here(request.into_inner()).await?))
+        Ok(Response::new(self.jobs.tick_here(request.into_inner()).await?))
     }
 
     async fn arrive_at_step(
         &self,
         request: Request<ArriveAtStepRequest>,
     ) -> Result<Response<ArriveAtStepReply>, Status> {
-        Ok(Response::new(self.node.arrive_here(request.into_inner()).await?))
+        Ok(Response::new(self.steps.arrive_here(request.into_inner()).await?))
     }
 
     async fn complete_step(
         &self,
         request: Request<CompleteStepRequest>,
     ) -> Result<Response<CompleteStepReply>, Status> {
-        self.node.complete_step_here(request.into_inner()).await?;
+        self.steps.complete_step_here(request.into_inner()).await?;
         Ok(Response::new(CompleteStepReply {}))
     }
 
@@ -73,25 +71,26 @@ impl JobService for JobDoor {
         &self,
         request: Request<LeasePartitionRequest>,
     ) -> Result<Response<LeasePartitionReply>, Status> {
-        Ok(Response::new(self.node.lease_partition(request.into_inner()).await?))
+        Ok(Response::new(self.jobs.lease_partition(request.into_inner()).await?))
     }
 
     async fn renew_worker(
         &self,
         request: Request<RenewWorkerRequest>,
     ) -> Result<Response<RenewWorkerReply>, Status> {
-        self.node.renew_worker_here(&RequestError::need_worker(request.into_inner().worker)?)?;
+        self.jobs.renew_worker_here(&RequestError::need_worker(request.into_inner().worker)?)?;
         Ok(Response::new(RenewWorkerReply {}))
     }
 
     async fn leave_job(&self, request: Request<LeaveJobRequest>) -> Result<Response<LeaveJobReply>, Status> {
-        self.node.leave_job_here(RequestError::need_worker(request.into_inner().worker)?).await?;
+        self.jobs.leave_job_here(RequestError::need_worker(request.into_inner().worker)?).await?;
         Ok(Response::new(LeaveJobReply {}))
     }
 
     async fn list_jobs(&self, request: Request<ListJobsRequest>) -> Result<Response<ListJobsReply>, Status> {
         let ListJobsRequest { name, with_cursors } = request.into_inner();
-        let jobs = self.node.jobs_here(&name, with_cursors)?;
+        let mut jobs = self.jobs.jobs_here(&name, with_cursors)?;
+        jobs.iter_mut().for_each(|job| self.scheduler.annotate(job));
         Ok(Response::new(ListJobsReply { jobs }))
     }
 
@@ -99,7 +98,7 @@ impl JobService for JobDoor {
         &self,
         request: Request<RemoveJobRequest>,
     ) -> Result<Response<RemoveJobReply>, Status> {
-        self.node.remove_job(request.into_inner().name).await?;
+        self.jobs.remove_job(request.into_inner().name).await?;
         Ok(Response::new(RemoveJobReply {}))
     }
 }

@@ -5,12 +5,12 @@
 mod admin;
 mod checkpoint;
 mod consistency;
-mod error;
+
 mod exchange;
 #[cfg(test)]
 mod fuzz;
 mod job;
-mod late_raft;
+
 mod node;
 mod non_finite;
 mod parameter;
@@ -20,11 +20,11 @@ mod replies;
 mod scan;
 mod step;
 
+pub use crate::error::RequestError;
+pub use crate::peer::LateRaftService;
 pub use admin::AdminDoor;
 pub use checkpoint::CheckpointDoor;
-pub use error::RequestError;
 pub use job::JobDoor;
-pub use late_raft::LateRaftService;
 pub use node::NodeDoor;
 pub use parameter::{ClientBounds, ParameterDoor};
 pub(crate) use parameter_routes::ParameterRoutes;

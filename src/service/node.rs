@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use derive_new::new;
 use evershard_proto::limits::SHARDS_MAX;
 use evershard_proto::push_body::KIND_PUSH;
 use evershard_proto::shard_command::ShardCommand;
@@ -18,28 +19,40 @@ use tonic::{Request, Response, Status};
 
 use super::RequestError;
 use super::checkpoint::{Events, events_of};
-use crate::cluster::node::Node;
+use crate::backup::{PartLoader, PartReplayer, PartWriter};
+use crate::config::ServerConfig;
+use crate::group::{Proposer, ReadIndex};
+use crate::membership::{Admission, Bootstrap};
 use crate::meta::state::META_GROUP;
+use crate::peer::RecoveryEpoch;
+use crate::replica::{IdentityStore, MetaView};
+use crate::scrub::Repairer;
 
 /// The node service.
-#[derive(Clone)]
+#[derive(Clone, new)]
+#[allow(clippy::too_many_arguments)] // One per handle.
 pub struct NodeDoor {
-    node: Arc<Node>,
+    config: Arc<ServerConfig>,
+    recovery: RecoveryEpoch,
+    identity: Arc<IdentityStore>,
+    view: Arc<MetaView>,
+    proposer: Arc<Proposer>,
+    read_index: Arc<ReadIndex>,
+    bootstrap: Arc<Bootstrap>,
+    admission: Arc<Admission>,
+    repairer: Arc<Repairer>,
+    part_writer: Arc<PartWriter>,
+    part_loader: Arc<PartLoader>,
+    part_replayer: Arc<PartReplayer>,
 }
 
 impl NodeDoor {
-    /// A door to `node`.
-    #[must_use]
-    pub fn new(node: Arc<Node>) -> Self {
-        NodeDoor { node }
-    }
-
     fn check_cluster(&self, asked: &str) -> Result<(), RequestError> {
-        let own = self.node.cluster_id();
+        let own = self.identity.cluster_id();
         if own == asked {
             return Ok(());
         }
-        let node = self.node.config.node_id;
+        let node = self.config.node_id;
         let what = format!("node {node} belongs to cluster {own:?}, the request is of cluster {asked:?}");
         Err(RequestError::new(ErrorKind::WrongCluster, what))
     }
@@ -51,18 +64,18 @@ impl NodeService for NodeDoor {
         &self,
         request: Request<CreateReplicaRequest>,
     ) -> Result<Response<CreateReplicaReply>, Status> {
-        self.node.hold_replica(request.into_inner()).await.map_err(RequestError::from)?;
+        self.bootstrap.hold_replica(request.into_inner()).await.map_err(RequestError::from)?;
         Ok(Response::new(CreateReplicaReply {}))
     }
 
     async fn join(&self, request: Request<JoinRequest>) -> Result<Response<JoinReply>, Status> {
         let request = request.into_inner();
-        self.node.require_cluster()?;
+        self.view.require_cluster()?;
         if !request.cluster_id.is_empty() {
             self.check_cluster(&request.cluster_id)?;
         }
-        self.node.admit_node(&request).await?;
-        let state = self.node.meta_state();
+        self.admission.admit_node(&request).await?;
+        let state = self.view.meta_state();
         Ok(Response::new(JoinReply {
             cluster_id: state.cluster_id.clone(),
             meta_state: state.encode_to_vec().into(),
@@ -73,7 +86,7 @@ impl NodeService for NodeDoor {
         let request = request.into_inner();
         self.check_cluster(&request.cluster_id)?;
         check_command(request.group, &request.command)?;
-        let answer = self.node.propose_here(request.group, request.command).await?;
+        let answer = self.proposer.propose_here(request.group, request.command).await?;
         Ok(Response::new(ProposeReply { answer }))
     }
 
@@ -83,7 +96,7 @@ impl NodeService for NodeDoor {
     ) -> Result<Response<QuarantineReplicaReply>, Status> {
         let request = request.into_inner();
         self.check_cluster(&request.cluster_id)?;
-        self.node.quarantine_replica(&request).await?;
+        self.repairer.quarantine_replica(&request).await?;
         Ok(Response::new(QuarantineReplicaReply {}))
     }
 
@@ -94,11 +107,11 @@ impl NodeService for NodeDoor {
         request: Request<WritePartRequest>,
     ) -> Result<Response<Self::WritePartStream>, Status> {
         // Of another history the same index is another state.
-        self.node.recovery.expect_same(request.metadata())?;
+        self.recovery.expect_same(request.metadata())?;
         let request = request.into_inner();
         self.check_cluster(&request.cluster_id)?;
-        let node = self.node.clone();
-        let events = events_of(|events| async move { node.write_part_here(request, &events).await });
+        let part_writer = self.part_writer.clone();
+        let events = events_of(|events| async move { part_writer.write_part_here(request, &events).await });
         Ok(Response::new(events))
     }
 
@@ -110,8 +123,8 @@ impl NodeService for NodeDoor {
     ) -> Result<Response<Self::LoadPartStream>, Status> {
         let request = request.into_inner();
         self.check_cluster(&request.cluster_id)?;
-        let node = self.node.clone();
-        let events = events_of(|events| async move { node.load_part_here(request, &events).await });
+        let part_loader = self.part_loader.clone();
+        let events = events_of(|events| async move { part_loader.load_part_here(request, &events).await });
         Ok(Response::new(events))
     }
 
@@ -123,8 +136,9 @@ impl NodeService for NodeDoor {
     ) -> Result<Response<Self::ReplayPartStream>, Status> {
         let request = request.into_inner();
         self.check_cluster(&request.cluster_id)?;
-        let node = self.node.clone();
-        let events = events_of(|events| async move { node.replay_part_here(request, &events).await });
+        let part_replayer = self.part_replayer.clone();
+        let events =
+            events_of(|events| async move { part_replayer.replay_part_here(request, &events).await });
         Ok(Response::new(events))
     }
 
@@ -133,14 +147,14 @@ impl NodeService for NodeDoor {
         request: Request<ReadPointsRequest>,
     ) -> Result<Response<ReadPointsReply>, Status> {
         // Of another history the same index is another state.
-        self.node.recovery.expect_same(request.metadata())?;
+        self.recovery.expect_same(request.metadata())?;
         let request = request.into_inner();
         self.check_cluster(&request.cluster_id)?;
         if request.groups.len() > SHARDS_MAX as usize {
             let what = format!("{} groups asked for, there are at most {SHARDS_MAX}", request.groups.len());
             return Err(RequestError::new(ErrorKind::TooLarge, what).into());
         }
-        Ok(Response::new(ReadPointsReply { points: self.node.read_points(&request.groups).await }))
+        Ok(Response::new(ReadPointsReply { points: self.read_index.read_points(&request.groups).await }))
     }
 }
 

@@ -4,7 +4,7 @@
 //! - what a client tells is checked whole before any of it is counted;
 //! - it is believed as its pushes are: a client that lies spoils counts, and nothing else depends on them.
 //!
-//! Not here: what is remembered of them (`shard::offence_journal`), what apply counts (`apply`).
+//! Not here: what is remembered of them (`state::offence_journal`), what apply counts (`apply`).
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -17,8 +17,8 @@ use evershard_proto::v1::{
 use super::RequestError;
 use super::parameter::ParameterDoor;
 use crate::apply::{PushRefusal, StepOffence};
-use crate::cluster::replicas::ShardReplica;
 use crate::model::{Action, BadRows, BadValue, Offence, OffenceCounts, Source};
+use crate::replica::ShardReplica;
 use crate::shard::{OffenceLedger, Side};
 
 fn now_ms() -> u64 {

@@ -34,18 +34,17 @@ use tokio_util::task::TaskTracker;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::consistency::ReadTerms;
-use super::exchange;
 use super::non_finite::{note_refusal, source_of};
 use super::replies::Replies;
-use super::{ReadPool, RequestError};
+use super::{ReadPool, ReadPoolError, RequestError, exchange};
 use crate::apply::PushRefusal;
-use crate::cluster::freshness::Freshness;
-use crate::cluster::push_gate::PushGate;
-use crate::cluster::recoveries::RecoveryEpoch;
-use crate::cluster::replicas::{Replicas, ShardReplica};
+use crate::disk::PushGate;
+use crate::group::Freshness;
 use crate::ingest::OutOfOrder;
 use crate::model::PushOutcome;
+use crate::peer::RecoveryEpoch;
 use crate::read::{ColdPull, Marks, PullInfo, ReadError};
+use crate::replica::{Replicas, ShardReplica};
 use crate::telemetry::metric_definitions as metric;
 
 /// A pull whose reply is at most this long is answered on the runtime's own thread.
@@ -249,7 +248,7 @@ impl ParameterDoor {
         let terms = ReadTerms::of(&request)?;
         self.before_read(&replica, &terms).await?;
         let row_bytes = replica.reader.schema(request.table).map_or(0, |schema| schema.dim() as usize * 4);
-        let lost = |error| RequestError::from_read_pool(group, error);
+        let lost = |error| ReadPoolError::in_group(error, group);
         let read = if request.keys.len() / 8 * row_bytes <= INLINE_PULL_BYTES_MAX {
             read_resident(&replica, &request)?
         } else {

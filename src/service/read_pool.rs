@@ -9,7 +9,10 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::thread::JoinHandle;
 
 use crossbeam_channel::{Sender, TrySendError, bounded};
+use evershard_proto::v1::ErrorKind;
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
+
+use crate::error::RequestError;
 
 type Work = Box<dyn FnOnce() + Send>;
 
@@ -108,6 +111,20 @@ impl Drop for ReadPool {
     }
 }
 
+impl ReadPoolError {
+    /// The threads for reading did not do the work.
+    #[must_use]
+    pub fn in_group(self, group: u64) -> RequestError {
+        let refused = |kind| RequestError::new(kind, self.to_string()).in_group(group);
+        match self {
+            ReadPoolError::Full => refused(ErrorKind::Exhausted).retry_soon(),
+            ReadPoolError::Stopped => refused(ErrorKind::Unavailable).retry_soon(),
+            // The same work would panic again.
+            ReadPoolError::Panicked => refused(ErrorKind::Internal),
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use std::sync::Arc;
@@ -150,5 +167,16 @@ mod tests {
         assert_eq!(pool.run(|| ()).await, Ok(()));
         assert_eq!(bound.available_permits(), 1);
         assert!(!was_done.load(Ordering::Relaxed));
+    }
+
+    #[test]
+    fn work_that_panicked_is_not_asked_for_again() {
+        let kinds = [ReadPoolError::Full, ReadPoolError::Stopped, ReadPoolError::Panicked].map(|error| {
+            let told = error.in_group(7);
+            (told.kind(), told.0.retry_after_ms > 0)
+        });
+        let expected =
+            [(ErrorKind::Exhausted, true), (ErrorKind::Unavailable, true), (ErrorKind::Internal, false)];
+        assert_eq!(kinds, expected);
     }
 }

@@ -7,9 +7,9 @@ use std::sync::Arc;
 use evershard_proto::limits::PULL_REPLY_BYTES_MAX;
 use evershard_proto::v1::{ErrorKind, ScanReply, ScanRequest, SizeReply, SizeRequest};
 
-use super::RequestError;
 use super::consistency::ReadTerms;
 use super::parameter::{ParameterDoor, read_error};
+use super::{ReadPoolError, RequestError};
 
 impl ParameterDoor {
     /// Reads a piece of a table. It may have to wait for the disk: it takes the room and the threads of those that do.
@@ -24,7 +24,7 @@ impl ParameterDoor {
         let piece =
             self.cold_pool.run_in(room, move || scanning.reader.scan(table, from_key, rows_max)).await;
         let piece =
-            piece.map_err(|e| RequestError::from_read_pool(group, e))?.map_err(|e| read_error(group, &e))?;
+            piece.map_err(|e| ReadPoolError::in_group(e, group))?.map_err(|e| read_error(group, &e))?;
         self.after_read(&replica, &terms, piece.index)?;
         let mut crc32 = crc32fast::Hasher::new();
         crc32.update(&piece.keys);

@@ -26,15 +26,15 @@ use evershard_proto::v1::{
 };
 use evershard_raft::{Answer, ProposeError};
 
-use super::RequestError;
 use super::non_finite::note_step;
 use super::parameter::{ParameterDoor, checked};
+use super::{ReadPoolError, RequestError};
 use crate::apply::StepSum;
-use crate::cluster::replicas::ShardReplica;
-use crate::cluster::steps::forget_steps;
 use crate::ingest::{StepPart, StepRefusal};
+use crate::job::forget_steps;
 use crate::meta::state::find_group;
 use crate::model::CommandOutcome;
+use crate::replica::ShardReplica;
 use crate::telemetry::metric_definitions as metric;
 
 /// A call waits no longer than this for its step.
@@ -272,7 +272,7 @@ impl ParameterDoor {
             let parts = sum.parts();
             Ok((Arc::new(sum), parts))
         };
-        let lost = |error| RequestError::from_read_pool(group, error);
+        let lost = |error| ReadPoolError::in_group(error, group);
         let added: Result<_, PushBodyError> = self.read_pool.run(add).await.map_err(lost)?;
         let (sum, parts) =
             added.map_err(|error| internal(format!("a part of step {step} of job {job}: {error}")))?;
@@ -309,7 +309,7 @@ impl ParameterDoor {
             let command = |(body, part)| ShardCommand::Step { job, step, part, of, body }.encode();
             bodies.map(command).collect::<Vec<_>>()
         };
-        let lost = |error| RequestError::from_read_pool(group, error);
+        let lost = |error| ReadPoolError::in_group(error, group);
         let commands = self.read_pool.run(commands).await.map_err(lost)?;
         let mut answers = Vec::with_capacity(commands.len());
         for command in commands {

@@ -20,20 +20,16 @@ use evershard_storage::rocks::{ReplicaIdentity, ReplicaStore};
 use evershard_storage::table::Table;
 use parking_lot::{Mutex, MutexGuard};
 
-use super::cut::AwaitedCuts;
-use super::error::ShardError;
-use super::offence_journal::OffenceJournal;
-use super::prefetcher::Prefetches;
 use super::recovery::{self, Debts};
-use super::rows::{OnDamage, Rows};
-use super::scans::{ScanId, ScrubResult};
 use super::scrubber::ScrubWaker;
-use super::small_state::AppliedState;
 use super::warm_up::WarmUp;
 use crate::apply::{Applier, PushRefusal, ShardScope, Target, validate_push};
 use crate::memory::MemoryBudget;
 use crate::model::{Admission, KeyRange, PushOutcome, StepProgress};
 use crate::read::{Marks, ReadError, Reader};
+use crate::state::{
+    AppliedState, AwaitedCuts, OffenceJournal, OnDamage, Prefetches, Rows, ScanId, ScrubResult, ShardError,
+};
 
 /// What a machine needs to know about itself.
 #[derive(Clone)]

@@ -11,47 +11,28 @@
 //!
 //! Not here: what an entry means (`apply`), when to flush (`flush`), which replica leads (the raft crate).
 
-mod cold;
 mod cut;
-mod error;
-mod hot_rows;
 mod machine;
-mod offence_journal;
 mod own_scans;
-mod prefetcher;
 mod preload;
 mod recovery;
-mod rows;
-mod scan_begin;
-mod scan_run;
-mod scans;
 mod scrubber;
-mod small_codec;
-mod small_state;
 mod snapshot;
 mod status;
-mod sweep;
+mod sweeper;
 #[cfg(test)]
 mod tests;
 mod warm_up;
 
-pub use cold::ColdCounts;
-pub(crate) use cold::{Absent, Fetched, rows_a_lock};
-pub(crate) use cut::{AwaitedCuts, cleared_above};
-pub use cut::{CutBegun, CutRows, CutSink, CutTable, CutTicket};
-pub use error::ShardError;
 pub use machine::{ShardMachine, ShardOptions};
-pub use offence_journal::{OffenceJournal, OffenceLedger, Side, TableOffences};
-pub use prefetcher::{Prefetcher, Prefetches};
 pub(crate) use preload::preload;
 pub(crate) use recovery::{Debts, store_position};
-pub(crate) use rows::TableEntry;
-pub use rows::{OnDamage, Rows};
-pub(crate) use scans::ScanId;
-pub use scans::{ScrubResult, SkipReason};
 pub use scrubber::{ScrubWaker, Scrubber};
-pub use small_codec::SmallStateError;
-pub(crate) use small_state::AppliedState;
-pub use small_state::SmallState;
 pub use status::{ShardStatus, TableStatus};
-pub(crate) use sweep::Demand;
+pub use sweeper::Sweeper;
+
+pub use crate::state::{
+    ColdCounts, CutBegun, CutRows, CutSink, CutTable, CutTicket, OffenceJournal, OffenceLedger, OnDamage,
+    Prefetcher, Prefetches, Rows, ScrubResult, ShardError, Side, SkipReason, SmallState, SmallStateError,
+    TableOffences,
+};

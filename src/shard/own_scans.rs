@@ -7,10 +7,9 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use super::cut::{CutTable, tables_of};
 use super::machine::ShardMachine;
-use super::scans::{ScanId, ScrubResult, SkipReason};
 use crate::read::Digest;
+use crate::state::{CutTable, ScanId, ScrubResult, SkipReason, tables_of};
 
 impl ShardMachine {
     /// The digest of the whole replica as of its applied index, taken beside everything else on this thread. `None` while

@@ -13,8 +13,7 @@ use evershard_raft::state_machine::LogPosition;
 use evershard_storage::rocks::{FlushedState, Position, ReplicaIdentity};
 use evershard_storage::table::Table;
 
-use super::error::ShardError;
-use super::small_state::{AppliedState, SmallState};
+use crate::state::{AppliedState, ShardError, SmallState};
 
 /// What a store holds.
 #[derive(Debug)]

@@ -84,7 +84,7 @@ async fn a_table_of_ten_times_the_budget_is_exact() {
         let used = metric(&cluster, id, "evershard_memory_used_bytes").await;
         let cold = metric(&cluster, id, "evershard_pull_cold_rows_total").await;
         eprintln!("node {id}: {used} bytes of {BUDGET}, {cold} rows of pulls from disk");
-        // As the node counts it. Its resident set may have 500 MiB more (docs/reference/performance.md), in which all of this table would not show:
+        // As the node counts it. Its resident set may have 500 MiB more (docs/operations/sizing.md), in which all of this table would not show:
         // `python/bench/storage.py --parts hours` looks at that, with larger ones.
         assert!(used > 0.5 * BUDGET as f64, "node {id} keeps next to nothing in memory");
         // A message's rows may come on top, which counts with a budget as small as this.

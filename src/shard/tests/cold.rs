@@ -18,9 +18,8 @@ use super::script::{one, schema};
 use crate::memory::MemoryBudget;
 use crate::model::KeyRange;
 use crate::read::ReadError;
-use crate::shard::{
-    Fetched, OnDamage, Prefetcher, ScanId, ScrubResult, Scrubber, ShardMachine, ShardOptions, SkipReason,
-};
+use crate::shard::{OnDamage, Prefetcher, ScrubResult, Scrubber, ShardMachine, ShardOptions, SkipReason};
+use crate::state::{Fetched, ScanId};
 
 /// Table 2 (SGD, one column) with ids 1 to `rows`, each its number, flushed.
 fn flushed(rows: u64, budget: u64) -> Replica {

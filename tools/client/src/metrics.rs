@@ -4,26 +4,27 @@
 
 use std::time::Duration;
 
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use http_body_util::{BodyExt, Limited};
+use hyper_util::rt::TokioIo;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-/// HTTP 1.0: the answer comes in one piece and ends with the connection.
-const REQUEST: &[u8] = b"GET /metrics HTTP/1.0\r\n\r\n";
 /// More than any server has to say.
-const BYTES_MAX: u64 = 8 << 20;
+const BYTES_MAX: usize = 8 << 20;
 
 /// The text of a server's metrics, which are at `address` (`host:port`). `None` when there is no answer `within` that time.
 pub async fn read(address: &str, within: Duration) -> Option<String> {
     let asked = async {
-        let mut stream = TcpStream::connect(address).await?;
-        stream.write_all(REQUEST).await?;
-        let mut answer = Vec::new();
-        stream.take(BYTES_MAX).read_to_end(&mut answer).await?;
-        Ok::<_, std::io::Error>(answer)
+        let stream = TokioIo::new(TcpStream::connect(address).await.ok()?);
+        let (mut sender, connection) = hyper::client::conn::http1::handshake(stream).await.ok()?;
+        let request = hyper::Request::get("/metrics").header("host", address).body(String::new()).ok()?;
+        let body = async move {
+            Limited::new(sender.send_request(request).await.ok()?, BYTES_MAX).collect().await.ok()
+        };
+        tokio::join!(body, connection).0
     };
-    let answer = timeout(within, asked).await.ok()?.ok()?;
-    answer.starts_with(b"HTTP/1.").then(|| String::from_utf8_lossy(&answer).into_owned())
+    let body = timeout(within, asked).await.ok()??;
+    Some(String::from_utf8_lossy(&body.to_bytes()).into_owned())
 }
 
 /// A counter in such a text: the sum over its labels, or its value for all the labels that `name` has. `None` while the server
@@ -42,6 +43,7 @@ pub fn counter(text: &str, name: &str) -> Option<f64> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
     use tokio::net::TcpListener;
 
     #[test]
@@ -63,8 +65,7 @@ snapshots_total_ever 9";
             let address = listener.local_addr().expect("bound").to_string();
             let server = async {
                 let (mut stream, _) = listener.accept().await.expect("a connection");
-                let mut asked = vec![0; REQUEST.len()];
-                stream.read_exact(&mut asked).await.expect("a request");
+                assert_ne!(stream.read(&mut [0; 1024]).await.expect("a request"), 0);
                 stream.write_all(said.as_bytes()).await.expect("it listens");
             };
             let (text, ()) = tokio::join!(read(&address, Duration::from_secs(60)), server);

@@ -63,7 +63,7 @@ impl DataDirectory {
 
     /// `None` when the node never belonged to a cluster.
     pub(crate) fn identity(&self) -> Result<Option<Identity>, DoctorError> {
-        Ok(Identity::read(&self.path)?)
+        Ok(Identity::read_on(&ReadOnlyDisk, &self.path)?)
     }
 
     /// The replicas that the identity lists.

@@ -66,14 +66,7 @@ pub(crate) fn number(number: Option<u64>) -> String {
 
 /// Bytes with a binary unit.
 pub(crate) fn bytes(count: u64) -> String {
-    const UNITS: [&str; 5] = ["B", "KiB", "MiB", "GiB", "TiB"];
-    let (mut value, mut rest, mut unit) = (count, 0, 0);
-    while value >= 1024 && unit + 1 < UNITS.len() {
-        rest = (value % 1024) * 10 / 1024;
-        value /= 1024;
-        unit += 1;
-    }
-    if unit == 0 { format!("{value} B") } else { format!("{value}.{rest} {}", UNITS[unit]) }
+    bytesize::ByteSize(count).to_string()
 }
 
 #[cfg(test)]

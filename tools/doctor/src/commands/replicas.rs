@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::process::ExitCode;
 
+use evershard_storage::disk::ReadOnlyDisk;
 use evershard_storage::log::{GroupKey, GroupLogState};
 use evershard_storage::rocks::StoreInspection;
 use serde::Serialize;
@@ -11,7 +12,7 @@ use serde_json::json;
 use crate::cli::{Output, Place};
 use crate::data_directory::DataDirectory;
 use crate::error::DoctorError;
-use crate::formats::{Identity, ListedReplica, META_GROUP, MetaStateFile};
+use crate::formats::{Identity, ListedReplica, META_GROUP, MetaRecord};
 use crate::output::{self, number};
 
 #[derive(Debug, Serialize)]
@@ -53,8 +54,8 @@ impl ReplicaView {
             disk_bytes: None,
         };
         let flushed = if listed.group == META_GROUP {
-            MetaStateFile::read(&folder)
-                .map(|file| file.and_then(|file| file.index))
+            MetaRecord::read_on(&ReadOnlyDisk, &folder)
+                .map(|file| file.and_then(|file| Some(file.mark.position?.index)))
                 .map_err(|e| e.to_string())
         } else {
             let store = StoreInspection::open(&folder).map_err(|error| error.to_string());

@@ -9,8 +9,8 @@ use evershard_proto::v1::{MetaCommand, TableDefinition, WorkerIdentity};
 use evershard_storage::log::Entry;
 use prost::Message;
 
-use super::identity::META_GROUP;
-use super::raft_records::membership_in_words;
+use super::META_GROUP;
+use super::membership_in_words;
 
 /// Kinds of entries, as the raft crate writes them.
 const ENTRY_BLANK: u8 = 0;

@@ -7,8 +7,8 @@ use evershard_formats::{bytes_or_damaged, frugal};
 use evershard_storage::log::Entry;
 use proptest::prelude::*;
 
-use super::raft_records::membership_in_words;
-use super::{Identity, MetaStateFile, SmallState, committed_in_words, describe, vote_in_words};
+use super::membership_in_words;
+use super::{committed_in_words, describe, vote_in_words};
 
 /// The golden files of everything that lies in a data directory.
 fn golden() -> impl Strategy<Value = Vec<u8>> {
@@ -25,11 +25,6 @@ fn golden() -> impl Strategy<Value = Vec<u8>> {
 proptest! {
     #[test]
     fn fuzz_doctor(bytes in bytes_or_damaged(golden()), kind in 0..5_u8, group in 0..2_u64) {
-        frugal(bytes.len(), || {
-            let _ = SmallState::decode(&bytes);
-            let _ = serde_json::from_slice::<Identity>(&bytes);
-        });
-        let _ = frugal(bytes.len(), || MetaStateFile::decode(&bytes));
         for in_words in [vote_in_words, committed_in_words, membership_in_words] {
             let _words: String = frugal(bytes.len(), || in_words(&bytes));
         }

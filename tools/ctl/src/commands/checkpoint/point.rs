@@ -56,57 +56,10 @@ fn time(text: &str) -> Result<u64, String> {
     if let Ok(millis) = text.parse() {
         return Ok(millis);
     }
-    rfc_3339(text).ok_or_else(|| {
+    let time = chrono::DateTime::parse_from_rfc3339(text).ok();
+    time.and_then(|time| time.timestamp_millis().try_into().ok()).ok_or_else(|| {
         format!("{text:?} is neither a time like 2026-12-20T09:30:00Z nor milliseconds since 1970")
     })
-}
-
-fn rfc_3339(text: &str) -> Option<u64> {
-    if !text.is_ascii() || text.len() < 20 {
-        return None;
-    }
-    let (date, rest) = text.split_at(10);
-    let (separator, rest) = rest.split_at(1);
-    let number = |text: &str, range: std::ops::RangeInclusive<i64>| {
-        let digits = text.bytes().all(|byte| byte.is_ascii_digit());
-        text.parse::<i64>().ok().filter(|number| digits && range.contains(number))
-    };
-    let mut parts = date.splitn(3, '-');
-    let (year, month, day) = (parts.next()?, parts.next()?, parts.next()?);
-    let widths = (year.len(), month.len(), day.len()) == (4, 2, 2);
-    let (year, month, day) = (number(year, 1970..=9999)?, number(month, 1..=12)?, number(day, 1..=31)?);
-    let (clock, rest) = rest.split_at(8);
-    let mut parts = clock.splitn(3, ':');
-    let (hour, minute) = (number(parts.next()?, 0..=23)?, number(parts.next()?, 0..=59)?);
-    let second = number(parts.next()?, 0..=59)?;
-    let end = rest.find(['Z', 'z', '+', '-'])?;
-    let (fraction, offset) = rest.split_at(end);
-    let millis = match fraction.strip_prefix('.') {
-        Some(digits) if !digits.is_empty() => number(&format!("{digits:0<3}")[..3], 0..=999)?,
-        Some(_) => return None,
-        None if fraction.is_empty() => 0,
-        None => return None,
-    };
-    let offset_minutes = match offset {
-        "Z" | "z" => 0,
-        _ => {
-            let (sign, offset) = offset.split_at(1);
-            let (hours, minutes) = offset.split_once(':')?;
-            let minutes = 60 * number(hours, 0..=23)? + number(minutes, 0..=59)?;
-            if sign == "-" { -minutes } else { minutes }
-        }
-    };
-    // Back from what `when` shows; a day that its month does not have is noticed.
-    let shifted_year = if month <= 2 { year - 1 } else { year };
-    let era = shifted_year / 400;
-    let of_era = shifted_year - era * 400;
-    let of_year = (153 * (if month > 2 { month - 3 } else { month + 9 }) + 2) / 5 + day - 1;
-    let days = era * 146_097 + of_era * 365 + of_era / 4 - of_era / 100 + of_year - 719_468;
-    let seconds = days * 86_400 + hour * 3600 + minute * 60 + second;
-    let known = u64::try_from(seconds).ok().map(|seconds| super::when(1000 * seconds))?;
-    let is_right = widths && matches!(separator, "T" | "t" | " ") && known.starts_with(date);
-    let millis = u64::try_from((seconds - 60 * offset_minutes) * 1000 + millis).ok()?;
-    is_right.then_some(millis)
 }
 
 #[cfg(test)]

@@ -172,16 +172,7 @@ fn replica(view: &ReplicaView) -> String {
 
 /// Bytes with a binary unit.
 pub(crate) fn bytes(count: u64) -> String {
-    const UNITS: [&str; 5] = ["B", "KiB", "MiB", "GiB", "TiB"];
-    let mut value = count;
-    let mut rest = 0;
-    let mut unit = 0;
-    while value >= 1024 && unit + 1 < UNITS.len() {
-        rest = (value % 1024) * 10 / 1024;
-        value /= 1024;
-        unit += 1;
-    }
-    if unit == 0 { format!("{value} B") } else { format!("{value}.{rest} {}", UNITS[unit]) }
+    bytesize::ByteSize(count).to_string()
 }
 
 /// Milliseconds as the two largest units.
@@ -239,7 +230,7 @@ mod tests {
     fn sizes_and_times_are_short() {
         assert_eq!(
             [bytes(0), bytes(1023), bytes(1536), bytes(u64::MAX)],
-            ["0 B", "1023 B", "1.5 KiB", "16777215.9 TiB"]
+            ["0 B", "1023 B", "1.5 KiB", "16.0 EiB"]
         );
         assert_eq!([duration(999), duration(61_000), duration(3_660_000)], ["0s", "1m1s", "1h1m"]);
         assert_eq!(duration(90_000_000), "1d1h");

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 
+use evershard_storage::disk::ReadOnlyDisk;
 use evershard_storage::log::GroupLogState;
 use evershard_storage::rocks::{FlushedState, StoreInspection};
 use evershard_storage::table::RowHeader;
@@ -11,7 +12,7 @@ use super::findings::{Findings, Verdict};
 use super::log::Logs;
 use crate::data_directory::DataDirectory;
 use crate::error::DoctorError;
-use crate::formats::{Identity, ListedReplica, MetaStateFile, SmallState, SmallStateError};
+use crate::formats::{Identity, ListedReplica, MetaRecord, MetaRecordError, SmallState};
 use crate::output::bytes;
 
 /// Of a replica that does not take part any more: said, and not looked into.
@@ -32,16 +33,21 @@ pub(super) fn check_meta(
     if is_out(identity, listed, findings) {
         return;
     }
-    let found = match MetaStateFile::read(&data.replica(listed)) {
+    let found = match MetaRecord::read_on(&ReadOnlyDisk, &data.replica(listed)) {
         Ok(found) => found,
-        Err(error) => return findings.add_error(listed.name(), &DoctorError::File(error)),
+        Err(error @ MetaRecordError::Malformed(_)) => {
+            return findings.add(Verdict::Damaged, listed.name(), error.to_string());
+        }
+        Err(MetaRecordError::File(error)) => {
+            return findings.add_error(listed.name(), &DoctorError::File(error));
+        }
     };
-    let index = found.as_ref().and_then(|file| file.index);
+    let index = found.as_ref().and_then(|file| Some(file.mark.position?.index));
     if let Some(gap) = logs.and_then(|logs| gap("its state ends", index, logs.get(&listed.key())?)) {
         return findings.add(Verdict::Damaged, listed.name(), gap);
     }
     match found {
-        Some(MetaStateFile { index, state }) => {
+        Some(MetaRecord { state, .. }) => {
             let (nodes, groups, tables) = (state.nodes.len(), state.groups.len(), state.tables.len());
             let index = index.map_or_else(|| "no entry".to_owned(), |index| format!("entry {index}"));
             let what = format!("{nodes} nodes, {groups} groups, {tables} tables as of {index}");
@@ -86,7 +92,7 @@ pub(super) fn check_shard(
     let small = match SmallState::decode(&store.state().small_state) {
         Ok(small) => small,
         Err(error) => {
-            let is_other = matches!(error, SmallStateError::OtherVersion { .. });
+            let is_other = SmallState::is_other_version(&store.state().small_state);
             let verdict = if is_other { Verdict::Unread } else { Verdict::Damaged };
             findings.add(verdict, listed.name(), error.to_string());
             SmallState::default()
@@ -165,7 +171,7 @@ impl<'a> Rows<'a> {
             return;
         }
         self.live += 1;
-        let definition = self.small.tables.get(&table).and_then(|table| table.definition.as_ref());
+        let definition = self.small.schemas.get(&table).map(|schema| schema.definition());
         let dim = definition.map_or(0, |definition| definition.dim as usize);
         let expected = *self.floats.entry(table).or_insert(floats);
         if floats != expected || floats < dim {

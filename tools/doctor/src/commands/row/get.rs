@@ -151,8 +151,12 @@ fn find_table(
 ) -> Result<TableDescription, DoctorError> {
     let flushed =
         |store: &StoreInspection| SmallState::decode(&store.state().small_state).unwrap_or_default();
-    let mut tables: Vec<TableDescription> =
-        stores.iter().flat_map(|(_, store)| flushed(store).tables.into_values()).collect();
+    let mut tables: Vec<TableDescription> = stores
+        .iter()
+        .flat_map(|(_, store)| {
+            flushed(store).schemas.values().map(|schema| schema.description()).collect::<Vec<_>>()
+        })
+        .collect();
     if let Some(found) = named(&tables, wanted) {
         return Ok(found);
     }

@@ -1,0 +1,252 @@
+//! Archiving one group that this node leads: whatever it has applied since the last turn.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+
+use evershard_checkpoint::archive::{ArchiveError, Entry, GroupArchive, SEGMENT_BYTES, Segment, SegmentKind};
+use evershard_checkpoint::target::{Target, TargetError};
+use evershard_raft::Group;
+use evershard_storage::log::GroupLog;
+use prost::Message;
+
+use super::Archive;
+use crate::meta::MetaMachine;
+use crate::meta::state::META_GROUP;
+use crate::replica::{MetaReplica, ShardReplica};
+use crate::telemetry::metric_definitions as metric;
+
+/// A group in which nothing happens says so every so many intervals.
+const REACH_INTERVALS: u32 = 6;
+/// Bytes of the meta group's log behind its last state: whoever replays reads them all.
+const STATE_EVERY_BYTES: u64 = 16 << 20;
+
+/// A group that this node leads, as of one moment.
+pub(super) struct Led {
+    pub(super) group: u64,
+    pub(super) raft: Group,
+    term: u64,
+    applied: u64,
+    /// Everything that the group had answered by this time is applied; 0 when another may lead already.
+    until_ms: u64,
+    kind: Kind,
+}
+
+enum Kind {
+    /// With the cut that its archive begins behind, if there was any.
+    Shard(Option<u64>),
+    Meta(Arc<MetaMachine>),
+}
+
+fn now_ms() -> u64 {
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    u64::try_from(now.as_millis()).unwrap_or(u64::MAX)
+}
+
+impl Led {
+    pub(super) fn shard(replica: &ShardReplica) -> Option<Self> {
+        let applied = || replica.machine.applied().map_or(0, |position| position.index);
+        let led = Self::of(replica.listed.group, &replica.raft, applied, Kind::Shard(None))?;
+        Some(Led { kind: Kind::Shard(replica.machine.remembered_above()), ..led })
+    }
+
+    pub(super) fn meta(replica: &MetaReplica) -> Option<Self> {
+        let machine = Arc::clone(&replica.machine);
+        Self::of(META_GROUP, &replica.raft, || replica.machine.applied_index(), Kind::Meta(machine))
+    }
+
+    fn of(group: u64, raft: &Group, applied: impl Fn() -> u64, kind: Kind) -> Option<Self> {
+        let leadership = raft.leadership();
+        if !leadership.is_self || !leadership.is_ready {
+            return None;
+        }
+        // In this order: with a lease that holds after it, nobody else answered anything before.
+        let now = now_ms();
+        let applied = applied();
+        let until_ms = if raft.serving_lease().is_ok() { now } else { 0 };
+        Some(Led { group, raft: raft.clone(), term: leadership.term, applied, until_ms, kind })
+    }
+}
+
+/// What is remembered of a group between two turns.
+pub(super) struct GroupTurns {
+    archive: GroupArchive,
+    interval: Duration,
+    /// The term in which the target was asked how far the archive is.
+    term: Option<u64>,
+    /// The next entry; `None` while there is no archive of the group.
+    next: Option<u64>,
+    /// Of the meta group's log, since its last state was put.
+    bytes_since_state: u64,
+    reached_at: Instant,
+    is_failing: bool,
+}
+
+impl GroupTurns {
+    pub(super) fn new(target: &Target, cluster: &str, group: u64, interval: Duration) -> Self {
+        GroupTurns {
+            archive: GroupArchive::new(target, cluster, group),
+            interval,
+            term: None,
+            next: None,
+            bytes_since_state: u64::MAX,
+            reached_at: Instant::now(),
+            is_failing: false,
+        }
+    }
+
+    /// One turn. What fails is tried again in the next one.
+    pub(super) async fn take(&mut self, known: &Archive, led: &Led) {
+        let group = led.group;
+        match self.archive_all(known, led).await {
+            Ok(()) if self.is_failing => {
+                self.is_failing = false;
+                tracing::info!(group, "the log is archived again");
+            }
+            Ok(()) => {}
+            Err(error) if !self.is_failing => {
+                self.is_failing = true;
+                tracing::warn!(group, %error, "the log is not archived; it is kept for now, and tried again");
+            }
+            Err(error) => tracing::debug!(group, %error, "the log is not archived yet"),
+        }
+    }
+
+    async fn archive_all(&mut self, known: &Archive, led: &Led) -> Result<(), ArchiveError> {
+        if self.term != Some(led.term) {
+            let last = last_archived(&self.archive, known.index(led.group)).await?;
+            self.next = last.map(|last| last + 1);
+            (self.term, self.bytes_since_state) = (Some(led.term), u64::MAX);
+        }
+        if self.next.is_some_and(|next| next > led.applied + 1) {
+            // An unsafe recovery lost entries that are archived. Others take their numbers: until they are through, nothing can be said that
+            // fits behind what is there, neither a state nor that nothing came since.
+            return Ok(());
+        }
+        if let Kind::Meta(machine) = &led.kind
+            && self.bytes_since_state >= STATE_EVERY_BYTES
+        {
+            let behind = self.put_state(machine, led).await?;
+            self.next.get_or_insert(behind);
+        }
+        let mut follows = self.next.is_some();
+        if let Kind::Shard(Some(cut)) = led.kind
+            && !follows
+        {
+            known.note(led.group, cut);
+            self.next = Some(cut + 1);
+        }
+        let Some(mut next) = self.next else { return Ok(()) };
+        let mut is_idle = true;
+        while next <= led.applied {
+            let Some(segment) = read(led, next, follows).await else { return Ok(()) };
+            follows = true;
+            if segment.missing_from.is_some() {
+                let (group, first, behind) = (led.group, next, segment.first);
+                tracing::error!(
+                    group,
+                    first,
+                    behind,
+                    "the archive lagged too long: it has a gap, and no checkpoint from before can be replayed across it"
+                );
+                metrics::counter!(metric::ARCHIVE_GAPS_TOTAL).increment(1);
+                // The meta group goes on with a state of its own.
+                self.bytes_since_state = u64::MAX;
+            }
+            let bytes = self.archive.put(&segment).await?;
+            metrics::counter!(metric::ARCHIVED_BYTES_TOTAL).increment(bytes);
+            self.bytes_since_state = self.bytes_since_state.saturating_add(bytes);
+            next = segment.next();
+            self.next = Some(next);
+            known.note(led.group, next - 1);
+            (is_idle, self.reached_at) = (false, Instant::now());
+        }
+        if is_idle && led.until_ms > 0 && self.reached_at.elapsed() >= self.interval * REACH_INTERVALS {
+            self.archive.put_reach(next, led.until_ms).await?;
+            self.reached_at = Instant::now();
+        }
+        Ok(())
+    }
+
+    /// Answers the index behind the state.
+    async fn put_state(&mut self, machine: &MetaMachine, led: &Led) -> Result<u64, ArchiveError> {
+        let (position, state) = machine.as_of();
+        let entry = Entry {
+            term: position.term,
+            leader: position.leader,
+            time_ms: led.until_ms,
+            kind: 0,
+            payload: state.encode_to_vec().into(),
+        };
+        let segment = Segment {
+            kind: SegmentKind::State,
+            group: led.group,
+            first: position.index,
+            before: (0, 0),
+            missing_from: None,
+            lag_ms: None,
+            // It may have something that came since.
+            until_ms: now_ms(),
+            entries: vec![entry],
+        };
+        self.archive.put(&segment).await?;
+        self.bytes_since_state = 0;
+        Ok(position.index + 1)
+    }
+}
+
+/// The last entry that a group's archive has, durably: the log may go up to it. `known` is one that was archived.
+pub(super) async fn last_archived(
+    archive: &GroupArchive,
+    known: Option<u64>,
+) -> Result<Option<u64>, TargetError> {
+    let found = archive.list(0, known).await?;
+    archive.settle().await?;
+    let entries = found.iter().filter(|found| found.kind == SegmentKind::Entries);
+    Ok(entries.map(|found| found.last).max().max(known))
+}
+
+/// The next segment; `None` when the log changes under it: the next turn looks again. `follows`: something was archived before.
+async fn read(led: &Led, next: u64, follows: bool) -> Option<Segment> {
+    let (raft, applied, group) = (led.raft.clone(), led.applied, led.group);
+    let read = tokio::task::spawn_blocking(move || {
+        let log = raft.log();
+        let entries = log.read(next..applied + 1, SEGMENT_BYTES);
+        let entries = entries
+            .inspect_err(|error| tracing::debug!(group, %error, "nothing is read for the archive"))
+            .ok()?;
+        let first = entries.first()?.index;
+        Some((id_before(log, first)?, first, entries))
+    });
+    let (before, first, mut entries) = read.await.ok()??;
+    // How far the clock of a leader was behind is known of this one alone.
+    let own = entries.iter().position(|entry| entry.term >= led.term).unwrap_or(entries.len());
+    let lag_ms = if own == 0 { led.raft.clock_lag_ms() } else { None };
+    if own > 0 {
+        entries.truncate(own);
+    }
+    let entry = |entry: evershard_storage::log::Entry| Entry {
+        term: entry.term,
+        leader: entry.leader,
+        time_ms: entry.time_ms,
+        kind: entry.kind,
+        payload: entry.payload,
+    };
+    let is_all = first + entries.len() as u64 > applied;
+    Some(Segment {
+        kind: SegmentKind::Entries,
+        group,
+        first,
+        before,
+        missing_from: (follows && first > next).then_some(next),
+        lag_ms,
+        until_ms: if is_all { led.until_ms } else { 0 },
+        entries: entries.into_iter().map(entry).collect(),
+    })
+}
+
+/// Term and leader of the entry before this one; `None` when the log does not say so any more.
+pub(super) fn id_before(log: &GroupLog, index: u64) -> Option<(u64, u64)> {
+    let Some(before) = index.checked_sub(1) else { return Some((0, 0)) };
+    let purged = log.state().last_purged.filter(|purged| purged.index == before);
+    log.entry_id(before).or(purged).map(|id| (id.term, id.leader))
+}

@@ -1,0 +1,190 @@
+//! Creating a checkpoint, on the meta group's leader.
+//!
+//! It walks: the target opened, marked as being written to, the checkpoint before found -> a replica of each shard asked to write its
+//! part, a follower where possible; each says that it waits -> all shards cut while all jobs are held (`cutting`) -> parts come in ->
+//! the manifest, the mark goes.
+//!
+//! Invariants:
+//! - the shards' states belong together, in every mode (design 8): `cutting`;
+//! - the manifest is written last: whatever fails before it, there is no checkpoint, and the one before stays the latest;
+//! - the mark is there before anybody looks at what the target has, and until the manifest is: no prune takes away what is built upon.
+//!
+//! Not here: parts (`part_writer`, `crate::checkpoint`), what a manifest is (`evershard-checkpoint`).
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use derive_new::new;
+use evershard_checkpoint::manifest::Content;
+use evershard_checkpoint::name::CheckpointName;
+use evershard_checkpoint::target::Target;
+use evershard_proto::shard_command::CLUSTER_VERSION_CUTS;
+use evershard_proto::v1::create_checkpoint_event::Event;
+use evershard_proto::v1::{
+    CheckpointCut, CheckpointDone, CheckpointHeld, CheckpointProgress, CreateCheckpointEvent,
+    CreateCheckpointRequest, ErrorKind, GroupPlacement, MetaState,
+};
+use futures_util::future::try_join_all;
+use tokio::sync::mpsc;
+
+use super::target::{create_target, target_error};
+use crate::error::RequestError;
+use crate::group::VersionGate;
+use crate::replica::{IdentityStore, MetaView};
+use cutting::{Cutter, shard_cuts};
+use writer::Writer;
+
+pub(super) mod content;
+pub(super) mod cutting;
+mod writer;
+
+/// For every node to say that it knows what a cut is.
+const RAISE_WITHIN: Duration = Duration::from_secs(20);
+
+/// Where the events go.
+pub(crate) type Events = mpsc::Sender<Result<CreateCheckpointEvent, tonic::Status>>;
+
+async fn tell(events: &Events, event: Event) -> Result<(), RequestError> {
+    let sent = events.send(Ok(CreateCheckpointEvent { event: Some(event) })).await;
+    sent.map_err(|_| RequestError::new(ErrorKind::Withdrawn, "whoever asked for the checkpoint is gone"))
+}
+
+/// Coordinates checkpoints.
+#[derive(new)]
+pub struct Checkpointer {
+    identity: Arc<IdentityStore>,
+    view: Arc<MetaView>,
+    versions: Arc<VersionGate>,
+    cutter: Arc<Cutter>,
+}
+
+impl Checkpointer {
+    /// Creates a checkpoint of the cluster that this node leads.
+    ///
+    /// # Errors
+    /// NOT_LEADER elsewhere; INVALID for a name or a target; CONFLICT when there is one of this name; UNAVAILABLE when workers, shards
+    /// or the target do not answer. There is no checkpoint then.
+    pub(crate) async fn create_checkpoint_here(
+        &self,
+        request: CreateCheckpointRequest,
+        events: &Events,
+    ) -> Result<(), RequestError> {
+        self.view.leading_meta()?;
+        let name = request.name.clone();
+        let created = self.create_checkpoint_of(request, events).await;
+        match &created {
+            Ok(()) => tracing::info!(name, "a checkpoint is there"),
+            Err(error) => tracing::warn!(name, %error, "a checkpoint was given up"),
+        }
+        created
+    }
+
+    async fn create_checkpoint_of(
+        &self,
+        request: CreateCheckpointRequest,
+        events: &Events,
+    ) -> Result<(), RequestError> {
+        let name: CheckpointName = request
+            .name
+            .parse()
+            .map_err(|error| RequestError::new(ErrorKind::Invalid, format!("{error}")))?;
+        self.versions.require_cluster_version(CLUSTER_VERSION_CUTS, Instant::now() + RAISE_WITHIN).await?;
+        let target = create_target(&request.url).await?;
+        // Dropped on whatever way, it takes its mark away.
+        let writing = target.begin_kept(&name).await.map_err(|error| target_error(&error))?;
+        let before = if request.base { None } else { self.checkpoint_before(&target).await? };
+        let mut moment = self.cutter.cut_at_one_moment(&request, before.as_ref()).await?;
+        let (wait_ms, hold_ms) = (moment.times.wait_ms, moment.times.hold_ms);
+        tell(events, Event::Held(CheckpointHeld { wait_ms })).await?;
+        tell(events, Event::Cut(CheckpointCut { hold_ms, shards: shard_cuts(&moment.cuts) })).await?;
+
+        let parts = self.collect_parts(&mut moment.writers, events).await?;
+        let content = content::content_of(&moment, (name, request), parts, before.as_ref())?;
+        fail::fail_point!("checkpoint::written");
+        writing.finish(&content).await.map_err(|error| target_error(&error))?;
+        fail::fail_point!("checkpoint::finished");
+        let done = CheckpointDone {
+            name: content.name.to_string(),
+            bytes_total: content.bytes_total,
+            bytes_added: content.bytes_added,
+            hold_ms,
+            wait_ms,
+            shards: shard_cuts(&moment.cuts),
+            parent: content.parent.map_or(String::new(), |parent| parent.to_string()),
+        };
+        tell(events, Event::Done(done)).await
+    }
+
+    /// The newest checkpoint of this cluster at the target. One that cannot be read is not built upon: it says so in the log.
+    async fn checkpoint_before(&self, target: &Target) -> Result<Option<Content>, RequestError> {
+        let mut listed = target.list().await.map_err(|error| target_error(&error))?;
+        listed.sort_by_key(|listed| std::cmp::Reverse(listed.created_ms));
+        let cluster = self.identity.cluster_id();
+        for listed in listed {
+            match target.get_manifest(&listed.name).await {
+                Ok(content) if content.cluster == cluster => return Ok(Some(content)),
+                Ok(_) => {}
+                Err(error) if error.is_of_the_store() => return Err(target_error(&error)),
+                Err(error) => {
+                    tracing::warn!(%error, "no checkpoint to build upon: a base is written");
+                    return Ok(None);
+                }
+            }
+        }
+        Ok(None)
+    }
+
+    async fn collect_parts(
+        &self,
+        writers: &mut [Writer],
+        events: &Events,
+    ) -> Result<Vec<evershard_proto::v1::PartDone>, RequestError> {
+        let shards = u32::try_from(writers.len()).unwrap_or(u32::MAX);
+        let progress = parking_lot::Mutex::new(vec![(0, 0, false); writers.len()]);
+        let told = |number: usize, rows: u64, bytes: u64, is_done: bool| {
+            let mut all = progress.lock();
+            all[number] = (rows.max(all[number].0), bytes.max(all[number].1), is_done);
+            let shards_done = u32::try_from(all.iter().filter(|part| part.2).count()).unwrap_or(u32::MAX);
+            let rows = all.iter().map(|part| part.0).sum();
+            let bytes = all.iter().map(|part| part.1).sum();
+            CheckpointProgress { rows, bytes, shards_done, shards }
+        };
+        let parts = writers.iter_mut().enumerate().map(|(number, writer)| {
+            let told = &told;
+            async move {
+                let tell = |progress| {
+                    // Who does not take them in time does without.
+                    let _ =
+                        events.try_send(Ok(CreateCheckpointEvent { event: Some(Event::Progress(progress)) }));
+                };
+                let part = writer.part(|rows, bytes| tell(told(number, rows, bytes, false))).await?;
+                tell(told(number, 0, 0, true));
+                Ok::<_, RequestError>(part)
+            }
+        });
+        tokio::select! {
+            parts = try_join_all(parts) => parts,
+            () = events.closed() => {
+                Err(RequestError::new(ErrorKind::Withdrawn, "whoever asked for the checkpoint is gone"))
+            }
+        }
+    }
+}
+
+/// The nodes that hold a replica of a group, in the order in which they are asked to write: who does not lead comes first.
+fn writers_of(state: &MetaState, group: &GroupPlacement, leader: Option<u64>) -> Vec<(u64, String)> {
+    let mut nodes: Vec<(u64, String)> = group
+        .replicas
+        .iter()
+        .filter(|replica| replica.created)
+        .filter_map(|replica| state.nodes.iter().find(|node| node.id == replica.node))
+        .map(|node| (node.id, node.address.clone()))
+        .collect();
+    nodes.sort_by_key(|(node, _)| Some(*node) == leader);
+    // Shards spread over the nodes.
+    let followers = nodes.iter().filter(|(node, _)| Some(*node) != leader).count();
+    if followers > 1 {
+        nodes[..followers].rotate_left(group.shard as usize % followers);
+    }
+    nodes
+}

@@ -1,0 +1,36 @@
+//! Opening checkpoint targets, and reporting their errors.
+
+use evershard_checkpoint::target::{Target, TargetError};
+use evershard_proto::v1::ErrorKind;
+
+use crate::error::RequestError;
+
+/// Opens a target, on a thread that may block.
+pub(crate) async fn create_target(url: &str) -> Result<Target, RequestError> {
+    let url = url.to_owned();
+    let opened = tokio::task::spawn_blocking(move || Target::create(&url)).await;
+    let opened = opened.map_err(|_| RequestError::new(ErrorKind::Internal, "opening the target panicked"))?;
+    opened.map_err(|error| target_error(&error))
+}
+
+/// As the caller hears of it.
+pub(crate) fn target_error(error: &TargetError) -> RequestError {
+    let kind = match error {
+        TargetError::Url { .. } | TargetError::Unknown { .. } => ErrorKind::Invalid,
+        TargetError::Exists { .. } => ErrorKind::Conflict,
+        TargetError::Store { .. } | TargetError::Pruning { .. } | TargetError::Unsure { .. } => {
+            ErrorKind::Unavailable
+        }
+        TargetError::Unconditional { .. } => ErrorKind::Invalid,
+        _ => ErrorKind::Corrupt,
+    };
+    RequestError::new(kind, error.to_string())
+}
+
+/// Opens a target that is there, on a thread that may block.
+pub(crate) async fn open_target(url: &str) -> Result<Target, RequestError> {
+    let url = url.to_owned();
+    let opened = tokio::task::spawn_blocking(move || Target::open(&url)).await;
+    let opened = opened.map_err(|_| RequestError::new(ErrorKind::Internal, "opening the target panicked"))?;
+    opened.map_err(|error| target_error(&error))
+}

@@ -1,0 +1,13 @@
+//! How nodes create, join and recover a cluster.
+
+mod admission;
+mod bootstrap;
+mod fencing;
+mod join;
+mod unsafe_recovery;
+
+pub use admission::Admission;
+pub use bootstrap::Bootstrap;
+pub use fencing::Fencing;
+pub use join::Joiner;
+pub use unsafe_recovery::UnsafeRecovery;

@@ -1,0 +1,74 @@
+//! What the other nodes last reported about themselves.
+
+use std::collections::{HashMap, HashSet};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use derive_new::new;
+use evershard_proto::v1::{DiskStatus, MetaState, NodeStatus};
+use parking_lot::Mutex;
+
+use crate::config::ServerConfig;
+
+/// A node not heard of for this long is shown as down.
+const HEARD_WITHIN: Duration = Duration::from_millis(3500);
+
+/// What a node said of itself, and when.
+#[derive(Debug)]
+pub(super) struct Heard {
+    at: Instant,
+    disk: DiskStatus,
+    /// Of which it has replicas, whether they run or not.
+    groups: HashSet<u64>,
+}
+
+/// Tracks which nodes are up, and the state of their disks.
+#[derive(new)]
+pub struct Liveness {
+    config: Arc<ServerConfig>,
+    #[new(default)]
+    heard: Mutex<HashMap<u64, Heard>>,
+}
+
+impl Liveness {
+    /// Whether this node hears of `node`: it is this one, or leads or was lately heard of in a group here.
+    #[must_use]
+    pub fn hears_of(&self, node: u64) -> bool {
+        node == self.config.node_id
+            || self.heard.lock().get(&node).is_some_and(|heard| heard.at.elapsed() < HEARD_WITHIN)
+    }
+
+    pub(crate) fn hear(&self, status: NodeStatus) {
+        let groups = status.replicas.iter().map(|replica| replica.group).collect();
+        let heard = Heard { at: Instant::now(), disk: status.disk.unwrap_or_default(), groups };
+        self.heard.lock().insert(status.node, heard);
+    }
+
+    /// Whether another node of the cluster may have a replica of a group: it has one, or did not say lately what it has.
+    pub(crate) fn may_be_elsewhere(&self, state: &MetaState, group: u64) -> bool {
+        let heard = self.heard.lock();
+        let has_none = |heard: &Heard| heard.at.elapsed() < HEARD_WITHIN && !heard.groups.contains(&group);
+        let mut others = state.nodes.iter().filter(|node| node.id != self.config.node_id);
+        others.any(|node| !heard.get(&node.id).is_some_and(has_none))
+    }
+
+    /// Whether another node is there, and its disk is well.
+    pub(crate) fn has_room(&self, node: u64) -> bool {
+        let is_well =
+            |heard: &Heard| heard.at.elapsed() < HEARD_WITHIN && !heard.disk.low && !heard.disk.stalled;
+        node != self.config.node_id && self.heard.lock().get(&node).is_some_and(is_well)
+    }
+
+    /// Whether another node's disk is full, as far as this one has heard.
+    pub(crate) fn hears_of_full(&self) -> bool {
+        let heard = self.heard.lock();
+        heard.values().any(|heard| heard.at.elapsed() < HEARD_WITHIN && heard.disk.low)
+    }
+
+    /// What another node said when its disk is full.
+    pub(crate) fn full_note_of(&self, node: u64) -> Option<String> {
+        let heard = self.heard.lock();
+        let heard = heard.get(&node).filter(|heard| heard.at.elapsed() < HEARD_WITHIN && heard.disk.low);
+        heard.map(|heard| heard.disk.note.clone())
+    }
+}

@@ -1,0 +1,11 @@
+//! Connections to other nodes, and what is known of them.
+
+mod clients;
+mod epoch;
+mod late_raft;
+mod liveness;
+
+pub use clients::PeerClients;
+pub use epoch::RecoveryEpoch;
+pub use late_raft::LateRaftService;
+pub use liveness::Liveness;

@@ -1,0 +1,142 @@
+//! This node's view of the meta state and of who leads.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use derive_new::new;
+use evershard_proto::v1::{ErrorKind, MetaState};
+use evershard_raft::NotServing;
+use parking_lot::RwLock;
+
+use super::error::NodeError;
+use super::registry::Replicas;
+use crate::config::ServerConfig;
+use crate::error::RequestError;
+use crate::meta::state::{META_GROUP, find_group};
+use crate::routing::Leaders;
+
+const CONFIRM_WITHIN: Duration = Duration::from_secs(5);
+
+/// Reads the meta state, from the local replica or from a mirror.
+#[derive(new)]
+pub struct MetaView {
+    config: Arc<ServerConfig>,
+    replicas: Arc<Replicas>,
+    /// The cluster as another node told it, for nodes outside the meta group.
+    #[new(default)]
+    mirrored: RwLock<Arc<MetaState>>,
+}
+
+impl MetaView {
+    /// The cluster as this node knows it.
+    #[must_use]
+    pub fn meta_state(&self) -> Arc<MetaState> {
+        match self.replicas.meta() {
+            Some(meta) => meta.machine.state(),
+            None => self.mirrored.read().clone(),
+        }
+    }
+
+    /// Refuses what needs a cluster when there is none.
+    ///
+    /// # Errors
+    /// NOT_INITIALIZED, saying what to do.
+    pub fn require_cluster(&self) -> Result<(), RequestError> {
+        if self.meta_state().cluster_id.is_empty() {
+            let error = NodeError::NoCluster { node: self.config.node_id };
+            return Err(RequestError::new(ErrorKind::NotInitialized, error.to_string()).retry_soon());
+        }
+        Ok(())
+    }
+
+    /// Waits until this node's copy of the meta state fits, or the deadline.
+    pub(crate) async fn wait_for_meta(&self, deadline: Instant, fits: impl Fn(&MetaState) -> bool) {
+        while !fits(&self.meta_state()) && Instant::now() < deadline {
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+    }
+
+    /// Who leads each group, as the replicas here know. A leader that was cut off from its peers takes itself for one for
+    /// ever: it names itself only while its lease holds, or clients would come back to it again and again.
+    #[must_use]
+    pub fn leaders(&self) -> Leaders {
+        let known = |group: u64, raft: &evershard_raft::Group| {
+            let leadership = raft.leadership();
+            let is_cut_off = leadership.is_self
+                && matches!(
+                    raft.serving_lease(),
+                    Err(NotServing::LeaseExpired { .. } | NotServing::Transferring)
+                );
+            leadership.leader.filter(|_| !is_cut_off).map(|(_, peer)| (group, peer.node))
+        };
+        let mut leaders: Leaders =
+            self.replicas.shards().iter().filter_map(|r| known(r.listed.group, &r.raft)).collect();
+        leaders.extend(self.replicas.meta().and_then(|m| known(0, &m.raft)));
+        leaders
+    }
+
+    /// The term in which this node leads the meta group and serves.
+    pub(crate) fn leading_meta(&self) -> Result<u64, RequestError> {
+        self.require_cluster()?;
+        let meta = self.replicas.meta();
+        let leadership = meta.as_ref().map(|m| m.raft.leadership()).unwrap_or_default();
+        let serves = meta.as_ref().is_some_and(|m| m.raft.serving_lease().is_ok());
+        if leadership.is_self && serves {
+            return Ok(leadership.term);
+        }
+        Err(RequestError::not_leader(0, leadership.leader.filter(|_| !leadership.is_self).as_ref()))
+    }
+
+    /// The address of the node that leads the meta group, when that is another.
+    #[must_use]
+    pub fn meta_leader_elsewhere(&self) -> Option<String> {
+        match self.replicas.meta() {
+            Some(meta) => {
+                let leadership = meta.raft.leadership();
+                leadership.leader.filter(|_| !leadership.is_self).map(|(_, peer)| peer.address)
+            }
+            None => self.addresses_of_group(META_GROUP).into_iter().next(),
+        }
+    }
+
+    /// Returns when this node's meta state has everything that was acknowledged before the call.
+    ///
+    /// # Errors
+    /// NOT_LEADER elsewhere, also when no quorum confirms that this node leads.
+    pub async fn confirm_meta_state(&self) -> Result<(), RequestError> {
+        self.leading_meta()?;
+        let meta = self.replicas.meta().ok_or_else(|| RequestError::not_leader(0, None))?;
+        let confirmed = tokio::time::timeout(CONFIRM_WITHIN, meta.raft.read_index()).await;
+        match confirmed {
+            Ok(read) => read.map(|_| ()).map_err(|e| RequestError::from_not_serving(0, &e)),
+            Err(_) => Err(RequestError::not_leader(0, None)),
+        }
+    }
+
+    /// Whether this node leads the meta group, and has all of its state.
+    pub(crate) fn leads_meta(&self) -> bool {
+        let leadership = self.replicas.meta().map(|m| m.raft.leadership()).unwrap_or_default();
+        leadership.is_self && leadership.is_ready
+    }
+
+    pub(crate) fn addresses_of_group(&self, group: u64) -> Vec<String> {
+        let state = self.meta_state();
+        let Some(placement) = find_group(&state, group) else { return self.config.peers.clone() };
+        let on = placement.replicas.iter().map(|r| r.node);
+        on.filter_map(|node| state.nodes.iter().find(|n| n.id == node)).map(|n| n.address.clone()).collect()
+    }
+
+    /// The term in which this node leads the meta group and has applied its log.
+    pub(crate) fn ready_term(&self) -> Option<u64> {
+        let leadership = self.replicas.meta()?.raft.leadership();
+        (leadership.is_self && leadership.is_ready).then_some(leadership.term)
+    }
+
+    pub(crate) fn mirrored_state(&self) -> Arc<MetaState> {
+        self.mirrored.read().clone()
+    }
+
+    pub(crate) fn mirror(&self, state: Arc<MetaState>) {
+        *self.mirrored.write() = state;
+    }
+}

@@ -1,0 +1,29 @@
+//! The replicas on this node: their storage, identity and lifecycle.
+
+mod error;
+mod identity;
+mod identity_store;
+mod manager;
+mod meta_view;
+mod orphans;
+mod quarantine;
+mod raft_host;
+mod registry;
+mod retries;
+mod status;
+mod storage;
+
+pub use error::NodeError;
+pub(crate) use error::blocking;
+pub use identity::{Identity, IdentityError, ListedReplica};
+pub(crate) use identity_store::GIVEN_UP;
+pub use identity_store::IdentityStore;
+pub use manager::ReplicaManager;
+pub use meta_view::MetaView;
+pub use quarantine::Quarantine;
+pub use raft_host::RaftHost;
+pub use registry::{MetaReplica, Replicas, ShardReplica};
+pub use retries::Retries;
+pub use status::StatusReporter;
+pub(crate) use storage::REPLAYS_FOLDER;
+pub use storage::Storage;

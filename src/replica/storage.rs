@@ -1,0 +1,165 @@
+//! The node's data directory, and the engines that all of its replicas share.
+//!
+//! A directory with an identity but no log is refused, because the node would forget acknowledged pushes. So is one with data but no identity.
+
+use std::collections::{HashMap, HashSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use evershard_storage::disk::{DirectDisk, Disk, RealDisk};
+use evershard_storage::log::{Driver, Durability as LogDurability, GroupKey, Log, LogError, LogOptions};
+use evershard_storage::rocks::{RocksOptions, RocksShared};
+
+use super::error::NodeError;
+use super::identity::{Identity, IdentityError};
+use super::orphans::remove_leftovers;
+use crate::config::{Durability, ServerConfig};
+use crate::disk::DiskWatch;
+use crate::flush::Flusher;
+use crate::memory::MemoryBudget;
+use crate::shard::{Prefetcher, Scrubber, Sweeper};
+use crate::telemetry::Stopwatch;
+
+/// Scratch space of replays in the data directory, emptied at every start.
+pub(crate) const REPLAYS_FOLDER: &str = "replays";
+
+/// Memory for the store's blocks, indexes and filters: with a budget of b the store may hold ten times as much, whose filters (10
+/// bits a row) and indexes are about a hundredth of that, and they must stay in memory for an absent id to cost no more than a
+/// look at them. So an eighth of the budget, and some for blocks.
+fn block_cache_bytes(memory_budget: u64) -> usize {
+    const LEAST: u64 = 64 << 20;
+    const MOST: u64 = 4 << 30;
+    let bytes = if memory_budget == 0 { 128 << 20 } else { (memory_budget / 8).clamp(LEAST, MOST) };
+    usize::try_from(bytes).unwrap_or(usize::MAX)
+}
+
+/// The log, the store and their background threads.
+pub struct Storage {
+    pub(crate) log: Log,
+    pub(super) lost_logs: HashMap<GroupKey, String>,
+    pub(super) found_logs: HashSet<GroupKey>,
+    pub(crate) rocks: RocksShared,
+    pub(crate) flusher: Flusher,
+    pub(super) scrubber: Scrubber,
+    pub(crate) budget: Arc<MemoryBudget>,
+    pub(super) sweeper: Sweeper,
+    pub(crate) prefetcher: Prefetcher,
+}
+
+impl Storage {
+    /// Opens the data directory: checks whose it is, recovers the log. Blocks on the disk.
+    ///
+    /// # Errors
+    /// [`NodeError`]: the node does not start.
+    pub fn open(config: &ServerConfig) -> Result<(Self, DiskWatch, Option<Identity>), NodeError> {
+        let data = &config.data;
+        let io_error = |source| NodeError::Io { path: data.clone(), source };
+        let mut steps = Stopwatch::start();
+        std::fs::create_dir_all(data).map_err(|source| NodeError::of_data(data, source))?;
+        let identity = Identity::read(data, &config.cluster_id, config.node_id)?;
+        steps.ended("reading the identity");
+        let mut options = LogOptions::new(data.join("log"));
+        options.segment_bytes = config.log_segment_bytes;
+        options.cache_bytes = config.log_cache_bytes;
+        options.durability = match config.durability {
+            Durability::Fsync => LogDurability::Fsync,
+            Durability::Memory => LogDurability::Memory,
+        };
+        // Started replicas without a log: they would forget what they acknowledged. None is created in its place.
+        options.must_exist = identity.as_ref().is_some_and(|i| i.replicas.iter().any(|r| r.started));
+        let disk: Arc<dyn Disk> = match config.durability {
+            Durability::Fsync => {
+                Arc::new(DirectDisk { is_append_only: evershard_storage::log::is_segment_path })
+            }
+            Durability::Memory => Arc::new(RealDisk),
+        };
+        let (log, mut recovery) =
+            Log::open(options, disk, Driver::Threaded).map_err(|error| match error {
+                LogError::Gone { .. } => NodeError::LogGone { path: data.clone() },
+                other => NodeError::of_log(data, other),
+            })?;
+        let disk_bytes = log.stats().disk_bytes;
+        steps.ended(format_args!("recovering the log of {disk_bytes} bytes"));
+        if identity.is_none() && !(recovery.groups.is_empty() && recovery.quarantined.is_empty()) {
+            // Only replicas have logs, and none is made before the identity is written.
+            return Err(IdentityError::Gone { path: data.clone(), found: data.join("log") }.into());
+        }
+        if let Some(identity) = &identity {
+            remove_leftovers(data, &log, &mut recovery, identity);
+        }
+        if recovery.torn_bytes > 0 {
+            tracing::info!(
+                bytes = recovery.torn_bytes,
+                "cut a torn tail off the log: nothing acknowledged was in it"
+            );
+        }
+        if recovery.boot_changed {
+            tracing::error!(
+                "the system went down while this node ran with durability = memory: what it acknowledged may be gone, and \
+                 its replicas are quarantined until their groups replace them"
+            );
+        }
+        for damage in &recovery.damage {
+            // Every replica that the damage may have hit is quarantined: those the log still names, and, in
+            // `start_replica`, those it does not name any more.
+            tracing::error!(log = %data.join("log").display(), damage, "the log is damaged");
+        }
+        let disk = DiskWatch::start(
+            data,
+            log.clone(),
+            config.disk_low_water_bytes,
+            config.log_segment_bytes,
+            Duration::from_millis(config.disk_stall_ms),
+        )
+        .map_err(io_error)?;
+        let block_cache_bytes = block_cache_bytes(config.memory_budget);
+        let compaction_bytes_per_s = config.compaction_bytes_per_s;
+        let background_threads = (config.apply_threads / 2).clamp(2, 32) as u8;
+        let rocks = RocksOptions {
+            block_cache_bytes,
+            background_threads,
+            compaction_bytes_per_s,
+            ..RocksOptions::default()
+        };
+        let rocks = RocksShared::new(rocks)?;
+        let flusher = Flusher::with_threads(
+            Duration::from_millis(config.flush_interval_ms),
+            config.flush_dirty_bytes,
+            config.apply_threads.div_ceil(4),
+        )
+        .map_err(io_error)?;
+        let budget = MemoryBudget::new(config.memory_budget);
+        let sweeper = Sweeper::start(&budget).map_err(io_error)?;
+        let prefetcher = Prefetcher::with_threads(config.read_threads).map_err(io_error)?;
+        let scrubber = Scrubber::start().map_err(io_error)?;
+
+        let replays = data.join(REPLAYS_FOLDER);
+        match std::fs::remove_dir_all(&replays) {
+            Err(source) if source.kind() != std::io::ErrorKind::NotFound => {
+                return Err(NodeError::Io { path: replays, source });
+            }
+            _ => {}
+        }
+        steps.ended("looking at the disk, setting up RocksDB and threads");
+        let lost_logs = recovery.quarantined.into_iter().map(|q| (q.key, q.reason)).collect();
+        let found_logs = recovery.groups.into_iter().map(|g| g.key).collect();
+        Ok((
+            Storage { log, lost_logs, found_logs, rocks, flusher, scrubber, budget, sweeper, prefetcher },
+            disk,
+            identity,
+        ))
+    }
+
+    /// Stops the flusher, then the log. The groups must have ended.
+    pub async fn close(self: Arc<Self>) {
+        let ended = tokio::task::spawn_blocking(move || {
+            self.flusher.stop();
+            self.log.close()
+        });
+        match ended.await {
+            Ok(Ok(())) => tracing::info!("the node ended cleanly"),
+            Ok(Err(error)) => tracing::error!(%error, "the log did not close cleanly"),
+            Err(error) => tracing::error!(%error, "closing the node failed"),
+        }
+    }
+}

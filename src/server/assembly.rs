@@ -1,0 +1,252 @@
+//! Builds the node's components, bottom-up, and gives each the handles that it uses.
+
+use std::num::NonZeroU64;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use evershard_checkpoint::target::Rate;
+use evershard_proto::limits::MESSAGE_BYTES_MAX;
+use evershard_proto::v1::admin_service_server::AdminServiceServer;
+use evershard_proto::v1::checkpoint_service_server::CheckpointServiceServer;
+use evershard_proto::v1::job_service_server::JobServiceServer;
+use evershard_proto::v1::node_service_server::NodeServiceServer;
+use evershard_proto::v1::table_service_server::TableServiceServer;
+use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+use tonic::service::Routes;
+use tonic::service::interceptor::InterceptedService;
+use tonic::{Request, Status};
+
+use super::ServerError;
+use super::gauges::Gauges;
+use super::peer_poller::PeerPoller;
+use super::readiness::ReadinessProbe;
+use super::upkeep::Upkeep;
+use crate::backup::{
+    Archive, ArchiveRetention, Archiver, CheckpointScheduler, Checkpointer, Cutter, Filler, PartLoader,
+    PartReplayer, PartWriter, ReplayDispatcher, Replayer, Replaying, Restorer, RowMover, TableRestorer,
+};
+use crate::catalog::{Catalog, Evictor};
+use crate::config::ServerConfig;
+use crate::disk::DiskWatch;
+use crate::gateway::Gateway;
+use crate::group::{Proposer, ReadIndex, VersionGate};
+use crate::job::{HoldWaiter, JobCoordinator, Sessions, StepCoordinator};
+use crate::membership::{Admission, Bootstrap, Fencing, Joiner, UnsafeRecovery};
+use crate::peer::{Liveness, PeerClients};
+use crate::placement::{DiskKeeper, LocalAgent, VoterReconciler};
+use crate::replica::{
+    IdentityStore, MetaView, NodeError, Quarantine, RaftHost, ReplicaManager, Retries, StatusReporter,
+    Storage,
+};
+use crate::scrub::{Repairer, ScrubCoordinator, ScrubScheduler};
+use crate::service::{
+    AdminDoor, CheckpointDoor, ClientBounds, JobDoor, NodeDoor, ParameterDoor, ParameterRoutes, ReadPool,
+};
+use crate::telemetry::Readiness;
+
+/// `wire!(A(b, c))` is `A::new(b.clone(), c.clone())`.
+macro_rules! wire {
+    ($component:ident($($handle:ident),* $(,)?)) => { $component::new($(Clone::clone(&$handle)),*) };
+}
+
+/// What `run` drives. None of the futures has started.
+pub(super) struct Assembly {
+    pub(super) routes: Routes,
+    pub(super) fencing: Arc<Fencing>,
+    pub(super) manager: Arc<ReplicaManager>,
+    pub(super) disk: Arc<DiskWatch>,
+    pub(super) agents: Vec<BoxFuture<'static, ()>>,
+    /// Moves leadership away, then ends the groups, the flusher and the log. Replays are given up meanwhile.
+    pub(super) shutdown: BoxFuture<'static, ()>,
+}
+
+/// Opens the data directory. Blocks on the disk.
+pub(super) fn assemble(
+    config: Arc<ServerConfig>,
+    readiness: Readiness,
+    tasks: TaskTracker,
+    doors_stop: CancellationToken,
+    stop: CancellationToken,
+) -> Result<Assembly, ServerError> {
+    let pools = (
+        Arc::new(ReadPool::start("read", config.read_threads)?),
+        Arc::new(ReadPool::start("cold", config.read_threads)?),
+    );
+    let (storage, disk, found) = Storage::open(&config)?;
+    let (storage, disk, started) = (Arc::new(storage), Arc::new(disk), Instant::now());
+    let archive = Arc::new(Archive::open(&config.archive).map_err(NodeError::from)?);
+    let checkpoint_rate =
+        NonZeroU64::new(config.checkpoint_bytes_per_second).map(|rate| Arc::new(Rate::new(rate)));
+    let (replicas, recovery, lanes, push_gate, freshness) = Default::default();
+    let (worker_leases, holds, restoring) = Default::default();
+    let replaying = Arc::<Replaying>::default();
+    let peers = Arc::new(wire!(PeerClients(recovery)));
+
+    let liveness = Arc::new(wire!(Liveness(config)));
+
+    let raft_host = Arc::new(wire!(RaftHost(config, storage, lanes)));
+    let identity = Arc::new(wire!(IdentityStore(config, recovery, raft_host)));
+    found.map_or(Ok(()), |found| identity.resume(found))?;
+    let view = Arc::new(wire!(MetaView(config, replicas)));
+    let retries = Arc::new(wire!(Retries()));
+    let manager =
+        Arc::new(wire!(ReplicaManager(config, storage, replicas, raft_host, identity, view, retries)));
+    let quarantine = Arc::new(wire!(Quarantine(storage, replicas, raft_host, identity, retries, manager)));
+    let reporter = Arc::new(wire!(StatusReporter(config, replicas, readiness, started, disk, identity)));
+
+    let proposer = Arc::new(wire!(Proposer(config, replicas, peers, identity, view)));
+    let versions = Arc::new(wire!(VersionGate(config, peers, recovery, view, proposer)));
+    let read_index = Arc::new(wire!(ReadIndex(config, replicas, peers, freshness, identity)));
+
+    let bootstrap =
+        Arc::new(wire!(Bootstrap(config, replicas, peers, identity, view, manager, proposer, versions)));
+    let fencing =
+        Arc::new(wire!(Fencing(config, storage, replicas, peers, raft_host, identity, view, manager)));
+    let joiner = Arc::new(wire!(Joiner(
+        config, replicas, peers, recovery, liveness, identity, view, proposer, fencing
+    )));
+    let admission = Arc::new(wire!(Admission(config, peers, raft_host, view, proposer)));
+    let unsafe_recovery = Arc::new(wire!(UnsafeRecovery(
+        config, storage, replicas, peers, raft_host, identity, view, retries, manager, versions, fencing
+    )));
+
+    let catalog = Arc::new(wire!(Catalog(view, proposer, versions)));
+    let evictor = Arc::new(wire!(Evictor(config, replicas, view, proposer)));
+
+    let sessions = Arc::new(wire!(Sessions(config, replicas, view, proposer)));
+    let hold_waiter = Arc::new(wire!(HoldWaiter(replicas, holds, view)));
+    let jobs =
+        Arc::new(wire!(JobCoordinator(replicas, worker_leases, holds, view, proposer, versions, sessions)));
+    let steps = Arc::new(wire!(StepCoordinator(worker_leases, holds, view, proposer, jobs)));
+
+    let repairer = Arc::new(wire!(Repairer(config, peers, identity, view, manager)));
+    let scrubs = Arc::new(wire!(ScrubCoordinator(config, peers, view, reporter, proposer, repairer)));
+    let scrub_scheduler = Arc::new(wire!(ScrubScheduler(config, view, scrubs)));
+
+    let cutter = Arc::new(wire!(Cutter(peers, recovery, holds, view, proposer, hold_waiter)));
+    let checkpointer = Arc::new(wire!(Checkpointer(identity, view, versions, cutter)));
+    let scheduler = Arc::new(wire!(CheckpointScheduler(holds, identity, view, checkpointer)));
+    let part_writer = Arc::new(wire!(PartWriter(replicas, peers, checkpoint_rate, identity)));
+    let part_loader = Arc::new(wire!(PartLoader(replicas)));
+    let part_replayer = Arc::new(wire!(PartReplayer(config, storage, disk, replaying)));
+    let filler = Arc::new(wire!(Filler(peers, identity, view)));
+    let row_mover = Arc::new(wire!(RowMover(proposer)));
+    let table_restorer =
+        Arc::new(wire!(TableRestorer(restoring, identity, view, proposer, catalog, filler, row_mover)));
+    let restorer =
+        Arc::new(wire!(Restorer(restoring, liveness, view, proposer, versions, filler, table_restorer)));
+    let dispatcher = Arc::new(wire!(ReplayDispatcher(peers, liveness, identity, view)));
+    let replayer = Arc::new(wire!(Replayer(config, identity, view, dispatcher)));
+    let retention = Arc::new(wire!(ArchiveRetention(replicas, archive, liveness, identity, view)));
+    let archiver = Arc::new(wire!(Archiver(config, replicas, archive, liveness, identity, view, retention)));
+
+    let agent = Arc::new(wire!(LocalAgent(
+        config, replicas, identity, view, retries, manager, proposer, joiner, retention
+    )));
+    let voters = Arc::new(wire!(VoterReconciler(replicas, started, view, proposer)));
+    let disk_keeper = Arc::new(wire!(DiskKeeper(config, replicas, readiness, disk, push_gate, liveness)));
+
+    let gauges = Arc::new(wire!(Gauges(storage, replicas, raft_host, view)));
+    let probe = Arc::new(wire!(ReadinessProbe(config, replicas, view)));
+    let poller = Arc::new(wire!(PeerPoller(config, peers, liveness, identity, view, fencing, archiver)));
+    let upkeep = Arc::new(wire!(Upkeep(
+        replicas, readiness, quarantine, joiner, admission, agent, voters, gauges, probe
+    )));
+
+    let agents = vec![
+        upkeep.run(stop.clone()).boxed(),
+        voters.run(stop.clone()).boxed(),
+        Arc::clone(&restorer).run(stop.clone()).boxed(),
+        Arc::clone(&jobs).run(stop.clone()).boxed(),
+        poller.run(stop.clone()).boxed(),
+        Arc::clone(&catalog).run(stop.clone()).boxed(),
+        disk_keeper.run(stop.clone()).boxed(),
+        Arc::clone(&read_index).run(stop.clone()).boxed(),
+        scrub_scheduler.run(stop.clone()).boxed(),
+        Arc::clone(&scheduler).run(stop.clone()).boxed(),
+        evictor.run(stop.clone()).boxed(),
+        archiver.run(stop.clone()).boxed(),
+    ];
+
+    let admin = AdminServiceServer::new(wire!(AdminDoor(
+        config,
+        replicas,
+        peers,
+        recovery,
+        archive,
+        liveness,
+        view,
+        reporter,
+        versions,
+        bootstrap,
+        unsafe_recovery,
+        catalog,
+        sessions,
+        scrubs
+    )));
+    let job = JobServiceServer::new(wire!(JobDoor(jobs, steps, scheduler)));
+    let checkpoint =
+        CheckpointServiceServer::new(wire!(CheckpointDoor(peers, view, checkpointer, restorer, replayer)));
+    let node = NodeServiceServer::new(wire!(NodeDoor(
+        config,
+        recovery,
+        identity,
+        view,
+        proposer,
+        read_index,
+        bootstrap,
+        admission,
+        repairer,
+        part_writer,
+        part_loader,
+        part_replayer
+    )));
+    let table = TableServiceServer::new(wire!(Gateway(view, peers)));
+    let parameter = ParameterDoor::new(
+        (replicas, freshness),
+        push_gate,
+        pools,
+        tasks,
+        doors_stop,
+        client_bounds(&config),
+        (Arc::new(move || view.meta_state()), recovery.clone()),
+    );
+    let admit = move |request: Request<()>| -> Result<Request<()>, Status> {
+        recovery.admit(request.metadata())?;
+        Ok(request)
+    };
+    let bounded = MESSAGE_BYTES_MAX;
+    let routes = Routes::new(lanes)
+        .add_service(table.max_decoding_message_size(bounded))
+        .add_service(InterceptedService::new(ParameterRoutes(parameter), admit.clone()))
+        .add_service(InterceptedService::new(admin.max_decoding_message_size(bounded), admit.clone()))
+        .add_service(InterceptedService::new(job.max_decoding_message_size(bounded), admit.clone()))
+        .add_service(InterceptedService::new(checkpoint.max_decoding_message_size(bounded), admit.clone()))
+        .add_service(InterceptedService::new(node.max_decoding_message_size(bounded), admit.clone()));
+
+    let shutdown = async move {
+        readiness.set(Some("shutting down".into()));
+        let groups = async {
+            if let Ok(registry) = raft_host.registry() {
+                registry.shutdown().await;
+            }
+        };
+        tokio::join!(groups, replaying.end());
+        storage.close().await;
+    };
+    Ok(Assembly { routes, fencing, manager, disk, agents, shutdown: shutdown.boxed() })
+}
+
+fn client_bounds(config: &ServerConfig) -> ClientBounds {
+    // What a semaphore can count.
+    let in_flight = |bytes: u64| usize::try_from(bytes.min(u32::MAX.into())).unwrap_or(usize::MAX);
+    ClientBounds {
+        stream_bytes: in_flight(config.stream_in_flight_bytes),
+        node_bytes: in_flight(config.node_in_flight_bytes),
+        step_bytes: in_flight(config.step_buffer_bytes),
+        reply_patience: Duration::from_secs(config.reply_patience_seconds.into()),
+    }
+}

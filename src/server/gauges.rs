@@ -1,0 +1,121 @@
+//! Samples the metrics of replicas, memory and snapshots.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use derive_new::new;
+
+use crate::memory::Allocated;
+use crate::meta::state::serving;
+use crate::model::Action;
+use crate::replica::{MetaView, RaftHost, Replicas, Storage};
+use crate::telemetry::metric_definitions as metric;
+
+/// Of replicas, as the metric has them.
+const ROLES: [&str; 5] = ["leader", "follower", "learner", "candidate", "stopped"];
+
+/// Samples metrics.
+#[derive(new)]
+pub(super) struct Gauges {
+    storage: Arc<Storage>,
+    replicas: Arc<Replicas>,
+    raft_host: Arc<RaftHost>,
+    view: Arc<MetaView>,
+}
+
+impl Gauges {
+    pub(super) fn count_snapshots(&self) {
+        let Ok(registry) = self.raft_host.registry() else { return };
+        let figures = registry.snapshot_figures();
+        for (outcome, count) in
+            [("sent", figures.sent), ("received", figures.received), ("failed", figures.failed)]
+        {
+            metrics::counter!(metric::SNAPSHOTS_TOTAL, "outcome" => outcome).absolute(count);
+        }
+        for (kind, bytes) in [
+            ("sent", figures.bytes_sent),
+            ("received", figures.bytes_received),
+            ("skipped", figures.bytes_skipped),
+        ] {
+            metrics::counter!(metric::SNAPSHOT_BYTES_TOTAL, "kind" => kind).absolute(bytes);
+        }
+        metrics::counter!(metric::SNAPSHOTS_RESUMED_TOTAL).absolute(figures.resumed);
+        metrics::counter!(metric::SNAPSHOT_CHUNKS_REPEATED_TOTAL).absolute(figures.chunks_repeated);
+        metrics::gauge!(metric::SNAPSHOT_BYTES_PER_SECOND).set(figures.bytes_per_second as f64);
+    }
+
+    /// `measured`: the shards whose replicas were measured the last time.
+    pub(super) fn count_replicas(&self, measured: &mut BTreeSet<u32>) {
+        metrics::gauge!(metric::MEMORY_USED_BYTES).set(self.storage.budget.used() as f64);
+        metrics::gauge!(metric::MEMORY_BUDGET_BYTES).set(self.storage.budget.limit().unwrap_or(0) as f64);
+        if let Some(allocated) = Allocated::now() {
+            metrics::gauge!(metric::ALLOCATOR_USED_BYTES).set(allocated.used as f64);
+            metrics::gauge!(metric::ALLOCATOR_RESIDENT_BYTES).set(allocated.resident as f64);
+        }
+        let written =
+            |part: &'static str| metrics::counter!(metric::DISK_WRITTEN_BYTES_TOTAL, "part" => part);
+        let log = self.storage.log.stats();
+        written("log").absolute(log.written_bytes);
+        metrics::counter!(metric::LOG_ENTRIES_DAMAGED_TOTAL).absolute(log.damaged_in_memory);
+        // What grew, and not the sum of what there is: a replica that goes takes nothing away.
+        let compacted = self.replicas.shards().iter().map(|replica| replica.take_compacted_bytes()).sum();
+        written("compaction").increment(compacted);
+        self.storage.flusher.report_backlog();
+        // During a restore two groups have the same shard: the one that serves is meant.
+        let groups: BTreeSet<u64> = serving(&self.view.meta_state()).map(|group| group.group).collect();
+        let mut replicas = self.replicas.shards();
+        replicas.retain(|replica| groups.contains(&replica.listed.group));
+        let running = replicas.iter().map(|replica| replica.listed.shard).collect();
+        // What was said last would stay: that it leads, of a replica that is quarantined or gone.
+        measured.difference(&running).for_each(|shard| no_replica(*shard));
+        *measured = running;
+        for replica in replicas {
+            let shard = replica.listed.shard.to_string();
+            let raft = replica.raft.status();
+            metrics::gauge!(metric::REPLICA_IN_FLIGHT_BYTES, "shard" => shard.clone())
+                .set(raft.in_flight_bytes as f64);
+            metrics::counter!(metric::REPLICA_FORGOTTEN_TOTAL, "shard" => shard.clone())
+                .absolute(raft.forgotten);
+            let role = format!("{:?}", raft.role).to_lowercase();
+            for known in ROLES {
+                let value = if role == known { 1.0 } else { 0.0 };
+                metrics::gauge!(metric::REPLICA_ROLE, "shard" => shard.clone(), "role" => known).set(value);
+            }
+            let status = replica.machine.status();
+            metrics::gauge!(metric::REPLICA_APPLIED_INDEX, "shard" => shard.clone())
+                .set(status.applied as f64);
+            metrics::gauge!(metric::REPLICA_FLUSHED_INDEX, "shard" => shard.clone())
+                .set(status.flushed as f64);
+            let rows: u64 = status.tables.iter().map(|t| t.rows).sum();
+            metrics::gauge!(metric::REPLICA_ROWS, "shard" => shard.clone()).set(rows as f64);
+            for (table, counts) in replica.machine.offences().totals() {
+                let Some(schema) = replica.reader.schema(table) else {
+                    // Told while the table was dropped, or it was not in a snapshot any more.
+                    replica.machine.offences().forget(table);
+                    continue;
+                };
+                for action in Action::ALL.into_iter().filter(|action| counts.of(*action) > 0) {
+                    let table = schema.name().to_owned();
+                    metrics::counter!(metric::NON_FINITE_TOTAL, "shard" => shard.clone(), "table" => table, "action" => action.name())
+                        .absolute(counts.of(action));
+                }
+            }
+        }
+    }
+}
+
+/// The gauges of a shard of which no replica runs here any more.
+fn no_replica(shard: u32) {
+    let shard = shard.to_string();
+    for role in ROLES {
+        metrics::gauge!(metric::REPLICA_ROLE, "shard" => shard.clone(), "role" => role).set(0.0);
+    }
+    for name in [
+        metric::REPLICA_APPLIED_INDEX,
+        metric::REPLICA_FLUSHED_INDEX,
+        metric::REPLICA_ROWS,
+        metric::REPLICA_IN_FLIGHT_BYTES,
+    ] {
+        metrics::gauge!(name, "shard" => shard.clone()).set(0.0);
+    }
+}

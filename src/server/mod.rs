@@ -1,0 +1,240 @@
+//! The server: builds the rooms of a node in order, runs them, and shuts them down in reverse.
+//!
+//! Order: ports (so that a taken one is said before anything is touched) -> data directory and log -> replicas -> doors ->
+//! agent. Down: agents end, leadership moves, groups end, flusher ends, log closes, doors close. Each step up is told with the time that it took.
+//!
+//! Invariant: a node does all of its work or none. When a door or an agent ends by a bug, so does the process, at once.
+
+mod assembly;
+mod gauges;
+mod peer_poller;
+mod readiness;
+mod upkeep;
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use evershard_proto::v1::FILE_DESCRIPTORS;
+use evershard_proto::v1::parameter_service_server::ParameterServiceServer;
+use tokio::net::TcpListener;
+use tokio::task::{JoinError, JoinSet};
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+use tonic::service::Routes;
+use tonic::transport::server::TcpIncoming;
+
+use crate::config::ServerConfig;
+use crate::replica::NodeError;
+use crate::service::ParameterDoor;
+use crate::telemetry::{HttpError, HttpServer, Readiness, Stopwatch};
+use crate::vital_threads::{end_if_hung, end_process};
+use assembly::{Assembly, assemble};
+
+/// Streams and calls of one connection at a time.
+const STREAMS_PER_CONNECTION_MAX: u32 = 4096;
+/// How long the doors may take to close.
+const DOORS_CLOSE_WITHIN: Duration = Duration::from_secs(3);
+/// How often a node that has started is asked whether it is ready.
+const READY_LOOK: Duration = Duration::from_millis(100);
+/// For the agents to end what they are at.
+const AGENTS_END_WITHIN: Duration = Duration::from_secs(2);
+
+/// The server could not start or run.
+#[derive(Debug, thiserror::Error)]
+pub enum ServerError {
+    /// The gRPC address is taken or not ours.
+    #[error("cannot listen on {address}: {source}; is another node running there? choose another --listen")]
+    Bind {
+        /// The configured address.
+        address: SocketAddr,
+        /// What the system said.
+        source: std::io::Error,
+    },
+    /// Metrics and health.
+    #[error(transparent)]
+    Http(#[from] HttpError),
+    /// The node itself.
+    #[error(transparent)]
+    Node(#[from] NodeError),
+    /// Threads could not be started, or a signal not be waited for.
+    #[error("cannot start: {0}")]
+    System(#[from] std::io::Error),
+    /// The gRPC server ended.
+    #[error("the gRPC server ended: {0}")]
+    Grpc(#[from] tonic::transport::Error),
+}
+
+/// Runs a node until `stop`.
+///
+/// # Errors
+/// [`ServerError`]; when it could not start, nothing was changed.
+pub async fn run(config: ServerConfig, stop: CancellationToken) -> Result<(), ServerError> {
+    let address = config.listen;
+    let mut steps = Stopwatch::start();
+    tracing::info!(node = config.node_id, data = %config.data.display(), build = env!("CARGO_PKG_VERSION"), "starting");
+    tracing::info!(
+        memory_budget = config.memory_budget,
+        apply_threads = config.apply_threads,
+        read_threads = config.read_threads,
+        "resource limits (memory_budget is in bytes; 0 is unlimited)"
+    );
+    let listener =
+        TcpListener::bind(address).await.map_err(|source| ServerError::Bind { address, source })?;
+    let readiness = Readiness::starting();
+    let http = HttpServer::bind(config.http, readiness.clone()).await?;
+    steps.ended("taking the ports");
+    let (doors_stop, agents_stop, tasks) =
+        (CancellationToken::new(), CancellationToken::new(), TaskTracker::new());
+    let assembled = tokio::task::spawn_blocking({
+        let (config, readiness, tasks) = (Arc::new(config.clone()), readiness.clone(), tasks.clone());
+        let (doors_stop, agents_stop) = (doors_stop.clone(), agents_stop.clone());
+        move || assemble(config, readiness, tasks, doors_stop, agents_stop)
+    });
+    let Assembly { routes, fencing, manager, disk, agents, shutdown } =
+        assembled.await.map_err(|_| NodeError::Unfinished { what: "opening the data directory" })??;
+    steps.ended("opening the data directory");
+
+    let mut http = tasks.spawn(http.serve(doors_stop.clone()));
+    // The lanes open before the replicas start, so that peers find them as soon as they are there.
+    let mut grpc = tasks.spawn(serve_doors(routes, listener, doors_stop.clone()));
+    fencing.ask_for_recoveries().await;
+    steps.ended("asking the other nodes for recoveries");
+    if let Err(error) = manager.start_listed().await {
+        shutdown.await;
+        doors_stop.cancel();
+        return Err(error.into());
+    }
+    steps.ended("opening the replicas");
+    let mut agents = JoinSet::from_iter(agents);
+    tracing::info!(node = config.node_id, listen = %address, http = %config.http, seconds = steps.seconds(), "started");
+
+    let stopped = async {
+        tokio::select! {
+            () = stop.cancelled() => {}
+            () = tell_when_ready(&readiness, steps) => stop.cancelled().await,
+        }
+    };
+    tokio::select! {
+        () = stopped => {}
+        panic = first_panic(&mut agents) => end_process("an agent", &panic.to_string()),
+        ended = &mut grpc => end_process("the gRPC server", &problem(ended).unwrap_or_default()),
+        ended = &mut http => end_process("the HTTP server", &problem(ended).unwrap_or_default()),
+    }
+    tracing::info!("stopping: leadership moves first");
+
+    end_if_hung(move || disk.view().stalled);
+    agents_stop.cancel();
+    let ended = async {
+        while let Some(ended) = agents.join_next().await {
+            if let Err(error) = ended {
+                tracing::error!(%error, "an agent did not end well");
+            }
+        }
+    };
+    if tokio::time::timeout(AGENTS_END_WITHIN, ended).await.is_err() {
+        // They wait for something that may not come, such as a quorum.
+        agents.abort_all();
+    }
+    // Clients are answered while leadership moves; then the doors close.
+    shutdown.await;
+    doors_stop.cancel();
+    tasks.close();
+    if tokio::time::timeout(DOORS_CLOSE_WITHIN, tasks.wait()).await.is_err() {
+        tracing::warn!("some connections did not end in time");
+    }
+    for (what, served) in [("gRPC", join(grpc).await), ("HTTP", join(http).await)] {
+        if let Some(error) = served {
+            tracing::error!(what, error, "a door ended with an error");
+        }
+    }
+    Ok(())
+}
+
+async fn join<E: std::fmt::Display>(door: tokio::task::JoinHandle<Result<(), E>>) -> Option<String> {
+    if !door.is_finished() {
+        door.abort();
+        return None;
+    }
+    problem(door.await)
+}
+
+/// What was wrong when a door ended, if anything.
+fn problem<E: std::fmt::Display>(ended: Result<Result<(), E>, JoinError>) -> Option<String> {
+    match ended {
+        Ok(Ok(())) => None,
+        Ok(Err(error)) => Some(error.to_string()),
+        Err(error) => Some(error.to_string()),
+    }
+}
+
+/// Waits until an agent panics. Some end before, because there is nothing for them to do.
+async fn first_panic(agents: &mut JoinSet<()>) -> JoinError {
+    loop {
+        match agents.join_next().await {
+            Some(Ok(())) => {}
+            Some(Err(panic)) => return panic,
+            None => std::future::pending().await,
+        }
+    }
+}
+
+/// Waits until the node is ready for the first time, and tells what it had to wait for.
+async fn tell_when_ready(readiness: &Readiness, mut steps: Stopwatch) {
+    let mut waits_for = readiness.problem();
+    while let Some(reason) = waits_for.take() {
+        tokio::time::sleep(READY_LOOK).await;
+        waits_for = readiness.problem();
+        if waits_for.as_ref() != Some(&reason) {
+            steps.ended(format_args!("waiting ({reason})"));
+        }
+    }
+    tracing::info!(seconds = steps.seconds(), "ready");
+}
+
+async fn serve_doors(
+    routes: Routes,
+    listener: TcpListener,
+    stop: CancellationToken,
+) -> Result<(), ServerError> {
+    let (health, health_service) = tonic_health::server::health_reporter();
+    health.set_serving::<ParameterServiceServer<ParameterDoor>>().await;
+    let reflection = tonic_reflection::server::Builder::configure()
+        .register_encoded_file_descriptor_set(FILE_DESCRIPTORS)
+        .register_encoded_file_descriptor_set(tonic_types::pb::FILE_DESCRIPTOR_SET)
+        .build_v1()
+        .map_err(|e| std::io::Error::other(e.to_string()))?;
+
+    // The builder's own `tcp_nodelay` does not reach connections of a listener that is handed in: without it here, small
+    // frames wait for acknowledgements, and p99 of a push is 40 ms.
+    let incoming = TcpIncoming::from(listener).with_nodelay(Some(true));
+    evershard_raft::tuned(tonic::transport::Server::builder())
+        .max_concurrent_streams(Some(STREAMS_PER_CONNECTION_MAX))
+        .add_routes(routes)
+        .add_service(health_service)
+        .add_service(reflection)
+        .serve_with_incoming_shutdown(incoming, async move { stop.cancelled().await })
+        .await?;
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    async fn fails() {
+        panic!("a bug");
+    }
+
+    #[tokio::test]
+    async fn a_panic_is_heard_of_while_other_agents_go_on() {
+        let mut agents = JoinSet::new();
+        agents.spawn(async {});
+        agents.spawn(std::future::pending());
+        agents.spawn(fails());
+        let heard = tokio::time::timeout(Duration::from_secs(60), first_panic(&mut agents)).await;
+        let panic = heard.expect("it is heard of").to_string();
+        assert!(panic.contains("a bug"), "{panic}");
+        assert_eq!(agents.len(), 1);
+    }
+}

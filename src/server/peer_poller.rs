@@ -1,0 +1,65 @@
+//! Polls the status of the other nodes.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use derive_new::new;
+use tokio_util::sync::CancellationToken;
+
+use crate::backup::Archiver;
+use crate::config::ServerConfig;
+use crate::membership::Fencing;
+use crate::peer::{Liveness, PeerClients};
+use crate::replica::{IdentityStore, MetaView};
+use crate::ticker::sleep_unless;
+
+const HEARING_PAUSE: Duration = Duration::from_secs(1);
+
+/// Passes the status of peers to the components that need it.
+#[derive(new)]
+pub(super) struct PeerPoller {
+    config: Arc<ServerConfig>,
+    peers: Arc<PeerClients>,
+    liveness: Arc<Liveness>,
+    identity: Arc<IdentityStore>,
+    view: Arc<MetaView>,
+    fencing: Arc<Fencing>,
+    archiver: Arc<Archiver>,
+}
+
+impl PeerPoller {
+    /// Runs until `stop`: asks the other nodes whether they are there, for the routing table.
+    pub(super) async fn run(self: Arc<Self>, stop: CancellationToken) {
+        while sleep_unless(&stop, HEARING_PAUSE).await {
+            let state = self.view.meta_state();
+            let mut others: Vec<String> = state
+                .nodes
+                .iter()
+                .filter(|n| n.id != self.config.node_id)
+                .map(|n| n.address.clone())
+                .collect();
+            if others.is_empty() {
+                // Its copy of the meta state is empty yet, and may be so for want of what a peer knows of recoveries.
+                others
+                    .extend(self.config.peers.iter().filter(|peer| **peer != self.config.advertise).cloned());
+            }
+            let this = &self;
+            let asked = others.into_iter().map(|address| {
+                async move {
+                    match this.peers.status_of(&address, HEARING_PAUSE).await {
+                        Ok(status) => {
+                            this.fencing.heed(&status).await;
+                            // Another cluster's node may have the address by now, and the same number.
+                            if status.cluster_id == this.identity.cluster_id() {
+                                this.archiver.hear_archived(&status.archived);
+                                this.liveness.hear(status);
+                            }
+                        }
+                        Err(status) => tracing::trace!(address, %status, "not heard of"),
+                    }
+                }
+            });
+            futures_util::future::join_all(asked).await;
+        }
+    }
+}

@@ -1,0 +1,90 @@
+//! The loop for the node's local duties. Slow remote work has loops of its own.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use derive_new::new;
+use tokio_util::sync::CancellationToken;
+
+use super::gauges::Gauges;
+use super::readiness::ReadinessProbe;
+use crate::job::forget_steps;
+use crate::membership::{Admission, Joiner};
+use crate::placement::{LocalAgent, VoterReconciler};
+use crate::replica::{Quarantine, Replicas};
+use crate::telemetry::Readiness;
+use crate::ticker::sleep_unless;
+
+const META_FLUSH_PAUSE: Duration = Duration::from_secs(1);
+/// The same, when nothing is wrong here but that some replica is led by nobody.
+const ASK_PAUSE: Duration = Duration::from_secs(5);
+const JOIN_PAUSE: Duration = Duration::from_millis(500);
+const LOCAL_PAUSE: Duration = Duration::from_millis(50);
+
+/// Runs the local duties in order.
+#[derive(new)]
+#[allow(clippy::too_many_arguments)] // One per handle.
+pub(super) struct Upkeep {
+    replicas: Arc<Replicas>,
+    readiness: Readiness,
+    quarantine: Arc<Quarantine>,
+    joiner: Arc<Joiner>,
+    admission: Arc<Admission>,
+    agent: Arc<LocalAgent>,
+    voters: Arc<VoterReconciler>,
+    gauges: Arc<Gauges>,
+    probe: Arc<ReadinessProbe>,
+}
+
+impl Upkeep {
+    /// Runs until `stop`: what is local to the node.
+    pub(super) async fn run(self: Arc<Self>, stop: CancellationToken) {
+        let mut join_at = Instant::now();
+        let mut ask_at = Instant::now();
+        let mut flush_at = Instant::now();
+        let mut measured = BTreeSet::new();
+        while sleep_unless(&stop, LOCAL_PAUSE).await {
+            let now = Instant::now();
+            if now >= join_at && (self.joiner.needs_join() || (now >= ask_at && self.joiner.is_left_alone()))
+            {
+                self.joiner.join().await;
+                join_at = Instant::now() + JOIN_PAUSE;
+                ask_at = Instant::now() + ASK_PAUSE;
+            }
+            self.admission.learn_addresses();
+            self.agent.place_replicas().await;
+            self.voters.initialize_groups().await;
+            self.quarantine.quarantine_halted().await;
+            if Instant::now() >= flush_at {
+                self.flush_meta().await;
+                self.gauges.count_replicas(&mut measured);
+                self.gauges.count_snapshots();
+                forget_steps(&self.replicas);
+                flush_at = Instant::now() + META_FLUSH_PAUSE;
+            }
+            self.readiness.set(self.probe.not_ready());
+        }
+    }
+
+    async fn flush_meta(&self) {
+        let Some(meta) = self.replicas.meta() else { return };
+        let flushed = tokio::task::spawn_blocking({
+            let meta = meta.clone();
+            move || {
+                meta.machine.flush(|index| {
+                    matches!(meta.raft.log().wait_durable(index, Duration::from_secs(1)), Ok(true))
+                })
+            }
+        })
+        .await;
+        match flushed {
+            Ok(Ok(true)) => meta.raft.flushed(),
+            Ok(Ok(false)) => {}
+            Ok(Err(error)) => {
+                tracing::error!(%error, "the meta group's state is not flushed; its log is kept")
+            }
+            Err(error) => tracing::error!(%error, "the meta group's flush panicked"),
+        }
+    }
+}

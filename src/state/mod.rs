@@ -1,0 +1,37 @@
+//! A shard's rows and replicated metadata, and the scans over them.
+
+mod cold;
+mod cut;
+mod digest;
+mod error;
+mod hot_rows;
+mod offence_journal;
+mod prefetcher;
+mod rows;
+mod scan_begin;
+mod scan_run;
+mod scans;
+mod small_codec;
+mod small_state;
+mod sweep;
+
+pub use cold::ColdCounts;
+pub(crate) use cold::{Absent, Fetched, rows_a_lock};
+pub(crate) use cut::{AwaitedCuts, cleared_above, tables_of};
+pub use cut::{CutBegun, CutRows, CutSink, CutTable, CutTicket};
+#[cfg(test)]
+pub(crate) use digest::AddRow;
+pub use digest::Digest;
+pub use error::ShardError;
+#[cfg(test)]
+pub(crate) use hot_rows::{READ_AT_ONCE, ROWS_MAX};
+pub use offence_journal::{OffenceJournal, OffenceLedger, Side, TableOffences};
+pub use prefetcher::{Prefetcher, Prefetches};
+pub(crate) use rows::TableEntry;
+pub use rows::{OnDamage, Rows, ShardScope};
+pub(crate) use scans::ScanId;
+pub use scans::{ScrubResult, SkipReason};
+pub use small_codec::SmallStateError;
+pub(crate) use small_state::AppliedState;
+pub use small_state::SmallState;
+pub(crate) use sweep::Demand;
