@@ -3,6 +3,8 @@
 import contextlib
 import importlib
 import pathlib
+import subprocess
+import sys
 import time
 
 import grpc
@@ -10,7 +12,6 @@ import numpy as np
 import pytest
 from google.rpc.error_details_pb2 import ErrorInfo
 from grpc_status import rpc_status
-from grpc_tools import protoc
 
 import evershard as es
 
@@ -24,7 +25,9 @@ def v1(tmp_path_factory):
     """The generated package, evershard.v1."""
     out = tmp_path_factory.mktemp("generated")
     files = map(str, PROTO.glob("evershard/v1/*.proto"))
-    assert protoc.main(["protoc", f"-I{PROTO}", f"--python_out={out}", f"--grpc_python_out={out}", *files]) == 0
+    # In a process of its own: importing PyTorch after the compiler's extension module aborts.
+    protoc = [sys.executable, "-m", "grpc_tools.protoc", f"-I{PROTO}"]
+    subprocess.check_call([*protoc, f"--python_out={out}", f"--grpc_python_out={out}", *files])
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(es, "__path__", [*es.__path__, str(out / "evershard")])
         for service in ["table", "admin"]:
