@@ -57,6 +57,7 @@ impl Magnitude {
     }
 }
 
+#[multiversion::multiversion(targets("x86_64+avx2"))]
 fn largest_f32(payload: &[u8]) -> u32 {
     payload.as_chunks().0.iter().fold(0, |most, raw| most.max(u32::from_le_bytes(*raw) & MAGNITUDE))
 }
@@ -96,6 +97,7 @@ pub(super) fn bad_rows(section: &Section<'_>) -> Option<BadRows> {
 
 /// Whether all values of a row are finite. It looks at each of them, without a branch: that is quicker than to stop at the first
 /// one that is not, since hardly ever there is one.
+#[multiversion::multiversion(targets("x86_64+avx2"))]
 pub(super) fn are_finite(values: &[f32]) -> bool {
     values.iter().fold(0, |largest, value| largest.max(value.to_bits() & MAGNITUDE)) < INFINITY
 }

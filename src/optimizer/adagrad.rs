@@ -12,6 +12,7 @@ pub struct Adagrad {
 }
 
 /// Updates one row; `sums` are the sums of squared gradients.
+#[multiversion::multiversion(targets("x86_64+avx2"))]
 pub(super) fn step(weights: &mut [f32], sums: &mut [f32], gradient: &[f32], lr: f32, eps: f32) {
     for ((weight, sum), gradient) in weights.iter_mut().zip(sums).zip(gradient) {
         *sum += *gradient * *gradient;

@@ -64,6 +64,7 @@ fn rates(adam: &Adam, lr: f32, steps: u32) -> Rates {
 }
 
 /// Updates one row; the first half of `moments` are first moments, the second half second moments.
+#[multiversion::multiversion(targets("x86_64+avx2"))]
 pub(super) fn step(weights: &mut [f32], moments: &mut [f32], gradient: &[f32], rates: &Rates) {
     let half = moments.len() / 2;
     let (first, second) = moments.split_at_mut(half);

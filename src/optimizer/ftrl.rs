@@ -22,6 +22,7 @@ pub struct Ftrl {
 }
 
 /// Updates one row. A rate that is not above 0 leaves it as it is: the rule divides by it.
+#[multiversion::multiversion(targets("x86_64+avx2"))]
 pub(super) fn step(weights: &mut [f32], state: &mut [f32], gradient: &[f32], lr: f32, rule: &Ftrl) {
     if lr <= 0.0 {
         return;

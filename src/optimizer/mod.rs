@@ -199,6 +199,7 @@ impl Stepper {
 
 /// Overflow can end in NaN (an infinity less an infinity). Sign and payload of a NaN are the processor's and the
 /// compiler's choice, so every one becomes the same: replicas' bytes are compared.
+#[multiversion::multiversion(targets("x86_64+avx2"))]
 fn make_nan_one(values: &mut [f32]) {
     // Checking first is vectorised and saves a second store of every value.
     if !values.iter().fold(false, |any, value| any | value.is_nan()) {

@@ -25,6 +25,7 @@ impl RmsProp {
 }
 
 /// Updates one row.
+#[multiversion::multiversion(targets("x86_64+avx2"))]
 pub(super) fn step(weights: &mut [f32], state: &mut [f32], gradient: &mut [f32], lr: f32, rule: &RmsProp) {
     let (squares, rest) = state.split_at_mut(weights.len().min(state.len()));
     let up = (1.0 - f64::from(rule.alpha)) as f32;

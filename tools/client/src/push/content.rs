@@ -85,6 +85,7 @@ pub(super) fn all_finite(values: &[f32]) -> bool {
 }
 
 /// NaN counts as the largest.
+#[multiversion::multiversion(targets("x86_64+avx2"))]
 fn largest_magnitude(values: &[f32]) -> f32 {
     f32::from_bits(values.iter().fold(0, |most, value| most.max(value.to_bits() & 0x7fff_ffff)))
 }
