@@ -9,7 +9,7 @@
 //!   ones do: the next checkpoint builds upon the shard's last one, and is of what changed since;
 //! - the answer does not depend on rows.
 //!
-//! Not here: where rows come from (`crate::cluster`), the entry's layout (`evershard_proto::load_body`).
+//! Not here: where rows come from (`crate::backup`), the entry's layout (`evershard_proto::load_body`).
 
 use std::sync::Arc;
 

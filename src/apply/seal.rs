@@ -5,7 +5,7 @@
 //!   every replica, for ever;
 //! - no row changes.
 //!
-//! Not here: that nothing is read any more either (`crate::service`), when a group is sealed (`crate::cluster`).
+//! Not here: that nothing is read any more either (`crate::service`), when a group is sealed (`crate::backup`).
 
 use evershard_proto::shard_command::ShardCommand;
 

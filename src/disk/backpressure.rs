@@ -2,7 +2,7 @@
 //!
 //! Invariant: asking costs one load while every group takes them.
 //!
-//! Not here: deciding it (`disk_keeper.rs`).
+//! Not here: deciding it (`placement::leaders`).
 
 use std::collections::HashMap;
 use std::sync::Arc;

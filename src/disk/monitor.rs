@@ -1,9 +1,9 @@
 //! The node's disk as it is now: free space against the low-water mark, room in the log, how long it has hung.
 //!
 //! A thread of its own asks the file system, because on a hung one that call hangs too; what it found last, what the log says of
-//! itself, and how long the probe has waited (`disk_probe.rs`), is read without waiting.
+//! itself, and how long the probe has waited (`probe.rs`), is read without waiting.
 //!
-//! Not here: what follows from it (`disk_keeper.rs`).
+//! Not here: what follows from it (`placement::leaders`).
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

@@ -8,7 +8,7 @@
 //! - an error is no hang: it is looked at by those whose data it hits; here it is asked again;
 //! - what the file holds means nothing, and nothing is read from it that matters.
 //!
-//! Not here: what follows from a hang (`disk_keeper.rs`).
+//! Not here: what follows from a hang (`placement::leaders`).
 
 use std::fs::{File, OpenOptions};
 use std::io;

@@ -7,7 +7,7 @@
 //! When all nodes have moved at once, nobody leads who could take in where they are. So a node that was called back is spoken to there from then
 //! on, registered or not.
 //!
-//! Not here: making the successors (`agent.rs` on the node) and their membership (`membership.rs`).
+//! Not here: making the successors (`placement::local` on the node) and their membership (`placement::voters`).
 
 use std::collections::HashMap;
 use std::sync::Arc;

@@ -6,7 +6,7 @@
 //! - a replica whose place was given away while its node was down, or had another disk, is told so by no leader: its node asks;
 //! - who is outside of the meta group asks its nodes first: two that only asked each other would never hear of anything new.
 //!
-//! Not here: what a node that is asked decides (`admission.rs`), when to ask (`agent.rs`).
+//! Not here: what a node that is asked decides (`admission.rs`), when to ask (`server::upkeep`).
 
 use std::collections::HashSet;
 use std::future::Future;

@@ -10,7 +10,7 @@
 //! - a group whose living voters are a majority is left alone, and so is one in which another voter lives;
 //! - a voter that a node which is named as lost answers with, and which is not quarantined, lives. Such a node may have lost its replica of
 //!   one group and no other; when no group has lost its majority with the named nodes, nothing happens at all;
-//! - the replicas that are given up are written down before the first group is touched (`recoveries.rs`);
+//! - the replicas that are given up are written down before the first group is touched (`fencing.rs`);
 //! - the meta group gives no number away that its lost entries may have given away (`meta/after_loss.rs`);
 //! - what was begun is finished, whether anybody waits for it or not, and before the next one begins;
 //! - what was done is in the log, as a warning, a line for each group.

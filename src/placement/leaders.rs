@@ -17,7 +17,7 @@
 //! - a full node goes on voting, and following while its log has room (`evershard_raft`, `Refusal::NoRoom`);
 //! - all of it ends by itself when the disk is well again.
 //!
-//! Not here: looking at the disk (`disk_watch.rs`), the log's reserve (`evershard_storage::log`).
+//! Not here: looking at the disk (`disk::monitor`), the log's reserve (`evershard_storage::log`).
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;

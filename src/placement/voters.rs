@@ -3,7 +3,7 @@
 //! A lost replica's successor is added as a learner, catches up, takes the vote of the lost one in one change, and only
 //! then is the lost one forgotten. Each step may be repeated; a new leader goes on where the old one stopped.
 //!
-//! Not here: deciding that a replica is lost (`agent.rs`, at the Join of its node).
+//! Not here: deciding that a replica is lost (`membership::admission`, at the Join of its node).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -5,7 +5,7 @@
 //! - a quarantined replica neither votes nor serves: it is listed here with its reason, and has no group. It may stand beside
 //!   its successor until that has what it had.
 //!
-//! Not here: opening and closing them (`node.rs`), deciding which there should be (`agent.rs`).
+//! Not here: opening and closing them (`manager.rs`), deciding which there should be (`placement::local`).
 
 use std::collections::HashMap;
 use std::sync::Arc;
