@@ -14,11 +14,12 @@ Evershard: a parameter server for distributed ML training that does not lose any
   make test-buckets    checkpoint and restore against local SeaweedFS (S3) and Azurite servers (needs micromamba)
   make quick    the tests that need no cluster (a minute or two)
   make lint     rustfmt, clippy, ruff and mypy; warnings are errors
-  make bench    the four benchmarks below; each alone takes options (ARGS=--help)
+  make bench    the five benchmarks below; each alone takes options (ARGS=--help)
   make bench-peers     Evershard and the installed peers in turns, against the performance targets (20 minutes)
   make bench-growth    rate, CPU and memory by batch size, dim, tables per step and table size
   make bench-storage   restart time by table size, space after removing rows, snapshot transfer
   make bench-failover  the longest step of a worker when a leader is killed
+  make bench-scale     hundreds of shards and workers, killed and silent leaders, checkpoint pauses, BSP memory
   make chaos    every row of the fault matrix at full length (ROW=7 for one): kills, partitions, power cuts, disks, clocks, damage
   make soak     the demo's model trained under every fault for HOURS=8 hours, with curves of what the servers take (docs/operations/chaos-testing.md)
   make seeds    the simulations with SEEDS=20000 seeds that no test run has seen
