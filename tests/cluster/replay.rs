@@ -216,6 +216,13 @@ async fn what_a_restore_threw_away_is_archived_by_nodes_that_were_killed_too() {
     }
     cluster.kill_all();
     std::fs::remove_file(&folder).unwrap();
+    // Leaves only the meta group's first state, as if the outage had begun before its first entries were archived.
+    let meta = std::fs::read_dir(&aside).unwrap().next().unwrap().unwrap().path().join("0");
+    for file in std::fs::read_dir(meta).unwrap().map(|file| file.unwrap().path()) {
+        if file.extension().is_some_and(|end| end == "log") {
+            std::fs::remove_file(file).unwrap();
+        }
+    }
     std::fs::rename(&aside, &folder).unwrap();
     cluster.start_all();
     cluster.wait_ready().await;

@@ -202,7 +202,9 @@ pub(super) async fn last_archived(
     let found = archive.list(0, known).await?;
     archive.settle().await?;
     let entries = found.iter().filter(|found| found.kind == SegmentKind::Entries);
-    Ok(entries.map(|found| found.last).max().max(known))
+    // Without entries, the archive ends at its first state. Starting at a later one would leave a gap.
+    let first_state = found.iter().find(|found| found.kind == SegmentKind::State).map(|found| found.last);
+    Ok(entries.map(|found| found.last).max().max(known).or(first_state))
 }
 
 /// The next segment; `None` when the log changes under it: the next turn looks again. `follows`: something was archived before.
