@@ -67,7 +67,8 @@ impl Unflushed {
 /// to replay. To be asked again after each flush, because that may have been enough for the node.
 pub(super) fn next(replicas: &[Unflushed], interval: Duration) -> Option<usize> {
     let replay_cost_max = replay_cost_max(replicas);
-    let dirty: u64 = replicas.iter().map(|replica| replica.dirty_bytes).sum();
+    let dirty: u64 =
+        replicas.iter().filter(|replica| !replica.put_off).map(|replica| replica.dirty_bytes).sum();
     let under_load =
         Duration::from_secs_f64(dirty as f64 / ROUTINE_BYTES_PER_S).min(interval * ROUTINE_INTERVALS_MAX);
     let due = replicas
@@ -80,7 +81,9 @@ pub(super) fn next(replicas: &[Unflushed], interval: Duration) -> Option<usize> 
 /// How much log makes a replica due at once: any amount is fine while the node is within its budget. Beyond it, an even share:
 /// one of them always has that, and flushes of less would be many and spare the restart little.
 fn replay_cost_max(replicas: &[Unflushed]) -> u64 {
-    let all: u64 = replicas.iter().map(|replica| replica.replay_cost).sum();
+    // Flushing the others does not shorten the log of a replica whose flushes fail.
+    let all: u64 =
+        replicas.iter().filter(|replica| !replica.put_off).map(|replica| replica.replay_cost).sum();
     if all < REPLAY_COST_MAX {
         return u64::MAX;
     }
@@ -119,6 +122,12 @@ mod tests {
 
     fn behind(replay_cost: u64) -> Unflushed {
         Unflushed { replay_cost, ..FRESH }
+    }
+
+    #[test]
+    fn a_replica_that_cannot_flush_makes_no_other_due() {
+        let sick = Unflushed { put_off: true, ..behind(10 * REPLAY_COST_MAX) };
+        assert_eq!(next(&[sick, behind(REPLAY_COST_MAX / 2)], INTERVAL), None);
     }
 
     #[test]

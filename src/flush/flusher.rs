@@ -30,6 +30,8 @@ const REMEMBER: Duration = Duration::from_secs(60);
 const REMEMBER_REST: u32 = 100;
 /// How often the thread looks who is due.
 const LOOK: Duration = Duration::from_millis(50);
+/// The same while all replicas are flushed. Their cycles then only reclaim space.
+const IDLE_LOOK: Duration = Duration::from_secs(1);
 
 /// Called after a cycle: the snapshot mark has moved.
 pub type OnFlushed = Arc<dyn Fn() + Send + Sync>;
@@ -204,6 +206,7 @@ impl Drop for Flusher {
 }
 
 fn run(shared: &Shared) {
+    let mut looked_at = Instant::now();
     loop {
         let replicas = {
             let mut state = shared.state.lock();
@@ -212,6 +215,13 @@ fn run(shared: &Shared) {
             }
             state.replicas.clone()
         };
+        if looked_at.elapsed() < IDLE_LOOK.min(shared.interval)
+            && !shared.is_stopping()
+            && !replicas.iter().any(|replica| replica.has_work())
+        {
+            continue;
+        }
+        looked_at = Instant::now();
         flush_due(shared, &replicas);
         for replica in &replicas {
             if shared.is_stopping() {
@@ -238,14 +248,11 @@ fn run(shared: &Shared) {
 fn flush_due(shared: &Shared, replicas: &[Arc<Replica>]) {
     let dirty = replicas.iter().map(|replica| replica.machine.dirty_bytes()).sum();
     let rate = pacer::rate(dirty, shared.interval);
-    let mut had_turn = vec![false; replicas.len()];
+    let mut unflushed: Vec<_> =
+        replicas.iter().map(|replica| shared.look(replica, false, replicas.len())).collect();
     while !shared.is_stopping() {
-        // Anew after each flush: the others' logs have grown meanwhile, and the node may be within its budget again.
-        let looks = replicas.iter().zip(&had_turn);
-        let unflushed: Vec<_> =
-            looks.map(|(replica, had_turn)| shared.look(replica, *had_turn, replicas.len())).collect();
         let Some(place) = due::next(&unflushed, shared.interval) else { return };
-        had_turn[place] = true;
+        unflushed[place].had_turn = true;
         let replica = &replicas[place];
         if replica.begin() {
             let failed = replica.flush(shared, replicas, rate);
@@ -253,6 +260,12 @@ fn flush_due(shared: &Shared, replicas: &[Arc<Replica>]) {
             replica.end();
             if failed {
                 shared.state.lock().replicas.retain(|other| !Arc::ptr_eq(other, replica));
+            }
+        }
+        // The others' logs have grown meanwhile, and the node may be within its budget again.
+        if unflushed[place].replay_cost > 0 {
+            for (look, replica) in unflushed.iter_mut().zip(replicas) {
+                *look = shared.look(replica, look.had_turn, replicas.len());
             }
         }
     }
@@ -301,7 +314,14 @@ impl Shared {
             || replica.machine.waits_for_flush()
             || replica.machine.dirty_bytes()
                 >= self.dirty_bytes_max.min(replica.dirty_share(replicas.len())) / 2
-            || due::log_presses(replica.replay_cost(), replicas.iter().map(|other| other.replay_cost()).sum())
+            || due::log_presses(
+                replica.replay_cost(),
+                replicas
+                    .iter()
+                    .filter(|other| !other.state.lock().put_off)
+                    .map(|other| other.replay_cost())
+                    .sum(),
+            )
     }
 }
 
@@ -318,6 +338,10 @@ impl Replica {
         let (flushed, applied) = (self.machine.flushed_index(), self.machine.rows().applied());
         let bytes = self.log.bytes_since(flushed).saturating_sub(self.log.bytes_since(applied));
         due::replay_cost(bytes, applied.saturating_sub(flushed), self.machine.dirty_rows())
+    }
+
+    fn has_work(&self) -> bool {
+        self.machine.rows().applied() != self.machine.flushed_index() || self.machine.waits_for_flush()
     }
 
     fn begin(&self) -> bool {

@@ -320,21 +320,19 @@ impl ShardMachine {
             self.waits_in_vain.store(false, Ordering::Relaxed);
             return;
         }
-        // Once it was in vain, the entries behind are let in soon.
-        let was_in_vain = self.waits_in_vain.load(Ordering::Relaxed);
-        let patience = if was_in_vain { PATIENCE / 1000 } else { PATIENCE };
+        // Once a wait was in vain, more of them would only stall the shards that share this thread.
         let since = Instant::now();
-        let has_failed = || !was_in_vain && self.waits_in_vain.load(Ordering::Relaxed);
+        let has_failed = || self.waits_in_vain.load(Ordering::Relaxed);
         while self.rows.budget().is_exhausted()
             && self.is_mostly_dirty()
-            && since.elapsed() < patience
+            && since.elapsed() < PATIENCE
             && !has_failed()
         {
             self.waits_for_flush.store(true, Ordering::Relaxed);
             std::thread::sleep(PAUSE);
         }
         self.waits_for_flush.store(false, Ordering::Relaxed);
-        if since.elapsed() >= patience && !PATIENCE.is_zero() && !was_in_vain {
+        if since.elapsed() >= PATIENCE && !PATIENCE.is_zero() {
             self.waits_in_vain.store(true, Ordering::Relaxed);
             let (used, limit) = (self.rows.budget().used(), self.rows.budget().limit());
             let shard = self.identity.shard;
