@@ -21,6 +21,7 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, mpsc};
 use tokio_util::sync::CancellationToken;
 
+use crate::activity::Activity;
 use crate::applier::{Applier, ApplierState, vital};
 use crate::budget::Budget;
 use crate::endpoint::Endpoint;
@@ -39,6 +40,7 @@ use crate::snapshot::installer::Installer;
 use crate::snapshot::keeper::run_keeper;
 use crate::snapshot::traffic::SnapshotTraffic;
 use crate::state_machine::StateMachine;
+use crate::timers::Timers;
 use crate::transport::acknowledged::Acknowledged;
 use crate::transport::network::NetworkFactory;
 use crate::transport::{Router, Transport};
@@ -105,7 +107,9 @@ impl<RT: Runtime> GroupHost<RT> {
         .map_err(|error| halted(error.to_string()))?;
         let acknowledged = Arc::<Acknowledged>::default();
         let quorum = Arc::<QuorumClock<RT>>::default();
+        let activity = Arc::<Activity>::default();
         let network = NetworkFactory::<RT> {
+            activity: Arc::clone(&activity),
             transport: Arc::clone(&self.transport),
             group,
             replica,
@@ -129,7 +133,7 @@ impl<RT: Runtime> GroupHost<RT> {
         let endpoint = Arc::new(Endpoint::new(
             (group, replica),
             raft.clone(),
-            Arc::clone(&state),
+            (Arc::clone(&state), Arc::clone(&activity)),
             Arc::downgrade(&state_machine),
             Arc::clone(&installer),
             Arc::clone(&self.executor),
@@ -138,8 +142,14 @@ impl<RT: Runtime> GroupHost<RT> {
         if is_new {
             endpoint.open_door();
         }
-        let leader =
-            Arc::new(LeaderWatch::new(replica, &raft, Arc::clone(&state), quorum, &self.options.timing));
+        let leader = Arc::new(LeaderWatch::new(
+            replica,
+            &raft,
+            Arc::clone(&state),
+            quorum,
+            Arc::clone(&activity),
+            &self.options.timing,
+        ));
         let capacity = usize::try_from(limits.in_flight_entries).unwrap_or(usize::MAX);
         let (proposals, queue) = mpsc::channel(capacity);
         let inner = Arc::new(GroupInner {
@@ -152,6 +162,7 @@ impl<RT: Runtime> GroupHost<RT> {
             endpoint,
             links,
             acknowledged,
+            activity,
             router: Arc::clone(&self.router),
             leader,
             options: self.options.clone(),
@@ -192,6 +203,11 @@ impl<RT: Runtime> GroupHost<RT> {
         );
         let state = || Arc::clone(&inner.state);
         let mut tasks = vec![
+            RT::spawn(vital(
+                state(),
+                "timers",
+                Timers::new(Arc::clone(inner), Arc::clone(&self.transport)).run(),
+            )),
             RT::spawn(vital(state(), "proposer", proposer)),
             RT::spawn(vital(state(), "watch over who leads", watch)),
             RT::spawn(vital(state(), "purger of the log", purger)),

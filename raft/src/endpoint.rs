@@ -21,6 +21,7 @@ use openraft::storage::Snapshot;
 use openraft::{Instant as _, Raft};
 use parking_lot::Mutex;
 
+use crate::activity::Activity;
 use crate::applier::{Applier, ApplierState, SnapshotData, meta_of};
 use crate::cursor::DecodeError;
 use crate::executor::{self, ApplyExecutor};
@@ -43,8 +44,9 @@ pub(crate) struct Endpoint<RT: Runtime> {
     executor: Arc<dyn ApplyExecutor>,
     log: GroupLog,
     door_open: AtomicBool,
-    /// Held while openraft is told: the door opens beside whoever changes this, and the last word has to know of both.
-    may_stand: Mutex<bool>,
+    activity: Arc<Activity>,
+    /// When pings last stopped showing a leader.
+    leaderless_at: Mutex<RT::Instant>,
     /// When a leader last sent it anything, or it was opened.
     led_at: Mutex<RT::Instant>,
 }
@@ -53,7 +55,7 @@ impl<RT: Runtime> Endpoint<RT> {
     pub(crate) fn new(
         (group, replica): (u64, u64),
         raft: Raft<TypeConfig<RT>, Applier<RT>>,
-        state: Arc<ApplierState>,
+        (state, activity): (Arc<ApplierState>, Arc<Activity>),
         state_machine: Weak<dyn StateMachine>,
         installer: Arc<Installer>,
         executor: Arc<dyn ApplyExecutor>,
@@ -69,7 +71,8 @@ impl<RT: Runtime> Endpoint<RT> {
             executor,
             log,
             door_open: AtomicBool::new(false),
-            may_stand: Mutex::new(true),
+            activity,
+            leaderless_at: Mutex::new(RT::Instant::now()),
             led_at: Mutex::new(RT::Instant::now()),
         }
     }
@@ -93,26 +96,30 @@ impl<RT: Runtime> Endpoint<RT> {
 
     /// The leader lease since the start is over: vote, and stand for election.
     pub(crate) fn open_door(&self) {
-        let may_stand = self.may_stand.lock();
         self.door_open.store(true, Ordering::Release);
-        self.raft.runtime_config().elect(*may_stand);
-    }
-
-    /// Whether to stand for election when the door is open. Votes are granted either way.
-    pub(crate) fn set_may_stand(&self, may_stand: bool) {
-        let mut known = self.may_stand.lock();
-        *known = may_stand;
-        self.raft.runtime_config().elect(may_stand && self.is_door_open());
+        self.activity.wake.notify_one();
     }
 
     /// A leader has sent it something, or it leads.
     pub(crate) fn note_leader(&self) {
         *self.led_at.lock() = RT::Instant::now();
+        self.activity.signal(|a| &a.was_contacted, true);
     }
 
-    /// How long ago that was.
+    pub(crate) fn contacted_at(&self) -> RT::Instant {
+        *self.led_at.lock()
+    }
+
+    pub(crate) fn note_leaderless(&self) {
+        *self.leaderless_at.lock() = RT::Instant::now();
+    }
+
+    /// Time since a message or a ping last showed a leader.
     pub(crate) fn unled_for(&self) -> Duration {
-        self.led_at.lock().elapsed()
+        if self.activity.is_led.get() {
+            return Duration::ZERO;
+        }
+        self.contacted_at().max(*self.leaderless_at.lock()).elapsed()
     }
 
     /// Whether the log takes these entries now, and the state machine what they say.
@@ -154,8 +161,11 @@ impl<RT: Runtime> Endpoint<RT> {
             }
             FrameKind::PreVote => {
                 self.check_door()?;
+
                 let request = codec::decode_vote::<RT>(body).map_err(unreadable)?;
-                let reply = self.raft.pre_vote(request).await.map_err(|error| self.stopped(&error))?;
+                let mut reply = self.raft.pre_vote(request).await.map_err(|error| self.stopped(&error))?;
+                // A sleeping group has no lease that would make openraft refuse.
+                reply.vote_granted &= !self.activity.is_led.get();
                 Ok(codec::encode_vote_reply::<RT>(&reply))
             }
             FrameKind::TransferLeader => {
@@ -201,7 +211,7 @@ impl<RT: Runtime> Endpoint<RT> {
                 .await?;
                 Ok(codec::encode_done())
             }
-            FrameKind::Reply | FrameKind::Refused => {
+            FrameKind::Ping | FrameKind::Reply | FrameKind::Refused => {
                 Err(Refusal::Unreadable("an answer to nothing".to_owned()))
             }
         }

@@ -24,6 +24,7 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
+use crate::activity::Activity;
 use crate::applier::{Applier, ApplierState};
 use crate::budget::Budget;
 use crate::endpoint::Endpoint;
@@ -63,6 +64,7 @@ pub(crate) struct GroupInner<RT: Runtime> {
     pub(crate) endpoint: Arc<Endpoint<RT>>,
     pub(crate) links: LinkSource,
     pub(crate) acknowledged: Arc<Acknowledged>,
+    pub(crate) activity: Arc<Activity>,
     pub(crate) router: Arc<Router<RT>>,
     pub(crate) leader: Arc<LeaderWatch<RT>>,
     pub(crate) options: RaftOptions,
@@ -149,6 +151,32 @@ impl<RT: Runtime> Group<RT> {
     /// [`NotServing`] with the leader, when it is another and known.
     pub fn serving_lease(&self) -> Result<(), NotServing> {
         self.inner.leader.check()
+    }
+
+    /// Lets the group stop its heartbeats while it is idle. Its lease then lapses, so readers must use [`Group::lease`].
+    pub fn allow_sleep(&self) {
+        self.inner.activity.signal(|a| &a.may_sleep, true);
+    }
+
+    /// Like [`Group::serving_lease`], but renews a lapsed lease first.
+    ///
+    /// # Errors
+    /// [`NotServing`], after at most one lease interval.
+    pub async fn lease(&self) -> Result<(), NotServing> {
+        self.inner.leader.lease().await
+    }
+
+    /// Starts to renew the lease, if this replica leads.
+    pub fn request_lease(&self) {
+        self.inner.activity.signal(|a| &a.wants_lease, true);
+    }
+
+    /// The term in which this replica accepts proposals. Without a lease, its state may be stale.
+    ///
+    /// # Errors
+    /// [`NotServing`] unless it leads, is ready, and has a lease or can expect to get one.
+    pub fn leading_term(&self) -> Result<u64, NotServing> {
+        self.inner.leader.leading().map(|(term, _)| term)
     }
 
     /// A linearizable read point: asks a quorum, waits until it is applied here, and answers with its index. Reads of
@@ -291,7 +319,7 @@ impl<RT: Runtime> Group<RT> {
 
     /// Whether this replica stands for election when it hears of no leader. It votes either way.
     pub fn set_may_stand(&self, may_stand: bool) {
-        self.inner.endpoint.set_may_stand(may_stand);
+        self.inner.activity.signal(|a| &a.declines_to_stand, !may_stand);
     }
 
     /// For how long this replica has neither led nor been sent anything by a leader; counted from its start, if it never was.
@@ -306,7 +334,7 @@ impl<RT: Runtime> Group<RT> {
 
     /// Whether this replica, when it leads, tells the others so: without it they elect another after the lease.
     pub fn set_heartbeats(&self, sends: bool) {
-        self.inner.raft.runtime_config().heartbeat(sends);
+        self.inner.activity.signal(|a| &a.is_muted, !sends);
     }
 
     /// Of the other voters whose nodes fit, the one with the longest log, as far as this leader knows.

@@ -67,7 +67,7 @@ impl GroupRegistry {
     /// [`GroupError::Config`] naming the setting that is wrong.
     pub fn new(options: RaftOptions, executor: Arc<dyn ApplyExecutor>) -> Result<Arc<Self>, GroupError> {
         options.validate()?;
-        crate::runtime::align_ticks(options.timing.heartbeat);
+
         let router = Arc::new(Router::default());
         let peers = PeerPool::new(&options, Arc::clone(router.recovery()));
         let snapshots = SnapshotTraffic::new(&options.limits);
@@ -119,6 +119,14 @@ impl GroupRegistry {
     /// began to lead.
     pub fn learn_address(&self, node: u64, address: &str) {
         self.peers.learn_address(node, address);
+        let peer = crate::Peer { node, address: address.to_owned() };
+        self.liveness().watch::<crate::Tokio>(&peer, &self.host.transport, &self.host.options.timing);
+    }
+
+    /// Which nodes answer pings, and what they lead.
+    #[must_use]
+    pub fn liveness(&self) -> &Arc<crate::NodeLiveness> {
+        self.host.router.liveness()
     }
 
     /// From now on this node is of recovery epoch `epoch`: lanes of nodes of another one are refused, and those that were

@@ -25,6 +25,7 @@ use openraft::{Instant as _, Raft, RaftMetrics, ReadPolicy, ServerState};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
+use crate::activity::Activity;
 use crate::applier::{Applier, ApplierState};
 use crate::error::NotServing;
 use crate::options::RaftTiming;
@@ -51,6 +52,7 @@ pub(crate) struct LeaderWatch<RT: Runtime> {
     server: WatchReceiverOf<TypeConfig<RT>, RaftServerMetrics<TypeConfig<RT>>>,
     state: Arc<ApplierState>,
     quorum: Arc<QuorumClock<RT>>,
+    activity: Arc<Activity>,
     serve_within: Duration,
     /// One above the term that is ready; 0: none.
     ready: AtomicU64,
@@ -65,6 +67,7 @@ impl<RT: Runtime> LeaderWatch<RT> {
         raft: &Raft<TypeConfig<RT>, Applier<RT>>,
         state: Arc<ApplierState>,
         quorum: Arc<QuorumClock<RT>>,
+        activity: Arc<Activity>,
         timing: &RaftTiming,
     ) -> Self {
         Self {
@@ -73,6 +76,7 @@ impl<RT: Runtime> LeaderWatch<RT> {
             server: raft.server_metrics(),
             state,
             quorum,
+            activity,
             serve_within: timing.election_max.saturating_sub(timing.lease_margin),
             ready: AtomicU64::new(0),
             closed: AtomicU64::new(0),
@@ -86,6 +90,48 @@ impl<RT: Runtime> LeaderWatch<RT> {
 
     /// See [`crate::group::Group::serving_lease`].
     pub(crate) fn check(&self) -> Result<(), NotServing> {
+        let (_, age) = self.leading()?;
+        if self.holds(age) { Ok(()) } else { Err(NotServing::LeaseExpired { age }) }
+    }
+
+    fn holds(&self, age: Option<Duration>) -> bool {
+        age.is_some_and(|age| age < self.serve_within || Mutant::StaleLease.is_on())
+            || (Mutant::PingRenewsLease.is_on() && self.activity.is_led.get())
+    }
+
+    /// See [`crate::group::Group::lease`].
+    pub(crate) async fn lease(&self) -> Result<(), NotServing> {
+        let (_, age) = self.leading()?;
+        if age.is_none_or(|age| age > self.serve_within * 2 / 3) {
+            self.activity.signal(|a| &a.wants_lease, true);
+        }
+        if self.holds(age) {
+            return Ok(());
+        }
+        Box::pin(self.renew()).await;
+        self.check()
+    }
+
+    /// Whether this replica leads and its lease has lapsed, but can be renewed.
+    pub(crate) fn needs_renewal(&self) -> bool {
+        self.leading().is_ok_and(|(_, age)| !self.holds(age))
+    }
+
+    /// Sends heartbeats until no renewal is needed, for at most one lease interval.
+    pub(crate) async fn renew(&self) {
+        const ATTEMPTS: u32 = 4;
+        let mut metrics = self.metrics.clone();
+        for _ in 0..ATTEMPTS {
+            self.activity.signal(|a| &a.wants_lease, true);
+            let renewed = async { while self.needs_renewal() && metrics.changed().await.is_ok() {} };
+            if RT::timeout(self.serve_within / ATTEMPTS, renewed).await.is_ok() {
+                return;
+            }
+        }
+    }
+
+    /// See [`crate::group::Group::leading_term`]. Also returns the age of the lease.
+    pub(crate) fn leading(&self) -> Result<(u64, Option<Duration>), NotServing> {
         if self.state.is_halted() {
             // Before openraft says so.
             return Err(NotServing::Halted { reason: self.state.halted().unwrap_or_default() });
@@ -99,16 +145,21 @@ impl<RT: Runtime> LeaderWatch<RT> {
             let leader = self.other(metrics.current_leader, &metrics.membership_config);
             return Err(NotServing::NotLeader { leader });
         };
-        if self.closed.load(Ordering::Acquire) == term + 1 {
+        if self.is_closed(term) {
             return Err(NotServing::Transferring);
         }
         if self.ready.load(Ordering::Acquire) != term + 1 {
             return Err(NotServing::Recovering);
         }
         let age = self.age(&metrics, term);
-        let holds = age.is_some_and(|age| age < self.serve_within || Mutant::StaleLease.is_on());
-        if holds || self.is_alone(&metrics.membership_config) {
-            return Ok(());
+        if age.is_none_or(|age| age > self.serve_within / 2) && self.is_alone(&metrics.membership_config) {
+            return Ok((term, Some(Duration::ZERO)));
+        }
+        let activity = &self.activity;
+        if self.holds(age)
+            || (activity.may_sleep.get() && !activity.is_isolated.get() && !activity.is_muted.get())
+        {
+            return Ok((term, age));
         }
         Err(NotServing::LeaseExpired { age })
     }
@@ -164,7 +215,12 @@ impl<RT: Runtime> LeaderWatch<RT> {
     pub(crate) fn close(&self) -> Option<u64> {
         let term = self.term_led_now()?;
         self.closed.store(term + 1, Ordering::Release);
+        self.activity.wake.notify_one();
         Some(term)
+    }
+
+    pub(crate) fn is_closed(&self, term: u64) -> bool {
+        self.closed.load(Ordering::Acquire) == term + 1
     }
 
     /// The term that this replica leads, if it does.

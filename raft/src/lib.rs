@@ -13,6 +13,7 @@
 #[cfg(test)]
 extern crate self as evershard_raft;
 
+mod activity;
 mod applier;
 mod archived;
 mod bootstrap;
@@ -30,6 +31,7 @@ pub mod group;
 pub mod group_registry;
 mod leader_clock;
 mod leadership;
+mod liveness;
 mod log_store;
 mod membership;
 mod membership_codec;
@@ -38,10 +40,11 @@ mod proposer;
 mod purge;
 mod quorum_clock;
 mod reply;
-mod runtime;
+
 mod snapshot;
 pub mod state_machine;
 mod status;
+mod timers;
 pub mod transport;
 mod type_config;
 mod unsafe_recovery;
@@ -54,6 +57,7 @@ pub use executor::{ApplyExecutor, ApplyThreads, InlineExecutor};
 pub use group::{Answer, Group};
 pub use group_registry::{GroupRegistry, peer_service};
 pub use leadership::Leadership;
+pub use liveness::{NodeLiveness, Reachability};
 pub use membership_codec::Members;
 pub use options::{RaftLimits, RaftOptions, RaftTiming, WallClock};
 pub use snapshot::traffic::{LogWritten, SnapshotFigures, SnapshotTraffic};

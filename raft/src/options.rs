@@ -195,13 +195,15 @@ impl RaftOptions {
         }
     }
 
-    /// openraft's configuration for a group. Elections start disabled: the group enables them when its vote door opens.
+    /// openraft's configuration for a group.
     pub(crate) fn openraft_config(&self, group: u64) -> Result<openraft::Config, GroupError> {
         let millis = |d: Duration| u64::try_from(d.as_millis()).unwrap_or(u64::MAX);
         openraft::Config {
             cluster_name: format!("{}/{group}", self.cluster_id),
-            heartbeat_interval: millis(self.timing.heartbeat),
-            election_timeout_min: millis(self.timing.election_min),
+            // Without ticks, these two are only the timeouts of heartbeats and votes. Both replies wait for a sync, so the
+            // values are the largest that openraft accepts.
+            heartbeat_interval: millis(self.timing.election_max).saturating_sub(2),
+            election_timeout_min: millis(self.timing.election_max).saturating_sub(1),
             election_timeout_max: millis(self.timing.election_max),
             // Entries of an append are bounded by bytes in the log store.
             max_payload_entries: 4096,
@@ -212,7 +214,7 @@ impl RaftOptions {
             snapshot_policy: openraft::SnapshotPolicy::Never,
             max_in_snapshot_log_to_keep: u64::MAX,
             purge_batch_size: 1,
-            enable_elect: false,
+            enable_tick: false,
             enable_pre_vote: Some(true),
             removed_leader_step_down: openraft::StepDownPolicy::Never,
             // A leader that restarts may have lost an unsynced tail that followers hold: it must not write other

@@ -73,14 +73,16 @@ pub(crate) async fn run_proposer<RT: Runtime>(
     (mut clock, leader, state_machine): (LeaderClock<RT>, Arc<LeaderWatch<RT>>, Arc<dyn StateMachine>),
     stop: CancellationToken,
 ) {
-    loop {
-        let stopped = std::pin::pin!(stop.cancelled());
-        let next = std::pin::pin!(proposals.recv());
-        let futures_util::future::Either::Right((Some(proposal), _)) =
-            futures_util::future::select(stopped, next).await
-        else {
-            return;
-        };
+    // Proposals that were queued during the last renewal. If it failed, they fail without another wait.
+    let mut waited = 0;
+    while let Some(Some(proposal)) = stop.run_until_cancelled(proposals.recv()).await {
+        if waited > 0 {
+            waited -= 1;
+        } else if leader.needs_renewal() {
+            // openraft refuses writes without a lease.
+            leader.renew().await;
+            waited = proposals.len();
+        }
         let replicated = leader.is_ready().then(|| state_machine.clock_ms());
         let time_ms = proposal.time_ms.unwrap_or_else(|| clock.now_ms(replicated));
         let command = Command { time_ms, payload: proposal.payload, crc: proposal.crc };

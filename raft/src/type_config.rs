@@ -20,10 +20,10 @@ use openraft::impls::leader_id_adv;
 use crate::reply::Reply;
 use crate::state_machine::LogPosition;
 
-/// The production runtime.
-pub use crate::runtime::Tokio;
 /// The asynchronous runtime that drives groups: tokio in production, openraft's simulator in tests.
 pub use openraft::AsyncRuntime as Runtime;
+/// The production runtime.
+pub use openraft_rt_tokio::TokioRuntime as Tokio;
 
 /// openraft's knobs, over runtime `RT`.
 pub(crate) struct TypeConfig<RT>(PhantomData<fn() -> RT>);

@@ -11,7 +11,7 @@ use std::sync::OnceLock;
 const VARIABLE: &str = "EVERSHARD_MUTANT";
 
 /// What the variable takes.
-const NAMES: [(&str, Mutant); 17] = [
+const NAMES: [(&str, Mutant); 21] = [
     ("ack-before-fsync", Mutant::AckBeforeFsync),
     ("no-dedup", Mutant::NoDedup),
     ("sessions-left-out", Mutant::SessionsLeftOut),
@@ -29,6 +29,10 @@ const NAMES: [(&str, Mutant); 17] = [
     ("forgotten-is-fatal", Mutant::ForgottenIsFatal),
     ("cut-scan-left", Mutant::CutScanLeft),
     ("replay-unannounced", Mutant::ReplayUnannounced),
+    ("ping-renews-lease", Mutant::PingRenewsLease),
+    ("ping-proves-leader", Mutant::PingProvesLeader),
+    ("sleep-before-commit", Mutant::SleepBeforeCommit),
+    ("publish-unverified", Mutant::PublishUnverified),
 ];
 
 /// A known bug.
@@ -68,6 +72,14 @@ pub enum Mutant {
     CutScanLeft,
     /// Entries that are read from disk to be applied are not announced to the state machine.
     ReplayUnannounced,
+    /// A sleeping leader serves reads as long as its last pings were answered.
+    PingRenewsLease,
+    /// Followers trust a leader whose node answers pings, even if the replica has stopped.
+    PingProvesLeader,
+    /// A group sleeps although a follower missed the last commit index.
+    SleepBeforeCommit,
+    /// A step is published although a shard lacks parts of it.
+    PublishUnverified,
 }
 
 impl Mutant {

@@ -51,6 +51,8 @@ pub enum FrameKind {
     SnapshotAbort = 8,
     /// What the receiver kept of some files is not what the sender has.
     SnapshotForget = 9,
+    /// A liveness probe, addressed to the node instead of a replica.
+    Ping = 10,
     /// An answer, laid out by the kind that it answers.
     Reply = 128,
     /// A typed refusal.
@@ -71,6 +73,7 @@ impl FrameKind {
             7 => Self::SnapshotFinish,
             8 => Self::SnapshotAbort,
             9 => Self::SnapshotForget,
+            10 => Self::Ping,
             128 => Self::Reply,
             129 => Self::Refused,
             _ => return None,

@@ -2,7 +2,7 @@
 //!
 //! Invariant: nothing here ever shares a connection or a queue with entries or snapshots.
 //!
-//! Not here: when to send (openraft's timers), what the receiver answers (`router`).
+//! Not here: when to send (`timers`), what the receiver answers (`router`).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -61,6 +61,8 @@ fn action(kind: FrameKind) -> RPCTypes {
         | FrameKind::SnapshotFinish
         | FrameKind::SnapshotAbort
         | FrameKind::SnapshotForget => RPCTypes::InstallSnapshot,
-        FrameKind::Append | FrameKind::Reply | FrameKind::Refused => RPCTypes::AppendEntries,
+        FrameKind::Append | FrameKind::Ping | FrameKind::Reply | FrameKind::Refused => {
+            RPCTypes::AppendEntries
+        }
     }
 }

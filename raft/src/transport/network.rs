@@ -24,6 +24,7 @@ use super::acknowledged::Acknowledged;
 use super::heartbeat::Question;
 use super::pipeline::Pipeline;
 use super::{FrameKind, Lane, Refusal, Target, Transport, TransportError, codec};
+use crate::activity::Activity;
 use crate::applier::SnapshotData;
 use crate::options::{RaftLimits, RaftTiming};
 use crate::quorum_clock::QuorumClock;
@@ -44,6 +45,7 @@ pub(crate) struct NetworkFactory<RT: Runtime> {
     pub(crate) snapshots: Arc<SnapshotTraffic<RT>>,
     pub(crate) acknowledged: Arc<Acknowledged>,
     pub(crate) quorum: Arc<QuorumClock<RT>>,
+    pub(crate) activity: Arc<Activity>,
 }
 
 /// One replica's way to another.
@@ -57,6 +59,7 @@ pub(crate) struct Network<RT: Runtime> {
     snapshots: Arc<SnapshotTraffic<RT>>,
     acknowledged: Arc<Acknowledged>,
     quorum: Arc<QuorumClock<RT>>,
+    activity: Arc<Activity>,
 }
 
 impl<RT: Runtime> NetworkFactory<RT> {
@@ -71,6 +74,7 @@ impl<RT: Runtime> NetworkFactory<RT> {
             snapshots: Arc::clone(&self.snapshots),
             acknowledged: Arc::clone(&self.acknowledged),
             quorum: Arc::clone(&self.quorum),
+            activity: Arc::clone(&self.activity),
         }
     }
 }
@@ -157,7 +161,7 @@ impl<RT: Runtime> RaftNetworkV2<TypeConfig<RT>> for Network<RT> {
                     Arc::clone(&self.transport),
                     self.sender,
                     self.target.clone(),
-                    (Arc::clone(&self.acknowledged), Arc::clone(&self.quorum)),
+                    (Arc::clone(&self.acknowledged), Arc::clone(&self.quorum), Arc::clone(&self.activity)),
                     self.limits.append_in_flight_bytes,
                     self.timing.append_timeout,
                 ))
@@ -167,7 +171,12 @@ impl<RT: Runtime> RaftNetworkV2<TypeConfig<RT>> for Network<RT> {
                 let this = &*self;
                 let answers = async move {
                     let request = input.next().await?;
-                    Some(this.exchange_append(&request, within).await)
+                    let failures = this.activity.uninformed.lock().get(&this.target.replica).copied();
+                    let answer = this.exchange_append(&request, within).await;
+                    if matches!(answer, Ok(Ok(_))) {
+                        this.activity.informed(this.target.replica, failures);
+                    }
+                    Some(answer)
                 };
                 Box::pin(answers.into_stream().filter_map(std::future::ready))
             };
@@ -182,7 +191,7 @@ impl<RT: Runtime> RaftNetworkV2<TypeConfig<RT>> for Network<RT> {
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig<RT>>, RPCError<TypeConfig<RT>>> {
         let body = codec::encode_vote(&request);
-        self.control(option.soft_ttl()).ask(FrameKind::Vote, body, codec::decode_vote_reply).await
+        self.control(option.hard_ttl()).ask(FrameKind::Vote, body, codec::decode_vote_reply).await
     }
 
     async fn pre_vote(
@@ -191,7 +200,7 @@ impl<RT: Runtime> RaftNetworkV2<TypeConfig<RT>> for Network<RT> {
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig<RT>>, RPCError<TypeConfig<RT>>> {
         let body = codec::encode_vote(&request);
-        self.control(option.soft_ttl()).ask(FrameKind::PreVote, body, codec::decode_vote_reply).await
+        self.control(option.hard_ttl()).ask(FrameKind::PreVote, body, codec::decode_vote_reply).await
     }
 
     async fn full_snapshot(

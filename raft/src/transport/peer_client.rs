@@ -38,7 +38,7 @@ const QUEUE_MAX: usize = 4096;
 /// Frames laid out and not yet taken by the connection.
 const LAID_OUT_MAX: usize = 32;
 const BACKOFF_MIN: Duration = Duration::from_millis(20);
-const BACKOFF_MAX: Duration = Duration::from_millis(500);
+const BACKOFF_MAX: Duration = Duration::from_millis(100);
 const KEEP_ALIVE_EVERY: Duration = Duration::from_secs(2);
 const KEEP_ALIVE_WITHIN: Duration = Duration::from_secs(2);
 /// On the lane of snapshots, where the question waits behind some chunks of a megabyte: at 128 KiB/s for half a minute.

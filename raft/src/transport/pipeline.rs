@@ -24,6 +24,7 @@ use super::acknowledged::Acknowledged;
 use super::codec::{append_body, append_bytes, decode_append_reply, encode_append_reply};
 use super::network::rpc_error;
 use super::{FrameKind, Lane, ReplyFuture, Target, Transport, TransportError};
+use crate::activity::Activity;
 use crate::quorum_clock::QuorumClock;
 use crate::type_config::{LogId, Runtime, TypeConfig};
 
@@ -32,6 +33,8 @@ pub(crate) const REQUESTS_MAX: usize = 64;
 
 /// How long a commit announcement waits for the next entries, which carry the commit index anyway.
 const COMMIT_DELAY: Duration = Duration::from_millis(2);
+/// Under load the next entries come later, so the delay grows with the round trip, up to this.
+const COMMIT_DELAY_MAX: Duration = Duration::from_millis(50);
 /// Workers and other nodes wait for what followers of this group apply, so its commits are announced at once.
 const META_GROUP: u64 = 0;
 
@@ -54,6 +57,7 @@ pub(crate) struct Pipeline<RT: Runtime, S> {
     target: Target,
     acknowledged: Arc<Acknowledged>,
     quorum: Arc<QuorumClock<RT>>,
+    activity: Arc<Activity>,
     /// In which the sender leads: a stream ends with its leadership.
     term: u64,
     unanswered: VecDeque<Unanswered<RT>>,
@@ -61,6 +65,8 @@ pub(crate) struct Pipeline<RT: Runtime, S> {
     /// The last entry sent on this stream.
     sent: Option<LogId>,
     delayed: Option<Delayed<RT>>,
+    /// Of the last request.
+    round_trip: Duration,
     bytes_max: usize,
     idle_max: Duration,
     progress_at: RT::Instant,
@@ -77,7 +83,7 @@ where
         transport: Arc<dyn Transport>,
         sender: u64,
         target: Target,
-        (acknowledged, quorum): (Arc<Acknowledged>, Arc<QuorumClock<RT>>),
+        (acknowledged, quorum, activity): (Arc<Acknowledged>, Arc<QuorumClock<RT>>, Arc<Activity>),
         bytes_max: usize,
         idle_max: Duration,
     ) -> Self {
@@ -88,6 +94,8 @@ where
             target,
             acknowledged,
             quorum,
+            activity,
+            round_trip: Duration::ZERO,
             term: 0,
             unanswered: VecDeque::new(),
             unanswered_bytes: 0,
@@ -109,7 +117,8 @@ where
                     let is_commit_only =
                         request.entries.is_empty() && self.sent.is_some() && request.prev_log_id == self.sent;
                     if is_commit_only && self.target.group != META_GROUP {
-                        let due = superseded.map_or_else(|| Box::pin(RT::sleep(COMMIT_DELAY)), |old| old.due);
+                        let delay = (8 * self.round_trip).clamp(COMMIT_DELAY, COMMIT_DELAY_MAX);
+                        let due = superseded.map_or_else(|| Box::pin(RT::sleep(delay)), |old| old.due);
                         self.delayed = Some(Delayed { request, due });
                     } else {
                         self.send(&request);
@@ -196,6 +205,7 @@ where
                 this.unanswered.pop_front();
                 this.unanswered_bytes -= bytes;
                 this.progress_at = RT::Instant::now();
+                this.round_trip = this.progress_at - sent_at;
                 Poll::Ready(Some(this.decoded(answer, sent_at)))
             }
             Poll::Pending => match this.poll_idle(cx) {
@@ -217,6 +227,13 @@ where
 }
 
 impl<RT: Runtime, S> Unpin for Pipeline<RT, S> {}
+
+impl<RT: Runtime, S> Drop for Pipeline<RT, S> {
+    fn drop(&mut self) {
+        // openraft resends lost entries, but not a lost commit index.
+        self.activity.inform(self.target.replica);
+    }
+}
 
 /// A known bug: no answer is taken for one that says that all up to `last` was kept.
 fn kept<RT: Runtime>(last: Option<LogId>, reply: ReplyFuture) -> ReplyFuture {

@@ -29,6 +29,7 @@ use super::Lane;
 use super::codec::{self, FrameKind, Refusal};
 use super::pipeline::REQUESTS_MAX;
 use crate::endpoint::Endpoint;
+use crate::liveness::NodeLiveness;
 use crate::type_config::{Runtime, Tokio, TypeConfig};
 
 /// Frames of one connection under way at once, outside of sessions.
@@ -71,6 +72,7 @@ pub struct Router<RT: Runtime = Tokio> {
     replicas: RwLock<HashMap<u64, Arc<Endpoint<RT>>>>,
     closed: CancellationToken,
     recovery: Arc<AtomicU64>,
+    liveness: Arc<NodeLiveness>,
 }
 
 impl<RT: Runtime> Default for Router<RT> {
@@ -79,6 +81,7 @@ impl<RT: Runtime> Default for Router<RT> {
             replicas: RwLock::new(HashMap::new()),
             closed: CancellationToken::new(),
             recovery: Arc::default(),
+            liveness: Arc::default(),
         }
     }
 }
@@ -95,6 +98,10 @@ impl<RT: Runtime> Router<RT> {
     /// The recovery epoch of this node, shared with its lanes to others: only nodes of the same one talk.
     pub(crate) fn recovery(&self) -> &Arc<AtomicU64> {
         &self.recovery
+    }
+
+    pub(crate) fn liveness(&self) -> &Arc<NodeLiveness> {
+        &self.liveness
     }
 
     pub(crate) fn recovery_epoch(&self) -> u64 {
@@ -151,6 +158,9 @@ impl<RT: Runtime> Connection<RT> {
 
     /// Takes the next frame of the lane. Waits when too much is under way.
     pub async fn accept(&mut self, frame: IncomingFrame) {
+        if frame.kind == FrameKind::Ping {
+            return reply(&self.replies, &frame, self.router.liveness.answer(frame.body.clone())).await;
+        }
         let endpoint = match self.router.find(frame.group, frame.replica) {
             Ok(endpoint) => endpoint,
             Err(refusal) => {

@@ -21,6 +21,7 @@ mod known_bugs;
 mod leases;
 mod lying_disk;
 mod no_room;
+mod sleeping;
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -92,6 +93,9 @@ async fn live_through(world: &mut World, steps: u64) {
         check_leases(&world.readers, &world.oracle);
         world.oracle.lock().check();
         world.check_memories();
+        if world.may_sleep && world.dice.chance(60) {
+            SimRuntime::sleep(world.dice.micros(300_000, 700_000)).await;
+        }
         if world.dice.chance(12) {
             trouble(world).await;
         }
@@ -121,6 +125,7 @@ fn run(seed: u64, steps: u64, is_traced: bool) -> Run {
     runtime.record_trace(is_traced);
     let oracle = runtime.block_on(async {
         let mut world = World::new(seed);
+        world.may_sleep = seed.is_multiple_of(2);
         live_through(&mut world, steps).await;
         Arc::clone(&world.oracle)
     });

@@ -78,6 +78,9 @@ struct State {
     routers: BTreeMap<u64, Arc<Router<Watched>>>,
     cut: BTreeSet<(u64, u64)>,
     still: BTreeSet<u64>,
+    /// Frames other than pings.
+    sent: u64,
+    closed_lane: Option<Lane>,
     links: BTreeMap<(u64, u64, Lane), Link>,
 }
 
@@ -160,8 +163,18 @@ impl SimNet {
         self.state.lock().cut.contains(&(from, to))
     }
 
+    pub fn sent(&self) -> u64 {
+        self.state.lock().sent
+    }
+
+    /// Refuses new frames on one lane between all nodes.
+    pub fn close_lane(&self, lane: Lane) {
+        self.state.lock().closed_lane = Some(lane);
+    }
+
     pub fn mend(&self) {
         let mut state = self.state.lock();
+        state.closed_lane = None;
         state.cut.clear();
         state.still.clear();
         self.goes_on.notify_waiters();
@@ -177,7 +190,8 @@ impl SimNet {
         let unreachable = TransportError::Unreachable { peer: peer.clone(), reason: "simulated".to_owned() };
         let mut state = self.state.lock();
         let down = !state.routers.contains_key(&from) || !state.routers.contains_key(&to);
-        let is_cut = state.cut.contains(&(from, to));
+        let is_cut = state.cut.contains(&(from, to)) || state.closed_lane == Some(lane);
+        state.sent += u64::from(frame.kind != FrameKind::Ping);
         if self.dice.chance(400) {
             state.break_links(|f, t| (f, t) == (from, to));
         }

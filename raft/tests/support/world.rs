@@ -85,6 +85,10 @@ pub struct World<M: Machine> {
     /// Every disk keeps what it says is synced. Where one does not, nobody can ask for Raft's properties: tests of such disks say so here,
     /// before they start a node.
     pub is_honest: bool,
+    /// Replicas that start from now on sleep when idle.
+    pub may_sleep: bool,
+    /// The least time that a sync takes on nodes that start from now on.
+    pub sync_floor: Duration,
     lookout: Arc<Lookout<M>>,
     lives: u64,
 }
@@ -135,6 +139,8 @@ impl<M: Machine> World<M> {
             started: now(),
             replaced: BTreeMap::new(),
             is_honest: true,
+            may_sleep: false,
+            sync_floor: Duration::ZERO,
             lookout,
             lives: 0,
         }
@@ -180,6 +186,9 @@ impl<M: Machine> World<M> {
         self.pump(log.clone(), alive.clone(), Arc::clone(&self.nodes[number].sync_micros));
         let group =
             host.open(GROUP, own, Arc::clone(&machine) as _, handle).await.expect("the replica opens");
+        if self.may_sleep {
+            group.allow_sleep();
+        }
         self.net.up(id, router);
         self.readers.lock().insert(id, (group.clone(), Arc::clone(&machine)));
         self.lives += 1;
@@ -194,9 +203,15 @@ impl<M: Machine> World<M> {
 
     /// Commits the log's queue after a random time, until the process dies.
     fn pump(&self, log: Log, alive: CancellationToken, sync_micros: Arc<AtomicU64>) {
-        let dice = self.dice.clone();
+        let (dice, floor) = (self.dice.clone(), self.sync_floor);
         drop(SimRuntime::spawn(async move {
             while !alive.is_cancelled() {
+                if !floor.is_zero()
+                    && log.stats().queued_bytes > 0
+                    && alive.run_until_cancelled(SimRuntime::sleep(floor)).await.is_none()
+                {
+                    return;
+                }
                 if log.pump() {
                     // More is durable now, and no task of a replica has done that.
                     event();

@@ -1,0 +1,171 @@
+//! Failure detection per pair of nodes.
+//!
+//! Each node pings its peers once per heartbeat interval. The transport answers with the node's roster, without involving a
+//! Raft core or the disk. Pings only decide when to campaign and when to send heartbeats. They never extend a lease.
+
+mod roster;
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use bytes::Bytes;
+use openraft::Instant;
+use parking_lot::{Mutex, RwLock};
+use tokio::sync::Notify;
+use tokio::sync::futures::Notified;
+
+pub(crate) use self::roster::Claim;
+use self::roster::Roster;
+use crate::options::RaftTiming;
+use crate::transport::{Body, FrameKind, Lane, Refusal, Target, Transport, TransportError};
+use crate::type_config::{Peer, Runtime};
+
+/// Whether a node answers pings.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum Reachability {
+    /// It answers.
+    #[default]
+    Up,
+    /// It missed about `election_min` of pings. Its followers prepare to campaign.
+    Suspect,
+    /// It missed `election_max` of pings.
+    Down,
+}
+
+#[derive(Default)]
+struct Watched {
+    peer: Peer,
+    /// Sums failed pings instead of elapsed time, so that a pause of this process does not count against the peer.
+    missed: Duration,
+    reachability: Reachability,
+    roster: Roster,
+}
+
+/// What this node knows about its peers from pings.
+#[derive(Default)]
+pub struct NodeLiveness {
+    own: Mutex<Roster>,
+    peers: RwLock<BTreeMap<u64, Watched>>,
+    changed: Notify,
+}
+
+impl NodeLiveness {
+    /// A node that has missed no ping yet, such as this one, is up.
+    #[must_use]
+    pub fn reachability(&self, node: u64) -> Reachability {
+        self.peers.read().get(&node).map(|peer| peer.reachability).unwrap_or_default()
+    }
+
+    /// The groups that other nodes last claimed to lead, as `(group, term, node)`.
+    #[must_use]
+    pub fn leaders(&self) -> Vec<(u64, u64, u64)> {
+        let peers = self.peers.read();
+        peers
+            .iter()
+            .flat_map(|(node, peer)| peer.roster.led().map(|claim| (claim.group, claim.term, *node)))
+            .collect()
+    }
+
+    /// Resolves when a peer's reachability or roster changes after this call.
+    pub fn changed(&self) -> Notified<'_> {
+        self.changed.notified()
+    }
+
+    pub(crate) fn publish(&self, replica: u64, claim: Option<Claim>) {
+        self.own.lock().set(replica, claim);
+    }
+
+    /// Whether `node` is up and its `replica` makes this claim.
+    pub(crate) fn confirms(&self, node: u64, replica: u64, claim: Claim) -> bool {
+        let peers = self.peers.read();
+        peers.get(&node).is_some_and(|peer| {
+            peer.reachability == Reachability::Up && peer.roster.get(replica) == Some(claim)
+        })
+    }
+
+    pub(crate) fn answer(&self, ping: Bytes) -> Result<Bytes, Refusal> {
+        self.own.lock().reply(ping).map_err(|error| Refusal::Unreadable(error.to_string()))
+    }
+
+    /// Pings `peer` for as long as `self` lives.
+    pub(crate) fn watch<RT: Runtime>(
+        self: &Arc<Self>,
+        peer: &Peer,
+        transport: &Arc<dyn Transport>,
+        timing: &RaftTiming,
+    ) {
+        let mut peers = self.peers.write();
+        let watched = peers.entry(peer.node).or_insert_with(|| {
+            drop(RT::spawn(ping::<RT>(
+                Arc::downgrade(self),
+                peer.node,
+                Arc::clone(transport),
+                timing.clone(),
+            )));
+            Watched::default()
+        });
+        watched.peer.clone_from(peer);
+    }
+
+    /// Records a reply, or the time that a missed one counts for.
+    fn record(&self, node: u64, outcome: Result<Option<Roster>, Duration>, timing: &RaftTiming) {
+        let mut peers = self.peers.write();
+        let Some(peer) = peers.get_mut(&node) else { return };
+        peer.missed = outcome.as_ref().err().map_or(Duration::ZERO, |missed| peer.missed + *missed);
+        let reachability = match peer.missed + timing.heartbeat / 2 {
+            missed if missed >= timing.election_max => Reachability::Down,
+            missed if missed >= timing.election_min => Reachability::Suspect,
+            _ => Reachability::Up,
+        };
+        let mut has_changed = std::mem::replace(&mut peer.reachability, reachability) != reachability;
+        if let Ok(Some(roster)) = outcome {
+            has_changed |= peer.roster != roster;
+            peer.roster = roster;
+        }
+        drop(peers);
+        if has_changed {
+            self.changed.notify_waiters();
+        }
+    }
+}
+
+async fn ping<RT: Runtime>(
+    liveness: Weak<NodeLiveness>,
+    node: u64,
+    transport: Arc<dyn Transport>,
+    timing: RaftTiming,
+) -> Option<()> {
+    loop {
+        let sent_at = RT::Instant::now();
+        let (peer, body) = liveness
+            .upgrade()?
+            .peers
+            .read()
+            .get(&node)
+            .map(|known| (known.peer.clone(), known.roster.ping()))?;
+        let mut call = transport.call(
+            &Target { peer, group: 0, replica: 0 },
+            Lane::Control,
+            FrameKind::Ping,
+            Body::ready(body),
+        );
+        loop {
+            let reply = RT::timeout(timing.heartbeat, &mut call).await;
+            let is_over = reply.is_ok() || sent_at.elapsed() >= timing.append_timeout;
+            let outcome = match reply {
+                Ok(Ok(body)) => Roster::decode(body).map_err(|_| timing.heartbeat),
+                // An older build. Its replicas claim nothing, so they keep getting heartbeats.
+                Ok(Err(TransportError::Refused { .. })) => Ok(Some(Roster::default())),
+                Ok(Err(_)) => Err(timing.heartbeat),
+                // A slow reply is weaker evidence than a broken connection.
+                Err(_) => Err(timing.heartbeat * 2 / 3),
+            };
+            liveness.upgrade()?.record(node, outcome, &timing);
+            if is_over {
+                break;
+            }
+        }
+        RT::sleep_until(sent_at + timing.heartbeat).await;
+    }
+}
