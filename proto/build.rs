@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-const FILES: [&str; 8] = [
+const FILES: [&str; 10] = [
     "evershard/v1/parameter.proto",
     "evershard/v1/admin.proto",
     "evershard/v1/checkpoint.proto",
@@ -11,6 +11,8 @@ const FILES: [&str; 8] = [
     "evershard/v1/command.proto",
     "evershard/v1/replay.proto",
     "evershard/v1/table.proto",
+    "evershard/v1/step.proto",
+    "evershard/v1/cluster.proto",
 ];
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {

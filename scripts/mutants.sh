@@ -21,7 +21,11 @@ held-remembered evershard job::holds::looks::who_was_held_before_is_not_taken_fo
 jobs-only-counted evershard::cluster cut_again::a_worker_that_joins_when_all_are_held_is_neither_ahead_nor_behind
 forgotten-is-fatal evershard::cluster cut_again::a_base_that_another_cut_first_makes_this_one_a_base
 cut-scan-left evershard shard::tests::cut_given_up::a_ticket_that_goes_while_its_cut_is_applied_leaves_no_scan
-replay-unannounced evershard-raft::cluster whatever_is_applied_was_announced_before"
+replay-unannounced evershard-raft::cluster whatever_is_applied_was_announced_before
+ping-renews-lease evershard-raft::simulation sleeping::a_sleeping_leader_serves_nothing_without_its_followers
+ping-proves-leader evershard-raft::simulation sleeping::a_leader_that_stops_on_a_live_node_is_replaced
+sleep-before-commit evershard-raft::simulation sleeping::followers_learn_the_last_commit_before_the_group_sleeps
+publish-unverified evershard::cluster summed_steps::a_step_is_not_published_while_a_shard_lacks_a_part"
 
 if [ -n "${ONLY:-}" ]; then
     MUTANTS="$(grep "^$ONLY " <<< "$MUTANTS")" || fail "ONLY is the name of a mutant, not '$ONLY'"

@@ -11,6 +11,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::hash::{BuildHasherDefault, Hasher};
+use std::io;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -18,7 +19,7 @@ use evershard_proto::encoding::decode_row;
 use evershard_proto::key::id_of;
 use evershard_proto::limits::{PUSH_BODY_BYTES_MAX, STEP_BODY_BYTES_HARD_MAX};
 use evershard_proto::push_body::{
-    Encoding, HEADER_BYTES, Operation, PushBody, PushBodyBuilder, PushBodyError, SECTION_BYTES, Section,
+    Encoding, HEADER_BYTES, Operation, PushBody, PushBodyBuilder, SECTION_BYTES, Section,
 };
 
 use super::finite;
@@ -86,19 +87,22 @@ impl StepSum {
     /// that are no more are left out.
     ///
     /// # Errors
-    /// A part that does not parse: it was checked when it came.
-    pub(crate) fn of(
-        contributions: &[Vec<Bytes>],
+    /// A part cannot be read, or does not parse.
+    pub(crate) fn of<P>(
+        contributions: &[Vec<P>],
+        read: impl Fn(&P) -> io::Result<Bytes>,
         mean_over: Option<u32>,
         schemas: &BTreeMap<u32, Arc<TableSchema>>,
         range: KeyRange,
-    ) -> Result<Self, PushBodyError> {
+    ) -> io::Result<Self> {
         let mut sum = StepSum { tables: BTreeMap::new(), range, offences: Vec::new() };
         let mut values = Vec::new();
         let parts =
             contributions.iter().enumerate().flat_map(|(at, parts)| parts.iter().map(move |p| (at, p)));
         for (contributor, part) in parts {
-            for section in PushBody::parse_without_checksum(part)?.sections() {
+            for section in
+                PushBody::parse_without_checksum(&read(part)?).map_err(io::Error::other)?.sections()
+            {
                 if let Some(schema) = schemas.get(&section.table)
                     && schema.dim() == section.dim
                 {
@@ -261,7 +265,8 @@ mod tests {
     }
 
     fn sum(contributions: &[Vec<Bytes>], mean_over: Option<u32>) -> StepSum {
-        StepSum::of(contributions, mean_over, &schemas(), KeyRange::ALL).expect("our own parts")
+        StepSum::of(contributions, |part| Ok(part.clone()), mean_over, &schemas(), KeyRange::ALL)
+            .expect("our own parts")
     }
 
     /// Every row of the parts, by table and key.
@@ -317,7 +322,8 @@ mod tests {
             vec![part(1, &[(7, [2.0, 2.0])])],
             vec![part(1, &[(7, [-inf, 1.0]), (9, [inf, 1.0])]), part(2, &[(7, [1.0, -inf])])],
         ];
-        let sum = StepSum::of(&contributions, None, &schemas, KeyRange::ALL).expect("our own parts");
+        let sum = StepSum::of(&contributions, |part| Ok(part.clone()), None, &schemas, KeyRange::ALL)
+            .expect("our own parts");
         let all = rows(&sum.cut(1, 0, 1, 0));
         let bits = |values: [f32; 2]| values.map(f32::to_bits).to_vec();
         assert_eq!(all[&(1, key_of(1, 7))], bits([3.0, 3.0]));

@@ -119,6 +119,9 @@ impl Archiver {
             }
             self.hold_logs();
             self.forget_gone_groups();
+            // Only a leader with a lease can state that its archive is complete up to now.
+            futures_util::future::join_all(self.replicas.shards().iter().map(|replica| replica.raft.lease()))
+                .await;
             let (cluster, led) = (self.identity.cluster_id(), self.led_groups());
             let begun = led.into_iter().map(|led| {
                 let known = turns.remove(&led.group);

@@ -72,7 +72,7 @@ impl PartLoader {
     ) -> Result<(), RequestError> {
         let group = request.group;
         let replica = self.replicas.shard(group)?;
-        replica.raft.serving_lease().map_err(|error| RequestError::from_not_serving(group, &error))?;
+        replica.raft.lease().await.map_err(|error| RequestError::from_not_serving(group, &error))?;
         let machine = Arc::clone(&replica.machine);
         let mut loader = Loader { replica, answers: VecDeque::new(), rows: 0, bytes: 0 };
         tokio::select! {

@@ -71,15 +71,15 @@ pub struct ServerArgs {
     #[arg(long, value_enum)]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub durability: Option<Durability>,
-    /// A leader's heartbeat interval.
+    /// Interval of pings between nodes, and of heartbeats while a group needs them.
     #[arg(long, value_name = "MS")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub heartbeat_ms: Option<u64>,
-    /// Shortest time without heartbeat after which a follower stands for election.
+    /// A node is suspected after about this long without an answer to pings.
     #[arg(long, value_name = "MS")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub election_min_ms: Option<u64>,
-    /// Longest such time, and the leader's lease.
+    /// The leader's lease, after which the followers of a suspected node campaign.
     #[arg(long, value_name = "MS")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub election_max_ms: Option<u64>,

@@ -51,11 +51,11 @@ pub struct ServerConfig {
     pub cluster_id: String,
     /// When a push is acknowledged.
     pub durability: Durability,
-    /// A leader's heartbeat interval.
+    /// Interval of pings between nodes, and of heartbeats while a group needs them.
     pub heartbeat_ms: u64,
-    /// A follower stands for election after a random time between these two without a heartbeat.
+    /// A node is suspected after about this long without an answer to pings.
     pub election_min_ms: u64,
-    /// See `election_min_ms`; also the leader's lease.
+    /// The leader's lease, after which the followers of a suspected node campaign.
     pub election_max_ms: u64,
     /// Bytes of a log segment.
     #[serde(deserialize_with = "size::deserialize")]

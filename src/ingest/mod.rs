@@ -4,6 +4,9 @@
 
 mod sequence_door;
 mod step_buffer;
+mod step_part;
 
 pub use sequence_door::{OutOfOrder, SequenceDoor};
-pub use step_buffer::{StepBuffer, StepPart, StepRefusal};
+pub use step_buffer::{StepBuffer, StepRefusal};
+pub(crate) use step_part::Spill;
+pub use step_part::StepPart;

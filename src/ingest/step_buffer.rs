@@ -18,28 +18,15 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use evershard_proto::limits::JOBS_MAX;
-use evershard_proto::push_body::checksum_of;
+
 use evershard_proto::v1::{StepPublication, WorkerIdentity};
 use parking_lot::Mutex;
-use tokio::sync::{OwnedSemaphorePermit, watch};
+use tokio::sync::watch;
+
+use super::StepPart;
 
 /// A step that failed is not tried again before: whoever waits hears why.
 const AFTER_FAILURE: Duration = Duration::from_millis(500);
-
-/// A part, with what it takes of the node's bound.
-#[derive(Debug)]
-pub struct StepPart {
-    body: Bytes,
-    _held: OwnedSemaphorePermit,
-}
-
-impl StepPart {
-    /// A checked part.
-    #[must_use]
-    pub fn new(body: Bytes, held: OwnedSemaphorePermit) -> Self {
-        StepPart { body, _held: held }
-    }
-}
 
 /// Why something is not taken.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -87,17 +74,17 @@ struct Contribution {
 impl Contribution {
     fn missing(&self, wanted: &[u32]) -> Vec<u32> {
         let has = |place: &u32, checksum: &u32| {
-            self.parts.get(place).is_some_and(|part| checksum_of(&part.body) == *checksum)
+            self.parts.get(place).is_some_and(|part| part.checksum == *checksum)
         };
         (0..).zip(wanted).filter(|(place, checksum)| !has(place, checksum)).map(|(place, _)| place).collect()
     }
 
-    fn bodies(&self) -> Option<Vec<Bytes>> {
+    fn bodies(&self) -> Option<Vec<StepPart>> {
         let whole = self.whole.as_ref()?;
         if !self.missing(whole).is_empty() {
             return None;
         }
-        Some(self.parts.values().take(whole.len()).map(|part| part.body.clone()).collect())
+        Some(self.parts.values().take(whole.len()).cloned().collect())
     }
 }
 
@@ -144,7 +131,7 @@ impl StepBuffer {
     ) -> Result<bool, StepRefusal> {
         let mut state = self.state.lock();
         let parts = &state.contribution(term, worker, step)?.parts;
-        Ok(parts.get(&place).is_some_and(|part| checksum_of(&part.body) == checksum))
+        Ok(parts.get(&place).is_some_and(|part| part.checksum == checksum))
     }
 
     /// Whether all that an earlier incarnation of `worker` contributes to `step` is here, and given away to nobody. It goes with the
@@ -211,6 +198,17 @@ impl StepBuffer {
     /// [`StepBuffer::finish`].
     #[must_use]
     pub fn take(&self, term: u64, publication: &StepPublication) -> Option<Vec<Vec<Bytes>>> {
+        let parts = self.take_parts(term, publication)?;
+        parts.iter().map(|parts| parts.iter().map(|part| part.read().ok()).collect()).collect()
+    }
+
+    /// Drops a job's parts, so that its workers send them again.
+    pub(crate) fn discard(&self, job: u64) {
+        self.state.lock().jobs.remove(&job);
+    }
+
+    /// Like [`StepBuffer::take`], without reading spilled parts.
+    pub(crate) fn take_parts(&self, term: u64, publication: &StepPublication) -> Option<Vec<Vec<StepPart>>> {
         let mut state = self.state.lock();
         if state.term != term {
             return None;
@@ -337,7 +335,7 @@ impl State {
 mod tests {
     use std::sync::Arc;
 
-    use evershard_proto::push_body::PushBodyBuilder;
+    use evershard_proto::push_body::{PushBodyBuilder, checksum_of};
     use evershard_proto::v1::StepContributor;
     use tokio::sync::Semaphore;
 
@@ -349,7 +347,7 @@ mod tests {
     }
 
     fn checksum(seq: u64) -> u32 {
-        checksum_of(&part(seq).body)
+        checksum_of(&part(seq).read().unwrap())
     }
 
     fn worker(rank: u32, epoch: u64) -> WorkerIdentity {
@@ -437,7 +435,7 @@ mod tests {
         let taken = buffer.take(3, &publication(&[(0, 7)])).expect("all is here");
         assert!(!buffer.has_former(3, &new, 5), "somebody has it");
         buffer.put(3, &new, 5, 0, part(2)).unwrap();
-        assert_eq!(taken, [[part(1).body]], "as it was published");
+        assert_eq!(taken, [[part(1).read().unwrap()]], "as it was published");
         buffer.finish(3, 1, 5, Ok(()));
         assert!(buffer.take(3, &publication(&[(0, 9)])).is_none(), "the replacement's goes with the step");
     }

@@ -261,9 +261,15 @@ impl JobCoordinator {
         in_mid_step: bool,
         until: Instant,
     ) -> Result<TickReply, RequestError> {
-        self.watch_job(worker, until, |job| {
-            let waits_for = jobs::waits_at(job, worker.rank, barrier);
-            let slowest = jobs::slowest(job).unwrap_or(0);
+        let (mut waits_for, mut slowest, mut blocker) = (Vec::<u32>::new(), 0, None);
+        let look = |job: &v1::MetaJob| {
+            // Every tick wakes all waiters. They rescan the job only when one worker that blocks them has changed.
+            let worker_of = |ranks: &[u32]| ranks.last().and_then(|rank| job.workers.get(*rank as usize));
+            if blocker.is_none() || worker_of(&waits_for) != blocker.as_ref() || Instant::now() >= until {
+                waits_for = jobs::waits_at(job, worker.rank, barrier);
+                slowest = jobs::slowest(job).unwrap_or(0);
+                blocker = worker_of(&waits_for).cloned();
+            }
             // Barriers of a job that sums its steps change no row.
             let sums = job.definition.as_ref().is_some_and(steps::sums_steps);
             let barriers = job.workers.get(worker.rank as usize).map_or(0, |own| own.barriers);
@@ -276,9 +282,10 @@ impl JobCoordinator {
                 (false, false) => self.holds.is_held_at_tick(worker, barriers),
             };
             let may_go_on = waits_for.is_empty() && !is_held;
-            (may_go_on, TickReply { may_go_on, slowest, waits_for })
-        })
-        .await
+            (may_go_on, may_go_on)
+        };
+        let may_go_on = self.watch_job(worker, until, look).await?;
+        Ok(TickReply { may_go_on, slowest, waits_for })
     }
 
     /// Looks at a worker's job whenever something changes, until `look` says that its answer is final or `until` is over.
@@ -290,7 +297,7 @@ impl JobCoordinator {
         &self,
         worker: &WorkerIdentity,
         until: Instant,
-        look: impl Fn(&v1::MetaJob) -> (bool, T),
+        mut look: impl FnMut(&v1::MetaJob) -> (bool, T),
     ) -> Result<T, RequestError> {
         let meta = self.replicas.meta().ok_or_else(|| RequestError::not_leader(0, None))?;
         let mut changes = meta.machine.watch();

@@ -62,9 +62,9 @@ impl Joiner {
         }
         let state = self.view.meta_state();
         let own = self.config.node_id;
-        let listed = self.identity.listed();
+        let listed: HashSet<u64> = self.identity.listed().iter().map(|held| held.replica).collect();
         let mut placed = state.groups.iter().flat_map(|g| &g.replicas).filter(|r| r.node == own);
-        self.has_moved() || placed.any(|r| r.created && !listed.iter().any(|held| held.replica == r.replica))
+        self.has_moved() || placed.any(|r| r.created && !listed.contains(&r.replica))
     }
 
     /// Whether the others look for this node where it is not any more.

@@ -62,6 +62,7 @@ pub fn apply(state: &mut MetaState, command: MetaCommand) -> MetaOutcome {
         Command::EndWorker(end) => jobs::apply_end_worker(state, &end),
         Command::RemoveJob(remove) => jobs::apply_remove(state, &remove),
         Command::Arrive(arrive) => steps::apply_arrive(state, arrive),
+        Command::ArriveAll(all) => steps::apply_arrivals(state, all.arrivals),
         Command::StepDone(done) => steps::apply_step_done(state, &done),
         Command::BeginRestore(begin) => restore::apply_begin(state, begin),
         Command::CommitRestore(commit) => restore::apply_commit(state, &commit),

@@ -76,7 +76,14 @@ pub(super) fn publish(job: &mut MetaJob, stuck: bool) {
     }
     let is_eligible = |rank: u32| former.is_empty() || former.contains(&rank);
     let ranks = || (0..).zip(&job.workers).filter(|(rank, _)| is_eligible(*rank));
-    if ranks().any(|(_, worker)| counts(worker, policy) && !worker.arrived) {
+    // From the end, because a batch of arrivals is sorted by rank.
+    if job
+        .workers
+        .iter()
+        .enumerate()
+        .rev()
+        .any(|(rank, worker)| is_eligible(rank as u32) && counts(worker, policy) && !worker.arrived)
+    {
         return;
     }
     let contributors: Vec<StepContributor> = ranks()
@@ -133,6 +140,21 @@ pub(super) fn apply_arrive(state: &mut MetaState, arrive: v1::RecordArrival) -> 
     }
     publish(job, arrive.stuck);
     MetaOutcome::default()
+}
+
+pub(super) fn apply_arrivals(state: &mut MetaState, arrivals: Vec<v1::RecordArrival>) -> MetaOutcome {
+    let mut outcomes = arrivals.into_iter().map(|arrival| apply_arrive(state, arrival));
+    outcomes.find(|outcome| !outcome.error.is_empty()).unwrap_or_default()
+}
+
+/// How many more arrivals the step can expect. A worker at a barrier that `rank` skipped waits for that arrival first.
+pub(crate) fn expected_arrivals(job: &MetaJob, rank: u32) -> usize {
+    let policy = job.definition.as_ref().map(JobDefinition::dead_worker).unwrap_or_default();
+    let barriers = job.workers.get(rank as usize).map_or(0, |own| own.barriers_in_step);
+    job.workers
+        .iter()
+        .filter(|worker| counts(worker, policy) && !worker.arrived && worker.barriers_in_step <= barriers)
+        .count()
 }
 
 pub(super) fn apply_step_done(state: &mut MetaState, done: &v1::RecordStepDone) -> MetaOutcome {

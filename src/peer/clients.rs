@@ -12,6 +12,7 @@ use evershard_proto::v1::admin_service_client::AdminServiceClient;
 use evershard_proto::v1::checkpoint_service_client::CheckpointServiceClient;
 use evershard_proto::v1::node_service_client::NodeServiceClient;
 use evershard_proto::v1::parameter_service_client::ParameterServiceClient;
+use evershard_proto::v1::step_service_client::StepServiceClient;
 use evershard_proto::v1::{ErrorKind, GetNodeStatusRequest, NodeStatus};
 use parking_lot::Mutex;
 use tonic::service::interceptor::InterceptedService;
@@ -81,6 +82,13 @@ impl PeerClients {
         address: &str,
     ) -> Result<ParameterServiceClient<InterceptedService<Channel, RecoveryEpoch>>, RequestError> {
         Ok(ParameterServiceClient::with_interceptor(self.channel(address)?, self.recovery.clone()))
+    }
+
+    pub(crate) fn steps(
+        &self,
+        address: &str,
+    ) -> Result<StepServiceClient<InterceptedService<Channel, RecoveryEpoch>>, RequestError> {
+        Ok(StepServiceClient::with_interceptor(self.channel(address)?, self.recovery.clone()))
     }
 
     /// The status of the node at `address`.

@@ -44,25 +44,37 @@ pub struct LocalAgent {
 
 impl LocalAgent {
     /// Makes and starts the replicas that the meta group placed here, and deletes what it gave to others.
-    pub(crate) async fn place_replicas(&self) {
+    /// Returns whether nothing is left to do.
+    pub(crate) async fn place_replicas(&self) -> bool {
         let state = self.view.meta_state();
         if state.cluster_id.is_empty() || state.cluster_id != self.identity.cluster_id() {
             self.open_known_meta().await;
-            return;
+            return false;
         }
-        let listed = self.identity.listed();
+        let mut listed: HashMap<_, _> =
+            self.identity.listed().into_iter().map(|held| (held.replica, held)).collect();
+        let mut is_settled = true;
         let is_placed =
             |replica: &u64| state.groups.iter().flat_map(|g| &g.replicas).any(|r| r.replica == *replica);
         self.not_in_place.lock().retain(|replica, _| is_placed(replica));
         for group in &state.groups {
             for placed in group.replicas.iter().filter(|r| r.node == self.config.node_id) {
-                let known = listed.iter().find(|r| r.replica == placed.replica).copied();
+                let known = listed.get(&placed.replica).copied();
+                let runs = self
+                    .replicas
+                    .raft(group.group)
+                    .is_some_and(|raft| raft.replica() == placed.replica && raft.is_initialized());
+                is_settled &= runs;
+                if runs && known.is_some_and(|held| !self.joiner.is_left_behind(&held)) {
+                    listed.remove(&placed.replica);
+                }
                 let problem =
                     self.place_replica(group, placed, known).await.err().map(|error| error.to_string());
                 self.say_once(group.group, placed.replica, problem);
             }
         }
-        for held in listed {
+        is_settled &= listed.is_empty();
+        for held in listed.into_values() {
             let (group, replica) = (held.group, held.replica);
             if self.is_replaced(&state, &held) {
                 if !self.retries.rests(replica)
@@ -78,6 +90,7 @@ impl LocalAgent {
                 tracing::warn!(group, replica, %error, "a replaced replica is not open, and its log cannot be archived yet");
             }
         }
+        is_settled
     }
 
     /// Opens the meta group's replica that took part before, and halted or could not be opened at the start. Where no other node has its state

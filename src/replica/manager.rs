@@ -263,6 +263,7 @@ impl ReplicaManager {
             return Err(NodeError::Damaged { replica: listed.replica, reason: reason.clone() });
         }
         std::mem::forget(unopened);
+        raft.allow_sleep();
         opened.get_or_init(|| raft.clone());
         // What was flushed meanwhile.
         raft.flushed();
@@ -452,7 +453,7 @@ mod tests {
         let config = Arc::new(config);
         let host = Arc::new(RaftHost::new(config.clone(), storage.clone(), Default::default()));
         let identity = Arc::new(IdentityStore::new(config.clone(), Default::default(), host.clone()));
-        let view = Arc::new(MetaView::new(config.clone(), replicas.clone()));
+        let view = Arc::new(MetaView::new(config.clone(), replicas.clone(), host.clone()));
         let node = Arc::new(ReplicaManager::new(
             config,
             storage,

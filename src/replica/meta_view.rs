@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use derive_new::new;
 use evershard_proto::v1::{ErrorKind, MetaState};
-use evershard_raft::NotServing;
+use evershard_raft::{NotServing, Reachability};
 use parking_lot::RwLock;
 
 use super::error::NodeError;
@@ -22,6 +22,7 @@ const CONFIRM_WITHIN: Duration = Duration::from_secs(5);
 pub struct MetaView {
     config: Arc<ServerConfig>,
     replicas: Arc<Replicas>,
+    raft_host: Arc<super::RaftHost>,
     /// The cluster as another node told it, for nodes outside the meta group.
     #[new(default)]
     mirrored: RwLock<Arc<MetaState>>,
@@ -56,22 +57,27 @@ impl MetaView {
         }
     }
 
-    /// Who leads each group, as the replicas here know. A leader that was cut off from its peers takes itself for one for
-    /// ever: it names itself only while its lease holds, or clients would come back to it again and again.
+    /// The leader of each group, from local replicas and pings. Leaders that are down or cut off are left out.
     #[must_use]
     pub fn leaders(&self) -> Leaders {
-        let known = |group: u64, raft: &evershard_raft::Group| {
+        let Ok(registry) = self.raft_host.registry() else { return Leaders::new() };
+        let mut claims = registry.liveness().leaders();
+        claims.extend(registry.groups().iter().filter_map(|raft| {
             let leadership = raft.leadership();
             let is_cut_off = leadership.is_self
                 && matches!(
-                    raft.serving_lease(),
+                    raft.leading_term(),
                     Err(NotServing::LeaseExpired { .. } | NotServing::Transferring)
                 );
-            leadership.leader.filter(|_| !is_cut_off).map(|(_, peer)| (group, peer.node))
-        };
-        let mut leaders: Leaders =
-            self.replicas.shards().iter().filter_map(|r| known(r.listed.group, &r.raft)).collect();
-        leaders.extend(self.replicas.meta().and_then(|m| known(0, &m.raft)));
+            leadership
+                .leader
+                .filter(|_| !is_cut_off)
+                .map(|(_, peer)| (raft.group(), leadership.term, peer.node))
+        }));
+        // The highest term is inserted last.
+        claims.sort_unstable();
+        let mut leaders: Leaders = claims.into_iter().map(|(group, _, node)| (group, node)).collect();
+        leaders.retain(|_, node| registry.liveness().reachability(*node) != Reachability::Down);
         leaders
     }
 

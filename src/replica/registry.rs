@@ -55,6 +55,22 @@ impl ShardReplica {
         if is_over { Err(self.sealed()) } else { Ok(()) }
     }
 
+    /// Passes a refusal on only if this replica still leads `term`. A deposed leader would refuse based on stale state.
+    pub(crate) async fn confirm_refusal<T>(
+        &self,
+        term: u64,
+        result: Result<T, RequestError>,
+    ) -> Result<T, RequestError> {
+        if result.is_err() {
+            let group = self.listed.group;
+            self.raft.lease().await.map_err(|error| RequestError::from_not_serving(group, &error))?;
+            if self.raft.leading_term() != Ok(term) {
+                return Err(RequestError::not_leader(group, None));
+            }
+        }
+        result
+    }
+
     /// What callers hear of a sealed group.
     pub(crate) fn sealed(&self) -> RequestError {
         let (group, shard) = (self.listed.group, self.listed.shard);

@@ -34,7 +34,7 @@ impl StatusReporter {
     #[must_use]
     pub fn status(&self, request: &GetNodeStatusRequest) -> NodeStatus {
         let quarantined = self.replicas.quarantined();
-        let shards = self.replicas.shards();
+
         let mut replicas: Vec<ReplicaStatus> = Vec::new();
         for listed in self.identity.listed() {
             if let Some(found) = quarantined.iter().find(|q| q.listed.replica == listed.replica) {
@@ -42,8 +42,10 @@ impl StatusReporter {
                 // Admission gives a successor to what is quarantined, and to nothing else.
                 let role = if found.is_lost { "quarantined" } else { "stopped" };
                 replicas.push(ReplicaStatus { role: role.into(), quarantine_reason, ..named(listed) });
-            } else if let Some(shard) = shards.iter().find(|s| s.listed.replica == listed.replica) {
-                replicas.push(shard_status(shard, request));
+            } else if let Some(shard) =
+                self.replicas.shard(listed.group).ok().filter(|s| s.listed.replica == listed.replica)
+            {
+                replicas.push(shard_status(&shard, request));
             } else if let Some(meta) = self.replicas.meta().filter(|m| m.listed.replica == listed.replica) {
                 let mut status = raft_status(listed, &meta.raft);
                 status.applied = meta.machine.applied_index();

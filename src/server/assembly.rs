@@ -8,8 +8,10 @@ use evershard_checkpoint::target::Rate;
 use evershard_proto::limits::MESSAGE_BYTES_MAX;
 use evershard_proto::v1::admin_service_server::AdminServiceServer;
 use evershard_proto::v1::checkpoint_service_server::CheckpointServiceServer;
+use evershard_proto::v1::cluster_service_server::ClusterServiceServer;
 use evershard_proto::v1::job_service_server::JobServiceServer;
 use evershard_proto::v1::node_service_server::NodeServiceServer;
+use evershard_proto::v1::step_service_server::StepServiceServer;
 use evershard_proto::v1::table_service_server::TableServiceServer;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
@@ -33,7 +35,8 @@ use crate::config::ServerConfig;
 use crate::disk::DiskWatch;
 use crate::gateway::Gateway;
 use crate::group::{Proposer, ReadIndex, VersionGate};
-use crate::job::{HoldWaiter, JobCoordinator, Sessions, StepCoordinator};
+use crate::ingest::Spill;
+use crate::job::{HoldWaiter, JobCoordinator, Sessions, StepCoordinator, StepDriver, StepRelay};
 use crate::membership::{Admission, Bootstrap, Fencing, Joiner, UnsafeRecovery};
 use crate::peer::{Liveness, PeerClients};
 use crate::placement::{DiskKeeper, LocalAgent, VoterReconciler};
@@ -43,7 +46,8 @@ use crate::replica::{
 };
 use crate::scrub::{Repairer, ScrubCoordinator, ScrubScheduler};
 use crate::service::{
-    AdminDoor, CheckpointDoor, ClientBounds, JobDoor, NodeDoor, ParameterDoor, ParameterRoutes, ReadPool,
+    AdminDoor, CheckpointDoor, ClientBounds, ClusterHandler, JobDoor, NodeDoor, ParameterDoor,
+    ParameterRoutes, ReadPool, StepHandler,
 };
 use crate::telemetry::Readiness;
 
@@ -90,7 +94,7 @@ pub(super) fn assemble(
     let raft_host = Arc::new(wire!(RaftHost(config, storage, lanes)));
     let identity = Arc::new(wire!(IdentityStore(config, recovery, raft_host)));
     found.map_or(Ok(()), |found| identity.resume(found))?;
-    let view = Arc::new(wire!(MetaView(config, replicas)));
+    let view = Arc::new(wire!(MetaView(config, replicas, raft_host)));
     let retries = Arc::new(wire!(Retries()));
     let manager =
         Arc::new(wire!(ReplicaManager(config, storage, replicas, raft_host, identity, view, retries)));
@@ -122,6 +126,8 @@ pub(super) fn assemble(
         Arc::new(wire!(JobCoordinator(replicas, worker_leases, holds, view, proposer, versions, sessions)));
     let steps = Arc::new(wire!(StepCoordinator(worker_leases, holds, view, proposer, jobs)));
 
+    let relay = Arc::new(wire!(StepRelay(peers, view)));
+    let step_driver = Arc::new(wire!(StepDriver(replicas, holds, view, proposer, jobs, relay)));
     let repairer = Arc::new(wire!(Repairer(config, peers, identity, view, manager)));
     let scrubs = Arc::new(wire!(ScrubCoordinator(config, peers, view, reporter, proposer, repairer)));
     let scrub_scheduler = Arc::new(wire!(ScrubScheduler(config, view, scrubs)));
@@ -204,6 +210,7 @@ pub(super) fn assemble(
         part_loader,
         part_replayer
     )));
+    let cluster = ClusterServiceServer::new(wire!(ClusterHandler(recovery, liveness, raft_host, view)));
     let table = TableServiceServer::new(wire!(Gateway(view, peers)));
     let parameter = ParameterDoor::new(
         (replicas, freshness),
@@ -213,7 +220,9 @@ pub(super) fn assemble(
         doors_stop,
         client_bounds(&config),
         (Arc::new(move || view.meta_state()), recovery.clone()),
-    );
+    )
+    .with_spill(Spill::new(config.data.clone()));
+    let step = StepServiceServer::new(wire!(StepHandler(step_driver, parameter)));
     let admit = move |request: Request<()>| -> Result<Request<()>, Status> {
         recovery.admit(request.metadata())?;
         Ok(request)
@@ -221,6 +230,8 @@ pub(super) fn assemble(
     let bounded = MESSAGE_BYTES_MAX;
     let routes = Routes::new(lanes)
         .add_service(table.max_decoding_message_size(bounded))
+        .add_service(InterceptedService::new(cluster, admit.clone()))
+        .add_service(InterceptedService::new(step.max_decoding_message_size(bounded), admit.clone()))
         .add_service(InterceptedService::new(ParameterRoutes(parameter), admit.clone()))
         .add_service(InterceptedService::new(admin.max_decoding_message_size(bounded), admit.clone()))
         .add_service(InterceptedService::new(job.max_decoding_message_size(bounded), admit.clone()))

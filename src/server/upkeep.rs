@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use derive_new::new;
+use evershard_proto::v1::MetaState;
 use tokio_util::sync::CancellationToken;
 
 use super::gauges::Gauges;
@@ -20,6 +21,7 @@ const META_FLUSH_PAUSE: Duration = Duration::from_secs(1);
 /// The same, when nothing is wrong here but that some replica is led by nobody.
 const ASK_PAUSE: Duration = Duration::from_secs(5);
 const JOIN_PAUSE: Duration = Duration::from_millis(500);
+/// While replicas are starting or leaving. Otherwise the loop waits for a new placement or the next flush.
 const LOCAL_PAUSE: Duration = Duration::from_millis(50);
 
 /// Runs the local duties in order.
@@ -53,7 +55,8 @@ impl Upkeep {
                 ask_at = Instant::now() + ASK_PAUSE;
             }
             self.admission.learn_addresses();
-            self.agent.place_replicas().await;
+            let state = self.replicas.meta().map(|meta| meta.machine.state());
+            let is_placed = self.agent.place_replicas().await;
             self.voters.initialize_groups().await;
             self.quarantine.quarantine_halted().await;
             if Instant::now() >= flush_at {
@@ -63,8 +66,24 @@ impl Upkeep {
                 forget_steps(&self.replicas);
                 flush_at = Instant::now() + META_FLUSH_PAUSE;
             }
-            self.readiness.set(self.probe.not_ready());
+            let problem = self.probe.not_ready();
+            let is_settled = is_placed && problem.is_none();
+            self.readiness.set(problem);
+            if is_settled {
+                let until = if self.replicas.meta().is_some() { flush_at } else { flush_at.min(join_at) };
+                let changed = self.placement_changed(state);
+                let _ = tokio::time::timeout_at(until.into(), stop.run_until_cancelled(changed)).await;
+            }
         }
+    }
+
+    async fn placement_changed(&self, seen: Option<Arc<MetaState>>) {
+        let Some((mut states, seen)) = self.replicas.meta().map(|meta| meta.machine.watch()).zip(seen) else {
+            return std::future::pending().await;
+        };
+        let _ = states
+            .wait_for(|state| (state.version, state.next_replica) != (seen.version, seen.next_replica))
+            .await;
     }
 
     async fn flush_meta(&self) {

@@ -82,7 +82,7 @@ impl ParameterDoor {
         // The slow paths are boxed to keep the future of every ordinary pull small.
         match terms.consistency {
             Consistency::Leader => {
-                replica.raft.serving_lease().map_err(refused)?;
+                replica.raft.lease().await.map_err(refused)?;
                 wait_index(replica, terms.min_index, until).await
             }
             Consistency::Linearizable => {
@@ -109,6 +109,8 @@ impl ParameterDoor {
         wait_index(replica, terms.min_index, until).await?;
         loop {
             heard.mark_unchanged();
+            // Wakes a sleeping leader. A follower goes by its read points.
+            let _ = replica.raft.lease().await;
             let Err(error) = self.check_fresh(replica, terms, replica.reader.applied()) else {
                 return Ok(());
             };

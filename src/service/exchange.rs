@@ -115,7 +115,7 @@ pub(super) fn serve(
                     });
                 }
                 Some(Request::Contribute(part)) => {
-                    let taken = door.contribute(&part).map(Reply::Contribute);
+                    let taken = door.contribute(&part).await.map(Reply::Contribute);
                     drop(part);
                     answers.spawn(async move { send(&replies, id, taken, permits).await });
                 }

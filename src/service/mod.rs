@@ -4,6 +4,7 @@
 
 mod admin;
 mod checkpoint;
+mod cluster;
 mod consistency;
 
 mod exchange;
@@ -19,13 +20,16 @@ mod read_pool;
 mod replies;
 mod scan;
 mod step;
+mod step_service;
 
 pub use crate::error::RequestError;
 pub use crate::peer::LateRaftService;
 pub use admin::AdminDoor;
 pub use checkpoint::CheckpointDoor;
+pub(crate) use cluster::ClusterHandler;
 pub use job::JobDoor;
 pub use node::NodeDoor;
 pub use parameter::{ClientBounds, ParameterDoor};
 pub(crate) use parameter_routes::ParameterRoutes;
 pub use read_pool::{ReadPool, ReadPoolError};
+pub(crate) use step_service::StepHandler;

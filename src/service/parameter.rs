@@ -40,7 +40,7 @@ use super::{ReadPool, ReadPoolError, RequestError, exchange};
 use crate::apply::PushRefusal;
 use crate::disk::PushGate;
 use crate::group::Freshness;
-use crate::ingest::OutOfOrder;
+use crate::ingest::{OutOfOrder, Spill};
 use crate::model::PushOutcome;
 use crate::peer::RecoveryEpoch;
 use crate::read::{ColdPull, Marks, PullInfo, ReadError};
@@ -74,6 +74,8 @@ pub struct ParameterDoor {
     cold_budget: Arc<Semaphore>,
     /// What the node keeps of steps that are not complete.
     pub(super) step_budget: Arc<Semaphore>,
+    /// Takes the parts that exceed `step_budget`.
+    pub(super) spill: Option<Arc<Spill>>,
     pub(super) known: KnownCluster,
     pub(super) recovery: RecoveryEpoch,
 }
@@ -96,10 +98,10 @@ pub(super) type KnownCluster = Arc<dyn Fn() -> Arc<MetaState> + Send + Sync>;
 
 /// A push on its way into the log.
 pub(super) struct BegunPush {
-    answer: Answer,
+    /// The answer to come and the session, or a refusal that has yet to be confirmed.
+    proposed: Result<(Answer, u64), RequestError>,
     replica: Arc<ShardReplica>,
     term: u64,
-    session: u64,
     since: Instant,
 }
 
@@ -129,9 +131,14 @@ impl ParameterDoor {
             cold_budget: Arc::new(Semaphore::new(cold_bytes(&bounds))),
             step_budget: Arc::new(Semaphore::new(bounds.step_bytes)),
             bounds,
+            spill: None,
             known,
             recovery,
         }
+    }
+
+    pub(crate) fn with_spill(self, spill: Spill) -> Self {
+        Self { spill: Some(Arc::new(spill)), ..self }
     }
 
     /// Waits, for a while, until the node has room for a single call: such a call has no stream that could stand still instead.
@@ -152,23 +159,29 @@ impl ParameterDoor {
     pub(super) fn leading(&self, group: u64) -> Result<(Arc<ShardReplica>, u64), RequestError> {
         let replica = self.replicas.shard(group)?;
         replica.expect_unsealed()?;
-        replica.raft.serving_lease().map_err(|error| RequestError::from_not_serving(group, &error))?;
-        let term = replica.raft.leadership().term;
+        let term =
+            replica.raft.leading_term().map_err(|error| RequestError::from_not_serving(group, &error))?;
         Ok((replica, term))
     }
 
     /// Checks a push and hands it to the log, without waiting.
     pub(super) fn begin_push(&self, request: &PushRequest) -> Result<BegunPush, RequestError> {
         metrics::counter!(metric::PUSH_BYTES_TOTAL).increment(request.body.len() as u64);
-        self.begin_push_unmeasured(request).inspect_err(|_| count_push("refused"))
+        let since = Instant::now();
+        let (replica, term) = self.leading(request.group).inspect_err(|_| count_push("refused"))?;
+        let proposed = self.propose_push(&replica, term, request).inspect_err(|_| count_push("refused"));
+        Ok(BegunPush { proposed, replica, term, since })
     }
 
-    fn begin_push_unmeasured(&self, request: &PushRequest) -> Result<BegunPush, RequestError> {
-        let since = Instant::now();
+    fn propose_push(
+        &self,
+        replica: &ShardReplica,
+        term: u64,
+        request: &PushRequest,
+    ) -> Result<(Answer, u64), RequestError> {
         let group = request.group;
-        let (replica, term) = self.leading(group)?;
         self.push_gate.check(group)?;
-        let body = checked(&replica, &request.body, None)?;
+        let body = checked(replica, &request.body, None)?;
         let known = (self.known)();
         check_version(group, body.version, known.cluster_version)?;
         let session = body.session;
@@ -189,7 +202,7 @@ impl ParameterDoor {
             return Err(out_of_order(group, refused));
         }
         match replica.raft.propose_with_checksum(request.body.clone(), checksum_with_header(&request.body)) {
-            Ok(answer) => Ok(BegunPush { answer, replica, term, session, since }),
+            Ok(answer) => Ok((answer, session)),
             Err(error) => {
                 replica.door.retract(term, session);
                 Err(RequestError::from_propose(group, &error))
@@ -199,7 +212,8 @@ impl ParameterDoor {
 
     /// Waits for what became of a begun push.
     pub(super) async fn finish_push(begun: BegunPush) -> Result<PushReply, RequestError> {
-        let BegunPush { answer, replica, term, session, since } = begun;
+        let BegunPush { proposed, replica, term, since } = begun;
+        let (answer, session) = replica.confirm_refusal(term, proposed).await?;
         let group = replica.listed.group;
         let Ok(answered) = tokio::time::timeout(ANSWER_WITHIN, answer).await else {
             count_push("failed");

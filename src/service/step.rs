@@ -13,12 +13,13 @@
 //!
 //! Not here: who contributes (the meta group), what is kept (`ingest::step_buffer`), sums (`apply::step_sum`).
 
+use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use evershard_proto::limits::WORKERS_MAX;
-use evershard_proto::push_body::{Operation, PushBodyError, checksum_of};
+use evershard_proto::push_body::{Operation, checksum_of};
 use evershard_proto::shard_command::ShardCommand;
 use evershard_proto::v1::{
     Aggregation, ContributeReply, ContributeRequest, ErrorKind, GroupStanding, StepPublication, StepReply,
@@ -31,7 +32,7 @@ use super::parameter::{ParameterDoor, checked};
 use super::{ReadPoolError, RequestError};
 use crate::apply::StepSum;
 use crate::ingest::{StepPart, StepRefusal};
-use crate::job::forget_steps;
+
 use crate::meta::state::find_group;
 use crate::model::CommandOutcome;
 use crate::replica::ShardReplica;
@@ -55,7 +56,7 @@ struct Taken {
     replica: Arc<ShardReplica>,
     term: u64,
     publication: StepPublication,
-    contributions: Vec<Vec<Bytes>>,
+    contributions: Vec<Vec<StepPart>>,
 }
 
 fn refused(group: u64, refusal: &StepRefusal) -> RequestError {
@@ -141,7 +142,7 @@ impl ParameterDoor {
 
     /// Proposes a published step, if all of it is here and nobody does so already.
     fn begin_step(&self, replica: &Arc<ShardReplica>, term: u64, publication: &StepPublication) {
-        let Some(contributions) = replica.steps.take(term, publication) else { return };
+        let Some(contributions) = replica.steps.take_parts(term, publication) else { return };
         let (replica, publication) = (Arc::clone(replica), publication.clone());
         let taken = Taken { replica, term, publication, contributions };
         let door = self.clone();
@@ -149,13 +150,16 @@ impl ParameterDoor {
     }
 
     /// Takes in a part of a worker's step.
-    pub(super) fn contribute(&self, request: &ContributeRequest) -> Result<ContributeReply, RequestError> {
+    pub(super) async fn contribute(
+        &self,
+        request: &ContributeRequest,
+    ) -> Result<ContributeReply, RequestError> {
         let (group, worker) = (request.group, RequestError::need_worker(request.worker)?);
         let (replica, term) = self.leading(group)?;
         self.check_worker(group, &worker)?;
         self.push_gate.check(group)?;
         let invalid = |what: &str| RequestError::new(ErrorKind::Invalid, what).in_group(group);
-        let body = checked(&replica, &request.body, Some(&worker))?;
+        let body = replica.confirm_refusal(term, checked(&replica, &request.body, Some(&worker))).await?;
         if body.sections().any(|section| section.operation != Operation::Gradient || section.lr.is_some()) {
             return Err(invalid("a part of a step has gradients alone, at the table's own learning rate"));
         }
@@ -174,20 +178,24 @@ impl ParameterDoor {
             return Ok(ContributeReply {});
         }
         let cost = u32::try_from(request.body.len().max(PART_BYTES_MIN)).unwrap_or(u32::MAX);
-        let acquire = || Arc::clone(&self.step_budget).try_acquire_many_owned(cost);
-        let held = acquire().or_else(|_| {
-            forget_steps(&self.replicas);
-            acquire()
-        });
-        let Ok(held) = held else {
-            let what = "the node holds as much of steps that are not complete as it may (step_buffer_bytes)";
-            return Err(RequestError::new(ErrorKind::Exhausted, what).in_group(group).retry_soon());
+        let part = match Arc::clone(&self.step_budget).try_acquire_many_owned(cost) {
+            Ok(held) => StepPart::new(request.body.clone(), held),
+            Err(_) => self.spill(request.body.clone()).await.map_err(|error| {
+                let what =
+                    format!("the step exceeds step_buffer_bytes and cannot be spilled to disk: {error}");
+                RequestError::new(ErrorKind::Exhausted, what).in_group(group).retry_soon()
+            })?,
         };
-        let put = replica.steps.put(term, &worker, step, place, StepPart::new(request.body.clone(), held));
+        let put = replica.steps.put(term, &worker, step, place, part);
         if unless_applied(group, put, is_applied)?.is_some() {
             metrics::counter!(metric::STEP_BYTES_TOTAL).increment(request.body.len() as u64);
         }
         Ok(ContributeReply {})
+    }
+
+    async fn spill(&self, body: Bytes) -> io::Result<StepPart> {
+        let spill = self.spill.clone().ok_or(io::ErrorKind::Unsupported)?;
+        tokio::time::timeout(WAIT_MAX, tokio::task::spawn_blocking(move || spill.write(&body))).await??
     }
 
     /// Says how far a step is; with a publication, gets it applied.
@@ -261,21 +269,23 @@ impl ParameterDoor {
         let Taken { replica, publication, contributions, .. } = taken;
         let group = replica.listed.group;
         let (job, step) = (publication.job, publication.step);
-        let internal = |what: String| RequestError::new(ErrorKind::Internal, what).in_group(group);
-        let deadline = Instant::now() + PROPOSE_WITHIN;
         let mean_over = (publication.aggregation() == Aggregation::Mean)
             .then(|| u32::try_from(publication.contributors.len()).unwrap_or(u32::MAX));
         let machine = Arc::clone(&replica.machine);
         let rows = Arc::clone(machine.rows());
         let add = move || {
-            let sum = StepSum::of(&contributions, mean_over, &rows.schemas(), rows.scope().range)?;
+            let sum =
+                StepSum::of(&contributions, StepPart::read, mean_over, &rows.schemas(), rows.scope().range)?;
             let parts = sum.parts();
             Ok((Arc::new(sum), parts))
         };
         let lost = |error| ReadPoolError::in_group(error, group);
-        let added: Result<_, PushBodyError> = self.read_pool.run(add).await.map_err(lost)?;
-        let (sum, parts) =
-            added.map_err(|error| internal(format!("a part of step {step} of job {job}: {error}")))?;
+        let added: io::Result<_> = self.read_pool.run(add).await.map_err(lost)?;
+        let (sum, parts) = added.map_err(|error| {
+            replica.steps.discard(job);
+            RequestError::new(ErrorKind::Unavailable, format!("a part of step {step} of job {job}: {error}"))
+        })?;
+        let deadline = Instant::now() + PROPOSE_WITHIN;
         while Instant::now() < deadline {
             let known = machine.step_progress(job).unwrap_or_default();
             if known.has(step) {

@@ -7,7 +7,9 @@ use std::time::Duration;
 
 use crate::support::trainer::{Table, Trainer, in_step};
 use crate::support::{Cluster, Options, PATIENCE, setting};
-use evershard::{Aggregation, ClientOptions, ErrorKind, Job, JobOptions, Worker, definition};
+use evershard::{Aggregation, ErrorKind, Job, JobOptions, Worker, definition};
+use evershard_proto::v1::{self, step_service_client::StepServiceClient};
+use futures_util::future::try_join_all;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
@@ -278,32 +280,74 @@ async fn calls_that_are_given_up_and_made_again_count_once() {
     }
 }
 
-/// What leaders keep for steps is bounded: a push beyond that is in no step, and takes no room.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_push_beyond_the_bound_is_in_no_step_and_takes_no_room() {
+async fn a_step_larger_than_the_buffer_is_summed_in_rank_order() {
     const WIDE: usize = 256;
     let folder = tempfile::tempdir().unwrap();
     let config = folder.path().join("node.toml");
     std::fs::write(&config, "step_buffer_bytes = 16777216\n").unwrap();
-    let options_of_nodes = Options { shards: 1, ..Options::default() }.arg("--config", config.display());
-    let cluster = Cluster::start(options_of_nodes).await;
-    let impatient = ClientOptions { deadline: Duration::from_secs(8), ..ClientOptions::default() };
-    let trainer = Trainer::with(&cluster.endpoints(), impatient).await;
+    let cluster =
+        Cluster::start(Options { shards: 1, ..Options::default() }.arg("--config", config.display())).await;
+    let (trainer, job, _) = connect(&cluster, in_step(12)).await;
     let table = trainer.integers("wide", WIDE).await;
-    let mut worker = trainer.client.job("ml", in_step(1)).await.unwrap().worker(0).await.unwrap();
-    // A little more than 1 KiB a row.
-    let ids: Vec<u64> = (0..20_000).collect();
-    let gradients = vec![-1.0; ids.len() * WIDE];
-    for _ in 0..2 {
-        let refused = worker.push(&table.table, &ids, &gradients).await.unwrap_err();
-        assert!(refused.to_string().contains("step_buffer_bytes"), "{refused}");
+    let ids: Vec<u64> = (0..4096).collect();
+    let of = |rank| gradients(&vec![0.0; ids.len() * WIDE], rank, 0);
+    let mut workers = Vec::new();
+    for rank in (0..12).rev() {
+        let worker = job.worker(rank).await.unwrap();
+        worker.push(&table.table, &ids, &of(rank)).await.unwrap();
+        workers.push(worker);
     }
-    let fits = 14_000;
-    worker.push(&table.table, &ids[..fits], &gradients[..fits * WIDE]).await.unwrap();
-    let too_long = worker.tick(&vec![0; 17 << 10]).await.unwrap_err();
+    let too_long = workers[0].tick(&vec![0; 17 << 10]).await.unwrap_err();
     assert!(too_long.to_string().contains("16384"), "{too_long}");
-    worker.tick(b"one").await.unwrap();
-    let seen = [0, 13_999, 14_000, 19_999].map(|id| ids[id]);
-    let rows = table.pull(&seen).await.unwrap();
-    assert_eq!([0, 1, 2, 3].map(|row| rows[row * WIDE]), [1.0, 1.0, 0.0, 0.0]);
+    try_join_all(workers.iter_mut().map(|worker| worker.tick(b""))).await.unwrap();
+    let sum = (0..12).map(of).reduce(|sum, next| sum.iter().zip(next).map(|(a, b)| a + b).collect()).unwrap();
+    assert!(table.pull(&ids).await.unwrap().into_iter().eq(sum.iter().map(|sum| -sum)));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn meta_log_entries_per_step_do_not_grow_with_the_workers() {
+    let cluster = Cluster::with_shards(3).await;
+    let (_trainer, job, _) = connect(&cluster, in_step(32)).await;
+    let mut workers = try_join_all((0..32).map(|rank| job.worker(rank))).await.unwrap();
+    let entries = async || {
+        cluster
+            .status(1)
+            .await
+            .unwrap()
+            .replicas
+            .iter()
+            .find(|replica| replica.group == 0)
+            .unwrap()
+            .last_index
+    };
+    let before = entries().await;
+    for _ in 0..20 {
+        try_join_all(workers.iter_mut().map(|worker| worker.tick(b""))).await.unwrap();
+    }
+    // Two per step, and slack for a shard whose first leader is not ready yet.
+    assert!(entries().await - before < 20 * 8);
+}
+
+/// Otherwise the other shards would apply the step, and this one could not if the worker died.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_step_is_not_published_while_a_shard_lacks_a_part() {
+    let cluster = Cluster::start(Options { nodes: 1, replicas: 1, ..Options::default() }).await;
+    let (_trainer, job, table) = connect(&cluster, in_step(1)).await;
+    let mut worker = job.worker(0).await.unwrap();
+    let identity = v1::WorkerIdentity { job: 1, rank: 0, epoch: worker.epoch() };
+    let request = v1::FinishStepRequest {
+        arrival: Some(v1::ArriveAtStepRequest {
+            worker: Some(identity),
+            wait_ms: 5000,
+            ..Default::default()
+        }),
+        manifest: Some(v1::StepManifest { groups: vec![1], checksums: vec![7] }),
+    };
+    let reply = StepServiceClient::new(cluster.channel(1)).finish_step(request).await.unwrap();
+    assert_eq!(reply.into_inner(), v1::FinishStepReply::default());
+    let ids: Vec<u64> = (0..IDS).collect();
+    worker.push(&table.table, &ids, &vec![-1.0; ids.len() * DIM]).await.unwrap();
+    worker.tick(b"").await.unwrap();
+    assert_eq!(table.pull(&ids).await.unwrap(), vec![1.0; ids.len() * DIM]);
 }

@@ -42,6 +42,7 @@ services! {
     ReplayCheckpointRequest ReplayPartEvent ReplayPartRequest RestoreCheckpointEvent RestoreCheckpointRequest Routing ScrubReply
     ScrubRequest SetOptimizerRequest TableDescription TickReply TickRequest TransferLeaderReply TransferLeaderRequest
     TablePullReply TablePullRequest TablePushReply TablePushRequest
+    AwaitFailoverReply AwaitFailoverRequest FinishStepReply FinishStepRequest RelayStepReply RelayStepRequest
     UnsafeRecoverReply UnsafeRecoverRequest WritePartEvent WritePartRequest
 }
 

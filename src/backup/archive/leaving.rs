@@ -176,6 +176,7 @@ impl ArchiveRetention {
             let leadership = replica.raft.leadership();
             seen.is_ready = leadership.is_self && leadership.is_ready;
             // In this order: whoever leads with a lease has everything in its log that was committed before.
+            replica.raft.request_lease();
             let serves = replica.raft.serving_lease().is_ok();
             let is_sealed = replica.machine.is_sealed();
             let applied = replica.machine.applied().map_or(0, |position| position.index);

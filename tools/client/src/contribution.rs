@@ -18,8 +18,10 @@ use bytes::Bytes;
 use evershard_proto::push_body::{checksum_of, renumbered};
 use evershard_proto::v1::exchange_reply::Reply;
 use evershard_proto::v1::exchange_request::Request;
+use evershard_proto::v1::step_service_client::StepServiceClient;
 use evershard_proto::v1::{
-    ContributeReply, ContributeRequest, StepPublication, StepReply, StepRequest, WorkerIdentity,
+    ArriveAtStepRequest, ContributeReply, ContributeRequest, FinishStepRequest, StepManifest,
+    StepPublication, StepReply, StepRequest, WorkerIdentity,
 };
 use futures_util::future::{join_all, try_join_all};
 use parking_lot::Mutex;
@@ -151,6 +153,33 @@ impl Contribution {
         let mut kept = self.kept.lock();
         kept.parts.values_mut().for_each(|parts| parts.retain(|part| part.push != push));
         kept.renumber();
+    }
+
+    /// Has the meta leader end the step. Returns false if the worker must end it itself.
+    pub(crate) async fn finish(&self, inner: &Inner, arrival: ArriveAtStepRequest) -> Result<bool, Error> {
+        let (groups, checksums) = self
+            .kept
+            .lock()
+            .parts
+            .iter()
+            .flat_map(|(group, parts)| parts.iter().map(|part| (*group, checksum_of(&part.body))))
+            .unzip();
+        let request =
+            FinishStepRequest { arrival: Some(arrival), manifest: Some(StepManifest { groups, checksums }) };
+        let ask = |channel| {
+            let request = request.clone();
+            async move { StepServiceClient::new(channel).finish_step(request).await }
+        };
+        loop {
+            let reply =
+                inner.jobs.ask("end a step", Client::deadline(inner), crate::job::PATIENCE, ask).await?;
+            for (group, index) in reply.applied {
+                inner.routing.acked.note(group, 0, index);
+            }
+            if !reply.waiting {
+                return Ok(reply.done);
+            }
+        }
     }
 
     /// Sees to it that every shard has every part.

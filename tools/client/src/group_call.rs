@@ -13,6 +13,7 @@ use crate::backoff::Backoff;
 use crate::client::Inner;
 use crate::error::is_passing;
 use crate::node_channel::passing;
+use crate::routing_cache::failover;
 
 /// Who is asked.
 #[derive(Debug, Clone)]
@@ -99,7 +100,18 @@ impl GroupCall {
                     elapsed: started.elapsed(),
                 });
             }
-            tokio::time::sleep(pause).await;
+            if kind == ErrorKind::Exhausted || matches!(self.to, To::Address(_)) {
+                tokio::time::sleep(pause).await;
+            } else if failover::pause(
+                &inner.routing,
+                (group, failover::suspect(&detail.leader_address, &address)),
+                pause,
+            )
+            .await
+            {
+                backoff.reset();
+                continue;
+            }
             if kind != ErrorKind::Exhausted && detail.leader_address.is_empty() {
                 // Whoever answers knows more than we do; nobody answering is known at the next try.
                 let _ = Box::pin(inner.routing.refresh(self.deadline)).await;
@@ -120,9 +132,9 @@ impl GroupCall {
             let pending = inner.channels.send(address, request).await;
             pending.await.unwrap_or_else(|_| Err(passing(format!("{address}: the connection broke"))))
         };
-        match tokio::time::timeout(left, exchanged).await {
-            Ok(reply) => reply,
-            Err(_) => Err(passing(format!("{address}: no answer within {left:.1?}"))),
-        }
+        let reply =
+            failover::unless_replaced(&inner.routing, (self.group, address), left, std::pin::pin!(exchanged))
+                .await;
+        reply.unwrap_or_else(|| Err(passing(format!("{address}: no answer within {left:.1?}"))))
     }
 }

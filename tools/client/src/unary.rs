@@ -19,7 +19,7 @@ use tonic::{Request, Response, Status};
 use crate::Error;
 use crate::backoff::Backoff;
 use crate::error::{detail_of, is_passing};
-use crate::routing_cache::RoutingCache;
+use crate::routing_cache::{META_GROUP, RoutingCache, failover};
 
 /// A channel whose calls say under which recovery epoch they are made.
 pub(crate) type Asked = InterceptedService<Channel, AskUnder>;
@@ -72,11 +72,17 @@ pub(crate) struct Asker {
     routing: Arc<RoutingCache>,
     /// Who answered last.
     answered: Arc<Mutex<Option<String>>>,
+    follows_leader: bool,
 }
 
 impl Asker {
     pub(crate) fn new(routing: Arc<RoutingCache>) -> Self {
-        Asker { routing, answered: Arc::default() }
+        Asker { routing, answered: Arc::default(), follows_leader: false }
+    }
+
+    /// For idempotent calls to the meta leader. They are abandoned as soon as another node takes over.
+    pub(crate) fn of_meta_leader(routing: Arc<RoutingCache>) -> Self {
+        Asker { follows_leader: true, ..Self::new(routing) }
     }
 
     /// Asks until a node answers, or the deadline is over; each node for `patience` at the most.
@@ -104,7 +110,11 @@ impl Asker {
             if Instant::now() + pause >= deadline {
                 return Err(tried.unavailable(operation));
             }
-            tokio::time::sleep(pause).await;
+            let suspect = self.answered.lock().clone().unwrap_or_default();
+            if failover::pause(&self.routing, (META_GROUP, &suspect), pause).await {
+                *self.answered.lock() = self.routing.leader(META_GROUP);
+                backoff.reset();
+            }
         }
     }
 
@@ -162,14 +172,19 @@ impl Asker {
                 Err(detail) => detail,
                 Ok(channel) => {
                     let epoch = AskUnder(self.routing.recovery_epoch());
-                    let asked = ask(InterceptedService::new(channel, epoch));
-                    match tokio::time::timeout(left, asked).await {
-                        Ok(Ok(reply)) => {
+                    let asked = Box::pin(ask(InterceptedService::new(channel, epoch)));
+                    let reply = if self.follows_leader {
+                        failover::unless_replaced(&self.routing, (META_GROUP, &address), left, asked).await
+                    } else {
+                        tokio::time::timeout(left, asked).await.ok()
+                    };
+                    match reply {
+                        Some(Ok(reply)) => {
                             *self.answered.lock() = Some(address);
                             return Ok(reply.into_inner());
                         }
-                        Ok(Err(status)) => detail_of(&status),
-                        Err(_) => crate::node_channel::passing("no answer in time".into()),
+                        Some(Err(status)) => detail_of(&status),
+                        None => crate::node_channel::passing("no answer in time".into()),
                     }
                 }
             };

@@ -21,6 +21,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use evershard_proto::limits::CURSOR_BYTES_MAX;
+use evershard_proto::shard_command::CLUSTER_VERSION_ELASTIC_JOBS;
 use evershard_proto::v1::{
     Aggregation, ArriveAtStepReply, ArriveAtStepRequest, CompleteStepRequest, DataPass, ErrorKind,
     JoinJobReply, LeasePartitionReply, LeasePartitionRequest, LeaveJobRequest, PartitionProgress,
@@ -301,14 +302,31 @@ impl Worker {
         self.come_to(Meeting::Step(position)).await
     }
 
-    /// Everything to every shard; to the meta group that it is there; what the meta group publishes to every shard; and that it
-    /// is applied to the meta group. Each may be done again.
+    /// Normally the meta leader ends the step. Otherwise the worker delivers its parts, arrives, has the publication applied
+    /// and reports that. Each of these is idempotent.
     async fn end_summed_step(
         &mut self,
         contribution: &Contribution,
         position: Position,
     ) -> Result<(), Error> {
         let inner = self.client.inner.clone();
+        if self.ending.is_none()
+            && inner
+                .routing
+                .known()
+                .is_some_and(|table| table.routing.cluster_version >= CLUSTER_VERSION_ELASTIC_JOBS)
+        {
+            self.ending = Some(position.clone());
+            if contribution
+                .finish(&inner, self.arrival(&position, false))
+                .await
+                .map_err(|error| self.note(error))?
+            {
+                (self.clock, self.cursor, self.ending) = (self.clock + 1, position.cursor, None);
+                contribution.move_to(self.clock, false);
+                return Ok(());
+            }
+        }
         let (mut is_delivered, mut is_stuck) = (false, false);
         loop {
             self.check()?;
@@ -349,15 +367,19 @@ impl Worker {
         }
     }
 
-    async fn arrive(&self, position: &Position, stuck: bool) -> Result<ArriveAtStepReply, Error> {
-        let request = ArriveAtStepRequest {
+    fn arrival(&self, position: &Position, stuck: bool) -> ArriveAtStepRequest {
+        ArriveAtStepRequest {
             worker: Some(self.identity),
             step: self.clock,
             cursor: position.cursor.clone(),
             progress: position.progress.clone(),
             wait_ms: WAIT_MS,
             stuck,
-        };
+        }
+    }
+
+    async fn arrive(&self, position: &Position, stuck: bool) -> Result<ArriveAtStepReply, Error> {
+        let request = self.arrival(position, stuck);
         let told = call(&self.client.inner, "arrive at a step's end", |mut client| {
             let request = request.clone();
             async move { client.arrive_at_step(request).await }

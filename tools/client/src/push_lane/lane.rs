@@ -32,6 +32,7 @@ use super::message::{Control, Message, ParkedPush, Settled, Submission};
 use super::verdict::{Sent, Verdict, turns_away};
 use crate::backoff::Backoff;
 use crate::node_channel::passing;
+use crate::routing_cache::failover;
 use crate::{Error, Refusal};
 
 /// Answers that settle nothing and should not happen, until a message is taken back: a body that no server finds whole must
@@ -69,6 +70,8 @@ pub(super) struct Lane {
     epoch: u64,
     resend_at: Option<Instant>,
     refresh: bool,
+    /// The node whose failover ends the pause before resending.
+    suspect: String,
     backoff: Backoff,
     attempts: FuturesUnordered<BoxFuture<'static, Attempt>>,
 }
@@ -96,6 +99,7 @@ impl Lane {
             epoch: 0,
             resend_at: None,
             refresh: false,
+            suspect: String::new(),
             backoff: Backoff::default(),
             attempts: FuturesUnordered::new(),
         }
@@ -104,6 +108,12 @@ impl Lane {
     pub(super) async fn run(mut self) {
         loop {
             let deadline = self.next_deadline();
+            let pause = self.resend_at.map(|at| at.saturating_duration_since(Instant::now()));
+            let paused = failover::pause(
+                &self.context.routing,
+                (self.group, &self.suspect),
+                pause.unwrap_or_default(),
+            );
             tokio::select! {
                 biased;
                 Some(attempt) = self.attempts.next(), if !self.attempts.is_empty() => self.hear(attempt),
@@ -114,8 +124,8 @@ impl Lane {
                     // Nobody can submit any more, and yet somebody waits: until they are settled.
                     None => tokio::time::sleep(std::time::Duration::from_millis(5)).await,
                 },
-                () = sleep_until(deadline), if deadline.is_some() => self.expire(),
-                () = sleep_until(self.resend_at), if self.resend_at.is_some() => self.resend().await,
+                Some(()) = async { tokio::time::sleep_until(deadline?.into()).await; Some(()) } => self.expire(),
+                is_replaced = paused, if pause.is_some() => self.resend(is_replaced).await,
             }
             while self.resend_at.is_none() && self.has_room() {
                 let Some(submission) = self.waiting.pop_front() else { break };
@@ -193,11 +203,12 @@ impl Lane {
             return;
         };
         self.unacked[at].attempts += u32::from(!empty);
+        let (routing, group) = (self.context.routing.clone(), self.group);
         self.attempts.push(Box::pin(async move {
-            let result = match tokio::time::timeout(within, pending).await {
-                Ok(Ok(result)) => result,
-                Ok(Err(_)) => Err(passing(format!("{address}: the connection broke"))),
-                Err(_) => Err(passing(format!("{address}: no answer within {within:?}"))),
+            let result = match failover::unless_replaced(&routing, (group, &address), within, pending).await {
+                Some(Ok(result)) => result,
+                Some(Err(_)) => Err(passing(format!("{address}: the connection broke"))),
+                None => Err(passing(format!("{address}: no answer within {within:?}"))),
             };
             Attempt { seq, epoch, empty, first_unacked, address, result }
         }));
@@ -321,6 +332,7 @@ impl Lane {
         } else if !matches!(detail.kind(), ErrorKind::Exhausted | ErrorKind::OutOfOrder | ErrorKind::Corrupt)
         {
             self.context.routing.hint(self.group, address, Some(&detail.leader_address));
+            failover::suspect(&detail.leader_address, address).clone_into(&mut self.suspect);
             self.refresh |= detail.leader_address.is_empty();
         }
         self.resend_at = Some(Instant::now() + self.backoff.pause(detail.retry_after_ms));
@@ -354,7 +366,11 @@ impl Lane {
         true
     }
 
-    async fn resend(&mut self) {
+    async fn resend(&mut self, is_replaced: bool) {
+        if is_replaced {
+            self.backoff.reset();
+        }
+        self.suspect.clear();
         self.resend_at = None;
         if let Some(refusal) = self.expired.take()
             && !self.move_on().await
@@ -479,12 +495,5 @@ impl Lane {
         self.epoch += 1;
         self.resend_at = None;
         self.attempts = FuturesUnordered::new();
-    }
-}
-
-async fn sleep_until(at: Option<Instant>) {
-    match at {
-        Some(at) => tokio::time::sleep_until(at.into()).await,
-        None => std::future::pending().await,
     }
 }

@@ -37,16 +37,15 @@ impl Leaders {
     pub(super) fn adopt(&self, routing: &Routing, from: &str) {
         let mut leaders = self.known.lock();
         let doubted = self.doubted.lock();
-        for shard in &routing.shards {
-            let node = routing.nodes.iter().find(|n| n.id == shard.leader_node && n.state != "down");
+        let shards = routing.shards.iter().map(|shard| (shard.group, shard.leader_node));
+        for (group, leader) in shards.chain([(super::META_GROUP, routing.meta_leader_node)]) {
+            let node = routing.nodes.iter().find(|n| n.id == leader && n.state != "down");
             let Some(node) = node else { continue };
             let names_itself_again = node.address == from
-                && doubted
-                    .get(&shard.group)
-                    .is_some_and(|(wrong, since)| wrong == from && since.elapsed() < DOUBT);
+                && doubted.get(&group).is_some_and(|(wrong, since)| wrong == from && since.elapsed() < DOUBT);
             // With no leader known the replicas are tried in turn, this one among them: if it leads after all, that shows.
             if !names_itself_again {
-                leaders.insert(shard.group, node.address.clone());
+                leaders.insert(group, node.address.clone());
             }
         }
     }

@@ -8,6 +8,7 @@
 //!
 //! Not here: sending.
 
+pub(crate) mod failover;
 mod leaders;
 mod outage;
 mod round;
@@ -29,6 +30,8 @@ pub(crate) use table::RoutingTable;
 #[cfg(test)]
 pub(crate) use table::table_for_tests;
 
+pub(crate) const META_GROUP: u64 = 0;
+
 /// The cache.
 #[derive(Debug)]
 pub(crate) struct RoutingCache {
@@ -39,6 +42,7 @@ pub(crate) struct RoutingCache {
     /// What bounded reads must show at least.
     pub(crate) acked: AckedIndexes,
     round: Mutex<Option<Round>>,
+    probes: Mutex<HashMap<String, failover::Probe>>,
     admin: Mutex<HashMap<String, tonic::transport::Channel>>,
 }
 
@@ -51,6 +55,7 @@ impl RoutingCache {
             leaders: Leaders::default(),
             acked: AckedIndexes::default(),
             round: Mutex::default(),
+            probes: Mutex::default(),
             admin: Mutex::default(),
         }
     }

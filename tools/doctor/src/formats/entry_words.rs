@@ -166,6 +166,7 @@ fn meta_command(payload: &[u8]) -> Words {
         Command::Arrive(arrival) => {
             words("job", format!("{} has arrived at step {}", worker(arrival.worker.as_ref()), arrival.step))
         }
+        Command::ArriveAll(all) => words("job", format!("{} workers have arrived", all.arrivals.len())),
         Command::ResizeJob(_) => words("job", "the number of workers changes"),
         Command::LeasePartition(_) => words("job", "a worker asks for a partition"),
         Command::StepDone(done) => words("job", format!("{}: step {} is over", done.job, done.step)),

@@ -1,0 +1,70 @@
+//! The gRPC handlers of `ClusterService`.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use derive_new::new;
+use evershard_proto::v1::cluster_service_server::ClusterService;
+use evershard_proto::v1::{AwaitFailoverReply, AwaitFailoverRequest, Routing};
+use evershard_raft::Reachability;
+use tonic::{Request, Response, Status};
+
+use crate::error::RequestError;
+use crate::peer::{Liveness, RecoveryEpoch};
+use crate::replica::{MetaView, RaftHost};
+use crate::routing::routing_table;
+
+const SUSPECT_WITHIN: Duration = Duration::from_millis(700);
+const ELECTED_WITHIN: Duration = Duration::from_millis(300);
+const ELECTION_POLL: Duration = Duration::from_millis(2);
+
+#[derive(new)]
+pub(crate) struct ClusterHandler {
+    recovery: RecoveryEpoch,
+    liveness: Arc<Liveness>,
+    raft_host: Arc<RaftHost>,
+    view: Arc<MetaView>,
+    /// One caller polls for the end of the elections, however many wait.
+    #[new(default)]
+    polling: tokio::sync::Mutex<()>,
+}
+
+#[tonic::async_trait]
+impl ClusterService for ClusterHandler {
+    async fn await_failover(
+        &self,
+        request: Request<AwaitFailoverRequest>,
+    ) -> Result<Response<AwaitFailoverReply>, Status> {
+        self.view.require_cluster()?;
+        let node = request.get_ref().node;
+        let registry = self.raft_host.registry().map_err(RequestError::from)?;
+        let until = Instant::now() + SUSPECT_WITHIN;
+        loop {
+            let changed = registry.liveness().changed();
+            if registry.liveness().reachability(node) != Reachability::Up {
+                break;
+            }
+            if tokio::time::timeout_at(until.into(), changed).await.is_err() {
+                return Ok(Response::new(AwaitFailoverReply::default()));
+            }
+        }
+        let until = Instant::now() + ELECTED_WITHIN;
+        let _polling = self.polling.lock().await;
+        loop {
+            let recovery_epoch = self.recovery.get();
+            let (state, leaders) = (self.view.meta_state(), self.view.leaders());
+            if Instant::now() >= until
+                || state
+                    .groups
+                    .iter()
+                    .all(|group| leaders.get(&group.group).is_some_and(|leader| *leader != node))
+            {
+                let table = routing_table(&state, &leaders, |node| self.liveness.hears_of(node));
+                return Ok(Response::new(AwaitFailoverReply {
+                    routing: Some(Routing { recovery_epoch, ..table }),
+                }));
+            }
+            tokio::time::sleep(ELECTION_POLL).await;
+        }
+    }
+}
