@@ -188,6 +188,10 @@ impl<RT: Runtime> Group<RT> {
     }
 
     async fn change(&self, change: ChangeMembers<u64, Peer>) -> Result<(), GroupError> {
+        // openraft refuses writes without a lease, which a sleeping group lacks.
+        if self.inner.leader.needs_renewal() {
+            self.inner.leader.renew().await;
+        }
         match self.inner.raft.change_membership(change, false).await {
             Ok(_) => Ok(()),
             Err(RaftError::APIError(error)) => Err(change_error(error)),

@@ -88,7 +88,8 @@ impl<RT: Runtime> Timers<RT> {
                 }
                 Next::Campaign => {
                     // While the core syncs a vote, its metrics are stale. A campaign queued behind that would end the election.
-                    if group.raft.with_raft_state(|state| *state.vote_ref()).await.ok()? == vote {
+                    // The vote in memory is the lower one on a restarted leader, which openraft demotes without a write.
+                    if group.raft.with_raft_state(|state| *state.vote_ref()).await.ok()? <= vote {
                         group.raft.trigger().elect(true).await.ok()?;
                     }
                     Some(self.campaign_at.max(RT::Instant::now() + group.options.timing.heartbeat))

@@ -122,8 +122,6 @@ mod tests {
     }
 
     proptest::proptest! {
-
-
         #[test]
         fn fuzz_pings(bytes in bytes_or_damaged(proptest::sample::select(vec![
             roster(1).ping().to_vec(),

@@ -210,3 +210,23 @@ fn flip_a_bit(world: &World, node: usize, number: u64) {
     });
     assert!(is_flipped, "the entry is in no file");
 }
+
+/// After all nodes crash, the former leader may be the only running replica that has every entry.
+#[test]
+fn a_restarted_leader_campaigns() {
+    assert_reached("only the former leader could be elected", async |world| {
+        let old = quiet_leader(world, 1).await;
+        let behind = (old + 1) % 3;
+        isolate(world, behind);
+        go_on(world, behind, 500_000..500_005).await;
+        let led = live(world, old).group.leadership().is_self;
+        for number in 0..3 {
+            world.crash(number).await;
+        }
+        world.net.mend();
+        world.start(old).await;
+        world.start(behind).await;
+        until(world, "one leads", || !world.leaders().is_empty()).await;
+        led
+    });
+}
