@@ -6,7 +6,6 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use super::setting;
 
-/// Below the ports that `evershard-chaos` picks.
 const FIRST: usize = 10_000;
 const COUNT: usize = 9_600;
 /// Tests that run at the same time start this far apart, so none takes the port of another's killed server.

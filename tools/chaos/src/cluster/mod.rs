@@ -35,6 +35,7 @@ use crate::resources::Resources;
 use dev::DevCluster;
 pub(crate) use look::Look;
 use look::{Observer, observer};
+use ports::Reservation;
 use server::{Flags, Server};
 
 const READY_WITHIN: Duration = Duration::from_secs(120);
@@ -73,14 +74,15 @@ pub(crate) struct Cluster {
     down: Mutex<BTreeSet<u64>>,
     /// What would be forgotten when a server is started again.
     fallen_before: Mutex<Vec<(u64, String)>>,
+    _ports: Vec<Reservation>,
 }
 
 impl Cluster {
     /// Starts servers in `dir` and makes them a cluster. To be awaited where [`Server::start`] says.
     pub(crate) async fn start(shape: &Shape, dir: &Path) -> Result<Self, ChaosError> {
-        let no_ports = || ChaosError::Usage { what: "no free ports between 20000 and 32000".to_owned() };
-        let count = usize::try_from(shape.nodes * 3).unwrap_or(usize::MAX);
-        let ports = ports::free(count).ok_or_else(no_ports)?;
+        let reserved: Result<Vec<_>, _> = (0..shape.nodes * 3).map(|_| Reservation::new()).collect();
+        let reserved = reserved.map_err(|source| ChaosError::Listen { port: 0, source })?;
+        let ports: Vec<u16> = reserved.iter().map(|reservation| reservation.port).collect();
         let doors: Vec<String> =
             ports.chunks_exact(3).map(|ports| format!("http://127.0.0.1:{}", ports[0])).collect();
         let network = Network::new(1..=shape.nodes);
@@ -109,6 +111,7 @@ impl Cluster {
             observers,
             down: Mutex::default(),
             fallen_before: Mutex::default(),
+            _ports: reserved,
         };
         for node in cluster.nodes() {
             cluster.start_node(node).await?;
@@ -145,6 +148,7 @@ impl Cluster {
             observers,
             down: Mutex::default(),
             fallen_before: Mutex::default(),
+            _ports: Vec::new(),
         })
     }
 

@@ -1,20 +1,23 @@
-//! Free ports below the range from which the kernel takes ports for outgoing connections: a killed server's port must still be free
-//! when it comes back.
+//! Loopback ports that stay reserved while their server is down.
 
-use std::collections::BTreeSet;
-use std::net::{Ipv4Addr, TcpListener};
+use std::io;
+use std::net::Ipv4Addr;
 
-/// So many ports where nobody listens.
-pub(super) fn free(count: usize) -> Option<Vec<u16>> {
-    let mut found = BTreeSet::new();
-    for _ in 0..10_000 {
-        let port = rand::random_range(20_000..32_000);
-        if TcpListener::bind((Ipv4Addr::LOCALHOST, port)).is_ok() {
-            found.insert(port);
-        }
-        if found.len() == count {
-            return Some(found.into_iter().collect());
-        }
+use tokio::net::TcpSocket;
+
+/// A bound socket that never listens. The kernel gives its port neither to an outgoing connection nor to another
+/// reservation, but a server that names the port can listen on it.
+#[derive(Debug)]
+pub(super) struct Reservation {
+    pub(super) port: u16,
+    _socket: TcpSocket,
+}
+
+impl Reservation {
+    pub(super) fn new() -> io::Result<Self> {
+        let socket = TcpSocket::new_v4()?;
+        socket.bind((Ipv4Addr::LOCALHOST, 0).into())?;
+        socket.set_reuseaddr(true)?;
+        Ok(Reservation { port: socket.local_addr()?.port(), _socket: socket })
     }
-    None
 }

@@ -30,6 +30,7 @@ async fn scripted(script: &str) -> (Cluster, TempDir) {
         observers: BTreeMap::from([(1, observer("http://127.0.0.1:1").unwrap())]),
         down: Mutex::default(),
         fallen_before: Mutex::default(),
+        _ports: Vec::new(),
     };
     cluster.start_node(1).await.unwrap();
     let log = home.path().join("node-1/log");
