@@ -18,7 +18,11 @@ const SLOTS_PER_LOCK: u32 = 1 << 14;
 
 /// If a rewrite is worthwhile, marks every row as dirty and returns true.
 pub(super) fn prepare_rewrite(machine: &ShardMachine, debts: &Debts) -> bool {
-    let (on_disk, dirty) = (machine.store().metrics().disk_bytes, machine.dirty_bytes());
+    let dirty = machine.dirty_bytes();
+    if dirty == 0 {
+        return false;
+    }
+    let on_disk = machine.store().metrics().disk_bytes;
     let kept_above = machine.lock_small().small.kept_above;
     let slots: Vec<(u32, u32)> = {
         let set = machine.rows().read();

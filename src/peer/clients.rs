@@ -15,12 +15,15 @@ use evershard_proto::v1::parameter_service_client::ParameterServiceClient;
 use evershard_proto::v1::step_service_client::StepServiceClient;
 use evershard_proto::v1::{ErrorKind, GetNodeStatusRequest, NodeStatus};
 use parking_lot::Mutex;
+use tonic::metadata::MetadataMap;
 use tonic::service::interceptor::InterceptedService;
 use tonic::transport::{Channel, Endpoint};
 
 use super::epoch::RecoveryEpoch;
 use crate::error::RequestError;
 
+/// Asks `GetNodeStatus` to leave out the state of the replicas. Older builds ignore it.
+pub(crate) const BRIEF_METADATA: &str = "evershard-brief";
 /// How long one call to another node may take.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -97,7 +100,28 @@ impl PeerClients {
         address: &str,
         within: Duration,
     ) -> Result<NodeStatus, RequestError> {
-        let mut request = tonic::Request::new(GetNodeStatusRequest::default());
+        self.ask_status(address, within, MetadataMap::new()).await
+    }
+
+    /// The same, with only the ids of its replicas.
+    pub(crate) async fn brief_status_of(
+        &self,
+        address: &str,
+        within: Duration,
+    ) -> Result<NodeStatus, RequestError> {
+        let mut metadata = MetadataMap::new();
+        metadata.insert(BRIEF_METADATA, 1.into());
+        self.ask_status(address, within, metadata).await
+    }
+
+    async fn ask_status(
+        &self,
+        address: &str,
+        within: Duration,
+        metadata: MetadataMap,
+    ) -> Result<NodeStatus, RequestError> {
+        let mut request =
+            tonic::Request::from_parts(metadata, Default::default(), GetNodeStatusRequest::default());
         request.set_timeout(within);
         let status = self.admin(address)?.get_node_status(request).await;
         status.map(tonic::Response::into_inner).map_err(|status| RequestError::from_status(&status))

@@ -5,6 +5,7 @@ mod epoch;
 mod late_raft;
 mod liveness;
 
+pub(crate) use clients::BRIEF_METADATA;
 pub use clients::PeerClients;
 pub use epoch::RecoveryEpoch;
 pub use late_raft::LateRaftService;

@@ -32,7 +32,7 @@ use tokio_util::sync::CancellationToken;
 use crate::config::ServerConfig;
 use crate::disk::{DiskView, DiskWatch, PushGate};
 use crate::peer::Liveness;
-use crate::replica::{Replicas, ShardReplica};
+use crate::replica::Replicas;
 use crate::telemetry::Readiness;
 use crate::ticker::sleep_unless;
 
@@ -89,8 +89,7 @@ impl DiskKeeper {
         self.disk.measure(&view);
         self.show_disk(&view);
         memory.note_stall(view.is_stalled);
-        let shards = self.replicas.shards();
-        let mut unflushed = self.unflushed(&shards);
+        let mut unflushed = self.unflushed();
         let is_troubled =
             view.is_low || view.is_stalled || self.liveness.hears_of_full() || !unflushed.is_empty();
         if !is_troubled && !std::mem::replace(&mut memory.was_troubled, is_troubled) {
@@ -99,7 +98,7 @@ impl DiskKeeper {
         memory.was_troubled = is_troubled;
         let mut shut = HashMap::new();
         let mut moving = Vec::new();
-        let meta = self.replicas.meta();
+        let (shards, meta) = (self.replicas.shards(), self.replicas.meta());
         let groups = shards.iter().map(|r| &r.raft).chain(meta.iter().map(|m| &m.raft));
         for raft in groups {
             let leadership = raft.leadership();
@@ -159,12 +158,12 @@ impl DiskKeeper {
     }
 
     /// The groups whose rows fill this node's memory because they cannot be flushed, and what to say of it.
-    fn unflushed(&self, shards: &[Arc<ShardReplica>]) -> HashMap<u64, String> {
+    fn unflushed(&self) -> HashMap<u64, String> {
         let node = self.config.node_id;
         let what =
             || format!("the memory of node {node} is full of rows that cannot be flushed; its log says why");
-        let lacking = shards.iter().filter(|replica| replica.machine.lacks_room());
-        lacking.map(|replica| (replica.listed.group, what())).collect()
+        let lacking = self.replicas.shards_where(|replica| replica.machine.lacks_room());
+        lacking.iter().map(|replica| (replica.listed.group, what())).collect()
     }
 
     fn show_disk(&self, view: &DiskView) {

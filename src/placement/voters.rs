@@ -21,6 +21,8 @@ use crate::replica::{MetaView, Replicas};
 use crate::ticker::sleep_unless;
 
 const CLUSTER_PAUSE: Duration = Duration::from_millis(200);
+/// Between checks once the placement has been unchanged for as long.
+const SETTLED_PAUSE: Duration = Duration::from_secs(3);
 
 /// How long a node leaves making a group to the replica whose turn it is.
 const OTHERS_INITIALIZE_AFTER: Duration = Duration::from_secs(5);
@@ -39,8 +41,17 @@ pub struct VoterReconciler {
 impl VoterReconciler {
     /// Runs until `stop`: who is in the groups that this node leads.
     pub async fn run(self: Arc<Self>, stop: CancellationToken) {
+        let (mut version, mut changed_at, mut checked_at) = (0, Instant::now(), Instant::now());
         while sleep_unless(&stop, CLUSTER_PAUSE).await {
-            self.reconcile_memberships().await;
+            let state = self.view.meta_state();
+            let is_replacing = state.groups.iter().flat_map(|group| &group.replicas).any(|r| r.replaces != 0);
+            if std::mem::replace(&mut version, state.version) != state.version || is_replacing {
+                changed_at = Instant::now();
+            }
+            if changed_at.elapsed() < SETTLED_PAUSE || checked_at.elapsed() >= SETTLED_PAUSE {
+                self.reconcile_memberships().await;
+                checked_at = Instant::now();
+            }
         }
     }
 

@@ -142,6 +142,11 @@ impl Replicas {
         all
     }
 
+    /// The shard replicas that `fits`, in no order.
+    pub(crate) fn shards_where(&self, fits: impl Fn(&ShardReplica) -> bool) -> Vec<Arc<ShardReplica>> {
+        self.shards.load().values().filter(|replica| fits(replica)).cloned().collect()
+    }
+
     /// The meta group's replica, if this node has one.
     #[must_use]
     pub fn meta(&self) -> Option<Arc<MetaReplica>> {

@@ -55,6 +55,15 @@ impl StatusReporter {
                 replicas.push(ReplicaStatus { role: "starting".into(), ..named(listed) });
             }
         }
+        self.with_replicas(replicas)
+    }
+
+    /// The same, with only the ids of the replicas.
+    pub(crate) fn brief(&self) -> NodeStatus {
+        self.with_replicas(self.identity.listed().into_iter().map(named).collect())
+    }
+
+    fn with_replicas(&self, replicas: Vec<ReplicaStatus>) -> NodeStatus {
         NodeStatus {
             node: self.config.node_id,
             cluster_id: self.identity.cluster_id(),

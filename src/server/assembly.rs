@@ -62,6 +62,7 @@ pub(super) struct Assembly {
     pub(super) fencing: Arc<Fencing>,
     pub(super) manager: Arc<ReplicaManager>,
     pub(super) disk: Arc<DiskWatch>,
+    pub(super) gauges: Gauges,
     pub(super) agents: Vec<BoxFuture<'static, ()>>,
     /// Moves leadership away, then ends the groups, the flusher and the log. Replays are given up meanwhile.
     pub(super) shutdown: BoxFuture<'static, ()>,
@@ -155,12 +156,11 @@ pub(super) fn assemble(
     let voters = Arc::new(wire!(VoterReconciler(replicas, started, view, proposer)));
     let disk_keeper = Arc::new(wire!(DiskKeeper(config, replicas, readiness, disk, push_gate, liveness)));
 
-    let gauges = Arc::new(wire!(Gauges(storage, replicas, raft_host, view)));
+    let gauges = wire!(Gauges(storage, replicas, raft_host, view));
     let probe = Arc::new(wire!(ReadinessProbe(config, replicas, view)));
     let poller = Arc::new(wire!(PeerPoller(config, peers, liveness, identity, view, fencing, archiver)));
-    let upkeep = Arc::new(wire!(Upkeep(
-        replicas, readiness, quarantine, joiner, admission, agent, voters, gauges, probe
-    )));
+    let upkeep =
+        Arc::new(wire!(Upkeep(replicas, readiness, quarantine, joiner, admission, agent, voters, probe)));
 
     let agents = vec![
         upkeep.run(stop.clone()).boxed(),
@@ -248,7 +248,7 @@ pub(super) fn assemble(
         tokio::join!(groups, replaying.end());
         storage.close().await;
     };
-    Ok(Assembly { routes, fencing, manager, disk, agents, shutdown: shutdown.boxed() })
+    Ok(Assembly { routes, fencing, manager, disk, gauges, agents, shutdown: shutdown.boxed() })
 }
 
 fn client_bounds(config: &ServerConfig) -> ClientBounds {

@@ -21,10 +21,19 @@ pub(super) struct Gauges {
     replicas: Arc<Replicas>,
     raft_host: Arc<RaftHost>,
     view: Arc<MetaView>,
+    /// The shards of the previous sample.
+    #[new(default)]
+    measured: BTreeSet<u32>,
 }
 
 impl Gauges {
-    pub(super) fn count_snapshots(&self) {
+    /// May block on the disk.
+    pub(super) fn sample(&mut self) {
+        self.count_snapshots();
+        self.count_replicas();
+    }
+
+    fn count_snapshots(&self) {
         let Ok(registry) = self.raft_host.registry() else { return };
         let figures = registry.snapshot_figures();
         for (outcome, count) in
@@ -44,8 +53,7 @@ impl Gauges {
         metrics::gauge!(metric::SNAPSHOT_BYTES_PER_SECOND).set(figures.bytes_per_second as f64);
     }
 
-    /// `measured`: the shards whose replicas were measured the last time.
-    pub(super) fn count_replicas(&self, measured: &mut BTreeSet<u32>) {
+    fn count_replicas(&mut self) {
         metrics::gauge!(metric::MEMORY_USED_BYTES).set(self.storage.budget.used() as f64);
         metrics::gauge!(metric::MEMORY_BUDGET_BYTES).set(self.storage.budget.limit().unwrap_or(0) as f64);
         if let Some(allocated) = Allocated::now() {
@@ -67,8 +75,8 @@ impl Gauges {
         replicas.retain(|replica| groups.contains(&replica.listed.group));
         let running = replicas.iter().map(|replica| replica.listed.shard).collect();
         // What was said last would stay: that it leads, of a replica that is quarantined or gone.
-        measured.difference(&running).for_each(|shard| no_replica(*shard));
-        *measured = running;
+        self.measured.difference(&running).for_each(|shard| no_replica(*shard));
+        self.measured = running;
         for replica in replicas {
             let shard = replica.listed.shard.to_string();
             let raft = replica.raft.status();

@@ -91,11 +91,11 @@ pub async fn run(config: ServerConfig, stop: CancellationToken) -> Result<(), Se
         let (doors_stop, agents_stop) = (doors_stop.clone(), agents_stop.clone());
         move || assemble(config, readiness, tasks, doors_stop, agents_stop)
     });
-    let Assembly { routes, fencing, manager, disk, agents, shutdown } =
+    let Assembly { routes, fencing, manager, disk, mut gauges, agents, shutdown } =
         assembled.await.map_err(|_| NodeError::Unfinished { what: "opening the data directory" })??;
     steps.ended("opening the data directory");
 
-    let mut http = tasks.spawn(http.serve(doors_stop.clone()));
+    let mut http = tasks.spawn(http.with_sampler(move || gauges.sample()).serve(doors_stop.clone()));
     // The lanes open before the replicas start, so that peers find them as soon as they are there.
     let mut grpc = tasks.spawn(serve_doors(routes, listener, doors_stop.clone()));
     fencing.ask_for_recoveries().await;

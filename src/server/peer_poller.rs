@@ -46,7 +46,7 @@ impl PeerPoller {
             let this = &self;
             let asked = others.into_iter().map(|address| {
                 async move {
-                    match this.peers.status_of(&address, HEARING_PAUSE).await {
+                    match this.peers.brief_status_of(&address, HEARING_PAUSE).await {
                         Ok(status) => {
                             this.fencing.heed(&status).await;
                             // Another cluster's node may have the address by now, and the same number.

@@ -1,6 +1,5 @@
 //! The loop for the node's local duties. Slow remote work has loops of its own.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -8,7 +7,6 @@ use derive_new::new;
 use evershard_proto::v1::MetaState;
 use tokio_util::sync::CancellationToken;
 
-use super::gauges::Gauges;
 use super::readiness::ReadinessProbe;
 use crate::job::forget_steps;
 use crate::membership::{Admission, Joiner};
@@ -35,7 +33,6 @@ pub(super) struct Upkeep {
     admission: Arc<Admission>,
     agent: Arc<LocalAgent>,
     voters: Arc<VoterReconciler>,
-    gauges: Arc<Gauges>,
     probe: Arc<ReadinessProbe>,
 }
 
@@ -45,7 +42,6 @@ impl Upkeep {
         let mut join_at = Instant::now();
         let mut ask_at = Instant::now();
         let mut flush_at = Instant::now();
-        let mut measured = BTreeSet::new();
         while sleep_unless(&stop, LOCAL_PAUSE).await {
             let now = Instant::now();
             if now >= join_at && (self.joiner.needs_join() || (now >= ask_at && self.joiner.is_left_alone()))
@@ -61,8 +57,6 @@ impl Upkeep {
             self.quarantine.quarantine_halted().await;
             if Instant::now() >= flush_at {
                 self.flush_meta().await;
-                self.gauges.count_replicas(&mut measured);
-                self.gauges.count_snapshots();
                 forget_steps(&self.replicas);
                 flush_at = Instant::now() + META_FLUSH_PAUSE;
             }

@@ -24,7 +24,7 @@ use crate::group::VersionGate;
 use crate::job::Sessions;
 use crate::membership::{Bootstrap, UnsafeRecovery};
 use crate::meta::state::serving;
-use crate::peer::{Liveness, PeerClients, RecoveryEpoch};
+use crate::peer::{BRIEF_METADATA, Liveness, PeerClients, RecoveryEpoch};
 use crate::replica::{MetaView, Replicas, StatusReporter};
 use crate::routing::routing_table;
 use crate::scrub::ScrubCoordinator;
@@ -203,9 +203,12 @@ impl AdminService for AdminDoor {
         &self,
         request: Request<GetNodeStatusRequest>,
     ) -> Result<Response<NodeStatus>, Status> {
-        let request = request.into_inner();
-        let reporter = self.reporter.clone();
-        let status = tokio::task::spawn_blocking(move || reporter.status(&request));
+        let is_brief = request.metadata().contains_key(BRIEF_METADATA);
+        let (request, reporter) = (request.into_inner(), self.reporter.clone());
+        let status = tokio::task::spawn_blocking(move || match is_brief {
+            true => reporter.brief(),
+            false => reporter.status(&request),
+        });
         let status = status.await.map_err(|_| Status::internal("the status could not be read"))?;
         Ok(Response::new(NodeStatus { archived: self.archive.marks(), ..status }))
     }

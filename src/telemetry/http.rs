@@ -18,6 +18,11 @@ use tokio_util::sync::CancellationToken;
 use super::metric_definitions;
 
 const UPKEEP_INTERVAL: Duration = Duration::from_secs(1);
+/// A scrape waits this long for fresh gauges. Sampling can block on a stalled disk; the previous values are served then.
+const SAMPLE_WITHIN: Duration = Duration::from_millis(500);
+
+/// Updates the gauges that are too costly to keep current.
+type Sampler = Arc<tokio::sync::Mutex<dyn FnMut() + Send>>;
 
 /// Metrics could not be set up or served.
 #[derive(Debug, thiserror::Error)]
@@ -89,11 +94,17 @@ impl Readiness {
 }
 
 /// The listener, bound before anything else of the node starts.
-#[derive(Debug)]
 pub struct HttpServer {
     listener: TcpListener,
     handle: PrometheusHandle,
     readiness: Readiness,
+    sampler: Sampler,
+}
+
+impl std::fmt::Debug for HttpServer {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("HttpServer").field("listener", &self.listener).finish_non_exhaustive()
+    }
 }
 
 impl HttpServer {
@@ -110,7 +121,12 @@ impl HttpServer {
             .set_buckets_for_metric(Matcher::Suffix("_seconds".into()), &buckets)?
             .install_recorder()?;
         metric_definitions::describe();
-        Ok(HttpServer { listener, handle, readiness })
+        Ok(HttpServer { listener, handle, readiness, sampler: Arc::new(tokio::sync::Mutex::new(|| ())) })
+    }
+
+    /// Runs `sample` on a blocking thread before each scrape.
+    pub(crate) fn with_sampler(self, sample: impl FnMut() + Send + 'static) -> Self {
+        HttpServer { sampler: Arc::new(tokio::sync::Mutex::new(sample)), ..self }
     }
 
     /// Serves until `stop`.
@@ -118,7 +134,7 @@ impl HttpServer {
     /// # Errors
     /// What the system said.
     pub async fn serve(self, stop: CancellationToken) -> std::io::Result<()> {
-        let HttpServer { listener, handle, readiness } = self;
+        let HttpServer { listener, handle, readiness, sampler } = self;
         // The recorder buffers every histogram sample until its upkeep runs, whether or not metrics are scraped.
         let recorder = handle.clone();
         let upkeep = async move {
@@ -141,11 +157,20 @@ impl HttpServer {
                     }
                 }),
             )
-            .route("/metrics", get(move || async move { handle.render() }));
+            .route("/metrics", get(move || scrape(handle, sampler)));
         let served = axum::serve(listener, router).with_graceful_shutdown(stop.cancelled_owned());
         tokio::select! {
             served = served => served,
             never = upkeep => never,
         }
     }
+}
+
+async fn scrape(handle: PrometheusHandle, sampler: Sampler) -> String {
+    let sampled = async {
+        let mut sample = sampler.lock_owned().await;
+        tokio::task::spawn_blocking(move || (*sample)()).await
+    };
+    let _ = tokio::time::timeout(SAMPLE_WITHIN, sampled).await;
+    handle.render()
 }
