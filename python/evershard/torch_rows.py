@@ -101,7 +101,8 @@ class Rows(Member, nn.Module):
         if layout and start is None and rule is not None and not isinstance(rule, FTRL) and not self.table.size():
             catalog.warn_once(
                 f"the rows of table {self.table.name!r} start as zeros, unlike PyTorch's: create it with "
-                "initializer=es.Normal(std=1.0, seed=...), or with es.Zeros() if zeros are intended"
+                "initializer=es.Normal(std=1.0, seed=...), or with es.Zeros() if zeros are intended",
+                key="zero rows",
             )
 
     @classmethod

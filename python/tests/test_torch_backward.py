@@ -116,16 +116,16 @@ def test_what_pytorch_refuses_is_refused(sgd, misuse):
 @pytest.mark.parametrize(
     ("optimizer", "initializer", "tables", "remedy"),
     [
-        (es.SGD(), None, "aa", "initializer="),
+        (es.SGD(), None, "aab", "initializer="),
         (es.SGD(), es.Normal(seed=77), "abc", "seed="),
         (es.SGD(schedule=es.WarmUp(5)), es.Zeros(), "aa", "cluster.job()"),
     ],
 )
 def test_traps_warn_once(small, name, optimizer, initializer, tables, remedy):
-    with warnings.catch_warnings(record=True) as caught:
+    with es.connect(small.endpoints) as client, warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always", UserWarning)
         for table in tables:
-            est.Embedding(table=small.create_table(name + table, DIM, optimizer, initializer))(
+            est.Embedding(table=client.create_table(name + table, DIM, optimizer, initializer))(
                 IDS
             ).sum().backward()
     assert [remedy in str(w.message) for w in caught if w.category is UserWarning] == [True]
