@@ -14,15 +14,15 @@ use tokio_util::sync::CancellationToken;
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
-/// A parameter server for distributed ML training that does not lose anything.
+/// A fault-tolerant parameter server for distributed ML training that loses no updates.
 #[derive(Debug, Parser)]
 #[command(name = "evershard", version, propagate_version = true, arg_required_else_help = true)]
 #[command(after_help = "Examples:
   evershard dev --dir /tmp/es                     a cluster of 3 nodes and 8 shards on this machine
-  evershard server --node-id 1 --data /data/es    one node; `evershardctl cluster init` makes the cluster
+  evershard server --node-id 1 --data /data/es    one node; `evershardctl cluster init` forms the cluster
   evershard server --print-config                 every setting and its default, as TOML
 
-Settings: flags over environment (EVERSHARD_<FIELD>) over --config FILE over defaults.")]
+Precedence, highest first: flags, environment (EVERSHARD_<FIELD>), --config FILE, defaults.")]
 struct Cli {
     #[command(subcommand)]
     command: Command,
@@ -32,7 +32,7 @@ struct Cli {
 enum Command {
     /// Run one node of a cluster.
     Server(Box<ServerArgs>),
-    /// Run a whole cluster on this machine, as child processes.
+    /// Run a local cluster as child processes.
     Dev(Box<DevArgs>),
 }
 

@@ -35,23 +35,23 @@ pub struct ServerArgs {
     #[arg(long)]
     #[serde(skip)]
     pub print_config: bool,
-    /// How many nodes share this host. The default memory budget and thread counts are divided by it [default: 1].
+    /// Number of nodes on this host. Divides the default memory budget and thread counts [default: 1].
     #[arg(long, value_name = "N")]
     #[serde(skip)]
     pub nodes_on_host: Option<NonZeroU64>,
-    /// This node's number, unique in the cluster.
+    /// Node ID, unique in the cluster.
     #[arg(long, value_name = "N")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub node_id: Option<u64>,
-    /// Where gRPC listens.
+    /// gRPC listen address.
     #[arg(long, value_name = "HOST:PORT")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub listen: Option<SocketAddr>,
-    /// Where others reach this node (default: http:// + --listen).
+    /// URL at which clients and other nodes reach this node [default: http:// + --listen].
     #[arg(long, value_name = "URL")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub advertise: Option<String>,
-    /// Where metrics and health listen.
+    /// HTTP listen address for metrics and health checks.
     #[arg(long, value_name = "HOST:PORT")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub http: Option<SocketAddr>,
@@ -59,31 +59,31 @@ pub struct ServerArgs {
     #[arg(long, value_name = "DIR")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub data: Option<PathBuf>,
-    /// Other nodes, to join through.
+    /// URLs of other nodes through which to join the cluster.
     #[arg(long, value_name = "URL,URL", value_delimiter = ',')]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub peers: Option<Vec<String>>,
-    /// Refuse a data directory of any other cluster than this one.
+    /// Expected cluster ID. The server rejects a data directory from any other cluster.
     #[arg(long, value_name = "UUID")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cluster_id: Option<String>,
-    /// When a push is acknowledged: on disk at a quorum, or in a quorum's memory.
+    /// When to acknowledge a push: once a quorum has it on disk, or in memory.
     #[arg(long, value_enum)]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub durability: Option<Durability>,
-    /// Interval of pings between nodes, and of heartbeats while a group needs them.
+    /// Interval between node pings, and between Raft heartbeats while a group needs them.
     #[arg(long, value_name = "MS")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub heartbeat_ms: Option<u64>,
-    /// A node is suspected after about this long without an answer to pings.
+    /// Approximate time without a ping reply before a node is suspected to have failed.
     #[arg(long, value_name = "MS")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub election_min_ms: Option<u64>,
-    /// The leader's lease, after which the followers of a suspected node campaign.
+    /// Leader lease duration. When it expires, followers of a suspected node start an election.
     #[arg(long, value_name = "MS")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub election_max_ms: Option<u64>,
-    /// Bytes of a log segment.
+    /// Log segment size.
     #[arg(long, value_name = "BYTES", value_parser = size::parse)]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub log_segment_bytes: Option<u64>,
@@ -96,8 +96,9 @@ pub struct ServerArgs {
     #[arg(long, value_name = "BYTES", value_parser = size::parse)]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub memory_budget: Option<u64>,
-    /// Log kept, beyond --log-retain-bytes and per group, behind a raft snapshot that is being sent. If more is pushed than
-    /// this while one is on its way, its receiver needs another at once: raise it, or --snapshot-bytes-per-second.
+    /// Log retained per group, beyond --log-retain-bytes, during a Raft snapshot transfer. If more is pushed
+    /// during the transfer, the receiver immediately needs another snapshot: raise this limit or
+    /// --snapshot-bytes-per-second.
     #[arg(long, value_name = "BYTES", value_parser = size::parse)]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub log_hold_bytes: Option<u64>,
@@ -105,7 +106,7 @@ pub struct ServerArgs {
     #[arg(long, value_name = "MS")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub flush_interval_ms: Option<u64>,
-    /// Dirty bytes of a shard that start a flush cycle at once.
+    /// Dirty bytes per shard that trigger an immediate flush.
     #[arg(long, value_name = "BYTES", value_parser = size::parse)]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub flush_dirty_bytes: Option<u64>,
@@ -113,61 +114,64 @@ pub struct ServerArgs {
     #[arg(long, value_name = "N")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub apply_threads: Option<usize>,
-    /// Threads that answer large pulls, and that read cold rows [default: half the cores, at least 2].
+    /// Threads that serve large pulls and read cold rows [default: half the cores, at least 2].
     #[arg(long, value_name = "N")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub read_threads: Option<usize>,
-    /// How often a leader looks for rows that go by the eviction rules of their tables (0: never).
+    /// Interval between eviction scans on each leader (0: disabled).
     #[arg(long, value_name = "MS")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub eviction_interval_ms: Option<u64>,
-    /// How often the replicas of every shard are compared, by the leader of the meta group (0: only on `evershardctl scrub`).
+    /// Interval between scrubs, in which the meta group leader compares the replicas of every shard (0: only
+    /// on `evershardctl scrub`).
     #[arg(long, value_name = "SECONDS")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub scrub_interval_seconds: Option<u32>,
-    /// Rebuild a replica that such a scrub finds to differ from a majority that is equal.
+    /// Rebuild a replica that a periodic scrub finds to differ from an identical majority.
     #[arg(long, num_args = 0..=1, default_missing_value = "true")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub scrub_repair: Option<bool>,
-    /// Archive the committed log there, so that checkpoints can be replayed to any later point: file:///path, s3://bucket/path,
-    /// gs://, az://. The same on every node.
+    /// Archive the committed log to this URL for point-in-time restore: file:///path, s3://bucket/path,
+    /// gs://, az://. Must be the same on every node.
     #[arg(long, value_name = "URL")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub archive: Option<String>,
-    /// How often what was committed since is archived: so much may be lost with the whole cluster.
+    /// Interval between log archive uploads. Losing the entire cluster can lose this much recent data.
     #[arg(long, value_name = "MS")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub archive_interval_ms: Option<u64>,
-    /// Log that each group keeps while the archive cannot take it. Beyond that the archive has a gap.
+    /// Log retained per group while the archive is unavailable. Exceeding it leaves a gap in the archive.
     #[arg(long, value_name = "BYTES", value_parser = size::parse)]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub archive_hold_bytes: Option<u64>,
-    /// Bytes a second of raft snapshots that this node sends, over all receivers (0: no limit). Lower it when pushes slow
-    /// down while a replica is rebuilt; raise it when a rebuild takes longer than --log-hold-bytes lasts.
+    /// Rate limit for Raft snapshots sent by this node, across all receivers (0: unlimited). Lower it if
+    /// pushes slow down during a replica rebuild; raise it if the log outgrows --log-hold-bytes during one.
     #[arg(long, visible_alias = "snapshot-rate", value_name = "BYTES", value_parser = size::parse)]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub snapshot_bytes_per_second: Option<u64>,
-    /// The same while this node takes in pushes (0: no other limit): a snapshot may take its time, a training step may not.
+    /// Snapshot rate limit while this node receives pushes, to protect training latency (0: no additional
+    /// limit).
     #[arg(long, value_name = "BYTES", value_parser = size::parse)]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub snapshot_busy_bytes_per_second: Option<u64>,
-    /// Bytes a second that this node writes of checkpoints, over all that are made at once (0: no limit).
+    /// Rate limit for this node's checkpoint writes, across all concurrent checkpoints (0: unlimited).
     #[arg(long, value_name = "BYTES", value_parser = size::parse)]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub checkpoint_bytes_per_second: Option<u64>,
-    /// With less free space pushes are refused and leadership moves (0: 256 MiB, less on a small disk).
+    /// Free disk space below which the node rejects pushes and transfers leadership (0: 256 MiB, less on a
+    /// small disk).
     #[arg(long, alias = "disk-low-water", value_name = "BYTES", value_parser = size::parse)]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub disk_low_water_bytes: Option<u64>,
-    /// A node whose disk hangs for this long gives up its leaderships.
+    /// Duration of a disk stall after which the node steps down as leader of its groups.
     #[arg(long, value_name = "MS")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub disk_stall_ms: Option<u64>,
-    /// How long a silent client keeps its session.
+    /// Time after which an inactive client's session expires.
     #[arg(long, value_name = "SECONDS")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub session_lease_seconds: Option<u32>,
-    /// Allow listening on other than loopback without TLS.
+    /// Allow listening on non-loopback addresses without TLS.
     #[arg(long, num_args = 0..=1, default_missing_value = "true")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub insecure: Option<bool>,

@@ -15,45 +15,45 @@ use crate::proxy::{Conditions, Flow, Party, Way};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, ValueEnum)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum Fault {
-    /// kill -9 of a leader, which is started again
+    /// kill -9 a leader, then restart it
     Kill,
-    /// kill -9 of all servers at once
+    /// kill -9 all servers at once
     KillAll,
-    /// SIGTERM to a leader, which is started again
+    /// Stop a leader with SIGTERM, then restart it
     Restart,
-    /// SIGSTOP, later SIGCONT: a leader does not know how long it was away
+    /// Suspend a leader with SIGSTOP, then resume it with SIGCONT, unaware of the pause
     Pause,
-    /// kill -9 of a follower, started again when what it lacks is in nobody's log: it must be sent a raft snapshot
+    /// kill -9 a follower and restart it after log truncation, forcing a Raft snapshot transfer
     FallBehind,
-    /// A leader and the other servers do not reach each other; clients reach all
+    /// Partition a leader from the other servers; clients still reach all servers
     Partition,
-    /// A follower and the other servers do not reach each other: the leader keeps its majority
+    /// Partition a follower from the other servers; the leader keeps its majority
     CutFollower,
-    /// A leader and one other server do not reach each other; both reach the rest
+    /// Partition a leader from one other server; both still reach the rest
     Bridge,
-    /// Each server hears only the one before it: whoever asks is not answered
+    /// One-way ring: each server receives only from its predecessor, so requests get no replies
     Ring,
-    /// The other servers do not hear a leader, and it hears them
+    /// One-way partition: block a leader's traffic to the other servers
     Mute,
-    /// A leader does not hear the other servers, and they hear it
+    /// One-way partition: block the other servers' traffic to a leader
     Deaf,
-    /// Clients and a leader do not reach each other; servers do
+    /// Partition clients from a leader; servers still reach each other
     CutClients,
-    /// A leader does what clients ask, and its replies are lost
+    /// Drop a leader's replies to clients; it still executes their requests
     DropReplies,
-    /// What clients said on connections on which they pushed to a leader comes to it again, on others
+    /// Resend the traffic of client push connections to a leader on other connections
     Replay,
-    /// What anybody and a leader tell each other comes 50 to 500 ms late
+    /// Add 50 to 500 ms of latency to all traffic to and from a leader
     Delay,
-    /// One piece in ten of what anybody and a leader tell each other is lost, and comes when TCP has sent it again
+    /// Simulate 10% packet loss to and from a leader, with TCP retransmission delays
     Loss,
-    /// Between a leader and each other server 128 KiB/s pass
+    /// Limit bandwidth between a leader and each other server to 128 KiB/s
     Slow,
-    /// Connections to a leader are dead, and who made them is not told
+    /// Leave connections to a leader half-open: dead, with no notice to the initiator
     HalfOpen,
-    /// Connections to a leader are reset, new ones too
+    /// Reset existing and new connections to a leader
     Reset,
-    /// Bits flip in what a leader and the other servers tell each other, and in the rows that clients read from it
+    /// Flip bits in traffic between a leader and the other servers, and in rows that clients read from it
     Flip,
 }
 

@@ -9,12 +9,12 @@ use clap::{Args, Parser, Subcommand, ValueEnum};
 
 use crate::fault::Fault;
 
-/// Break an Evershard cluster under load, and find out whether it keeps its promises.
+/// Inject faults into an Evershard cluster under load and check its guarantees.
 #[derive(Debug, Parser)]
 #[command(
     name = "evershard-chaos",
     version,
-    after_help = "Start with `evershard-chaos run --minutes 2`. `evershard-chaos faults` lists what can be done to a cluster."
+    after_help = "Start with `evershard-chaos run --minutes 2`. `evershard-chaos faults` lists the faults."
 )]
 pub(crate) struct Cli {
     #[command(subcommand)]
@@ -24,13 +24,13 @@ pub(crate) struct Cli {
 /// What can be done.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Run a cluster, or take a running one, and break it while clients push.
+    /// Start a cluster, or use a running one, and inject faults while clients push.
     ///
-    /// Starts real servers on this machine, lets clients push to them through proxies, and breaks them, round after round. After each
-    /// round everything is mended, and the cluster must come to itself. The gradients are integers, so that the sums in the table tell
-    /// exactly whether a push was lost or counted twice.
+    /// Starts real servers on this machine, routes client pushes through proxies, and injects faults in
+    /// rounds. After each round all faults are healed and the cluster must recover. Gradients are integers,
+    /// so the sums in the table show exactly whether a push was lost or applied twice.
     Run(Box<RunArgs>),
-    /// List the faults: what each does, and where it works.
+    /// List the faults, their effects and where they are supported.
     Faults,
 }
 
@@ -39,88 +39,93 @@ pub(crate) enum Command {
 #[command(args_override_self = true)]
 #[command(after_help = "Examples:
   evershard-chaos run                                          5 minutes of every fault on 3 servers
-  evershard-chaos run --minutes 1 --faults kill --seed 42      only kill -9; the same seed gives the same run of faults
-  evershard-chaos run --seed 42 --dry-run                      what would be done, and when
+  evershard-chaos run --minutes 1 --faults kill --seed 42      only kill -9; the seed fixes the fault schedule
+  evershard-chaos run --seed 42 --dry-run                      print the fault schedule
   evershard-chaos run --nodes 5 --replicas 5 --shards 16 --faults partition,mute,deaf,cut-clients
-  evershard-chaos run --require kill=50 --minutes 60           fewer kills than that prove nothing
-  evershard-chaos run --train 'python train.py --epochs 3'     a training of yours must come through as well
+  evershard-chaos run --require kill=50 --minutes 60           require at least 50 kills
+  evershard-chaos run --train 'python train.py --epochs 3'     your training program must also succeed
   evershard-chaos run -- --durability memory                   flags for every server
-  evershard-chaos run --against /tmp/es/endpoints --faults kill,pause     a cluster that `evershard dev --dir /tmp/es` runs
+  evershard-chaos run --against /tmp/es/endpoints --faults kill,pause
+                                                               target `evershard dev --dir /tmp/es`
 
 The verdict, in report.txt, report.json and timeline.svg under --out, and as the exit code:
-  0  valid: every promise was put to the test and held
-  1  invalid: one was broken; the servers' data and logs are kept
-  3  unknown: something that was to be tested did not happen, or there was no cluster to test
-  2  wrong usage
+  0  valid: every guarantee was tested and held
+  1  invalid: a guarantee was violated; the servers' data and logs are kept
+  3  unknown: a required test condition did not occur, or there was no cluster to test
+  2  usage error
 
-Ctrl-C, SIGTERM or the end of the terminal (without nohup) ends the faults, and what happened until then is judged. A second one ends
-everything at once, without a report.
+Ctrl-C, SIGTERM or a terminal hangup (without nohup) stops fault injection and checks the run so far. A second
+signal exits immediately, without a report.
 
-On a slow or busy machine give the servers slower elections (-- --heartbeat-ms 100 --election-min-ms 600 --election-max-ms 1200),
-and the cluster more time (--converge-seconds, --leader-seconds, --push-seconds).")]
+On a slow or busy machine raise the election timeouts
+(-- --heartbeat-ms 100 --election-min-ms 600 --election-max-ms 1200)
+and the recovery timeouts (--converge-seconds, --leader-seconds, --push-seconds).")]
 pub(crate) struct RunArgs {
-    /// Servers: a number, or two for the seed to choose between (3..5).
+    /// Number of servers, or a range from which the seed chooses (3..5).
     #[arg(long, value_name = "N|A..B", default_value = "3")]
     pub(crate) nodes: NodeCount,
-    /// Shards, each a Raft group.
+    /// Number of shards, each a Raft group.
     #[arg(long, value_name = "N", default_value_t = 4, value_parser = clap::value_parser!(u32).range(1..=256))]
     pub(crate) shards: u32,
-    /// Copies of each shard.
+    /// Replicas per shard.
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=7))]
     pub(crate) replicas: u32,
-    /// How long faults go on. Each that was asked for has its turn, also when that takes longer.
+    /// Duration of fault injection. The run is extended until every requested fault has had a turn.
     #[arg(long, value_name = "M", default_value_t = 5.0)]
     pub(crate) minutes: f64,
-    /// What is done to the cluster [default: all; with --against: kill, kill-all, restart, pause].
+    /// Faults to inject [default: all; with --against: kill, kill-all, restart, pause].
     #[arg(long, value_name = "FAULT,FAULT", value_enum, value_delimiter = ',')]
     pub(crate) faults: Vec<Fault>,
-    /// Less often than that proves nothing: the verdict is `unknown` [default: kill=3, the others 1].
+    /// Minimum injections of a fault; with fewer, the verdict is `unknown` [default: kill=3, the others 1].
     #[arg(long, value_name = "FAULT=N", value_delimiter = ',', value_parser = requirement)]
     pub(crate) require: Vec<(Fault, u64)>,
-    /// Decides what happens and when [default: a random one, which the report names].
+    /// Seed for the fault schedule [default: random, shown in the report].
     #[arg(long, value_name = "S")]
     pub(crate) seed: Option<u64>,
-    /// Clients that push and pull.
+    /// Number of clients that push and pull.
     #[arg(long, value_name = "N", default_value_t = 4, value_parser = clap::value_parser!(u64).range(1..=64))]
     pub(crate) clients: u64,
-    /// A program that trains on the cluster meanwhile. It finds the cluster in EVERSHARD_ENDPOINTS, as a client from outside, and is started again
-    /// whenever it has ended with 0; any other end breaks a promise. The report has its last line on stdout; what it said last is in training.out and
-    /// training.err under --out. Words are cut as a shell cuts them; no shell runs it.
+    /// Training program to run during the test. It connects as an external client through EVERSHARD_ENDPOINTS
+    /// and is restarted whenever it exits with 0; any other exit is a violation. The report includes its last
+    /// stdout line; its latest output is in training.out and training.err under --out. The command is split
+    /// with shell quoting rules but is not run by a shell.
     #[arg(long, value_name = "COMMAND")]
     pub(crate) train: Option<String>,
-    /// When the time for faults is over, the training that goes on may come to its end within this.
+    /// Time allowed for the training program to finish after fault injection ends.
     #[arg(long, value_name = "SECONDS", default_value_t = 600)]
     pub(crate) train_seconds: u64,
-    /// Break a cluster that `evershard dev` runs: the file `endpoints` in its directory. Its data stay; two tables and two tensors are added.
-    /// Faults of the network need proxies, which only a cluster of this tool's own has.
+    /// Test a running `evershard dev` cluster, given the `endpoints` file in its directory. Its data is kept;
+    /// two tables and two tensors are added. Network faults need proxies, so they work only on clusters that
+    /// this tool starts.
     #[arg(long, value_name = "FILE", conflicts_with_all = ["nodes", "shards", "replicas", "server_args"])]
     pub(crate) against: Option<PathBuf>,
-    /// The server program [default: beside this one, or on PATH].
+    /// Server binary [default: next to this binary, or on PATH].
     #[arg(long, value_name = "PROGRAM", env = "EVERSHARD_BIN")]
     pub(crate) evershard: Option<PathBuf>,
-    /// Where the report goes, and the data of the servers while they run.
+    /// Directory for the report, and for server data during the run.
     #[arg(long, value_name = "DIR", default_value = "chaos-report")]
     pub(crate) out: PathBuf,
-    /// Keep the servers' data and logs also when all is well.
+    /// Keep server data and logs even if the run passes.
     #[arg(long)]
     pub(crate) keep: bool,
-    /// When everything is mended, every shard must have a leader and equal replicas within this.
+    /// Timeout for every shard to have a leader and identical replicas after all faults are healed.
     #[arg(long, value_name = "SECONDS", default_value_t = 30)]
     pub(crate) converge_seconds: u64,
-    /// When everything is mended and all servers answer, every shard must have a leader within this [default: 4 seconds and twice the
-    /// servers' --election-max-ms].
+    /// Timeout for every shard to have a leader once all faults are healed and all servers respond
+    /// [default: 4 seconds plus twice the servers' --election-max-ms].
     #[arg(long, value_name = "SECONDS")]
     pub(crate) leader_seconds: Option<u64>,
-    /// When everything is mended and all servers answer, the next push must be acknowledged within this.
+    /// Timeout for the next push to be acknowledged once all faults are healed and all servers respond.
     #[arg(long, value_name = "SECONDS", default_value_t = 5)]
     pub(crate) push_seconds: u64,
-    /// What goes to stdout at the end: the report for people, or for programs.
+    /// Format of the final report on stdout.
     #[arg(long, value_enum, default_value_t = Output::Text)]
     pub(crate) output: Output,
-    /// Say what the seed has in store, and do nothing.
+    /// Print the fault schedule for the seed without running it.
     #[arg(long)]
     pub(crate) dry_run: bool,
-    /// Given to every server as they are. With fall-behind, servers keep little log, unless --log-retain-bytes or --log-hold-bytes is here.
+    /// Flags passed unchanged to every server. With fall-behind, servers retain little log unless these
+    /// include --log-retain-bytes or --log-hold-bytes.
     #[arg(last = true, value_name = "SERVER FLAGS")]
     pub(crate) server_args: Vec<String>,
 }
@@ -128,9 +133,9 @@ pub(crate) struct RunArgs {
 /// How the report is printed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Output {
-    /// For people.
+    /// Human-readable text.
     Text,
-    /// For programs.
+    /// Machine-readable JSON.
     Json,
 }
 

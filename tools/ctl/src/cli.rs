@@ -11,23 +11,23 @@ use crate::settings::TIMEOUT_MAX;
 
 pub(crate) use crate::settings::Global;
 
-/// Look at an Evershard cluster and change it.
+/// Inspect and manage an Evershard cluster.
 #[derive(Debug, Parser)]
 #[command(
     name = "evershardctl",
     version,
     after_help = "Examples:
-  evershardctl status                                     everything in one look
-  evershardctl top                                        the same, live
-  evershardctl --endpoints http://10.0.0.1:7400 status    of another cluster
+  evershardctl status                                     cluster overview
+  evershardctl top                                        live overview
+  evershardctl --endpoints http://10.0.0.1:7400 status    query another cluster
   evershardctl context set prod --endpoints http://10.0.0.1:7400,http://10.0.0.2:7400
   evershardctl shard list --output json | jq '.shards[].leader'
   evershardctl table get items 42                         one row
-  evershardctl table set-optimizer items --lr 0.01        another learning rate
-  evershardctl scrub                                      are all replicas bit-identical?
+  evershardctl table set-optimizer items --lr 0.01        change the learning rate
+  evershardctl scrub                                      check that replicas are bit-identical
 
-Settings: flags over environment (EVERSHARD_*) over the context in use (`evershardctl context --help`) over defaults.
-Exit codes: 0 done, 1 failed, 2 wrong usage, 3 the cluster is unavailable."
+Precedence: flags, environment (EVERSHARD_*), current context (`evershardctl context --help`), defaults.
+Exit codes: 0 success, 1 failure, 2 usage error, 3 cluster unavailable."
 )]
 pub(crate) struct Cli {
     #[command(flatten)]
@@ -40,19 +40,20 @@ pub(crate) struct Cli {
 #[derive(Debug, Clone, Default, Args)]
 #[command(next_help_heading = "Flags of every command")]
 pub(crate) struct Flags {
-    /// Nodes to ask, comma-separated; one that answers is enough [env: EVERSHARD_ENDPOINTS] [default: http://127.0.0.1:7400]
+    /// Node URLs, comma-separated; one reachable node is enough [env: EVERSHARD_ENDPOINTS]
+    /// [default: http://127.0.0.1:7400]
     #[arg(long, global = true, value_name = "URL,URL", value_delimiter = ',')]
     pub(crate) endpoints: Option<Vec<String>>,
-    /// The cluster to ask, by its name in the configuration file [env: EVERSHARD_CONTEXT]
+    /// Named cluster from the configuration file [env: EVERSHARD_CONTEXT] [default: the current context]
     #[arg(long, global = true, value_name = "NAME")]
     pub(crate) context: Option<String>,
-    /// A table for people, or JSON for programs [env: EVERSHARD_OUTPUT] [default: table]
+    /// Output format [env: EVERSHARD_OUTPUT] [default: table]
     #[arg(long, global = true, value_enum)]
     pub(crate) output: Option<Output>,
-    /// Give up after this many seconds [env: EVERSHARD_TIMEOUT] [default: 30]
+    /// Timeout in seconds [env: EVERSHARD_TIMEOUT] [default: 30]
     #[arg(long, global = true, value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(1..=TIMEOUT_MAX))]
     pub(crate) timeout: Option<u64>,
-    /// Colours: on a terminal unless NO_COLOR is set, always, or never
+    /// When to colour the output
     #[arg(long, global = true, value_name = "WHEN", value_enum, default_value_t)]
     pub(crate) color: colour::When,
 }
@@ -61,9 +62,9 @@ pub(crate) struct Flags {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Output {
-    /// For people.
+    /// Human-readable table.
     Table,
-    /// For programs: the fields of a release never change their names.
+    /// Machine-readable JSON; released field names never change.
     Json,
 }
 
@@ -89,40 +90,40 @@ pub(crate) enum AnyCommand {
 /// What concerns this program alone: it works without a cluster, and with a configuration that is broken.
 #[derive(Debug, Subcommand)]
 pub(crate) enum LocalCommand {
-    /// Clusters by name: where they are, and how to talk to them.
+    /// Manage named clusters and their connection settings.
     #[command(subcommand)]
     Context(context::ContextCommand),
     /// Print a completion script for a shell.
     Completions(completions::CompletionsArgs),
-    /// Print the manual page, or write those of all commands.
+    /// Print the man page, or write man pages for all commands.
     Man(man::ManArgs),
 }
 
 /// What is done to, or asked of, a cluster or its checkpoints.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Nodes, shards, replicas and tables in one look.
+    /// Show an overview of nodes, shards, replicas and tables.
     Status(status::StatusArgs),
-    /// Nodes, shards and jobs, live.
+    /// Monitor nodes, shards and jobs live.
     Top(top::TopArgs),
-    /// The server processes.
+    /// Inspect nodes (server processes).
     #[command(subcommand)]
     Node(node::NodeCommand),
-    /// The ranges of keys, each a Raft group.
+    /// Manage shards (key ranges, each a Raft group).
     #[command(subcommand)]
     Shard(shard::ShardCommand),
-    /// The tables and their rows.
+    /// Manage tables and their rows.
     #[command(subcommand)]
     Table(table::TableCommand),
-    /// The training runs: workers, clocks, who waits for whom.
+    /// Manage training jobs and inspect their workers, clocks and waits.
     #[command(subcommand)]
     Job(job::JobCommand),
-    /// Checkpoints of the whole cluster, in a directory or a bucket.
+    /// Manage cluster-wide checkpoints in a directory or bucket.
     #[command(subcommand)]
     Checkpoint(checkpoint::CheckpointCommand),
-    /// Compare the replicas of every shard, to the bit.
+    /// Check that the replicas of every shard are bit-identical.
     Scrub(scrub::ScrubArgs),
-    /// The cluster as a whole.
+    /// Initialise, upgrade or recover the cluster.
     #[command(subcommand)]
     Cluster(cluster::ClusterCommand),
 }

@@ -19,9 +19,9 @@ pub(crate) enum When {
     /// On a terminal, unless `NO_COLOR` is set.
     #[default]
     Auto,
-    /// Also into files and pipes.
+    /// Always, including in files and pipes.
     Always,
-    /// Not at all.
+    /// Never.
     Never,
 }
 

@@ -6,23 +6,24 @@ use clap::{Args, Parser, Subcommand, ValueEnum};
 
 use crate::commands::{log, row, set_aside};
 
-/// Look into the data directory of a node that is down. Only `set-aside` changes something, and asks first.
+/// Inspect the data directory of a stopped node. Only `set-aside` modifies it, after confirmation.
 #[derive(Debug, Parser)]
 #[command(
     name = "evershard-doctor",
     version,
-    after_help = "DIR is what `evershard server --data` names (of `evershard dev --dir D`: D/node-<id>/data).
+    after_help = "\
+DIR is the `evershard server --data` directory (D/node-<id>/data for `evershard dev --dir D`).
 
 Examples:
-  evershard-doctor check /data/es                             is all of it whole?
-  evershard-doctor log dump /data/es --group 3 --from 1200    what was proposed, in words
-  evershard-doctor row get /data/es --table items 42          a row, and what the log still does to it
-  evershard-doctor set-aside /data/es                         let a node that refuses to start begin empty
+  evershard-doctor check /data/es                             check for corruption
+  evershard-doctor log dump /data/es --group 3 --from 1200    decode log entries
+  evershard-doctor row get /data/es --table items 42          a row and its pending log entries
+  evershard-doctor set-aside /data/es                         start over with an empty directory
 
-Exit codes: 0 all is whole, 1 damaged or failed, 2 wrong usage or not confirmed, 3 a node runs there."
+Exit codes: 0 intact, 1 corruption or failure, 2 usage error or not confirmed, 3 in use by a running node."
 )]
 pub(crate) struct Cli {
-    /// A table for people, or JSON for programs.
+    /// Output format.
     #[arg(long, global = true, value_enum, default_value_t = Output::Table)]
     pub(crate) output: Output,
     #[command(subcommand)]
@@ -32,9 +33,9 @@ pub(crate) struct Cli {
 /// How data is printed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Output {
-    /// For people.
+    /// Human-readable table.
     Table,
-    /// For programs: the fields of a release never change their names.
+    /// Machine-readable JSON; released field names never change.
     Json,
 }
 
@@ -49,26 +50,26 @@ pub(crate) struct Place {
 /// What can be looked at.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Read everything, and say what is damaged. Exit code 1 when anything is.
-    #[command(
-        after_help = "Looks at the directory's identity, every record of the log, the meta record of every replica, and every row in RocksDB,
-all with their checksums. It reads all of it: that takes as long as the disk needs. What is damaged is not lost as long as the
-other nodes have a majority: start the node, and its damaged replicas are filled again from their peers (docs/operations/disaster-recovery.md).
+    /// Check all data for corruption. Exits with code 1 if any is found.
+    #[command(after_help = "\
+Verifies the checksums of the directory's identity, every log record, every replica's metadata and every row
+in RocksDB. All data is read, so the run time depends on disk speed. Corrupt data is recoverable while the
+other nodes have a majority: start the node, and its corrupt replicas are rebuilt from their peers
+(docs/operations/disaster-recovery.md).
 
 Example:
-  evershard-doctor check /data/es --output json | jq '.findings[] | select(.verdict == \"damaged\")'"
-    )]
+  evershard-doctor check /data/es --output json | jq '.findings[] | select(.verdict == \"damaged\")'")]
     Check(Place),
-    /// The node's log, of all its groups.
+    /// Inspect the node's log, shared by all its Raft groups.
     #[command(subcommand)]
     Log(log::LogCommand),
-    /// Show every replica: whose it is, and how far its rows and its log reach.
+    /// List all replicas, their groups and the positions of their rows and logs.
     #[command(after_help = "Example:\n  evershard-doctor replicas /data/es")]
     Replicas(Place),
-    /// Rows as they are on disk.
+    /// Inspect rows on disk.
     #[command(subcommand)]
     Row(row::RowCommand),
-    /// Rename what a node left, so that it starts empty and is filled again by its peers.
+    /// Move a node's data aside so that it starts empty and is rebuilt from its peers.
     SetAside(set_aside::SetAsideArgs),
 }
 

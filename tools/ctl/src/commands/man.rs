@@ -15,7 +15,7 @@ use crate::output;
   evershardctl man | man -l -
   evershardctl man --out ~/.local/share/man/man1 && man evershardctl-checkpoint-restore")]
 pub(crate) struct ManArgs {
-    /// Write a page a command into this directory, which is made when it is not there.
+    /// Write one page per command to this directory, created if missing.
     #[arg(long, value_name = "DIR")]
     out: Option<PathBuf>,
 }

@@ -23,27 +23,26 @@ const ANSWER_WITHIN: Duration = Duration::from_secs(5);
 
 /// Compare the replicas of every shard, to the bit. Exit code 1 when any differ, or give no digest.
 #[derive(Debug, Args)]
-#[command(
-    after_help = "Training goes on meanwhile. A replica that is down gives no digest: the shard says so. So does one that was not done in time: every
-row is read, also those on disk. Give large shards an hour: --timeout 3600.
-
---repair quarantines a replica that differs twice from an equal majority of its shard: it is rebuilt from the others under a
-new id. Without such a majority nothing is touched: nobody knows who is right.
+#[command(after_help = "\
+Training continues during a scrub. A replica that is down or times out returns no digest, and the shard's
+result reports this. Every row is read, including rows on disk, so allow an hour for large shards:
+--timeout 3600.
+--repair quarantines a replica that differs twice from an identical majority of its shard, and rebuilds it
+from the others under a new id. Without such a majority the correct data is unknown, so nothing is changed.
 
 Examples:
   evershardctl scrub
   evershardctl scrub --shard 3 --shard 4
   evershardctl scrub --repair --yes
-  evershardctl scrub --output json | jq '.shards[] | select(.equal | not)'"
-)]
+  evershardctl scrub --output json | jq '.shards[] | select(.equal | not)'")]
 pub(crate) struct ScrubArgs {
-    /// Only these shards (may be given several times).
+    /// Scrub only this shard (repeatable) [default: all].
     #[arg(long = "shard", value_name = "ID")]
     shards: Vec<u32>,
-    /// Rebuild replicas that differ from an equal majority.
+    /// Rebuild replicas that differ from an identical majority.
     #[arg(long)]
     repair: bool,
-    /// Do not ask before a repair.
+    /// Skip the confirmation prompt for --repair.
     #[arg(long, requires = "repair")]
     yes: bool,
 }

@@ -37,21 +37,20 @@ shard and the meta group must have a leader.";
 
 /// Rename what a node left, so that it starts empty and is filled again by its peers.
 #[derive(Debug, Args)]
-#[command(
-    after_help = "For a node that refuses to start because of what is damaged there (docs/operations/disaster-recovery.md). One that starts replaces its damaged replicas
-by itself. Nothing is deleted: the content of DIR is renamed into DIR.damaged-<seconds>, or, where DIR is a disk of its own, into
-DIR/damaged-<seconds>. The disk must have room for both until the node is filled again.
-
-The other nodes must have a majority: look at `evershardctl status` first. While this node is down, every shard and the meta group must
-have a leader. Then start the node as before, with its --node-id and its --peers.
+#[command(after_help = "\
+Use this when corruption prevents a node from starting (docs/operations/disaster-recovery.md). A node that can
+start replaces its corrupt replicas automatically. Nothing is deleted: the contents of DIR move to
+DIR.damaged-<seconds>, or to DIR/damaged-<seconds> if DIR is a mount point. The disk needs space for both
+copies until the node is rebuilt.
+The other nodes must have a majority: check with `evershardctl status` that every shard and the meta group
+have a leader while this node is down. Then start the node as before, with its --node-id and --peers.
 
 Example:
-  evershard-doctor set-aside /data/es"
-)]
+  evershard-doctor set-aside /data/es")]
 pub(crate) struct SetAsideArgs {
     #[command(flatten)]
     place: Place,
-    /// Do not ask.
+    /// Skip the confirmation prompt.
     #[arg(long)]
     yes: bool,
 }

@@ -21,29 +21,28 @@ use crate::output;
 
 /// Create a checkpoint: exact at one point between two steps of every job. Training goes on meanwhile.
 #[derive(Debug, Args)]
-#[command(
-    after_help = "Workers are held between two steps for the moment that every shard needs to note the point (hold_ms); rows are
-written in the background, from followers where possible. What is at the target already is not written again.
+#[command(after_help = "\
+Workers pause between two steps while every shard records its snapshot position (hold_ms). Rows are written in
+the background, from followers where possible. Data already at the target is not rewritten.
 
 Examples:
   evershardctl checkpoint create --to file:///ckpt --name day-1
   evershardctl checkpoint create --to s3://bucket/model --name day-1 --set epoch=3
-  evershardctl checkpoint create --to file:///ckpt --name day-2 --output json | jq .hold_ms"
-)]
+  evershardctl checkpoint create --to file:///ckpt --name day-2 --output json | jq .hold_ms")]
 pub(crate) struct CreateArgs {
-    /// The directory or bucket, as every node sees it: file:///path, s3://bucket/path, gs://, az://.
+    /// Directory or bucket, accessible from every node: file:///path, s3://bucket/path, gs://, az://.
     #[arg(long, value_name = "URL")]
     to: String,
-    /// Its name: a-z, 0-9, '.', '_' and '-'.
+    /// Checkpoint name: a-z, 0-9, '.', '_' and '-'.
     #[arg(long)]
     name: CheckpointName,
-    /// Write all rows, although there is a checkpoint to build upon.
+    /// Write a full checkpoint even if an incremental one is possible.
     #[arg(long)]
     base: bool,
-    /// Whatever is to be found again with it (may be given several times).
+    /// Metadata to store with the checkpoint (repeatable).
     #[arg(long = "set", value_name = "KEY=VALUE", value_parser = pair)]
     metadata: Vec<(String, String)>,
-    /// Seconds to wait for workers to end their step.
+    /// Timeout for workers to finish their current step.
     #[arg(long, value_name = "SECONDS", default_value_t = 60, value_parser = clap::value_parser!(u32).range(1..=86_400))]
     hold_within: u32,
 }

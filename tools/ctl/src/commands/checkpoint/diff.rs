@@ -24,15 +24,14 @@ use crate::progress;
 
 /// Compare two checkpoints: tables, definitions, and rows one by one.
 #[derive(Debug, Args)]
-#[command(
-    after_help = "Reads the rows of both, side by side; tables whose files are the same are not read. No cluster is needed. Rows are the same when
-weights, optimizer state and steps are, to the bit; the versions of rows do not count.
+#[command(after_help = "\
+Compares both checkpoints row by row, skipping tables with identical files. No cluster is needed. Rows are
+equal if their weights, optimizer state and step counts are bit-identical; row versions are ignored.
 
 Examples:
   evershardctl checkpoint diff day-1 day-2 --from file:///ckpt
   evershardctl checkpoint diff day-1 day-1 --from file:///ckpt --from-b s3://bucket/copy --exit-code
-  evershardctl checkpoint diff day-1 day-2 --from file:///ckpt --table items --output json | jq '.tables[0].changed'"
-)]
+  evershardctl checkpoint diff day-1 day-2 --from file:///ckpt --table items --output json | jq '.tables[0].changed'")]
 pub(crate) struct DiffArgs {
     /// The first checkpoint's name.
     a: CheckpointName,
@@ -41,13 +40,13 @@ pub(crate) struct DiffArgs {
     /// The directory or bucket.
     #[arg(long, value_name = "URL")]
     from: String,
-    /// Where the second checkpoint lies, if elsewhere.
+    /// Location of the second checkpoint [default: same as --from].
     #[arg(long, value_name = "URL")]
     from_b: Option<String>,
-    /// Only this table (may be given several times).
+    /// Include only this table (repeatable) [default: all].
     #[arg(long = "table", value_name = "TABLE")]
     tables: Vec<String>,
-    /// Exit with 1 when they differ.
+    /// Exit with code 1 if the checkpoints differ.
     #[arg(long)]
     exit_code: bool,
 }

@@ -21,42 +21,44 @@ use crate::progress;
 
 /// Write a checkpoint's tables as safetensors, NumPy .npz or Parquet.
 #[derive(Debug, Args)]
-#[command(
-    after_help = "A sparse table ITEMS becomes ITEMS.ids (uint64) and ITEMS.vectors (float32, a row an id); a dense tensor keeps its name and shape. With
-slots come ITEMS.slots.exp_avg and the like, under PyTorch's names, and ITEMS.steps. Parquet is a file a table: id, vector; or value,
-row-major, with the shape in the file's metadata. Safetensors of more than --file-bytes are several files and an index. Ids come in
-no order. Nothing is written over. No cluster is needed.
+#[command(after_help = "\
+A sparse table ITEMS becomes ITEMS.ids (uint64) and ITEMS.vectors (float32, one row per id); a dense tensor
+keeps its name and shape. --with-slots adds ITEMS.steps and optimizer state under PyTorch's names, such as
+ITEMS.slots.exp_avg. Parquet output is one file per table, with columns id and vector, or value (row-major,
+with the shape in the file metadata). Safetensors output larger than --file-bytes is split into several files
+with an index. Ids are unordered. Existing files are never overwritten. No cluster is needed.
 
 Examples:
   evershardctl checkpoint export day-1 --from file:///ckpt --out model --format safetensors
   evershardctl checkpoint export day-1 --from s3://bucket/model --out . --format npz --table items --with-slots
-  python -c 'from safetensors.numpy import load_file; print(load_file(\"model/day-1.safetensors\")[\"items.vectors\"].shape)'"
-)]
+  python -c 'from safetensors.numpy import load_file; print(load_file(\"model/day-1.safetensors\")[\"items.vectors\"].shape)'")]
 pub(crate) struct ExportArgs {
     /// The checkpoint's name.
     name: CheckpointName,
     /// The directory or bucket.
     #[arg(long, value_name = "URL")]
     from: String,
-    /// The directory to write to; it is created.
+    /// Output directory, created if missing.
     #[arg(long, value_name = "DIR")]
     out: PathBuf,
-    /// What to write.
+    /// Output format.
     #[arg(long, value_enum)]
     format: FormatArg,
-    /// Only this table (may be given several times).
+    /// Include only this table (repeatable) [default: all].
     #[arg(long = "table", value_name = "TABLE")]
     tables: Vec<String>,
-    /// Optimizer state and steps too.
+    /// Also export optimizer state and step counts.
     #[arg(long)]
     with_slots: bool,
-    /// Write only the rows changed since this checkpoint, and the ids to remove first as ITEMS.removed. Dense tensors are written whole.
+    /// Export only rows changed since this checkpoint, plus the ids to remove first as ITEMS.removed. Dense
+    /// tensors are exported in full.
     #[arg(long, value_name = "NAME")]
     since: Option<CheckpointName>,
-    /// What elements of a dense tensor get that were never changed and have random initial values, which only a server computes.
+    /// Value for randomly initialised dense tensor elements that were never updated (only a server can
+    /// compute their initial values).
     #[arg(long, value_name = "VALUE", allow_negative_numbers = true)]
     fill: Option<f32>,
-    /// Begin another safetensors file before one gets longer. One tensor may be.
+    /// Maximum size of a safetensors file. A single tensor may exceed it.
     #[arg(long, value_name = "BYTES", default_value_t = FILE_BYTES_DEFAULT, value_parser = clap::value_parser!(u64).range(1..))]
     file_bytes: u64,
 }

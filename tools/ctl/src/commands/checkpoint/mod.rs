@@ -23,16 +23,16 @@ use evershard_checkpoint::when::when;
 use crate::cli::Global;
 use crate::error::CtlError;
 
-/// Checkpoints of the whole cluster, in a directory or a bucket.
+/// Manage cluster-wide checkpoints in a directory or bucket.
 #[derive(Debug, Subcommand)]
 pub(crate) enum CheckpointCommand {
-    /// Create a checkpoint: exact at one point between two steps of every job. Training goes on meanwhile.
+    /// Create a consistent checkpoint at a step boundary of every job, while training continues.
     Create(create::CreateArgs),
-    /// Put a checkpoint in the place of everything that the cluster holds.
+    /// Replace the cluster's entire contents with a checkpoint.
     Restore(restore::RestoreArgs),
-    /// Take a checkpoint to a later point with the archived log: to just before a NaN, or a bad day.
+    /// Roll a checkpoint forward with the archived log, for example to just before a NaN.
     Replay(replay::ReplayArgs),
-    /// Show the checkpoints of a target.
+    /// List the checkpoints in a directory or bucket.
     #[command(after_help = "Examples:
   evershardctl checkpoint list --from file:///ckpt
   evershardctl checkpoint list --from s3://bucket/model --output json | jq -r '.checkpoints[-1].name'")]
@@ -41,7 +41,7 @@ pub(crate) enum CheckpointCommand {
         #[arg(long, value_name = "URL")]
         from: String,
     },
-    /// Show what a checkpoint holds: tables, shards, jobs with their workers' clocks.
+    /// Show a checkpoint's tables, shards, jobs and worker clocks.
     #[command(after_help = "Example:\n  evershardctl checkpoint show day-1 --from file:///ckpt")]
     Show {
         /// The checkpoint's name.
@@ -50,7 +50,7 @@ pub(crate) enum CheckpointCommand {
         #[arg(long, value_name = "URL")]
         from: String,
     },
-    /// Look at every byte of a checkpoint. Exit code 1 when it is not whole.
+    /// Verify every byte of a checkpoint. Exits with code 1 if it is corrupt or incomplete.
     #[command(
         after_help = "Reads all of its files, and counts and digests the rows as they would be restored.
 
@@ -68,7 +68,7 @@ Example:
     Diff(diff::DiffArgs),
     /// Write a checkpoint's tables as safetensors, NumPy .npz or Parquet.
     Export(export::ExportArgs),
-    /// Remove checkpoints that no rule keeps, and files that no checkpoint needs.
+    /// Remove checkpoints that no retention rule keeps, and unreferenced files.
     Prune(prune::PruneArgs),
 }
 

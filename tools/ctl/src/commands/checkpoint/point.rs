@@ -8,13 +8,14 @@ use evershard_proto::v1::{ReplayToIndexes, ReplayToStep, ShardIndex};
 #[derive(Debug, Clone, Default, Args)]
 #[group(id = "point", multiple = false)]
 pub(super) struct PointArgs {
-    /// The end of a step: as the job was when it had made so many. Of a job that sums its steps (staleness 0) exact to the bit.
+    /// Replay until the job has completed this many steps. Bit-exact for a synchronous job (staleness 0).
     #[arg(long, value_name = "JOB:STEPS", value_parser = step)]
     to_step: Option<ReplayToStep>,
-    /// A time, like 2026-12-20T09:30:00Z or 2026-12-20T10:30:00+01:00, or milliseconds since 1970. No part of a summed step that was not over.
+    /// Replay to a time, such as 2026-12-20T09:30:00Z or 2026-12-20T10:30:00+01:00, or Unix milliseconds.
+    /// Incomplete synchronous steps are excluded.
     #[arg(long, value_name = "TIME", value_parser = time)]
     to_time: Option<u64>,
-    /// The last log entry of each shard; shards that are not named stay where the checkpoint has them.
+    /// Last log index to replay for each shard. Unlisted shards stay at the checkpoint.
     #[arg(long, value_name = "SHARD:INDEX", value_delimiter = ',', value_parser = shard_index)]
     to_index: Vec<ShardIndex>,
 }

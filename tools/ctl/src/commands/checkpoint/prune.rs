@@ -24,9 +24,10 @@ use crate::output;
 #[derive(Debug, Args)]
 #[command(
     override_usage = "evershardctl checkpoint prune --to <URL> <--keep-last <N>|--keep-hourly <N>|--keep-daily <N>> [OPTIONS]",
-    after_help = "A checkpoint that one of the rules keeps stays, and so does the newest. Files go that no checkpoint needs which is left: those of
-removed checkpoints, and of such as were given up on the way. While a checkpoint is being written no file goes; checkpoints that
-begin meanwhile wait. It may be stopped at any time: the next prune goes on.
+    after_help = "\
+Keeps the newest checkpoint and any that match a retention rule. Deletes files that no remaining checkpoint
+references, including those of aborted checkpoints. No files are deleted while a checkpoint is being written,
+and checkpoints started during a prune wait for it. Safe to interrupt: the next prune resumes the work.
 
 Examples:
   evershardctl checkpoint prune --to file:///ckpt --keep-last 3 --dry-run
@@ -37,25 +38,25 @@ pub(crate) struct PruneArgs {
     /// The directory or bucket: file:///path, s3://bucket/path, gs://, az://.
     #[arg(long, visible_alias = "from", value_name = "URL")]
     to: String,
-    /// Keep the newest N.
+    /// Keep the newest N checkpoints.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     keep_last: Option<u32>,
-    /// Keep the newest of each of the last N hours (of UTC) that have one.
+    /// Keep the newest checkpoint in each of the last N hours (UTC) that have one.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     keep_hourly: Option<u32>,
-    /// Keep the newest of each of the last N days (of UTC) that have one.
+    /// Keep the newest checkpoint in each of the last N days (UTC) that have one.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     keep_daily: Option<u32>,
-    /// Also remove archived log that none of the checkpoints which stay can be replayed with.
+    /// Also remove archived log that no remaining checkpoint can replay.
     #[arg(long)]
     archive: bool,
-    /// Leave files that were put less than this many seconds ago.
+    /// Keep files written less than this many seconds ago.
     #[arg(long, value_name = "SECONDS", default_value_t = 0)]
     grace: u64,
-    /// Say what would go, and remove nothing.
+    /// Show what would be removed without removing it.
     #[arg(long)]
     dry_run: bool,
-    /// Do not ask.
+    /// Skip the confirmation prompt.
     #[arg(long)]
     yes: bool,
 }

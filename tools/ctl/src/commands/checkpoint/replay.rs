@@ -28,9 +28,10 @@ const WORK: Work = Work {
 #[derive(Debug, Args)]
 #[command(
     group = ArgGroup::new("needed").args(["to_step", "to_time", "to_index"]).required(true),
-    after_help = "Nothing in the cluster changes: the new checkpoint can be looked at, compared, exported and restored like any other. Its servers
-must have archived their log since before the checkpoint (`evershard server --archive URL`). Each shard is replayed by some node, which
-needs disk for it.
+    after_help = "\
+Creates a new checkpoint without changing the cluster. You can inspect, compare, export and restore it like
+any other. The servers must have been archiving their log since before the source checkpoint (`evershard
+server --archive URL`). Each shard is replayed on one node, which needs disk space for it.
 
 Examples:
   evershardctl checkpoint replay day-1 --from s3://bucket/model --to-step ml:120000
@@ -38,9 +39,9 @@ Examples:
   evershardctl checkpoint replay day-1 --from file:///ckpt --to-index 0:8812,1:8790 --output json"
 )]
 pub(crate) struct ReplayArgs {
-    /// The checkpoint's name: the last one before the point is the fastest.
+    /// Source checkpoint. The latest one before the target point replays fastest.
     name: CheckpointName,
-    /// The directory or bucket, as every node sees it: file:///path, s3://bucket/path, gs://, az://.
+    /// Directory or bucket, accessible from every node: file:///path, s3://bucket/path, gs://, az://.
     #[arg(long, value_name = "URL")]
     from: String,
     #[command(flatten)]
@@ -52,10 +53,10 @@ pub(crate) struct ReplayArgs {
 /// Where the log is, and what the result is called.
 #[derive(Debug, Clone, Default, Args)]
 pub(super) struct MadeArgs {
-    /// Where the log is archived, if not where the checkpoint is.
+    /// Log archive location [default: same as --from].
     #[arg(long, value_name = "URL", requires = "point")]
     archive: Option<String>,
-    /// What the checkpoint of the point is called; after the old one and the point, unless said.
+    /// Name of the new checkpoint [default: derived from the source name and the target point].
     #[arg(long = "as", value_name = "NAME", requires = "point")]
     as_name: Option<CheckpointName>,
 }

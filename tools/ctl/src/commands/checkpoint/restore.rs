@@ -32,17 +32,17 @@ const GIVEN_UP: &str = "the cluster gives the restore up and stays as it was, un
 
 /// Put a checkpoint in the place of everything that the cluster holds.
 #[derive(Debug, Clone, Args)]
-#[command(
-    after_help = "New shards are filled beside those that serve, counted and digested as the manifest says; then the old ones are sealed and
-the new ones take their place, all at once. Until then training goes on, and whatever fails leaves the cluster as it was. What was
-pushed since the checkpoint is gone. All sessions end and all workers are fenced: they join again, and go on from their cursors.
-
-With --to-step, --to-time or --to-index the log behind the checkpoint is replayed first, up to that point (see `checkpoint replay`).
-
-For a while there is memory and disk for both. A table or job that the checkpoint does not have must be dropped first.
-
-With --tables only these are filled, beside everything else, and take the place of the tables of their names: training of others goes on, no
-worker is fenced, and whoever uses a table that was replaced asks for it anew.
+#[command(after_help = "\
+Loads new shards alongside the serving ones and verifies their row counts and digests against the manifest,
+then seals the old shards and switches over atomically. Until then training continues, and a failure leaves
+the cluster unchanged. Pushes since the checkpoint are lost. All sessions end and all workers are fenced: they
+rejoin and resume from their cursors.
+With --to-step, --to-time or --to-index, the log after the checkpoint is first replayed to that point (see
+`checkpoint replay`).
+Nodes temporarily need memory and disk for both copies. First drop any table or job that is not in the
+checkpoint.
+With --tables, only the named tables are loaded and replaced. Training on other tables continues and no worker
+is fenced; clients must reopen the replaced tables.
 
 Examples:
   evershardctl checkpoint restore day-1 --from file:///ckpt --dry-run
@@ -50,30 +50,29 @@ Examples:
   evershardctl checkpoint restore day-1 --from file:///ckpt --tables items,users
   evershardctl checkpoint restore day-1 --from file:///ckpt --to-step ml:120000
   evershardctl checkpoint restore day-1 --from file:///ckpt --to-time 2026-12-20T09:30:00Z
-  evershardctl checkpoint restore day-1 --from s3://bucket/model --shards 16 --replicas 3 --yes --output json"
-)]
+  evershardctl checkpoint restore day-1 --from s3://bucket/model --shards 16 --replicas 3 --yes --output json")]
 pub(crate) struct RestoreArgs {
     /// The checkpoint's name.
     name: CheckpointName,
-    /// The directory or bucket, as every node sees it: file:///path, s3://bucket/path, gs://, az://.
+    /// Directory or bucket, accessible from every node: file:///path, s3://bucket/path, gs://, az://.
     #[arg(long, value_name = "URL")]
     from: String,
-    /// Restore only these tables, and leave everything else as it is.
+    /// Restore only these tables, leaving everything else unchanged.
     #[arg(long, value_name = "NAME,NAME", value_delimiter = ',', conflicts_with_all = ["shards", "replicas", "force"])]
     tables: Vec<String>,
-    /// Shards afterwards; as many as now, unless said.
+    /// Number of shards after the restore [default: unchanged].
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     shards: Option<u32>,
-    /// Replicas of each shard afterwards; as many as now, unless said.
+    /// Replicas per shard after the restore [default: unchanged].
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     replicas: Option<u32>,
-    /// Say what would be done, and do nothing.
+    /// Show the restore plan without running it.
     #[arg(long, conflicts_with = "point")]
     dry_run: bool,
-    /// Go on although a shard cannot be sealed: most of its replicas are lost.
+    /// Continue even if a shard cannot be sealed because a majority of its replicas is lost.
     #[arg(long)]
     force: bool,
-    /// Do not ask.
+    /// Skip the confirmation prompt.
     #[arg(long)]
     yes: bool,
     #[command(flatten)]

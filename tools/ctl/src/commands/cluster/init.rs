@@ -20,16 +20,17 @@ use crate::output;
   evershardctl cluster init --shards 8 --replicas 3 \\
     --node 1=http://10.0.0.1:7400 --node 2=http://10.0.0.2:7400 --node 3=http://10.0.0.3:7400")]
 pub(crate) struct InitArgs {
-    /// A node's number (its --node-id) and address, once for each.
+    /// A node's ID (its --node-id) and URL. Repeat for each node.
     #[arg(long = "node", value_name = "ID=URL", required = true, value_parser = parse_node)]
     nodes: Vec<NodeAddress>,
-    /// Shards of the cluster, each a Raft group.
+    /// Number of shards, each a Raft group.
     #[arg(long, value_name = "N", default_value_t = 8, value_parser = clap::value_parser!(u32).range(1..=4096))]
     shards: u32,
-    /// Copies of each shard; at most as many as nodes.
+    /// Replicas per shard, at most the number of nodes.
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=7))]
     replicas: u32,
-    /// The cluster version to begin with; by default the highest that all nodes know. Lower, older builds may join.
+    /// Initial cluster version. A lower version lets older builds join [default: the highest that all nodes
+    /// support].
     #[arg(long, value_name = "N")]
     cluster_version: Option<u32>,
 }

@@ -11,14 +11,14 @@ use clap::Subcommand;
 use crate::cli::Global;
 use crate::error::CtlError;
 
-/// The cluster as a whole.
+/// Initialise, upgrade or recover the cluster.
 #[derive(Debug, Subcommand)]
 pub(crate) enum ClusterCommand {
     /// Create the cluster, exactly once.
     Init(init::InitArgs),
-    /// After an upgrade of every node: let the cluster use what the new build brings.
+    /// Enable the new build's features after upgrading every node.
     RaiseVersion(raise_version::RaiseVersionArgs),
-    /// After the loss of most disks: go on with the node that is left.
+    /// Recover from one surviving node after losing a majority of disks.
     UnsafeRecover(unsafe_recover::UnsafeRecoverArgs),
 }
 

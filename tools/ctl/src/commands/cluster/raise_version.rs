@@ -14,18 +14,17 @@ use crate::output;
 
 /// Let the cluster use what a newer build brings, such as pushes with ids in the place of keys. Every node is asked whether it knows it.
 #[derive(Debug, Args)]
-#[command(
-    after_help = "Run it when every node is upgraded and none will go back: nodes of an older build are not let in afterwards.
+#[command(after_help = "\
+Run this once every node is upgraded and no rollback is planned: older builds cannot join afterwards.
 `evershardctl status --output json` shows `cluster.cluster_version`.
 
 Example:
-  evershardctl cluster raise-version --yes"
-)]
+  evershardctl cluster raise-version --yes")]
 pub(crate) struct RaiseVersionArgs {
-    /// The cluster version; by default the highest that the nodes' build knows.
+    /// Target cluster version [default: the highest that the nodes' build supports].
     #[arg(long, value_name = "N")]
     to: Option<u32>,
-    /// Do not ask.
+    /// Skip the confirmation prompt.
     #[arg(long)]
     yes: bool,
 }

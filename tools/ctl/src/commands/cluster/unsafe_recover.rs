@@ -16,26 +16,25 @@ use crate::output;
 
 /// Give up lost replicas and go on with the one that is left. LOSES what only the lost nodes had acknowledged.
 #[derive(Debug, Args)]
-#[command(
-    after_help = "Only when the disks of most nodes are gone for good. A node that can be started again must be started instead.
-Every push that was acknowledged by the lost nodes and had not reached the survivor is lost, and nobody can say which.
-Lost nodes that are down must never be started with their old data again: wipe them, and start them empty; they are filled
-again. Leave nodes that run as they are: damaged replicas there get successors.
+#[command(after_help = "\
+Use only when the disks of a majority of nodes are permanently lost. If a node can be restarted, restart it
+instead. Acknowledged pushes that had not reached the survivor are lost and cannot be identified.
+Never restart a stopped lost node with its old data: wipe it and start it empty, and it is rebuilt. Leave
+running nodes as they are: their corrupt replicas are replaced.
 
 Example, with node 1 left of three:
-  evershardctl cluster unsafe-recover --survivor http://10.0.0.1:7400 --lost-nodes 2,3 --cluster-id 6f1c...-..."
-)]
+  evershardctl cluster unsafe-recover --survivor http://10.0.0.1:7400 --lost-nodes 2,3 --cluster-id 6f1c...-...")]
 pub(crate) struct UnsafeRecoverArgs {
-    /// The node that is left.
+    /// URL of the surviving node.
     #[arg(long, value_name = "URL")]
     survivor: String,
-    /// The nodes whose replicas are given up.
+    /// IDs of the nodes whose replicas are abandoned.
     #[arg(long, value_name = "N,N", value_delimiter = ',', required = true)]
     lost_nodes: Vec<u64>,
-    /// The cluster's id, as `evershardctl status` shows it: typed out, it says that this cluster is meant.
+    /// Cluster ID, as shown by `evershardctl status`, to confirm the target cluster.
     #[arg(long, value_name = "UUID")]
     cluster_id: String,
-    /// Do not ask.
+    /// Skip the confirmation prompt.
     #[arg(long)]
     yes: bool,
 }

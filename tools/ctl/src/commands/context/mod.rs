@@ -14,31 +14,31 @@ use crate::error::CtlError;
 use crate::output;
 use crate::settings::{ConfigFile, Settings};
 
-/// Clusters by name: where they are, and how to talk to them.
+/// Manage named clusters and their connection settings.
 #[derive(Debug, Subcommand)]
-#[command(
-    after_help = "They are kept in the file that EVERSHARD_CONFIG names, else in $XDG_CONFIG_HOME/evershard/ctl.toml, else in
-~/.config/evershard/ctl.toml. Which one is in use: --context, else EVERSHARD_CONTEXT, else what `context use` said last.
-A context that is named by --context comes before environment variables; another one behind them."
-)]
+#[command(after_help = "\
+Contexts are stored in the file named by EVERSHARD_CONFIG, else $XDG_CONFIG_HOME/evershard/ctl.toml, else
+~/.config/evershard/ctl.toml. The current context is chosen by --context, else EVERSHARD_CONTEXT, else the
+last `context use`. A context named by --context overrides environment variables; otherwise they
+override it.")]
 pub(crate) enum ContextCommand {
-    /// Show every context, and which one is used when nothing else is said.
+    /// List all contexts and mark the default.
     #[command(after_help = "Example:\n  evershardctl context list")]
     List,
-    /// Show what is in force now, and where each setting comes from.
+    /// Show the effective settings and the source of each.
     #[command(after_help = "Examples:\n  evershardctl context show\n  evershardctl context show prod")]
     Show {
-        /// As if this context were named by --context.
+        /// Context to show, as if given by --context [default: the current context].
         name: Option<String>,
     },
-    /// Use a context from now on.
+    /// Set the default context.
     #[command(after_help = "Example:\n  evershardctl context use prod")]
     Use {
         /// The context's name.
         name: String,
     },
-    /// Make a context, or change it: it takes what is given by --endpoints, --output and --timeout.
-    #[command(after_help = "The first context that is made is used from then on.
+    /// Create or update a context from --endpoints, --output and --timeout.
+    #[command(after_help = "The first context created becomes the default.
 
 Example:
   evershardctl context set prod --endpoints http://10.0.0.1:7400,http://10.0.0.2:7400 --timeout 60")]
@@ -46,7 +46,7 @@ Example:
         /// The context's name.
         name: String,
     },
-    /// Forget a context. The cluster is not touched.
+    /// Remove a context. The cluster is not affected.
     #[command(after_help = "Example:\n  evershardctl context remove old")]
     Remove {
         /// The context's name.

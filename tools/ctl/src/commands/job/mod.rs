@@ -17,7 +17,7 @@ use crate::error::CtlError;
 
 pub(crate) use view::JobView;
 
-/// The training runs: their workers, clocks, and who waits for whom.
+/// Manage training jobs and inspect their workers, clocks and waits.
 #[derive(Debug, Subcommand)]
 pub(crate) enum JobCommand {
     /// Show every job.
@@ -25,20 +25,20 @@ pub(crate) enum JobCommand {
         after_help = "Example:\n  evershardctl job list --output json | jq '.jobs[] | {name, slowest, fastest}'"
     )]
     List,
-    /// Show one job: each worker's clock, and whom it waits for.
+    /// Show a job: each worker's clock and the workers it is waiting for.
     #[command(after_help = "Example:\n  evershardctl job show ml")]
     Show {
         /// The job's name.
         job: String,
     },
-    /// Have checkpoints made while a job gets on, or no more.
+    /// Set or disable a job's checkpoint schedule.
     Schedule(schedule::ScheduleArgs),
-    /// Forget a job. Its workers are fenced: what they push from then on is refused. Tables stay as they are.
+    /// Remove a job and fence its workers, rejecting their later pushes. Tables are not affected.
     #[command(after_help = "Example:\n  evershardctl job remove ml --yes")]
     Remove {
         /// The job's name.
         job: String,
-        /// Do not ask.
+        /// Skip the confirmation prompt.
         #[arg(long)]
         yes: bool,
     },

@@ -13,31 +13,30 @@ use crate::output;
 
 /// Have checkpoints of the cluster made while a job gets on, by the servers; or no more.
 #[derive(Debug, Args)]
-#[command(
-    after_help = "They are called JOB-000001, JOB-000002 and so on. None is made while the job does nothing.
-A target that the server cannot write to is refused, and the schedule stays as it was. `job show` says how it goes.
+#[command(after_help = "\
+Checkpoints are named JOB-000001, JOB-000002 and so on. None is created while the job is idle. If the server
+cannot write to the target, the command fails and the schedule is unchanged. `job show` reports its status.
 
 Examples:
   evershardctl job schedule ml --to file:///ckpt --every-minutes 10 --keep-last 6
   evershardctl job schedule ml --to s3://bucket/ml --every-steps 5000
-  evershardctl job schedule ml --off"
-)]
+  evershardctl job schedule ml --off")]
 pub(crate) struct ScheduleArgs {
     /// The job's name.
     job: String,
-    /// The directory or bucket, as every node sees it: file:///path, s3://bucket/path, gs://, az://.
+    /// Directory or bucket, accessible from every node: file:///path, s3://bucket/path, gs://, az://.
     #[arg(long, value_name = "URL", required_unless_present = "off")]
     to: Option<String>,
-    /// So long after the one before.
+    /// Interval between checkpoints.
     #[arg(long, value_name = "MINUTES", value_parser = clap::value_parser!(u64).range(1..=1_000_000))]
     every_minutes: Option<u64>,
-    /// Whenever all workers have done so many more steps.
+    /// Create a checkpoint each time all workers complete this many more steps.
     #[arg(long, value_name = "STEPS", value_parser = clap::value_parser!(u64).range(1..))]
     every_steps: Option<u64>,
-    /// Remove older ones that this schedule made; without it all stay.
+    /// Keep only the newest N checkpoints from this schedule [default: keep all].
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     keep_last: Option<u32>,
-    /// No more of them. Those that there are stay.
+    /// Disable the schedule. Existing checkpoints are kept.
     #[arg(long, conflicts_with_all = ["to", "every_minutes", "every_steps", "keep_last"])]
     off: bool,
 }

@@ -9,10 +9,10 @@ use clap::Subcommand;
 use crate::cli::Global;
 use crate::error::CtlError;
 
-/// The server processes.
+/// Inspect nodes (server processes).
 #[derive(Debug, Subcommand)]
 pub(crate) enum NodeCommand {
-    /// Show every node, whether it answers, and what it holds.
+    /// List all nodes, their reachability and what they host.
     #[command(
         after_help = "Example:\n  evershardctl node list --output json | jq '.nodes[] | select(.state != \"up\")'"
     )]

@@ -11,7 +11,7 @@ use evershard_proto::v1::{Routing, ShardDescription};
 use crate::cli::Global;
 use crate::error::CtlError;
 
-/// The ranges of keys, each a Raft group.
+/// Manage shards (key ranges, each a Raft group).
 #[derive(Debug, Subcommand)]
 pub(crate) enum ShardCommand {
     /// Show every shard: its range, leader and replicas.
@@ -19,7 +19,7 @@ pub(crate) enum ShardCommand {
         after_help = "Example:\n  evershardctl shard list --output json | jq '.shards[] | {id, leader}'"
     )]
     List,
-    /// Hand the leadership of a shard to another node.
+    /// Transfer a shard's leadership to another node.
     TransferLeader(transfer_leader::TransferLeaderArgs),
 }
 

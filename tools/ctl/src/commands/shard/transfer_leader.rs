@@ -19,9 +19,9 @@ const POLL: Duration = Duration::from_millis(50);
 #[derive(Debug, Args)]
 #[command(after_help = "Example:\n  evershardctl shard transfer-leader 3 --to 2")]
 pub(crate) struct TransferLeaderArgs {
-    /// The shard.
+    /// Shard ID.
     shard: u32,
-    /// The node that shall lead it; it must hold a replica.
+    /// ID of the new leader, which must host a replica of the shard.
     #[arg(long, value_name = "NODE")]
     to: u64,
 }

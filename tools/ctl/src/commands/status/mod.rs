@@ -16,20 +16,20 @@ pub(crate) use view::{ClusterView, NodeView, ReplicaView, ShardView, TableView, 
 
 /// Nodes, shards, replicas and tables in one look.
 #[derive(Debug, Args)]
-#[command(
-    after_help = "Nodes that do not answer are shown as down; the exit code is 0 as long as one answers.
-A digest is computed at each replica's applied index: under load compare them with `scrub` instead.
+#[command(after_help = "\
+Unreachable nodes are shown as down; the exit code is 0 if at least one node responds. Each replica computes
+its digest at its own applied index, so use `scrub` to compare replicas under load.
 
 Examples:
   evershardctl status
   evershardctl status --output json | jq '.nodes[] | select(.state == \"down\") | .id'
-  watch -n1 evershardctl status"
-)]
+  watch -n1 evershardctl status")]
 pub(crate) struct StatusArgs {
-    /// Compute the digest of every replica (reads all rows). JSON has it always, unless --no-digest is given.
+    /// Compute every replica's digest (reads all rows). JSON output includes digests unless --no-digest is
+    /// set.
     #[arg(long, conflicts_with = "no_digest")]
     digest: bool,
-    /// Leave the digests out of the JSON.
+    /// Omit digests from JSON output.
     #[arg(long)]
     no_digest: bool,
 }

@@ -21,7 +21,7 @@ const BACKOFF: Duration = Duration::from_millis(100);
 /// Show one row, and whether it was ever pushed. Looking at a row never creates it.
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Every 64-bit number is an id: decimal, 0x hexadecimal, or negative (as its two's complement).
+    after_help = "An id is any 64-bit integer: decimal, 0x hexadecimal, or negative (two's complement).
 
 Examples:
   evershardctl table get items 42

@@ -50,7 +50,7 @@ pub(crate) struct ImportArgs {
     /// Files or directories.
     #[arg(required = true, value_name = "FILE")]
     files: Vec<PathBuf>,
-    /// The table's name. It is created if there is none, and needs an optimizer then.
+    /// Target table. If it does not exist, it is created and --optimizer is required.
     #[arg(long, value_name = "TABLE")]
     table: String,
     /// The vectors: an array, an exported table, or columns such as x,y or d0..d63 [default: detected].
@@ -74,13 +74,13 @@ pub(crate) struct ImportArgs {
     /// Check the input and report how it is read, without changing the cluster.
     #[arg(long)]
     dry_run: bool,
-    /// Create a dense tensor in the array's shape, and no sparse table.
+    /// Create a dense tensor with the array's shape instead of a sparse table.
     #[arg(long, requires = "optimizer")]
     dense: bool,
-    /// How a new table is trained. The rest of it: `table set-optimizer`.
+    /// Optimizer for a new table. Set other hyperparameters with `table set-optimizer`.
     #[arg(long, value_enum)]
     optimizer: Option<OptimizerArg>,
-    /// The learning rate.
+    /// Learning rate [default: 0.001 for adam and adamw, 0.1 for ftrl, else 0.01].
     #[arg(long, requires = "optimizer")]
     lr: Option<f32>,
 }

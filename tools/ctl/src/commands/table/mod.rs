@@ -21,7 +21,7 @@ use crate::commands::status::ClusterView;
 use crate::error::CtlError;
 pub(crate) use show::{definition_of, plain};
 
-/// The tables and their rows.
+/// Manage tables and their rows.
 #[derive(Debug, Subcommand)]
 pub(crate) enum TableCommand {
     /// Show every table.
@@ -29,7 +29,7 @@ pub(crate) enum TableCommand {
         after_help = "Example:\n  evershardctl table list --output json | jq '.tables[] | {name, rows}'"
     )]
     List,
-    /// Show one table: its optimizer, its initial values, its size, and who pushed what is not finite.
+    /// Show a table's optimizer, initialiser, size and sources of non-finite pushes.
     #[command(
         after_help = "Example:\n  evershardctl table show items\n  evershardctl table show items --output json | jq .non_finite_counts.sources"
     )]
@@ -42,12 +42,12 @@ pub(crate) enum TableCommand {
     Scan(scan::ScanArgs),
     Import(import::ImportArgs),
     SetOptimizer(set_optimizer::SetOptimizerArgs),
-    /// Remove all rows of a table. Its definition stays: pulled again, rows are as the initialiser makes them.
+    /// Remove all rows but keep the table definition. Later pulls return initial values.
     #[command(after_help = "Example:\n  evershardctl table clear items --yes")]
     Clear {
         /// The table's name.
         table: String,
-        /// Do not ask.
+        /// Skip the confirmation prompt.
         #[arg(long)]
         yes: bool,
     },
@@ -56,7 +56,7 @@ pub(crate) enum TableCommand {
     Drop {
         /// The table's name.
         table: String,
-        /// Do not ask.
+        /// Skip the confirmation prompt.
         #[arg(long)]
         yes: bool,
     },

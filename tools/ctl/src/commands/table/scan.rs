@@ -11,23 +11,22 @@ use crate::cli::{Global, Output};
 use crate::error::CtlError;
 use crate::output;
 
-/// Show rows that exist, in no particular order.
+/// List stored rows, in no particular order.
 #[derive(Debug, Args)]
-#[command(
-    after_help = "JSON is one object a line. Pushes go on meanwhile: for a table as of one moment see `checkpoint create` and
-`checkpoint export`.
+#[command(after_help = "\
+JSON output is one object per line. Pushes continue during the scan; for a point-in-time view, use `checkpoint
+create` and `checkpoint export`.
 
 Examples:
   evershardctl table scan items
-  evershardctl table scan items --all --output json > items.jsonl"
-)]
+  evershardctl table scan items --all --output json > items.jsonl")]
 pub(crate) struct ScanArgs {
     /// The table's name.
     table: String,
-    /// Stop after so many rows.
+    /// Maximum number of rows to print.
     #[arg(long, value_name = "N", default_value_t = 20, value_parser = clap::value_parser!(u64).range(1..))]
     limit: u64,
-    /// All rows.
+    /// Print all rows.
     #[arg(long, conflicts_with = "limit")]
     all: bool,
 }

@@ -14,16 +14,15 @@ use crate::connection::Connection;
 use crate::error::CtlError;
 use crate::output;
 
-/// Change hyper-parameters of a table's optimizer. They are in force on every shard when this returns.
+/// Change the optimizer hyperparameters of a table. They apply on every shard when the command returns.
 #[derive(Debug, Args)]
-#[command(
-    after_help = "What is not given stays as it is; so do weights and optimizer state. Another kind of optimizer is refused, and so is
-a table whose optimizer somebody else changed in between: look again, and decide again.
+#[command(after_help = "\
+Omitted settings, weights and optimizer state are unchanged. The optimizer type cannot be changed. The command
+fails if another client changes the optimizer concurrently: review the new settings before retrying.
 
 Examples:
   evershardctl table set-optimizer items --lr 0.01
-  evershardctl table set-optimizer items --lr 0.1 --warmup-steps 1000 --cosine 50000,0.01"
-)]
+  evershardctl table set-optimizer items --lr 0.1 --warmup-steps 1000 --cosine 50000,0.01")]
 pub(crate) struct SetOptimizerArgs {
     /// The table's name.
     table: String,
@@ -38,58 +37,58 @@ struct Changes {
     /// Learning rate.
     #[arg(long)]
     lr: Option<f32>,
-    /// L2 penalty (of AdamW: decoupled).
+    /// L2 penalty (decoupled weight decay for AdamW).
     #[arg(long)]
     weight_decay: Option<f32>,
-    /// Bound of each gradient value; 0 for none.
+    /// Clip each gradient value to this magnitude (0: disabled).
     #[arg(long)]
     clip_value: Option<f32>,
-    /// Bound of each row's gradient norm; 0 for none.
+    /// Clip each row's gradient norm to this value (0: disabled).
     #[arg(long)]
     clip_norm: Option<f32>,
-    /// Of Adagrad, RMSprop, Adam and AdamW.
+    /// Numerical stability term (Adagrad, RMSprop, Adam and AdamW).
     #[arg(long)]
     eps: Option<f32>,
-    /// Of Adagrad: for rows that are not trained yet.
+    /// Initial accumulator value for untrained rows (Adagrad).
     #[arg(long)]
     initial_accumulator: Option<f32>,
-    /// Of Adam and AdamW.
+    /// First moment decay rate (Adam and AdamW).
     #[arg(long)]
     beta1: Option<f32>,
-    /// Of Adam and AdamW.
+    /// Second moment decay rate (Adam and AdamW).
     #[arg(long)]
     beta2: Option<f32>,
-    /// Of SGD with momentum, and of RMSprop with momentum.
+    /// Momentum factor (SGD with momentum, RMSprop with momentum).
     #[arg(long)]
     momentum: Option<f32>,
-    /// Of SGD with momentum.
+    /// Momentum dampening (SGD with momentum).
     #[arg(long)]
     dampening: Option<f32>,
-    /// Of SGD with momentum.
+    /// Use Nesterov momentum (SGD with momentum).
     #[arg(long, value_name = "true|false")]
     nesterov: Option<bool>,
-    /// Of RMSprop.
+    /// Smoothing constant (RMSprop).
     #[arg(long)]
     alpha: Option<f32>,
-    /// Of FTRL.
+    /// Learning rate smoothing term (FTRL).
     #[arg(long)]
     beta: Option<f32>,
-    /// Of FTRL.
+    /// L1 regularisation strength (FTRL).
     #[arg(long)]
     l1: Option<f32>,
-    /// Of FTRL.
+    /// L2 regularisation strength (FTRL).
     #[arg(long)]
     l2: Option<f32>,
-    /// Steps of linear warm-up; 0 for none.
+    /// Linear warm-up steps (0: disabled).
     #[arg(long, value_name = "STEPS")]
     warmup_steps: Option<u64>,
-    /// After the warm-up, multiply the rate by FACTOR at every EVERY steps.
+    /// After warm-up, multiply the learning rate by FACTOR every EVERY steps.
     #[arg(long, value_name = "EVERY,FACTOR", value_parser = parse_decay, conflicts_with_all = ["cosine", "constant"])]
     step_decay: Option<(u64, f32)>,
-    /// After the warm-up, half a cosine down to FLOOR times the rate within STEPS.
+    /// After warm-up, apply cosine decay to FLOOR times the learning rate over STEPS steps.
     #[arg(long, value_name = "STEPS,FLOOR", value_parser = parse_decay, conflicts_with = "constant")]
     cosine: Option<(u64, f32)>,
-    /// After the warm-up, no decay.
+    /// Keep the learning rate constant after warm-up.
     #[arg(long)]
     constant: bool,
 }

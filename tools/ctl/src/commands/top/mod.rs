@@ -28,19 +28,18 @@ const LOOK_SECONDS_MAX: u64 = 3;
 
 /// Nodes, shards and jobs, live: who leads, who lags, how much is pushed and pulled.
 #[derive(Debug, Args)]
-#[command(
-    after_help = "q, Esc or Ctrl-C ends it. Into a pipe or a file, and with --output json, one frame is printed.
-Pushes and pulls are of the nodes' metrics: they show where those can be reached from here (`evershard server --http`).
+#[command(after_help = "\
+Press q, Esc or Ctrl-C to quit. Prints a single frame when writing to a pipe or file, or with --output json.
+Push and pull rates appear only for nodes whose metrics endpoint is reachable (`evershard server --http`).
 
 Examples:
   evershardctl top
-  evershardctl top --once --output json | jq '[.nodes[].pushes_per_s] | add'"
-)]
+  evershardctl top --once --output json | jq '[.nodes[].pushes_per_s] | add'")]
 pub(crate) struct TopArgs {
-    /// Print one frame, and end.
+    /// Print one frame and exit.
     #[arg(long)]
     once: bool,
-    /// Seconds between two looks.
+    /// Refresh interval.
     #[arg(long, value_name = "SECONDS", default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..=3600))]
     every: u64,
 }

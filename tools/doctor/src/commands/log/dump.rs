@@ -16,26 +16,25 @@ use crate::output;
 
 /// Show the log's records, in the order in which they were written.
 #[derive(Debug, Args)]
-#[command(
-    after_help = "Also what was replaced or purged since, as long as it lies in a segment. JSON is one object a line.
+#[command(after_help = "\
+Includes overwritten and purged entries that are still in a segment. JSON output is one object per line.
 
 Examples:
   evershard-doctor log dump /data/es --group 3 --from 1200 --limit 20
-  evershard-doctor log dump /data/es --entries --output json | jq -r 'select(.kind == \"push\") | .about'"
-)]
+  evershard-doctor log dump /data/es --entries --output json | jq -r 'select(.kind == \"push\") | .about'")]
 pub(crate) struct DumpArgs {
     #[command(flatten)]
     place: Place,
-    /// Only this group; the meta group is 0.
+    /// Show only this group; the meta group is 0 [default: all].
     #[arg(long, value_name = "N")]
     group: Option<u64>,
-    /// Leave out entries before this index.
+    /// Skip entries before this index.
     #[arg(long, value_name = "INDEX", default_value_t = 0)]
     from: u64,
-    /// Stop after so many lines.
+    /// Maximum number of lines to print [default: unlimited].
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     limit: Option<u64>,
-    /// Leave out votes, commit positions and all else that is no entry.
+    /// Show only log entries, omitting votes, commit positions and other records.
     #[arg(long)]
     entries: bool,
 }

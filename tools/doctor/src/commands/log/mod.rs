@@ -10,13 +10,13 @@ use clap::Subcommand;
 use crate::cli::{Output, Place};
 use crate::error::DoctorError;
 
-/// The node's log, of all its groups.
+/// Inspect the node's log, shared by all its Raft groups.
 #[derive(Debug, Subcommand)]
 pub(crate) enum LogCommand {
-    /// Show what the log has of each group: entries, vote, commit position.
+    /// Show each group's entries, vote and commit position.
     #[command(after_help = "Example:\n  evershard-doctor log groups /data/es")]
     Groups(Place),
-    /// Show the log's records, in the order in which they were written.
+    /// Print log records in write order.
     Dump(dump::DumpArgs),
 }
 

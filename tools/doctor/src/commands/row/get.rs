@@ -24,7 +24,7 @@ const CHANGES_SHOWN: usize = 100;
 /// Show a row as it was flushed, and which log entries the next start applies to it.
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Every 64-bit number is an id: decimal, 0x hexadecimal, or negative (as its two's complement).
+    after_help = "An id is any 64-bit integer: decimal, 0x hexadecimal, or negative (two's complement).
 
 Examples:
   evershard-doctor row get /data/es --table items 42
@@ -33,7 +33,7 @@ Examples:
 pub(crate) struct GetArgs {
     #[command(flatten)]
     place: Place,
-    /// The table's name or number.
+    /// Table name or ID.
     #[arg(long, value_name = "TABLE")]
     table: String,
     /// The row's id.

@@ -10,10 +10,10 @@ use clap::Subcommand;
 use crate::cli::Output;
 use crate::error::DoctorError;
 
-/// Rows as they are on disk.
+/// Inspect rows on disk.
 #[derive(Debug, Subcommand)]
 pub(crate) enum RowCommand {
-    /// Show a row as it was flushed, and which log entries the next start applies to it.
+    /// Show a row as last flushed, and the log entries that the next start applies to it.
     Get(get::GetArgs),
 }
 
