@@ -125,6 +125,7 @@ BAD_TEXTS = {
     "rounded-id": CSV.replace("900001", "1.23457E+15"),
     "grouped-id": CSV.replace("1007", "1.000"),
     "grouped-value": CSV.replace("3.25", '"3,250"'),
+    "grouped-by-points": "id;d0;d1\n3;1.234;2.500\n1007;12;7\n",
     "missing-word": "7 4\n" + BODY.replace(",", " "),
     "accounting-negatives": "id,bias\n7,(0.5)\n9,(1.5)\n",
     "index-and-id": "".join(f"{n},{line}\n" for n, line in enumerate(BODY.split())),

@@ -24,7 +24,8 @@ struct Profile {
     has_small_negative: bool,
     has_point: bool,
     has_comma: bool,
-    has_decimal_comma: bool,
+    /// A point or comma that cannot be a thousands separator.
+    has_decimal_mark: bool,
 }
 
 impl Profile {
@@ -36,7 +37,7 @@ impl Profile {
             self.floats += 1;
             self.has_point |= cell.contains(&b'.');
             self.has_comma |= cell.contains(&b',');
-            self.has_decimal_comma |= cell.contains(&b',') && !may_be_grouped(cell);
+            self.has_decimal_mark |= cell.iter().any(|byte| b".,".contains(byte)) && !may_be_grouped(cell);
         } else if let Some(items) = list_items(cell) {
             self.floats += 1;
             self.list.get_or_insert(items.len());
@@ -152,7 +153,10 @@ impl Table {
 
     fn weights(self: &Arc<Self>, columns: Vec<usize>) -> Result<Chunks<f32>, ImportError> {
         let any = |has: fn(&Profile) -> bool| columns.iter().any(|at| has(&self.profiles[*at]));
-        if any(|p| p.has_comma) && (any(|p| p.has_point) || !any(|p| p.has_decimal_comma)) {
+        let (has_point, has_comma) = (any(|p| p.has_point), any(|p| p.has_comma));
+        // Spreadsheets separate cells by semicolons in locales where a point groups digits.
+        let may_group = has_comma || (has_point && self.separator == b';');
+        if (has_point && has_comma) || (may_group && !any(|p| p.has_decimal_mark)) {
             return Err(malformed(
                 &self.path,
                 "cannot tell decimal marks from thousands separators: save it with decimal points and without digit grouping",
