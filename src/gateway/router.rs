@@ -11,9 +11,9 @@ use tonic::{Response, Status};
 
 use crate::error::RequestError;
 use crate::group::expect_short_name;
-use crate::meta::state::META_GROUP;
+use crate::meta::state::{META_GROUP, find_group, group_name};
 use crate::model::TableSchema;
-use crate::peer::PeerClients;
+use crate::peer::{Liveness, PeerClients};
 use crate::replica::MetaView;
 use crate::routing::routing_table;
 
@@ -24,13 +24,14 @@ const PAUSE: Duration = Duration::from_millis(25);
 pub(super) struct Router {
     view: Arc<MetaView>,
     peers: Arc<PeerClients>,
+    liveness: Arc<Liveness>,
     /// By group, the address that answered last.
     leaders: Mutex<HashMap<u64, String>>,
 }
 
 impl Router {
-    pub(super) fn new(view: Arc<MetaView>, peers: Arc<PeerClients>) -> Self {
-        Router { view, peers, leaders: Mutex::default() }
+    pub(super) fn new(view: Arc<MetaView>, peers: Arc<PeerClients>, liveness: Arc<Liveness>) -> Self {
+        Router { view, peers, liveness, leaders: Mutex::default() }
     }
 
     /// Repeats an idempotent call, given an address, until the group's leader answers it.
@@ -53,14 +54,30 @@ impl Router {
                 }
                 Err(status) => RequestError::from_status(&status),
             };
-            if !matches!(error.kind(), NotLeader | Unavailable | UnknownGroup | Exhausted)
-                || Instant::now() >= deadline
-            {
+            if !matches!(error.kind(), NotLeader | Unavailable | UnknownGroup | Exhausted) {
                 return Err(error);
+            }
+            if Instant::now() >= deadline {
+                return Err(self.explain(group, error));
             }
             hint = Some(error.0.leader_address).filter(|address| !address.is_empty());
             sleep(PAUSE).await;
         }
+    }
+
+    /// Adds the shard and its nodes that are down to the last error of a call that timed out.
+    fn explain(&self, group: u64, mut error: RequestError) -> RequestError {
+        let state = self.view.meta_state();
+        let Some(placement) = find_group(&state, group) else { return error };
+        let nodes = placement.replicas.iter().map(|replica| replica.node);
+        let down: Vec<_> =
+            nodes.filter(|node| !self.liveness.hears_of(*node)).map(|node| format!("node {node}")).collect();
+        if !down.is_empty() {
+            let (name, down) = (group_name(placement), down.join(" and "));
+            error.0.message +=
+                &format!("; {name} is unavailable, with {down} down: restart or reconnect them");
+        }
+        error
     }
 
     /// A table's schema, and the shards in key order.

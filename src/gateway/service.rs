@@ -23,7 +23,7 @@ use super::request::{Rows, push_bodies};
 use super::router::Router;
 use crate::error::RequestError;
 use crate::meta::state::META_GROUP;
-use crate::peer::PeerClients;
+use crate::peer::{Liveness, PeerClients};
 use crate::replica::MetaView;
 
 /// Calls in progress on one node. More are refused.
@@ -51,9 +51,9 @@ fn standard_status(error: RequestError) -> Status {
 impl Gateway {
     /// A gateway that routes by this node's view of the cluster.
     #[must_use]
-    pub fn new(view: Arc<MetaView>, peers: Arc<PeerClients>) -> Self {
+    pub fn new(view: Arc<MetaView>, peers: Arc<PeerClients>, liveness: Arc<Liveness>) -> Self {
         Gateway {
-            router: Router::new(view, peers.clone()),
+            router: Router::new(view, peers.clone(), liveness),
             peers,
             calls: Semaphore::new(CALLS_MAX),
             idle_sessions: Mutex::default(),

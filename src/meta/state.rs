@@ -253,6 +253,12 @@ pub fn find_group(state: &MetaState, group: u64) -> Option<&GroupPlacement> {
     state.groups.iter().find(|g| g.group == group)
 }
 
+/// What messages call a group.
+#[must_use]
+pub fn group_name(group: &GroupPlacement) -> String {
+    if group.group == META_GROUP { "the meta group".into() } else { format!("shard {}", group.shard) }
+}
+
 /// Whether `replica` had a place in `group` once and has none any more. A state from before the replica was thought of says
 /// no such thing: a new replica of the meta group sees every state of the past while it catches up, and would end itself.
 #[must_use]

@@ -211,7 +211,7 @@ pub(super) fn assemble(
         part_replayer
     )));
     let cluster = ClusterServiceServer::new(wire!(ClusterHandler(recovery, liveness, raft_host, view)));
-    let table = TableServiceServer::new(wire!(Gateway(view, peers)));
+    let table = TableServiceServer::new(wire!(Gateway(view, peers, liveness)));
     let parameter = ParameterDoor::new(
         (replicas, freshness),
         push_gate,
