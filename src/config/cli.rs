@@ -102,7 +102,7 @@ pub struct ServerArgs {
     #[arg(long, value_name = "BYTES", value_parser = size::parse)]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub log_hold_bytes: Option<u64>,
-    /// Time between flushes of a shard; up to 30 times longer while many rows keep changing [default: 2000].
+    /// Time between flushes of a shard; longer under load and with many shards [default: 2000].
     #[arg(long, value_name = "MS")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub flush_interval_ms: Option<u64>,

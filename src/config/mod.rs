@@ -76,7 +76,7 @@ pub struct ServerConfig {
     /// that time, and the receiver needs another one at once.
     #[serde(deserialize_with = "size::deserialize")]
     pub log_hold_bytes: u64,
-    /// Time between two flush cycles of a shard. Up to 30 times longer while many rows keep changing.
+    /// Time between two flush cycles of a shard. Longer under load and with many shards.
     pub flush_interval_ms: u64,
     /// A shard with this many dirty bytes is flushed without waiting for the interval.
     #[serde(deserialize_with = "size::deserialize")]

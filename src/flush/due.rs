@@ -11,6 +11,9 @@ const REPLAY_COST_MAX: u64 = 1920 << 20;
 const ROUTINE_BYTES_PER_S: f64 = (6 << 20) as f64;
 /// That rate postpones a flush by at most this many intervals.
 const ROUTINE_INTERVALS_MAX: u32 = 30;
+/// Flushes that are due only by age start at most this often per interval and node. Each costs several syncs, however
+/// few rows it writes.
+const ROUTINE_FLUSHES_PER_INTERVAL: u32 = 8;
 /// Less log than this behind the last flush is replayed in a moment.
 const REPLAY_COST_FEW: u64 = 1 << 20;
 /// How many intervals a flush may wait then.
@@ -49,14 +52,20 @@ pub(super) struct Unflushed {
 }
 
 impl Unflushed {
-    /// `interval` is how old a flush may grow, and `under_load` the same while entries keep arriving.
-    fn is_due(&self, interval: Duration, under_load: Duration, replay_cost_max: u64) -> bool {
+    /// `interval` is how old a flush may grow. The node's limits stretch it to `round`, and to `under_load` while entries
+    /// keep arriving.
+    fn is_due(
+        &self,
+        interval: Duration,
+        (round, under_load): (Duration, Duration),
+        replay_cost_max: u64,
+    ) -> bool {
         if self.had_turn || (self.put_off && self.age < RETRY) {
             return false;
         }
         let intervals = if self.replay_cost < REPLAY_COST_FEW { INTERVALS_MAX } else { 1 };
         let postponed = if self.idle < interval { under_load } else { Duration::ZERO };
-        self.age >= (interval * intervals).max(self.took * REST).max(postponed)
+        self.age >= (interval * intervals).max(self.took * REST).max(postponed).max(round)
             || self.dirty_bytes >= self.dirty_bytes_max
             || self.waits_for_room
             || self.replay_cost >= replay_cost_max
@@ -71,10 +80,11 @@ pub(super) fn next(replicas: &[Unflushed], interval: Duration) -> Option<usize> 
         replicas.iter().filter(|replica| !replica.put_off).map(|replica| replica.dirty_bytes).sum();
     let under_load =
         Duration::from_secs_f64(dirty as f64 / ROUTINE_BYTES_PER_S).min(interval * ROUTINE_INTERVALS_MAX);
+    let round = interval * (replicas.len() as u32 / ROUTINE_FLUSHES_PER_INTERVAL);
     let due = replicas
         .iter()
         .enumerate()
-        .filter(|(_, replica)| replica.is_due(interval, under_load, replay_cost_max));
+        .filter(|(_, replica)| replica.is_due(interval, (round, under_load), replay_cost_max));
     due.max_by_key(|(_, replica)| (replica.waits_for_room, replica.replay_cost)).map(|(place, _)| place)
 }
 
@@ -158,9 +168,15 @@ mod tests {
         assert_eq!(next(&[busy; 8], INTERVAL), None);
         assert!(next(&[Unflushed { age: Duration::from_secs(16), ..busy }; 8], INTERVAL).is_some());
         assert!(next(&[Unflushed { age: INTERVAL, idle: INTERVAL, ..busy }; 8], INTERVAL).is_some());
-        assert!(
-            next(&[Unflushed { age: INTERVAL * ROUTINE_INTERVALS_MAX, ..busy }; 800], INTERVAL).is_some()
-        );
+        assert!(next(&[Unflushed { age: INTERVAL * ROUTINE_INTERVALS_MAX, ..busy }; 80], INTERVAL).is_some());
+    }
+
+    #[test]
+    fn many_replicas_take_turns_unless_something_presses() {
+        let aged = |intervals: u32| Unflushed { age: INTERVAL * intervals, ..FRESH };
+        assert_eq!(next(&[aged(31); 256], INTERVAL), None);
+        assert!(next(&[aged(32); 256], INTERVAL).is_some());
+        assert!(next(&[Unflushed { dirty_bytes: DIRTY_MAX, ..FRESH }; 256], INTERVAL).is_some());
     }
 
     #[test]

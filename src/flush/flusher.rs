@@ -32,6 +32,8 @@ const REMEMBER_REST: u32 = 100;
 const LOOK: Duration = Duration::from_millis(50);
 /// The same while all replicas are flushed. Their cycles then only reclaim space.
 const IDLE_LOOK: Duration = Duration::from_secs(1);
+/// A node with more replicas looks proportionally less often.
+const REPLICAS_PER_LOOK: u32 = 16;
 
 /// Called after a cycle: the snapshot mark has moved.
 pub type OnFlushed = Arc<dyn Fn() + Send + Sync>;
@@ -215,10 +217,12 @@ fn run(shared: &Shared) {
             }
             state.replicas.clone()
         };
-        if looked_at.elapsed() < IDLE_LOOK.min(shared.interval)
-            && !shared.is_stopping()
-            && !replicas.iter().any(|replica| replica.has_work())
-        {
+        let waited = looked_at.elapsed();
+        let is_time = waited >= IDLE_LOOK.min(shared.interval)
+            || replicas.iter().any(|replica| replica.machine.waits_for_flush())
+            || (waited >= LOOK * (replicas.len() as u32 / REPLICAS_PER_LOOK)
+                && replicas.iter().any(|replica| replica.has_work()));
+        if !is_time && !shared.is_stopping() {
             continue;
         }
         looked_at = Instant::now();
@@ -250,6 +254,7 @@ fn flush_due(shared: &Shared, replicas: &[Arc<Replica>]) {
     let rate = pacer::rate(dirty, shared.interval);
     let mut unflushed: Vec<_> =
         replicas.iter().map(|replica| shared.look(replica, false, replicas.len())).collect();
+    let mut looked_at = Instant::now();
     while !shared.is_stopping() {
         let Some(place) = due::next(&unflushed, shared.interval) else { return };
         unflushed[place].had_turn = true;
@@ -262,8 +267,10 @@ fn flush_due(shared: &Shared, replicas: &[Arc<Replica>]) {
                 shared.state.lock().replicas.retain(|other| !Arc::ptr_eq(other, replica));
             }
         }
-        // The others' logs have grown meanwhile, and the node may be within its budget again.
-        if unflushed[place].replay_cost > 0 {
+        // The node may be within its budget again, and after a long flush the others' logs have grown.
+        unflushed[place] = shared.look(replica, true, replicas.len());
+        if looked_at.elapsed() >= LOOK {
+            looked_at = Instant::now();
             for (look, replica) in unflushed.iter_mut().zip(replicas) {
                 *look = shared.look(replica, look.had_turn, replicas.len());
             }
@@ -341,7 +348,7 @@ impl Replica {
     }
 
     fn has_work(&self) -> bool {
-        self.machine.rows().applied() != self.machine.flushed_index() || self.machine.waits_for_flush()
+        self.machine.rows().applied() != self.machine.flushed_index()
     }
 
     fn begin(&self) -> bool {
