@@ -138,10 +138,14 @@ async fn pull_once(
     let mut parts = batch.split(&routing, dim * 4, PULL_PART_BYTES).into_iter();
     let zeros = vec![0; if options.absent == Absent::Zeros { dim * 4 } else { 0 }];
     let mut asked = FuturesUnordered::new();
+    // Counted in bytes, so that a batch over many shards still takes one round trip.
+    let (mut in_flight, window) = (0, inner.options.pulls_in_flight.saturating_mul(PULL_PART_BYTES));
+    let cost = |part: &Part| (part.distinct.len() * dim * 4).min(PULL_PART_BYTES);
     loop {
-        while asked.len() < inner.options.pulls_in_flight
+        while in_flight + PULL_PART_BYTES <= window
             && let Some(part) = parts.next()
         {
+            in_flight += cost(&part);
             let mut request = lay_out(&batch, &part, table, options);
             request.newer_than =
                 newer_than.and_then(|indexes| indexes.get(&part.group)).copied().unwrap_or_default();
@@ -149,6 +153,7 @@ async fn pull_once(
         }
         let Some((reply, part)) = asked.next().await else { break };
         let reply = reply?;
+        in_flight -= cost(&part);
         let index = pulled.info.indexes.entry(part.group).or_insert(reply.index);
         *index = reply.index.min(*index);
         let mut rows = reply.rows.chunks_exact(dim * 4);
