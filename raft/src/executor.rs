@@ -117,6 +117,7 @@ fn spawn(
     work: impl IntoIterator<Item = Work> + Send + 'static,
 ) -> std::io::Result<JoinHandle<()>> {
     std::thread::Builder::new().name(name).spawn(move || {
+        evershard_storage::scheduling::prefer_batches();
         for piece in work {
             run_caught(piece);
         }

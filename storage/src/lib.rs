@@ -22,6 +22,7 @@ pub mod keyspace;
 pub mod log;
 pub mod mutants;
 pub mod rocks;
+pub mod scheduling;
 pub mod table;
 pub mod testing;
 

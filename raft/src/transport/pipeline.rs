@@ -34,7 +34,7 @@ pub(crate) const REQUESTS_MAX: usize = 64;
 /// How long a commit announcement waits for the next entries, which carry the commit index anyway.
 const COMMIT_DELAY: Duration = Duration::from_millis(2);
 /// Under load the next entries come later, so the delay grows with the round trip, up to this.
-const COMMIT_DELAY_MAX: Duration = Duration::from_millis(50);
+const COMMIT_DELAY_MAX: Duration = Duration::from_millis(150);
 /// Workers and other nodes wait for what followers of this group apply, so its commits are announced at once.
 const META_GROUP: u64 = 0;
 

@@ -155,7 +155,10 @@ impl Log {
     fn start(&self) -> Result<(), LogError> {
         let mut threads = self.inner.threads.lock();
         let shared = self.inner.shared.clone();
-        threads.push(spawn("log-writer", &self.inner.shared, move || write_until_stopped(&shared))?);
+        threads.push(spawn("log-writer", &self.inner.shared, move || {
+            crate::scheduling::prefer_batches();
+            write_until_stopped(&shared);
+        })?);
         let shared = self.inner.shared.clone();
         threads.push(spawn("log-chores", &self.inner.shared, move || shared.chores.run(&shared))?);
         Ok(())
