@@ -113,10 +113,19 @@ class LocalCluster(Cluster):
 
     def start_node(self, node: int) -> None:
         """Starts a dead node again; it keeps its data."""
-        command = [self._binary, "dev", "--dir", str(self.dir), "start-node", str(node)]
-        done = subprocess.run(command, capture_output=True, text=True, timeout=READY_SECONDS, check=False)
-        if done.returncode != 0:
-            raise EvershardError(f"could not start node {node}: {done.stderr.strip()}")
+        self._dev(f"start node {node}", "start-node", str(node))
+
+    def add_node(self, zone: Optional[str] = None) -> int:
+        """Starts a new node and returns its id once it has joined. Replicas then move to it in the background.
+
+        The node is appended to :attr:`endpoints`, and starts with the others when the directory is used again.
+
+        Args:
+            zone: its failure zone, as for ``evershard server --zone``.
+        """
+        node = int(self._dev("add a node", "add-node", *([] if zone is None else [f"--zone={zone}"])))
+        self._endpoints = tuple((self.dir / "endpoints").read_text().strip().split(","))
+        return node
 
     def close(self) -> None:
         """Disconnects and ends the servers; a temporary directory is removed."""
@@ -126,6 +135,15 @@ class LocalCluster(Cluster):
     def __reduce__(self) -> Any:
         # A copy elsewhere is a client; this object alone owns the servers.
         return _client, (self._endpoints, self._options)
+
+    def _dev(self, action: str, *words: str) -> str:
+        """Runs a subcommand of ``evershard dev`` and returns its output."""
+        command = [self._binary, "dev", "--dir", str(self.dir), *words]
+        # The command's own timeout expires first, and gives the reason.
+        done = subprocess.run(command, capture_output=True, text=True, timeout=2 * READY_SECONDS, check=False)
+        if done.returncode != 0:
+            raise EvershardError(f"could not {action}: {done.stderr.strip()}")
+        return done.stdout
 
     def _wait_ready(self) -> None:
         deadline = time.monotonic() + READY_SECONDS

@@ -37,6 +37,16 @@ fn client(address: &str) -> Result<AdminServiceClient<Channel>, DevError> {
     Ok(AdminServiceClient::new(endpoint.connect_lazy()))
 }
 
+/// The routing table of the node at `address`, if it answers.
+pub(super) async fn routing_at(address: &str) -> Option<Routing> {
+    routing(&mut client(address).ok()?).await
+}
+
+async fn routing(client: &mut AdminServiceClient<Channel>) -> Option<Routing> {
+    let reply = timeout(Duration::from_secs(2), client.get_routing(GetRoutingRequest::default())).await;
+    Some(reply.ok()?.ok()?.into_inner())
+}
+
 async fn create(
     client: &mut AdminServiceClient<Channel>,
     settings: &Settings,
@@ -84,11 +94,7 @@ async fn wait_for_leaders(
     loop {
         let mut views = Vec::new();
         for client in clients.iter_mut() {
-            if let Ok(Ok(reply)) =
-                timeout(Duration::from_secs(2), client.get_routing(GetRoutingRequest::default())).await
-            {
-                views.push(reply.into_inner());
-            }
+            views.extend(routing(client).await);
         }
         let missing = match leaderless(&views) {
             Ok(()) => return Ok(()),

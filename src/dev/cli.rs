@@ -14,9 +14,10 @@ use crate::config::Durability;
   evershard dev --dir /tmp/es --nodes 5 --replicas 3     custom size (new directory only)
   evershard dev --dir /tmp/es -- --heartbeat-ms 100      pass flags to every server
   kill -9 $(cat /tmp/es/node-2/pid)                      simulate a crash
-  evershard dev --dir /tmp/es start-node 2               restart the crashed node")]
+  evershard dev --dir /tmp/es start-node 2               restart the crashed node
+  evershard dev --dir /tmp/es add-node                   grow the cluster by one node")]
 pub struct DevArgs {
-    /// Number of server processes [default: 3].
+    /// Number of server processes at the first start [default: 3].
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..=64))]
     pub nodes: Option<u64>,
     /// Number of shards, each a Raft group [default: 8].
@@ -34,7 +35,7 @@ pub struct DevArgs {
     /// When to acknowledge a push: once a quorum has it on disk, or in memory [default: fsync].
     #[arg(long, value_enum)]
     pub durability: Option<Durability>,
-    /// Timeout for every shard to elect a leader.
+    /// Timeout for every shard to elect a leader, or for an added node to join.
     #[arg(long, value_name = "SECONDS", default_value_t = 120, value_parser = clap::value_parser!(u64).range(..=86_400))]
     pub ready_timeout: u64,
     /// Exit when the stdin pipe closes, that is, when the process at its other end exits for any reason.
@@ -51,6 +52,15 @@ pub struct DevArgs {
 /// What can be done to one node of a cluster under `evershard dev`.
 #[derive(Debug, Clone, clap::Subcommand)]
 pub enum NodeCommand {
+    /// Start a new node, wait until it has joined, and print its ID.
+    ///
+    /// The node takes the ports that --base-port gives its ID, or the next free pair. Later starts of the
+    /// cluster include it.
+    AddNode {
+        /// Failure zone of the node. Replaces a --zone among the server flags.
+        #[arg(long, value_name = "NAME", value_parser = zone)]
+        zone: Option<String>,
+    },
     /// Restart a stopped node with its existing data.
     StartNode {
         /// Node ID.
@@ -66,4 +76,13 @@ pub enum NodeCommand {
         /// Node ID.
         id: u64,
     },
+}
+
+/// A zone travels to the parent as one word of a short line.
+pub(super) fn zone(name: &str) -> Result<String, String> {
+    if (1..=64).contains(&name.len()) && name.bytes().all(|byte| byte.is_ascii_graphic()) {
+        Ok(name.to_owned())
+    } else {
+        Err("use 1 to 64 ASCII characters without spaces".to_owned())
+    }
 }

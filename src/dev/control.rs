@@ -1,10 +1,11 @@
 //! Commands to one node of a development cluster: through the living parent, so that it stays the parent; without one,
 //! directly.
 //!
-//! The parent listens on the unix socket `D/control`: one line a request (`start 2`, `stop 2`, `kill 2`), one line back
-//! (`ok ...` or `error ...`). The socket is reached through `/proc/self/fd`, because a socket's path may have at most
-//! 107 bytes and a directory's name may not care.
+//! The parent listens on the unix socket `D/control`: one line a request (`start 2`, `stop 2`, `kill 2`, `add [ZONE]`),
+//! one line back (`ok ...` or `error ...`). The socket is reached through `/proc/self/fd`, because a socket's path
+//! may have at most 107 bytes and a directory's name may not care.
 
+use std::fmt;
 use std::fs::File;
 use std::io;
 use std::os::fd::AsRawFd;
@@ -17,7 +18,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::layout::{Layout, Settings};
 use super::node_process::{self, Tie};
-use super::{DevError, say};
+use super::{DevError, cli, say};
 
 const LINE_BYTES_MAX: u64 = 256;
 const REPLY_MAX: Duration = Duration::from_secs(30);
@@ -49,10 +50,23 @@ impl Signal {
 }
 
 /// What the parent is asked to do.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Order {
     Start(u64),
     Signal(u64, Signal),
+    /// Start a new node in this zone. The answer is its id.
+    Add(Option<String>),
+}
+
+impl fmt::Display for Order {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Order::Start(node) => write!(f, "start {node}"),
+            Order::Signal(node, signal) => write!(f, "{} {node}", signal.word()),
+            Order::Add(None) => f.write_str("add"),
+            Order::Add(Some(zone)) => write!(f, "add {zone}"),
+        }
+    }
 }
 
 /// An order and where its answer goes.
@@ -105,12 +119,12 @@ fn ending() -> Result<String, String> {
 }
 
 fn parse(line: &str) -> Option<Order> {
-    let (word, id) = line.split_once(' ')?;
-    let id = id.parse().ok()?;
-    match word {
-        "start" => Some(Order::Start(id)),
-        "stop" => Some(Order::Signal(id, Signal::Stop)),
-        "kill" => Some(Order::Signal(id, Signal::Kill)),
+    match line.split_once(' ') {
+        None if line == "add" => Some(Order::Add(None)),
+        Some(("add", zone)) => Some(Order::Add(Some(cli::zone(zone).ok()?))),
+        Some(("start", id)) => Some(Order::Start(id.parse().ok()?)),
+        Some(("stop", id)) => Some(Order::Signal(id.parse().ok()?, Signal::Stop)),
+        Some(("kill", id)) => Some(Order::Signal(id.parse().ok()?, Signal::Kill)),
         _ => None,
     }
 }
@@ -125,7 +139,7 @@ fn parse_answer(line: &str) -> Option<Result<&str, &str>> {
 }
 
 /// Asks the living parent; `None` when there is none.
-async fn ask_parent(layout: &Layout, order: &str) -> Result<Option<String>, DevError> {
+pub(super) async fn ask_parent(layout: &Layout, order: &str) -> Result<Option<String>, DevError> {
     let error = |source| DevError::File { action: "ask the parent through", path: layout.control(), source };
     let Ok(directory) = File::open(layout.dir()) else {
         return Err(DevError::NoCluster { dir: layout.dir().to_path_buf() });
@@ -155,7 +169,7 @@ async fn ask_parent(layout: &Layout, order: &str) -> Result<Option<String>, DevE
 pub(crate) async fn start_node(layout: &Layout, node: u64) -> Result<(), DevError> {
     let settings = Settings::existing(layout)?;
     settings.check_node(node)?;
-    if let Some(text) = ask_parent(layout, &format!("start {node}")).await? {
+    if let Some(text) = ask_parent(layout, &Order::Start(node).to_string()).await? {
         say(text);
         return Ok(());
     }
@@ -172,7 +186,7 @@ pub(crate) async fn start_node(layout: &Layout, node: u64) -> Result<(), DevErro
 pub(crate) async fn signal_node(layout: &Layout, node: u64, signal: Signal) -> Result<(), DevError> {
     let settings = Settings::existing(layout)?;
     settings.check_node(node)?;
-    if let Some(text) = ask_parent(layout, &format!("{} {node}", signal.word())).await? {
+    if let Some(text) = ask_parent(layout, &Order::Signal(node, signal).to_string()).await? {
         say(text);
         return wait_until(node, || !layout.pid(node).exists()).await;
     }
@@ -202,8 +216,8 @@ async fn wait_until(node: u64, gone: impl Fn() -> bool) -> Result<(), DevError> 
     Ok(())
 }
 
-/// The pid of a node without a parent, when that process is the server of this directory.
-fn living_pid(layout: &Layout, node: u64) -> Option<i32> {
+/// The pid of a node, when that process is the server of this directory.
+pub(super) fn living_pid(layout: &Layout, node: u64) -> Option<i32> {
     let pid: i32 = std::fs::read_to_string(layout.pid(node)).ok()?.trim().parse().ok()?;
     let command = std::fs::read(format!("/proc/{pid}/cmdline")).ok()?;
     let data = layout.data(node);
@@ -218,19 +232,13 @@ mod tests {
 
     use super::*;
 
-    /// An order as it is sent.
-    fn line(order: Order) -> String {
-        match order {
-            Order::Start(node) => format!("start {node}\n"),
-            Order::Signal(node, signal) => format!("{} {node}\n", signal.word()),
-        }
-    }
-
     fn order() -> impl Strategy<Value = Order> {
-        (0..3_u8, any::<u64>()).prop_map(|(kind, node)| match kind {
+        (0..4_u8, any::<u64>(), prop::option::of("[a-z0-9-]{1,64}")).prop_map(|(kind, node, zone)| match kind
+        {
             0 => Order::Start(node),
             1 => Order::Signal(node, Signal::Stop),
-            _ => Order::Signal(node, Signal::Kill),
+            2 => Order::Signal(node, Signal::Kill),
+            _ => Order::Add(zone),
         })
     }
 
@@ -242,15 +250,15 @@ mod tests {
     proptest! {
         #[test]
         fn every_order_is_understood_as_it_is_sent(order in order()) {
-            prop_assert_eq!(parse(line(order).trim()), Some(order));
+            prop_assert_eq!(parse(&order.to_string()), Some(order));
         }
 
         /// What is taken for an order is one: said again as we say it, it is the same.
         #[test]
-        fn fuzz_dev_orders(bytes in bytes_or_damaged(order().prop_map(|order| line(order).into_bytes()))) {
+        fn fuzz_dev_orders(bytes in bytes_or_damaged(order().prop_map(|order| format!("{order}\n").into_bytes()))) {
             let text = String::from_utf8_lossy(&bytes);
             if let Some(order) = frugal(text.len(), || parse(text.trim())) {
-                prop_assert_eq!(parse(line(order).trim()), Some(order));
+                prop_assert_eq!(parse(&order.to_string()), Some(order));
             }
         }
 
@@ -268,7 +276,7 @@ mod tests {
     fn orders_are_one_word_and_a_node() {
         assert_eq!(parse("start 2"), Some(Order::Start(2)));
         assert_eq!(parse("kill 18446744073709551615"), Some(Order::Signal(u64::MAX, Signal::Kill)));
-        for line in ["", "start", "start x", "start -1", "burn 2", "stop 1 2"] {
+        for line in ["", "start", "start x", "start -1", "burn 2", "stop 1 2", "add two words"] {
             assert_eq!(parse(line), None, "{line}");
         }
     }

@@ -54,6 +54,12 @@ pub enum DevError {
         /// The directory.
         dir: PathBuf,
     },
+    /// A new node would have no cluster to join.
+    #[error("the cluster in {0} is not running: start it with `evershard dev --dir {0}` and wait for `ready`", dir.display())]
+    NotRunning {
+        /// The directory.
+        dir: PathBuf,
+    },
     /// Somebody else listens where a node would.
     #[error("port {port} is in use (node {node} needs it for {purpose}): {source}")]
     PortInUse {

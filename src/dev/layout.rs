@@ -1,7 +1,7 @@
 //! Where a development cluster keeps its things, and what it remembers of its first start.
 //!
 //! ```text
-//! D/dev.json           settings of the first start        D/endpoints        URLs, comma-separated, one line
+//! D/dev.json           first settings, added nodes        D/endpoints        URLs, comma-separated, one line
 //! D/control            unix socket of the living parent   D/lock             held by the living parent
 //! D/node-<id>/{pid,log,data}
 //! ```
@@ -95,6 +95,7 @@ impl Layout {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Settings {
+    /// At the first start; see `node_count`.
     pub(crate) nodes: u64,
     pub(crate) shards: u32,
     pub(crate) replicas: u32,
@@ -103,6 +104,19 @@ pub(crate) struct Settings {
     pub(crate) server_args: Vec<String>,
     /// The cluster exists: it is never created again in this directory.
     pub(crate) created: bool,
+    /// Their ids follow `nodes`. Omitted while empty, so that older builds can read the file.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) added: Vec<AddedNode>,
+}
+
+/// A node that `add-node` started.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct AddedNode {
+    /// gRPC; HTTP is on the next port.
+    pub(crate) port: u16,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) zone: Option<String>,
 }
 
 impl Settings {
@@ -137,6 +151,10 @@ impl Settings {
         layout.write(&path, &(text + "\n"))
     }
 
+    pub(crate) fn write_endpoints(&self, layout: &Layout) -> Result<(), DevError> {
+        layout.write(&layout.endpoints(), &(self.addresses().join(",") + "\n"))
+    }
+
     /// What `args` ask for, reconciled with what the directory's cluster already is.
     pub(crate) fn resolve(layout: &Layout, args: &DevArgs) -> Result<Self, DevError> {
         let settings = match Self::load(layout)? {
@@ -151,6 +169,7 @@ impl Settings {
                     durability: args.durability.unwrap_or(Durability::Fsync),
                     server_args: args.server_args.clone(),
                     created: false,
+                    added: Vec::new(),
                 }
             }
         };
@@ -180,7 +199,7 @@ impl Settings {
         Ok(self)
     }
 
-    fn validate(&self) -> Result<(), DevError> {
+    pub(crate) fn validate(&self) -> Result<(), DevError> {
         if !(1..=NODES_MAX).contains(&self.nodes) {
             let what = format!("--nodes is {}: from 1 to {NODES_MAX} are possible", self.nodes);
             return Err(DevError::Invalid { what });
@@ -201,7 +220,56 @@ impl Settings {
                 ),
             });
         }
+        if self.node_count() > NODES_MAX {
+            let what = format!("a development cluster can have at most {NODES_MAX} nodes");
+            return Err(DevError::Invalid { what });
+        }
+        for (node, AddedNode { port, .. }) in (self.nodes + 1..).zip(&self.added) {
+            if !(1..u16::MAX).contains(port) || (1..node).any(|other| self.overlaps(other, *port)) {
+                let what = format!("node {node} cannot use port {port} and the next: correct dev.json");
+                return Err(DevError::Invalid { what });
+            }
+        }
         Ok(())
+    }
+
+    /// Whether `node` uses `port` or the one after it.
+    fn overlaps(&self, node: u64, port: u16) -> bool {
+        self.grpc_port(node).abs_diff(port) < 2
+    }
+
+    /// The gRPC port for one more node. Skips the ports of other nodes even while these are down.
+    pub(crate) fn next_port(&self, is_free: impl Fn(u16) -> bool) -> Result<u16, DevError> {
+        let first = u64::from(self.base_port) + 2 * self.node_count();
+        (u16::try_from(first).unwrap_or(u16::MAX)..u16::MAX)
+            .step_by(2)
+            .filter(|port| !self.node_ids().any(|node| self.overlaps(node, *port)))
+            .find(|port| is_free(*port) && is_free(port + 1))
+            .ok_or_else(|| DevError::Invalid {
+                what: format!("no two free ports from {first} on: create a cluster with a lower --base-port"),
+            })
+    }
+
+    /// Added nodes included.
+    pub(crate) fn node_count(&self) -> u64 {
+        self.nodes + self.added.len() as u64
+    }
+
+    fn added(&self, node: u64) -> Option<&AddedNode> {
+        self.added.get(usize::try_from(node.checked_sub(self.nodes + 1)?).ok()?)
+    }
+
+    /// The user's server flags, with the node's own zone in place of a common one.
+    pub(crate) fn server_args_of(&self, node: u64) -> Vec<String> {
+        let mut args = self.server_args.clone();
+        if let Some(zone) = self.added(node).and_then(|added| added.zone.as_ref()) {
+            if let Some(at) = args.iter().position(|word| word == "--zone") {
+                args.drain(at..args.len().min(at + 2));
+            }
+            args.retain(|word| !word.starts_with("--zone="));
+            args.push(format!("--zone={zone}"));
+        }
+        args
     }
 
     pub(crate) fn durability_flag(&self) -> &'static str {
@@ -210,8 +278,11 @@ impl Settings {
 
     /// The gRPC port of a node of this cluster.
     pub(crate) fn grpc_port(&self, node: u64) -> u16 {
-        // `validate` made sure that it fits.
-        self.base_port + u16::try_from(2 * (node - 1)).unwrap_or(0)
+        match self.added(node) {
+            Some(added) => added.port,
+            // `validate` made sure that it fits.
+            None => self.base_port + u16::try_from(2 * (node - 1)).unwrap_or(0),
+        }
     }
 
     pub(crate) fn http_port(&self, node: u64) -> u16 {
@@ -227,14 +298,14 @@ impl Settings {
     }
 
     pub(crate) fn node_ids(&self) -> impl Iterator<Item = u64> + use<> {
-        1..=self.nodes
+        1..=self.node_count()
     }
 
     pub(crate) fn check_node(&self, node: u64) -> Result<(), DevError> {
-        if (1..=self.nodes).contains(&node) {
+        if (1..=self.node_count()).contains(&node) {
             Ok(())
         } else {
-            Err(DevError::UnknownNode { node, nodes: self.nodes })
+            Err(DevError::UnknownNode { node, nodes: self.node_count() })
         }
     }
 }
@@ -309,22 +380,58 @@ mod tests {
         assert!(matches!(Settings::resolve(&layout, &high), Err(DevError::Invalid { .. })));
     }
 
+    #[test]
+    fn a_file_without_added_nodes_keeps_its_format() {
+        let text = r#"{"nodes":3,"shards":8,"replicas":3,"base_port":7400,"durability":"fsync","server_args":[],"created":true}"#;
+        let settings = Settings::parse("dev.json".into(), text).unwrap();
+        assert_eq!(serde_json::to_string(&settings).unwrap(), text);
+    }
+
+    #[test]
+    fn an_added_node_takes_the_next_pair_that_is_free_and_unassigned() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut settings = Settings::resolve(&Layout::new(dir.path()).unwrap(), &args(dir.path())).unwrap();
+        assert_eq!(settings.next_port(|_| true).unwrap(), 7406);
+        assert_eq!(settings.next_port(|port| port != 7407).unwrap(), 7408);
+        settings.added.push(AddedNode { port: 7408, zone: None });
+        assert_eq!(settings.next_port(|_| true).unwrap(), 7410, "7408 belongs to node 4");
+        assert!(settings.next_port(|_| false).is_err());
+        settings.added.push(AddedNode { port: 7409, zone: None });
+        assert!(settings.validate().unwrap_err().to_string().contains("node 5 cannot use port 7409"));
+    }
+
+    #[test]
+    fn the_zone_of_an_added_node_replaces_the_common_one() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut settings = Settings::resolve(&Layout::new(dir.path()).unwrap(), &args(dir.path())).unwrap();
+        settings.added.push(AddedNode { port: 7406, zone: Some("b".into()) });
+        for common in ["--zone a --x", "--x --zone=a", "--x"] {
+            settings.server_args = common.split(' ').map(str::to_owned).collect();
+            assert_eq!(settings.server_args_of(3), settings.server_args);
+            assert_eq!(settings.server_args_of(4), ["--x", "--zone=b"]);
+        }
+    }
+
     /// As saved, with numbers that make sense or not.
     fn saved() -> impl Strategy<Value = Vec<u8>> {
         let nodes = prop_oneof![3 => 0..70_u64, 1 => any::<u64>()];
         let replicas = prop_oneof![3 => 0..5_u32, 1 => any::<u32>()];
-        (nodes, replicas, any::<(u32, u16)>()).prop_map(|(nodes, replicas, (shards, base_port))| {
-            let settings = Settings {
-                nodes,
-                shards,
-                replicas,
-                base_port,
-                durability: Durability::Fsync,
-                server_args: vec!["--heartbeat-ms".to_owned(), "100".to_owned()],
-                created: true,
-            };
-            serde_json::to_vec_pretty(&settings).expect("as it is saved")
-        })
+        let ports = prop::collection::vec(prop_oneof![0..8_u16, 65_530..=u16::MAX, any::<u16>()], 0..3);
+        (nodes, replicas, any::<(u32, u16)>(), ports).prop_map(
+            |(nodes, replicas, (shards, base_port), ports)| {
+                let settings = Settings {
+                    nodes,
+                    shards,
+                    replicas,
+                    base_port,
+                    durability: Durability::Fsync,
+                    server_args: vec!["--heartbeat-ms".to_owned(), "100".to_owned()],
+                    created: true,
+                    added: ports.into_iter().map(|port| AddedNode { port, zone: None }).collect(),
+                };
+                serde_json::to_vec_pretty(&settings).expect("as it is saved")
+            },
+        )
     }
 
     proptest! {
@@ -334,7 +441,7 @@ mod tests {
             let text = String::from_utf8_lossy(&bytes);
             if let Ok(settings) = frugal(text.len(), || Settings::parse("dev.json".into(), &text)) {
                 let ports = settings.node_ids().flat_map(|node| [settings.grpc_port(node), settings.http_port(node)]);
-                prop_assert_eq!(ports.collect::<BTreeSet<u16>>().len() as u64, 2 * settings.nodes);
+                prop_assert_eq!(ports.collect::<BTreeSet<u16>>().len() as u64, 2 * settings.node_count());
                 prop_assert!(settings.check_node(settings.nodes).is_ok() && settings.check_node(0).is_err());
             }
         }

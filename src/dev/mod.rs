@@ -6,10 +6,11 @@
 //! Invariants:
 //! - the children never outlive the parent, however it ends (`PR_SET_PDEATHSIG`);
 //! - a cluster is created only in a directory that never held one: later starts reuse its data;
-//! - data on stdout (`ready`), talk on stderr.
+//! - data on stdout (`ready`, a new node's id), talk on stderr.
 //!
 //! Not here: what a node does (`server`), admin commands (`tools/ctl`).
 
+mod add;
 mod boot;
 pub mod cli;
 mod control;
@@ -43,6 +44,7 @@ pub async fn run(args: DevArgs) -> Result<(), DevError> {
     let layout = Layout::new(&args.dir)?;
     match args.command {
         None => supervisor::run(layout, &args).await,
+        Some(NodeCommand::AddNode { zone }) => add::add_node(&layout, zone, args.ready_timeout).await,
         Some(NodeCommand::StartNode { id }) => control::start_node(&layout, id).await,
         Some(NodeCommand::StopNode { id }) => control::signal_node(&layout, id, control::Signal::Stop).await,
         Some(NodeCommand::KillNode { id }) => control::signal_node(&layout, id, control::Signal::Kill).await,

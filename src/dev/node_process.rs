@@ -81,6 +81,10 @@ fn send_signal(child: &Child, signal: i32) {
     }
 }
 
+pub(super) fn is_free(port: u16) -> bool {
+    TcpListener::bind((Ipv4Addr::LOCALHOST, port)).is_ok()
+}
+
 /// Fails, naming the port, when somebody listens where the node would.
 fn check_ports(settings: &Settings, node: u64) -> Result<(), DevError> {
     for (port, purpose) in [(settings.grpc_port(node), "gRPC"), (settings.http_port(node), "HTTP")] {
@@ -130,8 +134,8 @@ pub(crate) fn spawn(layout: &Layout, settings: &Settings, node: u64, tie: Tie) -
         .arg(layout.data(node))
         .args(["--peers", &settings.addresses().join(",")])
         .args(["--durability", settings.durability_flag()])
-        .args(["--nodes-on-host", &settings.nodes.to_string()])
-        .args(&settings.server_args)
+        .args(["--nodes-on-host", &settings.node_count().to_string()])
+        .args(settings.server_args_of(node))
         .stdin(Stdio::null())
         .stdout(log)
         .stderr(log_too)

@@ -20,7 +20,7 @@ use tokio::time::timeout;
 use super::control::{self, Order, Request};
 use super::layout::{Layout, Settings};
 use super::node_process::{Ended, NodeProcess, await_ports};
-use super::{DevArgs, DevError, boot, say};
+use super::{DevArgs, DevError, add, boot, say};
 
 /// How long a node has to end by itself.
 const GRACE: Duration = Duration::from_secs(10);
@@ -37,7 +37,7 @@ pub(crate) async fn run(layout: Layout, args: &DevArgs) -> Result<(), DevError> 
         await_ports(&layout, &settings, node).await?;
     }
     settings.save(&layout)?;
-    layout.write(&layout.endpoints(), &(settings.addresses().join(",") + "\n"))?;
+    settings.write_endpoints(&layout)?;
 
     let (ended_sender, ended) = mpsc::channel(64);
     let mut supervisor = Supervisor { layout, settings, running: BTreeMap::new(), ended_sender, ended };
@@ -62,7 +62,7 @@ async fn wait_for_end(pipe: &mut pipe::Receiver) {
 }
 
 /// Held as long as the file is open.
-fn lock(layout: &Layout) -> Result<File, DevError> {
+pub(super) fn lock(layout: &Layout) -> Result<File, DevError> {
     let path = layout.lock();
     let file = File::create(&path).map_err(|source| DevError::File { action: "create", path, source })?;
     match file.try_lock() {
@@ -134,7 +134,7 @@ impl Supervisor {
                     say_ready();
                     say(format_args!(
                         "evershard: {} nodes, {} shards, {} replicas each, durability {}; endpoints: {}",
-                        self.settings.nodes,
+                        self.settings.node_count(),
                         self.settings.shards,
                         self.settings.replicas,
                         self.settings.durability_flag(),
@@ -162,6 +162,12 @@ impl Supervisor {
                 self.settings.check_node(node).map_err(|error| error.to_string())?;
                 let pid = self.start(node).map_err(|error| error.to_string())?;
                 Ok(format!("node {node} started (pid {pid})"))
+            }
+            Order::Add(zone) => {
+                let node =
+                    add::record(&self.layout, &mut self.settings, zone).map_err(|error| error.to_string())?;
+                self.start(node).map_err(|error| error.to_string())?;
+                Ok(node.to_string())
             }
             Order::Signal(node, signal) => {
                 let process = self.running.get(&node).ok_or_else(|| format!("node {node} does not run"))?;
@@ -228,7 +234,7 @@ fn say_ready() {
 }
 
 /// The last lines of a log.
-fn tail(path: &Path) -> std::io::Result<String> {
+pub(super) fn tail(path: &Path) -> std::io::Result<String> {
     let mut file = File::open(path)?;
     let length = file.metadata()?.len();
     file.seek(SeekFrom::Start(length.saturating_sub(LOG_TAIL_BYTES)))?;

@@ -9,7 +9,7 @@ use std::process::{Output, Stdio};
 use serde_json::Value;
 use tokio::process::Command;
 
-use crate::dev_cluster::Dev;
+use crate::dev_cluster::{BLESS, Dev};
 use crate::support::binaries::{chaos_binary, ctl_binary};
 use crate::support::eventually;
 use crate::support::trainer::Trainer;
@@ -27,6 +27,7 @@ pub(crate) fn chaos(out: &Path, words: &[&str]) -> Command {
         .arg(out)
         .args(["--converge-seconds", "120", "--leader-seconds", "60", "--push-seconds", "60"])
         .args(words)
+        .env_remove(BLESS)
         .kill_on_drop(true);
     command
 }

@@ -6,11 +6,20 @@ use std::path::Path;
 use std::process::{Child, Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
-use crate::support::binaries::{ctl_binary, evershard};
+use crate::support::binaries::{self, ctl_binary};
 use crate::support::trainer::Trainer;
 use crate::support::{PATIENCE, ports};
 use serde_json::Value;
 use tempfile::TempDir;
+
+/// Set while golden files are written. Servers refuse to start with a variable that is not a setting.
+pub(crate) const BLESS: &str = "EVERSHARD_BLESS";
+
+fn evershard() -> Command {
+    let mut command = binaries::evershard();
+    command.env_remove(BLESS);
+    command
+}
 
 /// A running `evershard dev`, killed with the test.
 pub(crate) struct Dev {
@@ -36,9 +45,9 @@ impl Dev {
         Dev { child, dir }
     }
 
-    /// A cluster of three nodes and two shards.
+    /// A cluster of three nodes and two shards, with spare ports for added nodes.
     pub(crate) fn small() -> Self {
-        let port = ports::in_a_row(6).to_string();
+        let port = ports::in_a_row(12).to_string();
         let dir = tempfile::Builder::new().prefix("evershard-dev-").tempdir().unwrap();
         Self::start(
             dir,
@@ -74,6 +83,24 @@ impl Dev {
 
     fn dev(&self, words: &[&str]) -> Output {
         evershard().arg("dev").arg("--dir").arg(self.path()).args(words).output().unwrap()
+    }
+
+    fn add_node(&self, flags: &[&str]) -> u64 {
+        let output = self.dev(&[&["add-node"], flags].concat());
+        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+        String::from_utf8(output.stdout).unwrap().strip_suffix('\n').unwrap().parse().unwrap()
+    }
+
+    fn ports(&self) -> Vec<u16> {
+        self.endpoints().split(',').map(|url| url.rsplit(':').next().unwrap().parse().unwrap()).collect()
+    }
+
+    /// Kills the parent, and waits until its children are gone.
+    fn crash(&mut self) {
+        let pids: Vec<i32> = (1..=self.ports().len() as u64).filter_map(|node| self.pid(node)).collect();
+        self.child.kill().unwrap();
+        self.child.wait().unwrap();
+        wait_for("children die with their parent", || !pids.iter().any(|pid| exists(*pid)));
     }
 
     fn ctl(&self, words: &[&str]) -> Output {
@@ -139,11 +166,8 @@ async fn children_die_with_their_parent_and_data_stay() {
     let mut dev = Dev::small();
     let trainer = Trainer::connect(&dev.endpoints()).await;
     trainer.integers("items", 2).await.push(&[1, 2], &[1.0, 1.0, 2.0, 2.0]).await.unwrap();
-    let pids: Vec<i32> = (1..=3).map(|node| dev.pid(node).unwrap()).collect();
     // Not even the parent's own kill -9 leaves a child behind.
-    dev.child.kill().unwrap();
-    dev.child.wait().unwrap();
-    wait_for("children die with their parent", || !pids.iter().any(|pid| exists(*pid)));
+    dev.crash();
 
     let kept = std::mem::replace(&mut dev.dir, tempfile::tempdir().unwrap());
     let dev = Dev::start(kept, &[]);
@@ -151,6 +175,60 @@ async fn children_die_with_their_parent_and_data_stay() {
     assert_eq!(trainer.table("items").await.pull(&[1, 2]).await.unwrap(), [-1.0, -1.0, -2.0, -2.0]);
     let contradiction = dev.dev(&["--shards", "5"]);
     assert_eq!(contradiction.status.code(), Some(1));
+}
+
+#[test]
+fn added_nodes_join_and_are_part_of_later_starts() {
+    let mut dev = Dev::small();
+    let base = dev.ports()[0];
+    assert_eq!(dev.add_node(&[]), 4);
+    let _taken = std::net::TcpListener::bind(("127.0.0.1", base + 9)).unwrap();
+    assert_eq!(dev.dev(&["add-node", "--zone", "two words"]).status.code(), Some(2));
+    assert_eq!(dev.add_node(&["--zone", "b"]), 5);
+    let ports = [0, 2, 4, 6, 10].map(|offset| base + offset);
+    assert_eq!(dev.ports(), ports);
+    for command in ["kill-node", "start-node"] {
+        assert!(dev.dev(&[command, "5"]).status.success(), "{command}");
+    }
+
+    dev.crash();
+    let kept = std::mem::replace(&mut dev.dir, tempfile::tempdir().unwrap());
+    let dev = Dev::start(kept, &["--nodes", "3"]);
+    assert_eq!(dev.ports(), ports);
+    let command = std::fs::read_to_string(format!("/proc/{}/cmdline", dev.pid(5).unwrap())).unwrap();
+    assert!(command.contains("--zone=b"), "{command}");
+    wait_for("five nodes are up", || {
+        let status = dev.json(&["status", "--no-digest"]);
+        status["nodes"].as_array().unwrap().iter().filter(|node| node["state"] == "up").count() == 5
+    });
+}
+
+#[test]
+fn a_node_is_added_without_a_parent_if_the_cluster_runs() {
+    /// Nodes without a parent would outlive the test.
+    struct Orphans(Dev);
+    impl Drop for Orphans {
+        fn drop(&mut self) {
+            for node in ["1", "2", "3", "4"] {
+                self.0.dev(&["kill-node", node]);
+            }
+        }
+    }
+
+    let mut dev = Dev::small();
+    dev.crash();
+    let Orphans(dev) = &Orphans(dev);
+    let refused = dev.dev(&["add-node"]);
+    assert_eq!(refused.status.code(), Some(1));
+    assert!(String::from_utf8_lossy(&refused.stderr).contains("is not running"), "{refused:?}");
+    assert_eq!(dev.ports().len(), 3);
+
+    for node in ["1", "2", "3"] {
+        assert!(dev.dev(&["start-node", node]).status.success(), "{node}");
+    }
+    assert_eq!(dev.add_node(&[]), 4);
+    assert!(exists(dev.pid(4).unwrap()));
+    wait_for("node 4 is listed", || dev.json(&["node", "list"])["nodes"][3]["id"] == 4);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
