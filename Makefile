@@ -6,7 +6,7 @@
 
 SHELL := /usr/bin/env bash
 .DEFAULT_GOAL := help
-.PHONY: help setup build dist test test-install test-upgrade test-buckets quick demo lint bench bench-peers bench-growth bench-storage bench-failover bench-scale chaos soak seeds fuzz mutants clean clean-cache
+.PHONY: help setup build dist test test-install test-upgrade test-buckets quick demo lint bench bench-peers bench-growth bench-storage bench-failover bench-scale bench-elastic chaos soak seeds fuzz mutants clean clean-cache
 
 help:
 	@scripts/help.sh
@@ -42,9 +42,9 @@ lint:
 	@scripts/lint.sh
 
 bench:
-	@for name in peers growth storage failover scale; do scripts/bench.sh $$name || exit; done
+	@for name in peers growth storage failover scale elastic; do scripts/bench.sh $$name || exit; done
 
-bench-peers bench-growth bench-storage bench-failover bench-scale:
+bench-peers bench-growth bench-storage bench-failover bench-scale bench-elastic:
 	@scripts/bench.sh $(@:bench-%=%) $(ARGS)
 
 chaos:

@@ -1,0 +1,216 @@
+"""Measures what placement changes cost a worker on four nodes: `make bench-elastic`.
+
+transfer  the longest step while a shard's leadership is transferred
+move      the longest step while a leader's replica moves to another node
+split     the longest step while a shard is split
+rebuild   the step rate while the replicas of a permanently lost node are rebuilt
+"""
+
+from __future__ import annotations
+
+import argparse
+import itertools
+import shutil
+import threading
+import time
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from statistics import median
+from typing import Any
+
+import monitor
+import numpy as np
+import report
+import system_evershard as system
+from scale import MIB, check_sums, show, spread
+from workload import Workload
+
+import evershard as es
+
+NODES, SHARDS, REPLICAS = 4, 8, 3
+#: A measurement continues this long after a change, to include the client's switch to the new routing.
+AFTERMATH_SECONDS = 0.5
+
+Shard = dict[str, Any]
+
+
+class Steps:
+    """The times at which a worker's steps ended."""
+
+    def __init__(self) -> None:
+        self.ends = [time.monotonic()]
+
+    def _covering(self, start: float, end: float) -> np.ndarray:
+        monitor.wait_until(lambda: self.ends[-1] > end, "the worker's next step")
+        ends = np.array(self.ends[:])
+        return ends[max(int(np.searchsorted(ends, start)) - 1, 0) : np.searchsorted(ends, end) + 1]
+
+    def longest_ms(self, start: float, end: float) -> float:
+        """The longest step that overlaps the interval."""
+        return 1e3 * float(np.diff(self._covering(start, end)).max())
+
+    def rate(self, start: float, end: float) -> float:
+        return (len(self._covering(start, end)) - 2) / (end - start)
+
+
+@contextmanager
+def worker(cluster: es.Cluster, batch: int, dim: int) -> Iterator[Steps]:
+    """Pulls and pushes on its own connection during the block, then checks the sums."""
+    batches, ones = np.arange(16 * batch).reshape(16, batch), np.ones((batch, dim), np.float32)
+    pushes, stop = [0] * len(batches), threading.Event()
+    with es.connect(cluster.endpoints) as own, ThreadPoolExecutor(1) as pool:
+        table, steps = own.create_table("sums", dim, es.SGD(lr=1.0), es.Zeros()), Steps()
+
+        def work() -> None:
+            for number, ids in itertools.cycle(enumerate(batches)):
+                if stop.is_set():
+                    return
+                table.pull(ids)
+                table.push(ids, ones)
+                pushes[number] += 1
+                steps.ends.append(time.monotonic())
+
+        running = pool.submit(work)
+        try:
+            time.sleep(1)
+            yield steps
+        finally:
+            stop.set()
+            running.result()
+        for ids, count in zip(batches, pushes):
+            check_sums(table.pull(ids), count)
+
+
+@contextmanager
+def filled(workload: Workload, *server_args: str) -> Iterator[es.LocalCluster]:
+    """A cluster with flushed data. Balancing is off, so only the measured change moves anything."""
+    with system.local(NODES, SHARDS, server_args=["--auto-balance", "false", *server_args]) as cluster:
+        system.fill(cluster, workload)
+        monitor.settle(cluster, 10)
+        yield cluster
+
+
+def idle(seconds: float) -> tuple[float, float]:
+    start = time.monotonic()
+    time.sleep(seconds)
+    return start, time.monotonic()
+
+
+def hosts(shard: Shard) -> list[int]:
+    return [replica["node"] for replica in shard["replicas"]]
+
+
+def await_shards(cluster: es.Cluster, condition: Callable[[dict[int, Shard]], object], what: str) -> dict[int, Shard]:
+    """Polls the routing table until its shards, by id, meet the condition."""
+    deadline = time.monotonic() + 120
+    while not condition(shards := {shard["id"]: shard for shard in cluster.routing()["shards"]}):
+        if time.monotonic() > deadline:
+            raise RuntimeError(f"waited 120 s for {what}")
+        time.sleep(0.05)
+    return shards
+
+
+def is_stable(shards: dict[int, Shard]) -> bool:
+    return all(shard["leader"] and len(hosts(shard)) == REPLICAS for shard in shards.values())
+
+
+def transfer_leader(cluster: es.Cluster, shard: Shard) -> None:
+    number, to = shard["id"], next(node for node in hosts(shard) if node != shard["leader"])
+    monitor.ctl(cluster, "shard", "transfer-leader", str(number), "--to", str(to))
+    await_shards(cluster, lambda shards: shards[number]["leader"] == to, "the transfer")
+
+
+def move_leader(cluster: es.Cluster, shard: Shard) -> None:
+    number, source = shard["id"], shard["leader"]
+    to = min(set(range(1, NODES + 1)) - set(hosts(shard)))
+    monitor.ctl(cluster, "shard", "move", str(number), "--from", str(source), "--to", str(to))
+    await_shards(cluster, lambda shards: source not in hosts(shards[number]) and is_stable(shards), "the move")
+
+
+def split_shard(cluster: es.Cluster, shard: Shard) -> None:
+    number, group = shard["id"], shard["group"]
+    monitor.ctl(cluster, "shard", "split", str(number))
+    await_shards(cluster, lambda shards: shards[number]["group"] != group and is_stable(shards), "the split")
+
+
+def waits(name: str, change: Callable[[es.Cluster, Shard], None], args: argparse.Namespace) -> None:
+    """Changes one shard after another. Each change is followed by an undisturbed window of the same length."""
+    workload, longest, undisturbed, seconds = Workload(rows=args.rows), [], [], []
+    with filled(workload) as cluster, worker(cluster, 256, 8) as steps:
+        for number in range(args.repeats):
+            shard = await_shards(cluster, is_stable, "every shard to have a leader")[number % SHARDS]
+            start = time.monotonic()
+            change(cluster, shard)
+            done, end = idle(AFTERMATH_SECONDS)
+            seconds.append(done - start)
+            longest.append(steps.longest_ms(start, end))
+            undisturbed.append(steps.longest_ms(*idle(end - start)))
+            show(f"{name}: shard {shard['id']} in {seconds[-1]:.2f} s: longest step {longest[-1]:.1f} ms")
+    show(
+        f"{name} x {args.repeats}, {workload.live_bytes / SHARDS / MIB:.0f} MiB per shard, {median(seconds):.2f} s "
+        f"each: longest step {spread(longest)}; undisturbed {spread(undisturbed)}; sums exact"
+    )
+
+
+def transfer(args: argparse.Namespace) -> None:
+    waits("transfer", transfer_leader, args)
+
+
+def move(args: argparse.Namespace) -> None:
+    waits("move", move_leader, args)
+
+
+def split(args: argparse.Namespace) -> None:
+    waits("split", split_shard, args)
+
+
+def rebuild(args: argparse.Namespace) -> None:
+    workload, lost = Workload(rows=args.rebuild_rows), 1
+    with filled(workload, "--replace-after-seconds", "3") as cluster, worker(cluster, 4096, 64) as steps:
+        before = steps.rate(*idle(args.seconds))
+        placed = await_shards(cluster, is_stable, "every shard to have a leader")
+        count = sum(lost in hosts(shard) for shard in placed.values())
+        cluster.kill_node(lost)
+        monitor.wait_until(lambda: not (cluster.dir / f"node-{lost}/pid").exists(), "the killed node to exit")
+        shutil.rmtree(cluster.dir / f"node-{lost}/data")
+
+        def has_begun(shards: dict[int, Shard]) -> bool:
+            return any(hosts(shard) != hosts(placed[number]) for number, shard in shards.items())
+
+        def has_ended(shards: dict[int, Shard]) -> bool:
+            return is_stable(shards) and not any(lost in hosts(shard) for shard in shards.values())
+
+        await_shards(cluster, has_begun, "the rebuild to begin")
+        start = time.monotonic()
+        await_shards(cluster, has_ended, "the rebuild to end")
+        end = time.monotonic()
+        during, longest, after = steps.rate(start, end), steps.longest_ms(start, end), steps.rate(*idle(args.seconds))
+    show(f"rebuild: {count} replicas, {count * workload.live_bytes / SHARDS / MIB:.0f} MiB in {end - start:.1f} s")
+    show(
+        f"rebuild: {before:.1f} steps/s before, {during:.1f} during ({during / before:.2f} x), {after:.1f} after; "
+        f"longest step {longest:.0f} ms; sums exact"
+    )
+
+
+def main() -> None:
+    cases = {case.__name__: case for case in (transfer, move, split, rebuild)}
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    add = parser.add_argument
+    add("cases", nargs="*", metavar="CASE", help="cases to run, given before the options")
+    add("--repeats", type=int, default=5, help="changes in transfer, move and split")
+    add("--rows", type=int, default=200_000, help="rows of 512 bytes in transfer, move and split")
+    add("--rebuild-rows", type=int, default=1_000_000, help="rows of 512 bytes in rebuild")
+    add("--seconds", type=float, default=5, help="length of the measurements before and after the rebuild")
+    args = parser.parse_args()
+    if unknown := set(args.cases) - set(cases):
+        parser.error(f"unknown case {min(unknown)!r}; choose from {', '.join(cases)}")
+    if min(args.repeats, args.rows, args.rebuild_rows, args.seconds) <= 0:
+        parser.error("counts and durations must be positive")
+    show(f"{NODES} nodes on {report.machine()}")
+    for name in args.cases or cases:
+        cases[name](args)
+
+
+if __name__ == "__main__":
+    main()
