@@ -6,8 +6,9 @@
 //! Invariants:
 //! - only what was applied here is archived: it is committed, and never changes;
 //! - a replica's log stays until it is archived, up to `archive_hold_bytes`; then the disk goes before, and the segment behind the gap says so;
-//! - a shard's archive begins behind its first cut: what comes before, loads of a restore for example, nobody can replay;
-//! - a group that a restore replaces is archived to its end before it goes, whoever is started again meanwhile (`leaving`);
+//! - a shard's archive begins behind its first cut: what comes before, loads of a restore for example, nobody can replay. That of a half
+//!   begins with the entry that gave it its parent's state;
+//! - a group that a restore or a split replaces is archived to its end before it goes, whoever is started again meanwhile (`leaving`);
 //! - a group that is gone is known for as long as somebody may have a replica of it, which waits to hear how far it is.
 //!
 //! Not here: what a segment is (`evershard_checkpoint::archive`), one group's turn (`turn`), replaying (`replays`).
@@ -180,7 +181,7 @@ impl Archiver {
     /// The groups that this node leads and is to archive.
     fn led_groups(&self) -> Vec<Led> {
         let shards = self.replicas.shards();
-        let shards = shards.iter().filter_map(|replica| Led::shard(replica));
+        let shards = shards.iter().filter_map(|replica| Led::shard(replica, &self.view));
         shards.chain(self.replicas.meta().and_then(|meta| Led::meta(&meta))).collect()
     }
 

@@ -27,11 +27,13 @@ use evershard_proto::v1::{
 use futures_util::future::try_join_all;
 use tokio::sync::mpsc;
 
+use super::lineage::split_of;
 use super::target::{create_target, target_error};
 use crate::error::RequestError;
 use crate::group::VersionGate;
+use crate::meta::state::find_group;
 use crate::replica::{IdentityStore, MetaView};
-use cutting::{Cutter, shard_cuts};
+use cutting::{Cutter, Moment, shard_cuts};
 use writer::Writer;
 
 pub(super) mod content;
@@ -40,6 +42,8 @@ mod writer;
 
 /// For every node to say that it knows what a cut is.
 const RAISE_WITHIN: Duration = Duration::from_secs(20);
+/// How often a checkpoint starts over because a split or a move removed a replica that was writing.
+const RESTARTS_MAX: u32 = 3;
 
 /// Where the events go.
 pub(crate) type Events = mpsc::Sender<Result<CreateCheckpointEvent, tonic::Status>>;
@@ -93,12 +97,8 @@ impl Checkpointer {
         // Dropped on whatever way, it takes its mark away.
         let writing = target.begin_kept(&name).await.map_err(|error| target_error(&error))?;
         let before = if request.base { None } else { self.checkpoint_before(&target).await? };
-        let mut moment = self.cutter.cut_at_one_moment(&request, before.as_ref()).await?;
+        let (moment, parts) = self.cut_and_write(&request, before.as_ref(), events).await?;
         let (wait_ms, hold_ms) = (moment.times.wait_ms, moment.times.hold_ms);
-        tell(events, Event::Held(CheckpointHeld { wait_ms })).await?;
-        tell(events, Event::Cut(CheckpointCut { hold_ms, shards: shard_cuts(&moment.cuts) })).await?;
-
-        let parts = self.collect_parts(&mut moment.writers, events).await?;
         let content = content::content_of(&moment, (name, request), parts, before.as_ref())?;
         fail::fail_point!("checkpoint::written");
         writing.finish(&content).await.map_err(|error| target_error(&error))?;
@@ -113,6 +113,41 @@ impl Checkpointer {
             parent: content.parent.map_or(String::new(), |parent| parent.to_string()),
         };
         tell(events, Event::Done(done)).await
+    }
+
+    async fn cut_and_write(
+        &self,
+        request: &CreateCheckpointRequest,
+        before: Option<&Content>,
+        events: &Events,
+    ) -> Result<(Moment, Vec<evershard_proto::v1::PartDone>), RequestError> {
+        let mut restarts = 0;
+        loop {
+            let mut moment = self.cutter.cut_at_one_moment(request, before).await?;
+            let (wait_ms, hold_ms) = (moment.times.wait_ms, moment.times.hold_ms);
+            tell(events, Event::Held(CheckpointHeld { wait_ms })).await?;
+            tell(events, Event::Cut(CheckpointCut { hold_ms, shards: shard_cuts(&moment.cuts) })).await?;
+            let error = match self.collect_parts(&mut moment.writers, events).await {
+                Ok(parts) => return Ok((moment, parts)),
+                Err(error) => error,
+            };
+            let Some(shard) = self.overtaken_shard(&moment, &error) else { return Err(error) };
+            if restarts == RESTARTS_MAX {
+                let what = format!("shard {shard} was split or moved while its rows were written: try again");
+                return Err(RequestError::new(ErrorKind::Unavailable, what).retry_soon());
+            }
+            restarts += 1;
+            tracing::info!(name = request.name, shard, "checkpoint restarts: a shard was split or moved");
+        }
+    }
+
+    /// The shard of a failed part, if a split or a move has removed the replica that was writing it.
+    fn overtaken_shard(&self, moment: &Moment, error: &RequestError) -> Option<u32> {
+        let (state, group) = (self.view.meta_state(), error.0.group);
+        let cut = moment.cuts.iter().find(|cut| cut.placement.group == group)?;
+        let has_moved = find_group(&state, group)
+            .is_some_and(|now| now.replicas.iter().all(|replica| replica.node != cut.node));
+        (has_moved || split_of(&state, group).is_some()).then_some(cut.placement.shard)
     }
 
     /// The newest checkpoint of this cluster at the target. One that cannot be read is not built upon: it says so in the log.

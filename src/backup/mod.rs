@@ -2,6 +2,7 @@
 
 mod archive;
 mod create;
+mod lineage;
 mod part_loader;
 mod part_replayer;
 mod part_writer;

@@ -151,18 +151,19 @@ impl PartReplayer {
         let target = open_target(&request.url).await?;
         let archive =
             if request.archive.is_empty() { target.clone() } else { open_target(&request.archive).await? };
-        let content = target.get_manifest(&name).await.map_err(|error| target_error(&error))?;
+        let mut content = target.get_manifest(&name).await.map_err(|error| target_error(&error))?;
         if content.created_ms != request.created_ms {
             let what = format!("checkpoint {name} is another one by now");
             return Err(RequestError::new(ErrorKind::Conflict, what));
         }
-        let Some(shard) = content.shards.iter().find(|shard| shard.shard == request.shard).cloned() else {
-            let what = format!("checkpoint {name} has no shard {}", request.shard);
-            return Err(RequestError::new(ErrorKind::Invalid, what));
+        let (source, shard) = shards_of(&request, &content)?;
+        let mut scratch = self.begin_replay(&shard, source.files().map(|file| file.bytes).sum())?;
+        content.shards = vec![source];
+        let archive = GroupArchive::new(&archive, &content.cluster, shard.group);
+        let entries = match request.half {
+            Some(_) => archive.entries_after(shard.cut),
+            None => archive.entries(shard.cut, shard.term),
         };
-        let mut scratch = self.begin_replay(&shard)?;
-        let entries =
-            GroupArchive::new(&archive, &content.cluster, shard.group).entries(shard.cut, shard.term);
         let stop = request.stop.as_ref().map(Stop::from).unwrap_or_default();
         let deadline = Instant::now() + Duration::from_millis(request.wait_ms.into());
         let (told, ends) = (events.clone(), self.replaying.ends.clone());
@@ -212,7 +213,7 @@ impl PartReplayer {
         RequestError::new(ErrorKind::Unavailable, what)
     }
 
-    fn begin_replay(self: &Arc<Self>, shard: &ShardEntry) -> Result<Scratch, RequestError> {
+    fn begin_replay(self: &Arc<Self>, shard: &ShardEntry, bytes: u64) -> Result<Scratch, RequestError> {
         let unavailable = |what: String| RequestError::new(ErrorKind::Unavailable, what).retry_soon();
         let node = self.config.node_id;
         // Before the look: whoever ends the node waits for this one, or this one sees that it ends.
@@ -224,7 +225,7 @@ impl PartReplayer {
             .try_lock_owned()
             .map_err(|_| unavailable(format!("another shard is being replayed on node {node}")))?;
         // Rows are written once, and compacted; what is replayed comes on top.
-        let needed = 2 * shard.files().map(|file| file.bytes).sum::<u64>();
+        let needed = 2 * bytes;
         let disk = self.disk.view();
         if disk.free.bytes < needed.saturating_add(disk.mark.bytes) {
             let (free, shard) = (disk.free.bytes, shard.shard);
@@ -266,7 +267,26 @@ impl PartReplayer {
     }
 }
 
-/// Writes what changed since the checkpoint's cut, or everything when its chain is long.
+/// The shard that has the rows to start from, and the shard to replay. They differ for a half.
+fn shards_of(
+    request: &ReplayPartRequest,
+    content: &Content,
+) -> Result<(ShardEntry, ShardEntry), RequestError> {
+    let invalid = |what: String| RequestError::new(ErrorKind::Invalid, what);
+    if let Some(half) = &request.half {
+        let entry = |json: &[u8]| {
+            serde_json::from_slice::<ShardEntry>(json)
+                .map_err(|error| invalid(format!("malformed shard in a replay request: {error}")))
+        };
+        return Ok((entry(&half.parent)?, entry(&half.shard)?));
+    }
+    let shard = content.shards.iter().find(|shard| shard.shard == request.shard);
+    let shard = shard
+        .ok_or_else(|| invalid(format!("checkpoint {} has no shard {}", content.name, request.shard)))?;
+    Ok((shard.clone(), shard.clone()))
+}
+
+/// Writes what changed since the checkpoint's cut, or everything when its chain is long or, for a half, empty.
 async fn write_replayed(
     machine: &ShardMachine,
     shard: &ShardEntry,
@@ -277,7 +297,7 @@ async fn write_replayed(
         RequestError::new(ErrorKind::Unavailable, format!("group {}: {what}", shard.group))
             .in_group(shard.group)
     };
-    let above = Some(shard.cut).filter(|_| shard.links.len() < LINKS_MAX);
+    let above = Some(shard.cut).filter(|_| (1..LINKS_MAX).contains(&shard.links.len()));
     let (ticket, begun) =
         machine.cut_here(0, above).map_err(|reason| unavailable(format!("the replay {reason}")))?;
     write_part(ticket, begun, target, tell).await.map_err(|error| match error {

@@ -1,7 +1,7 @@
 //! Taking a checkpoint to a later point with the archived log. The result is a checkpoint like any other: a delta upon the one that it was made of.
 //!
 //! It walks: the point (`wanted`) -> the meta group's state as of it (`point`): tables, jobs, clocks, cursors -> each shard replayed by some node
-//! (`part_replayer`) -> what the shards have of each job's steps (`outcome`) -> the manifest. Any node does it: nothing in the cluster changes.
+//! (`part_replayer`), and then its halves if it was split (`splits`) -> what the shards have of each job's steps (`outcome`) -> the manifest. Any node does it: nothing in the cluster changes.
 //!
 //! Invariants:
 //! - a step of a job that sums them is in every shard or in none: exact whatever was under way. Of other jobs, and of pushes outside of
@@ -43,6 +43,7 @@ mod outcome;
 pub(super) mod parts;
 mod point;
 mod run;
+mod splits;
 mod wanted;
 
 /// For what was committed before the request to be archived, when its cluster is this one.
@@ -134,21 +135,21 @@ impl Replayer {
         // Dropped on whatever way, it takes its mark away.
         let writing = replay.target.begin_kept(&name).await.map_err(|error| target_error(&error))?;
         let (state, stops) = replay.stops(&self.view.meta_state()).await?;
-        let parts = self.dispatcher.replay_parts(&replay, &stops, events).await?;
+        let splits = replay.splits(state.as_ref(), &self.view.meta_state()).await?;
+        let parts = self.dispatcher.replay_shards(&replay, stops, &splits, events).await?;
         let state = match state {
             Some(state) => state,
             // Of the moment at which the last of the shards' entries was proposed.
             None => {
-                let latest = parts.iter().map(|part| part.time_ms).max().filter(|latest| *latest > 0);
+                let latest = parts.iter().map(|(_, part)| part.time_ms).max().filter(|latest| *latest > 0);
                 replay.state_by(latest.unwrap_or(replay.content.created_ms)).await?
             }
         };
         let steps = replay.steps_of(&parts).await?;
         let (jobs, exact) = replay.jobs(&state, &steps).await;
-        let shards = parts.iter().zip(&replay.content.shards);
         let shards =
-            shards.map(|(part, shard)| ShardIndex { shard: shard.shard, index: part.index }).collect();
-        let content = replay.outcome(name, &state, (jobs, &exact), parts)?;
+            parts.iter().map(|(shard, part)| ShardIndex { shard: shard.shard, index: part.index }).collect();
+        let content = replay.outcome(name, &state, (jobs, &exact), &parts)?;
         writing.finish(&content).await.map_err(|error| target_error(&error))?;
         Ok(ReplayDone { shards, ..done(&content, |job| exact.get(job).copied().unwrap_or(false)) })
     }
@@ -236,7 +237,7 @@ impl Replay {
                     |job: &&evershard_proto::v1::MetaJob| job.definition.as_ref().is_some_and(sums_steps);
                 let jobs = state.jobs.iter().filter(sums);
                 let steps = jobs.map(|job| JobSteps { job: job.number, steps: job.step }).collect();
-                Ok((Some(state), all(ReplayStop { steps, time_ms: *time_ms, index: 0 })))
+                Ok((Some(state), all(ReplayStop { steps, time_ms: *time_ms, ..Default::default() })))
             }
             Wanted::Step { job, steps } => {
                 let number = self.number_of(job, now)?;

@@ -30,6 +30,7 @@ use parking_lot::Mutex;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
+use super::lineage::is_splitting;
 use super::target::open_target;
 use crate::error::RequestError;
 use crate::group::{Proposer, VersionGate};
@@ -56,6 +57,9 @@ const MADE_WITHIN: Duration = Duration::from_secs(60);
 const SEALED_WITHIN: Duration = Duration::from_secs(10);
 /// For what is given up.
 const ABORT_WITHIN: Duration = Duration::from_secs(5);
+
+/// Between two proposals to a frozen group.
+const THAW_POLL: Duration = Duration::from_millis(50);
 
 /// Where the events go.
 pub(crate) type RestoreEvents = mpsc::Sender<Result<RestoreCheckpointEvent, tonic::Status>>;
@@ -95,7 +99,24 @@ fn another_is_under_way() -> RequestError {
     RequestError::new(ErrorKind::Unavailable, "another restore is under way here: try again").retry_soon()
 }
 
-/// The groups that a restore has made.
+/// Proposes until the deadline. A restore cancels splits, but a group that one has frozen refuses commands until its leader thaws it.
+async fn propose_once_thawed(
+    proposer: &Proposer,
+    group: u64,
+    command: &ShardCommand,
+    deadline: Instant,
+) -> Result<(), RequestError> {
+    loop {
+        match proposer.propose_to_shard(group, command, deadline).await {
+            Err(error) if error.kind() == ErrorKind::Unavailable && Instant::now() + THAW_POLL < deadline => {
+                tokio::time::sleep(THAW_POLL).await;
+            }
+            outcome => return outcome,
+        }
+    }
+}
+
+/// The groups that a restore has made. No split runs at the same time.
 fn building(state: &MetaState) -> Vec<GroupPlacement> {
     let built = |group: &&GroupPlacement| group.standing() == GroupStanding::Building;
     state.groups.iter().filter(built).cloned().collect()
@@ -293,8 +314,10 @@ impl Restorer {
         // It names no table, and changes nothing.
         let nothing = ShardCommand::Evict { table: 0, clock_ms: 0, step: 0, rows: Vec::new() };
         let (state, deadline, nothing) = (self.view.meta_state(), Instant::now() + SEALED_WITHIN, &nothing);
-        let asked =
-            serving(&state).map(|group| self.proposer.propose_to_shard(group.group, nothing, deadline));
+        // A group that is being split may be removed any moment. It is checked once the restore has cancelled the split.
+        let asked = serving(&state)
+            .filter(|group| !is_splitting(&state, group.group))
+            .map(|group| propose_once_thawed(&self.proposer, group.group, nothing, deadline));
         try_join_all(asked).await.map(drop).map_err(|error| {
             let what = format!(
                 "{error}. It could not be sealed, and nothing has changed: bring its nodes back, or have it given up with what it holds (--force)"
@@ -304,7 +327,8 @@ impl Restorer {
     }
 
     async fn seal(&self, group: u64, force: bool) -> Result<(), RequestError> {
-        match self.proposer.propose_to_shard(group, &ShardCommand::Seal, Instant::now() + SEALED_WITHIN).await
+        match propose_once_thawed(&self.proposer, group, &ShardCommand::Seal, Instant::now() + SEALED_WITHIN)
+            .await
         {
             Err(error) if force => {
                 tracing::warn!(group, %error, "a group is given up without a seal, as was asked for");

@@ -23,8 +23,8 @@ pub struct Entries {
     archive: GroupArchive,
     /// The next index.
     next: u64,
-    /// Of the entry before it: term, and leader if that is known.
-    before: (u64, Option<u64>),
+    /// Of the entry before it: term and leader, where known.
+    before: (Option<u64>, Option<u64>),
     /// What was listed and is not read yet.
     found: VecDeque<Found>,
     lag_ms: u64,
@@ -33,7 +33,7 @@ pub struct Entries {
 }
 
 impl Entries {
-    pub(super) fn new(archive: GroupArchive, index: u64, term: u64) -> Self {
+    pub(super) fn new(archive: GroupArchive, index: u64, term: Option<u64>) -> Self {
         let (next, before) = (index.saturating_add(1), (term, None));
         Entries { archive, next, before, found: VecDeque::new(), lag_ms: 0, until_ms: 0 }
     }
@@ -98,13 +98,13 @@ impl Entries {
             None => before,
         };
         let (term, leader) = self.before;
-        if before.0 != term || leader.is_some_and(|leader| before.1 != leader) {
+        if term.is_some_and(|term| before.0 != term) || leader.is_some_and(|leader| before.1 != leader) {
             return Err(ArchiveError::History { group: self.archive.group(), index: self.next - 1 });
         }
         entries.drain(..known);
         let first = self.next;
         if let Some(last) = entries.back() {
-            self.before = (last.term, Some(last.leader));
+            self.before = (Some(last.term), Some(last.leader));
         }
         self.next += entries.len() as u64;
         self.until_ms = until_ms;

@@ -172,7 +172,13 @@ impl GroupArchive {
     /// The entries behind the one at `index`, which was of `term`.
     #[must_use]
     pub fn entries(&self, index: u64, term: u64) -> Entries {
-        Entries::new(self.clone(), index, term)
+        Entries::new(self.clone(), index, Some(term))
+    }
+
+    /// The entries after `index`, whose term is unknown. The caller must check the first one.
+    #[must_use]
+    pub fn entries_after(&self, index: u64) -> Entries {
+        Entries::new(self.clone(), index, None)
     }
 
     /// Removes a segment.

@@ -156,6 +156,48 @@ async fn what_cannot_be_made_durable_is_an_error() {
 }
 
 #[tokio::test]
+async fn halves_keep_their_whole_log_while_a_checkpoint_has_their_parent() {
+    const HALF: u64 = u64::MAX / 2;
+    const QUARTER: u64 = HALF + 1 + HALF / 2;
+    let (home, target) = directory();
+    // Group 2 is split into 3 and 4. Every cut is at 10.
+    let before = [(1, 0, HALF), (2, HALF + 1, u64::MAX)];
+    let after = [(1, 0, HALF), (3, HALF + 1, QUARTER), (4, QUARTER + 1, u64::MAX)];
+    let mut cluster = String::new();
+    for (name, shards) in [("before", &before[..]), ("after", &after[..])] {
+        let mut content = crate::testing::content_of(&target, name, 1, Vec::new()).await.expect("put");
+        let shard = |(shard, &(group, first_key, last_key))| crate::manifest::ShardEntry {
+            shard,
+            group,
+            first_key,
+            last_key,
+            ..content.shards[0].clone()
+        };
+        content.shards = (0..).zip(shards).map(shard).collect();
+        target.finish(&content).await.expect("a checkpoint");
+        cluster = content.cluster;
+    }
+    for group in 1..=4 {
+        for (first, last) in [(1, 10), (11, 20)] {
+            let segment = Segment { group, ..segment(first, last) };
+            GroupArchive::new(&target, &cluster, group).put(&segment).await.expect("put");
+        }
+    }
+    let segments_left = async || {
+        trim(&target, false).await.expect("trimmed");
+        let mut counts = Vec::new();
+        for group in 1..=4 {
+            counts
+                .push(GroupArchive::new(&target, &cluster, group).list(0, None).await.expect("listed").len());
+        }
+        counts
+    };
+    assert_eq!(segments_left().await, [1, 1, 2, 2]);
+    std::fs::remove_file(home.path().join("manifests/before.json")).expect("removed");
+    assert_eq!(segments_left().await, [1, 0, 1, 1]);
+}
+
+#[tokio::test]
 async fn what_no_checkpoint_needs_is_trimmed() {
     const DAY_MS: u64 = 24 * 60 * 60 * 1000;
     let (home, target) = directory();

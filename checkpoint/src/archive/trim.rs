@@ -1,7 +1,8 @@
 //! Removes what is archived and no checkpoint of the target can be replayed with any more.
 //!
 //! Invariants:
-//! - of a group that checkpoints have, everything behind the earliest cut stays; of one that is older than all of theirs, nothing;
+//! - of a group that checkpoints have, everything behind the earliest cut stays; of one that was replaced before all of them, nothing;
+//! - of a group that may have been split off a checkpoint's shard, everything stays: a replay across the split starts at its beginning;
 //! - of a group that is newer, and of a cluster that has no checkpoint here, everything stays: its checkpoints may be elsewhere, or still to
 //!   come;
 //! - the meta group keeps a state from before the oldest checkpoint was cut, and everything behind it. One that was replayed is as old as
@@ -10,7 +11,7 @@
 //!
 //! Not here: which checkpoints go (`crate::prune`).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures_util::{StreamExt, TryStreamExt, stream};
@@ -47,6 +48,10 @@ pub struct Trimmed {
 struct Needed {
     /// By group, the earliest cut.
     cuts: BTreeMap<u64, u64>,
+    /// Group, first key and last key of every shard.
+    shards: BTreeSet<(u64, u64, u64)>,
+    /// A lower group that no checkpoint has was replaced before all of them.
+    horizon: u64,
     /// When the oldest was made.
     since_ms: u64,
 }
@@ -56,10 +61,25 @@ impl Needed {
         for shard in &content.shards {
             let cut = self.cuts.entry(shard.group).or_insert(shard.cut);
             *cut = shard.cut.min(*cut);
+            self.shards.insert((shard.group, shard.first_key, shard.last_key));
         }
+        // Splits run one at a time, so groups start to serve in the order of their numbers. The shards of a replayed checkpoint may be of
+        // different moments.
+        let groups = content.shards.iter().map(|shard| shard.group);
+        let horizon = if content.metadata.contains_key(REPLAYED_SINCE) { groups.min() } else { groups.max() };
+        self.horizon = self.horizon.min(horizon.unwrap_or(0));
         // One that cannot be read may be of any time.
         let since_ms = content.metadata.get(REPLAYED_SINCE).map(|since_ms| since_ms.parse().unwrap_or(0));
         self.since_ms = self.since_ms.min(since_ms.unwrap_or(content.created_ms));
+    }
+
+    /// Whether an older group of some checkpoint has all keys of this one, and more.
+    fn may_be_split_off(&self, group: u64) -> bool {
+        let own = self.shards.range((group, 0, 0)..=(group, u64::MAX, u64::MAX)).next();
+        own.is_some_and(|&(_, first, last)| {
+            let mut older = self.shards.range(..(group, 0, 0));
+            older.any(|&(_, start, end)| start <= first && last <= end && (start, end) != (first, last))
+        })
     }
 }
 
@@ -72,7 +92,7 @@ pub async fn trim(target: &Target, dry_run: bool) -> Result<Trimmed, ArchiveErro
     for name in target.manifest_names().await? {
         match target.get_manifest(&name).await {
             Ok(content) => {
-                let first = || Needed { since_ms: u64::MAX, ..Needed::default() };
+                let first = || Needed { since_ms: u64::MAX, horizon: u64::MAX, ..Needed::default() };
                 clusters.entry(content.cluster.clone()).or_insert_with(first).add(&content);
             }
             // Removed since.
@@ -82,7 +102,6 @@ pub async fn trim(target: &Target, dry_run: bool) -> Result<Trimmed, ArchiveErro
     }
     let mut trimmed = Trimmed::default();
     for (cluster, needed) in clusters {
-        let oldest = needed.cuts.keys().next().copied().unwrap_or(0);
         for group in target.archived_groups(&cluster).await? {
             let archive = GroupArchive::new(target, &cluster, group);
             if !dry_run {
@@ -91,8 +110,9 @@ pub async fn trim(target: &Target, dry_run: bool) -> Result<Trimmed, ArchiveErro
             let found = archive.list(0, None).await?;
             let up_to = match needed.cuts.get(&group) {
                 _ if group == META_GROUP => state_before(&archive, &found, needed.since_ms).await?,
+                Some(_) if needed.may_be_split_off(group) => None,
                 Some(cut) => Some(*cut),
-                None => (group < oldest).then_some(u64::MAX),
+                None => (group < needed.horizon).then_some(u64::MAX),
             };
             let Some(up_to) = up_to else { continue };
             // A state stands for what is up to it, and not for itself.

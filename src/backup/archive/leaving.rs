@@ -1,5 +1,6 @@
 //! Groups that a restore has replaced: their replicas stay until the end of their log is archived, so that a restore that was a mistake can be
-//! undone with a replay. A node that is started again meanwhile opens them again.
+//! undone with a replay. A node that is started again meanwhile opens them again. A group that was split stays likewise, until its
+//! freeze is archived.
 //!
 //! Invariants:
 //! - the restore does not wait for it: the new groups serve meanwhile, and those that stay neither take nor answer anything;
@@ -25,6 +26,7 @@ use tokio::sync::Notify;
 
 use super::turn::{id_before, last_archived};
 use super::{Archive, GROUPS_AT_ONCE};
+use crate::backup::lineage::split_of;
 use crate::peer::Liveness;
 use crate::replica::{IdentityStore, ListedReplica, MetaView, Replicas};
 
@@ -111,7 +113,7 @@ impl Leaving {
             group,
             first,
             last,
-            "a restore replaced this group, and the end of its log could not be archived: these entries are lost, and no replay comes to them"
+            "a restore or a split replaced this group, and the end of its log could not be archived: these entries are lost, and no replay comes to them"
         );
         false
     }
@@ -179,15 +181,16 @@ impl ArchiveRetention {
             replica.raft.request_lease();
             let serves = replica.raft.serving_lease().is_ok();
             let is_sealed = replica.machine.is_sealed();
+            let frozen_at = split_of(&self.view.meta_state(), held.group).map(|split| split.frozen_at);
             let applied = replica.machine.applied().map_or(0, |position| position.index);
             let log = replica.raft.log();
             // Until its seal is applied, what was committed before it may be anything that it has.
             let last = if is_sealed { applied } else { log.state().last.map_or(0, |last| last.index) };
-            let end = last_said(log, last);
+            let end = frozen_at.unwrap_or_else(|| last_said(log, last));
             // In this order: no cut is among what was applied by then.
             seen.is_missed = archived.is_some() || replica.machine.remembered_above().is_some();
             if applied >= end && !seen.is_missed {
-                if is_sealed || serves {
+                if is_sealed || serves || frozen_at.is_some() {
                     // Told to the others: one that has not heard yet what is committed may never hear it once this one is gone. A cut
                     // that comes now is of no checkpoint: whoever cuts sees that the group is gone.
                     self.archive.note(held.group, NOTHING_TO_ARCHIVE);

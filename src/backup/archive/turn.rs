@@ -5,14 +5,16 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use evershard_checkpoint::archive::{ArchiveError, Entry, GroupArchive, SEGMENT_BYTES, Segment, SegmentKind};
 use evershard_checkpoint::target::{Target, TargetError};
+use evershard_proto::v1::MetaState;
 use evershard_raft::Group;
 use evershard_storage::log::GroupLog;
 use prost::Message;
 
 use super::Archive;
+use crate::backup::lineage::{began_at, is_current};
 use crate::meta::MetaMachine;
-use crate::meta::state::META_GROUP;
-use crate::replica::{MetaReplica, ShardReplica};
+use crate::meta::state::{META_GROUP, is_gone};
+use crate::replica::{MetaReplica, MetaView, ShardReplica};
 use crate::telemetry::metric_definitions as metric;
 
 /// A group in which nothing happens says so every so many intervals.
@@ -32,7 +34,7 @@ pub(super) struct Led {
 }
 
 enum Kind {
-    /// With the cut that its archive begins behind, if there was any.
+    /// With the entry that its archive begins after, once that is known.
     Shard(Option<u64>),
     Meta(Arc<MetaMachine>),
 }
@@ -42,11 +44,26 @@ fn now_ms() -> u64 {
     u64::try_from(now.as_millis()).unwrap_or(u64::MAX)
 }
 
+/// The entry after which a shard's archive begins. `cut` is the lowest cut that the shard remembers.
+fn begins_after(state: &MetaState, group: u64, cut: u64) -> Option<u64> {
+    match began_at(state, group) {
+        // A checkpoint may have moved `cut` since.
+        Some(index) => Some(index - 1),
+        None if is_current(state, group) => Some(cut),
+        // It may be a half whose split a restore has removed from the state.
+        None if is_gone(state, group) => Some(cut.saturating_sub(1)),
+        // A half that does not serve yet. Its log is retained.
+        None => None,
+    }
+}
+
 impl Led {
-    pub(super) fn shard(replica: &ShardReplica) -> Option<Self> {
+    pub(super) fn shard(replica: &ShardReplica, view: &MetaView) -> Option<Self> {
         let applied = || replica.machine.applied().map_or(0, |position| position.index);
         let led = Self::of(replica.listed.group, &replica.raft, applied, Kind::Shard(None))?;
-        Some(Led { kind: Kind::Shard(replica.machine.remembered_above()), ..led })
+        let cut = replica.machine.remembered_above();
+        let after = cut.and_then(|cut| begins_after(&view.meta_state(), led.group, cut));
+        Some(Led { kind: Kind::Shard(after), ..led })
     }
 
     pub(super) fn meta(replica: &MetaReplica) -> Option<Self> {

@@ -21,6 +21,7 @@ use futures_util::future::try_join_all;
 
 use super::content::Times;
 use super::writer::Writer;
+use crate::backup::lineage::{is_splitting, split_of};
 use crate::checkpoint::builds_upon;
 use crate::error::RequestError;
 use crate::group::Proposer;
@@ -38,6 +39,7 @@ const LED_AGAIN_WITHIN: Duration = Duration::from_secs(20);
 /// Between two moments: workers that start come one after another.
 const LOOK_AGAIN: Duration = Duration::from_millis(250);
 
+const SPLIT: &str = "a shard was being split";
 const ANOTHER: &str = "another checkpoint was being cut";
 /// Whoever led in between knew of no hold, and told workers to go on.
 const LED_ELSEWHERE: &str = "another node led the meta group meanwhile";
@@ -116,6 +118,7 @@ impl Cutter {
         loop {
             let changed = match self.look_for_a_moment(request, before, asked_at, within).await {
                 Ok(moment) => return Ok(moment),
+                Err(Missed::Failed(error)) if self.is_due_to_split(&error) => SPLIT,
                 Err(Missed::Failed(error)) => return Err(error),
                 Err(Missed::Changed(what)) => what,
                 Err(Missed::Forgotten) => {
@@ -131,6 +134,13 @@ impl Cutter {
             tokio::time::sleep(LOOK_AGAIN).await;
             self.lead_again(deadline.min(Instant::now() + LED_AGAIN_WITHIN)).await?;
         }
+    }
+
+    /// A group refuses cuts while a split has frozen it, and is removed afterwards.
+    fn is_due_to_split(&self, error: &RequestError) -> bool {
+        let (state, group) = (self.view.meta_state(), error.0.group);
+        matches!(error.kind(), ErrorKind::Unavailable | ErrorKind::UnknownGroup)
+            && (is_splitting(&state, group) || split_of(&state, group).is_some())
     }
 
     /// Waits until this node leads the meta group, as it did before.
@@ -182,6 +192,10 @@ impl Cutter {
                 Missed::Failed(RequestError::new(ErrorKind::Unavailable, what))
             })?;
         fail::fail_point!("checkpoint::held");
+        if wanted.iter().any(|group| split_of(&held_state, group.group).is_some()) {
+            // Workers would stay paused until the cut of a removed group times out.
+            return Err(Missed::Changed(SPLIT));
+        }
         let arrived_at = Instant::now();
         let held_at = places(&held_state);
         let cut_deadline = arrived_at + CUT_WITHIN;
@@ -205,7 +219,9 @@ impl Cutter {
         // A table that came meanwhile may be cut half filled.
         let came = is_restoring(&held_state) || held_state.next_table != state.next_table;
         if !is_same || came || is_restoring(&state) {
-            return Err(Missed::Changed("a checkpoint was restored meanwhile, or a table came"));
+            return Err(Missed::Changed(
+                "a checkpoint was restored meanwhile, a shard was split, or a table came",
+            ));
         }
         let now_at = places(&state);
         let stood_still =

@@ -11,6 +11,7 @@ use evershard_proto::v1::{ErrorKind, MetaState, ReplayPartDone, WorkerState};
 
 use super::Replay;
 use super::point::job_of;
+use super::splits::Replayed;
 use crate::backup::create::content::{job_entry, table_entries};
 use crate::backup::schedule::SCHEDULED_BY;
 use crate::backup::target::target_error;
@@ -28,9 +29,9 @@ fn malformed(what: impl std::fmt::Display) -> RequestError {
 
 impl Replay {
     /// How far each shard's steps are.
-    pub(super) async fn steps_of(&self, parts: &[ReplayPartDone]) -> Result<Vec<StepTable>, RequestError> {
+    pub(super) async fn steps_of(&self, parts: &[Replayed]) -> Result<Vec<StepTable>, RequestError> {
         let mut steps = Vec::new();
-        for part in parts {
+        for (_, part) in parts {
             let state: StateEntry = serde_json::from_slice(&part.state).map_err(malformed)?;
             let state = self.target.read_state(&state).await.map_err(|error| target_error(&error))?;
             steps.push(SmallState::decode(&state).map_err(malformed)?.steps);
@@ -94,12 +95,12 @@ impl Replay {
         name: CheckpointName,
         state: &MetaState,
         (jobs, exact): (Vec<JobEntry>, &BTreeMap<String, bool>),
-        parts: Vec<ReplayPartDone>,
+        parts: &[Replayed],
     ) -> Result<Content, RequestError> {
         let before = &self.content;
         let mut counted: BTreeMap<u32, (u64, Digest)> = BTreeMap::new();
         let (mut shards, mut bytes_added) = (Vec::new(), 0);
-        for (shard, part) in before.shards.iter().zip(parts) {
+        for (shard, part) in parts {
             bytes_added += part.bytes_added;
             for table in &part.tables {
                 let raw: [u8; 16] =
@@ -108,7 +109,7 @@ impl Replay {
                 *rows += table.rows;
                 *digest = digest.merge(Digest::from_u128(u128::from_le_bytes(raw)));
             }
-            shards.push(shard_entry(shard, &part)?);
+            shards.push(shard_entry(shard, part)?);
         }
         let mut metadata = metadata_after(&before.metadata, before.created_ms);
         metadata.extend(self.origin());
@@ -151,7 +152,7 @@ fn metadata_after(before: &BTreeMap<String, String>, created_ms: u64) -> BTreeMa
     metadata
 }
 
-fn shard_entry(before: &ShardEntry, part: &ReplayPartDone) -> Result<ShardEntry, RequestError> {
+pub(super) fn shard_entry(before: &ShardEntry, part: &ReplayPartDone) -> Result<ShardEntry, RequestError> {
     let state = serde_json::from_slice(&part.state).map_err(malformed)?;
     if part.link.is_empty() {
         return Ok(ShardEntry { state, ..before.clone() });

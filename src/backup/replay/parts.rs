@@ -11,11 +11,11 @@ use evershard_proto::v1::replay_checkpoint_event::Event;
 use evershard_proto::v1::replay_part_event::Event as PartEvent;
 use evershard_proto::v1::{
     ErrorKind, ReplayCheckpointEvent, ReplayPartDone, ReplayPartEvent, ReplayPartRequest, ReplayProgress,
-    ReplayStop,
 };
 use futures_util::future::try_join_all;
 use parking_lot::Mutex;
 
+use super::splits::Task;
 use super::{Replay, ReplayEvents};
 use crate::error::RequestError;
 use crate::peer::{Liveness, PeerClients};
@@ -57,14 +57,14 @@ pub struct ReplayDispatcher {
 }
 
 impl ReplayDispatcher {
-    /// Has every shard replayed to its stop. The parts come in the order of the shards.
+    /// Has every shard replayed to its stop. The parts come in the order of the tasks.
     pub(super) async fn replay_parts(
         &self,
         replay: &Replay,
-        stops: &[ReplayStop],
+        tasks: &[Task],
         events: &ReplayEvents,
     ) -> Result<Vec<ReplayPartDone>, RequestError> {
-        let shards = stops.len();
+        let shards = tasks.len();
         let work = Mutex::new(Work {
             waiting: (0..shards).rev().collect(),
             entries: vec![0; shards],
@@ -82,7 +82,7 @@ impl ReplayDispatcher {
             let first = round as usize % nodes.len().max(1);
             nodes.rotate_left(first);
             let rounds =
-                nodes.iter().map(|node| self.replay_on(&node.address, replay, (stops, &work), events));
+                nodes.iter().map(|node| self.replay_on(&node.address, replay, (tasks, &work), events));
             tokio::select! {
                 all = try_join_all(rounds) => { all?; }
                 () = events.closed() => {
@@ -104,7 +104,7 @@ impl ReplayDispatcher {
         &self,
         address: &str,
         replay: &Replay,
-        (stops, work): (&[ReplayStop], &Mutex<Work>),
+        (tasks, work): (&[Task], &Mutex<Work>),
         events: &ReplayEvents,
     ) -> Result<(), RequestError> {
         loop {
@@ -126,8 +126,9 @@ impl ReplayDispatcher {
                 name: replay.request.name.clone(),
                 created_ms: replay.content.created_ms,
                 archive: replay.request.archive.clone(),
-                shard: replay.content.shards[at].shard,
-                stop: Some(stops[at].clone()),
+                shard: tasks[at].shard.shard,
+                stop: Some(tasks[at].stop.clone()),
+                half: tasks[at].half.clone(),
                 wait_ms: u32::try_from(wait.as_millis()).unwrap_or(u32::MAX),
             };
             match self.ask_to_replay(address, ask, &tell).await {

@@ -11,9 +11,9 @@ use evershard_raft::LogPosition;
 use evershard_raft::state_machine::EntryContent;
 use prost::Message;
 
+use crate::backup::lineage::{has_ended, is_current};
 use crate::checkpoint::replay::{ReplayError, entry_at};
 use crate::meta::MetaReplay;
-use crate::meta::state::{is_gone, serving};
 
 /// Between two looks at an archive that has not come far enough yet.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
@@ -21,7 +21,7 @@ const LOOK_EVERY: Duration = Duration::from_secs(1);
 /// A point in the meta group's log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Point {
-    /// Right after so many steps of a job were over, while this group served: a restore takes jobs back, and the same steps come again.
+    /// Right after so many steps of a job were over, while this group or its halves served: a restore takes jobs back, and the same steps come again.
     Steps { job: u64, steps: u64, group: u64 },
     /// The last entry that was proposed by then.
     Time(u64),
@@ -36,13 +36,9 @@ pub(super) fn job_of(state: &MetaState, number: u64) -> Option<&MetaJob> {
     state.jobs.iter().find(|job| job.number == number)
 }
 
-pub(super) fn serves(state: &MetaState, group: u64) -> bool {
-    serving(state).any(|known| known.group == group)
-}
-
 /// Whether a restore is committed that puts another group into the place of this one, which takes nothing any more.
 fn is_ending(state: &MetaState, group: u64) -> bool {
-    serves(state, group) && state.restore.as_ref().is_some_and(|restore| restore.committed)
+    is_current(state, group) && state.restore.as_ref().is_some_and(|restore| restore.committed)
 }
 
 impl Point {
@@ -50,11 +46,11 @@ impl Point {
     fn is_not_behind(self, state: &MetaState, until_ms: u64) -> bool {
         match self {
             Point::Time(time_ms) => until_ms <= time_ms,
-            Point::Replaced { group } => !is_gone(state, group) && !is_ending(state, group),
+            Point::Replaced { group } => !has_ended(state, group) && !is_ending(state, group),
             Point::Last => true,
-            Point::Steps { group, .. } if is_gone(state, group) => false,
+            Point::Steps { group, .. } if has_ended(state, group) => false,
             // Still to come.
-            Point::Steps { group, .. } if !serves(state, group) => true,
+            Point::Steps { group, .. } if !is_current(state, group) => true,
             // A number is given once, in order: a job that is not there is still to come, or is no more.
             Point::Steps { job, steps, .. } => match job_of(state, job) {
                 Some(known) => known.step <= steps,
@@ -66,7 +62,7 @@ impl Point {
     fn is_reached(self, state: &MetaState) -> bool {
         match self {
             Point::Steps { job, steps, group } => {
-                serves(state, group) && job_of(state, job).is_some_and(|known| known.step >= steps)
+                is_current(state, group) && job_of(state, job).is_some_and(|known| known.step >= steps)
             }
             Point::Replaced { group } => is_ending(state, group),
             Point::Time(_) | Point::Last => false,
@@ -75,13 +71,13 @@ impl Point {
 
     /// Nothing that comes can be of this point: a restore has ended its group.
     fn is_over(self, state: &MetaState) -> bool {
-        matches!(self, Point::Steps { group, .. } if is_gone(state, group))
+        matches!(self, Point::Steps { group, .. } if has_ended(state, group))
     }
 
     /// Whether the state that was found for this point is of the time after a restore that ended the group: the point is of another run.
     pub(super) fn is_behind(self, state: &MetaState, group: u64) -> bool {
         // A step that was over before the seals is counted until the flip.
-        is_gone(state, group) || (matches!(self, Point::Time(_)) && is_ending(state, group))
+        has_ended(state, group) || (matches!(self, Point::Time(_)) && is_ending(state, group))
     }
 
     pub(super) fn in_words(self) -> String {
@@ -182,7 +178,7 @@ pub(super) async fn began_ms(archive: &GroupArchive) -> Result<Option<u64>, Repl
 
 #[cfg(test)]
 mod tests {
-    use evershard_proto::v1::{GroupPlacement, MetaRestore};
+    use evershard_proto::v1::{FinishedSplit, GroupPlacement, MetaRestore};
 
     use super::*;
 
@@ -210,6 +206,17 @@ mod tests {
         assert!(
             !new.is_reached(&state(8, 46)) && not_behind(new, state(8, 20)) && new.is_reached(&state(8, 47))
         );
+    }
+
+    #[test]
+    fn a_split_does_not_end_a_run() {
+        let finished_splits = vec![FinishedSplit { group: 5, low: 8, ..Default::default() }];
+        let split = |step| MetaState { finished_splits: finished_splits.clone(), ..state(8, step) };
+        let step = Point::Steps { job: 1, steps: 47, group: 5 };
+        assert!(step.is_not_behind(&split(46), 0) && !step.is_over(&split(46)));
+        assert!(step.is_reached(&split(47)) && !Point::Time(9).is_behind(&split(47), 5));
+        let restore = Some(MetaRestore { committed: true, ..Default::default() });
+        assert!(Point::Replaced { group: 5 }.is_reached(&MetaState { restore, ..split(47) }));
     }
 
     #[test]

@@ -1,5 +1,5 @@
 //! Which run of a cluster a point is in. A restore ends one: the cluster goes on from the checkpoint with other groups, and another way. A
-//! checkpoint is replayed within the run that it is of.
+//! checkpoint is replayed within the run that it is of. A split does not end a run.
 //!
 //! Invariants:
 //! - rows and clocks of a replayed checkpoint are of one run: a point that is not in the checkpoint's is refused, and the restore is named;
@@ -13,12 +13,12 @@ use evershard_checkpoint::when::when;
 use evershard_proto::v1::{ErrorKind, MetaState};
 
 use super::Replay;
-use super::point::{Point, job_of, serves, state_at};
+use super::point::{Point, job_of, state_at};
 use super::wanted::Wanted;
+use crate::backup::lineage::{has_ended, is_current};
 use crate::backup::part_replayer::replay_error;
 use crate::checkpoint::replay::ReplayError;
 use crate::error::RequestError;
-use crate::meta::state::is_gone;
 
 /// How a run ended: the meta group's state when the restore was committed, and when that was.
 struct End {
@@ -72,7 +72,7 @@ impl Replay {
             return Err(RequestError::new(ErrorKind::Invalid, what));
         }
         // The checkpoint's run had not begun.
-        if matches!(point, Point::Time(_)) && !serves(&state, group) {
+        if matches!(point, Point::Time(_)) && !is_current(&state, group) {
             return Err(replay_error(ReplayError::Past { wanted: point.in_words() }));
         }
         Ok(state)
@@ -83,6 +83,15 @@ impl Replay {
         let point = Point::Time(time_ms);
         let (state, _) = state_at(&self.meta, point, self.deadline).await.map_err(replay_error)?;
         if point.is_behind(&state, self.group()) { Ok(self.end().await?.state) } else { Ok(state) }
+    }
+
+    /// The last state of the checkpoint's run, if it can be found. `now` is the state of the cluster that is asked.
+    pub(super) async fn last_of_run(&self, now: &MetaState) -> Option<MetaState> {
+        if now.cluster_id == self.content.cluster && is_current(now, self.group()) {
+            return Some(now.clone());
+        }
+        let (last, _) = state_at(&self.meta, Point::Last, Instant::now()).await.ok()?;
+        if is_current(&last, self.group()) { Some(last) } else { self.end().await.ok().map(|end| end.state) }
     }
 
     /// Refuses a step that a job has made since a restore ended the checkpoint's run. `now` is the state of the cluster that is asked.
@@ -99,7 +108,7 @@ impl Replay {
             latest
         };
         let is_made = job_of(&latest, number).is_some_and(|known| known.step >= *steps);
-        if !is_made || !is_gone(&latest, self.group()) {
+        if !is_made || !has_ended(&latest, self.group()) {
             return Ok(());
         }
         let end = self.end().await?;

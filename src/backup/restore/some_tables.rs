@@ -34,7 +34,10 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use super::filling::Filler;
 use super::moved_rows::{Moved, RowMover, Source};
 use super::plan::{Plan, refused};
-use super::{ABORT_WITHIN, MADE_WITHIN, META_WITHIN, RestoreEvents, Restoring, another_is_under_way, tell};
+use super::{
+    ABORT_WITHIN, MADE_WITHIN, META_WITHIN, RestoreEvents, Restoring, another_is_under_way,
+    propose_once_thawed, tell,
+};
 use crate::catalog::Catalog;
 use crate::error::RequestError;
 use crate::group::Proposer;
@@ -281,7 +284,7 @@ impl TableRestorer {
         let entries = &entries;
         let told = groups.iter().map(|group| async move {
             for entry in entries {
-                self.proposer.propose_to_shard(group.group, entry, deadline).await?;
+                propose_once_thawed(&self.proposer, group.group, entry, deadline).await?;
             }
             Ok::<_, RequestError>(())
         });

@@ -48,6 +48,14 @@ pub enum ReplayError {
         /// Why.
         halt: Halt,
     },
+    /// A half's archive does not begin as its split says.
+    #[error("archived entry {index} of group {group} does not complete a split: replay a later checkpoint")]
+    NoSplit {
+        /// The half.
+        group: u64,
+        /// The entry that should.
+        index: u64,
+    },
     /// The point is behind the end of the archive.
     #[error("the archive of group {group} ends with entry {index}, before {wanted}")]
     Ends {

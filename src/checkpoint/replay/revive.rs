@@ -20,7 +20,8 @@ pub struct Revived<'a> {
     pub target: &'a Target,
     /// The checkpoint.
     pub content: &'a Content,
-    /// Which shard of it.
+    /// Which shard of it. One without links is a half, just before the entry that completes its split: `content` has its parent at the
+    /// freeze, and its state is the parent's.
     pub shard: &'a ShardEntry,
     /// The node that does it.
     pub node: u64,
@@ -39,9 +40,14 @@ pub fn revive(
 ) -> Result<Arc<ShardMachine>, ReplayError> {
     let Revived { target, content, shard, node } = revived;
     let runtime = Handle::current();
-    let small_state = runtime.block_on(target.read_state(&shard.state))?;
+    let mut small_state = runtime.block_on(target.read_state(&shard.state))?;
     let small = SmallState::decode(&small_state)
         .map_err(|source| ReplayError::SmallState { group: shard.group, source })?;
+    let is_half = shard.links.is_empty();
+    if is_half {
+        // The next entry brings the rest.
+        small_state = SmallState { schemas: Arc::clone(&small.schemas), ..SmallState::default() }.encode();
+    }
     let identity = ReplicaIdentity {
         cluster: content.cluster.clone(),
         node: *node,
@@ -73,7 +79,9 @@ pub fn revive(
                 floats.clear();
                 floats.extend_from_slice(row.values);
                 floats.extend_from_slice(row.notes);
-                let (version, steps, flags) = (row.head.version, row.head.steps, row.head.flags);
+                // Versions are indexes of one group's log, so a split resets them.
+                let version = if is_half { 0 } else { row.head.version };
+                let (steps, flags) = (row.head.steps, row.head.flags);
                 run.put(*number, row.key, RowHeader { version, steps, flags }, &floats)?;
             }
         }

@@ -61,13 +61,20 @@ pub fn replay(
         0 => stop.time_ms > 0 && machine.clock_ms() > stop.time_ms,
         index => index < at(),
     };
-    if is_before || stop.is_past(|job| machine.step_progress(job)).is_some() {
+    // A half begins with the state that its parent's replay reached before the point.
+    let is_half = stop.began_at > 0;
+    if !is_half && (is_before || stop.is_past(|job| machine.step_progress(job)).is_some()) {
         return Err(past());
     }
     let (mut reached, mut lag_ms) = (Reached::default(), 0);
     let mut next: VecDeque<CommittedEntry> = VecDeque::new();
     loop {
-        let lacks = if stop.index > 0 {
+        if stop.frozen_at > 0 && at() >= stop.frozen_at {
+            return Ok(reached);
+        }
+        let lacks = if at() < stop.began_at {
+            Some(format!("entry {}, which completes its split", stop.began_at))
+        } else if stop.index > 0 {
             (at() < stop.index).then(|| format!("entry {}", stop.index))
         } else {
             let lacks = stop.lacks(|job| machine.step_progress(job));
@@ -83,6 +90,7 @@ pub fn replay(
             if let Some(Batch { first, lag_ms: lag, entries }) = runtime.block_on(archived.next())? {
                 lag_ms = lag;
                 if reached.entries == 0
+                    && !is_half
                     && stop.time_ms > 0
                     && machine.clock_ms().saturating_add(lag_ms) > stop.time_ms
                 {
@@ -122,5 +130,9 @@ pub fn replay(
         }
         machine.apply(&[entry]).map_err(|halt| ReplayError::Halt { group, halt })?;
         reached.entries += 1;
+        // No other replayed entry sets this: cuts are left out.
+        if is_half && at() == stop.began_at && machine.remembered_above() != Some(stop.began_at) {
+            return Err(ReplayError::NoSplit { group, index: stop.began_at });
+        }
     }
 }

@@ -21,12 +21,17 @@ pub struct Stop {
     pub time_ms: u64,
     /// Just up to this entry, whatever else is said; 0: not said.
     pub index: u64,
+    /// Of a shard that was split: the replay ends with this entry at the latest. Otherwise 0.
+    pub frozen_at: u64,
+    /// Of a half: the entry that gave it its parent's state, which is always applied. Otherwise 0.
+    pub began_at: u64,
 }
 
 impl From<&v1::ReplayStop> for Stop {
     fn from(stop: &v1::ReplayStop) -> Self {
         let steps = stop.steps.iter().map(|job| (job.job, job.steps)).collect();
-        Stop { steps, time_ms: stop.time_ms, index: stop.index }
+        let v1::ReplayStop { time_ms, index, frozen_at, began_at, .. } = *stop;
+        Stop { steps, time_ms, index, frozen_at, began_at }
     }
 }
 

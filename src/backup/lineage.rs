@@ -1,0 +1,31 @@
+//! What became of a group. A split continues its history in two new groups, and a full restore ends it.
+
+use evershard_proto::v1::{FinishedSplit, MetaState};
+
+use crate::meta::state::{is_gone, serving};
+
+/// The split that replaced a group, unless a full restore came since.
+pub(super) fn split_of(state: &MetaState, group: u64) -> Option<&FinishedSplit> {
+    state.finished_splits.iter().find(|split| split.group == group)
+}
+
+/// Whether a split of this group is requested or running.
+pub(super) fn is_splitting(state: &MetaState, group: u64) -> bool {
+    state.pending_splits.iter().any(|split| split.group == group)
+}
+
+/// Whether a group serves, itself or through its halves.
+pub(super) fn is_current(state: &MetaState, group: u64) -> bool {
+    serving(state).any(|known| known.group == group) || split_of(state, group).is_some()
+}
+
+/// Whether a group is gone and no half continues it.
+pub(super) fn has_ended(state: &MetaState, group: u64) -> bool {
+    is_gone(state, group) && split_of(state, group).is_none()
+}
+
+/// The entry that gave a half its parent's state. `None` for other groups, and if the parent was never cut.
+pub(super) fn began_at(state: &MetaState, group: u64) -> Option<u64> {
+    let mut halves = state.finished_splits.iter().flat_map(|split| (split.low..).zip(&split.began_at));
+    halves.find(|(half, _)| *half == group).map(|(_, index)| *index).filter(|index| *index > 0)
+}
