@@ -57,7 +57,16 @@ impl Driver {
 
     pub(crate) fn block_on<F: Future>(&self, io: Io, future: F) -> F::Output {
         let call = Call::begin(self, io);
-        if call.is_inline { self.runtime.block_on(future) } else { self.runtime.handle().block_on(future) }
+        if !call.is_inline {
+            return self.runtime.handle().block_on(future);
+        }
+        self.runtime.block_on(async {
+            let output = future.await;
+            // tokio defers the wakers of whatever ran out of budget, and drops them if `block_on` returns first. The rest of
+            // a call that is resumed later would then never be woken.
+            tokio::task::yield_now().await;
+            output
+        })
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
