@@ -47,10 +47,11 @@ const ONLY: [(&str, &str); 4] = [
     ("pyo3", "evershard-python"),
 ];
 /// The modules of `src/`, from the top. Each may import only from later lines.
-const LAYERS: [&[&str]; 14] = [
+const LAYERS: [&[&str]; 15] = [
     &["lib", "main"],
     &["server", "dev"],
-    &["service", "gateway", "placement"],
+    &["service", "gateway"],
+    &["placement"],
     &["backup"],
     &["membership", "catalog", "job", "scrub"],
     &["group"],

@@ -349,6 +349,7 @@ fn what_checkpoints_brought_stays_as_it_is() {
         ("shard-load-state-1.bin", ShardCommand::LoadState(state)),
         ("shard-seal-1.bin", ShardCommand::Seal),
         ("shard-relative-clocks-1.bin", ShardCommand::RelativeClocks),
+        ("shard-split-1.bin", ShardCommand::Split(v1::split_entry::Step::Freeze(9))),
     ] {
         let bytes = golden(CRATE, name, &command.encode());
         assert_eq!(ShardCommand::decode(&bytes), Ok(command), "{name}");

@@ -18,6 +18,11 @@ pub mod tensor;
 
 /// Metadata of gRPC calls: the recovery epoch of whoever asks (see `Routing` in `admin.proto`).
 pub const RECOVERY_METADATA: &str = "evershard-recovery";
+/// Metadata of `OpenSession` and `JoinJob`: the client carries its pushes over a split. No shard is split while a session
+/// or a worker without it is live.
+pub const SPLITS_METADATA: &str = "evershard-splits";
+/// Metadata of `RemoveJob`: the job's number, so that a retry cannot remove a new job of the same name.
+pub const JOB_NUMBER_METADATA: &str = "evershard-job";
 
 /// Generated from `proto/evershard/v1/*.proto`.
 #[allow(missing_docs, clippy::all, clippy::pedantic, unreachable_pub)]

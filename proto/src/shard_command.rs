@@ -36,6 +36,8 @@ pub const KIND_LOAD_STATE: u8 = 9;
 pub const KIND_SEAL: u8 = 10;
 /// Table steps continue across jobs from here on.
 pub const KIND_RELATIVE_CLOCKS: u8 = 11;
+/// A step of a split. From [`CLUSTER_VERSION_PLACEMENT`] on.
+pub const KIND_SPLIT: u8 = 12;
 /// The cluster version from which on checkpoints are cut: every node's build knows the entry.
 pub const CLUSTER_VERSION_CUTS: u32 = 3;
 /// The cluster version from which on checkpoints are restored: every node's build knows the three entries, and the meta group's.
@@ -45,6 +47,8 @@ pub const CLUSTER_VERSION_RESTORES: u32 = 4;
 pub const CLUSTER_VERSION_AFTER_LOSS: u32 = 5;
 /// The cluster version that adds job resizing, data partitions, relative clocks and pushes with optimizer state.
 pub const CLUSTER_VERSION_ELASTIC_JOBS: u32 = 6;
+/// The cluster version that adds replica moves, draining and splits.
+pub const CLUSTER_VERSION_PLACEMENT: u32 = 6;
 /// The version of all of the above.
 pub const SHARD_COMMAND_VERSION: u8 = 1;
 /// Of a schema entry with a definition that was changed: builds that know no changes must halt, and not refuse it.
@@ -133,6 +137,8 @@ pub enum ShardCommand {
     Seal,
     /// From here on, `steps_to_live` counts each writer's clock from the step at which it first wrote the table.
     RelativeClocks,
+    /// Freezes or thaws a shard that is being split, or fills one of its halves.
+    Split(v1::split_entry::Step),
 }
 
 /// Why bytes are not a shard command.
@@ -220,6 +226,10 @@ impl ShardCommand {
             }
             ShardCommand::Seal => bytes[0] = KIND_SEAL,
             ShardCommand::RelativeClocks => bytes[0] = KIND_RELATIVE_CLOCKS,
+            ShardCommand::Split(step) => {
+                bytes[0] = KIND_SPLIT;
+                step.encode(&mut bytes);
+            }
         }
         let crc = crc32fast::hash(&bytes[HEADER_BYTES..]);
         bytes[4..8].copy_from_slice(&crc.to_le_bytes());
@@ -247,7 +257,7 @@ impl ShardCommand {
             KIND_STEP => matches!(version, SHARD_COMMAND_VERSION | STEP_VERSION_COUNTED),
             _ => version == SHARD_COMMAND_VERSION,
         };
-        if !(KIND_SCHEMA..=KIND_RELATIVE_CLOCKS).contains(&kind) || !is_known {
+        if !(KIND_SCHEMA..=KIND_SPLIT).contains(&kind) || !is_known {
             return Err(ShardCommandError::Unknown { kind, version });
         }
         let malformed = |what: &str| ShardCommandError::Malformed { kind, what: what.into() };
@@ -315,6 +325,10 @@ impl ShardCommand {
             KIND_LOAD_STATE => {
                 let state = v1::LoadedState::decode(body).map_err(|error| malformed(&error.to_string()))?;
                 Ok(ShardCommand::LoadState(state))
+            }
+            KIND_SPLIT => {
+                let entry = v1::SplitEntry::decode(body).map_err(|error| malformed(&error.to_string()))?;
+                entry.step.map(ShardCommand::Split).ok_or_else(|| malformed("no step"))
             }
             KIND_SEAL if body.is_empty() => Ok(ShardCommand::Seal),
             KIND_RELATIVE_CLOCKS if body.is_empty() => Ok(ShardCommand::RelativeClocks),

@@ -286,7 +286,7 @@ impl<RT: Runtime> Group<RT> {
     /// from the moment of the call until there is a new leader.
     ///
     /// # Errors
-    /// [`GroupError::NotLeader`], [`GroupError::Membership`] when `to` does not vote or leads already, or [`GroupError::Timeout`]: then an
+    /// [`GroupError::NotLeader`], also if a third replica took over; [`GroupError::Membership`] when `to` does not vote or leads already, or [`GroupError::Timeout`]: then an
     /// election will follow by itself.
     pub async fn transfer_leader(&self, to: u64, within: Duration) -> Result<(), GroupError> {
         let inner = &*self.inner;
@@ -312,7 +312,8 @@ impl<RT: Runtime> Group<RT> {
             "leadership moves",
         );
         match moved.await {
-            Ok(_) => Ok(()),
+            Ok(metrics) if metrics.current_leader == Some(to) => Ok(()),
+            Ok(_) => Err(GroupError::NotLeader { leader: self.leadership().leader }),
             Err(_) => Err(GroupError::Timeout { what: "leadership to move", after: within }),
         }
     }

@@ -17,5 +17,6 @@ use super::Target;
 pub(super) fn apply(target: &Target<'_>, table: u32) {
     // First, so that who finds the rows gone finds the floor. The lock is let go before their memory is: that takes long.
     target.small.lock().small.floors.insert(table, target.index);
+    target.rows.changes.spoil();
     target.rows.clear_table(table, target.index);
 }

@@ -30,6 +30,7 @@ mod schema;
 mod scrub;
 mod seal;
 mod sessions;
+mod split;
 mod step;
 mod step_sum;
 
@@ -40,10 +41,11 @@ use evershard_proto::push_body::{
 };
 use evershard_proto::shard_command::{ShardCommand, ShardCommandError};
 use evershard_raft::state_machine::Halt;
+use evershard_storage::table::{RowHeader, RowShape};
 use parking_lot::Mutex;
 
 use crate::model::{CommandOutcome, TableSchema, Writer};
-use crate::state::{AppliedState, AwaitedCuts, OffenceJournal, Rows};
+use crate::state::{AppliedState, AwaitedCuts, OffenceJournal, Rows, ShardError};
 
 pub use crate::state::ShardScope;
 pub use push_check::validate_push;
@@ -115,6 +117,30 @@ impl Applier {
         }
     }
 
+    /// Passes these rows to `take`, as tombstones if there are none. Blocks on the disk.
+    pub(crate) fn read_rows(
+        &mut self,
+        rows: &Rows,
+        (table, shape): (u32, RowShape),
+        keys: &[u64],
+        mut take: impl FnMut(u64, RowHeader, &[f32]),
+    ) -> Result<(), ShardError> {
+        self.push.settle(rows, (table, shape), keys, |_, entry| {
+            for key in keys {
+                match entry
+                    .table
+                    .find_slot(*key)
+                    .map(|slot| entry.table.row(slot))
+                    .filter(|row| !row.is_tombstone())
+                {
+                    Some(row) if row.header().is_counting() => take(*key, row.header(), row.notes()),
+                    Some(row) => take(*key, row.header(), row.floats()),
+                    None => take(*key, RowHeader { version: 0, steps: 0, flags: RowHeader::TOMBSTONE }, &[]),
+                }
+            }
+        })
+    }
+
     fn shard_command(&mut self, target: &Target<'_>, command: ShardCommand) -> Result<CommandOutcome, Halt> {
         if let Some(outcome) = seal::answer(target, &command) {
             return Ok(outcome);
@@ -134,6 +160,7 @@ impl Applier {
                 target.small.lock().small.clock_offsets.get_or_insert_default();
                 Ok(CommandOutcome::Done)
             }
+            ShardCommand::Split(step) => split::apply(target, &mut self.push, &step),
             ShardCommand::Seal => Ok(seal::apply(target)),
             ShardCommand::Sessions { floor, live } => Ok(sessions::apply(target, floor, &live)),
         }

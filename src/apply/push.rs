@@ -24,7 +24,7 @@ use super::push_refusal::PushRefusal;
 use super::row_update::{RowUpdate, RowUpdateScratch};
 use super::{Target, clear, remove};
 use crate::model::{Admission, NonFinite, PushOutcome, Refusal, RefusalKind, Source, TableSchema, Writer};
-use crate::state::TableEntry;
+use crate::state::{Rows, ShardError, TableEntry};
 
 /// Buffers that grow to the size of a message and stay.
 #[derive(Debug, Default)]
@@ -71,6 +71,10 @@ fn apply_with(
         let state = target.small.lock();
         if let Admission::Answer(outcome) = state.small.sessions.admit(session, seq) {
             return Ok(outcome);
+        }
+        if state.small.frozen_for != 0 {
+            // The number is not used up. Its client sends it again, here after a thaw or else to the halves.
+            return Ok(PushOutcome::OutOfOrder { expected: seq });
         }
         Arc::clone(&state.small.schemas)
     };
@@ -177,10 +181,23 @@ impl PushScratch {
         keys: &[u64],
         change: impl FnOnce(&mut RowUpdateScratch, TableEntry<'_>),
     ) -> Result<(), Halt> {
+        target.rows.changes.note(number, keys);
+        let changed = self.settle(target.rows, (number, shape), keys, change);
+        changed.map_err(|error| Halt { index: target.index, reason: error.to_string() })
+    }
+
+    /// The same for a reader that keeps entries from being applied meanwhile.
+    pub(super) fn settle(
+        &mut self,
+        rows: &Rows,
+        (number, shape): (u32, RowShape),
+        keys: &[u64],
+        change: impl FnOnce(&mut RowUpdateScratch, TableEntry<'_>),
+    ) -> Result<(), ShardError> {
         self.cold.clear();
         loop {
             {
-                let mut set = target.rows.write();
+                let mut set = rows.write();
                 // Schemas and tables change together; the caller found the schema.
                 let Some(mut table) = set.table_mut(number) else { return Ok(()) };
                 if self.cold.settle(keys, &mut table) {
@@ -189,8 +206,7 @@ impl PushScratch {
                     return Ok(());
                 }
             }
-            let read = self.cold.read(target.rows, number, shape);
-            read.map_err(|error| Halt { index: target.index, reason: error.to_string() })?;
+            self.cold.read(rows, number, shape)?;
         }
     }
 }

@@ -67,6 +67,22 @@ pub struct ServerArgs {
     #[arg(long, value_name = "UUID")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cluster_id: Option<String>,
+    /// Failure domain of this node. With three or more zones, none holds a majority of a shard.
+    #[arg(long, value_name = "NAME")]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub zone: Option<String>,
+    /// Rebuild the replicas of a node that is down for this long on other nodes (0: disabled).
+    #[arg(long, value_name = "SECONDS")]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub replace_after_seconds: Option<u32>,
+    /// Even out replicas and leaders over the nodes.
+    #[arg(long, num_args = 0..=1, default_missing_value = "true")]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub auto_balance: Option<bool>,
+    /// Split a shard whose rows take more than this (0: disabled) [default: 6GiB].
+    #[arg(long, value_name = "BYTES", value_parser = size::parse)]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub split_above_bytes: Option<u64>,
     /// When to acknowledge a push: once a quorum has it on disk, or in memory.
     #[arg(long, value_enum)]
     #[serde(skip_serializing_if = "Option::is_none")]

@@ -49,6 +49,15 @@ pub struct ServerConfig {
     pub peers: Vec<String>,
     /// Refuse to start when the data directory belongs to another cluster than this one. Empty: not checked.
     pub cluster_id: String,
+    /// This node's failure domain. With three or more zones, none holds a majority of a shard.
+    pub zone: String,
+    /// The replicas of a node that is down for this long are rebuilt elsewhere; 0: never.
+    pub replace_after_seconds: u32,
+    /// Even out replicas and leaders over the nodes.
+    pub auto_balance: bool,
+    /// A shard whose rows take more than this is split; 0: never.
+    #[serde(deserialize_with = "size::deserialize")]
+    pub split_above_bytes: u64,
     /// When a push is acknowledged.
     pub durability: Durability,
     /// Interval of pings between nodes, and of heartbeats while a group needs them.
@@ -154,6 +163,10 @@ impl ServerConfig {
             data: PathBuf::from("evershard-data"),
             peers: Vec::new(),
             cluster_id: String::new(),
+            zone: String::new(),
+            replace_after_seconds: 300,
+            auto_balance: true,
+            split_above_bytes: 6 << 30,
             durability: Durability::Fsync,
             heartbeat_ms: 30,
             election_min_ms: 100,
@@ -222,6 +235,9 @@ impl ServerConfig {
             if (1..1 << 20).contains(&rate) {
                 return field(name, "must be 0 (no limit) or at least 1 MiB".into());
             }
+        }
+        if (1..1 << 20).contains(&self.split_above_bytes) {
+            return field("split_above_bytes", "must be 0 (never) or at least 1 MiB".into());
         }
         if self.apply_threads == 0 || self.apply_threads > 256 {
             return field("apply_threads", "must be from 1 to 256".into());

@@ -64,11 +64,10 @@ impl Rows {
 /// One validated body per shard, without its session. Shards without rows get an empty one, so that all of them can use the caller's
 /// sequence number.
 pub(super) fn push_bodies(
-    schema: TableSchema,
+    schema: &Arc<TableSchema>,
     shards: &[ShardDescription],
-    mut request: TablePushRequest,
+    request: &TablePushRequest,
 ) -> Result<Vec<Bytes>, RequestError> {
-    let schema = Arc::new(schema);
     let refuse = |kind, what: String| RequestError::new(kind, format!("table {:?}: {what}", schema.name()));
     let operation = match Plain::try_from(request.operation)
         .map_err(|error| refuse(ErrorKind::Invalid, error.to_string()))?
@@ -81,7 +80,7 @@ pub(super) fn push_bodies(
     if request.lr.is_some_and(|lr| lr.is_nan() || operation != Operation::Gradient) {
         return Err(refuse(ErrorKind::Invalid, "lr must be a number, and applies to gradients only".into()));
     }
-    let rows = Rows::new(&schema, &request.ids)?;
+    let rows = Rows::new(schema, &request.ids)?;
     let (expected, dim) =
         if operation.has_values() { (rows.elements(), schema.dim() as usize) } else { (0, 0) };
     if request.values.len() != expected {
@@ -90,15 +89,15 @@ pub(super) fn push_bodies(
             format!("expected {expected} values, got {}", request.values.len()),
         ));
     }
-    // Pads the last block of a tensor.
-    request.values.resize(rows.keys.len() * dim, 0.0);
     let schemas = BTreeMap::from([(schema.number(), schema.clone())]);
     let body = |(shard, positions): (&ShardDescription, Vec<usize>)| {
         let keys: Vec<u64> = positions.iter().map(|at| rows.keys[*at]).collect();
         let mut builder = PushBodyBuilder::new(0);
         let payload =
             builder.section(schema.number(), operation, Encoding::F32, schema.dim(), request.lr, &keys);
-        let values = positions.iter().flat_map(|at| &request.values[at * dim..][..dim]);
+        // Pads the last block of a tensor.
+        let row = |at: &usize| request.values[at * dim..].iter().chain(std::iter::repeat(&0.0)).take(dim);
+        let values = positions.iter().flat_map(row);
         payload.as_chunks_mut().0.iter_mut().zip(values).for_each(|(raw, value)| *raw = value.to_le_bytes());
         let bytes = builder.finish(0, 1, request.clock);
         let parsed = PushBody::parse(&bytes).map_err(|_| {

@@ -57,12 +57,29 @@ impl Router {
             if !matches!(error.kind(), NotLeader | Unavailable | UnknownGroup | Exhausted) {
                 return Err(error);
             }
+            if self.is_split(group) {
+                let what = format!("group {group} was split: retry");
+                return Err(RequestError::new(Unavailable, what).in_group(group).retry_soon());
+            }
             if Instant::now() >= deadline {
                 return Err(self.explain(group, error));
             }
             hint = Some(error.0.leader_address).filter(|address| !address.is_empty());
             sleep(PAUSE).await;
         }
+    }
+
+    fn is_split(&self, group: u64) -> bool {
+        self.view.meta_state().finished_splits.iter().any(|split| split.group == group)
+    }
+
+    /// The current shards in key order, if one of `shards` has been split.
+    pub(super) fn after_split(&self, shards: &[ShardDescription]) -> Option<Vec<ShardDescription>> {
+        let state = self.view.meta_state();
+        state.finished_splits.iter().find(|split| shards.iter().any(|shard| shard.group == split.group))?;
+        let mut shards = routing_table(&state, &HashMap::new(), |_| true).shards;
+        shards.sort_by_key(|shard| shard.range_start);
+        Some(shards)
     }
 
     /// Adds the shard and its nodes that are down to the last error of a call that timed out.

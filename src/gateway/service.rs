@@ -10,8 +10,8 @@ use evershard_proto::push_body::under_session;
 use evershard_proto::v1::table_service_server::TableService;
 use evershard_proto::v1::{
     CreateTableRequest, ErrorKind, OpenSessionReply, OpenSessionRequest, PullRequest, PushRequest,
-    RenewSessionReply, RenewSessionRequest, TableDescription, TablePullReply, TablePullRequest,
-    TablePushReply, TablePushRequest,
+    RenewSessionReply, RenewSessionRequest, ShardDescription, TableDescription, TablePullReply,
+    TablePullRequest, TablePushReply, TablePushRequest,
 };
 use futures_util::future::{join_all, try_join_all};
 use parking_lot::Mutex;
@@ -23,6 +23,7 @@ use super::request::{Rows, push_bodies};
 use super::router::Router;
 use crate::error::RequestError;
 use crate::meta::state::META_GROUP;
+use crate::model::TableSchema;
 use crate::peer::{Liveness, PeerClients};
 use crate::replica::MetaView;
 
@@ -109,21 +110,35 @@ impl Gateway {
                 ));
             }
         };
-        let (schema, shards) = self.router.table(&request.table).await?;
-        let groups: Vec<u64> = shards.iter().map(|shard| shard.group).collect();
-        let bodies = tokio::task::spawn_blocking(move || push_bodies(schema, &shards, request)).await;
-        let bodies = bodies.map_err(|error| RequestError::new(ErrorKind::Internal, error.to_string()))??;
+        let (schema, mut shards) = self.router.table(&request.table).await?;
+        let (schema, request) = (Arc::new(schema), Arc::new(request));
+        let lay_out = |shards: Vec<ShardDescription>| {
+            let (schema, request) = (schema.clone(), request.clone());
+            async move {
+                let bodies =
+                    tokio::task::spawn_blocking(move || push_bodies(&schema, &shards, &request)).await;
+                bodies.map_err(|error| RequestError::new(ErrorKind::Internal, error.to_string()))?
+            }
+        };
+        let mut bodies = lay_out(shards.clone()).await?;
         let (session, sequence) = match own {
             Some(own) => self.renew(own.0).await.map(|_| own)?,
             None => self.borrow_session().await?,
         };
-        let pushes = groups.into_iter().zip(bodies).map(|(group, body)| async move {
-            let request = &PushRequest { group, body: under_session(&body, session, sequence) };
-            self.router
-                .call(group, |to| async move { self.peers.parameters(&to)?.push(request.clone()).await })
-                .await
-        });
-        join_all(pushes).await.into_iter().try_for_each(|pushed| pushed.map(drop))?;
+        loop {
+            let pushes = shards.iter().map(|shard| shard.group).zip(bodies).map(|(group, body)| async move {
+                let request = &PushRequest { group, body: under_session(&body, session, sequence) };
+                self.router
+                    .call(group, |to| async move { self.peers.parameters(&to)?.push(request.clone()).await })
+                    .await
+            });
+            let pushes: Vec<_> = pushes.collect();
+            let Some(error) = join_all(pushes).await.into_iter().find_map(Result::err) else { break };
+            // No shard is split while a session of this service is live. So the split preceded the session, the split
+            // group applied nothing of it, and the other shards recognise the repeated number.
+            shards = self.router.after_split(&shards).ok_or(error)?;
+            bodies = lay_out(shards.clone()).await?;
+        }
         if own.is_none() {
             self.idle_sessions.lock().push((session, sequence + 1));
         }
@@ -131,9 +146,23 @@ impl Gateway {
     }
 
     async fn pull_rows(&self, request: TablePullRequest) -> Result<TablePullReply, RequestError> {
-        let (schema, shards) = self.router.table(&request.table).await?;
-        let (rows, dim) = (Rows::new(&schema, &request.ids)?, schema.dim() as usize);
-        let by_shard = rows.by_shard(&shards);
+        let (schema, mut shards) = self.router.table(&request.table).await?;
+        loop {
+            match self.pull_from(&schema, &shards, &request.ids).await {
+                Err(error) => shards = self.router.after_split(&shards).ok_or(error)?,
+                pulled => return pulled,
+            }
+        }
+    }
+
+    async fn pull_from(
+        &self,
+        schema: &TableSchema,
+        shards: &[ShardDescription],
+        ids: &[u64],
+    ) -> Result<TablePullReply, RequestError> {
+        let (rows, dim) = (Rows::new(schema, ids)?, schema.dim() as usize);
+        let by_shard = rows.by_shard(shards);
         let mut pulls = Vec::new();
         for (shard, positions) in shards.iter().zip(&by_shard) {
             for positions in positions.chunks((PULL_PART_BYTES / (4 * dim + 8)).max(1)) {

@@ -3,7 +3,7 @@
 //! Not raised by itself: as long as nobody asks for what it brings, nodes may go back to an older build. A new cluster begins with
 //! the highest that its nodes know, unless it is told otherwise: there is no older build that it was of.
 //!
-//! Invariant: the version is raised only after every registered node has answered that it knows it. A node that registers
+//! Invariant: the version is raised only after every registered node has answered that it knows it, except to remove a dead one. A node that registers
 //! meanwhile is asked when it is let in (`admission`).
 //!
 //! Not here: what it gates (`meta/cluster_version.rs`).
@@ -60,11 +60,22 @@ impl VersionGate {
         version: u32,
         deadline: Instant,
     ) -> Result<(), RequestError> {
+        self.require_of(version, |_| true, deadline).await
+    }
+
+    /// The same, asking only some nodes. Another node halts when it returns with an older build.
+    pub(crate) async fn require_of(
+        &self,
+        version: u32,
+        is_asked: impl Fn(u64) -> bool,
+        deadline: Instant,
+    ) -> Result<(), RequestError> {
         let state = self.view.meta_state();
         if state.cluster_version >= version {
             return Ok(());
         }
-        try_join_all(state.nodes.iter().map(|node| self.expect_to_know(node, version))).await?;
+        let asked: Vec<_> = state.nodes.iter().filter(|node| is_asked(node.id)).collect();
+        try_join_all(asked.into_iter().map(|node| self.expect_to_know(node, version))).await?;
         tracing::info!(version, "every node knows this cluster version: it is raised");
         let raise = RaiseClusterVersion { version };
         // There was an unsafe recovery, perhaps of the meta group, and perhaps not every node knew the command.

@@ -12,7 +12,8 @@ use bytes::Bytes;
 use derive_new::new;
 use evershard_proto::shard_command::ShardCommand;
 use evershard_proto::v1::meta_command::Command;
-use evershard_proto::v1::{ErrorKind, MetaCommand, MetaOutcome, ProposeRequest};
+use evershard_proto::v1::placement_command::Change;
+use evershard_proto::v1::{ErrorKind, MetaCommand, MetaOutcome, PlacementCommand, ProposeRequest};
 use prost::Message;
 
 use crate::config::ServerConfig;
@@ -85,8 +86,7 @@ impl Proposer {
         {
             return self.propose_here(group, command.clone()).await;
         }
-        let known =
-            hint.or_else(|| local.and_then(|raft| raft.leadership().leader).map(|(_, peer)| peer.address));
+        let known = hint.or_else(|| self.view.leader_address(group));
         let address = known.or_else(|| {
             // Nobody known: the replicas in turn.
             let others = self.view.addresses_of_group(group);
@@ -141,7 +141,7 @@ impl Proposer {
         let answer = self.propose(group, command.encode(), deadline).await?;
         let refused = |kind, what: String| Err(RequestError::new(kind, what).in_group(group));
         match CommandOutcome::decode(&answer) {
-            Ok(CommandOutcome::Done) => Ok(()),
+            Ok(CommandOutcome::Done | CommandOutcome::Filled { .. }) => Ok(()),
             Ok(CommandOutcome::Conflict { table }) => refused(
                 ErrorKind::Conflict,
                 format!("group {group} has table {table} with another definition"),
@@ -165,13 +165,24 @@ impl Proposer {
             Ok(CommandOutcome::Closed) => Err(RequestError::new(
                 ErrorKind::Unavailable,
                 format!(
-                    "group {group} is sealed, or serves already: a restore puts other groups in its place"
+                    "group {group} is sealed, frozen or serves already: a restore or a split puts other groups in its place"
                 ),
             )
             .in_group(group)
             .retry_soon()),
             Err(error) => refused(ErrorKind::Internal, format!("the answer of group {group}: {error}")),
         }
+    }
+
+    /// Proposes a change of the placement.
+    pub(crate) async fn change_placement(
+        &self,
+        change: Change,
+        deadline: Instant,
+    ) -> Result<(), RequestError> {
+        self.propose_meta(Command::Placement(PlacementCommand { change: Some(change) }), deadline)
+            .await
+            .map(drop)
     }
 
     /// Proposes a meta command and gives its outcome.

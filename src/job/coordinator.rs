@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 
 use derive_new::new;
 use evershard_proto::limits::{CURSOR_BYTES_MAX, OPEN_PARTITIONS_MAX, WORKER_NAME_BYTES_MAX};
-use evershard_proto::shard_command::CLUSTER_VERSION_ELASTIC_JOBS;
+use evershard_proto::shard_command::{CLUSTER_VERSION_ELASTIC_JOBS, CLUSTER_VERSION_PLACEMENT};
 use evershard_proto::v1::meta_command::Command;
 use evershard_proto::v1::{
     self, EndWorker, ErrorKind, JobDefinition, JobDescription, JoinJobReply, JoinJobRequest, JoinMetaJob,
@@ -161,10 +161,22 @@ impl JobCoordinator {
     ///
     /// # Errors
     /// UNKNOWN_JOB, UNAVAILABLE; INVALID for what is no job's name.
-    pub async fn remove_job(&self, name: String) -> Result<(), RequestError> {
+    pub async fn remove_job(&self, name: String, number: Option<u64>) -> Result<(), RequestError> {
         self.view.require_cluster()?;
         expect_short_name(&name)?;
-        let remove = Command::RemoveJob(v1::RemoveMetaJob { name });
+        let state = self.view.meta_state();
+        // A proposal is retried too, so it names the job that the meta leader knows now.
+        let current = jobs::find_job(&state, &name).filter(|_| self.view.leads_meta()).map(|job| job.number);
+        let mut number = number.or(current).unwrap_or(0);
+        if state.cluster_version < CLUSTER_VERSION_PLACEMENT && number != 0 {
+            // Older builds would ignore the number in the log, so it is compared here.
+            self.view.confirm_meta_state().await?;
+            if self.view.meta_state().jobs.iter().all(|job| job.number != number) {
+                return Ok(());
+            }
+            number = 0;
+        }
+        let remove = Command::RemoveJob(v1::RemoveMetaJob { name, number });
         self.proposer.propose_meta(remove, Instant::now() + RECORD_WITHIN).await.map(|_| ())
     }
 
@@ -186,14 +198,21 @@ impl JobCoordinator {
     /// # Errors
     /// NOT_LEADER elsewhere; UNKNOWN_JOB, JOB_ABORTED, INVALID; UNAVAILABLE: the rank is taken or not, and the same call may
     /// be made again.
-    pub async fn join_job_here(&self, request: JoinJobRequest) -> Result<JoinJobReply, RequestError> {
+    pub async fn join_job_here(
+        &self,
+        request: JoinJobRequest,
+        follows_splits: bool,
+    ) -> Result<JoinJobReply, RequestError> {
         self.view.leading_meta()?;
         let deadline = Instant::now() + RECORD_WITHIN;
         let JoinJobRequest { job, rank, nonce, name } = request;
         expect_short_name(&job)?;
         expect_short("a worker's name", name.len(), WORKER_NAME_BYTES_MAX)?;
         expect_short("a worker's nonce", nonce.len(), NONCE_BYTES)?;
-        let join = Command::JoinJob(JoinMetaJob { job, rank, nonce, name });
+        // An older build would drop the field, and its replica would differ.
+        let follows_splits =
+            follows_splits && self.view.meta_state().cluster_version >= CLUSTER_VERSION_PLACEMENT;
+        let join = Command::JoinJob(JoinMetaJob { job, rank, nonce, name, follows_splits });
         let outcome = self.proposer.propose_meta(join, deadline).await?;
         let worker = outcome
             .worker

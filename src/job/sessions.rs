@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use derive_new::new;
-use evershard_proto::shard_command::ShardCommand;
+use evershard_proto::shard_command::{CLUSTER_VERSION_PLACEMENT, ShardCommand};
 use evershard_proto::v1::meta_command::Command;
 use evershard_proto::v1::{ErrorKind, ExpireSessions, OpenMetaSession, WorkerIdentity};
 use parking_lot::Mutex;
@@ -83,13 +83,17 @@ impl Sessions {
         &self,
         nonce: bytes::Bytes,
         worker: Option<WorkerIdentity>,
+        follows_splits: bool,
     ) -> Result<u64, RequestError> {
         self.view.require_cluster()?;
         if nonce.len() != 16 {
             let what = format!("a session's nonce has 16 bytes, not {}", nonce.len());
             return Err(RequestError::new(ErrorKind::Invalid, what));
         }
-        let open = Command::OpenSession(OpenMetaSession { nonce, worker });
+        // An older build would drop the field, and its replica would differ.
+        let follows_splits =
+            follows_splits && self.view.meta_state().cluster_version >= CLUSTER_VERSION_PLACEMENT;
+        let open = Command::OpenSession(OpenMetaSession { nonce, worker, follows_splits });
         let outcome = self.proposer.propose_meta(open, Instant::now() + Duration::from_secs(10)).await?;
         Ok(outcome.session)
     }

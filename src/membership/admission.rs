@@ -62,6 +62,10 @@ impl Admission {
         expect_short("an address", request.address.len(), ADDRESS_BYTES_MAX)?;
         let deadline = Instant::now() + DEADLINE;
         let state = self.view.meta_state();
+        if state.removed_nodes.contains(&request.node) && !request.cluster_id.is_empty() {
+            // It stays outside, and learns from the reply that it was removed.
+            return Ok(());
+        }
         let address = NodeAddress { id: request.node, address: request.address.clone() };
         let placed: Vec<(u64, u64)> = state
             .groups
@@ -149,7 +153,11 @@ impl Admission {
     /// Tells the lanes where the nodes are: one may have moved since a leader began to replicate to it.
     pub(crate) fn learn_addresses(&self) {
         let Ok(registry) = self.raft_host.registry() else { return };
-        for other in self.view.meta_state().nodes.iter().filter(|n| n.id != self.config.node_id) {
+        let state = self.view.meta_state();
+        for removed in &state.removed_nodes {
+            registry.liveness().forget(*removed);
+        }
+        for other in state.nodes.iter().filter(|n| n.id != self.config.node_id) {
             registry.learn_address(other.id, &self.address_of(other));
         }
     }

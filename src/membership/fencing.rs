@@ -32,7 +32,7 @@ use crate::meta::MetaMachine;
 use crate::meta::state::META_GROUP;
 use crate::peer::PeerClients;
 use crate::replica::{
-    GIVEN_UP, IdentityStore, MetaView, NodeError, RaftHost, ReplicaManager, Replicas, Storage, blocking,
+    GIVEN_UP, IdentityStore, MetaView, NodeError, RaftHost, ReplicaManager, Storage, blocking,
 };
 
 /// For a peer that is asked before replicas start. One that is up answers in milliseconds.
@@ -46,7 +46,6 @@ const END_WITHIN: Duration = Duration::from_secs(5);
 pub struct Fencing {
     config: Arc<ServerConfig>,
     storage: Arc<Storage>,
-    replicas: Arc<Replicas>,
     peers: Arc<PeerClients>,
     raft_host: Arc<RaftHost>,
     identity: Arc<IdentityStore>,
@@ -64,12 +63,9 @@ impl Fencing {
         if new.is_empty() {
             return Ok(());
         }
-        let ends_meta = self.replicas.meta().is_none_or(|meta| new.contains(&meta.listed.replica));
-        if ends_meta {
-            // It may be of the history that ends here. Where the others are is needed to ask them what holds now.
-            let nodes = self.view.meta_state().nodes.clone();
-            self.view.mirror(Arc::new(MetaState { nodes, ..MetaState::default() }));
-        }
+        // The mirror may be of the history that ends here. Where the others are is needed to ask them what holds now.
+        let nodes = self.view.meta_state().nodes.clone();
+        self.view.mirror(Arc::new(MetaState { nodes, ..MetaState::default() }));
         for listed in self.identity.listed().into_iter().filter(|r| !r.damaged && new.contains(&r.replica)) {
             self.manager.lose_for(listed, GIVEN_UP.to_owned()).await?;
         }

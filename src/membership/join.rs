@@ -54,7 +54,7 @@ impl Joiner {
     /// A node asks to join while it has no cluster, has no copy of the meta state of its own, holds lost replicas, misses one
     /// that it once made, or moved to another address.
     pub(crate) fn needs_join(&self) -> bool {
-        if self.identity.cluster_id().is_empty() || self.replicas.meta().is_none() {
+        if self.identity.cluster_id().is_empty() || self.view.is_mirrored() {
             return true;
         }
         if self.replicas.quarantined().iter().any(|q| q.is_lost) {
@@ -120,7 +120,13 @@ impl Joiner {
             address: self.config.advertise.clone(),
             held: held.collect(),
         };
-        let mut through = whom_to_ask(&self.view.meta_state(), &self.config.peers);
+        let (state, mut peers) = (self.view.meta_state(), self.config.peers.clone());
+        if state.nodes.is_empty() {
+            // The configured peers may all have been replaced since this node first joined.
+            let members = self.replicas.shards().into_iter().flat_map(|shard| shard.raft.members().voters);
+            peers.extend(members.map(|(_, peer)| peer.address));
+        }
+        let mut through = whom_to_ask(&state, &peers);
         through.retain(|address| *address != self.config.advertise);
         let calls = through.into_iter().filter_map(|address| {
             let (mut client, request) = (self.peers.node(&address).ok()?, request.clone());
@@ -166,6 +172,7 @@ impl Joiner {
                 continue;
             }
             match MetaState::decode(reply.meta_state) {
+                Ok(state) if state.version < self.view.mirrored_state().version => continue,
                 Ok(state) => self.view.mirror(Arc::new(state)),
                 Err(error) => tracing::error!(address, %error, "the meta state of this node does not decode"),
             }

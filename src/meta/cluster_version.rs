@@ -59,6 +59,9 @@ pub(super) fn beyond_this_build(command: &Command) -> Option<String> {
                 raise.version
             ))
         }
+        Command::Placement(placement) if placement.change.is_none() => {
+            Some("a placement change of a newer version".into())
+        }
         _ => None,
     }
 }

@@ -5,6 +5,7 @@
 
 use evershard_formats::{damaged, frugal};
 use evershard_proto::v1::meta_command::Command;
+use evershard_proto::v1::placement_command::Change;
 use evershard_proto::v1::{self, MetaCommand, MetaState, NodeAddress, TableDefinition, WorkerIdentity};
 use proptest::prelude::*;
 use prost::Message;
@@ -35,7 +36,13 @@ fn job() -> v1::JobDefinition {
 
 fn join(rank: u32) -> Command {
     let nonce = vec![rank as u8; 16].into();
-    Command::JoinJob(v1::JoinMetaJob { job: "ml".into(), rank, nonce, name: "host".into() })
+    Command::JoinJob(v1::JoinMetaJob {
+        job: "ml".into(),
+        rank,
+        nonce,
+        name: "host".into(),
+        follows_splits: true,
+    })
 }
 
 /// What makes a cluster with a table, and a job whose two workers are there.
@@ -107,7 +114,11 @@ fn commands() -> Vec<Command> {
         Command::RemoveTable(v1::RemoveTable { name: "users".into(), number: 2 }),
         Command::SetOptimizer(set("items", 0)),
         Command::SetOptimizer(set("items", 1)),
-        Command::OpenSession(v1::OpenMetaSession { nonce: vec![9; 16].into(), worker: Some(FIRST) }),
+        Command::OpenSession(v1::OpenMetaSession {
+            nonce: vec![9; 16].into(),
+            worker: Some(FIRST),
+            follows_splits: true,
+        }),
         Command::ExpireSessions(v1::ExpireSessions { sessions: vec![1, 2] }),
         Command::MarkReplicaCreated(v1::MarkReplicaCreated { group: 1, replica: 4, making: 5 }),
         Command::ReplaceReplica(v1::ReplaceReplica { group: 1, old: 4 }),
@@ -122,7 +133,7 @@ fn commands() -> Vec<Command> {
             progress: vec![],
         }),
         Command::EndWorker(v1::EndWorker { worker: Some(SECOND), left: false }),
-        Command::RemoveJob(v1::RemoveMetaJob { name: "ml".into() }),
+        Command::RemoveJob(v1::RemoveMetaJob { name: "ml".into(), number: 0 }),
         Command::Arrive(arrive(FIRST, 0)),
         Command::Arrive(arrive(SECOND, 0)),
         Command::LeasePartition(v1::LeasePartitionRequest {
@@ -140,6 +151,20 @@ fn commands() -> Vec<Command> {
         Command::FinishTables(v1::FinishTables { id: 8 }),
         Command::AbortTables(v1::AbortTables { id: 8 }),
     ]);
+    let (moves, step) = (
+        vec![v1::ReplicaMove { group: 1, from_node: 1, to_node: 4, ..Default::default() }],
+        v1::MoveStep { group: 1, replica: 11, term: 2 },
+    );
+    let changes = [
+        Change::BeginMoves(v1::BeginMoves { moves }),
+        Change::Promote(step),
+        Change::CancelMove(1),
+        Change::Abandon(step),
+        Change::Drain(v1::NodeExit { node: 1, remove: true }),
+        Change::CancelDrain(1),
+        Change::Replicas(2),
+    ];
+    all.extend(changes.map(|change| Command::Placement(v1::PlacementCommand { change: Some(change) })));
     all
 }
 

@@ -293,6 +293,7 @@ pub(super) fn apply_join(state: &mut MetaState, join: v1::JoinMetaJob) -> MetaOu
     worker.set_state(WorkerState::Live);
     worker.nonce = join.nonce;
     worker.name = join.name;
+    worker.follows_splits = join.follows_splits;
     worker.arrived = false;
     if let Some(step) = sums.then_some(job.step) {
         // What was summed without it is over: it goes on where the others are, with its own data.
@@ -385,7 +386,11 @@ pub(super) fn apply_end_worker(state: &mut MetaState, end: &v1::EndWorker) -> Me
 }
 
 pub(super) fn apply_remove(state: &mut MetaState, remove: &v1::RemoveMetaJob) -> MetaOutcome {
-    let Some(at) = state.jobs.iter().position(|job| name_of(job) == remove.name) else {
+    if remove.number != 0 && state.jobs.iter().all(|job| job.number != remove.number) {
+        return MetaOutcome::default();
+    }
+    let is_meant = |job: &MetaJob| name_of(job) == remove.name && [0, job.number].contains(&remove.number);
+    let Some(at) = state.jobs.iter().position(is_meant) else {
         return of_kind(ErrorKind::UnknownJob, format!("there is no job {:?}", remove.name));
     };
     let number = state.jobs.remove(at).number;

@@ -204,7 +204,11 @@ mod tests {
 
     fn open_session(index: u64, nonce: &'static [u8]) -> CommittedEntry {
         let command = MetaCommand {
-            command: Some(Command::OpenSession(OpenMetaSession { nonce: nonce.into(), worker: None })),
+            command: Some(Command::OpenSession(OpenMetaSession {
+                nonce: nonce.into(),
+                worker: None,
+                follows_splits: true,
+            })),
         };
         CommittedEntry {
             position: LogPosition { term: 1, leader: 1, index },

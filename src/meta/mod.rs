@@ -1,6 +1,6 @@
 //! The meta group (group 0): who is in the cluster, which tables and shards there are, and who may do what next.
 //!
-//! `state.rs`, `set_optimizer.rs`, `cluster_version.rs`, `after_loss.rs`, `jobs.rs`, `steps.rs`, `restore.rs`, `table_restore.rs` and `placement.rs` are the pure core, `machine.rs` drives it
+//! `state.rs`, `set_optimizer.rs`, `cluster_version.rs`, `after_loss.rs`, `jobs.rs`, `moves.rs`, `splits.rs`, `steps.rs`, `restore.rs`, `table_restore.rs` and `placement.rs` are the pure core, `machine.rs` drives it
 //! from the log and keeps it on disk; `replay.rs` does so from an archive.
 //!
 //! Not here: acting on the state (`placement/`, `catalog/`, `job/`), and telling clients about it (`routing/`).
@@ -11,6 +11,7 @@ pub mod cluster_version;
 mod fuzz;
 pub mod jobs;
 mod machine;
+pub mod moves;
 pub mod partitions;
 mod placement;
 mod record;
@@ -18,6 +19,7 @@ mod replay;
 mod resize;
 pub(crate) mod restore;
 mod set_optimizer;
+pub mod splits;
 pub mod state;
 pub mod steps;
 pub(crate) mod table_restore;

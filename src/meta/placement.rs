@@ -4,6 +4,7 @@
 
 use evershard_proto::v1::{self, GroupPlacement, ReplicaPlacement};
 
+use super::moves::META_REPLICAS_MAX;
 use super::state::{META_GROUP, META_SHARD};
 
 /// The first entry of a cluster: the meta group on the first five nodes, the shards' key ranges equal, each shard's
@@ -21,7 +22,7 @@ pub fn plan_cluster(
         next_replica += 1;
         replica
     };
-    let meta_nodes = nodes.iter().take(5).map(|n| place(n.id)).collect();
+    let meta_nodes = nodes.iter().take(META_REPLICAS_MAX).map(|n| place(n.id)).collect();
     let mut groups = vec![GroupPlacement {
         group: META_GROUP,
         shard: META_SHARD,

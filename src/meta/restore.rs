@@ -70,6 +70,7 @@ pub(super) fn apply_begin(state: &mut MetaState, begin: BeginRestore) -> MetaOut
     if let Err(refused) = check(state, &begin) {
         return *refused;
     }
+    super::splits::cancel(state, |_| true);
     let first = (state.next_group, state.next_replica);
     let mut groups = plan_shards((begin.shards, begin.replicas), &begin.nodes, first);
     for group in &mut groups {
@@ -229,6 +230,7 @@ pub(super) fn apply_finish(state: &mut MetaState, finish: &v1::FinishRestore) ->
         })
         .collect();
     state.sessions.clear();
+    state.finished_splits.clear();
     state.version += 1;
     MetaOutcome::default()
 }

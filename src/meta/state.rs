@@ -16,7 +16,7 @@ use evershard_proto::v1::{
     self, GroupPlacement, MetaCommand, MetaOutcome, MetaSession, MetaState, MetaTable, ReplicaPlacement,
 };
 
-use super::{after_loss, cluster_version, jobs, restore, set_optimizer, steps, table_restore};
+use super::{after_loss, cluster_version, jobs, moves, restore, set_optimizer, steps, table_restore};
 
 pub use super::placement::plan_cluster;
 use crate::model::TableSchema;
@@ -36,7 +36,8 @@ pub fn apply(state: &mut MetaState, command: MetaCommand) -> MetaOutcome {
     {
         return waits;
     }
-    match command {
+    let outcome = match command {
+        Command::Placement(change) => moves::apply(state, change),
         Command::Init(init) => apply_init(state, init),
         Command::RegisterNode(register) => apply_register(state, register),
         Command::CreateTable(create) => apply_create_table(state, without_tensor(create)),
@@ -71,7 +72,9 @@ pub fn apply(state: &mut MetaState, command: MetaCommand) -> MetaOutcome {
         Command::BeginTables(begin) => table_restore::apply_begin(state, begin),
         Command::FinishTables(finish) => table_restore::apply_finish(state, &finish),
         Command::AbortTables(abort) => table_restore::apply_abort(state, &abort),
-    }
+    };
+    moves::remove_drained(state);
+    outcome
 }
 
 pub(super) fn refused(error: impl Into<String>) -> MetaOutcome {
@@ -104,6 +107,7 @@ fn apply_init(state: &mut MetaState, init: v1::InitMeta) -> MetaOutcome {
 
 fn apply_register(state: &mut MetaState, register: v1::RegisterNode) -> MetaOutcome {
     let Some(node) = register.node else { return refused("register without a node") };
+    state.removed_nodes.retain(|removed| *removed != node.id);
     match state.nodes.iter_mut().find(|n| n.id == node.id) {
         Some(known) if *known == node => return MetaOutcome::default(),
         Some(known) => *known = node,
@@ -224,9 +228,9 @@ fn apply_open_session(state: &mut MetaState, open: v1::OpenMetaSession) -> MetaO
     {
         return MetaOutcome { kind: kind as u32, ..refused(error) };
     }
-    let session = state.next_session;
+    let (session, v1::OpenMetaSession { nonce, worker, follows_splits }) = (state.next_session, open);
     state.next_session += 1;
-    state.sessions.push(MetaSession { session, nonce: open.nonce, worker: open.worker, ending: false });
+    state.sessions.push(MetaSession { session, nonce, worker, ending: false, follows_splits });
     MetaOutcome { session, ..MetaOutcome::default() }
 }
 
@@ -267,7 +271,7 @@ pub fn gave_away(state: &MetaState, group: u64, replica: u64) -> bool {
     replica < state.next_replica && find_group(state, group).is_some_and(|group| !is_placed(group))
 }
 
-fn find_group_mut(state: &mut MetaState, group: u64) -> Option<&mut GroupPlacement> {
+pub(super) fn find_group_mut(state: &mut MetaState, group: u64) -> Option<&mut GroupPlacement> {
     state.groups.iter_mut().find(|g| g.group == group)
 }
 
@@ -306,9 +310,8 @@ fn apply_replace(state: &mut MetaState, replace: &v1::ReplaceReplica) -> MetaOut
     group.replicas.push(ReplicaPlacement {
         replica: next,
         node: old.node,
-        created: false,
         replaces,
-        making: 0,
+        ..ReplicaPlacement::default()
     });
     state.next_replica += 1;
     state.version += 1;
@@ -321,10 +324,11 @@ fn apply_finish_replacement(state: &mut MetaState, finish: &v1::FinishReplacemen
     };
     // Whoever proposed this saw `new` vote; when `new` was lost since, its successor does not vote yet.
     let is_successor = |r: &ReplicaPlacement| r.replica == finish.new && r.replaces == finish.old;
-    let Some(at) = group.replicas.iter().position(is_successor) else {
+    if let Some(at) = group.replicas.iter().position(is_successor) {
+        (group.replicas[at].replaces, group.replicas[at].moving) = (0, None);
+    } else if finish.new != 0 || !group.replicas.iter().any(|r| r.replica == finish.old && r.leaving) {
         return MetaOutcome::default();
-    };
-    group.replicas[at].replaces = 0;
+    }
     group.replicas.retain(|r| r.replica != finish.old);
     state.version += 1;
     MetaOutcome::default()
@@ -396,7 +400,11 @@ mod tests {
     fn a_session_retried_with_its_nonce_is_the_same_session() {
         let mut state = cluster(3, 2, 3);
         let open = |nonce: &'static [u8]| {
-            Command::OpenSession(v1::OpenMetaSession { nonce: nonce.into(), worker: None })
+            Command::OpenSession(v1::OpenMetaSession {
+                nonce: nonce.into(),
+                worker: None,
+                follows_splits: true,
+            })
         };
         let first = run(&mut state, open(b"x")).session;
         assert_eq!(run(&mut state, open(b"x")).session, first);

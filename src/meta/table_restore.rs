@@ -70,6 +70,7 @@ pub(super) fn apply_begin(state: &mut MetaState, begin: BeginTables) -> MetaOutc
     if begin.id == 0 {
         return refused("a restore of tables has an id");
     }
+    super::splits::cancel(state, |_| true);
     for definition in begin.tables {
         state.tables.push(MetaTable {
             number: state.next_table,

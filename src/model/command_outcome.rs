@@ -32,10 +32,15 @@ pub enum CommandOutcome {
     CutTooOld,
     /// The shard takes no such command any more: it is sealed; or it is a load, and the shard serves.
     Closed,
+    /// A half of a split is complete.
+    Filled {
+        /// The entry behind which its log is archived, or 0.
+        kept_above: u64,
+    },
 }
 
 impl CommandOutcome {
-    /// The answer of apply: code u8, table u32 little-endian.
+    /// The answer of apply: code u8, then table u32 or index u64, little-endian.
     #[must_use]
     pub fn encode(&self) -> Bytes {
         let (code, table) = match *self {
@@ -47,6 +52,9 @@ impl CommandOutcome {
             CommandOutcome::OutOfOrder => (5, 0),
             CommandOutcome::CutTooOld => (6, 0),
             CommandOutcome::Closed => (7, 0),
+            CommandOutcome::Filled { kept_above } => {
+                return [&[8], &kept_above.to_le_bytes()[..]].concat().into();
+            }
         };
         let mut bytes = BytesMut::with_capacity(5);
         bytes.put_u8(code);
@@ -60,6 +68,10 @@ impl CommandOutcome {
     /// [`OutcomeError`] for anything else.
     pub fn decode(bytes: &[u8]) -> Result<Self, OutcomeError> {
         let error = OutcomeError::new(bytes);
+        if let [8, index @ ..] = bytes {
+            let kept_above = u64::from_le_bytes(index.try_into().map_err(|_| error)?);
+            return Ok(CommandOutcome::Filled { kept_above });
+        }
         let &[code, a, b, c, d] = bytes else { return Err(error) };
         let table = u32::from_le_bytes([a, b, c, d]);
         match code {

@@ -1,9 +1,8 @@
 //! Making a group's membership what the meta group decided: done by each group's leader, one step at a time.
 //!
-//! A lost replica's successor is added as a learner, catches up, takes the vote of the lost one in one change, and only
-//! then is the lost one forgotten. Each step may be repeated; a new leader goes on where the old one stopped.
+//! A successor is added as a learner, catches up, takes the vote of the old replica in one change, and only
+//! then is the old one forgotten. Each step may be repeated; a new leader goes on where the old one stopped.
 //!
-//! Not here: deciding that a replica is lost (`membership::admission`, at the Join of its node).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -11,12 +10,15 @@ use std::time::{Duration, Instant};
 
 use derive_new::new;
 use evershard_proto::v1::meta_command::Command;
-use evershard_proto::v1::{FinishReplacement, GroupPlacement, MetaState, ReplicaPlacement};
+use evershard_proto::v1::placement_command::Change;
+use evershard_proto::v1::{FinishReplacement, GroupPlacement, MetaState, MoveStep, ReplicaPlacement};
 use evershard_raft::{Group, GroupError, Members, Peer};
 use futures_util::future::join_all;
 use tokio_util::sync::CancellationToken;
 
 use crate::group::Proposer;
+use crate::meta::moves::is_changing;
+use crate::peer::Liveness;
 use crate::replica::{MetaView, Replicas};
 use crate::ticker::sleep_unless;
 
@@ -28,6 +30,8 @@ const SETTLED_PAUSE: Duration = Duration::from_secs(3);
 const OTHERS_INITIALIZE_AFTER: Duration = Duration::from_secs(5);
 /// For a change of one group's membership.
 const CHANGE_WITHIN: Duration = Duration::from_secs(10);
+const RECORD_WITHIN: Duration = Duration::from_secs(5);
+const TRANSFER_WITHIN: Duration = Duration::from_secs(2);
 
 /// Keeps the members of led groups in line with the placement.
 #[derive(new)]
@@ -36,6 +40,7 @@ pub struct VoterReconciler {
     started: Instant,
     view: Arc<MetaView>,
     proposer: Arc<Proposer>,
+    liveness: Arc<Liveness>,
 }
 
 impl VoterReconciler {
@@ -44,7 +49,7 @@ impl VoterReconciler {
         let (mut version, mut changed_at, mut checked_at) = (0, Instant::now(), Instant::now());
         while sleep_unless(&stop, CLUSTER_PAUSE).await {
             let state = self.view.meta_state();
-            let is_replacing = state.groups.iter().flat_map(|group| &group.replicas).any(|r| r.replaces != 0);
+            let is_replacing = state.groups.iter().any(is_changing);
             if std::mem::replace(&mut version, state.version) != state.version || is_replacing {
                 changed_at = Instant::now();
             }
@@ -89,6 +94,11 @@ impl VoterReconciler {
         placement: &GroupPlacement,
         raft: &Group,
     ) -> Result<(), GroupError> {
+        if is_behind(state, &raft.members()) {
+            return Ok(());
+        }
+        // Before the members, which must be those of this term or a later one.
+        let Ok(term) = raft.leading_term() else { return Ok(()) };
         let members = raft.members();
         for learner in members.learners.keys() {
             if placement.replicas.iter().all(|r| r.replica != *learner) {
@@ -104,37 +114,72 @@ impl VoterReconciler {
                 return raft.set_address(placed.replica, peer).await;
             }
         }
+        if let Some(old) = placement.replicas.iter().find(|r| r.leaving).map(|r| r.replica) {
+            let has_left = |members: &Members| !members.joint && !members.voters.contains_key(&old);
+            if !has_left(&members) {
+                let stay = placement.replicas.iter().map(|r| r.replica).filter(|r| *r != old);
+                return self
+                    .set_voters(raft, stay.filter(|r| members.voters.contains_key(r)).collect())
+                    .await;
+            } else if has_left(&raft.committed_members()) {
+                self.finish_replacement(placement.group, old, 0).await;
+            }
+        }
         for replacement in placement.replicas.iter().filter(|r| r.replaces != 0 && r.created) {
             let new = replacement.replica;
+            let (step, votes) =
+                (MoveStep { group: placement.group, replica: new, term }, members.voters.contains_key(&new));
             if is_done(replacement, &members) {
-                // The lost one's files go then. While another leader may still undo the change, they may be all that is left.
+                // The old one's files go then. While another leader may still undo the change, they may be all that is left.
                 if is_done(replacement, &raft.committed_members()) {
                     self.finish_replacement(placement.group, replacement.replaces, new).await;
                 }
+            } else if !votes && replacement.moving.is_some_and(|moving| moving.cancelled) {
+                self.record(Change::Abandon(step)).await;
             } else if members.peer(new).is_none() {
                 let Some(peer) = peer_of(state, replacement) else { continue };
-                tracing::info!(group = placement.group, replica = new, "adds a learner for a lost replica");
+                tracing::info!(group = placement.group, replica = new, "adds a learner");
                 return raft.add_learner(new, peer).await;
-            } else if raft.has_caught_up(new) {
-                let voters = voters_with(placement, replacement, &members);
-                tracing::info!(
-                    group = placement.group,
-                    replica = new,
-                    ?voters,
-                    "the learner caught up and votes"
-                );
+            } else if votes
+                || (raft.has_caught_up(new)
+                    && (replacement.moving.is_none() || self.record(Change::Promote(step)).await))
+            {
+                if raft.leading_term().ok() != Some(term) {
+                    return Ok(());
+                }
                 // One change a time: the next one has to see what this one made of the members, or takes a vote away again.
-                return raft.change_membership(voters).await;
+                return self.set_voters(raft, voters_with(placement, replacement, &members)).await;
             }
         }
         Ok(())
     }
 
+    /// Takes one step toward these voters. A leader that is not among them hands over first, which spares an election.
+    async fn set_voters(&self, raft: &Group, mut voters: BTreeSet<u64>) -> Result<(), GroupError> {
+        if !voters.contains(&raft.replica()) {
+            if raft.members().voters.len() > 1 {
+                let to = raft.successor_among(|peer| self.liveness.has_room(peer.node));
+                let to = to.or_else(|| raft.successor_among(|peer| self.view.reaches(peer.node)));
+                let Some(to) = to.filter(|to| raft.has_caught_up(*to)) else { return Ok(()) };
+                return raft.transfer_leader(to, TRANSFER_WITHIN).await;
+            }
+            voters.insert(raft.replica());
+        }
+        tracing::info!(group = raft.group(), ?voters, "changing the voters");
+        raft.change_membership(voters).await
+    }
+
+    /// Returns whether the meta group accepted the step.
+    async fn record(&self, step: Change) -> bool {
+        let recorded = self.proposer.change_placement(step, Instant::now() + RECORD_WITHIN).await;
+        recorded.inspect_err(|error| tracing::info!(%error, "a step of a move was not recorded")).is_ok()
+    }
+
     async fn finish_replacement(&self, group: u64, old: u64, new: u64) {
         let finish = Command::FinishReplacement(FinishReplacement { group, old, new });
-        let deadline = Instant::now() + Duration::from_secs(5);
+        let deadline = Instant::now() + RECORD_WITHIN;
         match self.proposer.propose_meta(finish, deadline).await {
-            Ok(_) => tracing::info!(group, replica = old, "a lost replica is replaced"),
+            Ok(_) => tracing::info!(group, replica = old, "a replica left its group"),
             Err(error) => {
                 tracing::warn!(group, replica = old, %error, "a replacement is still to be recorded")
             }
@@ -164,6 +209,11 @@ impl VoterReconciler {
             }
         }
     }
+}
+
+/// Whether the group has a member that is newer than this node's copy of the placement.
+fn is_behind(state: &MetaState, members: &Members) -> bool {
+    members.voters.keys().chain(members.learners.keys()).any(|replica| *replica >= state.next_replica)
 }
 
 fn peer_of(state: &MetaState, replica: &ReplicaPlacement) -> Option<Peer> {
@@ -199,7 +249,7 @@ mod tests {
     use super::*;
 
     fn placed(replica: u64, replaces: u64) -> ReplicaPlacement {
-        ReplicaPlacement { replica, node: replica, created: true, replaces, making: 0 }
+        ReplicaPlacement { replica, node: replica, created: true, replaces, ..Default::default() }
     }
 
     #[test]

@@ -12,7 +12,7 @@ use super::error::NodeError;
 use super::registry::Replicas;
 use crate::config::ServerConfig;
 use crate::error::RequestError;
-use crate::meta::state::{META_GROUP, find_group};
+use crate::meta::state::{META_GROUP, find_group, gave_away};
 use crate::routing::Leaders;
 
 const CONFIRM_WITHIN: Duration = Duration::from_secs(5);
@@ -32,10 +32,33 @@ impl MetaView {
     /// The cluster as this node knows it.
     #[must_use]
     pub fn meta_state(&self) -> Arc<MetaState> {
-        match self.replicas.meta() {
-            Some(meta) => meta.machine.state(),
-            None => self.mirrored.read().clone(),
+        let mirrored = self.mirrored_state();
+        // A local replica that is new, or was moved away, knows less than the mirror.
+        let local = self.replicas.meta().map(|meta| meta.machine.state());
+        local.filter(|local| local.version >= mirrored.version).unwrap_or(mirrored)
+    }
+
+    /// Whether the meta state comes from the mirror.
+    pub(crate) fn is_mirrored(&self) -> bool {
+        Arc::ptr_eq(&self.meta_state(), &self.mirrored_state())
+    }
+
+    /// Whether a node answers pings.
+    pub(crate) fn reaches(&self, node: u64) -> bool {
+        self.raft_host
+            .registry()
+            .is_ok_and(|registry| registry.liveness().reachability(node) != Reachability::Down)
+    }
+
+    /// The address of a group's leader, by the local replica or by pings.
+    pub(crate) fn leader_address(&self, group: u64) -> Option<String> {
+        let state = self.meta_state();
+        let local = self.replicas.raft(group).filter(|raft| !gave_away(&state, group, raft.replica()));
+        if let Some((_, peer)) = local.and_then(|raft| raft.leadership().leader) {
+            return Some(peer.address);
         }
+        let leader = *self.leaders().get(&group)?;
+        state.nodes.iter().find(|node| node.id == leader).map(|node| node.address.clone())
     }
 
     /// Refuses what needs a cluster when there is none.
@@ -96,13 +119,8 @@ impl MetaView {
     /// The address of the node that leads the meta group, when that is another.
     #[must_use]
     pub fn meta_leader_elsewhere(&self) -> Option<String> {
-        match self.replicas.meta() {
-            Some(meta) => {
-                let leadership = meta.raft.leadership();
-                leadership.leader.filter(|_| !leadership.is_self).map(|(_, peer)| peer.address)
-            }
-            None => self.addresses_of_group(META_GROUP).into_iter().next(),
-        }
+        let leads = self.replicas.meta().is_some_and(|meta| meta.raft.leadership().is_self);
+        self.leader_address(META_GROUP).filter(|_| !leads)
     }
 
     /// Returns when this node's meta state has everything that was acknowledged before the call.

@@ -48,11 +48,14 @@ impl ShardReplica {
     /// Refuses what would be taken or answered by a shard that a restore has put another group in the place of.
     ///
     /// # Errors
-    /// UNKNOWN_GROUP: the routing table names another group, or will in a moment.
+    /// UNKNOWN_GROUP: the routing table names another group, or will in a moment. UNAVAILABLE during a split.
     pub fn expect_unsealed(&self) -> Result<(), RequestError> {
-        // The seal of one that is left may not be applied yet, or was never taken.
-        let is_over = self.machine.is_sealed() || self.is_left.load(Ordering::Acquire);
-        if is_over { Err(self.sealed()) } else { Ok(()) }
+        if self.is_over() || self.machine.is_paused() { Err(self.sealed()) } else { Ok(()) }
+    }
+
+    /// The seal of one that is left may not be applied yet, or was never taken.
+    fn is_over(&self) -> bool {
+        self.machine.is_sealed() || self.is_left.load(Ordering::Acquire)
     }
 
     /// Passes a refusal on only if this replica still leads `term`. A deposed leader would refuse based on stale state.
@@ -71,8 +74,12 @@ impl ShardReplica {
         result
     }
 
-    /// What callers hear of a sealed group.
+    /// What callers hear of a sealed or frozen group.
     pub(crate) fn sealed(&self) -> RequestError {
+        if !self.is_over() {
+            let what = format!("shard {} is being split", self.listed.shard);
+            return RequestError::new(ErrorKind::Unavailable, what).in_group(self.listed.group).retry_soon();
+        }
         let (group, shard) = (self.listed.group, self.listed.shard);
         let what = format!("group {group} is sealed: a restore puts another one in its place, shard {shard}");
         RequestError::new(ErrorKind::UnknownGroup, what).in_group(group).retry_soon()

@@ -72,6 +72,7 @@ impl StatusReporter {
             ready: self.readiness.problem().is_none(),
             given_up: self.identity.given_up(),
             cluster_version_max: CLUSTER_VERSION_MAX,
+            zone: self.config.zone.clone(),
             http: self.config.http.to_string(),
             disk: Some(self.disk.status(self.config.node_id)),
             // The admin service adds these.

@@ -8,6 +8,7 @@ use evershard_proto::v1::{
     GroupPlacement, MetaState, NodeDescription, ReplicaDescription, Routing, ShardDescription,
 };
 
+use crate::meta::moves::is_draining;
 use crate::meta::state::{description, serving};
 
 /// Who leads a group, as this node knows: group -> node.
@@ -19,7 +20,12 @@ pub fn routing_table(state: &MetaState, leaders: &Leaders, up: impl Fn(u64) -> b
     let describe = |node: &evershard_proto::v1::NodeAddress| NodeDescription {
         id: node.id,
         address: node.address.clone(),
-        state: if up(node.id) { "up" } else { "down" }.into(),
+        state: match up(node.id) {
+            false => "down",
+            true if is_draining(state, node.id) => "draining",
+            true => "up",
+        }
+        .into(),
     };
     Routing {
         cluster_id: state.cluster_id.clone(),
@@ -32,6 +38,7 @@ pub fn routing_table(state: &MetaState, leaders: &Leaders, up: impl Fn(u64) -> b
         // Its node's own: not in the state.
         recovery_epoch: 0,
         cluster_version: state.cluster_version,
+        split_groups: state.finished_splits.iter().map(|split| split.group).collect(),
     }
 }
 

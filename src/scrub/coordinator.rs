@@ -298,7 +298,7 @@ mod tests {
     }
 
     fn group_of_two() -> GroupPlacement {
-        let placed = |n| ReplicaPlacement { replica: n, node: n, created: true, replaces: 0, making: 0 };
+        let placed = |n| ReplicaPlacement { replica: n, node: n, created: true, ..Default::default() };
         GroupPlacement { group: 1, replicas: vec![placed(1), placed(2)], ..Default::default() }
     }
 

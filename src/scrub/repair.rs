@@ -26,7 +26,7 @@ use crate::replica::{IdentityStore, MetaView, ReplicaManager};
 /// The replicas whose digest is not the one that most of the group have; none when there is no such digest, when a replica
 /// gave none, or when the group is being changed.
 pub(super) fn minority<'a>(group: &'a GroupPlacement, shard: &ShardDigests) -> Vec<&'a ReplicaPlacement> {
-    let is_changing = group.replicas.iter().any(|r| r.replaces != 0 || !r.created);
+    let is_changing = group.replicas.iter().any(|r| r.replaces != 0 || r.leaving || !r.created);
     if !shard.problem.is_empty() || is_changing || shard.digests.len() != group.replicas.len() {
         return Vec::new();
     }
@@ -121,7 +121,7 @@ impl Repairer {
         }
         let state = self.view.meta_state();
         let is_changing =
-            |g: &&GroupPlacement| g.group == request.group && g.replicas.iter().any(|r| r.replaces != 0);
+            |g: &&GroupPlacement| g.group == request.group && crate::meta::moves::is_changing(g);
         if state.groups.iter().any(|g| is_changing(&g)) {
             return invalid(format!("group {} is replacing a replica already", request.group));
         }
@@ -141,7 +141,7 @@ mod tests {
     use evershard_proto::v1::ReplicaDigest;
 
     fn group(replicas: u64) -> GroupPlacement {
-        let placed = |n| ReplicaPlacement { replica: n + 10, node: n, created: true, replaces: 0, making: 0 };
+        let placed = |n| ReplicaPlacement { replica: n + 10, node: n, created: true, ..Default::default() };
         GroupPlacement { group: 1, replicas: (1..=replicas).map(placed).collect(), ..Default::default() }
     }
 

@@ -39,7 +39,9 @@ use crate::ingest::Spill;
 use crate::job::{HoldWaiter, JobCoordinator, Sessions, StepCoordinator, StepDriver, StepRelay};
 use crate::membership::{Admission, Bootstrap, Fencing, Joiner, UnsafeRecovery};
 use crate::peer::{Liveness, PeerClients};
-use crate::placement::{DiskKeeper, LocalAgent, VoterReconciler};
+use crate::placement::{
+    Balancer, DiskKeeper, LeaderMover, LocalAgent, PlacementRequests, Splitter, Surveyor, VoterReconciler,
+};
 use crate::replica::{
     IdentityStore, MetaView, NodeError, Quarantine, RaftHost, ReplicaManager, Retries, StatusReporter,
     Storage,
@@ -108,8 +110,7 @@ pub(super) fn assemble(
 
     let bootstrap =
         Arc::new(wire!(Bootstrap(config, replicas, peers, identity, view, manager, proposer, versions)));
-    let fencing =
-        Arc::new(wire!(Fencing(config, storage, replicas, peers, raft_host, identity, view, manager)));
+    let fencing = Arc::new(wire!(Fencing(config, storage, peers, raft_host, identity, view, manager)));
     let joiner = Arc::new(wire!(Joiner(
         config, replicas, peers, recovery, liveness, identity, view, proposer, fencing
     )));
@@ -153,7 +154,11 @@ pub(super) fn assemble(
     let agent = Arc::new(wire!(LocalAgent(
         config, replicas, identity, view, retries, manager, proposer, joiner, retention
     )));
-    let voters = Arc::new(wire!(VoterReconciler(replicas, started, view, proposer)));
+    let voters = Arc::new(wire!(VoterReconciler(replicas, started, view, proposer, liveness)));
+    let surveyor = Arc::new(wire!(Surveyor(config, peers, liveness)));
+    let mover = Arc::new(wire!(LeaderMover(config, replicas, peers, view, proposer)));
+    let balancer = wire!(Balancer(config, view, proposer, surveyor, mover));
+    let placement = Arc::new(wire!(PlacementRequests(config, view, proposer, versions, surveyor)));
     let disk_keeper = Arc::new(wire!(DiskKeeper(config, replicas, readiness, disk, push_gate, liveness)));
 
     let gauges = wire!(Gauges(storage, replicas, raft_host, view));
@@ -165,6 +170,8 @@ pub(super) fn assemble(
     let agents = vec![
         upkeep.run(stop.clone()).boxed(),
         voters.run(stop.clone()).boxed(),
+        balancer.run(stop.clone()).boxed(),
+        wire!(Splitter(replicas, view, proposer)).run(stop.clone()).boxed(),
         Arc::clone(&restorer).run(stop.clone()).boxed(),
         Arc::clone(&jobs).run(stop.clone()).boxed(),
         poller.run(stop.clone()).boxed(),
@@ -191,7 +198,8 @@ pub(super) fn assemble(
         unsafe_recovery,
         catalog,
         sessions,
-        scrubs
+        scrubs,
+        mover
     )));
     let job = JobServiceServer::new(wire!(JobDoor(jobs, steps, scheduler)));
     let checkpoint =
@@ -210,7 +218,8 @@ pub(super) fn assemble(
         part_loader,
         part_replayer
     )));
-    let cluster = ClusterServiceServer::new(wire!(ClusterHandler(recovery, liveness, raft_host, view)));
+    let cluster =
+        ClusterServiceServer::new(wire!(ClusterHandler(recovery, liveness, raft_host, view, placement)));
     let table = TableServiceServer::new(wire!(Gateway(view, peers, liveness)));
     let parameter = ParameterDoor::new(
         (replicas, freshness),

@@ -11,6 +11,7 @@ mod peer_poller;
 mod readiness;
 mod upkeep;
 
+use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,8 +22,11 @@ use tokio::net::TcpListener;
 use tokio::task::{JoinError, JoinSet};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
+use tonic::server::NamedService;
 use tonic::service::Routes;
 use tonic::transport::server::TcpIncoming;
+use tonic_health::ServingStatus;
+use tonic_health::server::HealthReporter;
 
 use crate::config::ServerConfig;
 use crate::replica::NodeError;
@@ -97,7 +101,7 @@ pub async fn run(config: ServerConfig, stop: CancellationToken) -> Result<(), Se
 
     let mut http = tasks.spawn(http.with_sampler(move || gauges.sample()).serve(doors_stop.clone()));
     // The lanes open before the replicas start, so that peers find them as soon as they are there.
-    let mut grpc = tasks.spawn(serve_doors(routes, listener, doors_stop.clone()));
+    let mut grpc = tasks.spawn(serve_doors(routes, listener, readiness.clone(), doors_stop.clone()));
     fencing.ask_for_recoveries().await;
     steps.ended("asking the other nodes for recoveries");
     if let Err(error) = manager.start_listed().await {
@@ -195,10 +199,10 @@ async fn tell_when_ready(readiness: &Readiness, mut steps: Stopwatch) {
 async fn serve_doors(
     routes: Routes,
     listener: TcpListener,
+    readiness: Readiness,
     stop: CancellationToken,
 ) -> Result<(), ServerError> {
     let (health, health_service) = tonic_health::server::health_reporter();
-    health.set_serving::<ParameterServiceServer<ParameterDoor>>().await;
     let reflection = tonic_reflection::server::Builder::configure()
         .register_encoded_file_descriptor_set(FILE_DESCRIPTORS)
         .register_encoded_file_descriptor_set(tonic_types::pb::FILE_DESCRIPTOR_SET)
@@ -208,14 +212,32 @@ async fn serve_doors(
     // The builder's own `tcp_nodelay` does not reach connections of a listener that is handed in: without it here, small
     // frames wait for acknowledgements, and p99 of a push is 40 ms.
     let incoming = TcpIncoming::from(listener).with_nodelay(Some(true));
-    evershard_raft::tuned(tonic::transport::Server::builder())
+    let served = evershard_raft::tuned(tonic::transport::Server::builder())
         .max_concurrent_streams(Some(STREAMS_PER_CONNECTION_MAX))
         .add_routes(routes)
         .add_service(health_service)
         .add_service(reflection)
-        .serve_with_incoming_shutdown(incoming, async move { stop.cancelled().await })
-        .await?;
-    Ok(())
+        .serve_with_incoming_shutdown(incoming, async move { stop.cancelled().await });
+    tokio::select! {
+        biased;
+        never = report_health(health, readiness) => match never {},
+        served = served => Ok(served?),
+    }
+}
+
+/// Makes gRPC health say what `/readyz` says, for the server as a whole and for the parameter service.
+async fn report_health(health: HealthReporter, readiness: Readiness) -> Infallible {
+    let mut reported = None;
+    loop {
+        let status =
+            if readiness.problem().is_none() { ServingStatus::Serving } else { ServingStatus::NotServing };
+        if reported.replace(status) != Some(status) {
+            for service in ["", ParameterServiceServer::<ParameterDoor>::NAME] {
+                health.set_service_status(service, status).await;
+            }
+        }
+        tokio::time::sleep(READY_LOOK).await;
+    }
 }
 
 #[cfg(test)]

@@ -2,9 +2,10 @@
 
 use std::collections::HashSet;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use derive_new::new;
-use evershard_proto::v1::{GroupStanding, ReplicaPlacement};
+use evershard_proto::v1::{GroupPlacement, GroupStanding, MetaState, ReplicaPlacement};
 use evershard_raft::Group;
 use parking_lot::Mutex;
 
@@ -14,6 +15,8 @@ use crate::replica::{MetaView, Replicas};
 
 /// Entries that a replica may lack when its node is ready.
 const CAUGHT_UP_LAG: u64 = 256;
+/// An ordinary failover is shorter, and leaves the node ready.
+const UNLED_GRACE: Duration = Duration::from_secs(1);
 
 /// Finds what keeps the node from being ready.
 #[derive(new)]
@@ -24,6 +27,8 @@ pub(super) struct ReadinessProbe {
     /// Replicas that had all that was committed, once since the node was started.
     #[new(default)]
     caught_up: Mutex<HashSet<u64>>,
+    #[new(default)]
+    unled_since: Mutex<Option<Instant>>,
 }
 
 impl ReadinessProbe {
@@ -32,6 +37,9 @@ impl ReadinessProbe {
         if state.cluster_id.is_empty() {
             return Some("no cluster yet".into());
         }
+        if state.removed_nodes.contains(&self.config.node_id) {
+            return Some("this node was removed from the cluster".into());
+        }
         if let Some(found) = self.replicas.quarantined().first() {
             return Some(format!(
                 "the replica of group {} is quarantined: {}",
@@ -39,8 +47,7 @@ impl ReadinessProbe {
             ));
         }
         for group in &state.groups {
-            let is_built = group.standing() == GroupStanding::Building;
-            if is_built || group.replicas.iter().all(|r| r.node != self.config.node_id) {
+            if !self.is_needed_in(group) {
                 continue;
             }
             let Some(raft) = self.replicas.raft(group.group) else {
@@ -65,7 +72,34 @@ impl ReadinessProbe {
                 ));
             }
         }
-        None
+        let unled = self.find_unled(&state);
+        let mut since = self.unled_since.lock();
+        *since = unled.map(|_| since.unwrap_or_else(Instant::now));
+        let unled = unled.filter(|_| since.is_some_and(|since| since.elapsed() >= UNLED_GRACE));
+        unled.map(|group| format!("group {group} has no live leader with a majority"))
+    }
+
+    /// A replica that is still moving here, or is being dropped, does not keep the node from serving.
+    fn is_needed_in(&self, group: &GroupPlacement) -> bool {
+        let counts = |r: &ReplicaPlacement| r.node == self.config.node_id && r.moving.is_none() && !r.leaving;
+        group.standing() == GroupStanding::Serving && group.replicas.iter().any(counts)
+    }
+
+    /// The meta group, or a group of this node, if it cannot serve. Followers keep naming a leader that is dead.
+    fn find_unled(&self, state: &MetaState) -> Option<u64> {
+        let leaders = self.view.leaders();
+        let down: Vec<u64> = state.nodes.iter().map(|n| n.id).filter(|id| !self.view.reaches(*id)).collect();
+        let has_majority = |raft: Group| {
+            let voters = raft.members().voters;
+            2 * voters.values().filter(|peer| down.contains(&peer.node)).count() < voters.len()
+        };
+        let is_led = |group: &u64| {
+            leaders.contains_key(group)
+                && (down.is_empty() || self.replicas.raft(*group).is_none_or(has_majority))
+        };
+        let needed =
+            state.groups.iter().filter(|group| group.group == META_GROUP || self.is_needed_in(group));
+        needed.map(|group| group.group).find(|group| !is_led(group))
     }
 
     /// Whether a replica had nearly everything that is committed, once since this node was started. Later it may lag for a while.

@@ -23,13 +23,12 @@ use crate::config::ServerConfig;
 use crate::group::VersionGate;
 use crate::job::Sessions;
 use crate::membership::{Bootstrap, UnsafeRecovery};
-use crate::meta::state::serving;
 use crate::peer::{BRIEF_METADATA, Liveness, PeerClients, RecoveryEpoch};
+use crate::placement::{FORWARDED_METADATA, LeaderMover, Origin};
 use crate::replica::{MetaView, Replicas, StatusReporter};
 use crate::routing::routing_table;
 use crate::scrub::ScrubCoordinator;
 
-const TRANSFER_WITHIN: Duration = Duration::from_secs(5);
 /// Unless whoever asks for it says otherwise.
 const SCRUB_WITHIN: Duration = Duration::from_secs(120);
 const SCRUB_WITHIN_MAX: Duration = Duration::from_secs(86_400);
@@ -52,6 +51,7 @@ pub struct AdminDoor {
     catalog: Arc<Catalog>,
     sessions: Arc<Sessions>,
     scrubs: Arc<ScrubCoordinator>,
+    mover: Arc<LeaderMover>,
 }
 
 impl AdminDoor {
@@ -68,47 +68,6 @@ impl AdminDoor {
         match client.renew_session(RenewSessionRequest { session }).await {
             Ok(_) => Ok(()),
             Err(status) => Err(RequestError::from_status(&status)),
-        }
-    }
-
-    async fn transfer(&self, request: TransferLeaderRequest) -> Result<(), RequestError> {
-        self.view.require_cluster()?;
-        let state = self.view.meta_state();
-        let shard = request.shard;
-        let group = serving(&state)
-            .find(|g| g.shard == shard)
-            .ok_or_else(|| RequestError::new(ErrorKind::Invalid, format!("there is no shard {shard}")))?;
-        let to = group.replicas.iter().find(|r| r.node == request.to_node).ok_or_else(|| {
-            let what = format!("shard {shard} has no replica on node {}", request.to_node);
-            RequestError::new(ErrorKind::Invalid, what)
-        })?;
-        let local = self.replicas.raft(group.group);
-        let leadership = local.as_ref().map(evershard_raft::Group::leadership).unwrap_or_default();
-        match (local, leadership.leader) {
-            (_, Some((replica, _))) if replica == to.replica => Ok(()),
-            (Some(raft), _) if leadership.is_self => {
-                let moved = raft.transfer_leader(to.replica, TRANSFER_WITHIN).await;
-                moved.map_err(|e| RequestError::from_group(group.group, &e))
-            }
-            (_, Some((_, peer))) if peer.node != self.config.node_id => {
-                let mut client = self.peers.admin(&peer.address)?;
-                match client.transfer_leader(request).await {
-                    Ok(_) => Ok(()),
-                    Err(status) => Err(RequestError::from_status(&status)),
-                }
-            }
-            (None, _) => {
-                let on = group.replicas.iter().filter(|r| r.node != self.config.node_id).map(|r| r.node);
-                let address =
-                    on.filter_map(|n| state.nodes.iter().find(|d| d.id == n)).map(|n| &n.address).next();
-                let address = address.ok_or_else(|| RequestError::not_leader(group.group, None))?;
-                let mut client = self.peers.admin(address)?;
-                match client.transfer_leader(request).await {
-                    Ok(_) => Ok(()),
-                    Err(status) => Err(RequestError::from_status(&status)),
-                }
-            }
-            _ => Err(RequestError::not_leader(group.group, None)),
         }
     }
 }
@@ -186,8 +145,9 @@ impl AdminService for AdminDoor {
         &self,
         request: Request<OpenSessionRequest>,
     ) -> Result<Response<OpenSessionReply>, Status> {
+        let follows_splits = request.metadata().contains_key(evershard_proto::SPLITS_METADATA);
         let OpenSessionRequest { nonce, worker } = request.into_inner();
-        let session = self.sessions.open_session(nonce, worker).await?;
+        let session = self.sessions.open_session(nonce, worker, follows_splits).await?;
         Ok(Response::new(OpenSessionReply { session, lease_seconds: self.config.session_lease_seconds }))
     }
 
@@ -226,7 +186,9 @@ impl AdminService for AdminDoor {
         &self,
         request: Request<TransferLeaderRequest>,
     ) -> Result<Response<TransferLeaderReply>, Status> {
-        self.transfer(request.into_inner()).await?;
+        let origin =
+            if request.metadata().contains_key(FORWARDED_METADATA) { Origin::Peer } else { Origin::Operator };
+        self.mover.transfer(request.into_inner(), origin).await?;
         Ok(Response::new(TransferLeaderReply {}))
     }
 

@@ -5,12 +5,17 @@ use std::time::{Duration, Instant};
 
 use derive_new::new;
 use evershard_proto::v1::cluster_service_server::ClusterService;
-use evershard_proto::v1::{AwaitFailoverReply, AwaitFailoverRequest, Routing};
+use evershard_proto::v1::{
+    AwaitFailoverReply, AwaitFailoverRequest, ChangePlacementRequest, ErrorKind, GetPlacementRequest,
+    GetSplitOutcomeReply, GetSplitOutcomeRequest, Placement, Routing,
+};
 use evershard_raft::Reachability;
 use tonic::{Request, Response, Status};
 
 use crate::error::RequestError;
+use crate::meta::splits::outcome_of;
 use crate::peer::{Liveness, RecoveryEpoch};
+use crate::placement::PlacementRequests;
 use crate::replica::{MetaView, RaftHost};
 use crate::routing::routing_table;
 
@@ -24,6 +29,7 @@ pub(crate) struct ClusterHandler {
     liveness: Arc<Liveness>,
     raft_host: Arc<RaftHost>,
     view: Arc<MetaView>,
+    placement: Arc<PlacementRequests>,
     /// One caller polls for the end of the elections, however many wait.
     #[new(default)]
     polling: tokio::sync::Mutex<()>,
@@ -31,6 +37,34 @@ pub(crate) struct ClusterHandler {
 
 #[tonic::async_trait]
 impl ClusterService for ClusterHandler {
+    async fn get_placement(&self, _: Request<GetPlacementRequest>) -> Result<Response<Placement>, Status> {
+        Ok(Response::new(self.placement.describe().await?))
+    }
+
+    async fn change_placement(
+        &self,
+        request: Request<ChangePlacementRequest>,
+    ) -> Result<Response<Placement>, Status> {
+        let change = request.into_inner().change;
+        self.placement
+            .change(change.ok_or_else(|| RequestError::new(ErrorKind::Invalid, "no change was given"))?)
+            .await?;
+        Ok(Response::new(self.placement.describe().await?))
+    }
+
+    async fn get_split_outcome(
+        &self,
+        request: Request<GetSplitOutcomeRequest>,
+    ) -> Result<Response<GetSplitOutcomeReply>, Status> {
+        let (GetSplitOutcomeRequest { group, session }, state) =
+            (request.into_inner(), self.view.meta_state());
+        let split = state.finished_splits.iter().find(|split| split.group == group).ok_or_else(|| {
+            RequestError::new(ErrorKind::Unavailable, format!("no split of group {group} is known here"))
+                .retry_soon()
+        })?;
+        Ok(Response::new(GetSplitOutcomeReply { outcome: outcome_of(split, session) }))
+    }
+
     async fn await_failover(
         &self,
         request: Request<AwaitFailoverRequest>,

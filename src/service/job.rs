@@ -45,7 +45,8 @@ impl JobService for JobDoor {
     }
 
     async fn join_job(&self, request: Request<JoinJobRequest>) -> Result<Response<JoinJobReply>, Status> {
-        Ok(Response::new(self.jobs.join_job_here(request.into_inner()).await?))
+        let follows_splits = request.metadata().contains_key(evershard_proto::SPLITS_METADATA);
+        Ok(Response::new(self.jobs.join_job_here(request.into_inner(), follows_splits).await?))
     }
 
     async fn tick(&self, request: Request<TickRequest>) -> Result<Response<TickReply>, Status> {
@@ -98,7 +99,11 @@ impl JobService for JobDoor {
         &self,
         request: Request<RemoveJobRequest>,
     ) -> Result<Response<RemoveJobReply>, Status> {
-        self.jobs.remove_job(request.into_inner().name).await?;
+        let number = request.metadata().get(evershard_proto::JOB_NUMBER_METADATA).map(|number| {
+            let number = number.to_str().ok().and_then(|number| number.parse().ok());
+            number.ok_or_else(|| Status::invalid_argument("the job number is not a number"))
+        });
+        self.jobs.remove_job(request.into_inner().name, number.transpose()?).await?;
         Ok(Response::new(RemoveJobReply {}))
     }
 }

@@ -7,10 +7,11 @@ use derive_new::new;
 use evershard_proto::limits::SHARDS_MAX;
 use evershard_proto::push_body::KIND_PUSH;
 use evershard_proto::shard_command::ShardCommand;
+use evershard_proto::v1::meta_command::Command;
 use evershard_proto::v1::node_service_server::NodeService;
 use evershard_proto::v1::{
     CreateReplicaReply, CreateReplicaRequest, ErrorKind, JoinReply, JoinRequest, LoadPartEvent,
-    LoadPartRequest, MetaCommand, ProposeReply, ProposeRequest, QuarantineReplicaReply,
+    LoadPartRequest, MetaCommand, PlacementCommand, ProposeReply, ProposeRequest, QuarantineReplicaReply,
     QuarantineReplicaRequest, ReadPointsReply, ReadPointsRequest, ReplayPartEvent, ReplayPartRequest,
     WritePartEvent, WritePartRequest,
 };
@@ -163,6 +164,9 @@ impl NodeService for NodeDoor {
 pub(super) fn check_command(group: u64, command: &Bytes) -> Result<(), RequestError> {
     let problem = if group == META_GROUP {
         match MetaCommand::decode(command.clone()) {
+            Ok(MetaCommand { command: Some(Command::Placement(PlacementCommand { change: None })) }) => {
+                "a placement change of another version".to_owned()
+            }
             Ok(MetaCommand { command: Some(_) }) => return Ok(()),
             Ok(MetaCommand { command: None }) => "a meta command of another version".to_owned(),
             Err(error) => format!("a meta command that does not decode: {error}"),

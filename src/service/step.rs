@@ -33,6 +33,7 @@ use super::{ReadPoolError, RequestError};
 use crate::apply::StepSum;
 use crate::ingest::{StepPart, StepRefusal};
 
+use crate::meta::splits::is_half;
 use crate::meta::state::find_group;
 use crate::model::CommandOutcome;
 use crate::replica::ShardReplica;
@@ -98,7 +99,9 @@ impl ParameterDoor {
             return Err(RequestError::new(ErrorKind::Invalid, what).in_group(group));
         }
         let state = (self.known)();
-        if find_group(&state, group).is_some_and(|known| known.standing() == GroupStanding::Building) {
+        if find_group(&state, group).is_some_and(|known| known.standing() == GroupStanding::Building)
+            && !is_half(&state, group)
+        {
             let what = format!("group {group} does not serve yet: a checkpoint is being restored");
             return Err(RequestError::new(ErrorKind::UnknownGroup, what).in_group(group).retry_soon());
         }

@@ -86,6 +86,7 @@ pub struct ShardMachine {
     clock_ms: AtomicU64,
     /// As in the small state, for the doors: read without a lock.
     sealed: AtomicBool,
+    paused: AtomicBool,
 }
 
 impl ShardMachine {
@@ -110,6 +111,7 @@ impl ShardMachine {
         );
         let clock_ms = AtomicU64::new(recovered.applied.small.clock_ms);
         let sealed = AtomicBool::new(recovered.applied.small.sessions.is_sealed());
+        let paused = AtomicBool::new(recovered.applied.small.is_paused());
         let mark = SnapshotMark {
             position: recovered.applied.position,
             membership: recovered.applied.membership.clone(),
@@ -132,6 +134,7 @@ impl ShardMachine {
             warming: WarmUp::default(),
             clock_ms,
             sealed,
+            paused,
         })
     }
 
@@ -175,6 +178,18 @@ impl ShardMachine {
     #[must_use]
     pub fn is_sealed(&self) -> bool {
         self.sealed.load(Ordering::Acquire)
+    }
+
+    /// Whether a split has frozen this group or is still filling it.
+    #[must_use]
+    pub fn is_paused(&self) -> bool {
+        self.paused.load(Ordering::Acquire)
+    }
+
+    /// The lower half of the split that this group is frozen for, or 0.
+    #[must_use]
+    pub fn frozen_for(&self) -> u64 {
+        self.small.lock().small.frozen_for
     }
 
     /// The last applied entry.
@@ -368,6 +383,7 @@ impl ShardMachine {
     /// The small state has another clock, or is another one.
     pub(super) fn set_clock(&self, state: &AppliedState) {
         self.sealed.store(state.small.sessions.is_sealed(), Ordering::Release);
+        self.paused.store(state.small.is_paused(), Ordering::Release);
         self.clock_ms.store(state.small.clock_ms, Ordering::Release);
     }
 

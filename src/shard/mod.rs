@@ -18,6 +18,7 @@ mod preload;
 mod recovery;
 mod scrubber;
 mod snapshot;
+mod split_source;
 mod status;
 mod sweeper;
 #[cfg(test)]
@@ -36,3 +37,4 @@ pub use crate::state::{
     Prefetcher, Prefetches, Rows, ScrubResult, ShardError, Side, SkipReason, SmallState, SmallStateError,
     TableOffences,
 };
+pub(crate) use split_source::{Round, SplitSource};

@@ -1,5 +1,6 @@
 //! A shard's rows and replicated metadata, and the scans over them.
 
+mod changes;
 mod cold;
 mod cut;
 mod digest;
@@ -15,6 +16,7 @@ mod small_codec;
 mod small_state;
 mod sweep;
 
+pub(crate) use changes::ChangedKeys;
 pub use cold::ColdCounts;
 pub(crate) use cold::{Absent, Fetched, rows_a_lock};
 pub(crate) use cut::{AwaitedCuts, cleared_above, tables_of};
@@ -33,5 +35,6 @@ pub(crate) use scans::ScanId;
 pub use scans::{ScrubResult, SkipReason};
 pub use small_codec::SmallStateError;
 pub(crate) use small_state::AppliedState;
+pub use small_state::LAST_ROUND;
 pub use small_state::SmallState;
 pub(crate) use sweep::Demand;

@@ -19,6 +19,7 @@ use evershard_storage::rocks::ReplicaStore;
 use evershard_storage::table::{RowHeader, Slot, Table};
 use parking_lot::{Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
+use super::changes::ChangeTracker;
 use super::cold::{ColdCounts, rows_a_lock};
 use super::cut::CutCopies;
 use super::digest::Digest;
@@ -56,6 +57,7 @@ pub struct Rows {
     cold_counts: ColdCounts,
     on_damage: Option<OnDamage>,
     damaged: AtomicBool,
+    pub(crate) changes: ChangeTracker,
 }
 
 impl std::fmt::Debug for Rows {
@@ -233,6 +235,7 @@ impl Rows {
             cold_counts: ColdCounts::default(),
             on_damage,
             damaged: AtomicBool::new(false),
+            changes: ChangeTracker::default(),
         }
     }
 

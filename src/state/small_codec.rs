@@ -2,7 +2,7 @@
 //! checksum is that of the record around it.
 //!
 //! ```text
-//! version u8 = 1 to 5 | clock_ms u64
+//! version u8 = 1 to 6 | clock_ms u64
 //! sessions:  floor u64 | live: count u32, number u64 each, ascending
 //!            count u32, each: number u64 | last u64 | results u8, each: code u8 (0 applied) | table u32 when code is not 0
 //! schemas:   count u32, each: length u32 | TableDescription (protobuf)
@@ -10,8 +10,9 @@
 //! steps:     count u32, each: job u64 | steps u64 | parts u32 | of u32 | index u64 (from version 2 on)
 //! floors:    count u32, each: table u32 | index u64 (from version 3 on)
 //! clocks:    count u32, each: table u32 | clock u64 (from version 3 on)
-//! offsets:   count u32, each: table u32 | kind u8 (0 session, 1 job) | number u64 | offset u64 (version 5)
-//! kept:      index u64 (version 4); present u8 | index u64 if present (version 5)
+//! offsets:   count u32, each: table u32 | kind u8 (0 session, 1 job) | number u64 | offset u64 (version 5; behind present u8 in 6)
+//! kept:      index u64 (version 4); present u8 | index u64 if present (from version 5 on)
+//! split:     filled round u64 | frozen for u64 (version 6)
 //! ```
 //!
 //! A state without steps and changed definitions is of version 1, and one where no table was cleared, none admits or evicts rows,
@@ -42,6 +43,8 @@ const VERSION_NEWER_TABLES: u8 = 3;
 const VERSION_CUT: u8 = 4;
 /// With relative clocks.
 const VERSION_OFFSETS: u8 = 5;
+/// Of a half of a split, or a shard that is frozen for one.
+const VERSION_SPLIT: u8 = 6;
 
 /// Bytes that are not a small state of a version this build knows.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -57,7 +60,7 @@ impl SmallState {
     /// Whether the bytes are of a version that this build does not know.
     #[must_use]
     pub fn is_other_version(bytes: &[u8]) -> bool {
-        bytes.first().is_some_and(|version| !(VERSION..=VERSION_OFFSETS).contains(version))
+        bytes.first().is_some_and(|version| !(VERSION..=VERSION_SPLIT).contains(version))
     }
 
     /// Lays out the state.
@@ -118,6 +121,9 @@ impl SmallState {
                 }
             }
         }
+        if version >= VERSION_SPLIT {
+            bytes.put_u8(self.clock_offsets.is_some().into());
+        }
         if let Some(offsets) = &self.clock_offsets {
             bytes.put_u32_le(offsets.len() as u32);
             for (&(table, writer), &offset) in offsets {
@@ -130,10 +136,16 @@ impl SmallState {
                 bytes.put_u64_le(number);
                 bytes.put_u64_le(offset);
             }
+        }
+        if version >= VERSION_OFFSETS {
             bytes.put_u8(self.kept_above.is_some().into());
         }
         if let Some(index) = self.kept_above {
             bytes.put_u64_le(index);
+        }
+        if version >= VERSION_SPLIT {
+            bytes.put_u64_le(self.filled_round);
+            bytes.put_u64_le(self.frozen_for);
         }
         bytes.freeze()
     }
@@ -143,7 +155,9 @@ impl SmallState {
     fn version_needed(&self, sessions: &[(u64, &Session)]) -> u8 {
         let is_refused =
             |result: &Option<Refusal>| result.is_some_and(|refusal| refusal.kind.is_of_tensors());
-        if self.clock_offsets.is_some() {
+        if self.filled_round != 0 || self.frozen_for != 0 {
+            VERSION_SPLIT
+        } else if self.clock_offsets.is_some() {
             VERSION_OFFSETS
         } else if self.kept_above.is_some() {
             VERSION_CUT
@@ -193,9 +207,12 @@ impl SmallState {
                 }
             }
         }
-        let clock_offsets = (version >= VERSION_OFFSETS).then(|| reader.clock_offsets()).transpose()?;
+        let has_offsets = if version >= VERSION_SPLIT { reader.flag()? } else { version == VERSION_OFFSETS };
+        let clock_offsets = has_offsets.then(|| reader.clock_offsets()).transpose()?;
         let is_cut = if version >= VERSION_OFFSETS { reader.flag()? } else { version == VERSION_CUT };
         let kept_above = if is_cut { Some(reader.u64()?) } else { None };
+        let (filled_round, frozen_for) =
+            if version >= VERSION_SPLIT { (reader.u64()?, reader.u64()?) } else { (0, 0) };
         if !reader.rest.is_empty() {
             return Err(reader.error("bytes after the end"));
         }
@@ -210,6 +227,8 @@ impl SmallState {
             clocks,
             kept_above,
             clock_offsets,
+            filled_round,
+            frozen_for,
         };
         let needed = state.version_needed(&state.sessions.sorted());
         if version != needed {
@@ -438,6 +457,18 @@ mod tests {
         SmallState { clock_offsets: Some(offsets.into()), ..sample_with_cut() }
     }
 
+    fn sample_of_split() -> SmallState {
+        SmallState { filled_round: u64::MAX, frozen_for: 9, ..sample_with_offsets() }
+    }
+
+    #[test]
+    fn version_6_is_stable() {
+        let bytes = golden(env!("CARGO_MANIFEST_DIR"), "small-state-6.bin", &sample_of_split().encode());
+        assert_eq!(SmallState::decode(&bytes), Ok(sample_of_split()));
+        let bare = SmallState { filled_round: 1, ..SmallState::default() };
+        assert_eq!(SmallState::decode(&bare.encode()), Ok(bare));
+    }
+
     #[test]
     fn version_5_is_stable() {
         let bytes = golden(env!("CARGO_MANIFEST_DIR"), "small-state-5.bin", &sample_with_offsets().encode());
@@ -473,19 +504,20 @@ mod tests {
     }
 
     proptest! {
-            #[test]
-            fn fuzz_small_state(bytes in bytes_or_damaged(prop_oneof![
-                Just(sample().encode().to_vec()),
-                Just(sample_with_steps().encode().to_vec()),
-                Just(sample_with_rules().encode().to_vec()),
-                Just(sample_with_tensor().encode().to_vec()),
-    Just(sample_with_offsets().encode().to_vec()),
-                Just(sample_with_cut().encode().to_vec()),
-            ])) {
-                if let Ok(state) = frugal(bytes.len(), || SmallState::decode(&bytes)) {
-                    // What is read as a state can be written, and is the same then.
-                    prop_assert_eq!(SmallState::decode(&state.encode()), Ok(state));
-                }
+        #[test]
+        fn fuzz_small_state(bytes in bytes_or_damaged(prop_oneof![
+            Just(sample().encode().to_vec()),
+            Just(sample_with_steps().encode().to_vec()),
+            Just(sample_with_rules().encode().to_vec()),
+            Just(sample_with_tensor().encode().to_vec()),
+            Just(sample_with_offsets().encode().to_vec()),
+            Just(sample_of_split().encode().to_vec()),
+            Just(sample_with_cut().encode().to_vec()),
+        ])) {
+            if let Ok(state) = frugal(bytes.len(), || SmallState::decode(&bytes)) {
+                // What is read as a state can be written, and is the same then.
+                prop_assert_eq!(SmallState::decode(&state.encode()), Ok(state));
             }
         }
+    }
 }

@@ -31,9 +31,21 @@ pub struct SmallState {
     pub kept_above: Option<u64>,
     /// By table and writer, what is added to the writer's clock. `None` until the log enables relative clocks.
     pub clock_offsets: Option<BTreeMap<(u32, Writer), u64>>,
+    /// Of a half of a split: the round of copying that it is in, and then [`LAST_ROUND`]. Otherwise 0.
+    pub filled_round: u64,
+    /// While the shard is frozen for a split: the group of that attempt's lower half. Otherwise 0.
+    pub frozen_for: u64,
 }
 
+/// The round that completes a half.
+pub const LAST_ROUND: u64 = u64::MAX;
+
 impl SmallState {
+    /// Whether the shard is frozen or still being filled, and so serves nothing.
+    pub(crate) fn is_paused(&self) -> bool {
+        self.frozen_for != 0 || (1..LAST_ROUND).contains(&self.filled_round)
+    }
+
     /// Advances a table's step for a write at the writer's `clock`, and returns the step to record in the written rows.
     ///
     /// Every job counts from 0, so a writer that starts behind the table continues from the table's step.

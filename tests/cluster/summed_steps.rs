@@ -14,8 +14,8 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 const DIM: usize = 4;
-const WORKERS: u32 = 4;
-const IDS: u64 = 60;
+pub(crate) const WORKERS: u32 = 4;
+pub(crate) const IDS: u64 = 60;
 
 async fn connect(cluster: &Cluster, options: JobOptions) -> (Trainer, Job, Table) {
     let trainer = Trainer::connect(&cluster.endpoints()).await;
@@ -25,7 +25,7 @@ async fn connect(cluster: &Cluster, options: JobOptions) -> (Trainer, Job, Table
 }
 
 /// Two tables whose weights depend on the order of every addition.
-async fn tables(trainer: &Trainer) -> [evershard::Table; 2] {
+pub(crate) async fn tables(trainer: &Trainer) -> [evershard::Table; 2] {
     let create = async |name: &str, optimizer| {
         let definition = definition::sparse(name, u32::try_from(DIM).unwrap(), optimizer);
         trainer.client.create_table(definition).await.unwrap()
@@ -52,7 +52,7 @@ fn gradients(rows: &[f32], rank: u32, step: u64) -> Vec<f32> {
     rows.iter().enumerate().map(|(at, row)| 0.3 * row + noise(at)).collect()
 }
 
-async fn train(worker: &mut Worker, tables: &[evershard::Table; 2], steps: std::ops::Range<u64>) {
+pub(crate) async fn train(worker: &mut Worker, tables: &[evershard::Table; 2], steps: std::ops::Range<u64>) {
     let rank = worker.rank();
     for step in steps {
         assert_eq!(worker.clock(), step);

@@ -29,6 +29,7 @@ pub(super) fn meta_state() -> v1::MetaState {
                 created: true,
                 replaces: 4,
                 making: 6,
+                ..Default::default()
             }],
             standing: 0,
         }],

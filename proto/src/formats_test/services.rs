@@ -14,7 +14,7 @@ use prost::Message;
 use crate::v1;
 
 /// The highest number of a field in any message, and one more.
-const NUMBERS: std::ops::Range<u32> = 1..38;
+const NUMBERS: std::ops::Range<u32> = 1..39;
 
 macro_rules! services {
     ($($message:ident)*) => {
@@ -43,6 +43,7 @@ services! {
     ScrubRequest SetOptimizerRequest TableDescription TickReply TickRequest TransferLeaderReply TransferLeaderRequest
     TablePullReply TablePullRequest TablePushReply TablePushRequest
     AwaitFailoverReply AwaitFailoverRequest FinishStepReply FinishStepRequest RelayStepReply RelayStepRequest
+    ChangePlacementRequest GetPlacementRequest GetSplitOutcomeReply GetSplitOutcomeRequest Placement
     UnsafeRecoverReply UnsafeRecoverRequest WritePartEvent WritePartRequest
 }
 

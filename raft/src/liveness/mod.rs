@@ -72,6 +72,11 @@ impl NodeLiveness {
         self.changed.notified()
     }
 
+    /// Stops pinging a node that left the cluster.
+    pub fn forget(&self, node: u64) {
+        self.peers.write().remove(&node);
+    }
+
     pub(crate) fn publish(&self, replica: u64, claim: Option<Claim>) {
         self.own.lock().set(replica, claim);
     }
@@ -88,7 +93,7 @@ impl NodeLiveness {
         self.own.lock().reply(ping).map_err(|error| Refusal::Unreadable(error.to_string()))
     }
 
-    /// Pings `peer` for as long as `self` lives.
+    /// Pings `peer` until it is forgotten or `self` is dropped.
     pub(crate) fn watch<RT: Runtime>(
         self: &Arc<Self>,
         peer: &Peer,

@@ -84,7 +84,12 @@ impl Plan {
             shards => shards,
         };
         let replicas = if request.replicas == 0 { state.replicas } else { request.replicas };
-        let all: Vec<u64> = state.nodes.iter().map(|known| known.id).collect();
+        let all: Vec<u64> = state
+            .nodes
+            .iter()
+            .map(|known| known.id)
+            .filter(|id| !crate::meta::moves::is_draining(state, *id))
+            .collect();
         if request.replicas as usize > all.len() {
             let what = format!("{replicas} replicas need as many nodes, the cluster has {}", all.len());
             return Err(RequestError::new(ErrorKind::Invalid, what));

@@ -37,7 +37,7 @@ fn with_job() -> MetaState {
 /// A new incarnation of the rank, which may be one more than there are.
 fn join(state: &mut MetaState, rank: u32) -> WorkerIdentity {
     let nonce = vec![1 + rank as u8; 16].into();
-    let join = JoinMetaJob { job: "ml".into(), rank, nonce, name: "w".into() };
+    let join = JoinMetaJob { job: "ml".into(), rank, nonce, name: "w".into(), follows_splits: true };
     run(state, Command::JoinJob(join)).worker.expect("an identity")
 }
 
@@ -83,7 +83,16 @@ fn a_worker_whose_rank_is_taken_between_two_looks_shows() {
     let held_at = places(&state);
     // Another process: the same rank, at the same clock.
     let nonce = vec![9; 16].into();
-    run(&mut state, Command::JoinJob(JoinMetaJob { job: "ml".into(), rank: 0, nonce, name: "w".into() }));
+    run(
+        &mut state,
+        Command::JoinJob(JoinMetaJob {
+            job: "ml".into(),
+            rank: 0,
+            nonce,
+            name: "w".into(),
+            follows_splits: true,
+        }),
+    );
     assert_ne!(places(&state), held_at);
 }
 
@@ -109,8 +118,9 @@ fn a_worker_that_is_gone_is_waited_for_until_every_shard_was_told() {
     let holds = Holds::default();
     let mut state = with_job();
     let worker = join(&mut state, 0);
-    let open =
-        |nonce: &'static [u8], worker| Command::OpenSession(OpenMetaSession { nonce: nonce.into(), worker });
+    let open = |nonce: &'static [u8], worker| {
+        Command::OpenSession(OpenMetaSession { nonce: nonce.into(), worker, follows_splits: true })
+    };
     let session = run(&mut state, open(b"its own", Some(worker))).session;
     run(&mut state, open(b"of no worker", None));
     let _held = holds.begin().expect("nothing is held");

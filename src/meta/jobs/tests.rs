@@ -30,7 +30,16 @@ fn with_job(definition: JobDefinition) -> MetaState {
 
 fn join(state: &mut MetaState, rank: u32, nonce: u8) -> MetaOutcome {
     let nonce = vec![nonce; 16].into();
-    run(state, Command::JoinJob(v1::JoinMetaJob { job: "ml".into(), rank, nonce, name: "w".into() }))
+    run(
+        state,
+        Command::JoinJob(v1::JoinMetaJob {
+            job: "ml".into(),
+            rank,
+            nonce,
+            name: "w".into(),
+            follows_splits: true,
+        }),
+    )
 }
 
 fn joined(state: &mut MetaState, rank: u32, nonce: u8) -> WorkerIdentity {
@@ -89,7 +98,11 @@ fn whose_rank_is_taken_is_fenced_and_so_are_its_sessions() {
     let old = joined(&mut state, 0, 1);
     assert_eq!(joined(&mut state, 0, 1), old, "a call that is made again is the same worker");
     let open = |worker, nonce: &'static [u8]| {
-        Command::OpenSession(v1::OpenMetaSession { nonce: nonce.into(), worker: Some(worker) })
+        Command::OpenSession(v1::OpenMetaSession {
+            nonce: nonce.into(),
+            worker: Some(worker),
+            follows_splits: true,
+        })
     };
     assert_eq!(run(&mut state, open(old, b"a")).session, 1);
     assert_eq!(tick(&mut state, old, 1).error, "");
@@ -264,9 +277,10 @@ fn a_job_is_made_once_removed_and_another_one_then() {
         assert!(error.contains(field), "{error}");
     }
     let worker = joined(&mut state, 0, 1);
-    let open = v1::OpenMetaSession { nonce: b"s".as_slice().into(), worker: Some(worker) };
+    let open =
+        v1::OpenMetaSession { nonce: b"s".as_slice().into(), worker: Some(worker), follows_splits: true };
     run(&mut state, Command::OpenSession(open));
-    let remove = Command::RemoveJob(v1::RemoveMetaJob { name: "ml".into() });
+    let remove = Command::RemoveJob(v1::RemoveMetaJob { name: "ml".into(), number: 0 });
     assert_eq!(run(&mut state, remove.clone()).error, "");
     assert!(state.sessions[0].ending);
     assert_eq!(kind(&run(&mut state, remove)), ErrorKind::UnknownJob);

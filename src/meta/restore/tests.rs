@@ -34,7 +34,7 @@ fn cluster() -> (MetaState, WorkerIdentity) {
     run(&mut state, Command::CreateJob(v1::CreateJob { definition: Some(job_definition("ml")) }));
     let join = v1::JoinMetaJob { job: "ml".into(), rank: 0, nonce: vec![1; 16].into(), ..Default::default() };
     let worker = run(&mut state, Command::JoinJob(join)).worker.expect("joined");
-    let open = OpenMetaSession { nonce: vec![2; 16].into(), worker: Some(worker) };
+    let open = OpenMetaSession { nonce: vec![2; 16].into(), worker: Some(worker), follows_splits: true };
     assert_eq!(run(&mut state, Command::OpenSession(open)).error, "");
     (state, worker)
 }
@@ -96,7 +96,11 @@ fn the_flip_replaces_everything_and_nobody_goes_on() {
     let commit = Command::CommitRestore(v1::CommitRestore { id: 77 });
     assert_eq!(run(&mut state, commit.clone()), MetaOutcome::default());
     assert_eq!(state.restore.as_ref().map(|restore| restore.session_floor), Some(before.next_session));
-    let open = Command::OpenSession(OpenMetaSession { nonce: vec![3; 16].into(), worker: None });
+    let open = Command::OpenSession(OpenMetaSession {
+        nonce: vec![3; 16].into(),
+        worker: None,
+        follows_splits: true,
+    });
     assert_eq!(run(&mut state, open.clone()).kind, ErrorKind::Unavailable as u32);
     let abort = Command::AbortRestore(v1::AbortRestore { id: 77 });
     assert!(run(&mut state, abort).conflict, "there is no way back");
@@ -161,7 +165,7 @@ fn what_is_given_up_has_changed_nothing() {
     for command in [
         Command::CreateTable(CreateTable { definition: Some(definition("more")) }),
         Command::CreateJob(v1::CreateJob { definition: Some(job_definition("more")) }),
-        Command::RemoveJob(v1::RemoveMetaJob { name: "ml".into() }),
+        Command::RemoveJob(v1::RemoveMetaJob { name: "ml".into(), number: 0 }),
         Command::RemoveTable(v1::RemoveTable { name: "items".into(), number: 1 }),
     ] {
         assert_eq!(run(&mut state, command).kind, ErrorKind::Unavailable as u32);

@@ -47,6 +47,14 @@ impl Audited {
         self.goes_on(5).await;
     }
 
+    /// As [`Audited::finish`], where not every node has every shard.
+    pub(crate) async fn finish_moved(self) {
+        self.goes_on(5).await;
+        let ledger = finish_all(self.pushers).await;
+        ledger.assert_matches(&self.table.pull(&ledger.ids()).await.unwrap(), self.dim);
+        self.cluster.assert_replicas_equal().await;
+    }
+
     /// Ends the clients; fails the test unless every row is exact and all replicas are equal.
     pub(crate) async fn finish(self) -> (Cluster, Ledger) {
         self.recovers().await;

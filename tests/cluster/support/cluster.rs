@@ -65,7 +65,7 @@ impl Options {
 }
 
 /// Timers for tests that are not about failover or scrubs: no election happens because a small machine was busy, or its disk, and
-/// nothing is scrubbed but what a test asks for.
+/// nothing is scrubbed or balanced but what a test asks for.
 fn slow_elections() -> Vec<String> {
     let timers = [
         ("--heartbeat-ms", "100"),
@@ -73,6 +73,7 @@ fn slow_elections() -> Vec<String> {
         ("--election-max-ms", "1200"),
         ("--disk-stall-ms", "20000"),
         ("--scrub-interval-seconds", "0"),
+        ("--auto-balance", "false"),
     ];
     timers.iter().flat_map(|(flag, value)| [(*flag).to_owned(), (*value).to_owned()]).collect()
 }
@@ -160,6 +161,25 @@ impl Cluster {
             }
         })
         .await;
+    }
+
+    /// Starts one more node, which knows the living ones.
+    pub(crate) fn add_node(&mut self) -> u64 {
+        let (id, free) = (self.nodes.len() as u64 + 1, ports::free(2));
+        let living: Vec<String> =
+            self.nodes.values().filter(|node| node.is_running()).map(Node::address).collect();
+        let settings = NodeSettings {
+            id,
+            grpc_port: free[0],
+            http_port: free[1],
+            advertised: format!("http://127.0.0.1:{}", free[0]),
+            peers: living.join(","),
+            server_args: self.options.server_args.clone(),
+            environment: self.options.environment.clone(),
+        };
+        self.nodes.insert(id, Node::new(settings, self.dir.as_ref().unwrap().path()));
+        self.restart(id);
+        id
     }
 
     pub(crate) fn node(&self, id: u64) -> &Node {

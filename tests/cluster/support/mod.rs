@@ -19,6 +19,7 @@ pub(crate) mod ledger;
 pub(crate) mod look;
 pub(crate) mod metrics;
 pub(crate) mod node;
+pub(crate) mod placement;
 pub(crate) mod ports;
 pub(crate) mod power;
 pub(crate) mod preload;

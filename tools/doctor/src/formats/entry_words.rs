@@ -5,6 +5,7 @@
 use evershard_proto::push_body::{KIND_PUSH, Operation, PushBody, Section};
 use evershard_proto::shard_command::ShardCommand;
 use evershard_proto::v1::meta_command::Command;
+use evershard_proto::v1::split_entry::Step as SplitStep;
 use evershard_proto::v1::{MetaCommand, TableDefinition, WorkerIdentity};
 use evershard_storage::log::Entry;
 use prost::Message;
@@ -95,6 +96,15 @@ fn shard_command(payload: &[u8]) -> Words {
         }
         Ok(ShardCommand::LoadState(_)) => words("load", "clocks and steps from a checkpoint"),
         Ok(ShardCommand::RelativeClocks) => words("clocks", "table steps continue across jobs"),
+        Ok(ShardCommand::Split(step)) => words(
+            "split",
+            match step {
+                SplitStep::Freeze(low) => format!("frozen for group {low}"),
+                SplitStep::Thaw(low) => format!("thawed after group {low} failed"),
+                SplitStep::State(state) => format!("round {} begins", state.round),
+                SplitStep::Rows(rows) => format!("rows of round {}", rows.round),
+            },
+        ),
         Ok(ShardCommand::Seal) => words("seal", "the group ends: another has its keys"),
     }
 }
@@ -181,6 +191,10 @@ fn meta_command(payload: &[u8]) -> Words {
         }
         Command::AbortTables(restore) => {
             words("restore", format!("{:016x} of tables is given up", restore.id))
+        }
+        Command::Placement(placement) => {
+            let change = placement.change.as_ref().map(|change| format!("{change:?}")).unwrap_or_default();
+            words("placement", change.chars().take(200).collect::<String>())
         }
         Command::FinishTables(restore) => words("restore", format!("{:016x} of tables is done", restore.id)),
     }

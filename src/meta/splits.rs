@@ -1,0 +1,216 @@
+//! Splits in the meta state: two new groups are filled beside the one that serves, and then take its place.
+//!
+//! Each attempt has groups of its own. An attempt whose groups are gone while its parent still serves can never finish,
+//! which is what allows the parent to thaw.
+
+use evershard_proto::limits::SHARDS_MAX;
+use evershard_proto::v1::{
+    ClaimSplit, FinishedSplit, GroupPlacement, GroupStanding, MetaState, PendingSplit, ReplicaPlacement,
+    SessionOutcome, WorkerState,
+};
+
+use super::moves::is_changing;
+use super::state::{find_group, group_name, serving};
+
+/// Session outcomes that are kept, over all splits. The latest split keeps all of its own.
+const OUTCOMES_MAX: usize = 8192;
+
+/// Why no shard can be split now, if that is so.
+#[must_use]
+pub fn obstacle(state: &MetaState) -> Option<String> {
+    let session = state.sessions.iter().find(|session| !session.follows_splits && !session.ending);
+    let mut workers = state.jobs.iter().flat_map(|job| &job.workers);
+    let client = if workers.any(|worker| worker.state() == WorkerState::Live && !worker.follows_splits) {
+        "a worker".to_owned()
+    } else if let Some(session) = session {
+        format!("session {}", session.session)
+    } else {
+        let is_restoring = state.restore.is_some() || state.tables.iter().any(|table| table.restoring != 0);
+        return is_restoring.then(|| "a checkpoint is being restored".to_owned());
+    };
+    Some(format!(
+        "{client} cannot follow a split: it belongs to an older client, a plain gRPC client, or one that connected \
+         before the cluster version was raised"
+    ))
+}
+
+/// Whether a group is being split or waits for it.
+#[must_use]
+pub fn is_pending(state: &MetaState, group: u64) -> bool {
+    state.pending_splits.iter().any(|split| split.group == group)
+}
+
+/// Whether a group is being filled by a split.
+#[must_use]
+pub fn is_half(state: &MetaState, group: u64) -> bool {
+    state.pending_splits.first().is_some_and(|split| is_half_of(split, group))
+}
+
+/// Whether the attempt that froze `parent` can no longer finish.
+#[must_use]
+pub fn has_failed(state: &MetaState, parent: u64, low: u64) -> bool {
+    low < state.next_group && find_group(state, low).is_none() && find_group(state, parent).is_some()
+}
+
+/// What a split group had of a session, if that is still known.
+#[must_use]
+pub fn outcome_of(split: &FinishedSplit, session: u64) -> Option<SessionOutcome> {
+    let unused =
+        || (session >= split.session_floor).then(|| SessionOutcome { session, ..Default::default() });
+    split.sessions.iter().find(|outcome| outcome.session == session).cloned().or_else(unused)
+}
+
+fn is_half_of(split: &PendingSplit, group: u64) -> bool {
+    split.claim.is_some() && group.checked_sub(split.low).is_some_and(|offset| offset < 2)
+}
+
+pub(super) fn begin(state: &mut MetaState, group: u64) -> Result<(), String> {
+    if is_pending(state, group) || state.finished_splits.iter().any(|split| split.group == group) {
+        return Ok(());
+    }
+    let parent = serving(state).find(|shard| shard.group == group);
+    let parent = parent.ok_or_else(|| format!("group {group} serves no shard"))?;
+    if is_changing(parent) {
+        return Err(format!("a replica of {} is moving", group_name(parent)));
+    }
+    if parent.range_start == parent.range_end {
+        return Err(format!("{} has only one key", group_name(parent)));
+    }
+    if serving(state).count() + state.pending_splits.len() >= SHARDS_MAX as usize {
+        return Err(format!("a cluster has at most {SHARDS_MAX} shards"));
+    }
+    obstacle(state).map_or(Ok(()), Err)?;
+    state.pending_splits.push(PendingSplit { group, ..Default::default() });
+    Ok(())
+}
+
+pub(super) fn cancel(state: &mut MetaState, is_meant: impl Fn(u64) -> bool) {
+    for split in state.pending_splits.extract_if(.., |split| is_meant(split.group)) {
+        state.groups.retain(|group| !is_half_of(&split, group.group));
+    }
+}
+
+pub(super) fn claim(state: &mut MetaState, claim: ClaimSplit) -> Result<(), String> {
+    let split = state.pending_splits.first().copied().filter(|split| split.group == claim.group);
+    let (split, parent) =
+        split.zip(find_group(state, claim.group).cloned()).ok_or("it is not this split's turn")?;
+    if split.claim.is_some_and(|last| (last.term, last.attempt) >= (claim.term, claim.attempt)) {
+        return if split.claim == Some(claim) { Ok(()) } else { Err("a later attempt has begun".into()) };
+    }
+    cancel_if_blocked(state, claim.group)?;
+    // A move may have begun while the split waited for its turn. The halves go where the voters are.
+    state.groups.retain(|group| !is_half_of(&split, group.group));
+    state.pending_splits[0] = PendingSplit { claim: Some(claim), low: state.next_group, ..split };
+    let middle = parent.range_start + (parent.range_end - parent.range_start) / 2;
+    let new_shard = serving(state).count() as u32;
+    for (shard, range_start, range_end) in
+        [(parent.shard, parent.range_start, middle), (new_shard, middle + 1, parent.range_end)]
+    {
+        let nodes = parent.replicas.iter().filter(|placed| placed.replaces == 0).map(|placed| placed.node);
+        let place = |(node, replica)| ReplicaPlacement { replica, node, ..Default::default() };
+        let replicas: Vec<_> = nodes.zip(state.next_replica..).map(place).collect();
+        state.next_replica += replicas.len() as u64;
+        let standing = GroupStanding::Building.into();
+        state.groups.push(GroupPlacement {
+            group: state.next_group,
+            shard,
+            range_start,
+            range_end,
+            replicas,
+            standing,
+        });
+        state.next_group += 1;
+    }
+    Ok(())
+}
+
+pub(super) fn finish(state: &mut MetaState, finished: FinishedSplit) -> Result<(), String> {
+    let key = (finished.group, finished.low);
+    if state.finished_splits.iter().any(|split| (split.group, split.low) == key) {
+        return Ok(());
+    }
+    let split = state.pending_splits.first().copied();
+    let split = split.filter(|split| split.claim.is_some() && (split.group, split.low) == key);
+    let split = split.ok_or("the attempt was given up")?;
+    cancel_if_blocked(state, split.group)?;
+    state.pending_splits.remove(0);
+    let mut halves: Vec<_> = state.groups.extract_if(.., |group| is_half_of(&split, group.group)).collect();
+    halves.iter_mut().for_each(|half| half.set_standing(GroupStanding::Serving));
+    if let Some(at) = state.groups.iter().position(|group| group.group == split.group) {
+        state.groups.splice(at..=at, halves);
+    }
+    let mut kept = finished.sessions.len();
+    for earlier in state.finished_splits.iter_mut().rev() {
+        kept += earlier.sessions.len();
+        if kept > OUTCOMES_MAX {
+            (earlier.session_floor, earlier.sessions) = (u64::MAX, Vec::new());
+        }
+    }
+    state.finished_splits.push(finished);
+    Ok(())
+}
+
+fn cancel_if_blocked(state: &mut MetaState, group: u64) -> Result<(), String> {
+    let Some(why) = obstacle(state) else { return Ok(()) };
+    cancel(state, |pending| pending == group);
+    Err(why)
+}
+
+#[cfg(test)]
+mod tests {
+    use evershard_proto::v1::OpenMetaSession;
+    use evershard_proto::v1::meta_command::Command;
+    use evershard_proto::v1::placement_command::Change;
+
+    use super::*;
+    use crate::meta::moves::tests::{change, cluster, run};
+
+    fn claim(state: &mut MetaState, term: u64) -> String {
+        change(state, Change::ClaimSplit(ClaimSplit { group: 1, term, attempt: 1 }))
+    }
+
+    fn finish(state: &mut MetaState, low: u64) -> String {
+        change(state, Change::FinishSplit(FinishedSplit { group: 1, low, ..Default::default() }))
+    }
+
+    #[test]
+    fn only_the_latest_attempt_finishes() {
+        let mut state = cluster(3, 2, 3);
+        assert_eq!(
+            change(&mut state, Change::BeginSplit(1)) + &claim(&mut state, 4) + &claim(&mut state, 4),
+            ""
+        );
+        assert!(!has_failed(&state, 1, 3) && !has_failed(&state, 1, 5));
+        assert_eq!(claim(&mut state, 5), "");
+        assert!(has_failed(&state, 1, 3));
+        assert!(claim(&mut state, 4).contains("later attempt") && finish(&mut state, 3).contains("given up"));
+        assert_eq!(
+            finish(&mut state, 5) + &finish(&mut state, 5) + &change(&mut state, Change::BeginSplit(1)),
+            ""
+        );
+        let shards: Vec<_> =
+            serving(&state).map(|g| (g.group, g.shard, g.range_start, g.range_end)).collect();
+        let (quarter, half) = (1 << 62, 1 << 63);
+        assert_eq!(shards, [(5, 0, 0, quarter - 1), (6, 2, quarter, half - 1), (2, 1, half, u64::MAX)]);
+        assert!(state.pending_splits.is_empty() && !has_failed(&state, 1, 5));
+    }
+
+    #[test]
+    fn a_client_that_cannot_follow_stops_a_split_at_any_step() {
+        let mut state = cluster(3, 2, 3);
+        assert_eq!(change(&mut state, Change::BeginSplit(1)) + &claim(&mut state, 4), "");
+        run(&mut state, Command::OpenSession(OpenMetaSession::default()));
+        assert!(finish(&mut state, 3).contains("cannot follow"));
+        assert!(has_failed(&state, 1, 3));
+        assert!(change(&mut state, Change::BeginSplit(1)).contains("cannot follow"));
+    }
+
+    #[test]
+    fn an_ended_session_is_not_taken_for_one_that_pushed_nothing() {
+        let split = FinishedSplit { session_floor: 7, ..Default::default() };
+        assert_eq!(
+            (outcome_of(&split, 6), outcome_of(&split, 7).map(|outcome| outcome.last)),
+            (None, Some(0))
+        );
+    }
+}

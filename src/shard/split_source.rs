@@ -1,0 +1,151 @@
+//! Reads a replica for a split, while it goes on applying entries: first all rows, then those that changed since.
+
+use std::collections::BTreeMap;
+use std::ops::ControlFlow;
+use std::sync::Arc;
+
+use evershard_proto::load_body::{LoadBodyBuilder, LoadShape};
+use evershard_proto::shard_command::ShardCommand;
+use evershard_proto::v1::SplitRows;
+use evershard_storage::table::{RowHeader, RowShape};
+
+use super::machine::ShardMachine;
+use crate::state::{ChangedKeys, CutSink, ShardError, SkipReason, SmallState, rows_a_lock};
+
+/// Rows are sent once this much is collected.
+const BATCH_BYTES: usize = 256 << 10;
+/// Changed rows that are read between two entries.
+const READ_AT_ONCE: usize = 512;
+
+/// The replica could not be copied.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum SourceError {
+    #[error("the replica {0}")]
+    Skipped(SkipReason),
+    #[error(transparent)]
+    Read(#[from] ShardError),
+    #[error("a table was cleared, or too many rows changed, during the copy")]
+    Overtaken,
+}
+
+/// Tracks changes for as long as it lives. One per replica at a time.
+pub(crate) struct SplitSource {
+    machine: Arc<ShardMachine>,
+}
+
+/// What one round copies.
+pub(crate) struct Round {
+    machine: Arc<ShardMachine>,
+    /// `None` for all rows.
+    keys: Option<ChangedKeys>,
+    /// It has the tables of all these rows.
+    pub(crate) state: SmallState,
+}
+
+impl SplitSource {
+    pub(crate) fn begin(machine: &Arc<ShardMachine>) -> (Self, Round) {
+        machine.rows().changes.set(true);
+        let source = SplitSource { machine: Arc::clone(machine) };
+        let round = source.round(None);
+        (source, round)
+    }
+
+    /// The rows that changed since the last round.
+    pub(crate) fn next_round(&self) -> Result<Round, SourceError> {
+        Ok(self.round(Some(self.machine.rows().changes.take().ok_or(SourceError::Overtaken)?)))
+    }
+
+    fn round(&self, keys: Option<ChangedKeys>) -> Round {
+        Round { machine: Arc::clone(&self.machine), keys, state: self.machine.lock_small().small.clone() }
+    }
+}
+
+impl Drop for SplitSource {
+    fn drop(&mut self) {
+        self.machine.rows().changes.set(false);
+    }
+}
+
+impl Round {
+    /// Passes batches to `send`, which is told whether they are above the key `middle`, and returns false to stop. Blocks on
+    /// the disk.
+    pub(crate) fn read(
+        self,
+        (scan, middle): (u64, u64),
+        send: impl FnMut(bool, SplitRows) -> bool,
+    ) -> Result<(), SourceError> {
+        let shapes = self.state.schemas.iter().map(|(number, schema)| (*number, schema.shape())).collect();
+        let mut batches = Batches { shapes, middle, open: BTreeMap::new(), bytes: 0, send };
+        let stopped = || SourceError::Skipped(SkipReason::Stopped);
+        if self.keys.is_none() {
+            let (ticket, _) = self.machine.cut_here(scan, None).map_err(SourceError::Skipped)?;
+            batches.shapes.retain(|table, _| ticket.shapes().contains_key(table));
+            if batches.shapes.len() != ticket.shapes().len() {
+                return Err(SourceError::Overtaken);
+            }
+            ticket.rows(&mut batches, &mut || true).map_err(SourceError::Skipped)?;
+        }
+        for (table, keys) in self.keys.into_iter().flatten() {
+            let Some(shape) = batches.shapes.get(&table).copied() else { continue };
+            for keys in Vec::from_iter(keys).chunks(rows_a_lock(READ_AT_ONCE, shape)) {
+                let add = |key, header, floats: &[f32]| batches.add(table, key, header, floats);
+                self.machine.lock_applier().read_rows(self.machine.rows(), (table, shape), keys, add)?;
+                batches.send_above(BATCH_BYTES).continue_value().ok_or_else(stopped)?;
+            }
+        }
+        batches.send_above(0).continue_value().ok_or_else(stopped)
+    }
+}
+
+#[derive(Default)]
+struct Batch {
+    rows: BTreeMap<u64, (RowHeader, Vec<f32>)>,
+    removed: Vec<u64>,
+}
+
+struct Batches<F> {
+    shapes: BTreeMap<u32, RowShape>,
+    middle: u64,
+    /// By table and half.
+    open: BTreeMap<(u32, bool), Batch>,
+    bytes: usize,
+    send: F,
+}
+
+impl<F: FnMut(bool, SplitRows) -> bool> Batches<F> {
+    fn add(&mut self, table: u32, key: u64, header: RowHeader, floats: &[f32]) {
+        let batch = self.open.entry((table, key > self.middle)).or_default();
+        if header.is_tombstone() {
+            batch.removed.push(key);
+        } else {
+            batch.rows.insert(key, (header, floats.to_vec()));
+        }
+        self.bytes += 16 + size_of_val(floats);
+    }
+
+    fn send_above(&mut self, bytes: usize) -> ControlFlow<()> {
+        if self.bytes <= bytes {
+            return ControlFlow::Continue(());
+        }
+        self.bytes = 0;
+        for ((table, is_high), Batch { rows, removed }) in std::mem::take(&mut self.open) {
+            let Some(RowShape { dim, state, notes }) = self.shapes.get(&table).copied() else { continue };
+            let mut body = LoadBodyBuilder::new(table, LoadShape { dim, state, notes });
+            for (key, (header, floats)) in rows {
+                body.push((key, header.steps, header.flags), floats);
+            }
+            let load = ShardCommand::Load(body.finish()).encode();
+            if !(self.send)(is_high, SplitRows { round: 0, load, removed }) {
+                return ControlFlow::Break(());
+            }
+        }
+        ControlFlow::Continue(())
+    }
+}
+
+impl<F: FnMut(bool, SplitRows) -> bool> CutSink for Batches<F> {
+    fn row(&mut self, table: u32, key: u64, header: RowHeader, floats: &[f32]) -> ControlFlow<()> {
+        self.add(table, key, header, floats);
+        self.send_above(BATCH_BYTES)
+    }
+}
