@@ -4,13 +4,14 @@
 
 use std::time::{Duration, Instant};
 
-use evershard_proto::limits::{CURSOR_BYTES_MAX, WORKERS_MAX};
+use evershard_proto::JOB_NUMBER_METADATA;
+use evershard_proto::limits::{CURSOR_BYTES_MAX, TABLE_NAME_BYTES_MAX, WORKERS_MAX};
 use evershard_proto::v1::job_service_client::JobServiceClient;
 use evershard_proto::v1::{
     CreateJobRequest, ErrorKind, JobDefinition, JobDescription, JoinJobRequest, ListJobsRequest,
     RemoveJobRequest,
 };
-use tonic::{Response, Status};
+use tonic::{Request, Response, Status};
 
 pub use evershard_proto::v1::{Aggregation, DeadWorkerPolicy};
 
@@ -123,13 +124,28 @@ impl Client {
         Ok(listed.await?.jobs)
     }
 
-    /// Removes a job; its workers are fenced.
+    /// Removes a job; its workers are fenced. Retries never remove a newer job of the same name.
     ///
     /// # Errors
-    /// [`Error::Refused`] with UNKNOWN_JOB.
+    /// [`Error::Refused`]: UNKNOWN_JOB, INVALID for a name that is too long; [`Error::Unavailable`].
     pub async fn remove_job(&self, name: &str) -> Result<(), Error> {
+        if name.len() > TABLE_NAME_BYTES_MAX {
+            let problem = format!("a name has at most {TABLE_NAME_BYTES_MAX} bytes, not {}", name.len());
+            return Err(Error::invalid(problem));
+        }
+        let listed = call(&self.inner, "remove a job", |mut client| {
+            let request = ListJobsRequest { name: name.into(), with_cursors: false };
+            async move { client.list_jobs(request).await }
+        });
+        let jobs = listed.await?.jobs;
+        // An empty name lists every job.
+        let job = jobs.iter().find(|job| job.definition.as_ref().is_some_and(|known| known.name == name));
+        let Some(number) = job.map(|job| job.number) else {
+            return Err(Error::refused(ErrorKind::UnknownJob, format!("there is no job {name:?}")));
+        };
         call(&self.inner, "remove a job", |mut client| {
-            let request = RemoveJobRequest { name: name.into() };
+            let mut request = Request::new(RemoveJobRequest { name: name.into() });
+            request.metadata_mut().insert(JOB_NUMBER_METADATA, number.into());
             async move { client.remove_job(request).await }
         })
         .await

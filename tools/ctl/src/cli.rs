@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::colour;
 use crate::commands::{
-    checkpoint, cluster, completions, context, job, man, node, scrub, shard, status, table, top,
+    checkpoint, cluster, completions, context, health, job, man, node, scrub, shard, status, table, top,
 };
 use crate::settings::TIMEOUT_MAX;
 
@@ -104,9 +104,12 @@ pub(crate) enum LocalCommand {
 pub(crate) enum Command {
     /// Show an overview of nodes, shards, replicas and tables.
     Status(status::StatusArgs),
+    /// Check whether the cluster is healthy, degraded or unavailable.
+    #[command(after_help = health::HELP)]
+    Health,
     /// Monitor nodes, shards and jobs live.
     Top(top::TopArgs),
-    /// Inspect nodes (server processes).
+    /// Inspect, drain and remove nodes (server processes).
     #[command(subcommand)]
     Node(node::NodeCommand),
     /// Manage shards (key ranges, each a Raft group).
@@ -123,7 +126,7 @@ pub(crate) enum Command {
     Checkpoint(checkpoint::CheckpointCommand),
     /// Check that the replicas of every shard are bit-identical.
     Scrub(scrub::ScrubArgs),
-    /// Initialise, upgrade or recover the cluster.
+    /// Initialise, rebalance, upgrade or recover the cluster.
     #[command(subcommand)]
     Cluster(cluster::ClusterCommand),
 }

@@ -6,6 +6,7 @@ use std::time::Duration;
 use evershard_proto::limits::MESSAGE_BYTES_MAX;
 use evershard_proto::v1::admin_service_client::AdminServiceClient;
 use evershard_proto::v1::checkpoint_service_client::CheckpointServiceClient;
+use evershard_proto::v1::cluster_service_client::ClusterServiceClient;
 use evershard_proto::v1::job_service_client::JobServiceClient;
 use evershard_proto::v1::parameter_service_client::ParameterServiceClient;
 use evershard_proto::v1::{GetRoutingRequest, Routing};
@@ -55,6 +56,10 @@ impl Node {
     /// Without a deadline of its own: a checkpoint takes as long as its target.
     pub(crate) fn checkpoints(&self) -> CheckpointServiceClient<Channel> {
         CheckpointServiceClient::new(self.channel.clone())
+    }
+
+    pub(crate) fn cluster(&self) -> ClusterServiceClient<Channel> {
+        ClusterServiceClient::new(self.channel.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX)
     }
 
     pub(crate) fn jobs(&self) -> JobServiceClient<Channel> {
@@ -132,8 +137,33 @@ impl Connection {
                 node.admin().get_routing(GetRoutingRequest::default()).await
             })
             .await?;
+        self.adopt(routing)
+    }
+
+    /// Switches to another routing table and its nodes. Open channels are reused.
+    pub(crate) fn adopt(&mut self, routing: Routing) -> Result<(), CtlError> {
+        let connect = |address: &str| {
+            let known = self.nodes.iter().find(|node| node.address == address);
+            known.cloned().map_or_else(|| Node::new(address), Ok)
+        };
+        self.nodes = routing.nodes.iter().map(|node| connect(&node.address)).collect::<Result<_, _>>()?;
         self.routing = routing;
         Ok(())
+    }
+
+    /// Like [`Connection::call`], but asks the last known meta leader first and nodes known to be down last.
+    pub(crate) async fn call_meta_leader<T, F>(
+        &self,
+        action: &'static str,
+        ask: impl Fn(Node) -> F,
+    ) -> Result<(T, String), CtlError>
+    where
+        F: Future<Output = Result<Response<T>, Status>>,
+    {
+        let mut nodes: Vec<_> = self.routing.nodes.iter().zip(&self.nodes).collect();
+        nodes.sort_by_key(|(node, _)| (node.state == "down", node.id != self.routing.meta_leader_node));
+        let nodes: Vec<Node> = nodes.into_iter().map(|(_, node)| node.clone()).collect();
+        first(&nodes, self.deadline, self.seconds, action, ask).await
     }
 
     /// Asks any node; on trouble that may pass the next one, until one answers or time is up.

@@ -34,6 +34,12 @@ pub(crate) enum CtlError {
     /// Ctrl-C.
     #[error("stopped: {look}")]
     Stopped { look: &'static str },
+    /// Ctrl-C while following a placement change.
+    #[error("interrupted, but the operation continues; to cancel it, run `evershardctl {command} --cancel`")]
+    Detached { command: String },
+    /// A placement change that the cluster is not working on.
+    #[error("{command} did not finish: {reason}{obstacles}")]
+    Stuck { command: String, reason: &'static str, obstacles: String },
     /// The name is not one of the cluster's.
     #[error("there is no {what} {name}; there are: {existing}")]
     Unknown { what: &'static str, name: String, existing: String },
@@ -122,7 +128,7 @@ impl CtlError {
             | CtlError::Unheard { .. }
             | CtlError::Unavailable { .. } => 3,
             // As a shell has it of a program that a Ctrl-C ended.
-            CtlError::Stopped { .. } => 130,
+            CtlError::Stopped { .. } | CtlError::Detached { .. } => 130,
             CtlError::Client(error) | CtlError::NotWritten(error) if error.is_retryable() => 3,
             CtlError::Target(_)
             | CtlError::Archive(_)
@@ -137,6 +143,7 @@ impl CtlError {
             | CtlError::Unknown { .. }
             | CtlError::BadReply { .. }
             | CtlError::NotDone { .. }
+            | CtlError::Stuck { .. }
             | CtlError::Output(_) => 1,
         }
     }

@@ -20,6 +20,7 @@ mod confirm;
 mod connection;
 mod error;
 mod output;
+mod placement;
 mod progress;
 mod settings;
 

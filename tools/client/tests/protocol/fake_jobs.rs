@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
+use evershard_proto::JOB_NUMBER_METADATA;
 use evershard_proto::v1::job_service_server::JobService;
 use evershard_proto::v1::*;
 use parking_lot::Mutex;
@@ -29,6 +30,8 @@ pub(crate) struct Jobs {
     pub(crate) ticks: Mutex<Vec<Tick>>,
     /// The last one came from the middle of a step.
     pub(crate) is_in_mid_step: AtomicBool,
+    /// The job number of every removal. The first one loses its reply, and the job is created again.
+    removals: Mutex<Vec<String>>,
 }
 
 impl Jobs {
@@ -106,10 +109,33 @@ impl JobService for FakeJobs {
     }
 
     async fn list_jobs(&self, _: Request<ListJobsRequest>) -> Result<Response<ListJobsReply>, Status> {
-        Err(Status::unimplemented("not part of these tests"))
+        let definition = Some(JobDefinition { name: "j".into(), ..Default::default() });
+        let number = 7 + self.0.removals.lock().len() as u64;
+        Ok(Response::new(ListJobsReply {
+            jobs: vec![JobDescription { definition, number, ..Default::default() }],
+        }))
     }
 
-    async fn remove_job(&self, _: Request<RemoveJobRequest>) -> Result<Response<RemoveJobReply>, Status> {
-        Err(Status::unimplemented("not part of these tests"))
+    async fn remove_job(
+        &self,
+        request: Request<RemoveJobRequest>,
+    ) -> Result<Response<RemoveJobReply>, Status> {
+        let number = request.metadata().get(JOB_NUMBER_METADATA).and_then(|number| number.to_str().ok());
+        let mut removals = self.0.removals.lock();
+        removals.push(number.unwrap_or_default().to_owned());
+        if removals.len() == 1 {
+            return Err(Status::unavailable("the reply was lost"));
+        }
+        Ok(Response::new(RemoveJobReply {}))
     }
+}
+
+#[tokio::test]
+async fn a_retried_removal_names_the_job_that_it_found_first() {
+    let (node, table) = crate::fake_node::one_node().await;
+    table.client().remove_job("j").await.unwrap();
+    for unknown in ["other", ""] {
+        assert_eq!(table.client().remove_job(unknown).await.unwrap_err().kind(), ErrorKind::UnknownJob);
+    }
+    assert_eq!(*node.state.jobs.removals.lock(), ["7", "7"]);
 }

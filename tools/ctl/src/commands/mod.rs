@@ -4,6 +4,7 @@ pub(crate) mod checkpoint;
 pub(crate) mod cluster;
 pub(crate) mod completions;
 pub(crate) mod context;
+pub(crate) mod health;
 pub(crate) mod job;
 pub(crate) mod man;
 pub(crate) mod node;
@@ -37,6 +38,7 @@ pub(crate) async fn run(cli: Cli) -> Result<ExitCode, CtlError> {
 async fn ask(global: &Global, command: &Command) -> Result<ExitCode, CtlError> {
     match command {
         Command::Status(args) => status::run(global, args).await,
+        Command::Health => health::run(global).await,
         Command::Top(args) => top::run(global, args).await,
         Command::Node(command) => node::run(global, command).await,
         Command::Shard(command) => shard::run(global, command).await,

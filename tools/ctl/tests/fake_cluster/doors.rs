@@ -151,6 +151,7 @@ impl JobService for FakeNode {
         asked: Request<pb::RemoveJobRequest>,
     ) -> Result<Response<pb::RemoveJobReply>, Status> {
         assert_eq!(asked.get_ref().name, "ml");
+        assert_eq!(asked.metadata().get(evershard_proto::JOB_NUMBER_METADATA).unwrap(), "3");
         Ok(Response::new(pb::RemoveJobReply {}))
     }
 

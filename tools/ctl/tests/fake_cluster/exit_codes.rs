@@ -12,6 +12,7 @@ async fn whoever_is_not_there_is_unavailable_whatever_is_asked() {
         "table get items 1",
         "table scan items",
         "job list",
+        "node drain 1",
         "scrub",
         "checkpoint create --to file:///ckpt --name a",
     ] {
@@ -33,6 +34,14 @@ async fn what_is_refused_has_failed_and_what_is_nonsense_is_wrong_usage() {
         (1, "job show other"),
         (1, "shard transfer-leader 9 --to 1"),
         (1, "cluster raise-version --yes --to 3"),
+        (1, "node drain 9"),
+        (1, "shard move 9 --to 1"),
+        (1, "shard move 0 --to 9"),
+        (1, "cluster set-replicas 3"),
+        (2, "shard move 0"),
+        (2, "cluster set-replicas"),
+        (2, "cluster set-replicas 0"),
+        (2, "cluster rebalance --dry-run --cancel"),
         (2, "tabel list"),
         (2, "table scan items --limit 0"),
         (2, "status --output yaml"),
@@ -68,6 +77,7 @@ async fn what_destroys_is_not_done_without_a_yes() {
     let node = fake(true, true).await;
     for command in [
         "job remove ml",
+        "node remove 2",
         "table drop items",
         "table clear items",
         "checkpoint restore day-1 --from file:///ckpt",

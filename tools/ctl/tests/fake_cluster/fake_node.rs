@@ -4,11 +4,14 @@ use std::net::SocketAddr;
 
 use evershard_proto::v1::admin_service_server::{AdminService, AdminServiceServer};
 use evershard_proto::v1::checkpoint_service_server::CheckpointServiceServer;
+use evershard_proto::v1::cluster_service_server::ClusterServiceServer;
 use evershard_proto::v1::job_service_server::JobServiceServer;
 use evershard_proto::v1::parameter_service_server::ParameterServiceServer;
 use evershard_proto::v1::{self as pb};
 use tokio_stream::wrappers::TcpListenerStream;
 use tonic::{Request, Response, Status};
+
+use crate::placement::FakePlacement;
 
 /// Node 1 of two; node 2 is dead.
 #[derive(Clone)]
@@ -74,6 +77,7 @@ impl AdminService for FakeNode {
             software_version: "0.1.0".into(),
             meta_leader_node: 1,
             cluster_version: 1,
+            ..Default::default()
         }))
     }
 
@@ -86,36 +90,45 @@ impl AdminService for FakeNode {
             given_up: Vec::new(),
             node: 1,
             cluster_id: "c-1".into(),
-            replicas: vec![pb::ReplicaStatus {
-                group: 1,
-                replica: 11,
-                role: "leader".into(),
-                term: 5,
-                last_index: 9,
-                committed: 8,
-                applied: 8,
-                flushed: 6,
-                purged: 4,
-                digest,
-                digest_index: 8,
-                tables: vec![pb::TableCount {
-                    table: 3,
-                    rows: 100,
-                    memory_bytes: 1 << 20,
-                    resident: 100,
-                    overhead_bytes: 3200,
-                    uncounted: false,
-                    free_bytes: 0,
-                }],
-                leader_node: 1,
-                ..Default::default()
-            }],
+            replicas: vec![
+                pb::ReplicaStatus {
+                    group: 1,
+                    replica: 11,
+                    role: "leader".into(),
+                    term: 5,
+                    last_index: 9,
+                    committed: 8,
+                    applied: 8,
+                    flushed: 6,
+                    purged: 4,
+                    digest,
+                    digest_index: 8,
+                    tables: vec![pb::TableCount {
+                        table: 3,
+                        rows: 100,
+                        memory_bytes: 1 << 20,
+                        resident: 100,
+                        overhead_bytes: 3200,
+                        uncounted: false,
+                        free_bytes: 0,
+                    }],
+                    leader_node: 1,
+                    ..Default::default()
+                },
+                pb::ReplicaStatus {
+                    shard: u32::MAX,
+                    replica: 1,
+                    role: "leader".into(),
+                    ..Default::default()
+                },
+            ],
             software_version: "0.1.0".into(),
             ready: true,
             uptime_ms: 1,
             cluster_version_max: 2,
             disk: None,
             http: String::new(),
+            zone: "a".into(),
             archived: Vec::new(),
         }))
     }
@@ -254,6 +267,7 @@ pub(crate) async fn fake(created: bool, equal: bool) -> String {
     let server = tonic::transport::Server::builder()
         .add_service(AdminServiceServer::new(node.clone()))
         .add_service(CheckpointServiceServer::new(node.clone()))
+        .add_service(ClusterServiceServer::new(FakePlacement::new(node.clone())))
         .add_service(JobServiceServer::new(node.clone()))
         .add_service(ParameterServiceServer::new(node));
     tokio::spawn(server.serve_with_incoming(TcpListenerStream::new(listener)));

@@ -6,6 +6,7 @@ mod contexts;
 mod doors;
 mod exit_codes;
 mod fake_node;
+mod placement;
 mod shapes;
 
 use std::process::{Command, Output};

@@ -46,6 +46,7 @@ async fn every_command_keeps_its_json() {
         "checkpoint create --to file:///ckpt --name day-1",
         "checkpoint restore day-1 --from file:///ckpt --dry-run",
         "checkpoint restore day-1 --from file:///ckpt --yes",
+        "node drain 2 --no-wait",
         "cluster raise-version --yes",
         "cluster unsafe-recover --survivor NODE --lost-nodes 2,3 --cluster-id c-1 --yes",
     ];
@@ -73,6 +74,7 @@ async fn people_see_aligned_tables_without_an_escape() {
         "job list",
         "job show ml",
         "scrub",
+        "cluster rebalance --dry-run",
     ];
     let mut all = String::new();
     for command in commands {

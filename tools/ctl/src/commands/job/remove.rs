@@ -2,8 +2,10 @@
 
 use std::process::ExitCode;
 
+use evershard_proto::JOB_NUMBER_METADATA;
 use evershard_proto::v1::RemoveJobRequest;
 use serde_json::json;
+use tonic::Request;
 
 use crate::cli::{Global, Output};
 use crate::confirm::confirm;
@@ -19,9 +21,13 @@ pub(crate) async fn run(global: &Global, name: &str, yes: bool) -> Result<ExitCo
         confirm("remove it?")?;
         connection.begin_anew();
     }
+    // With the number, a retry cannot remove a new job of the same name.
+    let number = job.number;
     connection
         .call("remove a job", |node| async move {
-            node.jobs().remove_job(RemoveJobRequest { name: name.to_owned() }).await
+            let mut request = Request::new(RemoveJobRequest { name: name.to_owned() });
+            request.metadata_mut().insert(JOB_NUMBER_METADATA, number.into());
+            node.jobs().remove_job(request).await
         })
         .await?;
     match global.output {

@@ -1,6 +1,8 @@
 //! `evershardctl shard ...`.
 
 mod list;
+mod move_replica;
+mod split;
 mod transfer_leader;
 
 use std::process::ExitCode;
@@ -19,6 +21,10 @@ pub(crate) enum ShardCommand {
         after_help = "Example:\n  evershardctl shard list --output json | jq '.shards[] | {id, leader}'"
     )]
     List,
+    /// Move one of a shard's replicas to another node.
+    Move(move_replica::MoveArgs),
+    /// Split a shard into two halves.
+    Split(split::SplitArgs),
     /// Transfer a shard's leadership to another node.
     TransferLeader(transfer_leader::TransferLeaderArgs),
 }
@@ -26,6 +32,8 @@ pub(crate) enum ShardCommand {
 pub(crate) async fn run(global: &Global, command: &ShardCommand) -> Result<ExitCode, CtlError> {
     match command {
         ShardCommand::List => list::run(global).await,
+        ShardCommand::Move(args) => move_replica::run(global, args).await,
+        ShardCommand::Split(args) => split::run(global, args).await,
         ShardCommand::TransferLeader(args) => transfer_leader::run(global, args).await,
     }
 }

@@ -12,7 +12,9 @@ use crate::error::CtlError;
 use crate::output;
 
 pub(crate) use print::bytes;
-pub(crate) use view::{ClusterView, NodeView, ReplicaView, ShardView, TableView, TensorView};
+pub(crate) use view::{
+    ClusterView, META_GROUP, NodeView, ReplicaView, ShardView, TableView, TensorView, account, meta_leader,
+};
 
 /// Nodes, shards, replicas and tables in one look.
 #[derive(Debug, Args)]

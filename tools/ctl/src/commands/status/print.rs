@@ -24,6 +24,9 @@ impl ClusterView {
         if leaderless > 0 {
             return Tone::Bad.paint(&format!("UNAVAILABLE: {leaderless} shards without a leader"));
         }
+        if self.cluster.meta_leader.is_none() {
+            return Tone::Bad.paint("UNAVAILABLE: the meta group has no leader");
+        }
         let mut problems = Vec::new();
         for (state, words) in [("down", "down"), ("starting", "not ready")] {
             let nodes = self.nodes.iter().filter(|node| node.state == state);
@@ -39,9 +42,6 @@ impl ClusterView {
         let short = self.shards.iter().filter(|shard| shard.replicas.iter().any(is_missed)).count();
         if short > 0 {
             problems.push(format!("{short} shards have a replica that does not follow"));
-        }
-        if self.cluster.meta_leader.is_none() {
-            problems.push("nobody leads the meta group".to_owned());
         }
         if problems.is_empty() {
             Tone::Good.paint("healthy")
@@ -82,7 +82,7 @@ impl ClusterView {
 
     pub(crate) fn nodes_table(&self) -> Table {
         toned(
-            ["node", "address", "state", "leads", "replicas", "disk free", "version", "uptime"],
+            ["node", "address", "state", "leads", "replicas", "disk free", "version", "uptime", "zone"],
             self.nodes.iter().map(|node| {
                 [
                     node.id.to_string(),
@@ -93,6 +93,7 @@ impl ClusterView {
                     node.disk.as_ref().map_or_else(|| "-".to_owned(), |disk| bytes(disk.free_bytes)),
                     node.version.clone().unwrap_or_else(|| "-".to_owned()),
                     node.uptime_ms.map_or_else(|| "-".to_owned(), duration),
+                    node.zone.clone().unwrap_or_else(|| "-".to_owned()),
                 ]
             }),
             |title, text| if title == "state" { Tone::of_state(text) } else { Tone::Plain },
@@ -198,7 +199,7 @@ mod tests {
 
     #[test]
     fn what_is_not_whole_is_not_called_healthy() {
-        let health = |meta_leader_node, ready, roles: [&str; 2]| {
+        let health = |meta_leader: u64, ready, roles: [&str; 2]| {
             let replica = |(node, role): (u64, &str)| ReplicaStatus {
                 group: 1,
                 replica: node,
@@ -206,13 +207,15 @@ mod tests {
                 ..Default::default()
             };
             let answer = |known: (u64, &str)| {
-                let replicas = vec![replica(known)];
+                let role = if known.0 == meta_leader { "leader" } else { "follower" };
+                let meta = ReplicaStatus { role: role.into(), ..Default::default() };
+                let replicas = vec![replica(known), meta];
                 (known.0, NodeStatus { node: known.0, ready, replicas, ..Default::default() })
             };
             let nodes = [1, 2].map(|id| NodeDescription { id, ..Default::default() }).to_vec();
             let replicas = [1, 2].map(|node| ReplicaDescription { replica: node, node }).to_vec();
             let shards = vec![ShardDescription { group: 1, replicas, ..Default::default() }];
-            let routing = Routing { nodes, shards, meta_leader_node, ..Default::default() };
+            let routing = Routing { nodes, shards, ..Default::default() };
             let answers = BTreeMap::from([(1, roles[0]), (2, roles[1])].map(answer));
             ClusterView::merge(&routing, &answers).health()
         };
@@ -222,7 +225,7 @@ mod tests {
             let shown = health(1, true, ["leader", role]);
             assert_eq!(shown, "DEGRADED: 1 shards have a replica that does not follow");
         }
-        assert_eq!(health(0, true, ["leader", "follower"]), "DEGRADED: nobody leads the meta group");
+        assert_eq!(health(0, true, ["leader", "follower"]), "UNAVAILABLE: the meta group has no leader");
         assert_eq!(health(1, true, ["follower", "follower"]), "UNAVAILABLE: 1 shards without a leader");
     }
 

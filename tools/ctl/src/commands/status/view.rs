@@ -19,6 +19,7 @@ use crate::error::CtlError;
 
 /// A node that is alive answers well within this.
 const NODE_ANSWER_MAX: Duration = Duration::from_secs(3);
+pub(crate) const META_GROUP: u64 = 0;
 
 /// The whole cluster.
 #[derive(Debug, Serialize)]
@@ -57,6 +58,8 @@ pub(crate) struct NodeView {
     pub(crate) leads: usize,
     pub(crate) replicas: usize,
     pub(crate) disk: Option<DiskView>,
+    /// Null for a node that is down or has no `--zone`.
+    pub(crate) zone: Option<String>,
 }
 
 /// A node's disk.
@@ -238,6 +241,7 @@ impl ClusterView {
                         .filter(|r| r.node == node.id)
                         .count(),
                     disk: status.and_then(DiskView::of),
+                    zone: status.map(|status| status.zone.clone()).filter(|zone| !zone.is_empty()),
                 }
             })
             .collect();
@@ -247,7 +251,7 @@ impl ClusterView {
             version: routing.software_version.clone(),
             routing_version: routing.version,
             cluster_version: routing.cluster_version,
-            meta_leader: Some(routing.meta_leader_node).filter(|node| *node != 0),
+            meta_leader: meta_leader(answers),
         };
         ClusterView { cluster, nodes, shards, tables, jobs: Vec::new() }
     }
@@ -259,8 +263,20 @@ async fn ask(node: &Node, with_digest: bool, until: Instant) -> Option<NodeStatu
     Some(timeout_at(until, answer).await.ok()?.ok()?.into_inner())
 }
 
+/// The node that reports leading the meta group, in the highest term. A routing table can name a dead one.
+pub(crate) fn meta_leader(answers: &BTreeMap<u64, NodeStatus>) -> Option<u64> {
+    let replicas =
+        answers.iter().flat_map(|(node, status)| status.replicas.iter().map(move |replica| (*node, replica)));
+    let leaders = replicas.filter(|(_, replica)| replica.group == META_GROUP && replica.role == "leader");
+    leaders.max_by_key(|(_, replica)| replica.term).map(|(node, _)| node)
+}
+
 /// A node's own account of a replica. By its id: a lost one stands beside its successor, in the same group.
-fn account(answers: &BTreeMap<u64, NodeStatus>, node: u64, replica: u64) -> Option<&ReplicaStatus> {
+pub(crate) fn account(
+    answers: &BTreeMap<u64, NodeStatus>,
+    node: u64,
+    replica: u64,
+) -> Option<&ReplicaStatus> {
     answers.get(&node)?.replicas.iter().find(|found| found.replica == replica)
 }
 
@@ -377,9 +393,33 @@ impl TableView {
 
 #[cfg(test)]
 mod tests {
-    use evershard_proto::v1::ReplicaDescription;
+    use evershard_proto::v1::{NodeDescription, ReplicaDescription};
 
     use super::*;
+
+    #[test]
+    fn the_meta_leader_is_taken_from_the_nodes_that_answer() {
+        let answer = |&(node, role, term): &(u64, &str, u64)| {
+            let meta = ReplicaStatus { group: META_GROUP, role: role.into(), term, ..Default::default() };
+            (node, NodeStatus { node, replicas: vec![meta], ..Default::default() })
+        };
+        let routing = Routing { meta_leader_node: 1, ..Default::default() };
+        let leader = |answers: &[(u64, &str, u64)]| {
+            ClusterView::merge(&routing, &answers.iter().map(answer).collect()).cluster.meta_leader
+        };
+        assert_eq!(leader(&[(2, "follower", 1)]), None);
+        assert_eq!(leader(&[(2, "leader", 3), (3, "leader", 2)]), Some(2));
+    }
+
+    #[test]
+    fn nodes_show_their_zone_and_whether_they_drain() {
+        let nodes = [1, 2].map(|id| NodeDescription { id, state: "draining".into(), ..Default::default() });
+        let routing = Routing { nodes: nodes.to_vec(), ..Default::default() };
+        let answers = BTreeMap::from([(1, NodeStatus { zone: "a".into(), ..Default::default() })]);
+        let view = ClusterView::merge(&routing, &answers);
+        let shown: Vec<_> = view.nodes.iter().map(|node| (&*node.state, node.zone.as_deref())).collect();
+        assert_eq!(shown, [("draining", Some("a")), ("down", None)]);
+    }
 
     #[test]
     fn a_lost_replica_and_its_successor_speak_for_themselves() {

@@ -1,0 +1,73 @@
+//! `evershardctl shard split SHARD`.
+
+use std::process::ExitCode;
+
+use clap::Args;
+use evershard_proto::v1::Placement;
+use evershard_proto::v1::change_placement_request::Change;
+
+use crate::cli::Global;
+use crate::error::CtlError;
+use crate::placement::goal::{Goal, Progress, Work, shards};
+use crate::placement::{ChangeFlags, Operation};
+
+#[derive(Debug, Args)]
+#[command(after_help = "\
+The lower half keeps the shard's ID. Rerunning the command after the split has finished splits that half.
+
+Examples:
+  evershardctl shard split 3
+  evershardctl shard split 3 --cancel")]
+pub(crate) struct SplitArgs {
+    /// Shard ID.
+    shard: u32,
+    #[command(flatten)]
+    flags: ChangeFlags,
+}
+
+pub(crate) async fn run(global: &Global, args: &SplitArgs) -> Result<ExitCode, CtlError> {
+    let operation = Operation::open(global, format!("shard split {}", args.shard)).await?;
+    let group = super::find(operation.routing(), args.shard)?.group;
+    if args.flags.cancel {
+        return operation.cancel(Change::CancelSplit(group)).await;
+    }
+    operation.start(Change::Split(group), &Split { group }, &args.flags).await
+}
+
+/// Two halves have replaced the group.
+struct Split {
+    group: u64,
+}
+
+impl Goal for Split {
+    fn progress(&self, placement: &Placement) -> Progress {
+        if let Some(split) = placement.splits.iter().find(|split| split.group == self.group) {
+            Progress::Working(Work { unit: "split", left: 1, running: 1, bytes: split.bytes })
+        } else if shards(placement).any(|shard| shard.group == self.group) {
+            Progress::Stuck("the split was cancelled or aborted")
+        } else {
+            Progress::Done
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use evershard_proto::v1::{Routing, ShardDescription, ShardSplit};
+
+    use super::*;
+
+    #[test]
+    fn a_split_that_vanishes_while_its_group_serves_has_failed() {
+        let progress = |serving: &[u64], splitting: &[u64]| {
+            let shards = serving.iter().map(|&group| ShardDescription { group, ..Default::default() });
+            let routing = Some(Routing { shards: shards.collect(), ..Default::default() });
+            let splits = splitting.iter().map(|&group| ShardSplit { group, ..Default::default() }).collect();
+            Split { group: 1 }.progress(&Placement { routing, splits, ..Default::default() })
+        };
+        assert!(matches!(progress(&[1], &[1]), Progress::Working(_)));
+        assert!(matches!(progress(&[2, 3], &[1]), Progress::Working(_)));
+        assert!(matches!(progress(&[1], &[]), Progress::Stuck(_)));
+        assert_eq!(progress(&[2, 3], &[2]), Progress::Done);
+    }
+}
