@@ -1,6 +1,6 @@
-//! What a network can do to a cluster, a kind at a time, by `evershard-chaos`: whatever happened, no promise is broken once it is over.
+//! Network faults and placement changes, a kind at a time, by `evershard-chaos`: whatever happened, no promise is broken once it is over.
 //!
-//! Each test is a row of docs/internals/fault-matrix.md. It fails as well when one of its faults met nothing. `EVERSHARD_TEST_ROUNDS` is the number of
+//! Each network test is a row of docs/internals/fault-matrix.md. It fails as well when one of its faults met nothing. `EVERSHARD_TEST_ROUNDS` is the number of
 //! clusters that each is done to (1; `make chaos` more), one after the other, at other moments each.
 
 use crate::chaos_tool::{ELECTIONS, ends_with};
@@ -51,4 +51,10 @@ async fn bytes_come_late_or_again_or_their_connection_is_gone() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_flipped_bit_is_noticed() {
     hold_through(&["flip"], &ELECTIONS).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn nodes_come_and_go_and_shards_move_and_split() {
+    let flags = [&QUICK[..], &["--replace-after-seconds", "2"]].concat();
+    hold_through(&["lose", "add", "drain", "move", "split"], &flags).await;
 }

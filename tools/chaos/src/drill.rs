@@ -11,7 +11,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use evershard::Client;
-use evershard_proto::v1::ShardDescription;
 use parking_lot::Mutex;
 use tokio::time::{Instant, MissedTickBehavior, interval_at, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
@@ -22,6 +21,7 @@ use crate::error::ChaosError;
 use crate::fault::Fault;
 use crate::history::{History, Sample, ServerSample};
 use crate::plan::Plan;
+use crate::reshape;
 use crate::schedule::{Round, Schedule, Stroke};
 use crate::strike::Strike;
 use crate::training::Training;
@@ -37,9 +37,8 @@ const LOOK_EVERY: Duration = Duration::from_secs(1);
 pub(crate) struct Drill {
     pub(crate) plan: Plan,
     pub(crate) cluster: Cluster,
-    pub(crate) shards: Vec<ShardDescription>,
-    /// The servers before anything was broken.
-    pub(crate) beginning: Look,
+    /// The servers before anything was broken, or after the last round in which replicas could move.
+    pub(crate) baseline: Mutex<Look>,
     /// Looks at the cluster; it has no pushes under way, but for what makes a follower fall behind.
     pub(crate) client: Client,
     pub(crate) workload: Workload,
@@ -54,13 +53,18 @@ pub(crate) struct Drill {
 }
 
 impl Drill {
+    pub(crate) fn shards(&self) -> usize {
+        self.baseline.lock().shards().len()
+    }
+
     /// Plays rounds until time is over and every fault had its turn.
     pub(crate) async fn play(&self) {
-        let shards = u32::try_from(self.shards.len()).unwrap_or(u32::MAX);
+        let shards = u32::try_from(self.shards()).unwrap_or(u32::MAX);
         let mut schedule = Schedule::new(self.plan.seed, &self.plan.faults, shards);
         let (mut is_dealt_out, mut second_turns) = (false, 0);
         while !is_dealt_out || self.history.elapsed() < self.plan.time {
             let Some(round) = schedule.next() else { return };
+            let begun = Instant::now();
             match self.play_round(&round).await {
                 Ok(missed) => {
                     for fault in missed.into_iter().take(SECOND_TURNS_MAX - second_turns) {
@@ -69,13 +73,18 @@ impl Drill {
                     }
                 }
                 Err(error) => {
-                    self.checks.unknown(Promise::Coverage, format!("a fault could not be done: {error}"));
+                    if matches!(error, ChaosError::Stalled { .. }) {
+                        self.checks.broken(Promise::Liveness, error.to_string());
+                    } else {
+                        self.checks.unknown(Promise::Coverage, format!("a fault could not be done: {error}"));
+                    }
+                    self.forget_replica_ids();
                     // What is down because of that is not the cluster's fault.
                     return self.look_for_the_fallen().await;
                 }
             }
             is_dealt_out |= schedule.is_dealt_out();
-            self.recover().await;
+            self.recover(&round, begun).await;
             if !self.checks.is_broken() {
                 tokio::select! {
                     () = await_standstill(&self.cluster, round.calm, &self.plan, &self.checks) => {}
@@ -90,11 +99,17 @@ impl Drill {
 
     /// Answers the faults that did not do what they were meant to.
     async fn play_round(&self, round: &Round) -> Result<Vec<Fault>, ChaosError> {
+        for stroke in round.strokes.iter().filter(|stroke| stroke.fault.changes_placement()) {
+            reshape::prepare(&self.cluster, &self.plan, stroke.fault).await?;
+        }
         let begun = Instant::now();
         let both = |(at, stroke): (usize, &Stroke)| [(stroke.begins, at, false), (stroke.ends, at, true)];
         let mut moments: Vec<(Duration, usize, bool)> =
             round.strokes.iter().enumerate().flat_map(both).collect();
-        moments.sort_unstable();
+        // A placement change ends last, because it may not complete until the other fault is healed.
+        moments.sort_unstable_by_key(|&(moment, at, is_end)| {
+            (is_end && round.strokes[at].fault.changes_placement(), moment, at, is_end)
+        });
         let mut going_on: BTreeMap<usize, (Strike, usize, Instant)> = BTreeMap::new();
         let (mut missed, mut outcome) = (Vec::new(), Ok(()));
         for (moment, at, is_end) in moments {
@@ -102,7 +117,7 @@ impl Drill {
             if is_end && let Some((strike, number, over)) = going_on.remove(&at) {
                 self.wait_until(over).await;
                 let fault = strike.fault;
-                match strike.end(&self.cluster, &self.client).await {
+                match strike.end(&self.cluster, &self.client, &self.plan).await {
                     Ok(counts) => {
                         self.history.end(number, counts);
                         missed.extend((!counts).then_some(fault));
@@ -126,23 +141,37 @@ impl Drill {
     }
 
     /// Everything is mended: the cluster must come to itself, with equal replicas.
-    async fn recover(&self) {
+    async fn recover(&self, round: &Round, begun: Instant) {
         self.look_for_the_fallen().await;
-        let healed =
-            await_healing(&self.cluster, &self.shards, &self.workload, &self.plan, &self.checks).await;
+        let healed = await_healing(&self.cluster, &self.workload, &self.plan, &self.checks).await;
         self.history.heal(healed);
         self.tell(&format!(
             "mended: all servers answered after {:.1?}, the next push took {:.0?} more, all replicas were there after {:.1?}",
             healed.answering, healed.push, healed.converged
         ));
         check_replicas(&self.client, &self.checks).await;
-        check_damage(&self.cluster, &self.beginning, &self.checks).await;
+        // A replica that moves away and back gets a new id, as a corrupt one does.
+        let may_have_moved = round.strokes.iter().any(|stroke| stroke.fault.changes_placement())
+            || (!self.plan.replace_after.is_zero() && begun.elapsed() >= self.plan.replace_after);
+        if may_have_moved {
+            self.forget_replica_ids();
+        }
+        let baseline = self.baseline.lock().clone();
+        check_damage(&self.cluster, &baseline, &self.checks).await;
+        let look = self.cluster.look().await;
+        if may_have_moved && !look.shards().is_empty() {
+            *self.baseline.lock() = look.clone();
+        }
         let is_trained = self.training.as_ref().is_none_or(|training| training.trainings().completed > 0);
         for node in self.cluster.nodes() {
-            if let Some(taken) = self.cluster.taken(node).await {
+            if let Some(taken) = self.cluster.taken(node, &look).await {
                 self.calm.lock().add(node, taken, is_trained);
             }
         }
+    }
+
+    fn forget_replica_ids(&self) {
+        self.baseline.lock().forget_replicas();
     }
 
     async fn start_all(&self) {
@@ -180,7 +209,7 @@ impl Drill {
     /// Whether it came to its end as it should.
     async fn train_once(&self, training: &Training, over: &CancellationToken) -> bool {
         let begins = self.history.elapsed();
-        let mut run = match training.start() {
+        let mut run = match training.start(&self.cluster.endpoints()) {
             Ok(run) => run,
             Err(error) => {
                 self.checks.unknown(Promise::Training, error.to_string());
@@ -230,12 +259,11 @@ impl Drill {
                 () = done.cancelled() => return,
                 _ = ticks.tick() => {}
             }
-            let leads = self.cluster.look().await.leaderships(&self.shards);
+            let look = self.cluster.look().await;
             let mut servers = BTreeMap::new();
             for node in self.cluster.nodes() {
-                if let Some(taken) = self.cluster.taken(node).await {
-                    let leads = leads.get(&node).copied().unwrap_or(0);
-                    servers.insert(node, ServerSample { leads, taken });
+                if let Some(taken) = self.cluster.taken(node, &look).await {
+                    servers.insert(node, ServerSample { leads: look.led_by(node), taken });
                 }
             }
             let seen = self.workload.seen();

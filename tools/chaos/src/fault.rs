@@ -55,6 +55,16 @@ pub(crate) enum Fault {
     Reset,
     /// Flip bits in traffic between a leader and the other servers, and in rows that clients read from it
     Flip,
+    /// kill -9 a leader for good and delete its data; remove it once repair has rebuilt its replicas
+    Lose,
+    /// Start a new server, which must get its share of the replicas
+    Add,
+    /// Drain a leader's server, then remove it
+    Drain,
+    /// Move a leader's replica to another server
+    Move,
+    /// Split a shard, until there are 16 shards or twice as many as at the start
+    Split,
 }
 
 impl fmt::Display for Fault {
@@ -68,11 +78,17 @@ impl Fault {
     /// Needs proxies between the parties, which only a cluster of our own has.
     pub(crate) fn is_of_network(self) -> bool {
         !matches!(self, Fault::Kill | Fault::KillAll | Fault::Restart | Fault::Pause | Fault::FallBehind)
+            && !self.changes_placement()
     }
 
-    /// Needs servers that we started: behind proxies, or with little log.
+    /// Changes which servers host which replicas; see `reshape`.
+    pub(crate) fn changes_placement(self) -> bool {
+        matches!(self, Fault::Lose | Fault::Add | Fault::Drain | Fault::Move | Fault::Split)
+    }
+
+    /// Needs servers that we started: behind proxies, with little log, or ours to add and destroy.
     pub(crate) fn needs_own_servers(self) -> bool {
-        self.is_of_network() || self == Fault::FallBehind
+        self.is_of_network() || self.changes_placement() || self == Fault::FallBehind
     }
 
     /// Hits a follower in the chosen shard, not its leader.
@@ -80,9 +96,10 @@ impl Fault {
         matches!(self, Fault::CutFollower | Fault::FallBehind)
     }
 
-    /// Whether both may go on at the same time: one to a process, one to the network. Who has fallen behind is not kept from catching up.
+    /// Whether both may go on at the same time: they are of different kinds (process, network, placement). Who has fallen behind is not kept from catching up.
     pub(crate) fn goes_with(self, other: Fault) -> bool {
-        self.is_of_network() != other.is_of_network() && ![self, other].contains(&Fault::FallBehind)
+        let kind = |fault: Fault| (fault.is_of_network(), fault.changes_placement());
+        kind(self) != kind(other) && ![self, other].contains(&Fault::FallBehind)
     }
 
     /// Among fewer servers there is nothing that it could do.
@@ -106,6 +123,8 @@ impl Fault {
             Fault::Kill => 200..3000,
             // And then until the others' logs have forgotten what it lacks.
             Fault::FallBehind => 200..1000,
+            // And then until the change is complete.
+            Fault::Lose | Fault::Add | Fault::Drain | Fault::Move | Fault::Split => 50..200,
             Fault::KillAll | Fault::Restart => 50..500,
             Fault::Pause => 100..5000,
             Fault::DropReplies | Fault::Reset => 200..2000,
@@ -135,9 +154,16 @@ impl Fault {
         let both = |parties: &[Party]| [from(parties), to(parties)].concat();
         let clients = [Party::Clients];
         match self {
-            Fault::Kill | Fault::KillAll | Fault::Restart | Fault::Pause | Fault::FallBehind => {
-                (Vec::new(), Conditions::default())
-            }
+            Fault::Kill
+            | Fault::KillAll
+            | Fault::Restart
+            | Fault::Pause
+            | Fault::FallBehind
+            | Fault::Lose
+            | Fault::Add
+            | Fault::Drain
+            | Fault::Move
+            | Fault::Split => (Vec::new(), Conditions::default()),
             Fault::Partition | Fault::CutFollower => (both(&servers), Conditions::flow(Flow::Wait)),
             Fault::Bridge => (both(&servers[..servers.len().min(1)]), Conditions::flow(Flow::Wait)),
             Fault::Ring => {

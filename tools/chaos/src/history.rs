@@ -167,7 +167,9 @@ impl History {
     }
 
     pub(crate) fn killed(&self) -> Killed {
-        let is_kill = |done: &&Done| matches!(done.fault, Fault::Kill | Fault::KillAll | Fault::FallBehind);
+        let is_kill = |done: &&Done| {
+            matches!(done.fault, Fault::Kill | Fault::KillAll | Fault::FallBehind | Fault::Lose)
+        };
         let mut killed = Killed::default();
         for done in self.record.lock().faults.iter().filter(is_kill) {
             killed.processes += done.nodes.len();

@@ -21,6 +21,7 @@ mod options;
 mod plan;
 mod proxy;
 mod report;
+mod reshape;
 mod resources;
 mod run;
 mod schedule;

@@ -95,8 +95,8 @@ pub(crate) struct RunArgs {
     #[arg(long, value_name = "SECONDS", default_value_t = 600)]
     pub(crate) train_seconds: u64,
     /// Test a running `evershard dev` cluster, given the `endpoints` file in its directory. Its data is kept;
-    /// two tables and two tensors are added. Network faults need proxies, so they work only on clusters that
-    /// this tool starts.
+    /// two tables and two tensors are added. Network and placement faults work only on clusters that this
+    /// tool starts.
     #[arg(long, value_name = "FILE", conflicts_with_all = ["nodes", "shards", "replicas", "server_args"])]
     pub(crate) against: Option<PathBuf>,
     /// Server binary [default: next to this binary, or on PATH].
@@ -108,7 +108,8 @@ pub(crate) struct RunArgs {
     /// Keep server data and logs even if the run passes.
     #[arg(long)]
     pub(crate) keep: bool,
-    /// Timeout for every shard to have a leader and identical replicas after all faults are healed.
+    /// Timeout for every shard to have a leader and identical replicas after all faults are healed, and for
+    /// each step of a placement change.
     #[arg(long, value_name = "SECONDS", default_value_t = 30)]
     pub(crate) converge_seconds: u64,
     /// Timeout for every shard to have a leader once all faults are healed and all servers respond
@@ -125,7 +126,7 @@ pub(crate) struct RunArgs {
     #[arg(long)]
     pub(crate) dry_run: bool,
     /// Flags passed unchanged to every server. With fall-behind, servers retain little log unless these
-    /// include --log-retain-bytes or --log-hold-bytes.
+    /// include --log-retain-bytes or --log-hold-bytes. With lose, --replace-after-seconds defaults to 8.
     #[arg(last = true, value_name = "SERVER FLAGS")]
     pub(crate) server_args: Vec<String>,
 }

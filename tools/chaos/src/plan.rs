@@ -16,6 +16,10 @@ use crate::options::RunArgs;
 /// What servers do that are not told otherwise.
 const ELECTION_MAX_MS: u64 = 200;
 const LOG_RETAIN_BYTES: u64 = 64 << 20;
+const REPLACE_AFTER_SECONDS: u64 = 300;
+const REPLACE_AFTER: &str = "--replace-after-seconds";
+/// With `lose`: longer than the timed faults, so that these rarely trigger repair.
+const REPLACE_SOON_SECONDS: u64 = 8;
 /// Beside two elections, until there is a leader: on a busy machine replicas take their time to begin.
 const LEADER_SLACK: Duration = Duration::from_secs(4);
 
@@ -35,6 +39,8 @@ pub(crate) struct Plan {
     pub(crate) election_max: Duration,
     /// The log that they keep of each shard.
     pub(crate) log_kept_bytes: u64,
+    /// How long a server may be silent before its replicas are rebuilt; 0 is never.
+    pub(crate) replace_after: Duration,
     pub(crate) converge_within: Duration,
     pub(crate) leader_within: Duration,
     pub(crate) push_within: Duration,
@@ -87,6 +93,9 @@ impl Plan {
             wanted,
             time: Duration::from_secs_f64(args.minutes * 60.0),
             log_kept_bytes: given(&server_args, "--log-retain-bytes").unwrap_or(LOG_RETAIN_BYTES),
+            replace_after: Duration::from_secs(
+                given(&server_args, REPLACE_AFTER).unwrap_or(REPLACE_AFTER_SECONDS),
+            ),
             server_args,
             election_max,
             converge_within: Duration::from_secs(args.converge_seconds),
@@ -105,6 +114,12 @@ fn hindrance(args: &RunArgs, nodes: u64, fault: Fault) -> Option<String> {
             "{fault} needs proxies between the servers, which those of another cluster do not go through: leave --against out"
         ));
     }
+    if args.against.is_some() && fault.changes_placement() {
+        return Some(format!("{fault} would change another cluster for good: leave --against out"));
+    }
+    if fault == Fault::Lose && given(&args.server_args, REPLACE_AFTER) == Some(0) {
+        return Some(format!("{fault} needs automatic repair, which {REPLACE_AFTER} 0 turns off"));
+    }
     if args.against.is_some() && fault.needs_own_servers() {
         return Some(format!("{fault} needs servers that keep little log: leave --against out"));
     }
@@ -114,17 +129,20 @@ fn hindrance(args: &RunArgs, nodes: u64, fault: Fault) -> Option<String> {
     if fault == Fault::CutFollower && args.replicas < 2 {
         return Some(format!("{fault} needs 2 replicas: one alone has no follower"));
     }
-    (fault == Fault::FallBehind && args.replicas < 3)
+    (matches!(fault, Fault::FallBehind | Fault::Lose) && args.replicas < 3)
         .then(|| format!("{fault} needs 3 replicas: with fewer the others have no majority without it"))
 }
 
-/// As they were given, and with little log where somebody is to fall behind.
+/// As they were given, with little log for `fall-behind` and with early repair for `lose`.
 fn server_args(args: &RunArgs, faults: &[Fault]) -> Vec<String> {
     let mut all = args.server_args.clone();
     if faults.contains(&Fault::FallBehind) {
         for (flag, bytes) in LOG_KEPT.iter().filter(|(flag, _)| value_of(&args.server_args, flag).is_none()) {
             all.extend([(*flag).to_owned(), bytes.to_string()]);
         }
+    }
+    if faults.contains(&Fault::Lose) && value_of(&all, REPLACE_AFTER).is_none() {
+        all.extend([REPLACE_AFTER.to_owned(), REPLACE_SOON_SECONDS.to_string()]);
     }
     all
 }
@@ -187,6 +205,9 @@ mod tests {
             &["--nodes", "2", "--replicas", "2", "--faults", "kill,bridge"],
             &["--replicas", "1", "--faults", "cut-follower"],
             &["--nodes", "3", "--replicas", "5"],
+            &["--against", "endpoints", "--faults", "add"],
+            &["--replicas", "2", "--faults", "lose"],
+            &["--faults", "lose", "--", "--replace-after-seconds", "0"],
             &["--minutes", "0"],
             &["--faults", "kill", "--require", "pause=1"],
             &["--train", " "],
@@ -217,6 +238,14 @@ mod tests {
         assert!(others.server_args.is_empty() && others.log_kept_bytes == LOG_RETAIN_BYTES);
         let two = plan(&["--nodes", "2", "--replicas", "2"]).unwrap();
         assert!(!two.faults.contains(&Fault::FallBehind) && two.faults.contains(&Fault::CutFollower));
+    }
+
+    #[test]
+    fn repair_starts_early_only_with_lose() {
+        let seconds = |words: &[&str]| plan(words).unwrap().replace_after.as_secs();
+        assert_eq!(seconds(&["--faults", "kill,drain"]), 300);
+        assert_eq!(seconds(&["--faults", "lose"]), 8);
+        assert_eq!(seconds(&["--faults", "lose", "--", "--replace-after-seconds=2"]), 2);
     }
 
     #[test]

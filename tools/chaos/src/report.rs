@@ -28,7 +28,9 @@ pub(crate) struct Report {
     pub(crate) verdict: Verdict,
     seed: u64,
     seconds: f64,
+    /// At the end of the run.
     servers: Vec<u64>,
+    /// At the end of the run.
     shards: usize,
     server_args: Vec<String>,
     /// The file that names the cluster, if it was another's.
@@ -95,7 +97,7 @@ impl Report {
             seed: drill.plan.seed,
             seconds: drill.history.elapsed().as_secs_f64(),
             servers: drill.cluster.nodes(),
-            shards: drill.shards.len(),
+            shards: drill.shards(),
             server_args: drill.plan.server_args.clone(),
             against: args.against.clone(),
             kept: None,

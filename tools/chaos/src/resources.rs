@@ -17,6 +17,8 @@ pub(crate) struct Resources {
     pub(crate) descriptors: u64,
     pub(crate) threads: u64,
     pub(crate) disk_bytes: u64,
+    /// Replicas that the server hosted; 0 if it did not answer.
+    pub(crate) replicas: u64,
 }
 
 impl Resources {
@@ -29,6 +31,7 @@ impl Resources {
             descriptors: u64::try_from(descriptors).ok()?,
             threads: number(&status, "Threads:")?,
             disk_bytes: disk_bytes(data),
+            replicas: 0,
         })
     }
 }

@@ -23,7 +23,7 @@ use crate::history::History;
 use crate::options::{Output, RunArgs};
 use crate::plan::{Plan, server_program};
 use crate::report::{self, Report};
-use crate::schedule::Schedule;
+use crate::schedule::{Schedule, shards_max};
 use crate::training::Training;
 use crate::view::{View, say};
 use crate::workload::Workload;
@@ -129,28 +129,30 @@ async fn prepare(args: &RunArgs, plan: Plan, cluster: Cluster) -> Result<Drill, 
     {
         network.record_clients();
     }
-    let client = Client::connect(&cluster.endpoints, ClientOptions::default()).await?;
+    let endpoints = cluster.endpoints();
+    let client = Client::connect(&endpoints, ClientOptions::default()).await?;
     let checks = Arc::new(Checks::default());
     // A cluster of others may have tables of earlier runs.
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let table = format!("chaos-{}-{}", plan.seed, now.as_secs());
-    let workload = Workload::start(&cluster.endpoints, table, args.clients, plan.seed, &checks).await?;
-    let shards = client.routing().await?.shards;
-    let beginning = cluster.await_leaders(&shards).await?;
+    let workload = Workload::start(&endpoints, table, args.clients, plan.seed, &checks).await?;
+    let beginning = cluster.await_leaders().await?;
+    let shards = beginning.shards().len();
     say(format_args!(
         "evershard-chaos: seed {}, {} servers, {} shards, table {}, {:.1} minutes of {}",
         plan.seed,
         cluster.nodes().len(),
-        shards.len(),
+        shards,
         workload.table,
         plan.time.as_secs_f64() / 60.0,
         plan.faults.iter().map(ToString::to_string).collect::<Vec<String>>().join(", ")
     ));
-    let training = plan.train.as_ref().map(|words| Training::new(words, &cluster.endpoints, &args.out));
-    let mut calm = Calm::new(shards.len(), plan.log_kept_bytes);
+    let training = plan.train.as_ref().map(|words| Training::new(words, &args.out));
+    let groups = if plan.faults.contains(&Fault::Split) { shards_max(args.shards) as usize } else { shards };
+    let mut calm = Calm::new(groups, plan.log_kept_bytes);
     // A run may have a single round: there must be something to compare with.
     for node in cluster.nodes() {
-        if let Some(taken) = cluster.taken(node).await {
+        if let Some(taken) = cluster.taken(node, &beginning).await {
             calm.add(node, taken, training.is_none());
         }
     }
@@ -159,8 +161,7 @@ async fn prepare(args: &RunArgs, plan: Plan, cluster: Cluster) -> Result<Drill, 
         calm: Mutex::new(calm),
         plan,
         cluster,
-        shards,
-        beginning,
+        baseline: Mutex::new(beginning),
         client,
         workload,
         training,
@@ -266,7 +267,8 @@ async fn conclude(drill: &Drill) {
     drill.look_for_the_fallen().await;
     check_sums(&drill.client, &drill.workload.table, &ledger, checks).await;
     check_replicas(&drill.client, checks).await;
-    check_damage(&drill.cluster, &drill.beginning, checks).await;
+    let baseline = drill.baseline.lock().clone();
+    check_damage(&drill.cluster, &baseline, checks).await;
     // Also who fell while all this was looked at.
     drill.look_for_the_fallen().await;
     drill.calm.lock().check(checks);

@@ -1,6 +1,6 @@
 //! What is done to the cluster and when, drawn from a seed.
 //!
-//! Faults come in rounds: one, or two that overlap, one of them to a process and one to the network. After each round everything is
+//! Faults come in rounds: one, or two that overlap and are of different kinds (process, network, placement). After each round everything is
 //! mended, and the cluster must come to itself before the next.
 //!
 //! Invariants:
@@ -18,6 +18,11 @@ use rand::seq::SliceRandom;
 use rand::{Rng, SeedableRng};
 
 use crate::fault::Fault;
+
+/// Shards never merge, so a long run has to stop splitting them.
+pub(crate) fn shards_max(at_start: u32) -> u32 {
+    at_start.saturating_mul(2).max(16)
+}
 
 /// One fault of a round. Times are from the round's beginning.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -37,12 +42,14 @@ pub(crate) struct Round {
     pub(crate) calm: Duration,
 }
 
-/// Rounds without end.
+/// Rounds without end, unless `split` is the only fault.
 #[derive(Debug)]
 pub(crate) struct Schedule {
     random: StdRng,
     faults: Vec<Fault>,
+    /// After the splits that were dealt so far.
     shards: u32,
+    shards_max: u32,
     deck: VecDeque<Fault>,
 }
 
@@ -50,7 +57,13 @@ impl Schedule {
     /// At least one fault, and one shard.
     pub(crate) fn new(seed: u64, faults: &[Fault], shards: u32) -> Self {
         let random = StdRng::seed_from_u64(seed);
-        let mut schedule = Schedule { random, faults: faults.to_vec(), shards, deck: VecDeque::new() };
+        let mut schedule = Schedule {
+            random,
+            faults: faults.to_vec(),
+            shards,
+            shards_max: shards_max(shards),
+            deck: VecDeque::new(),
+        };
         schedule.shuffle();
         schedule
     }
@@ -62,10 +75,14 @@ impl Schedule {
 
     /// This one missed: it comes again at the end of the deal.
     pub(crate) fn again(&mut self, fault: Fault) {
+        self.shards -= u32::from(fault == Fault::Split);
         self.deck.push_back(fault);
     }
 
     fn shuffle(&mut self) {
+        if self.shards >= self.shards_max {
+            self.faults.retain(|fault| *fault != Fault::Split);
+        }
         let mut once = self.faults.clone();
         once.shuffle(&mut self.random);
         let more_of = |fault: &Fault| (1..fault.wanted()).map(|_| *fault).collect::<Vec<Fault>>();
@@ -94,8 +111,10 @@ impl Iterator for Schedule {
             && let Some(at) = self.deck.iter().position(|other| first.goes_with(*other))
             && let Some(second) = self.deck.remove(at)
         {
-            strokes.push(self.stroke(second, 1000));
+            // A placement change can be over within a second.
+            strokes.push(self.stroke(second, if first.changes_placement() { 200 } else { 1000 }));
         }
+        self.shards += u32::from(strokes.iter().any(|stroke| stroke.fault == Fault::Split));
         Some(Round { strokes, calm: Duration::from_millis(self.random.random_range(200..1500)) })
     }
 }
@@ -132,15 +151,26 @@ mod tests {
     }
 
     #[test]
+    fn splits_reach_new_shards_and_stop_at_the_bound() {
+        let shards: Vec<u32> =
+            Schedule::new(1, &[Fault::Split], 2).map(|round| round.strokes[0].shard).collect();
+        assert_eq!(shards.len(), 14);
+        assert!(shards.iter().zip(2..).all(|(shard, count)| *shard < count), "{shards:?}");
+        assert!(shards.iter().any(|shard| *shard >= 2), "{shards:?}");
+        assert_eq!(Schedule::new(1, &[Fault::Split, Fault::Add], 2).take(100).count(), 100);
+    }
+
+    #[test]
     fn two_faults_at_once_are_of_different_kinds() {
         let rounds: Vec<Round> = Schedule::new(1, Fault::value_variants(), 4).take(200).collect();
         let double: Vec<&Round> = rounds.iter().filter(|round| round.strokes.len() == 2).collect();
         assert!(double.len() > 20, "{}", double.len());
         for round in double {
             let [first, second] = round.strokes.as_slice() else { panic!("{round:?}") };
-            assert_ne!(first.fault.is_of_network(), second.fault.is_of_network());
+            let kind = |fault: Fault| (fault.is_of_network(), fault.changes_placement());
+            assert_ne!(kind(first.fault), kind(second.fault));
             assert!(first.fault != Fault::FallBehind && second.fault != Fault::FallBehind);
         }
-        assert!(rounds.iter().flat_map(|round| &round.strokes).all(|s| s.shard < 4 && s.begins < s.ends));
+        assert!(rounds.iter().flat_map(|round| &round.strokes).all(|s| s.shard < 16 && s.begins < s.ends));
     }
 }

@@ -12,7 +12,9 @@ use crate::cluster::{Cluster, Look};
 use crate::error::ChaosError;
 use crate::fall_behind::{await_forgotten, installs_a_snapshot};
 use crate::fault::Fault;
+use crate::plan::Plan;
 use crate::proxy::{Conditions, Way};
+use crate::reshape::Reshape;
 use crate::schedule::Stroke;
 
 /// An election may be under way because of another fault.
@@ -42,6 +44,8 @@ enum Undo {
     Continue,
     /// Mend these wires, which so many had met before.
     Mend { ways: Vec<Way>, met: u64 },
+    /// Wait for a placement change, if one began.
+    Finish(Option<Reshape>),
 }
 
 impl Strike {
@@ -74,6 +78,11 @@ impl Strike {
                 cluster.kill(target).await?;
                 Undo::StartBehind { shard: stroke.shard }
             }
+            fault if fault.changes_placement() => {
+                let reshape = Reshape::begin(cluster, fault, look.shard(stroke.shard), target).await?;
+                nodes = reshape.map_or(nodes, Reshape::nodes);
+                Undo::Finish(reshape)
+            }
             of_network => {
                 let mut others: Vec<u64> = all.into_iter().filter(|node| *node != target).collect();
                 // The other end of a bridge has a replica of the shard: not every server does.
@@ -98,7 +107,12 @@ impl Strike {
     }
 
     /// Takes it back; whether it did what it was meant to. What has to be pushed for that, `client` pushes.
-    pub(crate) async fn end(self, cluster: &Cluster, client: &Client) -> Result<bool, ChaosError> {
+    pub(crate) async fn end(
+        self,
+        cluster: &Cluster,
+        client: &Client,
+        plan: &Plan,
+    ) -> Result<bool, ChaosError> {
         match self.undo {
             Undo::Start => {
                 for node in self.nodes {
@@ -123,6 +137,8 @@ impl Strike {
                 }
                 Ok(self.is_on_target)
             }
+            Undo::Finish(Some(reshape)) => reshape.finish(cluster, plan).await,
+            Undo::Finish(None) => Ok(false),
             Undo::Mend { ways, met } => {
                 let Some(network) = &cluster.network else { return Ok(false) };
                 network.set(&ways, Conditions::default());

@@ -5,6 +5,8 @@
 use std::collections::BTreeSet;
 use std::fmt::Write;
 
+use clap::ValueEnum;
+
 use crate::fault::Fault;
 use crate::history::{Record, Sample, ServerSample};
 
@@ -26,8 +28,12 @@ struct Picture {
     seconds: f64,
 }
 
-/// Draws a run of so many seconds.
+/// Draws a run of so many seconds, with `servers` and those that left during the run.
 pub(crate) fn draw(record: &Record, servers: &[u64], seconds: f64) -> String {
+    let sampled = record.samples.iter().flat_map(|sample| sample.servers.keys());
+    let hit = record.faults.iter().flat_map(|done| &done.nodes);
+    let servers: BTreeSet<u64> = servers.iter().chain(sampled).chain(hit).copied().collect();
+    let servers = &Vec::from_iter(servers);
     let mut picture = Picture { body: String::new(), top: GAP, seconds: seconds.max(1.0) };
     picture.legend(record);
     picture.lanes(record, servers);
@@ -60,7 +66,7 @@ fn colour(number: u64, of: u64) -> String {
 
 fn colour_of(fault: Fault) -> String {
     // One more than there are, so that the first and the last differ.
-    colour(fault as u64, Fault::Flip as u64 + 2)
+    colour(fault as u64, Fault::value_variants().len() as u64 + 1)
 }
 
 impl Picture {
@@ -83,6 +89,9 @@ impl Picture {
         let faults: BTreeSet<Fault> = record.faults.iter().map(|done| done.fault).collect();
         let mut x = LEFT;
         for fault in faults {
+            if x + 84.0 > WIDTH {
+                (x, self.top) = (LEFT, self.top + GAP);
+            }
             let (y, colour) = (self.top, colour_of(fault));
             self.add(format_args!(r#"<rect x="{x}" y="{y}" width="10" height="10" fill="{colour}"/>"#));
             self.add(format_args!(r#"<text x="{}" y="{}">{fault}</text>"#, x + 14.0, y + 9.0));
@@ -191,7 +200,8 @@ mod tests {
             }],
             samples: vec![sample(50.0), sample(100.0)],
         };
-        let picture = draw(&record, &[1, 2], 100.0);
+        let picture = draw(&record, &[1], 100.0);
+        assert!(picture.contains("server 2"), "a server that left keeps its lane");
         // From a tenth of the width on, for a tenth.
         assert!(picture.contains(r#"<rect x="235.0" y="#), "{picture}");
         assert!(picture.contains(r#"width="105.0""#), "{picture}");

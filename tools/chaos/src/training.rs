@@ -53,7 +53,6 @@ pub(crate) struct Trainings {
 pub(crate) struct Training {
     /// The program, and its arguments.
     words: Vec<String>,
-    endpoints: String,
     /// What the latest run said on stdout and stderr.
     out: PathBuf,
     err: PathBuf,
@@ -62,10 +61,9 @@ pub(crate) struct Training {
 
 impl Training {
     /// At least one word; what it says goes to files in `dir`.
-    pub(crate) fn new(words: &[String], endpoints: &str, dir: &Path) -> Self {
+    pub(crate) fn new(words: &[String], dir: &Path) -> Self {
         Training {
             words: words.to_vec(),
-            endpoints: endpoints.to_owned(),
             out: dir.join("training.out"),
             err: dir.join("training.err"),
             trainings: Mutex::default(),
@@ -73,7 +71,7 @@ impl Training {
     }
 
     /// Starts a run. To be called where [`tie_to_this_thread`] says.
-    pub(crate) fn start(&self) -> Result<Run, ChaosError> {
+    pub(crate) fn start(&self, endpoints: &str) -> Result<Run, ChaosError> {
         let create = |path: &Path| {
             File::create(path).map_err(|source| ChaosError::File {
                 action: "create",
@@ -84,7 +82,7 @@ impl Training {
         let mut command = Command::new(&self.words[0]);
         command
             .args(&self.words[1..])
-            .env(ENDPOINTS, &self.endpoints)
+            .env(ENDPOINTS, endpoints)
             .stdin(Stdio::null())
             .stdout(create(&self.out)?)
             .stderr(create(&self.err)?);
@@ -182,14 +180,14 @@ mod tests {
     fn script(text: &str) -> (Training, TempDir) {
         let dir = tempfile::tempdir().unwrap();
         let words = ["sh", "-c", text].map(str::to_owned);
-        (Training::new(&words, "http://a:1,http://b:2", dir.path()), dir)
+        (Training::new(&words, dir.path()), dir)
     }
 
     #[tokio::test]
     async fn it_is_told_where_the_cluster_is_and_its_last_line_is_kept() {
         let (training, _dir) = script("echo begins; echo \"at $EVERSHARD_ENDPOINTS\"; echo");
         for run in 1..=2 {
-            assert!(training.start().unwrap().ended().await.success());
+            assert!(training.start("http://a:1,http://b:2").unwrap().ended().await.success());
             assert_eq!(
                 training.complete(Duration::ZERO, Duration::from_secs(run)),
                 "at http://a:1,http://b:2"
@@ -203,7 +201,7 @@ mod tests {
     #[tokio::test]
     async fn of_a_run_that_failed_the_last_lines_are_told() {
         let (training, _dir) = script("seq 100; echo 'the bits differ' >&2; exit 7");
-        let status = training.start().unwrap().ended().await;
+        let status = training.start("").unwrap().ended().await;
         assert_eq!(status.code(), Some(7));
         let told = training.complaint(status);
         assert!(told.ends_with("\n  99\n  100\n  the bits differ"), "{told}");
@@ -213,8 +211,8 @@ mod tests {
     #[test]
     fn a_program_that_is_not_there_is_named() {
         let dir = tempfile::tempdir().unwrap();
-        let training = Training::new(&["no-such-program".to_owned()], "", dir.path());
-        let error = training.start().unwrap_err().to_string();
+        let training = Training::new(&["no-such-program".to_owned()], dir.path());
+        let error = training.start("").unwrap_err().to_string();
         assert!(error.contains("no-such-program"), "{error}");
     }
 
@@ -222,7 +220,7 @@ mod tests {
     async fn what_a_run_started_ends_with_it() {
         let (training, _dir) = script("sleep 1000 & echo $!; wait");
         let deadline = Instant::now() + Duration::from_secs(60);
-        let run = training.start().unwrap();
+        let run = training.start("").unwrap();
         let started = loop {
             assert!(Instant::now() < deadline, "the script said nothing");
             match last_lines(&training.out, 1).pop() {

@@ -3,7 +3,8 @@
 //! A server may grow for a while: caches fill, files are added. So the end of a run is compared with its first third, and only what has
 //! grown by a lot, absolutely and in proportion, is a leak; in a run of a few rounds, all of which is beginning, by more than that. The log is
 //! kept on purpose, up to a limit that a run may reach late or never: so much more disk is none. Nor is a model that is being trained for the
-//! first time: memory and disk are compared from the end of that on.
+//! first time: memory and disk are compared from the end of that on. A server that hosts more replicas than before may
+//! take more in proportion.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -154,12 +155,14 @@ impl Calm {
 impl Figure {
     fn trend(&self, server: u64, moments: &[Resources]) -> Option<Trend> {
         let third = moments.len().div_ceil(3);
-        let first_third = Span::of(&moments[..third], self.of)?;
-        let last_third = Span::of(&moments[moments.len() - third..], self.of)?;
+        let (first, last) = (&moments[..third], &moments[moments.len() - third..]);
+        let (first_third, last_third) = (Span::of(first, self.of)?, Span::of(last, self.of)?);
+        let hosted = Span::of(first, |taken| taken.replicas)?.most.max(1);
+        let hosts = Span::of(last, |taken| taken.replicas)?.least.max(hosted);
         let is_long = moments.len() >= MANY_ROUNDS;
         let Bound { hundredths, room } = if is_long { self.many_rounds } else { self.few_rounds };
         // What it once needed it may need again.
-        let before = first_third.most;
+        let before = first_third.most * hosts / hosted;
         let leaks_above = before + room.max(before * hundredths / 100);
         Some(Trend { server, resource: self.name, first_third, last_third, leaks_above })
     }
@@ -217,6 +220,18 @@ mod tests {
     }
 
     #[test]
+    fn a_server_with_more_replicas_may_take_more() {
+        let grown = |replicas_later| {
+            leak((0..30).map(|at| match at {
+                ..15 => Resources { descriptors: 100, replicas: 4, ..Resources::default() },
+                _ => Resources { descriptors: 200, replicas: replicas_later, ..Resources::default() },
+            }))
+        };
+        assert_eq!(grown(8), None);
+        assert!(grown(5).is_some());
+    }
+
+    #[test]
     fn a_hundred_rounds_show_a_slow_leak_and_caches_that_fill_are_none() {
         // What servers take that train a model for half an hour, and then a little more after each round.
         let grown = |memory_mib: u64, descriptors: u64, threads: u64| {
@@ -225,6 +240,7 @@ mod tests {
                 descriptors: 157 + at % 5 + at * descriptors,
                 threads: 29 + at % 2 + at * threads,
                 disk_bytes: 200 << 20,
+                replicas: 5,
             }))
         };
         assert_eq!(grown(0, 0, 0), None);

@@ -4,7 +4,6 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use evershard_proto::v1::ShardDescription;
 use tokio::time::{Instant, sleep};
 
 use super::{Checks, Promise};
@@ -30,7 +29,6 @@ pub(crate) struct Healed {
 /// Waits until the cluster is itself again. What took too long breaks the promise, and is waited for all the same, within limits.
 pub(crate) async fn await_healing(
     cluster: &Cluster,
-    shards: &[ShardDescription],
     workload: &Workload,
     plan: &Plan,
     checks: &Checks,
@@ -41,7 +39,7 @@ pub(crate) async fn await_healing(
         (is_acknowledged, since.elapsed())
     };
     let ((is_acknowledged, pushed), converged) =
-        tokio::join!(probed, converge(cluster, shards, plan.converge_within));
+        tokio::join!(probed, converge(cluster, plan.converge_within));
     let push = pushed.saturating_sub(converged.answering);
     match complaint(plan, is_acknowledged, push, &converged) {
         Some(what) => checks.broken(Promise::Liveness, format!("with everything mended, {what}")),
@@ -82,7 +80,7 @@ struct Converged {
 }
 
 /// Waits until every server is ready, every shard has a leader, and every replica has applied what was committed when it had.
-async fn converge(cluster: &Cluster, shards: &[ShardDescription], within: Duration) -> Converged {
+async fn converge(cluster: &Cluster, within: Duration) -> Converged {
     let since = Instant::now();
     let nodes = cluster.nodes().len();
     let (mut are_there, mut leaders): (Option<Instant>, Option<Duration>) = (None, None);
@@ -92,16 +90,16 @@ async fn converge(cluster: &Cluster, shards: &[ShardDescription], within: Durati
         if look.answers() == nodes {
             // That a server takes its time to start is no election.
             let are_there = *are_there.get_or_insert_with(Instant::now);
-            if leaders.is_none() && look.committed(shards).is_ok() {
+            if leaders.is_none() && look.committed().is_ok() {
                 leaders = Some(are_there.elapsed());
             }
         }
         let state = match &wanted {
-            None => look.is_ready(nodes).and_then(|()| look.committed(shards)).map(|committed| {
+            None => look.is_ready(nodes).and_then(|()| look.committed()).map(|committed| {
                 wanted = Some(committed);
                 false
             }),
-            Some(wanted) => look.has_applied(shards, wanted).map(|()| true),
+            Some(wanted) => look.has_applied(wanted).map(|()| true),
         };
         let missing = match state {
             Ok(true) => None,

@@ -11,11 +11,13 @@ use crate::error::ChaosError;
 pub(super) struct DevCluster {
     program: PathBuf,
     dir: PathBuf,
+    /// As its `endpoints` file had them at the start.
+    pub(super) endpoints: String,
 }
 
 impl DevCluster {
-    /// The cluster that wrote `endpoints`, and those.
-    pub(super) fn of(endpoints: &Path, program: &Path) -> Result<(Self, String), ChaosError> {
+    /// The cluster that wrote `endpoints`.
+    pub(super) fn of(endpoints: &Path, program: &Path) -> Result<Self, ChaosError> {
         let text = std::fs::read_to_string(endpoints).map_err(|source| ChaosError::File {
             action: "read",
             path: endpoints.to_path_buf(),
@@ -25,7 +27,7 @@ impl DevCluster {
             Some(dir) if !dir.as_os_str().is_empty() => dir.to_path_buf(),
             _ => PathBuf::from("."),
         };
-        Ok((DevCluster { program: program.to_path_buf(), dir }, text.trim().to_owned()))
+        Ok(DevCluster { program: program.to_path_buf(), dir, endpoints: text.trim().to_owned() })
     }
 
     /// `start-node`, `stop-node` or `kill-node`.

@@ -5,7 +5,10 @@ use std::time::Duration;
 
 use evershard_proto::limits::MESSAGE_BYTES_MAX;
 use evershard_proto::v1::admin_service_client::AdminServiceClient;
-use evershard_proto::v1::{GetNodeStatusRequest, NodeStatus, ReplicaStatus, ShardDescription};
+use evershard_proto::v1::cluster_service_client::ClusterServiceClient;
+use evershard_proto::v1::{
+    GetNodeStatusRequest, GetRoutingRequest, NodeStatus, ReplicaStatus, ShardDescription,
+};
 use futures_util::future::join_all;
 use tokio::time::timeout;
 use tonic::transport::{Channel, Endpoint};
@@ -18,38 +21,71 @@ const ANSWER_WITHIN: Duration = Duration::from_secs(1);
 const CALL_MAX: Duration = Duration::from_secs(30);
 
 /// Asks one server.
-pub(super) type Observer = AdminServiceClient<Channel>;
+#[derive(Debug, Clone)]
+pub(super) struct Observer(Channel);
 
-/// Connects when it is first asked, and again after the server was away.
-pub(super) fn observer(address: &str) -> Result<Observer, ChaosError> {
-    let endpoint = Endpoint::from_shared(address.to_owned())
-        .map_err(|error| ChaosError::Usage { what: format!("{address} is not an address: {error}") })?;
-    let channel = endpoint.connect_timeout(ANSWER_WITHIN).timeout(CALL_MAX).connect_lazy();
-    Ok(AdminServiceClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX))
+impl Observer {
+    /// Connects when it is first asked, and again after the server was away.
+    pub(super) fn new(address: &str) -> Result<Self, ChaosError> {
+        let endpoint = Endpoint::from_shared(address.to_owned())
+            .map_err(|error| ChaosError::Usage { what: format!("{address} is not an address: {error}") })?;
+        Ok(Observer(endpoint.connect_timeout(ANSWER_WITHIN).timeout(CALL_MAX).connect_lazy()))
+    }
+
+    pub(super) fn admin(&self) -> AdminServiceClient<Channel> {
+        AdminServiceClient::new(self.0.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX)
+    }
+
+    pub(super) fn cluster(&self) -> ClusterServiceClient<Channel> {
+        ClusterServiceClient::new(self.0.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX)
+    }
 }
 
 /// The servers that answered, at about one moment.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Look {
     nodes: BTreeMap<u64, NodeStatus>,
+    /// From the newest routing table that one of them has.
+    shards: Vec<ShardDescription>,
 }
 
 impl Look {
     pub(super) async fn at(observers: &BTreeMap<u64, Observer>) -> Self {
-        let asked = observers.iter().map(|(node, observer)| {
-            let mut observer = observer.clone();
-            async move {
-                let answer = observer.get_node_status(GetNodeStatusRequest::default());
-                let status = timeout(ANSWER_WITHIN, answer).await.ok()?.ok()?.into_inner();
-                Some((*node, status))
-            }
+        let asked = observers.iter().map(|(node, observer)| async move {
+            let (mut for_status, mut for_routing) = (observer.admin(), observer.admin());
+            let (status, routing) = tokio::join!(
+                timeout(ANSWER_WITHIN, for_status.get_node_status(GetNodeStatusRequest::default())),
+                timeout(ANSWER_WITHIN, for_routing.get_routing(GetRoutingRequest::default())),
+            );
+            let routing = routing.ok().and_then(Result::ok).map(tonic::Response::into_inner);
+            Some(((*node, status.ok()?.ok()?.into_inner()), routing))
         });
-        Look { nodes: join_all(asked).await.into_iter().flatten().collect() }
+        let (nodes, routings): (_, Vec<_>) = join_all(asked).await.into_iter().flatten().unzip();
+        let newest = routings.into_iter().flatten().max_by_key(|routing| routing.version);
+        Look { nodes, shards: newest.unwrap_or_default().shards }
     }
 
+    pub(crate) fn shards(&self) -> &[ShardDescription] {
+        &self.shards
+    }
+
+    pub(crate) fn shard(&self, shard: u32) -> Option<&ShardDescription> {
+        self.shards.iter().find(|description| description.shard == shard)
+    }
+
+    fn replicas(&self, node: u64) -> &[ReplicaStatus] {
+        self.nodes.get(&node).map_or(&[], |status| &status.replicas)
+    }
+
+    /// Matches by group, because a shard's number can pass to a new group while the old one still runs.
     fn replica(&self, node: u64, shard: u32) -> Option<&ReplicaStatus> {
-        // The meta group is no shard.
-        self.nodes.get(&node)?.replicas.iter().find(|replica| replica.shard == shard && replica.group != 0)
+        let group = self.shard(shard)?.group;
+        self.replicas(node).iter().find(|replica| replica.group == group)
+    }
+
+    /// How many replicas a server hosts, that of the meta group included.
+    pub(crate) fn hosted_by(&self, node: u64) -> u64 {
+        self.replicas(node).len() as u64
     }
 
     /// Who leads a shard. One that was away may still think that it does: the highest term counts.
@@ -78,13 +114,9 @@ impl Look {
 
     /// The highest term of each shard that somebody knows of.
     pub(crate) fn terms(&self) -> BTreeMap<u32, u64> {
-        let mut terms: BTreeMap<u32, u64> = BTreeMap::new();
-        let replicas = self.nodes.values().flat_map(|status| &status.replicas);
-        for replica in replicas.filter(|replica| replica.group != 0) {
-            let highest = terms.entry(replica.shard).or_default();
-            *highest = replica.term.max(*highest);
-        }
-        terms
+        let highest =
+            |shard| self.nodes.keys().filter_map(|node| Some(self.replica(*node, shard)?.term)).max();
+        self.shards.iter().filter_map(|of| Some((of.shard, highest(of.shard)?))).collect()
     }
 
     /// How many servers answered.
@@ -92,49 +124,43 @@ impl Look {
         self.nodes.len()
     }
 
-    /// How many of the shards each server leads that answered.
-    pub(crate) fn leaderships(&self, shards: &[ShardDescription]) -> BTreeMap<u64, usize> {
-        let mut leaderships: BTreeMap<u64, usize> = self.nodes.keys().map(|node| (*node, 0)).collect();
-        for node in shards.iter().filter_map(|shard| self.leader(shard.shard)) {
-            *leaderships.entry(node).or_default() += 1;
-        }
-        leaderships
-    }
-
     /// How many shards a server leads.
     pub(crate) fn led_by(&self, node: u64) -> usize {
-        let replicas = self.nodes.get(&node).map_or(&[][..], |status| &status.replicas);
-        let led = |replica: &&ReplicaStatus| replica.group != 0 && self.leader(replica.shard) == Some(node);
-        replicas.iter().filter(led).count()
+        self.shards.iter().filter(|of| self.leader(of.shard) == Some(node)).count()
     }
 
-    /// What every replica will have applied when it has caught up with this moment, by shard.
-    pub(crate) fn committed(&self, shards: &[ShardDescription]) -> Result<BTreeMap<u32, u64>, String> {
+    /// What every replica will have applied when it has caught up with this moment, by group.
+    pub(crate) fn committed(&self) -> Result<BTreeMap<u64, u64>, String> {
+        if self.shards.is_empty() {
+            return Err("no server has a routing table".to_owned());
+        }
         let committed = |shard: &ShardDescription| match self.leading(shard.shard) {
-            Some((_, replica)) => Ok((shard.shard, replica.committed)),
+            Some((_, replica)) => Ok((shard.group, replica.committed)),
             None => Err(format!("shard {} has no leader", shard.shard)),
         };
-        shards.iter().map(committed).collect()
+        self.shards.iter().map(committed).collect()
     }
 
-    /// Whether every replica has applied so much, under a leader; else what is missing.
-    pub(crate) fn has_applied(
-        &self,
-        shards: &[ShardDescription],
-        wanted: &BTreeMap<u32, u64>,
-    ) -> Result<(), String> {
-        self.committed(shards)?;
-        for shard in shards {
-            let index = wanted.get(&shard.shard).copied().unwrap_or(0);
-            for node in shard.replicas.iter().map(|replica| replica.node) {
-                let of = format!("the replica of shard {} on server {node}", shard.shard);
+    /// Whether every replica has applied so much, under a leader, and none is left on a server that it moved
+    /// away from; else what is missing.
+    pub(crate) fn has_applied(&self, wanted: &BTreeMap<u64, u64>) -> Result<(), String> {
+        self.committed()?;
+        for shard in &self.shards {
+            let index = wanted.get(&shard.group).copied().unwrap_or(0);
+            let placed: Vec<u64> = shard.replicas.iter().map(|replica| replica.node).collect();
+            let of = |node| format!("the replica of shard {} on server {node}", shard.shard);
+            for node in placed.iter().copied() {
                 match self.replica(node, shard.shard) {
                     Some(replica) if replica.applied >= index => {}
-                    Some(replica) => {
-                        return Err(format!("{of} ({}) is at {} of {index}", replica.role, replica.applied));
+                    Some(ReplicaStatus { role, applied, .. }) => {
+                        return Err(format!("{} ({role}) is at {applied} of {index}", of(node)));
                     }
-                    None => return Err(format!("{of} is not heard of")),
+                    None => return Err(format!("{} is not heard of", of(node))),
                 }
+            }
+            let is_stray = |node: &u64| !placed.contains(node) && self.replica(*node, shard.shard).is_some();
+            if let Some(node) = self.nodes.keys().copied().find(is_stray) {
+                return Err(format!("{} has moved away but is not deleted", of(node)));
             }
         }
         Ok(())
@@ -145,7 +171,7 @@ impl Look {
     pub(crate) fn lost_since(&self, before: &Look) -> Vec<String> {
         let mut lost = Vec::new();
         for (node, status) in &self.nodes {
-            let first = before.nodes.get(node).map_or(&[][..], |status| &status.replicas);
+            let first = before.replicas(*node);
             for replica in &status.replicas {
                 let ReplicaStatus { group, shard, replica: id, quarantine_reason: reason, .. } = replica;
                 let of = if *group == 0 { "the meta group".to_owned() } else { format!("shard {shard}") };
@@ -162,6 +188,11 @@ impl Look {
             }
         }
         lost
+    }
+
+    /// Keeps only the routing table, so that [`Look::lost_since`] compares no ids with this one.
+    pub(crate) fn forget_replicas(&mut self) {
+        self.nodes.clear();
     }
 
     /// Whether so many servers answer and take requests; else what is missing.
@@ -190,29 +221,37 @@ mod tests {
         (node, NodeStatus { node, ready: true, replicas: vec![meta, replica], ..Default::default() })
     }
 
-    fn shard() -> Vec<ShardDescription> {
+    fn look<const N: usize>(nodes: [(u64, NodeStatus); N]) -> Look {
         let replicas = (1..=3).map(|node| ReplicaDescription { replica: node, node }).collect();
-        vec![ShardDescription { replicas, ..Default::default() }]
+        Look {
+            nodes: nodes.into(),
+            shards: vec![ShardDescription { group: 1, replicas, ..Default::default() }],
+        }
+    }
+
+    #[test]
+    fn the_checks_follow_the_routing_table() {
+        let mut now =
+            look([1, 2, 3, 4].map(|node| status(node, if node == 1 { "leader" } else { "follower" }, 3, 9)));
+        let stray = now.has_applied(&BTreeMap::new()).unwrap_err();
+        assert!(stray.contains("server 4 has moved away"), "{stray}");
+        now.shards[0].group = 2;
+        assert_eq!(now.leader(0), None, "the leader of the former group does not count");
     }
 
     #[test]
     fn the_leader_of_the_highest_term_leads() {
-        let look = Look {
-            nodes: [status(1, "leader", 3, 9), status(2, "leader", 4, 9), status(3, "follower", 4, 9)].into(),
-        };
+        let look = look([status(1, "leader", 3, 9), status(2, "leader", 4, 9), status(3, "follower", 4, 9)]);
         assert_eq!((look.leader(0), look.follower(0)), (Some(2), Some(3)));
-        assert_eq!(look.leaderships(&shard()), BTreeMap::from([(1, 0), (2, 1), (3, 0)]));
         assert_eq!([1, 2, 3].map(|node| look.led_by(node)), [0, 1, 0]);
-        assert_eq!(look.has_applied(&shard(), &look.committed(&shard()).unwrap()), Ok(()));
+        assert_eq!(look.has_applied(&look.committed().unwrap()), Ok(()));
         assert_eq!(look.terms(), BTreeMap::from([(0, 4)]));
     }
 
     #[test]
     fn who_lost_its_data_is_named_and_who_is_silent_is_not() {
-        let before = Look {
-            nodes: [status(1, "leader", 3, 9), status(2, "follower", 3, 9), status(3, "follower", 3, 9)]
-                .into(),
-        };
+        let before =
+            look([status(1, "leader", 3, 9), status(2, "follower", 3, 9), status(3, "follower", 3, 9)]);
         let mut now = before.clone();
         now.nodes.remove(&3);
         assert!(now.lost_since(&before).is_empty());
@@ -228,11 +267,11 @@ mod tests {
 
     #[test]
     fn what_is_missing_is_named() {
-        let mut look = Look { nodes: [status(1, "follower", 3, 9)].into() };
-        assert_eq!(look.committed(&shard()).unwrap_err(), "shard 0 has no leader");
+        let mut look = look([status(1, "follower", 3, 9)]);
+        assert_eq!(look.committed().unwrap_err(), "shard 0 has no leader");
         assert_eq!(look.is_ready(3).unwrap_err(), "1 of 3 servers answer");
         look.nodes.extend([status(2, "leader", 3, 9), status(3, "follower", 3, 7)]);
-        let missing = look.has_applied(&shard(), &look.committed(&shard()).unwrap()).unwrap_err();
+        let missing = look.has_applied(&look.committed().unwrap()).unwrap_err();
         assert!(missing.contains("server 3") && missing.contains("at 7 of 9"), "{missing}");
     }
 }

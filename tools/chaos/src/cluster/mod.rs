@@ -1,19 +1,21 @@
 //! A cluster to break: its servers, power over their processes, and what they say of themselves.
 //!
-//! It is our own (`server`), with proxies before every door, or one that `evershard dev` runs (`dev`).
+//! It is our own (`own`), with proxies before every door, or one that `evershard dev` runs (`dev`).
 //!
 //! Invariant: a server that is down without having been ended by us has fallen, and [`Cluster::fallen`] tells, also after we have ended it and
 //! started it again.
 
 mod dev;
 mod look;
+mod members;
+mod own;
 mod ports;
 mod server;
 #[cfg(test)]
 mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::SocketAddr;
 use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
 use std::process::ExitStatus;
@@ -21,10 +23,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use evershard::metrics;
-use evershard_proto::v1::{GetNodeStatusRequest, InitClusterRequest, NodeAddress, ShardDescription};
+use evershard_proto::v1::{GetNodeStatusRequest, InitClusterRequest, NodeAddress};
 use futures_util::future::join_all;
 use parking_lot::Mutex;
-use tokio::net::TcpListener;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
 use tonic::Code;
@@ -34,9 +35,8 @@ use crate::proxy::Network;
 use crate::resources::Resources;
 use dev::DevCluster;
 pub(crate) use look::Look;
-use look::{Observer, observer};
-use ports::Reservation;
-use server::{Flags, Server};
+use look::Observer;
+use own::OwnServers;
 
 const READY_WITHIN: Duration = Duration::from_secs(120);
 /// How long a process may take to be gone after a kill -9, with much memory.
@@ -46,7 +46,7 @@ const METRICS_WITHIN: Duration = Duration::from_secs(1);
 const POLL: Duration = Duration::from_millis(50);
 
 /// What a cluster of our own is made of.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(crate) struct Shape {
     pub(crate) program: PathBuf,
     pub(crate) nodes: u64,
@@ -57,66 +57,50 @@ pub(crate) struct Shape {
 
 #[derive(Debug)]
 enum Keeper {
-    Own(BTreeMap<u64, Server>),
+    Own(OwnServers),
     Dev(DevCluster),
 }
 
 /// See the module.
 #[derive(Debug)]
 pub(crate) struct Cluster {
-    /// What clients are given.
-    pub(crate) endpoints: String,
     /// Between the parties of a cluster of our own.
     pub(crate) network: Option<Arc<Network>>,
     keeper: Keeper,
-    observers: BTreeMap<u64, Observer>,
+    /// One for each current server.
+    observers: Mutex<BTreeMap<u64, Observer>>,
     /// Ended by us.
     down: Mutex<BTreeSet<u64>>,
     /// What would be forgotten when a server is started again.
     fallen_before: Mutex<Vec<(u64, String)>>,
-    _ports: Vec<Reservation>,
 }
 
 impl Cluster {
-    /// Starts servers in `dir` and makes them a cluster. To be awaited where [`Server::start`] says.
-    pub(crate) async fn start(shape: &Shape, dir: &Path) -> Result<Self, ChaosError> {
-        let reserved: Result<Vec<_>, _> = (0..shape.nodes * 3).map(|_| Reservation::new()).collect();
-        let reserved = reserved.map_err(|source| ChaosError::Listen { port: 0, source })?;
-        let ports: Vec<u16> = reserved.iter().map(|reservation| reservation.port).collect();
-        let doors: Vec<String> =
-            ports.chunks_exact(3).map(|ports| format!("http://127.0.0.1:{}", ports[0])).collect();
-        let network = Network::new(1..=shape.nodes);
-        let (mut servers, mut observers) = (BTreeMap::new(), BTreeMap::new());
-        for ((node, ports), door) in (1..).zip(ports.chunks_exact(3)).zip(&doors) {
-            let flags = Flags {
-                node,
-                grpc_port: ports[1],
-                http_port: ports[2],
-                advertise: door.clone(),
-                peers: doors.join(","),
-                more: shape.server_args.clone(),
-            };
-            let server = Server::new(&shape.program, flags, dir)?;
-            let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, ports[0]))
-                .await
-                .map_err(|source| ChaosError::Listen { port: ports[0], source })?;
-            network.open_door(node, listener, server.address());
-            observers.insert(node, observer(&format!("http://{}", server.address()))?);
-            servers.insert(node, server);
-        }
-        let cluster = Cluster {
-            endpoints: doors.join(","),
-            network: Some(network),
-            keeper: Keeper::Own(servers),
-            observers,
+    fn new(keeper: Keeper, observers: BTreeMap<u64, Observer>) -> Self {
+        Cluster {
+            network: matches!(keeper, Keeper::Own(_)).then(Arc::default),
+            keeper,
+            observers: Mutex::new(observers),
             down: Mutex::default(),
             fallen_before: Mutex::default(),
-            _ports: reserved,
-        };
+        }
+    }
+
+    fn empty(shape: Shape, dir: &Path) -> Self {
+        Self::new(Keeper::Own(OwnServers::new(shape, dir)), BTreeMap::new())
+    }
+
+    /// Starts servers in `dir` and makes them a cluster. To be awaited where `Server::start` says.
+    pub(crate) async fn start(shape: &Shape, dir: &Path) -> Result<Self, ChaosError> {
+        let cluster = Self::empty(shape.clone(), dir);
+        for _ in 0..shape.nodes {
+            cluster.create_node().await?;
+        }
         for node in cluster.nodes() {
             cluster.start_node(node).await?;
         }
-        let addresses = cluster.nodes().into_iter().zip(doors);
+        let endpoints = cluster.endpoints();
+        let addresses = cluster.nodes().into_iter().zip(endpoints.split(',').map(str::to_owned));
         cluster
             .create(InitClusterRequest {
                 nodes: addresses.map(|(id, address)| NodeAddress { id, address }).collect(),
@@ -130,31 +114,33 @@ impl Cluster {
 
     /// The cluster of `evershard dev` that wrote the file `endpoints`. All its servers must answer.
     pub(crate) async fn attach(endpoints: &Path, program: &Path) -> Result<Self, ChaosError> {
-        let (dev, addresses) = DevCluster::of(endpoints, program)?;
+        let dev = DevCluster::of(endpoints, program)?;
         let mut observers = BTreeMap::new();
-        for address in addresses.split(',') {
-            let mut observer = observer(address)?;
-            let answer = observer.get_node_status(GetNodeStatusRequest::default()).await;
+        for address in dev.endpoints.split(',') {
+            let observer = Observer::new(address)?;
+            let answer = observer.admin().get_node_status(GetNodeStatusRequest::default()).await;
             let status = answer.map_err(|status| ChaosError::Silent {
                 address: address.to_owned(),
                 message: status.message().to_owned(),
             })?;
             observers.insert(status.get_ref().node, observer);
         }
-        Ok(Cluster {
-            endpoints: addresses,
-            network: None,
-            keeper: Keeper::Dev(dev),
-            observers,
-            down: Mutex::default(),
-            fallen_before: Mutex::default(),
-            _ports: Vec::new(),
-        })
+        Ok(Self::new(Keeper::Dev(dev), observers))
+    }
+
+    /// The URLs of the current servers, for clients.
+    pub(crate) fn endpoints(&self) -> String {
+        match &self.keeper {
+            Keeper::Own(servers) => servers.endpoints(),
+            Keeper::Dev(dev) => dev.endpoints.clone(),
+        }
     }
 
     async fn create(&self, request: InitClusterRequest) -> Result<(), ChaosError> {
         let deadline = Instant::now() + READY_WITHIN;
-        let Some(mut first) = self.observers.values().next().cloned() else { return Ok(()) };
+        let Some(mut first) = self.observers.lock().values().next().map(Observer::admin) else {
+            return Ok(());
+        };
         loop {
             let missing = match first.init_cluster(request.clone()).await {
                 Ok(_) => return Ok(()),
@@ -184,11 +170,11 @@ impl Cluster {
     }
 
     /// Waits until every server takes requests and every shard has a leader, and answers how they stand then.
-    pub(crate) async fn await_leaders(&self, shards: &[ShardDescription]) -> Result<Look, ChaosError> {
+    pub(crate) async fn await_leaders(&self) -> Result<Look, ChaosError> {
         let deadline = Instant::now() + READY_WITHIN;
         loop {
             let look = self.look().await;
-            match look.is_ready(self.observers.len()).and_then(|()| look.committed(shards)) {
+            match look.is_ready(self.nodes().len()).and_then(|()| look.committed()) {
                 Ok(_) => return Ok(look),
                 Err(missing) => self.wait_on(deadline, missing).await?,
             }
@@ -196,30 +182,32 @@ impl Cluster {
     }
 
     pub(crate) fn nodes(&self) -> Vec<u64> {
-        self.observers.keys().copied().collect()
+        self.observers.lock().keys().copied().collect()
     }
 
     pub(crate) async fn look(&self) -> Look {
-        Look::at(&self.observers).await
+        let observers = self.observers.lock().clone();
+        Look::at(&observers).await
     }
 
     /// The process id of a server, unless it is down.
     pub(crate) fn process(&self, node: u64) -> Option<u32> {
         match &self.keeper {
-            Keeper::Own(servers) => servers.get(&node)?.process(),
+            Keeper::Own(servers) => servers.get(node)?.process(),
             Keeper::Dev(dev) => dev.process(node),
         }
     }
 
     /// What a server takes of its machine; nothing when it is down.
-    pub(crate) async fn taken(&self, node: u64) -> Option<Resources> {
+    pub(crate) async fn taken(&self, node: u64, look: &Look) -> Option<Resources> {
         let process = self.process(node)?;
         let data = match &self.keeper {
-            Keeper::Own(servers) => servers.get(&node)?.data(),
+            Keeper::Own(servers) => servers.get(node)?.data(),
             Keeper::Dev(dev) => dev.data(node),
         };
         // Its folder is on a disk, which may take its time.
-        spawn_blocking(move || Resources::of(process, &data)).await.ok()?
+        let taken = spawn_blocking(move || Resources::of(process, &data)).await.ok()??;
+        Some(Resources { replicas: look.hosted_by(node), ..taken })
     }
 
     /// What a server of our own has counted since it was started: by the name of the metric with all its labels, or, all labels
@@ -231,7 +219,7 @@ impl Cluster {
 
     fn http(&self, node: u64) -> Option<SocketAddr> {
         match &self.keeper {
-            Keeper::Own(servers) => Some(servers.get(&node)?.http()),
+            Keeper::Own(servers) => Some(servers.get(node)?.http()),
             Keeper::Dev(_) => None,
         }
     }
@@ -249,7 +237,7 @@ impl Cluster {
             return None;
         }
         match &self.keeper {
-            Keeper::Own(servers) => servers.get(&node)?.ended_by_itself(),
+            Keeper::Own(servers) => servers.get(node)?.ended_by_itself(),
             Keeper::Dev(dev) => {
                 dev.process(node).is_none().then(|| "ended by itself: see its log".to_owned())
             }
@@ -276,7 +264,7 @@ impl Cluster {
     /// Ends the servers of a cluster of our own, when the run is over; those of others go on.
     pub(crate) async fn end_all(&self) {
         if let Keeper::Own(servers) = &self.keeper {
-            join_all(servers.values().map(|server| server.end(libc::SIGKILL))).await;
+            join_all(servers.all().iter().map(|server| server.end(libc::SIGKILL))).await;
         }
     }
 
@@ -288,7 +276,7 @@ impl Cluster {
         self.down.lock().insert(node);
         match &self.keeper {
             Keeper::Own(servers) => {
-                if let Some(server) = servers.get(&node) {
+                if let Some(server) = servers.get(node) {
                     return Ok(server.end(signal).await);
                 }
             }
@@ -307,8 +295,8 @@ impl Cluster {
     pub(crate) async fn start_node(&self, node: u64) -> Result<(), ChaosError> {
         match &self.keeper {
             Keeper::Own(servers) => {
-                if let Some(server) = servers.get(&node) {
-                    let process = server.start()?;
+                if let Some(server) = servers.get(node) {
+                    let process = server.start(&servers.endpoints())?;
                     if let Some(network) = &self.network {
                         network.belongs_to(process, node);
                     }
@@ -324,7 +312,7 @@ impl Cluster {
     pub(crate) fn signal(&self, node: u64, signal: i32) {
         match &self.keeper {
             Keeper::Own(servers) => {
-                if let Some(server) = servers.get(&node) {
+                if let Some(server) = servers.get(node) {
                     server.signal(signal);
                 }
             }

@@ -26,7 +26,6 @@ pub(super) struct Flags {
     pub(super) http_port: u16,
     /// Its door.
     pub(super) advertise: String,
-    pub(super) peers: String,
     pub(super) more: Vec<String>,
 }
 
@@ -55,6 +54,11 @@ impl Server {
         (Ipv4Addr::LOCALHOST, self.flags.grpc_port).into()
     }
 
+    /// The URL of its proxy.
+    pub(super) fn advertised(&self) -> &str {
+        &self.flags.advertise
+    }
+
     /// Where it tells what it counts.
     pub(super) fn http(&self) -> SocketAddr {
         (Ipv4Addr::LOCALHOST, self.flags.http_port).into()
@@ -66,9 +70,9 @@ impl Server {
 
     /// Starts it and answers its process id. Must be called where the runtime is blocked on (`main`): the kernel ends it with the
     /// thread that started it.
-    pub(super) fn start(&self) -> Result<u32, ChaosError> {
+    pub(super) fn start(&self, peers: &str) -> Result<u32, ChaosError> {
         let mut child = self.child.lock();
-        let started = self.command()?.spawn().map_err(|source| ChaosError::Program {
+        let started = self.command(peers)?.spawn().map_err(|source| ChaosError::Program {
             action: "start",
             program: self.program.clone(),
             source,
@@ -78,7 +82,7 @@ impl Server {
         Ok(process)
     }
 
-    fn command(&self) -> Result<Command, ChaosError> {
+    fn command(&self, peers: &str) -> Result<Command, ChaosError> {
         let path = self.dir.join("log");
         let opened = OpenOptions::new().create(true).append(true).open(&path);
         let logs = opened.and_then(|log| Ok((log.try_clone()?, log)));
@@ -91,7 +95,7 @@ impl Server {
             .args(["--listen", &self.address().to_string()])
             .args(["--http", &self.http().to_string()])
             .args(["--advertise", &flags.advertise])
-            .args(["--peers", &flags.peers])
+            .args(["--peers", peers])
             .arg("--data")
             .arg(self.data())
             .args(&flags.more)

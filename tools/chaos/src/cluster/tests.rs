@@ -14,25 +14,9 @@ async fn scripted(script: &str) -> (Cluster, TempDir) {
     let program = home.path().join("program");
     std::fs::write(&program, format!("#!/bin/sh\n{script}\n")).unwrap();
     std::fs::set_permissions(&program, std::fs::Permissions::from_mode(0o755)).unwrap();
-    let flags = Flags {
-        node: 1,
-        grpc_port: 1,
-        http_port: 2,
-        advertise: String::new(),
-        peers: String::new(),
-        more: Vec::new(),
-    };
-    let server = Server::new(&program, flags, home.path()).unwrap();
-    let cluster = Cluster {
-        endpoints: String::new(),
-        network: None,
-        keeper: Keeper::Own(BTreeMap::from([(1, server)])),
-        observers: BTreeMap::from([(1, observer("http://127.0.0.1:1").unwrap())]),
-        down: Mutex::default(),
-        fallen_before: Mutex::default(),
-        _ports: Vec::new(),
-    };
-    cluster.start_node(1).await.unwrap();
+    let shape = Shape { program, nodes: 1, shards: 1, replicas: 1, server_args: Vec::new() };
+    let cluster = Cluster::empty(shape, home.path());
+    cluster.add_node().await.unwrap();
     let log = home.path().join("node-1/log");
     await_that(|| std::fs::read_to_string(&log).is_ok_and(|said| said.contains("ready"))).await;
     (cluster, home)
@@ -66,4 +50,18 @@ async fn who_is_told_to_end_may_not_end_with_an_error() {
     let (cluster, _home) = scripted("echo ready; exec sleep 600").await;
     cluster.kill(1).await.unwrap();
     assert!(cluster.fallen().is_empty(), "that was us");
+}
+
+#[tokio::test]
+async fn a_destroyed_server_is_no_member_and_its_id_is_not_reused() {
+    let (cluster, home) = scripted("echo ready; exec sleep 600").await;
+    let data = home.path().join("node-1/data");
+    std::fs::create_dir(&data).unwrap();
+    let first = cluster.endpoints();
+    cluster.destroy(1).await.unwrap();
+    cluster.release(1);
+    assert_eq!(cluster.add_node().await.unwrap(), 2);
+    assert_eq!(cluster.nodes(), [2]);
+    assert!(!cluster.endpoints().contains(&first) && cluster.fallen().is_empty());
+    assert!(!data.exists() && home.path().join("node-1/log").exists());
 }

@@ -27,6 +27,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::net::{TcpListener, TcpStream};
+use tokio::task::JoinHandle;
 
 pub(crate) use conditions::{Conditions, Flow};
 use recorder::Recorder;
@@ -44,9 +45,12 @@ pub(crate) enum Party {
 pub(crate) type Way = (Party, Party);
 
 /// All wires of a run.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Network {
-    wires: BTreeMap<Way, Wire>,
+    /// Created on first use.
+    wires: Mutex<BTreeMap<Way, Arc<Wire>>>,
+    /// The accept and replay tasks of each server.
+    tasks: Mutex<BTreeMap<u64, [JoinHandle<()>; 2]>>,
     /// The process of each server that runs.
     processes: Mutex<BTreeMap<u64, u32>>,
     /// What clients say is kept, so that it can come again.
@@ -54,20 +58,16 @@ pub(crate) struct Network {
 }
 
 impl Network {
-    pub(crate) fn new(nodes: impl IntoIterator<Item = u64>) -> Arc<Self> {
-        let mut parties = vec![Party::Clients];
-        parties.extend(nodes.into_iter().map(Party::Node));
-        let ways = parties.iter().flat_map(|from| parties.iter().map(move |to| (*from, *to)));
-        let wires = ways.map(|way| (way, Wire::default())).collect();
-        Arc::new(Network { wires, processes: Mutex::default(), is_recording: AtomicBool::new(false) })
+    fn wire(&self, way: Way) -> Arc<Wire> {
+        Arc::clone(self.wires.lock().entry(way).or_default())
     }
 
     /// Lets everybody in who comes to the door of `node`, which listens at `server` itself.
     pub(crate) fn open_door(self: &Arc<Self>, node: u64, door: TcpListener, server: SocketAddr) {
         let recorder = Arc::new(Recorder::default());
-        tokio::spawn(Arc::clone(self).replay(node, server, Arc::clone(&recorder)));
+        let replay = tokio::spawn(Arc::clone(self).replay(node, server, Arc::clone(&recorder)));
         let network = Arc::clone(self);
-        tokio::spawn(async move {
+        let accept = tokio::spawn(async move {
             loop {
                 match door.accept().await {
                     Ok((stream, _)) => {
@@ -79,6 +79,16 @@ impl Network {
                 }
             }
         });
+        self.tasks.lock().insert(node, [replay, accept]);
+    }
+
+    /// Closes the proxy of a server that is gone for good.
+    pub(crate) fn remove(&self, node: u64) {
+        for task in self.tasks.lock().remove(&node).into_iter().flatten() {
+            task.abort();
+        }
+        self.processes.lock().remove(&node);
+        self.wires.lock().retain(|(from, to), _| ![*from, *to].contains(&Party::Node(node)));
     }
 
     /// From now on connections of this process are those of `node`.
@@ -93,7 +103,7 @@ impl Network {
 
     /// Says again to `node`, whenever its wire is told to, what clients said to it.
     async fn replay(self: Arc<Self>, node: u64, server: SocketAddr, recorder: Arc<Recorder>) {
-        replay::when_told(&recorder, server, &self.wires[&(Party::Clients, Party::Node(node))]).await;
+        replay::when_told(&recorder, server, &self.wire((Party::Clients, Party::Node(node)))).await;
     }
 
     async fn receive(
@@ -108,20 +118,20 @@ impl Network {
         let asked = tokio::task::spawn_blocking(move || caller::node_at(from, door, &processes)).await;
         let caller = asked.ok().flatten().map_or(Party::Clients, Party::Node);
         let called = Party::Node(node);
-        let (there, back) = (&self.wires[&(caller, called)], &self.wires[&(called, caller)]);
+        let (there, back) = (self.wire((caller, called)), self.wire((called, caller)));
         let is_recorded = caller == Party::Clients && self.is_recording.load(Ordering::Relaxed);
         let recording = is_recorded.then(|| recorder.begin());
-        connection::carry(stream, server, there, back, recording).await;
+        connection::carry(stream, server, &there, &back, recording).await;
     }
 
     pub(crate) fn set(&self, ways: &[Way], conditions: Conditions) {
         for way in ways {
-            self.wires[way].set(conditions);
+            self.wire(*way).set(conditions);
         }
     }
 
     /// How often connections and their bytes met what these wires did to them.
     pub(crate) fn met(&self, ways: &[Way]) -> u64 {
-        ways.iter().map(|way| self.wires[way].met()).sum()
+        ways.iter().map(|way| self.wire(*way).met()).sum()
     }
 }

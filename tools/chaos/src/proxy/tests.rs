@@ -34,7 +34,7 @@ impl Echo {
     async fn start() -> Self {
         let server = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let door = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let network = Network::new([1, 2]);
+        let network = Arc::new(Network::default());
         let at = door.local_addr().unwrap();
         network.open_door(1, door, server.local_addr().unwrap());
         let (tell, heard) = mpsc::unbounded_channel();

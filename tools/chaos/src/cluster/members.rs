@@ -1,0 +1,89 @@
+//! Adds and destroys servers, and calls the meta leader's placement service.
+
+use std::time::Duration;
+
+use evershard_proto::v1::change_placement_request::Change;
+use evershard_proto::v1::{ChangePlacementRequest, GetPlacementRequest, Placement};
+use futures_util::stream::{FuturesUnordered, StreamExt};
+use tokio::task::spawn_blocking;
+use tokio::time::timeout;
+use tonic::Code;
+
+use super::look::Observer;
+use super::own::OwnServers;
+use super::{Cluster, Keeper};
+use crate::error::ChaosError;
+
+const ANSWER_WITHIN: Duration = Duration::from_secs(2);
+
+impl Cluster {
+    fn own(&self) -> Result<&OwnServers, ChaosError> {
+        match &self.keeper {
+            Keeper::Own(own) => Ok(own),
+            Keeper::Dev(_) => {
+                Err(ChaosError::Usage { what: "nodes cannot be added or removed with --against".to_owned() })
+            }
+        }
+    }
+
+    /// Prepares a server without starting it.
+    pub(super) async fn create_node(&self) -> Result<u64, ChaosError> {
+        let (own, network) = (self.own()?, self.network.as_ref().expect("own servers have proxies"));
+        let (node, server) = own.create(network).await?;
+        self.observers.lock().insert(node, Observer::new(&format!("http://{}", server.address()))?);
+        Ok(node)
+    }
+
+    /// Starts a new server, which then joins by itself.
+    pub(crate) async fn add_node(&self) -> Result<u64, ChaosError> {
+        let node = self.create_node().await?;
+        self.start_node(node).await?;
+        Ok(node)
+    }
+
+    /// Kills a server for good and deletes its data. Its log stays.
+    pub(crate) async fn destroy(&self, node: u64) -> Result<(), ChaosError> {
+        self.kill(node).await?;
+        self.observers.lock().remove(&node);
+        let Some(server) = self.own()?.remove(node) else { return Ok(()) };
+        self.down.lock().remove(&node);
+        let deleted = spawn_blocking({
+            let data = server.data();
+            move || std::fs::remove_dir_all(data)
+        });
+        let deleted = deleted.await.unwrap_or_else(|error| Err(error.into()));
+        deleted.map_err(|source| ChaosError::File { action: "delete", path: server.data(), source })
+    }
+
+    /// Frees the proxy and the ports of a destroyed server that the cluster no longer lists.
+    pub(crate) fn release(&self, node: u64) {
+        if let (Keeper::Own(own), Some(network)) = (&self.keeper, &self.network) {
+            network.remove(node);
+            own.release_ports(node);
+        }
+    }
+
+    /// Reads the placement, after recording `change` if there is one. Asks every server once, because only the
+    /// meta leader answers.
+    pub(crate) async fn placement(&self, change: Option<Change>) -> Result<Placement, String> {
+        let ask = |observer: Observer| async move {
+            match change {
+                Some(_) => observer.cluster().change_placement(ChangePlacementRequest { change }).await,
+                None => observer.cluster().get_placement(GetPlacementRequest {}).await,
+            }
+        };
+        let observers = self.observers.lock().clone();
+        let mut answers: FuturesUnordered<_> =
+            observers.into_values().map(|observer| timeout(ANSWER_WITHIN, ask(observer))).collect();
+        while let Some(answer) = answers.next().await {
+            match answer {
+                Ok(Ok(placement)) => return Ok(placement.into_inner()),
+                Ok(Err(status)) if matches!(status.code(), Code::InvalidArgument | Code::Unimplemented) => {
+                    return Err(status.to_string());
+                }
+                _ => {}
+            }
+        }
+        Err("no server answers as the meta leader".to_owned())
+    }
+}
