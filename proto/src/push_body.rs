@@ -40,6 +40,7 @@
 //! Not here: what a gradient means, whether a table exists, whether floats are finite.
 
 mod builder;
+mod filter;
 mod ids;
 mod section;
 

@@ -2,20 +2,25 @@
 
 use std::time::Duration;
 
+use evershard_proto::v1::{ErrorDetail, ErrorKind};
 use rand::Rng;
 
 const FIRST: Duration = Duration::from_millis(5);
 const MOST: Duration = Duration::from_millis(100);
+/// A group that may be frozen for a split is retried at this interval, for about as long as a freeze lasts.
+const FROZEN_PAUSE: Duration = Duration::from_millis(20);
+const FROZEN_FOR: Duration = Duration::from_millis(300);
 
 /// The pauses of one operation.
 #[derive(Debug, Clone)]
 pub(crate) struct Backoff {
     next: Duration,
+    total: Duration,
 }
 
 impl Default for Backoff {
     fn default() -> Self {
-        Backoff { next: FIRST }
+        Backoff { next: FIRST, total: Duration::ZERO }
     }
 }
 
@@ -25,12 +30,24 @@ impl Backoff {
         let jitter = rand::rng().random_range(0.5..1.0);
         let pause = self.next.mul_f64(jitter).max(Duration::from_millis(u64::from(asked_ms)));
         self.next = (self.next * 2).min(MOST);
+        self.total += pause;
         pause
+    }
+
+    /// The next pause after an error from a group.
+    pub(crate) fn pause_after(&mut self, error: &ErrorDetail) -> Duration {
+        // Connection failures name no group.
+        let may_be_frozen =
+            error.group != 0 && matches!(error.kind(), ErrorKind::Unavailable | ErrorKind::UnknownGroup);
+        if may_be_frozen && self.total < FROZEN_FOR {
+            self.next = self.next.min(FROZEN_PAUSE);
+        }
+        self.pause(error.retry_after_ms)
     }
 
     /// Starts over after a success.
     pub(crate) fn reset(&mut self) {
-        self.next = FIRST;
+        *self = Backoff::default();
     }
 }
 

@@ -110,6 +110,7 @@ impl Client {
         let routing = Arc::new(RoutingCache::new(seeds, channels.clone()));
         let admin = Admin::new(routing.clone(), options.deadline);
         routing.refresh_until(Instant::now() + options.deadline).await?;
+        tasks.spawn(stop.clone().run_until_cancelled_owned(routing.clone().keep_fresh()));
         let jobs = Asker::of_meta_leader(routing.clone());
         let push_bytes = Arc::new(Semaphore::new(options.push_bytes_in_flight));
         let shared = Shared { options, routing, channels, admin, jobs, stats: Arc::default(), push_bytes };

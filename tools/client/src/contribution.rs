@@ -6,7 +6,8 @@
 //! Invariants:
 //! - parts of a shard are numbered from 1 on in the order of the pushes, so that the same pushes give the same sums;
 //! - a push counts as a whole or not at all: one that a shard refuses, or that is not taken in time, is withdrawn everywhere;
-//! - an empty contribution is told to every shard, too.
+//! - an empty contribution is told to every shard, too;
+//! - parts for a split group are cut for its successors before any of those is told what there is.
 //!
 //! Not here: when a step ends (`worker`).
 
@@ -15,7 +16,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use evershard_proto::push_body::{checksum_of, renumbered};
+use evershard_proto::push_body::{PushBody, checksum_of, renumbered};
 use evershard_proto::v1::exchange_reply::Reply;
 use evershard_proto::v1::exchange_request::Request;
 use evershard_proto::v1::step_service_client::StepServiceClient;
@@ -30,6 +31,7 @@ use crate::Error;
 use crate::client::{Client, Inner};
 use crate::group_call::{GroupCall, To};
 use crate::push::{Content, PushOptions, PushReceipt, pack_for_step};
+use crate::routing_cache::{RoutingCache, RoutingTable};
 
 /// How long a leader is asked to wait until a step is applied.
 const WAIT_MS: u32 = 500;
@@ -60,6 +62,47 @@ impl Kept {
             }
         }
     }
+
+    /// Cuts the parts of split groups for their successors. Each key's rows stay in the order of the pushes.
+    fn follow_splits(&mut self, routing: &RoutingCache) -> Result<(), Error> {
+        while let Some((group, successors)) =
+            self.parts.keys().find_map(|group| Some((*group, routing.splits.successors(*group)?)))
+        {
+            let mut pieces = Vec::new();
+            for part in &self.parts[&group] {
+                let body = PushBody::parse(&part.body).map_err(|error| Error::invalid(error.to_string()))?;
+                let cut =
+                    successors.iter().map(|(successor, keys)| (*successor, part.push, body.rows_in(keys)));
+                pieces.extend(cut.filter(|(.., rows)| !rows.is_empty()));
+            }
+            self.parts.remove(&group);
+            for (successor, push, rows) in pieces {
+                let parts = self.parts.entry(successor).or_default();
+                let at = parts.partition_point(|part| part.push <= push);
+                parts.insert(at, Part { push, body: rows.finish(0, at as u64 + 1, self.step) });
+                for (seq, later) in (1..).zip(parts).skip(at + 1) {
+                    later.body = renumbered(&later.body, seq, self.step);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// The parts of one push, with their groups.
+    fn of_push(&self, push: u64) -> Vec<(u64, Bytes)> {
+        let mut found = Vec::new();
+        for (group, parts) in &self.parts {
+            let from = parts.partition_point(|part| part.push < push);
+            let own = parts[from..].iter().take_while(|part| part.push == push);
+            found.extend(own.map(|part| (*group, part.body.clone())));
+        }
+        found
+    }
+}
+
+/// Whether a call to the shards of `table` failed because one of them was split since.
+fn met_split(inner: &Inner, table: &RoutingTable, error: &Error) -> bool {
+    error.is_gone() && table.shards.iter().any(|shard| inner.routing.splits.contains(shard.group))
 }
 
 /// How far a shard is with a step: the least first.
@@ -86,7 +129,6 @@ pub(crate) struct Contribution {
 pub(crate) struct Begun {
     contribution: Contribution,
     push: u64,
-    parts: Vec<(u64, Bytes)>,
     receipt: PushReceipt,
     is_settled: bool,
 }
@@ -124,14 +166,12 @@ impl Contribution {
         let mut kept = self.kept.lock();
         kept.pushes += 1;
         let (push, step) = (kept.pushes, kept.step);
-        let mut parts = Vec::with_capacity(messages.len());
         for (group, builder) in messages {
             let of_group = kept.parts.entry(group).or_default();
             let body = builder.finish(0, of_group.len() as u64 + 1, step);
-            of_group.push(Part { push, body: body.clone() });
-            parts.push((group, body));
+            of_group.push(Part { push, body });
         }
-        Ok(Begun { contribution: self.clone(), push, parts, receipt, is_settled: false })
+        Ok(Begun { contribution: self.clone(), push, receipt, is_settled: false })
     }
 
     /// True when nothing is kept.
@@ -157,13 +197,14 @@ impl Contribution {
 
     /// Has the meta leader end the step. Returns false if the worker must end it itself.
     pub(crate) async fn finish(&self, inner: &Inner, arrival: ArriveAtStepRequest) -> Result<bool, Error> {
-        let (groups, checksums) = self
-            .kept
-            .lock()
-            .parts
-            .iter()
-            .flat_map(|(group, parts)| parts.iter().map(|part| (*group, checksum_of(&part.body))))
-            .unzip();
+        let (groups, checksums) = {
+            let mut kept = self.kept.lock();
+            kept.follow_splits(&inner.routing)?;
+            kept.parts
+                .iter()
+                .flat_map(|(group, parts)| parts.iter().map(|part| (*group, checksum_of(&part.body))))
+                .unzip()
+        };
         let request =
             FinishStepRequest { arrival: Some(arrival), manifest: Some(StepManifest { groups, checksums }) };
         let ask = |channel| {
@@ -173,6 +214,15 @@ impl Contribution {
         loop {
             let reply =
                 inner.jobs.ask("end a step", Client::deadline(inner), crate::job::PATIENCE, ask).await?;
+            if let Some(table) = inner.routing.known() {
+                // A known group that a newer one has replaced lacks the step: its followers must not answer bounded reads.
+                let newest = reply.applied.keys().max();
+                let is_stale = table.shards.iter().map(|shard| &shard.group).max() < newest;
+                for shard in table.shards.iter().filter(|s| is_stale && !reply.applied.contains_key(&s.group))
+                {
+                    inner.routing.acked.note(shard.group, 0, 0);
+                }
+            }
             for (group, index) in reply.applied {
                 inner.routing.acked.note(group, 0, index);
             }
@@ -189,9 +239,10 @@ impl Contribution {
     pub(crate) async fn deliver(&self, inner: &Arc<Inner>) -> Result<(), Error> {
         let deadline = Client::deadline(inner);
         loop {
-            let routing = inner.routing.table(deadline).await?;
+            let routing = self.shards(inner, deadline).await?;
             let groups = routing.shards.iter().map(|shard| self.tell(inner, shard.group, None, deadline));
             match try_join_all(groups).await {
+                Err(error) if met_split(inner, &routing, &error) => {}
                 // Nothing was meant for groups that a restore has replaced: those in their place are told.
                 Err(error) if error.is_gone() && self.is_empty() && Instant::now() < deadline => {}
                 delivered => return delivered.map(|_| ()),
@@ -210,10 +261,23 @@ impl Contribution {
         publication: &StepPublication,
     ) -> Result<Progress, Error> {
         let deadline = Client::deadline(inner);
-        let routing = inner.routing.table(deadline).await?;
-        let told =
-            routing.shards.iter().map(|shard| self.tell(inner, shard.group, Some(publication), deadline));
-        Ok(try_join_all(told).await?.into_iter().min().unwrap_or(Progress::Applied))
+        loop {
+            let routing = self.shards(inner, deadline).await?;
+            let told =
+                routing.shards.iter().map(|shard| self.tell(inner, shard.group, Some(publication), deadline));
+            match try_join_all(told).await {
+                Err(error) if met_split(inner, &routing, &error) => {}
+                told => return Ok(told?.into_iter().min().unwrap_or(Progress::Applied)),
+            }
+        }
+    }
+
+    /// The shards to tell, with the parts cut for them. If a later split moves the parts of one of them, `GroupCall`
+    /// refuses to ask it.
+    async fn shards(&self, inner: &Inner, deadline: Instant) -> Result<Arc<RoutingTable>, Error> {
+        let table = inner.routing.table(deadline).await?;
+        self.kept.lock().follow_splits(&inner.routing)?;
+        Ok(table)
     }
 
     /// Tells a shard what there is, sends what it lacks, and says how far it is with the step.
@@ -292,15 +356,25 @@ impl Begun {
     /// What a shard refused, or [`Error::Unavailable`]: the push is not part of the step, on no shard.
     pub(crate) async fn wait(mut self, inner: Arc<Inner>) -> Result<PushReceipt, Error> {
         let deadline = Client::deadline(&inner);
-        let sent = self
-            .parts
-            .iter()
-            .map(|(group, body)| self.contribution.send(&inner, *group, body.clone(), deadline));
-        if let Err(error) = try_join_all(sent).await {
+        let (groups, sent) = loop {
+            let parts = {
+                let mut kept = self.contribution.kept.lock();
+                kept.follow_splits(&inner.routing)?;
+                kept.of_push(self.push)
+            };
+            let groups: BTreeSet<u64> = parts.iter().map(|(group, _)| *group).collect();
+            let sent =
+                parts.into_iter().map(|(group, body)| self.contribution.send(&inner, group, body, deadline));
+            let is_split = |group: &u64| inner.routing.splits.contains(*group);
+            match try_join_all(sent).await {
+                Err(error) if error.is_gone() && groups.iter().any(is_split) => {}
+                sent => break (groups, sent),
+            }
+        };
+        if let Err(error) = sent {
             self.withdraw();
             // So that the shards give back the room that its parts take. One that does not hear of it hears of it at the tick.
             let deadline = Instant::now() + TELL_WITHIN;
-            let groups = self.parts.iter().map(|(group, _)| *group).collect::<BTreeSet<_>>();
             let told = groups.into_iter().map(|group| self.contribution.ask(&inner, group, None, deadline));
             join_all(told).await;
             return Err(error);
@@ -314,7 +388,8 @@ impl Begun {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use evershard_proto::push_body::{Encoding, Operation, PushBody, PushBodyBuilder};
+    use evershard_proto::push_body::{Encoding, Operation, PushBodyBuilder};
+    use evershard_proto::v1::{Routing, ShardDescription};
 
     fn body(key: u64) -> PushBodyBuilder {
         let mut builder = PushBodyBuilder::new(0);
@@ -331,6 +406,32 @@ mod tests {
                 (body.seq, body.clock, body.sections().next().and_then(|s| s.keys().next()).unwrap_or(0))
             })
             .collect()
+    }
+
+    #[test]
+    fn parts_of_split_groups_keep_the_order_of_their_pushes() {
+        const HALF: u64 = 1 << 63;
+        let routing = crate::routing_cache::tests::cache_of(Vec::new());
+        let adopt = |version, starts: &[(u64, u64)], split_groups: &[u64]| {
+            let shard = |&(group, range_start)| ShardDescription { group, range_start, ..Default::default() };
+            let (shards, split_groups) = (starts.iter().map(shard).collect(), split_groups.to_vec());
+            routing.adopt_confirmed(Routing { version, shards, split_groups, ..Default::default() }).unwrap();
+        };
+        adopt(1, &[(1, 0)], &[]);
+        adopt(2, &[(2, 0), (3, HALF)], &[1]);
+        adopt(3, &[(4, 0), (5, HALF / 2), (3, HALF)], &[1, 2]);
+        // Concurrent pushes may be packed under any of the tables.
+        let contribution = Contribution::new(WorkerIdentity::default(), 4);
+        for (push, (group, key)) in (1..).zip([(1, 10), (4, 11), (2, 12), (1, HALF), (1, 13), (3, HALF + 1)])
+        {
+            let mut kept = contribution.kept.lock();
+            let parts = kept.parts.entry(group).or_default();
+            parts.push(Part { push, body: body(key).finish(0, parts.len() as u64 + 1, 4) });
+        }
+        contribution.kept.lock().follow_splits(&routing).unwrap();
+        assert_eq!(contribution.kept.lock().parts.keys().collect::<Vec<_>>(), [&3, &4]);
+        assert_eq!(keys(&contribution, 4), [(1, 4, 10), (2, 4, 11), (3, 4, 12), (4, 4, 13)]);
+        assert_eq!(keys(&contribution, 3), [(1, 4, HALF), (2, 4, HALF + 1)]);
     }
 
     #[test]

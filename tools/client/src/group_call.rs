@@ -52,6 +52,9 @@ impl GroupCall {
         let mut tried: Vec<String> = Vec::new();
         let mut last = String::new();
         loop {
+            if inner.routing.splits.contains(group) {
+                return Err(Error::gone(group));
+            }
             let address = match &self.to {
                 To::Address(address) => address.clone(),
                 To::Leader => inner.routing.leader(group).unwrap_or_default(),
@@ -87,7 +90,7 @@ impl GroupCall {
             if !inner.routing.hear_of_recovery(&detail) && kind != ErrorKind::Exhausted {
                 inner.routing.hint(group, &address, Some(&detail.leader_address));
             }
-            let pause = backoff.pause(detail.retry_after_ms);
+            let pause = backoff.pause_after(&detail);
             // A try that the deadline cut short says nothing: what was said before does.
             if last.is_empty() || Instant::now() < self.deadline {
                 last = detail.message;

@@ -21,8 +21,8 @@ use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::OnceCell;
 use tokio::time::timeout_at;
-use tonic::Code;
 use tonic::service::interceptor::InterceptedService;
+use tonic::{Code, Status};
 
 use crate::client::Shared;
 use crate::session::Sessions;
@@ -30,6 +30,8 @@ use crate::unary::AskUnder;
 
 /// How long a report may take.
 const TELL_WITHIN: Duration = Duration::from_secs(1);
+/// Before a report is repeated that no replica of its group accepted.
+const RETRY_PAUSE: Duration = Duration::from_millis(20);
 
 /// What was found in one push, or in several: by table and by what was done.
 #[derive(Debug, Default)]
@@ -141,7 +143,6 @@ impl Reports {
     }
 
     async fn send_until(&self, found: Found, deadline: Instant) {
-        let Ok(routing) = self.shared.routing.table(deadline).await else { return };
         // The client's own session, as long as it has one: a name that its pushes have, too.
         let session = match self.worker {
             Some(_) => 0,
@@ -150,35 +151,50 @@ impl Reports {
                 opened.copied().unwrap_or_default()
             }
         };
-        let mut groups: BTreeMap<usize, Vec<NonFiniteRows>> = BTreeMap::new();
-        for rows in found.0.into_values() {
-            groups.entry(routing.shard_of(key_of(rows.table, rows.id))).or_default().push(rows);
-        }
-        for (shard, rows) in groups {
-            let shard = &routing.shards[shard];
-            let report = NonFiniteReport { group: shard.group, session, worker: self.worker, rows };
-            let leader = self.shared.routing.leader(shard.group);
-            let others = shard.replicas.iter().map(|(_, address)| address.clone());
-            for address in leader.into_iter().chain(others) {
-                if self.tell_node(&address, &report).await {
-                    break;
+        let mut unsent: Vec<NonFiniteRows> = found.0.into_values().collect();
+        while let Ok(routing) = self.shared.routing.table(deadline).await {
+            let mut groups: BTreeMap<usize, Vec<NonFiniteRows>> = BTreeMap::new();
+            for rows in unsent.drain(..) {
+                groups.entry(routing.shard_of(key_of(rows.table, rows.id))).or_default().push(rows);
+            }
+            for (shard, rows) in groups {
+                let shard = &routing.shards[shard];
+                let report = NonFiniteReport { group: shard.group, session, worker: self.worker, rows };
+                let leader = self.shared.routing.leader(shard.group);
+                let others = shard.replicas.iter().map(|(_, address)| address.clone());
+                let mut may_be_split = false;
+                for address in leader.into_iter().chain(others) {
+                    let Err(status) = self.tell_node(&address, &report).await else {
+                        may_be_split = false;
+                        break;
+                    };
+                    // Only a server's own errors have details.
+                    may_be_split |= !status.details().is_empty();
+                }
+                if may_be_split {
+                    unsent.extend(report.rows);
                 }
             }
+            if unsent.is_empty() {
+                return;
+            }
+            tokio::time::sleep(RETRY_PAUSE).await;
+            let _ = self.shared.routing.refresh(deadline).await;
         }
     }
 
-    /// False when another node may be told: this one is not there, is not asked for this, or its connection broke.
-    async fn tell_node(&self, address: &str, report: &NonFiniteReport) -> bool {
-        let Ok(channel) = self.shared.routing.unary_channel(address) else { return false };
+    /// Fails when another node may be told: this one is not there, is not asked for this, or its connection broke.
+    async fn tell_node(&self, address: &str, report: &NonFiniteReport) -> Result<(), Status> {
+        let channel = self.shared.routing.unary_channel(address);
+        let channel = channel.map_err(|detail| Status::unavailable(detail.message))?;
         let epoch = AskUnder(self.shared.routing.recovery_epoch());
         let mut client = ParameterServiceClient::new(InterceptedService::new(channel, epoch));
-        match client.report_non_finite(report.clone()).await {
-            Ok(_) => true,
-            Err(status) => {
-                tracing::debug!(address, %status, "values that are not finite were not told");
-                // A node of an older build, or one that is not there.
-                !matches!(status.code(), Code::Unavailable | Code::Unimplemented | Code::NotFound)
-            }
+        let Err(status) = client.report_non_finite(report.clone()).await else { return Ok(()) };
+        tracing::debug!(address, %status, "values that are not finite were not told");
+        // A node of an older build, or one that is not there.
+        match status.code() {
+            Code::Unavailable | Code::Unimplemented | Code::NotFound => Err(status),
+            _ => Ok(()),
         }
     }
 }

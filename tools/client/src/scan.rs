@@ -4,8 +4,8 @@
 //! - a piece is as of one index of its shard, and never of a lower one than the piece before;
 //! - a row that exists from the beginning of the scan to its end is in exactly one piece; one that is made, removed or made
 //!   again meanwhile is in one or none;
-//! - one piece is in memory at a time. Whoever answers, the next one may be another's: a scan outlives leaders. It does not outlive a
-//!   restore: what comes after that is of another state.
+//! - one piece is in memory at a time. Whoever answers, the next one may be another's: a scan outlives leaders and splits. It does not
+//!   outlive a restore: what comes after that is of another state.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -91,6 +91,18 @@ impl TableScan {
                 }
             };
             let Some(group) = group else { return Ok(None) };
+            if let Some(successors) = self.inner.routing.splits.successors(group) {
+                // Continues at the same key, in the successor that has it.
+                let next = successors.partition_point(|(_, keys)| *keys.start() <= self.from_key);
+                let groups = self.groups.get_or_insert_default();
+                groups.pop_front();
+                successors[next.saturating_sub(1)..]
+                    .iter()
+                    .rev()
+                    .for_each(|(group, _)| groups.push_front(*group));
+                self.index = 0;
+                continue;
+            }
             let terms = self.options.terms(self.index);
             let call = ReplicaCall { operation: "read a table at", group, terms, deadline };
             let (table, from_key, rows_max) = (self.table, self.from_key, self.options.rows_max);
@@ -107,7 +119,11 @@ impl TableScan {
                 })
             };
             let asked = call.ask(&self.inner, under, |reply| self.take(group, reply)).await;
-            if !self.has_begun && asked.as_ref().is_err_and(Error::is_gone) {
+            let is_gone = asked.as_ref().is_err_and(Error::is_gone);
+            if is_gone && self.inner.routing.splits.contains(group) {
+                continue;
+            }
+            if is_gone && !self.has_begun {
                 (self.groups, self.from_key, self.index) = (None, 0, 0);
                 continue;
             }

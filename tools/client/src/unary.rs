@@ -7,8 +7,8 @@ use std::future::Future;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use evershard_proto::RECOVERY_METADATA;
 use evershard_proto::v1::ErrorKind;
+use evershard_proto::{RECOVERY_METADATA, SPLITS_METADATA};
 use parking_lot::Mutex;
 use tonic::metadata::MetadataValue;
 use tonic::service::Interceptor;
@@ -24,13 +24,15 @@ use crate::routing_cache::{META_GROUP, RoutingCache, failover};
 /// A channel whose calls say under which recovery epoch they are made.
 pub(crate) type Asked = InterceptedService<Channel, AskUnder>;
 
-/// Says the recovery epoch that a call is made under: a node that has not heard of it refuses.
+/// Says the recovery epoch that a call is made under: a node that has not heard of it refuses. Also declares that
+/// this client follows splits.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct AskUnder(pub(crate) u64);
 
 impl Interceptor for AskUnder {
     fn call(&mut self, mut request: Request<()>) -> Result<Request<()>, Status> {
         request.metadata_mut().insert(RECOVERY_METADATA, MetadataValue::from(self.0));
+        request.metadata_mut().insert(SPLITS_METADATA, MetadataValue::from_static("1"));
         Ok(request)
     }
 }

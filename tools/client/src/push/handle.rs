@@ -5,16 +5,16 @@
 //!   stays so;
 //! - a retry sends what was sent before under its old numbers, and what was never sent after that, in the order of the push.
 
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Instant;
 
-use futures_util::future::join_all;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
 use super::{PushReceipt, submit};
 use crate::client::{Client, Inner};
-use crate::push_lane::{MessageContent, ParkedPush, Settled};
+use crate::push_lane::{InFlight, MessageContent, ParkedPush, Settled};
 use crate::{Error, PartialPush, Refusal};
 
 /// One message of a push.
@@ -88,21 +88,17 @@ impl PushHandle {
     /// [`Error::Refused`] when all of it was refused; [`Error::Unavailable`] when none of it was sent;
     /// [`Error::PartialPush`] otherwise, with what is known of each id and a way to ask again.
     pub async fn wait(mut self) -> Result<PushReceipt, Error> {
-        let parts = self.resume().await?;
-        let settled = join_all(parts.into_iter().map(|(group, ids, settles)| async move {
+        let mut parts = VecDeque::from(self.resume().await?);
+        while let Some((group, ids, settles)) = parts.pop_front() {
             let closed =
                 |_| Settled::Expired("the client was closed while the push was not acknowledged".into());
-            (group, ids, settles.await.unwrap_or_else(closed))
-        }))
-        .await;
-        for (group, ids, settled) in settled {
-            self.take_in(group, ids, settled);
+            self.take_in(group, ids, settles.await.unwrap_or_else(closed), &mut parts);
         }
         self.conclude()
     }
 
     /// Gets everything under way that is not: first what has numbers, then what has none.
-    async fn resume(&mut self) -> Result<Vec<(u64, Vec<u64>, oneshot::Receiver<Settled>)>, Error> {
+    async fn resume(&mut self) -> Result<Vec<InFlight>, Error> {
         let deadline = Client::deadline(&self.inner);
         if self.settled.lost == 0 {
             // What an earlier wait complained of is about to be tried again.
@@ -124,8 +120,9 @@ impl PushHandle {
         Ok(under_way)
     }
 
-    fn take_in(&mut self, group: u64, ids: Vec<u64>, settled: Settled) {
+    fn take_in(&mut self, group: u64, ids: Vec<u64>, settled: Settled, rest: &mut VecDeque<InFlight>) {
         match settled {
+            Settled::Split(pieces) => pieces.into_iter().rev().for_each(|piece| rest.push_front(piece)),
             Settled::Applied => {
                 self.settled.applied += 1;
                 self.applied.extend(ids);

@@ -252,7 +252,7 @@ async fn submit(
     let acquiring = inner.push_bytes.clone().acquire_many_owned(bytes);
     match tokio::time::timeout_at(deadline.into(), acquiring).await {
         Ok(Ok(permit)) => {
-            inner.lanes.submit(group, Submission { content, deadline, done, permit }).await;
+            inner.lanes.submit(group, Submission { content, deadline, done, permit: Some(permit) }).await;
         }
         Ok(Err(_)) => return Err(Error::Closed),
         Err(_) => {

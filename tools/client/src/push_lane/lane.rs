@@ -9,11 +9,14 @@
 //! - a message is settled exactly once;
 //! - when the group turns out to be no more (a restore put others in its place), what may have been applied is unknown: the restored
 //!   rows may have it, or not. Everything else is refused, and so is what comes after it;
+//! - when the group is split, what it neither applied nor refused goes to its successors (`retirement`);
 //! - when the session turns out to have ended and the oldest unacknowledged message was sent once, nothing unacknowledged was applied: all
 //!   of it goes under a new session, and nobody hears of it.
 //!
 //! A result that a server does not keep any more (FORGOTTEN) leaves that one message unknown. Its number is used up, so the
 //! session goes on; only what leaves a number open ends it.
+
+mod retirement;
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
@@ -81,6 +84,8 @@ impl Lane {
         group: u64,
         context: Arc<LaneContext>,
         submissions: mpsc::Receiver<Submission>,
+        waiting: VecDeque<Submission>,
+        gave_up: bool,
     ) -> Self {
         let (control_sender, control) = mpsc::unbounded_channel();
         Lane {
@@ -89,9 +94,9 @@ impl Lane {
             submissions,
             control,
             control_sender,
-            waiting: VecDeque::new(),
+            waiting,
             session: None,
-            gave_up: false,
+            gave_up,
             expired: None,
             next_seq: 1,
             unacked: VecDeque::new(),
@@ -106,7 +111,13 @@ impl Lane {
     }
 
     pub(super) async fn run(mut self) {
-        loop {
+        let routing = self.context.routing.clone();
+        let mut split = std::pin::pin!(routing.splits.wait_for(self.group));
+        let successors = loop {
+            while self.resend_at.is_none() && self.has_room() {
+                let Some(submission) = self.waiting.pop_front() else { break };
+                self.begin(submission).await;
+            }
             let deadline = self.next_deadline();
             let pause = self.resend_at.map(|at| at.saturating_duration_since(Instant::now()));
             let paused = failover::pause(
@@ -118,20 +129,13 @@ impl Lane {
                 biased;
                 Some(attempt) = self.attempts.next(), if !self.attempts.is_empty() => self.hear(attempt),
                 Some(control) = self.control.recv() => self.obey(control),
-                submission = self.submissions.recv() => match submission {
-                    Some(submission) => self.waiting.push_back(submission),
-                    None if self.unacked.is_empty() && self.waiting.is_empty() => return,
-                    // Nobody can submit any more, and yet somebody waits: until they are settled.
-                    None => tokio::time::sleep(std::time::Duration::from_millis(5)).await,
-                },
+                successors = &mut split => break successors,
+                Some(submission) = self.submissions.recv() => self.waiting.push_back(submission),
                 Some(()) = async { tokio::time::sleep_until(deadline?.into()).await; Some(()) } => self.expire(),
                 is_replaced = paused, if pause.is_some() => self.resend(is_replaced).await,
             }
-            while self.resend_at.is_none() && self.has_room() {
-                let Some(submission) = self.waiting.pop_front() else { break };
-                self.begin(submission).await;
-            }
-        }
+        };
+        Box::pin(self.hand_over(successors)).await;
     }
 
     /// Whether another message may be sent: few are unacknowledged, and the oldest one's result would still be kept.
@@ -168,7 +172,7 @@ impl Lane {
             is_moved: false,
             refusal: None,
             last: String::from("no answer yet"),
-            permit: Some(permit),
+            permit,
         };
         self.unacked.push_back(message);
         self.send(self.unacked.len() - 1).await;
@@ -335,7 +339,7 @@ impl Lane {
             failover::suspect(&detail.leader_address, address).clone_into(&mut self.suspect);
             self.refresh |= detail.leader_address.is_empty();
         }
-        self.resend_at = Some(Instant::now() + self.backoff.pause(detail.retry_after_ms));
+        self.resend_at = Some(Instant::now() + self.backoff.pause_after(detail));
     }
 
     /// The session has ended, and so has what was sent under it. Of the message at `at` the one copy that was sent was not taken.
@@ -383,7 +387,11 @@ impl Lane {
             let until = self.next_deadline().map_or(until, |deadline| deadline.min(until));
             let _ = self.context.routing.refresh(until).await;
             if self.context.routing.is_gone(self.group) {
-                return self.end_with_group();
+                // After a split, `run` hands over.
+                if !self.context.routing.splits.contains(self.group) {
+                    self.end_with_group();
+                }
+                return;
             }
         }
         for at in 0..self.unacked.len() {
@@ -451,30 +459,6 @@ impl Lane {
                 }
             }
         }
-    }
-
-    /// The group is no more, and all sessions with it.
-    fn end_with_group(&mut self) {
-        let group = self.group;
-        let what = format!("a checkpoint was restored: group {group} is no more, and all sessions ended");
-        let message = format!("{what}; what is refused is not in the cluster");
-        let refusal = Refusal { kind: ErrorKind::SessionExpired, message };
-        // The others may be in the checkpoint, and so in the restored rows: pushed again, they would count twice.
-        let (unknown, refused): (VecDeque<_>, VecDeque<_>) =
-            std::mem::take(&mut self.unacked).into_iter().partition(Message::may_be_applied);
-        self.unacked = unknown;
-        for message in refused {
-            let own = message.refusal.clone();
-            self.settle(message, Settled::Refused(own.unwrap_or_else(|| refusal.clone())));
-        }
-        for submission in std::mem::take(&mut self.waiting) {
-            // Whoever waited may have gone away.
-            let _ = submission.done.send(Settled::Refused(refusal.clone()));
-        }
-        if let Some(session) = self.session {
-            self.context.sessions.expired(session);
-        }
-        self.end_session(&what);
     }
 
     /// The session ends on this shard: what was sent stays unknown, what was not sent goes under a new session.

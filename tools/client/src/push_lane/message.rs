@@ -35,7 +35,8 @@ pub(crate) struct Submission {
     pub(crate) content: MessageContent,
     pub(crate) deadline: Instant,
     pub(crate) done: oneshot::Sender<Settled>,
-    pub(crate) permit: OwnedSemaphorePermit,
+    /// `None` for a piece of a parked message.
+    pub(crate) permit: Option<OwnedSemaphorePermit>,
 }
 
 impl Submission {
@@ -66,7 +67,12 @@ pub(crate) enum Settled {
     Expired(String),
     /// Not settled until its deadline; the lane goes on trying, and the token can ask again.
     Parked(ParkedPush),
+    /// Its group was split without applying it. These pieces replace it, and are settled separately.
+    Split(Vec<InFlight>),
 }
+
+/// A submitted message: its group, its ids, and what becomes of it.
+pub(crate) type InFlight = (u64, Vec<u64>, oneshot::Receiver<Settled>);
 
 /// A message that has a number, until it is settled.
 #[derive(Debug)]

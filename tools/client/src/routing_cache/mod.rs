@@ -12,6 +12,7 @@ pub(crate) mod failover;
 mod leaders;
 mod outage;
 mod round;
+mod splits;
 mod table;
 
 use std::collections::HashMap;
@@ -26,6 +27,8 @@ use crate::acked::AckedIndexes;
 use crate::node_channel::{NodeChannels, passing};
 use leaders::Leaders;
 use round::Round;
+use splits::Splits;
+pub(crate) use splits::Successors;
 pub(crate) use table::RoutingTable;
 #[cfg(test)]
 pub(crate) use table::table_for_tests;
@@ -41,6 +44,7 @@ pub(crate) struct RoutingCache {
     leaders: Leaders,
     /// What bounded reads must show at least.
     pub(crate) acked: AckedIndexes,
+    pub(crate) splits: Splits,
     round: Mutex<Option<Round>>,
     probes: Mutex<HashMap<String, failover::Probe>>,
     admin: Mutex<HashMap<String, tonic::transport::Channel>>,
@@ -54,6 +58,7 @@ impl RoutingCache {
             table: RwLock::new(None),
             leaders: Leaders::default(),
             acked: AckedIndexes::default(),
+            splits: Splits::default(),
             round: Mutex::default(),
             probes: Mutex::default(),
             admin: Mutex::default(),
@@ -141,6 +146,9 @@ impl RoutingCache {
             return Ok(old.clone());
         }
         let table = Arc::new(RoutingTable::new(routing)?);
+        if let Some(old) = known.as_ref() {
+            self.splits.record(old, &table);
+        }
         *known = Some(table.clone());
         Ok(table)
     }
@@ -180,7 +188,7 @@ impl RoutingCache {
         table.of_group(group).map_or(Vec::new(), |shard| self.leaders.followers(shard))
     }
 
-    /// Whether a group that a table named once is no more: a restore put others in its place, for good.
+    /// Whether a group that a table named once is no more: a restore or a split put others in its place, for good.
     pub(crate) fn is_gone(&self, group: u64) -> bool {
         self.known().is_some_and(|table| table.of_group(group).is_none())
     }
@@ -213,14 +221,14 @@ impl RoutingCache {
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use super::*;
     use evershard_proto::v1::{NodeDescription, ReplicaDescription, ShardDescription};
     use tokio_util::sync::CancellationToken;
     use tokio_util::task::TaskTracker;
 
     /// A cache that has not heard of anything yet.
-    pub(super) fn cache_of(seeds: Vec<String>) -> RoutingCache {
+    pub(crate) fn cache_of(seeds: Vec<String>) -> RoutingCache {
         let connect_timeout = Duration::from_secs(1);
         let channels = NodeChannels::new(connect_timeout, TaskTracker::new(), CancellationToken::new());
         RoutingCache::new(seeds, channels)

@@ -27,12 +27,22 @@ const ASK_TIMEOUT: Duration = Duration::from_secs(1);
 /// A node that has not answered by then is not waited for any longer before the next one is asked too.
 const HEAD_START: Duration = Duration::from_millis(50);
 
+const REFRESH_EVERY: Duration = Duration::from_secs(20);
+
 type Refreshed = Result<Arc<RoutingTable>, ErrorDetail>;
 
 /// The outcome of a round of questions, for all who wait for it.
 pub(super) type Round = Shared<BoxFuture<'static, Refreshed>>;
 
 impl RoutingCache {
+    /// Refreshes now and then, so that an idle client knows the new nodes before the last of the old ones goes.
+    pub(crate) async fn keep_fresh(self: Arc<Self>) {
+        loop {
+            tokio::time::sleep(REFRESH_EVERY).await;
+            let _ = self.refresh(Instant::now() + REFRESH_EVERY).await;
+        }
+    }
+
     /// Asks until some node answers.
     pub(crate) async fn refresh_until(
         self: &Arc<Self>,

@@ -2,6 +2,8 @@
 //!
 //! Not here: whose table is believed (`routing_cache`), who leads (`leaders`).
 
+use std::ops::RangeInclusive;
+
 use evershard_proto::v1::{ErrorDetail, Routing};
 
 use crate::node_channel::passing;
@@ -45,6 +47,13 @@ impl RoutingTable {
     /// The position in `shards` of the owner of `key`.
     pub(crate) fn shard_of(&self, key: u64) -> usize {
         self.shards.partition_point(|s| s.range_start <= key) - 1
+    }
+
+    /// Each group and its keys, in key order.
+    pub(super) fn ranges(&self) -> impl Iterator<Item = (u64, RangeInclusive<u64>)> {
+        let ends =
+            self.shards.iter().skip(1).map(|next| next.range_start.saturating_sub(1)).chain([u64::MAX]);
+        self.shards.iter().zip(ends).map(|(shard, end)| (shard.group, shard.range_start..=end))
     }
 
     /// The shard that a group serves.

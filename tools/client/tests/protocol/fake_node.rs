@@ -13,6 +13,7 @@ use evershard::{Client, ClientOptions, ErrorKind, PushHandle, PushOptions, Table
 use evershard_proto::key::id_of;
 use evershard_proto::push_body::PushBody;
 use evershard_proto::v1::admin_service_server::{AdminService, AdminServiceServer};
+use evershard_proto::v1::cluster_service_server::ClusterServiceServer;
 use evershard_proto::v1::exchange_reply::Reply;
 use evershard_proto::v1::exchange_request::Request as Asked;
 use evershard_proto::v1::job_service_server::JobServiceServer;
@@ -27,6 +28,7 @@ use tokio_stream::wrappers::{TcpListenerStream, UnboundedReceiverStream};
 use tonic::{Code, Request, Response, Status, Streaming};
 
 use crate::fake_jobs::{FakeJobs, Jobs};
+use crate::splits::{FakeSplits, scan};
 
 /// The only group.
 pub(crate) const GROUP: u64 = 9;
@@ -54,6 +56,8 @@ pub(crate) struct State {
     /// When pulls and table creations came.
     pub(crate) asked_at: Mutex<Vec<Instant>>,
     pub(crate) jobs: Arc<Jobs>,
+    /// The answer to `GetSplitOutcome`. UNAVAILABLE while `None`.
+    pub(crate) outcome: Mutex<Option<GetSplitOutcomeReply>>,
     pushes: Mutex<Option<mpsc::UnboundedSender<Push>>>,
 }
 
@@ -86,6 +90,7 @@ pub(crate) struct FakeNode {
 /// A push that waits for its answer.
 #[derive(Debug)]
 pub(crate) struct Push {
+    pub(crate) group: u64,
     pub(crate) session: u64,
     pub(crate) seq: u64,
     /// Empty when the body is.
@@ -134,6 +139,7 @@ impl FakeNode {
         let server = tonic::transport::Server::builder()
             .add_service(AdminServiceServer::new(service.clone()))
             .add_service(JobServiceServer::new(FakeJobs(state.jobs.clone())))
+            .add_service(ClusterServiceServer::new(FakeSplits(state.clone())))
             .add_service(ParameterServiceServer::new(service));
         tokio::spawn(server.serve_with_incoming(TcpListenerStream::new(listener)));
         FakeNode { address, state, pushes }
@@ -236,16 +242,22 @@ impl ParameterService for Service {
                         let _ = replies.send(Ok(reply));
                         continue;
                     }
+                    Some(Asked::PushPull(PushPullRequest { push: Some(push), .. })) => push,
+                    Some(Asked::Scan(asked)) => {
+                        let reply = Some(scan(&state.routing.lock(), &asked));
+                        let _ = replies.send(Ok(ExchangeReply { id: request.id, reply }));
+                        continue;
+                    }
                     _ => continue,
                 };
-                assert_eq!(push.group, GROUP);
+                assert!(push.group == GROUP || !state.routing.lock().split_groups.is_empty());
                 let body = PushBody::parse(&push.body).unwrap();
                 let mut ids = Vec::new();
                 for section in body.sections() {
                     ids.extend(section.keys().map(|key| id_of(section.table, key)));
                 }
-                let (session, seq) = (body.session, body.seq);
-                let push = Push { session, seq, ids, request: request.id, replies: replies.clone() };
+                let (group, session, seq) = (push.group, body.session, body.seq);
+                let push = Push { group, session, seq, ids, request: request.id, replies: replies.clone() };
                 // The test may be over.
                 let _ = pushes.send(push);
             }
@@ -308,8 +320,9 @@ impl AdminService for Service {
 
     async fn open_session(
         &self,
-        _: Request<OpenSessionRequest>,
+        request: Request<OpenSessionRequest>,
     ) -> Result<Response<OpenSessionReply>, Status> {
+        assert!(request.metadata().contains_key(evershard_proto::SPLITS_METADATA));
         let session = self.0.opened.fetch_add(1, Ordering::SeqCst) + 1;
         let lease_seconds = self.0.lease_seconds.load(Ordering::SeqCst);
         Ok(Response::new(OpenSessionReply { session, lease_seconds }))

@@ -3,7 +3,7 @@
 //! `fake_node.rs` is such a node; `refusals.rs` what refusals come to; `order.rs` numbers, leaders and windows; `retry.rs`
 //! what a push that failed in part can still become; `pauses.rs` pauses that a node asks for; `sessions.rs` leases;
 //! `drops.rs` tables that are dropped; `tables.rs` tables that a node has not heard of; `clusters.rs` whose nodes they are;
-//! `workers.rs` workers of a job, which `fake_jobs.rs` answers.
+//! `workers.rs` workers of a job, which `fake_jobs.rs` answers; `splits.rs` shards that are split.
 
 mod clusters;
 mod drops;
@@ -14,5 +14,6 @@ mod pauses;
 mod refusals;
 mod retry;
 mod sessions;
+mod splits;
 mod tables;
 mod workers;
