@@ -76,7 +76,6 @@ pub struct EvictedRow {
 }
 
 /// A decoded shard command other than a push.
-#[expect(clippy::large_enum_variant, reason = "one at a time is decoded, and lives for a call")]
 #[derive(Debug, Clone, PartialEq)]
 pub enum ShardCommand {
     /// The table's definition, or its drop.

@@ -1,6 +1,6 @@
 //! The meta leader's loop that starts planned moves, splits and leader transfers.
 //!
-//! It keeps no plan. Every round plans anew from the meta state, so a new meta leader carries on where the last stopped.
+//! It keeps no plan. Every round plans from the meta state, so a new meta leader carries on where the last stopped.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;

@@ -108,6 +108,7 @@ impl Reference {
             ShardCommand::Load(_)
             | ShardCommand::LoadState(_)
             | ShardCommand::Seal
+            | ShardCommand::Split(_)
             | ShardCommand::RelativeClocks => {
                 unreachable!("no log of the script has them")
             }

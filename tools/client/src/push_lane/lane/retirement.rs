@@ -49,8 +49,8 @@ impl Lane {
         for mut message in std::mem::take(&mut self.unacked) {
             let settled = fate(self.group, &message, outcome.as_ref()).unwrap_or_else(|| {
                 // A parked message keeps its place in the order, and needs a new deadline for that.
-                let anew = || Instant::now() + self.context.options.deadline;
-                let deadline = message.waiter.as_ref().map_or_else(anew, |(deadline, _)| *deadline);
+                let renewed = || Instant::now() + self.context.options.deadline;
+                let deadline = message.waiter.as_ref().map_or_else(renewed, |(deadline, _)| *deadline);
                 cut(&message.body, &successors, deadline, message.permit.take(), &mut forwarded)
             });
             if matches!(settled, Settled::Applied) {
