@@ -433,7 +433,7 @@ mod tests {
         longer.push(0);
         assert!(SmallState::decode(&longer).is_err());
         let mut newer = bytes.to_vec();
-        newer[0] = 6;
+        newer[0] = VERSION_SPLIT + 1;
         assert!(
             SmallState::decode(&newer).expect_err("another version").to_string().contains("another build")
         );
