@@ -18,7 +18,7 @@ import numpy as np
 import evershard as es
 from evershard.local import free_ports
 
-NODES, ROWS, DIM = (1, 2, 3), 2000, 8
+NODES, SPARES, ROWS, DIM = (1, 2, 3), (4, 5, 6), 2000, 8
 SUM = {"optimizer": es.SGD(lr=1.0), "initializer": es.Zeros()}
 
 
@@ -31,14 +31,14 @@ def wait_until(condition, what):
 
 class Servers:
     def __init__(self, directory):
-        first = free_ports(2 * len(NODES))
+        first = free_ports(2 * len(NODES + SPARES))
         self.directory, self.processes = directory, {}
-        self.ports = {node: first + 2 * (node - 1) for node in NODES}
+        self.ports = {node: first + 2 * (node - 1) for node in NODES + SPARES}
         self.urls = {node: f"http://127.0.0.1:{port}" for node, port in self.ports.items()}
-        self.endpoints = ",".join(self.urls.values())
+        self.endpoints = ",".join(self.urls[node] for node in NODES)
 
-    def start(self, node, binary):
-        command = [binary, "server", f"--node-id={node}", f"--data={self.directory}/{node}"]
+    def start(self, node, binary, *flags):
+        command = [binary, "server", f"--node-id={node}", f"--data={self.directory}/{node}", *flags]
         command += [f"--listen=127.0.0.1:{self.ports[node]}", f"--http=127.0.0.1:{self.ports[node] + 1}"]
         with open(self.directory / f"{node}.log", "ab") as log:
             self.processes[node] = subprocess.Popen(command, stdout=log, stderr=log)
@@ -126,13 +126,26 @@ def upgrade(servers, load, old, new):
     servers.ctl(new, "cluster", "raise-version", "--yes")
     assert check("version raised") > version
 
+    with contextlib.suppress(subprocess.CalledProcessError):
+        servers.ctl(new, "shard", "split", "0")
+        raise AssertionError("a shard was split under old clients")
+    for node, spare in zip(NODES, SPARES):
+        servers.start(spare, new, f"--peers={servers.endpoints}")
+        servers.wait_for(spare, "/readyz")
+        servers.endpoints += f",{servers.urls[spare]}"
+        servers.ctl(new, "node", "remove", str(node), "--yes")
+        load.advance()
+        servers.processes[node].kill()
+        servers.ctl(new, "cluster", "rebalance")
+        check(f"node {node} replaced")
+
 
 def main(old, new, directory):
     with contextlib.closing(Servers(directory)) as servers:
         for node in NODES:
             servers.start(node, old)
         # A low version leaves something to raise even if both builds support the same versions.
-        members = [f"--node={node}={url}" for node, url in servers.urls.items()]
+        members = [f"--node={node}={servers.urls[node]}" for node in NODES]
         servers.ctl(old, "cluster", "init", "--shards=4", "--cluster-version=1", *members)
         with contextlib.closing(Load(servers.endpoints)) as load:
             upgrade(servers, load, old, new)

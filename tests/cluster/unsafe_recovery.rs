@@ -107,7 +107,7 @@ impl Run {
             let mut replaced = BTreeSet::new();
             for id in self.cluster.ids() {
                 let log = std::fs::read_to_string(self.cluster.node(id).log()).map_err(|e| e.to_string())?;
-                let told = log.lines().filter_map(|line| line.split_once("a lost replica is replaced"));
+                let told = log.lines().filter_map(|line| line.split_once("a replica left its group"));
                 replaced.extend(told.map(|(_, which)| which.to_owned()));
             }
             if replaced.len() == replicas { Ok(()) } else { Err(format!("{replaced:?}")) }
