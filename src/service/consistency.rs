@@ -73,10 +73,19 @@ impl ParameterDoor {
     pub(super) async fn before_read(
         &self,
         replica: &ShardReplica,
+        table: u32,
         terms: &ReadTerms,
     ) -> Result<(), RequestError> {
         let group = replica.listed.group;
         replica.expect_unsealed()?;
+        if matches!(terms.consistency, Consistency::Any | Consistency::Bounded)
+            && replica.reader.schema(table).is_none()
+            && (self.known)().tables.iter().any(|known| known.number == table && !known.dropped)
+        {
+            let what =
+                format!("group {group}: this replica has not applied the creation of table {table} yet");
+            return Err(RequestError::new(ErrorKind::Unavailable, what).in_group(group).retry_soon());
+        }
         let refused = |error| RequestError::from_not_serving(group, &error);
         let until = Instant::now() + FRESH_WITHIN;
         // The slow paths are boxed to keep the future of every ordinary pull small.

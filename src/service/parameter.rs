@@ -260,7 +260,7 @@ impl ParameterDoor {
         let group = request.group;
         let replica = self.replicas.shard(group)?;
         let terms = ReadTerms::of(&request)?;
-        self.before_read(&replica, &terms).await?;
+        self.before_read(&replica, request.table, &terms).await?;
         let row_bytes = replica.reader.schema(request.table).map_or(0, |schema| schema.dim() as usize * 4);
         let lost = |error| ReadPoolError::in_group(error, group);
         let read = if request.keys.len() / 8 * row_bytes <= INLINE_PULL_BYTES_MAX {

@@ -18,7 +18,7 @@ impl ParameterDoor {
             request;
         let replica = self.replicas.shard(group)?;
         let terms = ReadTerms::new(group, consistency, max_staleness_ms, min_index)?;
-        self.before_read(&replica, &terms).await?;
+        self.before_read(&replica, table, &terms).await?;
         let room = self.admit_cold(PULL_REPLY_BYTES_MAX, group)?;
         let scanning = Arc::clone(&replica);
         let piece =
@@ -43,7 +43,7 @@ impl ParameterDoor {
         let SizeRequest { group, table, consistency, max_staleness_ms, min_index } = request;
         let replica = self.replicas.shard(group)?;
         let terms = ReadTerms::new(group, consistency, max_staleness_ms, min_index)?;
-        self.before_read(&replica, &terms).await?;
+        self.before_read(&replica, table, &terms).await?;
         let Some((rows, index)) = replica.reader.size(table).map_err(|e| read_error(group, &e))? else {
             let what = format!(
                 "group {group}: this replica was started lately and counts the rows of table {table} still"
