@@ -342,7 +342,8 @@ async fn a_step_is_not_published_while_a_shard_lacks_a_part() {
             wait_ms: 5000,
             ..Default::default()
         }),
-        manifest: Some(v1::StepManifest { groups: vec![1], checksums: vec![7] }),
+        // The last shard, so that the others would have begun to apply the step when it is found lacking.
+        manifest: Some(v1::StepManifest { groups: vec![4], checksums: vec![7] }),
     };
     let reply = StepServiceClient::new(cluster.channel(1)).finish_step(request).await.unwrap();
     assert_eq!(reply.into_inner(), v1::FinishStepReply::default());
