@@ -1,0 +1,127 @@
+# promtool tests of the alerts on jobs. Samples are a minute apart. A case without exp_alerts expects silence.
+# Where instance 1 turns stale and instance 2 follows, the meta leader changes and one scrape finds none.
+rule_files: [../alerts.yml]
+
+tests:
+  - name: a stall fires on time across a leader change; the same name in another cluster and a finished job do not
+    interval: 1m
+    input_series:
+      - {series: 'evershard_job_step{cluster="a", instance="1", training_job="ml"}', values: 0 7x4 stale}
+      - {series: 'evershard_job_step{cluster="a", instance="2", training_job="ml"}', values: _x7 7x7 8+1x5}
+      - {series: 'evershard_job_workers{cluster="a", instance="1", training_job="ml", state="live"}', values: 2x5 stale}
+      - {series: 'evershard_job_workers{cluster="a", instance="2", training_job="ml", state="live"}', values: _x7 2x13}
+      - {series: 'evershard_job_step{cluster="b", training_job="ml"}', values: 0+1x20}
+      - {series: 'evershard_job_workers{cluster="b", training_job="ml", state="live"}', values: 2x20}
+      - {series: 'evershard_job_step{cluster="a", training_job="finished"}', values: 9x20}
+      - {series: 'evershard_job_workers{cluster="a", training_job="finished", state="live"}', values: 2 0x19}
+    alert_rule_test:
+      - {eval_time: 9m, alertname: EvershardJobStalled}
+      - eval_time: 11m
+        alertname: EvershardJobStalled
+        exp_alerts:
+          - exp_labels: {severity: warning, cluster: a, training_job: ml}
+            exp_annotations: {summary: Job ml has live workers but does not advance.}
+      - {eval_time: 15m, alertname: EvershardJobStalled}
+
+  - name: a worker dies, the leader changes, and the others finish without it
+    interval: 1m
+    input_series:
+      - {series: 'evershard_job_workers{cluster="a", instance="1", training_job="ml", state="live"}', values: 4 3 3 stale}
+      - {series: 'evershard_job_workers{cluster="a", instance="1", training_job="ml", state="dead"}', values: 0 1 1 stale}
+      - {series: 'evershard_job_workers{cluster="a", instance="2", training_job="ml", state="live"}', values: _x4 3x5 0x80}
+      - {series: 'evershard_job_workers{cluster="a", instance="2", training_job="ml", state="dead"}', values: _x4 1x86}
+      - {series: 'evershard_job_workers{cluster="a", instance="2", training_job="ml", state="done"}', values: _x4 0x5 3x80}
+      - {series: 'evershard_job_workers{cluster="b", training_job="ml", state="live"}', values: 4 3 3 4x87}
+      - {series: 'evershard_job_workers{cluster="b", training_job="ml", state="dead"}', values: 0 1 1 0x87}
+    alert_rule_test:
+      - {eval_time: 2m, alertname: EvershardJobWorkersDead}
+      - eval_time: 6m
+        alertname: EvershardJobWorkersDead
+        exp_alerts:
+          - exp_labels: {severity: warning, cluster: a, training_job: ml}
+            exp_annotations: {summary: Job ml has 1 dead workers.}
+      - {eval_time: 10m, alertname: EvershardJobWorkersDead}
+      - {eval_time: 8m, alertname: EvershardJobCrashed}
+      - {eval_time: 20m, alertname: EvershardJobCrashed}
+      - {eval_time: 80m, alertname: EvershardJobCrashed}
+
+  - name: a job crashes after a resize left two ranks done, and another is aborted; both alerts end after an hour
+    interval: 1m
+    input_series:
+      - {series: 'evershard_job_workers{cluster="a", training_job="ml", state="live"}', values: 2 2 0x70}
+      - {series: 'evershard_job_workers{cluster="a", training_job="ml", state="dead"}', values: 0 0 2x70}
+      - {series: 'evershard_job_workers{cluster="a", training_job="ml", state="done"}', values: 2x72}
+      - {series: 'evershard_job_aborted{cluster="a", training_job="ml"}', values: 0x72}
+      - {series: 'evershard_job_workers{cluster="b", training_job="ml", state="live"}', values: 2 2 1x70}
+      - {series: 'evershard_job_workers{cluster="b", training_job="ml", state="dead"}', values: 0 0 1x70}
+      - {series: 'evershard_job_aborted{cluster="b", instance="1", training_job="ml"}', values: 0 0 1x4 stale}
+      - {series: 'evershard_job_aborted{cluster="b", instance="2", training_job="ml"}', values: _x8 1x64}
+    alert_rule_test:
+      - {eval_time: 5m, alertname: EvershardJobCrashed}
+      - eval_time: 7m
+        alertname: EvershardJobCrashed
+        exp_alerts:
+          - exp_labels: {severity: warning, cluster: a, training_job: ml}
+            exp_annotations: {summary: All workers of job ml died.}
+      - {eval_time: 65m, alertname: EvershardJobCrashed}
+      - {eval_time: 1m, alertname: EvershardJobAborted}
+      - eval_time: 7m
+        alertname: EvershardJobAborted
+        exp_alerts:
+          - exp_labels: {severity: warning, cluster: b, training_job: ml}
+            exp_annotations: {summary: Job ml was aborted because a worker died.}
+      - {eval_time: 65m, alertname: EvershardJobAborted}
+      - {eval_time: 20m, alertname: EvershardJobWorkersDead}
+
+  - name: checkpoints stop, and the new leader cannot read the target; in another cluster they continue
+    interval: 1m
+    input_series:
+      - {series: 'evershard_job_step{cluster="a", instance="1", training_job="ml"}', values: 0+1x20 stale}
+      - {series: 'evershard_job_step{cluster="a", instance="2", training_job="ml"}', values: _x22 22+1x18}
+      - {series: 'evershard_job_workers{cluster="a", training_job="ml", state="live"}', values: 2x40}
+      - {series: 'evershard_job_checkpoint_interval_seconds{cluster="a", instance="1", training_job="ml"}', values: 300x20 stale}
+      - {series: 'evershard_job_checkpoint_interval_seconds{cluster="a", instance="2", training_job="ml"}', values: _x22 300x18}
+      - {series: 'evershard_job_checkpoint_age_seconds{cluster="a", instance="1", training_job="ml"}', values: 0+60x20 stale}
+      - {series: 'evershard_job_checkpoint_age_seconds{cluster="a", instance="2", training_job="ml"}', values: _x35 0+60x5}
+      - {series: 'evershard_job_step{cluster="b", training_job="ml"}', values: 0+1x40}
+      - {series: 'evershard_job_workers{cluster="b", training_job="ml", state="live"}', values: 2x40}
+      - {series: 'evershard_job_checkpoint_interval_seconds{cluster="b", training_job="ml"}', values: 300x40}
+      - {series: 'evershard_job_checkpoint_age_seconds{cluster="b", instance="1", training_job="ml"}', values: 290x26 stale}
+      - {series: 'evershard_job_checkpoint_age_seconds{cluster="b", instance="2", training_job="ml"}', values: _x28 290x12}
+    alert_rule_test:
+      - {eval_time: 25m, alertname: EvershardCheckpointOverdue}
+      - eval_time: 27m
+        alertname: EvershardCheckpointOverdue
+        exp_alerts:
+          - exp_labels: {severity: warning, cluster: a, training_job: ml}
+            exp_annotations: {summary: Job ml has trained for three intervals without a checkpoint.}
+      - {eval_time: 35m, alertname: EvershardCheckpointOverdue}
+
+  - name: of five jobs without a recent checkpoint, only the one that never got its first is overdue
+    interval: 1m
+    input_series:
+      - {series: 'evershard_job_step{cluster="a", training_job="never"}', values: 0+1x40}
+      - {series: 'evershard_job_workers{cluster="a", training_job="never", state="live"}', values: 2x40}
+      - {series: 'evershard_job_checkpoint_interval_seconds{cluster="a", training_job="never"}', values: 300x40}
+      - {series: 'evershard_job_step{cluster="a", training_job="finished"}', values: 0+1x22 22x17}
+      - {series: 'evershard_job_workers{cluster="a", training_job="finished", state="live"}', values: 2x22 0x17}
+      - {series: 'evershard_job_checkpoint_interval_seconds{cluster="a", training_job="finished"}', values: 300x40}
+      - {series: 'evershard_job_checkpoint_age_seconds{cluster="a", training_job="finished"}', values: 0+60x40}
+      - {series: 'evershard_job_step{cluster="a", training_job="stalled"}', values: 0 1x39}
+      - {series: 'evershard_job_workers{cluster="a", training_job="stalled", state="live"}', values: 2x40}
+      - {series: 'evershard_job_checkpoint_interval_seconds{cluster="a", training_job="stalled"}', values: 60x40}
+      - {series: 'evershard_job_checkpoint_age_seconds{cluster="a", training_job="stalled"}', values: 0+60x40}
+      - {series: 'evershard_job_step{cluster="a", training_job="resumed"}', values: 9x14 10+1x25}
+      - {series: 'evershard_job_workers{cluster="a", training_job="resumed", state="live"}', values: 0x14 2x25}
+      - {series: 'evershard_job_checkpoint_interval_seconds{cluster="a", training_job="resumed"}', values: 300x40}
+      - {series: 'evershard_job_checkpoint_age_seconds{cluster="a", training_job="resumed"}', values: 86400+60x40}
+      - {series: 'evershard_job_step{cluster="a", training_job="by-steps"}', values: 0+1x40}
+      - {series: 'evershard_job_workers{cluster="a", training_job="by-steps", state="live"}', values: 2x40}
+      - {series: 'evershard_job_checkpoint_interval_seconds{cluster="a", training_job="by-steps"}', values: 0x40}
+    alert_rule_test:
+      - {eval_time: 15m, alertname: EvershardCheckpointOverdue}
+      - eval_time: 30m
+        alertname: EvershardCheckpointOverdue
+        exp_alerts:
+          - exp_labels: {severity: warning, cluster: a, training_job: never}
+            exp_annotations: {summary: Job never has trained for three intervals without a checkpoint.}
