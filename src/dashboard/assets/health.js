@@ -1,0 +1,203 @@
+// Judges the cluster and its jobs. The cluster rules follow `evershardctl health`.
+
+import { duration, groupBy, listed, plural } from "./format.js";
+
+const META_REPLICAS_MAX = 5;
+/** Before this cluster version the meta group does not grow with the cluster. */
+const CLUSTER_VERSION_PLACEMENT = 6;
+const STALL_MS = 30_000;
+const STALL_STEPS = 5;
+const WINDOW_POLLS = 20;
+const AWAITED_POLLS = 14;
+const OVERDUE_INTERVALS = 3;
+const OVERDUE_MS = 30_000;
+
+/** The most severe first. */
+const VERDICTS = {
+  unavailable: { tone: "bad", headline: "The cluster is unavailable" },
+  stopped: { tone: "bad", headline: "A job has stopped" },
+  degraded: { tone: "warn", headline: "Degraded" },
+};
+
+const finding = (verdict, text) => ({ verdict, text, tone: VERDICTS[verdict].tone });
+const median = (values) => [...values].sort((a, b) => a - b)[values.length >> 1];
+const isLive = (worker) => worker.state === "live";
+const ranks = (workers) => listed("worker", workers.map((worker) => worker.rank));
+
+export const votes = (replica) => ["leader", "follower", "candidate"].includes(replica.role);
+
+export function nodeProblem(node) {
+  if (!node.up) return "down";
+  if (node.disk?.stalled) return "disk stalled";
+  if (node.disk?.low) return "low on disk space";
+  return node.ready ? null : "not ready";
+}
+
+function wantedVoters(group, cluster) {
+  if (group.shard !== null) return cluster.replicas;
+  if (cluster.cluster_version < CLUSTER_VERSION_PLACEMENT) return 0;
+  return Math.min(cluster.nodes.filter((node) => !node.draining).length, META_REPLICAS_MAX);
+}
+
+/** What is wrong with a shard or the meta group, or null. */
+export function groupProblem(group, cluster) {
+  if (group.leader === null) return finding("unavailable", "no leader");
+  const receives = ({ node }) =>
+    cluster.moves.some((move) => move.shard === group.shard && move.to === node && move.from !== node);
+  const nodesOf = (replicas) => new Set(replicas.map((replica) => replica.node)).size;
+  const live = nodesOf(group.replicas.filter(votes));
+  const members = nodesOf(group.replicas.filter((replica) => votes(replica) || !receives(replica)));
+  if (live * 2 <= members) return finding("unavailable", "no live majority");
+  const wanted = wantedVoters(group, cluster) || members;
+  return live < wanted ? finding("degraded", `${live} of ${wanted} voters`) : null;
+}
+
+function clusterFindings(cluster) {
+  const found = [];
+  for (const [problem, nodes] of groupBy(cluster.nodes.filter(nodeProblem), nodeProblem)) {
+    found.push(finding("degraded", `${listed("node", nodes.map((node) => node.id))}: ${problem}`));
+  }
+  const meta = groupProblem(cluster.meta ?? { leader: null }, cluster);
+  if (meta) found.push(finding(meta.verdict, `meta group: ${meta.text}`));
+  if (cluster.jobs === null && meta?.verdict !== "unavailable") {
+    found.push(finding("unavailable", "meta group: the leader does not answer"));
+  }
+  const shards = cluster.shards.map((group) => ({ shard: group.shard, ...groupProblem(group, cluster) }));
+  for (const [text, same] of groupBy(shards.filter((shard) => shard.verdict), (shard) => shard.text)) {
+    found.push(finding(same[0].verdict, `${listed("shard", same.map(({ shard }) => shard))}: ${text}`));
+  }
+  return found;
+}
+
+/** Follows one job across polls, because a single answer shows neither stalls nor stragglers. */
+class JobWatch {
+  /** By rank, for live workers: when the clock last changed, and the most recent polls. */
+  #workers = new Map();
+  /** Recent times between two clock changes of a worker. */
+  #stepTimes = [];
+  #noCheckpointSince = null;
+
+  judge(job, now) {
+    const live = job.workers.filter(isLive);
+    const waiters = new Map();
+    for (const rank of live.flatMap((worker) => worker.waits_for)) waiters.set(rank, (waiters.get(rank) ?? 0) + 1);
+    this.#record(live, waiters, now);
+
+    const stallMs = Math.max(STALL_MS, STALL_STEPS * (median(this.#stepTimes) ?? 0));
+    const idleMs = ({ rank }) => now - this.#workers.get(rank).movedAt;
+    const progress = ({ polls }) => (polls.length < WINDOW_POLLS ? null : polls.at(-1).clock - polls[0].clock);
+    const usual = median([...this.#workers.values()].map(progress).filter((steps) => steps !== null));
+    const condition = (worker) => {
+      if (!isLive(worker) || job.aborted || worker.waits_for.length > 0) return worker.state;
+      if (idleMs(worker) > stallMs) return "stalled";
+      const watched = this.#workers.get(worker.rank);
+      const isSlow = usual >= 10 && (progress(watched) ?? usual) < usual / 2;
+      const isAwaited = watched.polls.filter((poll) => poll.isAwaited).length >= AWAITED_POLLS;
+      return isSlow || isAwaited ? "straggling" : "live";
+    };
+    const clocks = (live.length > 0 ? live : job.workers).map((worker) => worker.clock);
+    const judged = {
+      ...job,
+      workers: job.workers.map((worker) => ({
+        ...worker,
+        condition: condition(worker),
+        isAwaited: waiters.has(worker.rank),
+      })),
+      isRunning: live.length > 0 && !job.aborted,
+      step: live.length > 0 ? Math.min(...clocks) : Math.max(0, ...clocks),
+    };
+    judged.isOverdue = this.#isOverdue(judged, now);
+    const jobIdleMs = Math.min(...live.map(idleMs));
+    judged.findings = jobFindings(judged, live.length > 0 && jobIdleMs > stallMs ? jobIdleMs : null);
+    return judged;
+  }
+
+  #record(live, waiters, now) {
+    const previous = this.#workers;
+    const stepTimes = [];
+    this.#workers = new Map();
+    for (const { rank, clock } of live) {
+      let watched = previous.get(rank);
+      // A restore moves clocks back.
+      if (!watched || clock < watched.polls.at(-1).clock) {
+        watched = { movedAt: now, polls: [] };
+      } else if (clock > watched.polls.at(-1).clock) {
+        stepTimes.push(now - watched.movedAt);
+        watched.movedAt = now;
+      }
+      const isAwaited = waiters.has(rank) && waiters.get(rank) * 2 >= live.length - 1;
+      watched.polls = [...watched.polls, { clock, isAwaited }].slice(-WINDOW_POLLS);
+      this.#workers.set(rank, watched);
+    }
+    if (stepTimes.length > 0) this.#stepTimes = [...this.#stepTimes, median(stepTimes)].slice(-WINDOW_POLLS);
+  }
+
+  #isOverdue({ checkpoint, isRunning, step }, now) {
+    // The servers make no checkpoint of a job that has not advanced.
+    const steps = checkpoint && isRunning ? step - (checkpoint.step ?? 0) : 0;
+    this.#noCheckpointSince = steps > 0 && checkpoint.age_ms === null ? (this.#noCheckpointSince ?? now) : null;
+    if (steps <= 0) return false;
+    const age = checkpoint.age_ms ?? now - this.#noCheckpointSince;
+    const exceeds = (value, interval) => interval > 0 && value > OVERDUE_INTERVALS * interval;
+    return age > OVERDUE_MS && (exceeds(age, checkpoint.every_ms) || exceeds(steps, checkpoint.every_steps));
+  }
+}
+
+/** `stalledMs` is null while the job advances. */
+function jobFindings(job, stalledMs) {
+  const about = (verdict, text) => finding(verdict, `job “${job.name}”: ${text}`);
+  if (job.aborted) return [about("stopped", `aborted (${job.aborted})`)];
+  const found = [];
+  const report = (verdict, condition, text, select = () => true) => {
+    const workers = job.workers.filter((worker) => worker.condition === condition && select(worker));
+    if (workers.length > 0) found.push(about(verdict, `${ranks(workers)} ${text}`));
+  };
+  if (stalledMs === null) {
+    report("degraded", "stalled", "stalled");
+    report("degraded", "straggling", "straggling");
+  } else {
+    const blockers = job.workers.filter((worker) => worker.isAwaited && worker.waits_for.length === 0);
+    const cause = blockers.length > 0 ? `, waiting for ${ranks(blockers)}` : "";
+    found.push(about("stopped", `no step for ${duration(stalledMs)}${cause}`));
+  }
+  if (job.isRunning) {
+    report("stopped", "dead", "dead, and the job waits for a replacement", (worker) => worker.isAwaited);
+    report("degraded", "dead", "dead", (worker) => !worker.isAwaited);
+    report("degraded", "absent", "not joined yet", (worker) => worker.isAwaited);
+  } else {
+    report("stopped", "dead", "dead, and none is live");
+  }
+  if (job.checkpoint?.failure) found.push(about("degraded", `checkpoint failed (${job.checkpoint.failure})`));
+  else if (job.isOverdue) found.push(about("degraded", "checkpoint overdue"));
+  return found;
+}
+
+let watches = new Map();
+
+/** Call once per poll. Returns the jobs with their step, findings and each worker's condition; null if unknown. */
+export function judgeJobs(cluster) {
+  if (cluster.jobs === null) return null;
+  watches = new Map(cluster.jobs.map(({ name }) => [name, watches.get(name) ?? new JobWatch()]));
+  return cluster.jobs.map((job) => watches.get(job.name).judge(job, cluster.time_ms));
+}
+
+/** The banner: a tone, a headline and the reasons, the most severe first. */
+export function verdict(cluster, jobs) {
+  if (!cluster.cluster_id) {
+    const problem = cluster.nodes.find((node) => node.id === cluster.node)?.problem;
+    return { tone: "idle", headline: "The cluster does not exist yet", reasons: problem ? [{ text: problem }] : [] };
+  }
+  const severity = ({ verdict }) => Object.keys(VERDICTS).indexOf(verdict);
+  const reasons = [...clusterFindings(cluster), ...(jobs ?? []).flatMap((job) => job.findings)];
+  reasons.sort((a, b) => severity(a) - severity(b));
+  if (reasons.length > 0) return { ...VERDICTS[reasons[0].verdict], reasons };
+  const running = jobs.filter((job) => job.isRunning);
+  const workers = running.flatMap((job) => job.workers.filter(isLive));
+  const active = `${plural(workers.length, "live worker")} in ${plural(running.length, "job")}`;
+  const training = running.length > 0 ? active : "no job is running";
+  return {
+    tone: "good",
+    headline: running.length > 0 ? "Training is healthy" : "The cluster is healthy",
+    reasons: [{ text: `${plural(cluster.nodes.length, "node")} ready, every shard fully replicated, ${training}` }],
+  };
+}

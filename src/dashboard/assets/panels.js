@@ -1,0 +1,202 @@
+// The panels for nodes, jobs, failovers, moves and tables. Each returns the children of its section.
+
+import {
+  UNKNOWN, bytes, clock, compact, count, duration, el, groupBy, groupName, joined, listed, plural,
+} from "./format.js";
+import { nodeProblem } from "./health.js";
+
+/** Failovers from one node that are at most this far apart belong to one event. */
+const EVENT_MS = 10_000;
+/** The server sends no more than this many. */
+const ELECTIONS_MAX = 256;
+const WORKER_ROWS_MAX = 8;
+const WORKER_ROWS_WITH_GRID = 5;
+/** Worker conditions and their tones, the most urgent first. */
+const CONDITIONS = { dead: "bad", stalled: "bad", straggling: "warn", absent: "idle", live: "good", done: "idle" };
+
+const heading = (title, note) => el("div", "heading", el("h2", "", title), el("span", "muted", note));
+const muted = (text) => el("p", "muted", text);
+const status = (tone, text) => el("span", `mark ${tone}`, text);
+const scrolling = (...children) => el("div", "scroll", children);
+const bar = (value, max) => el("progress", { value, max: max || 1 });
+const cell = (...children) => el("td", "", children);
+const number = (...children) => el("td", "number", children);
+
+/** Titles that start with ">" are right-aligned. */
+function table(titles, rows) {
+  const header = titles.map((title) => el("th", title.startsWith(">") ? "number" : "", title.replace(">", "")));
+  return el("table", "", el("thead", "", el("tr", "", header)), el("tbody", "", rows));
+}
+
+function nodeRows(node, leads) {
+  const problem = nodeProblem(node);
+  const { evershard_memory_used_bytes: used, evershard_memory_budget_bytes: budget } = node.metrics;
+  const title = joined(node.address, node.version, node.up && `up ${duration(node.uptime_ms)}`);
+  const notes = joined(node.problem, node.disk?.note, node.draining && "draining");
+  return [
+    el(
+      "tr",
+      { title },
+      cell(el("b", "", `node ${node.id}`)),
+      cell(problem ? status(node.up ? "warn" : "bad", problem) : status("good", "ready")),
+      number(node.up ? count(leads) : UNKNOWN),
+      number(bytes(used), budget > 0 && el("span", "muted", ` / ${bytes(budget)}`)),
+      number(bytes(node.disk?.free_bytes)),
+    ),
+    notes && el("tr", "note", el("td", { colspan: 5, class: "muted" }, notes)),
+  ];
+}
+
+export function nodesPanel({ nodes, shards }) {
+  const led = groupBy(shards, (group) => group.leader);
+  const up = (nodes) => `${nodes.filter((node) => node.up).length} of ${nodes.length} up`;
+  const zones = [...groupBy(nodes, (node) => node.zone || "")].sort(([a], [b]) => a.localeCompare(b));
+  const rows = zones.map(([zone, members]) => [
+    (zone || zones.length > 1) &&
+      el("tr", "zone", el("td", { colspan: 5 }, joined(zone ? `Zone ${zone}` : "No zone", up(members)))),
+    members.map((node) => nodeRows(node, led.get(node.id)?.length ?? 0)),
+  ]);
+  const titles = ["Node", "State", ">Leads", ">Row memory", ">Disk free"];
+  return [heading("Nodes", up(nodes)), scrolling(table(titles, rows))];
+}
+
+function checkpointStatus({ checkpoint, isOverdue }) {
+  if (!checkpoint) return el("span", "muted", "No checkpoint schedule");
+  const { every_ms, every_steps, name, step, age_ms, failure } = checkpoint;
+  const every = [every_ms > 0 && duration(every_ms), every_steps > 0 && plural(every_steps, "step")].filter(Boolean);
+  const last = age_ms === null ? "No checkpoint yet" : `Checkpoint ${duration(age_ms)} ago at step ${count(step)}`;
+  const problem = failure ? "the last attempt failed" : isOverdue && "overdue";
+  const text = joined(last, `every ${every.join(" or ")}`, problem);
+  return el("span", { class: problem ? "mark warn" : "muted", title: failure ?? name ?? "" }, text);
+}
+
+function workerViews(workers) {
+  const fastest = Math.max(...workers.map((worker) => worker.clock));
+  const row = ({ rank, name, condition, clock, waits_for }) =>
+    el(
+      "tr",
+      "",
+      cell(el("b", "", `worker ${rank}`)),
+      el("td", "name muted", name),
+      cell(status(CONDITIONS[condition], condition)),
+      number(count(clock)),
+      number(condition === "done" ? UNKNOWN : count(fastest - clock)),
+      el("td", "waits muted", waits_for.length > 0 && listed("worker", waits_for)),
+    );
+  const rows = (shown) => table(["Worker", "Name", "State", ">Step", ">Behind", "Waits for"], shown.map(row));
+  if (workers.length <= WORKER_ROWS_MAX) return rows(workers);
+  const square = ({ rank, name, condition, clock }) => {
+    const title = joined(`worker ${rank}`, name, condition, `step ${count(clock)}`);
+    return el("span", { class: `worker ${condition} ${CONDITIONS[condition]}`, title });
+  };
+  const urgency = (worker) => Object.keys(CONDITIONS).indexOf(worker.condition);
+  const worst = [...workers].sort((a, b) => urgency(a) - urgency(b) || a.clock - b.clock);
+  return [el("div", "workers", workers.map(square)), rows(worst.slice(0, WORKER_ROWS_WITH_GRID))];
+}
+
+function jobView(job) {
+  const byCondition = groupBy(job.workers, (worker) => worker.condition);
+  const present = Object.keys(CONDITIONS).filter((condition) => byCondition.has(condition));
+  const tallies = present.map((condition) => `${count(byCondition.get(condition).length)} ${condition}`);
+  const mode = job.mode === "SSP" ? `SSP, staleness ${job.staleness}` : job.mode;
+  return el(
+    "article",
+    "",
+    el(
+      "div",
+      "heading",
+      el("h3", "", job.name),
+      job.aborted && status("bad", "aborted"),
+      el("span", "muted", joined(mode, `step ${count(job.step)}`, tallies.join(", "))),
+      checkpointStatus(job),
+    ),
+    (job.isRunning || job.findings.length > 0) && workerViews(job.workers),
+  );
+}
+
+/** Takes the result of `judgeJobs`. */
+export function jobsPanel(jobs, { nodes }) {
+  const times = nodes.map((node) => node.metrics.evershard_last_checkpoint_timestamp_seconds ?? 0);
+  const latest = new Date(1000 * Math.max(0, ...times));
+  const title = heading("Jobs", latest > 0 && `Latest checkpoint seen: ${latest.toLocaleString("en-GB")}`);
+  if (jobs === null) return [title, muted("Unknown until the meta leader answers.")];
+  if (jobs.length === 0) return [title, muted("None.")];
+  const order = (job) => (job.isRunning ? 0 : job.findings.length > 0 ? 1 : 2);
+  return [title, el("div", "scroll tall", [...jobs].sort((a, b) => order(a) - order(b)).map(jobView))];
+}
+
+/** Groups the elections that one node's failure caused, newest first. `time_ms` is that of the first. */
+export function failoverEvents({ elections }) {
+  const events = [];
+  for (const election of elections.filter(({ failover }) => failover)) {
+    let event = events.find(({ from, time_ms }) => from === election.from && time_ms - election.time_ms <= EVENT_MS);
+    if (!event) events.push((event = { from: election.from, elections: [] }));
+    event.time_ms = election.time_ms;
+    event.elections.push(election);
+    event.mayBeCut = elections.length >= ELECTIONS_MAX && election.time_ms - elections.at(-1).time_ms <= EVENT_MS;
+  }
+  return events;
+}
+
+export function failoversPanel(events, cluster) {
+  const ago = ({ time_ms }) => `${duration(cluster.time_ms - time_ms)} ago`;
+  const distinct = (values) => [...new Set(values)].sort((a, b) => a - b);
+  const item = (event) => {
+    const shards = distinct(event.elections.map(({ shard }) => shard).filter((shard) => shard !== null));
+    const hasMeta = event.elections.some(({ shard }) => shard === null);
+    const groups = [shards.length > 0 && listed("shard", shards), hasMeta && "the meta group"].filter(Boolean);
+    const winners = listed("node", distinct(event.elections.map(({ to }) => to)));
+    return el(
+      "li",
+      "",
+      el(
+        "div",
+        "heading",
+        el("b", "", `${event.from === null ? "A leader" : `Node ${event.from}`} stopped answering`),
+        el("span", "muted", joined(clock(event.time_ms), ago(event))),
+      ),
+      el("div", "muted sentence", `${winners} took over ${event.mayBeCut ? "at least " : ""}${groups.join(" and ")}`),
+    );
+  };
+  const change = cluster.elections.find(({ failover, from }) => !failover && from !== null);
+  return [
+    heading("Recent failovers", change && `Last other leader change ${ago(change)}`),
+    events.length > 0 ? scrolling(el("ul", "", events.map(item))) : muted("None."),
+  ];
+}
+
+export function movesPanel({ moves, planned_moves, splits, obstacles }) {
+  const route = ({ from, to }) =>
+    from === null ? `add on node ${to}` : to === null ? `drop from node ${from}` : `node ${from} → ${to}`;
+  const row = (shard, change, reason, size) =>
+    el("tr", "", cell(el("b", "", groupName(shard))), cell(change), el("td", "muted", reason), number(bytes(size)));
+  const rows = [
+    ...moves.map((move) => row(move.shard, route(move), move.reason, move.bytes)),
+    ...splits.map((split) => row(split.shard, `new shard ${split.new_shard}`, "split", split.bytes)),
+  ];
+  return [
+    heading("Moves and splits", planned_moves > 0 && `${count(planned_moves)} planned`),
+    scrolling(
+      rows.length > 0 ? table(["Group", "Change", "Reason", ">Size"], rows) : muted("None running."),
+      obstacles.map((obstacle) => el("p", "muted sentence", obstacle)),
+    ),
+  ];
+}
+
+export function tablesPanel({ tables }) {
+  const sorted = [...tables].sort((a, b) => b.memory_bytes - a.memory_bytes);
+  const total = tables.reduce((sum, table) => sum + table.memory_bytes, 0);
+  const row = ({ name, kind, dim, rows, memory_bytes }) =>
+    el(
+      "tr",
+      "",
+      el("td", "name", el("b", "", name)),
+      number(kind === "dense" ? "dense" : count(dim)),
+      number(compact(rows)),
+      number(bytes(memory_bytes), bar(memory_bytes ?? 0, total)),
+    );
+  return [
+    heading("Tables", tables.length > 0 && `${bytes(total)} in memory per copy`),
+    tables.length > 0 ? scrolling(table(["Name", ">Dim", ">Rows", ">Memory"], sorted.map(row))) : muted("None."),
+  ];
+}
