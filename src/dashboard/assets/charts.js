@@ -93,16 +93,16 @@ const latencyChart = (title, name) => ({
 });
 
 const CHARTS = [
-  { title: "Steps per second", format: compact, lines: jobLines, empty: "No job is running" },
+  { title: "Steps per second", format: compact, lines: jobLines, empty: "No steps seen" },
   { title: "Rows pulled per second", format: compact, lines: () => [line("rows", rate("pull_rows_total"))] },
   {
     title: "Gradients received per second",
     format: bytes,
     lines: () => [line("pushes", rate("push_bytes_total")), line("BSP steps", rate("step_bytes_total"))],
   },
-  { ...latencyChart("Pull latency", "pull_seconds"), empty: "No pulls" },
-  { ...latencyChart("Push latency", "push_seconds"), empty: "No pushes outside BSP steps" },
-  { ...latencyChart("Log fsync latency", "log_fsync_seconds"), empty: "No fsync calls" },
+  { ...latencyChart("Pull latency", "pull_seconds"), empty: "No pulls seen" },
+  { ...latencyChart("Push latency", "push_seconds"), empty: "No pushes seen outside BSP steps" },
+  { ...latencyChart("Log fsync latency", "log_fsync_seconds"), empty: "No fsync seen" },
 ];
 
 const color = (name) => getComputedStyle(document.documentElement).getPropertyValue(`--${name}`);
@@ -178,7 +178,10 @@ class Chart {
       grid: { stroke: () => color("line"), width: 1 },
       ticks: { show: false },
     };
-    const labels = (text) => (_, ticks) => ticks.map((tick) => text(tick));
+    const valueLabels = (_, ticks) => ticks.map(isLatency ? latency : format);
+    // A label at the right edge would be cut off.
+    const fits = (plot, time) => plot.valToPos(time, "x") < plot.bbox.width / devicePixelRatio - 24;
+    const timeLabels = (plot, ticks) => ticks.map((time) => (fits(plot, time) ? clock(time * 1000) : ""));
     return {
       ...this.#size(),
       padding: [8, 4, 0, 0],
@@ -189,8 +192,8 @@ class Chart {
         y: { range: (_, low, high) => (high ? uPlot.rangeNum(0, high, 0.1, true) : [0, 1]) },
       },
       axes: [
-        { ...axis, size: 20, gap: 4, space: 75, grid: { show: false }, values: labels((time) => clock(time * 1000)) },
-        { ...axis, size: 52, gap: 4, space: 24, values: labels(isLatency ? latency : format) },
+        { ...axis, size: 20, gap: 4, space: 62, grid: { show: false }, values: timeLabels },
+        { ...axis, size: 52, gap: 4, space: 20, values: valueLabels },
       ],
       series: [
         {},

@@ -5,6 +5,7 @@ import { duration, groupBy, listed, plural } from "./format.js";
 const META_REPLICAS_MAX = 5;
 /** Before this cluster version the meta group does not grow with the cluster. */
 const CLUSTER_VERSION_PLACEMENT = 6;
+const PAUSE_MS = 5000;
 const STALL_MS = 30_000;
 const STALL_STEPS = 5;
 const WINDOW_POLLS = 20;
@@ -29,7 +30,7 @@ export const votes = (replica) => ["leader", "follower", "candidate"].includes(r
 export function nodeProblem(node) {
   if (!node.up) return "down";
   if (node.disk?.stalled) return "disk stalled";
-  if (node.disk?.low) return "low on disk space";
+  if (node.disk?.low) return "disk low";
   return node.ready ? null : "not ready";
 }
 
@@ -52,15 +53,15 @@ export function groupProblem(group, cluster) {
   return live < wanted ? finding("degraded", `${live} of ${wanted} voters`) : null;
 }
 
-function clusterFindings(cluster) {
+function clusterFindings(cluster, jobs) {
   const found = [];
   for (const [problem, nodes] of groupBy(cluster.nodes.filter(nodeProblem), nodeProblem)) {
     found.push(finding("degraded", `${listed("node", nodes.map((node) => node.id))}: ${problem}`));
   }
   const meta = groupProblem(cluster.meta ?? { leader: null }, cluster);
   if (meta) found.push(finding(meta.verdict, `meta group: ${meta.text}`));
-  if (cluster.jobs === null && meta?.verdict !== "unavailable") {
-    found.push(finding("unavailable", "meta group: the leader does not answer"));
+  if (jobs === null && meta?.verdict !== "unavailable") {
+    found.push(finding("degraded", "jobs: unknown, because the meta leader did not answer"));
   }
   const shards = cluster.shards.map((group) => ({ shard: group.shard, ...groupProblem(group, cluster) }));
   for (const [text, same] of groupBy(shards.filter((shard) => shard.verdict), (shard) => shard.text)) {
@@ -83,7 +84,8 @@ class JobWatch {
     for (const rank of live.flatMap((worker) => worker.waits_for)) waiters.set(rank, (waiters.get(rank) ?? 0) + 1);
     this.#record(live, waiters, now);
 
-    const stallMs = Math.max(STALL_MS, STALL_STEPS * (median(this.#stepTimes) ?? 0));
+    const stepMs = median(this.#stepTimes);
+    const stallMs = Math.max(STALL_MS, STALL_STEPS * (stepMs ?? 0));
     const idleMs = ({ rank }) => now - this.#workers.get(rank).movedAt;
     const progress = ({ polls }) => (polls.length < WINDOW_POLLS ? null : polls.at(-1).clock - polls[0].clock);
     const usual = median([...this.#workers.values()].map(progress).filter((steps) => steps !== null));
@@ -108,6 +110,7 @@ class JobWatch {
     };
     judged.isOverdue = this.#isOverdue(judged, now);
     const jobIdleMs = Math.min(...live.map(idleMs));
+    judged.isAdvancing = stepMs !== undefined && jobIdleMs <= Math.max(PAUSE_MS, 2 * stepMs);
     judged.findings = jobFindings(judged, live.length > 0 && jobIdleMs > stallMs ? jobIdleMs : null);
     return judged;
   }
@@ -173,25 +176,32 @@ function jobFindings(job, stalledMs) {
 }
 
 let watches = new Map();
+let latest = { jobs: null, time_ms: 0 };
 
 /** Call once per poll. Returns the jobs with their step, findings and each worker's condition; null if unknown. */
 export function judgeJobs(cluster) {
-  if (cluster.jobs === null) return null;
+  // A busy meta leader misses single polls, which must not make the verdict flicker.
+  if (cluster.jobs === null) return cluster.time_ms - latest.time_ms <= PAUSE_MS ? latest.jobs : null;
   watches = new Map(cluster.jobs.map(({ name }) => [name, watches.get(name) ?? new JobWatch()]));
-  return cluster.jobs.map((job) => watches.get(job.name).judge(job, cluster.time_ms));
+  const { time_ms } = cluster;
+  latest = { jobs: cluster.jobs.map((job) => watches.get(job.name).judge(job, time_ms)), time_ms };
+  return latest.jobs;
 }
 
 /** The banner: a tone, a headline and the reasons, the most severe first. */
 export function verdict(cluster, jobs) {
   if (!cluster.cluster_id) {
-    const problem = cluster.nodes.find((node) => node.id === cluster.node)?.problem;
-    return { tone: "idle", headline: "The cluster does not exist yet", reasons: problem ? [{ text: problem }] : [] };
+    const text = `node ${cluster.node} is waiting for a cluster to form, or to be added to one`;
+    return { tone: "idle", headline: "No cluster yet", reasons: [{ text }] };
   }
   const severity = ({ verdict }) => Object.keys(VERDICTS).indexOf(verdict);
-  const reasons = [...clusterFindings(cluster), ...(jobs ?? []).flatMap((job) => job.findings)];
+  const reasons = [...clusterFindings(cluster, jobs), ...(jobs ?? []).flatMap((job) => job.findings)];
   reasons.sort((a, b) => severity(a) - severity(b));
+  const running = (jobs ?? []).filter((job) => job.isRunning);
+  if (reasons[0]?.verdict === "degraded" && running.length > 0 && running.every((job) => job.isAdvancing)) {
+    return { tone: "warn", headline: "Degraded, but training continues", reasons };
+  }
   if (reasons.length > 0) return { ...VERDICTS[reasons[0].verdict], reasons };
-  const running = jobs.filter((job) => job.isRunning);
   const workers = running.flatMap((job) => job.workers.filter(isLive));
   const active = `${plural(workers.length, "live worker")} in ${plural(running.length, "job")}`;
   const training = running.length > 0 ? active : "no job is running";

@@ -35,7 +35,7 @@ function showShards(cluster) {
 function show(cluster) {
   const jobs = judgeJobs(cluster);
   const failovers = failoverEvents(cluster);
-  main.hidden = false;
+  main.hidden = !cluster.cluster_id;
   main.classList.remove("stale");
   showVerdict(verdict(cluster, jobs));
   fill("identity", joined(cluster.cluster_id && `Cluster ${cluster.cluster_id}`, `seen from node ${cluster.node}`));

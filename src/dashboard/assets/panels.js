@@ -3,12 +3,14 @@
 import {
   UNKNOWN, bytes, clock, compact, count, duration, el, groupBy, groupName, joined, listed, plural,
 } from "./format.js";
-import { nodeProblem } from "./health.js";
+import { nodeProblem, votes } from "./health.js";
 
 /** Failovers from one node that are at most this far apart belong to one event. */
 const EVENT_MS = 10_000;
-/** The server sends no more than this many. */
+/** The server sends no more than this many, and prefers failovers. */
 const ELECTIONS_MAX = 256;
+const FAILOVERS_KEPT = 8192;
+const NO_ZONE = "No zone";
 const WORKER_ROWS_MAX = 8;
 const WORKER_ROWS_WITH_GRID = 5;
 /** Worker conditions and their tones, the most urgent first. */
@@ -32,7 +34,7 @@ function nodeRows(node, leads) {
   const problem = nodeProblem(node);
   const { evershard_memory_used_bytes: used, evershard_memory_budget_bytes: budget } = node.metrics;
   const title = joined(node.address, node.version, node.up && `up ${duration(node.uptime_ms)}`);
-  const notes = joined(node.problem, node.disk?.note, node.draining && "draining");
+  const notes = joined(node.up && node.problem, node.disk?.note, node.draining && "draining");
   return [
     el(
       "tr",
@@ -47,13 +49,19 @@ function nodeRows(node, leads) {
   ];
 }
 
+/** By node. A node that is down does not report its zone. */
+const knownZones = new Map();
+
 export function nodesPanel({ nodes, shards }) {
+  for (const { id, up, zone } of nodes) {
+    if (up || zone) knownZones.set(id, zone ? `Zone ${zone}` : NO_ZONE);
+  }
   const led = groupBy(shards, (group) => group.leader);
   const up = (nodes) => `${nodes.filter((node) => node.up).length} of ${nodes.length} up`;
-  const zones = [...groupBy(nodes, (node) => node.zone || "")].sort(([a], [b]) => a.localeCompare(b));
-  const rows = zones.map(([zone, members]) => [
-    (zone || zones.length > 1) &&
-      el("tr", "zone", el("td", { colspan: 5 }, joined(zone ? `Zone ${zone}` : "No zone", up(members)))),
+  const hasZones = nodes.some(({ id }) => (knownZones.get(id) ?? NO_ZONE) !== NO_ZONE);
+  const zones = groupBy(nodes, ({ id }) => (hasZones ? (knownZones.get(id) ?? "Unknown zone") : NO_ZONE));
+  const rows = [...zones].sort(([a], [b]) => a.localeCompare(b)).map(([zone, members]) => [
+    hasZones && el("tr", "zone", el("td", { colspan: 5 }, joined(zone, up(members)))),
     members.map((node) => nodeRows(node, led.get(node.id)?.length ?? 0)),
   ]);
   const titles = ["Node", "State", ">Leads", ">Row memory", ">Disk free"];
@@ -118,22 +126,33 @@ function jobView(job) {
 export function jobsPanel(jobs, { nodes }) {
   const times = nodes.map((node) => node.metrics.evershard_last_checkpoint_timestamp_seconds ?? 0);
   const latest = new Date(1000 * Math.max(0, ...times));
-  const title = heading("Jobs", latest > 0 && `Latest checkpoint seen: ${latest.toLocaleString("en-GB")}`);
+  const date = latest.toLocaleString("en-GB", { dateStyle: "medium", timeStyle: "medium" });
+  const title = heading("Jobs", latest > 0 && `Latest known checkpoint: ${date}`);
   if (jobs === null) return [title, muted("Unknown until the meta leader answers.")];
   if (jobs.length === 0) return [title, muted("None.")];
   const order = (job) => (job.isRunning ? 0 : job.findings.length > 0 ? 1 : 2);
-  return [title, el("div", "scroll tall", [...jobs].sort((a, b) => order(a) - order(b)).map(jobView))];
+  return [title, scrolling([...jobs].sort((a, b) => order(a) - order(b)).map(jobView))];
 }
+
+/** Kept across polls, because a node's elections leave the answer when it fails or restarts. */
+let failovers = new Map();
 
 /** Groups the elections that one node's failure caused, newest first. `time_ms` is that of the first. */
 export function failoverEvents({ elections }) {
+  const reported = elections.filter(({ failover }) => failover);
+  for (const election of reported) {
+    const key = `${election.time_ms} ${election.shard}`;
+    const mayBeCut = reported.length >= ELECTIONS_MAX && election.time_ms - reported.at(-1).time_ms <= EVENT_MS;
+    if (!failovers.has(key)) failovers.set(key, { ...election, mayBeCut });
+  }
+  failovers = new Map([...failovers].sort(([, a], [, b]) => b.time_ms - a.time_ms).slice(0, FAILOVERS_KEPT));
   const events = [];
-  for (const election of elections.filter(({ failover }) => failover)) {
+  for (const election of failovers.values()) {
     let event = events.find(({ from, time_ms }) => from === election.from && time_ms - election.time_ms <= EVENT_MS);
     if (!event) events.push((event = { from: election.from, elections: [] }));
     event.time_ms = election.time_ms;
+    event.mayBeCut ||= election.mayBeCut;
     event.elections.push(election);
-    event.mayBeCut = elections.length >= ELECTIONS_MAX && election.time_ms - elections.at(-1).time_ms <= EVENT_MS;
   }
   return events;
 }
@@ -183,7 +202,9 @@ export function movesPanel({ moves, planned_moves, splits, obstacles }) {
   ];
 }
 
-export function tablesPanel({ tables }) {
+export function tablesPanel({ tables, shards }) {
+  // The sizes omit shards that have no running replica.
+  const isComplete = shards.every((group) => group.replicas.some(votes));
   const sorted = [...tables].sort((a, b) => b.memory_bytes - a.memory_bytes);
   const total = tables.reduce((sum, table) => sum + table.memory_bytes, 0);
   const row = ({ name, kind, dim, rows, memory_bytes }) =>
@@ -192,11 +213,11 @@ export function tablesPanel({ tables }) {
       "",
       el("td", "name", el("b", "", name)),
       number(kind === "dense" ? "dense" : count(dim)),
-      number(compact(rows)),
-      number(bytes(memory_bytes), bar(memory_bytes ?? 0, total)),
+      number(isComplete && kind !== "dense" ? compact(rows) : UNKNOWN),
+      number(isComplete ? [bytes(memory_bytes), bar(memory_bytes, total)] : UNKNOWN),
     );
   return [
-    heading("Tables", tables.length > 0 && `${bytes(total)} in memory per copy`),
+    heading("Tables", tables.length > 0 && isComplete && `${bytes(total)} in memory per copy`),
     tables.length > 0 ? scrolling(table(["Name", ">Dim", ">Rows", ">Memory"], sorted.map(row))) : muted("None."),
   ];
 }

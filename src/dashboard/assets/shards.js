@@ -1,10 +1,12 @@
 // The shard map: one tile per Raft group, with its replicas by node.
 
-import { compact, count, el, groupName, joined, plural } from "./format.js";
+import { count, el, groupName, joined, plural } from "./format.js";
 import { groupProblem, votes } from "./health.js";
 
 const LAGGING_ENTRIES = 1000;
 const LARGE_TILES_MAX = 32;
+
+const brief = new Intl.NumberFormat("en", { notation: "compact" });
 
 function replicaClass(replica, group) {
   if (votes(replica)) return replica.node === group.leader ? "leader" : "follower";
@@ -12,7 +14,7 @@ function replicaClass(replica, group) {
 }
 
 function tile({ group, problem, lag, tone }, isLarge) {
-  const rows = group.shard !== null && group.rows != null && plural(group.rows, "row");
+  const rows = group.shard !== null && group.replicas.some(votes) && plural(group.rows, "row");
   const details = [
     joined(groupName(group.shard), rows, problem?.text),
     ...group.replicas.map(({ node, role, lag }) => `node ${node}: ${role}${lag ? `, lag ${count(lag)}` : ""}`),
@@ -20,8 +22,8 @@ function tile({ group, problem, lag, tone }, isLarge) {
   const name = group.shard === null ? "meta" : `${isLarge ? "shard " : ""}${group.shard}`;
   return el(
     "div",
-    { class: `tile ${tone}`, title: details.join("\n") },
-    el("div", "", el("span", tone && "mark", name), lag > 0 && el("span", "lag", `−${compact(lag)}`)),
+    { class: `tile ${tone} ${group.shard === null ? "wide" : ""}`, title: details.join("\n") },
+    el("div", "", el("span", tone && "mark", name), lag > 0 && el("span", "lag", `−${brief.format(lag)}`)),
     el("div", "", group.replicas.map((replica) => el("b", `replica ${replicaClass(replica, group)}`, replica.node))),
   );
 }
