@@ -38,6 +38,7 @@ for purpose in "$@"; do
             need mypy
             need safetensors
             need pyarrow
+            need selenium
             need grpc_tools grpcio-tools
             need grpc_status grpcio-status
             ;;

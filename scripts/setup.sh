@@ -7,8 +7,12 @@ packages=(g++ make pkg-config python3 python3-venv)
 [ -n "${LIBCLANG_PATH:-}" ] || packages+=(libclang-dev)
 for purpose in "$@"; do
     case "$purpose" in
-        # xfsprogs: cutting the power of a disk (only root can).
-        test) packages+=(xfsprogs) ;;
+        test)
+            # Cutting the power of a disk (only root can).
+            packages+=(xfsprogs)
+            # The dashboard's tests, which are skipped without a browser. Ubuntu has Chromium only as a snap.
+            if grep -qsx ID=debian /etc/os-release; then packages+=(chromium chromium-driver); fi
+            ;;
         build | bench | demo) ;;
         *) fail "setup.sh knows build, test, bench and demo, not '$purpose'" ;;
     esac
