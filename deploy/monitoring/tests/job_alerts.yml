@@ -1,5 +1,5 @@
 # promtool tests of the alerts on jobs. Samples are a minute apart. A case without exp_alerts expects silence.
-# Where instance 1 turns stale and instance 2 follows, the meta leader changes and one scrape finds none.
+# Where instance 1 turns stale and instance 2 follows, the meta leader changes and scrapes in between find none.
 rule_files: [../alerts.yml]
 
 tests:
@@ -7,7 +7,7 @@ tests:
     interval: 1m
     input_series:
       - {series: 'evershard_job_step{cluster="a", instance="1", training_job="ml"}', values: 0 7x4 stale}
-      - {series: 'evershard_job_step{cluster="a", instance="2", training_job="ml"}', values: _x7 7x7 8+1x5}
+      - {series: 'evershard_job_step{cluster="a", instance="2", training_job="ml"}', values: _x9 7x5 8+1x5}
       - {series: 'evershard_job_workers{cluster="a", instance="1", training_job="ml", state="live"}', values: 2x5 stale}
       - {series: 'evershard_job_workers{cluster="a", instance="2", training_job="ml", state="live"}', values: _x7 2x13}
       - {series: 'evershard_job_step{cluster="b", training_job="ml"}', values: 0+1x20}
