@@ -23,6 +23,7 @@ use parking_lot::{Mutex, MutexGuard};
 use super::recovery::{self, Debts};
 use super::scrubber::ScrubWaker;
 use super::warm_up::WarmUp;
+use super::warm_up_pacer::WarmUpPacer;
 use crate::apply::{Applier, PushRefusal, ShardScope, Target, validate_push};
 use crate::memory::MemoryBudget;
 use crate::model::{Admission, KeyRange, PushOutcome, StepProgress};
@@ -283,7 +284,13 @@ impl ShardMachine {
 
     /// Runs one of the scans that are pending, asking between its slices whether to go on. False when none is.
     pub fn run_scan(&self, go_on: &mut dyn FnMut() -> bool) -> bool {
-        self.rows.run_scan(&mut |id| self.is_of_use(id) && go_on())
+        let mut pacer = WarmUpPacer::new(self.rows.applied());
+        self.rows.run_scan(&mut |id| {
+            if matches!(id, ScanId::WarmUp(_)) && self.warming.follows_snapshot() {
+                std::thread::sleep(pacer.pause(Instant::now(), self.rows.applied()));
+            }
+            self.is_of_use(id) && go_on()
+        })
     }
 
     pub(crate) fn lock_debts(&self) -> MutexGuard<'_, Debts> {

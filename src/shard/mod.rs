@@ -24,6 +24,7 @@ mod sweeper;
 #[cfg(test)]
 mod tests;
 mod warm_up;
+mod warm_up_pacer;
 
 pub use machine::{ShardMachine, ShardOptions};
 pub(crate) use preload::preload;

@@ -33,6 +33,8 @@ struct State {
     hottest_begun: bool,
     /// When a part of a snapshot came last.
     arrived: Option<Instant>,
+    /// The rows on disk came by a snapshot.
+    is_installed: bool,
 }
 
 impl State {
@@ -66,7 +68,11 @@ impl WarmUp {
 
     /// There are other rows on disk.
     fn begin_anew(&self) {
-        *self.state.lock() = State::default();
+        *self.state.lock() = State { is_installed: true, ..State::default() };
+    }
+
+    pub(super) fn follows_snapshot(&self) -> bool {
+        self.state.lock().is_installed
     }
 
     fn put_off(&self) {
