@@ -12,6 +12,8 @@ Evershard: a parameter server for distributed ML training that does not lose any
   make test-install    check each way to install (ONLY=wheel, sdist, pip or cargo for one)
   make test-upgrade    the previous release's client against new servers, and a rolling upgrade under load
   make test-buckets    checkpoint and restore against local SeaweedFS (S3) and Azurite servers (needs micromamba)
+  make test-monitoring the alert rules and Grafana queries against a real Prometheus
+  make test-deploy     the Helm chart against an API server, and as three hosts in network namespaces (needs root)
   make quick    the tests that need no cluster (a minute or two)
   make lint     rustfmt, clippy, ruff and mypy; warnings are errors
   make bench    the five benchmarks below; each alone takes options (ARGS=--help)
@@ -19,7 +21,7 @@ Evershard: a parameter server for distributed ML training that does not lose any
   make bench-growth    rate, CPU and memory by batch size, dim, tables per step and table size
   make bench-storage   restart time by table size, space after removing rows, snapshot transfer
   make bench-failover  the longest step of a worker when a leader is killed
-  make bench-scale     hundreds of shards and workers, killed and silent leaders, checkpoint pauses, BSP memory
+  make bench-scale     hundreds of shards and workers, killed and silent leaders, checkpoint pauses, BSP memory, TLS
   make bench-elastic   a worker's longest wait in a leader transfer, move and split; its rate during a rebuild
   make chaos    every row of the fault matrix at full length (ROW=7 for one): kills, partitions, power cuts, disks, clocks, damage
   make soak     the demo's model trained under every fault for HOURS=8 hours, with curves of what the servers take (docs/operations/chaos-testing.md)

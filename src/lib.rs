@@ -3,11 +3,13 @@
 //! `server` builds the components in order and shuts them down in reverse. A push walks `service` -> `ingest` -> the raft
 //! crate -> `apply`; a pull walks `service` -> `read`. docs/internals/architecture.md walks through each.
 
+pub mod access;
 pub mod apply;
 pub mod backup;
 pub mod catalog;
 pub mod checkpoint;
 pub mod config;
+mod dashboard;
 pub mod dev;
 pub mod disk;
 pub mod error;

@@ -9,19 +9,29 @@ use std::process::Command;
 use cargo_metadata::{DependencyKind, Metadata, MetadataCommand};
 
 /// Who may name whom (of ours). Tests may name more: see `TEST_ARROWS`.
-const ARROWS: [(&str, &[&str]); 13] = [
+const ARROWS: [(&str, &[&str]); 14] = [
     ("evershard-proto", &[]),
     ("evershard-storage", &[]),
-    ("evershard-raft", &["evershard-storage", "evershard-proto"]),
+    ("evershard-security", &[]),
+    ("evershard-raft", &["evershard-storage", "evershard-proto", "evershard-security"]),
     ("evershard-checkpoint", &["evershard-proto"]),
-    ("evershard", &["evershard-checkpoint", "evershard-raft", "evershard-storage", "evershard-proto"]),
-    ("evershard-client", &["evershard-proto"]),
+    (
+        "evershard",
+        &[
+            "evershard-checkpoint",
+            "evershard-raft",
+            "evershard-storage",
+            "evershard-proto",
+            "evershard-security",
+        ],
+    ),
+    ("evershard-client", &["evershard-proto", "evershard-security"]),
     ("evershard-formats", &[]),
     ("evershard-test-bucket", &[]),
-    ("evershardctl", &["evershard-checkpoint", "evershard-client", "evershard-proto"]),
+    ("evershardctl", &["evershard-checkpoint", "evershard-client", "evershard-proto", "evershard-security"]),
     ("evershard-doctor", &["evershard", "evershard-raft", "evershard-storage", "evershard-proto"]),
     ("evershard-bench", &["evershard-client", "evershard-proto"]),
-    ("evershard-chaos", &["evershard-client", "evershard-proto"]),
+    ("evershard-chaos", &["evershard-client", "evershard-proto", "evershard-security"]),
     ("evershard-python", &["evershard-client", "evershard-proto"]),
 ];
 /// The server's tests drive it as its users do; the tests of every format share their tools.
@@ -50,7 +60,7 @@ const ONLY: [(&str, &str); 4] = [
 const LAYERS: [&[&str]; 15] = [
     &["lib", "main"],
     &["server", "dev"],
-    &["service", "gateway"],
+    &["service", "gateway", "dashboard"],
     &["placement"],
     &["backup"],
     &["membership", "catalog", "job", "scrub"],
@@ -60,7 +70,7 @@ const LAYERS: [&[&str]; 15] = [
     &["shard"],
     &["apply", "read", "routing"],
     &["state", "meta", "ingest"],
-    &["model", "memory"],
+    &["model", "memory", "access"],
     &["error", "config", "telemetry", "optimizer"],
     &["ticker", "failpoints", "open_files", "vital_threads"],
 ];

@@ -5,6 +5,7 @@ workers    time and server CPU of a BSP step of 64 ids x 16, by worker count
 failover   the longest step around SIGKILL and SIGSTOP of the node that leads the most shards
 pause      how long checkpoints hold the workers of a BSP job
 memory     peak memory when the gradients of one BSP step exceed step_buffer_bytes
+tls        the rate of steps of 4096 ids x 64 with TLS and tokens, over that in plaintext
 stability  term changes under saturating load (not run by default; needs grpcio from `make setup`)
 """
 
@@ -257,6 +258,19 @@ def memory(_args: argparse.Namespace) -> None:
     dense_steps(128, 16, "default settings", [])
 
 
+def tls(args: argparse.Namespace) -> None:
+    rates: dict[bool, list[float]] = {False: [], True: []}
+    # In turns and on fresh clusters, so that neither pays for the other's compactions or for drift in machine speed.
+    for secured in (False, True, True, False) * 2:
+        with system.local(NODES, tls=secured) as cluster:
+            step = system.operation(cluster, UNIFORM, "step")
+            repeat(step, 2)
+            rates[secured].append(1 / repeat(step, args.seconds).mean())
+        show(f"tls: {'on' if secured else 'off'}: {rates[secured][-1]:.1f} steps/s")
+    plain, encrypted = median(rates[False]), median(rates[True])
+    show(f"tls: median {encrypted:.1f} steps/s against {plain:.1f}: {encrypted / plain:.2f} x")
+
+
 def fields(message: bytes) -> list[tuple[int, Any]]:
     """The field numbers and values of a protobuf message, without generated code."""
     parsed = import_module("google.protobuf.empty_pb2").Empty.FromString(message)
@@ -296,13 +310,13 @@ def stability(args: argparse.Namespace) -> None:
 
 
 def main() -> None:
-    default = (shards, workers, failover, pause, memory)
+    default = (shards, workers, failover, pause, memory, tls)
     cases = {case.__name__: case for case in (*default, stability)}
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     add = parser.add_argument
     add("cases", nargs="*", metavar="CASE", help="cases to run, given before the options")
     add("--shards", type=int, nargs="+", default=[8, 80, 256], help="shard counts for shards")
-    add("--seconds", type=float, default=5, help="length of each measurement in shards; idle takes at least 10")
+    add("--seconds", type=float, default=5, help="length of each measurement in shards and tls; idle takes at least 10")
     add("--workers", type=int, nargs="+", default=[4, 32, 256], help="worker counts for workers")
     add("--baseline", type=Path, metavar="DIR", help="also run workers on DIR/bin/evershard and DIR/evershard")
     add("--kills", type=int, default=5, help="failures per signal in failover")

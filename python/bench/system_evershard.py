@@ -18,11 +18,12 @@ import evershard as es
 
 
 def local(
-    nodes: int, shards: int = 8, durability: str = "fsync", server_args: Sequence[str] = ()
+    nodes: int, shards: int = 8, durability: str = "fsync", server_args: Sequence[str] = (), **options: bool
 ) -> closing[es.LocalCluster]:
     """A temporary cluster whose client outlasts write stalls."""
     timeout = runner.TIMEOUT_SECONDS
-    return closing(es.local(nodes, shards, durability=durability, server_args=server_args, timeout=timeout))
+    cluster = es.local(nodes, shards, durability=durability, server_args=server_args, timeout=timeout, **options)
+    return closing(cluster)
 
 
 def budget_args(workload: Workload, percent: int) -> list[str]:

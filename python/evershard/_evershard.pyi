@@ -99,7 +99,13 @@ class Connection:
     """The client of one `Cluster` in one process."""
 
     def __init__(
-        self, endpoints: Sequence[str], timeout: float = 30.0, connect_timeout: float = 10.0
+        self,
+        endpoints: Sequence[str],
+        timeout: float = 30.0,
+        connect_timeout: float = 10.0,
+        tls_ca: Optional[str] = None,
+        token: Optional[str] = None,
+        token_file: Optional[str] = None,
     ) -> None: ...
     def create_table(
         self,

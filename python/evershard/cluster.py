@@ -11,6 +11,7 @@ Not here: the wire, retries, exactly-once numbering: the Rust client does all th
 
 from __future__ import annotations
 
+import multiprocessing.context
 import os
 import threading
 from typing import Any, Dict, List, Mapping, Optional, Sequence, Tuple, Union
@@ -35,6 +36,9 @@ def connect(
     *,
     timeout: float = 30.0,
     connect_timeout: float = 10.0,
+    tls_ca: Union[str, os.PathLike, None] = None,
+    token: Optional[str] = None,
+    token_file: Union[str, os.PathLike, None] = None,
 ) -> "Cluster":
     """Connects to a cluster.
 
@@ -44,8 +48,13 @@ def connect(
         timeout: seconds an operation may take, retries and failovers included, before it raises
             :class:`~evershard.errors.DeadlineExceeded`.
         connect_timeout: seconds to find a first node that answers.
+        tls_ca: the cluster's CA certificate, for ``https://`` addresses; by default ``$EVERSHARD_TLS_CA``.
+        token: a bearer token; by default ``$EVERSHARD_TOKEN``. It is passed to child processes, but left out of
+            other pickles.
+        token_file: a file that holds the token, reread when it changes; by default ``$EVERSHARD_TOKEN_FILE``.
 
     Raises:
+        AccessDenied: a certificate or the token was rejected.
         Unavailable: nothing answered; the message names the addresses tried.
         InvalidArgument: an address is malformed.
 
@@ -54,7 +63,9 @@ def connect(
         with es.connect("http://127.0.0.1:7400") as cluster:
             items = cluster.create_table("items", dim=16, optimizer=es.Adagrad(lr=0.05))
     """
-    cluster = Cluster(urls, timeout=timeout, connect_timeout=connect_timeout)
+    credentials = {"tls_ca": tls_ca, "token": token, "token_file": token_file}
+    given = {name: value for name, value in credentials.items() if value is not None}
+    cluster = Cluster(urls, timeout=timeout, connect_timeout=connect_timeout, **given)
     cluster._connection()
     return cluster
 
@@ -65,7 +76,9 @@ class Cluster:
     def __init__(self, urls: Union[str, Sequence[str]], **options: Any):
         parts = urls.split(",") if isinstance(urls, str) else list(urls)
         self._endpoints: Tuple[str, ...] = tuple(part.strip() for part in parts if part.strip())
-        self._options: Dict[str, Any] = options
+        # The files are reread later, when the working directory may have changed.
+        files = {name: os.path.abspath(options[name]) for name in ("tls_ca", "token_file") if options.get(name)}
+        self._options: Dict[str, Any] = {**options, **files}
         self._closed = False
         self._catalog = Catalog()
         self._native: Optional[_evershard.Connection] = None
@@ -404,7 +417,11 @@ class Cluster:
         return f"evershard.Cluster({','.join(self._endpoints)!r}{', closed' if self._closed else ''})"
 
     def __reduce__(self) -> Any:
-        return _unpickle, (self._endpoints, self._options)
+        options = dict(self._options)
+        if multiprocessing.context.get_spawning_popen() is None:
+            # A model saved with `torch.save` must not contain the token.
+            options.pop("token", None)
+        return _unpickle, (self._endpoints, options)
 
     def __copy__(self) -> "Cluster":
         return self

@@ -10,6 +10,7 @@ from __future__ import annotations
 from typing import Any, Sequence
 
 __all__ = [
+    "AccessDenied",
     "AlreadyClosed",
     "Conflict",
     "Corrupt",
@@ -41,6 +42,10 @@ class EvershardError(Exception):
 
 class InvalidArgument(EvershardError, ValueError):
     """The request can never succeed as it is; nothing was changed."""
+
+
+class AccessDenied(EvershardError, PermissionError):
+    """A certificate or token was rejected, or the token's role does not allow the call; nothing was changed."""
 
 
 class UnknownTable(EvershardError, KeyError):

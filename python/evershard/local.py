@@ -36,6 +36,7 @@ def local(
     durability: str = "fsync",
     base_port: Optional[int] = None,
     server_args: Sequence[str] = (),
+    tls: bool = False,
     **options: Any,
 ) -> "LocalCluster":
     """Starts a cluster of server processes on this machine and connects to it.
@@ -48,6 +49,7 @@ def local(
         durability: ``"fsync"`` or ``"memory"``.
         base_port: first port; by default free ones are found.
         server_args: more flags for every ``evershard server``.
+        tls: secure a new cluster with TLS, and connect as admin. The CA and the tokens are in ``certs/`` of its directory.
         options: as for :func:`evershard.connect`.
 
     The servers end with ``close()``, the ``with`` block, or this process. The binary is ``$EVERSHARD_BIN``, or
@@ -59,7 +61,7 @@ def local(
         with es.local() as cluster:
             items = cluster.create_table("items", dim=16, optimizer=es.SGD(lr=0.1))
     """
-    return LocalCluster(nodes, shards, dir, durability, base_port, server_args, options)
+    return LocalCluster(nodes, shards, dir, durability, base_port, server_args, options, tls)
 
 
 class LocalCluster(Cluster):
@@ -74,6 +76,7 @@ class LocalCluster(Cluster):
         base_port: Optional[int],
         server_args: Sequence[str],
         options: dict,
+        tls: bool = False,
     ):
         self._binary = find_binary()
         self._temporary = dir is None
@@ -86,6 +89,8 @@ class LocalCluster(Cluster):
         if not (self.dir / "endpoints").exists():
             port = base_port or free_ports(2 * nodes)
             command += ["--nodes", str(nodes), "--shards", str(shards), "--base-port", str(port)]
+        if tls:
+            command.append("--tls")
         if server_args:
             command += ["--", *server_args]
         self._owner = os.getpid()
@@ -97,11 +102,21 @@ class LocalCluster(Cluster):
         atexit.register(self._stop)
         try:
             self._wait_ready()
-            super().__init__((self.dir / "endpoints").read_text().strip(), **options)
+            endpoints = (self.dir / "endpoints").read_text().strip()
+            if endpoints.startswith("https://"):
+                certs = self.dir / "certs"
+                options = {"tls_ca": certs / "ca.crt", "token_file": certs / "admin.token", **options}
+            super().__init__(endpoints, **options)
             self._connection()
         except BaseException:
             self._stop()
             raise
+
+    @property
+    def dashboard(self) -> str:
+        """The URL of the first node's dashboard. Every node serves it on the port after its gRPC port."""
+        host, _, port = self._endpoints[0].rpartition(":")
+        return f"{host}:{int(port) + 1}/"
 
     def pid(self, node: int) -> int:
         """The process id of a node."""
@@ -134,7 +149,7 @@ class LocalCluster(Cluster):
 
     def __reduce__(self) -> Any:
         # A copy elsewhere is a client; this object alone owns the servers.
-        return _client, (self._endpoints, self._options)
+        return _client, super().__reduce__()[1]
 
     def _dev(self, action: str, *words: str) -> str:
         """Runs a subcommand of ``evershard dev`` and returns its output."""

@@ -6,11 +6,12 @@
 //! Not here: shapes and argument checks (python/evershard/table.py).
 
 use std::collections::HashMap;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use evershard::{
-    Absent, CheckpointOptions, CheckpointSchedule, Client, ClientOptions, Consistency, Error, PullOptions,
-    PushOptions, RestoreOptions, ScanOptions, TableDefinition,
+    Absent, CheckpointOptions, CheckpointSchedule, Client, ClientOptions, Consistency, Credentials, Error,
+    PullOptions, PushOptions, RestoreOptions, ScanOptions, TableDefinition,
 };
 use numpy::{PyArray1, PyArrayMethods, PyReadwriteArray1};
 use pyo3::prelude::*;
@@ -62,12 +63,22 @@ impl Connection {
 #[pymethods]
 impl Connection {
     #[new]
-    #[pyo3(signature = (endpoints, timeout = 30.0, connect_timeout = 10.0))]
-    fn connect(py: Python<'_>, endpoints: Vec<String>, timeout: f64, connect_timeout: f64) -> PyResult<Self> {
+    #[pyo3(signature = (endpoints, timeout = 30.0, connect_timeout = 10.0, tls_ca = None, token = None, token_file = None))]
+    fn connect(
+        py: Python<'_>,
+        endpoints: Vec<String>,
+        timeout: f64,
+        connect_timeout: f64,
+        tls_ca: Option<PathBuf>,
+        token: Option<String>,
+        token_file: Option<PathBuf>,
+    ) -> PyResult<Self> {
+        let credentials = Credentials { ca_file: tls_ca, token, token_file }.or_env();
         let options = ClientOptions { deadline: seconds("timeout", timeout)?, ..ClientOptions::default() };
         let limit = seconds("connect_timeout", connect_timeout)?;
         let addresses = endpoints.join(",");
-        let connected = wait(py, tokio_timeout(limit, Client::connect(&addresses, options)))?;
+        let connected =
+            wait(py, tokio_timeout(limit, Client::connect_with(&addresses, options, credentials)))?;
         match connected {
             Some(Ok(client)) => Ok(Connection { client: ProcessBound::new(client) }),
             Some(Err(error)) => Err(exception(py, error)),

@@ -9,6 +9,7 @@ use pyo3::prelude::*;
 
 use crate::pending::Resume;
 
+import_exception!(evershard.errors, AccessDenied);
 import_exception!(evershard.errors, AlreadyClosed);
 import_exception!(evershard.errors, Conflict);
 import_exception!(evershard.errors, Corrupt);
@@ -34,6 +35,7 @@ import_exception!(evershard.errors, WrongDim);
 /// The exception for an error.
 pub(crate) fn exception(py: Python<'_>, error: Error) -> PyErr {
     match error {
+        _ if error.is_denied() => AccessDenied::new_err(error.to_string()),
         Error::Refused(refusal) => of_kind(refusal.kind, refusal.message),
         Error::Unavailable { .. } => DeadlineExceeded::new_err(error.to_string()),
         // Whoever is fenced cannot go on with what is known of its ids: its replacement begins at the last tick.

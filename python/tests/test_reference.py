@@ -101,8 +101,8 @@ def test_settings_without_a_flag_are_marked(binary):
 
 def defined_metrics():
     """Types by name, from the source: a running node omits series that have had no event."""
-    source = read("src/telemetry/metric_definitions.rs")
-    kinds = {constant: kind for kind, constant in re.findall(r"describe_(\w+)!\(\s*(\w+)", source)}
+    source = read("src/telemetry/metric_definitions.rs") + read("storage/src/lib.rs")
+    kinds = {constant: kind for kind, constant in re.findall(r"describe_(\w+)!\(\s*(?:\w+::)?(\w+)", source)}
     return {name: kinds[constant] for constant, name in re.findall(r'const (\w+): &str =\s*"(\w+)"', source)}
 
 

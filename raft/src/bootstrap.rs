@@ -14,6 +14,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
+use evershard_proto::v1::Election;
 use evershard_storage::log::GroupLog;
 use openraft::Raft;
 use openraft::async_runtime::watch::WatchReceiver as _;
@@ -30,6 +31,7 @@ use crate::executor::{self, ApplyExecutor};
 use crate::group::{Group, GroupInner};
 use crate::leader_clock::{LeaderClock, NO_LAG};
 use crate::leadership::LeaderWatch;
+use crate::liveness::Reachability;
 use crate::log_store::LogStore;
 use crate::options::RaftOptions;
 use crate::proposer::{Proposal, run_proposer};
@@ -191,8 +193,19 @@ impl<RT: Runtime> GroupHost<RT> {
         let clock = LeaderClock::new(Arc::clone(&self.options.clock), Arc::clone(&inner.clock_lag_ms));
         let time = (clock, Arc::clone(&inner.leader), Arc::clone(&inner.state_machine));
         let proposer = run_proposer(inner.raft.clone(), queue, time, inner.stop.clone());
-        let watch =
-            Arc::clone(&inner.leader).follow(inner.raft.clone(), timing.heartbeat, inner.stop.clone());
+        let (group, options, liveness) =
+            (inner.group, self.options.clone(), Arc::clone(self.router.liveness()));
+        let elected = move |previous: Option<u64>| {
+            let failover = previous.is_some_and(|node| liveness.reachability(node) != Reachability::Up);
+            let (time_ms, previous_node) = ((options.clock)(), previous.unwrap_or(0));
+            (options.on_elected)(Election { time_ms, group, previous_node, failover });
+        };
+        let watch = Arc::clone(&inner.leader).follow(
+            inner.raft.clone(),
+            timing.heartbeat,
+            elected,
+            inner.stop.clone(),
+        );
         let purger = run_purger(Arc::downgrade(inner), Arc::clone(&self.executor));
         let keeper = run_keeper::<RT>(
             inner.links.clone(),

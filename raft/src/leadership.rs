@@ -266,19 +266,27 @@ impl<RT: Runtime> LeaderWatch<RT> {
     }
 
     /// Follows leadership until stopped: publishes changes, makes a new term ready, steps down when removed. Has the replica halt when
-    /// openraft ends by itself.
+    /// openraft ends by itself. Calls `elected` with the previous leader's node, if known, when this replica becomes leader.
     pub(crate) async fn follow(
         self: Arc<Self>,
         raft: Raft<TypeConfig<RT>, Applier<RT>>,
         retry: Duration,
+        elected: impl Fn(Option<u64>),
         stop: CancellationToken,
     ) {
         let mut server = self.server.clone();
+        let mut last_leader: Option<(u64, u64)> = None;
         loop {
             // Looked at first: a core that is gone still seems to lead, and would be asked for its new term for ever.
             let is_gone = matches!(server.changed().now_or_never(), Some(Err(_)));
             server.borrow_and_update();
             self.publish();
+            if let Leadership { term, leader: Some((_, peer)), is_self, .. } = self.current() {
+                let before = last_leader.replace((term, peer.node));
+                if is_self && before != last_leader {
+                    elected(before.map(|(_, node)| node));
+                }
+            }
             let led = self.term_led_now();
             let step = async {
                 match led {

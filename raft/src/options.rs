@@ -9,6 +9,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use evershard_proto::limits::MESSAGE_BYTES_MAX;
+use evershard_proto::v1::Election;
+use evershard_security::Connector;
 
 use crate::error::GroupError;
 
@@ -121,6 +123,10 @@ pub struct RaftOptions {
     pub limits: RaftLimits,
     /// The clock that stamps proposals.
     pub clock: WallClock,
+    /// Opens connections to other nodes.
+    pub connector: Connector,
+    /// Called whenever a replica on this node becomes leader. Must not block.
+    pub on_elected: Arc<dyn Fn(Election) + Send + Sync>,
 }
 
 impl RaftOptions {
@@ -134,6 +140,8 @@ impl RaftOptions {
             timing: RaftTiming::default(),
             limits: RaftLimits::default(),
             clock: Arc::new(system_clock_ms),
+            connector: Connector::default(),
+            on_elected: Arc::new(|_| ()),
         }
     }
 

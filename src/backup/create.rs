@@ -12,7 +12,7 @@
 //! Not here: parts (`part_writer`, `crate::checkpoint`), what a manifest is (`evershard-checkpoint`).
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use derive_new::new;
 use evershard_checkpoint::manifest::Content;
@@ -29,10 +29,12 @@ use tokio::sync::mpsc;
 
 use super::lineage::split_of;
 use super::target::{create_target, target_error};
+use crate::config::ServerConfig;
 use crate::error::RequestError;
 use crate::group::VersionGate;
 use crate::meta::state::find_group;
 use crate::replica::{IdentityStore, MetaView};
+use crate::telemetry::metric_definitions as metric;
 use cutting::{Cutter, Moment, shard_cuts};
 use writer::Writer;
 
@@ -56,6 +58,7 @@ async fn tell(events: &Events, event: Event) -> Result<(), RequestError> {
 /// Coordinates checkpoints.
 #[derive(new)]
 pub struct Checkpointer {
+    config: Arc<ServerConfig>,
     identity: Arc<IdentityStore>,
     view: Arc<MetaView>,
     versions: Arc<VersionGate>,
@@ -77,7 +80,11 @@ impl Checkpointer {
         let name = request.name.clone();
         let created = self.create_checkpoint_of(request, events).await;
         match &created {
-            Ok(()) => tracing::info!(name, "a checkpoint is there"),
+            Ok(()) => {
+                let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+                metrics::gauge!(metric::LAST_CHECKPOINT_TIMESTAMP_SECONDS).set(now);
+                tracing::info!(name, "a checkpoint is there");
+            }
             Err(error) => tracing::warn!(name, %error, "a checkpoint was given up"),
         }
         created
@@ -93,7 +100,7 @@ impl Checkpointer {
             .parse()
             .map_err(|error| RequestError::new(ErrorKind::Invalid, format!("{error}")))?;
         self.versions.require_cluster_version(CLUSTER_VERSION_CUTS, Instant::now() + RAISE_WITHIN).await?;
-        let target = create_target(&request.url).await?;
+        let target = create_target(&self.config, &request.url).await?;
         // Dropped on whatever way, it takes its mark away.
         let writing = target.begin_kept(&name).await.map_err(|error| target_error(&error))?;
         let before = if request.base { None } else { self.checkpoint_before(&target).await? };

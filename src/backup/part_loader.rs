@@ -30,6 +30,7 @@ use evershard_raft::{Answer, ProposeError};
 use tokio::sync::mpsc;
 
 use super::target::{open_target, target_error};
+use crate::config::ServerConfig;
 use crate::error::RequestError;
 use crate::model::{CommandOutcome, TableSchema};
 use crate::replica::{Replicas, ShardReplica};
@@ -57,6 +58,7 @@ struct Loader {
 /// Loads one shard from a checkpoint.
 #[derive(new)]
 pub struct PartLoader {
+    config: Arc<ServerConfig>,
     replicas: Arc<Replicas>,
 }
 
@@ -76,7 +78,7 @@ impl PartLoader {
         let machine = Arc::clone(&replica.machine);
         let mut loader = Loader { replica, answers: VecDeque::new(), rows: 0, bytes: 0 };
         tokio::select! {
-            loaded = loader.load(request, events) => loaded?,
+            loaded = loader.load(&self.config, request, events) => loaded?,
             () = events.closed() => return Ok(()),
         }
         fail::fail_point!("part_loader::loaded");
@@ -141,12 +143,17 @@ impl Loader {
         self.replica.listed.group
     }
 
-    async fn load(&mut self, request: LoadPartRequest, events: &LoadEvents) -> Result<(), RequestError> {
+    async fn load(
+        &mut self,
+        config: &ServerConfig,
+        request: LoadPartRequest,
+        events: &LoadEvents,
+    ) -> Result<(), RequestError> {
         let name: CheckpointName = request
             .name
             .parse()
             .map_err(|error| RequestError::new(ErrorKind::Invalid, format!("{error}")))?;
-        let target = open_target(&request.url).await?;
+        let target = open_target(config, &request.url).await?;
         let content = target.get_manifest(&name).await.map_err(|error| target_error(&error))?;
         if content.created_ms != request.created_ms {
             let what = format!("checkpoint {name} is another one by now");

@@ -148,9 +148,12 @@ impl PartReplayer {
             .name
             .parse()
             .map_err(|error| RequestError::new(ErrorKind::Invalid, format!("{error}")))?;
-        let target = open_target(&request.url).await?;
-        let archive =
-            if request.archive.is_empty() { target.clone() } else { open_target(&request.archive).await? };
+        let target = open_target(&self.config, &request.url).await?;
+        let archive = if request.archive.is_empty() {
+            target.clone()
+        } else {
+            open_target(&self.config, &request.archive).await?
+        };
         let mut content = target.get_manifest(&name).await.map_err(|error| target_error(&error))?;
         if content.created_ms != request.created_ms {
             let what = format!("checkpoint {name} is another one by now");

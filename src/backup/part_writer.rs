@@ -22,6 +22,7 @@ use tokio::sync::mpsc;
 
 use super::target::{create_target, target_error};
 use crate::checkpoint::{Part, PartError, write_part};
+use crate::config::ServerConfig;
 use crate::error::RequestError;
 use crate::peer::PeerClients;
 use crate::replica::{IdentityStore, Replicas, ShardReplica};
@@ -43,6 +44,7 @@ async fn tell(events: &PartEvents, event: Event) -> Result<(), RequestError> {
 /// Writes one shard's part of a checkpoint.
 #[derive(new)]
 pub struct PartWriter {
+    config: Arc<ServerConfig>,
     replicas: Arc<Replicas>,
     peers: Arc<PeerClients>,
     checkpoint_rate: Option<Arc<Rate>>,
@@ -70,7 +72,7 @@ impl PartWriter {
         if self.lags(&replica).await? {
             return Err(unavailable("the replica has yet to catch up with its leader".into()));
         }
-        let target = create_target(&url).await?;
+        let target = create_target(&self.config, &url).await?;
         let target = match &self.checkpoint_rate {
             Some(rate) => target.at_rate(Arc::clone(rate)),
             None => target,

@@ -112,7 +112,7 @@ impl Replayer {
             let name: Result<CheckpointName, _> = text.parse();
             name.map_err(|error| RequestError::new(ErrorKind::Invalid, format!("{error}")))
         };
-        let target = open_target(&request.url).await?;
+        let target = open_target(&self.config, &request.url).await?;
         let content =
             target.get_manifest(&named(&request.name)?).await.map_err(|error| target_error(&error))?;
         let wanted = Wanted::of(&request, &content)?;
@@ -121,8 +121,11 @@ impl Replayer {
         } else {
             named(&request.as_name)?
         };
-        let archive =
-            if request.archive.is_empty() { target.clone() } else { open_target(&request.archive).await? };
+        let archive = if request.archive.is_empty() {
+            target.clone()
+        } else {
+            open_target(&self.config, &request.archive).await?
+        };
         let is_own = content.cluster == self.identity.cluster_id() && !self.config.archive.is_empty();
         let deadline = Instant::now() + if is_own { ARCHIVED_WITHIN } else { Duration::ZERO };
         let meta = GroupArchive::new(&archive, &content.cluster, META_GROUP);

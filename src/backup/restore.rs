@@ -32,6 +32,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::lineage::is_splitting;
 use super::target::open_target;
+use crate::config::ServerConfig;
 use crate::error::RequestError;
 use crate::group::{Proposer, VersionGate};
 use crate::meta::state::serving;
@@ -129,7 +130,9 @@ fn serve(state: &MetaState, built: &[GroupPlacement]) -> bool {
 
 /// Coordinates restores.
 #[derive(new)]
+#[allow(clippy::too_many_arguments)] // One per handle.
 pub struct Restorer {
+    config: Arc<ServerConfig>,
     restoring: Restoring,
     liveness: Arc<Liveness>,
     view: Arc<MetaView>,
@@ -176,7 +179,7 @@ impl Restorer {
     ) -> Result<(), RequestError> {
         let raise_until = Instant::now() + RAISE_WITHIN;
         self.versions.require_cluster_version(CLUSTER_VERSION_RESTORES, raise_until).await?;
-        let target = open_target(&request.url).await?;
+        let target = open_target(&self.config, &request.url).await?;
         let plan = Plan::of(&target, &request).await?;
         if !request.tables.is_empty() {
             return self.table_restorer.restore_some_tables((&target, &plan), &request, events).await;

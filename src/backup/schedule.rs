@@ -31,6 +31,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::create::Checkpointer;
 use super::target::{create_target, target_error};
+use crate::config::ServerConfig;
 use crate::error::RequestError;
 use crate::group::expect_short;
 use crate::job::Holds;
@@ -129,8 +130,8 @@ async fn numbered(target: &Target, slug: &str) -> Result<Vec<(u64, CheckpointNam
 }
 
 /// Lists a target, and puts a mark there that goes again.
-async fn try_target(url: &str) -> Result<(), RequestError> {
-    let target = create_target(url).await?;
+async fn try_target(config: &ServerConfig, url: &str) -> Result<(), RequestError> {
+    let target = create_target(config, url).await?;
     target.list().await.map_err(|error| target_error(&error))?;
     let name: CheckpointName = format!("schedule-{}", uuid::Uuid::new_v4().simple())
         .parse()
@@ -142,6 +143,7 @@ async fn try_target(url: &str) -> Result<(), RequestError> {
 /// Runs the checkpoint schedules of jobs.
 #[derive(new)]
 pub struct CheckpointScheduler {
+    config: Arc<ServerConfig>,
     holds: Holds,
     identity: Arc<IdentityStore>,
     view: Arc<MetaView>,
@@ -208,7 +210,7 @@ impl CheckpointScheduler {
             let what = format!("the schedule of job {:?} stays as it was: {why}", definition.name);
             RequestError::new(kind, what)
         };
-        match tokio::time::timeout(TRY_WITHIN, try_target(&schedule.url)).await {
+        match tokio::time::timeout(TRY_WITHIN, try_target(&self.config, &schedule.url)).await {
             // What may pass a store tries again by itself, for longer than this waits.
             Ok(tried) => tried.map_err(|error| refused(ErrorKind::Invalid, error.to_string())),
             Err(_) => {
@@ -236,7 +238,7 @@ impl CheckpointScheduler {
         {
             return Ok(last);
         }
-        let target = create_target(&schedule.url).await?;
+        let target = create_target(&self.config, &schedule.url).await?;
         let (name, slug) = (name_of(job), slug(name_of(job)));
         let made = numbered(&target, &slug).await?;
         let Some(last) = known else {

@@ -1,7 +1,6 @@
 //! The flags of `evershard server`. Each is a field of [`ServerConfig`](super::ServerConfig); absent flags leave the
 //! environment, the file and the defaults as they are.
 
-use std::net::SocketAddr;
 use std::num::NonZeroU64;
 use std::path::PathBuf;
 
@@ -46,15 +45,15 @@ pub struct ServerArgs {
     /// gRPC listen address.
     #[arg(long, value_name = "HOST:PORT")]
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub listen: Option<SocketAddr>,
-    /// URL at which clients and other nodes reach this node [default: http:// + --listen].
+    pub listen: Option<String>,
+    /// URL at which clients and other nodes reach this node [default: http:// or https:// + --listen].
     #[arg(long, value_name = "URL")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub advertise: Option<String>,
-    /// HTTP listen address for metrics and health checks.
+    /// HTTP listen address for the dashboard, metrics and health checks.
     #[arg(long, value_name = "HOST:PORT")]
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub http: Option<SocketAddr>,
+    pub http: Option<String>,
     /// The data directory.
     #[arg(long, value_name = "DIR")]
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -191,4 +190,38 @@ pub struct ServerArgs {
     #[arg(long, num_args = 0..=1, default_missing_value = "true")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub insecure: Option<bool>,
+    /// Node certificate (PEM). Turns on TLS, which also needs --tls-key, --tls-ca and --access-file. All four
+    /// are reloaded when they change. `evershardctl certs init` creates them.
+    #[arg(long, value_name = "FILE")]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub tls_cert: Option<PathBuf>,
+    /// Private key of the node certificate (PEM).
+    #[arg(long, value_name = "FILE")]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub tls_key: Option<PathBuf>,
+    /// CAs that sign node certificates (PEM).
+    #[arg(long, value_name = "FILE")]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub tls_ca: Option<PathBuf>,
+    /// Names, roles and hashes of the valid tokens (TOML).
+    #[arg(long, value_name = "FILE")]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub access_file: Option<PathBuf>,
+    /// With TLS, also give full access to plaintext connections. For migrating a running cluster.
+    #[arg(long, num_args = 0..=1, default_missing_value = "true")]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub allow_plaintext: Option<bool>,
+    /// Write and read checkpoints only under these URLs [default: anywhere].
+    #[arg(long, value_name = "URL,URL", value_delimiter = ',')]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub checkpoint_prefixes: Option<Vec<String>>,
+    /// Form a cluster with this many shards once all --peers answer, unless one exists (0: wait for
+    /// `evershardctl cluster init`). Give every node the same peers.
+    #[arg(long, value_name = "N")]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub bootstrap_shards: Option<u32>,
+    /// Replicas per shard for --bootstrap-shards.
+    #[arg(long, value_name = "N")]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub bootstrap_replicas: Option<u32>,
 }

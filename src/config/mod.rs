@@ -8,12 +8,15 @@
 pub mod cli;
 mod error;
 mod host;
+mod network;
+mod prefixes;
 mod size;
 mod sources;
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
+use evershard_proto::limits::{REPLICAS_MAX, SHARDS_MAX};
 use serde::{Deserialize, Serialize};
 
 pub use error::ConfigError;
@@ -38,7 +41,7 @@ pub struct ServerConfig {
     pub node_id: u64,
     /// Where gRPC listens.
     pub listen: SocketAddr,
-    /// Where other nodes and clients reach this one: `http://host:port`. Empty: `http://` + `listen`, unless that is every interface.
+    /// Where other nodes and clients reach this one: `http://host:port`, or `https://` with TLS. Empty: `listen`, unless that is every interface.
     pub advertise: String,
     /// Where metrics and health listen. Port 0: a free one.
     pub http: SocketAddr,
@@ -144,6 +147,23 @@ pub struct ServerConfig {
     pub checkpoint_bytes_per_second: u64,
     /// Listen on other than loopback although there is no TLS.
     pub insecure: bool,
+    /// This node's certificate (PEM). Turns on TLS, which also needs the next three. All four are reloaded when they change.
+    pub tls_cert: PathBuf,
+    /// Its private key (PEM).
+    pub tls_key: PathBuf,
+    /// The CAs that sign node certificates (PEM).
+    pub tls_ca: PathBuf,
+    /// The names, roles and hashes of the valid tokens (TOML).
+    pub access_file: PathBuf,
+    /// With TLS, also give full access to plaintext connections. For migrating a running cluster.
+    pub allow_plaintext: bool,
+    /// Checkpoints are written and read only under these URLs. Empty: anywhere.
+    #[serde(deserialize_with = "sources::texts")]
+    pub checkpoint_prefixes: Vec<String>,
+    /// Form a cluster of `peers` with this many shards, unless one exists; 0: wait for `evershardctl cluster init`.
+    pub bootstrap_shards: u32,
+    /// Replicas per shard of that cluster.
+    pub bootstrap_replicas: u32,
 }
 
 impl Default for ServerConfig {
@@ -199,6 +219,14 @@ impl ServerConfig {
             snapshot_busy_bytes_per_second: 16 << 20,
             checkpoint_bytes_per_second: 100 << 20,
             insecure: false,
+            tls_cert: PathBuf::new(),
+            tls_key: PathBuf::new(),
+            tls_ca: PathBuf::new(),
+            access_file: PathBuf::new(),
+            allow_plaintext: false,
+            checkpoint_prefixes: Vec::new(),
+            bootstrap_shards: 0,
+            bootstrap_replicas: 3,
         }
     }
 
@@ -282,31 +310,34 @@ impl ServerConfig {
         if self.session_lease_seconds < 10 {
             return field("session_lease_seconds", "must be at least 10".into());
         }
-        if !self.insecure {
-            for (name, address) in [("listen", self.listen), ("http", self.http)] {
-                if !address.ip().is_loopback() {
-                    let problem =
-                        format!("{address} is not loopback, and there is no TLS: add --insecure to allow it");
-                    return field(name, problem);
-                }
-            }
-        }
-        if self.advertise.is_empty() {
-            if self.listen.ip().is_unspecified() {
-                // Whoever dials that address finds itself.
-                let problem = format!("must be given with listen = {}: http://host:port", self.listen);
-                return field("advertise", problem);
-            }
-            self.advertise = format!("http://{}", self.listen);
-        }
-        for (name, address) in
-            std::iter::once(("advertise", &self.advertise)).chain(self.peers.iter().map(|p| ("peers", p)))
+        if let Some(at) = self.checkpoint_prefixes.iter().position(|prefix| prefixes::parse(prefix).is_none())
         {
-            if !address.starts_with("http://") || address.len() <= "http://".len() {
-                return field(name, format!("{address:?} is not of the form http://host:port"));
-            }
+            let problem = format!("entry {} is not a URL such as file:///path or s3://bucket/path", at + 1);
+            return field("checkpoint_prefixes", problem);
+        }
+        network::validate(&mut self)?;
+        if self.bootstrap_shards > SHARDS_MAX {
+            return field("bootstrap_shards", format!("must be at most {SHARDS_MAX}"));
+        }
+        let nodes = 1 + self.peers.iter().filter(|peer| **peer != self.advertise).count();
+        let most = nodes.min(REPLICAS_MAX as usize);
+        if self.bootstrap_shards > 0 && !(1..=most).contains(&(self.bootstrap_replicas as usize)) {
+            return field("bootstrap_replicas", format!("must be from 1 to {most} with these peers"));
         }
         Ok(self)
+    }
+
+    /// Whether both ports use TLS.
+    #[must_use]
+    pub fn has_tls(&self) -> bool {
+        !self.tls_cert.as_os_str().is_empty()
+    }
+
+    /// Whether checkpoints may be written and read at `url`.
+    #[must_use]
+    pub fn allows_location(&self, url: &str) -> bool {
+        let mut allowed = self.checkpoint_prefixes.iter().chain([&self.archive]);
+        self.checkpoint_prefixes.is_empty() || allowed.any(|prefix| prefixes::contains(prefix, url))
     }
 
     /// The longest time a leader answers from its lease after a quorum last heard of it.

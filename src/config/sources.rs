@@ -13,11 +13,12 @@ use super::cli::ServerArgs;
 use super::{ConfigError, HostShare, ServerConfig};
 
 /// `EVERSHARD_*` variables that are not fields of the server's configuration.
-const OTHER_VARIABLES: [&str; 12] = [
+const OTHER_VARIABLES: [&str; 13] = [
     "CACHE",
     "CONFIG",
     "CONTEXT",
     "TIMEOUT",
+    "TOKEN",
     "ENDPOINTS",
     "FAILPOINTS",
     "BIN",
@@ -54,7 +55,7 @@ pub fn load(args: &ServerArgs) -> Result<ServerConfig, ConfigError> {
     }
     let names: Vec<&str> = fields.iter().map(String::as_str).collect();
     figment = figment.merge(Env::prefixed("EVERSHARD_").only(&names));
-    read(&figment.merge(Serialized::defaults(args)))
+    read(&super::network::resolve_names(figment.merge(Serialized::defaults(args)))?)
 }
 
 /// Kubernetes tells each container where the services beside it are, in variables that begin with their names. When one of them is called

@@ -60,7 +60,7 @@ async fn await_join(layout: &Layout, node: u64, address: &str, seconds: u64) -> 
     let deadline = Instant::now() + Duration::from_secs(seconds);
     loop {
         sleep(POLL).await;
-        let routing = boot::routing_at(address).await.unwrap_or_default();
+        let routing = boot::routing_at(layout, address).await.unwrap_or_default();
         if routing.nodes.iter().any(|known| known.id == node) {
             return Ok(());
         }

@@ -4,9 +4,10 @@ use std::time::Duration;
 
 use evershard_proto::v1::admin_service_client::AdminServiceClient;
 use evershard_proto::v1::{GetRoutingRequest, InitClusterRequest, NodeAddress, Routing};
+use evershard_security::{Channel, Connector};
 use tokio::time::{Instant, sleep, timeout};
 use tonic::Code;
-use tonic::transport::{Channel, Endpoint};
+use tonic::transport::Endpoint;
 
 use super::DevError;
 use super::layout::{Layout, Settings};
@@ -19,7 +20,7 @@ pub(crate) async fn boot(layout: Layout, mut settings: Settings, seconds: u64) -
     let deadline = Instant::now() + Duration::from_secs(seconds);
     let mut clients = Vec::new();
     for node in settings.node_ids() {
-        clients.push(client(&settings.address(node))?);
+        clients.push(client(&layout, &settings.address(node))?);
     }
     if !settings.created {
         create(&mut clients[0], &settings, deadline, seconds).await?;
@@ -29,17 +30,19 @@ pub(crate) async fn boot(layout: Layout, mut settings: Settings, seconds: u64) -
     wait_for_leaders(&mut clients, deadline, seconds).await
 }
 
-fn client(address: &str) -> Result<AdminServiceClient<Channel>, DevError> {
+fn client(layout: &Layout, address: &str) -> Result<AdminServiceClient<Channel>, DevError> {
     let endpoint = Endpoint::from_shared(address.to_owned())
         .map_err(|error| DevError::Invalid { what: format!("{address} is not an address: {error}") })?
         .connect_timeout(Duration::from_secs(1))
         .timeout(CALL_MAX);
-    Ok(AdminServiceClient::new(endpoint.connect_lazy()))
+    Ok(AdminServiceClient::new(
+        Connector::for_client(layout.authority().credentials("admin")).lazy(&endpoint),
+    ))
 }
 
 /// The routing table of the node at `address`, if it answers.
-pub(super) async fn routing_at(address: &str) -> Option<Routing> {
-    routing(&mut client(address).ok()?).await
+pub(super) async fn routing_at(layout: &Layout, address: &str) -> Option<Routing> {
+    routing(&mut client(layout, address).ok()?).await
 }
 
 async fn routing(client: &mut AdminServiceClient<Channel>) -> Option<Routing> {

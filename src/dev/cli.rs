@@ -12,6 +12,7 @@ use crate::config::Durability;
 #[command(after_help = "Examples:
   evershard dev --dir /tmp/es                            3 nodes, 8 shards, on ports 7400-7405
   evershard dev --dir /tmp/es --nodes 5 --replicas 3     custom size (new directory only)
+  evershard dev --dir /tmp/es --tls                      with TLS and tokens (new directory only)
   evershard dev --dir /tmp/es -- --heartbeat-ms 100      pass flags to every server
   kill -9 $(cat /tmp/es/node-2/pid)                      simulate a crash
   evershard dev --dir /tmp/es start-node 2               restart the crashed node
@@ -35,6 +36,9 @@ pub struct DevArgs {
     /// When to acknowledge a push: once a quorum has it on disk, or in memory [default: fsync].
     #[arg(long, value_enum)]
     pub durability: Option<Durability>,
+    /// Secure the cluster with TLS and tokens, which are created in DIR/certs.
+    #[arg(long)]
+    pub tls: bool,
     /// Timeout for every shard to elect a leader, or for an added node to join.
     #[arg(long, value_name = "SECONDS", default_value_t = 120, value_parser = clap::value_parser!(u64).range(..=86_400))]
     pub ready_timeout: u64,

@@ -16,6 +16,9 @@ pub enum DevError {
         /// Why not.
         source: std::io::Error,
     },
+    /// The certificates could not be created.
+    #[error(transparent)]
+    Security(#[from] evershard_security::SecurityError),
     /// `dev.json` is not what this program wrote.
     #[error("{} is damaged: {source}", path.display())]
     Settings {

@@ -3,13 +3,14 @@
 //! ```text
 //! D/dev.json           first settings, added nodes        D/endpoints        URLs, comma-separated, one line
 //! D/control            unix socket of the living parent   D/lock             held by the living parent
-//! D/node-<id>/{pid,log,data}
+//! D/node-<id>/{pid,log,data}                              D/certs            with --tls
 //! ```
 
 use std::fs;
 use std::io::Write;
 use std::path::{Path, PathBuf};
 
+use evershard_security::Authority;
 use serde::{Deserialize, Serialize};
 
 use super::{DevArgs, DevError};
@@ -44,6 +45,10 @@ impl Layout {
 
     pub(crate) fn endpoints(&self) -> PathBuf {
         self.dir.join("endpoints")
+    }
+
+    pub(crate) fn authority(&self) -> Authority {
+        Authority::at(self.dir.join("certs"))
     }
 
     pub(crate) fn lock(&self) -> PathBuf {
@@ -107,6 +112,8 @@ pub(crate) struct Settings {
     /// Their ids follow `nodes`. Omitted while empty, so that older builds can read the file.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) added: Vec<AddedNode>,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) tls: bool,
 }
 
 /// A node that `add-node` started.
@@ -170,6 +177,7 @@ impl Settings {
                     server_args: args.server_args.clone(),
                     created: false,
                     added: Vec::new(),
+                    tls: args.tls,
                 }
             }
         };
@@ -193,6 +201,7 @@ impl Settings {
             self.durability_flag().to_owned(),
             args.durability.map(|d| flag_of(d).to_owned()),
         )?;
+        refuse("--tls", self.tls.to_string(), args.tls.then(|| true.to_string()))?;
         if !args.server_args.is_empty() {
             self.server_args.clone_from(&args.server_args);
         }
@@ -290,7 +299,11 @@ impl Settings {
     }
 
     pub(crate) fn address(&self, node: u64) -> String {
-        format!("http://127.0.0.1:{}", self.grpc_port(node))
+        self.url(self.grpc_port(node))
+    }
+
+    pub(crate) fn url(&self, port: u16) -> String {
+        format!("{}://127.0.0.1:{port}", if self.tls { "https" } else { "http" })
     }
 
     pub(crate) fn addresses(&self) -> Vec<String> {
@@ -334,6 +347,7 @@ mod tests {
             dir: dir.to_path_buf(),
             base_port: None,
             durability: None,
+            tls: false,
             ready_timeout: 120,
             end_with_stdin: false,
             server_args: Vec::new(),
@@ -427,6 +441,7 @@ mod tests {
                     durability: Durability::Fsync,
                     server_args: vec!["--heartbeat-ms".to_owned(), "100".to_owned()],
                     created: true,
+                    tls: false,
                     added: ports.into_iter().map(|port| AddedNode { port, zone: None }).collect(),
                 };
                 serde_json::to_vec_pretty(&settings).expect("as it is saved")

@@ -135,6 +135,7 @@ pub(crate) fn spawn(layout: &Layout, settings: &Settings, node: u64, tie: Tie) -
         .args(["--peers", &settings.addresses().join(",")])
         .args(["--durability", settings.durability_flag()])
         .args(["--nodes-on-host", &settings.node_count().to_string()])
+        .args(if settings.tls { layout.authority().server_flags("127.0.0.1") } else { Vec::new() })
         .args(settings.server_args_of(node))
         .stdin(Stdio::null())
         .stdout(log)

@@ -36,6 +36,9 @@ pub(crate) async fn run(layout: Layout, args: &DevArgs) -> Result<(), DevError> 
     for node in settings.node_ids() {
         await_ports(&layout, &settings, node).await?;
     }
+    if settings.tls {
+        layout.authority().prepare_loopback()?;
+    }
     settings.save(&layout)?;
     settings.write_endpoints(&layout)?;
 
@@ -140,8 +143,21 @@ impl Supervisor {
                         self.settings.durability_flag(),
                         self.settings.addresses().join(",")
                     ));
+                    self.say_how_to_connect();
                 }
             }
+        }
+    }
+
+    fn say_how_to_connect(&self) {
+        say(format_args!("evershard: dashboard: {}/", self.settings.url(self.settings.http_port(1))));
+        if self.settings.tls {
+            let authority = self.layout.authority();
+            say(format_args!(
+                "evershard: clients need EVERSHARD_TLS_CA={} EVERSHARD_TOKEN_FILE={}; the dashboard takes a token as its password",
+                authority.ca_file().display(),
+                authority.token_file("admin").display(),
+            ));
         }
     }
 

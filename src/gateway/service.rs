@@ -21,6 +21,7 @@ use tonic_types::{ErrorDetails, StatusExt};
 
 use super::request::{Rows, push_bodies};
 use super::router::Router;
+use crate::access::set_subject;
 use crate::error::RequestError;
 use crate::meta::state::META_GROUP;
 use crate::model::TableSchema;
@@ -206,6 +207,7 @@ impl TableService for Gateway {
         &self,
         request: Request<CreateTableRequest>,
     ) -> Result<Response<TableDescription>, Status> {
+        set_subject(&request, |asked| asked.definition.iter().map(|table| table.name.as_str()).collect());
         let request = request.get_ref();
         self.serve(
             self.router.call(META_GROUP, |to| async move {

@@ -10,14 +10,18 @@ use std::time::Duration;
 use evershard_proto::limits::MESSAGE_BYTES_MAX;
 use evershard_proto::v1::admin_service_client::AdminServiceClient;
 use evershard_proto::v1::checkpoint_service_client::CheckpointServiceClient;
+use evershard_proto::v1::cluster_service_client::ClusterServiceClient;
+use evershard_proto::v1::job_service_client::JobServiceClient;
+use evershard_proto::v1::monitor_service_client::MonitorServiceClient;
 use evershard_proto::v1::node_service_client::NodeServiceClient;
 use evershard_proto::v1::parameter_service_client::ParameterServiceClient;
 use evershard_proto::v1::step_service_client::StepServiceClient;
 use evershard_proto::v1::{ErrorKind, GetNodeStatusRequest, NodeStatus};
+use evershard_security::{Channel, Connector};
 use parking_lot::Mutex;
 use tonic::metadata::MetadataMap;
 use tonic::service::interceptor::InterceptedService;
-use tonic::transport::{Channel, Endpoint};
+use tonic::transport::Endpoint;
 
 use super::epoch::RecoveryEpoch;
 use crate::error::RequestError;
@@ -40,14 +44,15 @@ type CheckpointClient = CheckpointServiceClient<InterceptedService<Channel, Reco
 #[derive(Debug)]
 pub struct PeerClients {
     recovery: RecoveryEpoch,
+    connector: Connector,
     channels: Mutex<HashMap<String, Channel>>,
 }
 
 impl PeerClients {
     /// Calls between nodes say the epoch `recovery`.
     #[must_use]
-    pub fn new(recovery: RecoveryEpoch) -> Self {
-        PeerClients { recovery, channels: Mutex::default() }
+    pub fn new(recovery: RecoveryEpoch, connector: Connector) -> Self {
+        PeerClients { recovery, connector, channels: Mutex::default() }
     }
 
     /// The node service at `address`.
@@ -94,6 +99,18 @@ impl PeerClients {
         Ok(StepServiceClient::with_interceptor(self.channel(address)?, self.recovery.clone()))
     }
 
+    pub(crate) fn jobs(&self, address: &str) -> Result<JobServiceClient<Channel>, RequestError> {
+        Ok(JobServiceClient::new(self.channel(address)?).max_decoding_message_size(64 << 20))
+    }
+
+    pub(crate) fn cluster(&self, address: &str) -> Result<ClusterServiceClient<Channel>, RequestError> {
+        Ok(ClusterServiceClient::new(self.channel(address)?).max_decoding_message_size(MESSAGE_BYTES_MAX))
+    }
+
+    pub(crate) fn monitor(&self, address: &str) -> Result<MonitorServiceClient<Channel>, RequestError> {
+        Ok(MonitorServiceClient::new(self.channel(address)?))
+    }
+
     /// The status of the node at `address`.
     pub(crate) async fn status_of(
         &self,
@@ -134,13 +151,13 @@ impl PeerClients {
         }
         let endpoint = Endpoint::from_shared(address.to_string())
             .map_err(|e| RequestError::new(ErrorKind::Invalid, format!("address {address:?}: {e}")))?;
-        let channel = endpoint
+        let endpoint = endpoint
             .connect_timeout(CONNECT_TIMEOUT)
             .timeout(CALL_TIMEOUT)
             .tcp_nodelay(true)
             .http2_keep_alive_interval(Duration::from_secs(2))
-            .keep_alive_timeout(Duration::from_secs(2))
-            .connect_lazy();
+            .keep_alive_timeout(Duration::from_secs(2));
+        let channel = self.connector.lazy(&endpoint);
         if channels.len() >= CHANNELS_MAX {
             // Calls under way have their own handle.
             channels.clear();

@@ -18,6 +18,7 @@ const HEARD_WITHIN: Duration = Duration::from_millis(3500);
 pub(super) struct Heard {
     at: Instant,
     disk: DiskStatus,
+    zone: String,
     /// Of which it has replicas, whether they run or not.
     groups: HashSet<u64>,
 }
@@ -40,8 +41,14 @@ impl Liveness {
 
     pub(crate) fn hear(&self, status: NodeStatus) {
         let groups = status.replicas.iter().map(|replica| replica.group).collect();
-        let heard = Heard { at: Instant::now(), disk: status.disk.unwrap_or_default(), groups };
+        let heard =
+            Heard { at: Instant::now(), disk: status.disk.unwrap_or_default(), zone: status.zone, groups };
         self.heard.lock().insert(status.node, heard);
+    }
+
+    /// The zone that another node last reported; empty if it never answered.
+    pub(crate) fn zone_of(&self, node: u64) -> String {
+        self.heard.lock().get(&node).map(|heard| heard.zone.clone()).unwrap_or_default()
     }
 
     /// Whether another node of the cluster may have a replica of a group: it has one, or did not say lately what it has.

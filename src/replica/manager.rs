@@ -451,7 +451,13 @@ mod tests {
         let (storage, replicas) =
             (Arc::new(Storage::open(&config).expect("opened").0), Arc::<Replicas>::default());
         let config = Arc::new(config);
-        let host = Arc::new(RaftHost::new(config.clone(), storage.clone(), Default::default()));
+        let host = Arc::new(RaftHost::new(
+            config.clone(),
+            storage.clone(),
+            Default::default(),
+            Default::default(),
+            Default::default(),
+        ));
         let identity = Arc::new(IdentityStore::new(config.clone(), Default::default(), host.clone()));
         let view = Arc::new(MetaView::new(config.clone(), replicas.clone(), host.clone()));
         let node = Arc::new(ReplicaManager::new(

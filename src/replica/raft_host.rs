@@ -5,11 +5,13 @@ use std::time::Duration;
 
 use derive_new::new;
 use evershard_raft::{ApplyThreads, GroupRegistry, RaftLimits, RaftOptions, RaftTiming, peer_service};
+use evershard_security::Connector;
 
 use super::error::NodeError;
 use super::storage::Storage;
 use crate::config::ServerConfig;
 use crate::peer::LateRaftService;
+use crate::telemetry::Elections;
 
 /// A leader stops answering from its lease this part of the lease early: far more than two clocks drift apart in it.
 const LEASE_MARGIN_PART: u64 = 10;
@@ -23,6 +25,8 @@ pub struct RaftHost {
     config: Arc<ServerConfig>,
     storage: Arc<Storage>,
     lanes: LanesDoor,
+    connector: Connector,
+    elections: Arc<Elections>,
     #[new(default)]
     registry: OnceLock<Arc<GroupRegistry>>,
 }
@@ -48,6 +52,9 @@ impl RaftHost {
                 .filter(|rate| *rate > 0),
             ..RaftLimits::default()
         };
+        options.connector = self.connector.clone();
+        let elections = self.elections.clone();
+        options.on_elected = Arc::new(move |election| elections.record(election));
         let threads = ApplyThreads::start(config.apply_threads)
             .map_err(|source| NodeError::Io { path: config.data.clone(), source })?;
         let registry = GroupRegistry::new(options, threads)?;

@@ -10,34 +10,39 @@ use evershard_proto::v1::admin_service_server::AdminServiceServer;
 use evershard_proto::v1::checkpoint_service_server::CheckpointServiceServer;
 use evershard_proto::v1::cluster_service_server::ClusterServiceServer;
 use evershard_proto::v1::job_service_server::JobServiceServer;
+use evershard_proto::v1::monitor_service_server::MonitorServiceServer;
 use evershard_proto::v1::node_service_server::NodeServiceServer;
 use evershard_proto::v1::step_service_server::StepServiceServer;
 use evershard_proto::v1::table_service_server::TableServiceServer;
+use evershard_security::Connector;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
+use metrics_exporter_prometheus::PrometheusHandle;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tonic::service::Routes;
 use tonic::service::interceptor::InterceptedService;
 use tonic::{Request, Status};
 
-use super::ServerError;
+use super::cluster_gauges::ClusterGauges;
 use super::gauges::Gauges;
 use super::peer_poller::PeerPoller;
 use super::readiness::ReadinessProbe;
 use super::upkeep::Upkeep;
+use super::{ServerError, http};
 use crate::backup::{
     Archive, ArchiveRetention, Archiver, CheckpointScheduler, Checkpointer, Cutter, Filler, PartLoader,
     PartReplayer, PartWriter, ReplayDispatcher, Replayer, Replaying, Restorer, RowMover, TableRestorer,
 };
 use crate::catalog::{Catalog, Evictor};
 use crate::config::ServerConfig;
+use crate::dashboard::{self, Dashboard};
 use crate::disk::DiskWatch;
 use crate::gateway::Gateway;
 use crate::group::{Proposer, ReadIndex, VersionGate};
 use crate::ingest::Spill;
 use crate::job::{HoldWaiter, JobCoordinator, Sessions, StepCoordinator, StepDriver, StepRelay};
-use crate::membership::{Admission, Bootstrap, Fencing, Joiner, UnsafeRecovery};
+use crate::membership::{Admission, Bootstrap, Fencing, Founder, Joiner, UnsafeRecovery};
 use crate::peer::{Liveness, PeerClients};
 use crate::placement::{
     Balancer, DiskKeeper, LeaderMover, LocalAgent, PlacementRequests, Splitter, Surveyor, VoterReconciler,
@@ -48,10 +53,10 @@ use crate::replica::{
 };
 use crate::scrub::{Repairer, ScrubCoordinator, ScrubScheduler};
 use crate::service::{
-    AdminDoor, CheckpointDoor, ClientBounds, ClusterHandler, JobDoor, NodeDoor, ParameterDoor,
-    ParameterRoutes, ReadPool, StepHandler,
+    AdminDoor, CheckpointDoor, ClientBounds, ClusterHandler, JobDoor, MonitorHandler, NodeDoor,
+    ParameterDoor, ParameterRoutes, ReadPool, StepHandler,
 };
-use crate::telemetry::Readiness;
+use crate::telemetry::{Exporter, Readiness};
 
 /// `wire!(A(b, c))` is `A::new(b.clone(), c.clone())`.
 macro_rules! wire {
@@ -64,7 +69,7 @@ pub(super) struct Assembly {
     pub(super) fencing: Arc<Fencing>,
     pub(super) manager: Arc<ReplicaManager>,
     pub(super) disk: Arc<DiskWatch>,
-    pub(super) gauges: Gauges,
+    pub(super) pages: axum::Router,
     pub(super) agents: Vec<BoxFuture<'static, ()>>,
     /// Moves leadership away, then ends the groups, the flusher and the log. Replays are given up meanwhile.
     pub(super) shutdown: BoxFuture<'static, ()>,
@@ -73,6 +78,8 @@ pub(super) struct Assembly {
 /// Opens the data directory. Blocks on the disk.
 pub(super) fn assemble(
     config: Arc<ServerConfig>,
+    connector: Connector,
+    recorder: PrometheusHandle,
     readiness: Readiness,
     tasks: TaskTracker,
     doors_stop: CancellationToken,
@@ -88,13 +95,13 @@ pub(super) fn assemble(
     let checkpoint_rate =
         NonZeroU64::new(config.checkpoint_bytes_per_second).map(|rate| Arc::new(Rate::new(rate)));
     let (replicas, recovery, lanes, push_gate, freshness) = Default::default();
-    let (worker_leases, holds, restoring) = Default::default();
+    let (worker_leases, holds, restoring, elections) = Default::default();
     let replaying = Arc::<Replaying>::default();
-    let peers = Arc::new(wire!(PeerClients(recovery)));
+    let peers = Arc::new(wire!(PeerClients(recovery, connector)));
 
     let liveness = Arc::new(wire!(Liveness(config)));
 
-    let raft_host = Arc::new(wire!(RaftHost(config, storage, lanes)));
+    let raft_host = Arc::new(wire!(RaftHost(config, storage, lanes, connector, elections)));
     let identity = Arc::new(wire!(IdentityStore(config, recovery, raft_host)));
     found.map_or(Ok(()), |found| identity.resume(found))?;
     let view = Arc::new(wire!(MetaView(config, replicas, raft_host)));
@@ -135,17 +142,25 @@ pub(super) fn assemble(
     let scrub_scheduler = Arc::new(wire!(ScrubScheduler(config, view, scrubs)));
 
     let cutter = Arc::new(wire!(Cutter(peers, recovery, holds, view, proposer, hold_waiter)));
-    let checkpointer = Arc::new(wire!(Checkpointer(identity, view, versions, cutter)));
-    let scheduler = Arc::new(wire!(CheckpointScheduler(holds, identity, view, checkpointer)));
-    let part_writer = Arc::new(wire!(PartWriter(replicas, peers, checkpoint_rate, identity)));
-    let part_loader = Arc::new(wire!(PartLoader(replicas)));
+    let checkpointer = Arc::new(wire!(Checkpointer(config, identity, view, versions, cutter)));
+    let scheduler = Arc::new(wire!(CheckpointScheduler(config, holds, identity, view, checkpointer)));
+    let part_writer = Arc::new(wire!(PartWriter(config, replicas, peers, checkpoint_rate, identity)));
+    let part_loader = Arc::new(wire!(PartLoader(config, replicas)));
     let part_replayer = Arc::new(wire!(PartReplayer(config, storage, disk, replaying)));
     let filler = Arc::new(wire!(Filler(peers, identity, view)));
     let row_mover = Arc::new(wire!(RowMover(proposer)));
     let table_restorer =
         Arc::new(wire!(TableRestorer(restoring, identity, view, proposer, catalog, filler, row_mover)));
-    let restorer =
-        Arc::new(wire!(Restorer(restoring, liveness, view, proposer, versions, filler, table_restorer)));
+    let restorer = Arc::new(wire!(Restorer(
+        config,
+        restoring,
+        liveness,
+        view,
+        proposer,
+        versions,
+        filler,
+        table_restorer
+    )));
     let dispatcher = Arc::new(wire!(ReplayDispatcher(peers, liveness, identity, view)));
     let replayer = Arc::new(wire!(Replayer(config, identity, view, dispatcher)));
     let retention = Arc::new(wire!(ArchiveRetention(replicas, archive, liveness, identity, view)));
@@ -161,7 +176,14 @@ pub(super) fn assemble(
     let placement = Arc::new(wire!(PlacementRequests(config, view, proposer, versions, surveyor)));
     let disk_keeper = Arc::new(wire!(DiskKeeper(config, replicas, readiness, disk, push_gate, liveness)));
 
-    let gauges = wire!(Gauges(storage, replicas, raft_host, view));
+    let mut gauges = wire!(Gauges(storage, replicas, raft_host, view));
+    let cluster_gauges = wire!(ClusterGauges(view, jobs, scheduler));
+    let exporter = Exporter::new(recorder, move || {
+        gauges.sample();
+        cluster_gauges.sample()
+    });
+    let dashboard = dashboard::routes(Arc::new(wire!(Dashboard(config, peers, liveness, view))));
+    let pages = http::routes(readiness.clone(), exporter.clone()).merge(dashboard);
     let probe = Arc::new(wire!(ReadinessProbe(config, replicas, view)));
     let poller = Arc::new(wire!(PeerPoller(config, peers, liveness, identity, view, fencing, archiver)));
     let upkeep =
@@ -182,6 +204,8 @@ pub(super) fn assemble(
         Arc::clone(&scheduler).run(stop.clone()).boxed(),
         evictor.run(stop.clone()).boxed(),
         archiver.run(stop.clone()).boxed(),
+        exporter.clone().run(stop.clone()).boxed(),
+        wire!(Founder(config, peers, identity, view, bootstrap)).run(stop.clone()).boxed(),
     ];
 
     let admin = AdminServiceServer::new(wire!(AdminDoor(
@@ -238,6 +262,7 @@ pub(super) fn assemble(
     };
     let bounded = MESSAGE_BYTES_MAX;
     let routes = Routes::new(lanes)
+        .add_service(MonitorServiceServer::new(wire!(MonitorHandler(exporter, readiness, elections))))
         .add_service(table.max_decoding_message_size(bounded))
         .add_service(InterceptedService::new(cluster, admit.clone()))
         .add_service(InterceptedService::new(step.max_decoding_message_size(bounded), admit.clone()))
@@ -257,7 +282,7 @@ pub(super) fn assemble(
         tokio::join!(groups, replaying.end());
         storage.close().await;
     };
-    Ok(Assembly { routes, fencing, manager, disk, gauges, agents, shutdown: shutdown.boxed() })
+    Ok(Assembly { routes, fencing, manager, disk, pages, agents, shutdown: shutdown.boxed() })
 }
 
 fn client_bounds(config: &ServerConfig) -> ClientBounds {

@@ -6,7 +6,9 @@
 //! Invariant: a node does all of its work or none. When a door or an agent ends by a bug, so does the process, at once.
 
 mod assembly;
+mod cluster_gauges;
 mod gauges;
+mod http;
 mod peer_poller;
 mod readiness;
 mod upkeep;
@@ -18,20 +20,21 @@ use std::time::Duration;
 
 use evershard_proto::v1::FILE_DESCRIPTORS;
 use evershard_proto::v1::parameter_service_server::ParameterServiceServer;
+use evershard_security::{Protocol, SecurityError};
 use tokio::net::TcpListener;
 use tokio::task::{JoinError, JoinSet};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tonic::server::NamedService;
 use tonic::service::Routes;
-use tonic::transport::server::TcpIncoming;
 use tonic_health::ServingStatus;
 use tonic_health::server::HealthReporter;
 
+use crate::access::{Keyring, Listener, guarded};
 use crate::config::ServerConfig;
 use crate::replica::NodeError;
 use crate::service::ParameterDoor;
-use crate::telemetry::{HttpError, HttpServer, Readiness, Stopwatch};
+use crate::telemetry::{Readiness, Stopwatch, install_recorder};
 use crate::vital_threads::{end_if_hung, end_process};
 use assembly::{Assembly, assemble};
 
@@ -55,9 +58,22 @@ pub enum ServerError {
         /// What the system said.
         source: std::io::Error,
     },
-    /// Metrics and health.
-    #[error(transparent)]
-    Http(#[from] HttpError),
+    /// The HTTP address is taken or not ours.
+    #[error(
+        "cannot listen for metrics on {address}: {source}; is another node running there? choose another --http"
+    )]
+    HttpBind {
+        /// The configured address.
+        address: SocketAddr,
+        /// What the system said.
+        source: std::io::Error,
+    },
+    /// The metrics recorder.
+    #[error("metrics: {0}")]
+    Metrics(#[from] metrics_exporter_prometheus::BuildError),
+    /// Certificates or tokens.
+    #[error("TLS: {0}")]
+    Security(#[from] SecurityError),
     /// The node itself.
     #[error(transparent)]
     Node(#[from] NodeError),
@@ -86,22 +102,31 @@ pub async fn run(config: ServerConfig, stop: CancellationToken) -> Result<(), Se
     let listener =
         TcpListener::bind(address).await.map_err(|source| ServerError::Bind { address, source })?;
     let readiness = Readiness::starting();
-    let http = HttpServer::bind(config.http, readiness.clone()).await?;
+    let http = TcpListener::bind(config.http).await;
+    let http = http.map_err(|source| ServerError::HttpBind { address: config.http, source })?;
+    let recorder = install_recorder()?;
+    let keyring = tokio::task::spawn_blocking({
+        let config = config.clone();
+        move || Keyring::load(&config)
+    });
+    let keyring = keyring.await.map_err(|_| NodeError::Unfinished { what: "reading the certificates" })??;
     steps.ended("taking the ports");
     let (doors_stop, agents_stop, tasks) =
         (CancellationToken::new(), CancellationToken::new(), TaskTracker::new());
     let assembled = tokio::task::spawn_blocking({
         let (config, readiness, tasks) = (Arc::new(config.clone()), readiness.clone(), tasks.clone());
         let (doors_stop, agents_stop) = (doors_stop.clone(), agents_stop.clone());
-        move || assemble(config, readiness, tasks, doors_stop, agents_stop)
+        let connector = keyring.as_deref().map(Keyring::connector).unwrap_or_default();
+        move || assemble(config, connector, recorder, readiness, tasks, doors_stop, agents_stop)
     });
-    let Assembly { routes, fencing, manager, disk, mut gauges, agents, shutdown } =
+    let Assembly { routes, fencing, manager, disk, pages, agents, shutdown } =
         assembled.await.map_err(|_| NodeError::Unfinished { what: "opening the data directory" })??;
     steps.ended("opening the data directory");
 
-    let mut http = tasks.spawn(http.with_sampler(move || gauges.sample()).serve(doors_stop.clone()));
+    let mut http = tasks.spawn(http::serve(pages, http, keyring.clone(), doors_stop.clone()));
     // The lanes open before the replicas start, so that peers find them as soon as they are there.
-    let mut grpc = tasks.spawn(serve_doors(routes, listener, readiness.clone(), doors_stop.clone()));
+    let mut grpc =
+        tasks.spawn(serve_doors(routes, listener, keyring.clone(), readiness.clone(), doors_stop.clone()));
     fencing.ask_for_recoveries().await;
     steps.ended("asking the other nodes for recoveries");
     if let Err(error) = manager.start_listed().await {
@@ -111,6 +136,7 @@ pub async fn run(config: ServerConfig, stop: CancellationToken) -> Result<(), Se
     }
     steps.ended("opening the replicas");
     let mut agents = JoinSet::from_iter(agents);
+    agents.extend(keyring.map(|keyring| keyring.run(agents_stop.clone())));
     tracing::info!(node = config.node_id, listen = %address, http = %config.http, seconds = steps.seconds(), "started");
 
     let stopped = async {
@@ -199,6 +225,7 @@ async fn tell_when_ready(readiness: &Readiness, mut steps: Stopwatch) {
 async fn serve_doors(
     routes: Routes,
     listener: TcpListener,
+    keyring: Option<Arc<Keyring>>,
     readiness: Readiness,
     stop: CancellationToken,
 ) -> Result<(), ServerError> {
@@ -209,14 +236,11 @@ async fn serve_doors(
         .build_v1()
         .map_err(|e| std::io::Error::other(e.to_string()))?;
 
-    // The builder's own `tcp_nodelay` does not reach connections of a listener that is handed in: without it here, small
-    // frames wait for acknowledgements, and p99 of a push is 40 ms.
-    let incoming = TcpIncoming::from(listener).with_nodelay(Some(true));
+    let incoming = Listener::new(listener, keyring.as_deref(), Protocol::Grpc).into_stream();
+    let routes = routes.add_service(health_service).add_service(reflection).into_axum_router();
     let served = evershard_raft::tuned(tonic::transport::Server::builder())
         .max_concurrent_streams(Some(STREAMS_PER_CONNECTION_MAX))
-        .add_routes(routes)
-        .add_service(health_service)
-        .add_service(reflection)
+        .add_routes(guarded(routes, keyring, Protocol::Grpc).into())
         .serve_with_incoming_shutdown(incoming, async move { stop.cancelled().await });
     tokio::select! {
         biased;

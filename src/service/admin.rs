@@ -17,6 +17,7 @@ use tonic::{Request, Response, Status};
 
 use super::RequestError;
 use super::non_finite::of_replica;
+use crate::access::set_subject;
 use crate::backup::Archive;
 use crate::catalog::Catalog;
 use crate::config::ServerConfig;
@@ -112,6 +113,7 @@ impl AdminService for AdminDoor {
         &self,
         request: Request<CreateTableRequest>,
     ) -> Result<Response<TableDescription>, Status> {
+        set_subject(&request, |asked| asked.definition.iter().map(|table| table.name.as_str()).collect());
         let definition = request
             .into_inner()
             .definition
@@ -123,6 +125,7 @@ impl AdminService for AdminDoor {
         &self,
         request: Request<SetOptimizerRequest>,
     ) -> Result<Response<TableDescription>, Status> {
+        set_subject(&request, |asked| asked.name.clone());
         Ok(Response::new(self.catalog.set_optimizer(request.into_inner()).await?))
     }
 
@@ -130,6 +133,10 @@ impl AdminService for AdminDoor {
         &self,
         request: Request<DropTableRequest>,
     ) -> Result<Response<DropTableReply>, Status> {
+        set_subject(&request, |asked| match asked.number {
+            0 => format!("{} (lookup only)", asked.name),
+            _ => asked.name.clone(),
+        });
         let DropTableRequest { name, number } = request.into_inner();
         let number = match number {
             0 => self.catalog.find_table_to_drop(&name).await?,
@@ -186,6 +193,7 @@ impl AdminService for AdminDoor {
         &self,
         request: Request<TransferLeaderRequest>,
     ) -> Result<Response<TransferLeaderReply>, Status> {
+        set_subject(&request, |asked| format!("{asked:?}"));
         let origin =
             if request.metadata().contains_key(FORWARDED_METADATA) { Origin::Peer } else { Origin::Operator };
         self.mover.transfer(request.into_inner(), origin).await?;
@@ -204,6 +212,7 @@ impl AdminService for AdminDoor {
         &self,
         request: Request<UnsafeRecoverRequest>,
     ) -> Result<Response<UnsafeRecoverReply>, Status> {
+        set_subject(&request, |asked| format!("lost nodes {:?}", asked.lost_nodes));
         Ok(Response::new(self.unsafe_recovery.unsafe_recover(request.into_inner()).await?))
     }
 }

@@ -15,6 +15,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
 use super::RequestError;
+use crate::access::set_subject;
 use crate::backup::{Checkpointer, Replayer, Restorer};
 use crate::peer::PeerClients;
 use crate::replica::MetaView;
@@ -63,6 +64,7 @@ impl CheckpointService for CheckpointDoor {
         &self,
         request: Request<CreateCheckpointRequest>,
     ) -> Result<Response<Self::CreateCheckpointStream>, Status> {
+        set_subject(&request, |asked| asked.name.clone());
         self.view.require_cluster()?;
         let mut request = request.into_inner();
         if let Some(leader) = self.view.meta_leader_elsewhere().filter(|_| !request.forwarded) {
@@ -82,6 +84,9 @@ impl CheckpointService for CheckpointDoor {
         &self,
         request: Request<RestoreCheckpointRequest>,
     ) -> Result<Response<Self::RestoreCheckpointStream>, Status> {
+        set_subject(&request, |asked| {
+            format!("{}{}", asked.name, if asked.dry_run { " (dry run)" } else { "" })
+        });
         self.view.require_cluster()?;
         let mut request = request.into_inner();
         if let Some(leader) = self.view.meta_leader_elsewhere().filter(|_| !request.forwarded) {
@@ -101,6 +106,7 @@ impl CheckpointService for CheckpointDoor {
         &self,
         request: Request<ReplayCheckpointRequest>,
     ) -> Result<Response<Self::ReplayCheckpointStream>, Status> {
+        set_subject(&request, |asked| asked.name.clone());
         // Whoever is asked does it: the cluster stays as it is.
         self.view.require_cluster()?;
         let (replayer, request) = (self.replayer.clone(), request.into_inner());

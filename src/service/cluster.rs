@@ -12,6 +12,7 @@ use evershard_proto::v1::{
 use evershard_raft::Reachability;
 use tonic::{Request, Response, Status};
 
+use crate::access::set_subject;
 use crate::error::RequestError;
 use crate::meta::splits::outcome_of;
 use crate::peer::{Liveness, RecoveryEpoch};
@@ -45,6 +46,7 @@ impl ClusterService for ClusterHandler {
         &self,
         request: Request<ChangePlacementRequest>,
     ) -> Result<Response<Placement>, Status> {
+        set_subject(&request, |asked| asked.change.iter().map(|change| format!("{change:?}")).collect());
         let change = request.into_inner().change;
         self.placement
             .change(change.ok_or_else(|| RequestError::new(ErrorKind::Invalid, "no change was given"))?)

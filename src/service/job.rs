@@ -18,6 +18,7 @@ use evershard_proto::v1::{
 use tonic::{Request, Response, Status};
 
 use super::RequestError;
+use crate::access::set_subject;
 use crate::backup::CheckpointScheduler;
 use crate::job::{JobCoordinator, StepCoordinator};
 
@@ -99,6 +100,7 @@ impl JobService for JobDoor {
         &self,
         request: Request<RemoveJobRequest>,
     ) -> Result<Response<RemoveJobReply>, Status> {
+        set_subject(&request, |asked| asked.name.clone());
         let number = request.metadata().get(evershard_proto::JOB_NUMBER_METADATA).map(|number| {
             let number = number.to_str().ok().and_then(|number| number.parse().ok());
             number.ok_or_else(|| Status::invalid_argument("the job number is not a number"))

@@ -12,6 +12,7 @@ mod exchange;
 mod fuzz;
 mod job;
 
+mod monitor;
 mod node;
 mod non_finite;
 mod parameter;
@@ -28,6 +29,7 @@ pub use admin::AdminDoor;
 pub use checkpoint::CheckpointDoor;
 pub(crate) use cluster::ClusterHandler;
 pub use job::JobDoor;
+pub(crate) use monitor::MonitorHandler;
 pub use node::NodeDoor;
 pub use parameter::{ClientBounds, ParameterDoor};
 pub(crate) use parameter_routes::ParameterRoutes;

@@ -6,11 +6,13 @@ use std::task::{Context, Poll};
 use evershard_proto::limits::MESSAGE_BYTES_MAX;
 use evershard_proto::stream::{self, Incoming};
 use evershard_proto::v1::parameter_service_server::{ParameterServiceServer, SERVICE_NAME};
+use tokio_stream::StreamExt;
 use tonic::body::Body;
 use tonic::codegen::{BoxFuture, Service, http};
 use tonic::server::NamedService;
 
 use super::{ParameterDoor, exchange};
+use crate::access::{Caller, policy};
 
 #[derive(Clone)]
 pub(crate) struct ParameterRoutes(pub(crate) ParameterDoor);
@@ -30,7 +32,15 @@ impl Service<http::Request<Body>> for ParameterRoutes {
 
     fn call(&mut self, request: http::Request<Body>) -> Self::Future {
         if request.uri().path() == stream::EXCHANGE_PATH {
-            let replies = exchange::serve(self.0.clone(), Incoming::new(request.into_body()));
+            // The guard admitted the stream for reading. Each message is checked again, for its kind and for revocation.
+            let caller = request.extensions().get::<Caller>().cloned();
+            let requests = Incoming::new(request.into_body()).map(move |message| {
+                if let (Some(caller), Ok(message)) = (&caller, &message) {
+                    caller.authorize(policy::of_exchange(message))?;
+                }
+                message
+            });
+            let replies = exchange::serve(self.0.clone(), requests);
             return Box::pin(std::future::ready(Ok(stream::respond(replies))));
         }
         ParameterServiceServer::new(self.0.clone())

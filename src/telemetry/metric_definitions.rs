@@ -109,6 +109,33 @@ pub const LOG_ENTRIES_DAMAGED_TOTAL: &str = "evershard_log_entries_damaged_total
 pub const DISK_STALLED_SECONDS: &str = "evershard_disk_stalled_seconds";
 /// 1 while that is too long: the node leads nothing.
 pub const DISK_STALLED: &str = "evershard_disk_stalled";
+/// Elections that this node won, by cause: failover if the previous leader did not answer, else other.
+pub const ELECTIONS_TOTAL: &str = "evershard_elections_total";
+/// Shards with too few replicas on nodes that answer this one.
+pub const UNDER_REPLICATED_SHARDS: &str = "evershard_under_replicated_shards";
+/// Shards without a leader that this node knows of.
+pub const LEADERLESS_SHARDS: &str = "evershard_leaderless_shards";
+/// When this node last coordinated a checkpoint, in unix time.
+pub const LAST_CHECKPOINT_TIMESTAMP_SECONDS: &str = "evershard_last_checkpoint_timestamp_seconds";
+/// When the certificate in use expires, in unix time.
+pub const TLS_CERTIFICATE_EXPIRY_TIMESTAMP_SECONDS: &str =
+    "evershard_tls_certificate_expiry_timestamp_seconds";
+/// 1 while the certificate or access files on disk are invalid.
+pub const TLS_RELOAD_FAILED: &str = "evershard_tls_reload_failed";
+/// Requests refused, by reason: unauthenticated or forbidden.
+pub const ACCESS_DENIED_TOTAL: &str = "evershard_access_denied_total";
+/// Steps done by the slowest live worker, or by the fastest worker if none is live.
+pub const JOB_STEP: &str = "evershard_job_step";
+/// Steps between the fastest and the slowest live worker.
+pub const JOB_STEP_SPREAD: &str = "evershard_job_step_spread";
+/// Workers, by state.
+pub const JOB_WORKERS: &str = "evershard_job_workers";
+/// 1 if the job was aborted.
+pub const JOB_ABORTED: &str = "evershard_job_aborted";
+/// Time between scheduled checkpoints; 0 if scheduled by steps only.
+pub const JOB_CHECKPOINT_INTERVAL_SECONDS: &str = "evershard_job_checkpoint_interval_seconds";
+/// Age of the newest scheduled checkpoint.
+pub const JOB_CHECKPOINT_AGE_SECONDS: &str = "evershard_job_checkpoint_age_seconds";
 
 /// Gives every metric its help text, and begins those at 0 that alarms watch.
 pub fn describe() {
@@ -205,6 +232,44 @@ pub fn describe() {
     describe_counter!(LOG_ENTRIES_DAMAGED_TOTAL, Unit::Count, "Log entries that memory did not keep");
     describe_gauge!(DISK_STALLED_SECONDS, Unit::Seconds, "How long the log or the probe waits for the disk");
     describe_gauge!(DISK_STALLED, "1 while that is too long: the node leads nothing");
+    describe_histogram!(
+        evershard_storage::LOG_FSYNC_SECONDS,
+        Unit::Seconds,
+        "Duration of an fsync of the log"
+    );
+    describe_counter!(
+        ELECTIONS_TOTAL,
+        "Elections that this node won, by cause: failover if the previous leader did not answer, else other"
+    );
+    describe_gauge!(UNDER_REPLICATED_SHARDS, "Shards with too few replicas on nodes that answer this one");
+    describe_gauge!(LEADERLESS_SHARDS, "Shards without a leader that this node knows of");
+    describe_gauge!(
+        LAST_CHECKPOINT_TIMESTAMP_SECONDS,
+        "When this node last coordinated a checkpoint, in unix time"
+    );
+    describe_gauge!(
+        TLS_CERTIFICATE_EXPIRY_TIMESTAMP_SECONDS,
+        "When the certificate in use expires, in unix time"
+    );
+    describe_gauge!(TLS_RELOAD_FAILED, "1 while the certificate or access files on disk are invalid");
+    describe_counter!(ACCESS_DENIED_TOTAL, "Requests refused, by reason: unauthenticated or forbidden");
+}
+
+/// The help texts of the metrics of jobs, which are recorded anew for each scrape.
+pub(crate) fn describe_jobs() {
+    use metrics::describe_gauge;
+    describe_gauge!(
+        JOB_STEP,
+        "Steps done by the slowest live worker, or by the fastest worker if none is live"
+    );
+    describe_gauge!(JOB_STEP_SPREAD, "Steps between the fastest and the slowest live worker");
+    describe_gauge!(JOB_WORKERS, "Workers, by state");
+    describe_gauge!(JOB_ABORTED, "1 if the job was aborted");
+    describe_gauge!(
+        JOB_CHECKPOINT_INTERVAL_SECONDS,
+        "Time between scheduled checkpoints; 0 if scheduled by steps only"
+    );
+    describe_gauge!(JOB_CHECKPOINT_AGE_SECONDS, "Age of the newest scheduled checkpoint");
 }
 
 /// Of a counter that comes with its first event Prometheus' `increase()` sees no growth, and the first event may be the only one.
@@ -215,6 +280,9 @@ fn begin_at_zero() {
     }
     for result in ["created", "failed"] {
         counter!(SCHEDULED_CHECKPOINTS_TOTAL, "result" => result).increment(0);
+    }
+    for cause in ["failover", "other"] {
+        counter!(ELECTIONS_TOTAL, "cause" => cause).increment(0);
     }
     for name in [ARCHIVE_GAPS_TOTAL, STREAMS_CUT_TOTAL] {
         counter!(name).increment(0);

@@ -2,11 +2,16 @@
 //!
 //! Not here: what is measured where (each room counts its own, by the names in `metric_definitions.rs`).
 
-mod http;
+mod elections;
+mod exporter;
 mod logging;
 pub mod metric_definitions;
+mod readiness;
 mod stopwatch;
 
-pub use http::{HttpError, HttpServer, Readiness};
+pub(crate) use elections::ELECTIONS_KEPT;
+pub use elections::Elections;
+pub(crate) use exporter::{Exporter, install_recorder, render_once};
 pub use logging::init_logging;
+pub use readiness::Readiness;
 pub use stopwatch::Stopwatch;

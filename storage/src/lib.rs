@@ -26,6 +26,9 @@ pub mod scheduling;
 pub mod table;
 pub mod testing;
 
+/// The name of the histogram of the log's fsync calls.
+pub const LOG_FSYNC_SECONDS: &str = "evershard_log_fsync_seconds";
+
 /// Counts what decoders take.
 #[cfg(test)]
 #[global_allocator]

@@ -19,6 +19,7 @@ mod checkpoint_schedule;
 mod checkpoints;
 mod clear;
 mod clocks;
+mod cluster_metrics;
 mod cold_tier;
 #[cfg(feature = "failpoints")]
 mod cut_again;
@@ -66,9 +67,11 @@ mod restore;
 mod restore_killed;
 #[cfg(feature = "failpoints")]
 mod restore_tables;
+mod roles;
 mod rolling_restart;
 mod scrub_repair;
 mod scrub_schedule;
+mod self_forming;
 mod set_optimizer;
 mod slow_disk;
 mod slow_follower;
@@ -78,6 +81,7 @@ mod split_checkpoints;
 mod splits;
 mod summed_steps;
 mod table_scan;
+mod tls;
 mod unreachable;
 mod unsafe_recovery;
 mod worker_killed;

@@ -13,9 +13,8 @@ mod tests;
 use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::tokio_stream::{Stream, StreamExt};
-use tonic::codegen::{Service, http};
+use tonic::codegen::{Service, StdError, http};
 use tonic::metadata::MetadataMap;
-use tonic::transport::Channel;
 
 pub use incoming::Incoming;
 pub use outgoing::{BATCH_BYTES, Encode};
@@ -37,7 +36,7 @@ const CONTENT_TYPE: http::HeaderValue = http::HeaderValue::from_static("applicat
 /// # Errors
 /// The connection failed, or the server refused the call.
 pub async fn call<M: Encode, R>(
-    mut channel: Channel,
+    mut channel: impl Service<http::Request<Body>, Response = http::Response<Body>, Error: Into<StdError>>,
     path: &'static str,
     metadata: MetadataMap,
     requests: impl Stream<Item = M> + Send + Unpin + 'static,
@@ -50,7 +49,6 @@ pub async fn call<M: Encode, R>(
     request.headers_mut().insert(http::header::CONTENT_TYPE, CONTENT_TYPE);
     request.headers_mut().insert(http::header::TE, http::HeaderValue::from_static("trailers"));
 
-    let failed = |error: tonic::transport::Error| Status::from_error(error.into());
     std::future::poll_fn(|context| channel.poll_ready(context)).await.map_err(failed)?;
     let response = channel.call(request).await.map_err(failed)?;
     check_status(response.headers())?;
@@ -58,6 +56,10 @@ pub async fn call<M: Encode, R>(
         return Err(Status::unavailable(format!("the server replied with HTTP {}", response.status())));
     }
     Ok(Incoming::new(response.into_body()))
+}
+
+fn failed(error: impl Into<StdError>) -> Status {
+    Status::from_error(error.into())
 }
 
 /// The server's half of a stream. An error among `replies` ends the call with that status.

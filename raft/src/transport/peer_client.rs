@@ -19,6 +19,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use evershard_proto::stream::{self, Incoming};
 use evershard_proto::v1::LaneFrame;
+use evershard_security::Connector;
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
@@ -50,6 +51,7 @@ pub(crate) struct PeerPool {
     recovery: Arc<AtomicU64>,
     node: u64,
     connect_timeout: Duration,
+    connector: Connector,
     lanes: Mutex<HashMap<(Peer, Lane), mpsc::Sender<Call>>>,
     /// Where nodes are, as far as this node was told: openraft keeps the address it began a replication with.
     addresses: Mutex<HashMap<u64, String>>,
@@ -75,6 +77,7 @@ impl PeerPool {
             recovery,
             node: options.node,
             connect_timeout: options.timing.connect_timeout,
+            connector: options.connector.clone(),
             lanes: Mutex::new(HashMap::new()),
             addresses: Mutex::default(),
             tasks: Mutex::new(JoinSet::new()),
@@ -119,6 +122,7 @@ impl PeerPool {
             recovery: Arc::clone(&self.recovery),
             node: self.node,
             connect_timeout: self.connect_timeout,
+            connector: self.connector.clone(),
             queue,
             waiting: HashMap::new(),
             next_id: 1,
@@ -162,6 +166,7 @@ struct LaneTask {
     recovery: Arc<AtomicU64>,
     node: u64,
     connect_timeout: Duration,
+    connector: Connector,
     queue: mpsc::Receiver<Call>,
     waiting: HashMap<u64, oneshot::Sender<Outcome>>,
     next_id: u64,
@@ -204,7 +209,8 @@ impl LaneTask {
             .keep_alive_timeout(keep_alive_within)
             .keep_alive_while_idle(true);
         let opening = async {
-            let channel = endpoint.connect().await.map_err(|error| chain(&error))?;
+            let channel =
+                self.connector.connect(&endpoint).await.map_err(|status| status.message().to_owned())?;
             let (frames, laid_out) = mpsc::channel(LAID_OUT_MAX);
             let mut metadata = MetadataMap::new();
             let cluster =
@@ -328,16 +334,4 @@ impl LaneTask {
         let _ = answer
             .send(Err(TransportError::Unreachable { peer: self.peer.clone(), reason: reason.to_owned() }));
     }
-}
-
-/// An error with its causes: tonic's own text does not name them.
-fn chain(error: &dyn std::error::Error) -> String {
-    let mut text = error.to_string();
-    let mut source = error.source();
-    while let Some(cause) = source {
-        text.push_str(": ");
-        text.push_str(&cause.to_string());
-        source = cause.source();
-    }
-    text
 }

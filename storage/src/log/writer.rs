@@ -152,9 +152,11 @@ impl Writer {
         fail::fail_point!("log::sync_error", |_| Err(LogError::io("sync", &self.active.path)(
             std::io::Error::from_raw_os_error(libc::EIO)
         )));
+        let started = std::time::Instant::now();
         let sync = || self.active.file.sync_data();
         let synced = sync().or_else(|error| if Mutant::FsyncRetried.is_on() { sync() } else { Err(error) });
         synced.map_err(LogError::io("sync", &self.active.path))?;
+        metrics::histogram!(crate::LOG_FSYNC_SECONDS).record(started.elapsed());
         shared.counters.syncs.fetch_add(1, Ordering::Relaxed);
         shared.note_synced(end);
         Ok(())

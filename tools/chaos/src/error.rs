@@ -7,6 +7,9 @@ use std::time::Duration;
 /// Every message names the file, program or flag.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ChaosError {
+    /// The certificates for `--tls` could not be created.
+    #[error(transparent)]
+    Security(#[from] evershard_security::SecurityError),
     /// Options that do not go together.
     #[error("{what}")]
     Usage { what: String },

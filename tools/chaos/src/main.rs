@@ -12,6 +12,7 @@ mod checks;
 mod child_process;
 mod cluster;
 mod drill;
+mod endpoints;
 mod error;
 mod fall_behind;
 mod fault;

@@ -99,6 +99,10 @@ pub(crate) struct RunArgs {
     /// tool starts.
     #[arg(long, value_name = "FILE", conflicts_with_all = ["nodes", "shards", "replicas", "server_args"])]
     pub(crate) against: Option<PathBuf>,
+    /// Secure the cluster with TLS and tokens. With --against, credentials come from EVERSHARD_TLS_CA and
+    /// EVERSHARD_TOKEN_FILE, or else from that cluster's directory.
+    #[arg(long, conflicts_with = "against")]
+    pub(crate) tls: bool,
     /// Server binary [default: next to this binary, or on PATH].
     #[arg(long, value_name = "PROGRAM", env = "EVERSHARD_BIN")]
     pub(crate) evershard: Option<PathBuf>,

@@ -117,6 +117,9 @@ fn hindrance(args: &RunArgs, nodes: u64, fault: Fault) -> Option<String> {
     if args.against.is_some() && fault.changes_placement() {
         return Some(format!("{fault} would change another cluster for good: leave --against out"));
     }
+    if args.tls && matches!(fault, Fault::Replay | Fault::Flip) {
+        return Some(format!("{fault} needs to read the traffic: leave --tls out"));
+    }
     if fault == Fault::Lose && given(&args.server_args, REPLACE_AFTER) == Some(0) {
         return Some(format!("{fault} needs automatic repair, which {REPLACE_AFTER} 0 turns off"));
     }

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use evershard::{Client, ClientOptions};
+use evershard::ClientOptions;
 use parking_lot::Mutex;
 use tempfile::TempDir;
 use tokio::signal::unix::{Signal, SignalKind, signal};
@@ -17,6 +17,7 @@ use tokio_util::sync::CancellationToken;
 use crate::checks::{Calm, Checks, Promise, Verdict, check_damage, check_replicas, check_sums};
 use crate::cluster::{Cluster, Shape};
 use crate::drill::Drill;
+use crate::endpoints::Endpoints;
 use crate::error::ChaosError;
 use crate::fault::Fault;
 use crate::history::History;
@@ -107,6 +108,7 @@ async fn begin(args: &RunArgs, plan: Plan) -> Result<(Drill, Option<TempDir>), C
         shards: args.shards,
         replicas: args.replicas,
         server_args: plan.server_args.clone(),
+        tls: args.tls,
     };
     say(format_args!("evershard-chaos: starting {} servers in {}", plan.nodes, home.path().display()));
     let begun = async {
@@ -129,8 +131,8 @@ async fn prepare(args: &RunArgs, plan: Plan, cluster: Cluster) -> Result<Drill, 
     {
         network.record_clients();
     }
-    let endpoints = cluster.endpoints();
-    let client = Client::connect(&endpoints, ClientOptions::default()).await?;
+    let endpoints = Endpoints { urls: cluster.endpoints(), credentials: cluster.credentials() };
+    let client = endpoints.connect(ClientOptions::default()).await?;
     let checks = Arc::new(Checks::default());
     // A cluster of others may have tables of earlier runs.
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
@@ -147,7 +149,7 @@ async fn prepare(args: &RunArgs, plan: Plan, cluster: Cluster) -> Result<Drill, 
         plan.time.as_secs_f64() / 60.0,
         plan.faults.iter().map(ToString::to_string).collect::<Vec<String>>().join(", ")
     ));
-    let training = plan.train.as_ref().map(|words| Training::new(words, &args.out));
+    let training = plan.train.as_ref().map(|words| Training::new(words, &args.out, cluster.credentials()));
     let groups = if plan.faults.contains(&Fault::Split) { shards_max(args.shards) as usize } else { shards };
     let mut calm = Calm::new(groups, plan.log_kept_bytes);
     // A run may have a single round: there must be something to compare with.

@@ -15,6 +15,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::Duration;
 
+use evershard_security::{CA_VARIABLE, Credentials, TOKEN_FILE_VARIABLE, TOKEN_VARIABLE};
 use parking_lot::Mutex;
 use serde::Serialize;
 use tokio::time::sleep;
@@ -56,16 +57,18 @@ pub(crate) struct Training {
     /// What the latest run said on stdout and stderr.
     out: PathBuf,
     err: PathBuf,
+    credentials: Credentials,
     trainings: Mutex<Trainings>,
 }
 
 impl Training {
     /// At least one word; what it says goes to files in `dir`.
-    pub(crate) fn new(words: &[String], dir: &Path) -> Self {
+    pub(crate) fn new(words: &[String], dir: &Path, credentials: Credentials) -> Self {
         Training {
             words: words.to_vec(),
             out: dir.join("training.out"),
             err: dir.join("training.err"),
+            credentials,
             trainings: Mutex::default(),
         }
     }
@@ -86,6 +89,11 @@ impl Training {
             .stdin(Stdio::null())
             .stdout(create(&self.out)?)
             .stderr(create(&self.err)?);
+        let Credentials { ca_file, token, token_file } = &self.credentials;
+        command.envs(ca_file.iter().map(|path| (CA_VARIABLE, path)));
+        if let (None, Some(path)) = (token, token_file) {
+            command.env_remove(TOKEN_VARIABLE).env(TOKEN_FILE_VARIABLE, path);
+        }
         tie_to_this_thread(&mut command);
         let started = command.spawn();
         let child = started.map_err(|source| ChaosError::Train { program: self.words[0].clone(), source })?;
@@ -180,7 +188,7 @@ mod tests {
     fn script(text: &str) -> (Training, TempDir) {
         let dir = tempfile::tempdir().unwrap();
         let words = ["sh", "-c", text].map(str::to_owned);
-        (Training::new(&words, dir.path()), dir)
+        (Training::new(&words, dir.path(), Credentials::default()), dir)
     }
 
     #[tokio::test]
@@ -211,7 +219,7 @@ mod tests {
     #[test]
     fn a_program_that_is_not_there_is_named() {
         let dir = tempfile::tempdir().unwrap();
-        let training = Training::new(&["no-such-program".to_owned()], dir.path());
+        let training = Training::new(&["no-such-program".to_owned()], dir.path(), Credentials::default());
         let error = training.start("").unwrap_err().to_string();
         assert!(error.contains("no-such-program"), "{error}");
     }

@@ -10,8 +10,8 @@ use evershard_proto::v1::{
     CreateTableRequest, DropTableRequest, GetNodeStatusRequest, GetRoutingRequest, NodeStatus, Routing,
     ScrubReply, ScrubRequest, SetOptimizerRequest, TableDefinition, TableDescription, TransferLeaderRequest,
 };
+use evershard_security::Channel;
 use tonic::service::interceptor::InterceptedService;
-use tonic::transport::Channel;
 use tonic::{Response, Status};
 
 use crate::Error;

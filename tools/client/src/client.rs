@@ -7,6 +7,7 @@ use std::time::Instant;
 
 use evershard_proto::limits::TABLE_NAME_BYTES_MAX;
 use evershard_proto::v1::{ErrorKind, Optimizer, Routing, TableDefinition, TableDescription, WorkerIdentity};
+use evershard_security::{Connector, Credentials};
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
@@ -101,12 +102,30 @@ impl Client {
     ///
     /// # Errors
     /// [`Error::Refused`] for an address that is none; [`Error::Unavailable`], naming the addresses, when no node answers
-    /// within the deadline.
+    /// within the deadline. For `https://` addresses see [`Client::connect_with`]; the credentials come from
+    /// [`Credentials::from_env`].
     pub async fn connect(addresses: &str, options: ClientOptions) -> Result<Self, Error> {
+        Self::connect_with(addresses, options, Credentials::from_env()).await
+    }
+
+    /// Connects with the given credentials.
+    ///
+    /// # Errors
+    /// As [`Client::connect`]. A rejected certificate or token fails at once; see [`Error::is_denied`].
+    pub async fn connect_with(
+        addresses: &str,
+        options: ClientOptions,
+        credentials: Credentials,
+    ) -> Result<Self, Error> {
         options.validate()?;
         let seeds = endpoints::parse(addresses)?;
         let (tasks, stop) = (TaskTracker::new(), CancellationToken::new());
-        let channels = NodeChannels::new(options.connect_timeout, tasks.clone(), stop.clone());
+        let channels = NodeChannels::new(
+            options.connect_timeout,
+            Connector::for_client(credentials),
+            tasks.clone(),
+            stop.clone(),
+        );
         let routing = Arc::new(RoutingCache::new(seeds, channels.clone()));
         let admin = Admin::new(routing.clone(), options.deadline);
         routing.refresh_until(Instant::now() + options.deadline).await?;

@@ -11,10 +11,12 @@ pub(crate) fn parse(addresses: &str) -> Result<Vec<String>, Error> {
     for address in addresses.split(',').map(str::trim).filter(|a| !a.is_empty()) {
         let address = if address.contains("://") { address.to_string() } else { format!("http://{address}") };
         let address = address.trim_end_matches('/').to_string();
-        let port =
-            address.strip_prefix("http://").and_then(|rest| rest.rsplit_once(':')).map(|(_, port)| port);
+        let rest = address.strip_prefix("http://").or_else(|| address.strip_prefix("https://"));
+        let port = rest.and_then(|rest| rest.rsplit_once(':')).map(|(_, port)| port);
         if port.is_none_or(|port| port.parse::<u16>().is_err()) {
-            return Err(Error::invalid(format!("address {address:?} is not of the form http://host:port")));
+            return Err(Error::invalid(format!(
+                "address {address:?} is not of the form http://host:port or https://host:port"
+            )));
         }
         if !parsed.contains(&address) {
             parsed.push(address);

@@ -7,7 +7,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use evershard_proto::v1::{ErrorDetail, ErrorKind};
+use evershard_security::DENIED;
 use prost::Message;
+use tonic::Code;
 
 use crate::push::PushHandle;
 
@@ -139,6 +141,12 @@ impl Error {
         matches!(self, Error::Refused(refusal) if refusal.kind == ErrorKind::UnknownGroup)
     }
 
+    /// Whether a certificate or token was rejected, or the token's role does not allow the call. The kind is INVALID.
+    #[must_use]
+    pub fn is_denied(&self) -> bool {
+        matches!(self, Error::Refused(refusal) if refusal.message.starts_with(DENIED))
+    }
+
     /// Whether the same call may succeed later.
     #[must_use]
     pub fn is_retryable(&self) -> bool {
@@ -150,6 +158,17 @@ impl Error {
 pub(crate) fn detail_of(status: &tonic::Status) -> ErrorDetail {
     match ErrorDetail::decode(status.details()) {
         Ok(detail) if !status.details().is_empty() => detail,
+        _ if status.code() == Code::PermissionDenied => ErrorDetail {
+            kind: ErrorKind::Invalid as i32,
+            message: status.message().into(),
+            ..Default::default()
+        },
+        // Retried: one node may have a bad certificate, or not know a new token yet.
+        _ if status.code() == Code::Unauthenticated => ErrorDetail {
+            kind: ErrorKind::Unavailable as i32,
+            message: status.message().into(),
+            ..Default::default()
+        },
         _ => ErrorDetail {
             kind: ErrorKind::Unavailable as i32,
             message: format!("{}: {}", status.code(), status.message()),

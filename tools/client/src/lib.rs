@@ -62,6 +62,7 @@ pub use evershard_proto::v1::{
     LeasePartitionReply, Optimizer, PartitionProgress, Routing, SetOptimizerRequest, TableDefinition,
     TableDescription, TensorDtype, WorkerDescription, WorkerState,
 };
+pub use evershard_security::Credentials;
 pub use job::{Aggregation, DeadWorkerPolicy, Job, JobOptions};
 pub use options::ClientOptions;
 pub use parts::{PullPart, PushPart};

@@ -17,13 +17,14 @@ use evershard_proto::stream::{self, Incoming};
 use evershard_proto::v1::exchange_reply::Reply;
 use evershard_proto::v1::exchange_request::Request;
 use evershard_proto::v1::{ErrorDetail, ErrorKind, ExchangeRequest};
+use evershard_security::{Channel, Connector};
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tonic::metadata::MetadataMap;
-use tonic::transport::{Channel, Endpoint};
+use tonic::transport::Endpoint;
 
 const WINDOW_BYTES: u32 = 32 << 20;
 /// Requests queued for a node.
@@ -40,6 +41,7 @@ struct Outgoing {
 #[derive(Debug)]
 pub(crate) struct NodeChannels {
     connect_timeout: Duration,
+    connector: Connector,
     queues: Mutex<HashMap<String, mpsc::Sender<Outgoing>>>,
     recovery: Arc<AtomicU64>,
     tasks: TaskTracker,
@@ -50,9 +52,15 @@ pub(crate) struct NodeChannels {
 pub(crate) type Pending = oneshot::Receiver<Result<Reply, ErrorDetail>>;
 
 impl NodeChannels {
-    pub(crate) fn new(connect_timeout: Duration, tasks: TaskTracker, stop: CancellationToken) -> Arc<Self> {
+    pub(crate) fn new(
+        connect_timeout: Duration,
+        connector: Connector,
+        tasks: TaskTracker,
+        stop: CancellationToken,
+    ) -> Arc<Self> {
         Arc::new(NodeChannels {
             connect_timeout,
+            connector,
             queues: Mutex::default(),
             recovery: Arc::default(),
             tasks,
@@ -81,7 +89,11 @@ impl NodeChannels {
     }
 
     /// A plain channel for unary calls, made lazily.
-    pub(crate) fn endpoint(&self, address: &str) -> Result<Endpoint, ErrorDetail> {
+    pub(crate) fn lazy(&self, address: &str) -> Result<Channel, ErrorDetail> {
+        Ok(self.connector.lazy(&self.endpoint(address)?))
+    }
+
+    fn endpoint(&self, address: &str) -> Result<Endpoint, ErrorDetail> {
         let endpoint = Endpoint::from_shared(address.to_string())
             .map_err(|e| passing(format!("address {address:?}: {e}")))?;
         Ok(endpoint
@@ -149,7 +161,7 @@ impl NodeChannels {
     {
         let unreachable = |e: &dyn std::error::Error| passing(format!("{address}: {}", innermost(e)));
         let endpoint = self.endpoint(address)?;
-        let connecting = tokio::time::timeout(self.connect_timeout, endpoint.connect());
+        let connecting = tokio::time::timeout(self.connect_timeout, self.connector.connect(&endpoint));
         let channel: Channel = connecting
             .await
             .map_err(|_| passing(format!("{address}: no connection within {:?}", self.connect_timeout)))?

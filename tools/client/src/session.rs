@@ -185,7 +185,8 @@ mod tests {
         // It takes connections, and never says a word.
         let hung = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
         let address = format!("http://{}", hung.local_addr().expect("bound"));
-        let channels = NodeChannels::new(PATIENCE, TaskTracker::new(), CancellationToken::new());
+        let channels =
+            NodeChannels::new(PATIENCE, Default::default(), TaskTracker::new(), CancellationToken::new());
         let admin = Admin::new(Arc::new(RoutingCache::new(vec![address], channels)), PATIENCE);
         let sessions = Sessions::new(admin, None);
         let mut patient = std::pin::pin!(sessions.shared(Instant::now() + PATIENCE));

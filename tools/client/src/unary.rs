@@ -9,11 +9,11 @@ use std::time::{Duration, Instant};
 
 use evershard_proto::v1::ErrorKind;
 use evershard_proto::{RECOVERY_METADATA, SPLITS_METADATA};
+use evershard_security::Channel;
 use parking_lot::Mutex;
 use tonic::metadata::MetadataValue;
 use tonic::service::Interceptor;
 use tonic::service::interceptor::InterceptedService;
-use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
 use crate::Error;

@@ -1,11 +1,14 @@
 //! The flags that every command shares, and the nouns.
 
+use std::path::PathBuf;
+
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use serde::{Deserialize, Serialize};
 
 use crate::colour;
 use crate::commands::{
-    checkpoint, cluster, completions, context, health, job, man, node, scrub, shard, status, table, top,
+    certs, checkpoint, cluster, completions, context, health, job, man, node, scrub, shard, status, table,
+    top,
 };
 use crate::settings::TIMEOUT_MAX;
 
@@ -53,6 +56,12 @@ pub(crate) struct Flags {
     /// Timeout in seconds [env: EVERSHARD_TIMEOUT] [default: 30]
     #[arg(long, global = true, value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(1..=TIMEOUT_MAX))]
     pub(crate) timeout: Option<u64>,
+    /// CA certificate for https:// endpoints [env: EVERSHARD_TLS_CA]
+    #[arg(long, global = true, value_name = "FILE")]
+    pub(crate) tls_ca: Option<PathBuf>,
+    /// File with a bearer token [env: EVERSHARD_TOKEN_FILE, or the token itself in EVERSHARD_TOKEN]
+    #[arg(long, global = true, value_name = "FILE")]
+    pub(crate) token_file: Option<PathBuf>,
     /// When to colour the output
     #[arg(long, global = true, value_name = "WHEN", value_enum, default_value_t)]
     pub(crate) color: colour::When,
@@ -93,6 +102,8 @@ pub(crate) enum LocalCommand {
     /// Manage named clusters and their connection settings.
     #[command(subcommand)]
     Context(context::ContextCommand),
+    /// Create TLS certificates and access tokens.
+    Certs(certs::CertsArgs),
     /// Print a completion script for a shell.
     Completions(completions::CompletionsArgs),
     /// Print the man page, or write man pages for all commands.

@@ -8,11 +8,13 @@ use evershard_proto::v1::admin_service_client::AdminServiceClient;
 use evershard_proto::v1::checkpoint_service_client::CheckpointServiceClient;
 use evershard_proto::v1::cluster_service_client::ClusterServiceClient;
 use evershard_proto::v1::job_service_client::JobServiceClient;
+use evershard_proto::v1::monitor_service_client::MonitorServiceClient;
 use evershard_proto::v1::parameter_service_client::ParameterServiceClient;
 use evershard_proto::v1::{GetRoutingRequest, Routing};
+use evershard_security::{Channel, Connector};
 use tokio::time::{Instant, sleep, timeout_at};
-use tonic::transport::{Channel, Endpoint};
-use tonic::{Response, Status};
+use tonic::transport::Endpoint;
+use tonic::{Code, Response, Status};
 
 use crate::cli::Global;
 use crate::error::{CtlError, is_not_initialized, is_transient, words};
@@ -33,20 +35,19 @@ pub(crate) struct Node {
 
 impl Node {
     /// Connects on first use.
-    pub(crate) fn new(address: &str) -> Result<Self, CtlError> {
+    pub(crate) fn new(address: &str, connector: &Connector) -> Result<Self, CtlError> {
         let bad = |reason: String| CtlError::Endpoint { endpoint: address.to_owned(), reason };
         let endpoint = Endpoint::from_shared(address.to_owned()).map_err(|error| bad(error.to_string()))?;
         let uri = endpoint.uri();
-        if uri.scheme_str() != Some("http") || uri.host().is_none() {
-            return Err(bad("it must begin with http:// and name a host".to_owned()));
+        if !matches!(uri.scheme_str(), Some("http" | "https")) || uri.host().is_none() {
+            return Err(bad("it must begin with http:// or https:// and name a host".to_owned()));
         }
-        let channel = endpoint
+        let endpoint = endpoint
             .connect_timeout(CONNECT_MAX)
             .tcp_nodelay(true)
             .http2_keep_alive_interval(KEEP_ALIVE_EVERY)
-            .keep_alive_timeout(KEEP_ALIVE_WITHIN)
-            .connect_lazy();
-        Ok(Node { address: address.to_owned(), channel })
+            .keep_alive_timeout(KEEP_ALIVE_WITHIN);
+        Ok(Node { address: address.to_owned(), channel: connector.lazy(&endpoint) })
     }
 
     pub(crate) fn admin(&self) -> AdminServiceClient<Channel> {
@@ -66,6 +67,10 @@ impl Node {
         JobServiceClient::new(self.channel.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX)
     }
 
+    pub(crate) fn monitor(&self) -> MonitorServiceClient<Channel> {
+        MonitorServiceClient::new(self.channel.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX)
+    }
+
     pub(crate) fn parameters(&self) -> ParameterServiceClient<Channel> {
         ParameterServiceClient::new(self.channel.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX)
     }
@@ -77,6 +82,7 @@ pub(crate) struct Connection {
     /// The cluster as the first node that answered knows it.
     pub(crate) routing: Routing,
     nodes: Vec<Node>,
+    connector: Connector,
     deadline: Instant,
     seconds: u64,
 }
@@ -85,10 +91,11 @@ impl Connection {
     /// Asks the endpoints, in turn and again, until one answers.
     pub(crate) async fn open(global: &Global) -> Result<Self, CtlError> {
         let deadline = Instant::now() + global.timeout();
+        let connector = global.connector();
         let endpoints = global
             .endpoints
             .iter()
-            .map(|address| Node::new(address.trim()))
+            .map(|address| Node::new(address.trim(), &connector))
             .collect::<Result<Vec<_>, _>>()?;
         let (routing, _) =
             first(&endpoints, deadline, global.timeout, "tell its routing table", |node| async move {
@@ -102,9 +109,9 @@ impl Connection {
         // The node that answered stands for its own address; the cluster knows the others.
         let mut nodes = Vec::with_capacity(routing.nodes.len());
         for node in &routing.nodes {
-            nodes.push(Node::new(&node.address)?);
+            nodes.push(Node::new(&node.address, &connector)?);
         }
-        Ok(Connection { routing, nodes, deadline, seconds: global.timeout })
+        Ok(Connection { routing, nodes, connector, deadline, seconds: global.timeout })
     }
 
     /// Every node, by its number.
@@ -144,7 +151,7 @@ impl Connection {
     pub(crate) fn adopt(&mut self, routing: Routing) -> Result<(), CtlError> {
         let connect = |address: &str| {
             let known = self.nodes.iter().find(|node| node.address == address);
-            known.cloned().map_or_else(|| Node::new(address), Ok)
+            known.cloned().map_or_else(|| Node::new(address, &self.connector), Ok)
         };
         self.nodes = routing.nodes.iter().map(|node| connect(&node.address)).collect::<Result<_, _>>()?;
         self.routing = routing;
@@ -199,13 +206,18 @@ where
     let mut backoff = BACKOFF_FIRST;
     let mut tried: Vec<(String, String)> = Vec::new();
     loop {
-        let mut empty = None;
+        let (mut empty, mut denied) = (None, None);
         let mut transient = 0;
         for node in nodes {
             let problem = match timeout_at(deadline, ask(node.clone())).await {
                 Ok(Ok(reply)) => return Ok((reply.into_inner(), node.address.clone())),
                 Ok(Err(status)) if is_not_initialized(&status) => {
                     empty.get_or_insert_with(|| node.address.clone());
+                    continue;
+                }
+                // Another node may have a good certificate.
+                Ok(Err(status)) if status.code() == Code::Unauthenticated => {
+                    denied = Some((node.address.clone(), words(&status)));
                     continue;
                 }
                 Ok(Err(status)) if is_transient(&status) => words(&status),
@@ -221,6 +233,9 @@ where
             transient += 1;
             tried.retain(|(address, _)| *address != node.address);
             tried.push((node.address.clone(), problem));
+        }
+        if let Some((address, message)) = denied {
+            return Err(CtlError::Refused { address, action, message });
         }
         // Nodes that are not up yet may know a cluster; one that answers and knows none is the best there is.
         if let Some(address) = empty
@@ -245,8 +260,13 @@ mod tests {
     #[test]
     fn who_thinks_about_an_answer_loses_no_time_by_it() {
         let asked = Instant::now();
-        let mut connection =
-            Connection { routing: Routing::default(), nodes: Vec::new(), deadline: asked, seconds: 30 };
+        let mut connection = Connection {
+            routing: Routing::default(),
+            nodes: Vec::new(),
+            connector: Connector::default(),
+            deadline: asked,
+            seconds: 30,
+        };
         connection.begin_anew();
         assert!(connection.deadline() >= asked + Duration::from_secs(30));
     }

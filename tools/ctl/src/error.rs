@@ -76,6 +76,9 @@ pub(crate) enum CtlError {
     /// The configuration file, or the environment.
     #[error(transparent)]
     Config(#[from] ConfigError),
+    /// Certificates or tokens.
+    #[error(transparent)]
+    Security(#[from] evershard_security::SecurityError),
     /// The client that reads and changes rows.
     #[error(transparent)]
     Client(#[from] evershard::Error),
@@ -144,6 +147,7 @@ impl CtlError {
             | CtlError::BadReply { .. }
             | CtlError::NotDone { .. }
             | CtlError::Stuck { .. }
+            | CtlError::Security(_)
             | CtlError::Output(_) => 1,
         }
     }

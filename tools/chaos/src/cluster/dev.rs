@@ -2,6 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
+use evershard_security::{Authority, Credentials};
 use tokio::process::Command;
 
 use crate::error::ChaosError;
@@ -44,6 +45,17 @@ impl DevCluster {
         }
         let message = String::from_utf8_lossy(&output.stderr).trim().to_owned();
         Err(ChaosError::Dev { command: format!("{verb} {node}"), message })
+    }
+
+    /// From the environment, or else the cluster's admin token.
+    pub(super) fn credentials(&self) -> Credentials {
+        let exported = Credentials::from_env();
+        let is_secured = self.endpoints.starts_with("https://");
+        if is_secured && exported.ca_file.is_none() {
+            Authority::at(self.dir.join("certs")).credentials("admin")
+        } else {
+            exported
+        }
     }
 
     pub(super) fn data(&self, node: u64) -> PathBuf {

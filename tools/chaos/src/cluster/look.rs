@@ -6,12 +6,14 @@ use std::time::Duration;
 use evershard_proto::limits::MESSAGE_BYTES_MAX;
 use evershard_proto::v1::admin_service_client::AdminServiceClient;
 use evershard_proto::v1::cluster_service_client::ClusterServiceClient;
+use evershard_proto::v1::monitor_service_client::MonitorServiceClient;
 use evershard_proto::v1::{
     GetNodeStatusRequest, GetRoutingRequest, NodeStatus, ReplicaStatus, ShardDescription,
 };
+use evershard_security::{Channel, Connector, Credentials};
 use futures_util::future::join_all;
 use tokio::time::timeout;
-use tonic::transport::{Channel, Endpoint};
+use tonic::transport::Endpoint;
 
 use crate::error::ChaosError;
 
@@ -26,14 +28,21 @@ pub(super) struct Observer(Channel);
 
 impl Observer {
     /// Connects when it is first asked, and again after the server was away.
-    pub(super) fn new(address: &str) -> Result<Self, ChaosError> {
+    pub(super) fn new(address: &str, credentials: Credentials) -> Result<Self, ChaosError> {
         let endpoint = Endpoint::from_shared(address.to_owned())
             .map_err(|error| ChaosError::Usage { what: format!("{address} is not an address: {error}") })?;
-        Ok(Observer(endpoint.connect_timeout(ANSWER_WITHIN).timeout(CALL_MAX).connect_lazy()))
+        Ok(Observer(
+            Connector::for_client(credentials)
+                .lazy(&endpoint.connect_timeout(ANSWER_WITHIN).timeout(CALL_MAX)),
+        ))
     }
 
     pub(super) fn admin(&self) -> AdminServiceClient<Channel> {
         AdminServiceClient::new(self.0.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX)
+    }
+
+    pub(super) fn monitor(&self) -> MonitorServiceClient<Channel> {
+        MonitorServiceClient::new(self.0.clone())
     }
 
     pub(super) fn cluster(&self) -> ClusterServiceClient<Channel> {

@@ -17,7 +17,7 @@ use crate::error::ChaosError;
 const ANSWER_WITHIN: Duration = Duration::from_secs(2);
 
 impl Cluster {
-    fn own(&self) -> Result<&OwnServers, ChaosError> {
+    pub(super) fn own(&self) -> Result<&OwnServers, ChaosError> {
         match &self.keeper {
             Keeper::Own(own) => Ok(own),
             Keeper::Dev(_) => {
@@ -30,7 +30,9 @@ impl Cluster {
     pub(super) async fn create_node(&self) -> Result<u64, ChaosError> {
         let (own, network) = (self.own()?, self.network.as_ref().expect("own servers have proxies"));
         let (node, server) = own.create(network).await?;
-        self.observers.lock().insert(node, Observer::new(&format!("http://{}", server.address()))?);
+        self.observers
+            .lock()
+            .insert(node, Observer::new(&own.url(server.address().port()), own.credentials())?);
         Ok(node)
     }
 

@@ -15,19 +15,18 @@ mod server;
 mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddr;
 use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
 use std::process::ExitStatus;
 use std::sync::Arc;
 use std::time::Duration;
 
-use evershard::metrics;
-use evershard_proto::v1::{GetNodeStatusRequest, InitClusterRequest, NodeAddress};
+use evershard::{Credentials, metrics};
+use evershard_proto::v1::{GetActivityRequest, GetNodeStatusRequest, InitClusterRequest, NodeAddress};
 use futures_util::future::join_all;
 use parking_lot::Mutex;
 use tokio::task::spawn_blocking;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 use tonic::Code;
 
 use crate::error::ChaosError;
@@ -53,6 +52,7 @@ pub(crate) struct Shape {
     pub(crate) shards: u32,
     pub(crate) replicas: u32,
     pub(crate) server_args: Vec<String>,
+    pub(crate) tls: bool,
 }
 
 #[derive(Debug)]
@@ -93,6 +93,9 @@ impl Cluster {
     /// Starts servers in `dir` and makes them a cluster. To be awaited where `Server::start` says.
     pub(crate) async fn start(shape: &Shape, dir: &Path) -> Result<Self, ChaosError> {
         let cluster = Self::empty(shape.clone(), dir);
+        if let Some(authority) = cluster.own()?.authority() {
+            authority.prepare_loopback()?;
+        }
         for _ in 0..shape.nodes {
             cluster.create_node().await?;
         }
@@ -117,7 +120,7 @@ impl Cluster {
         let dev = DevCluster::of(endpoints, program)?;
         let mut observers = BTreeMap::new();
         for address in dev.endpoints.split(',') {
-            let observer = Observer::new(address)?;
+            let observer = Observer::new(address, dev.credentials())?;
             let answer = observer.admin().get_node_status(GetNodeStatusRequest::default()).await;
             let status = answer.map_err(|status| ChaosError::Silent {
                 address: address.to_owned(),
@@ -133,6 +136,14 @@ impl Cluster {
         match &self.keeper {
             Keeper::Own(servers) => servers.endpoints(),
             Keeper::Dev(dev) => dev.endpoints.clone(),
+        }
+    }
+
+    /// For clients.
+    pub(crate) fn credentials(&self) -> Credentials {
+        match &self.keeper {
+            Keeper::Own(servers) => servers.credentials(),
+            Keeper::Dev(dev) => dev.credentials(),
         }
     }
 
@@ -213,15 +224,11 @@ impl Cluster {
     /// What a server of our own has counted since it was started: by the name of the metric with all its labels, or, all labels
     /// together, by its name alone.
     pub(crate) async fn counter(&self, node: u64, name: &str) -> Option<f64> {
-        let address = self.http(node)?.to_string();
-        metrics::counter(&metrics::read(&address, METRICS_WITHIN).await?, name)
-    }
-
-    fn http(&self, node: u64) -> Option<SocketAddr> {
-        match &self.keeper {
-            Keeper::Own(servers) => Some(servers.get(node)?.http()),
-            Keeper::Dev(_) => None,
-        }
+        self.own().ok()?;
+        let mut monitor = self.observers.lock().get(&node)?.monitor();
+        let activity =
+            timeout(METRICS_WITHIN, monitor.get_activity(GetActivityRequest { with_shards: true })).await;
+        metrics::counter(&activity.ok()?.ok()?.get_ref().metrics, name)
     }
 
     /// Servers that have fallen, and what each did: it ended by itself, or badly when it was told to.

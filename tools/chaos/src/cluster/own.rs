@@ -5,6 +5,7 @@ use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use evershard_security::{Authority, Credentials};
 use parking_lot::Mutex;
 use tokio::net::TcpListener;
 
@@ -34,6 +35,18 @@ impl OwnServers {
         OwnServers { shape, dir: dir.to_path_buf(), state: Mutex::default() }
     }
 
+    pub(super) fn authority(&self) -> Option<Authority> {
+        self.shape.tls.then(|| Authority::at(self.dir.join("certs")))
+    }
+
+    pub(super) fn credentials(&self) -> Credentials {
+        self.authority().map(|authority| authority.credentials("admin")).unwrap_or_default()
+    }
+
+    pub(super) fn url(&self, port: u16) -> String {
+        format!("{}://127.0.0.1:{port}", if self.shape.tls { "https" } else { "http" })
+    }
+
     /// Prepares the next server and its proxy, without starting the process.
     pub(super) async fn create(&self, network: &Arc<Network>) -> Result<(u64, Arc<Server>), ChaosError> {
         let reserve = || Reservation::new().map_err(|source| ChaosError::Listen { port: 0, source });
@@ -44,8 +57,9 @@ impl OwnServers {
             .map_err(|source| ChaosError::Listen { port, source })?;
         let mut state = self.state.lock();
         let node = state.last_id + 1;
-        let advertise = format!("http://127.0.0.1:{port}");
-        let flags = Flags { node, grpc_port, http_port, advertise, more: self.shape.server_args.clone() };
+        let mut more = self.shape.server_args.clone();
+        more.extend(self.authority().iter().flat_map(|authority| authority.server_flags("127.0.0.1")));
+        let flags = Flags { node, grpc_port, http_port, advertise: self.url(port), more };
         let server = Arc::new(Server::new(&self.shape.program, flags, &self.dir)?);
         network.open_door(node, listener, server.address());
         state.servers.insert(node, Arc::clone(&server));

@@ -19,6 +19,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
 
 use crate::checks::{Checks, Promise};
+use crate::endpoints::Endpoints;
 use crate::error::ChaosError;
 use batch::DIM;
 pub(crate) use ledger::Ledger;
@@ -53,7 +54,7 @@ pub(crate) struct Workload {
 impl Workload {
     /// Creates the table, and others for registers, and lets `clients` begin.
     pub(crate) async fn start(
-        endpoints: &str,
+        endpoints: &Endpoints,
         table: String,
         clients: u64,
         seed: u64,

@@ -13,6 +13,7 @@ use super::batch::{Batch, own_ids, shared_ids};
 use super::ledger::Ledger;
 use super::settle::{self, Settled};
 use crate::checks::{Checks, Promise};
+use crate::endpoints::Endpoints;
 
 /// Between two pushes: the cluster's machine has other things to do as well.
 const PAUSE: Duration = Duration::from_millis(4);
@@ -31,13 +32,13 @@ pub(super) struct Trainer {
 
 impl Trainer {
     pub(super) async fn connect(
-        endpoints: &str,
+        endpoints: &Endpoints,
         definition: TableDefinition,
         number: u64,
         seed: u64,
     ) -> Result<Self, Error> {
         let options = ClientOptions { deadline: Duration::from_secs(20), ..ClientOptions::default() };
-        let client = Client::connect(endpoints, options).await?;
+        let client = endpoints.connect(options).await?;
         let table = client.create_table(definition).await?;
         let mut ledger = Ledger::default();
         ledger.expect(own_ids(number).chain(shared_ids()));

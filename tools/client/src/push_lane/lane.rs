@@ -154,7 +154,7 @@ impl Lane {
                     self.next_seq = 1;
                     session
                 }
-                Err(error) => return submission.return_unsent(error.to_string()),
+                Err(error) => return submission.fail_unsent(error),
             },
         };
         let seq = self.next_seq;

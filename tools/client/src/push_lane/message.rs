@@ -11,7 +11,7 @@ use evershard_proto::v1::exchange_request::Request;
 use evershard_proto::v1::{PullReply, PullRequest, PushPullReply, PushPullRequest, PushRequest};
 use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
 
-use crate::Refusal;
+use crate::{Error, Refusal};
 
 /// What a message says, as long as it has no number.
 #[derive(Debug)]
@@ -44,6 +44,14 @@ impl Submission {
     pub(super) fn return_unsent(self, why: impl Into<String>) {
         // With nobody to take it, the content goes away unsent.
         let _ = self.done.send(Settled::Unsent(Unsent { content: self.content, why: why.into() }));
+    }
+
+    /// As [`Submission::return_unsent`], unless sending it again is pointless.
+    pub(super) fn fail_unsent(self, error: Error) {
+        match (error.is_denied(), error) {
+            (true, Error::Refused(refusal)) => drop(self.done.send(Settled::Refused(refusal))),
+            (_, error) => self.return_unsent(error.to_string()),
+        }
     }
 }
 

@@ -20,6 +20,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use evershard_proto::v1::{ErrorDetail, ErrorKind, Routing};
+use evershard_security::Channel;
 use parking_lot::{Mutex, RwLock};
 
 use crate::Error;
@@ -47,7 +48,7 @@ pub(crate) struct RoutingCache {
     pub(crate) splits: Splits,
     round: Mutex<Option<Round>>,
     probes: Mutex<HashMap<String, failover::Probe>>,
-    admin: Mutex<HashMap<String, tonic::transport::Channel>>,
+    admin: Mutex<HashMap<String, Channel>>,
 }
 
 impl RoutingCache {
@@ -209,12 +210,12 @@ impl RoutingCache {
     }
 
     /// A channel for unary calls to a node.
-    pub(crate) fn unary_channel(&self, address: &str) -> Result<tonic::transport::Channel, ErrorDetail> {
+    pub(crate) fn unary_channel(&self, address: &str) -> Result<Channel, ErrorDetail> {
         let mut channels = self.admin.lock();
         if let Some(channel) = channels.get(address) {
             return Ok(channel.clone());
         }
-        let channel = self.channels.endpoint(address)?.connect_lazy();
+        let channel = self.channels.lazy(address)?;
         channels.insert(address.to_string(), channel.clone());
         Ok(channel)
     }
@@ -230,7 +231,12 @@ pub(crate) mod tests {
     /// A cache that has not heard of anything yet.
     pub(crate) fn cache_of(seeds: Vec<String>) -> RoutingCache {
         let connect_timeout = Duration::from_secs(1);
-        let channels = NodeChannels::new(connect_timeout, TaskTracker::new(), CancellationToken::new());
+        let channels = NodeChannels::new(
+            connect_timeout,
+            Default::default(),
+            TaskTracker::new(),
+            CancellationToken::new(),
+        );
         RoutingCache::new(seeds, channels)
     }
 

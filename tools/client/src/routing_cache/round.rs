@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use evershard_proto::v1::{ErrorDetail, ErrorKind, GetRoutingRequest, Routing};
+use evershard_security::DENIED;
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, Shared};
 use futures_util::stream::{FuturesUnordered, StreamExt};
@@ -57,6 +58,9 @@ impl RoutingCache {
             };
             if last.kind() == ErrorKind::WrongCluster {
                 return Err(Error::refused(ErrorKind::WrongCluster, last.message));
+            }
+            if last.message.starts_with(DENIED) && self.known().is_none() {
+                return Err(Error::invalid(last.message));
             }
             let pause = backoff.pause(last.retry_after_ms);
             if Instant::now() + pause >= deadline {
@@ -126,9 +130,11 @@ impl RoutingCache {
                 Some(Err(error)) => {
                     ask_next = true;
                     // Nodes of another cluster are the reason only when there are no others: ours may be down for a moment.
-                    if last.as_ref().is_none_or(|last| last.kind() == ErrorKind::WrongCluster)
-                        || error.kind() != ErrorKind::WrongCluster
-                    {
+                    // Rejected credentials say more than a node that is down.
+                    let rank = |error: &ErrorDetail| {
+                        (error.message.starts_with(DENIED), error.kind() != ErrorKind::WrongCluster)
+                    };
+                    if last.as_ref().is_none_or(|last| rank(last) <= rank(&error)) {
                         last = Some(error);
                     }
                 }
@@ -167,7 +173,10 @@ impl RoutingCache {
             Ok(Ok(reply)) => Ok(reply.into_inner()),
             Ok(Err(status)) => {
                 let mut detail = detail_of(&status);
-                detail.message = format!("{address}: {}", detail.message);
+                detail.message = match detail.message.strip_prefix(DENIED) {
+                    Some(reason) => format!("{DENIED}{address}: {reason}"),
+                    None => format!("{address}: {}", detail.message),
+                };
                 Err(detail)
             }
             Err(_) => Err(passing(format!("{address}: no answer within {ASK_TIMEOUT:?}"))),

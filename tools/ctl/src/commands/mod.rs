@@ -1,5 +1,6 @@
 //! The commands: a folder per noun, a file per verb.
 
+pub(crate) mod certs;
 pub(crate) mod checkpoint;
 pub(crate) mod cluster;
 pub(crate) mod completions;
@@ -25,6 +26,7 @@ pub(crate) async fn run(cli: Cli) -> Result<ExitCode, CtlError> {
     let variable = |name: &str| std::env::var(name).ok();
     match &cli.command {
         AnyCommand::Local(LocalCommand::Completions(args)) => completions::run(args),
+        AnyCommand::Local(LocalCommand::Certs(args)) => certs::run(&cli.flags, args),
         AnyCommand::Local(LocalCommand::Man(args)) => man::run(args),
         AnyCommand::Local(LocalCommand::Context(command)) => context::run(&cli.flags, command, variable),
         AnyCommand::Cluster(command) => {

@@ -7,6 +7,8 @@
 //! endpoints = ["http://10.0.0.1:7400", "http://10.0.0.2:7400"]
 //! output = "table"    # or "json"
 //! timeout = 30        # seconds
+//! tls_ca = "/etc/evershard/ca.crt"
+//! token_file = "/etc/evershard/admin.token"
 //! ```
 //!
 //! Invariants:
@@ -63,6 +65,10 @@ pub(crate) struct Context {
     pub(crate) endpoints: Option<Vec<String>>,
     pub(crate) output: Option<Output>,
     pub(crate) timeout: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) tls_ca: Option<PathBuf>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) token_file: Option<PathBuf>,
 }
 
 /// What the file says.
@@ -184,6 +190,15 @@ impl ConfigFile {
             written["timeout"] = value(timeout.cast_signed());
             known.timeout = Some(timeout);
         }
+        for (key, path, known) in [
+            ("tls_ca", &changes.tls_ca, &mut known.tls_ca),
+            ("token_file", &changes.token_file, &mut known.token_file),
+        ] {
+            if let Some(path) = path {
+                written[key] = value(path.display().to_string());
+                *known = Some(path.clone());
+            }
+        }
     }
 
     /// Forgets a context.
@@ -266,7 +281,10 @@ mod tests {
             parse("# mine\ncurrent = \"a\"\n\n[contexts.a] # the old one\nendpoints = [\"http://a:1\"]\n")
                 .unwrap();
         let endpoints = Some(vec!["http://b:1".to_owned(), "http://b:2".to_owned()]);
-        file.set_context("b", &Context { endpoints, output: Some(Output::Json), timeout: Some(5) });
+        file.set_context(
+            "b",
+            &Context { endpoints, output: Some(Output::Json), timeout: Some(5), ..Context::default() },
+        );
         file.set_context("a", &Context { timeout: Some(9), ..Context::default() });
         file.set_current(Some("b"));
         let text = file.text.to_string();

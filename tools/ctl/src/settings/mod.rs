@@ -7,8 +7,10 @@
 
 mod config_file;
 
+use std::path::PathBuf;
 use std::time::Duration;
 
+use evershard_security::{CA_VARIABLE, Connector, Credentials, TOKEN_FILE_VARIABLE, TOKEN_VARIABLE};
 use serde::Serialize;
 
 use crate::cli::{Flags, Output};
@@ -30,9 +32,14 @@ pub(crate) struct Global {
     pub(crate) output: Output,
     /// In seconds.
     pub(crate) timeout: u64,
+    pub(crate) credentials: Credentials,
 }
 
 impl Global {
+    pub(crate) fn connector(&self) -> Connector {
+        Connector::for_client(self.credentials.clone())
+    }
+
     pub(crate) fn timeout(&self) -> Duration {
         Duration::from_secs(self.timeout)
     }
@@ -53,6 +60,11 @@ pub(crate) struct Settings {
     pub(crate) endpoints: Setting<Vec<String>>,
     pub(crate) output: Setting<Output>,
     pub(crate) timeout: Setting<u64>,
+    pub(crate) tls_ca: Setting<Option<PathBuf>>,
+    /// Has no value if the token itself is in the environment.
+    pub(crate) token_file: Setting<Option<PathBuf>>,
+    #[serde(skip)]
+    credentials: Credentials,
 }
 
 impl Settings {
@@ -74,7 +86,21 @@ impl Settings {
         let output = variable(OUTPUT).map(|text| parse_output(&text)).transpose()?;
         let timeout = variable(TIMEOUT).map(|text| parse_timeout(&text)).transpose()?;
         let nearby = || vec!["http://127.0.0.1:7400".to_owned()];
+        let path = |name| (variable(name).map(|path| Some(PathBuf::from(path))), name);
+        let tls_ca =
+            order.pick(flags.tls_ca.clone().map(Some), path(CA_VARIABLE), chosen.tls_ca.map(Some), || None);
+        let token = variable(TOKEN_VARIABLE);
+        let exported = if token.is_some() { (Some(None), TOKEN_VARIABLE) } else { path(TOKEN_FILE_VARIABLE) };
+        let token_file =
+            order.pick(flags.token_file.clone().map(Some), exported, chosen.token_file.map(Some), || None);
         Ok(Settings {
+            credentials: Credentials {
+                ca_file: tls_ca.value.clone(),
+                token: token.filter(|_| token_file.from == TOKEN_VARIABLE),
+                token_file: token_file.value.clone(),
+            },
+            tls_ca,
+            token_file,
             endpoints: order.pick(flags.endpoints.clone(), (endpoints, ENDPOINTS), chosen.endpoints, nearby),
             output: order.pick(flags.output, (output, OUTPUT), chosen.output, || Output::Table),
             timeout: order.pick(flags.timeout, (timeout, TIMEOUT), chosen.timeout, || 30),
@@ -87,6 +113,7 @@ impl Settings {
             endpoints: self.endpoints.value.clone(),
             output: self.output.value,
             timeout: self.timeout.value,
+            credentials: self.credentials.clone(),
         }
     }
 }
@@ -179,6 +206,17 @@ mod tests {
         assert_eq!((found.output.value, found.timeout.from), (Output::Json, TIMEOUT));
         let found = resolve(&Flags::default(), &[(CONTEXT, "far")]).unwrap();
         assert_eq!((found.endpoints.value.len(), found.context.unwrap().from), (2, CONTEXT));
+    }
+
+    #[test]
+    fn an_exported_token_yields_to_a_flag_and_is_never_shown() {
+        let exported = [(TOKEN_VARIABLE, "es_secret")];
+        let found = resolve(&Flags::default(), &exported).unwrap();
+        assert_eq!(found.credentials.token.as_deref(), Some("es_secret"));
+        assert!(!format!("{found:?} {}", serde_json::json!(found)).contains("es_secret"));
+        let flags = Flags { token_file: Some("a.token".into()), ..Flags::default() };
+        let Credentials { token, token_file, .. } = resolve(&flags, &exported).unwrap().credentials;
+        assert_eq!((token, token_file), (None, flags.token_file));
     }
 
     #[test]

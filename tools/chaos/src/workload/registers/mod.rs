@@ -16,11 +16,12 @@ mod visitor;
 use std::sync::Arc;
 use std::time::Duration;
 
-use evershard::{Client, ClientOptions, Error, definition};
+use evershard::{ClientOptions, Error, definition};
 use tokio::task::{JoinHandle, JoinSet};
 use tokio_util::sync::CancellationToken;
 
 use crate::checks::Checks;
+use crate::endpoints::Endpoints;
 use audit::audit;
 use freshness::Freshness;
 use record::Record;
@@ -39,7 +40,7 @@ const DEADLINE: Duration = Duration::from_secs(20);
 
 /// Lets clients use registers of a table and of tensors of their own until `stop`. The task ends when the last answer was judged.
 pub(super) async fn start(
-    endpoints: &str,
+    endpoints: &Endpoints,
     table: &str,
     clients: u64,
     seed: u64,
@@ -51,7 +52,7 @@ pub(super) async fn start(
     let mut visitors = JoinSet::new();
     for client in 0..clients.clamp(CLIENTS_MIN, CLIENTS_MAX) {
         let options = ClientOptions { deadline: DEADLINE, ..ClientOptions::default() };
-        let connection = Client::connect(endpoints, options).await?;
+        let connection = endpoints.connect(options).await?;
         let table = connection.create_table(definition.clone()).await?;
         let tensors = (ROWS..REGISTERS).map(|register| {
             definition::dense(&format!("{}-{register}", definition.name), &[FLOATS as u64], None)

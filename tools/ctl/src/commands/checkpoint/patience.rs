@@ -66,7 +66,12 @@ mod tests {
     async fn nobody_waits_for_longer_than_was_said() {
         let home = tempfile::TempDir::new().unwrap();
         let target = Target::create(&format!("file://{}", home.path().display())).unwrap();
-        let global = Global { endpoints: Vec::new(), output: Output::Table, timeout: 1 };
+        let global = Global {
+            endpoints: Vec::new(),
+            output: Output::Table,
+            timeout: 1,
+            credentials: Default::default(),
+        };
         let silent = std::future::pending::<Result<(), TargetError>>();
         let error = within(&global, &target, "manifests", silent).await.unwrap_err();
         assert!(error.is_of_the_store() && error.to_string().contains("within 1 s"), "{error}");

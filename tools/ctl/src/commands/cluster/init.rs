@@ -41,14 +41,14 @@ fn parse_node(text: &str) -> Result<NodeAddress, String> {
     if id == 0 {
         return Err("node numbers start at 1".to_owned());
     }
-    if !address.starts_with("http://") {
-        return Err(format!("{address:?} must begin with http://"));
+    if !address.starts_with("http://") && !address.starts_with("https://") {
+        return Err(format!("{address:?} must begin with http:// or https://"));
     }
     Ok(NodeAddress { id, address: address.trim_end_matches('/').to_owned() })
 }
 
 pub(crate) async fn run(global: &Global, args: &InitArgs) -> Result<ExitCode, CtlError> {
-    let node = Node::new(&args.nodes[0].address)?;
+    let node = Node::new(&args.nodes[0].address, &global.connector())?;
     let request = InitClusterRequest {
         nodes: args.nodes.clone(),
         shards: args.shards,

@@ -40,7 +40,7 @@ pub(crate) struct UnsafeRecoverArgs {
 }
 
 pub(crate) async fn run(global: &Global, args: &UnsafeRecoverArgs) -> Result<ExitCode, CtlError> {
-    let node = Node::new(&args.survivor)?;
+    let node = Node::new(&args.survivor, &global.connector())?;
     let lost: Vec<String> = args.lost_nodes.iter().map(u64::to_string).collect();
     if !args.yes {
         eprintln!(

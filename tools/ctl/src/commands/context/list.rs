@@ -32,7 +32,7 @@ pub(super) fn run(file: &ConfigFile, output: Output) -> Result<(), CtlError> {
         return Ok(());
     }
     let rows = views.iter().map(|view| {
-        let Context { endpoints, output, timeout } = view.context;
+        let Context { endpoints, output, timeout, .. } = view.context;
         let dash = || "-".to_owned();
         [
             if view.current { "*".to_owned() } else { String::new() },

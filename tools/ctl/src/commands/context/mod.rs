@@ -37,7 +37,7 @@ pub(crate) enum ContextCommand {
         /// The context's name.
         name: String,
     },
-    /// Create or update a context from --endpoints, --output and --timeout.
+    /// Create or update a context from --endpoints, --tls-ca, --token-file, --output and --timeout.
     #[command(after_help = "The first context created becomes the default.
 
 Example:

@@ -1,5 +1,7 @@
 //! `evershardctl context set NAME --endpoints ...`.
 
+use std::path::PathBuf;
+
 use serde_json::json;
 
 use crate::cli::{Flags, Output};
@@ -10,15 +12,26 @@ use crate::settings::{ConfigFile, Context, check_name};
 
 pub(super) fn run(flags: &Flags, name: &str, file: &mut ConfigFile) -> Result<(), CtlError> {
     check_name(name)?;
-    let changes =
-        Context { endpoints: flags.endpoints.clone(), output: flags.output, timeout: flags.timeout };
+    let absolute = |path: &Option<PathBuf>| {
+        let unusable = |path: &PathBuf| CtlError::Usage { what: format!("{} is not a file", path.display()) };
+        let found = |path| std::path::absolute(path).ok().filter(|path| path.is_file());
+        path.as_ref().map(|path| found(path.clone()).ok_or_else(|| unusable(path))).transpose()
+    };
+    let changes = Context {
+        endpoints: flags.endpoints.clone(),
+        output: flags.output,
+        timeout: flags.timeout,
+        tls_ca: absolute(&flags.tls_ca)?,
+        token_file: absolute(&flags.token_file)?,
+    };
     if changes == Context::default() {
-        let what = "nothing to remember: give --endpoints, --output or --timeout".to_owned();
+        let what =
+            "nothing to remember: give --endpoints, --tls-ca, --token-file, --output or --timeout".to_owned();
         return Err(CtlError::Usage { what });
     }
     for endpoint in changes.endpoints.iter().flatten() {
         // An address that is none is refused now, not when somebody is in a hurry.
-        Node::new(endpoint)?;
+        Node::new(endpoint, &Default::default())?;
     }
     let is_first = file.contexts().is_empty();
     file.set_context(name, &changes);

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use evershard_proto::v1::{GetNodeStatusRequest, GetPlacementRequest, GetRoutingRequest, Routing};
+use evershard_security::Connector;
 use futures_util::future::{join, join_all};
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::time::{sleep, timeout};
@@ -20,14 +21,15 @@ const ANSWER_WITHIN: Duration = Duration::from_secs(2);
 const RECHECK_AFTER: Duration = Duration::from_millis(500);
 
 pub(super) async fn check(global: &Global) -> Result<Health, CtlError> {
-    let endpoints = global.endpoints.iter().map(|address| Node::new(address.trim()));
+    let connector = global.connector();
+    let endpoints = global.endpoints.iter().map(|address| Node::new(address.trim(), &connector));
     let endpoints = endpoints.collect::<Result<Vec<_>, _>>()?;
     let within = ANSWER_WITHIN.min(global.timeout());
     let routing = match first_routing(&endpoints, within).await {
         Ok(routing) => routing,
         Err(reasons) => return Ok(Health { status: Verdict::Unavailable, reasons }),
     };
-    let first = survey(routing, BTreeSet::new(), within).await;
+    let first = survey(&connector, routing, BTreeSet::new(), within).await;
     let health = first.health();
     if health.status != Verdict::Unavailable {
         return Ok(health);
@@ -36,7 +38,7 @@ pub(super) async fn check(global: &Global) -> Result<Health, CtlError> {
     sleep(RECHECK_AFTER).await;
     let ids = first.routing.nodes.iter().map(|node| node.id);
     let silent = ids.filter(|id| !first.answers.contains_key(id)).collect();
-    Ok(survey(first.routing, silent, within).await.health())
+    Ok(survey(&connector, first.routing, silent, within).await.health())
 }
 
 /// The routing table of the fastest endpoint, or why each one failed.
@@ -56,12 +58,18 @@ async fn first_routing(endpoints: &[Node], within: Duration) -> Result<Routing, 
 }
 
 /// Asks every node except those in `asked`, and then the meta leader.
-async fn survey(mut routing: Routing, mut asked: BTreeSet<u64>, within: Duration) -> Survey {
+async fn survey(
+    connector: &Connector,
+    mut routing: Routing,
+    mut asked: BTreeSet<u64>,
+    within: Duration,
+) -> Survey {
     let (mut answers, mut nodes) = (BTreeMap::new(), BTreeMap::new());
     // The first routing table may be stale, and a newer one may name more nodes.
     loop {
         let new = routing.nodes.iter().filter(|node| asked.insert(node.id));
-        let new: Vec<_> = new.filter_map(|node| Some((node.id, Node::new(&node.address).ok()?))).collect();
+        let new: Vec<_> =
+            new.filter_map(|node| Some((node.id, Node::new(&node.address, connector).ok()?))).collect();
         if new.is_empty() {
             break;
         }

@@ -290,7 +290,7 @@ async fn store(
 
     let addresses: Vec<&str> = connection.nodes().map(|(_, node)| node.address.as_str()).collect();
     let options = ClientOptions { deadline: global.timeout(), ..ClientOptions::default() };
-    let client = Client::connect(&addresses.join(","), options).await?;
+    let client = Client::connect_with(&addresses.join(","), options, global.credentials.clone()).await?;
     let into = match (view.created, table.tensor.is_some()) {
         (false, true) => Destination::Blocks(client.tensor(view.name).await?),
         (false, false) => Destination::Rows(client.table(view.name).await?),

@@ -78,7 +78,7 @@ pub(crate) async fn run(global: &Global, command: &TableCommand) -> Result<ExitC
 /// The client that workers use, for what goes through sessions or reads many rows.
 async fn connect(global: &Global) -> Result<Client, CtlError> {
     let options = ClientOptions { deadline: global.timeout(), ..ClientOptions::default() };
-    Ok(Client::connect(&global.endpoints.join(","), options).await?)
+    Ok(Client::connect_with(&global.endpoints.join(","), options, global.credentials.clone()).await?)
 }
 
 /// "1200 rows", for who is asked whether they may go.

@@ -8,6 +8,7 @@ use tokio::time::Instant;
 use super::metrics::{Counters, reachable};
 use crate::cli::Global;
 use crate::commands::status::ClusterView;
+use crate::connection::Node;
 use crate::error::CtlError;
 
 /// The cluster at a moment.
@@ -26,6 +27,10 @@ impl Look {
         let (cluster, jobs_problem) = ClusterView::look(global, false).await?;
         let at = Instant::now();
         let asked = cluster.nodes.iter().map(|node| async move {
+            if node.address.starts_with("https://") {
+                let secured = Node::new(&node.address, &global.connector()).ok()?;
+                return Some((node.id, Counters::ask(&secured).await?));
+            }
             let address = reachable(&node.address, node.http.as_deref()?)?;
             Some((node.id, Counters::fetch(&address).await?))
         });

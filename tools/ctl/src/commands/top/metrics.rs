@@ -6,7 +6,10 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use evershard::metrics;
+use evershard_proto::v1::GetActivityRequest;
 use tonic::transport::Uri;
+
+use crate::connection::Node;
 
 /// Metrics that are not there by then are not shown.
 const ANSWER_MAX: Duration = Duration::from_millis(500);
@@ -38,6 +41,14 @@ impl Counters {
     /// `None` when there is no answer in time.
     pub(super) async fn fetch(address: &str) -> Option<Self> {
         Some(Self::parse(&metrics::read(address, ANSWER_MAX).await?))
+    }
+
+    /// The same over gRPC, for a node with TLS.
+    pub(super) async fn ask(node: &Node) -> Option<Self> {
+        let reply =
+            tokio::time::timeout(ANSWER_MAX, node.monitor().get_activity(GetActivityRequest::default()))
+                .await;
+        Some(Self::parse(&reply.ok()?.ok()?.get_ref().metrics))
     }
 
     /// Sums each counter over its labels.

@@ -1,0 +1,70 @@
+//! Who may call what. A method that is not listed is open to nodes only.
+
+use evershard_proto::v1::ExchangeRequest;
+use evershard_proto::v1::exchange_request::Request;
+use evershard_security::Role;
+
+/// What a route requires, in ascending order.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Need {
+    /// No credentials.
+    Nothing,
+    /// A token with at least this role.
+    Token(Role),
+    /// A node certificate.
+    Node,
+}
+
+/// For a gRPC method path.
+#[must_use]
+pub fn of_method(path: &str) -> Need {
+    match path {
+        "/grpc.health.v1.Health/Check" | "/grpc.health.v1.Health/Watch" => return Need::Nothing,
+        "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo" => return Need::Token(Role::Read),
+        _ => {}
+    }
+    let Some(method) = path.strip_prefix("/evershard.v1.").and_then(|rest| rest.split_once('/')) else {
+        return Need::Node;
+    };
+    Need::Token(match method {
+        ("AdminService", "GetRouting" | "GetNodeStatus" | "GetNonFinite")
+        | ("ClusterService", "AwaitFailover" | "GetPlacement")
+        | ("JobService", "ListJobs")
+        | ("MonitorService", "GetActivity")
+        | ("ParameterService", "Pull" | "Exchange")
+        | ("TableService", "Pull") => Role::Read,
+        ("AdminService", "CreateTable" | "SetOptimizer" | "OpenSession" | "RenewSession")
+        | ("CheckpointService", "CreateCheckpoint")
+        | ("ClusterService", "GetSplitOutcome")
+        | ("JobService", "CreateJob" | "JoinJob" | "RenewWorker" | "LeaveJob" | "RemoveJob")
+        | ("JobService", "Tick" | "ArriveAtStep" | "CompleteStep" | "LeasePartition")
+        | ("ParameterService", "Push" | "PushPull" | "ReportNonFinite")
+        | ("StepService", "FinishStep")
+        | ("TableService", "CreateTable" | "OpenSession" | "RenewSession" | "Push") => Role::Train,
+        ("AdminService", "InitCluster" | "DropTable" | "Scrub" | "TransferLeader")
+        | ("AdminService", "RaiseVersion" | "UnsafeRecover")
+        | ("CheckpointService", "RestoreCheckpoint" | "ReplayCheckpoint")
+        | ("ClusterService", "ChangePlacement") => Role::Admin,
+        _ => return Need::Node,
+    })
+}
+
+/// For a path on the HTTP port, where every route is read-only.
+#[must_use]
+pub fn of_page(path: &str) -> Need {
+    if matches!(path, "/livez" | "/readyz") { Need::Nothing } else { Need::Token(Role::Read) }
+}
+
+/// For one message of an `Exchange` stream.
+pub(crate) fn of_exchange(request: &ExchangeRequest) -> Need {
+    let reads = matches!(request.request, Some(Request::Pull(_) | Request::Scan(_) | Request::Size(_)));
+    Need::Token(if reads { Role::Read } else { Role::Train })
+}
+
+/// Admin methods are logged, and so are the changes to tables, jobs and checkpoints that `train` may make.
+pub(super) fn is_audited(path: &str, need: Need) -> bool {
+    need == Need::Token(Role::Admin)
+        || ["/CreateTable", "/SetOptimizer", "/CreateCheckpoint", "/RemoveJob"]
+            .iter()
+            .any(|method| path.ends_with(method))
+}

@@ -1,0 +1,245 @@
+//! Turns the nodes' answers into the JSON of `/api/cluster`.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
+
+use evershard_proto::v1::{
+    GroupPlacement, JobDescription, MetaState, NodeActivity, NodeAddress, NodeStatus, Placement, ReplicaMove,
+    ReplicaStatus, TableCount, WorkerDescription,
+};
+use serde_json::{Map, Value, json};
+
+use crate::meta::moves::{is_draining, move_of};
+use crate::meta::state::{META_GROUP, find_group, serving};
+use crate::telemetry::ELECTIONS_KEPT;
+
+pub(super) struct Answer {
+    pub(super) status: NodeStatus,
+    pub(super) activity: NodeActivity,
+}
+
+pub(super) struct Snapshot {
+    pub(super) time_ms: u64,
+    pub(super) node: u64,
+    pub(super) state: Arc<MetaState>,
+    /// By node. Those that did not answer are missing.
+    pub(super) answers: BTreeMap<u64, Answer>,
+    /// As last heard, for the nodes that did not answer.
+    pub(super) zones: HashMap<u64, String>,
+    pub(super) jobs: Option<Vec<JobDescription>>,
+    pub(super) placement: Placement,
+}
+
+/// By node and replica.
+type Statuses<'a> = HashMap<(u64, u64), &'a ReplicaStatus>;
+
+impl Snapshot {
+    pub(super) fn to_json(&self) -> Value {
+        let state = &self.state;
+        let statuses: Statuses<'_> = self
+            .answers
+            .iter()
+            .flat_map(|(node, answer)| {
+                answer.status.replicas.iter().map(|status| ((*node, status.replica), status))
+            })
+            .collect();
+        let meta = find_group(state, META_GROUP).map(|group| self.group(group, &statuses));
+        let splits = self.placement.splits.iter();
+        json!({
+            "time_ms": self.time_ms,
+            "node": self.node,
+            "cluster_id": state.cluster_id,
+            "cluster_version": state.cluster_version,
+            "meta_leader": meta.as_ref().map(|meta| &meta["leader"]),
+            "replicas": state.replicas,
+            "nodes": list(&state.nodes, |node| self.node(node)),
+            "meta": meta,
+            "shards": list(serving(state), |group| self.group(group, &statuses)),
+            "tables": self.tables(&statuses),
+            "jobs": self.jobs.as_ref().map(|jobs| list(jobs, job)),
+            "moves": self.moves(),
+            "planned_moves": self.placement.planned.len(),
+            "splits": list(splits, |s| json!({ "shard": s.shard, "new_shard": s.new_shard, "bytes": s.bytes })),
+            "obstacles": self.placement.obstacles,
+            "elections": self.elections(),
+        })
+    }
+
+    fn node(&self, node: &NodeAddress) -> Value {
+        let answer = self.answers.get(&node.id);
+        let status = answer.map(|answer| &answer.status);
+        let problem = answer.map_or("it does not answer", |answer| &answer.activity.problem);
+        let series =
+            answer.into_iter().flat_map(|answer| answer.activity.metrics.lines()).filter_map(|line| {
+                let (name, value) = line.rsplit_once(' ')?;
+                Some((name.to_owned(), value.parse::<f64>().ok()?.into()))
+            });
+        let disk = status.and_then(|status| status.disk.as_ref()).map(|disk| {
+            json!({ "free_bytes": disk.free_bytes, "low": disk.low, "stalled": disk.stalled, "note": disk.note })
+        });
+        json!({
+            "id": node.id,
+            "address": node.address,
+            "zone": status.map(|status| &status.zone).or(self.zones.get(&node.id)),
+            "up": answer.is_some(),
+            "ready": status.is_some_and(|status| status.ready),
+            "problem": text(problem),
+            "draining": is_draining(&self.state, node.id),
+            "version": status.map_or("", |status| &status.software_version),
+            "uptime_ms": status.map_or(0, |status| status.uptime_ms),
+            "disk": disk,
+            "metrics": series.collect::<Map<_, _>>(),
+        })
+    }
+
+    fn group(&self, group: &GroupPlacement, statuses: &Statuses<'_>) -> Value {
+        let leaders = running(group, statuses).filter(|(_, status)| status.role == "leader");
+        let committed = running(group, statuses).map(|(_, status)| status.committed).max().unwrap_or(0);
+        let replicas = list(&group.replicas, |placed| {
+            let status = statuses.get(&(placed.node, placed.replica));
+            let absent = if self.answers.contains_key(&placed.node) { "starting" } else { "down" };
+            let lag = status
+                .filter(|status| status.term > 0)
+                .map(|status| committed.saturating_sub(status.applied));
+            json!({ "node": placed.node, "role": status.map_or(absent, |status| &status.role), "lag": lag })
+        });
+        json!({
+            "shard": shard_of(group),
+            "leader": leaders.max_by_key(|(_, status)| status.term).map(|(node, _)| node),
+            "rows": counts(group, statuses).iter().map(|count| count.rows).sum::<u64>(),
+            "replicas": replicas,
+        })
+    }
+
+    fn tables(&self, statuses: &Statuses<'_>) -> Value {
+        let mut sizes: HashMap<u32, (u64, u64)> = HashMap::new();
+        for count in serving(&self.state).flat_map(|group| counts(group, statuses)) {
+            let (rows, bytes) = sizes.entry(count.table).or_default();
+            (*rows, *bytes) = (*rows + count.rows, *bytes + count.memory_bytes);
+        }
+        let active = self.state.tables.iter().filter(|table| table.active);
+        list(
+            active.filter_map(|table| Some((table.number, table.definition.as_ref()?))),
+            |(number, table)| {
+                let (rows, bytes) = sizes.get(&number).copied().unwrap_or_default();
+                let kind = if table.tensor.is_some() { "dense" } else { "sparse" };
+                json!({ "name": table.name, "kind": kind, "dim": table.dim, "rows": rows, "memory_bytes": bytes })
+            },
+        )
+    }
+
+    /// From the local state, because the meta leader's answer is late while a node hangs.
+    fn moves(&self) -> Value {
+        let groups = self.state.groups.iter();
+        let moves = groups
+            .flat_map(|group| group.replicas.iter().filter_map(move |r| Some((group, move_of(group, r)?))));
+        list(moves, |(group, next): (_, ReplicaMove)| {
+            let sized = self.placement.running.iter().find(|known| known.group == next.group);
+            json!({
+                "shard": shard_of(group),
+                "from": node_or_null(next.from_node),
+                "to": node_or_null(next.to_node),
+                "bytes": sized.map(|known| known.bytes),
+                "reason": word(next.reason().as_str_name(), "MOVE_REASON_"),
+            })
+        })
+    }
+
+    fn elections(&self) -> Value {
+        let mut won: Vec<_> = self
+            .answers
+            .iter()
+            .flat_map(|(node, answer)| answer.activity.elections.iter().map(move |election| (node, election)))
+            .filter_map(|(node, election)| Some((node, election, find_group(&self.state, election.group)?)))
+            .collect();
+        won.sort_by_key(|(_, election, _)| Reverse((election.failover, election.time_ms)));
+        won.truncate(ELECTIONS_KEPT);
+        won.sort_by_key(|(_, election, _)| Reverse(election.time_ms));
+        list(won, |(node, election, group)| {
+            json!({
+                "time_ms": election.time_ms,
+                "shard": shard_of(group),
+                "from": node_or_null(election.previous_node),
+                "to": node,
+                "failover": election.failover,
+            })
+        })
+    }
+}
+
+fn running<'a>(
+    group: &GroupPlacement,
+    statuses: &Statuses<'a>,
+) -> impl Iterator<Item = (u64, &'a ReplicaStatus)> {
+    group
+        .replicas
+        .iter()
+        .filter_map(|placed| Some((placed.node, *statuses.get(&(placed.node, placed.replica))?)))
+}
+
+/// The row counts of the best informed replica.
+fn counts<'a>(group: &GroupPlacement, statuses: &Statuses<'a>) -> &'a [TableCount] {
+    let rank = |status: &&ReplicaStatus| {
+        (!status.tables.is_empty(), status.tables.iter().all(|count| !count.uncounted), status.applied)
+    };
+    running(group, statuses).map(|(_, status)| status).max_by_key(rank).map_or(&[], |status| &status.tables)
+}
+
+fn job(job: &JobDescription) -> Value {
+    let definition = job.definition.clone().unwrap_or_default();
+    let last = job.scheduled.clone().unwrap_or_default();
+    let checkpoint = definition.checkpoints.filter(|schedule| !schedule.url.is_empty()).map(|schedule| {
+        let is_made = !last.name.is_empty();
+        json!({
+            "every_ms": schedule.every_ms,
+            "every_steps": schedule.every_steps,
+            "name": text(&last.name),
+            "step": last.step,
+            "age_ms": is_made.then_some(last.age_ms),
+            "failure": text(&last.failure).filter(|_| !is_made || last.failure_age_ms < last.age_ms),
+        })
+    });
+    let worker = |worker: &WorkerDescription| {
+        json!({
+            "rank": worker.rank,
+            "state": word(worker.state().as_str_name(), "WORKER_STATE_"),
+            "clock": worker.clock,
+            "name": worker.name,
+            "waits_for": worker.waits_for,
+        })
+    };
+    let mode = match definition.staleness {
+        _ if definition.asynchronous => "ASP",
+        0 => "BSP",
+        _ => "SSP",
+    };
+    json!({
+        "name": definition.name,
+        "mode": mode,
+        "staleness": definition.staleness,
+        "aborted": text(&job.aborted),
+        "workers": list(&job.workers, worker),
+        "checkpoint": checkpoint,
+    })
+}
+
+fn list<T>(items: impl IntoIterator<Item = T>, describe: impl FnMut(T) -> Value) -> Value {
+    items.into_iter().map(describe).collect()
+}
+
+fn text(text: &str) -> Option<&str> {
+    Some(text).filter(|text| !text.is_empty())
+}
+
+fn word(variant: &str, prefix: &str) -> String {
+    variant.trim_start_matches(prefix).replace('_', " ").to_lowercase()
+}
+
+fn node_or_null(node: u64) -> Option<u64> {
+    Some(node).filter(|node| *node != 0)
+}
+
+fn shard_of(group: &GroupPlacement) -> Option<u32> {
+    Some(group.shard).filter(|_| group.group != META_GROUP)
+}

@@ -1,0 +1,83 @@
+//! Collects the state of the cluster from its nodes.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant, SystemTime};
+
+use bytes::Bytes;
+use derive_new::new;
+use evershard_proto::v1::{GetActivityRequest, GetPlacementRequest, ListJobsRequest, NodeAddress};
+use futures_util::future::join_all;
+use tokio::sync::Mutex;
+use tonic::{Response, Status};
+
+use super::json::{Answer, Snapshot};
+use crate::config::ServerConfig;
+use crate::meta::state::META_GROUP;
+use crate::peer::{Liveness, PeerClients};
+use crate::replica::MetaView;
+
+const ANSWER_WITHIN: Duration = Duration::from_millis(1500);
+/// Viewers share one answer for this long, so their number does not add load.
+const FRESH_FOR: Duration = Duration::from_millis(500);
+
+#[derive(new)]
+pub(crate) struct Dashboard {
+    config: Arc<ServerConfig>,
+    peers: Arc<PeerClients>,
+    liveness: Arc<Liveness>,
+    view: Arc<MetaView>,
+    #[new(default)]
+    latest: Mutex<Option<(Instant, Bytes)>>,
+}
+
+impl Dashboard {
+    /// The body of `/api/cluster`.
+    pub(super) async fn cluster(&self) -> Bytes {
+        let mut latest = self.latest.lock().await;
+        if let Some((_, body)) = latest.as_ref().filter(|(at, _)| at.elapsed() < FRESH_FOR) {
+            return body.clone();
+        }
+        let snapshot = self.take().await;
+        let body = tokio::task::spawn_blocking(move || snapshot.to_json().to_string()).await;
+        let body = Bytes::from(body.unwrap_or_default());
+        *latest = Some((Instant::now(), body.clone()));
+        body
+    }
+
+    async fn take(&self) -> Snapshot {
+        let time_ms = SystemTime::UNIX_EPOCH.elapsed().map_or(0, |now| now.as_millis() as u64);
+        let state = self.view.meta_state();
+        let leader = self.view.leader_address(META_GROUP).unwrap_or_default();
+        let jobs =
+            async { answer(self.peers.jobs(&leader).ok()?.list_jobs(ListJobsRequest::default())).await };
+        let placement =
+            async { answer(self.peers.cluster(&leader).ok()?.get_placement(GetPlacementRequest {})).await };
+        let answers = join_all(state.nodes.iter().map(|node| self.ask(node, &state.cluster_id)));
+        let (answers, jobs, placement) = tokio::join!(answers, jobs, placement);
+        Snapshot {
+            time_ms,
+            node: self.config.node_id,
+            answers: answers.into_iter().flatten().map(|answer| (answer.status.node, answer)).collect(),
+            zones: state.nodes.iter().map(|node| (node.id, self.liveness.zone_of(node.id))).collect(),
+            jobs: jobs.map(|reply| reply.jobs),
+            placement: placement.unwrap_or_default(),
+            state,
+        }
+    }
+
+    async fn ask(&self, node: &NodeAddress, cluster_id: &str) -> Option<Answer> {
+        let mut monitor = self.peers.monitor(&node.address).ok()?;
+        let (status, activity) = tokio::join!(
+            self.peers.status_of(&node.address, ANSWER_WITHIN),
+            answer(monitor.get_activity(GetActivityRequest::default())),
+        );
+        // Another server may have taken over the address. An older build has no activity.
+        let status =
+            status.ok().filter(|status| status.node == node.id && status.cluster_id == cluster_id)?;
+        Some(Answer { status, activity: activity.unwrap_or_default() })
+    }
+}
+
+async fn answer<T>(call: impl Future<Output = Result<Response<T>, Status>>) -> Option<T> {
+    Some(tokio::time::timeout(ANSWER_WITHIN, call).await.ok()?.ok()?.into_inner())
+}

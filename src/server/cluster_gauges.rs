@@ -1,0 +1,73 @@
+//! Samples the metrics of the whole cluster: redundancy and jobs.
+
+use std::sync::Arc;
+
+use derive_new::new;
+use evershard_proto::v1::{GroupPlacement, JobDescription, ReplicaPlacement, WorkerState};
+use metrics::gauge;
+
+use crate::backup::CheckpointScheduler;
+use crate::job::JobCoordinator;
+use crate::meta::state::serving;
+use crate::replica::MetaView;
+use crate::telemetry::{metric_definitions as metric, render_once};
+
+#[derive(new)]
+pub(super) struct ClusterGauges {
+    view: Arc<MetaView>,
+    jobs: Arc<JobCoordinator>,
+    scheduler: Arc<CheckpointScheduler>,
+}
+
+impl ClusterGauges {
+    /// Returns the series of jobs, which only the meta leader has.
+    pub(super) fn sample(&self) -> String {
+        let (state, leaders) = (self.view.meta_state(), self.view.leaders());
+        let is_live = |placed: &&ReplicaPlacement| placed.replaces == 0 && self.view.reaches(placed.node);
+        let is_short = |group: &&GroupPlacement| {
+            // A replica that is replaced on its own node was lost.
+            let is_lost = |old: &ReplicaPlacement| {
+                group.replicas.iter().any(|new| new.replaces == old.replica && new.node == old.node)
+            };
+            let live = group.replicas.iter().filter(is_live).filter(|placed| !is_lost(placed));
+            live.count() < state.replicas as usize
+        };
+        gauge!(metric::UNDER_REPLICATED_SHARDS).set(serving(&state).filter(is_short).count() as f64);
+        let leaderless = serving(&state).filter(|group| !leaders.contains_key(&group.group));
+        gauge!(metric::LEADERLESS_SHARDS).set(leaderless.count() as f64);
+        render_once(|| {
+            metric::describe_jobs();
+            for mut job in self.jobs.jobs_here("", false).unwrap_or_default() {
+                self.scheduler.annotate(&mut job);
+                record(&job);
+            }
+        })
+    }
+}
+
+fn record(job: &JobDescription) {
+    let Some(definition) = &job.definition else { return };
+    // Prometheus reserves the label `job`.
+    let label = [("training_job", definition.name.clone())];
+    let in_state = |state| job.workers.iter().filter(move |worker| worker.state() == state);
+    for (state, name) in [
+        (WorkerState::Absent, "absent"),
+        (WorkerState::Live, "live"),
+        (WorkerState::Dead, "dead"),
+        (WorkerState::Done, "done"),
+    ] {
+        let workers = gauge!(metric::JOB_WORKERS, "training_job" => definition.name.clone(), "state" => name);
+        workers.set(in_state(state).count() as f64);
+    }
+    let live = || in_state(WorkerState::Live).map(|worker| worker.clock);
+    let step = live().min().or_else(|| job.workers.iter().map(|worker| worker.clock).max()).unwrap_or(0);
+    gauge!(metric::JOB_STEP, &label).set(step as f64);
+    gauge!(metric::JOB_STEP_SPREAD, &label).set(live().max().map_or(0, |fastest| fastest - step) as f64);
+    gauge!(metric::JOB_ABORTED, &label).set(u8::from(!job.aborted.is_empty()));
+    if let Some(schedule) = definition.checkpoints.as_ref().filter(|schedule| !schedule.url.is_empty()) {
+        gauge!(metric::JOB_CHECKPOINT_INTERVAL_SECONDS, &label).set(schedule.every_ms as f64 / 1e3);
+    }
+    if let Some(last) = job.scheduled.as_ref().filter(|last| !last.name.is_empty()) {
+        gauge!(metric::JOB_CHECKPOINT_AGE_SECONDS, &label).set(last.age_ms as f64 / 1e3);
+    }
+}

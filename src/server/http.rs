@@ -1,0 +1,41 @@
+//! The HTTP port: health, metrics and the dashboard.
+
+use std::sync::Arc;
+
+use axum::Router;
+use axum::http::StatusCode;
+use axum::routing::get;
+use evershard_security::Protocol;
+use tokio::net::TcpListener;
+use tokio_util::sync::CancellationToken;
+
+use crate::access::{Keyring, Listener, Origin, guarded};
+use crate::telemetry::{Exporter, Readiness};
+
+pub(super) fn routes(readiness: Readiness, exporter: Exporter) -> Router {
+    Router::new()
+        .route("/livez", get(|| async { "alive\n" }))
+        .route("/readyz", get(move || std::future::ready(readyz(&readiness))))
+        .route("/metrics", get(move || async move { exporter.scrape().await }))
+}
+
+fn readyz(readiness: &Readiness) -> (StatusCode, String) {
+    match readiness.problem() {
+        None => {
+            let note = readiness.note().map(|note| format!("note: {note}\n"));
+            (StatusCode::OK, format!("ready\n{}", note.unwrap_or_default()))
+        }
+        Some(problem) => (StatusCode::SERVICE_UNAVAILABLE, format!("not ready: {problem}\n")),
+    }
+}
+
+pub(super) async fn serve(
+    routes: Router,
+    socket: TcpListener,
+    keyring: Option<Arc<Keyring>>,
+    stop: CancellationToken,
+) -> std::io::Result<()> {
+    let listener = Listener::new(socket, keyring.as_deref(), Protocol::Http);
+    let service = guarded(routes, keyring, Protocol::Http).into_make_service_with_connect_info::<Origin>();
+    axum::serve(listener, service).with_graceful_shutdown(stop.cancelled_owned()).await
+}

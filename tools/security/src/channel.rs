@@ -1,0 +1,101 @@
+//! A gRPC channel that adds the bearer token to each call.
+
+use std::error::Error;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use tonic::Status;
+use tonic::body::Body;
+use tonic::codegen::http::header::{AUTHORIZATION, HeaderValue};
+use tonic::codegen::{BoxFuture, Service, http};
+
+use crate::{Credentials, DENIED, SecurityError, pem};
+
+const REREAD_AFTER: Duration = Duration::from_secs(1);
+
+/// Produces the `authorization` header.
+#[derive(Debug)]
+pub(crate) struct Bearer {
+    pub(crate) credentials: Credentials,
+    cached: Mutex<Option<(Instant, HeaderValue)>>,
+}
+
+impl Bearer {
+    pub(crate) fn new(credentials: Credentials) -> Self {
+        Bearer { credentials, cached: Mutex::default() }
+    }
+
+    async fn header(&self) -> Result<Option<HeaderValue>, SecurityError> {
+        let path = match (&self.credentials.token, &self.credentials.token_file) {
+            (Some(token), _) => return header_of(token).map(Some),
+            (None, None) => return Ok(None),
+            (None, Some(path)) => path,
+        };
+        let known = self.cached.lock().clone();
+        if let Some((_, header)) = known.as_ref().filter(|(at, _)| at.elapsed() < REREAD_AFTER) {
+            return Ok(Some(header.clone()));
+        }
+        let text = pem::read_async(path).await;
+        let header = text.and_then(|text| header_of(&text).map_err(|error| SecurityError::file(path, error)));
+        // A file that is being replaced may be missing or empty for a moment.
+        let header = header.or_else(|error| known.map(|(_, header)| header).ok_or(error))?;
+        *self.cached.lock() = Some((Instant::now(), header.clone()));
+        Ok(Some(header))
+    }
+}
+
+fn header_of(token: &str) -> Result<HeaderValue, SecurityError> {
+    let token = token.trim();
+    let is_token = (1..=1024).contains(&token.len()) && token.bytes().all(|byte| byte.is_ascii_graphic());
+    let mut header =
+        HeaderValue::try_from(format!("Bearer {token}")).ok().filter(|_| is_token).ok_or_else(|| {
+            SecurityError::Invalid("a token is 1 to 1024 ASCII characters without spaces".to_owned())
+        })?;
+    header.set_sensitive(true);
+    Ok(header)
+}
+
+/// Made by [`crate::Connector`]. Rejected certificates and unusable credentials fail with `UNAUTHENTICATED`.
+#[derive(Debug, Clone)]
+pub struct Channel {
+    pub(crate) inner: tonic::transport::Channel,
+    pub(crate) bearer: Option<Arc<Bearer>>,
+}
+
+impl Service<http::Request<Body>> for Channel {
+    type Response = http::Response<Body>;
+    type Error = Status;
+    type Future = BoxFuture<Self::Response, Status>;
+
+    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Status>> {
+        self.inner.poll_ready(context).map_err(status_of)
+    }
+
+    fn call(&mut self, mut request: http::Request<Body>) -> Self::Future {
+        // The original holds the slot that `poll_ready` reserved.
+        let spare = self.clone();
+        let Channel { mut inner, bearer } = std::mem::replace(self, spare);
+        Box::pin(async move {
+            if let Some(bearer) = bearer
+                && let Some(header) = bearer.header().await.map_err(|error| denied(&error))?
+            {
+                request.headers_mut().insert(AUTHORIZATION, header);
+            }
+            inner.call(request).await.map_err(status_of)
+        })
+    }
+}
+
+fn denied(error: &SecurityError) -> Status {
+    Status::unauthenticated(format!("{DENIED}{error}"))
+}
+
+pub(crate) fn status_of(error: tonic::transport::Error) -> Status {
+    let mut causes = std::iter::successors(error.source(), |&cause| cause.source());
+    match causes.find_map(|cause| cause.downcast_ref::<SecurityError>()) {
+        Some(cause) => denied(cause),
+        None => Status::from_error(error.into()),
+    }
+}

@@ -1,0 +1,24 @@
+//! TLS and bearer tokens, shared by the server, the clients and the tools.
+//!
+//! Nodes authenticate each other with certificates. Clients verify a node's certificate and present a token.
+//! Which role may call what is decided by the server's `access` module.
+
+mod access_list;
+mod authority;
+mod channel;
+mod connector;
+mod credentials;
+mod error;
+mod node_tls;
+mod pem;
+
+pub use access_list::{AccessList, Grant, Role, hash_token};
+pub use authority::{Authority, DEFAULT_DAYS};
+pub use channel::Channel;
+pub use connector::Connector;
+pub use credentials::{CA_VARIABLE, Credentials, TOKEN_FILE_VARIABLE, TOKEN_VARIABLE};
+pub use error::{DENIED, SecurityError};
+pub use node_tls::{NODE_NAME, NodeFiles, NodeTls, Protocol, is_node};
+
+/// rustls reads 4 KiB at a time, so sockets get a read buffer of this size.
+pub const READ_BUFFER_BYTES: usize = 64 << 10;
