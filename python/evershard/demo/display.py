@@ -14,6 +14,7 @@ from typing import Callable
 import evershard as es
 
 from evershard.demo.kills import Kill, Killer, leaders
+from evershard.demo.outages import Watcher
 from evershard.demo.training import Training
 
 REDRAW_S = 0.25
@@ -25,14 +26,14 @@ BOLD, DIM, RED, GREEN, RESET = "\x1b[1m", "\x1b[2m", "\x1b[31m", "\x1b[32m", "\x
 class Display:
     """Shows a training until it ends; afterwards the last block stays on the screen."""
 
-    def __init__(self, cluster: es.Cluster, nodes: int):
+    def __init__(self, cluster: es.Cluster, nodes: list[int]):
         self._cluster = cluster
         self._nodes = nodes
         self._live = sys.stdout.isatty()
         self._drawn = 0
         self._leaders: dict[int, int] = {}
 
-    def show(self, title: str, training: Training, killer: Killer | None) -> None:
+    def show(self, title: str, training: Training, killer: Killer | Watcher | None) -> None:
         """Draws until the workers have ended."""
         threading.Thread(target=self._watch_leaders, args=(training,), daemon=True).start()
         self._drawn, told, last_line = 0, 0, 0.0
@@ -50,7 +51,7 @@ class Display:
         else:
             self._tell_kills(training, killer, told)
 
-    def _block(self, title: str, training: Training, killer: Killer | None) -> list[str]:
+    def _block(self, title: str, training: Training, killer: Killer | Watcher | None) -> list[str]:
         done = min(training.progress(), 1.0)
         filled = round(done * BAR_WIDTH)
         bar = "█" * filled + "·" * (BAR_WIDTH - filled)
@@ -71,7 +72,7 @@ class Display:
         )
 
     def _leader_words(self, mark_dead: Callable[[str], str]) -> str:
-        led = {node: 0 for node in range(1, self._nodes + 1)}
+        led = {node: 0 for node in self._nodes}
         for node in self._leaders.values():
             led[node] = led.get(node, 0) + 1
         unknown = led.pop(0, 0)
@@ -88,7 +89,7 @@ class Display:
             return f"{words}, started again, catching up"
         return f"{words}, dead"
 
-    def _tell_kills(self, training: Training, killer: Killer | None, told: int) -> int:
+    def _tell_kills(self, training: Training, killer: Killer | Watcher | None, told: int) -> int:
         """One line for a kill, when its story is complete."""
         kills = [] if killer is None else killer.kills
         while told < len(kills) and (kills[told].caught_up_at is not None or not training.running()):

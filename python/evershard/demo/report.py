@@ -30,7 +30,7 @@ def verdict(report: dict[str, Any]) -> list[str]:
         problems.append("pushes without a known outcome: " + "; ".join(audit["errors"]))
     if same_bits(report) is False:
         problems.append("the models of both runs differ, though the workers went in step")
-    if not report["scrub"]["equal"]:
+    if report["scrub"] is not None and not report["scrub"]["equal"]:
         problems.append(f"replicas differ in shards {report['scrub']['different']}: {report['scrub']['problem']}")
     return problems
 
@@ -121,15 +121,16 @@ def text(report: dict[str, Any]) -> str:
     rows.append(("audit pushes", f"{audit['pushes']:,} acknowledged ({audit['rows']:,} rows)"))
     rows.append(("lost", f"{audit['lost_units']}"))
     rows.append(("doubled", f"{audit['doubled_units']}"))
-    scrub = report["scrub"]
-    same = f"bit-identical in {scrub['shards']} shards" if scrub["equal"] else f"DIFFER in {scrub['different']}"
-    rows.append(("replicas", same))
+    if (scrub := report["scrub"]) is not None:
+        same = f"bit-identical in {scrub['shards']} shards" if scrub["equal"] else f"DIFFER in {scrub['different']}"
+        rows.append(("replicas", same))
     if (same := same_bits(report)) is not None:
         rows.append(("model", "bit-identical to the undisturbed run" if same else "DIFFERS from the undisturbed run"))
     rows.append(("time", f"{report['seconds']:.0f} s"))
     lines += [f"  {name:<20}  {value}" for name, value in rows]
     problems = verdict(report)
     lines.append("")
-    held = "Nothing lost, nothing doubled, replicas equal" + (", the same bits as undisturbed." if same_bits(report) else ".")
+    held = "Nothing lost, nothing doubled" + (", replicas equal" if scrub else "")
+    held += ", the same bits as undisturbed." if same_bits(report) else "."
     lines += [f"  FAILED: {problem}" for problem in problems] or [f"  {held}"]
     return "\n".join(lines)

@@ -9,6 +9,9 @@ models bit by bit, the audit table with what was acknowledged, and all replicas 
 Exit code 0 only when at least the wanted leaders were killed, no acknowledged push was lost or doubled, all replicas are
 bit-identical, the test AUC is at least 0.76, and, of workers that go in step, both models have the same bits.
 
+With `--endpoints` it trains on an existing cluster, slowly enough for an operator to kill a node meanwhile. It then does not
+compare the replicas, because that reads every row of every table.
+
 Not here: everything else is in the files beside this one.
 """
 
@@ -16,23 +19,28 @@ from __future__ import annotations
 
 import argparse
 import pathlib
+import secrets
 import shutil
 import sys
 import tempfile
 import threading
 import time
+import urllib.parse
 from typing import Any
 
 import torch
 
 import evershard as es
 
-from evershard.demo import data, display, kills
+from evershard.demo import data, display, kills, worker
 from evershard.demo import report as reports
-from evershard.demo.training import Training
+from evershard.demo.outages import Watcher
+from evershard.demo.soak import forget
+from evershard.demo.training import READY_SECONDS, Training
 from evershard.local import find_binary
 
 NODES, SHARDS, WORKERS = 3, 8, 4
+RUNS = ("kills", "undisturbed")
 
 
 def main() -> int:
@@ -48,7 +56,15 @@ def main() -> int:
         help="steps that a worker may be ahead of the slowest: 0 (default) sums the gradients of all, any: nobody waits",
     )
     parser.add_argument("--encoding", choices=["f32", "bf16", "f16", "int8"], default="f32", help="how gradients travel")
-    parser.add_argument("--kills", type=int, default=3)
+    parser.add_argument(
+        "--endpoints",
+        metavar="URLS",
+        help="train on this cluster while you kill a node; credentials come from EVERSHARD_TLS_CA and EVERSHARD_TOKEN_FILE",
+    )
+    parser.add_argument("--kills", type=int, help="kills to train through (default: 3, or 1 with --endpoints)")
+    parser.add_argument(
+        "--seconds", type=float, default=60, help="with --endpoints, the time that you have for the kills (default: 60)"
+    )
     parser.add_argument("--skip-undisturbed", action="store_true", help="only the run with kills")
     parser.add_argument("--durability", choices=["fsync", "memory"], default="fsync")
     parser.add_argument(
@@ -61,7 +77,9 @@ def main() -> int:
     options = parser.parse_args()
     out = options.out.resolve()
     directory = out / "cluster"
-    if any(directory.glob("*")) and not (directory / "dev.log").exists():
+    if options.kills is None:
+        options.kills = 3 if options.endpoints is None else 1
+    if options.endpoints is None and any(directory.glob("*")) and not (directory / "dev.log").exists():
         parser.error(f"{directory} is not from an earlier demo; choose another --out")
 
     torch.set_num_threads(1)
@@ -70,14 +88,12 @@ def main() -> int:
     for old in ("report.json", "report.png"):
         (out / old).unlink(missing_ok=True)
     data.ensure_wheel()
-    shutil.rmtree(directory, ignore_errors=True)
-    print(f"Starting {NODES} servers with {SHARDS} shards in {directory} ({options.durability})", flush=True)
-    with (
-        tempfile.TemporaryDirectory(prefix="evershard-demo-") as scratch,
-        es.local(NODES, SHARDS, str(directory), durability=options.durability) as cluster,
-    ):
-        ctl = pathlib.Path(find_binary()).with_name("evershardctl")
-        result = demo(cluster, ctl, pathlib.Path(scratch), options)
+    out.mkdir(parents=True, exist_ok=True)
+    with tempfile.TemporaryDirectory(prefix="evershard-demo-") as scratch:
+        if options.endpoints is None:
+            result = on_local_cluster(directory, pathlib.Path(scratch), options)
+        else:
+            result = on_existing_cluster(pathlib.Path(scratch), options)
     if result is None:
         return 1
     result["seconds"] = round(time.monotonic() - began, 1)
@@ -94,11 +110,52 @@ def staleness(text: str) -> int | None:
     return None if text == "any" else int(text)
 
 
-def demo(cluster: es.LocalCluster, ctl: pathlib.Path, scratch: pathlib.Path, options) -> dict[str, Any] | None:
+def on_local_cluster(directory: pathlib.Path, scratch: pathlib.Path, options: argparse.Namespace) -> dict[str, Any] | None:
+    """Starts servers in `directory` and runs the demo on them."""
+    shutil.rmtree(directory, ignore_errors=True)
+    print(f"Starting {NODES} servers with {SHARDS} shards in {directory} ({options.durability})", flush=True)
+    with es.local(NODES, SHARDS, str(directory), durability=options.durability) as cluster:
+        print(f"Dashboard: {cluster.dashboard}", flush=True)
+        return demo(cluster, RUNS, scratch, options)
+
+
+def on_existing_cluster(scratch: pathlib.Path, options: argparse.Namespace) -> dict[str, Any] | None:
+    """Runs the demo under new names, and then removes its tables and jobs if the credentials allow that."""
+    prefix = f"demo-{secrets.token_hex(3)}"
+    names = tuple(f"{prefix}-{run}" for run in RUNS)
+    try:
+        with es.connect(options.endpoints, timeout=worker.TIMEOUT_S) as cluster:
+            print(f"Dashboard: {dashboard(options.endpoints)}", flush=True)
+            result = demo(cluster, names, scratch, options)
+    except (es.EvershardError, RuntimeError) as error:
+        print(f"demo: {error}", file=sys.stderr)
+        return None
+    for name in names:
+        try:
+            forget(name, options.endpoints)
+        except (es.AccessDenied, es.Unavailable) as error:
+            print(f"The tables {name}.* remain on the cluster: {error}", flush=True)
+    return result
+
+
+def find_ctl() -> pathlib.Path:
+    return pathlib.Path(find_binary()).with_name("evershardctl")
+
+
+def dashboard(endpoints: str) -> str:
+    """The first live node's HTTP port, on its advertised host: the port itself may be bound to 0.0.0.0."""
+    nodes = kills.ctl_json(find_ctl(), endpoints, "status", "--no-digest")["nodes"]
+    node = next(node for node in nodes if node["http"])
+    url = urllib.parse.urlsplit(node["address"])
+    return f"{url.scheme}://{url.netloc.removesuffix(f':{url.port}')}:{node['http'].rpartition(':')[2]}/"
+
+
+def demo(cluster: es.Cluster, names: tuple[str, ...], scratch: pathlib.Path, options) -> dict[str, Any] | None:
     """Both runs and the checks after them; None when a run broke off (said on stderr)."""
-    screen = display.Display(cluster, NODES)
+    ctl, is_local, routing = find_ctl(), options.endpoints is None, cluster.routing()
+    screen = display.Display(cluster, [node["id"] for node in routing["nodes"]])
     training, killer = train(
-        "kills", "Training while leaders are killed", cluster, ctl, screen, scratch, options, options.kills
+        names[0], "Training while leaders are killed", cluster, ctl, screen, scratch, options, options.kills
     )
     if training is None:
         return None
@@ -106,18 +163,18 @@ def demo(cluster: es.LocalCluster, ctl: pathlib.Path, scratch: pathlib.Path, opt
     if not options.skip_undisturbed:
         steps = training.steps_by_rank()
         undisturbed, _ = train(
-            "undisturbed", "The same steps, undisturbed", cluster, ctl, screen, scratch, options, 0, steps
+            names[1], "The same steps, undisturbed", cluster, ctl, screen, scratch, options, 0, steps
         )
         if undisturbed is None:
             return None
         calm = {**undisturbed.summary(), "audit": undisturbed.audit(), "bits": undisturbed.bits()}
         undisturbed.close()
-    print("Comparing the models, the audit table with what was acknowledged, and the replicas with each other", flush=True)
+    print("Checking the results", flush=True)
     result = {
-        "nodes": NODES,
-        "shards": SHARDS,
+        "nodes": len(routing["nodes"]),
+        "shards": len(routing["shards"]),
         "workers": WORKERS,
-        "durability": options.durability,
+        "durability": options.durability if is_local else None,
         "staleness": options.staleness,
         "encoding": options.encoding,
         "kills_wanted": options.kills,
@@ -125,7 +182,7 @@ def demo(cluster: es.LocalCluster, ctl: pathlib.Path, scratch: pathlib.Path, opt
         "undisturbed": calm,
         "kills": [describe(kill, training) for kill in killer.kills],
         "audit": training.audit(),
-        "scrub": scrub(ctl, ",".join(cluster.endpoints)),
+        "scrub": scrub(ctl, ",".join(cluster.endpoints)) if is_local else None,
     }
     if calm is not None:
         # The undisturbed run is audited as well; whatever is wrong there counts.
@@ -139,17 +196,19 @@ def demo(cluster: es.LocalCluster, ctl: pathlib.Path, scratch: pathlib.Path, opt
 
 def train(
     name, title, cluster, ctl, screen, scratch, options, kill_count, steps=None
-) -> tuple[Training | None, kills.Killer]:
+) -> tuple[Training | None, kills.Killer | Watcher]:
     """One training, shown while it runs."""
     endpoints = ",".join(cluster.endpoints)
-    training = Training(
-        name, endpoints, WORKERS, options.epochs, options.batch, options.staleness, scratch, steps, options.encoding
-    )
-    killer = kills.Killer(cluster, ctl, training, kill_count)
+    by_operator = options.endpoints is not None and kill_count > 0
+    settings = (WORKERS, options.epochs, options.batch, options.staleness, scratch, steps, options.encoding)
+    training = Training(name, endpoints, *settings, seconds=options.seconds if by_operator else 0.0)
+    killer = Watcher(ctl, training) if by_operator else kills.Killer(cluster, ctl, training, kill_count)
     try:
         training.begin()
         killer.start()
-        if kill_count == 0:
+        if by_operator:
+            invite_kill(training, options.seconds)
+        if kill_count == 0 or by_operator:
             training.release()
         else:
             release_after(killer, training)
@@ -163,6 +222,15 @@ def train(
         print(f"demo: {title.lower()}: {failure}", file=sys.stderr)
         return None, killer
     return training, killer
+
+
+def invite_kill(training: Training, seconds: float) -> None:
+    """Waits for the first step, which can take long while PyTorch loads."""
+    deadline = time.monotonic() + READY_SECONDS
+    while training.running() and not training.steps and time.monotonic() < deadline:
+        time.sleep(kills.POLL_S)
+    if training.running():
+        print(f"Kill a node now. Training lasts at least {seconds:.0f} s.", flush=True)
 
 
 def release_after(killer: kills.Killer, training: Training) -> None:

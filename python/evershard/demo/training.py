@@ -47,8 +47,12 @@ class Training:
         steps: Optional[dict[int, int]] = None,
         encoding: str = "f32",
         seed: int = model.SEED,
+        seconds: float = 0.0,
     ):
-        """`steps` says how many each rank trains; by default whole epochs, and on until :meth:`release`."""
+        """`steps` says how many each rank trains; by default whole epochs, and on until :meth:`release`.
+
+        The workers pause between steps so that the training lasts at least `seconds`.
+        """
         self.name = name
         self.workers = workers
         self.endpoints = endpoints
@@ -78,6 +82,7 @@ class Training:
         self._errors = [scratch / f"{name}-{rank}.err" for rank in range(workers)]
         common = ["--epochs", str(epochs), "--batch", str(batch), "--encoding", encoding, "--seed", str(seed)]
         common += [] if staleness is None else ["--staleness", str(staleness)]
+        common += ["--pace", str(seconds * workers / max(self.steps_planned, 1))]
         self._processes = [self._start(rank, common, (steps or {}).get(rank)) for rank in range(workers)]
         self._ready = threading.Semaphore(0)
         self._threads = [threading.Thread(target=self._read, args=(rank,), daemon=True) for rank in range(workers)]

@@ -138,6 +138,7 @@ def main() -> None:
     parser.add_argument("--batch", type=int, required=True)
     parser.add_argument("--staleness", type=int, help="steps that a worker may be ahead of others (default: any number)")
     parser.add_argument("--steps", type=int, help="train this many, in place of whole epochs")
+    parser.add_argument("--pace", type=float, default=0.0, help="least average seconds per step")
     parser.add_argument("--encoding", default="f32", help="how gradients travel")
     parser.add_argument("--seed", type=int, default=model.SEED)
     parser.add_argument("--account", required=True, help="file for the audit account (.npy)")
@@ -170,6 +171,7 @@ def main() -> None:
         lease=LEASE_S,
     )
     epoch = steps = 0
+    began = None
     with job.worker(options.rank) as member:
         net.group.worker = member
         while not is_over(epoch, steps):
@@ -180,6 +182,10 @@ def main() -> None:
                 )
                 steps += 1
                 reporter.step(loss, moved, audit.pushes)
+                began = began or time.monotonic()
+                if (ahead := began + steps * options.pace - time.monotonic()) > 0:
+                    time.sleep(ahead)
+                    reporter.acknowledged()  # Keeps the pause out of the next gap.
                 if audit.error is not None:
                     raise audit.error
                 if is_over(epoch, steps):
