@@ -1,0 +1,59 @@
+{{- define "evershard.labels" -}}
+app.kubernetes.io/name: evershard
+app.kubernetes.io/instance: {{ .Release.Name | quote }}
+app.kubernetes.io/component: server
+{{- end }}
+
+{{/* Each pod has a DNS name directly under this one. */}}
+{{- define "evershard.domain" -}}
+{{ .Release.Name }}.{{ .Release.Namespace }}.svc.{{ .Values.clusterDomain }}
+{{- end }}
+
+{{- define "evershard.clientHost" -}}
+{{ .Release.Name }}-client.{{ .Release.Namespace }}.svc.{{ .Values.clusterDomain }}
+{{- end }}
+
+{{/* The settings whose change restarts the pods. The JSON form of these values is also valid TOML. */}}
+{{- define "evershard.settings" -}}
+{{- $fixed := dict
+  "data" "/var/lib/evershard/data"
+  "tls_cert" "/etc/evershard/tls/tls.crt"
+  "tls_key" "/etc/evershard/tls/tls.key"
+  "tls_ca" "/etc/evershard/tls/ca.crt"
+  "access_file" "/etc/evershard/access/access.toml"
+  "bootstrap_shards" .Values.bootstrap.shards
+  "bootstrap_replicas" .Values.bootstrap.replicas
+  "checkpoint_prefixes" .Values.checkpointPrefixes }}
+{{- range concat (keys $fixed) (list "node_id" "advertise" "peers" "zone") }}
+{{- if hasKey $.Values.config . }}{{ fail (printf "config.%s is set by the chart: remove it" .) }}{{ end }}
+{{- end }}
+{{- $settings := dict "listen" "0.0.0.0:7400" "http" "0.0.0.0:7401" }}
+{{- range list $fixed .Values.config }}
+{{- range $key, $value := . }}{{ $_ := set $settings $key $value }}{{ end }}
+{{- end }}
+{{- range $key, $value := $settings }}
+{{ $key }} = {{ toJson $value }}
+{{- end }}
+{{- end }}
+
+{{- define "evershard.podSecurity" -}}
+automountServiceAccountToken: false
+# A service named evershard would add EVERSHARD_* variables.
+enableServiceLinks: false
+securityContext:
+  runAsNonRoot: true
+  runAsUser: 10001
+  runAsGroup: 10001
+  fsGroup: 10001
+  fsGroupChangePolicy: OnRootMismatch
+  seccompProfile:
+    type: RuntimeDefault
+{{- end }}
+
+{{- define "evershard.containerSecurity" -}}
+securityContext:
+  allowPrivilegeEscalation: false
+  readOnlyRootFilesystem: true
+  capabilities:
+    drop: [ALL]
+{{- end }}

@@ -1,0 +1,25 @@
+apiVersion: v1
+kind: Service
+metadata:
+  name: {{ .Release.Name | quote }}
+  labels: {{- include "evershard.labels" . | nindent 4 }}
+spec:
+  clusterIP: None
+  # Nodes become ready only after they have reached each other by these names.
+  publishNotReadyAddresses: true
+  selector: {{- include "evershard.labels" . | nindent 4 }}
+  ports:
+    - {name: grpc, port: 7400, targetPort: grpc}
+    - {name: http, port: 7401, targetPort: http}
+---
+# Clients make their first connection here, and then connect to each pod by its own name.
+apiVersion: v1
+kind: Service
+metadata:
+  name: {{ .Release.Name }}-client
+  labels: {{- include "evershard.labels" . | nindent 4 }}
+spec:
+  selector: {{- include "evershard.labels" . | nindent 4 }}
+  ports:
+    - {name: grpc, port: 7400, targetPort: grpc}
+    - {name: http, port: 7401, targetPort: http}

@@ -1,0 +1,63 @@
+# The server target of deploy/Dockerfile, with its tag. Required.
+image: ""
+imagePullSecrets: []
+
+# Pod N is node N + 1. Before lowering this, run `evershardctl node remove` for each node that goes.
+nodes: 3
+
+# Used only when the cluster forms. With 0 shards, it never forms by itself.
+bootstrap:
+  shards: 8
+  replicas: 3
+
+# Existing secrets. The chart mounts only the keys named here.
+secrets:
+  tls: evershard-tls        # tls.crt, tls.key, ca.crt
+  access: evershard-access  # access.toml
+
+# Checkpoints are read and written only under these URLs. The default needs a shared volume at /checkpoints.
+checkpointPrefixes:
+  - file:///checkpoints
+
+# More server settings, by their TOML keys, such as `memory_budget: 12GiB`.
+config: {}
+
+storage:
+  size: 100Gi
+  className: ""  # Empty: the default class.
+
+# The default memory budget follows the limit.
+resources:
+  requests:
+    cpu: "2"
+    memory: 8Gi
+  limits:
+    memory: 8Gi
+
+# The zones of pods 0, 1, and so on. A pod that is not listed uses its label topology.kubernetes.io/zone.
+zones: []
+# DoNotSchedule enforces an even spread, and needs a zone label on every machine.
+zoneSpread: ScheduleAnyway
+# Turn this off only for trials: a machine with two nodes can take a majority down.
+oneNodePerMachine: true
+nodeSelector: {}
+tolerations: []
+priorityClassName: ""
+
+# The pause after each pod of a rolling update. It lets DNS caches learn the pod's new address.
+minReadySeconds: 30
+clusterDomain: cluster.local
+
+# For bucket credentials and shared checkpoint volumes.
+serviceAccountName: ""
+envFrom: []
+extraVolumes: []
+extraVolumeMounts: []
+podAnnotations: {}
+
+# A torchrun job, rendered only if it has an image: the worker target of deploy/Dockerfile.
+example:
+  image: ""
+  secret: evershard-train  # ca.crt, token
+  workers: 2
+  steps: 100

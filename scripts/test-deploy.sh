@@ -1,0 +1,26 @@
+#!/usr/bin/env bash
+# Tests deploy/ against a Kubernetes control plane, with hosts in network namespaces. Needs root. Arguments go to pytest.
+# EVERSHARD_BIN names the server, and Python must then find the evershard package. Without it, both are built.
+source "$(dirname "$0")/common.sh"
+
+[ "$(id -u)" -eq 0 ] || fail "network namespaces need root"
+for tool in ip unshare openssl; do
+    command -v "$tool" > /dev/null || fail "$tool is missing: install iproute2, util-linux and openssl"
+done
+kubernetes="$(conda_environment kubernetes-1.34 "130 MB" \
+    kubernetes-server=1.34 kubernetes-client=1.34 kubernetes-helm=4 etcd)" ||
+    fail "Kubernetes, Helm and etcd come from conda-forge, which needs micromamba"
+"$VENV/bin/python" -c 'import matplotlib, pytest, torch' 2> /dev/null || scripts/setup-python.sh test demo
+[ -n "${EVERSHARD_BIN:-}" ] || scripts/build.sh
+EVERSHARD_BIN="$(realpath -e "${EVERSHARD_BIN:-bin/evershard}")"
+export EVERSHARD_BIN PATH="$kubernetes/bin:$PATH"
+"$VENV/bin/python" -c 'from evershard.demo import data; data.ensure_wheel()'
+
+# The tests have no route out of these namespaces. Their processes, mounts and links all end with pytest.
+exec unshare --net --mount --pid --fork --kill-child --mount-proc bash -euc '
+    mount -t tmpfs tmpfs /run
+    mkdir /run/evershard-test
+    echo "127.0.0.1 localhost" > /run/evershard-test/hosts
+    printf "passwd: files\ngroup: files\nhosts: files\n" > /run/evershard-test/nsswitch.conf
+    for file in hosts nsswitch.conf; do mount --bind "/run/evershard-test/$file" "/etc/$file"; done
+    "$@"' - "$VENV/bin/python" -m pytest -q -p no:cacheprovider deploy/tests "$@"
