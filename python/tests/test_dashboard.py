@@ -87,7 +87,7 @@ def test_it_shows_training_through_a_node_kill_and_recovery(binary, browser):
             expect(browser, "#tables td", r"items\n4\n100\n")
             expect(browser, "figure:nth-child(1) .legend", r"ml[1-9]")
             expect(browser, "figure:nth-child(5) .legend", r"p50≤ [\d.]+ m?sp99")
-            assert count(browser, "#shards .leader") == 5
+            expect(browser, "#shards .leader", r"^(\d\n){4}\d$")
 
             victim = int(expect(browser, "#shards .leader", "[23]")[0])
             cluster.kill_node(victim)
