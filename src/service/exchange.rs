@@ -10,6 +10,7 @@
 //! - every spawned answer is owned by the stream's task and ends with it.
 
 use std::sync::Arc;
+use std::task::Poll;
 
 use evershard_proto::limits::PULL_REPLY_BYTES_MAX;
 use evershard_proto::stream::BATCH_BYTES;
@@ -26,6 +27,9 @@ use super::RequestError;
 use super::parameter::ParameterDoor;
 use super::replies::{Held, Permits, Replies, replies};
 use crate::telemetry::metric_definitions as metric;
+
+/// Larger pulls of one stream are read in parallel.
+const SMALL_PULL_BYTES: usize = 16 << 10;
 
 /// Serves one stream until the client or the node ends it.
 pub(super) fn serve(
@@ -99,9 +103,15 @@ pub(super) fn serve(
                     });
                 }
                 Some(Request::Pull(pull)) => {
-                    answers.spawn(async move {
+                    let is_small = permits.0.num_permits() <= SMALL_PULL_BYTES;
+                    let answer = async move {
                         send(&replies, id, door.pull_rows(pull).await.map(Reply::Pull), permits).await;
-                    });
+                    };
+                    if is_small {
+                        run_or_spawn(&mut answers, answer).await;
+                    } else {
+                        answers.spawn(answer);
+                    }
                 }
                 Some(Request::PushPull(both)) => {
                     // Waits for the rows before the next request is taken, so that the push keeps its place.
@@ -117,7 +127,7 @@ pub(super) fn serve(
                 Some(Request::Contribute(part)) => {
                     let taken = door.contribute(&part).await.map(Reply::Contribute);
                     drop(part);
-                    answers.spawn(async move { send(&replies, id, taken, permits).await });
+                    run_or_spawn(&mut answers, async move { send(&replies, id, taken, permits).await }).await;
                 }
                 Some(Request::Step(step)) => {
                     answers.spawn(async move {
@@ -187,6 +197,14 @@ impl ParameterDoor {
 pub(super) fn permits(cost: usize, bound: usize) -> u32 {
     // Fits: bounds are at most what a semaphore can count.
     cost.max(1024).min(bound) as u32
+}
+
+/// Small pulls and contributions rarely wait, and a task of their own would cost more than they do.
+async fn run_or_spawn(answers: &mut JoinSet<()>, answer: impl Future<Output = ()> + Send + 'static) {
+    let mut answer = Box::pin(answer);
+    if std::future::poll_fn(|context| Poll::Ready(answer.as_mut().poll(context))).await.is_pending() {
+        answers.spawn(answer);
+    }
 }
 
 async fn send(replies: &mpsc::Sender<Held>, id: u64, reply: Result<Reply, RequestError>, permits: Permits) {
