@@ -8,6 +8,7 @@ from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
 from functools import partial
+from typing import Any
 
 import monitor
 import runner
@@ -18,7 +19,7 @@ import evershard as es
 
 
 def local(
-    nodes: int, shards: int = 8, durability: str = "fsync", server_args: Sequence[str] = (), **options: bool
+    nodes: int, shards: int = 8, durability: str = "fsync", server_args: Sequence[str] = (), **options: Any
 ) -> closing[es.LocalCluster]:
     """A temporary cluster whose client outlasts write stalls."""
     timeout = runner.TIMEOUT_SECONDS
