@@ -43,7 +43,7 @@ services! {
     ScrubRequest SetOptimizerRequest TableDescription TickReply TickRequest TransferLeaderReply TransferLeaderRequest
     TablePullReply TablePullRequest TablePushReply TablePushRequest
     AwaitFailoverReply AwaitFailoverRequest FinishStepReply FinishStepRequest RelayStepReply RelayStepRequest
-    ChangePlacementRequest GetPlacementRequest GetSplitOutcomeReply GetSplitOutcomeRequest Placement
+    ChangePlacementRequest GetPlacementRequest GetSplitOutcomeReply GetSplitOutcomeRequest Placement GetActivityRequest NodeActivity
     UnsafeRecoverReply UnsafeRecoverRequest WritePartEvent WritePartRequest
 }
 
