@@ -5,7 +5,9 @@ use std::time::{Duration, Instant, SystemTime};
 
 use bytes::Bytes;
 use derive_new::new;
-use evershard_proto::v1::{GetActivityRequest, GetPlacementRequest, ListJobsRequest, NodeAddress};
+use evershard_proto::v1::{
+    GetActivityRequest, GetPlacementRequest, JobDescription, ListJobsRequest, NodeAddress,
+};
 use futures_util::future::join_all;
 use tokio::sync::Mutex;
 use tonic::{Response, Status};
@@ -17,6 +19,7 @@ use crate::peer::{Liveness, PeerClients};
 use crate::replica::MetaView;
 
 const ANSWER_WITHIN: Duration = Duration::from_millis(1500);
+const RETRY_AFTER: Duration = Duration::from_millis(50);
 /// Viewers share one answer for this long, so their number does not add load.
 const FRESH_FOR: Duration = Duration::from_millis(500);
 
@@ -48,8 +51,7 @@ impl Dashboard {
         let time_ms = SystemTime::UNIX_EPOCH.elapsed().map_or(0, |now| now.as_millis() as u64);
         let state = self.view.meta_state();
         let leader = self.view.leader_address(META_GROUP).unwrap_or_default();
-        let jobs =
-            async { answer(self.peers.jobs(&leader).ok()?.list_jobs(ListJobsRequest::default())).await };
+        let jobs = tokio::time::timeout(ANSWER_WITHIN, self.jobs());
         let placement =
             async { answer(self.peers.cluster(&leader).ok()?.get_placement(GetPlacementRequest {})).await };
         let answers = join_all(state.nodes.iter().map(|node| self.ask(node, &state.cluster_id)));
@@ -59,9 +61,20 @@ impl Dashboard {
             node: self.config.node_id,
             answers: answers.into_iter().flatten().map(|answer| (answer.status.node, answer)).collect(),
             zones: state.nodes.iter().map(|node| (node.id, self.liveness.zone_of(node.id))).collect(),
-            jobs: jobs.map(|reply| reply.jobs),
+            jobs: jobs.ok().flatten(),
             placement: placement.unwrap_or_default(),
             state,
+        }
+    }
+
+    /// Retries, because a busy leader refuses while it renews its lease.
+    async fn jobs(&self) -> Option<Vec<JobDescription>> {
+        loop {
+            let mut leader = self.peers.jobs(&self.view.leader_address(META_GROUP)?).ok()?;
+            match leader.list_jobs(ListJobsRequest::default()).await {
+                Ok(reply) => return Some(reply.into_inner().jobs),
+                Err(_) => tokio::time::sleep(RETRY_AFTER).await,
+            }
         }
     }
 

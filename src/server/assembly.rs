@@ -177,7 +177,7 @@ pub(super) fn assemble(
     let disk_keeper = Arc::new(wire!(DiskKeeper(config, replicas, readiness, disk, push_gate, liveness)));
 
     let mut gauges = wire!(Gauges(storage, replicas, raft_host, view));
-    let cluster_gauges = wire!(ClusterGauges(view, jobs, scheduler));
+    let cluster_gauges = wire!(ClusterGauges(view, scheduler));
     let exporter = Exporter::new(recorder, move || {
         gauges.sample();
         cluster_gauges.sample()

@@ -7,7 +7,7 @@ use evershard_proto::v1::{GroupPlacement, JobDescription, ReplicaPlacement, Work
 use metrics::gauge;
 
 use crate::backup::CheckpointScheduler;
-use crate::job::JobCoordinator;
+use crate::meta::jobs;
 use crate::meta::state::serving;
 use crate::replica::MetaView;
 use crate::telemetry::{metric_definitions as metric, render_once};
@@ -15,7 +15,6 @@ use crate::telemetry::{metric_definitions as metric, render_once};
 #[derive(new)]
 pub(super) struct ClusterGauges {
     view: Arc<MetaView>,
-    jobs: Arc<JobCoordinator>,
     scheduler: Arc<CheckpointScheduler>,
 }
 
@@ -37,7 +36,9 @@ impl ClusterGauges {
         gauge!(metric::LEADERLESS_SHARDS).set(leaderless.count() as f64);
         render_once(|| {
             metric::describe_jobs();
-            for mut job in self.jobs.jobs_here("", false).unwrap_or_default() {
+            // Not by lease, which lapses on a busy node: the series would flicker.
+            let known = if self.view.leads_meta() { &state.jobs[..] } else { &[] };
+            for mut job in known.iter().map(|job| jobs::describe(job, false)) {
                 self.scheduler.annotate(&mut job);
                 record(&job);
             }

@@ -251,7 +251,7 @@ impl ParameterDoor {
             Err(_) => "refused",
         };
         metrics::counter!(metric::PULLS_TOTAL, "outcome" => outcome).increment(1);
-        metrics::counter!(metric::PULL_ROWS_TOTAL).increment(rows);
+        metrics::counter!(metric::PULL_ROWS_TOTAL).increment(if reply.is_ok() { rows } else { 0 });
         metrics::histogram!(metric::PULL_SECONDS).record(since.elapsed().as_secs_f64());
         reply
     }

@@ -1,6 +1,8 @@
 //! The metrics of elections, redundancy and jobs, and the dashboard's data.
 
 use evershard::{Client, ClientOptions, JobOptions, definition};
+use evershard_proto::v1::PullRequest;
+use evershard_proto::v1::parameter_service_client::ParameterServiceClient;
 use serde_json::{Value, json};
 
 use crate::support::{Cluster, Options, eventually};
@@ -53,6 +55,12 @@ async fn a_kill_shows_in_the_metrics_and_the_dashboard() {
     );
     assert_eq!(all("elections").filter(|won| won["failover"] == true && won["from"] == victim).count(), led);
     assert_eq!((&shown["tables"][0]["rows"], &shown["jobs"][0]["name"]), (&json!(3), &json!("run")));
+
+    let mut node = ParameterServiceClient::new(cluster.channel(victim % 3 + 1));
+    node.pull(PullRequest { group: u64::MAX, keys: vec![0; 80].into(), ..Default::default() })
+        .await
+        .unwrap_err();
+    assert_eq!(sum(&cluster, "evershard_pull_rows_total").await, Some(0.0), "a refused pull reads no rows");
 
     client.remove_job("run").await.unwrap();
     becomes(&cluster, "evershard_job_step", None).await;
