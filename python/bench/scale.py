@@ -259,16 +259,15 @@ def memory(_args: argparse.Namespace) -> None:
 
 
 def tls(args: argparse.Namespace) -> None:
-    rates: dict[bool, list[float]] = {False: [], True: []}
-    # In turns and on fresh clusters, so that neither pays for the other's compactions or for drift in machine speed.
-    for secured in (False, True, True, False) * 2:
-        with system.local(NODES, tls=secured) as cluster:
-            step = system.operation(cluster, UNIFORM, "step")
-            repeat(step, 2)
-            rates[secured].append(1 / repeat(step, args.seconds).mean())
-        show(f"tls: {'on' if secured else 'off'}: {rates[secured][-1]:.1f} steps/s")
-    plain, encrypted = median(rates[False]), median(rates[True])
-    show(f"tls: median {encrypted:.1f} steps/s against {plain:.1f}: {encrypted / plain:.2f} x")
+    for name, workload in (("Zipf", Workload()), ("uniform", UNIFORM)):
+        with system.local(NODES) as plain, system.local(NODES, tls=True) as secured:
+            steps = [system.operation(cluster, workload, "step") for cluster in (plain, secured)]
+            for step in steps:
+                repeat(step, 3)
+            # Short turns, because the machine's speed drifts by more than the difference.
+            turns = np.array([[1 / repeat(step, 0.5).mean() for step in steps] for _ in range(int(4 * args.seconds) + 1)])
+        off, on = turns.mean(axis=0)
+        show(f"tls: {name} ids: {on:.1f} steps/s against {off:.1f} in plaintext: {on / off:.2f} x")
 
 
 def fields(message: bytes) -> list[tuple[int, Any]]:
@@ -316,7 +315,7 @@ def main() -> None:
     add = parser.add_argument
     add("cases", nargs="*", metavar="CASE", help="cases to run, given before the options")
     add("--shards", type=int, nargs="+", default=[8, 80, 256], help="shard counts for shards")
-    add("--seconds", type=float, default=5, help="length of each measurement in shards and tls; idle takes at least 10")
+    add("--seconds", type=float, default=5, help="length of each measurement in shards, and half of one in tls; idle takes at least 10")
     add("--workers", type=int, nargs="+", default=[4, 32, 256], help="worker counts for workers")
     add("--baseline", type=Path, metavar="DIR", help="also run workers on DIR/bin/evershard and DIR/evershard")
     add("--kills", type=int, default=5, help="failures per signal in failover")

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use axum::extract::ConnectInfo;
 use axum::serve::IncomingStream;
-use evershard_security::{NodeTls, Protocol, READ_BUFFER_BYTES, is_node};
+use evershard_security::{NodeTls, Protocol, READ_BUFFER_BYTES, WRITE_BUFFER_BYTES, is_node};
 use futures_util::Stream;
 use tokio::io::{AsyncRead, AsyncWrite, BufReader, ReadBuf};
 use tokio::net::{TcpListener, TcpStream};
@@ -107,7 +107,9 @@ async fn handshake(acceptor: TlsAcceptor, socket: TcpStream, address: SocketAddr
     if first != [HANDSHAKE_RECORD] {
         return Ok(Connection::new(socket, address, Transport::Plaintext));
     }
-    let stream = acceptor.accept(BufReader::with_capacity(READ_BUFFER_BYTES, socket)).await?;
+    let socket = BufReader::with_capacity(READ_BUFFER_BYTES, socket);
+    let stream =
+        acceptor.accept_with(socket, |session| session.set_buffer_limit(Some(WRITE_BUFFER_BYTES))).await?;
     let certificate = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
     let transport = if certificate.is_some_and(is_node) { Transport::Node } else { Transport::Tls };
     Ok(Connection::new(stream, address, transport))

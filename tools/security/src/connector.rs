@@ -16,7 +16,9 @@ use tonic::transport::{Endpoint, Uri};
 
 use crate::channel::{Bearer, status_of};
 use crate::node_tls::server_name;
-use crate::{CA_VARIABLE, Channel, Credentials, NodeTls, READ_BUFFER_BYTES, SecurityError, pem};
+use crate::{
+    CA_VARIABLE, Channel, Credentials, NodeTls, READ_BUFFER_BYTES, SecurityError, WRITE_BUFFER_BYTES, pem,
+};
 
 /// Cheap to clone. The default has no credentials.
 #[derive(Debug, Clone)]
@@ -119,7 +121,9 @@ impl Service<Uri> for Dialer {
             tcp.enforce_http(false);
             tcp.set_nodelay(true);
             let socket = BufReader::with_capacity(READ_BUFFER_BYTES, tcp.call(uri).await?.into_inner());
-            match TlsConnector::from(config).connect(name, socket).await {
+            let widen =
+                |session: &mut rustls::ClientConnection| session.set_buffer_limit(Some(WRITE_BUFFER_BYTES));
+            match TlsConnector::from(config).connect_with(name, socket, widen).await {
                 Ok(stream) => Ok(TokioIo::new(stream)),
                 Err(error) => Err(match error.downcast::<rustls::Error>() {
                     Ok(refused) => SecurityError::Handshake(refused).into(),

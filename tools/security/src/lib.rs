@@ -21,4 +21,6 @@ pub use error::{DENIED, SecurityError};
 pub use node_tls::{NODE_NAME, NodeFiles, NodeTls, Protocol, is_node};
 
 /// rustls reads 4 KiB at a time, so sockets get a read buffer of this size.
-pub const READ_BUFFER_BYTES: usize = 64 << 10;
+pub const READ_BUFFER_BYTES: usize = 128 << 10;
+/// How much is encrypted for one write. With the 64 KiB of rustls, a push takes many system calls and wakeups.
+pub const WRITE_BUFFER_BYTES: usize = 512 << 10;
