@@ -81,7 +81,7 @@ def test_every_setting_is_listed_with_its_default(binary):
     # --print-config shows this setting after deriving it from `listen`.
     assert actual["advertise"] == f"http://{actual['listen']}"
     actual["advertise"] = "empty"
-    for name in ("memory_budget", "apply_threads", "read_threads"):
+    for name in ("memory_budget", "apply_threads", "read_threads", "snapshot_busy_bytes_per_second"):
         assert int(actual[name]) > 0
         actual[name] = "auto"
 

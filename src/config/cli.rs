@@ -165,7 +165,7 @@ pub struct ServerArgs {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub snapshot_bytes_per_second: Option<u64>,
     /// Snapshot rate limit while this node receives pushes, to protect training latency (0: no additional
-    /// limit).
+    /// limit) [default: 16MiB, or 8MiB with fewer than 4 cores].
     #[arg(long, value_name = "BYTES", value_parser = size::parse)]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub snapshot_busy_bytes_per_second: Option<u64>,

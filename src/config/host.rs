@@ -36,6 +36,11 @@ impl HostShare {
         (self.cores / 2).clamp(2, 256)
     }
 
+    /// A rebuild competes with training for CPU, which matters on a node with few cores.
+    pub(super) fn snapshot_busy_bytes_per_second(self) -> u64 {
+        if self.cores < 4 { 8 << 20 } else { 16 << 20 }
+    }
+
     /// Threads of the async runtime. The other half of the cores applies entries and writes to disk.
     #[must_use]
     pub fn runtime_threads(self) -> usize {

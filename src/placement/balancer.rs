@@ -36,6 +36,8 @@ const CALM_PAUSE: Duration = Duration::from_secs(5);
 const RECORD_WITHIN: Duration = Duration::from_secs(5);
 /// Copies to one node at a time.
 const COPIES_PER_NODE: usize = 2;
+/// A larger shard is copied alone. Sharing would make its copy take longer, and leave more log to catch up on.
+const SHARED_COPY_BYTES_MAX: u64 = 32 << 20;
 const TRANSFERS_AT_ONCE: usize = 8;
 /// A leadership is not given to the same process again for this long. That process may have had a reason to pass it on.
 const TRANSFER_PAUSE: Duration = Duration::from_secs(60);
@@ -95,7 +97,7 @@ impl Balancer {
         }
         let balances = self.config.auto_balance && !state.balance_paused;
         plan.moves.retain(|next| balances || next.reason() != MoveReason::Balance);
-        let moves = startable(state, plan.moves);
+        let moves = startable(state, &survey.facts, plan.moves);
         for next in &moves {
             let reason = next.reason();
             tracing::info!(
@@ -164,10 +166,13 @@ pub(super) async fn plan(state: Arc<MetaState>, facts: Facts) -> Plan {
 }
 
 /// The first move of each group, as far as the destinations have a free slot.
-fn startable(state: &MetaState, mut moves: Vec<ReplicaMove>) -> Vec<ReplicaMove> {
+fn startable(state: &MetaState, facts: &Facts, mut moves: Vec<ReplicaMove>) -> Vec<ReplicaMove> {
     let mut copies: HashMap<u64, usize> = HashMap::new();
-    for successor in state.groups.iter().flat_map(|group| &group.replicas).filter(|r| r.moving.is_some()) {
-        *copies.entry(successor.node).or_default() += 1;
+    let slots = |group| if facts.bytes_of(group) > SHARED_COPY_BYTES_MAX { COPIES_PER_NODE } else { 1 };
+    for group in &state.groups {
+        for successor in group.replicas.iter().filter(|r| r.moving.is_some()) {
+            *copies.entry(successor.node).or_default() += slots(group.group);
+        }
     }
     let mut seen = HashSet::new();
     moves.retain(|next| {
@@ -175,7 +180,7 @@ fn startable(state: &MetaState, mut moves: Vec<ReplicaMove>) -> Vec<ReplicaMove>
         let starts = seen.insert(next.group)
             && (next.to_node == 0 || *copies < COPIES_PER_NODE)
             && check(state, next).is_ok();
-        *copies += usize::from(starts);
+        *copies += usize::from(starts) * slots(next.group);
         starts
     });
     moves
