@@ -265,8 +265,8 @@ def tls(args: argparse.Namespace) -> None:
             for step in steps:
                 repeat(step, 3)
             # Short turns, because the machine's speed drifts by more than the difference.
-            turns = np.array([[1 / repeat(step, 0.5).mean() for step in steps] for _ in range(int(4 * args.seconds) + 1)])
-        off, on = turns.mean(axis=0)
+            turns = [[1 / repeat(step, 0.5).mean() for step in steps] for _ in range(int(4 * args.seconds) + 1)]
+        off, on = np.mean(turns, axis=0)
         show(f"tls: {name} ids: {on:.1f} steps/s against {off:.1f} in plaintext: {on / off:.2f} x")
 
 
@@ -315,7 +315,7 @@ def main() -> None:
     add = parser.add_argument
     add("cases", nargs="*", metavar="CASE", help="cases to run, given before the options")
     add("--shards", type=int, nargs="+", default=[8, 80, 256], help="shard counts for shards")
-    add("--seconds", type=float, default=5, help="length of each measurement in shards, and half of one in tls; idle takes at least 10")
+    add("--seconds", type=float, default=5, help="length of each measurement; idle takes at least 10, tls twice this")
     add("--workers", type=int, nargs="+", default=[4, 32, 256], help="worker counts for workers")
     add("--baseline", type=Path, metavar="DIR", help="also run workers on DIR/bin/evershard and DIR/evershard")
     add("--kills", type=int, default=5, help="failures per signal in failover")

@@ -15,7 +15,7 @@ pub(crate) fn parse(addresses: &str) -> Result<Vec<String>, Error> {
         let port = rest.and_then(|rest| rest.rsplit_once(':')).map(|(_, port)| port);
         if port.is_none_or(|port| port.parse::<u16>().is_err()) {
             return Err(Error::invalid(format!(
-                "address {address:?} is not of the form http://host:port or https://host:port"
+                "address {address:?} is not of the form https://host:port or http://host:port"
             )));
         }
         if !parsed.contains(&address) {
