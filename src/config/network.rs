@@ -58,7 +58,7 @@ pub(super) fn validate(config: &mut ServerConfig) -> Result<(), ConfigError> {
     let scheme = schemes[0];
     if config.advertise.is_empty() {
         if config.listen.ip().is_unspecified() {
-            // Whoever dials that address finds itself.
+            // Other hosts cannot connect to a wildcard address.
             return field(
                 "advertise",
                 format!("must be given with listen = {}: {scheme}host:port", config.listen),

@@ -255,7 +255,7 @@ pub fn describe() {
     describe_counter!(ACCESS_DENIED_TOTAL, "Requests refused, by reason: unauthenticated or forbidden");
 }
 
-/// The help texts of the metrics of jobs, which are recorded anew for each scrape.
+/// Describes the job metrics, which are rebuilt for each scrape.
 pub(crate) fn describe_jobs() {
     use metrics::describe_gauge;
     describe_gauge!(

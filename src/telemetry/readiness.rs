@@ -9,8 +9,7 @@ use arc_swap::ArcSwap;
 
 use super::metric_definitions;
 
-/// Whether the node is ready, and why not. Shared with whoever finds out: the agent and the disk's keeper, which must not
-/// wait for each other.
+/// Whether the node is ready, and why not. The upkeep loop and the disk monitor update it independently.
 #[derive(Debug, Clone, Default)]
 pub struct Readiness(Arc<Reasons>);
 

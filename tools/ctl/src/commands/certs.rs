@@ -16,7 +16,7 @@ use crate::output;
   evershardctl certs init --dir certs --node ps1.example --node ps2.example --node ps3.example,10.0.0.3
 
 Each server needs its own subdirectory and access.toml. Each client needs ca.crt and one token.
-Keep ca.key off the servers: whoever holds it can impersonate a node.")]
+Keep ca.key off the servers: it can sign node certificates.")]
 pub(crate) struct CertsArgs {
     /// Directory of the CA, the certificates and the tokens.
     #[arg(long, global = true, value_name = "DIR", default_value = "certs")]
