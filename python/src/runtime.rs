@@ -26,6 +26,9 @@ const SIGNAL_POLL: Duration = Duration::from_millis(50);
 /// A call with more floats than this overlaps its copying with the I/O of the background thread.
 const INLINE_FLOATS_MAX: usize = 1 << 20;
 
+/// A call with fewer floats spends less time on them than on thread switches.
+const SMALL_FLOATS_MAX: usize = 1 << 14;
+
 struct Owned {
     pid: u32,
     driver: Arc<Driver>,
@@ -75,12 +78,17 @@ where
     wait_with(py, Io::Background, future)
 }
 
-/// As [`wait`], for a pull or push of this many floats that is complete when the future is.
+/// As [`wait`], for a call that moves this many floats and is complete when the future is.
 pub(crate) fn transfer<F>(py: Python<'_>, floats: usize, future: F) -> PyResult<F::Output>
 where
     F: Future<Output: Send> + Send,
 {
-    wait_with(py, if floats < INLINE_FLOATS_MAX { Io::Inline } else { Io::Background }, future)
+    let io = match floats {
+        ..SMALL_FLOATS_MAX => Io::Small,
+        ..INLINE_FLOATS_MAX => Io::Inline,
+        _ => Io::Background,
+    };
+    wait_with(py, io, future)
 }
 
 fn wait_with<F: Future<Output: Send> + Send>(py: Python<'_>, io: Io, future: F) -> PyResult<F::Output> {

@@ -23,7 +23,7 @@ use tokio::sync::Mutex;
 use crate::errors::{InvalidArgument, exception};
 use crate::parts::{OwnedPush, push_parts};
 use crate::process_bound::ProcessBound;
-use crate::runtime::wait;
+use crate::runtime::{transfer, wait};
 use crate::table_handle::TableHandle;
 
 /// How a job was asked for.
@@ -200,7 +200,7 @@ impl WorkerHandle {
     fn push_many<'py>(&self, py: Python<'py>, items: Vec<OwnedPush<'py>>, and_wait: bool) -> PyResult<()> {
         let worker = self.call()?;
         let parts = push_parts(&items)?;
-        wait(py, async {
+        let push = async {
             let mut place = worker.lock().await;
             let worker = place.as_mut().ok_or(Error::Closed)?;
             if and_wait {
@@ -208,8 +208,10 @@ impl WorkerHandle {
             } else {
                 worker.push_parts_begin(&parts).await
             }
-        })?
-        .map_err(|error| exception(py, error))
+        };
+        let floats = items.iter().map(OwnedPush::floats).sum();
+        let pushed = if and_wait { transfer(py, floats, push) } else { wait(py, push) };
+        pushed?.map_err(|error| exception(py, error))
     }
 
     /// Returns the leased `(partition, offset)` if there is one, and whether the pass is finished.
@@ -239,7 +241,7 @@ impl WorkerHandle {
         });
         let worker = self.call()?;
         let cursor = cursor.to_vec();
-        wait(py, async {
+        transfer(py, 0, async {
             let mut place = worker.lock().await;
             place.as_mut().ok_or(Error::Closed)?.tick_with_progress(&cursor, progress.collect()).await
         })?

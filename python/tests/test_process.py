@@ -161,6 +161,35 @@ def test_other_threads_run_while_a_call_waits():
     assert int(done.stdout) > 20
 
 
+def test_a_small_call_beside_another_can_be_interrupted_and_repeated(cluster, name):
+    """Such a call runs on another thread, which must be done with it when the exception is raised."""
+    code = """
+        import signal, sys, threading, time
+        import numpy as np
+        import evershard as es
+        cluster = es.connect(sys.argv[1].split(","))
+        table = cluster.create_table(sys.argv[2], 4, es.SGD(lr=1.0), es.Zeros())
+        job = cluster.job(sys.argv[2], 3, staleness=0)
+        workers = [job.worker(rank) for rank in range(3)]
+        for worker in workers:
+            worker.push(table, [7], np.ones((1, 4), np.float32))
+        first, last = (threading.Thread(target=worker.tick) for worker in workers[1:])
+        first.start()
+        time.sleep(0.2)
+        signal.signal(signal.SIGALRM, signal.default_int_handler)
+        signal.setitimer(signal.ITIMER_REAL, 0.3)
+        try:
+            workers[0].tick()
+        except KeyboardInterrupt:
+            print("interrupted", table.pull([7])[0, 0])
+        last.start()
+        workers[0].tick()
+        print(table.pull([7])[0, 0], [worker.clock for worker in workers])
+    """
+    done = run_python(code, ",".join(cluster.endpoints), name)
+    assert done.stdout.splitlines() == ["interrupted 0.0", "-3.0 [1, 1, 1]"], done.stderr
+
+
 def test_a_signal_handler_may_use_evershard():
     """The handler runs while a call waits, and makes a call itself."""
     code = """
