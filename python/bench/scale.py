@@ -145,12 +145,20 @@ def baseline_small_steps(release: Path, count: int) -> list[float]:
 def workers(args: argparse.Namespace) -> None:
     figures = "median step {:.1f} ms, server CPU {:.2f} ms per worker-step, sums exact".format
     for count in args.workers:
-        step, cpu = small_steps(count)
-        show(f"workers: {count}: {figures(step, cpu)}")
-        if args.baseline:
-            old_step, old_cpu = baseline_small_steps(args.baseline.resolve(), count)
-            show(f"workers: {count}, baseline: {figures(old_step, old_cpu)}")
-            show(f"workers: {count}, baseline over current: step {old_step / step:.2f} x, CPU {old_cpu / cpu:.2f} x")
+        # The releases take turns, because the machine's speed drifts from one run to the next.
+        current, old = [], []
+        for _ in range(args.runs):
+            current.append(small_steps(count))
+            if args.baseline:
+                old.append(baseline_small_steps(args.baseline.resolve(), count))
+        show(f"workers: {count}: {figures(*np.median(current, axis=0))}")
+        if old:
+            step, cpu = np.divide(old, current).T
+            show(f"workers: {count}, baseline: {figures(*np.median(old, axis=0))}")
+            show(
+                f"workers: {count}, baseline over current: step {np.median(step):.2f} x "
+                f"({step.min():.2f} to {step.max():.2f}), CPU {np.median(cpu):.2f} x"
+            )
 
 
 def fail_leaders(fault: signal.Signals, kills: int) -> None:
@@ -317,6 +325,7 @@ def main() -> None:
     add("--shards", type=int, nargs="+", default=[8, 80, 256], help="shard counts for shards")
     add("--seconds", type=float, default=5, help="length of each measurement; idle takes at least 10, tls twice this")
     add("--workers", type=int, nargs="+", default=[4, 32, 256], help="worker counts for workers")
+    add("--runs", type=int, default=5, help="runs per worker count, each on a new cluster")
     add("--baseline", type=Path, metavar="DIR", help="also run workers on DIR/bin/evershard and DIR/evershard")
     add("--kills", type=int, default=5, help="failures per signal in failover")
     add("--checkpoints", type=int, default=5, help="checkpoints in pause")
@@ -325,7 +334,8 @@ def main() -> None:
     args = parser.parse_args()
     if unknown := set(args.cases) - set(cases):
         parser.error(f"unknown case {min(unknown)!r}; choose from {', '.join(cases)}")
-    if min(*args.shards, *args.workers, args.seconds, args.kills, args.checkpoints, args.minutes, args.processes) <= 0:
+    counts = (*args.shards, *args.workers, args.runs, args.kills, args.checkpoints, args.processes)
+    if min(*counts, args.seconds, args.minutes) <= 0:
         parser.error("counts and durations must be positive")
     for file in ("bin/evershard", "evershard/__init__.py"):
         if args.baseline and not (args.baseline / file).is_file():
