@@ -38,6 +38,11 @@ impl StepPart {
         Self { checksum: checksum_of(&body), place: Place::Memory { body, _held: Arc::new(held) } }
     }
 
+    /// Its size, unless it was spilled.
+    pub(crate) fn bytes_in_memory(&self) -> Option<usize> {
+        if let Place::Memory { body, .. } = &self.place { Some(body.len()) } else { None }
+    }
+
     /// Blocks on the disk if the part was spilled.
     pub(crate) fn read(&self) -> io::Result<Bytes> {
         match &self.place {

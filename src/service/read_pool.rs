@@ -86,6 +86,18 @@ impl ReadPool {
         }
     }
 
+    /// Like [`ReadPool::run`], but work that `is_short` runs on the caller's thread, which saves two thread switches.
+    pub(super) async fn run_unless<R: Send + 'static>(
+        &self,
+        is_short: bool,
+        work: impl FnOnce() -> R + Send + 'static,
+    ) -> Result<R, ReadPoolError> {
+        if is_short {
+            return catch_unwind(AssertUnwindSafe(work)).map_err(|_| ReadPoolError::Panicked);
+        }
+        self.run(work).await
+    }
+
     /// The same; `room` is held until the work is over or has left the queue, also when the caller goes away before.
     ///
     /// # Errors

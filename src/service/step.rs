@@ -49,6 +49,8 @@ const PROPOSE_WITHIN: Duration = Duration::from_secs(10);
 const PAUSE: Duration = Duration::from_millis(5);
 /// Parts that are cut and under way together.
 const PARTS_AT_ONCE: u32 = 16;
+/// A shard's step of up to this size is summed and cut on the runtime.
+const INLINE_BYTES_MAX: usize = 64 << 10;
 /// What the smallest part takes of the bound.
 const PART_BYTES_MIN: usize = 1024;
 
@@ -274,6 +276,8 @@ impl ParameterDoor {
         let (job, step) = (publication.job, publication.step);
         let mean_over = (publication.aggregation() == Aggregation::Mean)
             .then(|| u32::try_from(publication.contributors.len()).unwrap_or(u32::MAX));
+        let bytes: Option<usize> = contributions.iter().flatten().map(StepPart::bytes_in_memory).sum();
+        let is_small = bytes.is_some_and(|bytes| bytes <= INLINE_BYTES_MAX);
         let machine = Arc::clone(&replica.machine);
         let rows = Arc::clone(machine.rows());
         let add = move || {
@@ -283,7 +287,7 @@ impl ParameterDoor {
             Ok((Arc::new(sum), parts))
         };
         let lost = |error| ReadPoolError::in_group(error, group);
-        let added: io::Result<_> = self.read_pool.run(add).await.map_err(lost)?;
+        let added: io::Result<_> = self.read_pool.run_unless(is_small, add).await.map_err(lost)?;
         let (sum, parts) = added.map_err(|error| {
             replica.steps.discard(job);
             RequestError::new(ErrorKind::Unavailable, format!("a part of step {step} of job {job}: {error}"))
@@ -299,7 +303,7 @@ impl ParameterDoor {
             let is_begun = known.steps == step && known.of > 0;
             let (of, first) = if is_begun { (known.of, known.parts) } else { (parts, 0) };
             for from in (first..of).step_by(PARTS_AT_ONCE as usize) {
-                self.propose_some(&replica, &sum, (job, step), (from, of), deadline).await?;
+                self.propose_some(&replica, (&sum, is_small), (job, step), (from, of), deadline).await?;
             }
         }
         Err(RequestError::new(ErrorKind::Unavailable, format!("step {step} of job {job} took too long")))
@@ -309,7 +313,7 @@ impl ParameterDoor {
     async fn propose_some(
         &self,
         replica: &ShardReplica,
-        sum: &Arc<StepSum>,
+        (sum, is_small): (&Arc<StepSum>, bool),
         (job, step): (u64, u64),
         (from, of): (u32, u32),
         deadline: Instant,
@@ -323,7 +327,7 @@ impl ParameterDoor {
             bodies.map(command).collect::<Vec<_>>()
         };
         let lost = |error| ReadPoolError::in_group(error, group);
-        let commands = self.read_pool.run(commands).await.map_err(lost)?;
+        let commands = self.read_pool.run_unless(is_small, commands).await.map_err(lost)?;
         let mut answers = Vec::with_capacity(commands.len());
         for command in commands {
             answers.push(propose_one(replica, &command, deadline).await?);
