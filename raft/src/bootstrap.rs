@@ -120,6 +120,7 @@ impl<RT: Runtime> GroupHost<RT> {
             snapshots: Arc::clone(&self.snapshots),
             acknowledged: Arc::clone(&acknowledged),
             quorum: Arc::clone(&quorum),
+            state_machine: Arc::downgrade(&state_machine),
         };
         let raft = Raft::new(replica, config, network, store, applier)
             .await

@@ -211,7 +211,7 @@ impl<RT: Runtime> Endpoint<RT> {
                 .await?;
                 Ok(codec::encode_done())
             }
-            FrameKind::Ping | FrameKind::Reply | FrameKind::Refused => {
+            FrameKind::Ping | FrameKind::Call | FrameKind::Reply | FrameKind::Refused => {
                 Err(Refusal::Unreadable("an answer to nothing".to_owned()))
             }
         }

@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use bytes::Bytes;
 use evershard_storage::log::GroupLog;
 use futures_util::future::join_all;
 use parking_lot::RwLock;
@@ -25,9 +26,10 @@ use crate::options::RaftOptions;
 use crate::snapshot::builder::remove_folder;
 use crate::snapshot::traffic::{LogWritten, SnapshotFigures, SnapshotTraffic};
 use crate::state_machine::StateMachine;
-use crate::transport::Router;
 use crate::transport::peer_client::PeerPool;
 use crate::transport::peer_service::PeerService;
+use crate::transport::{Router, TransportError, calls};
+use crate::type_config::{Peer, Tokio};
 
 /// How long a clean shutdown waits for leadership to move.
 const HAND_OVER_WITHIN: Duration = Duration::from_secs(1);
@@ -68,7 +70,7 @@ impl GroupRegistry {
     pub fn new(options: RaftOptions, executor: Arc<dyn ApplyExecutor>) -> Result<Arc<Self>, GroupError> {
         options.validate()?;
 
-        let router = Arc::new(Router::default());
+        let router = Arc::new(Router::with_calls(options.calls.clone()));
         let peers = PeerPool::new(&options, Arc::clone(router.recovery()));
         let snapshots = SnapshotTraffic::new(&options.limits);
         let host = GroupHost { options, executor, transport: Arc::clone(&peers) as _, router, snapshots };
@@ -78,6 +80,18 @@ impl GroupRegistry {
     /// Has snapshots give way to pushes: `written` tells how many bytes the node's log has taken in since it was opened.
     pub fn watch_log(&self, written: LogWritten) {
         self.host.snapshots.watch_log(written);
+    }
+
+    /// Calls the [`crate::CallHandler`] of a node, which may be this one.
+    ///
+    /// # Errors
+    /// The node cannot be reached or has no handler, or `request` exceeds the message limit.
+    pub async fn call(&self, peer: Peer, request: Bytes) -> Result<Bytes, TransportError> {
+        if peer.node != self.host.options.node {
+            return calls::call::<Tokio>(&*self.peers, peer, request).await;
+        }
+        let reply = self.host.options.calls.answer::<Tokio>(request).await;
+        reply.map_err(|refusal| TransportError::Refused { peer, refusal })
     }
 
     /// The settings.

@@ -65,6 +65,7 @@ pub use state_machine::{
     CommittedEntry, EntryContent, Halt, LogPosition, SnapshotError, SnapshotMark, StateMachine,
 };
 pub use status::{GroupStatus, Role};
+pub use transport::calls::{CallHandler, CallSlot};
 pub use transport::peer_service::{PeerService, tuned};
 pub use type_config::{Peer, Runtime, Tokio};
 pub use unsafe_recovery::make_sole_voter;

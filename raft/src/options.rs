@@ -13,6 +13,7 @@ use evershard_proto::v1::Election;
 use evershard_security::Connector;
 
 use crate::error::GroupError;
+use crate::transport::calls::CallSlot;
 
 const MIB: u64 = 1024 * 1024;
 /// Committed entries that a follower may lag behind in applying before it takes no more commands. No leader has more in flight.
@@ -127,6 +128,8 @@ pub struct RaftOptions {
     pub connector: Connector,
     /// Called whenever a replica on this node becomes leader. Must not block.
     pub on_elected: Arc<dyn Fn(Election) + Send + Sync>,
+    /// Answers [`crate::GroupRegistry::call`].
+    pub calls: CallSlot,
 }
 
 impl RaftOptions {
@@ -142,6 +145,7 @@ impl RaftOptions {
             clock: Arc::new(system_clock_ms),
             connector: Connector::default(),
             on_elected: Arc::new(|_| ()),
+            calls: CallSlot::default(),
         }
     }
 

@@ -126,6 +126,13 @@ pub trait StateMachine: Send + Sync + 'static {
         let _ = command;
     }
 
+    /// Whether others wait for followers to apply this command, so that its commit must be announced at once. Otherwise
+    /// the announcement may wait briefly for the next entries. Called on the runtime: must not wait.
+    fn is_awaited_on_followers(&self, command: &Bytes) -> bool {
+        let _ = command;
+        false
+    }
+
     /// The replicated clock: the latest time of an applied entry, in milliseconds since 1970; 0 while there is none. Bounds how far
     /// a leader's clock may be ahead (design 14.11). Called on the runtime: must not wait.
     fn clock_ms(&self) -> u64 {

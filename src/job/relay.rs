@@ -5,13 +5,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use derive_new::new;
-use evershard_proto::v1::{ErrorKind, RelayStepRequest, StepPublication, WorkerManifest};
+use evershard_proto::v1::{ErrorKind, RelayStepReply, RelayStepRequest, StepPublication, WorkerManifest};
+use evershard_raft::Peer;
 use futures_util::future::try_join_all;
+use prost::Message;
 
 use crate::error::RequestError;
 use crate::meta::state::serving;
-use crate::peer::PeerClients;
-use crate::replica::MetaView;
+use crate::replica::{MetaView, RaftHost};
 
 /// How often a slow call checks whether its shards have other leaders.
 const RECHECK: Duration = Duration::from_millis(50);
@@ -19,7 +20,7 @@ const RECHECK: Duration = Duration::from_millis(50);
 /// Calls the shard leaders on behalf of workers.
 #[derive(new)]
 pub struct StepRelay {
-    peers: Arc<PeerClients>,
+    raft_host: Arc<RaftHost>,
     view: Arc<MetaView>,
 }
 
@@ -32,7 +33,7 @@ impl StepRelay {
         workers: &[&WorkerManifest],
         publication: Option<&StepPublication>,
     ) -> Result<Option<HashMap<u64, u64>>, RequestError> {
-        let moved = || RequestError::new(ErrorKind::Unavailable, "a shard's leader changed");
+        let moved = || unavailable("a shard's leader changed");
         let (state, leaders) = (self.view.meta_state(), self.view.leaders());
         let mut requests: BTreeMap<u64, RelayStepRequest> = BTreeMap::new();
         let mut nodes = HashMap::new();
@@ -40,7 +41,6 @@ impl StepRelay {
             let node = *leaders.get(&shard.group).ok_or_else(moved)?;
             nodes.insert(shard.group, node);
             let request = requests.entry(node).or_insert_with(|| RelayStepRequest {
-                cluster_id: state.cluster_id.clone(),
                 step,
                 groups: Vec::new(),
                 workers: workers
@@ -65,13 +65,11 @@ impl StepRelay {
         let mut calls =
             std::pin::pin!(try_join_all(requests.into_iter().map(|(node, request)| async move {
                 let node = state.nodes.iter().find(|known| known.id == node).ok_or_else(moved)?;
-                let reply = self.peers.steps(&node.address)?.relay_step(request).await;
-                reply.map_err(|status| RequestError::from_status(&status))
+                self.call(Peer { node: node.id, address: node.address.clone() }, &request).await
             })));
         loop {
             if let Ok(replies) = tokio::time::timeout(RECHECK, &mut calls).await {
-                let applied: HashMap<_, _> =
-                    replies?.into_iter().flat_map(|reply| reply.into_inner().applied).collect();
+                let applied: HashMap<_, _> = replies?.into_iter().flat_map(|reply| reply.applied).collect();
                 return Ok((applied.len() == nodes.len()).then_some(applied));
             }
             if self.view.leaders() != leaders {
@@ -79,4 +77,15 @@ impl StepRelay {
             }
         }
     }
+
+    async fn call(&self, peer: Peer, request: &RelayStepRequest) -> Result<RelayStepReply, RequestError> {
+        let registry = self.raft_host.registry().map_err(unavailable)?;
+        let reply = registry.call(peer, request.encode_to_vec().into()).await.map_err(unavailable)?;
+        let reply = RelayStepReply::decode(reply).map_err(unavailable)?;
+        if reply.error.is_empty() { Ok(reply) } else { Err(unavailable(reply.error)) }
+    }
+}
+
+fn unavailable(reason: impl ToString) -> RequestError {
+    RequestError::new(ErrorKind::Unavailable, reason.to_string())
 }

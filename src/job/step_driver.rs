@@ -99,7 +99,8 @@ impl StepDriver {
         let until = Instant::now() + Duration::from_millis(wait_ms.into()).min(WAIT_MAX);
         loop {
             self.jobs.renew_worker_here(&identity)?;
-            if tokio::time::timeout(LOOK_EVERY, outcome.changed()).await.is_ok() {
+            let look = until.saturating_duration_since(Instant::now()).min(LOOK_EVERY);
+            if tokio::time::timeout(look, outcome.changed()).await.is_ok() {
                 break;
             }
             if Instant::now() >= until {

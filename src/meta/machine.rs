@@ -161,6 +161,11 @@ impl StateMachine for MetaMachine {
         halted.map_or(Ok(answers), Err)
     }
 
+    fn is_awaited_on_followers(&self, command: &Bytes) -> bool {
+        // The field numbers of `Tick`, `StepDone` and `ArriveAll`. Every step logs them, and only the leader acts on them.
+        !matches!(prost::encoding::decode_key(&mut &command[..]), Ok((22 | 26 | 29, _)))
+    }
+
     fn snapshot_mark(&self) -> SnapshotMark {
         self.flushed.lock().clone()
     }
@@ -241,6 +246,27 @@ mod tests {
         other.install_snapshot(&mark, &links).expect("install");
         assert_eq!(*other.state(), *machine.state());
         assert_eq!(other.snapshot_mark(), mark);
+    }
+
+    #[test]
+    fn only_the_progress_of_jobs_may_reach_followers_late() {
+        let directory = tempfile::tempdir().expect("tempdir");
+        let machine = MetaMachine::open(directory.path()).expect("open");
+        for (command, is_awaited) in [
+            (Command::Tick(Default::default()), false),
+            (Command::StepDone(Default::default()), false),
+            (Command::ArriveAll(Default::default()), false),
+            (Command::OpenSession(Default::default()), true),
+            (Command::JoinJob(Default::default()), true),
+            (Command::EndWorker(Default::default()), true),
+        ] {
+            let command = MetaCommand { command: Some(command) };
+            assert_eq!(
+                machine.is_awaited_on_followers(&command.encode_to_vec().into()),
+                is_awaited,
+                "{command:?}"
+            );
+        }
     }
 
     #[test]

@@ -15,7 +15,6 @@ use evershard_proto::v1::job_service_client::JobServiceClient;
 use evershard_proto::v1::monitor_service_client::MonitorServiceClient;
 use evershard_proto::v1::node_service_client::NodeServiceClient;
 use evershard_proto::v1::parameter_service_client::ParameterServiceClient;
-use evershard_proto::v1::step_service_client::StepServiceClient;
 use evershard_proto::v1::{ErrorKind, GetNodeStatusRequest, NodeStatus};
 use evershard_security::{Channel, Connector};
 use parking_lot::Mutex;
@@ -90,13 +89,6 @@ impl PeerClients {
         address: &str,
     ) -> Result<ParameterServiceClient<InterceptedService<Channel, RecoveryEpoch>>, RequestError> {
         Ok(ParameterServiceClient::with_interceptor(self.channel(address)?, self.recovery.clone()))
-    }
-
-    pub(crate) fn steps(
-        &self,
-        address: &str,
-    ) -> Result<StepServiceClient<InterceptedService<Channel, RecoveryEpoch>>, RequestError> {
-        Ok(StepServiceClient::with_interceptor(self.channel(address)?, self.recovery.clone()))
     }
 
     pub(crate) fn jobs(&self, address: &str) -> Result<JobServiceClient<Channel>, RequestError> {

@@ -457,6 +457,7 @@ mod tests {
             Default::default(),
             Default::default(),
             Default::default(),
+            Default::default(),
         ));
         let identity = Arc::new(IdentityStore::new(config.clone(), Default::default(), host.clone()));
         let view = Arc::new(MetaView::new(config.clone(), replicas.clone(), host.clone()));

@@ -4,7 +4,9 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use derive_new::new;
-use evershard_raft::{ApplyThreads, GroupRegistry, RaftLimits, RaftOptions, RaftTiming, peer_service};
+use evershard_raft::{
+    ApplyThreads, CallSlot, GroupRegistry, RaftLimits, RaftOptions, RaftTiming, peer_service,
+};
 use evershard_security::Connector;
 
 use super::error::NodeError;
@@ -27,6 +29,7 @@ pub struct RaftHost {
     lanes: LanesDoor,
     connector: Connector,
     elections: Arc<Elections>,
+    calls: CallSlot,
     #[new(default)]
     registry: OnceLock<Arc<GroupRegistry>>,
 }
@@ -53,6 +56,7 @@ impl RaftHost {
             ..RaftLimits::default()
         };
         options.connector = self.connector.clone();
+        options.calls = self.calls.clone();
         let elections = self.elections.clone();
         options.on_elected = Arc::new(move |election| elections.record(election));
         let threads = ApplyThreads::start(config.apply_threads)

@@ -12,8 +12,8 @@ use evershard_proto::v1::cluster_service_server::ClusterServiceServer;
 use evershard_proto::v1::job_service_server::JobServiceServer;
 use evershard_proto::v1::monitor_service_server::MonitorServiceServer;
 use evershard_proto::v1::node_service_server::NodeServiceServer;
-use evershard_proto::v1::step_service_server::StepServiceServer;
 use evershard_proto::v1::table_service_server::TableServiceServer;
+use evershard_raft::{CallHandler, CallSlot};
 use evershard_security::Connector;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
@@ -54,7 +54,7 @@ use crate::replica::{
 use crate::scrub::{Repairer, ScrubCoordinator, ScrubScheduler};
 use crate::service::{
     AdminDoor, CheckpointDoor, ClientBounds, ClusterHandler, JobDoor, MonitorHandler, NodeDoor,
-    ParameterDoor, ParameterRoutes, ReadPool, StepHandler,
+    ParameterDoor, ParameterRoutes, ReadPool, RelayedSteps,
 };
 use crate::telemetry::{Exporter, Readiness};
 
@@ -96,12 +96,13 @@ pub(super) fn assemble(
         NonZeroU64::new(config.checkpoint_bytes_per_second).map(|rate| Arc::new(Rate::new(rate)));
     let (replicas, recovery, lanes, push_gate, freshness) = Default::default();
     let (worker_leases, holds, restoring, elections) = Default::default();
+    let calls = CallSlot::default();
     let replaying = Arc::<Replaying>::default();
     let peers = Arc::new(wire!(PeerClients(recovery, connector)));
 
     let liveness = Arc::new(wire!(Liveness(config)));
 
-    let raft_host = Arc::new(wire!(RaftHost(config, storage, lanes, connector, elections)));
+    let raft_host = Arc::new(wire!(RaftHost(config, storage, lanes, connector, elections, calls)));
     let identity = Arc::new(wire!(IdentityStore(config, recovery, raft_host)));
     found.map_or(Ok(()), |found| identity.resume(found))?;
     let view = Arc::new(wire!(MetaView(config, replicas, raft_host)));
@@ -135,7 +136,7 @@ pub(super) fn assemble(
         Arc::new(wire!(JobCoordinator(replicas, worker_leases, holds, view, proposer, versions, sessions)));
     let steps = Arc::new(wire!(StepCoordinator(worker_leases, holds, view, proposer, jobs)));
 
-    let relay = Arc::new(wire!(StepRelay(peers, view)));
+    let relay = Arc::new(wire!(StepRelay(raft_host, view)));
     let step_driver = Arc::new(wire!(StepDriver(replicas, holds, view, proposer, jobs, relay)));
     let repairer = Arc::new(wire!(Repairer(config, peers, identity, view, manager)));
     let scrubs = Arc::new(wire!(ScrubCoordinator(config, peers, view, reporter, proposer, repairer)));
@@ -255,7 +256,8 @@ pub(super) fn assemble(
         (Arc::new(move || view.meta_state()), recovery.clone()),
     )
     .with_spill(Spill::new(config.data.clone()));
-    let step = StepServiceServer::new(wire!(StepHandler(step_driver, parameter)));
+    let relayed_steps: Arc<dyn CallHandler> = Arc::new(wire!(RelayedSteps(parameter)));
+    calls.fill(&relayed_steps);
     let admit = move |request: Request<()>| -> Result<Request<()>, Status> {
         recovery.admit(request.metadata())?;
         Ok(request)
@@ -265,8 +267,7 @@ pub(super) fn assemble(
         .add_service(MonitorServiceServer::new(wire!(MonitorHandler(exporter, readiness, elections))))
         .add_service(table.max_decoding_message_size(bounded))
         .add_service(InterceptedService::new(cluster, admit.clone()))
-        .add_service(InterceptedService::new(step.max_decoding_message_size(bounded), admit.clone()))
-        .add_service(InterceptedService::new(ParameterRoutes(parameter), admit.clone()))
+        .add_service(InterceptedService::new(ParameterRoutes::new(parameter, step_driver), admit.clone()))
         .add_service(InterceptedService::new(admin.max_decoding_message_size(bounded), admit.clone()))
         .add_service(InterceptedService::new(job.max_decoding_message_size(bounded), admit.clone()))
         .add_service(InterceptedService::new(checkpoint.max_decoding_message_size(bounded), admit.clone()))
@@ -280,6 +281,7 @@ pub(super) fn assemble(
             }
         };
         tokio::join!(groups, replaying.end());
+        drop(relayed_steps);
         storage.close().await;
     };
     Ok(Assembly { routes, fencing, manager, disk, pages, agents, shutdown: shutdown.boxed() })

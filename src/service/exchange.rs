@@ -16,7 +16,7 @@ use evershard_proto::limits::PULL_REPLY_BYTES_MAX;
 use evershard_proto::stream::BATCH_BYTES;
 use evershard_proto::v1::exchange_reply::Reply;
 use evershard_proto::v1::exchange_request::Request;
-use evershard_proto::v1::{ErrorKind, ExchangeReply, ExchangeRequest, PullRequest};
+use evershard_proto::v1::{ErrorKind, ExchangeReply, ExchangeRequest, FinishStepReply, PullRequest};
 use prost::Message;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::task::JoinSet;
@@ -26,14 +26,16 @@ use tonic::Status;
 use super::RequestError;
 use super::parameter::ParameterDoor;
 use super::replies::{Held, Permits, Replies, replies};
+use crate::job::StepDriver;
 use crate::telemetry::metric_definitions as metric;
 
 /// Larger pulls of one stream are read in parallel.
 const SMALL_PULL_BYTES: usize = 16 << 10;
 
-/// Serves one stream until the client or the node ends it.
+/// Serves one stream until the client or the node ends it. Without `steps`, workers end their BSP steps themselves.
 pub(super) fn serve(
     door: ParameterDoor,
+    steps: Option<Arc<StepDriver>>,
     mut requests: impl Stream<Item = Result<ExchangeRequest, Status>> + Send + Unpin + 'static,
 ) -> Replies {
     let (sender, receiver, watch) = replies();
@@ -80,7 +82,7 @@ pub(super) fn serve(
                 }
                 next = next => next,
             };
-            let Some((request, permits)) = next else { break };
+            let Some((request, mut permits)) = next else { break };
             begun_bytes += permits.0.num_permits();
             let replies = sender.clone();
             let door = door.clone();
@@ -134,6 +136,18 @@ pub(super) fn serve(
                         send(&replies, id, door.step(step).await.map(Reply::Step), permits).await;
                     });
                 }
+                Some(Request::FinishStep(finish)) => {
+                    // It waits for other workers, whose parts may need the node's room.
+                    drop(permits.1.split(permits.1.num_permits()));
+                    let steps = steps.clone();
+                    answers.spawn(async move {
+                        let reply = match steps {
+                            Some(steps) => steps.finish(finish).await,
+                            None => Ok(FinishStepReply::default()),
+                        };
+                        send(&replies, id, reply.map(Reply::FinishStep), permits).await;
+                    });
+                }
                 Some(Request::Scan(scan)) => {
                     answers.spawn(async move {
                         send(&replies, id, door.scan(scan).await.map(Reply::Scan), permits).await;
@@ -163,7 +177,14 @@ impl ParameterDoor {
             Some(Request::Pull(pull)) => self.reply_bytes(pull),
             Some(Request::PushPull(both)) => both.pull.as_ref().map_or(0, |pull| self.reply_bytes(pull)),
             Some(Request::Scan(_)) => PULL_REPLY_BYTES_MAX,
-            Some(Request::Push(_) | Request::Contribute(_) | Request::Step(_) | Request::Size(_)) | None => 0,
+            Some(
+                Request::Push(_)
+                | Request::Contribute(_)
+                | Request::Step(_)
+                | Request::FinishStep(_)
+                | Request::Size(_),
+            )
+            | None => 0,
         };
         let cost = request.encoded_len() + reply_bytes;
         let ours =

@@ -18,10 +18,10 @@ mod non_finite;
 mod parameter;
 mod parameter_routes;
 mod read_pool;
+mod relayed_step;
 mod replies;
 mod scan;
 mod step;
-mod step_service;
 
 pub use crate::error::RequestError;
 pub use crate::peer::LateRaftService;
@@ -34,4 +34,4 @@ pub use node::NodeDoor;
 pub use parameter::{ClientBounds, ParameterDoor};
 pub(crate) use parameter_routes::ParameterRoutes;
 pub use read_pool::{ReadPool, ReadPoolError};
-pub(crate) use step_service::StepHandler;
+pub(crate) use relayed_step::RelayedSteps;

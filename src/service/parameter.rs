@@ -478,7 +478,7 @@ impl ParameterService for ParameterDoor {
         &self,
         request: Request<Streaming<ExchangeRequest>>,
     ) -> Result<Response<Self::ExchangeStream>, Status> {
-        Ok(Response::new(exchange::serve(self.clone(), request.into_inner())))
+        Ok(Response::new(exchange::serve(self.clone(), None, request.into_inner())))
     }
 }
 

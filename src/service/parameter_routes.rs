@@ -1,8 +1,10 @@
 //! Routes `ParameterService`: `Exchange` goes through the batching framer, all other methods through tonic's codec.
 
 use std::convert::Infallible;
+use std::sync::Arc;
 use std::task::{Context, Poll};
 
+use derive_new::new;
 use evershard_proto::limits::MESSAGE_BYTES_MAX;
 use evershard_proto::stream::{self, Incoming};
 use evershard_proto::v1::parameter_service_server::{ParameterServiceServer, SERVICE_NAME};
@@ -13,9 +15,13 @@ use tonic::server::NamedService;
 
 use super::{ParameterDoor, exchange};
 use crate::access::{Caller, policy};
+use crate::job::StepDriver;
 
-#[derive(Clone)]
-pub(crate) struct ParameterRoutes(pub(crate) ParameterDoor);
+#[derive(Clone, new)]
+pub(crate) struct ParameterRoutes {
+    shards: ParameterDoor,
+    steps: Arc<StepDriver>,
+}
 
 impl NamedService for ParameterRoutes {
     const NAME: &'static str = SERVICE_NAME;
@@ -40,10 +46,10 @@ impl Service<http::Request<Body>> for ParameterRoutes {
                 }
                 message
             });
-            let replies = exchange::serve(self.0.clone(), requests);
+            let replies = exchange::serve(self.shards.clone(), Some(Arc::clone(&self.steps)), requests);
             return Box::pin(std::future::ready(Ok(stream::respond(replies))));
         }
-        ParameterServiceServer::new(self.0.clone())
+        ParameterServiceServer::new(self.shards.clone())
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX)
             .call(request)

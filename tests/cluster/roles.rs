@@ -51,7 +51,7 @@ fn rank_needed(path: &str) -> usize {
     let among = |list: &str| list.split_whitespace().any(|listed| listed == method);
     match method.split_once('/').unwrap() {
         ("Health", _) => 0,
-        ("RaftService" | "NodeService", _) | (_, "RelayStep" | "Unlisted") => 4,
+        ("RaftService" | "NodeService", _) | (_, "Unlisted") => 4,
         _ if among(READ) => 1,
         _ if among(ADMIN) => 3,
         _ => 2,
@@ -114,6 +114,7 @@ async fn a_reader_cannot_write_inside_its_stream() {
         (Request::PushPull(Default::default()), false),
         (Request::Contribute(Default::default()), false),
         (Request::Step(Default::default()), false),
+        (Request::FinishStep(Default::default()), false),
     ] {
         let message = ExchangeRequest { id: 1, request: Some(request.clone()), recovery_epoch: 0 };
         let answer = open(&reader, stream::EXCHANGE_PATH, vec![message]).await.unwrap().message().await;

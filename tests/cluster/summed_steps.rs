@@ -7,8 +7,9 @@ use std::time::Duration;
 
 use crate::support::trainer::{Table, Trainer, in_step};
 use crate::support::{Cluster, Options, PATIENCE, setting};
-use evershard::{Aggregation, ErrorKind, Job, JobOptions, Worker, definition};
-use evershard_proto::v1::{self, step_service_client::StepServiceClient};
+use evershard::{Aggregation, ClientOptions, ErrorKind, Job, JobOptions, Worker, definition};
+use evershard_proto::v1::parameter_service_client::ParameterServiceClient;
+use evershard_proto::v1::{self, exchange_reply::Reply, exchange_request::Request};
 use futures_util::future::try_join_all;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
@@ -345,10 +346,31 @@ async fn a_step_is_not_published_while_a_shard_lacks_a_part() {
         // The last shard, so that the others would have begun to apply the step when it is found lacking.
         manifest: Some(v1::StepManifest { groups: vec![4], checksums: vec![7] }),
     };
-    let reply = StepServiceClient::new(cluster.channel(1)).finish_step(request).await.unwrap();
-    assert_eq!(reply.into_inner(), v1::FinishStepReply::default());
+    let request =
+        v1::ExchangeRequest { id: 1, request: Some(Request::FinishStep(request)), recovery_epoch: 0 };
+    let replies = ParameterServiceClient::new(cluster.channel(1)).exchange(tokio_stream::once(request)).await;
+    let reply = replies.unwrap().into_inner().message().await.unwrap().unwrap().reply;
+    assert_eq!(reply, Some(Reply::FinishStep(v1::FinishStepReply::default())));
     let ids: Vec<u64> = (0..IDS).collect();
     worker.push(&table.table, &ids, &vec![-1.0; ids.len() * DIM]).await.unwrap();
     worker.tick(b"").await.unwrap();
     assert_eq!(table.pull(&ids).await.unwrap(), vec![1.0; ids.len() * DIM]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_worker_waits_for_a_straggler_beyond_its_timeouts() {
+    let cluster = Cluster::start(Options { nodes: 1, replicas: 1, ..Options::default() }).await;
+    let (_trainer, job, _) = connect(&cluster, in_step(2)).await;
+    let deadline = Duration::from_secs(2);
+    let options =
+        ClientOptions { attempt_timeout: Duration::from_millis(200), deadline, ..Default::default() };
+    let impatient = Trainer::with(&cluster.endpoints(), options).await;
+    let mut early = impatient.client.job("ml", in_step(2)).await.unwrap().worker(0).await.unwrap();
+    let mut late = job.worker(1).await.unwrap();
+    let straggle = async {
+        tokio::time::sleep(2 * deadline).await;
+        late.tick(b"").await
+    };
+    tokio::try_join!(early.tick(b""), straggle).unwrap();
+    assert_eq!((early.clock(), late.clock()), (1, 1));
 }

@@ -53,6 +53,8 @@ pub enum FrameKind {
     SnapshotForget = 9,
     /// A liveness probe, addressed to the node instead of a replica.
     Ping = 10,
+    /// A call to the node's [`crate::CallHandler`].
+    Call = 11,
     /// An answer, laid out by the kind that it answers.
     Reply = 128,
     /// A typed refusal.
@@ -74,6 +76,7 @@ impl FrameKind {
             8 => Self::SnapshotAbort,
             9 => Self::SnapshotForget,
             10 => Self::Ping,
+            11 => Self::Call,
             128 => Self::Reply,
             129 => Self::Refused,
             _ => return None,

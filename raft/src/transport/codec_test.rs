@@ -168,8 +168,8 @@ fn refusals_and_kinds_keep_their_numbers() {
         assert_eq!(body[1], code);
         assert_eq!(Refusal::decode(body).expect("decodes"), refusal);
     }
-    for kind in [1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 128, 129] {
+    for kind in [1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 128, 129] {
         assert_eq!(FrameKind::of(kind).expect("known") as u32, kind);
     }
-    assert_eq!(FrameKind::of(11), None);
+    assert_eq!(FrameKind::of(12), None);
 }

@@ -61,7 +61,7 @@ fn action(kind: FrameKind) -> RPCTypes {
         | FrameKind::SnapshotFinish
         | FrameKind::SnapshotAbort
         | FrameKind::SnapshotForget => RPCTypes::InstallSnapshot,
-        FrameKind::Append | FrameKind::Ping | FrameKind::Reply | FrameKind::Refused => {
+        FrameKind::Append | FrameKind::Ping | FrameKind::Call | FrameKind::Reply | FrameKind::Refused => {
             RPCTypes::AppendEntries
         }
     }

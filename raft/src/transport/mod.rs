@@ -13,6 +13,7 @@
 
 pub(crate) mod acknowledged;
 mod body;
+pub(crate) mod calls;
 pub mod codec;
 #[cfg(test)]
 mod codec_test;

@@ -6,7 +6,7 @@
 //!
 //! Not here: connections (`peer_client`), what the receiver does (`router`).
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures_util::{FutureExt, Stream, StreamExt};
@@ -30,6 +30,7 @@ use crate::options::{RaftLimits, RaftTiming};
 use crate::quorum_clock::QuorumClock;
 use crate::snapshot::stream::SnapshotSender;
 use crate::snapshot::traffic::SnapshotTraffic;
+use crate::state_machine::StateMachine;
 use crate::type_config::{Peer, Runtime, TypeConfig, Vote};
 
 /// Before a receiver whose disk is full is asked again.
@@ -46,6 +47,7 @@ pub(crate) struct NetworkFactory<RT: Runtime> {
     pub(crate) acknowledged: Arc<Acknowledged>,
     pub(crate) quorum: Arc<QuorumClock<RT>>,
     pub(crate) activity: Arc<Activity>,
+    pub(crate) state_machine: Weak<dyn StateMachine>,
 }
 
 /// One replica's way to another.
@@ -60,6 +62,7 @@ pub(crate) struct Network<RT: Runtime> {
     acknowledged: Arc<Acknowledged>,
     quorum: Arc<QuorumClock<RT>>,
     activity: Arc<Activity>,
+    state_machine: Weak<dyn StateMachine>,
 }
 
 impl<RT: Runtime> NetworkFactory<RT> {
@@ -75,6 +78,7 @@ impl<RT: Runtime> NetworkFactory<RT> {
             acknowledged: Arc::clone(&self.acknowledged),
             quorum: Arc::clone(&self.quorum),
             activity: Arc::clone(&self.activity),
+            state_machine: Weak::clone(&self.state_machine),
         }
     }
 }
@@ -159,8 +163,8 @@ impl<RT: Runtime> RaftNetworkV2<TypeConfig<RT>> for Network<RT> {
                 Box::pin(Pipeline::<RT, S>::new(
                     input,
                     Arc::clone(&self.transport),
-                    self.sender,
-                    self.target.clone(),
+                    (self.sender, self.target.clone()),
+                    Weak::clone(&self.state_machine),
                     (Arc::clone(&self.acknowledged), Arc::clone(&self.quorum), Arc::clone(&self.activity)),
                     self.limits.append_in_flight_bytes,
                     self.timing.append_timeout,

@@ -3,14 +3,15 @@
 //! Invariants:
 //! - requests are queued on the lane in order, and results are yielded in that order;
 //! - at most `bytes_max` (or one request) and `REQUESTS_MAX` are unanswered;
-//! - a request that only announces a commit waits briefly, and is dropped unanswered if another one follows it;
+//! - a request that only announces a commit waits briefly, unless that commit is awaited on followers, and is dropped
+//!   unanswered if another one follows it;
 //! - no answer for `idle_max` while something is unanswered ends the stream with a timeout.
 //!
 //! Not here: reading the log (openraft's replication does, bounded by `log_store`).
 
 use std::collections::VecDeque;
 use std::pin::Pin;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -26,17 +27,16 @@ use super::network::rpc_error;
 use super::{FrameKind, Lane, ReplyFuture, Target, Transport, TransportError};
 use crate::activity::Activity;
 use crate::quorum_clock::QuorumClock;
-use crate::type_config::{LogId, Runtime, TypeConfig};
+use crate::state_machine::StateMachine;
+use crate::type_config::{LogId, Payload, RaftEntry, Runtime, TypeConfig};
 
 /// Unanswered requests at most. The receiver's session queue is as long.
 pub(crate) const REQUESTS_MAX: usize = 64;
 
 /// How long a commit announcement waits for the next entries, which carry the commit index anyway.
-const COMMIT_DELAY: Duration = Duration::from_millis(2);
+const COMMIT_DELAY: Duration = Duration::from_millis(10);
 /// Under load the next entries come later, so the delay grows with the round trip, up to this.
 const COMMIT_DELAY_MAX: Duration = Duration::from_millis(150);
-/// Workers and other nodes wait for what followers of this group apply, so its commits are announced at once.
-const META_GROUP: u64 = 0;
 
 struct Delayed<RT: Runtime> {
     request: AppendEntriesRequest<TypeConfig<RT>>,
@@ -45,6 +45,7 @@ struct Delayed<RT: Runtime> {
 
 struct Unanswered<RT: Runtime> {
     bytes: usize,
+    has_entries: bool,
     sent_at: RT::Instant,
     reply: ReplyFuture,
 }
@@ -58,14 +59,17 @@ pub(crate) struct Pipeline<RT: Runtime, S> {
     acknowledged: Arc<Acknowledged>,
     quorum: Arc<QuorumClock<RT>>,
     activity: Arc<Activity>,
+    state_machine: Weak<dyn StateMachine>,
     /// In which the sender leads: a stream ends with its leadership.
     term: u64,
     unanswered: VecDeque<Unanswered<RT>>,
     unanswered_bytes: usize,
     /// The last entry sent on this stream.
     sent: Option<LogId>,
+    /// The last entry whose commit must be announced at once, until it is.
+    awaited: Option<LogId>,
     delayed: Option<Delayed<RT>>,
-    /// Of the last request.
+    /// Of the last request with entries.
     round_trip: Duration,
     bytes_max: usize,
     idle_max: Duration,
@@ -81,8 +85,8 @@ where
     pub(crate) fn new(
         input: S,
         transport: Arc<dyn Transport>,
-        sender: u64,
-        target: Target,
+        (sender, target): (u64, Target),
+        state_machine: Weak<dyn StateMachine>,
         (acknowledged, quorum, activity): (Arc<Acknowledged>, Arc<QuorumClock<RT>>, Arc<Activity>),
         bytes_max: usize,
         idle_max: Duration,
@@ -95,11 +99,13 @@ where
             acknowledged,
             quorum,
             activity,
+            state_machine,
             round_trip: Duration::ZERO,
             term: 0,
             unanswered: VecDeque::new(),
             unanswered_bytes: 0,
             sent: None,
+            awaited: None,
             delayed: None,
             bytes_max,
             idle_max,
@@ -116,7 +122,7 @@ where
                     let superseded = self.delayed.take();
                     let is_commit_only =
                         request.entries.is_empty() && self.sent.is_some() && request.prev_log_id == self.sent;
-                    if is_commit_only && self.target.group != META_GROUP {
+                    if is_commit_only && self.awaited.is_none() {
                         let delay = (8 * self.round_trip).clamp(COMMIT_DELAY, COMMIT_DELAY_MAX);
                         let due = superseded.map_or_else(|| Box::pin(RT::sleep(delay)), |old| old.due);
                         self.delayed = Some(Delayed { request, due });
@@ -146,12 +152,28 @@ where
             self.progress_at = sent_at;
         }
         self.term = request.vote.leader_id.term;
+        if self.sent.is_none() {
+            // An earlier stream may have sent awaited entries.
+            self.awaited = request.prev_log_id;
+        }
+        let awaited = request.entries.iter().rfind(|entry| self.is_awaited(entry)).map(|entry| entry.log_id);
+        self.awaited = awaited.or(self.awaited).filter(|awaited| Some(*awaited) > request.leader_commit);
         self.sent = request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id);
         let reply = self.transport.call(&self.target, Lane::Log, FrameKind::Append, append_body(request));
         let reply = if Mutant::CommitWithoutQuorum.is_on() { kept::<RT>(self.sent, reply) } else { reply };
         let bytes = append_bytes(request);
         self.unanswered_bytes += bytes;
-        self.unanswered.push_back(Unanswered { bytes, sent_at, reply });
+        self.unanswered.push_back(Unanswered {
+            bytes,
+            has_entries: !request.entries.is_empty(),
+            sent_at,
+            reply,
+        });
+    }
+
+    fn is_awaited(&self, entry: &RaftEntry) -> bool {
+        let Payload::Normal(command) = &entry.payload else { return true };
+        self.state_machine.upgrade().is_some_and(|machine| machine.is_awaited_on_followers(&command.payload))
     }
 
     /// Ready when nothing was answered for too long.
@@ -201,11 +223,13 @@ where
         };
         match front.reply.as_mut().poll(cx) {
             Poll::Ready(answer) => {
-                let (bytes, sent_at) = (front.bytes, front.sent_at);
+                let (bytes, has_entries, sent_at) = (front.bytes, front.has_entries, front.sent_at);
                 this.unanswered.pop_front();
                 this.unanswered_bytes -= bytes;
                 this.progress_at = RT::Instant::now();
-                this.round_trip = this.progress_at - sent_at;
+                if has_entries {
+                    this.round_trip = this.progress_at - sent_at;
+                }
                 Poll::Ready(Some(this.decoded(answer, sent_at)))
             }
             Poll::Pending => match this.poll_idle(cx) {

@@ -26,6 +26,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 
 use super::Lane;
+use super::calls::CallSlot;
 use super::codec::{self, FrameKind, Refusal};
 use super::pipeline::REQUESTS_MAX;
 use crate::endpoint::Endpoint;
@@ -73,6 +74,7 @@ pub struct Router<RT: Runtime = Tokio> {
     closed: CancellationToken,
     recovery: Arc<AtomicU64>,
     liveness: Arc<NodeLiveness>,
+    calls: CallSlot,
 }
 
 impl<RT: Runtime> Default for Router<RT> {
@@ -82,11 +84,16 @@ impl<RT: Runtime> Default for Router<RT> {
             closed: CancellationToken::new(),
             recovery: Arc::default(),
             liveness: Arc::default(),
+            calls: CallSlot::default(),
         }
     }
 }
 
 impl<RT: Runtime> Router<RT> {
+    pub(crate) fn with_calls(calls: CallSlot) -> Self {
+        Self { calls, ..Self::default() }
+    }
+
     pub(crate) fn add(&self, endpoint: Arc<Endpoint<RT>>) {
         self.replicas.write().insert(endpoint.replica(), endpoint);
     }
@@ -161,6 +168,9 @@ impl<RT: Runtime> Connection<RT> {
         if frame.kind == FrameKind::Ping {
             return reply(&self.replies, &frame, self.router.liveness.answer(frame.body.clone())).await;
         }
+        if frame.kind == FrameKind::Call {
+            return self.take_call(frame).await;
+        }
         let endpoint = match self.router.find(frame.group, frame.replica) {
             Ok(endpoint) => endpoint,
             Err(refusal) => {
@@ -190,6 +200,18 @@ impl<RT: Runtime> Connection<RT> {
             drop(permit);
         };
         drop(RT::spawn(task));
+    }
+
+    async fn take_call(&self, frame: IncomingFrame) {
+        // Waiting for room would hold up the entries behind it.
+        let Ok(permit) = Arc::clone(&self.under_way).try_acquire_owned() else {
+            return refuse(&self.replies, &frame, Refusal::Busy).await;
+        };
+        let (calls, replies) = (self.router.calls.clone(), self.replies.clone());
+        drop(RT::spawn(async move {
+            reply(&replies, &frame, calls.answer::<RT>(frame.body.clone()).await).await;
+            drop(permit);
+        }));
     }
 
     async fn queue(&mut self, endpoint: Arc<Endpoint<RT>>, frame: IncomingFrame) {

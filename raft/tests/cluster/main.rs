@@ -5,6 +5,7 @@
 #[path = "../support/mod.rs"]
 mod support;
 
+mod calls;
 mod registry;
 #[cfg(feature = "failpoints")]
 mod snapshots;

@@ -95,6 +95,24 @@ fn followers_learn_the_last_commit_before_the_group_sleeps() {
 }
 
 #[test]
+fn only_awaited_commits_are_announced_without_waiting_for_the_next_entry() {
+    const ROUNDS: u64 = 40;
+    asleep(async |world, _, leader| {
+        let frames_per_round = async |command: Bytes| {
+            leader.propose(command.clone()).unwrap().await.unwrap();
+            let before = world.net.sent();
+            for _ in 0..ROUNDS {
+                wait(5).await;
+                leader.propose(command.clone()).unwrap().await.unwrap();
+            }
+            (world.net.sent() - before) as f64 / ROUNDS as f64
+        };
+        let (plain, awaited) = (frames_per_round(COMMAND).await, frames_per_round(vec![7; 9].into()).await);
+        assert!(awaited >= 1.7 * plain, "{awaited} frames for an awaited command, {plain} for another");
+    });
+}
+
+#[test]
 fn a_follower_that_restarts_or_loses_its_connection_deposes_nobody() {
     asleep(async |world, old, leader| {
         let (term, other) = (leader.leadership().term, (old + 1) % 3);

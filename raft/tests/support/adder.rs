@@ -123,6 +123,10 @@ impl Adder {
 }
 
 impl StateMachine for Adder {
+    fn is_awaited_on_followers(&self, command: &Bytes) -> bool {
+        command.len() % 2 == 1
+    }
+
     fn recovered(&self) -> SnapshotMark {
         mark(&self.flushed.lock())
     }

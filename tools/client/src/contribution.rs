@@ -19,7 +19,6 @@ use bytes::Bytes;
 use evershard_proto::push_body::{PushBody, checksum_of, renumbered};
 use evershard_proto::v1::exchange_reply::Reply;
 use evershard_proto::v1::exchange_request::Request;
-use evershard_proto::v1::step_service_client::StepServiceClient;
 use evershard_proto::v1::{
     ArriveAtStepRequest, ContributeReply, ContributeRequest, FinishStepRequest, StepManifest,
     StepPublication, StepReply, StepRequest, WorkerIdentity,
@@ -31,7 +30,7 @@ use crate::Error;
 use crate::client::{Client, Inner};
 use crate::group_call::{GroupCall, To};
 use crate::push::{Content, PushOptions, PushReceipt, pack_for_step};
-use crate::routing_cache::{RoutingCache, RoutingTable};
+use crate::routing_cache::{META_GROUP, RoutingCache, RoutingTable};
 
 /// How long a leader is asked to wait until a step is applied.
 const WAIT_MS: u32 = 500;
@@ -205,15 +204,19 @@ impl Contribution {
                 .flat_map(|(group, parts)| parts.iter().map(|part| (*group, checksum_of(&part.body))))
                 .unzip()
         };
-        let request =
-            FinishStepRequest { arrival: Some(arrival), manifest: Some(StepManifest { groups, checksums }) };
-        let ask = |channel| {
-            let request = request.clone();
-            async move { StepServiceClient::new(channel).finish_step(request).await }
-        };
+        // The reply must come before the attempt times out.
+        let patience = u32::try_from(inner.options.attempt_timeout.as_millis() / 2).unwrap_or(u32::MAX);
+        let arrival = Some(ArriveAtStepRequest { wait_ms: arrival.wait_ms.min(patience), ..arrival });
+        let request = FinishStepRequest { arrival, manifest: Some(StepManifest { groups, checksums }) };
         loop {
-            let reply =
-                inner.jobs.ask("end a step", Client::deadline(inner), crate::job::PATIENCE, ask).await?;
+            let deadline = Client::deadline(inner);
+            let call = GroupCall { operation: "end a step at", group: META_GROUP, to: To::Leader, deadline };
+            let reply = call
+                .ask(inner, Request::FinishStep(request.clone()), |reply| match reply {
+                    Reply::FinishStep(reply) => Ok(reply),
+                    _ => Err("an answer to another question".into()),
+                })
+                .await?;
             if let Some(table) = inner.routing.known() {
                 // A known group that a newer one has replaced lacks the step: its followers must not answer bounded reads.
                 let newest = reply.applied.keys().max();

@@ -76,6 +76,12 @@ impl Leaders {
         shard.replicas.get(turn % shard.replicas.len().max(1)).map(|(_, address)| address.clone())
     }
 
+    /// The same for the meta group, whose replicas the routing table does not list.
+    pub(super) fn next_node(&self, routing: &Routing) -> Option<String> {
+        let turn = self.next_turn(super::META_GROUP);
+        routing.nodes.get(turn % routing.nodes.len().max(1)).map(|node| node.address.clone())
+    }
+
     /// Whom to ask what a follower may answer, one after the other: another one first each time.
     pub(super) fn followers(&self, shard: &Shard) -> Vec<String> {
         let leader = self.of(shard.group);

@@ -180,6 +180,9 @@ impl RoutingCache {
             return Some(address);
         }
         let table = self.known()?;
+        if group == META_GROUP {
+            return self.leaders.next_node(&table.routing);
+        }
         self.leaders.next_replica(table.of_group(group)?)
     }
 
@@ -191,7 +194,7 @@ impl RoutingCache {
 
     /// Whether a group that a table named once is no more: a restore or a split put others in its place, for good.
     pub(crate) fn is_gone(&self, group: u64) -> bool {
-        self.known().is_some_and(|table| table.of_group(group).is_none())
+        group != META_GROUP && self.known().is_some_and(|table| table.of_group(group).is_none())
     }
 
     /// A follower did not answer a read.

@@ -1,31 +1,37 @@
-//! The gRPC handlers of `StepService`.
+//! Verifies or applies a BSP step on this node's shards, when the meta leader relays it.
 
-use std::sync::Arc;
-
+use bytes::Bytes;
 use derive_new::new;
 use evershard_proto::limits::{SHARDS_MAX, WORKERS_MAX};
-use evershard_proto::v1::step_service_server::StepService;
-use evershard_proto::v1::{
-    ErrorKind, FinishStepReply, FinishStepRequest, RelayStepReply, RelayStepRequest, StepRequest,
-};
+use evershard_proto::v1::{ErrorKind, RelayStepReply, RelayStepRequest, StepRequest};
+use evershard_raft::CallHandler;
 use evershard_storage::mutants::Mutant;
-use futures_util::future::try_join_all;
-use tonic::{Request, Response, Status};
+use futures_util::future::{BoxFuture, try_join_all};
+use prost::Message;
 
 use super::ParameterDoor;
 use crate::error::RequestError;
-use crate::job::StepDriver;
 
 /// How long one call waits for a step to be applied.
 const WAIT_MS: u32 = 500;
 
 #[derive(new)]
-pub(crate) struct StepHandler {
-    driver: Arc<StepDriver>,
+pub(crate) struct RelayedSteps {
     shards: ParameterDoor,
 }
 
-impl StepHandler {
+impl RelayedSteps {
+    async fn relay(&self, request: Bytes) -> Result<RelayStepReply, RequestError> {
+        let request = RelayStepRequest::decode(request)
+            .map_err(|error| RequestError::new(ErrorKind::Invalid, error.to_string()))?;
+        if request.groups.len() > SHARDS_MAX as usize || request.workers.len() > WORKERS_MAX as usize {
+            return Err(RequestError::new(ErrorKind::TooLarge, "too many groups or workers"));
+        }
+        let applied =
+            try_join_all(request.groups.iter().map(|group| self.relay_to(*group, &request))).await?;
+        Ok(RelayStepReply { applied: applied.into_iter().flatten().collect(), error: String::new() })
+    }
+
     /// Returns the group and its log index if it has applied the step.
     async fn relay_to(
         &self,
@@ -63,30 +69,15 @@ impl StepHandler {
     }
 }
 
-#[tonic::async_trait]
-impl StepService for StepHandler {
-    async fn finish_step(
-        &self,
-        request: Request<FinishStepRequest>,
-    ) -> Result<Response<FinishStepReply>, Status> {
-        Ok(Response::new(self.driver.finish(request.into_inner()).await?))
-    }
-
-    async fn relay_step(
-        &self,
-        request: Request<RelayStepRequest>,
-    ) -> Result<Response<RelayStepReply>, Status> {
-        self.shards.recovery.expect_same(request.metadata())?;
-        let request = request.get_ref();
-        if request.cluster_id != (self.shards.known)().cluster_id {
-            return Err(
-                RequestError::new(ErrorKind::WrongCluster, "the step belongs to another cluster").into()
-            );
-        }
-        if request.groups.len() > SHARDS_MAX as usize || request.workers.len() > WORKERS_MAX as usize {
-            return Err(RequestError::new(ErrorKind::TooLarge, "too many groups or workers").into());
-        }
-        let applied = try_join_all(request.groups.iter().map(|group| self.relay_to(*group, request))).await?;
-        Ok(Response::new(RelayStepReply { applied: applied.into_iter().flatten().collect() }))
+impl CallHandler for RelayedSteps {
+    fn call(&self, request: Bytes) -> BoxFuture<'_, Bytes> {
+        Box::pin(async {
+            // The kind keeps the text from being empty, which would mean success.
+            let failed = |error: RequestError| RelayStepReply {
+                error: format!("{:?}: {error}", error.kind()),
+                ..Default::default()
+            };
+            self.relay(request).await.unwrap_or_else(failed).encode_to_vec().into()
+        })
     }
 }
