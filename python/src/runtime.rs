@@ -85,7 +85,7 @@ where
 {
     let io = match floats {
         ..SMALL_FLOATS_MAX => Io::Small,
-        ..INLINE_FLOATS_MAX => Io::Inline,
+        SMALL_FLOATS_MAX..INLINE_FLOATS_MAX => Io::Inline,
         _ => Io::Background,
     };
     wait_with(py, io, future)
