@@ -49,6 +49,8 @@ pub const CLUSTER_VERSION_AFTER_LOSS: u32 = 5;
 pub const CLUSTER_VERSION_ELASTIC_JOBS: u32 = 6;
 /// The cluster version that adds replica moves, draining and splits.
 pub const CLUSTER_VERSION_PLACEMENT: u32 = 6;
+/// The cluster version from which splits and restores keep the age of rows, and repairs interrupt splits.
+pub const CLUSTER_VERSION_EXACT_COPIES: u32 = 7;
 /// The version of all of the above.
 pub const SHARD_COMMAND_VERSION: u8 = 1;
 /// Of a schema entry with a definition that was changed: builds that know no changes must halt, and not refuse it.
