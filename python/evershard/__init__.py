@@ -12,7 +12,7 @@ Every push that returned survives the crash of any minority of the servers, and 
 PyTorch modules are in :mod:`evershard.torch`, errors in :mod:`evershard.errors`.
 """
 
-from evershard import errors
+from evershard import _moved, errors  # noqa: F401 - _moved registers import aliases
 from evershard._evershard import PendingPush, TensorVersion, __version__
 from evershard.cluster import Cluster, connect
 from evershard.definitions import (

@@ -27,17 +27,17 @@ from __future__ import annotations
 
 from typing import Any
 
-from evershard import torch_patches
+from evershard._torch import patches
 from evershard.launch import Launch, from_environment, job_from_environment
-from evershard.torch_accumulate import Accumulating, Accumulation, send  # noqa: F401 - existing import paths
-from evershard.torch_convert import convert
-from evershard.torch_dataset import PartitionDataset
-from evershard.torch_dense import DenseParameters
-from evershard.torch_materialize import materialize
-from evershard.torch_modules import Embedding, EmbeddingBag, EmbeddingGroup
-from evershard.torch_optimizer import Optimizer
-from evershard.torch_prefetch import Prefetch, Prefetched
-from evershard.torch_rows import Rows, ids_of  # noqa: F401 - existing import paths
+from evershard._torch.accumulate import Accumulating, Accumulation, send  # noqa: F401 - existing import paths
+from evershard._torch.convert import convert
+from evershard._torch.dataset import PartitionDataset
+from evershard._torch.dense import DenseParameters
+from evershard._torch.materialize import materialize
+from evershard._torch.modules import Embedding, EmbeddingBag, EmbeddingGroup
+from evershard._torch.optimizer import Optimizer
+from evershard._torch.prefetch import Prefetch, Prefetched
+from evershard._torch.rows import Rows, ids_of  # noqa: F401 - existing import paths
 
 __all__ = [
     "Accumulation",
@@ -56,12 +56,12 @@ __all__ = [
     "materialize",
 ]
 
-torch_patches.install()
+patches.install()
 
 
 def __getattr__(name: str) -> Any:
     if name in ("EmbeddingBagCollection", "EmbeddingCollection"):
-        from evershard import torch_collections
+        from evershard._torch import collections
 
-        return getattr(torch_collections, name)
+        return getattr(collections, name)
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

@@ -13,7 +13,8 @@ from torch_models import ADAGRAD, DIM, ROWS, Net, assert_same, batch, on_ranks, 
 
 import evershard as es
 import evershard.torch as est
-from evershard import initialize_once, torch_upload
+from evershard import initialize_once
+from evershard._torch import upload
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*is shared with another model")
 
@@ -88,7 +89,7 @@ def test_wrong_predictions_and_failed_calls_leave_no_stale_rows(small, name):
 
 
 def test_all_ranks_convert_and_a_restart_keeps_trained_rows(small, name, monkeypatch):
-    monkeypatch.setattr(torch_upload, "CHUNK_VALUES", 2 * DIM)
+    monkeypatch.setattr(upload, "CHUNK_VALUES", 2 * DIM)
 
     def start(rank):
         with es.connect(small.endpoints) as cluster:

@@ -13,11 +13,11 @@ import numpy as np
 import torch
 from torch.autograd.function import once_differentiable
 
+from evershard._torch.accumulate import Accumulation
+from evershard._torch.backward import after_backward
+from evershard._torch.handle import Handle
+from evershard._torch.member import Member
 from evershard.job import Worker
-from evershard.torch_accumulate import Accumulation
-from evershard.torch_backward import after_backward
-from evershard.torch_handle import Handle
-from evershard.torch_member import Member
 
 #: Decorates code that ``torch.compile`` must run as it is. PyTorch 1.13 has no compiler.
 eager: Callable[[Any], Any] = getattr(torch, "_disable_dynamo", lambda function: function)

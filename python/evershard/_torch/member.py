@@ -5,7 +5,7 @@ from __future__ import annotations
 import weakref
 from typing import Any
 
-from evershard.torch_accumulate import Accumulating, Accumulation
+from evershard._torch.accumulate import Accumulating, Accumulation
 
 #: Attributes that belong to one process and are not copied or pickled.
 NO_CONTEXT = {"worker": None, "accumulation": None, "_optimizer": None, "_groups": ()}

@@ -1,6 +1,6 @@
 """What the modules of :mod:`evershard.torch` have in common: a table, and ids to distinct rows of it.
 
-Not here: pulling and pushing (torch_exchange.py).
+Not here: pulling and pushing (exchange.py).
 """
 
 from __future__ import annotations
@@ -12,14 +12,14 @@ import numpy as np
 import torch
 from torch import fx, nn
 
-from evershard import torch_state
+from evershard._torch import state as torch_state
 from evershard.definitions import FTRL
 from evershard.errors import UnknownTable
-from evershard.torch_exchange import Request
-from evershard.torch_handle import Handle
-from evershard.torch_member import NO_CONTEXT, Member
-from evershard.torch_upload import upload_rows
-from evershard.torch_weight import RemoteWeight
+from evershard._torch.exchange import Request
+from evershard._torch.handle import Handle
+from evershard._torch.member import NO_CONTEXT, Member
+from evershard._torch.upload import upload_rows
+from evershard._torch.weight import RemoteWeight
 
 __all__ = ["Rows", "ids_of"]
 

@@ -17,7 +17,7 @@ import numpy as np
 import torch
 from torch import nn
 
-from evershard.torch_exchange import eager
+from evershard._torch.exchange import eager
 
 NESTING_MAX = 5
 

@@ -11,11 +11,11 @@ from typing import Any
 import torch
 from torch import nn
 
-from evershard.torch_dense_layer import layers_of
-from evershard.torch_exchange import loss_scaling
-from evershard.torch_handle import Handle
-from evershard.torch_optimizer import Optimizer
-from evershard.torch_rows import Rows
+from evershard._torch.dense_layer import layers_of
+from evershard._torch.exchange import loss_scaling
+from evershard._torch.handle import Handle
+from evershard._torch.optimizer import Optimizer
+from evershard._torch.rows import Rows
 
 _add_param_group = torch.optim.Optimizer.add_param_group
 _requires_grad = nn.Module.requires_grad_

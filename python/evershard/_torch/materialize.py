@@ -10,14 +10,14 @@ import numpy as np
 import torch
 from torch import nn
 
-from evershard.torch_dense import DenseParameters
-from evershard.torch_dense_layer import layers_of
-from evershard.torch_lookahead import Lookahead
-from evershard.torch_member import NO_CONTEXT
-from evershard.torch_modules import Embedding, EmbeddingBag, EmbeddingGroup, arguments_of
-from evershard.torch_rows import Rows
-from evershard.torch_state import materializing
-from evershard.torch_upload import chunks
+from evershard._torch.dense import DenseParameters
+from evershard._torch.dense_layer import layers_of
+from evershard._torch.lookahead import Lookahead
+from evershard._torch.member import NO_CONTEXT
+from evershard._torch.modules import Embedding, EmbeddingBag, EmbeddingGroup, arguments_of
+from evershard._torch.rows import Rows
+from evershard._torch.state import materializing
+from evershard._torch.upload import chunks
 
 
 class LocalGroup(nn.Module):

@@ -10,13 +10,13 @@ import torch
 from torch import nn
 from torch.nn import functional
 
-from evershard.torch_accumulate import Accumulating
-from evershard.torch_dense import DenseParameters
-from evershard.torch_exchange import Request, eager, pull, run
-from evershard.torch_lookahead import lookup
-from evershard.torch_member import NO_CONTEXT
-from evershard.torch_prefetch import Prefetched
-from evershard.torch_rows import Rows, ids_of
+from evershard._torch.accumulate import Accumulating
+from evershard._torch.dense import DenseParameters
+from evershard._torch.exchange import Request, eager, pull, run
+from evershard._torch.lookahead import lookup
+from evershard._torch.member import NO_CONTEXT
+from evershard._torch.prefetch import Prefetched
+from evershard._torch.rows import Rows, ids_of
 
 
 class _InvalidOffsets(ValueError, RuntimeError):

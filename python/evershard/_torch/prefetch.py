@@ -24,7 +24,7 @@ Rows that nobody writes to are the same as without prefetching, and so is the mo
 In a job with a staleness of 0 every pull must have all of the last step: nothing is pulled ahead there. :class:`Prefetch` then
 pulls each batch when it is asked for (:attr:`Prefetch.depth` is 0), and the same program runs in step.
 
-Not here: what is pulled, and what becomes of it (torch_modules.py).
+Not here: what is pulled, and what becomes of it (modules.py).
 """
 
 from __future__ import annotations

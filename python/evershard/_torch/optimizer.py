@@ -12,14 +12,14 @@ import torch.distributed as dist
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
+from evershard._torch.accumulate import send
+from evershard._torch.dense_layer import layers_of
+from evershard._torch.distributed import Ranks
+from evershard._torch.exchange import Request, eager
+from evershard._torch.handle import Handle
+from evershard._torch.modules import EmbeddingGroup
+from evershard._torch.rows import Rows
 from evershard.definitions import FTRL
-from evershard.torch_accumulate import send
-from evershard.torch_dense_layer import layers_of
-from evershard.torch_distributed import Ranks
-from evershard.torch_exchange import Request, eager
-from evershard.torch_handle import Handle
-from evershard.torch_modules import EmbeddingGroup
-from evershard.torch_rows import Rows
 
 #: A table's rate must be positive. This one stands for 0: it updates only the optimizer state.
 _RATE_MIN = float(np.finfo(np.float32).tiny)

@@ -15,13 +15,13 @@ from torch import nn
 
 from evershard.errors import UnknownTable
 from evershard.tensor import Tensor
-from evershard.torch_buffers import Buffers
-from evershard.torch_dense_layer import DenseLayer
-from evershard.torch_exchange import Request, eager, run
-from evershard.torch_handle import Handle
-from evershard.torch_member import NO_CONTEXT, Member
-from evershard.torch_state import warn_shared
-from evershard.torch_upload import are_initialized, upload_tensors
+from evershard._torch.buffers import Buffers
+from evershard._torch.dense_layer import DenseLayer
+from evershard._torch.exchange import Request, eager, run
+from evershard._torch.handle import Handle
+from evershard._torch.member import NO_CONTEXT, Member
+from evershard._torch.state import warn_shared
+from evershard._torch.upload import are_initialized, upload_tensors
 
 __all__ = ["DenseParameters"]
 

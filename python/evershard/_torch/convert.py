@@ -14,14 +14,14 @@ import torch
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
+from evershard._torch.handle import Handle
+from evershard._torch.lookahead import Lookahead
+from evershard._torch.modules import Embedding, EmbeddingBag, EmbeddingGroup
+from evershard._torch.rows import Rows
+from evershard._torch.upload import has_row, upload_rows
 from evershard.definitions import SGD, Adagrad, Constant, Normal, Uniform
 from evershard.errors import Conflict
 from evershard.hashing import hash_ids
-from evershard.torch_handle import Handle
-from evershard.torch_lookahead import Lookahead
-from evershard.torch_modules import Embedding, EmbeddingBag, EmbeddingGroup
-from evershard.torch_rows import Rows
-from evershard.torch_upload import has_row, upload_rows
 
 #: The converted modules of this process, by cluster and table number.
 _converted: weakref.WeakValueDictionary = weakref.WeakValueDictionary()

@@ -14,7 +14,7 @@ import numpy as np
 import torch
 from torch import nn
 
-from evershard.torch_accumulate import _added
+from evershard._torch.accumulate import _added
 
 
 class Handle(nn.Parameter):

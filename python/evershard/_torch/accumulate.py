@@ -11,7 +11,7 @@
 Sums are by id, in float32, in the order of the backward passes: what ``Parameter.grad`` holds after the same passes in
 PyTorch. Not divided by their number: divide the losses, as there.
 
-Not here: who gives the gradients (torch_exchange.py).
+Not here: who gives the gradients (exchange.py).
 """
 
 from __future__ import annotations

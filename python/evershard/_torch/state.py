@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 import torch
 
-from evershard.torch_upload import chunks
+from evershard._torch.upload import chunks
 
 #: True while `materialize` copies a model.
 materializing = contextvars.ContextVar("materializing", default=False)

@@ -8,9 +8,9 @@ import numpy as np
 import torch
 import torchrec  # type: ignore
 
-from evershard.torch_convert import move
-from evershard.torch_exchange import eager, run
-from evershard.torch_rows import ids_of
+from evershard._torch.convert import move
+from evershard._torch.exchange import eager, run
+from evershard._torch.rows import ids_of
 
 
 class EmbeddingBagCollection(torchrec.EmbeddingBagCollection):

@@ -1,0 +1,27 @@
+"""Keeps the former names ``evershard.torch_*`` importable. Programs and pickled models refer to them."""
+
+from __future__ import annotations
+
+import importlib
+import importlib.abc
+import sys
+from importlib.machinery import ModuleSpec
+from types import ModuleType
+from typing import Any
+
+_NAMES = (
+    "accumulate backward buffers collections convert dataset dense dense_layer distributed exchange handle "
+    "lookahead materialize member modules optimizer patches prefetch rows state upload weight"
+)
+MOVED = {f"evershard.torch_{name}": f"evershard._torch.{name}" for name in _NAMES.split()}
+
+
+class _Aliases(importlib.abc.MetaPathFinder, importlib.abc.Loader):
+    def find_spec(self, fullname: str, path: Any = None, target: Any = None) -> ModuleSpec | None:
+        return ModuleSpec(fullname, self) if fullname in MOVED else None
+
+    def exec_module(self, module: ModuleType) -> None:
+        sys.modules[module.__name__] = importlib.import_module(MOVED[module.__name__])
+
+
+sys.meta_path.append(_Aliases())

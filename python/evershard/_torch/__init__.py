@@ -1,0 +1,1 @@
+"""The implementation of :mod:`evershard.torch`. Import from there."""

@@ -1,0 +1,28 @@
+"""The former module names ``evershard.torch_*`` still import and unpickle."""
+
+import importlib
+import pickle
+import re
+
+import pytest
+import torch
+from torch_models import ADAGRAD, batch, pair
+
+import evershard.torch as est
+from evershard._moved import MOVED
+
+
+@pytest.mark.parametrize("old", MOVED)
+def test_an_old_name_is_the_same_module(old):
+    if old.endswith("collections"):
+        pytest.importorskip("torchrec")
+    assert importlib.import_module(old) is importlib.import_module(MOVED[old])
+
+
+@pytest.mark.filterwarnings("ignore:a copied or pickled model")
+def test_a_pickle_with_the_old_names_loads(small, name):
+    ours, plain = pair(small, name)
+    est.DenseParameters(ours, small, name, optimizer=ADAGRAD).initialize()
+    old, count = re.subn(rb"evershard\._torch\.", b"evershard.torch_", pickle.dumps(ours, protocol=2))
+    assert count > 4
+    torch.testing.assert_close(pickle.loads(old)(batch(0)), plain(batch(0)))
