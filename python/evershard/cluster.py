@@ -18,7 +18,7 @@ from typing import Any, Dict, List, Mapping, Optional, Sequence, Tuple, Union
 
 import numpy as np
 
-from evershard import _evershard
+from evershard import _evershard, ctl
 from evershard.arrays import as_ids
 from evershard.catalog import Catalog, Definition
 from evershard.definitions import Admission, CheckpointEvery, Eviction, Initializer, Optimizer
@@ -369,6 +369,23 @@ class Cluster:
             Conflict: the cluster has a table or job that the checkpoint has nothing for: drop it first.
         """
         return self._connection().restore(str(url), name, list(tables), shards, replicas)
+
+    def checkpoints(self, url: str) -> List[Dict[str, Any]]:
+        """The checkpoints at a target, the newest last. This process reads the target itself, through ``evershardctl``.
+
+        Returns:
+            For each ``{"name", "created_ms", "bytes_total", "bytes_added", "tables", "rows", "steps", "hold_ms"}``, and
+            ``"problem"`` if it cannot be read.
+        """
+        return ctl.checkpoints(self, str(url))
+
+    def delete_checkpoint(self, url: str, name: str) -> None:
+        """Deletes a checkpoint, and the files that no other one needs, from a ``file://`` target that this process can write.
+
+        Raises:
+            InvalidArgument: there is none of that name, or the target is a bucket.
+        """
+        ctl.delete_checkpoints(self, str(url), [name])
 
     # --- looking ----------------------------------------------------------------------------------------------------
 

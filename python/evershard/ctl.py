@@ -1,0 +1,77 @@
+"""Runs ``evershardctl`` for what the native module does not offer: checkpoint targets and optimizer state."""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import subprocess
+from pathlib import Path
+from typing import Any
+from urllib.parse import unquote, urlparse
+
+from evershard.errors import EvershardError, InvalidArgument, Unavailable
+
+#: The program has its own timeouts for stalls. This one bounds a whole import or prune.
+TIMEOUT_SECONDS = 6 * 3600
+
+
+def run(cluster: Any, *words: str) -> Any:
+    """Returns the JSON output of a command, which has the cluster's addresses and credentials."""
+    variables = {"tls_ca": "EVERSHARD_TLS_CA", "token": "EVERSHARD_TOKEN", "token_file": "EVERSHARD_TOKEN_FILE"}
+    given = {variable: str(cluster._options[key]) for key, variable in variables.items() if cluster._options.get(key)}
+    hidden = {"EVERSHARD_CONTEXT"}
+    if given.keys() & {"EVERSHARD_TOKEN", "EVERSHARD_TOKEN_FILE"}:
+        hidden |= {"EVERSHARD_TOKEN", "EVERSHARD_TOKEN_FILE"}
+    environment = {key: value for key, value in os.environ.items() if key not in hidden}
+    # The user's contexts may describe another cluster.
+    environment.update(given, EVERSHARD_CONFIG=os.devnull)
+    command = [_program(), "--endpoints", ",".join(cluster.endpoints), "--output", "json", *words]
+    try:
+        done = subprocess.run(
+            command, stdin=subprocess.DEVNULL, capture_output=True, text=True, env=environment, timeout=TIMEOUT_SECONDS
+        )
+    except subprocess.TimeoutExpired:
+        raise Unavailable(f"evershardctl {' '.join(words[:2])} did not end in {TIMEOUT_SECONDS} s") from None
+    # A listing that includes an unreadable checkpoint is complete, although the exit code is 1.
+    if done.returncode == 0 or (words[:2] == ("checkpoint", "list") and done.stdout.strip()):
+        return json.loads(done.stdout)
+    raise {2: InvalidArgument, 3: Unavailable}.get(done.returncode, EvershardError)(done.stderr.strip())
+
+
+def directory_of(url: str) -> Path | None:
+    """The directory of a ``file://`` target; None for a bucket."""
+    parts = urlparse(url)
+    return Path(unquote(parts.path)) if parts.scheme == "file" else None
+
+
+def checkpoints(cluster: Any, url: str) -> list[dict[str, Any]]:
+    """See `Cluster.checkpoints`."""
+    return list(run(cluster, "checkpoint", "list", "--from", url)["checkpoints"])
+
+
+def delete_checkpoints(cluster: Any, url: str, names: list[str]) -> None:
+    """Removes the manifests, and then the files that no other checkpoint needs."""
+    directory = directory_of(url)
+    if directory is None:
+        raise InvalidArgument("checkpoints in a bucket cannot be deleted by name: use `evershardctl checkpoint prune`")
+    unknown = set(names) - {checkpoint["name"] for checkpoint in checkpoints(cluster, url)}
+    if unknown:
+        raise InvalidArgument(f"{url} has no checkpoint {min(unknown)!r}")
+    for name in names:
+        (directory / "manifests" / f"{name}.json").unlink(missing_ok=True)
+    run(cluster, "checkpoint", "prune", "--to", url, "--keep-last", str(2**32 - 1), "--yes")
+
+
+def _program() -> str:
+    # Imported late, because local.py builds on cluster.py, which uses this module.
+    from evershard.local import find_binary
+
+    try:
+        beside = str(Path(find_binary()).with_name("evershardctl"))
+    except InvalidArgument:
+        beside = "evershardctl"
+    program = shutil.which(beside) or shutil.which("evershardctl")
+    if program is None:
+        raise InvalidArgument("evershardctl was not found beside the evershard binary or on PATH")
+    return program
