@@ -7,6 +7,7 @@
     loss.backward(); sparse.step(); sparse.zero_grad()
 
 * :func:`convert` turns a model's embeddings into tables; :func:`materialize` returns a plain PyTorch copy.
+* :func:`include_tables` makes the tables follow a framework's checkpoints.
 * :class:`Embedding` and :class:`EmbeddingBag` replace those of ``torch.nn``. ``EmbeddingCollection`` and
   ``EmbeddingBagCollection`` replace those of TorchRec, and need it installed.
 * :class:`DenseParameters` keeps a module's other parameters and its buffers on the cluster.
@@ -38,6 +39,7 @@ from evershard._torch.modules import Embedding, EmbeddingBag, EmbeddingGroup
 from evershard._torch.optimizer import Optimizer
 from evershard._torch.prefetch import Prefetch, Prefetched
 from evershard._torch.rows import Rows, ids_of  # noqa: F401 - existing import paths
+from evershard._torch.saving import TableCheckpoints, include_tables
 
 __all__ = [
     "Accumulation",
@@ -50,8 +52,10 @@ __all__ = [
     "PartitionDataset",
     "Prefetch",
     "Prefetched",
+    "TableCheckpoints",
     "convert",
     "from_environment",
+    "include_tables",
     "job_from_environment",
     "materialize",
 ]

@@ -21,6 +21,7 @@ GRAPHS = {
     "reentrant first": lambda f, x: f(reentrant(f, x)),
     "reentrant last": lambda f, x: reentrant(f, f(x)),
     "reentrant only": lambda f, x: reentrant(f, x) + reentrant(f, x),
+    "input and closure": lambda f, x: reentrant(lambda y: f(y) * x, 2 * x) + reentrant(f, x),
     "nested": lambda f, x: reentrant(lambda y: reentrant(f, reentrant(f, y)), f(x)),
 }
 

@@ -152,13 +152,6 @@ def test_what_cannot_work_names_the_alternative(small, name):
         with pytest.raises(RuntimeError, match="materialize"):
             tool(ours)
         tool(est.materialize(ours))
-    for use in (nn.init.zeros_, torch.sum, lambda weight: weight.data, lambda weight: weight[0]):
-        with pytest.raises((AttributeError, RuntimeError), match="exclude="):
-            use(ours.user.weight)
-    with pytest.raises(RuntimeError, match="Optimizer"):
-        torch.autograd.grad(ours(batch(0)), list(ours.parameters()))
-    with pytest.warns(UserWarning, match="weight_decay"):
-        sum(parameter.square().sum() for parameter in ours.parameters())
 
 
 @pytest.mark.skipif(not hasattr(torch, "compile"), reason="needs PyTorch 2")
@@ -166,6 +159,10 @@ def test_compile_matches(small, name):
     ours, plain = pair(small, name)
     compiled = {ours: torch.compile(ours, backend="aot_eager"), plain: plain}
     train(ours, plain, lambda model, step: compiled[model](batch(step)))
+    ours, plain = pair(small, f"{name}-whole")
+    penalty = {ours: torch.compile(lambda w: (w[batch(0)] @ w.T).mean(), backend="aot_eager")}
+    penalty[plain] = lambda w: (w[batch(0)] @ w.T).mean()
+    train(ours, plain, lambda model, step: penalty[model](model.item.weight))
 
 
 def test_saving_and_loading(small, name):
@@ -174,8 +171,9 @@ def test_saving_and_loading(small, name):
     assert b"evershard" not in pickle.dumps(best) and best.item.weight is best.history.weight
     assert all(type(value) is torch.Tensor for value in state.values())
     ours(batch(0)).backward()
-    with pytest.warns(UserWarning, match="restored no rows"):
-        ours.load_state_dict(state)
+    ours.load_state_dict(state)
+    assert_same(ours, plain)
+    ours(batch(0)).backward()
     ours.load_state_dict(best.state_dict())
     assert_same(ours, plain)
     with small.job(name, 1).worker(0) as worker:
@@ -191,9 +189,11 @@ def test_saving_and_loading(small, name):
 
 def test_safetensors_takes_the_state(small, name):
     safetensors = pytest.importorskip("safetensors.torch")
-    ours, _ = pair(small, name)
-    with pytest.warns(UserWarning, match="restored no rows"):
-        ours.load_state_dict(safetensors.load(safetensors.save(ours.state_dict())))
+    ours, plain = pair(small, name)
+    saved = safetensors.save(ours.state_dict())
+    ours(batch(0)).backward()
+    ours.load_state_dict(safetensors.load(saved))
+    assert_same(ours, plain)
 
 
 def test_a_state_fits_after_restoring_tables(binary, tmp_path):
@@ -205,6 +205,5 @@ def test_a_state_fits_after_restoring_tables(binary, tmp_path):
         dense.pull()
         ours(batch(0)).backward()
         cluster.restore(tmp_path.as_uri(), "best", tables=cluster.tables())
-        with pytest.warns(UserWarning, match="restored no rows"):
-            ours.load_state_dict(state)
+        ours.load_state_dict(state)
         assert_same(ours, plain)

@@ -8,11 +8,12 @@ import pytest
 import torch
 import torch.distributed as dist
 from torch import nn
-from torch.optim.lr_scheduler import LambdaLR
+from torch.optim.lr_scheduler import LambdaLR, OneCycleLR
 from torch_models import ADAGRAD, Net, adagrad, assert_same, batch, on_ranks, pair, torchrun
 
 import evershard as es
 import evershard.torch as est
+from evershard._torch.distributed import device_for
 
 STEPS = 100
 CLIPS = {
@@ -134,6 +135,68 @@ def test_misuse_is_refused(small, name):
         optimizer.step()
     with es.connect(small.endpoints) as other, pytest.raises(KeyError, match="create_table"):
         LambdaLR(est.Optimizer(est.Embedding(table=f"{name}.user", cluster=other)), factor)
+
+
+@pytest.mark.parametrize(
+    ("rule", "kind", "options"),
+    [(es.Adam(lr=0.01), "Adam", {}), (es.SGD(lr=0.01, momentum=0.9), "SGD", {"momentum": 0.9})],
+)
+@pytest.mark.parametrize("has_local", [False, True])
+def test_one_cycle_changes_rate_and_momentum(small, name, rule, kind, options, has_local):
+    def make():
+        return nn.Sequential(nn.Embedding(3, 2), nn.Linear(2, 1) if has_local else nn.Identity())
+
+    ours, plain = pair(small, name, make, rule)
+    local, theirs = (getattr(torch.optim, kind)(model.parameters(), lr=0.01, **options) for model in (ours, plain))
+    for model, optimizer in ((ours, est.Optimizer(ours, local=local if has_local else None)), (plain, theirs)):
+        scheduler = OneCycleLR(optimizer, 0.1, total_steps=10)
+        for _ in range(8):
+            model(torch.arange(3)).sin().sum().backward()
+            optimizer.step()
+            optimizer.zero_grad()
+            scheduler.step()
+    assert_same(ours, plain)
+    with es.connect(small.endpoints) as restarted:
+        est.convert(make(), restarted, rule, name=name, if_exists="resume")
+
+
+def test_group_options_apply_or_raise(small, name):
+    ours, _ = pair(small, name, optimizer=es.SGD(lr=0.1))
+    OneCycleLR(est.Optimizer(ours, local=torch.optim.Adam(ours.parameters())), 0.1, total_steps=10)
+    for option in ("maximize", "momentum"):
+        optimizer = est.Optimizer(ours)
+        optimizer.param_groups[0][option] = 0.5
+        with pytest.raises(ValueError, match=option):
+            optimizer.step()
+    groups = [{"params": ours.user.parameters(), "lr": 0.5}, {"params": ours.head.parameters()}]
+    with pytest.warns(UserWarning, match="do not apply"):
+        est.Optimizer(ours, local=torch.optim.SGD(groups, lr=0.1))
+
+
+def test_the_schedule_reaches_a_local_optimizer_that_loaded_its_state(small, name):
+    ours, _ = pair(small, name)
+    local = adagrad(ours)
+    optimizer = est.Optimizer(ours, local=local)
+    scheduler = LambdaLR(optimizer, lambda step: 0.5**step)
+    local.load_state_dict(local.state_dict())
+    optimizer.step()
+    scheduler.step()
+    assert local.param_groups[0]["lr"] == 0.05
+
+
+@pytest.mark.parametrize(
+    ("backends", "weights", "expected"),
+    [
+        ("cuda:nccl", "cuda:3", "cuda:3"),
+        ("cuda:nccl", "cpu", "cuda"),
+        ("nccl", "cuda:1", "cuda:1"),
+        ("cpu:gloo,cuda:nccl", "cuda:1", "cpu"),
+        ("gloo", "cuda:1", "cpu"),
+    ],
+)
+def test_collectives_use_a_device_of_the_backend(monkeypatch, backends, weights, expected):
+    monkeypatch.setattr(dist, "get_backend_config", lambda _: backends, raising=False)
+    assert device_for(None, torch.device(weights)) == torch.device(expected)
 
 
 def test_ddp_averages_over_ranks(small, name, tmp_path):

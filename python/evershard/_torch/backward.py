@@ -11,22 +11,25 @@ import sys
 import threading
 import weakref
 from collections.abc import Callable
-from types import FrameType
 from typing import Any
 
+import torch
 from torch.autograd import Variable
 from torch.autograd.function import BackwardCFunction
 
 _thread = threading.local()
+#: PyTorch 1.13 does not number its passes.
+_task_id: Callable[[], int | None] = getattr(torch._C, "_current_graph_task_id", lambda: None)
 
 
 def after_backward(deliver: Callable[[list], None], values: list) -> None:
     """Adds values to the running pass. All calls of one pass must give the same `deliver`."""
+    task = _task_id()
 
     def collect() -> None:
         batch = _thread.batch() if getattr(_thread, "batch", None) else None
         if batch is None:
-            batch = _Batch(deliver)
+            batch = _Batch(deliver, task)
             _thread.batch = weakref.ref(batch)
             # Runs after all callbacks that were queued during the pass, including those of DDP.
             Variable._execution_engine.queue_callback(batch.finish)
@@ -36,32 +39,41 @@ def after_backward(deliver: Callable[[list], None], values: list) -> None:
 
 
 class _Batch:
-    def __init__(self, deliver: Callable[[list], None]):
+    def __init__(self, deliver: Callable[[list], None], task: int | None):
         self.deliver = deliver
+        #: The number of the pass. Passes are numbered in the order they start, on whatever thread they run.
+        self.task = task
         self.values: list = []
 
     def finish(self) -> None:
         _thread.batch = None
-        node, caller = _enclosing_node()
+        (node, caller), thread = _enclosing_node(), threading.get_ident()
         if node is None:
             self.deliver(self.values)
             return
 
         def resume(*_: Any) -> None:
-            for hook in hooks:
-                hook.remove()
-            values, self.values = self.values, []
-            # Another caller means that the outer pass failed and a later one reached the same node.
-            if sys._getframe().f_back is caller:
+            # A later pass may reach the same node: another nested one, or any after the outer pass failed.
+            task = _task_id()
+            if task is not None and self.task is not None:
+                is_outer = task < self.task
+            elif thread == threading.get_ident():
+                is_outer = sys._getframe().f_back is caller
+            else:
+                raise RuntimeError("reentrant checkpointing across devices needs PyTorch 2: use use_reentrant=False")
+            if is_outer:
+                for hook in hooks:
+                    hook.remove()
+                values, self.values = self.values, []
                 after_backward(self.deliver, values)
 
         following = {successor for successor, _ in node.next_functions if successor is not None}
         hooks = [successor.register_hook(resume) for successor in following]
 
 
-def _enclosing_node() -> tuple[Any, FrameType | None]:
-    """The autograd node that started this pass, and the frame that started that node's pass."""
-    frame: FrameType | None = sys._getframe()
+def _enclosing_node() -> tuple[Any, Any]:
+    """The autograd node that started this pass, if any, and the frame that started that node's pass."""
+    frame: Any = sys._getframe()
     while frame is not None:
         if frame.f_code.co_name.startswith("apply") and isinstance(
             frame.f_locals.get("self"), BackwardCFunction

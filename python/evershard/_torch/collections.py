@@ -88,6 +88,6 @@ class EmbeddingCollection(torchrec.EmbeddingCollection):
 
 def _move(collection: Any, device: Any, cluster: Any, optimizer: Any, name: str, seed: int) -> None:
     prefix = f"{name}." if name else ""
-    move(collection, cluster, optimizer, lambda path: prefix + path.partition(".")[2], seed, set())
+    move(collection, cluster, optimizer, lambda path: prefix + path.partition(".")[2], seed, set(), "resume")
     collection._device = torch.device("cpu" if device is None else device)
     collection.to(collection._device)

@@ -5,6 +5,7 @@ A module is converted by changing its class, so its hooks, its options and every
 
 from __future__ import annotations
 
+import secrets
 import warnings
 import weakref
 from collections.abc import Callable, Iterable, Iterator
@@ -14,12 +15,16 @@ import torch
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
+from evershard._torch import local_optimizers, rules
+from evershard._torch.distributed import on_first_rank
 from evershard._torch.handle import Handle
 from evershard._torch.lookahead import Lookahead
 from evershard._torch.modules import Embedding, EmbeddingBag, EmbeddingGroup
+from evershard._torch.remote import MAX_PULL_BYTES
 from evershard._torch.rows import Rows
-from evershard._torch.upload import has_row, upload_rows
-from evershard.definitions import SGD, Adagrad, Constant, Normal, Uniform
+from evershard._torch.upload import has_row, has_values, upload_rows
+from evershard._torch.weight import TableWeight
+from evershard.definitions import SGD, Adagrad, Adam, Constant, Normal, Uniform
 from evershard.errors import Conflict
 from evershard.hashing import hash_ids
 
@@ -29,11 +34,13 @@ _converted: weakref.WeakValueDictionary = weakref.WeakValueDictionary()
 
 class _Converted:
     _is_converted = True
+    #: The path, table name and seed of the conversion.
+    _settings: tuple = (None,)
+    #: The ``reset_parameters`` of the module's original class.
+    _reset: Any = None
 
     def reset_parameters(self) -> None:
-        warnings.warn(
-            "reset_parameters() leaves a table unchanged: initialize before convert()", stacklevel=2
-        )
+        (self._reset or super().reset_parameters.__func__)(self)  # type: ignore[misc]
 
 
 class ConvertedEmbedding(_Converted, Embedding, nn.Embedding):  # type: ignore[misc]
@@ -52,11 +59,13 @@ def convert(
     name: str = "model",
     seed: int = 0,
     exclude: Iterable[str] = (),
+    if_exists: str | None = None,
+    max_pull_bytes: int = MAX_PULL_BYTES,
 ) -> nn.Module:
     """Turns every ``nn.Embedding`` and ``nn.EmbeddingBag`` of a model into a table, in place.
 
-    New tables get the current weights; existing tables keep their rows. All ranks may call this at the same
-    time. Weights on the meta device are not uploaded: the servers generate PyTorch's initial distribution.
+    New tables get the current weights. All ranks may call this at the same time.
+    Weights on the meta device are not uploaded: the servers generate PyTorch's initial distribution.
     An embedding that cannot move, such as one tied to an ``nn.Linear``, stays local with a warning.
 
     Args:
@@ -66,55 +75,96 @@ def convert(
         name: a table is called ``<name>.<module path>``. Different models need different names.
         seed: combined with each table's name to seed weights on the meta device.
         exclude: paths of modules that stay local, together with their children.
+        if_exists: what to do with an existing table. ``"resume"`` keeps its rows, ``"replace"`` drops it first,
+            and ``"error"`` raises. The default resumes, and warns if that discards the model's weights.
+        max_pull_bytes: the most that one operation on a whole ``weight``, or ``state_dict()``, may pull.
 
     Returns:
         The same model.
 
     Raises:
-        Conflict: a table exists with another dim, optimizer or seed.
+        Conflict: a table exists with another dim, optimizer or seed, or the model was converted with
+            other settings.
     """
     if any(isinstance(module, DistributedDataParallel) for module in model.modules()):
         raise ValueError("convert the model before wrapping it in DistributedDataParallel")
+    if if_exists not in (None, "resume", "replace", "error"):
+        raise ValueError(f"if_exists must be 'resume', 'replace' or 'error', not {if_exists!r}")
+    if optimizer is None and if_exists in ("replace", "error"):
+        raise ValueError(f"if_exists={if_exists!r} creates tables, so it needs an optimizer")
+    if max_pull_bytes < 0:
+        raise ValueError(f"max_pull_bytes must be at least 0, not {max_pull_bytes}")
     paths = [exclude] if isinstance(exclude, str) else exclude
     excluded = {module for path in paths for module in model.get_submodule(path).modules()}
-    move(model, cluster, optimizer, lambda path: ".".join(filter(None, (name, path))), seed, excluded)
+
+    def name_of(path: str) -> str:
+        return ".".join(filter(None, (name, path)))
+
+    move(model, cluster, optimizer, name_of, seed, excluded, if_exists, max_pull_bytes)
     return model
 
 
 def move(
-    model: nn.Module, cluster: Any, optimizer: Any, name_of: Callable[[str], str], seed: int, excluded: set
+    model: nn.Module,
+    cluster: Any,
+    optimizer: Any,
+    name_of: Callable[[str], str],
+    seed: int,
+    excluded: set,
+    if_exists: str | None,
+    max_pull_bytes: int = MAX_PULL_BYTES,
 ) -> None:
     """`convert` with a function from module path to table name. The model is unchanged if this raises."""
+    for path, module in model.named_modules():
+        if isinstance(module, _Converted) and module._settings[0] == path:
+            is_new = module in excluded or if_exists in ("replace", "error")
+            _check_again(module, cluster, optimizer, (path, name_of(path), seed), is_new)
+    movable = list(_movable(model, excluded))
+    if movable and if_exists in ("replace", "error"):
+        names = [name_of(path) for path, _ in movable]
+        device = movable[0][1][0].weight.device
+        device = torch.device("cpu") if device.type == "meta" else device
+        on_first_rank(lambda: _make_room(cluster, names, if_exists), device)
     configs = {module: config for parent in model.modules() for module, config in _torchrec_tables(parent)}
-    opened = []
-    for path, modules in _movable(model, excluded):
-        name = name_of(path)
-        table = _open(cluster, name, modules[0], optimizer, configs.get(modules[0]), seed)
+    opened, discarded = [], []
+    for path, modules in movable:
+        name, weight = name_of(path), modules[0].weight
+        table, is_uploaded = _open(cluster, name, modules[0], optimizer, configs.get(modules[0]), seed)
+        if if_exists is None and optimizer is not None and not (is_uploaded or weight.is_meta):
+            discarded += [] if has_values(table, weight) else [name]
         if _converted.setdefault((cluster, table.number), modules[0]) is not modules[0]:
             warnings.warn(
                 f"table {name!r} is shared with another model of this process: use name= to separate them",
                 stacklevel=3,
             )
-        opened.append((table, modules))
-    if any(not modules[0].sparse for _, modules in opened) and _moves_unused_rows(optimizer):
+        opened.append((table, modules, (path, name, seed)))
+    if discarded:
+        warnings.warn(
+            f"convert() keeps the rows of the existing tables {discarded} and discards the model's weights: pass "
+            "if_exists='resume' to confirm that, or if_exists='replace' to start from the model's weights",
+            stacklevel=3,
+        )
+    if any(modules[0].sparse for _, modules, _ in opened) and isinstance(optimizer, Adam):
+        cluster._catalog.warn_once(
+            "es.Adam corrects its bias by each row's own number of updates, while torch.optim.SparseAdam counts all "
+            "steps, so rarely used rows take other steps: use SGD or Adagrad for equal results"
+        )
+    if any(not modules[0].sparse for _, modules, _ in opened) and _moves_unused_rows(optimizer):
         cluster._catalog.warn_once(
             f"{type(optimizer).__name__} with these options updates only the rows of each batch, while PyTorch "
             "updates all rows of a dense embedding: use plain SGD or Adagrad for equal results, or accept the "
             "difference with sparse=True"
         )
-    for table, modules in opened:
-        weight = modules[0].weight
-        like = torch.empty(0, dtype=weight.dtype, device="cpu" if weight.is_meta else weight.device)
-        handle = Handle(like, weight.requires_grad)
-        for module in modules:
-            del module.weight
-            module.__class__ = (
-                ConvertedEmbedding if isinstance(module, nn.Embedding) else ConvertedEmbeddingBag
-            )
-            vars(module).update(table=table, lr=None, _handle=handle)
+    for table, modules, settings in opened:
+        _take_over(modules, table, settings, is_reader=optimizer is None)
+    converted: list[Any] = [module for module in model.modules() if isinstance(module, _Converted)]
+    size = sum(4 * module.num_embeddings * module.embedding_dim for module in converted)
+    for module in converted:
+        module._saves_rows = size <= max_pull_bytes
     for module in model.modules():
         if isinstance(module, Rows):
             module._list_handles()
+            module._handle.max_bytes = max_pull_bytes
         elif _batches_lookups(module):
             tables = [
                 (child, config) for child, config in _torchrec_tables(module) if isinstance(child, Rows)
@@ -123,6 +173,47 @@ def move(
                 (child, (0, feature), None) for child, config in tables for feature in config.feature_names
             ]
             module.forward = Lookahead(module, plan)
+
+
+def _check_again(module: Any, cluster: Any, optimizer: Any, settings: tuple, is_new: bool) -> None:
+    """Refuses a second conversion that asks for something else than the first."""
+    table = module.table
+    if is_new or cluster is not table.cluster or settings != module._settings:
+        raise Conflict(
+            f"the model is already converted, with table {table.name!r}: to use other settings, convert "
+            "evershard.torch.materialize(model)"
+        )
+    if optimizer is not None and optimizer != rules.rule_of(table):
+        raise Conflict(
+            f"the model is already converted, and table {table.name!r} was not opened with {optimizer!r}: change "
+            "options with table.set_optimizer(), or convert evershard.torch.materialize(model) with if_exists='replace'"
+        )
+
+
+def _make_room(cluster: Any, names: list[str], if_exists: str | None) -> None:
+    existing = sorted(set(names) & set(cluster.tables()))
+    if existing and if_exists == "error":
+        raise Conflict(f"the tables {existing} exist: use another name=, or if_exists='resume' or 'replace'")
+    for name in existing:
+        cluster.drop_table(name)
+
+
+def _take_over(modules: list[Any], table: Any, settings: tuple, is_reader: bool) -> None:
+    """Turns the modules that share a weight, and the weight itself, into their counterparts on the cluster."""
+    weight = modules[0].weight
+    grad, optimizers = weight.grad, list(local_optimizers.holding(weight))
+    handle = Handle.take_over(weight)
+    handle.source = TableWeight(modules[0], handle)
+    for module in modules:
+        del module.weight
+        if type(module).reset_parameters not in (nn.Embedding.reset_parameters, nn.EmbeddingBag.reset_parameters):
+            module._reset = type(module).reset_parameters
+        module.__class__ = ConvertedEmbedding if isinstance(module, nn.Embedding) else ConvertedEmbeddingBag
+        vars(module).update(table=table, lr=None, _handle=handle, _settings=settings, _is_reader=is_reader)
+        module._origins = () if is_reader else (secrets.randbits(62),)
+    handle.grad = grad
+    for optimizer in optimizers:
+        local_optimizers.remove_handles(optimizer)
 
 
 def _moves_unused_rows(optimizer: Any) -> bool:
@@ -149,6 +240,8 @@ def _movable(model: nn.Module, excluded: set) -> Iterator[tuple[str, list[Any]]]
             or isinstance(module, Rows)
             or module in excluded
         ):
+            continue
+        if isinstance(module.weight, Handle):
             continue
         sharing = users.get(id(module.weight), [module])
         if not _is_plain(module):
@@ -201,8 +294,12 @@ def _initializer(module: Any, config: Any, seed: int) -> Any:
     return Constant(low) if low == high else Uniform(low, high, seed)
 
 
-def _open(cluster: Any, name: str, module: Any, optimizer: Any, config: Any, seed: int) -> Any:
-    """Creates or finds the module's table, and returns it once it has its initial rows."""
+def _open(cluster: Any, name: str, module: Any, optimizer: Any, config: Any, seed: int) -> tuple[Any, bool]:
+    """Creates or finds the module's table, and returns it once it has its initial rows.
+
+    Also returns whether this call uploaded them all.
+    """
+    is_uploaded = False
     weight = module.weight
     rows, dim = weight.shape
     initializer = _initializer(module, config, int(hash_ids(f"{seed}:{name}")) % (1 << 64))
@@ -228,12 +325,25 @@ def _open(cluster: Any, name: str, module: Any, optimizer: Any, config: Any, see
         if module.padding_idx is not None:
             upload_rows(table, torch.zeros(1, dim, device="cpu"), module.padding_idx)
     elif optimizer is not None and not weight.is_meta:
-        upload_rows(table, weight)
+        is_uploaded = upload_rows(table, weight, finish=lambda: _carry_state(table, module.weight))
     elif not has_row(table, rows - 1):
         raise Conflict(
             f"table {name!r} lacks some of its {rows} rows: convert the model with the weights first"
         )
-    return table
+    return table, is_uploaded
+
+
+def _carry_state(table: Any, weight: torch.Tensor) -> None:
+    """Continues from the state of an optimizer that has trained the weight in this process."""
+    for optimizer in local_optimizers.holding(weight):
+        state = optimizer.state.get(weight, {})
+        try:
+            if state.get("step", 1):
+                rules.import_state(table, state, weight)
+                # `Handle.take_over` keeps the attributes.
+                vars(weight)["has_carried_state"] = bool(state)
+        except ValueError as error:
+            warnings.warn(f"convert() starts without optimizer state: {error}", stacklevel=2)
 
 
 def _run_initializer(name: str, module: Any, config: Any) -> torch.Tensor:

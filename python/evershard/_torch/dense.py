@@ -5,6 +5,7 @@ Not here: embeddings, and how pulls and pushes go together with autograd.
 
 from __future__ import annotations
 
+import contextlib
 import copy
 import warnings
 from functools import partial
@@ -13,7 +14,7 @@ from typing import Any, Dict, Iterable, List, Mapping, NamedTuple, Optional, Tup
 import torch
 from torch import nn
 
-from evershard.errors import UnknownTable
+from evershard.errors import AlreadyClosed, UnknownTable
 from evershard.tensor import Tensor
 from evershard._torch.buffers import Buffers
 from evershard._torch.dense_layer import DenseLayer
@@ -22,6 +23,7 @@ from evershard._torch.handle import Handle
 from evershard._torch.member import NO_CONTEXT, Member
 from evershard._torch.state import warn_shared
 from evershard._torch.upload import are_initialized, upload_tensors
+from evershard._torch.weight import TensorWeight
 
 __all__ = ["DenseParameters"]
 
@@ -48,6 +50,8 @@ class DenseParameters(Member):
     tensor ``<name>.<its name in module.named_parameters()>``, of its own shape and dtype (``float32``, ``float16`` or
     ``bfloat16``; the servers keep ``float32``, so that small steps are not lost).
 
+    After a push, calling one of the layers pulls first, unless :meth:`pull` or a group has done so.
+
     Persistent buffers, such as BatchNorm's statistics, are pulled with the parameters and written with the gradients.
 
     If an ``optimizer`` is given and all tensors are still zero, the first pull publishes the module's initial values. One
@@ -72,6 +76,11 @@ class DenseParameters(Member):
             loss_of(net(batch)).backward()      # one push
             worker.tick()
     """
+
+    #: Whether the module's values are older than this process's last push.
+    _is_stale = True
+    #: Whether the last pull was implicit, and its values have no gradient.
+    _lacks_graph = False
 
     def __init__(
         self,
@@ -124,14 +133,41 @@ class DenseParameters(Member):
 
     def _attach(self) -> None:
         self._is_prepared = False
+        #: The values of the last pull, and their version counters then.
+        self._loaded: Dict[int, tuple] = {}
         self._buffers = Buffers(self.module, self.name)
         self._handles = [Handle(torch.empty(0, device="cpu")) for _ in self._initial]
         for handle, values in zip(self._handles, self._initial):
             handle.follow(lambda _, values=values: values)
+        self._bind()
         owners: Dict[nn.Module, Dict[str, int]] = {}
         for place in self._places:
             owners.setdefault(place.owner, {})[place.name] = place.number
         self._layers = [DenseLayer(self, owner, numbers) for owner, numbers in owners.items()]
+        if self.module not in owners:
+            # The module may use a layer's weight without calling the layer.
+            self._layers.append(DenseLayer(self, self.module, {}))
+
+    def _bind(self) -> None:
+        for key, handle in zip(self.tensors, self._handles):
+            if isinstance(handle, Handle):
+                handle.source = TensorWeight(self, handle, key)
+
+    @property
+    def training(self) -> bool:
+        """The module's mode."""
+        return self.module.training
+
+    def _pull_if_stale(self, owner: nn.Module) -> None:
+        """Called before a layer's ``forward``."""
+        if owner is self.module and self._groups:
+            # Its `forward` is about to pull through the group.
+            return
+        trains = torch.is_grad_enabled() and (self.training or self._optimizer is not None)
+        if self._is_stale or (self._lacks_graph and trains):
+            with contextlib.suppress(AlreadyClosed):
+                self.pull()
+                self._lacks_graph = not trains
 
     @property
     def numel(self) -> int:
@@ -193,10 +229,18 @@ class DenseParameters(Member):
         return plans
 
     def _load(self, number: int, values: torch.Tensor) -> None:
+        self._is_stale = self._lacks_graph = False
+        previous, version = self._loaded.get(number, (None, 0))
+        if previous is not None and previous._version != version:
+            warnings.warn(
+                f"a write to a parameter of {self.name!r} is lost at the next pull: use DenseParameters.load_state_dict()",
+                stacklevel=2,
+            )
         for place in self._places:
             if place.number == number:
                 values = values.to(getattr(place.owner, place.name))
                 setattr(place.owner, place.name, values)
+        self._loaded[number] = (None, 0) if values.is_inference() else (values, values._version)
 
     def _reopen(self, numbers: Iterable[int]) -> None:
         """Looks up these parameters and all buffers by name again, since ``restore(tables=...)`` replaces them."""
@@ -204,6 +248,9 @@ class DenseParameters(Member):
         for name, tensor in (entries[number] for number in numbers):
             self.tensors[name] = self.cluster.tensor(tensor.name).with_encoding(tensor.encoding)
         self._is_prepared = False
+
+    def _reopen_all(self) -> None:
+        self._reopen(range(len(self.tensors)))
 
     def _weights(self) -> List[Tuple[Tensor, Handle]]:
         return list(zip(self.tensors.values(), self._handles))
@@ -213,11 +260,17 @@ class DenseParameters(Member):
             layer.owner._parameters.update(layer.handles)
 
     def _after_push(self, worker: Any) -> None:
+        self._is_stale = True
         self._buffers.publish(worker)
 
     def __getstate__(self) -> Dict[str, Any]:
         warn_shared()
-        return {**vars(self), **NO_CONTEXT}
+        return {**vars(self), **NO_CONTEXT, "_loaded": {}}
+
+    def __setstate__(self, state: Dict[str, Any]) -> None:
+        vars(self).update(state, _is_stale=True, _loaded={})
+        if "_handles" in state:
+            self._bind()
 
     def __deepcopy__(self, memo: Dict[int, Any]) -> "DenseParameters":
         # PyTorch refuses to copy tensors that have a graph. A layer's hooks lead here before its values are copied.
@@ -225,7 +278,7 @@ class DenseParameters(Member):
             values = getattr(place.owner, place.name)
             memo.setdefault(id(values), values.detach().clone())
         clone = memo[id(self)] = object.__new__(type(self))
-        vars(clone).update(copy.deepcopy(self.__getstate__(), memo))
+        clone.__setstate__(copy.deepcopy(self.__getstate__(), memo))
         return clone
 
 
@@ -236,7 +289,7 @@ def _take_out(module: nn.Module) -> Tuple[List[_Place], List[torch.Tensor]]:
     seen: Dict[int, int] = {}
     for prefix, owner in module.named_modules(remove_duplicate=False):
         for name, parameter in owner._parameters.items():
-            if parameter is None or not parameter.requires_grad or not parameter.numel():
+            if parameter is None or isinstance(parameter, Handle) or not parameter.requires_grad or not parameter.numel():
                 continue
             # A parameter that two modules share (tied weights) stays one: its gradients are summed.
             number = seen.setdefault(id(parameter), len(values))

@@ -9,6 +9,7 @@ from typing import Any
 import torch
 from torch import nn
 
+from evershard._torch.remote import eager
 from evershard.errors import AlreadyClosed
 
 
@@ -30,6 +31,7 @@ class DenseLayer:
         self._hooks = (
             owner._register_state_dict_hook(partial(DenseLayer._save, self)).id,
             owner._register_load_state_dict_pre_hook(partial(DenseLayer._check, self)).id,
+            owner.register_forward_pre_hook(partial(_before_forward, self)).id,
         )
 
     def remove(self) -> None:
@@ -38,12 +40,17 @@ class DenseLayer:
             self.owner._state_dict_hooks[self._hooks[0]],
             self.owner._load_state_dict_pre_hooks[self._hooks[1]],
         )
+        # Older pickles have no third hook.
+        for hook in self._hooks[2:]:
+            del self.owner._forward_pre_hooks[hook]
         for name in ("_cluster_layers", "_apply", *self.numbers, *self.handles):
             vars(self.owner).pop(name, None)
             self.owner._parameters.pop(name, None)
 
     def pull(self) -> dict[str, torch.Tensor]:
         """The values on the cluster, by attribute."""
+        if not self.numbers:
+            return {}
         tensors = list(self.dense.tensors.values())
         pulled = self.dense.cluster.pull_many([tensors[number] for number in self.numbers.values()])
         return {
@@ -63,6 +70,8 @@ class DenseLayer:
 
     def _check(self, state: dict, prefix: str, *_: Any) -> None:
         state.update({prefix + name: h for name, h in self.handles.items() if name in self.owner._parameters})
+        if self.dense._checkpoints is not None:
+            return self._load(state, prefix)
         # A restarted worker that loads its local state must not roll back the weights that all workers share.
         self.dense._reopen(self.numbers.values())
         for name, current in self.pull().items():
@@ -73,6 +82,27 @@ class DenseLayer:
                     "use DenseParameters.load_state_dict() or cluster.restore()",
                     stacklevel=1,
                 )
+        return None
+
+    def _load(self, state: dict, prefix: str) -> None:
+        """After `include_tables`: writes the saved parameters, and the module's buffers, to the cluster."""
+        dense = self.dense
+        dense._checkpoints.refuse_jobs()
+        dense._reopen(self.numbers.values())
+        dense._prepare()
+        tensors = list(dense.tensors.values())
+        saved = [(tensors[n], state.pop(prefix + name)) for name, n in self.numbers.items() if prefix + name in state]
+        if self.owner is dense.module:
+            saved += [(t, state[prefix + name]) for name, t in dense._buffers.tensors.items() if prefix + name in state]
+        with dense._checkpoints.writing([tensor for tensor, _ in saved]):
+            for tensor, values in saved:
+                tensor.assign(values)
+        dense._is_stale = True
+
+
+@eager
+def _before_forward(layer: DenseLayer, owner: nn.Module, arguments: tuple) -> None:
+    layer.dense._pull_if_stale(owner)
 
 
 def _apply(owner: nn.Module, convert: Any, *args: Any, **kwargs: Any) -> nn.Module:

@@ -6,6 +6,7 @@ bounded by the process group's timeout.
 
 from __future__ import annotations
 
+import secrets
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -15,60 +16,108 @@ import torch.distributed as dist
 
 from evershard.errors import EvershardError
 
-_BACKWARD, _STEP = 1, 2
+_BACKWARD, _ONCE = 1, 2
+
+
+def world_size() -> int:
+    """The number of ranks; 0 without ``torch.distributed``."""
+    return dist.get_world_size() if dist.is_available() and dist.is_initialized() else 0
+
+
+def device_for(group: Any, weights: torch.device) -> torch.device:
+    """Where the group's collectives need their tensors."""
+    # get_backend() is "undefined" after a plain init_process_group(). PyTorch 1.13 has only that function.
+    backends = str(getattr(dist, "get_backend_config", dist.get_backend)(group))
+    kinds = [entry.partition(":")[0] for entry in backends.split(",") if ":" in entry]
+    if "cpu" in kinds or (not kinds and backends != "nccl"):
+        return torch.device("cpu")
+    return weights if weights.type != "cpu" else torch.device(kinds[0] if kinds else "cuda")
 
 
 class Ranks:
     """The collectives of one `Optimizer`. Each weight has a `table` and a `handle`."""
 
-    def __init__(self, group: Any, weights: Sequence[Any]):
-        self._group = group
+    def __init__(self, group: Any, weights: Sequence[Any], device: torch.device):
+        self.group = group
         self._weights = weights
-        self._device = "cuda" if dist.get_backend(group) == "nccl" else "cpu"
+        self._device = device_for(group, device)
+        #: Inside DDP's ``join()``, once a rank has run out of data: the ranks that still have some.
+        self.active: list[int] | None = None
+        #: A random number that the ranks agreed on in the last call of `once`.
+        self.stamp = 0
 
-    def average(self) -> None:
-        """Replaces each handle's gradient with the mean over all ranks."""
+    @property
+    def is_first(self) -> bool:
+        """Whether this rank runs the actions of `once`."""
+        return bool(dist.get_rank(self.group) == (self.active or [0])[0])
+
+    def average(self, has_joined: bool = False, counts_joined: bool = True) -> None:
+        """Replaces each handle's gradient with the mean over the ranks. A rank that has joined adds nothing."""
         parts = []
         for weight in self._weights:
-            rows, ids = weight.handle.pending(), weight.handle.ids
-            parts.append(b"" if rows is None or ids is None else ids.tobytes())
-            parts.append(b"" if rows is None else rows.tobytes())
+            ids, rows = (None if has_joined else weight.handle.pending()) or (None, None)
+            parts += [b"" if array is None else array.tobytes() for array in (ids, rows)]
             weight.handle.grad = None
-        sizes = self._meet(_BACKWARD, [len(part) for part in parts])
+        joined, sizes = self._meet(_BACKWARD, has_joined, [len(part) for part in parts])
+        self.active = np.flatnonzero(joined == 0).tolist() if joined.any() else None
         payload = bytearray().join(parts).ljust(max(int(sizes.sum(1).max()), 1), b"\0")
-        for lengths, data in zip(sizes, self._gather(np.frombuffer(payload, np.uint8))):
+        gathered = self._gather(np.frombuffer(payload, np.uint8))
+        divisor = np.float32(len(sizes) - (0 if counts_joined else joined.sum()))
+        for lengths, data in zip(sizes, () if has_joined else gathered):
             pieces = np.split(data, np.cumsum(lengths))
             for weight, ids, rows in zip(self._weights, pieces[0::2], pieces[1::2]):
-                share = rows.copy().view(np.float32) / np.float32(len(sizes))
+                share = rows.copy().view(np.float32) / divisor
                 if len(ids):
                     weight.handle.accumulate(ids.copy().view(np.uint64), share.reshape(-1, weight.table.dim))
                 elif len(rows):
                     weight.handle.accumulate(None, share.reshape(weight.table.shape))
 
-    def push_once(self, push: Callable[[], None]) -> None:
-        """Runs `push` on the first rank, after all ranks have finished reading and before any continues."""
-        self._meet(_STEP, [0] * (2 * len(self._weights)))
-        failed = 1
+    def once(self, action: Callable[[], None]) -> None:
+        """Runs `action` on the first rank, after all ranks have finished reading and before any continues."""
+        if self.active is None:
+            self._meet(_ONCE, False, [0] * (2 * len(self._weights)))
+        else:
+            self._exchange(0, to_first=True)
+        stamp = 0
         try:
-            if dist.get_rank(self._group) == 0:
-                push()
-            failed = 0
+            if self.is_first:
+                action()
+                stamp = 1 + secrets.randbits(62)
         finally:
-            failures = self._gather(np.array([failed], np.int64))
-        if np.any(failures):
-            raise EvershardError("rank 0 could not push the gradients of this step: see its error")
+            if self.active is None:
+                self.stamp = int(self._gather(np.array([stamp], np.int64))[0][0])
+            else:
+                self.stamp = self._exchange(stamp, to_first=False)
+        if not self.stamp:
+            raise EvershardError("the first rank could not update the tables: see its error")
 
-    def _meet(self, phase: int, numbers: list[int]) -> np.ndarray:
-        gathered = np.stack(self._gather(np.array([phase, *numbers], np.int64)))
+    def _exchange(self, number: int, to_first: bool) -> int:
+        """Sends a number between the first active rank and the others. Ranks that have joined take no part."""
+        first, *others = (r if self.group is None else dist.get_global_rank(self.group, r) for r in self.active or ())
+        message = torch.tensor([number], device=self._device)
+        for peer in others if self.is_first else [first]:
+            (dist.recv if self.is_first == to_first else dist.send)(message, peer, self.group)
+        return int(message)
+
+    def _meet(self, phase: int, has_joined: bool, numbers: list[int]) -> tuple[np.ndarray, np.ndarray]:
+        gathered = np.stack(self._gather(np.array([phase, has_joined, *numbers], np.int64)))
         if (gathered[:, 0] != phase).any():
             raise RuntimeError(
-                "the ranks ran different numbers of backward passes through the tables: use a table in "
+                "the ranks ran different numbers of backward passes, writes or loads on the tables: use a table in "
                 "every pass, with empty ids if necessary, or pass distributed=False to the Optimizer"
             )
-        return gathered[:, 1:]
+        return gathered[:, 1], gathered[:, 2:]
 
     def _gather(self, values: np.ndarray) -> list[np.ndarray]:
         own = torch.from_numpy(values).to(self._device)
-        gathered = [torch.empty_like(own) for _ in range(dist.get_world_size(self._group))]
-        dist.all_gather(gathered, own, self._group)
+        gathered = [torch.empty_like(own) for _ in range(dist.get_world_size(self.group))]
+        dist.all_gather(gathered, own, self.group)
         return [tensor.cpu().numpy() for tensor in gathered]
+
+
+def on_first_rank(action: Callable[[], None], device: torch.device) -> None:
+    """Runs `action` once. With ``torch.distributed``, all ranks must call this."""
+    if world_size() > 1:
+        Ranks(None, (), device).once(action)
+    else:
+        action()

@@ -6,21 +6,20 @@ A gradient goes to the module's `Optimizer`, else to an open ``accumulate()`` bl
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NamedTuple
 
 import numpy as np
 import torch
-from torch.autograd.function import once_differentiable
 
-from evershard._torch.accumulate import Accumulation
+from evershard._torch.accumulate import Accumulation, _added
 from evershard._torch.backward import after_backward
+from evershard._torch.distributed import world_size
 from evershard._torch.handle import Handle
 from evershard._torch.member import Member
+from evershard._torch.remote import eager
 from evershard.job import Worker
 
-#: Decorates code that ``torch.compile`` must run as it is. PyTorch 1.13 has no compiler.
-eager: Callable[[Any], Any] = getattr(torch, "_disable_dynamo", lambda function: function)
 #: Set from when an enabled ``GradScaler`` scales a loss until the next gradients are delivered.
 loss_scaling = threading.Event()
 
@@ -94,36 +93,71 @@ class _Track(torch.autograd.Function):
         return tuple(values.detach() for values in rows)
 
     @staticmethod
-    @once_differentiable
     def backward(ctx: Any, *grads: torch.Tensor | None) -> tuple:
-        after_backward(
-            _deliver, [(*route, grad.detach()) for route, grad in zip(ctx.routes, grads) if grad is not None]
-        )
+        found = [(*route, grad) for route, grad in zip(ctx.routes, grads) if grad is not None]
+        if all(request.handle.captured is None for request, _, _ in ctx.routes):
+            after_backward(_deliver, [(*route, grad.detach()) for *route, grad in found])
+        for request, _, _, grad in found:
+            if request.handle.captured is not None:
+                if request.padding is not None:
+                    grad = grad.index_fill(0, torch.tensor(request.padding), 0)
+                request.handle.captured.append((request.ids, grad))
         # DDP waits for a gradient of every parameter.
         return (None, None, *(request.handle.like for request, _, _ in ctx.routes))
+
+
+def _after_hooks(gradients: list) -> Iterator[tuple]:
+    """Each route with its ids and rows. The gradients of a weight that has hooks are summed first."""
+    hooked: dict[int, tuple] = {}
+    for request, worker, group, grad in gradients:
+        ids, rows = request.ids, grad.contiguous().numpy()
+        if request.padding is not None:
+            ids, rows = np.delete(ids, request.padding), np.delete(rows, request.padding, 0)
+        if not request.handle.hooks:
+            yield request, worker, group, ids, rows
+            continue
+        if id(request.handle) in hooked:
+            earlier, sums = hooked[id(request.handle)][3:]
+            ids, rows = (None, sums + rows) if ids is None else _added(earlier, sums, ids, rows)
+        hooked[id(request.handle)] = (request, worker, group, ids, rows)
+    for request, worker, group, ids, rows in hooked.values():
+        yield (request, worker, group, *request.handle.run_hooks(ids, rows))
+
+
+def _warn_before_push(request: Request, worker: Any) -> None:
+    """Warns if a push by ``backward()`` is probably not what the program expects."""
+    warn = request.table.cluster._catalog.warn_once
+    if loss_scaling.is_set():
+        warn(
+            "backward() pushes gradients before GradScaler can unscale them: "
+            "create an evershard.torch.Optimizer and pass it to scaler.step()"
+        )
+    elif request.member._is_reader:
+        warn(
+            "backward() trains the tables of a model that was converted without an optimizer: call "
+            "requires_grad_(False) or eval() to only read them, or create an evershard.torch.Optimizer to train them"
+        )
+    elif request.handle.is_in_local_optimizer or (worker is None and request.member._is_listed and world_size() > 1):
+        warn(
+            "backward() updates the tables at once, so clipping, accumulation, schedulers and averaging over ranks "
+            "skip them: use evershard.torch.Optimizer(model, local=optimizer) in place of the optimizer"
+        )
 
 
 @eager
 def _deliver(gradients: list) -> None:
     pushes: dict[tuple, Accumulation] = {}
     optimizers = set()
-    for request, worker, group, grad in gradients:
+    for request, worker, group, ids, rows in _after_hooks(gradients):
         member, cluster = request.member, request.table.cluster
-        ids, rows = request.ids, grad.contiguous().numpy()
-        if request.padding is not None:
-            ids, rows = np.delete(ids, request.padding), np.delete(rows, request.padding, 0)
         if member._optimizer is not None:
             optimizers.add(member._optimizer)
         if ids is not None and not len(ids):
             continue
         if member._optimizer is not None:
-            member._optimizer._accumulate(request, ids, rows.copy())
+            member._optimizer._accumulate(request, ids, rows)
         else:
-            if loss_scaling.is_set():
-                cluster._catalog.warn_once(
-                    "backward() pushes gradients before GradScaler can unscale them: "
-                    "create an evershard.torch.Optimizer and pass it to scaler.step()"
-                )
+            _warn_before_push(request, worker)
             sums = member._current_accumulation(group) or pushes.setdefault(
                 (cluster, worker), Accumulation(member)
             )
@@ -137,3 +171,6 @@ def _deliver(gradients: list) -> None:
         optimizer._after_backward()
     for sums in pushes.values():
         sums._send()
+    for handle in {id(request.handle): request.handle for request, *_ in gradients}.values():
+        for hook in list(handle.post_hooks.values()):
+            hook(handle)

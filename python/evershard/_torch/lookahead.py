@@ -9,6 +9,7 @@ discarded when the outermost ``forward`` ends, and whenever this client has writ
 from __future__ import annotations
 
 import dataclasses
+import functools
 import threading
 from collections.abc import Iterator, Mapping
 from typing import Any
@@ -48,6 +49,18 @@ class Lookahead:
     @property
     def __code__(self) -> Any:
         return self.__wrapped__.__code__
+
+    @property
+    def __func__(self) -> Any:
+        """For libraries that wrap a method and bind it again, so that a copy of the module calls itself."""
+
+        @functools.wraps(type(self.module).forward)
+        def forward(module: nn.Module, /, *args: Any, **kwargs: Any) -> Any:
+            if module is self.module:
+                return self(*args, **kwargs)
+            return type(module).forward(module, *args, **kwargs)
+
+        return forward
 
     def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
         depth = _depth()

@@ -3,21 +3,24 @@
 from __future__ import annotations
 
 import copy
+import functools
+import gc
+import types
 from collections.abc import Mapping
 from typing import Any
 
-import numpy as np
 import torch
 from torch import nn
 
+from evershard._torch import lookahead
 from evershard._torch.dense import DenseParameters
 from evershard._torch.dense_layer import layers_of
+from evershard._torch.handle import Handle, materializing
 from evershard._torch.lookahead import Lookahead
 from evershard._torch.member import NO_CONTEXT
 from evershard._torch.modules import Embedding, EmbeddingBag, EmbeddingGroup, arguments_of
 from evershard._torch.rows import Rows
-from evershard._torch.state import materializing
-from evershard._torch.upload import chunks
+from evershard._torch.upload import read_rows, read_tensor
 
 
 class LocalGroup(nn.Module):
@@ -41,30 +44,31 @@ def materialize(model: nn.Module) -> nn.Module:
     The copy needs no cluster. Tied weights stay tied. Pause training first if the copy must be consistent.
 
     Raises:
-        ValueError: a module has no ``num_embeddings``, or overrides an embedding's ``forward``.
+        ValueError: a module has no ``num_embeddings``, or overrides an embedding's ``forward``, or its ``forward``
+            was replaced by a function that calls the original model.
     """
-    token = materializing.set(True)
+    _refuse_closures(model)
+    for dense in {layer.dense for module in model.modules() for layer in layers_of(module)}:
+        dense._prepare()
+    token = materializing.set(functools.partial(_parameter, {}))
     try:
         plain = copy.deepcopy(model)
     finally:
         materializing.reset(token)
     modules: list[Any] = list(plain.modules())
-    with torch.no_grad():
-        for dense in {layer.dense for module in modules for layer in layers_of(module)}:
-            dense.pull()
-    weights: dict[tuple, nn.Parameter] = {}
+    for dense in {layer.dense for module in modules for layer in layers_of(module)}:
+        for name, tensor in dense._buffers.tensors.items():
+            dense._buffers.load(name, None, dense._buffers.version, read_tensor(tensor))
     for module in modules:
         for layer in layers_of(module):
-            values = {name: getattr(module, name) for name in layer.numbers}
             layer.remove()
-            for name, number in layer.numbers.items():
-                parameter = nn.Parameter(values[name], layer.dense._handles[number].requires_grad)
-                setattr(module, name, weights.setdefault((layer.dense, number), parameter))
+            for name, parameter in zip(layer.numbers, layer.handles.values()):
+                setattr(module, name, parameter)
         for name, value in list(vars(module).items()):
             if isinstance(value, (Lookahead, DenseParameters)) or name == "_cluster_buffers":
                 delattr(module, name)
         if isinstance(module, Rows):
-            _restore_embedding(module, weights)
+            _restore_embedding(module)
         elif type(module) is EmbeddingGroup:
             module.__class__ = LocalGroup  # type: ignore[assignment]
         elif "_plain_class" in vars(type(module)):
@@ -72,23 +76,67 @@ def materialize(model: nn.Module) -> nn.Module:
     return plain
 
 
-def _restore_embedding(module: Any, weights: dict[tuple, nn.Parameter]) -> None:
-    table, rows, handle = module.table, module.num_embeddings, module._handle
-    if rows is None or type(module).forward not in (Embedding.forward, EmbeddingBag.forward):
-        raise ValueError(
-            f"the module of table {table.name!r} has no num_embeddings or a custom forward, so PyTorch has no "
-            "equivalent: read its rows with table.export()"
-        )
+def _parameter(made: dict[tuple, nn.Parameter], handle: Handle) -> nn.Parameter:
+    """The ordinary parameter that replaces every reference to a handle."""
+    source: Any = handle.source
+    module, table = source.member, source.table
+    if not source.is_table:
+        return nn.Parameter(read_tensor(table).to(handle.like), handle.requires_grad)
+    if not source.is_bounded:
+        raise _no_equivalent(table)
     zero_row = None if module._is_converted else module.padding_idx
-    key = (table.cluster, table.number, rows, zero_row, handle.dtype, handle.device)
-    if key not in weights:
-        values = handle.new_empty(rows, table.dim)
-        for chunk in chunks(rows, table.dim):
-            values[chunk] = torch.from_numpy(table.pull(np.r_[chunk]))
+    key = (table.cluster, table.number, source.shape, zero_row, handle.dtype, handle.device)
+    if key not in made:
+        values = read_rows(table, module.num_embeddings).to(handle.like)
         if zero_row is not None:
             values[zero_row] = 0
-        weights[key] = nn.Parameter(values, handle.requires_grad)
-    for name in ("table", "lr", "_handle", "_is_converted", *NO_CONTEXT):
+        made[key] = nn.Parameter(values, handle.requires_grad)
+    return made[key]
+
+
+def _restore_embedding(module: Any) -> None:
+    if type(module).forward not in (Embedding.forward, EmbeddingBag.forward):
+        raise _no_equivalent(module.table)
+    weight = module._handle
+    own = ("table", "lr", "_handle", "_checkpoints", "_saves_rows", "_settings", "_reset")
+    for name in (*own, "_is_converted", "_is_listed", "_is_reader", *NO_CONTEXT):
         vars(module).pop(name, None)
     module.__class__ = nn.Embedding if isinstance(module, Embedding) else nn.EmbeddingBag
-    module.weight = weights[key]
+    module.weight = weight
+
+
+def _no_equivalent(table: Any) -> ValueError:
+    return ValueError(
+        f"the module of table {table.name!r} has no num_embeddings or a custom forward, so PyTorch has no "
+        "equivalent: read its rows with table.export()"
+    )
+
+
+def _refuse_closures(model: nn.Module) -> None:
+    """Functions are not copied, so a ``forward`` that holds the original would keep calling it."""
+    live = {id(module) for module in model.modules() if any(isinstance(one, Rows) for one in module.modules())}
+    for path, module in model.named_modules():
+        # torch.compile's wrapper builds a new forward when it is copied.
+        if "_orig_mod" not in module._modules and _holds(vars(module).get("forward"), live, set(), False):
+            raise ValueError(
+                f"forward of module {path!r} was replaced by a function that calls the original model, so a copy "
+                "would not be independent: unwrap the model first, or bind the function with types.MethodType"
+            )
+
+
+def _holds(value: Any, live: set[int], seen: set[int], is_shared: bool) -> bool:
+    """Whether a deep copy of a callable still refers to a live module."""
+    if id(value) in seen or isinstance(value, nn.Module):
+        return is_shared and id(value) in live
+    seen.add(id(value))
+    parts: list[Any] = []
+    if isinstance(value, types.FunctionType) and value.__code__.co_filename != lookahead.__file__:
+        is_shared = True
+        parts = [*(value.__defaults__ or ()), *gc.get_referents(*(value.__closure__ or ()))]
+    elif isinstance(value, types.MethodType):
+        parts = [value.__self__, value.__func__]
+    elif isinstance(value, functools.partial):
+        parts = [value.func, *value.args, *value.keywords.values()]
+    elif callable(value) and not isinstance(value, (type, types.FunctionType)):
+        parts = list(getattr(value, "__dict__", {}).values())
+    return any(_holds(part, live, seen, is_shared) for part in parts)

@@ -8,7 +8,7 @@ from typing import Any
 from evershard._torch.accumulate import Accumulating, Accumulation
 
 #: Attributes that belong to one process and are not copied or pickled.
-NO_CONTEXT = {"worker": None, "accumulation": None, "_optimizer": None, "_groups": ()}
+NO_CONTEXT = {"worker": None, "accumulation": None, "_optimizer": None, "_groups": (), "_origins": ()}
 
 
 class Member(Accumulating):
@@ -17,6 +17,14 @@ class Member(Accumulating):
     worker: Any = None
     _optimizer: Any = None
     _groups: Any = ()
+    #: Set by `include_tables`.
+    _checkpoints: Any = None
+    #: Whether the handles are among the module's parameters.
+    _is_listed = False
+    #: Converted without an update rule, as an evaluator is.
+    _is_reader = False
+    #: Random numbers that mark the states that this object has saved; the last one is current.
+    _origins: tuple = ()
 
     def _join(self, group: Any) -> None:
         if group not in self._groups:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import secrets
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
@@ -12,13 +13,12 @@ import torch.distributed as dist
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
+from evershard._torch import local_optimizers, optimizer_state, rules
 from evershard._torch.accumulate import send
-from evershard._torch.dense_layer import layers_of
-from evershard._torch.distributed import Ranks
+from evershard._torch.distributed import Ranks, world_size
 from evershard._torch.exchange import Request, eager
 from evershard._torch.handle import Handle
-from evershard._torch.modules import EmbeddingGroup
-from evershard._torch.rows import Rows
+from evershard._torch.members import members_of
 from evershard.definitions import FTRL
 
 #: A table's rate must be positive. This one stands for 0: it updates only the optimizer state.
@@ -29,13 +29,18 @@ _RATE_MIN = float(np.finfo(np.float32).tiny)
 class _Weight:
     """A table or dense tensor, however many modules use it."""
 
-    table: Any
     handle: Handle
     #: The ``lr=`` of its modules, and the rate in its definition if that is known.
     module_lr: float | None
     table_lr: float | None
-    #: The worker and rate for which the definition was last updated.
+    #: The other options of its definition, as a parameter group has them.
+    options: dict[str, Any]
+    #: The worker, table number and changes for which the definition was last updated.
     published: tuple | None = None
+
+    @property
+    def table(self) -> Any:
+        return self.handle.source.table  # type: ignore[attr-defined]
 
 
 class _Group(dict):
@@ -75,28 +80,54 @@ class Optimizer(torch.optim.Optimizer):
     ):
         if not isinstance(model, nn.Module):
             raise TypeError(f"Optimizer takes the model itself, not a {type(model).__name__}")
-        self._members = _members_of(model)
+        self._members = members_of(model)
         self._by_name = _weights_of(self._members)
         self._weights = list(self._by_name.values())
         self._cluster = self._weights[0].table.cluster
         self._ddp = next((m for m in model.modules() if isinstance(m, DistributedDataParallel)), None)
         self._distributed, self._is_averaged = distributed, True
-        self._local = local
         self._last_step: tuple | None = None
-        groups: dict[float | None, _Group] = {}
+        self._collectives: Ranks | None = None
+        #: Changes with each push, so that a loaded state shows whether the tables have moved on.
+        self._stamp = secrets.randbits(62)
+        by_rate: dict[float | None, list[_Weight]] = {}
         for weight in self._weights:
-            rate = weight.table_lr if weight.module_lr is None else weight.module_lr
-            empty = _Group(params=[]) if rate is None else _Group(params=[], lr=rate)
-            groups.setdefault(rate, empty)["params"].append(weight.handle)
-        super().__init__(list(groups.values()), {})
-        self._own_groups = len(groups)
+            by_rate.setdefault(weight.table_lr if weight.module_lr is None else weight.module_lr, []).append(weight)
+        groups = [_group_of(rate, weights, local) for rate, weights in by_rate.items()]
+        self._local, self._own_groups = None, len(groups)
+        super().__init__(groups, {})
+        self._local = local
+        # Schedulers look here to see whether there is a momentum to cycle.
+        self.defaults = {k: v for k, v in (groups[0] if local is None else local.defaults).items() if k != "params"}
         if local is not None:
-            self.param_groups.extend(local.param_groups)
+            self._warn_of_groups_without_effect(local)
         for member in self._members:
             member._optimizer = self
             member._list_handles()
         if worker is not None:
             self.worker = worker
+
+    @property
+    def param_groups(self) -> list[dict[str, Any]]:
+        """The tables' groups, then the current ones of the `local` optimizer."""
+        if self._local is not None:
+            self._all_groups[self._own_groups :] = self._local.param_groups
+        return self._all_groups
+
+    @param_groups.setter
+    def param_groups(self, groups: list[dict[str, Any]]) -> None:
+        self._all_groups = groups
+
+    @property
+    def state(self) -> Any:
+        """The state of the `local` optimizer. That of the tables is on the servers."""
+        return self._no_state if self._local is None else self._local.state
+
+    @state.setter
+    def state(self, value: Any) -> None:
+        self._no_state = value
+        if self._local is not None:
+            self._local.state = value
 
     @property
     def worker(self) -> Any:
@@ -134,19 +165,31 @@ class Optimizer(torch.optim.Optimizer):
             raise ValueError("this Optimizer updates only weights on the cluster: give it local= for others")
         else:
             self._local.add_param_group(param_group)
-            self.param_groups[self._own_groups :] = self._local.param_groups
 
     def state_dict(self) -> dict[str, Any]:
-        """The rates and the `local` optimizer's state. The tables' state is in ``cluster.checkpoint()``."""
-        state = super().state_dict()
-        return state if self._local is None else {**state, "local": self._local.state_dict()}
+        """The groups and the `local` optimizer's state. After `include_tables`, also that of the tables."""
+        return optimizer_state.save(self, super().state_dict())
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        """Loads the result of `state_dict`."""
-        super().load_state_dict(state_dict)
-        if self._local is not None:
-            self._local.load_state_dict(state_dict["local"])
-            self.param_groups[self._own_groups :] = self._local.param_groups
+        """Loads the result of `state_dict`, or the state of a plain PyTorch optimizer of the same model."""
+        for hook in getattr(self, "_optimizer_load_state_dict_pre_hooks", {}).values():
+            state_dict = hook(self, dict(state_dict)) or state_dict
+        optimizer_state.load(self, state_dict)
+        for hook in getattr(self, "_optimizer_load_state_dict_post_hooks", {}).values():
+            hook(self)
+
+    def _warn_of_groups_without_effect(self, local: torch.optim.Optimizer) -> None:
+        for group, parameters in zip(local.param_groups, local_optimizers.plain_groups(local)):
+            special = {key: group[key] for key, value in local.defaults.items() if group.get(key, value) != value}
+            for weight in self._weights:
+                known = {"lr": weight.table_lr, **weight.options}
+                ignored = {key: value for key, value in special.items() if key in known and known[key] != value}
+                if ignored and any(weight.handle is one for one in parameters):
+                    self._cluster._catalog.warn_once(
+                        f"the options {ignored} of a local parameter group do not apply to {weight.table.name!r}: "
+                        "set them in the table's update rule, or in this Optimizer's param_groups",
+                        key=f"group options {ignored}",
+                    )
 
     def _accumulate(self, request: Request, ids: np.ndarray | None, rows: np.ndarray) -> None:
         weight = self._by_name[request.table.name]
@@ -154,13 +197,37 @@ class Optimizer(torch.optim.Optimizer):
             raise ValueError(
                 f"lr of {request.table.name!r} was changed: set it in the Optimizer's param_groups"
             )
-        weight.table = request.table
         weight.handle.accumulate(ids, rows)
 
     def _ranks(self) -> Ranks | None:
-        if self._distributed and dist.is_available() and dist.is_initialized():
-            return Ranks(None if self._ddp is None else self._ddp.process_group, self._weights)
-        return None
+        if not (self._distributed and world_size()):
+            return None
+        group = dist.group.WORLD if self._ddp is None else self._ddp.process_group
+        if self._collectives is None or self._collectives.group is not group:
+            self._collectives = Ranks(group, self._weights, self._weights[0].handle.like.device)
+        return self._collectives
+
+    def _extend_join(self, ddp: DistributedDataParallel, hook: Any) -> None:
+        """Makes a rank that has run out of data take part in the others' averaging, as DDP's hook does."""
+        self._ddp = ddp
+        ranks = self._ranks()
+        if ranks is None:
+            return
+        if self.worker is not None:
+            raise RuntimeError("the workers of a job must all tick, so they cannot use join(): use PartitionDataset")
+        main_hook, post_hook = hook.main_hook, hook.post_hook
+
+        def shadow() -> None:
+            main_hook()
+            if ddp.require_forward_param_sync:
+                ranks.average(has_joined=True)
+
+        def end(is_last_joiner: bool) -> None:
+            post_hook(is_last_joiner)
+            ranks.active = None
+            ranks.once(lambda: None)
+
+        hook.main_hook, hook.post_hook = shadow, end
 
     def _check_leased_step(self) -> None:
         if (self._ddp is not None or self._ranks() is not None) and dist.get_world_size() > 1:
@@ -187,7 +254,7 @@ class Optimizer(torch.optim.Optimizer):
                 ddp is None or ddp.require_forward_param_sync or ddp.require_backward_grad_sync
             )
             if self._is_averaged:
-                ranks.average()
+                ranks.average(counts_joined=getattr(ddp, "_divide_by_initial_world_size", True))
 
     @eager
     def _push(self) -> None:
@@ -201,12 +268,20 @@ class Optimizer(torch.optim.Optimizer):
             raise RuntimeError(
                 "a synchronous job applies one update per tick: call worker.tick() after step()"
             )
+        for checkpoints in {member._checkpoints for member in self._members} - {None}:
+            checkpoints.warn_unasked()
         if ranks is None:
             self._send(worker, 1)
+            self._stamp += 1
         else:
             # One rank pushes the mean, which the job must not divide again.
             factor = worker.job.workers if worker is not None and worker.job._aggregate == "mean" else 1
-            ranks.push_once(lambda: self._send(worker, factor))
+            ranks.once(lambda: self._send(worker, factor))
+            self._stamp = ranks.stamp
+            # The ranks train as one, so each may load what another has saved.
+            for member in self._members:
+                if len(member._origins) == 1:
+                    member._origins += (ranks.stamp,)
         self._last_step = step
         for weight in self._weights:
             weight.handle.is_applied = True
@@ -219,61 +294,68 @@ class Optimizer(torch.optim.Optimizer):
         items, changed = [], []
         for weight in self._weights:
             group, name, rate = groups[id(weight.handle)], weight.table.name, None
+            changes = rules.changes_in(group, weight.options, weight.table)
             # Schedulers add "initial_lr".
             if "lr" in group and (
-                group["lr"] != weight.table_lr or "initial_lr" in group or name in catalog.scheduled
+                group["lr"] != weight.table_lr or "initial_lr" in group or name in catalog.scheduled or changes
             ):
                 rate = float(group["lr"])
                 if not rate >= 0:
                     raise ValueError(f"the learning rate of {name!r} must be at least 0, not {rate}")
             if rate == 0 and isinstance(catalog.get(name).optimizer, FTRL):
                 continue
-            if worker is not None and rate is not None and weight.published != (worker, rate):
-                changed.append((weight, rate))
-            rows = weight.handle.pending()
-            if rows is not None:
-                rows = rows if factor == 1 else rows * np.float32(factor)
-                items.append((weight.table, weight.handle.ids, rows, rate if worker is None else None))
+            # A worker's push carries no rate, so the rate goes into the table's definition too.
+            if worker is not None and rate is not None:
+                changes["lr"] = max(rate, _RATE_MIN)
+            wanted = (worker, weight.table.number, changes)
+            if (changes or name in catalog.scheduled) and weight.published != wanted:
+                changed.append((weight, wanted))
+            pending = weight.handle.pending()
+            if pending is not None:
+                rows = pending[1] if factor == 1 else pending[1] * np.float32(factor)
+                items.append((weight.table, pending[0], rows, rate if worker is None else None))
         if changed:
-            self._publish_rates(worker, changed)
+            self._publish(worker, changed)
         send(self._cluster, worker, items)
 
-    def _publish_rates(self, worker: Any, changed: list[tuple[_Weight, float]]) -> None:
-        """A worker's push carries no rate, so the rate goes into the table's definition first."""
-        catalog = self._cluster._catalog
-        if any(catalog.get(weight.table.name).optimizer is None for weight, _ in changed):
+    def _publish(self, worker: Any, changed: list[tuple[_Weight, tuple]]) -> None:
+        """Writes the options that the groups have changed into the tables' definitions."""
+        if any(rules.rule_of(weight.table) is None for weight, _ in changed):
             raise ValueError(_UNKNOWN_RATE)
-        worker._require_current()
-        catalog.mark_scheduled([weight.table for weight, _ in changed])
+        if worker is not None:
+            worker._require_current()
+        self._cluster._catalog.mark_scheduled([weight.table for weight, _ in changed])
 
-        def publish(weight: _Weight, rate: float) -> None:
-            rule = dataclasses.replace(catalog.get(weight.table.name).optimizer, lr=max(rate, _RATE_MIN))
-            self._cluster._send_optimizer(weight.table, rule)
-            weight.published = (worker, rate)
+        def publish(weight: _Weight, wanted: tuple) -> None:
+            self._cluster._send_optimizer(weight.table, dataclasses.replace(rules.rule_of(weight.table), **wanted[2]))
+            weight.published = wanted
 
         with ThreadPoolExecutor(32) as pool:
             list(pool.map(publish, *zip(*changed)))
 
 
-def _members_of(model: nn.Module) -> list[Any]:
-    members: list[Any] = []
-    for module in model.modules():
-        if isinstance(module, Rows):
-            members.append(module)
-        elif isinstance(module, EmbeddingGroup) and module.dense is not None:
-            members.append(module.dense)
-        members.extend(layer.dense for layer in layers_of(module))
-    if not members:
-        raise ValueError("the model has no weights on a cluster: call evershard.torch.convert() first")
-    return list(dict.fromkeys(members))
+def _group_of(rate: float | None, weights: list[_Weight], local: Any) -> _Group:
+    """A group with the options on which the weights agree."""
+    group = _Group(params=[weight.handle for weight in weights], **({} if rate is None else {"lr": rate}))
+    for key in {key: None for weight in weights for key in weight.options}:
+        values = {weight.options.get(key) for weight in weights}
+        if len(values) == 1:
+            group[key] = values.pop()
+    # A scheduler that cycles the local optimizer's betas reads them from every group.
+    if local is not None and "betas" in local.defaults:
+        betas = {weight.options["betas"] for weight in weights if "betas" in weight.options}
+        if len(betas) <= 1:
+            group["betas"] = next(iter(betas), local.defaults["betas"])
+    return group
 
 
 def _weights_of(members: list[Any]) -> dict[str, _Weight]:
     weights: dict[str, _Weight] = {}
     for member in members:
         for table, handle in member._weights():
-            rate = getattr(table.cluster._catalog.get(table.name).optimizer, "lr", None)
-            weight = weights.setdefault(table.name, _Weight(table, handle, member.lr, rate))
+            rule = rules.rule_of(table)
+            new = _Weight(handle, member.lr, getattr(rule, "lr", None), rules.options_of(rule))
+            weight = weights.setdefault(table.name, new)
             if table.cluster is not next(iter(weights.values())).table.cluster:
                 raise ValueError("the model's tables belong to several clusters: use one Optimizer for each")
             if weight.module_lr != member.lr:

@@ -5,6 +5,7 @@ Not here: pulling and pushing (exchange.py).
 
 from __future__ import annotations
 
+import secrets
 import warnings
 from typing import Any, Callable, Dict, List, Optional, Tuple
 
@@ -19,13 +20,18 @@ from evershard._torch.exchange import Request
 from evershard._torch.handle import Handle
 from evershard._torch.member import NO_CONTEXT, Member
 from evershard._torch.upload import upload_rows
-from evershard._torch.weight import RemoteWeight
+from evershard._torch.weight import TableWeight
 
 __all__ = ["Rows", "ids_of"]
 
 #: Options of PyTorch's embeddings, with their defaults.
 OPTIONS = {"max_norm": None, "norm_type": 2.0, "scale_grad_by_freq": False, "sparse": False}
 _NO_TRACING = "a model with weights on the cluster cannot be traced, scripted or exported: use evershard.torch.materialize(model)"
+_NO_WEIGHT = "this module has no weight until convert() or an evershard.torch.Optimizer has seen it: use module(ids) or module.table"
+_REPLACED = (
+    "the weight of a module on the cluster cannot be replaced, pruned or parametrized: write to it with weight.data.copy_(), "
+    "use evershard.torch.materialize(model), or keep the module local with convert(exclude=...)"
+)
 
 
 def _table(table, cluster, dim, optimizer, initializer):
@@ -66,6 +72,8 @@ class Rows(Member, nn.Module):
 
     #: Made from PyTorch weights: the padding row is read from the table, and id tensors must be int32 or int64.
     _is_converted = False
+    #: Whether ``state_dict()`` has the rows themselves.
+    _saves_rows = False
     _handle: Handle
     max_norm: Optional[float]
     norm_type: float
@@ -81,6 +89,7 @@ class Rows(Member, nn.Module):
         if None not in (padding_idx, num_embeddings) and not -num_embeddings <= padding_idx < num_embeddings:
             raise ValueError(f"padding_idx {padding_idx} must be within num_embeddings {num_embeddings}")
         vars(self).update(OPTIONS, **options, _handle=Handle(torch.empty(0, device="cpu")))
+        self._handle.source = TableWeight(self, self._handle)
         self.to(device=device, dtype=dtype or torch.float32)
         self.table = _table(table, cluster, embedding_dim, optimizer, initializer)
         if encoding is not None:
@@ -126,6 +135,7 @@ class Rows(Member, nn.Module):
             )
         module = cls(rows, dim, table=table, **{"device": embeddings.device, "dtype": embeddings.dtype, **options})
         module._is_converted = True
+        module._saves_rows, module._origins = module._handle.source.fits, (secrets.randbits(62),)
         module._list_handles()
         return module.requires_grad_(not freeze)
 
@@ -135,18 +145,26 @@ class Rows(Member, nn.Module):
     def _list_handles(self) -> None:
         """Adds the handle to ``parameters()``. Until then the module has none, and saved optimizer states fit."""
         self._parameters["weight"] = self._handle
+        self._is_listed = True
+
+    def _reopen_all(self) -> None:
+        """Looks up the table by name again, since ``restore(tables=...)`` replaces it."""
+        current = self.table.cluster.table(self.table.name)
+        if current.number != self.table.number:
+            self.table = current.with_encoding(self.table.encoding)
 
     def __getattr__(self, name: str) -> Any:
-        if name != "weight":
-            return super().__getattr__(name)
-        if name not in self._parameters:
-            raise AttributeError(RemoteWeight.REMEDY)
-        return RemoteWeight(self)
+        if name == "weight" and name not in self._parameters:
+            raise AttributeError(_NO_WEIGHT)
+        return super().__getattr__(name)
 
     def __setattr__(self, name: str, value: Any) -> None:
-        if name == "weight" and name in self._parameters and value is not self._handle:
-            raise AttributeError(RemoteWeight.REMEDY)
+        if name == "weight" and self._is_listed and value is not self._handle:
+            raise AttributeError(_REPLACED)
         super().__setattr__(name, value)
+
+    def _replicate_for_data_parallel(self) -> Any:
+        raise RuntimeError("nn.DataParallel cannot replicate a module on the cluster: use DistributedDataParallel")
 
     def _apply(self, fn: Any, *args: Any, **kwargs: Any) -> Any:
         self._handle.follow(fn)
@@ -182,6 +200,8 @@ class Rows(Member, nn.Module):
     def _request(self, found: tuple, compute: Callable[..., torch.Tensor]) -> Request:
         """`found` comes from `_distinct`. `compute` takes the indices, the weight and the padding index."""
         distinct, inverse, padding = found
+        if self._is_listed and self._parameters.get("weight") is not self._handle:
+            raise RuntimeError(_REPLACED)
 
         def finish(rows: torch.Tensor) -> torch.Tensor:
             if self.max_norm is not None:
@@ -210,42 +230,60 @@ class Rows(Member, nn.Module):
             self.table.assign(ids[changed.numpy()], rows.data[changed])
 
     def get_extra_state(self) -> Any:
-        """For ``state_dict()``: which table the weights are in. The weights stay on the cluster."""
-        return torch_state.describe(self.table, as_tensor=self._parameters.get("weight") is self._handle)
+        """For ``state_dict()``: which table the weights are in."""
+        return torch_state.describe(self)
 
     def set_extra_state(self, state: Any) -> None:
-        """For ``load_state_dict()``: reopens the table that was saved, and warns that no rows are loaded.
+        """For ``load_state_dict()``: reopens the table that was saved, and restores its rows or warns.
 
         Raises:
             ValueError: it is another table, one of another dim, or this client dropped it and it is empty.
         """
         if state is not self:
-            self.table = torch_state.reopen(self.table, state)
+            torch_state.load(self, None, state)
 
     def _save_to_state_dict(self, destination: Any, prefix: str, keep_vars: bool) -> None:
         super()._save_to_state_dict(destination, prefix, keep_vars)
-        if self._parameters.get("weight") is self._handle:
-            del destination[prefix + "weight"]
+        if self._is_listed:
+            destination.pop(prefix + "weight", None)
+        if not keep_vars:
+            torch_state.save(self, destination, prefix)
 
     def _load_from_state_dict(self, state: Any, prefix: str, *rest: Any) -> None:  # type: ignore[override]
-        if self._parameters.get("weight") is self._handle:
-            weight, shape = state.get(prefix + "weight"), (self.num_embeddings, self.embedding_dim)
-            state = {**state, prefix + "weight": self._handle}
+        if not self._is_listed:
+            return super()._load_from_state_dict(state, prefix, *rest)
+        state, shape = dict(state), (self.num_embeddings, self.embedding_dim)
+        # PyTorch would run the hooks later, after the rows have been loaded.
+        hooks, self._load_state_dict_pre_hooks = self._load_state_dict_pre_hooks, {}
+        self._parameters["weight"] = None
+        try:
+            for hook in hooks.values():
+                hook(state, prefix, *rest)
+            weight = state.pop(prefix + "weight", None)
             if weight is not None:
                 if tuple(weight.shape) != shape:
                     raise RuntimeError(f"size mismatch for {prefix}weight: the state has {tuple(weight.shape)}, the module {shape}")
-                torch_state.assign(self.table, weight)
+                torch_state.load(self, weight, state.get(prefix + "_extra_state"))
                 # Leaves nothing for `set_extra_state` to do.
                 state[prefix + "_extra_state"] = self
-        super()._load_from_state_dict(state, prefix, *rest)
+            super()._load_from_state_dict(state, prefix, *rest)
+        finally:
+            self._load_state_dict_pre_hooks = hooks
+            self._list_handles()
 
     def __getstate__(self) -> Dict[str, Any]:
         torch_state.warn_shared()
-        return {**vars(self), **NO_CONTEXT, "_compiled_call_impl": None}
+        return {**vars(self), **NO_CONTEXT, "_compiled_call_impl": None, "_copying": self._handle.copy_with_module()}
 
     def __setstate__(self, state: Dict[str, Any]) -> None:
         # Older pickles have neither options nor a handle.
         super().__setstate__({**OPTIONS, "_handle": Handle(torch.empty(0)), **state})
+        vars(self).pop("_copying", None)
+        if not torch_state.materializing.get():
+            if not isinstance(self._handle, Handle):
+                raise RuntimeError("a weight was copied before its module: copy evershard.torch.materialize(model) instead")
+            self._is_listed = self._parameters.get("weight") is self._handle
+            self._handle.source, self._handle.is_copy = TableWeight(self, self._handle), True
 
     def extra_repr(self) -> str:
         padding = "" if self.padding_idx is None else f", padding_idx={self.padding_idx}"

@@ -1,8 +1,15 @@
-"""``state_dict()`` and copies of an embedding module. They refer to the table and contain no rows."""
+"""``state_dict()`` and copies of an embedding module.
+
+A state names its table in ``_extra_state``. It also has the rows, as ``weight``, if the model's tables are small,
+or else the name of a server-side checkpoint if `include_tables` was called.
+
+A table may have other users, so a state of the module's own table rolls it back only if this module saved it, or
+after `include_tables`.
+"""
 
 from __future__ import annotations
 
-import contextvars
+import contextlib
 import json
 import warnings
 from typing import Any
@@ -10,10 +17,13 @@ from typing import Any
 import numpy as np
 import torch
 
-from evershard._torch.upload import chunks
+from evershard._torch.handle import materializing
+from evershard._torch.rules import has_state
+from evershard._torch.upload import chunks, read_rows
+from evershard.errors import AlreadyClosed
+from evershard.tensor import Tensor
 
-#: True while `materialize` copies a model.
-materializing = contextvars.ContextVar("materializing", default=False)
+REMEDY = "call evershard.torch.include_tables(model, url) before saving and loading"
 
 
 def warn_shared() -> None:
@@ -26,42 +36,97 @@ def warn_shared() -> None:
         )
 
 
-def describe(table: Any, as_tensor: bool) -> Any:
-    """Identifies a table: as a dict, or as JSON bytes for formats that store only tensors."""
-    state = {"table": table.name, "number": table.number, "dim": table.dim}
-    return torch.tensor(list(json.dumps(state).encode()), dtype=torch.uint8) if as_tensor else state
+def encode(record: dict[str, Any], size: int = 0) -> torch.Tensor:
+    """JSON as a tensor, for formats that store only tensors. Those that load in place need a fixed size."""
+    return torch.tensor(list(json.dumps(record).encode().ljust(size)), dtype=torch.uint8, device="cpu")
 
 
-def reopen(table: Any, saved: Any) -> Any:
-    """Checks the result of `describe`, and returns the table that has the name now.
-
-    ``restore(tables=...)`` gives a table a new number, so a different number alone is not an error.
-    """
-    state = json.loads(bytes(saved.tolist())) if isinstance(saved, torch.Tensor) else saved
-    if not isinstance(state, dict) or not {"table", "number", "dim"} <= state.keys():
-        raise ValueError(f"this is not what an evershard.torch module saves: {state!r}")
-    if state["table"] != table.name:
-        raise ValueError(f"the state is of table {state['table']!r}, but the module has table {table.name!r}")
-    current = table.cluster.table(table.name)
-    if current.number != table.number:
-        table = current.with_encoding(table.encoding)
-    if state["dim"] != table.dim:
+def decode(saved: Any) -> Any:
+    """The inverse of `encode`. Frameworks may have cast the tensor."""
+    if not isinstance(saved, torch.Tensor):
+        return saved
+    try:
+        return json.loads(bytes(saved.double().round().int().tolist()))
+    except (TypeError, ValueError):
         raise ValueError(
-            f"table {table.name!r} has dim {table.dim}, but had {state['dim']} in the saved state"
-        )
-    if state["number"] != table.number and table.name in table.cluster._catalog.dropped and not table.size():
-        raise ValueError(
-            f"table {table.name!r} was dropped and made anew: load its rows with cluster.restore()"
-        )
-    warnings.warn(
-        "load_state_dict() restored no rows, because the state only names the tables: save and restore rows "
-        "with cluster.checkpoint() and cluster.restore(), or save evershard.torch.materialize(model)",
-        stacklevel=1,
-    )
-    return table
+            "the entry that names a table was changed: compute with the states of evershard.torch.materialize(model)"
+        ) from None
+
+
+def describe(module: Any) -> Any:
+    """Identifies a module's table."""
+    record = _identity(module.table)
+    return encode(record) if module._is_listed or module._checkpoints is not None else record
+
+
+def save(module: Any, state: dict[str, Any], prefix: str) -> None:
+    """Adds the rows, or a reference to them, to a state that names the table."""
+    table, checkpoints, record = module.table, module._checkpoints, {}
+    if checkpoints is not None:
+        checkpoints.refuse_jobs()
+    elif module._current_worker() is not None or not module._is_converted:
+        return
+    if module._saves_rows:
+        try:
+            state[prefix + "weight"] = read_rows(table, module.num_embeddings)
+        except AlreadyClosed:
+            warnings.warn("state_dict() lacks the weights on the cluster: call it before close()", stacklevel=1)
+            return
+        record["origin"] = module._origins[-1] if module._origins else 0
+    if checkpoints is not None and (not record or (module._optimizer is None and has_state(table))):
+        record["checkpoint"] = checkpoints.save(module, module._optimizer)
+    if record:
+        size = len(json.dumps(table.name)) + 192
+        state[prefix + "_extra_state"] = encode({**_identity(table), **record}, size)
+    else:
+        table.cluster._catalog.warn_once(f"state_dict() has no rows, because the tables are large: {REMEDY}")
+
+
+def load(module: Any, weight: torch.Tensor | None, saved: Any) -> None:
+    """Loads the entries ``weight`` and ``_extra_state``, either of which may be None."""
+    record, checkpoints = decode(saved), module._checkpoints
+    if saved is not None and (not isinstance(record, dict) or not {"table", "number", "dim"} <= record.keys()):
+        raise ValueError(f"this is not what an evershard.torch module saves: {record!r}")
+    if saved is not None and (weight is None or record["table"] == module.table.name):
+        has_rows = weight is not None or "checkpoint" in record
+        is_own = record.get("origin") in module._origins and module._current_worker() is None
+        may_write = checkpoints is not None or is_own
+        _reopen(module, record, must_have_rows=not (has_rows and may_write))
+        if checkpoints is not None and "checkpoint" in record:
+            checkpoints.restore(record["checkpoint"], [module.table], module, module._optimizer)
+        elif not (weight is not None and may_write):
+            reason = "the tables may have other users" if has_rows else "the state only names the tables"
+            warnings.warn(f"load_state_dict() restored no rows, because {reason}: {REMEDY}", stacklevel=1)
+            return
+    if weight is not None:
+        with contextlib.nullcontext() if checkpoints is None else checkpoints.writing([module.table]):
+            assign(module.table, weight)
 
 
 def assign(table: Any, weight: torch.Tensor) -> None:
-    """Overwrites the first rows of a table. Optimizer state is kept, as in PyTorch."""
-    for chunk in chunks(len(weight), table.dim):
-        table.assign(np.r_[chunk], weight[chunk])
+    """Overwrites a tensor, or the first rows of a table. Optimizer state is kept, as in PyTorch."""
+    if isinstance(table, Tensor):
+        table.assign(weight)
+    else:
+        for chunk in chunks(len(weight), table.dim):
+            table.assign(np.r_[chunk], weight[chunk].detach().clone())
+
+
+def _identity(table: Any) -> dict[str, Any]:
+    return {"table": table.name, "number": table.number, "dim": table.dim}
+
+
+def _reopen(module: Any, record: dict[str, Any], must_have_rows: bool) -> None:
+    """Checks that the record is of the module's table, and opens the table that has the name now.
+
+    ``restore(tables=...)`` gives a table a new number, so a different number alone is not an error.
+    """
+    if record["table"] != module.table.name:
+        raise ValueError(f"the state is of table {record['table']!r}, but the module has table {module.table.name!r}")
+    module._reopen_all()
+    table = module.table
+    if record["dim"] != table.dim:
+        raise ValueError(f"table {table.name!r} has dim {table.dim}, but had {record['dim']} in the saved state")
+    is_new = record["number"] != table.number and table.name in table.cluster._catalog.dropped
+    if must_have_rows and is_new and not table.size():
+        raise ValueError(f"table {table.name!r} was dropped and made anew: load its rows with cluster.restore()")

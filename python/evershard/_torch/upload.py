@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any
 
@@ -25,18 +25,48 @@ def has_row(table: Any, row: int) -> bool:
     return bool(table.pull([row], return_exists=True)[1][0])
 
 
-def upload_rows(table: Any, weight: torch.Tensor, first: int = 0) -> None:
-    """Writes the rows that the table lacks, as ids `first` and up. Safe to call from every process."""
+def read_rows(table: Any, rows: int) -> torch.Tensor:
+    """The first rows of a table, in float32."""
+    values = np.empty((rows, table.dim), np.float32)
+    for chunk in chunks(rows, table.dim):
+        table.pull(np.r_[chunk], out=values[chunk])
+    return torch.from_numpy(values)
+
+
+def read_tensor(tensor: Any) -> torch.Tensor:
+    """A dense tensor, in float32."""
+    return torch.from_numpy(tensor.pull(out=np.empty(tensor.shape, np.float32)))
+
+
+def has_values(table: Any, weight: torch.Tensor) -> bool:
+    """Whether the table's first rows are these."""
+    return all(
+        np.array_equal(table.pull(np.r_[chunk]), weight[chunk].detach().cpu().float().numpy())
+        for chunk in chunks(len(weight), table.dim)
+    )
+
+
+def upload_rows(table: Any, weight: torch.Tensor, first: int = 0, finish: Callable[[], None] | None = None) -> bool:
+    """Writes the rows that the table lacks, as ids `first` and up. Safe to call from every process.
+
+    Returns whether this call wrote all rows. In that case it has also run `finish`, before others could train.
+    """
+    written = 0
 
     def write(chunk: slice) -> None:
+        nonlocal written
         ids = np.r_[chunk] + first
         missing = ~table.pull(ids, return_exists=True)[1]
         table.assign(ids[missing], weight[chunk].detach().cpu().float().numpy()[missing])
+        written += int(missing.sum())
+        if finish is not None and written == len(weight):
+            finish()
 
     # The last row is written last and alone, so its existence proves that the upload is complete.
     last = len(weight) - 1
     writes = [partial(write, chunk) for chunk in (*chunks(last, table.dim), slice(last, last + 1))]
     initialize_once(table, partial(has_row, table, first + last), writes)
+    return written == len(weight)
 
 
 def are_initialized(tensors: Sequence[Any], values: Sequence[torch.Tensor]) -> bool:

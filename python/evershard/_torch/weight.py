@@ -1,47 +1,119 @@
-"""What ``embedding.weight`` returns after `convert`: the weight's attributes, without its values."""
+"""Reads and writes the values behind a handle: a table's rows, or a dense tensor."""
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any
 
+import numpy as np
 import torch
 
+from evershard._torch.distributed import world_size
+from evershard._torch.exchange import Request, pull, run
+from evershard._torch.handle import Handle
+from evershard._torch.remote import Source
+from evershard._torch.upload import chunks
 
-class RemoteWeight:
-    """Supports ``shape``, ``size()``, ``dtype``, ``device`` and freezing. Any use of the values raises."""
 
-    __slots__ = ("_module",)
-
-    REMEDY = (
-        "the values of this weight are on the cluster: read rows with module(ids), write them with "
-        "module.table.assign(), or keep the module local with evershard.torch.convert(exclude=...)"
-    )
-
-    def __init__(self, module: Any):
-        self._module = module
+class _Weight(Source):
+    def __init__(self, member: Any, handle: Handle):
+        self.member, self.handle = member, handle
 
     @property
-    def shape(self) -> torch.Size:
-        return torch.Size([self._module.num_embeddings, self._module.embedding_dim])
-
-    def size(self, dim: int | None = None) -> Any:
-        return self.shape if dim is None else self.shape[dim]
+    def table(self) -> Any:
+        raise NotImplementedError
 
     @property
-    def requires_grad(self) -> bool:
-        return self._module._handle.requires_grad
+    def name(self) -> str:  # type: ignore[override]
+        return f"the weight {self.table.name!r} on the cluster"
 
-    @requires_grad.setter
-    def requires_grad(self, value: bool) -> None:
-        self._module._handle.requires_grad_(value)
+    @property
+    def like(self) -> torch.Tensor:  # type: ignore[override]
+        return self.handle.like
 
-    def __getattr__(self, name: str) -> Any:
-        if name in ("dtype", "device", "requires_grad_"):
-            return getattr(self._module._handle, name)
-        raise AttributeError(f"weight.{name}: {self.REMEDY}")
+    @property
+    def max_bytes(self) -> int:  # type: ignore[override]
+        return self.handle.max_bytes
 
-    @classmethod
-    def __torch_function__(cls, *args: Any, **kwargs: Any) -> Any:
-        raise RuntimeError(cls.REMEDY)
+    def _read(self, ids: np.ndarray | None, is_tracked: bool) -> torch.Tensor:
+        request = Request(self.member, self.handle, self.table, ids, self.member.lr, lambda rows: rows)
+        return run([request], [self.member.training])[0] if is_tracked else pull([request])[0]
 
-    __getitem__ = __setitem__ = __matmul__ = __mul__ = __rmul__ = __pow__ = __torch_function__
+    def _write(self, assign: Callable[[], None]) -> None:
+        """Runs a write that was computed from the current values, so it must happen once."""
+        optimizer = self.member._optimizer
+        if self.handle.is_copy and optimizer is None:
+            raise RuntimeError(
+                f"a copied model shares {self.name} with the original, and cannot write to it: "
+                "use evershard.torch.materialize(model) for an independent copy"
+            )
+        worker = self.member._current_worker()
+        if worker is not None and not worker._has_left:
+            raise RuntimeError(
+                f"a write to {self.name} would not be part of the job's steps: write before the worker joins, "
+                "or call assign() of the table in one worker"
+            )
+        ranks = None if optimizer is None else optimizer._ranks()
+        if ranks is not None:
+            return ranks.once(assign)
+        if optimizer is None and world_size() > 1:
+            self.table.cluster._catalog.warn_once(
+                "all ranks share the weights on the cluster, so a write that each rank makes is applied once per "
+                "rank: write before convert(), or after creating the evershard.torch.Optimizer"
+            )
+        return assign()
+
+
+class TableWeight(_Weight):
+    """The table of an embedding module."""
+
+    @property
+    def table(self) -> Any:
+        return self.member.table
+
+    @property
+    def shape(self) -> tuple[int, ...]:  # type: ignore[override]
+        return (self.member.num_embeddings or 0, self.member.embedding_dim)
+
+    @property
+    def is_bounded(self) -> bool:  # type: ignore[override]
+        return self.member.num_embeddings is not None
+
+    def read(self, ids: np.ndarray, is_tracked: bool) -> torch.Tensor:
+        rows = self._read(ids, is_tracked)
+        if self.member.padding_idx is None or self.member._is_converted:
+            return rows
+        return rows.masked_fill(torch.from_numpy(ids.view(np.int64) == self.member.padding_idx)[:, None], 0)
+
+    def write(self, ids: np.ndarray, rows: torch.Tensor) -> None:
+        def assign() -> None:
+            for chunk in chunks(len(ids), self.width):
+                self.table.assign(ids[chunk], rows[chunk])
+
+        self._write(assign)
+
+
+class TensorWeight(_Weight):
+    """One tensor of a `DenseParameters`."""
+
+    is_table = False
+
+    def __init__(self, member: Any, handle: Handle, key: str):
+        super().__init__(member, handle)
+        self.key = key
+
+    @property
+    def table(self) -> Any:
+        return self.member.tensors[self.key]
+
+    @property
+    def shape(self) -> tuple[int, ...]:  # type: ignore[override]
+        return self.table.shape
+
+    def read(self, ids: np.ndarray, is_tracked: bool) -> torch.Tensor:
+        self.member._prepare()
+        return self._read(None, is_tracked).float().view(1, -1)
+
+    def write(self, ids: np.ndarray, rows: torch.Tensor) -> None:
+        self._write(lambda: self.table.assign(rows.view(self.shape)))
+        self.member._is_stale = True

@@ -1,0 +1,144 @@
+"""The ``.grad`` of a table: it has the table's shape, and stores only the rows that were used.
+
+Clipping, ``GradScaler`` and ``zero_grad()`` run on the stored rows, so their cost does not grow with the table.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+import numpy as np
+import torch
+
+from evershard._torch.accumulate import _added
+from evershard._torch.remote import Remote, Source, View, find, names, replace
+
+#: The nominal row count of the gradient of a table that takes any id.
+_ANY_ID = 1 << 40
+_ELEMENTWISE = names(
+    "abs add clamp clamp_max clamp_min clip clone div double float isfinite isinf isnan logical_not mul nan_to_num "
+    "neg pow sign sqrt square sub true_divide __mul__ __rmul__ __truediv__ __pow__ __invert__"
+)
+_IN_PLACE = names(
+    "clamp_ clamp_max_ clamp_min_ clip_ div_ mul_ nan_to_num_ neg_ sign_ true_divide_ zero_ __imul__ __idiv__ "
+    "__itruediv__ _foreach_clamp_max_ _foreach_clamp_min_ _foreach_div_ _foreach_mul_ _foreach_zero_ "
+    "_amp_foreach_non_finite_check_and_unscale_"
+)
+_NORMS = names("norm linalg_vector_norm _foreach_norm")
+_EXTREMES = names("all any max min")
+
+
+class SparseRows(Source):
+    """Rows by id. `values` has one more row at the end, which stands for all other ids."""
+
+    def __init__(self, of: Source, ids: np.ndarray, values: torch.Tensor):
+        self.name = of.name if isinstance(of, SparseRows) else f"the gradient of {of.name}"
+        self.shape = of.shape if of.is_bounded else (_ANY_ID, of.width)
+        self.is_bounded, self.max_bytes = of.is_bounded, of.max_bytes
+        self.ids, self.values = ids, values
+
+    @classmethod
+    def of(cls, source: Source, ids: np.ndarray, rows: np.ndarray) -> SparseRows:
+        """These rows, and zeros for all other ids."""
+        values = np.concatenate([rows, np.zeros((1, source.width), np.float32)])
+        return cls(source, ids, torch.as_tensor(values, device=source.like.device))
+
+    @classmethod
+    def zeros(cls, source: Source) -> SparseRows:
+        """No rows."""
+        return cls.of(source, np.empty(0, np.uint64), np.empty((0, source.width), np.float32))
+
+    @classmethod
+    def from_tensor(cls, source: Source, tensor: torch.Tensor, keep: np.ndarray | None) -> SparseRows:
+        """The rows of a full-size gradient that are not zero, and those in `keep`."""
+        if isinstance(tensor, Gradient) and tensor.source.shape == cls.zeros(source).shape:
+            return tensor.source
+        if tuple(tensor.shape) != source.shape:
+            raise RuntimeError(f"the gradient of {source.name} needs the shape {source.shape}, not {tensor.shape}")
+        if tensor.is_sparse:
+            tensor = tensor.detach().coalesce().cpu()
+            if tensor.sparse_dim() == 1:
+                return cls.of(source, tensor.indices()[0].numpy().view(np.uint64), tensor.values().float().numpy())
+            tensor = tensor.to_dense()
+        rows = tensor.detach().to("cpu", torch.float32, copy=isinstance(tensor, Remote)).numpy()
+        used = rows.any(1)
+        if keep is not None:
+            used[keep] = True
+        return cls.of(source, np.flatnonzero(used).view(np.uint64), rows[used])
+
+    @property
+    def like(self) -> torch.Tensor:  # type: ignore[override]
+        return self.values.new_empty(0)
+
+    def stored(self) -> tuple[np.ndarray, np.ndarray]:
+        """The distinct ids and their rows, which include every row that is not zero."""
+        if self.values[-1].any() and len(self.ids) < self.shape[0]:
+            ids = self.span(0, self.shape[0])
+            return ids, self.read(ids, False).float().cpu().numpy()
+        return self.ids, self.values[:-1].float().cpu().numpy()
+
+    def add(self, ids: np.ndarray, rows: np.ndarray) -> None:
+        """Accumulates a gradient."""
+        # zero_grad(set_to_none=False) leaves rows of zeros, which must not join the next step.
+        if self.values.any():
+            ids, rows = _added(*self.stored(), ids, rows)
+        self.ids, self.values = ids, SparseRows.of(self, ids, rows).values
+
+    def read(self, ids: np.ndarray, is_tracked: bool) -> torch.Tensor:
+        return self.values[self._places(ids)]
+
+    def write(self, ids: np.ndarray, rows: torch.Tensor) -> None:
+        merged = np.union1d(self.ids, ids)
+        self.values = torch.cat([self.read(merged, False), self.values[-1:]])
+        self.ids = merged
+        self.values[self._places(ids)] = rows
+
+    def _places(self, ids: np.ndarray) -> torch.Tensor:
+        places = np.full(len(ids), len(self.ids))
+        _, wanted, found = np.intersect1d(ids, self.ids, assume_unique=True, return_indices=True)
+        places[wanted] = found
+        return torch.from_numpy(places)
+
+
+class Gradient(View):
+    """All of a `SparseRows`."""
+
+    source: SparseRows
+
+    @classmethod
+    def operate(cls, func: Any, name: str, args: tuple, kwargs: dict) -> Any:
+        if name in ("data", "detach", "detach_"):
+            return args[0]
+        if name == "data=" and args[1] is not args[0] and args[1].shape == args[0].shape:
+            args[0].copy_(args[1].detach())
+            return None
+        gradients = find(args[:1])
+        if not gradients or not all(isinstance(one, Gradient) for one in gradients):
+            return super().operate(func, name, args, kwargs)
+        source = gradients[0].source
+        others = find((args[1:], kwargs), torch.Tensor)
+        if kwargs.get("out") is None and all(_is_scalar(other) for other in others):
+            if name in _IN_PLACE:
+                func(*replace(args, lambda one: one.source.values), **kwargs)
+                return None if "foreach" in name else args[0]
+            if name in _ELEMENTWISE and not source.fits:
+                return Gradient(SparseRows(source, source.ids, func(source.values, *args[1:], **kwargs)))
+            if name in _EXTREMES and len(args) == 1 and not kwargs:
+                return func(source.values[: source.shape[0]])
+            if _ignores_zeros(name, args, kwargs) and not any(one.source.values[-1].any() for one in gradients):
+                return func(*replace(args, lambda one: one.source.values), **kwargs)
+        return super().operate(func, name, args, kwargs)
+
+
+def _is_scalar(tensor: torch.Tensor) -> bool:
+    return not isinstance(tensor, Remote) and tensor.numel() == 1 and tensor.dim() < 2 and not tensor.requires_grad
+
+
+def _ignores_zeros(name: str, args: tuple, kwargs: dict) -> bool:
+    """Whether it reduces the whole tensor to a number that rows of zeros do not change."""
+    if kwargs.get("dim") is not None:
+        return False
+    if name in _NORMS and len(args) <= 2:
+        order = (*args[1:], kwargs.get("p", kwargs.get("ord", 2)))[0]
+        return order in (None, "fro") or (not isinstance(order, str) and order >= 0)
+    return name in ("sum", "count_nonzero") and len(args) == 1

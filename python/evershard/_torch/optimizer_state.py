@@ -1,0 +1,110 @@
+"""The ``state_dict()`` of an `Optimizer`.
+
+It has PyTorch's layout: the tables' groups, then those of the local optimizer. A table's entry in ``state`` is
+a record that names a server-side checkpoint, or in a state of plain PyTorch, the tensors to import.
+"""
+
+from __future__ import annotations
+
+import copy
+import warnings
+from typing import Any
+
+from evershard._torch import local_optimizers, rules, state
+
+_LISTS = ("params", "param_names")
+
+
+def save(optimizer: Any, saved: dict[str, Any]) -> dict[str, Any]:
+    """Completes what PyTorch's method returned."""
+    keys = [key for group in saved["param_groups"][: optimizer._own_groups] for key in group["params"]]
+    names = {one: one.save(optimizer, optimizer) for one in _stateful(optimizer) if one is not None}
+    for key, handle in zip(keys, _handles(optimizer)):
+        record = {"stamp": optimizer._stamp, "checkpoint": names.get(handle.source.member._checkpoints)}
+        saved["state"][key] = {"table": state.encode(record, 96)}
+    return saved if optimizer._local is None else {**saved, "local": optimizer._local.state_dict()}
+
+
+def load(optimizer: Any, saved: dict[str, Any]) -> None:
+    """Loads a state of this class, of plain PyTorch, or of the local optimizer alone."""
+    groups, entries, local = _split(optimizer, saved)
+    by_handle = dict(zip(_handles(optimizer), entries))
+    plain = {h: entry for h, entry in by_handle.items() if rules.slots_in(_without_record(entry), h.source.table)}
+    if optimizer._local is not None:
+        optimizer._local.load_state_dict(local)
+    for group, options in zip(optimizer.param_groups, groups):
+        # Older states have only the rate.
+        for key in group.keys() - {"params", "lr", "betas", *rules.OPTIONS}:
+            del group[key]
+        group.update({key: copy.deepcopy(value) for key, value in options.items() if key not in _LISTS})
+
+    def import_all() -> None:
+        for handle, entry in plain.items():
+            rules.import_state(handle.source.table, entry)
+
+    if plain:
+        ranks = optimizer._ranks()
+        import_all() if ranks is None else ranks.once(import_all)
+    for checkpoints, handles in _stateful(optimizer).items():
+        entry = by_handle.get(handles[0])
+        record = state.decode(entry["table"]) if entry and "table" in entry else {}
+        if checkpoints is not None and record.get("checkpoint"):
+            tables = [handle.source.table for handle in handles]
+            checkpoints.restore(record["checkpoint"], tables, optimizer, optimizer)
+        elif record:
+            _warn_unless(record["stamp"] == optimizer._stamp or optimizer.worker is not None)
+        elif entry is None:
+            _warn_unless(all(handle.has_carried_state for handle in handles))
+        else:
+            _warn_unless(checkpoints is None or any(handle in plain for handle in handles))
+
+
+def _split(optimizer: Any, saved: dict[str, Any]) -> tuple[list[dict], list[dict], dict[str, Any]]:
+    """A state as the tables' groups, each table's entry, and the state of the local optimizer."""
+    groups, own, local = saved["param_groups"], optimizer.param_groups[: optimizer._own_groups], optimizer._local
+    if _sizes(groups) == _sizes(optimizer.param_groups):
+        keys = [key for group in groups[: len(own)] for key in group["params"]]
+        rest = {key: entry for key, entry in saved["state"].items() if key not in keys}
+        rest = saved.get("local", {"state": rest, "param_groups": groups[len(own) :]})
+        return groups[: len(own)], [saved["state"].get(key, {}) for key in keys], rest
+    if local is not None and _sizes(groups) == _sizes(local.param_groups):
+        return [], [], saved
+    rest, tables = (saved, {}) if local is None else local_optimizers.split_plain(local, saved)
+    if not all(handle in tables for handle in _handles(optimizer)):
+        raise ValueError(
+            "the state does not match this Optimizer's groups: to load one of plain PyTorch, pass local= an "
+            "optimizer with the same groups of model.parameters() as that run had"
+        )
+    options = [tables[group["params"][0]][0] for group in own]
+    if any(tables[handle][0] != first for group, first in zip(own, options) for handle in group["params"]):
+        raise ValueError(
+            "the state has different options for tables that share a group here: convert them separately, "
+            "with different learning rates"
+        )
+    return options, [tables[handle][1] for handle in _handles(optimizer)], rest
+
+
+def _handles(optimizer: Any) -> list[Any]:
+    return [handle for group in optimizer.param_groups[: optimizer._own_groups] for handle in group["params"]]
+
+
+def _stateful(optimizer: Any) -> dict[Any, list[Any]]:
+    """The handles whose tables have optimizer state, by their `TableCheckpoints` or None."""
+    found: dict[Any, list[Any]] = {}
+    for handle in _handles(optimizer):
+        if rules.has_state(handle.source.table):
+            found.setdefault(handle.source.member._checkpoints, []).append(handle)
+    return found
+
+
+def _without_record(entry: dict[str, Any]) -> dict[str, Any]:
+    return {key: value for key, value in entry.items() if key != "table"}
+
+
+def _sizes(groups: list[dict[str, Any]]) -> list[int]:
+    return [len(group["params"]) for group in groups]
+
+
+def _warn_unless(is_restored: bool) -> None:
+    if not is_restored:
+        warnings.warn(f"the optimizer state of the tables was not restored: {state.REMEDY}", stacklevel=4)

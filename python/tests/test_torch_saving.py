@@ -1,0 +1,278 @@
+"""Rows and optimizer state follow `state_dict()`, with an undisturbed plain run as the oracle."""
+
+import copy
+import io
+
+import numpy as np
+import pytest
+import torch
+from torch import nn
+from torch.optim.lr_scheduler import CosineAnnealingLR
+from torch_models import ADAGRAD, DIM, ROWS, Net, adagrad, assert_same, batch, pair
+
+import evershard as es
+import evershard.torch as est
+
+pytestmark = pytest.mark.filterwarnings("error::UserWarning:evershard", "ignore:.*is shared with another model")
+
+
+@pytest.fixture(scope="module")
+def cluster(binary):
+    """A checkpoint has all tables of its cluster, so these tests keep theirs apart."""
+    with es.local(1, 1, durability="memory") as cluster:
+        yield cluster
+
+
+def run(model, optimizer, steps, scheduler=None):
+    for step in steps:
+        model(batch(step)).backward()
+        optimizer.step()
+        optimizer.zero_grad()
+        if scheduler:
+            scheduler.step()
+
+
+def through_a_file(value):
+    file = io.BytesIO()
+    torch.save(value, file)
+    return torch.load(io.BytesIO(file.getvalue()))
+
+
+def undisturbed(steps):
+    torch.manual_seed(0)
+    plain = Net()
+    run(plain, adagrad(plain), range(steps))
+    return plain
+
+
+def start(cluster, name, target, kind="small"):
+    """What a script does at each start."""
+    torch.manual_seed(0)
+    model = est.convert(
+        Net(), cluster, ADAGRAD, name=name, if_exists="resume", max_pull_bytes=0 if kind == "large" else 1 << 20
+    )
+    if kind == "dense":
+        est.DenseParameters(model, cluster, name, optimizer=ADAGRAD)
+    checkpoints = est.include_tables(model, target / "tables", prune_with=target)
+    return model, est.Optimizer(model, local=None if kind == "dense" else adagrad(model)), checkpoints
+
+
+@pytest.mark.parametrize("kind", ["small", "large", "dense"])
+@pytest.mark.parametrize("order", [(0, 1), (1, 0)])
+def test_a_resumed_run_equals_an_undisturbed_one(cluster, name, tmp_path, kind, order):
+    parts = start(cluster, name, tmp_path, kind)[:2]
+    run(*parts, range(3))
+    saved = through_a_file([part.state_dict() for part in parts])
+    assert len(cluster.checkpoints((tmp_path / "tables").as_uri())) == 1
+    assert ("user.weight" in saved[0]) == (kind != "large")
+    run(*parts, range(3, 5))
+    with es.connect(cluster.endpoints) as restarted:
+        parts = start(restarted, name, tmp_path, kind)[:2]
+        for at in order:
+            parts[at].load_state_dict(saved[at])
+        run(*parts, range(3, 6))
+        assert_same(parts[0], undisturbed(6))
+
+
+@pytest.mark.parametrize("at", [0, 1])
+def test_model_and_optimizer_load_apart(cluster, name, tmp_path, at):
+    torch.manual_seed(0)
+    plain = Net()
+    runs = [start(cluster, name, tmp_path)[:2], (plain, adagrad(plain))]
+    for parts in runs:
+        run(*parts, range(2))
+        saved = copy.deepcopy(parts[at].state_dict())
+        run(*parts, range(2, 4))
+        parts[at].load_state_dict(saved)
+        run(*parts, range(4, 6))
+    assert_same(runs[0][0], plain)
+
+
+def test_rows_that_come_with_an_optimizer_state_are_reported(cluster, name, tmp_path):
+    model, optimizer, _ = start(cluster, name, tmp_path, "large")
+    saved = optimizer.state_dict()
+    run(model, optimizer, range(1))
+    optimizer.load_state_dict(saved)
+    with pytest.warns(UserWarning, match="also restored the rows"):
+        optimizer.step()
+
+
+def test_a_constructed_module_resumes_on_a_new_cluster(cluster, name, tmp_path):
+    safetensors = pytest.importorskip("safetensors.torch")
+    ids, trained = torch.tensor([-5, 2**62]), []
+
+    def make(cluster):
+        module = est.Embedding(table=cluster.create_table(name, DIM, ADAGRAD, es.Zeros()))
+        est.include_tables(module, tmp_path)
+        return module
+
+    first = make(cluster)
+    first(ids).sum().backward()
+    saved = safetensors.save(first.state_dict())
+    with es.local(1, 2) as other:
+        second = make(other)
+        second.load_state_dict(safetensors.load(saved))
+        for module in (first, second):
+            module(ids).sum().backward()
+            trained.append(module(ids))
+    assert torch.equal(*trained) and trained[0].all()
+
+
+def test_only_the_saver_rolls_back_without_include_tables(cluster, name):
+    ours, plain = pair(cluster, name)
+    optimizer = est.Optimizer(ours, local=adagrad(ours))
+    saved = through_a_file([ours.state_dict(), optimizer.state_dict()])
+    run(ours, optimizer, range(2))
+    for rule in (None, ADAGRAD):
+        with pytest.warns(UserWarning, match="restored no rows.*include_tables"):
+            est.convert(Net(), cluster, rule, name=name, if_exists="resume").load_state_dict(saved[0])
+    assert_same(ours, undisturbed(2))
+    ours.load_state_dict(saved[0])
+    assert_same(ours, plain)
+    with pytest.warns(UserWarning, match="was not restored.*include_tables"):
+        optimizer.load_state_dict(saved[1])
+
+
+def test_a_state_without_rows_says_so(cluster, name):
+    with es.connect(cluster.endpoints) as client, pytest.warns(UserWarning, match="has no rows"):
+        est.convert(Net(), client, ADAGRAD, name=name, max_pull_bytes=0).state_dict()
+
+
+def test_released_states_load(cluster, name, tmp_path):
+    model, optimizer, _ = start(cluster, name, tmp_path)
+    table = model.user.table
+    with pytest.warns(UserWarning, match="restored no rows"):
+        model.user.load_state_dict({"_extra_state": {"table": table.name, "number": table.number, "dim": DIM}})
+    local = adagrad(model).state_dict()
+    groups = [{"params": [0, 1], "lr": 0.25}, {**local["param_groups"][0], "params": [2, 3]}]
+    optimizer.load_state_dict({"state": {}, "param_groups": groups, "local": local})
+    assert [group["lr"] for group in optimizer.param_groups] == [0.25, 0.1]
+
+
+def test_checkpoints_are_pruned_with_their_files(cluster, name, tmp_path):
+    model, optimizer, checkpoints = start(cluster, name, tmp_path, "large")
+    elsewhere = copy.deepcopy(model.state_dict())
+    for step in range(4):
+        run(model, optimizer, [step])
+        torch.save([model.state_dict(), optimizer.state_dict()], tmp_path / f"{step}.pt")
+        (tmp_path / f"{step - 2}.pt").unlink(missing_ok=True)
+    assert len(cluster.checkpoints(checkpoints.url)) == 4
+    model, optimizer, checkpoints = start(cluster, name, tmp_path, "large")
+    assert len(checkpoints.prune()) == 1 and len(cluster.checkpoints(checkpoints.url)) == 3
+    for saved, steps in ((torch.load(tmp_path / "2.pt")[0], 3), (elsewhere, 0)):
+        model.load_state_dict(saved)
+        assert_same(model, undisturbed(steps))
+    cluster.checkpoint(checkpoints.url, "manual")
+    assert len(checkpoints.prune(unsaved=True)) == 1 and len(cluster.checkpoints(checkpoints.url)) == 3
+
+
+def test_a_monitor_rolls_back_what_others_wrote(cluster, name, tmp_path):
+    plain = pair(cluster, name)[1]
+    with es.connect(cluster.endpoints) as client:
+        monitor = est.convert(Net(), client, name=name, max_pull_bytes=0)
+        est.include_tables(monitor, tmp_path)
+        saved = monitor.user.state_dict()
+        for _ in range(2):
+            cluster.table(f"{name}.user").clear()
+            monitor.user.load_state_dict(saved)
+            assert_same(monitor.user, plain.user)
+
+
+def test_a_job_is_refused(cluster, name, tmp_path):
+    model, optimizer, _ = start(cluster, name, tmp_path)
+    with cluster.job(name, 1).worker(0) as optimizer.worker, pytest.raises(ValueError, match="checkpoints="):
+        model.state_dict()
+
+
+@pytest.mark.parametrize("kind", ["small", "large"])
+def test_distributed_checkpoint(cluster, name, tmp_path, kind):
+    states = pytest.importorskip("torch.distributed.checkpoint.state_dict")
+    dcp = torch.distributed.checkpoint
+    parts = start(cluster, name, tmp_path, kind)[:2]
+    run(*parts, range(3))
+    dcp.save(dict(zip("mo", states.get_state_dict(*parts))), checkpoint_id=tmp_path / "dcp", no_dist=True)
+    run(*parts, range(3, 5))
+    parts = start(cluster, name, tmp_path, kind)[:2]
+    loaded = dict(zip("mo", states.get_state_dict(*parts)))
+    dcp.load(loaded, checkpoint_id=tmp_path / "dcp", no_dist=True)
+    states.set_state_dict(*parts, model_state_dict=loaded["m"], optim_state_dict=loaded["o"])
+    run(*parts, range(3, 6))
+    assert_same(parts[0], undisturbed(6))
+
+
+def test_creating_optimizer_state_leaves_the_tables_alone(cluster, name):
+    states = pytest.importorskip("torch.distributed.checkpoint.state_dict")
+    ours, plain = pair(cluster, name, lambda: nn.Embedding(ROWS, DIM, sparse=True), es.SGD(lr=1.0, momentum=0.5))
+    optimizer = est.Optimizer(ours)
+    for _ in range(2):
+        ours(torch.arange(ROWS)).sum().backward()
+        optimizer.step()
+        optimizer.zero_grad()
+        states.get_state_dict(ours, optimizer)
+    torch.testing.assert_close(ours.weight.detach().clone(), plain.weight.detach() - 2.5)
+
+
+class Full(Net):
+    """Uses every row in each step, so that lazy rules equal PyTorch's."""
+
+    def forward(self, ids):
+        return super().forward(ids) + (self.user.weight * self.item.weight).sin().mean()
+
+
+RULES = {
+    "Adagrad": (ADAGRAD, {"initial_accumulator_value": 0.1}),
+    "Adam": (es.Adam(lr=0.1), {}),
+    "SGD": (es.SGD(lr=0.1, momentum=0.9, dampening=0.5), {"momentum": 0.9, "dampening": 0.5}),
+    "RMSprop": (es.RMSprop(lr=0.1, eps=0.01, momentum=0.5), {"eps": 0.01, "momentum": 0.5}),
+}
+
+
+@pytest.mark.filterwarnings("ignore:.*updates only the rows")
+@pytest.mark.parametrize("kind", RULES)
+def test_a_plain_run_continues(cluster, name, kind):
+    def prepare(model, wrap):
+        optimizer = wrap(getattr(torch.optim, kind)(model.parameters(), lr=0.1, **RULES[kind][1]))
+        return model, optimizer, CosineAnnealingLR(optimizer, 10)
+
+    ours, plain = pair(cluster, name, Full, RULES[kind][0])
+    theirs = prepare(plain, lambda optimizer: optimizer)
+    run(*theirs[:2], range(3), theirs[2])
+    converted = prepare(ours, lambda optimizer: est.Optimizer(ours, local=optimizer))
+    for part, source in zip(converted, theirs):
+        part.load_state_dict(through_a_file(source.state_dict()))
+    for parts in (converted, theirs):
+        run(*parts[:2], range(3, 6), parts[2])
+    assert_same(ours, plain)
+
+
+def test_a_plain_state_loads_into_a_separate_local_optimizer(cluster, name):
+    ours, plain = pair(cluster, name)
+    theirs, local, tables = adagrad(plain), adagrad(ours), est.Optimizer(ours)
+    run(plain, theirs, range(3))
+    ours.load_state_dict(plain.state_dict())
+    local.load_state_dict(through_a_file(theirs.state_dict()))
+    run(plain, theirs, [3])
+    ours(batch(3)).backward()
+    local.step()
+    tables.step()
+    assert_same(ours, plain)
+
+
+def test_a_run_continues_in_the_process_that_converts_it(cluster, name):
+    torch.manual_seed(0)
+    model = Net()
+    before = adagrad(model)
+    run(model, before, range(3))
+    optimizer = est.Optimizer(est.convert(model, cluster, ADAGRAD, name=name), local=adagrad(model))
+    optimizer.load_state_dict(before.state_dict())
+    run(model, optimizer, range(3, 6))
+    assert_same(model, undisturbed(6))
+
+
+def test_the_state_of_another_rule_is_refused(cluster, name):
+    ours, plain = pair(cluster, name)
+    start_rows, theirs = ours.user.table.pull(np.arange(ROWS)), torch.optim.Adam(plain.parameters())
+    run(plain, theirs, range(1))
+    with pytest.raises(ValueError, match="does not fit its rule"):
+        est.Optimizer(ours, local=torch.optim.Adam(ours.parameters())).load_state_dict(theirs.state_dict())
+    np.testing.assert_array_equal(ours.user.table.pull(np.arange(ROWS)), start_rows)

@@ -1,0 +1,136 @@
+"""Ordinary mistakes either give PyTorch's result, or warn once, or raise."""
+
+import contextlib
+import functools
+import gc
+import types
+import warnings
+
+import pytest
+import torch
+from torch import nn
+from torch_models import ADAGRAD, DIM, ROWS, Net, adagrad, assert_same, batch, pair
+
+import evershard as es
+import evershard.torch as est
+
+
+@contextlib.contextmanager
+def warns_once(text=None):
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always", UserWarning)
+        yield
+    said = [str(warning.message) for warning in caught if warning.category is UserWarning]
+    assert [text in message for message in said] == [True] if text else not said, said
+
+
+@pytest.fixture
+def client(small):
+    """A connection that has not warned yet."""
+    with es.connect(small.endpoints) as cluster:
+        yield cluster
+
+
+def test_existing_tables_are_resumed_replaced_or_refused(client, name):
+    def convert(value, rule=ADAGRAD, **options):
+        gc.collect()
+        module = nn.Embedding.from_pretrained(torch.full((ROWS, DIM), value), freeze=False)
+        return est.convert(module, client, rule, name=name, **options).weight.unique().tolist()
+
+    with warns_once():
+        assert convert(1.0, if_exists="error") == convert(1.0) == convert(2.0, if_exists="resume") == [1]
+    with warns_once("discards"):
+        assert convert(2.0) == [1]
+    with pytest.raises(es.Conflict, match="exist"):
+        convert(2.0, if_exists="error")
+    with warns_once():
+        assert convert(2.0, es.SGD(), if_exists="replace") == [2]
+    for rule, mode in ((ADAGRAD, "overwrite"), (None, "replace")):
+        with pytest.raises(ValueError, match="if_exists"):
+            convert(3.0, rule, if_exists=mode)
+
+
+@pytest.mark.parametrize(
+    "change", [{"optimizer": es.Adagrad(lr=0.5)}, {"name": "other"}, {"exclude": ["user"]}, {"if_exists": "replace"}]
+)
+def test_converting_again_refuses_other_settings(client, name, change):
+    ours, plain = pair(client, name)
+    with warns_once():
+        est.convert(ours, client, ADAGRAD, name=name)
+    with pytest.raises(es.Conflict, match="already converted"):
+        est.convert(ours, client, **{"optimizer": ADAGRAD, "name": name, **change})
+    assert_same(ours, plain)
+
+
+def test_a_missing_optimizer_warns(client, name):
+    ours, _ = pair(client, name)
+    adagrad(ours)
+    with warns_once("local=optimizer"):
+        for step in range(2):
+            ours(batch(step)).backward()
+
+
+def test_an_evaluator_that_trains_warns(small, client, name):
+    pair(small, name)
+    reader = est.convert(Net(), client, name=name)
+    with warns_once("converted without an optimizer"):
+        for step in range(2):
+            reader(batch(step)).backward()
+
+
+def test_reset_parameters_reaches_the_table(client, name):
+    ours, plain = pair(client, name)
+    for model in (ours, plain):
+        torch.manual_seed(5)
+        model.user.reset_parameters()
+    assert_same(ours, plain)
+
+
+class Indirect(Net):
+    def forward(self, ids):
+        return (self.user(ids) @ self.head.weight.T + self.head.bias).square().mean()
+
+
+@pytest.mark.parametrize("make", [Net, Indirect])
+def test_dense_parameters_need_no_pull(client, name, make):
+    ours, plain = pair(client, name, make)
+    est.DenseParameters(ours, client, name, optimizer=ADAGRAD)
+    losses = []
+    for model, optimizer in ((ours, est.Optimizer(ours)), (plain, adagrad(plain))):
+        for step in range(4):
+            model(batch(step)).backward()
+            optimizer.step()
+            optimizer.zero_grad()
+            with torch.no_grad():
+                losses.append(model(batch(9)))
+    torch.testing.assert_close(losses[:4], losses[4:])
+    assert_same(ours, plain)
+
+
+def test_a_lost_write_to_a_dense_layer_warns(client, name):
+    layer = nn.Linear(2, 1)
+    dense = est.DenseParameters(layer, client, name, optimizer=ADAGRAD)
+    nn.init.ones_(layer.weight)
+    dense.pull()
+    assert layer.weight.tolist() == [[1, 1]]
+    nn.init.zeros_(layer.weight)
+    with pytest.warns(UserWarning, match="load_state_dict"):
+        dense.pull()
+
+
+def test_materialize_is_independent_of_a_wrapped_forward(client, name):
+    ours, plain = pair(client, name)
+    function = ours.forward.__func__
+    ours.forward = types.MethodType(functools.wraps(function)(lambda *args: 2 * function(*args)), ours)
+    copied = est.materialize(ours)
+    ours(batch(0)).backward()
+    torch.testing.assert_close(copied(batch(0)), 2 * plain(batch(0)))
+    bound = ours.forward
+    ours.forward = lambda ids: bound(ids)
+    with pytest.raises(ValueError, match="unwrap"):
+        est.materialize(ours)
+
+
+def test_data_parallel_is_refused(client, name):
+    with pytest.raises(RuntimeError, match="DistributedDataParallel"):
+        pair(client, name)[0].user._replicate_for_data_parallel()
