@@ -6,7 +6,7 @@
 
 SHELL := /usr/bin/env bash
 .DEFAULT_GOAL := help
-.PHONY: help setup build dist test test-install test-upgrade test-buckets test-monitoring test-deploy quick demo lint bench bench-peers bench-growth bench-storage bench-failover bench-scale bench-elastic chaos soak seeds fuzz mutants clean clean-cache
+.PHONY: help setup build dist test test-install test-upgrade test-buckets test-frameworks test-monitoring test-deploy quick demo lint bench bench-peers bench-growth bench-storage bench-failover bench-scale bench-elastic chaos soak seeds fuzz mutants clean clean-cache
 
 help:
 	@scripts/help.sh
@@ -31,6 +31,9 @@ test-upgrade:
 
 test-buckets:
 	@scripts/test-buckets.sh
+
+test-frameworks:
+	@scripts/test-frameworks.sh
 
 test-monitoring:
 	@scripts/test-monitoring.sh

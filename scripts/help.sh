@@ -12,6 +12,7 @@ Evershard: a parameter server for distributed ML training that does not lose any
   make test-install    check each way to install (ONLY=wheel, sdist, pip or cargo for one)
   make test-upgrade    the previous release's client against new servers, and a rolling upgrade under load
   make test-buckets    checkpoint and restore against local SeaweedFS (S3) and Azurite servers (needs micromamba)
+  make test-frameworks RecBole, PyG, DeepCTR, Lightning, transformers and accelerate against plain PyTorch
   make test-monitoring the alert rules and Grafana queries against a real Prometheus
   make test-deploy     the Helm chart against an API server, and as three hosts in network namespaces (needs root)
   make quick    the tests that need no cluster (a minute or two)
