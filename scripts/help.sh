@@ -25,6 +25,7 @@ Evershard: a parameter server for distributed ML training that does not lose any
   make bench-scale     hundreds of shards and workers, killed and silent leaders, checkpoint pauses, BSP memory, TLS
   make bench-elastic   a worker's longest wait in a leader transfer, move and split; its rate during a rebuild
   make chaos    every row of the fault matrix at full length (ROW=7 for one): kills, partitions, power cuts, disks, clocks, damage
+  make explore  generated histories of every operation and fault for MINUTES=45 minutes, checked against a model (ARGS=--help)
   make soak     the demo's model trained under every fault for HOURS=8 hours, with curves of what the servers take (docs/operations/chaos-testing.md)
   make seeds    the simulations with SEEDS=20000 seeds that no test run has seen
   make fuzz     every decoder against damaged bytes for MINUTES=10 minutes (ONLY=name for some of them)

@@ -7,12 +7,12 @@ use std::ops::Range;
 use std::time::Duration;
 
 use clap::ValueEnum;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 use crate::proxy::{Conditions, Flow, Party, Way};
 
 /// What can be done to a cluster. Most of it is done to the server that leads a shard: that one has something to lose.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, ValueEnum)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ValueEnum)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum Fault {
     /// kill -9 a leader, then restart it

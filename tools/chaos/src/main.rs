@@ -4,6 +4,8 @@
 //! know what they were told) -> `drill`: rounds of `schedule`, each fault done by a `strike`, and after each round `checks`; meanwhile the user's
 //! `training`, if there is one -> `report`.
 //!
+//! `explore` uses the same cluster, proxies and faults for generated histories of every operation.
+//!
 //! Data goes to stdout, talk to stderr. The exit code is the verdict.
 //!
 //! Not here: anything of the server. It is the program that users run, and any build of it can be tested.
@@ -14,6 +16,7 @@ mod cluster;
 mod drill;
 mod endpoints;
 mod error;
+mod explore;
 mod fall_behind;
 mod fault;
 mod history;
@@ -45,6 +48,7 @@ use options::{Cli, Command};
 async fn main() -> ExitCode {
     let verdict = match Cli::parse().command {
         Command::Run(args) => run::run(&args).await,
+        Command::Explore(args) => explore::explore(&args).await,
         Command::Faults => list_faults(),
     };
     match verdict {

@@ -7,6 +7,7 @@ use std::str::FromStr;
 
 use clap::{Args, Parser, Subcommand, ValueEnum};
 
+use crate::explore::ExploreArgs;
 use crate::fault::Fault;
 
 /// Inject faults into an Evershard cluster under load and check its guarantees.
@@ -30,6 +31,11 @@ pub(crate) enum Command {
     /// rounds. After each round all faults are healed and the cluster must recover. Gradients are integers,
     /// so the sums in the table show exactly whether a push was lost or applied twice.
     Run(Box<RunArgs>),
+    /// Run generated histories of user operations, admin operations and faults against a reference model.
+    ///
+    /// Each history gets a new cluster whose shape and settings come from its seed. The report lists which
+    /// pairs of operations have met, and a shortened history for each finding.
+    Explore(Box<ExploreArgs>),
     /// List the faults, their effects and where they are supported.
     Faults,
 }
@@ -183,7 +189,7 @@ mod tests {
         let words = [&["evershard-chaos", "run"][..], words].concat();
         match Cli::try_parse_from(words)?.command {
             Command::Run(args) => Ok(*args),
-            Command::Faults => panic!("another command"),
+            _ => panic!("another command"),
         }
     }
 

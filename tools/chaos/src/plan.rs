@@ -183,7 +183,7 @@ mod tests {
         let words = [&["evershard-chaos", "run"][..], words].concat();
         match Cli::parse_from(words).command {
             Command::Run(args) => Plan::new(&args),
-            Command::Faults => panic!("another command"),
+            _ => panic!("another command"),
         }
     }
 

@@ -140,11 +140,11 @@ impl Reshape {
     }
 }
 
-fn drain(node: u64, remove: bool) -> Change {
+pub(crate) fn drain(node: u64, remove: bool) -> Change {
     Change::Drain(NodeExit { node, remove })
 }
 
-fn move_replica(shard: u32, from_node: u64, to_node: u64) -> Change {
+pub(crate) fn move_replica(shard: u32, from_node: u64, to_node: u64) -> Change {
     Change::Move(ReplicaMove { shard, from_node, to_node, ..Default::default() })
 }
 
@@ -185,7 +185,7 @@ async fn wait(
     }
 }
 
-fn describe(placement: &Placement) -> String {
+pub(crate) fn describe(placement: &Placement) -> String {
     let Placement { running, planned, splits, obstacles, .. } = placement;
     let on = |shard: &ShardDescription| shard.replicas.iter().map(|replica| replica.node).collect();
     let replicas: Vec<Vec<u64>> = shards(placement).iter().map(on).collect();
@@ -195,20 +195,20 @@ fn describe(placement: &Placement) -> String {
     )
 }
 
-fn shards(placement: &Placement) -> &[ShardDescription] {
+pub(crate) fn shards(placement: &Placement) -> &[ShardDescription] {
     placement.routing.as_ref().map_or(&[], |routing| &routing.shards)
 }
 
-fn nodes(placement: &Placement) -> Vec<u64> {
+pub(crate) fn nodes(placement: &Placement) -> Vec<u64> {
     placement.routing.iter().flat_map(|routing| &routing.nodes).map(|node| node.id).collect()
 }
 
-fn hosts(shard: &ShardDescription, node: u64) -> bool {
+pub(crate) fn hosts(shard: &ShardDescription, node: u64) -> bool {
     shard.replicas.iter().any(|replica| replica.node == node)
 }
 
 /// Nothing runs or is due, and every shard has its replicas.
-fn is_settled(placement: &Placement) -> bool {
+pub(crate) fn is_settled(placement: &Placement) -> bool {
     let is_paused =
         |planned: &ReplicaMove| placement.balance_paused && planned.reason() == MoveReason::Balance;
     placement.running.is_empty()

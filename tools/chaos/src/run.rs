@@ -71,7 +71,7 @@ pub(crate) async fn run(args: &RunArgs) -> Result<Verdict, ChaosError> {
 }
 
 /// Makes the folder of the report, and keeps other runs out of it until the answer is dropped.
-fn claim(out: &Path) -> Result<File, ChaosError> {
+pub(crate) fn claim(out: &Path) -> Result<File, ChaosError> {
     let failed = |action, source| ChaosError::File { action, path: out.to_path_buf(), source };
     std::fs::create_dir_all(out).map_err(|source| failed("create", source))?;
     // The folder itself is locked: no file is left that says nothing.
@@ -174,7 +174,7 @@ async fn prepare(args: &RunArgs, plan: Plan, cluster: Cluster) -> Result<Drill, 
 }
 
 /// Ctrl-C, and what means the same: SIGTERM, and that the terminal is gone.
-struct Interrupts {
+pub(crate) struct Interrupts {
     interrupt: Signal,
     terminate: Signal,
     /// The shell and the kernel both tell that the terminal is gone: only the first time counts. Nothing where `nohup` has it ignored.
@@ -183,7 +183,7 @@ struct Interrupts {
 
 impl Interrupts {
     /// From now on none of them ends this process by itself.
-    fn watch() -> Result<Self, ChaosError> {
+    pub(crate) fn watch() -> Result<Self, ChaosError> {
         let watched = |kind| signal(kind).map_err(|source| ChaosError::Signals { source });
         let hangup = if is_ignored(libc::SIGHUP) { None } else { Some(watched(SignalKind::hangup())?) };
         let (interrupt, terminate) = (SignalKind::interrupt(), SignalKind::terminate());
@@ -191,7 +191,7 @@ impl Interrupts {
     }
 
     /// The next, also one that came while nobody waited.
-    async fn next(&mut self) {
+    pub(crate) async fn next(&mut self) {
         let Interrupts { interrupt, terminate, hangup } = self;
         let hung_up = async {
             match hangup.as_mut() {

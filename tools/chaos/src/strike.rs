@@ -51,8 +51,18 @@ enum Undo {
 impl Strike {
     /// Hits the leader of the stroke's shard, or a follower when that is the fault; without one, some server.
     pub(crate) async fn begin(cluster: &Cluster, stroke: &Stroke) -> Result<Self, ChaosError> {
-        let all = cluster.nodes();
         let (meant, look) = await_target(cluster, stroke).await;
+        Self::hit(cluster, stroke, meant, &look).await
+    }
+
+    /// Hits the server `meant`, or some server.
+    pub(crate) async fn hit(
+        cluster: &Cluster,
+        stroke: &Stroke,
+        meant: Option<u64>,
+        look: &Look,
+    ) -> Result<Self, ChaosError> {
+        let all = cluster.nodes();
         let target = meant.unwrap_or_else(|| all[stroke.shard as usize % all.len()]);
         let (mut nodes, mut is_on_target) = (vec![target], meant.is_some());
         let undo = match stroke.fault {
@@ -114,12 +124,6 @@ impl Strike {
         plan: &Plan,
     ) -> Result<bool, ChaosError> {
         match self.undo {
-            Undo::Start => {
-                for node in self.nodes {
-                    cluster.start_node(node).await?;
-                }
-                Ok(self.is_on_target)
-            }
             Undo::StartBehind { shard } => {
                 if self.is_on_target {
                     await_forgotten(cluster, client, shard).await;
@@ -131,14 +135,27 @@ impl Strike {
                 }
                 Ok(are_installed)
             }
+            Undo::Finish(Some(reshape)) => reshape.finish(cluster, plan).await,
+            _ => self.undo(cluster).await,
+        }
+    }
+
+    /// Restarts, resumes or reconnects the servers without waiting for anything. Returns whether it hit its target.
+    pub(crate) async fn undo(self, cluster: &Cluster) -> Result<bool, ChaosError> {
+        match self.undo {
+            Undo::Start | Undo::StartBehind { .. } => {
+                for node in self.nodes {
+                    cluster.start_node(node).await?;
+                }
+                Ok(self.is_on_target)
+            }
             Undo::Continue => {
                 for node in self.nodes {
                     cluster.signal(node, libc::SIGCONT);
                 }
                 Ok(self.is_on_target)
             }
-            Undo::Finish(Some(reshape)) => reshape.finish(cluster, plan).await,
-            Undo::Finish(None) => Ok(false),
+            Undo::Finish(_) => Ok(false),
             Undo::Mend { ways, met } => {
                 let Some(network) = &cluster.network else { return Ok(false) };
                 network.set(&ways, Conditions::default());

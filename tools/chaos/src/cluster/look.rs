@@ -8,7 +8,7 @@ use evershard_proto::v1::admin_service_client::AdminServiceClient;
 use evershard_proto::v1::cluster_service_client::ClusterServiceClient;
 use evershard_proto::v1::monitor_service_client::MonitorServiceClient;
 use evershard_proto::v1::{
-    GetNodeStatusRequest, GetRoutingRequest, NodeStatus, ReplicaStatus, ShardDescription,
+    GetNodeStatusRequest, GetRoutingRequest, NodeStatus, ReplicaDescription, ReplicaStatus, ShardDescription,
 };
 use evershard_security::{Channel, Connector, Credentials};
 use futures_util::future::join_all;
@@ -21,6 +21,8 @@ use crate::error::ChaosError;
 const ANSWER_WITHIN: Duration = Duration::from_secs(1);
 /// Creating a cluster takes longer.
 const CALL_MAX: Duration = Duration::from_secs(30);
+const META_GROUP: u64 = 0;
+const META_VOTERS_MAX: usize = 5;
 
 /// Asks one server.
 #[derive(Debug, Clone)]
@@ -128,6 +130,68 @@ impl Look {
         self.shards.iter().filter_map(|of| Some((of.shard, highest(of.shard)?))).collect()
     }
 
+    /// The servers that answered.
+    pub(crate) fn answering(&self) -> Vec<u64> {
+        self.nodes.keys().copied().collect()
+    }
+
+    /// The term of every voter, by group and node.
+    pub(crate) fn voters(&self) -> BTreeMap<(u64, u64), u64> {
+        let all =
+            self.nodes.iter().flat_map(|(node, status)| status.replicas.iter().map(move |one| (*node, one)));
+        all.filter(|(_, one)| votes(one)).map(|(node, one)| ((one.group, node), one.term)).collect()
+    }
+
+    fn meta_voters(&self) -> impl Iterator<Item = (u64, &ReplicaStatus)> {
+        let voter =
+            |node| self.replicas(node).iter().find(|replica| replica.group == META_GROUP && votes(replica));
+        self.nodes.keys().filter_map(move |node| Some((*node, voter(*node)?)))
+    }
+
+    pub(crate) fn votes_in_meta(&self, node: u64) -> bool {
+        self.meta_voters().any(|(voter, _)| voter == node)
+    }
+
+    pub(crate) fn meta_leader(&self) -> Option<u64> {
+        let leaders = self.meta_voters().filter(|(_, replica)| replica.role == "leader");
+        leaders.max_by_key(|(_, replica)| replica.term).map(|(node, _)| node)
+    }
+
+    /// Whether the meta group of a cluster of `nodes` has a leader and all its voters, at one index.
+    pub(crate) fn has_current_meta_group(&self, nodes: usize) -> Result<(), String> {
+        let applied: Vec<u64> = self.meta_voters().map(|(_, replica)| replica.applied).collect();
+        let is_whole = self.meta_leader().is_some() && applied.len() == nodes.min(META_VOTERS_MAX);
+        if is_whole && applied.iter().all(|index| *index == applied[0]) {
+            return Ok(());
+        }
+        Err(format!("the meta group to catch up: it has {} voters on {nodes} servers", applied.len()))
+    }
+
+    /// Whether the meta group has all its voters, and each shard has `replicas` that all vote.
+    pub(crate) fn has_all_voters(&self, replicas: usize) -> Result<(), String> {
+        if self.meta_voters().count() != self.nodes.len().min(META_VOTERS_MAX) {
+            return Err("all voters of the meta group".to_owned());
+        }
+        self.committed()?;
+        for shard in &self.shards {
+            let is_voting = |placed: &ReplicaDescription| {
+                self.replicas(placed.node).iter().any(|one| one.replica == placed.replica && votes(one))
+            };
+            if shard.replicas.len() != replicas || !shard.replicas.iter().all(is_voting) {
+                return Err(format!("all voters of shard {}", shard.shard));
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether a server lacks a committed entry of some shard.
+    pub(crate) fn lags(&self, node: u64) -> bool {
+        self.shards.iter().any(|of| {
+            let committed = self.leading(of.shard).map_or(0, |(_, leader)| leader.committed);
+            self.replica(node, of.shard).is_none_or(|replica| replica.applied < committed)
+        })
+    }
+
     /// How many servers answered.
     pub(crate) fn answers(&self) -> usize {
         self.nodes.len()
@@ -216,10 +280,12 @@ impl Look {
     }
 }
 
+fn votes(replica: &ReplicaStatus) -> bool {
+    matches!(replica.role.as_str(), "leader" | "follower" | "candidate")
+}
+
 #[cfg(test)]
 mod tests {
-    use evershard_proto::v1::ReplicaDescription;
-
     use super::*;
 
     fn status(node: u64, role: &str, term: u64, applied: u64) -> (u64, NodeStatus) {

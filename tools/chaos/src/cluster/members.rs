@@ -45,10 +45,25 @@ impl Cluster {
 
     /// Kills a server for good and deletes its data. Its log stays.
     pub(crate) async fn destroy(&self, node: u64) -> Result<(), ChaosError> {
-        self.kill(node).await?;
+        self.wipe(node).await?;
         self.observers.lock().remove(&node);
-        let Some(server) = self.own()?.remove(node) else { return Ok(()) };
+        self.own()?.remove(node);
         self.down.lock().remove(&node);
+        Ok(())
+    }
+
+    /// The URL of one server, for clients.
+    pub(crate) fn endpoint(&self, node: u64) -> String {
+        let server = self.own().ok().and_then(|own| own.get(node));
+        server.map(|server| server.advertised().to_owned()).unwrap_or_default()
+    }
+
+    /// Kills a server and deletes its data. It can be started again, empty.
+    pub(crate) async fn wipe(&self, node: u64) -> Result<(), ChaosError> {
+        self.kill(node).await?;
+        let Some(server) = self.own()?.get(node).filter(|server| server.data().exists()) else {
+            return Ok(());
+        };
         let deleted = spawn_blocking({
             let data = server.data();
             move || std::fs::remove_dir_all(data)

@@ -301,6 +301,8 @@ impl Cluster {
     /// Starts a server that is down; it keeps its data.
     pub(crate) async fn start_node(&self, node: u64) -> Result<(), ChaosError> {
         match &self.keeper {
+            // Two overlapping faults can both restart it.
+            Keeper::Own(_) if !self.down.lock().contains(&node) && self.process(node).is_some() => {}
             Keeper::Own(servers) => {
                 if let Some(server) = servers.get(node) {
                     let process = server.start(&servers.endpoints())?;

@@ -1,0 +1,142 @@
+//! Draws a history from a seed.
+//!
+//! Each history uses a small random subset of the kinds, so that the same few meet often and in many orders (swarm
+//! testing: Groce et al., ISSTA 2012). Given the coverage so far, most steps instead aim at pairs that have not met.
+
+use rand::rngs::StdRng;
+use rand::seq::{IndexedRandom, SliceRandom};
+use rand::{Rng, SeedableRng};
+
+use super::catalog::{Dice, Kind};
+use super::history::{History, Setup, Step};
+use super::pairs::Pairs;
+
+/// The share of steps that aim at an uncovered pair, if there is one within reach.
+const AIMED: f64 = 0.75;
+/// A cluster with this many shards is slow, so its histories are short.
+const WIDE_SHARDS: u32 = 128;
+const WIDE_STEPS: usize = 5;
+
+pub(super) fn generate(seed: u64, kinds: &[&'static Kind], steps: usize, covered: Option<&Pairs>) -> History {
+    let random = &mut StdRng::seed_from_u64(seed);
+    let setup = draw_setup(random);
+    let mut kinds: Vec<&Kind> = kinds.iter().copied().filter(|kind| (kind.fits)(&setup)).collect();
+    kinds.shuffle(random);
+    let swarm = &kinds[..random.random_range(7..=14).min(kinds.len())];
+    let mut history = History { seed, setup, steps: Vec::new() };
+    let add = |history: &mut History, random: &mut StdRng, kind: &Kind, spans| {
+        let operation = (kind.draw)(&mut Dice { random, setup: &history.setup });
+        history.steps.push(Step { kind: kind.name.to_owned(), spans, operation });
+    };
+    // Faults need something to lose, and restores something to return to.
+    let is_wide = history.setup.shards == WIDE_SHARDS;
+    let data = ["write", "tensor", "admission", "expire-seconds", "steps-to-live", "min-l2", "max-rows"];
+    let mut opening = vec![if is_wide { "create-tables" } else { "bulk-write" }];
+    opening.extend(data.choose_multiple(random, 3));
+    opening.extend(["checkpoint", "bsp"]);
+    for kind in opening.iter().filter_map(|name| kinds.iter().find(|kind| kind.name == *name)) {
+        add(&mut history, random, kind, 0);
+    }
+    let mut covered = covered.cloned();
+    for _ in 0..if is_wide { steps.min(WIDE_STEPS) } else { steps } {
+        let Some(mut kind) = swarm.choose(random).copied() else { break };
+        if let Some(covered) = &mut covered {
+            let met = neighbors(&history.steps);
+            if random.random_bool(AIMED) {
+                kind = aim(covered, &kinds, &met).unwrap_or(kind);
+            }
+            for (earlier, overlap) in met {
+                covered.add(earlier, kind.name, overlap);
+            }
+        }
+        let spans = if random.random() { 0 } else { random.random_range(1..=3) };
+        add(&mut history, random, kind, spans);
+    }
+    history
+}
+
+/// The kinds that the next step will meet, and whether by overlap.
+fn neighbors(steps: &[Step]) -> Vec<(&str, bool)> {
+    let near = steps.iter().rev().enumerate().filter(|(back, step)| step.spans >= *back);
+    near.map(|(back, step)| (step.kind.as_str(), step.spans > back)).collect()
+}
+
+/// The kind that covers the most new pairs now, or else one that has uncovered pairs for the next step to aim at.
+fn aim<'a>(covered: &Pairs, kinds: &[&'a Kind], met: &[(&str, bool)]) -> Option<&'a Kind> {
+    let gain = |kind: &Kind| {
+        let new = met.iter().filter(|(earlier, _)| !covered.covers(earlier, kind.name)).count();
+        (new, kinds.iter().filter(|other| !covered.covers(other.name, kind.name)).count())
+    };
+    kinds.iter().copied().max_by_key(|kind| gain(kind)).filter(|kind| gain(kind) > (0, 0))
+}
+
+fn of<T: Copy>(random: &mut StdRng, all: &[T]) -> T {
+    all[random.random_range(0..all.len())]
+}
+
+fn draw_setup(random: &mut StdRng) -> Setup {
+    let shapes = [(1, 1), (2, 1), (3, 3), (3, 3), (3, 3), (3, 3), (4, 3), (4, 3), (5, 3), (5, 5)];
+    let ((nodes, replicas), shards) = if random.random_ratio(1, 40) {
+        ((1, 1), WIDE_SHARDS)
+    } else {
+        (of(random, &shapes), of(random, &[1, 1, 2, 2, 3, 4, 8]))
+    };
+    // Slow timers: a busy machine must not cause elections.
+    let mut server_args = vec!["--heartbeat-ms=100", "--election-min-ms=600", "--election-max-ms=1200"];
+    server_args.push("--disk-stall-ms=8000");
+    let choices: [(f64, &[&str]); 4] = [
+        (0.7, &["--log-retain-bytes=64KiB", "--flush-interval-ms=300"]),
+        (0.6, &["--snapshot-bytes-per-second=1MiB", "--snapshot-busy-bytes-per-second=0"]),
+        (0.5, &["--auto-balance=false"]),
+        (0.2, &["--memory-budget=16MiB"]),
+    ];
+    for (share, flags) in choices {
+        if random.random_bool(share) && shards != WIDE_SHARDS {
+            server_args.extend(flags);
+        }
+    }
+    Setup {
+        nodes,
+        shards,
+        replicas,
+        server_args: server_args.into_iter().map(str::to_owned).collect(),
+        archive: random.random_bool(0.7),
+        replace_after_seconds: of(random, &[3, 3, 5, 300]),
+        bulk_rows: of(random, &[256, 2048, 4096]),
+        workers: of(random, &[1, 2, 2, 3, 3]),
+        lease_seconds: of(random, &[2, 4, 6]),
+        waits_for_dead_workers: random.random_bool(0.4),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::explore::catalog::KINDS;
+
+    #[test]
+    fn a_seed_gives_one_history_which_survives_saving() {
+        let kinds: Vec<&Kind> = KINDS.iter().collect();
+        for seed in 0..50 {
+            let history = generate(seed, &kinds, 30, None);
+            assert_eq!(history, generate(seed, &kinds, 30, None));
+            assert_ne!(history.steps, generate(seed + 1, &kinds, 30, None).steps);
+            assert_eq!(history, serde_json::from_str(&serde_json::to_string(&history).unwrap()).unwrap());
+        }
+    }
+
+    #[test]
+    fn aiming_plans_every_pair_within_sixty_histories() {
+        let kinds: Vec<&Kind> = KINDS.iter().collect();
+        let mut covered = Pairs::default();
+        for seed in 0..60 {
+            let steps = generate(seed, &kinds, 24, Some(&covered)).steps;
+            for (at, step) in steps.iter().enumerate() {
+                for (earlier, overlap) in neighbors(&steps[..at]) {
+                    covered.add(earlier, &step.kind, overlap);
+                }
+            }
+        }
+        assert_eq!(covered.uncovered(&KINDS.iter().map(|kind| kind.name).collect::<Vec<_>>()), []);
+    }
+}

@@ -1,0 +1,74 @@
+//! The checks that end every history, once its faults and operations are over.
+
+use std::collections::BTreeSet;
+
+use super::jobs::{self, Job, Plan};
+use super::placement::await_placement;
+use super::tables::{self, Reading};
+use crate::checks::{Checks, Promise, Verdict, check_replicas};
+use crate::explore::finding::{Finding, Outcome, Stop};
+use crate::explore::model::Contents;
+use crate::explore::world::Turn;
+use crate::reshape::is_settled;
+
+/// All servers are ready, no placement work is left, all replicas are current, and `evershardctl health` agrees.
+pub(crate) async fn health(turn: &Turn<'_>) -> Outcome<bool> {
+    let (world, since) = (turn.world, turn.world.now());
+    let is_current = async || {
+        let look = world.look().await;
+        look.is_ready(world.cluster.nodes().len())?;
+        look.has_applied(&look.committed()?)
+            .or_else(|lag| (world.watch.borrow().synced > since).then_some(()).ok_or(lag))
+    };
+    loop {
+        turn.until(is_current).await;
+        await_placement(turn, "placement work to end", is_settled).await;
+        let reply = world.ctl(&["health"]).await?;
+        if reply.is_success() {
+            return Ok(true);
+        }
+        turn.wait_for(format_args!("health: {}", reply.text())).await;
+    }
+}
+
+/// Finishes open epochs, then checks the list of tables, their rows, overdue evictions and the replicas' digests.
+pub(crate) async fn contents(turn: &Turn<'_>) -> Outcome<bool> {
+    let world = turn.world;
+    for job in Job::all().filter(|job| job.partitions && world.handle(&job.name()).is_some()) {
+        jobs::train(turn, job, Plan::FinishEpoch).await?;
+        turn.progress();
+    }
+    let _data = world.data.write().await;
+    let handles = world.handles.borrow().clone();
+    let is_listed = async || {
+        let listed = world.client().routing().await.map_err(|error| error.to_string())?.tables;
+        let names: BTreeSet<String> =
+            listed.into_iter().filter_map(|table| Some(table.definition?.name)).collect();
+        let expected = handles.keys().cloned().collect();
+        let odd: Vec<&String> = names.symmetric_difference(&expected).collect();
+        odd.is_empty().then_some(()).ok_or(format!("the list of tables, which is wrong about {odd:?}"))
+    };
+    turn.until(is_listed).await;
+    tables::check_all(turn, Reading::Scan).await?;
+    let shards: Vec<_> =
+        world.look().await.shards().iter().map(|of| (of.range_start, of.range_end)).collect();
+    let since = world.now();
+    for (name, handle) in &handles {
+        let Some(Contents::Rows(rows)) = world.model.borrow().current(name) else { continue };
+        while rows.borrow().family.evicts() {
+            let seen = tables::check(world, name, Reading::Scan).await?;
+            let Some(overdue) = rows.borrow().overdue(&seen, handle.number(), &shards, since) else { break };
+            turn.wait_for(format_args!("{overdue}, in table {name}")).await;
+        }
+    }
+    turn.progress();
+    let checks = Checks::default();
+    check_replicas(&world.client(), &checks).await;
+    match checks.findings().remove(&Promise::Replicas).filter(|found| found.verdict() != Verdict::Valid) {
+        Some(found) => {
+            let message = [found.broken, found.unknown].concat().join("; ");
+            Err(Stop::Found(Finding { promise: Promise::Replicas, subject: "digests".to_owned(), message }))
+        }
+        None => Ok(true),
+    }
+}

@@ -1,0 +1,338 @@
+//! Checkpoints, restores, replays and incremental exports.
+//!
+//! Every checkpoint is exported and compared with the model when it is made. A restore must then bring back exactly
+//! that state, including what an export does not show: optimizer state, admission counts, ages and job positions.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+use std::time::Duration;
+
+use evershard::{CheckpointOptions, ErrorKind, RestoreDone, RestoreOptions};
+use serde::{Deserialize, Serialize};
+use tokio::time::sleep;
+
+use super::jobs::Job;
+use super::tables::{self, Reading};
+use crate::explore::ctl::{Exported, read_export};
+use crate::explore::finding::{Outcome, Stop};
+use crate::explore::model::{Contents, Family, Rows, Time, Window};
+use crate::explore::world::{EVICTION_INTERVAL, Saved, Turn, World};
+
+/// Connections and caches can show a fault for this long after it ended.
+const AFTERMATH: Duration = Duration::from_secs(5);
+/// The precision that is expected of `--to-time`.
+const CLOCK_ERROR: Duration = Duration::from_millis(250);
+/// Chooses the oldest checkpoint that fits.
+pub(crate) const OLDEST: u32 = u32::MAX;
+/// The cluster runs one checkpoint or table restore at a time.
+const BACKUP: &str = "/backup";
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub(crate) enum Until {
+    /// This many steps before a BSP job's last. Without steps since the checkpoint, the present.
+    StepsBack(u32),
+    /// This share of the time from the checkpoint to the present.
+    Percent(u32),
+}
+
+pub(crate) async fn checkpoint(turn: &Turn<'_>, base: bool) -> Outcome<bool> {
+    let _data = turn.world.data.read().await;
+    create(turn, base, true).await?;
+    Ok(true)
+}
+
+/// A checkpoint may fail only if the cluster was disturbed. The caller holds the data lock.
+async fn create(turn: &Turn<'_>, base: bool, begins_turn: bool) -> Outcome<Rc<Saved>> {
+    let world = turn.world;
+    let _backup = world.lock(BACKUP).await;
+    if begins_turn {
+        turn.begin();
+    }
+    loop {
+        let (name, from) = (world.unique_name("checkpoint"), world.now());
+        let options = CheckpointOptions { base, ..CheckpointOptions::default() };
+        let created = world.client().checkpoint(&world.url, &name, options).await;
+        let window = world.since(from);
+        world.look().await;
+        let was_disturbed = world.watch.borrow().last_disturbance + AFTERMATH > from;
+        match created {
+            Ok(_) => {
+                let mut saved = verify(world, name, window, None).await?;
+                // An archive's first checkpoint may not be replayable if its cut was proposed twice.
+                let is_first = world.checkpoints.borrow().iter().all(|earlier| earlier.era != saved.era);
+                saved.is_replayable = world.setup.archive && !(is_first && was_disturbed);
+                turn.progress();
+                return Ok(keep(world, saved));
+            }
+            Err(error) if was_disturbed => turn.wait_for(format_args!("a checkpoint: {error}")).await,
+            Err(error) => {
+                return Err(Stop::failed(format_args!("a checkpoint failed without a fault: {error}")));
+            }
+        }
+    }
+}
+
+fn keep(world: &World, saved: Saved) -> Rc<Saved> {
+    let saved = Rc::new(saved);
+    world.checkpoints.borrow_mut().push(Rc::clone(&saved));
+    saved
+}
+
+async fn export(world: &World, name: &str, more: &[&str]) -> Outcome<BTreeMap<String, Exported>> {
+    let out = world.dir.join(world.unique_name("export"));
+    let words = ["checkpoint", "export", name, "--from", &world.url, "--format", "safetensors", "--out"];
+    let reply = world.ctl(&[&words[..], &[&out.to_string_lossy()], more].concat()).await?;
+    if !reply.is_success() {
+        return Err(Stop::failed(format_args!("cannot export {name} {more:?}: {}", reply.text())));
+    }
+    let tables = read_export(&out.join(format!("{name}.safetensors"))).await?;
+    // What is left goes with the history's directory.
+    let _ = tokio::fs::remove_dir_all(out).await;
+    Ok(tables)
+}
+
+/// Compares a checkpoint with the model. `step` names the BSP job and the step that it was replayed to.
+async fn verify(world: &World, name: String, window: Window, step: Option<(&str, u64)>) -> Outcome<Saved> {
+    world.log(format_args!("    {name} is of {window:.2?}, step {step:?}"));
+    let mut exported = export(world, &name, &[]).await?;
+    let model = world.model.borrow();
+    let mut tables = BTreeMap::new();
+    for table in model.names().into_iter().chain(exported.keys().cloned()).collect::<BTreeSet<String>>() {
+        let seen = exported.remove(&table).map(|exported| exported.rows);
+        let step = step.filter(|(job, _)| *job == table).map(|(_, step)| step);
+        let resolved = model.resolve(&table, window, step, seen.as_ref());
+        let contents = resolved.map_err(|error| Stop::wrong(&table, format_args!("in {name}, {error}")))?;
+        world.comparisons.update(|count| count + 1);
+        tables.extend(seen.zip(contents).map(|both| (table, both)));
+    }
+    Ok(Saved { name, tables, window, era: world.era.get(), is_replayable: false, inexact: Vec::new() })
+}
+
+/// The `pick`-th newest checkpoint that fits, after creating one if none does. The caller holds the data lock.
+async fn choose(turn: &Turn<'_>, pick: u32, fits: impl Fn(&Saved) -> bool) -> Outcome<Rc<Saved>> {
+    loop {
+        let all: Vec<_> =
+            turn.world.checkpoints.borrow().iter().rev().filter(|one| fits(one)).cloned().collect();
+        if !all.is_empty() {
+            let at = if pick == OLDEST { all.len() - 1 } else { pick as usize % all.len() };
+            return Ok(Rc::clone(&all[at]));
+        }
+        create(turn, false, false).await?;
+    }
+}
+
+/// Restores everything, onto `shards` shards unless that is 0. Workers go on until the restore fences them.
+pub(crate) async fn restore(turn: &Turn<'_>, pick: u32, shards: u32) -> Outcome<bool> {
+    let world = turn.world;
+    let _data = world.data.write().await;
+    let saved = choose(turn, pick, |_| true).await?;
+    world.era.update(|era| era + 1);
+    let extra: Vec<String> =
+        world.handles.borrow().keys().filter(|t| !saved.tables.contains_key(*t)).cloned().collect();
+    for table in extra {
+        remove_with_job(world, &table).await?;
+        turn.progress();
+    }
+    let groups: Vec<u64> = world.look().await.shards().iter().map(|shard| shard.group).collect();
+    let (from, names) = (world.now(), saved.tables.keys().cloned().collect::<Vec<String>>());
+    let done =
+        run_restore(turn, &saved, &names, RestoreOptions { shards, ..RestoreOptions::default() }).await?;
+    let has_new_shards = async || {
+        let is_new = world.look().await.shards().first().is_some_and(|shard| !groups.contains(&shard.group));
+        is_new.then_some(()).ok_or("the restored shards".to_owned())
+    };
+    turn.until(has_new_shards).await;
+    world.reconnect().await?;
+    adopt(turn, &done, from).await?;
+    for job in &saved.inexact {
+        remove_with_job(world, job).await?;
+    }
+    Ok(true)
+}
+
+pub(crate) async fn restore_table(turn: &Turn<'_>, pick: u32, table: u32) -> Outcome<bool> {
+    let world = turn.world;
+    let _data = world.data.read().await;
+    let table_of = |saved: &Saved| tables::pick_table(saved.tables.keys(), table);
+    let plain = Family::Plain.name();
+    let lock = world.lock(plain).await;
+    if world.checkpoints.borrow().iter().all(|saved| table_of(saved).is_none()) {
+        tables::ensure(world, plain, Family::Plain, Rows::new(Family::Plain).into()).await?;
+    }
+    let saved = choose(turn, pick, |saved| table_of(saved).is_some()).await?;
+    drop(lock);
+    let Some(name) = table_of(&saved) else { return Ok(false) };
+    let _locks = (world.lock(&name).await, world.lock(BACKUP).await);
+    let (from, names) = (world.now(), vec![name]);
+    let options = RestoreOptions { tables: names.clone(), ..RestoreOptions::default() };
+    let done = run_restore(turn, &saved, &names, options).await?;
+    adopt(turn, &done, from).await?;
+    Ok(true)
+}
+
+/// Repeats a restore until it succeeds, because a failed call leaves its outcome unknown.
+async fn run_restore(
+    turn: &Turn<'_>,
+    saved: &Saved,
+    names: &[String],
+    options: RestoreOptions,
+) -> Outcome<RestoreDone> {
+    let world = turn.world;
+    world.log(format_args!("    restoring {} with {options:?}", saved.name));
+    turn.begin();
+    for name in names {
+        let contents = saved.tables.get(name).map(|(_, contents)| contents.restored(world.now()));
+        world.model.borrow_mut().begin_change(name, contents, world.now());
+    }
+    loop {
+        let error = match world.client().restore(&world.url, &saved.name, options.clone()).await {
+            Ok(done) => return Ok(done),
+            Err(error) if matches!(error.kind(), ErrorKind::Corrupt | ErrorKind::Internal) => {
+                return Err(error.into());
+            }
+            Err(error) => error,
+        };
+        // The checkpoint can have a job's table from just before the job was created.
+        if error.kind() == ErrorKind::Conflict && options.tables.is_empty() {
+            for job in Job::all() {
+                remove_job(world, &job.name()).await?;
+            }
+        }
+        turn.wait_for(format_args!("the restore of {}: {error}", saved.name)).await;
+    }
+}
+
+/// Opens and checks the restored tables, once eviction has had a turn.
+async fn adopt(turn: &Turn<'_>, done: &RestoreDone, from: Time) -> Outcome {
+    let world = turn.world;
+    for table in &done.tables {
+        tables::reopen(turn, &table.name, table.number).await;
+        world.model.borrow_mut().end_change(&table.name, world.now());
+        if table.name == Family::MaxRows.name() {
+            tables::apply_cap(world, from);
+        }
+    }
+    world.note_structural_change();
+    sleep(2 * EVICTION_INTERVAL).await;
+    tables::check_all(turn, Reading::Scan).await
+}
+
+async fn remove_job(world: &World, name: &str) -> Outcome {
+    match world.client().remove_job(name).await {
+        Err(error) if error.kind() != ErrorKind::UnknownJob => Err(error.into()),
+        _ => Ok(()),
+    }
+}
+
+async fn remove_with_job(world: &World, table: &str) -> Outcome {
+    if table.starts_with("job-") {
+        remove_job(world, table).await?;
+    }
+    tables::drop_table(world, table).await.map(drop)
+}
+
+#[derive(Deserialize)]
+struct Replayed {
+    jobs: Vec<ReplayedJob>,
+}
+
+#[derive(Deserialize)]
+struct ReplayedJob {
+    name: String,
+    exact: bool,
+}
+
+/// Replays a checkpoint to a later point. Later restores can choose the result.
+pub(crate) async fn replay(turn: &Turn<'_>, pick: u32, until: Until) -> Outcome<bool> {
+    let world = turn.world;
+    if !world.setup.archive {
+        return Ok(false);
+    }
+    let _data = world.data.read().await;
+    let base = choose(turn, pick, |saved| saved.is_replayable && saved.era == world.era.get()).await?;
+    turn.begin();
+    let (step, percent) = match until {
+        Until::StepsBack(back) => (choose_step(world, base.window.to, back), 100),
+        Until::Percent(percent) => (None, percent.min(100)),
+    };
+    let time = base.window.to + (world.now() - base.window.to) * percent / 100 + CLOCK_ERROR;
+    let (flag, point, window) = match &step {
+        Some((job, step, window)) => ("--to-step", format!("{job}:{step}"), *window),
+        None => {
+            let window = Window { from: time - CLOCK_ERROR, to: time + CLOCK_ERROR };
+            sleep(window.to.saturating_sub(world.now())).await;
+            ("--to-time", world.unix_millis(time).to_string(), window)
+        }
+    };
+    let name = world.unique_name("replay");
+    let words = [
+        "checkpoint",
+        "replay",
+        &base.name,
+        "--from",
+        &world.url,
+        flag,
+        &point,
+        "--as",
+        &name,
+        "--output=json",
+    ];
+    let replayed: Replayed = loop {
+        let from = world.now();
+        let reply = world.ctl(&words).await?;
+        let problem = format!("the replay of {} {flag} {point}: {}", base.name, reply.text());
+        // The archive can lag while a fault lasts.
+        let may_fail = reply.code == Some(3) || world.watch.borrow().last_disturbance + AFTERMATH > from;
+        match serde_json::from_str(&reply.stdout) {
+            Ok(replayed) if reply.is_success() => break replayed,
+            _ if may_fail => turn.wait_for(problem).await,
+            _ => return Err(Stop::failed(problem)),
+        }
+    };
+    let mut saved =
+        verify(world, name, window, step.as_ref().map(|(job, step, _)| (job.as_str(), *step))).await?;
+    saved.inexact = replayed.jobs.into_iter().filter(|job| !job.exact).map(|job| job.name).collect();
+    keep(world, saved);
+    Ok(true)
+}
+
+/// A BSP step after `since`, `back` steps before the latest.
+fn choose_step(world: &World, since: Time, back: u32) -> Option<(String, u64, Window)> {
+    let mut steps = Vec::new();
+    for job in Job::all().map(Job::name) {
+        if let Some(Contents::Samples(samples)) = world.model.borrow().current(&job) {
+            steps.extend(
+                samples.borrow().steps_after(since).into_iter().map(|(step, at)| (job.clone(), step, at)),
+            );
+        }
+    }
+    steps.sort_by_key(|(_, _, window)| std::cmp::Reverse(window.to));
+    steps.get(back as usize % steps.len().max(1)).cloned()
+}
+
+/// Takes a checkpoint, and checks that its changes since an earlier one turn that one's export into its own.
+pub(crate) async fn export_since(turn: &Turn<'_>, pick: u32) -> Outcome<bool> {
+    let world = turn.world;
+    let _data = world.data.read().await;
+    let earlier = choose(turn, pick, |_| true).await?;
+    let later = create(turn, false, true).await?;
+    let mut changes = export(world, &later.name, &["--since", &earlier.name]).await?;
+    for table in later.tables.keys().chain(changes.keys()).cloned().collect::<BTreeSet<String>>() {
+        let patched = changes.remove(&table).map(|Exported { rows, removed }| {
+            let mut all = earlier.tables.get(&table).map(|(seen, _)| seen.clone()).unwrap_or_default();
+            for id in removed {
+                all.remove(&id);
+            }
+            all.extend(rows);
+            all
+        });
+        world.comparisons.update(|count| count + 1);
+        if patched.as_ref() != later.tables.get(&table).map(|(seen, _)| seen) {
+            let problem =
+                format!("the export of {} --since {} does not give its rows", later.name, earlier.name);
+            return Err(Stop::wrong(&table, problem));
+        }
+    }
+    Ok(true)
+}

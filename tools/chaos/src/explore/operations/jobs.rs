@@ -1,0 +1,321 @@
+//! Training in each job mode, with cursors or data partitions, resizing, and a worker's death.
+
+use std::cell::RefCell;
+use std::rc::Rc;
+use std::time::Duration;
+
+use evershard::{
+    Client, DataPass, DeadWorkerPolicy, Error, ErrorKind, JobOptions, PartitionProgress, Table, Worker,
+};
+use futures_util::future::try_join_all;
+use serde::{Deserialize, Serialize};
+use tokio::time::{sleep, timeout};
+
+use super::tables::{self, Reading};
+use crate::explore::finding::{Outcome, Stop};
+use crate::explore::model::{Contents, Family, Samples, encode};
+use crate::explore::world::{Handle, Turn};
+
+const BATCH: u64 = 8;
+const PARTITIONS: u32 = 4;
+const PARTITION_SAMPLES: u64 = 3 * BATCH;
+const WORKERS_MAX: u32 = 4;
+/// The step of an operation in which its worker dies, from 0.
+const FATAL_STEP: u32 = 1;
+const STEP_PAUSE: Duration = Duration::from_millis(50);
+/// Long enough for a worker to arrive at the end of its step.
+const ARRIVAL: Duration = Duration::from_millis(300);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub(crate) enum Mode {
+    Bsp,
+    Ssp,
+    Asp,
+}
+
+/// Each of the six jobs has a table of the same name.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Job {
+    pub(crate) mode: Mode,
+    /// It leases data partitions. Otherwise each rank reads its own data by a cursor.
+    pub(crate) partitions: bool,
+}
+
+impl Job {
+    pub(crate) fn all() -> impl Iterator<Item = Job> {
+        let both = |mode| [false, true].map(|partitions| Job { mode, partitions });
+        [Mode::Bsp, Mode::Ssp, Mode::Asp].into_iter().flat_map(both)
+    }
+
+    pub(crate) fn name(self) -> String {
+        format!("job-{:?}-{}", self.mode, if self.partitions { "partitions" } else { "cursors" })
+            .to_lowercase()
+    }
+}
+
+/// Where in a step a worker dies. Except with `InCommit`, its peers do not tick until the operation is released.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub(crate) enum Point {
+    BeforePush,
+    InPush,
+    BeforeTick,
+    InTick,
+    /// Moments after it was the last to tick.
+    InCommit,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub(crate) enum Plan {
+    /// This many steps, and in the background more until it is released.
+    Steps(u32),
+    /// Restarts the job with another number of workers, then trains.
+    Resize(u32),
+    /// Without `replace_after_ms`, a replacement comes only if the job waits for it.
+    Death {
+        point: Point,
+        rank: u32,
+        after_ms: u64,
+        replace_after_ms: Option<u64>,
+    },
+    FinishEpoch,
+}
+
+/// Joins all ranks, trains, leaves, and checks the job's table.
+pub(crate) async fn train(turn: &Turn<'_>, job: Job, plan: Plan) -> Outcome<bool> {
+    let (world, name) = (turn.world, job.name());
+    let _job = world.lock(&name).await;
+    let data = world.data.read().await;
+    let handle =
+        tables::ensure(world, &name, Family::Plain, Samples::new(job.mode == Mode::Bsp).into()).await?;
+    let (Handle::Sparse(table), Some(Contents::Samples(samples))) =
+        (handle, world.model.borrow().current(&name))
+    else {
+        return Ok(false);
+    };
+    let mut known = world.client().jobs(None).await?.into_iter().filter_map(|job| job.definition);
+    let before = known.find(|known| known.name == name).map_or(world.setup.workers, |known| known.workers);
+    let workers = match plan {
+        Plan::Resize(pick) => (before + pick % (WORKERS_MAX - 1)) % WORKERS_MAX + 1,
+        _ => before,
+    };
+    let mut run = Run { turn, job, plan, workers: before, table, samples, era: world.era.get() };
+    if workers != before {
+        run.open(&world.client()).await?;
+        run.workers = workers;
+        turn.begin();
+    }
+    let members = try_join_all((0..workers).map(|rank| run.join(rank))).await?;
+    drop(data);
+    if !matches!(plan, Plan::Death { .. }) {
+        turn.is_load.set(true);
+        turn.begin();
+    }
+    try_join_all(members.into_iter().map(|member| run.work(member))).await?;
+    world.note_structural_change();
+    let _data = world.data.read().await;
+    tables::check(world, &name, Reading::Scan).await?;
+    Ok(true)
+}
+
+struct Run<'a> {
+    turn: &'a Turn<'a>,
+    job: Job,
+    plan: Plan,
+    workers: u32,
+    table: Table,
+    samples: Rc<RefCell<Samples>>,
+    era: u64,
+}
+
+/// One worker process.
+struct Member {
+    client: Client,
+    worker: Worker,
+    /// The next batch of its own data.
+    cursor: u64,
+    epoch: u64,
+    partition: Option<PartitionProgress>,
+}
+
+enum Stepped {
+    Alive,
+    Died,
+    EpochFinished,
+}
+
+/// The ids of samples. `group` is a rank or an epoch.
+fn sample_ids(group: u64, first: u64, count: u64) -> Vec<u64> {
+    (first..first + count).map(|sample| group << 32 | sample).collect()
+}
+
+impl Run<'_> {
+    async fn open(&self, client: &Client) -> Outcome<evershard::Job> {
+        let setup = &self.turn.world.setup;
+        let options = JobOptions {
+            workers: self.workers,
+            staleness: match self.job.mode {
+                Mode::Bsp => Some(0),
+                Mode::Ssp => Some(2),
+                Mode::Asp => None,
+            },
+            dead_worker: if setup.waits_for_dead_workers {
+                DeadWorkerPolicy::Wait
+            } else {
+                DeadWorkerPolicy::Continue
+            },
+            lease: Duration::from_secs(setup.lease_seconds),
+            aggregation: None,
+        };
+        loop {
+            match client.job(&self.job.name(), options).await {
+                // A new meta leader restarts the lease of a dead worker, which delays a resize.
+                Err(error) if error.kind() == ErrorKind::Conflict => self.turn.wait_for(error).await,
+                job => return Ok(job?),
+            }
+        }
+    }
+
+    /// The caller holds the data lock.
+    async fn join(&self, rank: u32) -> Outcome<Member> {
+        let client = self.turn.world.connect().await?;
+        let worker = self.open(&client).await?.worker(rank).await?;
+        let cursor = worker.cursor().try_into().map_or(0, u64::from_le_bytes);
+        let mut samples = self.samples.borrow_mut();
+        samples.commit(&sample_ids(rank.into(), 0, cursor * BATCH), self.turn.world.now());
+        let epoch = samples.last_committed().map_or(0, |id| id >> 32);
+        Ok(Member { client, worker, cursor, epoch, partition: None })
+    }
+
+    /// Runs one rank, through its replacements.
+    async fn work(&self, mut member: Member) -> Outcome {
+        let (world, rank) = (self.turn.world, member.worker.rank());
+        let is_restored = || world.era.get() != self.era;
+        for step in 0.. {
+            let goes_on = match self.plan {
+                Plan::Steps(steps) => step < steps || self.turn.repeats(),
+                Plan::Resize(_) | Plan::Death { .. } => step < FATAL_STEP + 3,
+                Plan::FinishEpoch => true,
+            };
+            if !goes_on {
+                break;
+            }
+            let delay = match (self.step(&mut member, step).await, self.plan) {
+                (Ok(Stepped::EpochFinished), _) => break,
+                (Ok(Stepped::Alive), _) => continue,
+                (Ok(Stepped::Died), Plan::Death { replace_after_ms, .. }) => {
+                    world.log(format_args!("    worker {rank} of {} dies", self.job.name()));
+                    member.client.close().await;
+                    self.turn.begin();
+                    self.turn.release.cancelled().await;
+                    let Some(millis) =
+                        replace_after_ms.or(world.setup.waits_for_dead_workers.then_some(1000))
+                    else {
+                        return Ok(());
+                    };
+                    Duration::from_millis(millis)
+                }
+                (Err(error), _) if !is_restored() && !is_fenced(&error) => return Err(error.into()),
+                _ => Duration::ZERO,
+            };
+            drop(member);
+            sleep(delay).await;
+            let _data = world.data.read().await;
+            if is_restored() {
+                return Ok(());
+            }
+            world.log(format_args!("    worker {rank} of {} is replaced", self.job.name()));
+            member = self.join(rank).await?;
+        }
+        match member.worker.leave().await {
+            Err(error) if !is_restored() && !is_fenced(&error) => Err(Stop::from(error)),
+            _ => Ok(()),
+        }
+    }
+
+    async fn step(&self, member: &mut Member, step: u32) -> Result<Stepped, Error> {
+        let now = || self.turn.world.now();
+        let (death, peer_death, last_moments) = match self.plan {
+            Plan::Death { point, rank, after_ms, .. } if step == FATAL_STEP => {
+                let dies = rank % self.workers == member.worker.rank();
+                (dies.then_some(point), (!dies).then_some(point), Duration::from_millis(after_ms))
+            }
+            _ => (None, None, Duration::ZERO),
+        };
+        sleep(STEP_PAUSE).await;
+        let Some((ids, progress)) = self.next_batch(member).await? else { return Ok(Stepped::EpochFinished) };
+        if death == Some(Point::BeforePush) {
+            return Ok(Stepped::Died);
+        }
+        if !ids.is_empty() {
+            let gradients = encode(&ids, self.table.dim(), -1.0);
+            self.samples.borrow_mut().begin_push(&ids, now());
+            let limit = if death == Some(Point::InPush) { last_moments / 4 } else { Duration::MAX };
+            if let Ok(pushed) = timeout(limit, member.worker.push(&self.table, &ids, &gradients)).await {
+                pushed?;
+                self.samples.borrow_mut().end_push(&ids, now());
+            }
+        }
+        let limit = match death {
+            None => Duration::MAX,
+            Some(Point::InTick) => ARRIVAL,
+            Some(Point::InCommit) => {
+                sleep(ARRIVAL).await;
+                last_moments
+            }
+            Some(_) => return Ok(Stepped::Died),
+        };
+        if peer_death.is_some_and(|point| point != Point::InCommit) {
+            self.turn.release.cancelled().await;
+        }
+        member.cursor += u64::from(!self.job.partitions);
+        let (cursor, began) = (member.cursor.to_le_bytes(), now());
+        self.samples.borrow_mut().begin_tick(&ids, member.worker.clock(), began);
+        if let Ok(ticked) = timeout(limit, member.worker.tick_with_progress(&cursor, progress)).await {
+            ticked?;
+            self.samples.borrow_mut().end_tick(&ids, member.worker.clock(), self.turn.world.since(began));
+        }
+        Ok(if death.is_some() { Stepped::Died } else { Stepped::Alive })
+    }
+
+    /// The batch is empty while no partition is free. `None` ends a [`Plan::FinishEpoch`].
+    async fn next_batch(
+        &self,
+        member: &mut Member,
+    ) -> Result<Option<(Vec<u64>, Vec<PartitionProgress>)>, Error> {
+        if !self.job.partitions {
+            return Ok(Some((
+                sample_ids(member.worker.rank().into(), member.cursor * BATCH, BATCH),
+                Vec::new(),
+            )));
+        }
+        while member.partition.is_none() {
+            let pass = DataPass { number: member.epoch, partitions: PARTITIONS, fingerprint: 1 };
+            let reply = member.worker.lease_partition(pass, Vec::new()).await?;
+            member.partition = reply.leased;
+            if !reply.pass_finished {
+                break;
+            }
+            let all = sample_ids(member.epoch, 0, u64::from(PARTITIONS) * PARTITION_SAMPLES);
+            self.samples.borrow_mut().commit(&all, self.turn.world.now());
+            if self.plan == Plan::FinishEpoch {
+                return Ok(None);
+            }
+            member.epoch += 1;
+        }
+        let Some(held) = member.partition else { return Ok(Some(Default::default())) };
+        let ids =
+            sample_ids(member.epoch, u64::from(held.partition) * PARTITION_SAMPLES + held.offset, BATCH);
+        let offset = held.offset + BATCH;
+        let progress = PartitionProgress { offset, finished: offset >= PARTITION_SAMPLES, ..held };
+        member.partition = (!progress.finished).then_some(progress);
+        Ok(Some((ids, vec![progress])))
+    }
+}
+
+/// A fault can make a live worker miss its lease. It then joins again, as a user's would.
+fn is_fenced(error: &Error) -> bool {
+    matches!(error.kind(), ErrorKind::Fenced | ErrorKind::SessionExpired)
+}

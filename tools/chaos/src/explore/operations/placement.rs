@@ -1,0 +1,175 @@
+//! Adding and draining nodes, moves, splits, the replica count and leader transfers. Each must finish by itself.
+
+use std::time::Duration;
+
+use evershard_proto::v1::change_placement_request::Change;
+use evershard_proto::v1::{Placement, ShardDescription};
+use tokio::time::timeout;
+
+use super::tables;
+use crate::explore::finding::Outcome;
+use crate::explore::model::Family;
+use crate::explore::world::{POWER, TOPOLOGY, Turn};
+use crate::reshape::{describe, drain as drain_change, hosts, move_replica, nodes, shards};
+
+const NODES_MAX: usize = 6;
+/// An idle client refreshes its list of servers every 20 seconds.
+const CLIENT_REFRESH: Duration = Duration::from_secs(25);
+/// The cluster may refuse a move, a split or a transfer, for example during another. It is skipped after this time.
+const ACCEPTED_WITHIN: Duration = Duration::from_secs(3);
+
+/// Waits until the meta leader's placement satisfies `is_done`.
+pub(super) async fn await_placement(
+    turn: &Turn<'_>,
+    what: &str,
+    is_done: impl Fn(&Placement) -> bool,
+) -> Placement {
+    let attempt = async || match turn.world.cluster.placement(None).await {
+        Ok(placement) if is_done(&placement) => Ok(placement),
+        Ok(placement) => Err(format!("{what}: {}", describe(&placement))),
+        Err(error) => Err(format!("{what}: {error}")),
+    };
+    turn.until(attempt).await
+}
+
+pub(super) async fn current(turn: &Turn<'_>) -> Placement {
+    await_placement(turn, "the placement", |now| !shards(now).is_empty()).await
+}
+
+async fn request(turn: &Turn<'_>, change: Change) {
+    turn.until(async || turn.world.cluster.placement(Some(change)).await).await;
+    turn.world.log(format_args!("    recorded {change:?}"));
+}
+
+fn choose<T: Clone>(all: &[T], pick: u32) -> Option<T> {
+    all.get(pick as usize % all.len().max(1)).cloned()
+}
+
+/// Starts a server and waits until it has joined. The caller holds the topology lock.
+async fn join(turn: &Turn<'_>) -> Outcome {
+    let node = {
+        let _power = turn.world.lock(POWER).await;
+        turn.world.cluster.add_node().await?
+    };
+    await_placement(turn, &format!("server {node} to join"), |now| nodes(now).contains(&node)).await;
+    turn.world.watch.borrow_mut().joined.insert(node, turn.world.now());
+    turn.world.note_structural_change();
+    turn.progress();
+    Ok(())
+}
+
+/// Waits until idle clients know a server other than `leaving`.
+pub(super) async fn await_known_successor(turn: &Turn<'_>, leaving: u64) {
+    let world = turn.world;
+    let is_known =
+        |node| world.watch.borrow().joined.get(&node).is_none_or(|at| *at + CLIENT_REFRESH < world.now());
+    while !world.cluster.nodes().into_iter().any(|node| node != leaving && is_known(node)) {
+        turn.wait_for("idle clients to learn of the new servers").await;
+        turn.progress();
+    }
+}
+
+/// Adds a server unless there are more servers than replicas of a shard. The caller holds the topology lock.
+pub(super) async fn ensure_spare(turn: &Turn<'_>) -> Outcome {
+    if turn.world.cluster.nodes().len() <= current(turn).await.replicas as usize {
+        join(turn).await?;
+    }
+    Ok(())
+}
+
+pub(crate) async fn add_node(turn: &Turn<'_>) -> Outcome<bool> {
+    let _topology = turn.world.lock(TOPOLOGY).await;
+    if turn.world.cluster.nodes().len() >= NODES_MAX {
+        return Ok(false);
+    }
+    turn.begin();
+    join(turn).await?;
+    Ok(true)
+}
+
+pub(crate) async fn drain(turn: &Turn<'_>, pick: u32) -> Outcome<bool> {
+    let world = turn.world;
+    let _topology = world.lock(TOPOLOGY).await;
+    let Some(node) = choose(&world.cluster.nodes(), pick) else { return Ok(false) };
+    ensure_spare(turn).await?;
+    await_known_successor(turn, node).await;
+    remove(turn, node).await;
+    let _power = world.lock(POWER).await;
+    world.cluster.destroy(node).await?;
+    Ok(true)
+}
+
+/// Empties a live or dead server, and waits until the cluster no longer lists it.
+pub(super) async fn remove(turn: &Turn<'_>, node: u64) {
+    request(turn, drain_change(node, true)).await;
+    turn.begin();
+    await_placement(turn, &format!("the removal of server {node}"), |now| !nodes(now).contains(&node)).await;
+    turn.world.note_structural_change();
+}
+
+pub(crate) async fn set_replicas(turn: &Turn<'_>, count: u32) -> Outcome<bool> {
+    let world = turn.world;
+    let _topology = world.lock(TOPOLOGY).await;
+    let count = if count == current(turn).await.replicas { count % 3 + 1 } else { count.max(1) };
+    while world.cluster.nodes().len() < count as usize {
+        join(turn).await?;
+    }
+    request(turn, Change::Replicas(count)).await;
+    turn.begin();
+    let has_count = |shard: &ShardDescription| shard.replicas.len() == count as usize;
+    let is_done = |now: &Placement| now.running.is_empty() && shards(now).iter().all(has_count);
+    await_placement(turn, &format!("{count} replicas"), is_done).await;
+    world.note_structural_change();
+    Ok(true)
+}
+
+pub(crate) async fn move_one(turn: &Turn<'_>, shard: u32, from: u32, to: u32) -> Outcome<bool> {
+    let world = turn.world;
+    let topology = world.lock(TOPOLOGY).await;
+    ensure_spare(turn).await?;
+    let Some(shard) = choose(shards(&current(turn).await), shard) else { return Ok(false) };
+    let (used, free): (Vec<u64>, Vec<u64>) =
+        world.cluster.nodes().into_iter().partition(|node| hosts(&shard, *node));
+    let (Some(from), Some(to)) = (choose(&used, from), choose(&free, to)) else { return Ok(false) };
+    if timeout(ACCEPTED_WITHIN, request(turn, move_replica(shard.shard, from, to))).await.is_err() {
+        return Ok(false);
+    }
+    turn.begin();
+    drop(topology);
+    let is_done = |now: &Placement| now.running.iter().all(|running| running.group != shard.group);
+    await_placement(turn, &format!("the move of shard {}", shard.shard), is_done).await;
+    world.note_structural_change();
+    Ok(true)
+}
+
+pub(crate) async fn split(turn: &Turn<'_>, shard: u32) -> Outcome<bool> {
+    let world = turn.world;
+    let Some(shard) = choose(shards(&current(turn).await), shard) else { return Ok(false) };
+    let middle = shard.range_start + (shard.range_end - shard.range_start) / 2;
+    let capped = world.lock(Family::MaxRows.name()).await;
+    world.model.borrow_mut().ranges.extend([(shard.range_start, middle), (middle + 1, shard.range_end)]);
+    tables::apply_cap(world, world.now());
+    drop(capped);
+    if timeout(ACCEPTED_WITHIN, request(turn, Change::Split(shard.group))).await.is_err() {
+        return Ok(false);
+    }
+    turn.begin();
+    let is_done = |now: &Placement| now.splits.iter().all(|split| split.group != shard.group);
+    await_placement(turn, &format!("the split of shard {}", shard.shard), is_done).await;
+    Ok(true)
+}
+
+pub(crate) async fn transfer_leader(turn: &Turn<'_>, shard: u32, to: u32) -> Outcome<bool> {
+    let look = turn.world.look().await;
+    let Some(shard) = choose(look.shards(), shard) else { return Ok(false) };
+    let others =
+        shard.replicas.iter().map(|replica| replica.node).filter(|n| Some(*n) != look.leader(shard.shard));
+    let Some(to) = choose(&others.collect::<Vec<u64>>(), to) else { return Ok(false) };
+    turn.begin();
+    let transfer = async {
+        turn.world.client().admin().transfer_leader(shard.shard, to).await.ok()?;
+        let leads = async || turn.world.look().await.leader(shard.shard).filter(|leader| *leader == to);
+        Some(turn.until(async || leads().await.ok_or(format!("server {to} to lead"))).await)
+    };
+    Ok(matches!(timeout(ACCEPTED_WITHIN, transfer).await, Ok(Some(_))))
+}

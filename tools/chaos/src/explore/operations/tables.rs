@@ -1,0 +1,279 @@
+//! Creating, writing, reading and dropping tables and tensors.
+
+use std::time::Duration;
+
+use evershard::{Consistency, Error, ErrorKind, PullOptions, PushOptions, ScanOptions, Table};
+use evershard_proto::key::mix64;
+use futures_util::stream::{self, StreamExt, TryStreamExt};
+use serde::{Deserialize, Serialize};
+use tokio::time::sleep;
+
+use crate::explore::ctl::add_rows;
+use crate::explore::finding::{Outcome, Stop};
+use crate::explore::model::{BLOCK, BLOCKS, Change, Contents, Family, Rows, Seen, encode};
+use crate::explore::world::{Handle, Turn, World};
+
+/// Writes choose among this many ids, so that they meet.
+const IDS: u64 = 96;
+/// Enough for a row on almost every one of 128 shards.
+const SMALL_TABLE_ROWS: u64 = 400;
+const TABLES_AT_ONCE: usize = 16;
+const PAUSE: Duration = Duration::from_millis(40);
+/// Each write to a row that may be evicted adds a candidate to the model.
+const EVICTING_WRITES_MAX: u64 = 30;
+const STALENESS_MS: u32 = 300;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub(crate) enum Reading {
+    Scan,
+    Leader,
+    Linearizable,
+    Bounded,
+}
+
+/// Creates a table unless it exists. The caller holds its lock.
+pub(crate) async fn ensure(world: &World, name: &str, family: Family, empty: Contents) -> Outcome<Handle> {
+    if let Some(handle) = world.handle(name) {
+        return Ok(handle);
+    }
+    world.model.borrow_mut().begin_change(name, Some(empty), world.now());
+    let (client, definition) = (world.client(), family.definition(name));
+    let handle = match family {
+        Family::Tensor => Handle::Dense(client.create_tensor(definition).await?),
+        _ => Handle::Sparse(client.create_table(definition).await?),
+    };
+    world.model.borrow_mut().end_change(name, world.now());
+    world.handles.borrow_mut().insert(name.to_owned(), handle.clone());
+    world.note_structural_change();
+    Ok(handle)
+}
+
+/// Opens the table that has `number`. A node can still name its predecessor for a moment.
+pub(super) async fn reopen(turn: &Turn<'_>, name: &str, number: u32) {
+    let client = turn.world.client();
+    let open = async || {
+        let handle = if name == Family::Tensor.name() {
+            client.tensor(name).await.map(Handle::Dense)
+        } else {
+            client.table(name).await.map(Handle::Sparse)
+        };
+        let handle = handle.map_err(|error| error.to_string())?;
+        (handle.number() == number).then_some(handle).ok_or(format!("table {name} to have number {number}"))
+    };
+    let handle = turn.until(open).await;
+    turn.world.handles.borrow_mut().insert(name.to_owned(), handle);
+    turn.progress();
+}
+
+/// Writes `times` times, and in the background until it is released.
+pub(crate) async fn write(
+    turn: &Turn<'_>,
+    family: Family,
+    change: Change,
+    times: u64,
+    salt: u64,
+) -> Outcome<bool> {
+    turn.is_load.set(true);
+    let most = if family.evicts() || family == Family::Bulk { EVICTING_WRITES_MAX } else { u64::MAX };
+    for round in (0..most).take_while(|round| *round < times || turn.repeats()) {
+        let random = mix64(salt << 32 | round);
+        let ids: Vec<u64> = match family {
+            Family::Tensor => (random % BLOCKS..BLOCKS).collect(),
+            Family::Bulk => {
+                (0..turn.world.setup.bulk_rows).filter(|id| round == 0 || id % 32 == round).collect()
+            }
+            _ => (0..IDS).filter(|id| mix64(random ^ id).is_multiple_of(4)).collect(),
+        };
+        let number = [-3.0, -2.0, -1.0, 1.0, 2.0, 4.0, 7.0][(random >> 32) as usize % 7];
+        write_once(turn, family.name(), family, change, &ids, number).await?;
+        sleep(PAUSE).await;
+    }
+    Ok(true)
+}
+
+async fn write_once(
+    turn: &Turn<'_>,
+    name: &str,
+    family: Family,
+    change: Change,
+    ids: &[u64],
+    number: f32,
+) -> Outcome {
+    let world = turn.world;
+    let _locks = (world.data.read().await, world.lock(name).await);
+    let handle = ensure(world, name, family, Rows::new(family).into()).await?;
+    turn.begin();
+    let Some(Contents::Rows(rows)) = world.model.borrow().current(name) else { return Ok(()) };
+    let clock = rows.borrow_mut().begin(change, ids, number, world.now());
+    rows.borrow_mut().apply_cap(handle.number(), &world.model.borrow().ranges, world.now());
+    match &handle {
+        Handle::Sparse(table) => {
+            let values = encode(ids, table.dim(), number);
+            match change {
+                Change::Push => {
+                    table.push_with(ids, &values, PushOptions { clock, ..PushOptions::default() }).await
+                }
+                Change::Assign => table.assign(ids, &values).await,
+                Change::Add => table.add(ids, &values).await,
+                Change::Remove => table.remove(ids).await,
+                Change::Clear => table.clear().await,
+            }
+        }
+        Handle::Dense(tensor) => {
+            let (blocks, values) = (BLOCKS - ids.len() as u64..BLOCKS, encode(ids, BLOCK, number));
+            match change {
+                Change::Push => tensor.push_rows(blocks, &values).await,
+                Change::Add => tensor.add_rows(blocks, &values).await,
+                _ => tensor.assign_rows(blocks, &values).await,
+            }
+        }
+    }?;
+    rows.borrow_mut().acknowledge(world.now());
+    Ok(())
+}
+
+/// Pushes to `count` small tables, and creates those that are missing.
+pub(crate) async fn create_many(turn: &Turn<'_>, count: u32) -> Outcome<bool> {
+    let ids: Vec<u64> = (0..SMALL_TABLE_ROWS).collect();
+    let create = async |at| {
+        write_once(turn, &format!("small-{at}"), Family::Momentum, Change::Push, &ids, 1.0).await?;
+        turn.progress();
+        Outcome::Ok(())
+    };
+    stream::iter(0..count).map(create).buffer_unordered(TABLES_AT_ONCE).try_collect::<()>().await?;
+    Ok(true)
+}
+
+/// One of the `names` that users may drop or restore alone. A job's table must stay in step with its job.
+pub(super) fn pick_table<'a>(names: impl Iterator<Item = &'a String>, pick: u32) -> Option<String> {
+    let is_free = |name: &&String| !name.starts_with("job-") && *name != Family::Bulk.name();
+    let is_one_of_many = |name: &&String| name.starts_with("small-") && *name != "small-0";
+    let names: Vec<&String> = names.filter(|name| is_free(name) && !is_one_of_many(name)).collect();
+    names.get(pick as usize % names.len().max(1)).map(|name| (*name).clone())
+}
+
+pub(crate) async fn drop_one(turn: &Turn<'_>, pick: u32) -> Outcome<bool> {
+    let world = turn.world;
+    let _data = world.data.read().await;
+    let name =
+        pick_table(world.handles.borrow().keys(), pick).unwrap_or_else(|| Family::Plain.name().to_owned());
+    let _table = world.lock(&name).await;
+    if name == Family::Plain.name() {
+        ensure(world, &name, Family::Plain, Rows::new(Family::Plain).into()).await?;
+    }
+    turn.begin();
+    drop_table(world, &name).await
+}
+
+/// Returns whether the table existed. The caller holds its lock.
+pub(super) async fn drop_table(world: &World, name: &str) -> Outcome<bool> {
+    if world.handles.borrow_mut().remove(name).is_none() {
+        return Ok(false);
+    }
+    world.log(format_args!("    dropping table {name}"));
+    world.model.borrow_mut().begin_change(name, None, world.now());
+    world.client().drop_table(name).await?;
+    world.model.borrow_mut().end_change(name, world.now());
+    world.note_structural_change();
+    Ok(true)
+}
+
+/// Reads every table, and in the background again until it is released.
+pub(crate) async fn read(turn: &Turn<'_>, reading: Reading) -> Outcome<bool> {
+    turn.is_load.set(true);
+    loop {
+        let data = turn.world.data.read().await;
+        turn.begin();
+        check_all(turn, reading).await?;
+        drop(data);
+        if !turn.repeats() {
+            return Ok(true);
+        }
+        sleep(10 * PAUSE).await;
+    }
+}
+
+/// Compares every table with the model. The caller holds the data lock.
+pub(super) async fn check_all(turn: &Turn<'_>, reading: Reading) -> Outcome {
+    let names: Vec<String> = turn.world.handles.borrow().keys().cloned().collect();
+    let check = async |name: String| {
+        check(turn.world, &name, reading).await?;
+        if !turn.repeats() {
+            turn.progress();
+        }
+        Outcome::Ok(())
+    };
+    stream::iter(names).map(check).buffer_unordered(TABLES_AT_ONCE).try_collect().await
+}
+
+/// Compares a table with the model, and returns its rows.
+pub(super) async fn check(world: &World, name: &str, reading: Reading) -> Outcome<Seen> {
+    let mut from = world.now();
+    let Some(handle) = world.handle(name) else { return Ok(Seen::new()) };
+    let consistency = match reading {
+        Reading::Scan | Reading::Leader => Consistency::Leader,
+        Reading::Linearizable => Consistency::Linearizable,
+        Reading::Bounded => {
+            from = from.saturating_sub(Duration::from_millis(STALENESS_MS.into()));
+            Consistency::Bounded
+        }
+    };
+    let read = match &handle {
+        Handle::Dense(tensor) => tensor.pull_vec().await.map(|values| ((0..BLOCKS).collect(), values)),
+        Handle::Sparse(table) if reading == Reading::Scan || name.starts_with("job-") => {
+            scan(table, consistency).await
+        }
+        Handle::Sparse(table) => {
+            let ids = if name == Family::Bulk.name() { world.setup.bulk_rows } else { SMALL_TABLE_ROWS };
+            pull(table, consistency, (0..ids).collect()).await
+        }
+    };
+    let seen = match read {
+        Ok((ids, values)) => {
+            let mut seen = Seen::new();
+            add_rows(&mut seen, &ids, &values).map_err(|error| Stop::wrong(name, error))?;
+            Some(seen)
+        }
+        Err(error) if error.kind() == ErrorKind::UnknownTable => None,
+        Err(error) => return Err(error.into()),
+    };
+    world.comparisons.update(|count| count + 1);
+    let resolved = world.model.borrow().resolve(name, world.since(from), None, seen.as_ref());
+    resolved.map_err(|error| Stop::wrong(name, format_args!("in a read ({reading:?}), {error}")))?;
+    Ok(seen.unwrap_or_default())
+}
+
+async fn scan(table: &Table, consistency: Consistency) -> Result<(Vec<u64>, Vec<f32>), Error> {
+    let mut scan =
+        table.scan(ScanOptions { consistency, max_staleness_ms: STALENESS_MS, ..ScanOptions::default() });
+    let (mut ids, mut values) = (Vec::new(), Vec::new());
+    while let Some(piece) = scan.next_piece().await? {
+        ids.extend(piece.ids);
+        values.extend(piece.values);
+    }
+    Ok((ids, values))
+}
+
+/// Returns the rows that exist.
+async fn pull(table: &Table, consistency: Consistency, ids: Vec<u64>) -> Result<(Vec<u64>, Vec<f32>), Error> {
+    let options = PullOptions {
+        consistency,
+        max_staleness_ms: STALENESS_MS,
+        want_exists: true,
+        ..PullOptions::default()
+    };
+    let mut values = vec![0.0; ids.len() * table.dim()];
+    let exists = table.pull_with(&ids, options, &mut values).await?.exists;
+    let rows = ids.into_iter().zip(values.chunks(table.dim())).zip(exists).filter(|(_, exists)| *exists != 0);
+    let (ids, rows): (Vec<u64>, Vec<&[f32]>) = rows.map(|(row, _)| row).unzip();
+    Ok((ids, rows.concat()))
+}
+
+/// Tells the model that rows of the capped table can be evicted on the shards it knows now, from `since` on.
+pub(super) fn apply_cap(world: &World, since: Duration) {
+    let (name, model) = (Family::MaxRows.name(), world.model.borrow());
+    if let (Some(handle), Some(Contents::Rows(rows))) = (world.handle(name), model.current(name)) {
+        rows.borrow_mut().apply_cap(handle.number(), &model.ranges, since);
+    }
+}

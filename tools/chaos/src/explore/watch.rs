@@ -1,0 +1,47 @@
+//! What polling the servers has shown: when the cluster was last disturbed, and when all replicas were last current.
+
+use std::collections::BTreeMap;
+
+use super::model::Time;
+use crate::cluster::Look;
+
+#[derive(Debug, Default)]
+pub(super) struct Watch {
+    /// Faults in progress.
+    pub(super) faults: usize,
+    pub(super) last_fault: Time,
+    /// Also counts elections, absent servers and changes of the replicas that vote.
+    pub(super) last_disturbance: Time,
+    /// Every replica has applied what was acknowledged before this time.
+    pub(super) synced: Time,
+    /// When tables, jobs or nodes last changed.
+    pub(super) last_structural_change: Time,
+    /// Lost servers whose replicas are not rebuilt yet.
+    pub(super) repairs: usize,
+    /// When each added server joined.
+    pub(super) joined: BTreeMap<u64, Time>,
+    look: Look,
+    /// The commit indexes by group that replicas are to reach, and when they were read.
+    goal: Option<(Time, BTreeMap<u64, u64>)>,
+}
+
+impl Watch {
+    /// `asked` is when the poll began.
+    pub(super) fn record(&mut self, look: Look, nodes: usize, asked: Time, now: Time) {
+        if self.faults > 0 {
+            self.last_fault = now;
+        }
+        let committed = look.is_ready(nodes).and_then(|()| look.committed()).ok();
+        if self.faults + self.repairs > 0 || committed.is_none() || look.voters() != self.look.voters() {
+            self.last_disturbance = now;
+        }
+        if let (Some((since, goal)), Some(committed)) = (&self.goal, &committed)
+            && goal.keys().eq(committed.keys())
+            && look.has_applied(goal).is_ok()
+        {
+            self.synced = *since;
+        }
+        self.goal = committed.map(|committed| (asked, committed));
+        self.look = look;
+    }
+}
