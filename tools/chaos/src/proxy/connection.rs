@@ -5,7 +5,6 @@
 //! - what was slow is not slow any more when the fault is over;
 //! - in a pipe there are at most [`PIPE_PIECES`] pieces: a slow wire makes its sender wait.
 
-use std::net::SocketAddr;
 use std::time::Duration;
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -42,16 +41,11 @@ struct Piece {
 /// caller says.
 pub(super) async fn carry(
     mut caller: TcpStream,
-    server: SocketAddr,
+    mut called: TcpStream,
     there: &Wire,
     back: &Wire,
     recording: Option<Recording>,
 ) {
-    let Ok(mut called) = TcpStream::connect(server).await else {
-        // A dead server refuses connections. This one was accepted, so that a reset is the nearest to it.
-        let _ = caller.set_zero_linger();
-        return;
-    };
     // Small frames of gRPC must not wait for each other.
     let _ = (caller.set_nodelay(true), called.set_nodelay(true));
     let end = {

@@ -114,6 +114,12 @@ impl Network {
         recorder: Arc<Recorder>,
     ) {
         let (Ok(from), Ok(door)) = (stream.peer_addr(), stream.local_addr()) else { return };
+        // Before the caller is identified, which is expensive: peers retry a dead server many times a second.
+        let Ok(onward) = TcpStream::connect(server).await else {
+            // A dead server refuses connections. This one was accepted, so that a reset is the nearest to it.
+            let _ = stream.set_zero_linger();
+            return;
+        };
         let processes = self.processes.lock().clone();
         let asked = tokio::task::spawn_blocking(move || caller::node_at(from, door, &processes)).await;
         let caller = asked.ok().flatten().map_or(Party::Clients, Party::Node);
@@ -121,7 +127,7 @@ impl Network {
         let (there, back) = (self.wire((caller, called)), self.wire((called, caller)));
         let is_recorded = caller == Party::Clients && self.is_recording.load(Ordering::Relaxed);
         let recording = is_recorded.then(|| recorder.begin());
-        connection::carry(stream, server, &there, &back, recording).await;
+        connection::carry(stream, onward, &there, &back, recording).await;
     }
 
     pub(crate) fn set(&self, ways: &[Way], conditions: Conditions) {
