@@ -258,6 +258,11 @@ def test_a_plain_state_loads_into_a_separate_local_optimizer(cluster, name):
     assert_same(ours, plain)
 
 
+def test_optimizer_state_is_imported_with_the_clusters_credentials(binary):
+    with es.local(1, 1, durability="memory", tls=True) as secured:
+        test_a_run_continues_in_the_process_that_converts_it(secured, "model")
+
+
 def test_a_run_continues_in_the_process_that_converts_it(cluster, name):
     torch.manual_seed(0)
     model = Net()

@@ -40,8 +40,8 @@ class SparseRows(Source):
     @classmethod
     def of(cls, source: Source, ids: np.ndarray, rows: np.ndarray) -> SparseRows:
         """These rows, and zeros for all other ids."""
-        values = np.concatenate([rows, np.zeros((1, source.width), np.float32)])
-        return cls(source, ids, torch.as_tensor(values, device=source.like.device))
+        values = np.concatenate([rows, np.zeros((1, rows.shape[1]), np.float32)])
+        return cls(source, ids, torch.from_numpy(values).to(source.like.device))
 
     @classmethod
     def zeros(cls, source: Source) -> SparseRows:
@@ -72,10 +72,11 @@ class SparseRows(Source):
 
     def stored(self) -> tuple[np.ndarray, np.ndarray]:
         """The distinct ids and their rows, which include every row that is not zero."""
-        if self.values[-1].any() and len(self.ids) < self.shape[0]:
+        values = self.values.float().cpu().numpy()
+        if values[-1].any() and len(self.ids) < self.shape[0]:
             ids = self.span(0, self.shape[0])
             return ids, self.read(ids, False).float().cpu().numpy()
-        return self.ids, self.values[:-1].float().cpu().numpy()
+        return self.ids, values[:-1]
 
     def add(self, ids: np.ndarray, rows: np.ndarray) -> None:
         """Accumulates a gradient."""
