@@ -88,6 +88,21 @@ def test_model_and_optimizer_load_apart(cluster, name, tmp_path, at):
     assert_same(runs[0][0], plain)
 
 
+def test_a_round_trip_between_the_loads_causes_no_second_restore(cluster, name, tmp_path):
+    """The order of the transformers Trainer."""
+    model, optimizer, _ = start(cluster, name, tmp_path, "large")
+    run(model, optimizer, range(2))
+    saved = through_a_file([model.state_dict(), optimizer.state_dict()])
+    run(model, optimizer, [9])
+    model.load_state_dict(saved[0])
+    number = model.user.table.number
+    optimizer.load_state_dict(optimizer.state_dict())
+    optimizer.load_state_dict(saved[1])
+    assert model.user.table.number == number
+    run(model, optimizer, range(2, 4))
+    assert_same(model, undisturbed(4))
+
+
 def test_rows_that_come_with_an_optimizer_state_are_reported(cluster, name, tmp_path):
     model, optimizer, _ = start(cluster, name, tmp_path, "large")
     saved = optimizer.state_dict()

@@ -62,9 +62,9 @@ class TableCheckpoints:
         #: The last checkpoint made, who has been given its name, and the `_progress` at that time.
         self._name, self._made_at = "", (0, 0)
         self._users: set[int] = set()
-        #: For each table: the checkpoint that it equals while the client's write count is `_writes`, and the
-        #: users that cannot rely on this. Other clients may write too, so it serves each user at most once.
-        self._equals: dict[str, tuple[str, set[int]]] = {}
+        #: For each table: the checkpoints that it equals while the client's write count is `_writes`, each
+        #: with the users that cannot rely on this. Other clients may write, so an entry serves a user only once.
+        self._equals: dict[str, dict[str, set[int]]] = {}
         self._writes = 0
         #: Tables whose rows an optimizer state has brought back, although no model state asked for them.
         self._unasked: set[str] = set()
@@ -102,8 +102,10 @@ class TableCheckpoints:
         self._users.add(id(user))
         if user is optimizer:
             # accelerate loads an optimizer's state straight back.
-            self._equals = {table.name: (self._name, set(map(id, self._members))) for table in self._tables()}
-            self._writes = progress[0]
+            if progress[0] != self._writes:
+                self._equals, self._writes = {}, progress[0]
+            for table in self._tables():
+                self._equals.setdefault(table.name, {})[self._name] = set(map(id, self._members))
         return self._name
 
     def restore(self, name: str, tables: Sequence[Any], user: Any, optimizer: Any) -> None:
@@ -112,8 +114,8 @@ class TableCheckpoints:
         names = {table.name for table in tables}
 
         def is_stale(table: str) -> bool:
-            equal, served = self._equals.get(table, ("", set()))
-            return equal != name or id(user) in served
+            served = self._equals.get(table, {}).get(name)
+            return served is None or id(user) in served
 
         def run() -> None:
             with self.writing(()):
@@ -121,9 +123,9 @@ class TableCheckpoints:
                 kept = self._small_weights(stale) if user is optimizer else {}
                 if stale:
                     self._replace(name, stale, kept)
-                self._equals.update({table: (name, set()) for table in stale})
+                self._equals.update({table: {name: set()} for table in stale})
                 for table in names:
-                    self._equals[table][1].add(id(user))
+                    self._equals[table][name].add(id(user))
                 self._equals = {table: entry for table, entry in self._equals.items() if table not in kept}
                 self._unasked = self._unasked | (stale - kept.keys()) if user is optimizer else self._unasked - names
 
