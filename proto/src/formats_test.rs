@@ -100,6 +100,7 @@ fn shard_command() -> impl Strategy<Value = Vec<u8>> {
         (any::<u64>(), vec(any::<u64>(), 0..20))
             .prop_map(|(floor, live)| ShardCommand::Sessions { floor, live }),
         Just(step_command()),
+        Just(prepared_command()),
         Just(tensor_command()),
         Just(load_command()),
     ]
@@ -375,6 +376,27 @@ fn version_1_of_the_shard_commands_stays_as_it_is() {
     ] {
         assert_eq!(ShardCommand::decode(&golden(CRATE, name, &command.encode())), Ok(command));
     }
+}
+
+fn prepared_command() -> ShardCommand {
+    let action =
+        Some(v1::prepared_entry::Action::Prepare(v1::PreparedPart { part: 1, of: 4, body: "sums".into() }));
+    ShardCommand::Prepared(v1::PreparedEntry { job: 3, step: 41, ballot: 5, action })
+}
+
+#[test]
+fn decided_steps_are_stable() {
+    let bytes = golden(CRATE, "shard-prepared-1.bin", &prepared_command().encode());
+    assert_eq!(ShardCommand::decode(&bytes), Ok(prepared_command()));
+    let sums = vec![v1::ShardSum { first_key: 1, last_key: 2, body: "sums".into() }];
+    let decide = v1::DecideStep {
+        decision: Some(v1::StepDecision { job: 3, step: 41, ballot: 5, sums }),
+        contributors: vec![v1::StepContributor { rank: 6, epoch: 7 }],
+        arrivals: vec![v1::RecordArrival { step: 41, ..Default::default() }],
+    };
+    let command = v1::MetaCommand { command: Some(v1::meta_command::Command::DecideStep(decide)) };
+    let bytes = golden(CRATE, "meta-command-decide.bin", &command.encode_to_vec());
+    assert_eq!(v1::MetaCommand::decode(bytes.as_slice()), Ok(command));
 }
 
 fn step_command() -> ShardCommand {

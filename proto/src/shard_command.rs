@@ -38,6 +38,8 @@ pub const KIND_SEAL: u8 = 10;
 pub const KIND_RELATIVE_CLOCKS: u8 = 11;
 /// A step of a split. From [`CLUSTER_VERSION_PLACEMENT`] on.
 pub const KIND_SPLIT: u8 = 12;
+/// Prepares, commits or discards a step's sum. From [`CLUSTER_VERSION_DECIDED_STEPS`] on.
+pub const KIND_PREPARED: u8 = 13;
 /// The cluster version from which on checkpoints are cut: every node's build knows the entry.
 pub const CLUSTER_VERSION_CUTS: u32 = 3;
 /// The cluster version from which on checkpoints are restored: every node's build knows the three entries, and the meta group's.
@@ -51,6 +53,8 @@ pub const CLUSTER_VERSION_ELASTIC_JOBS: u32 = 6;
 pub const CLUSTER_VERSION_PLACEMENT: u32 = 6;
 /// The cluster version from which splits and restores keep the age of rows, and repairs interrupt splits.
 pub const CLUSTER_VERSION_EXACT_COPIES: u32 = 7;
+/// The cluster version from which a BSP step is durable for all shards before any of them applies it.
+pub const CLUSTER_VERSION_DECIDED_STEPS: u32 = 7;
 /// The version of all of the above.
 pub const SHARD_COMMAND_VERSION: u8 = 1;
 /// Of a schema entry with a definition that was changed: builds that know no changes must halt, and not refuse it.
@@ -140,6 +144,8 @@ pub enum ShardCommand {
     RelativeClocks,
     /// Freezes or thaws a shard that is being split, or fills one of its halves.
     Split(v1::split_entry::Step),
+    /// Stores a part of a step's sum, applies a stored part, or drops them.
+    Prepared(v1::PreparedEntry),
 }
 
 /// Why bytes are not a shard command.
@@ -231,6 +237,11 @@ impl ShardCommand {
                 bytes[0] = KIND_SPLIT;
                 step.encode(&mut bytes);
             }
+            ShardCommand::Prepared(entry) => {
+                bytes[0] = KIND_PREPARED;
+                bytes.reserve(entry.encoded_len());
+                entry.encode_raw(&mut bytes);
+            }
         }
         let crc = crc32fast::hash(&bytes[HEADER_BYTES..]);
         bytes[4..8].copy_from_slice(&crc.to_le_bytes());
@@ -258,7 +269,7 @@ impl ShardCommand {
             KIND_STEP => matches!(version, SHARD_COMMAND_VERSION | STEP_VERSION_COUNTED),
             _ => version == SHARD_COMMAND_VERSION,
         };
-        if !(KIND_SCHEMA..=KIND_SPLIT).contains(&kind) || !is_known {
+        if !(KIND_SCHEMA..=KIND_PREPARED).contains(&kind) || !is_known {
             return Err(ShardCommandError::Unknown { kind, version });
         }
         let malformed = |what: &str| ShardCommandError::Malformed { kind, what: what.into() };
@@ -330,6 +341,13 @@ impl ShardCommand {
             KIND_SPLIT => {
                 let entry = v1::SplitEntry::decode(body).map_err(|error| malformed(&error.to_string()))?;
                 entry.step.map(ShardCommand::Split).ok_or_else(|| malformed("no step"))
+            }
+            KIND_PREPARED => {
+                let entry = v1::PreparedEntry::decode(body).map_err(|error| malformed(&error.to_string()))?;
+                if entry.action.is_none() || entry.step == u64::MAX {
+                    return Err(malformed("no action, or a step beyond the last one"));
+                }
+                Ok(ShardCommand::Prepared(entry))
             }
             KIND_SEAL if body.is_empty() => Ok(ShardCommand::Seal),
             KIND_RELATIVE_CLOCKS if body.is_empty() => Ok(ShardCommand::RelativeClocks),

@@ -152,6 +152,7 @@ impl Applier {
                 let part = step::StepPart { job, step, part, of, body };
                 step::apply(target, &mut self.push, &part)
             }
+            ShardCommand::Prepared(entry) => step::apply_prepared(target, &mut self.push, entry),
             ShardCommand::Evict { table, rows, .. } => evict::apply(target, &mut self.push, table, &rows),
             ShardCommand::Cut { checkpoint, above } => Ok(cut::apply(target, cut::Cut { checkpoint, above })),
             ShardCommand::Load(body) => load::apply(target, &mut self.push, &body),

@@ -28,6 +28,7 @@ pub(super) fn answer(target: &Target<'_>, command: &ShardCommand) -> Option<Comm
         ShardCommand::Evict { .. } | ShardCommand::RelativeClocks => refuse(target, CommandOutcome::Done),
         ShardCommand::Schema { .. }
         | ShardCommand::Step { .. }
+        | ShardCommand::Prepared(_)
         | ShardCommand::Cut { .. }
         | ShardCommand::Load(_)
         | ShardCommand::LoadState(_) => refuse(target, CommandOutcome::Closed),

@@ -12,12 +12,14 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use evershard_proto::push_body::{Operation, PushBody};
+use evershard_proto::v1::PreparedEntry;
+use evershard_proto::v1::prepared_entry::Action;
 use evershard_raft::state_machine::Halt;
 
 use super::Target;
 use super::push::{PushScratch, change_section};
 use super::push_check::check_section;
-use crate::model::{CommandOutcome, NonFinite, Source, StepAdmission, Writer};
+use crate::model::{CommandOutcome, NonFinite, Source, StepAdmission, StepAttempt, Writer};
 
 /// One part of a step.
 #[derive(Debug)]
@@ -27,6 +29,39 @@ pub(super) struct StepPart {
     pub(super) part: u32,
     pub(super) of: u32,
     pub(super) body: Bytes,
+}
+
+/// Stores, applies or drops a prepared sum.
+///
+/// # Errors
+/// As [`apply`].
+pub(super) fn apply_prepared(
+    target: &Target<'_>,
+    scratch: &mut PushScratch,
+    entry: PreparedEntry,
+) -> Result<CommandOutcome, Halt> {
+    let PreparedEntry { job, step, ballot, action } = entry;
+    let attempt = StepAttempt { ballot, step };
+    let mut state = target.small.lock();
+    let steps = &mut state.small.steps;
+    let is_done = match action {
+        Some(Action::Prepare(part)) => steps.prepare(job, attempt, part),
+        Some(Action::Discard(_)) => {
+            steps.discard(job, attempt);
+            true
+        }
+        Some(Action::Commit(part)) => {
+            let parts = steps.prepared_parts(job, attempt).unwrap_or_default();
+            if let Some(body) = parts.get(part as usize).cloned() {
+                let stored = StepPart { job, step, part, of: parts.len() as u32, body };
+                drop(state);
+                return apply(target, scratch, &stored);
+            }
+            steps.progress(job).is_some_and(|known| known.has(step))
+        }
+        None => return Ok(CommandOutcome::Malformed),
+    };
+    Ok(if is_done { CommandOutcome::Done } else { CommandOutcome::OutOfOrder })
 }
 
 /// Applies one part.

@@ -61,6 +61,12 @@ struct TableSum {
     occurrences: Vec<u32>,
 }
 
+impl TableSum {
+    fn row_bytes(&self) -> usize {
+        8 + self.dim * 4 + usize::from(!self.occurrences.is_empty()) * 4
+    }
+}
+
 /// See the module.
 #[derive(Debug)]
 pub(crate) struct StepSum {
@@ -169,18 +175,22 @@ impl StepSum {
         bad
     }
 
+    /// About how many bytes it takes as a single part.
+    pub(crate) fn bytes(&self) -> usize {
+        let sections = self.tables.values().map(|table| SECTION_BYTES + table.keys.len() * table.row_bytes());
+        sections.sum()
+    }
+
     /// Into how many parts it is cut, so that most entries are not longer than a push, and none is too long. At least one: also
     /// a step without rows is applied.
     pub(crate) fn parts(&self) -> u32 {
-        let row_bytes = |table: &TableSum| 8 + table.dim * 4 + usize::from(!table.occurrences.is_empty()) * 4;
-        let bytes: usize = self.tables.values().map(|table| table.keys.len() * row_bytes(table)).sum();
         // Some are fuller than others.
-        let mut of = (bytes.div_ceil(PUSH_BODY_BYTES_MAX / 4 * 3) as u32).clamp(1, PARTS_MAX);
+        let mut of = (self.bytes().div_ceil(PUSH_BODY_BYTES_MAX / 4 * 3) as u32).clamp(1, PARTS_MAX);
         while of < PARTS_MAX {
             let mut sizes = vec![0usize; of as usize];
             for table in self.tables.values() {
                 for key in &table.keys {
-                    sizes[self.part_of(*key, of) as usize] += row_bytes(table);
+                    sizes[self.part_of(*key, of) as usize] += table.row_bytes();
                 }
             }
             // Far below what an entry may have: another set of contributors may be cut as this one.

@@ -1,8 +1,8 @@
 //! What workers contribute to the steps of their jobs, at a shard's leader, until a step is applied.
 //!
 //! Volatile: a leader that dies or is deposed loses it, and the workers, who keep their parts until the step is over, send it
-//! again. Nothing here decides whose gradients count: that is said by the publication of the meta group, and what is here is only
-//! given away for one.
+//! again. Nothing here decides whose gradients count: the meta leader names the contributors, and what is here is only
+//! given away for those.
 //!
 //! Invariants:
 //! - what is kept is of one term, of one step a job, and of one incarnation a rank: the newest that was heard of;
@@ -19,11 +19,12 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use evershard_proto::limits::JOBS_MAX;
 
-use evershard_proto::v1::{StepPublication, WorkerIdentity};
+use evershard_proto::v1::{StepContributor, StepPublication, WorkerIdentity};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::StepPart;
+use crate::model::StepAttempt;
 
 /// A step that failed is not tried again before: whoever waits hears why.
 const AFTER_FAILURE: Duration = Duration::from_millis(500);
@@ -88,11 +89,22 @@ impl Contribution {
     }
 }
 
+impl Collected {
+    fn parts_of(&self, publication: &StepPublication) -> Option<Vec<Vec<StepPart>>> {
+        let parts_of = |one: &StepContributor| {
+            self.ranks.get(&one.rank).filter(|known| known.epoch == one.epoch)?.bodies()
+        };
+        publication.contributors.iter().map(parts_of).collect()
+    }
+}
+
 #[derive(Debug, Default)]
 struct Collected {
     step: u64,
     ranks: BTreeMap<u32, Contribution>,
     is_proposed: bool,
+    /// The ballot that it was last prepared for, with the sum unless that was logged.
+    prepared: Option<(u64, Option<Bytes>)>,
     /// Why it was not applied, and when.
     failed: Option<(Instant, String)>,
     touched: Option<Instant>,
@@ -218,16 +230,31 @@ impl StepBuffer {
         if collected.step != publication.step || collected.is_proposed || has_just_failed {
             return None;
         }
-        let parts_of = |contributor: &evershard_proto::v1::StepContributor| {
-            let contribution = collected.ranks.get(&contributor.rank)?;
-            if contribution.epoch != contributor.epoch {
-                return None;
-            }
-            contribution.bodies()
-        };
-        let all = publication.contributors.iter().map(parts_of).collect::<Option<Vec<_>>>()?;
+        let all = collected.parts_of(publication)?;
         collected.is_proposed = true;
         Some(all)
+    }
+
+    /// Whether every part of every contributor is here.
+    pub(crate) fn has_all(&self, term: u64, proposal: &StepPublication) -> bool {
+        let mut state = self.state.lock();
+        state
+            .collected(term, proposal.job, proposal.step)
+            .is_some_and(|known| known.parts_of(proposal).is_some())
+    }
+
+    /// Ends a [`StepBuffer::take_parts`] that prepared the step. The parts stay, for another attempt.
+    pub(crate) fn set_prepared(&self, term: u64, job: u64, attempt: StepAttempt, sum: Option<Bytes>) {
+        if let Some(collected) = self.state.lock().collected(term, job, attempt.step) {
+            (collected.is_proposed, collected.prepared) = (false, Some((attempt.ballot, sum)));
+        }
+        self.changed();
+    }
+
+    /// What [`StepBuffer::set_prepared`] was given for this attempt.
+    pub(crate) fn prepared(&self, term: u64, job: u64, attempt: StepAttempt) -> Option<Option<Bytes>> {
+        let (ballot, sum) = self.state.lock().collected(term, job, attempt.step)?.prepared.clone()?;
+        (ballot == attempt.ballot).then_some(sum)
     }
 
     /// Whether somebody has been given a step, and is getting it applied.
@@ -291,6 +318,10 @@ impl StepBuffer {
 }
 
 impl State {
+    fn collected(&mut self, term: u64, job: u64, step: u64) -> Option<&mut Collected> {
+        self.jobs.get_mut(&job).filter(|known| self.term == term && known.step == step)
+    }
+
     fn contribution(
         &mut self,
         term: u64,
@@ -336,7 +367,6 @@ mod tests {
     use std::sync::Arc;
 
     use evershard_proto::push_body::{PushBodyBuilder, checksum_of};
-    use evershard_proto::v1::StepContributor;
     use tokio::sync::Semaphore;
 
     use super::*;

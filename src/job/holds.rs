@@ -190,6 +190,9 @@ impl Holds {
                 missing.push(who);
             }
         }
+        if missing.is_empty() && !state.decisions.is_empty() {
+            missing.push("a step of a removed job".into());
+        }
         // Whoever is gone may push still to shards that were not told: to one before its cut, and to another behind it.
         if state.sessions.iter().any(|session| session.ending) {
             missing.push("a session of a worker that is gone".into());

@@ -5,12 +5,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use derive_new::new;
-use evershard_proto::v1::{ErrorKind, RelayStepReply, RelayStepRequest, StepPublication, WorkerManifest};
+use evershard_proto::v1::relay_step_request::Action;
+use evershard_proto::v1::{
+    ErrorKind, MetaState, RelayStepReply, RelayStepRequest, StepDecision, WorkerManifest,
+};
 use evershard_raft::Peer;
 use futures_util::future::try_join_all;
 use prost::Message;
 
 use crate::error::RequestError;
+use crate::meta::decisions::sum_for;
 use crate::meta::state::serving;
 use crate::replica::{MetaView, RaftHost};
 
@@ -25,19 +29,20 @@ pub struct StepRelay {
 }
 
 impl StepRelay {
-    /// Verifies that the shards have all parts of `workers`, and applies `publication`. Returns the log index of every
-    /// group once all have applied the step.
+    /// Verifies that the shards of `state` have all parts of `workers`, and has them carry out `action`. Returns their merged
+    /// replies once all have completed it.
     pub(super) async fn send(
         &self,
+        state: &MetaState,
         step: u64,
         workers: &[&WorkerManifest],
-        publication: Option<&StepPublication>,
-    ) -> Result<Option<HashMap<u64, u64>>, RequestError> {
+        action: Option<&Action>,
+    ) -> Result<Option<RelayStepReply>, RequestError> {
         let moved = || unavailable("a shard's leader changed");
-        let (state, leaders) = (self.view.meta_state(), self.view.leaders());
+        let leaders = self.view.leaders();
         let mut requests: BTreeMap<u64, RelayStepRequest> = BTreeMap::new();
         let mut nodes = HashMap::new();
-        for shard in serving(&state) {
+        for shard in serving(state) {
             let node = *leaders.get(&shard.group).ok_or_else(moved)?;
             nodes.insert(shard.group, node);
             let request = requests.entry(node).or_insert_with(|| RelayStepRequest {
@@ -47,9 +52,17 @@ impl StepRelay {
                     .iter()
                     .map(|one| WorkerManifest { worker: one.worker, manifest: None })
                     .collect(),
-                publication: publication.cloned(),
+                action: match action {
+                    Some(Action::Commit(all)) => {
+                        Some(Action::Commit(StepDecision { sums: Vec::new(), ..*all }))
+                    }
+                    other => other.cloned(),
+                },
             });
             request.groups.push(shard.group);
+            if let (Some(Action::Commit(own)), Some(Action::Commit(all))) = (&mut request.action, action) {
+                own.sums.extend(sum_for(all, shard.range_start).cloned());
+            }
         }
         for (at, worker) in workers.iter().enumerate() {
             for (group, checksum) in
@@ -61,7 +74,6 @@ impl StepRelay {
                 manifest.checksums.push(*checksum);
             }
         }
-        let state = &state;
         let mut calls =
             std::pin::pin!(try_join_all(requests.into_iter().map(|(node, request)| async move {
                 let node = state.nodes.iter().find(|known| known.id == node).ok_or_else(moved)?;
@@ -69,8 +81,12 @@ impl StepRelay {
             })));
         loop {
             if let Ok(replies) = tokio::time::timeout(RECHECK, &mut calls).await {
-                let applied: HashMap<_, _> = replies?.into_iter().flat_map(|reply| reply.applied).collect();
-                return Ok((applied.len() == nodes.len()).then_some(applied));
+                let mut all = RelayStepReply::default();
+                for reply in replies? {
+                    all.applied.extend(reply.applied);
+                    all.sums.extend(reply.sums);
+                }
+                return Ok((all.applied.len() == nodes.len()).then_some(all));
             }
             if self.view.leaders() != leaders {
                 return Err(moved());
@@ -82,7 +98,8 @@ impl StepRelay {
         let registry = self.raft_host.registry().map_err(unavailable)?;
         let reply = registry.call(peer, request.encode_to_vec().into()).await.map_err(unavailable)?;
         let reply = RelayStepReply::decode(reply).map_err(unavailable)?;
-        if reply.error.is_empty() { Ok(reply) } else { Err(unavailable(reply.error)) }
+        let kind = ErrorKind::try_from(reply.kind).unwrap_or_default();
+        if reply.error.is_empty() { Ok(reply) } else { Err(RequestError::new(kind, reply.error)) }
     }
 }
 

@@ -1,7 +1,9 @@
 //! Steps that are summed, at the meta group's leader: workers arrive here, and hear here that their step is published or over.
 //!
-//! Invariant: who comes to a step that is published tells the shards of it before anything else, also when all who made it are gone.
-//! Some shards may have applied it, and another set takes its place only when one lacks parts of it.
+//! Invariants:
+//! - no worker hears of a decided publication: it would have shards apply the step from their buffers. It waits for the driver;
+//! - who comes to any other publication tells the shards of it before anything else, also when all who made it are gone.
+//!   Some shards may have applied it, and another set takes its place only when one lacks parts of it.
 //!
 //! Not here: what the commands do (`meta::steps`), leases and clocks (`jobs`), the shards (`service::step`).
 
@@ -16,25 +18,13 @@ use evershard_proto::v1::{
     WorkerIdentity,
 };
 
+use super::StepDriver;
 use super::coordinator::{JobCoordinator, LOOK_EVERY, RECORD_WITHIN, WAIT_MAX, WorkerLeases, live};
 use super::holds::{Holds, Recording};
 use crate::error::RequestError;
 use crate::group::{Proposer, expect_short};
 use crate::meta::{jobs, steps};
-use crate::replica::{MetaView, Replicas};
-
-/// A job of which nothing was heard for so long has no worker that waits for a step.
-const IDLE: Duration = Duration::from_secs(120);
-
-/// Lets go of what workers contributed to steps that nobody will ask this node for.
-pub fn forget_steps(replicas: &Replicas) {
-    for replica in replicas.shards() {
-        let leadership = replica.raft.leadership();
-        let led = leadership.is_self.then_some(leadership.term);
-        let is_over = |job, step| replica.machine.step_progress(job).is_some_and(|known| known.has(step));
-        replica.steps.sweep(led, is_over, IDLE);
-    }
-}
+use crate::replica::MetaView;
 
 /// Whether the call of a worker that comes to the end of `step` is recorded, given whether one before was.
 fn is_to_record(job: &MetaJob, step: u64, has_arrived: bool, is_stuck: bool) -> bool {
@@ -52,7 +42,7 @@ fn reply(job: &MetaJob, worker: &WorkerIdentity, step: u64) -> ArriveAtStepReply
         return ArriveAtStepReply { over: true, counted, step: job.step, ..Default::default() };
     }
     ArriveAtStepReply {
-        publication: job.publication.clone(),
+        publication: steps::undecided_publication(job).cloned(),
         step: job.step,
         waits_for: jobs::waits_for(job, worker.rank),
         ..Default::default()
@@ -67,6 +57,7 @@ pub struct StepCoordinator {
     view: Arc<MetaView>,
     proposer: Arc<Proposer>,
     jobs: Arc<JobCoordinator>,
+    driver: Arc<StepDriver>,
 }
 
 impl StepCoordinator {
@@ -100,6 +91,13 @@ impl StepCoordinator {
             self.proposer.propose_meta(arrive, Instant::now() + RECORD_WITHIN).await?;
         }
         drop(recording);
+        let state = self.view.meta_state();
+        let (job, _) = live(&state, &worker)?;
+        if job.step == step && steps::needs_decision(state.cluster_version, job) {
+            self.driver.await_step(term, &worker, step, until).await?;
+            // Even if the step is over now. The worker asks the shards again, and so learns the indexes that its reads must see.
+            return Ok(reply(job, &worker, step));
+        }
         let look = |job: &MetaJob| {
             let reply = reply(job, &worker, step);
             (reply.over || reply.publication.is_some(), reply)
@@ -145,7 +143,7 @@ impl StepCoordinator {
         if self.jobs.watch_job(&worker, Instant::now() + patience, look).await? {
             return Ok(());
         }
-        let done = Command::StepDone(RecordStepDone { job: worker.job, step: request.step });
+        let done = Command::StepDone(RecordStepDone { job: worker.job, step: request.step, ballot: 0 });
         self.proposer.propose_meta(done, Instant::now() + RECORD_WITHIN).await.map(|_| ())
     }
 }

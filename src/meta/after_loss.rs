@@ -12,6 +12,7 @@
 //! Not here: whether every build knows the command (`group/cluster_version.rs`), and putting it into the log before anything else
 //! (`membership/unsafe_recovery.rs`).
 
+use evershard_proto::shard_command::CLUSTER_VERSION_DECIDED_STEPS;
 use evershard_proto::v1::{MetaOutcome, MetaState, RaiseClusterVersion};
 
 use super::cluster_version;
@@ -27,6 +28,10 @@ pub(super) fn apply(state: &mut MetaState, raise: &RaiseClusterVersion) -> MetaO
     skip(&mut state.next_replica);
     skip(&mut state.next_session);
     skip(&mut state.next_job);
+    // Older builds have no such counter.
+    if state.cluster_version >= CLUSTER_VERSION_DECIDED_STEPS {
+        skip(&mut state.last_ballot);
+    }
     state.next_table = state.next_table.saturating_add(SKIPPED);
     for job in &mut state.jobs {
         skip(&mut job.next_epoch);

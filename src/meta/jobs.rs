@@ -24,7 +24,7 @@ use evershard_proto::v1::{
 
 use super::partitions;
 use super::state::{conflict, refused};
-use super::steps::{job_sums_steps, publish, sums_steps};
+use super::steps::{job_sums_steps, publish_on_arrival, sums_steps};
 
 /// The shortest lease a job may give: shorter ones end by themselves on a busy machine.
 const LEASE_MS_MIN: u32 = 1000;
@@ -380,7 +380,7 @@ pub(super) fn apply_end_worker(state: &mut MetaState, end: &v1::EndWorker) -> Me
     }
     job.workers[identity.rank as usize].arrived = false;
     // The others may have waited for it alone.
-    publish(job, false);
+    publish_on_arrival(state.cluster_version, job, false);
     end_sessions(state, &identity);
     MetaOutcome::default()
 }

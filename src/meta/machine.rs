@@ -162,8 +162,8 @@ impl StateMachine for MetaMachine {
     }
 
     fn is_awaited_on_followers(&self, command: &Bytes) -> bool {
-        // The field numbers of `Tick`, `StepDone` and `ArriveAll`. Every step logs them, and only the leader acts on them.
-        !matches!(prost::encoding::decode_key(&mut &command[..]), Ok((22 | 26 | 29, _)))
+        // The field numbers of `Tick`, `StepDone`, `ArriveAll` and `DecideStep`. Every step logs them, and only the leader acts on them.
+        !matches!(prost::encoding::decode_key(&mut &command[..]), Ok((22 | 26 | 29 | 39, _)))
     }
 
     fn snapshot_mark(&self) -> SnapshotMark {

@@ -1,12 +1,13 @@
 //! The meta group (group 0): who is in the cluster, which tables and shards there are, and who may do what next.
 //!
-//! `state.rs`, `set_optimizer.rs`, `cluster_version.rs`, `after_loss.rs`, `jobs.rs`, `moves.rs`, `splits.rs`, `steps.rs`, `restore.rs`, `table_restore.rs` and `placement.rs` are the pure core, `machine.rs` drives it
+//! `state.rs`, `set_optimizer.rs`, `cluster_version.rs`, `after_loss.rs`, `jobs.rs`, `moves.rs`, `splits.rs`, `steps.rs`, `decisions.rs`, `restore.rs`, `table_restore.rs` and `placement.rs` are the pure core, `machine.rs` drives it
 //! from the log and keeps it on disk; `replay.rs` does so from an archive.
 //!
 //! Not here: acting on the state (`placement/`, `catalog/`, `job/`), and telling clients about it (`routing/`).
 
 mod after_loss;
 pub mod cluster_version;
+pub mod decisions;
 #[cfg(test)]
 mod fuzz;
 pub mod jobs;

@@ -231,6 +231,7 @@ pub(super) fn apply_finish(state: &mut MetaState, finish: &v1::FinishRestore) ->
         .collect();
     state.sessions.clear();
     state.finished_splits.clear();
+    state.decisions.clear();
     state.version += 1;
     MetaOutcome::default()
 }

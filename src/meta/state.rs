@@ -16,7 +16,9 @@ use evershard_proto::v1::{
     self, GroupPlacement, MetaCommand, MetaOutcome, MetaSession, MetaState, MetaTable, ReplicaPlacement,
 };
 
-use super::{after_loss, cluster_version, jobs, moves, restore, set_optimizer, steps, table_restore};
+use super::{
+    after_loss, cluster_version, decisions, jobs, moves, restore, set_optimizer, steps, table_restore,
+};
 
 pub use super::placement::plan_cluster;
 use crate::model::TableSchema;
@@ -65,6 +67,8 @@ pub fn apply(state: &mut MetaState, command: MetaCommand) -> MetaOutcome {
         Command::Arrive(arrive) => steps::apply_arrive(state, arrive),
         Command::ArriveAll(all) => steps::apply_arrivals(state, all.arrivals),
         Command::StepDone(done) => steps::apply_step_done(state, &done),
+        Command::ClaimBallot(job) => decisions::apply_claim(state, job),
+        Command::DecideStep(decide) => decisions::apply_decide(state, decide),
         Command::BeginRestore(begin) => restore::apply_begin(state, begin),
         Command::CommitRestore(commit) => restore::apply_commit(state, &commit),
         Command::AbortRestore(abort) => restore::apply_abort(state, &abort),

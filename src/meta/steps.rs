@@ -1,21 +1,23 @@
 //! Steps of jobs that sum their gradients (staleness 0), in the meta group's state: who has arrived, whose gradients count, when
 //! a step is over.
 //!
-//! A worker arrives when all that it contributes is on every shard. When all who count have arrived, the step is published: from
-//! then on the shards may apply it. It is over when some worker has seen it applied by every shard; clocks and cursors of its
-//! contributors advance in that moment, and not before: who takes a rank over earlier does its batch again.
+//! A worker arrives when all that it contributes is on every shard. Once all who count have arrived, the step is published, and
+//! the shards may apply it. It is over when every shard has; clocks and cursors of its contributors advance in that moment, and
+//! not before: who takes a rank over earlier does its batch again.
+//!
+//! From cluster version 7, only a decision publishes a step (`decisions`). Below it the last arrival does, while the gradients
+//! are still volatile. If a contributor then dies and a shard lacks its parts, another publication of the same ranks or fewer
+//! takes the place of the first, and shards can disagree. Such a step ends by these rules even if the version is raised meanwhile.
 //!
 //! Invariants:
 //! - a step is published only when every worker that counts has arrived, and for those alone;
-//! - a publication stays until its step is over, although a contributor dies: shards may have all of it. Only when a shard turns
-//!   out to lack parts, or none of the contributors is left, does another one take its place, of the same ranks or fewer: who
-//!   came later is not in shards that have applied the first one. (That none is left is no reason by itself: leaders record no arrival
-//!   beside a publication before a shard was seen to lack parts, see `job::steps`. Older logs have such arrivals);
+//! - a publication stays until its step is over, although a contributor dies;
 //! - steps are over one after the other.
 //!
 //! Not here: leases and ranks (`jobs`), waiting (`job::steps`).
 
 use evershard_proto::limits::CURSOR_BYTES_MAX;
+use evershard_proto::shard_command::CLUSTER_VERSION_DECIDED_STEPS;
 use evershard_proto::v1::{
     self, Aggregation, DeadWorkerPolicy, JobDefinition, MetaJob, MetaOutcome, MetaState, StepContributor,
     StepPublication, WorkerState,
@@ -52,11 +54,23 @@ pub fn lacks_contributors(job: &MetaJob) -> bool {
     job.publication.as_ref().is_some_and(|known| holding(job, known) < known.contributors.len())
 }
 
-/// Publishes the job's step if everybody is there. With something published already: only if a contributor of it is gone, and
-/// either all of them are or the step is `stuck`.
-pub(super) fn publish(job: &mut MetaJob, stuck: bool) {
+/// The job's publication, if it was made on arrival and the shards apply it from their buffers.
+#[must_use]
+pub fn undecided_publication(job: &MetaJob) -> Option<&StepPublication> {
+    job.publication.as_ref().filter(|_| job.ballot == 0)
+}
+
+/// Whether the job's current step ends with a decision.
+#[must_use]
+pub fn needs_decision(cluster_version: u32, job: &MetaJob) -> bool {
+    cluster_version >= CLUSTER_VERSION_DECIDED_STEPS && undecided_publication(job).is_none()
+}
+
+/// Publishes a step that needs no decision if everybody is there. With something published already: only if a contributor of it
+/// is gone, and either all of them are or the step is `stuck`.
+pub(super) fn publish_on_arrival(cluster_version: u32, job: &mut MetaJob, stuck: bool) {
     let Some(definition) = job.definition.clone() else { return };
-    if !sums_steps(&definition) || !job.aborted.is_empty() {
+    if needs_decision(cluster_version, job) || !sums_steps(&definition) || !job.aborted.is_empty() {
         return;
     }
     let policy: DeadWorkerPolicy = definition.dead_worker();
@@ -90,17 +104,21 @@ pub(super) fn publish(job: &mut MetaJob, stuck: bool) {
         .filter(|(_, worker)| worker.state() == WorkerState::Live && worker.arrived)
         .map(|(rank, worker)| StepContributor { rank, epoch: worker.epoch })
         .collect();
-    if contributors.is_empty() {
-        return;
+    if !contributors.is_empty() {
+        publish(job, contributors);
     }
+}
+
+pub(super) fn publish(job: &mut MetaJob, contributors: Vec<StepContributor>) {
     job.publications += 1;
-    job.publication = Some(StepPublication {
-        job: job.number,
-        step: job.step,
-        number: job.publications,
-        contributors,
-        aggregation: definition.aggregation,
-    });
+    job.publication = Some(publication_of(job, contributors));
+}
+
+/// The job's current step with these contributors.
+#[must_use]
+pub fn publication_of(job: &MetaJob, contributors: Vec<StepContributor>) -> StepPublication {
+    let aggregation = job.definition.as_ref().map_or(0, |definition| definition.aggregation);
+    StepPublication { job: job.number, step: job.step, number: job.publications, contributors, aggregation }
 }
 
 pub(super) fn apply_arrive(state: &mut MetaState, arrive: v1::RecordArrival) -> MetaOutcome {
@@ -124,7 +142,7 @@ pub(super) fn apply_arrive(state: &mut MetaState, arrive: v1::RecordArrival) -> 
         let (rank, step, at) = (identity.rank, arrive.step, job.step);
         return refused(format!("worker {rank} arrives at step {step}; its job is at {at}"));
     }
-    if arrive.step < job.step {
+    if arrive.step < job.step || (job.publication.is_some() && job.ballot != 0) {
         // A call whose answer was lost, or who came too late for it.
         return MetaOutcome::default();
     }
@@ -138,7 +156,7 @@ pub(super) fn apply_arrive(state: &mut MetaState, arrive: v1::RecordArrival) -> 
         worker.arrived = true;
         worker.arriving_cursor = arrive.cursor;
     }
-    publish(job, arrive.stuck);
+    publish_on_arrival(state.cluster_version, job, arrive.stuck);
     MetaOutcome::default()
 }
 
@@ -158,13 +176,16 @@ pub(crate) fn expected_arrivals(job: &MetaJob, rank: u32) -> usize {
 }
 
 pub(super) fn apply_step_done(state: &mut MetaState, done: &v1::RecordStepDone) -> MetaOutcome {
+    state.decisions.retain(|one| (one.job, one.step, one.ballot) != (done.job, done.step, done.ballot));
     let Some(job) = state.jobs.iter_mut().find(|job| job.number == done.job) else {
         return MetaOutcome::default();
     };
     if done.step < job.step {
         return MetaOutcome::default();
     }
-    let Some(publication) = job.publication.take_if(|known| known.step == done.step) else {
+    let Some(publication) =
+        job.publication.take_if(|known| (known.step, job.ballot) == (done.step, done.ballot))
+    else {
         return refused(format!("step {} was not published: its job is at {}", done.step, job.step));
     };
     partitions::commit(&mut job.data, &publication.contributors);

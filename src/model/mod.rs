@@ -28,7 +28,7 @@ pub use row_rules::{RowNotes, RowRules, RowUse, Writer, needed_cluster_version};
 pub use schema::{NonFinite, TableSchema};
 pub use schema_error::SchemaError;
 pub use session_table::{Admission, Session, SessionTable};
-pub use step_table::{StepAdmission, StepProgress, StepTable};
+pub use step_table::{PreparedSum, StepAdmission, StepAttempt, StepProgress, StepTable};
 
 /// The cluster version from which on tables may admit and evict rows.
 pub const CLUSTER_VERSION_ROW_RULES: u32 = 1;

@@ -3,7 +3,10 @@
 //! A step's sums come in parts, one a key range, so that no entry is too long. The first part fixes how many there are: whoever
 //! goes on after a failover cuts the ranges alike, whatever set of contributors it sums, and no key is in two parts.
 //!
+//! A large sum is first stored as *prepared*, and applied once the meta group has decided the step (`meta::decisions`).
+//!
 //! Invariants:
+//! - a prepared sum stays until its step is applied, it is discarded, or a later attempt replaces it;
 //! - a part is applied once, and only after all parts before it;
 //! - steps are applied in order, each at most once. One may be passed over: a shard that lost the end of its log to an unsafe
 //!   recovery goes on with the step that the meta group is at;
@@ -12,13 +15,15 @@
 
 use std::collections::BTreeMap;
 
+use bytes::Bytes;
 use evershard_proto::limits::JOBS_MAX;
+use evershard_proto::v1::PreparedPart;
 
 /// Jobs that are remembered: removed ones, too, for a while.
 const JOBS_KEPT: usize = 4 * JOBS_MAX;
 
 /// How far a job is on this shard.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
 pub struct StepProgress {
     /// Steps applied whole.
     pub steps: u64,
@@ -36,6 +41,12 @@ impl StepProgress {
     pub fn has(&self, step: u64) -> bool {
         self.steps > step
     }
+
+    /// The next part of a step and the number of its parts, if the step is partly applied.
+    #[must_use]
+    pub fn begun(&self, step: u64) -> Option<(u32, u32)> {
+        (self.steps == step && self.of > 0).then_some((self.parts, self.of))
+    }
 }
 
 /// What to do with a part.
@@ -49,10 +60,31 @@ pub enum StepAdmission {
     OutOfOrder,
 }
 
+/// One attempt to end a step. Later attempts compare greater.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct StepAttempt {
+    /// Issued by the meta group, and used at most once per step.
+    pub ballot: u64,
+    /// Steps done before it.
+    pub step: u64,
+}
+
+/// A sum that is logged and not yet applied.
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+pub struct PreparedSum {
+    /// The attempt that it belongs to.
+    pub attempt: StepAttempt,
+    /// The number of parts in the whole sum.
+    pub of: u32,
+    /// The parts logged so far.
+    pub parts: Vec<Bytes>,
+}
+
 /// By job.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
 pub struct StepTable {
     jobs: BTreeMap<u64, StepProgress>,
+    prepared: BTreeMap<u64, PreparedSum>,
 }
 
 impl StepTable {
@@ -93,11 +125,57 @@ impl StepTable {
             StepProgress { steps: step, parts: part + 1, of, index }
         };
         self.jobs.insert(job, progress);
+        if self.prepared.get(&job).is_some_and(|sum| progress.has(sum.attempt.step)) {
+            self.prepared.remove(&job);
+        }
         if self.jobs.len() > JOBS_KEPT
             && let Some(oldest) = self.oldest()
         {
             self.jobs.remove(&oldest);
         }
+    }
+
+    /// Stores the next part of an attempt's sum. Returns false if the part is out of order or a later attempt is stored.
+    pub fn prepare(&mut self, job: u64, attempt: StepAttempt, part: PreparedPart) -> bool {
+        let PreparedPart { part, of, body } = part;
+        if self.progress(job).is_some_and(|known| known.has(attempt.step)) {
+            return true;
+        }
+        if part == 0 && of > 0 && self.prepared.get(&job).is_none_or(|sum| sum.attempt < attempt) {
+            self.prepared.insert(job, PreparedSum { attempt, of, parts: Vec::new() });
+        }
+        let Some(sum) = self.prepared.get_mut(&job) else { return false };
+        if (sum.attempt, sum.of) != (attempt, of) || part >= of || part as usize > sum.parts.len() {
+            return false;
+        }
+        if part as usize == sum.parts.len() {
+            sum.parts.push(body);
+        }
+        true
+    }
+
+    /// The parts of an attempt's sum, if all of them are stored.
+    #[must_use]
+    pub fn prepared_parts(&self, job: u64, attempt: StepAttempt) -> Option<&[Bytes]> {
+        let sum = self.prepared.get(&job)?;
+        (sum.attempt == attempt && sum.parts.len() == sum.of as usize).then_some(&sum.parts[..])
+    }
+
+    /// Drops an attempt's sum.
+    pub fn discard(&mut self, job: u64, attempt: StepAttempt) {
+        self.prepared.retain(|of_job, sum| (*of_job, sum.attempt) != (job, attempt));
+    }
+
+    /// The prepared sums, by job.
+    #[must_use]
+    pub fn prepared(&self) -> &BTreeMap<u64, PreparedSum> {
+        &self.prepared
+    }
+
+    /// The same progress with these prepared sums.
+    #[must_use]
+    pub fn with_prepared(self, prepared: BTreeMap<u64, PreparedSum>) -> Self {
+        StepTable { prepared, ..self }
     }
 
     fn oldest(&self) -> Option<u64> {
@@ -113,7 +191,7 @@ impl StepTable {
     /// As [`StepTable::iter`] gave it.
     #[must_use]
     pub fn restore(jobs: BTreeMap<u64, StepProgress>) -> Self {
-        StepTable { jobs }
+        StepTable { jobs, prepared: BTreeMap::new() }
     }
 
     /// True when no job made a step here.

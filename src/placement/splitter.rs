@@ -142,6 +142,7 @@ impl Attempt<'_> {
         let group = self.parent.listed.group;
         for _ in 0..FREEZES_MAX {
             self.catch_up(&source).await?;
+            self.wait_for_prepared().await;
             let frozen_since = Instant::now();
             propose_once(self.proposer, group, Step::Freeze(self.low)).await?;
             // Within one term no snapshot is installed, so the source has seen every change.
@@ -154,7 +155,7 @@ impl Attempt<'_> {
             let (state, jobs) = (last.state.clone(), view.meta_state());
             let is_mid_step = |job: u64| state.steps.progress(job).is_some_and(|progress| progress.of != 0);
             // The parts of a step are key ranges of this shard, and mean nothing in a half.
-            if jobs.jobs.iter().any(|job| is_mid_step(job.number)) {
+            if !state.steps.prepared().is_empty() || jobs.jobs.iter().any(|job| is_mid_step(job.number)) {
                 propose_once(self.proposer, group, Step::Thaw(self.low)).await?;
                 self.send(last).await?;
                 continue;
@@ -168,6 +169,15 @@ impl Attempt<'_> {
             ));
         }
         Err(failed("the shard is always in the middle of a step"))
+    }
+
+    /// A prepared step is soon applied or discarded, and a freeze before that would be undone.
+    async fn wait_for_prepared(&self) {
+        let deadline = Instant::now() + PROPOSE_WITHIN;
+        while !self.parent.machine.lock_small().small.steps.prepared().is_empty() && Instant::now() < deadline
+        {
+            tokio::time::sleep(Duration::from_millis(2)).await;
+        }
     }
 
     async fn catch_up(&mut self, source: &SplitSource) -> Result<(), RequestError> {
@@ -201,7 +211,9 @@ impl Attempt<'_> {
     /// After the last round, returns the entry behind which each half is archived.
     async fn send_state(&self, round: u64, state: &SmallState) -> Result<Vec<u64>, RequestError> {
         let sessions = SessionTable::restore(state.sessions.floor(), state.sessions.live(), []);
-        let entry = SplitState { round, small_state: SmallState { sessions, ..state.clone() }.encode() };
+        let steps = state.steps.clone().with_prepared(Default::default());
+        let entry =
+            SplitState { round, small_state: SmallState { sessions, steps, ..state.clone() }.encode() };
         try_join_all([false, true].map(|is_high| self.to_half(is_high, Step::State(entry.clone())))).await
     }
 

@@ -41,7 +41,9 @@ use crate::disk::DiskWatch;
 use crate::gateway::Gateway;
 use crate::group::{Proposer, ReadIndex, VersionGate};
 use crate::ingest::Spill;
-use crate::job::{HoldWaiter, JobCoordinator, Sessions, StepCoordinator, StepDriver, StepRelay};
+use crate::job::{
+    HoldWaiter, JobCoordinator, Sessions, StepCoordinator, StepDecider, StepDriver, StepRelay, StepSweeper,
+};
 use crate::membership::{Admission, Bootstrap, Fencing, Founder, Joiner, UnsafeRecovery};
 use crate::peer::{Liveness, PeerClients};
 use crate::placement::{
@@ -134,10 +136,11 @@ pub(super) fn assemble(
     let hold_waiter = Arc::new(wire!(HoldWaiter(replicas, holds, view)));
     let jobs =
         Arc::new(wire!(JobCoordinator(replicas, worker_leases, holds, view, proposer, versions, sessions)));
-    let steps = Arc::new(wire!(StepCoordinator(worker_leases, holds, view, proposer, jobs)));
 
     let relay = Arc::new(wire!(StepRelay(raft_host, view)));
-    let step_driver = Arc::new(wire!(StepDriver(replicas, holds, view, proposer, jobs, relay)));
+    let decider = Arc::new(wire!(StepDecider(view, proposer, relay)));
+    let step_driver = Arc::new(wire!(StepDriver(replicas, holds, view, jobs, relay, decider)));
+    let steps = Arc::new(wire!(StepCoordinator(worker_leases, holds, view, proposer, jobs, step_driver)));
     let repairer = Arc::new(wire!(Repairer(config, peers, identity, view, manager)));
     let scrubs = Arc::new(wire!(ScrubCoordinator(config, peers, view, reporter, proposer, repairer)));
     let scrub_scheduler = Arc::new(wire!(ScrubScheduler(config, view, scrubs)));
@@ -197,6 +200,8 @@ pub(super) fn assemble(
         wire!(Splitter(replicas, view, proposer)).run(stop.clone()).boxed(),
         Arc::clone(&restorer).run(stop.clone()).boxed(),
         Arc::clone(&jobs).run(stop.clone()).boxed(),
+        Arc::clone(&step_driver).resume(stop.clone()).boxed(),
+        wire!(StepSweeper(replicas, view)).run(stop.clone()).boxed(),
         poller.run(stop.clone()).boxed(),
         Arc::clone(&catalog).run(stop.clone()).boxed(),
         disk_keeper.run(stop.clone()).boxed(),

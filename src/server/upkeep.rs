@@ -8,7 +8,6 @@ use evershard_proto::v1::MetaState;
 use tokio_util::sync::CancellationToken;
 
 use super::readiness::ReadinessProbe;
-use crate::job::forget_steps;
 use crate::membership::{Admission, Joiner};
 use crate::placement::{LocalAgent, VoterReconciler};
 use crate::replica::{Quarantine, Replicas};
@@ -57,7 +56,6 @@ impl Upkeep {
             self.quarantine.quarantine_halted().await;
             if Instant::now() >= flush_at {
                 self.flush_meta().await;
-                forget_steps(&self.replicas);
                 flush_at = Instant::now() + META_FLUSH_PAUSE;
             }
             let problem = self.probe.not_ready();

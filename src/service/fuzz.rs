@@ -52,7 +52,8 @@ fn requests() -> impl Strategy<Value = Vec<u8>> {
     let consistency = Consistency::Bounded.into();
     let pull = PullRequest { group: 1, table: 2, consistency, max_staleness_ms: 50, ..Default::default() };
     let scan = ScanRequest { group: 1, table: 2, consistency, min_index: 7, ..Default::default() };
-    let done = MetaCommand { command: Some(Command::StepDone(RecordStepDone { job: 1, step: 2 })) };
+    let done =
+        MetaCommand { command: Some(Command::StepDone(RecordStepDone { job: 1, step: 2, ballot: 0 })) };
     prop::sample::select(vec![
         step().encode_to_vec(),
         report().encode_to_vec(),

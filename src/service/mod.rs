@@ -6,6 +6,7 @@ mod admin;
 mod checkpoint;
 mod cluster;
 mod consistency;
+mod decided_step;
 
 mod exchange;
 #[cfg(test)]
@@ -22,6 +23,7 @@ mod relayed_step;
 mod replies;
 mod scan;
 mod step;
+mod summed;
 
 pub use crate::error::RequestError;
 pub use crate::peer::LateRaftService;

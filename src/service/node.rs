@@ -76,7 +76,9 @@ impl NodeService for NodeDoor {
             self.check_cluster(&request.cluster_id)?;
         }
         self.admission.admit_node(&request).await?;
-        let state = self.view.meta_state();
+        let mut state = self.view.meta_state().as_ref().clone();
+        // Only the meta leader needs them, and they could exceed the message limit.
+        state.decisions.iter_mut().for_each(|decision| decision.sums.clear());
         Ok(Response::new(JoinReply {
             cluster_id: state.cluster_id.clone(),
             meta_state: state.encode_to_vec().into(),

@@ -1,15 +1,17 @@
-//! Verifies or applies a BSP step on this node's shards, when the meta leader relays it.
+//! Verifies, prepares or applies a BSP step on this node's shards, when the meta leader relays it.
 
 use bytes::Bytes;
 use derive_new::new;
 use evershard_proto::limits::{SHARDS_MAX, WORKERS_MAX};
-use evershard_proto::v1::{ErrorKind, RelayStepReply, RelayStepRequest, StepRequest};
+use evershard_proto::v1::relay_step_request::Action;
+use evershard_proto::v1::{ErrorKind, RelayStepReply, RelayStepRequest, ShardSum, StepRequest};
 use evershard_raft::CallHandler;
 use evershard_storage::mutants::Mutant;
 use futures_util::future::{BoxFuture, try_join_all};
 use prost::Message;
 
 use super::ParameterDoor;
+use super::decided_step::{DecidedSteps, lacks_parts};
 use crate::error::RequestError;
 
 /// How long one call waits for a step to be applied.
@@ -27,17 +29,45 @@ impl RelayedSteps {
         if request.groups.len() > SHARDS_MAX as usize || request.workers.len() > WORKERS_MAX as usize {
             return Err(RequestError::new(ErrorKind::TooLarge, "too many groups or workers"));
         }
-        let applied =
+        let answers =
             try_join_all(request.groups.iter().map(|group| self.relay_to(*group, &request))).await?;
-        Ok(RelayStepReply { applied: applied.into_iter().flatten().collect(), error: String::new() })
+        let mut reply = RelayStepReply::default();
+        for (group, answer) in request.groups.iter().zip(answers) {
+            let Some((index, sum)) = answer else { continue };
+            reply.applied.insert(*group, index);
+            reply.sums.extend(sum);
+        }
+        Ok(reply)
     }
 
-    /// Returns the group and its log index if it has applied the step.
+    /// Returns the group's log index if it has completed the action, and its sum if that belongs in the decision.
     async fn relay_to(
         &self,
         group: u64,
         request: &RelayStepRequest,
-    ) -> Result<Option<(u64, u64)>, RequestError> {
+    ) -> Result<Option<(u64, Option<ShardSum>)>, RequestError> {
+        if let Some(index) = self.tell_manifests(group, request).await? {
+            return Ok(Some((index, None)));
+        }
+        let steps = DecidedSteps::new(&self.shards, group);
+        match &request.action {
+            None | Some(Action::Publication(_)) => Ok(None),
+            Some(Action::Check(proposal)) => steps.check(proposal).map(|()| None),
+            Some(Action::Prepare(prepare)) => steps.prepare(prepare).await,
+            Some(Action::Commit(decision)) => Ok(steps.commit(decision).await?.map(|index| (index, None))),
+        }
+    }
+
+    /// Does what each worker would do with a `StepRequest`. Returns the group's log index if it has applied the step.
+    async fn tell_manifests(
+        &self,
+        group: u64,
+        request: &RelayStepRequest,
+    ) -> Result<Option<u64>, RequestError> {
+        let publication = match &request.action {
+            Some(Action::Publication(publication)) => Some(publication),
+            _ => None,
+        };
         for one in &request.workers {
             tokio::task::consume_budget().await;
             let parts = one.manifest.iter().flat_map(|parts| {
@@ -50,19 +80,16 @@ impl RelayedSteps {
                 worker: one.worker,
                 step: request.step,
                 parts: parts.collect(),
-                publication: request.publication.clone(),
+                publication: publication.cloned(),
                 wait_ms: WAIT_MS,
             };
             let reply = self.shards.step(step).await?;
             if reply.applied {
-                return Ok(Some((group, reply.applied_index)));
+                return Ok(Some(reply.applied_index));
             }
             let lacks_own = !reply.missing.is_empty() && !Mutant::PublishUnverified.is_on();
-            if lacks_own || (request.publication.is_some() && !reply.under_way) {
-                return Err(RequestError::new(
-                    ErrorKind::Unavailable,
-                    format!("group {group} lacks parts of the step"),
-                ));
+            if lacks_own || (publication.is_some() && !reply.under_way) {
+                return Err(lacks_parts(group));
             }
         }
         Ok(None)
@@ -75,6 +102,7 @@ impl CallHandler for RelayedSteps {
             // The kind keeps the text from being empty, which would mean success.
             let failed = |error: RequestError| RelayStepReply {
                 error: format!("{:?}: {error}", error.kind()),
+                kind: error.kind().into(),
                 ..Default::default()
             };
             self.relay(request).await.unwrap_or_else(failed).encode_to_vec().into()

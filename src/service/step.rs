@@ -1,7 +1,8 @@
 //! Steps of jobs that sum their gradients: workers' parts are taken in, and a published step goes through the log.
 //!
 //! A step walks: parts from every worker -> every worker tells all its checksums -> the publication, by whichever worker comes
-//! first -> the sums -> one entry a key range -> apply -> every worker that waits is answered.
+//! first -> the sums -> one entry a key range -> apply -> every worker that waits is answered. From cluster version 7,
+//! `decided_step` takes over after the checksums.
 //!
 //! Invariants:
 //! - a step is proposed for a publication alone, and only when all of its parts are here;
@@ -22,35 +23,23 @@ use evershard_proto::limits::WORKERS_MAX;
 use evershard_proto::push_body::{Operation, checksum_of};
 use evershard_proto::shard_command::ShardCommand;
 use evershard_proto::v1::{
-    Aggregation, ContributeReply, ContributeRequest, ErrorKind, GroupStanding, StepPublication, StepReply,
-    StepRequest, WorkerIdentity,
+    ContributeReply, ContributeRequest, ErrorKind, GroupStanding, StepPublication, StepReply, StepRequest,
+    WorkerIdentity,
 };
-use evershard_raft::{Answer, ProposeError};
 
-use super::non_finite::note_step;
+use super::RequestError;
 use super::parameter::{ParameterDoor, checked};
-use super::{ReadPoolError, RequestError};
-use crate::apply::StepSum;
+use super::summed::{LOOK_EVERY, PROPOSE_WITHIN, Summed, attempt};
 use crate::ingest::{StepPart, StepRefusal};
 
 use crate::meta::splits::is_half;
 use crate::meta::state::find_group;
-use crate::model::CommandOutcome;
+use crate::meta::steps::undecided_publication;
 use crate::replica::ShardReplica;
 use crate::telemetry::metric_definitions as metric;
 
 /// A call waits no longer than this for its step.
 const WAIT_MAX: Duration = Duration::from_secs(2);
-/// A waiting call looks this often whether its node still leads.
-const LOOK_EVERY: Duration = Duration::from_millis(50);
-/// For the log to take a step, and for its parts to be applied.
-const PROPOSE_WITHIN: Duration = Duration::from_secs(10);
-/// Before a full log is asked again.
-const PAUSE: Duration = Duration::from_millis(5);
-/// Parts that are cut and under way together.
-const PARTS_AT_ONCE: u32 = 16;
-/// A shard's step of up to this size is summed and cut on the runtime.
-const INLINE_BYTES_MAX: usize = 64 << 10;
 /// What the smallest part takes of the bound.
 const PART_BYTES_MIN: usize = 1024;
 
@@ -139,7 +128,7 @@ impl ParameterDoor {
             let what = format!("epoch {} of worker {} is not known here yet", worker.epoch, worker.rank);
             return Err(RequestError::new(ErrorKind::Unavailable, what).in_group(group).retry_soon());
         }
-        if let Some(publication) = &job.publication {
+        if let Some(publication) = undecided_publication(job) {
             self.begin_step(replica, term, publication);
         }
         Ok(())
@@ -250,105 +239,27 @@ impl ParameterDoor {
     }
 
     async fn propose(&self, taken: Taken) {
-        let (replica, term) = (Arc::clone(&taken.replica), taken.term);
-        let (job, step) = (taken.publication.job, taken.publication.step);
-        let proposed = tokio::select! {
-            () = self.stop.cancelled() => Err(RequestError::new(ErrorKind::Unavailable, "the node is shutting down")),
-            proposed = self.propose_parts(taken) => proposed,
-        };
-        let outcome = proposed.map_err(|error| {
-            let group = replica.listed.group;
-            tracing::warn!(group, job, step, %error, "a step was not applied; its workers try again");
-            // What passes by itself is waited for; anything else would fail again, and is told.
-            let passes =
-                matches!(error.kind(), ErrorKind::NotLeader | ErrorKind::Unavailable | ErrorKind::Exhausted);
-            (!passes).then(|| error.to_string())
-        });
-        if outcome.is_err() {
-            tokio::time::sleep(LOOK_EVERY).await;
-        }
-        replica.steps.finish(term, job, step, outcome);
-    }
-
-    async fn propose_parts(&self, taken: Taken) -> Result<(), RequestError> {
-        let Taken { replica, publication, contributions, .. } = taken;
-        let group = replica.listed.group;
+        let Taken { replica, term, publication, contributions } = taken;
         let (job, step) = (publication.job, publication.step);
-        let mean_over = (publication.aggregation() == Aggregation::Mean)
-            .then(|| u32::try_from(publication.contributors.len()).unwrap_or(u32::MAX));
-        let bytes: Option<usize> = contributions.iter().flatten().map(StepPart::bytes_in_memory).sum();
-        let is_small = bytes.is_some_and(|bytes| bytes <= INLINE_BYTES_MAX);
-        let machine = Arc::clone(&replica.machine);
-        let rows = Arc::clone(machine.rows());
-        let add = move || {
-            let sum =
-                StepSum::of(&contributions, StepPart::read, mean_over, &rows.schemas(), rows.scope().range)?;
-            let parts = sum.parts();
-            Ok((Arc::new(sum), parts))
+        let proposing = async {
+            let summed = Summed::of(&self.read_pool, &replica, &publication, contributions).await?;
+            let deadline = Instant::now() + PROPOSE_WITHIN;
+            while Instant::now() < deadline {
+                let known = replica.machine.step_progress(job).unwrap_or_default();
+                if known.has(step) {
+                    summed.note_offences();
+                    return Ok(());
+                }
+                // Parts that an earlier leader got through stay, and fix how the others are cut.
+                let (first, of) = known.begun(step).unwrap_or((0, summed.parts));
+                let entry = move |part, body| ShardCommand::Step { job, step, part, of, body };
+                summed.propose(first..of, entry).await?;
+            }
+            Err(RequestError::new(ErrorKind::Unavailable, format!("step {step} of job {job} took too long")))
         };
-        let lost = |error| ReadPoolError::in_group(error, group);
-        let added: io::Result<_> = self.read_pool.run_unless(is_small, add).await.map_err(lost)?;
-        let (sum, parts) = added.map_err(|error| {
-            replica.steps.discard(job);
-            RequestError::new(ErrorKind::Unavailable, format!("a part of step {step} of job {job}: {error}"))
-        })?;
-        let deadline = Instant::now() + PROPOSE_WITHIN;
-        while Instant::now() < deadline {
-            let known = machine.step_progress(job).unwrap_or_default();
-            if known.has(step) {
-                note_step(&replica, job, &publication.contributors, sum.offences());
-                return Ok(());
-            }
-            // Parts that an earlier leader got through stay, and fix how the others are cut.
-            let is_begun = known.steps == step && known.of > 0;
-            let (of, first) = if is_begun { (known.of, known.parts) } else { (parts, 0) };
-            for from in (first..of).step_by(PARTS_AT_ONCE as usize) {
-                self.propose_some(&replica, (&sum, is_small), (job, step), (from, of), deadline).await?;
-            }
+        if attempt(&self.stop, &replica, term, &publication, proposing).await.is_some() {
+            replica.steps.finish(term, job, step, Ok(()));
         }
-        Err(RequestError::new(ErrorKind::Unavailable, format!("step {step} of job {job} took too long")))
-    }
-
-    /// Cuts some parts, from `from` on, and sees them applied.
-    async fn propose_some(
-        &self,
-        replica: &ShardReplica,
-        (sum, is_small): (&Arc<StepSum>, bool),
-        (job, step): (u64, u64),
-        (from, of): (u32, u32),
-        deadline: Instant,
-    ) -> Result<(), RequestError> {
-        let group = replica.listed.group;
-        let internal = |what: String| RequestError::new(ErrorKind::Internal, what).in_group(group);
-        let cut = Arc::clone(sum);
-        let commands = move || {
-            let bodies = cut.cut(of, from, from + PARTS_AT_ONCE, step).into_iter().zip(from..);
-            let command = |(body, part)| ShardCommand::Step { job, step, part, of, body }.encode();
-            bodies.map(command).collect::<Vec<_>>()
-        };
-        let lost = |error| ReadPoolError::in_group(error, group);
-        let commands = self.read_pool.run_unless(is_small, commands).await.map_err(lost)?;
-        let mut answers = Vec::with_capacity(commands.len());
-        for command in commands {
-            answers.push(propose_one(replica, &command, deadline).await?);
-        }
-        for answer in answers {
-            let Ok(answer) = tokio::time::timeout_at(deadline.into(), answer).await else {
-                // It is in the log still: whoever tries again goes on behind what has been applied by then.
-                let what =
-                    format!("parts of step {step} of job {job} were not applied in time; they may yet be");
-                return Err(RequestError::new(ErrorKind::Unavailable, what).in_group(group));
-            };
-            let answer = answer.map_err(|error| RequestError::from_propose(group, &error))?;
-            match CommandOutcome::decode(&answer) {
-                // Out of order: what was proposed before, and was still on its way, was cut otherwise.
-                Ok(CommandOutcome::Done | CommandOutcome::OutOfOrder) => {}
-                Ok(CommandOutcome::Closed) => return Err(replica.sealed()),
-                Ok(other) => return Err(internal(format!("step {step} of job {job}: {other:?}"))),
-                Err(error) => return Err(internal(error.to_string())),
-            }
-        }
-        Ok(())
     }
 }
 
@@ -358,23 +269,6 @@ pub(super) fn is_of(publication: &StepPublication, worker: &WorkerIdentity, step
     (publication.job, publication.step) == (worker.job, step)
         && !contributors.is_empty()
         && contributors.windows(2).all(|pair| pair[0].rank < pair[1].rank)
-}
-
-/// Waits for room in the log, so that parts keep their order.
-async fn propose_one(
-    replica: &ShardReplica,
-    command: &Bytes,
-    deadline: Instant,
-) -> Result<Answer, RequestError> {
-    loop {
-        match replica.raft.propose(command.clone()) {
-            Ok(answer) => return Ok(answer),
-            Err(ProposeError::Exhausted { .. }) if Instant::now() < deadline => {
-                tokio::time::sleep(PAUSE).await;
-            }
-            Err(error) => return Err(RequestError::from_propose(replica.listed.group, &error)),
-        }
-    }
 }
 
 #[cfg(test)]

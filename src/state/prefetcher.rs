@@ -14,7 +14,9 @@ use std::thread::JoinHandle;
 use bytes::Bytes;
 use crossbeam_channel::{Receiver, Sender, bounded};
 use evershard_proto::push_body::{KIND_PUSH, PushBody};
-use evershard_proto::shard_command::{KIND_EVICT, KIND_STEP, ShardCommand};
+use evershard_proto::shard_command::{KIND_EVICT, KIND_PREPARED, KIND_STEP, ShardCommand};
+use evershard_proto::v1::PreparedEntry;
+use evershard_proto::v1::prepared_entry::Action;
 
 use super::cold::Fetched;
 use super::rows::Rows;
@@ -45,7 +47,9 @@ impl std::fmt::Debug for Prefetches {
 impl Prefetches {
     /// These rows will be needed. Never waits.
     pub(crate) fn hint(&self, rows: &Arc<Rows>, command: &Bytes) {
-        if matches!(command.first(), Some(&(KIND_PUSH | KIND_STEP | KIND_EVICT))) && rows.may_lack_rows() {
+        if matches!(command.first(), Some(&(KIND_PUSH | KIND_STEP | KIND_PREPARED | KIND_EVICT)))
+            && rows.may_lack_rows()
+        {
             let hint = Hint { rows: Arc::downgrade(rows), command: command.clone() };
             if self.queue.try_send(hint).is_err() {
                 metrics::counter!(crate::telemetry::metric_definitions::PREFETCHES_DROPPED_TOTAL)
@@ -123,6 +127,9 @@ fn run(hints: &Receiver<Hint>) {
                 continue;
             }
             Ok(ShardCommand::Step { body, .. }) => Some(body),
+            Ok(ShardCommand::Prepared(PreparedEntry { action: Some(Action::Prepare(part)), .. })) => {
+                Some(part.body)
+            }
             _ => None,
         };
         let parsed = match &sums {

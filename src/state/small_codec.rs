@@ -2,7 +2,7 @@
 //! checksum is that of the record around it.
 //!
 //! ```text
-//! version u8 = 1 to 6 | clock_ms u64
+//! version u8 = 1 to 7 | clock_ms u64
 //! sessions:  floor u64 | live: count u32, number u64 each, ascending
 //!            count u32, each: number u64 | last u64 | results u8, each: code u8 (0 applied) | table u32 when code is not 0
 //! schemas:   count u32, each: length u32 | TableDescription (protobuf)
@@ -12,7 +12,8 @@
 //! clocks:    count u32, each: table u32 | clock u64 (from version 3 on)
 //! offsets:   count u32, each: table u32 | kind u8 (0 session, 1 job) | number u64 | offset u64 (version 5; behind present u8 in 6)
 //! kept:      index u64 (version 4); present u8 | index u64 if present (from version 5 on)
-//! split:     filled round u64 | frozen for u64 (version 6)
+//! split:     filled round u64 | frozen for u64 (from version 6 on)
+//! prepared:  count u32, each: job u64 | ballot u64 | step u64 | of u32 | count u32, each: length u32 | body (version 7)
 //! ```
 //!
 //! A state without steps and changed definitions is of version 1, and one where no table was cleared, none admits or evicts rows,
@@ -30,7 +31,8 @@ use prost::Message;
 
 use super::small_state::SmallState;
 use crate::model::{
-    Refusal, Session, SessionTable, StepProgress, StepTable, TableSchema, Writer, refusal_kind,
+    PreparedSum, Refusal, Session, SessionTable, StepAttempt, StepProgress, StepTable, TableSchema, Writer,
+    refusal_kind,
 };
 
 const VERSION: u8 = 1;
@@ -45,6 +47,8 @@ const VERSION_CUT: u8 = 4;
 const VERSION_OFFSETS: u8 = 5;
 /// Of a half of a split, or a shard that is frozen for one.
 const VERSION_SPLIT: u8 = 6;
+/// With the prepared sum of a step.
+const VERSION_PREPARED: u8 = 7;
 
 /// Bytes that are not a small state of a version this build knows.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -60,7 +64,7 @@ impl SmallState {
     /// Whether the bytes are of a version that this build does not know.
     #[must_use]
     pub fn is_other_version(bytes: &[u8]) -> bool {
-        bytes.first().is_some_and(|version| !(VERSION..=VERSION_SPLIT).contains(version))
+        bytes.first().is_some_and(|version| !(VERSION..=VERSION_PREPARED).contains(version))
     }
 
     /// Lays out the state.
@@ -147,6 +151,9 @@ impl SmallState {
             bytes.put_u64_le(self.filled_round);
             bytes.put_u64_le(self.frozen_for);
         }
+        if version >= VERSION_PREPARED {
+            put_prepared(&mut bytes, self.steps.prepared());
+        }
         bytes.freeze()
     }
 
@@ -155,7 +162,9 @@ impl SmallState {
     fn version_needed(&self, sessions: &[(u64, &Session)]) -> u8 {
         let is_refused =
             |result: &Option<Refusal>| result.is_some_and(|refusal| refusal.kind.is_of_tensors());
-        if self.filled_round != 0 || self.frozen_for != 0 {
+        if !self.steps.prepared().is_empty() {
+            VERSION_PREPARED
+        } else if self.filled_round != 0 || self.frozen_for != 0 {
             VERSION_SPLIT
         } else if self.clock_offsets.is_some() {
             VERSION_OFFSETS
@@ -213,6 +222,7 @@ impl SmallState {
         let kept_above = if is_cut { Some(reader.u64()?) } else { None };
         let (filled_round, frozen_for) =
             if version >= VERSION_SPLIT { (reader.u64()?, reader.u64()?) } else { (0, 0) };
+        let steps = if version >= VERSION_PREPARED { steps.with_prepared(reader.prepared()?) } else { steps };
         if !reader.rest.is_empty() {
             return Err(reader.error("bytes after the end"));
         }
@@ -235,6 +245,21 @@ impl SmallState {
             return Err(reader.error(format!("version {version} of a state that version {needed} holds")));
         }
         Ok(state)
+    }
+}
+
+fn put_prepared(bytes: &mut BytesMut, prepared: &BTreeMap<u64, PreparedSum>) {
+    bytes.put_u32_le(prepared.len() as u32);
+    for (job, sum) in prepared {
+        bytes.put_u64_le(*job);
+        bytes.put_u64_le(sum.attempt.ballot);
+        bytes.put_u64_le(sum.attempt.step);
+        bytes.put_u32_le(sum.of);
+        bytes.put_u32_le(sum.parts.len() as u32);
+        for body in &sum.parts {
+            bytes.put_u32_le(body.len() as u32);
+            bytes.put_slice(body);
+        }
     }
 }
 
@@ -314,6 +339,20 @@ impl<'a> Reader<'a> {
             jobs.insert(job, StepProgress { steps, parts, of, index: self.u64()? });
         }
         Ok(StepTable::restore(jobs))
+    }
+
+    fn prepared(&mut self) -> Result<BTreeMap<u64, PreparedSum>, SmallStateError> {
+        let mut prepared = BTreeMap::new();
+        for _ in 0..self.u32()? {
+            let (job, attempt) = (self.u64()?, StepAttempt { ballot: self.u64()?, step: self.u64()? });
+            let (of, mut parts) = (self.u32()?, Vec::new());
+            for _ in 0..self.u32()? {
+                let length = self.u32()? as usize;
+                parts.push(Bytes::copy_from_slice(self.take(length)?));
+            }
+            prepared.insert(job, PreparedSum { attempt, of, parts });
+        }
+        Ok(prepared)
     }
 
     fn result(&mut self) -> Result<Option<Refusal>, SmallStateError> {
@@ -433,7 +472,7 @@ mod tests {
         longer.push(0);
         assert!(SmallState::decode(&longer).is_err());
         let mut newer = bytes.to_vec();
-        newer[0] = VERSION_SPLIT + 1;
+        newer[0] = VERSION_PREPARED + 1;
         assert!(
             SmallState::decode(&newer).expect_err("another version").to_string().contains("another build")
         );
@@ -459,6 +498,21 @@ mod tests {
 
     fn sample_of_split() -> SmallState {
         SmallState { filled_round: u64::MAX, frozen_for: 9, ..sample_with_offsets() }
+    }
+
+    fn sample_with_prepared() -> SmallState {
+        let mut state = sample_with_steps();
+        for (job, of, body) in [(3, 1, "whole"), (4, 2, "half")] {
+            let part = v1::PreparedPart { part: 0, of, body: body.into() };
+            assert!(state.steps.prepare(job, StepAttempt { ballot: 6, step: 42 }, part));
+        }
+        state
+    }
+
+    #[test]
+    fn version_7_is_stable() {
+        let bytes = golden(env!("CARGO_MANIFEST_DIR"), "small-state-7.bin", &sample_with_prepared().encode());
+        assert_eq!(SmallState::decode(&bytes), Ok(sample_with_prepared()));
     }
 
     #[test]
@@ -512,6 +566,7 @@ mod tests {
             Just(sample_with_tensor().encode().to_vec()),
             Just(sample_with_offsets().encode().to_vec()),
             Just(sample_of_split().encode().to_vec()),
+            Just(sample_with_prepared().encode().to_vec()),
             Just(sample_with_cut().encode().to_vec()),
         ])) {
             if let Ok(state) = frugal(bytes.len(), || SmallState::decode(&bytes)) {

@@ -24,6 +24,8 @@ mod cold_tier;
 #[cfg(feature = "failpoints")]
 mod cut_again;
 mod damage;
+#[cfg(feature = "failpoints")]
+mod decided_steps;
 mod delta_ids;
 mod dense_tensors;
 mod dev_cluster;

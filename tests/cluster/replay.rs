@@ -60,6 +60,27 @@ async fn digests(place: &Place, name: &str) -> BTreeMap<String, (u64, String)> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn steps_with_prepared_sums_are_replayed() {
+    let place = Place::new();
+    let cluster = start(&place, archiving(&place, 1)).await;
+    let trainer = Trainer::connect(&cluster.endpoints()).await;
+    let table = trainer.integers("wide", DIM).await;
+    let mut worker = trainer.client.job("ml", in_step(1)).await.unwrap().worker(0).await.unwrap();
+    // Too many for the decision.
+    let ids: Vec<u64> = (0..3000).collect();
+    for step in 0..4 {
+        if step == 1 {
+            place.create(&cluster, 1, "base").await.unwrap();
+        }
+        worker.push(&table.table, &ids, &vec![-1.0; ids.len() * DIM]).await.unwrap();
+        worker.tick(b"").await.unwrap();
+    }
+    let done = replay(&cluster, 1, to_step(&place, "base", "ml", 3)).await.unwrap();
+    assert!(done.jobs[0].exact);
+    assert_eq!(place.rows(&done.name, "wide").await, ids.iter().map(|id| (*id, 3.0)).collect());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_job_comes_back_to_any_step_with_the_bits_that_it_had() {
     const CUT: u64 = 12;
     const STEP: u64 = 47;

@@ -333,7 +333,15 @@ async fn meta_log_entries_per_step_do_not_grow_with_the_workers() {
 /// Otherwise the other shards would apply the step, and this one could not if the worker died.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_step_is_not_published_while_a_shard_lacks_a_part() {
-    let cluster = Cluster::start(Options { nodes: 1, replicas: 1, ..Options::default() }).await;
+    for version in [6, 7] {
+        arrive_without_a_part(version).await;
+    }
+}
+
+async fn arrive_without_a_part(version: u32) {
+    let cluster_version = Some(version);
+    let cluster =
+        Cluster::start(Options { nodes: 1, replicas: 1, cluster_version, ..Options::default() }).await;
     let (_trainer, job, table) = connect(&cluster, in_step(1)).await;
     let mut worker = job.worker(0).await.unwrap();
     let identity = v1::WorkerIdentity { job: 1, rank: 0, epoch: worker.epoch() };

@@ -6,6 +6,7 @@ use evershard_checkpoint::when::when;
 use evershard_proto::push_body::KIND_PUSH;
 use evershard_proto::shard_command::ShardCommand;
 use evershard_proto::v1;
+use evershard_proto::v1::prepared_entry::Action;
 use evershard_raft::state_machine::{CommittedEntry, EntryContent};
 
 use crate::model::StepProgress;
@@ -62,9 +63,12 @@ impl Stop {
             return true;
         }
         match ShardCommand::decode(command) {
-            Ok(ShardCommand::Step { job, step, .. }) => {
-                self.steps.get(&job).is_none_or(|steps| step < *steps)
-            }
+            Ok(
+                ShardCommand::Step { job, step, .. }
+                | ShardCommand::Prepared(v1::PreparedEntry {
+                    job, step, action: Some(Action::Commit(_)), ..
+                }),
+            ) => self.steps.get(&job).is_none_or(|steps| step < *steps),
             // What cannot be read, apply answers for.
             _ => true,
         }

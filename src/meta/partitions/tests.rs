@@ -115,7 +115,10 @@ fn every_sample_counts_once() {
                     let Some(step) = state.jobs[0].publication.clone() else { continue };
                     let samples = step.contributors.iter().filter_map(|one| buffered[&one.epoch]);
                     trained.extend(samples.map(|sample| (sample.partition, sample.offset)));
-                    run(&mut state, Command::StepDone(v1::RecordStepDone { job: 1, step: step.step }));
+                    run(
+                        &mut state,
+                        Command::StepDone(v1::RecordStepDone { job: 1, step: step.step, ballot: 0 }),
+                    );
                 }
             }
             if state.jobs[0].data.as_ref().is_some_and(super::is_finished) {

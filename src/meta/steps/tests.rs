@@ -61,7 +61,7 @@ fn stuck(state: &mut MetaState, worker: &WorkerIdentity, step: u64) {
 }
 
 fn done(state: &mut MetaState, step: u64) -> v1::MetaOutcome {
-    does(state, Command::StepDone(v1::RecordStepDone { job: 1, step }))
+    does(state, Command::StepDone(v1::RecordStepDone { job: 1, step, ballot: 0 }))
 }
 
 fn die(state: &mut MetaState, worker: &WorkerIdentity) {

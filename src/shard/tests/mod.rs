@@ -14,6 +14,7 @@ mod known_bugs;
 mod load;
 mod non_finite;
 mod overtaken;
+mod prepared;
 mod reference;
 mod replay;
 mod rules;

@@ -109,6 +109,7 @@ impl Reference {
             | ShardCommand::LoadState(_)
             | ShardCommand::Seal
             | ShardCommand::Split(_)
+            | ShardCommand::Prepared(_)
             | ShardCommand::RelativeClocks => {
                 unreachable!("no log of the script has them")
             }

@@ -11,6 +11,8 @@ use evershard_checkpoint::target::Target;
 use evershard_checkpoint::verify::verify;
 use evershard_proto::push_body::{Encoding, Operation, PushBodyBuilder};
 use evershard_proto::shard_command::ShardCommand;
+use evershard_proto::v1::prepared_entry::Action;
+use evershard_proto::v1::{PreparedEntry, PreparedPart};
 use evershard_raft::state_machine::{CommittedEntry, EntryContent, LogPosition};
 use evershard_storage::rocks::{RocksOptions, RocksShared};
 use proptest::prelude::*;
@@ -219,12 +221,16 @@ fn row(session: u64, seq: u64, id: u64) -> Bytes {
     one(session, seq, TABLE, Operation::Gradient, &[(id, &[-1.0])])
 }
 
-fn part(step: u64, part: u32, of: u32) -> Bytes {
+fn sums() -> Bytes {
     let mut body = PushBodyBuilder::new(0);
     let key = evershard_proto::key::key_of(TABLE, 7);
     body.section(TABLE, Operation::Gradient, Encoding::F32, 1, None, &[key])
         .copy_from_slice(&(-1.0_f32).to_le_bytes());
-    ShardCommand::Step { job: JOB, step, part, of, body: body.finish(0, 1, 0) }.encode()
+    body.finish(0, 1, 0)
+}
+
+fn part(step: u64, part: u32, of: u32) -> Bytes {
+    ShardCommand::Step { job: JOB, step, part, of, body: sums() }.encode()
 }
 
 fn at(index: u64, time_ms: u64, command: Bytes) -> CommittedEntry {
@@ -300,6 +306,34 @@ fn it_stops_where_it_is_told_to() {
     place.runtime.block_on(place.archive().put_reach(13, LAG_MS + 1300)).expect("put");
     assert_eq!(reached(time(3, 1300)), Ok((12, 5.0)));
     refused(time(3, 1301), "ends with entry 12");
+}
+
+#[test]
+fn a_prepared_sum_counts_from_its_commit_also_across_a_cut() {
+    let entry = |step, action| {
+        ShardCommand::Prepared(PreparedEntry { job: JOB, step, ballot: 1, action: Some(action) }).encode()
+    };
+    let prepare = |step| entry(step, Action::Prepare(PreparedPart { part: 0, of: 1, body: sums() }));
+    let (place, replica) = (Place::new(), Replica::new(1, KeyRange::ALL));
+    let machine = replica.machine();
+    apply(machine, at(1, 100, schema(TABLE, false)));
+    apply(machine, at(2, 200, prepare(0)));
+    apply(machine, at(3, 300, ShardCommand::Cut { checkpoint: 1, above: 0 }.encode()));
+    let base = place.cut(machine, None);
+    let behind = [
+        at(4, 400, entry(0, Action::Commit(0))),
+        at(5, 500, prepare(1)),
+        at(6, 600, row(8, 1, 1)),
+        at(7, 700, entry(1, Action::Commit(0))),
+    ];
+    place.put(&behind, machine.applied().expect("applied"), 3);
+    let content = place.content(&[&base]);
+    let reached = |steps, time_ms| {
+        reached(&place, &content, &Stop { steps: [(JOB, steps)].into(), time_ms, ..Stop::default() })
+    };
+    assert_eq!(reached(1, 0), Ok((4, 1.0)));
+    assert_eq!(reached(1, LAG_MS + 750), Ok((6, 1.0)));
+    assert_eq!(reached(2, 0), Ok((7, 2.0)));
 }
 
 #[test]

@@ -5,6 +5,7 @@
 use evershard_proto::push_body::{KIND_PUSH, Operation, PushBody, Section};
 use evershard_proto::shard_command::ShardCommand;
 use evershard_proto::v1::meta_command::Command;
+use evershard_proto::v1::prepared_entry::Action;
 use evershard_proto::v1::split_entry::Step as SplitStep;
 use evershard_proto::v1::{MetaCommand, TableDefinition, WorkerIdentity};
 use evershard_storage::log::Entry;
@@ -84,6 +85,14 @@ fn shard_command(payload: &[u8]) -> Words {
                 PushBody::parse_step(&body).map(|body| body.sections().map(|s| rows(&s)).collect());
             let sums: Vec<String> = sections.unwrap_or_default();
             words("step", format!("job {job} step {step}, part {part} of {of}: {}", sums.join(", ")))
+        }
+        Ok(ShardCommand::Prepared(entry)) => {
+            let what = match entry.action {
+                Some(Action::Prepare(part)) => format!("part {} of {} is prepared", part.part, part.of),
+                Some(Action::Commit(part)) => format!("part {part} is applied"),
+                Some(Action::Discard(_)) | None => "its parts are discarded".to_owned(),
+            };
+            words("step", format!("job {} step {}, ballot {}: {what}", entry.job, entry.step, entry.ballot))
         }
         Ok(ShardCommand::Evict { table, rows, .. }) => {
             words("evict", format!("{} rows of table {table} go, unless they changed", rows.len()))
@@ -179,6 +188,11 @@ fn meta_command(payload: &[u8]) -> Words {
         Command::ArriveAll(all) => words("job", format!("{} workers have arrived", all.arrivals.len())),
         Command::ResizeJob(_) => words("job", "the number of workers changes"),
         Command::LeasePartition(_) => words("job", "a worker asks for a partition"),
+        Command::ClaimBallot(job) => words("job", format!("{job}: a new ballot")),
+        Command::DecideStep(decide) => {
+            let (decision, workers) = (decide.decision.unwrap_or_default(), decide.contributors.len());
+            words("job", format!("{}: step {} is decided for {workers} workers", decision.job, decision.step))
+        }
         Command::StepDone(done) => words("job", format!("{}: step {} is over", done.job, done.step)),
         Command::BeginRestore(restore) => {
             words("restore", format!("{:016x} of checkpoint {} begins", restore.id, restore.name))

@@ -7,7 +7,8 @@ use std::ops::ControlFlow;
 
 use evershard_proto::push_body::{KIND_PUSH, Operation, PushBody, Section};
 use evershard_proto::shard_command::ShardCommand;
-use evershard_proto::v1::TableDescription;
+use evershard_proto::v1::prepared_entry::Action;
+use evershard_proto::v1::{PreparedEntry, TableDescription};
 use evershard_storage::disk::ReadOnlyDisk;
 use evershard_storage::log::{Entry, GroupKey, LogError, LogInspection, RecordContent};
 
@@ -52,6 +53,10 @@ pub(super) fn change_of(payload: &[u8], table: u32, key: u64) -> Option<&'static
     match ShardCommand::decode(payload).ok()? {
         ShardCommand::Step { body, .. } => {
             of_push(&PushBody::parse_step(&body).ok()?).map(|_| "gradients of a step")
+        }
+        ShardCommand::Prepared(PreparedEntry { action: Some(Action::Prepare(part)), .. }) => {
+            of_push(&PushBody::parse_step(&part.body).ok()?)
+                .map(|_| "gradients of a step, if it is committed")
         }
         ShardCommand::Evict { table: of, rows, .. } if of == table => {
             rows.iter().any(|row| row.key == key).then_some("goes, unless it was changed")

@@ -1,0 +1,87 @@
+//! Deciding a BSP step: its sums are durable for all shards before any shard applies it.
+//!
+//! The meta leader has every shard sum the parts of the same contributors. A shard returns a small sum, which becomes part of
+//! the decision, and logs a large one as prepared. After the decision, the step needs no worker and no volatile state. Before
+//! it, no row has changed, so the step can be attempted again with other contributors.
+//!
+//! Ballots order the attempts. Whoever claimed a ballot uses it at most once per step, and claims another after any failure.
+//!
+//! Invariants:
+//! - only the job's latest ballot can be decided, so a sum that a later attempt has replaced is never needed;
+//! - the ballot does not change while a step is decided, so its prepared sums are neither replaced nor discarded;
+//! - a decision stays until every shard has applied it, or a restore replaces the shards.
+
+use evershard_proto::shard_command::CLUSTER_VERSION_DECIDED_STEPS;
+use evershard_proto::v1::{
+    DecideStep, MetaJob, MetaOutcome, MetaState, ShardSum, StepContributor, StepDecision, WorkerState,
+};
+
+use super::jobs::counts;
+use super::state::refused;
+use super::steps::{apply_arrivals, job_sums_steps, publish};
+
+/// The workers whose gradients make the job's step, once all who count have arrived. `is_arriving` names further ranks whose
+/// arrival is about to be logged.
+pub fn contributors(job: &MetaJob, is_arriving: impl Fn(u32) -> bool) -> Option<Vec<StepContributor>> {
+    let policy = job.definition.as_ref()?.dead_worker();
+    let counting = (0..).zip(&job.workers).filter(|(_, worker)| counts(worker, policy));
+    let arrived = counting.map(|(rank, worker)| {
+        let has_arrived = worker.state() == WorkerState::Live && (worker.arrived || is_arriving(rank));
+        has_arrived.then_some(StepContributor { rank, epoch: worker.epoch })
+    });
+    arrived.collect::<Option<Vec<_>>>().filter(|all| !all.is_empty() && job.aborted.is_empty())
+}
+
+/// The sum that a decision holds for the shard that has `key`.
+#[must_use]
+pub fn sum_for(decision: &StepDecision, key: u64) -> Option<&ShardSum> {
+    decision.sums.iter().find(|sum| (sum.first_key..=sum.last_key).contains(&key))
+}
+
+/// Whether no shard will ever need a sum that it prepared under `ballot`. Safe to ask of a stale state.
+#[must_use]
+pub fn is_abandoned(state: &MetaState, ballot: u64) -> bool {
+    ballot <= state.last_ballot
+        && state.jobs.iter().all(|job| job.ballot != ballot)
+        && state.decisions.iter().all(|decision| decision.ballot != ballot)
+}
+
+pub(super) fn apply_claim(state: &mut MetaState, number: u64) -> MetaOutcome {
+    let job = state.jobs.iter_mut().find(|job| job.number == number && job_sums_steps(job));
+    match job {
+        Some(job) if job.publication.is_none() && state.cluster_version >= CLUSTER_VERSION_DECIDED_STEPS => {
+            state.last_ballot += 1;
+            job.ballot = state.last_ballot;
+            MetaOutcome { ballot: job.ballot, ..MetaOutcome::default() }
+        }
+        _ => refused(format!("job number {number} has no step to decide")),
+    }
+}
+
+pub(super) fn apply_decide(state: &mut MetaState, decide: DecideStep) -> MetaOutcome {
+    let DecideStep { decision, contributors: prepared, arrivals } = decide;
+    let decision = decision.unwrap_or_default();
+    let attempt = (decision.job, decision.step, decision.ballot);
+    let at = state.jobs.iter().position(|job| (job.number, job.step, job.ballot) == attempt);
+    let Some(at) = at.filter(|_| decision.ballot != 0) else {
+        return refused(format!("ballot {} of step {} is out of date", decision.ballot, decision.step));
+    };
+    if state.jobs[at].publication.is_some() {
+        // A retry.
+        return MetaOutcome::default();
+    }
+    let arrived = apply_arrivals(state, arrivals);
+    if !arrived.error.is_empty() {
+        return arrived;
+    }
+    let job = &mut state.jobs[at];
+    if contributors(job, |_| false).as_ref() != Some(&prepared) {
+        return refused(format!("the workers of step {} changed while it was prepared", decision.step));
+    }
+    publish(job, prepared);
+    state.decisions.push(decision);
+    MetaOutcome::default()
+}
+
+#[cfg(test)]
+mod tests;
