@@ -244,7 +244,7 @@ def test_scaling_up_and_down_restarts_no_pod(release):
         release.wait_ready(4)
         release.wait("replicas on the new node", replicas_on_node_4)
         release.ctl("node", "remove", "4", "--yes")
-        release.upgrade("nodes=3")
+        release.upgrade("nodes=3", "removedNodes={4}")
         run("kubectl", "delete", "pvc", "data-evershard-3", "--wait=false")
         release.wait_ready()
     release.assert_intact()

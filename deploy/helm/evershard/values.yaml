@@ -2,8 +2,10 @@
 image: ""
 imagePullSecrets: []
 
-# Pod N is node N + 1. Before lowering this, run `evershardctl node remove` for each node that goes.
+# Pod N is node N + 1.
 nodes: 3
+# To lower `nodes`, run `evershardctl node remove` for each node that goes, and list their ids here.
+removedNodes: []
 
 # Used only when the cluster forms. With 0 shards, it never forms by itself.
 bootstrap:
@@ -22,6 +24,7 @@ checkpointPrefixes:
 # More server settings, by their TOML keys, such as `memory_budget: 12GiB`.
 config: {}
 
+# Neither value can change in a plain upgrade. docs/operations/kubernetes.md shows how to grow the volumes.
 storage:
   size: 100Gi
   className: ""  # Empty: the default class.

@@ -13,6 +13,14 @@ app.kubernetes.io/component: server
 {{ .Release.Name }}-client.{{ .Release.Namespace }}.svc.{{ .Values.clusterDomain }}
 {{- end }}
 
+{{/* A Kubernetes quantity, such as 500m or 1.5Ti, in thousandths. */}}
+{{- define "evershard.thousandths" -}}
+{{- $unit := regexFind "[A-Za-z]*$" (toString .) }}
+{{- $factors := dict "" 1 "m" 1e-3 "k" 1e3 "M" 1e6 "G" 1e9 "T" 1e12 "P" 1e15
+  "Ki" 0x1p10 "Mi" 0x1p20 "Gi" 0x1p30 "Ti" 0x1p40 "Pi" 0x1p50 }}
+{{- mulf (trimSuffix $unit (toString .)) (get $factors $unit) 1000 | printf "%.0f" }}
+{{- end }}
+
 {{/* The settings whose change restarts the pods. The JSON form of these values is also valid TOML. */}}
 {{- define "evershard.settings" -}}
 {{- $fixed := dict
