@@ -29,7 +29,7 @@ storage:
   size: 100Gi
   className: ""  # Empty: the default class.
 
-# The default memory budget follows the limit.
+# The default memory budget follows the memory limit. Thread counts follow the CPU limit, or else the request.
 resources:
   requests:
     cpu: "2"

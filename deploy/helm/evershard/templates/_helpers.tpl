@@ -21,6 +21,14 @@ app.kubernetes.io/component: server
 {{- mulf (trimSuffix $unit (toString .)) (get $factors $unit) 1000 | printf "%.0f" }}
 {{- end }}
 
+{{/* The CPU request in whole cores, or 0 if there is none or a limit, which the server detects by itself. */}}
+{{- define "evershard.cores" -}}
+{{- $resources := .Values.resources | default dict }}
+{{- $request := get ($resources.requests | default dict) "cpu" }}
+{{- $limit := get ($resources.limits | default dict) "cpu" }}
+{{- if $limit }}0{{ else }}{{ divf (include "evershard.thousandths" $request) 1000 | ceil | int }}{{ end }}
+{{- end }}
+
 {{/* The settings whose change restarts the pods. The JSON form of these values is also valid TOML. */}}
 {{- define "evershard.settings" -}}
 {{- $fixed := dict
@@ -36,6 +44,13 @@ app.kubernetes.io/component: server
 {{- if hasKey $.Values.config . }}{{ fail (printf "config.%s is set by the chart: remove it" .) }}{{ end }}
 {{- end }}
 {{- $settings := dict "listen" "0.0.0.0:7400" "http" "0.0.0.0:7401" }}
+{{- /* The server's defaults for a host with this many cores, as in src/config/host.rs. */}}
+{{- with int (include "evershard.cores" .) }}
+{{- $pool := div . 2 | max 2 | min 256 }}
+{{- $_ := set $settings "apply_threads" $pool }}
+{{- $_ := set $settings "read_threads" $pool }}
+{{- $_ := set $settings "snapshot_busy_bytes_per_second" (lt . 4 | ternary "8MiB" "16MiB") }}
+{{- end }}
 {{- range list $fixed .Values.config }}
 {{- range $key, $value := . }}{{ $_ := set $settings $key $value }}{{ end }}
 {{- end }}

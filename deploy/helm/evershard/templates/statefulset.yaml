@@ -49,6 +49,9 @@ spec:
               ordinal=${POD_NAME##*-}
               listed=/etc/evershard/config/zone-$ordinal
               if [ -f "$listed" ]; then read -r ZONE < "$listed" || true; fi
+              {{- with int (include "evershard.cores" .) }}
+              export TOKIO_WORKER_THREADS="${TOKIO_WORKER_THREADS:-{{ div (add1 .) 2 }}}"
+              {{- end }}
               exec evershard server --config /etc/evershard/config/evershard.toml \
                 --node-id "$((ordinal + 1))" --advertise "https://$POD_NAME.$DOMAIN:7400" --zone "$ZONE"
           env:

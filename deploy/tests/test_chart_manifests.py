@@ -1,0 +1,63 @@
+"""How the rendered objects follow the values and the Kubernetes version."""
+
+from __future__ import annotations
+
+import pathlib
+import re
+from typing import Any
+
+import pytest
+from rendering import Objects, render
+from support import BIN, run
+
+
+def container(objects: Objects) -> Any:
+    return objects["StatefulSet/es"]["spec"]["template"]["spec"]["containers"][0]
+
+
+def threads(directory: pathlib.Path, values: str, *environment: str) -> list[int | None]:
+    """The apply, read and runtime threads that the pod's command gives the server. None is the server's default."""
+    objects = render(f"--set={values}")
+    stub = directory / "evershard"
+    stub.write_text('#!/bin/sh\necho "${TOKIO_WORKER_THREADS:-}"\n')
+    stub.chmod(0o755)
+    variables = [f"PATH={directory}:/usr/bin:/bin", "POD_NAME=es-0", "DOMAIN=es", "ZONE=", *environment]
+    runtime = run("env", "-i", *variables, *container(objects)["command"]).stdout.strip()
+    settings = dict(re.findall(r"(?m)^(\w+) = (.*)", objects["ConfigMap/es"]["data"]["evershard.toml"]))
+    return [int(n) if n else None for n in (settings.get("apply_threads"), settings.get("read_threads"), runtime)]
+
+
+@pytest.mark.parametrize(
+    ("values", "expected"),
+    [
+        ("nodes=3", [2, 2, 1]),
+        ("resources.requests.cpu=250m", [2, 2, 1]),
+        ("resources.requests.cpu=16", [8, 8, 8]),
+        ("resources.requests.cpu=6.5", [3, 3, 4]),
+        ("resources.requests.cpu=12000m", [6, 6, 6]),
+        ("resources.requests.cpu=600", [256, 256, 300]),
+        ("resources.requests.cpu=16,config.read_threads=3", [8, 3, 8]),
+        ("resources.limits.cpu=16", [None, None, None]),
+        ("resources.requests.cpu=0", [None, None, None]),
+        ("resources.requests=null", [None, None, None]),
+        ("resources=null", [None, None, None]),
+    ],
+)
+def test_threads_follow_the_cpu_request(tmp_path: pathlib.Path, values: str, expected: list[int | None]) -> None:
+    assert threads(tmp_path, values) == expected
+
+
+def test_the_environment_still_sets_the_runtime_threads(tmp_path: pathlib.Path) -> None:
+    assert threads(tmp_path, "nodes=3", "TOKIO_WORKER_THREADS=5") == [2, 2, 5]
+
+
+@pytest.mark.parametrize(("cpu", "pool", "mebibytes"), [(3, 2, 8), (4, 2, 16), (90, 45, 16)])
+def test_the_server_accepts_the_settings_for_a_request(
+    tmp_path: pathlib.Path, cpu: int, pool: int, mebibytes: int
+) -> None:
+    config = tmp_path / "evershard.toml"
+    config.write_text(render(f"--set=resources.requests.cpu={cpu}")["ConfigMap/es"]["data"]["evershard.toml"])
+    flags = ["--config", config, "--advertise=https://es-0.es.default.svc.cluster.local:7400", "--print-config"]
+    printed = run(BIN / "evershard", "server", *flags).stdout.splitlines()
+    assert f"apply_threads = {pool}" in printed and f"read_threads = {pool}" in printed
+    assert f"snapshot_busy_bytes_per_second = {mebibytes << 20}" in printed
