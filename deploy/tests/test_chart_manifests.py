@@ -61,3 +61,10 @@ def test_the_server_accepts_the_settings_for_a_request(
     printed = run(BIN / "evershard", "server", *flags).stdout.splitlines()
     assert f"apply_threads = {pool}" in printed and f"read_threads = {pool}" in printed
     assert f"snapshot_busy_bytes_per_second = {mebibytes << 20}" in printed
+
+
+@pytest.mark.parametrize(("version", "delay"), [("1.27.0", 45), ("1.33.5-gke.100", 45), ("1.34.0-eks-1", 0)])
+def test_readiness_provides_the_pause_where_kubernetes_ignores_it(version: str, delay: int) -> None:
+    objects = render(f"--kube-version={version}", "--set=minReadySeconds=45")
+    assert container(objects)["readinessProbe"].get("initialDelaySeconds", 0) == delay
+    assert objects["StatefulSet/es"]["spec"]["minReadySeconds"] == 45

@@ -48,6 +48,7 @@ tolerations: []
 priorityClassName: ""
 
 # The pause after each pod of a rolling update. It lets DNS caches learn the pod's new address.
+# Before Kubernetes 1.34, the chart instead keeps each pod unready for this long after it starts.
 minReadySeconds: 30
 clusterDomain: cluster.local
 

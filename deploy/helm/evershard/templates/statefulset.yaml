@@ -82,6 +82,10 @@ spec:
             failureThreshold: 6
           readinessProbe:
             httpGet: {path: /readyz, port: http}
+            {{- if semverCompare "<1.34.0-0" .Capabilities.KubeVersion.Version }}
+            # This version of Kubernetes ignores minReadySeconds under the Parallel policy.
+            initialDelaySeconds: {{ int .Values.minReadySeconds }}
+            {{- end }}
             periodSeconds: 2
             timeoutSeconds: 2
           resources: {{ toJson .Values.resources }}
