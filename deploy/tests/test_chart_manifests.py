@@ -7,7 +7,7 @@ import re
 from typing import Any
 
 import pytest
-from rendering import Objects, render
+from rendering import TEMPLATE, Objects, render
 from support import BIN, run
 
 
@@ -68,3 +68,27 @@ def test_readiness_provides_the_pause_where_kubernetes_ignores_it(version: str, 
     objects = render(f"--kube-version={version}", "--set=minReadySeconds=45")
     assert container(objects)["readinessProbe"].get("initialDelaySeconds", 0) == delay
     assert objects["StatefulSet/es"]["spec"]["minReadySeconds"] == 45
+
+
+def test_every_service_port_declares_tls() -> None:
+    objects = render()
+    for name in ("Service/es", "Service/es-client"):
+        ports = objects[name]["spec"]["ports"]
+        assert {port["name"]: port.get("appProtocol") for port in ports} == {"grpc": "tls", "http": "tls"}
+
+
+def test_pod_labels_reach_the_pods_but_not_the_selector() -> None:
+    spec = render('--set-json=podLabels={"azure.workload.identity/use": "true"}')["StatefulSet/es"]["spec"]
+    selector = render()["StatefulSet/es"]["spec"]["selector"]
+    assert spec["selector"] == selector
+    assert spec["template"]["metadata"]["labels"] == selector["matchLabels"] | {"azure.workload.identity/use": "true"}
+
+
+def test_a_pod_label_of_the_selector_is_refused() -> None:
+    done = run(*TEMPLATE, '--set-json=podLabels={"app.kubernetes.io/name": "other"}', check=False)
+    assert "app.kubernetes.io/name is set by the chart" in done.stderr
+
+
+def test_the_values_of_an_older_chart_are_enough() -> None:
+    """With `--reuse-values`, Helm does not add the defaults of newer values."""
+    assert render("--set=podLabels=null,removedNodes=null") == render()

@@ -58,6 +58,7 @@ envFrom: []
 extraVolumes: []
 extraVolumeMounts: []
 podAnnotations: {}
+podLabels: {}
 
 # A torchrun job, rendered only if it has an image: the worker target of deploy/Dockerfile.
 example:

@@ -8,9 +8,10 @@ spec:
   # Nodes become ready only after they have reached each other by these names.
   publishNotReadyAddresses: true
   selector: {{- include "evershard.labels" . | nindent 4 }}
+  # Without appProtocol, Istio infers plaintext from these names.
   ports:
-    - {name: grpc, port: 7400, targetPort: grpc}
-    - {name: http, port: 7401, targetPort: http}
+    - {name: grpc, port: 7400, targetPort: grpc, appProtocol: tls}
+    - {name: http, port: 7401, targetPort: http, appProtocol: tls}
 ---
 # Clients make their first connection here, and then connect to each pod by its own name.
 apiVersion: v1
@@ -21,5 +22,5 @@ metadata:
 spec:
   selector: {{- include "evershard.labels" . | nindent 4 }}
   ports:
-    - {name: grpc, port: 7400, targetPort: grpc}
-    - {name: http, port: 7401, targetPort: http}
+    - {name: grpc, port: 7400, targetPort: grpc, appProtocol: tls}
+    - {name: http, port: 7401, targetPort: http, appProtocol: tls}

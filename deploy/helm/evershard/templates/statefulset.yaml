@@ -14,6 +14,12 @@ spec:
   template:
     metadata:
       labels: {{- include "evershard.labels" . | nindent 8 }}
+        {{- range $key, $value := .Values.podLabels }}
+        {{- if hasKey (include "evershard.labels" $ | fromYaml) $key }}
+        {{- fail (printf "podLabels: %s is set by the chart: remove it" $key) }}
+        {{- end }}
+        {{ quote $key }}: {{ quote $value }}
+        {{- end }}
       annotations:
         checksum/settings: {{ include "evershard.settings" . | sha256sum | quote }}
         {{- with .Values.podAnnotations }}{{ toYaml . | nindent 8 }}{{ end }}
