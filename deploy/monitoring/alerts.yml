@@ -3,8 +3,11 @@
 groups:
   - name: evershard-availability
     rules:
+      # Service discovery drops the target of a pod without an address, which leaves no `up` series to be 0.
       - alert: EvershardClusterDown
-        expr: max by (cluster) (up{job="evershard"}) == 0
+        expr: |
+          group by (cluster) (last_over_time(up{job="evershard"}[1d]))
+          unless on (cluster) up{job="evershard"} == 1
         for: 1m
         labels: {severity: critical}
         annotations:
@@ -16,6 +19,20 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: Prometheus cannot scrape {{ $labels.instance }}.
+
+      - record: cluster:evershard_targets:count
+        expr: count by (cluster) (up{job="evershard"})
+
+      # Counts targets, because a pod can return under another instance label. The old and new series then
+      # overlap briefly, so only a count that lasted ten minutes is expected.
+      - alert: EvershardNodeMissing
+        expr: |
+          max_over_time(min_over_time(cluster:evershard_targets:count[10m])[1h:1m])
+          - cluster:evershard_targets:count > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: Prometheus has lost {{ $value }} of the targets of {{ $labels.cluster }}.
 
       - alert: EvershardNodeNotReady
         expr: evershard_node_ready == 0

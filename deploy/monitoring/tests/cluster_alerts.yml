@@ -25,6 +25,46 @@ tests:
             exp_annotations: {summary: Prometheus cannot scrape any node of a.}
       - {eval_time: 6m, alertname: EvershardNodeDown}
 
+  - name: service discovery drops every target, against a brief gap
+    interval: 1m
+    input_series:
+      - {series: 'up{job="evershard", cluster="a", instance="a1"}', values: 1x4 stale}
+      - {series: 'up{job="evershard", cluster="a", instance="a2"}', values: 1x3 0 stale}
+      - {series: 'up{job="evershard", cluster="b", instance="b1"}', values: 1x4 stale 1x130}
+      - {series: 'up{job="other", cluster="c", instance="x"}', values: 1x4 stale}
+    alert_rule_test:
+      - {eval_time: 5m, alertname: EvershardClusterDown}
+      - eval_time: 6m
+        alertname: EvershardClusterDown
+        exp_alerts: &cluster_a_down
+          - exp_labels: {severity: critical, cluster: a}
+            exp_annotations: {summary: Prometheus cannot scrape any node of a.}
+      - {eval_time: 2h, alertname: EvershardClusterDown, exp_alerts: *cluster_a_down}
+      - {eval_time: 15m, alertname: EvershardNodeMissing}
+
+  - name: service discovery drops one target, against pods that return under new addresses
+    interval: 1m
+    input_series:
+      - {series: 'up{job="evershard", cluster="a", instance="a1"}', values: 1x90}
+      - {series: 'up{job="evershard", cluster="a", instance="a2"}', values: 1x19 stale}
+      - {series: 'up{job="evershard", cluster="b", instance="b1"}', values: 1x19 stale}
+      - {series: 'up{job="evershard", cluster="b", instance="b1-after-a-gap"}', values: _x23 1x67}
+      - {series: 'up{job="evershard", cluster="b", instance="b2"}', values: 1x29 stale}
+      - {series: 'up{job="evershard", cluster="b", instance="b2-overlapping"}', values: _x27 1x63}
+    alert_rule_test:
+      - {eval_time: 24m, alertname: EvershardNodeMissing}
+      - eval_time: 25m
+        alertname: EvershardNodeMissing
+        exp_alerts:
+          - exp_labels: {severity: warning, cluster: a}
+            exp_annotations: {summary: Prometheus has lost 1 of the targets of a.}
+      - eval_time: 70m
+        alertname: EvershardNodeMissing
+        exp_alerts:
+          - exp_labels: {severity: warning, cluster: a}
+            exp_annotations: {summary: Prometheus has lost 1 of the targets of a.}
+      - {eval_time: 85m, alertname: EvershardNodeMissing}
+
   - name: a lost quorum, and a restart
     interval: 1m
     input_series:
