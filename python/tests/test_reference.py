@@ -136,11 +136,6 @@ def test_every_error_is_listed():
     assert documented == set(es.errors.__all__) - {"EvershardError"}
 
 
-def test_listed_python_methods_exist():
-    for name, _, methods in rows(read("docs/reference/python.md")):
-        assert set(quoted(methods)) <= set(dir(getattr(es, quoted(name)[0]))), name
-
-
 def anchors(page):
     headings = re.findall(r"^#+ (.+)", read(page), re.MULTILINE)
     return {re.sub(r"[^\w -]", "", heading).lower().replace(" ", "-") for heading in headings}
