@@ -6,7 +6,7 @@
 
 SHELL := /usr/bin/env bash
 .DEFAULT_GOAL := help
-.PHONY: help setup build dist test test-install test-upgrade test-buckets test-frameworks test-monitoring test-deploy quick demo lint bench bench-peers bench-growth bench-storage bench-failover bench-scale bench-elastic chaos explore soak seeds fuzz mutants clean clean-cache
+.PHONY: help setup build dist docs test test-install test-upgrade test-buckets test-frameworks test-monitoring test-deploy quick demo lint bench bench-peers bench-growth bench-storage bench-failover bench-scale bench-elastic chaos explore soak seeds fuzz mutants clean clean-cache
 
 help:
 	@scripts/help.sh
@@ -19,6 +19,9 @@ build:
 
 dist:
 	@scripts/dist.sh
+
+docs:
+	@scripts/docs.sh $(ARGS)
 
 test:
 	@scripts/test.sh

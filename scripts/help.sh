@@ -9,6 +9,7 @@ Evershard: a parameter server for distributed ML training that does not lose any
 
   make build    release binaries in bin/, the Python wheel installed in .venv
   make dist     the wheel, the sdist and a tarball of the binaries in dist/
+  make docs     the manual as a searchable site in site/ (ARGS=serve to read it in a browser)
   make test-install    check each way to install (ONLY=wheel, sdist, pip or cargo for one)
   make test-upgrade    the previous release's client against new servers, and a rolling upgrade under load
   make test-buckets    checkpoint and restore against local SeaweedFS (S3) and Azurite servers (needs micromamba)
@@ -30,7 +31,7 @@ Evershard: a parameter server for distributed ML training that does not lose any
   make seeds    the simulations with SEEDS=20000 seeds that no test run has seen
   make fuzz     every decoder against damaged bytes for MINUTES=10 minutes (ONLY=name for some of them)
   make mutants  known bugs, switched on one at a time: each must make a test fail (ONLY=name for one of them)
-  make clean    remove bin/, dist/, .venv and what the demo left
+  make clean    remove bin/, dist/, site/, .venv and what the demo left
   make clean-cache  also remove the build cache (RocksDB is then built again: 5-8 minutes on 2 cores)
 
 Each installs what it misses (Debian, Ubuntu and the like; others are told what to install).
