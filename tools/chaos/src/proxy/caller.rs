@@ -4,14 +4,52 @@
 
 use std::collections::BTreeMap;
 use std::fs;
+use std::io::{Read, Write};
 use std::net::{SocketAddr, SocketAddrV4};
+use std::os::fd::FromRawFd;
 
 /// The node, of those given with their process ids, that made the connection from `caller` to `door`.
 pub(super) fn node_at(caller: SocketAddr, door: SocketAddr, processes: &BTreeMap<u64, u32>) -> Option<u64> {
     let (SocketAddr::V4(caller), SocketAddr::V4(door)) = (caller, door) else { return None };
-    let sockets = fs::read_to_string("/proc/net/tcp").ok()?;
-    let socket = format!("socket:[{}]", inode_of(&sockets, caller, door)?);
+    let listed = || Some(inode_of(&fs::read_to_string("/proc/net/tcp").ok()?, caller, door)?.to_owned());
+    let socket =
+        format!("socket:[{}]", ask_kernel(caller, door).map(|inode| inode.to_string()).or_else(listed)?);
     processes.iter().find(|(_, process)| has_open(**process, &socket)).map(|(node, _)| *node)
+}
+
+/// Looks up one socket's inode with sock_diag(7), which not every kernel has. It takes 0.1 ms, where reading
+/// `/proc/net/tcp` takes over 10 ms.
+fn ask_kernel(local: SocketAddrV4, remote: SocketAddrV4) -> Option<u32> {
+    const SOCK_DIAG_BY_FAMILY: u16 = 20;
+    const REQUEST_BYTES: u32 = 72;
+    const INODE_AT: usize = 84;
+    let kind = libc::SOCK_DGRAM | libc::SOCK_CLOEXEC | libc::SOCK_NONBLOCK;
+    // SAFETY: socket(2) takes no pointers.
+    let descriptor = unsafe { libc::socket(libc::AF_NETLINK, kind, libc::NETLINK_SOCK_DIAG) };
+    // SAFETY: the descriptor is open, and nothing else owns it.
+    let mut netlink = (descriptor >= 0).then(|| unsafe { fs::File::from_raw_fd(descriptor) })?;
+    let request: [&[u8]; _] = [
+        // nlmsghdr
+        &REQUEST_BYTES.to_ne_bytes(),
+        &SOCK_DIAG_BY_FAMILY.to_ne_bytes(),
+        &(libc::NLM_F_REQUEST as u16).to_ne_bytes(),
+        &[0; 8],
+        // inet_diag_req_v2, for any state
+        &[libc::AF_INET as u8, libc::IPPROTO_TCP as u8, 0, 0, 0xff, 0xff, 0xff, 0xff],
+        // inet_diag_sockid, for any interface and cookie
+        &local.port().to_be_bytes(),
+        &remote.port().to_be_bytes(),
+        &local.ip().octets(),
+        &[0; 12],
+        &remote.ip().octets(),
+        &[0; 16],
+        &[0xff; 8],
+    ];
+    netlink.write_all(&request.concat()).ok()?;
+    let mut reply = [0; 512];
+    let length = netlink.read(&mut reply).ok()?;
+    let inode = reply[..length].get(INODE_AT..)?.first_chunk()?;
+    (reply[4..6] == SOCK_DIAG_BY_FAMILY.to_ne_bytes()).then(|| u32::from_ne_bytes(*inode))
 }
 
 /// The number of the socket that is at `local` and connected to `remote`.
