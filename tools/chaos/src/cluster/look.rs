@@ -184,6 +184,12 @@ impl Look {
         Ok(())
     }
 
+    /// Whether a shard has a replica that does not vote yet.
+    pub(crate) fn has_learner(&self) -> bool {
+        let mut replicas = self.nodes.values().flat_map(|status| &status.replicas);
+        replicas.any(|replica| replica.group != META_GROUP && !votes(replica))
+    }
+
     /// Whether a server lacks a committed entry of some shard.
     pub(crate) fn lags(&self, node: u64) -> bool {
         self.shards.iter().any(|of| {

@@ -48,9 +48,30 @@ pub(super) enum Operation {
 }
 
 impl Operation {
+    /// Faults and changes of placement mostly matter for what runs during them.
+    pub(super) fn is_lasting(self) -> bool {
+        matches!(
+            self,
+            Self::Fault { .. }
+                | Self::Train { plan: Plan::Death { .. }, .. }
+                | Self::Move { .. }
+                | Self::Drain { .. }
+                | Self::SetReplicas { .. }
+        )
+    }
+
     /// Returns whether the operation took effect.
     pub(super) async fn run(self, turn: &Turn<'_>) -> Outcome<bool> {
         match self {
+            Self::Checkpoint { .. }
+            | Self::Restore { .. }
+            | Self::RestoreTable { .. }
+            | Self::Replay { .. }
+            | Self::ExportSince { .. }
+                if backups::is_too_large(turn.world) =>
+            {
+                Ok(false)
+            }
             Self::Write { table, change, times, salt } => {
                 tables::write(turn, table, change, times, salt).await
             }
@@ -134,7 +155,7 @@ pub(super) const KINDS: &[Kind] = &[
     kind("max-rows", |dice| dice.write(&[Family::MaxRows], &[Change::Push])),
     kind("read", |dice| Operation::Read(dice.of(&READINGS))),
     kind("create-tables", |dice| {
-        let counts: &[u32] = if is_small(dice.setup) { &[2, 5, 10, 20, 40, 150] } else { &[200, 400, 800] };
+        let counts: &[u32] = if is_small(dice.setup) { &[2, 5, 10, 20, 40, 150] } else { &[300, 600, 800] };
         Operation::CreateTables { count: dice.of(counts) }
     }),
     kind("drop-table", |dice| Operation::DropTable { table: dice.pick() }),
@@ -153,16 +174,16 @@ pub(super) const KINDS: &[Kind] = &[
     kind("death-in-commit", |dice| dice.death(Point::InCommit)),
     kind("checkpoint", |dice| Operation::Checkpoint { base: dice.random.random_bool(0.2) }),
     kind("restore", |dice| Operation::Restore {
-        checkpoint: dice.recent(),
+        checkpoint: dice.early(),
         shards: dice.of(&[0, 0, 0, 1, 2, 3]),
     }),
-    kind("restore-table", |dice| Operation::RestoreTable { checkpoint: dice.recent(), table: dice.pick() }),
+    kind("restore-table", |dice| Operation::RestoreTable { checkpoint: dice.early(), table: dice.pick() }),
     kind("replay", |dice| {
-        let points = [Until::StepsBack(dice.recent()), Until::Percent(dice.random.random_range(0..=100))];
+        let points = [Until::StepsBack(dice.early()), Until::Percent(dice.random.random_range(0..=100))];
         Operation::Replay { checkpoint: dice.pick(), until: dice.of(&points) }
     })
     .only(|setup| setup.archive),
-    kind("export-since", |dice| Operation::ExportSince { checkpoint: dice.recent() }),
+    kind("export-since", |dice| Operation::ExportSince { checkpoint: dice.early() }),
     kind("add-node", |_| Operation::AddNode).only(is_small),
     kind("drain", |dice| Operation::Drain { node: dice.pick() }).only(is_small),
     kind("move", |dice| Operation::Move { shard: dice.pick(), from: dice.pick(), to: dice.pick() })
@@ -175,7 +196,7 @@ pub(super) const KINDS: &[Kind] = &[
     kind("unsafe-recover", |dice| Operation::UnsafeRecover { survivor: dice.pick() }).only(is_replicated),
     kind("wipe", |dice| Operation::Wipe { node: dice.pick() }).only(is_replicated),
     kind("lose", |dice| Operation::Lose { node: dice.pick() }).only(repairs_soon),
-    kind("outage", |dice| Operation::Outage { first: dice.pick() }).only(repairs_soon),
+    kind("outage", |dice| Operation::Outage { first: dice.early() }).only(repairs_soon),
     kind("kill", |dice| dice.fault(&[Fault::Kill])),
     kind("kill-all", |dice| dice.fault(&[Fault::KillAll])),
     kind("restart", |dice| dice.fault(&[Fault::Restart])),
@@ -203,7 +224,7 @@ impl Dice<'_> {
     }
 
     /// 0 half of the time.
-    fn recent(&mut self) -> u32 {
+    fn early(&mut self) -> u32 {
         if self.random.random() { 0 } else { self.pick() }
     }
 

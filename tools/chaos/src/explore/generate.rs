@@ -24,8 +24,10 @@ pub(super) fn generate(seed: u64, kinds: &[&'static Kind], steps: usize, covered
     kinds.shuffle(random);
     let swarm = &kinds[..random.random_range(7..=14).min(kinds.len())];
     let mut history = History { seed, setup, steps: Vec::new() };
-    let add = |history: &mut History, random: &mut StdRng, kind: &Kind, spans| {
+    let add = |history: &mut History, random: &mut StdRng, kind: &Kind, may_span| {
         let operation = (kind.draw)(&mut Dice { random, setup: &history.setup });
+        let lasts = may_span && random.random_bool(if operation.is_lasting() { 0.8 } else { 0.4 });
+        let spans = if lasts { of(random, &[1, 1, 2, 2, 3, 3, 4, 6]) } else { 0 };
         history.steps.push(Step { kind: kind.name.to_owned(), spans, operation });
     };
     // Faults need something to lose, and restores something to return to.
@@ -35,7 +37,7 @@ pub(super) fn generate(seed: u64, kinds: &[&'static Kind], steps: usize, covered
     opening.extend(data.choose_multiple(random, 3));
     opening.extend(["checkpoint", "bsp"]);
     for kind in opening.iter().filter_map(|name| kinds.iter().find(|kind| kind.name == *name)) {
-        add(&mut history, random, kind, 0);
+        add(&mut history, random, kind, false);
     }
     let mut covered = covered.cloned();
     for _ in 0..if is_wide { steps.min(WIDE_STEPS) } else { steps } {
@@ -49,8 +51,7 @@ pub(super) fn generate(seed: u64, kinds: &[&'static Kind], steps: usize, covered
                 covered.add(earlier, kind.name, overlap);
             }
         }
-        let spans = if random.random() { 0 } else { random.random_range(1..=3) };
-        add(&mut history, random, kind, spans);
+        add(&mut history, random, kind, true);
     }
     history
 }
@@ -75,15 +76,15 @@ fn of<T: Copy>(random: &mut StdRng, all: &[T]) -> T {
 }
 
 fn draw_setup(random: &mut StdRng) -> Setup {
-    let shapes = [(1, 1), (2, 1), (3, 3), (3, 3), (3, 3), (3, 3), (4, 3), (4, 3), (5, 3), (5, 5)];
-    let ((nodes, replicas), shards) = if random.random_ratio(1, 40) {
+    let shapes = [(1, 1), (2, 1), (3, 3), (3, 3), (3, 3), (3, 3), (4, 3), (4, 3), (5, 3), (5, 3), (5, 5)];
+    let ((nodes, replicas), shards) = if random.random_ratio(1, 30) {
         ((1, 1), WIDE_SHARDS)
     } else {
         (of(random, &shapes), of(random, &[1, 1, 2, 2, 3, 4, 8]))
     };
     // Slow timers: a busy machine must not cause elections.
     let mut server_args = vec!["--heartbeat-ms=100", "--election-min-ms=600", "--election-max-ms=1200"];
-    server_args.push("--disk-stall-ms=8000");
+    server_args.extend(["--disk-stall-ms=8000", "--log-segment-bytes=4MiB"]);
     let choices: [(f64, &[&str]); 4] = [
         (0.7, &["--log-retain-bytes=64KiB", "--flush-interval-ms=300"]),
         (0.6, &["--snapshot-bytes-per-second=1MiB", "--snapshot-busy-bytes-per-second=0"]),

@@ -5,12 +5,15 @@ use std::collections::BTreeMap;
 use super::model::Time;
 use crate::cluster::Look;
 
+/// Polls this far apart show an overloaded machine, on which connections can time out.
+const STARVED_AFTER: Time = Time::from_millis(1500);
+
 #[derive(Debug, Default)]
 pub(super) struct Watch {
     /// Faults in progress.
     pub(super) faults: usize,
     pub(super) last_fault: Time,
-    /// Also counts elections, absent servers and changes of the replicas that vote.
+    /// Also counts elections, absent servers, overload and changes of the replicas that vote.
     pub(super) last_disturbance: Time,
     /// Every replica has applied what was acknowledged before this time.
     pub(super) synced: Time,
@@ -21,6 +24,7 @@ pub(super) struct Watch {
     /// When each added server joined.
     pub(super) joined: BTreeMap<u64, Time>,
     look: Look,
+    last_poll: Time,
     /// The commit indexes by group that replicas are to reach, and when they were read.
     goal: Option<(Time, BTreeMap<u64, u64>)>,
 }
@@ -32,7 +36,13 @@ impl Watch {
             self.last_fault = now;
         }
         let committed = look.is_ready(nodes).and_then(|()| look.committed()).ok();
-        if self.faults + self.repairs > 0 || committed.is_none() || look.voters() != self.look.voters() {
+        let is_starved = now > self.last_poll + STARVED_AFTER;
+        self.last_poll = now;
+        if self.faults + self.repairs > 0
+            || is_starved
+            || committed.is_none()
+            || look.voters() != self.look.voters()
+        {
             self.last_disturbance = now;
         }
         if let (Some((since, goal)), Some(committed)) = (&self.goal, &committed)

@@ -36,6 +36,11 @@ pub(crate) enum Until {
     Percent(u32),
 }
 
+/// A checkpoint has a file for each table and shard. Tens of thousands would take minutes per step.
+pub(crate) fn is_too_large(world: &World) -> bool {
+    world.handles.borrow().len() * world.setup.shards as usize > 5000
+}
+
 pub(crate) async fn checkpoint(turn: &Turn<'_>, base: bool) -> Outcome<bool> {
     let _data = turn.world.data.read().await;
     create(turn, base, true).await?;

@@ -277,6 +277,9 @@ impl Run<'_> {
             ticked?;
             self.samples.borrow_mut().end_tick(&ids, member.worker.clock(), self.turn.world.since(began));
         }
+        if !ids.is_empty() && !self.turn.repeats() {
+            self.turn.progress();
+        }
         Ok(if death.is_some() { Stepped::Died } else { Stepped::Alive })
     }
 

@@ -146,7 +146,6 @@ pub(crate) async fn unsafe_recover(turn: &Turn<'_>, pick: u32) -> Outcome<bool> 
         world.cluster.start_node(node).await?;
     }
     drop(power);
-    turn.waiting_for.replace(format!("the rows of survivor {survivor}"));
     world.reconnect().await?;
     let handles = world.handles.borrow().clone();
     for (name, handle) in handles {
@@ -154,6 +153,7 @@ pub(crate) async fn unsafe_recover(turn: &Turn<'_>, pick: u32) -> Outcome<bool> 
     }
     tables::apply_cap(world, synced);
     world.note_structural_change();
+    turn.waiting_for.replace(format!("the rows of survivor {survivor}"));
     tables::check_all(turn, Reading::Scan).await?;
     Ok(true)
 }

@@ -13,6 +13,7 @@ use crate::explore::world::{POWER, TOPOLOGY, Turn};
 use crate::reshape::{describe, drain as drain_change, hosts, move_replica, nodes, shards};
 
 const NODES_MAX: usize = 6;
+const LEARNER_WITHIN: Duration = Duration::from_millis(1500);
 /// An idle client refreshes its list of servers every 20 seconds.
 const CLIENT_REFRESH: Duration = Duration::from_secs(25);
 /// The cluster may refuse a move, a split or a transfer, for example during another. It is skipped after this time.
@@ -39,6 +40,15 @@ pub(super) async fn current(turn: &Turn<'_>) -> Placement {
 async fn request(turn: &Turn<'_>, change: Change) {
     turn.until(async || turn.world.cluster.placement(Some(change)).await).await;
     turn.world.log(format_args!("    recorded {change:?}"));
+}
+
+/// Lets the next steps start once new replicas exist, so that they meet the copy and not only the request.
+async fn begin_copying(turn: &Turn<'_>) {
+    let has_learner =
+        async || turn.world.look().await.has_learner().then_some(()).ok_or("a new replica".to_owned());
+    // A change can also need no new replica, or be over already.
+    let _ = timeout(LEARNER_WITHIN, turn.until(has_learner)).await;
+    turn.begin();
 }
 
 fn choose<T: Clone>(all: &[T], pick: u32) -> Option<T> {
@@ -102,7 +112,7 @@ pub(crate) async fn drain(turn: &Turn<'_>, pick: u32) -> Outcome<bool> {
 /// Empties a live or dead server, and waits until the cluster no longer lists it.
 pub(super) async fn remove(turn: &Turn<'_>, node: u64) {
     request(turn, drain_change(node, true)).await;
-    turn.begin();
+    begin_copying(turn).await;
     await_placement(turn, &format!("the removal of server {node}"), |now| !nodes(now).contains(&node)).await;
     turn.world.note_structural_change();
 }
@@ -115,7 +125,7 @@ pub(crate) async fn set_replicas(turn: &Turn<'_>, count: u32) -> Outcome<bool> {
         join(turn).await?;
     }
     request(turn, Change::Replicas(count)).await;
-    turn.begin();
+    begin_copying(turn).await;
     let has_count = |shard: &ShardDescription| shard.replicas.len() == count as usize;
     let is_done = |now: &Placement| now.running.is_empty() && shards(now).iter().all(has_count);
     await_placement(turn, &format!("{count} replicas"), is_done).await;
@@ -134,7 +144,7 @@ pub(crate) async fn move_one(turn: &Turn<'_>, shard: u32, from: u32, to: u32) ->
     if timeout(ACCEPTED_WITHIN, request(turn, move_replica(shard.shard, from, to))).await.is_err() {
         return Ok(false);
     }
-    turn.begin();
+    begin_copying(turn).await;
     drop(topology);
     let is_done = |now: &Placement| now.running.iter().all(|running| running.group != shard.group);
     await_placement(turn, &format!("the move of shard {}", shard.shard), is_done).await;
