@@ -11,6 +11,7 @@ mod bad_start;
 mod batch_sizes;
 mod buckets;
 mod chaos_faults;
+mod chaos_histories;
 mod chaos_tool;
 mod checkpoint_faults;
 #[cfg(feature = "failpoints")]
