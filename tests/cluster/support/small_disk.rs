@@ -4,14 +4,33 @@ use std::fs::File;
 use std::os::fd::AsRawFd;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::mpsc::{self, RecvTimeoutError};
+use std::thread::JoinHandle;
+use std::time::Duration;
 
 use evershard_formats::skipped;
 use evershard_storage::disk::FreeSpace;
+use parking_lot::Mutex;
 
 /// A file system mounted on a node's data folder; gone with the test.
 #[derive(Debug)]
 pub(crate) struct SmallDisk {
     path: PathBuf,
+    keeper: Mutex<Option<Keeper>>,
+}
+
+/// Takes what the node frees after the disk was filled, such as temporary files and compacted runs. Ends when dropped.
+#[derive(Debug)]
+struct Keeper {
+    stop: Option<mpsc::Sender<()>>,
+    thread: Option<JoinHandle<()>>,
+}
+
+impl Drop for Keeper {
+    fn drop(&mut self) {
+        self.stop = None;
+        let _ended = self.thread.take().map(JoinHandle::join);
+    }
 }
 
 impl SmallDisk {
@@ -21,7 +40,7 @@ impl SmallDisk {
         let options = format!("size={bytes},nr_inodes={inodes},mode=700");
         let mut mount = Command::new("mount");
         mount.args(["-t", "tmpfs", "-o", &options, "evershard-test"]).arg(path);
-        has_done(&mut mount).then(|| SmallDisk { path: path.to_owned() })
+        has_done(&mut mount).then(|| SmallDisk { path: path.to_owned(), keeper: Mutex::default() })
     }
 
     /// The same with an ext4 on a loop device, whose inodes are those of its tables and not a number in memory.
@@ -38,40 +57,51 @@ impl SmallDisk {
         }
         // A data directory is empty at first.
         std::fs::remove_dir(path.join("lost+found")).unwrap();
-        Some(SmallDisk { path: path.to_owned() })
+        Some(SmallDisk { path: path.to_owned(), keeper: Mutex::default() })
     }
 
-    pub(crate) fn free(&self) -> FreeSpace {
-        FreeSpace::of(&self.path).unwrap()
-    }
-
-    /// Takes all but so many bytes.
+    /// Leaves at most so many bytes free from now on.
     pub(crate) fn fill(&self, left: u64) {
         let ballast = File::options().create(true).append(true).open(self.ballast()).unwrap();
-        while self.free().bytes > left {
-            let length = ballast.metadata().unwrap().len();
+        self.keep(move |free| {
+            let length = i64::try_from(ballast.metadata().unwrap().len()).unwrap();
             // A little at a time: the node takes space too.
-            let more = (self.free().bytes - left).clamp(4096, 1 << 20);
-            let (offset, more) = (i64::try_from(length).unwrap(), i64::try_from(more).unwrap());
+            let more = i64::try_from(free.bytes.saturating_sub(left).clamp(4096, 1 << 20)).unwrap();
             // SAFETY: fallocate takes no pointers, and the descriptor is open.
-            if unsafe { libc::fallocate(ballast.as_raw_fd(), 0, offset, more) } != 0 {
-                return;
-            }
-        }
+            free.bytes > left && unsafe { libc::fallocate(ballast.as_raw_fd(), 0, length, more) } == 0
+        });
     }
 
-    /// Takes all but so many inodes.
+    /// Leaves at most so many inodes free from now on.
     pub(crate) fn fill_inodes(&self, left: u64) {
-        std::fs::create_dir_all(self.ballast()).unwrap();
-        for number in 0.. {
-            if self.free().inodes <= left || File::create(self.ballast().join(number.to_string())).is_err() {
-                return;
+        let ballast = self.ballast();
+        std::fs::create_dir_all(&ballast).unwrap();
+        let mut number = std::fs::read_dir(&ballast).unwrap().count();
+        self.keep(move |free| {
+            number += 1;
+            free.inodes > left && File::create(ballast.join(number.to_string())).is_ok()
+        });
+    }
+
+    /// Calls `take` until it returns false: now, and then every few milliseconds.
+    fn keep(&self, mut take: impl FnMut(FreeSpace) -> bool + Send + 'static) {
+        let mut keeper = self.keeper.lock();
+        *keeper = None;
+        let path = self.path.clone();
+        let mut fill = move || while take(FreeSpace::of(&path).unwrap()) {};
+        fill();
+        let (stop, stopped) = mpsc::channel();
+        let thread = std::thread::spawn(move || {
+            while stopped.recv_timeout(Duration::from_millis(5)) == Err(RecvTimeoutError::Timeout) {
+                fill();
             }
-        }
+        });
+        *keeper = Some(Keeper { stop: Some(stop), thread: Some(thread) });
     }
 
     /// Gives it all back.
     pub(crate) fn empty(&self) {
+        *self.keeper.lock() = None;
         let ballast = self.ballast();
         if ballast.is_dir() {
             std::fs::remove_dir_all(ballast).unwrap();
@@ -87,6 +117,7 @@ impl SmallDisk {
 
 impl Drop for SmallDisk {
     fn drop(&mut self) {
+        *self.keeper.lock() = None;
         // Lazily: what a failing test left running must not keep it.
         let _ended = Command::new("umount").arg("-l").arg(&self.path).status();
     }
