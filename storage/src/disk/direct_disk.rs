@@ -13,7 +13,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 
 use super::{DirectoryLock, Disk, DiskFile, RealDisk};
-use crate::chunk::{Chunk, Pages};
+use crate::chunk::Chunk;
 
 /// The alignment of direct I/O, in memory and in the file.
 const BLOCK: usize = 4096;
@@ -101,7 +101,7 @@ struct Tail {
 
 fn with_aligned_buffer<T>(work: impl FnOnce(&mut [u8]) -> T) -> T {
     // One huge page is one segment of a device request. With 512 small pages, a virtual disk is much slower.
-    thread_local!(static BUFFER: RefCell<Chunk> = RefCell::new(Chunk::zeroed(BUFFER_BYTES, Pages::Huge)));
+    thread_local!(static BUFFER: RefCell<Chunk> = RefCell::new(Chunk::huge(BUFFER_BYTES)));
     BUFFER.with_borrow_mut(|buffer| work(buffer.as_bytes_mut()))
 }
 

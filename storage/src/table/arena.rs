@@ -1,4 +1,5 @@
-//! Where rows live: chunks of memory that never move, cut into rows of one size.
+//! Where rows live: chunks of memory, cut into rows of one size. The first chunk grows with a small table, which moves its rows.
+//! From its full size on, no row moves.
 //!
 //! Invariants:
 //! - a row is `head | floats`, in one run of memory; rows are 4-byte aligned (20 bytes of head, 4 a float: 8-byte alignment
@@ -12,13 +13,13 @@
 
 use super::row::{RowHead, RowShape};
 use super::slot::Slot;
-use crate::chunk::{Chunk, Pages};
+use crate::chunk::Chunk;
 
 /// Chunks are about this large: big enough that the small pages behind the last whole huge page do not matter.
 const CHUNK_BYTES: usize = if cfg!(miri) { 4096 } else { 16 << 20 };
 
-/// A table uses small pages up to this size.
-const SMALL_TABLE_BYTES: usize = 4 << 20;
+/// Up to this size, a table has no mapping of its own.
+const SMALL_TABLE_BYTES: usize = CHUNK_BYTES / 4;
 const HEAD_BYTES: usize = size_of::<RowHead>();
 const CACHE_LINE: usize = 64;
 
@@ -41,6 +42,8 @@ pub(super) struct Arena {
     /// Rows in a chunk: `1 << chunk_shift`.
     chunk_shift: u32,
     chunks: Vec<Chunk>,
+    /// Rows that the first chunk has room for.
+    first_rows: u32,
     used: u32,
     /// Slots that take the next rows, and some that do not any more: those from `closed_from` or `used` on are passed over.
     free: Vec<u32>,
@@ -60,6 +63,7 @@ impl Arena {
             stride,
             chunk_shift: rows.ilog2(),
             chunks: Vec::new(),
+            first_rows: 0,
             used: 0,
             free: Vec::new(),
             stale: 0,
@@ -78,9 +82,10 @@ impl Arena {
         self.used
     }
 
-    /// Bytes of memory that rows have touched.
+    /// Bytes of memory that rows have touched, or that a small table has allocated for them.
     pub(super) fn bytes(&self) -> usize {
-        self.used as usize * self.stride + self.free.capacity() * size_of::<u32>()
+        let rows = if self.first_rows < self.rows_per_chunk() { self.first_rows } else { self.used };
+        rows as usize * self.stride + self.free.capacity() * size_of::<u32>()
     }
 
     /// Slots that are free to take a row.
@@ -174,16 +179,10 @@ impl Arena {
                     number <= Slot::NUMBER_MAX,
                     "2^32 rows of a table wait to be flushed in one replica: it needs more shards"
                 );
-                if (number >> self.chunk_shift) as usize == self.chunks.len() {
-                    let chunk = Chunk::zeroed(self.stride << self.chunk_shift, Pages::Huge);
-                    if self.chunks.is_empty() {
-                        chunk.advise(Pages::Small);
-                    }
-                    self.chunks.push(chunk);
-                }
-                if number as usize == SMALL_TABLE_BYTES / self.stride {
-                    // The table is not small after all.
-                    self.chunks[0].advise(Pages::Huge);
+                if number == self.first_rows && number < self.rows_per_chunk() {
+                    self.grow_first_chunk();
+                } else if (number >> self.chunk_shift) as usize == self.chunks.len() {
+                    self.chunks.push(Chunk::huge(self.stride << self.chunk_shift));
                 }
                 self.used = number + 1;
                 number
@@ -192,6 +191,21 @@ impl Arena {
         let slot = Slot::from_number(number);
         *self.head_mut(slot) = RowHead::new(key);
         slot
+    }
+
+    /// By an eighth, so that little of the budget is idle.
+    #[cold]
+    fn grow_first_chunk(&mut self) {
+        let (bytes, rows) =
+            (self.first_rows as usize * self.stride, self.first_rows + self.first_rows / 8 + 1);
+        let is_small = rows < self.rows_per_chunk() && rows as usize * self.stride <= SMALL_TABLE_BYTES;
+        self.first_rows = if is_small { rows } else { self.rows_per_chunk() };
+        let mut grown =
+            if is_small { Chunk::small } else { Chunk::huge }(self.first_rows as usize * self.stride);
+        if let Some(mut old) = self.chunks.pop() {
+            grown.as_bytes_mut()[..bytes].copy_from_slice(&old.as_bytes_mut()[..bytes]);
+        }
+        self.chunks.push(grown);
     }
 
     /// Gives a slot back.
@@ -210,7 +224,7 @@ impl Arena {
         assert!(number < self.used, "slot {number} of another table, or from before it was cleared");
         let chunk = &self.chunks[(number >> self.chunk_shift) as usize];
         let within = (number & ((1 << self.chunk_shift) - 1)) as usize;
-        // SAFETY: the chunk has `stride << chunk_shift` bytes and `within` is below `1 << chunk_shift`.
+        // SAFETY: the slot is below `used`, so its chunk has room for more than `within` rows.
         unsafe { chunk.start().as_ptr().add(within * self.stride) }
     }
 
@@ -218,7 +232,7 @@ impl Arena {
     /// When the slot is not of this arena.
     #[inline]
     pub(super) fn head(&self, slot: Slot) -> &RowHead {
-        // SAFETY: `pointer` is the start of a row: aligned to 4 (chunks are page-aligned, the stride is a multiple of 4), zeroed
+        // SAFETY: `pointer` is the start of a row: aligned to 4 (chunks are aligned to 64, the stride is a multiple of 4), zeroed
         // or written as a RowHead before, and nobody changes it while `self` is borrowed.
         unsafe { &*self.pointer(slot).cast::<RowHead>() }
     }

@@ -38,7 +38,7 @@ impl Bits {
 
     #[cold]
     fn grow(&mut self, word: usize) {
-        self.words.resize_with((word + 1).next_multiple_of(64), AtomicU64::default);
+        self.words.resize_with((word + 1).next_multiple_of(4), AtomicU64::default);
     }
 
     #[inline]

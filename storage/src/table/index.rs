@@ -18,13 +18,13 @@ use super::bucket::Bucket;
 use super::hash::{KeyHash, KeyHasher};
 use super::segment::Segment;
 use super::slot::Slot;
-use crate::chunk::{Chunk, Pages};
+use crate::chunk::Chunk;
 
-const SMALL_BUCKETS: u32 = if cfg!(miri) { 1 } else { 64 };
+const SMALL_BUCKETS: u32 = if cfg!(miri) { 1 } else { 2 };
 /// 64 KiB of buckets, 10 240 entries when crowded.
 const SEGMENT_BUCKETS: u32 = if cfg!(miri) { 4 } else { 1024 };
 const SEGMENT_BYTES: usize = SEGMENT_BUCKETS as usize * size_of::<Bucket>();
-/// Segments are cut from pieces of 2 MiB, a huge page each.
+/// After the first so many, segments are cut from pieces of 2 MiB, a huge page each.
 const SEGMENTS_PER_SLAB: usize = 32;
 /// Rows number fewer than 2^32, so a depth like this only comes from hashes that do not tell keys apart.
 const DEPTH_MAX: u32 = 32;
@@ -99,7 +99,7 @@ impl Index {
 
     /// The first segment, small.
     fn begin(&mut self) -> usize {
-        let memory = Chunk::zeroed(SMALL_BUCKETS as usize * size_of::<Bucket>(), Pages::Small);
+        let memory = Chunk::small(SMALL_BUCKETS as usize * size_of::<Bucket>());
         // SAFETY: the chunk has exactly these buckets, zeroed, aligned to 64 bytes, and is kept in `first` for as long as the
         // segment is; no other segment lies in it.
         self.segments.push(unsafe { Segment::new(memory.start(), SMALL_BUCKETS, 0) });
@@ -112,7 +112,7 @@ impl Index {
     fn enlarge(&mut self, arena: &Arena) {
         let slots = self.segments[0].drain();
         let count = self.segments[0].bucket_count() * 2;
-        let memory = Chunk::zeroed(count as usize * size_of::<Bucket>(), Pages::Small);
+        let memory = Chunk::small(count as usize * size_of::<Bucket>());
         // SAFETY: as in `begin`; the old segment is replaced before its memory goes.
         self.segments[0] = unsafe { Segment::new(memory.start(), count, 0) };
         self.first = Some(memory);
@@ -143,11 +143,18 @@ impl Index {
     }
 
     fn segment_in_slab(&mut self, number: usize, depth: u32) -> Segment {
-        // The first segment has memory of its own.
-        let (slab, place) = ((number - 1) / SEGMENTS_PER_SLAB, (number - 1) % SEGMENTS_PER_SLAB);
+        // The first segment has memory of its own, and the next ones a small slab each.
+        let (slab, place) = match (number - 1).checked_sub(SEGMENTS_PER_SLAB) {
+            Some(later) => (SEGMENTS_PER_SLAB + later / SEGMENTS_PER_SLAB, later % SEGMENTS_PER_SLAB),
+            None => (number - 1, 0),
+        };
         if slab == self.slabs.len() {
-            let pages = if slab == 0 { Pages::Small } else { Pages::Huge };
-            self.slabs.push(Chunk::zeroed(SEGMENTS_PER_SLAB * SEGMENT_BYTES, pages));
+            let is_small = slab < SEGMENTS_PER_SLAB;
+            self.slabs.push(if is_small {
+                Chunk::small(SEGMENT_BYTES)
+            } else {
+                Chunk::huge(SEGMENTS_PER_SLAB * SEGMENT_BYTES)
+            });
         }
         // SAFETY: place is below the number of segments in a slab, so this stays inside it; segments are numbered
         // upwards and never removed, so no two share a place; the slab stays as long as the index.
