@@ -11,6 +11,7 @@ use tonic::body::Body;
 use tonic::codegen::http::header::{AUTHORIZATION, HeaderValue};
 use tonic::codegen::{BoxFuture, Service, http};
 
+use crate::resolver::Resolver;
 use crate::{Credentials, DENIED, SecurityError, pem};
 
 const REREAD_AFTER: Duration = Duration::from_secs(1);
@@ -62,6 +63,8 @@ fn header_of(token: &str) -> Result<HeaderValue, SecurityError> {
 pub struct Channel {
     pub(crate) inner: tonic::transport::Channel,
     pub(crate) bearer: Option<Arc<Bearer>>,
+    /// Of a channel that connects on first use, whose name is resolved before the connect timeout starts.
+    pub(crate) host: Option<Arc<(Resolver, String)>>,
 }
 
 impl Service<http::Request<Body>> for Channel {
@@ -76,8 +79,11 @@ impl Service<http::Request<Body>> for Channel {
     fn call(&mut self, mut request: http::Request<Body>) -> Self::Future {
         // The original holds the slot that `poll_ready` reserved.
         let spare = self.clone();
-        let Channel { mut inner, bearer } = std::mem::replace(self, spare);
+        let Channel { mut inner, bearer, host } = std::mem::replace(self, spare);
         Box::pin(async move {
+            if let Some((resolver, host)) = host.as_deref() {
+                resolver.prepare(host).await.map_err(|error| Status::unavailable(error.to_string()))?;
+            }
             if let Some(bearer) = bearer
                 && let Some(header) = bearer.header().await.map_err(|error| denied(&error))?
             {

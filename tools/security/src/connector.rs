@@ -16,13 +16,17 @@ use tonic::transport::{Endpoint, Uri};
 
 use crate::channel::{Bearer, status_of};
 use crate::node_tls::server_name;
+use crate::resolver::Resolver;
 use crate::{
     CA_VARIABLE, Channel, Credentials, NodeTls, READ_BUFFER_BYTES, SecurityError, WRITE_BUFFER_BYTES, pem,
 };
 
 /// Cheap to clone. The default has no credentials.
 #[derive(Debug, Clone)]
-pub struct Connector(Identity);
+pub struct Connector {
+    identity: Identity,
+    resolver: Resolver,
+}
 
 #[derive(Debug, Clone)]
 enum Identity {
@@ -40,25 +44,28 @@ impl Connector {
     /// Authenticates with a token.
     #[must_use]
     pub fn for_client(credentials: Credentials) -> Self {
-        Connector(Identity::Client(Arc::new(Bearer::new(credentials))))
+        Connector {
+            identity: Identity::Client(Arc::new(Bearer::new(credentials))),
+            resolver: Resolver::default(),
+        }
     }
 
     /// Authenticates with the node's certificate. Without `allow_plaintext` it also uses TLS for `http://`
     /// addresses, which a cluster may have stored before it was secured.
     #[must_use]
     pub fn for_node(tls: Arc<NodeTls>, allow_plaintext: bool) -> Self {
-        Connector(Identity::Node { tls, allow_plaintext })
+        Connector { identity: Identity::Node { tls, allow_plaintext }, resolver: Resolver::default() }
     }
 
     /// A channel that connects on first use, and again after a failure.
     #[must_use]
     pub fn lazy(&self, endpoint: &Endpoint) -> Channel {
-        match self.dialer(endpoint) {
-            Some(dialer) => {
-                Channel { bearer: self.bearer(), inner: endpoint.connect_with_connector_lazy(dialer) }
-            }
-            None => Channel { bearer: None, inner: endpoint.connect_lazy() },
-        }
+        let (bearer, inner) = match self.dialer(endpoint) {
+            Some(dialer) => (self.bearer(), endpoint.connect_with_connector_lazy(dialer)),
+            None => (None, endpoint.connect_with_connector_lazy(self.tcp())),
+        };
+        let host = Some(Arc::new((self.resolver.clone(), host_of(endpoint).to_owned())));
+        Channel { inner, bearer, host }
     }
 
     /// Connects now.
@@ -66,24 +73,40 @@ impl Connector {
     /// # Errors
     /// `UNAUTHENTICATED` if the handshake is refused, `UNAVAILABLE` if there is no connection.
     pub async fn connect(&self, endpoint: &Endpoint) -> Result<Channel, Status> {
+        self.resolver
+            .prepare(host_of(endpoint))
+            .await
+            .map_err(|error| Status::unavailable(error.to_string()))?;
         let (bearer, connected) = match self.dialer(endpoint) {
             Some(dialer) => (self.bearer(), endpoint.connect_with_connector(dialer).await),
-            None => (None, endpoint.connect().await),
+            None => (None, endpoint.connect_with_connector(self.tcp()).await),
         };
-        Ok(Channel { bearer, inner: connected.map_err(status_of)? })
+        Ok(Channel { bearer, inner: connected.map_err(status_of)?, host: None })
+    }
+
+    fn tcp(&self) -> HttpConnector<Resolver> {
+        let mut tcp = HttpConnector::new_with_resolver(self.resolver.clone());
+        tcp.enforce_http(false);
+        tcp.set_nodelay(true);
+        tcp
     }
 
     fn dialer(&self, endpoint: &Endpoint) -> Option<Dialer> {
-        let is_strict = matches!(self.0, Identity::Node { allow_plaintext: false, .. });
-        (is_strict || endpoint.uri().scheme_str() == Some("https")).then(|| Dialer(self.0.clone()))
+        let is_strict = matches!(self.identity, Identity::Node { allow_plaintext: false, .. });
+        (is_strict || endpoint.uri().scheme_str() == Some("https"))
+            .then(|| Dialer(self.identity.clone(), self.tcp()))
     }
 
     fn bearer(&self) -> Option<Arc<Bearer>> {
-        match &self.0 {
+        match &self.identity {
             Identity::Client(bearer) => Some(bearer.clone()),
             Identity::Node { .. } => None,
         }
     }
+}
+
+fn host_of(endpoint: &Endpoint) -> &str {
+    endpoint.uri().host().unwrap_or_default()
 }
 
 impl Identity {
@@ -102,7 +125,7 @@ impl Identity {
 }
 
 /// Makes TLS connections with the current certificates. tonic's own TLS settings cannot be reloaded.
-struct Dialer(Identity);
+struct Dialer(Identity, HttpConnector<Resolver>);
 
 impl Service<Uri> for Dialer {
     type Response = TokioIo<TlsStream<BufReader<TcpStream>>>;
@@ -114,12 +137,9 @@ impl Service<Uri> for Dialer {
     }
 
     fn call(&mut self, uri: Uri) -> Self::Future {
-        let identity = self.0.clone();
+        let (identity, mut tcp) = (self.0.clone(), self.1.clone());
         Box::pin(async move {
             let (config, name) = (identity.config().await?, server_name(uri.host().unwrap_or_default())?);
-            let mut tcp = HttpConnector::new();
-            tcp.enforce_http(false);
-            tcp.set_nodelay(true);
             let socket = BufReader::with_capacity(READ_BUFFER_BYTES, tcp.call(uri).await?.into_inner());
             let widen =
                 |session: &mut rustls::ClientConnection| session.set_buffer_limit(Some(WRITE_BUFFER_BYTES));

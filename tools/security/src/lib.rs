@@ -11,6 +11,7 @@ mod credentials;
 mod error;
 mod node_tls;
 mod pem;
+mod resolver;
 
 pub use access_list::{AccessList, Grant, Role, hash_token};
 pub use authority::{Authority, DEFAULT_DAYS};
