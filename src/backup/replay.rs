@@ -137,6 +137,10 @@ impl Replayer {
         replay.expect_archive().await?;
         // Dropped on whatever way, it takes its mark away.
         let writing = replay.target.begin_kept(&name).await.map_err(|error| target_error(&error))?;
+        if let Some(content) = replay.unchanged(&name) {
+            writing.finish(&content).await.map_err(|error| target_error(&error))?;
+            return Ok(done(&content, |job| !outcome::is_inexact(&content, job)));
+        }
         let (state, stops) = replay.stops(&self.view.meta_state()).await?;
         let splits = replay.splits(state.as_ref(), &self.view.meta_state()).await?;
         let parts = self.dispatcher.replay_shards(&replay, stops, &splits, events).await?;
@@ -148,7 +152,9 @@ impl Replayer {
                 replay.state_by(latest.unwrap_or(replay.content.created_ms)).await?
             }
         };
-        let steps = replay.steps_of(&parts).await?;
+        let states = replay.states_of(&parts).await?;
+        outcome::expect_same_tables(&state, &states)?;
+        let steps: Vec<_> = states.into_iter().map(|state| state.steps).collect();
         let (jobs, exact) = replay.jobs(&state, &steps).await;
         let shards =
             parts.iter().map(|(shard, part)| ShardIndex { shard: shard.shard, index: part.index }).collect();
@@ -198,8 +204,7 @@ impl Replay {
             );
             return Err(RequestError::new(ErrorKind::Conflict, what));
         }
-        let inexact = known.metadata.get(outcome::INEXACT).cloned().unwrap_or_default();
-        let is_exact = |job: &str| !inexact.split('\n').any(|inexact| inexact == job);
+        let is_exact = |job: &str| !outcome::is_inexact(&known, job);
         Ok(Some(ReplayDone { existed: true, ..done(&known, is_exact) }))
     }
 

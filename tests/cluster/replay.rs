@@ -18,12 +18,12 @@ use crate::support::{Cluster, Options, PATIENCE, eventually};
 
 const DIM: usize = 64;
 
-fn archiving(place: &Place, shards: u32) -> Options {
+pub(crate) fn archiving(place: &Place, shards: u32) -> Options {
     Options { shards, ..Options::default() }.arg("--archive", &place.url).arg("--archive-interval-ms", 200)
 }
 
 /// A cluster whose archive has begun.
-async fn start(place: &Place, options: Options) -> Cluster {
+pub(crate) async fn start(place: &Place, options: Options) -> Cluster {
     let cluster = Cluster::start(options).await;
     eventually("the archive of the meta group", || async {
         let folder = place.home.path().join("ckpt/archive");
@@ -38,7 +38,7 @@ async fn start(place: &Place, options: Options) -> Cluster {
     cluster
 }
 
-fn to(place: &Place, name: &str, to: To) -> ReplayCheckpointRequest {
+pub(crate) fn to(place: &Place, name: &str, to: To) -> ReplayCheckpointRequest {
     ReplayCheckpointRequest { url: place.url.clone(), name: name.into(), to: Some(to), ..Default::default() }
 }
 
@@ -46,7 +46,7 @@ fn to_step(place: &Place, name: &str, job: &str, steps: u64) -> ReplayCheckpoint
     to(place, name, To::Step(ReplayToStep { job: job.into(), steps }))
 }
 
-fn now_ms() -> u64 {
+pub(crate) fn now_ms() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_millis().try_into().unwrap()
 }
 
@@ -391,4 +391,29 @@ async fn a_gap_is_never_replayed_across() {
         before.iter().all(|(id, value)| after[id] == value + f32::from(u8::from(*id < 5))),
         "broken promise: {after:?}"
     );
+}
+
+/// A new meta leader archives a state that has the job's last step too, and the table as it was replaced afterwards.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_last_step_has_the_tables_of_its_own_time() {
+    let (place, ids) = (Place::new(), Vec::from_iter(0..100));
+    let mut cluster = start(&place, archiving(&place, 2).quick_elections()).await;
+    let trainer = Trainer::connect(&cluster.endpoints()).await;
+    train_both(&trainer, 3).await;
+    // After the end of step 3, and in the checkpoint.
+    push(&trainer.integers("late", DIM).await, &ids, 1.0).await;
+    place.create(&cluster, 1, "early").await.unwrap();
+    train_both(&trainer, 6).await;
+    let at_end = tables_now(&cluster, &place, "end").await;
+    trainer.client.drop_table("late").await.unwrap();
+    trainer.integers("late", DIM).await;
+    cluster.kill_all();
+    cluster.start_all();
+    cluster.wait_ready().await;
+    // Waits for the new leader's archive.
+    replay(&cluster, 1, to(&place, "end", To::TimeMs(now_ms()))).await.unwrap();
+    for (step, expected) in [(6, at_end), (3, digests(&place, "early").await)] {
+        let done = replay(&cluster, 1, to_step(&place, "early", "ml", step)).await.unwrap();
+        assert_eq!(digests(&place, &done.name).await, expected, "step {step}");
+    }
 }

@@ -12,6 +12,7 @@ use evershard_proto::v1::{ErrorKind, MetaState, ReplayPartDone, WorkerState};
 use super::Replay;
 use super::point::job_of;
 use super::splits::Replayed;
+use super::wanted::Wanted;
 use crate::backup::create::content::{job_entry, table_entries};
 use crate::backup::schedule::SCHEDULED_BY;
 use crate::backup::target::target_error;
@@ -21,22 +22,66 @@ use crate::model::StepTable;
 use crate::shard::SmallState;
 
 /// Jobs that are not exact, one a line, in the checkpoint's metadata.
-pub(super) const INEXACT: &str = "replayed.inexact";
+const INEXACT: &str = "replayed.inexact";
 
 fn malformed(what: impl std::fmt::Display) -> RequestError {
     RequestError::new(ErrorKind::Internal, format!("a part of the replay is not as it should be: {what}"))
 }
 
+pub(super) fn is_inexact(content: &Content, job: &str) -> bool {
+    content.metadata.get(INEXACT).is_some_and(|jobs| jobs.split('\n').any(|inexact| inexact == job))
+}
+
+/// Refuses a point at which the meta group names a table whose rows a shard does not have, because the shard is before the
+/// end of the table's restore or after its drop.
+pub(super) fn expect_same_tables(state: &MetaState, shards: &[SmallState]) -> Result<(), RequestError> {
+    for table in state.tables.iter().filter(|table| table.active) {
+        let name = table.definition.as_ref().map_or("", |definition| &definition.name);
+        let differs = |shard: &SmallState| match shard.schemas.get(&table.number) {
+            Some(schema) => schema.is_loading(),
+            None => {
+                shard.dropped.contains_key(&table.number)
+                    || shard.schemas.values().any(|other| other.name() == name)
+            }
+        };
+        if shards.iter().any(differs) {
+            let what = format!(
+                "table {name:?} was being replaced or dropped at this point: choose an earlier or a later one"
+            );
+            return Err(RequestError::new(ErrorKind::Invalid, what));
+        }
+    }
+    Ok(())
+}
+
+fn now_ms() -> u64 {
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    u64::try_from(now.as_millis()).unwrap_or(u64::MAX)
+}
+
 impl Replay {
-    /// How far each shard's steps are.
-    pub(super) async fn steps_of(&self, parts: &[Replayed]) -> Result<Vec<StepTable>, RequestError> {
-        let mut steps = Vec::new();
+    /// The manifest, if the checkpoint itself is at the wanted step. Its tables may be newer than the end of that step.
+    pub(super) fn unchanged(&self, name: &CheckpointName) -> Option<Content> {
+        let (before, Wanted::Step { job, steps }) = (&self.content, &self.wanted) else { return None };
+        let known = before.jobs.iter().find(|known| known.name == *job && known.step == *steps)?;
+        known.decode().ok().filter(sums_steps)?;
+        let mut metadata = metadata_after(&before.metadata, before.created_ms);
+        metadata.extend(before.metadata.get(INEXACT).map(|jobs| (INEXACT.to_owned(), jobs.clone())));
+        metadata.extend(self.origin());
+        let (name, parent) = (name.clone(), Some(before.name.clone()));
+        let (created_ms, bytes_added, hold_ms, wait_ms) = (now_ms(), 0, 0.0, 0.0);
+        Some(Content { name, created_ms, bytes_added, parent, metadata, hold_ms, wait_ms, ..before.clone() })
+    }
+
+    /// Each shard's small state.
+    pub(super) async fn states_of(&self, parts: &[Replayed]) -> Result<Vec<SmallState>, RequestError> {
+        let mut states = Vec::new();
         for (_, part) in parts {
             let state: StateEntry = serde_json::from_slice(&part.state).map_err(malformed)?;
             let state = self.target.read_state(&state).await.map_err(|error| target_error(&error))?;
-            steps.push(SmallState::decode(&state).map_err(malformed)?.steps);
+            states.push(SmallState::decode(&state).map_err(malformed)?);
         }
-        Ok(steps)
+        Ok(states)
     }
 
     /// The jobs, and by name whether every shard has exactly their steps. A job that was in the middle of one goes back to the last that is in
@@ -118,10 +163,9 @@ impl Replay {
         if !inexact.is_empty() {
             metadata.insert(INEXACT.to_owned(), inexact.join("\n"));
         }
-        let created = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let mut content = Content {
             name,
-            created_ms: u64::try_from(created.as_millis()).unwrap_or(u64::MAX),
+            created_ms: now_ms(),
             cluster: before.cluster.clone(),
             cluster_version: state.cluster_version,
             recovery_epoch: before.recovery_epoch,

@@ -53,7 +53,8 @@ impl Point {
             Point::Steps { group, .. } if !is_current(state, group) => true,
             // A number is given once, in order: a job that is not there is still to come, or is no more.
             Point::Steps { job, steps, .. } => match job_of(state, job) {
-                Some(known) => known.step <= steps,
+                // A state with that many steps may be from long after the last of them.
+                Some(known) => known.step < steps,
                 None => state.next_job < job,
             },
         }
