@@ -54,6 +54,10 @@ impl NodeDoor {
             return Ok(());
         }
         let node = self.config.node_id;
+        if own.is_empty() {
+            let what = format!("node {node} has an empty disk and has not joined the cluster yet");
+            return Err(RequestError::new(ErrorKind::Unavailable, what).retry_soon());
+        }
         let what = format!("node {node} belongs to cluster {own:?}, the request is of cluster {asked:?}");
         Err(RequestError::new(ErrorKind::WrongCluster, what))
     }

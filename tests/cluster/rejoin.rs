@@ -9,7 +9,8 @@ use crate::support::node::{Node, NodeSettings};
 use crate::support::pusher::{Load, Pusher, finish_all, wait_progress};
 use crate::support::trainer::{Table, Trainer};
 use crate::support::{Cluster, Options, eventually, ports};
-use evershard_proto::v1::{InitClusterRequest, NodeAddress};
+use evershard_proto::v1::node_service_client::NodeServiceClient;
+use evershard_proto::v1::{InitClusterRequest, NodeAddress, ProposeRequest};
 
 const DIM: usize = 64;
 const VICTIM: u64 = 3;
@@ -340,4 +341,18 @@ async fn an_old_disk_that_comes_back_is_left_and_its_node_is_filled_again() {
     run.cluster.restart(VICTIM);
     run.wait_replaced(&before).await;
     run.finish().await;
+}
+
+/// The others may still take a node that was just wiped for a leader. They must try again, not fail the user's call.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_with_an_empty_disk_is_unavailable_and_not_of_another_cluster() {
+    let mut cluster = Cluster::prepare(Options::default()).await;
+    cluster.restart(1);
+    eventually("the refusal", || async {
+        let request = ProposeRequest { cluster_id: "some".into(), group: 1, ..Default::default() };
+        let status = NodeServiceClient::new(cluster.channel(1)).propose(request).await.unwrap_err();
+        let is_passing = status.code() == tonic::Code::Unavailable && status.message().contains("not joined");
+        if is_passing { Ok(()) } else { Err(status.to_string()) }
+    })
+    .await;
 }
