@@ -344,10 +344,13 @@ fn what_checkpoints_brought_stays_as_it_is() {
         clocks: vec![v1::TableClock { table: 9, clock: 6 }],
         steps: vec![v1::JobSteps { job: 3, steps: 7 }],
     };
+    let age = v1::TableAge { table: 9, time_ms: 5, step: 6, offsets: state.steps.clone() };
+    let ages = v1::TableAges { tables: vec![age] };
     for (name, command) in [
         ("shard-cut-1.bin", ShardCommand::Cut { checkpoint: 7, above: 8 }),
         ("shard-load-1.bin", load_command()),
         ("shard-load-state-1.bin", ShardCommand::LoadState(state)),
+        ("shard-age-1.bin", ShardCommand::Age(v1::age_entry::Change::Resume(ages))),
         ("shard-seal-1.bin", ShardCommand::Seal),
         ("shard-relative-clocks-1.bin", ShardCommand::RelativeClocks),
         ("shard-split-1.bin", ShardCommand::Split(v1::split_entry::Step::Freeze(9))),

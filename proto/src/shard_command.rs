@@ -40,6 +40,8 @@ pub const KIND_RELATIVE_CLOCKS: u8 = 11;
 pub const KIND_SPLIT: u8 = 12;
 /// Prepares, commits or discards a step's sum. From [`CLUSTER_VERSION_DECIDED_STEPS`] on.
 pub const KIND_PREPARED: u8 = 13;
+/// Sets how a table's rows age. From [`CLUSTER_VERSION_EXACT_COPIES`] on.
+pub const KIND_AGE: u8 = 14;
 /// The cluster version from which on checkpoints are cut: every node's build knows the entry.
 pub const CLUSTER_VERSION_CUTS: u32 = 3;
 /// The cluster version from which on checkpoints are restored: every node's build knows the three entries, and the meta group's.
@@ -142,6 +144,8 @@ pub enum ShardCommand {
     Seal,
     /// From here on, `steps_to_live` counts each writer's clock from the step at which it first wrote the table.
     RelativeClocks,
+    /// Announces a table whose rows record when they were written, or continues the time of restored tables.
+    Age(v1::age_entry::Change),
     /// Freezes or thaws a shard that is being split, or fills one of its halves.
     Split(v1::split_entry::Step),
     /// Stores a part of a step's sum, applies a stored part, or drops them.
@@ -231,6 +235,10 @@ impl ShardCommand {
                 bytes[0] = KIND_LOAD_STATE;
                 bytes.extend_from_slice(&state.encode_to_vec());
             }
+            ShardCommand::Age(change) => {
+                bytes[0] = KIND_AGE;
+                change.encode(&mut bytes);
+            }
             ShardCommand::Seal => bytes[0] = KIND_SEAL,
             ShardCommand::RelativeClocks => bytes[0] = KIND_RELATIVE_CLOCKS,
             ShardCommand::Split(step) => {
@@ -269,7 +277,7 @@ impl ShardCommand {
             KIND_STEP => matches!(version, SHARD_COMMAND_VERSION | STEP_VERSION_COUNTED),
             _ => version == SHARD_COMMAND_VERSION,
         };
-        if !(KIND_SCHEMA..=KIND_PREPARED).contains(&kind) || !is_known {
+        if !(KIND_SCHEMA..=KIND_AGE).contains(&kind) || !is_known {
             return Err(ShardCommandError::Unknown { kind, version });
         }
         let malformed = |what: &str| ShardCommandError::Malformed { kind, what: what.into() };
@@ -337,6 +345,10 @@ impl ShardCommand {
             KIND_LOAD_STATE => {
                 let state = v1::LoadedState::decode(body).map_err(|error| malformed(&error.to_string()))?;
                 Ok(ShardCommand::LoadState(state))
+            }
+            KIND_AGE => {
+                let entry = v1::AgeEntry::decode(body).map_err(|error| malformed(&error.to_string()))?;
+                entry.change.map(ShardCommand::Age).ok_or_else(|| malformed("no change"))
             }
             KIND_SPLIT => {
                 let entry = v1::SplitEntry::decode(body).map_err(|error| malformed(&error.to_string()))?;
@@ -415,6 +427,7 @@ mod tests {
             ShardCommand::LoadState(v1::LoadedState { clock_ms: 5, ..Default::default() }),
             ShardCommand::Seal,
             ShardCommand::RelativeClocks,
+            ShardCommand::Age(v1::age_entry::Change::Order(3)),
             ShardCommand::Evict {
                 table: u32::MAX,
                 clock_ms: u64::MAX,

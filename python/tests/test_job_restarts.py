@@ -48,10 +48,7 @@ def test_a_replacement_that_missed_barriers_does_not_hang_the_job(small, name):
 
 @pytest.mark.parametrize(
     ("staleness", "restore"),
-    [
-        *itertools.product([0, 1], [None, {}]),
-        pytest.param(0, {"tables": ["daily"]}, marks=pytest.mark.xfail(reason="the step restarts at 0", strict=True)),
-    ],
+    list(itertools.product([0, 1], [None, {}, {"tables": ["daily"]}])),
 )
 def test_steps_to_live_continues_in_a_second_job(binary, tmp_path, staleness, restore):
     def train(job, steps, row):

@@ -19,7 +19,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use evershard_storage::log::GroupLog;
 use openraft::async_runtime::watch::WatchReceiver as _;
-use openraft::{Instant as _, Raft, ReadPolicy};
+use openraft::{Raft, ReadPolicy};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, mpsc, watch};
 use tokio_util::sync::CancellationToken;
@@ -37,6 +37,7 @@ pub use crate::proposer::Answer;
 use crate::proposer::{Proposal, stopped};
 use crate::snapshot::builder::LinkSource;
 use crate::state_machine::StateMachine;
+use crate::stretch::real_now;
 use crate::transport::Router;
 use crate::transport::acknowledged::Acknowledged;
 use crate::type_config::{Peer, Runtime, Tokio, TypeConfig};
@@ -158,7 +159,8 @@ impl<RT: Runtime> Group<RT> {
         self.inner.activity.signal(|a| &a.may_sleep, true);
     }
 
-    /// Like [`Group::serving_lease`], but renews a lapsed lease first.
+    /// Like [`Group::serving_lease`], but renews a lapsed lease first. If a round trip takes longer than the lease, it
+    /// succeeds once a quorum has confirmed this leader since the call.
     ///
     /// # Errors
     /// [`NotServing`], after at most one lease interval.
@@ -213,7 +215,7 @@ impl<RT: Runtime> Group<RT> {
         &self,
         asking: impl Future<Output = Result<(u64, u64), E>>,
     ) -> Result<u64, NotServing> {
-        let (leader, asked_at) = (&self.inner.leader, RT::Instant::now());
+        let (leader, asked_at) = (&self.inner.leader, real_now::<RT>());
         match asking.await {
             Ok((term, index)) if leader.is_confirmed(term, asked_at).await => return Ok(index),
             Ok(_) => tracing::debug!(group = self.group(), "no quorum confirms a read point"),
@@ -327,7 +329,9 @@ impl<RT: Runtime> Group<RT> {
     /// [`Group::leadership`] goes on naming a leader that is dead, until another is elected.
     #[must_use]
     pub fn unled_for(&self) -> Duration {
-        if self.inner.leader.term_led_now().is_some() {
+        // A leader that was replaced by replicas it does not know never sees a higher vote.
+        let has_quorum = self.inner.activity.is_led.get() || self.leading_term().is_ok();
+        if has_quorum && self.inner.leader.term_led_now().is_some() {
             self.inner.endpoint.note_leader();
         }
         self.inner.endpoint.unled_for()

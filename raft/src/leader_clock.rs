@@ -50,7 +50,7 @@ impl<RT: Runtime> LeaderClock<RT> {
             // Nothing has happened in the group that could be long ago.
             return self.give(wall, wall.max(self.last));
         }
-        let now = <RT::Instant as openraft::Instant>::now();
+        let now = crate::stretch::real_now::<RT>();
         let latest = |(base, at): (u64, RT::Instant)| {
             let passed = u64::try_from((now - at).as_millis()).unwrap_or(u64::MAX);
             base.saturating_add(passed).saturating_add(1000)

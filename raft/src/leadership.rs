@@ -30,6 +30,7 @@ use crate::applier::{Applier, ApplierState};
 use crate::error::NotServing;
 use crate::options::RaftTiming;
 use crate::quorum_clock::QuorumClock;
+use crate::stretch::{real_now, stretched};
 use crate::type_config::{LeaderId, Peer, Runtime, StoredMembership, TypeConfig, Vote};
 
 /// Who leads a group, as this replica knows it.
@@ -99,31 +100,48 @@ impl<RT: Runtime> LeaderWatch<RT> {
             || (Mutant::PingRenewsLease.is_on() && self.activity.is_led.get())
     }
 
+    /// Whether openraft accepts writes. Its lease stretches with the timers, and that of reads does not.
+    fn takes_writes(&self, age: Option<Duration>) -> bool {
+        self.holds(age) || age.is_some_and(|age| age < stretched(self.serve_within))
+    }
+
     /// See [`crate::group::Group::lease`].
     pub(crate) async fn lease(&self) -> Result<(), NotServing> {
-        let (_, age) = self.leading()?;
+        let (term, age) = self.leading()?;
         if age.is_none_or(|age| age > self.serve_within * 2 / 3) {
             self.activity.signal(|a| &a.wants_lease, true);
         }
         if self.holds(age) {
             return Ok(());
         }
-        Box::pin(self.renew()).await;
-        self.check()
+        let asked_at = real_now::<RT>();
+        let is_served =
+            |now: u64, age| self.holds(age) || (now == term && self.quorum_at(term) >= Some(asked_at));
+        Box::pin(self.renew_while(|| self.leading().is_ok_and(|(now, age)| !is_served(now, age)))).await;
+        let (now, age) = self.leading()?;
+        if is_served(now, age) { Ok(()) } else { Err(NotServing::LeaseExpired { age }) }
     }
 
-    /// Whether this replica leads and its lease has lapsed, but can be renewed.
+    fn quorum_at(&self, term: u64) -> Option<RT::Instant> {
+        self.quorum.quorum_at(term, self.replica, &self.server.borrow_watched().membership_config)
+    }
+
+    /// Whether this replica leads and its lease for writes has lapsed, but can be renewed.
     pub(crate) fn needs_renewal(&self) -> bool {
-        self.leading().is_ok_and(|(_, age)| !self.holds(age))
+        self.leading().is_ok_and(|(_, age)| !self.takes_writes(age))
     }
 
     /// Sends heartbeats until no renewal is needed, for at most one lease interval.
     pub(crate) async fn renew(&self) {
+        self.renew_while(|| self.needs_renewal()).await;
+    }
+
+    async fn renew_while(&self, is_needed: impl Fn() -> bool + Sync) {
         const ATTEMPTS: u32 = 4;
         let mut metrics = self.metrics.clone();
         for _ in 0..ATTEMPTS {
             self.activity.signal(|a| &a.wants_lease, true);
-            let renewed = async { while self.needs_renewal() && metrics.changed().await.is_ok() {} };
+            let renewed = async { while is_needed() && metrics.changed().await.is_ok() {} };
             if RT::timeout(self.serve_within / ATTEMPTS, renewed).await.is_ok() {
                 return;
             }
@@ -156,7 +174,7 @@ impl<RT: Runtime> LeaderWatch<RT> {
             return Ok((term, Some(Duration::ZERO)));
         }
         let activity = &self.activity;
-        if self.holds(age)
+        if self.takes_writes(age)
             || (activity.may_sleep.get() && !activity.is_isolated.get() && !activity.is_muted.get())
         {
             return Ok((term, age));
@@ -183,11 +201,10 @@ impl<RT: Runtime> LeaderWatch<RT> {
     fn age(&self, metrics: &RaftMetrics<TypeConfig<RT>>, term: u64) -> Option<Duration> {
         let counted = metrics.last_quorum_acked.as_ref().map(|at| **at)?;
         let heard = self.quorum.quorum_at(term, self.replica, &metrics.membership_config)?;
-        Some(RT::Instant::now().saturating_duration_since(counted.min(heard)))
+        Some(counted.elapsed().max(real_now::<RT>().saturating_duration_since(heard)))
     }
 
-    /// Whether a quorum acknowledges this replica as the leader of `term` after `asked_at`; waits for that, but not longer than a lease
-    /// from then.
+    /// Whether a quorum acknowledges this replica as the leader of `term` after `asked_at`; waits for that, but not longer than a lease.
     pub(crate) async fn is_confirmed(&self, term: u64, asked_at: RT::Instant) -> bool {
         let confirmed = async {
             loop {
@@ -208,7 +225,7 @@ impl<RT: Runtime> LeaderWatch<RT> {
                 changed.await;
             }
         };
-        RT::timeout_at(asked_at + self.serve_within, confirmed).await.unwrap_or(false)
+        RT::timeout(self.serve_within, confirmed).await.unwrap_or(false)
     }
 
     /// Stops serving for the rest of the term that this replica leads; answers with the term.

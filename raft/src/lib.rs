@@ -44,6 +44,7 @@ mod reply;
 mod snapshot;
 pub mod state_machine;
 mod status;
+mod stretch;
 mod timers;
 pub mod transport;
 mod type_config;
@@ -65,6 +66,7 @@ pub use state_machine::{
     CommittedEntry, EntryContent, Halt, LogPosition, SnapshotError, SnapshotMark, StateMachine,
 };
 pub use status::{GroupStatus, Role};
+pub use stretch::timer_stretch;
 pub use transport::calls::{CallHandler, CallSlot};
 pub use transport::peer_service::{PeerService, tuned};
 pub use type_config::{Peer, Runtime, Tokio};

@@ -73,6 +73,29 @@ impl<RT: Runtime> Group<RT> {
         Members::of(metrics.committed_membership_config.membership())
     }
 
+    /// Whether this replica is a voter, as far as it knows.
+    #[must_use]
+    pub fn votes(&self) -> bool {
+        let metrics = self.inner.raft.server_metrics();
+        metrics.borrow_watched().membership_config.voter_ids().any(|voter| voter == self.replica())
+    }
+
+    /// The index of the entry that set [`Group::members`].
+    #[must_use]
+    pub fn membership_index(&self) -> u64 {
+        let metrics = self.inner.raft.server_metrics();
+        metrics.borrow_watched().membership_config.log_id().map_or(0, |at| at.index())
+    }
+
+    /// Whether a member has the log up to `index`, as its leader knows.
+    #[must_use]
+    pub fn has_entry(&self, replica: u64, index: u64) -> bool {
+        let metrics = self.inner.raft.metrics();
+        let metrics = metrics.borrow_watched();
+        let matched = metrics.replication.as_ref().and_then(|replicated| *replicated.get(&replica)?);
+        matched.is_some_and(|matched| matched.index() >= index)
+    }
+
     /// Adds a learner; it receives the log (or a snapshot) from now on. Returns when the change is committed.
     ///
     /// # Errors

@@ -5,7 +5,7 @@
 //! both. After a pause of the process, or over a slow connection, that would renew the lease of a leader that was replaced long ago, and
 //! confirm its read points. Here an answer is one to its own request, and nothing is served unless both agree.
 //!
-//! Invariant: whoever acknowledged did so after the time that is noted for it.
+//! Invariant: whoever acknowledged did so after the time that is noted for it. All times are [`real_now`].
 //!
 //! Not here: how long a lease is, and who may serve (`leadership`).
 
@@ -15,6 +15,7 @@ use parking_lot::RwLock;
 use tokio::sync::Notify;
 use tokio::sync::futures::Notified;
 
+use crate::stretch::real_now;
 use crate::type_config::{Runtime, StoredMembership};
 
 /// See the module.
@@ -54,7 +55,8 @@ impl<RT: Runtime> QuorumClock<RT> {
         let heard = self.heard.read();
         let configs = membership.membership().get_joint_config().iter();
         // Each of two, while members change.
-        configs.map(|voters| heard.quorum_of(term, own, voters)).min().flatten()
+        let own_time = |voters: &BTreeSet<u64>| voters.iter().eq([&own]).then(real_now::<RT>);
+        configs.map(|voters| own_time(voters).or_else(|| heard.quorum_of(term, own, voters))).min().flatten()
     }
 
     /// Resolves at the next [`QuorumClock::note`].
@@ -79,9 +81,6 @@ impl<T: openraft::Instant> Heard<T> {
 
     fn quorum_of(&self, term: u64, own: u64, voters: &BTreeSet<u64>) -> Option<T> {
         let others_needed = voters.len() / 2 + 1 - usize::from(voters.contains(&own));
-        if others_needed == 0 {
-            return Some(T::now());
-        }
         let others = || {
             let counts = |replica: &u64| term == self.term && *replica != own && voters.contains(replica);
             self.sent_at.iter().filter(move |(replica, _)| counts(replica)).map(|(_, at)| *at)

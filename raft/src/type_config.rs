@@ -22,8 +22,8 @@ use crate::state_machine::LogPosition;
 
 /// The asynchronous runtime that drives groups: tokio in production, openraft's simulator in tests.
 pub use openraft::AsyncRuntime as Runtime;
-/// The production runtime.
-pub use openraft_rt_tokio::TokioRuntime as Tokio;
+
+pub use crate::stretch::Tokio;
 
 /// openraft's knobs, over runtime `RT`.
 pub(crate) struct TypeConfig<RT>(PhantomData<fn() -> RT>);

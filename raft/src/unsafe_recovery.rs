@@ -23,7 +23,7 @@ use crate::type_config::{LeaderId, Membership, Peer, Vote};
 /// ends at `held`. Durable when it returns.
 ///
 /// # Errors
-/// What the log said; `InvalidInput` when the group was never made, so that there is nothing to recover.
+/// What the log said.
 pub async fn make_sole_voter(
     log: &GroupLog,
     held: Option<LogPosition>,
@@ -38,27 +38,25 @@ pub async fn make_sole_voter(
         durable(|callback| log.purge_through(EntryId { index, term, leader }, callback)).await?;
     }
     let state = log.state();
-    let last = state
-        .last
-        .or(state.last_purged)
-        .ok_or_else(|| io::Error::new(io::ErrorKind::InvalidInput, format!("{} holds no log", log.key())))?;
+    let last = state.last.or(state.last_purged);
     let voted = match log.vote() {
         Some(bytes) => {
             decode_vote(bytes).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?
         }
         None => Vote { leader_id: LeaderId { term: 0, node_id: 0 }, committed: false },
     };
-    let term = last.term.max(voted.leader_id.term) + 1;
+    let first = last.map_or(0, |last| last.index + 1);
+    let term = last.map_or(0, |last| last.term).max(voted.leader_id.term) + 1;
     let membership = Membership::new(vec![[replica].into()], BTreeMap::from([(replica, peer)]))
         .map_err(|error| io::Error::new(io::ErrorKind::InvalidInput, error.to_string()))?;
     // The membership last: when a crash leaves the command alone, the group has no quorum still, and is recovered when that is asked again.
     let payloads = command.map(|command| (ENTRY_COMMAND, command)).into_iter();
     let payloads = payloads.chain([(ENTRY_MEMBERSHIP, membership_codec::encode(None, &membership))]);
-    let entries: Vec<Entry> = (last.index + 1..)
+    let entries: Vec<Entry> = (first..)
         .zip(payloads)
         .map(|(index, (kind, payload))| Entry { index, term, leader: replica, kind, time_ms: 0, payload })
         .collect();
-    let index = last.index + entries.len() as u64;
+    let index = first + entries.len() as u64 - 1;
     // The vote first: no crash leaves an entry of a term that the replica has not seen.
     let vote = Vote { leader_id: LeaderId { term: term + 1, node_id: replica }, committed: false };
     durable(|callback| log.save_vote(encode_vote(&vote), callback)).await?;

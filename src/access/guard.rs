@@ -46,7 +46,7 @@ async fn guard(
     };
     let caller = match caller {
         Ok(caller) => caller,
-        Err(status) => return refuse(status, protocol, origin),
+        Err(status) => return refuse(status, protocol, &origin),
     };
     let mut record = (protocol == Protocol::Grpc && policy::is_audited(path, need)).then(|| Record {
         who: caller.grant().name.clone(),
@@ -63,7 +63,7 @@ async fn guard(
             }
             next.run(request).await
         }
-        Err(status) => refuse(status, protocol, origin),
+        Err(status) => refuse(status, protocol, &origin),
     };
     if let Some(record) = &mut record {
         record.outcome = Status::from_header_map(response.headers()).map_or(Code::Ok, |status| status.code());
@@ -88,7 +88,7 @@ fn token_in(headers: &HeaderMap) -> Option<String> {
     scheme.eq_ignore_ascii_case("bearer").then(|| value.trim().to_owned())
 }
 
-fn refuse(status: Status, protocol: Protocol, origin: Origin) -> Response {
+fn refuse(status: Status, protocol: Protocol, origin: &Origin) -> Response {
     let text = format!("{}\n", status.message());
     match (protocol, origin.transport) {
         (Protocol::Grpc, _) => status.into_http(),

@@ -7,6 +7,7 @@ use std::io::{self, IoSlice};
 use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
@@ -39,10 +40,26 @@ pub(super) enum Transport {
 }
 
 /// Where a request comes from.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone)]
 pub(crate) struct Origin {
     pub(super) address: SocketAddr,
     pub(super) transport: Transport,
+    is_closed: Arc<AtomicBool>,
+}
+
+impl Origin {
+    /// Breaks the connection at its next write.
+    pub(super) fn close(&self) {
+        self.is_closed.store(true, Ordering::Relaxed);
+    }
+
+    fn expect_open(&self) -> io::Result<()> {
+        if self.is_closed.load(Ordering::Relaxed) {
+            Err(io::ErrorKind::ConnectionAborted.into())
+        } else {
+            Ok(())
+        }
+    }
 }
 
 pub(crate) struct Listener {
@@ -132,7 +149,7 @@ impl axum::serve::Listener for Listener {
 
 impl axum::extract::connect_info::Connected<IncomingStream<'_, Listener>> for Origin {
     fn connect_info(stream: IncomingStream<'_, Listener>) -> Self {
-        stream.io().origin
+        stream.io().origin.clone()
     }
 }
 
@@ -147,7 +164,7 @@ pub(crate) struct Connection {
 
 impl Connection {
     fn new(io: impl Io + 'static, address: SocketAddr, transport: Transport) -> Self {
-        Connection { io: Box::pin(io), origin: Origin { address, transport } }
+        Connection { io: Box::pin(io), origin: Origin { address, transport, is_closed: Arc::default() } }
     }
 }
 
@@ -156,7 +173,7 @@ impl tonic::transport::server::Connected for Connection {
     type ConnectInfo = ConnectInfo<Origin>;
 
     fn connect_info(&self) -> Self::ConnectInfo {
-        ConnectInfo(self.origin)
+        ConnectInfo(self.origin.clone())
     }
 }
 
@@ -172,6 +189,7 @@ impl AsyncRead for Connection {
 
 impl AsyncWrite for Connection {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
+        self.origin.expect_open()?;
         self.io.as_mut().poll_write(cx, buf)
     }
 
@@ -180,6 +198,7 @@ impl AsyncWrite for Connection {
         cx: &mut Context<'_>,
         bufs: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
+        self.origin.expect_open()?;
         self.io.as_mut().poll_write_vectored(cx, bufs)
     }
 

@@ -8,6 +8,7 @@ mod caller;
 mod guard;
 mod keyring;
 mod listener;
+mod misdirected;
 pub mod policy;
 
 pub(crate) use audit::set_subject;
@@ -15,3 +16,4 @@ pub(crate) use caller::Caller;
 pub(crate) use guard::guarded;
 pub(crate) use keyring::Keyring;
 pub(crate) use listener::{Listener, Origin};
+pub(crate) use misdirected::{IsElsewhere, refuse_misdirected};

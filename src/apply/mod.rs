@@ -13,6 +13,7 @@
 //!
 //! Not here: order and durability (the raft crate), when rows reach the disk (`flush`).
 
+mod age;
 mod clear;
 mod cold_rows;
 mod cut;
@@ -44,7 +45,7 @@ use evershard_raft::state_machine::Halt;
 use evershard_storage::table::{RowHeader, RowShape};
 use parking_lot::Mutex;
 
-use crate::model::{CommandOutcome, TableSchema, Writer};
+use crate::model::{CommandOutcome, RowUse, TableSchema, Writer};
 use crate::state::{AppliedState, AwaitedCuts, OffenceJournal, Rows, ShardError};
 
 pub use crate::state::ShardScope;
@@ -80,9 +81,10 @@ pub(crate) struct Target<'a> {
 }
 
 impl Target<'_> {
-    /// The replicated clock in seconds, as rows note it: until 2106.
-    fn seconds(&self) -> u32 {
-        u32::try_from(self.clock_ms / 1000).unwrap_or(u32::MAX)
+    /// What the rows of a table record of this entry.
+    fn row_use(&self, schema: &TableSchema, table_step: u64) -> RowUse {
+        let time = || self.small.lock().small.table_time_ms(schema.number(), self.clock_ms);
+        RowUse::at(if schema.rules().is_timed() { time() } else { 0 }, self.index, table_step)
     }
 
     /// Notes a write to a table, and returns the step for its rows: 0 unless the table has `steps_to_live`.
@@ -162,6 +164,7 @@ impl Applier {
                 Ok(CommandOutcome::Done)
             }
             ShardCommand::Split(step) => split::apply(target, &mut self.push, &step),
+            ShardCommand::Age(change) => Ok(age::apply(target, &change)),
             ShardCommand::Seal => Ok(seal::apply(target)),
             ShardCommand::Sessions { floor, live } => Ok(sessions::apply(target, floor, &live)),
         }

@@ -154,12 +154,13 @@ pub(super) fn change_section(
     let is_skipped = |row| skip_rows && !Magnitude::of_row(section, row).is_finite();
     distinct.collect(section, (clip, counts), is_skipped);
     let mut bad_sums = None;
+    let happened = target.row_use(schema, table_step);
     let changed = scratch.with_settled_rows(
         target,
         (section.table, schema.shape()),
         distinct.keys(),
         |update, table| {
-            bad_sums = RowUpdate::new(section, (schema, policy), target, clock, table_step)
+            bad_sums = RowUpdate::new(section, (schema, policy), target, clock, happened)
                 .run(&distinct, update, table);
         },
     );

@@ -47,7 +47,7 @@ impl<'a> RowUpdate<'a> {
         (schema, policy): (&'a TableSchema, NonFinite),
         target: &Target<'_>,
         clock: u64,
-        table_step: u64,
+        happened: RowUse,
     ) -> Self {
         let stepper = match section.operation {
             Operation::Gradient => schema.optimizer().map(|optimizer| optimizer.stepper(section.lr, clock)),
@@ -55,7 +55,6 @@ impl<'a> RowUpdate<'a> {
                 None
             }
         };
-        let happened = RowUse { occurrences: 1, seconds: target.seconds(), clock: table_step };
         RowUpdate { section, schema, policy, index: target.index, stepper, happened }
     }
 

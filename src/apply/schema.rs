@@ -30,6 +30,7 @@ fn create_or_change(target: &Target<'_>, table: &v1::TableDescription) -> Comman
     let Ok(schema) = TableSchema::from_description(table) else {
         return CommandOutcome::Invalid { table: number };
     };
+    let schema = schema.ordered(small.is_ordered(number));
     if let Some(known) = small.schemas.get(&number) {
         let same = known.same_definition(&schema);
         if !same && (known.version() == schema.version() || !known.differs_in_hyper_parameters_only(&schema))
@@ -57,6 +58,7 @@ fn drop_table(target: &Target<'_>, number: u32) -> CommandOutcome {
         small.dropped.entry(number).or_insert(target.index);
         small.floors.remove(&number);
         small.clocks.remove(&number);
+        small.ages.remove(&number);
         let was_known = Arc::make_mut(&mut small.schemas).remove(&number).is_some();
         was_known.then(|| Arc::clone(&small.schemas))
     };

@@ -18,15 +18,16 @@ pub(super) fn apply(target: &Target<'_>) -> CommandOutcome {
     CommandOutcome::Done
 }
 
-/// What a sealed or frozen shard answers to a command; `None` when it takes it.
+/// What a sealed, frozen or half-filled shard answers to a command; `None` when it takes it.
 pub(super) fn answer(target: &Target<'_>, command: &ShardCommand) -> Option<CommandOutcome> {
     match command {
         ShardCommand::Seal | ShardCommand::Scrub { .. } | ShardCommand::Split(_) => None,
-        _ if target.small.lock().small.frozen_for != 0 => Some(CommandOutcome::Closed),
+        _ if target.small.lock().small.is_paused() => Some(CommandOutcome::Closed),
         ShardCommand::Sessions { .. } => None,
         // A row that goes changes what nobody reads.
         ShardCommand::Evict { .. } | ShardCommand::RelativeClocks => refuse(target, CommandOutcome::Done),
-        ShardCommand::Schema { .. }
+        ShardCommand::Age(_)
+        | ShardCommand::Schema { .. }
         | ShardCommand::Step { .. }
         | ShardCommand::Prepared(_)
         | ShardCommand::Cut { .. }

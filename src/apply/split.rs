@@ -39,6 +39,12 @@ fn begin_round(target: &Target<'_>, entry: &SplitState) -> CommandOutcome {
     if entry.round <= round {
         return if entry.round == round { begun(&target.small.lock().small) } else { CommandOutcome::Closed };
     }
+    let is_last = entry.round == LAST_ROUND;
+    if is_last && entry.keeps_ages && target.time_ms < target.clock_ms {
+        // A replay starts at this entry and knows only its time, so it would derive other offsets.
+        return CommandOutcome::Closed;
+    }
+    target.small.lock().small.ages.extend(&parent.ages);
     let dropped = parent
         .dropped
         .keys()
@@ -47,13 +53,20 @@ fn begin_round(target: &Target<'_>, entry: &SplitState) -> CommandOutcome {
         dropped.chain(parent.schemas.values().map(|schema| (schema.description(), false)))
     {
         let outcome = schema::apply(target, &table, is_dropped);
-        if outcome != CommandOutcome::Done {
+        // After an unsafe recovery, a half is filled from a copy that may be older than what it has.
+        if !matches!(outcome, CommandOutcome::Done | CommandOutcome::Dropped { .. }) {
             return outcome;
         }
     }
     let small = &mut target.small.lock().small;
     small.filled_round = entry.round;
-    if entry.round == LAST_ROUND {
+    if is_last {
+        let timed = parent.schemas.values().filter(|schema| entry.keeps_ages && schema.rules().is_timed());
+        for table in timed.map(|schema| schema.number()) {
+            // A millisecond later, because the indexes that order writes within one start again.
+            let time_ms = parent.table_time_ms(table, parent.clock_ms).saturating_add(1);
+            small.set_table_time(table, time_ms, target.clock_ms.max(parent.clock_ms));
+        }
         small.sessions = SessionTable::restore(parent.sessions.floor(), parent.sessions.live(), []);
         small.clock_ms = small.clock_ms.max(parent.clock_ms);
         (small.steps, small.clocks, small.clock_offsets) =

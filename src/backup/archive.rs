@@ -1,7 +1,8 @@
 //! The archive: what groups have committed goes to a target, so that a checkpoint can be replayed to any later point.
 //!
 //! Each node archives the groups that it leads, a segment an interval or whenever one is full. A new leader goes on where the target's listing ends.
-//! Nodes tell each other how far they are, with their status: a follower keeps its log for the leader that it may become.
+//! Nodes tell each other how far they are, with their status: a follower keeps its log for the leader that it may become, and
+//! archives it when the leader does not.
 //!
 //! Invariants:
 //! - only what was applied here is archived: it is committed, and never changes;
@@ -15,7 +16,7 @@
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::Instant;
 
 use derive_new::new;
 use evershard_checkpoint::target::{Target, TargetError};
@@ -31,7 +32,7 @@ use crate::peer::Liveness;
 use crate::replica::{IdentityStore, MetaView, Replicas};
 use crate::telemetry::metric_definitions as metric;
 use leaving::{ArchiveRetention, Leaving};
-use turn::{GroupTurns, Led};
+use turn::{GroupTurns, Led, Pace};
 
 pub(super) mod leaving;
 mod turn;
@@ -110,12 +111,14 @@ impl Archiver {
     /// Runs until `stop`; ends at once when nothing is archived.
     pub async fn run(self: Arc<Self>, stop: CancellationToken) {
         let Some(target) = self.archive.target.clone() else { return };
-        let interval = Duration::from_millis(self.config.archive_interval_ms);
+        let pace = Pace::of(&self.config);
+        // By group that is followed here: how far its archive is, since it has been behind.
+        let mut behind: HashMap<u64, (Option<u64>, Instant)> = HashMap::new();
         let mut turns: HashMap<u64, GroupTurns> = HashMap::new();
         loop {
             tokio::select! {
                 () = stop.cancelled() => return,
-                () = tokio::time::sleep(interval) => {}
+                () = tokio::time::sleep(pace.interval) => {}
                 () = self.archive.leaving.has_news() => {}
             }
             self.hold_logs();
@@ -123,10 +126,21 @@ impl Archiver {
             // Only a leader with a lease can state that its archive is complete up to now.
             futures_util::future::join_all(self.replicas.shards().iter().map(|replica| replica.raft.lease()))
                 .await;
-            let (cluster, led) = (self.identity.cluster_id(), self.led_groups());
+            let (cluster, mut led) = (self.identity.cluster_id(), self.groups());
+            let was_behind = std::mem::take(&mut behind);
+            led.retain(|led| {
+                let archived = self.archive.index(led.group);
+                if led.leads() || !led.is_archived() || archived >= Some(led.applied) {
+                    return led.leads();
+                }
+                let known = was_behind.get(&led.group).filter(|(index, _)| *index == archived);
+                let (_, since) =
+                    *behind.entry(led.group).or_insert(known.copied().unwrap_or((archived, Instant::now())));
+                since.elapsed() >= pace.help_after
+            });
             let begun = led.into_iter().map(|led| {
                 let known = turns.remove(&led.group);
-                let group = known.unwrap_or_else(|| GroupTurns::new(&target, &cluster, led.group, interval));
+                let group = known.unwrap_or_else(|| GroupTurns::new(&target, &cluster, led.group, pace));
                 (group, led)
             });
             // Of groups that others lead now nothing is remembered.
@@ -178,16 +192,16 @@ impl Archiver {
         }
     }
 
-    /// The groups that this node leads and is to archive.
-    fn led_groups(&self) -> Vec<Led> {
+    /// The groups that run on this node.
+    fn groups(&self) -> Vec<Led> {
         let shards = self.replicas.shards();
-        let shards = shards.iter().filter_map(|replica| Led::shard(replica, &self.view));
-        shards.chain(self.replicas.meta().and_then(|meta| Led::meta(&meta))).collect()
+        let shards = shards.iter().map(|replica| Led::shard(replica, &self.view));
+        shards.chain(self.replicas.meta().map(|meta| Led::meta(&meta))).collect()
     }
 
     fn measure_archive(&self) {
         let lag = |led: &Led| led.raft.log().bytes_since(self.archive.index(led.group).unwrap_or(0));
-        let lag: u64 = self.led_groups().iter().map(lag).sum();
+        let lag: u64 = self.groups().iter().filter(|led| led.leads()).map(lag).sum();
         metrics::gauge!(metric::ARCHIVE_LAG_BYTES).set(lag as f64);
     }
 }

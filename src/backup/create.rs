@@ -22,7 +22,7 @@ use evershard_proto::shard_command::CLUSTER_VERSION_CUTS;
 use evershard_proto::v1::create_checkpoint_event::Event;
 use evershard_proto::v1::{
     CheckpointCut, CheckpointDone, CheckpointHeld, CheckpointProgress, CreateCheckpointEvent,
-    CreateCheckpointRequest, ErrorKind, GroupPlacement, MetaState,
+    CreateCheckpointRequest, ErrorKind, GroupPlacement, MetaState, ReplicaPlacement,
 };
 use futures_util::future::try_join_all;
 use tokio::sync::mpsc;
@@ -213,20 +213,22 @@ impl Checkpointer {
     }
 }
 
-/// The nodes that hold a replica of a group, in the order in which they are asked to write: who does not lead comes first.
+/// The nodes that hold a replica of a group, in the order in which they are asked to write: followers that stay, the
+/// leader, and last the two ends of a move.
 fn writers_of(state: &MetaState, group: &GroupPlacement, leader: Option<u64>) -> Vec<(u64, String)> {
-    let mut nodes: Vec<(u64, String)> = group
-        .replicas
-        .iter()
-        .filter(|replica| replica.created)
-        .filter_map(|replica| state.nodes.iter().find(|node| node.id == replica.node))
-        .map(|node| (node.id, node.address.clone()))
-        .collect();
-    nodes.sort_by_key(|(node, _)| Some(*node) == leader);
+    let is_moving = |placed: &ReplicaPlacement| {
+        placed.replaces != 0
+            || placed.leaving
+            || group.replicas.iter().any(|new| new.replaces == placed.replica)
+    };
+    let rank = |placed: &ReplicaPlacement| (is_moving(placed), Some(placed.node) == leader);
+    let mut replicas: Vec<_> = group.replicas.iter().filter(|replica| replica.created).collect();
+    replicas.sort_by_key(|placed| rank(placed));
     // Shards spread over the nodes.
-    let followers = nodes.iter().filter(|(node, _)| Some(*node) != leader).count();
+    let followers = replicas.iter().filter(|placed| rank(placed) == (false, false)).count();
     if followers > 1 {
-        nodes[..followers].rotate_left(group.shard as usize % followers);
+        replicas[..followers].rotate_left(group.shard as usize % followers);
     }
-    nodes
+    let nodes = replicas.iter().filter_map(|placed| state.nodes.iter().find(|node| node.id == placed.node));
+    nodes.map(|node| (node.id, node.address.clone())).collect()
 }

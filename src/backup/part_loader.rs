@@ -32,7 +32,7 @@ use tokio::sync::mpsc;
 use super::target::{open_target, target_error};
 use crate::config::ServerConfig;
 use crate::error::RequestError;
-use crate::model::{CommandOutcome, TableSchema};
+use crate::model::CommandOutcome;
 use crate::replica::{Replicas, ShardReplica};
 
 /// Entries whose answers are still to come.
@@ -164,8 +164,12 @@ impl Loader {
         }
         let (first, last) = (self.replica.listed.range_start, self.replica.listed.range_end);
         for table in &request.tables {
-            let invalid = |what: String| RequestError::new(ErrorKind::Invalid, what);
-            let schema = TableSchema::from_description(table).map_err(|error| invalid(error.to_string()))?;
+            let schema = self.replica.reader.schema(table.number).ok_or_else(|| {
+                RequestError::new(
+                    ErrorKind::Invalid,
+                    format!("group {} has no table {}", self.group(), table.number),
+                )
+            })?;
             let shape = schema.shape();
             let shape = LoadShape { dim: shape.dim, state: shape.state, notes: shape.notes };
             let selection = Selection { keys: first..=last, counting: true };

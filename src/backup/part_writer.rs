@@ -112,6 +112,9 @@ impl PartWriter {
         if leadership.is_self {
             return Ok(false);
         }
+        if !replica.raft.votes() || !replica.is_complete() {
+            return Ok(true);
+        }
         let Some((_, leader)) = leadership.leader else { return Ok(false) };
         let request = ReadPointsRequest { cluster_id: self.identity.cluster_id(), groups: vec![group] };
         let mut client = self.peers.node(&leader.address)?;

@@ -18,7 +18,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use derive_new::new;
-use evershard_proto::shard_command::{CLUSTER_VERSION_ELASTIC_JOBS, CLUSTER_VERSION_RESTORES, ShardCommand};
+use evershard_proto::shard_command::{
+    CLUSTER_VERSION_ELASTIC_JOBS, CLUSTER_VERSION_EXACT_COPIES, CLUSTER_VERSION_RESTORES, ShardCommand,
+};
 use evershard_proto::v1::meta_command::Command;
 use evershard_proto::v1::restore_checkpoint_event::Event;
 use evershard_proto::v1::{
@@ -36,6 +38,7 @@ use crate::config::ServerConfig;
 use crate::error::RequestError;
 use crate::group::{Proposer, VersionGate};
 use crate::meta::state::serving;
+use crate::model::KeyRange;
 use crate::peer::Liveness;
 use crate::replica::MetaView;
 use crate::ticker::sleep_unless;
@@ -43,6 +46,7 @@ use filling::Filler;
 use plan::Plan;
 use some_tables::TableRestorer;
 
+mod ages;
 pub(super) mod filling;
 pub(super) mod moved_rows;
 mod plan;
@@ -181,6 +185,19 @@ impl Restorer {
         self.versions.require_cluster_version(CLUSTER_VERSION_RESTORES, raise_until).await?;
         let target = open_target(&self.config, &request.url).await?;
         let plan = Plan::of(&target, &request).await?;
+        let is_wanted = |name| request.tables.is_empty() || request.tables.contains(name);
+        let needs_ages = plan
+            .content
+            .tables
+            .iter()
+            .any(|table| is_wanted(&table.name) && plan.ages.are_needed_for(table.number));
+        if needs_ages && !request.dry_run {
+            // Nodes that are lost must not block the restore that makes up for them.
+            let is_asked = |node| !request.force || self.liveness.hears_of(node);
+            self.versions
+                .require_of(CLUSTER_VERSION_EXACT_COPIES, is_asked, Instant::now() + RAISE_WITHIN)
+                .await?;
+        }
         if !request.tables.is_empty() {
             return self.table_restorer.restore_some_tables((&target, &plan), &request, events).await;
         }
@@ -265,12 +282,21 @@ impl Restorer {
             RequestError::new(ErrorKind::Unavailable, "the restore was given up before it began").retry_soon()
         })?;
         *groups = building(&state);
+        fail::fail_point!("restore::begun");
         let groups = &groups[..];
         // The first commands that the new groups take.
-        let tables = restore.begun.as_ref().map_or(Vec::new(), |begun| begun.tables.clone());
+        let tables = restore.begun.iter().flat_map(|begun| &begun.tables);
+        let tables = tables.map(|table| (table.clone(), plan.ages.is_ordered(table.number))).collect();
         self.table_restorer.tell_definitions(groups, tables).await?;
         let found = self.filler.fill(plan, request, (groups, &restore), events).await?;
         plan.check(&found)?;
+        let jobs = plan.content.jobs.iter().map(|job| job.number);
+        let jobs: Vec<(u64, u64)> = jobs.zip(restore.job_numbers.iter().copied()).collect();
+        let ages = |group: &GroupPlacement| {
+            let keys = KeyRange { start: group.range_start, end: group.range_end };
+            plan.content.tables.iter().filter_map(|table| plan.ages.of(table.number, keys, &jobs)).collect()
+        };
+        self.table_restorer.resume_ages(groups, ages).await?;
         fail::fail_point!("restore::filled");
         if !request.force {
             self.expect_sealable().await?;
@@ -303,6 +329,7 @@ impl Restorer {
         let built = building(&state);
         try_join_all(built.iter().map(|group| self.proposer.propose_to_shard(group.group, entry, deadline)))
             .await?;
+        fail::fail_point!("restore::opened");
         let finish = Command::FinishRestore(FinishRestore { id });
         self.proposer.propose_meta(finish, Instant::now() + META_WITHIN).await?;
         let is_over = |state: &MetaState| id_of(state.restore.as_ref()) != Some(id);

@@ -101,8 +101,11 @@ impl Evictor {
             let tick = ShardCommand::Evict { table, clock_ms: 0, step, rows: Vec::new() };
             self.propose_eviction(group, &tick).await?;
         }
-        let cut_off =
-            CutOff { clock_ms: replica.machine.clock_ms(), step: replica.machine.table_step(table) };
+        let cut_off = {
+            let small = &replica.machine.lock_small().small;
+            let step = small.clocks.get(&table).copied().unwrap_or(0);
+            CutOff { clock_ms: small.table_time_ms(table, small.clock_ms), step }
+        };
         let Some(found) = look_apart(replica, schema, cut_off).await? else { return Ok(()) };
         for rows in found.rows.chunks(EVICTED_ROWS_MAX) {
             let CutOff { clock_ms, step } = found.cut_off;

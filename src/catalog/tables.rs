@@ -5,20 +5,23 @@
 //! - a change is there when every shard has it; shards take no older definition for a newer one, so several may tell them;
 //! - a creation, change or drop that was cut off half-way is finished by the meta leader's agent: each step may be repeated.
 
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use derive_new::new;
 use evershard_proto::v1::meta_command::Command;
 use evershard_proto::v1::{
-    ActivateTable, CreateTable, ErrorKind, MetaTable, RemoveTable, SetOptimizerRequest, SetTableOptimizer,
-    TableDefinition, TableDescription, TableKind,
+    ActivateTable, CreateTable, ErrorKind, MetaState, MetaTable, RemoveTable, SetOptimizerRequest,
+    SetTableOptimizer, TableDefinition, TableDescription, TableKind,
 };
 use futures_util::future::try_join_all;
 use tokio_util::sync::CancellationToken;
 
+use crate::config::ServerConfig;
 use crate::error::RequestError;
 use crate::group::{Proposer, VersionGate, expect_short_name};
+use crate::memory::TABLE_BYTES;
 use crate::meta::cluster_version::definition_entries;
 use crate::meta::state::{find_table, serving};
 use crate::model::{TableSchema, needed_cluster_version};
@@ -32,6 +35,7 @@ const FINISH_PAUSE: Duration = Duration::from_secs(3);
 /// Creates, changes and drops tables.
 #[derive(new)]
 pub struct Catalog {
+    config: Arc<ServerConfig>,
     view: Arc<MetaView>,
     proposer: Arc<Proposer>,
     versions: Arc<VersionGate>,
@@ -66,6 +70,7 @@ impl Catalog {
             let what = format!("tensor {}: a table of kind DENSE needs a shape", definition.name);
             return Err(RequestError::new(ErrorKind::Invalid, what));
         }
+        self.expect_room(&definition.name)?;
         self.versions.require_cluster_version(needed_cluster_version(&definition), deadline).await?;
         let create = CreateTable { definition: Some(definition) };
         let create = if is_tensor { Command::CreateTensor(create) } else { Command::CreateTable(create) };
@@ -78,6 +83,26 @@ impl Catalog {
             self.tell_shards(&table, false, deadline).await?;
         }
         Ok(table)
+    }
+
+    /// Refuses a new table if the tables alone would take over half of the fullest node's memory budget. Nodes are assumed
+    /// to have this node's budget.
+    fn expect_room(&self, name: &str) -> Result<(), RequestError> {
+        let (state, budget) = (self.view.meta_state(), self.config.memory_budget);
+        let mut replicas: HashMap<u64, u64> = HashMap::new();
+        for placed in serving(&state).flat_map(|group| &group.replicas) {
+            *replicas.entry(placed.node).or_default() += 1;
+        }
+        let (tables, replicas) = (state.tables.len() as u64 + 1, replicas.into_values().max().unwrap_or(0));
+        let needed = 2 * tables * replicas * TABLE_BYTES;
+        if budget == 0 || needed <= budget || find_table(&state, name).is_some() {
+            return Ok(());
+        }
+        let what = format!(
+            "table {name:?} was not created: {tables} tables on {replicas} shards per node need a memory_budget of {needed} \
+             bytes, and it is {budget}. Raise it, add nodes or drop tables"
+        );
+        Err(RequestError::new(ErrorKind::Invalid, what))
     }
 
     /// Gives a table other hyper-parameters; they are in force on every shard when this returns.
@@ -151,8 +176,18 @@ impl Catalog {
         dropped: bool,
         deadline: Instant,
     ) -> Result<(), RequestError> {
+        // Only the meta state says how the rows are laid out, and this node's copy may not have the table yet.
+        let eviction = table.definition.as_ref().and_then(|definition| definition.eviction);
+        let is_capped = eviction.is_some_and(|eviction| eviction.max_rows > 0);
+        let is_known = |state: &MetaState| !is_capped || state.next_table > table.number;
+        self.view.wait_for_meta(deadline, is_known).await;
         let state = self.view.meta_state();
-        for entry in definition_entries(&state, table.clone(), dropped) {
+        if !is_known(&state) {
+            let what = format!("this node has not yet received table {} from the meta group", table.number);
+            return Err(RequestError::new(ErrorKind::Unavailable, what).retry_soon());
+        }
+        let is_ordered = state.tables.iter().any(|known| known.number == table.number && known.ordered);
+        for entry in definition_entries(&state, table.clone(), is_ordered, dropped) {
             try_join_all(serving(&state).map(|g| self.proposer.propose_to_shard(g.group, &entry, deadline)))
                 .await?;
         }

@@ -19,7 +19,7 @@ const RARE_MAX: usize = if cfg!(test) { 8 } else { 1 << 16 };
 /// What a leader decides by.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct CutOff {
-    /// The replicated clock, in milliseconds.
+    /// The table's time, in milliseconds.
     pub(crate) clock_ms: u64,
     /// The table's step.
     pub(crate) step: u64,
@@ -49,9 +49,9 @@ impl Judge {
         if self.is_over(&notes) || (header.is_live() && self.is_small(row.weights())) {
             self.going.push(evicted);
         } else if header.is_counting() {
-            self.counting.hear(header.steps, evicted);
+            self.counting.hear(header.steps, &notes, evicted);
         } else {
-            self.rows.hear(notes.frequency, evicted);
+            self.rows.hear(notes.frequency, &notes, evicted);
         }
     }
 
@@ -87,14 +87,14 @@ fn share(max_rows: u64, range: KeyRange) -> u64 {
     u64::try_from(share).unwrap_or(u64::MAX)
 }
 
-/// The records that came least often, of them the ones with the lowest versions; as many as are too many.
+/// The records that came least often, of them the oldest; as many as are too many.
 #[derive(Debug)]
 struct Rarest {
     /// Records that may be; 0: any number.
     cap: u64,
     heard: u64,
     /// The rarest so far, the most frequent of them on top.
-    rarest: BinaryHeap<(u32, u64, u64)>,
+    rarest: BinaryHeap<([u32; 3], u64, u64)>,
 }
 
 impl Rarest {
@@ -102,12 +102,12 @@ impl Rarest {
         Rarest { cap, heard: 0, rarest: BinaryHeap::new() }
     }
 
-    fn hear(&mut self, frequency: u32, row: EvictedRow) {
+    fn hear(&mut self, frequency: u32, notes: &RowNotes, row: EvictedRow) {
         if self.cap == 0 {
             return;
         }
         self.heard += 1;
-        self.rarest.push((frequency, row.version, row.key));
+        self.rarest.push(([frequency, notes.seconds, notes.moment], row.version, row.key));
         if self.rarest.len() > RARE_MAX {
             self.rarest.pop();
         }
@@ -142,7 +142,7 @@ mod tests {
         let mut judge = Judge::new(rules, cut_off, KeyRange::ALL);
         for (key, occurrences, seconds, clock) in records {
             let mut floats = [weights, &vec![0.0; shape.notes as usize]].concat();
-            let happened = RowUse { occurrences: *occurrences, seconds: *seconds, clock: *clock };
+            let happened = RowUse { occurrences: *occurrences, seconds: *seconds, clock: *clock, moment: 0 };
             rules.note(&mut floats[2..], happened);
             let header = RowHeader { version: key * 10, ..Default::default() };
             judge.hear(*key, RowRef::from_parts(header, &floats, shape));
@@ -219,7 +219,7 @@ mod tests {
         let shape = RowShape { dim: 2, state: 0, notes: 1 };
         let mut judge = Judge::new(rules, NEVER, KeyRange::ALL);
         let mut notes = [0.0];
-        rules.note(&mut notes, RowUse { occurrences: 1, seconds: 0, clock: 0 });
+        rules.note(&mut notes, RowUse::at(0, 0, 0));
         let live = [0.0, 0.0, notes[0]];
         judge.hear(1, RowRef::from_parts(RowHeader::default(), &live, shape));
         for (key, steps) in [(2, 3), (3, 2), (4, 1)] {

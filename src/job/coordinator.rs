@@ -184,8 +184,12 @@ impl JobCoordinator {
     ///
     /// # Errors
     /// NOT_LEADER elsewhere.
-    pub fn jobs_here(&self, name: &str, with_cursors: bool) -> Result<Vec<JobDescription>, RequestError> {
-        self.view.leading_meta()?;
+    pub async fn jobs_here(
+        &self,
+        name: &str,
+        with_cursors: bool,
+    ) -> Result<Vec<JobDescription>, RequestError> {
+        self.view.expect_current().await?;
         let state = self.view.meta_state();
         let named = |job: &&v1::MetaJob| {
             name.is_empty() || job.definition.as_ref().is_some_and(|definition| definition.name == name)

@@ -106,7 +106,7 @@ impl Sessions {
         let meta = self.replicas.meta();
         let leadership = meta.as_ref().map(|m| m.raft.leadership()).unwrap_or_default();
         // One that was cut off would take a renewal that the next leader never hears of.
-        let serves = meta.as_ref().is_some_and(|m| m.raft.serving_lease().is_ok());
+        let serves = meta.as_ref().is_some_and(|m| m.raft.leading_term().is_ok());
         if !leadership.is_self || !serves {
             let leader = leadership.leader.filter(|_| !leadership.is_self);
             return Err(RequestError::not_leader(0, leader.as_ref()));

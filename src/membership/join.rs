@@ -4,7 +4,8 @@
 //! - a peer that accepts connections and says nothing keeps no other from being asked;
 //! - an answer is taken once its cluster is this node's own, and what it says of unsafe recoveries is known;
 //! - a replica whose place was given away while its node was down, or had another disk, is told so by no leader: its node asks;
-//! - who is outside of the meta group asks its nodes first: two that only asked each other would never hear of anything new.
+//! - a node asks the peer that reported the newest meta state first, and then the nodes of the meta group: two that only asked
+//!   each other would never hear of anything new.
 //!
 //! Not here: what a node that is asked decides (`admission.rs`), when to ask (`server::upkeep`).
 
@@ -75,9 +76,16 @@ impl Joiner {
     }
 
     /// Whether some replica here is led by nobody: its group may have no quorum, or may have gone on without it. Then the copy of the meta state
-    /// here is as old, perhaps, and only another node knows what holds.
+    /// here is as old, perhaps, and only another node knows what holds. The same if a peer reports a newer one.
     pub(crate) fn is_left_alone(&self) -> bool {
-        self.identity.listed().iter().any(|held| self.is_unled(held))
+        self.best_informed().is_some() || self.identity.listed().iter().any(|held| self.is_unled(held))
+    }
+
+    /// The address of a peer whose meta state is newer than this node's.
+    fn best_informed(&self) -> Option<String> {
+        let state = self.view.meta_state();
+        let best = self.liveness.knows_more(self.recovery.get(), state.version)?;
+        state.nodes.iter().find(|node| node.id == best).map(|node| node.address.clone())
     }
 
     fn is_unled(&self, held: &ListedReplica) -> bool {
@@ -128,6 +136,8 @@ impl Joiner {
         }
         let mut through = whom_to_ask(&state, &peers);
         through.retain(|address| *address != self.config.advertise);
+        let best = self.best_informed();
+        through.sort_by_key(|address| Some(address) != best.as_ref());
         let calls = through.into_iter().filter_map(|address| {
             let (mut client, request) = (self.peers.node(&address).ok()?, request.clone());
             let recovery = self.recovery.clone();

@@ -12,6 +12,8 @@
 //!   one group and no other; when no group has lost its majority with the named nodes, nothing happens at all;
 //! - the replicas that are given up are written down before the first group is touched (`fencing.rs`);
 //! - the meta group gives no number away that its lost entries may have given away (`meta/after_loss.rs`);
+//! - a learner, or a replica that lacks rows which its group began with, never goes on alone. The exception is a half whose
+//!   parent is still on this node: it is filled from there (`placement::splitter`);
 //! - what was begun is finished, whether anybody waits for it or not, and before the next one begins;
 //! - what was done is in the log, as a warning, a line for each group.
 //!
@@ -21,11 +23,14 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use bytes::Bytes;
 use derive_new::new;
-use evershard_proto::v1::meta_command::Command;
+use evershard_proto::shard_command::ShardCommand;
+use evershard_proto::v1::placement_command::Change;
+use evershard_proto::v1::split_entry::Step;
 use evershard_proto::v1::{
-    ErrorKind, MetaCommand, MetaState, RecoveredGroup, ReplicaStatus, UnsafeRecoverReply,
-    UnsafeRecoverRequest,
+    ErrorKind, GroupPlacement, GroupStanding, MetaCommand, MetaState, RecoveredGroup, ReplicaStatus,
+    SplitState, UnsafeRecoverReply, UnsafeRecoverRequest,
 };
 use evershard_raft::{Members, Peer, make_sole_voter};
 use futures_util::future::try_join_all;
@@ -35,8 +40,9 @@ use tokio::task::JoinError;
 use super::fencing::Fencing;
 use crate::config::ServerConfig;
 use crate::error::RequestError;
-use crate::group::VersionGate;
-use crate::meta::state::{META_GROUP, find_group};
+use crate::group::{Proposer, VersionGate};
+use crate::meta::splits::ancestors;
+use crate::meta::state::{META_GROUP, find_group, is_gone, serving};
 use crate::peer::PeerClients;
 use crate::replica::{
     IdentityStore, ListedReplica, MetaView, RaftHost, ReplicaManager, Replicas, Retries, Storage, blocking,
@@ -79,6 +85,22 @@ fn verdict(members: &Members, own: u64, lost_nodes: &[u64], held: &BTreeSet<u64>
     if others.is_empty() { Verdict::Recover } else { Verdict::OthersLive(others) }
 }
 
+/// The members of a group as its placement has them, for a replica that has no log yet.
+fn placed_members(group: &GroupPlacement) -> Members {
+    let voters = group.replicas.iter().filter(|placed| placed.replaces == 0);
+    let voters = voters.map(|placed| (placed.replica, Peer { node: placed.node, address: String::new() }));
+    Members { voters: voters.collect(), ..Members::default() }
+}
+
+/// What a recovery does on this node.
+#[derive(Default)]
+struct Plan {
+    /// By group.
+    recovered: Vec<(ListedReplica, Members)>,
+    /// Shards without a majority that this node cannot bring back.
+    incomplete: Vec<u32>,
+}
+
 /// Who is given up when a group goes on with `own` alone: all of its members, and whoever was to become one. It may be one by entries that did
 /// not reach the survivor, and then it holds what the group goes on without.
 fn others_of(state: &MetaState, group: u64, own: u64, members: &Members) -> BTreeSet<u64> {
@@ -100,6 +122,7 @@ pub struct UnsafeRecovery {
     view: Arc<MetaView>,
     retries: Arc<Retries>,
     manager: Arc<ReplicaManager>,
+    proposer: Arc<Proposer>,
     versions: Arc<VersionGate>,
     fencing: Arc<Fencing>,
     /// Held by an unsafe recovery.
@@ -112,7 +135,7 @@ impl UnsafeRecovery {
     ///
     /// # Errors
     /// WRONG_CLUSTER or INVALID when the request is not meant for this node or not true, UNAVAILABLE while replicas are still being opened;
-    /// nothing was changed then.
+    /// nothing was changed then. INVALID also names the shards that are left over when the others were recovered.
     pub async fn unsafe_recover(
         self: &Arc<Self>,
         request: UnsafeRecoverRequest,
@@ -160,51 +183,135 @@ impl UnsafeRecovery {
         }
         let held = try_join_all(request.lost_nodes.iter().map(|lost| self.held_by(*lost))).await?;
         let held: BTreeSet<u64> = held.into_iter().flatten().collect();
-        let (mut to_recover, mut living) = (Vec::new(), None);
-        for listed in self.identity.listed() {
-            let Some(raft) = self.replicas.raft(listed.group).filter(|r| r.replica() == listed.replica)
-            else {
-                continue;
-            };
-            let members = raft.members();
-            let mut voters = members.voters.iter();
-            living = living
-                .or_else(|| voters.find(|(id, _)| held.contains(*id)).map(|(id, peer)| (*id, peer.node)));
-            match verdict(&members, listed.replica, &request.lost_nodes, &held) {
-                Verdict::HasQuorum => {}
-                Verdict::Recover => to_recover.push((listed, members)),
-                Verdict::OthersLive(nodes) => {
-                    return invalid(format!(
-                        "group {} has voters on nodes {nodes:?} too, which are not named as lost: start them",
-                        listed.group
-                    ));
-                }
-                Verdict::NotAVoter => {
-                    return invalid(format!("the replica of group {} here does not vote", listed.group));
-                }
+        let lost = (&request.lost_nodes[..], &held);
+        let plan = self.plan(lost)?;
+        if plan.recovered.is_empty() && plan.incomplete.is_empty() {
+            let groups =
+                self.identity.listed().into_iter().filter_map(|listed| self.replicas.raft(listed.group));
+            let mut voters = groups.flat_map(|raft| raft.members().voters);
+            if let Some((replica, peer)) = voters.find(|(id, _)| held.contains(id)) {
+                return invalid(format!(
+                    "node {} is not lost: it answers, and holds replica {replica}",
+                    peer.node
+                ));
             }
         }
-        if let Some((replica, node)) = living.filter(|_| to_recover.is_empty()) {
-            return invalid(format!("node {node} is not lost: it answers, and holds replica {replica}"));
-        }
-        // Before anything else, and durably: from here on their old nodes find nobody who talks to them.
-        let state = self.view.meta_state();
-        let given_up: Vec<u64> = to_recover
-            .iter()
-            .flat_map(|(listed, members)| others_of(&state, listed.group, listed.replica, members))
-            .collect();
-        self.fencing.give_up(&given_up).await?;
-        // The meta group first: the others' placements are in it.
-        to_recover.sort_by_key(|(listed, _)| listed.group);
+        self.give_up_others(&plan).await?;
+        // The meta group first. The end of its log may finish a split, which changes what the other replicas are.
         let mut groups = Vec::new();
-        for (listed, members) in to_recover {
-            let command = match listed.group {
-                META_GROUP => self.versions.raise_after_loss(&request.lost_nodes).await,
-                _ => None,
+        if let Some((listed, members)) =
+            plan.recovered.first().filter(|(listed, _)| listed.group == META_GROUP)
+        {
+            let command = self.versions.raise_after_loss(&request.lost_nodes).await;
+            let command =
+                command.map(|command| MetaCommand { command: Some(command) }.encode_to_vec().into());
+            groups.push(self.recover_group(*listed, members, command).await?);
+        }
+        self.settle_splits(!groups.is_empty(), &request.lost_nodes).await;
+        let plan = self.plan(lost)?;
+        self.give_up_others(&plan).await?;
+        let state = self.view.meta_state();
+        for (listed, members) in plan.recovered {
+            // A parent takes no more pushes, and a half takes none until it is filled.
+            let step = if is_gone(&state, listed.group) {
+                Some(Step::Freeze(u64::MAX))
+            } else {
+                let is_half = ancestors(&state, listed.group).next().is_some();
+                is_half.then(|| Step::State(SplitState { round: 1, ..SplitState::default() }))
             };
+            let command = step.map(|step| ShardCommand::Split(step).encode());
             groups.push(self.recover_group(listed, &members, command).await?);
         }
-        Ok(UnsafeRecoverReply { groups })
+        if plan.incomplete.is_empty() {
+            return Ok(UnsafeRecoverReply { groups });
+        }
+        invalid(format!(
+            "{} groups were recovered, but not shards {:?}: this node's replicas of them were still being copied. Recover \
+             them on another survivor, or restore a checkpoint with --force",
+            groups.len(),
+            plan.incomplete
+        ))
+    }
+
+    fn plan(&self, (lost_nodes, held): (&[u64], &BTreeSet<u64>)) -> Result<Plan, RequestError> {
+        let (state, mut plan) = (self.view.meta_state(), Plan::default());
+        let mut parents = BTreeSet::new();
+        let mut listed = self.identity.listed();
+        // Halves before their parents.
+        listed.sort_by_key(|listed| std::cmp::Reverse(listed.group));
+        for listed in listed {
+            let group = listed.group;
+            let Some(raft) = self.replicas.raft(group).filter(|raft| raft.replica() == listed.replica) else {
+                continue;
+            };
+            let placement = find_group(&state, group);
+            let is_building = placement.is_some_and(|placed| placed.standing() == GroupStanding::Building);
+            let is_discarded =
+                is_building && !state.restore.as_ref().is_some_and(|restore| restore.committed);
+            let is_parent = parents.contains(&group);
+            if is_discarded || (is_gone(&state, group) && !is_parent) {
+                continue;
+            }
+            let members = Some(raft.members()).filter(|members| !members.voters.is_empty());
+            let members = members.or_else(|| placement.map(placed_members)).unwrap_or_default();
+            let lacks_rows =
+                !is_building && self.replicas.shard(group).is_ok_and(|shard| !shard.is_complete());
+            let parent = self.replicas.complete_ancestor(&state, group).filter(|_| lacks_rows);
+            let parent = parent.map(|parent| parent.listed.group);
+            match verdict(&members, listed.replica, lost_nodes, held) {
+                // An earlier recovery may have ended between a half and its parent.
+                Verdict::HasQuorum => parents.extend(parent),
+                Verdict::Recover if parent.is_some() || !(lacks_rows || raft.members().voters.is_empty()) => {
+                    parents.extend(parent);
+                    plan.recovered.insert(0, (listed, members));
+                }
+                _ if is_parent => {}
+                Verdict::OthersLive(nodes) => {
+                    let what = format!(
+                        "group {group} has voters on nodes {nodes:?} too, which are not named as lost: start them"
+                    );
+                    return Err(RequestError::new(ErrorKind::Invalid, what));
+                }
+                _ if group == META_GROUP => {
+                    let what = "this node's replica of the meta group does not vote: recover on a node whose replica does";
+                    return Err(RequestError::new(ErrorKind::Invalid, what));
+                }
+                Verdict::Recover | Verdict::NotAVoter => plan.incomplete.insert(0, listed.shard),
+            }
+        }
+        Ok(plan)
+    }
+
+    /// Before a group is touched, and durably: from here on the old nodes find nobody who talks to them.
+    async fn give_up_others(&self, plan: &Plan) -> Result<(), RequestError> {
+        let state = self.view.meta_state();
+        let others = |(listed, members): &(ListedReplica, Members)| {
+            others_of(&state, listed.group, listed.replica, members)
+        };
+        let given_up: Vec<u64> = plan.recovered.iter().flat_map(others).collect();
+        Ok(self.fencing.give_up(&given_up).await?)
+    }
+
+    /// Cancels the splits that would put halves on lost nodes, and waits until this node has started its halves of the
+    /// finished ones. Without a meta leader, this only takes time.
+    async fn settle_splits(&self, is_meta_recovered: bool, lost_nodes: &[u64]) {
+        let deadline = Instant::now() + OPEN_WITHIN;
+        self.view.wait_for_meta(deadline, |_| !is_meta_recovered || self.view.leads_meta()).await;
+        let state = self.view.meta_state();
+        for parent in state.pending_splits.iter().filter_map(|split| find_group(&state, split.group)) {
+            if parent.replicas.iter().any(|placed| lost_nodes.contains(&placed.node))
+                && let Err(error) =
+                    self.proposer.change_placement(Change::CancelSplit(parent.group), deadline).await
+            {
+                tracing::warn!(shard = parent.shard, %error, "a split was not cancelled");
+            }
+        }
+        let is_awaited = |state: &MetaState, half: &GroupPlacement| {
+            half.replicas.iter().any(|placed| placed.node == self.config.node_id)
+                && self.replicas.raft(half.group).is_none()
+                && self.replicas.complete_ancestor(state, half.group).is_some()
+        };
+        self.view.wait_for_meta(deadline, |state| !serving(state).any(|half| is_awaited(state, half))).await;
     }
 
     /// The replicas that a node has which is said to be lost: it may answer, wiped, or with some that are damaged.
@@ -237,7 +344,7 @@ impl UnsafeRecovery {
         self: &Arc<Self>,
         listed: ListedReplica,
         members: &Members,
-        command: Option<Command>,
+        command: Option<Bytes>,
     ) -> Result<RecoveredGroup, RequestError> {
         let (group, replica) = (listed.group, listed.replica);
         let internal = |what: String| RequestError::new(ErrorKind::Internal, what).in_group(group);
@@ -276,9 +383,7 @@ impl UnsafeRecovery {
             let held = held.await?;
             let peer = Peer { node: self.config.node_id, address: self.config.advertise.clone() };
             let log = self.storage.log.group(group, replica).map_err(|e| internal(e.to_string()))?;
-            // In the log before anybody can propose anything.
-            let command =
-                command.map(|command| MetaCommand { command: Some(command) }.encode_to_vec().into());
+            // The command is in the log before anybody can propose anything.
             let index = make_sole_voter(&log, held, replica, peer, command)
                 .await
                 .map_err(|e| internal(e.to_string()))?;

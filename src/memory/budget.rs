@@ -3,6 +3,9 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
+/// What a table takes on one replica before it has rows: its definition and its bookkeeping.
+pub(crate) const TABLE_BYTES: u64 = 1024;
+
 /// Bytes that rows, their index and bookkeeping may take on this node. Shared by its replicas.
 ///
 /// The limit is kept by whoever brings rows in: it lets others go first. Rows that are not flushed yet cannot go, so writes may

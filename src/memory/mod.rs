@@ -9,5 +9,5 @@ mod allocator;
 mod budget;
 
 pub(crate) use allocator::Allocated;
-pub(crate) use budget::Account;
 pub use budget::MemoryBudget;
+pub(crate) use budget::{Account, TABLE_BYTES};

@@ -8,7 +8,10 @@
 //!
 //! Not here: finding out what the nodes' builds know (`group/cluster_version.rs`).
 
-use evershard_proto::shard_command::{CLUSTER_VERSION_ELASTIC_JOBS, ShardCommand};
+use evershard_proto::shard_command::{
+    CLUSTER_VERSION_ELASTIC_JOBS, CLUSTER_VERSION_EXACT_COPIES, ShardCommand,
+};
+use evershard_proto::v1::age_entry::Change;
 use evershard_proto::v1::meta_command::Command;
 use evershard_proto::v1::{MetaOutcome, MetaState, RaiseClusterVersion, TableDefinition, TableDescription};
 
@@ -35,15 +38,27 @@ pub(super) fn check_definition(state: &MetaState, definition: &TableDefinition) 
     })
 }
 
+/// Whether a table that is created now gets [`evershard_proto::v1::MetaTable::ordered`].
+pub(super) fn orders(state: &MetaState, definition: &TableDefinition) -> bool {
+    state.cluster_version >= CLUSTER_VERSION_EXACT_COPIES
+        && definition.eviction.is_some_and(|eviction| eviction.max_rows > 0)
+}
+
 /// The entries that define a table on a shard, in order.
 #[must_use]
-pub fn definition_entries(state: &MetaState, table: TableDescription, dropped: bool) -> Vec<ShardCommand> {
+pub fn definition_entries(
+    state: &MetaState,
+    table: TableDescription,
+    is_ordered: bool,
+    dropped: bool,
+) -> Vec<ShardCommand> {
     let eviction = table.definition.as_ref().and_then(|definition| definition.eviction.as_ref());
     let counts_steps = eviction.is_some_and(|eviction| eviction.steps_to_live > 0);
     let enable = counts_steps && state.cluster_version >= CLUSTER_VERSION_ELASTIC_JOBS;
     enable
         .then_some(ShardCommand::RelativeClocks)
         .into_iter()
+        .chain((is_ordered && !dropped).then_some(ShardCommand::Age(Change::Order(table.number))))
         .chain([ShardCommand::Schema { table, dropped }])
         .collect()
 }

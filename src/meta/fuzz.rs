@@ -83,6 +83,7 @@ fn restore() -> v1::BeginRestore {
         jobs: vec![restored],
         force: false,
         nodes: vec![1, 2, 3],
+        ordered: Vec::new(),
     }
 }
 
@@ -154,7 +155,11 @@ fn commands() -> Vec<Command> {
         Command::CommitRestore(v1::CommitRestore { id: 7 }),
         Command::FinishRestore(v1::FinishRestore { id: 7 }),
         Command::AbortRestore(v1::AbortRestore { id: 7 }),
-        Command::BeginTables(v1::BeginTables { id: 8, tables: vec![table("items"), table("more")] }),
+        Command::BeginTables(v1::BeginTables {
+            id: 8,
+            tables: vec![table("items"), table("more")],
+            ordered: vec!["more".into()],
+        }),
         Command::FinishTables(v1::FinishTables { id: 8 }),
         Command::AbortTables(v1::AbortTables { id: 8 }),
     ]);
@@ -234,7 +239,7 @@ fn numbers_that_are_used_up_are_refused_and_do_not_begin_anew() {
     }
     let create = Command::CreateTable(v1::CreateTable { definition: Some(table("users")) });
     assert!(run(&mut state, create).error.contains("given away"));
-    let begin = v1::BeginTables { id: 8, tables: vec![table("users")] };
+    let begin = v1::BeginTables { id: 8, tables: vec![table("users")], ordered: Vec::new() };
     assert!(run(&mut state, Command::BeginTables(begin)).error.contains("given away"));
     let set =
         v1::SetTableOptimizer { name: "items".into(), optimizer: Some(sgd(0.25)), ..Default::default() };

@@ -5,7 +5,7 @@
 //! successor votes, so a cancellation waits for its word (`abandon`).
 
 use evershard_proto::limits::REPLICAS_MAX;
-use evershard_proto::shard_command::CLUSTER_VERSION_PLACEMENT;
+use evershard_proto::shard_command::{CLUSTER_VERSION_EXACT_COPIES, CLUSTER_VERSION_PLACEMENT};
 use evershard_proto::v1::placement_command::Change;
 use evershard_proto::v1::{
     GroupPlacement, GroupStanding, MetaOutcome, MetaState, MoveReason, MoveState, MoveStep, NodeExit,
@@ -127,9 +127,11 @@ pub(crate) fn check(state: &MetaState, next: &ReplicaMove) -> Result<(), String>
         META_GROUP => (1, META_REPLICAS_MAX),
         _ => (state.replicas as usize, state.replicas as usize),
     };
+    let interrupts =
+        next.reason() == MoveReason::Repair && state.cluster_version >= CLUSTER_VERSION_EXACT_COPIES;
     Err(if is_changing(group) && !supersedes {
         format!("a replica of {name} is already moving")
-    } else if state.pending_splits.first().is_some_and(|split| split.group == group.group) {
+    } else if !interrupts && state.pending_splits.first().is_some_and(|split| split.group == group.group) {
         format!("{name} is being split")
     } else if from != 0 && !has(from) {
         format!("{name} has no replica on node {from}")
@@ -150,6 +152,7 @@ pub(crate) fn check(state: &MetaState, next: &ReplicaMove) -> Result<(), String>
 
 fn begin(state: &mut MetaState, next: &ReplicaMove) -> Result<(), String> {
     check(state, next)?;
+    splits::interrupt(state, next.group);
     // An added replica replaces an id that no replica ever has.
     let (unused, replica) = (state.next_replica, state.next_replica + 1);
     state.next_replica += 2;

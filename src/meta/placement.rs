@@ -36,6 +36,13 @@ pub fn plan_cluster(
     v1::InitMeta { cluster_id, nodes, groups, replicas }
 }
 
+/// Whether a group is one of the cluster's first. Every later one has a higher number, and is filled by a split or a
+/// restore.
+#[must_use]
+pub fn begins_empty(group: u64, shard: u32) -> bool {
+    group == u64::from(shard) + 1
+}
+
 /// Groups for shards whose key ranges are equal, each one's replicas on consecutive nodes; from these numbers on.
 pub(super) fn plan_shards(
     (shards, replicas): (u32, u32),

@@ -220,7 +220,7 @@ pub(super) fn apply_finish(state: &mut MetaState, finish: &v1::FinishRestore) ->
     state.replicas = begun.replicas;
     let highest = begun.tables.iter().map(|table| table.number).max().unwrap_or(0);
     state.next_table = state.next_table.max(highest.saturating_add(1));
-    state.tables = begun.tables.into_iter().map(table_of).collect();
+    state.tables = begun.tables.into_iter().map(|table| table_of(table, &begun.ordered)).collect();
     let former = std::mem::take(&mut state.jobs);
     let jobs = begun.jobs.into_iter().zip(job_numbers);
     state.jobs = jobs
@@ -236,8 +236,9 @@ pub(super) fn apply_finish(state: &mut MetaState, finish: &v1::FinishRestore) ->
     MetaOutcome::default()
 }
 
-fn table_of(table: v1::TableDescription) -> MetaTable {
+fn table_of(table: v1::TableDescription, ordered: &[u32]) -> MetaTable {
     MetaTable {
+        ordered: ordered.contains(&table.number),
         number: table.number,
         definition: table.definition,
         definition_version: table.definition_version,

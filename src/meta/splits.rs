@@ -4,6 +4,7 @@
 //! which is what allows the parent to thaw.
 
 use evershard_proto::limits::SHARDS_MAX;
+use evershard_proto::shard_command::CLUSTER_VERSION_EXACT_COPIES;
 use evershard_proto::v1::{
     ClaimSplit, FinishedSplit, GroupPlacement, GroupStanding, MetaState, PendingSplit, ReplicaPlacement,
     SessionOutcome, WorkerState,
@@ -44,6 +45,17 @@ pub fn is_pending(state: &MetaState, group: u64) -> bool {
 #[must_use]
 pub fn is_half(state: &MetaState, group: u64) -> bool {
     state.pending_splits.first().is_some_and(|split| is_half_of(split, group))
+}
+
+/// The groups that a group descends from by splits, its parent first.
+pub fn ancestors(state: &MetaState, group: u64) -> impl Iterator<Item = u64> {
+    let parent = |half: &u64| {
+        let mut splits = state.finished_splits.iter();
+        splits
+            .find(|split| half.checked_sub(split.low).is_some_and(|offset| offset < 2))
+            .map(|split| split.group)
+    };
+    std::iter::successors(parent(&group), parent)
 }
 
 /// Whether the attempt that froze `parent` can no longer finish.
@@ -90,6 +102,13 @@ pub(super) fn cancel(state: &mut MetaState, is_meant: impl Fn(u64) -> bool) {
     }
 }
 
+/// Ends the running attempt to split a group. The split stays pending.
+pub(super) fn interrupt(state: &mut MetaState, group: u64) {
+    let Some(split) = state.pending_splits.first_mut().filter(|split| split.group == group) else { return };
+    let ended = std::mem::replace(split, PendingSplit { group, ..Default::default() });
+    state.groups.retain(|group| !is_half_of(&ended, group.group));
+}
+
 pub(super) fn claim(state: &mut MetaState, claim: ClaimSplit) -> Result<(), String> {
     let split = state.pending_splits.first().copied().filter(|split| split.group == claim.group);
     let (split, parent) =
@@ -98,6 +117,10 @@ pub(super) fn claim(state: &mut MetaState, claim: ClaimSplit) -> Result<(), Stri
         return if split.claim == Some(claim) { Ok(()) } else { Err("a later attempt has begun".into()) };
     }
     cancel_if_blocked(state, claim.group)?;
+    if state.cluster_version >= CLUSTER_VERSION_EXACT_COPIES && is_changing(&parent) {
+        interrupt(state, claim.group);
+        return Err(format!("a replica of {} is moving", group_name(&parent)));
+    }
     // A move may have begun while the split waited for its turn. The halves go where the voters are.
     state.groups.retain(|group| !is_half_of(&split, group.group));
     state.pending_splits[0] = PendingSplit { claim: Some(claim), low: state.next_group, ..split };

@@ -20,7 +20,7 @@ use super::{
     after_loss, cluster_version, decisions, jobs, moves, restore, set_optimizer, steps, table_restore,
 };
 
-pub use super::placement::plan_cluster;
+pub use super::placement::{begins_empty, plan_cluster};
 use crate::model::TableSchema;
 
 /// The shard number that stands for the meta group in a placement.
@@ -158,7 +158,9 @@ fn apply_create_table(state: &mut MetaState, create: v1::CreateTable) -> MetaOut
     let Some(next_table) = state.next_table.checked_add(1) else {
         return refused("every table number was given away");
     };
-    let table = MetaTable { number: state.next_table, definition: Some(definition), ..MetaTable::default() };
+    let ordered = cluster_version::orders(state, &definition);
+    let table =
+        MetaTable { number: state.next_table, definition: Some(definition), ordered, ..MetaTable::default() };
     state.next_table = next_table;
     state.version += 1;
     let described = description(&table);

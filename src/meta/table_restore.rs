@@ -74,6 +74,7 @@ pub(super) fn apply_begin(state: &mut MetaState, begin: BeginTables) -> MetaOutc
     for definition in begin.tables {
         state.tables.push(MetaTable {
             number: state.next_table,
+            ordered: begin.ordered.contains(&definition.name),
             definition: Some(definition),
             restoring: begin.id,
             ..MetaTable::default()
@@ -180,7 +181,8 @@ mod tests {
     }
 
     fn begin(id: u64, names: &[&str]) -> Command {
-        Command::BeginTables(BeginTables { id, tables: names.iter().map(|name| definition(name)).collect() })
+        let tables = names.iter().map(|name| definition(name)).collect();
+        Command::BeginTables(BeginTables { id, tables, ordered: Vec::new() })
     }
 
     fn numbers(state: &MetaState) -> Vec<Option<u32>> {

@@ -5,7 +5,8 @@
 //! with such rules have:
 //!
 //! ```text
-//! frequency u32 (max_rows) | seconds u32 (expire_seconds) | clock u64, the low half first (steps_to_live)
+//! frequency u32 (max_rows) | seconds u32 (expire_seconds, or ordered) | clock u64, the low half first (steps_to_live)
+//!   | moment u32 (ordered)
 //! ```
 //!
 //! Not here: counting (`apply::row_update`), looking for rows that are to go (`eviction`).
@@ -36,6 +37,8 @@ pub struct RowRules {
     pub min_l2: f32,
     /// Rows over all shards; 0: as many as there are.
     pub max_rows: u64,
+    /// Rows record when they were written. Otherwise only their versions order them, and a copy resets those.
+    pub is_ordered: bool,
 }
 
 /// What happens to a row that is noted.
@@ -43,10 +46,25 @@ pub struct RowRules {
 pub struct RowUse {
     /// How often its id came, at this moment.
     pub occurrences: u32,
-    /// The replicated clock, in seconds.
+    /// The table's time, in seconds.
     pub seconds: u32,
     /// The table's step.
     pub clock: u64,
+    /// Orders the writes within a second.
+    pub moment: u32,
+}
+
+impl RowUse {
+    /// One occurrence, in the entry at `index`.
+    #[must_use]
+    pub fn at(time_ms: u64, index: u64, clock: u64) -> Self {
+        const INDEX_BITS: u32 = 22;
+        // The milliseconds, and within one of them the low bits of the index.
+        let moment = ((time_ms % 1000) << INDEX_BITS | (index % (1 << INDEX_BITS))) as u32;
+        // Lasts until 2106.
+        let seconds = u32::try_from(time_ms / 1000).unwrap_or(u32::MAX);
+        RowUse { occurrences: 1, seconds, clock, moment }
+    }
 }
 
 /// What a row's notes say. Fields that its table does not note are 0.
@@ -54,10 +72,12 @@ pub struct RowUse {
 pub struct RowNotes {
     /// How often its id came.
     pub frequency: u32,
-    /// The replicated clock when it changed last, in seconds.
+    /// The table's time when it changed last, in seconds.
     pub seconds: u32,
     /// The table's step when it changed last.
     pub clock: u64,
+    /// See [`RowUse::moment`].
+    pub moment: u32,
 }
 
 /// Whose clock a write carries.
@@ -97,6 +117,7 @@ impl RowRules {
             steps_to_live: eviction.steps_to_live,
             min_l2: eviction.min_l2,
             max_rows: eviction.max_rows,
+            is_ordered: false,
         })
     }
 
@@ -133,11 +154,18 @@ impl RowRules {
         self.expire_seconds > 0 || self.steps_to_live > 0 || self.min_l2 > 0.0 || self.max_rows > 0
     }
 
+    /// Whether rows record the time of their last write.
+    #[must_use]
+    pub fn is_timed(&self) -> bool {
+        self.expire_seconds > 0 || self.is_ordered
+    }
+
     /// Words that each row has for notes.
     #[must_use]
     pub fn notes(&self) -> u32 {
         u32::from(self.max_rows > 0)
-            + u32::from(self.expire_seconds > 0)
+            + u32::from(self.is_timed())
+            + u32::from(self.is_ordered)
             + 2 * u32::from(self.steps_to_live > 0)
     }
 
@@ -147,10 +175,10 @@ impl RowRules {
         let mut words = notes.iter().map(|word| word.to_bits());
         let mut word = |is_noted: bool| if is_noted { words.next().unwrap_or(0) } else { 0 };
         let frequency = word(self.max_rows > 0);
-        let seconds = word(self.expire_seconds > 0);
+        let seconds = word(self.is_timed());
         let has_clock = self.steps_to_live > 0;
         let clock = u64::from(word(has_clock)) | u64::from(word(has_clock)) << 32;
-        RowNotes { frequency, seconds, clock }
+        RowNotes { frequency, seconds, clock, moment: word(self.is_ordered) }
     }
 
     /// Notes what happened to a row. Of a row that is new all words are 0 before.
@@ -159,9 +187,10 @@ impl RowRules {
         let clock = before.clock.max(happened.clock);
         let after = [
             (self.max_rows > 0, before.frequency.saturating_add(happened.occurrences)),
-            (self.expire_seconds > 0, happened.seconds),
+            (self.is_timed(), happened.seconds),
             (self.steps_to_live > 0, clock as u32),
             (self.steps_to_live > 0, (clock >> 32) as u32),
+            (self.is_ordered, happened.moment),
         ];
         let words = after.into_iter().filter_map(|(is_noted, word)| is_noted.then_some(word));
         notes.iter_mut().zip(words).for_each(|(note, word)| *note = f32::from_bits(word));
@@ -221,7 +250,8 @@ mod tests {
 
     #[test]
     fn notes_hold_what_their_rules_need_and_nothing_else() {
-        let happened = RowUse { occurrences: 3, seconds: 0x7fc0_0001, clock: 0x7f80_0001_ff80_0002 };
+        let happened =
+            RowUse { occurrences: 3, seconds: 0x7fc0_0001, clock: 0x7f80_0001_ff80_0002, moment: 1 };
         for number in 0..8u64 {
             let eviction = v1::Eviction {
                 max_rows: number & 1,
@@ -237,6 +267,7 @@ mod tests {
                 frequency: if number & 1 == 1 { 4 } else { 0 },
                 seconds: if number >> 1 & 1 == 1 { happened.seconds } else { 0 },
                 clock: if number >> 2 == 1 { happened.clock } else { 0 },
+                moment: 0,
             };
             assert_eq!(rules.read(&notes), expected, "words are kept bit by bit");
             assert_eq!(

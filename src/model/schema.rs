@@ -97,6 +97,13 @@ impl TableSchema {
         Ok(TableSchema { version: description.definition_version, loading: description.loading, ..schema })
     }
 
+    /// The same table, whose rows record when they were written or do not. That changes their shape.
+    #[must_use]
+    pub fn ordered(mut self, is_ordered: bool) -> Self {
+        self.rules.is_ordered = is_ordered;
+        self
+    }
+
     /// Whether a restore is putting rows in: nobody pushes then, and loads are taken until a higher version says otherwise.
     #[must_use]
     pub fn is_loading(&self) -> bool {

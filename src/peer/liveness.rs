@@ -21,6 +21,8 @@ pub(super) struct Heard {
     zone: String,
     /// Of which it has replicas, whether they run or not.
     groups: HashSet<u64>,
+    recovery_epoch: u64,
+    meta_version: u64,
 }
 
 /// Tracks which nodes are up, and the state of their disks.
@@ -41,9 +43,24 @@ impl Liveness {
 
     pub(crate) fn hear(&self, status: NodeStatus) {
         let groups = status.replicas.iter().map(|replica| replica.group).collect();
+        let (recovery_epoch, meta_version) = (status.given_up.len() as u64, status.meta_version);
+        let disk = status.disk.unwrap_or_default();
         let heard =
-            Heard { at: Instant::now(), disk: status.disk.unwrap_or_default(), zone: status.zone, groups };
+            Heard { at: Instant::now(), disk, zone: status.zone, groups, recovery_epoch, meta_version };
         self.heard.lock().insert(status.node, heard);
+    }
+
+    /// The live node with the newest meta state, if that is newer than `version`. Versions of different recovery epochs
+    /// cannot be compared.
+    pub(crate) fn knows_more(&self, recovery_epoch: u64, version: u64) -> Option<u64> {
+        let heard = self.heard.lock();
+        let is_newer = |heard: &Heard| {
+            heard.at.elapsed() < HEARD_WITHIN
+                && heard.recovery_epoch == recovery_epoch
+                && heard.meta_version > version
+        };
+        let newer = heard.iter().filter(|(_, heard)| is_newer(heard));
+        newer.max_by_key(|(_, heard)| heard.meta_version).map(|(node, _)| *node)
     }
 
     /// The zone that another node last reported; empty if it never answered.

@@ -8,9 +8,11 @@ use std::time::{Duration, Instant};
 
 use derive_new::new;
 use evershard_proto::limits::SHARDS_MAX;
-use evershard_proto::shard_command::CLUSTER_VERSION_PLACEMENT;
+use evershard_proto::shard_command::{CLUSTER_VERSION_EXACT_COPIES, CLUSTER_VERSION_PLACEMENT};
 use evershard_proto::v1::placement_command::Change;
-use evershard_proto::v1::{BeginMoves, MetaState, MoveReason, ReplicaMove, TransferLeaderRequest};
+use evershard_proto::v1::{
+    BeginMoves, GroupPlacement, MetaState, MoveReason, ReplicaMove, TransferLeaderRequest,
+};
 use futures_util::StreamExt;
 use tokio_util::sync::CancellationToken;
 
@@ -95,8 +97,17 @@ impl Balancer {
         for group in plan.cancels {
             self.proposer.change_placement(Change::CancelMove(group), deadline).await?;
         }
+        let repairs = || plan.moves.iter().filter(|next| next.reason() == MoveReason::Repair);
+        let is_repairing = repairs().next().is_some() || state.groups.iter().any(is_repaired);
+        if state.cluster_version < CLUSTER_VERSION_EXACT_COPIES {
+            // From that version on, a repair only interrupts the split.
+            for repair in repairs().filter(|next| splits::is_pending(state, next.group)) {
+                tracing::warn!(shard = repair.shard, "cancelling a split, because the shard needs repair");
+                self.proposer.change_placement(Change::CancelSplit(repair.group), deadline).await?;
+            }
+        }
         let balances = self.config.auto_balance && !state.balance_paused;
-        plan.moves.retain(|next| balances || next.reason() != MoveReason::Balance);
+        plan.moves.retain(|next| (balances && !is_repairing) || next.reason() != MoveReason::Balance);
         let moves = startable(state, &survey.facts, plan.moves);
         for next in &moves {
             let reason = next.reason();
@@ -112,7 +123,7 @@ impl Balancer {
             self.proposer.change_placement(Change::BeginMoves(BeginMoves { moves }), deadline).await?;
             return Ok(false);
         }
-        if let Some(group) = self.overgrown(state, &survey.facts) {
+        if let Some(group) = self.overgrown(state, &survey.facts).filter(|_| !is_repairing) {
             tracing::info!(
                 group,
                 bytes = survey.facts.bytes_of(group),
@@ -165,22 +176,38 @@ pub(super) async fn plan(state: Arc<MetaState>, facts: Facts) -> Plan {
     planned.unwrap_or_else(|error| Plan { obstacles: vec![(0, error.to_string())], ..Plan::default() })
 }
 
-/// The first move of each group, as far as the destinations have a free slot.
+/// Whether a replica of a lost node is being rebuilt.
+fn is_repaired(group: &GroupPlacement) -> bool {
+    group
+        .replicas
+        .iter()
+        .any(|placed| placed.moving.is_some_and(|moving| moving.reason() == MoveReason::Repair))
+}
+
+/// The first move of each group, as far as the destinations have a free slot. A repair waits only for other repairs.
 fn startable(state: &MetaState, facts: &Facts, mut moves: Vec<ReplicaMove>) -> Vec<ReplicaMove> {
-    let mut copies: HashMap<u64, usize> = HashMap::new();
+    // By node: the slots of all copies, and those of repairs.
+    let mut copies: HashMap<u64, [usize; 2]> = HashMap::new();
     let slots = |group| if facts.bytes_of(group) > SHARED_COPY_BYTES_MAX { COPIES_PER_NODE } else { 1 };
+    let take = |[all, repairs]: &mut [usize; 2], group, is_repair| {
+        *all += slots(group);
+        *repairs += usize::from(is_repair) * slots(group);
+    };
     for group in &state.groups {
         for successor in group.replicas.iter().filter(|r| r.moving.is_some()) {
-            *copies.entry(successor.node).or_default() += slots(group.group);
+            take(copies.entry(successor.node).or_default(), group.group, is_repaired(group));
         }
     }
     let mut seen = HashSet::new();
     moves.retain(|next| {
         let copies = copies.entry(next.to_node).or_default();
+        let is_repair = next.reason() == MoveReason::Repair;
         let starts = seen.insert(next.group)
-            && (next.to_node == 0 || *copies < COPIES_PER_NODE)
+            && (next.to_node == 0 || copies[usize::from(is_repair)] < COPIES_PER_NODE)
             && check(state, next).is_ok();
-        *copies += usize::from(starts) * slots(next.group);
+        if starts {
+            take(copies, next.group, is_repair);
+        }
         starts
     });
     moves

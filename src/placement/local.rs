@@ -3,10 +3,12 @@
 //! Invariants:
 //! - every step may be repeated, by this node or another;
 //! - a replica takes part only after the meta group knows that it was created: an empty disk is then a lost replica and
-//!   never a new one under an old id.
+//!   never a new one under an old id;
+//! - a shard that was split stays until its halves on this node are complete, unless they need its disk space.
 
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use derive_new::new;
@@ -16,10 +18,14 @@ use parking_lot::Mutex;
 
 use crate::backup::ArchiveRetention;
 use crate::config::ServerConfig;
+use crate::disk::DiskWatch;
 use crate::group::Proposer;
 use crate::membership::Joiner;
-use crate::meta::state::{META_GROUP, gave_away, is_gone};
-use crate::replica::{IdentityStore, ListedReplica, MetaView, NodeError, ReplicaManager, Replicas, Retries};
+use crate::meta::splits::ancestors;
+use crate::meta::state::{META_GROUP, gave_away, is_gone, serving};
+use crate::replica::{
+    IdentityStore, ListedReplica, MetaView, NodeError, ReplicaManager, Replicas, Retries, ShardReplica,
+};
 
 /// After a replica could not be opened, for a reason that may pass.
 const START_AGAIN_PAUSE: Duration = Duration::from_secs(2);
@@ -37,6 +43,7 @@ pub struct LocalAgent {
     proposer: Arc<Proposer>,
     joiner: Arc<Joiner>,
     retention: Arc<ArchiveRetention>,
+    disk: Arc<DiskWatch>,
     /// What last kept each replica from its place.
     #[new(default)]
     not_in_place: Mutex<HashMap<u64, String>>,
@@ -77,6 +84,7 @@ impl LocalAgent {
         for held in listed.into_values() {
             let (group, replica) = (held.group, held.replica);
             if self.is_replaced(&state, &held) {
+                fail::fail_point!("placement::before_delete");
                 if !self.retries.rests(replica)
                     && let Err(error) = self.manager.destroy_replica(held).await
                 {
@@ -86,7 +94,7 @@ impl LocalAgent {
             } else if is_gone(&state, group)
                 && let Err(error) = self.open_listed(held).await
             {
-                // This node was started again before the end of its log was archived.
+                // This node was started again before the end of its log was archived, or its halves were complete.
                 tracing::warn!(group, replica, %error, "a replaced replica is not open, and its log cannot be archived yet");
             }
         }
@@ -146,6 +154,7 @@ impl LocalAgent {
                     damaged: false,
                 };
                 self.manager.create_replica(new).await?;
+                fail::fail_point!("placement::after_create");
                 self.mark_created(new).await;
             }
         }
@@ -177,12 +186,40 @@ impl LocalAgent {
         }
     }
 
+    /// Whether a shard that was split has rows that this node's replicas of its halves still lack.
+    fn is_only_copy(&self, state: &MetaState, parent: &ListedReplica) -> bool {
+        let is_here = |placed: &ReplicaPlacement| placed.node == self.config.node_id && placed.replaces == 0;
+        let lacks_rows = |half: &GroupPlacement| {
+            half.replicas.iter().any(is_here)
+                && ancestors(state, half.group).any(|group| group == parent.group)
+                && !self
+                    .replicas
+                    .shard(half.group)
+                    .is_ok_and(|half| half.is_complete() && half.machine.ready())
+        };
+        let has_room = |bytes: u64| {
+            let disk = self.disk.view();
+            disk.free.bytes >= disk.mark.bytes.saturating_add(bytes)
+        };
+        let fits = |open: Arc<ShardReplica>| {
+            // After an unsafe recovery it is the last copy anywhere.
+            open.raft.members().voters.len() == 1 || has_room(open.machine.store().metrics().disk_bytes / 2)
+        };
+        parent.started
+            && !parent.damaged
+            && serving(state).any(lacks_rows)
+            && self.replicas.shard(parent.group).ok().is_none_or(fits)
+    }
+
     /// A replica here whose place the meta group gave away for good. A stale copy of the meta state must not delete a
     /// living replica: so its own group must have let it go too, or it must be quarantined, or nobody must speak to it any more. A whole group
     /// that is gone, though, is gone in every later state, and in no state from before it was there: it goes once its log is archived.
     fn is_replaced(&self, state: &MetaState, held: &ListedReplica) -> bool {
         if is_gone(state, held.group) {
-            return !self.retention.is_archived_still(held);
+            if let Ok(replica) = self.replicas.shard(held.group) {
+                replica.is_left.store(true, Ordering::Release);
+            }
+            return !self.retention.is_archived_still(held) && !self.is_only_copy(state, held);
         }
         if self.joiner.is_left_behind(held) {
             return true;

@@ -18,7 +18,7 @@ const META_REPLICAS_MIN: usize = 3;
 
 #[derive(Debug, Default)]
 pub(super) struct Plan {
-    /// Groups whose running move leads to a lost node.
+    /// Groups whose running move leads to a lost node, or is in the way of a repair.
     pub(super) cancels: Vec<u64>,
     /// The most urgent first.
     pub(super) moves: Vec<ReplicaMove>,
@@ -96,6 +96,7 @@ impl<'a> Planner<'a> {
             let space = facts.bytes_of(number).saturating_mul(SPACE_FACTOR);
             let stay =
                 replicas.iter().filter(|r| !r.leaving && replicas.iter().all(|s| s.replaces != r.replica));
+            let needs_repair = stay.clone().any(|placed| facts.health(placed.node) == Health::Lost);
             let mut nodes = Vec::new();
             let mut is_cancelled = false;
             for (placed, at) in stay.filter_map(|placed| Some((placed, *positions.get(&placed.node)?))) {
@@ -104,7 +105,9 @@ impl<'a> Planner<'a> {
                 node.shards.extend((number != META_GROUP).then_some(planner.groups.len()));
                 if placed.replaces != 0 {
                     node.room = node.room.map(|room| room.saturating_sub(space));
-                    is_cancelled |= node.must_empty() && !is_irrevocable(placed);
+                    let is_repair = placed.moving.is_none_or(|moving| moving.reason() == MoveReason::Repair);
+                    let yields = needs_repair && !is_repair;
+                    is_cancelled |= (node.must_empty() || yields) && !is_irrevocable(placed);
                 }
             }
             planner.plan.cancels.extend(is_cancelled.then_some(number));

@@ -3,12 +3,15 @@
 //! The leader copies all rows into the two halves, then the rows that changed meanwhile, until few do. It freezes the
 //! shard, copies the rest, and has the meta group swap the groups. After any failure the shard's leader, whichever that is
 //! by then, starts over with new halves and thaws the shard.
+//!
+//! An unsafe recovery can leave a half that serves with only an incomplete replica. That replica's node still has the
+//! parent, and fills the half from it in the same way.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use derive_new::new;
-use evershard_proto::shard_command::ShardCommand;
+use evershard_proto::shard_command::{CLUSTER_VERSION_EXACT_COPIES, ShardCommand};
 use evershard_proto::v1::placement_command::Change;
 use evershard_proto::v1::split_entry::Step;
 use evershard_proto::v1::{
@@ -20,16 +23,18 @@ use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
 use crate::error::RequestError;
-use crate::group::Proposer;
+use crate::group::{Proposer, VersionGate};
+use crate::meta::moves::is_changing;
 use crate::meta::splits::has_failed;
 use crate::meta::state::find_group;
-use crate::model::{CommandOutcome, SessionTable};
+use crate::model::{CommandOutcome, KeyRange, SessionTable};
 use crate::replica::{MetaView, Replicas, ShardReplica};
 use crate::shard::{Round, SplitSource};
 use crate::state::{LAST_ROUND, SmallState};
 use crate::ticker::sleep_unless;
 
 const TICK: Duration = Duration::from_millis(200);
+const REFILL_PAUSE: Duration = Duration::from_secs(1);
 const PROPOSE_WITHIN: Duration = Duration::from_secs(15);
 /// The shard is frozen after a round this short, because the last one takes about as long.
 const SHORT_ROUND: Duration = Duration::from_millis(40);
@@ -46,6 +51,7 @@ pub struct Splitter {
     replicas: Arc<Replicas>,
     view: Arc<MetaView>,
     proposer: Arc<Proposer>,
+    versions: Arc<VersionGate>,
 }
 
 /// One claim of a split.
@@ -54,16 +60,18 @@ struct Attempt<'a> {
     parent: &'a ShardReplica,
     term: u64,
     low: u64,
-    /// The last key of the lower half.
-    middle: u64,
+    /// The groups to fill.
+    halves: Vec<(u64, KeyRange)>,
     round: u64,
+    keeps_ages: bool,
 }
 
 impl Splitter {
     /// Runs until `stop`.
     pub async fn run(self, stop: CancellationToken) {
-        stop.run_until_cancelled(async { tokio::join!(self.split_in_turn(&stop), self.thaw_failed(&stop)) })
-            .await;
+        let all =
+            async { tokio::join!(self.split_in_turn(&stop), self.thaw_failed(&stop), self.refill(&stop)) };
+        stop.run_until_cancelled(all).await;
     }
 
     async fn split_in_turn(&self, stop: &CancellationToken) {
@@ -75,7 +83,8 @@ impl Splitter {
                 continue;
             };
             // Only a new claim lets a frozen shard thaw.
-            let is_due = Instant::now() >= retry_at || parent.machine.is_paused();
+            let is_moving = find_group(&self.view.meta_state(), parent.listed.group).is_some_and(is_changing);
+            let is_due = (Instant::now() >= retry_at && !is_moving) || parent.machine.is_paused();
             let Some(term) = parent.raft.leading_term().ok().filter(|_| is_due) else { continue };
             attempt += 1;
             let claim = ClaimSplit { group: parent.listed.group, term, attempt };
@@ -102,8 +111,54 @@ impl Splitter {
         }
     }
 
+    /// Fills the halves that serve although their leader lacks rows.
+    async fn refill(&self, stop: &CancellationToken) {
+        while sleep_unless(stop, REFILL_PAUSE).await {
+            let state = self.view.meta_state();
+            for half in
+                self.replicas.shards_where(|half| half.raft.leadership().is_ready && !half.is_complete())
+            {
+                let group = half.listed.group;
+                let Some(parent) = self.replicas.complete_ancestor(&state, group) else { continue };
+                tracing::warn!(
+                    group,
+                    from = parent.listed.group,
+                    "filling a half from the shard that it was split from"
+                );
+                let keys = KeyRange { start: half.listed.range_start, end: half.listed.range_end };
+                let mut attempt = self.attempt(&parent, 0, group, vec![(group, keys)]);
+                attempt.round = half.machine.lock_small().small.filled_round;
+                let (_source, everything) = SplitSource::begin(&parent.machine);
+                let small = everything.state.clone();
+                let filled = async {
+                    attempt.send(everything).await?;
+                    attempt.send_state(LAST_ROUND, &small).await
+                };
+                if let Err(error) = filled.await {
+                    tracing::warn!(group, %error, "filling the half failed, and is retried");
+                }
+            }
+        }
+    }
+
+    fn attempt<'a>(
+        &'a self,
+        parent: &'a ShardReplica,
+        term: u64,
+        low: u64,
+        halves: Vec<(u64, KeyRange)>,
+    ) -> Attempt<'a> {
+        let keeps_ages = self.view.meta_state().cluster_version >= CLUSTER_VERSION_EXACT_COPIES;
+        Attempt { proposer: &self.proposer, parent, term, low, halves, round: 0, keeps_ages }
+    }
+
     async fn split(&self, parent: &ShardReplica, claim: ClaimSplit) -> Result<(), RequestError> {
         let deadline = Instant::now() + PROPOSE_WITHIN;
+        // The halves would otherwise start at the wall clock, and evict rows early. A frozen shard must not wait for this.
+        let expires = parent.machine.rows().schemas().values().any(|schema| schema.rules().is_timed());
+        if expires && !parent.machine.is_paused() {
+            self.versions.require_cluster_version(CLUSTER_VERSION_EXACT_COPIES, deadline).await?;
+        }
         self.proposer.change_placement(Change::ClaimSplit(claim), deadline).await?;
         let claimed = |state: &MetaState| {
             let split = state.pending_splits.first().filter(|split| split.claim == Some(claim))?;
@@ -112,7 +167,11 @@ impl Splitter {
         self.view.wait_for_meta(deadline, |state| claimed(state).is_some()).await;
         let (low, middle) =
             claimed(&self.view.meta_state()).ok_or_else(|| failed("the claim was replaced"))?;
-        let attempt = Attempt { proposer: &self.proposer, parent, term: claim.term, low, middle, round: 0 };
+        fail::fail_point!("split::after_claim");
+        let (start, end) = (parent.listed.range_start, parent.listed.range_end);
+        let halves =
+            vec![(low, KeyRange { start, end: middle }), (low + 1, KeyRange { start: middle + 1, end })];
+        let attempt = self.attempt(parent, claim.term, low, halves);
         let lost = async {
             while claimed(&self.view.meta_state()).is_some() && parent.raft.leadership().term == claim.term {
                 tokio::time::sleep(TICK).await;
@@ -161,6 +220,7 @@ impl Attempt<'_> {
                 continue;
             }
             self.send(last).await?;
+            fail::fail_point!("split::after_last_rows");
             let began_at = self.send_state(LAST_ROUND, &state).await?;
             let (session_floor, sessions) = (state.sessions.floor(), outcomes(&state.sessions));
             return Ok((
@@ -196,13 +256,13 @@ impl Attempt<'_> {
         self.send_state(self.round, &rows.state).await?;
         let (batches, mut received) = mpsc::channel(BATCHES_AT_ONCE);
         // Checkpoints name their scans by random numbers, so a group number is as good.
-        let (this, read_as) = (&*self, (self.low, self.middle));
+        let (this, read_as) = (&*self, (self.low, self.halves.iter().map(|(_, keys)| *keys).collect()));
         let reading = tokio::task::spawn_blocking(move || {
-            rows.read(read_as, |is_high, batch| batches.blocking_send(Ok((is_high, batch))).is_ok())
+            rows.read(read_as, |half, batch| batches.blocking_send(Ok((half, batch))).is_ok())
         });
         let batches = stream::poll_fn(move |context| received.poll_recv(context));
-        let send = |(is_high, batch)| {
-            this.to_half(is_high, Step::Rows(SplitRows { round: this.round, ..batch })).map_ok(drop)
+        let send = |(half, batch)| {
+            this.to_half(half, Step::Rows(SplitRows { round: this.round, ..batch })).map_ok(drop)
         };
         batches.try_for_each_concurrent(BATCHES_AT_ONCE, send).await?;
         reading.await.map_err(failed)?.map_err(failed)
@@ -212,13 +272,16 @@ impl Attempt<'_> {
     async fn send_state(&self, round: u64, state: &SmallState) -> Result<Vec<u64>, RequestError> {
         let sessions = SessionTable::restore(state.sessions.floor(), state.sessions.live(), []);
         let steps = state.steps.clone().with_prepared(Default::default());
-        let entry =
-            SplitState { round, small_state: SmallState { sessions, steps, ..state.clone() }.encode() };
-        try_join_all([false, true].map(|is_high| self.to_half(is_high, Step::State(entry.clone())))).await
+        let entry = SplitState {
+            round,
+            keeps_ages: self.keeps_ages,
+            small_state: SmallState { sessions, steps, ..state.clone() }.encode(),
+        };
+        try_join_all((0..self.halves.len()).map(|half| self.to_half(half, Step::State(entry.clone())))).await
     }
 
-    async fn to_half(&self, is_high: bool, step: Step) -> Result<u64, RequestError> {
-        let (group, deadline) = (self.low + u64::from(is_high), Instant::now() + PROPOSE_WITHIN);
+    async fn to_half(&self, half: usize, step: Step) -> Result<u64, RequestError> {
+        let (group, deadline) = (self.halves[half].0, Instant::now() + PROPOSE_WITHIN);
         accepted(group, &self.proposer.propose(group, ShardCommand::Split(step).encode(), deadline).await?)
     }
 }

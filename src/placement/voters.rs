@@ -4,7 +4,7 @@
 //! then is the old one forgotten. Each step may be repeated; a new leader goes on where the old one stopped.
 //!
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -14,8 +14,10 @@ use evershard_proto::v1::placement_command::Change;
 use evershard_proto::v1::{FinishReplacement, GroupPlacement, MetaState, MoveStep, ReplicaPlacement};
 use evershard_raft::{Group, GroupError, Members, Peer};
 use futures_util::future::join_all;
+use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
+use crate::backup::ArchiveRetention;
 use crate::group::Proposer;
 use crate::meta::moves::is_changing;
 use crate::peer::Liveness;
@@ -41,6 +43,10 @@ pub struct VoterReconciler {
     view: Arc<MetaView>,
     proposer: Arc<Proposer>,
     liveness: Arc<Liveness>,
+    retention: Arc<ArchiveRetention>,
+    /// By group, since when the end of its move has waited, and for which successor.
+    #[new(default)]
+    finishing: Mutex<HashMap<u64, (u64, Instant)>>,
 }
 
 impl VoterReconciler {
@@ -131,19 +137,27 @@ impl VoterReconciler {
                 (MoveStep { group: placement.group, replica: new, term }, members.voters.contains_key(&new));
             if is_done(replacement, &members) {
                 // The old one's files go then. While another leader may still undo the change, they may be all that is left.
-                if is_done(replacement, &raft.committed_members()) {
+                if is_done(replacement, &raft.committed_members())
+                    && self.may_delete(placement, replacement, raft)
+                {
+                    fail::fail_point!("move::before_finish");
                     self.finish_replacement(placement.group, replacement.replaces, new).await;
+                    fail::fail_point!("move::after_finish");
                 }
             } else if !votes && replacement.moving.is_some_and(|moving| moving.cancelled) {
                 self.record(Change::Abandon(step)).await;
             } else if members.peer(new).is_none() {
                 let Some(peer) = peer_of(state, replacement) else { continue };
                 tracing::info!(group = placement.group, replica = new, "adds a learner");
-                return raft.add_learner(new, peer).await;
+                fail::fail_point!("move::before_learner");
+                raft.add_learner(new, peer).await?;
+                fail::fail_point!("move::after_learner");
+                return Ok(());
             } else if votes
                 || (raft.has_caught_up(new)
                     && (replacement.moving.is_none() || self.record(Change::Promote(step)).await))
             {
+                fail::fail_point!("move::after_promote");
                 if raft.leading_term().ok() != Some(term) {
                     return Ok(());
                 }
@@ -152,6 +166,24 @@ impl VoterReconciler {
             }
         }
         Ok(())
+    }
+
+    /// Whether the replica that was replaced has nothing that both its successor and the archive lack. The wait is bounded,
+    /// because the group's next repair waits with it.
+    fn may_delete(&self, placement: &GroupPlacement, successor: &ReplicaPlacement, raft: &Group) -> bool {
+        let (group, new, index) = (placement.group, successor.replica, raft.membership_index());
+        let old = placement.replicas.iter().find(|placed| placed.replica == successor.replaces);
+        let is_useful = |old: &ReplicaPlacement| old.node != successor.node && self.view.reaches(old.node);
+        let mut finishing = self.finishing.lock();
+        let since = finishing.remove(&group).filter(|(known, _)| *known == new).map(|(_, since)| since);
+        let is_complete = raft.has_entry(new, index) || !self.view.reaches(successor.node);
+        let waits = old.is_some_and(is_useful)
+            && since.is_none_or(|since| since.elapsed() < self.retention.patience())
+            && !(is_complete && self.retention.has_archived(group, index));
+        if waits {
+            finishing.insert(group, (new, since.unwrap_or_else(Instant::now)));
+        }
+        !waits
     }
 
     /// Takes one step toward these voters. A leader that is not among them hands over first, which spares an election.
@@ -166,7 +198,9 @@ impl VoterReconciler {
             voters.insert(raft.replica());
         }
         tracing::info!(group = raft.group(), ?voters, "changing the voters");
-        raft.change_membership(voters).await
+        raft.change_membership(voters).await?;
+        fail::fail_point!("move::after_voters");
+        Ok(())
     }
 
     /// Returns whether the meta group accepted the step.

@@ -43,6 +43,19 @@ impl MetaView {
         Arc::ptr_eq(&self.meta_state(), &self.mirrored_state())
     }
 
+    /// Whether `host:port` is registered for another node, and is not this node's address too.
+    pub(crate) fn is_another_node(&self, authority: &str) -> bool {
+        let is_named = |url: &str| {
+            url.split_once("://").is_some_and(|(_, rest)| rest.trim_end_matches('/') == authority)
+        };
+        !is_named(&self.config.advertise)
+            && self
+                .meta_state()
+                .nodes
+                .iter()
+                .any(|node| node.id != self.config.node_id && is_named(&node.address))
+    }
+
     /// Whether a node answers pings.
     pub(crate) fn reaches(&self, node: u64) -> bool {
         self.raft_host
@@ -104,16 +117,24 @@ impl MetaView {
         leaders
     }
 
-    /// The term in which this node leads the meta group and serves.
+    /// The term in which this node leads the meta group and takes commands. While timers are stretched, another leader may
+    /// exist already; reads that must be current use [`Self::expect_current`].
     pub(crate) fn leading_meta(&self) -> Result<u64, RequestError> {
         self.require_cluster()?;
         let meta = self.replicas.meta();
         let leadership = meta.as_ref().map(|m| m.raft.leadership()).unwrap_or_default();
-        let serves = meta.as_ref().is_some_and(|m| m.raft.serving_lease().is_ok());
+        let serves = meta.as_ref().is_some_and(|m| m.raft.leading_term().is_ok());
         if leadership.is_self && serves {
             return Ok(leadership.term);
         }
         Err(RequestError::not_leader(0, leadership.leader.filter(|_| !leadership.is_self).as_ref()))
+    }
+
+    /// Returns once this node is known to lead the meta group, by its lease or by a quorum.
+    pub(crate) async fn expect_current(&self) -> Result<(), RequestError> {
+        self.leading_meta()?;
+        let meta = self.replicas.meta().ok_or_else(|| RequestError::not_leader(0, None))?;
+        meta.raft.lease().await.map_err(|_| RequestError::not_leader(0, None))
     }
 
     /// The address of the node that leads the meta group, when that is another.

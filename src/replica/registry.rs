@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use arc_swap::{ArcSwap, ArcSwapOption};
-use evershard_proto::v1::ErrorKind;
+use evershard_proto::v1::{ErrorKind, MetaState};
 use evershard_raft::Group;
 use parking_lot::Mutex;
 
@@ -20,7 +20,8 @@ use super::identity::ListedReplica;
 use crate::error::RequestError;
 use crate::ingest::{SequenceDoor, StepBuffer};
 use crate::meta::MetaMachine;
-use crate::meta::state::META_GROUP;
+use crate::meta::splits::ancestors;
+use crate::meta::state::{META_GROUP, begins_empty};
 use crate::read::Reader;
 use crate::shard::ShardMachine;
 
@@ -51,6 +52,11 @@ impl ShardReplica {
     /// UNKNOWN_GROUP: the routing table names another group, or will in a moment. UNAVAILABLE during a split.
     pub fn expect_unsealed(&self) -> Result<(), RequestError> {
         if self.is_over() || self.machine.is_paused() { Err(self.sealed()) } else { Ok(()) }
+    }
+
+    /// Whether it has all the rows that its group began with. It may still lack later pushes.
+    pub(crate) fn is_complete(&self) -> bool {
+        begins_empty(self.listed.group, self.listed.shard) || self.machine.lock_small().small.is_filled()
     }
 
     /// The seal of one that is left may not be applied yet, or was never taken.
@@ -152,6 +158,11 @@ impl Replicas {
     /// The shard replicas that `fits`, in no order.
     pub(crate) fn shards_where(&self, fits: impl Fn(&ShardReplica) -> bool) -> Vec<Arc<ShardReplica>> {
         self.shards.load().values().filter(|replica| fits(replica)).cloned().collect()
+    }
+
+    /// The latest complete replica on this node of a group that `half` was split from.
+    pub(crate) fn complete_ancestor(&self, state: &MetaState, half: u64) -> Option<Arc<ShardReplica>> {
+        ancestors(state, half).filter_map(|group| self.shard(group).ok()).find(|parent| parent.is_complete())
     }
 
     /// The meta group's replica, if this node has one.

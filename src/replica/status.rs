@@ -77,6 +77,7 @@ impl StatusReporter {
             disk: Some(self.disk.status(self.config.node_id)),
             // The admin service adds these.
             archived: Vec::new(),
+            meta_version: 0,
             uptime_ms: u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX),
         }
     }

@@ -30,6 +30,7 @@ use super::peer_poller::PeerPoller;
 use super::readiness::ReadinessProbe;
 use super::upkeep::Upkeep;
 use super::{ServerError, http};
+use crate::access::IsElsewhere;
 use crate::backup::{
     Archive, ArchiveRetention, Archiver, CheckpointScheduler, Checkpointer, Cutter, Filler, PartLoader,
     PartReplayer, PartWriter, ReplayDispatcher, Replayer, Replaying, Restorer, RowMover, TableRestorer,
@@ -68,6 +69,7 @@ macro_rules! wire {
 /// What `run` drives. None of the futures has started.
 pub(super) struct Assembly {
     pub(super) routes: Routes,
+    pub(super) is_elsewhere: IsElsewhere,
     pub(super) fencing: Arc<Fencing>,
     pub(super) manager: Arc<ReplicaManager>,
     pub(super) disk: Arc<DiskWatch>,
@@ -126,10 +128,11 @@ pub(super) fn assemble(
     )));
     let admission = Arc::new(wire!(Admission(config, peers, raft_host, view, proposer)));
     let unsafe_recovery = Arc::new(wire!(UnsafeRecovery(
-        config, storage, replicas, peers, raft_host, identity, view, retries, manager, versions, fencing
+        config, storage, replicas, peers, raft_host, identity, view, retries, manager, proposer, versions,
+        fencing
     )));
 
-    let catalog = Arc::new(wire!(Catalog(view, proposer, versions)));
+    let catalog = Arc::new(wire!(Catalog(config, view, proposer, versions)));
     let evictor = Arc::new(wire!(Evictor(config, replicas, view, proposer)));
 
     let sessions = Arc::new(wire!(Sessions(config, replicas, view, proposer)));
@@ -167,13 +170,13 @@ pub(super) fn assemble(
     )));
     let dispatcher = Arc::new(wire!(ReplayDispatcher(peers, liveness, identity, view)));
     let replayer = Arc::new(wire!(Replayer(config, identity, view, dispatcher)));
-    let retention = Arc::new(wire!(ArchiveRetention(replicas, archive, liveness, identity, view)));
+    let retention = Arc::new(wire!(ArchiveRetention(config, replicas, archive, liveness, identity, view)));
     let archiver = Arc::new(wire!(Archiver(config, replicas, archive, liveness, identity, view, retention)));
 
     let agent = Arc::new(wire!(LocalAgent(
-        config, replicas, identity, view, retries, manager, proposer, joiner, retention
+        config, replicas, identity, view, retries, manager, proposer, joiner, retention, disk
     )));
-    let voters = Arc::new(wire!(VoterReconciler(replicas, started, view, proposer, liveness)));
+    let voters = Arc::new(wire!(VoterReconciler(replicas, started, view, proposer, liveness, retention)));
     let surveyor = Arc::new(wire!(Surveyor(config, peers, liveness)));
     let mover = Arc::new(wire!(LeaderMover(config, replicas, peers, view, proposer)));
     let balancer = wire!(Balancer(config, view, proposer, surveyor, mover));
@@ -197,7 +200,7 @@ pub(super) fn assemble(
         upkeep.run(stop.clone()).boxed(),
         voters.run(stop.clone()).boxed(),
         balancer.run(stop.clone()).boxed(),
-        wire!(Splitter(replicas, view, proposer)).run(stop.clone()).boxed(),
+        wire!(Splitter(replicas, view, proposer, versions)).run(stop.clone()).boxed(),
         Arc::clone(&restorer).run(stop.clone()).boxed(),
         Arc::clone(&jobs).run(stop.clone()).boxed(),
         Arc::clone(&step_driver).resume(stop.clone()).boxed(),
@@ -251,6 +254,8 @@ pub(super) fn assemble(
     let cluster =
         ClusterServiceServer::new(wire!(ClusterHandler(recovery, liveness, raft_host, view, placement)));
     let table = TableServiceServer::new(wire!(Gateway(view, peers, liveness)));
+    let addresses = Arc::clone(&view);
+    let is_elsewhere: IsElsewhere = Arc::new(move |dialled| addresses.is_another_node(dialled));
     let parameter = ParameterDoor::new(
         (replicas, freshness),
         push_gate,
@@ -289,7 +294,7 @@ pub(super) fn assemble(
         drop(relayed_steps);
         storage.close().await;
     };
-    Ok(Assembly { routes, fencing, manager, disk, pages, agents, shutdown: shutdown.boxed() })
+    Ok(Assembly { routes, is_elsewhere, fencing, manager, disk, pages, agents, shutdown: shutdown.boxed() })
 }
 
 fn client_bounds(config: &ServerConfig) -> ClientBounds {

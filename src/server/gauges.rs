@@ -31,6 +31,7 @@ impl Gauges {
     pub(super) fn sample(&mut self) {
         self.count_snapshots();
         self.count_replicas();
+        metrics::gauge!(metric::TIMER_STRETCH).set(evershard_raft::timer_stretch());
     }
 
     fn count_snapshots(&self) {

@@ -30,7 +30,7 @@ use tonic::service::Routes;
 use tonic_health::ServingStatus;
 use tonic_health::server::HealthReporter;
 
-use crate::access::{Keyring, Listener, guarded};
+use crate::access::{IsElsewhere, Keyring, Listener, guarded, refuse_misdirected};
 use crate::config::ServerConfig;
 use crate::replica::NodeError;
 use crate::service::ParameterDoor;
@@ -119,14 +119,19 @@ pub async fn run(config: ServerConfig, stop: CancellationToken) -> Result<(), Se
         let connector = keyring.as_deref().map(Keyring::connector).unwrap_or_default();
         move || assemble(config, connector, recorder, readiness, tasks, doors_stop, agents_stop)
     });
-    let Assembly { routes, fencing, manager, disk, pages, agents, shutdown } =
+    let Assembly { routes, is_elsewhere, fencing, manager, disk, pages, agents, shutdown } =
         assembled.await.map_err(|_| NodeError::Unfinished { what: "opening the data directory" })??;
     steps.ended("opening the data directory");
 
     let mut http = tasks.spawn(http::serve(pages, http, keyring.clone(), doors_stop.clone()));
     // The lanes open before the replicas start, so that peers find them as soon as they are there.
-    let mut grpc =
-        tasks.spawn(serve_doors(routes, listener, keyring.clone(), readiness.clone(), doors_stop.clone()));
+    let mut grpc = tasks.spawn(serve_doors(
+        (routes, is_elsewhere),
+        listener,
+        keyring.clone(),
+        readiness.clone(),
+        doors_stop.clone(),
+    ));
     fencing.ask_for_recoveries().await;
     steps.ended("asking the other nodes for recoveries");
     if let Err(error) = manager.start_listed().await {
@@ -223,7 +228,7 @@ async fn tell_when_ready(readiness: &Readiness, mut steps: Stopwatch) {
 }
 
 async fn serve_doors(
-    routes: Routes,
+    (routes, is_elsewhere): (Routes, IsElsewhere),
     listener: TcpListener,
     keyring: Option<Arc<Keyring>>,
     readiness: Readiness,
@@ -240,7 +245,7 @@ async fn serve_doors(
     let routes = routes.add_service(health_service).add_service(reflection).into_axum_router();
     let served = evershard_raft::tuned(tonic::transport::Server::builder())
         .max_concurrent_streams(Some(STREAMS_PER_CONNECTION_MAX))
-        .add_routes(guarded(routes, keyring, Protocol::Grpc).into())
+        .add_routes(refuse_misdirected(guarded(routes, keyring, Protocol::Grpc), is_elsewhere).into())
         .serve_with_incoming_shutdown(incoming, async move { stop.cancelled().await });
     tokio::select! {
         biased;

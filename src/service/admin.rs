@@ -177,7 +177,11 @@ impl AdminService for AdminDoor {
             false => reporter.status(&request),
         });
         let status = status.await.map_err(|_| Status::internal("the status could not be read"))?;
-        Ok(Response::new(NodeStatus { archived: self.archive.marks(), ..status }))
+        Ok(Response::new(NodeStatus {
+            archived: self.archive.marks(),
+            meta_version: self.view.meta_state().version,
+            ..status
+        }))
     }
 
     async fn scrub(&self, request: Request<ScrubRequest>) -> Result<Response<ScrubReply>, Status> {

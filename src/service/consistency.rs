@@ -86,6 +86,10 @@ impl ParameterDoor {
                 format!("group {group}: this replica has not applied the creation of table {table} yet");
             return Err(RequestError::new(ErrorKind::Unavailable, what).in_group(group).retry_soon());
         }
+        if terms.consistency == Consistency::Any && !(replica.is_complete() && replica.raft.votes()) {
+            let what = format!("group {group}: this replica is still being copied");
+            return Err(RequestError::new(ErrorKind::Unavailable, what).in_group(group).retry_soon());
+        }
         let refused = |error| RequestError::from_not_serving(group, &error);
         let until = Instant::now() + FRESH_WITHIN;
         // The slow paths are boxed to keep the future of every ordinary pull small.

@@ -91,7 +91,7 @@ impl JobService for JobDoor {
 
     async fn list_jobs(&self, request: Request<ListJobsRequest>) -> Result<Response<ListJobsReply>, Status> {
         let ListJobsRequest { name, with_cursors } = request.into_inner();
-        let mut jobs = self.jobs.jobs_here(&name, with_cursors)?;
+        let mut jobs = self.jobs.jobs_here(&name, with_cursors).await?;
         jobs.iter_mut().for_each(|job| self.scheduler.annotate(job));
         Ok(Response::new(ListJobsReply { jobs }))
     }

@@ -10,6 +10,7 @@ use evershard_proto::v1::SplitRows;
 use evershard_storage::table::{RowHeader, RowShape};
 
 use super::machine::ShardMachine;
+use crate::model::KeyRange;
 use crate::state::{ChangedKeys, CutSink, ShardError, SkipReason, SmallState, rows_a_lock};
 
 /// Rows are sent once this much is collected.
@@ -67,15 +68,14 @@ impl Drop for SplitSource {
 }
 
 impl Round {
-    /// Passes batches to `send`, which is told whether they are above the key `middle`, and returns false to stop. Blocks on
-    /// the disk.
+    /// Passes batches to `send` with the position of their keys in `halves`. It returns false to stop. Blocks on the disk.
     pub(crate) fn read(
         self,
-        (scan, middle): (u64, u64),
-        send: impl FnMut(bool, SplitRows) -> bool,
+        (scan, halves): (u64, Vec<KeyRange>),
+        send: impl FnMut(usize, SplitRows) -> bool,
     ) -> Result<(), SourceError> {
         let shapes = self.state.schemas.iter().map(|(number, schema)| (*number, schema.shape())).collect();
-        let mut batches = Batches { shapes, middle, open: BTreeMap::new(), bytes: 0, send };
+        let mut batches = Batches { shapes, halves, open: BTreeMap::new(), bytes: 0, send };
         let stopped = || SourceError::Skipped(SkipReason::Stopped);
         if self.keys.is_none() {
             let (ticket, _) = self.machine.cut_here(scan, None).map_err(SourceError::Skipped)?;
@@ -105,16 +105,17 @@ struct Batch {
 
 struct Batches<F> {
     shapes: BTreeMap<u32, RowShape>,
-    middle: u64,
+    halves: Vec<KeyRange>,
     /// By table and half.
-    open: BTreeMap<(u32, bool), Batch>,
+    open: BTreeMap<(u32, usize), Batch>,
     bytes: usize,
     send: F,
 }
 
-impl<F: FnMut(bool, SplitRows) -> bool> Batches<F> {
+impl<F: FnMut(usize, SplitRows) -> bool> Batches<F> {
     fn add(&mut self, table: u32, key: u64, header: RowHeader, floats: &[f32]) {
-        let batch = self.open.entry((table, key > self.middle)).or_default();
+        let Some(half) = self.halves.iter().position(|half| half.contains(key)) else { return };
+        let batch = self.open.entry((table, half)).or_default();
         if header.is_tombstone() {
             batch.removed.push(key);
         } else {
@@ -128,14 +129,14 @@ impl<F: FnMut(bool, SplitRows) -> bool> Batches<F> {
             return ControlFlow::Continue(());
         }
         self.bytes = 0;
-        for ((table, is_high), Batch { rows, removed }) in std::mem::take(&mut self.open) {
+        for ((table, half), Batch { rows, removed }) in std::mem::take(&mut self.open) {
             let Some(RowShape { dim, state, notes }) = self.shapes.get(&table).copied() else { continue };
             let mut body = LoadBodyBuilder::new(table, LoadShape { dim, state, notes });
             for (key, (header, floats)) in rows {
                 body.push((key, header.steps, header.flags), floats);
             }
             let load = ShardCommand::Load(body.finish()).encode();
-            if !(self.send)(is_high, SplitRows { round: 0, load, removed }) {
+            if !(self.send)(half, SplitRows { round: 0, load, removed }) {
                 return ControlFlow::Break(());
             }
         }
@@ -143,7 +144,7 @@ impl<F: FnMut(bool, SplitRows) -> bool> Batches<F> {
     }
 }
 
-impl<F: FnMut(bool, SplitRows) -> bool> CutSink for Batches<F> {
+impl<F: FnMut(usize, SplitRows) -> bool> CutSink for Batches<F> {
     fn row(&mut self, table: u32, key: u64, header: RowHeader, floats: &[f32]) -> ControlFlow<()> {
         self.add(table, key, header, floats);
         self.send_above(BATCH_BYTES)

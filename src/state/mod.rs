@@ -36,5 +36,5 @@ pub use scans::{ScrubResult, SkipReason};
 pub use small_codec::SmallStateError;
 pub(crate) use small_state::AppliedState;
 pub use small_state::LAST_ROUND;
-pub use small_state::SmallState;
+pub use small_state::{Aging, SmallState};
 pub(crate) use sweep::Demand;

@@ -25,7 +25,7 @@ use super::cut::CutCopies;
 use super::digest::Digest;
 use super::error::ShardError;
 use super::scans::{ScanId, Scans, ScrubResult, ScrubResults, SkipReason};
-use crate::memory::{Account, MemoryBudget};
+use crate::memory::{Account, MemoryBudget, TABLE_BYTES};
 use crate::model::{KeyRange, TableSchema};
 
 /// Schemas by table number.
@@ -190,7 +190,7 @@ impl RowSet {
 
     /// Counts what is in memory now: after rows or tables came or went.
     pub(crate) fn account(&mut self) {
-        self.account.set(self.tables.values().map(|table| table.memory_bytes() as u64).sum());
+        self.account.set(self.tables.values().map(|table| table.memory_bytes() as u64 + TABLE_BYTES).sum());
         self.lacking.store(self.tables.values().any(|table| !table.is_whole()), Ordering::Relaxed);
     }
 

@@ -13,7 +13,8 @@
 //! offsets:   count u32, each: table u32 | kind u8 (0 session, 1 job) | number u64 | offset u64 (version 5; behind present u8 in 6)
 //! kept:      index u64 (version 4); present u8 | index u64 if present (from version 5 on)
 //! split:     filled round u64 | frozen for u64 (from version 6 on)
-//! prepared:  count u32, each: job u64 | ballot u64 | step u64 | of u32 | count u32, each: length u32 | body (version 7)
+//! prepared:  count u32, each: job u64 | ballot u64 | step u64 | of u32 | count u32, each: length u32 | body (from version 7 on)
+//! ages:      count u32, each: table u32 | offset_ms i64 | ordered u8 | transplanted u8 (version 8)
 //! ```
 //!
 //! A state without steps and changed definitions is of version 1, and one where no table was cleared, none admits or evicts rows,
@@ -29,7 +30,7 @@ use evershard_proto::v1;
 use evershard_storage::mutants::Mutant;
 use prost::Message;
 
-use super::small_state::SmallState;
+use super::small_state::{Aging, SmallState};
 use crate::model::{
     PreparedSum, Refusal, Session, SessionTable, StepAttempt, StepProgress, StepTable, TableSchema, Writer,
     refusal_kind,
@@ -49,6 +50,8 @@ const VERSION_OFFSETS: u8 = 5;
 const VERSION_SPLIT: u8 = 6;
 /// With the prepared sum of a step.
 const VERSION_PREPARED: u8 = 7;
+/// With tables whose rows age by their own time, or record when they were written.
+const VERSION_AGES: u8 = 8;
 
 /// Bytes that are not a small state of a version this build knows.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -64,7 +67,7 @@ impl SmallState {
     /// Whether the bytes are of a version that this build does not know.
     #[must_use]
     pub fn is_other_version(bytes: &[u8]) -> bool {
-        bytes.first().is_some_and(|version| !(VERSION..=VERSION_PREPARED).contains(version))
+        bytes.first().is_some_and(|version| !(VERSION..=VERSION_AGES).contains(version))
     }
 
     /// Lays out the state.
@@ -154,6 +157,14 @@ impl SmallState {
         if version >= VERSION_PREPARED {
             put_prepared(&mut bytes, self.steps.prepared());
         }
+        if version >= VERSION_AGES {
+            bytes.put_u32_le(self.ages.len() as u32);
+            for (table, aging) in &self.ages {
+                bytes.put_u32_le(*table);
+                bytes.put_i64_le(aging.offset_ms);
+                bytes.put_slice(&[aging.is_ordered.into(), aging.is_transplanted.into()]);
+            }
+        }
         bytes.freeze()
     }
 
@@ -162,7 +173,9 @@ impl SmallState {
     fn version_needed(&self, sessions: &[(u64, &Session)]) -> u8 {
         let is_refused =
             |result: &Option<Refusal>| result.is_some_and(|refusal| refusal.kind.is_of_tensors());
-        if !self.steps.prepared().is_empty() {
+        if !self.ages.is_empty() {
+            VERSION_AGES
+        } else if !self.steps.prepared().is_empty() {
             VERSION_PREPARED
         } else if self.filled_round != 0 || self.frozen_for != 0 {
             VERSION_SPLIT
@@ -223,6 +236,12 @@ impl SmallState {
         let (filled_round, frozen_for) =
             if version >= VERSION_SPLIT { (reader.u64()?, reader.u64()?) } else { (0, 0) };
         let steps = if version >= VERSION_PREPARED { steps.with_prepared(reader.prepared()?) } else { steps };
+        let ages = if version >= VERSION_AGES { reader.ages()? } else { BTreeMap::new() };
+        for (table, aging) in &ages {
+            if let Some(schema) = schemas.get_mut(table) {
+                *schema = Arc::new(TableSchema::clone(schema).ordered(aging.is_ordered));
+            }
+        }
         if !reader.rest.is_empty() {
             return Err(reader.error("bytes after the end"));
         }
@@ -239,6 +258,7 @@ impl SmallState {
             clock_offsets,
             filled_round,
             frozen_for,
+            ages,
         };
         let needed = state.version_needed(&state.sessions.sorted());
         if version != needed {
@@ -289,6 +309,15 @@ impl<'a> Reader<'a> {
             offsets.insert((table, writer), self.u64()?);
         }
         Ok(offsets)
+    }
+
+    fn ages(&mut self) -> Result<BTreeMap<u32, Aging>, SmallStateError> {
+        let mut ages = BTreeMap::new();
+        for _ in 0..self.u32()? {
+            let (table, offset_ms) = (self.u32()?, self.u64()?.cast_signed());
+            ages.insert(table, Aging { offset_ms, is_ordered: self.flag()?, is_transplanted: self.flag()? });
+        }
+        Ok(ages)
     }
 
     fn take(&mut self, count: usize) -> Result<&'a [u8], SmallStateError> {
@@ -472,7 +501,7 @@ mod tests {
         longer.push(0);
         assert!(SmallState::decode(&longer).is_err());
         let mut newer = bytes.to_vec();
-        newer[0] = VERSION_PREPARED + 1;
+        newer[0] = VERSION_AGES + 1;
         assert!(
             SmallState::decode(&newer).expect_err("another version").to_string().contains("another build")
         );
@@ -523,6 +552,21 @@ mod tests {
         assert_eq!(SmallState::decode(&bare.encode()), Ok(bare));
     }
 
+    fn sample_with_ages() -> SmallState {
+        let mut state = sample_of_split();
+        let ordered = TableSchema::clone(&state.schemas[&10]).ordered(true);
+        Arc::make_mut(&mut state.schemas).insert(10, Arc::new(ordered));
+        state.ages.insert(9, Aging { offset_ms: 5, is_ordered: false, is_transplanted: true });
+        state.ages.insert(10, Aging { offset_ms: -86_400_000, is_ordered: true, is_transplanted: false });
+        state
+    }
+
+    #[test]
+    fn version_8_is_stable() {
+        let bytes = golden(env!("CARGO_MANIFEST_DIR"), "small-state-8.bin", &sample_with_ages().encode());
+        assert_eq!(SmallState::decode(&bytes), Ok(sample_with_ages()));
+    }
+
     #[test]
     fn version_5_is_stable() {
         let bytes = golden(env!("CARGO_MANIFEST_DIR"), "small-state-5.bin", &sample_with_offsets().encode());
@@ -568,6 +612,7 @@ mod tests {
             Just(sample_of_split().encode().to_vec()),
             Just(sample_with_prepared().encode().to_vec()),
             Just(sample_with_cut().encode().to_vec()),
+            Just(sample_with_ages().encode().to_vec()),
         ])) {
             if let Ok(state) = frugal(bytes.len(), || SmallState::decode(&bytes)) {
                 // What is read as a state can be written, and is the same then.

@@ -35,6 +35,19 @@ pub struct SmallState {
     pub filled_round: u64,
     /// While the shard is frozen for a split: the group of that attempt's lower half. Otherwise 0.
     pub frozen_for: u64,
+    /// By table, where its rows age differently from the default.
+    pub ages: BTreeMap<u32, Aging>,
+}
+
+/// How the rows of a table age on one shard.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Aging {
+    /// The table's time minus the replicated clock. Copied rows bring their time with them.
+    pub offset_ms: i64,
+    /// See [`crate::model::RowRules::is_ordered`].
+    pub is_ordered: bool,
+    /// The table was restored beside running jobs, so a writer that is ahead of it continues from its step too.
+    pub is_transplanted: bool,
 }
 
 /// The round that completes a half.
@@ -44,6 +57,11 @@ impl SmallState {
     /// Whether the shard is frozen or still being filled, and so serves nothing.
     pub(crate) fn is_paused(&self) -> bool {
         self.frozen_for != 0 || (1..LAST_ROUND).contains(&self.filled_round)
+    }
+
+    /// Of a group that a split or a restore made: whether that copy is complete. A restore ends by expiring sessions.
+    pub(crate) fn is_filled(&self) -> bool {
+        self.filled_round == LAST_ROUND || (self.filled_round == 0 && self.sessions.floor() > 0)
     }
 
     /// Advances a table's step for a write at the writer's `clock`, and returns the step to record in the written rows.
@@ -57,10 +75,30 @@ impl SmallState {
         };
         // Writes outside a job have clock 0, which says nothing about the writer's later clocks.
         if clock > 0 {
-            let offset = *offsets.entry((table, writer)).or_insert(step.saturating_sub(clock));
-            *step = clock.saturating_add(offset).max(*step);
+            let offset = offsets.entry((table, writer));
+            let reached = if self.ages.get(&table).is_some_and(|aging| aging.is_transplanted) {
+                // The offset may be negative.
+                clock.saturating_add_signed(offset.or_insert(step.wrapping_sub(clock)).cast_signed())
+            } else {
+                clock.saturating_add(*offset.or_insert(step.saturating_sub(clock)))
+            };
+            *step = reached.max(*step);
         }
         *step
+    }
+
+    /// The time by which a table's rows age, when the replicated clock is `clock_ms`.
+    pub(crate) fn table_time_ms(&self, table: u32, clock_ms: u64) -> u64 {
+        clock_ms.saturating_add_signed(self.ages.get(&table).map_or(0, |aging| aging.offset_ms))
+    }
+
+    /// Makes a table's time `time_ms` while the replicated clock is `clock_ms`.
+    pub(crate) fn set_table_time(&mut self, table: u32, time_ms: u64, clock_ms: u64) {
+        self.ages.entry(table).or_default().offset_ms = time_ms.wrapping_sub(clock_ms).cast_signed();
+    }
+
+    pub(crate) fn is_ordered(&self, table: u32) -> bool {
+        self.ages.get(&table).is_some_and(|aging| aging.is_ordered)
     }
 
     /// Drops the offsets of tables and writers that are gone.

@@ -115,6 +115,8 @@ pub const ELECTIONS_TOTAL: &str = "evershard_elections_total";
 pub const UNDER_REPLICATED_SHARDS: &str = "evershard_under_replicated_shards";
 /// Shards without a leader that this node knows of.
 pub const LEADERLESS_SHARDS: &str = "evershard_leaderless_shards";
+/// How many times longer than configured the Raft timers are, because pings are slow.
+pub const TIMER_STRETCH: &str = "evershard_timer_stretch";
 /// When this node last coordinated a checkpoint, in unix time.
 pub const LAST_CHECKPOINT_TIMESTAMP_SECONDS: &str = "evershard_last_checkpoint_timestamp_seconds";
 /// When the certificate in use expires, in unix time.
@@ -242,6 +244,7 @@ pub fn describe() {
         "Elections that this node won, by cause: failover if the previous leader did not answer, else other"
     );
     describe_gauge!(UNDER_REPLICATED_SHARDS, "Shards with too few replicas on nodes that answer this one");
+    describe_gauge!(TIMER_STRETCH, "Factor by which slow pings have lengthened the Raft timers");
     describe_gauge!(LEADERLESS_SHARDS, "Shards without a leader that this node knows of");
     describe_gauge!(
         LAST_CHECKPOINT_TIMESTAMP_SECONDS,

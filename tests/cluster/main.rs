@@ -53,6 +53,9 @@ mod in_flight;
 mod jobs;
 mod kill_leader;
 mod lying_disk;
+mod many_tables;
+#[cfg(feature = "failpoints")]
+mod move_backups;
 mod moving_members;
 mod non_finite;
 mod operators_guide;
@@ -60,8 +63,12 @@ mod optimizer_state;
 mod order_and_atomicity;
 mod out_of_memory;
 mod power_cut;
+#[cfg(feature = "failpoints")]
+mod recovery_of_copies;
 mod rejoin;
 mod renewal;
+#[cfg(feature = "failpoints")]
+mod repair;
 mod repeated_calls;
 mod replay;
 mod reply_dropped;
@@ -72,12 +79,14 @@ mod restore_killed;
 mod restore_tables;
 mod roles;
 mod rolling_restart;
+mod row_ages;
 mod scrub_repair;
 mod scrub_schedule;
 mod self_forming;
 mod set_optimizer;
 mod slow_disk;
 mod slow_follower;
+mod slow_network;
 mod slow_processor;
 mod snapshot_catch_up;
 mod split_checkpoints;

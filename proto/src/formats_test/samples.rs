@@ -230,6 +230,7 @@ pub(super) fn restore_command() -> v1::MetaCommand {
         jobs: vec![job],
         force: true,
         nodes: vec![1, 2],
+        ordered: Vec::new(),
     };
     v1::MetaCommand { command: Some(v1::meta_command::Command::BeginRestore(begin)) }
 }

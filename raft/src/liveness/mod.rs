@@ -18,6 +18,7 @@ use tokio::sync::futures::Notified;
 pub(crate) use self::roster::Claim;
 use self::roster::Roster;
 use crate::options::RaftTiming;
+use crate::stretch;
 use crate::transport::{Body, FrameKind, Lane, Refusal, Target, Transport, TransportError};
 use crate::type_config::{Peer, Runtime};
 
@@ -40,6 +41,8 @@ struct Watched {
     missed: Duration,
     reachability: Reachability,
     roster: Roster,
+    /// A moving average of real ping times.
+    round_trip: Duration,
 }
 
 /// What this node knows about its peers from pings.
@@ -113,6 +116,19 @@ impl NodeLiveness {
         watched.peer.clone_from(peer);
     }
 
+    /// Records how long a ping took. Returns how long it takes to hear from half of the peers that answer, so that one slow
+    /// node does not count.
+    fn record_round_trip(&self, node: u64, took: Duration) -> Duration {
+        let mut peers = self.peers.write();
+        if let Some(peer) = peers.get_mut(&node) {
+            peer.round_trip = (3 * peer.round_trip + took) / 4;
+        }
+        let answering = peers.values().filter(|peer| peer.reachability != Reachability::Down);
+        let mut times: Vec<Duration> = answering.map(|peer| peer.round_trip).collect();
+        times.sort_unstable();
+        times.get(times.len().saturating_sub(1) / 2).copied().unwrap_or_default()
+    }
+
     /// Records a reply, or the time that a missed one counts for.
     fn record(&self, node: u64, outcome: Result<Option<Roster>, Duration>, timing: &RaftTiming) {
         let mut peers = self.peers.write();
@@ -142,7 +158,7 @@ async fn ping<RT: Runtime>(
     timing: RaftTiming,
 ) -> Option<()> {
     loop {
-        let sent_at = RT::Instant::now();
+        let (sent_at, really_sent_at) = (RT::Instant::now(), stretch::real_now::<RT>());
         let (peer, body) = liveness
             .upgrade()?
             .peers
@@ -158,6 +174,7 @@ async fn ping<RT: Runtime>(
         loop {
             let reply = RT::timeout(timing.heartbeat, &mut call).await;
             let is_over = reply.is_ok() || sent_at.elapsed() >= timing.append_timeout;
+            let is_answered = matches!(reply, Ok(Ok(_)));
             let outcome = match reply {
                 Ok(Ok(body)) => Roster::decode(body).map_err(|_| timing.heartbeat),
                 // An older build. Its replicas claim nothing, so they keep getting heartbeats.
@@ -166,11 +183,19 @@ async fn ping<RT: Runtime>(
                 // A slow reply is weaker evidence than a broken connection.
                 Err(_) => Err(timing.heartbeat * 2 / 3),
             };
-            liveness.upgrade()?.record(node, outcome, &timing);
+            let liveness = liveness.upgrade()?;
+            liveness.record(node, outcome, &timing);
+            if is_answered {
+                // One long pause, such as that of a frozen process, is not a slow machine.
+                let took =
+                    (stretch::real_now::<RT>() - really_sent_at).min(stretch::stretched(timing.election_max));
+                stretch::adapt::<RT>(liveness.record_round_trip(node, took), timing.election_max);
+            }
             if is_over {
                 break;
             }
         }
-        RT::sleep_until(sent_at + timing.heartbeat).await;
+        // Not stretched, so that the timers recover quickly.
+        RT::sleep_until(sent_at + timing.heartbeat.div_f64(stretch::timer_stretch().into())).await;
     }
 }

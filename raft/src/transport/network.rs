@@ -10,6 +10,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures_util::{FutureExt, Stream, StreamExt};
+use openraft::OptionalSend;
 use openraft::alias::SnapshotOf;
 use openraft::base::{BoxFuture, BoxStream};
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
@@ -18,7 +19,6 @@ use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendError, StreamAppendResult,
     TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
 };
-use openraft::{Instant as _, OptionalSend};
 
 use super::acknowledged::Acknowledged;
 use super::heartbeat::Question;
@@ -31,6 +31,7 @@ use crate::quorum_clock::QuorumClock;
 use crate::snapshot::stream::SnapshotSender;
 use crate::snapshot::traffic::SnapshotTraffic;
 use crate::state_machine::StateMachine;
+use crate::stretch::real_now;
 use crate::type_config::{Peer, Runtime, TypeConfig, Vote};
 
 /// Before a receiver whose disk is full is asked again.
@@ -116,7 +117,7 @@ impl<RT: Runtime> Network<RT> {
         within: Duration,
     ) -> Result<StreamAppendResult<TypeConfig<RT>>, RPCError<TypeConfig<RT>>> {
         let question = Question { lane: self.lane, ..self.control(within) };
-        let (term, sent_at) = (request.vote.leader_id.term, RT::Instant::now());
+        let (term, sent_at) = (request.vote.leader_id.term, real_now::<RT>());
         let answer = question
             .ask(FrameKind::Append, codec::encode_append(request), codec::decode_append_reply)
             .await?;

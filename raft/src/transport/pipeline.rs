@@ -28,6 +28,7 @@ use super::{FrameKind, Lane, ReplyFuture, Target, Transport, TransportError};
 use crate::activity::Activity;
 use crate::quorum_clock::QuorumClock;
 use crate::state_machine::StateMachine;
+use crate::stretch::real_now;
 use crate::type_config::{LogId, Payload, RaftEntry, Runtime, TypeConfig};
 
 /// Unanswered requests at most. The receiver's session queue is as long.
@@ -147,9 +148,9 @@ where
     }
 
     fn send(&mut self, request: &AppendEntriesRequest<TypeConfig<RT>>) {
-        let sent_at = RT::Instant::now();
+        let sent_at = real_now::<RT>();
         if self.unanswered.is_empty() {
-            self.progress_at = sent_at;
+            self.progress_at = RT::Instant::now();
         }
         self.term = request.vote.leader_id.term;
         if self.sent.is_none() {
@@ -228,7 +229,7 @@ where
                 this.unanswered_bytes -= bytes;
                 this.progress_at = RT::Instant::now();
                 if has_entries {
-                    this.round_trip = this.progress_at - sent_at;
+                    this.round_trip = real_now::<RT>() - sent_at;
                 }
                 Poll::Ready(Some(this.decoded(answer, sent_at)))
             }

@@ -7,13 +7,12 @@
 //! - none stays for ever: a target that takes nothing for two minutes is waited for no longer, and the log says what is lost;
 //! - a group that was never cut has no archive: its replicas tell each other so, and go.
 //!
-//! Replicas that were replaced within a group that goes on are not kept: whoever leads it archives the same entries.
+//! A replica that is replaced within a group that goes on stays in the placement instead (`crate::placement::voters`).
 //!
 //! Not here: archiving (`turn`), opening and deleting replicas (`crate::placement::local`).
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use derive_new::new;
@@ -24,9 +23,10 @@ use futures_util::{StreamExt, stream};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use super::turn::{id_before, last_archived};
+use super::turn::{Pace, id_before, last_archived};
 use super::{Archive, GROUPS_AT_ONCE};
 use crate::backup::lineage::split_of;
+use crate::config::ServerConfig;
 use crate::peer::Liveness;
 use crate::replica::{IdentityStore, ListedReplica, MetaView, Replicas};
 
@@ -148,6 +148,7 @@ fn last_said(log: &GroupLog, mut index: u64) -> u64 {
 /// Keeps replaced groups until their logs are archived.
 #[derive(new)]
 pub struct ArchiveRetention {
+    config: Arc<ServerConfig>,
     replicas: Arc<Replicas>,
     archive: Arc<Archive>,
     liveness: Arc<Liveness>,
@@ -156,6 +157,23 @@ pub struct ArchiveRetention {
 }
 
 impl ArchiveRetention {
+    /// Whether a group's archive, if it has one, reaches `index`. If not, the next turn starts now.
+    pub(crate) fn has_archived(&self, group: u64, index: u64) -> bool {
+        let is_uncut =
+            self.replicas.shard(group).is_ok_and(|shard| shard.machine.remembered_above().is_none());
+        let is_archived =
+            self.archive.target.is_none() || is_uncut || self.archive.index(group) >= Some(index);
+        if !is_archived {
+            self.archive.leaving.news.notify_one();
+        }
+        is_archived
+    }
+
+    /// How long it can take until another replica has archived what a leader lacks.
+    pub(crate) fn patience(&self) -> Duration {
+        Pace::of(&self.config).gap_after
+    }
+
     /// Whether a replica of a group that is no more stays for now, because the end of its log is not archived yet. One that does not run
     /// is to be opened for it.
     pub(crate) fn is_archived_still(&self, held: &ListedReplica) -> bool {
@@ -174,7 +192,6 @@ impl ArchiveRetention {
             is_alone: false,
         };
         if let Ok(replica) = self.replicas.shard(held.group) {
-            replica.is_left.store(true, Ordering::Release);
             let leadership = replica.raft.leadership();
             seen.is_ready = leadership.is_self && leadership.is_ready;
             // In this order: whoever leads with a lease has everything in its log that was committed before.

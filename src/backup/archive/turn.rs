@@ -1,4 +1,7 @@
-//! Archiving one group that this node leads: whatever it has applied since the last turn.
+//! Archiving one group: whatever its replica here has applied since the last turn.
+//!
+//! That is the leader's job. A leader that was built from a snapshot lacks the entries before it, so it waits for a
+//! follower to archive those before it records a gap.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
@@ -12,6 +15,7 @@ use prost::Message;
 
 use super::Archive;
 use crate::backup::lineage::{began_at, is_current};
+use crate::config::ServerConfig;
 use crate::meta::MetaMachine;
 use crate::meta::state::{META_GROUP, is_gone};
 use crate::replica::{MetaReplica, MetaView, ShardReplica};
@@ -22,12 +26,33 @@ const REACH_INTERVALS: u32 = 6;
 /// Bytes of the meta group's log behind its last state: whoever replays reads them all.
 const STATE_EVERY_BYTES: u64 = 16 << 20;
 
-/// A group that this node leads, as of one moment.
+/// The term of a [`Led`] that is a follower's.
+const FOLLOWS: u64 = u64::MAX;
+
+/// When turns are taken, and when a gap is accepted.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Pace {
+    pub(super) interval: Duration,
+    /// A follower takes a turn when the archive has stood still for this long. Progress takes up to two seconds to reach it.
+    pub(super) help_after: Duration,
+    pub(super) gap_after: Duration,
+    hold_bytes: u64,
+}
+
+impl Pace {
+    pub(super) fn of(config: &ServerConfig) -> Self {
+        let interval = Duration::from_millis(config.archive_interval_ms);
+        let help_after = 2 * interval + Duration::from_secs(3);
+        Pace { interval, help_after, gap_after: 3 * help_after, hold_bytes: config.archive_hold_bytes }
+    }
+}
+
+/// A group that this node may archive, as of one moment.
 pub(super) struct Led {
     pub(super) group: u64,
     pub(super) raft: Group,
     term: u64,
-    applied: u64,
+    pub(super) applied: u64,
     /// Everything that the group had answered by this time is applied; 0 when another may lead already.
     until_ms: u64,
     kind: Kind,
@@ -58,36 +83,45 @@ fn begins_after(state: &MetaState, group: u64, cut: u64) -> Option<u64> {
 }
 
 impl Led {
-    pub(super) fn shard(replica: &ShardReplica, view: &MetaView) -> Option<Self> {
+    pub(super) fn shard(replica: &ShardReplica, view: &MetaView) -> Self {
         let applied = || replica.machine.applied().map_or(0, |position| position.index);
-        let led = Self::of(replica.listed.group, &replica.raft, applied, Kind::Shard(None))?;
+        let led = Self::of(replica.listed.group, &replica.raft, applied, Kind::Shard(None));
         let cut = replica.machine.remembered_above();
         let after = cut.and_then(|cut| begins_after(&view.meta_state(), led.group, cut));
-        Some(Led { kind: Kind::Shard(after), ..led })
+        Led { kind: Kind::Shard(after), ..led }
     }
 
-    pub(super) fn meta(replica: &MetaReplica) -> Option<Self> {
+    pub(super) fn meta(replica: &MetaReplica) -> Self {
         let machine = Arc::clone(&replica.machine);
         Self::of(META_GROUP, &replica.raft, || replica.machine.applied_index(), Kind::Meta(machine))
     }
 
-    fn of(group: u64, raft: &Group, applied: impl Fn() -> u64, kind: Kind) -> Option<Self> {
+    pub(super) fn leads(&self) -> bool {
+        self.term != FOLLOWS
+    }
+
+    /// Whether the group has an archive, or should have.
+    pub(super) fn is_archived(&self) -> bool {
+        !matches!(self.kind, Kind::Shard(None))
+    }
+
+    fn of(group: u64, raft: &Group, applied: impl Fn() -> u64, kind: Kind) -> Self {
         let leadership = raft.leadership();
         if !leadership.is_self || !leadership.is_ready {
-            return None;
+            return Led { group, raft: raft.clone(), term: FOLLOWS, applied: applied(), until_ms: 0, kind };
         }
         // In this order: with a lease that holds after it, nobody else answered anything before.
         let now = now_ms();
         let applied = applied();
         let until_ms = if raft.serving_lease().is_ok() { now } else { 0 };
-        Some(Led { group, raft: raft.clone(), term: leadership.term, applied, until_ms, kind })
+        Led { group, raft: raft.clone(), term: leadership.term, applied, until_ms, kind }
     }
 }
 
 /// What is remembered of a group between two turns.
 pub(super) struct GroupTurns {
     archive: GroupArchive,
-    interval: Duration,
+    pace: Pace,
     /// The term in which the target was asked how far the archive is.
     term: Option<u64>,
     /// The next entry; `None` while there is no archive of the group.
@@ -96,13 +130,16 @@ pub(super) struct GroupTurns {
     bytes_since_state: u64,
     reached_at: Instant,
     is_failing: bool,
+    /// The entry that this replica lacks, and since when the target has been reachable without it.
+    lacking: Option<(u64, Instant)>,
 }
 
 impl GroupTurns {
-    pub(super) fn new(target: &Target, cluster: &str, group: u64, interval: Duration) -> Self {
+    pub(super) fn new(target: &Target, cluster: &str, group: u64, pace: Pace) -> Self {
         GroupTurns {
             archive: GroupArchive::new(target, cluster, group),
-            interval,
+            pace,
+            lacking: None,
             term: None,
             next: None,
             bytes_since_state: u64::MAX,
@@ -114,7 +151,9 @@ impl GroupTurns {
     /// One turn. What fails is tried again in the next one.
     pub(super) async fn take(&mut self, known: &Archive, led: &Led) {
         let group = led.group;
-        match self.archive_all(known, led).await {
+        let archived = self.archive_all(known, led).await;
+        self.lacking = self.lacking.filter(|_| archived.is_ok());
+        match archived {
             Ok(()) if self.is_failing => {
                 self.is_failing = false;
                 tracing::info!(group, "the log is archived again");
@@ -129,8 +168,9 @@ impl GroupTurns {
     }
 
     async fn archive_all(&mut self, known: &Archive, led: &Led) -> Result<(), ArchiveError> {
-        if self.term != Some(led.term) {
+        if self.term != Some(led.term) || !led.leads() {
             let last = last_archived(&self.archive, known.index(led.group)).await?;
+            last.inspect(|last| known.note(led.group, *last));
             self.next = last.map(|last| last + 1);
             (self.term, self.bytes_since_state) = (Some(led.term), u64::MAX);
         }
@@ -140,6 +180,7 @@ impl GroupTurns {
             return Ok(());
         }
         if let Kind::Meta(machine) = &led.kind
+            && led.leads()
             && self.bytes_since_state >= STATE_EVERY_BYTES
         {
             let behind = self.put_state(machine, led).await?;
@@ -156,6 +197,18 @@ impl GroupTurns {
         let mut is_idle = true;
         while next <= led.applied {
             let Some(segment) = read(led, next, follows).await else { return Ok(()) };
+            if segment.first > next {
+                let filled = last_archived(&self.archive, known.index(led.group)).await?;
+                if let Some(filled) = filled.filter(|filled| *filled >= next) {
+                    known.note(led.group, filled);
+                    (next, self.next, follows) = (filled + 1, Some(filled + 1), true);
+                    continue;
+                }
+                if !self.accepts_gap(led, next) {
+                    self.next = self.next.filter(|_| follows);
+                    return Ok(());
+                }
+            }
             follows = true;
             if segment.missing_from.is_some() {
                 let (group, first, behind) = (led.group, next, segment.first);
@@ -177,11 +230,21 @@ impl GroupTurns {
             known.note(led.group, next - 1);
             (is_idle, self.reached_at) = (false, Instant::now());
         }
-        if is_idle && led.until_ms > 0 && self.reached_at.elapsed() >= self.interval * REACH_INTERVALS {
+        if is_idle && led.until_ms > 0 && self.reached_at.elapsed() >= self.pace.interval * REACH_INTERVALS {
             self.archive.put_reach(next, led.until_ms).await?;
             self.reached_at = Instant::now();
         }
         Ok(())
+    }
+
+    /// Whether no other replica will archive the entries from `next` on that this one lacks.
+    fn accepts_gap(&mut self, led: &Led, next: u64) -> bool {
+        let since =
+            self.lacking.filter(|(known, _)| *known == next).map_or_else(Instant::now, |(_, since)| since);
+        self.lacking = Some((next, since));
+        // Then every replica has had to purge them.
+        let has_overflowed = led.raft.log().bytes_since(0) >= self.pace.hold_bytes;
+        led.leads() && (has_overflowed || since.elapsed() >= self.pace.gap_after)
     }
 
     /// Answers the index behind the state.

@@ -26,7 +26,7 @@ use crate::checkpoint::builds_upon;
 use crate::error::RequestError;
 use crate::group::Proposer;
 use crate::job::{HoldWaiter, Holds, places};
-use crate::meta::state::serving;
+use crate::meta::state::{find_group, serving};
 use crate::peer::{PeerClients, RecoveryEpoch};
 use crate::replica::MetaView;
 
@@ -39,7 +39,7 @@ const LED_AGAIN_WITHIN: Duration = Duration::from_secs(20);
 /// Between two moments: workers that start come one after another.
 const LOOK_AGAIN: Duration = Duration::from_millis(250);
 
-const SPLIT: &str = "a shard was being split";
+const SPLIT: &str = "a shard was being split or moved";
 const ANOTHER: &str = "another checkpoint was being cut";
 /// Whoever led in between knew of no hold, and told workers to go on.
 const LED_ELSEWHERE: &str = "another node led the meta group meanwhile";
@@ -116,9 +116,10 @@ impl Cutter {
         let asked_at = Instant::now();
         let deadline = asked_at + within;
         loop {
+            let placed = self.view.meta_state();
             let changed = match self.look_for_a_moment(request, before, asked_at, within).await {
                 Ok(moment) => return Ok(moment),
-                Err(Missed::Failed(error)) if self.is_due_to_split(&error) => SPLIT,
+                Err(Missed::Failed(error)) if self.is_due_to_placement(&placed, &error) => SPLIT,
                 Err(Missed::Failed(error)) => return Err(error),
                 Err(Missed::Changed(what)) => what,
                 Err(Missed::Forgotten) => {
@@ -136,11 +137,13 @@ impl Cutter {
         }
     }
 
-    /// A group refuses cuts while a split has frozen it, and is removed afterwards.
-    fn is_due_to_split(&self, error: &RequestError) -> bool {
+    /// A group refuses cuts while a split has frozen it, and is removed afterwards. A move removes a replica that may have
+    /// agreed to write since `before`.
+    fn is_due_to_placement(&self, before: &MetaState, error: &RequestError) -> bool {
         let (state, group) = (self.view.meta_state(), error.0.group);
+        let has_moved = find_group(before, group) != find_group(&state, group);
         matches!(error.kind(), ErrorKind::Unavailable | ErrorKind::UnknownGroup)
-            && (is_splitting(&state, group) || split_of(&state, group).is_some())
+            && (has_moved || is_splitting(&state, group) || split_of(&state, group).is_some())
     }
 
     /// Waits until this node leads the meta group, as it did before.

@@ -14,17 +14,20 @@ use evershard_proto::v1::{
     WorkerState,
 };
 
+use super::ages::Ages;
 use crate::backup::target::target_error;
 use crate::error::RequestError;
 use crate::meta::restore;
 use crate::meta::state::serving;
 use crate::meta::steps::sums_steps;
+use crate::model::KeyRange;
 use crate::peer::Liveness;
 use crate::shard::SmallState;
 
 /// A checkpoint to restore, read as far as its manifest and small states.
 pub(super) struct Plan {
     pub(super) content: Content,
+    pub(super) ages: Ages,
     clock_ms: u64,
     /// By table.
     clocks: BTreeMap<u32, u64>,
@@ -40,20 +43,21 @@ impl Plan {
             .parse()
             .map_err(|error| RequestError::new(ErrorKind::Invalid, format!("{error}")))?;
         let content = target.get_manifest(&name).await.map_err(|error| target_error(&error))?;
-        let (mut clock_ms, mut clocks) = (0, BTreeMap::new());
+        let (mut clock_ms, mut clocks, mut ages) = (0, BTreeMap::new(), Ages::default());
         for shard in &content.shards {
             let bytes = target.read_state(&shard.state).await.map_err(|error| target_error(&error))?;
             let state = SmallState::decode(&bytes).map_err(|error| {
                 let what = format!("the state of shard {} of checkpoint {name}: {error}", shard.shard);
                 RequestError::new(ErrorKind::Corrupt, what)
             })?;
+            ages.add_shard(KeyRange { start: shard.first_key, end: shard.last_key }, &state);
             clock_ms = clock_ms.max(state.clock_ms);
             for (table, clock) in state.clocks {
                 let known = clocks.entry(table).or_insert(0);
                 *known = clock.max(*known);
             }
         }
-        Ok(Plan { content, clock_ms, clocks })
+        Ok(Plan { content, ages, clock_ms, clocks })
     }
 
     /// That the files of these tables are there, as long as they should be; those of all tables when none is named.
@@ -97,7 +101,9 @@ impl Plan {
         // A node that is down gets none, unless it is needed: it would have to come back before the group is whole.
         let up: Vec<u64> = all.iter().copied().filter(|id| liveness.hears_of(*id)).collect();
         let nodes = if up.len() >= (replicas as usize).min(all.len()) { up } else { all };
+        let numbers = self.content.tables.iter().map(|table| table.number);
         let begin = BeginRestore {
+            ordered: numbers.filter(|table| self.ages.is_ordered(*table)).collect(),
             id: (uuid::Uuid::new_v4().as_u128() as u64).max(1),
             name: self.content.name.to_string(),
             shards,
@@ -222,6 +228,7 @@ impl Plan {
             let definition = table.decode().ok();
             let schema =
                 definition.and_then(|known| crate::model::TableSchema::new(table.number, &known).ok());
+            let schema = schema.map(|schema| schema.ordered(self.ages.is_ordered(table.number)));
             let floats = schema.map_or(0, |schema| schema.shape().floats() as u64);
             RestoredTable {
                 name: table.name.clone(),

@@ -20,13 +20,14 @@ use derive_new::new;
 use evershard_checkpoint::manifest::TableEntry;
 use evershard_checkpoint::target::Target;
 use evershard_proto::digest::Digest;
-use evershard_proto::shard_command::ShardCommand;
+use evershard_proto::shard_command::{CLUSTER_VERSION_EXACT_COPIES, ShardCommand};
+use evershard_proto::v1::age_entry::Change;
 use evershard_proto::v1::meta_command::Command;
 use evershard_proto::v1::restore_checkpoint_event::Event;
 use evershard_proto::v1::{
     AbortTables, BeginTables, ErrorKind, FinishTables, GroupPlacement, LoadPartRequest, MetaState, MetaTable,
     RestoreCheckpointEvent, RestoreCheckpointRequest, RestoreDone, RestorePlan, RestoreProgress,
-    RestoredTable, TableDefinition, TableDescription,
+    RestoredTable, TableAge, TableAges, TableDefinition, TableDescription,
 };
 use futures_util::future::try_join_all;
 use futures_util::{StreamExt, TryStreamExt, stream};
@@ -44,6 +45,7 @@ use crate::group::Proposer;
 use crate::meta::cluster_version::definition_entries;
 use crate::meta::state::{description, find_table, serving};
 use crate::meta::table_restore::{self, RESTORED_VERSION};
+use crate::model::KeyRange;
 use crate::replica::{IdentityStore, MetaView};
 
 /// Shards of the checkpoint that are read at once.
@@ -149,7 +151,9 @@ impl TableRestorer {
         }
         let id = (uuid::Uuid::new_v4().as_u128() as u64).max(1);
         let _coordinating = self.restoring.begin(id).ok_or_else(another_is_under_way)?;
-        let begin = Command::BeginTables(BeginTables { id, tables: wanted.definitions.clone() });
+        let ordered = wanted.entries.iter().filter(|entry| plan.ages.is_ordered(entry.number));
+        let ordered = ordered.map(|entry| entry.name.clone()).collect();
+        let begin = Command::BeginTables(BeginTables { id, tables: wanted.definitions.clone(), ordered });
         self.proposer.propose_meta(begin, Instant::now() + META_WITHIN).await?;
         let filled = tokio::select! {
             filled = self.fill_tables((target, plan), (&wanted, id), request, events) => filled,
@@ -210,9 +214,10 @@ impl TableRestorer {
                 definition_version: if loading { 0 } else { RESTORED_VERSION },
                 loading,
             };
-            tables.iter().map(one).collect::<Vec<_>>()
+            tables.iter().map(|table| (one(table), table.ordered)).collect::<Vec<_>>()
         };
         self.tell_definitions(&groups, described(true)).await?;
+        fail::fail_point!("some_tables::begun");
         let mut sources = Vec::new();
         for (at, (entry, table)) in wanted.entries.iter().zip(&tables).enumerate() {
             for shard in &plan.content.shards {
@@ -264,22 +269,48 @@ impl TableRestorer {
                 ));
             }
         }
+        // The keys change with the table's number, so every shard has rows of every source.
+        let age = |(entry, table): (&&TableEntry, &&MetaTable)| {
+            Some(TableAge { table: table.number, ..plan.ages.of(entry.number, KeyRange::ALL, &[])? })
+        };
+        self.resume_ages(&groups, |_| wanted.entries.iter().zip(&tables).filter_map(age).collect()).await?;
         fail::fail_point!("some_tables::filled");
         self.tell_definitions(&groups, described(false)).await?;
         fail::fail_point!("some_tables::closed");
         Ok(tables.iter().map(|table| table.number).collect())
     }
 
-    /// Definitions to all shards, in order.
+    /// Continues the time and the step of tables that have their rows, so that loading does not age them.
+    pub(super) async fn resume_ages(
+        &self,
+        groups: &[GroupPlacement],
+        ages_of: impl Fn(&GroupPlacement) -> Vec<TableAge>,
+    ) -> Result<(), RequestError> {
+        if self.view.meta_state().cluster_version < CLUSTER_VERSION_EXACT_COPIES {
+            return Ok(());
+        }
+        let deadline = Instant::now() + MADE_WITHIN;
+        let ages = groups.iter().map(|group| (group.group, ages_of(group)));
+        let told = ages.filter(|(_, tables)| !tables.is_empty()).map(|(group, tables)| async move {
+            let entry = ShardCommand::Age(Change::Resume(TableAges { tables }));
+            propose_once_thawed(&self.proposer, group, &entry, deadline).await
+        });
+        let told: Vec<_> = told.collect();
+        try_join_all(told).await.map(drop)
+    }
+
+    /// Definitions to all shards, in order, each with whether the table is ordered.
     pub(super) async fn tell_definitions(
         &self,
         groups: &[GroupPlacement],
-        tables: Vec<TableDescription>,
+        tables: Vec<(TableDescription, bool)>,
     ) -> Result<(), RequestError> {
         let deadline = Instant::now() + MADE_WITHIN;
         let entries: Vec<ShardCommand> = tables
             .into_iter()
-            .flat_map(|table| definition_entries(&self.view.meta_state(), table, false))
+            .flat_map(|(table, is_ordered)| {
+                definition_entries(&self.view.meta_state(), table, is_ordered, false)
+            })
             .collect();
         let entries = &entries;
         let told = groups.iter().map(|group| async move {

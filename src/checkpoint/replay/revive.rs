@@ -46,7 +46,8 @@ pub fn revive(
     let is_half = shard.links.is_empty();
     if is_half {
         // The next entry brings the rest.
-        small_state = SmallState { schemas: Arc::clone(&small.schemas), ..SmallState::default() }.encode();
+        let (schemas, ages) = (Arc::clone(&small.schemas), small.ages.clone());
+        small_state = SmallState { schemas, ages, ..SmallState::default() }.encode();
     }
     let identity = ReplicaIdentity {
         cluster: content.cluster.clone(),

@@ -67,6 +67,7 @@ fn begin(state: &MetaState) -> BeginRestore {
         jobs: vec![job],
         force: false,
         nodes: vec![1, 3],
+        ordered: Vec::new(),
     }
 }
 

@@ -107,6 +107,7 @@ impl Reference {
             }
             ShardCommand::Load(_)
             | ShardCommand::LoadState(_)
+            | ShardCommand::Age(_)
             | ShardCommand::Seal
             | ShardCommand::Split(_)
             | ShardCommand::Prepared(_)

@@ -2,7 +2,9 @@
 
 use std::path::{Path, PathBuf};
 
-use super::eventually;
+use tempfile::TempDir;
+
+use super::{Options, eventually};
 
 /// A failpoint that nobody passes while it is closed.
 #[derive(Debug)]
@@ -25,6 +27,8 @@ impl Gate {
     }
 
     pub(crate) fn close(&self) {
+        // A node that was killed at the gate has left it.
+        let _absent = std::fs::remove_file(self.waits());
         std::fs::write(&self.file, b"").unwrap();
     }
 
@@ -32,12 +36,26 @@ impl Gate {
         std::fs::remove_file(&self.file).unwrap();
     }
 
+    fn waits(&self) -> PathBuf {
+        format!("{}.waits", self.file.display()).into()
+    }
+
     /// Waits until somebody waits at it.
     pub(crate) async fn reached(&self) {
-        let waits = PathBuf::from(format!("{}.waits", self.file.display()));
+        let waits = self.waits();
         eventually(self.point, || async {
             if waits.exists() { Ok(()) } else { Err("nobody came to it".to_owned()) }
         })
         .await;
     }
+}
+
+/// Options under which no snapshot finishes, and the folder that must be kept for that.
+pub(crate) fn without_snapshots(options: Options, others: &[&Gate]) -> (Options, TempDir) {
+    let home = tempfile::tempdir().unwrap();
+    let gate = Gate::new(home.path(), "snapshot::mid_stream");
+    gate.close();
+    let environment = vec![Gate::environment(&[&[&gate], others].concat())];
+    let options = options.arg("--log-retain-bytes", "64KiB").arg("--flush-interval-ms", 100);
+    (Options { environment, ..options }, home)
 }

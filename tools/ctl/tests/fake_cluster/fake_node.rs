@@ -88,6 +88,7 @@ impl AdminService for FakeNode {
         let digest = if request.get_ref().with_digest { "00ff".to_owned() } else { String::new() };
         Ok(Response::new(pb::NodeStatus {
             given_up: Vec::new(),
+            meta_version: 0,
             node: 1,
             cluster_id: "c-1".into(),
             replicas: vec![

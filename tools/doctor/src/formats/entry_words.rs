@@ -104,6 +104,7 @@ fn shard_command(payload: &[u8]) -> Words {
             words("load", format!("{} rows of table {} from a checkpoint", body.len(), body.table))
         }
         Ok(ShardCommand::LoadState(_)) => words("load", "clocks and steps from a checkpoint"),
+        Ok(ShardCommand::Age(_)) => words("clocks", "how the rows of a table age"),
         Ok(ShardCommand::RelativeClocks) => words("clocks", "table steps continue across jobs"),
         Ok(ShardCommand::Split(step)) => words(
             "split",
