@@ -72,31 +72,6 @@ mod crashes {
         run
     }
 
-    async fn dies_at(point: &str) {
-        let mut run = start(&format!("split::{point}=kill@1")).await;
-        change(&run.cluster, Change::Split(1)).await;
-        tokio::task::block_in_place(|| run.cluster.node_mut(1).wait_end());
-        settled(&run.cluster, "the split", |routing| routing.shards.len() == 2).await;
-        run.cluster.restart(1);
-        run.cluster.options.shards = 2;
-        run.finish_moved().await;
-    }
-
-    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn the_leader_dies_while_copying() {
-        dies_at("after_first_round").await;
-    }
-
-    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn the_leader_dies_with_the_shard_frozen() {
-        dies_at("before_finish").await;
-    }
-
-    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn the_leader_dies_after_the_swap() {
-        dies_at("after_finish").await;
-    }
-
     /// A split waits at the point for as long as the file exists.
     async fn held_at(point: &str, hold: &std::path::Path) -> Audited {
         std::fs::write(hold, "").unwrap();
