@@ -211,6 +211,11 @@ impl Catalog {
                 || table.restoring == 0 && (!table.active || table.told_version < table.definition_version)
         };
         for table in state.tables.iter().filter(is_incomplete) {
+            let now = self.view.meta_state();
+            if now.restore.is_some() || !now.tables.contains(table) {
+                // A forced restore replaces the table, and its new shards must not get this change.
+                continue;
+            }
             let described = crate::meta::state::description(table);
             let deadline = Instant::now() + Duration::from_secs(2);
             if let Err(error) = self.tell_shards(&described, table.dropped, deadline).await {

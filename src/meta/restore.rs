@@ -16,7 +16,7 @@
 use std::collections::BTreeSet;
 
 use evershard_proto::limits::{JOBS_MAX, SHARDS_MAX, TABLES_MAX};
-use evershard_proto::shard_command::CLUSTER_VERSION_RESTORES;
+use evershard_proto::shard_command::{CLUSTER_VERSION_EXACT_COPIES, CLUSTER_VERSION_RESTORES};
 use evershard_proto::v1::meta_command::Command;
 use evershard_proto::v1::{
     self, BeginRestore, DeadWorkerPolicy, ErrorKind, GroupStanding, MetaJob, MetaOutcome, MetaRestore,
@@ -144,13 +144,15 @@ fn check_present(state: &MetaState, begin: &BeginRestore) -> Result<(), Box<Meta
     let no = |outcome: MetaOutcome| Err(Box::new(outcome));
     for table in &state.tables {
         let name = table.definition.as_ref().map_or("", |definition| definition.name.as_str());
-        if table.dropped || !table.active || table.told_version < table.definition_version {
+        let is_changing = table.dropped || !table.active || table.told_version < table.definition_version;
+        // A change never completes while a shard is lost, which is what a forced restore is for.
+        if is_changing && !(begin.force && state.cluster_version >= CLUSTER_VERSION_EXACT_COPIES) {
             let what = format!("table {name:?} is still being made, changed or dropped: try again");
             return no(of_kind(ErrorKind::Unavailable, what));
         }
         let new_name =
             |new: &v1::TableDescription| new.definition.as_ref().map_or("", |d| d.name.as_str()) == name;
-        if !begin.tables.iter().any(new_name) {
+        if table.active && !table.dropped && !begin.tables.iter().any(new_name) {
             return no(conflict(format!(
                 "the checkpoint has no table {name:?}, and a restore replaces everything: drop the table first"
             )));
