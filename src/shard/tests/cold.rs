@@ -190,10 +190,16 @@ fn a_removal_reads_its_cold_rows_some_at_a_time() {
     flush(replica.machine());
     replica.crash();
     let names: Vec<(u64, &[f32])> = (1..ROWS).map(|id| (id, nothing)).collect();
-    let removal = command(3, one(1, 2, TABLE, Operation::Remove, &names));
+    // A table of this size keeps its rows outside the heap, so that only the buffers for reading are counted.
+    for batch in 1..=3 {
+        let rows: Vec<(u64, &[f32])> = (0..ROWS).map(|id| (batch * ROWS + id, row.as_slice())).collect();
+        apply(replica.machine(), command(2 + batch, one(1, 1 + batch, TABLE, Operation::Set, &rows)));
+    }
+    let read_before = replica.machine().rows().cold_counts().read_by_apply();
+    let removal = command(6, one(1, 5, TABLE, Operation::Remove, &names));
     // Room for a megabyte at once: all of them have more.
     frugal(2000, || apply(replica.machine(), removal));
-    assert_eq!(replica.machine().rows().cold_counts().read_by_apply(), ROWS - 1);
+    assert_eq!(replica.machine().rows().cold_counts().read_by_apply() - read_before, ROWS - 1);
     assert_eq!(pull(replica.machine(), TABLE, 0), (row, true));
     for id in 1..ROWS {
         assert_eq!(pull(replica.machine(), TABLE, id), (vec![0.0; DIM], false), "{id}");

@@ -82,10 +82,9 @@ impl Arena {
         self.used
     }
 
-    /// Bytes of memory that rows have touched, or that a small table has allocated for them.
+    /// Bytes of memory that rows have touched.
     pub(super) fn bytes(&self) -> usize {
-        let rows = if self.first_rows < self.rows_per_chunk() { self.first_rows } else { self.used };
-        rows as usize * self.stride + self.free.capacity() * size_of::<u32>()
+        self.used as usize * self.stride + self.free.capacity() * size_of::<u32>()
     }
 
     /// Slots that are free to take a row.
@@ -193,7 +192,7 @@ impl Arena {
         slot
     }
 
-    /// By an eighth, so that little of the budget is idle.
+    /// By an eighth, so that a table takes little more than [`Arena::bytes`].
     #[cold]
     fn grow_first_chunk(&mut self) {
         let (bytes, rows) =
