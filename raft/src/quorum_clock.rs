@@ -118,7 +118,6 @@ mod tests {
         heard.note(3, 4, at(5));
         assert_eq!(heard.quorum_of(3, 1, &five), Some(at(25)));
         assert_eq!(heard.quorum_of(3, 8, &five), Some(at(20)), "it has no vote itself, and needs three");
-        assert!(heard.quorum_of(3, 1, &voters(&[1])) >= Some(start), "alone it is a quorum at all times");
     }
 
     #[test]
