@@ -56,7 +56,7 @@ impl<RT: Runtime> LeaderClock<RT> {
             base.saturating_add(passed).saturating_add(1000)
         };
         // Not from one to the next: each would gain its second. What another leader gave out since is where this one goes on.
-        if self.base.is_none_or(|base| replicated > latest(base)) {
+        if self.base.is_none() || replicated > self.last {
             self.base = Some((replicated, now));
         }
         let latest = self.base.map_or(replicated, latest);
@@ -109,6 +109,18 @@ mod tests {
         let time = clock.now_ms(Some(THEN));
         assert_eq!(time + clock.lag_ms.load(Ordering::Relaxed), THEN + DAY);
         assert!(time < THEN + 1000 + MINUTE);
+    }
+
+    /// Rows that the other leader wrote would age by that time at once.
+    #[test]
+    fn a_returning_leader_does_not_add_the_time_without_a_leader() {
+        let (mut clock, wall) = clock();
+        assert_eq!(clock.now_ms(Some(THEN)), THEN);
+        // A day passes without a leader, and then another one gives out a time.
+        wall.fetch_add(DAY, Ordering::Relaxed);
+        clock.base = clock.base.map(|(base, at)| (base + DAY, at));
+        let time = clock.now_ms(Some(THEN + 500));
+        assert!(time < THEN + 1500 + MINUTE, "{time}");
     }
 
     /// A node that was started with a wrong clock, and leads from its first moment on.
