@@ -2,7 +2,7 @@
 //!
 //! Invariants:
 //! - what it gives out never falls;
-//! - the replicated clock grows by the time that leaders measured and a second for each of them, whatever their wall clocks say.
+//! - the replicated clock grows by the time that leaders measured and at most a second for each of them, whatever their wall clocks say.
 //!
 //! Not here: the replicated clock itself (the state machine's).
 
@@ -22,7 +22,7 @@ pub(crate) const NO_LAG: u64 = u64::MAX;
 /// that has no time yet takes the wall's as it is.
 pub(crate) struct LeaderClock<RT: Runtime> {
     wall: WallClock,
-    /// The replicated clock at some moment.
+    /// The latest time that it could give out at some moment.
     base: Option<(u64, RT::Instant)>,
     last: u64,
     /// How far `last` was behind the wall's, for [`crate::Group::clock_lag_ms`].
@@ -53,11 +53,13 @@ impl<RT: Runtime> LeaderClock<RT> {
         let now = crate::stretch::real_now::<RT>();
         let latest = |(base, at): (u64, RT::Instant)| {
             let passed = u64::try_from((now - at).as_millis()).unwrap_or(u64::MAX);
-            base.saturating_add(passed).saturating_add(1000)
+            base.saturating_add(passed)
         };
         // Not from one to the next: each would gain its second. What another leader gave out since is where this one goes on.
         if self.base.is_none() || replicated > self.last {
-            self.base = Some((replicated, now));
+            // A clock that is further behind gains nothing: a part of its lag would age the rows that were just written.
+            let gain = if wall.saturating_sub(replicated) <= 1000 { 1000 } else { 0 };
+            self.base = Some((replicated.saturating_add(gain), now));
         }
         let latest = self.base.map_or(replicated, latest);
         self.give(wall, wall.clamp(self.last, latest.max(self.last)))
@@ -120,7 +122,7 @@ mod tests {
         wall.fetch_add(DAY, Ordering::Relaxed);
         clock.base = clock.base.map(|(base, at)| (base + DAY, at));
         let time = clock.now_ms(Some(THEN + 500));
-        assert!(time < THEN + 1500 + MINUTE, "{time}");
+        assert_eq!(time, THEN + 500);
     }
 
     /// A node that was started with a wrong clock, and leads from its first moment on.
