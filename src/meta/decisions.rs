@@ -4,7 +4,7 @@
 //! the decision, and logs a large one as prepared. After the decision, the step needs no worker and no volatile state. Before
 //! it, no row has changed, so the step can be attempted again with other contributors.
 //!
-//! Ballots order the attempts. Whoever claimed a ballot uses it at most once per step, and claims another after any failure.
+//! Ballots order the attempts. A node uses its ballot at most once per step, and claims another after any failure.
 //!
 //! Invariants:
 //! - only the job's latest ballot can be decided, so a sum that a later attempt has replaced is never needed;
