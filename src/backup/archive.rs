@@ -16,7 +16,7 @@
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use derive_new::new;
 use evershard_checkpoint::target::{Target, TargetError};
@@ -57,6 +57,20 @@ impl Archive {
     pub(crate) fn open(url: &str) -> Result<Self, TargetError> {
         let target = if url.is_empty() { None } else { Some(Target::create(url)?) };
         Ok(Archive { target, ..Archive::default() })
+    }
+
+    /// On the meta leader, starts the archive unless it has begun. An earlier checkpoint could not be replayed.
+    pub(super) async fn begin(&self) {
+        const WITHIN: Duration = Duration::from_secs(5);
+        let deadline = Instant::now() + WITHIN;
+        while self.target.is_some() && self.index(META_GROUP).is_none() {
+            if Instant::now() >= deadline {
+                tracing::warn!("the archive does not answer, so this checkpoint may not be replayable");
+                return;
+            }
+            self.leaving.announce();
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
     }
 
     fn index(&self, group: u64) -> Option<u64> {

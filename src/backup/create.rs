@@ -27,6 +27,7 @@ use evershard_proto::v1::{
 use futures_util::future::try_join_all;
 use tokio::sync::mpsc;
 
+use super::Archive;
 use super::lineage::split_of;
 use super::target::{create_target, target_error};
 use crate::config::ServerConfig;
@@ -63,6 +64,7 @@ pub struct Checkpointer {
     view: Arc<MetaView>,
     versions: Arc<VersionGate>,
     cutter: Arc<Cutter>,
+    archive: Arc<Archive>,
 }
 
 impl Checkpointer {
@@ -103,6 +105,7 @@ impl Checkpointer {
         let target = create_target(&self.config, &request.url).await?;
         // Dropped on whatever way, it takes its mark away.
         let writing = target.begin_kept(&name).await.map_err(|error| target_error(&error))?;
+        self.archive.begin().await;
         let before = if request.base { None } else { self.checkpoint_before(&target).await? };
         let (moment, parts) = self.cut_and_write(&request, before.as_ref(), events).await?;
         let (wait_ms, hold_ms) = (moment.times.wait_ms, moment.times.hold_ms);

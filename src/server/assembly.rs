@@ -149,7 +149,7 @@ pub(super) fn assemble(
     let scrub_scheduler = Arc::new(wire!(ScrubScheduler(config, view, scrubs)));
 
     let cutter = Arc::new(wire!(Cutter(peers, recovery, holds, view, proposer, hold_waiter)));
-    let checkpointer = Arc::new(wire!(Checkpointer(config, identity, view, versions, cutter)));
+    let checkpointer = Arc::new(wire!(Checkpointer(config, identity, view, versions, cutter, archive)));
     let scheduler = Arc::new(wire!(CheckpointScheduler(config, holds, identity, view, checkpointer)));
     let part_writer = Arc::new(wire!(PartWriter(config, replicas, peers, checkpoint_rate, identity)));
     let part_loader = Arc::new(wire!(PartLoader(config, replicas)));

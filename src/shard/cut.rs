@@ -35,4 +35,10 @@ impl ShardMachine {
     pub fn remembered_above(&self) -> Option<u64> {
         self.lock_small().small.kept_above
     }
+
+    /// Where the archive has to begin. Later checkpoints do not move it.
+    #[must_use]
+    pub fn earliest_cut(&self) -> Option<u64> {
+        self.earliest_cut.get().copied()
+    }
 }

@@ -6,8 +6,8 @@
 //! - the snapshot mark is what the store's record says, never ahead of it;
 //! - a replica that failed half-way through an install applies nothing any more, and has no rows to answer with.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
@@ -88,6 +88,8 @@ pub struct ShardMachine {
     /// As in the small state, for the doors: read without a lock.
     sealed: AtomicBool,
     paused: AtomicBool,
+    /// The first `kept_above` since the replica was opened.
+    pub(super) earliest_cut: OnceLock<u64>,
 }
 
 impl ShardMachine {
@@ -113,6 +115,7 @@ impl ShardMachine {
         let clock_ms = AtomicU64::new(recovered.applied.small.clock_ms);
         let sealed = AtomicBool::new(recovered.applied.small.sessions.is_sealed());
         let paused = AtomicBool::new(recovered.applied.small.is_paused());
+        let earliest_cut = recovered.applied.small.kept_above.map(OnceLock::from).unwrap_or_default();
         let mark = SnapshotMark {
             position: recovered.applied.position,
             membership: recovered.applied.membership.clone(),
@@ -136,6 +139,7 @@ impl ShardMachine {
             clock_ms,
             sealed,
             paused,
+            earliest_cut,
         })
     }
 
@@ -392,6 +396,9 @@ impl ShardMachine {
         self.sealed.store(state.small.sessions.is_sealed(), Ordering::Release);
         self.paused.store(state.small.is_paused(), Ordering::Release);
         self.clock_ms.store(state.small.clock_ms, Ordering::Release);
+        if let Some(cut) = state.small.kept_above {
+            self.earliest_cut.get_or_init(|| cut);
+        }
     }
 
     fn apply_entry(&self, entry: &CommittedEntry) -> Result<Bytes, Halt> {

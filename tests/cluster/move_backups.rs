@@ -1,5 +1,7 @@
 //! Checkpoints and the archive do not depend on a replica that is still being copied, or that was built from a snapshot.
 
+use std::time::{Duration, Instant};
+
 use evershard_proto::v1::ReplicaMove;
 use evershard_proto::v1::change_placement_request::Change;
 use evershard_proto::v1::replay_checkpoint_request::To;
@@ -56,9 +58,16 @@ async fn archives_through_moves(replicas: u32) {
     let cluster = start(&place, options.arg("--archive-interval-ms", 3000)).await;
     let table = Trainer::connect(&cluster.endpoints()).await.integers("t", DIM).await;
     place.create(&cluster, 1, "first").await.unwrap();
+    let mut added = 0;
     for _ in 0..3 {
-        for _ in 0..3 {
+        // A new replica gets a snapshot only if the start of the log is gone. That happens just after a turn of the
+        // archive, so the entries that follow stay unarchived during the move.
+        let purged = async || cluster.replica(cluster.leader_of(0).await, 0).await.map(|of| of.purged);
+        let (before, deadline) = (purged().await, Instant::now() + Duration::from_secs(60));
+        while purged().await <= before {
+            assert!(Instant::now() < deadline, "the log is never purged");
             add_one(&cluster, &table).await;
+            added += 1;
         }
         let hosts = cluster.routing(1).await.unwrap().shards.remove(0).replicas;
         let free = cluster.ids().into_iter().find(|id| hosts.iter().all(|host| host.node != *id)).unwrap();
@@ -66,7 +75,7 @@ async fn archives_through_moves(replicas: u32) {
         cluster.transfer(0, free).await;
     }
     let done = replay(&cluster, 1, to(&place, "first", To::TimeMs(now_ms()))).await.unwrap();
-    assert_eq!(Vec::from_iter(place.rows(&done.name, "t").await.into_values()), [9.0; ROWS]);
+    assert_eq!(Vec::from_iter(place.rows(&done.name, "t").await.into_values()), [added as f32; ROWS]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -78,4 +87,18 @@ async fn the_archive_has_no_gap_when_moved_replicas_lead() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_archive_has_no_gap_when_the_only_replica_moves() {
     archives_through_moves(1).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn checkpoints_from_before_the_first_archive_interval_can_be_replayed() {
+    let place = Place::new();
+    let options = Options { nodes: 1, replicas: 1, ..archiving(&place, 1) };
+    let cluster = Cluster::start(options.arg("--archive-interval-ms", 5000)).await;
+    let table = Trainer::connect(&cluster.endpoints()).await.integers("t", 1).await;
+    for name in ["first", "second", "third"] {
+        place.create(&cluster, 1, name).await.unwrap();
+        table.push(&[7], &[-1.0]).await.unwrap();
+    }
+    let done = replay(&cluster, 1, to(&place, "first", To::TimeMs(now_ms()))).await.unwrap();
+    assert_eq!(Vec::from_iter(place.rows(&done.name, "t").await.into_values()), [3.0]);
 }

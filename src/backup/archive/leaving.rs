@@ -74,9 +74,13 @@ pub(super) struct Leaving {
 }
 
 impl Leaving {
-    /// Until this node leads a group whose end is to be archived at once.
+    /// Until this node leads a group that is to be archived at once.
     pub(super) async fn has_news(&self) {
         self.news.notified().await;
+    }
+
+    pub(super) fn announce(&self) {
+        self.news.notify_one();
     }
 
     /// Whether the replica of a group stays.

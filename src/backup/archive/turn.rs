@@ -69,7 +69,7 @@ fn now_ms() -> u64 {
     u64::try_from(now.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// The entry after which a shard's archive begins. `cut` is the lowest cut that the shard remembers.
+/// The entry after which a shard's archive begins. `cut` is the earliest cut that the replica knows of.
 fn begins_after(state: &MetaState, group: u64, cut: u64) -> Option<u64> {
     match began_at(state, group) {
         // A checkpoint may have moved `cut` since.
@@ -86,7 +86,7 @@ impl Led {
     pub(super) fn shard(replica: &ShardReplica, view: &MetaView) -> Self {
         let applied = || replica.machine.applied().map_or(0, |position| position.index);
         let led = Self::of(replica.listed.group, &replica.raft, applied, Kind::Shard(None));
-        let cut = replica.machine.remembered_above();
+        let cut = replica.machine.earliest_cut();
         let after = cut.and_then(|cut| begins_after(&view.meta_state(), led.group, cut));
         Led { kind: Kind::Shard(after), ..led }
     }
@@ -184,7 +184,10 @@ impl GroupTurns {
             && self.bytes_since_state >= STATE_EVERY_BYTES
         {
             let behind = self.put_state(machine, led).await?;
-            self.next.get_or_insert(behind);
+            if self.next.is_none() {
+                known.note(led.group, behind - 1);
+                self.next = Some(behind);
+            }
         }
         let mut follows = self.next.is_some();
         if let Kind::Shard(Some(cut)) = led.kind
