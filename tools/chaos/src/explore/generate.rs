@@ -77,7 +77,7 @@ fn of<T: Copy>(random: &mut StdRng, all: &[T]) -> T {
 
 fn draw_setup(random: &mut StdRng) -> Setup {
     let shapes = [(1, 1), (2, 1), (3, 3), (3, 3), (3, 3), (3, 3), (4, 3), (4, 3), (5, 3), (5, 3), (5, 5)];
-    let ((nodes, replicas), shards) = if random.random_ratio(1, 30) {
+    let ((nodes, replicas), shards) = if random.random_ratio(1, 15) {
         ((1, 1), WIDE_SHARDS)
     } else {
         (of(random, &shapes), of(random, &[1, 1, 2, 2, 3, 4, 8]))
@@ -96,6 +96,8 @@ fn draw_setup(random: &mut StdRng) -> Setup {
             server_args.extend(flags);
         }
     }
+    let archive_intervals = ["--archive-interval-ms=300", "--archive-interval-ms=3000"];
+    server_args.push(of(random, &archive_intervals));
     Setup {
         nodes,
         shards,

@@ -106,7 +106,7 @@ impl World {
         server_args.push(format!("--replace-after-seconds={}", setup.replace_after_seconds));
         server_args.push(format!("--eviction-interval-ms={}", EVICTION_INTERVAL.as_millis()));
         if setup.archive {
-            server_args.extend([format!("--archive={url}"), "--archive-interval-ms=300".to_owned()]);
+            server_args.push(format!("--archive={url}"));
         }
         let is_same_flag = |own: &str, given: &str| own.split('=').next() == given.split('=').next();
         server_args.retain(|own| !settings.server_args.iter().any(|given| is_same_flag(own, given)));

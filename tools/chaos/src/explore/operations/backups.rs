@@ -64,9 +64,7 @@ async fn create(turn: &Turn<'_>, base: bool, begins_turn: bool) -> Outcome<Rc<Sa
         match created {
             Ok(_) => {
                 let mut saved = verify(world, name, window, None).await?;
-                // An archive's first checkpoint may not be replayable if its cut was proposed twice.
-                let is_first = world.checkpoints.borrow().iter().all(|earlier| earlier.era != saved.era);
-                saved.is_replayable = world.setup.archive && !(is_first && was_disturbed);
+                saved.is_replayable = world.setup.archive;
                 turn.progress();
                 return Ok(keep(world, saved));
             }
