@@ -37,6 +37,7 @@ pub(super) fn apply(target: &Target<'_>, cut: Cut) -> CommandOutcome {
         // With its sessions: a restore ends them, but a replay of the log behind the cut must know what was sent before.
         SmallState { clock_ms: state.small.clock_ms.max(target.clock_ms), ..state.small.clone() }
     };
+    target.rows.write().removed = 0;
     target.cuts.tell(cut.checkpoint, target.rows, || {
         target.rows.begin_cut(cut.checkpoint, index, cut.above)?;
         let cleared = above.map(|above| cleared_above(&small.floors, above)).unwrap_or_default();

@@ -55,6 +55,9 @@ pub(super) fn apply(
     }
     let mut slots = Vec::new();
     scratch.with_settled_rows(target, (number, schema.shape()), &keys, |_, mut entry| {
+        if version == 0 {
+            entry.scans.forget_journal();
+        }
         entry.table.find_batch(&keys, &mut slots);
         for (row, slot) in body.rows().zip(&slots) {
             put((number, version), &row, *slot, &mut entry);
@@ -75,7 +78,7 @@ fn put(
             entry.scans.before_change(number, slot, loaded.key, entry.table.row(slot));
             slot
         }
-        None => entry.table.insert(loaded.key),
+        None => entry.insert(loaded.key),
     };
     let mut row = entry.table.row_mut(slot);
     let header = RowHeader { version, steps: loaded.steps, flags: loaded.flags };

@@ -172,7 +172,7 @@ impl<'a> RowUpdate<'a> {
     }
 
     fn slot_to_change(&self, key: u64, slot: Option<Slot>, entry: &mut TableEntry<'_>) -> Slot {
-        let Some(slot) = slot else { return entry.table.insert(key) };
+        let Some(slot) = slot else { return entry.insert(key) };
         entry.scans.before_change(self.section.table, slot, key, entry.table.row(slot));
         slot
     }

@@ -38,10 +38,10 @@ pub struct Evictor {
 impl Evictor {
     /// Runs until `stop`.
     pub async fn run(self: Arc<Self>, stop: CancellationToken) {
-        let interval = Duration::from_millis(self.config.eviction_interval_ms);
-        if interval.is_zero() {
-            return;
-        }
+        let interval = match self.config.eviction_interval_ms {
+            0 => Duration::from_secs(10),
+            millis => Duration::from_millis(millis),
+        };
         while sleep_unless(&stop, interval).await {
             let state = self.view.meta_state();
             for replica in self.replicas.shards() {
@@ -58,6 +58,10 @@ impl Evictor {
     }
 
     async fn evict(&self, replica: &Arc<ShardReplica>) {
+        self.release_tombstones(replica).await;
+        if self.config.eviction_interval_ms == 0 {
+            return;
+        }
         let schemas = replica.machine.rows().schemas();
         let goes = |schema: &&Arc<TableSchema>| schema.rules().evicts() && !schema.is_loading();
         let tables: Vec<_> = schemas.values().filter(goes).cloned().collect();
@@ -79,6 +83,21 @@ impl Evictor {
                 }
                 return;
             }
+        }
+    }
+
+    /// Tombstones are kept for the next incremental checkpoint, which may never come. A cut that nobody writes lets
+    /// compaction drop them, and makes the next checkpoint a full one.
+    async fn release_tombstones(&self, replica: &ShardReplica) {
+        let (machine, shard) = (&replica.machine, replica.listed.shard);
+        if machine.remembered_above().is_some() && machine.rows().read().is_mostly_removed() {
+            let cut = ShardCommand::Cut { checkpoint: 0, above: 0 };
+            let outcome = self.propose_eviction(replica.listed.group, &cut).await;
+            tracing::info!(
+                shard,
+                ?outcome,
+                "releasing tombstones: the shard's next checkpoint is a full one"
+            );
         }
     }
 

@@ -23,7 +23,7 @@ impl ShardMachine {
             if !self.rows.ready() {
                 return None;
             }
-            self.rows.begin_scan_now(id, self.rows.applied(), Digest::default());
+            self.rows.begin_scan_now(id, self.rows.applied(), Digest::default(), None);
         }
         loop {
             match self.rows.scan_result(id) {

@@ -114,7 +114,8 @@ impl ShardMachine {
             return false;
         }
         let id = ScanId::WarmUp(self.rows.read().generation());
-        let begun = self.rows.begin_scan_now(id, self.rows.applied(), Digest::default());
+        let begun =
+            self.rows.begin_scan_now(id, self.rows.applied(), Digest::default(), self.remembered_above());
         if !begun {
             self.warming.put_off();
         }

@@ -101,7 +101,7 @@ impl AwaitedCuts {
             && told.send(begin()).is_err()
             && !Mutant::CutScanLeft.is_on()
         {
-            rows.read().scans().finish(ScanId::Cut(checkpoint));
+            rows.read().scans().abandon(ScanId::Cut(checkpoint));
         }
     }
 }
@@ -162,8 +162,8 @@ impl CutTicket {
 pub(crate) fn tables_of(gathered: &Gathered) -> Vec<CutTable> {
     let table = |(number, scanned): (&u32, &ScannedTable)| CutTable {
         table: *number,
-        rows: scanned.rows,
-        digest: scanned.digest,
+        rows: scanned.tally.rows,
+        digest: scanned.tally.digest,
     };
     gathered.tables.iter().map(table).collect()
 }
@@ -172,7 +172,7 @@ impl Drop for CutTicket {
     fn drop(&mut self) {
         // First: a cut that is applied from now on finds nobody, and ends its scan itself.
         self.begun = None;
-        self.rows.read().scans().finish(ScanId::Cut(self.checkpoint));
+        self.rows.read().scans().abandon(ScanId::Cut(self.checkpoint));
     }
 }
 

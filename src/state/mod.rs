@@ -6,6 +6,7 @@ mod cut;
 mod digest;
 mod error;
 mod hot_rows;
+mod journal;
 mod offence_journal;
 mod prefetcher;
 mod rows;

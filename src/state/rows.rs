@@ -80,6 +80,8 @@ pub(crate) struct RowSet {
     generation: u64,
     /// Rows of tables that are not whole, as of a scan: how many there were, and the table's `live_changes` then.
     counted: BTreeMap<u32, (u64, i64)>,
+    /// Tombstones made since the last cut, and those that the warm-up found.
+    pub(crate) removed: u64,
 }
 
 /// A table to change, with the scans that must hear of it first.
@@ -89,6 +91,7 @@ pub(crate) struct TableEntry<'a> {
     pub(crate) scans: &'a mut Scans,
     number: u32,
     budget: &'a MemoryBudget,
+    removed: &'a mut u64,
 }
 
 impl TableEntry<'_> {
@@ -114,9 +117,16 @@ impl TableEntry<'_> {
         self.table.evict(rows, slots_max, |slot, key, row| scans.before_leave(number, slot, key, row))
     }
 
+    /// Makes a row of zeros for an absent key.
+    pub(crate) fn insert(&mut self, key: u64) -> Slot {
+        self.scans.before_insert(self.number, key);
+        self.table.insert(key)
+    }
+
     /// Leaves a tombstone in the place of what is there, with the version of the entry that removes it.
     pub(crate) fn bury(&mut self, number: u32, slot: Slot, key: u64, version: u64) {
         self.scans.before_change(number, slot, key, self.table.row(slot));
+        *self.removed += 1;
         let mut row = self.table.row_mut(slot);
         row.floats_mut().fill(0.0);
         *row.header_mut() = RowHeader { version, steps: 0, flags: RowHeader::TOMBSTONE };
@@ -147,6 +157,7 @@ impl RowSet {
             lacking: Arc::clone(lacking),
             generation: 0,
             counted: BTreeMap::new(),
+            removed: 0,
         };
         set.account();
         set
@@ -179,18 +190,43 @@ impl RowSet {
         self.scans.begin(id, index, of, (&self.tables, &self.floors))
     }
 
+    /// See [`Scans::begin_journal`].
+    pub(super) fn begin_journal(&mut self, since: u64) {
+        // An eighth of the budget.
+        let keys_max = self.account.budget().limit().map_or(u64::MAX, |limit| limit / 64);
+        self.scans.begin_journal(since, if cfg!(test) { u64::MAX } else { keys_max });
+    }
+
+    pub(super) fn has_journal(&mut self) -> bool {
+        self.scans.has_journal()
+    }
+
+    /// Whether tombstones outnumber the live rows, so that a full checkpoint would be no larger than the next incremental one.
+    pub(crate) fn is_mostly_removed(&self) -> bool {
+        const REMOVED_MIN: u64 = 1 << 17;
+        let live = || self.tables.keys().map(|number| self.live_rows(*number)).sum::<Option<u64>>();
+        self.removed > REMOVED_MIN && live().is_some_and(|live| self.removed > live)
+    }
+
     pub(crate) fn generation(&self) -> u64 {
         self.generation
     }
 
     pub(crate) fn table_mut(&mut self, number: u32) -> Option<TableEntry<'_>> {
         let table = self.tables.get_mut(&number)?;
-        Some(TableEntry { table, scans: &mut self.scans, number, budget: self.account.budget() })
+        Some(TableEntry {
+            table,
+            scans: &mut self.scans,
+            number,
+            budget: self.account.budget(),
+            removed: &mut self.removed,
+        })
     }
 
     /// Counts what is in memory now: after rows or tables came or went.
     pub(crate) fn account(&mut self) {
-        self.account.set(self.tables.values().map(|table| table.memory_bytes() as u64 + TABLE_BYTES).sum());
+        let tables: u64 = self.tables.values().map(|table| table.memory_bytes() as u64 + TABLE_BYTES).sum();
+        self.account.set(tables + self.scans.journal_bytes());
         self.lacking.store(self.tables.values().any(|table| !table.is_whole()), Ordering::Relaxed);
     }
 

@@ -16,15 +16,21 @@ impl Rows {
         if index <= self.complete_at() {
             self.put_scan_result(id, ScrubResult::Skipped(SkipReason::Replaying));
         } else {
-            self.begin_scan_now(id, index, beside);
+            self.begin_scan_now(id, index, beside, None);
         }
     }
 
     /// As [`Rows::begin_scan`], when the caller knows that no row is ahead of `index`. False when as many scans run as may.
-    pub(crate) fn begin_scan_now(&self, id: ScanId, index: u64, beside: Digest) -> bool {
+    /// With `cut`, it begins a journal of the changes since then, unless there is one.
+    pub(crate) fn begin_scan_now(&self, id: ScanId, index: u64, beside: Digest, cut: Option<u64>) -> bool {
         // First: who is awake may run the scan to its end as soon as there is one, and what it found must stay.
         self.put_scan_result(id, ScrubResult::Pending);
-        let begun = self.write().begin_scan(id, index, (beside, None));
+        let mut set = self.write();
+        let begun = set.begin_scan(id, index, (beside, None));
+        if let Some(cut) = cut.filter(|_| begun && !set.has_journal()) {
+            set.begin_journal(cut);
+        }
+        drop(set);
         fail::fail_point!("scan::begun");
         if !begun {
             self.put_scan_result(id, ScrubResult::Skipped(SkipReason::Busy));
@@ -37,7 +43,9 @@ impl Rows {
         if index <= self.complete_at() {
             return Err(SkipReason::Replaying);
         }
-        self.begin_claimed(ScanId::Cut(checkpoint), index, above)
+        self.begin_claimed(ScanId::Cut(checkpoint), index, above)?;
+        self.write().begin_journal(index);
+        Ok(())
     }
 
     /// The same of the state as it is now, when the caller knows that no row is ahead of it.

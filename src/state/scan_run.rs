@@ -18,7 +18,6 @@ use evershard_storage::table::{RowHeader, RowRef};
 
 use super::cold::{Fetched, rows_a_lock};
 use super::cut::{CutCopies, CutSink};
-use super::digest::AddRow;
 use super::error::ShardError;
 use super::rows::Rows;
 use super::scans::{Gathered, ScanId, ScrubResult, SkipReason};
@@ -41,6 +40,7 @@ struct Pass<'a, 's> {
     gathered: Gathered,
     taken: Peekable<std::collections::btree_set::IntoIter<(u32, u64)>>,
     seen: usize,
+    tombstones: u64,
     /// Rows on their way to memory; `None` when this is no warm-up, or there is no more room.
     warm: Option<Warm>,
 }
@@ -123,9 +123,13 @@ impl Rows {
             }
             ControlFlow::Continue(())
         };
-        let scanned = self.store().scan_rows(from_memory, from_store);
+        let keys = self.read().scans().take_keys(id);
+        let scanned = match keys {
+            Some((keys, index)) => self.store().scan_keys(keys, index, from_memory, from_store),
+            None => self.store().scan_rows(from_memory, from_store),
+        };
         let scanned = scanned.map_err(|source| self.store_error(source));
-        let result = match (scanned.and(damage.take().map_or(Ok(()), Err)), pass.into_inner()) {
+        let mut result = match (scanned.and(damage.take().map_or(Ok(()), Err)), pass.into_inner()) {
             (Ok(()), Some(pass)) if !stopped.get() => Ok(pass.finish()),
             (Ok(()), _) => Err(SkipReason::Stopped),
             (Err(error), _) => {
@@ -133,7 +137,11 @@ impl Rows {
                 Err(SkipReason::ReadFailed)
             }
         };
-        self.read().scans().finish(id);
+        let set = self.read();
+        if let Ok(gathered) = &mut result {
+            set.scans().complete_journal(id, gathered);
+        }
+        set.scans().abandon(id);
         result
     }
 
@@ -157,7 +165,7 @@ impl<'a, 's> Pass<'a, 's> {
         let warm = matches!(id, ScanId::WarmUp(_)).then(Warm::default);
         let generation = set.generation();
         let above = gathered.copies.as_ref().map(CutCopies::threshold);
-        Pass { rows, generation, taker, above, gathered, taken, seen: 0, warm }
+        Pass { rows, generation, taker, above, gathered, taken, seen: 0, tombstones: 0, warm }
     }
 
     /// What was copied to the last. False when the sink takes no more.
@@ -181,20 +189,18 @@ impl<'a, 's> Pass<'a, 's> {
         if self.taken.peek() == Some(&(number, key)) {
             return GO_ON;
         }
-        let Some(table) = self.gathered.tables.get_mut(&number) else { return GO_ON };
-        if header.version > self.gathered.index || header.version < table.floor {
-            return GO_ON;
-        }
-        if header.is_tombstone() {
-            return Ok(self.hand_over(number, key, header, &[]));
-        }
-        let shape = table.shape;
+        let table = self.gathered.tables.get(&number).filter(|table| header.version >= table.floor);
+        let Some(shape) = table.map(|table| table.shape) else { return GO_ON };
         if floats.len() != shape.stored_floats(header) {
             return Err(self.rows.misfit(number, key, floats.len(), shape));
         }
-        table.rows += u64::from(header.is_live());
-        let row = RowRef::from_parts(header, floats, shape);
-        table.digest.add_row(number, key, &row);
+        if !self.gathered.count(number, key, &RowRef::from_parts(header, floats, shape)) {
+            return GO_ON;
+        }
+        if header.is_tombstone() {
+            self.tombstones += 1;
+            return Ok(self.hand_over(number, key, header, &[]));
+        }
         if let Some(warm) = &mut self.warm {
             if warm.table != number || warm.keys.len() >= rows_a_lock(TAKEN_IN_AT_ONCE, shape) {
                 self.take_in();
@@ -252,12 +258,13 @@ impl<'a, 's> Pass<'a, 's> {
         {
             let mut set = self.rows.write();
             if set.generation() == self.generation {
+                set.removed += if self.warm.is_some() { self.tombstones } else { 0 };
                 for (number, scanned) in &self.gathered.tables {
                     if set.floor(*number) != scanned.floor {
                         // Cleared since: what was counted is no more.
                         continue;
                     }
-                    set.set_counted(*number, scanned.rows, scanned.live_changes);
+                    set.set_counted(*number, scanned.tally.rows, scanned.live_changes);
                     let all_in = self.warm.as_ref().is_some_and(|warm| !warm.partial);
                     if all_in
                         && let Some(entry) = set.table_mut(*number)

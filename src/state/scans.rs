@@ -17,6 +17,8 @@
 //! tombstones that only the store has, also of a table that is whole in memory: until the pass has opened, apply reads them before it
 //! makes their rows anew.
 //!
+//! With a `journal`, a checkpoint's scan leaves out the rows that did not change, and its pass looks up the others.
+//!
 //! Invariant: every live row and counting record as of the index is added exactly once; and every tombstone that a checkpoint
 //! needs is handed over exactly once.
 //!
@@ -30,7 +32,8 @@ use parking_lot::Mutex;
 
 use super::cold::rows_a_lock;
 use super::cut::CutCopies;
-use super::digest::{AddRow, Digest};
+use super::digest::Digest;
+use super::journal::{Journal, Tally};
 use super::rows::Floors;
 
 /// Results that are kept for whoever asks.
@@ -116,10 +119,8 @@ pub(crate) struct ScannedTable {
     dropped: Option<Arc<Table>>,
     /// Rows of lower versions were none, as of the index.
     pub(crate) floor: u64,
-    /// Live rows added.
-    pub(crate) rows: u64,
-    /// Of all rows added.
-    pub(crate) digest: Digest,
+    /// Of the rows added.
+    pub(crate) tally: Tally,
     /// The table's `live_changes` at the index.
     pub(super) live_changes: i64,
     /// Keys that had left memory at the index.
@@ -138,6 +139,10 @@ pub(crate) struct Gathered {
     /// Keys that were added from memory, or are no rows there: not to be added again, from memory or from the store. A row may
     /// be flushed, leave, and come back with its old version before the pass over the store has opened.
     pub(super) taken: BTreeSet<(u32, u64)>,
+    /// Rows up to this version are in the tallies from the start.
+    counted_to: Option<u64>,
+    /// Of a scan that begins a journal: the rows that belong in it already.
+    pub(super) changed: Option<Journal>,
 }
 
 impl Gathered {
@@ -145,23 +150,32 @@ impl Gathered {
         if !self.taken.insert((number, key)) {
             return;
         }
-        if row.header().version > self.index {
+        if !self.count(number, key, &row) {
             return;
-        }
-        if let Some(table) = self.tables.get_mut(&number)
-            && !row.is_tombstone()
-        {
-            table.digest.add_row(number, key, &row);
-            table.rows += u64::from(row.is_live());
         }
         if let Some(copies) = &mut self.copies {
             copies.push(number, key, row);
         }
     }
 
+    /// Adds a record to its table's tally. False if it is too new for this scan, or was counted from the start.
+    pub(super) fn count(&mut self, number: u32, key: u64, row: &RowRef<'_>) -> bool {
+        let version = row.header().version;
+        if version > self.index || Some(version) <= self.counted_to {
+            return false;
+        }
+        if let Some(table) = self.tables.get_mut(&number) {
+            table.tally.add(Tally::of(number, key, row));
+        }
+        if let Some(changed) = self.changed.as_mut().filter(|changed| version > changed.since) {
+            changed.list(number, key, Some(row));
+        }
+        true
+    }
+
     /// Of the whole state.
     pub(crate) fn digest(&self) -> Digest {
-        self.tables.values().fold(self.beside, |sum, table| sum.merge(table.digest))
+        self.tables.values().fold(self.beside, |sum, table| sum.merge(table.tally.digest))
     }
 }
 
@@ -174,6 +188,8 @@ struct Scan {
     claimed: bool,
     /// The pass over the store has opened.
     viewed: bool,
+    /// By table, the only keys that the pass has to read.
+    keys: Option<BTreeMap<u32, Vec<u64>>>,
 }
 
 /// The scans that run over a replica's rows.
@@ -181,6 +197,8 @@ struct Scan {
 pub(crate) struct Scans {
     /// Locked only by scans, which hold the rows' lock for reading; apply holds that for writing and needs no lock here.
     running: Mutex<Vec<Scan>>,
+    /// With the scan that has yet to count its rows. Locked like `running`.
+    journal: Mutex<Option<(Journal, Option<ScanId>)>>,
 }
 
 impl Scans {
@@ -203,21 +221,103 @@ impl Scans {
             unflushed: table.unflushed(),
             next: 0,
             dropped: None,
-            rows: 0,
-            digest: Digest::default(),
+            tally: Tally::default(),
             live_changes: table.live_changes(),
             departures: table.all_departures(),
         };
         let tables = tables.iter().map(|(number, table)| (*number, scanned(*number, table))).collect();
         let claimed = copies.is_some();
-        let gathered = Gathered { index, beside, copies, tables, taken: BTreeSet::new() };
-        running.push(Scan { id, gathered, claimed, viewed: false });
+        let gathered = Gathered {
+            index,
+            beside,
+            copies,
+            tables,
+            taken: BTreeSet::new(),
+            counted_to: None,
+            changed: None,
+        };
+        running.push(Scan { id, gathered, claimed, viewed: false, keys: None });
         true
+    }
+
+    /// Makes the scan that has just begun start a journal of the changes after `since`. It uses up the previous one.
+    pub(super) fn begin_journal(&mut self, since: u64, keys_max: u64) {
+        let Some(scan) = self.running.get_mut().last_mut() else { return };
+        scan.gathered.changed = Some(Journal::new(since, keys_max));
+        let above = scan.gathered.copies.as_ref().map_or(0, CutCopies::threshold);
+        let previous = self.journal.get_mut().replace((Journal::new(since, keys_max), Some(scan.id)));
+        let Some((previous, None)) = previous.filter(|(it, _)| !it.is_full() && it.since <= above) else {
+            return;
+        };
+        scan.gathered.counted_to = Some(previous.since);
+        let keys = scan.keys.insert(BTreeMap::new());
+        for (number, changed) in previous.tables {
+            if let Some(table) = scan.gathered.tables.get_mut(&number) {
+                table.tally = changed.unchanged;
+                keys.insert(number, changed.keys);
+            }
+        }
+    }
+
+    /// Completes the journal that a scan began, unless another has replaced it.
+    pub(super) fn complete_journal(&self, id: ScanId, gathered: &mut Gathered) {
+        if let Some((journal, scan)) = self.journal.lock().as_mut().filter(|(_, scan)| *scan == Some(id))
+            && let Some(earlier) = gathered.changed.take()
+        {
+            journal.complete(gathered.tables.iter().map(|(number, table)| (*number, table.tally)), earlier);
+            *scan = None;
+        }
+    }
+
+    /// Ends a scan, and drops its journal unless that is complete.
+    pub(super) fn abandon(&self, id: ScanId) {
+        self.finish(id);
+        self.journal.lock().take_if(|(_, scan)| *scan == Some(id));
+    }
+
+    pub(super) fn has_journal(&mut self) -> bool {
+        self.journal.get_mut().is_some()
+    }
+
+    /// To be told before rows change without getting a new version.
+    pub(crate) fn forget_journal(&mut self) {
+        *self.journal.get_mut() = None;
+    }
+
+    /// The memory that the journal takes. A full one is dropped first.
+    pub(super) fn journal_bytes(&mut self) -> u64 {
+        let journal = self.journal.get_mut();
+        journal.take_if(|(journal, _)| journal.is_full());
+        journal.as_ref().map_or(0, |(journal, _)| journal.bytes())
+    }
+
+    /// The only keys that a scan has to read from the store, and its index; `None` if it has to read all.
+    pub(super) fn take_keys(&self, id: ScanId) -> Option<(BTreeMap<u32, Vec<u64>>, u64)> {
+        let mut running = self.running.lock();
+        let scan = running.iter_mut().find(|scan| scan.id == id)?;
+        Some((scan.keys.take()?, scan.gathered.index))
+    }
+
+    /// To be told before a row is made for an absent key.
+    #[inline]
+    pub(crate) fn before_insert(&mut self, number: u32, key: u64) {
+        if let Some((journal, _)) = self.journal.get_mut() {
+            journal.before_change(number, key, None);
+        }
+    }
+
+    fn clear_journal(&mut self, number: u32) {
+        if let Some((journal, _)) = self.journal.get_mut() {
+            journal.clear_table(number);
+        }
     }
 
     /// To be told before a row changes.
     #[inline]
     pub(crate) fn before_change(&mut self, number: u32, slot: Slot, key: u64, row: RowRef<'_>) {
+        if let Some((journal, _)) = self.journal.get_mut() {
+            journal.before_change(number, key, Some(&row));
+        }
         for scan in self.running.get_mut() {
             let Some(table) = scan.gathered.tables.get_mut(&number) else { continue };
             if table.dropped.is_some() {
@@ -250,6 +350,7 @@ impl Scans {
 
     /// To be told when a table's rows go away: scans that need them keep them.
     pub(crate) fn keep_dropped(&mut self, number: u32, table: &Arc<Table>) {
+        self.clear_journal(number);
         for scan in self.running.get_mut() {
             if let Some(scanned) = scan.gathered.tables.get_mut(&number) {
                 // Cleared before: these are other rows.
@@ -262,6 +363,7 @@ impl Scans {
     /// store may have new rows in the place of the old ones by then. Answers which those are. A warm-up has nothing to bring
     /// to memory any more.
     pub(crate) fn keep_cleared(&mut self, number: u32, table: &Arc<Table>) -> Vec<ScanId> {
+        self.clear_journal(number);
         let mut lost = Vec::new();
         self.running.get_mut().retain_mut(|scan| {
             if matches!(scan.id, ScanId::WarmUp(_)) {

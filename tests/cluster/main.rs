@@ -96,6 +96,7 @@ mod splits;
 mod summed_steps;
 mod table_scan;
 mod tls;
+mod tombstones;
 mod unreachable;
 mod unsafe_recovery;
 mod worker_killed;

@@ -96,7 +96,7 @@ proptest! {
         entries in log(160),
         first in any::<prop::sample::Index>(),
         slices in prop::collection::vec((0usize..5, 0u32..6, any::<bool>()), 3..60),
-        cuts in 1usize..4,
+        cuts in 1usize..6,
         before in 0usize..3,
         flushed_before: bool,
         budget in prop::sample::select(&[0u64, 600][..]),
@@ -373,4 +373,51 @@ fn a_rewrite_keeps_clean_rows_and_waits_until_no_delta_needs_a_tombstone() {
     let expected = machine.digest().expect("ready").1;
     replica.crash();
     assert_eq!(replica.machine().digest().expect("ready").1, expected);
+}
+
+/// How many slices a cut's scan takes. Each is three rows.
+fn slices_of_cut(machine: &ShardMachine, index: u64, above: u64, chain: &mut Chain) -> usize {
+    let mut ticket = machine.await_cut(index);
+    apply(machine, cut(index, index, above));
+    let (begun, mut link, mut slices) = (begun(&mut ticket).expect("begun"), Link::default(), 0);
+    let mut count = || {
+        slices += 1;
+        true
+    };
+    let rows = ticket.rows(&mut link, &mut count).expect("all rows");
+    chain.add(&begun, link);
+    let expected = machine.digest().expect("ready").1;
+    assert_eq!((chain.digest(&shapes(machine)), rows.tables[0].digest), (expected, expected));
+    assert_eq!(rows.tables[0].rows, chain.rows.len() as u64);
+    slices
+}
+
+#[test]
+fn a_delta_reads_only_what_changed_also_after_a_restart() {
+    let mut replica = filled();
+    let rows: Vec<(u64, &[f32])> = (100..700).map(|id| (id, &[-1.0][..])).collect();
+    apply(replica.machine(), command(6, one(1, 5, TABLE, Operation::Gradient, &rows)));
+    flush(replica.machine());
+    let mut chain = Chain::default();
+    assert!(slices_of_cut(replica.machine(), 7, 0, &mut chain) > 200);
+    let change = |machine: &ShardMachine, index, seq, id| {
+        let rows = [(id, &[-1.0][..]), (id + 1000, &[-1.0])];
+        apply(machine, command(index, one(1, seq, TABLE, Operation::Gradient, &rows)));
+        apply(machine, command(index + 1, one(1, seq + 1, TABLE, Operation::Remove, &[(id + 1, &[])])));
+        flush(machine);
+        machine.rows().let_go(u32::MAX);
+    };
+    change(replica.machine(), 8, 6, 100);
+    assert!(slices_of_cut(replica.machine(), 10, 7, &mut chain) < 5);
+    change(replica.machine(), 11, 8, 200);
+    replica.crash();
+    assert!(replica.machine().warm_up());
+    replica.machine().run_scans();
+    change(replica.machine(), 13, 10, 300);
+    assert!(slices_of_cut(replica.machine(), 15, 10, &mut chain) < 8);
+    assert_eq!(chain.handed_over, 6);
+    // With most rows changed, the journal gives way to a scan.
+    apply(replica.machine(), command(16, one(1, 12, TABLE, Operation::Gradient, &rows[..300])));
+    flush(replica.machine());
+    assert!(slices_of_cut(replica.machine(), 17, 15, &mut chain) > 200);
 }

@@ -42,7 +42,8 @@ pub(super) struct Database {
     /// Compacted before the last reopening.
     compacted_before: AtomicU64,
     retired: AtomicBool,
-    batches_read: AtomicU64,
+    /// How often files were dropped, which can uncover older rows.
+    drops: AtomicU64,
 }
 
 /// What a folder is opened for.
@@ -84,7 +85,7 @@ impl Database {
             dead,
             compacted_before: AtomicU64::new(0),
             retired: AtomicBool::new(false),
-            batches_read: AtomicU64::new(0),
+            drops: AtomicU64::new(0),
         })
     }
 
@@ -222,6 +223,54 @@ impl Database {
         rows.status().map_err(|error| self.read_error(&error))
     }
 
+    /// As [`Database::scan`], for these keys only. Rows that are taken in after `opened` must be above `version`.
+    pub(super) fn scan_keys(
+        &self,
+        keys: BTreeMap<u32, Vec<u64>>,
+        version: u64,
+        opened: impl FnOnce(),
+        mut found: impl FnMut(u32, u64, RowHeader, &[f32]) -> ControlFlow<()>,
+    ) -> Result<(), StoreError> {
+        let _scan = self.scans.read_recursive();
+        let (db, drops) = (self.db()?, self.drops.load(Ordering::SeqCst));
+        let mut options = ReadOptions::default();
+        options.fill_cache(false);
+        // A seek reads a block of every run, and a lookup only one. So this is for rows that changed since it opened.
+        let mut pinned = db.raw_iterator_opt(options);
+        opened();
+        let mut old = Vec::new();
+        let mut visit = |table, key, row: Option<(RowHeader, &[f32])>| {
+            let is_current = self.drops.load(Ordering::SeqCst) == drops;
+            if let Some((header, floats)) = row.filter(|(header, _)| is_current && header.version <= version)
+            {
+                return Ok(found(table, key, header, floats));
+            }
+            let bytes = DiskKey::Row { table, key }.to_bytes();
+            pinned.seek(bytes);
+            pinned.status().map_err(|error| self.read_error(&error))?;
+            match pinned.item().filter(|(at, _)| *at == bytes) {
+                Some((_, value)) => Ok(found(table, key, self.decode(table, key, value, &mut old)?, &old)),
+                None => Ok(ControlFlow::Continue(())),
+            }
+        };
+        for (table, mut keys) in keys {
+            keys.sort_unstable();
+            keys.dedup();
+            for keys in keys.chunks(1024) {
+                let mut flow: Result<_, StoreError> = Ok(ControlFlow::Continue(()));
+                self.get_many(table, keys, |at, row| {
+                    if matches!(flow, Ok(ControlFlow::Continue(()))) {
+                        flow = visit(table, keys[at], row);
+                    }
+                })?;
+                if flow?.is_break() {
+                    return Ok(());
+                }
+            }
+        }
+        Ok(())
+    }
+
     /// Whether anything of a table is here.
     pub(super) fn has_rows(&self, table: u32) -> Result<bool, StoreError> {
         let db = self.db()?;
@@ -239,7 +288,6 @@ impl Database {
         mut found: impl FnMut(usize, Option<(RowHeader, &[f32])>),
     ) -> Result<(), StoreError> {
         const BATCH: usize = 256;
-        const CACHE_FILL_EVERY: u64 = 16;
         let mut floats = Vec::new();
         for (batch, keys) in keys.chunks(BATCH).enumerate() {
             // Anew for each batch: a reopening waits for no more than that.
@@ -249,12 +297,9 @@ impl Database {
             };
             let bytes: Vec<[u8; DiskKey::ROW_BYTES]> =
                 keys.iter().map(|&key| DiskKey::Row { table, key }.to_bytes()).collect();
-            // A row that is read stays in memory, so its block is rarely needed again. Filling the cache now and then is
-            // enough to bring in the indexes and filters.
+            // A row that is read stays in memory, so its block is rarely needed again.
             let mut options = ReadOptions::default();
-            options.fill_cache(
-                self.batches_read.fetch_add(1, Ordering::Relaxed).is_multiple_of(CACHE_FILL_EVERY),
-            );
+            options.fill_cache(false);
             let values = db.batched_multi_get_cf_opt(&family, &bytes, false, &options);
             for (offset, (value, &key)) in values.into_iter().zip(keys).enumerate() {
                 let position = batch * BATCH + offset;
@@ -293,6 +338,7 @@ impl Database {
     pub(super) fn drop_files_of(&self, table: u32) -> Result<(), StoreError> {
         // The last key is part of what RocksDB takes for the range: it must not be the next table's first.
         let [first, last] = [0, u64::MAX].map(|key| DiskKey::Row { table, key }.to_bytes());
+        self.drops.fetch_add(1, Ordering::SeqCst);
         self.db()?.delete_file_in_range(first, last).map_err(self.error("drop a table's files"))
     }
 

@@ -191,6 +191,21 @@ impl ReplicaStore {
         self.database().scan(None, opened, found)
     }
 
+    /// As [`ReplicaStore::scan_rows`], for some keys by table. Rows that are committed after `opened` must be above
+    /// `version`, or of no interest.
+    ///
+    /// # Errors
+    /// As [`ReplicaStore::scan_rows`].
+    pub fn scan_keys(
+        &self,
+        keys: BTreeMap<u32, Vec<u64>>,
+        version: u64,
+        opened: impl FnOnce(),
+        found: impl FnMut(u32, u64, RowHeader, &[f32]) -> ControlFlow<()>,
+    ) -> Result<(), StoreError> {
+        self.database().scan_keys(keys, version, opened, found)
+    }
+
     /// As [`ReplicaStore::scan_rows`], for one table from a key on.
     ///
     /// # Errors
