@@ -1,4 +1,4 @@
-//! The process's limit of open files: each replica's RocksDB keeps up to 128 of them open, above the usual soft limit.
+//! The process's limit of open files: RocksDB keeps its files open, which takes more than the usual soft limit.
 
 /// Raises the soft limit to the hard one. Answers what holds now; a system that refuses leaves it as it was, which is
 /// logged: a node with few replicas runs all the same.

@@ -82,6 +82,11 @@ pub struct ServerArgs {
     #[arg(long, value_name = "BYTES", value_parser = size::parse)]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub split_above_bytes: Option<u64>,
+    /// Split only shards that are larger than an even division of all rows into this many per node (0: any shard)
+    /// [default: 4, or 0 with --split-above-bytes].
+    #[arg(long, value_name = "N")]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub shards_per_node: Option<u32>,
     /// When to acknowledge a push: once a quorum has it on disk, or in memory.
     #[arg(long, value_enum)]
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -111,17 +116,20 @@ pub struct ServerArgs {
     #[arg(long, value_name = "BYTES", value_parser = size::parse)]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub memory_budget: Option<u64>,
-    /// Log retained per group, beyond --log-retain-bytes, during a Raft snapshot transfer. If more is pushed
-    /// during the transfer, the receiver immediately needs another snapshot: raise this limit or
-    /// --snapshot-bytes-per-second.
+    /// Log retained per group while a replica is rebuilt. Pushes are slowed if they would exceed it
+    /// [default: 1/16 of the disk, at least 256MiB].
     #[arg(long, value_name = "BYTES", value_parser = size::parse)]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub log_hold_bytes: Option<u64>,
+    /// How long a restart may replay the log. A longer time allows fewer and larger flushes.
+    #[arg(long, value_name = "SECONDS")]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub restart_seconds: Option<u32>,
     /// Time between flushes of a shard; longer under load and with many shards [default: 2000].
     #[arg(long, value_name = "MS")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub flush_interval_ms: Option<u64>,
-    /// Dirty bytes per shard that trigger an immediate flush.
+    /// Dirty bytes per shard that trigger an immediate flush [default: 1/8 of the memory budget, at least 256MiB].
     #[arg(long, value_name = "BYTES", value_parser = size::parse)]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub flush_dirty_bytes: Option<u64>,
@@ -129,10 +137,15 @@ pub struct ServerArgs {
     #[arg(long, value_name = "N")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub apply_threads: Option<usize>,
-    /// Threads that serve large pulls and read cold rows [default: half the cores, at least 2].
+    /// Threads that serve large pulls [default: half the cores, at least 2].
     #[arg(long, value_name = "N")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub read_threads: Option<usize>,
+    /// Threads that read cold rows for pulls, and as many for pushes [default: --read-threads if that is given,
+    /// else twice the cores, at least 8].
+    #[arg(long, value_name = "N")]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub disk_read_threads: Option<usize>,
     /// Interval between eviction scans on each leader (0: disabled).
     #[arg(long, value_name = "MS")]
     #[serde(skip_serializing_if = "Option::is_none")]

@@ -36,6 +36,16 @@ impl HostShare {
         (self.cores / 2).clamp(2, 256)
     }
 
+    /// Each has one read in flight, and an SSD needs many. They mostly wait, so there are more than cores.
+    pub(super) fn disk_read_threads(self) -> usize {
+        (self.cores * 2).clamp(8, 256)
+    }
+
+    /// About what the compaction threads can merge.
+    pub(super) fn compaction_bytes_per_s(self) -> u64 {
+        self.pool_threads() as u64 * (128 << 20)
+    }
+
     /// A rebuild competes with training for CPU, which matters on a node with few cores.
     pub(super) fn snapshot_busy_bytes_per_second(self) -> u64 {
         if self.cores < 4 { 8 << 20 } else { 16 << 20 }

@@ -6,6 +6,7 @@
 //! Not here: flags (`cli.rs`).
 
 pub mod cli;
+mod derived;
 mod error;
 mod host;
 mod network;
@@ -19,6 +20,7 @@ use std::path::PathBuf;
 use evershard_proto::limits::{REPLICAS_MAX, SHARDS_MAX};
 use serde::{Deserialize, Serialize};
 
+pub(crate) use derived::disk_bytes;
 pub use error::ConfigError;
 pub use host::HostShare;
 pub use sources::load;
@@ -61,6 +63,8 @@ pub struct ServerConfig {
     /// A shard whose rows take more than this is split; 0: never.
     #[serde(deserialize_with = "size::deserialize")]
     pub split_above_bytes: u64,
+    /// Only shards that are larger than an even division into this many per node are split; 0: any shard.
+    pub shards_per_node: u32,
     /// When a push is acknowledged.
     pub durability: Durability,
     /// Interval of pings between nodes, and of heartbeats while a group needs them.
@@ -88,6 +92,8 @@ pub struct ServerConfig {
     /// that time, and the receiver needs another one at once.
     #[serde(deserialize_with = "size::deserialize")]
     pub log_hold_bytes: u64,
+    /// How long a restart may replay the log. A longer time allows fewer and larger flushes.
+    pub restart_seconds: u32,
     /// Time between two flush cycles of a shard. Longer under load and with many shards.
     pub flush_interval_ms: u64,
     /// A shard with this many dirty bytes is flushed without waiting for the interval.
@@ -97,6 +103,8 @@ pub struct ServerConfig {
     pub apply_threads: usize,
     /// Threads that answer pulls.
     pub read_threads: usize,
+    /// Threads that read cold rows for pulls, and as many for pushes.
+    pub disk_read_threads: usize,
     /// Proposed and not yet applied bytes, per group: above it pushes are answered EXHAUSTED.
     #[serde(deserialize_with = "size::deserialize")]
     pub group_in_flight_bytes: u64,
@@ -187,6 +195,7 @@ impl ServerConfig {
             replace_after_seconds: 300,
             auto_balance: true,
             split_above_bytes: 6 << 30,
+            shards_per_node: 4,
             durability: Durability::Fsync,
             heartbeat_ms: 30,
             election_min_ms: 100,
@@ -195,12 +204,14 @@ impl ServerConfig {
             log_cache_bytes: 64 << 20,
             log_retain_bytes: 64 << 20,
             memory_budget: host.memory_budget(),
-            compaction_bytes_per_s: 256 << 20,
+            compaction_bytes_per_s: host.compaction_bytes_per_s(),
             log_hold_bytes: 2 << 30,
+            restart_seconds: 10,
             flush_interval_ms: 2000,
             flush_dirty_bytes: 256 << 20,
             apply_threads: host.pool_threads(),
             read_threads: host.pool_threads(),
+            disk_read_threads: host.disk_read_threads(),
             group_in_flight_bytes: 8 << 20,
             disk_low_water_bytes: 0,
             disk_stall_ms: 1000,
@@ -272,6 +283,12 @@ impl ServerConfig {
         }
         if self.read_threads == 0 || self.read_threads > 256 {
             return field("read_threads", "must be from 1 to 256".into());
+        }
+        if self.disk_read_threads == 0 || self.disk_read_threads > 256 {
+            return field("disk_read_threads", "must be from 1 to 256".into());
+        }
+        if !(1..=3600).contains(&self.restart_seconds) {
+            return field("restart_seconds", "must be from 1 to 3600".into());
         }
         if self.group_in_flight_bytes < 4 << 20 {
             return field("group_in_flight_bytes", "must be at least 4 MiB".into());

@@ -10,7 +10,7 @@ use serde::de::{self, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer};
 
 use super::cli::ServerArgs;
-use super::{ConfigError, HostShare, ServerConfig};
+use super::{ConfigError, HostShare, ServerConfig, derived};
 
 /// `EVERSHARD_*` variables that are not fields of the server's configuration.
 const OTHER_VARIABLES: [&str; 13] = [
@@ -34,8 +34,7 @@ const OTHER_VARIABLES: [&str; 13] = [
 /// # Errors
 /// [`ConfigError`]: an unknown key, an unreadable file, or a value that makes no sense.
 pub fn load(args: &ServerArgs) -> Result<ServerConfig, ConfigError> {
-    let mut figment =
-        Figment::from(Serialized::defaults(ServerConfig::for_host(HostShare::detect(args.nodes_on_host))));
+    let mut figment = Figment::new();
     if let Some(path) = &args.config {
         if !path.is_file() {
             return Err(ConfigError::NoFile { path: path.clone() });
@@ -55,7 +54,12 @@ pub fn load(args: &ServerArgs) -> Result<ServerConfig, ConfigError> {
     }
     let names: Vec<&str> = fields.iter().map(String::as_str).collect();
     figment = figment.merge(Env::prefixed("EVERSHARD_").only(&names));
-    read(&super::network::resolve_names(figment.merge(Serialized::defaults(args)))?)
+    let given = figment.merge(Serialized::defaults(args));
+    let defaults = Serialized::defaults(ServerConfig::for_host(HostShare::detect(args.nodes_on_host)));
+    let mut config = read(&super::network::resolve_names(Figment::from(defaults).merge(given.clone()))?)?;
+    let disk_bytes = derived::disk_bytes(&config.data) / args.nodes_on_host.map_or(1, u64::from);
+    derived::derive(&mut config, disk_bytes, |name| given.contains(name));
+    Ok(config)
 }
 
 /// Kubernetes tells each container where the services beside it are, in variables that begin with their names. When one of them is called

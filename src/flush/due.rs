@@ -4,8 +4,8 @@
 
 use std::time::Duration;
 
-/// The [`replay_cost`] of all replicas together at which some are due at once: about three seconds on two cores.
-const REPLAY_COST_MAX: u64 = 1920 << 20;
+/// The [`replay_cost`] that one apply thread works off in a second.
+const REPLAY_COST_PER_S: u64 = 320 << 20;
 /// Flushes that are due only by age write at most this many bytes per second per node. Rows that change again
 /// meanwhile are then written once.
 const ROUTINE_BYTES_PER_S: f64 = (6 << 20) as f64;
@@ -27,6 +27,28 @@ const REST: u32 = 10;
 /// dirty row has to be read from the store once.
 pub(super) fn replay_cost(log_bytes: u64, entries: u64, dirty_rows: u64) -> u64 {
     log_bytes + entries * 4096 + dirty_rows * 2048
+}
+
+/// The [`replay_cost`] at which flushes are due at once.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct ReplayBounds {
+    /// One thread replays a replica.
+    replica: u64,
+    node: u64,
+}
+
+impl ReplayBounds {
+    /// For a restart that replays for `seconds`, with a log of at most `log_bytes_max`.
+    pub(crate) fn new(seconds: u32, apply_threads: usize, log_bytes_max: u64) -> Self {
+        let replica = u64::from(seconds) * REPLAY_COST_PER_S;
+        Self { replica, node: (replica * apply_threads as u64).min(log_bytes_max) }
+    }
+}
+
+impl Default for ReplayBounds {
+    fn default() -> Self {
+        Self::new(3, 2, u64::MAX)
+    }
 }
 
 /// What a replica has to write, and how its last cycle went.
@@ -74,8 +96,8 @@ impl Unflushed {
 
 /// Which of the node's replicas is flushed next: of those that are due the one for which entries wait, then the one with most
 /// to replay. To be asked again after each flush, because that may have been enough for the node.
-pub(super) fn next(replicas: &[Unflushed], interval: Duration) -> Option<usize> {
-    let replay_cost_max = replay_cost_max(replicas);
+pub(super) fn next(replicas: &[Unflushed], interval: Duration, bounds: ReplayBounds) -> Option<usize> {
+    let replay_cost_max = replay_cost_max(replicas, bounds.node).min(bounds.replica);
     let dirty: u64 =
         replicas.iter().filter(|replica| !replica.put_off).map(|replica| replica.dirty_bytes).sum();
     let under_load =
@@ -90,24 +112,47 @@ pub(super) fn next(replicas: &[Unflushed], interval: Duration) -> Option<usize> 
 
 /// How much log makes a replica due at once: any amount is fine while the node is within its budget. Beyond it, an even share:
 /// one of them always has that, and flushes of less would be many and spare the restart little.
-fn replay_cost_max(replicas: &[Unflushed]) -> u64 {
+fn replay_cost_max(replicas: &[Unflushed], of_node: u64) -> u64 {
     // Flushing the others does not shorten the log of a replica whose flushes fail.
     let all: u64 =
         replicas.iter().filter(|replica| !replica.put_off).map(|replica| replica.replay_cost).sum();
-    if all < REPLAY_COST_MAX {
+    if all < of_node {
         return u64::MAX;
     }
-    (REPLAY_COST_MAX / replicas.len() as u64).max(REPLAY_COST_FEW)
+    (of_node / replicas.len() as u64).max(REPLAY_COST_FEW)
 }
 
 /// Whether a flush has no time to lose, with so much log behind its replica's last one, and behind those of all.
-pub(super) fn log_presses(replay_cost: u64, replay_cost_of_all: u64) -> bool {
-    replay_cost >= REPLAY_COST_MAX / 2 || replay_cost_of_all >= REPLAY_COST_MAX
+pub(super) fn log_presses(replay_cost: u64, replay_cost_of_all: u64, bounds: ReplayBounds) -> bool {
+    replay_cost >= bounds.replica.min(bounds.node) / 2 || replay_cost_of_all >= bounds.node
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    const REPLAY_COST_MAX: u64 = 1920 << 20;
+    const BOUNDS: ReplayBounds = ReplayBounds { replica: REPLAY_COST_MAX, node: REPLAY_COST_MAX };
+
+    fn next(replicas: &[Unflushed], interval: Duration) -> Option<usize> {
+        super::next(replicas, interval, BOUNDS)
+    }
+
+    fn log_presses(replay_cost: u64, of_all: u64) -> bool {
+        super::log_presses(replay_cost, of_all, BOUNDS)
+    }
+
+    #[test]
+    fn the_replay_bound_grows_with_threads_and_time_but_one_replica_has_one_thread() {
+        let is_due = |replicas: usize, seconds_each: u64, bounds| {
+            super::next(&vec![behind(seconds_each * REPLAY_COST_PER_S); replicas], INTERVAL, bounds).is_some()
+        };
+        assert!(is_due(8, 3, ReplayBounds::new(10, 2, u64::MAX)));
+        assert!(!is_due(8, 3, ReplayBounds::new(10, 8, u64::MAX)));
+        assert!(!is_due(8, 3, ReplayBounds::new(30, 2, u64::MAX)));
+        assert!(is_due(8, 3, ReplayBounds::new(30, 2, 1 << 30)), "the disk is small");
+        assert!(is_due(1, 10, ReplayBounds::new(10, 8, u64::MAX)));
+    }
 
     const INTERVAL: Duration = Duration::from_secs(2);
     const MOMENT: Duration = Duration::from_millis(1);

@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 use parking_lot::{Condvar, Mutex};
 use tokio::sync::Notify;
 
-use super::due::{self, Unflushed};
+use super::due::{self, ReplayBounds, Unflushed};
 use super::pacer::{self, Paced};
 use super::{DurableIndex, flush_replica};
 use crate::shard::ShardMachine;
@@ -70,6 +70,7 @@ struct Shared {
     roused: Condvar,
     interval: Duration,
     dirty_bytes_max: u64,
+    replay: ReplayBounds,
 }
 
 #[derive(Default)]
@@ -97,15 +98,16 @@ impl Flusher {
     /// # Errors
     /// When the system has no thread to give.
     pub fn start(interval: Duration, dirty_bytes_max: u64) -> std::io::Result<Self> {
-        Self::with_threads(interval, dirty_bytes_max, 1)
+        Self::with_threads(interval, dirty_bytes_max, ReplayBounds::default(), 1)
     }
 
     pub(crate) fn with_threads(
         interval: Duration,
         dirty_bytes_max: u64,
+        replay: ReplayBounds,
         threads: usize,
     ) -> std::io::Result<Self> {
-        let shared = Arc::new(Shared { interval, dirty_bytes_max, ..Shared::default() });
+        let shared = Arc::new(Shared { interval, dirty_bytes_max, replay, ..Shared::default() });
         let flusher = Flusher { shared, threads: Mutex::default() };
         for _ in 0..threads {
             let shared = Arc::clone(&flusher.shared);
@@ -256,7 +258,7 @@ fn flush_due(shared: &Shared, replicas: &[Arc<Replica>]) {
         replicas.iter().map(|replica| shared.look(replica, false, replicas.len())).collect();
     let mut looked_at = Instant::now();
     while !shared.is_stopping() {
-        let Some(place) = due::next(&unflushed, shared.interval) else { return };
+        let Some(place) = due::next(&unflushed, shared.interval, shared.replay) else { return };
         unflushed[place].had_turn = true;
         let replica = &replicas[place];
         if replica.begin() {
@@ -328,6 +330,7 @@ impl Shared {
                     .filter(|other| !other.state.lock().put_off)
                     .map(|other| other.replay_cost())
                     .sum(),
+                self.replay,
             )
     }
 }

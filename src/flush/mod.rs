@@ -21,5 +21,6 @@ mod pacer;
 mod space;
 
 pub use cycle::{FlushReport, flush_replica};
+pub(crate) use due::ReplayBounds;
 pub use durable_index::DurableIndex;
 pub use flusher::{Flusher, OnFailed, OnFlushed};

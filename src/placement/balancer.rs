@@ -143,6 +143,9 @@ impl Balancer {
         if limit == 0 || !is_free || state.balance_paused || splits::obstacle(state).is_some() {
             return None;
         }
+        let total = serving(state).map(|shard| facts.bytes_of(shard.group)).sum();
+        let limit =
+            split_limit(limit, total, u64::from(self.config.shards_per_node) * state.nodes.len() as u64);
         let large = serving(state).filter(|shard| facts.bytes_of(shard.group) > limit);
         let ready = large.filter(|shard| !is_changing(shard) && facts.check_split(shard).is_ok());
         ready.map(|shard| shard.group).max_by_key(|group| facts.bytes_of(*group))
@@ -168,6 +171,12 @@ impl Balancer {
         self.transferred.extend(moved.into_iter().flatten());
         has_any
     }
+}
+
+/// Every shard costs CPU for each worker, so a large cluster gets about `shards` large ones. The margin keeps shards
+/// that are a little above their even share from being split.
+fn split_limit(least: u64, total_bytes: u64, shards: u64) -> u64 {
+    total_bytes.checked_div(shards).map_or(least, |share| least.max(share + share / 4))
 }
 
 /// Plans off the runtime: with thousands of shards it takes tens of milliseconds.
@@ -211,4 +220,19 @@ fn startable(state: &MetaState, facts: &Facts, mut moves: Vec<ReplicaMove>) -> V
         starts
     });
     moves
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn ten_terabytes_on_64_nodes_end_in_four_shards_per_node() {
+        let shards = |total: u64, aim| {
+            (0..).map(|splits| 1 << splits).find(|n| total / n <= split_limit(6 << 30, total, aim))
+        };
+        assert_eq!(shards(10 << 40, 4 * 64), Some(256));
+        assert_eq!(shards(10 << 40, 0), Some(2048));
+        assert_eq!(shards(20 << 30, 4 * 64), Some(4));
+    }
 }

@@ -13,24 +13,35 @@ use evershard_storage::rocks::{RocksOptions, RocksShared};
 use super::error::NodeError;
 use super::identity::{Identity, IdentityError};
 use super::orphans::remove_leftovers;
-use crate::config::{Durability, ServerConfig};
+use crate::config::{self, Durability, ServerConfig};
 use crate::disk::DiskWatch;
-use crate::flush::Flusher;
+use crate::flush::{Flusher, ReplayBounds};
 use crate::memory::MemoryBudget;
+use crate::open_files;
 use crate::shard::{Prefetcher, Scrubber, Sweeper};
 use crate::telemetry::Stopwatch;
 
 /// Scratch space of replays in the data directory, emptied at every start.
 pub(crate) const REPLAYS_FOLDER: &str = "replays";
 
-/// Memory for the store's blocks, indexes and filters: with a budget of b the store may hold ten times as much, whose filters (10
-/// bits a row) and indexes are about a hundredth of that, and they must stay in memory for an absent id to cost no more than a
-/// look at them. So an eighth of the budget, and some for blocks.
-fn block_cache_bytes(memory_budget: u64) -> usize {
-    const LEAST: u64 = 64 << 20;
-    const MOST: u64 = 4 << 30;
-    let bytes = if memory_budget == 0 { 128 << 20 } else { (memory_budget / 8).clamp(LEAST, MOST) };
-    usize::try_from(bytes).unwrap_or(usize::MAX)
+/// Sizes RocksDB for the node. `disk_size` is 0 if it is unknown.
+fn rocks_options(config: &ServerConfig, disk_size: u64) -> RocksOptions {
+    let defaults = RocksOptions::default();
+    // A full disk then has about 4096 files.
+    let file_bytes = (disk_size / 4096).clamp(defaults.file_bytes, 2 << 30);
+    // A file that is closed loses its index and filter. No replica has more than a few of the node's files, so one
+    // limit for all is close to a shared budget.
+    let open_files = (open_files::raise_limit() / 4).clamp(defaults.open_files_per_replica.into(), 4096);
+    RocksOptions {
+        // Row reads do not fill it.
+        block_cache_bytes: 32 << 20,
+        background_threads: (config.apply_threads / 2).clamp(2, 32) as u8,
+        open_files_per_replica: open_files as u16,
+        run_file_bytes_max: file_bytes.max(defaults.run_file_bytes_max),
+        file_bytes,
+        compaction_bytes_per_s: config.compaction_bytes_per_s,
+        ..defaults
+    }
 }
 
 /// The log, the store and their background threads.
@@ -112,25 +123,19 @@ impl Storage {
             Duration::from_millis(config.disk_stall_ms),
         )
         .map_err(io_error)?;
-        let block_cache_bytes = block_cache_bytes(config.memory_budget);
-        let compaction_bytes_per_s = config.compaction_bytes_per_s;
-        let background_threads = (config.apply_threads / 2).clamp(2, 32) as u8;
-        let rocks = RocksOptions {
-            block_cache_bytes,
-            background_threads,
-            compaction_bytes_per_s,
-            ..RocksOptions::default()
-        };
-        let rocks = RocksShared::new(rocks)?;
+        let disk_size = config::disk_bytes(data);
+        let rocks = RocksShared::new(rocks_options(config, disk_size))?;
+        let log_bytes_max = (disk_size / 8).max(1920 << 20);
         let flusher = Flusher::with_threads(
             Duration::from_millis(config.flush_interval_ms),
             config.flush_dirty_bytes,
+            ReplayBounds::new(config.restart_seconds, config.apply_threads, log_bytes_max),
             config.apply_threads.div_ceil(4),
         )
         .map_err(io_error)?;
         let budget = MemoryBudget::new(config.memory_budget);
         let sweeper = Sweeper::start(&budget).map_err(io_error)?;
-        let prefetcher = Prefetcher::with_threads(config.read_threads).map_err(io_error)?;
+        let prefetcher = Prefetcher::with_threads(config.disk_read_threads).map_err(io_error)?;
         let scrubber = Scrubber::start().map_err(io_error)?;
 
         let replays = data.join(REPLAYS_FOLDER);

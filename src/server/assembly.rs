@@ -91,7 +91,7 @@ pub(super) fn assemble(
 ) -> Result<Assembly, ServerError> {
     let pools = (
         Arc::new(ReadPool::start("read", config.read_threads)?),
-        Arc::new(ReadPool::start("cold", config.read_threads)?),
+        Arc::new(ReadPool::start("cold", config.disk_read_threads)?),
     );
     let (storage, disk, found) = Storage::open(&config)?;
     let (storage, disk, started) = (Arc::new(storage), Arc::new(disk), Instant::now());

@@ -7,16 +7,18 @@
 
 use std::sync::{Arc, Weak};
 use std::thread::JoinHandle;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex};
 
 use super::{Rows, ShardMachine};
-use crate::memory::MemoryBudget;
+use crate::memory::{Account, MemoryBudget};
 use crate::state::Demand;
 
 /// How often it looks.
 const TURN: Duration = Duration::from_millis(100);
+/// How often the memory of the stores is measured.
+const MEASURE_EVERY: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Default)]
 struct Shared {
@@ -74,7 +76,14 @@ impl Drop for Sweeper {
     }
 }
 
-fn run(shared: &Shared, budget: &MemoryBudget) {
+/// The part of the stores' indexes and filters that takes the place of rows. An eighth of the budget is planned on top
+/// of it, and rows always keep half.
+fn charge_for(store_bytes: u64, budget: u64) -> u64 {
+    store_bytes.saturating_sub((budget / 8).max(64 << 20)).min(budget / 2)
+}
+
+fn run(shared: &Shared, budget: &Arc<MemoryBudget>) {
+    let (mut stores, mut measured_at) = (Account::new(Arc::clone(budget)), Instant::now());
     loop {
         let replicas = {
             let mut state = shared.state.lock();
@@ -86,11 +95,16 @@ fn run(shared: &Shared, budget: &MemoryBudget) {
             }
             state.replicas.clone()
         };
+        // One at a time: a replica that was closed is not held by this.
+        let there = || replicas.iter().filter_map(Weak::upgrade);
+        if measured_at.elapsed() >= MEASURE_EVERY {
+            measured_at = Instant::now();
+            let bytes = there().map(|rows| rows.store().index_bytes()).sum();
+            stores.set(charge_for(bytes, budget.limit().unwrap_or(u64::MAX)));
+        }
         if !budget.is_crowded() {
             continue;
         }
-        // One at a time: a replica that was closed is not held by this.
-        let there = || replicas.iter().filter_map(Weak::upgrade);
         let node = there().map(|rows| rows.demand()).fold(Demand::default(), Demand::plus);
         there().for_each(|rows| rows.sweep(node));
     }

@@ -29,7 +29,7 @@ fn tiered(options: &RocksOptions) -> String {
 /// What an operator may set; one for all replicas of a node.
 #[derive(Debug, Clone, PartialEq)]
 pub struct RocksOptions {
-    /// Memory for blocks, indexes and filters of all replicas together.
+    /// Memory for the data blocks of all replicas together.
     pub block_cache_bytes: usize,
     /// Threads that compact, for all replicas together.
     pub background_threads: u8,
@@ -216,10 +216,8 @@ impl RocksShared {
         // A pull of an id never seen asks every level: the filter answers for it.
         tables.set_bloom_filter(self.options.filter_bits_per_row, false);
         tables.set_optimize_filters_for_memory(true);
-        // Indexes and filters count against the one cache, and are the last to leave it.
-        tables.set_cache_index_and_filter_blocks(true);
-        tables.set_cache_index_and_filter_blocks_with_high_priority(true);
-        tables.set_pin_l0_filter_and_index_blocks_in_cache(true);
+        // An open file keeps its index and filter in memory. In the cache they would be evicted and then reread whole.
+        tables.set_cache_index_and_filter_blocks(false);
         tables
     }
 }

@@ -422,6 +422,12 @@ impl ReplicaStore {
         }
     }
 
+    /// Memory that the indexes and filters of the open files take.
+    #[must_use]
+    pub fn index_bytes(&self) -> u64 {
+        self.database().number("rocksdb.estimate-table-readers-mem")
+    }
+
     pub(super) fn shared(&self) -> &RocksShared {
         &self.shared
     }

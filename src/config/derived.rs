@@ -1,0 +1,62 @@
+//! Defaults that depend on other settings or on the disk.
+
+use std::path::Path;
+
+use evershard_storage::disk::FreeSpace;
+
+use super::ServerConfig;
+
+/// The size of the file system that holds `data`, or will hold it. 0 if it is unknown.
+pub(crate) fn disk_bytes(data: &Path) -> u64 {
+    let data = std::path::absolute(data).unwrap_or_default();
+    data.ancestors().find_map(|path| FreeSpace::of(path).ok()).map_or(0, |space| space.bytes_total)
+}
+
+/// Adjusts the settings for which `is_given` is false. `disk_bytes` is this node's share of the disk.
+pub(super) fn derive(config: &mut ServerConfig, disk_bytes: u64, is_given: impl Fn(&str) -> bool) {
+    if !is_given("flush_dirty_bytes") {
+        config.flush_dirty_bytes = config.flush_dirty_bytes.max(config.memory_budget / 8);
+    }
+    if !is_given("log_hold_bytes") && disk_bytes > 0 {
+        config.log_hold_bytes = (disk_bytes / 16).max(256 << 20);
+    }
+    // These two settings alone decide what they always have.
+    if is_given("read_threads") && !is_given("disk_read_threads") {
+        config.disk_read_threads = config.read_threads;
+    }
+    if is_given("split_above_bytes") && !is_given("shards_per_node") {
+        config.shards_per_node = 0;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn derived(given: &[&str]) -> (u64, u64, usize, u32) {
+        let mut config = ServerConfig {
+            memory_budget: 128 << 30,
+            read_threads: 3,
+            disk_read_threads: 64,
+            ..ServerConfig::default()
+        };
+        derive(&mut config, 4 << 40, |name| given.contains(&name));
+        (config.flush_dirty_bytes, config.log_hold_bytes, config.disk_read_threads, config.shards_per_node)
+    }
+
+    #[test]
+    fn bounds_follow_the_machine_and_explicit_settings_keep_their_meaning() {
+        assert_eq!(derived(&[]), (16 << 30, 256 << 30, 64, 4));
+        let old = ["flush_dirty_bytes", "log_hold_bytes", "read_threads", "split_above_bytes"];
+        assert_eq!(derived(&old), (256 << 20, 2 << 30, 3, 0));
+        let all = [&old[..], &["disk_read_threads", "shards_per_node"]].concat();
+        assert_eq!(derived(&all), (256 << 20, 2 << 30, 64, 4));
+    }
+
+    #[test]
+    fn a_directory_that_does_not_exist_yet_has_the_size_of_its_parent() {
+        let directory = tempfile::tempdir().unwrap();
+        assert!(disk_bytes(directory.path()) > 0);
+        assert_eq!(disk_bytes(&directory.path().join("a/b")), disk_bytes(directory.path()));
+    }
+}
