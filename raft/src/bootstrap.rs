@@ -40,6 +40,7 @@ use crate::quorum_clock::QuorumClock;
 use crate::snapshot::builder::{LinkSource, make_folder, remove_folder};
 use crate::snapshot::installer::Installer;
 use crate::snapshot::keeper::run_keeper;
+use crate::snapshot::rebuilds::Rebuilds;
 use crate::snapshot::traffic::SnapshotTraffic;
 use crate::state_machine::StateMachine;
 use crate::timers::Timers;
@@ -110,7 +111,9 @@ impl<RT: Runtime> GroupHost<RT> {
         let acknowledged = Arc::<Acknowledged>::default();
         let quorum = Arc::<QuorumClock<RT>>::default();
         let activity = Arc::<Activity>::default();
+        let rebuilds = Arc::new(Rebuilds::new(limits.snapshot_hold_log_bytes));
         let network = NetworkFactory::<RT> {
+            rebuilds: Arc::clone(&rebuilds),
             activity: Arc::clone(&activity),
             transport: Arc::clone(&self.transport),
             group,
@@ -163,6 +166,7 @@ impl<RT: Runtime> GroupHost<RT> {
             state_machine,
             state,
             endpoint,
+            rebuilds,
             links,
             acknowledged,
             activity,
@@ -193,7 +197,9 @@ impl<RT: Runtime> GroupHost<RT> {
         let timing = &self.options.timing;
         let clock = LeaderClock::new(Arc::clone(&self.options.clock), Arc::clone(&inner.clock_lag_ms));
         let time = (clock, Arc::clone(&inner.leader), Arc::clone(&inner.state_machine));
-        let proposer = run_proposer(inner.raft.clone(), queue, time, inner.stop.clone());
+        let weak = Arc::downgrade(inner);
+        let is_outrun = move || weak.upgrade().is_some_and(|inner| inner.is_copy_outrun());
+        let proposer = run_proposer(inner.raft.clone(), queue, time, is_outrun, inner.stop.clone());
         let (group, options, liveness) =
             (inner.group, self.options.clone(), Arc::clone(self.router.liveness()));
         let elected = move |previous: Option<u64>| {

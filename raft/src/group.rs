@@ -32,10 +32,12 @@ use crate::error::{GroupError, NotServing, ProposeError};
 use crate::executor::{self, ApplyExecutor};
 use crate::leader_clock::NO_LAG;
 use crate::leadership::{LeaderWatch, Leadership};
+use crate::membership::CAUGHT_UP_LAG;
 use crate::options::RaftOptions;
 pub use crate::proposer::Answer;
 use crate::proposer::{Proposal, stopped};
 use crate::snapshot::builder::LinkSource;
+use crate::snapshot::rebuilds::Rebuilds;
 use crate::state_machine::StateMachine;
 use crate::stretch::real_now;
 use crate::transport::Router;
@@ -64,6 +66,7 @@ pub(crate) struct GroupInner<RT: Runtime> {
     pub(crate) state: Arc<ApplierState>,
     pub(crate) endpoint: Arc<Endpoint<RT>>,
     pub(crate) links: LinkSource,
+    pub(crate) rebuilds: Arc<Rebuilds<RT>>,
     pub(crate) acknowledged: Arc<Acknowledged>,
     pub(crate) activity: Arc<Activity>,
     pub(crate) router: Arc<Router<RT>>,
@@ -81,6 +84,30 @@ pub(crate) struct GroupInner<RT: Runtime> {
     pub(crate) archived: AtomicU64,
     /// See [`Group::clock_lag_ms`]; [`NO_LAG`] while it is not known.
     pub(crate) clock_lag_ms: Arc<AtomicU64>,
+}
+
+impl<RT: Runtime> GroupInner<RT> {
+    /// The rebuilds, with current figures. The caller must not hold openraft's metrics.
+    pub(crate) fn rebuilds_now(&self) -> &Rebuilds<RT> {
+        if !self.rebuilds.is_empty() {
+            let (replication, committed) = {
+                let metrics = self.raft.metrics();
+                let metrics = metrics.borrow_watched();
+                (metrics.replication.clone(), metrics.cluster_committed.as_ref().map_or(0, |id| id.index()))
+            };
+            let matched = |replica| {
+                let matched = replication.as_ref()?.get(&replica)?.map_or(0, |id| id.index());
+                (matched + CAUGHT_UP_LAG < committed).then_some(matched)
+            };
+            self.rebuilds.refresh(matched, |index| self.log.bytes_since(index));
+        }
+        &self.rebuilds
+    }
+
+    /// Whether commands arrive too fast for a rebuild, or for a copy that the state machine makes.
+    pub(crate) fn is_copy_outrun(&self) -> bool {
+        self.state_machine.is_copy_outrun() || self.rebuilds_now().is_outrun()
+    }
 }
 
 impl<RT: Runtime> Group<RT> {
@@ -103,7 +130,7 @@ impl<RT: Runtime> Group<RT> {
     /// At once: [`ProposeError::Exhausted`], [`ProposeError::TooLarge`], [`ProposeError::Stopped`],
     /// [`ProposeError::Halted`]. The others come with the answer.
     pub fn propose(&self, command: Bytes) -> Result<Answer<RT>, ProposeError> {
-        self.submit(None, command, None)
+        self.submit(None, command, None, None)
     }
 
     /// The same for a command whose CRC-32 the caller has verified. That checksum protects it up to apply on every replica.
@@ -111,7 +138,15 @@ impl<RT: Runtime> Group<RT> {
     /// # Errors
     /// As [`Group::propose`].
     pub fn propose_with_checksum(&self, command: Bytes, crc: u32) -> Result<Answer<RT>, ProposeError> {
-        self.submit(None, command, Some(crc))
+        self.submit(None, command, Some(crc), None)
+    }
+
+    /// The same for one of many concurrent senders. The command may wait briefly to share a round with those of others.
+    ///
+    /// # Errors
+    /// As [`Group::propose`].
+    pub fn propose_from(&self, sender: u64, command: Bytes, crc: u32) -> Result<Answer<RT>, ProposeError> {
+        self.submit(None, command, Some(crc), Some(sender))
     }
 
     /// The same, stamped with `time_ms` by the caller.
@@ -119,7 +154,7 @@ impl<RT: Runtime> Group<RT> {
     /// # Errors
     /// As [`Group::propose`].
     pub fn propose_at(&self, time_ms: u64, command: Bytes) -> Result<Answer<RT>, ProposeError> {
-        self.submit(Some(time_ms), command, None)
+        self.submit(Some(time_ms), command, None, None)
     }
 
     fn submit(
@@ -127,6 +162,7 @@ impl<RT: Runtime> Group<RT> {
         time_ms: Option<u64>,
         payload: Bytes,
         crc: Option<u32>,
+        sender: Option<u64>,
     ) -> Result<Answer<RT>, ProposeError> {
         let inner = &*self.inner;
         let limit = inner.options.limits.command_bytes;
@@ -138,7 +174,7 @@ impl<RT: Runtime> Group<RT> {
         }
         let exhausted = || ProposeError::Exhausted { in_flight_bytes: inner.budget.bytes() };
         let held = inner.budget.take(payload.len() as u64).ok_or_else(exhausted)?;
-        let (proposal, answer) = Proposal::pair(time_ms, payload, crc, held, &inner.state);
+        let (proposal, answer) = Proposal::pair(time_ms, payload, crc, sender, held, &inner.state);
         match inner.proposals.try_send(proposal) {
             Ok(()) => Ok(answer),
             Err(mpsc::error::TrySendError::Full(_)) => Err(exhausted()),

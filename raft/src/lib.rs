@@ -61,6 +61,7 @@ pub use leadership::Leadership;
 pub use liveness::{NodeLiveness, Reachability};
 pub use membership_codec::Members;
 pub use options::{RaftLimits, RaftOptions, RaftTiming, WallClock};
+pub use snapshot::rebuilds::{RebuildPhase, RebuildStatus};
 pub use snapshot::traffic::{LogWritten, SnapshotFigures, SnapshotTraffic};
 pub use state_machine::{
     CommittedEntry, EntryContent, Halt, LogPosition, SnapshotError, SnapshotMark, StateMachine,

@@ -23,7 +23,7 @@ use crate::proposer::leader_of;
 use crate::type_config::{Peer, Runtime, TypeConfig};
 
 /// Committed entries that a learner may lack when it is made a voter.
-const CAUGHT_UP_LAG: u64 = 64;
+pub(crate) const CAUGHT_UP_LAG: u64 = 64;
 
 impl<RT: Runtime> Group<RT> {
     /// Makes the group: on one replica of a new group, once. All of `members` are voters; this replica is one of them.

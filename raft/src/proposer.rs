@@ -1,6 +1,8 @@
 //! A command's way into the log, and its answer's way back: [`crate::Group::propose`] makes a [`Proposal`] and the [`Answer`] to it,
 //! the proposer task hands proposals to openraft one after the other, and the answer comes when the entry was applied here.
 //!
+//! A proposal waits in two cases: to share a round with those of other senders, and for a copy that it would outrun.
+//!
 //! Invariant: proposals enter the log in the order in which they were queued.
 //!
 //! Not here: what may be in flight (`budget`), which time a command is given (`leader_clock`).
@@ -8,8 +10,11 @@
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
+use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::{Either, select};
+use openraft::Instant as _;
 use openraft::errors::{ClientWriteError, ForwardReason, ForwardToLeader};
 use openraft::raft::ClientWriteResult;
 use tokio::sync::{mpsc, oneshot};
@@ -24,6 +29,13 @@ use crate::leadership::LeaderWatch;
 use crate::reply::Reply;
 use crate::state_machine::StateMachine;
 use crate::type_config::{Command, Peer, Runtime, Tokio, TypeConfig};
+
+/// A round is full with this much. Its fixed costs no longer matter then.
+const ROUND_BYTES: usize = 256 << 10;
+const ROUND_WAIT_MAX: Duration = Duration::from_millis(50);
+/// The longest that a proposal waits for a copy. It is far below the clients' timeouts.
+const COPY_WAIT_MAX: Duration = Duration::from_secs(2);
+const COPY_POLL: Duration = Duration::from_millis(5);
 
 /// The state machine's answer to a proposal, when it was applied here. Dropping it does not take the proposal back.
 #[must_use = "the outcome of the proposal"]
@@ -49,6 +61,9 @@ pub(crate) struct Proposal<RT: Runtime> {
     time_ms: Option<u64>,
     payload: Bytes,
     crc: Option<u32>,
+    /// Set if it may wait for a round.
+    sender: Option<u64>,
+    queued_at: RT::Instant,
     reply: Reply<ClientWriteResult<TypeConfig<RT>>>,
 }
 
@@ -58,12 +73,45 @@ impl<RT: Runtime> Proposal<RT> {
         time_ms: Option<u64>,
         payload: Bytes,
         crc: Option<u32>,
+        sender: Option<u64>,
         held: InFlight,
         state: &Arc<ApplierState>,
     ) -> (Self, Answer<RT>) {
         let (reply, receiver) = Reply::pair(Some(held));
-        (Self { time_ms, payload, crc, reply }, Answer { receiver, state: Arc::clone(state) })
+        let queued_at = RT::Instant::now();
+        (
+            Self { time_ms, payload, crc, sender, queued_at, reply },
+            Answer { receiver, state: Arc::clone(state) },
+        )
     }
+}
+
+/// The last proposal that openraft was given.
+struct Previous {
+    sender: Option<u64>,
+    answered: oneshot::Receiver<()>,
+}
+
+/// Adds to `round` what arrives until the previous round is answered. A lone sender never waits.
+async fn fill<RT: Runtime>(
+    round: &mut Vec<Proposal<RT>>,
+    proposals: &mut mpsc::Receiver<Proposal<RT>>,
+    mut previous: Previous,
+) {
+    let Some(first) = round.first().filter(|first| first.sender != previous.sender) else { return };
+    let (mut bytes, until) = (first.payload.len(), first.queued_at + ROUND_WAIT_MAX);
+    let filling = async {
+        while bytes < ROUND_BYTES && round.last().is_some_and(|last| last.sender.is_some()) {
+            let next = std::pin::pin!(proposals.recv());
+            let Either::Left((Some(proposal), _)) = select(next, &mut previous.answered).await else {
+                return;
+            };
+            bytes += proposal.payload.len();
+            round.push(proposal);
+        }
+    };
+    // After the deadline, the round goes as it is.
+    let _ = RT::timeout_at(until, filling).await;
 }
 
 /// Hands proposals to openraft in order.
@@ -71,24 +119,39 @@ pub(crate) async fn run_proposer<RT: Runtime>(
     raft: RaftOf<RT>,
     mut proposals: mpsc::Receiver<Proposal<RT>>,
     (mut clock, leader, state_machine): (LeaderClock<RT>, Arc<LeaderWatch<RT>>, Arc<dyn StateMachine>),
+    is_copy_outrun: impl Fn() -> bool,
     stop: CancellationToken,
 ) {
     // Proposals that were queued during the last renewal. If it failed, they fail without another wait.
-    let mut waited = 0;
-    while let Some(Some(proposal)) = stop.run_until_cancelled(proposals.recv()).await {
+    let mut waited = 0usize;
+    let (mut round, mut previous) = (Vec::new(), None);
+    while let Some(Some(first)) = stop.run_until_cancelled(proposals.recv()).await {
+        while is_copy_outrun() && RT::Instant::now() - first.queued_at < COPY_WAIT_MAX && !stop.is_cancelled()
+        {
+            RT::sleep(COPY_POLL).await;
+        }
+        round.push(first);
+        if let Some(previous) = previous.take() {
+            fill(&mut round, &mut proposals, previous).await;
+        }
         if waited > 0 {
-            waited -= 1;
+            waited = waited.saturating_sub(round.len());
         } else if leader.needs_renewal() {
             // openraft refuses writes without a lease.
             leader.renew().await;
             waited = proposals.len();
         }
-        let replicated = leader.is_ready().then(|| state_machine.clock_ms());
-        let time_ms = proposal.time_ms.unwrap_or_else(|| clock.now_ms(replicated));
-        let command = Command { time_ms, payload: proposal.payload, crc: proposal.crc };
-        if raft.client_write_ff(command, Some(proposal.reply)).await.is_err() {
-            // openraft is gone; dropping the queue tells everyone who waits.
-            return;
+        if let Some(last) = round.last_mut().filter(|last| last.sender.is_some()) {
+            previous = Some(Previous { sender: last.sender, answered: last.reply.watch() });
+        }
+        for proposal in round.drain(..) {
+            let replicated = leader.is_ready().then(|| state_machine.clock_ms());
+            let time_ms = proposal.time_ms.unwrap_or_else(|| clock.now_ms(replicated));
+            let command = Command { time_ms, payload: proposal.payload, crc: proposal.crc };
+            if raft.client_write_ff(command, Some(proposal.reply)).await.is_err() {
+                // openraft is gone; dropping the queue tells everyone who waits.
+                return;
+            }
         }
     }
 }
@@ -118,4 +181,50 @@ fn propose_error<RT: Runtime>(error: ClientWriteError<TypeConfig<RT>>) -> Propos
 
 pub(crate) fn leader_of<RT: Runtime>(forward: &ForwardToLeader<TypeConfig<RT>>) -> Option<(u64, Peer)> {
     forward.leader_id.zip(forward.leader_node.clone())
+}
+
+#[cfg(test)]
+mod tests {
+    use openraft::AsyncRuntime;
+    use openraft_rt_sim::SimRuntime;
+
+    use super::*;
+    use crate::budget::Budget;
+
+    type Sent = (Option<u64>, usize);
+
+    /// Sender 1's round is answered after `answer_ms`. Returns the proposals of the next round, and how long it waited.
+    fn next_round(sent: &'static [Sent], answer_ms: u64) -> (usize, u128) {
+        SimRuntime::with_seed(1).block_on(async move {
+            let (budget, state) = (Budget::new(u64::MAX, 100), Arc::default());
+            let (queue, mut proposals) = mpsc::channel(100);
+            for (sender, bytes) in sent {
+                let (payload, held) = (Bytes::from(vec![0; *bytes]), budget.take(0).unwrap());
+                let (proposal, _) = Proposal::<SimRuntime>::pair(None, payload, None, *sender, held, &state);
+                assert!(queue.try_send(proposal).is_ok());
+            }
+            let (answer, answered) = oneshot::channel::<()>();
+            let _answering = SimRuntime::spawn(async move {
+                SimRuntime::sleep(Duration::from_millis(answer_ms)).await;
+                drop(answer);
+            });
+            let mut round = vec![proposals.recv().await.unwrap()];
+            fill(&mut round, &mut proposals, Previous { sender: Some(1), answered }).await;
+            (round.len(), round[0].queued_at.elapsed().as_millis())
+        })
+    }
+
+    #[test]
+    fn other_senders_share_the_next_round() {
+        assert_eq!(next_round(&[(Some(2), 10), (Some(3), 10), (Some(1), 10)], 7), (3, 7));
+        assert_eq!(next_round(&[(Some(2), 10)], 60_000), (1, ROUND_WAIT_MAX.as_millis()));
+    }
+
+    #[test]
+    fn a_lone_sender_a_full_round_and_other_commands_do_not_wait() {
+        assert_eq!(next_round(&[(Some(1), 10), (Some(1), 10)], 7), (1, 0));
+        assert_eq!(next_round(&[(Some(2), 10), (Some(3), ROUND_BYTES), (Some(4), 10)], 7), (2, 0));
+        assert_eq!(next_round(&[(Some(2), 10), (None, 10)], 7), (2, 0));
+        assert_eq!(next_round(&[(None, 10)], 7), (1, 0));
+    }
 }

@@ -2,7 +2,7 @@
 //!
 //! Invariants:
 //! - nothing is purged beyond the state machine's durable mark;
-//! - what follows a snapshot that is being sent, or was a moment ago, stays, up to `snapshot_hold_log_bytes`: else its
+//! - what follows a snapshot stays until its receiver has caught up, up to `snapshot_hold_log_bytes`: else its
 //!   receiver would need another snapshot at once, and never catch up;
 //! - what is not archived yet stays, up to `archive_hold_log_bytes`, when there is an archive: beyond that the disk goes before it, and
 //!   the archive has a gap;
@@ -62,11 +62,11 @@ async fn purge_once<RT: Runtime>(inner: &GroupInner<RT>, executor: &dyn ApplyExe
     }
     let log = inner.log.clone();
     let retain = retention(inner.options.limits.retain_log_bytes, log.groups_on_node());
-    let links = inner.links.clone();
+    let (links, rebuilt) = (inner.links.clone(), inner.rebuilds_now().held_index());
     let hold = inner.options.limits.archive_hold_log_bytes;
     let archived = inner.archived.load(Ordering::Acquire);
     let chosen = executor::read(executor, move || {
-        let upto = links.held_index().map_or(mark.index, |held| held.min(mark.index));
+        let upto = links.held_index().into_iter().chain(rebuilt).fold(mark.index, u64::min);
         let point = purge_point(&log, upto, retain)?;
         if hold == 0 {
             return Some(point);

@@ -18,13 +18,22 @@ use crate::budget::InFlight;
 pub(crate) struct Reply<T> {
     sender: oneshot::Sender<T>,
     held: Option<InFlight>,
+    /// Dropped with the reply.
+    watched: Option<oneshot::Sender<()>>,
 }
 
 impl<T> Reply<T> {
     /// A responder that holds `held`, and the end that waits for it.
     pub(crate) fn pair(held: Option<InFlight>) -> (Self, oneshot::Receiver<T>) {
         let (sender, receiver) = oneshot::channel();
-        (Self { sender, held }, receiver)
+        (Self { sender, held, watched: None }, receiver)
+    }
+
+    /// Closes when openraft is done with the proposal.
+    pub(crate) fn watch(&mut self) -> oneshot::Receiver<()> {
+        let (sender, receiver) = oneshot::channel();
+        self.watched = Some(sender);
+        receiver
     }
 }
 

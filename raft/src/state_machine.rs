@@ -145,6 +145,12 @@ pub trait StateMachine: Send + Sync + 'static {
         true
     }
 
+    /// Whether commands change the state faster than a running copy of it can follow. Proposals are slowed meanwhile.
+    /// Called on the runtime: must not wait.
+    fn is_copy_outrun(&self) -> bool {
+        false
+    }
+
     /// A part of a snapshot has arrived, which will take the place of the state when all of it is here; told of each part. Called on the
     /// runtime: must not wait.
     fn snapshot_arrives(&self) {}

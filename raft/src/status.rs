@@ -13,6 +13,7 @@ use openraft::async_runtime::watch::WatchReceiver as _;
 
 use crate::group::Group;
 use crate::membership_codec::Members;
+use crate::snapshot::rebuilds::RebuildStatus;
 use crate::state_machine::LogPosition;
 use crate::type_config::{Peer, Runtime, to_position};
 
@@ -60,6 +61,8 @@ pub struct GroupStatus {
     pub members: Members,
     /// On the leader: the last entry that each other member has; `None` before the first answer.
     pub replicated: BTreeMap<u64, Option<u64>>,
+    /// On the leader: the replicas that are being rebuilt.
+    pub rebuilds: Vec<RebuildStatus>,
     /// On the leader: time since a quorum last acknowledged it.
     pub lease_age: Option<Duration>,
     /// How often another replica lacked entries that it had acknowledged to this one: its disk does not keep what it says is synced.
@@ -79,6 +82,7 @@ impl<RT: Runtime> Group<RT> {
         let leadership = self.leadership();
         let lease_age = inner.leader.lease_age();
         let halted = self.halted();
+        let rebuilds = inner.rebuilds_now().status();
         let metrics = inner.raft.metrics();
         let metrics = metrics.borrow_watched();
         let role = match metrics.state {
@@ -107,6 +111,7 @@ impl<RT: Runtime> Group<RT> {
                 .filter(|(replica, _)| **replica != inner.replica)
                 .map(|(replica, matched)| (*replica, matched.as_ref().map(|id| id.index())))
                 .collect(),
+            rebuilds,
             lease_age,
             forgotten: inner.acknowledged.forgotten(),
             in_flight_bytes: inner.budget.bytes(),

@@ -14,7 +14,7 @@ use evershard_proto::v1::{
 use super::balancer::plan;
 use super::facts::{Facts, Health};
 use super::planner::Planner;
-use super::survey::Surveyor;
+use super::survey::{Survey, Surveyor};
 use super::transfer::pin;
 use crate::config::ServerConfig;
 use crate::error::RequestError;
@@ -39,7 +39,8 @@ pub struct PlacementRequests {
 impl PlacementRequests {
     /// What runs and what is planned.
     pub(crate) async fn describe(&self) -> Result<Placement, RequestError> {
-        let (state, facts) = self.look().await?;
+        let (state, survey) = self.look().await?;
+        let (copies, facts) = (survey.copies(), survey.facts);
         let plan = plan(Arc::clone(&state), facts.clone()).await;
         let running =
             state.groups.iter().flat_map(|g| g.replicas.iter().filter_map(|placed| move_of(g, placed)));
@@ -58,6 +59,7 @@ impl PlacementRequests {
             draining: state.draining.clone(),
             running: running.map(|next| ReplicaMove { bytes: facts.bytes_of(next.group), ..next }).collect(),
             planned: plan.moves,
+            copies,
             splits: splits.collect(),
             obstacles: plan.obstacles.into_iter().map(|(_, why)| why).chain(waits).collect(),
             routing: Some(routing_table(&state, &self.view.leaders(), is_up)),
@@ -66,7 +68,7 @@ impl PlacementRequests {
 
     /// Records a change, or refuses it and changes nothing.
     pub(crate) async fn change(&self, request: Request) -> Result<(), RequestError> {
-        let (state, facts) = self.look().await?;
+        let (state, Survey { facts, .. }) = self.look().await?;
         let removes = matches!(request, Request::Drain(exit) if exit.remove);
         let invalid = |why| RequestError::new(ErrorKind::Invalid, why);
         let changes = self.translate(&state, &facts, request).map_err(invalid)?;
@@ -93,10 +95,10 @@ impl PlacementRequests {
         Ok(())
     }
 
-    async fn look(&self) -> Result<(Arc<MetaState>, Facts), RequestError> {
+    async fn look(&self) -> Result<(Arc<MetaState>, Survey), RequestError> {
         let term = self.view.leading_meta()?;
-        let facts = self.surveyor.take(&self.view.meta_state(), term).await.facts;
-        Ok((self.view.meta_state(), facts))
+        let survey = self.surveyor.take(&self.view.meta_state(), term).await;
+        Ok((self.view.meta_state(), survey))
     }
 
     fn translate(&self, state: &MetaState, facts: &Facts, request: Request) -> Result<Vec<Change>, String> {

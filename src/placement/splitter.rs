@@ -40,6 +40,8 @@ const PROPOSE_WITHIN: Duration = Duration::from_secs(15);
 const SHORT_ROUND: Duration = Duration::from_millis(40);
 /// Or after this many rounds that were no shorter than an earlier one: rows change as fast as they are copied.
 const STALLED_ROUNDS_MAX: u32 = 4;
+/// Pushes are slowed instead while rounds take longer than this, because the shard would be frozen for as long.
+const FREEZE_MAX: Duration = Duration::from_secs(1);
 const BATCHES_AT_ONCE: usize = 4;
 /// Times that a freeze may fall between the parts of a step.
 const FREEZES_MAX: u32 = 20;
@@ -241,12 +243,20 @@ impl Attempt<'_> {
     }
 
     async fn catch_up(&mut self, source: &SplitSource) -> Result<(), RequestError> {
-        let (mut shortest, mut stalled) = (Duration::MAX, 0);
+        let (mut shortest, mut stalled, mut brakes) = (Duration::MAX, 0, false);
         while shortest > SHORT_ROUND && stalled < STALLED_ROUNDS_MAX {
             let began = Instant::now();
-            self.send(source.next_round().map_err(failed)?).await?;
-            stalled += u32::from(began.elapsed() + began.elapsed() / 8 >= shortest);
-            shortest = shortest.min(began.elapsed());
+            let mut round = source.next_round().map_err(failed)?;
+            round.brakes = brakes;
+            self.send(round).await?;
+            let took = began.elapsed();
+            let is_stalled = took + took / 8 >= shortest;
+            if took > FREEZE_MAX && !brakes && took + took / 2 >= shortest {
+                brakes = true;
+            } else {
+                stalled += u32::from(is_stalled);
+            }
+            shortest = shortest.min(took);
         }
         Ok(())
     }

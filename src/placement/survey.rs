@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use derive_new::new;
-use evershard_proto::v1::{MetaState, NodeStatus, ReplicaStatus};
+use evershard_proto::v1::{CopyProgress, MetaState, NodeStatus, ReplicaStatus};
 use futures_util::future::join_all;
 use parking_lot::Mutex;
 
@@ -76,6 +76,10 @@ impl Surveyor {
 }
 
 impl Survey {
+    pub(super) fn copies(&self) -> Vec<CopyProgress> {
+        self.answers.values().flat_map(|node| &node.replicas).flat_map(|one| one.copies.clone()).collect()
+    }
+
     /// Whether every node answered and could take leaderships.
     pub(super) fn is_calm(&self) -> bool {
         self.facts.nodes.keys().all(|node| self.uptime_if_ready(*node) >= Some(LEADS_AFTER))

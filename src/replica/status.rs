@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use derive_new::new;
-use evershard_proto::v1::{GetNodeStatusRequest, NodeStatus, ReplicaStatus, TableCount};
-use evershard_raft::{Group, Role};
+use evershard_proto::v1::{CopyProgress, GetNodeStatusRequest, NodeStatus, ReplicaStatus, TableCount};
+use evershard_raft::{Group, RebuildPhase, RebuildStatus, Role};
 
 use super::identity::ListedReplica;
 use super::identity_store::IdentityStore;
@@ -96,7 +96,16 @@ fn raft_status(listed: ListedReplica, raft: &Group) -> ReplicaStatus {
         Role::Candidate => "candidate",
         Role::Stopped => "starting",
     };
+    let copy = |&RebuildStatus { node, phase, bytes_left }| {
+        let phase = match phase {
+            RebuildPhase::Snapshot => "snapshot",
+            RebuildPhase::Install => "install",
+            RebuildPhase::Log => "log",
+        };
+        CopyProgress { group: listed.group, to_node: node, phase: phase.into(), bytes_left }
+    };
     ReplicaStatus {
+        copies: status.rebuilds.iter().map(copy).collect(),
         role: role.into(),
         term: status.term,
         last_index: status.last_index.unwrap_or(0),
@@ -113,6 +122,12 @@ fn shard_status(replica: &ShardReplica, request: &GetNodeStatusRequest) -> Repli
     let shard = replica.machine.status();
     status.applied = shard.applied;
     status.flushed = shard.flushed;
+    status.copies.extend(replica.machine.rows().changes.round().map(|round| CopyProgress {
+        group: status.group,
+        to_node: 0,
+        phase: if round.is_first { "rows" } else { "changes" }.into(),
+        bytes_left: round.bytes_left,
+    }));
     let count = |t: &crate::shard::TableStatus| TableCount {
         table: t.table,
         rows: t.rows,

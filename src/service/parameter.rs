@@ -201,7 +201,7 @@ impl ParameterDoor {
             }
             return Err(out_of_order(group, refused));
         }
-        match replica.raft.propose_with_checksum(request.body.clone(), checksum_with_header(&request.body)) {
+        match replica.raft.propose_from(session, request.body.clone(), checksum_with_header(&request.body)) {
             Ok(answer) => Ok((answer, session)),
             Err(error) => {
                 replica.door.retract(term, session);

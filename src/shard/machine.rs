@@ -481,6 +481,10 @@ impl StateMachine for ShardMachine {
         !self.lacks_room()
     }
 
+    fn is_copy_outrun(&self) -> bool {
+        self.rows().changes.is_outrun()
+    }
+
     fn snapshot_arrives(&self) {
         self.warming.snapshot_arrives(Instant::now());
     }

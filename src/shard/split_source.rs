@@ -11,10 +11,13 @@ use evershard_storage::table::{RowHeader, RowShape};
 
 use super::machine::ShardMachine;
 use crate::model::KeyRange;
-use crate::state::{ChangedKeys, CutSink, ShardError, SkipReason, SmallState, rows_a_lock};
+use crate::state::{
+    ChangeTracker, ChangedKeys, CopyRound, CutSink, ShardError, SkipReason, SmallState, rows_a_lock,
+};
 
 /// Rows are sent once this much is collected.
 const BATCH_BYTES: usize = 256 << 10;
+const ROW_HEADER_BYTES: usize = 16;
 /// Changed rows that are read between two entries.
 const READ_AT_ONCE: usize = 512;
 
@@ -41,6 +44,8 @@ pub(crate) struct Round {
     keys: Option<ChangedKeys>,
     /// It has the tables of all these rows.
     pub(crate) state: SmallState,
+    /// See [`CopyRound::brakes`].
+    pub(crate) brakes: bool,
 }
 
 impl SplitSource {
@@ -57,7 +62,8 @@ impl SplitSource {
     }
 
     fn round(&self, keys: Option<ChangedKeys>) -> Round {
-        Round { machine: Arc::clone(&self.machine), keys, state: self.machine.lock_small().small.clone() }
+        let state = self.machine.lock_small().small.clone();
+        Round { machine: Arc::clone(&self.machine), keys, state, brakes: false }
     }
 }
 
@@ -68,14 +74,26 @@ impl Drop for SplitSource {
 }
 
 impl Round {
+    fn bytes(&self) -> u64 {
+        let rows: Vec<(u32, u64)> = match &self.keys {
+            Some(keys) => keys.iter().map(|(table, keys)| (*table, keys.len() as u64)).collect(),
+            None => self.machine.status().tables.iter().map(|table| (table.table, table.rows)).collect(),
+        };
+        let row_bytes = |table| Some(ROW_HEADER_BYTES + 4 * self.state.schemas.get(&table)?.shape().floats());
+        rows.into_iter().filter_map(|(table, rows)| Some(rows * row_bytes(table)? as u64)).sum()
+    }
+
     /// Passes batches to `send` with the position of their keys in `halves`. It returns false to stop. Blocks on the disk.
     pub(crate) fn read(
         self,
         (scan, halves): (u64, Vec<KeyRange>),
         send: impl FnMut(usize, SplitRows) -> bool,
     ) -> Result<(), SourceError> {
+        let changes = &self.machine.rows().changes;
+        let (is_first, brakes) = (self.keys.is_none(), self.brakes);
+        changes.begin_round(CopyRound { is_first, brakes, rows_sent: 0, bytes_left: self.bytes() });
         let shapes = self.state.schemas.iter().map(|(number, schema)| (*number, schema.shape())).collect();
-        let mut batches = Batches { shapes, halves, open: BTreeMap::new(), bytes: 0, send };
+        let mut batches = Batches { shapes, halves, open: BTreeMap::new(), bytes: 0, send, changes };
         let stopped = || SourceError::Skipped(SkipReason::Stopped);
         if self.keys.is_none() {
             let (ticket, _) = self.machine.cut_here(scan, None).map_err(SourceError::Skipped)?;
@@ -93,7 +111,9 @@ impl Round {
                 batches.send_above(BATCH_BYTES).continue_value().ok_or_else(stopped)?;
             }
         }
-        batches.send_above(0).continue_value().ok_or_else(stopped)
+        batches.send_above(0).continue_value().ok_or_else(stopped)?;
+        changes.begin_round(CopyRound::default());
+        Ok(())
     }
 }
 
@@ -103,16 +123,17 @@ struct Batch {
     removed: Vec<u64>,
 }
 
-struct Batches<F> {
+struct Batches<'a, F> {
     shapes: BTreeMap<u32, RowShape>,
     halves: Vec<KeyRange>,
     /// By table and half.
     open: BTreeMap<(u32, usize), Batch>,
     bytes: usize,
     send: F,
+    changes: &'a ChangeTracker,
 }
 
-impl<F: FnMut(usize, SplitRows) -> bool> Batches<F> {
+impl<F: FnMut(usize, SplitRows) -> bool> Batches<'_, F> {
     fn add(&mut self, table: u32, key: u64, header: RowHeader, floats: &[f32]) {
         let Some(half) = self.halves.iter().position(|half| half.contains(key)) else { return };
         let batch = self.open.entry((table, half)).or_default();
@@ -121,14 +142,15 @@ impl<F: FnMut(usize, SplitRows) -> bool> Batches<F> {
         } else {
             batch.rows.insert(key, (header, floats.to_vec()));
         }
-        self.bytes += 16 + size_of_val(floats);
+        self.bytes += ROW_HEADER_BYTES + size_of_val(floats);
     }
 
     fn send_above(&mut self, bytes: usize) -> ControlFlow<()> {
         if self.bytes <= bytes {
             return ControlFlow::Continue(());
         }
-        self.bytes = 0;
+        let rows = self.open.values().map(|batch| batch.rows.len() + batch.removed.len()).sum();
+        self.changes.note_sent(rows, std::mem::take(&mut self.bytes) as u64);
         for ((table, half), Batch { rows, removed }) in std::mem::take(&mut self.open) {
             let Some(RowShape { dim, state, notes }) = self.shapes.get(&table).copied() else { continue };
             let mut body = LoadBodyBuilder::new(table, LoadShape { dim, state, notes });
@@ -144,7 +166,7 @@ impl<F: FnMut(usize, SplitRows) -> bool> Batches<F> {
     }
 }
 
-impl<F: FnMut(usize, SplitRows) -> bool> CutSink for Batches<F> {
+impl<F: FnMut(usize, SplitRows) -> bool> CutSink for Batches<'_, F> {
     fn row(&mut self, table: u32, key: u64, header: RowHeader, floats: &[f32]) -> ControlFlow<()> {
         self.add(table, key, header, floats);
         self.send_above(BATCH_BYTES)

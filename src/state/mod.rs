@@ -17,7 +17,7 @@ mod small_codec;
 mod small_state;
 mod sweep;
 
-pub(crate) use changes::ChangedKeys;
+pub(crate) use changes::{ChangeTracker, ChangedKeys, CopyRound};
 pub use cold::ColdCounts;
 pub(crate) use cold::{Absent, Fetched, rows_a_lock};
 pub(crate) use cut::{AwaitedCuts, cleared_above, tables_of};

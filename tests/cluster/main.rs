@@ -66,6 +66,7 @@ mod order_and_atomicity;
 mod out_of_memory;
 mod power_cut;
 #[cfg(feature = "failpoints")]
+mod rebuild_under_load;
 mod recovery_of_copies;
 mod rejoin;
 mod renewal;

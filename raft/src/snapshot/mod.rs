@@ -20,6 +20,7 @@ pub(crate) mod installer;
 pub(crate) mod keeper;
 pub(crate) mod message;
 pub(crate) mod progress;
+pub(crate) mod rebuilds;
 pub(crate) mod stream;
 #[cfg(test)]
 mod tests;

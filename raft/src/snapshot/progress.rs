@@ -1,11 +1,14 @@
-//! What an operator reads while a snapshot is sent: how much of it went, and how fast.
+//! What an operator reads while a snapshot is sent: how much of it went, and how fast. Also tells `rebuilds`.
 //!
 //! Not here: metrics (`traffic`).
 
+use std::sync::Arc;
 use std::time::Duration;
 
+use evershard_storage::log::GroupLog;
 use openraft::Instant as _;
 
+use super::rebuilds::{RebuildPhase, Rebuilds};
 use crate::transport::Target;
 use crate::type_config::Runtime;
 
@@ -22,10 +25,19 @@ pub(crate) struct Progress<RT: Runtime> {
     sent: u64,
     began_at: RT::Instant,
     said: (RT::Instant, u64),
+    rebuilds: Arc<Rebuilds<RT>>,
+    log: GroupLog,
+    /// Of the snapshot.
+    index: u64,
 }
 
 impl<RT: Runtime> Progress<RT> {
-    pub(crate) fn start(target: &Target, total: u64, skipped: u64) -> Self {
+    pub(crate) fn start(
+        target: &Target,
+        (total, skipped): (u64, u64),
+        (log, index): (GroupLog, u64),
+        rebuilds: Arc<Rebuilds<RT>>,
+    ) -> Self {
         let now = RT::Instant::now();
         let (group, replica, node) = (target.group, target.replica, target.peer.node);
         tracing::info!(
@@ -33,11 +45,34 @@ impl<RT: Runtime> Progress<RT> {
             size(total.saturating_sub(skipped)),
             size(skipped)
         );
-        Self { group, replica, node, total, skipped, sent: 0, began_at: now, said: (now, 0) }
+        rebuilds.begin(replica, node, index, total.saturating_sub(skipped));
+        Self {
+            group,
+            replica,
+            node,
+            total,
+            skipped,
+            sent: 0,
+            began_at: now,
+            said: (now, 0),
+            rebuilds,
+            log,
+            index,
+        }
+    }
+
+    fn advance(&self, phase: RebuildPhase, bytes: u64) {
+        self.rebuilds.advance(self.replica, phase, bytes, self.log.bytes_since(self.index));
+    }
+
+    /// Whether the transfer must stop yielding to pushes.
+    pub(crate) fn is_late(&self) -> bool {
+        self.rebuilds.is_late(self.replica)
     }
 
     pub(crate) fn add(&mut self, bytes: u64) {
         self.sent += bytes;
+        self.advance(RebuildPhase::Snapshot, bytes);
         let now = RT::Instant::now();
         let (at, sent) = self.said;
         if now - at < EVERY {
@@ -56,6 +91,7 @@ impl<RT: Runtime> Progress<RT> {
     }
 
     pub(crate) fn installing(&self) {
+        self.advance(RebuildPhase::Install, 0);
         tracing::info!(
             "sent raft snapshot of group {} to replica {} on node {}: {} at {}/s; it is being installed",
             self.group,
@@ -67,6 +103,7 @@ impl<RT: Runtime> Progress<RT> {
     }
 
     pub(crate) fn installed(&self) {
+        self.advance(RebuildPhase::Log, 0);
         tracing::info!(
             "replica {} of group {} on node {} has installed the snapshot, {:.1} s after it began",
             self.replica,
@@ -74,6 +111,12 @@ impl<RT: Runtime> Progress<RT> {
             self.node,
             (RT::Instant::now() - self.began_at).as_secs_f64()
         );
+    }
+}
+
+impl<RT: Runtime> Drop for Progress<RT> {
+    fn drop(&mut self) {
+        self.rebuilds.end_transfer(self.replica);
     }
 }
 

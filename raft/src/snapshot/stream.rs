@@ -25,6 +25,7 @@ use evershard_storage::disk::forget_cached;
 use super::builder::{LinkSet, LinkSource, LinkedFile};
 use super::message::{Begin, Begun, Chunk, Finish, Forget, Kept, decode_finished, encode_abort};
 use super::progress::Progress;
+use super::rebuilds::Rebuilds;
 use super::traffic::{Place, SnapshotTraffic};
 use crate::cursor::DecodeError;
 use crate::executor::{self, ApplyExecutor, WorkLost};
@@ -90,6 +91,7 @@ pub(crate) struct SnapshotSender<RT: Runtime> {
     pub(crate) vote: Vote,
     pub(crate) limits: RaftLimits,
     pub(crate) traffic: Arc<SnapshotTraffic<RT>>,
+    pub(crate) rebuilds: Arc<Rebuilds<RT>>,
     transfer: u64,
 }
 
@@ -111,7 +113,12 @@ impl<RT: Runtime> SnapshotSender<RT> {
         // Other leaders have other terms, and so has this one after a restart: no two transfers share a number.
         let transfer =
             (vote.leader_id.term << 32) | (NEXT_TRANSFER.fetch_add(1, Ordering::Relaxed) & 0xffff_ffff);
-        Self { transport, target, vote, limits, traffic, transfer }
+        let rebuilds = Arc::new(Rebuilds::new(limits.snapshot_hold_log_bytes));
+        Self { transport, target, vote, limits, traffic, rebuilds, transfer }
+    }
+
+    pub(crate) fn reporting_to(self, rebuilds: Arc<Rebuilds<RT>>) -> Self {
+        Self { rebuilds, ..self }
     }
 
     /// Sends a state at `at_least` or after, and waits for the install; answers with the receiver's vote.
@@ -160,7 +167,8 @@ impl<RT: Runtime> SnapshotSender<RT> {
 
         let skipped = kept.iter().map(|file| file.bytes).sum();
         let total = linked.files.iter().map(|file| file.entry.bytes).sum();
-        let mut progress = Progress::<RT>::start(&self.target, total, skipped);
+        let log = (source.log.clone(), linked.index());
+        let mut progress = Progress::start(&self.target, (total, skipped), log, Arc::clone(&self.rebuilds));
         if skipped > 0 {
             self.traffic.counters().resumed.add(1);
             self.traffic.counters().bytes_skipped.add(skipped);
@@ -229,7 +237,7 @@ impl<RT: Runtime> SnapshotSender<RT> {
             let data = reader.read(&*source.executor, offset, wanted as usize).await?;
             whole.update(&data);
             let crc32 = crc32fast::hash(&data);
-            self.traffic.wait_for(data.len(), source.is_late()).await;
+            self.traffic.wait_for(data.len(), progress.is_late()).await;
             // One that arrived damaged is under way again.
             while window.len() >= WINDOW
                 && let Some(oldest) = window.pop_front()

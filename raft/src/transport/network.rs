@@ -28,6 +28,7 @@ use crate::activity::Activity;
 use crate::applier::SnapshotData;
 use crate::options::{RaftLimits, RaftTiming};
 use crate::quorum_clock::QuorumClock;
+use crate::snapshot::rebuilds::Rebuilds;
 use crate::snapshot::stream::SnapshotSender;
 use crate::snapshot::traffic::SnapshotTraffic;
 use crate::state_machine::StateMachine;
@@ -45,6 +46,7 @@ pub(crate) struct NetworkFactory<RT: Runtime> {
     pub(crate) timing: RaftTiming,
     pub(crate) limits: RaftLimits,
     pub(crate) snapshots: Arc<SnapshotTraffic<RT>>,
+    pub(crate) rebuilds: Arc<Rebuilds<RT>>,
     pub(crate) acknowledged: Arc<Acknowledged>,
     pub(crate) quorum: Arc<QuorumClock<RT>>,
     pub(crate) activity: Arc<Activity>,
@@ -60,6 +62,7 @@ pub(crate) struct Network<RT: Runtime> {
     timing: RaftTiming,
     limits: RaftLimits,
     snapshots: Arc<SnapshotTraffic<RT>>,
+    rebuilds: Arc<Rebuilds<RT>>,
     acknowledged: Arc<Acknowledged>,
     quorum: Arc<QuorumClock<RT>>,
     activity: Arc<Activity>,
@@ -76,6 +79,7 @@ impl<RT: Runtime> NetworkFactory<RT> {
             timing: self.timing.clone(),
             limits: self.limits.clone(),
             snapshots: Arc::clone(&self.snapshots),
+            rebuilds: Arc::clone(&self.rebuilds),
             acknowledged: Arc::clone(&self.acknowledged),
             quorum: Arc::clone(&self.quorum),
             activity: Arc::clone(&self.activity),
@@ -226,7 +230,8 @@ impl<RT: Runtime> RaftNetworkV2<TypeConfig<RT>> for Network<RT> {
             vote,
             self.limits.clone(),
             Arc::clone(&self.snapshots),
-        );
+        )
+        .reporting_to(Arc::clone(&self.rebuilds));
         let at_least = snapshot.meta.last_log_id.map_or(0, |last| last.index());
         let sending = Box::pin(async move {
             let sent = sender.send(source, at_least).await;

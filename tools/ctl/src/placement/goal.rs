@@ -3,7 +3,7 @@
 use std::fmt;
 use std::time::Duration;
 
-use evershard_proto::v1::{MoveReason, Placement, ReplicaMove, ShardDescription};
+use evershard_proto::v1::{CopyProgress, MoveReason, Placement, ReplicaMove, ShardDescription};
 
 use crate::commands::status::bytes;
 
@@ -35,6 +35,13 @@ pub(crate) struct Work {
     pub(crate) running: usize,
     /// Still to be copied.
     pub(crate) bytes: u64,
+    /// Of the first running copy, if the servers report it.
+    pub(crate) phase: Option<String>,
+}
+
+/// The progress of a move to `to_node`, or of a split if that is 0.
+pub(crate) fn copy_of(placement: &Placement, group: u64, to_node: u64) -> Option<&CopyProgress> {
+    placement.copies.iter().find(|copy| (copy.group, copy.to_node) == (group, to_node))
 }
 
 impl Work {
@@ -44,11 +51,14 @@ impl Work {
             |step: &&ReplicaMove| !placement.balance_paused || step.reason() != MoveReason::Balance;
         let planned = placement.planned.iter().filter(will_run);
         let moves: Vec<_> = placement.running.iter().chain(planned).filter(|step| select(step)).collect();
+        let copied = || moves.iter().filter(|step| step.to_node != 0);
+        let copy = |step: &ReplicaMove| copy_of(placement, step.group, step.to_node);
         Work {
             unit: "move",
             left: moves.len(),
             running: placement.running.iter().filter(|step| select(step)).count(),
-            bytes: moves.iter().filter(|step| step.to_node != 0).map(|step| step.bytes).sum(),
+            bytes: copied().map(|step| copy(step).map_or(step.bytes, |copy| copy.bytes_left)).sum(),
+            phase: copied().find_map(|step| Some(copy(step)?.phase.clone())),
         }
     }
 
@@ -66,7 +76,8 @@ impl fmt::Display for Work {
             return write!(out, "waiting for other moves");
         }
         let plural = if left == 1 { "" } else { "s" };
-        write!(out, "{left} {unit}{plural} left ({running} running), {} to copy", bytes(self.bytes))
+        write!(out, "{left} {unit}{plural} left ({running} running), {} to copy", bytes(self.bytes))?;
+        self.phase.iter().try_for_each(|phase| write!(out, ", phase: {phase}"))
     }
 }
 
@@ -287,7 +298,7 @@ mod tests {
     #[test]
     fn the_grace_period_restarts_with_progress_and_with_a_new_meta_leader() {
         let stuck = Progress::Stuck(NOTHING_PLANNED);
-        let working = Progress::Working(Work { unit: "move", left: 1, running: 1, bytes: 0 });
+        let working = Progress::Working(Work { unit: "move", left: 1, running: 1, bytes: 0, phase: None });
         let mut watchdog = Watchdog::default();
         let mut at =
             |seconds, progress, leader| watchdog.expired(progress, leader, Duration::from_secs(seconds));

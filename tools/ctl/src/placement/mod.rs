@@ -2,6 +2,7 @@
 //!
 //! The cluster carries out a recorded change by itself, so leaving early never stops one.
 
+mod estimate;
 pub(crate) mod goal;
 mod view;
 
@@ -11,12 +12,14 @@ use std::time::Duration;
 use clap::Args;
 use evershard_proto::v1::change_placement_request::Change;
 use evershard_proto::v1::{ChangePlacementRequest, GetPlacementRequest, Placement, Routing};
+use indicatif::HumanDuration;
 use tokio::time::{Instant, sleep};
 
 use crate::cli::{Global, Output};
 use crate::connection::Connection;
 use crate::error::CtlError;
 use crate::output;
+use estimate::Estimate;
 use goal::{Goal, Progress, Watchdog};
 use view::PlacementView;
 
@@ -103,7 +106,7 @@ impl Operation {
 
     async fn follow(&mut self, goal: &impl Goal) -> Result<(), CtlError> {
         let started = Instant::now();
-        let mut watchdog = Watchdog::default();
+        let (mut watchdog, mut estimate) = (Watchdog::default(), Estimate::default());
         let (mut reported, mut reported_at) = (None, started);
         loop {
             let progress = goal.progress(&self.placement);
@@ -118,9 +121,12 @@ impl Operation {
                 Progress::Stuck(_) => {}
                 Progress::Working(work) => {
                     // Sizes change with every push, so they do not count as news.
-                    let news = Some((work.left, work.running, obstacles.clone()));
+                    let news = Some((work.left, work.running, work.phase.clone(), obstacles.clone()));
+                    let time_left =
+                        estimate.time_left(started.elapsed(), work.bytes).filter(|_| work.phase.is_some());
                     if news != reported || reported_at.elapsed() >= REPORT_EVERY {
-                        eprintln!("{}: {work}", self.command);
+                        let time_left = time_left.map(|left| format!(", about {}", HumanDuration(left)));
+                        eprintln!("{}: {work}{}", self.command, time_left.unwrap_or_default());
                         obstacles.iter().for_each(|obstacle| eprintln!("  obstacle: {obstacle}"));
                         (reported, reported_at) = (news, Instant::now());
                     }

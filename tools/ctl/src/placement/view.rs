@@ -1,6 +1,6 @@
 //! The output of the placement commands. Scripts rely on the JSON fields: add freely, never rename.
 
-use evershard_proto::v1::{MoveReason, Placement, ReplicaMove, ShardSplit};
+use evershard_proto::v1::{CopyProgress, MoveReason, Placement, ReplicaMove, ShardSplit};
 use serde::Serialize;
 
 use crate::commands::status::{META_GROUP, bytes};
@@ -24,6 +24,17 @@ pub(super) struct PlacementView {
     planned: Vec<MoveView>,
     splits: Vec<SplitView>,
     obstacles: Vec<String>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    copies: Vec<CopyView>,
+}
+
+#[derive(Debug, Serialize)]
+struct CopyView {
+    group: u64,
+    /// Null for a split.
+    to: Option<u64>,
+    phase: String,
+    bytes_left: u64,
 }
 
 #[derive(Debug, Serialize)]
@@ -81,6 +92,12 @@ impl MoveView {
 impl PlacementView {
     pub(super) fn of(placement: &Placement) -> Self {
         let split = |&ShardSplit { shard, new_shard, bytes, .. }| SplitView { shard, new_shard, bytes };
+        let copy = |CopyProgress { group, to_node, phase, bytes_left }| CopyView {
+            group,
+            to: (to_node != 0).then_some(to_node),
+            phase,
+            bytes_left,
+        };
         let draining = placement.draining.iter();
         PlacementView {
             replicas: placement.replicas,
@@ -90,6 +107,7 @@ impl PlacementView {
             planned: placement.planned.iter().map(MoveView::of).collect(),
             splits: placement.splits.iter().map(split).collect(),
             obstacles: placement.obstacles.clone(),
+            copies: placement.copies.iter().cloned().map(copy).collect(),
         }
     }
 

@@ -8,7 +8,7 @@ use evershard_proto::v1::change_placement_request::Change;
 
 use crate::cli::Global;
 use crate::error::CtlError;
-use crate::placement::goal::{Goal, Progress, Work, shards};
+use crate::placement::goal::{Goal, Progress, Work, copy_of, shards};
 use crate::placement::{ChangeFlags, Operation};
 
 #[derive(Debug, Args)]
@@ -42,7 +42,10 @@ struct Split {
 impl Goal for Split {
     fn progress(&self, placement: &Placement) -> Progress {
         if let Some(split) = placement.splits.iter().find(|split| split.group == self.group) {
-            Progress::Working(Work { unit: "split", left: 1, running: 1, bytes: split.bytes })
+            let copy = copy_of(placement, self.group, 0);
+            let bytes = copy.map_or(split.bytes, |copy| copy.bytes_left);
+            let phase = copy.map(|copy| copy.phase.clone());
+            Progress::Working(Work { unit: "split", left: 1, running: 1, bytes, phase })
         } else if shards(placement).any(|shard| shard.group == self.group) {
             Progress::Stuck("the split was cancelled or aborted")
         } else {
