@@ -127,12 +127,16 @@ async fn table_of(
     let mut rows = TableRows::new(target, content, number, Selection::all());
     let (mut batch, mut digest) = (Batch::default(), Digest::default());
     let (mut live, mut counting, mut non_finite) = (0, 0, 0);
+    let half = content.half_of(number);
     while rows.next_batch(&mut batch).await? {
         for row in batch.rows() {
             digest.add(number, row.key, row.head.steps, row.weights, (row.values, row.notes));
             live += u64::from(row.head.is_live());
             counting += u64::from(row.head.is_counting());
-            non_finite += u64::from(row.values.iter().any(|value| !value.is_finite()));
+            let (words, state) = row.values.split_at(row.weights);
+            let wide = half.map(|(precision, dim)| precision.widened(words, dim as usize));
+            let mut values = wide.as_deref().unwrap_or(words).iter().chain(state);
+            non_finite += u64::from(values.any(|value| !value.is_finite()));
         }
     }
     let (name, digest) = (name.to_owned(), digest.to_string());

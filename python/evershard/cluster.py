@@ -30,6 +30,8 @@ from evershard.tensor import Tensor, dtype_name
 
 __all__ = ["Cluster", "connect"]
 
+_SHORT_DTYPES = {"f32": "float32", "bf16": "bfloat16", "f16": "float16"}
+
 
 def connect(
     urls: Union[str, Sequence[str]],
@@ -97,8 +99,9 @@ class Cluster:
         non_finite: str = "reject",
         admission: Optional[Admission] = None,
         eviction: Optional[Eviction] = None,
+        dtype: Any = "f32",
     ) -> Table:
-        """Creates a sparse table of ``float32`` rows, one for any 64-bit id; or finds it, when it exists as given.
+        """Creates a sparse table of rows, one for any 64-bit id; or finds it, when it exists as given.
 
         Args:
             name: permanent until dropped.
@@ -110,6 +113,8 @@ class Cluster:
                 pushed them.
             admission: which ids a gradient makes a row for; all by default.
             eviction: which rows go by themselves; none by default.
+            dtype: how weights are stored: "f32", "bf16" or "f16", or such a dtype of numpy or PyTorch. Pulls return
+                ``float32`` in any case.
 
         Raises:
             Conflict: the table exists with another definition; that may be since :meth:`Table.set_optimizer` changed it.
@@ -117,9 +122,10 @@ class Cluster:
         native = self._connection()
         kinds = (_definition(optimizer), _definition(initializer))
         rules = (_definition(admission), _definition(eviction))
-        definition = Definition(optimizer, initializer, (dim, non_finite, admission, eviction))
+        dtype = dtype_name(_SHORT_DTYPES.get(dtype, dtype))
+        definition = Definition(optimizer, initializer, (dim, non_finite, admission, eviction, dtype))
         try:
-            handle = native.create_table(name, dim, kinds, rules, non_finite)
+            handle = native.create_table(name, dim, kinds, rules, non_finite, dtype)
         except Conflict:
             if not self._catalog.accept_scheduled(self, name, definition):
                 raise

@@ -33,6 +33,7 @@ class Table:
         self.name: str = handle.name
         #: Values a row.
         self.dim: int = handle.dim
+        self.dtype: str = handle.dtype
         #: Its permanent number, never used again after a drop.
         self.number: int = handle.number
         self._handle = handle

@@ -38,7 +38,7 @@ def dtype_name(dtype: Any) -> str:
     if not isinstance(name, str):
         name = np.dtype(dtype).name
     if name not in _NUMPY:
-        raise TypeError(f"a tensor is of float32, float16 or bfloat16, not of {dtype}")
+        raise TypeError(f"dtype is float32, float16 or bfloat16, not {dtype}")
     return name
 
 

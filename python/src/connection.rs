@@ -88,7 +88,8 @@ impl Connection {
         }
     }
 
-    #[pyo3(signature = (name, dim, kinds, rules, non_finite))]
+    #[pyo3(signature = (name, dim, kinds, rules, non_finite, dtype = "float32"))]
+    #[expect(clippy::too_many_arguments, reason = "those of the Python method")]
     fn create_table(
         &self,
         py: Python<'_>,
@@ -97,12 +98,14 @@ impl Connection {
         kinds: (Option<Kind>, Option<Kind>),
         rules: (Option<Kind>, Option<Kind>),
         non_finite: &str,
+        dtype: &str,
     ) -> PyResult<TableHandle> {
         let dim = u32::try_from(dim)
             .map_err(|_| InvalidArgument::new_err(format!("table {name:?}: dim cannot be {dim}")))?;
         let kinds = (kinds.0.as_ref(), kinds.1.as_ref());
         let rules = (rules.0.as_ref(), rules.1.as_ref());
-        let definition = definitions::sparse(name, dim, kinds, rules, non_finite)?;
+        let mut definition = definitions::sparse(name, dim, kinds, rules, non_finite)?;
+        definition.set_dtype(definitions::dtype_of(dtype)?);
         let client = self.client.get()?;
         self.run(py, client.create_table(definition)).map(TableHandle::new)
     }

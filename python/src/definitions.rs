@@ -100,6 +100,15 @@ pub(crate) fn sparse(
     })
 }
 
+pub(crate) fn dtype_of(name: &str) -> PyResult<TensorDtype> {
+    match name {
+        "float32" => Ok(TensorDtype::F32),
+        "float16" => Ok(TensorDtype::F16),
+        "bfloat16" => Ok(TensorDtype::Bf16),
+        other => Err(PyTypeError::new_err(format!("dtype is float32, float16 or bfloat16, not {other}"))),
+    }
+}
+
 fn expect(kind: &Kind, name: &str) -> PyResult<()> {
     let other = || PyTypeError::new_err(format!("expected {name}, not {}", kind.0));
     if kind.0 == name { Ok(()) } else { Err(other()) }
@@ -133,15 +142,7 @@ pub(crate) fn dense(
     optimizer: Option<&Kind>,
     initializer: Option<&Kind>,
 ) -> PyResult<TableDefinition> {
-    let dtype = match dtype {
-        "float32" => TensorDtype::F32,
-        "float16" => TensorDtype::F16,
-        "bfloat16" => TensorDtype::Bf16,
-        other => {
-            let what = format!("dtype is float32, float16 or bfloat16, not {other}");
-            return Err(PyTypeError::new_err(what));
-        }
-    };
+    let dtype = dtype_of(dtype)?;
     let mut definition = definition::dense(name, shape, optimizer.map(optimizer_of).transpose()?);
     if let Some(tensor) = &mut definition.tensor {
         tensor.dtype = dtype.into();

@@ -3,6 +3,7 @@
 //! Not here: operations, which all go through a connection.
 
 use evershard::{Encoding, Table};
+use evershard_proto::precision::Precision;
 use pyo3::prelude::*;
 
 use crate::errors::InvalidArgument;
@@ -21,6 +22,9 @@ pub(crate) struct TableHandle {
     /// How gradients pushed through it travel.
     #[pyo3(get)]
     encoding: &'static str,
+    /// How the servers store its weights.
+    #[pyo3(get)]
+    dtype: &'static str,
     table: ProcessBound<Table>,
 }
 
@@ -44,6 +48,7 @@ impl TableHandle {
             dim: table.dim(),
             number: table.number(),
             encoding: Encoding::F32.name(),
+            dtype: Precision::of(table.definition()).name(),
             table: ProcessBound::new(table),
         }
     }

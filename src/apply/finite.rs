@@ -50,6 +50,11 @@ impl Magnitude {
         self.0 < INFINITY
     }
 
+    /// True when no value is larger than `largest`, which is finite.
+    pub(super) fn is_at_most(self, largest: f32) -> bool {
+        self.0 <= largest.to_bits()
+    }
+
     /// True when no sum of up to `count` of the values can leave the finite range, in whatever order.
     pub(super) fn sums_stay_finite(self, count: usize) -> bool {
         // Rounding adds a factor below (1 + 2^-24)^count; half the range is ample for any message.

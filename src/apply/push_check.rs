@@ -44,6 +44,12 @@ pub fn validate_push(
         if schema.non_finite() == NonFinite::Reject && section.operation.has_values() {
             check_finite(&section, schema, scope)?;
         }
+        if schema.precision().is_half()
+            && section.operation.has_values()
+            && section.operation != Operation::Gradient
+        {
+            check_range(&section, schema, scope)?;
+        }
         if let Some(layout) = schema.tensor() {
             check_padding(&section, schema, layout, scope)?;
         }
@@ -142,6 +148,24 @@ fn check_padding(
         if values[valid..schema.dim() as usize].iter().any(|value| *value != 0.0) {
             let (shard, table, name) = (scope.shard, section.table, schema.name().to_owned());
             return Err(PushRefusal::NotOfTensor { shard, table, name, what: "values beyond the end" });
+        }
+    }
+    Ok(())
+}
+
+/// Refuses finite weights that a 16-bit table would turn into infinities.
+fn check_range(section: &Section<'_>, schema: &TableSchema, scope: &ShardScope) -> Result<(), PushRefusal> {
+    let largest = schema.precision().largest();
+    if Magnitude::of(section).is_at_most(largest) {
+        return Ok(());
+    }
+    let mut weights = vec![0.0; schema.dim() as usize];
+    for (row, key) in section.keys().enumerate() {
+        decode_row(section.encoding, section.row(row), &mut weights);
+        if let Some(column) = weights.iter().position(|value| value.is_finite() && value.abs() > largest) {
+            let (shard, table, name) = (scope.shard, section.table, schema.name().to_owned());
+            let (id, value) = (id_of(table, key), weights[column]);
+            return Err(PushRefusal::Overflow { shard, table, name, id, column, value, largest });
         }
     }
     Ok(())

@@ -178,6 +178,27 @@ pub enum PushRefusal {
         /// What was asked for.
         what: &'static str,
     },
+    /// A weight beyond the range of a 16-bit table.
+    #[error(
+        "push refused by shard {shard}: column {column} of id {id} of table {table} ({name:?}) is {value}, \
+         and the table's dtype holds at most {largest}"
+    )]
+    Overflow {
+        /// The shard that refuses.
+        shard: u32,
+        /// The table.
+        table: u32,
+        /// Its name.
+        name: String,
+        /// The id.
+        id: u64,
+        /// The column.
+        column: usize,
+        /// The value.
+        value: f32,
+        /// The largest weight of the dtype.
+        largest: f32,
+    },
     /// Sequence numbers start at 1.
     #[error("push refused by shard {shard}: sequence number 0 (they start at 1)")]
     SeqZero {
@@ -212,9 +233,9 @@ impl PushRefusal {
             PushRefusal::UnknownTable { table, .. } => (RefusalKind::UnknownTable, table),
             PushRefusal::WrongDim { table, .. } => (RefusalKind::WrongDim, table),
             PushRefusal::WrongRange { table, .. } => (RefusalKind::WrongRange, table),
-            PushRefusal::NonFinite { table, .. } | PushRefusal::NonFiniteSum { table, .. } => {
-                (RefusalKind::NonFinite, table)
-            }
+            PushRefusal::NonFinite { table, .. }
+            | PushRefusal::NonFiniteSum { table, .. }
+            | PushRefusal::Overflow { table, .. } => (RefusalKind::NonFinite, table),
             PushRefusal::NoOptimizer { table, .. } => (RefusalKind::NoOptimizer, table),
             PushRefusal::Encoding { table, .. } | PushRefusal::Uncounted { table, .. } => {
                 (RefusalKind::Encoding, table)

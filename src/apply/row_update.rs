@@ -12,9 +12,10 @@
 //! Not here: which keys and sums (`duplicates`), the arithmetic (`optimizer`), rows that are removed (`remove`).
 
 use evershard_proto::key::id_of;
+use evershard_proto::precision::Precision;
 use evershard_proto::push_body::{Operation, Section, steps_from_floats};
 use evershard_storage::mutants::Mutant;
-use evershard_storage::table::{Probe, RowHeader, Slot, Table};
+use evershard_storage::table::{Probe, RowHeader, RowMut, Slot, Table};
 
 use super::duplicates::Distinct;
 use super::offences::add_row;
@@ -27,6 +28,8 @@ use crate::state::TableEntry;
 #[derive(Debug, Default)]
 pub(super) struct RowUpdateScratch {
     values: Vec<f32>,
+    /// A 16-bit row's weights, as f32.
+    wide: Vec<f32>,
 }
 
 /// One section at one index.
@@ -86,7 +89,7 @@ impl<'a> RowUpdate<'a> {
                 let is_gone = |slot| entry.table.row(slot).is_tombstone();
                 shift += usize::from(Mutant::GradientsShifted.is_on() && slot.is_some_and(is_gone));
                 if self.make_finite(*key, &mut scratch.values, &mut bad_sums) {
-                    self.change(*key, slot, &mut scratch.values, &mut entry);
+                    self.change(*key, slot, scratch, &mut entry);
                 }
             }
         }
@@ -107,7 +110,13 @@ impl<'a> RowUpdate<'a> {
         true
     }
 
-    fn change(&mut self, key: u64, slot: Option<Slot>, values: &mut [f32], entry: &mut TableEntry<'_>) {
+    fn change(
+        &mut self,
+        key: u64,
+        slot: Option<Slot>,
+        scratch: &mut RowUpdateScratch,
+        entry: &mut TableEntry<'_>,
+    ) {
         let before = slot.map(|slot| entry.table.row(slot).header());
         if before.is_some_and(|header| header.version >= self.index) && !Mutant::VersionIgnored.is_on() {
             return;
@@ -131,14 +140,58 @@ impl<'a> RowUpdate<'a> {
             row.notes_mut().fill(0.0);
         }
         self.schema.rules().note(row.notes_mut(), self.happened);
-        let (header, weights, state) = row.split_mut();
+        let (id, operation) = (id_of(self.section.table, key), self.section.operation);
+        let RowUpdateScratch { values, wide } = scratch;
         if fresh {
+            let (header, words, state) = row.split_mut();
             *header = RowHeader::default();
+            let is_half = self.schema.precision().is_half();
             // Assigned weights need no initial values.
-            let initialised = if self.section.operation.overwrites() { 0 } else { weights.len() };
-            self.schema.fill_new_row(id_of(self.section.table, key), &mut weights[..initialised], state);
+            let initialised = if operation.overwrites() || is_half { 0 } else { words.len() };
+            self.schema.fill_new_row(id, &mut words[..initialised], state);
+            if is_half && !operation.overwrites() {
+                self.schema.fill_new_words(id, words, wide);
+            }
         }
-        header.version = self.index;
+        row.header_mut().version = self.index;
+        if self.schema.precision().is_half() {
+            self.update_half(id, &mut row, values, wide);
+        } else {
+            let (header, weights, state) = row.split_mut();
+            self.update(header, weights, state, values);
+        }
+    }
+
+    /// Updates a 16-bit row in f32. Assigned weights are rounded to the nearest value, and computed ones stochastically.
+    fn update_half(&mut self, id: u64, row: &mut RowMut<'_>, values: &mut [f32], wide: &mut Vec<f32>) {
+        let (precision, operation) = (self.schema.precision(), self.section.operation);
+        let is_added = u32::from(operation == Operation::Add);
+        let additions = match row.notes_mut().last_mut().filter(|_| self.schema.notes_additions()) {
+            Some(note) => {
+                *note = f32::from_bits(note.to_bits().wrapping_add(is_added));
+                note.to_bits()
+            }
+            None => {
+                row.header_mut().steps = row.header().steps.saturating_add(is_added);
+                0
+            }
+        };
+        let (header, words, state) = row.split_mut();
+        wide.resize(self.schema.dim() as usize, 0.0);
+        precision.widen(words, wide);
+        self.update(header, wide, state, values);
+        if operation.overwrites() {
+            // Only the policy that clips infinities lets larger values get here.
+            wide.iter_mut()
+                .for_each(|weight| *weight = weight.clamp(-precision.largest(), precision.largest()));
+            precision.narrow(wide, words);
+        } else {
+            let seed = self.schema.rounding_seed(id, header.steps.wrapping_add(additions));
+            narrow_stochastically(precision, wide, seed, words);
+        }
+    }
+
+    fn update(&mut self, header: &mut RowHeader, weights: &mut [f32], state: &mut [f32], values: &mut [f32]) {
         match (self.section.operation, &mut self.stepper) {
             (Operation::Gradient, Some(stepper)) => {
                 header.steps = header.steps.saturating_add(1);
@@ -176,4 +229,9 @@ impl<'a> RowUpdate<'a> {
         entry.scans.before_change(self.section.table, slot, key, entry.table.row(slot));
         slot
     }
+}
+
+#[multiversion::multiversion(targets("x86_64+avx2"))]
+fn narrow_stochastically(precision: Precision, weights: &[f32], seed: u32, words: &mut [f32]) {
+    precision.narrow_stochastically(weights, seed, words);
 }

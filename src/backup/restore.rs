@@ -186,12 +186,10 @@ impl Restorer {
         let target = open_target(&self.config, &request.url).await?;
         let plan = Plan::of(&target, &request).await?;
         let is_wanted = |name| request.tables.is_empty() || request.tables.contains(name);
-        let needs_ages = plan
-            .content
-            .tables
-            .iter()
-            .any(|table| is_wanted(&table.name) && plan.ages.are_needed_for(table.number));
-        if needs_ages && !request.dry_run {
+        let needs_version_7 = plan.content.tables.iter().any(|table| {
+            is_wanted(&table.name) && (plan.ages.are_needed_for(table.number) || table.is_half())
+        });
+        if needs_version_7 && !request.dry_run {
             // Nodes that are lost must not block the restore that makes up for them.
             let is_asked = |node| !request.force || self.liveness.hears_of(node);
             self.versions

@@ -8,6 +8,7 @@
 
 use std::collections::BinaryHeap;
 
+use evershard_proto::precision::Precision;
 use evershard_proto::shard_command::EvictedRow;
 use evershard_storage::table::RowRef;
 
@@ -30,6 +31,7 @@ pub(crate) struct CutOff {
 pub(super) struct Judge {
     rules: RowRules,
     cut_off: CutOff,
+    precision: Precision,
     going: Vec<EvictedRow>,
     rows: Rarest,
     counting: Rarest,
@@ -38,7 +40,12 @@ pub(super) struct Judge {
 impl Judge {
     pub(super) fn new(rules: RowRules, cut_off: CutOff, range: KeyRange) -> Self {
         let share = share(rules.max_rows, range);
-        Judge { rules, cut_off, going: Vec::new(), rows: Rarest::new(share), counting: Rarest::new(share) }
+        let (rows, counting) = (Rarest::new(share), Rarest::new(share));
+        Judge { rules, cut_off, precision: Precision::F32, going: Vec::new(), rows, counting }
+    }
+
+    pub(super) fn with_precision(self, precision: Precision) -> Self {
+        Judge { precision, ..self }
     }
 
     /// A record that is no tombstone.
@@ -64,9 +71,16 @@ impl Judge {
     }
 
     /// In f64: no square of a float is beyond it.
-    fn is_small(&self, weights: &[f32]) -> bool {
+    fn is_small(&self, words: &[f32]) -> bool {
         let least = f64::from(self.rules.min_l2);
-        least > 0.0 && weights.iter().map(|w| f64::from(*w).powi(2)).sum::<f64>() < least * least
+        let is_small =
+            |weights: &[f32]| weights.iter().map(|w| f64::from(*w).powi(2)).sum::<f64>() < least * least;
+        least > 0.0
+            && if self.precision.is_half() {
+                is_small(&self.precision.widened(words, 2 * words.len()))
+            } else {
+                is_small(words)
+            }
     }
 
     /// Everything that is to go, in order of the keys.

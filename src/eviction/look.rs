@@ -49,7 +49,7 @@ pub(crate) fn look(
         rows,
         number: schema.number(),
         shape: schema.shape(),
-        judge: Judge::new(*schema.rules(), cut_off, rows.scope().range),
+        judge: Judge::new(*schema.rules(), cut_off, rows.scope().range).with_precision(schema.precision()),
         begun: Instant::now(),
         seen: 0,
     };

@@ -32,7 +32,7 @@ pub(super) fn check_definition(state: &MetaState, definition: &TableDefinition) 
     let needed = needed_cluster_version(definition);
     (needed > state.cluster_version).then(|| {
         refused(format!(
-            "table {:?}: admission and eviction need cluster version {needed}, the cluster is of version {}",
+            "table {:?}: its definition needs cluster version {needed}, the cluster is of version {}",
             definition.name, state.cluster_version
         ))
     })

@@ -2,6 +2,7 @@
 //!
 //! Not here: whether a definition is valid (`schema`).
 
+use evershard_proto::precision::Precision;
 use evershard_proto::v1::{
     NonFinitePolicy, TableDefinition, TableKind, TensorDtype, initializer, optimizer, schedule,
 };
@@ -12,9 +13,10 @@ type Field = (&'static str, fn(&TableDefinition) -> String);
 /// Field by field: what the table has, and what was asked for.
 #[must_use]
 pub fn differences(known: &TableDefinition, asked: &TableDefinition) -> String {
-    let fields: [Field; 8] = [
+    let fields: [Field; 9] = [
         ("kind", kind_of),
         ("dim", |d| d.dim.to_string()),
+        ("dtype", |d| Precision::of(d).name().to_owned()),
         ("tensor", tensor_of),
         ("optimizer", optimizer_of),
         ("initializer", initializer_of),

@@ -13,6 +13,7 @@
 
 use evershard_proto::key::mix64;
 use evershard_proto::push_body::counts_occurrences;
+use evershard_proto::shard_command::CLUSTER_VERSION_HALF_ROWS;
 use evershard_proto::v1;
 
 use super::SchemaError;
@@ -200,6 +201,9 @@ impl RowRules {
 /// The cluster version that a table's definition needs.
 #[must_use]
 pub fn needed_cluster_version(definition: &v1::TableDefinition) -> u32 {
+    if definition.dtype != 0 {
+        return CLUSTER_VERSION_HALF_ROWS;
+    }
     let has_rules = definition.admission.is_some() || definition.eviction.is_some();
     if has_rules || definition.tensor.is_some() { super::CLUSTER_VERSION_ROW_RULES } else { 0 }
 }

@@ -6,6 +6,8 @@
 //!   rows need them; hyper-parameters may, under a growing version;
 //! - the rows of a dense tensor are its blocks, and their ids are below [`TensorLayout::blocks`]; no rules make them come or go.
 
+use evershard_proto::key::mix64;
+use evershard_proto::precision::Precision;
 use evershard_proto::tensor::TensorLayout;
 use evershard_proto::{limits, v1};
 use evershard_storage::table::RowShape;
@@ -39,6 +41,7 @@ pub struct TableSchema {
     non_finite: NonFinite,
     rules: RowRules,
     tensor: Option<TensorLayout>,
+    precision: Precision,
     /// Rows of a checkpoint are being put in, and nobody pushes yet.
     loading: bool,
 }
@@ -73,6 +76,7 @@ impl TableSchema {
         let shape = definition.tensor.as_ref().map(|tensor| tensor.shape.as_slice());
         let initializer = check.initializer(definition.initializer.as_ref(), definition.dim, shape)?;
         let rules = RowRules::new(definition)?;
+        let precision = check_precision(definition, &initializer)?;
         Ok(TableSchema {
             number,
             version: 0,
@@ -82,6 +86,7 @@ impl TableSchema {
             non_finite,
             rules,
             tensor,
+            precision,
             loading: false,
         })
     }
@@ -134,11 +139,32 @@ impl TableSchema {
         self.definition.dim
     }
 
-    /// Floats a row: weights, then optimizer state, then notes.
+    /// How the weights are stored.
+    #[must_use]
+    pub fn precision(&self) -> Precision {
+        self.precision
+    }
+
+    /// Whether a row counts its additions in its last note, and not in its steps, which the optimizer relies on.
+    /// Stochastic rounding needs a number that every update changes.
+    #[must_use]
+    pub fn notes_additions(&self) -> bool {
+        self.precision.is_half() && self.optimizer.is_some_and(|optimizer| optimizer.reads_steps())
+    }
+
+    /// The seed with which a row's weights are rounded after its `update`-th change. It must not depend on the log index,
+    /// which differs after a failover, split or restore.
+    #[must_use]
+    pub fn rounding_seed(&self, id: u64, update: u32) -> u32 {
+        mix64(mix64(mix64(self.initializer.seed) ^ id) ^ u64::from(update)) as u32
+    }
+
+    /// Words a row: weights, then optimizer state, then notes.
     #[must_use]
     pub fn shape(&self) -> RowShape {
         let state = self.optimizer.map_or(0, |optimizer| optimizer.state_floats(self.dim()));
-        RowShape { dim: self.dim(), state, notes: self.rules.notes() }
+        let dim = self.precision.words(self.dim() as usize) as u32;
+        RowShape { dim, state, notes: self.rules.notes() + u32::from(self.notes_additions()) }
     }
 
     /// How the table learns; `None` when it takes no gradients.
@@ -160,6 +186,16 @@ impl TableSchema {
             let valid = layout.valid(id).min(weights.len());
             weights[valid..].fill(0.0);
         }
+    }
+
+    /// The same as they are stored. `scratch` is resized as needed.
+    pub fn fill_new_words(&self, id: u64, words: &mut [f32], scratch: &mut Vec<f32>) {
+        if !self.precision.is_half() {
+            return self.fill_new_weights(id, words);
+        }
+        scratch.resize(self.dim() as usize, 0.0);
+        self.fill_new_weights(id, scratch);
+        self.precision.narrow(scratch, words);
     }
 
     /// What to do with values that are not finite.
@@ -218,6 +254,7 @@ impl TableSchema {
             && self.definition.kind == other.definition.kind
             && self.definition.dim == other.definition.dim
             && self.definition.tensor == other.definition.tensor
+            && self.precision == other.precision
             && self.non_finite == other.non_finite
             && self.rules == other.rules
             && start(self) == start(other)
@@ -229,6 +266,36 @@ impl TableSchema {
         if let Some(optimizer) = &self.optimizer {
             optimizer.initial_state(state);
         }
+    }
+}
+
+fn check_precision(
+    definition: &v1::TableDefinition,
+    initializer: &Initializer,
+) -> Result<Precision, SchemaError> {
+    let table = definition.name.clone();
+    let Some(precision) = Precision::from_dtype(definition.dtype) else {
+        return Err(SchemaError::Kind { table, field: "dtype" });
+    };
+    if !precision.is_half() {
+        return Ok(precision);
+    }
+    if definition.tensor.is_some() {
+        return Err(SchemaError::Tensor {
+            table,
+            what: "only sparse tables can store 16-bit weights".into(),
+        });
+    }
+    let mut sample = [0.0; 256];
+    initializer.fill(0, &mut sample);
+    match sample.into_iter().find(|value| value.abs() > precision.largest()) {
+        Some(value) => Err(SchemaError::Value {
+            table,
+            field: "an initial weight",
+            value,
+            must: "within the range of the dtype",
+        }),
+        None => Ok(precision),
     }
 }
 

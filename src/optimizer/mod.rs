@@ -93,6 +93,12 @@ impl Optimizer {
         }
     }
 
+    /// Whether an update depends on the row's step count.
+    #[must_use]
+    pub fn reads_steps(&self) -> bool {
+        matches!(self.rule, Rule::Adam(_) | Rule::AdamW(_) | Rule::Momentum(_))
+    }
+
     /// Whether every float of a row's state means the same to both: they are of one kind, and differ in numbers only.
     #[must_use]
     pub fn keeps_state_of(&self, other: &Optimizer) -> bool {

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use bytes::{BufMut, BytesMut};
 use evershard_proto::key::id_of;
 use evershard_proto::limits::PULL_REPLY_BYTES_MAX;
+use evershard_proto::precision::Precision;
 use evershard_storage::table::{RowHeader, Table};
 
 use super::{Marks, ReadError};
@@ -27,6 +28,8 @@ pub struct PullInfo {
     pub index: u64,
     /// Values a row.
     pub dim: u32,
+    /// How the table stores them.
+    pub precision: Precision,
 }
 
 impl Reader {
@@ -60,10 +63,15 @@ impl Reader {
                 }
             })?;
         }
+        if info.precision.is_half() {
+            let stored = rows.split_off(lengths.0);
+            rows.put_slice(&info.precision.widen_rows(&stored, info.dim as usize));
+        }
         Ok(info)
     }
 
     /// As [`Reader::pull`], without a look at the disk: what is missing is in the answer, to be read where that may block.
+    /// The rows are as the table stores them ([`PullInfo::precision`]).
     ///
     /// # Errors
     /// [`ReadError`]; nothing was appended then.
@@ -75,7 +83,7 @@ impl Reader {
         rows: &mut BytesMut,
     ) -> Result<(PullInfo, Option<ColdPull>), ReadError> {
         let schema = self.check(table, keys)?;
-        let dim = schema.dim() as usize;
+        let dim = schema.shape().dim as usize;
         let start = rows.len();
         let marks_start = marks.as_ref().map_or(0, |marks| marks.len());
         rows.reserve(keys.len() / 8 * dim * 4);
@@ -111,12 +119,14 @@ impl Reader {
             pull.gather(found, rows, marks.as_deref_mut());
         }
         let mut initial = vec![0.0; if pull.initial.is_empty() { 0 } else { dim }];
+        let mut wide = Vec::new();
         for (position, key) in pull.initial {
-            schema.fill_new_weights(id_of(table, key), &mut initial);
+            schema.fill_new_words(id_of(table, key), &mut initial, &mut wide);
             let at = start + position * dim * 4;
             write_floats(&initial, &mut rows[at..at + dim * 4]);
         }
-        let info = PullInfo { index: index.unwrap_or_else(|| self.rows.applied()), dim: schema.dim() };
+        let index = index.unwrap_or_else(|| self.rows.applied());
+        let info = PullInfo { index, dim: schema.dim(), precision: schema.precision() };
         let cold = pull.absent.filter(|absent| !absent.keys.is_empty()).map(|absent| ColdPull {
             rows: Arc::clone(&self.rows),
             schema,
@@ -239,7 +249,7 @@ impl ColdPull {
         let floor = self.rows.read().floor(table);
         let is_row = |header: RowHeader| header.is_live() && header.version >= floor;
         let mut found = fetched.iter().filter(|(_, header, _)| is_row(*header)).peekable();
-        let mut initial = vec![0.0; shape.dim as usize];
+        let (mut initial, mut wide) = (vec![0.0; shape.dim as usize], Vec::new());
         for (number, (key, position)) in self.absent.keys.iter().zip(&self.positions).enumerate() {
             let at = self.start + position * row_bytes;
             let place = &mut rows[at..at + row_bytes];
@@ -251,7 +261,7 @@ impl ColdPull {
                     }
                 }
                 None => {
-                    self.schema.fill_new_weights(id_of(table, *key), &mut initial);
+                    self.schema.fill_new_words(id_of(table, *key), &mut initial, &mut wide);
                     write_floats(&initial, place);
                 }
             }

@@ -13,7 +13,7 @@
 use std::iter::Peekable;
 use std::ops::ControlFlow;
 
-use bytes::{BufMut, BytesMut};
+use bytes::{BufMut, Bytes, BytesMut};
 use evershard_proto::limits::PULL_REPLY_BYTES_MAX;
 use evershard_storage::table::{RowHeader, Table};
 
@@ -48,7 +48,7 @@ impl Reader {
         let schema = self.check(table, &[])?;
         let shape = schema.shape();
         let dim = shape.dim as usize;
-        let fits = (PULL_REPLY_BYTES_MAX / (8 + dim * 4)).max(1);
+        let fits = (PULL_REPLY_BYTES_MAX / (8 + schema.dim() as usize * 4)).max(1);
         let rows_max = if rows_max == 0 { fits } else { fits.min(rows_max as usize) };
         let set = self.rows.read();
         if !self.rows.ready() {
@@ -83,7 +83,10 @@ impl Reader {
             self.rows.report(&error);
             ReadError::Disk { table, reason: error.to_string() }
         })?;
-        let (keys, rows, next_key) = piece.finish();
+        let (keys, mut rows, next_key) = piece.finish();
+        if schema.precision().is_half() {
+            rows = Bytes::from(schema.precision().widen_rows(&rows, schema.dim() as usize)).into();
+        }
         Ok(TablePiece { index, keys, rows, next_key })
     }
 

@@ -16,6 +16,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
+use evershard_proto::precision::Precision;
 use evershard_proto::push_body::{
     CLUSTER_VERSION_IDS, PUSH_VERSION_IDS, PUSH_VERSION_REPLACE, PushBody, PushBodyError,
     checksum_with_header,
@@ -393,6 +394,7 @@ struct ResidentRead {
     marks: Option<Marks>,
     /// Of the request: only rows that are marked are answered.
     is_partial: bool,
+    accepts_half: bool,
     cold: Option<ColdPull>,
 }
 
@@ -406,14 +408,27 @@ impl ResidentRead {
     }
 
     fn reply(self) -> PullReply {
-        let rows = match &self.marks {
-            Some(marks) if self.is_partial => marks.marked(&self.rows, self.info.dim as usize * 4),
+        let (precision, dim) = (self.info.precision, self.info.dim as usize);
+        let stored = match &self.marks {
+            Some(marks) if self.is_partial => marks.marked(&self.rows, precision.words(dim) * 4),
             _ => self.rows,
+        };
+        let (rows, encoding) = if precision.is_half() && !self.accepts_half {
+            (precision.widen_rows(&stored, dim).into(), Precision::F32)
+        } else {
+            (stored.freeze(), precision)
         };
         let marks = self.marks.map(|marks| marks.into_bytes().freeze()).unwrap_or_default();
         let (exists, changed) = if self.is_partial { (Bytes::new(), marks) } else { (marks, Bytes::new()) };
         let rows_crc32 = crc32fast::hash(&rows);
-        PullReply { index: self.info.index, rows: rows.freeze(), exists, rows_crc32, changed }
+        PullReply {
+            index: self.info.index,
+            rows,
+            exists,
+            rows_crc32,
+            changed,
+            encoding: encoding.dtype().into(),
+        }
     }
 }
 
@@ -431,7 +446,7 @@ fn read_resident(replica: &ShardReplica, request: &PullRequest) -> Result<Reside
     };
     let read = replica.reader.pull_resident(request.table, &request.keys, marks.as_mut(), &mut rows);
     let (info, cold) = read.map_err(|e| read_error(request.group, &e))?;
-    Ok(ResidentRead { info, rows, marks, is_partial, cold })
+    Ok(ResidentRead { info, rows, marks, is_partial, accepts_half: request.accepts_half, cold })
 }
 
 pub(super) fn read_error(group: u64, error: &ReadError) -> RequestError {

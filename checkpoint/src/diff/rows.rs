@@ -129,7 +129,7 @@ pub(crate) struct Rows {
 
 impl Rows {
     pub(crate) async fn new(side: Side<'_>, table: u32, selection: Selection) -> Result<Self, TargetError> {
-        let rows = TableRows::new(side.target, side.content, table, selection);
+        let rows = TableRows::new(side.target, side.content, table, selection).widened(side.content);
         let mut rows = Rows { rows, batch: Batch::default(), at: 0, live: 0 };
         rows.fill().await?;
         Ok(rows)

@@ -49,7 +49,8 @@ pub(super) async fn for_each(
     for shard in &content.shards {
         if let Some(links) = new_links(earlier, shard, table).filter(|_| before == Some(table)) {
             let mut records =
-                TableRows::records(target, ShardEntry { links: links.to_vec(), ..shard.clone() }, table);
+                TableRows::records(target, ShardEntry { links: links.to_vec(), ..shard.clone() }, table)
+                    .widened(content);
             let mut batch = Batch::default();
             while records.next_batch(&mut batch).await? {
                 batch

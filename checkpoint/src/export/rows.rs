@@ -54,7 +54,8 @@ pub(super) async fn read(
             tell(plan.rows);
         }
         None => {
-            let mut rows = TableRows::new(source.target, source.content, plan.number, Selection::live());
+            let mut rows = TableRows::new(source.target, source.content, plan.number, Selection::live())
+                .widened(source.content);
             let mut batch = Batch::default();
             while rows.next_batch(&mut batch).await? {
                 batch.rows().try_for_each(|row| write(id_of(plan.number, row.key), Some(row)))?;

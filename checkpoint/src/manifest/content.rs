@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use evershard_proto::precision::Precision;
 use evershard_proto::v1::{JobDefinition, TableDefinition};
 use prost::Message;
 use serde::{Deserialize, Serialize};
@@ -124,6 +125,13 @@ impl Standing {
 }
 
 impl Content {
+    /// The precision and the dim of a table with 16-bit weights.
+    #[must_use]
+    pub fn half_of(&self, table: u32) -> Option<(Precision, u32)> {
+        let definition = self.tables.iter().find(|entry| entry.number == table)?.decode().ok()?;
+        Some((Precision::of(&definition), definition.dim)).filter(|(precision, _)| precision.is_half())
+    }
+
     /// Every file that it needs, each once.
     #[must_use]
     pub fn files(&self) -> Vec<FileEntry> {
@@ -148,6 +156,12 @@ impl Content {
 }
 
 impl TableEntry {
+    /// Whether its runs hold two weights per word.
+    #[must_use]
+    pub fn is_half(&self) -> bool {
+        self.decode().is_ok_and(|definition| definition.dtype != 0)
+    }
+
     /// The definition, as far as this build knows its fields.
     ///
     /// # Errors

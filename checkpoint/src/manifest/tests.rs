@@ -101,13 +101,22 @@ fn job_data_needs_version_2() {
 }
 
 #[test]
+fn half_precision_needs_version_3() {
+    let mut content = sample();
+    content.tables[0].definition = vec![0x18, 4, 0x50, 2];
+    let bytes = golden(env!("CARGO_MANIFEST_DIR"), "manifest-3.json", &encode(&content).expect("valid"));
+    assert!(String::from_utf8_lossy(&bytes).contains("\"version\":3,"));
+    assert_eq!(decode(&bytes).expect("valid"), content);
+}
+
+#[test]
 fn an_edited_manifest_and_one_of_another_version_are_refused() {
     let text = String::from_utf8(encode(&sample()).expect("valid")).expect("text");
     let edited = text.replace("\"rows\":6", "\"rows\":7");
     assert_ne!(edited, text);
     assert!(matches!(decode(edited.as_bytes()), Err(ManifestError::Checksum { .. })));
-    let newer = text.replace("\"version\":1", "\"version\":3");
-    assert!(matches!(decode(newer.as_bytes()), Err(ManifestError::Version { found: 3 })));
+    let newer = text.replace("\"version\":1", "\"version\":4");
+    assert!(matches!(decode(newer.as_bytes()), Err(ManifestError::Version { found: 4 })));
     let other = text.replace("evershard-checkpoint", "something-else");
     assert!(matches!(decode(other.as_bytes()), Err(ManifestError::Malformed { .. })));
     for length in 0..text.len() {

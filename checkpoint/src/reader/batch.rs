@@ -1,5 +1,7 @@
 //! Rows on their way to whoever wants them.
 
+use evershard_proto::precision::Precision;
+
 use crate::run::{RowHead, RunShape, StoredRow};
 
 /// Rows of one table, in ascending order of their keys. Used again and again, it takes no new memory.
@@ -54,6 +56,23 @@ impl Batch {
     /// All of them.
     pub fn rows(&self) -> impl Iterator<Item = BatchRow<'_>> {
         (0..self.len()).filter_map(|at| self.row(at))
+    }
+
+    /// Rows that do not fit `dim` stay as they are, for the caller to report.
+    pub(super) fn widen(&mut self, precision: Precision, dim: u32) {
+        let words = precision.words(dim as usize);
+        let Some(shape) = self.shape.as_mut().filter(|shape| shape.dim as usize == words) else { return };
+        shape.dim = dim;
+        let (stored, mut start) = (std::mem::take(&mut self.floats), 0);
+        for (_, head, end) in &mut self.heads {
+            let mut rest = &stored[std::mem::replace(&mut start, *end)..*end];
+            if head.is_live() {
+                self.floats.extend(precision.widened(&rest[..words], dim as usize));
+                rest = &rest[words..];
+            }
+            self.floats.extend_from_slice(rest);
+            *end = self.floats.len();
+        }
     }
 
     pub(super) fn clear(&mut self) {

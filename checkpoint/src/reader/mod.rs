@@ -21,6 +21,8 @@ mod tests;
 
 use std::ops::RangeInclusive;
 
+use evershard_proto::precision::Precision;
+
 use crate::manifest::{Content, ShardEntry};
 use crate::run::RunShape;
 use crate::target::{Target, TargetError};
@@ -61,6 +63,8 @@ pub struct TableRows {
     shards: Vec<ShardEntry>,
     part: Option<PartRows>,
     shape: Option<RunShape>,
+    /// The precision and the dim of a table whose weights are widened.
+    half: Option<(Precision, u32)>,
 }
 
 impl TableRows {
@@ -79,6 +83,7 @@ impl TableRows {
             shards,
             part: None,
             shape: None,
+            half: None,
         }
     }
 
@@ -93,7 +98,14 @@ impl TableRows {
             shards: vec![shard],
             part: None,
             shape: None,
+            half: None,
         }
+    }
+
+    /// Returns 16-bit weights as f32, and not as they are stored. `content` defines the table.
+    #[must_use]
+    pub fn widened(self, content: &Content) -> Self {
+        TableRows { half: content.half_of(self.table), ..self }
     }
 
     /// The floats of its rows, once the first run was opened.
@@ -118,6 +130,9 @@ impl TableRows {
                 part.next_rows(batch, &mut self.shape).await?;
             }
             if !batch.is_empty() {
+                if let Some((precision, dim)) = self.half {
+                    batch.widen(precision, dim);
+                }
                 return Ok(true);
             }
             self.part = None;

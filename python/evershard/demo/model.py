@@ -12,6 +12,7 @@ Not here: where the data come from, and who runs the steps.
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import Optional
 
 import numpy as np
 import torch
@@ -34,14 +35,17 @@ DENSE_LR = 0.01
 
 
 def create_tables(
-    cluster: es.Cluster, prefix: str, encoding: str = "f32", seed: int = SEED
+    cluster: es.Cluster, prefix: str, encoding: str = "f32", seed: int = SEED, row_dtype: Optional[str] = None
 ) -> dict[str, es.Table]:
-    """Creates (or finds) the tables of one training run; `prefix` keeps runs apart. Gradients travel in the encoding."""
-    optimizer = es.Adagrad(lr=EMBEDDING_LR, weight_decay=EMBEDDING_DECAY)
+    """Creates (or finds) the tables of one training run; `prefix` keeps runs apart. Gradients travel in the encoding.
+
+    With `row_dtype`, the tables store that type and use row-wise Adagrad.
+    """
+    optimizer = es.Adagrad(lr=EMBEDDING_LR, weight_decay=EMBEDDING_DECAY, rowwise=row_dtype is not None)
     tables = {}
     for number, name in enumerate(FEATURES):
         initializer = es.Normal(std=0.01, seed=seed * len(FEATURES) + number)
-        table = cluster.create_table(f"{prefix}.{name}", dim=DIM, optimizer=optimizer, initializer=initializer)
+        table = cluster.create_table(f"{prefix}.{name}", DIM, optimizer, initializer, dtype=row_dtype or "f32")
         tables[name] = table.with_encoding(encoding)
     return tables
 

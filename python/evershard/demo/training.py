@@ -48,6 +48,7 @@ class Training:
         encoding: str = "f32",
         seed: int = model.SEED,
         seconds: float = 0.0,
+        row_dtype: Optional[str] = None,
     ):
         """`steps` says how many each rank trains; by default whole epochs, and on until :meth:`release`.
 
@@ -72,7 +73,7 @@ class Training:
         self._seconds: dict[int, list[float]] = {}
         self._lock = threading.Lock()
         self._cluster = es.connect(endpoints, timeout=worker.TIMEOUT_S, connect_timeout=worker.TIMEOUT_S)
-        self._tables = model.create_tables(self._cluster, name, seed=seed)
+        self._tables = model.create_tables(self._cluster, name, seed=seed, row_dtype=row_dtype)
         self._net = model.Recommender(self._tables, name, seed=seed)
         self._net.dense.initialize()
         self.audit_table = self._cluster.create_table(
@@ -82,6 +83,7 @@ class Training:
         self._errors = [scratch / f"{name}-{rank}.err" for rank in range(workers)]
         common = ["--epochs", str(epochs), "--batch", str(batch), "--encoding", encoding, "--seed", str(seed)]
         common += [] if staleness is None else ["--staleness", str(staleness)]
+        common += [] if row_dtype is None else ["--row-dtype", row_dtype]
         common += ["--pace", str(seconds * workers / max(self.steps_planned, 1))]
         self._processes = [self._start(rank, common, (steps or {}).get(rank)) for rank in range(workers)]
         self._ready = threading.Semaphore(0)

@@ -140,6 +140,7 @@ def main() -> None:
     parser.add_argument("--steps", type=int, help="train this many, in place of whole epochs")
     parser.add_argument("--pace", type=float, default=0.0, help="least average seconds per step")
     parser.add_argument("--encoding", default="f32", help="how gradients travel")
+    parser.add_argument("--row-dtype", help="store this type, with row-wise Adagrad")
     parser.add_argument("--seed", type=int, default=model.SEED)
     parser.add_argument("--account", required=True, help="file for the audit account (.npy)")
     options = parser.parse_args()
@@ -149,7 +150,7 @@ def main() -> None:
 
     train, _ = data.load()
     cluster = es.connect(options.endpoints, timeout=TIMEOUT_S, connect_timeout=TIMEOUT_S)
-    tables = model.create_tables(cluster, options.prefix, options.encoding, options.seed)
+    tables = model.create_tables(cluster, options.prefix, options.encoding, options.seed, options.row_dtype)
     net = model.Recommender(tables, options.prefix, options.encoding, options.seed)
     reporter = Reporter(options.rank)
     audit = Audit(cluster.table(f"{options.prefix}.audit"), options.rank)

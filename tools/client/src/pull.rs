@@ -5,8 +5,9 @@
 use std::collections::BTreeMap;
 use std::time::Instant;
 
-use bytes::{BufMut, BytesMut};
+use bytes::{BufMut, Bytes, BytesMut};
 use evershard_proto::limits::PULL_PART_BYTES;
+use evershard_proto::precision::Precision;
 use evershard_proto::v1::exchange_reply::Reply;
 use evershard_proto::v1::exchange_request::Request;
 use evershard_proto::v1::{Consistency, ErrorKind, PullReply, PullRequest};
@@ -191,6 +192,7 @@ fn lay_out(batch: &Batch, part: &Part, table: u32, options: PullOptions) -> Pull
         table,
         keys: keys.freeze(),
         want_exists: options.want_exists || options.absent == Absent::Zeros,
+        accepts_half: true,
         // Who is asked makes a difference: `ask`.
         ..Default::default()
     }
@@ -201,6 +203,18 @@ impl PullOptions {
         let PullOptions { consistency, max_staleness_ms, node, .. } = *self;
         ReadTerms { consistency, max_staleness_ms, node, min_index: 0 }
     }
+}
+
+/// The `count` rows of a reply, as little-endian f32.
+pub(crate) fn checked_rows(reply: &PullReply, count: usize, dim: usize) -> Result<Bytes, String> {
+    let precision = Precision::from_dtype(reply.encoding).ok_or("rows in an unknown encoding")?;
+    if reply.rows.len() != count * precision.words(dim) * 4 {
+        return Err(format!("{} bytes of rows for {count} keys", reply.rows.len()));
+    }
+    if reply.rows_crc32 != crc32fast::hash(&reply.rows) {
+        return Err("rows damaged on their way".into());
+    }
+    Ok(if precision.is_half() { precision.widen_rows(&reply.rows, dim).into() } else { reply.rows.clone() })
 }
 
 async fn ask(
@@ -218,7 +232,7 @@ async fn ask(
     };
     let may_be_partial = request.newer_than > 0;
     call.ask(inner, under, |reply| {
-        let Reply::Pull(reply) = reply else { return Err("an answer to another question".into()) };
+        let Reply::Pull(mut reply) = reply else { return Err("an answer to another question".into()) };
         // A node that knows of no partial replies sends every row.
         let rows = match reply.changed.len() {
             0 => keys,
@@ -227,12 +241,10 @@ async fn ask(
             }
             marks => return Err(format!("{marks} marks for {keys} keys")),
         };
-        if reply.rows.len() != rows * dim * 4 || (want_exists && reply.exists.len() != keys) {
-            return Err(format!("{} bytes of rows for {keys} keys", reply.rows.len()));
+        if want_exists && reply.exists.len() != keys {
+            return Err(format!("{} flags for {keys} keys", reply.exists.len()));
         }
-        if reply.rows_crc32 != crc32fast::hash(&reply.rows) {
-            return Err("rows damaged on their way".into());
-        }
+        reply.rows = checked_rows(&reply, rows, dim)?;
         Ok(reply)
     })
     .await

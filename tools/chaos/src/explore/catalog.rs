@@ -144,6 +144,7 @@ const LOST_CALLS: [Fault; 4] = [Fault::CutClients, Fault::DropReplies, Fault::Ha
 pub(super) const KINDS: &[Kind] = &[
     kind("write", |dice| dice.write(&[Family::Plain, Family::Momentum], &ROW_CHANGES)),
     kind("bulk-write", |dice| dice.write(&[Family::Bulk], &[Change::Push, Change::Assign])),
+    kind("half-write", |dice| dice.write(&[Family::Half], &ROW_CHANGES)),
     kind("clear", |dice| dice.write(&[Family::Plain, Family::Momentum, Family::Admission], &[Change::Clear])),
     kind("tensor", |dice| dice.write(&[Family::Tensor], &[Change::Push, Change::Assign, Change::Add])),
     kind("admission", |dice| dice.write(&[Family::Admission], &ROW_CHANGES)),

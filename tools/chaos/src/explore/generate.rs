@@ -32,7 +32,16 @@ pub(super) fn generate(seed: u64, kinds: &[&'static Kind], steps: usize, covered
     };
     // Faults need something to lose, and restores something to return to.
     let is_wide = history.setup.shards == WIDE_SHARDS;
-    let data = ["write", "tensor", "admission", "expire-seconds", "steps-to-live", "min-l2", "max-rows"];
+    let data = [
+        "write",
+        "half-write",
+        "tensor",
+        "admission",
+        "expire-seconds",
+        "steps-to-live",
+        "min-l2",
+        "max-rows",
+    ];
     let mut opening = vec![if is_wide { "create-tables" } else { "bulk-write" }];
     opening.extend(data.choose_multiple(random, 3));
     opening.extend(["checkpoint", "bsp"]);

@@ -33,7 +33,13 @@ pub(crate) async fn push_and_read(
     for message in pack_checked(inner, &[content], options, deadline).await?.0 {
         let keys: Vec<u64> = message.ids.iter().map(|id| key_of(table, *id)).collect();
         let bytes = keys.iter().flat_map(|key| key.to_le_bytes()).collect();
-        let request = PullRequest { group: message.group, table, keys: bytes, ..PullRequest::default() };
+        let request = PullRequest {
+            group: message.group,
+            table,
+            keys: bytes,
+            accepts_half: true,
+            ..PullRequest::default()
+        };
         let (rows, reply) = oneshot::channel();
         replies.push((keys, reply));
         send(
@@ -72,10 +78,8 @@ pub(crate) async fn push_and_read(
 
 /// Copies each row of a reply to every position of its id. Returns false if the reply is corrupt.
 fn scatter(batch: &Batch, keys: &[u64], reply: &PullReply, dim: usize, out: &mut [f32]) -> bool {
-    if reply.rows.len() != keys.len() * dim * 4 || reply.rows_crc32 != crc32fast::hash(&reply.rows) {
-        return false;
-    }
-    for (key, row) in keys.iter().zip(reply.rows.chunks_exact(dim * 4)) {
+    let Ok(rows) = pull::checked_rows(reply, keys.len(), dim) else { return false };
+    for (key, row) in keys.iter().zip(rows.chunks_exact(dim * 4)) {
         let Some(distinct) = batch.find(*key) else { return false };
         batch.rows(distinct).for_each(|at| get_row(&mut out[at * dim..][..dim], row));
     }

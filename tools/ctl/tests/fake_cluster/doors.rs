@@ -78,7 +78,7 @@ impl ParameterService for FakeNode {
         let rows = floats(&[0.5, -1.0, 0.0, 0.25]);
         let rows_crc32 = crc32fast::hash(&rows);
         let (exists, changed) = (Bytes::from_static(&[1]), Bytes::new());
-        Ok(Response::new(pb::PullReply { index: 8, rows, exists, rows_crc32, changed }))
+        Ok(Response::new(pb::PullReply { index: 8, rows, exists, rows_crc32, changed, encoding: 0 }))
     }
 
     async fn push(&self, _: Request<pb::PushRequest>) -> Result<Response<pb::PushReply>, Status> {

@@ -3,7 +3,7 @@
 //! Column `c` of row `id` is the number times a power of two that depends on `id` and `c`. The optimizers used are
 //! linear, so this holds exactly in `f32`, and a torn or misplaced row does not decode.
 
-use evershard::{Admission, Eviction, Optimizer, TableDefinition, definition};
+use evershard::{Admission, Eviction, Optimizer, TableDefinition, TensorDtype, definition};
 use evershard_proto::key::mix64;
 use evershard_proto::v1::{Momentum, optimizer};
 use serde::{Deserialize, Serialize};
@@ -26,6 +26,8 @@ pub(crate) enum Family {
     Momentum,
     /// Has wide rows.
     Bulk,
+    /// Stores bf16. Its numbers stay small, so that they are exact.
+    Half,
     Tensor,
     Admission,
     Expiry,
@@ -41,6 +43,7 @@ impl Family {
             Family::Plain => "plain",
             Family::Momentum => "momentum",
             Family::Bulk => "bulk",
+            Family::Half => "half",
             Family::Tensor => "tensor",
             Family::Admission => "admission",
             Family::Expiry => "expiry",
@@ -70,6 +73,7 @@ impl Family {
         match self {
             Family::Tensor => definition::dense(name, &[BLOCKS, BLOCK as u64], definition::sgd(1.0)),
             Family::Bulk => sparse(256),
+            Family::Half => TableDefinition { dtype: TensorDtype::Bf16.into(), ..sparse(5) },
             Family::Momentum => {
                 let momentum = Momentum { lr: 1.0, momentum: MOMENTUM, ..Momentum::default() };
                 let kind = Some(optimizer::Kind::Momentum(momentum));

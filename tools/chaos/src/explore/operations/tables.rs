@@ -75,7 +75,11 @@ pub(crate) async fn write(
     salt: u64,
 ) -> Outcome<bool> {
     turn.is_load.set(true);
-    let most = if family.evicts() || family == Family::Bulk { EVICTING_WRITES_MAX } else { u64::MAX };
+    let most = if family.evicts() || matches!(family, Family::Bulk | Family::Half) {
+        EVICTING_WRITES_MAX
+    } else {
+        u64::MAX
+    };
     for round in (0..most).take_while(|round| *round < times || turn.repeats()) {
         let random = mix64(salt << 32 | round);
         let ids: Vec<u64> = match family {
@@ -85,7 +89,12 @@ pub(crate) async fn write(
             }
             _ => (0..IDS).filter(|id| mix64(random ^ id).is_multiple_of(4)).collect(),
         };
-        let number = [-3.0, -2.0, -1.0, 1.0, 2.0, 4.0, 7.0][(random >> 32) as usize % 7];
+        let numbers: &[f32] = if family == Family::Half {
+            &[-2.0, -1.0, 1.0, 2.0]
+        } else {
+            &[-3.0, -2.0, -1.0, 1.0, 2.0, 4.0, 7.0]
+        };
+        let number = numbers[(random >> 32) as usize % numbers.len()];
         write_once(turn, family.name(), family, change, &ids, number).await?;
         sleep(PAUSE).await;
     }

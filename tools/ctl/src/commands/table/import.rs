@@ -9,6 +9,7 @@ use std::process::ExitCode;
 use std::sync::Arc;
 
 use clap::{Args, ValueEnum};
+use evershard::TensorDtype;
 use evershard::{Client, ClientOptions, PushHandle, Table, Tensor, definition};
 use evershard_checkpoint::import::{Import, ImportBatch, ImportError, ImportOptions, ImportRows};
 use evershard_proto::shard_command::CLUSTER_VERSION_ELASTIC_JOBS;
@@ -83,6 +84,26 @@ pub(crate) struct ImportArgs {
     /// Learning rate [default: 0.001 for adam and adamw, 0.1 for ftrl, else 0.01].
     #[arg(long, requires = "optimizer")]
     lr: Option<f32>,
+    /// How a new table stores its weights [default: f32].
+    #[arg(long, value_enum, requires = "optimizer", conflicts_with = "dense")]
+    dtype: Option<DtypeArg>,
+}
+
+#[derive(Debug, Clone, Copy, ValueEnum)]
+enum DtypeArg {
+    F32,
+    Bf16,
+    F16,
+}
+
+impl From<DtypeArg> for TensorDtype {
+    fn from(dtype: DtypeArg) -> Self {
+        match dtype {
+            DtypeArg::F32 => Self::F32,
+            DtypeArg::Bf16 => Self::Bf16,
+            DtypeArg::F16 => Self::F16,
+        }
+    }
 }
 
 /// How a new table is trained, with the numbers that PyTorch has by default.
@@ -182,7 +203,8 @@ fn new_definition(args: &ImportArgs, import: &Import) -> Result<TableDefinition,
     if args.dense {
         return Ok(definition::dense(&args.table, import.shape(), optimizer));
     }
-    Ok(definition::sparse(&args.table, import.dim()?, optimizer))
+    let dtype = args.dtype.map_or(TensorDtype::F32, TensorDtype::from).into();
+    Ok(TableDefinition { dtype, ..definition::sparse(&args.table, import.dim()?, optimizer) })
 }
 
 /// That the files can be this table, and nothing else is asked of it.
@@ -195,6 +217,11 @@ fn check_definition(args: &ImportArgs, import: &Import, known: &TableDefinition)
             "table {table} is there, and has another optimizer: leave --optimizer out, or change it with `table set-optimizer`"
         );
         return Err(CtlError::Usage { what });
+    }
+    if args.dtype.is_some_and(|dtype| known.dtype() != dtype.into()) {
+        return Err(CtlError::Usage {
+            what: format!("table {table} exists with another dtype: leave --dtype out"),
+        });
     }
     let (has, fits) = match &known.tensor {
         Some(tensor) => (format!("the shape {:?}", tensor.shape), tensor.shape == import.shape()),

@@ -3,6 +3,7 @@
 use std::process::ExitCode;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use evershard_proto::precision::Precision;
 use evershard_proto::v1::{
     NonFinitePolicy, TableDefinition, TableDescription, TableKind, initializer, optimizer, schedule,
 };
@@ -117,6 +118,9 @@ pub(crate) fn definition_of(definition: &TableDefinition) -> Value {
         "admission": admission_of(definition),
         "eviction": eviction_of(definition),
     });
+    if Precision::of(definition).is_half() {
+        shown["dtype"] = json!(Precision::of(definition).name());
+    }
     if let (Some(tensor), Some(fields)) = (TensorView::of(definition), shown.as_object_mut()) {
         fields.insert("shape".to_owned(), json!(tensor.shape));
         fields.insert("dtype".to_owned(), json!(tensor.dtype));

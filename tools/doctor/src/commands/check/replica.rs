@@ -171,8 +171,7 @@ impl<'a> Rows<'a> {
             return;
         }
         self.live += 1;
-        let definition = self.small.schemas.get(&table).map(|schema| schema.definition());
-        let dim = definition.map_or(0, |definition| definition.dim as usize);
+        let dim = self.small.schemas.get(&table).map_or(0, |schema| schema.shape().dim as usize);
         let expected = *self.floats.entry(table).or_insert(floats);
         if floats != expected || floats < dim {
             self.report(table, key, format!("has {floats} floats, expected {}", expected.max(dim)));

@@ -4,6 +4,7 @@ use std::process::ExitCode;
 
 use clap::Args;
 use evershard_proto::key::key_of;
+use evershard_proto::precision::Precision;
 use evershard_proto::v1::TableDescription;
 use evershard_storage::log::LogInspection;
 use evershard_storage::rocks::StoreInspection;
@@ -94,8 +95,14 @@ impl RowView {
         };
         let header = found.as_ref().map(|(header, _)| *header);
         let mut weights = found.filter(|_| state == "live").map_or_else(Vec::new, |(_, floats)| floats);
-        let dim = table.definition.as_ref().map_or(weights.len(), |definition| definition.dim as usize);
-        let rest = weights.split_off(dim.min(weights.len()));
+        let (precision, dim) = match &table.definition {
+            Some(definition) => (Precision::of(definition), definition.dim as usize),
+            None => (Precision::F32, weights.len()),
+        };
+        let rest = weights.split_off(precision.words(dim).min(weights.len()));
+        if precision.is_half() {
+            weights = precision.widened(&weights, dim.min(2 * weights.len()));
+        }
         // Everything up to there is in the rows; and an entry that is not behind a row's version is skipped.
         let behind = store.state().replayed_to().max(header.map_or(0, |header: RowHeader| header.version));
         let change = |entry: &evershard_storage::log::Entry| change_of(&entry.payload, table.number, key);
