@@ -25,7 +25,8 @@ replay-unannounced evershard-raft::cluster whatever_is_applied_was_announced_bef
 ping-renews-lease evershard-raft::simulation sleeping::a_sleeping_leader_serves_nothing_without_its_followers
 ping-proves-leader evershard-raft::simulation sleeping::a_leader_that_stops_on_a_live_node_is_replaced
 sleep-before-commit evershard-raft::simulation sleeping::followers_learn_the_last_commit_before_the_group_sleeps
-publish-unverified evershard::cluster summed_steps::a_step_is_not_published_while_a_shard_lacks_a_part"
+publish-unverified evershard::cluster summed_steps::a_step_is_not_published_while_a_shard_lacks_a_part
+spill-moves-replay evershard shard::tests::cold::a_spill_frees_cold_rows_and_loses_no_hot_ones"
 
 if [ -n "${ONLY:-}" ]; then
     MUTANTS="$(grep "^$ONLY " <<< "$MUTANTS")" || fail "ONLY is the name of a mutant, not '$ONLY'"

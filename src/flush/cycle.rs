@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use evershard_raft::state_machine::{LogPosition, SnapshotMark};
+use evershard_storage::mutants::Mutant;
 use evershard_storage::rocks::{FlushedState, RunWriter, StoreError};
 use evershard_storage::table::{DirtyRow, FlushCursor, RowHeader, Table};
 
@@ -28,6 +29,7 @@ pub struct FlushReport {
 }
 
 /// What is noted at the beginning: the state as of `s`.
+#[derive(Default)]
 struct Noted {
     position: LogPosition,
     membership: Bytes,
@@ -81,6 +83,64 @@ pub fn flush_replica(
             Err(error)
         }
     }
+}
+
+/// Writes only the dirty rows that are hardly used, so that they can leave memory. Replay still starts where it did, and
+/// skips these rows by their versions. Returns the bytes written, or `None` if a whole cycle is the better choice.
+///
+/// # Errors
+/// As [`flush_replica`].
+pub fn spill_replica(machine: &ShardMachine, log: &dyn DurableIndex) -> Result<Option<u64>, ShardError> {
+    let Some(mut debts) = machine.try_lock_debts() else { return Ok(None) };
+    let Some(noted) = note_cold(machine, &debts) else { return Ok(None) };
+    let mut cycle = Cycle { machine, noted, tombstones: Vec::new() };
+    match cycle.spill(log) {
+        Ok(bytes) => {
+            cycle.commit_tables();
+            // A row can be removed between the choice and its copy.
+            debts.tombstones_to =
+                cycle.tombstones.iter().map(|(_, version)| *version).fold(debts.tombstones_to, u64::max);
+            debts.tombstones.extend(cycle.tombstones);
+            space::count_run(machine, &mut debts, bytes, cycle.noted.growth);
+            Ok(Some(bytes))
+        }
+        Err(error) => {
+            debts.tombstones_to = debts.tombstones_to.max(machine.rows().applied());
+            cycle.abort();
+            machine.note_failed_flush();
+            Err(error)
+        }
+    }
+}
+
+/// Chooses the rows of a spill, if they are between a half and seven eighths of the dirty ones.
+fn note_cold(machine: &ShardMachine, debts: &Debts) -> Option<Noted> {
+    let _between_entries = machine.lock_applier();
+    let state = machine.lock_small();
+    // The next cycle deletes all that the store has of a table that was cleared since the last one.
+    let was_cleared = state.small.floors.values().any(|floor| *floor > debts.stored_to);
+    if was_cleared || !machine.ready() || machine.flushed_position().is_none() {
+        return None;
+    }
+    let (position, tables) = (state.position?, Vec::from_iter(state.small.schemas.keys().copied()));
+    let mut set = machine.rows().write();
+    let dirty: u64 = set.tables().values().map(Table::dirty_rows).sum();
+    let cold: u64 =
+        tables.iter().filter_map(|number| Some(set.table_mut(*number)?.table.begin_cold_flush())).sum();
+    if cold == 0 || !(dirty / 2..=dirty - dirty / 8).contains(&cold) {
+        for number in &tables {
+            if let Some(entry) = set.table_mut(*number) {
+                entry.table.abort_flush();
+            }
+        }
+        return None;
+    }
+    Some(Noted {
+        position,
+        tables,
+        growth: set.tables().values().map(space::growth).sum(),
+        ..Noted::default()
+    })
 }
 
 /// Dropped tables that have nothing on disk need no clearing: after a restart that is to be found out.
@@ -180,11 +240,7 @@ impl Cycle<'_> {
             run.expect_reads();
         }
         let complete_at = run.version_max().max(dropped_at).max(self.noted.position.index);
-        if !log.wait_durable(complete_at) {
-            let identity = self.machine.identity();
-            let (shard, group) = (identity.shard, identity.group);
-            return Err(ShardError::LogNotDurable { shard, group, index: complete_at });
-        }
+        self.wait_durable(log, complete_at)?;
         let report = FlushReport { position: self.noted.position, rows: run.rows(), bytes: run.bytes() };
         let replay = FlushedState {
             replay_from: Some(store_position(self.noted.position)),
@@ -196,6 +252,37 @@ impl Cycle<'_> {
         store.set_kept_above(self.noted.kept_above);
         store.commit(run, complete_at, replay).map_err(|error| self.store_error(error))?;
         Ok(report)
+    }
+
+    fn spill(&mut self, log: &dyn DurableIndex) -> Result<u64, ShardError> {
+        let store = self.machine.store();
+        let mut run = store.begin_run().map_err(|error| self.store_error(error))?;
+        for number in self.noted.tables.clone() {
+            self.write_table(&mut run, number, log).map_err(|error| self.store_error(error))?;
+        }
+        run.expect_reads();
+        let (complete_at, bytes) = (run.version_max(), run.bytes());
+        self.wait_durable(log, complete_at)?;
+        let mut replay = store.state();
+        if Mutant::SpillMovesReplay.is_on() {
+            replay.replay_from = Some(store_position(self.noted.position));
+        }
+        store.commit(run, complete_at, replay).map_err(|error| self.store_error(error))?;
+        Ok(bytes)
+    }
+
+    fn wait_durable(&self, log: &dyn DurableIndex, index: u64) -> Result<(), ShardError> {
+        let identity = self.machine.identity();
+        let (shard, group) = (identity.shard, identity.group);
+        if log.wait_durable(index) { Ok(()) } else { Err(ShardError::LogNotDurable { shard, group, index }) }
+    }
+
+    fn commit_tables(&self) {
+        for number in &self.noted.tables {
+            if let Some(entry) = self.machine.rows().write().table_mut(*number) {
+                entry.table.commit_flush();
+            }
+        }
     }
 
     /// Step 2 for one table: dirty rows, in order of their keys.
@@ -241,11 +328,7 @@ impl Cycle<'_> {
 
     /// After the commit: what was flushed is clean, and the snapshot mark moves.
     fn finish(self, debts: &mut Debts, run_bytes: u64) {
-        for number in &self.noted.tables {
-            if let Some(entry) = self.machine.rows().write().table_mut(*number) {
-                entry.table.commit_flush();
-            }
-        }
+        self.commit_tables();
         if self.noted.is_complete {
             space::count_rewrite(debts, self.tombstones.len(), self.noted.growth);
         } else {

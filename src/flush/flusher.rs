@@ -21,8 +21,8 @@ use tokio::sync::Notify;
 
 use super::due::{self, ReplayBounds, Unflushed};
 use super::pacer::{self, Paced};
-use super::{DurableIndex, flush_replica};
-use crate::shard::ShardMachine;
+use super::{DurableIndex, flush_replica, spill_replica};
+use crate::shard::{ShardError, ShardMachine};
 use crate::telemetry::metric_definitions as metric;
 
 /// How often a replica remembers which of its rows are hot, and how many times as long as that took it rests at least.
@@ -323,15 +323,12 @@ impl Shared {
             || replica.machine.waits_for_flush()
             || replica.machine.dirty_bytes()
                 >= self.dirty_bytes_max.min(replica.dirty_share(replicas.len())) / 2
-            || due::log_presses(
-                replica.replay_cost(),
-                replicas
-                    .iter()
-                    .filter(|other| !other.state.lock().put_off)
-                    .map(|other| other.replay_cost())
-                    .sum(),
-                self.replay,
-            )
+            || self.log_presses(replica, replicas)
+    }
+
+    fn log_presses(&self, replica: &Replica, replicas: &[Arc<Replica>]) -> bool {
+        let flushing = replicas.iter().filter(|other| !other.state.lock().put_off);
+        due::log_presses(replica.replay_cost(), flushing.map(|other| other.replay_cost()).sum(), self.replay)
     }
 }
 
@@ -373,12 +370,34 @@ impl Replica {
         self.state.lock().remember_at = Instant::now() + REMEMBER.max(began.elapsed() * REMEMBER_REST);
     }
 
+    /// Writes only the cold rows, if nothing but memory makes the replica due.
+    fn spill(
+        &self,
+        shared: &Shared,
+        replicas: &[Arc<Replica>],
+        log: &dyn DurableIndex,
+    ) -> Result<Option<u64>, ShardError> {
+        let dirty = self.machine.dirty_bytes();
+        let is_for_memory = dirty >= self.dirty_share(replicas.len()) && dirty < shared.dirty_bytes_max;
+        if !is_for_memory || shared.log_presses(self, replicas) || self.state.lock().put_off {
+            return Ok(None);
+        }
+        spill_replica(&self.machine, log)
+    }
+
     /// One cycle; true when it is the last.
     fn flush(&self, shared: &Shared, replicas: &[Arc<Replica>], rate: f64) -> bool {
         let began = Instant::now();
         let (hurry, wait) = (|| shared.is_pressed(self, replicas), |pause| shared.wait(pause));
         let log = Paced::new(&*self.log, rate, &hurry, &wait);
-        let result = flush_replica(&self.machine, &log);
+        let result = match self.spill(shared, replicas, &log) {
+            Ok(Some(bytes)) => {
+                metrics::counter!(metric::DISK_WRITTEN_BYTES_TOTAL, "part" => "flush").increment(bytes);
+                return false;
+            }
+            Ok(None) => flush_replica(&self.machine, &log),
+            Err(error) => Err(error),
+        };
         {
             let mut state = self.state.lock();
             state.ended = Instant::now();

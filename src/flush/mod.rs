@@ -20,7 +20,7 @@ mod flusher;
 mod pacer;
 mod space;
 
-pub use cycle::{FlushReport, flush_replica};
+pub use cycle::{FlushReport, flush_replica, spill_replica};
 pub(crate) use due::ReplayBounds;
 pub use durable_index::DurableIndex;
 pub use flusher::{Flusher, OnFailed, OnFlushed};

@@ -11,7 +11,7 @@ use std::sync::OnceLock;
 const VARIABLE: &str = "EVERSHARD_MUTANT";
 
 /// What the variable takes.
-const NAMES: [(&str, Mutant); 21] = [
+const NAMES: [(&str, Mutant); 22] = [
     ("ack-before-fsync", Mutant::AckBeforeFsync),
     ("no-dedup", Mutant::NoDedup),
     ("sessions-left-out", Mutant::SessionsLeftOut),
@@ -33,6 +33,7 @@ const NAMES: [(&str, Mutant); 21] = [
     ("ping-proves-leader", Mutant::PingProvesLeader),
     ("sleep-before-commit", Mutant::SleepBeforeCommit),
     ("publish-unverified", Mutant::PublishUnverified),
+    ("spill-moves-replay", Mutant::SpillMovesReplay),
 ];
 
 /// A known bug.
@@ -80,6 +81,8 @@ pub enum Mutant {
     SleepBeforeCommit,
     /// A step is published although a shard lacks parts of it.
     PublishUnverified,
+    /// A flush of only the cold rows moves the start of replay, as if it had written all.
+    SpillMovesReplay,
 }
 
 impl Mutant {

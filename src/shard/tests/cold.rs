@@ -13,7 +13,7 @@ use evershard_raft::state_machine::StateMachine;
 use evershard_storage::rocks::{FlushedState, ReplicaStore, RocksOptions, RocksShared};
 use evershard_storage::table::RowHeader;
 
-use super::harness::{Replica, apply, command, flush, flush_with, pull, wait_until};
+use super::harness::{Replica, apply, command, flush, flush_with, pull, spill_with, wait_until};
 use super::script::{one, schema};
 use crate::memory::MemoryBudget;
 use crate::model::KeyRange;
@@ -47,6 +47,30 @@ fn a_table_has_no_room_for_more_rows_than_there_are_slots() {
 
 fn resident(replica: &Replica) -> u64 {
     replica.machine().status().tables[0].resident
+}
+
+#[test]
+fn a_spill_frees_cold_rows_and_loses_no_hot_ones() {
+    let mut replica = flushed(1, 0);
+    // Rows 1 to 3 are pushed four times, and the others once.
+    let ids = (1..=12).chain([1, 2, 3].repeat(3));
+    let push =
+        |(id, seq): (u64, u64)| command(seq + 1, one(1, seq, 2, Operation::Gradient, &[(id, &[-1.0])]));
+    let entries: Vec<_> = ids.zip(2..).map(push).collect();
+    for entry in &entries {
+        apply(replica.machine(), entry.clone());
+    }
+    assert!(spill_with(replica.machine(), || ()).is_some());
+    assert_eq!(replica.machine().dirty_rows(), 3);
+    assert_eq!(replica.machine().rows().let_go(100), 9);
+    assert_eq!(spill_with(replica.machine(), || ()), None, "only hot rows are left");
+
+    replica.crash();
+    let recovered = replica.machine().applied().expect("flushed").index;
+    for entry in entries.into_iter().filter(|entry| entry.position.index > recovered) {
+        apply(replica.machine(), entry);
+    }
+    assert_eq!([1, 2, 3, 4, 12].map(|id| pull(replica.machine(), 2, id).0[0]), [5.0, 4.0, 4.0, 1.0, 1.0]);
 }
 
 #[test]

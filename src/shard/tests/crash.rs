@@ -7,7 +7,9 @@ use evershard_proto::push_body::Operation;
 use evershard_raft::state_machine::{CommittedEntry, StateMachine};
 use proptest::prelude::*;
 
-use super::harness::{Replica, apply, cases, command, crash_at, fingerprint, flush, flush_with, pull};
+use super::harness::{
+    Replica, apply, cases, command, crash_at, fingerprint, flush, flush_with, pull, spill_with,
+};
 use super::script::{IDS, TABLES, log, one, schema};
 use crate::model::KeyRange;
 use crate::read::Marks;
@@ -21,6 +23,8 @@ pub(super) enum Event {
     Flush { between: usize },
     /// A flush cycle whose log does not become durable: nothing is committed.
     FlushInVain { between: usize },
+    /// A flush of only the cold rows, if there are enough of them.
+    Spill { between: usize },
     /// Memory is lost.
     Crash,
     /// So many clean rows of each table leave memory.
@@ -42,6 +46,7 @@ pub(super) fn events() -> impl Strategy<Value = Vec<Event>> {
         4 => (1usize..12).prop_map(Event::Apply),
         4 => (0usize..4).prop_map(|between| Event::Flush { between }),
         1 => (0usize..4).prop_map(|between| Event::FlushInVain { between }),
+        4 => (0usize..4).prop_map(|between| Event::Spill { between }),
         2 => Just(Event::Crash),
         4 => (1u32..20).prop_map(Event::LetGo),
         2 => (0..IDS.len()).prop_map(Event::Pull),
@@ -147,6 +152,14 @@ pub(super) fn live_through(replica: &mut Replica, entries: &[CommittedEntry], ev
                 });
                 assert!(matches!(result, Ok(None) | Err(_)));
                 assert_eq!(machine.snapshot_mark(), before);
+            }
+            Event::Spill { between } => {
+                let machine = Arc::clone(replica.machine());
+                spill_with(&machine, || {
+                    for _ in 0..between {
+                        next(&machine, entries);
+                    }
+                });
             }
             Event::LetGo(rows) => {
                 replica.machine().rows().let_go(rows);

@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use proptest::prelude::ProptestConfig;
 use tempfile::TempDir;
 
-use crate::flush::{DurableIndex, FlushReport, flush_replica};
+use crate::flush::{DurableIndex, FlushReport, flush_replica, spill_replica};
 use crate::memory::MemoryBudget;
 use crate::model::KeyRange;
 use crate::read::Digest;
@@ -117,6 +117,10 @@ pub(super) fn flush_with(
 ) -> Result<Option<FlushReport>, ShardError> {
     let log = Log { durable, between: Mutex::new(between) };
     flush_replica(machine, &log)
+}
+
+pub(super) fn spill_with(machine: &ShardMachine, between: impl FnMut() + Send) -> Option<u64> {
+    spill_replica(machine, &Log { durable: true, between: Mutex::new(between) }).expect("spilled")
 }
 
 /// Crashes this thread at a crash point of the storage crate, once; other threads pass it by. False when crash points are

@@ -152,6 +152,18 @@ impl Dirty {
         self.flushing.len()
     }
 
+    /// Like [`Dirty::begin`], but leaves the rows that are not `wanted` in `current`.
+    pub(super) fn begin_some(&mut self, wanted: impl Fn(u32) -> bool) -> u64 {
+        self.begin();
+        let mut left = Vec::new();
+        self.flushing_from(0, u32::MAX, |number| left.extend(Some(number).filter(|number| !wanted(*number))));
+        for number in left {
+            self.flushing.clear(number);
+            self.current.set(number);
+        }
+        self.flushing.len()
+    }
+
     /// Calls `found` with each number in `flushing` from `first`, reading at most the words of `numbers_max` numbers.
     /// Answers where to go on; `None` at the end.
     pub(super) fn flushing_from(

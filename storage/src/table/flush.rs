@@ -59,6 +59,15 @@ impl Table {
         self.dirty.begin()
     }
 
+    /// Begins a flush of only the dirty rows that are hardly used, so that they can leave memory. Tombstones stay dirty.
+    pub fn begin_cold_flush(&mut self) -> u64 {
+        let Table { dirty, residency, arena, census, .. } = self;
+        let is_tombstone = |number| arena.head(Slot::from_number(number)).header().is_tombstone();
+        dirty.begin_some(|number| {
+            residency.uses(number) < 2 && !(census.tombstones > 0 && is_tombstone(number))
+        })
+    }
+
     /// Adds some of the rows owed to `rows`, in no particular order: sort them by key when the cursor is done. Looks at no
     /// more than `slots_max` slots, so that the lock can be let go between calls.
     pub fn flush_keys(&self, cursor: &mut FlushCursor, slots_max: u32, rows: &mut Vec<DirtyRow>) {

@@ -91,7 +91,7 @@ impl Residency {
     }
 
     /// A slot's count.
-    fn uses(&self, number: u32) -> u8 {
+    pub(super) fn uses(&self, number: u32) -> u8 {
         let (byte, shift) = place(number);
         self.uses.get(byte).map_or(0, |uses| uses.load(Relaxed) >> shift & USES_MAX)
     }
