@@ -6,19 +6,28 @@
 //!
 //! Not here: reading (`crate::shard`), changing (`row_update`).
 
-use std::collections::BTreeMap;
-
 use evershard_storage::table::{RowShape, Slot};
 
 use crate::state::{Fetched, Rows, ShardError, TableEntry};
+
+/// What the store has for a key.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Known {
+    NotRead,
+    Nothing,
+    /// The number in `fetched`.
+    Row(usize),
+}
 
 /// Rows of one section's keys that were read from the store; reused from section to section.
 #[derive(Debug, Default)]
 pub(super) struct ColdRows {
     fetched: Fetched,
-    /// Keys that were looked for in the store: the number in `fetched`, or `None` when the store has no row.
-    known: BTreeMap<u64, Option<usize>>,
+    /// By position among the keys.
+    known: Vec<Known>,
     wanted: Vec<u64>,
+    /// The positions of `wanted`.
+    wanted_at: Vec<usize>,
     slots: Vec<Option<Slot>>,
 }
 
@@ -39,19 +48,22 @@ impl ColdRows {
         }
         // Counts as a use: what the section needs does not leave for the room it needs.
         entry.table.find_batch(keys, &mut self.slots);
-        let absent = || keys.iter().zip(&self.slots).filter(|(_, slot)| slot.is_none()).map(|(key, _)| *key);
+        self.known.resize(keys.len(), Known::NotRead);
+        let absent = || (0..keys.len()).filter(|at| self.slots[*at].is_none());
         if !is_whole {
+            self.wanted_at.clear();
+            self.wanted_at.extend(absent().filter(|at| self.known[*at] == Known::NotRead));
             self.wanted.clear();
-            self.wanted.extend(absent().filter(|key| !self.known.contains_key(key)));
+            self.wanted.extend(self.wanted_at.iter().map(|at| keys[*at]));
             if !self.wanted.is_empty() {
                 return false;
             }
         }
         entry.make_room(absent().count());
-        for key in absent() {
-            if let Some(Some(number)) = self.known.get(&key) {
-                let (_, header, floats) = self.fetched.get(*number);
-                entry.table.load(key, header, floats);
+        for at in absent() {
+            if let Known::Row(number) = self.known[at] {
+                let (_, header, floats) = self.fetched.get(number);
+                entry.table.load(keys[at], header, floats);
             }
         }
         true
@@ -62,10 +74,10 @@ impl ColdRows {
         let before = self.fetched.len();
         rows.fetch(table, shape, &self.wanted, &mut self.fetched)?;
         rows.cold_counts().add_read_by_apply(self.fetched.len() - before);
-        self.known.extend(self.wanted.iter().map(|key| (*key, None)));
+        self.wanted_at.iter().for_each(|at| self.known[*at] = Known::Nothing);
         for number in before..self.fetched.len() {
             let (position, ..) = self.fetched.get(number);
-            self.known.insert(self.wanted[position], Some(number));
+            self.known[self.wanted_at[position]] = Known::Row(number);
         }
         Ok(())
     }

@@ -1,5 +1,6 @@
 //! Pulls.
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::{BufMut, BytesMut};
@@ -229,13 +230,28 @@ impl ColdPull {
     /// # Errors
     /// [`ReadError::Disk`], also when a snapshot was installed since; [`ReadError::UnknownTable`] when the table was dropped since. The rows
     /// are of no use then.
-    pub fn read(self, mut marks: Option<&mut Marks>, rows: &mut BytesMut) -> Result<(), ReadError> {
+    pub fn read(self, marks: Option<&mut Marks>, rows: &mut BytesMut) -> Result<(), ReadError> {
+        self.place(&self.fetch(0..self.len())?, marks, rows)
+    }
+
+    /// The first step of [`ColdPull::read`], for some of the keys. Several threads can each do a part.
+    pub(crate) fn fetch(&self, part: Range<usize>) -> Result<Fetched, ReadError> {
+        let (table, mut fetched) = (self.absent.table, Fetched::default());
+        self.rows
+            .fetch(table, self.schema.shape(), &self.absent.keys[part], &mut fetched)
+            .map_err(|error| ReadError::Disk { table, reason: error.to_string() })?;
+        Ok(fetched)
+    }
+
+    /// The second step, with the rows of all keys.
+    pub(crate) fn place(
+        &self,
+        fetched: &Fetched,
+        mut marks: Option<&mut Marks>,
+        rows: &mut BytesMut,
+    ) -> Result<(), ReadError> {
         let (table, shape) = (self.absent.table, self.schema.shape());
         let row_bytes = shape.dim as usize * 4;
-        let mut fetched = Fetched::default();
-        self.rows
-            .fetch(table, shape, &self.absent.keys, &mut fetched)
-            .map_err(|error| ReadError::Disk { table, reason: error.to_string() })?;
         if !self.rows.are_those_of(&self.absent) {
             // While that is replayed, the store may have older rows than the pull's index says.
             let reason = "a snapshot was installed meanwhile".to_owned();
@@ -267,7 +283,7 @@ impl ColdPull {
             }
         }
         drop(found);
-        self.rows.take_in(&self.absent, &fetched);
+        self.rows.take_in(&self.absent, fetched);
         Ok(())
     }
 }

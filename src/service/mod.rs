@@ -8,6 +8,7 @@ mod cluster;
 mod consistency;
 mod decided_step;
 
+mod cold_reads;
 mod exchange;
 #[cfg(test)]
 mod fuzz;

@@ -34,6 +34,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tonic::{Request, Response, Status, Streaming};
 
+use super::cold_reads;
 use super::consistency::ReadTerms;
 use super::non_finite::{note_refusal, source_of};
 use super::replies::Replies;
@@ -46,6 +47,7 @@ use crate::model::PushOutcome;
 use crate::peer::RecoveryEpoch;
 use crate::read::{ColdPull, Marks, PullInfo, ReadError};
 use crate::replica::{Replicas, ShardReplica};
+use crate::state::Fetched;
 use crate::telemetry::metric_definitions as metric;
 
 /// A pull whose reply is at most this long is answered on the runtime's own thread.
@@ -264,18 +266,26 @@ impl ParameterDoor {
         self.before_read(&replica, request.table, &terms).await?;
         let row_bytes = replica.reader.schema(request.table).map_or(0, |schema| schema.dim() as usize * 4);
         let lost = |error| ReadPoolError::in_group(error, group);
-        let read = if request.keys.len() / 8 * row_bytes <= INLINE_PULL_BYTES_MAX {
+        let mut read = if request.keys.len() / 8 * row_bytes <= INLINE_PULL_BYTES_MAX {
             read_resident(&replica, &request)?
         } else {
             let replica = Arc::clone(&replica);
             self.read_pool.run(move || read_resident(&replica, &request)).await.map_err(lost)??
         };
-        let reply = if read.cold.is_none() {
-            read.reply()
-        } else {
-            // Room and threads of their own: no pull of rows in memory waits for the disk behind this one.
-            let room = self.admit_cold(read.rows.len(), group)?;
-            self.cold_pool.run_in(room, move || read.read_cold(group)).await.map_err(lost)??
+        let reply = match read.cold.take() {
+            None => read.reply(),
+            Some(cold) => {
+                // Room and threads of their own: no pull of rows in memory waits for the disk behind this one.
+                let room = self.admit_cold(read.rows.len(), group)?;
+                metrics::counter!(metric::PULL_COLD_ROWS_TOTAL).increment(cold.len() as u64);
+                let finish = move |cold: &ColdPull, fetched: &Fetched| {
+                    cold.place(fetched, read.marks.as_mut(), &mut read.rows).map(|()| read.reply())
+                };
+                cold_reads::read(&self.cold_pool, (cold, room), finish)
+                    .await
+                    .map_err(lost)?
+                    .map_err(|error| read_error(group, &error))?
+            }
         };
         self.after_read(&replica, &terms, reply.index)?;
         Ok(reply)
@@ -399,14 +409,6 @@ struct ResidentRead {
 }
 
 impl ResidentRead {
-    fn read_cold(mut self, group: u64) -> Result<PullReply, RequestError> {
-        if let Some(cold) = self.cold.take() {
-            metrics::counter!(metric::PULL_COLD_ROWS_TOTAL).increment(cold.len() as u64);
-            cold.read(self.marks.as_mut(), &mut self.rows).map_err(|e| read_error(group, &e))?;
-        }
-        Ok(self.reply())
-    }
-
     fn reply(self) -> PullReply {
         let (precision, dim) = (self.info.precision, self.info.dim as usize);
         let stored = match &self.marks {

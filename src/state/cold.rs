@@ -38,6 +38,7 @@ pub(crate) fn rows_a_lock(rows_max: usize, shape: RowShape) -> usize {
 pub struct ColdCounts {
     prefetched: AtomicU64,
     read_by_apply: AtomicU64,
+    hints_to_skip: AtomicU64,
 }
 
 impl ColdCounts {
@@ -51,6 +52,16 @@ impl ColdCounts {
     #[must_use]
     pub fn read_by_apply(&self) -> u64 {
         self.read_by_apply.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn skip_hints(&self, hints: u64) {
+        self.hints_to_skip.store(hints, Ordering::Relaxed);
+    }
+
+    pub(super) fn skips_hint(&self) -> bool {
+        self.hints_to_skip
+            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1))
+            .is_ok()
     }
 
     pub(super) fn add_prefetched(&self, rows: usize) {
@@ -83,6 +94,11 @@ impl Fetched {
     pub(crate) fn push(&mut self, position: usize, header: RowHeader, floats: &[f32]) {
         self.floats.extend_from_slice(floats);
         self.heads.push((position, header, self.floats.len()));
+    }
+
+    /// Adds the rows of keys that began at position `first`.
+    pub(crate) fn append(&mut self, first: usize, later: &Fetched) {
+        later.iter().for_each(|(position, header, floats)| self.push(first + position, header, floats));
     }
 
     /// Rows and tombstones, in ascending order of their positions.

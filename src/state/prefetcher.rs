@@ -27,6 +27,10 @@ const THREADS: usize = 2;
 /// Keys whose rows are read together: a message that removes rows has tens of thousands, and their rows may be wide.
 const KEYS_AT_ONCE: usize = 1024;
 
+/// After a prefetch of this many keys that found no row, this many hints are skipped.
+const NEW_KEYS_MIN: usize = 256;
+const HINTS_SKIPPED: u64 = 32;
+
 struct Hint {
     rows: Weak<Rows>,
     command: Bytes,
@@ -49,6 +53,7 @@ impl Prefetches {
     pub(crate) fn hint(&self, rows: &Arc<Rows>, command: &Bytes) {
         if matches!(command.first(), Some(&(KIND_PUSH | KIND_STEP | KIND_PREPARED | KIND_EVICT)))
             && rows.may_lack_rows()
+            && !rows.cold_counts().skips_hint()
         {
             let hint = Hint { rows: Arc::downgrade(rows), command: command.clone() };
             if self.queue.try_send(hint).is_err() {
@@ -153,6 +158,10 @@ fn fetch(rows: &Rows, table: u32, keys: &[u64], fetched: &mut Fetched) {
         if rows.fetch(table, shape, &absent.keys, fetched).is_err() {
             // It was reported; apply will meet it.
             return;
+        }
+        // Apply has to look for new ids again, so during a bulk load a prefetch only doubles the work.
+        if absent.keys.len() >= NEW_KEYS_MIN && fetched.len() == 0 {
+            rows.cold_counts().skip_hints(HINTS_SKIPPED);
         }
         // What apply read meanwhile was not prefetched in time, and does not count.
         rows.cold_counts().add_prefetched(rows.take_in(&absent, fetched));

@@ -12,8 +12,6 @@ use parking_lot::Mutex;
 
 use crate::type_config::Runtime;
 
-/// A replica with less backlog is an ordinary follower.
-const CAUGHT_UP_BYTES: u64 = 16 << 20;
 /// A transfer at the low rate may leave this much log to catch up on.
 const LEISURELY_BACKLOG_MAX: u64 = 1 << 30;
 const STALLED_AFTER: Duration = Duration::from_secs(2);
@@ -62,9 +60,7 @@ impl Figures {
             RebuildPhase::Snapshot => hold / 2 + share(hold / 4, self.done, self.total),
             RebuildPhase::Install => hold / 8 * 7,
             // Writers get half of the replica's speed.
-            RebuildPhase::Log => {
-                (self.total + hold / 16).saturating_sub(self.done / 2).max(CAUGHT_UP_BYTES.min(hold / 2))
-            }
+            RebuildPhase::Log => (self.total + hold / 16).saturating_sub(self.done / 2),
         }
     }
 
@@ -123,7 +119,7 @@ impl<RT: Runtime> Rebuilds<RT> {
     }
 
     /// Measures the backlogs, and forgets finished rebuilds. `matched` is the last entry that a replica has, or `None`
-    /// if this replica does not replicate to it.
+    /// once it has caught up or this replica no longer leads it.
     pub(crate) fn refresh(&self, matched: impl Fn(u64) -> Option<u64>, bytes_since: impl Fn(u64) -> u64) {
         let now = RT::Instant::now();
         self.all.lock().retain(|replica, Rebuild { index, figures, advanced_at, .. }| {
@@ -137,7 +133,7 @@ impl<RT: Runtime> Rebuilds<RT> {
                 figures.done += bytes_since(*index).saturating_sub(figures.backlog);
                 (*index, *advanced_at) = (matched, now);
             }
-            figures.backlog > CAUGHT_UP_BYTES.min(self.hold_bytes / 4) && now - *advanced_at < FORGOTTEN_AFTER
+            now - *advanced_at < FORGOTTEN_AFTER
         });
     }
 
@@ -175,20 +171,22 @@ impl<RT: Runtime> Rebuilds<RT> {
 mod tests {
     use std::cell::Cell;
 
+    use openraft::AsyncRuntime;
+    use openraft_rt_sim::SimRuntime;
+
     use super::*;
-    use crate::type_config::Tokio;
 
     const MIB: u64 = 1 << 20;
     const HOLD: u64 = 256 * MIB;
 
     /// Entries are 1 MiB. Rates are in MiB per tick of 10 ms. Returns the ticks taken, and the entries pushed.
     async fn rebuild(snapshot: u64, copy_rate: u64, push_rate: u64) -> (u64, u64) {
-        let rebuilds = Rebuilds::<Tokio>::new(HOLD);
+        let rebuilds = Rebuilds::<SimRuntime>::new(HOLD);
         let (last, matched) = (Cell::new(0), Cell::new(0));
         let since = |index: u64| (last.get() - index) * MIB;
         rebuilds.begin(2, 2, 0, snapshot * MIB);
         for tick in 1..100_000 {
-            tokio::time::advance(Duration::from_millis(10)).await;
+            SimRuntime::sleep(Duration::from_millis(10)).await;
             match (tick * copy_rate).saturating_sub(snapshot).div_ceil(copy_rate) {
                 0 => rebuilds.advance(2, RebuildPhase::Snapshot, copy_rate * MIB, since(0)),
                 1 => rebuilds.advance(2, RebuildPhase::Install, 0, since(0)),
@@ -197,7 +195,7 @@ mod tests {
                 _ => matched.set((matched.get() + copy_rate).min(last.get())),
             }
             for _ in 0..push_rate {
-                rebuilds.refresh(|_| Some(matched.get()), since);
+                rebuilds.refresh(|_| Some(matched.get()).filter(|matched| matched + 4 < last.get()), since);
                 last.set(last.get() + u64::from(!rebuilds.is_outrun()));
             }
             if rebuilds.is_empty() {
@@ -208,35 +206,41 @@ mod tests {
         panic!("the rebuild does not end");
     }
 
-    #[tokio::test(start_paused = true)]
-    async fn no_push_rate_outruns_a_rebuild() {
-        for push_rate in [1, 2, 10, 50] {
-            let (ticks, _) = rebuild(6000, 1, push_rate).await;
-            assert!(ticks < 6000 + 300 + 2 * 256, "{ticks}");
-        }
+    #[test]
+    fn no_push_rate_outruns_a_rebuild() {
+        SimRuntime::with_seed(1).block_on(async {
+            for push_rate in [1, 2, 10, 50] {
+                let (ticks, _) = rebuild(6000, 1, push_rate).await;
+                assert!(ticks < 6000 + 300 + 2 * HOLD / MIB, "{ticks}");
+            }
+        });
     }
 
-    #[tokio::test(start_paused = true)]
-    async fn pushes_that_fit_are_not_slowed() {
-        let rebuilds = Rebuilds::<Tokio>::new(HOLD);
-        rebuilds.begin(2, 2, 0, 1000 * MIB);
-        rebuilds.advance(2, RebuildPhase::Snapshot, 500 * MIB, 60 * MIB);
-        assert!(!rebuilds.is_outrun() && !rebuilds.is_late(2));
-        rebuilds.advance(2, RebuildPhase::Snapshot, 0, 70 * MIB);
-        assert!(!rebuilds.is_outrun() && rebuilds.is_late(2));
-        let status = RebuildStatus { node: 2, phase: RebuildPhase::Snapshot, bytes_left: 570 * MIB };
-        assert_eq!(rebuilds.status(), [status]);
+    #[test]
+    fn pushes_that_fit_are_not_slowed() {
+        SimRuntime::with_seed(1).block_on(async {
+            let rebuilds = Rebuilds::<SimRuntime>::new(HOLD);
+            rebuilds.begin(2, 2, 0, 1000 * MIB);
+            rebuilds.advance(2, RebuildPhase::Snapshot, 500 * MIB, 60 * MIB);
+            assert!(!rebuilds.is_outrun() && !rebuilds.is_late(2));
+            rebuilds.advance(2, RebuildPhase::Snapshot, 0, 70 * MIB);
+            assert!(!rebuilds.is_outrun() && rebuilds.is_late(2));
+            let status = RebuildStatus { node: 2, phase: RebuildPhase::Snapshot, bytes_left: 570 * MIB };
+            assert_eq!(rebuilds.status(), [status]);
+        });
     }
 
-    #[tokio::test(start_paused = true)]
-    async fn a_stalled_or_failed_rebuild_slows_nobody() {
-        let rebuilds = Rebuilds::<Tokio>::new(HOLD);
-        rebuilds.begin(2, 2, 0, 1000 * MIB);
-        rebuilds.advance(2, RebuildPhase::Snapshot, MIB, 200 * MIB);
-        assert!(rebuilds.is_outrun());
-        tokio::time::advance(STALLED_AFTER).await;
-        assert!(!rebuilds.is_outrun());
-        rebuilds.end_transfer(2);
-        assert!(rebuilds.is_empty());
+    #[test]
+    fn a_stalled_or_failed_rebuild_slows_nobody() {
+        SimRuntime::with_seed(1).block_on(async {
+            let rebuilds = Rebuilds::<SimRuntime>::new(HOLD);
+            rebuilds.begin(2, 2, 0, 1000 * MIB);
+            rebuilds.advance(2, RebuildPhase::Snapshot, MIB, 200 * MIB);
+            assert!(rebuilds.is_outrun());
+            SimRuntime::sleep(STALLED_AFTER).await;
+            assert!(!rebuilds.is_outrun());
+            rebuilds.end_transfer(2);
+            assert!(rebuilds.is_empty());
+        });
     }
 }

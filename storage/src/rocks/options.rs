@@ -64,7 +64,8 @@ impl Default for RocksOptions {
             file_bytes: 64 << 20,
             first_level_bytes: 64 << 20,
             block_bytes: 4 << 10,
-            filter_bits_per_row: 10.0,
+            // Every run is asked for a new id, and each false positive can be a disk read.
+            filter_bits_per_row: 16.0,
             level_0_files: 12,
             compression: false,
             compaction_bytes_per_s: 256 << 20,

@@ -39,7 +39,7 @@ fn absent_ids_cost_no_data_block() {
     let useful = || store.database().ticker(Ticker::BloomFilterUseful);
     let useful_before = useful();
     assert_eq!(present(&store, (0..KEYS - 1).map(|key| 2 * key + 1)), 0);
-    // A filter of 10 bits is wrong once in a hundred times.
+    // A filter is wrong at most once in a hundred times.
     let (asked, read) = ((KEYS - 1) * RUNS, blocks(&store) - after_present);
     assert!(read <= asked / 20, "{read} blocks looked up for {asked} answers of filters");
     let useful = useful() - useful_before;
