@@ -1,0 +1,214 @@
+"""Measures tables of many times the memory budget: `make bench-large`.
+
+table    load rate, step rate and checkpoint times of one node with 30 M rows and a budget of 2 GiB
+move     a 2.5 GiB shard with three replicas moves under two pushing threads
+reshape  a 6 GiB shard with one replica moves, then splits, under two pushing threads
+bytes    disk space per row of 64 with row-wise Adagrad, by dtype
+workers  server CPU per shard and worker, with 32 workers on 64 shards
+
+Cases shrink if the temporary directory has too little space.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import shutil
+import subprocess
+import tempfile
+import time
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from functools import partial
+from pathlib import Path
+from threading import Event
+from unittest.mock import patch
+
+import monitor
+import numpy as np
+import report
+import system_evershard as system
+import usage
+from workload import Workload, values
+
+import evershard as es
+
+GIB = 1 << 30
+#: A row of 64 with Adagrad, on disk.
+ROW_BYTES = 540
+LOAD_BATCH = 50_000
+show = partial(print, flush=True)
+
+
+def fitting_rows(rows: int, copies: float) -> int:
+    """As many of `rows` as the disk can hold `copies` times."""
+    free = shutil.disk_usage(tempfile.gettempdir()).free - 4 * GIB
+    fitting = min(rows, int(free / copies / ROW_BYTES) // (5 * LOAD_BATCH) * 5 * LOAD_BATCH)
+    if fitting <= 0:
+        raise SystemExit(f"{tempfile.gettempdir()} has too little free space; set TMPDIR")
+    if fitting < rows:
+        show(f"{free / GIB:.0f} GiB of disk are usable: scaling down from {rows:,} to {fitting:,} rows")
+    return fitting
+
+
+def load(table: es.Table, rows: int) -> list[float]:
+    """Pushes to every row once. Returns the rows per second of each fifth."""
+    rates, gradients = [], values(LOAD_BATCH, table.dim)
+    for fifth in np.array_split(np.arange(0, rows, LOAD_BATCH), 5):
+        start = time.monotonic()
+        for first in fifth:
+            table.push(np.arange(first, first + LOAD_BATCH), next(gradients))
+        rates.append(len(fifth) * LOAD_BATCH / (time.monotonic() - start))
+    return rates
+
+
+def timed(action: Callable[[], object]) -> float:
+    start = time.monotonic()
+    action()
+    return time.monotonic() - start
+
+
+def cached_share(directory: Path) -> str:
+    """How much of the stores' files is in the page cache."""
+    if not shutil.which("fincore"):
+        return "an unknown share (install fincore)"
+    command = ["fincore", "--bytes", "--noheadings", "--output", "RES,SIZE", *map(str, directory.rglob("*.sst"))]
+    # Compaction can delete a file meanwhile.
+    listed = subprocess.run(command, capture_output=True, text=True, check=False).stdout
+    cached, size = np.array(listed.split(), np.int64).reshape(-1, 2).sum(axis=0)
+    return f"{cached / size:.0%} of {size / GIB:.1f} GiB"
+
+
+def table(args: argparse.Namespace) -> None:
+    large = Workload(rows=fitting_rows(args.rows, copies=2.8))
+    flags = ["--memory-budget", str(2 * GIB * large.rows // 30_000_000)]
+    with system.local(1) as cluster:
+        system.fill(cluster, Workload())
+        small = system.measure(cluster, Workload(), "step", 1, args.seconds / 10)
+    with system.local(1, server_args=flags) as cluster:
+        rates = load(system.create_tables(cluster, large)[0], large.rows)
+        fifths = ", ".join(f"{rate / 1e3:.0f}" for rate in rates)
+        show(f"load of {large.rows:,} rows: slowest fifth over the first {min(rates) / rates[0]:.2f} ({fifths} k rows/s)")
+        cached = cached_share(cluster.dir)
+        steps = system.measure(cluster, large, "step", 1, args.seconds)
+        show(
+            f"steps for {args.seconds:g} s: {steps['batches_per_s'] / small['batches_per_s']:.2f} of the rate in memory "
+            f"({steps['batches_per_s']:.0f} against {small['batches_per_s']:.0f} steps/s, "
+            f"server CPU {steps['server_cpu_ms']:.1f} against {small['server_cpu_ms']:.1f} ms per step)"
+        )
+        show(f"  page cache: {cached} before, {cached_share(cluster.dir)} after")
+        show(
+            f"  backlog: {steps['dirty_rows']:,.0f} dirty rows, {steps['unflushed_log_bytes'] / GIB:.1f} GiB of log, "
+            f"{steps['compaction_pending_bytes'] / GIB:.1f} GiB to compact; RSS {steps['resident_bytes'] / GIB:.1f} GiB"
+        )
+        show("  written per pushed byte:", ", ".join(f"{k} {v:.2f}" for k, v in steps["write_amplification"].items()))
+        show("  CPU by thread:", ", ".join(f"{k} {v:.0%}" for k, v in steps["thread_shares"].items() if v >= 0.01))
+        show(f"  restart after SIGKILL: {system.restart(cluster, large):.1f} s")
+        url, step = f"file://{cluster.dir}/checkpoints", system.operation(cluster, large, "step")
+        base = timed(lambda: cluster.checkpoint(url, "base"))
+        step()
+        increment = timed(lambda: cluster.checkpoint(url, "increment"))
+        show(f"incremental checkpoint over the base: {increment / base:.3f} ({increment:.1f} s against {base:.0f} s)")
+
+
+@contextmanager
+def pushing(target: es.Table, rows: int) -> Iterator[list[float]]:
+    """Two threads push uniform ids during the block. Yields the growing list of the times of their acknowledgements."""
+    stop, times = Event(), list[float]()
+
+    def push() -> None:
+        random, gradients = np.random.default_rng(), values(4096, target.dim)
+        while not stop.is_set():
+            target.push(random.integers(0, rows, 4096), next(gradients))
+            times.append(time.monotonic())
+
+    with ThreadPoolExecutor(2) as pool:
+        threads = [pool.submit(push) for _ in range(2)]
+        try:
+            yield times
+        finally:
+            stop.set()
+            for thread in threads:
+                thread.result()
+
+
+def under_load(nodes: int, rows: int, *commands: str) -> None:
+    """Times each `evershardctl` command on a one-shard cluster with a spare node."""
+    with system.local(nodes, 1, server_args=["--auto-balance=false", "--split-above-bytes=0"]) as cluster:
+        (target,) = system.create_tables(cluster, Workload())
+        load(target, rows)
+        cluster.add_node()
+        with pushing(target, rows) as times:
+            for command in commands:
+                first = len(times)
+                time.sleep(10)
+                before, first = (len(times) - first) / 10, len(times)
+                seconds = timed(partial(monitor.ctl, cluster, *command.split()))
+                during = (len(times) - first) / seconds
+                show(
+                    f"{command} of {rows * ROW_BYTES / GIB:.1f} GiB: {seconds:.0f} s, {during / before:.2f} of the push rate "
+                    f"({during:.0f} against {before:.0f} per s), longest gap {np.diff(times[first - 1 :]).max():.1f} s"
+                )
+
+
+def move(_args: argparse.Namespace) -> None:
+    under_load(3, fitting_rows(5_000_000, copies=12), "shard move 0 --to 4")
+
+
+def reshape(_args: argparse.Namespace) -> None:
+    under_load(1, fitting_rows(12_000_000, copies=7), "shard move 0 --to 2", "shard split 0")
+
+
+def row_bytes(_args: argparse.Namespace) -> None:
+    rows = 1_000_000
+    for dtype in ("f32", "bf16"):
+        with system.local(1) as cluster:
+            load(cluster.create_table("rows", 64, es.Adagrad(lr=0.01, rowwise=True), dtype=dtype), rows)
+            monitor.settle(cluster, 120)
+            stored = usage.disk_bytes(cluster.dir / "node-1/data/replicas")
+            memory = monitor.metrics(cluster)["memory_used_bytes"]
+            show(f"bytes per row in {dtype}: {stored / rows:.0f} on disk, {memory / rows:.0f} in memory")
+
+
+def cpu_per_message() -> tuple[float, float]:
+    """Microseconds of server CPU per shard and worker-step, and the steps per second."""
+    shards, workload = 64, Workload(rows=100_000, zipf=0)
+    with system.local(3, shards) as cluster:
+        system.fill(cluster, workload)
+        result = system.measure(cluster, workload, "step", 32, 20)
+    return 1e3 * result["server_cpu_ms"] / shards, result["batches_per_s"]
+
+
+def workers(args: argparse.Namespace) -> None:
+    figures = "{:.0f} us of server CPU per shard and worker, {:.0f} steps/s".format
+    for _ in range(args.runs):
+        current = cpu_per_message()
+        show(f"32 workers on 64 shards: {figures(*current)}")
+        if args.baseline:
+            with patch.dict(os.environ, EVERSHARD_BIN=str(args.baseline.resolve())):
+                old = cpu_per_message()
+            show(f"  baseline: {figures(*old)}; current over baseline: CPU {current[0] / old[0]:.2f}")
+
+
+def main() -> None:
+    cases = {"table": table, "move": move, "reshape": reshape, "bytes": row_bytes, "workers": workers}
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    add = parser.add_argument
+    add("cases", nargs="*", metavar="CASE", help="cases to run [default: all]")
+    add("--rows", type=int, default=30_000_000, help="rows in table; the budget scales with them")
+    add("--seconds", type=float, default=300, help="length of the steps in table")
+    add("--runs", type=int, default=3, help="runs of workers")
+    add("--baseline", type=Path, metavar="PROGRAM", help="also run workers on this server")
+    args = parser.parse_args()
+    if unknown := set(args.cases) - set(cases):
+        parser.error(f"unknown case {min(unknown)!r}; choose from {', '.join(cases)}")
+    if args.rows < 5 * LOAD_BATCH or min(args.seconds, args.runs) <= 0:
+        parser.error(f"--rows must be at least {5 * LOAD_BATCH}, and --seconds and --runs positive")
+    show(report.machine())
+    for name in args.cases or cases:
+        cases[name](args)
+
+
+if __name__ == "__main__":
+    main()
