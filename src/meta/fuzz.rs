@@ -84,6 +84,7 @@ fn restore() -> v1::BeginRestore {
         force: false,
         nodes: vec![1, 2, 3],
         ordered: Vec::new(),
+        keeps_replica_count: false,
     }
 }
 

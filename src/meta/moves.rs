@@ -221,7 +221,11 @@ fn drain(state: &mut MetaState, exit: NodeExit) -> Result<(), String> {
 
 fn set_replicas(state: &mut MetaState, asked: u32) -> Result<(), String> {
     let count = if asked == 0 { state.former_replicas } else { asked };
-    if count == 0 || count == state.replicas {
+    if count == 0 {
+        return Ok(());
+    }
+    if count == state.replicas {
+        outlast_restore(state);
         return Ok(());
     }
     let nodes = state.nodes.iter().filter(|node| !is_draining(state, node.id)).count();
@@ -235,7 +239,15 @@ fn set_replicas(state: &mut MetaState, asked: u32) -> Result<(), String> {
     }
     state.former_replicas = if asked == 0 { 0 } else { state.replicas };
     state.replicas = count;
+    outlast_restore(state);
     Ok(())
+}
+
+/// Keeps a running restore from overwriting the replica count, which was set after it began.
+fn outlast_restore(state: &mut MetaState) {
+    if let Some(begun) = state.restore.as_mut().and_then(|restore| restore.begun.as_mut()) {
+        begun.keeps_replica_count = state.cluster_version >= CLUSTER_VERSION_EXACT_COPIES;
+    }
 }
 
 /// Removes the nodes that were to be removed once they are empty.

@@ -219,7 +219,9 @@ pub(super) fn apply_finish(state: &mut MetaState, finish: &v1::FinishRestore) ->
     for group in &mut state.groups {
         group.set_standing(GroupStanding::Serving);
     }
-    state.replicas = begun.replicas;
+    if !begun.keeps_replica_count {
+        state.replicas = begun.replicas;
+    }
     let highest = begun.tables.iter().map(|table| table.number).max().unwrap_or(0);
     state.next_table = state.next_table.max(highest.saturating_add(1));
     state.tables = begun.tables.into_iter().map(|table| table_of(table, &begun.ordered)).collect();

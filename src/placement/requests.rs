@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use derive_new::new;
-use evershard_proto::shard_command::CLUSTER_VERSION_PLACEMENT;
+use evershard_proto::shard_command::{CLUSTER_VERSION_EXACT_COPIES, CLUSTER_VERSION_PLACEMENT};
 use evershard_proto::v1::change_placement_request::Change as Request;
 use evershard_proto::v1::placement_command::Change;
 use evershard_proto::v1::{
@@ -107,6 +107,11 @@ impl PlacementRequests {
             Request::CancelDrain(node) => Change::CancelDrain(node),
             Request::Move(wanted) => return manual_move(state, facts, wanted),
             Request::CancelMove(shard) => Change::CancelMove(find_shard(state, shard)?.group),
+            Request::Replicas(_)
+                if state.restore.is_some() && state.cluster_version < CLUSTER_VERSION_EXACT_COPIES =>
+            {
+                return Err("a restore is running, which would undo the change".into());
+            }
             Request::Replicas(count) => Change::Replicas(count),
             Request::Balance(true) if !self.config.auto_balance => {
                 return Err("the servers run with --auto-balance=false".into());

@@ -231,6 +231,7 @@ pub(super) fn restore_command() -> v1::MetaCommand {
         force: true,
         nodes: vec![1, 2],
         ordered: Vec::new(),
+        keeps_replica_count: false,
     };
     v1::MetaCommand { command: Some(v1::meta_command::Command::BeginRestore(begin)) }
 }

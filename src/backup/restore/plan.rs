@@ -8,6 +8,7 @@ use evershard_checkpoint::manifest::{Content, Standing};
 use evershard_checkpoint::name::CheckpointName;
 use evershard_checkpoint::target::Target;
 use evershard_proto::digest::Digest;
+use evershard_proto::shard_command::CLUSTER_VERSION_EXACT_COPIES;
 use evershard_proto::v1::{
     BeginRestore, ErrorKind, JobSteps, LoadedState, MetaJob, MetaRestore, MetaState, MetaWorker, PartTable,
     RestoreCheckpointRequest, RestoreDone, RestorePlan, RestoredTable, TableClock, TableDescription,
@@ -111,6 +112,8 @@ impl Plan {
             tables: self.tables()?,
             jobs: self.jobs()?,
             force: request.force,
+            keeps_replica_count: request.replicas == 0
+                && state.cluster_version >= CLUSTER_VERSION_EXACT_COPIES,
             nodes,
         };
         restore::check(state, &begin).map_err(|outcome| refused(&outcome))?;

@@ -68,6 +68,7 @@ fn begin(state: &MetaState) -> BeginRestore {
         force: false,
         nodes: vec![1, 3],
         ordered: Vec::new(),
+        keeps_replica_count: false,
     }
 }
 
@@ -129,6 +130,23 @@ fn the_flip_replaces_everything_and_nobody_goes_on() {
     assert_eq!(state.jobs[0].workers[0].cursor, vec![7], "from its cursor");
     assert!(run(&mut state, open).session >= before.next_session);
     assert_ne!(run(&mut state, commit).error, "", "it is over");
+}
+
+#[test]
+fn a_replica_count_that_is_set_during_a_restore_stays() {
+    for (set, expected) in [(None, 2), (Some(1), 1), (Some(3), 3)] {
+        let (mut state, _) = cluster();
+        run(&mut state, Command::RaiseVersion(v1::RaiseClusterVersion { version: 7 }));
+        let begin = begin(&state);
+        run(&mut state, Command::BeginRestore(begin));
+        if let Some(count) = set {
+            let change = v1::placement_command::Change::Replicas(count);
+            assert_eq!(crate::meta::moves::make(&mut state, change), Ok(()));
+        }
+        apply_commit(&mut state, &v1::CommitRestore { id: 77 });
+        apply_finish(&mut state, &v1::FinishRestore { id: 77 });
+        assert_eq!((state.replicas, state.restore), (expected, None));
+    }
 }
 
 #[test]
