@@ -119,7 +119,8 @@ fn note_cold(machine: &ShardMachine, debts: &Debts) -> Option<Noted> {
     let state = machine.lock_small();
     // The next cycle deletes all that the store has of a table that was cleared since the last one.
     let was_cleared = state.small.floors.values().any(|floor| *floor > debts.stored_to);
-    if was_cleared || !machine.ready() || machine.flushed_position().is_none() {
+    let is_scanned = machine.rows().read().scans().need_cleared_rows();
+    if was_cleared || is_scanned || !machine.ready() || machine.flushed_position().is_none() {
         return None;
     }
     let (position, tables) = (state.position?, Vec::from_iter(state.small.schemas.keys().copied()));
@@ -162,7 +163,8 @@ fn note(machine: &ShardMachine, debts: &Debts, wants_rewrite: bool) -> Option<No
     let _between_entries = machine.lock_applier();
     let state = machine.lock_small();
     let position = state.position?;
-    if machine.flushed_position() == Some(position) && debts.is_empty(&state.small) {
+    let is_flushed = machine.flushed_position() == Some(position) && debts.is_empty(&state.small);
+    if is_flushed || machine.rows().read().scans().need_cleared_rows() {
         return None;
     }
     let tables: Vec<u32> = state.small.schemas.keys().copied().collect();
@@ -225,8 +227,10 @@ impl Cycle<'_> {
             }
             // All that is on disk of a table that was cleared since the last cycle is below its floor. Of one that was cleared before, newer
             // rows may be there and nowhere else.
+            // What a scan still needs is left to compaction.
+            let is_scanned = self.machine.rows().read().scans().need_cleared_rows();
             for (number, floor) in &state.small.floors {
-                if *floor > self.noted.stored_to && self.noted.tables.contains(number) {
+                if !is_scanned && *floor > self.noted.stored_to && self.noted.tables.contains(number) {
                     run.drop_table(*number);
                 }
             }

@@ -188,6 +188,8 @@ struct Scan {
     claimed: bool,
     /// The pass over the store has opened.
     viewed: bool,
+    /// One of its tables was cleared since its index.
+    has_cleared: bool,
     /// By table, the only keys that the pass has to read.
     keys: Option<BTreeMap<u32, Vec<u64>>>,
 }
@@ -236,7 +238,7 @@ impl Scans {
             counted_to: None,
             changed: None,
         };
-        running.push(Scan { id, gathered, claimed, viewed: false, keys: None });
+        running.push(Scan { id, gathered, claimed, viewed: false, has_cleared: false, keys: None });
         true
     }
 
@@ -359,9 +361,9 @@ impl Scans {
         }
     }
 
-    /// To be told when a table is cleared, which scans that have opened the store keep as it was; the others cannot go on: the
-    /// store may have new rows in the place of the old ones by then. Answers which those are. A warm-up has nothing to bring
-    /// to memory any more.
+    /// To be told when a table is cleared. Scans keep it as it was. A checkpoint that has not opened the store holds flushes
+    /// back until it has. Such a scrub may be waiting for its turn, so it ends instead, and is returned. A warm-up has
+    /// nothing to bring to memory any more.
     pub(crate) fn keep_cleared(&mut self, number: u32, table: &Arc<Table>) -> Vec<ScanId> {
         self.clear_journal(number);
         let mut lost = Vec::new();
@@ -371,10 +373,11 @@ impl Scans {
                 return true;
             }
             let Some(scanned) = scan.gathered.tables.get_mut(&number) else { return true };
-            if !scan.viewed {
+            if !scan.viewed && !scan.claimed {
                 lost.push(scan.id);
                 return false;
             }
+            scan.has_cleared = true;
             scanned.dropped.get_or_insert_with(|| Arc::clone(table));
             true
         });
@@ -456,6 +459,11 @@ impl Scans {
     /// Whether the pass of some scan is still to open: what it must find in the store has to stay there.
     pub(crate) fn any_unviewed(&self) -> bool {
         self.running.lock().iter().any(|scan| !scan.viewed)
+    }
+
+    /// Whether a scan has yet to open the store for a cleared table, whose old rows a flush would delete or overwrite.
+    pub(crate) fn need_cleared_rows(&self) -> bool {
+        self.running.lock().iter().any(|scan| !scan.viewed && scan.has_cleared)
     }
 
     /// Above which version tombstones have to stay in the store, when checkpoints to come need those above `index`: the pass of an earlier

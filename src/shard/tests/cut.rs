@@ -106,14 +106,11 @@ proptest! {
         let mut rest = entries[..].iter();
         let mut shift = 0;
         let mut next = |count: usize, shift: u64| {
-            let mut cleared = false;
             for entry in rest.by_ref().take(count) {
                 let mut entry = entry.clone();
-                cleared |= clears(&entry);
                 entry.position.index += shift;
                 apply(machine, entry);
             }
-            cleared
         };
         next(first.index(entries.len()), 0);
         if flushed_before {
@@ -130,28 +127,21 @@ proptest! {
             let mut ticket = machine.await_cut(number);
             apply(machine, cut(index, number, above));
             shift += 1;
-            let mut cleared = false;
-            let mut step = |cleared: &mut bool| {
+            let mut step = || {
                 let Some((applied, let_go, flushed)) = slices.next() else { return };
-                *cleared |= next(applied, shift);
+                next(applied, shift);
                 if flushed {
                     flush(machine);
                 }
                 machine.rows().let_go(let_go);
             };
             for _ in 0..before {
-                step(&mut cleared);
+                step();
             }
             let begun = begun(&mut ticket).expect("begun");
             prop_assert_eq!(begun.index, index);
             let mut link = Link::default();
-            let mut later = false;
-            let rows = ticket.rows(&mut link, &mut || { step(&mut later); true });
-            if rows == Err(SkipReason::Cleared) {
-                // Only what comes before anybody has looked at the rows may end it.
-                prop_assert!(cleared);
-                return Ok(());
-            }
+            let rows = ticket.rows(&mut link, &mut || { step(); true });
             let rows = rows.expect("all rows");
             chain.add(&begun, link);
             prop_assert_eq!(chain.digest(&shapes), expected);
@@ -175,6 +165,25 @@ fn filled() -> Replica {
         apply(replica.machine(), command(index, one(1, index - 1, TABLE, Operation::Gradient, &row)));
     }
     replica
+}
+
+#[test]
+fn a_cut_outlasts_a_clear_that_comes_before_it_has_opened_the_store() {
+    let replica = filled();
+    let machine = replica.machine();
+    flush(machine);
+    machine.rows().let_go(2);
+    let expected = machine.digest().expect("ready").1;
+    let mut ticket = machine.await_cut(1);
+    apply(machine, cut(6, 1, 0));
+    apply(machine, command(7, super::script::clear(1, 5, TABLE)));
+    let rows: Vec<(u64, &[f32])> = (2..=5).map(|id| (id, &[-9.0][..])).collect();
+    apply(machine, command(8, one(1, 6, TABLE, Operation::Gradient, &rows)));
+    assert_eq!(flush(machine), None);
+    begun(&mut ticket).expect("begun");
+    let rows = ticket.rows(&mut Link::default(), &mut || true).expect("all rows");
+    assert_eq!((rows.tables[0].rows, rows.tables[0].digest), (4, expected));
+    assert!(flush(machine).is_some());
 }
 
 #[test]
