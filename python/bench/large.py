@@ -89,12 +89,12 @@ def table(args: argparse.Namespace) -> None:
     with system.local(1, server_args=flags) as cluster:
         rates = load(system.create_tables(cluster, large)[0], large.rows)
         fifths = ", ".join(f"{rate / 1e3:.0f}" for rate in rates)
-        show(f"load of {large.rows:,} rows: slowest fifth over the first {min(rates) / rates[0]:.2f} ({fifths} k rows/s)")
+        show(f"load of {large.rows:,} rows: slowest over first fifth {min(rates) / rates[0]:.2f} ({fifths} k rows/s)")
         cached = cached_share(cluster.dir)
         steps = system.measure(cluster, large, "step", 1, args.seconds)
         show(
-            f"steps for {args.seconds:g} s: {steps['batches_per_s'] / small['batches_per_s']:.2f} of the rate in memory "
-            f"({steps['batches_per_s']:.0f} against {small['batches_per_s']:.0f} steps/s, "
+            f"steps for {args.seconds:g} s: {steps['batches_per_s'] / small['batches_per_s']:.2f} of the rate "
+            f"in memory ({steps['batches_per_s']:.0f} against {small['batches_per_s']:.0f} steps/s, "
             f"server CPU {steps['server_cpu_ms']:.1f} against {small['server_cpu_ms']:.1f} ms per step)"
         )
         show(f"  page cache: {cached} before, {cached_share(cluster.dir)} after")
@@ -147,8 +147,9 @@ def under_load(nodes: int, rows: int, *commands: str) -> None:
                 seconds = timed(partial(monitor.ctl, cluster, *command.split()))
                 during = (len(times) - first) / seconds
                 show(
-                    f"{command} of {rows * ROW_BYTES / GIB:.1f} GiB: {seconds:.0f} s, {during / before:.2f} of the push rate "
-                    f"({during:.0f} against {before:.0f} per s), longest gap {np.diff(times[first - 1 :]).max():.1f} s"
+                    f"{command} of {rows * ROW_BYTES / GIB:.1f} GiB: {seconds:.0f} s, "
+                    f"{during / before:.2f} of the push rate ({during:.0f} against {before:.0f} per s), "
+                    f"longest gap {np.diff(times[first - 1 :]).max():.1f} s"
                 )
 
 

@@ -60,7 +60,7 @@ def test_updates_far_below_the_gap_add_up(cluster, name, dtype, how):
 
 def test_what_does_not_fit_is_refused(cluster, name):
     table = cluster.create_table(name, 2, es.SGD(1.0), dtype=np.float16)
-    with pytest.raises(es.EvershardError, match="column 1 of id 5 .* at most 65504"):
+    with pytest.raises(es.EvershardError, match=r"column 1 of id 5 .* at most 65504"):
         table.assign([5], np.array([[1, 70000]], np.float32))
     assert not table.pull([5]).any()
     with pytest.raises(es.Conflict, match="dtype is f16, not f32"):
@@ -98,8 +98,9 @@ def test_training_keeps_its_bits_through_a_split_a_failover_and_a_restore(binary
             np.testing.assert_array_equal(train(restored, range(7, 9)), expected)
 
         assert ctl(binary, cluster, "checkpoint", "verify", "three", "--from", url)
-        ctl(binary, cluster, "checkpoint", "export", "three", "--from", url, "--format", "npz", "--out", tmp_path / "out")
-    with np.load(next((tmp_path / "out").glob("*.npz"))) as exported:
+        out = tmp_path / "out"
+        ctl(binary, cluster, "checkpoint", "export", "three", "--from", url, "--format", "npz", "--out", out)
+    with np.load(next(out.glob("*.npz"))) as exported:
         np.testing.assert_array_equal(exported["t.vectors"][np.argsort(exported["t.ids"])], saved)
 
 

@@ -24,8 +24,8 @@ fn explore(out: &Path) -> Command {
 #[tokio::test]
 async fn seeded_histories_match_the_model() {
     let out = tempfile::tempdir().unwrap();
-    // These two have a split, both restores, workers that die and a wiped disk.
-    let words = ["--seed", "127", "--histories", "2", "--steps", "8", "--no-bias", "--shorten-seconds", "0"];
+    // These two have a split, a move, a table restore, workers that die and a wiped disk.
+    let words = ["--seed", "470", "--histories", "2", "--steps", "8", "--no-bias", "--shorten-seconds", "0"];
     let output = explore(out.path()).args(words).output().await.unwrap();
     let report = report(&output);
     assert_eq!(report["verdict"], "valid", "{:#} {:#}", report["findings"], report["errors"]);

@@ -103,7 +103,7 @@ fn job_data_needs_version_2() {
 #[test]
 fn half_precision_needs_version_3() {
     let mut content = sample();
-    content.tables[0].definition = vec![0x18, 4, 0x50, 2];
+    content.tables[0].definition.extend([0x50, 2]);
     let bytes = golden(env!("CARGO_MANIFEST_DIR"), "manifest-3.json", &encode(&content).expect("valid"));
     assert!(String::from_utf8_lossy(&bytes).contains("\"version\":3,"));
     assert_eq!(decode(&bytes).expect("valid"), content);

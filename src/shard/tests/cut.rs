@@ -4,9 +4,9 @@
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 
-use evershard_proto::push_body::{KIND_PUSH, Operation, PUSH_VERSION_CLEAR};
+use evershard_proto::push_body::Operation;
 use evershard_proto::shard_command::ShardCommand;
-use evershard_raft::state_machine::{CommittedEntry, EntryContent};
+use evershard_raft::state_machine::CommittedEntry;
 use evershard_storage::table::{RowHeader, RowRef, RowShape};
 use futures_util::FutureExt;
 use proptest::prelude::*;
@@ -81,10 +81,6 @@ fn cut_now(machine: &ShardMachine, index: u64, above: u64, chain: &mut Chain) ->
     let rows = ticket.rows(&mut link, &mut || true).expect("all rows");
     chain.add(&begun, link);
     rows
-}
-
-fn clears(entry: &CommittedEntry) -> bool {
-    matches!(&entry.content, EntryContent::Command { command, .. } if command.starts_with(&[KIND_PUSH, PUSH_VERSION_CLEAR]))
 }
 
 proptest! {
@@ -176,7 +172,7 @@ fn a_cut_outlasts_a_clear_that_comes_before_it_has_opened_the_store() {
     let expected = machine.digest().expect("ready").1;
     let mut ticket = machine.await_cut(1);
     apply(machine, cut(6, 1, 0));
-    apply(machine, command(7, super::script::clear(1, 5, TABLE)));
+    apply(machine, command(7, clear(1, 5, TABLE)));
     let rows: Vec<(u64, &[f32])> = (2..=5).map(|id| (id, &[-9.0][..])).collect();
     apply(machine, command(8, one(1, 6, TABLE, Operation::Gradient, &rows)));
     assert_eq!(flush(machine), None);
