@@ -204,7 +204,8 @@ impl Restorer {
                 .require_cluster_version(CLUSTER_VERSION_ELASTIC_JOBS, Instant::now() + RAISE_WITHIN)
                 .await?;
         }
-        let (begin, outline) = plan.begin(&self.view.meta_state(), &self.liveness, &request)?;
+        let answering = self.filler.answering_nodes().await;
+        let (begin, outline) = plan.begin(&self.view.meta_state(), &answering, &request)?;
         if request.dry_run {
             plan.look_at_files(&target, &[]).await?;
         }

@@ -13,6 +13,7 @@ use evershard_proto::v1::{
     ErrorKind, GroupPlacement, LoadDone, LoadPartEvent, LoadPartRequest, MetaRestore, PartTable,
     RestoreCheckpointEvent, RestoreCheckpointRequest, RestoreProgress,
 };
+use futures_util::future::join_all;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use parking_lot::Mutex;
 
@@ -24,6 +25,7 @@ use crate::replica::{IdentityStore, MetaView};
 
 /// Groups that are filled at once: each reads a few files at a time.
 const FILLED_AT_ONCE: usize = 4;
+const ANSWER_WITHIN: Duration = Duration::from_secs(2);
 /// Between two tries.
 const PAUSE: Duration = Duration::from_millis(200);
 /// A group of which nothing is heard for so long is given up.
@@ -52,6 +54,16 @@ pub struct Filler {
 }
 
 impl Filler {
+    /// The nodes that answer right now. One that died a moment ago still counts as heard of.
+    pub(super) async fn answering_nodes(&self) -> Vec<u64> {
+        let state = self.view.meta_state();
+        let asked = state.nodes.iter().map(|node| async {
+            let status = self.peers.status_of(&node.address, ANSWER_WITHIN).await.ok()?;
+            (status.node == node.id).then_some(node.id)
+        });
+        join_all(asked).await.into_iter().flatten().collect()
+    }
+
     /// Fills the groups, and answers what was found in them then.
     pub(super) async fn fill(
         &self,

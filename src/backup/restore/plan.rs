@@ -22,7 +22,6 @@ use crate::meta::restore;
 use crate::meta::state::serving;
 use crate::meta::steps::sums_steps;
 use crate::model::KeyRange;
-use crate::peer::Liveness;
 use crate::shard::SmallState;
 
 /// A checkpoint to restore, read as far as its manifest and small states.
@@ -81,7 +80,7 @@ impl Plan {
     pub(super) fn begin(
         &self,
         state: &MetaState,
-        liveness: &Liveness,
+        answering: &[u64],
         request: &RestoreCheckpointRequest,
     ) -> Result<(BeginRestore, RestorePlan), RequestError> {
         let shards = match request.shards {
@@ -100,7 +99,7 @@ impl Plan {
             return Err(RequestError::new(ErrorKind::Invalid, what));
         }
         // A node that is down gets none, unless it is needed: it would have to come back before the group is whole.
-        let up: Vec<u64> = all.iter().copied().filter(|id| liveness.hears_of(*id)).collect();
+        let up: Vec<u64> = all.iter().copied().filter(|id| answering.contains(id)).collect();
         let nodes = if up.len() >= (replicas as usize).min(all.len()) { up } else { all };
         let numbers = self.content.tables.iter().map(|table| table.number);
         let begin = BeginRestore {
