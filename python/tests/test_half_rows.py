@@ -28,6 +28,7 @@ def ctl(binary, cluster, *words):
     return json.loads(done.stdout)
 
 
+@pytest.mark.filterwarnings("ignore:tables .* identical random rows")
 @pytest.mark.parametrize("dim", [1, 7, 64])
 @pytest.mark.parametrize("dtype", DTYPES)
 def test_initial_and_assigned_weights_are_the_nearest_values(cluster, name, dtype, dim):
@@ -86,7 +87,7 @@ def test_training_keeps_its_bits_through_a_split_a_failover_and_a_restore(binary
     with es.local(3, 2, str(tmp_path / "data")) as cluster:
         cluster.create_table("t", 7, es.Adam(0.001), es.Normal(seed=1), dtype=dtype)
         saved = train(cluster, range(3))
-        ctl(binary, cluster, "checkpoint", "create", "three", "--to", url)
+        ctl(binary, cluster, "checkpoint", "create", "--name", "three", "--to", url)
         expected = train(cluster, range(3, 9))
 
         ctl(binary, cluster, "checkpoint", "restore", "three", "--from", url, "--shards", 3, "--yes")

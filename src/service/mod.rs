@@ -19,6 +19,7 @@ mod node;
 mod non_finite;
 mod parameter;
 mod parameter_routes;
+mod pull_reply;
 mod read_pool;
 mod relayed_step;
 mod replies;

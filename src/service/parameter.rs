@@ -15,8 +15,6 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use bytes::{Bytes, BytesMut};
-use evershard_proto::precision::Precision;
 use evershard_proto::push_body::{
     CLUSTER_VERSION_IDS, PUSH_VERSION_IDS, PUSH_VERSION_REPLACE, PushBody, PushBodyError,
     checksum_with_header,
@@ -37,6 +35,7 @@ use tonic::{Request, Response, Status, Streaming};
 use super::cold_reads;
 use super::consistency::ReadTerms;
 use super::non_finite::{note_refusal, source_of};
+use super::pull_reply::{read_error, read_resident};
 use super::replies::Replies;
 use super::{ReadPool, ReadPoolError, RequestError, exchange};
 use crate::apply::PushRefusal;
@@ -45,7 +44,7 @@ use crate::group::Freshness;
 use crate::ingest::{OutOfOrder, Spill};
 use crate::model::PushOutcome;
 use crate::peer::RecoveryEpoch;
-use crate::read::{ColdPull, Marks, PullInfo, ReadError};
+use crate::read::ColdPull;
 use crate::replica::{Replicas, ShardReplica};
 use crate::state::Fetched;
 use crate::telemetry::metric_definitions as metric;
@@ -395,65 +394,6 @@ fn out_of_order(group: u64, refused: OutOfOrder) -> RequestError {
     let mut error = RequestError::new(ErrorKind::OutOfOrder, refused.to_string()).in_group(group);
     error.0.expected_seq = refused.expected;
     error
-}
-
-/// A pull whose rows in memory were read.
-struct ResidentRead {
-    info: PullInfo,
-    rows: BytesMut,
-    marks: Option<Marks>,
-    /// Of the request: only rows that are marked are answered.
-    is_partial: bool,
-    accepts_half: bool,
-    cold: Option<ColdPull>,
-}
-
-impl ResidentRead {
-    fn reply(self) -> PullReply {
-        let (precision, dim) = (self.info.precision, self.info.dim as usize);
-        let stored = match &self.marks {
-            Some(marks) if self.is_partial => marks.marked(&self.rows, precision.words(dim) * 4),
-            _ => self.rows,
-        };
-        let (rows, encoding) = if precision.is_half() && !self.accepts_half {
-            (precision.widen_rows(&stored, dim).into(), Precision::F32)
-        } else {
-            (stored.freeze(), precision)
-        };
-        let marks = self.marks.map(|marks| marks.into_bytes().freeze()).unwrap_or_default();
-        let (exists, changed) = if self.is_partial { (Bytes::new(), marks) } else { (marks, Bytes::new()) };
-        let rows_crc32 = crc32fast::hash(&rows);
-        PullReply {
-            index: self.info.index,
-            rows,
-            exists,
-            rows_crc32,
-            changed,
-            encoding: encoding.dtype().into(),
-        }
-    }
-}
-
-fn read_resident(replica: &ShardReplica, request: &PullRequest) -> Result<ResidentRead, RequestError> {
-    let is_partial = request.newer_than > 0;
-    if is_partial && request.want_exists {
-        let what = "a pull asks which rows exist or which are newer, not both";
-        return Err(RequestError::new(ErrorKind::Invalid, what).in_group(request.group));
-    }
-    let mut rows = BytesMut::new();
-    let mut marks = if is_partial {
-        Some(Marks::newer_than(request.newer_than))
-    } else {
-        request.want_exists.then(Marks::exists)
-    };
-    let read = replica.reader.pull_resident(request.table, &request.keys, marks.as_mut(), &mut rows);
-    let (info, cold) = read.map_err(|e| read_error(request.group, &e))?;
-    Ok(ResidentRead { info, rows, marks, is_partial, accepts_half: request.accepts_half, cold })
-}
-
-pub(super) fn read_error(group: u64, error: &ReadError) -> RequestError {
-    let error = RequestError::from(error.detail()).in_group(group);
-    if error.kind() == ErrorKind::Unavailable { error.retry_soon() } else { error }
 }
 
 #[tonic::async_trait]

@@ -8,7 +8,8 @@ use evershard_proto::limits::PULL_REPLY_BYTES_MAX;
 use evershard_proto::v1::{ErrorKind, ScanReply, ScanRequest, SizeReply, SizeRequest};
 
 use super::consistency::ReadTerms;
-use super::parameter::{ParameterDoor, read_error};
+use super::parameter::ParameterDoor;
+use super::pull_reply::read_error;
 use super::{ReadPoolError, RequestError};
 
 impl ParameterDoor {

@@ -20,48 +20,17 @@ use evershard_storage::rocks::{ReplicaIdentity, ReplicaStore};
 use evershard_storage::table::Table;
 use parking_lot::{Mutex, MutexGuard};
 
+use super::options::ShardOptions;
 use super::recovery::{self, Debts};
 use super::scrubber::ScrubWaker;
 use super::warm_up::WarmUp;
 use super::warm_up_pacer::WarmUpPacer;
 use crate::apply::{Applier, PushRefusal, ShardScope, Target, validate_push};
-use crate::memory::MemoryBudget;
-use crate::model::{Admission, KeyRange, PushOutcome, StepProgress};
+use crate::model::{Admission, PushOutcome, StepProgress};
 use crate::read::{Marks, ReadError, Reader};
 use crate::state::{
-    AppliedState, AwaitedCuts, OffenceJournal, OnDamage, Prefetches, Rows, ScanId, ScrubResult, ShardError,
+    AppliedState, AwaitedCuts, OffenceJournal, Prefetches, Rows, ScanId, ScrubResult, ShardError,
 };
-
-/// What a machine needs to know about itself.
-#[derive(Clone)]
-pub struct ShardOptions {
-    /// The keys the shard owns.
-    pub range: KeyRange,
-    /// Rouses the thread that takes digests and warms up; without one that is done by [`ShardMachine::run_scans`] and
-    /// [`ShardMachine::warm_up`].
-    pub scrub_waker: Option<ScrubWaker>,
-    /// How much of the rows may be in memory.
-    pub budget: Arc<MemoryBudget>,
-    /// Brings rows to memory before they are needed; without it apply reads them.
-    pub prefetches: Option<Prefetches>,
-    /// Told when the store turns out to be damaged: the replica must not go on.
-    pub on_damage: Option<OnDamage>,
-}
-
-impl ShardOptions {
-    /// Of a shard with these keys, with nobody to help it and no limit to its memory.
-    #[must_use]
-    pub fn new(range: KeyRange) -> Self {
-        let budget = MemoryBudget::unlimited();
-        ShardOptions { range, scrub_waker: None, budget, prefetches: None, on_damage: None }
-    }
-}
-
-impl std::fmt::Debug for ShardOptions {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("ShardOptions").field("range", &self.range).finish_non_exhaustive()
-    }
-}
 
 /// A replica's state machine.
 #[derive(Debug)]

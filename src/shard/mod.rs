@@ -13,6 +13,7 @@
 
 mod cut;
 mod machine;
+mod options;
 mod own_scans;
 mod preload;
 mod recovery;
@@ -26,7 +27,8 @@ mod tests;
 mod warm_up;
 mod warm_up_pacer;
 
-pub use machine::{ShardMachine, ShardOptions};
+pub use machine::ShardMachine;
+pub use options::ShardOptions;
 pub(crate) use preload::preload;
 pub(crate) use recovery::{Debts, store_position};
 pub use scrubber::{ScrubWaker, Scrubber};

@@ -26,7 +26,8 @@ use tokio::sync::oneshot;
 
 use super::digest::Digest;
 use super::rows::{Floors, Rows};
-use super::scans::{Gathered, ScanId, ScannedTable, SkipReason};
+use super::scan_outcome::{ScanId, SkipReason};
+use super::scans::{Gathered, ScannedTable};
 
 /// Takes the rows of a cut.
 pub trait CutSink {

@@ -24,7 +24,8 @@ use super::cold::{ColdCounts, rows_a_lock};
 use super::cut::CutCopies;
 use super::digest::Digest;
 use super::error::ShardError;
-use super::scans::{ScanId, Scans, ScrubResult, ScrubResults, SkipReason};
+use super::scan_outcome::{ScanId, ScrubResult, SkipReason};
+use super::scans::{Scans, ScrubResults};
 use crate::memory::{Account, MemoryBudget, TABLE_BYTES};
 use crate::model::{KeyRange, TableSchema};
 

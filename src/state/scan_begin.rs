@@ -7,7 +7,7 @@
 use super::cut::CutCopies;
 use super::digest::Digest;
 use super::rows::Rows;
-use super::scans::{ScanId, ScrubResult, SkipReason};
+use super::scan_outcome::{ScanId, ScrubResult, SkipReason};
 
 impl Rows {
     /// Begins a digest of the state as of `index`, the entry just applied, from that of what is beside the rows. A replica

@@ -20,7 +20,8 @@ use super::cold::{Fetched, rows_a_lock};
 use super::cut::{CutCopies, CutSink};
 use super::error::ShardError;
 use super::rows::Rows;
-use super::scans::{Gathered, ScanId, ScrubResult, SkipReason};
+use super::scan_outcome::{ScanId, ScrubResult, SkipReason};
+use super::scans::Gathered;
 
 /// Rows added under one taking of the lock, and rows of the store between two looks at whether to go on.
 const SLICE: usize = if cfg!(test) { 3 } else { 1024 };
