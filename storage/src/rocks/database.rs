@@ -7,25 +7,22 @@ use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::thread::JoinHandle;
 use std::time::Duration;
 
-use parking_lot::{MappedRwLockReadGuard, Mutex, RwLock, RwLockReadGuard};
+use parking_lot::{MappedRwLockReadGuard, RwLock, RwLockReadGuard};
 use rocksdb::checkpoint::Checkpoint;
-use rocksdb::statistics::Ticker;
-use rocksdb::{DB, IngestExternalFileOptions, Options, ReadOptions};
+use rocksdb::{DB, IngestExternalFileOptions, ReadOptions};
 
 use super::dead_rows::Dead;
 use super::durable;
 use super::error::{StoreError, misses_file};
 use super::meta_record::MetaRecord;
+use super::open::{Access, FAMILY, Open, open_whole};
 use super::options::RocksShared;
 use crate::codec::decode_row;
 use crate::keyspace::DiskKey;
 use crate::table::RowHeader;
 
-/// The column family that rows are in.
-const FAMILY: &str = "default";
 /// How long a reopening waits for scans, and then for other readers.
 const READERS_END_WITHIN: Duration = Duration::from_secs(2);
 
@@ -44,25 +41,6 @@ pub(super) struct Database {
     retired: AtomicBool,
     /// How often files were dropped, which can uncover older rows.
     drops: AtomicU64,
-}
-
-/// What a folder is opened for.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Access {
-    /// All, and it is made when it is not there.
-    Create,
-    /// All.
-    Write,
-    /// Looking: no file is written or removed.
-    Read,
-}
-
-struct Open {
-    db: Arc<DB>,
-    /// Waits for the compaction that [`Database::compact_in_background`] started last.
-    compacting: Mutex<Option<JoinHandle<()>>>,
-    /// The options it was opened with: they hold its counters.
-    options: Options,
 }
 
 impl Database {
@@ -395,30 +373,13 @@ impl Database {
 
     /// What RocksDB has counted since the folder was opened last.
     #[cfg(test)]
-    pub(super) fn ticker(&self, ticker: Ticker) -> u64 {
+    pub(super) fn ticker(&self, ticker: rocksdb::statistics::Ticker) -> u64 {
         self.open.read_recursive().as_ref().map_or(0, |open| open.options.get_ticker_count(ticker))
     }
 
     /// A number that RocksDB keeps; 0 when it has none.
     pub(super) fn number(&self, property: &str) -> u64 {
         self.db().ok().and_then(|db| db.property_int_value(property).ok().flatten()).unwrap_or(0)
-    }
-}
-
-impl Open {
-    fn compacted_bytes(&self) -> u64 {
-        self.options.get_ticker_count(Ticker::CompactWriteBytes)
-    }
-}
-
-impl Drop for Open {
-    fn drop(&mut self) {
-        if let Some(thread) = self.compacting.get_mut().take() {
-            self.db.cancel_all_background_work(false);
-            if thread.join().is_err() {
-                tracing::error!("a compaction thread panicked");
-            }
-        }
     }
 }
 
@@ -435,58 +396,6 @@ fn scan_options(table: Option<(u32, u64)>) -> ReadOptions {
         options.set_iterate_upper_bound(end);
     }
     options
-}
-
-/// As [`open_folder`]; damage when what it has is less than `record` says.
-fn open_whole(
-    path: &Path,
-    shared: &RocksShared,
-    access: Access,
-    dead: &Dead,
-    record: &MetaRecord,
-) -> Result<Open, StoreError> {
-    // Opening makes another one.
-    let current = std::fs::read_to_string(path.join("CURRENT")).unwrap_or_default();
-    let opened = open_folder(path, shared, access, dead, current.trim())?;
-    // A MANIFEST that ends in the middle of a record is taken by RocksDB for what a crash leaves, and what stood behind is
-    // forgotten without a word.
-    let (found, expected) = (opened.db.latest_sequence_number(), record.sequence);
-    if found < expected {
-        let what = format_args!("it ends at run {found}, {expected} have been taken in: its end is missing");
-        return Err(StoreError::corrupt(&path.join(current.trim()), what));
-    }
-    Ok(opened)
-}
-
-/// `manifest` is what CURRENT names; empty when nothing was made yet.
-fn open_folder(
-    path: &Path,
-    shared: &RocksShared,
-    access: Access,
-    dead: &Dead,
-    manifest: &str,
-) -> Result<Open, StoreError> {
-    if access != Access::Create && !path.join("CURRENT").is_file() {
-        return Err(StoreError::corrupt(
-            path,
-            "missing, or not a RocksDB folder, though the meta record names it",
-        ));
-    }
-    // By name, so that batched reads have a handle; it is the only family there is.
-    let options = shared.database(access == Access::Create, dead);
-    let families = [(FAMILY, options.clone())];
-    let db = match access {
-        Access::Read => DB::open_cf_with_opts_for_read_only(&options, path, families, false),
-        Access::Create | Access::Write => DB::open_cf_with_opts(&options, path, families),
-    };
-    let db = db.map_err(|error| {
-        if manifest.is_empty() || !misses_file(&error) {
-            return StoreError::rocks(path, "open", &error);
-        }
-        // A bit of CURRENT names another MANIFEST; one that was cut names files that a compaction has replaced since.
-        StoreError::corrupt(path, format_args!("a file is gone that CURRENT or {manifest} names: {error}"))
-    })?;
-    Ok(Open { db: Arc::new(db), compacting: Mutex::default(), options })
 }
 
 impl Drop for Database {

@@ -5,10 +5,11 @@
 use std::ops::ControlFlow;
 use std::path::Path;
 
-use super::database::{Access, Database};
+use super::database::Database;
 use super::error::StoreError;
 use super::folder::{find_record, rocks_path};
 use super::meta_record::MetaRecord;
+use super::open::Access;
 use super::options::{RocksOptions, RocksShared};
 use super::state::{FlushedState, ReplicaIdentity};
 use crate::disk::ReadOnlyDisk;

@@ -14,10 +14,11 @@ use std::sync::Arc;
 
 use parking_lot::MutexGuard;
 
-use super::database::{Access, Database};
+use super::database::Database;
 use super::durable;
 use super::error::StoreError;
 use super::meta_record::MetaRecord;
+use super::open::Access;
 use super::state::FlushedState;
 use super::store::{Changes, Current, ReplicaStore};
 use crate::disk::RealDisk;

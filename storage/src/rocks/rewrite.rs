@@ -8,10 +8,11 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use super::database::{Access, Database};
+use super::database::Database;
 use super::durable;
 use super::error::StoreError;
 use super::meta_record::MetaRecord;
+use super::open::Access;
 use super::store::{Changes, Current, ReplicaStore};
 
 /// Makes `files` the whole content of the store, with the state in `record`.

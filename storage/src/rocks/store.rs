@@ -17,11 +17,13 @@ use std::sync::Arc;
 
 use parking_lot::{Mutex, RwLock};
 
-use super::database::{Access, Database};
+use super::database::Database;
 use super::durable;
 use super::error::StoreError;
 use super::folder::{find_record, remove_leftovers, rocks_path};
 use super::meta_record::MetaRecord;
+use super::metrics::StoreMetrics;
+use super::open::Access;
 use super::options::RocksShared;
 use super::run::RunWriter;
 use super::state::{FlushedState, ReplicaIdentity};
@@ -57,23 +59,6 @@ impl std::fmt::Debug for ReplicaStore {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         formatter.debug_struct("ReplicaStore").field("directory", &self.directory).finish_non_exhaustive()
     }
-}
-
-/// Figures of a store.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct StoreMetrics {
-    /// Bytes of the files that count.
-    pub disk_bytes: u64,
-    /// About how many rows and tombstones they hold.
-    pub rows_estimate: u64,
-    /// Files in level 0: runs waiting for compaction.
-    pub level_0_files: u64,
-    /// Bytes of the runs that are not yet merged into the oldest one.
-    pub compaction_pending_bytes: u64,
-    /// Memory that is not the shared cache.
-    pub memory_bytes: u64,
-    /// Bytes that compaction has written since the store was opened or installed.
-    pub compacted_bytes: u64,
 }
 
 impl ReplicaStore {
@@ -410,16 +395,7 @@ impl ReplicaStore {
     /// Figures as of now.
     #[must_use]
     pub fn metrics(&self) -> StoreMetrics {
-        let database = self.database();
-        StoreMetrics {
-            disk_bytes: database.number("rocksdb.live-sst-files-size"),
-            rows_estimate: database.number("rocksdb.estimate-num-keys"),
-            level_0_files: database.level_0_files(),
-            compaction_pending_bytes: database.unmerged_bytes(),
-            memory_bytes: database.number("rocksdb.cur-size-all-mem-tables")
-                + database.number("rocksdb.estimate-table-readers-mem"),
-            compacted_bytes: database.compacted_bytes(),
-        }
+        StoreMetrics::of(&self.database())
     }
 
     /// Memory that the indexes and filters of the open files take.

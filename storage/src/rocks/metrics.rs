@@ -1,0 +1,34 @@
+//! The figures that a store reports.
+
+use super::database::Database;
+
+/// Figures of a store.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct StoreMetrics {
+    /// Bytes of the files that count.
+    pub disk_bytes: u64,
+    /// About how many rows and tombstones they hold.
+    pub rows_estimate: u64,
+    /// Files in level 0: runs waiting for compaction.
+    pub level_0_files: u64,
+    /// Bytes of the runs that are not yet merged into the oldest one.
+    pub compaction_pending_bytes: u64,
+    /// Memory that is not the shared cache.
+    pub memory_bytes: u64,
+    /// Bytes that compaction has written since the store was opened or installed.
+    pub compacted_bytes: u64,
+}
+
+impl StoreMetrics {
+    pub(super) fn of(database: &Database) -> Self {
+        StoreMetrics {
+            disk_bytes: database.number("rocksdb.live-sst-files-size"),
+            rows_estimate: database.number("rocksdb.estimate-num-keys"),
+            level_0_files: database.level_0_files(),
+            compaction_pending_bytes: database.unmerged_bytes(),
+            memory_bytes: database.number("rocksdb.cur-size-all-mem-tables")
+                + database.number("rocksdb.estimate-table-readers-mem"),
+            compacted_bytes: database.compacted_bytes(),
+        }
+    }
+}
