@@ -167,7 +167,10 @@ impl PartReplayer {
             Some(_) => archive.entries_after(shard.cut),
             None => archive.entries(shard.cut, shard.term),
         };
-        let stop = request.stop.as_ref().map(Stop::from).unwrap_or_default();
+        let stop = Stop {
+            made_by_ms: content.created_ms,
+            ..request.stop.as_ref().map(Stop::from).unwrap_or_default()
+        };
         let deadline = Instant::now() + Duration::from_millis(request.wait_ms.into());
         let (told, ends) = (events.clone(), self.replaying.ends.clone());
         let tell = move |reached: Reached| {

@@ -52,6 +52,23 @@ impl Entries {
         Ok(self.archive.reach(self.next).await?.max(self.until_ms))
     }
 
+    /// How far the group's clock was behind the wall clock just before the next entry, if the archive says. It also
+    /// holds for following entries whose segment does not say.
+    pub async fn recall_lag_ms(&mut self) -> Option<u64> {
+        const SEGMENTS_MAX: usize = 4;
+        let listed = self.archive.list(0, None).await.ok()?;
+        let earlier =
+            listed.iter().rev().filter(|found| found.kind == SegmentKind::Entries && found.first < self.next);
+        for found in earlier.take(SEGMENTS_MAX) {
+            // A replay does not need these segments, and a prune may delete them.
+            if let Some(lag_ms) = self.archive.read(found).await.ok()?.lag_ms {
+                self.lag_ms = lag_ms;
+                return Some(lag_ms);
+            }
+        }
+        None
+    }
+
     /// The next entries; `None` when there are none yet.
     ///
     /// # Errors

@@ -119,6 +119,9 @@ async fn find(archive: &GroupArchive, point: Point) -> Result<Found, ReplayError
     let (position, state) = begin(archive, point).await?;
     let mut replay = MetaReplay::new(position, state);
     let mut entries = archive.entries(position.index, position.term);
+    if matches!(point, Point::Time(_)) {
+        entries.recall_lag_ms().await;
+    }
     let mut at_ms = 0;
     let is_found = |state: &MetaState| point.is_reached(state) || point.is_over(state);
     loop {

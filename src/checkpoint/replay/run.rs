@@ -57,8 +57,13 @@ pub fn replay(
     let (runtime, group) = (Handle::current(), machine.identity().group);
     let at = || machine.applied().map_or(0, |position| position.index);
     let past = || ReplayError::Past { wanted: stop.in_words() };
+    let lag_at_cut = if stop.time_ms > 0 { runtime.block_on(archived.recall_lag_ms()) } else { None };
+    let is_later = |lag_ms| {
+        let was_made_by_then = (1..=stop.time_ms).contains(&stop.made_by_ms);
+        stop.time_ms > 0 && !was_made_by_then && machine.clock_ms().saturating_add(lag_ms) > stop.time_ms
+    };
     let is_before = match stop.index {
-        0 => stop.time_ms > 0 && machine.clock_ms() > stop.time_ms,
+        0 => is_later(lag_at_cut.unwrap_or(0)),
         index => index < at(),
     };
     // A half begins with the state that its parent's replay reached before the point.
@@ -89,11 +94,8 @@ pub fn replay(
             }
             if let Some(Batch { first, lag_ms: lag, entries }) = runtime.block_on(archived.next())? {
                 lag_ms = lag;
-                if reached.entries == 0
-                    && !is_half
-                    && stop.time_ms > 0
-                    && machine.clock_ms().saturating_add(lag_ms) > stop.time_ms
-                {
+                // The lag of later entries is only an upper bound: it grows while the group has no leader.
+                if reached.entries == 0 && !is_half && lag_at_cut.is_none() && is_later(lag_ms) {
                     return Err(past());
                 }
                 for (index, entry) in (first..).zip(entries) {

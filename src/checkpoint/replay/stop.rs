@@ -26,13 +26,15 @@ pub struct Stop {
     pub frozen_at: u64,
     /// Of a half: the entry that gave it its parent's state, which is always applied. Otherwise 0.
     pub began_at: u64,
+    /// The checkpoint was complete by this time, so it is not of a later one. 0: unknown.
+    pub made_by_ms: u64,
 }
 
 impl From<&v1::ReplayStop> for Stop {
     fn from(stop: &v1::ReplayStop) -> Self {
         let steps = stop.steps.iter().map(|job| (job.job, job.steps)).collect();
         let v1::ReplayStop { time_ms, index, frozen_at, began_at, .. } = *stop;
-        Stop { steps, time_ms, index, frozen_at, began_at }
+        Stop { steps, time_ms, index, frozen_at, began_at, made_by_ms: 0 }
     }
 }
 

@@ -270,6 +270,29 @@ fn reached(place: &Place, content: &Content, stop: &Stop) -> Result<(u64, f32), 
 }
 
 #[test]
+fn an_outage_after_a_checkpoint_does_not_make_it_look_later() {
+    // The cut is at 400 with no lag. All later entries lag by `LAG_MS`.
+    let (place, content) = shard();
+    let until =
+        |time_ms, made_by_ms| reached(&place, &content, &Stop { time_ms, made_by_ms, ..Stop::default() });
+    assert_eq!(until(450, 410), Ok((4, 2.0)));
+    let cut = Entry { term: content.shards[0].term, leader: 1, time_ms: 400, kind: 0, payload: Bytes::new() };
+    let segment = Segment {
+        kind: SegmentKind::Entries,
+        group: GROUP,
+        first: 4,
+        before: (cut.term, cut.leader),
+        missing_from: None,
+        lag_ms: Some(0),
+        until_ms: 0,
+        entries: vec![cut],
+    };
+    place.runtime.block_on(place.archive().put(&segment)).expect("put");
+    assert_eq!(until(450, 0), Ok((4, 2.0)));
+    assert!(until(350, 410).expect_err("too early").contains("later point"));
+}
+
+#[test]
 fn it_stops_where_it_is_told_to() {
     let (place, content) = shard();
     let steps = |steps: u64| Stop { steps: [(JOB, steps)].into(), ..Stop::default() };
