@@ -65,11 +65,13 @@ pub(crate) struct Rows {
     pub(crate) family: Family,
     rows: BTreeMap<u64, Vec<Candidate>>,
     writes: u64,
+    /// It was restored alone. Each writer then continues from the table's step, so clocks do not say when a row is due.
+    pub(crate) is_transplanted: bool,
 }
 
 impl Rows {
     pub(crate) fn new(family: Family) -> Self {
-        Rows { family, rows: BTreeMap::new(), writes: 0 }
+        Rows { family, rows: BTreeMap::new(), writes: 0, is_transplanted: false }
     }
 
     /// Every id that was ever written.
@@ -220,7 +222,9 @@ impl Rows {
             let shard_step = ids.iter().filter_map(|id| steps(*id).min()).max().unwrap_or(0);
             let is_due = |id: &&u64| match self.family {
                 Family::MaxRows => ids.len() > share(range),
-                Family::StepsToLive => steps(**id).all(|step| step + STEPS_TO_LIVE < shard_step),
+                Family::StepsToLive => {
+                    !self.is_transplanted && steps(**id).all(|step| step + STEPS_TO_LIVE < shard_step)
+                }
                 _ => matching(**id).all(|candidate| candidate.evictable_from <= since),
             };
             ids.iter()

@@ -171,6 +171,9 @@ pub(crate) async fn restore_table(turn: &Turn<'_>, pick: u32, table: u32) -> Out
     let options = RestoreOptions { tables: names.clone(), ..RestoreOptions::default() };
     let done = run_restore(turn, &saved, &names, options).await?;
     adopt(turn, &done, from).await?;
+    if let Some(Contents::Rows(rows)) = world.model.borrow().current(&names[0]) {
+        rows.borrow_mut().is_transplanted = true;
+    }
     Ok(true)
 }
 
