@@ -142,7 +142,7 @@ pub struct ServerArgs {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub read_threads: Option<usize>,
     /// Threads that read cold rows for pulls, and as many for pushes [default: --read-threads if that is given,
-    /// else twice the cores, at least 8].
+    /// else twice the cores, at least 16].
     #[arg(long, value_name = "N")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub disk_read_threads: Option<usize>,

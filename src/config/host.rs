@@ -38,7 +38,7 @@ impl HostShare {
 
     /// Each has one read in flight, and an SSD needs many. They mostly wait, so there are more than cores.
     pub(super) fn disk_read_threads(self) -> usize {
-        (self.cores * 2).clamp(8, 256)
+        (self.cores * 2).clamp(16, 256)
     }
 
     /// About what the compaction threads can merge.

@@ -45,7 +45,6 @@ struct Noted {
     is_complete: bool,
     /// See [`Debts`].
     growth: i64,
-    growth_before: i64,
 }
 
 /// Runs one cycle; `None` when there was nothing to flush, or while a snapshot is linked or installed: other replicas must not wait for
@@ -188,7 +187,6 @@ fn note(machine: &ShardMachine, debts: &Debts, wants_rewrite: bool) -> Option<No
         kept_above,
         is_complete,
         growth: set.tables().values().map(space::growth).sum(),
-        growth_before: debts.growth,
         tables,
         // A scan that has not opened the store yet may need the rows of a table that was dropped since it began.
         unsettled: if set.scans_need_the_store() { Vec::new() } else { debts.unsettled(&state.small) },
@@ -239,8 +237,7 @@ impl Cycle<'_> {
         if self.noted.is_complete {
             run.replace_all();
         }
-        let is_bulk_load = self.noted.growth - self.noted.growth_before > run.bytes() as i64 / 2;
-        if self.machine.rows().may_lack_rows() && !is_bulk_load {
+        if self.machine.rows().may_lack_rows() {
             run.expect_reads();
         }
         let complete_at = run.version_max().max(dropped_at).max(self.noted.position.index);

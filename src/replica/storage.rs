@@ -35,7 +35,9 @@ fn rocks_options(config: &ServerConfig, disk_size: u64) -> RocksOptions {
     RocksOptions {
         // Row reads do not fill it.
         block_cache_bytes: 32 << 20,
-        background_threads: (config.apply_threads / 2).clamp(2, 32) as u8,
+        background_threads: (config.apply_threads / 2).clamp(1, 32) as u8,
+        // With filters in memory, another run costs a read little, and a merge costs a whole copy of the shard.
+        level_0_files: 24,
         open_files_per_replica: open_files as u16,
         run_file_bytes_max: file_bytes.max(defaults.run_file_bytes_max),
         file_bytes,

@@ -10,7 +10,7 @@ use crate::read::{ColdPull, ReadError};
 use crate::state::Fetched;
 
 /// Fewer keys are not worth another thread.
-const PART_KEYS_MIN: usize = 128;
+const PART_KEYS_MIN: usize = 32;
 const PARTS_MAX: usize = 8;
 
 /// Fetches the rows and runs `finish` with them, on the pool. The permit is held until all of that has ended, even if

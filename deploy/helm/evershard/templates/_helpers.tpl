@@ -50,7 +50,7 @@ app.kubernetes.io/component: server
 {{- $_ := set $settings "apply_threads" $pool }}
 {{- $_ := set $settings "read_threads" $pool }}
 {{- if not (hasKey $.Values.config "read_threads") }}
-{{- $_ := set $settings "disk_read_threads" (mul . 2 | max 8 | min 256) }}
+{{- $_ := set $settings "disk_read_threads" (mul . 2 | max 16 | min 256) }}
 {{- end }}
 {{- $_ := set $settings "compaction_bytes_per_s" (printf "%dMiB" (mul $pool 128)) }}
 {{- $_ := set $settings "snapshot_busy_bytes_per_second" (lt . 4 | ternary "8MiB" "16MiB") }}
