@@ -174,9 +174,12 @@ fn rows_are_read_while_a_full_disk_keeps_rocksdb_from_being_opened_anew() {
 fn walk(directory: &Path) -> u64 {
     let entries = fs::read_dir(directory).unwrap().map(|entry| entry.unwrap());
     entries
-        .map(|entry| match entry.metadata().unwrap() {
-            metadata if metadata.is_dir() => walk(&entry.path()),
-            metadata => metadata.len().next_multiple_of(4096),
+        .map(|entry| match entry.metadata() {
+            Ok(metadata) if metadata.is_dir() => walk(&entry.path()),
+            Ok(metadata) => metadata.len().next_multiple_of(4096),
+            // Compaction has deleted it since the listing.
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => 0,
+            Err(error) => panic!("{error}"),
         })
         .sum()
 }
