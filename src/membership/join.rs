@@ -5,7 +5,9 @@
 //! - an answer is taken once its cluster is this node's own, and what it says of unsafe recoveries is known;
 //! - a replica whose place was given away while its node was down, or had another disk, is told so by no leader: its node asks;
 //! - a node asks the peer that reported the newest meta state first, and then the nodes of the meta group: two that only asked
-//!   each other would never hear of anything new.
+//!   each other would never hear of anything new;
+//! - the meta group's nodes are asked in a random order: after an unsafe recovery only one of them may know that a replica is
+//!   marked as created, and that mark does not raise the state's version.
 //!
 //! Not here: what a node that is asked decides (`admission.rs`), when to ask (`server::upkeep`).
 
@@ -136,6 +138,8 @@ impl Joiner {
         }
         let mut through = whom_to_ask(&state, &peers);
         through.retain(|address| *address != self.config.advertise);
+        let in_meta = find_group(&state, META_GROUP).map_or(0, |meta| meta.replicas.len()).min(through.len());
+        through[..in_meta].sort_by_cached_key(|_| uuid::Uuid::new_v4());
         let best = self.best_informed();
         through.sort_by_key(|address| Some(address) != best.as_ref());
         let calls = through.into_iter().filter_map(|address| {

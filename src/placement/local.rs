@@ -175,6 +175,7 @@ impl LocalAgent {
     }
 
     async fn mark_created(&self, replica: ListedReplica) {
+        fail::fail_point!("placement::mark_lost", |_| ());
         let mark = Command::MarkReplicaCreated(MarkReplicaCreated {
             group: replica.group,
             replica: replica.replica,

@@ -361,3 +361,28 @@ async fn who_answers_with_its_replicas_is_not_lost() {
     cluster.wait_ready().await;
     cluster.assert_replicas_equal().await;
 }
+
+/// The wiped nodes ask each other for the meta state first, and both have its latest version before their replicas are marked
+/// as created.
+#[cfg(feature = "failpoints")]
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn wiped_nodes_that_ask_each_other_learn_that_they_may_start() {
+    let mut cluster = Cluster::start(Options { shards: 2, ..Options::default() }.quick_elections()).await;
+    cluster.wait_caught_up().await;
+    let cluster_id = cluster.routing(3).await.unwrap().cluster_id;
+    for id in [1, 2] {
+        cluster.kill(id);
+        std::fs::remove_dir_all(cluster.node(id).data()).unwrap();
+    }
+    cluster
+        .admin(3)
+        .unsafe_recover(UnsafeRecoverRequest { cluster_id, lost_nodes: vec![1, 2] })
+        .await
+        .unwrap();
+    for id in [1, 2] {
+        cluster.node_mut(id).start(Some("placement::mark_lost=fail@180"));
+    }
+    cluster.wait_ready().await;
+    cluster.wait_caught_up().await;
+    cluster.assert_replicas_equal().await;
+}
