@@ -39,7 +39,7 @@ use super::scan_outcome::{ScanId, ScrubResult, SkipReason};
 
 /// Results that are kept for whoever asks.
 const RESULTS_MAX: usize = 16;
-/// Scans at a time; one more is skipped.
+/// Scans at a time; one more is skipped. A checkpoint's or split's scan does not count scrubs and warm-ups against it.
 const RUNNING_MAX: usize = 4;
 
 /// A table as a scan sees it.
@@ -149,7 +149,8 @@ impl Scans {
         (tables, floors): (&BTreeMap<u32, Table>, &Floors),
     ) -> bool {
         let running = self.running.get_mut();
-        if running.len() >= RUNNING_MAX {
+        let rivals = running.iter().filter(|scan| copies.is_none() || scan.gathered.copies.is_some());
+        if rivals.count() >= RUNNING_MAX {
             return false;
         }
         let scanned = |number: u32, table: &Table| ScannedTable {

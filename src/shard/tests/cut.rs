@@ -267,6 +267,17 @@ fn a_base_takes_no_tombstones_away_from_a_delta_that_was_cut_before() {
 }
 
 #[test]
+fn pending_scrubs_do_not_refuse_a_cut() {
+    let replica = filled();
+    for index in 6..12 {
+        apply(replica.machine(), command(index, ShardCommand::Scrub { scrub_id: index }.encode()));
+    }
+    let mut ticket = replica.machine().await_cut(12);
+    apply(replica.machine(), cut(12, 12, 0));
+    assert_eq!(begun(&mut ticket).map(|begun| begun.index), Ok(12));
+}
+
+#[test]
 fn a_cut_builds_only_upon_what_is_remembered() {
     let replica = filled();
     let machine = replica.machine();
