@@ -10,6 +10,7 @@ cargo build --lib --tests --examples "${WORKSPACE[@]}"
 scratch="$(mktemp -d)"
 trap 'rm -rf "$scratch"' EXIT
 export EVERSHARD_TEST_SKIPPED="$scratch/skipped"
+export PROPTEST_RNG_SEED="${PROPTEST_RNG_SEED:-1}"
 
 say "Rust tests that need a real disk (after $SECONDS s)"
 on_disk='test(/^(kill_leader|all_killed|power_cut)::/) or (package(evershard-storage) and not binary(store_crash))'
