@@ -112,7 +112,7 @@ impl PartWriter {
         if leadership.is_self {
             return Ok(false);
         }
-        if !replica.raft.votes() || !replica.is_complete() {
+        if !replica.raft.votes() || !replica.is_complete() || replica.machine.receives_snapshot() {
             return Ok(true);
         }
         let Some((_, leader)) = leadership.leader else { return Ok(false) };

@@ -81,6 +81,11 @@ impl WarmUp {
 }
 
 impl ShardMachine {
+    /// Whether a snapshot is arriving that will replace this replica's state.
+    pub(crate) fn receives_snapshot(&self) -> bool {
+        !self.warming.is_worth_it(Instant::now())
+    }
+
     /// Brings the rows that were used most before the last stop to memory, on this thread: once after every opening and install,
     /// as soon as the replica is ready. `go_on` is asked between batches.
     pub fn warm_hottest(&self, go_on: &mut dyn FnMut() -> bool) {

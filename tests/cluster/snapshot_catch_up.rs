@@ -223,13 +223,23 @@ async fn sends_slowly_to(receiver: u64) -> (Cluster, Pusher) {
     // Less than a slow connection takes, or the receiver would never catch up.
     let load = Load { pause: Duration::from_millis(40), ..Load::small("audit", DIM) };
     let pusher = Pusher::start(cluster.endpoints(), load, 5);
-    wait_progress(std::slice::from_ref(&pusher), 10).await;
-    let then = applied(&cluster, receiver).await[0];
-    cluster.kill(receiver);
     let ids: Vec<u64> = (0..BALLAST_ROWS).collect();
     for ids in ids.chunks(4000) {
         ballast.push(ids, &vec![0.0; ids.len() * DIM]).await.unwrap();
     }
+    // The leader links a snapshot as soon as the receiver needs one, so the ballast must be flushed by then.
+    let filled = applied(&cluster, 1).await[0];
+    eventually("the ballast is flushed", || async {
+        let replica = cluster.replica(1, 0).await.ok_or("no answer")?;
+        if replica.flushed >= filled { Ok(()) } else { Err(format!("{replica:?}")) }
+    })
+    .await;
+    cluster.wait_caught_up().await;
+    let then = applied(&cluster, receiver).await[0];
+    cluster.kill(receiver);
+    wait_progress(std::slice::from_ref(&pusher), 50).await;
+    // More than the retained log.
+    ballast.push(&ids[..2000], &vec![0.0; 2000 * DIM]).await.unwrap();
     for node in cluster.ids().into_iter().filter(|node| *node != receiver) {
         wait_purged(&cluster, node, then).await;
     }
