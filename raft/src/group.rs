@@ -133,15 +133,8 @@ impl<RT: Runtime> Group<RT> {
         self.submit(None, command, None, None)
     }
 
-    /// The same for a command whose CRC-32 the caller has verified. That checksum protects it up to apply on every replica.
-    ///
-    /// # Errors
-    /// As [`Group::propose`].
-    pub fn propose_with_checksum(&self, command: Bytes, crc: u32) -> Result<Answer<RT>, ProposeError> {
-        self.submit(None, command, Some(crc), None)
-    }
-
-    /// The same for one of many concurrent senders. The command may wait briefly to share a round with those of others.
+    /// The same for one of many concurrent senders, with a CRC-32 that the caller has verified. That checksum protects the
+    /// command up to apply on every replica. It may wait briefly to share a round with those of others.
     ///
     /// # Errors
     /// As [`Group::propose`].
