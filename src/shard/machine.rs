@@ -24,7 +24,7 @@ use super::options::ShardOptions;
 use super::recovery::{self, Debts};
 use super::scrubber::ScrubWaker;
 use super::warm_up::WarmUp;
-use super::warm_up_pacer::WarmUpPacer;
+use super::warm_up_pacer::{ApplyCounts, WarmUpPacer};
 use crate::apply::{Applier, PushRefusal, ShardScope, Target, validate_push};
 use crate::model::{Admission, PushOutcome, StepProgress};
 use crate::read::{Marks, ReadError, Reader};
@@ -257,10 +257,15 @@ impl ShardMachine {
 
     /// Runs one of the scans that are pending, asking between its slices whether to go on. False when none is.
     pub fn run_scan(&self, go_on: &mut dyn FnMut() -> bool) -> bool {
-        let mut pacer = WarmUpPacer::new(self.rows.applied());
+        let cold = self.rows.cold_counts();
+        let counts = || ApplyCounts {
+            index: self.rows.applied(),
+            cold_reads: cold.prefetched() + cold.read_by_apply(),
+        };
+        let mut pacer = WarmUpPacer::new(counts());
         self.rows.run_scan(&mut |id| {
             if matches!(id, ScanId::WarmUp(_)) && self.warming.follows_snapshot() {
-                std::thread::sleep(pacer.pause(Instant::now(), self.rows.applied()));
+                std::thread::sleep(pacer.pause(Instant::now(), counts()));
             }
             self.is_of_use(id) && go_on()
         })
