@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use evershard_raft::state_machine::{LogPosition, SnapshotMark};
+use evershard_storage::codec::RowFormat;
 use evershard_storage::mutants::Mutant;
 use evershard_storage::rocks::{FlushedState, RunWriter, StoreError};
 use evershard_storage::table::{DirtyRow, FlushCursor, RowHeader, Table};
@@ -294,6 +295,9 @@ impl Cycle<'_> {
         log: &dyn DurableIndex,
     ) -> Result<(), StoreError> {
         let dirty = self.dirty_rows(number);
+        // No build that lacks the compact format can hold a 16-bit table.
+        let is_half = self.machine.rows().schemas().get(&number).is_some_and(|it| it.precision().is_half());
+        run.set_format(if is_half { RowFormat::Compact } else { RowFormat::Fixed });
         let mut copies = Copies::default();
         let shape = self.machine.rows().read().table(number).map(Table::shape);
         let at_once = shape.map_or(ROWS_PER_LOCK, |shape| rows_a_lock(ROWS_PER_LOCK, shape));

@@ -14,7 +14,7 @@ use rocksdb::SstFileWriter;
 use super::durable;
 use super::error::StoreError;
 use super::store::ReplicaStore;
-use crate::codec::encode_row;
+use crate::codec::{RowFormat, encode_row};
 use crate::keyspace::DiskKey;
 use crate::table::RowHeader;
 
@@ -32,6 +32,7 @@ pub struct RunWriter<'store> {
     dropped: Vec<u32>,
     pub(super) replaces_all: bool,
     is_read_soon: bool,
+    format: RowFormat,
     last: Option<(u32, u64)>,
     rows: u64,
     bytes: u64,
@@ -61,12 +62,18 @@ impl<'store> RunWriter<'store> {
             dropped: Vec::new(),
             replaces_all: false,
             is_read_soon: false,
+            format: RowFormat::default(),
             last: None,
             rows: 0,
             bytes: 0,
             version_max: 0,
             value: Vec::new(),
         }
+    }
+
+    /// Sets the format of the rows that are put from now on.
+    pub fn set_format(&mut self, format: RowFormat) {
+        self.format = format;
     }
 
     /// Adds a row or a tombstone. A tombstone's floats are not written.
@@ -82,7 +89,7 @@ impl<'store> RunWriter<'store> {
     fn write(&mut self, table: u32, key: u64, header: RowHeader, floats: &[f32]) -> Result<(), StoreError> {
         self.advance(table, key)?;
         let mut value = std::mem::take(&mut self.value);
-        encode_row(header, floats, &mut value);
+        encode_row(self.format, header, floats, &mut value);
         let bytes = DiskKey::Row { table, key }.to_bytes();
         let put = self.file()?.put(bytes, &value);
         self.bytes += (bytes.len() + value.len()) as u64;
