@@ -224,6 +224,7 @@ pub(super) struct Turn<'a> {
     /// It repeats until it is released, and blocks nothing by design.
     pub(super) is_load: Cell<bool>,
     pub(super) last_progress: Cell<Time>,
+    most_voters: Cell<usize>,
     pub(super) waiting_for: RefCell<String>,
     next_log: Cell<Time>,
 }
@@ -237,6 +238,7 @@ impl<'a> Turn<'a> {
             release: CancellationToken::new(),
             is_load: Cell::default(),
             last_progress: Cell::new(world.now()),
+            most_voters: Cell::new(0),
             waiting_for: RefCell::default(),
             next_log: Cell::default(),
         }
@@ -249,6 +251,18 @@ impl<'a> Turn<'a> {
     /// Restarts the deadline, for an operation that consists of many calls.
     pub(super) fn progress(&self) {
         self.last_progress.set(self.world.now());
+    }
+
+    /// Looks at a cluster that is refilling its replicas. A new maximum of voters counts as progress, because all the
+    /// throttled snapshots together can take longer than the deadline.
+    pub(super) async fn look_while_refilling(&self) -> Look {
+        let look = self.world.look().await;
+        let voters = look.voters().len();
+        if voters > self.most_voters.get() {
+            self.most_voters.set(voters);
+            self.progress();
+        }
+        look
     }
 
     /// Whether a repeating operation should go on.

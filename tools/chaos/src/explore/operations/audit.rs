@@ -15,7 +15,7 @@ use crate::reshape::is_settled;
 pub(crate) async fn health(turn: &Turn<'_>) -> Outcome<bool> {
     let (world, since) = (turn.world, turn.world.now());
     let is_current = async || {
-        let look = world.look().await;
+        let look = turn.look_while_refilling().await;
         look.is_ready(world.cluster.nodes().len())?;
         look.has_applied(&look.committed()?)
             .or_else(|lag| (world.watch.borrow().synced > since).then_some(()).ok_or(lag))

@@ -18,7 +18,7 @@ use crate::reshape::{describe, hosts, shards};
 async fn await_whole(turn: &Turn<'_>) -> Placement {
     let world = turn.world;
     let is_whole = async || {
-        let (look, placement) = (world.look().await, world.cluster.placement(None).await?);
+        let (look, placement) = (turn.look_while_refilling().await, world.cluster.placement(None).await?);
         look.is_ready(world.cluster.nodes().len())?;
         look.has_all_voters(placement.replicas as usize)?;
         let is_still =
