@@ -25,15 +25,22 @@ async fn pushes_cannot_outrun_a_move() {
     let mut cluster = Cluster::start(options).await;
     let table = Trainer::connect(&cluster.endpoints()).await.integers("t", DIM).await;
     table.set(&Vec::from_iter(0..ROWS), &vec![0.0; ROWS as usize * DIM]).await.unwrap();
-    eventually("the log is purged", || async {
+    let filled = cluster.replica(cluster.leader_of(0).await, 0).await.unwrap().applied;
+    eventually("the rows are flushed and the log is purged", || async {
         let leader = cluster.replica(cluster.leader_of(0).await, 0).await.ok_or("no answer")?;
-        if leader.purged > 0 { Ok(()) } else { Err(format!("{leader:?}")) }
+        if leader.purged > 0 && leader.flushed >= filled { Ok(()) } else { Err(format!("{leader:?}")) }
     })
     .await;
     let to_node = cluster.add_node();
 
     let (is_moved, ids) = (AtomicBool::new(false), Vec::from_iter(0..PUSHED_ROWS));
+    let phases = parking_lot::Mutex::new(BTreeSet::new());
     let pushing = async {
+        // Nothing slows pushes before the transfer begins, and they could use up the hold by then.
+        eventually("the transfer begins", || async {
+            if phases.lock().contains("snapshot") { Ok(()) } else { Err(format!("{phases:?}")) }
+        })
+        .await;
         let mut pushes = 0.0;
         while !is_moved.load(Ordering::Relaxed) {
             table.push(&ids, &vec![-1.0; ids.len() * DIM]).await.unwrap();
@@ -41,7 +48,6 @@ async fn pushes_cannot_outrun_a_move() {
         }
         pushes
     };
-    let phases = parking_lot::Mutex::new(BTreeSet::new());
     let moving = async {
         change(&cluster, Change::Move(ReplicaMove { shard: 0, to_node, ..Default::default() })).await;
         eventually("the move ends", || async {
@@ -54,7 +60,7 @@ async fn pushes_cannot_outrun_a_move() {
     };
     let (pushes, ()) = tokio::join!(pushing, moving);
 
-    assert!(phases.lock().contains("snapshot"), "{phases:?}");
+    assert!(pushes > 10.0, "{pushes}");
     for node in 1..=to_node {
         assert!(!cluster.node(node).log_contains("the log behind the snapshot is gone"));
     }
