@@ -26,11 +26,9 @@ from evershard.errors import AlreadyClosed, Conflict, InvalidArgument
 from evershard.job import Job
 from evershard.schedules import Cosine, StepDecay, WarmUp
 from evershard.table import Table
-from evershard.tensor import Tensor, dtype_name
+from evershard.tensor import Tensor, dtype_name, table_dtype_name
 
 __all__ = ["Cluster", "connect"]
-
-_SHORT_DTYPES = {"f32": "float32", "bf16": "bfloat16", "f16": "float16"}
 
 
 def connect(
@@ -122,7 +120,7 @@ class Cluster:
         native = self._connection()
         kinds = (_definition(optimizer), _definition(initializer))
         rules = (_definition(admission), _definition(eviction))
-        dtype = dtype_name(_SHORT_DTYPES.get(dtype, dtype))
+        dtype = table_dtype_name(dtype)
         definition = Definition(optimizer, initializer, (dim, non_finite, admission, eviction, dtype))
         try:
             handle = native.create_table(name, dim, kinds, rules, non_finite, dtype)

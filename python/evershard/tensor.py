@@ -27,6 +27,11 @@ __all__ = ["Tensor"]
 _NUMPY = {"float32": np.float32, "float16": np.float16, "bfloat16": np.float32}
 
 
+def table_dtype_name(dtype: Any) -> str:
+    """As :func:`dtype_name`, also of the short names that tables use."""
+    return dtype_name({"f32": "float32", "bf16": "bfloat16", "f16": "float16"}.get(dtype, dtype))
+
+
 def dtype_name(dtype: Any) -> str:
     """``"float32"``, ``"float16"`` or ``"bfloat16"``, of a name or of a dtype of numpy or PyTorch.
 

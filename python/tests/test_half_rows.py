@@ -3,6 +3,7 @@
 import json
 import subprocess
 import time
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import numpy as np
@@ -103,6 +104,50 @@ def test_training_keeps_its_bits_through_a_split_a_failover_and_a_restore(binary
         ctl(binary, cluster, "checkpoint", "export", "three", "--from", url, "--format", "npz", "--out", out)
     with np.load(next(out.glob("*.npz"))) as exported:
         np.testing.assert_array_equal(exported["t.vectors"][np.argsort(exported["t.ids"])], saved)
+
+
+def test_a_bsp_job_keeps_its_bits_through_a_split_and_a_failover(binary):
+    ids = np.arange(500)
+    gradients = np.random.default_rng(2).normal(size=(6, 2, 500, 7)).astype(np.float32)
+
+    def train(cluster, events):
+        name = "bsp"
+        cluster.create_table(name, 7, es.Adagrad(0.001, rowwise=True), es.Normal(seed=1), dtype="bf16")
+
+        def work(rank):
+            with es.connect(cluster.endpoints) as own, own.job(name, workers=2, staleness=0).worker(rank) as worker:
+                for step in range(6):
+                    worker.push(own.table(name), ids, gradients[step, rank])
+                    if rank == 0 and step in events:
+                        events[step]()
+                    worker.tick()
+
+        with ThreadPoolExecutor(2) as pool:
+            list(pool.map(work, range(2)))
+        return cluster.table(name).pull(ids)
+
+    with es.local(3, 2) as cluster:
+        expected = train(cluster, {})
+    with es.local(3, 2) as cluster:
+        events = {1: lambda: ctl(binary, cluster, "shard", "split", 0), 3: lambda: cluster.kill_node(1)}
+        np.testing.assert_array_equal(train(cluster, events), expected)
+
+
+@pytest.mark.filterwarnings("error")
+@pytest.mark.parametrize("dtype", DTYPES)
+def test_convert_makes_16_bit_tables(cluster, name, dtype):
+    torch = pytest.importorskip("torch")
+    est = pytest.importorskip("evershard.torch")
+    weight = torch.randn(20, 4)
+    # The second model finds the same rows, so it has no reason to warn.
+    for _ in range(2):
+        with es.connect(cluster.endpoints) as own:
+            model = torch.nn.Embedding.from_pretrained(weight.clone(), freeze=False)
+            est.convert(model, own, es.SGD(0.1), name=name, table_dtype=dtype)
+            assert model.table.dtype == dtype
+            np.testing.assert_array_equal(model(torch.arange(20)).detach(), nearest(weight.numpy(), dtype))
+            with pytest.raises(es.Conflict, match="already converted"):
+                est.convert(model, own, es.SGD(0.1), name=name)
 
 
 def test_min_l2_judges_the_weights_and_not_their_packed_words(cluster, name):

@@ -27,6 +27,7 @@ from evershard._torch.weight import TableWeight
 from evershard.definitions import SGD, Adagrad, Adam, Constant, Normal, Uniform
 from evershard.errors import Conflict
 from evershard.hashing import hash_ids
+from evershard.tensor import table_dtype_name
 
 #: The converted modules of this process, by cluster and table number.
 _converted: weakref.WeakValueDictionary = weakref.WeakValueDictionary()
@@ -34,6 +35,7 @@ _converted: weakref.WeakValueDictionary = weakref.WeakValueDictionary()
 
 class _Converted:
     _is_converted = True
+    table: Any
     #: The path, table name and seed of the conversion.
     _settings: tuple = (None,)
     #: The ``reset_parameters`` of the module's original class.
@@ -61,6 +63,7 @@ def convert(
     exclude: Iterable[str] = (),
     if_exists: str | None = None,
     max_pull_bytes: int = MAX_PULL_BYTES,
+    table_dtype: Any = "f32",
 ) -> nn.Module:
     """Turns every ``nn.Embedding`` and ``nn.EmbeddingBag`` of a model into a table, in place.
 
@@ -78,13 +81,14 @@ def convert(
         if_exists: what to do with an existing table. ``"resume"`` keeps its rows, ``"replace"`` drops it first,
             and ``"error"`` raises. The default resumes, and warns if that discards the model's weights.
         max_pull_bytes: the most that one operation on a whole ``weight``, or ``state_dict()``, may pull.
+        table_dtype: how the tables store weights, as ``dtype`` of :meth:`evershard.Cluster.create_table`.
 
     Returns:
         The same model.
 
     Raises:
-        Conflict: a table exists with another dim, optimizer or seed, or the model was converted with
-            other settings.
+        Conflict: a table exists with another dim, optimizer, dtype or seed, or the model was converted
+            with other settings.
     """
     if any(isinstance(module, DistributedDataParallel) for module in model.modules()):
         raise ValueError("convert the model before wrapping it in DistributedDataParallel")
@@ -100,7 +104,7 @@ def convert(
     def name_of(path: str) -> str:
         return ".".join(filter(None, (name, path)))
 
-    move(model, cluster, optimizer, name_of, seed, excluded, if_exists, max_pull_bytes)
+    move(model, cluster, optimizer, name_of, seed, excluded, if_exists, max_pull_bytes, table_dtype)
     return model
 
 
@@ -113,11 +117,14 @@ def move(
     excluded: set,
     if_exists: str | None,
     max_pull_bytes: int = MAX_PULL_BYTES,
+    table_dtype: Any = "f32",
 ) -> None:
     """`convert` with a function from module path to table name. The model is unchanged if this raises."""
+    dtype = table_dtype_name(table_dtype)
     for path, module in model.named_modules():
         if isinstance(module, _Converted) and module._settings[0] == path:
             is_new = module in excluded or if_exists in ("replace", "error")
+            is_new |= optimizer is not None and dtype != table_dtype_name(module.table.dtype)
             _check_again(module, cluster, optimizer, (path, name_of(path), seed), is_new)
     movable = list(_movable(model, excluded))
     if movable and if_exists in ("replace", "error"):
@@ -129,7 +136,7 @@ def move(
     opened, discarded = [], []
     for path, modules in movable:
         name, weight = name_of(path), modules[0].weight
-        table, is_uploaded = _open(cluster, name, modules[0], optimizer, configs.get(modules[0]), seed)
+        table, is_uploaded = _open(cluster, name, modules[0], optimizer, configs.get(modules[0]), seed, dtype)
         if if_exists is None and optimizer is not None and not (is_uploaded or weight.is_meta):
             discarded += [] if has_values(table, weight) else [name]
         if _converted.setdefault((cluster, table.number), modules[0]) is not modules[0]:
@@ -294,7 +301,9 @@ def _initializer(module: Any, config: Any, seed: int) -> Any:
     return Constant(low) if low == high else Uniform(low, high, seed)
 
 
-def _open(cluster: Any, name: str, module: Any, optimizer: Any, config: Any, seed: int) -> tuple[Any, bool]:
+def _open(
+    cluster: Any, name: str, module: Any, optimizer: Any, config: Any, seed: int, dtype: str
+) -> tuple[Any, bool]:
     """Creates or finds the module's table, and returns it once it has its initial rows.
 
     Also returns whether this call uploaded them all.
@@ -311,11 +320,11 @@ def _open(cluster: Any, name: str, module: Any, optimizer: Any, config: Any, see
             weight = _run_initializer(name, module, config)
         is_generated = weight.is_meta
         try:
-            table = cluster.create_table(name, dim, optimizer, initializer if is_generated else None)
+            table = cluster.create_table(name, dim, optimizer, initializer if is_generated else None, dtype=dtype)
         except Conflict:
             # One process may build the model on the meta device and another with weights.
             is_generated = not is_generated
-            table = cluster.create_table(name, dim, optimizer, initializer if is_generated else None)
+            table = cluster.create_table(name, dim, optimizer, initializer if is_generated else None, dtype=dtype)
             if is_generated and table.size() <= (module.padding_idx is not None):
                 raise Conflict(
                     f"table {name!r} was created from the meta device and would ignore these weights: "

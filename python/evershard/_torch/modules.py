@@ -48,7 +48,7 @@ class Embedding(Rows):
         gradient_encoding: as for :meth:`evershard.Table.with_encoding`; the table handle's by default.
         max_norm, norm_type, scale_grad_by_freq: as in PyTorch.
         sparse: has no effect, because only the rows that were used are ever updated.
-        device, dtype: of the output; ``to()`` changes them. The servers store float32.
+        device, dtype: of the output; ``to()`` changes them. They do not affect how the table stores rows.
     """
 
     def __init__(

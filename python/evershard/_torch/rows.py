@@ -19,7 +19,7 @@ from evershard.errors import UnknownTable
 from evershard._torch.exchange import Request
 from evershard._torch.handle import Handle
 from evershard._torch.member import NO_CONTEXT, Member
-from evershard._torch.upload import upload_rows
+from evershard._torch.upload import as_stored, upload_rows
 from evershard._torch.weight import TableWeight
 
 __all__ = ["Rows", "ids_of"]
@@ -127,7 +127,7 @@ class Rows(Member, nn.Module):
         table = _table(table, cluster, dim, optimizer, options.pop("initializer", None))
         upload_rows(table, embeddings)
         sample = np.linspace(0, rows - 1, min(rows, 1024), dtype=np.int64)
-        if not np.array_equal(table.pull(sample), embeddings.detach()[sample].cpu().float().numpy()):
+        if not np.array_equal(table.pull(sample), as_stored(table, embeddings.detach()[sample])):
             warnings.warn(
                 f"table {table.name!r} keeps its existing rows, which differ from the pretrained ones: "
                 "to replace them, call table.clear() first",

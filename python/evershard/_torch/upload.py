@@ -38,10 +38,16 @@ def read_tensor(tensor: Any) -> torch.Tensor:
     return torch.from_numpy(tensor.pull(out=np.empty(tensor.shape, np.float32)))
 
 
+def as_stored(table: Any, weight: torch.Tensor) -> np.ndarray:
+    """The rows as a pull returns them after they were assigned."""
+    stored = {"bf16": torch.bfloat16, "f16": torch.float16}.get(table.dtype, torch.float32)
+    return weight.detach().cpu().float().to(stored).float().numpy()
+
+
 def has_values(table: Any, weight: torch.Tensor) -> bool:
     """Whether the table's first rows are these."""
     return all(
-        np.array_equal(table.pull(np.r_[chunk]), weight[chunk].detach().cpu().float().numpy())
+        np.array_equal(table.pull(np.r_[chunk]), as_stored(table, weight[chunk]))
         for chunk in chunks(len(weight), table.dim)
     )
 
