@@ -21,6 +21,8 @@ pub(super) struct Watch {
     pub(super) last_structural_change: Time,
     /// Lost servers whose replicas are not rebuilt yet.
     pub(super) repairs: usize,
+    /// An unsafe recovery may have lost entries that were archived.
+    pub(super) has_lost_entries: bool,
     /// When each added server joined.
     pub(super) joined: BTreeMap<u64, Time>,
     look: Look,

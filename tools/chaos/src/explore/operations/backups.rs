@@ -292,6 +292,10 @@ pub(crate) async fn replay(turn: &Turn<'_>, pick: u32, until: Until) -> Outcome<
         let may_fail = reply.code == Some(3) || world.watch.borrow().last_disturbance + AFTERMATH > from;
         match serde_json::from_str(&reply.stdout) {
             Ok(replayed) if reply.is_success() => break replayed,
+            // The archive keeps the lost entries, so it lacks the new ones that have their indexes.
+            _ if world.watch.borrow().has_lost_entries && problem.contains("has another history") => {
+                return Ok(false);
+            }
             _ if may_fail => turn.wait_for(problem).await,
             _ => return Err(Stop::failed(problem)),
         }

@@ -122,6 +122,7 @@ pub(crate) async fn unsafe_recover(turn: &Turn<'_>, pick: u32) -> Outcome<bool> 
     world.era.update(|era| era + 1);
     let synced = world.watch.borrow().synced;
     world.model.borrow().may_lose(synced);
+    world.watch.borrow_mut().has_lost_entries = true;
     world.log(format_args!("    server {survivor} survives; it was current at {synced:.2?}"));
     for node in &lost {
         world.cluster.kill(*node).await?;
