@@ -7,6 +7,7 @@
 //!
 //! Not here: what may be in flight (`budget`), which time a command is given (`leader_clock`).
 
+use std::collections::VecDeque;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -33,6 +34,10 @@ use crate::type_config::{Command, Peer, Runtime, Tokio, TypeConfig};
 /// A round is full with this much. Its fixed costs no longer matter then.
 const ROUND_BYTES: usize = 256 << 10;
 const ROUND_WAIT_MAX: Duration = Duration::from_millis(50);
+/// Proposals that are looked at to tell a crowd of senders from a few.
+const CROWD: usize = 8;
+const CROWD_WAIT_FACTOR: u32 = 3;
+const CROWD_WAIT_MAX: Duration = Duration::from_millis(200);
 /// The longest that a proposal waits for a copy. It is far below the clients' timeouts.
 const COPY_WAIT_MAX: Duration = Duration::from_secs(2);
 const COPY_POLL: Duration = Duration::from_millis(5);
@@ -86,32 +91,74 @@ impl<RT: Runtime> Proposal<RT> {
     }
 }
 
-/// The last proposal that openraft was given.
+/// The last round that openraft was given.
 struct Previous {
     sender: Option<u64>,
     answered: oneshot::Receiver<()>,
+}
+
+/// The senders of the last few proposals.
+#[derive(Default)]
+struct Senders(VecDeque<u64>);
+
+impl Senders {
+    fn note(&mut self, sender: u64) {
+        self.0.truncate(CROWD - 1);
+        self.0.push_front(sender);
+    }
+
+    /// Whether nearly every proposal comes from another sender.
+    fn is_crowd(&self) -> bool {
+        let firsts =
+            self.0.iter().enumerate().filter(|(at, one)| !self.0.range(..*at).any(|other| other == *one));
+        firsts.count() >= CROWD - CROWD / 4
+    }
+}
+
+/// Adds to `round` what arrives until `end`. Returns false if the round must go before that.
+async fn gather<RT: Runtime>(
+    round: &mut Vec<Proposal<RT>>,
+    proposals: &mut mpsc::Receiver<Proposal<RT>>,
+    end: impl Future,
+) -> bool {
+    let mut end = std::pin::pin!(end);
+    let mut bytes: usize = round.iter().map(|proposal| proposal.payload.len()).sum();
+    while bytes < ROUND_BYTES && round.last().is_none_or(|last| last.sender.is_some()) {
+        let next = std::pin::pin!(proposals.recv());
+        let Either::Left((Some(proposal), _)) = select(next, &mut end).await else { return true };
+        bytes += proposal.payload.len();
+        round.push(proposal);
+    }
+    false
 }
 
 /// Adds to `round` what arrives until the previous round is answered. A lone sender never waits.
 async fn fill<RT: Runtime>(
     round: &mut Vec<Proposal<RT>>,
     proposals: &mut mpsc::Receiver<Proposal<RT>>,
-    mut previous: Previous,
+    previous: Previous,
 ) {
     let Some(first) = round.first().filter(|first| first.sender != previous.sender) else { return };
-    let (mut bytes, until) = (first.payload.len(), first.queued_at + ROUND_WAIT_MAX);
-    let filling = async {
-        while bytes < ROUND_BYTES && round.last().is_some_and(|last| last.sender.is_some()) {
-            let next = std::pin::pin!(proposals.recv());
-            let Either::Left((Some(proposal), _)) = select(next, &mut previous.answered).await else {
-                return;
-            };
-            bytes += proposal.payload.len();
-            round.push(proposal);
+    let until = first.queued_at + ROUND_WAIT_MAX;
+    // After the deadline, the round goes as it is.
+    let _ = RT::timeout_at(until, gather(round, proposals, previous.answered)).await;
+}
+
+/// Gathers the next round of a crowd: while the previous one commits, and for a multiple of that time. Commits take
+/// longer on a saturated node, so rounds grow with the load.
+async fn gather_crowd<RT: Runtime>(
+    round: &mut Vec<Proposal<RT>>,
+    proposals: &mut mpsc::Receiver<Proposal<RT>>,
+    previous: Previous,
+) {
+    let sent_at = RT::Instant::now();
+    let gathering = async {
+        if gather(round, proposals, previous.answered).await {
+            let commit = RT::Instant::now() - sent_at;
+            gather(round, proposals, RT::sleep(commit * CROWD_WAIT_FACTOR)).await;
         }
     };
-    // After the deadline, the round goes as it is.
-    let _ = RT::timeout_at(until, filling).await;
+    let _ = RT::timeout(CROWD_WAIT_MAX, gathering).await;
 }
 
 /// Hands proposals to openraft in order.
@@ -124,16 +171,23 @@ pub(crate) async fn run_proposer<RT: Runtime>(
 ) {
     // Proposals that were queued during the last renewal. If it failed, they fail without another wait.
     let mut waited = 0usize;
-    let (mut round, mut previous) = (Vec::new(), None);
-    while let Some(Some(first)) = stop.run_until_cancelled(proposals.recv()).await {
-        while is_copy_outrun() && RT::Instant::now() - first.queued_at < COPY_WAIT_MAX && !stop.is_cancelled()
-        {
+    let (mut round, mut previous, mut senders) = (Vec::new(), None::<Previous>, Senders::default());
+    while !stop.is_cancelled() {
+        if let Some(previous) = previous.take_if(|_| senders.is_crowd()) {
+            gather_crowd(&mut round, &mut proposals, previous).await;
+        }
+        if round.is_empty() {
+            let Some(Some(first)) = stop.run_until_cancelled(proposals.recv()).await else { return };
+            round.push(first);
+        }
+        let queued_at = round[0].queued_at;
+        while is_copy_outrun() && RT::Instant::now() - queued_at < COPY_WAIT_MAX && !stop.is_cancelled() {
             RT::sleep(COPY_POLL).await;
         }
-        round.push(first);
         if let Some(previous) = previous.take() {
             fill(&mut round, &mut proposals, previous).await;
         }
+        round.iter().filter_map(|proposal| proposal.sender).for_each(|sender| senders.note(sender));
         if waited > 0 {
             waited = waited.saturating_sub(round.len());
         } else if leader.needs_renewal() {
@@ -195,6 +249,10 @@ mod tests {
 
     /// Sender 1's round is answered after `answer_ms`. Returns the proposals of the next round, and how long it waited.
     fn next_round(sent: &'static [Sent], answer_ms: u64) -> (usize, u128) {
+        round_of(sent, answer_ms, false)
+    }
+
+    fn round_of(sent: &'static [Sent], answer_ms: u64, is_crowd: bool) -> (usize, u128) {
         SimRuntime::with_seed(1).block_on(async move {
             let (budget, state) = (Budget::new(u64::MAX, 100), Arc::default());
             let (queue, mut proposals) = mpsc::channel(100);
@@ -209,7 +267,12 @@ mod tests {
                 drop(answer);
             });
             let mut round = vec![proposals.recv().await.unwrap()];
-            fill(&mut round, &mut proposals, Previous { sender: Some(1), answered }).await;
+            let previous = Previous { sender: Some(1), answered };
+            if is_crowd {
+                gather_crowd(&mut round, &mut proposals, previous).await;
+            } else {
+                fill(&mut round, &mut proposals, previous).await;
+            }
             (round.len(), round[0].queued_at.elapsed().as_millis())
         })
     }
@@ -218,6 +281,24 @@ mod tests {
     fn other_senders_share_the_next_round() {
         assert_eq!(next_round(&[(Some(2), 10), (Some(3), 10), (Some(1), 10)], 7), (3, 7));
         assert_eq!(next_round(&[(Some(2), 10)], 60_000), (1, ROUND_WAIT_MAX.as_millis()));
+    }
+
+    #[test]
+    fn a_crowd_waits_in_proportion_to_the_commit_time() {
+        assert_eq!(round_of(&[(Some(2), 10), (Some(3), 10)], 7, true), (2, 28));
+        assert_eq!(round_of(&[(Some(2), 10)], 100, true), (1, CROWD_WAIT_MAX.as_millis()));
+        assert_eq!(round_of(&[(Some(2), 10), (None, 10)], 7, true), (2, 0));
+        assert_eq!(round_of(&[(Some(2), ROUND_BYTES)], 7, true), (1, 0));
+    }
+
+    #[test]
+    fn five_senders_are_no_crowd() {
+        let is_crowd = |count: u64| {
+            let mut senders = Senders::default();
+            (0..100).for_each(|turn| senders.note(turn % count));
+            senders.is_crowd()
+        };
+        assert_eq!([1, 5, 6, 32].map(is_crowd), [false, false, true, true]);
     }
 
     #[test]
