@@ -1,4 +1,4 @@
-//! Raft's log records as text, for offline tools.
+//! Reads Raft's stored records for callers that cannot decode them, mostly as text for offline tools.
 
 use bytes::Bytes;
 
@@ -21,6 +21,13 @@ pub fn vote_in_words(bytes: &[u8]) -> String {
 pub fn committed_in_words(bytes: &[u8]) -> String {
     let id = decode_committed(Bytes::copy_from_slice(bytes));
     or_unreadable(id.map(|id| format!("up to entry {} of term {}", id.index, id.leader_id.term)))
+}
+
+/// Whether a stored membership has a learner, which is a replica that is being built.
+#[must_use]
+pub fn has_learner(membership: Bytes) -> bool {
+    membership_codec::decode(membership)
+        .is_ok_and(|stored| stored.membership().learner_ids().next().is_some())
 }
 
 /// A membership entry.
@@ -46,6 +53,12 @@ pub fn membership_in_words(bytes: &[u8]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_learner_is_found() {
+        assert!(has_learner(Bytes::from_static(include_bytes!("../golden/membership-1.bin"))));
+        assert!(!has_learner(Bytes::new()));
+    }
 
     #[test]
     fn what_the_raft_crate_writes_is_read() {

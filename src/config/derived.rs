@@ -15,7 +15,7 @@ pub(crate) fn disk_bytes(data: &Path) -> u64 {
 /// Adjusts the settings for which `is_given` is false. `disk_bytes` is this node's share of the disk.
 pub(super) fn derive(config: &mut ServerConfig, disk_bytes: u64, is_given: impl Fn(&str) -> bool) {
     if !is_given("flush_dirty_bytes") {
-        config.flush_dirty_bytes = config.flush_dirty_bytes.max(config.memory_budget / 8);
+        config.flush_dirty_bytes = config.flush_dirty_bytes.max(config.memory_budget / 2);
     }
     if !is_given("log_hold_bytes") && disk_bytes > 0 {
         config.log_hold_bytes = (disk_bytes / 16).max(256 << 20);
@@ -46,7 +46,7 @@ mod tests {
 
     #[test]
     fn bounds_follow_the_machine_and_explicit_settings_keep_their_meaning() {
-        assert_eq!(derived(&[]), (16 << 30, 256 << 30, 64, 4));
+        assert_eq!(derived(&[]), (64 << 30, 256 << 30, 64, 4));
         let old = ["flush_dirty_bytes", "log_hold_bytes", "read_threads", "split_above_bytes"];
         assert_eq!(derived(&old), (256 << 20, 2 << 30, 3, 0));
         let all = [&old[..], &["disk_read_threads", "shards_per_node"]].concat();

@@ -63,8 +63,10 @@ pub fn flush_replica(
         return Ok(None);
     }
     settle_absent(machine, &mut debts)?;
-    space::reclaim(machine, &mut debts);
     let wants_rewrite = space::prepare_rewrite(machine, &debts);
+    if !wants_rewrite {
+        space::reclaim(machine, &mut debts);
+    }
     let Some(noted) = note(machine, &debts, wants_rewrite) else { return Ok(None) };
     let mut cycle = Cycle { machine, noted, tombstones: Vec::new() };
     let outcome = cycle.run(log);
@@ -102,6 +104,7 @@ pub fn spill_replica(machine: &ShardMachine, log: &dyn DurableIndex) -> Result<O
                 cycle.tombstones.iter().map(|(_, version)| *version).fold(debts.tombstones_to, u64::max);
             debts.tombstones.extend(cycle.tombstones);
             space::count_run(machine, &mut debts, bytes, cycle.noted.growth);
+            space::reclaim(machine, &mut debts);
             Ok(Some(bytes))
         }
         Err(error) => {

@@ -14,6 +14,8 @@ const ROUTINE_INTERVALS_MAX: u32 = 30;
 /// Flushes that are due only by age start at most this often per interval and node. Each costs several syncs, however
 /// few rows it writes.
 const ROUTINE_FLUSHES_PER_INTERVAL: u32 = 8;
+/// Under load they are this many times rarer, because that cost then competes with pushes.
+const ROUNDS_UNDER_LOAD: u32 = 4;
 /// Less log than this behind the last flush is replayed in a moment.
 const REPLAY_COST_FEW: u64 = 1 << 20;
 /// How many intervals a flush may wait then.
@@ -27,6 +29,14 @@ const REST: u32 = 10;
 /// dirty row has to be read from the store once.
 pub(super) fn replay_cost(log_bytes: u64, entries: u64, dirty_rows: u64) -> u64 {
     log_bytes + entries * 4096 + dirty_rows * 2048
+}
+
+/// The part of a [`replay_cost`] that counts. While the group builds a replica, flushes would compete with the copy for
+/// CPU and disk, so a restart may take longer then.
+pub(super) fn discounted(cost: u64, is_building: impl FnOnce() -> bool) -> u64 {
+    const FULLY_COUNTED: u64 = 64 << 20;
+    const LONGER: u64 = 3;
+    if cost > FULLY_COUNTED && is_building() { (cost / LONGER).max(FULLY_COUNTED) } else { cost }
 }
 
 /// The [`replay_cost`] at which flushes are due at once.
@@ -100,9 +110,10 @@ pub(super) fn next(replicas: &[Unflushed], interval: Duration, bounds: ReplayBou
     let replay_cost_max = replay_cost_max(replicas, bounds.node).min(bounds.replica);
     let dirty: u64 =
         replicas.iter().filter(|replica| !replica.put_off).map(|replica| replica.dirty_bytes).sum();
-    let under_load =
-        Duration::from_secs_f64(dirty as f64 / ROUTINE_BYTES_PER_S).min(interval * ROUTINE_INTERVALS_MAX);
     let round = interval * (replicas.len() as u32 / ROUTINE_FLUSHES_PER_INTERVAL);
+    let under_load = Duration::from_secs_f64(dirty as f64 / ROUTINE_BYTES_PER_S)
+        .max(round * ROUNDS_UNDER_LOAD)
+        .min(interval * ROUTINE_INTERVALS_MAX);
     let due = replicas
         .iter()
         .enumerate()
@@ -221,6 +232,9 @@ mod tests {
         let aged = |intervals: u32| Unflushed { age: INTERVAL * intervals, ..FRESH };
         assert_eq!(next(&[aged(31); 256], INTERVAL), None);
         assert!(next(&[aged(32); 256], INTERVAL).is_some());
+        assert_eq!(next(&[aged(15); 32], INTERVAL), None);
+        assert!(next(&[aged(16); 32], INTERVAL).is_some());
+        assert!(next(&[Unflushed { idle: INTERVAL, ..aged(4) }; 32], INTERVAL).is_some());
         assert!(next(&[Unflushed { dirty_bytes: DIRTY_MAX, ..FRESH }; 256], INTERVAL).is_some());
     }
 
@@ -234,6 +248,14 @@ mod tests {
     fn a_long_log_makes_it_due_at_once() {
         assert!(!is_due(Unflushed { replay_cost: REPLAY_COST_MAX - 1, ..FRESH }));
         assert!(is_due(Unflushed { replay_cost: REPLAY_COST_MAX, ..FRESH }));
+    }
+
+    #[test]
+    fn the_log_may_be_three_times_as_long_while_a_replica_is_built() {
+        let is_due = |cost, is_building| is_due(behind(discounted(cost, || is_building)));
+        assert!(is_due(REPLAY_COST_MAX, false));
+        assert!(!is_due(3 * REPLAY_COST_MAX - 3, true));
+        assert!(is_due(3 * REPLAY_COST_MAX, true));
     }
 
     #[test]

@@ -16,6 +16,7 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use evershard_raft::describe::has_learner;
 use parking_lot::{Condvar, Mutex};
 use tokio::sync::Notify;
 
@@ -334,9 +335,12 @@ impl Shared {
 
 impl Replica {
     /// Dirty rows cannot leave memory: no replica may let them grow to more than this part of the node's budget.
+    /// The part is larger while memory is free.
     fn dirty_share(&self, replicas: usize) -> u64 {
-        let parts = (2 * replicas as u64).max(16);
-        self.machine.rows().budget().limit().map_or(u64::MAX, |limit| limit / parts)
+        let (budget, parts) = (self.machine.rows().budget(), 2 * replicas as u64);
+        let Some(limit) = budget.limit() else { return u64::MAX };
+        let free = limit.saturating_sub(budget.used());
+        (limit / parts.max(16)).max(limit.min(free.saturating_mul(2)) / parts.max(2))
     }
 
     /// Work that a flush would spare a restart. Entries that are not applied yet do not count, because no flush helps against
@@ -344,7 +348,8 @@ impl Replica {
     fn replay_cost(&self) -> u64 {
         let (flushed, applied) = (self.machine.flushed_index(), self.machine.rows().applied());
         let bytes = self.log.bytes_since(flushed).saturating_sub(self.log.bytes_since(applied));
-        due::replay_cost(bytes, applied.saturating_sub(flushed), self.machine.dirty_rows())
+        let cost = due::replay_cost(bytes, applied.saturating_sub(flushed), self.machine.dirty_rows());
+        due::discounted(cost, || has_learner(self.machine.lock_small().membership.clone()))
     }
 
     fn has_work(&self) -> bool {
@@ -378,7 +383,8 @@ impl Replica {
         log: &dyn DurableIndex,
     ) -> Result<Option<u64>, ShardError> {
         let dirty = self.machine.dirty_bytes();
-        let is_for_memory = dirty >= self.dirty_share(replicas.len()) && dirty < shared.dirty_bytes_max;
+        let is_for_memory = (self.dirty_share(replicas.len())..shared.dirty_bytes_max).contains(&dirty)
+            && self.machine.rows().may_lack_rows();
         if !is_for_memory || shared.log_presses(self, replicas) || self.state.lock().put_off {
             return Ok(None);
         }

@@ -1,8 +1,9 @@
 //! Frees the disk space of overwritten and removed rows.
 //!
-//! If all rows of a replica are in memory and many are dirty, the flush writes all of them and discards the older files.
-//! This *rewrite* costs at most three ordinary flushes and replaces a compaction that would read and write everything
-//! again. All other stores rely on RocksDB's compaction, which is started here when 40 % of a store is obsolete.
+//! If all rows of a replica are in memory, the flush can write all of them and discard the older files. This *rewrite*
+//! is chosen when a third of the rows is dirty, or when the store is due for compaction. No other flush runs beside it,
+//! so it needs less disk space than a compaction under load. All other stores rely on RocksDB's compaction, which is
+//! started here when 40 % of a store is obsolete.
 
 use evershard_storage::table::Table;
 
@@ -23,16 +24,24 @@ pub(super) fn prepare_rewrite(machine: &ShardMachine, debts: &Debts) -> bool {
         return false;
     }
     let on_disk = machine.store().metrics().disk_bytes;
+    let obsolete = debts.obsolete_bytes.unwrap_or(0);
+    // After this flush, if its rows are not new.
+    let is_due = obsolete >= on_disk / 4 && is_due(obsolete + dirty, on_disk + dirty);
     let kept_above = machine.lock_small().small.kept_above;
     let slots: Vec<(u32, u32)> = {
         let set = machine.rows().read();
         let resident: u64 = set.tables().values().map(|t| t.resident() * t.row_bytes() as u64).sum();
         // New rows supersede nothing on disk, so a bulk load does not qualify.
-        let is_worthwhile =
-            on_disk >= STORE_BYTES_MIN && dirty > resident / 3 && on_disk + dirty > resident + resident / 4;
-        let is_possible = set.tables().values().all(Table::is_whole) && !needs_tombstones(debts, kept_above);
-        // Dirty rows cannot be evicted.
-        if !is_worthwhile || !is_possible || !machine.rows().budget().has_room_for(resident) {
+        let is_mostly_new = dirty > resident / 3 && on_disk + dirty > resident + resident / 4;
+        let is_worthwhile = on_disk >= STORE_BYTES_MIN && (is_mostly_new || is_due);
+        let is_possible = machine.ready()
+            && set.tables().values().all(Table::is_whole)
+            && !set.scans_need_the_store()
+            && !needs_tombstones(debts, kept_above);
+        // Dirty rows cannot be evicted, so new rows need room while the flush runs.
+        let added = set.tables().values().map(growth).sum::<i64>() - debts.growth;
+        let room = (added.max(0) as u64).saturating_mul(resident.div_ceil(dirty)).min(resident);
+        if !is_worthwhile || !is_possible || !machine.rows().budget().has_room_for(room) {
             return false;
         }
         set.tables().iter().map(|(number, table)| (*number, table.slots())).collect()
@@ -74,15 +83,18 @@ pub(super) fn count_rewrite(debts: &mut Debts, tombstones: usize, growth: i64) {
     debts.growth = growth;
 }
 
-/// Compacts the store once 40 % of it is obsolete. RocksDB can tell neither new rows from overwritten ones, nor
-/// tombstones from small rows.
+/// Compacts the store if it is due. RocksDB can tell neither new rows from overwritten ones, nor tombstones from small
+/// rows.
 pub(super) fn reclaim(machine: &ShardMachine, debts: &mut Debts) {
     let (store, obsolete) = (machine.store(), debts.obsolete_bytes.unwrap_or(0));
     store.delete_obsolete_files();
-    if obsolete >= OBSOLETE_BYTES_MIN
-        && obsolete >= store.metrics().disk_bytes / 5 * 2
-        && store.reclaim_space()
+    if obsolete >= OBSOLETE_BYTES_MIN && is_due(obsolete, store.metrics().disk_bytes) && store.reclaim_space()
     {
         debts.obsolete_bytes = Some(0);
     }
+}
+
+/// Whether a store of `stored` bytes should be rid of its `obsolete` ones now.
+fn is_due(obsolete: u64, stored: u64) -> bool {
+    obsolete >= stored / 5 * 2
 }

@@ -20,6 +20,7 @@ mod replay;
 mod rules;
 mod script;
 mod scrub;
+mod space;
 mod sweep;
 mod tensor;
 mod unapplied;

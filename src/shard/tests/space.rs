@@ -1,0 +1,25 @@
+//! When a store is rid of its obsolete rows.
+
+use evershard_proto::push_body::Operation;
+
+use super::harness::{Replica, apply, command, flush};
+use super::script::{one, schema};
+use crate::model::KeyRange;
+
+const ROWS: u64 = 1000;
+
+#[test]
+fn resident_rows_are_rewritten_instead_of_compacted() {
+    let replica = Replica::new(1, KeyRange::ALL);
+    let machine = replica.machine();
+    apply(machine, command(1, schema(2, false)));
+    let rows_flushed = |seq: u64, count: u64| {
+        let rows = Vec::from_iter((0..count).map(|id| (id, &[1.0f32][..])));
+        apply(machine, command(seq + 1, one(1, seq, 2, Operation::Gradient, &rows)));
+        flush(machine).expect("dirty rows").rows
+    };
+    rows_flushed(1, ROWS);
+    let flushes = (1..100).find(|flush| rows_flushed(flush + 1, ROWS / 10) == ROWS).expect("a rewrite");
+    assert_eq!(machine.store().metrics().rows_estimate, ROWS, "the older files are gone");
+    assert!((6..=12).contains(&flushes), "{flushes}");
+}
