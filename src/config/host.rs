@@ -46,6 +46,11 @@ impl HostShare {
         self.pool_threads() as u64 * (128 << 20)
     }
 
+    /// The log piles up behind a snapshot while it is sent, and replaying it costs far more than sending files.
+    pub(super) fn snapshot_bytes_per_second(self) -> u64 {
+        self.compaction_bytes_per_s().min(512 << 20)
+    }
+
     /// A rebuild competes with training for CPU, which matters on a node with few cores.
     pub(super) fn snapshot_busy_bytes_per_second(self) -> u64 {
         if self.cores < 4 { 8 << 20 } else { 16 << 20 }

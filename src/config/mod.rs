@@ -226,7 +226,7 @@ impl ServerConfig {
             archive: String::new(),
             archive_interval_ms: 5000,
             archive_hold_bytes: 2 << 30,
-            snapshot_bytes_per_second: 100 << 20,
+            snapshot_bytes_per_second: host.snapshot_bytes_per_second(),
             snapshot_busy_bytes_per_second: host.snapshot_busy_bytes_per_second(),
             checkpoint_bytes_per_second: 100 << 20,
             insecure: false,

@@ -66,6 +66,8 @@ impl ShardMachine {
         };
         // The doors look at the small state: they do not wait for this.
         drop(old);
+        drop(installed);
+        super::preload::preload_snapshot(self);
         Ok(())
     }
 }

@@ -6,7 +6,7 @@ use std::time::Instant;
 use evershard_proto::push_body::Operation;
 use evershard_raft::state_machine::StateMachine;
 
-use super::harness::{Replica, apply, command, flush, pull, wait_until};
+use super::harness::{Replica, apply, command, fingerprint, flush, flush_with, pull, wait_until};
 use super::script::{one, schema};
 use crate::memory::MemoryBudget;
 use crate::model::KeyRange;
@@ -48,6 +48,24 @@ fn nothing_is_warmed_up_while_a_snapshot_arrives_and_everything_after_its_instal
     assert!(machine.warm_up(), "it begins anew");
     machine.run_scans();
     assert_eq!(resident(&receiver), 40);
+}
+
+#[test]
+fn a_snapshot_taken_under_load_is_loaded_before_its_replay() {
+    let (sender, receiver) = (cold(1, 40), cold(2, 20));
+    let push = |seq: u64| command(seq + 1, one(1, seq, 2, Operation::Gradient, &[(7, &[-1.0])]));
+    apply(sender.machine(), push(41));
+    let mut during = Some(push(42));
+    let between = || drop(during.take().map(|entry| apply(sender.machine(), entry)));
+    flush_with(sender.machine(), true, between).expect("flushed");
+    let (links, machine) = (sender.folder("links"), receiver.machine());
+    let mark = sender.machine().link_snapshot(&links).expect("linked");
+    machine.install_snapshot(&mark, &links).expect("installed");
+    assert!(!machine.ready());
+    assert_eq!(resident(&receiver), 40);
+    apply(machine, push(42));
+    assert_eq!(machine.rows().cold_counts().read_by_apply(), 0);
+    assert_eq!(fingerprint(machine), fingerprint(sender.machine()));
 }
 
 #[test]
