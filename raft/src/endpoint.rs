@@ -25,7 +25,7 @@ use crate::activity::Activity;
 use crate::applier::{Applier, ApplierState, SnapshotData, meta_of};
 use crate::cursor::DecodeError;
 use crate::executor::{self, ApplyExecutor};
-use crate::options::UNAPPLIED_MAX;
+use crate::options::{LEARNER_UNAPPLIED_BYTES_MAX, UNAPPLIED_MAX};
 use crate::snapshot::installer::{Installer, ReceiveError};
 use crate::snapshot::message::{self, Begin, Begun, Chunk, Finish, Forget};
 use crate::state_machine::StateMachine;
@@ -127,18 +127,23 @@ impl<RT: Runtime> Endpoint<RT> {
         let is_command = |payload: &Payload| matches!(payload, Payload::Normal(_));
         let is_essential = !request.entries.iter().any(|entry| is_command(&entry.payload));
         let has_memory = || self.state_machine.upgrade().is_none_or(|machine| machine.has_room());
-        let can_apply = || self.unapplied() < UNAPPLIED_MAX && has_memory();
+        let can_apply = || !self.lags_in_apply() && has_memory();
         request.entries.is_empty()
             || (self.log.has_room(codec::append_bytes(request) as u64, is_essential)
                 && (is_essential || can_apply()))
     }
 
-    /// Entries that are committed here and yet to be applied.
-    fn unapplied(&self) -> u64 {
-        let metrics = self.raft.metrics();
-        let metrics = openraft::async_runtime::watch::WatchReceiver::borrow_watched(&metrics);
-        let end = |last: &Option<LogId>| last.as_ref().map_or(0, |last| last.index().saturating_add(1));
-        end(&metrics.local_committed).saturating_sub(end(&metrics.last_applied))
+    /// Whether too many entries are committed here and yet to be applied.
+    fn lags_in_apply(&self) -> bool {
+        let (is_learner, applied, committed) = {
+            let metrics = self.raft.metrics();
+            let metrics = openraft::async_runtime::watch::WatchReceiver::borrow_watched(&metrics);
+            let index = |last: &Option<LogId>| last.as_ref().map_or(0, |last| last.index());
+            (metrics.state.is_learner(), index(&metrics.last_applied), index(&metrics.local_committed))
+        };
+        let bytes = || self.log.bytes_since(applied).saturating_sub(self.log.bytes_since(committed));
+        committed.saturating_sub(applied) >= UNAPPLIED_MAX
+            || (is_learner && bytes() >= LEARNER_UNAPPLIED_BYTES_MAX)
     }
 
     pub(crate) fn is_door_open(&self) -> bool {

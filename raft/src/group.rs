@@ -104,6 +104,21 @@ impl<RT: Runtime> GroupInner<RT> {
         &self.rebuilds
     }
 
+    /// Continues the rebuilds that another leader began. The caller must not hold openraft's metrics.
+    pub(crate) fn adopt_rebuilds(&self) {
+        let learners: Vec<_> = {
+            let metrics = self.raft.metrics();
+            let metrics = metrics.borrow_watched();
+            let members = metrics.membership_config.membership();
+            let progress = |replica| {
+                let matched = metrics.replication.as_ref()?.get(&replica)?.as_ref()?.index();
+                Some((replica, members.get_node(&replica)?.node, matched))
+            };
+            members.learner_ids().filter_map(progress).collect()
+        };
+        self.rebuilds.adopt(&learners, |index| self.log.bytes_since(index));
+    }
+
     /// Whether commands arrive too fast for a rebuild, or for a copy that the state machine makes.
     pub(crate) fn is_copy_outrun(&self) -> bool {
         self.state_machine.is_copy_outrun() || self.rebuilds_now().is_outrun()

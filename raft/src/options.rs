@@ -18,6 +18,8 @@ use crate::transport::calls::CallSlot;
 const MIB: u64 = 1024 * 1024;
 /// Committed entries that a follower may lag behind in applying before it takes no more commands. No leader has more in flight.
 pub(crate) const UNAPPLIED_MAX: u64 = 32 * 1024;
+/// The same in bytes for a learner. It is promoted once it has the log, and as leader serves nothing until that is applied.
+pub(crate) const LEARNER_UNAPPLIED_BYTES_MAX: u64 = 64 * MIB;
 
 /// Timers of every group. All replicas of a cluster must use the same `election_max`: it is the leader lease.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -82,6 +82,7 @@ impl<RT: Runtime> Group<RT> {
         let leadership = self.leadership();
         let lease_age = inner.leader.lease_age();
         let halted = self.halted();
+        inner.adopt_rebuilds();
         let rebuilds = inner.rebuilds_now().status();
         let metrics = inner.raft.metrics();
         let metrics = metrics.borrow_watched();

@@ -59,8 +59,8 @@ impl Figures {
         match self.phase {
             RebuildPhase::Snapshot => hold / 2 + share(hold / 4, self.done, self.total),
             RebuildPhase::Install => hold / 8 * 7,
-            // Writers get half of the replica's speed.
-            RebuildPhase::Log => (self.total + hold / 16).saturating_sub(self.done / 2),
+            // Writers get a third of the replica's speed.
+            RebuildPhase::Log => (self.total + hold / 16).saturating_sub(self.done / 3 * 2),
         }
     }
 
@@ -86,17 +86,34 @@ struct Rebuild<RT: Runtime> {
 pub(crate) struct Rebuilds<RT: Runtime> {
     hold_bytes: u64,
     all: Mutex<BTreeMap<u64, Rebuild<RT>>>,
+    /// The last entry of each learner, as of the last [`Rebuilds::adopt`].
+    learners: Mutex<BTreeMap<u64, u64>>,
 }
 
 impl<RT: Runtime> Rebuilds<RT> {
     pub(crate) fn new(hold_bytes: u64) -> Self {
-        Self { hold_bytes, all: Mutex::default() }
+        Self { hold_bytes, all: Mutex::default(), learners: Mutex::default() }
     }
 
     /// A snapshot at `index` is being sent, of which the replica lacks `bytes`.
     pub(super) fn begin(&self, replica: u64, node: u64, index: u64, bytes: u64) {
         let figures = Figures { phase: RebuildPhase::Snapshot, total: bytes, done: 0, backlog: 0 };
         self.all.lock().insert(replica, Rebuild { node, index, figures, advanced_at: RT::Instant::now() });
+    }
+
+    /// Tracks the learners that are taking the log although no snapshot was sent from here, as after a change of leader.
+    /// `learners` has the replica, its node and its last entry.
+    pub(crate) fn adopt(&self, learners: &[(u64, u64, u64)], bytes_since: impl Fn(u64) -> u64) {
+        let now = learners.iter().map(|(replica, _, index)| (*replica, *index)).collect();
+        let before = std::mem::replace(&mut *self.learners.lock(), now);
+        for &(replica, node, index) in learners {
+            if before.get(&replica).is_some_and(|before| *before < index) {
+                let backlog = bytes_since(index);
+                let figures = Figures { phase: RebuildPhase::Log, total: backlog, done: 0, backlog };
+                let rebuild = Rebuild { node, index, figures, advanced_at: RT::Instant::now() };
+                self.all.lock().entry(replica).or_insert(rebuild);
+            }
+        }
     }
 
     pub(super) fn advance(&self, replica: u64, phase: RebuildPhase, bytes: u64, backlog: u64) {
@@ -227,6 +244,22 @@ mod tests {
             assert!(!rebuilds.is_outrun() && rebuilds.is_late(2));
             let status = RebuildStatus { node: 2, phase: RebuildPhase::Snapshot, bytes_left: 570 * MIB };
             assert_eq!(rebuilds.status(), [status]);
+        });
+    }
+
+    #[test]
+    fn a_new_leader_takes_over_the_rebuild_of_a_learner_that_advances() {
+        SimRuntime::with_seed(1).block_on(async {
+            let rebuilds = Rebuilds::<SimRuntime>::new(HOLD);
+            for _ in 0..2 {
+                rebuilds.adopt(&[(2, 4, 10)], |_| 100 * MIB);
+                assert!(rebuilds.is_empty());
+            }
+            rebuilds.adopt(&[(2, 4, 11)], |_| 100 * MIB);
+            let status = RebuildStatus { node: 4, phase: RebuildPhase::Log, bytes_left: 100 * MIB };
+            assert_eq!((rebuilds.status(), rebuilds.held_index()), (vec![status], Some(11)));
+            rebuilds.refresh(|_| Some(11), |_| 200 * MIB);
+            assert!(rebuilds.is_outrun());
         });
     }
 
