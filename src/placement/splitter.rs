@@ -68,6 +68,20 @@ struct Attempt<'a> {
     keeps_ages: bool,
 }
 
+/// A round that was copied.
+#[derive(Clone, Copy)]
+struct Sent {
+    bytes: u64,
+    took: Duration,
+}
+
+impl Sent {
+    /// Whether pushes must be slowed, now that `changed` bytes are to be copied again.
+    fn is_outrun_by(self, changed: u64) -> bool {
+        self.took > FREEZE_MAX && changed >= self.bytes / 3 * 2
+    }
+}
+
 impl Splitter {
     /// Runs until `stop`.
     pub async fn run(self, stop: CancellationToken) {
@@ -198,11 +212,11 @@ impl Attempt<'_> {
     /// Leaves the parent frozen and the halves complete.
     async fn copy(mut self, view: &MetaView) -> Result<(FinishedSplit, Instant), RequestError> {
         let (source, everything) = SplitSource::begin(&self.parent.machine);
-        self.send(everything).await?;
+        let mut sent = self.send(everything).await?;
         fail::fail_point!("split::after_first_round");
         let group = self.parent.listed.group;
         for _ in 0..FREEZES_MAX {
-            self.catch_up(&source).await?;
+            self.catch_up(&source, sent).await?;
             self.wait_for_prepared().await;
             let frozen_since = Instant::now();
             propose_once(self.proposer, group, Step::Freeze(self.low)).await?;
@@ -218,7 +232,7 @@ impl Attempt<'_> {
             // The parts of a step are key ranges of this shard, and mean nothing in a half.
             if !state.steps.prepared().is_empty() || jobs.jobs.iter().any(|job| is_mid_step(job.number)) {
                 propose_once(self.proposer, group, Step::Thaw(self.low)).await?;
-                self.send(last).await?;
+                sent = self.send(last).await?;
                 continue;
             }
             self.send(last).await?;
@@ -242,26 +256,21 @@ impl Attempt<'_> {
         }
     }
 
-    async fn catch_up(&mut self, source: &SplitSource) -> Result<(), RequestError> {
+    async fn catch_up(&mut self, source: &SplitSource, mut sent: Sent) -> Result<(), RequestError> {
         let (mut shortest, mut stalled, mut brakes) = (Duration::MAX, 0, false);
         while shortest > SHORT_ROUND && stalled < STALLED_ROUNDS_MAX {
-            let began = Instant::now();
             let mut round = source.next_round().map_err(failed)?;
+            brakes |= sent.is_outrun_by(round.bytes());
             round.brakes = brakes;
-            self.send(round).await?;
-            let took = began.elapsed();
-            let is_stalled = took + took / 8 >= shortest;
-            if took > FREEZE_MAX && !brakes && took + took / 2 >= shortest {
-                brakes = true;
-            } else {
-                stalled += u32::from(is_stalled);
-            }
-            shortest = shortest.min(took);
+            sent = self.send(round).await?;
+            stalled += u32::from(sent.took + sent.took / 8 >= shortest);
+            shortest = shortest.min(sent.took);
         }
         Ok(())
     }
 
-    async fn send(&mut self, rows: Round) -> Result<(), RequestError> {
+    async fn send(&mut self, rows: Round) -> Result<Sent, RequestError> {
+        let (began, bytes) = (Instant::now(), rows.bytes());
         self.round += 1;
         self.send_state(self.round, &rows.state).await?;
         let (batches, mut received) = mpsc::channel(BATCHES_AT_ONCE);
@@ -275,7 +284,8 @@ impl Attempt<'_> {
             this.to_half(half, Step::Rows(SplitRows { round: this.round, ..batch })).map_ok(drop)
         };
         batches.try_for_each_concurrent(BATCHES_AT_ONCE, send).await?;
-        reading.await.map_err(failed)?.map_err(failed)
+        reading.await.map_err(failed)?.map_err(failed)?;
+        Ok(Sent { bytes, took: began.elapsed() })
     }
 
     /// After the last round, returns the entry behind which each half is archived.

@@ -74,7 +74,7 @@ impl Drop for SplitSource {
 }
 
 impl Round {
-    fn bytes(&self) -> u64 {
+    pub(crate) fn bytes(&self) -> u64 {
         let rows: Vec<(u32, u64)> = match &self.keys {
             Some(keys) => keys.iter().map(|(table, keys)| (*table, keys.len() as u64)).collect(),
             None => self.machine.status().tables.iter().map(|table| (table.table, table.rows)).collect(),
