@@ -158,7 +158,7 @@ def move(_args: argparse.Namespace) -> None:
 
 
 def reshape(_args: argparse.Namespace) -> None:
-    under_load(1, fitting_rows(12_000_000, copies=7), "shard move 0 --to 2", "shard split 0")
+    under_load(1, fitting_rows(12_000_000, copies=7.5), "shard move 0 --to 2", "shard split 0")
 
 
 def row_bytes(_args: argparse.Namespace) -> None:
@@ -177,7 +177,8 @@ def cpu_per_message() -> tuple[float, float]:
     shards, workload = 64, Workload(rows=100_000, zipf=0)
     with system.local(3, shards) as cluster:
         system.fill(cluster, workload)
-        result = system.measure(cluster, workload, "step", 32, 20)
+        # Long enough for every shard to be flushed.
+        result = system.measure(cluster, workload, "step", 32, 64)
     return 1e3 * result["server_cpu_ms"] / shards, result["batches_per_s"]
 
 
