@@ -21,5 +21,6 @@ fn resident_rows_are_rewritten_instead_of_compacted() {
     rows_flushed(1, ROWS);
     let flushes = (1..100).find(|flush| rows_flushed(flush + 1, ROWS / 10) == ROWS).expect("a rewrite");
     assert_eq!(machine.store().metrics().rows_estimate, ROWS, "the older files are gone");
-    assert!((6..=12).contains(&flushes), "{flushes}");
+    // 40 % is obsolete after seven, and the fixed parts of these small files count as live.
+    assert!((7..=20).contains(&flushes), "{flushes}");
 }
