@@ -21,7 +21,7 @@ use crate::backup::ArchiveRetention;
 use crate::group::Proposer;
 use crate::meta::moves::is_changing;
 use crate::peer::Liveness;
-use crate::replica::{MetaView, Replicas};
+use crate::replica::{IdentityStore, MetaView, Replicas};
 use crate::ticker::sleep_unless;
 
 const CLUSTER_PAUSE: Duration = Duration::from_millis(200);
@@ -44,6 +44,7 @@ pub struct VoterReconciler {
     proposer: Arc<Proposer>,
     liveness: Arc<Liveness>,
     retention: Arc<ArchiveRetention>,
+    identity: Arc<IdentityStore>,
     /// By group, since when the end of its move has waited, and for which successor.
     #[new(default)]
     finishing: Mutex<HashMap<u64, (u64, Instant)>>,
@@ -155,6 +156,8 @@ impl VoterReconciler {
                 return Ok(());
             } else if votes
                 || (raft.has_caught_up(new)
+                    // An unsafe recovery gave it up. It stops once its node hears of that, and would take the quorum along.
+                    && !self.identity.given_up().contains(&new)
                     && (replacement.moving.is_none() || self.record(Change::Promote(step)).await))
             {
                 fail::fail_point!("move::after_promote");

@@ -176,7 +176,8 @@ pub(super) fn assemble(
     let agent = Arc::new(wire!(LocalAgent(
         config, replicas, identity, view, retries, manager, proposer, joiner, retention, disk
     )));
-    let voters = Arc::new(wire!(VoterReconciler(replicas, started, view, proposer, liveness, retention)));
+    let voters =
+        Arc::new(wire!(VoterReconciler(replicas, started, view, proposer, liveness, retention, identity)));
     let surveyor = Arc::new(wire!(Surveyor(config, peers, liveness)));
     let mover = Arc::new(wire!(LeaderMover(config, replicas, peers, view, proposer)));
     let balancer = wire!(Balancer(config, view, proposer, surveyor, mover));
