@@ -20,7 +20,7 @@ def main() -> None:
         table = cluster.create_table("large", DIM, es.SGD(lr=1), initializer=es.Zeros())
 
         def check(ids: np.ndarray) -> None:
-            if wrong := ids[(table.pull(ids) != pushes[ids, None]).any(axis=1)].tolist():
+            if wrong := ids[np.not_equal(table.pull(ids), pushes[ids, None]).any(axis=1)].tolist():
                 raise SystemExit(f"{len(wrong)} rows are wrong after {steps} steps, the first is {wrong[0]}")
 
         def push(ids: np.ndarray) -> None:
