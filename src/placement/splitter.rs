@@ -42,7 +42,8 @@ const SHORT_ROUND: Duration = Duration::from_millis(40);
 const STALLED_ROUNDS_MAX: u32 = 4;
 /// Pushes are slowed instead while rounds take longer than this, because the shard would be frozen for as long.
 const FREEZE_MAX: Duration = Duration::from_secs(1);
-const BATCHES_AT_ONCE: usize = 4;
+/// Enough that the copy is not bound by the latency of a commit.
+const BATCHES_AT_ONCE: usize = 24;
 /// Times that a freeze may fall between the parts of a step.
 const FREEZES_MAX: u32 = 20;
 const RETRY_PAUSE_MAX: Duration = Duration::from_secs(60);

@@ -105,7 +105,9 @@ impl Round {
         }
         for (table, keys) in self.keys.into_iter().flatten() {
             let Some(shape) = batches.shapes.get(&table).copied() else { continue };
-            for keys in Vec::from_iter(keys).chunks(rows_a_lock(READ_AT_ONCE, shape)) {
+            let mut keys = Vec::from_iter(keys);
+            keys.sort_unstable();
+            for keys in keys.chunks(rows_a_lock(READ_AT_ONCE, shape)) {
                 let add = |key, header, floats: &[f32]| batches.add(table, key, header, floats);
                 self.machine.lock_applier().read_rows(self.machine.rows(), (table, shape), keys, add)?;
                 batches.send_above(BATCH_BYTES).continue_value().ok_or_else(stopped)?;

@@ -1,6 +1,6 @@
 //! The keys that apply changes while a replica is being copied for a split. Not replicated, and not stored.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, HashSet};
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::Mutex;
@@ -12,7 +12,7 @@ const KEYS_MAX: usize = 64 << 20;
 const BRAKED_KEYS_MIN: usize = 4096;
 
 /// Keys by table.
-pub(crate) type ChangedKeys = BTreeMap<u32, BTreeSet<u64>>;
+pub(crate) type ChangedKeys = BTreeMap<u32, HashSet<u64>>;
 
 #[derive(Debug, Default)]
 pub(crate) struct ChangeTracker {
