@@ -145,8 +145,8 @@ pub trait StateMachine: Send + Sync + 'static {
         true
     }
 
-    /// Whether commands change the state faster than a running copy of it can follow. Proposals are slowed meanwhile.
-    /// Called on the runtime: must not wait.
+    /// Whether commands change the state faster than a running copy or compaction of it can follow. Proposals are
+    /// slowed meanwhile. Called on the runtime: must not wait.
     fn is_copy_outrun(&self) -> bool {
         false
     }

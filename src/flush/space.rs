@@ -3,7 +3,10 @@
 //! If all rows of a replica are in memory, the flush can write all of them and discard the older files. This *rewrite*
 //! is chosen when a third of the rows is dirty, or when the store is due for compaction. No other flush runs beside it,
 //! so it needs less disk space than a compaction under load. All other stores rely on RocksDB's compaction, which is
-//! started here when 40 % of a store is obsolete.
+//! started here when 40 % of a store is obsolete. If it is that obsolete again before the compaction ends, pushes are
+//! slowed until then.
+
+use std::sync::atomic::Ordering;
 
 use evershard_storage::table::Table;
 
@@ -13,6 +16,8 @@ use crate::shard::{Debts, ShardMachine};
 const STORE_BYTES_MIN: u64 = if cfg!(test) { 1 } else { 2 << 20 };
 /// Less is not worth a compaction.
 const OBSOLETE_BYTES_MIN: u64 = 256 << 10;
+/// Less is not worth slowing pushes for.
+const LATE_BYTES_MIN: u64 = if cfg!(test) { 1 } else { 1 << 30 };
 /// The key and header of a row on disk.
 const STORED_HEAD_BYTES: u64 = 29;
 const SLOTS_PER_LOCK: u32 = 1 << 14;
@@ -88,10 +93,13 @@ pub(super) fn count_rewrite(debts: &mut Debts, tombstones: usize, growth: i64) {
 pub(super) fn reclaim(machine: &ShardMachine, debts: &mut Debts) {
     let (store, obsolete) = (machine.store(), debts.obsolete_bytes.unwrap_or(0));
     store.delete_obsolete_files();
-    if obsolete >= OBSOLETE_BYTES_MIN && is_due(obsolete, store.metrics().disk_bytes) && store.reclaim_space()
-    {
+    let is_due = obsolete >= OBSOLETE_BYTES_MIN && is_due(obsolete, store.metrics().disk_bytes);
+    let has_started = is_due && store.reclaim_space();
+    if has_started {
         debts.obsolete_bytes = Some(0);
     }
+    let is_late = is_due && !has_started && obsolete >= LATE_BYTES_MIN;
+    machine.compaction_is_late.store(is_late, Ordering::Relaxed);
 }
 
 /// Whether a store of `stored` bytes should be rid of its `obsolete` ones now.

@@ -48,6 +48,8 @@ pub struct ShardMachine {
     /// Waiting for room did not help the last time, or a flush has failed since one succeeded.
     waits_in_vain: AtomicBool,
     waits_for_flush: AtomicBool,
+    /// The store is due for another compaction, although the last one has not ended.
+    pub(crate) compaction_is_late: AtomicBool,
     offences: OffenceJournal,
     pub(super) awaited_cuts: AwaitedCuts,
     pub(super) local_scans: AtomicU64,
@@ -101,6 +103,7 @@ impl ShardMachine {
             prefetches: options.prefetches,
             waits_in_vain: AtomicBool::new(false),
             waits_for_flush: AtomicBool::new(false),
+            compaction_is_late: AtomicBool::new(false),
             offences: OffenceJournal::default(),
             awaited_cuts: AwaitedCuts::default(),
             local_scans: AtomicU64::new(0),
@@ -457,6 +460,7 @@ impl StateMachine for ShardMachine {
 
     fn is_copy_outrun(&self) -> bool {
         self.rows().changes.is_outrun()
+            || (self.compaction_is_late.load(Ordering::Relaxed) && self.store().is_reclaiming())
     }
 
     fn snapshot_arrives(&self) {

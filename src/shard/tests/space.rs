@@ -24,3 +24,34 @@ fn resident_rows_are_rewritten_instead_of_compacted() {
     // 40 % is obsolete after seven, and the fixed parts of these small files count as live.
     assert!((7..=20).contains(&flushes), "{flushes}");
 }
+
+#[cfg(feature = "failpoints")]
+#[test]
+fn pushes_are_slowed_while_compaction_is_late() {
+    use evershard_raft::state_machine::StateMachine;
+
+    let replica = Replica::new(1, KeyRange::ALL);
+    let machine = replica.machine();
+    apply(machine, command(1, schema(2, false)));
+    let mut seq = 0;
+    let mut is_slowed_after_overwriting = || {
+        seq += 1;
+        let rows = Vec::from_iter((0..ROWS).map(|id| (id, &[1.0f32][..])));
+        apply(machine, command(seq + 1, one(1, seq, 2, Operation::Gradient, &rows)));
+        flush(machine);
+        machine.is_copy_outrun()
+    };
+    is_slowed_after_overwriting();
+    // A table with rows on disk only cannot be rewritten.
+    assert_eq!(machine.rows().let_go(1), 1);
+    fail::cfg("store::before_reclaim", "pause").expect("a failpoint");
+    let mut slowed_when_started = None;
+    let is_slowed = (0..100).any(|_| {
+        let is_slowed = is_slowed_after_overwriting();
+        slowed_when_started = slowed_when_started.or(machine.store().is_reclaiming().then_some(is_slowed));
+        is_slowed
+    });
+    fail::remove("store::before_reclaim");
+    assert_eq!((slowed_when_started, is_slowed), (Some(false), true));
+    super::harness::wait_until(|| !machine.is_copy_outrun());
+}

@@ -329,9 +329,18 @@ impl Database {
             return false;
         }
         let db = Arc::clone(&open.db);
-        let compact = move || db.compact_range(None::<&[u8]>, None::<&[u8]>);
+        let compact = move || {
+            fail::fail_point!("store::before_reclaim");
+            db.compact_range(None::<&[u8]>, None::<&[u8]>);
+        };
         *compacting = std::thread::Builder::new().name("rocksdb:reclaim".into()).spawn(compact).ok();
         compacting.is_some()
+    }
+
+    /// Whether that compaction is running. Does not wait for a reopening.
+    pub(super) fn is_compacting(&self) -> bool {
+        let Some(open) = self.open.try_read_recursive() else { return false };
+        open.as_ref().is_some_and(|open| open.compacting.lock().as_ref().is_some_and(|it| !it.is_finished()))
     }
 
     /// RocksDB leaves the inputs of a compaction until its next one if a read or an ingestion was using them.

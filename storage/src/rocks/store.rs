@@ -385,6 +385,11 @@ impl ReplicaStore {
         self.database().compact_in_background()
     }
 
+    /// Whether the compaction that [`Self::reclaim_space`] started is still running.
+    pub fn is_reclaiming(&self) -> bool {
+        self.database().is_compacting()
+    }
+
     /// Deletes files that compaction has replaced and that are no longer in use.
     pub fn delete_obsolete_files(&self) {
         if let Err(error) = self.database().delete_obsolete_files() {
