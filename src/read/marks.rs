@@ -7,6 +7,7 @@ use evershard_storage::table::RowRef;
 #[derive(Debug)]
 pub struct Marks {
     newer_than: Option<u64>,
+    marks_absent: bool,
     bytes: BytesMut,
 }
 
@@ -14,14 +15,20 @@ impl Marks {
     /// Marks rows that were ever pushed and not removed.
     #[must_use]
     pub fn exists() -> Self {
-        Marks { newer_than: None, bytes: BytesMut::new() }
+        Marks { newer_than: None, marks_absent: false, bytes: BytesMut::new() }
     }
 
     /// Marks rows that an entry behind this log index changed. A row that does not exist is as the initialiser makes it, at every
     /// index.
     #[must_use]
     pub fn newer_than(index: u64) -> Self {
-        Marks { newer_than: Some(index), bytes: BytesMut::new() }
+        Marks { newer_than: Some(index), ..Marks::exists() }
+    }
+
+    /// Marks every row that may differ from what it was at this log index: also those that do not exist.
+    #[must_use]
+    pub fn changed_since(index: u64) -> Self {
+        Marks { marks_absent: true, ..Marks::newer_than(index) }
     }
 
     /// The marks, in the order of the keys.
@@ -56,7 +63,7 @@ impl Marks {
 
     /// Adds the mark of the next row, if there is one: a tombstone is none.
     pub(super) fn push(&mut self, row: Option<RowRef<'_>>) {
-        let mark = row.is_some_and(|row| self.is_marked(row.header().version));
+        let mark = row.map_or(self.marks_absent, |row| self.is_marked(row.header().version));
         self.bytes.put_u8(u8::from(mark));
     }
 
@@ -85,6 +92,11 @@ mod tests {
         marks.found(2, 6);
         assert_eq!(marks.bytes(), [0, 0, 1]);
         assert_eq!(&marks.marked(&[1, 1, 2, 2, 3, 3], 2)[..], [3, 3]);
+        let mut changed = Marks::changed_since(5);
+        (0..3).for_each(|_| changed.push(None));
+        changed.found(0, 5);
+        changed.found(2, 6);
+        assert_eq!(changed.bytes(), [0, 1, 1]);
         let mut exists = Marks::exists();
         exists.push(None);
         exists.found(0, 0);

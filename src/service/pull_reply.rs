@@ -49,13 +49,15 @@ pub(super) fn read_resident(
     replica: &ShardReplica,
     request: &PullRequest,
 ) -> Result<ResidentRead, RequestError> {
-    let is_partial = request.newer_than > 0;
+    let is_partial = request.newer_than > 0 || request.changed_since > 0;
     if is_partial && request.want_exists {
         let what = "a pull asks which rows exist or which are newer, not both";
         return Err(RequestError::new(ErrorKind::Invalid, what).in_group(request.group));
     }
     let mut rows = BytesMut::new();
-    let mut marks = if is_partial {
+    let mut marks = if request.changed_since > 0 {
+        Some(Marks::changed_since(request.changed_since))
+    } else if is_partial {
         Some(Marks::newer_than(request.newer_than))
     } else {
         request.want_exists.then(Marks::exists)

@@ -22,6 +22,7 @@ mod acked;
 mod admin;
 mod backoff;
 mod batch;
+mod cached_rows;
 mod checkpoint;
 mod client;
 mod contribution;
@@ -50,6 +51,7 @@ mod unary;
 mod worker;
 
 pub use admin::Admin;
+pub use cached_rows::CachedRows;
 pub use checkpoint::{
     CheckpointDone, CheckpointOptions, CheckpointSchedule, RestoreDone, RestoreOptions, RestorePlan,
 };

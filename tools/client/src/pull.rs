@@ -62,6 +62,15 @@ pub(crate) struct Wanted<'a> {
     pub(crate) ids: &'a [u64],
     /// By group: only rows that entries behind this log index changed. Of other groups every row.
     pub(crate) newer_than: Option<&'a BTreeMap<u64, u64>>,
+    /// Whether rows that do not exist count as changed.
+    pub(crate) may_be_removed: bool,
+}
+
+impl<'a> Wanted<'a> {
+    /// All rows of these ids.
+    pub(crate) fn all(table: u32, dim: usize, ids: &'a [u64]) -> Self {
+        Wanted { table, dim, ids, newer_than: None, may_be_removed: false }
+    }
 }
 
 /// What came beside the rows, and how current they are.
@@ -126,7 +135,7 @@ async fn pull_once(
 ) -> Result<Pulled, Error> {
     let terms = options.terms();
     terms.check()?;
-    let Wanted { table, dim, ids, newer_than } = wanted;
+    let Wanted { table, dim, ids, newer_than, may_be_removed } = wanted;
     check_count(ids)?;
     let mut pulled = Pulled::default();
     pulled.info.exists = vec![0; if options.want_exists { ids.len() } else { 0 }];
@@ -148,8 +157,8 @@ async fn pull_once(
         {
             in_flight += cost(&part);
             let mut request = lay_out(&batch, &part, table, options);
-            request.newer_than =
-                newer_than.and_then(|indexes| indexes.get(&part.group)).copied().unwrap_or_default();
+            let since = if may_be_removed { &mut request.changed_since } else { &mut request.newer_than };
+            *since = newer_than.and_then(|indexes| indexes.get(&part.group)).copied().unwrap_or_default();
             asked.push(async move { (ask(inner, request, terms, dim, deadline).await, part) });
         }
         let Some((reply, part)) = asked.next().await else { break };
@@ -230,7 +239,7 @@ async fn ask(
         let AskedTerms { consistency, max_staleness_ms, min_index } = asked;
         Request::Pull(PullRequest { consistency, max_staleness_ms, min_index, ..request.clone() })
     };
-    let may_be_partial = request.newer_than > 0;
+    let may_be_partial = request.newer_than > 0 || request.changed_since > 0;
     call.ask(inner, under, |reply| {
         let Reply::Pull(mut reply) = reply else { return Err("an answer to another question".into()) };
         // A node that knows of no partial replies sends every row.

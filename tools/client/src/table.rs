@@ -120,7 +120,7 @@ impl Table {
         options: PullOptions,
         out: &mut [f32],
     ) -> Result<PullInfo, Error> {
-        let wanted = Wanted { table: self.number, dim: self.dim(), ids, newer_than: None };
+        let wanted = Wanted::all(self.number, self.dim(), ids);
         pull::pull(&self.inner, wanted, options, out).await
     }
 

@@ -13,7 +13,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use evershard::{Client, ClientOptions, Table, Tensor};
+use evershard::{CachedRows, Client, ClientOptions, Table, Tensor};
 use tokio::sync::{Mutex, OwnedMutexGuard, RwLock};
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
@@ -80,6 +80,8 @@ pub(super) struct World {
     pub(super) url: String,
     pub(super) model: RefCell<Model>,
     pub(super) handles: RefCell<BTreeMap<String, Handle>>,
+    /// By table number.
+    pub(super) cached_rows: RefCell<BTreeMap<u32, CachedRows>>,
     pub(super) checkpoints: RefCell<Vec<Rc<Saved>>>,
     pub(super) watch: RefCell<Watch>,
     /// Counts full restores and unsafe recoveries.
@@ -125,6 +127,7 @@ impl World {
             url,
             model: RefCell::default(),
             handles: RefCell::default(),
+            cached_rows: RefCell::default(),
             checkpoints: RefCell::default(),
             watch: RefCell::default(),
             era: Cell::default(),

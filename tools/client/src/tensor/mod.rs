@@ -408,7 +408,7 @@ impl Tensor {
         self.check_length(&elements, out.len())?;
         let ids: Vec<u64> = self.layout.blocks_of(&elements).collect();
         let dim = u64::from(self.layout.dim());
-        let wanted = Wanted { table: self.number(), dim: self.table.dim(), ids: &ids, newer_than };
+        let wanted = Wanted { newer_than, ..Wanted::all(self.number(), self.table.dim(), &ids) };
         pull::pull_each(&self.table.inner, wanted, PullOptions::default(), |place, row| {
             let block = ids[place] * dim..(ids[place] + 1) * dim;
             let (start, end) = (block.start.max(elements.start), block.end.min(elements.end));

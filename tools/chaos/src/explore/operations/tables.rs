@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use evershard::{Consistency, Error, ErrorKind, PullOptions, PushOptions, ScanOptions, Table};
+use evershard::{CachedRows, Consistency, Error, ErrorKind, PullOptions, PushOptions, ScanOptions, Table};
 use evershard_proto::key::mix64;
 use futures_util::stream::{self, StreamExt, TryStreamExt};
 use serde::{Deserialize, Serialize};
@@ -235,6 +235,9 @@ pub(super) async fn check(world: &World, name: &str, reading: Reading) -> Outcom
         }
         Handle::Sparse(table) => {
             let ids = if name == Family::Bulk.name() { world.setup.bulk_rows } else { SMALL_TABLE_ROWS };
+            if reading == Reading::Leader && ids == SMALL_TABLE_ROWS {
+                check_cached(world, table).await?;
+            }
             pull(table, consistency, (0..ids).collect()).await
         }
     };
@@ -251,6 +254,27 @@ pub(super) async fn check(world: &World, name: &str, reading: Reading) -> Outcom
     let resolved = world.model.borrow().resolve(name, world.since(from), None, seen.as_ref());
     resolved.map_err(|error| Stop::wrong(name, format_args!("in a read ({reading:?}), {error}")))?;
     Ok(seen.unwrap_or_default())
+}
+
+/// Refreshes rows that were cached by an earlier check. They must equal a plain pull, unless an entry was applied
+/// meanwhile.
+async fn check_cached(world: &World, table: &Table) -> Outcome {
+    let ids = Vec::from_iter(0..SMALL_TABLE_ROWS);
+    let cached = world.cached_rows.borrow_mut().remove(&table.number());
+    let mut cached = cached.unwrap_or_else(|| CachedRows::new(table.clone(), ids.clone()));
+    let plain = async || {
+        let mut rows = vec![0.0; ids.len() * table.dim()];
+        table.pull_with(&ids, PullOptions::default(), &mut rows).await.map(|info| (info, rows))
+    };
+    // The read that follows reports errors.
+    let (Ok(before), Ok(_), Ok(after)) = (plain().await, cached.refresh().await, plain().await) else {
+        return Ok(());
+    };
+    if before == after && cached.rows() != after.1 {
+        return Err(Stop::wrong(table.name(), "refreshed rows differ from a plain pull"));
+    }
+    world.cached_rows.borrow_mut().insert(table.number(), cached);
+    Ok(())
 }
 
 async fn scan(table: &Table, consistency: Consistency) -> Result<(Vec<u64>, Vec<f32>), Error> {
