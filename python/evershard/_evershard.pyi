@@ -87,6 +87,24 @@ class PendingPush:
     def done(self) -> bool:
         """Whether `wait()` would return (or raise) at once."""
 
+class RowsAhead:
+    """A pull of one table that was started early."""
+
+    @staticmethod
+    def start(requests: Sequence[Tuple[TableHandle, _Ids]], after: Sequence[PendingPush]) -> List["RowsAhead"]: ...
+    @staticmethod
+    def take(pulls: Sequence["RowsAhead"], refresh: bool) -> List[_Floats]: ...
+
+class Lookups:
+    """The arithmetic of embedding lookups."""
+
+    @staticmethod
+    def distinct(arrays: Sequence[_Ids]) -> List[Tuple[NDArray[np.int64], NDArray[np.int64]]]: ...
+    @staticmethod
+    def pool(lookups: Sequence[Tuple[Any, _Floats, _Floats]]) -> None: ...
+    @staticmethod
+    def sum_gradients(lookups: Sequence[Tuple[Any, _Floats]]) -> List[_Floats]: ...
+
 class Resume:
     """What `PartialPush.retry()` goes on with."""
 

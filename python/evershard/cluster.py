@@ -21,6 +21,7 @@ import numpy as np
 from evershard import _evershard, ctl
 from evershard.arrays import as_ids
 from evershard.catalog import Catalog, Definition
+from evershard.deferred import DeferredPushes
 from evershard.definitions import Admission, CheckpointEvery, Eviction, Initializer, Optimizer
 from evershard.errors import AlreadyClosed, Conflict, InvalidArgument
 from evershard.job import Job
@@ -81,6 +82,7 @@ class Cluster:
         self._options: Dict[str, Any] = {**options, **files}
         self._closed = False
         self._catalog = Catalog()
+        self._deferred = DeferredPushes()
         self._native: Optional[_evershard.Connection] = None
         self._pid = os.getpid()
         # A signal handler that comes while it connects may use the cluster itself.
@@ -412,7 +414,7 @@ class Cluster:
             acknowledged, distinct rows in them, rows pulled, times something was sent again, and the longest time an
             operation took from its call to its answer (since the last call with ``reset_gap``).
         """
-        return self._connection().stats(reset_gap)
+        return self._unsettled().stats(reset_gap)
 
     @property
     def endpoints(self) -> Tuple[str, ...]:
@@ -422,11 +424,15 @@ class Cluster:
     # --- life -------------------------------------------------------------------------------------------------------
 
     def close(self) -> None:
-        """Ends the session and the connections. Waits for nothing: ``wait()`` for asynchronous pushes first."""
-        self._closed = True
-        native, self._native = self._native, None
-        if native is not None and self._pid == os.getpid():
-            native.close()
+        """Ends the session and the connections. Waits only for a pipeline's pushes: ``wait()`` for asynchronous pushes first."""
+        try:
+            if self._pid == os.getpid():
+                self._deferred.settle()
+        finally:
+            self._closed = True
+            native, self._native = self._native, None
+            if native is not None and self._pid == os.getpid():
+                native.close()
 
     def __enter__(self) -> "Cluster":
         return self
@@ -451,6 +457,18 @@ class Cluster:
         return self
 
     def _connection(self) -> _evershard.Connection:
+        """The native connection, once the deferred pushes have ended."""
+        native = self._unsettled()
+        self._deferred.settle()
+        return native
+
+    def _push_deferred(self, items: Sequence[tuple], keep: int) -> None:
+        """Waits for all but `keep` of the deferred pushes, and then starts a `push_many`."""
+        native = self._unsettled()
+        self._deferred.settle(keep)
+        self._deferred.add(native.push_begin(self._groups(native, items, None)))
+
+    def _unsettled(self) -> _evershard.Connection:
         """The native connection of this process, made on first use."""
         if self._closed:
             raise AlreadyClosed("the cluster was closed")
@@ -458,6 +476,7 @@ class Cluster:
         if self._pid != pid:
             # A forked child: the parent's threads are gone, and its lock may have been held.
             self._lock, self._native, self._pid = threading.RLock(), None, pid
+            self._deferred = DeferredPushes()
         native = self._native
         if native is None:
             with self._lock:

@@ -26,6 +26,7 @@ from evershard.errors import Fenced, InvalidArgument, UnknownJob
 from evershard.open_step import OpenStep
 from evershard.steps_in_flight import StepsInFlight
 from evershard.tensor import Tensor
+from evershard.timing import Span
 
 if TYPE_CHECKING:
     from evershard import _evershard
@@ -201,7 +202,8 @@ class Worker:
         if not isinstance(cursor, (bytes, bytearray, memoryview)):
             # bytes(3) would be three zeros.
             raise TypeError(f"a cursor is bytes, as str(position).encode() gives them, not {cursor!r}")
-        (self._steps or self._handle).tick(bytes(cursor), self._open_step.begin_tick())
+        with Span("tick"):
+            (self._steps or self._handle).tick(bytes(cursor), self._open_step.begin_tick())
         self._open_step.end_tick()
 
     def barrier(self) -> None:

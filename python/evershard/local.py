@@ -144,8 +144,10 @@ class LocalCluster(Cluster):
 
     def close(self) -> None:
         """Disconnects and ends the servers; a temporary directory is removed."""
-        super().close()
-        self._stop()
+        try:
+            super().close()
+        finally:
+            self._stop()
 
     def __reduce__(self) -> Any:
         # A copy elsewhere is a client; this object alone owns the servers.

@@ -7,6 +7,7 @@
     loss.backward(); sparse.step(); sparse.zero_grad()
 
 * :func:`convert` turns a model's embeddings into tables; :func:`materialize` returns a plain PyTorch copy.
+* :func:`pipeline` overlaps pulls and pushes with the rest of a step; :func:`timings` shows where its time goes.
 * :func:`include_tables` makes the tables follow a framework's checkpoints.
 * :class:`Embedding` and :class:`EmbeddingBag` replace those of ``torch.nn``. ``EmbeddingCollection`` and
   ``EmbeddingBagCollection`` replace those of TorchRec, and need it installed.
@@ -37,9 +38,11 @@ from evershard._torch.dense import DenseParameters
 from evershard._torch.materialize import materialize
 from evershard._torch.modules import Embedding, EmbeddingBag, EmbeddingGroup
 from evershard._torch.optimizer import Optimizer
+from evershard._torch.pipeline import pipeline
 from evershard._torch.prefetch import Prefetch, Prefetched
 from evershard._torch.rows import Rows, ids_of  # noqa: F401 - existing import paths
 from evershard._torch.saving import TableCheckpoints, include_tables
+from evershard.timing import timings
 
 __all__ = [
     "Accumulation",
@@ -58,6 +61,8 @@ __all__ = [
     "include_tables",
     "job_from_environment",
     "materialize",
+    "pipeline",
+    "timings",
 ]
 
 patches.install()

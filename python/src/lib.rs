@@ -12,10 +12,12 @@ mod connection;
 mod definitions;
 mod driver;
 mod errors;
+mod lookups;
 mod parts;
 mod pending;
 mod process_bound;
 mod routing;
+mod rows_ahead;
 mod runtime;
 mod scan;
 mod table_handle;
@@ -37,6 +39,8 @@ fn _evershard(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_class::<tensor_handle::TensorHandle>()?;
     module.add_class::<tensor_handle::TensorVersionHandle>()?;
     module.add_class::<worker::WorkerHandle>()?;
+    module.add_class::<lookups::Lookups>()?;
+    module.add_class::<rows_ahead::RowsAhead>()?;
     module.add_class::<pending::PendingPush>()?;
     module.add_class::<pending::Resume>()
 }

@@ -43,8 +43,14 @@ impl PendingPush {
     /// # Errors
     /// What a signal handler raised meanwhile: it may be waited for again. A forked child.
     fn settled(&self, py: Python<'_>) -> PyResult<Result<(), Error>> {
+        wait(py, self.outcome()?)
+    }
+
+    /// # Errors
+    /// This is a forked child.
+    pub(crate) fn outcome(&self) -> PyResult<impl Future<Output = Result<(), Error>> + use<>> {
         let mut receiver = self.outcome.get()?.clone();
-        wait(py, async move {
+        Ok(async move {
             match receiver.wait_for(Option::is_some).await {
                 Ok(outcome) => outcome.clone().unwrap_or(Ok(())),
                 Err(_) => Err(Error::Closed),

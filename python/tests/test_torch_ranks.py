@@ -16,7 +16,7 @@ import evershard.torch as est
 
 def test_ranks_match_pytorch(binary, tmp_path):
     with es.local(1, 1, durability="memory") as cluster:
-        assert torchrun(tmp_path, 0, __file__, cluster.endpoints[0], tmp_path).count("matches") == 2 * 8
+        assert torchrun(tmp_path, 0, __file__, cluster.endpoints[0], tmp_path).count("matches") == 2 * 9
 
 
 def runs(cluster, name, make=Net, **options):
@@ -54,6 +54,13 @@ def main(cluster, directory):
         for step in range(3):
             train(model, optimizer, [step])
             model.module.user.weight.data.mul_(0.5)
+
+    for model, optimizer in runs(cluster, "pipeline"):
+        loader = [batch(2 * step + rank) for step in range(6)]
+        for ids in est.pipeline(model, loader) if isinstance(optimizer, est.Optimizer) else loader:
+            model(ids).sum().backward()
+            optimizer.step()
+            optimizer.zero_grad()
 
     for model, optimizer in runs(cluster, "sparse", lambda: nn.Embedding(ROWS, DIM, sparse=True)):
         train(model, optimizer, range(3))

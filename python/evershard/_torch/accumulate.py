@@ -20,6 +20,10 @@ from typing import Any, Dict, List, Optional, Tuple
 
 import numpy as np
 
+from evershard._torch.ahead import reader_of
+from evershard._torch.distributed import world_size
+from evershard.timing import Span
+
 __all__ = ["Accumulating", "Accumulation", "send"]
 
 #: A table, distinct ids, their gradients, and a learning rate in place of the table's; or a tensor, None, and its gradient.
@@ -27,12 +31,18 @@ _Item = Tuple[Any, Optional[np.ndarray], np.ndarray, Optional[float]]
 
 
 def send(cluster: Any, worker: Any, items: List[_Item]) -> None:
-    """Pushes: as part of the worker's step when there is one, else at once, returning when a quorum has them."""
-    if worker is not None:
-        if items:
+    """Pushes: as part of the worker's step when there is one, else at once, returning when a quorum has them or a pipeline will wait."""
+    if not items:
+        return
+    reader = reader_of(cluster)
+    with Span("push"):
+        if worker is not None:
             worker.push_many_async(items)
-    elif items:
-        cluster.push_many(items)
+        # Other ranks may read as soon as this one has passed its next collective.
+        elif reader is not None and world_size() <= 1:
+            cluster._push_deferred(items, reader.staleness)
+        else:
+            cluster.push_many(items)
 
 
 class Accumulating:

@@ -10,7 +10,9 @@ import torchrec  # type: ignore
 
 from evershard._torch.convert import move
 from evershard._torch.exchange import eager, run
+from evershard._torch.modules import requests_for
 from evershard._torch.rows import ids_of
+from evershard.timing import Span
 
 
 class EmbeddingBagCollection(torchrec.EmbeddingBagCollection):
@@ -44,17 +46,17 @@ class EmbeddingBagCollection(torchrec.EmbeddingBagCollection):
         values, offsets = ids_of(features.values())[0], ids_of(features.offsets())[0]
         positions = {key: at for at, key in enumerate(features.keys())}
         bounds = np.cumsum([0, *features.stride_per_key()])
-        requests, training, names = [], [], []
+        lookups, training, names = [], [], []
         for config, bag in zip(self.embedding_bag_configs(), self.embedding_bags.values()):
             for name in config.feature_names:
                 starts = offsets[bounds[positions[name]] : bounds[positions[name] + 1] + 1]
                 span = slice(starts[0], starts[-1])
                 weights = features.weights()[span] if self.is_weighted() else None
-                ids, compute = bag._plan(values[span], starts - starts[0], weights)
-                requests.append(bag._request(bag._distinct(ids), compute))
+                lookups.append((bag, (values[span], starts - starts[0], weights)))
                 training.append(bag.training)
                 names.append(name.partition("@")[0])
-        pooled = run(requests, training)
+        with Span("lookup"):
+            pooled = run(requests_for(lookups), training)
         if features.inverse_indices_or_none() is not None:
             samples = dict(zip(*features.inverse_indices()))
             pooled = [rows[samples[name]] for rows, name in zip(pooled, names)]

@@ -13,12 +13,15 @@ import numpy as np
 import torch
 
 from evershard._torch.accumulate import Accumulation, _added
+from evershard._torch.ahead import read
 from evershard._torch.backward import after_backward
 from evershard._torch.distributed import world_size
 from evershard._torch.handle import Handle
 from evershard._torch.member import Member
+from evershard._torch.pooling import Distinct, Pooling, pool, sum_gradients
 from evershard._torch.remote import eager
 from evershard.job import Worker
+from evershard.timing import Span
 
 #: Set from when an enabled ``GradScaler`` scales a loss until the next gradients are delivered.
 loss_scaling = threading.Event()
@@ -37,6 +40,9 @@ class Request(NamedTuple):
     finish: Callable[[torch.Tensor], Any]
     #: The position in `ids` of a padding row, which is never pushed.
     padding: int | None = None
+    found: Distinct | None = None
+    #: Computes the same output as `finish` natively, if it can.
+    pooling: Pooling | None = None
 
 
 def pull(requests: Sequence[Request]) -> list[torch.Tensor]:
@@ -46,7 +52,7 @@ def pull(requests: Sequence[Request]) -> list[torch.Tensor]:
     cluster = requests[0].table.cluster
     if any(request.table.cluster is not cluster for request in requests):
         raise ValueError("the tables of an EmbeddingGroup must belong to one cluster")
-    return [torch.from_numpy(rows) for rows in cluster.pull_many([(r.table, r.ids) for r in requests])]
+    return read(cluster, [(request.table, request.ids, request.found) for request in requests])
 
 
 def run(
@@ -58,6 +64,9 @@ def run(
     """Returns each request's output, pulling the rows unless they are given."""
     workers = [_worker_of(request, group) for request in requests]
     values = list(pull(requests) if rows is None else rows)
+    native = {at: (request.pooling, values[at]) for at, request in enumerate(requests) if request.pooling}
+    for at, output in zip(native, pool(list(native.values()))):
+        values[at] = output
     if torch.is_grad_enabled():
         # With an Optimizer, eval() does not stop gradients, as in PyTorch.
         trained = [
@@ -70,7 +79,7 @@ def run(
             handles = [requests[at].handle for at in trained]
             for at, tracked in zip(trained, _Track.apply(routes, [values[at] for at in trained], *handles)):
                 values[at] = tracked
-    return [request.finish(value) for request, value in zip(requests, values)]
+    return [value if request.pooling else request.finish(value) for request, value in zip(requests, values)]
 
 
 def _worker_of(request: Request, group: Any) -> Any:
@@ -84,7 +93,7 @@ def _worker_of(request: Request, group: Any) -> Any:
 
 
 class _Track(torch.autograd.Function):
-    """The identity on pulled rows, as a function of their handles."""
+    """The identity on pulled rows or on natively pooled outputs, as a function of their handles."""
 
     @staticmethod
     def forward(ctx: Any, routes: list, rows: list, *handles: Handle) -> tuple:
@@ -99,6 +108,8 @@ class _Track(torch.autograd.Function):
             after_backward(_deliver, [(*route, grad.detach()) for *route, grad in found])
         for request, _, _, grad in found:
             if request.handle.captured is not None:
+                if request.pooling:
+                    grad = _differentiable_sums(request, request.pooling, grad)
                 if request.padding is not None:
                     grad = grad.index_fill(0, torch.tensor(request.padding), 0)
                 request.handle.captured.append((request.ids, grad))
@@ -106,11 +117,20 @@ class _Track(torch.autograd.Function):
         return (None, None, *(request.handle.like for request, _, _ in ctx.routes))
 
 
+def _differentiable_sums(request: Request, pooling: Pooling, grad: torch.Tensor) -> torch.Tensor:
+    # Pooling is linear, so the gradient does not depend on the rows.
+    rows = grad.new_zeros(pooling.rows, pooling.dim).requires_grad_()
+    with torch.enable_grad():
+        output = request.finish(rows)
+    return torch.autograd.grad(output, rows, grad, create_graph=torch.is_grad_enabled())[0]
+
+
 def _after_hooks(gradients: list) -> Iterator[tuple]:
     """Each route with its ids and rows. The gradients of a weight that has hooks are summed first."""
     hooked: dict[int, tuple] = {}
+    summed = iter(sum_gradients([(request.pooling, grad) for request, _, _, grad in gradients if request.pooling]))
     for request, worker, group, grad in gradients:
-        ids, rows = request.ids, grad.contiguous().numpy()
+        ids, rows = request.ids, next(summed) if request.pooling else grad.contiguous().numpy()
         if request.padding is not None:
             ids, rows = np.delete(ids, request.padding), np.delete(rows, request.padding, 0)
         if not request.handle.hooks:
@@ -146,6 +166,11 @@ def _warn_before_push(request: Request, worker: Any) -> None:
 
 @eager
 def _deliver(gradients: list) -> None:
+    with Span("gradients"):
+        _route(gradients)
+
+
+def _route(gradients: list) -> None:
     pushes: dict[tuple, Accumulation] = {}
     optimizers = set()
     for request, worker, group, ids, rows in _after_hooks(gradients):

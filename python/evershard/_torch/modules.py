@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import numpy as np
@@ -11,12 +11,14 @@ from torch import nn
 from torch.nn import functional
 
 from evershard._torch.accumulate import Accumulating
+from evershard._torch.ahead import distinct
 from evershard._torch.dense import DenseParameters
 from evershard._torch.exchange import Request, eager, pull, run
 from evershard._torch.lookahead import lookup
 from evershard._torch.member import NO_CONTEXT
 from evershard._torch.prefetch import Prefetched
 from evershard._torch.rows import Rows, ids_of
+from evershard.timing import Span
 
 
 class _InvalidOffsets(ValueError, RuntimeError):
@@ -88,8 +90,8 @@ class Embedding(Rows):
             sparse=sparse,
         )
 
-    def _plan(self, input: Any) -> tuple[np.ndarray, Any]:
-        """The flat ids, and the function for `_request`."""
+    def _plan(self, input: Any) -> tuple[np.ndarray, Any, tuple | None]:
+        """The flat ids, and the other arguments of `_request`."""
         ids, shape = ids_of(input)
         if (
             self._is_converted
@@ -103,7 +105,7 @@ class Embedding(Rows):
                 indices.view(shape), weight, padding, scale_grad_by_freq=self.scale_grad_by_freq
             )
 
-        return ids, compute
+        return ids, compute, (shape,)
 
     def forward(self, input: Any) -> torch.Tensor:
         """Rows of ``input`` (integer tensor or array of any shape): ``[*input.shape, dim]``."""
@@ -116,6 +118,8 @@ class EmbeddingBag(Rows):
     ``mode`` is ``"sum"``, ``"mean"`` or ``"max"``; an empty bag gives zeros. The other arguments are as for
     :class:`Embedding`; ids equal to ``padding_idx`` do not count in the mean.
     """
+
+    _has_bags = True
 
     def __init__(
         self,
@@ -162,8 +166,8 @@ class EmbeddingBag(Rows):
 
     def _plan(
         self, input: Any, offsets: Any = None, per_sample_weights: torch.Tensor | None = None
-    ) -> tuple[np.ndarray, Any]:
-        """The flat ids, and the function for `_request`."""
+    ) -> tuple[np.ndarray, Any, tuple | None]:
+        """The flat ids, and the other arguments of `_request`."""
         if isinstance(input, (list, tuple)) and len(arguments_of(list(input), True)) > 1:
             raise TypeError(
                 "pass ids and offsets as separate arguments, or join equal bags with torch.stack()"
@@ -202,7 +206,10 @@ class EmbeddingBag(Rows):
                 padding_idx=padding,
             )
 
-        return ids, compute
+        bounds = np.array(starts) if last_included else np.append(starts, len(ids))
+        if weights is not None or self.mode == "max" or len(bounds) < 2 or bounds[-1] != len(ids):
+            return ids, compute, None
+        return ids, compute, ((len(bounds) - 1,), bounds, self.mode == "mean")
 
     def forward(
         self, input: Any, offsets: Any = None, per_sample_weights: torch.Tensor | None = None
@@ -219,9 +226,17 @@ class EmbeddingBag(Rows):
 
 @eager
 def _forward(module: Any, *arguments: Any) -> torch.Tensor:
-    ids, compute = module._plan(*arguments)
-    found, rows = lookup(module, ids)
-    return run([module._request(found, compute)], [module.training], rows=None if rows is None else [rows])[0]
+    with Span("lookup"):
+        ids, *rest = module._plan(*arguments)
+        found, rows = lookup(module, ids)
+        return run([module._request(found, *rest)], [module.training], rows=None if rows is None else [rows])[0]
+
+
+def requests_for(lookups: Sequence[tuple[Any, tuple]]) -> list[Request]:
+    """A request for each module and its arguments."""
+    plans = [(module, *module._plan(*arguments)) for module, arguments in lookups]
+    found = distinct([plan[:2] for plan in plans])
+    return [module._request(one, *rest) for (module, _, *rest), one in zip(plans, found)]
 
 
 class EmbeddingGroup(Accumulating, nn.Module):
@@ -270,6 +285,10 @@ class EmbeddingGroup(Accumulating, nn.Module):
     def forward(self, inputs: Mapping[str, Any] | Prefetched) -> dict[str, torch.Tensor]:
         """Outputs by name, for the inputs by name: ids, or a tuple of the embedding's arguments. Or for what a
         :class:`Prefetch` gave, whose rows are here already."""
+        with Span("lookup"):
+            return self._forward(inputs)
+
+    def _forward(self, inputs: Mapping[str, Any] | Prefetched) -> dict[str, torch.Tensor]:
         rows = None
         if isinstance(inputs, Prefetched):
             rows, requests = inputs.rows_for(self), inputs.requests
@@ -295,11 +314,8 @@ class EmbeddingGroup(Accumulating, nn.Module):
         unknown = [name for name in inputs if name not in self.embeddings]
         if unknown:
             raise KeyError(f"no such embedding in the group: {', '.join(unknown)}")
-        requests = []
-        for name, value in inputs.items():
-            module: Any = self.embeddings[name]
-            ids, compute = module._plan(*arguments_of(value, isinstance(module, EmbeddingBag)))
-            requests.append(module._request(module._distinct(ids), compute))
+        members = [(self.embeddings[name], value) for name, value in inputs.items()]
+        requests = requests_for([(one, arguments_of(value, isinstance(one, EmbeddingBag))) for one, value in members])
         if self.dense is not None:
             requests.extend(self.dense._plans())
         return requests

@@ -17,6 +17,7 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import lr_scheduler
 
+from evershard import timing
 from evershard._torch import local_optimizers, rules
 from evershard._torch.dense_layer import layers_of
 from evershard._torch.exchange import loss_scaling
@@ -43,6 +44,7 @@ def install() -> None:
         _wrap(DistributedDataParallel, "_build_params_for_reducer", _expect_dense_handles)
         _wrap(DistributedDataParallel, "join_hook", _join_with_tables)
     local_optimizers.find_existing()
+    timing.profiler_range = _profiler_range
     # ``other.data = weight.data`` reaches neither hook of a tensor subclass, but asks this operator first.
     if hasattr(_can_alias, "decompose"):
         _kernels.impl("_has_compatible_shallow_copy_type", _refuse_aliases, "PythonTLSSnapshot")
@@ -60,6 +62,10 @@ def _wrap(owner: Any, name: str, wrapper: Callable[..., Any]) -> None:
 
     wrapped._is_evershard = True  # type: ignore[attr-defined]
     setattr(owner, name, wrapped)
+
+
+def _profiler_range(name: str) -> Any:
+    return torch.profiler.record_function(name).__enter__() if torch.autograd._profiler_enabled() else None
 
 
 def _refuse_aliases(target: torch.Tensor, values: torch.Tensor) -> bool:

@@ -19,6 +19,7 @@ from evershard.errors import UnknownTable
 from evershard._torch.exchange import Request
 from evershard._torch.handle import Handle
 from evershard._torch.member import NO_CONTEXT, Member
+from evershard._torch.pooling import Distinct, Pooling
 from evershard._torch.upload import as_stored, upload_rows
 from evershard._torch.weight import TableWeight
 
@@ -74,6 +75,7 @@ class Rows(Member, nn.Module):
     _is_converted = False
     #: Whether ``state_dict()`` has the rows themselves.
     _saves_rows = False
+    _has_bags = False
     _handle: Handle
     max_norm: Optional[float]
     norm_type: float
@@ -179,27 +181,17 @@ class Rows(Member, nn.Module):
     def __prepare_scriptable__(self) -> Any:
         raise RuntimeError(_NO_TRACING)
 
-    def _distinct(self, ids: np.ndarray) -> Tuple[np.ndarray, torch.Tensor, Optional[int]]:
-        """Distinct ids to pull, for each id the row it means, and the row that stands for padding (last and not pulled, unless converted)."""
-        limit = self.num_embeddings
-        if limit is not None and len(ids) and (ids.min() < 0 or ids.max() >= limit):
-            raise IndexError(f"id out of range for {limit} embeddings: {ids[(ids < 0) | (ids >= limit)][0]}")
-        distinct, inverse = np.unique(ids, return_inverse=True)
-        inverse = inverse.reshape(-1)
-        padding = None
-        if self.padding_idx is not None:
-            at = np.searchsorted(distinct, self.padding_idx)
-            if at < len(distinct) and distinct[at] == self.padding_idx:
-                padding = int(at)
-                if not self._is_converted:
-                    distinct = np.delete(distinct, at)
-                    padding = len(distinct)
-                    inverse = np.where(inverse == at, padding, inverse - (inverse > at))
-        return distinct.view(np.uint64), torch.from_numpy(inverse.astype(np.int64, copy=False)), padding
+    def _pools_natively(self) -> bool:
+        like = self._handle.like
+        is_plain = self.max_norm is None and not self.scale_grad_by_freq
+        return is_plain and like.dtype == torch.float32 and like.device.type == "cpu"
 
-    def _request(self, found: tuple, compute: Callable[..., torch.Tensor]) -> Request:
-        """`found` comes from `_distinct`. `compute` takes the indices, the weight and the padding index."""
-        distinct, inverse, padding = found
+    def _request(self, found: Distinct, compute: Callable[..., torch.Tensor], layout: Optional[tuple]) -> Request:
+        """`compute` takes the indices, the weight and the padding index. `layout` has the arguments of an equivalent `Pooling`."""
+        distinct, padding, limit = found.ids, found.padding, self.num_embeddings
+        signed = distinct.view(np.int64)
+        if limit is not None and len(signed) and (signed[0] < 0 or signed[-1] >= limit):
+            raise IndexError(f"id out of range for {limit} embeddings: {signed[(signed < 0) | (signed >= limit)][0]}")
         if self._is_listed and self._parameters.get("weight") is not self._handle:
             raise RuntimeError(_REPLACED)
 
@@ -209,9 +201,10 @@ class Rows(Member, nn.Module):
             if padding == len(distinct):
                 rows = torch.cat([rows, rows.new_zeros(1, self.embedding_dim)])
             weight = rows.to(self._handle.like)
-            return compute(inverse.to(weight.device), weight, padding)
+            return compute(torch.from_numpy(found.inverse).to(weight.device), weight, padding)
 
-        return Request(self, self._handle, self.table, distinct, self.lr, finish, padding if self._is_converted else None)
+        pooling = Pooling(found, *layout) if layout is not None and self._pools_natively() else None
+        return Request(self, self._handle, self.table, distinct, self.lr, finish, padding if self._is_converted else None, found, pooling)
 
     def _renormalize(self, ids: np.ndarray, rows: torch.Tensor, max_norm: float) -> None:
         """Applies ``max_norm`` to the rows, and in training also to the table."""

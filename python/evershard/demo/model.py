@@ -76,12 +76,15 @@ class Recommender(nn.Module):
 
     def forward(self, ratings: Ratings) -> torch.Tensor:
         """Logits, ``float32[n]``."""
-        inputs = {name: getattr(ratings, name) for name in FEATURES if name != "genre"}
-        inputs["genre"] = ratings.genre_bags()
-        embedded = self.group(inputs)
+        embedded = self.group(inputs_of(ratings))
         stacked = torch.stack([embedded[name] for name in FEATURES], dim=1)
         dots = torch.bmm(stacked, stacked.transpose(1, 2))[:, self._pairs[0], self._pairs[1]]
         return self.layers(torch.cat([stacked.flatten(1), dots], dim=1)).squeeze(1)
+
+
+def inputs_of(ratings: Ratings) -> dict[str, object]:
+    """The arguments of each embedding."""
+    return {**{name: getattr(ratings, name) for name in FEATURES if name != "genre"}, "genre": ratings.genre_bags()}
 
 
 def train_step(

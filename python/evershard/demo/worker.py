@@ -28,6 +28,7 @@ import torch
 import evershard as es
 
 from evershard.demo import data, model
+from evershard.torch import pipeline
 
 AUDIT_ROWS = 2000
 AUDIT_DIM = 8
@@ -176,10 +177,11 @@ def main() -> None:
     with job.worker(options.rank) as member:
         net.group.worker = member
         while not is_over(epoch, steps):
-            for rows in batches(len(train), options.batch, options.rank, options.workers, epoch, options.seed):
+            shares = batches(len(train), options.batch, options.rank, options.workers, epoch, options.seed)
+            for batch in pipeline(net, map(train.take, shares), inputs=model.inputs_of):
                 cursor = b"%d" % (steps + 1)
                 loss, moved = model.train_step(
-                    net, train.take(rows), lambda: member.tick(cursor), reporter.acknowledged
+                    net, batch, lambda: member.tick(cursor), reporter.acknowledged
                 )
                 steps += 1
                 reporter.step(loss, moved, audit.pushes)

@@ -1,0 +1,53 @@
+"""Pushes that a pipeline has started and not waited for.
+
+Every other use of the cluster waits for them first, so a program cannot tell them from synchronous pushes. An
+error is raised once, in the thread that pushed.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import threading
+
+from evershard._evershard import PendingPush
+from evershard.errors import EvershardError
+from evershard.timing import Span
+
+
+class DeferredPushes:
+    """Those of one connection."""
+
+    def __init__(self) -> None:
+        #: Each push with the thread that started it, oldest first.
+        self._threads: dict[PendingPush, int] = {}
+
+    @property
+    def pending(self) -> list[PendingPush]:
+        return list(self._threads)
+
+    def add(self, push: PendingPush) -> None:
+        self._threads[push] = threading.get_ident()
+
+    def settle(self, keep: int = 0) -> None:
+        """Waits for all but the last `keep` pushes, and raises the first error of this thread's."""
+        if not self._threads:
+            return
+        pushes = self._threads.copy()
+        with Span("wait_for_push"):
+            for position, (push, thread) in enumerate(pushes.items()):
+                if position >= len(pushes) - keep and not push.done():
+                    return
+                try:
+                    push.wait()
+                except EvershardError:
+                    if thread == threading.get_ident():
+                        del self._threads[push]
+                        raise
+                else:
+                    self._threads.pop(push, None)
+
+    def wait(self) -> None:
+        """Waits for all pushes, and leaves their errors to `settle`."""
+        for push in self.pending:
+            with contextlib.suppress(EvershardError):
+                push.wait()
