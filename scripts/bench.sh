@@ -1,9 +1,9 @@
 #!/usr/bin/env bash
-# Builds, then runs one script of python/bench: scripts/bench.sh peers|growth|storage|failover|scale|elastic|large [OPTION...]
+# Builds, then runs one script of python/bench: scripts/bench.sh peers|growth|storage|failover|scale|elastic|large|training [OPTION...]
 source "$(dirname "$0")/common.sh"
 
 script="python/bench/${1:-}.py"
-[ -f "$script" ] || fail "usage: scripts/bench.sh peers|growth|storage|failover|scale|elastic|large [OPTION...]"
+[ -f "$script" ] || fail "usage: scripts/bench.sh peers|growth|storage|failover|scale|elastic|large|training [OPTION...]"
 scripts/build.sh bench
 export EVERSHARD_BIN="${EVERSHARD_BIN:-$PWD/bin/evershard}"
 exec "$VENV/bin/python" "$script" "${@:2}"

@@ -9,14 +9,13 @@ from __future__ import annotations
 
 import argparse
 import statistics
-import tempfile
-import threading
 import time
+from contextlib import ExitStack
+from functools import partial
 
-from system_evershard import fill
+import runner
+import system_evershard as system
 from workload import Workload
-
-import evershard as es
 
 
 def main() -> None:
@@ -29,27 +28,12 @@ def main() -> None:
     parser.add_argument("--window", type=float, default=60.0, help="seconds from one checkpoint to the next")
     parser.add_argument("--pairs", type=int, default=5, help="windows with a checkpoint, and as many without")
     args = parser.parse_args()
-    with tempfile.TemporaryDirectory(prefix="evershard-bench-") as folder, es.local(args.nodes, args.shards, folder + "/es") as cluster:
-        workload = Workload(rows=args.rows, batch=args.batch)
-        (table,) = fill(cluster, workload)
-        job, stop, steps = cluster.job("bench", workers=args.workers), threading.Event(), [0] * args.workers
-
-        def work(rank: int) -> None:
-            ids, gradients = workload.ids(), workload.gradients()
-            with job.worker(rank) as worker:
-                while not stop.is_set():
-                    batch = next(ids)
-                    worker.pull(table, batch)
-                    worker.push(table, batch, next(gradients))
-                    worker.tick()
-                    steps[rank] += 1
-
-        threads = [threading.Thread(target=work, args=(rank,)) for rank in range(args.workers)]
-        for thread in threads:
-            thread.start()
-        while min(steps) == 0:  # Who joins while shards are cut makes them be cut again.
-            time.sleep(0.1)
-        target = f"file://{folder}/ckpt"
+    workload = Workload(rows=args.rows, batch=args.batch)
+    with system.local(args.nodes, args.shards) as cluster, ExitStack() as stack:
+        system.fill(cluster, workload)
+        job = cluster.job("bench", workers=args.workers)
+        steps = stack.enter_context(runner.running(partial(system.job_client, job, workload), args.workers))
+        target = f"file://{cluster.dir}/checkpoints"
         cluster.checkpoint(target, "first")
         print(f"{args.rows} rows x {workload.dim} Adagrad, {args.shards} shards, {args.nodes} servers, {args.workers} workers, windows of {args.window:g} s")
         print(f"{'without':>9} {'with one':>9} {'ratio':>7} {'hold ms':>8} {'added MiB':>10} {'took s':>7}   (steps a second)")
@@ -58,21 +42,18 @@ def main() -> None:
             rates = {}
             # In turn first, so that a machine that gets slower or faster favours neither.
             for with_one in (pair % 2 == 0, pair % 2 == 1):
-                began, before = time.monotonic(), min(steps)
+                began = time.monotonic()
                 if with_one:
                     made = cluster.checkpoint(target, f"c{pair}")
                     took = time.monotonic() - began
                 time.sleep(max(0.0, began + args.window - time.monotonic()))
-                rates[with_one] = (min(steps) - before) / (time.monotonic() - began)
+                rates[with_one] = steps.rate(began, time.monotonic()) / args.workers
             ratios.append(rates[True] / rates[False])
             holds.append(made["hold_ms"])
             print(
                 f"{rates[False]:>9.1f} {rates[True]:>9.1f} {ratios[-1]:>7.3f} {holds[-1]:>8.1f} {made['bytes_added'] / 2**20:>10.1f} {took:>7.1f}",
                 flush=True,
             )
-        stop.set()
-        for thread in threads:
-            thread.join()
         print(f"median: {statistics.median(ratios):.3f} of the steps, workers held for {statistics.median(holds):.1f} ms")
 
 

@@ -11,18 +11,18 @@ from __future__ import annotations
 import argparse
 import itertools
 import shutil
-import threading
 import time
 from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from statistics import median
 from typing import Any
 
 import monitor
 import numpy as np
 import report
+import runner
 import system_evershard as system
+from runner import idle
 from scale import MIB, check_sums, show, spread
 from workload import Workload
 
@@ -35,49 +35,23 @@ AFTERMATH_SECONDS = 0.5
 Shard = dict[str, Any]
 
 
-class Steps:
-    """The times at which a worker's steps ended."""
-
-    def __init__(self) -> None:
-        self.ends = [time.monotonic()]
-
-    def _covering(self, start: float, end: float) -> np.ndarray:
-        monitor.wait_until(lambda: self.ends[-1] > end, "the worker's next step")
-        ends = np.array(self.ends[:])
-        return ends[max(int(np.searchsorted(ends, start)) - 1, 0) : np.searchsorted(ends, end) + 1]
-
-    def longest_ms(self, start: float, end: float) -> float:
-        """The longest step that overlaps the interval."""
-        return 1e3 * float(np.diff(self._covering(start, end)).max())
-
-    def rate(self, start: float, end: float) -> float:
-        return (len(self._covering(start, end)) - 2) / (end - start)
-
-
 @contextmanager
-def worker(cluster: es.Cluster, batch: int, dim: int) -> Iterator[Steps]:
+def worker(cluster: es.Cluster, batch: int, dim: int) -> Iterator[runner.Timeline]:
     """Pulls and pushes on its own connection during the block, then checks the sums."""
     batches, ones = np.arange(16 * batch).reshape(16, batch), np.ones((batch, dim), np.float32)
-    pushes, stop = [0] * len(batches), threading.Event()
-    with es.connect(cluster.endpoints) as own, ThreadPoolExecutor(1) as pool:
-        table, steps = own.create_table("sums", dim, es.SGD(lr=1.0), es.Zeros()), Steps()
+    pushes, turns = [0] * len(batches), itertools.cycle(enumerate(batches))
+    with es.connect(cluster.endpoints) as own:
+        table = own.create_table("sums", dim, es.SGD(lr=1.0), es.Zeros())
 
-        def work() -> None:
-            for number, ids in itertools.cycle(enumerate(batches)):
-                if stop.is_set():
-                    return
-                table.pull(ids)
-                table.push(ids, ones)
-                pushes[number] += 1
-                steps.ends.append(time.monotonic())
+        def step() -> None:
+            number, ids = next(turns)
+            table.pull(ids)
+            table.push(ids, ones)
+            pushes[number] += 1
 
-        running = pool.submit(work)
-        try:
+        with runner.running(lambda _: nullcontext(step)) as steps:
             time.sleep(1)
             yield steps
-        finally:
-            stop.set()
-            running.result()
         for ids, count in zip(batches, pushes):
             check_sums(table.pull(ids), count)
 
@@ -89,12 +63,6 @@ def filled(workload: Workload, *server_args: str) -> Iterator[es.LocalCluster]:
         system.fill(cluster, workload)
         monitor.settle(cluster, 10)
         yield cluster
-
-
-def idle(seconds: float) -> tuple[float, float]:
-    start = time.monotonic()
-    time.sleep(seconds)
-    return start, time.monotonic()
 
 
 def hosts(shard: Shard) -> list[int]:

@@ -9,15 +9,12 @@ The servers are those of $EVERSHARD_BIN or of `bin/`, and `evershardctl` is the 
 from __future__ import annotations
 
 import argparse
-import tempfile
-import time
 
 import numpy as np
+import runner
 from monitor import ctl
-from system_evershard import fill
+from system_evershard import fill, local
 from workload import Workload
-
-import evershard as es
 
 
 def main() -> None:
@@ -28,13 +25,12 @@ def main() -> None:
     parser.add_argument("--nodes", type=int, default=1)
     args = parser.parse_args()
     workload = Workload(rows=args.rows)
-    with tempfile.TemporaryDirectory(prefix="evershard-bench-") as folder, es.local(args.nodes, args.shards, folder + "/es") as cluster:
+    with local(args.nodes, args.shards) as cluster:
 
         def checkpoint(name: str, *options: str) -> tuple[dict, float]:
             """What it says of itself, and seconds."""
-            began = time.monotonic()
-            done = ctl(cluster, "checkpoint", "create", "--to", f"file://{folder}/ckpt", "--name", name, *options)
-            return done, time.monotonic() - began
+            target = f"file://{cluster.dir}/checkpoints"
+            return runner.timed(lambda: ctl(cluster, "checkpoint", "create", "--to", target, "--name", name, *options))
 
         (table,) = fill(cluster, workload)
         checkpoint("first")

@@ -17,17 +17,16 @@ import shutil
 import subprocess
 import tempfile
 import time
-from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
-from threading import Event
 from unittest.mock import patch
 
 import monitor
 import numpy as np
 import report
+import runner
 import system_evershard as system
 import usage
 from workload import Workload, values
@@ -61,12 +60,6 @@ def load(table: es.Table, rows: int) -> list[float]:
             table.push(np.arange(first, first + LOAD_BATCH), next(gradients))
         rates.append(len(fifth) * LOAD_BATCH / (time.monotonic() - start))
     return rates
-
-
-def timed(action: Callable[[], object]) -> float:
-    start = time.monotonic()
-    action()
-    return time.monotonic() - start
 
 
 def cached_share(directory: Path) -> str:
@@ -106,31 +99,16 @@ def table(args: argparse.Namespace) -> None:
         show("  CPU by thread:", ", ".join(f"{k} {v:.0%}" for k, v in steps["thread_shares"].items() if v >= 0.01))
         show(f"  restart after SIGKILL: {system.restart(cluster, large):.1f} s")
         url, step = f"file://{cluster.dir}/checkpoints", system.operation(cluster, large, "step")
-        base = timed(lambda: cluster.checkpoint(url, "base"))
+        _, base = runner.timed(lambda: cluster.checkpoint(url, "base"))
         step()
-        increment = timed(lambda: cluster.checkpoint(url, "increment"))
+        _, increment = runner.timed(lambda: cluster.checkpoint(url, "increment"))
         show(f"incremental checkpoint over the base: {increment / base:.3f} ({increment:.1f} s against {base:.0f} s)")
 
 
 @contextmanager
-def pushing(target: es.Table, rows: int) -> Iterator[list[float]]:
-    """Two threads push uniform ids during the block. Yields the growing list of the times of their acknowledgements."""
-    stop, times = Event(), list[float]()
-
-    def push() -> None:
-        random, gradients = np.random.default_rng(), values(4096, target.dim)
-        while not stop.is_set():
-            target.push(random.integers(0, rows, 4096), next(gradients))
-            times.append(time.monotonic())
-
-    with ThreadPoolExecutor(2) as pool:
-        threads = [pool.submit(push) for _ in range(2)]
-        try:
-            yield times
-        finally:
-            stop.set()
-            for thread in threads:
-                thread.result()
+def pusher(target: es.Table, rows: int, _rank: int) -> Iterator[runner.Operation]:
+    random, gradients = np.random.default_rng(), values(4096, target.dim)
+    yield lambda: target.push(random.integers(0, rows, 4096), next(gradients))
 
 
 def under_load(nodes: int, rows: int, *commands: str) -> None:
@@ -139,17 +117,15 @@ def under_load(nodes: int, rows: int, *commands: str) -> None:
         (target,) = system.create_tables(cluster, Workload())
         load(target, rows)
         cluster.add_node()
-        with pushing(target, rows) as times:
+        with runner.running(partial(pusher, target, rows), 2) as pushes:
             for command in commands:
-                first = len(times)
-                time.sleep(10)
-                before, first = (len(times) - first) / 10, len(times)
-                seconds = timed(partial(monitor.ctl, cluster, *command.split()))
-                during = (len(times) - first) / seconds
+                before, start = pushes.rate(*runner.idle(10)), time.monotonic()
+                _, seconds = runner.timed(partial(monitor.ctl, cluster, *command.split()))
+                during = pushes.rate(start, start + seconds)
                 show(
                     f"{command} of {rows * ROW_BYTES / GIB:.1f} GiB: {seconds:.0f} s, "
                     f"{during / before:.2f} of the push rate ({during:.0f} against {before:.0f} per s), "
-                    f"longest gap {np.diff(times[first - 1 :]).max():.1f} s"
+                    f"longest gap {pushes.longest_ms(start, start + seconds) / 1e3:.1f} s"
                 )
 
 

@@ -1,10 +1,15 @@
-"""One timed run: worker processes repeat an operation while this process samples the servers."""
+"""Runs the workers of every benchmark.
+
+`measure` times worker processes for a fixed period. `running` keeps workers busy while the caller changes the cluster.
+"""
 
 from __future__ import annotations
 
 import multiprocessing
+import threading
 import time
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from multiprocessing.connection import Connection
 from typing import Any
@@ -90,7 +95,76 @@ def measure(client: Client, servers: list[int], workers: int, seconds: float) ->
         "p99_ms": 1e3 * np.percentile(merged, 99),
         "max_ms": 1e3 * merged.max(),
         "server_cpu_ms": 1e3 * server_cpu / seconds / rate,
-        "cpu_ms_per_server": 1e3 * server_cpu / seconds / rate / len(servers),
+        "cpu_ms_per_server": 1e3 * server_cpu / seconds / rate / max(len(servers), 1),
         "client_cpu_ms": 1e3 * sum(client_cpu) / len(merged),
         "thread_shares": {name: used / server_cpu for name, used in threads.items()},
     }
+
+
+class Timeline:
+    """The operations of running workers: when each ended, and how many seconds it took."""
+
+    def __init__(self) -> None:
+        self.ends = [time.monotonic()]
+        self.latencies: list[float] = []
+        self.is_over = threading.Event()
+
+    def wait_past(self, moment: float) -> None:
+        deadline = time.monotonic() + TIMEOUT_SECONDS
+        while self.ends[-1] <= moment:
+            if self.is_over.wait(0.01) or time.monotonic() > deadline:
+                raise RuntimeError("the workers have stopped completing operations")
+
+    def _covering(self, start: float, end: float) -> np.ndarray:
+        self.wait_past(end)
+        ends = np.sort(self.ends[:])
+        return ends[max(int(np.searchsorted(ends, start)) - 1, 0) : np.searchsorted(ends, end) + 1]
+
+    def longest_ms(self, start: float, end: float) -> float:
+        """The longest time between two ends that overlaps the interval."""
+        return 1e3 * float(np.diff(self._covering(start, end)).max())
+
+    def rate(self, start: float, end: float) -> float:
+        return (len(self._covering(start, end)) - 2) / (end - start)
+
+
+@contextmanager
+def running(client: Client, workers: int = 1) -> Iterator[Timeline]:
+    """Repeats each worker's operation on a thread during the block, which begins once all are connected."""
+    timeline, connected = Timeline(), threading.Barrier(workers + 1, timeout=TIMEOUT_SECONDS)
+
+    def repeat(rank: int) -> None:
+        try:
+            with client(rank) as operation:
+                connected.wait()
+                while not timeline.is_over.is_set():
+                    start = time.monotonic()
+                    operation()
+                    timeline.latencies.append(time.monotonic() - start)
+                    timeline.ends.append(time.monotonic())
+        finally:
+            timeline.is_over.set()
+            connected.abort()
+
+    with ThreadPoolExecutor(workers) as pool:
+        threads = [pool.submit(repeat, rank) for rank in range(workers)]
+        try:
+            connected.wait()
+            yield timeline
+        finally:
+            timeline.is_over.set()
+            for thread in threads:
+                thread.result()
+
+
+def timed(action: Callable[[], Any]) -> tuple[Any, float]:
+    """The action's result, and its seconds."""
+    start = time.monotonic()
+    return action(), time.monotonic() - start
+
+
+def idle(seconds: float) -> tuple[float, float]:
+    """Sleeps, and returns the interval."""
+    start = time.monotonic()
+    time.sleep(seconds)
+    return start, time.monotonic()

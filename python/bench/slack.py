@@ -17,16 +17,17 @@ from __future__ import annotations
 import argparse
 import collections
 import os
-import tempfile
-import threading
 import time
-from typing import NamedTuple
+from contextlib import contextmanager
+from typing import Iterator, NamedTuple
 
 import numpy as np
 
 os.environ.setdefault("OMP_NUM_THREADS", "1")
 
+import runner
 from monitor import wait_caught_up
+from system_evershard import local
 from workload import Workload
 
 import evershard as es
@@ -61,53 +62,41 @@ class Run(NamedTuple):
 
 def run(cluster: es.LocalCluster, name: str, slack: Slack, args: argparse.Namespace) -> Run:
     """One job with one kill; the node is back when this returns."""
-    ticks: list[list[float]] = [[] for _ in range(WORKERS)]
-    gaps, problems = [], []
-    together = threading.Barrier(WORKERS)
+    clients = []
 
-    def work(rank: int) -> None:
+    @contextmanager
+    def worker_of(rank: int) -> Iterator[runner.Operation]:
         ids = Workload(rows=IDS, batch=BATCH, zipf=0).ids()
-        with es.connect(",".join(cluster.endpoints), timeout=60) as client:
-            table = client.create_table(name, dim=DIM, optimizer=es.Adagrad(lr=0.1))
-            group = EmbeddingGroup({"row": Embedding(table=table)})
+        with es.connect(cluster.endpoints, timeout=60) as client:
+            group = EmbeddingGroup({"row": Embedding(table=client.create_table(name, DIM, es.Adagrad(lr=0.1), es.Zeros()))})
             job = client.job(name, workers=WORKERS, staleness=slack.gate, lease=30.0)
             with job.worker(rank, steps_in_flight=slack.in_flight) as worker:
                 group.worker = worker
-                batches = ({"row": next(ids)} for _ in range(args.steps))
-                together.wait()
-                with Prefetch(group, batches, depth=slack.ahead) as ready:
-                    for batch in ready:
-                        rows = group(batch)["row"]
+                with Prefetch(group, ({"row": batch} for batch in ids), depth=slack.ahead) as ready:
+
+                    def step() -> None:
+                        rows = group(next(ready))["row"]
                         time.sleep(args.step_ms / 1e3)
                         rows.sum().backward()
                         worker.tick()
-                        ticks[rank].append(time.monotonic())
-                        if len(ticks[rank]) == WARM_UP:
-                            client.stats(reset_gap=True)
-            gaps.append(client.stats()["longest_gap_us"] / 1e3)
 
-    def watched(rank: int) -> None:
-        try:
-            work(rank)
-        except BaseException as error:  # noqa: BLE001 - raised below
-            problems.append(error)
-            together.abort()
+                    clients.append(client)
+                    yield step
 
-    threads = [threading.Thread(target=watched, args=(rank,), daemon=True) for rank in range(WORKERS)]
-    for thread in threads:
-        thread.start()
-    while len(ticks[0]) < args.steps // 2 and not problems:
-        time.sleep(0.01)
-    led = collections.Counter(shard["leader"] for shard in cluster.routing()["shards"])
-    node = led.most_common(1)[0][0]
-    cluster.kill_node(node)
-    for thread in threads:
-        thread.join()
-    if problems:
-        raise problems[0]
+    with runner.running(worker_of, WORKERS) as steps:
+        runner.idle(WARM_UP * args.step_ms / 1e3)
+        first = len(steps.latencies)
+        for client in clients:
+            client.stats(reset_gap=True)
+        runner.idle(args.steps * args.step_ms / 2e3)
+        led = collections.Counter(shard["leader"] for shard in cluster.routing()["shards"])
+        node = led.most_common(1)[0][0]
+        cluster.kill_node(node)
+        steps.wait_past(runner.idle(args.steps * args.step_ms / 2e3)[1])
+        result = Run(np.array(steps.latencies[first:]) * 1e3, max(client.stats()["longest_gap_us"] for client in clients) / 1e3)
     cluster.start_node(node)
     wait_caught_up(cluster)
-    return Run(np.concatenate([np.diff(of[WARM_UP:]) for of in ticks]) * 1e3, max(gaps))
+    return result
 
 
 def main() -> None:
@@ -117,12 +106,12 @@ def main() -> None:
     parser.add_argument("--staleness", type=words, nargs="+", default=[0, 2, 5, 10, 20, 30, None], metavar="N|any")
     parser.add_argument("--ways", nargs="+", default=["gate", "flight"], choices=["gate", "flight"])
     parser.add_argument("--step-ms", type=float, default=50.0, help="what a step computes")
-    parser.add_argument("--steps", type=int, default=100, help="of each worker in a run")
+    parser.add_argument("--steps", type=int, default=100, help="a run lasts as long as this many steps compute")
     parser.add_argument("--repeats", type=int, default=3, help="runs, each with one kill, for each line")
     parser.add_argument("--of-any", type=int, default=20, help="steps in flight and batches ahead where there is no bound")
     args = parser.parse_args()
     print("staleness     way  gate  in flight  ahead  pull max ms  p50 ms  p99 ms  longest of each run, ms", flush=True)
-    with tempfile.TemporaryDirectory(prefix="evershard-bench-") as folder, es.local(3, SHARDS, folder) as cluster:
+    with local(3, SHARDS) as cluster:
         for staleness in args.staleness:
             for way in args.ways:
                 if staleness == 0 and way == "flight":

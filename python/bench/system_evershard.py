@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import threading
 import time
 from collections.abc import Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
 from functools import partial
 from typing import Any
@@ -99,6 +97,21 @@ def client(endpoints: Sequence[str], workload: Workload, case: str, _rank: int) 
         yield operation(cluster, workload, case)
 
 
+@contextmanager
+def job_client(job: es.Job, workload: Workload, rank: int) -> Iterator[runner.Operation]:
+    """A worker that pulls, pushes and ticks."""
+    (table,), ids, gradients = create_tables(job.cluster, workload), workload.ids(), workload.gradients()
+    with job.worker(rank) as worker:
+
+        def step() -> None:
+            batch = next(ids)
+            worker.pull(table, batch)
+            worker.push_async(table, batch, next(gradients))
+            worker.tick()
+
+        yield step
+
+
 def measure(
     cluster: es.LocalCluster, workload: Workload, case: str, workers: int, seconds: float
 ) -> runner.Result:
@@ -118,22 +131,8 @@ def measure(
 @contextmanager
 def traffic(cluster: es.Cluster, workload: Workload, case: str) -> Iterator[list[float]]:
     """Runs one worker during the block. Yields the growing list of its latencies in seconds."""
-    stop = threading.Event()
-    latencies: list[float] = []
-    with client(cluster.endpoints, workload, case, 0) as once, ThreadPoolExecutor(1) as pool:
-
-        def repeat() -> None:
-            while not stop.is_set():
-                start = time.monotonic()
-                once()
-                latencies.append(time.monotonic() - start)
-
-        worker = pool.submit(repeat)
-        try:
-            yield latencies
-        finally:
-            stop.set()
-            worker.result()
+    with runner.running(partial(client, cluster.endpoints, workload, case)) as timeline:
+        yield timeline.latencies
 
 
 def restart(cluster: es.LocalCluster, workload: Workload) -> float:

@@ -1,7 +1,7 @@
 """Step time of the PyTorch modules with 26 tables and 3 replicas, relative to a hand-written EmbeddingGroup.
 
-The variants take turns, so that changes in machine load affect all of them. The model has no dense layers,
-which would hide the differences. The collection is measured only if TorchRec is installed.
+The model has no dense layers, which would hide the differences.
+The collection is measured only if TorchRec is installed.
 """
 
 from __future__ import annotations
@@ -9,11 +9,14 @@ from __future__ import annotations
 import argparse
 import importlib
 import importlib.util
-import statistics
-import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import partial
 from typing import Any
 
+import monitor
+import runner
+import system_evershard as system
 import torch
 from torch import nn
 
@@ -27,7 +30,7 @@ Step = Callable[[torch.Tensor], None]
 
 
 class Model(nn.Module):
-    """Looks up one table after the other. Ids that `forward` computes cannot be pulled ahead."""
+    """Looks up one table after the other."""
 
     def __init__(self, computes_ids: bool):
         super().__init__()
@@ -74,35 +77,41 @@ def collection_step(cluster: es.Cluster) -> Step:
     return optimizer_step(collection, forward)
 
 
+def converted_step(cluster: es.Cluster, computes_ids: bool) -> Step:
+    model = est.convert(Model(computes_ids), cluster, RULE, name=f"converted-{computes_ids}")
+    return optimizer_step(model, model)
+
+
+@contextmanager
+def client(make: Callable[[es.Cluster], Step], cluster: es.Cluster, batch: int, _: int) -> Iterator[runner.Operation]:
+    torch.set_num_threads(1)
+    step = make(cluster)
+    # The first step imports parts of PyTorch.
+    step(torch.zeros(batch, len(FEATURES), dtype=torch.int64))
+    yield lambda: step(torch.randint(ROWS, (batch, len(FEATURES))))
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--seconds", type=float, default=45, help="duration of the measurement")
+    parser.add_argument("--seconds", type=float, default=10, help="duration of each variant")
     parser.add_argument("--batch", type=int, default=256, help="samples per step")
     options = parser.parse_args()
-    torch.set_num_threads(1)
-    with es.local(nodes=3) as cluster:
-        # Each variant with the name of its baseline.
-        variants = {"group": (group_step(cluster, est.Embedding), "group")}
-        for name, computes_ids in (("converted", False), ("converted, computed ids", True)):
-            model = est.convert(Model(computes_ids), cluster, RULE, name=name)
-            variants[name] = (optimizer_step(model, model), "group")
-        if importlib.util.find_spec("torchrec"):
-            variants["group of bags"] = (group_step(cluster, est.EmbeddingBag), "group of bags")
-            variants["collection"] = (collection_step(cluster), "group of bags")
-        times: dict[str, list[float]] = {name: [] for name in variants}
-        end = time.monotonic() + options.seconds
-        while time.monotonic() < end or len(times["group"]) < 3:
-            ids = torch.randint(ROWS, (options.batch, len(FEATURES)))
-            for name, (step, _) in variants.items():
-                start = time.perf_counter()
-                step(ids)
-                times[name].append(time.perf_counter() - start)
-    medians = {name: statistics.median(values) for name, values in times.items()}
-    print(f"PyTorch {torch.__version__}, batch {options.batch}, median of {len(times['group'])} steps")
-    for name, (_, baseline) in variants.items():
-        print(
-            f"{name:24} {1000 * medians[name]:7.1f} ms   {medians[baseline] / medians[name]:.2f} x speed of {baseline}"
-        )
+    # Each variant with the name of its baseline.
+    variants: dict[str, tuple[Callable[[es.Cluster], Step], str]] = {
+        "group": (partial(group_step, kind=est.Embedding), "group"),
+        "converted": (partial(converted_step, computes_ids=False), "group"),
+        "converted, computed ids": (partial(converted_step, computes_ids=True), "group"),
+    }
+    if importlib.util.find_spec("torchrec"):
+        variants["group of bags"] = (partial(group_step, kind=est.EmbeddingBag), "group of bags")
+        variants["collection"] = (collection_step, "group of bags")
+    print(f"PyTorch {torch.__version__}, batch {options.batch}, median step")
+    medians = {}
+    with system.local(3) as cluster:
+        for name, (make, baseline) in variants.items():
+            worker = partial(client, make, cluster, options.batch)
+            medians[name] = runner.measure(worker, monitor.pids(cluster), 1, options.seconds)["p50_ms"]
+            print(f"{name:24} {medians[name]:7.1f} ms   {medians[baseline] / medians[name]:.2f} x speed of {baseline}")
 
 
 if __name__ == "__main__":
