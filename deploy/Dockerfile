@@ -19,6 +19,9 @@ RUN apt-get update \
 RUN --mount=source=dist,target=/dist \
     tar -xzf /dist/evershard-*-manylinux*.tar.gz -C /usr/local/bin --strip-components 1 --wildcards \
         '*/evershard' '*/evershardctl' '*/evershard-doctor' \
+    && mkdir -p /usr/share/doc/evershard \
+    && tar -xzf /dist/evershard-*-manylinux*.tar.gz -C /usr/share/doc/evershard --strip-components 1 --wildcards \
+        '*/THIRD-PARTY-NOTICES' \
     && evershard --version \
     && install -d -o 10001 -g 10001 /var/lib/evershard
 COPY LICENSE /usr/share/doc/evershard/

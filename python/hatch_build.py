@@ -1,4 +1,4 @@
-"""Hatchling build hook: compiles the Rust module and programs, and adds stripped copies to the wheel."""
+"""Hatchling build hook: compiles the Rust module and programs, and adds stripped copies and notices to the wheel."""
 
 from __future__ import annotations
 
@@ -17,6 +17,7 @@ PROGRAMS = ("evershard", "evershardctl", "evershard-doctor", "evershard-chaos")
 # `make build` also needs evershard-bench. A separate cargo command would select other features and recompile.
 PACKAGES = (*PROGRAMS, "evershard-bench", "evershard-python")
 MODULE = "evershard/_evershard.abi3.so"
+NOTICES = "THIRD-PARTY-NOTICES"
 
 
 def compile_release(root: Path) -> Path:
@@ -55,6 +56,10 @@ class CargoHook(interface.BuildHookInterface):  # type: ignore[misc, type-arg, u
             shutil.move(module, Path(self.root, "python", MODULE))
         else:
             build_data["force_include"][module] = MODULE
+            notices = os.path.join(self._staging.name, NOTICES)
+            command = [sys.executable, "scripts/notices.py", notices, *PROGRAMS, "evershard-python"]
+            subprocess.check_call(command, cwd=self.root)
+            build_data["force_include"][notices] = f"evershard-{self.metadata.version}.dist-info/licenses/{NOTICES}"
         build_data["shared_scripts"].update({stripped(name): name for name in PROGRAMS})
         # scripts/dist.sh replaces the platform with the manylinux tag that the binaries qualify for.
         build_data.update(pure_python=False, tag=f"cp39-abi3-linux_{platform.machine()}")

@@ -25,7 +25,7 @@ platform="${BASH_REMATCH[1]}"
 name="$(basename "$out"/*.tar.gz .tar.gz)-$platform"
 "$python" -m wheel unpack --dest "$scratch/wheel" "$out"/*.whl > /dev/null
 install -D -t "$scratch/$name" "$scratch"/wheel/*/*.data/scripts/*
-cp LICENSE "$scratch/$name"
+cp LICENSE "$scratch"/wheel/*/*.dist-info/licenses/THIRD-PARTY-NOTICES "$scratch/$name"
 tar -C "$scratch" --owner=0 --group=0 -czf "$out/$name.tar.gz" "$name"
 
 large="$(find "$out" -type f -size +60000000c -printf '%f (%s bytes) ')"
