@@ -1,16 +1,18 @@
-"""Data written by release 0b40d03 opens whole and trains on to the same bits.
+"""Data written by each release opens intact, and training continues with bit-identical results.
 
-released/0b40d03.tar.xz holds the data directories of three nodes killed with SIGKILL (flushed rows and a log tail),
-a base and an incremental checkpoint, the log archive, and the values that the release computed. `record` wrote it:
+Each archive in released/ holds the data directories of three nodes killed with SIGKILL, a base and an incremental
+checkpoint, and the values that the release computed. That of 0.1.0 also has a log archive and row counts. That of
+0.1.1 has neither, but a shard was split between its checkpoints.
 
-    release=$EVERSHARD_CACHE/release-0b40d03    # built by scripts/test-upgrade.sh
-    PYTHONPATH=$release EVERSHARD_BIN=$release/bin/evershard python python/tests/test_released_data.py
+To record a release as 0.1.0 was recorded, use its own build, never a later one:
 
-Never record it with a later build.
+    release=$EVERSHARD_CACHE/release-COMMIT    # built by scripts/test-upgrade.sh
+    PYTHONPATH=$release EVERSHARD_BIN=$release/bin/evershard python python/tests/test_released_data.py VERSION
 """
 
 import json
 import subprocess
+import sys
 import tarfile
 import tempfile
 import time
@@ -21,9 +23,9 @@ import pytest
 
 import evershard as es
 
-FIXTURE = Path(__file__).parent / "released" / "0b40d03.tar.xz"
+FIXTURES = Path(__file__).parent / "released"
 # Data directories store the nodes' addresses, so only one test can open them at a time. No other test uses these ports.
-BASE_PORT = 19700
+BASE_PORT = 19700  # The nodes of 0.1.1 start at 19400.
 FLAGS = ["--log-segment-bytes", str(1 << 20)]
 IDS = np.array([0, 2**64 - 1, *range(1, 200)], np.uint64)
 TABLES = {
@@ -53,15 +55,18 @@ def train(cluster, steps):
     return np.append([table.size() for table in tables], values.view(np.uint32))
 
 
-@pytest.fixture
-def released(binary, tmp_path):
-    subprocess.run(["tar", "-xf", FIXTURE, "-C", tmp_path], check=True)
+@pytest.fixture(params=["0.1.0", "0.1.1"])
+def released(request, binary, tmp_path):
+    subprocess.run(["tar", "-xf", FIXTURES / f"{request.param}.tar.xz", "-C", tmp_path], check=True)
     return tmp_path
 
 
 def assert_continues(cluster, released):
-    np.testing.assert_array_equal(train(cluster, 0), np.load(released / "stored.npy"))
-    np.testing.assert_array_equal(train(cluster, 3), np.load(released / "continued.npy"))
+    for steps, name in ((0, "stored.npy"), (3, "continued.npy")):
+        actual, expected = train(cluster, steps), np.load(released / name)
+        if expected.dtype == np.float32:  # Values without row counts.
+            actual, expected = actual[len(TABLES) :], expected.view(np.uint32).ravel()
+        np.testing.assert_array_equal(actual, expected)
 
 
 def test_data_directories(released):
@@ -75,6 +80,7 @@ def test_an_incremental_checkpoint(released):
         assert_continues(cluster, released)
 
 
+@pytest.mark.parametrize("released", ["0.1.0"], indirect=True)
 def test_a_base_checkpoint_and_the_log_archive(binary, released):
     with es.local(1, 2, server_args=FLAGS) as cluster:
         checkpoints = (released / "checkpoints").as_uri()
@@ -85,7 +91,7 @@ def test_a_base_checkpoint_and_the_log_archive(binary, released):
         assert_continues(cluster, released)
 
 
-def record(work):
+def record(work, version):
     checkpoints = (work / "checkpoints").as_uri()
     flags = [*FLAGS, "--archive", checkpoints, "--archive-interval-ms", "100"]
     with es.local(3, 2, work / "cluster", base_port=BASE_PORT, server_args=flags) as cluster:
@@ -109,7 +115,7 @@ def record(work):
         name = Path(member.name).name
         return None if member.isfile() and (name in ("log", "dev.log", "pid") or name.startswith("LOG")) else member
 
-    with tarfile.open(FIXTURE, "w:xz") as archive:
+    with tarfile.open(FIXTURES / f"{version}.tar.xz", "w:xz") as archive:
         # Packed before the next checkpoint flushes the log tail.
         archive.add(work / "cluster", "cluster", filter=without_text_logs)
         with es.local(dir=work / "cluster", server_args=FLAGS) as cluster:
@@ -122,4 +128,4 @@ def record(work):
 
 if __name__ == "__main__":
     with tempfile.TemporaryDirectory() as scratch:
-        record(Path(scratch))
+        record(Path(scratch), sys.argv[1])
