@@ -24,6 +24,9 @@ theme:
     - media: "(prefers-color-scheme: dark)"
       scheme: slate
 
+extra_css:
+  - site.css
+
 plugins:
   - search:
       separator: '[\s\-.,:()]+' # So that "push_pull" finds "Table.push_pull(ids".
