@@ -75,6 +75,30 @@ def test_another_client_changes_rows_that_were_pulled_ahead(small, name, change)
         assert run(small, name, batches(), True, after_step) == run(small, name, batches(), False, after_step)
 
 
+@pytest.mark.parametrize("staleness", [0, 1])
+def test_rows_are_evicted_after_they_were_pulled_ahead(binary, staleness):
+    def wait_for(condition):
+        deadline = time.monotonic() + 30
+        while not condition():
+            assert time.monotonic() < deadline
+            time.sleep(0.02)
+
+    with es.local(1, 1, durability="memory", server_args=["--eviction-interval-ms", "50"]) as cluster:
+        table = cluster.create_table("rows", 1, es.SGD(lr=1), es.Constant(7), eviction=es.Eviction(steps_to_live=3))
+        module, loader, seen = est.Embedding(table=table), torch.arange(60).view(6, 10), []
+        table.assign(loader, torch.ones(6, 10, 1))
+        for step, ids in enumerate(est.pipeline(module, loader, staleness=staleness)):
+            seen.append(module(ids).mean().item())
+            if step == 3:
+                wait_for(lambda: cluster.stats()["rows_pulled"] == 50)
+                with es.connect(cluster.endpoints) as other, other.job("ageing", 1).worker(0) as worker:
+                    for _ in range(8):
+                        worker.push(other.table("rows"), [99], [[1.0]])
+                        worker.tick()
+                    wait_for(lambda: other.table("rows").size() == 1)
+        assert seen == [1, 1, 1, 1, 1 if staleness else 7, 7]
+
+
 def test_bsp_workers_keep_their_bits_through_a_server_kill(binary):
     plain = Net()
     with es.local(3, 4, durability="memory") as cluster:
