@@ -58,6 +58,8 @@ class DenseLayer:
         }
 
     def _save(self, module: nn.Module, state: dict, prefix: str, metadata: Any) -> None:
+        if self.dense._checkpoints is not None:
+            self.dense._checkpoints.refuse_jobs()
         for name in self.handles:
             state.pop(prefix + name, None)
         try:

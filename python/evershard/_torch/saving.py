@@ -165,7 +165,7 @@ class TableCheckpoints:
         if any(worker is not None and not worker._has_left for worker in workers):
             raise ValueError(
                 "include_tables() is not for the workers of a job, whose clocks must be saved with the rows: "
-                "use cluster.job(checkpoints=...) and cluster.restore()"
+                "use cluster.checkpoint() or cluster.job(checkpoints=...), and cluster.restore()"
             )
 
     def _replace(self, name: str, tables: set[str], kept: dict[str, Any]) -> None:
