@@ -2,6 +2,7 @@
 
 import copy
 import io
+import json
 
 import numpy as np
 import pytest
@@ -194,9 +195,34 @@ def test_a_monitor_rolls_back_what_others_wrote(cluster, name, tmp_path):
 
 
 def test_a_job_is_refused(cluster, name, tmp_path):
-    model, optimizer, _ = start(cluster, name, tmp_path)
-    with cluster.job(name, 1).worker(0) as optimizer.worker, pytest.raises(ValueError, match="checkpoints="):
-        model.state_dict()
+    model, optimizer, _ = start(cluster, name, tmp_path, "dense")
+    with cluster.job(name, 1).worker(0) as optimizer.worker:
+        for part in (model.user, model.head, optimizer):
+            with pytest.raises(ValueError, match="checkpoints="):
+                part.state_dict()
+
+
+def test_a_job_resumes_from_a_checkpoint_of_the_cluster(binary, tmp_path):
+    with es.local(1, 1, durability="memory") as cluster:
+        saved = []
+        for last in (5, 6):
+            if saved:
+                cluster.restore(tmp_path.as_uri(), "step-3")
+            torch.manual_seed(0)
+            model = est.convert(Net(), cluster, ADAGRAD, if_exists="resume")
+            with cluster.job("job", 1).worker(0) as worker:
+                optimizer = est.Optimizer(model, worker, local=adagrad(model))
+                if saved:
+                    with pytest.warns(UserWarning, match="restored no rows"):
+                        model.load_state_dict(saved[0])
+                    optimizer.load_state_dict(saved[1])
+                while worker.clock < last:
+                    run(model, optimizer, [worker.clock])
+                    worker.tick()
+                    if worker.clock == 3:
+                        cluster.checkpoint(tmp_path.as_uri(), "step-3")
+                        saved = through_a_file([model.state_dict(), optimizer.state_dict()])
+        assert_same(model, undisturbed(6))
 
 
 @pytest.mark.parametrize("kind", ["small", "large"])
@@ -213,6 +239,67 @@ def test_distributed_checkpoint(cluster, name, tmp_path, kind):
     states.set_state_dict(*parts, model_state_dict=loaded["m"], optim_state_dict=loaded["o"])
     run(*parts, range(3, 6))
     assert_same(parts[0], undisturbed(6))
+
+
+@pytest.fixture
+def dcp():
+    pytest.importorskip("torch.distributed.checkpoint.state_dict")
+    return torch.distributed.checkpoint
+
+
+def released_state(model):
+    """The model's state as version 0.1.1 saved it."""
+    saved = model.head.state_dict(prefix="head.")
+    for key in ("user", "item", "history"):
+        table = getattr(model, key).table
+        record = json.dumps({"table": table.name, "number": table.number, "dim": DIM})
+        saved[f"{key}._extra_state"] = torch.tensor(list(record.encode()), dtype=torch.uint8)
+    return saved
+
+
+@pytest.mark.parametrize("includes_tables", [False, True])
+def test_a_released_distributed_checkpoint_loads(cluster, name, tmp_path, dcp, includes_tables):
+    model = pair(cluster, name)[0]
+    local = adagrad(model)
+    run(model, est.Optimizer(model, local=local), range(3))
+    groups = [{"params": [0, 1], "lr": 0.1}, {**local.state_dict()["param_groups"][0], "params": [2, 3]}]
+    saved = {"m": released_state(model), "o": {"state": {}, "param_groups": groups, "local": local.state_dict()}}
+    dcp.save(saved, checkpoint_id=tmp_path / "dcp", no_dist=True)
+    model = est.convert(Net(), cluster, ADAGRAD, name=name, if_exists="resume")
+    if includes_tables:
+        est.include_tables(model, tmp_path / "tables")
+    optimizer = est.Optimizer(model, local=adagrad(model))
+    with pytest.warns(UserWarning, match="only names the tables|was not restored|single process") as said:
+        dcp.load({"m": model, "o": optimizer}, checkpoint_id=tmp_path / "dcp", no_dist=True)
+    text = " ".join(str(warning.message) for warning in said)
+    assert "only names the tables" in text and ("was not restored" in text) == includes_tables
+    run(model, optimizer, range(3, 6))
+    assert_same(model, undisturbed(6))
+
+
+def test_rows_added_to_a_released_state_load(cluster, name):
+    model, plain = pair(cluster, name)[0], undisturbed(2)
+    model.load_state_dict({**released_state(model), **plain.state_dict()})
+    assert_same(model, plain)
+
+
+def test_a_plain_distributed_checkpoint_needs_load_state_dict(cluster, name, tmp_path, dcp):
+    model, plain = pair(cluster, name)[0], undisturbed(2)
+    dcp.save(plain.state_dict(), checkpoint_id=tmp_path, no_dist=True)
+    loaded = model.state_dict()
+    dcp.load(loaded, checkpoint_id=tmp_path, no_dist=True)
+    with pytest.warns(UserWarning, match="did not change table"):
+        model(batch(0))
+    dcp.state_dict.set_model_state_dict(model, loaded)
+    assert_same(model, plain)
+
+
+def test_a_distributed_checkpoint_that_does_not_fit_is_refused(cluster, name, tmp_path, dcp):
+    model, plain = pair(cluster, name, lambda: nn.Embedding(ROWS, DIM))
+    dcp.save({"o": adagrad(plain)}, checkpoint_id=tmp_path, no_dist=True)
+    for wanted in ({"m": model}, {"o": est.Optimizer(model)}):
+        with pytest.raises(dcp.CheckpointException, match="Missing key"):
+            dcp.load(wanted, checkpoint_id=tmp_path, no_dist=True)
 
 
 def test_creating_optimizer_state_leaves_the_tables_alone(cluster, name):

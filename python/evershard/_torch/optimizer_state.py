@@ -47,7 +47,7 @@ def load(optimizer: Any, saved: dict[str, Any]) -> None:
         import_all() if ranks is None else ranks.once(import_all)
     for checkpoints, handles in _stateful(optimizer).items():
         entry = by_handle.get(handles[0])
-        record = state.decode(entry["table"]) if entry and "table" in entry else {}
+        record = state.decode(entry["table"]) if entry and entry.get("table") is not None else {}
         if checkpoints is not None and record.get("checkpoint"):
             tables = [handle.source.table for handle in handles]
             checkpoints.restore(record["checkpoint"], tables, optimizer, optimizer)

@@ -13,6 +13,7 @@ import numpy as np
 import torch
 from torch import fx, nn
 
+from evershard._torch import in_place
 from evershard._torch import state as torch_state
 from evershard.definitions import FTRL
 from evershard.errors import UnknownTable
@@ -194,6 +195,8 @@ class Rows(Member, nn.Module):
             raise IndexError(f"id out of range for {limit} embeddings: {signed[(signed < 0) | (signed >= limit)][0]}")
         if self._is_listed and self._parameters.get("weight") is not self._handle:
             raise RuntimeError(_REPLACED)
+        if in_place.unloaded:
+            in_place.warn_unloaded(self.table.name)
 
         def finish(rows: torch.Tensor) -> torch.Tensor:
             if self.max_norm is not None:

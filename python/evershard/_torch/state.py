@@ -17,6 +17,7 @@ from typing import Any
 import numpy as np
 import torch
 
+from evershard._torch import in_place
 from evershard._torch.handle import materializing
 from evershard._torch.rules import has_state
 from evershard._torch.upload import chunks, read_rows
@@ -38,6 +39,7 @@ def warn_shared() -> None:
 
 def encode(record: dict[str, Any], size: int = 0) -> torch.Tensor:
     """JSON as a tensor, for formats that store only tensors. Those that load in place need a fixed size."""
+    in_place.install()
     return torch.tensor(list(json.dumps(record).encode().ljust(size)), dtype=torch.uint8, device="cpu")
 
 
@@ -85,9 +87,12 @@ def save(module: Any, state: dict[str, Any], prefix: str) -> None:
 def load(module: Any, weight: torch.Tensor | None, saved: Any) -> None:
     """Loads the entries ``weight`` and ``_extra_state``, either of which may be None."""
     record, checkpoints = decode(saved), module._checkpoints
+    in_place.unloaded.discard(module.table.name)
     if saved is not None and (not isinstance(record, dict) or not {"table", "number", "dim"} <= record.keys()):
         raise ValueError(f"this is not what an evershard.torch module saves: {record!r}")
-    if saved is not None and (weight is None or record["table"] == module.table.name):
+    # Rows beside a record of neither kind were added by the caller, and load like those of a plain state.
+    is_ours = saved is not None and record["table"] == module.table.name and record.keys() & {"origin", "checkpoint"}
+    if is_ours or (saved is not None and weight is None):
         has_rows = weight is not None or "checkpoint" in record
         is_own = record.get("origin") in module._origins and module._current_worker() is None
         may_write = checkpoints is not None or is_own
