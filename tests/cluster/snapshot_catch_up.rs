@@ -102,12 +102,23 @@ async fn a_follower_whose_install_failed_opens_its_replica_again() {
     let pushers = [Pusher::start(cluster.endpoints(), load(), 3)];
     wait_progress(&pushers, 10).await;
     let follower = follower(&cluster).await;
-    let then = applied(&cluster, follower).await;
     let before = replica_ids(&cluster, follower).await;
-    cluster.node(follower).freeze();
-    leave_behind(&cluster, &then).await;
-    cluster.node(follower).thaw();
+    // The appends in a frozen node's socket can take it past the snapshot, which Raft then ignores.
     eventually("the install fails", || async {
+        let then = applied(&cluster, follower).await;
+        cluster.node(follower).freeze();
+        leave_behind(&cluster, &then).await;
+        cluster.node(follower).thaw();
+        let target = applied(&cluster, 1).await;
+        eventually("the follower catches up", || async {
+            let now = applied(&cluster, follower).await;
+            if now.iter().zip(&target).all(|(now, target)| now >= target) {
+                Ok(())
+            } else {
+                Err(format!("{now:?}"))
+            }
+        })
+        .await;
         let log = std::fs::read_to_string(cluster.node(follower).log()).unwrap();
         if log.contains("replica stopped") { Ok(()) } else { Err(log) }
     })
