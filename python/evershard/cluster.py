@@ -462,12 +462,6 @@ class Cluster:
         self._deferred.settle()
         return native
 
-    def _push_deferred(self, items: Sequence[tuple], keep: int) -> None:
-        """Waits for all but `keep` of the deferred pushes, and then starts a `push_many`."""
-        native = self._unsettled()
-        self._deferred.settle(keep)
-        self._deferred.add(native.push_begin(self._groups(native, items, None)))
-
     def _unsettled(self) -> _evershard.Connection:
         """The native connection of this process, made on first use."""
         if self._closed:

@@ -20,13 +20,21 @@ class DeferredPushes:
     def __init__(self) -> None:
         #: Each push with the thread that started it, oldest first.
         self._threads: dict[PendingPush, int] = {}
+        self._staged: PendingPush | None = None
 
     @property
     def pending(self) -> list[PendingPush]:
         return list(self._threads)
 
-    def add(self, push: PendingPush) -> None:
+    @property
+    def staged(self) -> PendingPush | None:
+        """The only pending push, if it is sent in two stages."""
+        return self._staged if len(self._threads) == 1 and self._staged in self._threads else None
+
+    def add(self, push: PendingPush, is_staged: bool) -> None:
         self._threads[push] = threading.get_ident()
+        if is_staged:
+            self._staged = push
 
     def settle(self, keep: int = 0) -> None:
         """Waits for all but the last `keep` pushes, and raises the first error of this thread's."""
@@ -35,7 +43,8 @@ class DeferredPushes:
         pushes = self._threads.copy()
         with Span("wait_for_push"):
             for position, (push, thread) in enumerate(pushes.items()):
-                if position >= len(pushes) - keep and not push.done():
+                # A later push would overtake the second stage.
+                if position >= len(pushes) - keep and push is not self._staged and not push.done():
                     return
                 try:
                     push.wait()

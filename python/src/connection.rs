@@ -256,19 +256,25 @@ impl Connection {
             .map(|_| ())
     }
 
-    /// The same in groups of one learning rate each, without waiting.
+    /// The same in groups of one learning rate each, without waiting. `urgent` has table numbers and the ids that go first.
     #[allow(clippy::type_complexity)] // As Python calls it.
+    #[pyo3(signature = (groups, urgent = Vec::new()))]
     fn push_begin<'py>(
         &self,
         py: Python<'py>,
         groups: Vec<(Vec<OwnedPush<'py>>, Option<f32>)>,
+        urgent: Vec<(u32, Ids<'py>)>,
     ) -> PyResult<PendingPush> {
+        let mut first = std::collections::BTreeMap::<_, Vec<_>>::new();
+        for (table, ids) in &urgent {
+            first.entry(*table).or_default().extend(ids.as_slice()?);
+        }
         let client = self.client.get()?;
         let mut parts = Vec::with_capacity(groups.len());
         for (items, lr) in &groups {
             parts.push((push_parts(items)?, PushOptions { lr: *lr, ..PushOptions::default() }));
         }
-        PendingPush::new(self.run(py, client.push_groups_begin(&parts))?)
+        PendingPush::new(self.run(py, client.push_staged_begin(&parts, &first))?)
     }
 
     /// The rows as they were, then the push; or, with `updated`, the push and then the rows.

@@ -4,11 +4,14 @@
 //! which reuses them from step to step.
 
 use numpy::ndarray::ArrayView2;
-use numpy::{PyArray1, PyReadonlyArray1, PyReadonlyArray2, PyReadwriteArray1};
+use numpy::{PyArray1, PyReadonlyArray1, PyReadonlyArray2};
 use pyo3::prelude::*;
 use rustc_hash::FxHashMap;
 
 use crate::parts::{Floats, Ids, Rows};
+
+/// That of PyTorch's own tensors. The rounding of a matrix product can depend on it.
+const ALIGNMENT: usize = 64;
 
 type Integers<'py> = Bound<'py, PyArray1<i64>>;
 
@@ -45,6 +48,7 @@ struct Pooling<'a> {
 
 impl Pooling<'_> {
     /// Where the rows of an output start, in floats.
+    #[inline(always)]
     fn places(&self, output: usize) -> impl Iterator<Item = usize> {
         let ids = match self.bounds {
             Some(bounds) => bounds[output] as usize..bounds[output + 1] as usize,
@@ -53,42 +57,66 @@ impl Pooling<'_> {
         self.inverse[ids].iter().filter(|row| Some(**row) != self.skipped).map(|row| *row as usize * self.dim)
     }
 
+    #[inline(always)]
     fn divisor(&self, output: usize) -> Option<f32> {
         self.is_mean.then(|| self.places(output).count().max(1) as f32)
     }
 
-    fn pool(&self, rows: &[f32], outputs: &mut [f32]) {
-        for (number, output) in outputs.chunks_exact_mut(self.dim).enumerate() {
+    /// Returns a buffer and where the outputs start in it.
+    fn pool(&self, rows: &[f32]) -> (Vec<f32>, usize) {
+        let count = self.bounds.map_or(self.inverse.len(), |bounds| bounds.len() - 1);
+        let mut outputs = Vec::<f32>::with_capacity(count * self.dim + ALIGNMENT / 4);
+        let start = outputs.as_ptr().align_offset(ALIGNMENT);
+        outputs.resize(start, 0.0);
+        for number in 0..count {
             let mut parts = self.places(number).map(|place| &rows[place..][..self.dim]);
+            let at = outputs.len();
             match parts.next() {
-                Some(first) => output.copy_from_slice(first),
-                None => output.fill(0.0),
+                Some(first) => outputs.extend_from_slice(first),
+                None => outputs.resize(at + self.dim, 0.0),
             }
-            parts.for_each(|row| add(output, row));
+            parts.for_each(|row| add(&mut outputs[at..], row));
             if let Some(divisor) = self.divisor(number) {
-                output.iter_mut().for_each(|value| *value /= divisor);
+                outputs[at..].iter_mut().for_each(|value| *value /= divisor);
             }
         }
-    }
-
-    fn sum_gradients(&self, gradients: ArrayView2<'_, f32>) -> Vec<f32> {
-        let (mut sums, mut scaled) = (vec![0.0; self.rows * self.dim], Vec::new());
-        for (number, gradient) in gradients.rows().into_iter().enumerate() {
-            let gradient = match (gradient.to_slice(), self.divisor(number)) {
-                (Some(gradient), None) => gradient,
-                (_, divisor) => {
-                    let factor = divisor.map_or(1.0, f32::recip);
-                    scaled.clear();
-                    scaled.extend(gradient.iter().map(|value| value * factor));
-                    &scaled
-                }
-            };
-            self.places(number).for_each(|place| add(&mut sums[place..][..self.dim], gradient));
-        }
-        sums
+        (outputs, start)
     }
 }
 
+/// The gradient of each lookup's rows.
+#[multiversion::multiversion(targets("x86_64+avx2"))]
+fn sum_gradients(lookups: &[(Pooling<'_>, ArrayView2<'_, f32>)]) -> Vec<Vec<f32>> {
+    let mut all: Vec<_> = lookups.iter().map(|(pooling, _)| vec![0.0; pooling.rows * pooling.dim]).collect();
+    let mut scaled = Vec::new();
+    // The gradients are usually columns of one matrix. Taking the lookups in turns reads that matrix sequentially.
+    let mut order: Vec<_> = lookups.iter().zip(&mut all).collect();
+    order.sort_by_key(|((_, gradients), _)| gradients.as_ptr());
+    for adjacent in
+        order.chunk_by_mut(|(a, _), (b, _)| a.1.nrows() == b.1.nrows() && !a.1.is_standard_layout())
+    {
+        for number in 0..adjacent[0].0.1.nrows() {
+            for ((pooling, gradients), sums) in adjacent.iter_mut() {
+                let gradient = gradients.row(number);
+                let gradient = match (gradient.to_slice(), pooling.divisor(number)) {
+                    (Some(gradient), None) => gradient,
+                    (_, divisor) => {
+                        let factor = divisor.map_or(1.0, f32::recip);
+                        scaled.clear();
+                        scaled.extend(gradient.iter().map(|value| value * factor));
+                        &scaled
+                    }
+                };
+                for place in pooling.places(number) {
+                    add(&mut sums[place..][..pooling.dim], gradient);
+                }
+            }
+        }
+    }
+    all
+}
+
+#[inline(always)]
 fn add(sum: &mut [f32], row: &[f32]) {
     sum.iter_mut().zip(row).for_each(|(sum, value)| *sum += value);
 }
@@ -131,18 +159,19 @@ impl Lookups {
         Ok(found.into_iter().map(|(ids, inverse)| (array(ids), array(inverse))).collect())
     }
 
-    /// Fills the output of each lookup from its rows.
+    /// The output of each lookup, given its rows: a buffer, and where the output starts in it.
     #[staticmethod]
     fn pool<'py>(
         py: Python<'py>,
-        mut lookups: Vec<(OwnedPooling<'py>, Floats<'py>, PyReadwriteArray1<'py, f32>)>,
-    ) -> PyResult<()> {
+        lookups: Vec<(OwnedPooling<'py>, Floats<'py>)>,
+    ) -> PyResult<Vec<(Rows<'py>, usize)>> {
         let mut all = Vec::with_capacity(lookups.len());
-        for (pooling, rows, outputs) in &mut lookups {
-            all.push((pooling.borrowed()?, rows.as_slice()?, outputs.as_slice_mut()?));
+        for (pooling, rows) in &lookups {
+            all.push((pooling.borrowed()?, rows.as_slice()?));
         }
-        py.detach(|| all.into_iter().for_each(|(pooling, rows, outputs)| pooling.pool(rows, outputs)));
-        Ok(())
+        let outputs: Vec<_> =
+            py.detach(|| all.into_iter().map(|(pooling, rows)| pooling.pool(rows)).collect());
+        Ok(outputs.into_iter().map(|(buffer, start)| (PyArray1::from_vec(py, buffer), start)).collect())
     }
 
     /// The gradient of each lookup's rows, given that of its outputs.
@@ -155,9 +184,7 @@ impl Lookups {
         for (pooling, gradients) in &lookups {
             all.push((pooling.borrowed()?, gradients.as_array()));
         }
-        let sums: Vec<_> = py.detach(|| {
-            all.into_iter().map(|(pooling, gradients)| pooling.sum_gradients(gradients)).collect()
-        });
+        let sums = py.detach(|| sum_gradients(&all));
         Ok(sums.into_iter().map(|sums| PyArray1::from_vec(py, sums)).collect())
     }
 }

@@ -5,23 +5,33 @@
 //!
 //! Not here: how a push is settled (tools/client).
 
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
 
 use evershard::{Error, PushHandle};
 use pyo3::prelude::*;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 
 use crate::errors::{InvalidArgument, exception};
 use crate::process_bound::ProcessBound;
 use crate::runtime::{runtime, wait};
 
-type Outcome = Option<Result<(), Error>>;
+/// How long the second stage of a push gives way to the lookup that waited for the first.
+const PAUSE_MAX: Duration = Duration::from_millis(20);
+
+#[derive(Debug, Default)]
+struct Progress {
+    are_urgent_rows_applied: bool,
+    outcome: Option<Result<(), Error>>,
+}
 
 /// A push that was begun. `wait()` returns when a quorum has all of it, or raises; it may be called again.
 #[pyclass(frozen, module = "evershard")]
 #[derive(Debug)]
 pub(crate) struct PendingPush {
-    outcome: ProcessBound<watch::Receiver<Outcome>>,
+    progress: ProcessBound<watch::Receiver<Progress>>,
+    /// Ends the pause between the stages.
+    awaited: Arc<Notify>,
 }
 
 impl PendingPush {
@@ -30,12 +40,18 @@ impl PendingPush {
     /// # Errors
     /// The runtime cannot start.
     pub(crate) fn new(handle: PushHandle) -> PyResult<Self> {
-        let (sender, receiver) = watch::channel(None);
+        let (sender, receiver) = watch::channel(Progress::default());
+        let pending = PendingPush { progress: ProcessBound::new(receiver), awaited: Arc::default() };
+        let awaited = Arc::clone(&pending.awaited);
         runtime()?.spawn(async move {
-            let outcome = handle.wait().await.map(|_| ());
-            sender.send_replace(Some(outcome));
+            let pause = async {
+                sender.send_modify(|progress| progress.are_urgent_rows_applied = true);
+                let _ = tokio::time::timeout(PAUSE_MAX, awaited.notified()).await;
+            };
+            let outcome = handle.wait_in_stages(pause).await.map(|_| ());
+            sender.send_modify(|progress| progress.outcome = Some(outcome));
         });
-        Ok(PendingPush { outcome: ProcessBound::new(receiver) })
+        Ok(pending)
     }
 
     /// Waits for what becomes of the push.
@@ -49,10 +65,11 @@ impl PendingPush {
     /// # Errors
     /// This is a forked child.
     pub(crate) fn outcome(&self) -> PyResult<impl Future<Output = Result<(), Error>> + use<>> {
-        let mut receiver = self.outcome.get()?.clone();
+        let mut receiver = self.progress.get()?.clone();
+        self.awaited.notify_one();
         Ok(async move {
-            match receiver.wait_for(Option::is_some).await {
-                Ok(outcome) => outcome.clone().unwrap_or(Ok(())),
+            match receiver.wait_for(|progress| progress.outcome.is_some()).await {
+                Ok(progress) => progress.outcome.clone().unwrap_or(Ok(())),
                 Err(_) => Err(Error::Closed),
             }
         })
@@ -68,7 +85,17 @@ impl PendingPush {
 
     /// Whether `wait()` would return (or raise) at once.
     fn done(&self) -> PyResult<bool> {
-        Ok(self.outcome.get()?.borrow().is_some())
+        Ok(self.progress.get()?.borrow().outcome.is_some())
+    }
+
+    /// Waits for the first stage. False if the whole push has ended instead.
+    fn _wait_for_urgent_rows(&self, py: Python<'_>) -> PyResult<bool> {
+        let mut receiver = self.progress.get()?.clone();
+        wait(py, async move {
+            let has_moved =
+                |progress: &Progress| progress.are_urgent_rows_applied || progress.outcome.is_some();
+            receiver.wait_for(has_moved).await.is_ok_and(|progress| progress.outcome.is_none())
+        })
     }
 }
 

@@ -13,8 +13,14 @@ from torch_models import ADAGRAD, DIM, ROWS, Net, adagrad, batch, on_ranks, pair
 
 import evershard as es
 import evershard.torch as est
+from evershard._torch import ahead
 
 STEPS = 12
+
+
+@pytest.fixture(autouse=True)
+def every_push_is_staged(monkeypatch):
+    monkeypatch.setattr(ahead, "STAGED_BYTES_MIN", 0)
 
 
 def run(cluster, name, loader, piped, after_step=lambda model, step: None, worker=None, plain=None, **options):
@@ -60,6 +66,24 @@ def test_only_changed_rows_are_pulled_again(small, name):
     for part in est.pipeline(module, ids):
         module(part).sum().backward()
     assert small.stats()["rows_pulled"] - before == 1000
+
+
+@pytest.mark.parametrize("staged", [False, True])
+def test_expected_and_unexpected_lookups_see_both_stages_of_a_push(small, name, monkeypatch, staged):
+    monkeypatch.setattr(ahead, "STAGED_BYTES_MIN", 0 if staged else 1 << 30)
+    module, counts = counter(small, name), torch.zeros(700)
+    before, windows = small.stats()["messages_acked"], torch.arange(700).unfold(0, 100, 50)
+    for step, ids in enumerate(est.pipeline(module, windows)):
+        if step % 3 == 2:
+            assert torch.equal(module(torch.arange(700)).flatten(), counts)
+        rows = module(ids)
+        assert torch.equal(rows.flatten(), counts[ids])
+        (-rows).sum().backward()
+        counts[ids] += 1
+    assert module.table.pull(range(700)).ravel().tolist() == counts.tolist()
+    # The first push has no plan yet, and the last no next batch.
+    stages = len(windows) + staged * (len(windows) - 2)
+    assert small.stats()["messages_acked"] - before == stages * len(small.routing()["shards"])
 
 
 @pytest.mark.parametrize("change", ["remove", "clear", "assign"])

@@ -40,7 +40,7 @@ def send(cluster: Any, worker: Any, items: List[_Item]) -> None:
             worker.push_many_async(items)
         # Other ranks may read as soon as this one has passed its next collective.
         elif reader is not None and world_size() <= 1:
-            cluster._push_deferred(items, reader.staleness)
+            reader.push(cluster, items)
         else:
             cluster.push_many(items)
 

@@ -14,6 +14,9 @@ from evershard._torch.pooling import Distinct, find_distinct
 from evershard._torch.prediction import Prediction, Step
 from evershard.timing import Span
 
+#: A smaller push takes no longer than its first stage would.
+STAGED_BYTES_MIN = 256 << 10
+
 
 class _State(threading.local):
     def __init__(self) -> None:
@@ -31,6 +34,10 @@ class Batch:
         self.prediction = Prediction(inputs, plan)
         expected = self.prediction.ids
         self.found = dict(zip(expected, find_distinct([(key[0], ids) for key, ids in expected.items()])))
+        self.is_started = False
+
+    def of(self, cluster: Any) -> list[Distinct]:
+        return [found for found in self.found.values() if found.table.cluster is cluster]
 
 
 class Reader:
@@ -40,7 +47,7 @@ class Reader:
         self.members, self.staleness = set(members), staleness
         self.clusters = {table.cluster for member in members for table, _ in member._weights()}
         self.current = Batch(None, [])
-        #: The next batch, until its pulls are started.
+        #: The next batch, if it was read ahead.
         self.upcoming: Batch | None = None
 
     def claim(self, module: Any, ids: np.ndarray) -> Distinct | None:
@@ -52,16 +59,30 @@ class Reader:
 
     def start_upcoming(self) -> None:
         """Starts the next batch's pulls, behind the pushes that it may not miss."""
-        batch, self.upcoming = self.upcoming, None
-        if batch is None or not batch.found:
+        batch = self.upcoming
+        if batch is None or batch.is_started or not batch.found:
             return
+        batch.is_started = True
         for cluster in self.clusters:
-            wanted = [found for found in batch.found.values() if found.table.cluster is cluster]
+            wanted = batch.of(cluster)
             native, pending = cluster._unsettled(), cluster._deferred.pending
             after = pending[: max(len(pending) - max(self.staleness - 1, 0), 0)]
             pulls = RowsAhead.start([(found.table._in(cluster, native), found.ids) for found in wanted], after)
             for found, pull in zip(wanted, pulls):
                 found.ahead = pull
+
+    def push(self, cluster: Any, items: list[tuple]) -> None:
+        """Starts a push. The rows that the next batch reads go first, so that its lookups wait only for those."""
+        wanted = []
+        if self.upcoming and not self.staleness and sum(item[2].nbytes for item in items) >= STAGED_BYTES_MIN:
+            wanted = self.upcoming.of(cluster)
+        native, deferred = cluster._unsettled(), cluster._deferred
+        deferred.settle(self.staleness)
+        urgent = [(found.table.number, found.ids) for found in wanted]
+        push = native.push_begin(cluster._groups(native, items, None), urgent)
+        deferred.add(push, is_staged=bool(wanted))
+        for found in wanted:
+            found.urgent_in = push
 
 
 def reader_of(cluster: Any) -> Reader | None:
@@ -83,19 +104,24 @@ def _claim(module: Any, ids: np.ndarray) -> Distinct | None:
     return reader.claim(module, ids) if reader is not None and module in reader.members else None
 
 
-def settle(cluster: Any) -> int:
-    """Waits for the deferred pushes that a lookup may not miss. Returns how many it may."""
+def settle(cluster: Any, lookups: Sequence[Distinct | None]) -> int:
+    """Waits for the deferred pushes that the lookups may not miss. Returns how many they may."""
     reader = reader_of(cluster)
     staleness = 0 if reader is None else reader.staleness
     # A forked child drops its parent's pushes here.
     cluster._unsettled()
+    push = cluster._deferred.staged
+    if push is not None and all(found is not None and found.urgent_in is push for found in lookups):
+        with Span("wait_for_push"):
+            if push._wait_for_urgent_rows():
+                return staleness
     cluster._deferred.settle(staleness)
     return staleness
 
 
 def read(cluster: Any, parts: Sequence[tuple[Any, np.ndarray | None, Distinct | None]]) -> list[torch.Tensor]:
     """The rows of each table's ids, or each whole tensor."""
-    reader, staleness = reader_of(cluster), settle(cluster)
+    staleness = settle(cluster, [found for _, _, found in parts])
     early = {}
     for at, (_, _, found) in enumerate(parts):
         if found is not None and found.ahead is not None:
@@ -108,6 +134,10 @@ def read(cluster: Any, parts: Sequence[tuple[Any, np.ndarray | None, Distinct | 
             rows.update((at, flat.reshape(-1, parts[at][0].dim)) for at, flat in zip(early, taken))
         if late:
             rows.update(zip(late, cluster.pull_many([parts[at][:2] for at in late])))
-        if reader is not None:
-            reader.start_upcoming()
     return [torch.from_numpy(rows[at]) for at in range(len(parts))]
+
+
+def start_upcoming() -> None:
+    """Called when the pulled rows have been used, so that the background work does not compete with lookups."""
+    for reader in state.readers:
+        reader.start_upcoming()

@@ -13,7 +13,7 @@ import numpy as np
 import torch
 
 from evershard._torch.accumulate import Accumulation, _added
-from evershard._torch.ahead import read
+from evershard._torch.ahead import read, start_upcoming
 from evershard._torch.backward import after_backward
 from evershard._torch.distributed import world_size
 from evershard._torch.handle import Handle
@@ -67,6 +67,8 @@ def run(
     native = {at: (request.pooling, values[at]) for at, request in enumerate(requests) if request.pooling}
     for at, output in zip(native, pool(list(native.values()))):
         values[at] = output
+    if rows is None:
+        start_upcoming()
     if torch.is_grad_enabled():
         # With an Optimizer, eval() does not stop gradients, as in PyTorch.
         trained = [

@@ -15,7 +15,7 @@ import numpy as np
 import torch
 from torch import nn
 
-from evershard._torch.ahead import distinct, read, reader_of, settle
+from evershard._torch.ahead import distinct, read, reader_of, settle, start_upcoming
 from evershard._torch.pooling import Distinct, Pooling, pool
 from evershard._torch.prediction import Key, Prediction
 from evershard._torch.remote import eager
@@ -28,6 +28,7 @@ class _State(threading.local):
         self.calls: list[tuple[Lookahead, Prediction]] = []
         #: By module and ids: the distinct ids, their rows, and the client's write count.
         self.pulled: dict[tuple, tuple] = {}
+        self.unused: set[Key] = set()
 
 
 _state = _State()
@@ -79,13 +80,19 @@ def lookup(module: Any, ids: np.ndarray) -> tuple[Distinct, torch.Tensor | None]
     for prediction in [one for one in predictions if key in one.ids] or predictions:
         if prediction.learn(key, ids):
             break
-    if key not in _state.pulled or _is_stale(module, _state.pulled[key][2]):
+    if key not in _state.pulled or _is_stale(module, *_state.pulled[key][::2]):
         _pull({key: ids})
+    _state.unused.discard(key)
+    if not _state.unused:
+        start_upcoming()
     return _state.pulled[key][:2]
 
 
-def _is_stale(module: Any, writes: int) -> bool:
+def _is_stale(module: Any, found: Distinct, writes: int) -> bool:
     cluster = module.table.cluster
+    # Any other write would have settled this push first.
+    if found.urgent_in is not None and found.urgent_in is cluster._deferred.staged:
+        return False
     if writes == cluster.stats()["messages_acked"] and not cluster._deferred.pending:
         return False
     # Stale steps complete at any time, and reads are allowed to miss them.
@@ -112,13 +119,17 @@ def _leave(depth: int) -> None:
     del _state.calls[depth:]
     if not depth:
         _state.pulled.clear()
+        if _state.unused:
+            _state.unused.clear()
+            start_upcoming()
 
 
 def _pull(wanted: dict[Key, np.ndarray]) -> None:
+    _state.unused.update(wanted)
     for cluster in {module.table.cluster for module, _ in wanted}:
         keys = [key for key in wanted if key[0].table.cluster is cluster]
         found = distinct([(key[0], wanted[key]) for key in keys])
-        settle(cluster)
+        settle(cluster, found)
         writes = cluster.stats()["messages_acked"]
         rows = read(cluster, [(one.table, one.ids, one) for one in found])
         _state.pulled.update((key, (one, values, writes)) for key, one, values in zip(keys, found, rows))

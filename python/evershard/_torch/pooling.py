@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 import torch
 
-from evershard._evershard import Lookups, RowsAhead
+from evershard._evershard import Lookups, PendingPush, RowsAhead
 from evershard.arrays import as_ids
 
 
@@ -25,6 +25,8 @@ class Distinct:
     padding: int | None
     #: Their pull, if a pipeline has started it.
     ahead: RowsAhead | None = None
+    #: The push that sent these rows in its first stage.
+    urgent_in: PendingPush | None = None
     #: The row of each id, if it was gathered together with those of other tables. The first use takes it.
     gathered: torch.Tensor | None = None
 
@@ -62,18 +64,16 @@ class Pooling:
 
 def pool(lookups: Sequence[tuple[Pooling, torch.Tensor]]) -> list[torch.Tensor]:
     """The output of each lookup, given its distinct rows."""
-    outputs, missing = [], []
-    for pooling, rows in lookups:
+    missing = [(pooling, rows.numpy().reshape(-1)) for pooling, rows in lookups if pooling.found.gathered is None]
+    made, outputs = iter(Lookups.pool(missing) if missing else ()), []
+    for pooling, _ in lookups:
         output, pooling.found.gathered = pooling.found.gathered, None
         if output is None:
-            # PyTorch's own alignment keeps the rounding of the matrix products that follow.
-            output = torch.empty((*pooling.shape, pooling.dim), dtype=torch.float32, device="cpu")
-            missing.append((pooling, rows.numpy().reshape(-1), output.numpy().reshape(-1)))
+            buffer, start = next(made)
+            output = torch.from_numpy(buffer[start:].reshape(*pooling.shape, pooling.dim))
         elif len(pooling.shape) != 1:
             output = output.view(*pooling.shape, pooling.dim)
         outputs.append(output)
-    if missing:
-        Lookups.pool(missing)
     return outputs
 
 

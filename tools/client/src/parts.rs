@@ -5,6 +5,7 @@
 //! Not here: what becomes of one of them (`table`, `tensor`).
 
 use std::borrow::Cow;
+use std::collections::BTreeMap;
 use std::ops::Range;
 
 use evershard_proto::push_body::Operation;
@@ -175,14 +176,33 @@ impl Client {
         &self,
         groups: &[(Vec<PushPart<'_>>, PushOptions)],
     ) -> Result<PushHandle, Error> {
+        self.push_staged_begin(groups, &BTreeMap::new()).await
+    }
+
+    /// As [`Client::push_groups_begin`], but of the tables whose numbers are in `urgent`, only the listed ids are sent now.
+    /// A trainer lists those of its next batch, and so waits for fewer rows.
+    ///
+    /// The other rows are sent by [`PushHandle::wait_in_stages`]. Await it before the next push to these tables, which would
+    /// overtake them. Dropping the handle discards them.
+    ///
+    /// # Errors
+    /// As [`Client::push_groups_begin`].
+    pub async fn push_staged_begin(
+        &self,
+        groups: &[(Vec<PushPart<'_>>, PushOptions)],
+        urgent: &BTreeMap<u32, Vec<u64>>,
+    ) -> Result<PushHandle, Error> {
         let mut prepared = Vec::with_capacity(groups.len());
         for (parts, options) in groups {
             prepared.push((Prepared::all(parts)?, *options));
         }
-        let contents: Vec<(Vec<Content<'_>>, PushOptions)> = prepared
+        let mut contents: Vec<(Vec<Content<'_>>, PushOptions)> = prepared
             .iter()
             .map(|(parts, options)| (parts.iter().map(|part| part.content(*options)).collect(), *options))
             .collect();
+        for content in contents.iter_mut().flat_map(|(contents, _)| contents) {
+            content.urgent = urgent.get(&content.table).map(Vec::as_slice);
+        }
         push::begin_all(&self.inner, &contents).await
     }
 

@@ -301,6 +301,7 @@ impl Table {
             non_finite,
             counts,
             continues: false,
+            urgent: None,
         }
     }
 }

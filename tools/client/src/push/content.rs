@@ -30,6 +30,8 @@ pub(crate) struct Content<'a> {
     pub(crate) counts: bool,
     /// Further blocks of the tensor of the preceding content.
     pub(crate) continues: bool,
+    /// If given, the rows of all other ids are sent in a second stage.
+    pub(crate) urgent: Option<&'a [u64]>,
 }
 
 impl Content<'_> {

@@ -40,6 +40,8 @@ enum State {
 pub struct PushHandle {
     inner: Arc<Inner>,
     parts: Vec<Part>,
+    /// The second stage.
+    held: Vec<Part>,
     /// Ids that were settled, by outcome.
     applied: Vec<u64>,
     refused: Vec<u64>,
@@ -66,6 +68,7 @@ impl PushHandle {
         PushHandle {
             inner,
             parts: Vec::new(),
+            held: Vec::new(),
             applied: Vec::new(),
             refused: Vec::new(),
             lost: Vec::new(),
@@ -82,19 +85,46 @@ impl PushHandle {
         self.parts.push(Part { group, ids, state: State::UnderWay(settles) });
     }
 
+    pub(super) fn hold(&mut self, group: u64, ids: Vec<u64>, content: MessageContent) {
+        self.held.push(Part { group, ids, state: State::Unsent(content) });
+    }
+
     /// Waits until every message is settled.
     ///
     /// # Errors
     /// [`Error::Refused`] when all of it was refused; [`Error::Unavailable`] when none of it was sent;
     /// [`Error::PartialPush`] otherwise, with what is known of each id and a way to ask again.
-    pub async fn wait(mut self) -> Result<PushReceipt, Error> {
+    pub async fn wait(self) -> Result<PushReceipt, Error> {
+        self.wait_in_stages(async {}).await
+    }
+
+    /// As [`PushHandle::wait`], for [`Client::push_staged_begin`]. If all urgent rows are applied, `pause` runs before the
+    /// others are sent.
+    ///
+    /// # Errors
+    /// As [`PushHandle::wait`], for both stages together.
+    pub async fn wait_in_stages(mut self, pause: impl Future<Output = ()>) -> Result<PushReceipt, Error> {
+        self.settle().await?;
+        // After a timeout or the end of the session, the second stage is reported as unsent.
+        let goes_on = !self.held.is_empty() && self.parts.is_empty() && self.settled.lost == 0;
+        self.parts.append(&mut self.held);
+        if goes_on {
+            if self.settled.refused == 0 {
+                pause.await;
+            }
+            self.settle().await?;
+        }
+        self.conclude()
+    }
+
+    async fn settle(&mut self) -> Result<(), Error> {
         let mut parts = VecDeque::from(self.resume().await?);
         while let Some((group, ids, settles)) = parts.pop_front() {
             let closed =
                 |_| Settled::Expired("the client was closed while the push was not acknowledged".into());
             self.take_in(group, ids, settles.await.unwrap_or_else(closed), &mut parts);
         }
-        self.conclude()
+        Ok(())
     }
 
     /// Gets everything under way that is not: first what has numbers, then what has none.

@@ -88,7 +88,11 @@ pub(crate) async fn begin_all(
         let is_last = at + 1 == groups.len();
         let streams = |content: &&Content<'_>| {
             let least = if contents.len() == 1 { BATCH_BYTES } else { STREAM_BYTES_MIN };
-            is_safe && is_last && content.encoding != Encoding::Int8 && size_of_val(content.values) >= least
+            is_safe
+                && is_last
+                && content.urgent.is_none()
+                && content.encoding != Encoding::Int8
+                && size_of_val(content.values) >= least
         };
         let (later, now): (Vec<Content<'_>>, Vec<_>) = contents.iter().partition(streams);
         let (messages, _) = pack_checked(inner, &now, *options, deadline).await?;
@@ -156,6 +160,10 @@ async fn send(
     handle.receipt.rows += message.ids.len();
     let content =
         MessageContent { builder: message.builder, clock, rows: message.ids.len() as u64, read_back };
+    if message.is_held {
+        handle.hold(message.group, message.ids, content);
+        return Ok(());
+    }
     let settles = submit(inner, message.group, content, deadline).await?;
     handle.add(message.group, message.ids, settles);
     Ok(())

@@ -12,6 +12,7 @@
 //!
 //! Not here: the sum of an id's rows (`row_sum`), its encoding (`row_encoder`).
 
+use evershard_proto::key::key_of;
 use evershard_proto::limits::{PUSH_BODY_BYTES_MAX, PUSH_TABLES_MAX};
 use evershard_proto::push_body::{
     CLUSTER_VERSION_IDS, Encoding, HEADER_BYTES, KEY_BYTES, Operation, PushBodyBuilder, SECTION_BYTES,
@@ -38,12 +39,15 @@ pub(super) struct Packed {
     pub(super) group: u64,
     pub(super) builder: PushBodyBuilder,
     pub(super) ids: Vec<u64>,
+    /// It belongs to the second stage of its push.
+    pub(super) is_held: bool,
     sections: usize,
 }
 
 impl Packed {
     fn new(group: u64, bytes: usize) -> Self {
-        Packed { group, builder: PushBodyBuilder::new(HEADER_BYTES + bytes), ids: Vec::new(), sections: 0 }
+        let builder = PushBodyBuilder::new(HEADER_BYTES + bytes);
+        Packed { group, builder, ids: Vec::new(), is_held: false, sections: 0 }
     }
 
     fn add(
@@ -89,14 +93,23 @@ pub(super) fn pack(
     let mut left_out = Vec::new();
     let mut messages: Vec<Packed> = Vec::new();
     let mut rows = 0;
+    // Growing a message table by table would copy it several times.
+    let total: usize = contents.iter().map(|content| content.ids.len() * row_bytes(content)).sum();
+    let share = if contents.len() > 1 {
+        (total / routing.shards.len().max(1) * 9 / 8).min(PUSH_BODY_BYTES_MAX)
+    } else {
+        0
+    };
     for content in contents.iter().filter(|c| !c.ids.is_empty()) {
         let batch = Batch::new(content.table, content.ids);
         rows += batch.len();
-        for part in split(content, &batch, routing) {
+        for (part, is_held) in by_stage(content, &batch, split(content, &batch, routing)) {
             let bytes = section_bytes(content, &part);
-            let open = messages.iter().position(|m| m.takes(part.group, content.table, bytes));
+            let open = messages
+                .iter()
+                .position(|m| m.is_held == is_held && m.takes(part.group, content.table, bytes));
             let at = open.unwrap_or_else(|| {
-                messages.push(Packed::new(part.group, bytes));
+                messages.push(Packed { is_held, ..Packed::new(part.group, bytes.max(share)) });
                 messages.len() - 1
             });
             let mut encoder = RowEncoder { content, residuals, left_out: &mut left_out, found: &mut *found };
@@ -139,6 +152,20 @@ pub(super) fn split(content: &Content<'_>, batch: &Batch, routing: &RoutingTable
         _ => room,
     };
     batch.split(routing, row_bytes(content), room)
+}
+
+/// Divides each part into its urgent rows and those that are held back.
+fn by_stage(content: &Content<'_>, batch: &Batch, parts: Vec<Part>) -> Vec<(Part, bool)> {
+    let Some(urgent) = content.urgent else { return parts.into_iter().map(|part| (part, false)).collect() };
+    let mut is_held = vec![true; batch.len()];
+    for distinct in urgent.iter().filter_map(|id| batch.find(key_of(content.table, *id))) {
+        is_held[distinct as usize] = false;
+    }
+    let divide = |Part { group, distinct }| {
+        let (held, first) = distinct.into_iter().partition(|distinct| is_held[*distinct as usize]);
+        [(Part { group, distinct: first }, false), (Part { group, distinct: held }, true)]
+    };
+    parts.into_iter().flat_map(divide).filter(|(part, _)| !part.distinct.is_empty()).collect()
 }
 
 fn row_bytes(content: &Content<'_>) -> usize {

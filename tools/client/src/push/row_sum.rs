@@ -159,6 +159,7 @@ mod tests {
                 let mut found = Found::default();
                 let content = Content {
                     continues: false,
+                    urgent: None,
                     table: 1,
                     name: "t",
                     dim: 2,

@@ -11,6 +11,7 @@ fn more_tables_than_a_message_takes_go_in_several() {
     let tables = PUSH_TABLES_MAX as u32 + 1;
     let content = |table| Content {
         continues: false,
+        urgent: None,
         table,
         name: "t",
         dim: 1,
@@ -54,6 +55,7 @@ fn gradients<'a>(ids: &'a [u64], values: &'a [f32], encoding: Encoding) -> Conte
     let operation = Operation::Gradient;
     Content {
         continues: false,
+        urgent: None,
         table: 1,
         name: "t",
         dim,
@@ -170,6 +172,7 @@ fn each_section_is_named_for_itself_and_the_last_value_of_an_id_counts() {
     let (near, far) = ([3u64, 1, 3], [evershard_proto::key::mix64(1), evershard_proto::key::mix64(2)]);
     let of = |table, operation, ids, values| Content {
         continues: false,
+        urgent: None,
         table,
         operation,
         counts: false,
@@ -225,6 +228,7 @@ fn a_message_removes_no_more_than_servers_have_memory_for() {
 fn a_table_that_counts_is_told_how_often_each_id_came() {
     let content = |counts, non_finite, values| Content {
         continues: false,
+        urgent: None,
         table: 1,
         name: "t",
         dim: 1,
@@ -259,6 +263,7 @@ fn a_push_with_a_sum_beyond_the_range_is_refused_whole() {
         let encoding = Encoding::F32;
         let content = Content {
             continues: false,
+            urgent: None,
             table: 1,
             name: "t",
             dim: 1,
@@ -312,6 +317,7 @@ fn decoded_and_found(
     let operation = Operation::Gradient;
     let content = Content {
         continues: false,
+        urgent: None,
         table: 1,
         name: "t",
         dim: 2,
@@ -422,6 +428,7 @@ fn a_refused_push_leaves_residuals_as_they_were_and_values_end_them() {
     assert_eq!(residuals.get(1, 7).map(<[f32]>::to_vec), before);
     let content = Content {
         continues: false,
+        urgent: None,
         table: 1,
         name: "t",
         dim: 2,
