@@ -52,15 +52,10 @@ def checkpoints(cluster: Any, url: str) -> list[dict[str, Any]]:
 
 def delete_checkpoints(cluster: Any, url: str, names: list[str]) -> None:
     """Removes the manifests, and then the files that no other checkpoint needs."""
-    directory = directory_of(url)
-    if directory is None:
-        raise InvalidArgument("checkpoints in a bucket cannot be deleted by name: use `evershardctl checkpoint prune`")
     unknown = set(names) - {checkpoint["name"] for checkpoint in checkpoints(cluster, url)}
     if unknown:
         raise InvalidArgument(f"{url} has no checkpoint {min(unknown)!r}")
-    for name in names:
-        (directory / "manifests" / f"{name}.json").unlink(missing_ok=True)
-    run(cluster, "checkpoint", "prune", "--to", url, "--keep-last", str(2**32 - 1), "--yes")
+    run(cluster, "checkpoint", "delete", "--from", url, "--yes", "--", *names)
 
 
 def _program() -> str:

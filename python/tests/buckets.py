@@ -145,6 +145,8 @@ def round_trip(url, **variables):
             table.assign(ids[:5], rows[:5])
             cluster.checkpoint(url, "increment")
         with es.local(1, 2) as cluster:
+            cluster.delete_checkpoint(url, "base")
+            assert [entry["name"] for entry in cluster.checkpoints(url)] == ["increment"]
             cluster.restore(url, "increment")
             assert np.array_equal(cluster.table("items").pull(ids), rows)
 

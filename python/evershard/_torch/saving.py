@@ -36,7 +36,7 @@ def include_tables(
         model: has weights on one cluster.
         url: a directory or bucket for server-side checkpoints, as every server sees it.
         prune_with: the directory of the framework's checkpoints. When the last file in it that refers to a
-            server-side checkpoint is gone, a later save deletes that checkpoint. Needs a directory as `url`.
+            server-side checkpoint is gone, a later save deletes that checkpoint.
     """
     members = members_of(model)
     clusters = {table.cluster for member in members for table, _ in member._weights()}
@@ -44,7 +44,7 @@ def include_tables(
         raise ValueError("the model's tables belong to several clusters: call include_tables() for each part")
     url = str(url) if "://" in str(url) else Path(url).absolute().as_uri()
     directory, target = None if prune_with is None else Path(prune_with).resolve(), ctl.directory_of(url)
-    if directory is not None and (target is None or directory.is_relative_to(target.resolve())):
+    if directory is not None and target is not None and directory.is_relative_to(target.resolve()):
         raise ValueError("prune_with= needs url to be a directory of its own, which may be inside prune_with")
     checkpoints = TableCheckpoints(clusters.pop(), members, url, directory)
     for member in members:

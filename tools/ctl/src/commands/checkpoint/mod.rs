@@ -70,6 +70,8 @@ Example:
     Export(export::ExportArgs),
     /// Remove checkpoints that no retention rule keeps, and unreferenced files.
     Prune(prune::PruneArgs),
+    /// Delete checkpoints by name, and the files that no other checkpoint needs.
+    Delete(prune::DeleteArgs),
 }
 
 pub(crate) async fn run(global: &Global, command: &CheckpointCommand) -> Result<ExitCode, CtlError> {
@@ -83,5 +85,6 @@ pub(crate) async fn run(global: &Global, command: &CheckpointCommand) -> Result<
         CheckpointCommand::Diff(args) => diff::run(global, args).await,
         CheckpointCommand::Export(args) => export::run(global, args).await,
         CheckpointCommand::Prune(args) => prune::run(global, args).await,
+        CheckpointCommand::Delete(args) => prune::delete(global, args).await,
     }
 }

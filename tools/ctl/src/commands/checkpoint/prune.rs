@@ -8,7 +8,10 @@ use std::time::Duration;
 
 use clap::Args;
 use evershard_checkpoint::archive::trim;
-use evershard_checkpoint::prune::{FilesLeft, Keep, KeepError, PruneOptions, PruneReport, plan, prune};
+use evershard_checkpoint::name::CheckpointName;
+use evershard_checkpoint::prune::{
+    FilesLeft, Keep, KeepError, PruneOptions, PruneReport, plan, prune, remove,
+};
 use evershard_checkpoint::target::Target;
 use indicatif::ProgressBar;
 use serde::Serialize;
@@ -89,10 +92,8 @@ struct BrokenView {
 }
 
 fn view(dry_run: bool, report: &PruneReport) -> PruneView {
-    let names = |names: &[evershard_checkpoint::name::CheckpointName]| {
-        names.iter().map(ToString::to_string).collect::<Vec<_>>()
-    };
-    let broken = |(name, problem): &(evershard_checkpoint::name::CheckpointName, String)| BrokenView {
+    let names = |names: &[CheckpointName]| names.iter().map(ToString::to_string).collect::<Vec<_>>();
+    let broken = |(name, problem): &(CheckpointName, String)| BrokenView {
         name: name.to_string(),
         problem: problem.clone(),
     };
@@ -186,13 +187,51 @@ pub(crate) async fn run(global: &Global, args: &PruneArgs) -> Result<ExitCode, C
     Ok(if is_done { ExitCode::SUCCESS } else { ExitCode::from(1) })
 }
 
+#[derive(Debug, Args)]
+#[command(
+    after_help = "Example:\n  evershardctl checkpoint delete day-1 day-2 --from s3://bucket/model --yes"
+)]
+pub(crate) struct DeleteArgs {
+    /// The checkpoints' names.
+    #[arg(required = true)]
+    names: Vec<CheckpointName>,
+    /// The directory or bucket.
+    #[arg(long, value_name = "URL")]
+    from: String,
+    /// Skip the confirmation prompt.
+    #[arg(long)]
+    yes: bool,
+}
+
+pub(crate) async fn delete(global: &Global, args: &DeleteArgs) -> Result<ExitCode, CtlError> {
+    let target = Target::open(&args.from)?;
+    for name in &args.names {
+        if !patience::within(global, &target, "manifests", target.has(name)).await? {
+            return Err(CtlError::Usage { what: format!("{} has no checkpoint {name}", target.url()) });
+        }
+    }
+    if !args.yes {
+        confirm(&format!("delete {} checkpoints from {}?", args.names.len(), target.url()))?;
+    }
+    let is_stopped = stopped_by_keyboard();
+    let report = remove(&target, &args.names, |_| {
+        if is_stopped.load(Ordering::Relaxed) { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+    })
+    .await?;
+    show(global, false, &report)?;
+    if let Some(left) = &report.files_left {
+        eprintln!("evershardctl: {left}");
+    }
+    let is_done = matches!(report.files_left, None | Some(FilesLeft::Writing { .. }));
+    Ok(if is_done { ExitCode::SUCCESS } else { ExitCode::from(1) })
+}
+
 fn show(global: &Global, dry_run: bool, report: &PruneReport) -> Result<(), CtlError> {
     if global.output == Output::Json {
         return output::json(&view(dry_run, report));
     }
     let (goes, go) = if dry_run { ("would go", "would go") } else { ("removed", "removed") };
-    let row =
-        |name: &evershard_checkpoint::name::CheckpointName, what: &str| [name.to_string(), what.to_owned()];
+    let row = |name: &CheckpointName, what: &str| [name.to_string(), what.to_owned()];
     let kept = report.kept.iter().map(|name| row(name, "stays"));
     let removed = report.removed.iter().map(|name| row(name, goes));
     let broken = report.broken.iter().map(|(name, _)| row(name, "stays: cannot be read"));
