@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-const FILES: [&str; 11] = [
+const FILES: [&str; 12] = [
     "evershard/v1/parameter.proto",
     "evershard/v1/admin.proto",
     "evershard/v1/checkpoint.proto",
@@ -13,6 +13,7 @@ const FILES: [&str; 11] = [
     "evershard/v1/table.proto",
     "evershard/v1/step.proto",
     "evershard/v1/cluster.proto",
+    "evershard/v1/search.proto",
     "evershard/v1/monitor.proto",
 ];
 

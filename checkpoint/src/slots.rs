@@ -20,7 +20,7 @@ pub(crate) fn slots_of(optimizer: &Optimizer, dim: usize) -> Option<Vec<Slot>> {
         optimizer::Kind::RowwiseAdagrad(rule) => {
             vec![Slot { name: "sum", count: 1, initial: rule.initial_accumulator }]
         }
-        optimizer::Kind::Adam(_) | optimizer::Kind::AdamW(_) => {
+        optimizer::Kind::Adam(_) | optimizer::Kind::AdamW(_) | optimizer::Kind::SparseAdam(_) => {
             vec![slot("exp_avg", 0.0), slot("exp_avg_sq", 0.0)]
         }
         optimizer::Kind::Ftrl(_) => vec![slot("z", 0.0), slot("n", 0.0)],

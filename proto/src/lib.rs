@@ -16,6 +16,7 @@ pub mod push_body;
 pub mod shard_command;
 pub mod stream;
 pub mod tensor;
+pub mod top_k;
 
 /// Metadata of gRPC calls: the recovery epoch of whoever asks (see `Routing` in `admin.proto`).
 pub const RECOVERY_METADATA: &str = "evershard-recovery";

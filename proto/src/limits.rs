@@ -49,3 +49,10 @@ pub const WORKER_NAME_BYTES_MAX: usize = 128;
 
 /// Partitions of one job that may be started and unfinished.
 pub const OPEN_PARTITIONS_MAX: usize = 16_384;
+
+/// The largest k of a top-k search.
+pub const TOP_K_MAX: u32 = 16_384;
+/// The limit on each of these in one top-k request: query values, matches (queries x k), and excluded ids.
+pub const TOP_K_ITEMS_MAX: usize = 1 << 18;
+/// Queries in one top-k request.
+pub const TOP_K_QUERIES_MAX: usize = 4096;

@@ -55,6 +55,8 @@ pub const CLUSTER_VERSION_ELASTIC_JOBS: u32 = 6;
 pub const CLUSTER_VERSION_PLACEMENT: u32 = 6;
 /// The cluster version from which splits and restores keep the age of rows, and repairs interrupt splits.
 pub const CLUSTER_VERSION_EXACT_COPIES: u32 = 7;
+/// The cluster version that adds the `SparseAdam` rule.
+pub const CLUSTER_VERSION_SPARSE_ADAM: u32 = 7;
 /// The cluster version that adds tables with 16-bit weights.
 pub const CLUSTER_VERSION_HALF_ROWS: u32 = 7;
 /// The cluster version from which a BSP step is durable for all shards before any of them applies it.

@@ -19,6 +19,8 @@ class TableHandle:
     """A table of one connection."""
 
     @property
+    def needs_steps(self) -> bool: ...
+    @property
     def name(self) -> str: ...
     @property
     def dim(self) -> int: ...
@@ -33,6 +35,8 @@ class TableHandle:
 class TensorHandle:
     """A dense tensor of one connection."""
 
+    @property
+    def needs_steps(self) -> bool: ...
     @property
     def name(self) -> str: ...
     @property
@@ -106,6 +110,10 @@ class Lookups:
     def pool(lookups: Sequence[Tuple[Any, _Floats]]) -> List[Tuple[_Floats, int]]: ...
     @staticmethod
     def sum_gradients(lookups: Sequence[Tuple[Any, _Floats]]) -> List[_Floats]: ...
+
+def _top_k(
+    table: TableHandle, queries: _Floats, k: int, metric: str, exclude: Sequence[_Ids], terms: Tuple[str, int, Optional[int]]
+) -> Tuple[_Ids, _Floats]: ...
 
 class Resume:
     """What `PartialPush.retry()` goes on with."""

@@ -12,10 +12,14 @@ import warnings
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
-from evershard.errors import UnknownTable
+from evershard.errors import InvalidArgument, UnknownTable
 from evershard.hashing import hash_ids
 
 SCHEDULED = "evershard.scheduled"
+
+
+class CorrectedRate(float):
+    """A learning rate that includes SparseAdam's bias correction."""
 
 
 class Definition(NamedTuple):
@@ -86,8 +90,16 @@ class Catalog:
         self.scheduled.add(name)
         return True
 
-    def check_push_outside_job(self, name: str) -> None:
-        """Warns if a push without a worker and without its own rate will not use the expected rate."""
+    def check_push_outside_job(self, table: Any, rate: float | None) -> None:
+        """Warns or raises if a push without a worker will not use the expected rate."""
+        name, cluster = table.name, table.cluster
+        if table._in(cluster, cluster._unsettled()).needs_steps and not isinstance(rate, CorrectedRate):
+            raise InvalidArgument(
+                f"table {name!r} uses SparseAdam, which needs a step count: push through a worker of cluster.job(), "
+                "or open the table with its rule and use an evershard.torch.Optimizer"
+            )
+        if rate is not None:
+            return
         if getattr(self.get(name).optimizer, "schedule", None) is not None:
             self.warn_once(
                 f"the schedule of table {name!r} never advances outside a job: push through a worker of "

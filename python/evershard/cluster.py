@@ -386,10 +386,10 @@ class Cluster:
         return ctl.checkpoints(self, str(url))
 
     def delete_checkpoint(self, url: str, name: str) -> None:
-        """Deletes a checkpoint, and the files that no other one needs, from a ``file://`` target that this process can write.
+        """Deletes a checkpoint, and the files that no other one needs, from a target that this process can write.
 
         Raises:
-            InvalidArgument: there is none of that name, or the target is a bucket.
+            InvalidArgument: there is none of that name.
         """
         ctl.delete_checkpoints(self, str(url), [name])
 
@@ -487,8 +487,8 @@ class Cluster:
                 item = (item[0], None, item[1])
             table, ids, grads = item[:3]
             rate = item[3] if len(item) > 3 and item[3] is not None else lr
-            if rate is None and not in_job:
-                self._catalog.check_push_outside_job(table.name)
+            if not in_job:
+                self._catalog.check_push_outside_job(table, rate)
             handle = table._in(self, native)
             group = groups.setdefault(rate, {})
             if isinstance(table, Tensor):

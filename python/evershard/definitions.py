@@ -19,6 +19,7 @@ __all__ = [
     "Adagrad",
     "Adam",
     "AdamW",
+    "SparseAdam",
     "Admission",
     "Constant",
     "Eviction",
@@ -73,6 +74,19 @@ class Adam:
     beta2: float = 0.999
     eps: float = 1e-8
     weight_decay: float = 0.0
+    clip_value: float = 0.0
+    clip_norm: float = 0.0
+    schedule: Optional[Schedule] = None
+
+
+@dataclasses.dataclass(frozen=True)
+class SparseAdam:
+    """``torch.optim.SparseAdam``. Steps are counted by the job, or else by an ``evershard.torch.Optimizer``."""
+
+    lr: float = 0.001
+    beta1: float = 0.9
+    beta2: float = 0.999
+    eps: float = 1e-8
     clip_value: float = 0.0
     clip_norm: float = 0.0
     schedule: Optional[Schedule] = None
@@ -221,5 +235,5 @@ class CheckpointEvery:
         return str(self.url), round(self.seconds * 1000), self.steps, self.keep_last
 
 
-Optimizer = Union[SGD, Adagrad, Adam, AdamW, RMSprop, FTRL]
+Optimizer = Union[SGD, Adagrad, Adam, AdamW, SparseAdam, RMSprop, FTRL]
 Initializer = Union[Zeros, Constant, Uniform, Normal, TruncatedNormal, Glorot]

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Iterator, Optional, Tuple, Union
 
 import numpy as np
 
+from evershard._evershard import _top_k
 from evershard.arrays import as_ids, as_rows
 from evershard.errors import InvalidArgument, LengthMismatch, UnknownTable, WrongDim
 
@@ -115,8 +116,7 @@ class Table:
         """
         native = self.cluster._connection()
         array, rows = self._checked(ids, grads)
-        if lr is None:
-            self.cluster._catalog.check_push_outside_job(self.name)
+        self.cluster._catalog.check_push_outside_job(self, lr)
         native.push_many([(self._encoded(native, encoding), array, rows)], lr)
 
     def push_async(
@@ -128,8 +128,7 @@ class Table:
         """
         native = self.cluster._connection()
         array, rows = self._checked(ids, grads)
-        if lr is None:
-            self.cluster._catalog.check_push_outside_job(self.name)
+        self.cluster._catalog.check_push_outside_job(self, lr)
         return native.push_begin([([(self._encoded(native, encoding), array, rows)], lr)])
 
     def push_pull(self, ids: Any, grads: Any, *, lr: Optional[float] = None, updated: bool = False) -> np.ndarray:
@@ -145,8 +144,7 @@ class Table:
         native = self.cluster._connection()
         array, rows = self._checked(ids, grads)
         shape = np.shape(grads)
-        if lr is None:
-            self.cluster._catalog.check_push_outside_job(self.name)
+        self.cluster._catalog.check_push_outside_job(self, lr)
         return native.push_pull(self._in(self.cluster, native), array, rows, lr, updated).reshape(shape)
 
     def assign(self, ids: Any, values: Any) -> None:
@@ -206,6 +204,36 @@ class Table:
         while (piece := pieces.next_piece()) is not None:
             ids, values = piece
             yield ids, values.reshape(len(ids), self.dim)
+
+    def top_k(
+        self,
+        queries: Any,
+        k: int,
+        *,
+        metric: str = "dot",
+        exclude: Any = None,
+        consistency: str = "leader",
+        max_staleness_ms: Optional[int] = None,
+        node: Optional[int] = None,
+    ) -> Tuple[np.ndarray, np.ndarray]:
+        """The exact best rows for queries of shape ``[*S, dim]``: ``uint64[*S, k]`` ids and ``float32[*S, k]`` scores.
+
+        The servers scan the rows that exist. If there are fewer than ``k``, the other places have a score of NaN.
+
+        Args:
+            metric: ``"dot"`` or ``"cosine"`` (highest first), or ``"l2"`` (lowest distance first).
+            exclude: ids to leave out for all queries, or a sequence with the ids of each query.
+            consistency, max_staleness_ms, node: as for :meth:`pull`.
+        """
+        vectors, shape = as_rows(queries)
+        if not shape or shape[-1] != self.dim:
+            raise WrongDim(f"table {self.name!r} has dim {self.dim}, but the queries have shape {list(shape)}")
+        if not 0 < k < 2**32:
+            raise InvalidArgument(f"k must be from 1 to 16384, not {k}")
+        lists = [] if exclude is None else _id_lists(exclude, len(vectors) // self.dim)
+        terms = (consistency, _checked_bound(consistency, max_staleness_ms), node)
+        ids, scores = _top_k(self._in(self.cluster, self.cluster._connection()), vectors, k, metric, lists, terms)
+        return ids.reshape(*shape[:-1], k), scores.reshape(*shape[:-1], k)
 
     def export(self, **options: Any) -> Tuple[np.ndarray, np.ndarray]:
         """All rows that exist, as two arrays: ``uint64[n]`` ids, in no particular order, and ``float32[n, dim]`` weights.
@@ -289,6 +317,18 @@ class Table:
             raise LengthMismatch(f"out has shape {list(out.shape)}, not {list(shape)}")
         if not out.flags.c_contiguous or not out.flags.writeable:
             raise InvalidArgument("out must be C-contiguous and writeable")
+
+
+def _id_lists(exclude: Any, queries: int) -> list:
+    """One array of ids for all queries, or one for each."""
+    if isinstance(exclude, dict):
+        raise TypeError("exclude takes ids, or a sequence with the ids of each query, not a dict")
+    first = next(iter(exclude), 0)
+    if not (isinstance(first, (set, frozenset)) or np.ndim(first)):
+        exclude = [exclude]
+    elif len(exclude) != queries:
+        raise LengthMismatch(f"exclude has {len(exclude)} lists of ids for {queries} queries")
+    return [as_ids(list(ids) if isinstance(ids, (set, frozenset)) else ids)[0] for ids in exclude]
 
 
 def _checked_bound(consistency: str, max_staleness_ms: Optional[int]) -> int:

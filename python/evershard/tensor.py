@@ -160,8 +160,7 @@ class Tensor:
             DeadlineExceeded, SessionExpired, PartialPush: some blocks may have been changed; ids in the error are of blocks.
         """
         native = self.cluster._connection()
-        if lr is None:
-            self.cluster._catalog.check_push_outside_job(self.name)
+        self.cluster._catalog.check_push_outside_job(self, lr)
         native.push_many([self._item(native, grad, start, stop, encoding)], lr)
 
     def push_async(
@@ -169,8 +168,7 @@ class Tensor:
     ) -> "_evershard.PendingPush":
         """As :meth:`push`, but returns at once with a handle whose ``wait()`` returns or raises."""
         native = self.cluster._connection()
-        if lr is None:
-            self.cluster._catalog.check_push_outside_job(self.name)
+        self.cluster._catalog.check_push_outside_job(self, lr)
         return native.push_begin([([self._item(native, grad, start, stop, encoding)], lr)])
 
     def assign(self, values: Any, *, start: int = 0, stop: Optional[int] = None) -> None:

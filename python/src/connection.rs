@@ -10,8 +10,8 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use evershard::{
-    Absent, CheckpointOptions, CheckpointSchedule, Client, ClientOptions, Consistency, Credentials, Error,
-    PullOptions, PushOptions, RestoreOptions, ScanOptions, TableDefinition,
+    Absent, CheckpointOptions, CheckpointSchedule, Client, ClientOptions, Credentials, Error, PullOptions,
+    PushOptions, RestoreOptions, ScanOptions, TableDefinition,
 };
 use numpy::{PyArray1, PyArrayMethods, PyReadwriteArray1};
 use pyo3::prelude::*;
@@ -20,7 +20,7 @@ use pyo3::types::PyDict;
 use crate::checkpoints;
 use crate::definitions::{self, Kind};
 use crate::errors::{InvalidArgument, Unavailable, exception};
-use crate::parts::{Floats, Ids, OwnedPull, OwnedPush, Rows, Span, new_rows, push_parts};
+use crate::parts::{Floats, Ids, OwnedPull, OwnedPush, Rows, Span, consistency_of, new_rows, push_parts};
 use crate::pending::PendingPush;
 use crate::process_bound::ProcessBound;
 use crate::routing;
@@ -455,19 +455,6 @@ impl Connection {
     fn close(&self, py: Python<'_>) -> PyResult<()> {
         let client = self.client.get()?;
         wait(py, client.close())
-    }
-}
-
-fn consistency_of(name: &str) -> PyResult<Consistency> {
-    match name {
-        "leader" => Ok(Consistency::Leader),
-        "any" => Ok(Consistency::Any),
-        "bounded" => Ok(Consistency::Bounded),
-        "linearizable" => Ok(Consistency::Linearizable),
-        other => {
-            let names = "'leader', 'linearizable', 'bounded' or 'any'";
-            Err(InvalidArgument::new_err(format!("consistency is {names}, not {other:?}")))
-        }
     }
 }
 

@@ -189,6 +189,12 @@ pub(crate) fn optimizer_of(kind: &Kind) -> PyResult<Optimizer> {
             beta2: kind.float("beta2")?,
             eps: kind.float("eps")?,
         }),
+        "SparseAdam" => optimizer::Kind::SparseAdam(Adam {
+            lr: lr?,
+            beta1: kind.float("beta1")?,
+            beta2: kind.float("beta2")?,
+            eps: kind.float("eps")?,
+        }),
         "RMSprop" => optimizer::Kind::RmsProp(RmsProp {
             lr: lr?,
             alpha: kind.float("alpha")?,
@@ -254,4 +260,9 @@ fn initializer_of(kind: &Kind) -> PyResult<Initializer> {
         other => return Err(PyTypeError::new_err(format!("{other} is not an initialiser"))),
     };
     Ok(Initializer { kind: Some(which), seed: kind.seed()? })
+}
+
+/// Whether the update rule reads its step count from the clock of a push.
+pub(crate) fn needs_steps(definition: &TableDefinition) -> bool {
+    matches!(definition.optimizer, Some(Optimizer { kind: Some(optimizer::Kind::SparseAdam(_)), .. }))
 }

@@ -22,6 +22,7 @@ mod runtime;
 mod scan;
 mod table_handle;
 mod tensor_handle;
+mod top_k;
 mod worker;
 
 use pyo3::prelude::*;
@@ -33,6 +34,7 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 #[pymodule]
 fn _evershard(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add("__version__", env!("CARGO_PKG_VERSION"))?;
+    module.add_function(wrap_pyfunction!(top_k::top_k, module)?)?;
     module.add_class::<connection::Connection>()?;
     module.add_class::<table_handle::TableHandle>()?;
     module.add_class::<scan::ScanHandle>()?;

@@ -2,11 +2,12 @@
 //!
 //! Not here: sending it (`connection`, `worker`).
 
-use evershard::{Error, PullPart, PushPart};
+use evershard::{Consistency, Error, PullPart, PushPart};
 use numpy::{PyArray1, PyReadonlyArray1};
 use pyo3::prelude::*;
 use pyo3::sync::PyOnceLock;
 
+use crate::errors::InvalidArgument;
 use crate::table_handle::TableHandle;
 use crate::tensor_handle::TensorHandle;
 
@@ -109,4 +110,17 @@ impl<'py> OwnedPull<'py> {
 pub(crate) fn out_of_range(name: &str, why: impl std::fmt::Display) -> Error {
     let message = format!("tensor {name:?}: {why}");
     Error::Refused(evershard::Refusal { kind: evershard::ErrorKind::OutOfRange, message })
+}
+
+pub(crate) fn consistency_of(name: &str) -> PyResult<Consistency> {
+    match name {
+        "leader" => Ok(Consistency::Leader),
+        "any" => Ok(Consistency::Any),
+        "bounded" => Ok(Consistency::Bounded),
+        "linearizable" => Ok(Consistency::Linearizable),
+        other => {
+            let names = "'leader', 'linearizable', 'bounded' or 'any'";
+            Err(InvalidArgument::new_err(format!("consistency is {names}, not {other:?}")))
+        }
+    }
 }

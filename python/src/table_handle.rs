@@ -30,6 +30,11 @@ pub(crate) struct TableHandle {
 
 #[pymethods]
 impl TableHandle {
+    #[getter]
+    fn needs_steps(&self) -> PyResult<bool> {
+        Ok(crate::definitions::needs_steps(self.table()?.definition()))
+    }
+
     /// The same table; gradients pushed through this handle travel as `encoding`.
     fn with_encoding(&self, encoding: &str) -> PyResult<TableHandle> {
         let Some(encoding) = Encoding::ALL.into_iter().find(|known| known.name() == encoding) else {

@@ -34,6 +34,11 @@ pub(crate) struct TensorHandle {
 
 #[pymethods]
 impl TensorHandle {
+    #[getter]
+    fn needs_steps(&self) -> PyResult<bool> {
+        Ok(crate::definitions::needs_steps(self.tensor()?.definition()))
+    }
+
     /// The same tensor; gradients pushed through this handle travel as `encoding`.
     fn with_encoding(&self, encoding: &str) -> PyResult<TensorHandle> {
         let Some(encoding) = Encoding::ALL.into_iter().find(|known| known.name() == encoding) else {

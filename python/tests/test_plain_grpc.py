@@ -196,3 +196,13 @@ def test_only_the_plain_service_sends_a_standard_status(v1, nodes, sgd):
     error = admin.RenewSession.future(v1.admin_pb2.RenewSessionRequest(session=2**60), timeout=60).exception()
     detail = v1.parameter_pb2.ErrorDetail.FromString(dict(error.trailing_metadata())["grpc-status-details-bin"])
     assert (detail.kind, detail.message) == (v1.parameter_pb2.ERROR_KIND_SESSION_EXPIRED, error.details())
+
+
+def test_top_k_merges_the_shards(v1, nodes, sgd):
+    sgd.assign(IDS, np.outer(IDS, [1, 0, 0, 0]))
+    query = {"vectors": [2, 0, 0, 0, -1, 0, 0, 0], "k": 3, "exclude": [{"ids": [62]}]}
+    reply = nodes[1].stub.TopK(v1.table_pb2.TableTopKRequest(table=sgd.name, query=query), timeout=60)
+    found = [(one.ids, one.scores) for one in reply.matches]
+    assert found == [([63, 61, 60], [126, 122, 120]), ([0, 1, 2], [0, -1, -2])]
+    with refused("INVALID_ARGUMENT", "WRONG_DIM"):
+        nodes[0].stub.TopK(v1.table_pb2.TableTopKRequest(table=sgd.name, query={"vectors": [1], "k": 1}), timeout=60)

@@ -32,7 +32,8 @@ pub fn of_method(path: &str) -> Need {
         | ("JobService", "ListJobs")
         | ("MonitorService", "GetActivity")
         | ("ParameterService", "Pull" | "Exchange")
-        | ("TableService", "Pull") => Role::Read,
+        | ("SearchService", "SearchShard")
+        | ("TableService", "Pull" | "TopK") => Role::Read,
         ("AdminService", "CreateTable" | "SetOptimizer" | "OpenSession" | "RenewSession")
         | ("CheckpointService", "CreateCheckpoint")
         | ("ClusterService", "GetSplitOutcome")

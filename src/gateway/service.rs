@@ -5,15 +5,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use evershard_proto::limits::PULL_PART_BYTES;
+use evershard_proto::limits::{MESSAGE_BYTES_MAX, PULL_PART_BYTES};
 use evershard_proto::push_body::under_session;
+use evershard_proto::top_k::{result_of, seal};
 use evershard_proto::v1::table_service_server::TableService;
 use evershard_proto::v1::{
     CreateTableRequest, ErrorKind, OpenSessionReply, OpenSessionRequest, PullRequest, PushRequest,
-    RenewSessionReply, RenewSessionRequest, ShardDescription, TableDescription, TablePullReply,
-    TablePullRequest, TablePushReply, TablePushRequest,
+    RenewSessionReply, RenewSessionRequest, SearchShardRequest, ShardDescription, TableDescription,
+    TablePullReply, TablePullRequest, TablePushReply, TablePushRequest, TableTopKRequest, TopKReply,
 };
 use futures_util::future::{join_all, try_join_all};
+use futures_util::stream::{FuturesUnordered, StreamExt};
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tonic::{Request, Response, Status};
@@ -156,6 +158,32 @@ impl Gateway {
         }
     }
 
+    async fn search(&self, request: TableTopKRequest) -> Result<TopKReply, RequestError> {
+        let (schema, mut shards) = self.router.table(&request.table).await?;
+        let query = request.query.unwrap_or_default();
+        query.check(schema.dim() as usize).map_err(|(kind, what)| RequestError::new(kind, what))?;
+        let request =
+            &SearchShardRequest { table: schema.number(), query: seal(&query), ..Default::default() };
+        loop {
+            let scans = shards.iter().map(|shard| shard.group).map(|group| {
+                self.router.call(group, move |to| async move {
+                    let mut client = self.peers.search(&to)?.max_decoding_message_size(MESSAGE_BYTES_MAX);
+                    let events = client.search_shard(SearchShardRequest { group, ..request.clone() }).await?;
+                    result_of(events.into_inner()).await.map(Response::new)
+                })
+            });
+            let (mut scans, mut best) = (FuturesUnordered::from_iter(scans), TopKReply::default());
+            let error = loop {
+                match scans.next().await {
+                    Some(Ok(found)) => query.merge(&mut best, found),
+                    Some(Err(error)) => break error,
+                    None => return Ok(best),
+                }
+            };
+            shards = self.router.after_split(&shards).ok_or(error)?;
+        }
+    }
+
     async fn pull_from(
         &self,
         schema: &TableSchema,
@@ -233,6 +261,10 @@ impl TableService for Gateway {
 
     async fn pull(&self, request: Request<TablePullRequest>) -> Result<Response<TablePullReply>, Status> {
         self.serve(self.pull_rows(request.into_inner())).await
+    }
+
+    async fn top_k(&self, request: Request<TableTopKRequest>) -> Result<Response<TopKReply>, Status> {
+        self.serve(self.search(request.into_inner())).await
     }
 
     async fn push(&self, request: Request<TablePushRequest>) -> Result<Response<TablePushReply>, Status> {

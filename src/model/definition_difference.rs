@@ -113,6 +113,9 @@ fn optimizer_of(definition: &TableDefinition) -> String {
         Some(optimizer::Kind::AdamW(o)) => {
             format!("AdamW(lr={}, betas=({}, {}), eps={}, {more})", o.lr, o.beta1, o.beta2, o.eps)
         }
+        Some(optimizer::Kind::SparseAdam(o)) => {
+            format!("SparseAdam(lr={}, betas=({}, {}), eps={}, {more})", o.lr, o.beta1, o.beta2, o.eps)
+        }
         Some(optimizer::Kind::Ftrl(o)) => {
             format!("FTRL(lr={}, beta={}, l1={}, l2={}, {more})", o.lr, o.beta, o.l1, o.l2)
         }

@@ -80,6 +80,12 @@ impl Checker<'_> {
                 beta2: self.decay("adam_w.beta2", adam.beta2)?,
                 eps: self.positive("adam_w.eps", adam.eps)?,
             }),
+            Some(Kind::SparseAdam(adam)) => Rule::SparseAdam(Adam {
+                lr: self.positive("sparse_adam.lr", adam.lr)?,
+                beta1: self.decay("sparse_adam.beta1", adam.beta1)?,
+                beta2: self.decay("sparse_adam.beta2", adam.beta2)?,
+                eps: self.positive("sparse_adam.eps", adam.eps)?,
+            }),
             Some(Kind::Ftrl(ftrl)) => Rule::Ftrl(Ftrl {
                 lr: self.positive("ftrl.lr", ftrl.lr)?,
                 // Above 0: else the rate of a weight whose squares vanish is infinite.

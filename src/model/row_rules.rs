@@ -13,7 +13,7 @@
 
 use evershard_proto::key::mix64;
 use evershard_proto::push_body::counts_occurrences;
-use evershard_proto::shard_command::CLUSTER_VERSION_HALF_ROWS;
+use evershard_proto::shard_command::{CLUSTER_VERSION_HALF_ROWS, CLUSTER_VERSION_SPARSE_ADAM};
 use evershard_proto::v1;
 
 use super::SchemaError;
@@ -203,6 +203,12 @@ impl RowRules {
 pub fn needed_cluster_version(definition: &v1::TableDefinition) -> u32 {
     if definition.dtype != 0 {
         return CLUSTER_VERSION_HALF_ROWS;
+    }
+    if matches!(
+        definition.optimizer,
+        Some(v1::Optimizer { kind: Some(v1::optimizer::Kind::SparseAdam(_)), .. })
+    ) {
+        return CLUSTER_VERSION_SPARSE_ADAM;
     }
     let has_rules = definition.admission.is_some() || definition.eviction.is_some();
     if has_rules || definition.tensor.is_some() { super::CLUSTER_VERSION_ROW_RULES } else { 0 }

@@ -52,15 +52,27 @@ fn rates(adam: &Adam, lr: f32, steps: u32) -> Rates {
     let (beta1, beta2) = (f64::from(adam.beta1), f64::from(adam.beta2));
     let correction1 = 1.0 - power(beta1, steps);
     let correction2 = 1.0 - power(beta2, steps);
+    let step_size = (f64::from(lr) / correction1) as f32;
+    Rates { correction2_sqrt: correction2.sqrt() as f32, ..uncorrected(adam, step_size) }
+}
+
+pub(super) fn uncorrected(adam: &Adam, step_size: f32) -> Rates {
     Rates {
         beta1: adam.beta1,
-        one_minus_beta1: (1.0 - beta1) as f32,
+        one_minus_beta1: (1.0 - f64::from(adam.beta1)) as f32,
         beta2: adam.beta2,
-        one_minus_beta2: (1.0 - beta2) as f32,
-        step_size: (f64::from(lr) / correction1) as f32,
-        correction2_sqrt: correction2.sqrt() as f32,
+        one_minus_beta2: (1.0 - f64::from(adam.beta2)) as f32,
+        step_size,
+        correction2_sqrt: 1.0,
         eps: adam.eps,
     }
+}
+
+/// `SparseAdam` has both corrections in its rate, so `eps` is added to the uncorrected moment.
+pub(super) fn corrected_rate(adam: &Adam, lr: f32, clock: u64) -> f32 {
+    let steps = u32::try_from(clock).unwrap_or(u32::MAX).saturating_add(1);
+    let correction = |beta: f32| 1.0 - power(f64::from(beta), steps);
+    (f64::from(lr) * correction(adam.beta2).sqrt() / correction(adam.beta1)) as f32
 }
 
 /// Updates one row; the first half of `moments` are first moments, the second half second moments.

@@ -78,6 +78,8 @@ pub enum Rule {
     AdamW(Adam),
     /// FTRL-proximal (McMahan et al. 2013).
     Ftrl(Ftrl),
+    /// `torch.optim.SparseAdam`: the bias correction follows the clock of the push.
+    SparseAdam(Adam),
 }
 
 impl Optimizer {
@@ -88,7 +90,7 @@ impl Optimizer {
             Rule::Sgd(_) => 0,
             Rule::RowwiseAdagrad(_) => 1,
             Rule::Adagrad(_) | Rule::Momentum(_) => dim,
-            Rule::Adam(_) | Rule::AdamW(_) | Rule::Ftrl(_) => dim.saturating_mul(2),
+            Rule::Adam(_) | Rule::AdamW(_) | Rule::SparseAdam(_) | Rule::Ftrl(_) => dim.saturating_mul(2),
             Rule::RmsProp(rule) => dim.saturating_mul(rule.floats_a_weight()),
         }
     }
@@ -121,6 +123,7 @@ impl Optimizer {
             | Rule::Momentum(_)
             | Rule::RmsProp(_)
             | Rule::AdamW(_)
+            | Rule::SparseAdam(_)
             | Rule::Ftrl(_) => state.fill(0.0),
         }
     }
@@ -131,7 +134,7 @@ impl Optimizer {
         match self.rule {
             Rule::Sgd(sgd) => sgd.lr,
             Rule::Adagrad(adagrad) => adagrad.lr,
-            Rule::Adam(adam) | Rule::AdamW(adam) => adam.lr,
+            Rule::Adam(adam) | Rule::AdamW(adam) | Rule::SparseAdam(adam) => adam.lr,
             Rule::Momentum(rule) => rule.lr,
             Rule::RowwiseAdagrad(rule) => rule.lr,
             Rule::RmsProp(rule) => rule.lr,
@@ -144,6 +147,10 @@ impl Optimizer {
     #[must_use]
     pub fn stepper(&self, lr: Option<f32>, step: u64) -> Stepper {
         let lr = lr.unwrap_or_else(|| self.schedule.rate(self.learning_rate(), step));
+        let lr = match self.rule {
+            Rule::SparseAdam(rule) => adam::corrected_rate(&rule, lr, step),
+            _ => lr,
+        };
         Stepper {
             rule: self.rule,
             weight_decay: self.weight_decay,
@@ -190,6 +197,9 @@ impl Stepper {
                 }
                 let rates = self.correction.rates(&rule, self.lr, steps);
                 adam::step(weights, state, gradient, &rates);
+            }
+            Rule::SparseAdam(rule) => {
+                adam::step(weights, state, gradient, &adam::uncorrected(&rule, self.lr))
             }
             Rule::Momentum(rule) => momentum::step(weights, state, gradient, self.lr, &rule, steps),
             Rule::RowwiseAdagrad(rule) => {

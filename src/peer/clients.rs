@@ -15,6 +15,7 @@ use evershard_proto::v1::job_service_client::JobServiceClient;
 use evershard_proto::v1::monitor_service_client::MonitorServiceClient;
 use evershard_proto::v1::node_service_client::NodeServiceClient;
 use evershard_proto::v1::parameter_service_client::ParameterServiceClient;
+use evershard_proto::v1::search_service_client::SearchServiceClient;
 use evershard_proto::v1::{ErrorKind, GetNodeStatusRequest, NodeStatus};
 use evershard_security::{Channel, Connector};
 use parking_lot::Mutex;
@@ -89,6 +90,13 @@ impl PeerClients {
         address: &str,
     ) -> Result<ParameterServiceClient<InterceptedService<Channel, RecoveryEpoch>>, RequestError> {
         Ok(ParameterServiceClient::with_interceptor(self.channel(address)?, self.recovery.clone()))
+    }
+
+    pub(crate) fn search(
+        &self,
+        address: &str,
+    ) -> Result<SearchServiceClient<InterceptedService<Channel, RecoveryEpoch>>, RequestError> {
+        Ok(SearchServiceClient::with_interceptor(self.channel(address)?, self.recovery.clone()))
     }
 
     pub(crate) fn jobs(&self, address: &str) -> Result<JobServiceClient<Channel>, RequestError> {

@@ -9,11 +9,14 @@
 
 mod error;
 mod marks;
+mod ranking;
 mod reader;
+mod search;
 mod table_scan;
 
 pub use crate::state::Digest;
 pub use error::ReadError;
 pub use marks::Marks;
 pub use reader::{ColdPull, PullInfo, Reader};
+pub(crate) use search::Search;
 pub use table_scan::TablePiece;

@@ -11,7 +11,7 @@ use evershard_storage::table::{RowHeader, Table};
 
 use super::{Marks, ReadError};
 use crate::model::{KeyRange, TableSchema};
-use crate::state::{Absent, Fetched, Rows};
+use crate::state::{Absent, Fetched, RowSet, Rows};
 
 /// Keys read under one taking of the lock: long pulls let apply in between.
 const KEYS_PER_LOCK: usize = 8 * Table::BATCH;
@@ -101,14 +101,7 @@ impl Reader {
             pull.keys.extend(chunk.chunks_exact(8).map(key_of_bytes));
             let set = self.rows.read();
             index.get_or_insert_with(|| self.rows.applied());
-            let found = match set.table(table) {
-                // A snapshot was installed since that was checked.
-                _ if !self.rows.ready() => Err(self.not_ready()),
-                // Dropped between two batches.
-                None => Err(ReadError::UnknownTable { shard: self.rows.scope().shard, table }),
-                Some(found) => Ok(found),
-            };
-            let found = found.inspect_err(|_| {
+            let found = self.ready_table(&set, table).inspect_err(|_| {
                 rows.truncate(start);
                 if let Some(marks) = marks.as_deref_mut() {
                     marks.truncate(marks_start);
@@ -151,6 +144,14 @@ impl Reader {
         self.rows.applied()
     }
 
+    /// Fails if a snapshot was installed or the table was dropped since the lock was last held.
+    pub(super) fn ready_table<'a>(&self, set: &'a RowSet, table: u32) -> Result<&'a Table, ReadError> {
+        if !self.rows.ready() {
+            return Err(self.not_ready());
+        }
+        set.table(table).ok_or_else(|| ReadError::UnknownTable { shard: self.rows.scope().shard, table })
+    }
+
     pub(super) fn not_ready(&self) -> ReadError {
         let shard = self.rows.scope().shard;
         if self.rows.are_given_up() {
@@ -160,7 +161,7 @@ impl Reader {
         ReadError::NotReady { shard, applied, complete_at }
     }
 
-    pub(super) fn check(&self, table: u32, keys: &[u8]) -> Result<Arc<TableSchema>, ReadError> {
+    pub(crate) fn check(&self, table: u32, keys: &[u8]) -> Result<Arc<TableSchema>, ReadError> {
         let scope = self.rows.scope();
         let shard = scope.shard;
         if !self.rows.ready() {

@@ -12,6 +12,7 @@ use evershard_proto::v1::cluster_service_server::ClusterServiceServer;
 use evershard_proto::v1::job_service_server::JobServiceServer;
 use evershard_proto::v1::monitor_service_server::MonitorServiceServer;
 use evershard_proto::v1::node_service_server::NodeServiceServer;
+use evershard_proto::v1::search_service_server::SearchServiceServer;
 use evershard_proto::v1::table_service_server::TableServiceServer;
 use evershard_raft::{CallHandler, CallSlot};
 use evershard_security::Connector;
@@ -57,7 +58,7 @@ use crate::replica::{
 use crate::scrub::{Repairer, ScrubCoordinator, ScrubScheduler};
 use crate::service::{
     AdminDoor, CheckpointDoor, ClientBounds, ClusterHandler, JobDoor, MonitorHandler, NodeDoor,
-    ParameterDoor, ParameterRoutes, ReadPool, RelayedSteps,
+    ParameterDoor, ParameterRoutes, ReadPool, RelayedSteps, SearchHandler,
 };
 use crate::telemetry::{Exporter, Readiness};
 
@@ -267,6 +268,7 @@ pub(super) fn assemble(
         (Arc::new(move || view.meta_state()), recovery.clone()),
     )
     .with_spill(Spill::new(config.data.clone()));
+    let search = SearchServiceServer::new(SearchHandler::start(parameter.clone(), config.read_threads)?);
     let relayed_steps: Arc<dyn CallHandler> = Arc::new(wire!(RelayedSteps(parameter)));
     calls.fill(&relayed_steps);
     let admit = move |request: Request<()>| -> Result<Request<()>, Status> {
@@ -277,6 +279,7 @@ pub(super) fn assemble(
     let routes = Routes::new(lanes)
         .add_service(MonitorServiceServer::new(wire!(MonitorHandler(exporter, readiness, elections))))
         .add_service(table.max_decoding_message_size(bounded))
+        .add_service(InterceptedService::new(search.max_decoding_message_size(bounded), admit.clone()))
         .add_service(InterceptedService::new(cluster, admit.clone()))
         .add_service(InterceptedService::new(ParameterRoutes::new(parameter, step_driver), admit.clone()))
         .add_service(InterceptedService::new(admin.max_decoding_message_size(bounded), admit.clone()))

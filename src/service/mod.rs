@@ -24,6 +24,7 @@ mod read_pool;
 mod relayed_step;
 mod replies;
 mod scan;
+mod search;
 mod step;
 mod summed;
 
@@ -39,3 +40,4 @@ pub use parameter::{ClientBounds, ParameterDoor};
 pub(crate) use parameter_routes::ParameterRoutes;
 pub use read_pool::{ReadPool, ReadPoolError};
 pub(crate) use relayed_step::RelayedSteps;
+pub(crate) use search::SearchHandler;

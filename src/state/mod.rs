@@ -31,6 +31,7 @@ pub use error::ShardError;
 pub(crate) use hot_rows::{READ_AT_ONCE, ROWS_MAX};
 pub use offence_journal::{OffenceJournal, OffenceLedger, Side, TableOffences};
 pub use prefetcher::{Prefetcher, Prefetches};
+pub(crate) use rows::RowSet;
 pub(crate) use rows::TableEntry;
 pub use rows::{OnDamage, Rows, ShardScope};
 pub(crate) use scan_outcome::ScanId;

@@ -24,7 +24,7 @@ from evershard._torch.remote import MAX_PULL_BYTES
 from evershard._torch.rows import Rows
 from evershard._torch.upload import has_row, has_values, upload_rows
 from evershard._torch.weight import TableWeight
-from evershard.definitions import SGD, Adagrad, Adam, Constant, Normal, Uniform
+from evershard.definitions import SGD, Adagrad, Adam, Constant, Normal, SparseAdam, Uniform
 from evershard.errors import Conflict
 from evershard.hashing import hash_ids
 from evershard.tensor import table_dtype_name
@@ -154,7 +154,7 @@ def move(
     if any(modules[0].sparse for _, modules, _ in opened) and isinstance(optimizer, Adam):
         cluster._catalog.warn_once(
             "es.Adam corrects its bias by each row's own number of updates, while torch.optim.SparseAdam counts all "
-            "steps, so rarely used rows take other steps: use SGD or Adagrad for equal results"
+            "steps, so rarely used rows take other steps: use es.SparseAdam for equal results"
         )
     if any(not modules[0].sparse for _, modules, _ in opened) and _moves_unused_rows(optimizer):
         cluster._catalog.warn_once(
@@ -226,7 +226,7 @@ def _take_over(modules: list[Any], table: Any, settings: tuple, is_reader: bool)
 def _moves_unused_rows(optimizer: Any) -> bool:
     if isinstance(optimizer, (SGD, Adagrad)):
         return bool(optimizer.weight_decay or getattr(optimizer, "momentum", 0))
-    return hasattr(torch.optim, type(optimizer).__name__)
+    return hasattr(torch.optim, type(optimizer).__name__) and not isinstance(optimizer, SparseAdam)
 
 
 def _batches_lookups(module: nn.Module) -> bool:
@@ -350,7 +350,7 @@ def _carry_state(table: Any, weight: torch.Tensor) -> None:
             if state.get("step", 1):
                 rules.import_state(table, state, weight)
                 # `Handle.take_over` keeps the attributes.
-                vars(weight)["has_carried_state"] = bool(state)
+                vars(weight).update(has_carried_state=bool(state), steps=int(state.get("step", 0)))
         except ValueError as error:
             warnings.warn(f"convert() starts without optimizer state: {error}", stacklevel=2)
 

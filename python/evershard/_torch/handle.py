@@ -38,6 +38,8 @@ class Handle(Remote, nn.Parameter):  # type: ignore[misc]
     is_in_local_optimizer = False
     #: Whether `convert` gave its table the state of such an optimizer.
     has_carried_state = False
+    #: The optimizer steps in which it had a gradient.
+    steps = 0
     max_bytes = MAX_PULL_BYTES
     #: During ``torch.autograd.grad``: the ids and gradients that would otherwise be delivered.
     captured: list | None = None

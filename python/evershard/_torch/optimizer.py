@@ -19,6 +19,7 @@ from evershard._torch.distributed import Ranks, world_size
 from evershard._torch.exchange import Request, eager
 from evershard._torch.handle import Handle
 from evershard._torch.members import members_of
+from evershard.catalog import CorrectedRate
 from evershard.definitions import FTRL
 
 #: A table's rate must be positive. This one stands for 0: it updates only the optimizer state.
@@ -285,6 +286,7 @@ class Optimizer(torch.optim.Optimizer):
         self._last_step = step
         for weight in self._weights:
             weight.handle.is_applied = True
+            weight.handle.steps += weight.handle._gradient is not None and not weight.handle._is_blank
         for member in self._members:
             member._after_push(worker)
 
@@ -312,11 +314,27 @@ class Optimizer(torch.optim.Optimizer):
                 changed.append((weight, wanted))
             pending = weight.handle.pending()
             if pending is not None:
+                if rules.counts_steps(weight.table):
+                    rate = self._rate_at_step(weight, group, worker)
                 rows = pending[1] if factor == 1 else pending[1] * np.float32(factor)
                 items.append((weight.table, pending[0], rows, rate if worker is None else None))
         if changed:
             self._publish(worker, changed)
         send(self._cluster, worker, items)
+
+    def _rate_at_step(self, weight: _Weight, group: dict[str, Any], worker: Any) -> float | None:
+        """For SparseAdam. The servers correct the rate by the push's clock, which outside a job is that of step 1."""
+        if worker is None:
+            betas, step = group.get("betas", weight.options["betas"]), weight.handle.steps + 1
+            factor = rules.bias_correction(betas, step) / rules.bias_correction(betas, 1)
+            return CorrectedRate(float(group["lr"]) * factor)
+        if weight.handle.steps and weight.handle.steps != worker.clock:
+            self._cluster._catalog.warn_once(
+                f"SparseAdam corrects {weight.table.name!r} by the job's clock, which differs from the number of "
+                "steps in which it had a gradient: train without a worker for PyTorch's result"
+            )
+        weight.handle.steps = worker.clock
+        return None
 
     def _publish(self, worker: Any, changed: list[tuple[_Weight, tuple]]) -> None:
         """Writes the options that the groups have changed into the tables' definitions."""

@@ -10,6 +10,8 @@ import copy
 import warnings
 from typing import Any
 
+import torch
+
 from evershard._torch import local_optimizers, rules, state
 
 _LISTS = ("params", "param_names")
@@ -22,6 +24,8 @@ def save(optimizer: Any, saved: dict[str, Any]) -> dict[str, Any]:
     for key, handle in zip(keys, _handles(optimizer)):
         record = {"stamp": optimizer._stamp, "checkpoint": names.get(handle.source.member._checkpoints)}
         saved["state"][key] = {"table": state.encode(record, 96)}
+        if rules.counts_steps(handle.source.table):
+            saved["state"][key]["step"] = torch.tensor(handle.steps)
     return saved if optimizer._local is None else {**saved, "local": optimizer._local.state_dict()}
 
 
@@ -37,6 +41,8 @@ def load(optimizer: Any, saved: dict[str, Any]) -> None:
         for key in group.keys() - {"params", "lr", "betas", *rules.OPTIONS}:
             del group[key]
         group.update({key: copy.deepcopy(value) for key, value in options.items() if key not in _LISTS})
+    for handle, loaded in by_handle.items():
+        handle.steps = int(loaded.get("step", 0))
 
     def import_all() -> None:
         for handle, entry in plain.items():

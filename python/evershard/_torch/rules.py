@@ -12,7 +12,7 @@ import torch
 
 from evershard import ctl
 from evershard._torch.upload import read_rows, read_tensor
-from evershard.definitions import SGD, Adagrad, Adam, AdamW, RMSprop
+from evershard.definitions import SGD, Adagrad, Adam, AdamW, RMSprop, SparseAdam
 from evershard.errors import EvershardError
 from evershard.tensor import Tensor
 
@@ -57,6 +57,17 @@ def changes_in(group: Mapping[str, Any], initial: Mapping[str, Any], table: Any)
     return changes
 
 
+def counts_steps(table: Any) -> bool:
+    """Whether the table's rule needs the optimizer's step count."""
+    return isinstance(rule_of(table), SparseAdam)
+
+
+def bias_correction(betas: tuple[float, float], step: int) -> float:
+    """The factor of SparseAdam's rate at a step, from the betas as the servers hold them."""
+    beta1, beta2 = (float(np.float32(beta)) for beta in betas)
+    return (1 - beta2**step) ** 0.5 / (1 - beta1**step)
+
+
 def slots_in(state: Mapping[str, Any], table: Any) -> dict[str, torch.Tensor]:
     """The tensors of a PyTorch optimizer's state for one weight, checked against the table's rule."""
     rule = rule_of(table)
@@ -94,7 +105,7 @@ def _slot_names(rule: Any) -> set[str]:
     slots = {"momentum_buffer"} if getattr(rule, "momentum", 0) else set()
     if isinstance(rule, Adagrad) and not rule.rowwise:
         return {"sum"}
-    if isinstance(rule, (Adam, AdamW)):
+    if isinstance(rule, (Adam, AdamW, SparseAdam)):
         return {"exp_avg", "exp_avg_sq"}
     if isinstance(rule, RMSprop):
         return {"square_avg", *slots, *(["grad_avg"] if rule.centered else [])}

@@ -37,6 +37,7 @@ pub struct Departures(u32);
 pub(super) struct Residency {
     /// Every row there is, is in memory: an absent key is absent.
     pub(super) whole: bool,
+    times_made_whole: u32,
     hand: u32,
     /// A count of two bits a slot. Written without a lock by readers: a count may miss a use, or get one back, that another thread
     /// counted or took at the same time.
@@ -48,7 +49,7 @@ pub(super) struct Residency {
 
 impl Residency {
     pub(super) fn new(whole: bool) -> Self {
-        Self { whole, hand: 0, uses: Vec::new(), departures: Vec::new(), arrivals: 0 }
+        Self { whole, times_made_whole: 0, hand: 0, uses: Vec::new(), departures: Vec::new(), arrivals: 0 }
     }
 
     /// The row in this slot was used. Two that do so at once may count as one.
@@ -131,6 +132,13 @@ impl Table {
     /// Every row that the disk has was loaded, and none left since.
     pub fn set_whole(&mut self) {
         self.residency.whole = true;
+        self.residency.times_made_whole = self.residency.times_made_whole.wrapping_add(1);
+    }
+
+    /// `None` unless all rows are in memory. While this stays the same, every live row keeps its slot.
+    #[must_use]
+    pub fn resident_epoch(&self) -> Option<u32> {
+        self.is_whole().then_some(self.residency.times_made_whole)
     }
 
     /// To be taken while a key is absent, before its row is read from the disk: see [`Table::load_absent`].

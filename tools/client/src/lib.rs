@@ -47,6 +47,7 @@ mod session;
 mod stats;
 mod table;
 mod tensor;
+mod top_k;
 mod unary;
 mod worker;
 
@@ -61,8 +62,8 @@ pub use evershard_proto::push_body::Encoding;
 pub use evershard_proto::tensor::TensorLayout;
 pub use evershard_proto::v1::{
     Admission, Consistency, DataPass, ErrorKind, Eviction, JobDefinition, JobDescription,
-    LeasePartitionReply, Optimizer, PartitionProgress, Routing, SetOptimizerRequest, TableDefinition,
-    TableDescription, TensorDtype, WorkerDescription, WorkerState,
+    LeasePartitionReply, Matches, Metric, Optimizer, PartitionProgress, Routing, SetOptimizerRequest,
+    TableDefinition, TableDescription, TensorDtype, WorkerDescription, WorkerState,
 };
 pub use evershard_security::Credentials;
 pub use job::{Aggregation, DeadWorkerPolicy, Job, JobOptions};
@@ -74,6 +75,7 @@ pub use scan::{ScanOptions, ScanPiece, TableScan};
 pub use stats::StatsSnapshot;
 pub use table::Table;
 pub use tensor::{Tensor, TensorVersion};
+pub use top_k::TopKOptions;
 pub use worker::Worker;
 
 /// Counts what decoders take.

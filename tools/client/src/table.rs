@@ -139,6 +139,29 @@ impl Table {
         scan::size(&self.inner, self.number, options).await
     }
 
+    /// The exact best `k` rows for each of `queries` (`n x dim`), found by the servers. Rows that were never written, and
+    /// rows that are not finite, are not candidates.
+    ///
+    /// ```no_run
+    /// # async fn example(items: evershard::Table, user: &[f32], seen: &[u64]) -> Result<(), evershard::Error> {
+    /// let options = evershard::TopKOptions { exclude: &[seen], ..Default::default() };
+    /// let best = items.top_k(user, 10, options).await?;
+    /// println!("{:?} {:?}", best[0].ids, best[0].scores);
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// [`Error::Refused`] for a query that is not finite or past a limit; otherwise as [`Table::pull`].
+    pub async fn top_k(
+        &self,
+        queries: &[f32],
+        k: u32,
+        options: crate::TopKOptions<'_>,
+    ) -> Result<Vec<crate::Matches>, Error> {
+        crate::top_k::search(self, queries, k, options).await
+    }
+
     /// Pushes gradients (`ids.len() x dim`); returns when a quorum has them and they are applied, each exactly once.
     ///
     /// # Errors

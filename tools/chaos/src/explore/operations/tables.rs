@@ -2,7 +2,10 @@
 
 use std::time::Duration;
 
-use evershard::{CachedRows, Consistency, Error, ErrorKind, PullOptions, PushOptions, ScanOptions, Table};
+use evershard::{
+    CachedRows, Consistency, Error, ErrorKind, PullOptions, PushOptions, PushPart, ScanOptions, Table,
+    TopKOptions,
+};
 use evershard_proto::key::mix64;
 use futures_util::stream::{self, StreamExt, TryStreamExt};
 use serde::{Deserialize, Serialize};
@@ -120,6 +123,17 @@ async fn write_once(
         Handle::Sparse(table) => {
             let values = encode(ids, table.dim(), number);
             match change {
+                Change::Push if number < 0.0 => {
+                    let parts = vec![PushPart::Rows { table, ids, gradients: &values }];
+                    let urgent = [(table.number(), ids[..ids.len() / 2].to_vec())].into();
+                    let groups = [(parts, PushOptions { clock, ..PushOptions::default() })];
+                    world
+                        .client()
+                        .push_staged_begin(&groups, &urgent)
+                        .await?
+                        .wait_in_stages(sleep(PAUSE))
+                        .await
+                }
                 Change::Push => {
                     table.push_with(ids, &values, PushOptions { clock, ..PushOptions::default() }).await
                 }
@@ -237,6 +251,7 @@ pub(super) async fn check(world: &World, name: &str, reading: Reading) -> Outcom
             let ids = if name == Family::Bulk.name() { world.setup.bulk_rows } else { SMALL_TABLE_ROWS };
             if reading == Reading::Leader && ids == SMALL_TABLE_ROWS {
                 check_cached(world, table).await?;
+                check_top_k(table).await?;
             }
             pull(table, consistency, (0..ids).collect()).await
         }
@@ -274,6 +289,33 @@ async fn check_cached(world: &World, table: &Table) -> Outcome {
         return Err(Stop::wrong(table.name(), "refreshed rows differ from a plain pull"));
     }
     world.cached_rows.borrow_mut().insert(table.number(), cached);
+    Ok(())
+}
+
+/// A search for the highest first column must agree with a plain pull, unless an entry was applied meanwhile.
+async fn check_top_k(table: &Table) -> Outcome {
+    const K: usize = 7;
+    let ids = Vec::from_iter(0..SMALL_TABLE_ROWS);
+    let plain = async || {
+        let (mut rows, options) =
+            (vec![0.0; ids.len() * table.dim()], PullOptions { want_exists: true, ..PullOptions::default() });
+        table.pull_with(&ids, options, &mut rows).await.map(|info| (info, rows))
+    };
+    let query: Vec<f32> = (0..table.dim()).map(|column| f32::from(column == 0)).collect();
+    let search = table.top_k(&query, K as u32, TopKOptions::default());
+    let (Ok(before), Ok(found), Ok(after)) = (plain().await, search.await, plain().await) else {
+        return Ok(());
+    };
+    let first = |id: &u64| after.1[*id as usize * table.dim()] + 0.0;
+    let mut expected: Vec<u64> = ids.iter().copied().filter(|id| after.0.exists[*id as usize] != 0).collect();
+    expected.sort_by(|a, b| first(b).total_cmp(&first(a)));
+    expected.truncate(K);
+    if before == after && found[0].ids != expected {
+        return Err(Stop::wrong(
+            table.name(),
+            format_args!("top-k found {:?}, not {expected:?}", found[0].ids),
+        ));
+    }
     Ok(())
 }
 

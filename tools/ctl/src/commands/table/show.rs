@@ -208,6 +208,14 @@ pub(super) fn optimizer_of(definition: &TableDefinition) -> Value {
             "eps": adam.eps,
             "weight_decay": weight_decay,
         }),
+        Some(optimizer::Kind::SparseAdam(adam)) => json!({
+            "kind": "sparse_adam",
+            "lr": adam.lr,
+            "beta1": adam.beta1,
+            "beta2": adam.beta2,
+            "eps": adam.eps,
+            "weight_decay": weight_decay,
+        }),
         Some(optimizer::Kind::Ftrl(ftrl)) => json!({
             "kind": "ftrl", "lr": ftrl.lr, "beta": ftrl.beta, "l1": ftrl.l1, "l2": ftrl.l2,
         }),

@@ -1,0 +1,209 @@
+//! Keeps the best k rows for each of some queries.
+//!
+//! An f32 matrix product bounds each row's score, rounding errors included. Only rows whose bound reaches a query's k-th
+//! score are scored in f64, in a fixed order. So the result does not depend on the CPU or on the order of the rows.
+
+use std::collections::HashSet;
+
+use evershard_proto::v1::{Matches, Metric, TopKQuery, TopKReply};
+use ndarray::linalg::general_mat_mul;
+use ndarray::{Array2, ArrayView2, s};
+
+/// With a squared norm outside this range, f32 may overflow or underflow, so a row has no bound.
+const BOUNDED_SQUARES: std::ops::Range<f32> = 1e-30..1e30;
+
+pub(super) struct Ranking {
+    metric: Metric,
+    k: usize,
+    queries: Vec<Query>,
+    excluded: Vec<HashSet<u64>>,
+    /// The queries at unit length, as columns.
+    directions: Array2<f32>,
+    /// By query: what a row's squared norm takes from its bound, which is 0 except for L2.
+    slopes: Vec<f32>,
+    /// By query: rows with a lower bound cannot be among the best.
+    thresholds: Vec<f32>,
+    products: Array2<f32>,
+}
+
+struct Query {
+    vector: Vec<f32>,
+    norm: f64,
+    /// At most 2 k.
+    candidates: Vec<(u64, f64)>,
+    /// A row that is removed and written again during a scan can come twice.
+    ids: HashSet<u64>,
+}
+
+impl Ranking {
+    /// `query` has been checked.
+    pub(super) fn new(query: &TopKQuery, dim: usize) -> Self {
+        let of_vector = |vector: &[f32]| Query {
+            vector: vector.to_vec(),
+            norm: sum(vector, vector, |a, b| a * b).sqrt(),
+            candidates: Vec::new(),
+            ids: HashSet::new(),
+        };
+        let queries: Vec<_> = query.vectors.chunks(dim).map(of_vector).collect();
+        let (metric, count) = (query.metric(), queries.len());
+        let unit =
+            |(column, at): (usize, usize)| (f64::from(queries[at].vector[column]) / queries[at].norm) as f32;
+        let slope = |query: &Query| if metric == Metric::L2 { (0.5 / query.norm) as f32 } else { 0.0 };
+        Ranking {
+            metric,
+            k: query.k as usize,
+            excluded: query.exclude.iter().map(|list| list.ids.iter().copied().collect()).collect(),
+            directions: Array2::from_shape_fn((dim, count), unit),
+            slopes: queries.iter().map(slope).collect(),
+            thresholds: vec![f32::NEG_INFINITY; count],
+            // A block's rows and products stay in the L2 cache.
+            products: Array2::zeros((((32 << 10) / dim.max(count)).clamp(16, 512), count)),
+            queries,
+        }
+    }
+
+    /// How many rows [`Ranking::add`] takes at once.
+    pub(super) fn block_rows(&self) -> usize {
+        self.products.nrows()
+    }
+
+    pub(super) fn add(&mut self, ids: &[u64], rows: &[f32]) {
+        let dim = self.directions.nrows();
+        let matrix = ArrayView2::from_shape((ids.len(), dim), rows).expect("one row per id");
+        let mut products = std::mem::take(&mut self.products);
+        general_mat_mul(1.0, &matrix, &self.directions, 0.0, &mut products.slice_mut(s![..ids.len(), ..]));
+        let by_row = products.as_slice().expect("row-major").chunks(self.queries.len().max(1));
+        filter(self, ids, rows, by_row);
+        self.products = products;
+    }
+
+    fn offer(&mut self, at: usize, id: u64, row: &[f32]) {
+        let query = &mut self.queries[at];
+        let score = query.score(self.metric, row);
+        let is_excluded =
+            self.excluded.get(at).or(self.excluded.first()).is_some_and(|ids| ids.contains(&id));
+        if is_excluded || !score.is_finite() || !query.ids.insert(id) {
+            return;
+        }
+        query.candidates.push((id, score));
+        if query.candidates.len() < 2 * self.k {
+            return;
+        }
+        let worst = query.candidates.select_nth_unstable_by(self.k - 1, |a, b| self.metric.order(*a, *b)).1.1;
+        for (id, _) in query.candidates.drain(self.k..) {
+            query.ids.remove(&id);
+        }
+        if BOUNDED_SQUARES.contains(&((query.norm * query.norm) as f32)) {
+            let threshold = match self.metric {
+                Metric::Dot => worst / query.norm,
+                Metric::Cosine => worst,
+                Metric::L2 => (query.norm * (1.0 - 1e-9) - worst * worst / query.norm) / 2.0,
+            };
+            self.thresholds[at] = (threshold as f32).next_down();
+        }
+    }
+
+    pub(super) fn finish(self) -> TopKReply {
+        let best = |mut query: Query| {
+            query.candidates.sort_by(|a, b| self.metric.order(*a, *b));
+            let (ids, scores) = query.candidates.into_iter().take(self.k).unzip();
+            Matches { ids, scores }
+        };
+        TopKReply { matches: self.queries.into_iter().map(best).collect() }
+    }
+}
+
+impl Query {
+    fn score(&self, metric: Metric, row: &[f32]) -> f64 {
+        let dot = |other| sum(row, other, |a, b| a * b);
+        match metric {
+            Metric::Dot => dot(&self.vector),
+            Metric::Cosine => dot(&self.vector) / (self.norm * dot(row).sqrt()).max(f64::MIN_POSITIVE),
+            Metric::L2 => sum(row, &self.vector, |a, b| (a - b) * (a - b)).sqrt(),
+        }
+    }
+}
+
+fn sum(a: &[f32], b: &[f32], term: impl Fn(f64, f64) -> f64) -> f64 {
+    a.iter().zip(b).fold(0.0, |sum, (a, b)| sum + term(f64::from(*a), f64::from(*b)))
+}
+
+/// Offers each row to the queries that its bound does not rule out.
+#[multiversion::multiversion(targets("x86_64+avx2"))]
+fn filter(ranking: &mut Ranking, ids: &[u64], rows: &[f32], products: std::slice::Chunks<'_, f32>) {
+    let dim = ranking.directions.nrows();
+    // At least twice the relative error of an f32 sum of `dim` products.
+    let error = (dim + 16) as f32 * f32::EPSILON;
+    for ((id, row), products) in ids.iter().zip(rows.chunks_exact(dim)).zip(products) {
+        let (mut lanes, (whole, rest)) = ([0.0f32; 8], row.as_chunks::<8>());
+        for values in whole {
+            for (lane, value) in lanes.iter_mut().zip(values) {
+                *lane += value * value;
+            }
+        }
+        let square = lanes.iter().sum::<f32>() + rest.iter().map(|value| value * value).sum::<f32>();
+        let (scale, slack) = match ranking.metric {
+            _ if !BOUNDED_SQUARES.contains(&square) => (f32::NAN, 0.0),
+            Metric::Cosine => (square.sqrt().recip(), error),
+            Metric::Dot | Metric::L2 => (1.0, error * square.sqrt()),
+        };
+        let square = square * (1.0 - error);
+        // False for NaN.
+        let is_out =
+            |product: f32, slope: f32, threshold: f32| product * scale + slack - square * slope < threshold;
+        let mut are_all_out = true;
+        for ((product, slope), threshold) in products.iter().zip(&ranking.slopes).zip(&ranking.thresholds) {
+            are_all_out &= is_out(*product, *slope, *threshold);
+        }
+        if !are_all_out {
+            for (at, product) in products.iter().enumerate() {
+                if !is_out(*product, ranking.slopes[at], ranking.thresholds[at]) {
+                    ranking.offer(at, *id, row);
+                }
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use rand::prelude::*;
+
+    use super::*;
+
+    /// Near-equal vectors are told apart only in f64, and extreme ones overflow or underflow f32.
+    #[test]
+    fn the_bound_never_drops_one_of_the_best_rows() {
+        for seed in 0..600 {
+            let mut random = StdRng::seed_from_u64(seed);
+            let (dim, k) = (random.random_range(1..40), random.random_range(1..6));
+            let spread = *[1.0, 1e-3, 2e-7].choose(&mut random).unwrap();
+            let scales = [1.0, 0.0, 1e-42, 1e-23, 1e-14, 1e14, 1e37];
+            let centre: Vec<f32> = (0..dim).map(|_| random.random_range(-1.0..1.0)).collect();
+            let mut draw = |count: usize| -> Vec<f32> {
+                let mut values = Vec::new();
+                for _ in 0..count {
+                    let scale = if seed % 2 == 0 { 1.0 } else { *scales.choose(&mut random).unwrap() };
+                    values.extend(
+                        centre.iter().map(|at| (at + spread * random.random_range(-1.0..1.0)) * scale),
+                    );
+                }
+                values
+            };
+            let (ids, rows) = (Vec::from_iter((0..200).rev()), draw(200));
+            let query = TopKQuery { vectors: draw(5), k, metric: (seed % 3) as i32, exclude: Vec::new() };
+            let mut ranking = Ranking::new(&query, dim);
+            let best_of_all = |one: &Query| {
+                let scores = rows.chunks(dim).map(|row| one.score(query.metric(), row));
+                let mut all: Vec<_> = ids.iter().copied().zip(scores).collect();
+                all.sort_by(|a, b| query.metric().order(*a, *b));
+                let (ids, scores) = all.into_iter().take(k as usize).unzip();
+                Matches { ids, scores }
+            };
+            let expected: Vec<_> = ranking.queries.iter().map(best_of_all).collect();
+            ranking.add(&ids, &rows);
+            ranking.add(&ids, &rows);
+            assert_eq!(ranking.finish().matches, expected, "seed {seed}");
+        }
+    }
+}
