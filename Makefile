@@ -6,7 +6,7 @@
 
 SHELL := /usr/bin/env bash
 .DEFAULT_GOAL := help
-.PHONY: help setup build dist docs test test-install test-upgrade test-buckets test-frameworks test-monitoring test-deploy quick demo lint bench bench-peers bench-growth bench-storage bench-failover bench-scale bench-elastic bench-large bench-training bench-top-k chaos explore soak seeds fuzz mutants clean clean-cache
+.PHONY: help setup build dist docs test test-install test-upgrade test-buckets test-frameworks test-monitoring test-deploy quick demo lint bench bench-peers bench-growth bench-storage bench-failover bench-scale bench-elastic bench-large bench-training bench-top-k bench-sharing chaos explore soak seeds fuzz mutants clean clean-cache
 
 help:
 	@scripts/help.sh
@@ -54,9 +54,9 @@ lint:
 	@scripts/lint.sh
 
 bench:
-	@for name in peers growth storage failover scale elastic training top-k; do scripts/bench.sh $$name || exit; done
+	@for name in peers growth storage failover scale elastic training top-k sharing; do scripts/bench.sh $$name || exit; done
 
-bench-peers bench-growth bench-storage bench-failover bench-scale bench-elastic bench-large bench-training bench-top-k:
+bench-peers bench-growth bench-storage bench-failover bench-scale bench-elastic bench-large bench-training bench-top-k bench-sharing:
 	@scripts/bench.sh $(@:bench-%=%) $(ARGS)
 
 chaos:

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-const FILES: [&str; 12] = [
+const FILES: [&str; 13] = [
     "evershard/v1/parameter.proto",
     "evershard/v1/admin.proto",
     "evershard/v1/checkpoint.proto",
@@ -14,6 +14,7 @@ const FILES: [&str; 12] = [
     "evershard/v1/step.proto",
     "evershard/v1/cluster.proto",
     "evershard/v1/search.proto",
+    "evershard/v1/namespace.proto",
     "evershard/v1/monitor.proto",
 ];
 

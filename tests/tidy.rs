@@ -9,16 +9,18 @@ use std::process::Command;
 use cargo_metadata::{DependencyKind, Metadata, MetadataCommand};
 
 /// Who may name whom (of ours). Tests may name more: see `TEST_ARROWS`.
-const ARROWS: [(&str, &[&str]); 14] = [
+const ARROWS: [(&str, &[&str]); 15] = [
     ("evershard-proto", &[]),
     ("evershard-storage", &[]),
     ("evershard-security", &[]),
     ("evershard-raft", &["evershard-storage", "evershard-proto", "evershard-security"]),
+    ("evershard-health", &["evershard-proto"]),
     ("evershard-checkpoint", &["evershard-proto"]),
     (
         "evershard",
         &[
             "evershard-checkpoint",
+            "evershard-health",
             "evershard-raft",
             "evershard-storage",
             "evershard-proto",
@@ -28,7 +30,16 @@ const ARROWS: [(&str, &[&str]); 14] = [
     ("evershard-client", &["evershard-proto", "evershard-security"]),
     ("evershard-formats", &[]),
     ("evershard-test-bucket", &[]),
-    ("evershardctl", &["evershard-checkpoint", "evershard-client", "evershard-proto", "evershard-security"]),
+    (
+        "evershardctl",
+        &[
+            "evershard-checkpoint",
+            "evershard-client",
+            "evershard-health",
+            "evershard-proto",
+            "evershard-security",
+        ],
+    ),
     ("evershard-doctor", &["evershard", "evershard-raft", "evershard-storage", "evershard-proto"]),
     ("evershard-bench", &["evershard-client", "evershard-proto"]),
     ("evershard-chaos", &["evershard-client", "evershard-proto", "evershard-security"]),

@@ -11,6 +11,7 @@ mod formats_test;
 pub mod key;
 pub mod limits;
 pub mod load_body;
+pub mod namespace;
 pub mod precision;
 pub mod push_body;
 pub mod shard_command;

@@ -57,6 +57,8 @@ pub const CLUSTER_VERSION_PLACEMENT: u32 = 6;
 pub const CLUSTER_VERSION_EXACT_COPIES: u32 = 7;
 /// The cluster version that adds the `SparseAdam` rule.
 pub const CLUSTER_VERSION_SPARSE_ADAM: u32 = 7;
+/// The cluster version that adds namespaces and quotas.
+pub const CLUSTER_VERSION_NAMESPACES: u32 = 7;
 /// The cluster version that adds tables with 16-bit weights.
 pub const CLUSTER_VERSION_HALF_ROWS: u32 = 7;
 /// The cluster version from which a BSP step is durable for all shards before any of them applies it.

@@ -83,12 +83,14 @@ def measure(client: Client, servers: list[int], workers: int, seconds: float) ->
         latencies, client_cpu = zip(*map(receive, pipes))
     if not all(map(len, latencies)):
         raise RuntimeError(f"a worker completed no operation in {seconds:g} s; use a longer run")
-    rate = sum(len(worker) / worker.sum() for worker in latencies)
+    rates = [len(worker) / worker.sum() for worker in latencies]
+    rate = sum(rates)
     merged = np.concatenate(latencies)
     threads = usage.cpu_by_thread(*samples)
     server_cpu = sum(threads.values())
     return {
         "workers": workers,
+        "worker_rates": rates,
         "seconds": seconds,
         "batches_per_s": rate,
         "p50_ms": 1e3 * np.percentile(merged, 50),

@@ -4,6 +4,8 @@ The native module does not report definitions, so a table that was only opened b
 
 A learning-rate scheduler in a job changes the rate in a table's definition. A restarted script still asks
 for the original rate, so the table `SCHEDULED` has one row for each original definition that stays valid.
+That row is keyed by the table's number. A fork renumbers all tables, so a second row is keyed by its name. It holds
+the number of `SCHEDULED` itself, and counts only once that number has changed.
 """
 
 from __future__ import annotations
@@ -74,8 +76,9 @@ class Catalog:
         """Keeps the current definitions valid for later clients. Call it before changing the rates."""
         new = [table for table in tables if table.name not in self.scheduled]
         if new:
-            ids = [_fingerprint(table, self.get(table.name)) for table in new]
-            new[0].cluster.create_table(SCHEDULED, 1).assign(ids, [[1.0]] * len(ids))
+            ids = [key for table in new for key in _fingerprints(table, self.get(table.name))]
+            records = new[0].cluster.create_table(SCHEDULED, 1)
+            records.assign(ids, [[float(records.number)]] * len(ids))
             self.scheduled.update(table.name for table in new)
 
     def accept_scheduled(self, cluster: Any, name: str, definition: Definition) -> bool:
@@ -85,7 +88,8 @@ class Catalog:
         except UnknownTable:
             return False
         table = cluster.tensor(name) if isinstance(definition.layout[0], list) else cluster.table(name)
-        if not records.pull(_fingerprint(table, definition)).any():
+        by_number, by_name = records.pull(_fingerprints(table, definition))[:, 0]
+        if not by_number and by_name in (0, records.number):
             return False
         self.scheduled.add(name)
         return True
@@ -118,5 +122,5 @@ class Catalog:
             warnings.warn(message, stacklevel=4)
 
 
-def _fingerprint(table: Any, definition: Definition) -> int:
-    return int(hash_ids(repr((table.number, *definition))))
+def _fingerprints(table: Any, definition: Definition) -> list[int]:
+    return [int(hash_ids(repr((key, *definition)))) for key in (table.number, table.name)]

@@ -40,6 +40,7 @@ def connect(
     tls_ca: Union[str, os.PathLike, None] = None,
     token: Optional[str] = None,
     token_file: Union[str, os.PathLike, None] = None,
+    namespace: Optional[str] = None,
 ) -> "Cluster":
     """Connects to a cluster.
 
@@ -53,11 +54,12 @@ def connect(
         token: a bearer token; by default ``$EVERSHARD_TOKEN``. It is passed to child processes, but left out of
             other pickles.
         token_file: a file that holds the token, reread when it changes; by default ``$EVERSHARD_TOKEN_FILE``.
+        namespace: holds this client's tables, jobs and checkpoints; by default ``$EVERSHARD_NAMESPACE``, or ``"default"``.
 
     Raises:
         AccessDenied: a certificate or the token was rejected.
         Unavailable: nothing answered; the message names the addresses tried.
-        InvalidArgument: an address is malformed.
+        InvalidArgument: an address or the namespace is malformed.
 
     Example::
 
@@ -66,7 +68,7 @@ def connect(
     """
     credentials = {"tls_ca": tls_ca, "token": token, "token_file": token_file}
     given = {name: value for name, value in credentials.items() if value is not None}
-    cluster = Cluster(urls, timeout=timeout, connect_timeout=connect_timeout, **given)
+    cluster = Cluster(urls, timeout=timeout, connect_timeout=connect_timeout, namespace=namespace, **given)
     cluster._connection()
     return cluster
 
@@ -80,6 +82,8 @@ class Cluster:
         # The files are reread later, when the working directory may have changed.
         files = {name: os.path.abspath(options[name]) for name in ("tls_ca", "token_file") if options.get(name)}
         self._options: Dict[str, Any] = {**options, **files}
+        if options.get("namespace") is None:
+            self._options["namespace"] = os.environ.get("EVERSHARD_NAMESPACE") or "default"
         self._closed = False
         self._catalog = Catalog()
         self._deferred = DeferredPushes()
@@ -301,7 +305,7 @@ class Cluster:
             aggregate: with a staleness of 0, ``"sum"`` (the default) applies the sum of the workers' gradients, ``"mean"`` that
                 sum over their number, workers with an empty batch included, ``"apart"`` each push when it comes, as
                 with other stalenesses.
-            checkpoints: has the servers make checkpoints of the cluster while the job gets on; with its first worker. None leaves
+            checkpoints: has the servers make checkpoints of the namespace while the job gets on; with its first worker. None leaves
                 the schedule that the job has, ``CheckpointEvery("")`` ends it.
 
         Raises:
@@ -326,7 +330,7 @@ class Cluster:
     def checkpoint(
         self, url: str, name: str, *, metadata: Optional[Mapping[str, str]] = None, base: bool = False
     ) -> Dict[str, Any]:
-        """Creates a checkpoint of the whole cluster: exact at one point between two steps of every job, while training goes on.
+        """Creates a checkpoint of the namespace: exact at one point between two steps of every job, while training goes on.
 
         Args:
             url: a directory or bucket, as every server sees it: ``"file:///ckpt"``, ``"s3://bucket/model"``.
@@ -335,7 +339,7 @@ class Cluster:
             base: write all rows, although there is a checkpoint to build upon.
 
         Not for a worker to call between two ticks, unless its job sums its steps (a staleness of 0): the checkpoint waits for the
-        worker's next tick, and so do all others. Call it from another thread or program, or see ``checkpoints=`` of :meth:`job`.
+        worker's next tick. Call it from another thread or program, or see ``checkpoints=`` of :meth:`job`.
 
         Returns:
             When all of it is there: ``{"name", "bytes_total", "bytes_added", "hold_ms", "wait_ms"}``; workers were held for
@@ -355,8 +359,9 @@ class Cluster:
         tables: Sequence[str] = (),
         shards: int = 0,
         replicas: int = 0,
+        from_namespace: Optional[str] = None,
     ) -> Dict[str, Any]:
-        """Puts a checkpoint in the place of everything that the cluster holds, or of some tables.
+        """Puts a checkpoint in the place of everything in the namespace, or of some tables.
 
         Until all of it is there, counted and digested, nothing changes. After a whole restore all workers are fenced: they join
         again, and go on from their cursors. After one of tables, ask for them anew with :meth:`table`.
@@ -367,17 +372,18 @@ class Cluster:
             tables: only these, each in the place of the table of its name; the others stay as they are.
             shards: how many there are afterwards; 0: as many as now.
             replicas: of each shard; 0: as many as now.
+            from_namespace: the namespace that made the checkpoint, if it is another one. This forks it.
 
         Returns:
             ``{"name", "shards", "rows", "bytes", "tables": [{"name", "rows", "digest"}], "jobs"}``.
 
         Raises:
-            Conflict: the cluster has a table or job that the checkpoint has nothing for: drop it first.
+            Conflict: the namespace has a table or job that the checkpoint has nothing for: drop it first.
         """
-        return self._connection().restore(str(url), name, list(tables), shards, replicas)
+        return self._connection().restore(str(url), name, list(tables), shards, replicas, from_namespace)
 
     def checkpoints(self, url: str) -> List[Dict[str, Any]]:
-        """The checkpoints at a target, the newest last. This process reads the target itself, through ``evershardctl``.
+        """The namespace's checkpoints at a target, the newest last. This process reads the target itself, through ``evershardctl``.
 
         Returns:
             For each ``{"name", "created_ms", "bytes_total", "bytes_added", "tables", "rows", "steps", "hold_ms"}``, and
@@ -421,6 +427,11 @@ class Cluster:
         """The addresses given to :func:`connect`."""
         return self._endpoints
 
+    @property
+    def namespace(self) -> str:
+        """The namespace of this client's tables, jobs and checkpoints."""
+        return str(self._options["namespace"])
+
     # --- life -------------------------------------------------------------------------------------------------------
 
     def close(self) -> None:
@@ -441,10 +452,14 @@ class Cluster:
         self.close()
 
     def __repr__(self) -> str:
-        return f"evershard.Cluster({','.join(self._endpoints)!r}{', closed' if self._closed else ''})"
+        namespace = "" if self.namespace == "default" else f", namespace={self.namespace!r}"
+        return f"evershard.Cluster({','.join(self._endpoints)!r}{namespace}{', closed' if self._closed else ''})"
 
     def __reduce__(self) -> Any:
         options = dict(self._options)
+        if self.namespace == "default":
+            # Releases without namespaces can then load it.
+            del options["namespace"]
         if multiprocessing.context.get_spawning_popen() is None:
             # A model saved with `torch.save` must not contain the token.
             options.pop("token", None)
@@ -527,4 +542,4 @@ def _definition(value: Any) -> Optional[Tuple[str, Dict[str, float]]]:
 
 
 def _unpickle(endpoints: Tuple[str, ...], options: Dict[str, Any]) -> Cluster:
-    return Cluster(endpoints, **options)
+    return Cluster(endpoints, **{"namespace": "default", **options})

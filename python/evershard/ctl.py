@@ -17,7 +17,7 @@ TIMEOUT_SECONDS = 6 * 3600
 
 
 def run(cluster: Any, *words: str) -> Any:
-    """Returns the JSON output of a command, which has the cluster's addresses and credentials."""
+    """Returns the JSON output of a command, which has the cluster's addresses, namespace and credentials."""
     variables = {"tls_ca": "EVERSHARD_TLS_CA", "token": "EVERSHARD_TOKEN", "token_file": "EVERSHARD_TOKEN_FILE"}
     given = {variable: str(cluster._options[key]) for key, variable in variables.items() if cluster._options.get(key)}
     hidden = {"EVERSHARD_CONTEXT"}
@@ -25,7 +25,7 @@ def run(cluster: Any, *words: str) -> Any:
         hidden |= {"EVERSHARD_TOKEN", "EVERSHARD_TOKEN_FILE"}
     environment = {key: value for key, value in os.environ.items() if key not in hidden}
     # The user's contexts may describe another cluster.
-    environment.update(given, EVERSHARD_CONFIG=os.devnull)
+    environment.update(given, EVERSHARD_CONFIG=os.devnull, EVERSHARD_NAMESPACE=cluster.namespace)
     command = [_program(), "--endpoints", ",".join(cluster.endpoints), "--output", "json", *words]
     try:
         done = subprocess.run(

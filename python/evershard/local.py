@@ -19,7 +19,7 @@ import tempfile
 import time
 from typing import Any, List, Optional, Sequence
 
-from evershard.cluster import Cluster
+from evershard.cluster import Cluster, _unpickle
 from evershard.errors import EvershardError, InvalidArgument, Unavailable
 
 __all__ = ["LocalCluster", "find_binary", "local"]
@@ -256,4 +256,4 @@ def _free(port: int) -> bool:
 
 
 def _client(endpoints: tuple, options: dict) -> Cluster:
-    return Cluster(endpoints, **options)
+    return _unpickle(endpoints, options)

@@ -63,7 +63,8 @@ impl Connection {
 #[pymethods]
 impl Connection {
     #[new]
-    #[pyo3(signature = (endpoints, timeout = 30.0, connect_timeout = 10.0, tls_ca = None, token = None, token_file = None))]
+    #[pyo3(signature = (endpoints, timeout = 30.0, connect_timeout = 10.0, tls_ca = None, token = None, token_file = None, namespace = "default"))]
+    #[expect(clippy::too_many_arguments, reason = "those of the Python method")]
     fn connect(
         py: Python<'_>,
         endpoints: Vec<String>,
@@ -72,9 +73,14 @@ impl Connection {
         tls_ca: Option<PathBuf>,
         token: Option<String>,
         token_file: Option<PathBuf>,
+        namespace: &str,
     ) -> PyResult<Self> {
         let credentials = Credentials { ca_file: tls_ca, token, token_file }.or_env();
-        let options = ClientOptions { deadline: seconds("timeout", timeout)?, ..ClientOptions::default() };
+        let options = ClientOptions {
+            deadline: seconds("timeout", timeout)?,
+            namespace: namespace.to_owned(),
+            ..ClientOptions::default()
+        };
         let limit = seconds("connect_timeout", connect_timeout)?;
         let addresses = endpoints.join(",");
         let connected =
@@ -407,6 +413,7 @@ impl Connection {
         checkpoints::created(py, &done)
     }
 
+    #[expect(clippy::too_many_arguments, reason = "those of the Python method")]
     fn restore<'py>(
         &self,
         py: Python<'py>,
@@ -415,9 +422,11 @@ impl Connection {
         tables: Vec<String>,
         shards: u32,
         replicas: u32,
+        from_namespace: Option<String>,
     ) -> PyResult<Bound<'py, PyDict>> {
         let client = self.client.get()?;
-        let done = self.run(py, client.restore(url, name, RestoreOptions { tables, shards, replicas }))?;
+        let options = RestoreOptions { tables, shards, replicas, from_namespace };
+        let done = self.run(py, client.restore(url, name, options))?;
         checkpoints::restored(py, &done)
     }
 

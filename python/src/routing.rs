@@ -42,7 +42,7 @@ pub(crate) fn describe<'py>(py: Python<'py>, routing: &Routing) -> PyResult<Boun
     let tables = PyList::empty(py);
     for table in &routing.tables {
         let entry = PyDict::new(py);
-        entry.set_item("number", table.number)?;
+        entry.set_item("number", if table.origin == 0 { table.number } else { table.origin })?;
         let definition = table.definition.clone().unwrap_or_default();
         let tensor = definition.tensor.as_ref();
         entry.set_item("kind", if tensor.is_some() { "dense" } else { "sparse" })?;

@@ -51,7 +51,7 @@ impl TableHandle {
         TableHandle {
             name: table.name().to_owned(),
             dim: table.dim(),
-            number: table.number(),
+            number: table.origin(),
             encoding: Encoding::F32.name(),
             dtype: Precision::of(table.definition()).name(),
             table: ProcessBound::new(table),

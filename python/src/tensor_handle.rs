@@ -53,7 +53,7 @@ impl TensorHandle {
     pub(crate) fn new(tensor: Tensor) -> Self {
         TensorHandle {
             name: tensor.name().to_owned(),
-            number: tensor.number(),
+            number: tensor.origin(),
             shape: tensor.shape().to_vec(),
             dtype: dtype_name(tensor.dtype()),
             blocks: tensor.layout().blocks(),

@@ -6,11 +6,14 @@ with the reason; tests of pure Python run all the same.
 
 import contextlib
 import fcntl
+import importlib
 import itertools
 import multiprocessing
 import os
 import signal
+import pathlib
 import socket
+import subprocess
 import sys
 
 # Set before NumPy and PyTorch load, here and in child processes: their thread pools spin while other tests need the cores.
@@ -24,6 +27,7 @@ from evershard.local import _free, find_binary
 
 multiprocessing.set_forkserver_preload(["torch", "torch._dynamo", "pytest"])
 
+PROTO = pathlib.Path(__file__).parents[2] / "proto"
 _numbers = itertools.count(1)
 # For clusters that lose no node: fewer heartbeats while idle, and no elections on a busy machine.
 CALM = ["--heartbeat-ms", "200", "--election-min-ms", "1000", "--election-max-ms", "1500"]
@@ -117,3 +121,18 @@ def calls(monkeypatch):
     for method in (es.Cluster.pull_many, es.Cluster.push_many):
         monkeypatch.setattr(es.Cluster, method.__name__, counting(method))
     return made
+
+
+@pytest.fixture(scope="session")
+def v1(tmp_path_factory):
+    """The generated package, evershard.v1."""
+    out = tmp_path_factory.mktemp("generated")
+    files = map(str, PROTO.glob("evershard/v1/*.proto"))
+    # In a process of its own: importing PyTorch after the compiler's extension module aborts.
+    protoc = [sys.executable, "-m", "grpc_tools.protoc", f"-I{PROTO}"]
+    subprocess.check_call([*protoc, f"--python_out={out}", f"--grpc_python_out={out}", *files])
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(es, "__path__", [*es.__path__, str(out / "evershard")])
+        for path in PROTO.glob("evershard/v1/*.proto"):
+            importlib.import_module(f"evershard.v1.{path.stem}_pb2_grpc")
+    return vars(es).pop("v1")

@@ -13,6 +13,7 @@ import pytest
 from browser import chromium
 
 import evershard as es
+from evershard import ctl
 
 TABLE = "<img src=x onerror=alert(1)>"
 JOB = '"><script>alert(2)</script>'
@@ -86,14 +87,15 @@ def test_it_shows_training_through_a_node_kill_and_recovery(binary, browser):
             expect(browser, "#headline", "Training is healthy")
             expect(browser, "#tables td", r"items\n4\n100\n")
             expect(browser, "figure:nth-child(1) .legend", r"ml[1-9]")
-            expect(browser, "figure:nth-child(5) .legend", r"p50≤ [\d.]+ m?sp99")
+            expect(browser, "figure .legend", r"pushes[1-9].*\nbytes[1-9].*\npulls[1-9]")
+            expect(browser, "figure:nth-child(7) .legend", r"p50≤ [\d.]+ m?sp99")
             expect(browser, "#shards .leader", r"^(\d\n){4}\d$")
 
             victim = int(expect(browser, "#shards .leader", "[23]")[0])
             cluster.kill_node(victim)
             expect(browser, "#headline", "Degraded, but training continues")
-            expect(browser, "#reasons", f"node {victim}: down")
-            expect(browser, "#reasons", "shards 0, 1, 2, 3: 2 of 3 voters")
+            expect(browser, "#reasons", f"node {victim} is down → restart")
+            expect(browser, "#reasons", "shards 0, 1, 2, 3 have 2 of 3 voters")
             expect(browser, "#failovers li", f"Node {victim} stopped answering.* took over")
             expect(browser, "#shards .lost", rf"^({victim}\n){{3,4}}{victim}$")
             expect(browser, "figure:nth-child(1) .legend", r"ml[1-9]")
@@ -113,6 +115,19 @@ def test_it_shows_training_through_a_node_kill_and_recovery(binary, browser):
         cluster.start_node(1)
         expect(browser, "#headline", "The cluster is healthy")
         assert count(browser, "main.stale") == 0
+
+
+def test_it_shows_namespaces_and_bsp_pushes(binary, browser):
+    with es.local(1, 1) as cluster, es.connect(cluster.endpoints, namespace="ads") as ads:
+        table = ads.create_table("items", dim=4, optimizer=es.SGD(lr=0.1))
+        browser.get(dashboard(cluster, 1))
+        with training(ads.job("ml", workers=1, staleness=0), table):
+            expect(browser, "#jobs h3", "^ads/ml$")
+            expect(browser, "#tables td", r"^ads/items\n4\n100\n")
+            expect(browser, "figure:nth-child(2) .legend", r"pushes[1-9]")
+        ctl.run(cluster, "namespace", "set-quota", "ads", "--bytes=1000", "--tables=5")
+        expect(browser, "#namespaces td", r"ads\n1 / 5\n1\n[\d.]+ kB / 1 kB")
+        expect(browser, "#verdict", "(?s)Degraded.*namespace ads has reached its quota")
 
 
 def test_names_stay_text(binary, browser):
@@ -145,23 +160,17 @@ def node(id, uptime_ms=60_000, up=True, **metrics):
     return {"id": id, "up": up, "ready": up, "uptime_ms": uptime_ms, "disk": None, "metrics": metrics}
 
 
-def group(shard, *roles):
-    replicas = [{"node": node, "role": role, "lag": 0} for node, role in enumerate(roles, 1)]
-    return {"shard": shard, "leader": 1 if roles[0] == "leader" else None, "replicas": replicas}
+def health(status, *findings):
+    return {"health": {"status": status, "findings": [{"verdict": status, "text": text} for text in findings]}}
 
 
 def answer(second, **fields):
-    roles = ["leader", "follower", "follower"]
     return {
         "time_ms": 1000 * second,
         "node": 1,
         "cluster_id": "c",
-        "cluster_version": 6,
-        "replicas": 3,
         "nodes": [node(1), node(2), node(3)],
-        "meta": group(None, *roles),
-        "shards": [group(0, *roles)],
-        "moves": [],
+        **health("healthy"),
         "jobs": [],
         **fields,
     }
@@ -202,31 +211,14 @@ VERDICTS = {
         DEGRADED,
         "job “j”: checkpoint overdue",
     ),
-    "failed checkpoint": (
-        lambda t: job(t, checkpoint=checkpoint(failure="full")),
-        DEGRADED,
-        "job “j”: checkpoint failed (full)",
-    ),
-    "no leader": (lambda t: {"shards": [group(0, "down", "follower")]}, UNAVAILABLE, "shard 0: no leader"),
-    "no majority": (
-        lambda t: {"shards": [group(0, "leader", "down", "quarantined")]},
-        UNAVAILABLE,
-        "shard 0: no live majority",
-    ),
+    "degraded": (lambda t: {**job(t), **health("degraded", "why")}, DEGRADED, "why"),
+    "unavailable": (lambda t: health("unavailable", "why"), UNAVAILABLE, "why"),
+    "warning": (lambda t: {**job(t), **health("healthy", "soon")}, HEALTHY, None),
     "one missed answer": (lambda t: job(t) if t < 60 else {"jobs": None}, HEALTHY, None),
     "ten missed answers": (
         lambda t: job(t) if t < 50 else {"jobs": None},
         "Degraded",
         "jobs: unknown, because the meta leader did not answer",
-    ),
-    "move": (
-        lambda t: {
-            "replicas": 1,
-            "shards": [group(0, "leader", "learner")],
-            "moves": [{"shard": 0, "from": 1, "to": 2}],
-        },
-        "The cluster is healthy",
-        None,
     ),
 }
 

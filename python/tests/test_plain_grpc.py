@@ -1,10 +1,6 @@
 """TableService, through a client that grpcio-tools generates from the .proto files alone."""
 
 import contextlib
-import importlib
-import pathlib
-import subprocess
-import sys
 import time
 
 import grpc
@@ -15,24 +11,8 @@ from grpc_status import rpc_status
 
 import evershard as es
 
-PROTO = pathlib.Path(__file__).parents[2] / "proto"
 IDS = list(range(64))  # Enough to reach every shard.
 ONES = [1.0] * 4 * len(IDS)
-
-
-@pytest.fixture(scope="module")
-def v1(tmp_path_factory):
-    """The generated package, evershard.v1."""
-    out = tmp_path_factory.mktemp("generated")
-    files = map(str, PROTO.glob("evershard/v1/*.proto"))
-    # In a process of its own: importing PyTorch after the compiler's extension module aborts.
-    protoc = [sys.executable, "-m", "grpc_tools.protoc", f"-I{PROTO}"]
-    subprocess.check_call([*protoc, f"--python_out={out}", f"--grpc_python_out={out}", *files])
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(es, "__path__", [*es.__path__, str(out / "evershard")])
-        for service in ["table", "admin"]:
-            importlib.import_module(f"evershard.v1.{service}_pb2_grpc")
-    return vars(es).pop("v1")
 
 
 class Node:

@@ -9,14 +9,16 @@ use axum::http::{HeaderMap, StatusCode};
 use axum::middleware::{self, Next};
 use axum::response::{IntoResponse, Response};
 use base64::prelude::{BASE64_STANDARD, Engine};
+use evershard_proto::namespace::Scope;
 use evershard_security::{Protocol, TOKEN_FILE_VARIABLE};
 use tonic::{Code, Status};
 
-use super::audit::{Record, Subject};
-use super::caller::{Caller, unauthenticated};
+use super::audit::Audit;
+use super::caller::{Call, Caller, unauthenticated};
 use super::keyring::Keyring;
 use super::listener::{Origin, Transport};
 use super::policy::{self, Need};
+use super::tenant::scope_in;
 
 /// Guards the routes that `router` has now, and its fallback. Serve it from a [`super::Listener`].
 pub(crate) fn guarded(router: Router, keyring: Option<Arc<Keyring>>, protocol: Protocol) -> Router {
@@ -48,25 +50,26 @@ async fn guard(
         Ok(caller) => caller,
         Err(status) => return refuse(status, protocol, &origin),
     };
-    let mut record = (protocol == Protocol::Grpc && policy::is_audited(path, need)).then(|| Record {
-        who: caller.grant().name.clone(),
-        from: origin.address,
-        method: path.trim_start_matches("/evershard.v1.").to_owned(),
-        subject: Subject::default(),
-        outcome: Code::Cancelled,
-    });
-    let response = match caller.authorize(need) {
+    let scope = match scope_in(request.headers()) {
+        _ if protocol == Protocol::Http || policy::is_cluster_wide(path) => Scope::all(),
+        Ok(scope) => scope,
+        Err(error) => return Status::from(error).into_http(),
+    };
+    let call = Call { caller, from: origin.address, scope };
+    let audit = (protocol == Protocol::Grpc && policy::is_audited(path, need))
+        .then(|| Audit::new(call.clone(), path.trim_start_matches("/evershard.v1.")));
+    let response = match call.caller.authorize(need, &call.scope) {
         Ok(()) => {
-            request.extensions_mut().insert(caller);
-            if let Some(record) = &record {
-                request.extensions_mut().insert(record.subject.clone());
+            request.extensions_mut().insert(call);
+            if let Some(audit) = &audit {
+                request.extensions_mut().insert(audit.clone());
             }
             next.run(request).await
         }
         Err(status) => refuse(status, protocol, &origin),
     };
-    if let Some(record) = &mut record {
-        record.outcome = Status::from_header_map(response.headers()).map_or(Code::Ok, |status| status.code());
+    if let Some(audit) = audit {
+        audit.responded(Status::from_header_map(response.headers()).map_or(Code::Ok, |status| status.code()));
     }
     response
 }

@@ -11,7 +11,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::caller::Caller;
 use crate::config::ServerConfig;
-use crate::telemetry::metric_definitions as metric;
+use crate::telemetry::{Expiry, Readiness, metric_definitions as metric};
 use crate::ticker::sleep_unless;
 
 const RELOAD_EVERY: Duration = Duration::from_secs(1);
@@ -60,7 +60,7 @@ impl Keyring {
     }
 
     /// Reloads until `stop`. While a file is invalid, what was loaded before stays in use.
-    pub(crate) async fn run(self: Arc<Self>, stop: CancellationToken) {
+    pub(crate) async fn run(self: Arc<Self>, readiness: Readiness, stop: CancellationToken) {
         for reason in ["unauthenticated", "forbidden"] {
             metrics::counter!(metric::ACCESS_DENIED_TOTAL, "reason" => reason).increment(0);
         }
@@ -75,6 +75,8 @@ impl Keyring {
             metrics::gauge!(metric::TLS_RELOAD_FAILED).set(u8::from(!problems.is_empty()));
             if let Some(expires_at) = self.tls.expires_at() {
                 metrics::gauge!(metric::TLS_CERTIFICATE_EXPIRY_TIMESTAMP_SECONDS).set(expires_at as f64);
+                let authority = self.tls.authority_expires_at().unwrap_or(0);
+                readiness.set_expiry(Expiry { certificate: expires_at, authority });
             }
             reported = problems;
             if !sleep_unless(&stop, RELOAD_EVERY).await {

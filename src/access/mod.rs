@@ -1,19 +1,23 @@
 //! Authentication and authorization for both ports.
 //!
 //! `listener` terminates TLS, `guard` identifies the caller of each request and checks it against `policy`, and
-//! `keyring` reloads certificates and tokens. A node without TLS has no keyring and no guard.
+//! `keyring` reloads certificates and tokens. A node without TLS has no keyring and no guard. With or without it,
+//! `tenant` gives each gRPC call its namespace, and `fairness` shares the node between namespaces.
 
 mod audit;
 mod caller;
+mod fairness;
 mod guard;
 mod keyring;
 mod listener;
 mod misdirected;
 pub mod policy;
+mod tenant;
 
-pub(crate) use audit::set_subject;
-pub(crate) use caller::Caller;
+pub(crate) use audit::{Audit, set_subject};
+pub(crate) use fairness::Turn;
 pub(crate) use guard::guarded;
 pub(crate) use keyring::Keyring;
 pub(crate) use listener::{Listener, Origin};
 pub(crate) use misdirected::{IsElsewhere, refuse_misdirected};
+pub(crate) use tenant::{KnownCluster, Tenant, in_scope, with_tenants};

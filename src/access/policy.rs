@@ -20,7 +20,8 @@ pub enum Need {
 pub fn of_method(path: &str) -> Need {
     match path {
         "/grpc.health.v1.Health/Check" | "/grpc.health.v1.Health/Watch" => return Need::Nothing,
-        "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo" => return Need::Token(Role::Read),
+        "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo"
+        | "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo" => return Need::Token(Role::Read),
         _ => {}
     }
     let Some(method) = path.strip_prefix("/evershard.v1.").and_then(|rest| rest.split_once('/')) else {
@@ -30,6 +31,7 @@ pub fn of_method(path: &str) -> Need {
         ("AdminService", "GetRouting" | "GetNodeStatus" | "GetNonFinite")
         | ("ClusterService", "AwaitFailover" | "GetPlacement")
         | ("JobService", "ListJobs")
+        | ("NamespaceService", "ListNamespaces")
         | ("MonitorService", "GetActivity")
         | ("ParameterService", "Pull" | "Exchange")
         | ("SearchService", "SearchShard")
@@ -44,9 +46,17 @@ pub fn of_method(path: &str) -> Need {
         ("AdminService", "InitCluster" | "DropTable" | "Scrub" | "TransferLeader")
         | ("AdminService", "RaiseVersion" | "UnsafeRecover")
         | ("CheckpointService", "RestoreCheckpoint" | "ReplayCheckpoint")
+        | ("NamespaceService", "SetQuota")
         | ("ClusterService", "ChangePlacement") => Role::Admin,
         _ => return Need::Node,
     })
+}
+
+/// Whether a method needs its role on the whole cluster, instead of in the call's namespace.
+pub(super) fn is_cluster_wide(path: &str) -> bool {
+    let is_within =
+        ["/DropTable", "/RestoreCheckpoint", "/ReplayCheckpoint"].iter().any(|method| path.ends_with(method));
+    (of_method(path) >= Need::Token(Role::Admin) && !is_within) || path.ends_with("/GetActivity")
 }
 
 /// For a path on the HTTP port, where every route is read-only.
@@ -64,7 +74,7 @@ pub(crate) fn of_exchange(request: &ExchangeRequest) -> Need {
 /// Admin methods are logged, and so are the changes to tables, jobs and checkpoints that `train` may make.
 pub(super) fn is_audited(path: &str, need: Need) -> bool {
     need == Need::Token(Role::Admin)
-        || ["/CreateTable", "/SetOptimizer", "/CreateCheckpoint", "/RemoveJob"]
+        || ["/CreateTable", "/SetOptimizer", "/CreateCheckpoint", "/CreateJob", "/RemoveJob"]
             .iter()
             .any(|method| path.ends_with(method))
 }

@@ -38,8 +38,13 @@ pub(super) fn apply(target: &Target<'_>, cut: Cut) -> CommandOutcome {
         SmallState { clock_ms: state.small.clock_ms.max(target.clock_ms), ..state.small.clone() }
     };
     target.rows.write().removed = 0;
+    let own = target.cuts.above(cut.checkpoint).unwrap_or(cut.above);
     target.cuts.tell(cut.checkpoint, target.rows, || {
-        target.rows.begin_cut(cut.checkpoint, index, cut.above)?;
+        if own > 0 && above.is_none_or(|retained| own < retained || own >= index) {
+            return Err(SkipReason::CutTooOld);
+        }
+        let above = Some(own).filter(|above| *above > 0);
+        target.rows.begin_cut(cut.checkpoint, index, own)?;
         let cleared = above.map(|above| cleared_above(&small.floors, above)).unwrap_or_default();
         Ok(CutBegun { index, term: target.term, above, small_state: small.encode(), cleared })
     });

@@ -20,6 +20,8 @@ use std::time::{Duration, Instant};
 
 use derive_new::new;
 use evershard_checkpoint::target::{Target, TargetError};
+use evershard_proto::v1::BackupProblem;
+use evershard_proto::v1::backup_problem::Kind;
 use evershard_proto::v1::{ArchivedGroup, MetaState};
 use futures_util::future::join;
 use futures_util::{StreamExt, stream};
@@ -47,6 +49,8 @@ pub struct Archive {
     /// By group, the last entry that is archived, as far as this node knows.
     known: Mutex<HashMap<u64, u64>>,
     leaving: Leaving,
+    /// The errors of the groups whose last upload failed. Each lives as long as its group's turn keeps it.
+    failures: Mutex<Vec<std::sync::Weak<String>>>,
 }
 
 impl Archive {
@@ -57,6 +61,23 @@ impl Archive {
     pub(crate) fn open(url: &str) -> Result<Self, TargetError> {
         let target = if url.is_empty() { None } else { Some(Target::create(url)?) };
         Ok(Archive { target, ..Archive::default() })
+    }
+
+    pub(crate) fn problem(&self) -> Option<BackupProblem> {
+        let detail = self.failures.lock().iter().find_map(std::sync::Weak::upgrade)?.to_string();
+        Some(BackupProblem {
+            kind: Kind::Archive.into(),
+            namespace: "*".to_owned(),
+            subject: String::new(),
+            detail,
+        })
+    }
+
+    fn failed(&self, error: String) -> Arc<String> {
+        let (error, mut failures) = (Arc::new(error), self.failures.lock());
+        failures.retain(|failure| failure.strong_count() > 0);
+        failures.push(Arc::downgrade(&error));
+        error
     }
 
     /// On the meta leader, starts the archive unless it has begun. An earlier checkpoint could not be replayed.

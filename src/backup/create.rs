@@ -18,6 +18,7 @@ use derive_new::new;
 use evershard_checkpoint::manifest::Content;
 use evershard_checkpoint::name::CheckpointName;
 use evershard_checkpoint::target::Target;
+use evershard_proto::namespace::Scope;
 use evershard_proto::shard_command::CLUSTER_VERSION_CUTS;
 use evershard_proto::v1::create_checkpoint_event::Event;
 use evershard_proto::v1::{
@@ -39,6 +40,7 @@ use crate::telemetry::metric_definitions as metric;
 use cutting::{Cutter, Moment, shard_cuts};
 use writer::Writer;
 
+mod chains;
 pub(super) mod content;
 pub(super) mod cutting;
 mod writer;
@@ -68,19 +70,21 @@ pub struct Checkpointer {
 }
 
 impl Checkpointer {
-    /// Creates a checkpoint of the cluster that this node leads.
+    /// Creates a checkpoint of a scope of the cluster that this node leads.
     ///
     /// # Errors
     /// NOT_LEADER elsewhere; INVALID for a name or a target; CONFLICT when there is one of this name; UNAVAILABLE when workers, shards
     /// or the target do not answer. There is no checkpoint then.
     pub(crate) async fn create_checkpoint_here(
         &self,
+        scope: &Scope,
         request: CreateCheckpointRequest,
         events: &Events,
     ) -> Result<(), RequestError> {
         self.view.leading_meta()?;
         let name = request.name.clone();
-        let created = self.create_checkpoint_of(request, events).await;
+        let request = CreateCheckpointRequest { url: scope.location(&request.url), ..request };
+        let created = self.create_checkpoint_of(scope, request, events).await;
         match &created {
             Ok(()) => {
                 let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
@@ -94,6 +98,7 @@ impl Checkpointer {
 
     async fn create_checkpoint_of(
         &self,
+        scope: &Scope,
         request: CreateCheckpointRequest,
         events: &Events,
     ) -> Result<(), RequestError> {
@@ -107,7 +112,7 @@ impl Checkpointer {
         let writing = target.begin_kept(&name).await.map_err(|error| target_error(&error))?;
         self.archive.begin().await;
         let before = if request.base { None } else { self.checkpoint_before(&target).await? };
-        let (moment, parts) = self.cut_and_write(&request, before.as_ref(), events).await?;
+        let (moment, parts) = self.cut_and_write(scope, &request, before.as_ref(), events).await?;
         let (wait_ms, hold_ms) = (moment.times.wait_ms, moment.times.hold_ms);
         let content = content::content_of(&moment, (name, request), parts, before.as_ref())?;
         fail::fail_point!("checkpoint::written");
@@ -127,13 +132,14 @@ impl Checkpointer {
 
     async fn cut_and_write(
         &self,
+        scope: &Scope,
         request: &CreateCheckpointRequest,
         before: Option<&Content>,
         events: &Events,
     ) -> Result<(Moment, Vec<evershard_proto::v1::PartDone>), RequestError> {
         let mut restarts = 0;
         loop {
-            let mut moment = self.cutter.cut_at_one_moment(request, before).await?;
+            let mut moment = self.cutter.cut_at_one_moment(scope, request, before).await?;
             let (wait_ms, hold_ms) = (moment.times.wait_ms, moment.times.hold_ms);
             tell(events, Event::Held(CheckpointHeld { wait_ms })).await?;
             tell(events, Event::Cut(CheckpointCut { hold_ms, shards: shard_cuts(&moment.cuts) })).await?;
@@ -160,15 +166,19 @@ impl Checkpointer {
         (has_moved || split_of(&state, group).is_some()).then_some(cut.placement.shard)
     }
 
-    /// The newest checkpoint of this cluster at the target. One that cannot be read is not built upon: it says so in the log.
+    /// The newest checkpoint of this cluster at the target. One that cannot be read, or lacks a file, is not built upon: it says so in the log.
     async fn checkpoint_before(&self, target: &Target) -> Result<Option<Content>, RequestError> {
         let mut listed = target.list().await.map_err(|error| target_error(&error))?;
         listed.sort_by_key(|listed| std::cmp::Reverse(listed.created_ms));
         let cluster = self.identity.cluster_id();
         for listed in listed {
-            match target.get_manifest(&listed.name).await {
-                Ok(content) if content.cluster == cluster => return Ok(Some(content)),
-                Ok(_) => {}
+            let intact = match target.get_manifest(&listed.name).await {
+                Ok(content) if content.cluster != cluster => continue,
+                Ok(content) => target.look_at_all(&content).await.map(|()| content),
+                Err(error) => Err(error),
+            };
+            match intact {
+                Ok(content) => return Ok(Some(content)),
                 Err(error) if error.is_of_the_store() => return Err(target_error(&error)),
                 Err(error) => {
                     tracing::warn!(%error, "no checkpoint to build upon: a base is written");

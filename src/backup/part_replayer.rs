@@ -15,6 +15,7 @@ use evershard_checkpoint::archive::GroupArchive;
 use evershard_checkpoint::manifest::{Content, LinkKind, ShardEntry};
 use evershard_checkpoint::name::CheckpointName;
 use evershard_checkpoint::target::Target;
+use evershard_proto::namespace::Scope;
 use evershard_proto::v1::replay_part_event::Event;
 use evershard_proto::v1::{ErrorKind, ReplayPartDone, ReplayPartEvent, ReplayPartRequest, ReplayedTable};
 use tokio::sync::{OwnedMutexGuard, mpsc};
@@ -22,7 +23,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 
-use super::target::{open_target, target_error};
+use super::target::{open_archive, open_target, target_error};
 use crate::checkpoint::replay::{Reached, ReplayError, Revived, Stop, replay, revive};
 use crate::checkpoint::{LINKS_MAX, Part, PartError, Written, write_part};
 use crate::config::ServerConfig;
@@ -152,7 +153,7 @@ impl PartReplayer {
         let archive = if request.archive.is_empty() {
             target.clone()
         } else {
-            open_target(&self.config, &request.archive).await?
+            open_archive(&self.config, &request.archive).await?
         };
         let mut content = target.get_manifest(&name).await.map_err(|error| target_error(&error))?;
         if content.created_ms != request.created_ms {
@@ -202,8 +203,9 @@ impl PartReplayer {
             let event = ReplayPartEvent { event: Some(Event::Entries(reached.entries)) };
             let _ = events.try_send(Ok(event));
         };
+        let scope = request.namespace.parse().unwrap_or_else(|_| Scope::all());
         let part = tokio::select! {
-            part = write_replayed(&machine, &shard, &target, writes) => part?,
+            part = write_replayed(&machine, &shard, &scope, &target, writes) => part?,
             () = events.closed() => return Ok(()),
             () = self.replaying.ends.cancelled() => return Err(self.no_more_replays()),
         };
@@ -296,6 +298,7 @@ fn shards_of(
 async fn write_replayed(
     machine: &ShardMachine,
     shard: &ShardEntry,
+    scope: &Scope,
     target: &Target,
     tell: impl FnMut(Written),
 ) -> Result<Part, RequestError> {
@@ -306,7 +309,7 @@ async fn write_replayed(
     let above = Some(shard.cut).filter(|_| (1..LINKS_MAX).contains(&shard.links.len()));
     let (ticket, begun) =
         machine.cut_here(0, above).map_err(|reason| unavailable(format!("the replay {reason}")))?;
-    write_part(ticket, begun, target, tell).await.map_err(|error| match error {
+    write_part(ticket, begun, scope, target, tell).await.map_err(|error| match error {
         PartError::Target(error) => target_error(&error),
         other => unavailable(other.to_string()),
     })

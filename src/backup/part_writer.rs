@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use derive_new::new;
 use evershard_checkpoint::target::Rate;
+use evershard_proto::namespace::Scope;
 use evershard_proto::v1::write_part_event::Event;
 use evershard_proto::v1::{
     ErrorKind, PartBegun, PartDone, PartProgress, PartReady, PartTable, ReadPointsRequest, WritePartEvent,
@@ -61,7 +62,8 @@ impl PartWriter {
         request: WritePartRequest,
         events: &PartEvents,
     ) -> Result<(), RequestError> {
-        let WritePartRequest { group, checkpoint, url, name, .. } = request;
+        let WritePartRequest { group, checkpoint, url, name, namespace, above, .. } = request;
+        let scope = namespace.parse::<Scope>().ok();
         let replica = self.replicas.shard(group)?;
         let unavailable = |what: String| {
             RequestError::new(ErrorKind::Unavailable, format!("group {group}: {what}")).in_group(group)
@@ -77,8 +79,15 @@ impl PartWriter {
             Some(rate) => target.at_rate(Arc::clone(rate)),
             None => target,
         };
-        let mut ticket = replica.machine.await_cut(checkpoint);
         let builds_upon = replica.machine.remembered_above().unwrap_or(0);
+        let mut ticket = match scope {
+            // The coordinator comes to the same decision.
+            Some(_) => replica
+                .machine
+                .await_cut_above(checkpoint, if (1..=above).contains(&builds_upon) { above } else { 0 }),
+            None => replica.machine.await_cut(checkpoint),
+        };
+        let scope = scope.unwrap_or_else(Scope::all);
         tell(events, Event::Ready(PartReady { builds_upon })).await?;
         let begun = tokio::select! {
             begun = tokio::time::timeout(CUT_WITHIN, ticket.begun()) => begun,
@@ -94,7 +103,7 @@ impl PartWriter {
             let _ = events.try_send(Ok(WritePartEvent { event: Some(Event::Progress(progress)) }));
         };
         let part = tokio::select! {
-            part = write_part(ticket, begun, &target, progress) => part,
+            part = write_part(ticket, begun, &scope, &target, progress) => part,
             () = events.closed() => return Ok(()),
         };
         let part = part.map_err(|error| match error {

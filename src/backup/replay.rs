@@ -21,6 +21,7 @@ use evershard_checkpoint::manifest::Content;
 use evershard_checkpoint::name::CheckpointName;
 use evershard_checkpoint::target::Target;
 use evershard_checkpoint::when::when;
+use evershard_proto::namespace::Scope;
 use evershard_proto::v1::replay_checkpoint_event::Event;
 use evershard_proto::v1::{
     ErrorKind, JobSteps, MetaState, ReplayCheckpointEvent, ReplayCheckpointRequest, ReplayDone, ReplayStop,
@@ -29,9 +30,10 @@ use evershard_proto::v1::{
 use tokio::sync::mpsc;
 
 use super::part_replayer::replay_error;
-use super::target::{open_target, target_error};
+use super::target::{open_archive, open_target, target_error};
 use crate::config::ServerConfig;
 use crate::error::RequestError;
+use crate::meta::namespaces;
 use crate::meta::state::META_GROUP;
 use crate::meta::steps::sums_steps;
 use crate::replica::{IdentityStore, MetaView};
@@ -58,6 +60,7 @@ pub(crate) type ReplayEvents = mpsc::Sender<Result<ReplayCheckpointEvent, tonic:
 
 /// A checkpoint on its way to a later point.
 struct Replay {
+    scope: Scope,
     target: Target,
     /// As nodes are told it.
     request: ReplayCheckpointRequest,
@@ -89,11 +92,12 @@ impl Replayer {
     /// or damaged; UNAVAILABLE when nodes or the target do not answer. There is no new checkpoint then.
     pub(crate) async fn replay_checkpoint_here(
         &self,
+        scope: &Scope,
         request: ReplayCheckpointRequest,
         events: &ReplayEvents,
     ) -> Result<(), RequestError> {
         let name = request.name.clone();
-        let replayed = self.replay_checkpoint_of(request, events).await;
+        let replayed = self.replay_checkpoint_of(scope, request, events).await;
         match &replayed {
             Ok(done) => {
                 tracing::info!(name, made = done.name, existed = done.existed, "a checkpoint was replayed")
@@ -103,15 +107,31 @@ impl Replayer {
         tell(events, Event::Done(replayed?)).await
     }
 
+    /// The checkpoint's URL if an archive of its cluster is there, and otherwise the one that this node writes to.
+    async fn find_archive(&self, url: String, content: &Content) -> String {
+        let began = async {
+            let target = open_archive(&self.config, &url).await.ok()?;
+            point::began_ms(&GroupArchive::new(&target, &content.cluster, META_GROUP)).await.ok()?
+        };
+        if self.config.archive.is_empty() || began.await.is_some() {
+            url.clone()
+        } else {
+            self.config.archive.clone()
+        }
+    }
+
     async fn replay_checkpoint_of(
         &self,
-        request: ReplayCheckpointRequest,
+        scope: &Scope,
+        mut request: ReplayCheckpointRequest,
         events: &ReplayEvents,
     ) -> Result<ReplayDone, RequestError> {
         let named = |text: &str| {
             let name: Result<CheckpointName, _> = text.parse();
             name.map_err(|error| RequestError::new(ErrorKind::Invalid, format!("{error}")))
         };
+        let given = std::mem::take(&mut request.url);
+        request.url = scope.location(&given);
         let target = open_target(&self.config, &request.url).await?;
         let content =
             target.get_manifest(&named(&request.name)?).await.map_err(|error| target_error(&error))?;
@@ -121,16 +141,15 @@ impl Replayer {
         } else {
             named(&request.as_name)?
         };
-        let archive = if request.archive.is_empty() {
-            target.clone()
-        } else {
-            open_target(&self.config, &request.archive).await?
-        };
+        if request.archive.is_empty() {
+            request.archive = self.find_archive(given, &content).await;
+        }
+        let archive = open_archive(&self.config, &request.archive).await?;
         let is_own = content.cluster == self.identity.cluster_id() && !self.config.archive.is_empty();
         let deadline = Instant::now() + if is_own { ARCHIVED_WITHIN } else { Duration::ZERO };
         let meta = GroupArchive::new(&archive, &content.cluster, META_GROUP);
-        let replay = Replay { target, request, content, wanted, meta, deadline };
-        replay.expect_one_such_step(&self.view.meta_state()).await?;
+        let replay = Replay { scope: scope.clone(), target, request, content, wanted, meta, deadline };
+        replay.expect_one_such_step(&namespaces::view(&self.view.meta_state(), scope)).await?;
         if let Some(known) = replay.known(&name).await? {
             return Ok(known);
         }
@@ -141,7 +160,7 @@ impl Replayer {
             writing.finish(&content).await.map_err(|error| target_error(&error))?;
             return Ok(done(&content, |job| !outcome::is_inexact(&content, job)));
         }
-        let (state, stops) = replay.stops(&self.view.meta_state()).await?;
+        let (state, stops) = replay.stops(&namespaces::view(&self.view.meta_state(), scope)).await?;
         let splits = replay.splits(state.as_ref(), &self.view.meta_state()).await?;
         let parts = self.dispatcher.replay_shards(&replay, stops, &splits, events).await?;
         let state = match state {
@@ -153,7 +172,7 @@ impl Replayer {
             }
         };
         let states = replay.states_of(&parts).await?;
-        outcome::expect_same_tables(&state, &states)?;
+        outcome::expect_same_tables(scope, &state, &states)?;
         let steps: Vec<_> = states.into_iter().map(|state| state.steps).collect();
         let (jobs, exact) = replay.jobs(&state, &steps).await;
         let shards =
@@ -219,9 +238,8 @@ impl Replay {
                 when(began_ms)
             ),
             None => format!(
-                "there is no archive of cluster {} at {}: it is where `evershard server --archive` says",
-                self.content.cluster,
-                if self.request.archive.is_empty() { &self.request.url } else { &self.request.archive }
+                "there is no archive of cluster {} at {}: pass --archive with the URL that its nodes archived to",
+                self.content.cluster, self.request.archive
             ),
         };
         Err(RequestError::new(ErrorKind::Invalid, what))

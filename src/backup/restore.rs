@@ -10,7 +10,7 @@
 //!   committed while a group could not be sealed: the others would be, and wait for it for ever;
 //! - no group of before takes or answers anything once the flip is made: it is sealed by a quorum of its own, or (`force`) given up.
 //!
-//! Asked for some tables alone it goes another way: `restores::some_tables`.
+//! Asked for some tables alone, or for one namespace among several, it goes another way: `restores::some_tables`.
 //!
 //! Not here: what a restore does to the meta group's state (`meta::restore`), filling one group (`part_loader`).
 
@@ -18,6 +18,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use derive_new::new;
+use evershard_proto::namespace::Scope;
 use evershard_proto::shard_command::{
     CLUSTER_VERSION_ELASTIC_JOBS, CLUSTER_VERSION_EXACT_COPIES, CLUSTER_VERSION_RESTORES, ShardCommand,
 };
@@ -38,7 +39,9 @@ use crate::config::ServerConfig;
 use crate::error::RequestError;
 use crate::group::{Proposer, VersionGate};
 use crate::meta::state::serving;
+use crate::meta::{namespaces, table_restore};
 use crate::model::KeyRange;
+use crate::model::needed_cluster_version;
 use crate::peer::Liveness;
 use crate::replica::MetaView;
 use crate::ticker::sleep_unless;
@@ -49,6 +52,7 @@ use some_tables::TableRestorer;
 mod ages;
 pub(super) mod filling;
 pub(super) mod moved_rows;
+mod namespace;
 mod plan;
 pub(super) mod some_tables;
 
@@ -156,7 +160,7 @@ impl Restorer {
         }
     }
 
-    /// Restores a checkpoint into the cluster that this node leads.
+    /// Restores a checkpoint of the first of `scopes` into the second, in the cluster that this node leads.
     ///
     /// # Errors
     /// NOT_LEADER elsewhere; INVALID for a name, a target or numbers; CORRUPT when the checkpoint is not what its manifest says; CONFLICT
@@ -164,12 +168,13 @@ impl Restorer {
     /// the stream has said that it is committed, nothing has changed.
     pub(crate) async fn restore_checkpoint_here(
         &self,
+        scopes: (&Scope, &Scope),
         request: RestoreCheckpointRequest,
         events: &RestoreEvents,
     ) -> Result<(), RequestError> {
         self.view.leading_meta()?;
         let name = request.name.clone();
-        let restored = self.restore_checkpoint_of(request, events).await;
+        let restored = self.restore_checkpoint_of(scopes, request, events).await;
         if let Err(error) = &restored {
             tracing::warn!(name, %error, "a restore was not done");
         }
@@ -178,17 +183,29 @@ impl Restorer {
 
     async fn restore_checkpoint_of(
         &self,
-        request: RestoreCheckpointRequest,
+        (source, scope): (&Scope, &Scope),
+        mut request: RestoreCheckpointRequest,
         events: &RestoreEvents,
     ) -> Result<(), RequestError> {
         let raise_until = Instant::now() + RAISE_WITHIN;
         self.versions.require_cluster_version(CLUSTER_VERSION_RESTORES, raise_until).await?;
+        request.url = source.location(&request.url);
         let target = open_target(&self.config, &request.url).await?;
-        let plan = Plan::of(&target, &request).await?;
-        let is_wanted = |name| request.tables.is_empty() || request.tables.contains(name);
-        let needs_version_7 = plan.content.tables.iter().any(|table| {
-            is_wanted(&table.name) && (plan.ages.are_needed_for(table.number) || table.is_half())
-        });
+        let mut plan = Plan::of(&target, &request).await?;
+        namespace::adopt(&mut plan.content, source, scope)?;
+        let is_wanted = |name: &String| request.tables.is_empty() || request.tables.contains(name);
+        let (state, jobs) =
+            (self.view.meta_state(), if request.tables.is_empty() { plan.content.jobs.len() } else { 0 });
+        let wanted: Vec<_> = plan.reports().into_iter().filter(|table| is_wanted(&table.name)).collect();
+        namespace::check_quota(&state, scope, &wanted, jobs)?;
+        let is_cluster = scope.is_all()
+            || (scope.is_default() && !source.is_all() && namespaces::has_everything(&state, scope));
+        let needs_version_7 = source.is_all()
+            || plan.content.tables.iter().any(|table| {
+                let version = table.decode().map_or(0, |definition| needed_cluster_version(&definition));
+                is_wanted(&table.name)
+                    && (plan.ages.are_needed_for(table.number) || version >= CLUSTER_VERSION_EXACT_COPIES)
+            });
         if needs_version_7 && !request.dry_run {
             // Nodes that are lost must not block the restore that makes up for them.
             let is_asked = |node| !request.force || self.liveness.hears_of(node);
@@ -196,8 +213,8 @@ impl Restorer {
                 .require_of(CLUSTER_VERSION_EXACT_COPIES, is_asked, Instant::now() + RAISE_WITHIN)
                 .await?;
         }
-        if !request.tables.is_empty() {
-            return self.table_restorer.restore_some_tables((&target, &plan), &request, events).await;
+        if !request.tables.is_empty() || !is_cluster {
+            return self.table_restorer.restore_some_tables(scope, (&target, &plan), &request, events).await;
         }
         if plan.content.jobs.iter().any(|job| !job.data.is_empty()) {
             self.versions
@@ -370,7 +387,7 @@ impl Restorer {
     /// What the meta leader's agent does for a restore whose coordinator is gone: it is finished if it is committed, else given up.
     pub(super) async fn tend_restore(&self) {
         let state = self.view.meta_state();
-        if state.tables.iter().any(|table| table.restoring > 0) {
+        if table_restore::running(&state).is_some() {
             if let Some(_coordinating) = self.restoring.begin(0) {
                 self.table_restorer.drop_tables_left_behind(&state).await;
             }

@@ -4,7 +4,7 @@
 //! far the job was. So a schedule goes on through failovers and restores without anything being kept about it.
 //!
 //! Invariants:
-//! - one checkpoint at a time;
+//! - one checkpoint at a time per namespace;
 //! - a job that got no further since the last one has none made;
 //! - one that fails changes nothing but the log, a metric and the time of the next try: training never waits for a target;
 //! - only checkpoints that the same schedule made are removed by it, and only after a newer one is there;
@@ -12,7 +12,7 @@
 //!
 //! Not here: making a checkpoint (`checkpoints`).
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
@@ -23,9 +23,13 @@ use evershard_checkpoint::name::CheckpointName;
 use evershard_checkpoint::prune;
 use evershard_checkpoint::target::Target;
 use evershard_proto::limits::URL_BYTES_MAX;
+use evershard_proto::namespace::{Scope, split};
+use evershard_proto::v1::backup_problem::Kind;
 use evershard_proto::v1::{
-    CheckpointSchedule, CreateCheckpointRequest, ErrorKind, JobDefinition, JobDescription, MetaJob, MetaState,
+    BackupProblem, CheckpointSchedule, CreateCheckpointRequest, ErrorKind, JobDefinition, JobDescription,
+    MetaJob, MetaState,
 };
+use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
@@ -64,8 +68,15 @@ struct Last {
     step: u64,
 }
 
+/// Of one namespace's schedules, by job.
+#[derive(Default)]
+struct Progress {
+    last: HashMap<u64, Last>,
+    not_before: HashMap<u64, Instant>,
+}
+
 /// What comes of `work`, and for how long workers were held meanwhile.
-async fn with_time_held<T>(holds: &Holds, work: impl Future<Output = T>) -> (T, Duration) {
+async fn with_time_held<T>(holds: &Holds, scope: &Scope, work: impl Future<Output = T>) -> (T, Duration) {
     let mut work = std::pin::pin!(work);
     let (mut held, mut looked_at) = (Duration::ZERO, Instant::now());
     loop {
@@ -73,7 +84,7 @@ async fn with_time_held<T>(holds: &Holds, work: impl Future<Output = T>) -> (T, 
             done = &mut work => return (done, held),
             () = tokio::time::sleep(LOOK_AT_HOLDS_EVERY) => {}
         }
-        if holds.is_held() {
+        if holds.is_held(scope) {
             held += looked_at.elapsed();
         }
         looked_at = Instant::now();
@@ -87,8 +98,9 @@ fn scheduled(state: &MetaState) -> impl Iterator<Item = (&MetaJob, &CheckpointSc
     })
 }
 
+/// Within its namespace.
 fn name_of(job: &MetaJob) -> &str {
-    job.definition.as_ref().map_or("", |definition| &definition.name)
+    split(jobs::name_of(job)).1
 }
 
 /// Steps that all of its workers have done.
@@ -155,41 +167,87 @@ pub struct CheckpointScheduler {
 impl CheckpointScheduler {
     /// Runs until `stop`.
     pub async fn run(self: Arc<Self>, stop: CancellationToken) {
-        let mut known: HashMap<u64, Last> = HashMap::new();
-        let mut not_before: HashMap<u64, Instant> = HashMap::new();
-        while sleep_unless(&stop, LOOK_EVERY).await {
-            if !self.view.leads_meta() {
-                known.clear();
-                not_before.clear();
-                self.outcomes.clear();
-                continue;
-            }
-            let state = self.view.meta_state();
-            for (job, schedule) in scheduled(&state) {
-                let number = job.number;
-                if not_before.get(&number).is_some_and(|at| Instant::now() < *at) {
-                    continue;
+        // A namespace's progress is here while no round of it runs.
+        let mut idle: HashMap<Scope, Option<Progress>> = HashMap::new();
+        let mut rounds = FuturesUnordered::new();
+        loop {
+            let ended = async {
+                while let Some((scope, progress)) = rounds.next().await {
+                    idle.insert(scope, Some(progress));
                 }
-                let tending = self.tend_schedule(job, schedule, known.get(&number).copied());
-                let (tended, held) = tokio::select! {
-                    () = stop.cancelled() => return,
-                    tended = with_time_held(&self.holds, tending) => tended,
-                };
-                match tended {
-                    Ok(last) => {
-                        known.insert(number, last);
-                    }
-                    Err(error) => {
-                        metrics::counter!(metric::SCHEDULED_CHECKPOINTS_TOTAL, "result" => "failed")
-                            .increment(1);
-                        tracing::error!(job = name_of(job), %error, "a scheduled checkpoint failed; tried again");
-                        self.outcomes.failed(number, &schedule.url, error.to_string());
-                        // A tenth of their time is what workers may lose. What a slow target takes costs them nothing.
-                        not_before.insert(number, Instant::now() + AGAIN_AFTER.max(held * REST));
-                    }
+                std::future::pending::<()>().await;
+            };
+            tokio::select! {
+                goes_on = sleep_unless(&stop, LOOK_EVERY) => if !goes_on { return },
+                () = ended => {}
+            }
+            let mut scopes = HashSet::new();
+            if self.view.leads_meta() {
+                scopes
+                    .extend(scheduled(&self.view.meta_state()).map(|(job, _)| Scope::of(jobs::name_of(job))));
+            } else {
+                self.outcomes.clear();
+            }
+            idle.retain(|scope, progress| progress.is_none() || scopes.contains(scope));
+            for scope in scopes {
+                if let Some(progress) = idle.entry(scope.clone()).or_insert(Some(Progress::default())).take()
+                {
+                    rounds.push(self.tend_namespace(scope, progress));
                 }
             }
         }
+    }
+
+    async fn tend_namespace(&self, scope: Scope, mut progress: Progress) -> (Scope, Progress) {
+        let state = self.view.meta_state();
+        for (job, schedule) in scheduled(&state).filter(|(job, _)| scope.contains(jobs::name_of(job))) {
+            let number = job.number;
+            if progress.not_before.get(&number).is_some_and(|at| Instant::now() < *at) {
+                continue;
+            }
+            let tending = self.tend_schedule(&scope, job, schedule, progress.last.get(&number).copied());
+            match with_time_held(&self.holds, &scope, tending).await {
+                (Ok(last), _) => {
+                    progress.last.insert(number, last);
+                }
+                (Err(error), held) => {
+                    metrics::counter!(metric::SCHEDULED_CHECKPOINTS_TOTAL, "result" => "failed").increment(1);
+                    tracing::error!(job = name_of(job), namespace = %scope, %error, "a scheduled checkpoint failed; tried again");
+                    self.outcomes.failed(number, &schedule.url, error.to_string());
+                    // A tenth of their time is what workers may lose. What a slow target takes costs them nothing.
+                    progress.not_before.insert(number, Instant::now() + AGAIN_AFTER.max(held * REST));
+                }
+            }
+        }
+        (scope, progress)
+    }
+
+    /// The schedules whose last checkpoint failed, and the checkpoints that wait for a worker.
+    pub(crate) fn problems(&self) -> Vec<BackupProblem> {
+        let failing = |(job, schedule): (&MetaJob, &CheckpointSchedule)| {
+            let known = self.outcomes.describe(job.number, &schedule.url)?;
+            let (namespace, name) = split(jobs::name_of(job));
+            let is_last =
+                !known.failure.is_empty() && (known.name.is_empty() || known.failure_age_ms < known.age_ms);
+            is_last.then(|| BackupProblem {
+                kind: Kind::Schedule.into(),
+                namespace: namespace.to_owned(),
+                subject: name.to_owned(),
+                detail: known.failure,
+            })
+        };
+        scheduled(&self.view.meta_state()).filter_map(failing).chain(self.holds.stalled()).collect()
+    }
+
+    /// The definition's schedule, unless the job has it already. Every worker that starts repeats it.
+    pub(crate) fn changed_schedule<'a>(
+        &self,
+        definition: &'a JobDefinition,
+    ) -> Option<&'a CheckpointSchedule> {
+        let state = self.view.meta_state();
+        let known = jobs::find_job(&state, &definition.name)
+            .and_then(|job| job.definition.as_ref()?.checkpoints.as_ref());
+        definition.checkpoints.as_ref().filter(|schedule| known != Some(*schedule))
     }
 
     /// Looks whether this node can write to the target of a schedule that the job does not have yet.
@@ -197,20 +255,19 @@ impl CheckpointScheduler {
     /// # Errors
     /// INVALID with the reason; UNAVAILABLE when the target does not answer in time.
     pub(crate) async fn check_new_schedule(&self, definition: &JobDefinition) -> Result<(), RequestError> {
-        let schedule = definition.checkpoints.as_ref().filter(|schedule| !schedule.url.is_empty());
+        let schedule = self.changed_schedule(definition).filter(|schedule| !schedule.url.is_empty());
         let Some(schedule) = schedule else { return Ok(()) };
-        let state = self.view.meta_state();
-        let known = jobs::find_job(&state, &definition.name).and_then(|job| job.definition.as_ref());
-        if known.and_then(|known| known.checkpoints.as_ref()) == Some(schedule) {
-            // Every worker that starts asks for it: none of them waits for a target.
-            return Ok(());
-        }
         expect_short("the URL of a schedule", schedule.url.len(), URL_BYTES_MAX)?;
         let refused = |kind, why: String| {
             let what = format!("the schedule of job {:?} stays as it was: {why}", definition.name);
             RequestError::new(kind, what)
         };
-        match tokio::time::timeout(TRY_WITHIN, try_target(&self.config, &schedule.url)).await {
+        match tokio::time::timeout(
+            TRY_WITHIN,
+            try_target(&self.config, &Scope::of(&definition.name).location(&schedule.url)),
+        )
+        .await
+        {
             // What may pass a store tries again by itself, for longer than this waits.
             Ok(tried) => tried.map_err(|error| refused(ErrorKind::Invalid, error.to_string())),
             Err(_) => {
@@ -225,6 +282,7 @@ impl CheckpointScheduler {
     /// Makes the schedule's next checkpoint if it is due, and answers which was the last.
     async fn tend_schedule(
         &self,
+        scope: &Scope,
         job: &MetaJob,
         schedule: &CheckpointSchedule,
         known: Option<Last>,
@@ -238,7 +296,7 @@ impl CheckpointScheduler {
         {
             return Ok(last);
         }
-        let target = create_target(&self.config, &schedule.url).await?;
+        let target = create_target(&self.config, &scope.location(&schedule.url)).await?;
         let (name, slug) = (name_of(job), slug(name_of(job)));
         let made = numbered(&target, &slug).await?;
         let Some(last) = known else {
@@ -261,7 +319,7 @@ impl CheckpointScheduler {
             .parse()
             .map_err(|error| RequestError::new(ErrorKind::Internal, format!("{error}")))?;
         let began = Instant::now();
-        self.create_unwatched(request).await?;
+        self.create_unwatched(scope, request).await?;
         metrics::counter!(metric::SCHEDULED_CHECKPOINTS_TOTAL, "result" => "created").increment(1);
         if let Ok(now) = SystemTime::now().duration_since(UNIX_EPOCH) {
             metrics::gauge!(metric::CHECKPOINT_TIMESTAMP_SECONDS).set(now.as_secs_f64());
@@ -281,10 +339,14 @@ impl CheckpointScheduler {
     }
 
     /// Nobody listens to how it goes.
-    async fn create_unwatched(&self, request: CreateCheckpointRequest) -> Result<(), RequestError> {
+    async fn create_unwatched(
+        &self,
+        scope: &Scope,
+        request: CreateCheckpointRequest,
+    ) -> Result<(), RequestError> {
         let (events, mut heard) = mpsc::channel(16);
         let create = async {
-            let created = self.checkpointer.create_checkpoint_here(request, &events).await;
+            let created = self.checkpointer.create_checkpoint_here(scope, request, &events).await;
             drop(events);
             created
         };
@@ -385,12 +447,12 @@ mod tests {
             }
         };
         let holds = Holds::default();
-        assert_eq!(with_time_held(&holds, slow()).await.1, Duration::ZERO);
+        assert_eq!(with_time_held(&holds, &Scope::all(), slow()).await.1, Duration::ZERO);
         let holding = async {
-            let _held = holds.begin().expect("nothing is held");
+            let _held = holds.begin(&Scope::all(), "test").expect("nothing is held");
             slow().await;
         };
-        assert!(with_time_held(&holds, holding).await.1 >= LOOK_AT_HOLDS_EVERY);
+        assert!(with_time_held(&holds, &Scope::all(), holding).await.1 >= LOOK_AT_HOLDS_EVERY);
     }
 
     #[test]

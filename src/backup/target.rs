@@ -41,7 +41,15 @@ pub(crate) fn target_error(error: &TargetError) -> RequestError {
 
 /// Opens a target that is there, on a thread that may block.
 pub(crate) async fn open_target(config: &ServerConfig, url: &str) -> Result<Target, RequestError> {
-    let url = allowed(config, url)?;
+    open(allowed(config, url)?).await
+}
+
+/// The node's own archive needs no `checkpoint_prefixes`.
+pub(crate) async fn open_archive(config: &ServerConfig, url: &str) -> Result<Target, RequestError> {
+    if url == config.archive { open(url.to_owned()).await } else { open_target(config, url).await }
+}
+
+async fn open(url: String) -> Result<Target, RequestError> {
     let opened = tokio::task::spawn_blocking(move || Target::open(&url)).await;
     let opened = opened.map_err(|_| RequestError::new(ErrorKind::Internal, "opening the target panicked"))?;
     opened.map_err(|error| target_error(&error))

@@ -11,10 +11,12 @@ use std::time::Duration;
 use evershard_checkpoint::manifest::{Link, LinkKind, RunEntry, StateEntry};
 use evershard_checkpoint::run::{RowHead, Run, RunError, RunShape, RunWriter};
 use evershard_checkpoint::target::{Target, TargetError};
+use evershard_proto::namespace::Scope;
 use evershard_storage::table::{RowHeader, RowShape};
 use tokio::sync::mpsc;
 
 use crate::shard::{CutBegun, CutSink, CutTable, CutTicket, SkipReason};
+use crate::state::SmallState;
 
 /// Bytes of a run, about.
 const RUN_BYTES: usize = 8 << 20;
@@ -64,19 +66,26 @@ pub enum PartError {
     Panicked,
 }
 
-/// Writes the rows of a cut that was applied, and tells after each run how far it is, and now and then as long as rows are read. Whoever
+/// Writes the scope's rows of a cut that was applied, and tells after each run how far it is, and now and then as long as rows are read. Whoever
 /// drops it ends it: the thread stops at its next run, and its ticket goes with it.
 ///
 /// # Errors
 /// [`PartError`]: files that were put stay until a prune.
 pub async fn write_part(
     ticket: CutTicket,
-    begun: CutBegun,
+    mut begun: CutBegun,
+    scope: &Scope,
     target: &Target,
     mut tell: impl FnMut(Written),
 ) -> Result<Part, PartError> {
     let (complete, mut runs) = mpsc::channel(RUNS_WAITING);
-    let shapes = ticket.shapes();
+    let schemas = SmallState::decode(&begun.small_state)
+        .map_err(|_| PartError::Skipped(SkipReason::ReadFailed))?
+        .schemas;
+    let is_wanted = |table: &u32| schemas.get(table).is_some_and(|schema| scope.contains(schema.name()));
+    let mut shapes = ticket.shapes();
+    shapes.retain(|table, _| is_wanted(table));
+    begun.cleared.retain(|table, _| is_wanted(table));
     let looks = Arc::new(AtomicU64::new(0));
     let looked = Arc::clone(&looks);
     let reading = tokio::task::spawn_blocking(move || {
@@ -110,7 +119,8 @@ pub async fn write_part(
         entries.push(entry);
         tell(written);
     }
-    let tables = reading.await.map_err(|_| PartError::Panicked)??;
+    let mut tables = reading.await.map_err(|_| PartError::Panicked)??;
+    tables.retain(|table| is_wanted(&table.table));
     let (state, is_new) = target.put_state(&begun.small_state).await?;
     bytes_added += if is_new { state.bytes } else { 0 };
     entries.sort_by_key(|run| (run.table, run.first_key, run.hash));
@@ -138,6 +148,9 @@ struct RunSink {
 
 impl CutSink for RunSink {
     fn row(&mut self, table: u32, key: u64, header: RowHeader, floats: &[f32]) -> ControlFlow<()> {
+        if !self.shapes.contains_key(&table) {
+            return ControlFlow::Continue(());
+        }
         let open = self.open.entry(table).or_default();
         let head = RowHead { version: header.version, steps: header.steps, flags: header.flags };
         let start = open.floats.len();

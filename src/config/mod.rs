@@ -126,6 +126,8 @@ pub struct ServerConfig {
     /// workers for one step must fit.
     #[serde(deserialize_with = "size::deserialize")]
     pub step_buffer_bytes: u64,
+    /// Beside a light namespace, a heavy one rests for this multiple of each request's duration; 0 never slows it.
+    pub heavy_namespace_rest: u32,
     /// A client that leaves replies lying for this long, and takes none, loses its stream: what is held for it is wanted by others.
     pub reply_patience_seconds: u32,
     /// A session whose client was not heard of for this long ends.
@@ -218,6 +220,7 @@ impl ServerConfig {
             stream_in_flight_bytes: 64 << 20,
             node_in_flight_bytes: 512 << 20,
             step_buffer_bytes: 512 << 20,
+            heavy_namespace_rest: 5,
             reply_patience_seconds: 60,
             session_lease_seconds: 3600,
             eviction_interval_ms: 10_000,

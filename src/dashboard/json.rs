@@ -4,9 +4,10 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
+use evershard_health::{Report, Survey, display_name, usage};
 use evershard_proto::v1::{
-    GroupPlacement, JobDescription, MetaState, NodeActivity, NodeAddress, NodeStatus, Placement, ReplicaMove,
-    ReplicaStatus, TableCount, WorkerDescription,
+    GroupPlacement, JobDescription, MetaState, NamespaceUsage, NodeActivity, NodeAddress, Placement,
+    ReplicaMove, ReplicaStatus, TableCount, WorkerDescription,
 };
 use serde_json::{Map, Value, json};
 
@@ -14,17 +15,14 @@ use crate::meta::moves::{is_draining, move_of};
 use crate::meta::state::{META_GROUP, find_group, serving};
 use crate::telemetry::ELECTIONS_KEPT;
 
-pub(super) struct Answer {
-    pub(super) status: NodeStatus,
-    pub(super) activity: NodeActivity,
-}
-
 pub(super) struct Snapshot {
     pub(super) time_ms: u64,
     pub(super) node: u64,
     pub(super) state: Arc<MetaState>,
+    pub(super) survey: Survey,
+    pub(super) report: Report,
     /// By node. Those that did not answer are missing.
-    pub(super) answers: BTreeMap<u64, Answer>,
+    pub(super) activities: BTreeMap<u64, NodeActivity>,
     /// As last heard, for the nodes that did not answer.
     pub(super) zones: HashMap<u64, String>,
     pub(super) jobs: Option<Vec<JobDescription>>,
@@ -38,19 +36,27 @@ impl Snapshot {
     pub(super) fn to_json(&self) -> Value {
         let state = &self.state;
         let statuses: Statuses<'_> = self
+            .survey
             .answers
             .iter()
-            .flat_map(|(node, answer)| {
-                answer.status.replicas.iter().map(|status| ((*node, status.replica), status))
-            })
+            .flat_map(|(node, answer)| answer.replicas.iter().map(|status| ((*node, status.replica), status)))
             .collect();
         let meta = find_group(state, META_GROUP).map(|group| self.group(group, &statuses));
-        let splits = self.placement.splits.iter();
+        let splits = list(&self.placement.splits, |split| {
+            json!({
+                "shard": split.shard,
+                "new_shard": split.new_shard,
+                "bytes": split.bytes,
+                "progress": progress(&statuses, split.group, 0),
+            })
+        });
         json!({
             "time_ms": self.time_ms,
             "node": self.node,
             "cluster_id": state.cluster_id,
             "cluster_version": state.cluster_version,
+            "health": self.report.health,
+            "namespaces": list(usage(&self.survey), namespace),
             "meta_leader": meta.as_ref().map(|meta| &meta["leader"]),
             "replicas": state.replicas,
             "nodes": list(&state.nodes, |node| self.node(node)),
@@ -58,23 +64,25 @@ impl Snapshot {
             "shards": list(serving(state), |group| self.group(group, &statuses)),
             "tables": self.tables(&statuses),
             "jobs": self.jobs.as_ref().map(|jobs| list(jobs, job)),
-            "moves": self.moves(),
+            "moves": self.moves(&statuses),
             "planned_moves": self.placement.planned.len(),
-            "splits": list(splits, |s| json!({ "shard": s.shard, "new_shard": s.new_shard, "bytes": s.bytes })),
+            "splits": splits,
             "obstacles": self.placement.obstacles,
             "elections": self.elections(),
         })
     }
 
     fn node(&self, node: &NodeAddress) -> Value {
-        let answer = self.answers.get(&node.id);
-        let status = answer.map(|answer| &answer.status);
-        let problem = answer.map_or("it does not answer", |answer| &answer.activity.problem);
-        let series =
-            answer.into_iter().flat_map(|answer| answer.activity.metrics.lines()).filter_map(|line| {
-                let (name, value) = line.rsplit_once(' ')?;
-                Some((name.to_owned(), value.parse::<f64>().ok()?.into()))
-            });
+        let (status, activity) = (self.survey.answers.get(&node.id), self.activities.get(&node.id));
+        let problem = if status.is_some() {
+            activity.map_or("", |activity| &activity.problem)
+        } else {
+            "it does not answer"
+        };
+        let series = activity.into_iter().flat_map(|activity| activity.metrics.lines()).filter_map(|line| {
+            let (name, value) = line.rsplit_once(' ')?;
+            Some((name.to_owned(), value.parse::<f64>().ok()?.into()))
+        });
         let disk = status.and_then(|status| status.disk.as_ref()).map(|disk| {
             json!({ "free_bytes": disk.free_bytes, "low": disk.low, "stalled": disk.stalled, "note": disk.note })
         });
@@ -82,7 +90,10 @@ impl Snapshot {
             "id": node.id,
             "address": node.address,
             "zone": status.map(|status| &status.zone).or(self.zones.get(&node.id)),
-            "up": answer.is_some(),
+            "up": status.is_some(),
+            "condition": self.report.nodes.get(&node.id),
+            "certificate_expires_s": status.map(|status| status.certificate_expires_s).filter(|at| *at > 0),
+            "authority_expires_s": status.map(|status| status.authority_expires_s).filter(|at| *at > 0),
             "ready": status.is_some_and(|status| status.ready),
             "problem": text(problem),
             "draining": is_draining(&self.state, node.id),
@@ -94,11 +105,12 @@ impl Snapshot {
     }
 
     fn group(&self, group: &GroupPlacement, statuses: &Statuses<'_>) -> Value {
-        let leaders = running(group, statuses).filter(|(_, status)| status.role == "leader");
+        let health = self.report.groups.get(&group.group);
+        let problem = health.and_then(|health| health.problem());
         let committed = running(group, statuses).map(|(_, status)| status.committed).max().unwrap_or(0);
         let replicas = list(&group.replicas, |placed| {
             let status = statuses.get(&(placed.node, placed.replica));
-            let absent = if self.answers.contains_key(&placed.node) { "starting" } else { "down" };
+            let absent = if self.survey.answers.contains_key(&placed.node) { "starting" } else { "down" };
             let lag = status
                 .filter(|status| status.term > 0)
                 .map(|status| committed.saturating_sub(status.applied));
@@ -106,31 +118,41 @@ impl Snapshot {
         });
         json!({
             "shard": shard_of(group),
-            "leader": leaders.max_by_key(|(_, status)| status.term).map(|(node, _)| node),
+            "leader": health.and_then(|health| health.leader),
+            "problem": problem.map(|(verdict, text)| json!({ "verdict": verdict, "text": text })),
             "rows": counts(group, statuses).iter().map(|count| count.rows).sum::<u64>(),
             "replicas": replicas,
         })
     }
 
     fn tables(&self, statuses: &Statuses<'_>) -> Value {
-        let mut sizes: HashMap<u32, (u64, u64)> = HashMap::new();
+        let mut sizes: HashMap<u32, TableCount> = HashMap::new();
         for count in serving(&self.state).flat_map(|group| counts(group, statuses)) {
-            let (rows, bytes) = sizes.entry(count.table).or_default();
-            (*rows, *bytes) = (*rows + count.rows, *bytes + count.memory_bytes);
+            let sum = sizes.entry(count.table).or_default();
+            sum.rows += count.rows;
+            sum.memory_bytes += count.memory_bytes;
+            sum.disk_bytes += count.disk_bytes;
         }
         let active = self.state.tables.iter().filter(|table| table.active);
         list(
             active.filter_map(|table| Some((table.number, table.definition.as_ref()?))),
             |(number, table)| {
-                let (rows, bytes) = sizes.get(&number).copied().unwrap_or_default();
+                let sum = sizes.get(&number).copied().unwrap_or_default();
                 let kind = if table.tensor.is_some() { "dense" } else { "sparse" };
-                json!({ "name": table.name, "kind": kind, "dim": table.dim, "rows": rows, "memory_bytes": bytes })
+                json!({
+                    "name": display_name(&table.name),
+                    "kind": kind,
+                    "dim": table.dim,
+                    "rows": sum.rows,
+                    "memory_bytes": sum.memory_bytes,
+                    "disk_bytes": sum.disk_bytes,
+                })
             },
         )
     }
 
     /// From the local state, because the meta leader's answer is late while a node hangs.
-    fn moves(&self) -> Value {
+    fn moves(&self, statuses: &Statuses<'_>) -> Value {
         let groups = self.state.groups.iter();
         let moves = groups
             .flat_map(|group| group.replicas.iter().filter_map(move |r| Some((group, move_of(group, r)?))));
@@ -141,6 +163,7 @@ impl Snapshot {
                 "from": node_or_null(next.from_node),
                 "to": node_or_null(next.to_node),
                 "bytes": sized.map(|known| known.bytes),
+                "progress": node_or_null(next.to_node).and_then(|to| progress(statuses, next.group, to)),
                 "reason": word(next.reason().as_str_name(), "MOVE_REASON_"),
             })
         })
@@ -148,9 +171,9 @@ impl Snapshot {
 
     fn elections(&self) -> Value {
         let mut won: Vec<_> = self
-            .answers
+            .activities
             .iter()
-            .flat_map(|(node, answer)| answer.activity.elections.iter().map(move |election| (node, election)))
+            .flat_map(|(node, answer)| answer.elections.iter().map(move |election| (node, election)))
             .filter_map(|(node, election)| Some((node, election, find_group(&self.state, election.group)?)))
             .collect();
         won.sort_by_key(|(_, election, _)| Reverse((election.failover, election.time_ms)));
@@ -181,9 +204,28 @@ fn running<'a>(
 /// The row counts of the best informed replica.
 fn counts<'a>(group: &GroupPlacement, statuses: &Statuses<'a>) -> &'a [TableCount] {
     let rank = |status: &&ReplicaStatus| {
-        (!status.tables.is_empty(), status.tables.iter().all(|count| !count.uncounted), status.applied)
+        let is_counted = status.tables.iter().all(|count| !count.uncounted);
+        (!status.tables.is_empty(), is_counted, status.role == "leader", status.applied)
     };
     running(group, statuses).map(|(_, status)| status).max_by_key(rank).map_or(&[], |status| &status.tables)
+}
+
+/// `to_node` is 0 for a split.
+fn progress(statuses: &Statuses<'_>, group: u64, to_node: u64) -> Option<Value> {
+    let mut copies = statuses.values().flat_map(|status| &status.copies);
+    let copy = copies.find(|copy| copy.group == group && copy.to_node == to_node)?;
+    Some(json!({ "phase": copy.phase, "bytes_left": copy.bytes_left }))
+}
+
+fn namespace(usage: NamespaceUsage) -> Value {
+    let quota = usage.quota.unwrap_or_default();
+    json!({
+        "name": usage.name,
+        "bytes": usage.bytes,
+        "tables": usage.tables,
+        "jobs": usage.jobs,
+        "quota": { "bytes": quota.bytes, "tables": quota.tables, "jobs": quota.jobs },
+    })
 }
 
 fn job(job: &JobDescription) -> Value {
@@ -215,7 +257,7 @@ fn job(job: &JobDescription) -> Value {
         _ => "SSP",
     };
     json!({
-        "name": definition.name,
+        "name": display_name(&definition.name),
         "mode": mode,
         "staleness": definition.staleness,
         "aborted": text(&job.aborted),

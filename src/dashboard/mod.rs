@@ -1,5 +1,6 @@
 //! The read-only dashboard: static files from `assets/`, and the JSON that they poll.
 
+mod health;
 mod json;
 mod survey;
 
@@ -10,6 +11,7 @@ use axum::http::HeaderName;
 use axum::http::header::{CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE, X_CONTENT_TYPE_OPTIONS};
 use axum::routing::get;
 
+pub(crate) use health::survey_nodes;
 pub(crate) use survey::Dashboard;
 
 const SCRIPT: &str = "text/javascript; charset=utf-8";

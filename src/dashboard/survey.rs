@@ -5,20 +5,22 @@ use std::time::{Duration, Instant, SystemTime};
 
 use bytes::Bytes;
 use derive_new::new;
+use evershard_proto::namespace::Scope;
 use evershard_proto::v1::{
-    GetActivityRequest, GetPlacementRequest, JobDescription, ListJobsRequest, NodeAddress,
+    GetActivityRequest, GetPlacementRequest, JobDescription, ListJobsRequest, NodeActivity, NodeAddress,
 };
 use futures_util::future::join_all;
 use tokio::sync::Mutex;
 use tonic::{Response, Status};
 
-use super::json::{Answer, Snapshot};
+use super::health::{ANSWER_WITHIN, survey_nodes};
+use super::json::Snapshot;
+use crate::access::in_scope;
 use crate::config::ServerConfig;
 use crate::meta::state::META_GROUP;
 use crate::peer::{Liveness, PeerClients};
 use crate::replica::MetaView;
 
-const ANSWER_WITHIN: Duration = Duration::from_millis(1500);
 const RETRY_AFTER: Duration = Duration::from_millis(50);
 /// Viewers share one answer for this long, so their number does not add load.
 const FRESH_FOR: Duration = Duration::from_millis(500);
@@ -54,12 +56,18 @@ impl Dashboard {
         let jobs = tokio::time::timeout(ANSWER_WITHIN, self.jobs());
         let placement =
             async { answer(self.peers.cluster(&leader).ok()?.get_placement(GetPlacementRequest {})).await };
-        let answers = join_all(state.nodes.iter().map(|node| self.ask(node, &state.cluster_id)));
-        let (answers, jobs, placement) = tokio::join!(answers, jobs, placement);
+        let activities = join_all(state.nodes.iter().map(|node| self.activity(node)));
+        let survey = survey_nodes(&self.peers, &self.view, &state);
+        let (survey, activities, jobs, placement) = tokio::join!(survey, activities, jobs, placement);
+        // Another server may have taken over an address.
+        let activities =
+            activities.into_iter().flatten().filter(|(node, _)| survey.answers.contains_key(node)).collect();
         Snapshot {
             time_ms,
             node: self.config.node_id,
-            answers: answers.into_iter().flatten().map(|answer| (answer.status.node, answer)).collect(),
+            report: evershard_health::judge(&survey),
+            survey,
+            activities,
             zones: state.nodes.iter().map(|node| (node.id, self.liveness.zone_of(node.id))).collect(),
             jobs: jobs.ok().flatten(),
             placement: placement.unwrap_or_default(),
@@ -71,23 +79,17 @@ impl Dashboard {
     async fn jobs(&self) -> Option<Vec<JobDescription>> {
         loop {
             let mut leader = self.peers.jobs(&self.view.leader_address(META_GROUP)?).ok()?;
-            match leader.list_jobs(ListJobsRequest::default()).await {
+            match leader.list_jobs(in_scope(&Scope::all(), ListJobsRequest::default())).await {
                 Ok(reply) => return Some(reply.into_inner().jobs),
                 Err(_) => tokio::time::sleep(RETRY_AFTER).await,
             }
         }
     }
 
-    async fn ask(&self, node: &NodeAddress, cluster_id: &str) -> Option<Answer> {
+    /// An older build has none.
+    async fn activity(&self, node: &NodeAddress) -> Option<(u64, NodeActivity)> {
         let mut monitor = self.peers.monitor(&node.address).ok()?;
-        let (status, activity) = tokio::join!(
-            self.peers.status_of(&node.address, ANSWER_WITHIN),
-            answer(monitor.get_activity(GetActivityRequest::default())),
-        );
-        // Another server may have taken over the address. An older build has no activity.
-        let status =
-            status.ok().filter(|status| status.node == node.id && status.cluster_id == cluster_id)?;
-        Some(Answer { status, activity: activity.unwrap_or_default() })
+        Some((node.id, answer(monitor.get_activity(GetActivityRequest::default())).await?))
     }
 }
 

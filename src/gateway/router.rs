@@ -4,11 +4,13 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use evershard_proto::namespace::Scope;
 use evershard_proto::v1::{ErrorKind, GetRoutingRequest, Routing, ShardDescription};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 use tonic::{Response, Status};
 
+use crate::access::in_scope;
 use crate::error::RequestError;
 use crate::group::expect_short_name;
 use crate::meta::state::{META_GROUP, find_group, group_name};
@@ -114,7 +116,10 @@ impl Router {
         if find(&routing).is_none() {
             // This node may not have heard of it yet.
             let ask = |address: String| async move {
-                self.peers.admin(&address)?.get_routing(GetRoutingRequest { confirmed: true }).await
+                self.peers
+                    .admin(&address)?
+                    .get_routing(in_scope(&Scope::all(), GetRoutingRequest { confirmed: true }))
+                    .await
             };
             routing = self.call(META_GROUP, ask).await?;
         }

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use evershard_proto::limits::{MESSAGE_BYTES_MAX, PULL_PART_BYTES};
+use evershard_proto::namespace::Scope;
 use evershard_proto::push_body::under_session;
 use evershard_proto::top_k::{result_of, seal};
 use evershard_proto::v1::table_service_server::TableService;
@@ -23,12 +24,12 @@ use tonic_types::{ErrorDetails, StatusExt};
 
 use super::request::{Rows, push_bodies};
 use super::router::Router;
-use crate::access::set_subject;
+use crate::access::{Tenant, in_scope, set_subject};
 use crate::error::RequestError;
 use crate::meta::state::META_GROUP;
 use crate::model::TableSchema;
 use crate::peer::{Liveness, PeerClients};
-use crate::replica::MetaView;
+use crate::replica::{MetaView, Usage};
 
 /// Calls in progress on one node. More are refused.
 const CALLS_MAX: usize = 128;
@@ -37,6 +38,8 @@ const CALLS_MAX: usize = 128;
 pub struct Gateway {
     peers: Arc<PeerClients>,
     router: Router,
+    view: Arc<MetaView>,
+    usage: Arc<Usage>,
     calls: Semaphore,
     /// For pushes without a session: idle sessions and their next sequence numbers, at most one per concurrent call.
     idle_sessions: Mutex<Vec<(u64, u64)>>,
@@ -55,9 +58,16 @@ fn standard_status(error: RequestError) -> Status {
 impl Gateway {
     /// A gateway that routes by this node's view of the cluster.
     #[must_use]
-    pub fn new(view: Arc<MetaView>, peers: Arc<PeerClients>, liveness: Arc<Liveness>) -> Self {
+    pub(crate) fn new(
+        view: Arc<MetaView>,
+        peers: Arc<PeerClients>,
+        liveness: Arc<Liveness>,
+        usage: Arc<Usage>,
+    ) -> Self {
         Gateway {
-            router: Router::new(view, peers.clone(), liveness),
+            router: Router::new(view.clone(), peers.clone(), liveness),
+            view,
+            usage,
             peers,
             calls: Semaphore::new(CALLS_MAX),
             idle_sessions: Mutex::default(),
@@ -77,13 +87,19 @@ impl Gateway {
         call.await.map(Response::new).map_err(standard_status)
     }
 
-    async fn open(&self, mut request: OpenSessionRequest) -> Result<OpenSessionReply, RequestError> {
+    async fn open(
+        &self,
+        scope: &Scope,
+        mut request: OpenSessionRequest,
+    ) -> Result<OpenSessionReply, RequestError> {
         if request.nonce.is_empty() {
             request.nonce = Bytes::copy_from_slice(uuid::Uuid::new_v4().as_bytes());
         }
         let request = &request;
         self.router
-            .call(META_GROUP, |to| async move { self.peers.admin(&to)?.open_session(request.clone()).await })
+            .call(META_GROUP, |to| async move {
+                self.peers.admin(&to)?.open_session(in_scope(scope, request.clone())).await
+            })
             .await
     }
 
@@ -98,11 +114,16 @@ impl Gateway {
         let idle = self.idle_sessions.lock().pop();
         match idle {
             Some((session, sequence)) if self.renew(session).await.is_ok() => Ok((session, sequence)),
-            _ => Ok((self.open(OpenSessionRequest::default()).await?.session, 1)),
+            _ => Ok((self.open(&Scope::all(), OpenSessionRequest::default()).await?.session, 1)),
         }
     }
 
-    async fn push_rows(&self, request: TablePushRequest) -> Result<TablePushReply, RequestError> {
+    async fn push_rows(
+        &self,
+        tenant: Tenant,
+        mut request: TablePushRequest,
+    ) -> Result<TablePushReply, RequestError> {
+        tenant.qualify(&mut request.table)?;
         let own = match (request.session, request.sequence) {
             (0, 0) => None,
             given @ (1.., 1..) => Some(given),
@@ -114,6 +135,15 @@ impl Gateway {
             }
         };
         let (schema, mut shards) = self.router.table(&request.table).await?;
+        tenant.check_session(request.session)?;
+        if !request.values.is_empty() {
+            // A repeated request may be applied on some shards already, so its number must not be used for another.
+            let kind = if own.is_some() { ErrorKind::Exhausted } else { ErrorKind::TooLarge };
+            self.usage
+                .check(&self.view.meta_state(), schema.name())
+                .map_err(|error| RequestError::new(kind, error.0.message))?;
+        }
+        let _turn = tenant.turn(size_of_val(&request.values[..])).await;
         let (schema, request) = (Arc::new(schema), Arc::new(request));
         let lay_out = |shards: Vec<ShardDescription>| {
             let (schema, request) = (schema.clone(), request.clone());
@@ -148,8 +178,14 @@ impl Gateway {
         Ok(TablePushReply {})
     }
 
-    async fn pull_rows(&self, request: TablePullRequest) -> Result<TablePullReply, RequestError> {
+    async fn pull_rows(
+        &self,
+        tenant: Tenant,
+        mut request: TablePullRequest,
+    ) -> Result<TablePullReply, RequestError> {
+        tenant.qualify(&mut request.table)?;
         let (schema, mut shards) = self.router.table(&request.table).await?;
+        let _turn = tenant.turn(request.ids.len().max(1) * schema.dim() as usize * 4).await;
         loop {
             match self.pull_from(&schema, &shards, &request.ids).await {
                 Err(error) => shards = self.router.after_split(&shards).ok_or(error)?,
@@ -158,7 +194,8 @@ impl Gateway {
         }
     }
 
-    async fn search(&self, request: TableTopKRequest) -> Result<TopKReply, RequestError> {
+    async fn search(&self, tenant: Tenant, mut request: TableTopKRequest) -> Result<TopKReply, RequestError> {
+        tenant.qualify(&mut request.table)?;
         let (schema, mut shards) = self.router.table(&request.table).await?;
         let query = request.query.unwrap_or_default();
         query.check(schema.dim() as usize).map_err(|(kind, what)| RequestError::new(kind, what))?;
@@ -236,12 +273,10 @@ impl TableService for Gateway {
         request: Request<CreateTableRequest>,
     ) -> Result<Response<TableDescription>, Status> {
         set_subject(&request, |asked| asked.definition.iter().map(|table| table.name.as_str()).collect());
-        let request = request.get_ref();
-        self.serve(
-            self.router.call(META_GROUP, |to| async move {
-                self.peers.admin(&to)?.create_table(request.clone()).await
-            }),
-        )
+        let (scope, request) = (&Tenant::of(&request).scope, request.get_ref());
+        self.serve(self.router.call(META_GROUP, |to| async move {
+            self.peers.admin(&to)?.create_table(in_scope(scope, request.clone())).await
+        }))
         .await
     }
 
@@ -249,25 +284,28 @@ impl TableService for Gateway {
         &self,
         request: Request<OpenSessionRequest>,
     ) -> Result<Response<OpenSessionReply>, Status> {
-        self.serve(self.open(request.into_inner())).await
+        let tenant = Tenant::of(&request);
+        tenant.check_worker(request.get_ref().worker).map_err(standard_status)?;
+        self.serve(self.open(&tenant.scope, request.into_inner())).await
     }
 
     async fn renew_session(
         &self,
         request: Request<RenewSessionRequest>,
     ) -> Result<Response<RenewSessionReply>, Status> {
+        Tenant::of(&request).check_session(request.get_ref().session).map_err(standard_status)?;
         self.serve(self.renew(request.get_ref().session)).await
     }
 
     async fn pull(&self, request: Request<TablePullRequest>) -> Result<Response<TablePullReply>, Status> {
-        self.serve(self.pull_rows(request.into_inner())).await
+        self.serve(self.pull_rows(Tenant::of(&request), request.into_inner())).await
     }
 
     async fn top_k(&self, request: Request<TableTopKRequest>) -> Result<Response<TopKReply>, Status> {
-        self.serve(self.search(request.into_inner())).await
+        self.serve(self.search(Tenant::of(&request), request.into_inner())).await
     }
 
     async fn push(&self, request: Request<TablePushRequest>) -> Result<Response<TablePushReply>, Status> {
-        self.serve(self.push_rows(request.into_inner())).await
+        self.serve(self.push_rows(Tenant::of(&request), request.into_inner())).await
     }
 }

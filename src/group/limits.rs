@@ -28,7 +28,7 @@ pub(crate) fn expect_short(what: &str, bytes: usize, most: usize) -> Result<(), 
 /// # Errors
 /// INVALID.
 pub(crate) fn expect_short_name(name: &str) -> Result<(), RequestError> {
-    expect_short("a name", name.len(), TABLE_NAME_BYTES_MAX)
+    expect_short("a name", evershard_proto::namespace::split(name).1.len(), TABLE_NAME_BYTES_MAX)
 }
 
 #[cfg(test)]

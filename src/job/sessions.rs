@@ -10,7 +10,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use derive_new::new;
-use evershard_proto::shard_command::{CLUSTER_VERSION_PLACEMENT, ShardCommand};
+use evershard_proto::namespace::Scope;
+use evershard_proto::shard_command::{CLUSTER_VERSION_NAMESPACES, CLUSTER_VERSION_PLACEMENT, ShardCommand};
 use evershard_proto::v1::meta_command::Command;
 use evershard_proto::v1::{ErrorKind, ExpireSessions, OpenMetaSession, WorkerIdentity};
 use parking_lot::Mutex;
@@ -84,6 +85,7 @@ impl Sessions {
         nonce: bytes::Bytes,
         worker: Option<WorkerIdentity>,
         follows_splits: bool,
+        scope: &Scope,
     ) -> Result<u64, RequestError> {
         self.view.require_cluster()?;
         if nonce.len() != 16 {
@@ -93,7 +95,10 @@ impl Sessions {
         // An older build would drop the field, and its replica would differ.
         let follows_splits =
             follows_splits && self.view.meta_state().cluster_version >= CLUSTER_VERSION_PLACEMENT;
-        let open = Command::OpenSession(OpenMetaSession { nonce, worker, follows_splits });
+        let is_recorded =
+            !scope.is_default() && self.view.meta_state().cluster_version >= CLUSTER_VERSION_NAMESPACES;
+        let namespace = if is_recorded { scope.to_string() } else { String::new() };
+        let open = Command::OpenSession(OpenMetaSession { nonce, worker, follows_splits, namespace });
         let outcome = self.proposer.propose_meta(open, Instant::now() + Duration::from_secs(10)).await?;
         Ok(outcome.session)
     }

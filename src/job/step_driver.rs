@@ -257,7 +257,7 @@ impl StepDriver {
                     contributors(job, |rank| round.pending.contains_key(&rank)).filter(|_| needs_decision);
                 let is_due = is_last || all.is_some() || due.is_some_and(|due| due <= Instant::now());
                 is_due
-                    .then(|| self.holds.record())
+                    .then(|| self.holds.record(key.job))
                     .flatten()
                     .map(|recording| (std::mem::take(&mut round.pending), is_last, all, recording))
             };

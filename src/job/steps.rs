@@ -114,7 +114,7 @@ impl StepCoordinator {
     ) -> Option<Recording> {
         const PAUSE: Duration = Duration::from_millis(1);
         loop {
-            let recording = self.holds.record();
+            let recording = self.holds.record(worker.job);
             if recording.is_some() || Instant::now() >= until {
                 return recording;
             }

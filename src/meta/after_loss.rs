@@ -103,7 +103,12 @@ mod tests {
 
     /// Has a number of each kind given away: of a session, a replica, a table, a definition, a job and a worker.
     fn give_away(state: &mut MetaState) -> [u64; 6] {
-        let open = OpenMetaSession { nonce: vec![2; 16].into(), worker: None, follows_splits: true };
+        let open = OpenMetaSession {
+            namespace: String::new(),
+            nonce: vec![2; 16].into(),
+            worker: None,
+            follows_splits: true,
+        };
         let session = run(state, Command::OpenSession(open)).session;
         let old = state.groups[1].replicas[0].replica;
         let replica = run(state, Command::ReplaceReplica(ReplaceReplica { group: 1, old })).replica;
@@ -144,7 +149,12 @@ mod tests {
         run(&mut state, Command::RaiseAfterLoss(raise(CLUSTER_VERSION_AFTER_LOSS)));
         assert_eq!(state.cluster_version, CLUSTER_VERSION_AFTER_LOSS);
         assert!(state.version > version, "a routing table shows it");
-        let open = OpenMetaSession { nonce: vec![3; 16].into(), worker: None, follows_splits: true };
+        let open = OpenMetaSession {
+            namespace: String::new(),
+            nonce: vec![3; 16].into(),
+            worker: None,
+            follows_splits: true,
+        };
         let session = run(&mut state, Command::OpenSession(open)).session;
         assert_eq!(session, lost[0] + 1 + u64::from(SKIPPED));
         run(&mut state, Command::RaiseAfterLoss(raise(CLUSTER_VERSION_AFTER_LOSS - 1)));

@@ -117,6 +117,7 @@ fn commands() -> Vec<Command> {
         Command::SetOptimizer(set("items", 0)),
         Command::SetOptimizer(set("items", 1)),
         Command::OpenSession(v1::OpenMetaSession {
+            namespace: String::new(),
             nonce: vec![9; 16].into(),
             worker: Some(FIRST),
             follows_splits: true,
@@ -157,12 +158,21 @@ fn commands() -> Vec<Command> {
         Command::FinishRestore(v1::FinishRestore { id: 7 }),
         Command::AbortRestore(v1::AbortRestore { id: 7 }),
         Command::BeginTables(v1::BeginTables {
+            whole: None,
             id: 8,
             tables: vec![table("items"), table("more")],
             ordered: vec!["more".into()],
         }),
         Command::FinishTables(v1::FinishTables { id: 8 }),
         Command::AbortTables(v1::AbortTables { id: 8 }),
+        Command::SetQuota(v1::Quota { namespace: "ads".into(), bytes: 1, tables: 1, jobs: 1 }),
+        Command::BeginTables(v1::BeginTables {
+            id: 9,
+            tables: vec![table(" ads/items")],
+            ordered: Vec::new(),
+            whole: Some(v1::NamespaceRestore { id: 9, namespace: "ads".into(), jobs: Vec::new() }),
+        }),
+        Command::FinishTables(v1::FinishTables { id: 9 }),
     ]);
     let (moves, step) = (
         vec![v1::ReplicaMove { group: 1, from_node: 1, to_node: 4, ..Default::default() }],
@@ -240,7 +250,7 @@ fn numbers_that_are_used_up_are_refused_and_do_not_begin_anew() {
     }
     let create = Command::CreateTable(v1::CreateTable { definition: Some(table("users")) });
     assert!(run(&mut state, create).error.contains("given away"));
-    let begin = v1::BeginTables { id: 8, tables: vec![table("users")], ordered: Vec::new() };
+    let begin = v1::BeginTables { whole: None, id: 8, tables: vec![table("users")], ordered: Vec::new() };
     assert!(run(&mut state, Command::BeginTables(begin)).error.contains("given away"));
     let set =
         v1::SetTableOptimizer { name: "items".into(), optimizer: Some(sgd(0.25)), ..Default::default() };

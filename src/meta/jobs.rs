@@ -16,6 +16,7 @@
 use evershard_proto::limits::{
     CURSOR_BYTES_MAX, JOBS_MAX, TABLE_NAME_BYTES_MAX, WORKER_NAME_BYTES_MAX, WORKERS_MAX,
 };
+use evershard_proto::namespace::Scope;
 use evershard_proto::shard_command::CLUSTER_VERSION_RESTORES;
 use evershard_proto::v1::{
     self, Aggregation, DeadWorkerPolicy, ErrorKind, JobDefinition, MetaJob, MetaOutcome, MetaState,
@@ -43,7 +44,7 @@ pub(super) fn of_kind(kind: ErrorKind, error: String) -> MetaOutcome {
 /// # Errors
 /// What is wrong with it, naming the field.
 pub fn check_definition(definition: &JobDefinition) -> Result<(), String> {
-    let name = &definition.name;
+    let (_, name) = evershard_proto::namespace::split(&definition.name);
     let is_bad = name.is_empty()
         || name.len() > TABLE_NAME_BYTES_MAX
         || name.chars().any(char::is_control)
@@ -91,6 +92,9 @@ pub fn check_definition(definition: &JobDefinition) -> Result<(), String> {
 /// The cluster version that a job's definition needs: builds that know no restores know no schedules either.
 #[must_use]
 pub fn needed_cluster_version(definition: &JobDefinition) -> u32 {
+    if !Scope::default().contains(&definition.name) {
+        return evershard_proto::shard_command::CLUSTER_VERSION_NAMESPACES;
+    }
     let has_schedule = definition.checkpoints.as_ref().is_some_and(|schedule| !schedule.url.is_empty());
     if has_schedule { CLUSTER_VERSION_RESTORES } else { 0 }
 }
@@ -101,7 +105,7 @@ pub fn find_job<'a>(state: &'a MetaState, name: &str) -> Option<&'a MetaJob> {
     state.jobs.iter().find(|job| name_of(job) == name)
 }
 
-fn name_of(job: &MetaJob) -> &str {
+pub(crate) fn name_of(job: &MetaJob) -> &str {
     job.definition.as_ref().map_or("", |definition| &definition.name)
 }
 
@@ -114,6 +118,11 @@ pub fn live_worker<'a>(
     identity: &WorkerIdentity,
 ) -> Result<(&'a MetaJob, &'a MetaWorker), (ErrorKind, String)> {
     let Some(job) = state.jobs.iter().find(|job| job.number == identity.job) else {
+        if super::namespace_restore::has_replaced(state, identity.job) {
+            let what =
+                format!("worker {} is fenced, because its namespace was restored: join again", identity.rank);
+            return Err((ErrorKind::Fenced, what));
+        }
         return Err((ErrorKind::UnknownJob, format!("job number {} is no more", identity.job)));
     };
     let (name, rank, epoch) = (name_of(job), identity.rank, identity.epoch);
@@ -226,6 +235,9 @@ pub(super) fn apply_create(state: &mut MetaState, create: v1::CreateJob) -> Meta
     }
     if state.jobs.len() >= JOBS_MAX {
         return refused(format!("the cluster has {JOBS_MAX} jobs already: remove some"));
+    }
+    if let Some(refused) = super::namespaces::check_one_more_job(state, &definition.name) {
+        return refused;
     }
     state.next_job += 1;
     let workers = vec![MetaWorker::default(); definition.workers as usize];

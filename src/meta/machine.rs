@@ -210,6 +210,7 @@ mod tests {
     fn open_session(index: u64, nonce: &'static [u8]) -> CommittedEntry {
         let command = MetaCommand {
             command: Some(Command::OpenSession(OpenMetaSession {
+                namespace: String::new(),
                 nonce: nonce.into(),
                 worker: None,
                 follows_splits: true,

@@ -13,6 +13,8 @@ mod fuzz;
 pub mod jobs;
 mod machine;
 pub mod moves;
+pub(crate) mod namespace_restore;
+pub(crate) mod namespaces;
 pub mod partitions;
 mod placement;
 mod record;

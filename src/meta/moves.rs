@@ -4,6 +4,7 @@
 //! that it is about to do so (`promote`). From then on only a leader of that term or a later one can tell whether the
 //! successor votes, so a cancellation waits for its word (`abandon`).
 
+pub use evershard_health::META_REPLICAS_MAX;
 use evershard_proto::limits::REPLICAS_MAX;
 use evershard_proto::shard_command::{CLUSTER_VERSION_EXACT_COPIES, CLUSTER_VERSION_PLACEMENT};
 use evershard_proto::v1::placement_command::Change;
@@ -14,9 +15,6 @@ use evershard_proto::v1::{
 
 use super::splits;
 use super::state::{META_GROUP, find_group, find_group_mut, group_name, refused};
-
-/// The meta group has a replica on this many nodes at most.
-pub const META_REPLICAS_MAX: usize = 5;
 
 pub(super) fn apply(state: &mut MetaState, command: PlacementCommand) -> MetaOutcome {
     if state.cluster_version < CLUSTER_VERSION_PLACEMENT {

@@ -253,7 +253,7 @@ fn table_of(table: v1::TableDescription, ordered: &[u32]) -> MetaTable {
 }
 
 /// A job as it was, with incarnations that nobody is.
-fn job_of(job: MetaJob, number: u64, known: Option<&MetaJob>) -> MetaJob {
+pub(super) fn job_of(job: MetaJob, number: u64, known: Option<&MetaJob>) -> MetaJob {
     let mut next_epoch = known.map_or(0, |known| known.next_epoch);
     let aborts = job.definition.as_ref().is_some_and(|known| known.dead_worker() == DeadWorkerPolicy::Abort);
     let workers = job.workers.into_iter().map(|worker| {

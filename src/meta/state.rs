@@ -17,7 +17,8 @@ use evershard_proto::v1::{
 };
 
 use super::{
-    after_loss, cluster_version, decisions, jobs, moves, restore, set_optimizer, steps, table_restore,
+    after_loss, cluster_version, decisions, jobs, moves, namespaces, restore, set_optimizer, steps,
+    table_restore,
 };
 
 pub use super::placement::{begins_empty, plan_cluster};
@@ -40,6 +41,7 @@ pub fn apply(state: &mut MetaState, command: MetaCommand) -> MetaOutcome {
     }
     let outcome = match command {
         Command::Placement(change) => moves::apply(state, change),
+        Command::SetQuota(quota) => namespaces::apply_set_quota(state, quota),
         Command::Init(init) => apply_init(state, init),
         Command::RegisterNode(register) => apply_register(state, register),
         Command::CreateTable(create) => apply_create_table(state, without_tensor(create)),
@@ -155,6 +157,9 @@ fn apply_create_table(state: &mut MetaState, create: v1::CreateTable) -> MetaOut
     if state.tables.len() >= TABLES_MAX {
         return refused(format!("the cluster has {TABLES_MAX} tables already"));
     }
+    if let Some(refused) = namespaces::check_more_tables(state, std::slice::from_ref(&definition)) {
+        return refused;
+    }
     let Some(next_table) = state.next_table.checked_add(1) else {
         return refused("every table number was given away");
     };
@@ -183,6 +188,7 @@ pub fn description(table: &MetaTable) -> v1::TableDescription {
         definition: table.definition.clone(),
         definition_version: table.definition_version,
         loading: table.restoring > 0,
+        origin: table.origin,
     }
 }
 
@@ -234,9 +240,10 @@ fn apply_open_session(state: &mut MetaState, open: v1::OpenMetaSession) -> MetaO
     {
         return MetaOutcome { kind: kind as u32, ..refused(error) };
     }
-    let (session, v1::OpenMetaSession { nonce, worker, follows_splits }) = (state.next_session, open);
+    let (session, v1::OpenMetaSession { nonce, worker, follows_splits, namespace }) =
+        (state.next_session, open);
     state.next_session += 1;
-    state.sessions.push(MetaSession { session, nonce, worker, ending: false, follows_splits });
+    state.sessions.push(MetaSession { session, nonce, worker, ending: false, follows_splits, namespace });
     MetaOutcome { session, ..MetaOutcome::default() }
 }
 
@@ -407,6 +414,7 @@ mod tests {
         let mut state = cluster(3, 2, 3);
         let open = |nonce: &'static [u8]| {
             Command::OpenSession(v1::OpenMetaSession {
+                namespace: String::new(),
                 nonce: nonce.into(),
                 worker: None,
                 follows_splits: true,

@@ -18,18 +18,25 @@ use evershard_proto::limits::TABLES_MAX;
 use evershard_proto::shard_command::CLUSTER_VERSION_RESTORES;
 use evershard_proto::v1::meta_command::Command;
 use evershard_proto::v1::{
-    AbortTables, BeginTables, ErrorKind, FinishTables, MetaOutcome, MetaState, MetaTable, TableDefinition,
+    AbortTables, BeginTables, ErrorKind, FinishTables, MetaOutcome, MetaState, MetaTable, NamespaceRestore,
 };
 
 use super::jobs::of_kind;
 use super::state::{find_table, refused};
+use super::{namespace_restore, namespaces};
 use crate::model::TableSchema;
 
 /// What a restored table's definition begins with: shards take no more loads from the first version on.
 pub(crate) const RESTORED_VERSION: u64 = 1;
 
-fn name_of(table: &MetaTable) -> &str {
+pub(super) fn name_of(table: &MetaTable) -> &str {
     table.definition.as_ref().map_or("", |definition| &definition.name)
+}
+
+/// The id of the restore that is in progress.
+pub(crate) fn running(state: &MetaState) -> Option<u64> {
+    let whole = state.namespace_restore.as_ref().map(|restore| restore.id);
+    whole.or_else(|| state.tables.iter().map(|table| table.restoring).find(|id| *id > 0))
 }
 
 /// Names of the tables that are being restored.
@@ -39,6 +46,9 @@ fn restoring(state: &MetaState) -> BTreeSet<&str> {
 
 /// What a command hears that must wait for a restore of its table; `None` when it need not.
 pub(super) fn keeps_waiting(state: &MetaState, command: &Command) -> Option<MetaOutcome> {
+    if namespace_restore::blocks(state, command) {
+        return Some(busy());
+    }
     let waiting = restoring(state);
     if waiting.is_empty() {
         return None;
@@ -61,16 +71,19 @@ fn busy() -> MetaOutcome {
 }
 
 pub(super) fn apply_begin(state: &mut MetaState, begin: BeginTables) -> MetaOutcome {
-    if state.tables.iter().any(|table| table.restoring == begin.id && begin.id > 0) {
+    if running(state) == Some(begin.id) {
         return MetaOutcome::default();
     }
-    if let Err(refused) = check(state, &begin.tables) {
+    if let Err(refused) = check(state, &begin) {
         return *refused;
     }
     if begin.id == 0 {
         return refused("a restore of tables has an id");
     }
     super::splits::cancel(state, |_| true);
+    if let Some(whole) = begin.whole {
+        namespace_restore::begin(state, NamespaceRestore { id: begin.id, ..whole });
+    }
     for definition in begin.tables {
         state.tables.push(MetaTable {
             number: state.next_table,
@@ -85,7 +98,8 @@ pub(super) fn apply_begin(state: &mut MetaState, begin: BeginTables) -> MetaOutc
 }
 
 /// Why these tables may not be restored now, if they may not: what `BeginTables` would be answered.
-pub(crate) fn check(state: &MetaState, tables: &[TableDefinition]) -> Result<(), Box<MetaOutcome>> {
+pub(crate) fn check(state: &MetaState, begin: &BeginTables) -> Result<(), Box<MetaOutcome>> {
+    let tables = &begin.tables;
     let no = |outcome: MetaOutcome| Err(Box::new(outcome));
     let version = state.cluster_version;
     if version < CLUSTER_VERSION_RESTORES {
@@ -93,10 +107,14 @@ pub(crate) fn check(state: &MetaState, tables: &[TableDefinition]) -> Result<(),
             "restoring needs cluster version {CLUSTER_VERSION_RESTORES}, the cluster is of version {version}"
         )));
     }
-    if state.restore.is_some() || !restoring(state).is_empty() {
+    if state.restore.is_some() || running(state).is_some() {
         return no(of_kind(ErrorKind::Unavailable, "another restore is under way: one at a time".into()));
     }
-    if tables.is_empty() || state.tables.len() + tables.len() > TABLES_MAX {
+    let whole = begin.whole.as_ref().and_then(|whole| namespace_restore::check(state, tables, whole));
+    if let Some(refused) = whole.or_else(|| namespaces::check_more_tables(state, tables)) {
+        return no(refused);
+    }
+    if (tables.is_empty() && begin.whole.is_none()) || state.tables.len() + tables.len() > TABLES_MAX {
         return no(refused(format!("no tables, or more than the {TABLES_MAX} that a cluster has")));
     }
     if ((u32::MAX - state.next_table) as usize) < tables.len() {
@@ -120,6 +138,7 @@ pub(crate) fn check(state: &MetaState, tables: &[TableDefinition]) -> Result<(),
 }
 
 pub(super) fn apply_finish(state: &mut MetaState, finish: &FinishTables) -> MetaOutcome {
+    namespace_restore::finish(state, finish.id);
     let is_ours = |table: &MetaTable| finish.id > 0 && table.restoring == finish.id;
     let names: BTreeSet<String> =
         state.tables.iter().filter(|table| is_ours(table)).map(|table| name_of(table).to_owned()).collect();
@@ -143,6 +162,7 @@ pub(super) fn apply_finish(state: &mut MetaState, finish: &FinishTables) -> Meta
 }
 
 pub(super) fn apply_abort(state: &mut MetaState, abort: &AbortTables) -> MetaOutcome {
+    state.namespace_restore.take_if(|restore| restore.id == abort.id);
     for table in &mut state.tables {
         if abort.id > 0 && table.restoring == abort.id {
             table.restoring = 0;
@@ -157,6 +177,8 @@ mod tests {
     use evershard_proto::v1::{
         ActivateTable, BeginRestore, CreateTable, MetaCommand, RaiseClusterVersion, RemoveTable,
     };
+
+    use evershard_proto::v1::TableDefinition;
 
     use super::*;
     use crate::meta::state::{apply, find_table};
@@ -182,7 +204,7 @@ mod tests {
 
     fn begin(id: u64, names: &[&str]) -> Command {
         let tables = names.iter().map(|name| definition(name)).collect();
-        Command::BeginTables(BeginTables { id, tables, ordered: Vec::new() })
+        Command::BeginTables(BeginTables { whole: None, id, tables, ordered: Vec::new() })
     }
 
     fn numbers(state: &MetaState) -> Vec<Option<u32>> {

@@ -12,8 +12,11 @@
 //! Not here: counting (`apply::row_update`), looking for rows that are to go (`eviction`).
 
 use evershard_proto::key::mix64;
+use evershard_proto::namespace::Scope;
 use evershard_proto::push_body::counts_occurrences;
-use evershard_proto::shard_command::{CLUSTER_VERSION_HALF_ROWS, CLUSTER_VERSION_SPARSE_ADAM};
+use evershard_proto::shard_command::{
+    CLUSTER_VERSION_HALF_ROWS, CLUSTER_VERSION_NAMESPACES, CLUSTER_VERSION_SPARSE_ADAM,
+};
 use evershard_proto::v1;
 
 use super::SchemaError;
@@ -201,6 +204,9 @@ impl RowRules {
 /// The cluster version that a table's definition needs.
 #[must_use]
 pub fn needed_cluster_version(definition: &v1::TableDefinition) -> u32 {
+    if !Scope::default().contains(&definition.name) {
+        return CLUSTER_VERSION_NAMESPACES;
+    }
     if definition.dtype != 0 {
         return CLUSTER_VERSION_HALF_ROWS;
     }

@@ -220,6 +220,7 @@ impl TableSchema {
     #[must_use]
     pub fn description(&self) -> v1::TableDescription {
         v1::TableDescription {
+            origin: 0,
             number: self.number,
             definition: Some(self.definition.clone()),
             definition_version: self.version,
@@ -300,6 +301,7 @@ fn check_precision(
 }
 
 fn check_name(name: &str) -> Result<(), SchemaError> {
+    let (_, name) = evershard_proto::namespace::split(name);
     let reason = if name.is_empty() {
         "it is empty"
     } else if name.len() > limits::TABLE_NAME_BYTES_MAX {

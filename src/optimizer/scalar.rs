@@ -54,13 +54,20 @@ fn step(
                 state[i] = b(b(state[i]) + b(g * g));
                 b(b(b(lr) * g) / b(b(b(state[i]).sqrt()) + b(rule.eps)))
             }
-            Rule::Adam(rule) | Rule::AdamW(rule) => {
+            Rule::Adam(rule) | Rule::AdamW(rule) | Rule::SparseAdam(rule) => {
                 let (beta1, beta2) = (f64::from(rule.beta1), f64::from(rule.beta2));
                 let (up1, up2) = ((1.0 - beta1) as f32, (1.0 - beta2) as f32);
                 state[i] = b(b(b(state[i]) * b(rule.beta1)) + b(b(up1) * g));
                 state[dim + i] = b(b(b(state[dim + i]) * b(rule.beta2)) + b(b(b(up2) * g) * g));
                 let size = (f64::from(lr) / (1.0 - power(beta1, steps))) as f32;
                 let correction = (1.0 - power(beta2, steps)).sqrt() as f32;
+                let (size, correction) = match optimizer.rule {
+                    // At clock 0.
+                    Rule::SparseAdam(_) => {
+                        ((f64::from(lr) * (1.0 - beta2).sqrt() / (1.0 - beta1)) as f32, 1.0)
+                    }
+                    _ => (size, correction),
+                };
                 let denominator = b(b(b(b(state[dim + i]).sqrt()) / b(correction)) + b(rule.eps));
                 b(b(b(size) * b(state[i])) / denominator)
             }
@@ -183,6 +190,8 @@ fn optimizers() -> impl Strategy<Value = Optimizer> {
             ),
             (0.0001f32..2.0, 0.0f32..0.999, 0.0f32..0.9999)
                 .prop_map(|(lr, beta1, beta2)| Rule::AdamW(Adam { lr, beta1, beta2, eps: 1e-8 })),
+            (0.0001f32..2.0, 0.0f32..0.999, 0.0f32..0.9999)
+                .prop_map(|(lr, beta1, beta2)| Rule::SparseAdam(Adam { lr, beta1, beta2, eps: 1e-8 })),
             (0.0001f32..2.0, 0.1f32..2.0, 0.0f32..1.0, 0.0f32..1.0)
                 .prop_map(|(lr, beta, l1, l2)| Rule::Ftrl(Ftrl { lr, beta, l1, l2 })),
         ];

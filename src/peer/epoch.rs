@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use evershard_proto::RECOVERY_METADATA;
+use evershard_proto::namespace;
 use evershard_proto::v1::{ErrorDetail, ErrorKind};
 use tonic::metadata::{MetadataMap, MetadataValue};
 use tonic::service::Interceptor;
@@ -11,7 +12,8 @@ use tonic::{Request, Status};
 
 use crate::error::RequestError;
 
-/// The epoch of a node, shared by all that asks and is asked in its name. As an interceptor it says the epoch in each call.
+/// The epoch of a node, shared by all that asks and is asked in its name. As an interceptor it says the epoch in each call, and
+/// selects all namespaces unless the call names one.
 #[derive(Debug, Clone, Default)]
 pub struct RecoveryEpoch(Arc<AtomicU64>);
 
@@ -74,6 +76,9 @@ impl RecoveryEpoch {
 impl Interceptor for RecoveryEpoch {
     fn call(&mut self, mut request: Request<()>) -> Result<Request<()>, Status> {
         request.metadata_mut().insert(RECOVERY_METADATA, MetadataValue::from(self.get()));
+        if !request.metadata().contains_key(namespace::METADATA) {
+            request.metadata_mut().insert(namespace::METADATA, MetadataValue::from_static("*"));
+        }
         Ok(request)
     }
 }

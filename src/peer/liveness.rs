@@ -23,6 +23,7 @@ pub(super) struct Heard {
     groups: HashSet<u64>,
     recovery_epoch: u64,
     meta_version: u64,
+    has_expired: bool,
 }
 
 /// Tracks which nodes are up, and the state of their disks.
@@ -44,9 +45,21 @@ impl Liveness {
     pub(crate) fn hear(&self, status: NodeStatus) {
         let groups = status.replicas.iter().map(|replica| replica.group).collect();
         let (recovery_epoch, meta_version) = (status.given_up.len() as u64, status.meta_version);
+        // Looks ahead, because certificates that were issued together expire together.
+        let has_expired = evershard_health::has_expired(
+            status.certificate_expires_s,
+            std::time::SystemTime::now() + HEARD_WITHIN,
+        );
         let disk = status.disk.unwrap_or_default();
-        let heard =
-            Heard { at: Instant::now(), disk, zone: status.zone, groups, recovery_epoch, meta_version };
+        let heard = Heard {
+            at: Instant::now(),
+            disk,
+            zone: status.zone,
+            groups,
+            recovery_epoch,
+            meta_version,
+            has_expired,
+        };
         self.heard.lock().insert(status.node, heard);
     }
 
@@ -76,10 +89,11 @@ impl Liveness {
         others.any(|node| !heard.get(&node.id).is_some_and(has_none))
     }
 
-    /// Whether another node is there, and its disk is well.
+    /// Whether another node is up, with a healthy disk and a valid certificate.
     pub(crate) fn has_room(&self, node: u64) -> bool {
-        let is_well =
-            |heard: &Heard| heard.at.elapsed() < HEARD_WITHIN && !heard.disk.low && !heard.disk.stalled;
+        let is_well = |heard: &Heard| {
+            heard.at.elapsed() < HEARD_WITHIN && !heard.disk.low && !heard.disk.stalled && !heard.has_expired
+        };
         node != self.config.node_id && self.heard.lock().get(&node).is_some_and(is_well)
     }
 

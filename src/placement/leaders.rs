@@ -6,6 +6,8 @@
 //! | below the low-water mark | handed to a node with room | stands only where no node with room can lead | EXHAUSTED | go on |
 //! | hung | handed over; else no more heartbeats | does not stand | refused while leadership moves | by the new leader |
 //!
+//! A node whose certificate has expired avoids leading like a full one, because no client can connect to it.
+//!
 //! A leader also refuses pushes when so many of its followers' disks are below their marks that only they could make the
 //! quorum: what those have left is for what a group needs to live.
 //!
@@ -64,7 +66,7 @@ struct Memory {
     was_troubled: bool,
 }
 
-/// Applies backpressure and moves leadership when a disk is full or stalled.
+/// Applies backpressure and moves leadership when a disk is full or stalled, or the certificate has expired.
 #[derive(new)]
 pub struct DiskKeeper {
     config: Arc<ServerConfig>,
@@ -90,8 +92,10 @@ impl DiskKeeper {
         self.show_disk(&view);
         memory.note_stall(view.is_stalled);
         let mut unflushed = self.unflushed();
+        let has_expired = self.readiness.has_expired();
+        let avoids_leading = view.is_low || has_expired;
         let is_troubled =
-            view.is_low || view.is_stalled || self.liveness.hears_of_full() || !unflushed.is_empty();
+            avoids_leading || view.is_stalled || self.liveness.hears_of_full() || !unflushed.is_empty();
         if !is_troubled && !std::mem::replace(&mut memory.was_troubled, is_troubled) {
             return;
         }
@@ -106,7 +110,7 @@ impl DiskKeeper {
             let can_others = others.iter().any(|other| self.liveness.has_room(*other));
             let waited = Duration::from_millis(self.config.election_max_ms) * LEADERLESS_TIMEOUTS;
             raft.set_may_stand(
-                !view.is_stalled && (!view.is_low || !can_others || raft.unled_for() > waited),
+                !view.is_stalled && (!avoids_leading || !can_others || raft.unled_for() > waited),
             );
             // With everybody in trouble, a silent leader would only take the reads away too.
             raft.set_heartbeats(!(can_others && memory.is_stalled_for(SILENT_AFTER)));
@@ -114,7 +118,7 @@ impl DiskKeeper {
                 continue;
             }
             let stuck = unflushed.remove(&raft.group());
-            let is_in_trouble = view.is_low || view.is_stalled || stuck.is_some();
+            let is_in_trouble = avoids_leading || view.is_stalled || stuck.is_some();
             if let Some(reason) = self.full_reason(&view, &others).or(stuck) {
                 shut.insert(raft.group(), reason);
             }
@@ -124,11 +128,13 @@ impl DiskKeeper {
         }
         self.push_gate.set(shut);
         let (what, pause) = if view.is_stalled {
-            ("hung", HAND_OVER_PAUSE)
+            ("the disk is hung", HAND_OVER_PAUSE)
         } else if view.is_low {
-            ("full", HAND_OVER_PAUSE)
+            ("the disk is full", HAND_OVER_PAUSE)
+        } else if has_expired {
+            ("the certificate has expired", HAND_OVER_PAUSE)
         } else {
-            ("refusing flushes", STUCK_PAUSE)
+            ("the disk is refusing flushes", STUCK_PAUSE)
         };
         let moved = moving.into_iter().filter_map(|raft| {
             let to = raft.successor_among(|peer: &Peer| self.liveness.has_room(peer.node))?;
@@ -181,9 +187,9 @@ impl DiskKeeper {
     }
 }
 
-async fn hand_over(raft: Group, to: u64, disk: &'static str) {
+async fn hand_over(raft: Group, to: u64, cause: &'static str) {
     let group = raft.group();
-    tracing::warn!(group, to, "the disk is {disk}: leadership is handed over");
+    tracing::warn!(group, to, "{cause}: leadership is handed over");
     // The core of a group on a hung disk may not even answer.
     let moved = tokio::time::timeout(2 * HAND_OVER_WITHIN, raft.transfer_leader(to, HAND_OVER_WITHIN));
     match moved.await {

@@ -192,9 +192,14 @@ impl<'a> Planner<'a> {
         let nodes = &self.groups[group].nodes;
         let leaving = nodes.iter().copied().filter(|at| self.nodes[*at].must_empty()).map(Some);
         let sources: Vec<_> = leaving.chain((nodes.len()..target).map(|_| None)).collect();
+        let mut free_soon = 0..self.nodes.len();
         for from in sources {
             let problem = match self.destination(group, from) {
                 _ if !has_majority => "has no live majority",
+                // A later plan uses that node, once the running move has left it.
+                None if free_soon.any(|to| self.is_being_vacated(group, to) && self.fits(group, to)) => {
+                    continue;
+                }
                 None => "needs another live node with room on its disk",
                 to => {
                     self.reassign(group, from, to);
@@ -264,9 +269,16 @@ impl<'a> Planner<'a> {
     }
 
     fn accepts(&self, group: usize, to: usize) -> bool {
-        let (Group { placement, before, nodes, .. }, node) = (&self.groups[group], &self.nodes[to]);
-        let is_being_vacated = !before.contains(&to) && placement.replicas.iter().any(|r| r.node == node.id);
-        node.is_usable() && !nodes.contains(&to) && !is_being_vacated && self.has_room(group, to)
+        self.fits(group, to) && !self.is_being_vacated(group, to)
+    }
+
+    fn fits(&self, group: usize, to: usize) -> bool {
+        self.nodes[to].is_usable() && !self.groups[group].nodes.contains(&to) && self.has_room(group, to)
+    }
+
+    fn is_being_vacated(&self, group: usize, at: usize) -> bool {
+        let Group { placement, before, .. } = &self.groups[group];
+        !before.contains(&at) && placement.replicas.iter().any(|placed| placed.node == self.nodes[at].id)
     }
 
     fn has_room(&self, group: usize, to: usize) -> bool {

@@ -55,6 +55,7 @@ impl PlacementRequests {
         let is_up = |node| facts.health(node) == Health::Up;
         Ok(Placement {
             replicas: state.replicas,
+            previous_replicas: state.former_replicas,
             balance_paused: state.balance_paused || !self.config.auto_balance,
             draining: state.draining.clone(),
             running: running.map(|next| ReplicaMove { bytes: facts.bytes_of(next.group), ..next }).collect(),

@@ -62,7 +62,8 @@ impl Surveyor {
                 let health = if is_lost { Health::Lost } else { Health::Down };
                 return (node, NodeFacts { health, ..NodeFacts::default() });
             };
-            let disk = status.disk.as_ref().filter(|disk| !disk.low && !disk.stalled);
+            let is_valid = !evershard_health::has_expired(status.certificate_expires_s, SystemTime::now());
+            let disk = status.disk.as_ref().filter(|disk| is_valid && !disk.low && !disk.stalled);
             let room = disk.map(|disk| disk.free_bytes.saturating_sub(disk.low_water_bytes));
             (node, NodeFacts { health: Health::Up, zone: status.zone.clone(), room })
         };

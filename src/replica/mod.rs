@@ -12,6 +12,7 @@ mod registry;
 mod retries;
 mod status;
 mod storage;
+mod usage;
 
 pub use error::NodeError;
 pub(crate) use error::blocking;
@@ -27,3 +28,4 @@ pub use retries::Retries;
 pub use status::StatusReporter;
 pub(crate) use storage::REPLAYS_FOLDER;
 pub use storage::Storage;
+pub(crate) use usage::Usage;

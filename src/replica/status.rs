@@ -2,12 +2,16 @@
 //!
 //! Not here: putting the nodes' answers together (`evershardctl status`).
 
+use std::collections::HashMap;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
+use arc_swap::ArcSwap;
 use derive_new::new;
 use evershard_proto::v1::{CopyProgress, GetNodeStatusRequest, NodeStatus, ReplicaStatus, TableCount};
 use evershard_raft::{Group, RebuildPhase, RebuildStatus, Role};
+use evershard_storage::rocks::table_bytes;
+use tokio_util::sync::CancellationToken;
 
 use super::identity::ListedReplica;
 use super::identity_store::IdentityStore;
@@ -17,6 +21,15 @@ use crate::disk::DiskWatch;
 use crate::model::CLUSTER_VERSION_MAX;
 use crate::shard::{ScrubResult, SkipReason};
 use crate::telemetry::Readiness;
+use crate::ticker::sleep_unless;
+
+const MEASURE_EVERY: Duration = Duration::from_secs(5);
+/// With very many tables, the pause is this many times as long as the measurement, up to the maximum.
+const MEASURE_PAUSE_FACTOR: u32 = 100;
+const MEASURE_PAUSE_MAX: Duration = Duration::from_secs(60);
+
+/// By replica and table.
+type DiskBytes = HashMap<(u64, u32), u64>;
 
 /// Reports the node's status.
 #[derive(new)]
@@ -27,9 +40,33 @@ pub struct StatusReporter {
     started: Instant,
     disk: Arc<DiskWatch>,
     identity: Arc<IdentityStore>,
+    #[new(default)]
+    disk_bytes: ArcSwap<DiskBytes>,
 }
 
 impl StatusReporter {
+    /// Measures the tables' sizes on disk until `stop`, so that a status request never waits for the disk.
+    pub(crate) async fn measure_tables(self: Arc<Self>, stop: CancellationToken) {
+        let mut pause = MEASURE_EVERY;
+        while sleep_unless(&stop, pause).await {
+            let (shards, began) = (self.replicas.shards(), Instant::now());
+            let measured = tokio::task::spawn_blocking(move || {
+                let mut sizes = DiskBytes::new();
+                for shard in shards {
+                    for table in shard.machine.status().tables.iter().map(|status| status.table) {
+                        sizes
+                            .insert((shard.listed.replica, table), table_bytes(shard.machine.store(), table));
+                    }
+                }
+                sizes
+            });
+            if let Some(Ok(sizes)) = stop.run_until_cancelled(measured).await {
+                self.disk_bytes.store(Arc::new(sizes));
+            }
+            pause = (began.elapsed() * MEASURE_PAUSE_FACTOR).clamp(MEASURE_EVERY, MEASURE_PAUSE_MAX);
+        }
+    }
+
     /// This node's replicas. Blocks while digests are computed, when they are asked for.
     #[must_use]
     pub fn status(&self, request: &GetNodeStatusRequest) -> NodeStatus {
@@ -45,7 +82,7 @@ impl StatusReporter {
             } else if let Some(shard) =
                 self.replicas.shard(listed.group).ok().filter(|s| s.listed.replica == listed.replica)
             {
-                replicas.push(shard_status(&shard, request));
+                replicas.push(shard_status(&shard, request, &self.disk_bytes.load_full()));
             } else if let Some(meta) = self.replicas.meta().filter(|m| m.listed.replica == listed.replica) {
                 let mut status = raft_status(listed, &meta.raft);
                 status.applied = meta.machine.applied_index();
@@ -64,12 +101,16 @@ impl StatusReporter {
     }
 
     fn with_replicas(&self, replicas: Vec<ReplicaStatus>) -> NodeStatus {
+        let (problem, expiry) = (self.readiness.problem(), self.readiness.expiry());
         NodeStatus {
             node: self.config.node_id,
             cluster_id: self.identity.cluster_id(),
             replicas,
             software_version: env!("CARGO_PKG_VERSION").into(),
-            ready: self.readiness.problem().is_none(),
+            ready: problem.is_none(),
+            not_ready: problem.unwrap_or_default(),
+            certificate_expires_s: expiry.certificate,
+            authority_expires_s: expiry.authority,
             given_up: self.identity.given_up(),
             cluster_version_max: CLUSTER_VERSION_MAX,
             zone: self.config.zone.clone(),
@@ -78,6 +119,8 @@ impl StatusReporter {
             // The admin service adds these.
             archived: Vec::new(),
             meta_version: 0,
+            namespaces: Vec::new(),
+            backup_problems: Vec::new(),
             uptime_ms: u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX),
         }
     }
@@ -117,7 +160,11 @@ fn raft_status(listed: ListedReplica, raft: &Group) -> ReplicaStatus {
     }
 }
 
-fn shard_status(replica: &ShardReplica, request: &GetNodeStatusRequest) -> ReplicaStatus {
+fn shard_status(
+    replica: &ShardReplica,
+    request: &GetNodeStatusRequest,
+    disk_bytes: &DiskBytes,
+) -> ReplicaStatus {
     let mut status = raft_status(replica.listed, &replica.raft);
     let shard = replica.machine.status();
     status.applied = shard.applied;
@@ -136,6 +183,7 @@ fn shard_status(replica: &ShardReplica, request: &GetNodeStatusRequest) -> Repli
         free_bytes: t.free_bytes,
         overhead_bytes: t.overhead_bytes,
         uncounted: !t.is_counted,
+        disk_bytes: disk_bytes.get(&(replica.listed.replica, t.table)).copied().unwrap_or(0),
     };
     status.tables = shard.tables.iter().map(count).collect();
     let digest = if request.scrub_id != 0 {

@@ -11,6 +11,7 @@ use evershard_proto::v1::checkpoint_service_server::CheckpointServiceServer;
 use evershard_proto::v1::cluster_service_server::ClusterServiceServer;
 use evershard_proto::v1::job_service_server::JobServiceServer;
 use evershard_proto::v1::monitor_service_server::MonitorServiceServer;
+use evershard_proto::v1::namespace_service_server::NamespaceServiceServer;
 use evershard_proto::v1::node_service_server::NodeServiceServer;
 use evershard_proto::v1::search_service_server::SearchServiceServer;
 use evershard_proto::v1::table_service_server::TableServiceServer;
@@ -27,11 +28,12 @@ use tonic::{Request, Status};
 
 use super::cluster_gauges::ClusterGauges;
 use super::gauges::Gauges;
+use super::health_gauges::HealthGauges;
 use super::peer_poller::PeerPoller;
 use super::readiness::ReadinessProbe;
 use super::upkeep::Upkeep;
 use super::{ServerError, http};
-use crate::access::IsElsewhere;
+use crate::access::{IsElsewhere, KnownCluster, with_tenants};
 use crate::backup::{
     Archive, ArchiveRetention, Archiver, CheckpointScheduler, Checkpointer, Cutter, Filler, PartLoader,
     PartReplayer, PartWriter, ReplayDispatcher, Replayer, Replaying, Restorer, RowMover, TableRestorer,
@@ -53,12 +55,12 @@ use crate::placement::{
 };
 use crate::replica::{
     IdentityStore, MetaView, NodeError, Quarantine, RaftHost, ReplicaManager, Retries, StatusReporter,
-    Storage,
+    Storage, Usage,
 };
 use crate::scrub::{Repairer, ScrubCoordinator, ScrubScheduler};
 use crate::service::{
-    AdminDoor, CheckpointDoor, ClientBounds, ClusterHandler, JobDoor, MonitorHandler, NodeDoor,
-    ParameterDoor, ParameterRoutes, ReadPool, RelayedSteps, SearchHandler,
+    AdminDoor, CheckpointDoor, ClientBounds, ClusterHandler, JobDoor, MonitorHandler, NamespaceHandler,
+    NodeDoor, ParameterDoor, ParameterRoutes, ReadPool, RelayedSteps, SearchHandler,
 };
 use crate::telemetry::{Exporter, Readiness};
 
@@ -192,7 +194,8 @@ pub(super) fn assemble(
         cluster_gauges.sample()
     });
     let dashboard = dashboard::routes(Arc::new(wire!(Dashboard(config, peers, liveness, view))));
-    let pages = http::routes(readiness.clone(), exporter.clone()).merge(dashboard);
+    let pages =
+        http::routes(readiness.clone(), exporter.clone(), wire!(HealthGauges(peers, view))).merge(dashboard);
     let probe = Arc::new(wire!(ReadinessProbe(config, replicas, view)));
     let poller = Arc::new(wire!(PeerPoller(config, peers, liveness, identity, view, fencing, archiver)));
     let upkeep =
@@ -208,6 +211,7 @@ pub(super) fn assemble(
         Arc::clone(&step_driver).resume(stop.clone()).boxed(),
         wire!(StepSweeper(replicas, view)).run(stop.clone()).boxed(),
         poller.run(stop.clone()).boxed(),
+        Arc::clone(&reporter).measure_tables(stop.clone()).boxed(),
         Arc::clone(&catalog).run(stop.clone()).boxed(),
         disk_keeper.run(stop.clone()).boxed(),
         Arc::clone(&read_index).run(stop.clone()).boxed(),
@@ -219,6 +223,8 @@ pub(super) fn assemble(
         wire!(Founder(config, peers, identity, view, bootstrap)).run(stop.clone()).boxed(),
     ];
 
+    let usage = Arc::new(wire!(Usage(replicas)));
+    let namespaces = wire!(NamespaceHandler(view, usage, proposer, versions, scheduler, archive));
     let admin = AdminServiceServer::new(wire!(AdminDoor(
         config,
         replicas,
@@ -234,7 +240,8 @@ pub(super) fn assemble(
         catalog,
         sessions,
         scrubs,
-        mover
+        mover,
+        namespaces
     )));
     let job = JobServiceServer::new(wire!(JobDoor(jobs, steps, scheduler)));
     let checkpoint =
@@ -255,9 +262,10 @@ pub(super) fn assemble(
     )));
     let cluster =
         ClusterServiceServer::new(wire!(ClusterHandler(recovery, liveness, raft_host, view, placement)));
-    let table = TableServiceServer::new(wire!(Gateway(view, peers, liveness)));
+    let table = TableServiceServer::new(wire!(Gateway(view, peers, liveness, usage)));
     let addresses = Arc::clone(&view);
     let is_elsewhere: IsElsewhere = Arc::new(move |dialled| addresses.is_another_node(dialled));
+    let known: KnownCluster = Arc::new(move || view.meta_state());
     let parameter = ParameterDoor::new(
         (replicas, freshness),
         push_gate,
@@ -265,7 +273,7 @@ pub(super) fn assemble(
         tasks,
         doors_stop,
         client_bounds(&config),
-        (Arc::new(move || view.meta_state()), recovery.clone()),
+        (known.clone(), recovery.clone()),
     )
     .with_spill(Spill::new(config.data.clone()));
     let search = SearchServiceServer::new(SearchHandler::start(parameter.clone(), config.read_threads)?);
@@ -278,6 +286,7 @@ pub(super) fn assemble(
     let bounded = MESSAGE_BYTES_MAX;
     let routes = Routes::new(lanes)
         .add_service(MonitorServiceServer::new(wire!(MonitorHandler(exporter, readiness, elections))))
+        .add_service(NamespaceServiceServer::new(namespaces))
         .add_service(table.max_decoding_message_size(bounded))
         .add_service(InterceptedService::new(search.max_decoding_message_size(bounded), admit.clone()))
         .add_service(InterceptedService::new(cluster, admit.clone()))
@@ -286,6 +295,7 @@ pub(super) fn assemble(
         .add_service(InterceptedService::new(job.max_decoding_message_size(bounded), admit.clone()))
         .add_service(InterceptedService::new(checkpoint.max_decoding_message_size(bounded), admit.clone()))
         .add_service(InterceptedService::new(node.max_decoding_message_size(bounded), admit.clone()));
+    let routes = with_tenants(routes, known, &config);
 
     let shutdown = async move {
         readiness.set(Some("shutting down".into()));

@@ -1,14 +1,14 @@
-//! Samples the metrics of the whole cluster: redundancy and jobs.
+//! Samples the metrics of the cluster's jobs.
 
 use std::sync::Arc;
 
 use derive_new::new;
-use evershard_proto::v1::{GroupPlacement, JobDescription, ReplicaPlacement, WorkerState};
+use evershard_health::display_name;
+use evershard_proto::v1::{JobDescription, WorkerState};
 use metrics::gauge;
 
 use crate::backup::CheckpointScheduler;
 use crate::meta::jobs;
-use crate::meta::state::serving;
 use crate::replica::MetaView;
 use crate::telemetry::{metric_definitions as metric, render_once};
 
@@ -21,19 +21,7 @@ pub(super) struct ClusterGauges {
 impl ClusterGauges {
     /// Returns the series of jobs, which only the meta leader has.
     pub(super) fn sample(&self) -> String {
-        let (state, leaders) = (self.view.meta_state(), self.view.leaders());
-        let is_live = |placed: &&ReplicaPlacement| placed.replaces == 0 && self.view.reaches(placed.node);
-        let is_short = |group: &&GroupPlacement| {
-            // A replica that is replaced on its own node was lost.
-            let is_lost = |old: &ReplicaPlacement| {
-                group.replicas.iter().any(|new| new.replaces == old.replica && new.node == old.node)
-            };
-            let live = group.replicas.iter().filter(is_live).filter(|placed| !is_lost(placed));
-            live.count() < state.replicas as usize
-        };
-        gauge!(metric::UNDER_REPLICATED_SHARDS).set(serving(&state).filter(is_short).count() as f64);
-        let leaderless = serving(&state).filter(|group| !leaders.contains_key(&group.group));
-        gauge!(metric::LEADERLESS_SHARDS).set(leaderless.count() as f64);
+        let state = self.view.meta_state();
         render_once(|| {
             metric::describe_jobs();
             // Not by lease, which lapses on a busy node: the series would flicker.
@@ -49,7 +37,8 @@ impl ClusterGauges {
 fn record(job: &JobDescription) {
     let Some(definition) = &job.definition else { return };
     // Prometheus reserves the label `job`.
-    let label = [("training_job", definition.name.clone())];
+    let job_name = display_name(&definition.name);
+    let label = [("training_job", job_name.clone())];
     let in_state = |state| job.workers.iter().filter(move |worker| worker.state() == state);
     for (state, name) in [
         (WorkerState::Absent, "absent"),
@@ -57,7 +46,7 @@ fn record(job: &JobDescription) {
         (WorkerState::Dead, "dead"),
         (WorkerState::Done, "done"),
     ] {
-        let workers = gauge!(metric::JOB_WORKERS, "training_job" => definition.name.clone(), "state" => name);
+        let workers = gauge!(metric::JOB_WORKERS, "training_job" => job_name.clone(), "state" => name);
         workers.set(in_state(state).count() as f64);
     }
     let live = || in_state(WorkerState::Live).map(|worker| worker.clock);

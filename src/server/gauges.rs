@@ -104,7 +104,7 @@ impl Gauges {
                     continue;
                 };
                 for action in Action::ALL.into_iter().filter(|action| counts.of(*action) > 0) {
-                    let table = schema.name().to_owned();
+                    let table = evershard_health::display_name(schema.name());
                     metrics::counter!(metric::NON_FINITE_TOTAL, "shard" => shard.clone(), "table" => table, "action" => action.name())
                         .absolute(counts.of(action));
                 }

@@ -9,14 +9,19 @@ use evershard_security::Protocol;
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
+use super::health_gauges::HealthGauges;
 use crate::access::{Keyring, Listener, Origin, guarded};
 use crate::telemetry::{Exporter, Readiness};
 
-pub(super) fn routes(readiness: Readiness, exporter: Exporter) -> Router {
+pub(super) fn routes(readiness: Readiness, exporter: Exporter, health: HealthGauges) -> Router {
+    let metrics = move || async move {
+        health.sample().await;
+        exporter.scrape().await
+    };
     Router::new()
         .route("/livez", get(|| async { "alive\n" }))
         .route("/readyz", get(move || std::future::ready(readyz(&readiness))))
-        .route("/metrics", get(move || async move { exporter.scrape().await }))
+        .route("/metrics", get(metrics))
 }
 
 fn readyz(readiness: &Readiness) -> (StatusCode, String) {

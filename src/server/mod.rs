@@ -8,6 +8,7 @@
 mod assembly;
 mod cluster_gauges;
 mod gauges;
+mod health_gauges;
 mod http;
 mod peer_poller;
 mod readiness;
@@ -18,14 +19,12 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use evershard_proto::v1::FILE_DESCRIPTORS;
-use evershard_proto::v1::parameter_service_server::ParameterServiceServer;
+use evershard_proto::v1::{FILE_DESCRIPTORS, parameter_service_server, table_service_server};
 use evershard_security::{Protocol, SecurityError};
 use tokio::net::TcpListener;
 use tokio::task::{JoinError, JoinSet};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
-use tonic::server::NamedService;
 use tonic::service::Routes;
 use tonic_health::ServingStatus;
 use tonic_health::server::HealthReporter;
@@ -33,7 +32,6 @@ use tonic_health::server::HealthReporter;
 use crate::access::{IsElsewhere, Keyring, Listener, guarded, refuse_misdirected};
 use crate::config::ServerConfig;
 use crate::replica::NodeError;
-use crate::service::ParameterDoor;
 use crate::telemetry::{Readiness, Stopwatch, install_recorder};
 use crate::vital_threads::{end_if_hung, end_process};
 use assembly::{Assembly, assemble};
@@ -141,7 +139,7 @@ pub async fn run(config: ServerConfig, stop: CancellationToken) -> Result<(), Se
     }
     steps.ended("opening the replicas");
     let mut agents = JoinSet::from_iter(agents);
-    agents.extend(keyring.map(|keyring| keyring.run(agents_stop.clone())));
+    agents.extend(keyring.map(|keyring| keyring.run(readiness.clone(), agents_stop.clone())));
     tracing::info!(node = config.node_id, listen = %address, http = %config.http, seconds = steps.seconds(), "started");
 
     let stopped = async {
@@ -235,14 +233,20 @@ async fn serve_doors(
     stop: CancellationToken,
 ) -> Result<(), ServerError> {
     let (health, health_service) = tonic_health::server::health_reporter();
-    let reflection = tonic_reflection::server::Builder::configure()
-        .register_encoded_file_descriptor_set(FILE_DESCRIPTORS)
-        .register_encoded_file_descriptor_set(tonic_types::pb::FILE_DESCRIPTOR_SET)
-        .build_v1()
-        .map_err(|e| std::io::Error::other(e.to_string()))?;
+    let reflection = || {
+        tonic_reflection::server::Builder::configure()
+            .register_encoded_file_descriptor_set(FILE_DESCRIPTORS)
+            .register_encoded_file_descriptor_set(tonic_types::pb::FILE_DESCRIPTOR_SET)
+            .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
+    };
+    let routes = routes
+        .add_service(health_service)
+        .add_service(reflection().build_v1().map_err(std::io::Error::other)?)
+        // Python's grpcio-reflection speaks only this version.
+        .add_service(reflection().build_v1alpha().map_err(std::io::Error::other)?)
+        .into_axum_router();
 
     let incoming = Listener::new(listener, keyring.as_deref(), Protocol::Grpc).into_stream();
-    let routes = routes.add_service(health_service).add_service(reflection).into_axum_router();
     let served = evershard_raft::tuned(tonic::transport::Server::builder())
         .max_concurrent_streams(Some(STREAMS_PER_CONNECTION_MAX))
         .add_routes(refuse_misdirected(guarded(routes, keyring, Protocol::Grpc), is_elsewhere).into())
@@ -254,14 +258,14 @@ async fn serve_doors(
     }
 }
 
-/// Makes gRPC health say what `/readyz` says, for the server as a whole and for the parameter service.
+/// Makes gRPC health say what `/readyz` says, for the server as a whole and for the two data services.
 async fn report_health(health: HealthReporter, readiness: Readiness) -> Infallible {
     let mut reported = None;
     loop {
         let status =
             if readiness.problem().is_none() { ServingStatus::Serving } else { ServingStatus::NotServing };
         if reported.replace(status) != Some(status) {
-            for service in ["", ParameterServiceServer::<ParameterDoor>::NAME] {
+            for service in ["", parameter_service_server::SERVICE_NAME, table_service_server::SERVICE_NAME] {
                 health.set_service_status(service, status).await;
             }
         }

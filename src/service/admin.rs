@@ -15,9 +15,9 @@ use evershard_proto::v1::{
 };
 use tonic::{Request, Response, Status};
 
-use super::RequestError;
 use super::non_finite::of_replica;
-use crate::access::set_subject;
+use super::{NamespaceHandler, RequestError};
+use crate::access::{Tenant, set_subject};
 use crate::backup::Archive;
 use crate::catalog::Catalog;
 use crate::config::ServerConfig;
@@ -53,6 +53,7 @@ pub struct AdminDoor {
     sessions: Arc<Sessions>,
     scrubs: Arc<ScrubCoordinator>,
     mover: Arc<LeaderMover>,
+    namespaces: NamespaceHandler,
 }
 
 impl AdminDoor {
@@ -92,14 +93,15 @@ impl AdminService for AdminDoor {
         // The epoch first: a table is never said to be newer than it is.
         let recovery_epoch = self.recovery.get();
         let table = routing_table(&self.view.meta_state(), &leaders, |node| self.liveness.hears_of(node));
-        Ok(Response::new(Routing { recovery_epoch, ..table }))
+        Ok(Response::new(Tenant::of(&request).local_routing(Routing { recovery_epoch, ..table })))
     }
 
     async fn get_non_finite(
         &self,
         request: Request<GetNonFiniteRequest>,
     ) -> Result<Response<GetNonFiniteReply>, Status> {
-        let table = request.into_inner().table;
+        let table = request.get_ref().table;
+        Tenant::of(&request).check_table(table)?;
         let state = self.view.meta_state();
         let workers = state.sessions.iter().filter_map(|known| Some((known.session, known.worker?)));
         let workers: HashMap<u64, WorkerIdentity> = workers.collect();
@@ -114,11 +116,13 @@ impl AdminService for AdminDoor {
         request: Request<CreateTableRequest>,
     ) -> Result<Response<TableDescription>, Status> {
         set_subject(&request, |asked| asked.definition.iter().map(|table| table.name.as_str()).collect());
-        let definition = request
+        let tenant = Tenant::of(&request);
+        let mut definition = request
             .into_inner()
             .definition
             .ok_or_else(|| RequestError::new(ErrorKind::Invalid, "create_table needs a definition"))?;
-        Ok(Response::new(self.catalog.create_table(definition).await?))
+        tenant.qualify(&mut definition.name)?;
+        Ok(Response::new(tenant.local_table(self.catalog.create_table(definition).await?)))
     }
 
     async fn set_optimizer(
@@ -126,7 +130,9 @@ impl AdminService for AdminDoor {
         request: Request<SetOptimizerRequest>,
     ) -> Result<Response<TableDescription>, Status> {
         set_subject(&request, |asked| asked.name.clone());
-        Ok(Response::new(self.catalog.set_optimizer(request.into_inner()).await?))
+        let (tenant, mut request) = (Tenant::of(&request), request.into_inner());
+        tenant.qualify(&mut request.name).and(tenant.check_table(request.number))?;
+        Ok(Response::new(tenant.local_table(self.catalog.set_optimizer(request).await?)))
     }
 
     async fn drop_table(
@@ -137,7 +143,9 @@ impl AdminService for AdminDoor {
             0 => format!("{} (lookup only)", asked.name),
             _ => asked.name.clone(),
         });
-        let DropTableRequest { name, number } = request.into_inner();
+        let tenant = Tenant::of(&request);
+        let DropTableRequest { mut name, number } = request.into_inner();
+        tenant.qualify(&mut name).and(tenant.check_table(number))?;
         let number = match number {
             0 => self.catalog.find_table_to_drop(&name).await?,
             _ => {
@@ -153,8 +161,10 @@ impl AdminService for AdminDoor {
         request: Request<OpenSessionRequest>,
     ) -> Result<Response<OpenSessionReply>, Status> {
         let follows_splits = request.metadata().contains_key(evershard_proto::SPLITS_METADATA);
+        let tenant = Tenant::of(&request);
         let OpenSessionRequest { nonce, worker } = request.into_inner();
-        let session = self.sessions.open_session(nonce, worker, follows_splits).await?;
+        tenant.check_worker(worker)?;
+        let session = self.sessions.open_session(nonce, worker, follows_splits, &tenant.scope).await?;
         Ok(Response::new(OpenSessionReply { session, lease_seconds: self.config.session_lease_seconds }))
     }
 
@@ -162,6 +172,7 @@ impl AdminService for AdminDoor {
         &self,
         request: Request<RenewSessionRequest>,
     ) -> Result<Response<RenewSessionReply>, Status> {
+        Tenant::of(&request).check_session(request.get_ref().session)?;
         self.renew(request.get_ref().session).await?;
         Ok(Response::new(RenewSessionReply { lease_seconds: self.config.session_lease_seconds }))
     }
@@ -171,10 +182,14 @@ impl AdminService for AdminDoor {
         request: Request<GetNodeStatusRequest>,
     ) -> Result<Response<NodeStatus>, Status> {
         let is_brief = request.metadata().contains_key(BRIEF_METADATA);
-        let (request, reporter) = (request.into_inner(), self.reporter.clone());
+        let tenant = Tenant::of(&request);
+        // Digests cover all namespaces.
+        let request =
+            if tenant.may_read("*") { request.into_inner() } else { GetNodeStatusRequest::default() };
+        let (reporter, namespaces) = (self.reporter.clone(), self.namespaces.clone());
         let status = tokio::task::spawn_blocking(move || match is_brief {
             true => reporter.brief(),
-            false => reporter.status(&request),
+            false => namespaces.complete(reporter.status(&request), &tenant),
         });
         let status = status.await.map_err(|_| Status::internal("the status could not be read"))?;
         Ok(Response::new(NodeStatus {

@@ -12,7 +12,7 @@ use evershard_proto::v1::{
 use evershard_raft::Reachability;
 use tonic::{Request, Response, Status};
 
-use crate::access::set_subject;
+use crate::access::{Tenant, set_subject};
 use crate::error::RequestError;
 use crate::meta::splits::outcome_of;
 use crate::peer::{Liveness, RecoveryEpoch};
@@ -38,8 +38,13 @@ pub(crate) struct ClusterHandler {
 
 #[tonic::async_trait]
 impl ClusterService for ClusterHandler {
-    async fn get_placement(&self, _: Request<GetPlacementRequest>) -> Result<Response<Placement>, Status> {
-        Ok(Response::new(self.placement.describe().await?))
+    async fn get_placement(
+        &self,
+        request: Request<GetPlacementRequest>,
+    ) -> Result<Response<Placement>, Status> {
+        let mut placement = self.placement.describe().await?;
+        placement.routing = placement.routing.map(|routing| Tenant::of(&request).local_routing(routing));
+        Ok(Response::new(placement))
     }
 
     async fn change_placement(
@@ -58,6 +63,7 @@ impl ClusterService for ClusterHandler {
         &self,
         request: Request<GetSplitOutcomeRequest>,
     ) -> Result<Response<GetSplitOutcomeReply>, Status> {
+        Tenant::of(&request).check_session(request.get_ref().session)?;
         let (GetSplitOutcomeRequest { group, session }, state) =
             (request.into_inner(), self.view.meta_state());
         let split = state.finished_splits.iter().find(|split| split.group == group).ok_or_else(|| {
@@ -97,7 +103,7 @@ impl ClusterService for ClusterHandler {
             {
                 let table = routing_table(&state, &leaders, |node| self.liveness.hears_of(node));
                 return Ok(Response::new(AwaitFailoverReply {
-                    routing: Some(Routing { recovery_epoch, ..table }),
+                    routing: Some(Tenant::of(&request).local_routing(Routing { recovery_epoch, ..table })),
                 }));
             }
             tokio::time::sleep(ELECTION_POLL).await;

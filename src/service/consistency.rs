@@ -77,6 +77,7 @@ impl ParameterDoor {
         terms: &ReadTerms,
     ) -> Result<(), RequestError> {
         let group = replica.listed.group;
+        self.tenant.check_table(table)?;
         replica.expect_unsealed()?;
         if matches!(terms.consistency, Consistency::Any | Consistency::Bounded)
             && replica.reader.schema(table).is_none()

@@ -26,6 +26,7 @@ use tonic::Status;
 use super::RequestError;
 use super::parameter::ParameterDoor;
 use super::replies::{Held, Permits, Replies, replies};
+use crate::access::Turn;
 use crate::job::StepDriver;
 use crate::telemetry::metric_definitions as metric;
 
@@ -141,9 +142,12 @@ pub(super) fn serve(
                     drop(permits.1.split(permits.1.num_permits()));
                     let steps = steps.clone();
                     answers.spawn(async move {
-                        let reply = match steps {
+                        let owned = door
+                            .tenant
+                            .check_worker(finish.arrival.as_ref().and_then(|arrival| arrival.worker));
+                        let reply = match steps.filter(|_| owned.is_ok()) {
                             Some(steps) => steps.finish(finish).await,
-                            None => Ok(FinishStepReply::default()),
+                            None => owned.map(|()| FinishStepReply::default()),
                         };
                         send(&replies, id, reply.map(Reply::FinishStep), permits).await;
                     });
@@ -187,9 +191,14 @@ impl ParameterDoor {
             | None => 0,
         };
         let cost = request.encoded_len() + reply_bytes;
+        let turn = match request.request {
+            // These wait for other workers.
+            Some(Request::Step(_) | Request::FinishStep(_)) => Turn::default(),
+            _ => self.tenant.turn(cost).await,
+        };
         let ours =
             Arc::clone(stream).acquire_many_owned(permits(cost, self.bounds.stream_bytes)).await.ok()?;
-        Some((ours, self.admit_to_node(cost).await?))
+        Some((ours, self.admit_to_node(cost).await?, turn))
     }
 
     /// Waits until the node has room for `cost` bytes; `None` when it is shutting down.

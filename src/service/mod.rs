@@ -15,6 +15,7 @@ mod fuzz;
 mod job;
 
 mod monitor;
+mod namespace;
 mod node;
 mod non_finite;
 mod parameter;
@@ -27,6 +28,7 @@ mod scan;
 mod search;
 mod step;
 mod summed;
+mod write_access;
 
 pub use crate::error::RequestError;
 pub use crate::peer::LateRaftService;
@@ -35,6 +37,7 @@ pub use checkpoint::CheckpointDoor;
 pub(crate) use cluster::ClusterHandler;
 pub use job::JobDoor;
 pub(crate) use monitor::MonitorHandler;
+pub use namespace::NamespaceHandler;
 pub use node::NodeDoor;
 pub use parameter::{ClientBounds, ParameterDoor};
 pub(crate) use parameter_routes::ParameterRoutes;

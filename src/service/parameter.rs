@@ -22,8 +22,8 @@ use evershard_proto::push_body::{
 use evershard_proto::shard_command::CLUSTER_VERSION_ELASTIC_JOBS;
 use evershard_proto::v1::parameter_service_server::ParameterService;
 use evershard_proto::v1::{
-    ErrorKind, ExchangeRequest, MetaState, NonFiniteReport, NonFiniteReportReply, PullReply, PullRequest,
-    PushPullReply, PushPullRequest, PushReply, PushRequest, WorkerIdentity,
+    ErrorKind, ExchangeRequest, NonFiniteReport, NonFiniteReportReply, PullReply, PullRequest, PushPullReply,
+    PushPullRequest, PushReply, PushRequest, WorkerIdentity,
 };
 use evershard_raft::Answer;
 use prost::Message;
@@ -37,7 +37,8 @@ use super::consistency::ReadTerms;
 use super::non_finite::{note_refusal, source_of};
 use super::pull_reply::{read_error, read_resident};
 use super::replies::Replies;
-use super::{ReadPool, ReadPoolError, RequestError, exchange};
+use super::{ReadPool, ReadPoolError, RequestError, exchange, write_access};
+use crate::access::{Audit, KnownCluster, Tenant, Turn};
 use crate::apply::PushRefusal;
 use crate::disk::PushGate;
 use crate::group::Freshness;
@@ -45,7 +46,7 @@ use crate::ingest::{OutOfOrder, Spill};
 use crate::model::PushOutcome;
 use crate::peer::RecoveryEpoch;
 use crate::read::ColdPull;
-use crate::replica::{Replicas, ShardReplica};
+use crate::replica::{Replicas, ShardReplica, Usage};
 use crate::state::Fetched;
 use crate::telemetry::metric_definitions as metric;
 
@@ -80,6 +81,9 @@ pub struct ParameterDoor {
     pub(super) spill: Option<Arc<Spill>>,
     pub(super) known: KnownCluster,
     pub(super) recovery: RecoveryEpoch,
+    pub(super) usage: Arc<Usage>,
+    /// Of the call that this clone serves.
+    pub(super) tenant: Tenant,
 }
 
 /// What a node holds for its clients at the most.
@@ -95,9 +99,6 @@ pub struct ClientBounds {
     pub reply_patience: Duration,
 }
 
-/// The meta group's state, as far as this node knows.
-pub(super) type KnownCluster = Arc<dyn Fn() -> Arc<MetaState> + Send + Sync>;
-
 /// A push on its way into the log.
 pub(super) struct BegunPush {
     /// The answer to come and the session, or a refusal that has yet to be confirmed.
@@ -105,6 +106,7 @@ pub(super) struct BegunPush {
     replica: Arc<ShardReplica>,
     term: u64,
     since: Instant,
+    audits: Vec<Audit>,
 }
 
 impl ParameterDoor {
@@ -122,6 +124,8 @@ impl ParameterDoor {
         (known, recovery): (KnownCluster, RecoveryEpoch),
     ) -> Self {
         ParameterDoor {
+            usage: Arc::new(Usage::new(Arc::clone(&replicas))),
+            tenant: Tenant::default(),
             freshness,
             replicas,
             push_gate,
@@ -144,9 +148,10 @@ impl ParameterDoor {
     }
 
     /// Waits, for a while, until the node has room for a single call: such a call has no stream that could stand still instead.
-    async fn admit_call(&self, cost: usize) -> Result<OwnedSemaphorePermit, RequestError> {
+    async fn admit_call(&self, cost: usize) -> Result<(OwnedSemaphorePermit, Turn), RequestError> {
+        let turn = self.tenant.turn(cost).await;
         match tokio::time::timeout(CALL_WAITS, self.admit_to_node(cost)).await {
-            Ok(Some(admitted)) => Ok(admitted),
+            Ok(Some(admitted)) => Ok((admitted, turn)),
             Ok(None) => {
                 Err(RequestError::new(ErrorKind::Unavailable, "the node is shutting down").retry_soon())
             }
@@ -171,8 +176,10 @@ impl ParameterDoor {
         metrics::counter!(metric::PUSH_BYTES_TOTAL).increment(request.body.len() as u64);
         let since = Instant::now();
         let (replica, term) = self.leading(request.group).inspect_err(|_| count_push("refused"))?;
-        let proposed = self.propose_push(&replica, term, request).inspect_err(|_| count_push("refused"));
-        Ok(BegunPush { proposed, replica, term, since })
+        let mut audits = Vec::new();
+        let proposed =
+            self.propose_push(&replica, term, request, &mut audits).inspect_err(|_| count_push("refused"));
+        Ok(BegunPush { proposed, replica, term, since, audits })
     }
 
     fn propose_push(
@@ -180,11 +187,19 @@ impl ParameterDoor {
         replica: &ShardReplica,
         term: u64,
         request: &PushRequest,
+        audits: &mut Vec<Audit>,
     ) -> Result<(Answer, u64), RequestError> {
         let group = request.group;
-        self.push_gate.check(group)?;
-        let body = checked(replica, &request.body, None)?;
+        self.push_gate
+            .check(group)
+            .or_else(|shut| write_access::frees_space(&request.body).then_some(()).ok_or(shut))?;
         let known = (self.known)();
+        let body = checked(replica, &request.body, None, |body| {
+            *audits = write_access::audit_clears(&self.tenant, replica, body);
+            self.tenant.check_session(body.session)?;
+            write_access::check_not_replaced(&known, body)?;
+            write_access::check_tables(self, replica, body)
+        })?;
         check_version(group, body.version, known.cluster_version)?;
         let session = body.session;
         let applied = || replica.machine.last_seq(session);
@@ -213,8 +228,17 @@ impl ParameterDoor {
     }
 
     /// Waits for what became of a begun push.
-    pub(super) async fn finish_push(begun: BegunPush) -> Result<PushReply, RequestError> {
-        let BegunPush { proposed, replica, term, since } = begun;
+    pub(super) async fn finish_push(mut begun: BegunPush) -> Result<PushReply, RequestError> {
+        let audits = std::mem::take(&mut begun.audits);
+        let reply = Self::await_push(begun).await;
+        for audit in audits {
+            audit.ended(reply.clone().map_or_else(|error| Status::from(error).code(), |_| tonic::Code::Ok));
+        }
+        reply
+    }
+
+    async fn await_push(begun: BegunPush) -> Result<PushReply, RequestError> {
+        let BegunPush { proposed, replica, term, since, .. } = begun;
         let (answer, session) = replica.confirm_refusal(term, proposed).await?;
         let group = replica.listed.group;
         let Ok(answered) = tokio::time::timeout(ANSWER_WITHIN, answer).await else {
@@ -353,10 +377,12 @@ pub(super) fn checked<'a>(
     replica: &ShardReplica,
     bytes: &'a [u8],
     worker: Option<&WorkerIdentity>,
+    admit: impl FnOnce(&PushBody<'_>) -> Result<(), RequestError>,
 ) -> Result<PushBody<'a>, RequestError> {
     let group = replica.listed.group;
     let body = PushBody::parse(bytes)
         .map_err(|error| RequestError::new(kind_of(&error), error.to_string()).in_group(group))?;
+    admit(&body).map_err(|error| error.in_group(group))?;
     let refused = |refusal: PushRefusal| {
         note_refusal(replica, source_of(body.session, worker), &refusal);
         RequestError::from(refusal.detail()).in_group(group)
@@ -427,6 +453,8 @@ impl ParameterService for ParameterDoor {
         request: Request<NonFiniteReport>,
     ) -> Result<Response<NonFiniteReportReply>, Status> {
         let request = request.into_inner();
+        self.tenant.check_worker(request.worker).and(self.tenant.check_session(request.session))?;
+        request.rows.iter().try_for_each(|rows| self.tenant.check_table(rows.table))?;
         let _admitted = self.admit_call(request.encoded_len()).await?;
         Ok(Response::new(ParameterDoor::report_non_finite(self, &request)?))
     }

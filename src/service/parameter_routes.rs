@@ -14,7 +14,7 @@ use tonic::codegen::{BoxFuture, Service, http};
 use tonic::server::NamedService;
 
 use super::{ParameterDoor, exchange};
-use crate::access::{Caller, policy};
+use crate::access::{Tenant, policy};
 use crate::job::StepDriver;
 
 #[derive(Clone, new)]
@@ -37,19 +37,21 @@ impl Service<http::Request<Body>> for ParameterRoutes {
     }
 
     fn call(&mut self, request: http::Request<Body>) -> Self::Future {
+        let mut shards = self.shards.clone();
+        shards.tenant = request.extensions().get::<Tenant>().cloned().unwrap_or_default();
         if request.uri().path() == stream::EXCHANGE_PATH {
             // The guard admitted the stream for reading. Each message is checked again, for its kind and for revocation.
-            let caller = request.extensions().get::<Caller>().cloned();
+            let tenant = shards.tenant.clone();
             let requests = Incoming::new(request.into_body()).map(move |message| {
-                if let (Some(caller), Ok(message)) = (&caller, &message) {
-                    caller.authorize(policy::of_exchange(message))?;
+                if let Ok(message) = &message {
+                    tenant.authorize(policy::of_exchange(message), &tenant.scope)?;
                 }
                 message
             });
-            let replies = exchange::serve(self.shards.clone(), Some(Arc::clone(&self.steps)), requests);
+            let replies = exchange::serve(shards, Some(Arc::clone(&self.steps)), requests);
             return Box::pin(std::future::ready(Ok(stream::respond(replies))));
         }
-        ParameterServiceServer::new(self.shards.clone())
+        ParameterServiceServer::new(shards)
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX)
             .call(request)

@@ -26,7 +26,7 @@ const REPLIES_MAX: usize = 256;
 const LOOKS: u32 = 8;
 
 /// A request's part of its stream's bound and of the node's.
-pub(super) type Permits = (OwnedSemaphorePermit, OwnedSemaphorePermit);
+pub(super) type Permits = (OwnedSemaphorePermit, OwnedSemaphorePermit, crate::access::Turn);
 
 /// A reply, and what it holds until it is taken.
 pub(super) type Held = (ExchangeReply, Permits);
@@ -120,7 +120,7 @@ mod tests {
 
     async fn held(bound: &Arc<Semaphore>, id: u64) -> Held {
         let permit = || async { Arc::clone(bound).acquire_owned().await.unwrap() };
-        (ExchangeReply { id, reply: None }, (permit().await, permit().await))
+        (ExchangeReply { id, reply: None }, (permit().await, permit().await, Default::default()))
     }
 
     #[tokio::test]

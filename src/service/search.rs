@@ -98,8 +98,10 @@ impl SearchService for SearchHandler {
         &self,
         request: Request<SearchShardRequest>,
     ) -> Result<Response<Self::SearchShardStream>, Status> {
+        let mut own = self.clone();
+        own.shards.tenant = crate::access::Tenant::of(&request);
         // A task, because a client that stops reading would otherwise keep its turn forever.
-        let search = self.shards.tasks.spawn(self.clone().search(request.into_inner()));
+        let search = self.shards.tasks.spawn(own.search(request.into_inner()));
         let events =
             stream::unfold(Some(tokio_util::task::AbortOnDropHandle::new(search)), |search| async move {
                 let mut search = search?;

@@ -30,6 +30,7 @@ use evershard_proto::v1::{
 use super::RequestError;
 use super::parameter::{ParameterDoor, checked};
 use super::summed::{LOOK_EVERY, PROPOSE_WITHIN, Summed, attempt};
+use super::write_access::check_tables;
 use crate::ingest::{StepPart, StepRefusal};
 
 use crate::meta::splits::is_half;
@@ -84,6 +85,7 @@ impl ParameterDoor {
     /// that it serves, and by then it knows whom the restore has fenced: what they were at is of a state that is no more, and must not
     /// be taken for a step that the job is at.
     fn check_worker(&self, group: u64, worker: &WorkerIdentity) -> Result<(), RequestError> {
+        self.tenant.check_job(worker.job)?;
         if worker.rank >= WORKERS_MAX {
             // Something is kept for each.
             let what = format!("no job has a worker {}: ranks are below {WORKERS_MAX}", worker.rank);
@@ -153,7 +155,8 @@ impl ParameterDoor {
         self.check_worker(group, &worker)?;
         self.push_gate.check(group)?;
         let invalid = |what: &str| RequestError::new(ErrorKind::Invalid, what).in_group(group);
-        let body = replica.confirm_refusal(term, checked(&replica, &request.body, Some(&worker))).await?;
+        let body = checked(&replica, &request.body, Some(&worker), |body| check_tables(self, &replica, body));
+        let body = replica.confirm_refusal(term, body).await?;
         if body.sections().any(|section| section.operation != Operation::Gradient || section.lr.is_some()) {
             return Err(invalid("a part of a step has gradients alone, at the table's own learning rate"));
         }
@@ -182,6 +185,7 @@ impl ParameterDoor {
         };
         let put = replica.steps.put(term, &worker, step, place, part);
         if unless_applied(group, put, is_applied)?.is_some() {
+            metrics::counter!(metric::STEP_PUSHES_TOTAL).increment(1);
             metrics::counter!(metric::STEP_BYTES_TOTAL).increment(request.body.len() as u64);
         }
         Ok(ContributeReply {})

@@ -8,7 +8,13 @@ impl ShardMachine {
     /// Makes this replica keep its state as of a checkpoint's cut, once that is applied.
     #[must_use]
     pub fn await_cut(&self, checkpoint: u64) -> CutTicket {
-        CutTicket::new(&self.rows, &self.awaited_cuts, checkpoint)
+        CutTicket::new(&self.rows, &self.awaited_cuts, checkpoint, None)
+    }
+
+    /// The same for a part that builds upon `above`, or is a base if that is 0. The entry may retain older removals, for
+    /// the checkpoints of other namespaces.
+    pub(crate) fn await_cut_above(&self, checkpoint: u64, above: u64) -> CutTicket {
+        CutTicket::new(&self.rows, &self.awaited_cuts, checkpoint, Some(above))
     }
 
     /// Cuts this replica as it is, with no entry that says so: of a replica that belongs to no group.

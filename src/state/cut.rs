@@ -76,18 +76,30 @@ pub(crate) fn cleared_above(floors: &Floors, above: u64) -> BTreeMap<u32, u64> {
     floors.iter().filter(|(_, index)| **index > above).map(|(table, index)| (*table, *index)).collect()
 }
 
+/// The cut that a ticket is for.
+#[derive(Debug)]
+pub(crate) struct Awaited {
+    checkpoint: u64,
+    /// What the part builds upon, if not what the entry says.
+    above: Option<u64>,
+}
+
 /// Tickets whose cuts are not applied yet.
 #[derive(Debug, Default)]
 pub(crate) struct AwaitedCuts {
-    pub(crate) tickets: Mutex<Vec<(u64, oneshot::Sender<Begun>)>>,
+    pub(crate) tickets: Mutex<Vec<(Awaited, oneshot::Sender<Begun>)>>,
 }
 
 impl AwaitedCuts {
-    fn add(&self, checkpoint: u64) -> oneshot::Receiver<Begun> {
+    pub(crate) fn above(&self, checkpoint: u64) -> Option<u64> {
+        self.tickets.lock().iter().find(|(cut, _)| cut.checkpoint == checkpoint)?.0.above
+    }
+
+    fn add(&self, checkpoint: u64, above: Option<u64>) -> oneshot::Receiver<Begun> {
         let (told, begun) = oneshot::channel();
         let mut tickets = self.tickets.lock();
         tickets.retain(|(_, other)| !other.is_closed());
-        tickets.push((checkpoint, told));
+        tickets.push((Awaited { checkpoint, above }, told));
         begun
     }
 
@@ -95,7 +107,7 @@ impl AwaitedCuts {
     pub(crate) fn tell(&self, checkpoint: u64, rows: &Rows, begin: impl FnOnce() -> Begun) {
         let waiting = {
             let mut tickets = self.tickets.lock();
-            let at = tickets.iter().position(|(id, _)| *id == checkpoint);
+            let at = tickets.iter().position(|(cut, _)| cut.checkpoint == checkpoint);
             at.map(|at| tickets.swap_remove(at).1)
         };
         if let Some(told) = waiting
@@ -120,8 +132,8 @@ impl CutTicket {
         CutTicket { rows: Arc::clone(rows), checkpoint, begun: None }
     }
 
-    pub(crate) fn new(rows: &Arc<Rows>, awaited: &AwaitedCuts, checkpoint: u64) -> Self {
-        CutTicket { rows: Arc::clone(rows), checkpoint, begun: Some(awaited.add(checkpoint)) }
+    pub(crate) fn new(rows: &Arc<Rows>, awaited: &AwaitedCuts, checkpoint: u64, above: Option<u64>) -> Self {
+        CutTicket { rows: Arc::clone(rows), checkpoint, begun: Some(awaited.add(checkpoint, above)) }
     }
 
     /// Waits until the cut is applied here. To be asked once.

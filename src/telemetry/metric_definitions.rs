@@ -11,6 +11,8 @@ pub const PUSH_SECONDS: &str = "evershard_push_seconds";
 /// from one of them (`max by (shard, table, action)`); workers are no label, since there is no bound to them. A counter never
 /// falls: that of a replica or table that begins anew under its old name stands still until it is overtaken.
 pub const NON_FINITE_TOTAL: &str = "evershard_non_finite_total";
+/// Pushes that workers contributed to BSP steps, one per shard.
+pub const STEP_PUSHES_TOTAL: &str = "evershard_step_pushes_total";
 /// Bytes of gradients that workers contributed to steps that are summed.
 pub const STEP_BYTES_TOTAL: &str = "evershard_step_bytes_total";
 /// Pulls answered, by `outcome` (`ok`, `refused`, `failed`).
@@ -111,9 +113,11 @@ pub const DISK_STALLED_SECONDS: &str = "evershard_disk_stalled_seconds";
 pub const DISK_STALLED: &str = "evershard_disk_stalled";
 /// Elections that this node won, by cause: failover if the previous leader did not answer, else other.
 pub const ELECTIONS_TOTAL: &str = "evershard_elections_total";
+/// The health verdict, as the exit code of `evershardctl health`.
+pub const CLUSTER_HEALTH: &str = "evershard_cluster_health";
 /// Shards with too few replicas on nodes that answer this one.
 pub const UNDER_REPLICATED_SHARDS: &str = "evershard_under_replicated_shards";
-/// Shards without a leader that this node knows of.
+/// Shards without a leader that a live majority follows.
 pub const LEADERLESS_SHARDS: &str = "evershard_leaderless_shards";
 /// How many times longer than configured the Raft timers are, because pings are slow.
 pub const TIMER_STRETCH: &str = "evershard_timer_stretch";
@@ -151,6 +155,7 @@ pub fn describe() {
         Unit::Count,
         "Pushes rejected, rows skipped or clipped for values that are not finite"
     );
+    describe_counter!(STEP_PUSHES_TOTAL, Unit::Count, "Pushes contributed to BSP steps");
     describe_counter!(STEP_BYTES_TOTAL, Unit::Bytes, "Bytes contributed to steps that are summed");
     describe_counter!(PULLS_TOTAL, Unit::Count, "Pulls answered, by outcome");
     describe_counter!(PULL_ROWS_TOTAL, Unit::Count, "Rows read by pulls");
@@ -243,9 +248,10 @@ pub fn describe() {
         ELECTIONS_TOTAL,
         "Elections that this node won, by cause: failover if the previous leader did not answer, else other"
     );
+    describe_gauge!(CLUSTER_HEALTH, "The health verdict: 0 healthy, 1 degraded, 3 unavailable");
     describe_gauge!(UNDER_REPLICATED_SHARDS, "Shards with too few replicas on nodes that answer this one");
     describe_gauge!(TIMER_STRETCH, "Factor by which slow pings have lengthened the Raft timers");
-    describe_gauge!(LEADERLESS_SHARDS, "Shards without a leader that this node knows of");
+    describe_gauge!(LEADERLESS_SHARDS, "Shards without a leader that a live majority follows");
     describe_gauge!(
         LAST_CHECKPOINT_TIMESTAMP_SECONDS,
         "When this node last coordinated a checkpoint, in unix time"

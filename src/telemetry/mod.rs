@@ -13,5 +13,6 @@ pub(crate) use elections::ELECTIONS_KEPT;
 pub use elections::Elections;
 pub(crate) use exporter::{Exporter, install_recorder, render_once};
 pub use logging::init_logging;
+pub(crate) use readiness::Expiry;
 pub use readiness::Readiness;
 pub use stopwatch::Stopwatch;

@@ -4,12 +4,13 @@
 //! by asking a group.
 
 use std::sync::Arc;
+use std::time::SystemTime;
 
 use arc_swap::ArcSwap;
 
 use super::metric_definitions;
 
-/// Whether the node is ready, and why not. The upkeep loop and the disk monitor update it independently.
+/// Whether the node is ready, and why not. The upkeep loop, the disk monitor and the keyring update it independently.
 #[derive(Debug, Clone, Default)]
 pub struct Readiness(Arc<Reasons>);
 
@@ -18,6 +19,14 @@ struct Reasons {
     node: ArcSwap<Option<String>>,
     disk: ArcSwap<Option<String>>,
     note: ArcSwap<Option<String>>,
+    expiry: ArcSwap<Expiry>,
+}
+
+/// When the node's certificate and its CA expire, in Unix seconds; 0 without TLS.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Expiry {
+    pub(crate) certificate: u64,
+    pub(crate) authority: u64,
 }
 
 impl Readiness {
@@ -41,14 +50,31 @@ impl Readiness {
         self.measure();
     }
 
+    pub(crate) fn set_expiry(&self, expiry: Expiry) {
+        self.0.expiry.store(Arc::new(expiry));
+        self.measure();
+    }
+
+    pub(crate) fn expiry(&self) -> Expiry {
+        **self.0.expiry.load()
+    }
+
+    /// Whether the node's certificate has expired, so that no client can connect.
+    pub(crate) fn has_expired(&self) -> bool {
+        evershard_health::has_expired(self.expiry().certificate, SystemTime::now())
+    }
+
     fn measure(&self) {
-        let is_ready = self.0.node.load().is_none() && self.0.disk.load().is_none();
+        let is_ready = self.problem().is_none();
         metrics::gauge!(metric_definitions::NODE_READY).set(if is_ready { 1.0 } else { 0.0 });
     }
 
     /// The reason why the node is not ready.
     #[must_use]
     pub fn problem(&self) -> Option<String> {
+        if self.has_expired() {
+            return Some("the certificate has expired".into());
+        }
         self.0.disk.load().as_ref().clone().or_else(|| self.0.node.load().as_ref().clone())
     }
 

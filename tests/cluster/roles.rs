@@ -7,7 +7,7 @@ use evershard::{Credentials, definition};
 use evershard_proto::stream::{self, Incoming};
 use evershard_proto::v1::exchange_request::Request;
 use evershard_proto::v1::{ExchangeReply, ExchangeRequest, FILE_DESCRIPTORS};
-use evershard_security::{Channel, Connector, NodeTls};
+use evershard_security::{Channel, Connector, NodeTls, Permissions, Role};
 use prost::Message;
 use prost_types::FileDescriptorSet;
 use tonic::Code;
@@ -19,10 +19,13 @@ use crate::support::secured::{Certs, HOST, channel};
 /// Restated here so that opening a method to more callers takes two changes.
 const READ: &str = "AdminService/GetRouting AdminService/GetNodeStatus AdminService/GetNonFinite ClusterService/AwaitFailover
     ClusterService/GetPlacement JobService/ListJobs MonitorService/GetActivity ParameterService/Pull ParameterService/Exchange
-    SearchService/SearchShard TableService/TopK TableService/Pull ServerReflection/ServerReflectionInfo";
+    NamespaceService/ListNamespaces SearchService/SearchShard TableService/TopK TableService/Pull ServerReflection/ServerReflectionInfo";
 const ADMIN: &str = "AdminService/InitCluster AdminService/DropTable AdminService/Scrub AdminService/TransferLeader
     AdminService/RaiseVersion AdminService/UnsafeRecover CheckpointService/RestoreCheckpoint CheckpointService/ReplayCheckpoint
-    ClusterService/ChangePlacement";
+    ClusterService/ChangePlacement NamespaceService/SetQuota";
+/// What the admin of a namespace may not call.
+const CLUSTER_WIDE: &str = "AdminService/InitCluster AdminService/Scrub AdminService/TransferLeader AdminService/RaiseVersion
+    AdminService/UnsafeRecover ClusterService/ChangePlacement NamespaceService/SetQuota MonitorService/GetActivity";
 
 fn single() -> Options {
     Options { nodes: 1, shards: 1, replicas: 1, ..Options::default() }
@@ -33,6 +36,7 @@ fn methods() -> Vec<String> {
     let sets = [
         FILE_DESCRIPTORS,
         tonic_health::pb::FILE_DESCRIPTOR_SET,
+        tonic_reflection::pb::v1alpha::FILE_DESCRIPTOR_SET,
         tonic_reflection::pb::v1::FILE_DESCRIPTOR_SET,
     ];
     let mut paths = Vec::new();
@@ -96,6 +100,35 @@ async fn every_method_is_guarded_for_every_role() {
                 Some(code).filter(|code| matches!(code, Code::Unauthenticated | Code::PermissionDenied));
             let expected = if *rank == 0 { Code::Unauthenticated } else { Code::PermissionDenied };
             assert_eq!(refusal, (*rank < rank_needed(path)).then_some(expected), "{who} calls {path}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn every_method_confines_a_scoped_token_and_refuses_an_expired_one() {
+    let certs = Certs::new();
+    for (name, expires_at) in [("ads", None), ("expired", Some(1))] {
+        let namespaces = [("ads".to_owned(), Role::Admin)].into();
+        certs.authority.add_token(name, Permissions { role: None, namespaces, expires_at }).unwrap();
+    }
+    let cluster = certs.start(single()).await;
+    for (token, namespace) in
+        [("ads", "ads"), ("ads", "feed"), ("ads", "default"), ("ads", "*"), ("expired", "ads")]
+    {
+        let connector = Connector::for_client(certs.authority.credentials(token)).in_namespace(namespace);
+        let channel = channel(&cluster.endpoints(), &connector);
+        for path in methods().iter().filter(|path| rank_needed(path) > 0) {
+            let code =
+                open(&channel, path, Vec::new()).await.map_or_else(|status| status.code(), |_| Code::Ok);
+            let is_wide =
+                rank_needed(path) == 4 || CLUSTER_WIDE.split_whitespace().any(|wide| path.ends_with(wide));
+            let expected = match token {
+                "expired" => Some(Code::Unauthenticated),
+                _ => (is_wide || namespace != "ads").then_some(Code::PermissionDenied),
+            };
+            let refusal =
+                Some(code).filter(|code| matches!(code, Code::Unauthenticated | Code::PermissionDenied));
+            assert_eq!(refusal, expected, "{token} calls {path} in {namespace}");
         }
     }
 }

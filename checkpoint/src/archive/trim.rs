@@ -89,15 +89,18 @@ impl Needed {
 /// The store fails; a manifest, or a state of the meta group, cannot be read. What went by then was not needed.
 pub async fn trim(target: &Target, dry_run: bool) -> Result<Trimmed, ArchiveError> {
     let mut clusters: BTreeMap<String, Needed> = BTreeMap::new();
-    for name in target.manifest_names().await? {
-        match target.get_manifest(&name).await {
-            Ok(content) => {
-                let first = || Needed { since_ms: u64::MAX, horizon: u64::MAX, ..Needed::default() };
-                clusters.entry(content.cluster.clone()).or_insert_with(first).add(&content);
+    // All namespaces share the archive.
+    for scope in target.namespaces().await?.iter().chain([target]) {
+        for name in scope.manifest_names().await? {
+            match scope.get_manifest(&name).await {
+                Ok(content) => {
+                    let first = || Needed { since_ms: u64::MAX, horizon: u64::MAX, ..Needed::default() };
+                    clusters.entry(content.cluster.clone()).or_insert_with(first).add(&content);
+                }
+                // Removed since.
+                Err(TargetError::Unknown { .. }) => {}
+                Err(error) => return Err(error.into()),
             }
-            // Removed since.
-            Err(TargetError::Unknown { .. }) => {}
-            Err(error) => return Err(error.into()),
         }
     }
     let mut trimmed = Trimmed::default();

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use evershard_proto::namespace::{DIRECTORY, Scope};
 use object_store::ObjectStoreExt;
 
 use super::{Target, TargetError};
@@ -46,6 +47,34 @@ impl Target {
         let on_disk = on_disk.iter().filter_map(|name| name.strip_suffix(".json")?.parse().ok());
         let listed = self.list().await?.into_iter().map(|listed| listed.name);
         Ok(on_disk.chain(listed).collect::<BTreeSet<_>>().into_iter().collect())
+    }
+
+    /// The targets below this one that hold the checkpoints of other namespaces.
+    pub(crate) async fn namespaces(&self) -> Result<Vec<Target>, TargetError> {
+        let listed = self.store.list_with_delimiter(Some(&self.path(DIRECTORY))).await;
+        let folders = listed.map_err(|error| self.list_error(DIRECTORY, &error))?.common_prefixes;
+        let mut names: BTreeSet<String> = self.names_on_disk(DIRECTORY).await?.into_iter().collect();
+        names.extend(folders.iter().filter_map(|folder| Some(folder.filename()?.to_owned())));
+        names.retain(|name| !name.starts_with('.'));
+        Ok(names.iter().map(|name| self.below(&format!("{DIRECTORY}/{name}"))).collect())
+    }
+
+    /// The part of this target with a scope's checkpoints. It is empty if the scope has written none.
+    #[must_use]
+    pub fn of_scope(self, scope: &Scope) -> Target {
+        match scope.location("").strip_prefix('/') {
+            Some(folder) => self.below(folder),
+            None => self,
+        }
+    }
+
+    fn below(&self, folder: &str) -> Target {
+        Target {
+            root: self.path(folder),
+            url: format!("{}/{folder}", self.url.trim_end_matches('/')).into(),
+            directory: self.directory.as_ref().map(|directory| directory.join(folder).into()),
+            ..self.clone()
+        }
     }
 
     /// Whether there is a checkpoint of this name.

@@ -42,7 +42,7 @@ services! {
     ReplayCheckpointRequest ReplayPartEvent ReplayPartRequest RestoreCheckpointEvent RestoreCheckpointRequest Routing ScrubReply
     ScrubRequest SetOptimizerRequest TableDescription TickReply TickRequest TransferLeaderReply TransferLeaderRequest
     TablePullReply TablePullRequest TablePushReply TablePushRequest
-    SearchShardEvent SearchShardRequest TableTopKRequest TopKReply
+    ListNamespacesReply ListNamespacesRequest Quota SearchShardEvent SearchShardRequest TableTopKRequest TopKReply
     AwaitFailoverReply AwaitFailoverRequest
     ChangePlacementRequest GetPlacementRequest GetSplitOutcomeReply GetSplitOutcomeRequest Placement GetActivityRequest NodeActivity
     UnsafeRecoverReply UnsafeRecoverRequest WritePartEvent WritePartRequest

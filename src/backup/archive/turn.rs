@@ -129,7 +129,7 @@ pub(super) struct GroupTurns {
     /// Of the meta group's log, since its last state was put.
     bytes_since_state: u64,
     reached_at: Instant,
-    is_failing: bool,
+    failure: Option<std::sync::Arc<String>>,
     /// The entry that this replica lacks, and since when the target has been reachable without it.
     lacking: Option<(u64, Instant)>,
 }
@@ -144,7 +144,7 @@ impl GroupTurns {
             next: None,
             bytes_since_state: u64::MAX,
             reached_at: Instant::now(),
-            is_failing: false,
+            failure: None,
         }
     }
 
@@ -154,13 +154,13 @@ impl GroupTurns {
         let archived = self.archive_all(known, led).await;
         self.lacking = self.lacking.filter(|_| archived.is_ok());
         match archived {
-            Ok(()) if self.is_failing => {
-                self.is_failing = false;
+            Ok(()) if self.failure.is_some() => {
+                self.failure = None;
                 tracing::info!(group, "the log is archived again");
             }
             Ok(()) => {}
-            Err(error) if !self.is_failing => {
-                self.is_failing = true;
+            Err(error) if self.failure.is_none() => {
+                self.failure = Some(known.failed(error.to_string()));
                 tracing::warn!(group, %error, "the log is not archived; it is kept for now, and tried again");
             }
             Err(error) => tracing::debug!(group, %error, "the log is not archived yet"),

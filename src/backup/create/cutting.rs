@@ -14,11 +14,15 @@ use std::time::{Duration, Instant};
 
 use derive_new::new;
 use evershard_checkpoint::manifest::{Content, ShardEntry};
-use evershard_proto::shard_command::ShardCommand;
-use evershard_proto::v1::{CreateCheckpointRequest, ErrorKind, GroupPlacement, MetaState, ShardCut};
+use evershard_proto::namespace::Scope;
+use evershard_proto::shard_command::{CLUSTER_VERSION_NAMESPACES, ShardCommand};
+use evershard_proto::v1::{
+    CreateCheckpointRequest, ErrorKind, GroupPlacement, MetaState, ShardCut, WritePartRequest,
+};
 use evershard_storage::mutants::Mutant;
 use futures_util::future::try_join_all;
 
+use super::chains::Chains;
 use super::content::Times;
 use super::writer::Writer;
 use crate::backup::lineage::{is_splitting, split_of};
@@ -26,6 +30,7 @@ use crate::checkpoint::builds_upon;
 use crate::error::RequestError;
 use crate::group::Proposer;
 use crate::job::{HoldWaiter, Holds, places};
+use crate::meta::namespaces;
 use crate::meta::state::{find_group, serving};
 use crate::peer::{PeerClients, RecoveryEpoch};
 use crate::replica::MetaView;
@@ -55,7 +60,7 @@ pub(super) struct Cut {
 
 /// All shards, cut at one moment.
 pub(super) struct Moment {
-    /// The meta group's state then.
+    /// The scope's view of the meta group's state then.
     pub(super) state: Arc<MetaState>,
     /// Of which recovery epoch all of it is.
     pub(super) recovery_epoch: u64,
@@ -96,6 +101,8 @@ pub struct Cutter {
     view: Arc<MetaView>,
     proposer: Arc<Proposer>,
     hold_waiter: Arc<HoldWaiter>,
+    #[new(default)]
+    chains: Chains,
 }
 
 impl Cutter {
@@ -106,6 +113,7 @@ impl Cutter {
     /// group; what [`Writer::begin`] says.
     pub(super) async fn cut_at_one_moment(
         &self,
+        scope: &Scope,
         request: &CreateCheckpointRequest,
         mut before: Option<&Content>,
     ) -> Result<Moment, RequestError> {
@@ -117,13 +125,14 @@ impl Cutter {
         let deadline = asked_at + within;
         loop {
             let placed = self.view.meta_state();
-            let changed = match self.look_for_a_moment(request, before, asked_at, within).await {
+            let changed = match self.look_for_a_moment(scope, request, before, asked_at, within).await {
                 Ok(moment) => return Ok(moment),
                 Err(Missed::Failed(error)) if self.is_due_to_placement(&placed, &error) => SPLIT,
                 Err(Missed::Failed(error)) => return Err(error),
                 Err(Missed::Changed(what)) => what,
                 Err(Missed::Forgotten) => {
                     before = None;
+                    self.chains.forget();
                     "a shard remembers too little to build upon the checkpoint before"
                 }
             };
@@ -159,16 +168,17 @@ impl Cutter {
 
     async fn look_for_a_moment(
         &self,
+        scope: &Scope,
         request: &CreateCheckpointRequest,
         before: Option<&Content>,
         asked_at: Instant,
         within: Duration,
     ) -> Result<Moment, Missed> {
-        if self.holds.is_held() {
+        if self.holds.is_held(scope) {
             // No replica need be asked for nothing.
             return Err(Missed::Changed(ANOTHER));
         }
-        let state = self.view.meta_state();
+        let state = Arc::new(namespaces::view(&self.view.meta_state(), scope));
         if state.restore.as_ref().is_some_and(|restore| restore.committed) || is_restoring(&state) {
             // It may take hours.
             let what = "a checkpoint is being restored: try again";
@@ -176,24 +186,37 @@ impl Cutter {
         }
         let wanted: Vec<&GroupPlacement> = serving(&state).collect();
         let checkpoint = (uuid::Uuid::new_v4().as_u128() as u64).max(1);
-        let asked = wanted
-            .iter()
-            .map(|group| Writer::begin(&self.view, &self.peers, &state, group, checkpoint, request));
+        let recovery_epoch = self.recovery.get();
+        let before = before.filter(|before| before.recovery_epoch == recovery_epoch);
+        // Older builds write all tables, and build upon what the entry says.
+        let chained = Some(scope).filter(|_| state.cluster_version >= CLUSTER_VERSION_NAMESPACES);
+        let asked = wanted.iter().map(|group| {
+            let ask = WritePartRequest {
+                cluster_id: state.cluster_id.clone(),
+                group: group.group,
+                checkpoint,
+                url: request.url.clone(),
+                name: request.name.clone(),
+                namespace: chained.map(Scope::to_string).unwrap_or_default(),
+                above: builds_upon(shard_before(before, group), group.group, Some(0)).unwrap_or(0),
+            };
+            Writer::begin(&self.view, &self.peers, &state, group, ask)
+        });
         let mut writers = try_join_all(asked).await?;
 
         let term = self.view.leading_meta().map_err(|_| Missed::Changed(LED_ELSEWHERE))?;
-        let recovery_epoch = self.recovery.get();
-        let before = before.filter(|before| before.recovery_epoch == recovery_epoch);
-        let held = self.holds.begin().ok_or(Missed::Changed(ANOTHER))?;
+
+        let held = self.holds.begin(scope, &request.name).ok_or(Missed::Changed(ANOTHER))?;
         // Workers have all of their time, however long replicas took to open the target.
         let held_state =
-            self.hold_waiter.wait_until_held(Instant::now() + within).await.map_err(|missing| {
+            self.hold_waiter.wait_until_held(&held, Instant::now() + within).await.map_err(|missing| {
                 if self.view.leading_meta().ok() != Some(term) {
                     return Missed::Changed(LED_ELSEWHERE);
                 }
                 let what = format!("the jobs could not be held in time: {missing}");
                 Missed::Failed(RequestError::new(ErrorKind::Unavailable, what))
             })?;
+        let held_state = namespaces::view(&held_state, scope);
         fail::fail_point!("checkpoint::held");
         if wanted.iter().any(|group| split_of(&held_state, group.group).is_some()) {
             // Workers would stay paused until the cut of a removed group times out.
@@ -202,7 +225,7 @@ impl Cutter {
         let arrived_at = Instant::now();
         let held_at = places(&held_state);
         let cut_deadline = arrived_at + CUT_WITHIN;
-        let cut = self.cut_all(&wanted, &writers, checkpoint, before, cut_deadline).await;
+        let cut = self.cut_all(chained, &wanted, &writers, checkpoint, before, cut_deadline).await;
         let mut cuts = cut.map_err(|error| match error.kind() {
             // The replica that writes had not applied somebody else's base when it was asked.
             ErrorKind::Conflict if !Mutant::ForgottenIsFatal.is_on() => Missed::Forgotten,
@@ -217,10 +240,11 @@ impl Cutter {
         if self.recovery.get() != recovery_epoch {
             return Err(Missed::Changed("replicas were given up by an unsafe recovery"));
         }
-        let state = self.view.meta_state();
+        let state = Arc::new(namespaces::view(&self.view.meta_state(), scope));
         let is_same = serving(&state).map(|group| group.group).eq(wanted.iter().map(|group| group.group));
         // A table that came meanwhile may be cut half filled.
-        let came = is_restoring(&held_state) || held_state.next_table != state.next_table;
+        let came = is_restoring(&held_state)
+            || state.tables.iter().any(|table| table.number >= held_state.next_table);
         if !is_same || came || is_restoring(&state) {
             return Err(Missed::Changed(
                 "a checkpoint was restored meanwhile, a shard was split, or a table came",
@@ -246,12 +270,15 @@ impl Cutter {
         for (cut, index) in cuts.iter_mut().zip(indexes) {
             cut.index = index;
         }
+        self.chains
+            .record(scope, cuts.iter().map(|cut| (cut.placement.group, cut.above.unwrap_or(cut.index))));
         Ok(Moment { state, recovery_epoch, cuts, writers, times })
     }
 
     /// Proposes the cuts, all at once, and answers when the last is committed.
     async fn cut_all(
         &self,
+        chained: Option<&Scope>,
         wanted: &[&GroupPlacement],
         writers: &[Writer],
         checkpoint: u64,
@@ -261,7 +288,10 @@ impl Cutter {
         let cut = |(group, writer): (&&GroupPlacement, &Writer)| {
             let placement = GroupPlacement::clone(group);
             let above = builds_upon(shard_before(before, &placement), placement.group, writer.remembered());
-            let command = ShardCommand::Cut { checkpoint, above: above.unwrap_or(0) };
+            let others = chained
+                .and_then(|scope| self.chains.oldest_of_others(scope, placement.group, writer.remembered()?));
+            let command =
+                ShardCommand::Cut { checkpoint, above: above.into_iter().chain(others).min().unwrap_or(0) };
             let node = writer.node();
             async move {
                 self.proposer.propose_to_shard(placement.group, &command, deadline).await?;

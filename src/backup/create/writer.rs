@@ -4,9 +4,7 @@ use std::time::{Duration, Instant};
 
 use evershard_checkpoint::target::stall_limit;
 use evershard_proto::v1::write_part_event::Event;
-use evershard_proto::v1::{
-    CreateCheckpointRequest, ErrorKind, GroupPlacement, MetaState, PartDone, WritePartEvent, WritePartRequest,
-};
+use evershard_proto::v1::{ErrorKind, GroupPlacement, MetaState, PartDone, WritePartEvent, WritePartRequest};
 use tonic::Streaming;
 
 use super::writers_of;
@@ -32,20 +30,13 @@ impl Writer {
         peers: &PeerClients,
         state: &MetaState,
         group: &GroupPlacement,
-        checkpoint: u64,
-        request: &CreateCheckpointRequest,
+        ask: WritePartRequest,
     ) -> Result<Self, RequestError> {
         let leader = view.leaders().get(&group.group).copied();
         let mut last = format!("group {} has no replica", group.group);
         for (id, address) in writers_of(state, group, leader) {
-            let ask = WritePartRequest {
-                cluster_id: state.cluster_id.clone(),
-                group: group.group,
-                checkpoint,
-                url: request.url.clone(),
-                name: request.name.clone(),
-            };
-            let begun = tokio::time::timeout(BEGIN_WITHIN, Self::ask(peers, (id, &address), ask)).await;
+            let begun =
+                tokio::time::timeout(BEGIN_WITHIN, Self::ask(peers, (id, &address), ask.clone())).await;
             match begun {
                 Ok(Ok(writer)) => return Ok(writer),
                 // The target is the same for all.
@@ -54,7 +45,10 @@ impl Writer {
                 Err(_) => last = format!("node {id} did not answer in time"),
             }
         }
-        let what = format!("nobody can write the part of group {}: {last}", group.group);
+        let what = format!(
+            "no replica of shard {} can write its part of the checkpoint ({last}): check `evershardctl health`",
+            group.shard
+        );
         Err(RequestError::new(ErrorKind::Unavailable, what).in_group(group.group))
     }
 

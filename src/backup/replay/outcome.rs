@@ -7,6 +7,7 @@ use evershard_checkpoint::archive::REPLAYED_SINCE;
 use evershard_checkpoint::manifest::{Content, JobEntry, Link, LinkKind, ShardEntry, StateEntry};
 use evershard_checkpoint::name::CheckpointName;
 use evershard_proto::digest::Digest;
+use evershard_proto::namespace::Scope;
 use evershard_proto::v1::{ErrorKind, MetaState, ReplayPartDone, WorkerState};
 
 use super::Replay;
@@ -34,14 +35,18 @@ pub(super) fn is_inexact(content: &Content, job: &str) -> bool {
 
 /// Refuses a point at which the meta group names a table whose rows a shard does not have, because the shard is before the
 /// end of the table's restore or after its drop.
-pub(super) fn expect_same_tables(state: &MetaState, shards: &[SmallState]) -> Result<(), RequestError> {
+pub(super) fn expect_same_tables(
+    scope: &Scope,
+    state: &MetaState,
+    shards: &[SmallState],
+) -> Result<(), RequestError> {
     for table in state.tables.iter().filter(|table| table.active) {
         let name = table.definition.as_ref().map_or("", |definition| &definition.name);
         let differs = |shard: &SmallState| match shard.schemas.get(&table.number) {
             Some(schema) => schema.is_loading(),
             None => {
                 shard.dropped.contains_key(&table.number)
-                    || shard.schemas.values().any(|other| other.name() == name)
+                    || shard.schemas.values().any(|other| scope.local(other.name()) == Some(name))
             }
         };
         if shards.iter().any(differs) {

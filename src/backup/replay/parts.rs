@@ -128,6 +128,7 @@ impl ReplayDispatcher {
                 archive: replay.request.archive.clone(),
                 shard: tasks[at].shard.shard,
                 stop: Some(tasks[at].stop.clone()),
+                namespace: replay.scope.to_string(),
                 half: tasks[at].half.clone(),
                 wait_ms: u32::try_from(wait.as_millis()).unwrap_or(u32::MAX),
             };

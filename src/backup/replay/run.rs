@@ -19,6 +19,7 @@ use crate::backup::lineage::{has_ended, is_current};
 use crate::backup::part_replayer::replay_error;
 use crate::checkpoint::replay::ReplayError;
 use crate::error::RequestError;
+use crate::meta::namespaces::view;
 
 /// How a run ended: the meta group's state when the restore was committed, and when that was.
 struct End {
@@ -75,14 +76,15 @@ impl Replay {
         if matches!(point, Point::Time(_)) && !is_current(&state, group) {
             return Err(replay_error(ReplayError::Past { wanted: point.in_words() }));
         }
-        Ok(state)
+        Ok(view(&state, &self.scope))
     }
 
     /// The same as of a time at which a shard's entry was proposed; as of the run's end if that came first: clocks differ a little.
     pub(super) async fn state_by(&self, time_ms: u64) -> Result<MetaState, RequestError> {
         let point = Point::Time(time_ms);
         let (state, _) = state_at(&self.meta, point, self.deadline).await.map_err(replay_error)?;
-        if point.is_behind(&state, self.group()) { Ok(self.end().await?.state) } else { Ok(state) }
+        let state = if point.is_behind(&state, self.group()) { self.end().await?.state } else { state };
+        Ok(view(&state, &self.scope))
     }
 
     /// The last state of the checkpoint's run, if it can be found. `now` is the state of the cluster that is asked.

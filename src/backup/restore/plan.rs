@@ -145,7 +145,7 @@ impl Plan {
         self.content.tables.iter().map(table).collect()
     }
 
-    fn jobs(&self) -> Result<Vec<MetaJob>, RequestError> {
+    pub(super) fn jobs(&self) -> Result<Vec<MetaJob>, RequestError> {
         let job = |job: &evershard_checkpoint::manifest::JobEntry| {
             let definition = job.decode().map_err(|error| corrupt(&job.name, &error))?;
             let ranks = job.workers.last().map_or(0, |worker| worker.rank as usize + 1);
@@ -270,6 +270,6 @@ pub(super) fn refused(outcome: &evershard_proto::v1::MetaOutcome) -> RequestErro
     RequestError::new(kind, outcome.error.clone())
 }
 
-fn corrupt(name: &str, error: &dyn std::fmt::Display) -> RequestError {
+pub(super) fn corrupt(name: &str, error: &dyn std::fmt::Display) -> RequestError {
     RequestError::new(ErrorKind::Corrupt, format!("{name:?} in the manifest: {error}"))
 }

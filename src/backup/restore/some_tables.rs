@@ -8,7 +8,8 @@
 //! - until the flip nothing that serves is touched, and a coordinator that is gone is cleaned up after (`Restorer::tend_restore`);
 //! - what was read has the rows and the digest of the manifest, and what was found in the shards those of the same rows under their new
 //!   keys: a key depends on its table's number;
-//! - no session ends, and no worker is fenced. Who has a handle of a table that went hears that there is none, and asks for it anew.
+//! - no session ends, and no worker is fenced, unless their whole namespace is restored (`meta::namespace_restore`).
+//!   Who has a handle of a table that went hears that there is none, and asks for it anew.
 //!
 //! Not here: restores of everything (`restores`).
 
@@ -20,14 +21,16 @@ use derive_new::new;
 use evershard_checkpoint::manifest::TableEntry;
 use evershard_checkpoint::target::Target;
 use evershard_proto::digest::Digest;
+use evershard_proto::namespace::Scope;
+use evershard_proto::push_body::PushBodyBuilder;
 use evershard_proto::shard_command::{CLUSTER_VERSION_EXACT_COPIES, ShardCommand};
 use evershard_proto::v1::age_entry::Change;
 use evershard_proto::v1::meta_command::Command;
 use evershard_proto::v1::restore_checkpoint_event::Event;
 use evershard_proto::v1::{
-    AbortTables, BeginTables, ErrorKind, FinishTables, GroupPlacement, LoadPartRequest, MetaState, MetaTable,
-    RestoreCheckpointEvent, RestoreCheckpointRequest, RestoreDone, RestorePlan, RestoreProgress,
-    RestoredTable, TableAge, TableAges, TableDefinition, TableDescription,
+    AbortTables, BeginTables, ErrorKind, FinishTables, GroupPlacement, LoadPartRequest, MetaJob, MetaState,
+    MetaTable, NamespaceRestore, RestoreCheckpointEvent, RestoreCheckpointRequest, RestoreDone, RestorePlan,
+    RestoreProgress, RestoredTable, TableAge, TableAges, TableDefinition, TableDescription, WorkerState,
 };
 use futures_util::future::try_join_all;
 use futures_util::{StreamExt, TryStreamExt, stream};
@@ -43,8 +46,9 @@ use crate::catalog::Catalog;
 use crate::error::RequestError;
 use crate::group::Proposer;
 use crate::meta::cluster_version::definition_entries;
+use crate::meta::namespaces;
 use crate::meta::state::{description, find_table, serving};
-use crate::meta::table_restore::{self, RESTORED_VERSION};
+use crate::meta::table_restore::{self, RESTORED_VERSION, running};
 use crate::model::KeyRange;
 use crate::replica::{IdentityStore, MetaView};
 
@@ -62,12 +66,13 @@ impl<'a> Wanted<'a> {
     fn of(plan: &'a Plan, request: &RestoreCheckpointRequest) -> Result<Self, RequestError> {
         let invalid = |what: String| RequestError::new(ErrorKind::Invalid, what);
         if request.shards > 0 || request.replicas > 0 || request.force {
-            let what =
-                "some tables are restored onto the shards that there are: without shards, replicas and force";
+            let what = "some tables are restored onto the shards that there are: without shards, replicas and force. So is one namespace of several; to rebuild the shards, restore a checkpoint of --namespace '*'";
             return Err(invalid(what.into()));
         }
         let (mut entries, mut definitions, mut reports) = (Vec::new(), Vec::new(), Vec::new());
-        for name in &request.tables {
+        let all = plan.content.tables.iter().map(|table| &table.name).filter(|_| request.tables.is_empty());
+        let all_reports = plan.reports();
+        for name in request.tables.iter().chain(all) {
             let Some(entry) = plan.content.tables.iter().find(|table| table.name == *name) else {
                 let known: Vec<&str> = plan.content.tables.iter().map(|table| table.name.as_str()).collect();
                 let known = known.join(", ");
@@ -79,7 +84,7 @@ impl<'a> Wanted<'a> {
             definitions.push(entry.decode().map_err(|error| {
                 RequestError::new(ErrorKind::Corrupt, format!("table {name:?} in the manifest: {error}"))
             })?);
-            reports.extend(plan.reports().into_iter().filter(|report| report.number == entry.number));
+            reports.extend(all_reports.iter().find(|report| report.number == entry.number).cloned());
             entries.push(entry);
         }
         Ok(Wanted { entries, definitions, reports })
@@ -94,7 +99,7 @@ impl<'a> Wanted<'a> {
     }
 
     fn outline(&self, state: &MetaState) -> RestorePlan {
-        let replaced = self.entries.iter().filter(|entry| find_table(state, &entry.name).is_some());
+        let replaced = self.definitions.iter().filter(|table| find_table(state, &table.name).is_some());
         RestorePlan {
             rows: self.rows(),
             bytes: self.bytes(),
@@ -129,31 +134,46 @@ pub struct TableRestorer {
 }
 
 impl TableRestorer {
-    /// Restores the tables that are asked for.
+    /// Restores the tables that are asked for, or else the whole namespace.
     ///
     /// # Errors
     /// As `Restorer::restore_checkpoint_here`. Nothing has changed then, unless it says that the outcome is unknown.
     pub(super) async fn restore_some_tables(
         &self,
+        scope: &Scope,
         (target, plan): (&Target, &Plan),
         request: &RestoreCheckpointRequest,
         events: &RestoreEvents,
     ) -> Result<(), RequestError> {
         let wanted = Wanted::of(plan, request)?;
         let state = self.view.meta_state();
-        table_restore::check(&state, &wanted.definitions).map_err(|outcome| refused(&outcome))?;
+        let id = (uuid::Uuid::new_v4().as_u128() as u64).max(1);
+        let ordered = wanted
+            .entries
+            .iter()
+            .zip(&wanted.definitions)
+            .filter(|(entry, _)| plan.ages.is_ordered(entry.number));
+        let ordered = ordered.map(|(_, definition)| definition.name.clone()).collect();
+        let mut begin = BeginTables { id, tables: wanted.definitions.clone(), ordered, whole: None };
+        let mut outline = wanted.outline(&state);
+        if request.tables.is_empty() {
+            begin.whole = Some(NamespaceRestore { id, namespace: scope.to_string(), jobs: plan.jobs()? });
+            outline.jobs = plan.content.jobs.iter().map(|job| job.name.clone()).collect();
+            let workers = namespaces::jobs(&state, scope).flat_map(|job| &job.workers);
+            outline.fenced_workers =
+                workers.filter(|worker| worker.state() == WorkerState::Live).count() as u32;
+        }
+        table_restore::check(&state, &begin).map_err(|outcome| refused(&outcome))?;
         if request.dry_run {
             plan.look_at_files(target, &request.tables).await?;
         }
-        tell(events, Event::Plan(wanted.outline(&state))).await?;
+        tell(events, Event::Plan(outline.clone())).await?;
         if request.dry_run {
             return Ok(());
         }
-        let id = (uuid::Uuid::new_v4().as_u128() as u64).max(1);
+
         let _coordinating = self.restoring.begin(id).ok_or_else(another_is_under_way)?;
-        let ordered = wanted.entries.iter().filter(|entry| plan.ages.is_ordered(entry.number));
-        let ordered = ordered.map(|entry| entry.name.clone()).collect();
-        let begin = Command::BeginTables(BeginTables { id, tables: wanted.definitions.clone(), ordered });
+        let begin = Command::BeginTables(begin);
         self.proposer.propose_meta(begin, Instant::now() + META_WITHIN).await?;
         let filled = tokio::select! {
             filled = self.fill_tables((target, plan), (&wanted, id), request, events) => filled,
@@ -186,6 +206,7 @@ impl TableRestorer {
             rows,
             bytes,
             tables,
+            jobs: outline.jobs,
             ..RestoreDone::default()
         };
         tell(events, Event::Done(done)).await
@@ -199,10 +220,10 @@ impl TableRestorer {
         request: &RestoreCheckpointRequest,
         events: &RestoreEvents,
     ) -> Result<Vec<u32>, RequestError> {
-        self.view.wait_for_meta(Instant::now() + META_WITHIN, |state| !begun(state, id).is_empty()).await;
+        self.view.wait_for_meta(Instant::now() + META_WITHIN, |state| running(state) == Some(id)).await;
         let state = self.view.meta_state();
         let tables = begun(&state, id);
-        if tables.len() != wanted.entries.len() {
+        if running(&state) != Some(id) {
             let what = "the restore was given up before it began";
             return Err(RequestError::new(ErrorKind::Unavailable, what).retry_soon());
         }
@@ -213,6 +234,7 @@ impl TableRestorer {
                 definition: table.definition.clone(),
                 definition_version: if loading { 0 } else { RESTORED_VERSION },
                 loading,
+                origin: 0,
             };
             tables.iter().map(|table| (one(table), table.ordered)).collect::<Vec<_>>()
         };
@@ -269,15 +291,36 @@ impl TableRestorer {
                 ));
             }
         }
+        let jobs = state.namespace_restore.as_ref().map_or(&[][..], |restore| &restore.jobs);
+        self.resume_steps(&groups, jobs).await?;
+        let renumbered: Vec<_> =
+            plan.content.jobs.iter().zip(jobs).map(|(old, new)| (old.number, new.number)).collect();
         // The keys change with the table's number, so every shard has rows of every source.
         let age = |(entry, table): (&&TableEntry, &&MetaTable)| {
-            Some(TableAge { table: table.number, ..plan.ages.of(entry.number, KeyRange::ALL, &[])? })
+            Some(TableAge { table: table.number, ..plan.ages.of(entry.number, KeyRange::ALL, &renumbered)? })
         };
         self.resume_ages(&groups, |_| wanted.entries.iter().zip(&tables).filter_map(age).collect()).await?;
         fail::fail_point!("some_tables::filled");
         self.tell_definitions(&groups, described(false)).await?;
         fail::fail_point!("some_tables::closed");
         Ok(tables.iter().map(|table| table.number).collect())
+    }
+
+    /// Records on every shard how many steps each restored job has done, with an empty last step.
+    async fn resume_steps(&self, groups: &[GroupPlacement], jobs: &[MetaJob]) -> Result<(), RequestError> {
+        for job in jobs {
+            let Some(step) = job.step.checked_sub(1) else { continue };
+            let body = PushBodyBuilder::new(0).finish(0, 1, step);
+            let (entry, deadline) = (
+                ShardCommand::Step { job: job.number, step, part: 0, of: 1, body },
+                Instant::now() + MADE_WITHIN,
+            );
+            try_join_all(
+                groups.iter().map(|group| propose_once_thawed(&self.proposer, group.group, &entry, deadline)),
+            )
+            .await?;
+        }
+        Ok(())
     }
 
     /// Continues the time and the step of tables that have their rows, so that loading does not age them.
@@ -354,15 +397,18 @@ impl TableRestorer {
 
     /// Gives the tables their names.
     async fn flip_tables(&self, id: u64, numbers: &[u32]) -> Result<(), RequestError> {
+        let before = self.view.meta_state();
         let finish = Command::FinishTables(FinishTables { id });
         self.proposer.propose_meta(finish, Instant::now() + META_WITHIN).await.map_err(|error| {
             let what = format!("{error}; the tables may be restored or not: look at them");
             RequestError::new(error.kind(), what)
         })?;
-        self.view.wait_for_meta(Instant::now() + META_WITHIN, |state| begun(state, id).is_empty()).await;
+        self.view.wait_for_meta(Instant::now() + META_WITHIN, |state| running(state) != Some(id)).await;
         let state = self.view.meta_state();
         let serves = |number: &u32| state.tables.iter().any(|table| table.number == *number && table.active);
-        if numbers.iter().all(serves) {
+        let mut jobs = before.namespace_restore.iter().flat_map(|restore| &restore.jobs);
+        let has_jobs = jobs.all(|new| state.jobs.iter().any(|job| job.number == new.number));
+        if running(&before) == Some(id) && has_jobs && numbers.iter().all(serves) {
             self.drop_replaced(&state).await;
             return Ok(());
         }
@@ -384,7 +430,7 @@ impl TableRestorer {
 
     /// Drops tables that somebody began to restore who is gone. To be asked while nobody coordinates here.
     pub(super) async fn drop_tables_left_behind(&self, state: &MetaState) {
-        let Some(id) = state.tables.iter().map(|table| table.restoring).find(|id| *id > 0) else { return };
+        let Some(id) = running(state) else { return };
         tracing::warn!("a restore of tables was left behind: it is given up, nothing has changed");
         let abort = Command::AbortTables(AbortTables { id });
         if let Err(error) = self.proposer.propose_meta(abort, Instant::now() + ABORT_WITHIN).await {

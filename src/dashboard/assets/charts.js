@@ -35,10 +35,13 @@ export function increases(before, after) {
   return { totals, rates };
 }
 
+/** The sum over these counters and all their labels. */
 export const rate =
   (...names) =>
   ({ rates }) =>
-    names.reduce((sum, name) => sum + (rates.get(`evershard_${name}`) ?? 0), 0);
+    [...rates]
+      .filter(([series]) => names.some((name) => series.split("{")[0] === `evershard_${name}`))
+      .reduce((sum, [, value]) => sum + value, 0);
 
 /** The upper bound of the bucket that holds the percentile; null without events. */
 export const percentile =
@@ -92,16 +95,16 @@ const latencyChart = (title, name) => ({
   lines: () => [line("p50", percentile(name, 0.5)), line("p99", percentile(name, 0.99))],
 });
 
+const rateChart = (title, format, label, ...names) => ({ title, format, lines: () => [line(label, rate(...names))] });
+
 const CHARTS = [
   { title: "Steps per second", format: compact, lines: jobLines, empty: "No steps seen" },
-  { title: "Rows pulled per second", format: compact, lines: () => [line("rows", rate("pull_rows_total"))] },
-  {
-    title: "Gradients received per second",
-    format: bytes,
-    lines: () => [line("pushes", rate("push_bytes_total")), line("BSP steps", rate("step_bytes_total"))],
-  },
+  rateChart("Pushes per second", compact, "pushes", "pushes_total", "step_pushes_total"),
+  rateChart("Bytes pushed per second", bytes, "bytes", "push_bytes_total", "step_bytes_total"),
+  rateChart("Pulls per second", compact, "pulls", "pulls_total"),
+  rateChart("Rows pulled per second", compact, "rows", "pull_rows_total"),
   { ...latencyChart("Pull latency", "pull_seconds"), empty: "No pulls seen" },
-  { ...latencyChart("Push latency", "push_seconds"), empty: "No pushes seen outside BSP steps" },
+  { ...latencyChart("Push latency", "push_seconds"), empty: "None outside BSP steps" },
   { ...latencyChart("Log fsync latency", "log_fsync_seconds"), empty: "No fsync seen" },
 ];
 

@@ -1,10 +1,7 @@
-// Judges the cluster and its jobs. The cluster rules follow `evershardctl health`.
+// Builds the banner from the server's verdict and the jobs' progress, which only successive polls show.
 
-import { duration, groupBy, listed, plural } from "./format.js";
+import { duration, listed, plural } from "./format.js";
 
-const META_REPLICAS_MAX = 5;
-/** Before this cluster version the meta group does not grow with the cluster. */
-const CLUSTER_VERSION_PLACEMENT = 6;
 const PAUSE_MS = 5000;
 const STALL_MS = 30_000;
 const STALL_STEPS = 5;
@@ -16,56 +13,22 @@ const OVERDUE_MS = 30_000;
 /** The most severe first. */
 const VERDICTS = {
   unavailable: { tone: "bad", headline: "The cluster is unavailable" },
+  denied: { tone: "bad", headline: "This node cannot authenticate with the others" },
   stopped: { tone: "bad", headline: "A job has stopped" },
   degraded: { tone: "warn", headline: "Degraded" },
 };
 
-const finding = (verdict, text) => ({ verdict, text, tone: VERDICTS[verdict].tone });
+const finding = (verdict, text) => ({ verdict, text });
 const median = (values) => [...values].sort((a, b) => a - b)[values.length >> 1];
 const isLive = (worker) => worker.state === "live";
 const ranks = (workers) => listed("worker", workers.map((worker) => worker.rank));
 
 export const votes = (replica) => ["leader", "follower", "candidate"].includes(replica.role);
 
-export function nodeProblem(node) {
-  if (!node.up) return "down";
-  if (node.disk?.stalled) return "disk stalled";
-  if (node.disk?.low) return "disk low";
-  return node.ready ? null : "not ready";
-}
-
-function wantedVoters(group, cluster) {
-  if (group.shard !== null) return cluster.replicas;
-  if (cluster.cluster_version < CLUSTER_VERSION_PLACEMENT) return 0;
-  return Math.min(cluster.nodes.filter((node) => !node.draining).length, META_REPLICAS_MAX);
-}
-
-/** What is wrong with a shard or the meta group, or null. */
-export function groupProblem(group, cluster) {
-  if (group.leader === null) return finding("unavailable", "no leader");
-  const receives = ({ node }) =>
-    cluster.moves.some((move) => move.shard === group.shard && move.to === node && move.from !== node);
-  const nodesOf = (replicas) => new Set(replicas.map((replica) => replica.node)).size;
-  const live = nodesOf(group.replicas.filter(votes));
-  const members = nodesOf(group.replicas.filter((replica) => votes(replica) || !receives(replica)));
-  if (live * 2 <= members) return finding("unavailable", "no live majority");
-  const wanted = wantedVoters(group, cluster) || members;
-  return live < wanted ? finding("degraded", `${live} of ${wanted} voters`) : null;
-}
-
-function clusterFindings(cluster, jobs) {
-  const found = [];
-  for (const [problem, nodes] of groupBy(cluster.nodes.filter(nodeProblem), nodeProblem)) {
-    found.push(finding("degraded", `${listed("node", nodes.map((node) => node.id))}: ${problem}`));
-  }
-  const meta = groupProblem(cluster.meta ?? { leader: null }, cluster);
-  if (meta) found.push(finding(meta.verdict, `meta group: ${meta.text}`));
-  if (jobs === null && meta?.verdict !== "unavailable") {
+function clusterFindings({ health }, jobs) {
+  const found = health.findings.filter(({ verdict }) => verdict !== "healthy");
+  if (jobs === null && health.status !== "unavailable") {
     found.push(finding("degraded", "jobs: unknown, because the meta leader did not answer"));
-  }
-  const shards = cluster.shards.map((group) => ({ shard: group.shard, ...groupProblem(group, cluster) }));
-  for (const [text, same] of groupBy(shards.filter((shard) => shard.verdict), (shard) => shard.text)) {
-    found.push(finding(same[0].verdict, `${listed("shard", same.map(({ shard }) => shard))}: ${text}`));
   }
   return found;
 }
@@ -170,8 +133,7 @@ function jobFindings(job, stalledMs) {
   } else {
     report("stopped", "dead", "dead, and none is live");
   }
-  if (job.checkpoint?.failure) found.push(about("degraded", `checkpoint failed (${job.checkpoint.failure})`));
-  else if (job.isOverdue) found.push(about("degraded", "checkpoint overdue"));
+  if (job.isOverdue && !job.checkpoint.failure) found.push(about("degraded", "checkpoint overdue"));
   return found;
 }
 
@@ -188,26 +150,30 @@ export function judgeJobs(cluster) {
   return latest.jobs;
 }
 
-/** The banner: a tone, a headline and the reasons, the most severe first. */
+/** The banner: a tone, a headline and the reasons, causes first. */
 export function verdict(cluster, jobs) {
   if (!cluster.cluster_id) {
     const text = `node ${cluster.node} is waiting for a cluster to form, or to be added to one`;
     return { tone: "idle", headline: "No cluster yet", reasons: [{ text }] };
   }
-  const severity = ({ verdict }) => Object.keys(VERDICTS).indexOf(verdict);
-  const reasons = [...clusterFindings(cluster, jobs), ...(jobs ?? []).flatMap((job) => job.findings)];
-  reasons.sort((a, b) => severity(a) - severity(b));
+  const problems = [...clusterFindings(cluster, jobs), ...(jobs ?? []).flatMap((job) => job.findings)];
+  const warnings = cluster.health.findings
+    .filter(({ verdict }) => verdict === "healthy")
+    .map(({ text, remedy }) => ({ text: `warning: ${text}`, remedy }));
+  const reasons = [...problems, ...warnings];
+  const worst = Object.keys(VERDICTS).find((verdict) => problems.some((found) => found.verdict === verdict));
   const running = (jobs ?? []).filter((job) => job.isRunning);
-  if (reasons[0]?.verdict === "degraded" && running.length > 0 && running.every((job) => job.isAdvancing)) {
+  if (worst === "degraded" && running.length > 0 && running.every((job) => job.isAdvancing)) {
     return { tone: "warn", headline: "Degraded, but training continues", reasons };
   }
-  if (reasons.length > 0) return { ...VERDICTS[reasons[0].verdict], reasons };
+  if (worst) return { ...VERDICTS[worst], reasons };
   const workers = running.flatMap((job) => job.workers.filter(isLive));
   const active = `${plural(workers.length, "live worker")} in ${plural(running.length, "job")}`;
   const training = running.length > 0 ? active : "no job is running";
+  const text = `${plural(cluster.nodes.length, "node")} ready, every shard fully replicated, ${training}`;
   return {
     tone: "good",
     headline: running.length > 0 ? "Training is healthy" : "The cluster is healthy",
-    reasons: [{ text: `${plural(cluster.nodes.length, "node")} ready, every shard fully replicated, ${training}` }],
+    reasons: [{ text }, ...warnings],
   };
 }

@@ -3,7 +3,9 @@
 import { Charts } from "./charts.js";
 import { clock, duration, el, joined, update } from "./format.js";
 import { judgeJobs, verdict } from "./health.js";
-import { failoverEvents, failoversPanel, jobsPanel, movesPanel, nodesPanel, tablesPanel } from "./panels.js";
+import {
+  failoverEvents, failoversPanel, jobsPanel, movesPanel, namespacesPanel, nodesPanel, tablesPanel,
+} from "./panels.js";
 import { shardMap } from "./shards.js";
 
 const POLL_MS = 1000;
@@ -23,7 +25,9 @@ function showVerdict({ tone, headline, reasons }) {
   fill("headline", headline);
   const shown = reasons.slice(0, REASONS_MAX);
   if (reasons.length > shown.length) shown.push({ text: `${reasons.length - shown.length} more` });
-  fill("reasons", shown.map(({ text }) => el("li", "sentence", text)));
+  const withCode = (text) => text.split("`").map((part, at) => (at % 2 ? el("code", "", part) : part));
+  const advice = (remedy) => remedy && el("span", "muted", " → ", withCode(remedy));
+  fill("reasons", shown.map(({ text, remedy }) => el("li", "sentence", text, advice(remedy))));
 }
 
 function showShards(cluster) {
@@ -44,6 +48,7 @@ function show(cluster) {
   fill("nodes", nodesPanel(cluster));
   fill("failovers", failoversPanel(failovers, cluster));
   fill("moves", movesPanel(cluster));
+  fill("namespaces", namespacesPanel(cluster));
   fill("tables", tablesPanel(cluster));
   showShards(cluster);
   charts.add(cluster, failovers);

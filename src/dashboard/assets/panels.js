@@ -1,9 +1,9 @@
-// The panels for nodes, jobs, failovers, moves and tables. Each returns the children of its section.
+// The panels for nodes, jobs, failovers, moves, namespaces and tables. Each returns the children of its section.
 
 import {
   UNKNOWN, bytes, clock, compact, count, duration, el, groupBy, groupName, joined, listed, plural,
 } from "./format.js";
-import { nodeProblem, votes } from "./health.js";
+import { votes } from "./health.js";
 
 /** Failovers from one node that are at most this far apart belong to one event. */
 const EVENT_MS = 10_000;
@@ -30,8 +30,14 @@ function table(titles, rows) {
   return el("table", "", el("thead", "", el("tr", "", header)), el("tbody", "", rows));
 }
 
-function nodeRows(node, leads) {
-  const problem = nodeProblem(node);
+function timeLeft(expires_s, now) {
+  if (!expires_s) return UNKNOWN;
+  return 1000 * expires_s < now ? "expired" : duration(1000 * expires_s - now);
+}
+
+/** `certificate` is the text of the last column, or false without TLS. */
+function nodeRows(node, leads, certificate) {
+  const problem = node.condition;
   const { evershard_memory_used_bytes: used, evershard_memory_budget_bytes: budget } = node.metrics;
   const title = joined(node.address, node.version, node.up && `up ${duration(node.uptime_ms)}`);
   const notes = joined(node.up && node.problem, node.disk?.note, node.draining && "draining");
@@ -44,15 +50,20 @@ function nodeRows(node, leads) {
       number(node.up ? count(leads) : UNKNOWN),
       number(bytes(used), budget > 0 && el("span", "muted", ` / ${bytes(budget)}`)),
       number(bytes(node.disk?.free_bytes)),
+      certificate && number(certificate),
     ),
-    notes && el("tr", "note", el("td", { colspan: 5, class: "muted" }, notes)),
+    notes && el("tr", "note", el("td", { colspan: 6, class: "muted" }, notes)),
   ];
 }
 
 /** By node. A node that is down does not report its zone. */
 const knownZones = new Map();
 
-export function nodesPanel({ nodes, shards }) {
+export function nodesPanel({ nodes, shards, time_ms }) {
+  const hasTls = nodes.some((node) => node.certificate_expires_s);
+  const certificate = (node) => hasTls && timeLeft(node.certificate_expires_s, time_ms);
+  const authorities = nodes.map((node) => node.authority_expires_s).filter(Boolean);
+  const authority = authorities.length > 0 && `CA expiry: ${timeLeft(Math.min(...authorities), time_ms)}`;
   for (const { id, up, zone } of nodes) {
     if (up || zone) knownZones.set(id, zone ? `Zone ${zone}` : NO_ZONE);
   }
@@ -61,11 +72,11 @@ export function nodesPanel({ nodes, shards }) {
   const hasZones = nodes.some(({ id }) => (knownZones.get(id) ?? NO_ZONE) !== NO_ZONE);
   const zones = groupBy(nodes, ({ id }) => (hasZones ? (knownZones.get(id) ?? "Unknown zone") : NO_ZONE));
   const rows = [...zones].sort(([a], [b]) => a.localeCompare(b)).map(([zone, members]) => [
-    hasZones && el("tr", "zone", el("td", { colspan: 5 }, joined(zone, up(members)))),
-    members.map((node) => nodeRows(node, led.get(node.id)?.length ?? 0)),
+    hasZones && el("tr", "zone", el("td", { colspan: 6 }, joined(zone, up(members)))),
+    members.map((node) => nodeRows(node, led.get(node.id)?.length ?? 0, certificate(node))),
   ]);
-  const titles = ["Node", "State", ">Leads", ">Row memory", ">Disk free"];
-  return [heading("Nodes", up(nodes)), scrolling(table(titles, rows))];
+  const titles = ["Node", "State", ">Leads", ">Row memory", ">Disk free", ...(hasTls ? [">Cert expiry"] : [])];
+  return [heading("Nodes", joined(up(nodes), authority)), scrolling(table(titles, rows))];
 }
 
 function checkpointStatus({ checkpoint, isOverdue }) {
@@ -184,21 +195,53 @@ export function failoversPanel(events, cluster) {
   ];
 }
 
+/** The size is an estimate, and the later phases copy only what was pushed meanwhile. */
+function copyProgress({ bytes: size, progress }) {
+  if (!progress) return bytes(size);
+  const { phase, bytes_left } = progress;
+  const isBulk = ["snapshot", "rows"].includes(phase);
+  return [`${isBulk ? "" : `${phase}: `}${bytes(bytes_left)}`, size > 0 && bar(Math.max(0, size - bytes_left), size)];
+}
+
 export function movesPanel({ moves, planned_moves, splits, obstacles }) {
   const route = ({ from, to }) =>
     from === null ? `add on node ${to}` : to === null ? `drop from node ${from}` : `node ${from} → ${to}`;
-  const row = (shard, change, reason, size) =>
-    el("tr", "", cell(el("b", "", groupName(shard))), cell(change), el("td", "muted", reason), number(bytes(size)));
+  const row = (copy, change, reason) => {
+    const cells = [cell(el("b", "", groupName(copy.shard))), cell(change), el("td", "muted", reason)];
+    return el("tr", "", cells, number(copyProgress(copy)));
+  };
   const rows = [
-    ...moves.map((move) => row(move.shard, route(move), move.reason, move.bytes)),
-    ...splits.map((split) => row(split.shard, `new shard ${split.new_shard}`, "split", split.bytes)),
+    ...moves.map((move) => row(move, route(move), move.reason)),
+    ...splits.map((split) => row(split, `new shard ${split.new_shard}`, "split")),
   ];
   return [
     heading("Moves and splits", planned_moves > 0 && `${count(planned_moves)} planned`),
     scrolling(
-      rows.length > 0 ? table(["Group", "Change", "Reason", ">Size"], rows) : muted("None running."),
+      rows.length > 0 ? table(["Group", "Change", "Reason", ">Left to copy"], rows) : muted("None running."),
       obstacles.map((obstacle) => el("p", "muted sentence", obstacle)),
     ),
+  ];
+}
+
+export function namespacesPanel({ namespaces }) {
+  const against = (format, used, limit) => {
+    if (!limit) return number(format(used));
+    const text = [format(used), el("span", "muted", ` / ${format(limit)}`), format === bytes && bar(used, limit)];
+    return number(used >= limit ? status("warn", text) : text);
+  };
+  const row = ({ name, quota, ...used }) =>
+    el(
+      "tr",
+      "",
+      el("td", "name", el("b", "", name)),
+      against(count, used.tables, quota.tables),
+      against(count, used.jobs, quota.jobs),
+      against(bytes, used.bytes, quota.bytes),
+    );
+  const rows = namespaces.map(row);
+  return [
+    heading("Namespaces", "used / quota"),
+    rows.length > 0 ? scrolling(table(["Name", ">Tables", ">Jobs", ">Size"], rows)) : muted("None."),
   ];
 }
 
@@ -207,7 +250,7 @@ export function tablesPanel({ tables, shards }) {
   const isComplete = shards.every((group) => group.replicas.some(votes));
   const sorted = [...tables].sort((a, b) => b.memory_bytes - a.memory_bytes);
   const total = tables.reduce((sum, table) => sum + table.memory_bytes, 0);
-  const row = ({ name, kind, dim, rows, memory_bytes }) =>
+  const row = ({ name, kind, dim, rows, memory_bytes, disk_bytes }) =>
     el(
       "tr",
       "",
@@ -215,9 +258,11 @@ export function tablesPanel({ tables, shards }) {
       number(kind === "dense" ? "dense" : count(dim)),
       number(isComplete && kind !== "dense" ? compact(rows) : UNKNOWN),
       number(isComplete ? [bytes(memory_bytes), bar(memory_bytes, total)] : UNKNOWN),
+      number(isComplete ? bytes(disk_bytes) : UNKNOWN),
     );
+  const titles = ["Name", ">Dim", ">Rows", ">Memory", ">Disk"];
   return [
     heading("Tables", tables.length > 0 && isComplete && `${bytes(total)} in memory per copy`),
-    tables.length > 0 ? scrolling(table(["Name", ">Dim", ">Rows", ">Memory"], sorted.map(row))) : muted("None."),
+    tables.length > 0 ? scrolling(table(titles, sorted.map(row))) : muted("None."),
   ];
 }

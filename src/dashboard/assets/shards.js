@@ -1,7 +1,7 @@
 // The shard map: one tile per Raft group, with its replicas by node.
 
 import { count, el, groupName, joined, plural } from "./format.js";
-import { groupProblem, votes } from "./health.js";
+import { votes } from "./health.js";
 
 const LAGGING_ENTRIES = 1000;
 const LARGE_TILES_MAX = 32;
@@ -30,9 +30,10 @@ function tile({ group, problem, lag, tone }, isLarge) {
 
 export function shardMap(cluster, onlyProblems) {
   const groups = [cluster.meta, ...cluster.shards].filter(Boolean).map((group) => {
-    const problem = groupProblem(group, cluster);
+    const { problem } = group;
     const lag = Math.max(0, ...group.replicas.map((replica) => replica.lag ?? 0));
-    return { group, problem, lag, tone: problem?.tone ?? (lag >= LAGGING_ENTRIES ? "warn" : "") };
+    const tone = problem?.verdict === "unavailable" ? "bad" : problem || lag >= LAGGING_ENTRIES ? "warn" : "";
+    return { group, problem, lag, tone };
   });
   const shown = groups.filter(({ tone }) => tone || !onlyProblems);
   const isLarge = cluster.shards.length <= LARGE_TILES_MAX;

@@ -14,6 +14,16 @@ use crate::meta::state::apply;
 
 const PATIENCE: Duration = Duration::from_secs(60);
 
+/// Holds job 1.
+pub(super) fn begin(holds: &Holds) -> Option<Held> {
+    holds.begin(&Scope::all(), "test").inspect(|held| assert!(holds.hold(&held.scope, [1].into_iter())))
+}
+
+pub(super) fn look(holds: &Holds, state: &MetaState) -> Result<(), String> {
+    let missing: Vec<_> = holds.missing(&Scope::all(), state).into_iter().map(|(_, what)| what).collect();
+    if missing.is_empty() { Ok(()) } else { Err(missing.join(", ")) }
+}
+
 fn run(state: &mut MetaState, command: Command) -> MetaOutcome {
     let outcome = apply(state, MetaCommand { command: Some(command) });
     assert_eq!(outcome.error, "");
@@ -50,7 +60,7 @@ async fn a_worker_that_joins_between_two_looks_is_waited_for_and_one_behind_the_
         let worker = join(&mut state, rank);
         (worker, Arc::new(state.clone()))
     });
-    let _held = holds.begin().expect("nothing is held");
+    let _held = begin(&holds).expect("nothing is held");
     let looks = Cell::new(0);
     let now = || {
         let look = looks.replace(looks.get() + 1);
@@ -70,7 +80,10 @@ async fn a_worker_that_joins_between_two_looks_is_waited_for_and_one_behind_the_
             _ => Arc::clone(&third.1),
         }
     };
-    let held_at = holds.wait(now, || true, Instant::now() + PATIENCE).await.expect("all are held in the end");
+    let held_at = holds
+        .wait(&Scope::all(), now, || true, Instant::now() + PATIENCE)
+        .await
+        .expect("all are held in the end");
     assert!(looks.get() > 2, "the second worker is in the middle of a step");
     assert_eq!(places(&held_at), places(&second.1));
     assert_ne!(places(&held_at), places(&third.1), "nobody would notice that it came");
@@ -102,14 +115,14 @@ fn who_was_held_before_is_not_taken_for_held_again() {
     let holds = Holds::default();
     let mut state = with_job();
     let worker = join(&mut state, 0);
-    let held = holds.begin().expect("nothing is held");
+    let held = begin(&holds).expect("nothing is held");
     assert!(holds.is_held_at_tick(&worker, 0));
-    assert_eq!(holds.look(&state), Ok(()));
+    assert_eq!(look(&holds, &state), Ok(()));
     drop(held);
-    let _held = holds.begin().expect("nothing is held");
-    assert!(holds.look(&state).is_err(), "it may be in the middle of its next step");
+    let _held = begin(&holds).expect("nothing is held");
+    assert!(look(&holds, &state).is_err(), "it may be in the middle of its next step");
     assert!(holds.is_held_at_tick(&worker, 0));
-    assert_eq!(holds.look(&state), Ok(()));
+    assert_eq!(look(&holds, &state), Ok(()));
 }
 
 /// Its lease is over, and its process may run on: a shard refuses what it pushes once that was told that its session ended.
@@ -119,17 +132,22 @@ fn a_worker_that_is_gone_is_waited_for_until_every_shard_was_told() {
     let mut state = with_job();
     let worker = join(&mut state, 0);
     let open = |nonce: &'static [u8], worker| {
-        Command::OpenSession(OpenMetaSession { nonce: nonce.into(), worker, follows_splits: true })
+        Command::OpenSession(OpenMetaSession {
+            namespace: String::new(),
+            nonce: nonce.into(),
+            worker,
+            follows_splits: true,
+        })
     };
     let session = run(&mut state, open(b"its own", Some(worker))).session;
     run(&mut state, open(b"of no worker", None));
-    let _held = holds.begin().expect("nothing is held");
+    let _held = begin(&holds).expect("nothing is held");
     run(&mut state, Command::EndWorker(EndWorker { worker: Some(worker), left: false }));
-    let missing = holds.look(&state).expect_err("a push of it may be in one cut and not in another");
+    let missing = look(&holds, &state).expect_err("a push of it may be in one cut and not in another");
     assert!(missing.contains("a session of a worker that is gone"), "{missing}");
     // What the meta leader records when the last shard has answered.
     run(&mut state, Command::ExpireSessions(ExpireSessions { sessions: vec![session] }));
-    assert_eq!(holds.look(&state), Ok(()));
+    assert_eq!(look(&holds, &state), Ok(()));
 }
 
 #[tokio::test]
@@ -138,10 +156,10 @@ async fn who_leads_no_more_gives_up_before_its_time_is_over() {
     let mut state = with_job();
     join(&mut state, 0);
     let state = Arc::new(state);
-    let _held = holds.begin().expect("nothing is held");
+    let _held = begin(&holds).expect("nothing is held");
     let looks = Cell::new(0);
     let leads = || looks.replace(looks.get() + 1) < 2;
-    let held = holds.wait(|| Arc::clone(&state), leads, Instant::now() + PATIENCE).await;
+    let held = holds.wait(&Scope::all(), || Arc::clone(&state), leads, Instant::now() + PATIENCE).await;
     let why = held.expect_err("the worker is in the middle of its step");
     assert!(why.contains("leads the meta group no more"), "{why}");
 }
@@ -156,12 +174,12 @@ async fn a_worker_at_a_barrier_in_the_middle_of_its_step_is_not_held_and_the_oth
         let tick = RecordTick { worker: Some(worker), clock: 0, barriers: 1, ..Default::default() };
         run(state, Command::Tick(tick));
     };
-    let _held = holds.begin().expect("nothing is held");
+    let _held = begin(&holds).expect("nothing is held");
     assert!(holds.is_held_at_tick(&second, 0));
     let told = holds.over();
     comes_to_barrier(&mut state, first);
     holds.meets_in_mid_step(&first, 1, true);
-    let missing = holds.look(&state).expect_err("half of a step is in the rows");
+    let missing = look(&holds, &state).expect_err("half of a step is in the rows");
     assert!(missing.contains("worker 0") && missing.contains("at a barrier for workers [1]"), "{missing}");
     // Neither would ever be held if the other were kept at the end of its step.
     assert!(missing.contains("worker 1"), "{missing}");
@@ -172,11 +190,11 @@ async fn a_worker_at_a_barrier_in_the_middle_of_its_step_is_not_held_and_the_oth
     for worker in [second, first] {
         holds.meets_in_mid_step(&worker, 1, false);
     }
-    assert!(holds.look(&state).is_err(), "both are in the middle of their steps");
+    assert!(look(&holds, &state).is_err(), "both are in the middle of their steps");
     for worker in [first, second] {
         assert!(holds.is_held_at_tick(&worker, 1));
     }
-    assert_eq!(holds.look(&state), Ok(()));
+    assert_eq!(look(&holds, &state), Ok(()));
     // Nobody waits there any more: whoever takes a rank that was left behind need not come there first.
     assert!(holds.is_held_at_tick(&WorkerIdentity { rank: 2, ..first }, 0));
 }

@@ -99,6 +99,7 @@ fn whose_rank_is_taken_is_fenced_and_so_are_its_sessions() {
     assert_eq!(joined(&mut state, 0, 1), old, "a call that is made again is the same worker");
     let open = |worker, nonce: &'static [u8]| {
         Command::OpenSession(v1::OpenMetaSession {
+            namespace: String::new(),
             nonce: nonce.into(),
             worker: Some(worker),
             follows_splits: true,
@@ -277,8 +278,12 @@ fn a_job_is_made_once_removed_and_another_one_then() {
         assert!(error.contains(field), "{error}");
     }
     let worker = joined(&mut state, 0, 1);
-    let open =
-        v1::OpenMetaSession { nonce: b"s".as_slice().into(), worker: Some(worker), follows_splits: true };
+    let open = v1::OpenMetaSession {
+        namespace: String::new(),
+        nonce: b"s".as_slice().into(),
+        worker: Some(worker),
+        follows_splits: true,
+    };
     run(&mut state, Command::OpenSession(open));
     let remove = Command::RemoveJob(v1::RemoveMetaJob { name: "ml".into(), number: 0 });
     assert_eq!(run(&mut state, remove.clone()).error, "");

@@ -34,7 +34,12 @@ fn cluster() -> (MetaState, WorkerIdentity) {
     run(&mut state, Command::CreateJob(v1::CreateJob { definition: Some(job_definition("ml")) }));
     let join = v1::JoinMetaJob { job: "ml".into(), rank: 0, nonce: vec![1; 16].into(), ..Default::default() };
     let worker = run(&mut state, Command::JoinJob(join)).worker.expect("joined");
-    let open = OpenMetaSession { nonce: vec![2; 16].into(), worker: Some(worker), follows_splits: true };
+    let open = OpenMetaSession {
+        namespace: String::new(),
+        nonce: vec![2; 16].into(),
+        worker: Some(worker),
+        follows_splits: true,
+    };
     assert_eq!(run(&mut state, Command::OpenSession(open)).error, "");
     (state, worker)
 }
@@ -99,6 +104,7 @@ fn the_flip_replaces_everything_and_nobody_goes_on() {
     assert_eq!(run(&mut state, commit.clone()), MetaOutcome::default());
     assert_eq!(state.restore.as_ref().map(|restore| restore.session_floor), Some(before.next_session));
     let open = Command::OpenSession(OpenMetaSession {
+        namespace: String::new(),
         nonce: vec![3; 16].into(),
         worker: None,
         follows_splits: true,

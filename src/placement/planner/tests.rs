@@ -156,3 +156,22 @@ fn a_move_to_a_lost_node_is_cancelled() {
     assert_eq!(change(&mut state, Change::BeginMoves(BeginMoves { moves })), "");
     assert_eq!(Planner::new(&state, &facts(&state, 0, &[4])).plan().cancels, [1]);
 }
+
+#[test]
+fn a_drain_waits_for_the_node_that_a_running_move_vacates() {
+    let mut state = cluster(3, 1, 3);
+    join(&mut state, 4);
+    let moves = vec![ReplicaMove { group: 1, from_node: 1, to_node: 4, ..Default::default() }];
+    assert_eq!(change(&mut state, Change::BeginMoves(BeginMoves { moves })), "");
+    assert_eq!(change(&mut state, Change::Drain(NodeExit { node: 2, remove: false })), "");
+    let facts = facts(&state, 0, &[]);
+    assert_eq!(Planner::new(&state, &facts).plan().obstacles, []);
+
+    let mut full = facts.clone();
+    full.nodes.get_mut(&1).unwrap().room = None;
+    assert_eq!(Planner::new(&state, &full).plan().obstacles.len(), 1);
+
+    finish_all(&mut state);
+    converge(&mut state, &facts);
+    assert_eq!(loads(&state), [(1, 1), (2, 0), (3, 1), (4, 1)].into());
+}

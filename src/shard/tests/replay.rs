@@ -75,7 +75,9 @@ impl Place {
 
     fn cut(&self, machine: &ShardMachine, above: Option<u64>) -> Part {
         let (ticket, begun) = machine.cut_here(9, above).expect("cut");
-        self.runtime.block_on(write_part(ticket, begun, &self.target, |_| ())).expect("written")
+        self.runtime
+            .block_on(write_part(ticket, begun, &Default::default(), &self.target, |_| ()))
+            .expect("written")
     }
 
     /// A checkpoint of these parts, which is what its files add up to.

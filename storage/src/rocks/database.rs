@@ -374,6 +374,11 @@ impl Database {
         files.iter().filter(|file| file.level < deepest).map(|file| file.size as u64).sum()
     }
 
+    pub(super) fn table_bytes(&self, table: u32) -> u64 {
+        let (first, end) = DiskKey::table_range(table);
+        self.db().map_or(0, |db| db.get_approximate_sizes(&[rocksdb::Range::new(&first, &end)]).iter().sum())
+    }
+
     /// Bytes that compaction has written since the folder was opened first.
     pub(super) fn compacted_bytes(&self) -> u64 {
         let now = self.open.read_recursive().as_ref().map_or(0, Open::compacted_bytes);

@@ -1,6 +1,7 @@
 //! The figures that a store reports.
 
 use super::database::Database;
+use super::store::ReplicaStore;
 
 /// Figures of a store.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -31,4 +32,10 @@ impl StoreMetrics {
             compacted_bytes: database.compacted_bytes(),
         }
     }
+}
+
+/// About how much of a store's files a table takes, including overwritten rows. May block on the disk.
+#[must_use]
+pub fn table_bytes(store: &ReplicaStore, table: u32) -> u64 {
+    store.database().table_bytes(table)
 }

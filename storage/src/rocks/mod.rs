@@ -35,7 +35,7 @@ mod tests;
 pub use error::StoreError;
 pub use inspection::StoreInspection;
 pub use install::Installed;
-pub use metrics::StoreMetrics;
+pub use metrics::{StoreMetrics, table_bytes};
 pub use options::{RocksOptions, RocksShared};
 pub use run::RunWriter;
 pub use state::{FlushedState, Position, ReplicaIdentity};

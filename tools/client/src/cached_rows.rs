@@ -13,16 +13,16 @@ pub struct CachedRows {
     ids: Vec<u64>,
     rows: Vec<f32>,
     /// By group: the log index that `rows` reflect at least. An unsafe recovery can reuse indexes, so they are valid
-    /// only within `recovery_epoch`.
+    /// only for one recovery epoch and table number.
     indexes: BTreeMap<u64, u64>,
-    recovery_epoch: u64,
+    valid_for: (u64, u32),
 }
 
 impl CachedRows {
     /// Pulls nothing yet.
     #[must_use]
     pub fn new(table: Table, ids: Vec<u64>) -> Self {
-        CachedRows { table, ids, rows: Vec::new(), indexes: BTreeMap::new(), recovery_epoch: 0 }
+        CachedRows { table, ids, rows: Vec::new(), indexes: BTreeMap::new(), valid_for: (0, 0) }
     }
 
     /// Makes the rows equal to what [`Table::pull`] would return now, and returns how many were transferred. Rows that do
@@ -31,18 +31,21 @@ impl CachedRows {
     /// # Errors
     /// As [`Table::pull`].
     pub async fn refresh(&mut self) -> Result<usize, Error> {
-        let CachedRows { table, ids, rows, indexes, recovery_epoch } = self;
+        let CachedRows { table, ids, rows, indexes, valid_for } = self;
         let (inner, dim) = (&table.inner, table.dim());
         rows.resize(ids.len() * dim, 0.0);
         loop {
-            let epoch = inner.routing.recovery_epoch();
-            if std::mem::replace(recovery_epoch, epoch) != epoch {
+            let (epoch, number) = (inner.routing.recovery_epoch(), table.number());
+            if std::mem::replace(valid_for, (epoch, number)) != (epoch, number) {
                 indexes.clear();
             }
-            let all = Wanted::all(table.number(), dim, ids);
+            let all = Wanted::all(number, dim, ids);
             let wanted = Wanted { newer_than: Some(indexes), may_be_removed: true, ..all };
             let take = |place: usize, row: &[u8]| get_row(&mut rows[place * dim..][..dim], row);
-            let pulled = pull_each(inner, wanted, PullOptions::default(), take).await?;
+            let pulled = match pull_each(inner, wanted, PullOptions::default(), take).await {
+                Err(error) if table.was_renumbered(number, &error).await => continue,
+                pulled => pulled?,
+            };
             if inner.routing.recovery_epoch() == epoch {
                 *indexes = pulled.indexes;
                 return Ok(pulled.rows);

@@ -1,4 +1,4 @@
-//! Checkpoints of the whole cluster: created, restored, and made on a schedule. The servers do the work.
+//! Checkpoints of a namespace: created, restored, and made on a schedule. The servers do the work.
 //!
 //! Invariant: a call is made again only while no node has begun on it. Once one has, its error is the answer: nobody can tell from here
 //! whether a second try would find the first one's work.
@@ -18,9 +18,10 @@ use evershard_proto::v1::{
 pub use evershard_proto::v1::{CheckpointDone, CheckpointSchedule, RestoreDone, RestorePlan};
 
 use crate::Error;
-use crate::client::{Client, Inner};
+use crate::client::{Client, Inner, require_namespaces};
 use crate::error::detail_of;
 use crate::job::{Job, call};
+use crate::options::check_namespace;
 
 /// For a node to begin: the stream that it opens has no deadline.
 const BEGIN_WITHIN: Duration = Duration::from_secs(30);
@@ -45,6 +46,8 @@ pub struct RestoreOptions {
     pub shards: u32,
     /// Replicas of each afterwards; 0: as many as now.
     pub replicas: u32,
+    /// The namespace that the checkpoint belongs to, if it is not the client's. This forks it.
+    pub from_namespace: Option<String>,
 }
 
 fn failed(status: &tonic::Status) -> Error {
@@ -60,7 +63,7 @@ fn broken_off(what: &str) -> Error {
 }
 
 impl Client {
-    /// Creates a checkpoint of the whole cluster, exact at one point between two steps of every job. Returns when all of it is at the
+    /// Creates a checkpoint of the client's namespace, exact at one point between two steps of every job. Returns when all of it is at the
     /// target: `url` is a directory or bucket as every node sees it.
     ///
     /// # Errors
@@ -98,9 +101,9 @@ impl Client {
         Err(broken_off("checkpoint"))
     }
 
-    /// Puts a checkpoint in the place of everything that the cluster holds, or of some tables. Until all of it is there and counted,
-    /// nothing changes. After a whole restore every session has ended, this client's too, and workers join again; after one of tables
-    /// their handles are to be asked for anew.
+    /// Replaces the namespace's tables and jobs, or some tables, with a checkpoint. Nothing changes until all rows are
+    /// verified. After a full restore, workers must join again and table handles stay valid. After one of some tables,
+    /// open those again.
     ///
     /// # Errors
     /// [`Error::Refused`]: INVALID, CORRUPT, CONFLICT when the cluster has what the checkpoint has nothing for; UNAVAILABLE.
@@ -110,7 +113,12 @@ impl Client {
         name: &str,
         options: RestoreOptions,
     ) -> Result<RestoreDone, Error> {
+        if let Some(source) = &options.from_namespace {
+            check_namespace(source)?;
+            require_namespaces(&self.routing().await?)?;
+        }
         let request = RestoreCheckpointRequest {
+            from_namespace: options.from_namespace.unwrap_or_default(),
             url: url.into(),
             name: name.into(),
             tables: options.tables,
@@ -131,6 +139,7 @@ impl Client {
             if let Some(RestoreEvent::Done(done)) = event.event {
                 // The groups that this client knows may be no more. The restore is done, whether or not a node tells of them now.
                 let _ = self.routing().await;
+                let _ = inner.refresh_numbers().await;
                 return Ok(done);
             }
         }
@@ -139,7 +148,7 @@ impl Client {
 }
 
 impl Job {
-    /// Has checkpoints of the cluster made while this job gets on, by the servers, in the place of the job's schedule of before. One
+    /// Has checkpoints of the namespace made while this job gets on, by the servers, in the place of the job's schedule of before. One
     /// with an empty URL ends it.
     ///
     /// # Errors

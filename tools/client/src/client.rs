@@ -6,6 +6,8 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use evershard_proto::limits::TABLE_NAME_BYTES_MAX;
+use evershard_proto::namespace;
+use evershard_proto::shard_command::CLUSTER_VERSION_NAMESPACES;
 use evershard_proto::v1::{ErrorKind, Optimizer, Routing, TableDefinition, TableDescription, WorkerIdentity};
 use evershard_security::{Connector, Credentials};
 use parking_lot::Mutex;
@@ -43,6 +45,8 @@ pub(crate) struct Inner {
     pub(crate) stop: CancellationToken,
     /// The client whose connections these are.
     of: Option<Arc<Inner>>,
+    /// Of a worker: [`RoutingCache::last_renumbered`] when it joined.
+    renumbered_at_join: Option<u32>,
 }
 
 /// What a client shares with those of its workers.
@@ -86,7 +90,31 @@ impl Inner {
         let reports = Reports::new(shared.clone(), sessions.clone(), worker);
         tasks.spawn(sessions.renew(stop.clone()));
         let residuals = Mutex::new(Residuals::new(shared.options.residual_bytes));
-        Inner { shared, lanes, residuals, reports, tasks, stop, of: None }
+        let renumbered_at_join = worker.map(|_| shared.routing.last_renumbered());
+        Inner { shared, lanes, residuals, reports, tasks, stop, of: None, renumbered_at_join }
+    }
+
+    /// Keeps a worker's pushes out of restored tables, even on shards that have yet to learn that it is fenced.
+    pub(crate) fn check_not_restored(&self) -> Result<(), Error> {
+        if self.renumbered_at_join.is_some_and(|then| self.routing.last_renumbered() > then) {
+            return Err(Error::refused(
+                ErrorKind::Fenced,
+                "the worker's namespace was restored: join the job again",
+            ));
+        }
+        Ok(())
+    }
+
+    /// Fetches the current table numbers from the meta leader, if this cluster can change them.
+    pub(crate) async fn refresh_numbers(&self) -> Result<(), Error> {
+        if self
+            .routing
+            .known()
+            .is_some_and(|table| table.routing.cluster_version >= CLUSTER_VERSION_NAMESPACES)
+        {
+            Box::pin(self.admin.confirmed_routing()).await?;
+        }
+        Ok(())
     }
 }
 
@@ -122,13 +150,16 @@ impl Client {
         let (tasks, stop) = (TaskTracker::new(), CancellationToken::new());
         let channels = NodeChannels::new(
             options.connect_timeout,
-            Connector::for_client(credentials),
+            Connector::for_client(credentials).in_namespace(&options.namespace),
             tasks.clone(),
             stop.clone(),
         );
         let routing = Arc::new(RoutingCache::new(seeds, channels.clone()));
         let admin = Admin::new(routing.clone(), options.deadline);
-        routing.refresh_until(Instant::now() + options.deadline).await?;
+        let table = routing.refresh_until(Instant::now() + options.deadline).await?;
+        if options.namespace != namespace::DEFAULT {
+            require_namespaces(&table.routing)?;
+        }
         tasks.spawn(stop.clone().run_until_cancelled_owned(routing.clone().keep_fresh()));
         let jobs = Asker::of_meta_leader(routing.clone());
         let push_bytes = Arc::new(Semaphore::new(options.push_bytes_in_flight));
@@ -277,12 +308,23 @@ impl Client {
     }
 
     fn handle(&self, description: &TableDescription) -> Table {
-        Table::new(self.inner.clone(), description.number, description.definition.clone().unwrap_or_default())
+        Table::new(self.inner.clone(), description)
     }
 
     pub(crate) fn deadline(inner: &Inner) -> Instant {
         Instant::now() + inner.options.deadline
     }
+}
+
+/// Guards requests whose namespace an older server would ignore.
+pub(crate) fn require_namespaces(routing: &Routing) -> Result<(), Error> {
+    let version = routing.cluster_version;
+    if version >= CLUSTER_VERSION_NAMESPACES {
+        return Ok(());
+    }
+    Err(Error::invalid(format!(
+        "cluster version {version} has no namespaces: upgrade all nodes, then run `evershardctl cluster raise-version`"
+    )))
 }
 
 /// The table of this name.

@@ -185,6 +185,7 @@ impl Job {
         // It may come back because a checkpoint was restored: then other groups have the rows.
         let inner = &self.client.inner;
         inner.routing.refresh_until(Client::deadline(inner)).await?;
+        inner.refresh_numbers().await?;
         Worker::new(&self.client, joined)
     }
 }

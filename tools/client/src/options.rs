@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use evershard_proto::limits::PUSHES_IN_FLIGHT_MAX;
+use evershard_proto::namespace::{self, Scope};
 
 use crate::Error;
 
@@ -12,6 +13,9 @@ const TIME_MAX: Duration = Duration::from_secs(100 * 365 * 24 * 60 * 60);
 /// Settings of a [`crate::Client`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ClientOptions {
+    /// The namespace of this client's tables, jobs and checkpoints. Any but `default` needs cluster version 7.
+    /// `*` selects the whole cluster, for checkpoints and restores of all namespaces.
+    pub namespace: String,
     /// An operation that is not done by then fails. Through a failover it just takes longer.
     pub deadline: Duration,
     /// How long a node may take to accept a connection.
@@ -32,6 +36,7 @@ pub struct ClientOptions {
 impl Default for ClientOptions {
     fn default() -> Self {
         ClientOptions {
+            namespace: namespace::DEFAULT.to_owned(),
             deadline: Duration::from_secs(30),
             connect_timeout: Duration::from_secs(1),
             attempt_timeout: Duration::from_secs(3),
@@ -49,6 +54,7 @@ impl ClientOptions {
     /// # Errors
     /// [`Error::Refused`] naming the field.
     pub(crate) fn validate(&self) -> Result<(), Error> {
+        check_namespace(&self.namespace)?;
         let checks = [
             (!self.deadline.is_zero(), "deadline must not be zero"),
             (!self.connect_timeout.is_zero(), "connect_timeout must not be zero"),
@@ -71,6 +77,12 @@ impl ClientOptions {
             None => Ok(()),
         }
     }
+}
+
+pub(crate) fn check_namespace(name: &str) -> Result<(), Error> {
+    name.parse::<Scope>()
+        .map(drop)
+        .map_err(|error| Error::invalid(format!("invalid namespace {name:?}: {error}")))
 }
 
 #[cfg(test)]

@@ -179,7 +179,7 @@ impl Client {
         self.push_staged_begin(groups, &BTreeMap::new()).await
     }
 
-    /// As [`Client::push_groups_begin`], but of the tables whose numbers are in `urgent`, only the listed ids are sent now.
+    /// As [`Client::push_groups_begin`], but of the tables whose numbers or origins are in `urgent`, only the listed ids are sent now.
     /// A trainer lists those of its next batch, and so waits for fewer rows.
     ///
     /// The other rows are sent by [`PushHandle::wait_in_stages`]. Await it before the next push to these tables, which would
@@ -201,7 +201,9 @@ impl Client {
             .map(|(parts, options)| (parts.iter().map(|part| part.content(*options)).collect(), *options))
             .collect();
         for content in contents.iter_mut().flat_map(|(contents, _)| contents) {
-            content.urgent = urgent.get(&content.table).map(Vec::as_slice);
+            let is_meant =
+                |key: u32| key == content.table || self.inner.routing.renumbered(key) == Some(content.table);
+            content.urgent = urgent.iter().find(|(key, _)| is_meant(**key)).map(|(_, ids)| ids.as_slice());
         }
         push::begin_all(&self.inner, &contents).await
     }

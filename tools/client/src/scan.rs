@@ -8,7 +8,6 @@
 //!   outlive a restore: what comes after that is of another state.
 
 use std::collections::VecDeque;
-use std::sync::Arc;
 use std::time::Instant;
 
 use evershard_proto::key::id_of;
@@ -17,9 +16,9 @@ use evershard_proto::v1::exchange_request::Request;
 use evershard_proto::v1::{Consistency, ScanReply, ScanRequest, SizeReply, SizeRequest};
 use futures_util::future::try_join_all;
 
-use crate::Error;
 use crate::client::{Client, Inner};
 use crate::replica_call::{AskedTerms, ReadTerms, ReplicaCall};
+use crate::{Error, Table};
 
 /// How to read a table as a whole.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -57,7 +56,8 @@ pub struct ScanPiece {
 /// A table being read; see the module.
 #[derive(Debug)]
 pub struct TableScan {
-    inner: Arc<Inner>,
+    source: Table,
+    /// Fixed from the first piece on.
     table: u32,
     dim: usize,
     options: ScanOptions,
@@ -70,28 +70,29 @@ pub struct TableScan {
 }
 
 impl TableScan {
-    pub(crate) fn new(inner: Arc<Inner>, table: u32, dim: usize, options: ScanOptions) -> Self {
-        TableScan { inner, table, dim, options, groups: None, from_key: 0, index: 0, has_begun: false }
+    pub(crate) fn new(source: Table, options: ScanOptions) -> Self {
+        let (table, dim) = (source.number(), source.dim());
+        TableScan { source, table, dim, options, groups: None, from_key: 0, index: 0, has_begun: false }
     }
 
     /// The next rows; `None` at the end. After an error it may be called again, and goes on where it was.
     ///
     /// # Errors
-    /// [`Error::Refused`], with UNKNOWN_GROUP when a checkpoint was restored since the first piece; [`Error::Unavailable`].
+    /// [`Error::Refused`], with UNKNOWN_GROUP or UNKNOWN_TABLE when a checkpoint was restored since the first piece; [`Error::Unavailable`].
     pub async fn next_piece(&mut self) -> Result<Option<ScanPiece>, Error> {
         loop {
-            let deadline = Client::deadline(&self.inner);
+            let deadline = Client::deadline(&self.source.inner);
             let group = match &self.groups {
                 Some(groups) => groups.front().copied(),
                 None => {
                     self.options.terms(0).check()?;
-                    let routing = self.inner.routing.table(deadline).await?;
+                    let routing = self.source.inner.routing.table(deadline).await?;
                     let groups: VecDeque<u64> = routing.shards.iter().map(|shard| shard.group).collect();
                     self.groups.insert(groups).front().copied()
                 }
             };
             let Some(group) = group else { return Ok(None) };
-            if let Some(successors) = self.inner.routing.splits.successors(group) {
+            if let Some(successors) = self.source.inner.routing.splits.successors(group) {
                 // Continues at the same key, in the successor that has it.
                 let next = successors.partition_point(|(_, keys)| *keys.start() <= self.from_key);
                 let groups = self.groups.get_or_insert_default();
@@ -118,12 +119,16 @@ impl TableScan {
                     rows_max,
                 })
             };
-            let asked = call.ask(&self.inner, under, |reply| self.take(group, reply)).await;
+            let asked = call.ask(&self.source.inner, under, |reply| self.take(group, reply)).await;
             let is_gone = asked.as_ref().is_err_and(Error::is_gone);
-            if is_gone && self.inner.routing.splits.contains(group) {
+            if is_gone && self.source.inner.routing.splits.contains(group) {
                 continue;
             }
-            if is_gone && !self.has_begun {
+            if let Err(error) = &asked
+                && !self.has_begun
+                && (is_gone || self.source.was_renumbered(table, error).await)
+            {
+                self.table = self.source.number();
                 (self.groups, self.from_key, self.index) = (None, 0, 0);
                 continue;
             }
@@ -139,7 +144,7 @@ impl TableScan {
             }
             if !piece.ids.is_empty() {
                 self.has_begun = true;
-                self.inner.stats.pulled(piece.ids.len() as u64);
+                self.source.inner.stats.pulled(piece.ids.len() as u64);
                 return Ok(Some(piece));
             }
         }

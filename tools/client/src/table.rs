@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use evershard_proto::push_body::{Encoding, Operation, counts_occurrences};
-use evershard_proto::v1::{Optimizer, SetOptimizerRequest, TableDefinition};
+use evershard_proto::v1::{ErrorKind, Optimizer, SetOptimizerRequest, TableDefinition, TableDescription};
 
 use crate::Error;
 use crate::client::{Client, Inner};
@@ -15,14 +15,45 @@ use crate::scan::{self, ScanOptions, TableScan};
 #[derive(Debug, Clone)]
 pub struct Table {
     pub(crate) inner: Arc<Inner>,
+    /// When the handle was made.
     number: u32,
+    origin: u32,
     definition: Arc<TableDefinition>,
     encoding: Encoding,
 }
 
 impl Table {
-    pub(crate) fn new(inner: Arc<Inner>, number: u32, definition: TableDefinition) -> Self {
-        Table { inner, number, definition: Arc::new(definition), encoding: Encoding::F32 }
+    pub(crate) fn new(inner: Arc<Inner>, description: &TableDescription) -> Self {
+        let number = description.number;
+        let origin = if description.origin == 0 { number } else { description.origin };
+        let definition = Arc::new(description.definition.clone().unwrap_or_default());
+        Table { inner, number, origin, definition, encoding: Encoding::F32 }
+    }
+
+    /// The same table through another client.
+    pub(crate) fn through(&self, inner: Arc<Inner>) -> Self {
+        Table { inner, ..self.clone() }
+    }
+
+    /// Whether a call that used the number `used` failed because the namespace was restored, and should be repeated.
+    pub(crate) async fn was_renumbered(&self, used: u32, error: &Error) -> bool {
+        error.kind() == ErrorKind::UnknownTable
+            && self.inner.refresh_numbers().await.is_ok()
+            && self.number() != used
+    }
+
+    /// Runs `call` with the table's number, and again if a restore has changed it.
+    async fn with_number<T, F: Future<Output = Result<T, Error>>>(
+        &self,
+        call: impl Fn(u32) -> F,
+    ) -> Result<T, Error> {
+        loop {
+            let number = self.number();
+            match call(number).await {
+                Err(error) if self.was_renumbered(number, &error).await => {}
+                result => return result,
+            }
+        }
     }
 
     /// The same table; gradients pushed through this handle travel as `encoding`, unless a push says otherwise.
@@ -50,10 +81,16 @@ impl Table {
         self.definition.dim as usize
     }
 
-    /// The table's permanent number.
+    /// The number that the servers use for the table. A restore of its namespace changes it, and the handle follows.
     #[must_use]
     pub fn number(&self) -> u32 {
-        self.number
+        self.inner.routing.renumbered(self.origin).unwrap_or(0).max(self.number)
+    }
+
+    /// The table's first number, which identifies it across restores of its namespace.
+    #[must_use]
+    pub fn origin(&self) -> u32 {
+        self.origin
     }
 
     /// How it was defined when this handle was made. See [`Table::set_optimizer`].
@@ -75,13 +112,15 @@ impl Table {
     /// sense; UNKNOWN_TABLE. [`Error::Unavailable`]: it may be changed or not, on some shards already; the servers finish
     /// what they began, and the call may be made again.
     pub async fn set_optimizer(&self, optimizer: Optimizer) -> Result<Table, Error> {
-        let request = SetOptimizerRequest {
-            name: self.name().to_owned(),
-            number: self.number,
-            optimizer: Some(optimizer),
-            expected_version: None,
+        let set = |number| {
+            self.inner.admin.set_optimizer(SetOptimizerRequest {
+                name: self.name().to_owned(),
+                number,
+                optimizer: Some(optimizer),
+                expected_version: None,
+            })
         };
-        let description = self.inner.admin.set_optimizer(request).await?;
+        let description = self.with_number(set).await?;
         let definition = description.definition.map_or_else(|| self.definition.clone(), Arc::new);
         Ok(Table { definition, ..self.clone() })
     }
@@ -120,15 +159,20 @@ impl Table {
         options: PullOptions,
         out: &mut [f32],
     ) -> Result<PullInfo, Error> {
-        let wanted = Wanted::all(self.number, self.dim(), ids);
-        pull::pull(&self.inner, wanted, options, out).await
+        loop {
+            let wanted = Wanted::all(self.number(), self.dim(), ids);
+            match pull::pull(&self.inner, wanted, options, out).await {
+                Err(error) if self.was_renumbered(wanted.table, &error).await => {}
+                result => return result,
+            }
+        }
     }
 
     /// Begins to read the whole table, in pieces of bounded size, in no particular order: the rows that exist. While pushes go
     /// on the pieces are of different moments, each whole in itself.
     #[must_use]
     pub fn scan(&self, options: ScanOptions) -> TableScan {
-        TableScan::new(self.inner.clone(), self.number, self.dim(), options)
+        TableScan::new(self.clone(), options)
     }
 
     /// How many rows exist: pushed or assigned, and not removed.
@@ -136,7 +180,7 @@ impl Table {
     /// # Errors
     /// As [`Table::pull`]; [`Error::Unavailable`] when a replica that was just started has not counted within the deadline.
     pub async fn size(&self, options: ScanOptions) -> Result<u64, Error> {
-        scan::size(&self.inner, self.number, options).await
+        self.with_number(|number| scan::size(&self.inner, number, options)).await
     }
 
     /// The exact best `k` rows for each of `queries` (`n x dim`), found by the servers. Rows that were never written, and
@@ -159,7 +203,7 @@ impl Table {
         k: u32,
         options: crate::TopKOptions<'_>,
     ) -> Result<Vec<crate::Matches>, Error> {
-        crate::top_k::search(self, queries, k, options).await
+        self.with_number(|_| crate::top_k::search(self, queries, k, options)).await
     }
 
     /// Pushes gradients (`ids.len() x dim`); returns when a quorum has them and they are applied, each exactly once.
@@ -249,7 +293,7 @@ impl Table {
     /// # Errors
     /// As [`Table::push`]; a [`Error::PartialPush`] names no ids, and its retry clears the shards that have not answered.
     pub async fn clear(&self) -> Result<PushReceipt, Error> {
-        push::clear(&self.inner, self.number).await?.wait().await
+        self.with_number(|number| async move { push::clear(&self.inner, number).await?.wait().await }).await
     }
 
     /// Pulls the rows, then pushes to them: the rows are those before the push.
@@ -314,7 +358,7 @@ impl Table {
         let (name, dim) = (self.name(), self.dim());
         let counts = counts_occurrences(&self.definition);
         Content {
-            table: self.number,
+            table: self.number(),
             name,
             dim,
             operation,

@@ -139,8 +139,7 @@ impl Worker {
     /// The same table, through this worker.
     #[must_use]
     pub fn table(&self, table: &Table) -> Table {
-        Table::new(self.client.inner.clone(), table.number(), table.definition().clone())
-            .with_encoding(table.encoding())
+        table.through(self.client.inner.clone())
     }
 
     /// Counters of this worker's pushes and pulls.

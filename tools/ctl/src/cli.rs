@@ -3,12 +3,13 @@
 use std::path::PathBuf;
 
 use clap::{Args, Parser, Subcommand, ValueEnum};
+use evershard_proto::namespace::Scope;
 use serde::{Deserialize, Serialize};
 
 use crate::colour;
 use crate::commands::{
-    certs, checkpoint, cluster, completions, context, health, job, man, node, scrub, shard, status, table,
-    top,
+    certs, checkpoint, cluster, completions, context, health, job, man, namespace, node, scrub, shard,
+    status, table, top,
 };
 use crate::settings::TIMEOUT_MAX;
 
@@ -50,6 +51,10 @@ pub(crate) struct Flags {
     /// Named cluster from the configuration file [env: EVERSHARD_CONTEXT] [default: the current context]
     #[arg(long, global = true, value_name = "NAME")]
     pub(crate) context: Option<String>,
+    /// Namespace of tables, jobs and checkpoints, or '*' for the whole cluster [env: EVERSHARD_NAMESPACE]
+    /// [default: default]
+    #[arg(long, global = true, value_name = "NAME")]
+    pub(crate) namespace: Option<Scope>,
     /// Output format [env: EVERSHARD_OUTPUT] [default: table]
     #[arg(long, global = true, value_enum)]
     pub(crate) output: Option<Output>,
@@ -126,13 +131,16 @@ pub(crate) enum Command {
     /// Manage shards (key ranges, each a Raft group).
     #[command(subcommand)]
     Shard(shard::ShardCommand),
+    /// List namespaces and set their quotas.
+    #[command(subcommand)]
+    Namespace(namespace::NamespaceCommand),
     /// Manage tables and their rows.
     #[command(subcommand)]
     Table(table::TableCommand),
     /// Manage training jobs and inspect their workers, clocks and waits.
     #[command(subcommand)]
     Job(job::JobCommand),
-    /// Manage cluster-wide checkpoints in a directory or bucket.
+    /// Manage checkpoints in a directory or bucket.
     #[command(subcommand)]
     Checkpoint(checkpoint::CheckpointCommand),
     /// Check that the replicas of every shard are bit-identical.

@@ -63,8 +63,8 @@ impl Tone {
     pub(crate) fn of_state(state: &str) -> Self {
         match state {
             "up" | "runs" | "live" => Tone::Good,
-            "starting" | "draining" | "absent" => Tone::Warning,
-            "down" | "dead" | "aborted" => Tone::Bad,
+            "starting" | "draining" | "absent" | "not ready" => Tone::Warning,
+            "down" | "dead" | "aborted" | "expired" | "denied" => Tone::Bad,
             _ => Tone::Plain,
         }
     }

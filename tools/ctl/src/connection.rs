@@ -4,11 +4,13 @@ use std::future::Future;
 use std::time::Duration;
 
 use evershard_proto::limits::MESSAGE_BYTES_MAX;
+use evershard_proto::shard_command::CLUSTER_VERSION_NAMESPACES;
 use evershard_proto::v1::admin_service_client::AdminServiceClient;
 use evershard_proto::v1::checkpoint_service_client::CheckpointServiceClient;
 use evershard_proto::v1::cluster_service_client::ClusterServiceClient;
 use evershard_proto::v1::job_service_client::JobServiceClient;
 use evershard_proto::v1::monitor_service_client::MonitorServiceClient;
+use evershard_proto::v1::namespace_service_client::NamespaceServiceClient;
 use evershard_proto::v1::parameter_service_client::ParameterServiceClient;
 use evershard_proto::v1::{GetRoutingRequest, Routing};
 use evershard_security::{Channel, Connector};
@@ -71,6 +73,10 @@ impl Node {
         MonitorServiceClient::new(self.channel.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX)
     }
 
+    pub(crate) fn namespaces(&self) -> NamespaceServiceClient<Channel> {
+        NamespaceServiceClient::new(self.channel.clone())
+    }
+
     pub(crate) fn parameters(&self) -> ParameterServiceClient<Channel> {
         ParameterServiceClient::new(self.channel.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX)
     }
@@ -112,6 +118,12 @@ impl Connection {
             nodes.push(Node::new(&node.address, &connector)?);
         }
         Ok(Connection { routing, nodes, connector, deadline, seconds: global.timeout })
+    }
+
+    /// Guards requests whose namespace an older server would ignore.
+    pub(crate) fn require_namespaces(&self) -> Result<(), CtlError> {
+        let version = self.routing.cluster_version;
+        if version < CLUSTER_VERSION_NAMESPACES { Err(CtlError::NoNamespaces { version }) } else { Ok(()) }
     }
 
     /// Every node, by its number.

@@ -22,6 +22,11 @@ pub(crate) enum CtlError {
     /// A node answers, but no cluster was created.
     #[error("{address} runs but belongs to no cluster yet: create one with `evershardctl cluster init`")]
     NotInitialized { address: String },
+    /// The cluster is too old for the command.
+    #[error(
+        "cluster version {version} has no namespaces: upgrade all nodes, then run `evershardctl cluster raise-version`"
+    )]
+    NoNamespaces { version: u32 },
     /// A node refused.
     #[error("{address} refused to {action}: {message}")]
     Refused { address: String, action: &'static str, message: String },
@@ -142,6 +147,7 @@ impl CtlError {
             | CtlError::NotWritten(_)
             | CtlError::NotWhole { .. }
             | CtlError::NotInitialized { .. }
+            | CtlError::NoNamespaces { .. }
             | CtlError::Refused { .. }
             | CtlError::Unknown { .. }
             | CtlError::BadReply { .. }

@@ -1,5 +1,6 @@
 //! A directory with a CA, the node certificates that it signed, and tokens. All methods block on the disk.
 
+use std::collections::BTreeMap;
 use std::io::Write;
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::{Path, PathBuf};
@@ -10,7 +11,7 @@ use rcgen::{
 };
 use time::{Duration, OffsetDateTime};
 
-use crate::access_list::{check_name, hex};
+use crate::access_list::hex;
 use crate::node_tls::{Loaded, server_name};
 use crate::{AccessList, Credentials, Grant, NODE_NAME, NodeFiles, Role, SecurityError, hash_token, pem};
 
@@ -19,6 +20,23 @@ pub const DEFAULT_DAYS: u32 = 365;
 const CA_DAYS: u32 = 3650;
 const SECRET: u32 = 0o600;
 const PUBLIC: u32 = 0o644;
+
+/// What a new token allows. A [`Role`] converts to that role on the whole cluster, without an expiry.
+#[derive(Debug, Clone, Default)]
+pub struct Permissions {
+    /// The role on the whole cluster.
+    pub role: Option<Role>,
+    /// The roles in single namespaces.
+    pub namespaces: BTreeMap<String, Role>,
+    /// Unix time in seconds.
+    pub expires_at: Option<u64>,
+}
+
+impl From<Role> for Permissions {
+    fn from(role: Role) -> Self {
+        Permissions { role: Some(role), ..Self::default() }
+    }
+}
 
 /// See the module.
 #[derive(Debug, Clone)]
@@ -86,7 +104,7 @@ impl Authority {
         }
         let key = KeyPair::generate().map_err(invalid)?;
         let certificate = ca_params().self_signed(&key).map_err(invalid)?;
-        let grants = Role::ALL.into_iter().map(|role| self.new_token(&role.to_string(), role));
+        let grants = Role::ALL.into_iter().map(|role| self.new_token(&role.to_string(), role.into()));
         self.write_list(&AccessList { grants: grants.collect::<Result<_, _>>()? })?;
         write(&key_file, &key.serialize_pem(), SECRET)?;
         write(&self.ca_file(), &certificate.pem(), PUBLIC)
@@ -160,14 +178,13 @@ impl Authority {
     /// Creates a token and adds it to the access file.
     ///
     /// # Errors
-    /// The name is invalid or taken, or the access file is unusable.
-    pub fn add_token(&self, name: &str, role: Role) -> Result<(), SecurityError> {
-        check_name(name)?;
+    /// The name is invalid or taken, no role is given, or the access file is unusable.
+    pub fn add_token(&self, name: &str, permissions: impl Into<Permissions>) -> Result<(), SecurityError> {
         self.change_list(|list| {
             if list.grants.iter().any(|grant| grant.name == name) {
                 return Err(invalid(format!("there is already a token named {name}")));
             }
-            list.grants.push(self.new_token(name, role)?);
+            list.grants.push(self.new_token(name, permissions.into())?);
             Ok(())
         })
     }
@@ -199,12 +216,15 @@ impl Authority {
         self.write_list(&list)
     }
 
-    fn new_token(&self, name: &str, role: Role) -> Result<Grant, SecurityError> {
+    fn new_token(&self, name: &str, permissions: Permissions) -> Result<Grant, SecurityError> {
         let random: [u8; 32] =
             ring::rand::generate(&ring::rand::SystemRandom::new()).map_err(invalid)?.expose();
         let token = format!("es_{}", hex(&random));
+        let Permissions { role, namespaces, expires_at } = permissions;
+        let grant = Grant { name: name.to_owned(), role, sha256: hash_token(&token), expires_at, namespaces };
+        grant.check()?;
         write(&self.token_file(name), &format!("{token}\n"), SECRET)?;
-        Ok(Grant { name: name.to_owned(), role, sha256: hash_token(&token) })
+        Ok(grant)
     }
 
     fn write_list(&self, list: &AccessList) -> Result<(), SecurityError> {

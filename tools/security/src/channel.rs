@@ -1,4 +1,4 @@
-//! A gRPC channel that adds the bearer token to each call.
+//! A gRPC channel that adds the bearer token and the namespace to each call.
 
 use std::error::Error;
 use std::sync::Arc;
@@ -14,6 +14,8 @@ use tonic::codegen::{BoxFuture, Service, http};
 use crate::resolver::Resolver;
 use crate::{Credentials, DENIED, SecurityError, pem};
 
+/// Equals `evershard_proto::namespace::METADATA`. This crate does not depend on the protocol.
+pub const NAMESPACE_METADATA: &str = "evershard-namespace";
 const REREAD_AFTER: Duration = Duration::from_secs(1);
 
 /// Produces the `authorization` header.
@@ -65,6 +67,7 @@ pub struct Channel {
     pub(crate) bearer: Option<Arc<Bearer>>,
     /// Of a channel that connects on first use, whose name is resolved before the connect timeout starts.
     pub(crate) host: Option<Arc<(Resolver, String)>>,
+    pub(crate) namespace: Option<Arc<str>>,
 }
 
 impl Service<http::Request<Body>> for Channel {
@@ -79,7 +82,7 @@ impl Service<http::Request<Body>> for Channel {
     fn call(&mut self, mut request: http::Request<Body>) -> Self::Future {
         // The original holds the slot that `poll_ready` reserved.
         let spare = self.clone();
-        let Channel { mut inner, bearer, host } = std::mem::replace(self, spare);
+        let Channel { mut inner, bearer, host, namespace } = std::mem::replace(self, spare);
         Box::pin(async move {
             if let Some((resolver, host)) = host.as_deref() {
                 resolver.prepare(host).await.map_err(|error| Status::unavailable(error.to_string()))?;
@@ -89,9 +92,28 @@ impl Service<http::Request<Body>> for Channel {
             {
                 request.headers_mut().insert(AUTHORIZATION, header);
             }
-            inner.call(request).await.map_err(status_of)
+            let Some(namespace) = namespace else { return inner.call(request).await.map_err(status_of) };
+            let header = HeaderValue::from_str(&namespace)
+                .map_err(|_| Status::invalid_argument(format!("{namespace:?} is not a namespace")))?;
+            request.headers_mut().insert(NAMESPACE_METADATA, header);
+            let response = inner.call(request).await.map_err(status_of)?;
+            check_echo(&namespace, &response)?;
+            Ok(response)
         })
     }
+}
+
+/// An older server ignores the header and answers for the default namespace, which is also its whole cluster.
+fn check_echo(namespace: &str, response: &http::Response<Body>) -> Result<(), Status> {
+    let header = |name: &str| response.headers().get(name);
+    let failed = !response.status().is_success() || header("grpc-status").is_some_and(|code| code != "0");
+    if failed || namespace == "*" || header(NAMESPACE_METADATA).is_some_and(|echo| echo == namespace) {
+        return Ok(());
+    }
+    Err(Status::permission_denied(format!(
+        "{DENIED}this server has no namespaces; to use {namespace:?}, upgrade all nodes and run \
+         `evershardctl cluster raise-version`"
+    )))
 }
 
 fn denied(error: &SecurityError) -> Status {

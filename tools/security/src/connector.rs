@@ -26,6 +26,7 @@ use crate::{
 pub struct Connector {
     identity: Identity,
     resolver: Resolver,
+    namespace: Option<Arc<str>>,
 }
 
 #[derive(Debug, Clone)]
@@ -47,6 +48,7 @@ impl Connector {
         Connector {
             identity: Identity::Client(Arc::new(Bearer::new(credentials))),
             resolver: Resolver::default(),
+            namespace: None,
         }
     }
 
@@ -54,7 +56,20 @@ impl Connector {
     /// addresses, which a cluster may have stored before it was secured.
     #[must_use]
     pub fn for_node(tls: Arc<NodeTls>, allow_plaintext: bool) -> Self {
-        Connector { identity: Identity::Node { tls, allow_plaintext }, resolver: Resolver::default() }
+        Connector {
+            identity: Identity::Node { tls, allow_plaintext },
+            resolver: Resolver::default(),
+            namespace: None,
+        }
+    }
+
+    /// Makes every call select `namespace`, or the whole cluster for `*`.
+    ///
+    /// The reply of a server without namespaces becomes `PERMISSION_DENIED`. That server has run the call by then,
+    /// so start with a read.
+    #[must_use]
+    pub fn in_namespace(self, namespace: &str) -> Self {
+        Connector { namespace: (namespace != "default").then(|| namespace.into()), ..self }
     }
 
     /// A channel that connects on first use, and again after a failure.
@@ -65,7 +80,7 @@ impl Connector {
             None => (None, endpoint.connect_with_connector_lazy(self.tcp())),
         };
         let host = Some(Arc::new((self.resolver.clone(), host_of(endpoint).to_owned())));
-        Channel { inner, bearer, host }
+        Channel { inner, bearer, host, namespace: self.namespace.clone() }
     }
 
     /// Connects now.
@@ -81,7 +96,12 @@ impl Connector {
             Some(dialer) => (self.bearer(), endpoint.connect_with_connector(dialer).await),
             None => (None, endpoint.connect_with_connector(self.tcp()).await),
         };
-        Ok(Channel { bearer, inner: connected.map_err(status_of)?, host: None })
+        Ok(Channel {
+            bearer,
+            inner: connected.map_err(status_of)?,
+            host: None,
+            namespace: self.namespace.clone(),
+        })
     }
 
     fn tcp(&self) -> HttpConnector<Resolver> {

@@ -12,7 +12,7 @@ use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::server::danger::ClientCertVerifier;
 use rustls::server::{NoServerSessionStorage, ParsedCertificate, WebPkiClientVerifier};
-use rustls::{CertificateError, ClientConfig, ServerConfig};
+use rustls::{CertificateError, ClientConfig, RootCertStore, ServerConfig};
 
 use crate::error::explain;
 use crate::{SecurityError, pem};
@@ -63,6 +63,7 @@ pub(crate) struct Loaded {
     grpc: Arc<ServerConfig>,
     http: Arc<ServerConfig>,
     expires_at: Option<u64>,
+    authority_expires_at: Option<u64>,
 }
 
 impl NodeTls {
@@ -89,10 +90,16 @@ impl NodeTls {
         Ok(true)
     }
 
-    /// When the certificate expires, in Unix seconds.
+    /// When the certificate, or an intermediate that it needs, expires, in Unix seconds.
     #[must_use]
     pub fn expires_at(&self) -> Option<u64> {
         self.loaded.read().expires_at
+    }
+
+    /// When the CA that signed the certificate expires, in Unix seconds.
+    #[must_use]
+    pub fn authority_expires_at(&self) -> Option<u64> {
+        self.loaded.read().authority_expires_at
     }
 
     /// For accepting one connection.
@@ -140,14 +147,13 @@ impl Loaded {
                 format!("a node certificate needs the DNS name {NODE_NAME}"),
             ));
         }
-        // Verifying at the end of time reports the expiry date, without a second X.509 parser.
-        let end_of_time = UnixTime::since_unix_epoch(Duration::from_secs(u64::MAX));
-        let expires_at = match clients.verify_client_cert(own, issuers, end_of_time) {
-            Err(rustls::Error::InvalidCertificate(CertificateError::ExpiredContext {
-                not_after, ..
-            })) => Some(not_after.as_secs()),
-            _ => None,
-        };
+        let expiry = |certificate: &CertificateDer<'_>| expiry_of(&*clients, certificate);
+        let ends_chain = |at: &u64| clients.verify_client_cert(own, issuers, unix_time(at + 1)).is_err();
+        let expires_at =
+            chain.iter().filter_map(expiry).filter(|at| *at >= now.as_secs()).filter(ends_chain).min();
+        let authorities = pem::certificates(&files.ca, &texts[2])?;
+        let authority_expires_at =
+            authorities.iter().filter(|ca| has_signed(ca, &chain)).filter_map(expiry).max();
 
         let server = |verifier: Arc<dyn ClientCertVerifier>, protocol: &[u8]| {
             let mut config = ServerConfig::builder_with_provider(pem::provider())
@@ -163,8 +169,30 @@ impl Loaded {
         let http = server(WebPkiClientVerifier::no_client_auth(), b"http/1.1").map_err(bad_cert)?;
         let client = pem::client_config(roots, |builder| builder.with_client_auth_cert(chain, key))
             .map_err(bad_cert)?;
-        Ok(Loaded { texts, client, grpc, http, expires_at })
+        Ok(Loaded { texts, client, grpc, http, expires_at, authority_expires_at })
     }
+}
+
+fn unix_time(seconds: u64) -> UnixTime {
+    UnixTime::since_unix_epoch(Duration::from_secs(seconds))
+}
+
+/// Verifying at the end of time reports the expiry date, without a second X.509 parser.
+fn expiry_of(verifier: &dyn ClientCertVerifier, certificate: &CertificateDer<'_>) -> Option<u64> {
+    match verifier.verify_client_cert(certificate, &[], unix_time(u64::MAX)) {
+        Err(rustls::Error::InvalidCertificate(CertificateError::ExpiredContext { not_after, .. })) => {
+            Some(not_after.as_secs())
+        }
+        _ => None,
+    }
+}
+
+fn has_signed(authority: &CertificateDer<'_>, chain: &[CertificateDer<'_>]) -> bool {
+    let mut roots = RootCertStore::empty();
+    roots.add_parsable_certificates([authority.clone()]);
+    let verifier = WebPkiClientVerifier::builder_with_provider(roots.into(), pem::provider()).build();
+    verifier
+        .is_ok_and(|verifier| verifier.verify_client_cert(&chain[0], &chain[1..], UnixTime::now()).is_ok())
 }
 
 /// Whether a verified certificate identifies a node.

@@ -14,7 +14,7 @@ use super::operations::backups::{self, Until};
 use super::operations::faults::{self, Target};
 use super::operations::jobs::{self, Job, Mode, Plan, Point};
 use super::operations::tables::{self, Reading};
-use super::operations::{audit, losses, placement};
+use super::operations::{audit, losses, namespaces, placement};
 use super::world::Turn;
 use crate::fault::Fault;
 
@@ -32,6 +32,9 @@ pub(super) enum Operation {
     RestoreTable { checkpoint: u32, table: u32 },
     Replay { checkpoint: u32, until: Until },
     ExportSince { checkpoint: u32 },
+    NamespaceTrain { namespace: u32, steps: u32 },
+    NamespaceCheckpoint { namespace: u32 },
+    NamespaceRestore { checkpoint: u32, fork: bool },
     AddNode,
     Drain { node: u32 },
     Move { shard: u32, from: u32, to: u32 },
@@ -84,6 +87,9 @@ impl Operation {
             Self::RestoreTable { checkpoint, table } => backups::restore_table(turn, checkpoint, table).await,
             Self::Replay { checkpoint, until } => backups::replay(turn, checkpoint, until).await,
             Self::ExportSince { checkpoint } => backups::export_since(turn, checkpoint).await,
+            Self::NamespaceTrain { namespace, steps } => namespaces::train(turn, namespace, steps).await,
+            Self::NamespaceCheckpoint { namespace } => namespaces::checkpoint(turn, namespace).await,
+            Self::NamespaceRestore { checkpoint, fork } => namespaces::restore(turn, checkpoint, fork).await,
             Self::AddNode => placement::add_node(turn).await,
             Self::Drain { node } => placement::drain(turn, node).await,
             Self::Move { shard, from, to } => placement::move_one(turn, shard, from, to).await,
@@ -185,6 +191,15 @@ pub(super) const KINDS: &[Kind] = &[
     })
     .only(|setup| setup.archive),
     kind("export-since", |dice| Operation::ExportSince { checkpoint: dice.early() }),
+    kind("namespace-train", |dice| Operation::NamespaceTrain {
+        namespace: dice.early(),
+        steps: dice.random.random_range(1..=6),
+    }),
+    kind("namespace-checkpoint", |dice| Operation::NamespaceCheckpoint { namespace: dice.early() }),
+    kind("namespace-restore", |dice| Operation::NamespaceRestore {
+        checkpoint: dice.early(),
+        fork: dice.random.random(),
+    }),
     kind("add-node", |_| Operation::AddNode).only(is_small),
     kind("drain", |dice| Operation::Drain { node: dice.pick() }).only(is_small),
     kind("move", |dice| Operation::Move { shard: dice.pick(), from: dice.pick(), to: dice.pick() })

@@ -138,10 +138,10 @@ mod tests {
     }
 
     #[test]
-    fn aiming_plans_every_pair_within_sixty_histories() {
+    fn aiming_plans_every_pair_within_seventy_histories() {
         let kinds: Vec<&Kind> = KINDS.iter().collect();
         let mut covered = Pairs::default();
-        for seed in 0..60 {
+        for seed in 0..70 {
             let steps = generate(seed, &kinds, 24, Some(&covered)).steps;
             for (at, step) in steps.iter().enumerate() {
                 for (earlier, overlap) in neighbors(&steps[..at]) {

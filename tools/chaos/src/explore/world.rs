@@ -14,6 +14,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use evershard::{CachedRows, Client, ClientOptions, Table, Tensor};
+use evershard_proto::namespace::DEFAULT;
 use tokio::sync::{Mutex, OwnedMutexGuard, RwLock};
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
@@ -22,6 +23,7 @@ use super::ctl::{Ctl, Reply};
 use super::finding::Outcome;
 use super::history::Setup;
 use super::model::{Contents, Model, Seen, Time, Window};
+use super::operations::namespaces::Namespaces;
 use super::watch::Watch;
 use crate::cluster::{Cluster, Look, Shape};
 use crate::error::ChaosError;
@@ -83,6 +85,8 @@ pub(super) struct World {
     /// By table number.
     pub(super) cached_rows: RefCell<BTreeMap<u32, CachedRows>>,
     pub(super) checkpoints: RefCell<Vec<Rc<Saved>>>,
+    /// Locked like a table.
+    pub(super) namespaces: Mutex<Namespaces>,
     pub(super) watch: RefCell<Watch>,
     /// Counts full restores and unsafe recoveries.
     pub(super) era: Cell<u64>,
@@ -118,7 +122,7 @@ impl World {
             Shape { program: settings.server.clone(), nodes, shards, replicas, server_args, tls: false };
         let cluster = Cluster::start(&shape, dir).await?;
         cluster.await_leaders().await?;
-        let client = connect(&cluster, settings).await?;
+        let client = connect(&cluster, settings, DEFAULT).await?;
         let world = World {
             setup: setup.clone(),
             settings: settings.clone(),
@@ -129,6 +133,7 @@ impl World {
             handles: RefCell::default(),
             cached_rows: RefCell::default(),
             checkpoints: RefCell::default(),
+            namespaces: Mutex::default(),
             watch: RefCell::default(),
             era: Cell::default(),
             data: RwLock::default(),
@@ -169,7 +174,11 @@ impl World {
     }
 
     pub(super) async fn connect(&self) -> Outcome<Client> {
-        Ok(connect(&self.cluster, &self.settings).await?)
+        self.connect_to(DEFAULT).await
+    }
+
+    pub(super) async fn connect_to(&self, namespace: &str) -> Outcome<Client> {
+        Ok(connect(&self.cluster, &self.settings, namespace).await?)
     }
 
     /// Replaces the shared client, whose session has ended.
@@ -208,9 +217,17 @@ impl World {
     }
 }
 
-async fn connect(cluster: &Cluster, settings: &Settings) -> Result<Client, evershard::Error> {
+async fn connect(
+    cluster: &Cluster,
+    settings: &Settings,
+    namespace: &str,
+) -> Result<Client, evershard::Error> {
     // The executor's deadline comes first, so a call never ends with an unknown outcome.
-    let options = ClientOptions { deadline: 10 * settings.heal_within, ..ClientOptions::default() };
+    let options = ClientOptions {
+        deadline: 10 * settings.heal_within,
+        namespace: namespace.to_owned(),
+        ..ClientOptions::default()
+    };
     Client::connect_with(&cluster.endpoints(), options, cluster.credentials()).await
 }
 

@@ -15,7 +15,7 @@ use tokio::sync::oneshot;
 use super::{PushReceipt, submit};
 use crate::client::{Client, Inner};
 use crate::push_lane::{InFlight, MessageContent, ParkedPush, Settled};
-use crate::{Error, PartialPush, Refusal};
+use crate::{Error, ErrorKind, PartialPush, Refusal};
 
 /// One message of a push.
 #[derive(Debug)]
@@ -113,6 +113,10 @@ impl PushHandle {
                 pause.await;
             }
             self.settle().await?;
+        }
+        if self.first_refusal.as_ref().is_some_and(|refusal| refusal.kind == ErrorKind::UnknownTable) {
+            // If the namespace was restored, the next push reaches the restored table.
+            let _ = self.inner.refresh_numbers().await;
         }
         self.conclude()
     }

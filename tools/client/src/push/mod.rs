@@ -172,6 +172,7 @@ async fn send(
 /// Refuses what cannot be meant, and tells the servers of values that are not finite if that is why: they never see them.
 /// Returns whether packing is certain to succeed.
 async fn check_whole(inner: &Inner, contents: &[Content<'_>], options: PushOptions) -> Result<bool, Error> {
+    inner.check_not_restored()?;
     // A message has NaN where it has none, and the servers look at the others: here, so that nothing of the push is applied.
     if let Some(lr) = options.lr.filter(|lr| !(lr.is_finite() && *lr >= 0.0)) {
         let what = format!("push refused: learning rate {lr} must be finite and at least 0");
@@ -220,6 +221,7 @@ pub(crate) async fn clear(inner: &Arc<Inner>, table: u32) -> Result<PushHandle, 
     let deadline = Client::deadline(inner);
     let routing = inner.routing.table(deadline).await?;
     let mut handle = PushHandle::new(inner.clone());
+    inner.check_not_restored()?;
     handle.receipt = PushReceipt { messages: routing.shards.len(), rows: 0 };
     inner.residuals.lock().forget_table(table);
     for shard in &routing.shards {

@@ -79,6 +79,16 @@ impl RoutingCache {
         self.table.read().clone()
     }
 
+    /// The number that the last known namespace restore gave to a table.
+    pub(crate) fn renumbered(&self, origin: u32) -> Option<u32> {
+        self.table.read().as_ref()?.renumbered.get(&origin).copied()
+    }
+
+    /// The highest such number, which rises with every namespace restore.
+    pub(crate) fn last_renumbered(&self) -> u32 {
+        self.table.read().as_ref().and_then(|table| table.renumbered.values().max().copied()).unwrap_or(0)
+    }
+
     /// What everything is asked under.
     pub(crate) fn recovery_epoch(&self) -> u64 {
         self.channels.recovery_epoch()

@@ -35,6 +35,11 @@ type Refreshed = Result<Arc<RoutingTable>, ErrorDetail>;
 /// The outcome of a round of questions, for all who wait for it.
 pub(super) type Round = Shared<BoxFuture<'static, Refreshed>>;
 
+/// Whether a node rejected the credentials or the namespace.
+fn is_refusal(error: &ErrorDetail) -> bool {
+    error.message.starts_with(DENIED) || error.kind() == ErrorKind::Invalid
+}
+
 impl RoutingCache {
     /// Refreshes now and then, so that an idle client knows the new nodes before the last of the old ones goes.
     pub(crate) async fn keep_fresh(self: Arc<Self>) {
@@ -59,7 +64,7 @@ impl RoutingCache {
             if last.kind() == ErrorKind::WrongCluster {
                 return Err(Error::refused(ErrorKind::WrongCluster, last.message));
             }
-            if last.message.starts_with(DENIED) && self.known().is_none() {
+            if is_refusal(&last) && self.known().is_none() {
                 return Err(Error::invalid(last.message));
             }
             let pause = backoff.pause(last.retry_after_ms);
@@ -131,9 +136,8 @@ impl RoutingCache {
                     ask_next = true;
                     // Nodes of another cluster are the reason only when there are no others: ours may be down for a moment.
                     // Rejected credentials say more than a node that is down.
-                    let rank = |error: &ErrorDetail| {
-                        (error.message.starts_with(DENIED), error.kind() != ErrorKind::WrongCluster)
-                    };
+                    let rank =
+                        |error: &ErrorDetail| (is_refusal(error), error.kind() != ErrorKind::WrongCluster);
                     if last.as_ref().is_none_or(|last| rank(last) <= rank(&error)) {
                         last = Some(error);
                     }

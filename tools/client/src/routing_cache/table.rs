@@ -2,6 +2,7 @@
 //!
 //! Not here: whose table is believed (`routing_cache`), who leads (`leaders`).
 
+use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
 use evershard_proto::v1::{ErrorDetail, Routing};
@@ -22,6 +23,8 @@ pub(crate) struct RoutingTable {
     pub(crate) routing: Routing,
     /// Ascending by `range_start`; covers every key.
     pub(crate) shards: Vec<Shard>,
+    /// The current numbers of tables that a restore of their namespace has replaced, by their origins.
+    pub(crate) renumbered: BTreeMap<u32, u32>,
 }
 
 impl RoutingTable {
@@ -41,7 +44,9 @@ impl RoutingTable {
         if shards.first().is_none_or(|s| s.range_start != 0) {
             return Err(passing("the routing table does not cover every key".into()));
         }
-        Ok(RoutingTable { routing, shards })
+        let restored = routing.tables.iter().filter(|table| table.origin != 0);
+        let renumbered = restored.map(|table| (table.origin, table.number)).collect();
+        Ok(RoutingTable { routing, shards, renumbered })
     }
 
     /// The position in `shards` of the owner of `key`.

@@ -76,10 +76,16 @@ impl Tensor {
         self.table.name()
     }
 
-    /// The tensor's permanent number.
+    /// See [`Table::number`].
     #[must_use]
     pub fn number(&self) -> u32 {
         self.table.number()
+    }
+
+    /// See [`Table::origin`].
+    #[must_use]
+    pub fn origin(&self) -> u32 {
+        self.table.origin()
     }
 
     /// Its sizes; none of a single value.
@@ -180,13 +186,13 @@ impl Tensor {
         let deadline = Client::deadline(inner);
         // A round that an unsafe recovery came into says nothing: indexes of the history that it gave up may be used again.
         loop {
-            let epoch = inner.routing.recovery_epoch();
+            let (epoch, number) = (inner.routing.recovery_epoch(), self.number());
             let routing = inner.routing.table(deadline).await?;
-            let since = version.filter(|version| version.is_of(self.number(), epoch, &routing));
+            let since = version.filter(|version| version.is_of(number, epoch, &routing));
             let newer_than = since.map(TensorVersion::indexes);
             let pulled = self.pull_elements(0..self.layout.elements(), newer_than.as_ref(), out).await?;
-            if inner.routing.recovery_epoch() == epoch {
-                return Ok(TensorVersion::new(self.number(), epoch, &routing, since, pulled));
+            if inner.routing.recovery_epoch() == epoch && self.number() == number {
+                return Ok(TensorVersion::new(number, epoch, &routing, since, pulled));
             }
         }
     }
@@ -408,16 +414,21 @@ impl Tensor {
         self.check_length(&elements, out.len())?;
         let ids: Vec<u64> = self.layout.blocks_of(&elements).collect();
         let dim = u64::from(self.layout.dim());
-        let wanted = Wanted { newer_than, ..Wanted::all(self.number(), self.table.dim(), &ids) };
-        pull::pull_each(&self.table.inner, wanted, PullOptions::default(), |place, row| {
+        let mut take = |place: usize, row: &[u8]| {
             let block = ids[place] * dim..(ids[place] + 1) * dim;
             let (start, end) = (block.start.max(elements.start), block.end.min(elements.end));
             // All fit: `out` has as many elements as are asked for.
             let from = ((start - block.start) * 4) as usize;
             let to = (start - elements.start) as usize..(end - elements.start) as usize;
             get_row(&mut out[to], &row[from..]);
-        })
-        .await
+        };
+        loop {
+            let wanted = Wanted { newer_than, ..Wanted::all(self.number(), self.table.dim(), &ids) };
+            match pull::pull_each(&self.table.inner, wanted, PullOptions::default(), &mut take).await {
+                Err(error) if self.table.was_renumbered(wanted.table, &error).await => {}
+                pulled => return pulled,
+            }
+        }
     }
 }
 

@@ -4,9 +4,10 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::{Args, Subcommand};
-use evershard_security::{Authority, DEFAULT_DAYS, Role};
+use evershard_security::{AccessList, Authority, DEFAULT_DAYS, Role};
 use serde_json::json;
 
+use super::tokens::{self, PermissionArgs};
 use crate::cli::{Flags, Output};
 use crate::error::CtlError;
 use crate::output;
@@ -33,13 +34,17 @@ enum CertsCommand {
     #[command(mut_arg("nodes", |arg| arg.required(true)))]
     Issue(Nodes),
     /// Create a token and add it to access.toml.
+    #[command(after_help = "Examples:
+  evershardctl certs add-token alice --role admin
+  evershardctl certs add-token ads-team --grant ads=admin --grant search=read --expires 90d")]
     AddToken {
         /// Who holds it. Appears in the audit log.
         name: String,
-        /// read, train or admin.
-        #[arg(long)]
-        role: Role,
+        #[command(flatten)]
+        allowed: PermissionArgs,
     },
+    /// Show the roles and expiry of each token in access.toml.
+    ListTokens,
     /// Remove a token from access.toml.
     RevokeToken {
         /// The token's name.
@@ -80,8 +85,16 @@ pub(crate) fn run(flags: &Flags, args: &CertsArgs) -> Result<ExitCode, CtlError>
             nodes.check_distinct(&authority)?;
             written.extend(nodes.issue(&authority)?);
         }
-        CertsCommand::AddToken { name, role } => {
-            authority.add_token(name, *role)?;
+        CertsCommand::ListTokens => {
+            tokens::list(&AccessList::read(&authority.access_file())?, flags.output)?;
+            return Ok(ExitCode::SUCCESS);
+        }
+        CertsCommand::AddToken { name, allowed } => {
+            if flags.namespace.is_some() {
+                let what = "--namespace does not limit a token: use --grant NAMESPACE=ROLE".to_owned();
+                return Err(CtlError::Usage { what });
+            }
+            authority.add_token(name, allowed.permissions()?)?;
             written.extend([authority.token_file(name), authority.access_file()]);
         }
         CertsCommand::RevokeToken { name } => {

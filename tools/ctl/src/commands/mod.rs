@@ -8,11 +8,13 @@ pub(crate) mod context;
 pub(crate) mod health;
 pub(crate) mod job;
 pub(crate) mod man;
+pub(crate) mod namespace;
 pub(crate) mod node;
 pub(crate) mod scrub;
 pub(crate) mod shard;
 pub(crate) mod status;
 pub(crate) mod table;
+mod tokens;
 pub(crate) mod top;
 
 use std::process::ExitCode;
@@ -44,6 +46,7 @@ async fn ask(global: &Global, command: &Command) -> Result<ExitCode, CtlError> {
         Command::Top(args) => top::run(global, args).await,
         Command::Node(command) => node::run(global, command).await,
         Command::Shard(command) => shard::run(global, command).await,
+        Command::Namespace(command) => namespace::run(global, command).await,
         Command::Table(command) => table::run(global, command).await,
         Command::Job(command) => job::run(global, command).await,
         Command::Checkpoint(command) => checkpoint::run(global, command).await,

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 
 use crate::cli::{Global, Output};
 use crate::colour::Tone;
-use crate::confirm::confirm;
+use crate::confirm::{announce, confirm};
 use crate::connection::Connection;
 use crate::error::CtlError;
 use crate::output;
@@ -92,6 +92,7 @@ pub(crate) async fn run(global: &Global, args: &ScrubArgs) -> Result<ExitCode, C
     let mut view = scrub(&connection, &args.shards, false).await?;
     let mut differ = not_equal(&view);
     if args.repair && !differ.is_empty() {
+        announce(&connection.routing, None);
         if !args.yes {
             eprintln!("shards whose replicas differ, or gave no digest: {}", list(&differ));
             confirm("quarantine and rebuild the replicas that differ twice from an equal majority?")?;

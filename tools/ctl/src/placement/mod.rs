@@ -62,6 +62,11 @@ impl Operation {
         &self.connection.routing
     }
 
+    /// As of the last reply.
+    pub(crate) fn placement(&self) -> &Placement {
+        &self.placement
+    }
+
     /// Fails unless the node is a member of the cluster.
     pub(crate) fn expect_node(&self, id: u64) -> Result<(), CtlError> {
         if self.connection.node(id).is_some() {

@@ -5,6 +5,7 @@
 //!
 //! [contexts.prod]
 //! endpoints = ["http://10.0.0.1:7400", "http://10.0.0.2:7400"]
+//! namespace = "ads"
 //! output = "table"    # or "json"
 //! timeout = 30        # seconds
 //! tls_ca = "/etc/evershard/ca.crt"
@@ -22,6 +23,7 @@ use std::fs::{self, File};
 use std::io::{self, ErrorKind, Write};
 use std::path::{Path, PathBuf};
 
+use evershard_proto::namespace::InvalidNamespace;
 use serde::{Deserialize, Serialize};
 use toml_edit::{Array, DocumentMut, Item, Table, value};
 
@@ -50,6 +52,9 @@ pub(crate) enum ConfigError {
     /// A context's name.
     #[error("{name:?} cannot be a context's name: letters, digits, '.', '_' and '-', at most 64")]
     Name { name: String },
+    /// The namespace of a context or an environment variable.
+    #[error("invalid namespace {value:?} from {from}: {source}")]
+    Namespace { value: String, from: &'static str, source: InvalidNamespace },
     /// An environment variable.
     #[error("{name} is {value:?}: expected {expected}")]
     Variable { name: &'static str, value: String, expected: &'static str },
@@ -69,6 +74,8 @@ pub(crate) struct Context {
     pub(crate) tls_ca: Option<PathBuf>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) token_file: Option<PathBuf>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) namespace: Option<String>,
 }
 
 /// What the file says.
@@ -189,6 +196,10 @@ impl ConfigFile {
         if let Some(timeout) = changes.timeout {
             written["timeout"] = value(timeout.cast_signed());
             known.timeout = Some(timeout);
+        }
+        if let Some(namespace) = &changes.namespace {
+            written["namespace"] = value(namespace);
+            known.namespace = Some(namespace.clone());
         }
         for (key, path, known) in [
             ("tls_ca", &changes.tls_ca, &mut known.tls_ca),

@@ -10,6 +10,8 @@ mod config_file;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use evershard::ClientOptions;
+use evershard_proto::namespace::{self, Scope};
 use evershard_security::{CA_VARIABLE, Connector, Credentials, TOKEN_FILE_VARIABLE, TOKEN_VARIABLE};
 use serde::Serialize;
 
@@ -18,6 +20,7 @@ pub(crate) use config_file::{ConfigError, ConfigFile, Context, check_name};
 
 const ENDPOINTS: &str = "EVERSHARD_ENDPOINTS";
 const CONTEXT: &str = "EVERSHARD_CONTEXT";
+const NAMESPACE: &str = "EVERSHARD_NAMESPACE";
 const OUTPUT: &str = "EVERSHARD_OUTPUT";
 const TIMEOUT: &str = "EVERSHARD_TIMEOUT";
 
@@ -33,11 +36,20 @@ pub(crate) struct Global {
     /// In seconds.
     pub(crate) timeout: u64,
     pub(crate) credentials: Credentials,
+    pub(crate) namespace: Scope,
 }
 
 impl Global {
     pub(crate) fn connector(&self) -> Connector {
-        Connector::for_client(self.credentials.clone())
+        Connector::for_client(self.credentials.clone()).in_namespace(self.namespace.as_str())
+    }
+
+    pub(crate) fn client_options(&self) -> ClientOptions {
+        ClientOptions {
+            deadline: self.timeout(),
+            namespace: self.namespace.to_string(),
+            ..ClientOptions::default()
+        }
     }
 
     pub(crate) fn timeout(&self) -> Duration {
@@ -63,6 +75,9 @@ pub(crate) struct Settings {
     pub(crate) tls_ca: Setting<Option<PathBuf>>,
     /// Has no value if the token itself is in the environment.
     pub(crate) token_file: Setting<Option<PathBuf>>,
+    pub(crate) namespace: Setting<String>,
+    #[serde(skip)]
+    scope: Scope,
     #[serde(skip)]
     credentials: Credentials,
 }
@@ -93,7 +108,17 @@ impl Settings {
         let exported = if token.is_some() { (Some(None), TOKEN_VARIABLE) } else { path(TOKEN_FILE_VARIABLE) };
         let token_file =
             order.pick(flags.token_file.clone().map(Some), exported, chosen.token_file.map(Some), || None);
+        let namespace = order.pick(
+            flags.namespace.as_ref().map(Scope::to_string),
+            (variable(NAMESPACE), NAMESPACE),
+            chosen.namespace,
+            || namespace::DEFAULT.to_owned(),
+        );
+        let invalid =
+            |source| ConfigError::Namespace { value: namespace.value.clone(), from: namespace.from, source };
         Ok(Settings {
+            scope: namespace.value.parse().map_err(invalid)?,
+            namespace,
             credentials: Credentials {
                 ca_file: tls_ca.value.clone(),
                 token: token.filter(|_| token_file.from == TOKEN_VARIABLE),
@@ -114,8 +139,35 @@ impl Settings {
             output: self.output.value,
             timeout: self.timeout.value,
             credentials: self.credentials.clone(),
+            namespace: self.scope.clone(),
         }
     }
+}
+
+/// The environment variables that take precedence over the default context `name`.
+pub(crate) fn overriding(
+    name: &str,
+    context: &Context,
+    variable: impl Fn(&str) -> Option<String>,
+) -> Vec<&'static str> {
+    let shown = |path: &Option<PathBuf>| path.as_ref().map(|path| path.display().to_string());
+    // These select what a command acts on, so they matter even where the context relies on the default.
+    let selectors = [
+        (CONTEXT, Some(name.to_owned())),
+        (ENDPOINTS, Some(context.endpoints.clone().unwrap_or_default().join(","))),
+        (NAMESPACE, Some(context.namespace.as_deref().unwrap_or(namespace::DEFAULT).to_owned())),
+    ];
+    let others = [
+        (OUTPUT, context.output.map(|output| output.name().to_owned())),
+        (TIMEOUT, context.timeout.map(|seconds| seconds.to_string())),
+        (CA_VARIABLE, shown(&context.tls_ca)),
+        (TOKEN_FILE_VARIABLE, shown(&context.token_file)),
+        (TOKEN_VARIABLE, shown(&context.token_file)),
+    ];
+    let differs = |(key, own): (&'static str, Option<String>)| {
+        (variable(key).filter(|value| !value.is_empty())? != own?).then_some(key)
+    };
+    selectors.into_iter().chain(others).filter_map(differs).collect()
 }
 
 struct Order {
@@ -224,7 +276,7 @@ mod tests {
         let flags = Flags { context: Some("fra".to_owned()), ..Flags::default() };
         let error = resolve(&flags, &[]).unwrap_err().to_string();
         assert!(error.contains("fra") && error.contains("far, near"), "{error}");
-        for (name, value) in [(TIMEOUT, "soon"), (TIMEOUT, "0"), (OUTPUT, "yaml")] {
+        for (name, value) in [(TIMEOUT, "soon"), (TIMEOUT, "0"), (OUTPUT, "yaml"), (NAMESPACE, "a/b")] {
             let error = resolve(&Flags::default(), &[(name, value)]).unwrap_err().to_string();
             assert!(error.contains(name) && error.contains(value), "{error}");
         }

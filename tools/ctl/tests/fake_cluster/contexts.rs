@@ -82,3 +82,19 @@ async fn what_makes_no_sense_is_named_and_changes_nothing() {
         stderr(&misspelt)
     );
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn using_a_context_names_the_variables_that_override_it() {
+    let (home, node) = (Home(TempDir::new().unwrap()), dead());
+    home.ctl(&["context", "set", "a", "--endpoints", &node, "--namespace", "ads"]).await;
+    let shown = json(&home.ctl(&["context", "show", "--output", "json"]).await);
+    assert_eq!(shown["settings"]["namespace"]["value"], "ads");
+    for (key, same) in
+        [("EVERSHARD_ENDPOINTS", &*node), ("EVERSHARD_NAMESPACE", "ads"), ("EVERSHARD_CONTEXT", "a")]
+    {
+        for value in [same, "", "other"] {
+            let said = stderr(&home.ctl_with(&[(key, value)], &["context", "use", "a"]).await);
+            assert_eq!(said.contains(key), value == "other", "{key}={value}: {said}");
+        }
+    }
+}

@@ -111,7 +111,7 @@ impl AdminService for FakeNode {
                         resident: 100,
                         overhead_bytes: 3200,
                         uncounted: false,
-                        free_bytes: 0,
+                        ..Default::default()
                     }],
                     leader_node: 1,
                     ..Default::default()
@@ -131,6 +131,7 @@ impl AdminService for FakeNode {
             http: String::new(),
             zone: "a".into(),
             archived: Vec::new(),
+            ..Default::default()
         }))
     }
 

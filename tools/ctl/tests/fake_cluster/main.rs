@@ -6,6 +6,7 @@ mod contexts;
 mod doors;
 mod exit_codes;
 mod fake_node;
+mod namespaces;
 mod placement;
 mod shapes;
 
@@ -18,7 +19,7 @@ use fake_node::{dead, fake};
 /// Without what the shell of whoever runs the tests says of clusters.
 fn program() -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_evershardctl"));
-    for variable in ["CONFIG", "CONTEXT", "ENDPOINTS", "OUTPUT", "TIMEOUT"] {
+    for variable in ["CONFIG", "CONTEXT", "ENDPOINTS", "NAMESPACE", "OUTPUT", "TIMEOUT"] {
         command.env_remove(format!("EVERSHARD_{variable}"));
     }
     command.env("XDG_CONFIG_HOME", "/nowhere");
@@ -78,7 +79,7 @@ async fn one_living_endpoint_is_enough() {
     let node = fake(true, true).await;
     let output = ctl(&format!("{},{node}", dead()), &["status"]).await;
     assert_eq!(output.status.code(), Some(0), "{}", stderr(&output));
-    assert!(String::from_utf8_lossy(&output.stdout).contains("DEGRADED: down: node 2"));
+    assert!(String::from_utf8_lossy(&output.stdout).contains("UNAVAILABLE\n  node 2 is down"));
 }
 
 #[tokio::test(flavor = "multi_thread")]

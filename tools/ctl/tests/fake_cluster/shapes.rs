@@ -91,7 +91,7 @@ async fn colours_are_there_when_they_are_asked_for() {
     let node = fake(true, true).await;
     let always = ctl(&node, &["status", "--color", "always"]).await;
     let text = printed(&always, "status");
-    assert!(text.contains("\x1b[33mDEGRADED") && text.contains("down"), "{text:?}");
+    assert!(text.contains("\x1b[31mUNAVAILABLE") && text.contains("down"), "{text:?}");
     let plain: String = strip(&text);
     let never = printed(&ctl(&node, &["status", "--color", "never"]).await, "status");
     assert_eq!(plain, never, "colours move nothing");

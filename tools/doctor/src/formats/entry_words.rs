@@ -171,6 +171,7 @@ fn meta_command(payload: &[u8]) -> Words {
         Command::RaiseAfterLoss(raise) => {
             words("cluster", format!("is of version {}, and goes on after an unsafe recovery", raise.version))
         }
+        Command::SetQuota(quota) => words("namespace", format!("{}: the quota changes", quota.namespace)),
         Command::CreateJob(job) => {
             words("job", format!("{} is created", job.definition.unwrap_or_default().name))
         }

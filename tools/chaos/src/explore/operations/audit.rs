@@ -50,6 +50,7 @@ pub(crate) async fn contents(turn: &Turn<'_>) -> Outcome<bool> {
     };
     turn.until(is_listed).await;
     tables::check_all(turn, Reading::Scan).await?;
+    world.namespaces.lock().await.check(turn).await?;
     let shards: Vec<_> =
         world.look().await.shards().iter().map(|of| (of.range_start, of.range_end)).collect();
     let since = world.now();

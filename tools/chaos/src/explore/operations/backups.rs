@@ -19,7 +19,7 @@ use crate::explore::model::{Contents, Family, Rows, Time, Window};
 use crate::explore::world::{EVICTION_INTERVAL, Saved, Turn, World};
 
 /// Connections and caches can show a fault for this long after it ended.
-const AFTERMATH: Duration = Duration::from_secs(5);
+pub(super) const AFTERMATH: Duration = Duration::from_secs(5);
 /// The precision that is expected of `--to-time`.
 const CLOCK_ERROR: Duration = Duration::from_millis(250);
 /// Chooses the oldest checkpoint that fits.
@@ -125,7 +125,8 @@ async fn choose(turn: &Turn<'_>, pick: u32, fits: impl Fn(&Saved) -> bool) -> Ou
     }
 }
 
-/// Restores everything, onto `shards` shards unless that is 0. Workers go on until the restore fences them.
+/// Restores the default namespace, onto `shards` shards unless that is 0.
+/// Workers go on until the restore fences them.
 pub(crate) async fn restore(turn: &Turn<'_>, pick: u32, shards: u32) -> Outcome<bool> {
     let world = turn.world;
     let _data = world.data.write().await;
@@ -137,6 +138,11 @@ pub(crate) async fn restore(turn: &Turn<'_>, pick: u32, shards: u32) -> Outcome<
         remove_with_job(world, &table).await?;
         turn.progress();
     }
+    let mut others = world.namespaces.lock().await;
+    // Only a cluster without other namespaces gets new shards.
+    if shards != 0 {
+        others.remove_all(turn).await?;
+    }
     let groups: Vec<u64> = world.look().await.shards().iter().map(|shard| shard.group).collect();
     let (from, names) = (world.now(), saved.tables.keys().cloned().collect::<Vec<String>>());
     let done =
@@ -145,7 +151,10 @@ pub(crate) async fn restore(turn: &Turn<'_>, pick: u32, shards: u32) -> Outcome<
         let is_new = world.look().await.shards().first().is_some_and(|shard| !groups.contains(&shard.group));
         is_new.then_some(()).ok_or("the restored shards".to_owned())
     };
-    turn.until(has_new_shards).await;
+    if others.is_empty() {
+        turn.until(has_new_shards).await;
+    }
+    others.check(turn).await?;
     world.reconnect().await?;
     adopt(turn, &done, from).await?;
     for job in &saved.inexact {

@@ -7,5 +7,6 @@ pub(super) mod backups;
 pub(super) mod faults;
 pub(super) mod jobs;
 pub(super) mod losses;
+pub(super) mod namespaces;
 pub(super) mod placement;
 pub(super) mod tables;

@@ -123,7 +123,8 @@ async fn write_once(
         Handle::Sparse(table) => {
             let values = encode(ids, table.dim(), number);
             match change {
-                Change::Push if number < 0.0 => {
+                // Under these rules the first stage can evict rows of the second, which the model does not allow.
+                Change::Push if number < 0.0 && !matches!(family, Family::StepsToLive | Family::MaxRows) => {
                     let parts = vec![PushPart::Rows { table, ids, gradients: &values }];
                     let urgent = [(table.number(), ids[..ids.len() / 2].to_vec())].into();
                     let groups = [(parts, PushOptions { clock, ..PushOptions::default() })];

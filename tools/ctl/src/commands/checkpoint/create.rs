@@ -15,7 +15,6 @@ use serde::Serialize;
 use super::events::Work;
 use crate::cli::{Global, Output};
 use crate::commands::status::bytes;
-use crate::connection::Connection;
 use crate::error::CtlError;
 use crate::output;
 
@@ -101,7 +100,7 @@ impl From<CheckpointDone> for CreatedView {
 
 pub(crate) async fn run(global: &Global, args: &CreateArgs) -> Result<ExitCode, CtlError> {
     Target::check_url(&args.to)?;
-    let connection = Connection::open(global).await?;
+    let connection = super::connect(global).await?;
     let request = CreateCheckpointRequest {
         url: args.to.clone(),
         name: args.name.to_string(),

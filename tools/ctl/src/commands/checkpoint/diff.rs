@@ -9,7 +9,6 @@ use evershard_checkpoint::diff::{
 };
 use evershard_checkpoint::manifest::TableEntry;
 use evershard_checkpoint::name::CheckpointName;
-use evershard_checkpoint::target::Target;
 use indicatif::ProgressBar;
 use serde::Serialize;
 use serde_json::Value;
@@ -183,8 +182,9 @@ fn flat(fields: Value) -> BTreeMap<String, Value> {
 }
 
 pub(crate) async fn run(global: &Global, args: &DiffArgs) -> Result<ExitCode, CtlError> {
-    let target_a = Target::open(&args.from)?;
-    let target_b = args.from_b.as_ref().map_or_else(|| Ok(target_a.clone()), |url| Target::open(url))?;
+    let target_a = super::open(global, &args.from)?;
+    let target_b =
+        args.from_b.as_ref().map_or_else(|| Ok(target_a.clone()), |url| super::open(global, url))?;
     let (content_a, content_b) = (
         patience::manifest(global, &target_a, &args.a).await?,
         patience::manifest(global, &target_b, &args.b).await?,

@@ -8,7 +8,6 @@ use evershard_checkpoint::export::{
     ExportOptions, Exported, ExportedTable, FILE_BYTES_DEFAULT, Format, Tensor, export_since,
 };
 use evershard_checkpoint::name::CheckpointName;
-use evershard_checkpoint::target::Target;
 use indicatif::ProgressBar;
 use serde::Serialize;
 
@@ -123,7 +122,7 @@ fn view<'a>(name: &'a CheckpointName, done: &'a Exported) -> ExportView<'a> {
 }
 
 pub(crate) async fn run(global: &Global, args: &ExportArgs) -> Result<ExitCode, CtlError> {
-    let target = Target::open(&args.from)?;
+    let target = super::open(global, &args.from)?;
     let content = patience::manifest(global, &target, &args.name).await?;
     let since = match &args.since {
         Some(name) => Some(patience::manifest(global, &target, name).await?),

@@ -21,14 +21,15 @@ use evershard_checkpoint::target::Target;
 use evershard_checkpoint::when::when;
 
 use crate::cli::Global;
+use crate::connection::Connection;
 use crate::error::CtlError;
 
-/// Manage cluster-wide checkpoints in a directory or bucket.
+/// Manage checkpoints in a directory or bucket.
 #[derive(Debug, Subcommand)]
 pub(crate) enum CheckpointCommand {
     /// Create a consistent checkpoint at a step boundary of every job, while training continues.
     Create(create::CreateArgs),
-    /// Replace the cluster's entire contents with a checkpoint.
+    /// Replace the namespace's tables and jobs with a checkpoint.
     Restore(restore::RestoreArgs),
     /// Roll a checkpoint forward with the archived log, for example to just before a NaN.
     Replay(replay::ReplayArgs),
@@ -79,12 +80,26 @@ pub(crate) async fn run(global: &Global, command: &CheckpointCommand) -> Result<
         CheckpointCommand::Create(args) => create::run(global, args).await,
         CheckpointCommand::Restore(args) => restore::run(global, args).await,
         CheckpointCommand::Replay(args) => replay::run(global, args).await,
-        CheckpointCommand::List { from } => list::run(global, &Target::open(from)?).await,
-        CheckpointCommand::Show { name, from } => show::run(global, &Target::open(from)?, name).await,
-        CheckpointCommand::Verify { name, from } => verify::run(global, &Target::open(from)?, name).await,
+        CheckpointCommand::List { from } => list::run(global, &open(global, from)?).await,
+        CheckpointCommand::Show { name, from } => show::run(global, &open(global, from)?, name).await,
+        CheckpointCommand::Verify { name, from } => verify::run(global, &open(global, from)?, name).await,
         CheckpointCommand::Diff(args) => diff::run(global, args).await,
         CheckpointCommand::Export(args) => export::run(global, args).await,
         CheckpointCommand::Prune(args) => prune::run(global, args).await,
         CheckpointCommand::Delete(args) => prune::delete(global, args).await,
     }
+}
+
+/// Opens the selected namespace's checkpoints under `url`.
+fn open(global: &Global, url: &str) -> Result<Target, CtlError> {
+    Ok(Target::open(url)?.of_scope(&global.namespace))
+}
+
+/// Refuses a cluster that would use the default namespace's checkpoints in place of the selected ones.
+async fn connect(global: &Global) -> Result<Connection, CtlError> {
+    let connection = Connection::open(global).await?;
+    if !global.namespace.is_default() {
+        connection.require_namespaces()?;
+    }
+    Ok(connection)
 }

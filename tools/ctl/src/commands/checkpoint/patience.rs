@@ -71,6 +71,7 @@ mod tests {
             output: Output::Table,
             timeout: 1,
             credentials: Default::default(),
+            namespace: Default::default(),
         };
         let silent = std::future::pending::<Result<(), TargetError>>();
         let error = within(&global, &target, "manifests", silent).await.unwrap_err();

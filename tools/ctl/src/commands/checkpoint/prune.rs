@@ -50,7 +50,7 @@ pub(crate) struct PruneArgs {
     /// Keep the newest checkpoint in each of the last N days (UTC) that have one.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     keep_daily: Option<u32>,
-    /// Also remove archived log that no remaining checkpoint can replay.
+    /// Also remove archived log that no remaining checkpoint under this URL, of any namespace, can replay.
     #[arg(long)]
     archive: bool,
     /// Keep files written less than this many seconds ago.
@@ -108,6 +108,10 @@ fn view(dry_run: bool, report: &PruneReport) -> PruneView {
     }
 }
 
+fn announce(global: &Global, target: &Target) {
+    eprintln!("checkpoints of namespace {} at {}", global.namespace, target.url());
+}
+
 fn question(planned: &PruneReport, archive: bool, target: &Target) -> String {
     let files = match &planned.files_left {
         Some(_) => "no files".to_owned(),
@@ -136,12 +140,13 @@ fn stopped_by_keyboard() -> Arc<AtomicBool> {
 
 pub(crate) async fn run(global: &Global, args: &PruneArgs) -> Result<ExitCode, CtlError> {
     let options = args.options().map_err(|error| CtlError::Usage { what: error.to_string() })?;
-    let target = Target::open(&args.to)?;
+    let target = super::open(global, &args.to)?;
     // Looking at all files may take long. Whether anybody answers does not.
     patience::within(global, &target, "manifests", target.list()).await?;
     let report = if args.dry_run {
         plan(&target, &options).await?
     } else {
+        announce(global, &target);
         if !args.yes {
             let planned = plan(&target, &options).await?;
             // Of the archive something may go although no checkpoint does.
@@ -172,7 +177,7 @@ pub(crate) async fn run(global: &Global, args: &PruneArgs) -> Result<ExitCode, C
     show(global, args.dry_run, &report)?;
     // Whoever stopped the prune wants nothing else removed.
     if args.archive && !matches!(report.files_left, Some(FilesLeft::Stopped)) {
-        let trimmed = trim(&target, args.dry_run).await?;
+        let trimmed = trim(&Target::open(&args.to)?, args.dry_run).await?;
         let goes = if args.dry_run { "would go" } else { "removed" };
         eprintln!("archived log: {} segments, {}: {goes}", trimmed.segments, bytes(trimmed.bytes));
     }
@@ -204,12 +209,13 @@ pub(crate) struct DeleteArgs {
 }
 
 pub(crate) async fn delete(global: &Global, args: &DeleteArgs) -> Result<ExitCode, CtlError> {
-    let target = Target::open(&args.from)?;
+    let target = super::open(global, &args.from)?;
     for name in &args.names {
         if !patience::within(global, &target, "manifests", target.has(name)).await? {
             return Err(CtlError::Usage { what: format!("{} has no checkpoint {name}", target.url()) });
         }
     }
+    announce(global, &target);
     if !args.yes {
         confirm(&format!("delete {} checkpoints from {}?", args.names.len(), target.url()))?;
     }

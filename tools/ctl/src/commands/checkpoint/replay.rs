@@ -15,7 +15,6 @@ use super::events::Work;
 use super::point::PointArgs;
 use crate::cli::{Global, Output};
 use crate::commands::status::bytes;
-use crate::connection::Connection;
 use crate::error::CtlError;
 use crate::output;
 
@@ -53,7 +52,7 @@ pub(crate) struct ReplayArgs {
 /// Where the log is, and what the result is called.
 #[derive(Debug, Clone, Default, Args)]
 pub(super) struct MadeArgs {
-    /// Log archive location [default: same as --from].
+    /// Log archive location [default: the servers' configured archive, or else --from].
     #[arg(long, value_name = "URL", requires = "point")]
     archive: Option<String>,
     /// Name of the new checkpoint [default: derived from the source name and the target point].
@@ -134,7 +133,7 @@ pub(super) async fn make(
     for url in [Some(url), made.archive.as_deref()].into_iter().flatten() {
         Target::check_url(url)?;
     }
-    let connection = Connection::open(global).await?;
+    let connection = super::connect(global).await?;
     let request = ReplayCheckpointRequest {
         url: url.to_owned(),
         name: name.to_string(),

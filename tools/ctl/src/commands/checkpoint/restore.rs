@@ -6,6 +6,7 @@ use std::time::Duration;
 use clap::Args;
 use evershard_checkpoint::name::CheckpointName;
 use evershard_checkpoint::target::Target;
+use evershard_proto::namespace::Scope;
 use evershard_proto::v1::restore_checkpoint_event::Event;
 use evershard_proto::v1::{RestoreCheckpointEvent, RestoreCheckpointRequest, RestoreDone, RestorePlan};
 use indicatif::ProgressBar;
@@ -16,7 +17,7 @@ use super::point::PointArgs;
 use super::replay::{self, MadeArgs};
 use crate::cli::{Global, Output};
 use crate::commands::status::bytes;
-use crate::confirm::confirm;
+use crate::confirm::{announce, confirm};
 use crate::connection::Connection;
 use crate::error::CtlError;
 use crate::output;
@@ -30,13 +31,14 @@ const COMMITTED: &str =
     "it is committed, and is finished by whoever leads the meta group: look with `evershardctl status`";
 const GIVEN_UP: &str = "the cluster gives the restore up and stays as it was, unless all rows had come: `evershardctl status` tells";
 
-/// Put a checkpoint in the place of everything that the cluster holds.
+/// Put a checkpoint in the place of everything in the namespace.
 #[derive(Debug, Clone, Args)]
 #[command(after_help = "\
-Loads new shards alongside the serving ones and verifies their row counts and digests against the manifest,
-then seals the old shards and switches over atomically. Until then training continues, and a failure leaves
-the cluster unchanged. Pushes since the checkpoint are lost. All sessions end and all workers are fenced: they
-rejoin and resume from their cursors.
+Loads the checkpoint alongside the serving data, verifies row counts and digests, and then switches over.
+Until then training continues, and a failure changes nothing. The namespace's pushes since the checkpoint are
+lost, and its workers are fenced: they rejoin and resume from their cursors. Other namespaces are unaffected.
+--shards, --replicas and --force replace all shards, so they need --namespace '*', or a cluster that uses only
+the default namespace.
 With --to-step, --to-time or --to-index, the log after the checkpoint is first replayed to that point (see
 `checkpoint replay`).
 Nodes temporarily need memory and disk for both copies. First drop any table or job that is not in the
@@ -48,6 +50,7 @@ Examples:
   evershardctl checkpoint restore day-1 --from file:///ckpt --dry-run
   evershardctl checkpoint restore day-1 --from file:///ckpt
   evershardctl checkpoint restore day-1 --from file:///ckpt --tables items,users
+  evershardctl checkpoint restore day-1 --from file:///ckpt --from-namespace ads --namespace ads-trial
   evershardctl checkpoint restore day-1 --from file:///ckpt --to-step ml:120000
   evershardctl checkpoint restore day-1 --from file:///ckpt --to-time 2026-12-20T09:30:00Z
   evershardctl checkpoint restore day-1 --from s3://bucket/model --shards 16 --replicas 3 --yes --output json")]
@@ -57,6 +60,10 @@ pub(crate) struct RestoreArgs {
     /// Directory or bucket, accessible from every node: file:///path, s3://bucket/path, gs://, az://.
     #[arg(long, value_name = "URL")]
     from: String,
+    /// Restore a checkpoint of this namespace into the selected one, which forks it. With '*', restore the
+    /// selected namespace from a checkpoint of the whole cluster.
+    #[arg(long, value_name = "NAME")]
+    from_namespace: Option<Scope>,
     /// Restore only these tables, leaving everything else unchanged.
     #[arg(long, value_name = "NAME,NAME", value_delimiter = ',', conflicts_with_all = ["shards", "replicas", "force"])]
     tables: Vec<String>,
@@ -145,7 +152,9 @@ impl From<RestoreDone> for RestoredView {
 pub(crate) async fn run(global: &Global, args: &RestoreArgs) -> Result<ExitCode, CtlError> {
     if args.point.to().is_some() {
         // Nothing in the cluster changes by that: the question comes behind it.
-        let made = replay::make(global, (&args.name, &args.from), &args.point, &args.made).await?;
+        let namespace = args.from_namespace.as_ref().unwrap_or(&global.namespace).clone();
+        let source = Global { namespace, ..global.clone() };
+        let made = replay::make(&source, (&args.name, &args.from), &args.point, &args.made).await?;
         let name = made.name.parse().map_err(|_| CtlError::BadReply {
             address: "the cluster".into(),
             what: format!("a checkpoint called {:?}", made.name),
@@ -159,17 +168,28 @@ pub(crate) async fn run(global: &Global, args: &RestoreArgs) -> Result<ExitCode,
 
 async fn restore(global: &Global, args: &RestoreArgs) -> Result<ExitCode, CtlError> {
     Target::check_url(&args.from)?;
-    let plan = match ask(global, args, true).await? {
+    let mut connection = super::connect(global).await?;
+    if args.from_namespace.is_some() {
+        connection.require_namespaces()?;
+    }
+    let plan = match ask(&connection, args, true).await? {
         (_, Heard { plan: Some(plan), .. }) => plan,
         (events, _) => return Err(events.no_result()),
     };
     if args.dry_run {
         return print(global, &RestoredView::planned(&args.name, plan));
     }
+    announce(&connection.routing, Some(&global.namespace));
+    if let Some(next) = args.replicas
+        && connection.routing.shards.iter().all(|shard| shard.replicas.len() > next as usize)
+    {
+        eprintln!("warning: this lowers the replicas per shard to {next}");
+    }
     if !args.yes {
         confirm(&question(args, &plan))?;
     }
-    let (events, heard) = ask(global, args, false).await?;
+    connection.begin_anew();
+    let (events, heard) = ask(&connection, args, false).await?;
     let done = heard.done.ok_or_else(|| events.no_result())?;
     print(global, &RestoredView::from(done))
 }
@@ -190,7 +210,7 @@ fn question(args: &RestoreArgs, plan: &RestorePlan) -> String {
         workers => format!(" {workers} workers are at it and will be fenced."),
     };
     format!(
-        "Replace everything in the cluster ({} tables, and all that was pushed since) by checkpoint {name}: {} tables with {} rows on {} shards?{fenced}",
+        "Replace everything there ({} tables, and all that was pushed since) by checkpoint {name}: {} tables with {} rows on {} shards?{fenced}",
         plan.replaced_tables,
         plan.tables.len(),
         plan.rows,
@@ -206,11 +226,10 @@ struct Heard {
 
 /// Asks the cluster, and hears it to the end.
 async fn ask(
-    global: &Global,
+    connection: &Connection,
     args: &RestoreArgs,
     dry_run: bool,
 ) -> Result<(Events<RestoreCheckpointEvent>, Heard), CtlError> {
-    let connection = Connection::open(global).await?;
     let request = RestoreCheckpointRequest {
         url: args.from.clone(),
         name: args.name.to_string(),
@@ -219,9 +238,10 @@ async fn ask(
         dry_run,
         force: args.force,
         forwarded: false,
+        from_namespace: args.from_namespace.as_ref().map(Scope::to_string).unwrap_or_default(),
         tables: args.tables.clone(),
     };
-    let begun = WORK.begin(&connection, |node| {
+    let begun = WORK.begin(connection, |node| {
         let request = request.clone();
         async move { node.checkpoints().restore_checkpoint(request).await }
     });
@@ -353,6 +373,7 @@ mod tests {
         let args = |tables: &[&str]| RestoreArgs {
             name: "a".parse().unwrap(),
             from: String::new(),
+            from_namespace: None,
             tables: tables.iter().map(|table| (*table).to_owned()).collect(),
             shards: None,
             replicas: None,

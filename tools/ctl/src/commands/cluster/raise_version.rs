@@ -7,7 +7,7 @@ use evershard_proto::v1::RaiseVersionRequest;
 use serde_json::json;
 
 use crate::cli::{Global, Output};
-use crate::confirm::confirm;
+use crate::confirm::{announce, confirm};
 use crate::connection::Connection;
 use crate::error::CtlError;
 use crate::output;
@@ -30,11 +30,13 @@ pub(crate) struct RaiseVersionArgs {
 }
 
 pub(crate) async fn run(global: &Global, args: &RaiseVersionArgs) -> Result<ExitCode, CtlError> {
+    let mut connection = Connection::open(global).await?;
+    announce(&connection.routing, None);
     if !args.yes {
         eprintln!("no node can go back to an older build once the cluster version is raised");
         confirm("raise the cluster version?")?;
     }
-    let connection = Connection::open(global).await?;
+    connection.begin_anew();
     let request = RaiseVersionRequest { version: args.to };
     let (reply, _) = connection
         .call("raise the cluster version", |node| async move { node.admin().raise_version(request).await })

@@ -1,19 +1,23 @@
 //! `evershardctl cluster set-replicas N`.
 
+use std::io::{IsTerminal, stdin};
 use std::process::ExitCode;
 
 use clap::{Args, value_parser};
 use evershard_proto::limits::REPLICAS_MAX;
+use evershard_proto::shard_command::CLUSTER_VERSION_NAMESPACES;
 use evershard_proto::v1::change_placement_request::Change;
 
 use crate::cli::Global;
+use crate::confirm::{announce, confirm};
 use crate::error::CtlError;
 use crate::placement::goal::Replicated;
 use crate::placement::{ChangeFlags, Operation};
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
---cancel returns to the count before the last change.
+--cancel returns to the count before the last change. Lowering the count deletes replicas, so the command
+asks on a terminal and warns otherwise.
 
 Examples:
   evershardctl cluster set-replicas 5
@@ -23,14 +27,46 @@ pub(crate) struct SetReplicasArgs {
     #[arg(value_name = "N", required_unless_present = "cancel")]
     #[arg(value_parser = value_parser!(u32).range(1..=i64::from(REPLICAS_MAX)))]
     count: Option<u32>,
+    /// Skip the confirmation prompt.
+    #[arg(long)]
+    yes: bool,
     #[command(flatten)]
     flags: ChangeFlags,
 }
 
 pub(crate) async fn run(global: &Global, args: &SetReplicasArgs) -> Result<ExitCode, CtlError> {
     let operation = Operation::open(global, "cluster set-replicas".to_owned()).await?;
-    match args.count.filter(|_| !args.flags.cancel) {
+    let count = args.count.filter(|_| !args.flags.cancel);
+    let placement = operation.placement();
+    // Older servers report 0. From newer ones it means that there is nothing to cancel.
+    let is_reported = operation.routing().cluster_version >= CLUSTER_VERSION_NAMESPACES;
+    let previous = match placement.previous_replicas {
+        0 => is_reported.then_some(placement.replicas),
+        count => Some(count),
+    };
+    if let Some(warning) = warning(placement.replicas, count.or(previous)) {
+        announce(operation.routing(), None);
+        eprintln!("warning: {warning}");
+        if !args.yes && stdin().is_terminal() {
+            confirm("change the replica count?")?;
+        }
+    }
+    match count {
         Some(count) => operation.start(Change::Replicas(count), &Replicated(count), &args.flags).await,
         None => operation.cancel(Change::Replicas(0)).await,
     }
+}
+
+/// `next` is `None` if the servers do not report the count that a cancellation returns to.
+fn warning(now: u32, next: Option<u32>) -> Option<String> {
+    let Some(next) = next else {
+        return (now > 1)
+            .then(|| format!("returning to the previous count may lower the replicas per shard from {now}"));
+    };
+    let risk = match next {
+        ..=1 => "one lost disk then loses data".to_owned(),
+        2 => "one failed node then stops its shards".to_owned(),
+        _ => format!("a shard then stops when {} of its nodes fail", next.div_ceil(2)),
+    };
+    (next < now).then(|| format!("this lowers the replicas per shard from {now} to {next}: {risk}"))
 }

@@ -42,6 +42,7 @@ pub(crate) struct UnsafeRecoverArgs {
 pub(crate) async fn run(global: &Global, args: &UnsafeRecoverArgs) -> Result<ExitCode, CtlError> {
     let node = Node::new(&args.survivor, &global.connector())?;
     let lost: Vec<String> = args.lost_nodes.iter().map(u64::to_string).collect();
+    eprintln!("cluster {} at {}", args.cluster_id, node.address);
     if !args.yes {
         eprintln!(
             "what only nodes {} had acknowledged will be lost; those that are down must never start with their old data",

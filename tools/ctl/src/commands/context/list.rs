@@ -32,7 +32,7 @@ pub(super) fn run(file: &ConfigFile, output: Output) -> Result<(), CtlError> {
         return Ok(());
     }
     let rows = views.iter().map(|view| {
-        let Context { endpoints, output, timeout, .. } = view.context;
+        let Context { endpoints, output, timeout, namespace, .. } = view.context;
         let dash = || "-".to_owned();
         [
             if view.current { "*".to_owned() } else { String::new() },
@@ -40,7 +40,8 @@ pub(super) fn run(file: &ConfigFile, output: Output) -> Result<(), CtlError> {
             endpoints.as_ref().map_or_else(dash, |endpoints| endpoints.join(",")),
             output.map_or_else(dash, |output| output.name().to_owned()),
             timeout.map_or_else(dash, |seconds| format!("{seconds} s")),
+            namespace.clone().unwrap_or_else(dash),
         ]
     });
-    output::print(&output::table(["", "context", "endpoints", "output", "timeout"], rows))
+    output::print(&output::table(["", "context", "endpoints", "output", "timeout", "namespace"], rows))
 }

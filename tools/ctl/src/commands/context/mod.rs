@@ -12,7 +12,7 @@ use serde_json::json;
 use crate::cli::{Flags, Output};
 use crate::error::CtlError;
 use crate::output;
-use crate::settings::{ConfigFile, Settings};
+use crate::settings::{ConfigFile, Settings, overriding};
 
 /// Manage named clusters and their connection settings.
 #[derive(Debug, Subcommand)]
@@ -37,7 +37,7 @@ pub(crate) enum ContextCommand {
         /// The context's name.
         name: String,
     },
-    /// Create or update a context from --endpoints, --tls-ca, --token-file, --output and --timeout.
+    /// Create or update a context from --endpoints, --namespace, --tls-ca, --token-file, --output and --timeout.
     #[command(after_help = "The first context created becomes the default.
 
 Example:
@@ -81,6 +81,13 @@ pub(crate) fn run(
             file.remove_context(name);
             file.write()?;
             say(output, "removed", name, "is removed")?;
+        }
+    }
+    if let ContextCommand::Use { name } | ContextCommand::Set { name } = command
+        && file.current() == Some(name)
+    {
+        for key in overriding(name, &file.context(name)?, variable) {
+            eprintln!("warning: {key} overrides context {name}; unset it, or pass --context {name}");
         }
     }
     Ok(ExitCode::SUCCESS)

@@ -19,15 +19,15 @@ pub(super) fn run(flags: &Flags, name: &str, file: &mut ConfigFile) -> Result<()
     };
     let changes = Context {
         endpoints: flags.endpoints.clone(),
+        namespace: flags.namespace.as_ref().map(ToString::to_string),
         output: flags.output,
         timeout: flags.timeout,
         tls_ca: absolute(&flags.tls_ca)?,
         token_file: absolute(&flags.token_file)?,
     };
     if changes == Context::default() {
-        let what =
-            "nothing to remember: give --endpoints, --tls-ca, --token-file, --output or --timeout".to_owned();
-        return Err(CtlError::Usage { what });
+        let what = "nothing to remember: give --endpoints, --namespace, --tls-ca, --token-file, --output or --timeout";
+        return Err(CtlError::Usage { what: what.to_owned() });
     }
     for endpoint in changes.endpoints.iter().flatten() {
         // An address that is none is refused now, not when somebody is in a hurry.

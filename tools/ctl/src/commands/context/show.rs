@@ -18,7 +18,7 @@ pub(super) fn run(
     if settings.output.value == Output::Json {
         return output::json(&json!({ "file": file.shown_path(), "settings": settings }));
     }
-    let Settings { context, endpoints, output, timeout, tls_ca, token_file, .. } = &settings;
+    let Settings { context, endpoints, output, timeout, tls_ca, token_file, namespace, .. } = &settings;
     let shown = |path: &Option<std::path::PathBuf>| {
         path.as_ref().map_or("-".into(), |path| path.display().to_string())
     };
@@ -28,6 +28,7 @@ pub(super) fn run(
     let rows = [
         row("context", name.to_owned(), named),
         row("endpoints", endpoints.value.join(","), endpoints.from),
+        row("namespace", namespace.value.clone(), namespace.from),
         row("output", output.value.name().to_owned(), output.from),
         row("timeout", format!("{} s", timeout.value), timeout.from),
         row("tls-ca", shown(&tls_ca.value), tls_ca.from),

@@ -1,123 +1,136 @@
 //! Collects what the verdict needs. Nodes are asked concurrently, and silent ones are not retried.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
-use evershard_proto::v1::{GetNodeStatusRequest, GetPlacementRequest, GetRoutingRequest, Routing};
-use evershard_security::Connector;
+use evershard_health::{Absence, META_GROUP, MetaEvidence, Survey, Verdict, judge, meta_leader};
+use evershard_proto::v1::{
+    GetNodeStatusRequest, GetPlacementRequest, GetRoutingRequest, NodeStatus, Placement, Routing,
+};
 use futures_util::future::{join, join_all};
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::time::{sleep, timeout};
 use tonic::{Response, Status};
 
-use super::verdict::{Health, Survey, Verdict};
 use crate::cli::Global;
-use crate::commands::status::meta_leader;
 use crate::connection::Node;
 use crate::error::{CtlError, words};
 
-const ANSWER_WITHIN: Duration = Duration::from_secs(2);
+/// Below the connect timeout, so that a frozen TLS handshake counts as silence.
+const ANSWER_WITHIN: Duration = Duration::from_millis(1900);
+/// How long the other endpoints get to contradict the fastest.
+const OUTVOTE_WITHIN: Duration = Duration::from_millis(200);
 /// Long enough for a leader transfer or an election to finish.
 const RECHECK_AFTER: Duration = Duration::from_millis(500);
 
-pub(super) async fn check(global: &Global) -> Result<Health, CtlError> {
+/// Why each endpoint gave no routing table.
+type Failures = BTreeMap<String, Absence>;
+
+/// A routing table of the cluster that most endpoints belong to. Another cluster may have taken over an address.
+pub(crate) async fn find_cluster(global: &Global) -> Result<Result<Routing, Failures>, CtlError> {
     let connector = global.connector();
     let endpoints = global.endpoints.iter().map(|address| Node::new(address.trim(), &connector));
     let endpoints = endpoints.collect::<Result<Vec<_>, _>>()?;
-    let within = ANSWER_WITHIN.min(global.timeout());
-    let routing = match first_routing(&endpoints, within).await {
-        Ok(routing) => routing,
-        Err(reasons) => return Ok(Health { status: Verdict::Unavailable, reasons }),
-    };
-    let first = survey(&connector, routing, BTreeSet::new(), within).await;
-    let health = first.health();
-    if health.status != Verdict::Unavailable {
-        return Ok(health);
-    }
-    // The answers are not of one instant, so a leader change can look like an outage.
-    sleep(RECHECK_AFTER).await;
-    let ids = first.routing.nodes.iter().map(|node| node.id);
-    let silent = ids.filter(|id| !first.answers.contains_key(id)).collect();
-    Ok(survey(&connector, first.routing, silent, within).await.health())
-}
-
-/// The routing table of the fastest endpoint, or why each one failed.
-async fn first_routing(endpoints: &[Node], within: Duration) -> Result<Routing, Vec<String>> {
-    let ask = |node| async move { (node, routing_of(node, false, within).await) };
+    let ask = |node| async move { (node, routing_of(global, node, false).await) };
     let mut replies: FuturesUnordered<_> = endpoints.iter().map(ask).collect();
-    let mut reasons = Vec::new();
-    while let Some((node, reply)) = replies.next().await {
-        match reply {
-            Ok(routing) if !routing.cluster_id.is_empty() => return Ok(routing),
-            Ok(_) => reasons.push(format!("{}: belongs to no cluster yet", node.address)),
-            Err(problem) => reasons.push(format!("{}: {problem}", node.address)),
+    let (mut tables, mut failures) = (Vec::<Routing>::new(), Failures::new());
+    loop {
+        let next = if tables.is_empty() {
+            Ok(replies.next().await)
+        } else {
+            timeout(OUTVOTE_WITHIN, replies.next()).await
+        };
+        match next {
+            Ok(Some((_, Ok(routing)))) => tables.push(routing),
+            Ok(Some((node, Err(absence)))) => drop(failures.insert(node.address.clone(), absence)),
+            _ => break,
         }
     }
-    reasons.sort();
-    Err(reasons)
+    let votes =
+        |routing: &Routing| tables.iter().filter(|other| other.cluster_id == routing.cluster_id).count();
+    Ok(tables.iter().max_by_key(|routing| (votes(routing), recency(routing))).cloned().ok_or(failures))
 }
 
-/// Asks every node except those in `asked`, and then the meta leader.
-async fn survey(
-    connector: &Connector,
-    mut routing: Routing,
-    mut asked: BTreeSet<u64>,
-    within: Duration,
-) -> Survey {
-    let (mut answers, mut nodes) = (BTreeMap::new(), BTreeMap::new());
-    // The first routing table may be stale, and a newer one may name more nodes.
+pub(crate) async fn take(global: &Global, routing: Routing) -> Result<Survey, CtlError> {
+    let mut survey = Survey::new(routing, SystemTime::now());
+    ask_nodes(global, &mut survey).await?;
+    if judge(&survey).health.status == Verdict::Unavailable && survey.answers.len() > survey.absences.len() {
+        // The answers are not of one instant, so a leader change can look like an outage.
+        sleep(RECHECK_AFTER).await;
+        ask_nodes(global, &mut survey).await?;
+    }
+    Ok(survey)
+}
+
+/// Asks every node that is not already known to be absent.
+async fn ask_nodes(global: &Global, survey: &mut Survey) -> Result<(), CtlError> {
+    let connector = global.connector();
+    let absent = survey.routing.nodes.iter().filter(|node| survey.absences.contains_key(&node.id));
+    let mut asked: BTreeSet<_> = absent.map(|node| (node.id, node.address.clone())).collect();
+    let mut leaders = BTreeMap::new();
+    // A newer routing table may name more nodes, or other addresses.
     loop {
-        let new = routing.nodes.iter().filter(|node| asked.insert(node.id));
-        let new: Vec<_> =
-            new.filter_map(|node| Some((node.id, Node::new(&node.address, connector).ok()?))).collect();
+        let new = survey.routing.nodes.iter().filter(|node| asked.insert((node.id, node.address.clone())));
+        let new = new.map(|node| Ok((node.id, Node::new(&node.address, &connector)?)));
+        let new = new.collect::<Result<Vec<_>, CtlError>>()?;
         if new.is_empty() {
             break;
         }
-        let replies = new.into_iter().map(|(id, node)| async move {
-            let mut admin = node.admin();
-            let status = answer(admin.get_node_status(GetNodeStatusRequest::default()), within);
-            let (status, known) = join(status, routing_of(&node, false, within)).await;
-            (id, node, status, known)
-        });
-        for (id, node, status, known) in join_all(replies).await {
-            // Another node may have taken over the address.
-            if let Some(status) = status.ok().filter(|status| status.node == id) {
-                answers.insert(id, status);
-                nodes.insert(id, node);
+        let replies =
+            new.iter().map(|(_, node)| join(ask_node(global, node), routing_of(global, node, false)));
+        for ((id, _), ((status, led), routing)) in new.iter().zip(join_all(replies).await) {
+            leaders.insert(*id, led);
+            if survey.record(*id, status)
+                && let Ok(routing) = routing
+                && recency(&routing) > recency(&survey.routing)
+            {
+                survey.routing = routing;
             }
-            keep_newer(&mut routing, known.ok());
         }
     }
-    answers.retain(|id, _| routing.nodes.iter().any(|node| node.id == *id));
-    let (mut placement, mut is_meta_confirmed) = (None, false);
-    if let Some(leader) = meta_leader(&answers).and_then(|id| nodes.get(&id)) {
-        let mut cluster = leader.cluster();
-        let planned = answer(cluster.get_placement(GetPlacementRequest {}), within);
-        let (planned, confirmed) = join(planned, routing_of(leader, true, within)).await;
-        (placement, is_meta_confirmed) = (planned.ok(), confirmed.is_ok());
-    }
-    Survey { routing, answers, placement, is_meta_confirmed }
+    let members: BTreeSet<u64> = survey.routing.nodes.iter().map(|node| node.id).collect();
+    survey.answers.retain(|id, _| members.contains(id));
+    survey.absences.retain(|id, _| members.contains(id));
+    let led = meta_leader(&survey.answers).and_then(|id| leaders.remove(&id)).unwrap_or_default();
+    (survey.placement, survey.meta) = (led.placement, MetaEvidence::Confirmed(led.is_confirmed));
+    Ok(())
 }
 
-fn keep_newer(routing: &mut Routing, other: Option<Routing>) {
-    let age = |routing: &Routing| (routing.recovery_epoch, routing.version);
-    if let Some(newer) =
-        other.filter(|other| other.cluster_id == routing.cluster_id && age(other) > age(routing))
-    {
-        *routing = newer;
-    }
+/// What only the meta leader answers.
+#[derive(Default)]
+struct LeaderReply {
+    placement: Option<Placement>,
+    is_confirmed: bool,
 }
 
-async fn routing_of(node: &Node, confirmed: bool, within: Duration) -> Result<Routing, String> {
-    answer(node.admin().get_routing(GetRoutingRequest { confirmed }), within).await
+async fn ask_node(global: &Global, node: &Node) -> (Result<NodeStatus, Absence>, LeaderReply) {
+    let status = answer(global, node.admin().get_node_status(GetNodeStatusRequest::default())).await;
+    let mut replicas = status.iter().flat_map(|status| &status.replicas);
+    if !replicas.any(|replica| replica.group == META_GROUP && replica.role == "leader") {
+        return (status, LeaderReply::default());
+    }
+    let mut cluster = node.cluster();
+    let placement = answer(global, cluster.get_placement(GetPlacementRequest {}));
+    let (placement, confirmed) = join(placement, routing_of(global, node, true)).await;
+    (status, LeaderReply { placement: placement.ok(), is_confirmed: confirmed.is_ok() })
+}
+
+fn recency(routing: &Routing) -> (u64, u64) {
+    (routing.recovery_epoch, routing.version)
+}
+
+async fn routing_of(global: &Global, node: &Node, confirmed: bool) -> Result<Routing, Absence> {
+    let routing = answer(global, node.admin().get_routing(GetRoutingRequest { confirmed })).await?;
+    if routing.cluster_id.is_empty() {
+        return Err(Absence::Down("belongs to no cluster yet".to_owned()));
+    }
+    Ok(routing)
 }
 
 async fn answer<T>(
+    global: &Global,
     call: impl Future<Output = Result<Response<T>, Status>>,
-    within: Duration,
-) -> Result<T, String> {
-    match timeout(within, call).await {
-        Ok(reply) => reply.map(Response::into_inner).map_err(|status| words(&status)),
-        Err(_) => Err(format!("no answer within {} s", within.as_secs())),
-    }
+) -> Result<T, Absence> {
+    let reply = timeout(ANSWER_WITHIN.min(global.timeout()), call).await.map_err(|_| Absence::Silent)?;
+    reply.map(Response::into_inner).map_err(|status| Status::new(status.code(), words(&status)).into())
 }

@@ -3,6 +3,7 @@
 use std::process::ExitCode;
 
 use comfy_table::Table;
+use evershard_health::display_name;
 use serde_json::json;
 
 use super::JobView;
@@ -28,7 +29,7 @@ pub(crate) fn jobs_table(jobs: &[JobView]) -> Table {
     let rows = jobs.iter().map(|job| {
         let state = if job.aborted.is_some() { "aborted" } else { "runs" };
         let (slowest, fastest) = (clock(job.slowest), clock(job.fastest));
-        [job.name.clone(), job.mode(), state.to_owned(), job.head_count(), slowest, fastest]
+        [display_name(&job.name), job.mode(), state.to_owned(), job.head_count(), slowest, fastest]
     });
     let head = ["job", "mode", "state", "workers", "slowest", "fastest"];
     output::toned(head, rows, |title, text| if title == "state" { Tone::of_state(text) } else { Tone::Plain })

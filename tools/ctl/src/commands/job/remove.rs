@@ -8,7 +8,7 @@ use serde_json::json;
 use tonic::Request;
 
 use crate::cli::{Global, Output};
-use crate::confirm::confirm;
+use crate::confirm::{announce, confirm};
 use crate::connection::Connection;
 use crate::error::CtlError;
 use crate::output;
@@ -16,6 +16,7 @@ use crate::output;
 pub(crate) async fn run(global: &Global, name: &str, yes: bool) -> Result<ExitCode, CtlError> {
     let mut connection = Connection::open(global).await?;
     let job = super::find(&connection, name).await?;
+    announce(&connection.routing, Some(&global.namespace));
     if !yes {
         eprintln!("job {name} has these workers: {}; clocks and cursors will be forgotten", job.head_count());
         confirm("remove it?")?;

@@ -7,11 +7,12 @@ use evershard_proto::v1::{CheckpointSchedule, CreateJobRequest, JobDefinition};
 use serde_json::json;
 
 use crate::cli::{Global, Output};
+use crate::confirm::announce;
 use crate::connection::Connection;
 use crate::error::CtlError;
 use crate::output;
 
-/// Have checkpoints of the cluster made while a job gets on, by the servers; or no more.
+/// Have checkpoints of the namespace made while a job gets on, by the servers; or no more.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Checkpoints are named JOB-000001, JOB-000002 and so on. None is created while the job is idle. If the server
@@ -45,6 +46,7 @@ pub(crate) async fn run(global: &Global, args: &ScheduleArgs) -> Result<ExitCode
     let connection = Connection::open(global).await?;
     // Says which jobs there are, when there is none of this name.
     super::find(&connection, &args.job).await?;
+    announce(&connection.routing, Some(&global.namespace));
     let jobs = super::gather(&connection).await?;
     let of_name = |definition: &JobDefinition| definition.name == args.job;
     let definition = jobs.into_iter().filter_map(|job| job.definition).find(of_name).unwrap_or_default();

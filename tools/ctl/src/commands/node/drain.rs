@@ -7,7 +7,7 @@ use evershard_proto::v1::NodeExit;
 use evershard_proto::v1::change_placement_request::Change;
 
 use crate::cli::Global;
-use crate::confirm::confirm;
+use crate::confirm::{announce, confirm};
 use crate::error::CtlError;
 use crate::placement::goal::Drained;
 use crate::placement::{ChangeFlags, Operation};
@@ -51,6 +51,7 @@ pub(crate) async fn drain(global: &Global, args: &DrainArgs) -> Result<ExitCode,
 pub(crate) async fn remove(global: &Global, args: &RemoveArgs) -> Result<ExitCode, CtlError> {
     let operation = Operation::open(global, format!("node remove {}", args.id)).await?;
     operation.expect_node(args.id)?;
+    announce(operation.routing(), None);
     if !args.yes && !args.flags.cancel {
         eprintln!("once removed, node {} can join again only with an empty data directory", args.id);
         confirm("move its replicas away and remove it?")?;

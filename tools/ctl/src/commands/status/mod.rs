@@ -1,5 +1,6 @@
 //! `evershardctl status`: asks one node for the routing table, every node for its replicas, and merges the answers.
 
+mod gather;
 mod print;
 mod view;
 
@@ -11,10 +12,9 @@ use crate::cli::{Global, Output};
 use crate::error::CtlError;
 use crate::output;
 
+pub(crate) use evershard_health::META_GROUP;
 pub(crate) use print::bytes;
-pub(crate) use view::{
-    ClusterView, META_GROUP, NodeView, ReplicaView, ShardView, TableView, TensorView, account, meta_leader,
-};
+pub(crate) use view::{ClusterView, NodeView, ReplicaView, ShardView, TableView, TensorView};
 
 /// Nodes, shards, replicas and tables in one look.
 #[derive(Debug, Args)]

@@ -1,64 +1,57 @@
 //! The status as people read it.
 
 use comfy_table::Table;
+use evershard_health::{NodeProblem, Verdict, display_name};
 
-use super::view::{ClusterId, ClusterView, ReplicaView};
+use super::view::{ClusterId, ClusterView, NodeView, ReplicaView};
 use crate::colour::Tone;
-use crate::commands::job;
+use crate::commands::{health, job};
 use crate::output::{table, toned};
 
 const REPLICAS: &str = "replicas (node role applied/last)";
 
 fn tone_of_shard(title: &str, text: &str) -> Tone {
     match title {
-        "leader" if text == "-" => Tone::Bad,
+        "leader" if text.parse::<u64>().is_err() => Tone::Bad,
         REPLICAS => Tone::of_replicas(text),
         _ => Tone::Plain,
     }
 }
 
+/// More precise than the JSON's `state`, whose values are fixed.
+fn state_of(node: &NodeView) -> &str {
+    match node.problem {
+        Some(NodeProblem::Expired) => "expired",
+        Some(NodeProblem::Refused) => "denied",
+        _ if node.state == "starting" => "not ready",
+        _ => &node.state,
+    }
+}
+
 impl ClusterView {
-    /// In a word or a few; in its colour.
-    pub(crate) fn health(&self) -> String {
-        let leaderless = self.shards.iter().filter(|shard| shard.leader.is_none()).count();
-        if leaderless > 0 {
-            return Tone::Bad.paint(&format!("UNAVAILABLE: {leaderless} shards without a leader"));
-        }
-        if self.cluster.meta_leader.is_none() {
-            return Tone::Bad.paint("UNAVAILABLE: the meta group has no leader");
-        }
-        let mut problems = Vec::new();
-        for (state, words) in [("down", "down"), ("starting", "not ready")] {
-            let nodes = self.nodes.iter().filter(|node| node.state == state);
-            let nodes: Vec<String> = nodes.map(|node| node.id.to_string()).collect();
-            if !nodes.is_empty() {
-                problems.push(format!("{words}: node {}", nodes.join(", node ")));
-            }
-        }
-        // Of nodes that are down that was said.
-        let is_missed = |replica: &ReplicaView| {
-            matches!(&*replica.role, "quarantined" | "stopped" | "missing" | "learner")
-        };
-        let short = self.shards.iter().filter(|shard| shard.replicas.iter().any(is_missed)).count();
-        if short > 0 {
-            problems.push(format!("{short} shards have a replica that does not follow"));
-        }
-        if problems.is_empty() {
-            Tone::Good.paint("healthy")
+    fn verdict(&self) -> String {
+        let (word, tone) = health::print::word(self.health.status);
+        if self.health.status == Verdict::Healthy {
+            tone.paint(word)
         } else {
-            Tone::Warning.paint(&format!("DEGRADED: {}", problems.join("; ")))
+            tone.paint(&word.to_uppercase())
         }
+    }
+
+    /// The verdict and its first cause, on one line.
+    pub(crate) fn health(&self) -> String {
+        self.verdict() + &self.health.reasons.first().map(|cause| format!(": {cause}")).unwrap_or_default()
     }
 
     /// Everything, in one look.
     pub(crate) fn to_text(&self, digest: bool) -> String {
-        let health = self.health();
+        let health = self.verdict() + &health::print::findings(&self.health);
         let ClusterId { id, version, meta_leader, .. } = &self.cluster;
-        let leader = meta_leader.map_or_else(|| "nobody".to_owned(), |node| format!("node {node}"));
         let mut text = format!("cluster {id}  version {version}  {health}\n");
-        text.push_str(&format!(
-            "{leader} leads the meta group: it makes checkpoints and looks after jobs\n\n"
-        ));
+        if let Some(node) = meta_leader {
+            text += &format!("node {node} leads the meta group: it makes checkpoints and looks after jobs\n");
+        }
+        text.push('\n');
         for part in [self.nodes_table(), self.shards_table(false), self.tables_table()] {
             text.push_str(&part.trim_fmt());
             text.push_str("\n\n");
@@ -87,7 +80,7 @@ impl ClusterView {
                 [
                     node.id.to_string(),
                     node.address.clone(),
-                    node.state.clone(),
+                    state_of(node).to_owned(),
                     node.leads.to_string(),
                     node.replicas.to_string(),
                     node.disk.as_ref().map_or_else(|| "-".to_owned(), |disk| bytes(disk.free_bytes)),
@@ -104,7 +97,11 @@ impl ClusterView {
         let rows = self.shards.iter().map(|shard| {
             let replicas: Vec<String> = shard.replicas.iter().map(replica).collect();
             let number = |value: Option<u64>| value.map_or_else(|| "-".to_owned(), |value| value.to_string());
-            (shard, [shard.id.to_string(), number(shard.leader), number(shard.term), replicas.join("  ")])
+            let note = if shard.available || shard.leader.is_none() { "" } else { " (no majority)" };
+            (
+                shard,
+                [shard.id.to_string(), number(shard.leader) + note, number(shard.term), replicas.join("  ")],
+            )
         });
         if ranges {
             return toned(
@@ -129,7 +126,7 @@ impl ClusterView {
             ["table", "kind", "dim", "shape", "rows", "memory"],
             self.tables.iter().map(|view| {
                 [
-                    view.name.clone(),
+                    display_name(&view.name),
                     view.kind.clone(),
                     view.dim.to_string(),
                     view.tensor.as_ref().map_or_else(
@@ -189,45 +186,7 @@ fn duration(ms: u64) -> String {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
-
-    use evershard_proto::v1::{
-        NodeDescription, NodeStatus, ReplicaDescription, ReplicaStatus, Routing, ShardDescription,
-    };
-
     use super::*;
-
-    #[test]
-    fn what_is_not_whole_is_not_called_healthy() {
-        let health = |meta_leader: u64, ready, roles: [&str; 2]| {
-            let replica = |(node, role): (u64, &str)| ReplicaStatus {
-                group: 1,
-                replica: node,
-                role: role.into(),
-                ..Default::default()
-            };
-            let answer = |known: (u64, &str)| {
-                let role = if known.0 == meta_leader { "leader" } else { "follower" };
-                let meta = ReplicaStatus { role: role.into(), ..Default::default() };
-                let replicas = vec![replica(known), meta];
-                (known.0, NodeStatus { node: known.0, ready, replicas, ..Default::default() })
-            };
-            let nodes = [1, 2].map(|id| NodeDescription { id, ..Default::default() }).to_vec();
-            let replicas = [1, 2].map(|node| ReplicaDescription { replica: node, node }).to_vec();
-            let shards = vec![ShardDescription { group: 1, replicas, ..Default::default() }];
-            let routing = Routing { nodes, shards, ..Default::default() };
-            let answers = BTreeMap::from([(1, roles[0]), (2, roles[1])].map(answer));
-            ClusterView::merge(&routing, &answers).health()
-        };
-        assert_eq!(health(1, true, ["leader", "follower"]), "healthy");
-        assert_eq!(health(1, false, ["leader", "follower"]), "DEGRADED: not ready: node 1, node 2");
-        for role in ["quarantined", "stopped", "learner"] {
-            let shown = health(1, true, ["leader", role]);
-            assert_eq!(shown, "DEGRADED: 1 shards have a replica that does not follow");
-        }
-        assert_eq!(health(0, true, ["leader", "follower"]), "UNAVAILABLE: the meta group has no leader");
-        assert_eq!(health(1, true, ["follower", "follower"]), "UNAVAILABLE: 1 shards without a leader");
-    }
 
     #[test]
     fn sizes_and_times_are_short() {

@@ -1,30 +1,23 @@
 //! What `status --output json` prints. Its fields are relied on by scripts: add freely, never rename.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
+use evershard_health::{Health, META_GROUP, NodeProblem, Report, Survey};
 use evershard_proto::tensor::TensorLayout;
 use evershard_proto::v1::{
-    GetNodeStatusRequest, NodeStatus, ReplicaStatus, Routing, ShardDescription, TableDefinition, TableKind,
-    TensorDtype,
+    NodeStatus, ReplicaStatus, ShardDescription, TableDefinition, TableKind, TensorDtype,
 };
-use futures_util::future::{join, join_all};
 use serde::Serialize;
-use tokio::time::{Instant, timeout_at};
 
 use crate::cli::Global;
-use crate::commands::job::{self, JobView};
-use crate::connection::{Connection, Node};
+use crate::commands::job::JobView;
 use crate::error::CtlError;
-
-/// A node that is alive answers well within this.
-const NODE_ANSWER_MAX: Duration = Duration::from_secs(3);
-pub(crate) const META_GROUP: u64 = 0;
 
 /// The whole cluster.
 #[derive(Debug, Serialize)]
 pub(crate) struct ClusterView {
     pub(crate) cluster: ClusterId,
+    pub(crate) health: Health,
     pub(crate) nodes: Vec<NodeView>,
     pub(crate) shards: Vec<ShardView>,
     pub(crate) tables: Vec<TableView>,
@@ -49,8 +42,9 @@ pub(crate) struct ClusterId {
 pub(crate) struct NodeView {
     pub(crate) id: u64,
     pub(crate) address: String,
-    /// "up", "starting", "draining" or "down".
+    /// "up", "starting" (not ready, for any reason), "draining" or "down".
     pub(crate) state: String,
+    pub(crate) problem: Option<NodeProblem>,
     pub(crate) version: Option<String>,
     pub(crate) uptime_ms: Option<u64>,
     /// Where its metrics and health are, as the node itself has it.
@@ -101,6 +95,8 @@ pub(crate) struct ShardView {
     pub(crate) range_start: u64,
     pub(crate) range_end: u64,
     pub(crate) leader: Option<u64>,
+    /// Whether a live majority follows the leader.
+    pub(crate) available: bool,
     pub(crate) term: Option<u64>,
     pub(crate) replicas: Vec<ReplicaView>,
 }
@@ -142,6 +138,8 @@ pub(crate) struct TableView {
     pub(crate) memory_bytes: u64,
     /// Of it, places of rows that left, for the next ones that come.
     pub(crate) free_bytes: u64,
+    /// An estimate, over all replicas that answered.
+    pub(crate) disk_bytes: u64,
     /// Rows in memory, over all replicas.
     pub(crate) resident: u64,
     /// What a row in memory takes beside its floats.
@@ -184,38 +182,17 @@ impl ClusterView {
 
     /// Asks the cluster; with it, why the jobs are not there, if so.
     pub(crate) async fn look(global: &Global, with_digest: bool) -> Result<(Self, Option<String>), CtlError> {
-        let connection = Connection::open(global).await?;
-        // A digest reads all rows: that may take as long as the user allows.
-        let patience = if with_digest {
-            connection.deadline()
-        } else {
-            connection.deadline().min(Instant::now() + NODE_ANSWER_MAX)
-        };
-        let answers = connection.nodes().map(|(id, node)| async move {
-            let digested = async { if with_digest { ask(node, true, patience).await } else { None } };
-            let (status, digested) = join(ask(node, false, patience), digested).await;
-            if with_digest && status.is_some() && digested.is_none() {
-                eprintln!("node {id} had not read all rows in time: it is shown without digests (--timeout)");
-            }
-            // Whoever is still reading is not down.
-            Some((id, digested.or(status)?))
-        });
-        let jobs = timeout_at(patience, job::gather(&connection));
-        let (answers, jobs) = join(join_all(answers), jobs).await;
-        let answers: BTreeMap<u64, NodeStatus> = answers.into_iter().flatten().collect();
-        // The one who answers for jobs leads the meta group: while nobody does, the rest is still worth a look.
-        let (jobs, problem) = match jobs {
-            Ok(Ok(jobs)) => (jobs.iter().map(JobView::of).collect(), None),
-            Ok(Err(error)) => (Vec::new(), Some(error.to_string())),
-            Err(_) => (Vec::new(), Some("no node answers for them now".to_owned())),
-        };
-        Ok((ClusterView { jobs, ..Self::merge(&connection.routing, &answers) }, problem))
+        super::gather::gather(global, with_digest).await
     }
 
     /// Puts the routing table and the nodes' answers together.
-    pub(crate) fn merge(routing: &Routing, answers: &BTreeMap<u64, NodeStatus>) -> Self {
-        let shards: Vec<ShardView> =
-            routing.shards.iter().map(|shard| ShardView::merge(shard, answers)).collect();
+    pub(crate) fn merge(Survey { routing, answers, .. }: &Survey, report: Report) -> Self {
+        let leader = |group| report.groups[&group].leader;
+        let shards: Vec<ShardView> = routing
+            .shards
+            .iter()
+            .map(|shard| ShardView::merge(shard, answers, leader(shard.group).is_some()))
+            .collect();
         let nodes = routing
             .nodes
             .iter()
@@ -231,6 +208,7 @@ impl ClusterView {
                     id: node.id,
                     address: node.address.clone(),
                     state: state.to_owned(),
+                    problem: report.nodes.get(&node.id).copied(),
                     version: status.map(|status| status.software_version.clone()),
                     uptime_ms: status.map(|status| status.uptime_ms),
                     http: status.map(|status| status.http.clone()).filter(|http| !http.is_empty()),
@@ -251,37 +229,19 @@ impl ClusterView {
             version: routing.software_version.clone(),
             routing_version: routing.version,
             cluster_version: routing.cluster_version,
-            meta_leader: meta_leader(answers),
+            meta_leader: leader(META_GROUP),
         };
-        ClusterView { cluster, nodes, shards, tables, jobs: Vec::new() }
+        ClusterView { cluster, health: report.health, nodes, shards, tables, jobs: Vec::new() }
     }
 }
 
-async fn ask(node: &Node, with_digest: bool, until: Instant) -> Option<NodeStatus> {
-    let mut admin = node.admin();
-    let answer = admin.get_node_status(GetNodeStatusRequest { with_digest, scrub_id: 0 });
-    Some(timeout_at(until, answer).await.ok()?.ok()?.into_inner())
-}
-
-/// The node that reports leading the meta group, in the highest term. A routing table can name a dead one.
-pub(crate) fn meta_leader(answers: &BTreeMap<u64, NodeStatus>) -> Option<u64> {
-    let replicas =
-        answers.iter().flat_map(|(node, status)| status.replicas.iter().map(move |replica| (*node, replica)));
-    let leaders = replicas.filter(|(_, replica)| replica.group == META_GROUP && replica.role == "leader");
-    leaders.max_by_key(|(_, replica)| replica.term).map(|(node, _)| node)
-}
-
 /// A node's own account of a replica. By its id: a lost one stands beside its successor, in the same group.
-pub(crate) fn account(
-    answers: &BTreeMap<u64, NodeStatus>,
-    node: u64,
-    replica: u64,
-) -> Option<&ReplicaStatus> {
+fn account(answers: &BTreeMap<u64, NodeStatus>, node: u64, replica: u64) -> Option<&ReplicaStatus> {
     answers.get(&node)?.replicas.iter().find(|found| found.replica == replica)
 }
 
 impl ShardView {
-    fn merge(shard: &ShardDescription, answers: &BTreeMap<u64, NodeStatus>) -> Self {
+    fn merge(shard: &ShardDescription, answers: &BTreeMap<u64, NodeStatus>, available: bool) -> Self {
         let mut replicas: Vec<ReplicaView> = shard
             .replicas
             .iter()
@@ -305,6 +265,7 @@ impl ShardView {
             range_start: shard.range_start,
             range_end: shard.range_end,
             leader: believer.map(|(node, _)| node),
+            available,
             term: believer.map(|(_, status)| status.term).or(highest),
             replicas,
         }
@@ -349,11 +310,12 @@ impl TableView {
             status.tables.iter().find(|count| count.table == table.number)
         };
         let (mut rows, mut counted, mut resident) = (0, true, 0);
-        let (mut memory_bytes, mut free_bytes, mut overhead_bytes) = (0, 0, 0);
+        let (mut memory_bytes, mut free_bytes, mut overhead_bytes, mut disk_bytes) = (0, 0, 0, 0);
         for shard in shards {
             let counts = shard.replicas.iter().filter_map(count);
             for count in counts.clone() {
                 memory_bytes += count.memory_bytes;
+                disk_bytes += count.disk_bytes;
                 resident += count.resident;
                 free_bytes += count.free_bytes;
                 overhead_bytes += count.overhead_bytes;
@@ -385,6 +347,7 @@ impl TableView {
             counted,
             memory_bytes,
             free_bytes,
+            disk_bytes,
             resident,
             overhead_bytes_per_row: if resident == 0 { 0.0 } else { overhead_bytes as f64 / resident as f64 },
         }
@@ -393,9 +356,15 @@ impl TableView {
 
 #[cfg(test)]
 mod tests {
-    use evershard_proto::v1::{NodeDescription, ReplicaDescription};
+    use evershard_proto::v1::{NodeDescription, ReplicaDescription, Routing};
 
     use super::*;
+
+    fn merge(routing: &Routing, answers: BTreeMap<u64, NodeStatus>) -> ClusterView {
+        let meta = evershard_health::MetaEvidence::Confirmed(true);
+        let survey = Survey { answers, meta, ..Survey::new(routing.clone(), std::time::UNIX_EPOCH) };
+        ClusterView::merge(&survey, evershard_health::judge(&survey))
+    }
 
     #[test]
     fn the_meta_leader_is_taken_from_the_nodes_that_answer() {
@@ -405,7 +374,7 @@ mod tests {
         };
         let routing = Routing { meta_leader_node: 1, ..Default::default() };
         let leader = |answers: &[(u64, &str, u64)]| {
-            ClusterView::merge(&routing, &answers.iter().map(answer).collect()).cluster.meta_leader
+            merge(&routing, answers.iter().map(answer).collect()).cluster.meta_leader
         };
         assert_eq!(leader(&[(2, "follower", 1)]), None);
         assert_eq!(leader(&[(2, "leader", 3), (3, "leader", 2)]), Some(2));
@@ -416,7 +385,7 @@ mod tests {
         let nodes = [1, 2].map(|id| NodeDescription { id, state: "draining".into(), ..Default::default() });
         let routing = Routing { nodes: nodes.to_vec(), ..Default::default() };
         let answers = BTreeMap::from([(1, NodeStatus { zone: "a".into(), ..Default::default() })]);
-        let view = ClusterView::merge(&routing, &answers);
+        let view = merge(&routing, answers);
         let shown: Vec<_> = view.nodes.iter().map(|node| (&*node.state, node.zone.as_deref())).collect();
         assert_eq!(shown, [("draining", Some("a")), ("down", None)]);
     }
@@ -435,7 +404,7 @@ mod tests {
         let placed = [(1, 11), (2, 12), (2, 17), (2, 18)];
         let replicas = placed.map(|(node, replica)| ReplicaDescription { replica, node }).to_vec();
         let shard = ShardDescription { group: 1, replicas, ..Default::default() };
-        let view = ShardView::merge(&shard, &answers);
+        let view = ShardView::merge(&shard, &answers, true);
         let roles: Vec<&str> = view.replicas.iter().map(|replica| replica.role.as_str()).collect();
         assert_eq!(roles, ["unreachable", "quarantined", "leader", "missing"]);
         assert_eq!((view.leader, view.term), (Some(2), Some(17)));

@@ -7,7 +7,7 @@ use serde_json::json;
 
 use super::{connect, find, rows_in_words};
 use crate::cli::{Global, Output};
-use crate::confirm::confirm;
+use crate::confirm::{announce, confirm};
 use crate::connection::Connection;
 use crate::error::CtlError;
 use crate::output;
@@ -15,6 +15,7 @@ use crate::output;
 pub(crate) async fn run(global: &Global, name: &str, yes: bool) -> Result<ExitCode, CtlError> {
     let connection = Connection::open(global).await?;
     let number = find(&connection.routing, name)?.0.number;
+    announce(&connection.routing, Some(&global.namespace));
     if !yes {
         let rows = rows_in_words(global, number).await?;
         confirm(&format!("remove {rows} from table {name}? its definition stays"))?;

@@ -13,7 +13,7 @@ mod show;
 use std::process::ExitCode;
 
 use clap::Subcommand;
-use evershard::{Client, ClientOptions};
+use evershard::Client;
 use evershard_proto::v1::{Routing, TableDefinition, TableDescription};
 
 use crate::cli::Global;
@@ -77,7 +77,7 @@ pub(crate) async fn run(global: &Global, command: &TableCommand) -> Result<ExitC
 
 /// The client that workers use, for what goes through sessions or reads many rows.
 async fn connect(global: &Global) -> Result<Client, CtlError> {
-    let options = ClientOptions { deadline: global.timeout(), ..ClientOptions::default() };
+    let options = global.client_options();
     Ok(Client::connect_with(&global.endpoints.join(","), options, global.credentials.clone()).await?)
 }
 

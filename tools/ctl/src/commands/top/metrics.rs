@@ -55,8 +55,8 @@ impl Counters {
     fn parse(text: &str) -> Self {
         let sum = |name| metrics::counter(text, name).unwrap_or(0.0);
         Counters {
-            pushes: sum("evershard_pushes_total"),
-            push_bytes: sum("evershard_push_bytes_total"),
+            pushes: sum("evershard_pushes_total") + sum("evershard_step_pushes_total"),
+            push_bytes: sum("evershard_push_bytes_total") + sum("evershard_step_bytes_total"),
             pulls: sum("evershard_pulls_total"),
             pulled_rows: sum("evershard_pull_rows_total"),
         }

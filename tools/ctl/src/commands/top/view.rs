@@ -180,8 +180,16 @@ mod tests {
             replica(3, 13, "starting", 0),
         ];
         let (leader, term) = (Some(1), Some(5));
-        let shard =
-            ShardView { id: 0, group: 1, range_start: 0, range_end: u64::MAX, leader, term, replicas };
+        let shard = ShardView {
+            id: 0,
+            group: 1,
+            range_start: 0,
+            range_end: u64::MAX,
+            leader,
+            available: true,
+            term,
+            replicas,
+        };
         let row = shard_row(&shard, &Pace { before: None, seconds: 0.0 });
         assert_eq!((row.lag, row.unflushed), (Some(10), Some(0)));
         assert_eq!(row.trouble, ["1 quarantined", "3 starting"]);

@@ -1,0 +1,46 @@
+//! The health of a cluster, as a pure function of its routing table and its nodes' statuses.
+//!
+//! `evershardctl`, the dashboard and the gauges each fill a [`Survey`] and pass it to [`judge`].
+
+mod certificates;
+mod finding;
+mod groups;
+mod namespaces;
+mod nodes;
+mod survey;
+
+use std::collections::BTreeMap;
+
+pub use certificates::has_expired;
+pub use finding::{Finding, Health, Verdict};
+pub use groups::{GroupHealth, META_GROUP, META_REPLICAS_MAX};
+pub use namespaces::{display_name, usage};
+pub use nodes::{NodeProblem, unreachable};
+pub use survey::{Absence, MetaEvidence, Survey, meta_leader};
+
+/// The verdict, and the state of the parts that it rests on.
+#[derive(Debug, Clone)]
+pub struct Report {
+    /// The verdict and its reasons.
+    pub health: Health,
+    /// By group number, including the meta group.
+    pub groups: BTreeMap<u64, GroupHealth>,
+    /// By node. Healthy nodes are absent.
+    pub nodes: BTreeMap<u64, NodeProblem>,
+}
+
+/// Applies all rules. Causes come before their effects, and warnings come last.
+#[must_use]
+pub fn judge(survey: &Survey) -> Report {
+    let (nodes, groups) = (nodes::problems(survey), groups::judge(survey));
+    let mut findings = nodes::findings(survey, &nodes, |problem| problem != NodeProblem::NotReady);
+    // The replicas on a node that refuses to answer may well be running.
+    if !survey.is_only_refused() {
+        let has_cause = !findings.is_empty();
+        findings.extend(groups::findings(survey, &groups, has_cause));
+    }
+    findings.extend(nodes::findings(survey, &nodes, |problem| problem == NodeProblem::NotReady));
+    findings.extend(namespaces::findings(survey));
+    findings.extend(certificates::findings(survey));
+    Report { health: Health::new(findings), groups, nodes }
+}

@@ -1,0 +1,104 @@
+//! What the restore of a whole namespace adds to a restore of its tables (`table_restore`): its jobs.
+//!
+//! The jobs get new numbers, because shards apply each step of a job number only once. They replace the old jobs in the entry
+//! that gives the new tables their names, which also fences the old workers.
+
+use evershard_proto::limits::JOBS_MAX;
+use evershard_proto::namespace::Scope;
+use evershard_proto::v1::meta_command::Command;
+use evershard_proto::v1::{MetaOutcome, MetaState, NamespaceRestore, TableDefinition};
+
+use super::jobs::{check_definition, name_of};
+use super::restore::job_of;
+use super::state::{conflict, find_table, refused};
+use super::{namespaces, table_restore};
+
+/// Workers from before this many restores are told that their job is unknown, instead of that they are fenced.
+const FORMER_NUMBERS_MAX: usize = 16;
+
+/// Whether a restore has replaced the job that had this number.
+pub(crate) fn has_replaced(state: &MetaState, job: u64) -> bool {
+    state.jobs.iter().any(|known| known.former_numbers.contains(&job))
+}
+
+/// Whether a command has to wait for the running restore.
+pub(super) fn blocks(state: &MetaState, command: &Command) -> bool {
+    let Some(restore) = &state.namespace_restore else { return false };
+    let name = match command {
+        Command::CreateTable(create) | Command::CreateTensor(create) => {
+            create.definition.as_ref().map(|it| &it.name)
+        }
+        Command::CreateJob(create) | Command::ResizeJob(create) => {
+            create.definition.as_ref().map(|it| &it.name)
+        }
+        Command::RemoveJob(remove) => Some(&remove.name),
+        Command::BeginRestore(_) => return true,
+        _ => None,
+    };
+    name.is_some_and(|name| Scope::of(name).as_str() == restore.namespace)
+}
+
+/// As in a restore of the cluster, nothing may exist that the checkpoint does not replace.
+pub(super) fn check(
+    state: &MetaState,
+    tables: &[TableDefinition],
+    restore: &NamespaceRestore,
+) -> Option<MetaOutcome> {
+    let Ok(scope) = restore.namespace.parse::<Scope>() else {
+        return Some(refused("the namespace is invalid"));
+    };
+    for job in &restore.jobs {
+        if let Err(error) = check_definition(&job.definition.clone().unwrap_or_default()) {
+            return Some(refused(error));
+        }
+    }
+    if state.jobs.len() - namespaces::jobs(state, &scope).count() + restore.jobs.len() > JOBS_MAX {
+        return Some(refused(format!("the cluster would have more than {JOBS_MAX} jobs: remove some")));
+    }
+    let lacks = |what: &str, name: &str, verb: &str| {
+        let name = scope.local(name).unwrap_or(name);
+        conflict(format!(
+            "the checkpoint has no {what} {name:?}, and a restore replaces all of namespace {scope}: {verb} the {what} first"
+        ))
+    };
+    let table = namespaces::tables(state, &scope)
+        .map(table_restore::name_of)
+        .find(|name| tables.iter().all(|new| new.name != *name));
+    let job = namespaces::jobs(state, &scope)
+        .map(name_of)
+        .find(|name| restore.jobs.iter().all(|new| name_of(new) != *name));
+    table.map(|name| lacks("table", name, "drop")).or(job.map(|name| lacks("job", name, "remove")))
+}
+
+pub(super) fn begin(state: &mut MetaState, mut restore: NamespaceRestore) {
+    for job in &mut restore.jobs {
+        state.next_job += 1;
+        job.number = state.next_job;
+    }
+    state.namespace_restore = Some(restore);
+}
+
+pub(super) fn finish(state: &mut MetaState, id: u64) {
+    let Some(restore) = state.namespace_restore.take_if(|restore| restore.id == id) else { return };
+    for at in 0..state.tables.len() {
+        let new = &state.tables[at];
+        if new.restoring == id
+            && let Some(old) = find_table(state, table_restore::name_of(new))
+        {
+            state.tables[at].origin = if old.origin == 0 { old.number } else { old.origin };
+        }
+    }
+    for job in restore.jobs {
+        let (number, at) = (job.number, state.jobs.iter().position(|old| name_of(old) == name_of(&job)));
+        let old = at.map(|at| state.jobs.remove(at));
+        let mut job = job_of(job, number, old.as_ref());
+        if let Some(old) = old {
+            for session in &mut state.sessions {
+                session.ending |= session.worker.is_some_and(|worker| worker.job == old.number);
+            }
+            job.former_numbers =
+                [old.number].into_iter().chain(old.former_numbers).take(FORMER_NUMBERS_MAX).collect();
+        }
+        state.jobs.push(job);
+    }
+}
