@@ -76,15 +76,11 @@ impl Connection {
         namespace: &str,
     ) -> PyResult<Self> {
         let credentials = Credentials { ca_file: tls_ca, token, token_file }.or_env();
-        let options = ClientOptions {
-            deadline: seconds("timeout", timeout)?,
-            namespace: namespace.to_owned(),
-            ..ClientOptions::default()
-        };
+        let options = ClientOptions { deadline: seconds("timeout", timeout)?, ..ClientOptions::default() };
         let limit = seconds("connect_timeout", connect_timeout)?;
         let addresses = endpoints.join(",");
         let connected =
-            wait(py, tokio_timeout(limit, Client::connect_with(&addresses, options, credentials)))?;
+            wait(py, tokio_timeout(limit, Client::connect_in(&addresses, namespace, options, credentials)))?;
         match connected {
             Some(Ok(client)) => Ok(Connection { client: ProcessBound::new(client) }),
             Some(Err(error)) => Err(exception(py, error)),
@@ -422,11 +418,11 @@ impl Connection {
         tables: Vec<String>,
         shards: u32,
         replicas: u32,
-        from_namespace: Option<String>,
+        from_namespace: Option<&str>,
     ) -> PyResult<Bound<'py, PyDict>> {
         let client = self.client.get()?;
-        let options = RestoreOptions { tables, shards, replicas, from_namespace };
-        let done = self.run(py, client.restore(url, name, options))?;
+        let options = RestoreOptions { tables, shards, replicas };
+        let done = self.run(py, client.restore_from(from_namespace, url, name, options))?;
         checkpoints::restored(py, &done)
     }
 

@@ -46,8 +46,6 @@ pub struct RestoreOptions {
     pub shards: u32,
     /// Replicas of each afterwards; 0: as many as now.
     pub replicas: u32,
-    /// The namespace that the checkpoint belongs to, if it is not the client's. This forks it.
-    pub from_namespace: Option<String>,
 }
 
 fn failed(status: &tonic::Status) -> Error {
@@ -113,12 +111,26 @@ impl Client {
         name: &str,
         options: RestoreOptions,
     ) -> Result<RestoreDone, Error> {
-        if let Some(source) = &options.from_namespace {
+        self.restore_from(None, url, name, options).await
+    }
+
+    /// Restores a checkpoint of `namespace` into the client's own, which forks it. `None` is the client's own.
+    ///
+    /// # Errors
+    /// As [`Client::restore`]. The client needs the read role in `namespace`.
+    pub async fn restore_from(
+        &self,
+        namespace: Option<&str>,
+        url: &str,
+        name: &str,
+        options: RestoreOptions,
+    ) -> Result<RestoreDone, Error> {
+        if let Some(source) = namespace {
             check_namespace(source)?;
             require_namespaces(&self.routing().await?)?;
         }
         let request = RestoreCheckpointRequest {
-            from_namespace: options.from_namespace.unwrap_or_default(),
+            from_namespace: namespace.unwrap_or_default().to_owned(),
             url: url.into(),
             name: name.into(),
             tables: options.tables,

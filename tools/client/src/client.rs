@@ -18,6 +18,7 @@ use tokio_util::task::TaskTracker;
 use crate::admin::Admin;
 use crate::node_channel::NodeChannels;
 use crate::non_finite::Reports;
+use crate::options::check_namespace;
 use crate::push::Residuals;
 use crate::push_lane::PushLanes;
 use crate::routing_cache::RoutingCache;
@@ -145,19 +146,34 @@ impl Client {
         options: ClientOptions,
         credentials: Credentials,
     ) -> Result<Self, Error> {
+        Self::connect_in(addresses, namespace::DEFAULT, options, credentials).await
+    }
+
+    /// Connects to a namespace, which holds this client's tables, jobs and checkpoints. `*` selects the whole cluster,
+    /// for checkpoints and restores of all namespaces.
+    ///
+    /// # Errors
+    /// As [`Client::connect_with`]. Any namespace but `default` needs cluster version 7.
+    pub async fn connect_in(
+        addresses: &str,
+        namespace: &str,
+        options: ClientOptions,
+        credentials: Credentials,
+    ) -> Result<Self, Error> {
+        check_namespace(namespace)?;
         options.validate()?;
         let seeds = endpoints::parse(addresses)?;
         let (tasks, stop) = (TaskTracker::new(), CancellationToken::new());
         let channels = NodeChannels::new(
             options.connect_timeout,
-            Connector::for_client(credentials).in_namespace(&options.namespace),
+            Connector::for_client(credentials).in_namespace(namespace),
             tasks.clone(),
             stop.clone(),
         );
         let routing = Arc::new(RoutingCache::new(seeds, channels.clone()));
         let admin = Admin::new(routing.clone(), options.deadline);
         let table = routing.refresh_until(Instant::now() + options.deadline).await?;
-        if options.namespace != namespace::DEFAULT {
+        if namespace != namespace::DEFAULT {
             require_namespaces(&table.routing)?;
         }
         tasks.spawn(stop.clone().run_until_cancelled_owned(routing.clone().keep_fresh()));

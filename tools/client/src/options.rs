@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use evershard_proto::limits::PUSHES_IN_FLIGHT_MAX;
-use evershard_proto::namespace::{self, Scope};
+use evershard_proto::namespace::Scope;
 
 use crate::Error;
 
@@ -13,9 +13,6 @@ const TIME_MAX: Duration = Duration::from_secs(100 * 365 * 24 * 60 * 60);
 /// Settings of a [`crate::Client`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ClientOptions {
-    /// The namespace of this client's tables, jobs and checkpoints. Any but `default` needs cluster version 7.
-    /// `*` selects the whole cluster, for checkpoints and restores of all namespaces.
-    pub namespace: String,
     /// An operation that is not done by then fails. Through a failover it just takes longer.
     pub deadline: Duration,
     /// How long a node may take to accept a connection.
@@ -36,7 +33,6 @@ pub struct ClientOptions {
 impl Default for ClientOptions {
     fn default() -> Self {
         ClientOptions {
-            namespace: namespace::DEFAULT.to_owned(),
             deadline: Duration::from_secs(30),
             connect_timeout: Duration::from_secs(1),
             attempt_timeout: Duration::from_secs(3),
@@ -54,7 +50,6 @@ impl ClientOptions {
     /// # Errors
     /// [`Error::Refused`] naming the field.
     pub(crate) fn validate(&self) -> Result<(), Error> {
-        check_namespace(&self.namespace)?;
         let checks = [
             (!self.deadline.is_zero(), "deadline must not be zero"),
             (!self.connect_timeout.is_zero(), "connect_timeout must not be zero"),
@@ -88,6 +83,23 @@ pub(crate) fn check_namespace(name: &str) -> Result<(), Error> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// Released programs can name every field, so a new field would stop them from compiling.
+    #[test]
+    fn options_keep_their_released_fields() {
+        let client = ClientOptions {
+            deadline: Duration::from_secs(30),
+            connect_timeout: Duration::from_secs(1),
+            attempt_timeout: Duration::from_secs(3),
+            pushes_in_flight: 32,
+            push_bytes_in_flight: 64 << 20,
+            residual_bytes: 256 << 20,
+            pulls_in_flight: 32,
+        };
+        assert_eq!(client, ClientOptions::default());
+        let restore = crate::RestoreOptions { tables: Vec::new(), shards: 0, replicas: 0 };
+        assert_eq!(restore, crate::RestoreOptions::default());
+    }
 
     #[test]
     fn a_time_that_no_clock_reaches_is_refused() {

@@ -223,12 +223,8 @@ async fn connect(
     namespace: &str,
 ) -> Result<Client, evershard::Error> {
     // The executor's deadline comes first, so a call never ends with an unknown outcome.
-    let options = ClientOptions {
-        deadline: 10 * settings.heal_within,
-        namespace: namespace.to_owned(),
-        ..ClientOptions::default()
-    };
-    Client::connect_with(&cluster.endpoints(), options, cluster.credentials()).await
+    let options = ClientOptions { deadline: 10 * settings.heal_within, ..ClientOptions::default() };
+    Client::connect_in(&cluster.endpoints(), namespace, options, cluster.credentials()).await
 }
 
 /// The link between a running operation and the executor, which also enforces the deadline of every wait.

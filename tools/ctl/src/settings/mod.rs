@@ -10,7 +10,7 @@ mod config_file;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use evershard::ClientOptions;
+use evershard::{Client, ClientOptions};
 use evershard_proto::namespace::{self, Scope};
 use evershard_security::{CA_VARIABLE, Connector, Credentials, TOKEN_FILE_VARIABLE, TOKEN_VARIABLE};
 use serde::Serialize;
@@ -44,12 +44,9 @@ impl Global {
         Connector::for_client(self.credentials.clone()).in_namespace(self.namespace.as_str())
     }
 
-    pub(crate) fn client_options(&self) -> ClientOptions {
-        ClientOptions {
-            deadline: self.timeout(),
-            namespace: self.namespace.to_string(),
-            ..ClientOptions::default()
-        }
+    pub(crate) async fn client(&self, addresses: &str) -> Result<Client, evershard::Error> {
+        let options = ClientOptions { deadline: self.timeout(), ..ClientOptions::default() };
+        Client::connect_in(addresses, self.namespace.as_str(), options, self.credentials.clone()).await
     }
 
     pub(crate) fn timeout(&self) -> Duration {

@@ -79,12 +79,10 @@ pub(crate) async fn restore(turn: &Turn<'_>, pick: u32, fork: bool) -> Outcome<b
     let into = NAMESPACES[usize::from((saved.namespace == NAMESPACES[0]) == fork)];
     world.log(format_args!("    restoring {} of {} into {into}", saved.name, saved.namespace));
     let client = world.connect_to(into).await?;
-    let options = RestoreOptions {
-        from_namespace: fork.then(|| saved.namespace.to_owned()),
-        ..RestoreOptions::default()
-    };
+    let from = fork.then_some(saved.namespace);
     turn.begin();
-    while let Err(error) = client.restore(&world.url, &saved.name, options.clone()).await {
+    while let Err(error) = client.restore_from(from, &world.url, &saved.name, RestoreOptions::default()).await
+    {
         if matches!(error.kind(), ErrorKind::Corrupt | ErrorKind::Internal) {
             return Err(error.into());
         }

@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use clap::{Args, ValueEnum};
 use evershard::TensorDtype;
-use evershard::{Client, PushHandle, Table, Tensor, definition};
+use evershard::{PushHandle, Table, Tensor, definition};
 use evershard_checkpoint::import::{Import, ImportBatch, ImportError, ImportOptions, ImportRows};
 use evershard_proto::shard_command::CLUSTER_VERSION_ELASTIC_JOBS;
 use evershard_proto::v1::optimizer::Kind;
@@ -316,8 +316,7 @@ async fn store(
     let rows = blocking(move || import.rows_for(&definition)).await?;
 
     let addresses: Vec<&str> = connection.nodes().map(|(_, node)| node.address.as_str()).collect();
-    let options = global.client_options();
-    let client = Client::connect_with(&addresses.join(","), options, global.credentials.clone()).await?;
+    let client = global.client(&addresses.join(",")).await?;
     let into = match (view.created, table.tensor.is_some()) {
         (false, true) => Destination::Blocks(client.tensor(view.name).await?),
         (false, false) => Destination::Rows(client.table(view.name).await?),

@@ -77,8 +77,7 @@ pub(crate) async fn run(global: &Global, command: &TableCommand) -> Result<ExitC
 
 /// The client that workers use, for what goes through sessions or reads many rows.
 async fn connect(global: &Global) -> Result<Client, CtlError> {
-    let options = global.client_options();
-    Ok(Client::connect_with(&global.endpoints.join(","), options, global.credentials.clone()).await?)
+    Ok(global.client(&global.endpoints.join(",")).await?)
 }
 
 /// "1200 rows", for who is asked whether they may go.
