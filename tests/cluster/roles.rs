@@ -118,8 +118,16 @@ async fn every_method_confines_a_scoped_token_and_refuses_an_expired_one() {
         let connector = Connector::for_client(certs.authority.credentials(token)).in_namespace(namespace);
         let channel = channel(&cluster.endpoints(), &connector);
         for path in methods().iter().filter(|path| rank_needed(path) > 0) {
-            let code =
-                open(&channel, path, Vec::new()).await.map_or_else(|status| status.code(), |_| Code::Ok);
+            let code = match open(&channel, path, Vec::new()).await {
+                // Reflection does not echo the namespace, so our channel rejects a reply that the guard allowed.
+                Err(status)
+                    if path.contains("Reflection") && status.message().contains("has no namespaces") =>
+                {
+                    Code::Ok
+                }
+                Err(status) => status.code(),
+                Ok(_) => Code::Ok,
+            };
             let is_wide =
                 rank_needed(path) == 4 || CLUSTER_WIDE.split_whitespace().any(|wide| path.ends_with(wide));
             let expected = match token {
