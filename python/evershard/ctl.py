@@ -1,11 +1,16 @@
-"""Runs ``evershardctl`` for what the native module does not offer: checkpoint targets and optimizer state."""
+"""Runs ``evershardctl`` for what the native module does not offer: checkpoint targets, imports and optimizer state."""
 
 from __future__ import annotations
 
 import json
 import os
+import re
 import shutil
 import subprocess
+import sys
+import tempfile
+import threading
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 from urllib.parse import unquote, urlparse
@@ -16,7 +21,7 @@ from evershard.errors import EvershardError, InvalidArgument, Unavailable
 TIMEOUT_SECONDS = 6 * 3600
 
 
-def run(cluster: Any, *words: str) -> Any:
+def run(cluster: Any, *words: str, progress: bool = False) -> Any:
     """Returns the JSON output of a command, which has the cluster's addresses, namespace and credentials."""
     variables = {"tls_ca": "EVERSHARD_TLS_CA", "token": "EVERSHARD_TOKEN", "token_file": "EVERSHARD_TOKEN_FILE"}
     given = {variable: str(cluster._options[key]) for key, variable in variables.items() if cluster._options.get(key)}
@@ -28,9 +33,7 @@ def run(cluster: Any, *words: str) -> Any:
     environment.update(given, EVERSHARD_CONFIG=os.devnull, EVERSHARD_NAMESPACE=cluster.namespace)
     command = [_program(), "--endpoints", ",".join(cluster.endpoints), "--output", "json", *words]
     try:
-        done = subprocess.run(
-            command, stdin=subprocess.DEVNULL, capture_output=True, text=True, env=environment, timeout=TIMEOUT_SECONDS
-        )
+        done = _execute(command, dict(environment, EVERSHARD_PROGRESS_LINES=str(progress).lower()))
     except subprocess.TimeoutExpired:
         raise Unavailable(f"evershardctl {' '.join(words[:2])} did not end in {TIMEOUT_SECONDS} s") from None
     # A listing that includes an unreadable checkpoint is complete, although the exit code is 1.
@@ -56,6 +59,39 @@ def delete_checkpoints(cluster: Any, url: str, names: list[str]) -> None:
     if unknown:
         raise InvalidArgument(f"{url} has no checkpoint {min(unknown)!r}")
     run(cluster, "checkpoint", "delete", "--from", url, "--yes", "--", *names)
+
+
+def _execute(command: list[str], environment: dict[str, str]) -> subprocess.CompletedProcess[str]:
+    messages: list[str] = []
+    with tempfile.TemporaryFile() as output:
+        with subprocess.Popen(
+            command, stdin=subprocess.DEVNULL, stdout=output, stderr=subprocess.PIPE, encoding="utf-8", env=environment
+        ) as process:
+            reader = threading.Thread(target=_follow, args=(process.stderr, messages), daemon=True)
+            reader.start()
+            try:
+                process.wait(TIMEOUT_SECONDS)
+            finally:
+                process.kill()
+                reader.join()
+        output.seek(0)
+        return subprocess.CompletedProcess(command, process.returncode, output.read().decode(), "".join(messages))
+
+
+def _follow(lines: Iterable[str], messages: list[str]) -> None:
+    """Draws the lines ``progress STAGE DONE TOTAL`` as a bar, and collects the others."""
+    shown = ""
+    for line in lines:
+        found = re.fullmatch(r"progress (\w+) (\d+) (\d+)\n", line)
+        if found is None:
+            messages.append(line)
+            continue
+        stage, done, total = found[1], int(found[2]), int(found[3])
+        bar = f" [{'#' * (30 * done // total):30}] {done:,} of {total:,} rows" if total else ""
+        shown = (stage + bar).ljust(len(shown))
+        print("\r" + shown, end="", file=sys.stderr, flush=True)
+    if shown:
+        print(file=sys.stderr)
 
 
 def _program() -> str:

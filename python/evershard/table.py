@@ -8,10 +8,13 @@ Not here: operations over several tables, see :class:`evershard.Cluster`.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Iterator, Optional, Tuple, Union
+import os
+import sys
+from typing import TYPE_CHECKING, Any, Iterable, Iterator, Optional, Tuple, Union
 
 import numpy as np
 
+from evershard import ctl
 from evershard._evershard import _top_k
 from evershard.arrays import as_ids, as_rows
 from evershard.errors import InvalidArgument, LengthMismatch, UnknownTable, WrongDim
@@ -245,6 +248,53 @@ class Table:
             return np.empty(0, np.uint64), np.empty((0, self.dim), np.float32)
         ids, values = zip(*pieces)
         return np.concatenate(ids), np.concatenate(values)
+
+    def load(
+        self,
+        path: str | os.PathLike[str] | Iterable[str | os.PathLike[str]],
+        *,
+        array: str | None = None,
+        ids: str | os.PathLike[str] | None = None,
+        row_numbers: bool = False,
+        hash_ids: bool = False,
+        separator: str | None = None,
+        quotes: bool | None = None,
+        header: bool | None = None,
+        skip_lines: int | None = None,
+        skip_empty_rows: bool = False,
+        weights_only: bool = False,
+        dry_run: bool = False,
+        progress: bool | None = None,
+    ) -> dict[str, Any]:
+        """Sets rows from a file, a directory or a list of them, by running ``evershardctl table import``.
+
+        The keywords are that command's flags, and None means detected. ``progress`` draws a bar on standard error,
+        by default if that is a terminal.
+
+        Returns:
+            How the input was read: ``rows``, ``dim``, ``id_source``, ``vector_source``, ``notes`` and more.
+
+        Raises:
+            EvershardError: The input is corrupt, ambiguous or of another width. No row was written then.
+        """
+        if self.cluster.table(self.name).number != self.number:
+            raise UnknownTable(f"table {self.name!r} was dropped or restored: open it again")
+        values = {"table": self.name, "array": array, "ids": ids and os.fspath(ids), "separator": separator}
+        literals = {"quotes": quotes, "header": header, "skip-lines": skip_lines}
+        switches = {
+            "row-numbers": row_numbers,
+            "hash-ids": hash_ids,
+            "skip-empty-rows": skip_empty_rows,
+            "weights-only": weights_only,
+            "dry-run": dry_run,
+        }
+        flags = [f"--{flag}={value}" for flag, value in values.items() if value is not None]
+        flags += [f"--{flag}={value}".lower() for flag, value in literals.items() if value is not None]
+        flags += [f"--{flag}" for flag, is_set in switches.items() if is_set]
+        paths = [os.fspath(each) for each in ([path] if isinstance(path, (str, os.PathLike)) else path)]
+        if progress is None:
+            progress = sys.stderr is not None and sys.stderr.isatty()
+        return dict(ctl.run(self.cluster, "table", "import", *flags, "--", *paths, progress=progress))
 
     def set_optimizer(self, optimizer: "Optimizer") -> None:
         """Gives the table other hyper-parameters: all of them as ``optimizer`` says, its defaults included.

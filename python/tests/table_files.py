@@ -39,6 +39,11 @@ def write(path, content, index=None, **options):
     return path
 
 
+def lines(template, keys=IDS):
+    """One line for each key and its row of `VECTORS`."""
+    return "".join(template.format(key, *row) + "\n" for key, row in zip(keys, VECTORS.tolist()))
+
+
 def by_id(ids, rows):
     """The bytes of each row, by unsigned id."""
     assert len(ids) == len(rows) == len(set(ids))

@@ -5,7 +5,7 @@ from decimal import Decimal
 
 import numpy as np
 import pytest
-from table_files import COLUMNS, IDS, NUMBERS, VECTORS, WORDS, Ctl, offered, pa, write
+from table_files import COLUMNS, IDS, NUMBERS, VECTORS, WORDS, Ctl, lines, offered, pa, write
 
 import evershard as es
 
@@ -89,10 +89,6 @@ def test_npy_layouts(ctl, dtype, order):
     ctl.reads(write("a.npy", VECTORS.astype(dtype, order=order)), ids=NUMBERS)
     cube = np.arange(7 * 50 * 61).reshape(7, 50, 61).astype(dtype, order=order)
     ctl.reads(write("a.npy", cube), "--dense", vectors=cube)
-
-
-def lines(template, keys=IDS):
-    return "".join(template.format(key, *row) + "\n" for key, row in zip(keys, VECTORS.tolist()))
 
 
 BODY = lines("{},{},{},{},{}")

@@ -1,14 +1,11 @@
-//! Arrays of safetensors, npy and npz files: their location, element types and decoding.
+//! Arrays of safetensors, NumPy and PyTorch files: their location, element types and decoding.
 
-use std::fs::File;
-use std::io::{Read, Seek, SeekFrom};
-use std::path::PathBuf;
+use std::io::Read;
 use std::sync::Arc;
 
-use flate2::CrcReader;
-use flate2::read::DeflateDecoder;
 use half::{bf16, f16};
 
+use super::blob::{Blob, read_bytes};
 use super::cell::{self, Cell, Convert};
 use super::chunks::{self, CHUNK, Chunks};
 use super::error::{failed, malformed};
@@ -17,7 +14,7 @@ use super::{ImportError, spill};
 
 /// The type of an element. Sizes are in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Dtype {
+pub(crate) enum Dtype {
     F16,
     Bf16,
     F32,
@@ -32,7 +29,16 @@ pub(super) enum Dtype {
 }
 
 impl Dtype {
-    fn bytes(self) -> usize {
+    pub(crate) fn kind(self) -> Kind {
+        match self {
+            Dtype::F16 | Dtype::Bf16 | Dtype::F32 | Dtype::F64 => Kind::Float,
+            Dtype::Signed(_) | Dtype::Unsigned(_) => Kind::Int,
+            Dtype::Bytes(_) | Dtype::Utf32(_) => Kind::Text,
+            Dtype::Other => Kind::Other,
+        }
+    }
+
+    pub(crate) fn bytes(self) -> usize {
         match self {
             Dtype::F16 | Dtype::Bf16 => 2,
             Dtype::F32 => 4,
@@ -44,7 +50,12 @@ impl Dtype {
         }
     }
 
-    fn convert<T>(self, raw: &[u8], is_big_endian: bool, convert: Convert<T>) -> Result<T, String> {
+    pub(crate) fn convert<T>(
+        self,
+        raw: &[u8],
+        is_big_endian: bool,
+        convert: Convert<T>,
+    ) -> Result<T, String> {
         let word = |raw: &[u8]| {
             let shift_in = |word: u64, byte: &u8| word << 8 | u64::from(*byte);
             if is_big_endian { raw.iter().fold(0, shift_in) } else { raw.iter().rfold(0, shift_in) }
@@ -72,47 +83,30 @@ impl Dtype {
 }
 
 /// An array of a file.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Array {
-    pub(super) name: String,
-    pub(super) dtype: Dtype,
+#[derive(Debug, Clone)]
+pub(crate) struct Array {
+    pub(crate) name: String,
+    pub(crate) dtype: Dtype,
     /// What the file calls its elements.
-    pub(super) said: String,
-    pub(super) shape: Vec<u64>,
+    pub(crate) said: String,
+    pub(crate) shape: Vec<u64>,
     /// Else the first dimension is the fastest.
-    pub(super) is_row_major: bool,
-    pub(super) place: Place,
-}
-
-/// Bytes of a file, and what they become.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Place {
-    pub(super) path: PathBuf,
-    pub(super) start: u64,
-    /// In the file.
-    pub(super) bytes: u64,
-    pub(super) is_packed: bool,
-    /// What stands before the elements, of what was unpacked.
-    pub(super) head: u64,
-    /// Of all that was unpacked.
-    pub(super) crc32: Option<u32>,
+    pub(crate) is_row_major: bool,
+    pub(crate) blob: Blob,
+    /// Decompressed bytes before the elements.
+    pub(crate) head: u64,
 }
 
 impl Array {
     /// Bytes of its elements; `None`: more than can be.
-    pub(super) fn element_bytes(&self) -> Option<u64> {
+    pub(crate) fn element_bytes(&self) -> Option<u64> {
         let sizes = self.shape.iter().copied().chain([self.dtype.bytes() as u64]);
         sizes.into_iter().try_fold(1_u64, u64::checked_mul)
     }
 
-    pub(super) fn into_field(self) -> Field {
-        let kind = match self.dtype {
-            Dtype::F16 | Dtype::Bf16 | Dtype::F32 | Dtype::F64 => Kind::Float,
-            Dtype::Signed(_) | Dtype::Unsigned(_) => Kind::Int,
-            // Pickled objects cannot be read, but may well be keys.
-            Dtype::Other if self.said != "|O" => Kind::Other,
-            Dtype::Bytes(_) | Dtype::Utf32(_) | Dtype::Other => Kind::Text,
-        };
+    pub(crate) fn into_field(self) -> Field {
+        // Pickled objects cannot be read, but may well be keys.
+        let kind = if self.said == "|O" { Kind::Text } else { self.dtype.kind() };
         Field {
             name: self.name.clone(),
             kind,
@@ -123,30 +117,26 @@ impl Array {
     }
 
     /// The elements in the file's order. The checksum is verified before the last chunk is returned.
-    fn read<T: 'static>(&self, convert: Convert<T>) -> Result<Chunks<T>, ImportError> {
-        let Array { name, dtype, said, place, .. } = self.clone();
-        let path = place.path.clone();
+    fn read<T: 'static>(&self, convert: Convert<T>, chunk: usize) -> Result<Chunks<T>, ImportError> {
+        let Array { name, dtype, said, blob, head, .. } = self.clone();
+        let path = blob.path.clone();
         let wrong = move |reason: &str| malformed(&path, format!("array {name}: {reason}"));
         if dtype == Dtype::Other {
             return Err(wrong(&format!(
                 "type {said} is not supported: convert it to floats, integers or strings"
             )));
         }
-        let mut input = CrcReader::new(unpack(&place)?);
-        std::io::copy(&mut (&mut input).take(place.head), &mut std::io::sink())
-            .map_err(failed(&place.path, "read"))?;
+        let mut input = blob.open()?;
+        std::io::copy(&mut (&mut input).take(head), &mut std::io::sink())
+            .map_err(failed(&blob.path, "read"))?;
         let (size, is_big_endian) = (dtype.bytes(), said.starts_with('>'));
         let (mut left, mut buffer) = (self.element_bytes().unwrap_or(0), Vec::new());
         Ok(chunks::from_fn(move || {
-            let bytes = left.min(CHUNK.next_multiple_of(size) as u64);
-            buffer.clear();
-            (&mut input).take(bytes).read_to_end(&mut buffer).map_err(failed(&place.path, "read"))?;
+            let bytes = left.min(chunk.next_multiple_of(size) as u64);
+            read_bytes(&mut input, bytes, &mut buffer).map_err(|error| wrong(&error.to_string()))?;
             left -= bytes;
-            if buffer.len() as u64 != bytes {
-                return Err(wrong("the file is truncated"));
-            }
-            if left == 0 && place.crc32.is_some_and(|expected| expected != input.crc().sum()) {
-                return Err(wrong("checksum mismatch"));
+            if left == 0 && blob.crc32.is_some() {
+                std::io::copy(&mut input, &mut std::io::sink()).map_err(|error| wrong(&error.to_string()))?;
             }
             let elements = buffer.chunks_exact(size).map(|raw| dtype.convert(raw, is_big_endian, convert));
             elements.collect::<Result<_, _>>().map_err(|reason| wrong(&reason))
@@ -156,19 +146,15 @@ impl Array {
 
 impl Source for Array {
     fn weights(&self) -> Result<Chunks<f32>, ImportError> {
-        let stored = self.read(cell::weight)?;
+        let stored = self.read(cell::weight, CHUNK)?;
         if self.is_row_major { Ok(stored) } else { spill::transpose(stored, &self.shape) }
     }
 
     fn ids(&self, convert: Convert<u64>) -> Result<Chunks<u64>, ImportError> {
-        self.read(convert)
+        self.read(convert, CHUNK)
     }
-}
 
-/// The decompressed bytes of a place.
-pub(super) fn unpack(place: &Place) -> Result<Box<dyn Read + Send>, ImportError> {
-    let mut file = File::open(&place.path).map_err(failed(&place.path, "open"))?;
-    file.seek(SeekFrom::Start(place.start)).map_err(failed(&place.path, "read"))?;
-    let bytes = file.take(place.bytes);
-    Ok(if place.is_packed { Box::new(DeflateDecoder::new(bytes)) } else { Box::new(bytes) })
+    fn texts(&self) -> Result<Chunks<Vec<u8>>, ImportError> {
+        self.read(cell::text, 1)
+    }
 }

@@ -2,7 +2,7 @@
 
 /// An element as the file stores it.
 #[derive(Debug, Clone, Copy)]
-pub(super) enum Cell<'a> {
+pub(crate) enum Cell<'a> {
     Int(i128),
     /// A value, and the precision of its type in bits.
     Float(f64, u32),
@@ -10,26 +10,54 @@ pub(super) enum Cell<'a> {
 }
 
 /// The error says what is wrong with the element.
-pub(super) type Convert<T> = fn(Cell<'_>) -> Result<T, String>;
+pub(crate) type Convert<T> = fn(Cell<'_>) -> Result<T, String>;
 
+pub(crate) const HASH_ADVICE: &str =
+    ": pass --hash-ids if these strings are the keys, and otherwise --ids or --row-numbers";
 const SHOWN_BYTES: usize = 40;
 
-pub(super) fn quoted(text: &[u8]) -> String {
+pub(crate) fn quoted(text: &[u8]) -> String {
     format!("{:?}", String::from_utf8_lossy(&text[..text.len().min(SHOWN_BYTES)]))
 }
 
 /// Parses a number with a decimal point or a decimal comma.
-pub(super) fn number(text: &[u8]) -> Option<f64> {
-    let text = std::str::from_utf8(text).ok()?.trim();
-    text.parse().or_else(|_| text.replacen(',', ".", 1).parse()).ok()
+pub(crate) fn number(text: &[u8]) -> Option<f64> {
+    fast_float2::parse(text).ok().or_else(|| {
+        let text = std::str::from_utf8(text).ok()?.trim();
+        match text.split_once(',') {
+            None => text.parse().ok(),
+            Some((whole, fraction)) if !fraction.is_empty() && !fraction.contains(',') => {
+                [whole, fraction].join(".").parse().ok()
+            }
+            Some(_) => None,
+        }
+    })
 }
 
-pub(super) fn integer(text: &[u8]) -> Option<i128> {
+/// How pandas, R, databases and spreadsheets write a missing value.
+pub(crate) fn is_missing(text: &[u8]) -> bool {
+    matches!(
+        text.trim_ascii(),
+        b"" | b"NA" | b"N/A" | b"#N/A" | b"<NA>" | b"null" | b"NULL" | b"None" | b"\\N"
+    )
+}
+
+/// Whether bytes cannot be the start of UTF-8 text.
+pub(crate) fn is_binary(bytes: &[u8]) -> bool {
+    bytes.iter().any(|byte| byte.is_ascii_control() && !byte.is_ascii_whitespace())
+        || std::str::from_utf8(bytes).is_err_and(|error| error.error_len().is_some())
+}
+
+pub(crate) fn text(cell: Cell<'_>) -> Result<Vec<u8>, String> {
+    if let Cell::Text(text) = cell { Ok(text.to_vec()) } else { Err("it holds numbers, not strings".into()) }
+}
+
+pub(crate) fn integer(text: &[u8]) -> Option<i128> {
     std::str::from_utf8(text).ok()?.trim().parse().ok()
 }
 
 /// Rounds to f32. Values beyond its range become infinite.
-pub(super) fn weight(cell: Cell<'_>) -> Result<f32, String> {
+pub(crate) fn weight(cell: Cell<'_>) -> Result<f32, String> {
     match cell {
         Cell::Int(value) => Ok(value as f32),
         Cell::Float(value, _) => Ok(value as f32),
@@ -40,7 +68,7 @@ pub(super) fn weight(cell: Cell<'_>) -> Result<f32, String> {
 }
 
 /// A negative id becomes its two's complement, which is how PyTorch holds ids above 2^63.
-pub(super) fn id(cell: Cell<'_>) -> Result<u64, String> {
+pub(crate) fn id(cell: Cell<'_>) -> Result<u64, String> {
     match cell {
         Cell::Int(value) => u64::try_from(value)
             .or_else(|_| i64::try_from(value).map(i64::cast_unsigned))
@@ -57,9 +85,8 @@ pub(super) fn id(cell: Cell<'_>) -> Result<u64, String> {
                 "id {} may be rounded or have a thousands separator: save ids as plain integers",
                 quoted(text)
             )),
-            (None, None) => {
-                Err(format!("id {} is not an integer: pass --hash-ids for string keys", quoted(text)))
-            }
+            (None, None) if text.trim_ascii().is_empty() => Err("an id is empty".into()),
+            (None, None) => Err(format!("id {} is not an integer{HASH_ADVICE}", quoted(text))),
         },
     }
 }
@@ -72,14 +99,14 @@ fn is_exact(text: &[u8], value: f64) -> bool {
 }
 
 /// Whether the point or comma of a number could be a thousands separator.
-pub(super) fn may_be_grouped(text: &[u8]) -> bool {
+pub(crate) fn may_be_grouped(text: &[u8]) -> bool {
     let text = text.trim_ascii();
     let text = text.strip_prefix(b"-").unwrap_or(text);
     text.len() <= 7 && matches!(text, [b'1'..=b'9', .., b'.' | b',', _, b'0'..=b'9', _])
 }
 
 /// The same hash as `evershard.hash_ids` in Python.
-pub(super) fn hashed_id(cell: Cell<'_>) -> Result<u64, String> {
+pub(crate) fn hashed_id(cell: Cell<'_>) -> Result<u64, String> {
     let Cell::Text(text) = cell else { return Err("--hash-ids needs strings, and these are numbers".into()) };
     if text.is_empty() || std::str::from_utf8(text).is_err() {
         return Err(format!("key {} is empty or not UTF-8", quoted(text)));

@@ -1,5 +1,7 @@
 //! Decides which field holds the ids. Row numbers are the answer only if no field could.
 
+use std::collections::HashSet;
+
 use super::choose_vectors::{find, is_unnamed_index};
 use super::error::listed;
 use super::field::{Field, Kind, is_id_name};
@@ -21,13 +23,13 @@ fn counts_up(field: &Field) -> bool {
 }
 
 /// Whether a field is the index that pandas gives to a new frame.
-pub(super) fn is_default_index(field: &Field) -> bool {
+pub(crate) fn is_default_index(field: &Field) -> bool {
     let first = || field.source.ids(cell::id).ok()?.next()?.ok()?.first().copied();
     is_unnamed_index(field) && first() == Some(0) && counts_up(field)
 }
 
 /// Chooses among `others`, the fields beside `vectors`.
-pub(super) fn choose<'a>(
+pub(crate) fn choose<'a>(
     vectors: &[Field],
     others: &[&'a Field],
     options: &ImportOptions,
@@ -50,12 +52,15 @@ pub(super) fn choose<'a>(
     let select = |keep: &dyn Fn(&Field) -> bool| -> Vec<&'a Field> {
         others.iter().copied().filter(|field| keep(field)).collect()
     };
+    let tables: HashSet<&str> =
+        others.iter().filter_map(|field| field.name.strip_suffix(".vectors")).collect();
     // An export's other arrays belong to their own tables.
     let is_exported = |field: &Field| {
         field.name.contains(".slots.")
-            || field.name.rsplit_once('.').is_some_and(|(table, part)| {
-                ["steps", "removed"].contains(&part) || find(others, &format!("{table}.vectors")).is_some()
-            })
+            || field
+                .name
+                .rsplit_once('.')
+                .is_some_and(|(table, part)| ["steps", "removed"].contains(&part) || tables.contains(table))
     };
     let fits = |field: &Field| field.is_scalar() && field.rows() == rows && !is_exported(field);
     let possible = || {
@@ -77,6 +82,15 @@ pub(super) fn choose<'a>(
     }
     let mut candidates = select(&|field| fits(field) && field.is_named_id());
     if candidates.is_empty() {
+        if let Some(index) =
+            others.iter().find(|field| field.is_key && field.is_scalar() && field.rows() != rows)
+        {
+            return Err(ImportError::Input(format!(
+                "the index '{}' has {} ids for {rows} rows: store the ids as a column beside the vectors, in pandas with reset_index()",
+                index.name,
+                index.rows()
+            )));
+        }
         candidates = possible();
         if candidates.len() > 1 {
             candidates.retain(|field| !is_default_index(field));

@@ -1,25 +1,25 @@
 //! Decides which array or columns hold the vectors.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 
 use super::error::listed;
 use super::field::{Field, InputFile, Kind, numbered};
-use super::{ImportError, ImportOptions};
+use super::{ImportError, ImportOptions, list};
 
 /// An index that pandas wrote without a name.
-pub(super) fn is_unnamed_index(field: &Field) -> bool {
+pub(crate) fn is_unnamed_index(field: &Field) -> bool {
     field.name.starts_with("__index_level_") || field.name == "Unnamed: 0"
 }
 
 /// The exact name, or else the only match in another letter case.
-pub(super) fn find<'a>(fields: &[&'a Field], name: &str) -> Option<&'a Field> {
+pub(crate) fn find<'a>(fields: &[&'a Field], name: &str) -> Option<&'a Field> {
     let similar: Vec<_> =
         fields.iter().copied().filter(|field| field.name.eq_ignore_ascii_case(name)).collect();
     similar.iter().copied().find(|field| field.name == name || similar.len() == 1)
 }
 
 /// Columns as `--array` accepts them: `a,b,c`, or `d0..d63` for consecutive numbers.
-pub(super) fn describe(names: &[String]) -> String {
+pub(crate) fn describe(names: &[String]) -> String {
     let follows = |pair: &[String]| matches!((numbered(&pair[0]), numbered(&pair[1])), (Some((a, m)), Some((b, n))) if a == b && m.checked_add(1) == Some(n));
     match names {
         [first, .., last] if names.windows(2).all(follows) => format!("{first}..{last}"),
@@ -45,9 +45,10 @@ fn parse<'a>(fields: &[&'a Field], text: &str) -> Option<Vec<&'a Field>> {
         return Some(vec![field]);
     }
     if text.contains(',') {
+        let exact: HashMap<&str, &Field> = fields.iter().map(|field| (&*field.name, *field)).collect();
         return text
             .split(',')
-            .map(|item| parse(fields, item.trim()))
+            .map(|item| exact.get(item).map(|field| vec![*field]).or_else(|| parse(fields, item.trim())))
             .collect::<Option<Vec<_>>>()
             .map(|items| items.concat());
     }
@@ -58,10 +59,15 @@ fn parse<'a>(fields: &[&'a Field], text: &str) -> Option<Vec<&'a Field>> {
 }
 
 /// The names of the fields that form a row, from left to right.
-pub(super) fn choose(files: &[InputFile], options: &ImportOptions) -> Result<Vec<String>, ImportError> {
-    let mut seen = std::collections::BTreeSet::new();
+pub(crate) fn choose(files: &[InputFile], options: &ImportOptions) -> Result<Vec<String>, ImportError> {
+    let mut seen = std::collections::HashSet::new();
     // The types of an empty part say nothing.
     let mut all: Vec<&Field> = files.iter().flat_map(|file| &file.fields).collect();
+    if all.iter().any(|field| field.rows() > 0) {
+        let has_rows =
+            |file: &&InputFile| !file.is_tabular || file.fields.iter().any(|field| field.rows() > 0);
+        all = files.iter().filter(has_rows).flat_map(|file| &file.fields).collect();
+    }
     all.sort_by_key(|field| field.rows() == 0);
     all.retain(|field| seen.insert(&field.name));
     let is_tabular = files.iter().all(|file| file.is_tabular);
@@ -73,14 +79,33 @@ pub(super) fn choose(files: &[InputFile], options: &ImportOptions) -> Result<Vec
             && !field.is_named_id()
     };
     let free: Vec<&Field> = all.iter().copied().filter(is_free).collect();
-    let candidates = candidates(&free, files.iter().any(|file| file.is_tabular));
-    // A lone number beside an encoded embedding is not the vector.
-    let is_encoded = |field: &&Field| {
-        field.kind == Kind::Text
-            && ["emb", "vec"].iter().any(|start| field.name.to_lowercase().starts_with(start))
-    };
-    let is_clear =
-        candidates.len() == 1 && (candidates[0][0].shape.len() > 1 || !free.iter().any(is_encoded));
+    let has_columns = files.iter().any(|file| file.is_tabular && !file.fields.is_empty());
+    let mut candidates = candidates(&free, has_columns);
+    // Strings are only read if no list of numbers is there, so that a huge text column costs nothing.
+    let mut encoded = None;
+    if options.array.is_none() && !free.iter().any(|field| field.kind == Kind::Float && !field.is_scalar()) {
+        let has_keys = !options.hash_ids
+            || options.ids.is_some()
+            || all.iter().any(|field| field.is_named_id())
+            || free.iter().filter(|field| field.kind == Kind::Text).count() > 1;
+        let is_family = |fields: &Vec<&Field>| !families(fields).is_empty();
+        let is_list = |field: &&Field| has_keys && list::decoded(field, Default::default()).is_some();
+        let lists: Vec<_> = free.iter().copied().filter(is_list).map(|field| vec![field]).collect();
+        if lists.is_empty() {
+            let by_content = has_keys && !candidates.iter().any(is_family);
+            if candidates.iter().all(|fields| fields[0].shape.len() < 2) {
+                encoded = free.iter().find(|field| may_be_vectors(field, by_content));
+            }
+        } else {
+            candidates.retain(|fields| {
+                is_family(fields)
+                    || fields[0].shape.len() > 1
+                    || fields.iter().all(|field| field.kind == Kind::Float)
+            });
+            candidates.extend(lists);
+        }
+    }
+    let is_clear = candidates.len() == 1 && encoded.is_none();
     let chosen = match &options.array {
         Some(text) => parse(&all, text),
         None => {
@@ -106,6 +131,12 @@ pub(super) fn choose(files: &[InputFile], options: &ImportOptions) -> Result<Vec
             "the input has {name}.ids without {name}.vectors: name all files of the export"
         )));
     }
+    if let (None, Some(field)) = (&chosen, encoded) {
+        return Err(ImportError::Input(format!(
+            "'{}' may hold the vectors in a form that import does not read, such as bytes, base64, or sparse or nested lists: store them as flat lists of numbers. If other fields are the vectors, name them with --array",
+            field.name
+        )));
+    }
     match chosen {
         Some(chosen) => Ok(names(&chosen)),
         None if candidates.is_empty() => Err(ImportError::Input(format!(
@@ -116,6 +147,21 @@ pub(super) fn choose(files: &[InputFile], options: &ImportOptions) -> Result<Vec
             name: name.clone(),
             existing: listed(candidates.iter().map(|fields| describe(&names(fields))).collect()),
         }),
+    }
+}
+
+/// Whether a field that is not a candidate could still be the vectors.
+fn may_be_vectors(field: &Field, by_content: bool) -> bool {
+    let name = field.name.to_lowercase();
+    match field.kind {
+        Kind::Text if name.starts_with("emb") || name.starts_with("vec") => true,
+        Kind::Text if field.is_scalar() => {
+            by_content
+                && (name.contains("embed")
+                    || name.contains("vector")
+                    || field.source.first_text().is_none_or(|text| list::may_be_encoded(&text)))
+        }
+        _ => by_content && field.shape.len() > 1,
     }
 }
 

@@ -16,7 +16,7 @@ pub enum ImportError {
         source: std::io::Error,
     },
     /// Another kind of file.
-    #[error("{} is none of safetensors, NumPy .npy and .npz, Parquet and delimited text", path.display())]
+    #[error("{} is none of safetensors, NumPy, PyTorch, Parquet, Arrow, word2vec and text in UTF-8 or UTF-16", path.display())]
     NotKnown {
         /// Which.
         path: PathBuf,
@@ -71,18 +71,17 @@ pub enum ImportError {
 }
 
 /// An error of a file, with what was tried.
-pub(super) fn failed(path: &Path, action: &'static str) -> impl FnOnce(std::io::Error) -> ImportError {
-    let path = path.to_owned();
-    move |source| ImportError::File { path, action, source }
+pub(crate) fn failed(path: &Path, action: &'static str) -> impl FnOnce(std::io::Error) -> ImportError {
+    move |source| ImportError::File { path: path.to_owned(), action, source }
 }
 
 /// What is wrong with a file.
-pub(super) fn malformed(path: &Path, reason: impl Into<String>) -> ImportError {
+pub(crate) fn malformed(path: &Path, reason: impl Into<String>) -> ImportError {
     ImportError::Malformed { path: path.to_owned(), reason: reason.into() }
 }
 
 /// Names for a message. A long list is cut.
-pub(super) fn listed(mut names: Vec<String>) -> String {
+pub(crate) fn listed(mut names: Vec<String>) -> String {
     const SHOWN: usize = 12;
     let more = names.split_off(names.len().min(SHOWN)).len();
     let shown = names.iter().map(|name| format!("'{name}'")).collect::<Vec<_>>().join(", ");

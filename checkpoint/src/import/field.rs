@@ -4,11 +4,11 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use super::ImportError;
-use super::cell::{self, Convert};
-use super::chunks::Chunks;
+use super::cell::{self, Cell, Convert};
+use super::chunks::{CHUNK, Chunks};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Kind {
+pub(crate) enum Kind {
     Int,
     Float,
     Text,
@@ -16,10 +16,23 @@ pub(super) enum Kind {
 }
 
 /// Reads a field's elements in row-major order.
-pub(super) trait Source: std::fmt::Debug + Send + Sync {
+pub(crate) trait Source: std::fmt::Debug + Send + Sync {
     fn weights(&self) -> Result<Chunks<f32>, ImportError>;
 
     fn ids(&self, convert: Convert<u64>) -> Result<Chunks<u64>, ImportError>;
+
+    /// The strings, one in each chunk.
+    fn texts(&self) -> Result<Chunks<Vec<u8>>, ImportError>;
+
+    /// An example of its strings. `None` if it cannot be read.
+    fn first_text(&self) -> Option<Vec<u8>> {
+        self.texts().ok()?.next()?.ok()?.pop()
+    }
+
+    /// [`Field::has_id_values`], if it is known without reading.
+    fn has_id_values(&self) -> Option<bool> {
+        None
+    }
 
     /// Several columns of this field's file, if the format reads them faster together.
     fn side_by_side(&self, _columns: &[Field]) -> Option<Result<Chunks<f32>, ImportError>> {
@@ -27,35 +40,70 @@ pub(super) trait Source: std::fmt::Debug + Send + Sync {
     }
 }
 
+/// A source that reads all kinds of elements in the same way.
+pub(crate) trait Decode: std::fmt::Debug + Send + Sync {
+    /// Reads whole rows, in chunks of about `chunk` elements.
+    fn decode<T: Clone + Default + Send + 'static>(
+        &self,
+        convert: Convert<T>,
+        chunk: usize,
+    ) -> Result<Chunks<T>, ImportError>;
+}
+
+impl<D: Decode> Source for D {
+    fn weights(&self) -> Result<Chunks<f32>, ImportError> {
+        let weight: Convert<f32> = |cell| match cell {
+            // In a string column, nothing tells a decimal comma from a thousands separator.
+            Cell::Text(text) if text.contains(&b',') => Err("it holds strings, not numbers".into()),
+            _ => cell::weight(cell),
+        };
+        self.decode(weight, CHUNK)
+    }
+
+    fn ids(&self, convert: Convert<u64>) -> Result<Chunks<u64>, ImportError> {
+        self.decode(convert, CHUNK)
+    }
+
+    fn texts(&self) -> Result<Chunks<Vec<u8>>, ImportError> {
+        self.decode(cell::text, 1)
+    }
+}
+
 #[derive(Debug, Clone)]
-pub(super) struct Field {
-    pub(super) name: String,
-    pub(super) kind: Kind,
-    pub(super) shape: Vec<u64>,
+pub(crate) struct Field {
+    pub(crate) name: String,
+    pub(crate) kind: Kind,
+    pub(crate) shape: Vec<u64>,
     /// The file itself marks it as the key, as with a named pandas index.
-    pub(super) is_key: bool,
-    pub(super) source: Arc<dyn Source>,
+    pub(crate) is_key: bool,
+    pub(crate) source: Arc<dyn Source>,
 }
 
 #[derive(Debug, Clone, Default)]
-pub(super) struct InputFile {
-    pub(super) path: PathBuf,
-    pub(super) fields: Vec<Field>,
+pub(crate) struct InputFile {
+    pub(crate) path: PathBuf,
+    pub(crate) fields: Vec<Field>,
     /// The fields are columns of one table, not independent arrays.
-    pub(super) is_tabular: bool,
+    pub(crate) is_tabular: bool,
     /// The table that a Parquet export came from.
-    pub(super) table: Option<String>,
+    pub(crate) table: Option<String>,
     /// What the reader assumed, for the user.
-    pub(super) notes: Vec<String>,
+    pub(crate) notes: Vec<String>,
+    /// The lines that were skipped before the data.
+    pub(crate) titles: Vec<String>,
+    /// The line of the first row of empty cells, which the reader skips.
+    pub(crate) empty_row: Option<u64>,
+    /// Its only row was taken for a header.
+    pub(crate) is_header_only: bool,
 }
 
 /// Splits `d12` into `d` and 12.
-pub(super) fn numbered(name: &str) -> Option<(&str, u64)> {
+pub(crate) fn numbered(name: &str) -> Option<(&str, u64)> {
     let prefix = name.trim_end_matches(|c: char| c.is_ascii_digit());
     Some((prefix, name[prefix.len()..].parse().ok()?))
 }
 
-pub(super) fn is_id_name(name: &str) -> bool {
+pub(crate) fn is_id_name(name: &str) -> bool {
     let is_word = |word: &str| matches!(word, "id" | "ids" | "key" | "keys");
     name.to_lowercase().split(|c: char| !c.is_alphabetic()).any(is_word)
         || ["Id", "Ids", "IDs"].iter().any(|suffix| name.ends_with(suffix))
@@ -63,27 +111,32 @@ pub(super) fn is_id_name(name: &str) -> bool {
 }
 
 impl Field {
-    pub(super) fn rows(&self) -> u64 {
+    pub(crate) fn rows(&self) -> u64 {
         self.shape.first().copied().unwrap_or(1)
     }
 
-    pub(super) fn is_numeric(&self) -> bool {
+    pub(crate) fn is_numeric(&self) -> bool {
         matches!(self.kind, Kind::Int | Kind::Float)
     }
 
     /// Whether it has one element per row.
-    pub(super) fn is_scalar(&self) -> bool {
+    pub(crate) fn is_scalar(&self) -> bool {
         matches!(self.shape[..], [_] | [_, 1])
     }
 
-    pub(super) fn is_named_id(&self) -> bool {
+    pub(crate) fn is_named_id(&self) -> bool {
         // A float such as `attention.key.bias` is a weight.
-        let ends_so = ["id", "ids", "key", "keys"].iter().any(|end| self.name.to_lowercase().ends_with(end));
-        self.is_scalar() && (self.is_key || (is_id_name(&self.name) && (self.kind != Kind::Float || ends_so)))
+        let ends_so =
+            || ["id", "ids", "key", "keys"].iter().any(|end| self.name.to_lowercase().ends_with(end));
+        self.is_scalar()
+            && (self.is_key || (is_id_name(&self.name) && (self.kind != Kind::Float || ends_so())))
     }
 
     /// Whether its first values are mostly distinct integers, and non-negative if they are floats.
-    pub(super) fn has_id_values(&self) -> bool {
+    pub(crate) fn has_id_values(&self) -> bool {
+        if let Some(known) = self.source.has_id_values() {
+            return known;
+        }
         let whole: Convert<u64> = |cell| {
             let rounded = cell::weight(cell)
                 .ok()

@@ -1,103 +1,204 @@
 //! Turns the paths that the user gave into input files.
 
-use std::collections::BTreeSet;
-use std::fs::File;
-use std::io::Read;
+use std::collections::HashSet;
 use std::path::{Path, PathBuf};
 
 use super::array::Array;
+use super::blob::{Blob, Codec, Scratch};
+use super::cell::quoted;
+use super::directory::{self, BINARY, TEXT, has_extension, name_of, natural_order};
 use super::error::{failed, malformed};
 use super::field::InputFile;
-use super::{ImportError, index, npy, npz, safetensors, text};
+use super::format::{Format, SPREADSHEET};
+use super::{ImportError, ImportOptions, archive, arrow, index, npy, safetensors, text, torch, word2vec};
 
-/// In a directory, files of other types are skipped.
-const EXTENSIONS: [&str; 11] =
-    ["parquet", "parq", "pq", "safetensors", "npy", "npz", "csv", "tsv", "txt", "vec", "gz"];
+/// Layers of archives and compression around a file.
+const NESTING_MAX: usize = 3;
 
-/// Sorts `part-2` before `part-10`.
-pub(super) fn natural_order(path: &Path) -> Vec<(usize, Vec<u8>)> {
-    let runs = path.as_os_str().as_encoded_bytes().chunk_by(|a, b| a.is_ascii_digit() && b.is_ascii_digit());
-    runs.map(|run| (run.len(), run.to_vec())).collect()
+/// Adds the files below a directory, without hidden ones and markers such as Spark's `_SUCCESS`.
+fn list(directory: &Path, found: &mut Vec<Blob>) -> Result<(), ImportError> {
+    let entries = directory.read_dir().and_then(|entries| entries.map(|entry| Ok(entry?.path())).collect());
+    let mut entries: Vec<PathBuf> = entries.map_err(failed(directory, "list"))?;
+    entries.sort_by_cached_key(|path| natural_order(path));
+    for path in entries {
+        refuse_delta(&path)?;
+        let is_export = || {
+            Blob::of_file(&path).and_then(|blob| open_parquet(&blob)).is_ok_and(|file| file.table.is_some())
+        };
+        if name_of(&path).starts_with(['.', '_']) && !(has_extension(&path, &["parquet"]) && is_export()) {
+            continue;
+        }
+        if path.is_dir() {
+            list(&path, found)?;
+        } else {
+            found.push(Blob::of_file(&path)?);
+        }
+    }
+    Ok(())
 }
 
-/// Adds the data files at `path`. Markers such as Spark's `_SUCCESS` are left out.
-fn collect(
-    path: &Path,
-    is_given: bool,
-    found: &mut Vec<PathBuf>,
-    notes: &mut Vec<String>,
-) -> Result<(), ImportError> {
-    let name = path.file_name().unwrap_or_default().to_string_lossy();
-    if name == "_delta_log" {
+fn refuse_delta(path: &Path) -> Result<(), ImportError> {
+    if path.iter().any(|name| name == "_delta_log") {
         return Err(malformed(
             path,
             "a Delta table keeps deleted rows in its files: write it as plain Parquet",
         ));
     }
-    if ["_SUCCESS", "_metadata", "_common_metadata"].contains(&&*name)
-        || (!is_given && name.starts_with(['.', '_']))
-    {
-        return Ok(());
-    }
-    let metadata = path.metadata().map_err(failed(path, "open"))?;
-    let is_data =
-        || path.extension().is_none_or(|own| EXTENSIONS.iter().any(|known| own.eq_ignore_ascii_case(known)));
-    if metadata.is_dir() {
-        let entries = path.read_dir().and_then(|entries| entries.map(|entry| Ok(entry?.path())).collect());
-        let mut entries: Vec<PathBuf> = entries.map_err(failed(path, "list"))?;
-        entries.sort_by_cached_key(|path| natural_order(path));
-        entries.iter().try_for_each(|entry| collect(entry, false, found, notes))?;
-    } else if !metadata.is_file() {
-        return Err(malformed(path, "import reads its input twice, so it needs a regular file"));
-    } else if is_given || (metadata.len() > 0 && is_data()) {
-        found.push(path.into());
-    } else {
-        notes.push(format!("skipped {}", path.display()));
-    }
     Ok(())
 }
 
-pub(super) fn open_all(
+#[cfg(feature = "parquet")]
+use super::parquet_file::open as open_parquet;
+
+#[cfg(not(feature = "parquet"))]
+fn open_parquet(_: &Blob) -> Result<InputFile, ImportError> {
+    Err(ImportError::NoParquet)
+}
+
+pub(crate) fn open_all(
     paths: &[PathBuf],
-    header: Option<bool>,
+    options: &ImportOptions,
     notes: &mut Vec<String>,
 ) -> Result<Vec<InputFile>, ImportError> {
-    let mut found = Vec::new();
+    let mut opener = Opener { options, notes, scratch: Scratch::default(), files: Vec::new() };
     for path in index::with_indexed(paths)? {
-        collect(&path, true, &mut found, notes)?;
+        refuse_delta(&path)?;
+        if path.is_dir() {
+            let mut found = Vec::new();
+            list(&path, &mut found)?;
+            opener.open_data(found, 0)?;
+        } else if !["_SUCCESS", "_metadata", "_common_metadata"].contains(&&*name_of(&path)) {
+            opener.open(Blob::of_file(&path)?, 0)?;
+        }
     }
-    let files = found.iter().map(|path| open(path, header)).collect::<Result<Vec<_>, _>>()?;
+    let files = opener.files;
     for file in &files {
-        let mut names = BTreeSet::new();
+        let mut names = HashSet::new();
         if let Some(field) = file.fields.iter().find(|field| !names.insert(&field.name)) {
             return Err(malformed(&file.path, format!("two columns are named {}", field.name)));
         }
-        notes.extend(file.notes.iter().map(|note| format!("{}: {note}", file.path.display())));
+        let titles =
+            file.titles.iter().map(|title| format!("skipped the title line {}", quoted(title.as_bytes())));
+        notes.extend(
+            file.notes.iter().cloned().chain(titles).map(|note| format!("{}: {note}", file.path.display())),
+        );
+    }
+    if files.iter().all(|file| file.fields.is_empty()) {
+        let reasons: Vec<&str> = notes.iter().take(5).map(String::as_str).collect();
+        return Err(ImportError::Input([&["the input has no data"], &reasons[..]].concat().join("; ")));
     }
     Ok(files)
 }
 
-/// Recognizes the format by the first bytes.
-fn open(path: &Path, header: Option<bool>) -> Result<InputFile, ImportError> {
-    let mut start = Vec::new();
-    let file = File::open(path).map_err(failed(path, "open"))?;
-    file.take(9).read_to_end(&mut start).map_err(failed(path, "read"))?;
-    let arrays = match start.as_slice() {
-        [0x93, b'N', b'U', b'M', b'P', b'Y', ..] => vec![npy::array(path)?],
-        [b'P', b'K', 3 | 5, 4 | 6, ..] => npz::arrays(path)?,
-        #[cfg(feature = "parquet")]
-        [b'P', b'A', b'R', b'1', ..] => return super::parquet_file::open(path),
-        #[cfg(not(feature = "parquet"))]
-        [b'P', b'A', b'R', b'1', ..] => return Err(ImportError::NoParquet),
-        [_, _, _, _, _, _, 0, 0, b'{'] => safetensors::arrays(path)?,
-        _ => return text::open(path, header),
-    };
-    if arrays.is_empty() && start.starts_with(b"PK") {
-        return Err(ImportError::NotKnown { path: path.into() });
+struct Opener<'a> {
+    options: &'a ImportOptions,
+    notes: &'a mut Vec<String>,
+    scratch: Scratch,
+    files: Vec<InputFile>,
+}
+
+impl Opener<'_> {
+    fn open_data(&mut self, blobs: Vec<Blob>, depth: usize) -> Result<(), ImportError> {
+        directory::select(blobs, self.options, self.notes)?
+            .into_iter()
+            .try_for_each(|blob| self.open(blob, depth))
+    }
+
+    fn open(&mut self, mut blob: Blob, depth: usize) -> Result<(), ImportError> {
+        if depth > NESTING_MAX {
+            return Err(malformed(&blob.path, "its archives are nested too deeply: unpack it first"));
+        }
+        let format = Format::of(&blob)?;
+        let is_streamed = match format {
+            Format::Empty | Format::Foreign(_) => true,
+            // Text is read several times, which these codecs are too slow for.
+            Format::Text | Format::JsonLines | Format::Word2vec => {
+                !matches!(blob.codec, Some(Codec::Bzip2 | Codec::Xz))
+            }
+            _ => false,
+        };
+        if !is_streamed {
+            blob = self.scratch.unpack(blob)?;
+        }
+        let file = match format {
+            Format::Compressed(codec) => {
+                blob.codec = Some(codec);
+                return self.open(blob, depth + 1);
+            }
+            Format::Zip => return self.open_zip(&blob, depth + 1),
+            Format::Foreign(advice) => return Err(malformed(&blob.path, advice)),
+            Format::Empty => empty(&blob)?,
+            Format::Npy => of_arrays(&blob, vec![npy::array(&blob, blob.stem(), blob.bytes)?]),
+            Format::Safetensors => of_arrays(&blob, safetensors::arrays(&blob)?),
+            Format::Parquet => open_parquet(&blob)?,
+            Format::Arrow => arrow::open(&blob).map_err(failed(&blob.path, "read the Arrow file"))?,
+            Format::LegacyTorch => torch::open_legacy(&blob, self.options)
+                .map_err(failed(&blob.path, "read the PyTorch file"))?,
+            Format::Word2vec => {
+                word2vec::open(&blob).map_err(failed(&blob.path, "read the binary word2vec file"))?
+            }
+            Format::JsonLines => text::open_json(&blob, self.options)?,
+            Format::Text => text::open(&blob, self.options)?,
+        };
+        self.files.push(file);
+        Ok(())
+    }
+
+    fn open_zip(&mut self, blob: &Blob, depth: usize) -> Result<(), ImportError> {
+        let mut members = archive::members(blob)?;
+        if members.iter().any(|member| ["[Content_Types].xml", "mimetype"].contains(&&*member.name)) {
+            return Err(malformed(&blob.path, SPREADSHEET));
+        }
+        if let Some(pickle) = members.iter().find(|member| member.name.ends_with("/data.pkl")) {
+            let file = torch::open_zip(blob, pickle, &members, self.options);
+            self.files.push(file.map_err(failed(&blob.path, "read the PyTorch file"))?);
+        } else if has_extension(&blob.path, &["npz"])
+            || members.iter().all(|member| member.name.ends_with(".npy"))
+        {
+            let arrays = members.iter().filter_map(|member| {
+                Some(npy::array(&member.blob, member.name.strip_suffix(".npy")?.into(), member.bytes))
+            });
+            self.files.push(of_arrays(blob, arrays.collect::<Result<_, _>>()?));
+        } else {
+            members.iter().try_for_each(|member| refuse_delta(&member.blob.path))?;
+            members.retain(|member| {
+                !member.name.split('/').any(|name| name != "." && name.starts_with(['.', '_']))
+            });
+            members.sort_by_cached_key(|member| natural_order(&member.blob.path));
+            match &members[..] {
+                [only] => self.open(only.blob.clone(), depth)?,
+                _ => self.open_data(members.into_iter().map(|member| member.blob).collect(), depth)?,
+            }
+        }
+        Ok(())
+    }
+}
+
+fn of_arrays(blob: &Blob, arrays: Vec<Array>) -> InputFile {
+    InputFile {
+        path: blob.path.clone(),
+        fields: arrays.into_iter().map(Array::into_field).collect(),
+        ..InputFile::default()
+    }
+}
+
+/// Only text can be empty and intact.
+fn empty(blob: &Blob) -> Result<InputFile, ImportError> {
+    let path = &blob.path;
+    let is_text = path.extension().is_none()
+        || blob.codec.is_some()
+        || has_extension(path, TEXT)
+        || has_extension(path, &["json", "jsonl", "ndjson"]);
+    if !is_text || has_extension(&path.with_extension(""), BINARY) {
+        return Err(malformed(
+            path,
+            "the file is empty, so its rows may be lost: write it again, or remove it",
+        ));
     }
     Ok(InputFile {
-        path: path.into(),
-        fields: arrays.into_iter().map(Array::into_field).collect(),
+        path: path.clone(),
+        is_tabular: true,
+        notes: vec!["the file is empty".into()],
         ..InputFile::default()
     })
 }

@@ -24,7 +24,7 @@ struct Index {
 }
 
 /// The files that are no index, and those that an index among them has beside.
-pub(super) fn with_indexed(files: &[PathBuf]) -> Result<Vec<PathBuf>, ImportError> {
+pub(crate) fn with_indexed(files: &[PathBuf]) -> Result<Vec<PathBuf>, ImportError> {
     let is_index = |path: &PathBuf| path.to_string_lossy().ends_with(ENDING);
     let (indexes, mut all): (Vec<PathBuf>, Vec<PathBuf>) = files.iter().cloned().partition(is_index);
     for index in &indexes {

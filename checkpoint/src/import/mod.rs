@@ -1,4 +1,4 @@
-//! Reads tables from safetensors, NumPy, Parquet and text files.
+//! Reads tables from safetensors, NumPy, PyTorch, Parquet, Arrow, word2vec and text files.
 //!
 //! Each format presents its arrays or columns as fields (`field`). `parts` picks the vectors and ids among them, and `table`
 //! streams the rows. All of it blocks on the disk.
@@ -7,19 +7,27 @@
 //! - memory does not grow with the number of rows;
 //! - damaged or ambiguous input is an error, and whatever is left out is reported.
 
+mod archive;
 mod array;
+mod arrow;
+mod blob;
 mod cell;
 mod choose_ids;
 mod choose_vectors;
 mod chunks;
+mod directory;
 mod error;
 mod field;
 mod files;
+mod format;
 mod index;
+mod list;
 mod npy;
-mod npz;
+mod pandas;
 #[cfg(feature = "parquet")]
 mod parquet_file;
+#[cfg(feature = "parquet")]
+mod parquet_input;
 #[cfg(feature = "parquet")]
 mod parquet_leaf;
 #[cfg(feature = "parquet")]
@@ -32,12 +40,13 @@ mod table;
 #[cfg(test)]
 mod tests;
 mod text;
-mod text_header;
-mod text_records;
+mod torch;
+mod word2vec;
 
 pub use error::ImportError;
 pub use rows::{ImportBatch, ImportRows};
 pub use table::Import;
+pub use text::separator;
 
 /// What the user says about the input.
 #[derive(Debug, Clone, Default)]
@@ -54,6 +63,16 @@ pub struct ImportOptions {
     pub hash_ids: bool,
     /// Whether text files have a header. `None` detects it.
     pub header: Option<bool>,
+    /// The [`separator`] of cells in text files. `None` detects it.
+    pub separator: Option<u8>,
+    /// Whether quotes enclose cells. `None` decides by the separator.
+    pub quotes: Option<bool>,
+    /// Lines before the header or the data. `None` detects titles.
+    pub skip_lines: Option<u64>,
+    /// Skips rows of empty cells even if that changes row numbers.
+    pub skip_empty_rows: bool,
+    /// The destination is a tensor, whose rows may be wider than a table's.
+    pub dense: bool,
     /// Ignores exported optimizer state.
     pub weights_only: bool,
 }

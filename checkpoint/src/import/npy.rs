@@ -1,12 +1,12 @@
 //! NumPy's npy: what an array says of itself. A magic, a length, and a literal of Python; then the elements.
 
-use std::fs::File;
 use std::io::Read;
 use std::path::Path;
 
-use super::ImportError;
-use super::array::{Array, Dtype, Place};
-use super::error::{failed, malformed};
+use crate::import::ImportError;
+use crate::import::array::{Array, Dtype};
+use crate::import::blob::Blob;
+use crate::import::error::{failed, malformed};
 
 const BEGINNING: [u8; 6] = *b"\x93NUMPY";
 /// NumPy itself takes no more than 10 000 unless it is told to.
@@ -16,14 +16,14 @@ const SAID_CHARACTERS_MAX: usize = 20;
 
 /// What stands before the elements.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Head {
-    pub(super) dtype: Dtype,
+pub(crate) struct Head {
+    pub(crate) dtype: Dtype,
     /// What it calls that itself.
-    pub(super) said: String,
-    pub(super) shape: Vec<u64>,
-    pub(super) is_row_major: bool,
+    pub(crate) said: String,
+    pub(crate) shape: Vec<u64>,
+    pub(crate) is_row_major: bool,
     /// Its own length.
-    pub(super) bytes: u64,
+    pub(crate) bytes: u64,
 }
 
 fn dtype_of(text: &str) -> Dtype {
@@ -69,7 +69,7 @@ fn read_literal(text: &str) -> Option<(Dtype, bool, Vec<u64>)> {
     Some((dtype.map_or(Dtype::Other, dtype_of), !is_fortran || shape.len() < 2, shape))
 }
 
-pub(super) fn read_head(mut file: impl Read, path: &Path) -> Result<Head, ImportError> {
+pub(crate) fn read_head(mut file: impl Read, path: &Path) -> Result<Head, ImportError> {
     let mut start = [0; 8];
     file.read_exact(&mut start).map_err(failed(path, "read"))?;
     let (length, before) = match (start[..6] == BEGINNING, start[6]) {
@@ -98,26 +98,16 @@ pub(super) fn read_head(mut file: impl Read, path: &Path) -> Result<Head, Import
     Ok(Head { dtype, said: said(text), shape, is_row_major, bytes: before + u64::from(length) })
 }
 
-/// A file that is one array, called as the file is.
-pub(super) fn array(path: &Path) -> Result<Array, ImportError> {
-    let file = File::open(path).map_err(failed(path, "open"))?;
-    let bytes = file.metadata().map_err(failed(path, "look at"))?.len();
-    let Head { dtype, said, shape, is_row_major, bytes: head } = read_head(file, path)?;
-    let name = path.file_stem().map_or_else(String::new, |name| name.to_string_lossy().into_owned());
-    let place = Place { path: path.to_owned(), start: 0, bytes, is_packed: false, head, crc32: None };
-    let array = Array { name, dtype, said, shape, is_row_major, place };
-    check_length(&array, bytes)?;
-    Ok(array)
-}
-
-/// That the elements are as many as the shape says, of so many bytes with the head.
-pub(super) fn check_length(array: &Array, bytes: u64) -> Result<(), ImportError> {
-    let found = bytes.saturating_sub(array.place.head);
-    if array.dtype == Dtype::Other || array.element_bytes() == Some(found) {
-        return Ok(());
+/// An npy file, or a member of an npz archive, with `bytes` decompressed bytes.
+pub(crate) fn array(blob: &Blob, name: String, bytes: u64) -> Result<Array, ImportError> {
+    let Head { dtype, said, shape, is_row_major, bytes: head } = read_head(blob.open()?, &blob.path)?;
+    let array = Array { name, dtype, said, shape, is_row_major, blob: blob.clone(), head };
+    let found = bytes.saturating_sub(head);
+    if dtype == Dtype::Other || array.element_bytes() == Some(found) {
+        return Ok(array);
     }
-    let Array { name, shape, place, .. } = array;
-    Err(malformed(&place.path, format!("array {name} of shape {shape:?} cannot have {found} bytes")))
+    let Array { name, shape, .. } = array;
+    Err(malformed(&blob.path, format!("array {name} of shape {shape:?} cannot have {found} bytes")))
 }
 
 #[cfg(test)]

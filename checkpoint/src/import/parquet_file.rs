@@ -1,7 +1,5 @@
 //! The fields of a Parquet file: scalar columns, lists, Spark ML vectors and a pandas index.
 
-use std::fs::File;
-use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use evershard_proto::limits::DIM_MAX;
@@ -10,17 +8,19 @@ use parquet::file::metadata::{ParquetMetaData, ParquetMetaDataReader};
 use serde::Deserialize;
 use serde_json::Value;
 
-use super::ImportError;
-use super::cell::{self, Cell, Convert};
-use super::chunks::{self, CHUNK, Chunks};
-use super::error::{failed, malformed};
-use super::field::{Field, InputFile, Kind, Source};
+use super::blob::Blob;
+use super::cell::{self, Convert};
+use super::chunks::{self, Chunks};
+use super::error::malformed;
+use super::field::{Decode, Field, InputFile, Kind};
+use super::parquet_input::Input;
 use super::parquet_leaf::{Leaf, kind_of, wrong};
+use super::{ImportError, pandas};
 
 const SPARK_VECTOR: [&str; 4] = ["type", "size", "indices", "values"];
 
-pub(super) fn open(path: &Path) -> Result<InputFile, ImportError> {
-    let file = File::open(path).map_err(failed(path, "open"))?;
+pub(crate) fn open(blob: &Blob) -> Result<InputFile, ImportError> {
+    let (path, file) = (&blob.path, Input { blob: blob.clone(), has_pages: false });
     let metadata = ParquetMetaDataReader::new()
         .parse_and_finish(&file)
         .map_err(|error| malformed(path, error.to_string()))?;
@@ -35,12 +35,11 @@ pub(super) fn open(path: &Path) -> Result<InputFile, ImportError> {
         .iter()
         .try_fold(0_u64, |rows, group| rows.checked_add(group.num_rows().try_into().ok()?));
     let rows = rows.ok_or_else(|| malformed(path, "a row group has an invalid row count"))?;
-    let index = json("pandas")["index_columns"].as_array().cloned().unwrap_or_default();
     let tensor_shape = Vec::<u64>::deserialize(json("shape")).ok();
     let tensor_shape =
         tensor_shape.filter(|shape| shape.iter().copied().try_fold(1, u64::checked_mul) == Some(rows));
 
-    let mut fields: Vec<Field> = index.iter().filter_map(RangeIndex::field).collect();
+    let mut fields = Vec::new();
     let leaves: Vec<_> = metadata.file_metadata().schema_descr().columns().iter().enumerate().collect();
     for members in leaves.chunk_by(|(_, a), (_, b)| {
         a.path().parts().len() > 1 && a.path().parts().first() == b.path().parts().first()
@@ -51,7 +50,7 @@ pub(super) fn open(path: &Path) -> Result<InputFile, ImportError> {
             let name = if members.len() == 1 { leaf.path().parts()[0].clone() } else { leaf.path().string() };
             let kind = if leaf.max_rep_level() > 1 { Kind::Other } else { kind_of(leaf) };
             let mut column = Column {
-                path: path.into(),
+                blob: blob.clone(),
                 metadata: metadata.clone(),
                 name: name.clone(),
                 place,
@@ -62,30 +61,33 @@ pub(super) fn open(path: &Path) -> Result<InputFile, ImportError> {
             let shape = if leaf.max_rep_level() == 0 {
                 column.width = Some(1);
                 tensor_shape.clone().unwrap_or(vec![rows])
+            } else if kind == Kind::Text {
+                // A list of strings is neither ids nor vectors, and its first page can be huge.
+                vec![rows, 0]
             } else {
                 // An error shows when the column is chosen and read.
-                let first = column.read(|_| Ok(())).next().and_then(Result::ok).map(|row| row.len() as u64);
+                let first =
+                    column.read(|_| Ok(()), 1).next().and_then(Result::ok).map(|row| row.len() as u64);
                 let width = first.or_else(|| json(&format!("{name}.values")).as_u64()).unwrap_or(1);
                 column.width = Some(width as usize);
                 vec![rows, width]
             };
-            let is_key = index.iter().any(|entry| *entry == name) && !name.starts_with("__index_level_");
-            fields.retain(|field| !(field.is_key && field.name == name));
-            fields.push(Field { name, kind, shape, is_key, source: Arc::new(column) });
+            fields.push(Field { name, kind, shape, is_key: false, source: Arc::new(column) });
         }
     }
+    pandas::apply_index(text("pandas").as_deref(), &mut fields);
     Ok(InputFile {
         path: path.into(),
         fields,
         is_tabular: true,
         table: text("evershard.table"),
-        notes: Vec::new(),
+        ..InputFile::default()
     })
 }
 
 #[derive(Debug, Clone)]
 struct Column {
-    path: PathBuf,
+    blob: Blob,
     metadata: Arc<ParquetMetaData>,
     name: String,
     /// The leaf with the values. In a Spark vector, the sizes and indices precede it.
@@ -97,25 +99,25 @@ struct Column {
 }
 
 impl Column {
-    fn read<T: Copy + Default + Send + 'static>(&self, convert: Convert<T>) -> Chunks<T> {
+    fn read<T: Clone + Default + Send + 'static>(&self, convert: Convert<T>, chunk: usize) -> Chunks<T> {
         let groups = std::iter::repeat(self.clone()).zip(0..self.metadata.num_row_groups());
         chunks::concat(groups.map(move |(column, group)| {
             let mut left = column.metadata.row_group(group).num_rows() as usize;
             let mut leaves = Vec::new();
             Ok(chunks::from_fn(move || {
-                let rows = column.width.map_or(1, |width| CHUNK.div_ceil(width.max(1))).min(left);
+                let rows = column.width.map_or(1, |width| chunk.div_ceil(width.max(1))).min(left);
                 left -= rows;
                 let read = if rows == 0 {
                     Ok(Vec::new())
                 } else {
                     column.read_rows(group, &mut leaves, rows, convert)
                 };
-                read.map_err(|error| malformed(&column.path, format!("column {}: {error}", column.name)))
+                read.map_err(|error| malformed(&column.blob.path, format!("column {}: {error}", column.name)))
             }))
         }))
     }
 
-    fn read_rows<T: Copy + Default>(
+    fn read_rows<T: Clone + Default>(
         &self,
         group: usize,
         leaves: &mut Vec<Leaf>,
@@ -126,11 +128,7 @@ impl Column {
             return Err(wrong("its type is not a number, a string or a flat list of numbers"));
         }
         for back in leaves.len()..if self.is_spark { 3 } else { 1 } {
-            leaves.push(Leaf::open(
-                File::open(&self.path)?,
-                self.metadata.row_group(group),
-                self.place - back,
-            )?);
+            leaves.push(Leaf::open(&self.blob, self.metadata.row_group(group), self.place - back)?);
         }
         let check = |length: usize| match self.width {
             _ if length == 0 => Err(wrong("a row is null or empty")),
@@ -167,59 +165,13 @@ impl Column {
     }
 }
 
-impl Source for Column {
-    fn weights(&self) -> Result<Chunks<f32>, ImportError> {
-        // In a string column, nothing tells a decimal comma from a thousands separator.
-        Ok(self.read(|cell| {
-            if matches!(cell, Cell::Text(_)) {
-                Err("it holds strings, not numbers".into())
-            } else {
-                cell::weight(cell)
-            }
-        }))
-    }
-
-    fn ids(&self, convert: Convert<u64>) -> Result<Chunks<u64>, ImportError> {
-        Ok(self.read(convert))
-    }
-}
-
-/// An evenly spaced pandas index, which exists only in the file's metadata.
-#[derive(Debug, Deserialize)]
-struct RangeIndex {
-    name: Value,
-    start: i64,
-    stop: i64,
-    step: std::num::NonZeroI64,
-}
-
-impl RangeIndex {
-    fn field(entry: &Value) -> Option<Field> {
-        let range = RangeIndex::deserialize(entry).ok()?;
-        let name = range.name.as_str().unwrap_or("__index_level_0__").to_owned();
-        let (shape, is_key) = (vec![range.count()], !range.name.is_null());
-        Some(Field { name, kind: Kind::Int, shape, is_key, source: Arc::new(range) })
-    }
-
-    fn count(&self) -> u64 {
-        self.stop.abs_diff(self.start).div_ceil(self.step.get().unsigned_abs())
-    }
-
-    fn read<T: 'static>(&self, convert: Convert<T>) -> Chunks<T> {
-        let (start, step) = (i128::from(self.start), i128::from(self.step.get()));
-        let mut values = (0..self.count()).map(move |row| convert(Cell::Int(start + i128::from(row) * step)));
-        chunks::from_fn(move || {
-            values.by_ref().take(CHUNK).collect::<Result<_, _>>().map_err(ImportError::Input)
-        })
-    }
-}
-
-impl Source for RangeIndex {
-    fn weights(&self) -> Result<Chunks<f32>, ImportError> {
-        Ok(self.read(cell::weight))
-    }
-
-    fn ids(&self, convert: Convert<u64>) -> Result<Chunks<u64>, ImportError> {
-        Ok(self.read(convert))
+impl Decode for Column {
+    fn decode<T: Clone + Default + Send + 'static>(
+        &self,
+        convert: Convert<T>,
+        chunk: usize,
+    ) -> Result<Chunks<T>, ImportError> {
+        // Strings keep their pages in memory until they are converted.
+        Ok(self.read(convert, if self.kind == Kind::Text { chunk.min(1024) } else { chunk }))
     }
 }

@@ -1,6 +1,7 @@
 //! Decodes one leaf column of one Parquet row group by its logical type.
 
-use std::fs::File;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use half::f16;
 use parquet::basic::{ConvertedType, LogicalType, Type};
@@ -9,15 +10,16 @@ use parquet::errors::{ParquetError, Result};
 use parquet::file::metadata::RowGroupMetaData;
 use parquet::schema::types::{ColumnDescPtr, ColumnDescriptor};
 
+use super::blob::Blob;
 use super::cell::{Cell, Convert};
 use super::field::Kind;
-use super::parquet_pages::Pages;
+use super::parquet_pages::{Pages, READ_VALUES_MAX, TOO_WIDE};
 
-pub(super) fn wrong(reason: impl Into<String>) -> ParquetError {
+pub(crate) fn wrong(reason: impl Into<String>) -> ParquetError {
     ParquetError::General(reason.into())
 }
 
-pub(super) fn kind_of(column: &ColumnDescriptor) -> Kind {
+pub(crate) fn kind_of(column: &ColumnDescriptor) -> Kind {
     use ConvertedType::*;
     match (column.physical_type(), column.converted_type(), column.logical_type_ref()) {
         (_, DECIMAL, _) if column.type_scale() == 0 => Kind::Int,
@@ -55,28 +57,33 @@ fn from_bytes<'a>(raw: &'a [u8], column: &ColumnDescriptor) -> Result<Cell<'a>> 
     })
 }
 
-pub(super) struct Leaf {
+pub(crate) struct Leaf {
     column: ColumnDescPtr,
     reader: ColumnReader,
+    /// Shared with [`Pages`].
+    fetched: Arc<AtomicU64>,
 }
 
 impl Leaf {
-    pub(super) fn open(file: File, group: &RowGroupMetaData, place: usize) -> Result<Self> {
+    pub(crate) fn open(blob: &Blob, group: &RowGroupMetaData, place: usize) -> Result<Self> {
         let column = group.schema_descr().column(place);
-        Ok(Leaf {
-            reader: get_column_reader(column.clone(), Box::new(Pages::open(file, group, place)?)),
-            column,
-        })
+        let fetched = Arc::new(AtomicU64::new(0));
+        let pages = Pages::open(blob, group, place, fetched.clone())?;
+        Ok(Leaf { reader: get_column_reader(column.clone(), Box::new(pages)), column, fetched })
     }
 
     /// The values of the next `rows` rows, and how many each row has. A null or empty row has none.
-    pub(super) fn read<T>(&mut self, rows: usize, convert: Convert<T>) -> Result<(Vec<T>, Vec<usize>)> {
+    pub(crate) fn read<T>(&mut self, rows: usize, convert: Convert<T>) -> Result<(Vec<T>, Vec<usize>)> {
         let (column, mut definitions, mut repetitions) = (&*self.column, Vec::new(), Vec::new());
+        self.fetched.store(0, Ordering::Relaxed);
         let is_unsigned = matches!(column.converted_type(), ConvertedType::UINT_32 | ConvertedType::UINT_64);
         macro_rules! decode {
             ($reader:ident, $raw:ident => $cell:expr) => {{
                 let mut stored = Vec::new();
                 $reader.read_records(rows, Some(&mut definitions), Some(&mut repetitions), &mut stored)?;
+                if stored.len() as u64 > READ_VALUES_MAX {
+                    return Err(wrong(TOO_WIDE));
+                }
                 stored.iter().map(|$raw| convert($cell).map_err(wrong)).collect::<Result<Vec<T>>>()?
             }};
         }

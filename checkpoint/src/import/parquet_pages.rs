@@ -1,16 +1,29 @@
 //! Checks of the offsets and counts that a Parquet column declares, which the `parquet` crate trusts.
 
-use std::fs::File;
+use std::io::Read;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
+use parquet::basic::Compression;
 use parquet::column::page::{Page, PageMetadata, PageReader};
 use parquet::errors::{ParquetError, Result};
 use parquet::file::metadata::RowGroupMetaData;
 use parquet::file::serialized_reader::SerializedPageReader;
 
+use super::blob::Blob;
+use super::parquet_input::{Input, PAGE_BYTES_MAX, TOO_LARGE};
+
+/// Values in one read of rows. A few run-length encoded bytes can declare billions.
+pub(crate) const READ_VALUES_MAX: u64 = 1 << 21;
+pub(crate) const TOO_WIDE: &str = "a row has millions of values";
+
 /// A column's pages within a group of rows.
-pub(super) struct Pages {
-    pages: SerializedPageReader<File>,
+pub(crate) struct Pages {
+    pages: SerializedPageReader<Input>,
+    /// Gzip or Brotli. They are decompressed here, because the crate does not limit their output.
+    codec: Option<Compression>,
+    /// Values of the pages that were fetched for the current read of rows.
+    fetched: Arc<AtomicU64>,
     /// Of all pages.
     values: i64,
 }
@@ -21,22 +34,54 @@ fn wrong(what: impl Into<String>) -> ParquetError {
 
 impl Pages {
     /// Those of the column at this place.
-    pub(super) fn open(file: File, group: &RowGroupMetaData, place: usize) -> Result<Self> {
+    pub(crate) fn open(
+        blob: &Blob,
+        group: &RowGroupMetaData,
+        place: usize,
+        fetched: Arc<AtomicU64>,
+    ) -> Result<Self> {
         let column = group.column(place);
         let start = column.dictionary_page_offset().unwrap_or(column.data_page_offset());
         let within = u64::try_from(start).ok().zip(u64::try_from(column.compressed_size()).ok());
         let end = within.and_then(|(start, bytes)| start.checked_add(bytes));
-        let length = file.metadata()?.len();
+        let length = blob.bytes;
         if end.is_none_or(|end| end > length) {
             return Err(wrong("a column is said to be where the file has ended"));
         }
         let values = column.num_values();
         let rows = usize::try_from(group.num_rows())?;
-        let pages = SerializedPageReader::new(Arc::new(file), column, rows, None)?;
-        Ok(Pages { pages, values })
+        let codec = Some(column.compression())
+            .filter(|codec| matches!(codec, Compression::GZIP(_) | Compression::BROTLI(_)));
+        let left_to_crate = if codec.is_some() { Compression::UNCOMPRESSED } else { column.compression() };
+        let column = column.clone().into_builder().set_compression(left_to_crate).build()?;
+        let input = Arc::new(Input { blob: blob.clone(), has_pages: true });
+        Ok(Pages { pages: SerializedPageReader::new(input, &column, rows, None)?, codec, fetched, values })
     }
 
-    fn checked(&self, page: Page) -> Result<Page> {
+    fn decompress(&self, page: &mut Page) -> Result<()> {
+        let (buf, levels) = match page {
+            Page::DataPageV2 { is_compressed: false, .. } => return Ok(()),
+            Page::DataPageV2 { buf, def_levels_byte_len, rep_levels_byte_len, .. } => {
+                (buf, *def_levels_byte_len as usize + *rep_levels_byte_len as usize)
+            }
+            Page::DataPage { buf, .. } | Page::DictionaryPage { buf, .. } => (buf, 0),
+        };
+        let (levels, packed) = buf.split_at_checked(levels).ok_or_else(|| wrong(TOO_LARGE))?;
+        let decoder: Box<dyn Read> = match self.codec.filter(|_| !packed.is_empty()) {
+            None => return Ok(()),
+            Some(Compression::GZIP(_)) => Box::new(flate2::bufread::MultiGzDecoder::new(packed)),
+            Some(_) => Box::new(brotli::Decompressor::new(packed, 4096)),
+        };
+        let mut plain = levels.to_vec();
+        if decoder.take(PAGE_BYTES_MAX).read_to_end(&mut plain)? as u64 == PAGE_BYTES_MAX {
+            return Err(wrong(TOO_LARGE));
+        }
+        *buf = plain.into();
+        Ok(())
+    }
+
+    fn checked(&self, mut page: Page) -> Result<Page> {
+        self.decompress(&mut page)?;
         let values = page.num_values();
         let most = match &page {
             // No value of a kind that is read takes less than a byte.
@@ -47,6 +92,13 @@ impl Pages {
             return Err(wrong(format!(
                 "a page is said to have {values} values, and there are at most {most}"
             )));
+        }
+        // A decoded dictionary entry takes up to 32 bytes.
+        if u64::from(values) > PAGE_BYTES_MAX / if page.is_data_page() { 4 } else { 32 } {
+            return Err(wrong(TOO_LARGE));
+        }
+        if page.is_data_page() && self.fetched.fetch_add(values.into(), Ordering::Relaxed) > READ_VALUES_MAX {
+            return Err(wrong(TOO_WIDE));
         }
         Ok(page)
     }

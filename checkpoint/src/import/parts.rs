@@ -1,35 +1,35 @@
 //! Groups the input into parts. A part's ids come from the file of its vectors, or from a file paired with it by name.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::path::Path;
 
 use super::choose_ids::is_default_index;
 use super::chunks::{self, Chunks};
+use super::directory::natural_order;
 use super::error::{listed, malformed};
-use super::field::{Field, InputFile, Kind};
-use super::files::natural_order;
-use super::{ImportError, ImportOptions, choose_ids, choose_vectors, spill};
+use super::field::{Field, InputFile, Kind, is_id_name};
+use super::{ImportError, ImportOptions, choose_ids, choose_vectors, list, spill};
 
 /// Consecutive rows of the table.
 #[derive(Debug, Clone)]
-pub(super) struct Part {
-    pub(super) ids: Option<Field>,
+pub(crate) struct Part {
+    pub(crate) ids: Option<Field>,
     /// One array, or one column per dimension.
-    pub(super) vectors: Vec<Field>,
+    pub(crate) vectors: Vec<Field>,
     /// The remaining fields, which may hold optimizer state.
-    pub(super) others: Vec<Field>,
+    pub(crate) others: Vec<Field>,
     is_parquet_export: bool,
 }
 
 impl Part {
-    pub(super) fn shape(&self) -> Vec<u64> {
+    pub(crate) fn shape(&self) -> Vec<u64> {
         match &self.vectors[..] {
             [only] => only.shape.clone(),
             columns => vec![columns[0].rows(), columns.len() as u64],
         }
     }
 
-    pub(super) fn weights(self) -> Result<Chunks<f32>, ImportError> {
+    pub(crate) fn weights(self) -> Result<Chunks<f32>, ImportError> {
         if let [only] = &self.vectors[..] {
             return only.source.weights();
         }
@@ -44,7 +44,7 @@ impl Part {
     }
 
     /// How many parts of optimizer state were exported with it.
-    pub(super) fn slot_count(&self) -> usize {
+    pub(crate) fn slot_count(&self) -> usize {
         let is_slot = |field: &&Field| match field.name.rsplit_once(".slots.") {
             Some((_, slot)) => {
                 self.exported(&format!("slots.{slot}"), "").is_some_and(|own| own.name == field.name)
@@ -55,7 +55,7 @@ impl Part {
     }
 
     /// What an export of this table calls `array`, or in Parquet `column`.
-    pub(super) fn exported(&self, array: &str, column: &str) -> Option<&Field> {
+    pub(crate) fn exported(&self, array: &str, column: &str) -> Option<&Field> {
         let name = &self.vectors[0].name;
         let array = format!("{}.{array}", name.strip_suffix(".vectors").unwrap_or(name));
 
@@ -125,20 +125,40 @@ fn select_exported(files: &mut Vec<InputFile>, options: &mut ImportOptions) -> R
 }
 
 /// Returns at least one part, all of the same width and with ids from the same source.
-pub(super) fn assemble(
+pub(crate) fn assemble(
     mut files: Vec<InputFile>,
     mut options: ImportOptions,
 ) -> Result<Vec<Part>, ImportError> {
     select_exported(&mut files, &mut options)?;
     merge_numbered(&mut files, &options);
+    let has_rows = |file: &&InputFile| file.fields.iter().any(|field| field.rows() > 0);
+    // A lone line is a header only if a part with rows has the same names, or the same title.
+    let headers: HashSet<&String> = files
+        .iter()
+        .filter(has_rows)
+        .flat_map(|file| file.fields.iter().map(|field| &field.name).chain(&file.titles))
+        .collect();
+    if let Some(file) = files
+        .iter()
+        .find(|file| file.is_header_only && !file.fields.iter().all(|field| headers.contains(&field.name)))
+    {
+        return Err(malformed(
+            &file.path,
+            "it has text but no rows of numbers: pass --header true if it is a header alone, or see --separator",
+        ));
+    }
     let names = choose_vectors::choose(&files, &options)?;
     let (mut owners, rest): (Vec<&InputFile>, Vec<_>) =
         files.iter().partition(|file| file.fields.iter().any(|field| field.name == names[0]));
-    let has_rows = |file: &&InputFile| file.fields.iter().any(|field| field.rows() > 0);
-    let is_paired = |owner: &InputFile, other: &InputFile| pair_key(&owner.path) == pair_key(&other.path);
     let is_single = owners.len() == 1;
-    for other in rest.iter().copied().filter(has_rows) {
-        if !is_single && owners.iter().filter(|owner| is_paired(owner, other)).count() != 1 {
+    // A single part pairs with every other file.
+    let mut pairs: HashMap<_, (usize, Vec<&InputFile>)> = HashMap::new();
+    let key = |path| (!is_single).then(|| pair_key(path));
+    owners.iter().for_each(|owner| pairs.entry(key(&owner.path)).or_default().0 += 1);
+    for other in rest.into_iter().filter(|other| has_rows(other) || !other.is_tabular) {
+        let (count, paired) = pairs.entry(key(&other.path)).or_default();
+        paired.push(other);
+        if *count != 1 && has_rows(&other) {
             return Err(malformed(
                 &other.path,
                 format!(
@@ -153,13 +173,7 @@ pub(super) fn assemble(
     }
     let mut parts: Vec<Part> = Vec::new();
     for owner in &owners {
-        let paired: Vec<_> = rest
-            .iter()
-            .copied()
-            .filter(|other| has_rows(other) || !other.is_tabular)
-            .filter(|other| is_single || is_paired(owner, other))
-            .collect();
-        let part = part_of(owner, &paired, &names, &options)?;
+        let part = part_of(owner, &pairs[&key(&owner.path)].1, &names, &options)?;
         let layout = |part: &Part| {
             (part.ids.as_ref().map(|ids| ids.name.clone()), part.shape().get(1..).map(<[u64]>::to_vec))
         };
@@ -171,10 +185,25 @@ pub(super) fn assemble(
         }
         parts.push(part);
     }
+    if parts[0].ids.is_none()
+        && let Some((file, line)) = files.iter().find_map(|file| Some((file, file.empty_row?)))
+    {
+        return Err(malformed(
+            &file.path,
+            format!(
+                "line {line} has only empty cells, and ids are row numbers: fill in its values, or pass --skip-empty-rows if it is not a row"
+            ),
+        ));
+    }
     if options.ids.is_none() && parts.iter().all(|part| part.ids.as_ref().is_some_and(is_default_index)) {
         parts.iter_mut().for_each(|part| part.ids = None);
     }
     if parts[0].ids.is_none() && !options.row_numbers && !is_single {
+        if let Some(number) = missing_part(&files) {
+            return Err(ImportError::Input(format!(
+                "part {number} is missing, and ids are row numbers: add it, or pass --row-numbers if it had no rows"
+            )));
+        }
         let is_glob_order = owners.is_sorted_by_key(|file| &file.path)
             && !owners.is_sorted_by_key(|file| natural_order(&file.path));
         if is_glob_order
@@ -188,15 +217,30 @@ pub(super) fn assemble(
     Ok(parts)
 }
 
+/// A hole in file numbers that otherwise count up by one, as in 0, 1, 3 or in 0, 2.
+fn missing_part(files: &[InputFile]) -> Option<u64> {
+    let keys: Vec<Vec<u64>> =
+        files.iter().map(|file| pair_key(&file.path).1).filter(|key| !key.is_empty()).collect();
+    let varying =
+        (0..keys.first()?.len()).find(|at| keys.iter().any(|key| key.get(*at) != keys[0].get(*at)))?;
+    let numbers: BTreeSet<u64> = keys.iter().filter_map(|key| key.get(varying).copied()).collect();
+    let (first, last) = (*numbers.first()?, *numbers.last()?);
+    (last - first < 2 * numbers.len() as u64)
+        .then(|| (first..last).find(|number| !numbers.contains(number)))?
+}
+
 fn part_of(
     owner: &InputFile,
     paired: &[&InputFile],
     names: &[String],
     options: &ImportOptions,
 ) -> Result<Part, ImportError> {
+    let by_name: HashMap<&String, &Field> = owner.fields.iter().map(|field| (&field.name, field)).collect();
+    let chosen: HashSet<&String> = names.iter().collect();
     let column = |name: &String| {
-        let field = owner.fields.iter().find(|field| field.name == *name).cloned();
-        field.ok_or_else(|| malformed(&owner.path, format!("it has no column {name}")))
+        let field =
+            *by_name.get(name).ok_or_else(|| malformed(&owner.path, format!("it has no column {name}")))?;
+        Ok::<_, ImportError>(list::decoded(field, owner.path.clone()).unwrap_or_else(|| field.clone()))
     };
     let vectors = names.iter().map(column).collect::<Result<Vec<_>, _>>()?;
     let rows = vectors[0].rows();
@@ -204,7 +248,7 @@ fn part_of(
         .iter()
         .chain(paired)
         .flat_map(|file| &file.fields)
-        .filter(|field| !names.contains(&field.name))
+        .filter(|field| !chosen.contains(&field.name))
         .collect();
     let is_exported_tensor = owner.table.is_some() && names[0] == "value";
     let is_lone_array = others.is_empty() && options.ids.is_none() && names == [stem(&owner.path)];
@@ -213,6 +257,20 @@ fn part_of(
     } else {
         choose_ids::choose(&vectors, &others, options)?
     };
+    // Hive moves a partition column out of the files and into their paths.
+    let mut partitions =
+        owner.path.parent().into_iter().flatten().filter_map(|name| Some(name.to_str()?.split_once('=')?.0));
+    if ids.is_some_and(|ids| !ids.is_named_id())
+        && options.ids.is_none()
+        && let Some(name) = partitions.find(|name| is_id_name(name))
+    {
+        return Err(malformed(
+            &owner.path,
+            format!(
+                "the ids may be the partition column {name}, which import does not read: store it in the files, or name another field with --ids"
+            ),
+        ));
+    }
     if let Some(field) = vectors
         .iter()
         .filter(|_| names.len() > 1)
@@ -236,7 +294,10 @@ fn part_of(
                 "its ids may belong to its own vectors: pass --ids or --row-numbers",
             ));
         }
-        let is_unused = (owner.is_tabular || other.is_tabular) && !has_ids(other) && !options.row_numbers;
+        let may_be_part = other.is_tabular && other.fields.iter().any(|field| field.kind == Kind::Float);
+        let is_unused = (owner.is_tabular || other.is_tabular)
+            && !has_ids(other)
+            && (!options.row_numbers || may_be_part);
         if is_unused || (has_ids(other) && sources > 1) {
             return Err(malformed(
                 &other.path,

@@ -16,11 +16,11 @@ pub struct ImportBatch {
 }
 
 /// The optimizer state of the rows.
-pub(super) struct State {
-    pub(super) slots: Vec<(Slot, Reader<f32>)>,
-    pub(super) steps: Reader<u64>,
+pub(crate) struct State {
+    pub(crate) slots: Vec<(Slot, Reader<f32>)>,
+    pub(crate) steps: Reader<u64>,
     /// A dense tensor in Parquet repeats each block's steps for all of its elements.
-    pub(super) steps_per_element: bool,
+    pub(crate) steps_per_element: bool,
 }
 
 /// The rows of a table that is being imported.
@@ -41,7 +41,7 @@ impl std::fmt::Debug for ImportRows {
 }
 
 impl ImportRows {
-    pub(super) fn new(
+    pub(crate) fn new(
         ids: Option<Reader<u64>>,
         values: Reader<f32>,
         state: Option<State>,

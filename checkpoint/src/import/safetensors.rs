@@ -1,15 +1,14 @@
 //! Safetensors: what a file says of itself. A length, so many bytes of JSON, and the tensors' elements without a gap between them.
 
 use std::collections::BTreeMap;
-use std::fs::File;
 use std::io::Read;
-use std::path::Path;
 
 use serde::Deserialize;
 use serde_json::Value;
 
 use super::ImportError;
-use super::array::{Array, Dtype, Place};
+use super::array::{Array, Dtype};
+use super::blob::Blob;
 use super::error::{failed, malformed};
 
 /// As the format has it.
@@ -41,14 +40,8 @@ fn dtype_of(text: &str) -> Dtype {
     }
 }
 
-pub(super) fn arrays(path: &Path) -> Result<Vec<Array>, ImportError> {
-    let file = File::open(path).map_err(failed(path, "open"))?;
-    let bytes = file.metadata().map_err(failed(path, "look at"))?.len();
-    read_head(file, bytes, path)
-}
-
-/// Reads what a file of so many bytes begins with.
-pub(super) fn read_head(mut file: impl Read, bytes: u64, path: &Path) -> Result<Vec<Array>, ImportError> {
+pub(crate) fn arrays(blob: &Blob) -> Result<Vec<Array>, ImportError> {
+    let (mut file, bytes, path) = (blob.open()?, blob.bytes, &blob.path);
     let wrong = |reason: String| malformed(path, reason);
     let mut length = [0; LENGTH_BYTES as usize];
     file.read_exact(&mut length).map_err(failed(path, "read"))?;
@@ -70,19 +63,13 @@ pub(super) fn read_head(mut file: impl Read, bytes: u64, path: &Path) -> Result<
             return Err(wrong(format!("tensor {name} is at {start} to {end} of {data} bytes")));
         }
         ranges.push((start, end));
-        let place = Place {
-            path: path.to_owned(),
-            start: LENGTH_BYTES + length + start,
-            bytes: end - start,
-            is_packed: false,
-            head: 0,
-            crc32: None,
-        };
+        let blob = blob.slice(LENGTH_BYTES + length + start, end - start).map_err(failed(path, "read"))?;
         let dtype = dtype_of(&entry.dtype);
-        let array = Array { name, dtype, said: entry.dtype, shape: entry.shape, is_row_major: true, place };
-        if array.dtype != Dtype::Other && array.element_bytes() != Some(array.place.bytes) {
-            let Array { name, shape, place, .. } = array;
-            return Err(wrong(format!("tensor {name} of shape {shape:?} cannot have {} bytes", place.bytes)));
+        let array =
+            Array { name, dtype, said: entry.dtype, shape: entry.shape, is_row_major: true, blob, head: 0 };
+        if array.dtype != Dtype::Other && array.element_bytes() != Some(end - start) {
+            let Array { name, shape, .. } = array;
+            return Err(wrong(format!("tensor {name} of shape {shape:?} cannot have {} bytes", end - start)));
         }
         arrays.push(array);
     }

@@ -16,7 +16,7 @@ const TILE: u64 = 1 << 22;
 const BUCKET_IDS: u64 = 1 << 22;
 const BUCKETS_MAX: u64 = 512;
 
-fn spill_error(error: std::io::Error) -> ImportError {
+pub(crate) fn spill_error(error: std::io::Error) -> ImportError {
     failed(&std::env::temp_dir(), "use a temporary file (set TMPDIR to move it) in")(error)
 }
 
@@ -41,7 +41,7 @@ impl Spill {
 }
 
 /// Turns an array whose first index varies fastest into row-major order.
-pub(super) fn transpose(columns: Chunks<f32>, shape: &[u64]) -> Result<Chunks<f32>, ImportError> {
+pub(crate) fn transpose(columns: Chunks<f32>, shape: &[u64]) -> Result<Chunks<f32>, ImportError> {
     let (spill, mut length) = (Spill::new()?, 0);
     for chunk in columns {
         let chunk = chunk?;
@@ -71,7 +71,7 @@ pub(super) fn transpose(columns: Chunks<f32>, shape: &[u64]) -> Result<Chunks<f3
 }
 
 /// Orders rows by their ids, which must be distinct.
-pub(super) fn sort_rows(
+pub(crate) fn sort_rows(
     ids: Chunks<u64>,
     values: Chunks<f32>,
     rows: u64,
@@ -99,7 +99,7 @@ pub(super) fn sort_rows(
 }
 
 /// An id that occurs more than once among `count` ids.
-pub(super) fn find_duplicate(ids: Chunks<u64>, count: u64) -> Result<Option<u64>, ImportError> {
+pub(crate) fn find_duplicate(ids: Chunks<u64>, count: u64) -> Result<Option<u64>, ImportError> {
     let buckets = count.div_ceil(BUCKET_IDS).clamp(1, BUCKETS_MAX);
     let files = (0..buckets).map(|_| tempfile::tempfile().map(BufWriter::new));
     let mut files = files.collect::<Result<Vec<_>, _>>().map_err(spill_error)?;

@@ -41,14 +41,15 @@ impl Import {
     /// A file is damaged or of an unknown format, or the input is ambiguous.
     pub fn open_with(paths: &[PathBuf], mut options: ImportOptions) -> Result<Self, ImportError> {
         let mut notes = Vec::new();
-        let mut files = files::open_all(paths, options.header, &mut notes)?;
+        let mut files = files::open_all(paths, &options, &mut notes)?;
         let fields: Vec<&Field> = files.iter().flat_map(|file| &file.fields).collect();
         if let Some(ids) =
             options.ids.as_ref().filter(|ids| Path::new(ids).is_file() && find(&fields, ids).is_none())
         {
             let path = PathBuf::from(ids);
             files.retain(|file| file.path.canonicalize().ok() != path.canonicalize().ok());
-            for mut file in files::open_all(std::slice::from_ref(&path), options.header, &mut notes)? {
+            let detected = ImportOptions { separator: None, skip_lines: None, ..options.clone() };
+            for mut file in files::open_all(std::slice::from_ref(&path), &detected, &mut notes)? {
                 file.fields.retain(|field| !is_unnamed_index(field));
                 let [only] = &mut file.fields[..] else {
                     return Err(malformed(
@@ -133,13 +134,16 @@ impl Import {
         if let Some((ids, name)) = self.ids().zip(self.id_source())
             && let Some(id) = spill::find_duplicate(ids, self.shape.first().copied().unwrap_or(1))?
         {
-            let repeats = format!("id {id} occurs more than once in '{name}'");
+            let shown = self
+                .key_of(id)
+                .map_or_else(|| format!("id {id}"), |key| format!("key {}", cell::quoted(&key)));
+            let repeats = format!("{shown} occurs more than once in '{name}'");
             if table.tensor.is_some() {
                 return Err(ImportError::Input(format!("{repeats}, and a dense tensor needs each row once")));
             }
             if self.options.ids.is_none() {
                 return Err(ImportError::Input(format!(
-                    "{repeats}: pass --ids '{name}' to keep the last row of each id, or --row-numbers"
+                    "{repeats}: pass --ids '{name}' to keep the last row of each id, or --row-numbers if these are not ids"
                 )));
             }
             notes.push(format!("{repeats}: the last row of each id is kept"));
@@ -157,6 +161,14 @@ impl Import {
             }
         }
         Ok(notes)
+    }
+
+    /// The string that was hashed to `id`.
+    fn key_of(&self, id: u64) -> Option<Vec<u8>> {
+        let fields = self.parts.iter().filter(|_| self.options.hash_ids).filter_map(|part| part.ids.as_ref());
+        let mut keys =
+            fields.filter_map(|field| field.source.texts().ok()).flatten().map_while(Result::ok).flatten();
+        keys.find(|key| cell::hashed_id(cell::Cell::Text(key)) == Ok(id))
     }
 
     /// Leaves out the optimizer state, and notes why.

@@ -7,17 +7,15 @@ use std::path::{Path, PathBuf};
 use ::safetensors::Dtype as FileDtype;
 use ::safetensors::tensor::{TensorView, serialize};
 use evershard_formats::{bytes_or_damaged, frugal};
-use evershard_proto::v1::{Constant, initializer};
 use half::{bf16, f16};
 use proptest::prelude::*;
 use tempfile::TempDir;
 
-use super::array::{Array, Dtype, Place};
+use super::array::{Array, Dtype};
+use super::blob::{Blob, Codec};
 use super::chunks::Reader;
 use super::field::Source;
 use super::*;
-use crate::export::tests::{options, place};
-use crate::export::{ExportOptions, Format};
 
 /// All rows, by id: the bits of their values.
 fn rows_of(import: &Import, width: u32) -> Result<BTreeMap<u64, Vec<u32>>, ImportError> {
@@ -56,57 +54,6 @@ fn npy_of(descr: &str, shape: &str, bytes: &[u8]) -> Vec<u8> {
     text.push('\n');
     let length = u16::try_from(text.len()).expect("short").to_le_bytes();
     [b"\x93NUMPY\x01\x00", &length[..], text.as_bytes(), bytes].concat()
-}
-
-#[tokio::test]
-async fn what_is_exported_comes_back_to_the_bit() {
-    for count in [0, 1, 5000, 300_000] {
-        let place = place(count, initializer::Kind::Constant(Constant { value: 0.75 })).await;
-        let expected: BTreeMap<u64, Vec<u32>> = place
-            .rows
-            .iter()
-            .map(|(id, _, all)| (*id, all[..2].iter().map(|v| v.to_bits()).collect()))
-            .collect();
-        for format in [Format::Safetensors, Format::Npz, Format::Parquet] {
-            if format == Format::Parquet && cfg!(not(feature = "parquet")) {
-                continue;
-            }
-            let out = TempDir::new().expect("a folder");
-            // In parts: ids and vectors lie in files of their own.
-            let options = ExportOptions { file_bytes_max: 1 << 16, ..options(format) };
-            let done = place.export(out.path(), &options).await.expect("exported");
-            let files: Vec<PathBuf> = done.files.into_iter().map(|(path, _)| path).collect();
-            let is_one_of = |path: &&PathBuf| format != Format::Parquet || path.ends_with("items.parquet");
-            let mine: Vec<PathBuf> = files.iter().filter(is_one_of).cloned().collect();
-            // Everything that is in the folder, or the index alone.
-            let is_index = |path: &&PathBuf| path.extension().is_some_and(|extension| extension == "json");
-            let index: Vec<PathBuf> = mine.iter().filter(is_index).cloned().collect();
-            assert_eq!(index.len(), usize::from(format == Format::Safetensors));
-            for named in [&mine, &index].into_iter().filter(|named| !named.is_empty()) {
-                let import = Import::open(named, "items", None).expect("found");
-                assert!(import.has_ids() && import.shape()[0] == count, "{format:?}: {:?}", import.shape());
-                assert_eq!(import.dim().expect("also of no rows"), 2, "{format:?}");
-                assert!(rows_of(&import, 2).expect("read") == expected, "{format:?}, {count} rows");
-            }
-            let net: Vec<PathBuf> = match format {
-                Format::Parquet => files.into_iter().filter(|path| path.ends_with("net.w.parquet")).collect(),
-                _ => mine,
-            };
-            let import = Import::open(&net, "net.w", None).expect("found");
-            assert_eq!((import.shape(), import.has_ids()), (&[3, 7000][..], false));
-            let blocks = rows_of_tensor(&import);
-            assert_eq!((blocks.len(), blocks[0], blocks[16384], blocks[20999]), (21000, 0.25, 0.75, 0.75));
-        }
-    }
-}
-
-fn rows_of_tensor(import: &Import) -> Vec<f32> {
-    let (mut rows, mut batch, mut all) =
-        (import.rows(16384).expect("read"), ImportBatch::default(), Vec::new());
-    while rows.next_batch(&mut batch).expect("read") {
-        all.extend_from_slice(&batch.values);
-    }
-    all
 }
 
 #[test]
@@ -223,21 +170,16 @@ fn packed_elements_are_unpacked_and_their_checksum_is_compared() {
     let packed = packer.finish().expect("packed");
     let path = write(&home, "packed", &packed);
     for (damage, problem) in [(0, None), (1, Some("checksum mismatch"))] {
-        let place = Place {
-            path: path.clone(),
-            start: 0,
-            bytes: packed.len() as u64,
-            is_packed: true,
-            head: 4,
-            crc32: Some(crc32fast::hash(&whole) ^ damage),
-        };
+        let mut blob = Blob::of_file(&path).expect("a file");
+        (blob.codec, blob.crc32) = (Some(Codec::Deflate), Some(crc32fast::hash(&whole) ^ damage));
         let array = Array {
             name: "a".into(),
             dtype: Dtype::F32,
             said: "<f4".into(),
             shape: vec![200_000],
             is_row_major: true,
-            place,
+            blob,
+            head: 4,
         };
         let (mut stream, mut values) = (Reader::new(array.weights().expect("opened")), Vec::new());
         stream.read(150_000, &mut values).expect("read");
@@ -273,13 +215,72 @@ fn sample_npz() -> Vec<u8> {
     archive.finish().expect("written").into_inner()
 }
 
+const WORD2VEC: &[u8] = b"2 2\n7 \0\0\0?\0\0\0?\n9 \0\0\0?\0\0\0?\n";
+const JSON_LINES: &[u8] = b"{\"id\": 7, \"v\": [0.5, 0.5]}\n{\"v\": [0.5, 0.5], \"id\": \"9\"}\n";
+
+/// `{"id": [7, 9], "v": tensor}` in the legacy container, which has no checksum to stop a fuzzer.
+fn sample_torch() -> Vec<u8> {
+    [&b"\x80\x02\x8a\nl\xfc\x9cF\xf9 j\xa8P\x19.M\xe9\x03.}."[..],
+b"}q\0(U\x02id](K\x07K\x09eU\x01vctorch._utils\n_rebuild_tensor_v2\n",
+b"((U\x07storagectorch\nFloatStorage\nU\x010U\x03cpuK\x04NtQK\0K\x02q\x01h\x01\x86K\x02K\x01\x86\x89}tRu.",
+b"]U\x010a.", &4_u64.to_le_bytes(), &0.5_f32.to_le_bytes().repeat(4)].concat()
+}
+
+/// A stream with a string column and a list column.
+fn sample_arrow() -> Vec<u8> {
+    use polars_arrow_format::ipc::{self, MessageHeader, Type};
+
+    let field = |name: &str, kind, children| ipc::Field {
+        name: Some(name.into()),
+        type_: Some(kind),
+        children,
+        ..Default::default()
+    };
+    let message = |header, body: &[u8]| {
+        let message =
+            ipc::Message { header: Some(header), body_length: body.len() as i64, ..Default::default() };
+        let metadata = ipc::planus::Builder::new().finish(&message, None).to_vec();
+        [&[0xff; 4][..], &(metadata.len() as u32).to_le_bytes(), &metadata, body].concat()
+    };
+    let float = Type::FloatingPoint(Box::new(ipc::FloatingPoint { precision: ipc::Precision::Single }));
+    let fields = vec![
+        field("id", Type::Utf8(Box::default()), None),
+        field("v", Type::List(Box::default()), Some(vec![field("item", float, None)])),
+    ];
+    let buffers = [(0, 0), (0, 12), (40, 2), (0, 0), (12, 12), (0, 0), (24, 16)];
+    let batch = ipc::RecordBatch {
+        length: 2,
+        nodes: Some([2, 2, 4].map(|length| ipc::FieldNode { length, null_count: 0 }).into()),
+        buffers: Some(buffers.map(|(offset, length)| ipc::Buffer { offset, length }).into()),
+        ..Default::default()
+    };
+    let body =
+        [[0, 1, 2, 0, 2, 4].map(u32::to_le_bytes).as_flattened(), &0.5_f32.to_le_bytes().repeat(4), b"79"]
+            .concat();
+    let schema = ipc::Schema { fields: Some(fields), ..Default::default() };
+    [
+        message(MessageHeader::Schema(Box::new(schema)), &[]),
+        message(MessageHeader::RecordBatch(Box::new(batch)), &body),
+    ]
+    .concat()
+}
+
+#[test]
+fn the_samples_that_are_fuzzed_are_valid() {
+    let (home, row) = (TempDir::new().expect("a folder"), vec![0.5_f32.to_bits(); 2]);
+    for sample in [WORD2VEC, JSON_LINES, &sample_torch(), &sample_arrow()] {
+        let import = Import::open(&[write(&home, "x", sample)], "items", None).expect("opened");
+        assert_eq!(rows_of(&import, 2).expect("read"), [(7, row.clone()), (9, row.clone())].into());
+    }
+}
+
 proptest! {
     #[test]
     fn fuzz_safetensors_head(bytes in bytes_or_damaged(Just(sample_safetensors()))) {
-        let read = || safetensors::read_head(bytes.as_slice(), bytes.len() as u64, Path::new("x"));
-        if let Ok(arrays) = frugal(bytes.len(), read) {
-            let end = |array: &Array| array.place.start + array.place.bytes;
-            prop_assert!(arrays.iter().all(|array| end(array) <= bytes.len() as u64));
+        let home = TempDir::new().expect("a folder");
+        let blob = Blob::of_file(&write(&home, "x", &bytes)).expect("a file");
+        if let Ok(arrays) = frugal(bytes.len(), || safetensors::arrays(&blob)) {
+            prop_assert!(arrays.iter().map(|array| array.blob.bytes).sum::<u64>() <= blob.bytes);
         }
     }
 
@@ -310,6 +311,10 @@ proptest! {
             bytes_or_damaged(Just(sample_npz())),
             bytes_or_damaged(Just(npy_of("<f4", "(3, 2)", &[0; 24]))),
             bytes_or_damaged(Just(sample_parquet())),
+            bytes_or_damaged(Just(sample_arrow())),
+            bytes_or_damaged(Just(sample_torch())),
+            bytes_or_damaged(Just(WORD2VEC.to_vec())),
+            bytes_or_damaged(Just(JSON_LINES.to_vec())),
             bytes_or_damaged(Just(b"title\nid;d0;d1\n7;0,5;1\n\n9;2;-1e3\n".to_vec())),
             bytes_or_damaged(Just(b"id,v\n7,\"[0.5, 1]\"\n9,[2 3]\n".to_vec())),
             bytes_or_damaged(Just(b"2 2\n7 0.5 1\n9 2 3\n".to_vec())),

@@ -12,12 +12,14 @@ use clap::{Args, ValueEnum};
 use evershard::TensorDtype;
 use evershard::{PushHandle, Table, Tensor, definition};
 use evershard_checkpoint::import::{Import, ImportBatch, ImportError, ImportOptions, ImportRows};
+use evershard_proto::limits::TABLE_NAME_BYTES_MAX;
 use evershard_proto::shard_command::CLUSTER_VERSION_ELASTIC_JOBS;
+use evershard_proto::tensor::TensorLayout;
 use evershard_proto::v1::optimizer::Kind;
 use evershard_proto::v1::{
     Adagrad, Adam, AdamW, Ftrl, NonFinitePolicy, Optimizer, RmsProp, RowwiseAdagrad, Sgd, TableDefinition,
 };
-use indicatif::ProgressBar;
+use indicatif::{ProgressBar, ProgressDrawTarget};
 use serde::Serialize;
 use tokio::sync::mpsc;
 
@@ -35,8 +37,9 @@ const BATCHES_READ: usize = 2;
 /// Import rows from files into a table.
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Reads safetensors, NumPy .npz and .npy, Parquet, CSV, TSV and word vectors in text form. Several files, a directory or a
-safetensors index make one table. Rows are numbered from 0 only if nothing in the input could be ids.
+    after_help = "Reads safetensors, NumPy, torch.save, Parquet, Arrow, JSON Lines, CSV, TSV and word vectors, compressed or not.
+Several files, a directory or a safetensors index make one table. Rows are numbered from 0 only if nothing in the
+input could be ids. Input with several readings is refused, with the flags that choose each.
 
 All input is checked before the first row is written. Repeating an import gives the same result.
 
@@ -69,6 +72,21 @@ pub(crate) struct ImportArgs {
     /// Whether text files start with column names [default: detected].
     #[arg(long, value_name = "BOOL")]
     header: Option<bool>,
+    /// Between the cells of text files: comma, semicolon, tab, pipe, space, none or one character [default: detected].
+    #[arg(long, value_name = "SEP", value_parser = separator)]
+    separator: Option<u8>,
+    /// Whether double quotes enclose cells [default: true, except between spaces].
+    #[arg(long, value_name = "BOOL")]
+    quotes: Option<bool>,
+    /// Lines before the header or the data of each text file [default: detected].
+    #[arg(long, value_name = "N")]
+    skip_lines: Option<u64>,
+    /// Skip rows of empty cells even if ids are row numbers.
+    #[arg(long)]
+    skip_empty_rows: bool,
+    /// Report progress as lines, from which the Python package draws its bar.
+    #[arg(long, hide = true, env = "EVERSHARD_PROGRESS_LINES")]
+    progress_lines: bool,
     /// Do not import exported optimizer state.
     #[arg(long)]
     weights_only: bool,
@@ -87,6 +105,11 @@ pub(crate) struct ImportArgs {
     /// How a new table stores its weights [default: f32].
     #[arg(long, value_enum, requires = "optimizer", conflicts_with = "dense")]
     dtype: Option<DtypeArg>,
+}
+
+fn separator(text: &str) -> Result<u8, &'static str> {
+    evershard_checkpoint::import::separator(text)
+        .ok_or("expected comma, semicolon, tab, pipe, space, none or one ASCII character")
 }
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
@@ -168,6 +191,45 @@ impl ImportedView<'_> {
     }
 }
 
+/// A bar on a terminal, or lines `progress STAGE DONE TOTAL`.
+#[derive(Clone)]
+struct Progress {
+    bar: ProgressBar,
+    as_lines: bool,
+}
+
+impl Progress {
+    fn new(as_lines: bool) -> Self {
+        let target = if as_lines { ProgressDrawTarget::hidden() } else { ProgressDrawTarget::stderr() };
+        Progress { bar: ProgressBar::with_draw_target(None, target), as_lines }
+    }
+
+    /// `rows` is 0 while it is unknown.
+    fn start(&self, stage: &'static str, rows: u64) {
+        self.bar.set_style(progress::style(if rows == 0 {
+            "{msg}"
+        } else {
+            "{msg} {bar:40} {pos} of {len} rows{speed}"
+        }));
+        self.bar.reset();
+        self.bar.set_length(rows);
+        self.bar.set_message(stage);
+        self.inc(0);
+    }
+
+    fn inc(&self, rows: u64) {
+        self.bar.inc(rows);
+        if self.as_lines {
+            eprintln!(
+                "progress {} {} {}",
+                self.bar.message(),
+                self.bar.position(),
+                self.bar.length().unwrap_or(0)
+            );
+        }
+    }
+}
+
 /// Where the rows go.
 enum Destination {
     Rows(Table),
@@ -190,6 +252,28 @@ impl Destination {
     }
 }
 
+/// What the server would refuse in a new table. A dry run has to find it too, and before the rows are read.
+fn check_new_table(args: &ImportArgs, shape: &[u64]) -> Result<(), ImportError> {
+    let name = &args.table;
+    let problem = if !(1..=TABLE_NAME_BYTES_MAX).contains(&name.len())
+        || name.contains(char::is_control)
+        || name.trim() != name
+    {
+        format!("a name has 1 to {TABLE_NAME_BYTES_MAX} bytes, no control characters and no spaces around it")
+    } else if args.lr.is_some_and(|lr| !lr.is_finite() || lr <= 0.0) {
+        "--lr must be a positive number".into()
+    } else if args.dense && args.optimizer == Some(OptimizerArg::RowwiseAdagrad) {
+        "rowwise-adagrad is for sparse tables: use adagrad".into()
+    } else if args.dense
+        && let Err(error) = TensorLayout::new(shape)
+    {
+        error.to_string()
+    } else {
+        return Ok(());
+    };
+    Err(ImportError::Input(format!("cannot create table {name:?}: {problem}")))
+}
+
 /// The definition of a table that is not there.
 fn new_definition(args: &ImportArgs, import: &Import) -> Result<TableDefinition, CtlError> {
     if args.optimizer.is_none() && !args.dry_run {
@@ -199,6 +283,7 @@ fn new_definition(args: &ImportArgs, import: &Import) -> Result<TableDefinition,
         );
         return Err(CtlError::Usage { what });
     }
+    check_new_table(args, import.shape())?;
     let optimizer = args.optimizer.map(|optimizer| optimizer.definition(args.lr));
     if args.dense {
         return Ok(definition::dense(&args.table, import.shape(), optimizer));
@@ -238,13 +323,26 @@ async fn blocking<T: Send + 'static>(
 }
 
 pub(crate) async fn run(global: &Global, args: &ImportArgs) -> Result<ExitCode, CtlError> {
-    let ImportArgs { row_numbers, hash_ids, header, weights_only, dry_run, .. } = *args;
-    let (files, table, array, ids) =
-        (args.files.clone(), args.table.clone(), args.array.clone(), args.ids.clone());
-    let options = ImportOptions { table, array, ids, row_numbers, hash_ids, header, weights_only };
-    let mut import = blocking(move || Import::open_with(&files, options)).await?;
     let connection = Connection::open(global).await?;
     let known = super::find(&connection.routing, &args.table).ok().map(|(_, definition)| definition.clone());
+    let (files, dry_run) = (args.files.clone(), args.dry_run);
+    let options = ImportOptions {
+        table: args.table.clone(),
+        array: args.array.clone(),
+        ids: args.ids.clone(),
+        row_numbers: args.row_numbers,
+        hash_ids: args.hash_ids,
+        header: args.header,
+        separator: args.separator,
+        quotes: args.quotes,
+        skip_lines: args.skip_lines,
+        skip_empty_rows: args.skip_empty_rows,
+        dense: known.as_ref().map_or(args.dense, |known| known.tensor.is_some()),
+        weights_only: args.weights_only,
+    };
+    let progress = Progress::new(args.progress_lines);
+    progress.start("reading", 0);
+    let mut import = blocking(move || Import::open_with(&files, options)).await?;
     let wanted = match &known {
         Some(known) => check_definition(args, &import, known).map(|()| known.clone())?,
         None => new_definition(args, &import)?,
@@ -261,11 +359,8 @@ pub(crate) async fn run(global: &Global, args: &ImportArgs) -> Result<ExitCode, 
         rows
     };
 
-    // Shown on a terminal only.
-    let bar = ProgressBar::new(units);
-    bar.set_style(progress::style("{msg} {bar:40} {pos} of {len} rows{speed}"));
-    bar.set_message("checking");
-    let (source, table, counted) = (import.clone(), wanted.clone(), bar.clone());
+    progress.start("checking", units);
+    let (source, table, counted) = (import.clone(), wanted.clone(), progress.clone());
     let notes = blocking(move || {
         let notes = source.review(&table)?;
         source
@@ -286,11 +381,14 @@ pub(crate) async fn run(global: &Global, args: &ImportArgs) -> Result<ExitCode, 
         dry_run,
     };
     if global.output == Output::Table {
-        bar.suspend(|| view.explain());
+        progress.bar.suspend(|| view.explain());
     }
-    let stored =
-        if dry_run { Ok(()) } else { store(global, &connection, import.clone(), wanted, &view, &bar).await };
-    bar.finish_and_clear();
+    let stored = if dry_run {
+        Ok(())
+    } else {
+        store(global, &connection, import.clone(), wanted, &view, &progress).await
+    };
+    progress.bar.finish_and_clear();
     stored?;
     match global.output {
         Output::Json => output::json(&view)?,
@@ -310,7 +408,7 @@ async fn store(
     import: Arc<Import>,
     table: TableDefinition,
     view: &ImportedView<'_>,
-    bar: &ProgressBar,
+    progress: &Progress,
 ) -> Result<(), CtlError> {
     let definition = table.clone();
     let rows = blocking(move || import.rows_for(&definition)).await?;
@@ -323,9 +421,8 @@ async fn store(
         (true, true) => Destination::Blocks(client.create_tensor(table).await?),
         (true, false) => Destination::Rows(client.create_table(table).await?),
     };
-    bar.reset();
-    bar.set_message("writing");
-    let written = write(rows, &into, view.optimizer_state, bar).await;
+    progress.start("writing", progress.bar.length().unwrap_or(0));
+    let written = write(rows, &into, view.optimizer_state, progress).await;
     client.close().await;
     written
 }
@@ -335,7 +432,7 @@ async fn write(
     mut rows: ImportRows,
     into: &Destination,
     has_state: bool,
-    bar: &ProgressBar,
+    progress: &Progress,
 ) -> Result<(), CtlError> {
     let (read, mut batches) = mpsc::channel(BATCHES_READ);
     let reading = tokio::task::spawn_blocking(move || {
@@ -354,20 +451,20 @@ async fn write(
             batch.ids.len() as u64,
         ));
         if under_way.len() >= BATCHES_UNDER_WAY {
-            settle(&mut under_way, bar).await?;
+            settle(&mut under_way, progress).await?;
         }
     }
     while !under_way.is_empty() {
-        settle(&mut under_way, bar).await?;
+        settle(&mut under_way, progress).await?;
     }
     Ok(reading.await.unwrap_or(Err(ImportError::Ended))?)
 }
 
 /// Waits for the batch that was begun first.
-async fn settle(under_way: &mut VecDeque<(PushHandle, u64)>, bar: &ProgressBar) -> Result<(), CtlError> {
+async fn settle(under_way: &mut VecDeque<(PushHandle, u64)>, progress: &Progress) -> Result<(), CtlError> {
     if let Some((handle, rows)) = under_way.pop_front() {
         handle.wait().await.map_err(CtlError::NotWritten)?;
-        bar.inc(rows);
+        progress.inc(rows);
     }
     Ok(())
 }

@@ -1,0 +1,47 @@
+//! The members of a zip archive, which is also the container of npz and `torch.save` files.
+
+use std::io::BufReader;
+
+use zip::CompressionMethod;
+use zip::result::ZipError;
+
+use super::ImportError;
+use super::blob::{Blob, Codec};
+use super::error::{failed, malformed};
+
+pub(crate) struct Member {
+    pub(crate) name: String,
+    pub(crate) blob: Blob,
+    /// Decompressed.
+    pub(crate) bytes: u64,
+}
+
+pub(crate) fn members(whole: &Blob) -> Result<Vec<Member>, ImportError> {
+    let path = &whole.path;
+    let wrong =
+        |error: ZipError| malformed(path, format!("the zip archive is truncated or corrupt: {error}"));
+    let file = whole.section().map_err(failed(path, "open"))?;
+    let mut archive = zip::ZipArchive::new(BufReader::new(file)).map_err(wrong)?;
+    let mut members = Vec::new();
+    for number in 0..archive.len() {
+        let entry = archive.by_index_raw(number).map_err(wrong)?;
+        let name = entry.name().map_err(wrong)?.into_owned();
+        let start = entry.data_start().filter(|_| !entry.encrypted());
+        let start = start.ok_or_else(|| malformed(path, format!("{name} is encrypted: unzip it first")))?;
+        let mut blob = whole.slice(start, entry.compressed_size()).map_err(failed(path, "read"))?;
+        blob.path.push(name.trim_start_matches('/'));
+        blob.crc32 = Some(entry.crc32());
+        blob.codec = match entry.compression() {
+            CompressionMethod::Stored => None,
+            CompressionMethod::DEFLATE => Some(Codec::Deflate),
+            CompressionMethod::BZIP2 => Some(Codec::Bzip2),
+            other => {
+                return Err(malformed(path, format!("{name} is compressed with {other}: unzip it first")));
+            }
+        };
+        if !name.ends_with('/') {
+            members.push(Member { name, blob, bytes: entry.size() });
+        }
+    }
+    Ok(members)
+}

@@ -1,0 +1,136 @@
+//! The type of each Arrow column, and where its buffers are in a record batch.
+
+use std::io;
+
+use polars_arrow_format::ipc::{Endianness, FieldRef, Precision, SchemaRef, TypeRef, UnionMode};
+
+use super::{corrupt, required, unsigned, valid};
+use crate::import::array::Dtype;
+use crate::import::field::Kind;
+
+const DEPTH_MAX: usize = 32;
+
+/// How a column stores its rows. Offsets have 4 or 8 bytes.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Storage {
+    Scalar(Dtype),
+    FixedList(Dtype, u64),
+    List {
+        dtype: Dtype,
+        offset_bytes: usize,
+    },
+    Strings {
+        offset_bytes: usize,
+    },
+    StringViews,
+    /// It still has a kind, so that import does not overlook it as the ids or the vectors.
+    Unread {
+        kind: Kind,
+        is_nested: bool,
+    },
+}
+
+/// Counts of what precedes a column in a batch.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Position {
+    pub(super) nodes: usize,
+    /// Without the data buffers of view arrays, whose number each batch states.
+    pub(super) buffers: usize,
+    pub(super) views: usize,
+}
+
+#[derive(Debug, Clone)]
+pub(super) struct Layout {
+    pub(super) name: String,
+    pub(super) storage: Storage,
+    pub(super) position: Position,
+}
+
+pub(super) struct Schema {
+    pub(super) columns: Vec<Layout>,
+    pub(super) pandas: Option<String>,
+}
+
+impl Schema {
+    /// `budget` is the size of the metadata. It bounds the work if corrupt fields refer to each other.
+    pub(super) fn new(schema: SchemaRef<'_>, mut budget: usize) -> io::Result<Self> {
+        if valid(schema.endianness())? != Endianness::Little {
+            return Err(io::Error::other("it is big-endian: write it as Parquet"));
+        }
+        let (mut columns, mut next, mut pandas) = (Vec::new(), Position::default(), None);
+        for field in required(schema.fields())? {
+            let (field, position) = (valid(field)?, next);
+            let name = valid(field.name())?.unwrap_or_default().to_owned();
+            budget = budget.checked_sub(name.len() + 16).ok_or_else(corrupt)?;
+            columns.push(Layout { name, storage: visit(field, &mut next, &mut budget, 0)?, position });
+        }
+        for entry in valid(schema.custom_metadata())?.into_iter().flatten() {
+            let entry = valid(entry)?;
+            if matches!(entry.key(), Ok(Some("pandas"))) {
+                pandas = valid(entry.value())?.map(Into::into);
+            }
+        }
+        Ok(Schema { columns, pandas })
+    }
+}
+
+/// Advances `next` past a field and its children.
+fn visit(field: FieldRef<'_>, next: &mut Position, budget: &mut usize, depth: usize) -> io::Result<Storage> {
+    *budget = budget.checked_sub(1).filter(|_| depth < DEPTH_MAX).ok_or_else(corrupt)?;
+    let unread = |kind, is_nested| Storage::Unread { kind, is_nested };
+    let nested = unread(Kind::Other, true);
+    next.nodes += 1;
+    if valid(field.dictionary())?.is_some() {
+        next.buffers += 2;
+        return Ok(unread(Kind::Text, false));
+    }
+    let mut element = None;
+    for child in valid(field.children())?.into_iter().flatten() {
+        if let Storage::Scalar(dtype) = visit(valid(child)?, next, budget, depth + 1)? {
+            element = Some(dtype);
+        }
+    }
+    let list = |offset_bytes| element.map_or(nested, |dtype| Storage::List { dtype, offset_bytes });
+    let (buffers, storage) = match required(field.type_())? {
+        TypeRef::Int(int) => match (valid(int.bit_width())?, valid(int.is_signed())?) {
+            (bits @ (8 | 16 | 32 | 64), true) => (2, Storage::Scalar(Dtype::Signed(bits as usize / 8))),
+            (bits @ (8 | 16 | 32 | 64), false) => (2, Storage::Scalar(Dtype::Unsigned(bits as usize / 8))),
+            _ => return Err(corrupt()),
+        },
+        TypeRef::FloatingPoint(float) => match valid(float.precision())? {
+            Precision::Half => (2, Storage::Scalar(Dtype::F16)),
+            Precision::Single => (2, Storage::Scalar(Dtype::F32)),
+            Precision::Double => (2, Storage::Scalar(Dtype::F64)),
+        },
+        TypeRef::Utf8(_) | TypeRef::Binary(_) => (3, Storage::Strings { offset_bytes: 4 }),
+        TypeRef::LargeUtf8(_) | TypeRef::LargeBinary(_) => (3, Storage::Strings { offset_bytes: 8 }),
+        TypeRef::Utf8View(_) | TypeRef::BinaryView(_) => {
+            next.views += 1;
+            (2, Storage::StringViews)
+        }
+        TypeRef::List(_) => (2, list(4)),
+        TypeRef::LargeList(_) => (2, list(8)),
+        TypeRef::FixedSizeList(list) => {
+            let size = unsigned(valid(list.list_size())?)?;
+            (1, element.map_or(nested, |dtype| Storage::FixedList(dtype, size)))
+        }
+        TypeRef::Decimal(decimal) => {
+            (2, unread(if valid(decimal.scale())? == 0 { Kind::Int } else { Kind::Float }, false))
+        }
+        TypeRef::FixedSizeBinary(_) => (2, unread(Kind::Text, false)),
+        TypeRef::RunEndEncoded(_) => (0, unread(Kind::Text, false)),
+        TypeRef::Null(_) => (0, unread(Kind::Other, false)),
+        TypeRef::Struct(_) => (1, nested),
+        TypeRef::Map(_) => (2, nested),
+        TypeRef::ListView(_) | TypeRef::LargeListView(_) => (3, nested),
+        TypeRef::Union(union) => (1 + usize::from(valid(union.mode())? == UnionMode::Dense), nested),
+        TypeRef::Bool(_)
+        | TypeRef::Date(_)
+        | TypeRef::Time(_)
+        | TypeRef::Timestamp(_)
+        | TypeRef::Interval(_)
+        | TypeRef::Duration(_) => (2, unread(Kind::Other, false)),
+    };
+    next.buffers += buffers;
+    Ok(storage)
+}

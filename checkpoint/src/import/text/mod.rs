@@ -1,0 +1,319 @@
+//! The columns of a CSV, TSV, word vector or JSON Lines file. One pass over the file finds their types and the row count.
+
+mod header;
+mod json;
+mod profile;
+mod reading;
+mod records;
+
+use std::collections::HashMap;
+use std::io;
+use std::sync::Arc;
+
+use evershard_proto::limits::DIM_MAX;
+
+use self::header::Preamble;
+use self::profile::Profile;
+use self::reading::Reading;
+pub use self::reading::separator;
+use self::records::{Dialect, NONE, Record, Records, Text};
+use crate::import::blob::Blob;
+use crate::import::cell::{self, Cell, Convert};
+use crate::import::chunks::{self, CHUNK, Chunks};
+use crate::import::directory::has_extension;
+use crate::import::error::{failed, malformed};
+use crate::import::field::{Field, InputFile, Kind, Source, is_id_name};
+use crate::import::{ImportError, ImportOptions, list};
+
+const LINES: Dialect = Dialect { separator: NONE, quotes: false, trusts_quotes: false };
+/// Cells that decide which columns could be ids.
+const SAMPLED_CELLS: usize = 1 << 22;
+
+#[derive(Debug)]
+struct Table {
+    blob: Blob,
+    dialect: Dialect,
+    json: Option<json::Keys>,
+    skipped_lines: u64,
+    preamble: Preamble,
+    names: Vec<String>,
+    profiles: Vec<Profile>,
+    hash_ids: bool,
+}
+
+pub(crate) fn open(blob: &Blob, options: &ImportOptions) -> Result<InputFile, ImportError> {
+    let (path, skipped_lines) = (&blob.path, options.skip_lines.unwrap_or(0));
+    let (text, is_cut) = records::sample(blob, skipped_lines).map_err(failed(path, "read"))?;
+    if text.contains(&0) {
+        return Err(ImportError::NotKnown { path: path.clone() });
+    }
+    let Reading { dialect, preamble, first, .. } =
+        Reading::choose(&text, is_cut, has_extension(path, &["csv"]), options)
+            .map_err(failed(path, "read"))?;
+    if let Some(doubt) = &preamble.doubt {
+        return Err(malformed(path, doubt));
+    }
+    let mut width = preamble.names.as_ref().map(Vec::len).or(first.as_ref().map(Record::used));
+    if let Some((_, dim)) = preamble.declared {
+        if let Some(width) = width.filter(|width| *width as u64 - 1 != dim) {
+            return Err(malformed(
+                path,
+                format!(
+                    "the first line declares a key and {dim} values, and the first row has {width} cells separated by spaces"
+                ),
+            ));
+        }
+        width.get_or_insert(0);
+    }
+    let width = width.ok_or_else(|| malformed(path, "the file has only empty rows"))?;
+    let name = |at: usize| match &preamble.names {
+        Some(names) if names[at].is_empty() => format!("Unnamed: {at}"),
+        Some(names) => names[at].clone(),
+        None if width == 1 => blob.stem(),
+        None => format!("c{}", at + 1),
+    };
+    let names = (0..width).map(name).collect();
+    Table {
+        blob: blob.clone(),
+        dialect,
+        json: None,
+        skipped_lines,
+        preamble,
+        names,
+        profiles: Vec::new(),
+        hash_ids: options.hash_ids,
+    }
+    .into_file(options)
+}
+
+pub(crate) fn open_json(blob: &Blob, options: &ImportOptions) -> Result<InputFile, ImportError> {
+    let keys = json::Keys::scan(blob).map_err(failed(&blob.path, "read"))?;
+    let (names, preamble) =
+        (keys.names.clone(), Preamble { names: Some(keys.names.clone()), ..Preamble::default() });
+    Table {
+        blob: blob.clone(),
+        dialect: LINES,
+        json: Some(keys),
+        skipped_lines: 0,
+        preamble,
+        names,
+        profiles: Vec::new(),
+        hash_ids: options.hash_ids,
+    }
+    .into_file(options)
+}
+
+impl Table {
+    fn into_file(mut self, options: &ImportOptions) -> Result<InputFile, ImportError> {
+        let path = self.blob.path.clone();
+        let (rows, empty_row) = self.scan(options).map_err(failed(&path, "read"))?;
+        if let Some((declared, _)) = self.preamble.declared.filter(|(declared, _)| *declared != rows) {
+            return Err(malformed(
+                &path,
+                format!("the first line declares {declared} rows, and {rows} follow"),
+            ));
+        }
+        let table = Arc::new(self);
+        let (header, mut fields) = (table.preamble.names.as_ref(), Vec::new());
+        for (at, (name, profile)) in table.names.iter().zip(&table.profiles).enumerate() {
+            // Without a header, only a margin is left out: an empty column between others may be a dimension of NaN.
+            if profile.is_empty()
+                && header.map_or(fields.is_empty() && rows > 1, |names| names[at].is_empty())
+            {
+                continue;
+            }
+            let kind = profile.kind();
+            let leads_floats = || table.profiles[at + 1..].iter().any(|other| other.floats > 0);
+            let is_key = header.is_none()
+                && fields.is_empty()
+                && (table.preamble.declared.is_some()
+                    || profile.has_words()
+                    || (kind == Kind::Int && !profile.has_small_negative && leads_floats()));
+            let shape = [rows].into_iter().chain(profile.list().map(|length| length as u64)).collect();
+            fields.push(Field {
+                name: name.clone(),
+                kind,
+                shape,
+                is_key,
+                source: Arc::new(Column(table.clone(), at)),
+            });
+        }
+        Ok(InputFile {
+            path,
+            fields,
+            is_tabular: true,
+            table: None,
+            notes: Vec::new(),
+            titles: table.preamble.titles.clone(),
+            empty_row: empty_row.filter(|_| !options.skip_empty_rows),
+            is_header_only: rows == 0 && header.is_some() && options.header.is_none(),
+        })
+    }
+
+    fn data(&self) -> io::Result<Records<Text>> {
+        let mut records = Records::new(records::decode(&self.blob)?, self.dialect, self.skipped_lines)?;
+        for _ in 0..self.preamble.records {
+            self.next_row(&mut records, &mut Record::default(), &mut None)?;
+        }
+        Ok(records)
+    }
+
+    /// Skips blank records. `empty_row` gets the line of the first that may be a row of missing values.
+    fn next_row(
+        &self,
+        records: &mut Records<Text>,
+        record: &mut Record,
+        empty_row: &mut Option<u64>,
+    ) -> io::Result<bool> {
+        let mut blank_line = None;
+        while records.read(record)? {
+            if record.used() > 0 {
+                *empty_row = empty_row.or(blank_line);
+                return self.json.as_ref().map_or(Ok(()), |keys| keys.split(record)).map(|()| true);
+            }
+            if self.json.is_none() && record.spans(self.names.len(), self.dialect.separator) {
+                // Blank lines at the end of a file are not rows, even with one column.
+                let first = if record.bytes.is_empty() { &mut blank_line } else { &mut *empty_row };
+                first.get_or_insert(record.line);
+            }
+        }
+        Ok(false)
+    }
+
+    /// Fills in the profiles. Returns the row count, and the line of the first empty row.
+    fn scan(&mut self, options: &ImportOptions) -> io::Result<(u64, Option<u64>)> {
+        let (mut records, mut record, width) = (self.data()?, Record::default(), self.names.len());
+        self.profiles = vec![Profile::default(); width];
+        for (at, (name, profile)) in self.names.iter().zip(&mut self.profiles).enumerate() {
+            profile.is_key = options.ids.as_ref() == Some(name)
+                || (at == 0 && (self.preamble.declared.is_some() || (options.hash_ids && is_id_name(name))));
+        }
+        let (mut rows, mut empty_row, sampled) = (0, None, CHUNK.min(SAMPLED_CELLS / width.max(1)) as u64);
+        while self.next_row(&mut records, &mut record, &mut empty_row)? {
+            if record.cells.len() < width || record.used() > width {
+                let hint = if self.dialect.separator == b' ' && record.used() > width {
+                    ": if keys contain spaces, separate the cells by tabs"
+                } else {
+                    ""
+                };
+                return Err(record.error(format!("has {} cells instead of {width}{hint}", record.used())));
+            }
+            for (at, profile) in self.profiles.iter_mut().enumerate() {
+                profile.add(record.get(at), rows < sampled);
+            }
+            if rows == 0 && !options.dense && options.array.is_none() {
+                self.check_width().map_err(|dim| {
+                    record.error(format!("has {dim} values, and a row holds at most {DIM_MAX}"))
+                })?;
+            }
+            rows += 1;
+        }
+        self.profiles.iter_mut().for_each(Profile::finish);
+        Ok((rows, empty_row))
+    }
+
+    /// Refuses a table that is too wide from its first row. Two integer columns may be an index and ids.
+    fn check_width(&self) -> Result<(), u64> {
+        let sum = |count: fn(&Profile) -> u64| self.profiles.iter().map(count).sum::<u64>();
+        let shortest_list = self.profiles.iter().filter_map(Profile::list).min();
+        let dim = shortest_list.map_or_else(
+            || sum(|p| p.floats) + sum(|p| p.integers).saturating_sub(2),
+            |length| length as u64,
+        );
+        if dim > DIM_MAX.into() { Err(dim) } else { Ok(()) }
+    }
+
+    fn weights(self: &Arc<Self>, columns: Vec<usize>) -> Result<Chunks<f32>, ImportError> {
+        let any = |has: fn(&Profile) -> bool| columns.iter().any(|at| has(&self.profiles[*at]));
+        let (has_point, has_comma) = (any(|p| p.has_point), any(|p| p.has_comma && p.list().is_none()));
+        // Spreadsheets separate cells by semicolons in locales where a point groups digits.
+        let may_group = has_comma || (has_point && self.dialect.separator == b';');
+        if (has_point && has_comma) || (may_group && !any(|p| p.has_decimal_mark)) {
+            return Err(malformed(
+                &self.blob.path,
+                "cannot tell decimal marks from thousands separators: save it with decimal points and without digit grouping",
+            ));
+        }
+        self.read(columns, cell::weight, CHUNK)
+    }
+
+    fn read<T: 'static>(
+        self: &Arc<Self>,
+        columns: Vec<usize>,
+        convert: Convert<T>,
+        chunk: usize,
+    ) -> Result<Chunks<T>, ImportError> {
+        let (table, mut record) = (self.clone(), Record::default());
+        let mut records = self.data().map_err(failed(&self.blob.path, "read"))?;
+        records.wanted = columns.iter().max().map_or(0, |last| last + 1);
+        let columns: Vec<_> = columns.into_iter().map(|at| (at, self.profiles[at].list())).collect();
+        Ok(chunks::from_fn(move || {
+            let (mut out, path) = (Vec::new(), &table.blob.path);
+            while out.len() < chunk
+                && table.next_row(&mut records, &mut record, &mut None).map_err(failed(path, "read"))?
+            {
+                for &(at, list) in &columns {
+                    let read = match list {
+                        None => convert(Cell::Text(record.get(at))).map(|value| out.push(value)),
+                        Some(length) => list::read(record.get(at), length, convert, &mut out),
+                    };
+                    if let Err(reason) = read {
+                        // Hashing a column of integers because of one bad cell would change every id.
+                        let is_integers = table.profiles[at].integers > table.profiles[at].words;
+                        let reason =
+                            reason.strip_suffix(cell::HASH_ADVICE).filter(|_| is_integers).unwrap_or(&reason);
+                        return Err(malformed(
+                            path,
+                            format!("line {}, column {}: {reason}", record.line, table.names[at]),
+                        ));
+                    }
+                }
+            }
+            Ok(out)
+        }))
+    }
+}
+
+#[derive(Debug)]
+struct Column(Arc<Table>, usize);
+
+impl Source for Column {
+    fn weights(&self) -> Result<Chunks<f32>, ImportError> {
+        self.0.weights(vec![self.1])
+    }
+
+    fn ids(&self, convert: Convert<u64>) -> Result<Chunks<u64>, ImportError> {
+        let Column(table, at) = self;
+        if table.hash_ids && table.json.as_ref().is_some_and(|keys| keys.has_literals[*at]) {
+            return Err(malformed(
+                &table.blob.path,
+                format!(
+                    "--hash-ids needs strings, and {} has JSON numbers or other values",
+                    table.names[*at]
+                ),
+            ));
+        }
+        table.read(vec![*at], convert, CHUNK)
+    }
+
+    fn texts(&self) -> Result<Chunks<Vec<u8>>, ImportError> {
+        self.0.read(vec![self.1], cell::text, 1)
+    }
+
+    fn first_text(&self) -> Option<Vec<u8>> {
+        Some(String::from_utf8_lossy(&self.0.profiles[self.1].first_word).into_owned().into_bytes())
+    }
+
+    fn has_id_values(&self) -> Option<bool> {
+        Some(self.0.profiles[self.1].has_id_values)
+    }
+
+    fn side_by_side(&self, columns: &[Field]) -> Option<Result<Chunks<f32>, ImportError>> {
+        let places: HashMap<&String, usize> = self.0.names.iter().zip(0..).collect();
+        Some(
+            self.0.weights(
+                columns.iter().map(|column| places.get(&column.name).copied()).collect::<Option<_>>()?,
+            ),
+        )
+    }
+}

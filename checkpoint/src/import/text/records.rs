@@ -1,0 +1,218 @@
+//! Splits text into records. CSV libraries hide blank lines and repair stray quotes, and import has to report both.
+
+use std::io::{self, BufRead, BufReader, Read};
+use std::ops::Range;
+
+use encoding_rs_io::DecodeReaderBytesBuilder;
+use memchr::{memchr, memchr_iter, memchr2};
+
+use crate::import::blob::{Blob, Stream};
+use crate::import::cell::number;
+
+pub(super) const RECORD_BYTES_MAX: usize = 4 << 20;
+pub(super) const CELLS_MAX: usize = 1 << 19;
+/// The separator of a file with one cell on each line.
+pub(super) const NONE: u8 = b'\n';
+
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Dialect {
+    pub(super) separator: u8,
+    pub(super) quotes: bool,
+    /// The user stated that quotes enclose cells, even cells that look like several rows.
+    pub(super) trusts_quotes: bool,
+}
+
+#[derive(Debug, Clone, Default)]
+pub(super) struct Record {
+    pub(super) bytes: Vec<u8>,
+    pub(super) cells: Vec<Range<usize>>,
+    /// Its first line, from 1.
+    pub(super) line: u64,
+}
+
+impl Record {
+    pub(super) fn get(&self, at: usize) -> &[u8] {
+        self.cells.get(at).map_or(&[], |range| &self.bytes[range.clone()])
+    }
+
+    /// The number of cells up to the last that is not blank.
+    pub(super) fn used(&self) -> usize {
+        (0..self.cells.len()).rfind(|at| !self.get(*at).trim_ascii().is_empty()).map_or(0, |last| last + 1)
+    }
+
+    pub(super) fn iter(&self) -> impl Iterator<Item = &[u8]> {
+        (0..self.used()).map(|at| self.get(at))
+    }
+
+    /// Whether it has the separators of a row, whatever is between them.
+    pub(super) fn spans(&self, width: usize, separator: u8) -> bool {
+        let count =
+            if separator == b' ' { memchr_iter(b' ', &self.bytes).count() + 1 } else { self.cells.len() };
+        count >= width
+    }
+
+    pub(super) fn error(&self, problem: impl std::fmt::Display) -> io::Error {
+        io::Error::other(format!("line {} {problem}", self.line))
+    }
+}
+
+pub(super) type Text = BufReader<Stream>;
+
+/// The content as UTF-8.
+pub(super) fn decode(blob: &Blob) -> io::Result<Text> {
+    let text = DecodeReaderBytesBuilder::new().utf8_passthru(true).strip_bom(true).build(blob.stream()?);
+    Ok(BufReader::with_capacity(1 << 15, Box::new(text)))
+}
+
+pub(super) struct Records<R> {
+    input: R,
+    dialect: Dialect,
+    line: u64,
+    /// What ended the last line.
+    line_end: &'static [u8],
+    /// Cells after this many need not be split.
+    pub(super) wanted: usize,
+}
+
+impl<R: BufRead> Records<R> {
+    /// Starts after `skipped` lines.
+    pub(super) fn new(input: R, dialect: Dialect, skipped: u64) -> io::Result<Self> {
+        let mut records = Records { input, dialect, line: 0, line_end: b"", wanted: CELLS_MAX };
+        while records.line < skipped && records.append_line(&mut Vec::new())? {}
+        Ok(records)
+    }
+
+    fn append_line(&mut self, out: &mut Vec<u8>) -> io::Result<bool> {
+        let start = out.len();
+        self.line += 1;
+        loop {
+            let buffer = self.input.fill_buf()?;
+            if buffer.is_empty() {
+                return Ok(out.len() > start);
+            }
+            let count = memchr2(b'\n', b'\r', buffer).unwrap_or(buffer.len());
+            let end = buffer.get(count).copied();
+            out.extend_from_slice(&buffer[..count]);
+            self.input.consume(count + usize::from(end.is_some()));
+            if out.len() > RECORD_BYTES_MAX {
+                return Err(io::Error::other(format!(
+                    "line {} is longer than 4 MiB, or an earlier quote is not closed",
+                    self.line
+                )));
+            }
+            self.line_end = match end {
+                None => continue,
+                Some(b'\r') if self.input.fill_buf()?.starts_with(b"\n") => {
+                    self.input.consume(1);
+                    b"\r\n"
+                }
+                Some(b'\r') => b"\r",
+                Some(_) => b"\n",
+            };
+            return Ok(true);
+        }
+    }
+
+    /// Reads the next record, which may be blank. Returns false at the end.
+    pub(super) fn read(&mut self, record: &mut Record) -> io::Result<bool> {
+        record.bytes.clear();
+        record.cells.clear();
+        if !self.append_line(&mut record.bytes)? {
+            return Ok(false);
+        }
+        record.line = self.line;
+        if memchr(0, &record.bytes).is_some() {
+            return Err(record.error("has a zero byte, so the file is corrupt or not text"));
+        }
+        let Dialect { separator, quotes, .. } = self.dialect;
+        let (has_quotes, mut start) = (quotes && memchr(b'"', &record.bytes).is_some(), 0);
+        while start <= record.bytes.len() {
+            if has_quotes && record.bytes.get(start) == Some(&b'"') {
+                start = self.quoted_cell(record, start)? + 1;
+            } else {
+                let end =
+                    memchr(separator, &record.bytes[start..]).map_or(record.bytes.len(), |at| start + at);
+                if end > start || separator != b' ' {
+                    record.cells.push(start..end);
+                }
+                if record.cells.len() >= CELLS_MAX {
+                    return Err(record.error(format!("has {CELLS_MAX} cells or more")));
+                }
+                if record.cells.len() >= self.wanted
+                    && !has_quotes
+                    && !record.bytes[start..end].trim_ascii().is_empty()
+                {
+                    break;
+                }
+                start = end + 1;
+            }
+        }
+        Ok(true)
+    }
+
+    /// Adds the cell whose quote opens at `start`, and returns its end.
+    fn quoted_cell(&mut self, record: &mut Record, start: usize) -> io::Result<usize> {
+        const STRAY: &str = "has a quote that is not closed on that line: pass --quotes false if quotes are ordinary characters, or --quotes true if the cell continues";
+        let (separator, line_end, mut at, mut has_escapes) =
+            (self.dialect.separator, record.bytes.len(), start + 1, false);
+        let close = loop {
+            match memchr(b'"', &record.bytes[at..]).map(|found| at + found) {
+                Some(found) if record.bytes.get(found + 1) == Some(&b'"') => {
+                    (at, has_escapes) = (found + 2, true)
+                }
+                Some(found) => break found,
+                None => {
+                    at = record.bytes.len();
+                    record.bytes.extend_from_slice(self.line_end);
+                    if !self.append_line(&mut record.bytes)? {
+                        return Err(io::Error::new(io::ErrorKind::UnexpectedEof, record.error("has a quote that is never closed: pass --quotes false if quotes are ordinary characters")));
+                    }
+                }
+            }
+        };
+        let bytes = &record.bytes;
+        let end = memchr(separator, &bytes[close..]).map_or(bytes.len(), |at| close + at);
+        let ends_there = bytes[close + 1..end].trim_ascii().is_empty();
+        if close > line_end && !self.dialect.trusts_quotes {
+            // The rest of the first line is the rest of a row if it has as many cells as follow the closing quote.
+            let rest = || bytes[start..line_end].split(|byte| *byte == separator).skip(1);
+            let is_row = rest().count() == memchr_iter(separator, &bytes[close..]).count()
+                && rest().any(|cell| {
+                    !cell.starts_with(b" ")
+                        && (number(cell).is_some() || crate::import::list::length(cell).is_some())
+                });
+            if !ends_there || is_row || (separator == b'\t' && bytes[start..close].contains(&b'\t')) {
+                return Err(record.error(STRAY));
+            }
+        }
+        // `"Heat" (1995)` is not a quoted cell, and keeps its quotes.
+        let mut cell = if ends_there { start + 1..close } else { start..end };
+        if ends_there && has_escapes {
+            (at, cell.end) = (cell.start, cell.start);
+            while at < close {
+                record.bytes[cell.end] = record.bytes[at];
+                at += 1 + usize::from(record.bytes[at] == b'"');
+                cell.end += 1;
+            }
+        }
+        record.cells.push(cell);
+        Ok(end)
+    }
+}
+
+/// The first whole lines after `skipped` ones, and whether more follow.
+pub(super) fn sample(blob: &Blob, skipped: u64) -> io::Result<(Vec<u8>, bool)> {
+    const STEP: u64 = 1 << 16;
+    const LINES: usize = 48;
+    let (mut input, mut text, mut lines) =
+        (Records::new(decode(blob)?, super::LINES, skipped)?.input, Vec::new(), 0);
+    while lines < LINES && text.len() <= 2 * RECORD_BYTES_MAX {
+        let start = text.len();
+        if input.by_ref().take(STEP).read_to_end(&mut text)? < STEP as usize {
+            return Ok((text, false));
+        }
+        lines += memchr::memchr2_iter(b'\n', b'\r', &text[start..]).take(LINES).count();
+    }
+    text.truncate(memchr::memrchr2(b'\n', b'\r', &text).unwrap_or(text.len()));
+    Ok((text, true))
+}
