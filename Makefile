@@ -6,7 +6,8 @@
 
 SHELL := /usr/bin/env bash
 .DEFAULT_GOAL := help
-.PHONY: help setup build dist docs test test-install test-upgrade test-buckets test-frameworks test-monitoring test-deploy quick demo lint bench bench-peers bench-growth bench-storage bench-failover bench-scale bench-elastic bench-large bench-training bench-top-k bench-sharing chaos explore soak seeds fuzz mutants clean clean-cache
+BENCHMARKS := $(addprefix bench-,peers growth storage failover scale elastic large training top-k sharing torch-modules steps slack increments checkpoint-cost)
+.PHONY: help setup build dist docs test test-install test-upgrade test-buckets test-frameworks test-monitoring test-deploy quick demo lint bench $(BENCHMARKS) chaos explore soak seeds fuzz mutants clean clean-cache
 
 help:
 	@scripts/help.sh
@@ -56,7 +57,7 @@ lint:
 bench:
 	@for name in peers growth storage failover scale elastic training top-k sharing; do scripts/bench.sh $$name || exit; done
 
-bench-peers bench-growth bench-storage bench-failover bench-scale bench-elastic bench-large bench-training bench-top-k bench-sharing:
+$(BENCHMARKS):
 	@scripts/bench.sh $(@:bench-%=%) $(ARGS)
 
 chaos:

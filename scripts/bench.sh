@@ -1,10 +1,9 @@
 #!/usr/bin/env bash
-# Builds, then runs one script of python/bench: scripts/bench.sh peers|growth|storage|failover|scale|elastic|large|training|top-k|sharing [OPTION...]
+# Builds, then runs one benchmark of python/bench: scripts/bench.sh NAME [OPTION...]
 source "$(dirname "$0")/common.sh"
 
-script="python/bench/${1:-}.py"
-script="${script//-/_}"
-[ -f "$script" ] || fail "usage: scripts/bench.sh peers|growth|storage|failover|scale|elastic|large|training|top-k|sharing [OPTION...]"
+name="${1:-}"
+[ -f "python/bench/${name//-/_}.py" ] || fail "usage: scripts/bench.sh NAME [OPTION...], for a bench-NAME of 'make help'"
 scripts/build.sh bench
 export EVERSHARD_BIN="${EVERSHARD_BIN:-$PWD/bin/evershard}"
-exec "$VENV/bin/python" "$script" "${@:2}"
+exec "$VENV/bin/python" python/bench "$@"

@@ -7,27 +7,29 @@ what counts; its noise shows in the single pairs. Nothing is asserted.
 
 from __future__ import annotations
 
-import argparse
 import statistics
+import sys
 import time
 from contextlib import ExitStack
 from functools import partial
 
+import cli
 import runner
 import system_evershard as system
 from workload import Workload
 
 
-def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--rows", type=int, default=200_000)
-    parser.add_argument("--workers", type=int, default=2)
-    parser.add_argument("--batch", type=int, default=1024)
-    parser.add_argument("--shards", type=int, default=8)
-    parser.add_argument("--nodes", type=int, default=3)
-    parser.add_argument("--window", type=float, default=60.0, help="seconds from one checkpoint to the next")
-    parser.add_argument("--pairs", type=int, default=5, help="windows with a checkpoint, and as many without")
-    args = parser.parse_args()
+def options(add: cli.Add) -> None:
+    add("--rows", type=int, default=200_000)
+    add("--workers", type=int, default=2)
+    add("--batch", type=int, default=1024)
+    add("--shards", type=int, default=8)
+    add("--nodes", type=int, default=3)
+    add("--window", type=float, default=60.0, help="seconds from one checkpoint to the next")
+    add("--pairs", type=int, default=5, help="windows with a checkpoint, and as many without")
+
+
+def run(args: cli.Args) -> None:
     workload = Workload(rows=args.rows, batch=args.batch)
     with system.local(args.nodes, args.shards) as cluster, ExitStack() as stack:
         system.fill(cluster, workload)
@@ -52,10 +54,9 @@ def main() -> None:
             holds.append(made["hold_ms"])
             print(
                 f"{rates[False]:>9.1f} {rates[True]:>9.1f} {ratios[-1]:>7.3f} {holds[-1]:>8.1f} {made['bytes_added'] / 2**20:>10.1f} {took:>7.1f}",
-                flush=True,
             )
         print(f"median: {statistics.median(ratios):.3f} of the steps, workers held for {statistics.median(holds):.1f} ms")
 
 
 if __name__ == "__main__":
-    main()
+    cli.main("checkpoint-cost", *sys.argv[1:])

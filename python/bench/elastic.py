@@ -8,22 +8,21 @@ rebuild   the step rate while the replicas of a permanently lost node are rebuil
 
 from __future__ import annotations
 
-import argparse
-import itertools
 import shutil
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
+from functools import partial
 from statistics import median
 from typing import Any
 
+import cli
 import monitor
-import numpy as np
-import report
 import runner
 import system_evershard as system
+from report import spread
 from runner import idle
-from scale import MIB, check_sums, show, spread
+from usage import MIB
 from workload import Workload
 
 import evershard as es
@@ -38,22 +37,13 @@ Shard = dict[str, Any]
 @contextmanager
 def worker(cluster: es.Cluster, batch: int, dim: int) -> Iterator[runner.Timeline]:
     """Pulls and pushes on its own connection during the block, then checks the sums."""
-    batches, ones = np.arange(16 * batch).reshape(16, batch), np.ones((batch, dim), np.float32)
-    pushes, turns = [0] * len(batches), itertools.cycle(enumerate(batches))
-    with es.connect(cluster.endpoints) as own:
-        table = own.create_table("sums", dim, es.SGD(lr=1.0), es.Zeros())
-
-        def step() -> None:
-            number, ids = next(turns)
-            table.pull(ids)
-            table.push(ids, ones)
-            pushes[number] += 1
-
-        with runner.running(lambda _: nullcontext(step)) as steps:
-            time.sleep(1)
-            yield steps
-        for ids, count in zip(batches, pushes):
-            check_sums(table.pull(ids), count)
+    with (
+        es.connect(cluster.endpoints) as own,
+        system.summing(own, 16, batch, dim) as step,
+        runner.running(lambda _: nullcontext(step)) as steps,
+    ):
+        time.sleep(1)
+        yield steps
 
 
 @contextmanager
@@ -102,7 +92,7 @@ def split_shard(cluster: es.Cluster, shard: Shard) -> None:
     await_shards(cluster, lambda shards: shards[number]["group"] != group and is_stable(shards), "the split")
 
 
-def waits(name: str, change: Callable[[es.Cluster, Shard], None], args: argparse.Namespace) -> None:
+def waits(name: str, change: Callable[[es.Cluster, Shard], None], args: cli.Args) -> None:
     """Changes one shard after another. Each change is followed by an undisturbed window of the same length."""
     workload, longest, undisturbed, seconds = Workload(rows=args.rows), [], [], []
     with filled(workload) as cluster, worker(cluster, 256, 8) as steps:
@@ -114,26 +104,14 @@ def waits(name: str, change: Callable[[es.Cluster, Shard], None], args: argparse
             seconds.append(done - start)
             longest.append(steps.longest_ms(start, end))
             undisturbed.append(steps.longest_ms(*idle(end - start)))
-            show(f"{name}: shard {shard['id']} in {seconds[-1]:.2f} s: longest step {longest[-1]:.1f} ms")
-    show(
+            print(f"{name}: shard {shard['id']} in {seconds[-1]:.2f} s: longest step {longest[-1]:.1f} ms")
+    print(
         f"{name} x {args.repeats}, {workload.live_bytes / SHARDS / MIB:.0f} MiB per shard, {median(seconds):.2f} s "
         f"each: longest step {spread(longest)}; undisturbed {spread(undisturbed)}; sums exact"
     )
 
 
-def transfer(args: argparse.Namespace) -> None:
-    waits("transfer", transfer_leader, args)
-
-
-def move(args: argparse.Namespace) -> None:
-    waits("move", move_leader, args)
-
-
-def split(args: argparse.Namespace) -> None:
-    waits("split", split_shard, args)
-
-
-def rebuild(args: argparse.Namespace) -> None:
+def rebuild(args: cli.Args) -> None:
     workload, lost = Workload(rows=args.rebuild_rows), 1
     with filled(workload, "--replace-after-seconds", "3") as cluster, worker(cluster, 4096, 64) as steps:
         before = steps.rate(*idle(args.seconds))
@@ -154,31 +132,23 @@ def rebuild(args: argparse.Namespace) -> None:
         await_shards(cluster, has_ended, "the rebuild to end")
         end = time.monotonic()
         during, longest, after = steps.rate(start, end), steps.longest_ms(start, end), steps.rate(*idle(args.seconds))
-    show(f"rebuild: {count} replicas, {count * workload.live_bytes / SHARDS / MIB:.0f} MiB in {end - start:.1f} s")
-    show(
+    print(f"rebuild: {count} replicas, {count * workload.live_bytes / SHARDS / MIB:.0f} MiB in {end - start:.1f} s")
+    print(
         f"rebuild: {before:.1f} steps/s before, {during:.1f} during ({during / before:.2f} x), {after:.1f} after; "
         f"longest step {longest:.0f} ms; sums exact"
     )
 
 
-def main() -> None:
-    cases = {case.__name__: case for case in (transfer, move, split, rebuild)}
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    add = parser.add_argument
-    add("cases", nargs="*", metavar="CASE", help="cases to run, given before the options")
-    add("--repeats", type=int, default=5, help="changes in transfer, move and split")
-    add("--rows", type=int, default=200_000, help="rows of 512 bytes in transfer, move and split")
-    add("--rebuild-rows", type=int, default=1_000_000, help="rows of 512 bytes in rebuild")
-    add("--seconds", type=float, default=5, help="length of the measurements before and after the rebuild")
-    args = parser.parse_args()
-    if unknown := set(args.cases) - set(cases):
-        parser.error(f"unknown case {min(unknown)!r}; choose from {', '.join(cases)}")
-    if min(args.repeats, args.rows, args.rebuild_rows, args.seconds) <= 0:
-        parser.error("counts and durations must be positive")
-    show(f"{NODES} nodes on {report.machine()}")
-    for name in args.cases or cases:
-        cases[name](args)
+def options(add: cli.Add) -> None:
+    add("--repeats", type=cli.count, default=5, help="changes in transfer, move and split")
+    add("--rows", type=cli.count, default=200_000, help="rows of 512 bytes in transfer, move and split")
+    add("--rebuild-rows", type=cli.count, default=1_000_000, help="rows of 512 bytes in rebuild")
+    add("--seconds", type=cli.positive, default=5, help="length of the measurements before and after the rebuild")
 
 
-if __name__ == "__main__":
-    main()
+CASES = {
+    "transfer": partial(waits, "transfer", transfer_leader),
+    "move": partial(waits, "move", move_leader),
+    "split": partial(waits, "split", split_shard),
+    "rebuild": rebuild,
+}

@@ -2,21 +2,22 @@
 
 from __future__ import annotations
 
-import argparse
 import random
 import statistics
 import time
 
-from monitor import wait_caught_up
+import cli
+from monitor import leaders, wait_caught_up
 from system_evershard import fill, local, traffic
 from workload import Workload
 
 
-def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--rows", type=int, default=Workload.rows)
-    parser.add_argument("--kills", type=int, default=12)
-    args = parser.parse_args()
+def options(add: cli.Add) -> None:
+    add("--rows", type=int, default=Workload.rows)
+    add("--kills", type=int, default=12)
+
+
+def run(args: cli.Args) -> None:
     workload, gaps = Workload(rows=args.rows), []
     with local(3) as cluster:
         fill(cluster, workload)
@@ -24,7 +25,7 @@ def main() -> None:
             wait_caught_up(cluster)
             with traffic(cluster, workload, "step") as latencies:
                 time.sleep(1 + random.random())
-                node = random.choice([s["leader"] for s in cluster.routing()["shards"] if s["leader"]])
+                node = random.choice(leaders(cluster))
                 latencies.clear()
                 cluster.kill_node(node)
                 time.sleep(2.5)
@@ -33,7 +34,3 @@ def main() -> None:
     print(
         f"longest step over {args.kills} kills: p50 {statistics.median(gaps):.0f} ms, max {max(gaps):.0f} ms"
     )
-
-
-if __name__ == "__main__":
-    main()

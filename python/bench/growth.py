@@ -6,12 +6,12 @@ are duplicates. The runs are short and show trends; `make bench-peers` measures 
 
 from __future__ import annotations
 
-import argparse
 import tempfile
 from dataclasses import asdict, replace
 from pathlib import Path
 
 import chart
+import cli
 import monitor
 import numpy as np
 import report
@@ -45,7 +45,7 @@ def per_row(workload: Workload, run: Result) -> Result:
     }
 
 
-def measure(args: argparse.Namespace, workloads: list[Workload]) -> dict[Workload, Result]:
+def measure(args: cli.Args, workloads: list[Workload]) -> dict[Workload, Result]:
     """Workloads that differ only in batch size share a cluster."""
     groups: dict[Workload, list[Workload]] = {}
     for workload in dict.fromkeys(workloads):
@@ -58,25 +58,22 @@ def measure(args: argparse.Namespace, workloads: list[Workload]) -> dict[Workloa
             for workload in group:
                 run = system_evershard.measure(cluster, workload, "step", args.workers, args.seconds)
                 results[workload] = {**asdict(workload), **run, **per_row(workload, run)}
-                print(f"{workload}: {run['batches_per_s']:.1f} steps/s", flush=True)
+                print(f"{workload}: {run['batches_per_s']:.1f} steps/s")
                 report.append_json(args.json, results[workload])
     return results
 
 
-def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--axes", nargs="+", choices=AXES, default=AXES)
-    parser.add_argument(
-        "--rows", type=int, default=Workload.rows, help="the large table has ten times as many"
-    )
-    parser.add_argument("--replicas", type=int, choices=[1, 3], default=1, help="each needs 6 GB of memory")
-    parser.add_argument("--workers", type=int, default=1)
-    parser.add_argument("--seconds", type=float, default=10, help="length of a run")
-    parser.add_argument(
-        "--svg", type=Path, default=Path(tempfile.gettempdir(), "evershard-growth.svg"), metavar="FILE"
-    )
-    parser.add_argument("--json", type=Path, metavar="FILE", help="append one JSON line per run")
-    args = parser.parse_args()
+def options(add: cli.Add) -> None:
+    add("--axes", nargs="+", choices=AXES, default=AXES)
+    add("--rows", type=int, default=Workload.rows, help="the large table has ten times as many")
+    add("--replicas", type=int, choices=[1, 3], default=1, help="each needs 6 GB of memory")
+    add("--workers", type=int, default=1)
+    add("--seconds", type=float, default=10, help="length of a run")
+    add("--svg", type=Path, default=Path(tempfile.gettempdir(), "evershard-growth.svg"), metavar="FILE")
+    add("--json", type=Path, metavar="FILE", help="append one JSON line per run")
+
+
+def run(args: cli.Args) -> None:
     base = Workload(rows=args.rows)
     points = {
         "batch": {n: replace(base, batch=n) for n in (256, 1024, 4096, 16384, 65536)},
@@ -84,7 +81,7 @@ def main() -> None:
         "tables": {n: replace(base, tables=n) for n in (1, 4, 16, 64)},
         "rows": {n: replace(base, rows=n) for n in (args.rows, 10 * args.rows)},
     }
-    print(f"{report.machine()}; R={args.replicas}, {args.workers} worker(s), {args.seconds:g} s per run")
+    print(f"R={args.replicas}, {args.workers} worker(s), {args.seconds:g} s per run")
     results = measure(args, [workload for axis in args.axes for workload in points[axis].values()])
     rows, panels = [], []
     for axis in args.axes:
@@ -96,7 +93,3 @@ def main() -> None:
     print(report.table(["varied", *(title for _, title, _ in COLUMNS)], rows))
     args.svg.write_text(chart.svg(panels))
     print(f"chart: {args.svg}")
-
-
-if __name__ == "__main__":
-    main()

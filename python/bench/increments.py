@@ -8,8 +8,9 @@ The servers are those of $EVERSHARD_BIN or of `bin/`, and `evershardctl` is the 
 
 from __future__ import annotations
 
-import argparse
+import sys
 
+import cli
 import numpy as np
 import runner
 from monitor import ctl
@@ -17,13 +18,14 @@ from system_evershard import fill, local
 from workload import Workload
 
 
-def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--rows", type=int, default=1_000_000)
-    parser.add_argument("--share", type=float, nargs="+", default=[0.25], help="ids that are touched, relative to the rows")
-    parser.add_argument("--shards", type=int, default=8)
-    parser.add_argument("--nodes", type=int, default=1)
-    args = parser.parse_args()
+def options(add: cli.Add) -> None:
+    add("--rows", type=int, default=1_000_000)
+    add("--share", type=float, nargs="+", default=[0.25], help="ids that are touched, relative to the rows")
+    add("--shards", type=int, default=8)
+    add("--nodes", type=int, default=1)
+
+
+def run(args: cli.Args) -> None:
     workload = Workload(rows=args.rows)
     with local(args.nodes, args.shards) as cluster:
 
@@ -46,9 +48,8 @@ def main() -> None:
             print(
                 f"{len(ids):>8} {len(np.unique(ids)):>9} {added / 2**20:>10.1f} {full / 2**20:>9.1f} {added / full:>7.1%} "
                 f"{took:>8.1f} {full_took:>6.1f}",
-                flush=True,
             )
 
 
 if __name__ == "__main__":
-    main()
+    cli.main("increments", *sys.argv[1:])

@@ -11,7 +11,6 @@ Cases shrink if the temporary directory has too little space.
 
 from __future__ import annotations
 
-import argparse
 import os
 import shutil
 import subprocess
@@ -23,9 +22,9 @@ from functools import partial
 from pathlib import Path
 from unittest.mock import patch
 
+import cli
 import monitor
 import numpy as np
-import report
 import runner
 import system_evershard as system
 import usage
@@ -37,7 +36,6 @@ GIB = 1 << 30
 #: A row of 64 with Adagrad, on disk.
 ROW_BYTES = 540
 LOAD_BATCH = 50_000
-show = partial(print, flush=True)
 
 
 def fitting_rows(rows: int, copies: float) -> int:
@@ -47,7 +45,7 @@ def fitting_rows(rows: int, copies: float) -> int:
     if fitting <= 0:
         raise SystemExit(f"{tempfile.gettempdir()} has too little free space; set TMPDIR")
     if fitting < rows:
-        show(f"{free / GIB:.0f} GiB of disk are usable: scaling down from {rows:,} to {fitting:,} rows")
+        print(f"{free / GIB:.0f} GiB of disk are usable: scaling down from {rows:,} to {fitting:,} rows")
     return fitting
 
 
@@ -73,7 +71,9 @@ def cached_share(directory: Path) -> str:
     return f"{cached / size:.0%} of {size / GIB:.1f} GiB"
 
 
-def table(args: argparse.Namespace) -> None:
+def table(args: cli.Args) -> None:
+    if args.rows < 5 * LOAD_BATCH:
+        raise cli.UsageError(f"--rows must be at least {5 * LOAD_BATCH}")
     large = Workload(rows=fitting_rows(args.rows, copies=2.8))
     flags = ["--memory-budget", str(2 * GIB * large.rows // 30_000_000)]
     with system.local(1) as cluster:
@@ -82,27 +82,27 @@ def table(args: argparse.Namespace) -> None:
     with system.local(1, server_args=flags) as cluster:
         rates = load(system.create_tables(cluster, large)[0], large.rows)
         fifths = ", ".join(f"{rate / 1e3:.0f}" for rate in rates)
-        show(f"load of {large.rows:,} rows: slowest over first fifth {min(rates) / rates[0]:.2f} ({fifths} k rows/s)")
+        print(f"load of {large.rows:,} rows: slowest over first fifth {min(rates) / rates[0]:.2f} ({fifths} k rows/s)")
         cached = cached_share(cluster.dir)
         steps = system.measure(cluster, large, "step", 1, args.seconds)
-        show(
+        print(
             f"steps for {args.seconds:g} s: {steps['batches_per_s'] / small['batches_per_s']:.2f} of the rate "
             f"in memory ({steps['batches_per_s']:.0f} against {small['batches_per_s']:.0f} steps/s, "
             f"server CPU {steps['server_cpu_ms']:.1f} against {small['server_cpu_ms']:.1f} ms per step)"
         )
-        show(f"  page cache: {cached} before, {cached_share(cluster.dir)} after")
-        show(
+        print(f"  page cache: {cached} before, {cached_share(cluster.dir)} after")
+        print(
             f"  backlog: {steps['dirty_rows']:,.0f} dirty rows, {steps['unflushed_log_bytes'] / GIB:.1f} GiB of log, "
             f"{steps['compaction_pending_bytes'] / GIB:.1f} GiB to compact; RSS {steps['resident_bytes'] / GIB:.1f} GiB"
         )
-        show("  written per pushed byte:", ", ".join(f"{k} {v:.2f}" for k, v in steps["write_amplification"].items()))
-        show("  CPU by thread:", ", ".join(f"{k} {v:.0%}" for k, v in steps["thread_shares"].items() if v >= 0.01))
-        show(f"  restart after SIGKILL: {system.restart(cluster, large):.1f} s")
+        print("  written per pushed byte:", ", ".join(f"{k} {v:.2f}" for k, v in steps["write_amplification"].items()))
+        print("  CPU by thread:", ", ".join(f"{k} {v:.0%}" for k, v in steps["thread_shares"].items() if v >= 0.01))
+        print(f"  restart after SIGKILL: {system.restart(cluster, large):.1f} s")
         url, step = f"file://{cluster.dir}/checkpoints", system.operation(cluster, large, "step")
         _, base = runner.timed(lambda: cluster.checkpoint(url, "base"))
         step()
         _, increment = runner.timed(lambda: cluster.checkpoint(url, "increment"))
-        show(f"incremental checkpoint over the base: {increment / base:.3f} ({increment:.1f} s against {base:.0f} s)")
+        print(f"incremental checkpoint over the base: {increment / base:.3f} ({increment:.1f} s against {base:.0f} s)")
 
 
 @contextmanager
@@ -122,22 +122,22 @@ def under_load(nodes: int, rows: int, *commands: str) -> None:
                 before, start = pushes.rate(*runner.idle(10)), time.monotonic()
                 _, seconds = runner.timed(partial(monitor.ctl, cluster, *command.split()))
                 during = pushes.rate(start, start + seconds)
-                show(
+                print(
                     f"{command} of {rows * ROW_BYTES / GIB:.1f} GiB: {seconds:.0f} s, "
                     f"{during / before:.2f} of the push rate ({during:.0f} against {before:.0f} per s), "
                     f"longest gap {pushes.longest_ms(start, start + seconds) / 1e3:.1f} s"
                 )
 
 
-def move(_args: argparse.Namespace) -> None:
+def move(_args: cli.Args) -> None:
     under_load(3, fitting_rows(5_000_000, copies=12), "shard move 0 --to 4")
 
 
-def reshape(_args: argparse.Namespace) -> None:
+def reshape(_args: cli.Args) -> None:
     under_load(1, fitting_rows(12_000_000, copies=7.5), "shard move 0 --to 2", "shard split 0")
 
 
-def row_bytes(_args: argparse.Namespace) -> None:
+def row_bytes(_args: cli.Args) -> None:
     rows = 1_000_000
     for dtype in ("f32", "bf16"):
         with system.local(1) as cluster:
@@ -145,7 +145,7 @@ def row_bytes(_args: argparse.Namespace) -> None:
             monitor.settle(cluster, 120)
             stored = usage.disk_bytes(cluster.dir / "node-1/data/replicas")
             memory = monitor.metrics(cluster)["memory_used_bytes"]
-            show(f"bytes per row in {dtype}: {stored / rows:.0f} on disk, {memory / rows:.0f} in memory")
+            print(f"bytes per row in {dtype}: {stored / rows:.0f} on disk, {memory / rows:.0f} in memory")
 
 
 def cpu_per_message() -> tuple[float, float]:
@@ -158,35 +158,22 @@ def cpu_per_message() -> tuple[float, float]:
     return 1e3 * result["server_cpu_ms"] / shards, result["batches_per_s"]
 
 
-def workers(args: argparse.Namespace) -> None:
+def workers(args: cli.Args) -> None:
     figures = "{:.0f} us of server CPU per shard and worker, {:.0f} steps/s".format
     for _ in range(args.runs):
         current = cpu_per_message()
-        show(f"32 workers on 64 shards: {figures(*current)}")
+        print(f"32 workers on 64 shards: {figures(*current)}")
         if args.baseline:
             with patch.dict(os.environ, EVERSHARD_BIN=str(args.baseline.resolve())):
                 old = cpu_per_message()
-            show(f"  baseline: {figures(*old)}; current over baseline: CPU {current[0] / old[0]:.2f}")
+            print(f"  baseline: {figures(*old)}; current over baseline: CPU {current[0] / old[0]:.2f}")
 
 
-def main() -> None:
-    cases = {"table": table, "move": move, "reshape": reshape, "bytes": row_bytes, "workers": workers}
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    add = parser.add_argument
-    add("cases", nargs="*", metavar="CASE", help="cases to run [default: all]")
-    add("--rows", type=int, default=30_000_000, help="rows in table; the budget scales with them")
-    add("--seconds", type=float, default=300, help="length of the steps in table")
-    add("--runs", type=int, default=3, help="runs of workers")
+def options(add: cli.Add) -> None:
+    add("--rows", type=cli.count, default=30_000_000, help="rows in table; the budget scales with them")
+    add("--seconds", type=cli.positive, default=300, help="length of the steps in table")
+    add("--runs", type=cli.count, default=3, help="runs of workers")
     add("--baseline", type=Path, metavar="PROGRAM", help="also run workers on this server")
-    args = parser.parse_args()
-    if unknown := set(args.cases) - set(cases):
-        parser.error(f"unknown case {min(unknown)!r}; choose from {', '.join(cases)}")
-    if args.rows < 5 * LOAD_BATCH or min(args.seconds, args.runs) <= 0:
-        parser.error(f"--rows must be at least {5 * LOAD_BATCH}, and --seconds and --runs positive")
-    show(report.machine())
-    for name in args.cases or cases:
-        cases[name](args)
 
 
-if __name__ == "__main__":
-    main()
+CASES = {"table": table, "move": move, "reshape": reshape, "bytes": row_bytes, "workers": workers}

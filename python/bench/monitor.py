@@ -27,6 +27,11 @@ def pids(cluster: es.LocalCluster) -> list[int]:
     return [cluster.pid(node) for node in nodes(cluster)]
 
 
+def leaders(cluster: es.Cluster) -> list[int]:
+    """The leading node of each shard that has one."""
+    return [shard["leader"] for shard in cluster.routing()["shards"] if shard["leader"]]
+
+
 def parse_metrics(text: str) -> dict[str, float]:
     """Sums by series and by metric name, without the `evershard_` prefix."""
     sums: dict[str, float] = {}

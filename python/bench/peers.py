@@ -7,22 +7,22 @@ Cases: pull, step (pull, then push), step-bf16, step-cold, dense-pull, dense-pus
 Cold cases keep only a part of the table in memory. When both --systems and --cases are given, r1 and r3
 run any case, including push and push-pull (one call).
 
-A quick run: peers.py --systems r3 --cases step --workers 1 --seconds 5 --no-restart
+A quick run: make bench-peers ARGS="--systems r3 --cases step --workers 1 --seconds 5 --no-restart"
 """
 
 from __future__ import annotations
 
-import argparse
 import json
 import os
 import shlex
 import subprocess
 import sys
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import asdict
 from pathlib import Path
 
+import cli
 import monitor
 import report
 import system_evershard
@@ -62,7 +62,7 @@ def plan(systems: list[str], cases: list[str]) -> list[tuple[str, str]]:
 
 
 def run_evershard(
-    args: argparse.Namespace, workload: Workload, nodes: int, case: str, seconds: float
+    args: cli.Args, workload: Workload, nodes: int, case: str, seconds: float
 ) -> Iterator[Result]:
     flags = shlex.split(args.server_args)
     if case.endswith("cold"):
@@ -84,7 +84,7 @@ def run_evershard(
             yield result
 
 
-def run_baseline(args: argparse.Namespace, case: str) -> Result:
+def run_baseline(args: cli.Args, case: str) -> Result:
     """Runs this script on the other build's package and server."""
     package, binary = args.baseline
     with tempfile.NamedTemporaryFile() as output:
@@ -100,7 +100,7 @@ def run_baseline(args: argparse.Namespace, case: str) -> Result:
         return dict(json.load(output))
 
 
-def run_turn(args: argparse.Namespace, workload: Workload, system: str, case: str) -> Iterator[Result]:
+def run_turn(args: cli.Args, workload: Workload, system: str, case: str) -> Iterator[Result]:
     seconds = args.seconds or (15 if case in ("pull", "dense-pull") else 60)
     if system in REPLICAS:
         yield from run_evershard(args, workload, REPLICAS[system], case, seconds)
@@ -111,50 +111,36 @@ def run_turn(args: argparse.Namespace, workload: Workload, system: str, case: st
         yield run_baseline(args, case)
 
 
-def parse_args() -> argparse.Namespace:
-    def names(text: str) -> list[str]:
-        return text.split(",")
+def names(known: list[str]) -> Callable[[str], list[str]]:
+    return lambda text: cli.check_names(text.split(","), known)
 
-    def positive(text: str) -> int:
-        if int(text) < 1:
-            raise argparse.ArgumentTypeError(f"expected 1 or more, not {text}")
-        return int(text)
 
-    parser = argparse.ArgumentParser(
-        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
-    )
-    add = parser.add_argument
-    add("--systems", type=names, default=[], help="comma-separated (default: all)")
-    add("--cases", type=names, default=[], help="comma-separated (default: those of the summary)")
-    add("--workers", type=lambda text: list(map(positive, names(text))), default=[1, 4], help="default: 1,4")
+def options(add: cli.Add) -> None:
+    add("--systems", type=names([*REPLICAS, *PEERS, "baseline"]), default=[], help="comma-separated (default: all)")
+    add("--cases", type=names(list(TURNS)), default=[], help="comma-separated (default: those of the summary)")
+    add("--workers", type=lambda text: list(map(cli.count, text.split(","))), default=[1, 4], help="default: 1,4")
     add("--seconds", type=float, help="length of a run (default: 60, or 15 if it only pulls)")
     add("--peer-seconds", type=float, help="another length for the peers, which have no background work")
-    add("--rounds", type=positive, default=1, help="repeat all turns and report medians")
-    add("--rows", type=positive, default=Workload.rows)
+    add("--rounds", type=cli.count, default=1, help="repeat all turns and report medians")
+    add("--rows", type=cli.count, default=Workload.rows)
     add("--zipf", type=float, default=Workload.zipf, help="exponent; 0 draws ids uniformly")
-    add("--memory-percent", type=positive, default=20, help="rows in memory in the cold cases (default: 20)")
-    add("--load-batch", type=positive, default=LOAD_BATCH, help="rows per call in the load cases")
-    add("--shards", type=positive, default=8)
+    add("--memory-percent", type=cli.count, default=20, help="rows in memory in the cold cases (default: 20)")
+    add("--load-batch", type=cli.count, default=LOAD_BATCH, help="rows per call in the load cases")
+    add("--shards", type=cli.count, default=8)
     add("--durability", choices=["fsync", "memory"], default="fsync")
     add("--server-args", default="", help="more server flags, as --server-args='--flag value'")
     add("--no-restart", action="store_true", help="skip the restart after the step cases")
     add("--baseline", nargs=2, metavar=("PACKAGE_DIR", "BINARY"), help="a build to compare load times with")
     add("--json", type=Path, metavar="FILE", help="append one JSON line per run")
-    args = parser.parse_args()
-    for given, known in ((args.systems, [*REPLICAS, *PEERS, "baseline"]), (args.cases, list(TURNS))):
-        if unknown := set(given) - set(known):
-            parser.error(f"unknown name {min(unknown)!r}; choose from {', '.join(known)}")
+
+
+def run(args: cli.Args) -> None:
     if args.baseline and not Path(args.baseline[0], "evershard", "__init__.py").is_file():
-        parser.error(f"--baseline: {args.baseline[0]} does not contain an evershard package")
+        raise cli.UsageError(f"--baseline: {args.baseline[0]} does not contain an evershard package")
     if not plan(args.systems, args.cases):
-        parser.error("none of these systems runs any of these cases")
-    return args
-
-
-def main() -> int:
-    args = parse_args()
+        raise cli.UsageError("none of these systems runs any of these cases")
     workload, turns = Workload(rows=args.rows, zipf=args.zipf), plan(args.systems, args.cases)
-    print(f"{report.machine()}; {workload}; {args.shards} shards, {args.durability}", flush=True)
+    print(f"{workload}; {args.shards} shards, {args.durability}")
     for name, peer in PEERS.items():
         if name in dict(turns) and not peer.installed():
             print(f"skipping {name}: {peer.INSTALL}")
@@ -164,14 +150,14 @@ def main() -> int:
         try:
             for measured in run_turn(args, workload, system, case):
                 results.append({**asdict(workload), **measured, "system": system, "case": case})
-                print(report.describe(results[-1]), flush=True)
+                print(report.describe(results[-1]))
                 report.append_json(args.json, results[-1])
         except (es.EvershardError, OSError, RuntimeError, subprocess.CalledProcessError) as error:
             print(f"{system} {case} failed: {error}", file=sys.stderr)
             status = 1
     print(f"\n{report.summary(results, args.memory_percent)}")
-    return status
+    sys.exit(status)
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    cli.main("peers", *sys.argv[1:])

@@ -44,6 +44,10 @@ def append_json(path: Path | None, result: Result) -> None:
             print(json.dumps(result), file=file)
 
 
+def spread(milliseconds: list[float]) -> str:
+    return f"median {statistics.median(milliseconds):.1f} ms, max {max(milliseconds):.1f} ms"
+
+
 def table(header: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
     """An aligned Markdown table."""
     widths = [max(map(len, column)) for column in zip(header, *rows)]

@@ -1,6 +1,7 @@
 """Runs the workers of every benchmark.
 
 `measure` times worker processes for a fixed period. `running` keeps workers busy while the caller changes the cluster.
+`together` runs a fixed amount of work on threads, and `repeat` times one operation on the calling thread.
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from multiprocessing.connection import Connection
+from multiprocessing.pool import ThreadPool
 from typing import Any
 
 import numpy as np
@@ -51,18 +53,23 @@ def receive(pipe: Connection) -> Any:
         raise RuntimeError("a benchmark process exited early; see its output above") from None
 
 
+def repeat(operation: Operation, seconds: float) -> np.ndarray:
+    """Repeats the operation for `seconds`, and returns its durations."""
+    times = [time.monotonic()]
+    while times[-1] < times[0] + seconds:
+        operation()
+        times.append(time.monotonic())
+    return np.diff(times)
+
+
 def work(pipe: Connection, client: Client, rank: int) -> None:
     with client(rank) as operation:
         pipe.send("ready")
         start, end = pipe.recv()
-        while time.monotonic() < start:
-            operation()
-        cpu, times = time.process_time(), [time.monotonic()]
-        while times[-1] < end:
-            operation()
-            times.append(time.monotonic())
+        repeat(operation, start - time.monotonic())
+        cpu, latencies = time.process_time(), repeat(operation, end - time.monotonic())
         cpu = time.process_time() - cpu
-    pipe.send((np.diff(times), cpu))
+    pipe.send((latencies, cpu))
     # A peer fails when one of its workers exits before the others have finished.
     pipe.poll(None)
 
@@ -135,7 +142,7 @@ def running(client: Client, workers: int = 1) -> Iterator[Timeline]:
     """Repeats each worker's operation on a thread during the block, which begins once all are connected."""
     timeline, connected = Timeline(), threading.Barrier(workers + 1, timeout=TIMEOUT_SECONDS)
 
-    def repeat(rank: int) -> None:
+    def loop(rank: int) -> None:
         try:
             with client(rank) as operation:
                 connected.wait()
@@ -149,7 +156,7 @@ def running(client: Client, workers: int = 1) -> Iterator[Timeline]:
             connected.abort()
 
     with ThreadPoolExecutor(workers) as pool:
-        threads = [pool.submit(repeat, rank) for rank in range(workers)]
+        threads = [pool.submit(loop, rank) for rank in range(workers)]
         try:
             connected.wait()
             yield timeline
@@ -157,6 +164,13 @@ def running(client: Client, workers: int = 1) -> Iterator[Timeline]:
             timeline.is_over.set()
             for thread in threads:
                 thread.result()
+
+
+def together(task: Callable[[int], None], workers: int) -> None:
+    """Runs `task(rank)` on a thread per rank, until all have ended or one has failed."""
+    # This pool has daemon threads, so ranks that wait for a failed one do not block the exit.
+    with ThreadPool(workers) as pool:
+        list(pool.imap_unordered(task, range(workers)))
 
 
 def timed(action: Callable[[], Any]) -> tuple[Any, float]:

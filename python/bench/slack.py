@@ -8,25 +8,25 @@ one tick's return to the next one's. The same staleness is used in two ways:
 - flight: one step of it does that; the rest is halved: pulls that far ahead (`Prefetch(depth=)`), and pushes and ticks
   that far behind (`worker(steps_in_flight=)`).
 
-Run it with the wheel and the release binaries of `make build`: `.venv/bin/python python/bench/slack.py`. Three servers on this
-machine, fsync; workers are threads of one process, with connections of their own. Nothing is asserted.
+There are three servers with fsync. Workers are threads of one process, each with its own connection.
 """
 
 from __future__ import annotations
 
-import argparse
-import collections
 import os
+import sys
 import time
 from contextlib import contextmanager
+from statistics import mode
 from typing import Iterator, NamedTuple
 
 import numpy as np
 
 os.environ.setdefault("OMP_NUM_THREADS", "1")
 
+import cli
 import runner
-from monitor import wait_caught_up
+from monitor import leaders, wait_caught_up, wait_until
 from system_evershard import local
 from workload import Workload
 
@@ -60,7 +60,7 @@ class Run(NamedTuple):
     gap_ms: float
 
 
-def run(cluster: es.LocalCluster, name: str, slack: Slack, args: argparse.Namespace) -> Run:
+def one_kill(cluster: es.LocalCluster, name: str, slack: Slack, args: cli.Args) -> Run:
     """One job with one kill; the node is back when this returns."""
     clients = []
 
@@ -84,13 +84,12 @@ def run(cluster: es.LocalCluster, name: str, slack: Slack, args: argparse.Namesp
                     yield step
 
     with runner.running(worker_of, WORKERS) as steps:
-        runner.idle(WARM_UP * args.step_ms / 1e3)
+        wait_until(lambda: len(steps.latencies) >= WARM_UP * WORKERS, "the warm-up")
         first = len(steps.latencies)
         for client in clients:
             client.stats(reset_gap=True)
         runner.idle(args.steps * args.step_ms / 2e3)
-        led = collections.Counter(shard["leader"] for shard in cluster.routing()["shards"])
-        node = led.most_common(1)[0][0]
+        node = mode(leaders(cluster))
         cluster.kill_node(node)
         steps.wait_past(runner.idle(args.steps * args.step_ms / 2e3)[1])
         result = Run(np.array(steps.latencies[first:]) * 1e3, max(client.stats()["longest_gap_us"] for client in clients) / 1e3)
@@ -99,34 +98,33 @@ def run(cluster: es.LocalCluster, name: str, slack: Slack, args: argparse.Namesp
     return result
 
 
-def main() -> None:
-    """Prints a line for each staleness and way of using it."""
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+def options(add: cli.Add) -> None:
     words = lambda text: None if text == "any" else int(text)
-    parser.add_argument("--staleness", type=words, nargs="+", default=[0, 2, 5, 10, 20, 30, None], metavar="N|any")
-    parser.add_argument("--ways", nargs="+", default=["gate", "flight"], choices=["gate", "flight"])
-    parser.add_argument("--step-ms", type=float, default=50.0, help="what a step computes")
-    parser.add_argument("--steps", type=int, default=100, help="a run lasts as long as this many steps compute")
-    parser.add_argument("--repeats", type=int, default=3, help="runs, each with one kill, for each line")
-    parser.add_argument("--of-any", type=int, default=20, help="steps in flight and batches ahead where there is no bound")
-    args = parser.parse_args()
-    print("staleness     way  gate  in flight  ahead  pull max ms  p50 ms  p99 ms  longest of each run, ms", flush=True)
+    add("--staleness", type=words, nargs="+", default=[0, 2, 5, 10, 20, 30, None], metavar="N|any")
+    add("--ways", nargs="+", default=["gate", "flight"], choices=["gate", "flight"])
+    add("--step-ms", type=float, default=50.0, help="what a step computes")
+    add("--steps", type=int, default=100, help="a run lasts as long as this many steps compute")
+    add("--repeats", type=int, default=3, help="runs, each with one kill, for each line")
+    add("--of-any", type=int, default=20, help="steps in flight and batches ahead where there is no bound")
+
+
+def run(args: cli.Args) -> None:
+    print("staleness     way  gate  in flight  ahead  pull max ms  p50 ms  p99 ms  longest of each run, ms")
     with local(3, SHARDS) as cluster:
         for staleness in args.staleness:
             for way in args.ways:
                 if staleness == 0 and way == "flight":
                     continue  # In step nothing may be ahead of anything.
                 slack = Slack(staleness, 0, 0) if way == "gate" else Slack.halved(staleness, args.of_any)
-                runs = [run(cluster, f"{way}-{staleness}-{number}", slack, args) for number in range(args.repeats)]
+                runs = [one_kill(cluster, f"{way}-{staleness}-{number}", slack, args) for number in range(args.repeats)]
                 p50, p99 = np.percentile(np.concatenate([one.iterations for one in runs]), [50, 99])
                 longest = " ".join(f"{one.iterations.max():.0f}" for one in runs)
                 name, gate = ("any" if of is None else str(of) for of in (staleness, slack.gate))
                 print(
                     f"{name:>9}{way:>8}{gate:>6}{slack.in_flight:>11}{slack.ahead:>7}{max(one.gap_ms for one in runs):>13.0f}"
                     f"{p50:>8.0f}{p99:>8.0f}  {longest}",
-                    flush=True,
                 )
 
 
 if __name__ == "__main__":
-    main()
+    cli.main("slack", *sys.argv[1:])

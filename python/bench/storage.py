@@ -8,38 +8,38 @@ hours     resident memory under changing loads, with 20 % of the table in memory
 
 from __future__ import annotations
 
-import argparse
 import itertools
 import time
 from collections.abc import Callable
 from typing import Any
 
+import cli
 import monitor
 import system_evershard as system
 import usage
+from usage import MIB
 from workload import Workload
 
-MIB = 1 << 20
 ROWS_PER_GIB = (1 << 30) // Workload(rows=1).live_bytes
 
 
-def restart(args: argparse.Namespace) -> None:
+def restart(args: cli.Args) -> None:
     for gib in args.gib:
         workload = Workload(rows=int(gib * ROWS_PER_GIB), zipf=0)
         with system.local(1, server_args=["--memory-budget", str(1 << 30)]) as cluster:
             system.fill(cluster, workload)
             entries = system.measure(cluster, workload, "push", 1, args.seconds)["unflushed_entries"]
             seconds = system.restart(cluster, workload)
-            print(f"restart: {gib:g} GiB, {entries:.0f} unflushed entries: {seconds:.2f} s", flush=True)
+            print(f"restart: {gib:g} GiB, {entries:.0f} unflushed entries: {seconds:.2f} s")
 
 
-def reclaim(args: argparse.Namespace) -> None:
+def reclaim(args: cli.Args) -> None:
     workload = Workload(rows=args.rows)
     with system.local(1) as cluster:
 
         def show(when: str) -> None:
             share = monitor.state(cluster, workload.live_bytes)["store_over_live"]
-            print(f"reclaim: stores take {share:.2f} x the loaded data {when}", flush=True)
+            print(f"reclaim: stores take {share:.2f} x the loaded data {when}")
 
         (table,) = system.fill(cluster, workload)
         time.sleep(args.seconds / 3)
@@ -51,7 +51,7 @@ def reclaim(args: argparse.Namespace) -> None:
             show(f"{args.seconds * third / 3:.0f} s after removal")
 
 
-def snapshot(args: argparse.Namespace) -> None:
+def snapshot(args: cli.Args) -> None:
     workload = Workload(rows=int(args.snapshot_gib * ROWS_PER_GIB))
     with system.local(3, 1, server_args=["--log-retain-bytes", str(16 * MIB)]) as cluster:
         system.fill(cluster, workload)
@@ -72,7 +72,6 @@ def snapshot(args: argparse.Namespace) -> None:
                 seconds = time.monotonic() - start
                 print(
                     f"snapshot: {name}: {seconds:.1f} s, {(len(pushes) - count) / seconds:.1f} pushes/s",
-                    flush=True,
                 )
 
             monitor.wait_until(lambda: (leader_log()["purged"] or 0) > last, "the log to be purged", 600)
@@ -84,7 +83,7 @@ def snapshot(args: argparse.Namespace) -> None:
         print(f"snapshot: {sent / MIB:.0f} MiB sent for a table of {args.snapshot_gib:g} GiB")
 
 
-def hours(args: argparse.Namespace) -> None:
+def hours(args: cli.Args) -> None:
     workload = Workload(rows=args.rows)
     loads = itertools.cycle(itertools.product(("step", "push", "pull"), (workload.zipf, 0.0)))
     with system.local(args.hours_nodes, server_args=system.budget_args(workload, 20)) as cluster:
@@ -98,26 +97,22 @@ def hours(args: argparse.Namespace) -> None:
                 f"minute {(time.monotonic() - start) / 60:.1f}: {case}, Zipf {zipf:g}, "
                 f"{run['batches_per_s']:.0f} batches/s; MiB per node: rows {run['memory_used_bytes'] / MIB:.0f}, "
                 f"RSS {run['resident_bytes'] / MIB:.0f}, peak RSS {peak / MIB:.0f}",
-                flush=True,
             )
 
 
-def main() -> None:
-    parts = {part.__name__: part for part in (restart, reclaim, snapshot, hours)}
-    parser = argparse.ArgumentParser(
-        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
-    )
-    parser.add_argument("--parts", nargs="+", choices=parts, default=["restart", "reclaim", "snapshot"])
-    parser.add_argument("--seconds", type=float, default=60, help="length of each load or observation")
-    parser.add_argument("--rows", type=int, default=Workload.rows, help="table size for reclaim and hours")
-    parser.add_argument("--gib", type=float, nargs="+", default=[1, 4, 10], help="table sizes for restart")
-    parser.add_argument("--snapshot-gib", type=float, default=5)
-    parser.add_argument("--hours", type=float, default=1)
-    parser.add_argument("--hours-nodes", type=int, choices=[1, 3], default=1)
-    args = parser.parse_args()
+PARTS = {part.__name__: part for part in (restart, reclaim, snapshot, hours)}
+
+
+def options(add: cli.Add) -> None:
+    add("--parts", nargs="+", choices=PARTS, default=["restart", "reclaim", "snapshot"])
+    add("--seconds", type=float, default=60, help="length of each load or observation")
+    add("--rows", type=int, default=Workload.rows, help="table size for reclaim and hours")
+    add("--gib", type=float, nargs="+", default=[1, 4, 10], help="table sizes for restart")
+    add("--snapshot-gib", type=float, default=5)
+    add("--hours", type=float, default=1)
+    add("--hours-nodes", type=int, choices=[1, 3], default=1)
+
+
+def run(args: cli.Args) -> None:
     for name in args.parts:
-        parts[name](args)
-
-
-if __name__ == "__main__":
-    main()
+        PARTS[name](args)

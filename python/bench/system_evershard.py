@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+import itertools
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, contextmanager
 from functools import partial
 from typing import Any
 
 import monitor
+import numpy as np
 import runner
 import usage
+from numpy.typing import ArrayLike
 from workload import DENSE_FLOATS, LEARNING_RATE, Workload, values
 
 import evershard as es
@@ -97,19 +100,47 @@ def client(endpoints: Sequence[str], workload: Workload, case: str, _rank: int) 
         yield operation(cluster, workload, case)
 
 
+def job_step(worker: es.Worker, table: es.Table, workload: Workload, push: Callable[..., object]) -> runner.Operation:
+    """Pulls, pushes and ticks. `push` is the worker's `push` or `push_async`."""
+    ids, gradients = workload.ids(), workload.gradients()
+
+    def step() -> None:
+        batch = next(ids)
+        worker.pull(table, batch)
+        push(table, batch, next(gradients))
+        worker.tick()
+
+    return step
+
+
 @contextmanager
 def job_client(job: es.Job, workload: Workload, rank: int) -> Iterator[runner.Operation]:
-    """A worker that pulls, pushes and ticks."""
-    (table,), ids, gradients = create_tables(job.cluster, workload), workload.ids(), workload.gradients()
     with job.worker(rank) as worker:
+        yield job_step(worker, create_tables(job.cluster, workload)[0], workload, worker.push_async)
 
-        def step() -> None:
-            batch = next(ids)
-            worker.pull(table, batch)
-            worker.push_async(table, batch, next(gradients))
-            worker.tick()
 
-        yield step
+def check_sums(sums: ArrayLike, pushes: int) -> None:
+    """Checks values that began at zero and took gradients of 1 with SGD at a rate of 1."""
+    if not np.equal(sums, -pushes).all():
+        raise RuntimeError(f"wrong sums: expected {-pushes}, found {np.unique(sums)}")
+
+
+@contextmanager
+def summing(cluster: es.Cluster, batches: int, batch: int, dim: int) -> Iterator[runner.Operation]:
+    """A step that pulls and pushes fixed batches in turn. The end of the block checks the sums."""
+    table = cluster.create_table("sums", dim, es.SGD(lr=1.0), es.Zeros())
+    ids, ones = np.arange(batches * batch).reshape(batches, batch), np.ones((batch, dim), np.float32)
+    pushes, turns = [0] * batches, itertools.cycle(range(batches))
+
+    def step() -> None:
+        number = next(turns)
+        table.pull(ids[number])
+        table.push(ids[number], ones)
+        pushes[number] += 1
+
+    yield step
+    for number, count in enumerate(pushes):
+        check_sums(table.pull(ids[number]), count)
 
 
 def measure(

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import argparse
 from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import partial
 from multiprocessing.connection import Connection
 
+import cli
 import monitor
 import numpy as np
 import report
@@ -39,12 +39,14 @@ def search_forever(pipe: Connection, table: es.Table) -> None:
         table.top_k(QUERIES, K)
 
 
-def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--seconds", type=float, default=15, help="duration of each case")
-    parser.add_argument("--replicas", type=int, default=3)
-    args, workload = parser.parse_args(), Workload()
-    print(f"{report.machine()}; {workload}; R={args.replicas}; NumPy {np.__version__}", flush=True)
+def options(add: cli.Add) -> None:
+    add("--seconds", type=float, default=15, help="duration of each case")
+    add("--replicas", type=int, default=3)
+
+
+def run(args: cli.Args) -> None:
+    workload = Workload()
+    print(f"{workload}; R={args.replicas}; NumPy {np.__version__}")
     with system.local(args.replicas) as cluster:
         (table,) = system.create_tables(cluster, workload)
         random = np.random.default_rng(0)
@@ -63,7 +65,3 @@ def main() -> None:
             runner.receive(pipe)
             beside = system.measure(cluster, workload, "push", 1, args.seconds)["batches_per_s"]
         print(f"pushes per second: {alone:.0f} alone, {beside:.0f} during searches, ratio {beside / alone:.2f}")
-
-
-if __name__ == "__main__":
-    main()

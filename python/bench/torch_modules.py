@@ -6,14 +6,15 @@ The collection is measured only if TorchRec is installed.
 
 from __future__ import annotations
 
-import argparse
 import importlib
 import importlib.util
+import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
 from typing import Any
 
+import cli
 import monitor
 import runner
 import system_evershard as system
@@ -91,11 +92,12 @@ def client(make: Callable[[es.Cluster], Step], cluster: es.Cluster, batch: int, 
     yield lambda: step(torch.randint(ROWS, (batch, len(FEATURES))))
 
 
-def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--seconds", type=float, default=10, help="duration of each variant")
-    parser.add_argument("--batch", type=int, default=256, help="samples per step")
-    options = parser.parse_args()
+def options(add: cli.Add) -> None:
+    add("--seconds", type=float, default=10, help="duration of each variant")
+    add("--batch", type=int, default=256, help="samples per step")
+
+
+def run(args: cli.Args) -> None:
     # Each variant with the name of its baseline.
     variants: dict[str, tuple[Callable[[es.Cluster], Step], str]] = {
         "group": (partial(group_step, kind=est.Embedding), "group"),
@@ -105,14 +107,14 @@ def main() -> None:
     if importlib.util.find_spec("torchrec"):
         variants["group of bags"] = (partial(group_step, kind=est.EmbeddingBag), "group of bags")
         variants["collection"] = (collection_step, "group of bags")
-    print(f"PyTorch {torch.__version__}, batch {options.batch}, median step")
+    print(f"PyTorch {torch.__version__}, batch {args.batch}, median step")
     medians = {}
     with system.local(3) as cluster:
         for name, (make, baseline) in variants.items():
-            worker = partial(client, make, cluster, options.batch)
-            medians[name] = runner.measure(worker, monitor.pids(cluster), 1, options.seconds)["p50_ms"]
+            worker = partial(client, make, cluster, args.batch)
+            medians[name] = runner.measure(worker, monitor.pids(cluster), 1, args.seconds)["p50_ms"]
             print(f"{name:24} {medians[name]:7.1f} ms   {medians[baseline] / medians[name]:.2f} x speed of {baseline}")
 
 
 if __name__ == "__main__":
-    main()
+    cli.main("torch-modules", *sys.argv[1:])

@@ -7,7 +7,6 @@ with each staleness of the pipeline.
 
 from __future__ import annotations
 
-import argparse
 import importlib
 import importlib.util
 import itertools
@@ -17,6 +16,7 @@ from contextlib import ExitStack, contextmanager
 from functools import partial
 from typing import Any
 
+import cli
 import monitor
 import numpy as np
 import report
@@ -36,7 +36,7 @@ SIZES = [*np.geomspace(3, 300_000, 21).astype(int).tolist(), *[500_000] * 5]
 DIM, BATCH, RATE = 32, 2048, 0.05
 PEER = "fused"
 #: Whether it is a BSP job, the staleness of the pipeline if there is one, and the minimum speed over the peer's.
-CASES = {
+LOOPS = {
     "plain loop": (False, None, ""),
     "pipeline": (False, 0, ">= 0.75"),
     "pipeline, BSP": (True, 0, ">= 0.7"),
@@ -69,7 +69,7 @@ def fused_kernel() -> Callable[[torch.Tensor], torch.Tensor]:
 
 
 @contextmanager
-def client(case: str, cluster: Any, args: argparse.Namespace, _rank: int) -> Iterator[runner.Operation]:
+def client(case: str, cluster: Any, args: cli.Args, _rank: int) -> Iterator[runner.Operation]:
     torch.set_num_threads(1)
     loader: Iterable[torch.Tensor] = itertools.cycle(batches(500))
     model: Any
@@ -78,7 +78,7 @@ def client(case: str, cluster: Any, args: argparse.Namespace, _rank: int) -> Ite
         if case == PEER:
             model = fused_kernel()
         else:
-            is_bsp, staleness, _ = CASES[case]
+            is_bsp, staleness, _ = LOOPS[case]
             model = est.convert(Model(), cluster, es.Adagrad(lr=RATE))
             member = stack.enter_context(cluster.job("bench", 1).worker(0)) if is_bsp else None
             optimizer = est.Optimizer(model, member)
@@ -99,14 +99,14 @@ def client(case: str, cluster: Any, args: argparse.Namespace, _rank: int) -> Ite
         yield step
 
 
-def speed(args: argparse.Namespace) -> None:
+def speed(args: cli.Args) -> None:
     peer, rows = None, []
     if importlib.util.find_spec("fbgemm_gpu"):
         peer = runner.measure(partial(client, PEER, None, args), [], 1, args.seconds)
         rows.append([PEER, f"{1e3 / peer['batches_per_s']:.0f}", f"{peer['client_cpu_ms']:.1f}", "", "", "", "", ""])
     else:
         print("skipping the peer: pip install fbgemm-gpu-cpu")
-    for case, (_, _, required) in CASES.items():
+    for case, (_, _, required) in LOOPS.items():
         with system.local(3) as cluster:
             run = runner.measure(partial(client, case, cluster, args), monitor.pids(cluster), 1, args.seconds)
         figures = [f"{1e3 / run['batches_per_s']:.0f}", f"{run['client_cpu_ms']:.1f}", f"{run['server_cpu_ms']:.1f}"]
@@ -131,21 +131,18 @@ def accuracy(epochs: int) -> None:
             shares = (rows for epoch in range(epochs) for rows in worker.batches(len(train), 128, 0, 1, epoch))
             for batch in est.pipeline(model, map(train.take, shares), inputs=demo.inputs_of, staleness=staleness):
                 demo.train_step(model, batch)
-            print(f"staleness {staleness}: test AUC {data.auc(test.label, demo.predict(model, test)):.4f}", flush=True)
+            print(f"staleness {staleness}: test AUC {data.auc(test.label, demo.predict(model, test)):.4f}")
 
 
-def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--seconds", type=float, default=60, help="duration of each case")
-    parser.add_argument("--accelerator-ms", type=float, default=50, help="length of the sleep in each step")
-    parser.add_argument("--auc", type=int, metavar="EPOCHS", help="measure accuracy after this many epochs")
-    args = parser.parse_args()
-    print(f"{report.machine()}; PyTorch {torch.__version__}", flush=True)
+def options(add: cli.Add) -> None:
+    add("--seconds", type=float, default=60, help="duration of each case")
+    add("--accelerator-ms", type=float, default=50, help="length of the sleep in each step")
+    add("--auc", type=int, metavar="EPOCHS", help="measure accuracy after this many epochs")
+
+
+def run(args: cli.Args) -> None:
+    print(f"PyTorch {torch.__version__}")
     if args.auc:
         accuracy(args.auc)
     else:
         speed(args)
-
-
-if __name__ == "__main__":
-    main()

@@ -8,6 +8,7 @@ from collections import defaultdict
 from contextlib import suppress
 from pathlib import Path
 
+MIB = 1 << 20
 #: Name prefixes of the threads that flush and compact.
 BACKGROUND_THREADS = ("flush", "compact", "rocksdb")
 
@@ -22,8 +23,12 @@ def parse_stat(text: str) -> tuple[str, float]:
     return re.sub(r"[-\d]+$", "", name), sum(map(int, rest.split()[11:13])) / os.sysconf("SC_CLK_TCK")
 
 
+def cpu_seconds(pids: list[int]) -> float:
+    return sum(parse_stat(Path(f"/proc/{pid}/stat").read_text())[1] for pid in pids)
+
+
 def sample_cpu(pids: list[int]) -> CpuSample:
-    sample = {PROCESSES: ("", sum(parse_stat(Path(f"/proc/{pid}/stat").read_text())[1] for pid in pids))}
+    sample = {PROCESSES: ("", cpu_seconds(pids))}
     for pid in pids:
         for task in Path(f"/proc/{pid}/task").iterdir():
             with suppress(FileNotFoundError, ProcessLookupError):

@@ -13,6 +13,7 @@ import pytest
 sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "bench"))
 
 import chart
+import cli
 import monitor
 import peers
 import report
@@ -75,3 +76,19 @@ def test_a_requirement_must_hold_for_every_worker_count() -> None:
 def test_the_chart_is_well_formed() -> None:
     root = ElementTree.fromstring(chart.svg([[("a < b", {"1": 2.0, "4": 0.0})]]))
     assert len(root.findall("{*}path")) == 2
+
+
+@pytest.mark.parametrize("name", cli.NAMES)
+def test_every_benchmark_has_help(name: str, capsys: pytest.CaptureFixture[str]) -> None:
+    if name in ("training", "torch-modules", "slack"):
+        pytest.importorskip("torch")
+    with pytest.raises(SystemExit, match="0"):
+        cli.main(name, "--help")
+    assert f"usage: python/bench {name} [-h] [--" in " ".join(capsys.readouterr().out.split())
+
+
+@pytest.mark.parametrize("words", ["runner", "scale shards typo", "elastic --repeats 0", "peers --systems r2"])
+def test_a_bad_argument_is_named_before_anything_runs(words: str, capsys: pytest.CaptureFixture[str]) -> None:
+    with pytest.raises(SystemExit, match="2"):
+        cli.main(*words.split())
+    assert words.split()[-1] in capsys.readouterr().err.splitlines()[-1]

@@ -1,0 +1,5 @@
+import sys
+
+import cli
+
+cli.main(*sys.argv[1:])
