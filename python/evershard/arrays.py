@@ -69,7 +69,7 @@ def _u64(value: Any) -> int:
     if number is None:
         raise TypeError
     if not -(1 << 63) <= number <= _MASK:
-        raise OverflowError(f"{number} does not fit 64 bits")
+        raise OverflowError(f"id {number} does not fit 64 bits: map it with hash_ids(str(id))")
     return number & _MASK
 
 

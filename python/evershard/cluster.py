@@ -48,7 +48,7 @@ def connect(
         urls: addresses of one or more nodes, as a list or comma-separated: ``"http://10.0.0.1:7400,http://..."``.
             The client learns the other nodes from them.
         timeout: seconds an operation may take, retries and failovers included, before it raises
-            :class:`~evershard.errors.DeadlineExceeded`.
+            :class:`~evershard.errors.DeadlineExceeded`, or :class:`~evershard.errors.PartialPush` for a push that was sent.
         connect_timeout: seconds to find a first node that answers.
         tls_ca: the cluster's CA certificate, for ``https://`` addresses; by default ``$EVERSHARD_TLS_CA``.
         token: a bearer token; by default ``$EVERSHARD_TOKEN``. It is passed to child processes, but left out of
@@ -177,7 +177,7 @@ class Cluster:
         for name, shape, dtype, optimizer, initializer in tensors:
             sizes = [int(size) for size in (np.atleast_1d(shape) if np.ndim(shape) == 0 else shape)]
             if any(size < 1 for size in sizes):
-                raise InvalidArgument(f"tensor {name!r}: sizes are at least 1, not {sizes}")
+                raise InvalidArgument(f"tensor {name!r}: each size in its shape must be at least 1, not {sizes}")
             definitions.append((name, sizes, dtype_name(dtype), _definition(optimizer), _definition(initializer)))
             known[name] = Definition(optimizer, initializer, (sizes, dtype_name(dtype)))
         try:
@@ -212,7 +212,7 @@ class Cluster:
         native = self._connection()
         definition = _definition(optimizer)
         if definition is None:
-            raise TypeError("expected an optimizer, not None: a table keeps the kind it was created with")
+            raise TypeError(f"cannot remove the optimizer of {table.name!r}: pass one of the same kind, not None")
         change = native.set_tensor_optimizer if isinstance(table, Tensor) else native.set_optimizer
         change(table._in(self, native), definition)
 
@@ -480,7 +480,7 @@ class Cluster:
     def _unsettled(self) -> _evershard.Connection:
         """The native connection of this process, made on first use."""
         if self._closed:
-            raise AlreadyClosed("the cluster was closed")
+            raise AlreadyClosed("this connection to the cluster was closed: open another with evershard.connect()")
         pid = os.getpid()
         if self._pid != pid:
             # A forked child: the parent's threads are gone, and its lock may have been held.
@@ -508,13 +508,15 @@ class Cluster:
             group = groups.setdefault(rate, {})
             if isinstance(table, Tensor):
                 if handle.number in group:
-                    raise InvalidArgument(f"tensor {table.name!r} is twice in one push")
+                    raise InvalidArgument(f"tensor {table.name!r} occurs twice in one push: combine its gradients")
                 group[handle.number] = [handle, [table._item(native, grads, *(ids or (0, None)))[1:]]]
                 continue
             parts = group.setdefault(handle.number, [handle, []])
             if parts[0].encoding != handle.encoding:
                 encodings = f"{parts[0].encoding} and {handle.encoding}"
-                raise InvalidArgument(f"table {table.name!r} is twice in one push, as {encodings}")
+                raise InvalidArgument(
+                    f"table {table.name!r} occurs twice in one push, as {encodings}: use one encoding"
+                )
             parts[1].append(table._checked(ids, grads))
         return [([_joined(handle, parts) for handle, parts in group.values()], rate) for rate, group in groups.items()]
 

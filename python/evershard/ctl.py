@@ -104,5 +104,5 @@ def _program() -> str:
         beside = "evershardctl"
     program = shutil.which(beside) or shutil.which("evershardctl")
     if program is None:
-        raise InvalidArgument("evershardctl was not found beside the evershard binary or on PATH")
+        raise InvalidArgument("evershardctl was not found: put it beside the evershard binary or on PATH")
     return program

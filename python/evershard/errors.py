@@ -99,7 +99,11 @@ class Unavailable(EvershardError, ConnectionError):
 
 
 class DeadlineExceeded(Unavailable, TimeoutError):
-    """Not done within the timeout."""
+    """The call did not complete within the timeout.
+
+    A push that raises this was not applied and never will be, so it is safe to repeat. A push that times out with an
+    unknown outcome raises :class:`PartialPush` instead.
+    """
 
 
 class Exhausted(EvershardError):
@@ -128,7 +132,7 @@ class JobAborted(EvershardError):
 
 
 class PartialPush(EvershardError):
-    """Some messages of a push were applied, others were refused or their outcome is unknown.
+    """A push was applied only in part, or the outcome of some or all of it is unknown.
 
     A push is cut into messages by shard and size, each applied whole or not at all. :meth:`retry` sends again what was
     not acknowledged. The ids are ``uint64`` arrays, without repetitions.
@@ -142,7 +146,7 @@ class PartialPush(EvershardError):
         self.applied = applied
         #: Ids whose gradients were certainly not applied.
         self.refused = refused
-        #: Ids whose outcome is not known, or that were not sent in time; `retry` settles both.
+        #: Ids whose outcome is not known, or that were not sent in time; `retry` settles both while the session lasts.
         self.unknown = unknown
         self._resume: Any = None
 
@@ -153,7 +157,11 @@ class PartialPush(EvershardError):
         be retried again, when it still cannot be acknowledged; ids that were refused are not sent again.
         """
         if self._resume is None:
-            raise InvalidArgument("nothing of this push can be sent again")
+            raise InvalidArgument(
+                "retry() has nothing to resend: the remaining ids were refused, their outcome can no longer be "
+                "determined, or this error is a copy. Push the refused ids again, and the unknown ones only if a "
+                "duplicate is acceptable"
+            )
         self._resume.retry()
 
     def __reduce__(self) -> Any:

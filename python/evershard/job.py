@@ -87,9 +87,9 @@ class Job:
                 raise InvalidArgument(f"{what} (now {given!r})")
             rank = int(given)
         if rank < 0:
-            raise InvalidArgument(f"a rank is 0 or more, not {rank}")
+            raise InvalidArgument(f"rank must be at least 0, not {rank}")
         if steps_in_flight < 0:
-            raise InvalidArgument(f"steps_in_flight is 0 or more, not {steps_in_flight}")
+            raise InvalidArgument(f"steps_in_flight must be at least 0, not {steps_in_flight}")
         native = self.cluster._connection()
         schedule = None if self._checkpoints is None else self._checkpoints.numbers()
         handle = native.join_job(
@@ -110,7 +110,7 @@ class Job:
         for job in self.cluster._connection().jobs(self.name):
             if job["name"] == self.name:
                 return job
-        raise UnknownJob(f"there is no job {self.name!r}: it is made with its first worker")
+        raise UnknownJob(f"job {self.name!r} does not exist: join it with worker() to create it")
 
     def __repr__(self) -> str:
         return f"evershard.Job({self.name!r}, workers={self.workers}, staleness={self.staleness})"
@@ -201,7 +201,7 @@ class Worker:
         """
         if not isinstance(cursor, (bytes, bytearray, memoryview)):
             # bytes(3) would be three zeros.
-            raise TypeError(f"a cursor is bytes, as str(position).encode() gives them, not {cursor!r}")
+            raise TypeError(f"cursor must be bytes, not {cursor!r}: use str(position).encode()")
         with Span("tick"):
             (self._steps or self._handle).tick(bytes(cursor), self._open_step.begin_tick())
         self._open_step.end_tick()
@@ -253,7 +253,7 @@ class Worker:
         cluster = self.job.cluster
         groups = cluster._groups(cluster._connection(), items, None, in_job=True)
         if any(lr is not None for _, lr in groups):
-            raise InvalidArgument("a worker's pushes are at the table's own learning rate")
+            raise InvalidArgument("a worker's push cannot set a learning rate: use a schedule or set_optimizer()")
         self._open_step.needs_tick = True
         for group, _ in groups:
             if self._steps is not None and not and_wait:

@@ -60,11 +60,11 @@ def from_environment(environment: Optional[Mapping[str, str]] = None) -> Launch:
     rank, world_size = _number(given, "RANK"), _number(given, "WORLD_SIZE")
     if (rank is None) != (world_size is None):
         missing = "RANK" if rank is None else "WORLD_SIZE"
-        raise InvalidArgument(f"${missing} is not set, but the other of RANK and WORLD_SIZE is")
+        raise InvalidArgument(f"${missing} is not set: set both RANK and WORLD_SIZE, or neither")
     if rank is None or world_size is None:
         rank, world_size = 0, 1
     if rank >= world_size:
-        raise InvalidArgument(f"$RANK is {rank}, but $WORLD_SIZE is {world_size}")
+        raise InvalidArgument(f"$RANK is {rank}, but $WORLD_SIZE is {world_size}: the rank must be smaller")
     local_rank = _number(given, "LOCAL_RANK")
     restarts = _number(given, "TORCHELASTIC_RESTART_COUNT")
     return Launch(rank, world_size, rank if local_rank is None else local_rank, restarts or 0)

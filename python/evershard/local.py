@@ -242,7 +242,7 @@ def free_ports(count: int) -> int:
     for port in [*range(first, 32000 - count, count), *range(20000, first, count)]:
         if all(_free(port + i) for i in range(count)):
             return port
-    raise Unavailable(f"no {count} successive free ports between 20000 and 32000")
+    raise Unavailable(f"found no {count} consecutive free ports between 20000 and 32000: pass base_port=")
 
 
 def _free(port: int) -> bool:

@@ -103,7 +103,7 @@ class StepsInFlight:
         with self._changed:
             self._raise()
             if self._is_over:
-                raise AlreadyClosed("the worker has left its job")
+                raise AlreadyClosed("the worker has left its job: rejoin with job.worker()")
             # One that was broken off is there already.
             if cursor is None or cursor != self._unheard:
                 self._calls.append(call)
@@ -116,7 +116,9 @@ class StepsInFlight:
             self._changed.wait_for(lambda: condition() or self._error is not None or self._is_over)
             self._raise()
             if not condition():
-                raise AlreadyClosed("the worker has left its job with steps in flight, which are forgotten")
+                raise AlreadyClosed(
+                    "the worker has left its job with steps in flight: rejoin, and resume from its cursor"
+                )
 
     def _raise(self) -> None:
         if self._error is not None:

@@ -115,7 +115,9 @@ class Table:
 
         Raises:
             WrongDim, LengthMismatch, NonFiniteGradient, NoOptimizer: nothing was changed.
-            DeadlineExceeded, SessionExpired, PartialPush: some of it may have been applied; the error says.
+            DeadlineExceeded: nothing was applied, and nothing will be. Push again.
+            PartialPush: some rows may have been applied, for example after a timeout of a push that was already sent.
+                Call the error's ``retry()``; pushing them again could apply them twice.
         """
         native = self.cluster._connection()
         array, rows = self._checked(ids, grads)
@@ -333,11 +335,15 @@ class Table:
     def _in(self, cluster: "Cluster", native: "_evershard.Connection") -> "_evershard.TableHandle":
         """The native handle on this connection: looked up again after a fork or unpickling."""
         if cluster is not self.cluster:
-            raise InvalidArgument(f"table {self.name!r} belongs to another cluster object")
+            raise InvalidArgument(
+                f"table {self.name!r} belongs to another cluster object: open it with this one's table()"
+            )
         if self._native is not native:
             handle = native.table(self.name)
             if handle.number != self.number or handle.dim != self.dim:
-                raise UnknownTable(f"table {self.name!r} was dropped; the one of that name now is another")
+                raise UnknownTable(
+                    f"table {self.name!r} was dropped or replaced by another: reopen it with cluster.table()"
+                )
             self._handle, self._native = handle.with_encoding(self.encoding), native
         return self._handle
 

@@ -43,7 +43,7 @@ def dtype_name(dtype: Any) -> str:
     if not isinstance(name, str):
         name = np.dtype(dtype).name
     if name not in _NUMPY:
-        raise TypeError(f"dtype is float32, float16 or bfloat16, not {dtype}")
+        raise TypeError(f"dtype must be float32, float16 or bfloat16, not {dtype}")
     return name
 
 
@@ -157,7 +157,8 @@ class Tensor:
 
         Raises:
             LengthMismatch, OutOfRange, NonFiniteGradient, NoOptimizer, InvalidArgument: nothing was changed.
-            DeadlineExceeded, SessionExpired, PartialPush: some blocks may have been changed; ids in the error are of blocks.
+            DeadlineExceeded: nothing was applied, and nothing will be. Push again.
+            PartialPush: some blocks may have changed. Call the error's ``retry()``. Its ids are block numbers.
         """
         native = self.cluster._connection()
         self.cluster._catalog.check_push_outside_job(self, lr)
@@ -208,7 +209,7 @@ class Tensor:
     def _span(self, start: int, stop: Optional[int]) -> Tuple[int, int]:
         stop = self._rows if stop is None else stop
         if start < 0 or stop < 0:
-            raise InvalidArgument(f"tensor {self.name!r}: rows are counted from 0, not {start} to {stop}")
+            raise InvalidArgument(f"tensor {self.name!r}: start and stop must be at least 0, not {start} and {stop}")
         return int(start), int(stop)
 
     def _pull(self, span: Tuple[int, int], shape: Tuple[int, ...], out: Optional[np.ndarray]) -> np.ndarray:
@@ -256,11 +257,15 @@ class Tensor:
     def _in(self, cluster: "Cluster", native: "_evershard.Connection") -> "_evershard.TensorHandle":
         """The native handle on this connection: looked up again after a fork or unpickling."""
         if cluster is not self.cluster:
-            raise InvalidArgument(f"tensor {self.name!r} belongs to another cluster object")
+            raise InvalidArgument(
+                f"tensor {self.name!r} belongs to another cluster object: open it with this one's tensor()"
+            )
         if self._native is not native:
             handle = native.tensor(self.name)
             if handle.number != self.number:
-                raise UnknownTable(f"tensor {self.name!r} was dropped; the one of that name now is another")
+                raise UnknownTable(
+                    f"tensor {self.name!r} was dropped or replaced by another: reopen it with cluster.tensor()"
+                )
             self._handle, self._native = handle.with_encoding(self.encoding), native
         return self._handle
 

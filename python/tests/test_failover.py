@@ -1,6 +1,7 @@
 """Servers die while Python pushes: every acknowledged push is there once, and a cluster that is gone is a typed error."""
 
 import collections
+import contextlib
 import os
 import signal
 import threading
@@ -80,3 +81,39 @@ def test_a_retry_that_was_broken_off_can_be_made_again(binary, tmp_path):
         except es.PartialPush as again:
             again.retry()
         assert cluster.table("t").pull([1])[0, 0] == -2
+
+
+@contextlib.contextmanager
+def frozen(cluster):
+    os.kill(cluster.pid(1), signal.SIGSTOP)
+    try:
+        yield
+    finally:
+        os.kill(cluster.pid(1), signal.SIGCONT)
+
+
+def test_a_push_that_times_out_says_whether_it_is_safe_to_repeat(binary, tmp_path):
+    """Each push has its own decimal digit, so the sum shows how often each was applied."""
+    with es.local(1, 1, str(tmp_path)) as cluster, es.connect(cluster.endpoints, timeout=4.0) as client:
+        cluster.create_table("t", dim=1, optimizer=es.SGD(lr=1.0), initializer=es.Zeros())
+        table = client.table("t")
+
+        # The first push needs a session, so it is never sent.
+        with frozen(cluster), pytest.raises(es.DeadlineExceeded, match="push"):
+            table.push([1], [[1.0]])
+        table.push([1], [[10.0]])
+        assert table.pull([1])[0, 0] == -10
+
+        with frozen(cluster), pytest.raises(es.PartialPush) as sent:
+            table.push([1], [[100.0]])
+        assert not isinstance(sent.value, es.Unavailable)
+        assert list(sent.value.unknown) == [1]
+        sent.value.retry()
+        assert table.pull([1])[0, 0] == -110
+
+        with client.job("j", 1, lease=60.0).worker(0) as worker:
+            worker.push(table, [1], [[1000.0]])
+            with frozen(cluster), pytest.raises(es.DeadlineExceeded):
+                worker.push(table, [1], [[10000.0]])
+            worker.tick()
+        assert table.pull([1])[0, 0] == -1110

@@ -73,7 +73,7 @@ class Accumulation:
         if self._target is None:
             self._target = (cluster, worker)
         elif self._target[0] is not cluster or self._target[1] is not worker:
-            raise ValueError("the worker (or the cluster) of a module may not change while its gradients accumulate")
+            raise ValueError("a module's worker or cluster changed inside accumulate(): set it before the block")
         for table, ids, rows, lr in items:
             key = (table.number, table.encoding, lr)
             if key in self._sums and ids is None:
@@ -87,7 +87,7 @@ class Accumulation:
 
     def __enter__(self) -> "Accumulation":
         if self._owner.accumulation is not None:
-            raise RuntimeError("this module accumulates already: accumulate() does not nest")
+            raise RuntimeError("accumulate() does not nest: end this module's open block first")
         self._owner.accumulation = self
         return self
 

@@ -105,15 +105,18 @@ class DenseParameters(Member):
         names = [next(place.full_name for place in places if place.number == number) for number in range(len(initial))]
         for parameter, of in zip(initial, names):
             if parameter.dtype not in _DTYPES:
-                raise TypeError(f"parameter {of} is of {parameter.dtype}: a tensor is of float32, float16 or bfloat16")
+                raise TypeError(f"parameter {of} has dtype {parameter.dtype}: cast it to float32, float16 or bfloat16")
         if optimizer is None:
             try:
                 tensors = [cluster.tensor(f"{name}.{of}") for of in names]
             except UnknownTable as error:
-                raise UnknownTable(f"{error}: with an optimizer= the tensors are created here") from None
+                raise UnknownTable(f"{error}: pass optimizer= to create the tensors") from None
             for tensor, parameter in zip(tensors, initial):
                 if tensor.shape != tuple(parameter.shape) or tensor.dtype != _DTYPES[parameter.dtype]:
-                    raise ValueError(f"the module has {list(parameter.shape)} of {parameter.dtype} for {tensor!r}")
+                    raise ValueError(
+                        f"cannot open {tensor!r}, because the module has the shape {list(parameter.shape)} and dtype "
+                        f"{parameter.dtype}: build the module that was trained, or use another name"
+                    )
         else:
             tensors = cluster._create_tensors(
                 [(f"{name}.{of}", p.shape, p.dtype, optimizer, None) for p, of in zip(initial, names)]

@@ -88,9 +88,14 @@ def _worker_of(request: Request, group: Any) -> Any:
     worker = getattr(group, "worker", None) or request.member._current_worker()
     if worker is not None:
         if request.lr is not None and request.member._optimizer is None:
-            raise ValueError("lr= is not for a worker's pushes, which are summed: give the table a schedule")
+            raise ValueError(
+                f"a worker cannot push to {request.table.name!r} with lr=: remove it, and give the table a schedule"
+            )
         if worker.job.cluster is not request.table.cluster:
-            raise ValueError("the worker's job must be of the cluster that the tables are in")
+            raise ValueError(
+                f"table {request.table.name!r} and the worker use different connections: call job() of the cluster "
+                "object that opened the table"
+            )
     return worker
 
 

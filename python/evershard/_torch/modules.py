@@ -309,11 +309,11 @@ class EmbeddingGroup(Accumulating, nn.Module):
             if part.worker is not None and part.worker is not self.worker:
                 # Its gradients would be pushed past the worker's steps.
                 raise ValueError(
-                    "a part of this group has a worker, and the group has not, or another: set that of the group"
+                    "a module's worker differs from its EmbeddingGroup's: set only the worker of the group"
                 )
         unknown = [name for name in inputs if name not in self.embeddings]
         if unknown:
-            raise KeyError(f"no such embedding in the group: {', '.join(unknown)}")
+            raise KeyError(f"the group has no embedding {', '.join(unknown)}: choose from {list(self.embeddings)}")
         members = [(self.embeddings[name], value) for name, value in inputs.items()]
         requests = requests_for([(one, arguments_of(value, isinstance(one, EmbeddingBag))) for one, value in members])
         if self.dense is not None:

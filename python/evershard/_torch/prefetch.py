@@ -62,9 +62,12 @@ class Prefetched:
             ValueError: for another group, or for a step of a job that must not read behind its last step.
         """
         if group is not self._group:
-            raise ValueError("these rows were prefetched for another EmbeddingGroup")
+            raise ValueError("these rows were prefetched for another EmbeddingGroup: use the one given to Prefetch")
         if self._ahead and _in_step(group.worker):
-            raise ValueError("rows pulled ahead are not for a job with a staleness of 0: set the worker before prefetching")
+            raise ValueError(
+                "a job with a staleness of 0 cannot use prefetched rows: set the group's worker before creating "
+                "Prefetch"
+            )
         return self._rows
 
 
@@ -89,7 +92,7 @@ class Prefetch:
         depth: int = 1,
     ):
         if depth < 0:
-            raise ValueError(f"depth is 0 or more, not {depth}")
+            raise ValueError(f"depth must be at least 0, not {depth}")
         worker = group.worker
         #: Batches that are pulled ahead: 0 in a job with a staleness of 0.
         self.depth = 0 if _in_step(worker) else depth
@@ -253,4 +256,7 @@ def _refuse_what_learns(inputs: Mapping[str, Any]) -> None:
     for name, value in inputs.items():
         for part in value if isinstance(value, (tuple, list)) else (value,):
             if getattr(part, "requires_grad", False):
-                raise ValueError(f"input {name!r} requires a gradient: it cannot be made ahead of the step that changes it")
+                raise ValueError(
+                    f"cannot prefetch input {name!r}, which requires a gradient: detach it, or call the group without "
+                    "Prefetch"
+                )

@@ -40,18 +40,18 @@ def _table(table, cluster, dim, optimizer, initializer):
     """The table given, or the one of that name: created when an optimizer is given, else looked up."""
     if isinstance(table, str):
         if cluster is None:
-            raise ValueError(f"table={table!r} is a name: say in which cluster=, or give an evershard.Table")
+            raise ValueError(f"cannot open table {table!r} by name without cluster=: pass it, or an evershard.Table")
         if optimizer is None:
             try:
                 table = cluster.table(table)
             except UnknownTable as error:
-                raise UnknownTable(f"{error}: with an optimizer= it is created here") from None
+                raise UnknownTable(f"{error}: pass optimizer= to create it") from None
         else:
             if dim is None:
                 raise ValueError(f"creating table {table!r} needs embedding_dim")
             table = cluster.create_table(table, dim=dim, optimizer=optimizer, initializer=initializer)
     elif optimizer is not None or initializer is not None:
-        raise ValueError("optimizer= and initializer= are for a table given by its name")
+        raise ValueError("optimizer= and initializer= do not apply to an open Table: omit them, or pass its name")
     if dim is not None and dim != table.dim:
         raise ValueError(f"embedding_dim is {dim}, but table {table.name!r} has dim {table.dim}")
     return table

@@ -89,7 +89,10 @@ def load(module: Any, weight: torch.Tensor | None, saved: Any) -> None:
     record, checkpoints = decode(saved), module._checkpoints
     in_place.unloaded.discard(module.table.name)
     if saved is not None and (not isinstance(record, dict) or not {"table", "number", "dim"} <= record.keys()):
-        raise ValueError(f"this is not what an evershard.torch module saves: {record!r}")
+        raise ValueError(
+            f"the _extra_state for table {module.table.name!r} is not what evershard.torch saves: load an unchanged "
+            f"state_dict(), not {record!r}"
+        )
     # Rows beside a record of neither kind were added by the caller, and load like those of a plain state.
     is_ours = saved is not None and record["table"] == module.table.name and record.keys() & {"origin", "checkpoint"}
     if is_ours or (saved is not None and weight is None):
@@ -127,7 +130,10 @@ def _reopen(module: Any, record: dict[str, Any], must_have_rows: bool) -> None:
     ``restore(tables=...)`` gives a table a new number, so a different number alone is not an error.
     """
     if record["table"] != module.table.name:
-        raise ValueError(f"the state is of table {record['table']!r}, but the module has table {module.table.name!r}")
+        raise ValueError(
+            f"the state is of table {record['table']!r}, but the module has table {module.table.name!r}: build the "
+            "module with the saved name"
+        )
     module._reopen_all()
     table = module.table
     if record["dim"] != table.dim:

@@ -45,7 +45,7 @@ def main() -> int:
     options = parser.parse_args()
     endpoints = os.environ.get("EVERSHARD_ENDPOINTS")
     if not options.reference and not endpoints:
-        parser.error("EVERSHARD_ENDPOINTS names no cluster; --reference needs none")
+        parser.error("set EVERSHARD_ENDPOINTS to the cluster's addresses, or pass --reference")
 
     torch.set_num_threads(1)
     data.ensure_wheel()
@@ -77,7 +77,7 @@ def train(endpoints: str, options: argparse.Namespace) -> int:
         problems.append(f"{audit['doubled_units']} units were applied twice ({audit['doubled_rows']} rows)")
     if expected not in (None, bits):
         what = f"{bits.strip()}; {options.bits} has {expected.strip()}"
-        problems.append(f"the model has other bits than undisturbed: {what}")
+        problems.append(f"the model differs from that of the undisturbed run: {what}")
     if problems:
         return fail(name, problems)
     if expected is None:
