@@ -9,6 +9,7 @@ rebuild   the step rate while the replicas of a permanently lost node are rebuil
 from __future__ import annotations
 
 import shutil
+import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
@@ -152,3 +153,7 @@ CASES = {
     "split": partial(waits, "split", split_shard),
     "rebuild": rebuild,
 }
+
+
+if __name__ == "__main__":
+    cli.main("elastic", *sys.argv[1:])

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 import statistics
+import sys
 import time
 
 import cli
@@ -34,3 +35,7 @@ def run(args: cli.Args) -> None:
     print(
         f"longest step over {args.kills} kills: p50 {statistics.median(gaps):.0f} ms, max {max(gaps):.0f} ms"
     )
+
+
+if __name__ == "__main__":
+    cli.main("failover", *sys.argv[1:])

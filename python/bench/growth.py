@@ -6,6 +6,7 @@ are duplicates. The runs are short and show trends; `make bench-peers` measures 
 
 from __future__ import annotations
 
+import sys
 import tempfile
 from dataclasses import asdict, replace
 from pathlib import Path
@@ -93,3 +94,7 @@ def run(args: cli.Args) -> None:
     print(report.table(["varied", *(title for _, title, _ in COLUMNS)], rows))
     args.svg.write_text(chart.svg(panels))
     print(f"chart: {args.svg}")
+
+
+if __name__ == "__main__":
+    cli.main("growth", *sys.argv[1:])

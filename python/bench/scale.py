@@ -285,3 +285,7 @@ def options(add: cli.Add) -> None:
 
 CASES = {case.__name__: case for case in (shards, workers, failover, pause, memory, tls, stability)}
 OPTIONAL = ["stability"]
+
+
+if __name__ == "__main__":
+    cli.main("scale", *sys.argv[1:])

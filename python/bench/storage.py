@@ -8,6 +8,7 @@ hours     resident memory under changing loads, with 20 % of the table in memory
 
 from __future__ import annotations
 
+import sys
 import itertools
 import time
 from collections.abc import Callable
@@ -116,3 +117,7 @@ def options(add: cli.Add) -> None:
 def run(args: cli.Args) -> None:
     for name in args.parts:
         PARTS[name](args)
+
+
+if __name__ == "__main__":
+    cli.main("storage", *sys.argv[1:])
