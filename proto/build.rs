@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-const FILES: [&str; 13] = [
+const FILES: [&str; 14] = [
     "evershard/v1/parameter.proto",
     "evershard/v1/admin.proto",
     "evershard/v1/checkpoint.proto",
@@ -15,6 +15,7 @@ const FILES: [&str; 13] = [
     "evershard/v1/cluster.proto",
     "evershard/v1/search.proto",
     "evershard/v1/namespace.proto",
+    "evershard/v1/import.proto",
     "evershard/v1/monitor.proto",
 ];
 

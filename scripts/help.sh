@@ -29,7 +29,7 @@ Evershard: a parameter server for distributed ML training that does not lose any
   make bench-top-k     top-k search beside NumPy, and the push rate meanwhile
   make bench-sharing   a light job's step rate while another namespace saturates the cluster
   make bench-large     a 15 GiB table in 2 GiB of memory, moves and splits of large shards (30 minutes, 50 GiB of disk)
-  make bench-torch-modules, bench-steps, bench-slack, bench-increments, bench-checkpoint-cost    see docs/reference/performance.md
+  make bench-torch-modules, bench-steps, bench-slack, bench-increments, bench-checkpoint-cost, bench-text-import    see docs/reference/performance.md
   make chaos    every row of the fault matrix at full length (ROW=7 for one): kills, partitions, power cuts, disks, clocks, damage
   make explore  generated histories of every operation and fault for MINUTES=45 minutes, checked against a model (ARGS=--help)
   make soak     the demo's model trained under every fault for HOURS=8 hours, with curves of what the servers take (docs/operations/chaos-testing.md)

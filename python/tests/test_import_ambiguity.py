@@ -87,4 +87,22 @@ def test_a_repeated_key_is_named(ctl):
 
 
 def test_a_single_line_is_not_an_empty_table(ctl):
-    assert "no rows" in ctl.refuses(write("a", "id,d0,d1\n"))
+    assert "no rows" in ctl.refuses(write("a", "the,0.5x,0.25x\n"))
+
+
+def test_a_header_alone_is_an_empty_table(ctl):
+    assert ctl.load(write("a", "id,d0,d1\n"), "--dry-run")["shape"] == [0, 2]
+    assert "--header" in ctl.refuses(write("a", "id,0.5/0.25\n"))
+
+
+def test_an_empty_inner_column_may_be_a_dimension(ctl):
+    assert "--array" in ctl.refuses(write("a", lines("{},,{},{},{},{}")))
+    ctl.reads("a", "--array", "c3..c6")
+
+
+@pytest.mark.parametrize("cell", ["nan", "1e39", "", "0.5 1", "0.12345x7890123", "0.1234x6789"])
+@pytest.mark.parametrize("form", ["id,d0,d1\n|{},{},0.25\n", 'id,v\n|{},"[{}, 0.25]"\n'])
+def test_one_bad_value_after_many_plain_rows(ctl, form, cell):
+    header, row = form.split("|")
+    rows = [row.format(key, 0.5) for key in range(9000)]
+    assert "900" in ctl.refuses(write("a", "".join([header, *rows, row.format(9000, cell)])))

@@ -132,7 +132,10 @@ def test_torch_save(ctl, torch, options):
     ctl.reads(saved({"items": IDS.tolist(), "v": rows}))
     ctl.reads(saved({"words": WORDS, "v": rows}), "--hash-ids", ids=es.hash_ids(WORDS))
     assert "NumPy" in ctl.refuses(saved({"items": IDS, "v": rows}))
-    assert "contiguous" in ctl.refuses(saved(rows[:, :2]))
+    pairs = torch.tensor([NUMBERS.tolist(), IDS.tolist()]).T.contiguous()
+    ctl.reads(saved({"ids": pairs[::2, 1], "v": rows[::2, 1:3]}), ids=IDS[::2], vectors=VECTORS[::2, 1:3])
+    ctl.reads(saved(torch.cat([rows, torch.ones(6, 200_000)], 1)[:, :4]), ids=NUMBERS)
+    assert "contiguous" in ctl.refuses(saved(rows[:1].expand(6, 4)))
     assert "torch.stack" in ctl.refuses(saved(dict(zip(IDS.tolist(), rows))))
 
 
@@ -175,3 +178,12 @@ def test_corrupt_files_of_real_writers_do_not_crash(ctl, torch, name, form):
             content[at] = rng.choice([0, 127, 255, rng.randrange(256)])
         done = ctl.run("table", "import", write("a", bytes(content)), "--table", name, "--dry-run")
         assert done.returncode in (0, 1) and "panicked" not in done.stderr, done.stderr
+
+
+def test_parquet_with_a_writers_private_metadata(ctl):
+    content = write("a", {"bias": VECTORS[:, 0]}, use_dictionary=False, write_statistics=False).read_bytes()
+    # After data_page_offset: a dictionary offset of 0. It moves the following fields to numbers with other types.
+    before, after = content[:-8].split(b"\x26\x08\x49")
+    length = int.from_bytes(content[-8:-4], "little") + 2
+    content = before + b"\x26\x08\x26\x00\x49" + after + length.to_bytes(4, "little") + b"PAR1"
+    ctl.reads(write("a", content), ids=NUMBERS, vectors=VECTORS[:, :1])

@@ -7,6 +7,8 @@ import numpy as np
 import pytest
 from table_files import IDS, VECTORS, Ctl, pa, write
 
+import evershard as es
+
 # A child's peak memory starts at its parent's, so a small process has to start the import.
 MEASURE = """
 import resource, subprocess, sys
@@ -96,3 +98,25 @@ def test_a_page_that_declares_two_gigabytes(ctl):
     assert content[4] == content[6] == 0x15 and content[7] < 0x80
     content[7:8] = b"\xfe\xff\xff\xff\x0f"
     assert "128 MiB" in dry_run(ctl, write("a.parquet", bytes(content)), code=1, mebibytes=100)
+
+
+def test_a_column_in_one_large_page(ctl):
+    options = {"data_page_size": 1 << 30, "max_rows_per_page": 1 << 30, "row_group_size": 1 << 30}
+    write("a.parquet", {"bias": pa.array(np.full(17 << 20, 0.5))}, use_dictionary=False, **options)
+    assert f"{17 << 20} rows" in dry_run(ctl, "a.parquet", seconds=60)
+
+
+def test_a_dry_run_checks_the_quota_and_the_role(binary, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    with es.local(1, 1, durability="memory", tls=True) as cluster:
+        ctl, certs = Ctl(binary, cluster, "t"), cluster.dir / "certs"
+        monkeypatch.setenv("EVERSHARD_TLS_CA", str(certs / "ca.crt"))
+        monkeypatch.setenv("EVERSHARD_TOKEN_FILE", str(certs / "admin.token"))
+        ctl.json("namespace", "set-quota", "default", "--bytes=100", "--tables=1")
+        fits, large = write("a.npy", VECTORS), write("b.npy", np.ones((7, 4)))
+        for flags in (["--dry-run"], []):
+            assert "100 bytes, with 112" in ctl.refuses(large, *flags)
+            assert "train" in ctl.refuses(fits, "--token-file", certs / "read.token", *flags)
+        for _ in range(2):
+            assert ctl.load(fits, "--optimizer", "sgd")["rows"] == 6
+        assert "1 tables" in Ctl(binary, cluster, "u").refuses(fits, "--dry-run")

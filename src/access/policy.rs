@@ -39,6 +39,7 @@ pub fn of_method(path: &str) -> Need {
         ("AdminService", "CreateTable" | "SetOptimizer" | "OpenSession" | "RenewSession")
         | ("CheckpointService", "CreateCheckpoint")
         | ("ClusterService", "GetSplitOutcome")
+        | ("ImportService", "CheckImport")
         | ("JobService", "CreateJob" | "JoinJob" | "RenewWorker" | "LeaveJob" | "RemoveJob")
         | ("JobService", "Tick" | "ArriveAtStep" | "CompleteStep" | "LeasePartition")
         | ("ParameterService", "Push" | "PushPull" | "ReportNonFinite")

@@ -20,10 +20,10 @@ use tokio_util::sync::CancellationToken;
 
 use crate::config::ServerConfig;
 use crate::error::RequestError;
-use crate::group::{Proposer, VersionGate, expect_short_name};
+use crate::group::{Proposer, VersionGate, accepted, expect_short_name};
 use crate::memory::TABLE_BYTES;
 use crate::meta::cluster_version::definition_entries;
-use crate::meta::state::{find_table, serving};
+use crate::meta::state::{apply_create_table, find_table, serving};
 use crate::model::{TableSchema, needed_cluster_version};
 use crate::replica::MetaView;
 use crate::ticker::sleep_unless;
@@ -61,16 +61,8 @@ impl Catalog {
     /// # Errors
     /// INVALID for a definition that makes no sense or that a node's build does not know, CONFLICT for another one under the same name.
     pub async fn create_table(&self, definition: TableDefinition) -> Result<TableDescription, RequestError> {
-        self.view.require_cluster()?;
         let deadline = Instant::now() + DEADLINE;
-        let schema =
-            TableSchema::new(0, &definition).map_err(|e| RequestError::new(e.kind(), e.to_string()))?;
-        let is_tensor = schema.tensor().is_some();
-        if definition.kind() == TableKind::Dense && !is_tensor {
-            let what = format!("tensor {}: a table of kind DENSE needs a shape", definition.name);
-            return Err(RequestError::new(ErrorKind::Invalid, what));
-        }
-        self.expect_room(&definition.name)?;
+        let is_tensor = self.validate(&definition)?.tensor().is_some();
         self.versions.require_cluster_version(needed_cluster_version(&definition), deadline).await?;
         let create = CreateTable { definition: Some(definition) };
         let create = if is_tensor { Command::CreateTensor(create) } else { Command::CreateTable(create) };
@@ -83,6 +75,28 @@ impl Catalog {
             self.tell_shards(&table, false, deadline).await?;
         }
         Ok(table)
+    }
+
+    /// Fails as [`Catalog::create_table`] would for a new table, but on a copy of the meta state.
+    pub(crate) fn try_create(&self, definition: &TableDefinition) -> Result<TableSchema, RequestError> {
+        let (schema, mut state) = (self.validate(definition)?, MetaState::clone(&self.view.meta_state()));
+        if find_table(&state, &definition.name).is_none() {
+            state.cluster_version = state.cluster_version.max(needed_cluster_version(definition));
+            accepted(apply_create_table(&mut state, CreateTable { definition: Some(definition.clone()) }))?;
+        }
+        Ok(schema)
+    }
+
+    fn validate(&self, definition: &TableDefinition) -> Result<TableSchema, RequestError> {
+        self.view.require_cluster()?;
+        let schema =
+            TableSchema::new(0, definition).map_err(|e| RequestError::new(e.kind(), e.to_string()))?;
+        if definition.kind() == TableKind::Dense && schema.tensor().is_none() {
+            let what = format!("tensor {}: a table of kind DENSE needs a shape", definition.name);
+            return Err(RequestError::new(ErrorKind::Invalid, what));
+        }
+        self.expect_room(&definition.name)?;
+        Ok(schema)
     }
 
     /// Refuses a new table if the tables alone would take over half of the fullest node's memory budget. Nodes are assumed

@@ -104,7 +104,7 @@ pub(super) fn push_bodies(
             refuse(
                 ErrorKind::TooLarge,
                 format!(
-                    "one push sends at most {PUSH_BODY_BYTES_HARD_MAX} bytes to a shard, not {}: split it",
+                    "one push sends at most {PUSH_BODY_BYTES_HARD_MAX} bytes to a shard, not {}: push fewer rows, or use the Python or Rust client for a tensor",
                     bytes.len()
                 ),
             )

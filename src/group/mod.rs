@@ -10,4 +10,5 @@ pub use boot_clock::Moment;
 pub use cluster_version::VersionGate;
 pub(crate) use limits::{ADDRESS_BYTES_MAX, expect_short, expect_short_name};
 pub use proposer::Proposer;
+pub(crate) use proposer::accepted;
 pub use read_index::{Freshness, ReadIndex};

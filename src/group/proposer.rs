@@ -198,15 +198,20 @@ impl Proposer {
         let answer = self.propose(META_GROUP, bytes.into(), deadline).await?;
         let outcome = MetaOutcome::decode(answer)
             .map_err(|e| RequestError::new(ErrorKind::Internal, format!("the meta group's answer: {e}")))?;
-        if outcome.error.is_empty() {
-            return Ok(outcome);
-        }
-        let named = i32::try_from(outcome.kind).ok().and_then(|kind| ErrorKind::try_from(kind).ok());
-        let kind = match named {
-            _ if outcome.conflict => ErrorKind::Conflict,
-            None | Some(ErrorKind::Unspecified) => ErrorKind::Invalid,
-            Some(kind) => kind,
-        };
-        Err(RequestError::new(kind, outcome.error))
+        accepted(outcome)
     }
+}
+
+/// Turns a refusal of the meta group into an error.
+pub(crate) fn accepted(outcome: MetaOutcome) -> Result<MetaOutcome, RequestError> {
+    if outcome.error.is_empty() {
+        return Ok(outcome);
+    }
+    let named = i32::try_from(outcome.kind).ok().and_then(|kind| ErrorKind::try_from(kind).ok());
+    let kind = match named {
+        _ if outcome.conflict => ErrorKind::Conflict,
+        None | Some(ErrorKind::Unspecified) => ErrorKind::Invalid,
+        Some(kind) => kind,
+    };
+    Err(RequestError::new(kind, outcome.error))
 }

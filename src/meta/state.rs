@@ -131,7 +131,7 @@ fn without_tensor(mut create: v1::CreateTable) -> v1::CreateTable {
     create
 }
 
-fn apply_create_table(state: &mut MetaState, create: v1::CreateTable) -> MetaOutcome {
+pub(crate) fn apply_create_table(state: &mut MetaState, create: v1::CreateTable) -> MetaOutcome {
     let Some(definition) = create.definition else { return refused("create_table without a definition") };
     if let Err(error) = TableSchema::new(0, &definition) {
         return refused(error.to_string());

@@ -8,13 +8,13 @@ use std::time::{Duration, Instant};
 
 use derive_new::new;
 use evershard_proto::namespace::{Scope, split};
-use evershard_proto::v1::{ErrorKind, MetaState, NamespaceUsage};
+use evershard_proto::v1::{ErrorKind, MetaState, MetaTable, NamespaceUsage};
 use parking_lot::Mutex;
 
 use super::Replicas;
 use crate::error::RequestError;
 use crate::meta::namespaces;
-use crate::meta::state::serving;
+use crate::meta::state::{find_table, serving};
 
 /// A count is reused for this long, or longer if that keeps counting under 2% of a core.
 const REUSED_FOR: Duration = Duration::from_millis(10);
@@ -31,7 +31,7 @@ impl Usage {
     pub(crate) fn list(&self, state: &MetaState) -> Vec<NamespaceUsage> {
         let describe = |scope: &Scope| NamespaceUsage {
             name: scope.to_string(),
-            bytes: self.bytes(state, scope),
+            bytes: self.bytes(state, namespaces::tables(state, scope)),
             tables: namespaces::tables(state, scope).count() as u32,
             jobs: namespaces::jobs(state, scope).count() as u32,
             quota: namespaces::quota(state, scope.as_str()).cloned(),
@@ -47,7 +47,7 @@ impl Usage {
         };
         let known = self.counted.lock().get(name).filter(|(_, until)| now < *until).map(|(bytes, _)| *bytes);
         let bytes = known.unwrap_or_else(|| {
-            let bytes = self.bytes(state, &Scope::of(table));
+            let bytes = self.bytes(state, namespaces::tables(state, &Scope::of(table)));
             let mut counted = self.counted.lock();
             counted.retain(|_, (_, until)| now < *until);
             counted.insert(
@@ -60,8 +60,25 @@ impl Usage {
             .map_or(Ok(()), |what| Err(RequestError::new(ErrorKind::TooLarge, what)))
     }
 
-    fn bytes(&self, state: &MetaState, scope: &Scope) -> u64 {
-        let tables: Vec<u32> = namespaces::tables(state, scope).map(|table| table.number).collect();
+    /// Refuses if the namespace is over its quota, or would be with `bytes` in this table.
+    pub(crate) fn check_growth(
+        &self,
+        state: &MetaState,
+        table: &str,
+        bytes: u64,
+    ) -> Result<(), RequestError> {
+        self.check(state, table)?;
+        let scope = Scope::of(table);
+        let Some(quota) = namespaces::quota(state, scope.as_str()) else { return Ok(()) };
+        let own = find_table(state, table).map(|table| table.number);
+        let others =
+            self.bytes(state, namespaces::tables(state, &scope).filter(|table| Some(table.number) != own));
+        namespaces::excess(scope.as_str(), "bytes", others.saturating_add(bytes), quota.bytes)
+            .map_or(Ok(()), |what| Err(RequestError::new(ErrorKind::TooLarge, what)))
+    }
+
+    fn bytes<'a>(&self, state: &MetaState, tables: impl Iterator<Item = &'a MetaTable>) -> u64 {
+        let tables: Vec<u32> = tables.map(|table| table.number).collect();
         let (mut bytes, mut covered) = (0.0, 0.0);
         for group in serving(state) {
             let Some(replica) = self.replicas.shard(group.group).ok().filter(|it| it.is_complete()) else {

@@ -9,6 +9,7 @@ use evershard_proto::limits::MESSAGE_BYTES_MAX;
 use evershard_proto::v1::admin_service_server::AdminServiceServer;
 use evershard_proto::v1::checkpoint_service_server::CheckpointServiceServer;
 use evershard_proto::v1::cluster_service_server::ClusterServiceServer;
+use evershard_proto::v1::import_service_server::ImportServiceServer;
 use evershard_proto::v1::job_service_server::JobServiceServer;
 use evershard_proto::v1::monitor_service_server::MonitorServiceServer;
 use evershard_proto::v1::namespace_service_server::NamespaceServiceServer;
@@ -59,8 +60,8 @@ use crate::replica::{
 };
 use crate::scrub::{Repairer, ScrubCoordinator, ScrubScheduler};
 use crate::service::{
-    AdminDoor, CheckpointDoor, ClientBounds, ClusterHandler, JobDoor, MonitorHandler, NamespaceHandler,
-    NodeDoor, ParameterDoor, ParameterRoutes, ReadPool, RelayedSteps, SearchHandler,
+    AdminDoor, CheckpointDoor, ClientBounds, ClusterHandler, ImportHandler, JobDoor, MonitorHandler,
+    NamespaceHandler, NodeDoor, ParameterDoor, ParameterRoutes, ReadPool, RelayedSteps, SearchHandler,
 };
 use crate::telemetry::{Exporter, Readiness};
 
@@ -263,6 +264,7 @@ pub(super) fn assemble(
     let cluster =
         ClusterServiceServer::new(wire!(ClusterHandler(recovery, liveness, raft_host, view, placement)));
     let table = TableServiceServer::new(wire!(Gateway(view, peers, liveness, usage)));
+    let import = ImportServiceServer::new(wire!(ImportHandler(view, catalog, usage)));
     let addresses = Arc::clone(&view);
     let is_elsewhere: IsElsewhere = Arc::new(move |dialled| addresses.is_another_node(dialled));
     let known: KnownCluster = Arc::new(move || view.meta_state());
@@ -287,6 +289,7 @@ pub(super) fn assemble(
     let routes = Routes::new(lanes)
         .add_service(MonitorServiceServer::new(wire!(MonitorHandler(exporter, readiness, elections))))
         .add_service(NamespaceServiceServer::new(namespaces))
+        .add_service(import)
         .add_service(table.max_decoding_message_size(bounded))
         .add_service(InterceptedService::new(search.max_decoding_message_size(bounded), admit.clone()))
         .add_service(InterceptedService::new(cluster, admit.clone()))

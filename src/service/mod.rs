@@ -12,6 +12,7 @@ mod cold_reads;
 mod exchange;
 #[cfg(test)]
 mod fuzz;
+mod import;
 mod job;
 
 mod monitor;
@@ -35,6 +36,7 @@ pub use crate::peer::LateRaftService;
 pub use admin::AdminDoor;
 pub use checkpoint::CheckpointDoor;
 pub(crate) use cluster::ClusterHandler;
+pub(crate) use import::ImportHandler;
 pub use job::JobDoor;
 pub(crate) use monitor::MonitorHandler;
 pub use namespace::NamespaceHandler;

@@ -95,11 +95,31 @@ pub(crate) struct Array {
     pub(crate) blob: Blob,
     /// Decompressed bytes before the elements.
     pub(crate) head: u64,
+    /// Of a slice of a row-major array, in elements. Empty if the elements are adjacent.
+    pub(crate) strides: Vec<u64>,
+}
+
+/// The elements from the first of a slice to its last. `None` unless they are stored once each, in row-major order.
+pub(crate) fn span(shape: &[u64], strides: &[u64]) -> Option<u64> {
+    shape.iter().zip(strides).try_rfold(1, |inner: u64, (size, stride)| {
+        size.checked_sub(1)?
+            .checked_mul(*stride)?
+            .checked_add(inner)
+            .filter(|_| *size == 1 || *stride >= inner)
+    })
+}
+
+fn is_in_slice(offset: u64, shape: &[u64], strides: &[u64]) -> bool {
+    let mut steps = shape.iter().zip(strides).filter(|(size, _)| **size > 1);
+    steps.try_fold(offset, |rest, (size, stride)| (rest / stride < *size).then(|| rest % stride)) == Some(0)
 }
 
 impl Array {
     /// Bytes of its elements; `None`: more than can be.
     pub(crate) fn element_bytes(&self) -> Option<u64> {
+        if !self.strides.is_empty() {
+            return span(&self.shape, &self.strides)?.checked_mul(self.dtype.bytes() as u64);
+        }
         let sizes = self.shape.iter().copied().chain([self.dtype.bytes() as u64]);
         sizes.into_iter().try_fold(1_u64, u64::checked_mul)
     }
@@ -118,7 +138,7 @@ impl Array {
 
     /// The elements in the file's order. The checksum is verified before the last chunk is returned.
     fn read<T: 'static>(&self, convert: Convert<T>, chunk: usize) -> Result<Chunks<T>, ImportError> {
-        let Array { name, dtype, said, blob, head, .. } = self.clone();
+        let Array { name, dtype, said, blob, head, shape, strides, .. } = self.clone();
         let path = blob.path.clone();
         let wrong = move |reason: &str| malformed(&path, format!("array {name}: {reason}"));
         if dtype == Dtype::Other {
@@ -131,15 +151,25 @@ impl Array {
             .map_err(failed(&blob.path, "read"))?;
         let (size, is_big_endian) = (dtype.bytes(), said.starts_with('>'));
         let (mut left, mut buffer) = (self.element_bytes().unwrap_or(0), Vec::new());
+        let mut offsets = 0..;
         Ok(chunks::from_fn(move || {
-            let bytes = left.min(chunk.next_multiple_of(size) as u64);
-            read_bytes(&mut input, bytes, &mut buffer).map_err(|error| wrong(&error.to_string()))?;
-            left -= bytes;
-            if left == 0 && blob.crc32.is_some() {
-                std::io::copy(&mut input, &mut std::io::sink()).map_err(|error| wrong(&error.to_string()))?;
+            loop {
+                let bytes = left.min(chunk.next_multiple_of(size) as u64);
+                read_bytes(&mut input, bytes, &mut buffer).map_err(|error| wrong(&error.to_string()))?;
+                left -= bytes;
+                if left == 0 && blob.crc32.is_some() {
+                    std::io::copy(&mut input, &mut std::io::sink())
+                        .map_err(|error| wrong(&error.to_string()))?;
+                }
+                let stored = buffer.chunks_exact(size).zip(&mut offsets);
+                let elements = stored
+                    .filter(|(_, offset)| strides.is_empty() || is_in_slice(*offset, &shape, &strides))
+                    .map(|(raw, _)| dtype.convert(raw, is_big_endian, convert));
+                let elements: Vec<T> = elements.collect::<Result<_, _>>().map_err(|reason| wrong(&reason))?;
+                if left == 0 || !elements.is_empty() {
+                    return Ok(elements);
+                }
             }
-            let elements = buffer.chunks_exact(size).map(|raw| dtype.convert(raw, is_big_endian, convert));
-            elements.collect::<Result<_, _>>().map_err(|reason| wrong(&reason))
         }))
     }
 }

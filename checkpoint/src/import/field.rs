@@ -34,6 +34,11 @@ pub(crate) trait Source: std::fmt::Debug + Send + Sync {
         None
     }
 
+    /// Whether it is known without reading that all its `rows` are valid, finite weights.
+    fn is_finite(&self, _rows: u64) -> bool {
+        false
+    }
+
     /// Several columns of this field's file, if the format reads them faster together.
     fn side_by_side(&self, _columns: &[Field]) -> Option<Result<Chunks<f32>, ImportError>> {
         None

@@ -58,6 +58,22 @@ fn has_trailing_comma(cell: &[u8]) -> bool {
     cell.ends_with(b",)")
 }
 
+/// Appends plain decimals with one separator, and maybe a space, between them. This is the common case of a row or a list,
+/// and it needs no splitting. Unless the text is exactly `width` of them, it appends nothing and returns false.
+pub(crate) fn read_plain(mut text: &[u8], separator: u8, width: usize, out: &mut Vec<f32>) -> bool {
+    let start = out.len();
+    while let Ok((value, length)) = fast_float2::parse_partial::<f64, _>(text) {
+        out.push(value as f32);
+        match &text[length..] {
+            [] if out.len() - start == width => return true,
+            [found, b' ', rest @ ..] | [found, rest @ ..] if *found == separator => text = rest,
+            _ => break,
+        }
+    }
+    out.truncate(start);
+    false
+}
+
 /// Appends the `width` values of a cell.
 pub(crate) fn read<T>(
     cell: &[u8],

@@ -27,6 +27,8 @@ mod pandas;
 #[cfg(feature = "parquet")]
 mod parquet_file;
 #[cfg(feature = "parquet")]
+mod parquet_footer;
+#[cfg(feature = "parquet")]
 mod parquet_input;
 #[cfg(feature = "parquet")]
 mod parquet_leaf;

@@ -101,7 +101,8 @@ pub(crate) fn read_head(mut file: impl Read, path: &Path) -> Result<Head, Import
 /// An npy file, or a member of an npz archive, with `bytes` decompressed bytes.
 pub(crate) fn array(blob: &Blob, name: String, bytes: u64) -> Result<Array, ImportError> {
     let Head { dtype, said, shape, is_row_major, bytes: head } = read_head(blob.open()?, &blob.path)?;
-    let array = Array { name, dtype, said, shape, is_row_major, blob: blob.clone(), head };
+    let array =
+        Array { name, dtype, said, shape, is_row_major, blob: blob.clone(), head, strides: Vec::new() };
     let found = bytes.saturating_sub(head);
     if dtype == Dtype::Other || array.element_bytes() == Some(found) {
         return Ok(array);

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use evershard_proto::limits::DIM_MAX;
 use parquet::errors::ParquetError;
-use parquet::file::metadata::{ParquetMetaData, ParquetMetaDataReader};
+use parquet::file::metadata::ParquetMetaData;
 use serde::Deserialize;
 use serde_json::Value;
 
@@ -13,18 +13,14 @@ use super::cell::{self, Convert};
 use super::chunks::{self, Chunks};
 use super::error::malformed;
 use super::field::{Decode, Field, InputFile, Kind};
-use super::parquet_input::Input;
 use super::parquet_leaf::{Leaf, kind_of, wrong};
-use super::{ImportError, pandas};
+use super::{ImportError, pandas, parquet_footer};
 
 const SPARK_VECTOR: [&str; 4] = ["type", "size", "indices", "values"];
 
 pub(crate) fn open(blob: &Blob) -> Result<InputFile, ImportError> {
-    let (path, file) = (&blob.path, Input { blob: blob.clone(), has_pages: false });
-    let metadata = ParquetMetaDataReader::new()
-        .parse_and_finish(&file)
-        .map_err(|error| malformed(path, error.to_string()))?;
-    let metadata = Arc::new(metadata);
+    let path = &blob.path;
+    let metadata = Arc::new(parquet_footer::read(blob).map_err(|error| malformed(path, error.to_string()))?);
     let text = |key: &str| {
         metadata.file_metadata().key_value_metadata()?.iter().find(|entry| entry.key == key)?.value.clone()
     };

@@ -8,7 +8,7 @@ use parquet::file::reader::{ChunkReader, Length};
 
 use super::blob::{Blob, Section};
 
-/// The reader holds the previous page, and the next one in both forms.
+/// Unless the footer confirms a larger size. The reader holds the previous page, and the next one in both forms.
 pub(crate) const PAGE_BYTES_MAX: u64 = 128 << 20;
 pub(crate) const TOO_LARGE: &str =
     "a page is corrupt or larger than 128 MiB: write the file with smaller pages or row groups";
@@ -17,6 +17,7 @@ pub(crate) struct Input {
     pub(crate) blob: Blob,
     /// Every stream that is read starts at a page header.
     pub(crate) has_pages: bool,
+    pub(crate) bytes_max: u64,
 }
 
 impl Length for Input {
@@ -30,11 +31,14 @@ impl ChunkReader for Input {
 
     fn get_read(&self, start: u64) -> Result<Header> {
         let rest = self.blob.slice(start, self.blob.bytes.saturating_sub(start))?;
-        Ok(Header { input: BufReader::new(rest.section()?), is_unchecked: self.has_pages })
+        Ok(Header {
+            input: BufReader::new(rest.section()?),
+            bytes_max: self.has_pages.then_some(self.bytes_max),
+        })
     }
 
     fn get_bytes(&self, start: u64, length: usize) -> Result<Bytes> {
-        if length as u64 > PAGE_BYTES_MAX {
+        if length as u64 > self.bytes_max {
             return Err(ParquetError::General(TOO_LARGE.into()));
         }
         let (mut section, mut bytes) = (self.blob.slice(start, length as u64)?.section()?, vec![0; length]);
@@ -46,7 +50,7 @@ impl ChunkReader for Input {
 /// Checks on the first read, because the crate also opens streams that it does not read.
 pub(crate) struct Header {
     input: BufReader<Section>,
-    is_unchecked: bool,
+    bytes_max: Option<u64>,
 }
 
 /// A page header starts with two Thrift integers: its type and its decompressed size.
@@ -58,8 +62,8 @@ fn declared_bytes(header: &[u8]) -> Option<u64> {
 
 impl Read for Header {
     fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
-        if std::mem::take(&mut self.is_unchecked)
-            && declared_bytes(self.input.fill_buf()?).is_none_or(|bytes| bytes > PAGE_BYTES_MAX)
+        if let Some(most) = self.bytes_max.take()
+            && declared_bytes(self.input.fill_buf()?).is_none_or(|bytes| bytes > most)
         {
             return Err(io::Error::other(TOO_LARGE));
         }

@@ -16,6 +16,8 @@ use super::parquet_input::{Input, PAGE_BYTES_MAX, TOO_LARGE};
 /// Values in one read of rows. A few run-length encoded bytes can declare billions.
 pub(crate) const READ_VALUES_MAX: u64 = 1 << 21;
 pub(crate) const TOO_WIDE: &str = "a row has millions of values";
+/// The average size of a number or a key.
+const VALUE_BYTES_MAX: i64 = 1024;
 
 /// A column's pages within a group of rows.
 pub(crate) struct Pages {
@@ -26,6 +28,8 @@ pub(crate) struct Pages {
     fetched: Arc<AtomicU64>,
     /// Of all pages.
     values: i64,
+    page_bytes_max: u64,
+    is_list: bool,
 }
 
 fn wrong(what: impl Into<String>) -> ParquetError {
@@ -41,21 +45,36 @@ impl Pages {
         fetched: Arc<AtomicU64>,
     ) -> Result<Self> {
         let column = group.column(place);
-        let start = column.dictionary_page_offset().unwrap_or(column.data_page_offset());
+        // Some writers store 0 if there is no dictionary.
+        let dictionary = column.dictionary_page_offset().filter(|offset| *offset != 0);
+        let start = dictionary.unwrap_or(column.data_page_offset());
         let within = u64::try_from(start).ok().zip(u64::try_from(column.compressed_size()).ok());
         let end = within.and_then(|(start, bytes)| start.checked_add(bytes));
         let length = blob.bytes;
         if end.is_none_or(|end| end > length) {
-            return Err(wrong("a column is said to be where the file has ended"));
+            return Err(wrong("the column extends past the end of the file, which is truncated or corrupt"));
         }
         let values = column.num_values();
         let rows = usize::try_from(group.num_rows())?;
         let codec = Some(column.compression())
             .filter(|codec| matches!(codec, Compression::GZIP(_) | Compression::BROTLI(_)));
         let left_to_crate = if codec.is_some() { Compression::UNCOMPRESSED } else { column.compression() };
-        let column = column.clone().into_builder().set_compression(left_to_crate).build()?;
-        let input = Arc::new(Input { blob: blob.clone(), has_pages: true });
-        Ok(Pages { pages: SerializedPageReader::new(input, &column, rows, None)?, codec, fetched, values })
+        // Some writers put a whole column into one page. Its size is believed if the footer's size and count agree.
+        let confirmed = column
+            .uncompressed_size()
+            .max(column.compressed_size())
+            .min(values.saturating_mul(VALUE_BYTES_MAX));
+        let page_bytes_max = PAGE_BYTES_MAX.max(confirmed.try_into().unwrap_or(0));
+        let is_list = column.column_descr().max_rep_level() > 0;
+        let column = column
+            .clone()
+            .into_builder()
+            .set_compression(left_to_crate)
+            .set_dictionary_page_offset(dictionary)
+            .build()?;
+        let input = Arc::new(Input { blob: blob.clone(), has_pages: true, bytes_max: page_bytes_max });
+        let pages = SerializedPageReader::new(input, &column, rows, None)?;
+        Ok(Pages { pages, codec, fetched, values, page_bytes_max, is_list })
     }
 
     fn decompress(&self, page: &mut Page) -> Result<()> {
@@ -73,7 +92,7 @@ impl Pages {
             Some(_) => Box::new(brotli::Decompressor::new(packed, 4096)),
         };
         let mut plain = levels.to_vec();
-        if decoder.take(PAGE_BYTES_MAX).read_to_end(&mut plain)? as u64 == PAGE_BYTES_MAX {
+        if decoder.take(self.page_bytes_max).read_to_end(&mut plain)? as u64 == self.page_bytes_max {
             return Err(wrong(TOO_LARGE));
         }
         *buf = plain.into();
@@ -90,11 +109,16 @@ impl Pages {
         };
         if i64::from(values) > most {
             return Err(wrong(format!(
-                "a page is said to have {values} values, and there are at most {most}"
+                "a page is corrupt: it declares {values} values, and there are at most {most}"
             )));
         }
-        // A decoded dictionary entry takes up to 32 bytes.
-        if u64::from(values) > PAGE_BYTES_MAX / if page.is_data_page() { 4 } else { 32 } {
+        // A decoded dictionary entry takes up to 32 bytes, and a page of lists may be a single row.
+        let is_too_large = if page.is_data_page() {
+            self.is_list && u64::from(values) > self.page_bytes_max / 4
+        } else {
+            u64::from(values) > PAGE_BYTES_MAX / 32 && i64::from(values) > self.values
+        };
+        if is_too_large {
             return Err(wrong(TOO_LARGE));
         }
         if page.is_data_page() && self.fetched.fetch_add(values.into(), Ordering::Relaxed) > READ_VALUES_MAX {

@@ -65,8 +65,16 @@ pub(crate) fn arrays(blob: &Blob) -> Result<Vec<Array>, ImportError> {
         ranges.push((start, end));
         let blob = blob.slice(LENGTH_BYTES + length + start, end - start).map_err(failed(path, "read"))?;
         let dtype = dtype_of(&entry.dtype);
-        let array =
-            Array { name, dtype, said: entry.dtype, shape: entry.shape, is_row_major: true, blob, head: 0 };
+        let array = Array {
+            name,
+            dtype,
+            said: entry.dtype,
+            shape: entry.shape,
+            is_row_major: true,
+            blob,
+            head: 0,
+            strides: Vec::new(),
+        };
         if array.dtype != Dtype::Other && array.element_bytes() != Some(end - start) {
             let Array { name, shape, .. } = array;
             return Err(wrong(format!("tensor {name} of shape {shape:?} cannot have {} bytes", end - start)));

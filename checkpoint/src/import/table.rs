@@ -163,6 +163,15 @@ impl Import {
         Ok(notes)
     }
 
+    /// Whether [`ImportRows::check`] could find more than opening the input and [`Import::review`] did.
+    #[must_use]
+    pub fn needs_check(&self, table: &TableDefinition) -> bool {
+        let mut vectors = self.parts.iter().flat_map(|part| &part.vectors);
+        table.tensor.is_some()
+            || self.has_state_for(table)
+            || !vectors.all(|field| field.source.is_finite(field.rows()))
+    }
+
     /// The string that was hashed to `id`.
     fn key_of(&self, id: u64) -> Option<Vec<u8>> {
         let fields = self.parts.iter().filter(|_| self.options.hash_ids).filter_map(|part| part.ids.as_ref());

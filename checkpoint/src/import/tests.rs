@@ -173,6 +173,7 @@ fn packed_elements_are_unpacked_and_their_checksum_is_compared() {
         let mut blob = Blob::of_file(&path).expect("a file");
         (blob.codec, blob.crc32) = (Some(Codec::Deflate), Some(crc32fast::hash(&whole) ^ damage));
         let array = Array {
+            strides: Vec::new(),
             name: "a".into(),
             dtype: Dtype::F32,
             said: "<f4".into(),

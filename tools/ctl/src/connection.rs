@@ -8,6 +8,7 @@ use evershard_proto::shard_command::CLUSTER_VERSION_NAMESPACES;
 use evershard_proto::v1::admin_service_client::AdminServiceClient;
 use evershard_proto::v1::checkpoint_service_client::CheckpointServiceClient;
 use evershard_proto::v1::cluster_service_client::ClusterServiceClient;
+use evershard_proto::v1::import_service_client::ImportServiceClient;
 use evershard_proto::v1::job_service_client::JobServiceClient;
 use evershard_proto::v1::monitor_service_client::MonitorServiceClient;
 use evershard_proto::v1::namespace_service_client::NamespaceServiceClient;
@@ -63,6 +64,10 @@ impl Node {
 
     pub(crate) fn cluster(&self) -> ClusterServiceClient<Channel> {
         ClusterServiceClient::new(self.channel.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX)
+    }
+
+    pub(crate) fn imports(&self) -> ImportServiceClient<Channel> {
+        ImportServiceClient::new(self.channel.clone())
     }
 
     pub(crate) fn jobs(&self) -> JobServiceClient<Channel> {

@@ -100,7 +100,7 @@ impl Keys {
             cells[*place.ok_or_else(|| record.error(format!("repeats the JSON key {name:?}")))?] =
                 start..bytes.len();
         }
-        (record.bytes, record.cells) = (bytes, cells);
+        (record.bytes, record.cells, record.unsplit) = (bytes, cells, None);
         Ok(())
     }
 }

@@ -22,7 +22,7 @@ use crate::import::cell::{self, Cell, Convert};
 use crate::import::chunks::{self, CHUNK, Chunks};
 use crate::import::directory::has_extension;
 use crate::import::error::{failed, malformed};
-use crate::import::field::{Field, InputFile, Kind, Source, is_id_name};
+use crate::import::field::{Field, InputFile, Kind, Source, is_id_name, numbered};
 use crate::import::{ImportError, ImportOptions, list};
 
 const LINES: Dialect = Dialect { separator: NONE, quotes: false, trusts_quotes: false };
@@ -103,6 +103,16 @@ pub(crate) fn open_json(blob: &Blob, options: &ImportOptions) -> Result<InputFil
     .into_file(options)
 }
 
+/// Whether a line cannot be a misread row, as with `id,d0,d1`.
+fn are_column_names(names: &[String]) -> bool {
+    let is_plain = |name: &String| {
+        name.chars().all(|c| c.is_alphanumeric() || c == '_') && !cell::is_missing(name.as_bytes())
+    };
+    names.len() > 1
+        && names.iter().all(is_plain)
+        && names.iter().any(|name| is_id_name(name) || numbered(name).is_some())
+}
+
 impl Table {
     fn into_file(mut self, options: &ImportOptions) -> Result<InputFile, ImportError> {
         let path = self.blob.path.clone();
@@ -146,7 +156,9 @@ impl Table {
             notes: Vec::new(),
             titles: table.preamble.titles.clone(),
             empty_row: empty_row.filter(|_| !options.skip_empty_rows),
-            is_header_only: rows == 0 && header.is_some() && options.header.is_none(),
+            is_header_only: rows == 0
+                && header.is_some_and(|names| !are_column_names(names))
+                && options.header.is_none(),
         })
     }
 
@@ -234,7 +246,21 @@ impl Table {
                 "cannot tell decimal marks from thousands separators: save it with decimal points and without digit grouping",
             ));
         }
-        self.read(columns, cell::weight, CHUNK)
+        let (first, width, separator) = (columns[0], columns.len(), self.dialect.separator);
+        let list = self.profiles[first].list().filter(|_| width == 1);
+        let is_tail = columns.iter().copied().eq(first..self.names.len())
+            && !any(|p| p.list().is_some())
+            && b",;| \t".contains(&separator);
+        let plain = move |record: &Record, out: &mut Vec<f32>| match list {
+            Some(length) => list::enclosed(record.get(first)).is_some_and(|inner| {
+                b", ".iter().any(|separator| list::read_plain(inner, *separator, length, out))
+            }),
+            None => {
+                is_tail
+                    && record.tail(first).is_some_and(|tail| list::read_plain(tail, separator, width, out))
+            }
+        };
+        self.read_with(columns, cell::weight, CHUNK, plain)
     }
 
     fn read<T: 'static>(
@@ -243,15 +269,32 @@ impl Table {
         convert: Convert<T>,
         chunk: usize,
     ) -> Result<Chunks<T>, ImportError> {
+        self.read_with(columns, convert, chunk, |_, _| false)
+    }
+
+    /// `plain` is a shortcut for a row that is split only up to the first of the columns. It returns whether it read the row.
+    fn read_with<T: 'static>(
+        self: &Arc<Self>,
+        columns: Vec<usize>,
+        convert: Convert<T>,
+        chunk: usize,
+        plain: impl Fn(&Record, &mut Vec<T>) -> bool + Send + 'static,
+    ) -> Result<Chunks<T>, ImportError> {
         let (table, mut record) = (self.clone(), Record::default());
         let mut records = self.data().map_err(failed(&self.blob.path, "read"))?;
-        records.wanted = columns.iter().max().map_or(0, |last| last + 1);
+        records.wanted = columns[0] + 1;
         let columns: Vec<_> = columns.into_iter().map(|at| (at, self.profiles[at].list())).collect();
         Ok(chunks::from_fn(move || {
             let (mut out, path) = (Vec::new(), &table.blob.path);
             while out.len() < chunk
                 && table.next_row(&mut records, &mut record, &mut None).map_err(failed(path, "read"))?
             {
+                if plain(&record, &mut out) {
+                    continue;
+                }
+                if columns.len() > 1 {
+                    records.split_rest(&mut record).map_err(failed(path, "read"))?;
+                }
                 for &(at, list) in &columns {
                     let read = match list {
                         None => convert(Cell::Text(record.get(at))).map(|value| out.push(value)),
@@ -262,9 +305,14 @@ impl Table {
                         let is_integers = table.profiles[at].integers > table.profiles[at].words;
                         let reason =
                             reason.strip_suffix(cell::HASH_ADVICE).filter(|_| is_integers).unwrap_or(&reason);
+                        let hint = if table.profiles[at].is_empty() {
+                            ": the whole column is empty. If it is not a dimension, name the others with --array"
+                        } else {
+                            ""
+                        };
                         return Err(malformed(
                             path,
-                            format!("line {}, column {}: {reason}", record.line, table.names[at]),
+                            format!("line {}, column {}: {reason}{hint}", record.line, table.names[at]),
                         ));
                     }
                 }
@@ -306,6 +354,11 @@ impl Source for Column {
 
     fn has_id_values(&self) -> Option<bool> {
         Some(self.0.profiles[self.1].has_id_values)
+    }
+
+    fn is_finite(&self, rows: u64) -> bool {
+        // Between semicolons, a point may group digits.
+        self.0.dialect.separator != b';' && self.0.profiles[self.1].is_finite(rows)
     }
 
     fn side_by_side(&self, columns: &[Field]) -> Option<Result<Chunks<f32>, ImportError>> {

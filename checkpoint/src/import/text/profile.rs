@@ -26,6 +26,7 @@ pub(super) struct Profile {
     /// Its first values, while all are whole numbers.
     whole: Vec<i128>,
     has_fraction: bool,
+    has_non_finite: bool,
     pub(super) has_id_values: bool,
 }
 
@@ -37,17 +38,23 @@ impl Profile {
             self.floats += 1;
             return;
         }
+        let is_lists = self.list.is_some() && self.floats > 100 * (self.words + 1);
+        if is_lists && self.has_fraction && cell.starts_with(b"[") {
+            self.floats += 1;
+            return;
+        }
         let mut whole = integer(cell);
         if let Some(value) = whole {
             self.integers += 1;
             self.has_small_negative |= (-1000..0).contains(&value);
         } else if let Some(value) = number(cell) {
             self.floats += 1;
+            self.has_non_finite |= !(value as f32).is_finite();
             self.has_point |= cell.contains(&b'.');
             self.has_comma |= cell.contains(&b',');
             self.has_decimal_mark |= cell.iter().any(|byte| b".,".contains(byte)) && !may_be_grouped(cell);
             whole = (value.is_nan() || value.fract() == 0.0).then_some(value as i128);
-        } else if self.list.is_some() && self.floats > 100 * (self.words + 1) {
+        } else if is_lists {
             // A bad list is reported when it is read.
             self.floats += 1;
         } else if let Some(length) = list::length(cell).filter(|_| !self.is_key) {
@@ -92,6 +99,11 @@ impl Profile {
         self.list.filter(|_| self.kind() != Kind::Text)
     }
 
+    /// Whether each of `rows` cells is one finite number without a comma.
+    pub(super) fn is_finite(&self, rows: u64) -> bool {
+        self.integers + self.floats == rows && self.list.is_none() && !self.has_non_finite && !self.has_comma
+    }
+
     pub(super) fn has_words(&self) -> bool {
         self.words > self.missing
     }
@@ -103,5 +115,11 @@ impl Profile {
 
 fn is_plain_decimal(cell: &[u8]) -> bool {
     let digits = &cell[usize::from(cell.first() == Some(&b'-'))..];
-    matches!(digits, [b'0'..=b'9', b'.', rest @ ..] if rest.iter().all(u8::is_ascii_digit))
+    let [b'0'..=b'9', b'.', rest @ ..] = digits else { return false };
+    // Overlapping windows, because a loop over a varying length mispredicts a branch in most cells.
+    let are_digits = |four: &[u8]| four.iter().fold(true, |all, byte| all & byte.is_ascii_digit());
+    match rest.len() {
+        length @ 4..=12 => [0, (length - 4) / 2, length - 4].iter().all(|at| are_digits(&rest[*at..at + 4])),
+        _ => are_digits(rest),
+    }
 }

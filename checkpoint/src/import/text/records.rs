@@ -28,9 +28,17 @@ pub(super) struct Record {
     pub(super) cells: Vec<Range<usize>>,
     /// Its first line, from 1.
     pub(super) line: u64,
+    /// Where splitting stopped early. Such a record has no quoted cell.
+    pub(super) unsplit: Option<usize>,
 }
 
 impl Record {
+    /// The text from cell `at` to the end, if splitting stopped at that cell.
+    pub(super) fn tail(&self, at: usize) -> Option<&[u8]> {
+        (self.unsplit.is_some() && self.cells.len() == at + 1)
+            .then(|| self.bytes[self.cells[at].start..].trim_ascii_end())
+    }
+
     pub(super) fn get(&self, at: usize) -> &[u8] {
         self.cells.get(at).map_or(&[], |range| &self.bytes[range.clone()])
     }
@@ -124,8 +132,17 @@ impl<R: BufRead> Records<R> {
         if memchr(0, &record.bytes).is_some() {
             return Err(record.error("has a zero byte, so the file is corrupt or not text"));
         }
+        self.split(record, 0, self.wanted).map(|()| true)
+    }
+
+    pub(super) fn split_rest(&mut self, record: &mut Record) -> io::Result<()> {
+        record.unsplit.map_or(Ok(()), |start| self.split(record, start, CELLS_MAX))
+    }
+
+    fn split(&mut self, record: &mut Record, mut start: usize, wanted: usize) -> io::Result<()> {
         let Dialect { separator, quotes, .. } = self.dialect;
-        let (has_quotes, mut start) = (quotes && memchr(b'"', &record.bytes).is_some(), 0);
+        let has_quotes = quotes && memchr(b'"', &record.bytes).is_some();
+        record.unsplit = None;
         while start <= record.bytes.len() {
             if has_quotes && record.bytes.get(start) == Some(&b'"') {
                 start = self.quoted_cell(record, start)? + 1;
@@ -138,16 +155,17 @@ impl<R: BufRead> Records<R> {
                 if record.cells.len() >= CELLS_MAX {
                     return Err(record.error(format!("has {CELLS_MAX} cells or more")));
                 }
-                if record.cells.len() >= self.wanted
+                if record.cells.len() >= wanted
                     && !has_quotes
                     && !record.bytes[start..end].trim_ascii().is_empty()
                 {
+                    record.unsplit = Some(end + 1);
                     break;
                 }
                 start = end + 1;
             }
         }
-        Ok(true)
+        Ok(())
     }
 
     /// Adds the cell whose quote opens at `start`, and returns its end.

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use super::pickle::{Id, Pickle, Value, corrupt};
 use super::{Storages, element, storage};
-use crate::import::array::{Array, Dtype};
+use crate::import::array::{Array, Dtype, span};
 use crate::import::blob::Blob;
 use crate::import::cell::{Cell, Convert};
 use crate::import::chunks::{self, Chunks};
@@ -169,10 +169,14 @@ impl Walk<'_> {
             step.checked_mul(*size).filter(|_| *size < 2 || *stride == step)
         };
         let is_row_major = shape.iter().zip(&strides).try_rfold(1, extend).is_some();
-        if shape.len() != strides.len()
-            || (!is_row_major && shape.iter().zip(&strides).try_fold(1, extend).is_none())
-        {
-            self.add(name, dtype.kind(), shape, Err("it is a strided view: save tensor.contiguous()"));
+        let is_slice = !is_row_major && shape.iter().zip(&strides).try_fold(1, extend).is_none();
+        if shape.len() != strides.len() || (is_slice && span(&shape, &strides).is_none()) {
+            self.add(
+                name,
+                dtype.kind(),
+                shape,
+                Err("it is a permuted or expanded view: save tensor.contiguous()"),
+            );
             return Some(());
         }
         let (blob, bytes) = self.storages.get(key)?.clone();
@@ -182,7 +186,8 @@ impl Walk<'_> {
             dtype,
             said: format!("{said:.64}"),
             shape,
-            is_row_major,
+            is_row_major: is_row_major || is_slice,
+            strides: if is_slice { strides } else { Vec::new() },
             blob,
             head,
         };

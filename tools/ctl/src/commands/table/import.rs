@@ -12,16 +12,17 @@ use clap::{Args, ValueEnum};
 use evershard::TensorDtype;
 use evershard::{PushHandle, Table, Tensor, definition};
 use evershard_checkpoint::import::{Import, ImportBatch, ImportError, ImportOptions, ImportRows};
-use evershard_proto::limits::TABLE_NAME_BYTES_MAX;
-use evershard_proto::shard_command::CLUSTER_VERSION_ELASTIC_JOBS;
+use evershard_proto::shard_command::{CLUSTER_VERSION_ELASTIC_JOBS, CLUSTER_VERSION_NAMESPACES};
 use evershard_proto::tensor::TensorLayout;
 use evershard_proto::v1::optimizer::Kind;
 use evershard_proto::v1::{
-    Adagrad, Adam, AdamW, Ftrl, NonFinitePolicy, Optimizer, RmsProp, RowwiseAdagrad, Sgd, TableDefinition,
+    Adagrad, Adam, AdamW, CheckImportRequest, Ftrl, NonFinitePolicy, Optimizer, RmsProp, RowwiseAdagrad, Sgd,
+    TableDefinition,
 };
 use indicatif::{ProgressBar, ProgressDrawTarget};
 use serde::Serialize;
 use tokio::sync::mpsc;
+use tonic::{Code, Response};
 
 use crate::cli::{Global, Output};
 use crate::connection::Connection;
@@ -252,26 +253,29 @@ impl Destination {
     }
 }
 
-/// What the server would refuse in a new table. A dry run has to find it too, and before the rows are read.
-fn check_new_table(args: &ImportArgs, shape: &[u64]) -> Result<(), ImportError> {
-    let name = &args.table;
-    let problem = if !(1..=TABLE_NAME_BYTES_MAX).contains(&name.len())
-        || name.contains(char::is_control)
-        || name.trim() != name
-    {
-        format!("a name has 1 to {TABLE_NAME_BYTES_MAX} bytes, no control characters and no spaces around it")
-    } else if args.lr.is_some_and(|lr| !lr.is_finite() || lr <= 0.0) {
-        "--lr must be a positive number".into()
-    } else if args.dense && args.optimizer == Some(OptimizerArg::RowwiseAdagrad) {
-        "rowwise-adagrad is for sparse tables: use adagrad".into()
-    } else if args.dense
-        && let Err(error) = TensorLayout::new(shape)
-    {
-        error.to_string()
-    } else {
-        return Ok(());
-    };
-    Err(ImportError::Input(format!("cannot create table {name:?}: {problem}")))
+/// Has the cluster check the table, the quota and the caller's role. False if its servers are too old for that.
+async fn check_with_cluster(
+    connection: &Connection,
+    table: &TableDefinition,
+    rows: u64,
+) -> Result<bool, CtlError> {
+    // A dry run needs no optimizer.
+    let optimizer = table.optimizer.clone().or(Some(OptimizerArg::Sgd.definition(None)));
+    let request =
+        &CheckImportRequest { definition: Some(TableDefinition { optimizer, ..table.clone() }), rows };
+    let may_be_old = connection.routing.cluster_version < CLUSTER_VERSION_NAMESPACES;
+    let checked = connection.call_meta_leader("accept the import", |node| async move {
+        match node.imports().check_import(request.clone()).await {
+            // A secured server denies the methods that it does not know.
+            Err(status)
+                if may_be_old && matches!(status.code(), Code::Unimplemented | Code::PermissionDenied) =>
+            {
+                Ok(Response::new(false))
+            }
+            reply => reply.map(|_| Response::new(true)),
+        }
+    });
+    Ok(checked.await?.0)
 }
 
 /// The definition of a table that is not there.
@@ -283,9 +287,10 @@ fn new_definition(args: &ImportArgs, import: &Import) -> Result<TableDefinition,
         );
         return Err(CtlError::Usage { what });
     }
-    check_new_table(args, import.shape())?;
     let optimizer = args.optimizer.map(|optimizer| optimizer.definition(args.lr));
     if args.dense {
+        TensorLayout::new(import.shape())
+            .map_err(|error| ImportError::Input(format!("cannot create tensor {:?}: {error}", args.table)))?;
         return Ok(definition::dense(&args.table, import.shape(), optimizer));
     }
     let dtype = args.dtype.map_or(TensorDtype::F32, TensorDtype::from).into();
@@ -323,7 +328,7 @@ async fn blocking<T: Send + 'static>(
 }
 
 pub(crate) async fn run(global: &Global, args: &ImportArgs) -> Result<ExitCode, CtlError> {
-    let connection = Connection::open(global).await?;
+    let mut connection = Connection::open(global).await?;
     let known = super::find(&connection.routing, &args.table).ok().map(|(_, definition)| definition.clone());
     let (files, dry_run) = (args.files.clone(), args.dry_run);
     let options = ImportOptions {
@@ -359,13 +364,23 @@ pub(crate) async fn run(global: &Global, args: &ImportArgs) -> Result<ExitCode, 
         rows
     };
 
+    connection.begin_anew();
+    let is_checked = check_with_cluster(&connection, &wanted, units).await?;
     progress.start("checking", units);
     let (source, table, counted) = (import.clone(), wanted.clone(), progress.clone());
     let notes = blocking(move || {
-        let notes = source.review(&table)?;
-        source
-            .rows_for(&table)?
-            .check(table.non_finite() == NonFinitePolicy::Reject, |rows| counted.inc(rows))?;
+        let mut notes = source.review(&table)?;
+        notes.extend(
+            (dry_run && !is_checked)
+                .then(|| "the servers did not check the table or your role: upgrade the cluster".into()),
+        );
+        if source.needs_check(&table) {
+            source
+                .rows_for(&table)?
+                .check(table.non_finite() == NonFinitePolicy::Reject, |rows| counted.inc(rows))?;
+        } else {
+            counted.inc(units);
+        }
         Ok(notes)
     });
     let view = ImportedView {
