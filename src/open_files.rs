@@ -6,7 +6,7 @@ pub fn raise_limit() -> u64 {
     let mut limit = libc::rlimit { rlim_cur: 0, rlim_max: 0 };
     // SAFETY: getrlimit writes one rlimit to the pointer, which is to a live local.
     if unsafe { libc::getrlimit(libc::RLIMIT_NOFILE, &raw mut limit) } != 0 {
-        tracing::warn!(error = %std::io::Error::last_os_error(), "the limit of open files is unknown");
+        tracing::warn!(error = %std::io::Error::last_os_error(), "cannot read the open file limit");
         return 0;
     }
     if limit.rlim_cur < limit.rlim_max {
@@ -15,7 +15,10 @@ pub fn raise_limit() -> u64 {
         if unsafe { libc::setrlimit(libc::RLIMIT_NOFILE, &raw const raised) } == 0 {
             return raised.rlim_cur;
         }
-        tracing::warn!(error = %std::io::Error::last_os_error(), limit = limit.rlim_cur, "the limit of open files stays");
+        tracing::warn!(
+            error = %std::io::Error::last_os_error(), limit = limit.rlim_cur,
+            "cannot raise the open file limit; check `ulimit -n`"
+        );
     }
     limit.rlim_cur
 }

@@ -41,7 +41,7 @@ pub(crate) fn end_if_hung(hung_for: impl Fn() -> Duration + Send + 'static) {
             end_process("the wait for the disk", "it hangs")
         });
     if let Err(error) = watching {
-        tracing::error!(%error, "no thread to end the process when its disk hangs");
+        tracing::error!(%error, "cannot start the watchdog thread that stops the node when its disk hangs");
     }
 }
 

@@ -120,7 +120,7 @@ impl LoadBody {
         let shape = LoadShape { dim: le_u32(head, 4), state: le_u32(head, 8), notes: le_u32(head, 12) };
         let floats = u64::from(shape.dim) + u64::from(shape.state) + u64::from(shape.notes);
         if shape.dim == 0 || floats > FLOATS_MAX {
-            return Err("a shape that no table has");
+            return Err("an invalid row shape");
         }
         if le_u32(head, 20) != 0 {
             return Err("a reserved word is set");
@@ -136,7 +136,7 @@ impl LoadBody {
             (last, rest, found) = (Some(row.key), behind, found + 1);
         }
         if found != count {
-            return Err("another number of rows than it says");
+            return Err("the row count does not match the header");
         }
         Ok(LoadBody { table: le_u32(head, 0), shape, count, rows: Bytes::copy_from_slice(rows) })
     }
@@ -233,7 +233,7 @@ mod tests {
     fn what_is_no_load_is_refused() {
         let good = encoded(&example());
         for (at, value, what) in [
-            (16, 3, "number of rows"),
+            (16, 3, "row count"),
             (20, 1, "reserved"),
             (4, 0, "shape"),
             (7, 0xff, "shape"),

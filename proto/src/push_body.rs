@@ -188,7 +188,7 @@ pub enum PushBodyError {
         version: u8,
     },
     /// The checksum does not match: the bytes changed on their way.
-    #[error("push body damaged on its way: crc32 is {actual:08x}, the header says {expected:08x}")]
+    #[error("push body corrupted in transit: crc32 is {actual:08x}, the header says {expected:08x}")]
     Checksum {
         /// From the header.
         expected: u32,

@@ -343,7 +343,7 @@ impl ShardCommand {
             }
             KIND_CUT => {
                 let (Some(checkpoint), Some(above), 16) = (word(0), word(8), body.len()) else {
-                    return Err(malformed("another length than a cut has"));
+                    return Err(malformed("wrong length for a checkpoint cut"));
                 };
                 Ok(ShardCommand::Cut { checkpoint, above })
             }

@@ -131,7 +131,8 @@ impl Resume {
             Some(Retry::Begun(pending)) => pending,
             None => {
                 return Err(InvalidArgument::new_err(
-                    "this push was retried already: the new error, if any, can be",
+                    "this push was retried already: if the retry failed, call retry() on the error that it \
+                     raised",
                 ));
             }
         };

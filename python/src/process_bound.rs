@@ -28,7 +28,8 @@ impl<T> ProcessBound<T> {
             Ok(&self.value)
         } else {
             Err(AlreadyClosed::new_err(
-                "this belongs to the parent process: it did not come along through the fork",
+                "this object belongs to the parent process and cannot be used after a fork: create a new \
+                 one in the child",
             ))
         }
     }

@@ -96,7 +96,7 @@ struct HaltOnPanic {
 impl Drop for HaltOnPanic {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            tracing::error!(task = self.task, "a task of a group panicked: its replica halts");
+            tracing::error!(task = self.task, "a Raft task panicked; halting the replica");
             self.state.halt(format!("its {} panicked", self.task));
         }
     }
@@ -205,7 +205,7 @@ impl<RT: Runtime> Applier<RT> {
     }
 
     fn fail(&self, reason: String) -> io::Error {
-        tracing::error!(%reason, "a replica halts");
+        tracing::error!(%reason, "replica halted");
         self.state.halt(reason.clone());
         io::Error::other(reason)
     }

@@ -131,7 +131,9 @@ impl<RT: Runtime> GroupHost<RT> {
 
         // Before its first report openraft shows a group without members, in term 0.
         if raft.metrics().changed().await.is_err() {
-            return Err(halted(state.halted().unwrap_or_else(|| "openraft ended at once".to_owned())));
+            return Err(halted(
+                state.halted().unwrap_or_else(|| "the Raft core stopped during startup".to_owned()),
+            ));
         }
 
         let counters = Arc::clone(self.snapshots.counters());
@@ -229,9 +231,9 @@ impl<RT: Runtime> GroupHost<RT> {
                 Timers::new(Arc::clone(inner), Arc::clone(&self.transport)).run(),
             )),
             RT::spawn(vital(state(), "proposer", proposer)),
-            RT::spawn(vital(state(), "watch over who leads", watch)),
-            RT::spawn(vital(state(), "purger of the log", purger)),
-            RT::spawn(vital(state(), "keeper of snapshots", keeper)),
+            RT::spawn(vital(state(), "leadership watcher", watch)),
+            RT::spawn(vital(state(), "log purger", purger)),
+            RT::spawn(vital(state(), "snapshot cleanup task", keeper)),
         ];
         if !inner.endpoint.is_door_open() {
             let endpoint = Arc::clone(&inner.endpoint);

@@ -179,7 +179,10 @@ impl<RT: Runtime> Endpoint<RT> {
                 if let Err(reason) =
                     self.raft.handle_transfer_leader(request).await.map_err(|error| self.stopped(&error))?
                 {
-                    tracing::info!(group = self.group, replica = self.replica, %reason, "leadership not taken");
+                    tracing::info!(
+                        group = self.group, replica = self.replica, %reason,
+                        "cannot accept the leadership transfer"
+                    );
                 }
                 Ok(codec::encode_done())
             }
@@ -217,7 +220,7 @@ impl<RT: Runtime> Endpoint<RT> {
                 Ok(codec::encode_done())
             }
             FrameKind::Ping | FrameKind::Call | FrameKind::Reply | FrameKind::Refused => {
-                Err(Refusal::Unreadable("an answer to nothing".to_owned()))
+                Err(Refusal::Unreadable("unexpected frame kind for a replica".to_owned()))
             }
         }
     }
@@ -263,9 +266,11 @@ impl<RT: Runtime> Endpoint<RT> {
         let meta = meta_of(received.mark()).map_err(|error| Refusal::Snapshot(error.to_string()))?;
         // openraft takes both for granted.
         match &meta.last_log_id {
-            None => return Err(Refusal::Snapshot("it holds nothing".to_owned())),
+            None => return Err(Refusal::Snapshot("the snapshot has no last log id".to_owned())),
             Some(last) if *last.committed_leader_id() > vote.leader_id => {
-                return Err(Refusal::Snapshot("it is of a later leader than its sender".to_owned()));
+                return Err(Refusal::Snapshot(
+                    "the snapshot's last entry is from a later leader than its sender".to_owned(),
+                ));
             }
             Some(_) => {}
         }

@@ -78,7 +78,7 @@ pub enum NotServing {
         leader: Option<(u64, Peer)>,
     },
     /// It leads, but has not yet applied everything up to its own first entry.
-    #[error("the new leader is still applying what came before it")]
+    #[error("the new leader is still applying entries from earlier terms")]
     Recovering,
     /// It leads, but no quorum acknowledged it within the lease.
     #[error("the leader cannot reach a majority of its replicas")]

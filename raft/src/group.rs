@@ -262,8 +262,8 @@ impl<RT: Runtime> Group<RT> {
         let (leader, asked_at) = (&self.inner.leader, real_now::<RT>());
         match asking.await {
             Ok((term, index)) if leader.is_confirmed(term, asked_at).await => return Ok(index),
-            Ok(_) => tracing::debug!(group = self.group(), "no quorum confirms a read point"),
-            Err(error) => tracing::debug!(group = self.group(), %error, "no read point"),
+            Ok(_) => tracing::debug!(group = self.group(), "no quorum confirmed the read index"),
+            Err(error) => tracing::debug!(group = self.group(), %error, "cannot get a read index"),
         }
         self.serving_lease()?;
         Err(NotServing::LeaseExpired { age: leader.lease_age() })
@@ -355,7 +355,7 @@ impl<RT: Runtime> Group<RT> {
                 metrics.current_term > term
                     && metrics.current_leader.is_some_and(|leader| leader != inner.replica)
             },
-            "leadership moves",
+            "transferring leadership",
         );
         match moved.await {
             Ok(metrics) if metrics.current_leader == Some(to) => Ok(()),
@@ -413,7 +413,10 @@ impl<RT: Runtime> Group<RT> {
         inner.router.remove(inner.replica);
         let _ending = inner.ending.lock().await;
         if let Err(error) = inner.raft.shutdown().await {
-            tracing::error!(group = inner.group, replica = inner.replica, %error, "the group's core did not end well");
+            tracing::error!(
+                group = inner.group, replica = inner.replica, %error,
+                "the Raft core did not shut down cleanly"
+            );
         }
         inner.links.clear();
         let tasks = std::mem::take(&mut *inner.tasks.lock());

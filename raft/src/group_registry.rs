@@ -194,7 +194,7 @@ impl GroupRegistry {
         // Whoever asked may give up waiting. A shutdown that is broken off leaves a core that the next one takes for ended: the replica
         // would be opened again beside it.
         if let Err(error) = tokio::spawn(async move { closing.shutdown().await }).await {
-            tracing::error!(group, %error, "a group did not end well");
+            tracing::error!(group, %error, "a Raft group did not shut down cleanly");
         }
         // Whoever else closed it meanwhile may have opened another one in its place.
         if let Entry::Occupied(held) = self.groups.write().entry(group)

@@ -343,7 +343,7 @@ impl<RT: Runtime> LeaderWatch<RT> {
         let fatal = self.metrics.borrow_watched().running_state.as_ref().err().map(ToString::to_string);
         let reason = fatal.unwrap_or_else(|| "its Raft core panicked".to_owned());
         if !self.state.is_halted() {
-            tracing::error!(replica = self.replica, %reason, "a replica halts");
+            tracing::error!(replica = self.replica, %reason, "replica halted");
         }
         self.state.halt(reason);
     }
@@ -352,7 +352,7 @@ impl<RT: Runtime> LeaderWatch<RT> {
     async fn make_ready(&self, term: u64, raft: &Raft<TypeConfig<RT>, Applier<RT>>, retry: Duration) {
         match self.while_leading(term, raft.ensure_linearizable(ReadPolicy::ReadIndex)).await {
             Some(Ok(_)) if self.term_led_now() == Some(term) => {
-                tracing::info!(replica = self.replica, term, "leads and serves");
+                tracing::info!(replica = self.replica, term, "became leader and is serving");
                 self.ready.store(term + 1, Ordering::Release);
             }
             Some(Ok(_)) | None => {}
@@ -388,7 +388,7 @@ impl<RT: Runtime> LeaderWatch<RT> {
         if let Some(to) = self.best_successor()
             && let Err(error) = raft.trigger().transfer_leader(to).await
         {
-            tracing::debug!(replica = self.replica, %error, "not handed over");
+            tracing::debug!(replica = self.replica, %error, "leadership transfer failed");
         }
         RT::sleep(wait).await;
         let (vote, membership) = {
@@ -396,7 +396,7 @@ impl<RT: Runtime> LeaderWatch<RT> {
             (server.vote, *server.membership_config.log_id())
         };
         if let Err(error) = raft.trigger().refresh_server_state(Some(vote), membership).await {
-            tracing::debug!(replica = self.replica, %error, "not stepped down");
+            tracing::debug!(replica = self.replica, %error, "cannot step down as leader");
         }
     }
 

@@ -223,7 +223,7 @@ impl<RT: Runtime> Group<RT> {
     }
 
     fn fatal(&self, fatal: &Fatal<TypeConfig<RT>>) -> GroupError {
-        tracing::debug!(group = self.group(), replica = self.replica(), %fatal, "asked of a stopped group");
+        tracing::debug!(group = self.group(), replica = self.replica(), %fatal, "the Raft group is stopped");
         self.gone()
     }
 }

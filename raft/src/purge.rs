@@ -57,7 +57,11 @@ async fn purge_once<RT: Runtime>(inner: &GroupInner<RT>, executor: &dyn ApplyExe
     let wait = inner.raft.wait(Some(NOTED_WITHIN));
     let noted = wait.metrics(|m| m.snapshot.is_some_and(|at| at.index() >= mark.index), "the mark is known");
     if noted.await.is_err() {
-        tracing::debug!(group = inner.group, index = mark.index, "the mark was not noted in time");
+        tracing::debug!(
+            group = inner.group,
+            index = mark.index,
+            "log purge postponed: timed out recording the snapshot position"
+        );
         return;
     }
     let log = inner.log.clone();

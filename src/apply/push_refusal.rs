@@ -120,7 +120,8 @@ pub enum PushRefusal {
     },
     /// Occurrences for a table that does not count them.
     #[error(
-        "push refused by shard {shard}: table {table} ({name:?}) does not count how often an id comes, and the push says so"
+        "push refused by shard {shard}: table {table} ({name:?}) does not count id occurrences, but the \
+         push includes such counts"
     )]
     Uncounted {
         /// The shard that refuses.

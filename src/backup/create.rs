@@ -55,7 +55,7 @@ pub(crate) type Events = mpsc::Sender<Result<CreateCheckpointEvent, tonic::Statu
 
 async fn tell(events: &Events, event: Event) -> Result<(), RequestError> {
     let sent = events.send(Ok(CreateCheckpointEvent { event: Some(event) })).await;
-    sent.map_err(|_| RequestError::new(ErrorKind::Withdrawn, "whoever asked for the checkpoint is gone"))
+    sent.map_err(|_| RequestError::new(ErrorKind::Withdrawn, "checkpoint cancelled: the client disconnected"))
 }
 
 /// Coordinates checkpoints.
@@ -89,9 +89,9 @@ impl Checkpointer {
             Ok(()) => {
                 let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
                 metrics::gauge!(metric::LAST_CHECKPOINT_TIMESTAMP_SECONDS).set(now);
-                tracing::info!(name, "a checkpoint is there");
+                tracing::info!(name, "checkpoint created");
             }
-            Err(error) => tracing::warn!(name, %error, "a checkpoint was given up"),
+            Err(error) => tracing::warn!(name, %error, "checkpoint aborted"),
         }
         created
     }
@@ -181,7 +181,7 @@ impl Checkpointer {
                 Ok(content) => return Ok(Some(content)),
                 Err(error) if error.is_of_the_store() => return Err(target_error(&error)),
                 Err(error) => {
-                    tracing::warn!(%error, "no checkpoint to build upon: a base is written");
+                    tracing::warn!(%error, "no usable previous checkpoint; writing a full one");
                     return Ok(None);
                 }
             }
@@ -220,7 +220,7 @@ impl Checkpointer {
         tokio::select! {
             parts = try_join_all(parts) => parts,
             () = events.closed() => {
-                Err(RequestError::new(ErrorKind::Withdrawn, "whoever asked for the checkpoint is gone"))
+                Err(RequestError::new(ErrorKind::Withdrawn, "checkpoint cancelled: the client disconnected"))
             }
         }
     }

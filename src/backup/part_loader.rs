@@ -156,7 +156,7 @@ impl Loader {
         let target = open_target(config, &request.url).await?;
         let content = target.get_manifest(&name).await.map_err(|error| target_error(&error))?;
         if content.created_ms != request.created_ms {
-            let what = format!("checkpoint {name} is another one by now");
+            let what = format!("checkpoint {name} was replaced during the restore: try again");
             return Err(RequestError::new(ErrorKind::Conflict, what));
         }
         if let Some(state) = request.state {
@@ -255,7 +255,7 @@ impl Loader {
                 Err(RequestError::new(ErrorKind::Conflict, format!("group {group} serves already"))
                     .in_group(group))
             }
-            Ok(other) => Err(internal(group, &format!("a load was answered {other:?}"))),
+            Ok(other) => Err(internal(group, &format!("unexpected result of loading rows: {other:?}"))),
             Err(error) => Err(internal(group, &error.to_string())),
         }
     }

@@ -72,7 +72,7 @@ impl Replaying {
         self.ends.cancel();
         self.left.close();
         if tokio::time::timeout(ENDS_WITHIN, self.left.wait()).await.is_err() {
-            tracing::warn!("a replay did not end in time: its folder goes at the next start");
+            tracing::warn!("a replay did not stop in time; its directory is removed at the next start");
         }
     }
 }
@@ -101,7 +101,10 @@ impl Drop for Scratch {
                 std::fs::remove_dir_all(folder)
             });
             if let Ok(Err(error)) = removed.await {
-                tracing::debug!(group, %error, "a replay's folder stays until the next start");
+                tracing::debug!(
+                    group, %error,
+                    "cannot remove a replay's directory; it is removed at the next start"
+                );
             }
             drop(turn);
         });
@@ -157,7 +160,7 @@ impl PartReplayer {
         };
         let mut content = target.get_manifest(&name).await.map_err(|error| target_error(&error))?;
         if content.created_ms != request.created_ms {
-            let what = format!("checkpoint {name} is another one by now");
+            let what = format!("checkpoint {name} was replaced during the restore: try again");
             return Err(RequestError::new(ErrorKind::Conflict, what));
         }
         let (source, shard) = shards_of(&request, &content)?;
@@ -268,7 +271,7 @@ impl PartReplayer {
         let group = shard.group;
         let on_failed = move |reason: String| {
             // Rows stay in memory; whoever writes the part reads the store, and fails.
-            tracing::error!(group, reason, "a replay is not flushed");
+            tracing::error!(group, reason, "cannot flush the shard being replayed");
         };
         self.storage.flusher.add(machine.clone(), Archived, Arc::new(|| ()), Arc::new(on_failed));
         Ok(machine)
@@ -322,7 +325,12 @@ fn done(
     part: &Part,
 ) -> Result<ReplayPartDone, RequestError> {
     let json = |encoded: Result<Vec<u8>, serde_json::Error>| {
-        encoded.map_err(|error| RequestError::new(ErrorKind::Internal, format!("a part as JSON: {error}")))
+        encoded.map_err(|error| {
+            RequestError::new(
+                ErrorKind::Internal,
+                format!("cannot encode the replayed shard as JSON: {error}"),
+            )
+        })
     };
     let table = |table: &crate::shard::CutTable| ReplayedTable {
         table: table.table,

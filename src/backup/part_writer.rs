@@ -39,7 +39,7 @@ pub(crate) type PartEvents = mpsc::Sender<Result<WritePartEvent, tonic::Status>>
 
 async fn tell(events: &PartEvents, event: Event) -> Result<(), RequestError> {
     let sent = events.send(Ok(WritePartEvent { event: Some(event) })).await;
-    sent.map_err(|_| RequestError::new(ErrorKind::Withdrawn, "whoever asked for the part is gone"))
+    sent.map_err(|_| RequestError::new(ErrorKind::Withdrawn, "the checkpoint's coordinator disconnected"))
 }
 
 /// Writes one shard's part of a checkpoint.
@@ -94,7 +94,11 @@ impl PartWriter {
             () = events.closed() => return Ok(()),
         };
         let begun = begun
-            .map_err(|_| unavailable(format!("no cut of checkpoint {name} within {CUT_WITHIN:?}")))?
+            .map_err(|_| {
+                unavailable(format!(
+                    "the replica did not reach the cut of checkpoint {name} within {CUT_WITHIN:?}"
+                ))
+            })?
             .map_err(|reason| unavailable(format!("the replica {reason}")))?;
         tell(events, Event::Begun(PartBegun { index: begun.index })).await?;
         let progress = |written: crate::checkpoint::Written| {
@@ -140,7 +144,12 @@ impl PartWriter {
 
 fn done(part: Part) -> Result<PartDone, RequestError> {
     let json = |encoded: Result<Vec<u8>, serde_json::Error>| {
-        encoded.map_err(|error| RequestError::new(ErrorKind::Internal, format!("a part as JSON: {error}")))
+        encoded.map_err(|error| {
+            RequestError::new(
+                ErrorKind::Internal,
+                format!("cannot encode the replayed shard as JSON: {error}"),
+            )
+        })
     };
     let table = |table: &crate::shard::CutTable| PartTable {
         table: table.table,

@@ -72,7 +72,7 @@ struct Replay {
 
 async fn tell(events: &ReplayEvents, event: Event) -> Result<(), RequestError> {
     let sent = events.send(Ok(ReplayCheckpointEvent { event: Some(event) })).await;
-    sent.map_err(|_| RequestError::new(ErrorKind::Withdrawn, "whoever asked for the replay is gone"))
+    sent.map_err(|_| RequestError::new(ErrorKind::Withdrawn, "replay cancelled: the client disconnected"))
 }
 
 /// Coordinates point-in-time replays.
@@ -102,7 +102,7 @@ impl Replayer {
             Ok(done) => {
                 tracing::info!(name, made = done.name, existed = done.existed, "a checkpoint was replayed")
             }
-            Err(error) => tracing::warn!(name, %error, "a checkpoint was not replayed"),
+            Err(error) => tracing::warn!(name, %error, "checkpoint replay failed"),
         }
         tell(events, Event::Done(replayed?)).await
     }
@@ -219,7 +219,8 @@ impl Replay {
         let known = self.target.get_manifest(name).await.map_err(|error| target_error(&error))?;
         if self.origin().iter().any(|(key, value)| known.metadata.get(key) != Some(value)) {
             let what = format!(
-                "there is a checkpoint {name} already, of something else: say what the new one is called"
+                "there is a checkpoint {name} already, with different contents: choose another name with \
+                 --as"
             );
             return Err(RequestError::new(ErrorKind::Conflict, what));
         }
@@ -271,7 +272,8 @@ impl Replay {
                 let known = job_of(&state, number).and_then(|job| job.definition.as_ref());
                 if !known.is_some_and(sums_steps) {
                     let what = format!(
-                        "job {job:?} does not sum its steps: no shard knows where one ends; go to a time"
+                        "job {job:?} does not use synchronous (BSP) steps, so the log has no step \
+                         boundaries: use --to-time"
                     );
                     return Err(RequestError::new(ErrorKind::Invalid, what));
                 }

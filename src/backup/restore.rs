@@ -101,11 +101,15 @@ impl Drop for Coordinating {
 
 async fn tell(events: &RestoreEvents, event: Event) -> Result<(), RequestError> {
     let sent = events.send(Ok(RestoreCheckpointEvent { event: Some(event) })).await;
-    sent.map_err(|_| RequestError::new(ErrorKind::Withdrawn, "whoever asked for the restore is gone"))
+    sent.map_err(|_| RequestError::new(ErrorKind::Withdrawn, "restore cancelled: the client disconnected"))
 }
 
 fn another_is_under_way() -> RequestError {
-    RequestError::new(ErrorKind::Unavailable, "another restore is under way here: try again").retry_soon()
+    RequestError::new(
+        ErrorKind::Unavailable,
+        "another restore is in progress on this node: try again when it ends",
+    )
+    .retry_soon()
 }
 
 /// Proposes until the deadline. A restore cancels splits, but a group that one has frozen refuses commands until its leader thaws it.
@@ -176,7 +180,7 @@ impl Restorer {
         let name = request.name.clone();
         let restored = self.restore_checkpoint_of(scopes, request, events).await;
         if let Err(error) = &restored {
-            tracing::warn!(name, %error, "a restore was not done");
+            tracing::warn!(name, %error, "restore failed");
         }
         restored
     }
@@ -241,7 +245,7 @@ impl Restorer {
         let built = tokio::select! {
             built = self.build(&plan, &request, (id, &mut groups), events) => built,
             () = events.closed() => {
-                Err(RequestError::new(ErrorKind::Withdrawn, "whoever asked for the restore is gone"))
+                Err(RequestError::new(ErrorKind::Withdrawn, "restore cancelled: the client disconnected"))
             }
         };
         if let Err(error) = built {
@@ -276,7 +280,8 @@ impl Restorer {
             Err(problem) if problem.kind() == ErrorKind::Conflict => Ok(()),
             Err(problem) => {
                 let what = format!(
-                    "{error}; and it could not be given up: {problem}. The meta group's leader gives it up, or finishes it if it was committed"
+                    "{error}; aborting the restore also failed: {problem}. The meta group's leader will \
+                     abort it, or finish it if it was committed: check `evershardctl status`"
                 );
                 Err(RequestError::new(error.kind(), what))
             }
@@ -295,7 +300,7 @@ impl Restorer {
         self.view.wait_for_meta(Instant::now() + META_WITHIN, is_known).await;
         let state = self.view.meta_state();
         let restore = state.restore.clone().filter(|_| is_known(&state)).ok_or_else(|| {
-            RequestError::new(ErrorKind::Unavailable, "the restore was given up before it began").retry_soon()
+            RequestError::new(ErrorKind::Unavailable, "the restore was aborted before it began").retry_soon()
         })?;
         *groups = building(&state);
         fail::fail_point!("restore::begun");
@@ -351,7 +356,7 @@ impl Restorer {
         let is_over = |state: &MetaState| id_of(state.restore.as_ref()) != Some(id);
         self.view.wait_for_meta(Instant::now() + META_WITHIN, is_over).await;
         let name = restore.begun.as_ref().map_or("", |begun| &begun.name);
-        tracing::info!(name, "a checkpoint was restored: its groups serve");
+        tracing::info!(name, "checkpoint restored; the new shards are serving");
         Ok(())
     }
 
@@ -366,7 +371,8 @@ impl Restorer {
             .map(|group| propose_once_thawed(&self.proposer, group.group, nothing, deadline));
         try_join_all(asked).await.map(drop).map_err(|error| {
             let what = format!(
-                "{error}. It could not be sealed, and nothing has changed: bring its nodes back, or have it given up with what it holds (--force)"
+                "{error}. The restore cannot stop writes to this shard, and nothing has changed: bring its \
+                 nodes back, or discard the shard and its data with --force"
             );
             RequestError::new(error.kind(), what)
         })
@@ -377,7 +383,10 @@ impl Restorer {
             .await
         {
             Err(error) if force => {
-                tracing::warn!(group, %error, "a group is given up without a seal, as was asked for");
+                tracing::warn!(
+                    group, %error,
+                    "forced restore: discarding a group that could not be sealed against writes"
+                );
                 Ok(())
             }
             sealed => sealed,
@@ -397,16 +406,14 @@ impl Restorer {
         let Some(_coordinating) = self.restoring.begin(id) else { return };
         if restore.committed {
             if let Err(error) = self.roll_forward(id).await {
-                tracing::warn!(%error, "a committed restore is not finished yet; tried again");
+                tracing::warn!(%error, "cannot finish a committed restore; retrying");
             }
             return;
         }
-        tracing::warn!(
-            "a restore was left behind before it was committed: it is given up, nothing has changed"
-        );
+        tracing::warn!("aborting an interrupted restore that was not committed; nothing has changed");
         let abort = Command::AbortRestore(AbortRestore { id });
         if let Err(error) = self.proposer.propose_meta(abort, Instant::now() + ABORT_WITHIN).await {
-            tracing::warn!(%error, "a restore that was left behind is not given up yet; tried again");
+            tracing::warn!(%error, "cannot abort an interrupted restore; retrying");
         }
     }
 }

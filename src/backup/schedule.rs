@@ -212,7 +212,10 @@ impl CheckpointScheduler {
                 }
                 (Err(error), held) => {
                     metrics::counter!(metric::SCHEDULED_CHECKPOINTS_TOTAL, "result" => "failed").increment(1);
-                    tracing::error!(job = name_of(job), namespace = %scope, %error, "a scheduled checkpoint failed; tried again");
+                    tracing::error!(
+                        job = name_of(job), namespace = %scope, %error,
+                        "a scheduled checkpoint failed; retrying"
+                    );
                     self.outcomes.failed(number, &schedule.url, error.to_string());
                     // A tenth of their time is what workers may lose. What a slow target takes costs them nothing.
                     progress.not_before.insert(number, Instant::now() + AGAIN_AFTER.max(held * REST));
@@ -257,7 +260,7 @@ impl CheckpointScheduler {
     pub(crate) async fn check_new_schedule(&self, definition: &JobDefinition) -> Result<(), RequestError> {
         let schedule = self.changed_schedule(definition).filter(|schedule| !schedule.url.is_empty());
         let Some(schedule) = schedule else { return Ok(()) };
-        expect_short("the URL of a schedule", schedule.url.len(), URL_BYTES_MAX)?;
+        expect_short("the checkpoint schedule's URL", schedule.url.len(), URL_BYTES_MAX)?;
         let refused = |kind, why: String| {
             let what = format!("the schedule of job {:?} stays as it was: {why}", definition.name);
             RequestError::new(kind, what)
@@ -272,7 +275,8 @@ impl CheckpointScheduler {
             Ok(tried) => tried.map_err(|error| refused(ErrorKind::Invalid, error.to_string())),
             Err(_) => {
                 let why = format!(
-                    "its target took no file within {TRY_WITHIN:?}: it does not answer, or is being pruned"
+                    "a test write to its target did not finish within {TRY_WITHIN:?}: it does not answer, \
+                     or is being pruned"
                 );
                 Err(refused(ErrorKind::Unavailable, why).retry_soon())
             }

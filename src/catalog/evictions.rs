@@ -77,9 +77,9 @@ impl Evictor {
                 );
                 let (shard, table) = (replica.listed.shard, schema.number());
                 if passing {
-                    tracing::debug!(shard, table, %error, "rows that are to go wait");
+                    tracing::debug!(shard, table, %error, "eviction postponed");
                 } else {
-                    tracing::error!(shard, table, %error, "rows that are to go stay");
+                    tracing::error!(shard, table, %error, "cannot evict rows");
                 }
                 return;
             }

@@ -67,9 +67,9 @@ impl Catalog {
         let create = CreateTable { definition: Some(definition) };
         let create = if is_tensor { Command::CreateTensor(create) } else { Command::CreateTable(create) };
         let outcome = self.proposer.propose_meta(create, deadline).await?;
-        let table = outcome
-            .table
-            .ok_or_else(|| RequestError::new(ErrorKind::Internal, "the meta group named no table"))?;
+        let table = outcome.table.ok_or_else(|| {
+            RequestError::new(ErrorKind::Internal, "the meta group's reply contains no table")
+        })?;
         let active = self.view.meta_state().tables.iter().any(|t| t.number == table.number && t.active);
         if !active {
             self.tell_shards(&table, false, deadline).await?;
@@ -134,9 +134,9 @@ impl Catalog {
         expect_short_name(&name)?;
         let set = SetTableOptimizer { name, number, optimizer, expected_version };
         let outcome = self.proposer.propose_meta(Command::SetOptimizer(set), deadline).await?;
-        let table = outcome
-            .table
-            .ok_or_else(|| RequestError::new(ErrorKind::Internal, "the meta group named no table"))?;
+        let table = outcome.table.ok_or_else(|| {
+            RequestError::new(ErrorKind::Internal, "the meta group's reply contains no table")
+        })?;
         fail::fail_point!("set_optimizer::before_telling");
         // Whoever set the same before may not have come to telling the shards.
         let is_told = |t: &MetaTable| {
@@ -233,7 +233,10 @@ impl Catalog {
             let described = crate::meta::state::description(table);
             let deadline = Instant::now() + Duration::from_secs(2);
             if let Err(error) = self.tell_shards(&described, table.dropped, deadline).await {
-                tracing::warn!(table = table.number, %error, "a table is not complete on every shard yet");
+                tracing::warn!(
+                    table = table.number, %error,
+                    "a table change has not reached every shard yet"
+                );
             }
         }
     }

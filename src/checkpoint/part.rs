@@ -56,7 +56,7 @@ pub enum PartError {
     #[error("the replica {0}")]
     Skipped(SkipReason),
     /// A row that no run takes.
-    #[error("a run of the part: {0}")]
+    #[error("cannot write a checkpoint row file: {0}")]
     Run(#[from] RunError),
     /// The target did not take a file.
     #[error(transparent)]

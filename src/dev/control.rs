@@ -100,7 +100,7 @@ async fn serve(stream: UnixStream, orders: mpsc::Sender<Request>) -> io::Result<
     let mut line = String::new();
     BufReader::new(tokio::io::AsyncReadExt::take(reader, LINE_BYTES_MAX)).read_line(&mut line).await?;
     let answer = match parse(line.trim()) {
-        None => Err(format!("not an order: {:?}", line.trim())),
+        None => Err(format!("unknown control command: {:?}", line.trim())),
         Some(order) => {
             let (answer, answered) = oneshot::channel();
             let sent = orders.send((order, answer)).await.is_ok();
@@ -115,7 +115,7 @@ async fn serve(stream: UnixStream, orders: mpsc::Sender<Request>) -> io::Result<
 }
 
 fn ending() -> Result<String, String> {
-    Err("the cluster is ending".to_owned())
+    Err("the cluster is shutting down".to_owned())
 }
 
 fn parse(line: &str) -> Option<Order> {
@@ -140,7 +140,8 @@ fn parse_answer(line: &str) -> Option<Result<&str, &str>> {
 
 /// Asks the living parent; `None` when there is none.
 pub(super) async fn ask_parent(layout: &Layout, order: &str) -> Result<Option<String>, DevError> {
-    let error = |source| DevError::File { action: "ask the parent through", path: layout.control(), source };
+    let error =
+        |source| DevError::File { action: "contact `evershard dev` through", path: layout.control(), source };
     let Ok(directory) = File::open(layout.dir()) else {
         return Err(DevError::NoCluster { dir: layout.dir().to_path_buf() });
     };
@@ -161,7 +162,7 @@ pub(super) async fn ask_parent(layout: &Layout, order: &str) -> Result<Option<St
     match parse_answer(&line) {
         Some(Ok(text)) => Ok(Some(text.to_owned())),
         Some(Err(text)) => Err(DevError::Refused { message: text.to_owned() }),
-        None => Err(error(io::Error::new(io::ErrorKind::UnexpectedEof, "the parent ended"))),
+        None => Err(error(io::Error::new(io::ErrorKind::UnexpectedEof, "`evershard dev` exited"))),
     }
 }
 
@@ -301,6 +302,6 @@ mod tests {
         let refused = ask_parent(&layout, "kill 1").await.unwrap_err();
         assert_eq!(refused.to_string(), "no");
         let nonsense = ask_parent(&layout, "burn 1").await.unwrap_err();
-        assert!(nonsense.to_string().contains("not an order"));
+        assert!(nonsense.to_string().contains("unknown control command"));
     }
 }

@@ -20,7 +20,7 @@ pub enum DevError {
     #[error(transparent)]
     Security(#[from] evershard_security::SecurityError),
     /// `dev.json` is not what this program wrote.
-    #[error("{} is damaged: {source}", path.display())]
+    #[error("{} is corrupt: {source}", path.display())]
     Settings {
         /// The file.
         path: PathBuf,

@@ -224,7 +224,7 @@ impl Settings {
         if u64::from(self.base_port) + 2 * self.nodes - 1 > u64::from(u16::MAX) {
             return Err(DevError::Invalid {
                 what: format!(
-                    "--base-port {} leaves no room for {} nodes, two ports each",
+                    "--base-port {} is too high for {} nodes, two ports each",
                     self.base_port, self.nodes
                 ),
             });

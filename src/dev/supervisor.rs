@@ -112,7 +112,7 @@ impl Supervisor {
                 _ = interrupt.recv() => return Ok(()),
                 _ = terminate.recv() => return Ok(()),
                 () = async { wait_for_end(parent.as_mut().expect("polled only when Some")).await }, if parent.is_some() => {
-                    say("evershard: standard input ended, and so does the cluster");
+                    say("evershard: standard input was closed; stopping the cluster");
                     return Ok(());
                 }
                 Some((order, answer)) = orders.recv() => {

@@ -124,7 +124,7 @@ impl DiskWatch {
                 thread::park_timeout(LOOK);
                 match look(publish.load().is_low) {
                     Ok(now) => publish.store(Arc::new(now)),
-                    Err(error) => tracing::warn!(%error, "the free space of the data directory is not known"),
+                    Err(error) => tracing::warn!(%error, "cannot read the free space of the data directory"),
                 }
             }
         })?;
@@ -189,9 +189,9 @@ impl DiskWatch {
             LogRoom::Reserve { bytes } => {
                 Some(format!("the log of node {node} in {path} has {bytes} bytes of its reserve left"))
             }
-            LogRoom::Out => {
-                Some(format!("the log of node {node} in {path} has used up its reserve, and waits"))
-            }
+            LogRoom::Out => Some(format!(
+                "the log of node {node} in {path} has used up its reserve, and waits for free disk space"
+            )),
         };
         let notes: Vec<String> = low.into_iter().chain(log).collect();
         (!notes.is_empty()).then(|| notes.join("; "))

@@ -63,7 +63,7 @@ impl DiskProbe {
                 let answered = ask(&path, &mut files, has_written);
                 *asking.lock() = None;
                 if let Err(error) = answered {
-                    tracing::debug!(path = %path.display(), %error, "the disk answers with an error");
+                    tracing::debug!(path = %path.display(), %error, "disk probe failed");
                     files = None;
                 }
             }

@@ -29,7 +29,7 @@ const PATIENCE: Duration = Duration::from_secs(10);
 impl DurableIndex for GroupLog {
     fn wait_durable(&self, index: u64) -> bool {
         GroupLog::wait_durable(self, index, PATIENCE).unwrap_or_else(|error| {
-            tracing::warn!(%error, "the log has ended, nothing is flushed any more");
+            tracing::warn!(%error, "the log is closed; flushing has stopped");
             false
         })
     }

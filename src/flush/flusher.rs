@@ -370,7 +370,7 @@ impl Replica {
     fn remember_hottest(&self) {
         let began = Instant::now();
         if let Err(error) = self.machine.remember_hottest() {
-            tracing::debug!(%error, "hot rows are not remembered");
+            tracing::debug!(%error, "cannot save the list of hot rows; the next start may be slower");
         }
         self.state.lock().remember_at = Instant::now() + REMEMBER.max(began.elapsed() * REMEMBER_REST);
     }
@@ -428,7 +428,7 @@ impl Replica {
             }
             Err(error) => {
                 // The log is kept meanwhile, so nothing is lost.
-                tracing::warn!(%error, "a flush is put off");
+                tracing::warn!(%error, "flush postponed");
                 false
             }
         }

@@ -76,7 +76,7 @@ impl VersionGate {
         }
         let asked: Vec<_> = state.nodes.iter().filter(|node| is_asked(node.id)).collect();
         try_join_all(asked.into_iter().map(|node| self.expect_to_know(node, version))).await?;
-        tracing::info!(version, "every node knows this cluster version: it is raised");
+        tracing::info!(version, "raising the cluster version: every node supports it");
         let raise = RaiseClusterVersion { version };
         // There was an unsafe recovery, perhaps of the meta group, and perhaps not every node knew the command.
         let is_after_loss = self.recovery.get() > 0 && version >= CLUSTER_VERSION_AFTER_LOSS;
@@ -97,8 +97,9 @@ impl VersionGate {
             if let Err(error) = try_join_all(asked).await {
                 tracing::error!(
                     %error,
-                    "UNSAFE RECOVERY: numbers of sessions, tables and jobs that only the lost nodes knew of may be given away again, and pushes \
-                     be lost in silence. Stop all clients, upgrade every node, and run `evershardctl cluster raise-version` before they go on"
+                    "UNSAFE RECOVERY: session, table and job numbers known only to the lost nodes may be \
+                     reused, which can silently lose pushes. Stop all clients, upgrade every node, and run \
+                     `evershardctl cluster raise-version` before restarting the clients"
                 );
                 return None;
             }
@@ -112,7 +113,8 @@ impl VersionGate {
         } else {
             let status = self.peers.status_of(&node.address, ASK_WITHIN).await.map_err(|error| {
                 let what = format!(
-                    "cluster version {version} is needed, and node {} at {} does not say whether it knows it: {error}",
+                    "cluster version {version} is needed, and node {} at {} did not report which versions \
+                     it supports: {error}",
                     node.id, node.address
                 );
                 RequestError::new(ErrorKind::Unavailable, what).retry_soon()

@@ -65,7 +65,7 @@ impl Proposer {
                 return Err(last);
             }
             if Instant::now() + PAUSE >= deadline {
-                let what = format!("group {group} took no command in time; last: {last}");
+                let what = format!("timed out proposing a command to group {group}; last error: {last}");
                 return Err(RequestError::new(ErrorKind::Unavailable, what).in_group(group).retry_soon());
             }
             hint = Some(last.0.leader_address).filter(|address| !address.is_empty());
@@ -122,7 +122,7 @@ impl Proposer {
         match tokio::time::timeout(ANSWER_WITHIN, raft.propose(command).map_err(refused)?).await {
             Ok(answer) => answer.map_err(refused),
             Err(_) => {
-                let what = format!("group {group} did not commit it within {ANSWER_WITHIN:?}");
+                let what = format!("group {group} did not commit the command within {ANSWER_WITHIN:?}");
                 Err(RequestError::new(ErrorKind::Unavailable, what).in_group(group).retry_soon())
             }
         }
@@ -149,28 +149,31 @@ impl Proposer {
             Ok(CommandOutcome::Dropped { table }) => {
                 refused(ErrorKind::UnknownTable, format!("table {table} was dropped in group {group}"))
             }
-            Ok(CommandOutcome::Invalid { table }) => refused(
-                ErrorKind::Invalid,
-                format!("group {group} takes no such definition for table {table}"),
-            ),
+            Ok(CommandOutcome::Invalid { table }) => {
+                refused(ErrorKind::Invalid, format!("group {group} rejected the definition of table {table}"))
+            }
             Ok(CommandOutcome::Malformed | CommandOutcome::OutOfOrder) => {
                 refused(ErrorKind::Internal, format!("group {group} could not read a command of this node"))
             }
             Ok(CommandOutcome::CutTooOld) => refused(
                 ErrorKind::Conflict,
                 format!(
-                    "what the checkpoint builds upon was cut too long ago in group {group}: a base is needed"
+                    "group {group} no longer tracks all changes since the previous checkpoint: a full \
+                     checkpoint is needed"
                 ),
             ),
             Ok(CommandOutcome::Closed) => Err(RequestError::new(
                 ErrorKind::Unavailable,
                 format!(
-                    "group {group} is sealed, frozen or serves already: a restore or a split puts other groups in its place"
+                    "group {group} refused the command during a restore or split: it is sealed, frozen or \
+                     already serving"
                 ),
             )
             .in_group(group)
             .retry_soon()),
-            Err(error) => refused(ErrorKind::Internal, format!("the answer of group {group}: {error}")),
+            Err(error) => {
+                refused(ErrorKind::Internal, format!("cannot decode the reply of group {group}: {error}"))
+            }
         }
     }
 
@@ -196,8 +199,9 @@ impl Proposer {
     ) -> Result<MetaOutcome, RequestError> {
         let bytes = MetaCommand { command: Some(command) }.encode_to_vec();
         let answer = self.propose(META_GROUP, bytes.into(), deadline).await?;
-        let outcome = MetaOutcome::decode(answer)
-            .map_err(|e| RequestError::new(ErrorKind::Internal, format!("the meta group's answer: {e}")))?;
+        let outcome = MetaOutcome::decode(answer).map_err(|e| {
+            RequestError::new(ErrorKind::Internal, format!("cannot decode the meta group's reply: {e}"))
+        })?;
         accepted(outcome)
     }
 }

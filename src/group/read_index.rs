@@ -275,7 +275,7 @@ impl ReadIndex {
                     metrics::counter!(metric::READ_POINTS_ASKED_TOTAL, "outcome" => outcome).increment(1);
                     match reply {
                         Ok(reply) => freshness.take_in(&reply.points, &groups, asked_at),
-                        Err(error) => tracing::debug!(address, %error, "no read points"),
+                        Err(error) => tracing::debug!(address, %error, "read index request failed"),
                     }
                 }
                 () = freshness.wanted.notified() => {}
@@ -291,7 +291,7 @@ impl ReadIndex {
             match replica.raft.read_point().await {
                 Ok(index) => Some(ReadPoint { group: *group, index }),
                 Err(error) => {
-                    tracing::debug!(group, %error, "no read point");
+                    tracing::debug!(group, %error, "cannot get a read index");
                     None
                 }
             }

@@ -33,7 +33,7 @@ const AFTER_FAILURE: Duration = Duration::from_millis(500);
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum StepRefusal {
     /// Another incarnation has the rank.
-    #[error("worker {rank} of job {job} is fenced: epoch {epoch} has its rank")]
+    #[error("worker {rank} of job {job} is fenced: another worker joined with its rank (epoch {epoch})")]
     Fenced {
         /// The job.
         job: u64,
@@ -43,7 +43,7 @@ pub enum StepRefusal {
         epoch: u64,
     },
     /// The call is slower than an election.
-    #[error("a call of term {term}, and it is term {current}")]
+    #[error("the shard's leader changed: the request has term {term}, the current term is {current}")]
     OldTerm {
         /// The call's.
         term: u64,

@@ -218,9 +218,9 @@ impl JobCoordinator {
             follows_splits && self.view.meta_state().cluster_version >= CLUSTER_VERSION_PLACEMENT;
         let join = Command::JoinJob(JoinMetaJob { job, rank, nonce, name, follows_splits });
         let outcome = self.proposer.propose_meta(join, deadline).await?;
-        let worker = outcome
-            .worker
-            .ok_or_else(|| RequestError::new(ErrorKind::Internal, "the meta group joined nobody"))?;
+        let worker = outcome.worker.ok_or_else(|| {
+            RequestError::new(ErrorKind::Internal, "the meta group's reply to a join contains no worker")
+        })?;
         // Another leader may have recorded it: then this node's state may not have it yet, nor the sessions that end with it.
         let term = self.view.leading_meta()?;
         // An unsafe recovery may have lost who had the rank, and its sessions with it: then all that nobody knows of are to end, too. None has the
@@ -422,18 +422,18 @@ impl JobCoordinator {
                 job = worker.job,
                 rank = worker.rank,
                 epoch = worker.epoch,
-                "a worker was not heard of for its lease"
+                "a worker's lease expired"
             );
             let end = Command::EndWorker(EndWorker { worker: Some(worker), left: false });
             if let Err(error) = self.proposer.propose_meta(end, deadline).await {
-                tracing::warn!(%error, "a dead worker is still listed; tried again");
+                tracing::warn!(%error, "cannot record a worker as dead; retrying");
                 return;
             }
         }
         if self.view.meta_state().sessions.iter().any(|session| session.ending)
             && let Err(error) = self.sessions.end_sessions(Vec::new(), deadline).await
         {
-            tracing::warn!(%error, "sessions of fenced workers are still listed; tried again");
+            tracing::warn!(%error, "cannot close the sessions of fenced workers; retrying");
         }
     }
 }

@@ -73,7 +73,10 @@ impl StepDecider {
         }
         // The ballot is returned only on success: after a failure, a decision with it may still be on its way.
         if self.ballots.lock().remove(&job.number) != Some(ballot) {
-            return Err(RequestError::new(ErrorKind::Unavailable, "another round has taken the ballot"));
+            return Err(RequestError::new(
+                ErrorKind::Unavailable,
+                "a newer attempt to commit the step has taken over",
+            ));
         }
         let inline_bytes = INLINE_BYTES_MAX / (serving(state).count() as u32).max(1);
         let prepare = Action::Prepare(PrepareStep { proposal: Some(proposal), ballot, inline_bytes });

@@ -294,7 +294,7 @@ impl Holds {
                 hold.stalled = (started.elapsed() > STALLED_AFTER).then(|| missing.clone());
             }
             if !leads() {
-                return Err("this node leads the meta group no more".into());
+                return Err("this node is no longer the meta group's leader".into());
             }
             if Instant::now() >= deadline {
                 return Err(format!("{missing} did not end yet"));

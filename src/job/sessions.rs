@@ -144,11 +144,11 @@ impl Sessions {
             if meta.raft.read_index().await.is_err() || meta.raft.leadership().term != term {
                 return;
             }
-            tracing::info!(?expired, "sessions end: their clients were not heard of");
+            tracing::info!(?expired, "closing sessions whose leases expired");
         }
         let deadline = Instant::now() + Duration::from_secs(5);
         if let Err(error) = self.end_sessions(expired, deadline).await {
-            tracing::warn!(%error, "sessions that ended are still listed; tried again");
+            tracing::warn!(%error, "cannot remove expired sessions; retrying");
         }
     }
 

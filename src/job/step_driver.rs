@@ -185,7 +185,10 @@ impl StepDriver {
         let outcome = match self.drive(key, &wake).await {
             Ok(outcome) => outcome,
             Err(error) => {
-                tracing::debug!(job = key.job, step = key.step, %error, "a round failed; its workers try again");
+                tracing::debug!(
+                    job = key.job, step = key.step, %error,
+                    "an attempt to commit a step failed; its workers will retry"
+                );
                 tokio::time::sleep(AFTER_FAILURE).await;
                 let error = match error.kind() {
                     ErrorKind::Exhausted => Some(error.retry_soon()),

@@ -131,7 +131,7 @@ impl Admission {
             if state.groups.iter().any(|g| has_successor(&g)) {
                 continue;
             }
-            tracing::warn!(node = request.node, group, replica, "a replica is lost: it gets a successor");
+            tracing::warn!(node = request.node, group, replica, "replacing a lost replica");
             let replace = Command::ReplaceReplica(ReplaceReplica { group, old: replica });
             match self.proposer.propose_meta(replace, deadline).await {
                 Ok(_) => {}

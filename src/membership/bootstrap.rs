@@ -91,7 +91,10 @@ impl Bootstrap {
         let version = request.cluster_version.unwrap_or(CLUSTER_VERSION_MAX);
         if let Err(error) = self.versions.require_cluster_version(version, deadline).await {
             // There is a cluster all the same, and it may be raised at any time.
-            tracing::warn!(version, %error, "the new cluster is not of this version yet: `evershardctl cluster raise-version`");
+            tracing::warn!(
+                version, %error,
+                "cannot set the new cluster's version: run `evershardctl cluster raise-version`"
+            );
         }
         Ok(cluster_id)
     }

@@ -71,8 +71,8 @@ impl Fencing {
         }
         self.end_given_up(&new).await?;
         let this = self.clone();
-        blocking("writing down an unsafe recovery", move || {
-            tracing::warn!("UNSAFE RECOVERY: replicas of this cluster are given up: {new:?}");
+        blocking("recording an unsafe recovery", move || {
+            tracing::warn!("UNSAFE RECOVERY: replicas of this cluster are fenced: {new:?}");
             this.identity.change_identity(|identity| {
                 let mut changed = identity.clone();
                 changed.given_up.extend(&new);
@@ -100,7 +100,7 @@ impl Fencing {
                 // Absent when the agent was quicker, which closes whatever is quarantined.
                 let _ = registry.close(open.group()).await;
             };
-            let what = "ending a replica that was given up";
+            let what = "stopping a fenced replica";
             tokio::time::timeout(END_WITHIN, ended).await.map_err(|_| NodeError::Unfinished { what })?;
         }
         Ok(())
@@ -112,7 +112,10 @@ impl Fencing {
             return;
         }
         if let Err(error) = self.give_up(&status.given_up).await {
-            tracing::error!(%error, "an unsafe recovery that node {} tells of is not taken in; tried again", status.node);
+            tracing::error!(
+                %error,
+                "cannot apply the unsafe recovery reported by node {}; retrying", status.node
+            );
         }
     }
 
@@ -135,8 +138,8 @@ impl Fencing {
         let request = client.get_node_status(GetNodeStatusRequest::default());
         match tokio::time::timeout(ASK_WITHIN, request).await {
             Ok(Ok(status)) => self.heed(status.get_ref()).await,
-            Ok(Err(status)) => tracing::debug!(address, %status, "not asked for recoveries"),
-            Err(_) => tracing::debug!(address, "not asked for recoveries: no answer in time"),
+            Ok(Err(status)) => tracing::debug!(address, %status, "cannot query a peer for unsafe recoveries"),
+            Err(_) => tracing::debug!(address, "timed out querying a peer for unsafe recoveries"),
         }
     }
 
@@ -148,7 +151,7 @@ impl Fencing {
             return Vec::new();
         };
         let this = self.clone();
-        let read = blocking("reading where the nodes are", move || {
+        let read = blocking("reading the node addresses", move || {
             Ok(MetaMachine::open(&this.identity.directory_of(listed))?.state())
         });
         match read.await {

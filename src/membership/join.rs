@@ -115,7 +115,7 @@ impl Joiner {
             let node = NodeAddress { id: self.config.node_id, address: self.config.advertise.clone() };
             let register = Command::RegisterNode(RegisterNode { node: Some(node) });
             if let Err(error) = self.proposer.propose_meta(register, Instant::now() + REGISTER_WITHIN).await {
-                tracing::debug!(%error, "where this node is now is not registered yet");
+                tracing::debug!(%error, "cannot register this node's new address yet");
             }
         }
         let quarantined = self.replicas.quarantined();
@@ -159,9 +159,9 @@ impl Joiner {
                     let error = RequestError::from_status(&status);
                     if error.kind() == ErrorKind::Conflict {
                         // Nothing that passes by itself: an operator has to know.
-                        tracing::error!(address, %error, "this server is not let into the cluster");
+                        tracing::error!(address, %error, "the cluster refused this server's request to join");
                     } else {
-                        tracing::debug!(address, %error, "not joined through this node");
+                        tracing::debug!(address, %error, "cannot join through this peer");
                     }
                     continue;
                 }

@@ -147,7 +147,7 @@ impl UnsafeRecovery {
             this.recover_groups(&request).await
         });
         let broke_off = |error: JoinError| {
-            RequestError::new(ErrorKind::Internal, format!("the recovery broke off: {error}"))
+            RequestError::new(ErrorKind::Internal, format!("the unsafe recovery was interrupted: {error}"))
         };
         recovering.await.map_err(broke_off)?
     }
@@ -172,13 +172,14 @@ impl UnsafeRecovery {
         }
         let invalid = |what: String| Err(RequestError::new(ErrorKind::Invalid, what));
         if request.lost_nodes.is_empty() || request.lost_nodes.contains(&self.config.node_id) {
-            return invalid("name the nodes that are lost; this one is not".to_owned());
+            return invalid(
+                "--lost-nodes must name at least one node, and must not include the survivor".to_owned(),
+            );
         }
         if let Some(listed) = self.identity.listed().iter().find(|listed| self.is_being_opened(listed)) {
             // It would be left out, and nobody told.
             let group = listed.group;
-            let what =
-                format!("the replica of group {group} here is still being opened: ask again when it is");
+            let what = format!("the replica of group {group} here is still being opened: try again shortly");
             return Err(RequestError::new(ErrorKind::Unavailable, what).in_group(group).retry_soon());
         }
         let held = try_join_all(request.lost_nodes.iter().map(|lost| self.held_by(*lost))).await?;
@@ -363,7 +364,8 @@ impl UnsafeRecovery {
             replica,
             last_index,
             ?lost,
-            "UNSAFE RECOVERY: the replicas of this group on lost nodes are given up; what only they had acknowledged is lost"
+            "UNSAFE RECOVERY: the replicas of this group on lost nodes are fenced; what only they had \
+             acknowledged is lost"
         );
         {
             // Nobody opens it meanwhile.
@@ -377,7 +379,7 @@ impl UnsafeRecovery {
             let machine = registry.group(group).map(|raft| raft.state_machine().clone());
             registry.close(group).await.map_err(|e| RequestError::from_group(group, &e))?;
             // Only now: a snapshot may have been installed until the group was closed. Lets go of the store, too.
-            let held = blocking("looking where the state ends", move || {
+            let held = blocking("reading the replica's last position", move || {
                 Ok(machine.and_then(|machine| machine.snapshot_mark().position))
             });
             let held = held.await?;

@@ -70,7 +70,8 @@ pub(super) fn beyond_this_build(command: &Command) -> Option<String> {
             if raise.version > CLUSTER_VERSION_MAX =>
         {
             Some(format!(
-                "the cluster is of version {} from here on, this build knows versions up to {CLUSTER_VERSION_MAX}",
+                "the cluster is of version {} from here on, this build knows versions up to \
+                 {CLUSTER_VERSION_MAX}: upgrade this node",
                 raise.version
             ))
         }

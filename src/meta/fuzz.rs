@@ -249,9 +249,9 @@ fn numbers_that_are_used_up_are_refused_and_do_not_begin_anew() {
         assert_eq!(run(&mut state, command).error, "");
     }
     let create = Command::CreateTable(v1::CreateTable { definition: Some(table("users")) });
-    assert!(run(&mut state, create).error.contains("given away"));
+    assert!(run(&mut state, create).error.contains("run out of table numbers"));
     let begin = v1::BeginTables { whole: None, id: 8, tables: vec![table("users")], ordered: Vec::new() };
-    assert!(run(&mut state, Command::BeginTables(begin)).error.contains("given away"));
+    assert!(run(&mut state, Command::BeginTables(begin)).error.contains("run out of table numbers"));
     let set =
         v1::SetTableOptimizer { name: "items".into(), optimizer: Some(sgd(0.25)), ..Default::default() };
     assert_eq!(run(&mut state, Command::SetOptimizer(set)).error, "");

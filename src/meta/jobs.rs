@@ -62,11 +62,12 @@ pub fn check_definition(definition: &JobDefinition) -> Result<(), String> {
     }
     if let Some(schedule) = definition.checkpoints.as_ref().filter(|schedule| !schedule.url.is_empty()) {
         if schedule.every_ms == 0 && schedule.every_steps == 0 {
-            return Err(format!("job {name:?}: checkpoints are made every so many seconds or steps"));
+            return Err(format!("job {name:?}: a checkpoint schedule needs an interval in seconds or steps"));
         }
         if (1..CHECKPOINT_EVERY_MS_MIN).contains(&schedule.every_ms) {
             return Err(format!(
-                "job {name:?}: checkpoints every {} ms, at least {CHECKPOINT_EVERY_MS_MIN} ms are to be between them",
+                "job {name:?}: the checkpoint interval is {} ms, must be at least {CHECKPOINT_EVERY_MS_MIN} \
+                 ms",
                 schedule.every_ms
             ));
         }
@@ -75,7 +76,7 @@ pub fn check_definition(definition: &JobDefinition) -> Result<(), String> {
         return Err(format!("job {name:?}: aggregation {} is not known", definition.aggregation));
     }
     if sums_steps(definition) && (definition.asynchronous || definition.staleness != 0) {
-        return Err(format!("job {name:?}: steps are summed over the workers of jobs with staleness 0"));
+        return Err(format!("job {name:?}: aggregating gradients over workers needs staleness 0"));
     }
     if DeadWorkerPolicy::try_from(definition.dead_worker).is_err() {
         return Err(format!("job {name:?}: dead_worker {} is not known", definition.dead_worker));
@@ -123,7 +124,7 @@ pub fn live_worker<'a>(
                 format!("worker {} is fenced, because its namespace was restored: join again", identity.rank);
             return Err((ErrorKind::Fenced, what));
         }
-        return Err((ErrorKind::UnknownJob, format!("job number {} is no more", identity.job)));
+        return Err((ErrorKind::UnknownJob, format!("job number {} no longer exists", identity.job)));
     };
     let (name, rank, epoch) = (name_of(job), identity.rank, identity.epoch);
     let worker = job.workers.get(rank as usize);
@@ -136,7 +137,7 @@ pub fn live_worker<'a>(
         }
         Some(worker) if worker.epoch == epoch && worker.state() == WorkerState::Dead => {
             let what = format!(
-                "worker {rank} of job {name:?} is fenced: it was not heard of for its lease (epoch {epoch}); join again"
+                "worker {rank} of job {name:?} is fenced: its lease expired (epoch {epoch}); join again"
             );
             Err((ErrorKind::Fenced, what))
         }
@@ -145,7 +146,8 @@ pub fn live_worker<'a>(
         }
         Some(worker) => {
             let what = format!(
-                "worker {rank} of job {name:?} is fenced: epoch {} has its rank, this is epoch {epoch}",
+                "worker {rank} of job {name:?} is fenced: another worker joined with its rank (epoch {}; \
+                 this one has epoch {epoch}). Give each process its own rank",
                 worker.epoch
             );
             Err((ErrorKind::Fenced, what))
@@ -332,13 +334,13 @@ pub(super) fn apply_tick(state: &mut MetaState, tick: v1::RecordTick) -> MetaOut
         return refused(format!("a cursor has at most {CURSOR_BYTES_MAX} bytes, not {}", tick.cursor.len()));
     }
     let Some(job) = state.jobs.iter_mut().find(|job| job.number == identity.job) else {
-        return refused("the job is no more");
+        return refused("the job no longer exists");
     };
     let mut tick = tick;
     if job_sums_steps(job) {
         let clock = job.workers[identity.rank as usize].clock;
         if tick.clock > clock {
-            return refused("the job sums its steps: they end with ArriveAtStep");
+            return refused("the job uses synchronous (BSP) steps: end them with ArriveAtStep");
         }
         // Who came too late for a step does not know yet that it is over.
         tick.clock = clock;
@@ -351,7 +353,7 @@ pub(super) fn apply_tick(state: &mut MetaState, tick: v1::RecordTick) -> MetaOut
     }
     if !follows(worker.clock, tick.clock) || !follows(worker.barriers, tick.barriers) {
         return refused(format!(
-            "worker {} ticks to clock {} and barrier {}; it is at {} and {}",
+            "worker {} cannot tick to clock {} and barrier {}: it is at {} and {}",
             identity.rank, tick.clock, tick.barriers, worker.clock, worker.barriers
         ));
     }
@@ -372,7 +374,7 @@ pub(super) fn apply_tick(state: &mut MetaState, tick: v1::RecordTick) -> MetaOut
 }
 
 pub(super) fn apply_end_worker(state: &mut MetaState, end: &v1::EndWorker) -> MetaOutcome {
-    let Some(identity) = end.worker else { return refused("an end without a worker") };
+    let Some(identity) = end.worker else { return refused("the request to end a worker names no worker") };
     let Some(job) = state.jobs.iter_mut().find(|job| job.number == identity.job) else {
         return MetaOutcome::default();
     };

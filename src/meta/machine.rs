@@ -188,8 +188,10 @@ impl StateMachine for MetaMachine {
             .map_err(invalid)?
             .ok_or_else(|| SnapshotError::Invalid(format!("there is no {FILE_NAME} in it")))?;
         if received.mark.position != mark.position {
-            let what =
-                format!("its state is of {:?}, announced was {:?}", received.mark.position, mark.position);
+            let what = format!(
+                "the snapshot's state is at {:?}, but the sender announced {:?}",
+                received.mark.position, mark.position
+            );
             return Err(SnapshotError::Invalid(what));
         }
         received.mark = mark.clone();

@@ -114,7 +114,7 @@ pub(crate) fn check(state: &MetaState, begin: &BeginRestore) -> Result<(), Box<M
         return no(refused("a shard has at least one replica, on nodes of the cluster"));
     }
     if begin.tables.len() > TABLES_MAX || begin.jobs.len() > JOBS_MAX {
-        return no(refused("more tables or jobs than a cluster has"));
+        return no(refused("the checkpoint has more tables or jobs than a cluster allows"));
     }
     let (mut numbers, mut names) = (BTreeSet::new(), BTreeSet::new());
     for table in &begin.tables {
@@ -123,7 +123,10 @@ pub(crate) fn check(state: &MetaState, begin: &BeginRestore) -> Result<(), Box<M
             Err(error) => return no(refused(format!("table number {}: {error}", table.number))),
         };
         if table.number == 0 || !numbers.insert(table.number) || !names.insert(schema.name().to_owned()) {
-            return no(refused(format!("table {:?} has no number or name of its own", schema.name())));
+            return no(refused(format!(
+                "table {:?} has number 0, or a duplicate number or name",
+                schema.name()
+            )));
         }
     }
     let mut names = BTreeSet::new();
@@ -133,7 +136,7 @@ pub(crate) fn check(state: &MetaState, begin: &BeginRestore) -> Result<(), Box<M
             return no(refused(error));
         }
         if !names.insert(definition.name.clone()) || job.workers.is_empty() {
-            return no(refused(format!("job {:?} comes twice, or without workers", definition.name)));
+            return no(refused(format!("job {:?} is listed twice or has no workers", definition.name)));
         }
     }
     check_present(state, begin)
@@ -180,7 +183,7 @@ fn check_present(state: &MetaState, begin: &BeginRestore) -> Result<(), Box<Meta
 pub(super) fn apply_commit(state: &mut MetaState, commit: &v1::CommitRestore) -> MetaOutcome {
     let next_session = state.next_session;
     let Some(restore) = under_way(state, commit.id) else {
-        return conflict("the restore was given up meanwhile: nothing has changed");
+        return conflict("the restore was aborted meanwhile: nothing has changed");
     };
     if !restore.committed {
         restore.committed = true;
@@ -191,9 +194,10 @@ pub(super) fn apply_commit(state: &mut MetaState, commit: &v1::CommitRestore) ->
 
 pub(super) fn apply_abort(state: &mut MetaState, abort: &v1::AbortRestore) -> MetaOutcome {
     match under_way(state, abort.id) {
-        Some(restore) if restore.committed => {
-            conflict(format!("the restore of {:?} is committed: it is rolled forward", name_of(restore)))
-        }
+        Some(restore) if restore.committed => conflict(format!(
+            "the restore of {:?} is committed: it can no longer be aborted",
+            name_of(restore)
+        )),
         Some(_) => {
             state.groups.retain(|group| group.standing() != GroupStanding::Building);
             state.restore = None;

@@ -154,7 +154,7 @@ pub(super) fn finish(state: &mut MetaState, finished: FinishedSplit) -> Result<(
     }
     let split = state.pending_splits.first().copied();
     let split = split.filter(|split| split.claim.is_some() && (split.group, split.low) == key);
-    let split = split.ok_or("the attempt was given up")?;
+    let split = split.ok_or("the attempt was aborted")?;
     cancel_if_blocked(state, split.group)?;
     state.pending_splits.remove(0);
     let mut halves: Vec<_> = state.groups.extract_if(.., |group| is_half_of(&split, group.group)).collect();
@@ -206,7 +206,7 @@ mod tests {
         assert!(!has_failed(&state, 1, 3) && !has_failed(&state, 1, 5));
         assert_eq!(claim(&mut state, 5), "");
         assert!(has_failed(&state, 1, 3));
-        assert!(claim(&mut state, 4).contains("later attempt") && finish(&mut state, 3).contains("given up"));
+        assert!(claim(&mut state, 4).contains("later attempt") && finish(&mut state, 3).contains("aborted"));
         assert_eq!(
             finish(&mut state, 5) + &finish(&mut state, 5) + &change(&mut state, Change::BeginSplit(1)),
             ""

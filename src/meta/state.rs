@@ -161,7 +161,7 @@ pub(crate) fn apply_create_table(state: &mut MetaState, create: v1::CreateTable)
         return refused;
     }
     let Some(next_table) = state.next_table.checked_add(1) else {
-        return refused("every table number was given away");
+        return refused("cannot create a table: the cluster has run out of table numbers");
     };
     let ordered = cluster_version::orders(state, &definition);
     let table =
@@ -294,9 +294,10 @@ fn apply_mark_created(state: &mut MetaState, mark: &v1::MarkReplicaCreated) -> M
     };
     match group.replicas.iter_mut().find(|r| r.replica == mark.replica) {
         // Made twice: the second one is empty, and may have forgotten a vote of the first.
-        Some(replica) if replica.created && replica.making != mark.making => {
-            refused(format!("replica {} of group {} was made before, elsewhere", mark.replica, mark.group))
-        }
+        Some(replica) if replica.created && replica.making != mark.making => refused(format!(
+            "replica {} of group {} was already created in another data directory",
+            mark.replica, mark.group
+        )),
         Some(replica) => {
             replica.created = true;
             replica.making = mark.making;
@@ -475,7 +476,7 @@ mod tests {
         let mark = |making| Command::MarkReplicaCreated(v1::MarkReplicaCreated { group: 1, replica, making });
         assert_eq!(run(&mut state, mark(5)).error, "");
         assert_eq!(run(&mut state, mark(5)).error, "", "asked again");
-        assert!(run(&mut state, mark(6)).error.contains("made before"), "on another disk");
+        assert!(run(&mut state, mark(6)).error.contains("already created"), "on another disk");
         assert_eq!(state.groups[1].replicas[0].making, 5);
     }
 }

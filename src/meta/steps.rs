@@ -133,10 +133,10 @@ pub(super) fn apply_arrive(state: &mut MetaState, arrive: v1::RecordArrival) -> 
         ));
     }
     let Some(job) = state.jobs.iter_mut().find(|job| job.number == identity.job) else {
-        return refused("the job is no more");
+        return refused("the job no longer exists");
     };
     if !job_sums_steps(job) {
-        return refused("the job does not sum its steps: they end with Tick");
+        return refused("the job does not use synchronous (BSP) steps: end them with Tick");
     }
     if arrive.step > job.step {
         let (rank, step, at) = (identity.rank, arrive.step, job.step);

@@ -78,7 +78,7 @@ pub(super) fn apply_begin(state: &mut MetaState, begin: BeginTables) -> MetaOutc
         return *refused;
     }
     if begin.id == 0 {
-        return refused("a restore of tables has an id");
+        return refused("a table restore needs an id");
     }
     super::splits::cancel(state, |_| true);
     if let Some(whole) = begin.whole {
@@ -108,17 +108,20 @@ pub(crate) fn check(state: &MetaState, begin: &BeginTables) -> Result<(), Box<Me
         )));
     }
     if state.restore.is_some() || running(state).is_some() {
-        return no(of_kind(ErrorKind::Unavailable, "another restore is under way: one at a time".into()));
+        return no(of_kind(ErrorKind::Unavailable, "another restore is in progress: one at a time".into()));
     }
     let whole = begin.whole.as_ref().and_then(|whole| namespace_restore::check(state, tables, whole));
     if let Some(refused) = whole.or_else(|| namespaces::check_more_tables(state, tables)) {
         return no(refused);
     }
     if (tables.is_empty() && begin.whole.is_none()) || state.tables.len() + tables.len() > TABLES_MAX {
-        return no(refused(format!("no tables, or more than the {TABLES_MAX} that a cluster has")));
+        return no(refused(format!(
+            "a restore needs at least one table, and the existing and restored tables together cannot \
+             exceed {TABLES_MAX}"
+        )));
     }
     if ((u32::MAX - state.next_table) as usize) < tables.len() {
-        return no(refused("every table number was given away"));
+        return no(refused("cannot create a table: the cluster has run out of table numbers"));
     }
     let mut names = BTreeSet::new();
     for definition in tables {
@@ -126,7 +129,7 @@ pub(crate) fn check(state: &MetaState, begin: &BeginTables) -> Result<(), Box<Me
             return no(refused(error.to_string()));
         }
         if !names.insert(&definition.name) {
-            return no(refused(format!("table {:?} comes twice", definition.name)));
+            return no(refused(format!("table {:?} is listed twice", definition.name)));
         }
         let is_changing = |table: &MetaTable| !table.active || table.told_version < table.definition_version;
         if find_table(state, &definition.name).is_some_and(is_changing) {

@@ -102,7 +102,7 @@ impl Checker<'_> {
             self.value(
                 "optimizer.weight_decay",
                 weight_decay,
-                "0 with FTRL, whose l2 it is",
+                "0 with FTRL (use its l2 instead)",
                 weight_decay == 0.0,
             )?;
         }
@@ -174,9 +174,12 @@ impl Checker<'_> {
             Some(Kind::Normal(normal)) => Distribution::Normal {
                 mean: self.value("normal.mean", normal.mean, "finite", true)?,
                 // Seven deviations out must still be finite.
-                std: self.value("normal.std", normal.std, "at least 0, and finite with room to spare", {
-                    normal.std >= 0.0 && (normal.mean.abs() + 7.0 * normal.std).is_finite()
-                })?,
+                std: self.value(
+                    "normal.std",
+                    normal.std,
+                    "at least 0, and small enough that initial values stay finite",
+                    { normal.std >= 0.0 && (normal.mean.abs() + 7.0 * normal.std).is_finite() },
+                )?,
             },
             Some(Kind::Constant(constant)) => Distribution::Constant {
                 value: self.value("constant.value", constant.value, "finite", true)?,
@@ -204,7 +207,7 @@ impl Checker<'_> {
             std: self.value(
                 "truncated_normal.std",
                 truncated.std,
-                "at least 0, and finite with room to spare",
+                "at least 0, and small enough that initial values stay finite",
                 truncated.std >= 0.0 && (truncated.mean.abs() + 7.0 * truncated.std).is_finite(),
             )?,
             low: self.value("truncated_normal.low", low, must, good)?,

@@ -103,10 +103,10 @@ impl RefusalKind {
             RefusalKind::RepeatedTable => "two sections of one message name the same table",
             RefusalKind::LearningRate => "the learning rate is negative or infinite",
             RefusalKind::SeqZero => "sequence numbers start at 1",
-            RefusalKind::Withdrawn => "an empty message uses its number up",
+            RefusalKind::Withdrawn => "the push was withdrawn: an empty message used its sequence number",
             RefusalKind::OutOfRange => "the dense tensor does not have that block",
             RefusalKind::NotOfTensor => {
-                "blocks of a dense tensor are not removed, and beyond its end they take zeros only"
+                "blocks of a dense tensor cannot be removed, and values beyond its end must be zero"
             }
         }
     }

@@ -38,7 +38,8 @@ impl RecoveryEpoch {
             return Ok(());
         }
         let message = format!(
-            "this node knows of recovery epoch {own}, the request is of {asked}: one of them has not heard of an unsafe recovery"
+            "this node is at recovery epoch {own}, the request at {asked}: one side has not yet learned of \
+             an unsafe recovery"
         );
         Err(RequestError::from(ErrorDetail {
             kind: ErrorKind::OtherRecovery as i32,

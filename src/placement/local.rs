@@ -88,7 +88,7 @@ impl LocalAgent {
                 if !self.retries.rests(replica)
                     && let Err(error) = self.manager.destroy_replica(held).await
                 {
-                    tracing::error!(group, replica, %error, "a replaced replica is not deleted; tried again");
+                    tracing::error!(group, replica, %error, "cannot delete a replaced replica; retrying");
                     self.retries.postpone(replica, START_AGAIN_PAUSE);
                 }
             } else if is_gone(&state, group)
@@ -120,7 +120,12 @@ impl LocalAgent {
             return;
         };
         if said.get(&replica) != Some(&problem) {
-            tracing::warn!(group, replica, error = problem, "a replica is not in place yet");
+            tracing::warn!(
+                group,
+                replica,
+                error = problem,
+                "cannot set up a replica assigned to this node yet"
+            );
             said.insert(replica, problem);
         }
     }
@@ -183,7 +188,10 @@ impl LocalAgent {
         });
         let deadline = Instant::now() + Duration::from_secs(2);
         if let Err(error) = self.proposer.propose_meta(mark, deadline).await {
-            tracing::debug!(group = replica.group, replica = replica.replica, %error, "not marked as created yet");
+            tracing::debug!(
+                group = replica.group, replica = replica.replica, %error,
+                "cannot record the replica's creation in the meta group yet"
+            );
         }
     }
 

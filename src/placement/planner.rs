@@ -200,7 +200,7 @@ impl<'a> Planner<'a> {
                 None if free_soon.any(|to| self.is_being_vacated(group, to) && self.fits(group, to)) => {
                     continue;
                 }
-                None => "needs another live node with room on its disk",
+                None => "needs another live node with enough free disk space",
                 to => {
                     self.reassign(group, from, to);
                     continue;

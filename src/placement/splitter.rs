@@ -140,7 +140,7 @@ impl Splitter {
                 tracing::warn!(
                     group,
                     from = parent.listed.group,
-                    "filling a half from the shard that it was split from"
+                    "copying rows from a split shard into one of its halves"
                 );
                 let keys = KeyRange { start: half.listed.range_start, end: half.listed.range_end };
                 let mut attempt = self.attempt(&parent, 0, group, vec![(group, keys)]);
@@ -152,7 +152,7 @@ impl Splitter {
                     attempt.send_state(LAST_ROUND, &small).await
                 };
                 if let Err(error) = filled.await {
-                    tracing::warn!(group, %error, "filling the half failed, and is retried");
+                    tracing::warn!(group, %error, "cannot copy rows into a half of a split shard; retrying");
                 }
             }
         }
@@ -182,8 +182,8 @@ impl Splitter {
             Some((split.low, find_group(state, split.low)?.range_end))
         };
         self.view.wait_for_meta(deadline, |state| claimed(state).is_some()).await;
-        let (low, middle) =
-            claimed(&self.view.meta_state()).ok_or_else(|| failed("the claim was replaced"))?;
+        let (low, middle) = claimed(&self.view.meta_state())
+            .ok_or_else(|| failed("a newer attempt has taken over the split"))?;
         fail::fail_point!("split::after_claim");
         let (start, end) = (parent.listed.range_start, parent.listed.range_end);
         let halves =
@@ -245,7 +245,7 @@ impl Attempt<'_> {
                 frozen_since,
             ));
         }
-        Err(failed("the shard is always in the middle of a step"))
+        Err(failed("timed out waiting for the shard to be between two steps"))
     }
 
     /// A prepared step is soon applied or discarded, and a freeze before that would be undone.

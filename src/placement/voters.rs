@@ -86,7 +86,10 @@ impl VoterReconciler {
         match tokio::time::timeout(CHANGE_WITHIN, reconciled).await {
             Ok(Ok(())) => {}
             Ok(Err(error)) => {
-                tracing::warn!(group = placement.group, %error, "the membership is not yet as decided");
+                tracing::warn!(
+                    group = placement.group, %error,
+                    "cannot apply the planned membership change yet"
+                );
             }
             Err(_) => tracing::warn!(
                 group = placement.group,
@@ -149,7 +152,7 @@ impl VoterReconciler {
                 self.record(Change::Abandon(step)).await;
             } else if members.peer(new).is_none() {
                 let Some(peer) = peer_of(state, replacement) else { continue };
-                tracing::info!(group = placement.group, replica = new, "adds a learner");
+                tracing::info!(group = placement.group, replica = new, "adding a learner");
                 fail::fail_point!("move::before_learner");
                 raft.add_learner(new, peer).await?;
                 fail::fail_point!("move::after_learner");
@@ -242,7 +245,7 @@ impl VoterReconciler {
             let members: BTreeMap<u64, Peer> =
                 firsts.iter().filter_map(|r| Some((r.replica, peer_of(&state, r)?))).collect();
             if let Err(error) = raft.initialize(members).await {
-                tracing::warn!(group = placement.group, %error, "a group could not be made");
+                tracing::warn!(group = placement.group, %error, "cannot initialise a Raft group");
             }
         }
     }

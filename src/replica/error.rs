@@ -43,7 +43,7 @@ pub enum NodeError {
         path: std::path::PathBuf,
     },
     /// The node belongs to another cluster than the one that asks.
-    #[error("node {node} belongs to cluster {own}, the request is of cluster {asked}: nothing was changed")]
+    #[error("node {node} belongs to cluster {own}, the request is for cluster {asked}: nothing was changed")]
     WrongCluster {
         /// This node.
         node: u64,
@@ -61,7 +61,7 @@ pub enum NodeError {
         asked: u64,
     },
     /// The group is held here under another replica id.
-    #[error("node {node} holds group {group} as replica {held}, not {asked}")]
+    #[error("node {node} hosts group {group} as replica {held}, not {asked}")]
     AlreadyHeld {
         /// This node.
         node: u64,
@@ -90,7 +90,8 @@ pub enum NodeError {
     },
     /// The disk is full, and the node needs some of it to begin.
     #[error(
-        "the disk of {path} is full ({free_bytes} bytes and {free_inodes} inodes free), and the node cannot start without any: {source}; nothing was changed"
+        "the disk of {path} is full ({free_bytes} bytes and {free_inodes} inodes free), and the node cannot \
+         start without free space: {source}; nothing was changed"
     )]
     DiskFull {
         /// The data directory.
@@ -109,7 +110,7 @@ pub enum NodeError {
         what: &'static str,
     },
     /// Its flush found a replica damaged before its group was open.
-    #[error("replica {replica} is damaged: {reason}")]
+    #[error("replica {replica} is corrupt: {reason}")]
     Damaged {
         /// The replica.
         replica: u64,

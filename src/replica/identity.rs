@@ -36,8 +36,9 @@ pub enum IdentityError {
     File(#[from] DurableFileError),
     /// Its bytes are not what was written: nobody knows what this node held.
     #[error(
-        "{path} is damaged: {what}. This node cannot know what it held; while the other nodes have a majority, wipe its data \
-         directory (`evershard-doctor set-aside` does, and deletes nothing) and start it: it is filled again from its peers (docs/operations/disaster-recovery.md)"
+        "{path} is corrupt: {what}. This node cannot determine which replicas it hosted; while the other \
+         nodes have a majority, wipe its data directory (`evershard-doctor set-aside` does, and deletes \
+         nothing) and start it: it is rebuilt from its peers (docs/operations/disaster-recovery.md)"
     )]
     Malformed {
         /// The file.
@@ -47,9 +48,10 @@ pub enum IdentityError {
     },
     /// There is none, and there is what only a node that had one makes.
     #[error(
-        "{path} is no new data directory: its file `identity` is gone, and {found} is there. This node cannot know what it held; while the \
-         other nodes have a majority, wipe its data directory (`evershard-doctor set-aside {path}` does, and deletes nothing) and start \
-         it: it is filled again from its peers (docs/operations/disaster-recovery.md)"
+        "{path} is not a new data directory: its file `identity` is gone, and {found} is there. This node \
+         cannot determine which replicas it hosted; while the other nodes have a majority, wipe its data \
+         directory (`evershard-doctor set-aside {path}` does, and deletes nothing) and start it: it is \
+         rebuilt from its peers (docs/operations/disaster-recovery.md)"
     )]
     Gone {
         /// The data directory.

@@ -307,7 +307,11 @@ impl ReplicaManager {
             if let Err(error) = take_off_list() {
                 // A full disk has no place for the list either, and this may be what fills it. A crash leaves a replica without data then, which is
                 // lost, and goes all the same.
-                tracing::warn!(%error, "a replaced replica's data is deleted before it is off the list");
+                tracing::warn!(
+                    %error,
+                    "cannot update the identity file; deleting the replaced replica's data first to free \
+                     space"
+                );
                 remove_folder(&directory)?;
                 take_off_list()?;
             }
@@ -392,7 +396,10 @@ impl ReplicaManager {
                 Ok(()) => {}
                 Err(error) if error.is_other_version() => return Err(error),
                 Err(error) => {
-                    tracing::error!(group = listed.group, replica = listed.replica, %error, "a replica does not start; tried again");
+                    tracing::error!(
+                        group = listed.group, replica = listed.replica, %error,
+                        "cannot start a replica; retrying"
+                    );
                 }
             }
         }

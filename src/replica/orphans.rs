@@ -24,7 +24,7 @@ const PLACES: [&str; 3] = ["replicas", "outgoing", "incoming"];
 pub(super) fn remove_leftovers(data: &Path, log: &Log, found: &mut Recovery, identity: &Identity) {
     forget_unlisted(log, found, identity);
     if let Err(error) = remove_unlisted(data, identity) {
-        tracing::warn!(%error, "what is left of deleted replicas is still there; tried again at the next start");
+        tracing::warn!(%error, "cannot remove the files of deleted replicas; retrying at the next start");
     }
 }
 
@@ -33,7 +33,10 @@ pub(super) fn remove_leftovers(data: &Path, log: &Log, found: &mut Recovery, ide
 pub(super) fn forget_later(log: &Log, key: GroupKey) {
     let done = move |forgotten: io::Result<()>| {
         if let Err(error) = forgotten {
-            tracing::warn!(group = key.group, replica = key.replica, %error, "the log of a deleted replica is still there");
+            tracing::warn!(
+                group = key.group, replica = key.replica, %error,
+                "cannot remove the log of a deleted replica"
+            );
         }
     };
     log.forget_later(key, Box::new(done));
@@ -48,7 +51,7 @@ fn forget_unlisted(log: &Log, found: &mut Recovery, identity: &Identity) {
     let quarantined = found.quarantined.iter().map(|log| log.key);
     let all = found.groups.iter().map(|log| log.key).chain(quarantined);
     for key in all.filter(|key| !is_listed(key)) {
-        tracing::info!(group = key.group, replica = key.replica, "the log of a deleted replica is forgotten");
+        tracing::info!(group = key.group, replica = key.replica, "removing the log of a deleted replica");
         forget_later(log, key);
     }
     found.groups.retain(|log| is_listed(&log.key));
@@ -68,7 +71,7 @@ fn remove_unlisted(data: &Path, identity: &Identity) -> io::Result<()> {
             if is_listed(identity, group, replica) {
                 continue;
             }
-            tracing::info!(path = %folder.path().display(), "what is left of a deleted replica is deleted");
+            tracing::info!(path = %folder.path().display(), "removing leftover files of a deleted replica");
             std::fs::remove_dir_all(folder.path())?;
         }
     }

@@ -57,7 +57,7 @@ impl Quarantine {
                 self.storage.flusher.remove(found.listed.group, found.listed.replica).await;
                 let closed = tokio::time::timeout(Duration::from_secs(5), registry.close(found.listed.group));
                 if let Ok(Err(error)) = closed.await {
-                    tracing::error!(group = found.listed.group, %error, "a quarantined replica did not end");
+                    tracing::error!(group = found.listed.group, %error, "cannot stop a quarantined replica");
                 }
             } else if !found.is_lost && self.retries.has_rested(found.listed.replica) {
                 // From here on it is one of those that are still to be started.
@@ -77,7 +77,10 @@ impl Quarantine {
                 continue;
             }
             if let Err(error) = self.manager.lose_for(found.listed, found.reason).await {
-                tracing::error!(group = found.listed.group, replica, %error, "a lost replica is not written down as lost; tried again");
+                tracing::error!(
+                    group = found.listed.group, replica, %error,
+                    "cannot record a replica as lost; retrying"
+                );
                 self.retries.postpone(replica, STOPPED_PAUSE);
             } else {
                 self.retries.reset(replica);

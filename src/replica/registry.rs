@@ -87,7 +87,7 @@ impl ShardReplica {
             return RequestError::new(ErrorKind::Unavailable, what).in_group(self.listed.group).retry_soon();
         }
         let (group, shard) = (self.listed.group, self.listed.shard);
-        let what = format!("group {group} is sealed: a restore puts another one in its place, shard {shard}");
+        let what = format!("group {group} is sealed: a restore is replacing shard {shard}");
         RequestError::new(ErrorKind::UnknownGroup, what).in_group(group).retry_soon()
     }
 

@@ -115,7 +115,7 @@ impl Storage {
         for damage in &recovery.damage {
             // Every replica that the damage may have hit is quarantined: those the log still names, and, in
             // `start_replica`, those it does not name any more.
-            tracing::error!(log = %data.join("log").display(), damage, "the log is damaged");
+            tracing::error!(log = %data.join("log").display(), damage, "the log is corrupt");
         }
         let disk = DiskWatch::start(
             data,
@@ -147,7 +147,7 @@ impl Storage {
             }
             _ => {}
         }
-        steps.ended("looking at the disk, setting up RocksDB and threads");
+        steps.ended("checking the disk, setting up RocksDB and threads");
         let lost_logs = recovery.quarantined.into_iter().map(|q| (q.key, q.reason)).collect();
         let found_logs = recovery.groups.into_iter().map(|g| g.key).collect();
         Ok((

@@ -171,7 +171,9 @@ impl ScrubCoordinator {
         if id == self.config.node_id {
             let this = self.clone();
             let asked = tokio::task::spawn_blocking(move || this.reporter.status(&request)).await;
-            return asked.map_err(|e| RequestError::new(ErrorKind::Internal, format!("own status: {e}")));
+            return asked.map_err(|e| {
+                RequestError::new(ErrorKind::Internal, format!("cannot read this node's status: {e}"))
+            });
         }
         let mut client = self.peers.admin(address)?;
         match client.get_node_status(request).await {
@@ -325,7 +327,7 @@ mod tests {
         let problem = |applied| first_look(&[answer(1, "aa"), ignorant(2, applied, 20)]).problem;
         assert_eq!(problem(8), "no digest yet from node 2");
         let forgotten = problem(9);
-        assert!(forgotten.starts_with("its replica on node 2 knows nothing of the scrub"), "{forgotten}");
+        assert!(forgotten.starts_with("its replica on node 2 has no record of the scrub"), "{forgotten}");
     }
 
     #[test]
@@ -338,7 +340,7 @@ mod tests {
         assert_eq!(problem(8, 9), "no digest yet from node 1; no digest yet from node 2");
         // Pushes go on: the end of the log is always ahead of what is applied.
         let forgotten = problem(9, 20);
-        assert!(!forgotten.contains("no digest yet") && forgotten.contains("knows nothing"), "{forgotten}");
+        assert!(!forgotten.contains("no digest yet") && forgotten.contains("has no record"), "{forgotten}");
     }
 
     /// As when a scrub begins while a lost replica is still placed, and its successor votes before all have their digests.

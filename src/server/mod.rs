@@ -150,18 +150,18 @@ pub async fn run(config: ServerConfig, stop: CancellationToken) -> Result<(), Se
     };
     tokio::select! {
         () = stopped => {}
-        panic = first_panic(&mut agents) => end_process("an agent", &panic.to_string()),
+        panic = first_panic(&mut agents) => end_process("a background task", &panic.to_string()),
         ended = &mut grpc => end_process("the gRPC server", &problem(ended).unwrap_or_default()),
         ended = &mut http => end_process("the HTTP server", &problem(ended).unwrap_or_default()),
     }
-    tracing::info!("stopping: leadership moves first");
+    tracing::info!("stopping: transferring leadership first");
 
     end_if_hung(move || disk.view().stalled);
     agents_stop.cancel();
     let ended = async {
         while let Some(ended) = agents.join_next().await {
             if let Err(error) = ended {
-                tracing::error!(%error, "an agent did not end well");
+                tracing::error!(%error, "a background task did not shut down cleanly");
             }
         }
     };
@@ -178,7 +178,7 @@ pub async fn run(config: ServerConfig, stop: CancellationToken) -> Result<(), Se
     }
     for (what, served) in [("gRPC", join(grpc).await), ("HTTP", join(http).await)] {
         if let Some(error) = served {
-            tracing::error!(what, error, "a door ended with an error");
+            tracing::error!(error, "{what} server failed");
         }
     }
     Ok(())

@@ -55,7 +55,7 @@ impl PeerPoller {
                                 this.liveness.hear(status);
                             }
                         }
-                        Err(status) => tracing::trace!(address, %status, "not heard of"),
+                        Err(status) => tracing::trace!(address, %status, "cannot poll a peer's status"),
                     }
                 }
             });

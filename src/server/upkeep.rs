@@ -93,7 +93,7 @@ impl Upkeep {
             Ok(Ok(true)) => meta.raft.flushed(),
             Ok(Ok(false)) => {}
             Ok(Err(error)) => {
-                tracing::error!(%error, "the meta group's state is not flushed; its log is kept")
+                tracing::error!(%error, "cannot flush the meta group's state; retaining its log")
             }
             Err(error) => tracing::error!(%error, "the meta group's flush panicked"),
         }

@@ -53,11 +53,9 @@ impl ReadTerms {
     ) -> Result<Self, RequestError> {
         let invalid = |what: String| RequestError::new(ErrorKind::Invalid, what).in_group(group);
         let consistency = Consistency::try_from(consistency)
-            .map_err(|_| invalid(format!("this build knows no consistency {consistency}")))?;
+            .map_err(|_| invalid(format!("this build does not support consistency {consistency}")))?;
         if consistency == Consistency::Bounded && max_staleness_ms == 0 {
-            return Err(invalid(
-                "a bounded read needs max_staleness_ms above 0: no replica is as fresh as now".into(),
-            ));
+            return Err(invalid("a bounded read needs max_staleness_ms above 0".into()));
         }
         let bound = Duration::from_millis(max_staleness_ms.into());
         Ok(ReadTerms { consistency, bound, min_index })
@@ -171,9 +169,9 @@ impl ParameterDoor {
             Some(age) if age <= bound => Ok(()),
             Some(age) => Err(too_stale(
                 group,
-                format!("this replica may lack what is {age:.1?} old, {bound:?} was asked"),
+                format!("this replica may be {age:.1?} stale, and the read allows {bound:?}"),
             )),
-            None => Err(too_stale(group, "this replica has not heard lately how far its group is".into())),
+            None => Err(too_stale(group, "this replica has no recent read index from its leader".into())),
         }
     }
 }
@@ -182,7 +180,7 @@ fn check_index(replica: &ShardReplica, min_index: u64, index: u64) -> Result<(),
     if index >= min_index {
         return Ok(());
     }
-    let what = format!("this replica has applied {index}, the reader knows of {min_index}");
+    let what = format!("this replica has applied {index}, the read needs at least {min_index}");
     Err(too_stale(replica.listed.group, what))
 }
 

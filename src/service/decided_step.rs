@@ -131,7 +131,9 @@ impl DecidedSteps<'_> {
             return Ok(next.map(|part| ShardCommand::Prepared(entry(part)).encode()).collect());
         }
         if self.door.recovery.get() == 0 {
-            return Err(internal(format!("step {step} of job {job} is decided, and its sum is not here")));
+            return Err(internal(format!(
+                "step {step} of job {job} is decided, but this replica does not have its summed gradients"
+            )));
         }
         tracing::warn!(
             group = self.group,

@@ -78,7 +78,7 @@ pub(super) fn serve(
                 () = sender.closed() => break,
                 () = &mut stuck => {
                     metrics::counter!(metric::STREAMS_CUT_TOTAL).increment(1);
-                    tracing::warn!("a client does not take its replies: its stream ends");
+                    tracing::warn!("closing the stream of a client that does not read its replies");
                     break;
                 }
                 next = next => next,
@@ -163,7 +163,7 @@ pub(super) fn serve(
                     });
                 }
                 None => {
-                    let what = "an exchange request of a newer version";
+                    let what = "unknown exchange request: the client may be newer than this server";
                     let error = RequestError::new(ErrorKind::Invalid, what);
                     answers.spawn(async move { send(&replies, id, Err(error), permits).await });
                 }
@@ -240,6 +240,6 @@ async fn run_or_spawn(answers: &mut JoinSet<()>, answer: impl Future<Output = ()
 async fn send(replies: &mpsc::Sender<Held>, id: u64, reply: Result<Reply, RequestError>, permits: Permits) {
     let reply = reply.unwrap_or_else(|error| Reply::Error(*error.0));
     if replies.send((ExchangeReply { id, reply: Some(reply) }, permits)).await.is_err() {
-        tracing::debug!(id, "the client was gone before its answer");
+        tracing::debug!(id, "the client disconnected before the reply");
     }
 }

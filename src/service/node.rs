@@ -58,7 +58,7 @@ impl NodeDoor {
             let what = format!("node {node} has an empty disk and has not joined the cluster yet");
             return Err(RequestError::new(ErrorKind::Unavailable, what).retry_soon());
         }
-        let what = format!("node {node} belongs to cluster {own:?}, the request is of cluster {asked:?}");
+        let what = format!("node {node} belongs to cluster {own:?}, the request is for cluster {asked:?}");
         Err(RequestError::new(ErrorKind::WrongCluster, what))
     }
 }
@@ -178,12 +178,12 @@ pub(super) fn check_command(group: u64, command: &Bytes) -> Result<(), RequestEr
             Err(error) => format!("a meta command that does not decode: {error}"),
         }
     } else if command.first() == Some(&KIND_PUSH) {
-        "a push, which goes to the parameter service".to_owned()
+        "pushes must be sent to the parameter service".to_owned()
     } else {
         match ShardCommand::decode(command) {
             Ok(_) => return Ok(()),
             Err(error) => error.to_string(),
         }
     };
-    Err(RequestError::new(ErrorKind::Invalid, format!("nothing that group {group} could apply: {problem}")))
+    Err(RequestError::new(ErrorKind::Invalid, format!("invalid command for group {group}: {problem}")))
 }

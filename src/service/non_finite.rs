@@ -94,7 +94,7 @@ pub(super) fn checked_rows(told: &NonFiniteRows, dim: u32) -> Result<(u32, Actio
         Ok(NonFiniteAction::Rejected) => Action::Rejected,
         Ok(NonFiniteAction::Skipped) => Action::Skipped,
         Ok(NonFiniteAction::Clipped) => Action::Clipped,
-        Err(_) => return Err(format!("table {table}: {action} is nothing that is done about values")),
+        Err(_) => return Err(format!("table {table}: unknown non-finite action {action}")),
     };
     if !(1..=NON_FINITE_REPORT_COUNT_MAX).contains(&count) {
         let what =
@@ -102,7 +102,7 @@ pub(super) fn checked_rows(told: &NonFiniteRows, dim: u32) -> Result<(u32, Actio
         return Err(what);
     }
     if column >= dim {
-        return Err(format!("table {table}: column {column} of {dim}"));
+        return Err(format!("table {table}: column {column} is out of range for dim {dim}"));
     }
     Ok((table, action, BadRows { count, first: BadValue { id, column, value, of_sum } }))
 }

@@ -156,7 +156,8 @@ impl ParameterDoor {
                 Err(RequestError::new(ErrorKind::Unavailable, "the node is shutting down").retry_soon())
             }
             Err(_) => {
-                let what = "the node holds as much for its clients as it may (node_in_flight_bytes)";
+                let what =
+                    "the node has reached its memory limit for client requests (node_in_flight_bytes): retry";
                 Err(RequestError::new(ErrorKind::Exhausted, what).retry_soon())
             }
         }
@@ -244,7 +245,9 @@ impl ParameterDoor {
         let Ok(answered) = tokio::time::timeout(ANSWER_WITHIN, answer).await else {
             count_push("failed");
             // It is in the log still, and keeps its place at the door.
-            let what = format!("group {group} did not apply the push within {ANSWER_WITHIN:?}; it may yet");
+            let what = format!(
+                "group {group} did not apply the push within {ANSWER_WITHIN:?}; it may still be applied"
+            );
             return Err(RequestError::new(ErrorKind::Unavailable, what).in_group(group).retry_soon());
         };
         let answer = answered.map_err(|error| {
@@ -318,8 +321,8 @@ impl ParameterDoor {
     pub(super) fn admit_cold(&self, bytes: usize, group: u64) -> Result<OwnedSemaphorePermit, RequestError> {
         let permits = exchange::permits(bytes, cold_bytes(&self.bounds));
         Arc::clone(&self.cold_budget).try_acquire_many_owned(permits).map_err(|_| {
-            let what =
-                "pulls that wait for the disk hold as much as they may (half of stream_in_flight_bytes)";
+            let what = "pulls waiting for the disk have reached their memory limit (half of \
+                 stream_in_flight_bytes): retry";
             RequestError::new(ErrorKind::Exhausted, what).in_group(group).retry_soon()
         })
     }
@@ -368,7 +371,10 @@ fn outcome_reply(group: u64, outcome: PushOutcome) -> Result<PushReply, RequestE
     match (outcome, outcome.detail()) {
         (PushOutcome::Applied { index }, _) => Ok(PushReply { index, applied_index: 0 }),
         (_, Some(detail)) => Err(RequestError::from(detail).in_group(group)),
-        (_, None) => Err(RequestError::new(ErrorKind::Internal, format!("group {group}: no outcome"))),
+        (_, None) => Err(RequestError::new(
+            ErrorKind::Internal,
+            format!("group {group} returned no outcome for the push"),
+        )),
     }
 }
 

@@ -29,7 +29,7 @@ pub enum ReadPoolError {
     #[error("the node is shutting down")]
     Stopped,
     /// A bug.
-    #[error("the work panicked, see the node's log")]
+    #[error("the request handler panicked: see the node's log")]
     Panicked,
 }
 
@@ -54,7 +54,7 @@ impl ReadPool {
                     for job in work {
                         // With the last of its threads the node would answer no large pull any more, and look well.
                         if catch_unwind(AssertUnwindSafe(job)).is_err() {
-                            tracing::error!("what a client asked for panicked");
+                            tracing::error!("a request handler panicked");
                         }
                     }
                 })

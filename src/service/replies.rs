@@ -94,7 +94,7 @@ impl ReplyWatch {
             lain = if is_lying { lain + 1 } else { 0 };
             last = taken;
         }
-        let what = format!("replies were not taken for {} s: the stream ends", patience.as_secs());
+        let what = format!("closing the stream: the client read no replies for {} s", patience.as_secs());
         self.end_with(RequestError::new(ErrorKind::Exhausted, what).retry_soon().into());
         self.0.let_go();
     }

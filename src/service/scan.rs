@@ -47,7 +47,8 @@ impl ParameterDoor {
         self.before_read(&replica, table, &terms).await?;
         let Some((rows, index)) = replica.reader.size(table).map_err(|e| read_error(group, &e))? else {
             let what = format!(
-                "group {group}: this replica was started lately and counts the rows of table {table} still"
+                "group {group}: this replica started recently and is still counting the rows of table \
+                 {table}: retry"
             );
             return Err(RequestError::new(ErrorKind::Unavailable, what).in_group(group).retry_soon());
         };

@@ -158,10 +158,14 @@ impl ParameterDoor {
         let body = checked(&replica, &request.body, Some(&worker), |body| check_tables(self, &replica, body));
         let body = replica.confirm_refusal(term, body).await?;
         if body.sections().any(|section| section.operation != Operation::Gradient || section.lr.is_some()) {
-            return Err(invalid("a part of a step has gradients alone, at the table's own learning rate"));
+            return Err(invalid(
+                "a push in a synchronous (BSP) step must contain only gradients and cannot override the \
+                 learning rate",
+            ));
         }
         let place = body.seq.checked_sub(1).and_then(|place| u32::try_from(place).ok());
-        let place = place.ok_or_else(|| invalid("a part's place is from 1 on"))?;
+        let place =
+            place.ok_or_else(|| invalid("the sequence number of a step's part must be from 1 to 2^32"))?;
         let step = body.clock;
         let is_applied = || has_applied(&replica, &worker, step);
         if is_applied() {

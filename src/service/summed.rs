@@ -115,7 +115,7 @@ pub(super) async fn attempt<T>(
         None => RequestError::new(ErrorKind::Unavailable, "the node is shutting down"),
     };
     let (group, job, step) = (replica.listed.group, publication.job, publication.step);
-    tracing::warn!(group, job, step, %error, "a step was not logged; its workers try again");
+    tracing::warn!(group, job, step, %error, "cannot write a step to the log; its workers will retry");
     // A transient failure is waited out. Any other would recur, and is reported.
     let passes = matches!(error.kind(), ErrorKind::NotLeader | ErrorKind::Unavailable | ErrorKind::Exhausted);
     tokio::time::sleep(LOOK_EVERY).await;
@@ -141,7 +141,7 @@ pub(super) async fn propose_all(replica: &ShardReplica, commands: Vec<Bytes>) ->
             Ok(CommandOutcome::OutOfOrder) => is_in_order = false,
             Ok(CommandOutcome::Closed) => return Err(replica.sealed()),
             other => {
-                let what = format!("a part of a step was answered with {other:?}");
+                let what = format!("unexpected result of applying part of a step: {other:?}");
                 return Err(RequestError::new(ErrorKind::Internal, what).in_group(group));
             }
         }

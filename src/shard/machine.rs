@@ -388,7 +388,7 @@ impl ShardMachine {
         if let Some(last) = self.small.lock().position
             && last.index.checked_add(1) != Some(index)
         {
-            let reason = format!("it was given after entry {}, out of turn", last.index);
+            let reason = format!("the entry arrived out of order, after entry {}", last.index);
             return Err(Halt { index, reason });
         }
         let answer = match &entry.content {

@@ -49,7 +49,8 @@ pub enum ShardError {
     /// The log did not become durable up to where the flush had to wait for it: the replica is being shut down, or its
     /// log has failed. Nothing was committed.
     #[error(
-        "shard {shard} (group {group}): the log was not durable up to {index} in time, the flush is put off"
+        "shard {shard} (group {group}): the log was not durable up to {index} in time, the flush is \
+         postponed"
     )]
     LogNotDurable {
         /// The shard.

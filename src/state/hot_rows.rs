@@ -80,7 +80,10 @@ impl Rows {
         let hottest = match durable_file::read(&self.hot_rows_path(), MAGIC, VERSION) {
             Ok(body) => decode(&body.unwrap_or_default()),
             Err(error) => {
-                tracing::warn!(%error, "rows come to memory in no particular order");
+                tracing::warn!(
+                    %error,
+                    "cannot read the list of hot rows; loading rows into memory without it"
+                );
                 return;
             }
         };

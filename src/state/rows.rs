@@ -334,7 +334,7 @@ impl Rows {
         if !error.is_damage() {
             tracing::warn!(%error, "reading the store failed");
         } else if !self.damaged.swap(true, Ordering::AcqRel) {
-            tracing::error!(%error, "the store is damaged");
+            tracing::error!(%error, "the store is corrupt");
             if let Some(on_damage) = &self.on_damage {
                 on_damage(error.to_string());
             }

@@ -44,12 +44,12 @@ impl std::fmt::Display for SkipReason {
         f.write_str(match self {
             Self::Replaying => "was still replaying its log",
             Self::Busy => "was busy with other scrubs",
-            Self::Replaced => "took in a snapshot meanwhile",
-            Self::Stopped => "gave the scrub up",
+            Self::Replaced => "installed a snapshot meanwhile",
+            Self::Stopped => "aborted the scan",
             Self::Cleared => "had a table cleared meanwhile",
-            Self::CutTooOld => "remembers too little for a checkpoint that builds upon another",
+            Self::CutTooOld => "no longer tracks all changes needed for an incremental checkpoint",
             Self::ReadFailed => "could not read its rows: its log names the error",
-            Self::Forgotten => "knows nothing of the scrub: it started anew or took in a snapshot meanwhile",
+            Self::Forgotten => "has no record of the scrub: it restarted or installed a snapshot meanwhile",
         })
     }
 }

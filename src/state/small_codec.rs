@@ -55,7 +55,7 @@ const VERSION_AGES: u8 = 8;
 
 /// Bytes that are not a small state of a version this build knows.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("small state: {what} at byte {at}")]
+#[error("shard metadata: {what} at byte {at}")]
 pub struct SmallStateError {
     /// What is wrong.
     what: String,
@@ -262,7 +262,9 @@ impl SmallState {
         };
         let needed = state.version_needed(&state.sessions.sorted());
         if version != needed {
-            return Err(reader.error(format!("version {version} of a state that version {needed} holds")));
+            return Err(
+                reader.error(format!("encoded as version {version}, but its contents need version {needed}"))
+            );
         }
         Ok(state)
     }

@@ -34,9 +34,9 @@ impl Stopwatch {
         let took = now - self.step_began;
         let (seconds, processor) = (rounded(took), rounded(worked.saturating_sub(self.worked)));
         if took >= SLOW {
-            tracing::info!("{step} took {seconds} s, with a processor for {processor} s");
+            tracing::info!("{step} took {seconds} s, using {processor} s of CPU time");
         } else {
-            tracing::debug!("{step} took {seconds} s, with a processor for {processor} s");
+            tracing::debug!("{step} took {seconds} s, using {processor} s of CPU time");
         }
         (self.step_began, self.worked) = (now, worked);
     }

@@ -31,7 +31,7 @@ pub enum DurableFileError {
         source: io::Error,
     },
     /// The file is damaged, or is another kind of file.
-    #[error("{path} is damaged: {what}")]
+    #[error("{path} is corrupt: {what}")]
     Corrupt {
         /// The file.
         path: PathBuf,

@@ -186,7 +186,7 @@ async fn the_only_meta_state_is_tried_again_when_it_could_not_be_read() {
     cluster.restart(1);
     eventually("it could not be read", || async {
         let node = cluster.node(1);
-        let is_said = node.log_contains("a replica does not start; tried again");
+        let is_said = node.log_contains("cannot start a replica; retrying");
         if is_said { Ok(()) } else { Err(node.log_tail()) }
     })
     .await;
@@ -232,7 +232,7 @@ async fn a_node_ends_when_one_of_its_agents_panics() {
     let ended = cluster.node_mut(3).wait_end();
     let node = cluster.node(3);
     assert_eq!(ended.code(), Some(70), "{ended}; {}", node.log_tail());
-    assert!(node.log_contains("fatal: an agent ended: task"), "{}", node.log_tail());
+    assert!(node.log_contains("fatal: a background task ended: task"), "{}", node.log_tail());
     // As a supervisor would.
     cluster.restart(3);
     cluster.wait_ready().await;

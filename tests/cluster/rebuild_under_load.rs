@@ -62,7 +62,7 @@ async fn pushes_cannot_outrun_a_move() {
 
     assert!(pushes > 10.0, "{pushes}");
     for node in 1..=to_node {
-        assert!(!cluster.node(node).log_contains("the log behind the snapshot is gone"));
+        assert!(!cluster.node(node).log_contains("the log after the snapshot was purged"));
     }
     assert_eq!(table.pull(&ids).await.unwrap(), vec![pushes; ids.len() * DIM]);
 }

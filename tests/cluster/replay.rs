@@ -177,11 +177,11 @@ async fn a_restore_can_be_undone_and_is_never_replayed_across() {
 
     let made = place.target.list().await.unwrap().len();
     for (request, words) in [
-        (named("x", to(&place, "day-1", To::TimeMs(after))), "go to a time before it"),
-        (named("x", to_step(&place, "day-1", "ml", STEP + 1)), "go to a time before it"),
-        (named("x", to_step(&place, "day-1", "ml", STEP)), "has made step 9 since"),
+        (named("x", to(&place, "day-1", To::TimeMs(after))), "with a time before it"),
+        (named("x", to_step(&place, "day-1", "ml", STEP + 1)), "with a time before it"),
+        (named("x", to_step(&place, "day-1", "ml", STEP)), "ran step 9 after"),
         // Made while there was one such step: who asks now may mean the other.
-        (undone, "has made step 9 since"),
+        (undone, "ran step 9 after"),
     ] {
         let error = replay(&cluster, 2, request).await.unwrap_err();
         let message = error.message();
@@ -303,7 +303,7 @@ async fn pushes_come_back_as_of_a_time_or_an_entry() {
     };
     refused(request("x", To::TimeMs(too_early)), "point").await;
     refused(request("good", To::TimeMs(good - 1)), "already").await;
-    refused(request("x", To::TimeMs(0)), "needs a step, a time or indexes").await;
+    refused(request("x", To::TimeMs(0)), "needs a target").await;
     refused(
         request("x", To::Indexes(ReplayToIndexes { shards: vec![ShardIndex { shard: 9, index: 1 }] })),
         "no shard 9",

@@ -6,7 +6,7 @@ use crate::target::TargetError;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SegmentFault {
     /// Something else.
-    #[error("it is no segment of a log")]
+    #[error("it is not a log archive segment")]
     Magic,
     /// Of another build.
     #[error("it is of version {found}, this build reads version {version}", version = super::segment::VERSION_READ)]
@@ -15,7 +15,7 @@ pub enum SegmentFault {
         found: u32,
     },
     /// Its bytes have changed.
-    #[error("it is damaged: its checksum does not fit")]
+    #[error("it is corrupt: checksum mismatch")]
     Checksum,
     /// The checksum holds, and yet it is none.
     #[error("it has {what}")]
@@ -24,7 +24,7 @@ pub enum SegmentFault {
         what: String,
     },
     /// It is whole, and not what its name says.
-    #[error("it is not what its name says")]
+    #[error("its contents do not match its file name")]
     Misnamed,
 }
 
@@ -68,7 +68,8 @@ pub enum ArchiveError {
     },
     /// The log went on another way than what is archived before: an unsafe recovery lost committed entries.
     #[error(
-        "behind entry {index} the archive of group {group} has another history: entries were lost in an unsafe recovery; replay a later checkpoint"
+        "after entry {index} the archive of group {group} has another history: entries were lost in an \
+         unsafe recovery; replay a later checkpoint"
     )]
     History {
         /// The group.

@@ -138,7 +138,7 @@ impl Segment {
             return Err(malformed("entries beyond the last one"));
         }
         if kind == SegmentKind::State && count != 1 {
-            return Err(malformed("a state that is not one"));
+            return Err(malformed("an invalid state record"));
         }
         let mut entries = Vec::new();
         for _ in 0..count {
@@ -153,7 +153,7 @@ impl Segment {
             entries.push(Entry { term, leader, time_ms, kind, payload: rest.split_to(length) });
         }
         if !rest.is_empty() {
-            return Err(malformed("bytes behind the last entry"));
+            return Err(malformed("bytes after the last entry"));
         }
         Ok(Segment {
             kind,

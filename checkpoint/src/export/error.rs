@@ -21,7 +21,7 @@ pub enum ExportError {
         source: std::io::Error,
     },
     /// There is a file of this name.
-    #[error("{} exists already: nothing is written over", path.display())]
+    #[error("{} exists already: remove it or choose another output directory", path.display())]
     Exists {
         /// Which.
         path: PathBuf,
@@ -52,7 +52,8 @@ pub enum ExportError {
     },
     /// Elements of a dense tensor that only a server can compute.
     #[error(
-        "{missing} of {blocks} blocks of tensor {table} were never changed, and their initial values are the servers' to compute: say what to fill them with"
+        "{missing} of {blocks} blocks of tensor {table} were never changed, and only the servers can \
+         compute their initial values: give a value for them with --fill"
     )]
     NeverChanged {
         /// Which.
@@ -71,7 +72,7 @@ pub enum ExportError {
         reason: String,
     },
     /// This build does not know Parquet.
-    #[error("this build knows no Parquet (feature `parquet`)")]
+    #[error("this build has no Parquet support (feature `parquet`): choose another format")]
     NoParquet,
 }
 

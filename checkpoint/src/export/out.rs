@@ -29,7 +29,7 @@ impl OutFile {
     /// Gives it its name, and answers its length.
     fn publish(&self) -> Result<u64, ExportError> {
         let OutFile { file, part, path } = self;
-        let bytes = file.metadata().map_err(failed(part, "look at"))?.len();
+        let bytes = file.metadata().map_err(failed(part, "inspect"))?.len();
         // A link, unlike a rename, takes nobody's place. Some file systems have none.
         match std::fs::hard_link(part, path) {
             Ok(()) => Ok(bytes),

@@ -110,7 +110,7 @@ impl TablePlan {
         }
         let slots = match &definition.optimizer {
             Some(optimizer) => slots_of(optimizer, dim).ok_or_else(|| {
-                wrong("its optimizer is of a newer build, which knows what its state is".into())
+                wrong("its optimizer is unknown to this build: export its state with a newer build".into())
             })?,
             None => Vec::new(),
         };

@@ -38,12 +38,13 @@ pub(super) async fn read(
         let (weights, floats) = (row.weights, row.values.len());
         if (weights, floats) != (plan.dim, plan.dim + plan.state) {
             let what = format!(
-                "row {id} has {weights} weights of {floats} floats, which its definition does not say"
+                "row {id} has {weights} weights of {floats} floats, which does not match the table's \
+                 definition"
             );
             return Err(contradiction(what).into());
         }
         if plan.layout.is_some_and(|layout| id >= layout.blocks()) {
-            return Err(contradiction(format!("block {id} is none of its shape")).into());
+            return Err(contradiction(format!("block {id} does not fit the tensor's shape")).into());
         }
         sink.row(id, row.head.steps, row.values)
     };

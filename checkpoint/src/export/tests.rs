@@ -283,7 +283,7 @@ async fn a_checkpoint_that_contradicts_itself_is_not_exported() {
     definition.optimizer = None;
     place.content.tables[0].definition = definition.encode_to_vec();
     let error = place.export(out.path(), &options(Format::Npz)).await.expect_err("refused").to_string();
-    assert!(error.contains("which its definition does not say"), "{error}");
+    assert!(error.contains("does not match the table's definition"), "{error}");
     // Two tables of one name.
     let mut other = place.content.tables[1].clone();
     (other.name, other.number) = ("items.ids".into(), 10);

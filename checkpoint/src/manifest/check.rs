@@ -22,7 +22,7 @@ impl Content {
     /// [`ManifestError::Invalid`], with the place.
     pub fn check(&self) -> Result<(), ManifestError> {
         if self.cluster.is_empty() {
-            return invalid("cluster", "it is of no cluster");
+            return invalid("cluster", "the cluster id is missing");
         }
         if !(self.hold_ms.is_finite() && self.wait_ms.is_finite()) {
             return invalid("hold_ms, wait_ms", "no durations");
@@ -124,7 +124,7 @@ impl Files {
     fn add(&mut self, place: &str, file: super::part::FileEntry) -> Result<(), ManifestError> {
         let said = (file.bytes, file.crc32);
         if *self.known.entry((file.kind, file.hash)).or_insert(said) != said {
-            return invalid(place, format!("{} is said to have two lengths or checksums", file.path()));
+            return invalid(place, format!("{} is listed with two lengths or checksums", file.path()));
         }
         Ok(())
     }
@@ -133,7 +133,7 @@ impl Files {
 fn check_shard(shard: &ShardEntry, files: &mut Files) -> Result<(), ManifestError> {
     let place = format!("shard {}", shard.shard);
     if shard.state.bytes > STATE_BYTES_MAX {
-        return invalid(place, "its small state is too long");
+        return invalid(place, "its shard metadata is too long");
     }
     files.add(&place, shard.state.file())?;
     if shard.links.len() > LINKS_MAX {
@@ -167,7 +167,7 @@ fn check_link(
         return invalid("", "a chain is a base, and then deltas");
     }
     if link.floors.values().any(|floor| *floor > link.cut) {
-        return invalid("", "a table was cleared behind its cut");
+        return invalid("", "a table was cleared after its cut");
     }
     for run in &link.runs {
         check_run(shard, run)?;

@@ -12,7 +12,7 @@ pub enum ManifestError {
         bytes: u64,
     },
     /// No JSON, or other fields than a manifest has.
-    #[error("this is no manifest of a checkpoint: {reason}")]
+    #[error("not a checkpoint manifest: {reason}")]
     Malformed {
         /// What the parser says, with line and column.
         reason: String,
@@ -24,7 +24,7 @@ pub enum ManifestError {
         found: u32,
     },
     /// Its bytes have changed.
-    #[error("the manifest is damaged or was edited: its checksum is {expected}, its content has {found}")]
+    #[error("the manifest is corrupt or was edited: its checksum is {expected}, its content has {found}")]
     Checksum {
         /// What it says.
         expected: String,

@@ -67,14 +67,15 @@ pub struct PruneReport {
 pub enum FilesLeft {
     /// A checkpoint is in the making.
     #[error(
-        "a checkpoint is being written ({mark}): files are left to the next prune. If its writer died, that is known ten minutes after"
+        "a checkpoint is being written ({mark}): files are left to the next prune. If its writer has died, \
+         prune again in ten minutes"
     )]
     Writing {
         /// Whose mark.
         mark: String,
     },
     /// A manifest cannot be read: it may need any file.
-    #[error("a manifest cannot be read: no file is touched until it is removed or mended")]
+    #[error("a manifest cannot be read: no file is touched until it is removed or repaired")]
     Broken,
     /// This process stood still for so long that its mark may have been taken for stale.
     #[error("this prune was paused for too long: the other files are left to the next")]

@@ -17,7 +17,7 @@ pub struct Keep {
 
 /// No rule keeps anything.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("a rule must keep something: the last n, n hourly or n daily ones")]
+#[error("a retention rule must keep something: the last n, n hourly or n daily checkpoints")]
 pub struct KeepError;
 
 impl Keep {

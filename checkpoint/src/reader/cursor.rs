@@ -92,7 +92,7 @@ impl Cursor {
                 let found = (head.table, head.rows, head.first_key, head.last_key);
                 if said != found {
                     let what =
-                        format!("its head says table, rows and keys {found:?}, its manifest says {said:?}");
+                        format!("its header has table, rows and keys {found:?}, its manifest says {said:?}");
                     return Err(self.contradiction(target, what));
                 }
                 open.shape = head.shape;
@@ -112,7 +112,8 @@ impl Cursor {
         if row.head.version > up_to || above.is_some_and(|above| row.head.version <= above) {
             let (key, version) = (row.key, row.head.version);
             let what = format!(
-                "row {key:016x} is of version {version}, which is not of its link: ({above:?}, {up_to}]"
+                "row {key:016x} has version {version}, outside the range of its base or delta: ({above:?}, \
+                 {up_to}]"
             );
             return Err(self.contradiction(target, what));
         }

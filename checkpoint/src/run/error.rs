@@ -16,7 +16,7 @@ pub struct RunError {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RunFault {
     /// Other bytes than a run begins with.
-    #[error("this is no run of rows: the magic is missing")]
+    #[error("not a checkpoint row file: the magic number is missing")]
     Magic,
     /// Of another version of Evershard.
     #[error("run format {found}, this build reads {version}", version = super::head::VERSION_READ)]
@@ -25,10 +25,10 @@ pub enum RunFault {
         found: u32,
     },
     /// The head does not have its crc32.
-    #[error("the head is damaged (crc32)")]
+    #[error("the header is corrupt (crc32 mismatch)")]
     HeadChecksum,
     /// A number of the head that cannot be.
-    #[error("the head's {field} cannot be {found}")]
+    #[error("the header's {field} cannot be {found}")]
     Head {
         /// Which.
         field: &'static str,
@@ -44,7 +44,7 @@ pub enum RunFault {
         rows: u32,
     },
     /// The block does not have its crc32.
-    #[error("the block is damaged (crc32)")]
+    #[error("the block is corrupt (crc32 mismatch)")]
     BlockChecksum,
     /// A row beyond its block's end, or a block beyond its rows.
     #[error("row and block end at different places")]
@@ -64,7 +64,7 @@ pub enum RunFault {
         before: u64,
     },
     /// What the head says is not what came.
-    #[error("the head says {expected} as its {what}, the rows say {found}")]
+    #[error("the header says {expected} as its {what}, the rows say {found}")]
     Contradiction {
         /// What of it.
         what: &'static str,
@@ -74,10 +74,10 @@ pub enum RunFault {
         found: u64,
     },
     /// The file ends too early.
-    #[error("the file ends here, and should not")]
+    #[error("unexpected end of file")]
     Short,
     /// The file goes on after its last block.
-    #[error("the file goes on after its last block")]
+    #[error("unexpected data after the last block")]
     Long,
     /// Of a row to write: other floats than its shape has.
     #[error("a row of {expected} floats was given {found}")]
@@ -91,6 +91,6 @@ pub enum RunFault {
     #[error("the run is full")]
     Full,
     /// To write: there is no row.
-    #[error("a run has a row at least")]
+    #[error("a run needs at least one row")]
     Empty,
 }

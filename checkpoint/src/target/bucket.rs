@@ -102,7 +102,7 @@ pub(super) fn open(
             Arc::new(builder.build().map_err(named)?)
         }
         _ => {
-            let source = "it is none of file://, s3://, gs:// and az://".into();
+            let source = "the scheme must be file://, s3://, gs:// or az://".into();
             return Err(Error::Generic { store: "URL", source });
         }
     };

@@ -49,7 +49,7 @@ pub enum TargetError {
         found: u64,
     },
     /// A file's bytes have changed.
-    #[error("{target}: {path} is damaged: its bytes do not have the {what} they should have")]
+    #[error("{target}: {path} is corrupt: {what} mismatch")]
     Damaged {
         /// The target.
         target: String,
@@ -105,7 +105,10 @@ pub enum TargetError {
         seconds: u64,
     },
     /// Whether there is a checkpoint now is not known: the store failed when all was done but to hear of it.
-    #[error("{target}: checkpoint {name} may be there or not: {reason}; a list of the checkpoints tells")]
+    #[error(
+        "{target}: cannot confirm that checkpoint {name} was created: {reason}; check with `evershardctl \
+         checkpoint list`"
+    )]
     Unsure {
         /// The target.
         target: String,
@@ -116,7 +119,8 @@ pub enum TargetError {
     },
     /// The store overwrites what must be created once.
     #[error(
-        "{target}: the store reads over `If-None-Match: *`: of two checkpoints of one name the later would take the place of the other"
+        "{target}: the store ignores `If-None-Match: *`, so a checkpoint could overwrite another of the \
+         same name: use a store that supports conditional writes"
     )]
     Unconditional {
         /// The target.

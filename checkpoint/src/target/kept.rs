@@ -74,13 +74,20 @@ async fn keep(mut writing: Writing, mut asked: oneshot::Receiver<Asked>, every: 
                     // Who does not wait any more does not hear of it.
                     let _ = reply.send(writing.finish(&content).await);
                 } else if let Err(error) = writing.abandon().await {
-                    tracing::warn!(%error, "the mark of a checkpoint that was given up stays until it is stale");
+                    tracing::warn!(
+                        %error,
+                        "cannot remove the marker file of an aborted checkpoint; prune deletes no files \
+                         until it expires"
+                    );
                 }
                 return;
             }
             () = tokio::time::sleep(every) => {
                 if let Err(error) = writing.renew().await {
-                    tracing::warn!(%error, "the mark of a checkpoint could not be renewed");
+                    tracing::warn!(
+                        %error,
+                        "cannot renew the marker file that protects a checkpoint in progress from pruning"
+                    );
                 }
             }
         }

@@ -86,7 +86,7 @@ impl Target {
         match self.store.head(&self.path(&path)).await {
             Ok(_) => Ok(true),
             Err(object_store::Error::NotFound { .. }) => Ok(false),
-            Err(error) => Err(self.error("look at", &path, &error)),
+            Err(error) => Err(self.error("inspect", &path, &error)),
         }
     }
 

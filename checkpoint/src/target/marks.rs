@@ -166,7 +166,7 @@ impl Target {
     /// The store's clock, by the mark that was just put.
     pub(crate) async fn store_time(&self, mark: &Mark) -> Result<StoreTime, TargetError> {
         let meta = self.store.head(&self.path(&mark.path)).await;
-        let meta = meta.map_err(|error| self.error("look at", &mark.path, &error))?;
+        let meta = meta.map_err(|error| self.error("inspect", &mark.path, &error))?;
         Ok(StoreTime { at_ms: meta.last_modified.timestamp_millis(), read: mark.renewed.0 })
     }
 

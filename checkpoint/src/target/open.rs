@@ -153,5 +153,5 @@ fn bucket(url: &Url, variables: &[(String, String)], secrets: &[String]) -> Resu
 
 #[cfg(not(feature = "clouds"))]
 fn bucket(url: &Url, _: &[(String, String)], _: &[String]) -> Result<Bucket, String> {
-    Err(format!("this build knows file:// only, and not {}:// (feature `clouds`)", url.scheme()))
+    Err(format!("this build supports file:// only, and not {}:// (feature `clouds`)", url.scheme()))
 }

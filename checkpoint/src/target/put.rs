@@ -110,7 +110,7 @@ impl Target {
     async fn look_at(&self, file: &FileEntry) -> Result<(), TargetError> {
         let path = file.path();
         let meta = self.store.head(&self.path(&path)).await;
-        let found = meta.map_err(|error| self.error("look at", &path, &error))?.size;
+        let found = meta.map_err(|error| self.error("inspect", &path, &error))?.size;
         if found != file.bytes {
             return Err(TargetError::Length {
                 target: self.url.to_string(),

@@ -147,7 +147,10 @@ impl Writing {
         let mark = self.target.remove_mark(self.mark).await;
         if let Err(error) = mark {
             // The checkpoint is what it is. The mark holds prunes up until it is stale.
-            tracing::warn!(%error, "the mark of a checkpoint stays");
+            tracing::warn!(
+                %error,
+                "cannot remove the marker file of a checkpoint; prune deletes no files until it expires"
+            );
         }
         created
     }

@@ -201,7 +201,7 @@ impl<'a> Section<'a> {
             ids::read(bytes, self.count, |id| take_key(key_of(self.table, id)))?;
         }
         if self.occurrences.chunks_exact(4).any(|raw| raw == [0; 4]) {
-            return Err("a key that never came");
+            return Err("a key with an occurrence count of 0");
         }
         Ok(())
     }
@@ -236,7 +236,7 @@ fn flags_of(version: u8, operation: Operation, head: &[u8]) -> Result<u16, &'sta
     };
     let flags = u16::from_le_bytes([head[6], head[7]]);
     if flags & !known != 0 || (flags & FLAG_COUNTED != 0 && operation != Operation::Gradient) {
-        return Err("flags that mean nothing");
+        return Err("unknown flags");
     }
     if version == PUSH_VERSION_IDS && flags & FLAG_IDS == 0 && le_u32(head, 20) != 0 {
         return Err("bytes of ids that are not there");

@@ -29,10 +29,10 @@ pub(crate) struct ChunkMap {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Misplaced {
     /// All of it was here before.
-    #[error("it is here already")]
+    #[error("the chunk was already received")]
     Known,
     /// It overlaps what is here, ends behind the file, is empty, or leaves too many gaps.
-    #[error("it does not fit what is here")]
+    #[error("the chunk conflicts with those already received")]
     Wrong,
 }
 

@@ -363,7 +363,7 @@ fn check_whole(incoming: &mut Incoming, crc32s: &[u32]) -> Result<(), SnapshotEr
 }
 
 fn unknown(transfer: u64) -> SnapshotError {
-    SnapshotError::Invalid(format!("no transfer {transfer:x} is under way"))
+    SnapshotError::Invalid(format!("snapshot transfer {transfer:x} is not in progress"))
 }
 
 fn unknown_file(number: u32) -> SnapshotError {

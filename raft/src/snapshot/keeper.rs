@@ -37,7 +37,7 @@ pub(crate) async fn run_keeper<RT: Runtime>(
         links.look(LOOKS);
         let installer = Arc::clone(&installer);
         if executor::file(&*executor, move || installer.look(parts_looks)).await.is_err() {
-            tracing::error!("looking after parts of a snapshot panicked");
+            tracing::error!("the cleanup of partial snapshots panicked");
         }
     }
 }

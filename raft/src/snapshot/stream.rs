@@ -66,7 +66,10 @@ pub(crate) enum SendError {
     Lost(#[from] WorkLost),
     #[error("no answer within {0:?}")]
     Timeout(Duration),
-    #[error("the log behind the snapshot is gone: a later one is sent, of which the receiver has most")]
+    #[error(
+        "the log after the snapshot was purged: a newer snapshot will be sent, reusing the files already \
+         transferred"
+    )]
     Overtaken,
 }
 

@@ -109,12 +109,13 @@ pub enum Refusal {
     #[error("the snapshot is refused: {0}")]
     Snapshot(String),
     /// There is no room for a snapshot on the receiver's disk: worth trying again later.
-    #[error("no room for the snapshot: {0}")]
+    #[error("not enough disk space for the snapshot: {0}")]
     NoSpace(String),
     /// The disk of the replica's node is full, or its memory, of rows that cannot be flushed; or it lags far behind in applying. Entries are
     /// taken when that is over.
     #[error(
-        "the replica has no room for entries: its disk is full, or its memory, or too many are yet to be applied"
+        "the replica cannot accept entries: its disk or memory is full, or too many entries wait to be \
+         applied"
     )]
     NoRoom,
 }

@@ -249,7 +249,7 @@ impl<RT: Runtime> RaftNetworkV2<TypeConfig<RT>> for Network<RT> {
                         group = self.target.group,
                         replica = self.target.replica,
                         %error,
-                        "a snapshot was not received"
+                        "snapshot transfer failed"
                     );
                     // Unreachable makes openraft back off before it asks for the snapshot again.
                     Err(StreamingError::Unreachable(Unreachable::from_string(error)))

@@ -84,7 +84,8 @@ impl PeerService {
         let recovery = metadata.get(RECOVERY_KEY).map_or("0", |value| value.to_str().unwrap_or("unreadable"));
         if recovery != recovery_epoch.to_string() {
             return Err(Status::failed_precondition(format!(
-                "this node is of recovery epoch {recovery_epoch}, not {recovery}: one of them has not heard of an unsafe recovery"
+                "this node is at recovery epoch {recovery_epoch}, not {recovery}: one of the two nodes has \
+                 not yet learned of an unsafe recovery"
             )));
         }
         let target = text(TARGET_KEY)?;
@@ -156,7 +157,7 @@ async fn receive(
             }
         };
         if router.recovery_epoch() != recovery_epoch {
-            tracing::info!("a peer's stream ends: it was opened before an unsafe recovery");
+            tracing::info!("closing a peer's stream that was opened before an unsafe recovery");
             return;
         }
         let (id, group, replica) = (frame.id, frame.group, frame.replica);

@@ -117,7 +117,8 @@ impl Leaving {
             group,
             first,
             last,
-            "a restore or a split replaced this group, and the end of its log could not be archived: these entries are lost, and no replay comes to them"
+            "a restore or a split replaced this group, and the end of its log could not be archived: these \
+             entries are lost, and cannot be replayed"
         );
         false
     }
@@ -242,7 +243,9 @@ impl ArchiveRetention {
                 match last_archived(&of_group, archive.index(group)).await {
                     Ok(Some(last)) => archive.note(group, last),
                     Ok(None) => {}
-                    Err(error) => tracing::debug!(group, %error, "how far its archive is, is not known yet"),
+                    Err(error) => {
+                        tracing::debug!(group, %error, "cannot read the group's last archived index yet")
+                    }
                 }
             }
         };

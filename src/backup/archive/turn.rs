@@ -156,12 +156,16 @@ impl GroupTurns {
         match archived {
             Ok(()) if self.failure.is_some() => {
                 self.failure = None;
-                tracing::info!(group, "the log is archived again");
+                tracing::info!(group, "log archiving resumed");
             }
             Ok(()) => {}
             Err(error) if self.failure.is_none() => {
                 self.failure = Some(known.failed(error.to_string()));
-                tracing::warn!(group, %error, "the log is not archived; it is kept for now, and tried again");
+                tracing::warn!(
+                    group, %error,
+                    "cannot archive the log; retaining it and retrying. Check the archive's credentials, \
+                     permissions and space"
+                );
             }
             Err(error) => tracing::debug!(group, %error, "the log is not archived yet"),
         }
@@ -219,7 +223,8 @@ impl GroupTurns {
                     group,
                     first,
                     behind,
-                    "the archive lagged too long: it has a gap, and no checkpoint from before can be replayed across it"
+                    "the archive lagged too long: it has a gap, and older checkpoints cannot be replayed \
+                     across it. Create a new checkpoint"
                 );
                 metrics::counter!(metric::ARCHIVE_GAPS_TOTAL).increment(1);
                 // The meta group goes on with a state of its own.
@@ -297,7 +302,7 @@ async fn read(led: &Led, next: u64, follows: bool) -> Option<Segment> {
         let log = raft.log();
         let entries = log.read(next..applied + 1, SEGMENT_BYTES);
         let entries = entries
-            .inspect_err(|error| tracing::debug!(group, %error, "nothing is read for the archive"))
+            .inspect_err(|error| tracing::debug!(group, %error, "cannot read log entries for archiving"))
             .ok()?;
         let first = entries.first()?.index;
         Some((id_before(log, first)?, first, entries))

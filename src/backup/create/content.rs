@@ -22,7 +22,7 @@ pub(super) struct Times {
 }
 
 fn malformed(what: impl std::fmt::Display) -> RequestError {
-    RequestError::new(ErrorKind::Internal, format!("a part of the checkpoint is not as it should be: {what}"))
+    RequestError::new(ErrorKind::Internal, format!("a shard's part of the checkpoint is invalid: {what}"))
 }
 
 /// What the manifest says.
@@ -40,7 +40,7 @@ pub(super) fn content_of(
         has_deltas |= cut.above.is_some();
         for table in &part.tables {
             let raw: [u8; 16] =
-                table.digest[..].try_into().map_err(|_| malformed("a digest of another length"))?;
+                table.digest[..].try_into().map_err(|_| malformed("a digest has the wrong length"))?;
             let (rows, digest) = counted.entry(table.table).or_default();
             *rows += table.rows;
             *digest = digest.merge(Digest::from_u128(u128::from_le_bytes(raw)));

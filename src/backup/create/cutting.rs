@@ -133,14 +133,16 @@ impl Cutter {
                 Err(Missed::Forgotten) => {
                     before = None;
                     self.chains.forget();
-                    "a shard remembers too little to build upon the checkpoint before"
+                    "a shard no longer tracks all changes since the previous checkpoint"
                 }
             };
             if Instant::now() + LOOK_AGAIN >= deadline {
-                let what = format!("no moment came in {within:?} at which to cut all shards: {changed}");
+                let what = format!(
+                    "cannot take a consistent cut of all shards within {within:?}: {changed}; try again"
+                );
                 return Err(RequestError::new(ErrorKind::Unavailable, what).retry_soon());
             }
-            tracing::info!(name = request.name, changed, "a checkpoint is cut again");
+            tracing::info!(name = request.name, changed, "retrying the checkpoint's cut");
             tokio::time::sleep(LOOK_AGAIN).await;
             self.lead_again(deadline.min(Instant::now() + LED_AGAIN_WITHIN)).await?;
         }
@@ -213,7 +215,7 @@ impl Cutter {
                 if self.view.leading_meta().ok() != Some(term) {
                     return Missed::Changed(LED_ELSEWHERE);
                 }
-                let what = format!("the jobs could not be held in time: {missing}");
+                let what = format!("timed out pausing the jobs for the checkpoint: {missing}");
                 Missed::Failed(RequestError::new(ErrorKind::Unavailable, what))
             })?;
         let held_state = namespaces::view(&held_state, scope);
@@ -238,7 +240,7 @@ impl Cutter {
             return Err(Missed::Changed(LED_ELSEWHERE));
         }
         if self.recovery.get() != recovery_epoch {
-            return Err(Missed::Changed("replicas were given up by an unsafe recovery"));
+            return Err(Missed::Changed("replicas were fenced by an unsafe recovery"));
         }
         let state = Arc::new(namespaces::view(&self.view.meta_state(), scope));
         let is_same = serving(&state).map(|group| group.group).eq(wanted.iter().map(|group| group.group));
@@ -247,21 +249,21 @@ impl Cutter {
             || state.tables.iter().any(|table| table.number >= held_state.next_table);
         if !is_same || came || is_restoring(&state) {
             return Err(Missed::Changed(
-                "a checkpoint was restored meanwhile, a shard was split, or a table came",
+                "a checkpoint was restored meanwhile, a shard was split, or a table was created",
             ));
         }
         let now_at = places(&state);
         let stood_still =
             if Mutant::JobsOnlyCounted.is_on() { now_at.len() == held_at.len() } else { now_at == held_at };
         if !stood_still {
-            return Err(Missed::Changed("a worker went on, came or went meanwhile"));
+            return Err(Missed::Changed("a worker advanced, joined or left during the cut"));
         }
         drop(held);
         let times = Times { wait_ms: millis(arrived_at - asked_at), hold_ms: millis(arrived_at.elapsed()) };
         tracing::debug!(
             hold_ms = times.hold_ms,
             commit_ms = millis(committed_at - arrived_at),
-            "all shards are cut"
+            "all shards recorded the checkpoint's cut"
         );
 
         // Nobody is held any more: a shard that was long without a leader leaves them as much time.

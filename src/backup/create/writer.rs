@@ -78,19 +78,20 @@ impl Writer {
     }
 
     fn error(&self, what: &str) -> RequestError {
-        let what = format!("node {}, which writes the part of group {}, {what}", self.node, self.group);
+        let what =
+            format!("node {}, which writes the checkpoint files of group {}, {what}", self.node, self.group);
         RequestError::new(ErrorKind::Unavailable, what).in_group(self.group)
     }
 
     fn out_of_turn(&self) -> RequestError {
-        self.error("answered out of turn: its build is another")
+        self.error("sent an unexpected reply: check that all nodes run the same version")
     }
 
     async fn next(&mut self) -> Result<Event, RequestError> {
         match self.events.message().await {
             Ok(Some(WritePartEvent { event: Some(event) })) => Ok(event),
             Ok(Some(_)) => Err(self.out_of_turn()),
-            Ok(None) => Err(self.error("ended without a part")),
+            Ok(None) => Err(self.error("closed the stream without a result")),
             Err(status) => {
                 let error = RequestError::from_status(&status);
                 Err(RequestError::new(error.kind(), format!("node {}: {error}", self.node))
@@ -105,7 +106,7 @@ impl Writer {
             Ok(Ok(Event::Begun(begun))) => Ok(begun.index),
             Ok(Ok(_)) => Err(self.out_of_turn()),
             Ok(Err(error)) => Err(error),
-            Err(_) => Err(self.error("did not come to the cut in time")),
+            Err(_) => Err(self.error("did not reach the checkpoint's log position in time")),
         }
     }
 
@@ -118,7 +119,7 @@ impl Writer {
                     Event::Done(done) => return Ok(done),
                     _ => return Err(self.out_of_turn()),
                 },
-                Err(_) => return Err(self.error(&format!("was silent for {:?}", stall_limit()))),
+                Err(_) => return Err(self.error(&format!("reported no progress for {:?}", stall_limit()))),
             }
         }
     }

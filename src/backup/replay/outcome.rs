@@ -26,7 +26,7 @@ use crate::shard::SmallState;
 const INEXACT: &str = "replayed.inexact";
 
 fn malformed(what: impl std::fmt::Display) -> RequestError {
-    RequestError::new(ErrorKind::Internal, format!("a part of the replay is not as it should be: {what}"))
+    RequestError::new(ErrorKind::Internal, format!("a shard's part of the replay is invalid: {what}"))
 }
 
 pub(super) fn is_inexact(content: &Content, job: &str) -> bool {
@@ -130,7 +130,7 @@ impl Replay {
         match self.state_at(self.after_step(number, steps)).await {
             Ok(state) => at(&state),
             Err(error) => {
-                tracing::warn!(number, steps, %error, "a job's clocks are those of another step");
+                tracing::warn!(number, steps, %error, "a job's clocks do not match the requested step");
                 None
             }
         }
@@ -154,7 +154,7 @@ impl Replay {
             bytes_added += part.bytes_added;
             for table in &part.tables {
                 let raw: [u8; 16] =
-                    table.digest[..].try_into().map_err(|_| malformed("a digest of another length"))?;
+                    table.digest[..].try_into().map_err(|_| malformed("a digest has the wrong length"))?;
                 let (rows, digest) = counted.entry(table.table).or_default();
                 *rows += table.rows;
                 *digest = digest.merge(Digest::from_u128(u128::from_le_bytes(raw)));

@@ -86,7 +86,7 @@ impl ReplayDispatcher {
             tokio::select! {
                 all = try_join_all(rounds) => { all?; }
                 () = events.closed() => {
-                    let what = "whoever asked for the replay is gone";
+                    let what = "replay cancelled: the client disconnected";
                     return Err(RequestError::new(ErrorKind::Withdrawn, what));
                 }
             }
@@ -96,7 +96,9 @@ impl ReplayDispatcher {
             }
         }
         let last = work.into_inner().last;
-        Err(last.unwrap_or_else(|| RequestError::new(ErrorKind::Unavailable, "no node replays a shard")))
+        Err(last.unwrap_or_else(|| {
+            RequestError::new(ErrorKind::Unavailable, "no node is available to replay a shard")
+        }))
     }
 
     /// Has a node replay shards until none waits, or until it fails for a reason that may pass: then others may do better.
@@ -142,7 +144,7 @@ impl ReplayDispatcher {
                     tell(entries);
                 }
                 Err(error) if matches!(error.kind(), ErrorKind::Unavailable | ErrorKind::Exhausted) => {
-                    tracing::debug!(address, %error, "a shard is not replayed yet; tried again");
+                    tracing::debug!(address, %error, "cannot replay a shard; retrying");
                     let mut work = work.lock();
                     work.waiting.push(at);
                     work.last = Some(error);
@@ -170,11 +172,13 @@ impl ReplayDispatcher {
         let mut events = asked.map_err(|status| RequestError::from_status(&status))?.into_inner();
         loop {
             let next = tokio::time::timeout(stall_limit(), events.message()).await;
-            match next.map_err(|_| unavailable("was silent"))? {
+            match next.map_err(|_| unavailable("stopped reporting progress"))? {
                 Ok(Some(ReplayPartEvent { event: Some(PartEvent::Entries(entries)) })) => tell(entries),
                 Ok(Some(ReplayPartEvent { event: Some(PartEvent::Done(done)) })) => return Ok(done),
-                Ok(Some(ReplayPartEvent { event: None })) => return Err(unavailable("is of another build")),
-                Ok(None) => return Err(unavailable("ended without a part")),
+                Ok(Some(ReplayPartEvent { event: None })) => {
+                    return Err(unavailable("runs an incompatible build"));
+                }
+                Ok(None) => return Err(unavailable("closed the stream without a result")),
                 Err(status) => return Err(RequestError::from_status(&status)),
             }
         }

@@ -159,8 +159,10 @@ async fn begin(archive: &GroupArchive, point: Point) -> Result<(LogPosition, Met
         let segment = archive.read(found).await?;
         let Some(entry) = segment.entries.first() else { continue };
         let state = MetaState::decode(entry.payload.clone()).map_err(|error| {
-            let halt =
-                evershard_raft::Halt { index: segment.first, reason: format!("an archived state: {error}") };
+            let halt = evershard_raft::Halt {
+                index: segment.first,
+                reason: format!("cannot decode archived cluster metadata: {error}"),
+            };
             ReplayError::Halt { group: archive.group(), halt }
         })?;
         if point.is_not_behind(&state, segment.until_ms) {

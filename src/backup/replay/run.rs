@@ -68,7 +68,8 @@ impl Replay {
         if point.is_behind(&state, group) {
             let (name, end, wanted) = (&self.content.name, self.end().await?.in_words(), point.in_words());
             let what = format!(
-                "{end} ended the run that checkpoint {name} is of, before {wanted}: replay a checkpoint that was made after it, or go to a time before it"
+                "{end} ended the run of checkpoint {name} before {wanted}: replay a checkpoint made after \
+                 the restore, or use --to-time with a time before it"
             );
             return Err(RequestError::new(ErrorKind::Invalid, what));
         }
@@ -119,7 +120,8 @@ impl Replay {
         }
         let (name, end) = (&self.content.name, end.in_words());
         let what = format!(
-            "job {job:?} has made step {steps} since {end}, and checkpoint {name} is of the run before: for the step of now replay a checkpoint that was made after the restore, for that of before go to a time before it"
+            "job {job:?} ran step {steps} after {end}, but checkpoint {name} belongs to the earlier run: \
+             use a checkpoint made after the restore, or --to-time for the earlier run"
         );
         Err(RequestError::new(ErrorKind::Invalid, what))
     }

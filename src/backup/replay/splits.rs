@@ -41,8 +41,9 @@ fn halves(
     splits: &MetaState,
 ) -> Result<[Task; 2], RequestError> {
     let json = |shard: &ShardEntry| {
-        serde_json::to_vec(shard)
-            .map_err(|error| RequestError::new(ErrorKind::Internal, format!("a shard as JSON: {error}")))
+        serde_json::to_vec(shard).map_err(|error| {
+            RequestError::new(ErrorKind::Internal, format!("cannot encode a shard as JSON: {error}"))
+        })
     };
     let half = |group: u64, first_key: u64, last_key: u64| {
         // A lower half keeps its number, so the first key identifies it after further splits.

@@ -36,14 +36,17 @@ impl Wanted {
                 let known = content.jobs.iter().find(|job| job.name == step.job);
                 if let Some(known) = known.filter(|known| known.step > step.steps) {
                     let what = format!(
-                        "checkpoint {name} has step {} of job {:?} already: take an earlier one to come to step {}",
+                        "checkpoint {name} has step {} of job {:?} already: take an earlier one to reach \
+                         step {}",
                         known.step, step.job, step.steps
                     );
                     return Err(invalid(what));
                 }
                 Ok(Wanted::Step { job: step.job.clone(), steps: step.steps })
             }
-            Some(To::TimeMs(0)) | None => Err(invalid("a replay needs a step, a time or indexes to go to")),
+            Some(To::TimeMs(0)) | None => {
+                Err(invalid("a replay needs a target: --to-step, --to-time or --to-index"))
+            }
             Some(To::TimeMs(time_ms)) => Ok(Wanted::Time(*time_ms)),
             Some(To::Indexes(indexes)) => {
                 let mut wanted = BTreeMap::new();
@@ -54,7 +57,8 @@ impl Wanted {
                     if at.index < shard.cut {
                         let (shard, cut) = (at.shard, shard.cut);
                         let what = format!(
-                            "checkpoint {name} has entry {cut} of shard {shard} already: take an earlier one to come to {}",
+                            "checkpoint {name} has entry {cut} of shard {shard} already: take an earlier \
+                             one to reach {}",
                             at.index
                         );
                         return Err(invalid(what));
@@ -62,7 +66,7 @@ impl Wanted {
                     wanted.insert(at.shard, at.index);
                 }
                 if wanted.is_empty() {
-                    return Err(invalid("a replay to indexes needs a shard's"));
+                    return Err(invalid("--to-index needs at least one SHARD:INDEX"));
                 }
                 Ok(Wanted::Indexes(wanted))
             }
@@ -91,7 +95,7 @@ impl Wanted {
         let point: String = self.in_words().to_ascii_lowercase().chars().map(fits).collect();
         let text = format!("{name}-at-{point}");
         text.parse().map_err(|_| {
-            invalid(format!("{text:?} is too long for a checkpoint's name: say what it is called"))
+            invalid(format!("{text:?} is too long for a checkpoint's name: choose a name with --as"))
         })
     }
 }

@@ -137,10 +137,13 @@ impl Filler {
                     | ErrorKind::Exhausted
             );
             if !passes || heard_at.lock().elapsed() > SILENT_MAX {
-                return Err(RequestError::new(error.kind(), format!("group {group} is not filled: {error}"))
-                    .in_group(group));
+                return Err(RequestError::new(
+                    error.kind(),
+                    format!("cannot load the checkpoint into group {group}: {error}"),
+                )
+                .in_group(group));
             }
-            tracing::debug!(group, address, %error, "a group is not filled yet; tried again");
+            tracing::debug!(group, address, %error, "cannot load the checkpoint into a group; retrying");
             hint = Some(error.0.leader_address).filter(|address| !address.is_empty());
             tokio::time::sleep(PAUSE).await;
         }
@@ -162,12 +165,14 @@ impl Filler {
         let mut events = asked.map_err(|status| RequestError::from_status(&status))?.into_inner();
         loop {
             let next = tokio::time::timeout(stall_limit(), events.message()).await;
-            match next.map_err(|_| unavailable("was silent"))? {
+            match next.map_err(|_| unavailable("stopped reporting progress"))? {
                 Ok(Some(LoadPartEvent { event: Some(PartEvent::Progress(progress)) })) => {
                     heard(progress.rows, progress.bytes);
                 }
                 Ok(Some(LoadPartEvent { event: Some(PartEvent::Done(done)) })) => return Ok(done),
-                Ok(Some(LoadPartEvent { event: None })) => return Err(unavailable("is of another build")),
+                Ok(Some(LoadPartEvent { event: None })) => {
+                    return Err(unavailable("runs an incompatible build"));
+                }
                 Ok(None) => return Err(unavailable("ended without a result")),
                 Err(status) => return Err(RequestError::from_status(&status)),
             }

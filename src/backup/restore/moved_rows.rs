@@ -151,7 +151,10 @@ impl RowMover {
                 moved.written.add(new, key, row.head.steps, row.weights, floats);
                 let at = groups.partition_point(|group| group.range_end < key);
                 let Some((rows_of_group, group)) = waiting.get_mut(at).zip(groups.get(at)) else {
-                    return Err(RequestError::new(ErrorKind::Internal, "a key that no shard has"));
+                    return Err(RequestError::new(
+                        ErrorKind::Internal,
+                        "a key is outside the range of every shard",
+                    ));
                 };
                 let length = rows_of_group.bytes();
                 rows_of_group.push(key, &row);

@@ -199,7 +199,7 @@ impl Plan {
         for part in found {
             let raw: Result<[u8; 16], _> = part.digest[..].try_into();
             let Ok(raw) = raw else {
-                return Err(RequestError::new(ErrorKind::Internal, "a digest of another length"));
+                return Err(RequestError::new(ErrorKind::Internal, "a digest has the wrong length"));
             };
             let (rows, digest) = counted.entry(part.table).or_default();
             *rows += part.rows;

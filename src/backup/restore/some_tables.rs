@@ -66,7 +66,9 @@ impl<'a> Wanted<'a> {
     fn of(plan: &'a Plan, request: &RestoreCheckpointRequest) -> Result<Self, RequestError> {
         let invalid = |what: String| RequestError::new(ErrorKind::Invalid, what);
         if request.shards > 0 || request.replicas > 0 || request.force {
-            let what = "some tables are restored onto the shards that there are: without shards, replicas and force. So is one namespace of several; to rebuild the shards, restore a checkpoint of --namespace '*'";
+            let what = "--shards, --replicas and --force do not apply to a restore of some tables or of one \
+                 namespace among several, which uses the existing shards; to rebuild the shards, restore a \
+                 checkpoint of --namespace '*'";
             return Err(invalid(what.into()));
         }
         let (mut entries, mut definitions, mut reports) = (Vec::new(), Vec::new(), Vec::new());
@@ -178,7 +180,7 @@ impl TableRestorer {
         let filled = tokio::select! {
             filled = self.fill_tables((target, plan), (&wanted, id), request, events) => filled,
             () = events.closed() => {
-                Err(RequestError::new(ErrorKind::Withdrawn, "whoever asked for the restore is gone"))
+                Err(RequestError::new(ErrorKind::Withdrawn, "restore cancelled: the client disconnected"))
             }
         };
         let numbers = match filled {
@@ -187,7 +189,7 @@ impl TableRestorer {
                 let abort = Command::AbortTables(AbortTables { id });
                 if let Err(problem) = self.proposer.propose_meta(abort, Instant::now() + ABORT_WITHIN).await {
                     // The agent of whoever leads the meta group does it.
-                    tracing::warn!(%problem, "tables that were not restored are not dropped yet");
+                    tracing::warn!(%problem, "cannot drop the temporary tables of a failed restore yet");
                 }
                 return Err(error);
             }
@@ -224,7 +226,7 @@ impl TableRestorer {
         let state = self.view.meta_state();
         let tables = begun(&state, id);
         if running(&state) != Some(id) {
-            let what = "the restore was given up before it began";
+            let what = "the restore was aborted before it began";
             return Err(RequestError::new(ErrorKind::Unavailable, what).retry_soon());
         }
         let groups: Vec<GroupPlacement> = serving(&state).cloned().collect();
@@ -387,7 +389,7 @@ impl TableRestorer {
         for part in counted.iter().flat_map(|done| &done.tables) {
             let raw: [u8; 16] = part.digest[..]
                 .try_into()
-                .map_err(|_| RequestError::new(ErrorKind::Internal, "a digest of another length"))?;
+                .map_err(|_| RequestError::new(ErrorKind::Internal, "a digest has the wrong length"))?;
             let (rows, digest) = sums.entry(part.table).or_default();
             *rows += part.rows;
             *digest = digest.merge(Digest::from_u128(u128::from_le_bytes(raw)));
@@ -400,7 +402,9 @@ impl TableRestorer {
         let before = self.view.meta_state();
         let finish = Command::FinishTables(FinishTables { id });
         self.proposer.propose_meta(finish, Instant::now() + META_WITHIN).await.map_err(|error| {
-            let what = format!("{error}; the tables may be restored or not: look at them");
+            let what = format!(
+                "{error}; it is unknown whether the tables were restored: check `evershardctl table list`"
+            );
             RequestError::new(error.kind(), what)
         })?;
         self.view.wait_for_meta(Instant::now() + META_WITHIN, |state| running(state) != Some(id)).await;
@@ -413,7 +417,7 @@ impl TableRestorer {
             return Ok(());
         }
         // The meta group's leader of that moment took this node for dead.
-        let what = "the restore was given up by the meta group's leader: nothing has changed; try again";
+        let what = "the restore was aborted by the meta group's leader: nothing has changed; try again";
         Err(RequestError::new(ErrorKind::Unavailable, what).retry_soon())
     }
 
@@ -431,14 +435,17 @@ impl TableRestorer {
     /// Drops tables that somebody began to restore who is gone. To be asked while nobody coordinates here.
     pub(super) async fn drop_tables_left_behind(&self, state: &MetaState) {
         let Some(id) = running(state) else { return };
-        tracing::warn!("a restore of tables was left behind: it is given up, nothing has changed");
+        tracing::warn!("aborting an interrupted table restore; nothing has changed");
         let abort = Command::AbortTables(AbortTables { id });
         if let Err(error) = self.proposer.propose_meta(abort, Instant::now() + ABORT_WITHIN).await {
-            tracing::warn!(%error, "tables that were left behind are not dropped yet; tried again");
+            tracing::warn!(%error, "cannot drop the tables left by a restore; retrying");
         }
     }
 }
 
 fn differs(name: &str, found: &str, (rows, digest): (u64, &str)) -> RequestError {
-    RequestError::new(ErrorKind::Corrupt, format!("table {name:?}: {found}, {rows} with {digest} should be"))
+    RequestError::new(
+        ErrorKind::Corrupt,
+        format!("table {name:?} failed verification: {found}, expected {rows} with {digest}"),
+    )
 }

@@ -17,7 +17,7 @@ pub enum ReplayError {
     #[error(transparent)]
     Target(#[from] TargetError),
     /// The store of the replay.
-    #[error("a shard is not brought to life: {0}")]
+    #[error("cannot load a shard for replay: {0}")]
     Store(#[from] StoreError),
     /// The same, or its rows.
     #[error(transparent)]
@@ -31,7 +31,7 @@ pub enum ReplayError {
         source: SmallStateError,
     },
     /// An entry that this build does not know.
-    #[error("entry {index} of group {group} is of another build: {source}")]
+    #[error("entry {index} of group {group} cannot be decoded by this build: {source}")]
     Entry {
         /// The group.
         group: u64,
@@ -67,7 +67,7 @@ pub enum ReplayError {
         wanted: String,
     },
     /// The point is before the checkpoint.
-    #[error("the checkpoint is of a later point than {wanted}: take an earlier one")]
+    #[error("the checkpoint is at a later point than {wanted}: take an earlier one")]
     Past {
         /// What was asked for.
         wanted: String,
@@ -79,6 +79,6 @@ pub enum ReplayError {
         wanted: String,
     },
     /// Nobody waits for it any more.
-    #[error("whoever asked for the replay is gone")]
+    #[error("replay cancelled: the client disconnected")]
     Unwanted,
 }

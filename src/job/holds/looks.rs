@@ -161,7 +161,7 @@ async fn who_leads_no_more_gives_up_before_its_time_is_over() {
     let leads = || looks.replace(looks.get() + 1) < 2;
     let held = holds.wait(&Scope::all(), || Arc::clone(&state), leads, Instant::now() + PATIENCE).await;
     let why = held.expect_err("the worker is in the middle of its step");
-    assert!(why.contains("leads the meta group no more"), "{why}");
+    assert!(why.contains("no longer the meta group's leader"), "{why}");
 }
 
 /// What it has pushed is in the rows, and its cursor is from before: after a restore it would push that again.

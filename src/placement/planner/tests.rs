@@ -119,7 +119,10 @@ fn a_full_disk_and_a_lost_majority_are_obstacles() {
     let mut one_lost = facts(&state, 0, &[1]);
     one_lost.bytes = HashMap::from([(1, 1 << 39), (2, 1)]);
     let plan = Planner::new(&state, &one_lost).plan();
-    assert_eq!(plan.obstacles, [(1, "shard 1 needs another live node with room on its disk".to_owned())]);
+    assert_eq!(
+        plan.obstacles,
+        [(1, "shard 1 needs another live node with enough free disk space".to_owned())]
+    );
     let plan = Planner::new(&state, &facts(&state, 0, &[1, 2])).plan();
     assert!(plan.moves.is_empty() && plan.obstacles.iter().all(|(_, why)| why.contains("no live majority")));
 }

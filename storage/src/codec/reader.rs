@@ -22,7 +22,7 @@ pub enum DecodeError {
         field: &'static str,
     },
     /// Bytes are left behind the last field.
-    #[error("{left} bytes behind the last field")]
+    #[error("{left} bytes after the last field")]
     Trailing {
         /// How many.
         left: usize,

@@ -18,7 +18,7 @@ pub struct ReadOnlyDisk;
 struct ReadOnlyFile(File);
 
 fn refused<T>() -> io::Result<T> {
-    Err(io::Error::new(io::ErrorKind::PermissionDenied, "this disk is only looked at"))
+    Err(io::Error::new(io::ErrorKind::PermissionDenied, "the disk was opened read-only"))
 }
 
 impl Disk for ReadOnlyDisk {

@@ -38,7 +38,7 @@ pub enum LogError {
         reason: String,
     },
     /// The replica is forgotten; its id is not used again.
-    #[error("the log of {key} is forgotten")]
+    #[error("the log of {key} was deleted")]
     Destroyed {
         /// The replica.
         key: GroupKey,

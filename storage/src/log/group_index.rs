@@ -111,7 +111,7 @@ impl GroupIndex {
     /// The error for whoever goes on with a log of which nothing can be used.
     pub(super) fn check_whole(&self, key: GroupKey) -> io::Result<()> {
         let Some((QuarantineCause::Damage, reason)) = &self.quarantine else { return Ok(()) };
-        Err(io::Error::new(io::ErrorKind::InvalidData, format!("the log of {key} is damaged: {reason}")))
+        Err(io::Error::new(io::ErrorKind::InvalidData, format!("the log of {key} is corrupt: {reason}")))
     }
 
     /// The damage is written down, in this segment: nothing else of the group is needed any more.

@@ -248,7 +248,7 @@ impl GroupLog {
     }
 
     fn forgotten(&self) -> io::Error {
-        io::Error::new(io::ErrorKind::NotFound, format!("{} is forgotten", self.group.key))
+        io::Error::new(io::ErrorKind::NotFound, format!("the log of {} was deleted", self.group.key))
     }
 
     /// Changes the index and queues the action, in one step; an error or no action answers at once.

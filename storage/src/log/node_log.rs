@@ -243,7 +243,7 @@ impl Log {
                     drop(index);
                     done(Err(io::Error::new(
                         io::ErrorKind::InvalidData,
-                        format!("the log of {key} is not whole"),
+                        format!("the log of {key} is not intact"),
                     )));
                 }
                 Some((QuarantineCause::OsRestart, _)) => {

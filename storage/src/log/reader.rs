@@ -82,9 +82,12 @@ fn forget_damaged(shared: &Shared, group: &Arc<Group>, damaged: Vec<u64>) {
     for index in damaged {
         shared.counters.damaged_in_memory.fetch_add(1, Ordering::Relaxed);
         if Some(index) <= durable {
-            tracing::error!(group = %group.key, index, "a log entry was damaged in memory: it is read from the disk");
+            tracing::error!(
+                group = %group.key, index,
+                "a log entry was corrupted in memory: it is read from the disk"
+            );
         } else {
-            shared.spoil(group, format!("entry {index} was damaged in memory before it was durable"), None);
+            shared.spoil(group, format!("entry {index} was corrupted in memory before it was durable"), None);
         }
     }
 }

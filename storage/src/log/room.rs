@@ -73,21 +73,24 @@ impl Room {
     pub(super) fn note_spare(&self) {
         self.is_narrow.store(false, Ordering::Relaxed);
         if self.is_full.swap(false, Ordering::Relaxed) {
-            tracing::info!("the log has room again");
+            tracing::info!("the log's disk has free space again");
         }
     }
 
     /// No spare could be made.
     pub(super) fn note_full(&self, error: &LogError) {
         if !self.is_full.swap(true, Ordering::Relaxed) {
-            tracing::warn!(%error, "the log's disk is full: it goes on with the space it reserved before");
+            tracing::warn!(
+                %error,
+                "the log's disk is full: writing to its reserved space. Free some disk space"
+            );
         }
     }
 
     /// A batch was written.
     pub(super) fn note_written(&self) {
         if self.is_out.swap(false, Ordering::Relaxed) {
-            tracing::info!("the log is written again");
+            tracing::info!("log writes resumed");
         }
     }
 
@@ -95,7 +98,11 @@ impl Room {
     pub(super) fn note_out(&self, error: &LogError) {
         self.is_full.store(true, Ordering::Relaxed);
         if !self.is_out.swap(true, Ordering::Relaxed) {
-            tracing::error!(%error, "the log's disk is full and its reserve used up: it waits for space");
+            tracing::error!(
+                %error,
+                "the log's disk is full and its reserve used up: writes are blocked until you free some \
+                 disk space"
+            );
         }
     }
 }

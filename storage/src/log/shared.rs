@@ -125,7 +125,7 @@ impl Shared {
             }
             return;
         }
-        tracing::error!(group = %group.key, reason, "the log of a replica is damaged: it is quarantined");
+        tracing::error!(group = %group.key, reason, "the log of a replica is corrupt: it is quarantined");
         let cause = QuarantineCause::Damage;
         index.quarantine = Some((cause, reason.clone()));
         self.damaged.lock().insert(group.key, reason.clone());
@@ -157,7 +157,10 @@ impl Shared {
             for done in operations.into_iter().filter_map(|operation| operation.done) {
                 done(Err(io::Error::new(
                     io::ErrorKind::StorageFull,
-                    format!("{} is full: the log ends without this", self.options.directory.display()),
+                    format!(
+                        "{} is full: the log closed before this write completed",
+                        self.options.directory.display()
+                    ),
                 )));
             }
         }

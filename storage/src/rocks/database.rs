@@ -77,8 +77,8 @@ impl Database {
         let no_scans = self.scans.try_write_for(READERS_END_WITHIN);
         let open = no_scans.as_ref().and_then(|_| self.open.try_write_for(READERS_END_WITHIN));
         let Some(mut open) = open else {
-            let message = "somebody still reads it".to_owned();
-            return Err(StoreError::Rocks { path: self.path.clone(), doing: "be opened anew", message });
+            let message = "it is still in use by a reader".to_owned();
+            return Err(StoreError::Rocks { path: self.path.clone(), doing: "be reopened", message });
         };
         if let Some(closed) = open.take() {
             self.compacted_before.fetch_add(closed.compacted_bytes(), Ordering::Relaxed);

@@ -41,7 +41,7 @@ pub(super) fn remove_directory(path: &Path) -> Result<(), StoreError> {
 /// named the folder.
 pub(super) fn try_to_remove_directory(path: &Path) {
     if let Err(error) = remove_directory(path) {
-        tracing::warn!(%error, "what an error has left of a folder stays there");
+        tracing::warn!(%error, "cannot remove a directory left by a failed operation");
     }
 }
 

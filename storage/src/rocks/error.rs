@@ -92,7 +92,9 @@ pub enum StoreError {
     #[error("a snapshot was installed since this run began")]
     Superseded,
     /// A commit failed before in a way that leaves the disk unknown; nothing is written any more. Open the store again.
-    #[error("{path}: an earlier failure left the disk unknown, nothing is written any more")]
+    #[error(
+        "{path}: writes are disabled because an earlier failure left the data on disk in an unknown state"
+    )]
     Poisoned {
         /// The folder.
         path: PathBuf,

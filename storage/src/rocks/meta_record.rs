@@ -77,7 +77,7 @@ impl MetaRecord {
     pub(super) fn write(&self, disk: &dyn Disk, directory: &Path) -> Result<(), StoreError> {
         let path = directory.join(ReplicaFile::Meta.to_string());
         let bytes = self.encode().ok_or_else(|| StoreError::Refused {
-            what: format!("the small state does not fit a meta record of {BYTES_MAX} bytes"),
+            what: format!("the shard metadata does not fit a meta record of {BYTES_MAX} bytes"),
         })?;
         write_durably(disk, &path, &bytes).map_err(StoreError::from)
     }
@@ -152,7 +152,9 @@ impl MetaRecord {
         if version != VERSION_1 {
             let again = reader.u32("version").map_err(text)?;
             if again != version {
-                return damaged(format!("version {version} in front, {again} behind"));
+                return damaged(format!(
+                    "conflicting versions: {version} in the header, {again} in the body"
+                ));
             }
             // Whole, and still not ours: not damage.
             if version != VERSION && version != VERSION_2 {

@@ -67,7 +67,7 @@ pub(super) fn open_whole(
     // forgotten without a word.
     let (found, expected) = (opened.db.latest_sequence_number(), record.sequence);
     if found < expected {
-        let what = format_args!("it ends at run {found}, {expected} have been taken in: its end is missing");
+        let what = format_args!("it ends at run {found}, {expected} were ingested: its end is missing");
         return Err(StoreError::corrupt(&path.join(current.trim()), what));
     }
     Ok(opened)

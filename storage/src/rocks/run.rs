@@ -182,7 +182,7 @@ impl<'store> RunWriter<'store> {
         let next = (table, key);
         if let Some(last) = self.last.filter(|last| *last >= next) {
             return Err(StoreError::Refused {
-                what: format!("row {next:?} behind row {last:?}: a run ascends by (table, key)"),
+                what: format!("row {next:?} after row {last:?}: a run ascends by (table, key)"),
             });
         }
         self.last = Some(next);

@@ -474,8 +474,7 @@ impl ReplicaStore {
         });
         let sequence = database.ingest(files).inspect_err(|_| changes.reopen = true)?;
         if sequence <= known {
-            let what =
-                format_args!("a run was taken in as {sequence}, {known} had been before: runs are lost");
+            let what = format_args!("runs are lost: ingest sequence {sequence} is not above {known}");
             return Err(StoreError::corrupt(&self.rocks_path(self.current.read().record.generation), what));
         }
         Ok(sequence)

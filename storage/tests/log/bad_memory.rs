@@ -57,7 +57,7 @@ fn damage_to_what_is_not_durable_yet_quarantines_the_group() {
     assert_eq!(groups[0].read(0..1, u64::MAX).unwrap(), [entry(0, 1, b"durable")]);
     let error = groups[0].read(0..2, u64::MAX).unwrap_err();
     assert_eq!(error.kind(), std::io::ErrorKind::InvalidData);
-    assert!(error.to_string().contains("entry 1 was damaged in memory"), "{error}");
+    assert!(error.to_string().contains("entry 1 was corrupted in memory"), "{error}");
     assert!(matches!(log.group(1, 10), Err(LogError::Quarantined { .. })));
     assert_eq!(log.damaged().len(), 1);
     assert_eq!(groups[1].read(0..2, u64::MAX).unwrap().len(), 2);

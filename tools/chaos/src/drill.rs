@@ -76,7 +76,7 @@ impl Drill {
                     if matches!(error, ChaosError::Stalled { .. }) {
                         self.checks.broken(Promise::Liveness, error.to_string());
                     } else {
-                        self.checks.unknown(Promise::Coverage, format!("a fault could not be done: {error}"));
+                        self.checks.unknown(Promise::Coverage, format!("cannot inject a fault: {error}"));
                     }
                     self.forget_replica_ids();
                     // What is down because of that is not the cluster's fault.
@@ -146,7 +146,8 @@ impl Drill {
         let healed = await_healing(&self.cluster, &self.workload, &self.plan, &self.checks).await;
         self.history.heal(healed);
         self.tell(&format!(
-            "mended: all servers answered after {:.1?}, the next push took {:.0?} more, all replicas were there after {:.1?}",
+            "healed: all servers answered after {:.1?}, the next push took {:.0?} more, all replicas were \
+             there after {:.1?}",
             healed.answering, healed.push, healed.converged
         ));
         check_replicas(&self.client, &self.checks).await;
@@ -202,7 +203,7 @@ impl Drill {
         let Some(training) = &self.training else { return };
         while self.train_once(training, over).await && !over.is_cancelled() {}
         if training.trainings().completed == 0 && !self.checks.is_broken() {
-            self.checks.unknown(Promise::Training, "none came to its end".to_owned());
+            self.checks.unknown(Promise::Training, "no training run finished".to_owned());
         }
     }
 
@@ -222,9 +223,7 @@ impl Drill {
         let patience = async {
             over.cancelled().await;
             if !self.checks.is_broken() {
-                self.tell(&format!(
-                    "no more faults; the training that goes on has {within:?} to come to its end"
-                ));
+                self.tell(&format!("no more faults; the current training run has {within:?} to finish"));
                 sleep(within).await;
             }
         };
@@ -233,7 +232,10 @@ impl Drill {
             () = self.stop.cancelled() => return false,
             () = patience => {
                 if !self.checks.is_broken() {
-                    let what = format!("the last one did not end within {within:?} of peace (--train-seconds)");
+                    let what = format!(
+                        "the last training run did not end within {within:?} after the faults stopped \
+                         (--train-seconds)"
+                    );
                     self.checks.unknown(Promise::Training, what);
                 }
                 return false;
@@ -245,7 +247,7 @@ impl Drill {
         }
         let said = training.complete(begins, self.history.elapsed());
         self.checks.held(Promise::Training);
-        self.tell(&format!("a training came to its end: {said}"));
+        self.tell(&format!("a training run finished: {said}"));
         true
     }
 

@@ -32,7 +32,7 @@ pub(crate) enum ChaosError {
     #[error("cannot watch for signals: {source}")]
     Signals { source: io::Error },
     /// Somebody ended the run that early.
-    #[error("interrupted before there was a cluster to break")]
+    #[error("interrupted before the cluster was ready")]
     Interrupted,
     /// A server that nothing was done to yet.
     #[error("server {node} {how}")]

@@ -59,7 +59,7 @@ impl Plan {
             return usage(format!("--replicas {} needs as many servers, not {nodes}", args.replicas));
         }
         if !(args.minutes > 0.0 && args.minutes < 60.0 * 24.0 * 365.0) {
-            return usage(format!("--minutes {} is no time for a run", args.minutes));
+            return usage(format!("--minutes {} is not a valid duration", args.minutes));
         }
         let mut faults = args.faults.clone();
         if let Some(why) = faults.iter().find_map(|fault| hindrance(args, nodes, *fault)) {

@@ -215,8 +215,8 @@ impl Report {
             Promise::Liveness => {
                 let most = |of: fn(&Healing) -> f64| self.record.healings.iter().map(of).fold(0.0, f64::max);
                 format!(
-                    "{held} times mended; all servers answered within {:.1} s, from then on leaders within {:.1} s and the next push within \
-                     {:.1} s; replicas within {:.1} s",
+                    "{held} times healed; all servers answered within {:.1} s, from then on leaders within \
+                     {:.1} s and the next push within {:.1} s; replicas within {:.1} s",
                     most(|healing| healing.answering_s),
                     most(|healing| healing.leaders_s),
                     most(|healing| healing.push_s),
@@ -224,11 +224,11 @@ impl Report {
                 )
             }
             Promise::Processes => format!("{held} times no server had ended by itself"),
-            Promise::Leaks => format!("{held} servers take what they took"),
+            Promise::Leaks => format!("{held} servers showed no leak"),
             Promise::Coverage => {
                 format!("{held} of {} faults happened as often as wanted", self.coverage.len())
             }
-            Promise::Training => format!("{held} trainings came to their end"),
+            Promise::Training => format!("{held} training runs finished"),
         }
     }
 }

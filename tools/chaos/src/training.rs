@@ -115,7 +115,7 @@ impl Training {
 
     /// What is known of the latest run, which failed.
     pub(crate) fn complaint(&self, status: ExitStatus) -> String {
-        let mut what = format!("one ended with {status}; see {}", self.err.display());
+        let mut what = format!("a training run ended with {status}; see {}", self.err.display());
         for line in [&self.out, &self.err].into_iter().flat_map(|file| last_lines(file, LINES_TOLD)) {
             what.push_str("\n  ");
             what.push_str(&line);

@@ -212,7 +212,7 @@ impl Client {
     /// As [`Client::create_table`].
     pub async fn create_tensor(&self, definition: TableDefinition) -> Result<Tensor, Error> {
         if definition.tensor.is_none() {
-            return Err(Error::invalid(format!("{:?} is a sparse table, and no tensor", definition.name)));
+            return Err(Error::invalid(format!("{:?} is a sparse table, not a tensor", definition.name)));
         }
         Tensor::new(self.create(definition).await?)
     }
@@ -235,7 +235,8 @@ impl Client {
         let created = description.definition.as_ref();
         if created.is_none_or(|created| (created.admission, created.eviction, created.dtype) != rules) {
             // A build that knows no such rules has read over them.
-            let what = "the table was created without its admission, eviction or dtype: the node that did so is of an older build";
+            let what = "the table was created without its admission, eviction or dtype: a node runs an older \
+                 build. Upgrade all nodes, then drop the table and create it again";
             return Err(Error::invalid(what));
         }
         Ok(self.handle(&description))
@@ -350,5 +351,5 @@ fn described<'a>(routing: &'a Routing, name: &str) -> Option<&'a TableDescriptio
 }
 
 fn is_tensor(name: &str) -> Error {
-    Error::invalid(format!("{name:?} is a dense tensor, and no sparse table"))
+    Error::invalid(format!("{name:?} is a dense tensor, not a sparse table"))
 }

@@ -214,7 +214,7 @@ impl Contribution {
             let reply = call
                 .ask(inner, Request::FinishStep(request.clone()), |reply| match reply {
                     Reply::FinishStep(reply) => Ok(reply),
-                    _ => Err("an answer to another question".into()),
+                    _ => Err("the reply does not match the request".into()),
                 })
                 .await?;
             if let Some(table) = inner.routing.known() {
@@ -327,7 +327,7 @@ impl Contribution {
         let StepReply { applied, missing, applied_index, under_way } = call
             .ask(inner, Request::Step(request), |reply| match reply {
                 Reply::Step(reply) => Ok(reply),
-                _ => Err("an answer to another question".into()),
+                _ => Err("the reply does not match the request".into()),
             })
             .await?;
         let progress = match (applied, under_way) {
@@ -346,7 +346,7 @@ impl Contribution {
         let call = GroupCall { operation: "contribute to a step at", group, to: To::Leader, deadline };
         call.ask(inner, Request::Contribute(request), |reply| match reply {
             Reply::Contribute(ContributeReply {}) => Ok(()),
-            _ => Err("an answer to another question".into()),
+            _ => Err("the reply does not match the request".into()),
         })
         .await
     }

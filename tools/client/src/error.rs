@@ -131,8 +131,9 @@ impl Error {
 
     /// A group that is no more: whoever asked for keys asks again, of whoever has them now.
     pub(crate) fn gone(group: u64) -> Self {
-        let what =
-            format!("group {group} is no more: its shard was split or a checkpoint was restored meanwhile");
+        let what = format!(
+            "group {group} no longer exists: its shard was split or a checkpoint was restored meanwhile"
+        );
         Self::refused(ErrorKind::UnknownGroup, what)
     }
 

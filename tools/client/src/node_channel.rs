@@ -245,7 +245,7 @@ fn answer(
     let result = match reply.reply {
         Some(Reply::Error(detail)) => Err(detail),
         Some(other) => Ok(other),
-        None => Err(passing("an answer of a newer version".into())),
+        None => Err(passing("unknown reply: the server may be newer than this client".into())),
     };
     // Whoever asked may have stopped waiting.
     let _ = waiting.send(result);

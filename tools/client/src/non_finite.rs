@@ -138,7 +138,7 @@ impl Reports {
     async fn send(&self, found: Found) {
         let deadline = Instant::now() + TELL_WITHIN;
         if timeout_at(deadline.into(), self.send_until(found, deadline)).await.is_err() {
-            tracing::debug!("values that are not finite were not told in time");
+            tracing::debug!("timed out reporting non-finite values to the server");
         }
     }
 
@@ -190,7 +190,7 @@ impl Reports {
         let epoch = AskUnder(self.shared.routing.recovery_epoch());
         let mut client = ParameterServiceClient::new(InterceptedService::new(channel, epoch));
         let Err(status) = client.report_non_finite(report.clone()).await else { return Ok(()) };
-        tracing::debug!(address, %status, "values that are not finite were not told");
+        tracing::debug!(address, %status, "cannot report non-finite values to the server");
         // A node of an older build, or one that is not there.
         match status.code() {
             Code::Unavailable | Code::Unimplemented | Code::NotFound => Err(status),

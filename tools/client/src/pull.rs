@@ -221,7 +221,7 @@ pub(crate) fn checked_rows(reply: &PullReply, count: usize, dim: usize) -> Resul
         return Err(format!("{} bytes of rows for {count} keys", reply.rows.len()));
     }
     if reply.rows_crc32 != crc32fast::hash(&reply.rows) {
-        return Err("rows damaged on their way".into());
+        return Err("rows were corrupted in transit".into());
     }
     Ok(if precision.is_half() { precision.widen_rows(&reply.rows, dim).into() } else { reply.rows.clone() })
 }
@@ -241,14 +241,14 @@ async fn ask(
     };
     let may_be_partial = request.newer_than > 0 || request.changed_since > 0;
     call.ask(inner, under, |reply| {
-        let Reply::Pull(mut reply) = reply else { return Err("an answer to another question".into()) };
+        let Reply::Pull(mut reply) = reply else { return Err("the reply does not match the request".into()) };
         // A node that knows of no partial replies sends every row.
         let rows = match reply.changed.len() {
             0 => keys,
             marks if may_be_partial && marks == keys => {
                 reply.changed.iter().filter(|mark| **mark != 0).count()
             }
-            marks => return Err(format!("{marks} marks for {keys} keys")),
+            marks => return Err(format!("{marks} row flags for {keys} keys")),
         };
         if want_exists && reply.exists.len() != keys {
             return Err(format!("{} flags for {keys} keys", reply.exists.len()));

@@ -151,7 +151,7 @@ impl TableScan {
     }
 
     fn take(&self, group: u64, reply: Reply) -> Result<(ScanReply, ScanPiece), String> {
-        let Reply::Scan(reply) = reply else { return Err("an answer to another question".into()) };
+        let Reply::Scan(reply) = reply else { return Err("the reply does not match the request".into()) };
         let count = reply.keys.len() / 8;
         if !reply.keys.len().is_multiple_of(8) || reply.rows.len() != count * self.dim * 4 {
             return Err(format!("{} bytes of rows for {} of keys", reply.rows.len(), reply.keys.len()));
@@ -160,10 +160,10 @@ impl TableScan {
         crc32.update(&reply.keys);
         crc32.update(&reply.rows);
         if crc32.finalize() != reply.crc32 {
-            return Err("rows damaged on their way".into());
+            return Err("rows were corrupted in transit".into());
         }
         if reply.next_key.is_some_and(|next_key| next_key <= self.from_key) {
-            return Err("a piece that leads nowhere".into());
+            return Err("the scan reply does not advance to a later key".into());
         }
         let (keys, _) = reply.keys.as_chunks::<8>();
         let ids = keys.iter().map(|key| id_of(self.table, u64::from_le_bytes(*key))).collect();
@@ -199,7 +199,7 @@ async fn size_once(inner: &Inner, table: u32, terms: ReadTerms, deadline: Instan
         async move {
             call.ask(inner, under, |reply| match reply {
                 Reply::Size(SizeReply { rows, .. }) => Ok(rows),
-                _ => Err("an answer to another question".into()),
+                _ => Err("the reply does not match the request".into()),
             })
             .await
         }

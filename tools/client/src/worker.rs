@@ -238,9 +238,7 @@ impl Worker {
     fn check_open(&self) -> Result<(), Error> {
         match self.ending {
             None => Ok(()),
-            Some(_) => Err(Error::invalid(
-                "the step is ending, and its end was not heard of: tick again before you push",
-            )),
+            Some(_) => Err(Error::invalid("the previous tick was not confirmed: tick again before you push")),
         }
     }
 
@@ -427,7 +425,8 @@ impl Worker {
         *place = None;
         if is_left_out {
             let what = if is_ending {
-                "the worker has left before it heard that its step ended: whether what it pushed to it is applied is unknown"
+                "the worker has left before the end of its step was confirmed: whether the step's pushes \
+                 were applied is unknown"
             } else {
                 "the worker has left in the middle of a step: what it pushed since its last tick is not applied"
             };

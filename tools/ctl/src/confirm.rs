@@ -21,7 +21,7 @@ pub(crate) fn announce(routing: &Routing, scope: Option<&Scope>) {
 /// Asks on the terminal; without one the command's `--yes` is needed.
 pub(crate) fn confirm(question: &str) -> Result<(), CtlError> {
     if !stdin().is_terminal() {
-        return Err(CtlError::NotConfirmed { hint: "there is no terminal to ask: say --yes" });
+        return Err(CtlError::NotConfirmed { hint: "there is no terminal to ask: pass --yes" });
     }
     let mut talk = stderr();
     write!(talk, "{question} [y/N] ")?;

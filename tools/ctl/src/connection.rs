@@ -109,7 +109,7 @@ impl Connection {
             .map(|address| Node::new(address.trim(), &connector))
             .collect::<Result<Vec<_>, _>>()?;
         let (routing, _) =
-            first(&endpoints, deadline, global.timeout, "tell its routing table", |node| async move {
+            first(&endpoints, deadline, global.timeout, "return its routing table", |node| async move {
                 let routing = node.admin().get_routing(GetRoutingRequest::default()).await?;
                 if routing.get_ref().cluster_id.is_empty() {
                     return Err(not_initialized());
@@ -157,7 +157,7 @@ impl Connection {
     /// The routing table now.
     pub(crate) async fn refresh(&mut self) -> Result<(), CtlError> {
         let (routing, _) = self
-            .call("tell its routing table", |node| async move {
+            .call("return its routing table", |node| async move {
                 node.admin().get_routing(GetRoutingRequest::default()).await
             })
             .await?;

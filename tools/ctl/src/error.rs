@@ -34,7 +34,7 @@ pub(crate) enum CtlError {
     #[error("{address} cannot {action} now: {message}")]
     NotNow { address: String, action: &'static str, message: String },
     /// Something was begun, and nobody here knows what became of it.
-    #[error("{address} was to {action}, and did not say how that ended ({reason}): {look}")]
+    #[error("{address} was asked to {action}, but reported no result ({reason}): {look}")]
     Unheard { address: String, action: &'static str, reason: String, look: &'static str },
     /// Ctrl-C.
     #[error("stopped: {look}")]
@@ -49,7 +49,7 @@ pub(crate) enum CtlError {
     #[error("there is no {what} {name}; there are: {existing}")]
     Unknown { what: &'static str, name: String, existing: String },
     /// A reply that contradicts itself.
-    #[error("{address} answered nonsense: {what}")]
+    #[error("{address} sent an invalid reply: {what}")]
     BadReply { address: String, what: String },
     /// Something was started but did not come about in time.
     #[error("{what} within {seconds} s")]
@@ -70,13 +70,13 @@ pub(crate) enum CtlError {
     #[error(transparent)]
     Import(#[from] ImportError),
     /// Files of another table.
-    #[error("table {table} has {has}, and what the files have is of shape {found:?}")]
+    #[error("table {table} has {has}, but the data in the files has shape {found:?}")]
     OtherShape { table: String, has: String, found: Vec<u64> },
     /// Rows that were not written, or not all.
-    #[error("{0}; what was written stays, and doing it again gives the whole")]
+    #[error("{0}; the rows already written remain: run the command again to write all of them")]
     NotWritten(evershard::Error),
     /// A checkpoint that is not whole.
-    #[error("checkpoint {name} is not whole: {problems} problems")]
+    #[error("checkpoint {name} failed verification: {problems} problems")]
     NotWhole { name: String, problems: usize },
     /// The configuration file, or the environment.
     #[error(transparent)]
@@ -201,7 +201,7 @@ pub(crate) fn is_not_initialized(status: &Status) -> bool {
 pub(crate) fn words(status: &Status) -> String {
     let message = status.message();
     if is_plain_http(status) {
-        return "this is no gRPC port; it may be the HTTP port of a node, for metrics and health".into();
+        return "this is not a gRPC port; it may be the HTTP port of a node, for metrics and health".into();
     }
     if message.is_empty() { format!("{:?}", status.code()) } else { message.to_owned() }
 }

@@ -7,7 +7,7 @@ use crate::error::DoctorError;
 /// Asks on the terminal; without one the command's `--yes` is needed.
 pub(crate) fn confirm(question: &str) -> Result<(), DoctorError> {
     if !stdin().is_terminal() {
-        return Err(DoctorError::NotConfirmed { hint: "there is no terminal to ask: say --yes" });
+        return Err(DoctorError::NotConfirmed { hint: "there is no terminal to ask: pass --yes" });
     }
     let mut talk = stderr();
     write!(talk, "{question} [y/N] ")?;

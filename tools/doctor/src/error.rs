@@ -13,14 +13,17 @@ pub(crate) enum DoctorError {
     #[error("a node runs in {path}: stop it first; `evershardctl status` shows a node that runs")]
     Running { path: PathBuf },
     /// Nothing of ours is there.
-    #[error("{path} is no node's data directory: it has no identity, no log and no replicas{hint}")]
+    #[error("{path} is not a node's data directory: it has no identity, no log and no replicas{hint}")]
     NoData { path: PathBuf, hint: String },
     /// What is there only has the names of ours.
-    #[error("{path} has an `identity`, a `log` or `replicas`, and no node made them: nothing was changed")]
+    #[error(
+        "{path} has an `identity`, a `log` or `replicas`, but they were not created by Evershard: nothing \
+         was changed"
+    )]
     NotANodes { path: PathBuf },
     /// A data directory could not be set aside, or not all of it.
     #[error(
-        "cannot set {path} aside: {source}; nothing is lost, and the same command goes on with what is left there"
+        "cannot set {path} aside: {source}; nothing is lost, and running the command again moves the rest"
     )]
     NotSetAside { path: PathBuf, source: std::io::Error },
     /// The user did not say yes.

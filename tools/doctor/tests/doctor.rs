@@ -254,15 +254,15 @@ fn a_bad_row_is_found() {
 fn what_is_lost_or_does_not_fit_is_found() {
     type Harm = (&'static str, fn(&Path), &'static str);
     let harms: [Harm; 9] = [
-        ("identity", |data| fs::write(data.join("identity"), "nonsense").unwrap(), "is damaged"),
+        ("identity", |data| fs::write(data.join("identity"), "nonsense").unwrap(), "is corrupt"),
         ("identity", |data| fs::remove_file(data.join("identity")).unwrap(), "it is gone"),
         ("log", |data| fs::remove_dir_all(data.join("log")).unwrap(), "there is no log"),
         ("log", |data| fs::remove_file(data.join("log/floor")).unwrap(), "the floor file is missing"),
         ("replica 11", |data| fs::remove_dir_all(data.join("replicas/1-11")).unwrap(), "no replica here"),
-        ("replica 10", |data| fs::write(data.join("replicas/0-10/meta-state"), "x").unwrap(), "is damaged"),
-        ("replica 10", |data| flip_the_version_of(&data.join("replicas/0-10/meta-state")), "is damaged"),
-        ("replica 10", lose_the_state, "its state ends nowhere and its log begins behind entry 2"),
-        ("replica 11", purge_beyond_the_rows, "its rows end at entry 3 and its log begins behind entry 4"),
+        ("replica 10", |data| fs::write(data.join("replicas/0-10/meta-state"), "x").unwrap(), "is corrupt"),
+        ("replica 10", |data| flip_the_version_of(&data.join("replicas/0-10/meta-state")), "is corrupt"),
+        ("replica 10", lose_the_state, "its state ends nowhere and its log begins after entry 2"),
+        ("replica 11", purge_beyond_the_rows, "its rows end at entry 3 and its log begins after entry 4"),
     ];
     for (what, harm, why) in harms {
         let node = node();
@@ -309,7 +309,7 @@ fn content(directory: &Path) -> BTreeMap<PathBuf, (Vec<u8>, SystemTime)> {
 fn what_keeps_a_node_from_starting_is_set_aside_whole() {
     type Harm = (fn(&Path), &'static str);
     let harms: [Harm; 5] = [
-        (|data| fs::write(data.join("identity"), "nonsense").unwrap(), "identity is damaged"),
+        (|data| fs::write(data.join("identity"), "nonsense").unwrap(), "identity is corrupt"),
         (flip_the_version, "is of version 17"),
         (|data| fs::remove_dir_all(data.join("log")).unwrap(), "node 1 of cluster c"),
         (|data| fs::remove_file(data.join("identity")).unwrap(), "has no identity"),
@@ -373,6 +373,6 @@ fn neither_a_running_nodes_data_nor_anothers_is_set_aside() {
     let args = ["set-aside", "--yes", foreign.path().to_str().unwrap()];
     let refused = node.doctor(&args);
     assert_eq!(refused.status.code(), Some(1), "{}", text(&refused));
-    assert!(text(&refused).contains("no node made them"), "{}", text(&refused));
+    assert!(text(&refused).contains("not created by Evershard"), "{}", text(&refused));
     assert_eq!(files(foreign.path()), before);
 }

@@ -30,7 +30,7 @@ fn after_a_failure_of_rocksdb_the_next_run_opens_it_anew() {
             }
             begins.join().unwrap()
         });
-        assert!(refused.unwrap().to_string().contains("still reads"));
+        assert!(refused.unwrap().to_string().contains("still in use"));
     };
     store.load_rows(|_, _, _, _| refused_while_read()).unwrap();
     store.get_many(1, &[1], |_, _| refused_while_read()).unwrap();

@@ -130,8 +130,7 @@ impl Calm {
             match trends.iter().find(|trend| trend.server == *node && trend.is_leak()) {
                 Some(Trend { resource, first_third, last_third, .. }) => {
                     let (after, before) = (last_third.least, first_third.most);
-                    let what =
-                        format!("server {node} takes more and more: {after} {resource}, {before} before");
+                    let what = format!("server {node} may have a leak: {after} {resource}, {before} before");
                     checks.broken(Promise::Leaks, what);
                 }
                 None => checks.held(Promise::Leaks),

@@ -42,7 +42,7 @@ pub(crate) async fn await_healing(
         tokio::join!(probed, converge(cluster, plan.converge_within));
     let push = pushed.saturating_sub(converged.answering);
     match complaint(plan, is_acknowledged, push, &converged) {
-        Some(what) => checks.broken(Promise::Liveness, format!("with everything mended, {what}")),
+        Some(what) => checks.broken(Promise::Liveness, format!("with all faults healed, {what}")),
         None => checks.held(Promise::Liveness),
     }
     let Converged { answering, leaders, replicas, .. } = converged;
@@ -54,7 +54,7 @@ fn complaint(plan: &Plan, is_acknowledged: bool, push: Duration, converged: &Con
     let Plan { converge_within, push_within, leader_within, .. } = plan;
     let Converged { leaders, missing, .. } = converged;
     if let Some(missing) = missing {
-        Some(format!("after {converge_within:?} still: {missing}"))
+        Some(format!("not recovered after {converge_within:?}: {missing}"))
     } else if !is_acknowledged {
         Some(format!("no push was acknowledged in the {push:.1?} after all servers answered"))
     } else if push > *push_within {
@@ -127,7 +127,7 @@ pub(crate) async fn await_standstill(cluster: &Cluster, calm: Duration, plan: &P
         let now = cluster.look().await.terms();
         let Some(risen) = first_risen(&before, &now) else { return };
         if Instant::now() >= deadline {
-            let what = format!("with nothing broken, terms go on rising after {within:?}: {risen}");
+            let what = format!("with no fault active, Raft terms are still rising after {within:?}: {risen}");
             return checks.broken(Promise::Liveness, what);
         }
         before = now;

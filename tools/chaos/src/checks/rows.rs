@@ -36,7 +36,7 @@ pub(crate) async fn check_sums(client: &Client, table: &str, ledger: &Ledger, ch
     }
     match ledger.doubtful() {
         0 => {}
-        rows => checks.unknown(Promise::Sums, format!("of {rows} rows nobody can tell what they should be")),
+        rows => checks.unknown(Promise::Sums, format!("the expected values of {rows} rows are unknown")),
     }
 }
 

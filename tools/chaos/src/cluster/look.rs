@@ -234,7 +234,7 @@ impl Look {
                     Some(ReplicaStatus { role, applied, .. }) => {
                         return Err(format!("{} ({role}) is at {applied} of {index}", of(node)));
                     }
-                    None => return Err(format!("{} is not heard of", of(node))),
+                    None => return Err(format!("{} reports no status", of(node))),
                 }
             }
             let is_stray = |node: &u64| !placed.contains(node) && self.replica(*node, shard.shard).is_some();

@@ -262,7 +262,7 @@ impl Cluster {
         let ended = self.end(node, libc::SIGTERM, "stop-node").await?;
         let Some(status) = ended.filter(|status| !status.success()) else { return Ok(true) };
         if status.signal() != Some(libc::SIGKILL) {
-            let how = format!("was told to end, and did so with {status}; see its log");
+            let how = format!("exited with {status} when asked to stop; see its log");
             self.fallen_before.lock().push((node, how));
         }
         Ok(false)

@@ -54,7 +54,7 @@ impl fmt::Display for Operation {
         let called = self.called.as_secs_f64();
         match self.answered {
             Some(answered) => write!(f, " from {called:.4} to {:.4} s", answered.as_secs_f64()),
-            None => write!(f, " from {called:.4} s on, and is never told what became of it"),
+            None => write!(f, " from {called:.4} s on, with an unknown outcome"),
         }
     }
 }

@@ -94,7 +94,8 @@ fn too_much(history: &[Operation]) -> String {
     let from = at(history.first().map(|operation| operation.called));
     let to = at(history.iter().filter_map(|operation| operation.answered).max());
     format!(
-        "{} operations from {from:.4} to {to:.4} s: whether an order explains them was not found out in {WORK_MAX} steps",
+        "{} operations from {from:.4} to {to:.4} s: the linearizability check was inconclusive after \
+         {WORK_MAX} steps",
         history.len()
     )
 }

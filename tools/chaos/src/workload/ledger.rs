@@ -86,7 +86,7 @@ impl Ledger {
             debug_assert!(sum.abs() < EXACT_MAX, "more than a float can count");
             let expected = -(sum as f32);
             let is_wrong = row.iter().any(|value| *value != expected);
-            is_wrong.then(|| format!("row {id} is {row:?}, and what was acknowledged makes {expected}"))
+            is_wrong.then(|| format!("row {id} is {row:?}, but the acknowledged pushes sum to {expected}"))
         })
     }
 }

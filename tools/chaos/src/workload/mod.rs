@@ -110,8 +110,10 @@ impl Workload {
                 Ok(Err(error)) => checks.unknown(Promise::Sums, format!("{name} ended: {error}")),
                 Err(_) => {
                     client.abort();
-                    let what =
-                        format!("{name}: not everything was acknowledged within {PATIENCE:?} of peace");
+                    let what = format!(
+                        "{name}: not everything was acknowledged within {PATIENCE:?} after the faults \
+                             stopped"
+                    );
                     checks.broken(Promise::Liveness, what);
                 }
             }

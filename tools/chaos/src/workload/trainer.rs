@@ -74,7 +74,7 @@ impl Trainer {
             Settled::Torn { unknown, why, .. } => {
                 let ids = unknown.len();
                 let what =
-                    format!("client {}: what became of {ids} rows cannot be known: {why}", self.number);
+                    format!("client {}: the push outcome of {ids} rows is unknown: {why}", self.number);
                 checks.unknown(Promise::Sums, what);
             }
         }

@@ -93,7 +93,8 @@ impl RowEncoder<'_, '_> {
 
     fn too_large(&self, id: u64, values: &[f32], column: usize) -> Error {
         let what = format!(
-            "table {:?}: column {column} of id {id} is {}, which {} does not hold, and the table takes finite values only",
+            "table {:?}: column {column} of id {id} is {}, which {} cannot represent, and the table takes \
+             finite values only",
             self.content.name,
             values[column],
             self.content.encoding.name()

@@ -229,7 +229,7 @@ impl Lane {
                 self.context.stats.acked(self.unacked[at].rows);
                 return self.settle_at(at, Settled::Applied);
             }
-            Ok(_) => passing(format!("{}: an answer to another question", attempt.address)),
+            Ok(_) => passing(format!("{}: the reply does not match the request", attempt.address)),
             Err(detail) => detail,
         };
         if !attempt.empty && turns_away(detail.kind()) {
@@ -288,7 +288,8 @@ impl Lane {
             }
             Verdict::SessionLost => {
                 let what = format!(
-                    "group {} expects number {} of the session, older than all that is unacknowledged here",
+                    "group {} expects sequence number {}, which is older than every unacknowledged push of \
+                     this session",
                     self.group, detail.expected_seq
                 );
                 self.end_session(&what);
@@ -357,7 +358,7 @@ impl Lane {
         let is_waited_for = self.unacked.iter().all(|message| message.waiter.is_some());
         let Some(deadline) = self.next_deadline().filter(|_| is_waited_for) else { return false };
         let Ok(session) = self.open_session(deadline).await else { return false };
-        tracing::info!(group = self.group, session, "the push session had ended: a new one goes on");
+        tracing::info!(group = self.group, session, "the push session ended; continuing with a new one");
         self.session = Some(session);
         self.next_seq = 1;
         for message in &mut self.unacked {
@@ -453,7 +454,7 @@ impl Lane {
                     return;
                 }
                 if self.unacked.iter().any(|m| m.seq == seq && m.waiter.is_none()) {
-                    self.end_session("an earlier push to this shard was given up without an answer");
+                    self.end_session("an earlier push to this shard was abandoned without an answer");
                     // Its token is gone: nobody will ask.
                     self.settled.remove(&(session, seq));
                 }

@@ -163,7 +163,7 @@ impl PushLanes {
                 }
             };
             let Ok(place) = timeout_at(deadline, lane.reserve()).await else {
-                submission.return_unsent("its shard's lane took no more pushes until the deadline");
+                submission.return_unsent("the push queue of its shard stayed full until the deadline");
                 continue;
             };
             // Under the lock, so that a lane that hands over misses nothing.

@@ -143,7 +143,8 @@ impl RoutingCache {
         let epoch = routing.recovery_epoch;
         if epoch < self.recovery_epoch() {
             return Err(passing(format!(
-                "{from} has not heard of an unsafe recovery of the cluster: it is of recovery epoch {epoch}, this client of {}",
+                "{from} has not yet learned of an unsafe recovery of the cluster: it is at recovery epoch \
+                 {epoch}, this client at {}",
                 self.recovery_epoch()
             )));
         }

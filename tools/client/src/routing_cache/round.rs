@@ -85,7 +85,7 @@ impl RoutingCache {
         let round = self.join_round();
         tokio::time::timeout_at(deadline.into(), round)
             .await
-            .unwrap_or_else(|_| Err(passing("no node told the routing table in time".into())))
+            .unwrap_or_else(|_| Err(passing("no node returned the routing table in time".into())))
     }
 
     /// The round that is under way, or a new one.

@@ -50,7 +50,7 @@ impl Tensor {
     /// [`Error::Refused`] when the table is no tensor, or is cut into other blocks than this build knows.
     pub(crate) fn new(table: Table) -> Result<Self, Error> {
         let Some(tensor) = &table.definition().tensor else {
-            let what = format!("{:?} is a sparse table, and no tensor", table.name());
+            let what = format!("{:?} is a sparse table, not a tensor", table.name());
             return Err(Error::invalid(what));
         };
         let layout = TensorLayout::new(&tensor.shape)
@@ -58,7 +58,8 @@ impl Tensor {
         if table.dim() != layout.dim() as usize {
             let (name, dim, expected) = (table.name(), table.dim(), layout.dim());
             let what = format!(
-                "tensor {name:?} has blocks of {dim} elements, and this client knows those of {expected}: the cluster is of another build"
+                "tensor {name:?} has blocks of {dim} elements, but this client expects {expected}: use a \
+                 client of the cluster's version"
             );
             return Err(Error::invalid(what));
         }
@@ -262,7 +263,7 @@ impl Tensor {
         let elements = start..start.saturating_add(values.len() as u64);
         if elements.end > self.layout.elements() || !self.layout.is_whole_blocks(&elements) {
             let what = format!(
-                "tensor {:?}: elements {start} to {} are no whole blocks of it",
+                "tensor {:?}: elements {start} to {} do not cover whole blocks",
                 self.name(),
                 elements.end
             );

@@ -33,7 +33,7 @@ async fn a_server_that_lost_what_was_acknowledged_ends_the_session() {
     let two = begin(&table, 2).await;
     node.content(2).await.expect(1);
     let error = two.wait().await.unwrap_err();
-    assert!(error.to_string().contains("expects number 1"), "{error}");
+    assert!(error.to_string().contains("expects sequence number 1"), "{error}");
     let three = begin(&table, 3).await;
     let c3 = node.content(1).await;
     assert_ne!(c3.session, session);

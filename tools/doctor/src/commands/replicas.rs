@@ -69,7 +69,7 @@ impl ReplicaView {
             Err(problem) => view.state = problem,
         }
         if log.is_none() {
-            view.state = "its log is gone or damaged".to_owned();
+            view.state = "its log is missing or corrupt".to_owned();
         }
         if let Some(why) = identity.absence(listed) {
             view.state = why.to_owned();

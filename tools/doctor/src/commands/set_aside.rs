@@ -80,7 +80,7 @@ pub(crate) fn run(output: Output, args: &SetAsideArgs) -> Result<ExitCode, Docto
         Output::Table => output::line(&to.display().to_string()).map(|_| ())?,
     }
     if !others.is_empty() {
-        eprintln!("left where it was, since it is no node's data: {}", others.join(", "));
+        eprintln!("left where it was, since it is not Evershard data: {}", others.join(", "));
     }
     eprintln!(
         "start the node as before; once `evershardctl status` shows that all its replicas lead or follow, that folder can be deleted"
@@ -99,13 +99,13 @@ fn about(data: &DataDirectory) -> String {
     let path = data.path().display();
     match data.identity() {
         Ok(Some(Identity { cluster_id, node, replicas, .. })) => format!(
-            "{path} has {} replicas of node {node} of cluster {cluster_id}. Its identity is whole: unless the node refuses to start, \
-             start it, and what is damaged is replaced without this.",
+            "{path} has {} replicas of node {node} of cluster {cluster_id}. Its identity is intact: unless \
+             the node refuses to start, start it, and its corrupt replicas are replaced automatically.",
             replicas.len()
         ),
-        Ok(None) => format!("{path} has no identity: nobody knows whose data it is."),
+        Ok(None) => format!("{path} has no identity file, so its node and cluster are unknown."),
         Err(error @ DoctorError::File(DurableFileError::OtherVersion { .. })) => {
-            format!("{error}. If no other build ever ran there, its version is what is damaged.")
+            format!("{error}. If no other build ever ran there, the version field is corrupt.")
         }
         Err(error) => format!("{error}."),
     }

@@ -98,7 +98,7 @@ fn shard_command(payload: &[u8]) -> Words {
             words("evict", format!("{} rows of table {table} go, unless they changed", rows.len()))
         }
         Ok(ShardCommand::Cut { checkpoint, above }) => {
-            words("cut", format!("checkpoint {checkpoint:016x}, of what changed behind entry {above}"))
+            words("cut", format!("checkpoint {checkpoint:016x}, of what changed after entry {above}"))
         }
         Ok(ShardCommand::Load(body)) => {
             words("load", format!("{} rows of table {} from a checkpoint", body.len(), body.table))
@@ -168,9 +168,10 @@ fn meta_command(payload: &[u8]) -> Words {
             words("replica", format!("{} of group {} has the place of {}", done.new, done.group, done.old))
         }
         Command::RaiseVersion(raise) => words("cluster", format!("is of version {}", raise.version)),
-        Command::RaiseAfterLoss(raise) => {
-            words("cluster", format!("is of version {}, and goes on after an unsafe recovery", raise.version))
-        }
+        Command::RaiseAfterLoss(raise) => words(
+            "cluster",
+            format!("is of version {}, and continues after an unsafe recovery", raise.version),
+        ),
         Command::SetQuota(quota) => words("namespace", format!("{}: the quota changes", quota.namespace)),
         Command::CreateJob(job) => {
             words("job", format!("{} is created", job.definition.unwrap_or_default().name))
@@ -200,13 +201,13 @@ fn meta_command(payload: &[u8]) -> Words {
             words("restore", format!("{:016x} of checkpoint {} begins", restore.id, restore.name))
         }
         Command::CommitRestore(restore) => words("restore", format!("{:016x} is committed", restore.id)),
-        Command::AbortRestore(restore) => words("restore", format!("{:016x} is given up", restore.id)),
+        Command::AbortRestore(restore) => words("restore", format!("{:016x} is aborted", restore.id)),
         Command::FinishRestore(restore) => words("restore", format!("{:016x} is done", restore.id)),
         Command::BeginTables(restore) => {
             words("restore", format!("{:016x} of {} tables begins", restore.id, restore.tables.len()))
         }
         Command::AbortTables(restore) => {
-            words("restore", format!("{:016x} of tables is given up", restore.id))
+            words("restore", format!("{:016x} of tables is aborted", restore.id))
         }
         Command::Placement(placement) => {
             let change = placement.change.as_ref().map(|change| format!("{change:?}")).unwrap_or_default();

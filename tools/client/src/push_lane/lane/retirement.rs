@@ -99,8 +99,9 @@ impl Lane {
     /// The group is no more, and all sessions with it.
     pub(super) fn end_with_group(&mut self) {
         let group = self.group;
-        let what = format!("a checkpoint was restored: group {group} is no more, and all sessions ended");
-        let message = format!("{what}; what is refused is not in the cluster");
+        let what =
+            format!("a checkpoint was restored: group {group} no longer exists, and all sessions ended");
+        let message = format!("{what}; the refused updates are not in the cluster");
         let refusal = Refusal { kind: ErrorKind::SessionExpired, message };
         // The others may be in the checkpoint, and so in the restored rows: pushed again, they would count twice.
         let (unknown, refused): (VecDeque<_>, VecDeque<_>) =

@@ -121,7 +121,7 @@ pub(crate) async fn run(global: &Global, args: &CreateArgs) -> Result<ExitCode, 
         match events.next().await?.and_then(|event| event.event) {
             Some(Event::Held(_)) => {}
             Some(Event::Cut(cut)) => {
-                spinner.set_message(format!("workers go on after {:.1} ms; writing rows", cut.hold_ms));
+                spinner.set_message(format!("workers resumed after {:.1} ms; writing rows", cut.hold_ms));
             }
             Some(Event::Progress(progress)) => spinner.set_message(format!(
                 "{} rows, {}; {} of {} shards",
@@ -142,7 +142,8 @@ pub(crate) async fn run(global: &Global, args: &CreateArgs) -> Result<ExitCode, 
             let upon =
                 if view.parent.is_empty() { String::new() } else { format!(", builds upon {}", view.parent) };
             output::text_line(&format!(
-                "checkpoint {}: {}, {} of them added{upon}; workers were waited for {:.0} ms and held for {:.1} ms",
+                "checkpoint {}: {}, {} of them added{upon}; waited {:.0} ms for workers and paused them for \
+                 {:.1} ms",
                 view.name,
                 bytes(view.bytes_total),
                 bytes(view.bytes_added),

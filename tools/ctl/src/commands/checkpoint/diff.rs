@@ -232,7 +232,7 @@ fn show(view: &DiffView) -> Result<(), CtlError> {
                 (true, ..) => "equal",
                 (_, _, "a") => "only in a",
                 (_, _, "b") => "only in b",
-                (_, "numbers", _) => "NOT COMPARED: other numbers, ids are hashed otherwise",
+                (_, "numbers", _) => "NOT COMPARED: the table numbers differ, so ids hash differently",
                 _ if table.schema.is_empty() => "rows differ",
                 _ => "definitions differ",
             };

@@ -165,7 +165,8 @@ pub(super) async fn make(
     }
     for job in done.jobs.iter().filter(|job| !job.exact) {
         eprintln!(
-            "job {:?} was at work at this point, and is not exact: some shards may have pushes behind step {}, which its workers do once more",
+            "job {:?} was running at this point, so its state is not exact: some shards may have pushes \
+             after step {}, which its workers will repeat",
             job.name, job.steps
         );
     }

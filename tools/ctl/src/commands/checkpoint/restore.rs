@@ -25,11 +25,13 @@ use crate::progress;
 
 const WORK: Work = Work {
     action: "restore a checkpoint",
-    look: "the outcome is unknown, `evershardctl status` shows the tables and rows that there are; nothing changes before all rows have come",
+    look: "the outcome is unknown, `evershardctl status` shows the current tables and rows; nothing changes \
+         until all rows are loaded",
 };
 const COMMITTED: &str =
-    "it is committed, and is finished by whoever leads the meta group: look with `evershardctl status`";
-const GIVEN_UP: &str = "the cluster gives the restore up and stays as it was, unless all rows had come: `evershardctl status` tells";
+    "it is committed, and the meta group's leader will finish it: check `evershardctl status`";
+const GIVEN_UP: &str = "the cluster aborts the restore and stays as it was, unless all rows were already \
+    loaded: check `evershardctl status`";
 
 /// Put a checkpoint in the place of everything in the namespace.
 #[derive(Debug, Clone, Args)]
@@ -207,7 +209,7 @@ fn question(args: &RestoreArgs, plan: &RestorePlan) -> String {
     }
     let fenced = match plan.fenced_workers {
         0 => String::new(),
-        workers => format!(" {workers} workers are at it and will be fenced."),
+        workers => format!(" {workers} workers are running and will be fenced."),
     };
     format!(
         "Replace everything there ({} tables, and all that was pushed since) by checkpoint {name}: {} tables with {} rows on {} shards?{fenced}",

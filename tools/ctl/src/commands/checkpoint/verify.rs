@@ -82,14 +82,14 @@ pub(crate) async fn run(
         eprintln!("evershardctl: {problem}");
     }
     if found.store_failed {
-        eprintln!("evershardctl: the target failed on the way: the checkpoint may be whole, try again");
+        eprintln!("evershardctl: reading from the target failed: the checkpoint may be intact, try again");
         return Ok(ExitCode::from(3));
     }
     if !found.is_whole() {
         return Err(CtlError::NotWhole { name: name.to_string(), problems: found.problems.len() });
     }
     if global.output == Output::Table {
-        eprintln!("checkpoint {name} is whole: {} files, {}", found.files, bytes(found.bytes));
+        eprintln!("checkpoint {name} is intact: {} files, {}", found.files, bytes(found.bytes));
     }
     Ok(ExitCode::SUCCESS)
 }

@@ -48,7 +48,7 @@ pub(crate) async fn run(global: &Global, args: &UnsafeRecoverArgs) -> Result<Exi
             "what only nodes {} had acknowledged will be lost; those that are down must never start with their old data",
             lost.join(", ")
         );
-        confirm("go on with the replicas of the survivor alone?")?;
+        confirm("continue with the replicas of the survivor alone?")?;
     }
     let request =
         UnsafeRecoverRequest { cluster_id: args.cluster_id.clone(), lost_nodes: args.lost_nodes.clone() };
@@ -72,7 +72,7 @@ pub(crate) async fn run(global: &Global, args: &UnsafeRecoverArgs) -> Result<Exi
             });
         }
         Err(_) => {
-            return Err(unavailable("no answer; ask again, what was done is not done twice".to_owned()));
+            return Err(unavailable("no answer; it is safe to run the command again".to_owned()));
         }
     };
     match global.output {
@@ -89,7 +89,8 @@ pub(crate) async fn run(global: &Global, args: &UnsafeRecoverArgs) -> Result<Exi
         ))?,
     }
     eprintln!(
-        "{} groups go on with one voter each; start nodes that are down with EMPTY data directories, and they are filled again",
+        "{} groups continue with one voter each; start nodes that are down with EMPTY data directories, and \
+         they are rebuilt",
         groups.len()
     );
     Ok(ExitCode::SUCCESS)

@@ -26,7 +26,8 @@ pub(super) fn run(flags: &Flags, name: &str, file: &mut ConfigFile) -> Result<()
         token_file: absolute(&flags.token_file)?,
     };
     if changes == Context::default() {
-        let what = "nothing to remember: give --endpoints, --namespace, --tls-ca, --token-file, --output or --timeout";
+        let what =
+            "nothing to set: give --endpoints, --namespace, --tls-ca, --token-file, --output or --timeout";
         return Err(CtlError::Usage { what: what.to_owned() });
     }
     for endpoint in changes.endpoints.iter().flatten() {

@@ -71,8 +71,10 @@ pub(crate) async fn run(global: &Global, args: &ScheduleArgs) -> Result<ExitCode
             "every_steps": schedule.every_steps,
             "keep_last": schedule.keep_last,
         }))?,
-        Output::Table if args.off => eprintln!("job {} has no more checkpoints made", args.job),
-        Output::Table => eprintln!("checkpoints are made in {} while job {} gets on", schedule.url, args.job),
+        Output::Table if args.off => eprintln!("scheduled checkpoints are off for job {}", args.job),
+        Output::Table => {
+            eprintln!("checkpoints are made in {} while job {} makes progress", schedule.url, args.job)
+        }
     }
     Ok(ExitCode::SUCCESS)
 }

@@ -26,7 +26,7 @@ pub(crate) async fn run(global: &Global, name: &str) -> Result<ExitCode, CtlErro
             output::text_line(
                 &job.checkpoints
                     .as_ref()
-                    .map_or_else(|| "no checkpoints by themselves".to_owned(), ScheduleView::to_text),
+                    .map_or_else(|| "no scheduled checkpoints".to_owned(), ScheduleView::to_text),
             )?;
             let rows = job.workers.iter().map(|worker| {
                 let waits: Vec<String> = worker.waits_for.iter().map(u32::to_string).collect();

@@ -35,7 +35,7 @@ pub(crate) async fn run(global: &Global, name: &str, yes: bool) -> Result<ExitCo
 async fn clear(client: &Client, name: &str, confirmed: Option<u32>) -> Result<(), CtlError> {
     let table = client.table(name).await?;
     if confirmed.is_some_and(|number| number != table.number()) {
-        let hint = "another table has this name since you were asked; nothing was changed";
+        let hint = "the table was replaced while waiting for confirmation; nothing was changed";
         return Err(CtlError::NotConfirmed { hint });
     }
     table.clear().await?;

@@ -132,7 +132,7 @@ fn decode(
         return Err(bad(format!("{} bytes of a row of {dim} floats", reply.rows.len())));
     }
     if crc32fast::hash(&reply.rows) != reply.rows_crc32 {
-        return Err(bad("the row was damaged on its way (crc32)".to_owned()));
+        return Err(bad("the row was corrupted in transit (crc32 mismatch): try again".to_owned()));
     }
     let weights = reply.rows.as_chunks::<4>().0.iter().map(|bytes| f32::from_le_bytes(*bytes)).collect();
     let exists = reply.exists[0] != 0;

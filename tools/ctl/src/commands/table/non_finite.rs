@@ -132,7 +132,7 @@ impl NonFiniteView {
             match answer {
                 Ok(Ok(reply)) => reply.into_inner().replicas,
                 Ok(Err(_)) | Err(_) => {
-                    eprintln!("node {id} does not tell what it counted of values that are not finite");
+                    eprintln!("node {id} did not report its counts of non-finite values");
                     Vec::new()
                 }
             }

@@ -86,7 +86,7 @@ pub(super) fn check_shard(
             Some(log) => {
                 compare(store.state(), log, |verdict, what| findings.add(verdict, listed.name(), what));
             }
-            None => findings.add(Verdict::Damaged, listed.name(), "its log is gone or damaged"),
+            None => findings.add(Verdict::Damaged, listed.name(), "its log is missing or corrupt"),
         }
     }
     let small = match SmallState::decode(&store.state().small_state) {
@@ -137,7 +137,7 @@ fn compare(state: &FlushedState, log: &GroupLogState, mut tell: impl FnMut(Verdi
 fn gap(what_ends: &str, flushed: Option<u64>, log: &GroupLogState) -> Option<String> {
     let purged = log.last_purged.filter(|purged| flushed.is_none_or(|flushed| flushed < purged.index))?;
     let end = flushed.map_or_else(|| "nowhere".to_owned(), |flushed| format!("at entry {flushed}"));
-    Some(format!("{what_ends} {end} and its log begins behind entry {}", purged.index))
+    Some(format!("{what_ends} {end} and its log begins after entry {}", purged.index))
 }
 
 /// More than this of one kind says no more.
@@ -162,7 +162,7 @@ impl<'a> Rows<'a> {
     fn take(&mut self, table: u32, key: u64, header: RowHeader, floats: usize) {
         let version = header.version;
         if version > self.complete_at {
-            self.report(table, key, format!("is of entry {version}, behind all that were flushed"));
+            self.report(table, key, format!("was written by entry {version}, after the last flushed entry"));
         }
         if !self.listed.holds(key) {
             self.report(table, key, "lies outside the shard's range".to_owned());

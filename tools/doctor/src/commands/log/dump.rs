@@ -85,7 +85,7 @@ impl RecordView {
             RecordContent::Released => (nothing, "released", "the quarantine is lifted".to_owned()),
             RecordContent::Settled(damage) => (nothing, "damage", damage.clone()),
             RecordContent::Unreadable { entry } => {
-                ((*entry, None, None), "UNREADABLE", "not what was written (checksum)".to_owned())
+                ((*entry, None, None), "UNREADABLE", "checksum mismatch".to_owned())
             }
         };
         Some(RecordView {
