@@ -17,7 +17,7 @@ duplicates-twice evershard::simulation every_push_counts_once_and_replicas_are_e
 gradients-shifted evershard shard::tests::rules::an_evicted_row_shifts_no_gradient_of_a_batch_that_was_under_way
 vote-not-synced evershard-storage::log crash::no_power_cut_loses_what_was_acknowledged
 hold-outlives-leader evershard::cluster cut_again::a_worker_that_another_leader_let_go_is_not_taken_for_held
-held-remembered evershard job::holds::looks::who_was_held_before_is_not_taken_for_held_again
+held-remembered evershard control::job::holds::looks::who_was_held_before_is_not_taken_for_held_again
 jobs-only-counted evershard::cluster cut_again::a_worker_that_joins_when_all_are_held_is_neither_ahead_nor_behind
 forgotten-is-fatal evershard::cluster cut_again::a_base_that_another_cut_first_makes_this_one_a_base
 cut-scan-left evershard shard::tests::cut_given_up::a_ticket_that_goes_while_its_cut_is_applied_leaves_no_scan

@@ -15,7 +15,7 @@ from typing import Any
 Package = dict[str, Any]
 
 ROOT = Path(__file__).resolve().parents[1]
-UPLOT = ROOT / "src/dashboard/assets/vendor"
+UPLOT = ROOT / "src/api/dashboard/assets/vendor"
 LICENCE_FILE = re.compile(r"(un)?licen[cs]e|copying|copyright|notice", re.IGNORECASE)
 # These crates also contain the GPL, as an alternative licence or for programs that are not compiled.
 SELECTED_FILES = {

@@ -1,44 +1,29 @@
 //! The Evershard server: what a push and a pull mean, and the node that serves them.
 //!
-//! `server` builds the components in order and shuts them down in reverse. A push walks `service` -> `ingest` -> the raft
-//! crate -> `apply`; a pull walks `service` -> `read`. docs/internals/architecture.md walks through each.
+//! Each module imports only from those after it: `server` starts the node, `api` takes requests, `control` coordinates the
+//! cluster, `node` hosts the replicas, and `shard` and `meta` are their state machines. The rest are shared definitions.
+//! docs/internals/architecture.md follows a request through them.
+//!
+//! This library is not a stable interface. What is public is used by the binary, the doctor or a test.
 
-pub mod access;
-pub mod apply;
-pub mod backup;
-pub mod catalog;
-pub mod checkpoint;
+mod api;
 pub mod config;
-mod dashboard;
-pub mod dev;
-pub mod disk;
-pub mod error;
-mod eviction;
-pub mod failpoints;
-pub mod flush;
-pub mod gateway;
-pub mod group;
-pub mod ingest;
-pub mod job;
-pub mod membership;
-pub mod memory;
+mod control;
+mod error;
 pub mod meta;
 pub mod model;
-pub mod open_files;
-pub mod optimizer;
-pub mod peer;
-pub mod placement;
-pub mod read;
-pub mod replica;
-pub mod routing;
-pub mod scrub;
+pub mod node;
+mod optimizer;
+pub mod process;
 pub mod server;
-pub mod service;
 pub mod shard;
-pub mod state;
 pub mod telemetry;
-mod ticker;
-pub mod vital_threads;
+
+#[cfg(test)]
+fn golden(name: &str, encoded: &[u8]) -> Vec<u8> {
+    use evershard_formats::golden::{golden_in, package};
+    golden_in(&package(env!("CARGO_MANIFEST_DIR")).join("tests/golden"), name, encoded)
+}
 
 /// Counts what decoders take.
 #[cfg(test)]

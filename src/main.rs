@@ -5,8 +5,9 @@ use std::process::ExitCode;
 
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use evershard_server::config::{self, cli::ServerArgs};
-use evershard_server::dev::{self, DevArgs};
-use evershard_server::{failpoints, open_files, server, telemetry, vital_threads};
+use evershard_server::process::{failpoints, open_files, vital_threads};
+use evershard_server::server::dev::{self, DevArgs};
+use evershard_server::{server, telemetry};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 

@@ -67,23 +67,29 @@ const ONLY: [(&str, &str); 4] = [
     ("openraft-rt-tokio", "evershard-raft"),
     ("pyo3", "evershard-python"),
 ];
-/// The modules of `src/`, from the top. Each may import only from later lines.
-const LAYERS: [&[&str]; 15] = [
+/// The modules of `src/`, from the top. Each may import only from later lines. A group stands for its unlisted files.
+const LAYERS: &[&[&str]] = &[
     &["lib", "main"],
-    &["server", "dev"],
-    &["service", "gateway", "dashboard"],
-    &["placement"],
-    &["backup"],
-    &["membership", "catalog", "job", "scrub"],
-    &["group"],
-    &["replica"],
-    &["peer", "disk", "flush", "eviction", "checkpoint"],
+    &["server"],
+    &["api"],
+    &["api::service", "api::gateway", "api::dashboard"],
+    &["api::access"],
+    &["control"],
+    &["control::placement"],
+    &["control::backup"],
+    &["control::membership", "control::catalog", "control::job", "control::scrub"],
+    &["node"],
+    &["node::group"],
+    &["node::replica"],
+    &["node::peer", "node::disk", "node::routing"],
+    &["shard::flush", "shard::eviction", "shard::checkpoint"],
     &["shard"],
-    &["apply", "read", "routing"],
-    &["state", "meta", "ingest"],
-    &["model", "memory", "access"],
+    &["shard::apply", "shard::read"],
+    &["shard::state", "shard::ingest", "meta"],
+    &["shard::memory"],
+    &["model"],
     &["error", "config", "telemetry", "optimizer"],
-    &["ticker", "failpoints", "open_files", "vital_threads"],
+    &["process"],
 ];
 /// Lines of a file, tests at its end not counted.
 const LINES_MAX: usize = 500;
@@ -157,21 +163,31 @@ fn arrows_between_crates_point_one_way() {
 
 #[test]
 fn imports_between_server_modules_point_down() {
-    let layer = |module: &str| LAYERS.iter().position(|layer| layer.contains(&module));
+    // The layer and the name of the innermost listed module of a path.
+    let layer = |path: &str| {
+        let listed =
+            LAYERS.iter().enumerate().flat_map(|(at, names)| names.iter().map(move |name| (at, *name)));
+        let ends = |rest: &str| !rest.starts_with(|c: char| c.is_alphanumeric() || c == '_');
+        listed
+            .filter(|(_, name)| path.strip_prefix(name).is_some_and(ends))
+            .max_by_key(|(_, name)| name.len())
+    };
     let mut problems = Vec::new();
     for file in with_extension(&tracked(), "rs").filter(|file| file.starts_with("src") && !is_test(file)) {
         let path = file.with_extension("");
         let modules: Vec<&str> =
             path.iter().skip(1).filter_map(|part| part.to_str()).filter(|part| *part != "mod").collect();
-        let own = layer(modules[0]).unwrap_or_else(|| panic!("add {} to LAYERS", modules[0]));
-        let text = read(file).unwrap_or_default().replace(&"super::".repeat(modules.len()), "crate::");
+        let own = layer(&modules.join("::")).unwrap_or_else(|| panic!("add {} to LAYERS", modules[0]));
+        let text = (0..modules.len()).fold(read(file).unwrap_or_default(), |text, kept| {
+            let parent = [&["crate"], &modules[..kept], &[""]].concat().join("::");
+            text.replace(&"super::".repeat(modules.len() - kept), &parent)
+        });
         let code = text
             .lines()
             .take_while(|line| !line.ends_with("mod tests {"))
             .filter(|line| !line.trim_start().starts_with("//"));
         for named in code.flat_map(|line| line.split("crate::").skip(1)) {
-            let other = named.split(|c: char| !c.is_alphanumeric() && c != '_').next().unwrap_or_default();
-            if other != modules[0] && layer(other).is_none_or(|other| other <= own) {
+            if layer(named).is_none_or(|other| other != own && other.0 <= own.0) {
                 problems.push(format!("{}: crate::{named}", file.display()));
             }
         }
@@ -249,7 +265,7 @@ fn nothing_is_left_unfinished() {
 /// no randomness, and no function whose last bit depends on the platform.
 #[test]
 fn what_applies_entries_is_deterministic() {
-    const ROOMS: [&str; 4] = ["src/apply", "src/model", "src/optimizer", "src/meta"];
+    const ROOMS: [&str; 4] = ["src/shard/apply", "src/model", "src/optimizer", "src/meta"];
     const BANNED: [&str; 12] = [
         "Instant",
         "SystemTime",
@@ -435,6 +451,7 @@ fn named_paths(text: &str) -> BTreeSet<String> {
             "proto/",
             "storage/",
             "raft/",
+            "security/",
             "tools/",
             "python/",
             "tests/",
@@ -455,8 +472,8 @@ fn named_paths(text: &str) -> BTreeSet<String> {
 
 #[test]
 fn the_path_reader_reads_what_documents_write() {
-    let text = "see `src/dev/mod.rs`, [the plan](docs/plan.md#part), `cargo test`, `src/{a,b}.rs`, `demo/report.json`";
-    let expected: BTreeSet<String> = ["src/dev/mod.rs", "docs/plan.md"].map(str::to_owned).into();
+    let text = "see `src/server/dev/mod.rs`, [the plan](docs/plan.md#part), `cargo test`, `src/{a,b}.rs`, `demo/report.json`";
+    let expected: BTreeSet<String> = ["src/server/dev/mod.rs", "docs/plan.md"].map(str::to_owned).into();
     assert_eq!(named_paths(text), expected);
 }
 

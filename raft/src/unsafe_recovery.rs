@@ -4,7 +4,7 @@
 //! not run: an entry that nobody agreed to makes it the sole voter, in a term above all that it has seen. Started again, it
 //! elects itself. What only the lost replicas held is gone, and what this one held uncommitted counts from now on.
 //!
-//! Not here: deciding that the others are lost, and asking whether that is meant (`src/membership/unsafe_recovery.rs`).
+//! Not here: deciding that the others are lost, and asking whether that is meant (`src/control/membership/unsafe_recovery.rs`).
 
 use std::collections::BTreeMap;
 use std::io;

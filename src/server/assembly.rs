@@ -34,35 +34,35 @@ use super::peer_poller::PeerPoller;
 use super::readiness::ReadinessProbe;
 use super::upkeep::Upkeep;
 use super::{ServerError, http};
-use crate::access::{IsElsewhere, KnownCluster, with_tenants};
-use crate::backup::{
-    Archive, ArchiveRetention, Archiver, CheckpointScheduler, Checkpointer, Cutter, Filler, PartLoader,
-    PartReplayer, PartWriter, ReplayDispatcher, Replayer, Replaying, Restorer, RowMover, TableRestorer,
-};
-use crate::catalog::{Catalog, Evictor};
-use crate::config::ServerConfig;
-use crate::dashboard::{self, Dashboard};
-use crate::disk::DiskWatch;
-use crate::gateway::Gateway;
-use crate::group::{Proposer, ReadIndex, VersionGate};
-use crate::ingest::Spill;
-use crate::job::{
-    HoldWaiter, JobCoordinator, Sessions, StepCoordinator, StepDecider, StepDriver, StepRelay, StepSweeper,
-};
-use crate::membership::{Admission, Bootstrap, Fencing, Founder, Joiner, UnsafeRecovery};
-use crate::peer::{Liveness, PeerClients};
-use crate::placement::{
-    Balancer, DiskKeeper, LeaderMover, LocalAgent, PlacementRequests, Splitter, Surveyor, VoterReconciler,
-};
-use crate::replica::{
-    IdentityStore, MetaView, NodeError, Quarantine, RaftHost, ReplicaManager, Retries, StatusReporter,
-    Storage, Usage,
-};
-use crate::scrub::{Repairer, ScrubCoordinator, ScrubScheduler};
-use crate::service::{
+use crate::api::access::{IsElsewhere, KnownCluster, with_tenants};
+use crate::api::dashboard::{self, Dashboard};
+use crate::api::gateway::Gateway;
+use crate::api::service::{
     AdminDoor, CheckpointDoor, ClientBounds, ClusterHandler, ImportHandler, JobDoor, MonitorHandler,
     NamespaceHandler, NodeDoor, ParameterDoor, ParameterRoutes, ReadPool, RelayedSteps, SearchHandler,
 };
+use crate::config::ServerConfig;
+use crate::control::backup::{
+    Archive, ArchiveRetention, Archiver, CheckpointScheduler, Checkpointer, Cutter, Filler, PartLoader,
+    PartReplayer, PartWriter, ReplayDispatcher, Replayer, Replaying, Restorer, RowMover, TableRestorer,
+};
+use crate::control::catalog::{Catalog, Evictor};
+use crate::control::job::{
+    HoldWaiter, JobCoordinator, Sessions, StepCoordinator, StepDecider, StepDriver, StepRelay, StepSweeper,
+};
+use crate::control::membership::{Admission, Bootstrap, Fencing, Founder, Joiner, UnsafeRecovery};
+use crate::control::placement::{
+    Balancer, DiskKeeper, LeaderMover, LocalAgent, PlacementRequests, Splitter, Surveyor, VoterReconciler,
+};
+use crate::control::scrub::{Repairer, ScrubCoordinator, ScrubScheduler};
+use crate::node::disk::DiskWatch;
+use crate::node::group::{Proposer, ReadIndex, VersionGate};
+use crate::node::peer::{Liveness, PeerClients};
+use crate::node::replica::{
+    IdentityStore, MetaView, NodeError, Quarantine, RaftHost, ReplicaManager, Retries, StatusReporter,
+    Storage, Usage,
+};
+use crate::shard::ingest::Spill;
 use crate::telemetry::{Exporter, Readiness};
 
 /// `wire!(A(b, c))` is `A::new(b.clone(), c.clone())`.

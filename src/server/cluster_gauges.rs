@@ -7,9 +7,9 @@ use evershard_health::display_name;
 use evershard_proto::v1::{JobDescription, WorkerState};
 use metrics::gauge;
 
-use crate::backup::CheckpointScheduler;
+use crate::control::backup::CheckpointScheduler;
 use crate::meta::jobs;
-use crate::replica::MetaView;
+use crate::node::replica::MetaView;
 use crate::telemetry::{metric_definitions as metric, render_once};
 
 #[derive(new)]

@@ -5,10 +5,10 @@ use std::sync::Arc;
 
 use derive_new::new;
 
-use crate::memory::Allocated;
 use crate::meta::state::serving;
 use crate::model::Action;
-use crate::replica::{MetaView, RaftHost, Replicas, Storage};
+use crate::node::replica::{MetaView, RaftHost, Replicas, Storage};
+use crate::shard::memory::Allocated;
 use crate::telemetry::metric_definitions as metric;
 
 /// Of replicas, as the metric has them.

@@ -8,9 +8,9 @@ use evershard_health::{META_GROUP, Report, Verdict, judge};
 use metrics::gauge;
 use tokio::sync::Mutex;
 
-use crate::dashboard::survey_nodes;
-use crate::peer::PeerClients;
-use crate::replica::MetaView;
+use crate::api::dashboard::survey_nodes;
+use crate::node::peer::PeerClients;
+use crate::node::replica::MetaView;
 use crate::telemetry::metric_definitions as metric;
 
 /// A slower survey finishes in the background, and the scrape gets the previous values.

@@ -10,7 +10,7 @@ use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
 use super::health_gauges::HealthGauges;
-use crate::access::{Keyring, Listener, Origin, guarded};
+use crate::api::access::{Keyring, Listener, Origin, guarded};
 use crate::telemetry::{Exporter, Readiness};
 
 pub(super) fn routes(readiness: Readiness, exporter: Exporter, health: HealthGauges) -> Router {

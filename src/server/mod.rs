@@ -7,6 +7,7 @@
 
 mod assembly;
 mod cluster_gauges;
+pub mod dev;
 mod gauges;
 mod health_gauges;
 mod http;
@@ -29,11 +30,11 @@ use tonic::service::Routes;
 use tonic_health::ServingStatus;
 use tonic_health::server::HealthReporter;
 
-use crate::access::{IsElsewhere, Keyring, Listener, guarded, refuse_misdirected};
+use crate::api::access::{IsElsewhere, Keyring, Listener, guarded, refuse_misdirected};
 use crate::config::ServerConfig;
-use crate::replica::NodeError;
+use crate::node::replica::NodeError;
+use crate::process::vital_threads::{end_if_hung, end_process};
 use crate::telemetry::{Readiness, Stopwatch, install_recorder};
-use crate::vital_threads::{end_if_hung, end_process};
 use assembly::{Assembly, assemble};
 
 /// Streams and calls of one connection at a time.

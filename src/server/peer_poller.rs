@@ -6,12 +6,12 @@ use std::time::Duration;
 use derive_new::new;
 use tokio_util::sync::CancellationToken;
 
-use crate::backup::Archiver;
 use crate::config::ServerConfig;
-use crate::membership::Fencing;
-use crate::peer::{Liveness, PeerClients};
-use crate::replica::{IdentityStore, MetaView};
-use crate::ticker::sleep_unless;
+use crate::control::backup::Archiver;
+use crate::control::membership::Fencing;
+use crate::node::peer::{Liveness, PeerClients};
+use crate::node::replica::{IdentityStore, MetaView};
+use crate::process::ticker::sleep_unless;
 
 const HEARING_PAUSE: Duration = Duration::from_secs(1);
 

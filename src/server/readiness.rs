@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 
 use crate::config::ServerConfig;
 use crate::meta::state::META_GROUP;
-use crate::replica::{MetaView, Replicas};
+use crate::node::replica::{MetaView, Replicas};
 
 /// Entries that a replica may lack when its node is ready.
 const CAUGHT_UP_LAG: u64 = 256;

@@ -8,11 +8,11 @@ use evershard_proto::v1::MetaState;
 use tokio_util::sync::CancellationToken;
 
 use super::readiness::ReadinessProbe;
-use crate::membership::{Admission, Joiner};
-use crate::placement::{LocalAgent, VoterReconciler};
-use crate::replica::{Quarantine, Replicas};
+use crate::control::membership::{Admission, Joiner};
+use crate::control::placement::{LocalAgent, VoterReconciler};
+use crate::node::replica::{Quarantine, Replicas};
+use crate::process::ticker::sleep_unless;
 use crate::telemetry::Readiness;
-use crate::ticker::sleep_unless;
 
 const META_FLUSH_PAUSE: Duration = Duration::from_secs(1);
 /// The same, when nothing is wrong here but that some replica is led by nobody.

@@ -2,7 +2,7 @@
 
 use super::machine::ShardMachine;
 use super::{CutBegun, CutTicket};
-use crate::state::{SkipReason, cleared_above};
+use crate::shard::state::{SkipReason, cleared_above};
 
 impl ShardMachine {
     /// Makes this replica keep its state as of a checkpoint's cut, once that is applied.

@@ -25,10 +25,10 @@ use super::recovery::{self, Debts};
 use super::scrubber::ScrubWaker;
 use super::warm_up::WarmUp;
 use super::warm_up_pacer::{ApplyCounts, WarmUpPacer};
-use crate::apply::{Applier, PushRefusal, ShardScope, Target, validate_push};
 use crate::model::{Admission, PushOutcome, StepProgress};
-use crate::read::{Marks, ReadError, Reader};
-use crate::state::{
+use crate::shard::apply::{Applier, PushRefusal, ShardScope, Target, validate_push};
+use crate::shard::read::{Marks, ReadError, Reader};
+use crate::shard::state::{
     AppliedState, AwaitedCuts, OffenceJournal, Prefetches, Rows, ScanId, ScrubResult, ShardError,
 };
 

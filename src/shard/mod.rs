@@ -1,15 +1,25 @@
-//! A shard's replica: rows in memory, the small state beside them, the store behind them, and the state machine that the
-//! raft crate drives.
+//! One replica of a shard: its rows in memory and in RocksDB, and the state machine that Raft drives.
 //!
-//! Committed entries come in through [`ShardMachine`]'s `StateMachine::apply`, which holds the small state and hands them
-//! to `apply`; pulls read [`Rows`] through `read::Reader`; `flush` moves dirty rows to the store and the snapshot mark
-//! with them.
+//! `ingest` orders a push before it is proposed. Once it is committed, [`ShardMachine`] hands it to `apply`, which changes
+//! `state`. Pulls go through `read`. In the background, `flush` writes dirty rows to the store, `memory` accounts for the
+//! resident ones, `eviction` finds expired ones, and `checkpoint` writes the shard's part of a checkpoint.
+//!
+//! Invariants:
+//! - only `apply` changes a row's value, in log order, with the same result on every replica;
+//! - the store has nothing newer than the durable log.
 //!
 //! Locks, always taken in this order: `debts` (one flush, link or install at a time) -> `applier` (one entry at a time) ->
 //! `small` (moments: the doors look at sessions) -> the rows' lock (short: a section, a batch of a pull, a slice of a scan).
 //! No lock is held over I/O but `debts`.
-//!
-//! Not here: what an entry means (`apply`), when to flush (`flush`), which replica leads (the raft crate).
+
+pub(crate) mod apply;
+pub(crate) mod checkpoint;
+pub(crate) mod eviction;
+pub mod flush;
+pub mod ingest;
+pub(crate) mod memory;
+pub(crate) mod read;
+pub mod state;
 
 mod cut;
 mod machine;
@@ -35,7 +45,7 @@ pub use scrubber::{ScrubWaker, Scrubber};
 pub use status::{ShardStatus, TableStatus};
 pub use sweeper::Sweeper;
 
-pub use crate::state::{
+pub use crate::shard::state::{
     ColdCounts, CutBegun, CutRows, CutSink, CutTable, CutTicket, OffenceJournal, OffenceLedger, OnDamage,
     Prefetcher, Prefetches, Rows, ScrubResult, ShardError, Side, SkipReason, SmallState, SmallStateError,
     TableOffences,

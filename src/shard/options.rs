@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use super::scrubber::ScrubWaker;
-use crate::memory::MemoryBudget;
 use crate::model::KeyRange;
-use crate::state::{OnDamage, Prefetches};
+use crate::shard::memory::MemoryBudget;
+use crate::shard::state::{OnDamage, Prefetches};
 
 /// What a machine needs to know about itself.
 #[derive(Clone)]

@@ -8,8 +8,8 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use super::machine::ShardMachine;
-use crate::read::Digest;
-use crate::state::{CutTable, ScanId, ScrubResult, SkipReason, tables_of};
+use crate::shard::read::Digest;
+use crate::shard::state::{CutTable, ScanId, ScrubResult, SkipReason, tables_of};
 
 impl ShardMachine {
     /// The digest of the whole replica as of its applied index, taken beside everything else on this thread. `None` while

@@ -10,7 +10,7 @@ use evershard_storage::table::{RowHeader, Table};
 
 use super::{ShardError, ShardMachine};
 use crate::model::KeyRange;
-use crate::state::Fetched;
+use crate::shard::state::Fetched;
 
 /// A sequential read of a row is at least this much cheaper than a random one.
 const SCAN_ADVANTAGE: u64 = 8;

@@ -13,7 +13,7 @@ use evershard_raft::state_machine::LogPosition;
 use evershard_storage::rocks::{FlushedState, Position, ReplicaIdentity};
 use evershard_storage::table::Table;
 
-use crate::state::{AppliedState, ShardError, SmallState};
+use crate::shard::state::{AppliedState, ShardError, SmallState};
 
 /// What a store holds.
 #[derive(Debug)]

@@ -11,7 +11,7 @@ use evershard_storage::table::{RowHeader, RowShape};
 
 use super::machine::ShardMachine;
 use crate::model::KeyRange;
-use crate::state::{
+use crate::shard::state::{
     ChangeTracker, ChangedKeys, CopyRound, CutSink, ShardError, SkipReason, SmallState, rows_a_lock,
 };
 

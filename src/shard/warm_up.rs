@@ -13,8 +13,8 @@ use evershard_storage::table::Table;
 use parking_lot::Mutex;
 
 use super::machine::ShardMachine;
-use crate::read::Digest;
-use crate::state::ScanId;
+use crate::shard::read::Digest;
+use crate::shard::state::ScanId;
 
 /// A snapshot of which nothing has come for so long does not arrive any more.
 pub(super) const SILENCE_MAX: Duration = Duration::from_secs(60);

@@ -8,7 +8,7 @@ use tokio::sync::Mutex;
 use tokio_util::sync::CancellationToken;
 
 use super::metric_definitions;
-use crate::ticker::sleep_unless;
+use crate::process::ticker::sleep_unless;
 
 const UPKEEP_INTERVAL: Duration = Duration::from_secs(1);
 /// A scrape waits this long for fresh gauges. Sampling can block on a stalled disk; the previous values are served then.

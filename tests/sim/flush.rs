@@ -11,7 +11,7 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 use std::sync::{Arc, Once};
 use std::thread::JoinHandle;
 
-use evershard_server::flush::{DurableIndex, FlushReport, flush_replica};
+use evershard_server::shard::flush::{DurableIndex, FlushReport, flush_replica};
 use evershard_server::shard::{ShardError, ShardMachine};
 use evershard_storage::log::GroupLog;
 

@@ -15,11 +15,11 @@ use evershard_storage::table::RowHeader;
 
 use super::harness::{Replica, apply, command, flush, flush_with, pull, spill_with, wait_until};
 use super::script::{one, schema};
-use crate::memory::MemoryBudget;
 use crate::model::KeyRange;
-use crate::read::ReadError;
+use crate::shard::memory::MemoryBudget;
+use crate::shard::read::ReadError;
+use crate::shard::state::{Fetched, ScanId};
 use crate::shard::{OnDamage, Prefetcher, ScrubResult, Scrubber, ShardMachine, ShardOptions, SkipReason};
-use crate::state::{Fetched, ScanId};
 
 /// Table 2 (SGD, one column) with ids 1 to `rows`, each its number, flushed.
 fn flushed(rows: u64, budget: u64) -> Replica {

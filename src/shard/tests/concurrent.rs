@@ -12,8 +12,8 @@ use evershard_raft::state_machine::StateMachine;
 
 use super::harness::{Replica, apply, command, fingerprint, flush, pull, wait_until};
 use super::script::{clear, one, schema};
-use crate::flush::{DurableIndex, Flusher};
 use crate::model::KeyRange;
+use crate::shard::flush::{DurableIndex, Flusher};
 
 /// A log that is always durable.
 struct Durable;

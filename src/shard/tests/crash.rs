@@ -12,7 +12,7 @@ use super::harness::{
 };
 use super::script::{IDS, TABLES, log, one, schema};
 use crate::model::KeyRange;
-use crate::read::Marks;
+use crate::shard::read::Marks;
 
 /// What a replica goes through besides its log.
 #[derive(Debug, Clone)]
@@ -319,7 +319,7 @@ fn a_replica_that_is_ahead_of_its_log_serves_nothing() {
     assert!(machine.digest().is_none());
     let refused = machine.reader().pull(2, &[], None, &mut bytes::BytesMut::new());
     assert!(
-        matches!(refused, Err(crate::read::ReadError::NotReady { applied: 2, complete_at: 3, .. })),
+        matches!(refused, Err(crate::shard::read::ReadError::NotReady { applied: 2, complete_at: 3, .. })),
         "{refused:?}"
     );
     apply(machine, later);

@@ -14,9 +14,9 @@ use proptest::prelude::*;
 use super::harness::{Replica, apply, cases, command, flush};
 use super::script::{clear, log, one, schema};
 use crate::model::{CommandOutcome, KeyRange};
-use crate::read::Digest;
+use crate::shard::read::Digest;
+use crate::shard::state::AddRow;
 use crate::shard::{CutBegun, CutRows, CutSink, CutTicket, ShardMachine, SkipReason, SmallState};
-use crate::state::AddRow;
 
 /// What links of a chain add up to.
 #[derive(Debug, Default, Clone, PartialEq)]

@@ -14,10 +14,10 @@ use parking_lot::Mutex;
 use proptest::prelude::ProptestConfig;
 use tempfile::TempDir;
 
-use crate::flush::{DurableIndex, FlushReport, flush_replica, spill_replica};
-use crate::memory::MemoryBudget;
 use crate::model::KeyRange;
-use crate::read::Digest;
+use crate::shard::flush::{DurableIndex, FlushReport, flush_replica, spill_replica};
+use crate::shard::memory::MemoryBudget;
+use crate::shard::read::Digest;
 use crate::shard::{OnDamage, ShardError, ShardMachine, ShardOptions, SmallState};
 
 /// Each case opens stores on a real disk: fewer than usual, unless PROPTEST_CASES says otherwise.

@@ -8,7 +8,7 @@ use evershard_proto::push_body::Operation;
 use super::harness::{Replica, apply, command, flush, pull};
 use super::script::{one, schema};
 use crate::model::KeyRange;
-use crate::state::{READ_AT_ONCE, ROWS_MAX};
+use crate::shard::state::{READ_AT_ONCE, ROWS_MAX};
 
 /// Table 2 (SGD, one column) with ids 1 to `rows`, each its number, flushed.
 fn flushed(rows: u64, budget: u64) -> Replica {

@@ -15,7 +15,7 @@ use evershard_storage::rocks::{ReplicaStore, RocksOptions, RocksShared};
 use super::harness::{Replica, apply, command, flush, flush_with, pull, wait_until};
 use super::script::{clear, one, schema};
 use crate::model::KeyRange;
-use crate::read::ReadError;
+use crate::shard::read::ReadError;
 use crate::shard::{ScrubResult, Scrubber, ShardMachine, ShardOptions};
 
 /// SGD, one column, zeros.

@@ -22,10 +22,10 @@ use tokio::runtime::Runtime;
 
 use super::harness::{Replica, apply, cases, command, fingerprint, flush, pull};
 use super::script::{definition, log, one, schema};
-use crate::checkpoint::replay::{Reached, ReplayError, Revived, Stop, replay, revive};
-use crate::checkpoint::{Part, write_part};
-use crate::memory::MemoryBudget;
 use crate::model::KeyRange;
+use crate::shard::checkpoint::replay::{Reached, ReplayError, Revived, Stop, replay, revive};
+use crate::shard::checkpoint::{Part, write_part};
+use crate::shard::memory::MemoryBudget;
 use crate::shard::{ShardMachine, ShardOptions};
 
 const GROUP: u64 = 1;

@@ -9,8 +9,8 @@ use evershard_raft::state_machine::{EntryContent, StateMachine};
 
 use super::harness::{Replica, apply, command, entry, fingerprint, flush, pull};
 use super::script::one;
-use crate::eviction::{CutOff, look};
 use crate::model::{CommandOutcome, KeyRange, PushOutcome, TableSchema};
+use crate::shard::eviction::{CutOff, look};
 
 const TABLE: u32 = 1;
 

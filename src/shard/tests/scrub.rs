@@ -11,7 +11,7 @@ use proptest::prelude::*;
 use super::harness::{Replica, apply, cases, command, flush};
 use super::script::{log, one, schema};
 use crate::model::KeyRange;
-use crate::read::Digest;
+use crate::shard::read::Digest;
 use crate::shard::{ScrubResult, Scrubber, ShardMachine, ShardOptions, SkipReason};
 
 proptest! {

@@ -9,7 +9,7 @@ use evershard_proto::v1::{self, ErrorKind};
 use super::harness::{Replica, apply, command, fingerprint, flush, pull};
 use super::script::one;
 use crate::model::{CommandOutcome, KeyRange, PushOutcome, Refusal, RefusalKind};
-use crate::read::{Marks, ReadError};
+use crate::shard::read::{Marks, ReadError};
 
 const TABLE: u32 = 20;
 const DIM: usize = 16_384;

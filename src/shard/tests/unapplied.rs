@@ -14,10 +14,10 @@ use tokio::time::timeout;
 
 use super::harness::{Replica, pull, wait_until};
 use super::script::{one, schema};
+use crate::api::service::{ClientBounds, ParameterDoor, ReadPool};
 use crate::error::RequestError;
 use crate::model::KeyRange;
-use crate::replica::{ListedReplica, Replicas, ShardReplica};
-use crate::service::{ClientBounds, ParameterDoor, ReadPool};
+use crate::node::replica::{ListedReplica, Replicas, ShardReplica};
 
 /// Nothing here takes this long unless it never comes.
 const PATIENCE: Duration = Duration::from_secs(20);

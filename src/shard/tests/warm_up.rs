@@ -8,12 +8,12 @@ use evershard_raft::state_machine::StateMachine;
 
 use super::harness::{Replica, apply, command, fingerprint, flush, flush_with, pull, wait_until};
 use super::script::{one, schema};
-use crate::memory::MemoryBudget;
 use crate::model::KeyRange;
 use crate::shard::Scrubber;
+use crate::shard::memory::MemoryBudget;
 use crate::shard::scrubber::tend;
+use crate::shard::state::ROWS_MAX;
 use crate::shard::warm_up::{SILENCE_MAX, WarmUp};
-use crate::state::ROWS_MAX;
 
 /// Table 2 (SGD, one column) with ids 1 to `rows`, each its number, on disk only; some are remembered as hot.
 fn cold(number: u64, rows: u64) -> Replica {

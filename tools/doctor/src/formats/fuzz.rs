@@ -14,7 +14,7 @@ use super::{committed_in_words, describe, vote_in_words};
 fn golden() -> impl Strategy<Value = Vec<u8>> {
     let root = package(env!("CARGO_MANIFEST_DIR")).join("../..");
     let mut files = Vec::new();
-    for folder in ["golden", "raft/golden", "proto/golden"] {
+    for folder in ["tests/golden", "raft/golden", "proto/golden"] {
         for file in std::fs::read_dir(root.join(folder)).expect("a folder of golden files") {
             files.push(std::fs::read(file.expect("a file").path()).expect("a golden file"));
         }

@@ -1,0 +1,132 @@
+//! Sends the gateway's calls to the leaders of their groups.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use evershard_proto::namespace::Scope;
+use evershard_proto::v1::{ErrorKind, GetRoutingRequest, Routing, ShardDescription};
+use parking_lot::Mutex;
+use tokio::time::{Instant, sleep};
+use tonic::{Response, Status};
+
+use crate::api::access::in_scope;
+use crate::error::RequestError;
+use crate::meta::state::{META_GROUP, find_group, group_name};
+use crate::model::TableSchema;
+use crate::node::group::expect_short_name;
+use crate::node::peer::{Liveness, PeerClients};
+use crate::node::replica::MetaView;
+use crate::node::routing::routing_table;
+
+/// Long enough for a failover.
+const RETRY_FOR: Duration = Duration::from_secs(15);
+const PAUSE: Duration = Duration::from_millis(25);
+
+pub(super) struct Router {
+    view: Arc<MetaView>,
+    peers: Arc<PeerClients>,
+    liveness: Arc<Liveness>,
+    /// By group, the address that answered last.
+    leaders: Mutex<HashMap<u64, String>>,
+}
+
+impl Router {
+    pub(super) fn new(view: Arc<MetaView>, peers: Arc<PeerClients>, liveness: Arc<Liveness>) -> Self {
+        Router { view, peers, liveness, leaders: Mutex::default() }
+    }
+
+    /// Repeats an idempotent call, given an address, until the group's leader answers it.
+    pub(super) async fn call<T, F>(&self, group: u64, call: impl Fn(String) -> F) -> Result<T, RequestError>
+    where
+        F: Future<Output = Result<Response<T>, Status>>,
+    {
+        use ErrorKind::{Exhausted, NotLeader, Unavailable, UnknownGroup};
+        self.view.require_cluster()?;
+        let deadline = Instant::now() + RETRY_FOR;
+        let mut hint = self.leaders.lock().get(&group).cloned();
+        let mut replicas = self.view.addresses_of_group(group).into_iter().cycle();
+        loop {
+            let address =
+                hint.or_else(|| replicas.next()).ok_or_else(|| RequestError::not_leader(group, None))?;
+            let error = match call(address.clone()).await {
+                Ok(reply) => {
+                    self.leaders.lock().insert(group, address);
+                    return Ok(reply.into_inner());
+                }
+                Err(status) => RequestError::from_status(&status),
+            };
+            if !matches!(error.kind(), NotLeader | Unavailable | UnknownGroup | Exhausted) {
+                return Err(error);
+            }
+            if self.is_split(group) {
+                let what = format!("group {group} was split: retry");
+                return Err(RequestError::new(Unavailable, what).in_group(group).retry_soon());
+            }
+            if Instant::now() >= deadline {
+                return Err(self.explain(group, error));
+            }
+            hint = Some(error.0.leader_address).filter(|address| !address.is_empty());
+            sleep(PAUSE).await;
+        }
+    }
+
+    fn is_split(&self, group: u64) -> bool {
+        self.view.meta_state().finished_splits.iter().any(|split| split.group == group)
+    }
+
+    /// The current shards in key order, if one of `shards` has been split.
+    pub(super) fn after_split(&self, shards: &[ShardDescription]) -> Option<Vec<ShardDescription>> {
+        let state = self.view.meta_state();
+        state.finished_splits.iter().find(|split| shards.iter().any(|shard| shard.group == split.group))?;
+        let mut shards = routing_table(&state, &HashMap::new(), |_| true).shards;
+        shards.sort_by_key(|shard| shard.range_start);
+        Some(shards)
+    }
+
+    /// Adds the shard and its nodes that are down to the last error of a call that timed out.
+    fn explain(&self, group: u64, mut error: RequestError) -> RequestError {
+        let state = self.view.meta_state();
+        let Some(placement) = find_group(&state, group) else { return error };
+        let nodes = placement.replicas.iter().map(|replica| replica.node);
+        let down: Vec<_> =
+            nodes.filter(|node| !self.liveness.hears_of(*node)).map(|node| format!("node {node}")).collect();
+        if !down.is_empty() {
+            let (name, down) = (group_name(placement), down.join(" and "));
+            error.0.message +=
+                &format!("; {name} is unavailable, with {down} down: restart or reconnect them");
+        }
+        error
+    }
+
+    /// A table's schema, and the shards in key order.
+    pub(super) async fn table(
+        &self,
+        name: &str,
+    ) -> Result<(TableSchema, Vec<ShardDescription>), RequestError> {
+        expect_short_name(name)?;
+        let find = |routing: &Routing| {
+            let table = routing
+                .tables
+                .iter()
+                .find(|table| table.definition.as_ref().is_some_and(|definition| definition.name == name));
+            TableSchema::from_description(table?).ok()
+        };
+        let mut routing = routing_table(&self.view.meta_state(), &HashMap::new(), |_| true);
+        if find(&routing).is_none() {
+            // This node may not have heard of it yet.
+            let ask = |address: String| async move {
+                self.peers
+                    .admin(&address)?
+                    .get_routing(in_scope(&Scope::all(), GetRoutingRequest { confirmed: true }))
+                    .await
+            };
+            routing = self.call(META_GROUP, ask).await?;
+        }
+        let schema = find(&routing).ok_or_else(|| {
+            RequestError::new(ErrorKind::UnknownTable, format!("there is no table {name:?}"))
+        })?;
+        routing.shards.sort_by_key(|shard| shard.range_start);
+        Ok((schema, routing.shards))
+    }
+}

@@ -1,0 +1,311 @@
+//! The handlers of `TableService`.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use evershard_proto::limits::{MESSAGE_BYTES_MAX, PULL_PART_BYTES};
+use evershard_proto::namespace::Scope;
+use evershard_proto::push_body::under_session;
+use evershard_proto::top_k::{result_of, seal};
+use evershard_proto::v1::table_service_server::TableService;
+use evershard_proto::v1::{
+    CreateTableRequest, ErrorKind, OpenSessionReply, OpenSessionRequest, PullRequest, PushRequest,
+    RenewSessionReply, RenewSessionRequest, SearchShardRequest, ShardDescription, TableDescription,
+    TablePullReply, TablePullRequest, TablePushReply, TablePushRequest, TableTopKRequest, TopKReply,
+};
+use futures_util::future::{join_all, try_join_all};
+use futures_util::stream::{FuturesUnordered, StreamExt};
+use parking_lot::Mutex;
+use tokio::sync::Semaphore;
+use tonic::{Request, Response, Status};
+use tonic_types::{ErrorDetails, StatusExt};
+
+use super::request::{Rows, push_bodies};
+use super::router::Router;
+use crate::api::access::{Tenant, in_scope, set_subject};
+use crate::error::RequestError;
+use crate::meta::state::META_GROUP;
+use crate::model::TableSchema;
+use crate::node::peer::{Liveness, PeerClients};
+use crate::node::replica::{MetaView, Usage};
+
+/// Calls in progress on one node. More are refused.
+const CALLS_MAX: usize = 128;
+
+/// The plain table service.
+pub struct Gateway {
+    peers: Arc<PeerClients>,
+    router: Router,
+    view: Arc<MetaView>,
+    usage: Arc<Usage>,
+    calls: Semaphore,
+    /// For pushes without a session: idle sessions and their next sequence numbers, at most one per concurrent call.
+    idle_sessions: Mutex<Vec<(u64, u64)>>,
+}
+
+fn standard_status(error: RequestError) -> Status {
+    let reason = error.kind().as_str_name().trim_start_matches("ERROR_KIND_");
+    let mut details = ErrorDetails::with_error_info(reason, "evershard", HashMap::new());
+    if error.0.retry_after_ms > 0 {
+        details.set_retry_info(Some(Duration::from_millis(error.0.retry_after_ms.into())));
+    }
+    let status = Status::from(error);
+    Status::with_error_details(status.code(), status.message(), details)
+}
+
+impl Gateway {
+    /// A gateway that routes by this node's view of the cluster.
+    #[must_use]
+    pub(crate) fn new(
+        view: Arc<MetaView>,
+        peers: Arc<PeerClients>,
+        liveness: Arc<Liveness>,
+        usage: Arc<Usage>,
+    ) -> Self {
+        Gateway {
+            router: Router::new(view.clone(), peers.clone(), liveness),
+            view,
+            usage,
+            peers,
+            calls: Semaphore::new(CALLS_MAX),
+            idle_sessions: Mutex::default(),
+        }
+    }
+
+    async fn serve<T>(
+        &self,
+        call: impl Future<Output = Result<T, RequestError>>,
+    ) -> Result<Response<T>, Status> {
+        let Ok(_permit) = self.calls.try_acquire() else {
+            let what = format!(
+                "this node has {CALLS_MAX} TableService calls in progress: retry, or use another node"
+            );
+            return Err(standard_status(RequestError::new(ErrorKind::Exhausted, what).retry_soon()));
+        };
+        call.await.map(Response::new).map_err(standard_status)
+    }
+
+    async fn open(
+        &self,
+        scope: &Scope,
+        mut request: OpenSessionRequest,
+    ) -> Result<OpenSessionReply, RequestError> {
+        if request.nonce.is_empty() {
+            request.nonce = Bytes::copy_from_slice(uuid::Uuid::new_v4().as_bytes());
+        }
+        let request = &request;
+        self.router
+            .call(META_GROUP, |to| async move {
+                self.peers.admin(&to)?.open_session(in_scope(scope, request.clone())).await
+            })
+            .await
+    }
+
+    async fn renew(&self, session: u64) -> Result<RenewSessionReply, RequestError> {
+        let request = RenewSessionRequest { session };
+        self.router
+            .call(META_GROUP, |to| async move { self.peers.admin(&to)?.renew_session(request).await })
+            .await
+    }
+
+    async fn borrow_session(&self) -> Result<(u64, u64), RequestError> {
+        let idle = self.idle_sessions.lock().pop();
+        match idle {
+            Some((session, sequence)) if self.renew(session).await.is_ok() => Ok((session, sequence)),
+            _ => Ok((self.open(&Scope::all(), OpenSessionRequest::default()).await?.session, 1)),
+        }
+    }
+
+    async fn push_rows(
+        &self,
+        tenant: Tenant,
+        mut request: TablePushRequest,
+    ) -> Result<TablePushReply, RequestError> {
+        tenant.qualify(&mut request.table)?;
+        let own = match (request.session, request.sequence) {
+            (0, 0) => None,
+            given @ (1.., 1..) => Some(given),
+            _ => {
+                return Err(RequestError::new(
+                    ErrorKind::Invalid,
+                    "set both session and sequence, which starts at 1, or neither",
+                ));
+            }
+        };
+        let (schema, mut shards) = self.router.table(&request.table).await?;
+        tenant.check_session(request.session)?;
+        if !request.values.is_empty() {
+            // A repeated request may be applied on some shards already, so its number must not be used for another.
+            let kind = if own.is_some() { ErrorKind::Exhausted } else { ErrorKind::TooLarge };
+            self.usage
+                .check(&self.view.meta_state(), schema.name())
+                .map_err(|error| RequestError::new(kind, error.0.message))?;
+        }
+        let _turn = tenant.turn(size_of_val(&request.values[..])).await;
+        let (schema, request) = (Arc::new(schema), Arc::new(request));
+        let lay_out = |shards: Vec<ShardDescription>| {
+            let (schema, request) = (schema.clone(), request.clone());
+            async move {
+                let bodies =
+                    tokio::task::spawn_blocking(move || push_bodies(&schema, &shards, &request)).await;
+                bodies.map_err(|error| RequestError::new(ErrorKind::Internal, error.to_string()))?
+            }
+        };
+        let mut bodies = lay_out(shards.clone()).await?;
+        let (session, sequence) = match own {
+            Some(own) => self.renew(own.0).await.map(|_| own)?,
+            None => self.borrow_session().await?,
+        };
+        loop {
+            let pushes = shards.iter().map(|shard| shard.group).zip(bodies).map(|(group, body)| async move {
+                let request = &PushRequest { group, body: under_session(&body, session, sequence) };
+                self.router
+                    .call(group, |to| async move { self.peers.parameters(&to)?.push(request.clone()).await })
+                    .await
+            });
+            let pushes: Vec<_> = pushes.collect();
+            let Some(error) = join_all(pushes).await.into_iter().find_map(Result::err) else { break };
+            // No shard is split while a session of this service is live. So the split preceded the session, the split
+            // group applied nothing of it, and the other shards recognise the repeated number.
+            shards = self.router.after_split(&shards).ok_or(error)?;
+            bodies = lay_out(shards.clone()).await?;
+        }
+        if own.is_none() {
+            self.idle_sessions.lock().push((session, sequence + 1));
+        }
+        Ok(TablePushReply {})
+    }
+
+    async fn pull_rows(
+        &self,
+        tenant: Tenant,
+        mut request: TablePullRequest,
+    ) -> Result<TablePullReply, RequestError> {
+        tenant.qualify(&mut request.table)?;
+        let (schema, mut shards) = self.router.table(&request.table).await?;
+        let _turn = tenant.turn(request.ids.len().max(1) * schema.dim() as usize * 4).await;
+        loop {
+            match self.pull_from(&schema, &shards, &request.ids).await {
+                Err(error) => shards = self.router.after_split(&shards).ok_or(error)?,
+                pulled => return pulled,
+            }
+        }
+    }
+
+    async fn search(&self, tenant: Tenant, mut request: TableTopKRequest) -> Result<TopKReply, RequestError> {
+        tenant.qualify(&mut request.table)?;
+        let (schema, mut shards) = self.router.table(&request.table).await?;
+        let query = request.query.unwrap_or_default();
+        query.check(schema.dim() as usize).map_err(|(kind, what)| RequestError::new(kind, what))?;
+        let request =
+            &SearchShardRequest { table: schema.number(), query: seal(&query), ..Default::default() };
+        loop {
+            let scans = shards.iter().map(|shard| shard.group).map(|group| {
+                self.router.call(group, move |to| async move {
+                    let mut client = self.peers.search(&to)?.max_decoding_message_size(MESSAGE_BYTES_MAX);
+                    let events = client.search_shard(SearchShardRequest { group, ..request.clone() }).await?;
+                    result_of(events.into_inner()).await.map(Response::new)
+                })
+            });
+            let (mut scans, mut best) = (FuturesUnordered::from_iter(scans), TopKReply::default());
+            let error = loop {
+                match scans.next().await {
+                    Some(Ok(found)) => query.merge(&mut best, found),
+                    Some(Err(error)) => break error,
+                    None => return Ok(best),
+                }
+            };
+            shards = self.router.after_split(&shards).ok_or(error)?;
+        }
+    }
+
+    async fn pull_from(
+        &self,
+        schema: &TableSchema,
+        shards: &[ShardDescription],
+        ids: &[u64],
+    ) -> Result<TablePullReply, RequestError> {
+        let (rows, dim) = (Rows::new(schema, ids)?, schema.dim() as usize);
+        let by_shard = rows.by_shard(shards);
+        let mut pulls = Vec::new();
+        for (shard, positions) in shards.iter().zip(&by_shard) {
+            for positions in positions.chunks((PULL_PART_BYTES / (4 * dim + 8)).max(1)) {
+                let keys = positions.iter().flat_map(|at| rows.keys[*at].to_le_bytes()).collect();
+                let request = PullRequest {
+                    group: shard.group,
+                    table: schema.number(),
+                    keys,
+                    ..PullRequest::default()
+                };
+                pulls.push(async move {
+                    let request = &request;
+                    let pull =
+                        |to: String| async move { self.peers.parameters(&to)?.pull(request.clone()).await };
+                    self.router.call(request.group, pull).await.map(|reply| (positions, reply))
+                });
+            }
+        }
+        let mut values = vec![0.0; rows.keys.len() * dim];
+        for (positions, reply) in try_join_all(pulls).await? {
+            if reply.rows.len() != positions.len() * dim * 4
+                || crc32fast::hash(&reply.rows) != reply.rows_crc32
+            {
+                return Err(RequestError::new(
+                    ErrorKind::Unavailable,
+                    "rows were corrupted between nodes: retry",
+                )
+                .retry_soon());
+            }
+            let places = positions.iter().flat_map(|at| at * dim..(at + 1) * dim);
+            places.zip(reply.rows.as_chunks().0).for_each(|(at, raw)| values[at] = f32::from_le_bytes(*raw));
+        }
+        values.truncate(rows.elements());
+        Ok(TablePullReply { shape: rows.shape, values })
+    }
+}
+
+#[tonic::async_trait]
+impl TableService for Gateway {
+    async fn create_table(
+        &self,
+        request: Request<CreateTableRequest>,
+    ) -> Result<Response<TableDescription>, Status> {
+        set_subject(&request, |asked| asked.definition.iter().map(|table| table.name.as_str()).collect());
+        let (scope, request) = (&Tenant::of(&request).scope, request.get_ref());
+        self.serve(self.router.call(META_GROUP, |to| async move {
+            self.peers.admin(&to)?.create_table(in_scope(scope, request.clone())).await
+        }))
+        .await
+    }
+
+    async fn open_session(
+        &self,
+        request: Request<OpenSessionRequest>,
+    ) -> Result<Response<OpenSessionReply>, Status> {
+        let tenant = Tenant::of(&request);
+        tenant.check_worker(request.get_ref().worker).map_err(standard_status)?;
+        self.serve(self.open(&tenant.scope, request.into_inner())).await
+    }
+
+    async fn renew_session(
+        &self,
+        request: Request<RenewSessionRequest>,
+    ) -> Result<Response<RenewSessionReply>, Status> {
+        Tenant::of(&request).check_session(request.get_ref().session).map_err(standard_status)?;
+        self.serve(self.renew(request.get_ref().session)).await
+    }
+
+    async fn pull(&self, request: Request<TablePullRequest>) -> Result<Response<TablePullReply>, Status> {
+        self.serve(self.pull_rows(Tenant::of(&request), request.into_inner())).await
+    }
+
+    async fn top_k(&self, request: Request<TableTopKRequest>) -> Result<Response<TopKReply>, Status> {
+        self.serve(self.search(Tenant::of(&request), request.into_inner())).await
+    }
+
+    async fn push(&self, request: Request<TablePushRequest>) -> Result<Response<TablePushReply>, Status> {
+        self.serve(self.push_rows(Tenant::of(&request), request.into_inner())).await
+    }
+}

@@ -1,0 +1,165 @@
+//! The checkpoint door: whoever is asked asks the meta group's leader.
+
+use std::pin::Pin;
+use std::sync::Arc;
+
+use derive_new::new;
+use evershard_proto::namespace::Scope;
+use evershard_proto::v1::checkpoint_service_server::CheckpointService;
+use evershard_proto::v1::{
+    CreateCheckpointEvent, CreateCheckpointRequest, ErrorKind, ReplayCheckpointEvent,
+    ReplayCheckpointRequest, RestoreCheckpointEvent, RestoreCheckpointRequest, create_checkpoint_event,
+    replay_checkpoint_event, restore_checkpoint_event,
+};
+use evershard_security::Role;
+use futures_util::{FutureExt, Stream, StreamExt, stream};
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Request, Response, Status};
+
+use super::RequestError;
+use crate::api::access::policy::Need;
+use crate::api::access::{Audit, Tenant, in_scope, set_subject};
+use crate::control::backup::{Checkpointer, Replayer, Restorer};
+use crate::node::peer::PeerClients;
+use crate::node::replica::MetaView;
+
+/// Events that wait for the caller.
+const EVENTS_WAITING: usize = 16;
+
+pub(super) type Events<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
+
+/// What a future tells, as a stream: it is polled with it, and dropped with it. An error of it is the last event.
+pub(super) fn events_of<T: Send + 'static, F>(
+    work: impl FnOnce(mpsc::Sender<Result<T, Status>>) -> F,
+) -> Events<T>
+where
+    F: Future<Output = Result<(), RequestError>> + Send + 'static,
+{
+    let (events, receiver) = mpsc::channel(EVENTS_WAITING);
+    let failed = events.clone();
+    let work = work(events);
+    let work = async move {
+        if let Err(error) = work.await {
+            // The caller may be gone.
+            let _ = failed.send(Err(error.into())).await;
+        }
+    };
+    let told = ReceiverStream::new(receiver).map(Some);
+    let worked = work.into_stream().map(|()| None);
+    Box::pin(stream::select(told, worked).filter_map(std::future::ready))
+}
+
+/// Gives the audit line the outcome that the stream ends with.
+fn audited<T: 'static>(
+    audit: Option<Audit>,
+    events: Events<T>,
+    is_done: impl Fn(&T) -> bool + Send + 'static,
+) -> Response<Events<T>> {
+    let Some(audit) = audit else { return Response::new(events) };
+    Response::new(Box::pin(events.inspect(move |event| match event {
+        Ok(event) if is_done(event) => audit.ended(tonic::Code::Ok),
+        Ok(_) => {}
+        Err(status) => audit.ended(status.code()),
+    })))
+}
+
+/// The checkpoint service.
+#[derive(Clone, new)]
+pub struct CheckpointDoor {
+    peers: Arc<PeerClients>,
+    view: Arc<MetaView>,
+    checkpointer: Arc<Checkpointer>,
+    restorer: Arc<Restorer>,
+    replayer: Arc<Replayer>,
+}
+
+#[tonic::async_trait]
+impl CheckpointService for CheckpointDoor {
+    type CreateCheckpointStream = Events<CreateCheckpointEvent>;
+
+    async fn create_checkpoint(
+        &self,
+        request: Request<CreateCheckpointRequest>,
+    ) -> Result<Response<Self::CreateCheckpointStream>, Status> {
+        set_subject(&request, |asked| asked.name.clone());
+        let (tenant, audit) = (Tenant::of(&request), Audit::of_stream(&request));
+        Tenant::check_url(&request.get_ref().url)?;
+        self.view.require_cluster()?;
+        let mut request = request.into_inner();
+        let is_done =
+            |it: &CreateCheckpointEvent| matches!(it.event, Some(create_checkpoint_event::Event::Done(_)));
+        if let Some(leader) = self.view.meta_leader_elsewhere().filter(|_| !request.forwarded) {
+            request.forwarded = true;
+            let asked =
+                self.peers.checkpoints(&leader)?.create_checkpoint(in_scope(&tenant.scope, request)).await?;
+            return Ok(audited(audit, Box::pin(asked.into_inner()), is_done));
+        }
+        let checkpointer = self.checkpointer.clone();
+        let events = events_of(|events| async move {
+            checkpointer.create_checkpoint_here(&tenant.scope, request, &events).await
+        });
+        Ok(audited(audit, events, is_done))
+    }
+
+    type RestoreCheckpointStream = Events<RestoreCheckpointEvent>;
+
+    async fn restore_checkpoint(
+        &self,
+        request: Request<RestoreCheckpointRequest>,
+    ) -> Result<Response<Self::RestoreCheckpointStream>, Status> {
+        set_subject(&request, |asked| {
+            format!("{}{}", asked.name, if asked.dry_run { " (dry run)" } else { "" })
+        });
+        let (tenant, audit) = (Tenant::of(&request), Audit::of_stream(&request));
+        Tenant::check_url(&request.get_ref().url)?;
+        self.view.require_cluster()?;
+        let mut request = request.into_inner();
+        let source = match request.from_namespace.as_str() {
+            "" => tenant.scope.clone(),
+            name => {
+                name.parse().map_err(|error| RequestError::new(ErrorKind::Invalid, format!("{error}")))?
+            }
+        };
+        tenant.authorize(Need::Token(Role::Read), &source)?;
+        if request.shards > 0 || request.replicas > 0 || request.force {
+            tenant.authorize(Need::Token(Role::Admin), &Scope::all())?;
+        }
+        let is_dry_run = request.dry_run;
+        let is_done = move |it: &RestoreCheckpointEvent| {
+            use restore_checkpoint_event::Event::{Committed, Done};
+            is_dry_run || matches!(it.event, Some(Committed(_) | Done(_)))
+        };
+        if let Some(leader) = self.view.meta_leader_elsewhere().filter(|_| !request.forwarded) {
+            request.forwarded = true;
+            let asked =
+                self.peers.checkpoints(&leader)?.restore_checkpoint(in_scope(&tenant.scope, request)).await?;
+            return Ok(audited(audit, Box::pin(asked.into_inner()), is_done));
+        }
+        let restorer = self.restorer.clone();
+        let events = events_of(|events| async move {
+            restorer.restore_checkpoint_here((&source, &tenant.scope), request, &events).await
+        });
+        Ok(audited(audit, events, is_done))
+    }
+
+    type ReplayCheckpointStream = Events<ReplayCheckpointEvent>;
+
+    async fn replay_checkpoint(
+        &self,
+        request: Request<ReplayCheckpointRequest>,
+    ) -> Result<Response<Self::ReplayCheckpointStream>, Status> {
+        set_subject(&request, |asked| asked.name.clone());
+        let (tenant, audit) = (Tenant::of(&request), Audit::of_stream(&request));
+        Tenant::check_url(&request.get_ref().url)?;
+        let is_done =
+            |it: &ReplayCheckpointEvent| matches!(it.event, Some(replay_checkpoint_event::Event::Done(_)));
+        // Whoever is asked does it: the cluster stays as it is.
+        self.view.require_cluster()?;
+        let (replayer, request) = (self.replayer.clone(), request.into_inner());
+        let events = events_of(|events| async move {
+            replayer.replay_checkpoint_here(&tenant.scope, request, &events).await
+        });
+        Ok(audited(audit, events, is_done))
+    }
+}

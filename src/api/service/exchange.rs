@@ -1,0 +1,245 @@
+//! One client's stream: requests are taken in order, answered as they finish.
+//!
+//! Invariants:
+//! - pushes of a stream are proposed in the order they came; their answers are waited for apart;
+//! - the bytes of requests being answered and of their replies, until the transport has taken them, are bounded for each stream
+//!   and for the node: above the bound the stream is not read (back-pressure by HTTP/2 flow control);
+//! - a client that leaves its replies lying is cut off (`replies`): what is held for it is wanted by others;
+//! - a client that ends its half of the stream gets the answers to what it asked before; so does one whose half breaks (a message that
+//!   is too large), and hears then what broke it;
+//! - every spawned answer is owned by the stream's task and ends with it.
+
+use std::sync::Arc;
+use std::task::Poll;
+
+use evershard_proto::limits::PULL_REPLY_BYTES_MAX;
+use evershard_proto::stream::BATCH_BYTES;
+use evershard_proto::v1::exchange_reply::Reply;
+use evershard_proto::v1::exchange_request::Request;
+use evershard_proto::v1::{ErrorKind, ExchangeReply, ExchangeRequest, FinishStepReply, PullRequest};
+use prost::Message;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+use tokio::task::JoinSet;
+use tokio_stream::{Stream, StreamExt};
+use tonic::Status;
+
+use super::RequestError;
+use super::parameter::ParameterDoor;
+use super::replies::{Held, Permits, Replies, replies};
+use crate::api::access::Turn;
+use crate::control::job::StepDriver;
+use crate::telemetry::metric_definitions as metric;
+
+/// Larger pulls of one stream are read in parallel.
+const SMALL_PULL_BYTES: usize = 16 << 10;
+
+/// Serves one stream until the client or the node ends it. Without `steps`, workers end their BSP steps themselves.
+pub(super) fn serve(
+    door: ParameterDoor,
+    steps: Option<Arc<StepDriver>>,
+    mut requests: impl Stream<Item = Result<ExchangeRequest, Status>> + Send + Unpin + 'static,
+) -> Replies {
+    let (sender, receiver, watch) = replies();
+    let tasks = door.tasks.clone();
+    let door = Arc::new(door);
+    tasks.spawn(async move {
+        let stuck = watch.stuck(door.bounds.reply_patience);
+        let mut stuck = std::pin::pin!(stuck);
+        let budget = Arc::new(Semaphore::new(door.bounds.stream_bytes));
+        let mut answers = JoinSet::new();
+        let mut begun_bytes = 0;
+        loop {
+            // Lets replies leave, and pushes reach the log, while they are still in the CPU cache.
+            if begun_bytes >= BATCH_BYTES {
+                begun_bytes = 0;
+                tokio::task::yield_now().await;
+            }
+            // Whatever became of the request before: what has been answered is not kept.
+            while answers.try_join_next().is_some() {}
+            let next = async {
+                match requests.try_next().await {
+                    Ok(Some(request)) => {
+                        return door.admit(&request, &budget).await.map(|permits| (request, permits));
+                    }
+                    Ok(None) => {}
+                    Err(status) => {
+                        tracing::debug!(%status, "a client's stream broke");
+                        watch.end_with(status);
+                    }
+                }
+                // The client asks no more, and is still to have what it asked for: until it took that, it is watched.
+                while answers.join_next().await.is_some() {}
+                let _ = sender.reserve_many(sender.max_capacity()).await;
+                None
+            };
+            let next = tokio::select! {
+                biased;
+                () = door.stop.cancelled() => break,
+                () = sender.closed() => break,
+                () = &mut stuck => {
+                    metrics::counter!(metric::STREAMS_CUT_TOTAL).increment(1);
+                    tracing::warn!("closing the stream of a client that does not read its replies");
+                    break;
+                }
+                next = next => next,
+            };
+            let Some((request, mut permits)) = next else { break };
+            begun_bytes += permits.0.num_permits();
+            let replies = sender.clone();
+            let door = door.clone();
+            let id = request.id;
+            // An answer in time is worth nothing when the client is of another history.
+            if let Err(error) = door.recovery.expect(request.recovery_epoch) {
+                answers.spawn(async move { send(&replies, id, Err(error), permits).await });
+                continue;
+            }
+            match request.request {
+                Some(Request::Push(push)) => {
+                    let begun = door.begin_push(&push);
+                    drop(push);
+                    answers.spawn(async move {
+                        let reply = match begun {
+                            Ok(begun) => ParameterDoor::finish_push(begun).await.map(Reply::Push),
+                            Err(error) => Err(error),
+                        };
+                        send(&replies, id, reply, permits).await;
+                    });
+                }
+                Some(Request::Pull(pull)) => {
+                    let is_small = permits.0.num_permits() <= SMALL_PULL_BYTES;
+                    let answer = async move {
+                        send(&replies, id, door.pull_rows(pull).await.map(Reply::Pull), permits).await;
+                    };
+                    if is_small {
+                        run_or_spawn(&mut answers, answer).await;
+                    } else {
+                        answers.spawn(answer);
+                    }
+                }
+                Some(Request::PushPull(both)) => {
+                    // Waits for the rows before the next request is taken, so that the push keeps its place.
+                    let begun = door.begin_push_pull(both).await;
+                    answers.spawn(async move {
+                        let reply = match begun {
+                            Ok(begun) => door.finish_push_pull(begun).await.map(Reply::PushPull),
+                            Err(error) => Err(error),
+                        };
+                        send(&replies, id, reply, permits).await;
+                    });
+                }
+                Some(Request::Contribute(part)) => {
+                    let taken = door.contribute(&part).await.map(Reply::Contribute);
+                    drop(part);
+                    run_or_spawn(&mut answers, async move { send(&replies, id, taken, permits).await }).await;
+                }
+                Some(Request::Step(step)) => {
+                    answers.spawn(async move {
+                        send(&replies, id, door.step(step).await.map(Reply::Step), permits).await;
+                    });
+                }
+                Some(Request::FinishStep(finish)) => {
+                    // It waits for other workers, whose parts may need the node's room.
+                    drop(permits.1.split(permits.1.num_permits()));
+                    let steps = steps.clone();
+                    answers.spawn(async move {
+                        let owned = door
+                            .tenant
+                            .check_worker(finish.arrival.as_ref().and_then(|arrival| arrival.worker));
+                        let reply = match steps.filter(|_| owned.is_ok()) {
+                            Some(steps) => steps.finish(finish).await,
+                            None => owned.map(|()| FinishStepReply::default()),
+                        };
+                        send(&replies, id, reply.map(Reply::FinishStep), permits).await;
+                    });
+                }
+                Some(Request::Scan(scan)) => {
+                    answers.spawn(async move {
+                        send(&replies, id, door.scan(scan).await.map(Reply::Scan), permits).await;
+                    });
+                }
+                Some(Request::Size(size)) => {
+                    answers.spawn(async move {
+                        send(&replies, id, door.size(size).await.map(Reply::Size), permits).await;
+                    });
+                }
+                None => {
+                    let what = "unknown exchange request: the client may be newer than this server";
+                    let error = RequestError::new(ErrorKind::Invalid, what);
+                    answers.spawn(async move { send(&replies, id, Err(error), permits).await });
+                }
+            }
+        }
+        // Dropping the set ends what is still being answered: the client is gone, and what is in the log stays.
+    });
+    receiver
+}
+
+impl ParameterDoor {
+    /// Waits until the stream and the node have room for a request and its reply; `None` when the node is shutting down.
+    async fn admit(&self, request: &ExchangeRequest, stream: &Arc<Semaphore>) -> Option<Permits> {
+        let reply_bytes = match &request.request {
+            Some(Request::Pull(pull)) => self.reply_bytes(pull),
+            Some(Request::PushPull(both)) => both.pull.as_ref().map_or(0, |pull| self.reply_bytes(pull)),
+            Some(Request::Scan(_)) => PULL_REPLY_BYTES_MAX,
+            Some(
+                Request::Push(_)
+                | Request::Contribute(_)
+                | Request::Step(_)
+                | Request::FinishStep(_)
+                | Request::Size(_),
+            )
+            | None => 0,
+        };
+        let cost = request.encoded_len() + reply_bytes;
+        let turn = match request.request {
+            // These wait for other workers.
+            Some(Request::Step(_) | Request::FinishStep(_)) => Turn::default(),
+            _ => self.tenant.turn(cost).await,
+        };
+        let ours =
+            Arc::clone(stream).acquire_many_owned(permits(cost, self.bounds.stream_bytes)).await.ok()?;
+        Some((ours, self.admit_to_node(cost).await?, turn))
+    }
+
+    /// Waits until the node has room for `cost` bytes; `None` when it is shutting down.
+    pub(super) async fn admit_to_node(&self, cost: usize) -> Option<OwnedSemaphorePermit> {
+        // In the order of asking: a large request is not passed by small ones for ever.
+        let admitted =
+            Arc::clone(&self.node_budget).acquire_many_owned(permits(cost, self.bounds.node_bytes));
+        tokio::select! {
+            () = self.stop.cancelled() => None,
+            admitted = admitted => admitted.ok(),
+        }
+    }
+
+    /// About how long a pull's reply is.
+    pub(super) fn reply_bytes(&self, pull: &PullRequest) -> usize {
+        let row_bytes =
+            self.replicas.shard(pull.group).ok().and_then(|replica| {
+                replica.reader.schema(pull.table).map(|schema| schema.dim() as usize * 4)
+            });
+        (pull.keys.len() / 8).saturating_mul(row_bytes.unwrap_or(0)).min(PULL_REPLY_BYTES_MAX)
+    }
+}
+
+/// What a request of `cost` bytes takes of a bound: at least 1 KiB, so that empty ones are bounded too; one that is larger
+/// than the bound goes alone.
+pub(super) fn permits(cost: usize, bound: usize) -> u32 {
+    // Fits: bounds are at most what a semaphore can count.
+    cost.max(1024).min(bound) as u32
+}
+
+/// Small pulls and contributions rarely wait, and a task of their own would cost more than they do.
+async fn run_or_spawn(answers: &mut JoinSet<()>, answer: impl Future<Output = ()> + Send + 'static) {
+    let mut answer = Box::pin(answer);
+    if std::future::poll_fn(|context| Poll::Ready(answer.as_mut().poll(context))).await.is_pending() {
+        answers.spawn(answer);
+    }
+}
+
+async fn send(replies: &mpsc::Sender<Held>, id: u64, reply: Result<Reply, RequestError>, permits: Permits) {
+    let reply = reply.unwrap_or_else(|error| Reply::Error(*error.0));
+    if replies.send((ExchangeReply { id, reply: Some(reply) }, permits)).await.is_err() {
+        tracing::debug!(id, "the client disconnected before the reply");
+    }
+}

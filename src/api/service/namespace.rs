@@ -1,0 +1,81 @@
+//! `NamespaceService`, and the namespaces' part of a node's status.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use derive_new::new;
+use evershard_proto::namespace::{InvalidNamespace, Scope};
+use evershard_proto::shard_command::CLUSTER_VERSION_NAMESPACES;
+use evershard_proto::v1::meta_command::Command;
+use evershard_proto::v1::namespace_service_server::NamespaceService;
+use evershard_proto::v1::{ErrorKind, ListNamespacesReply, ListNamespacesRequest, NodeStatus, Quota};
+use tonic::{Request, Response, Status};
+
+use super::RequestError;
+use crate::api::access::{Tenant, set_subject};
+use crate::control::backup::{Archive, CheckpointScheduler};
+use crate::node::group::{Proposer, VersionGate};
+use crate::node::replica::{MetaView, Usage};
+
+const SET_WITHIN: Duration = Duration::from_secs(10);
+
+/// The namespace service.
+#[derive(Clone, new)]
+#[new(visibility = "pub(crate)")]
+pub struct NamespaceHandler {
+    view: Arc<MetaView>,
+    usage: Arc<Usage>,
+    proposer: Arc<Proposer>,
+    versions: Arc<VersionGate>,
+    scheduler: Arc<CheckpointScheduler>,
+    archive: Arc<Archive>,
+}
+
+impl NamespaceHandler {
+    /// Adds usage and backup problems, and removes what the tenant may not read.
+    pub(super) fn complete(&self, mut status: NodeStatus, tenant: &Tenant) -> NodeStatus {
+        let state = self.view.meta_state();
+        status.namespaces = self.usage.list(&state);
+        status.namespaces.retain(|namespace| tenant.may_read(&namespace.name));
+        status.backup_problems = self.scheduler.problems();
+        status.backup_problems.extend(self.archive.problem());
+        status.backup_problems.retain(|problem| tenant.may_read(&problem.namespace));
+        if !tenant.may_read("*") {
+            let own: Vec<u32> =
+                crate::meta::namespaces::tables(&state, &tenant.scope).map(|table| table.number).collect();
+            status
+                .replicas
+                .iter_mut()
+                .for_each(|replica| replica.tables.retain(|count| own.contains(&count.table)));
+        }
+        status
+    }
+}
+
+#[tonic::async_trait]
+impl NamespaceService for NamespaceHandler {
+    async fn list_namespaces(
+        &self,
+        request: Request<ListNamespacesRequest>,
+    ) -> Result<Response<ListNamespacesReply>, Status> {
+        self.view.require_cluster()?;
+        let (this, tenant) = (self.clone(), Tenant::of(&request));
+        let status = tokio::task::spawn_blocking(move || this.complete(NodeStatus::default(), &tenant)).await;
+        let namespaces = status.map_err(|error| Status::internal(error.to_string()))?.namespaces;
+        Ok(Response::new(ListNamespacesReply { namespaces }))
+    }
+
+    async fn set_quota(&self, request: Request<Quota>) -> Result<Response<Quota>, Status> {
+        set_subject(&request, |quota| format!("{quota:?}"));
+        let (quota, deadline) = (request.into_inner(), Instant::now() + SET_WITHIN);
+        if !quota.namespace.parse::<Scope>().is_ok_and(|scope| !scope.is_all()) {
+            return Err(RequestError::new(ErrorKind::Invalid, InvalidNamespace.to_string()).into());
+        }
+        self.view.require_cluster()?;
+        self.versions.require_cluster_version(CLUSTER_VERSION_NAMESPACES, deadline).await?;
+        let version = self.view.meta_state().version;
+        self.proposer.propose_meta(Command::SetQuota(quota.clone()), deadline).await?;
+        self.view.wait_for_meta(deadline, |state| state.version > version).await;
+        Ok(Response::new(quota))
+    }
+}

@@ -1,0 +1,189 @@
+//! The node door: what other nodes ask of this one.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use derive_new::new;
+use evershard_proto::limits::SHARDS_MAX;
+use evershard_proto::push_body::KIND_PUSH;
+use evershard_proto::shard_command::ShardCommand;
+use evershard_proto::v1::meta_command::Command;
+use evershard_proto::v1::node_service_server::NodeService;
+use evershard_proto::v1::{
+    CreateReplicaReply, CreateReplicaRequest, ErrorKind, JoinReply, JoinRequest, LoadPartEvent,
+    LoadPartRequest, MetaCommand, PlacementCommand, ProposeReply, ProposeRequest, QuarantineReplicaReply,
+    QuarantineReplicaRequest, ReadPointsReply, ReadPointsRequest, ReplayPartEvent, ReplayPartRequest,
+    WritePartEvent, WritePartRequest,
+};
+use prost::Message;
+use tonic::{Request, Response, Status};
+
+use super::RequestError;
+use super::checkpoint::{Events, events_of};
+use crate::config::ServerConfig;
+use crate::control::backup::{PartLoader, PartReplayer, PartWriter};
+use crate::control::membership::{Admission, Bootstrap};
+use crate::control::scrub::Repairer;
+use crate::meta::state::META_GROUP;
+use crate::node::group::{Proposer, ReadIndex};
+use crate::node::peer::RecoveryEpoch;
+use crate::node::replica::{IdentityStore, MetaView};
+
+/// The node service.
+#[derive(Clone, new)]
+#[allow(clippy::too_many_arguments)] // One per handle.
+pub struct NodeDoor {
+    config: Arc<ServerConfig>,
+    recovery: RecoveryEpoch,
+    identity: Arc<IdentityStore>,
+    view: Arc<MetaView>,
+    proposer: Arc<Proposer>,
+    read_index: Arc<ReadIndex>,
+    bootstrap: Arc<Bootstrap>,
+    admission: Arc<Admission>,
+    repairer: Arc<Repairer>,
+    part_writer: Arc<PartWriter>,
+    part_loader: Arc<PartLoader>,
+    part_replayer: Arc<PartReplayer>,
+}
+
+impl NodeDoor {
+    fn check_cluster(&self, asked: &str) -> Result<(), RequestError> {
+        let own = self.identity.cluster_id();
+        if own == asked {
+            return Ok(());
+        }
+        let node = self.config.node_id;
+        if own.is_empty() {
+            let what = format!("node {node} has an empty disk and has not joined the cluster yet");
+            return Err(RequestError::new(ErrorKind::Unavailable, what).retry_soon());
+        }
+        let what = format!("node {node} belongs to cluster {own:?}, the request is for cluster {asked:?}");
+        Err(RequestError::new(ErrorKind::WrongCluster, what))
+    }
+}
+
+#[tonic::async_trait]
+impl NodeService for NodeDoor {
+    async fn create_replica(
+        &self,
+        request: Request<CreateReplicaRequest>,
+    ) -> Result<Response<CreateReplicaReply>, Status> {
+        self.bootstrap.hold_replica(request.into_inner()).await.map_err(RequestError::from)?;
+        Ok(Response::new(CreateReplicaReply {}))
+    }
+
+    async fn join(&self, request: Request<JoinRequest>) -> Result<Response<JoinReply>, Status> {
+        let request = request.into_inner();
+        self.view.require_cluster()?;
+        if !request.cluster_id.is_empty() {
+            self.check_cluster(&request.cluster_id)?;
+        }
+        self.admission.admit_node(&request).await?;
+        let mut state = self.view.meta_state().as_ref().clone();
+        // Only the meta leader needs them, and they could exceed the message limit.
+        state.decisions.iter_mut().for_each(|decision| decision.sums.clear());
+        Ok(Response::new(JoinReply {
+            cluster_id: state.cluster_id.clone(),
+            meta_state: state.encode_to_vec().into(),
+        }))
+    }
+
+    async fn propose(&self, request: Request<ProposeRequest>) -> Result<Response<ProposeReply>, Status> {
+        let request = request.into_inner();
+        self.check_cluster(&request.cluster_id)?;
+        check_command(request.group, &request.command)?;
+        let answer = self.proposer.propose_here(request.group, request.command).await?;
+        Ok(Response::new(ProposeReply { answer }))
+    }
+
+    async fn quarantine_replica(
+        &self,
+        request: Request<QuarantineReplicaRequest>,
+    ) -> Result<Response<QuarantineReplicaReply>, Status> {
+        let request = request.into_inner();
+        self.check_cluster(&request.cluster_id)?;
+        self.repairer.quarantine_replica(&request).await?;
+        Ok(Response::new(QuarantineReplicaReply {}))
+    }
+
+    type WritePartStream = Events<WritePartEvent>;
+
+    async fn write_part(
+        &self,
+        request: Request<WritePartRequest>,
+    ) -> Result<Response<Self::WritePartStream>, Status> {
+        // Of another history the same index is another state.
+        self.recovery.expect_same(request.metadata())?;
+        let request = request.into_inner();
+        self.check_cluster(&request.cluster_id)?;
+        let part_writer = self.part_writer.clone();
+        let events = events_of(|events| async move { part_writer.write_part_here(request, &events).await });
+        Ok(Response::new(events))
+    }
+
+    type LoadPartStream = Events<LoadPartEvent>;
+
+    async fn load_part(
+        &self,
+        request: Request<LoadPartRequest>,
+    ) -> Result<Response<Self::LoadPartStream>, Status> {
+        let request = request.into_inner();
+        self.check_cluster(&request.cluster_id)?;
+        let part_loader = self.part_loader.clone();
+        let events = events_of(|events| async move { part_loader.load_part_here(request, &events).await });
+        Ok(Response::new(events))
+    }
+
+    type ReplayPartStream = Events<ReplayPartEvent>;
+
+    async fn replay_part(
+        &self,
+        request: Request<ReplayPartRequest>,
+    ) -> Result<Response<Self::ReplayPartStream>, Status> {
+        let request = request.into_inner();
+        self.check_cluster(&request.cluster_id)?;
+        let part_replayer = self.part_replayer.clone();
+        let events =
+            events_of(|events| async move { part_replayer.replay_part_here(request, &events).await });
+        Ok(Response::new(events))
+    }
+
+    async fn read_points(
+        &self,
+        request: Request<ReadPointsRequest>,
+    ) -> Result<Response<ReadPointsReply>, Status> {
+        // Of another history the same index is another state.
+        self.recovery.expect_same(request.metadata())?;
+        let request = request.into_inner();
+        self.check_cluster(&request.cluster_id)?;
+        if request.groups.len() > SHARDS_MAX as usize {
+            let what = format!("{} groups asked for, there are at most {SHARDS_MAX}", request.groups.len());
+            return Err(RequestError::new(ErrorKind::TooLarge, what).into());
+        }
+        Ok(Response::new(ReadPointsReply { points: self.read_index.read_points(&request.groups).await }))
+    }
+}
+
+/// An entry that no replica can use halts them all (design 14.13), so nothing unknown gets into a log. Pushes have a door of
+/// their own, which asks for their session.
+pub(super) fn check_command(group: u64, command: &Bytes) -> Result<(), RequestError> {
+    let problem = if group == META_GROUP {
+        match MetaCommand::decode(command.clone()) {
+            Ok(MetaCommand { command: Some(Command::Placement(PlacementCommand { change: None })) }) => {
+                "a placement change of another version".to_owned()
+            }
+            Ok(MetaCommand { command: Some(_) }) => return Ok(()),
+            Ok(MetaCommand { command: None }) => "a meta command of another version".to_owned(),
+            Err(error) => format!("a meta command that does not decode: {error}"),
+        }
+    } else if command.first() == Some(&KIND_PUSH) {
+        "pushes must be sent to the parameter service".to_owned()
+    } else {
+        match ShardCommand::decode(command) {
+            Ok(_) => return Ok(()),
+            Err(error) => error.to_string(),
+        }
+    };
+    Err(RequestError::new(ErrorKind::Invalid, format!("invalid command for group {group}: {problem}")))
+}

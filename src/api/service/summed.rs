@@ -1,0 +1,167 @@
+//! Sums a shard's parts of a BSP step, and puts the step's entries through the shard's log.
+
+use std::io;
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use evershard_proto::shard_command::ShardCommand;
+use evershard_proto::v1::{Aggregation, ErrorKind, StepPublication};
+use evershard_raft::{Answer, ProposeError};
+use tokio_util::sync::CancellationToken;
+
+use super::non_finite::note_step;
+use super::{ReadPool, ReadPoolError, RequestError};
+use crate::model::CommandOutcome;
+use crate::node::replica::ShardReplica;
+use crate::shard::apply::StepSum;
+use crate::shard::ingest::StepPart;
+
+/// A waiting call checks this often whether its node still leads.
+pub(super) const LOOK_EVERY: Duration = Duration::from_millis(50);
+/// For the log to take and apply a batch of entries.
+pub(super) const PROPOSE_WITHIN: Duration = Duration::from_secs(10);
+/// Entries that are in flight together.
+pub(super) const PARTS_AT_ONCE: u32 = 16;
+/// Before a full log is asked again.
+const PAUSE: Duration = Duration::from_millis(5);
+/// A shard's step of up to this size is summed and cut on the runtime.
+const SMALL_BYTES_MAX: usize = 64 << 10;
+
+/// A shard's sum, not logged yet.
+pub(super) struct Summed<'a> {
+    pool: &'a ReadPool,
+    replica: &'a ShardReplica,
+    publication: &'a StepPublication,
+    sum: Arc<StepSum>,
+    is_small: bool,
+    /// The number of entries that it needs.
+    pub(super) parts: u32,
+}
+
+impl<'a> Summed<'a> {
+    pub(super) async fn of(
+        pool: &'a ReadPool,
+        replica: &'a ShardReplica,
+        publication: &'a StepPublication,
+        contributions: Vec<Vec<StepPart>>,
+    ) -> Result<Self, RequestError> {
+        let (job, step) = (publication.job, publication.step);
+        let mean_over = (publication.aggregation() == Aggregation::Mean)
+            .then(|| u32::try_from(publication.contributors.len()).unwrap_or(u32::MAX));
+        let bytes: Option<usize> = contributions.iter().flatten().map(StepPart::bytes_in_memory).sum();
+        let is_small = bytes.is_some_and(|bytes| bytes <= SMALL_BYTES_MAX);
+        let rows = Arc::clone(replica.machine.rows());
+        let add = move || {
+            let sum =
+                StepSum::of(&contributions, StepPart::read, mean_over, &rows.schemas(), rows.scope().range)?;
+            let parts = sum.parts();
+            Ok((Arc::new(sum), parts))
+        };
+        let lost = |error| ReadPoolError::in_group(error, replica.listed.group);
+        let added: io::Result<_> = pool.run_unless(is_small, add).await.map_err(lost)?;
+        let (sum, parts) = added.map_err(|error| {
+            replica.steps.discard(job);
+            RequestError::new(ErrorKind::Unavailable, format!("a part of step {step} of job {job}: {error}"))
+        })?;
+        Ok(Summed { pool, replica, publication, sum, is_small, parts })
+    }
+
+    /// The whole sum as a single part, unless it exceeds `bytes_max`.
+    pub(super) fn whole(&self, bytes_max: usize) -> Option<Bytes> {
+        (self.sum.bytes() <= bytes_max).then(|| self.sum.cut(1, 0, 1, self.publication.step).pop()).flatten()
+    }
+
+    /// Cuts the sum into `parts.end` parts and logs those in `parts`. Returns false if the shard refused one as out of order.
+    pub(super) async fn propose(
+        &self,
+        parts: Range<u32>,
+        entry: impl Fn(u32, Bytes) -> ShardCommand + Copy + Send + 'static,
+    ) -> Result<bool, RequestError> {
+        let (of, step) = (parts.end, self.publication.step);
+        for from in parts.step_by(PARTS_AT_ONCE as usize) {
+            let sum = Arc::clone(&self.sum);
+            let commands = move || {
+                let bodies = (from..).zip(sum.cut(of, from, from + PARTS_AT_ONCE, step));
+                bodies.map(|(part, body)| entry(part, body).encode()).collect::<Vec<_>>()
+            };
+            let lost = |error| ReadPoolError::in_group(error, self.replica.listed.group);
+            let commands = self.pool.run_unless(self.is_small, commands).await.map_err(lost)?;
+            if !propose_all(self.replica, commands).await? {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
+    /// Counts the gradients that a table's policy skipped or clipped.
+    pub(super) fn note_offences(&self) {
+        note_step(self.replica, self.publication.job, &self.publication.contributors, self.sum.offences());
+    }
+}
+
+/// Runs `work` on a step that was taken from the buffer. If it fails, the step is handed back.
+pub(super) async fn attempt<T>(
+    stop: &CancellationToken,
+    replica: &ShardReplica,
+    term: u64,
+    publication: &StepPublication,
+    work: impl Future<Output = Result<T, RequestError>>,
+) -> Option<T> {
+    let error = match stop.run_until_cancelled(work).await {
+        Some(Ok(done)) => return Some(done),
+        Some(Err(error)) => error,
+        None => RequestError::new(ErrorKind::Unavailable, "the node is shutting down"),
+    };
+    let (group, job, step) = (replica.listed.group, publication.job, publication.step);
+    tracing::warn!(group, job, step, %error, "cannot write a step to the log; its workers will retry");
+    // A transient failure is waited out. Any other would recur, and is reported.
+    let passes = matches!(error.kind(), ErrorKind::NotLeader | ErrorKind::Unavailable | ErrorKind::Exhausted);
+    tokio::time::sleep(LOOK_EVERY).await;
+    replica.steps.finish(term, job, step, Err((!passes).then(|| error.to_string())));
+    None
+}
+
+/// Logs entries of a step in order, and waits until they are applied. Returns false if one was out of order.
+pub(super) async fn propose_all(replica: &ShardReplica, commands: Vec<Bytes>) -> Result<bool, RequestError> {
+    let (group, deadline) = (replica.listed.group, Instant::now() + PROPOSE_WITHIN);
+    let mut answers = Vec::with_capacity(commands.len());
+    for command in commands {
+        answers.push(propose_one(replica, &command, deadline).await?);
+    }
+    let mut is_in_order = true;
+    for answer in answers {
+        let Ok(answer) = tokio::time::timeout_at(deadline.into(), answer).await else {
+            let what = "parts of a step were not applied in time; they may yet be";
+            return Err(RequestError::new(ErrorKind::Unavailable, what).in_group(group));
+        };
+        match CommandOutcome::decode(&answer.map_err(|error| RequestError::from_propose(group, &error))?) {
+            Ok(CommandOutcome::Done) => {}
+            Ok(CommandOutcome::OutOfOrder) => is_in_order = false,
+            Ok(CommandOutcome::Closed) => return Err(replica.sealed()),
+            other => {
+                let what = format!("unexpected result of applying part of a step: {other:?}");
+                return Err(RequestError::new(ErrorKind::Internal, what).in_group(group));
+            }
+        }
+    }
+    Ok(is_in_order)
+}
+
+/// Waits for room in the log, so that parts keep their order.
+async fn propose_one(
+    replica: &ShardReplica,
+    command: &Bytes,
+    deadline: Instant,
+) -> Result<Answer, RequestError> {
+    loop {
+        match replica.raft.propose(command.clone()) {
+            Ok(answer) => return Ok(answer),
+            Err(ProposeError::Exhausted { .. }) if Instant::now() < deadline => {
+                tokio::time::sleep(PAUSE).await;
+            }
+            Err(error) => return Err(RequestError::from_propose(replica.listed.group, &error)),
+        }
+    }
+}

@@ -1,0 +1,271 @@
+//! The archive: what groups have committed goes to a target, so that a checkpoint can be replayed to any later point.
+//!
+//! Each node archives the groups that it leads, a segment an interval or whenever one is full. A new leader goes on where the target's listing ends.
+//! Nodes tell each other how far they are, with their status: a follower keeps its log for the leader that it may become, and
+//! archives it when the leader does not.
+//!
+//! Invariants:
+//! - only what was applied here is archived: it is committed, and never changes;
+//! - a replica's log stays until it is archived, up to `archive_hold_bytes`; then the disk goes before, and the segment behind the gap says so;
+//! - a shard's archive begins behind its first cut: what comes before, loads of a restore for example, nobody can replay. That of a half
+//!   begins with the entry that gave it its parent's state;
+//! - a group that a restore or a split replaces is archived to its end before it goes, whoever is started again meanwhile (`leaving`);
+//! - a group that is gone is known for as long as somebody may have a replica of it, which waits to hear how far it is.
+//!
+//! Not here: what a segment is (`evershard_checkpoint::archive`), one group's turn (`turn`), replaying (`replays`).
+
+use std::collections::{HashMap, HashSet};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use derive_new::new;
+use evershard_checkpoint::target::{Target, TargetError};
+use evershard_proto::v1::BackupProblem;
+use evershard_proto::v1::backup_problem::Kind;
+use evershard_proto::v1::{ArchivedGroup, MetaState};
+use futures_util::future::join;
+use futures_util::{StreamExt, stream};
+use parking_lot::Mutex;
+use tokio_util::sync::CancellationToken;
+
+use crate::config::ServerConfig;
+use crate::meta::state::{META_GROUP, is_gone};
+use crate::node::peer::Liveness;
+use crate::node::replica::{IdentityStore, MetaView, Replicas};
+use crate::telemetry::metric_definitions as metric;
+use leaving::{ArchiveRetention, Leaving};
+use turn::{GroupTurns, Led, Pace};
+
+pub(super) mod leaving;
+mod turn;
+
+/// Groups that are archived at a time: each has a segment or two in memory.
+const GROUPS_AT_ONCE: usize = 4;
+
+/// Where this node archives to, and how far the groups are.
+#[derive(Debug, Default)]
+pub struct Archive {
+    target: Option<Target>,
+    /// By group, the last entry that is archived, as far as this node knows.
+    known: Mutex<HashMap<u64, u64>>,
+    leaving: Leaving,
+    /// The errors of the groups whose last upload failed. Each lives as long as its group's turn keeps it.
+    failures: Mutex<Vec<std::sync::Weak<String>>>,
+}
+
+impl Archive {
+    /// Opens the target; an empty URL is none. Blocks on the disk.
+    ///
+    /// # Errors
+    /// The URL leads nowhere. A bucket that does not answer is no error here.
+    pub(crate) fn open(url: &str) -> Result<Self, TargetError> {
+        let target = if url.is_empty() { None } else { Some(Target::create(url)?) };
+        Ok(Archive { target, ..Archive::default() })
+    }
+
+    pub(crate) fn problem(&self) -> Option<BackupProblem> {
+        let detail = self.failures.lock().iter().find_map(std::sync::Weak::upgrade)?.to_string();
+        Some(BackupProblem {
+            kind: Kind::Archive.into(),
+            namespace: "*".to_owned(),
+            subject: String::new(),
+            detail,
+        })
+    }
+
+    fn failed(&self, error: String) -> Arc<String> {
+        let (error, mut failures) = (Arc::new(error), self.failures.lock());
+        failures.retain(|failure| failure.strong_count() > 0);
+        failures.push(Arc::downgrade(&error));
+        error
+    }
+
+    /// On the meta leader, starts the archive unless it has begun. An earlier checkpoint could not be replayed.
+    pub(super) async fn begin(&self) {
+        const WITHIN: Duration = Duration::from_secs(5);
+        let deadline = Instant::now() + WITHIN;
+        while self.target.is_some() && self.index(META_GROUP).is_none() {
+            if Instant::now() >= deadline {
+                tracing::warn!("the archive does not answer, so this checkpoint may not be replayable");
+                return;
+            }
+            self.leaving.announce();
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    }
+
+    fn index(&self, group: u64) -> Option<u64> {
+        self.known.lock().get(&group).copied()
+    }
+
+    fn note(&self, group: u64, index: u64) {
+        let mut known = self.known.lock();
+        let at = known.entry(group).or_insert(index);
+        *at = index.max(*at);
+    }
+
+    /// How far the groups are, for other nodes.
+    pub(crate) fn marks(&self) -> Vec<ArchivedGroup> {
+        let known = self.known.lock();
+        let mut marks: Vec<_> =
+            known.iter().map(|(group, index)| ArchivedGroup { group: *group, index: *index }).collect();
+        marks.sort_by_key(|mark| mark.group);
+        marks
+    }
+
+    /// Takes in what another node of the cluster knows. Of a group that is gone only who has a replica (`held`) is to hear: the others
+    /// would remind each other of it for ever.
+    fn hear(&self, marks: &[ArchivedGroup], state: &MetaState, held: &HashSet<u64>) {
+        let concerns = |group: u64| held.contains(&group) || !is_gone(state, group);
+        let heard = marks.iter().filter(|mark| concerns(mark.group));
+        heard.for_each(|mark| self.note(mark.group, mark.index));
+    }
+
+    /// Forgets groups that are gone when nobody waits for the end of their log any more, here or elsewhere.
+    fn forget_gone(&self, state: &MetaState, held: &HashSet<u64>, may_be_elsewhere: impl Fn(u64) -> bool) {
+        let is_needed =
+            |group: u64| held.contains(&group) || !is_gone(state, group) || may_be_elsewhere(group);
+        self.known.lock().retain(|group, _| is_needed(*group));
+        self.leaving.forget_all_but(held);
+    }
+}
+
+/// Archives the logs of the groups that this node leads.
+#[derive(new)]
+pub struct Archiver {
+    config: Arc<ServerConfig>,
+    replicas: Arc<Replicas>,
+    archive: Arc<Archive>,
+    liveness: Arc<Liveness>,
+    identity: Arc<IdentityStore>,
+    view: Arc<MetaView>,
+    retention: Arc<ArchiveRetention>,
+}
+
+impl Archiver {
+    /// Runs until `stop`; ends at once when nothing is archived.
+    pub async fn run(self: Arc<Self>, stop: CancellationToken) {
+        let Some(target) = self.archive.target.clone() else { return };
+        let pace = Pace::of(&self.config);
+        // By group that is followed here: how far its archive is, since it has been behind.
+        let mut behind: HashMap<u64, (Option<u64>, Instant)> = HashMap::new();
+        let mut turns: HashMap<u64, GroupTurns> = HashMap::new();
+        loop {
+            tokio::select! {
+                () = stop.cancelled() => return,
+                () = tokio::time::sleep(pace.interval) => {}
+                () = self.archive.leaving.has_news() => {}
+            }
+            self.hold_logs();
+            self.forget_gone_groups();
+            // Only a leader with a lease can state that its archive is complete up to now.
+            futures_util::future::join_all(self.replicas.shards().iter().map(|replica| replica.raft.lease()))
+                .await;
+            let (cluster, mut led) = (self.identity.cluster_id(), self.groups());
+            let was_behind = std::mem::take(&mut behind);
+            led.retain(|led| {
+                let archived = self.archive.index(led.group);
+                if led.leads() || !led.is_archived() || archived >= Some(led.applied) {
+                    return led.leads();
+                }
+                let known = was_behind.get(&led.group).filter(|(index, _)| *index == archived);
+                let (_, since) =
+                    *behind.entry(led.group).or_insert(known.copied().unwrap_or((archived, Instant::now())));
+                since.elapsed() >= pace.help_after
+            });
+            let begun = led.into_iter().map(|led| {
+                let known = turns.remove(&led.group);
+                let group = known.unwrap_or_else(|| GroupTurns::new(&target, &cluster, led.group, pace));
+                (group, led)
+            });
+            // Of groups that others lead now nothing is remembered.
+            let begun: Vec<_> = begun.collect();
+            turns.clear();
+            let archive = &self.archive;
+            let take = |(mut group, led): (GroupTurns, Led)| async move {
+                group.take(archive, &led).await;
+                (led.group, group)
+            };
+            let taken = stream::iter(begun).map(take).buffer_unordered(GROUPS_AT_ONCE).collect::<Vec<_>>();
+            tokio::select! {
+                () = stop.cancelled() => return,
+                (taken, ()) = join(taken, self.retention.look_up_left(&target)) => turns.extend(taken),
+            }
+            self.measure_archive();
+        }
+    }
+
+    /// Takes in how far the archive is, as another node of the cluster knows it.
+    pub(crate) fn hear_archived(&self, marks: &[ArchivedGroup]) {
+        if self.archive.target.is_some() {
+            self.archive.hear(marks, &self.view.meta_state(), &self.held_groups());
+        }
+    }
+
+    fn forget_gone_groups(&self) {
+        let state = self.view.meta_state();
+        let may_be_elsewhere = |group| self.liveness.may_be_elsewhere(&state, group);
+        self.archive.forget_gone(&state, &self.held_groups(), may_be_elsewhere);
+    }
+
+    /// The groups of the replicas on this node's list.
+    fn held_groups(&self) -> HashSet<u64> {
+        self.identity.listed().iter().map(|held| held.group).collect()
+    }
+
+    /// Tells every replica here which part of its log is no longer needed for the archive.
+    fn hold_logs(&self) {
+        for replica in self.replicas.shards() {
+            // In this order: no cut is among what was applied by then.
+            let applied = replica.machine.applied().map_or(0, |position| position.index);
+            let was_cut = replica.machine.remembered_above().is_some();
+            let archived = self.archive.index(replica.listed.group).unwrap_or(0);
+            replica.raft.archived_to(if was_cut { archived } else { applied });
+        }
+        if let Some(meta) = self.replicas.meta() {
+            meta.raft.archived_to(self.archive.index(META_GROUP).unwrap_or(0));
+        }
+    }
+
+    /// The groups that run on this node.
+    fn groups(&self) -> Vec<Led> {
+        let shards = self.replicas.shards();
+        let shards = shards.iter().map(|replica| Led::shard(replica, &self.view));
+        shards.chain(self.replicas.meta().map(|meta| Led::meta(&meta))).collect()
+    }
+
+    fn measure_archive(&self) {
+        let lag = |led: &Led| led.raft.log().bytes_since(self.archive.index(led.group).unwrap_or(0));
+        let lag: u64 = self.groups().iter().filter(|led| led.leads()).map(lag).sum();
+        metrics::gauge!(metric::ARCHIVE_LAG_BYTES).set(lag as f64);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use evershard_proto::v1::GroupPlacement;
+
+    use super::*;
+
+    #[test]
+    fn a_group_that_is_gone_is_known_until_nobody_has_a_replica() {
+        const GONE: u64 = 2;
+        const SERVES: u64 = 3;
+        let serves = GroupPlacement { group: SERVES, ..GroupPlacement::default() };
+        let state = MetaState { groups: vec![serves], next_group: 4, ..MetaState::default() };
+        let marks = [META_GROUP, GONE, SERVES].map(|group| ArchivedGroup { group, index: 9 });
+        let (archive, held, none) = (Archive::default(), HashSet::from([GONE]), HashSet::new());
+        let known = || archive.marks().iter().map(|mark| mark.group).collect::<Vec<_>>();
+
+        archive.hear(&marks, &state, &held);
+        archive.forget_gone(&state, &held, |_| false);
+        assert_eq!(known(), [META_GROUP, GONE, SERVES], "its replica waits here");
+        archive.forget_gone(&state, &none, |group| group == GONE);
+        assert_eq!(known(), [META_GROUP, GONE, SERVES], "another node is to hear of it");
+        archive.forget_gone(&state, &none, |_| false);
+        assert_eq!(known(), [META_GROUP, SERVES]);
+        // A node that did not forget it yet tells of it.
+        archive.hear(&marks, &state, &none);
+        assert_eq!(known(), [META_GROUP, SERVES]);
+    }
+}

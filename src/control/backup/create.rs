@@ -1,0 +1,247 @@
+//! Creating a checkpoint, on the meta group's leader.
+//!
+//! It walks: the target opened, marked as being written to, the checkpoint before found -> a replica of each shard asked to write its
+//! part, a follower where possible; each says that it waits -> all shards cut while all jobs are held (`cutting`) -> parts come in ->
+//! the manifest, the mark goes.
+//!
+//! Invariants:
+//! - the shards' states belong together, in every mode (design 8): `cutting`;
+//! - the manifest is written last: whatever fails before it, there is no checkpoint, and the one before stays the latest;
+//! - the mark is there before anybody looks at what the target has, and until the manifest is: no prune takes away what is built upon.
+//!
+//! Not here: parts (`part_writer`, `crate::shard::checkpoint`), what a manifest is (`evershard-checkpoint`).
+
+use std::sync::Arc;
+use std::time::{Duration, Instant, SystemTime};
+
+use derive_new::new;
+use evershard_checkpoint::manifest::Content;
+use evershard_checkpoint::name::CheckpointName;
+use evershard_checkpoint::target::Target;
+use evershard_proto::namespace::Scope;
+use evershard_proto::shard_command::CLUSTER_VERSION_CUTS;
+use evershard_proto::v1::create_checkpoint_event::Event;
+use evershard_proto::v1::{
+    CheckpointCut, CheckpointDone, CheckpointHeld, CheckpointProgress, CreateCheckpointEvent,
+    CreateCheckpointRequest, ErrorKind, GroupPlacement, MetaState, ReplicaPlacement,
+};
+use futures_util::future::try_join_all;
+use tokio::sync::mpsc;
+
+use super::Archive;
+use super::lineage::split_of;
+use super::target::{create_target, target_error};
+use crate::config::ServerConfig;
+use crate::error::RequestError;
+use crate::meta::state::find_group;
+use crate::node::group::VersionGate;
+use crate::node::replica::{IdentityStore, MetaView};
+use crate::telemetry::metric_definitions as metric;
+use cutting::{Cutter, Moment, shard_cuts};
+use writer::Writer;
+
+mod chains;
+pub(super) mod content;
+pub(super) mod cutting;
+mod writer;
+
+/// For every node to say that it knows what a cut is.
+const RAISE_WITHIN: Duration = Duration::from_secs(20);
+/// How often a checkpoint starts over because a split or a move removed a replica that was writing.
+const RESTARTS_MAX: u32 = 3;
+
+/// Where the events go.
+pub(crate) type Events = mpsc::Sender<Result<CreateCheckpointEvent, tonic::Status>>;
+
+async fn tell(events: &Events, event: Event) -> Result<(), RequestError> {
+    let sent = events.send(Ok(CreateCheckpointEvent { event: Some(event) })).await;
+    sent.map_err(|_| RequestError::new(ErrorKind::Withdrawn, "checkpoint cancelled: the client disconnected"))
+}
+
+/// Coordinates checkpoints.
+#[derive(new)]
+pub struct Checkpointer {
+    config: Arc<ServerConfig>,
+    identity: Arc<IdentityStore>,
+    view: Arc<MetaView>,
+    versions: Arc<VersionGate>,
+    cutter: Arc<Cutter>,
+    archive: Arc<Archive>,
+}
+
+impl Checkpointer {
+    /// Creates a checkpoint of a scope of the cluster that this node leads.
+    ///
+    /// # Errors
+    /// NOT_LEADER elsewhere; INVALID for a name or a target; CONFLICT when there is one of this name; UNAVAILABLE when workers, shards
+    /// or the target do not answer. There is no checkpoint then.
+    pub(crate) async fn create_checkpoint_here(
+        &self,
+        scope: &Scope,
+        request: CreateCheckpointRequest,
+        events: &Events,
+    ) -> Result<(), RequestError> {
+        self.view.leading_meta()?;
+        let name = request.name.clone();
+        let request = CreateCheckpointRequest { url: scope.location(&request.url), ..request };
+        let created = self.create_checkpoint_of(scope, request, events).await;
+        match &created {
+            Ok(()) => {
+                let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+                metrics::gauge!(metric::LAST_CHECKPOINT_TIMESTAMP_SECONDS).set(now);
+                tracing::info!(name, "checkpoint created");
+            }
+            Err(error) => tracing::warn!(name, %error, "checkpoint aborted"),
+        }
+        created
+    }
+
+    async fn create_checkpoint_of(
+        &self,
+        scope: &Scope,
+        request: CreateCheckpointRequest,
+        events: &Events,
+    ) -> Result<(), RequestError> {
+        let name: CheckpointName = request
+            .name
+            .parse()
+            .map_err(|error| RequestError::new(ErrorKind::Invalid, format!("{error}")))?;
+        self.versions.require_cluster_version(CLUSTER_VERSION_CUTS, Instant::now() + RAISE_WITHIN).await?;
+        let target = create_target(&self.config, &request.url).await?;
+        // Dropped on whatever way, it takes its mark away.
+        let writing = target.begin_kept(&name).await.map_err(|error| target_error(&error))?;
+        self.archive.begin().await;
+        let before = if request.base { None } else { self.checkpoint_before(&target).await? };
+        let (moment, parts) = self.cut_and_write(scope, &request, before.as_ref(), events).await?;
+        let (wait_ms, hold_ms) = (moment.times.wait_ms, moment.times.hold_ms);
+        let content = content::content_of(&moment, (name, request), parts, before.as_ref())?;
+        fail::fail_point!("checkpoint::written");
+        writing.finish(&content).await.map_err(|error| target_error(&error))?;
+        fail::fail_point!("checkpoint::finished");
+        let done = CheckpointDone {
+            name: content.name.to_string(),
+            bytes_total: content.bytes_total,
+            bytes_added: content.bytes_added,
+            hold_ms,
+            wait_ms,
+            shards: shard_cuts(&moment.cuts),
+            parent: content.parent.map_or(String::new(), |parent| parent.to_string()),
+        };
+        tell(events, Event::Done(done)).await
+    }
+
+    async fn cut_and_write(
+        &self,
+        scope: &Scope,
+        request: &CreateCheckpointRequest,
+        before: Option<&Content>,
+        events: &Events,
+    ) -> Result<(Moment, Vec<evershard_proto::v1::PartDone>), RequestError> {
+        let mut restarts = 0;
+        loop {
+            let mut moment = self.cutter.cut_at_one_moment(scope, request, before).await?;
+            let (wait_ms, hold_ms) = (moment.times.wait_ms, moment.times.hold_ms);
+            tell(events, Event::Held(CheckpointHeld { wait_ms })).await?;
+            tell(events, Event::Cut(CheckpointCut { hold_ms, shards: shard_cuts(&moment.cuts) })).await?;
+            let error = match self.collect_parts(&mut moment.writers, events).await {
+                Ok(parts) => return Ok((moment, parts)),
+                Err(error) => error,
+            };
+            let Some(shard) = self.overtaken_shard(&moment, &error) else { return Err(error) };
+            if restarts == RESTARTS_MAX {
+                let what = format!("shard {shard} was split or moved while its rows were written: try again");
+                return Err(RequestError::new(ErrorKind::Unavailable, what).retry_soon());
+            }
+            restarts += 1;
+            tracing::info!(name = request.name, shard, "checkpoint restarts: a shard was split or moved");
+        }
+    }
+
+    /// The shard of a failed part, if a split or a move has removed the replica that was writing it.
+    fn overtaken_shard(&self, moment: &Moment, error: &RequestError) -> Option<u32> {
+        let (state, group) = (self.view.meta_state(), error.0.group);
+        let cut = moment.cuts.iter().find(|cut| cut.placement.group == group)?;
+        let has_moved = find_group(&state, group)
+            .is_some_and(|now| now.replicas.iter().all(|replica| replica.node != cut.node));
+        (has_moved || split_of(&state, group).is_some()).then_some(cut.placement.shard)
+    }
+
+    /// The newest checkpoint of this cluster at the target. One that cannot be read, or lacks a file, is not built upon: it says so in the log.
+    async fn checkpoint_before(&self, target: &Target) -> Result<Option<Content>, RequestError> {
+        let mut listed = target.list().await.map_err(|error| target_error(&error))?;
+        listed.sort_by_key(|listed| std::cmp::Reverse(listed.created_ms));
+        let cluster = self.identity.cluster_id();
+        for listed in listed {
+            let intact = match target.get_manifest(&listed.name).await {
+                Ok(content) if content.cluster != cluster => continue,
+                Ok(content) => target.look_at_all(&content).await.map(|()| content),
+                Err(error) => Err(error),
+            };
+            match intact {
+                Ok(content) => return Ok(Some(content)),
+                Err(error) if error.is_of_the_store() => return Err(target_error(&error)),
+                Err(error) => {
+                    tracing::warn!(%error, "no usable previous checkpoint; writing a full one");
+                    return Ok(None);
+                }
+            }
+        }
+        Ok(None)
+    }
+
+    async fn collect_parts(
+        &self,
+        writers: &mut [Writer],
+        events: &Events,
+    ) -> Result<Vec<evershard_proto::v1::PartDone>, RequestError> {
+        let shards = u32::try_from(writers.len()).unwrap_or(u32::MAX);
+        let progress = parking_lot::Mutex::new(vec![(0, 0, false); writers.len()]);
+        let told = |number: usize, rows: u64, bytes: u64, is_done: bool| {
+            let mut all = progress.lock();
+            all[number] = (rows.max(all[number].0), bytes.max(all[number].1), is_done);
+            let shards_done = u32::try_from(all.iter().filter(|part| part.2).count()).unwrap_or(u32::MAX);
+            let rows = all.iter().map(|part| part.0).sum();
+            let bytes = all.iter().map(|part| part.1).sum();
+            CheckpointProgress { rows, bytes, shards_done, shards }
+        };
+        let parts = writers.iter_mut().enumerate().map(|(number, writer)| {
+            let told = &told;
+            async move {
+                let tell = |progress| {
+                    // Who does not take them in time does without.
+                    let _ =
+                        events.try_send(Ok(CreateCheckpointEvent { event: Some(Event::Progress(progress)) }));
+                };
+                let part = writer.part(|rows, bytes| tell(told(number, rows, bytes, false))).await?;
+                tell(told(number, 0, 0, true));
+                Ok::<_, RequestError>(part)
+            }
+        });
+        tokio::select! {
+            parts = try_join_all(parts) => parts,
+            () = events.closed() => {
+                Err(RequestError::new(ErrorKind::Withdrawn, "checkpoint cancelled: the client disconnected"))
+            }
+        }
+    }
+}
+
+/// The nodes that hold a replica of a group, in the order in which they are asked to write: followers that stay, the
+/// leader, and last the two ends of a move.
+fn writers_of(state: &MetaState, group: &GroupPlacement, leader: Option<u64>) -> Vec<(u64, String)> {
+    let is_moving = |placed: &ReplicaPlacement| {
+        placed.replaces != 0
+            || placed.leaving
+            || group.replicas.iter().any(|new| new.replaces == placed.replica)
+    };
+    let rank = |placed: &ReplicaPlacement| (is_moving(placed), Some(placed.node) == leader);
+    let mut replicas: Vec<_> = group.replicas.iter().filter(|replica| replica.created).collect();
+    replicas.sort_by_key(|placed| rank(placed));
+    // Shards spread over the nodes.
+    let followers = replicas.iter().filter(|placed| rank(placed) == (false, false)).count();
+    if followers > 1 {
+        replicas[..followers].rotate_left(group.shard as usize % followers);
+    }
+    let nodes = replicas.iter().filter_map(|placed| state.nodes.iter().find(|node| node.id == placed.node));
+    nodes.map(|node| (node.id, node.address.clone())).collect()
+}

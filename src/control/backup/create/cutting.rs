@@ -1,0 +1,327 @@
+//! Cutting all shards at one moment: writers asked, all jobs held, a cut proposed to every shard, and jobs let go.
+//!
+//! Invariants:
+//! - jobs are held from before the first cut is proposed until the last is committed, and a quorum confirms after that that this node
+//!   leads still, in the term in which it began to hold: what holds them is the leader's memory (`holds`);
+//! - a moment in which a worker came, went or went on all the same, or in which a table was filled, is thrown away, and another is
+//!   looked for: what was cut in it may not belong together. So is one in which another node led the meta group;
+//! - nothing builds upon a cut from before an unsafe recovery: what comes after it may have the numbers of entries that were lost;
+//! - workers are held for what must be done while they are, and for nothing else: a replica that writes hears later that its cut is
+//!   committed (a follower with the next message of its leader), and is waited for when workers train again.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use derive_new::new;
+use evershard_checkpoint::manifest::{Content, ShardEntry};
+use evershard_proto::namespace::Scope;
+use evershard_proto::shard_command::{CLUSTER_VERSION_NAMESPACES, ShardCommand};
+use evershard_proto::v1::{
+    CreateCheckpointRequest, ErrorKind, GroupPlacement, MetaState, ShardCut, WritePartRequest,
+};
+use evershard_storage::mutants::Mutant;
+use futures_util::future::try_join_all;
+
+use super::chains::Chains;
+use super::content::Times;
+use super::writer::Writer;
+use crate::control::backup::lineage::{is_splitting, split_of};
+use crate::control::job::{HoldWaiter, Holds, places};
+use crate::error::RequestError;
+use crate::meta::namespaces;
+use crate::meta::state::{find_group, serving};
+use crate::node::group::Proposer;
+use crate::node::peer::{PeerClients, RecoveryEpoch};
+use crate::node::replica::MetaView;
+use crate::shard::checkpoint::builds_upon;
+
+/// For workers to end their step, when nobody says.
+const HOLD_WITHIN: Duration = Duration::from_secs(60);
+/// For the shards to commit their cuts, while workers are held; and then for the replicas that write to apply them.
+const CUT_WITHIN: Duration = Duration::from_secs(10);
+/// For this node to lead the meta group again. When another keeps it, that one is to be asked, and whoever waits here is to know.
+const LED_AGAIN_WITHIN: Duration = Duration::from_secs(20);
+/// Between two moments: workers that start come one after another.
+const LOOK_AGAIN: Duration = Duration::from_millis(250);
+
+const SPLIT: &str = "a shard was being split or moved";
+const ANOTHER: &str = "another checkpoint was being cut";
+/// Whoever led in between knew of no hold, and told workers to go on.
+const LED_ELSEWHERE: &str = "another node led the meta group meanwhile";
+
+/// A shard, cut.
+pub(super) struct Cut {
+    pub(super) placement: GroupPlacement,
+    /// The cut that the part builds upon.
+    pub(super) above: Option<u64>,
+    pub(super) index: u64,
+    pub(super) node: u64,
+}
+
+/// All shards, cut at one moment.
+pub(super) struct Moment {
+    /// The scope's view of the meta group's state then.
+    pub(super) state: Arc<MetaState>,
+    /// Of which recovery epoch all of it is.
+    pub(super) recovery_epoch: u64,
+    pub(super) cuts: Vec<Cut>,
+    pub(super) writers: Vec<Writer>,
+    pub(super) times: Times,
+}
+
+/// Why there was no moment.
+enum Missed {
+    /// The cluster changed: another moment will do.
+    Changed(&'static str),
+    /// A shard no longer remembers what was removed since the checkpoint before: a base will do.
+    Forgotten,
+    Failed(RequestError),
+}
+
+impl From<RequestError> for Missed {
+    fn from(error: RequestError) -> Self {
+        Missed::Failed(error)
+    }
+}
+
+fn is_restoring(state: &MetaState) -> bool {
+    state.tables.iter().any(|table| table.restoring > 0)
+}
+
+fn millis(duration: Duration) -> f64 {
+    duration.as_secs_f64() * 1e3
+}
+
+/// Cuts all shards at one moment.
+#[derive(new)]
+pub struct Cutter {
+    peers: Arc<PeerClients>,
+    recovery: RecoveryEpoch,
+    holds: Holds,
+    view: Arc<MetaView>,
+    proposer: Arc<Proposer>,
+    hold_waiter: Arc<HoldWaiter>,
+    #[new(default)]
+    chains: Chains,
+}
+
+impl Cutter {
+    /// Cuts all shards at a moment at which every job stands between two steps, looking for one for as long as the request lets it.
+    ///
+    /// # Errors
+    /// UNAVAILABLE when no such moment came in time, or when shards do not answer; NOT_LEADER when another node goes on leading the meta
+    /// group; what [`Writer::begin`] says.
+    pub(super) async fn cut_at_one_moment(
+        &self,
+        scope: &Scope,
+        request: &CreateCheckpointRequest,
+        mut before: Option<&Content>,
+    ) -> Result<Moment, RequestError> {
+        let within = match request.hold_within_ms {
+            0 => HOLD_WITHIN,
+            millis => Duration::from_millis(millis.into()),
+        };
+        let asked_at = Instant::now();
+        let deadline = asked_at + within;
+        loop {
+            let placed = self.view.meta_state();
+            let changed = match self.look_for_a_moment(scope, request, before, asked_at, within).await {
+                Ok(moment) => return Ok(moment),
+                Err(Missed::Failed(error)) if self.is_due_to_placement(&placed, &error) => SPLIT,
+                Err(Missed::Failed(error)) => return Err(error),
+                Err(Missed::Changed(what)) => what,
+                Err(Missed::Forgotten) => {
+                    before = None;
+                    self.chains.forget();
+                    "a shard no longer tracks all changes since the previous checkpoint"
+                }
+            };
+            if Instant::now() + LOOK_AGAIN >= deadline {
+                let what = format!(
+                    "cannot take a consistent cut of all shards within {within:?}: {changed}; try again"
+                );
+                return Err(RequestError::new(ErrorKind::Unavailable, what).retry_soon());
+            }
+            tracing::info!(name = request.name, changed, "retrying the checkpoint's cut");
+            tokio::time::sleep(LOOK_AGAIN).await;
+            self.lead_again(deadline.min(Instant::now() + LED_AGAIN_WITHIN)).await?;
+        }
+    }
+
+    /// A group refuses cuts while a split has frozen it, and is removed afterwards. A move removes a replica that may have
+    /// agreed to write since `before`.
+    fn is_due_to_placement(&self, before: &MetaState, error: &RequestError) -> bool {
+        let (state, group) = (self.view.meta_state(), error.0.group);
+        let has_moved = find_group(before, group) != find_group(&state, group);
+        matches!(error.kind(), ErrorKind::Unavailable | ErrorKind::UnknownGroup)
+            && (has_moved || is_splitting(&state, group) || split_of(&state, group).is_some())
+    }
+
+    /// Waits until this node leads the meta group, as it did before.
+    async fn lead_again(&self, deadline: Instant) -> Result<(), RequestError> {
+        loop {
+            match self.view.leading_meta() {
+                Ok(_) => return Ok(()),
+                Err(error) if Instant::now() + LOOK_AGAIN >= deadline => return Err(error),
+                Err(_) => tokio::time::sleep(LOOK_AGAIN).await,
+            }
+        }
+    }
+
+    async fn look_for_a_moment(
+        &self,
+        scope: &Scope,
+        request: &CreateCheckpointRequest,
+        before: Option<&Content>,
+        asked_at: Instant,
+        within: Duration,
+    ) -> Result<Moment, Missed> {
+        if self.holds.is_held(scope) {
+            // No replica need be asked for nothing.
+            return Err(Missed::Changed(ANOTHER));
+        }
+        let state = Arc::new(namespaces::view(&self.view.meta_state(), scope));
+        if state.restore.as_ref().is_some_and(|restore| restore.committed) || is_restoring(&state) {
+            // It may take hours.
+            let what = "a checkpoint is being restored: try again";
+            return Err(RequestError::new(ErrorKind::Unavailable, what).retry_soon().into());
+        }
+        let wanted: Vec<&GroupPlacement> = serving(&state).collect();
+        let checkpoint = (uuid::Uuid::new_v4().as_u128() as u64).max(1);
+        let recovery_epoch = self.recovery.get();
+        let before = before.filter(|before| before.recovery_epoch == recovery_epoch);
+        // Older builds write all tables, and build upon what the entry says.
+        let chained = Some(scope).filter(|_| state.cluster_version >= CLUSTER_VERSION_NAMESPACES);
+        let asked = wanted.iter().map(|group| {
+            let ask = WritePartRequest {
+                cluster_id: state.cluster_id.clone(),
+                group: group.group,
+                checkpoint,
+                url: request.url.clone(),
+                name: request.name.clone(),
+                namespace: chained.map(Scope::to_string).unwrap_or_default(),
+                above: builds_upon(shard_before(before, group), group.group, Some(0)).unwrap_or(0),
+            };
+            Writer::begin(&self.view, &self.peers, &state, group, ask)
+        });
+        let mut writers = try_join_all(asked).await?;
+
+        let term = self.view.leading_meta().map_err(|_| Missed::Changed(LED_ELSEWHERE))?;
+
+        let held = self.holds.begin(scope, &request.name).ok_or(Missed::Changed(ANOTHER))?;
+        // Workers have all of their time, however long replicas took to open the target.
+        let held_state =
+            self.hold_waiter.wait_until_held(&held, Instant::now() + within).await.map_err(|missing| {
+                if self.view.leading_meta().ok() != Some(term) {
+                    return Missed::Changed(LED_ELSEWHERE);
+                }
+                let what = format!("timed out pausing the jobs for the checkpoint: {missing}");
+                Missed::Failed(RequestError::new(ErrorKind::Unavailable, what))
+            })?;
+        let held_state = namespaces::view(&held_state, scope);
+        fail::fail_point!("checkpoint::held");
+        if wanted.iter().any(|group| split_of(&held_state, group.group).is_some()) {
+            // Workers would stay paused until the cut of a removed group times out.
+            return Err(Missed::Changed(SPLIT));
+        }
+        let arrived_at = Instant::now();
+        let held_at = places(&held_state);
+        let cut_deadline = arrived_at + CUT_WITHIN;
+        let cut = self.cut_all(chained, &wanted, &writers, checkpoint, before, cut_deadline).await;
+        let mut cuts = cut.map_err(|error| match error.kind() {
+            // The replica that writes had not applied somebody else's base when it was asked.
+            ErrorKind::Conflict if !Mutant::ForgottenIsFatal.is_on() => Missed::Forgotten,
+            _ => Missed::Failed(error),
+        })?;
+        let committed_at = Instant::now();
+        fail::fail_point!("checkpoint::cut");
+        self.view.confirm_meta_state().await.map_err(|_| Missed::Changed(LED_ELSEWHERE))?;
+        if self.view.leading_meta().ok() != Some(term) && !Mutant::HoldOutlivesLeader.is_on() {
+            return Err(Missed::Changed(LED_ELSEWHERE));
+        }
+        if self.recovery.get() != recovery_epoch {
+            return Err(Missed::Changed("replicas were fenced by an unsafe recovery"));
+        }
+        let state = Arc::new(namespaces::view(&self.view.meta_state(), scope));
+        let is_same = serving(&state).map(|group| group.group).eq(wanted.iter().map(|group| group.group));
+        // A table that came meanwhile may be cut half filled.
+        let came = is_restoring(&held_state)
+            || state.tables.iter().any(|table| table.number >= held_state.next_table);
+        if !is_same || came || is_restoring(&state) {
+            return Err(Missed::Changed(
+                "a checkpoint was restored meanwhile, a shard was split, or a table was created",
+            ));
+        }
+        let now_at = places(&state);
+        let stood_still =
+            if Mutant::JobsOnlyCounted.is_on() { now_at.len() == held_at.len() } else { now_at == held_at };
+        if !stood_still {
+            return Err(Missed::Changed("a worker advanced, joined or left during the cut"));
+        }
+        drop(held);
+        let times = Times { wait_ms: millis(arrived_at - asked_at), hold_ms: millis(arrived_at.elapsed()) };
+        tracing::debug!(
+            hold_ms = times.hold_ms,
+            commit_ms = millis(committed_at - arrived_at),
+            "all shards recorded the checkpoint's cut"
+        );
+
+        // Nobody is held any more: a shard that was long without a leader leaves them as much time.
+        let apply_deadline = Instant::now() + CUT_WITHIN;
+        let indexes = try_join_all(writers.iter_mut().map(|writer| writer.cut_index(apply_deadline))).await?;
+        for (cut, index) in cuts.iter_mut().zip(indexes) {
+            cut.index = index;
+        }
+        self.chains
+            .record(scope, cuts.iter().map(|cut| (cut.placement.group, cut.above.unwrap_or(cut.index))));
+        Ok(Moment { state, recovery_epoch, cuts, writers, times })
+    }
+
+    /// Proposes the cuts, all at once, and answers when the last is committed.
+    async fn cut_all(
+        &self,
+        chained: Option<&Scope>,
+        wanted: &[&GroupPlacement],
+        writers: &[Writer],
+        checkpoint: u64,
+        before: Option<&Content>,
+        deadline: Instant,
+    ) -> Result<Vec<Cut>, RequestError> {
+        let cut = |(group, writer): (&&GroupPlacement, &Writer)| {
+            let placement = GroupPlacement::clone(group);
+            let above = builds_upon(shard_before(before, &placement), placement.group, writer.remembered());
+            let others = chained
+                .and_then(|scope| self.chains.oldest_of_others(scope, placement.group, writer.remembered()?));
+            let command =
+                ShardCommand::Cut { checkpoint, above: above.into_iter().chain(others).min().unwrap_or(0) };
+            let node = writer.node();
+            async move {
+                self.proposer.propose_to_shard(placement.group, &command, deadline).await?;
+                Ok::<_, RequestError>(Cut { placement, above, index: 0, node })
+            }
+        };
+        try_join_all(wanted.iter().zip(writers).map(cut)).await
+    }
+}
+
+/// As the caller hears of them.
+pub(super) fn shard_cuts(cuts: &[Cut]) -> Vec<ShardCut> {
+    let cut = |cut: &Cut| ShardCut {
+        shard: cut.placement.shard,
+        group: cut.placement.group,
+        index: cut.index,
+        node: cut.node,
+        above: cut.above.unwrap_or(0),
+    };
+    cuts.iter().map(cut).collect()
+}
+
+/// The shard's entry in the checkpoint before, if it is of the same group and keys.
+pub(super) fn shard_before<'a>(
+    before: Option<&'a Content>,
+    group: &GroupPlacement,
+) -> Option<&'a ShardEntry> {
+    before?.shards.iter().find(|shard| {
+        (shard.group, shard.first_key, shard.last_key) == (group.group, group.range_start, group.range_end)
+    })
+}

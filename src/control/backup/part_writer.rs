@@ -1,0 +1,166 @@
+//! Writing a shard's part of a checkpoint, on the node that was asked to.
+//!
+//! Invariants:
+//! - whoever asked hears that this replica waits before the cut is proposed, so the cut cannot go by unseen;
+//! - a replica that lags writes nothing: workers would have been held for a cut that it does not come to in time;
+//! - files are put under the mark of whoever asked, who holds it for as long as it listens (`checkpoints`): what is at the target already
+//!   stays there. A part whose asker is gone is given up.
+//!
+//! Not here: the part itself (`crate::shard::checkpoint`), who is asked (`checkpoints`).
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use derive_new::new;
+use evershard_checkpoint::target::Rate;
+use evershard_proto::namespace::Scope;
+use evershard_proto::v1::write_part_event::Event;
+use evershard_proto::v1::{
+    ErrorKind, PartBegun, PartDone, PartProgress, PartReady, PartTable, ReadPointsRequest, WritePartEvent,
+    WritePartRequest,
+};
+use tokio::sync::mpsc;
+
+use super::target::{create_target, target_error};
+use crate::config::ServerConfig;
+use crate::error::RequestError;
+use crate::node::peer::PeerClients;
+use crate::node::replica::{IdentityStore, Replicas, ShardReplica};
+use crate::shard::checkpoint::{Part, PartError, write_part};
+
+/// From the time that the replica is ready until it has applied the cut: workers are waited for meanwhile, for a day if somebody says so.
+/// Whoever asked is gone before, if anything is wrong.
+const CUT_WITHIN: Duration = Duration::from_secs(25 * 60 * 60);
+/// For the leader to say how far the group is, and then for this replica to come there. Whoever asks waits for both.
+const CATCH_UP_WITHIN: Duration = Duration::from_secs(1);
+
+/// Where the events go.
+pub(crate) type PartEvents = mpsc::Sender<Result<WritePartEvent, tonic::Status>>;
+
+async fn tell(events: &PartEvents, event: Event) -> Result<(), RequestError> {
+    let sent = events.send(Ok(WritePartEvent { event: Some(event) })).await;
+    sent.map_err(|_| RequestError::new(ErrorKind::Withdrawn, "the checkpoint's coordinator disconnected"))
+}
+
+/// Writes one shard's part of a checkpoint.
+#[derive(new)]
+pub struct PartWriter {
+    config: Arc<ServerConfig>,
+    replicas: Arc<Replicas>,
+    peers: Arc<PeerClients>,
+    checkpoint_rate: Option<Arc<Rate>>,
+    identity: Arc<IdentityStore>,
+}
+
+impl PartWriter {
+    /// Waits for a cut of the group, and writes the shard's part.
+    ///
+    /// # Errors
+    /// UNKNOWN_GROUP, INVALID for the target, UNAVAILABLE when the replica or the target cannot.
+    pub(crate) async fn write_part_here(
+        &self,
+        request: WritePartRequest,
+        events: &PartEvents,
+    ) -> Result<(), RequestError> {
+        let WritePartRequest { group, checkpoint, url, name, namespace, above, .. } = request;
+        let scope = namespace.parse::<Scope>().ok();
+        let replica = self.replicas.shard(group)?;
+        let unavailable = |what: String| {
+            RequestError::new(ErrorKind::Unavailable, format!("group {group}: {what}")).in_group(group)
+        };
+        if !replica.machine.ready() {
+            return Err(unavailable("the replica still replays its log".into()));
+        }
+        if self.lags(&replica).await? {
+            return Err(unavailable("the replica has yet to catch up with its leader".into()));
+        }
+        let target = create_target(&self.config, &url).await?;
+        let target = match &self.checkpoint_rate {
+            Some(rate) => target.at_rate(Arc::clone(rate)),
+            None => target,
+        };
+        let builds_upon = replica.machine.remembered_above().unwrap_or(0);
+        let mut ticket = match scope {
+            // The coordinator comes to the same decision.
+            Some(_) => replica
+                .machine
+                .await_cut_above(checkpoint, if (1..=above).contains(&builds_upon) { above } else { 0 }),
+            None => replica.machine.await_cut(checkpoint),
+        };
+        let scope = scope.unwrap_or_else(Scope::all);
+        tell(events, Event::Ready(PartReady { builds_upon })).await?;
+        let begun = tokio::select! {
+            begun = tokio::time::timeout(CUT_WITHIN, ticket.begun()) => begun,
+            () = events.closed() => return Ok(()),
+        };
+        let begun = begun
+            .map_err(|_| {
+                unavailable(format!(
+                    "the replica did not reach the cut of checkpoint {name} within {CUT_WITHIN:?}"
+                ))
+            })?
+            .map_err(|reason| unavailable(format!("the replica {reason}")))?;
+        tell(events, Event::Begun(PartBegun { index: begun.index })).await?;
+        let progress = |written: crate::shard::checkpoint::Written| {
+            let progress = PartProgress { rows: written.rows, bytes: written.bytes };
+            // Who does not take them in time does without, and who is gone is noticed below.
+            let _ = events.try_send(Ok(WritePartEvent { event: Some(Event::Progress(progress)) }));
+        };
+        let part = tokio::select! {
+            part = write_part(ticket, begun, &scope, &target, progress) => part,
+            () = events.closed() => return Ok(()),
+        };
+        let part = part.map_err(|error| match error {
+            PartError::Target(error) => target_error(&error),
+            other => unavailable(other.to_string()),
+        })?;
+        fail::fail_point!("part_writer::written");
+        tell(events, Event::Done(done(part)?)).await
+    }
+
+    /// Whether this replica lacks what its group had a while ago: it is being filled, or was away. When nobody can say how far the group is, it
+    /// does not count as late: an election is soon over.
+    async fn lags(&self, replica: &ShardReplica) -> Result<bool, RequestError> {
+        let (group, leadership) = (replica.listed.group, replica.raft.leadership());
+        if leadership.is_self {
+            return Ok(false);
+        }
+        if !replica.raft.votes() || !replica.is_complete() || replica.machine.receives_snapshot() {
+            return Ok(true);
+        }
+        let Some((_, leader)) = leadership.leader else { return Ok(false) };
+        let request = ReadPointsRequest { cluster_id: self.identity.cluster_id(), groups: vec![group] };
+        let mut client = self.peers.node(&leader.address)?;
+        let reply = match tokio::time::timeout(CATCH_UP_WITHIN, client.read_points(request)).await {
+            Ok(Ok(reply)) => reply.into_inner(),
+            Ok(Err(_)) | Err(_) => return Ok(false),
+        };
+        match reply.points.iter().find(|point| point.group == group) {
+            Some(point) => Ok(!replica.raft.wait_applied(point.index, CATCH_UP_WITHIN).await),
+            None => Ok(false),
+        }
+    }
+}
+
+fn done(part: Part) -> Result<PartDone, RequestError> {
+    let json = |encoded: Result<Vec<u8>, serde_json::Error>| {
+        encoded.map_err(|error| {
+            RequestError::new(
+                ErrorKind::Internal,
+                format!("cannot encode the replayed shard as JSON: {error}"),
+            )
+        })
+    };
+    let table = |table: &crate::shard::CutTable| PartTable {
+        table: table.table,
+        rows: table.rows,
+        digest: table.digest.to_u128().to_le_bytes().to_vec().into(),
+    };
+    Ok(PartDone {
+        link: json(serde_json::to_vec(&part.link))?.into(),
+        state: json(serde_json::to_vec(&part.state))?.into(),
+        bytes_added: part.bytes_added,
+        tables: part.tables.iter().map(table).collect(),
+        term: part.term,
+    })
+}

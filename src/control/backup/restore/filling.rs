@@ -1,0 +1,181 @@
+//! Filling the groups that a restore has made: each one's leader is asked to, and asked again, or another one, when it fails.
+//!
+//! Not here: what the leader does (`part_loader`).
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use derive_new::new;
+use evershard_checkpoint::target::stall_limit;
+use evershard_proto::v1::load_part_event::Event as PartEvent;
+use evershard_proto::v1::restore_checkpoint_event::Event;
+use evershard_proto::v1::{
+    ErrorKind, GroupPlacement, LoadDone, LoadPartEvent, LoadPartRequest, MetaRestore, PartTable,
+    RestoreCheckpointEvent, RestoreCheckpointRequest, RestoreProgress,
+};
+use futures_util::future::join_all;
+use futures_util::{StreamExt, TryStreamExt, stream};
+use parking_lot::Mutex;
+
+use super::RestoreEvents;
+use super::plan::Plan;
+use crate::error::RequestError;
+use crate::node::peer::PeerClients;
+use crate::node::replica::{IdentityStore, MetaView};
+
+/// Groups that are filled at once: each reads a few files at a time.
+const FILLED_AT_ONCE: usize = 4;
+const ANSWER_WITHIN: Duration = Duration::from_secs(2);
+/// Between two tries.
+const PAUSE: Duration = Duration::from_millis(200);
+/// A group of which nothing is heard for so long is given up.
+const SILENT_MAX: Duration = Duration::from_secs(60);
+
+/// Rows and bytes of each group so far, and whether it is done.
+type Progress = Mutex<Vec<(u64, u64, bool)>>;
+
+fn summed(progress: &Progress) -> RestoreProgress {
+    let all = progress.lock();
+    let count = |number: usize| u32::try_from(number).unwrap_or(u32::MAX);
+    RestoreProgress {
+        rows: all.iter().map(|group| group.0).sum(),
+        bytes: all.iter().map(|group| group.1).sum(),
+        shards_done: count(all.iter().filter(|group| group.2).count()),
+        shards: count(all.len()),
+    }
+}
+
+/// Has the leaders of new groups load their rows.
+#[derive(new)]
+pub struct Filler {
+    peers: Arc<PeerClients>,
+    identity: Arc<IdentityStore>,
+    view: Arc<MetaView>,
+}
+
+impl Filler {
+    /// The nodes that answer right now. One that died a moment ago still counts as heard of.
+    pub(super) async fn answering_nodes(&self) -> Vec<u64> {
+        let state = self.view.meta_state();
+        let asked = state.nodes.iter().map(|node| async {
+            let status = self.peers.status_of(&node.address, ANSWER_WITHIN).await.ok()?;
+            (status.node == node.id).then_some(node.id)
+        });
+        join_all(asked).await.into_iter().flatten().collect()
+    }
+
+    /// Fills the groups, and answers what was found in them then.
+    pub(super) async fn fill(
+        &self,
+        plan: &Plan,
+        request: &RestoreCheckpointRequest,
+        (groups, restore): (&[GroupPlacement], &MetaRestore),
+        events: &RestoreEvents,
+    ) -> Result<Vec<PartTable>, RequestError> {
+        let progress: Progress = Mutex::new(vec![(0, 0, false); groups.len()]);
+        let (state, progress) = (plan.loaded_state(restore), &progress);
+        let tables = restore.begun.as_ref().map_or(Vec::new(), |begun| begun.tables.clone());
+        let ask = |group: u64| LoadPartRequest {
+            cluster_id: self.identity.cluster_id(),
+            group,
+            url: request.url.clone(),
+            name: request.name.clone(),
+            created_ms: plan.content.created_ms,
+            state: Some(state.clone()),
+            tables: tables.clone(),
+        };
+        let filled = groups.iter().enumerate().map(|(number, group)| {
+            let ask = ask(group.group);
+            async move {
+                let tell = |rows: u64, bytes: u64, is_done: bool| {
+                    {
+                        let known = &mut progress.lock()[number];
+                        *known = (rows.max(known.0), bytes.max(known.1), is_done);
+                    }
+                    // Who does not take them in time does without.
+                    let event = Some(Event::Progress(summed(progress)));
+                    let _ = events.try_send(Ok(RestoreCheckpointEvent { event }));
+                };
+                let done = self.fill_one(ask, &tell).await?;
+                tell(0, 0, true);
+                Ok::<_, RequestError>(done.tables)
+            }
+        });
+        let filled: Vec<_> = filled.collect();
+        let filled: Vec<Vec<PartTable>> =
+            stream::iter(filled).buffer_unordered(FILLED_AT_ONCE).try_collect().await?;
+        Ok(filled.into_iter().flatten().collect())
+    }
+
+    /// Has a group filled by whoever leads it, and hears what is in it then.
+    pub(super) async fn fill_one(
+        &self,
+        ask: LoadPartRequest,
+        tell: &(dyn Fn(u64, u64, bool) + Sync),
+    ) -> Result<LoadDone, RequestError> {
+        let group = ask.group;
+        let heard_at = Mutex::new(Instant::now());
+        let (mut hint, mut turn): (Option<String>, usize) = (None, 0);
+        loop {
+            let others = self.view.addresses_of_group(group);
+            let address = hint.take().or_else(|| others.get(turn % others.len().max(1)).cloned());
+            turn += 1;
+            let address = address.ok_or_else(|| RequestError::not_leader(group, None))?;
+            let heard = |rows, bytes| {
+                *heard_at.lock() = Instant::now();
+                tell(rows, bytes, false);
+            };
+            let error = match self.ask_to_fill(&address, ask.clone(), &heard).await {
+                Ok(done) => return Ok(done),
+                Err(error) => error,
+            };
+            let passes = matches!(
+                error.kind(),
+                ErrorKind::NotLeader
+                    | ErrorKind::UnknownGroup
+                    | ErrorKind::Unavailable
+                    | ErrorKind::Exhausted
+            );
+            if !passes || heard_at.lock().elapsed() > SILENT_MAX {
+                return Err(RequestError::new(
+                    error.kind(),
+                    format!("cannot load the checkpoint into group {group}: {error}"),
+                )
+                .in_group(group));
+            }
+            tracing::debug!(group, address, %error, "cannot load the checkpoint into a group; retrying");
+            hint = Some(error.0.leader_address).filter(|address| !address.is_empty());
+            tokio::time::sleep(PAUSE).await;
+        }
+    }
+
+    async fn ask_to_fill(
+        &self,
+        address: &str,
+        ask: LoadPartRequest,
+        heard: &(dyn Fn(u64, u64) + Sync),
+    ) -> Result<LoadDone, RequestError> {
+        let group = ask.group;
+        let unavailable = |what: &str| {
+            RequestError::new(ErrorKind::Unavailable, format!("the node at {address} {what}")).in_group(group)
+        };
+        let mut client = self.peers.node(address)?;
+        let asked = tokio::time::timeout(SILENT_MAX, client.load_part(ask)).await;
+        let asked = asked.map_err(|_| unavailable("did not answer"))?;
+        let mut events = asked.map_err(|status| RequestError::from_status(&status))?.into_inner();
+        loop {
+            let next = tokio::time::timeout(stall_limit(), events.message()).await;
+            match next.map_err(|_| unavailable("stopped reporting progress"))? {
+                Ok(Some(LoadPartEvent { event: Some(PartEvent::Progress(progress)) })) => {
+                    heard(progress.rows, progress.bytes);
+                }
+                Ok(Some(LoadPartEvent { event: Some(PartEvent::Done(done)) })) => return Ok(done),
+                Ok(Some(LoadPartEvent { event: None })) => {
+                    return Err(unavailable("runs an incompatible build"));
+                }
+                Ok(None) => return Err(unavailable("ended without a result")),
+                Err(status) => return Err(RequestError::from_status(&status)),
+            }
+        }
+    }
+}

@@ -1,0 +1,249 @@
+//! Creating, changing and dropping tables: first the meta group, then a schema entry in every shard, then the meta group again.
+//!
+//! Invariants:
+//! - a table is visible to clients (active) only when every shard has its schema;
+//! - a change is there when every shard has it; shards take no older definition for a newer one, so several may tell them;
+//! - a creation, change or drop that was cut off half-way is finished by the meta leader's agent: each step may be repeated.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use derive_new::new;
+use evershard_proto::v1::meta_command::Command;
+use evershard_proto::v1::{
+    ActivateTable, CreateTable, ErrorKind, MetaState, MetaTable, RemoveTable, SetOptimizerRequest,
+    SetTableOptimizer, TableDefinition, TableDescription, TableKind,
+};
+use futures_util::future::try_join_all;
+use tokio_util::sync::CancellationToken;
+
+use crate::config::ServerConfig;
+use crate::error::RequestError;
+use crate::meta::cluster_version::definition_entries;
+use crate::meta::state::{apply_create_table, find_table, serving};
+use crate::model::{TableSchema, needed_cluster_version};
+use crate::node::group::{Proposer, VersionGate, accepted, expect_short_name};
+use crate::node::replica::MetaView;
+use crate::process::ticker::sleep_unless;
+use crate::shard::memory::TABLE_BYTES;
+
+const DEADLINE: Duration = Duration::from_secs(20);
+/// A table that is incomplete for this long is finished by the meta leader: whoever created it is gone.
+const FINISH_PAUSE: Duration = Duration::from_secs(3);
+
+/// Creates, changes and drops tables.
+#[derive(new)]
+pub struct Catalog {
+    config: Arc<ServerConfig>,
+    view: Arc<MetaView>,
+    proposer: Arc<Proposer>,
+    versions: Arc<VersionGate>,
+}
+
+impl Catalog {
+    /// Runs until `stop`: on the meta group's leader, finishes tables for others. An agent of its own: while a shard has no leader, each table
+    /// takes seconds, and lost replicas and dead workers must not wait with it.
+    pub async fn run(self: Arc<Self>, stop: CancellationToken) {
+        while sleep_unless(&stop, FINISH_PAUSE).await {
+            if !self.view.leads_meta() {
+                continue;
+            }
+            tokio::select! {
+                () = stop.cancelled() => return,
+                () = self.finish_tables() => {}
+            }
+        }
+    }
+
+    /// Creates a table, or finds that it exists with this definition.
+    ///
+    /// # Errors
+    /// INVALID for a definition that makes no sense or that a node's build does not know, CONFLICT for another one under the same name.
+    pub async fn create_table(&self, definition: TableDefinition) -> Result<TableDescription, RequestError> {
+        let deadline = Instant::now() + DEADLINE;
+        let is_tensor = self.validate(&definition)?.tensor().is_some();
+        self.versions.require_cluster_version(needed_cluster_version(&definition), deadline).await?;
+        let create = CreateTable { definition: Some(definition) };
+        let create = if is_tensor { Command::CreateTensor(create) } else { Command::CreateTable(create) };
+        let outcome = self.proposer.propose_meta(create, deadline).await?;
+        let table = outcome.table.ok_or_else(|| {
+            RequestError::new(ErrorKind::Internal, "the meta group's reply contains no table")
+        })?;
+        let active = self.view.meta_state().tables.iter().any(|t| t.number == table.number && t.active);
+        if !active {
+            self.tell_shards(&table, false, deadline).await?;
+        }
+        Ok(table)
+    }
+
+    /// Fails as [`Catalog::create_table`] would for a new table, but on a copy of the meta state.
+    pub(crate) fn try_create(&self, definition: &TableDefinition) -> Result<TableSchema, RequestError> {
+        let (schema, mut state) = (self.validate(definition)?, MetaState::clone(&self.view.meta_state()));
+        if find_table(&state, &definition.name).is_none() {
+            state.cluster_version = state.cluster_version.max(needed_cluster_version(definition));
+            accepted(apply_create_table(&mut state, CreateTable { definition: Some(definition.clone()) }))?;
+        }
+        Ok(schema)
+    }
+
+    fn validate(&self, definition: &TableDefinition) -> Result<TableSchema, RequestError> {
+        self.view.require_cluster()?;
+        let schema =
+            TableSchema::new(0, definition).map_err(|e| RequestError::new(e.kind(), e.to_string()))?;
+        if definition.kind() == TableKind::Dense && schema.tensor().is_none() {
+            let what = format!("tensor {}: a table of kind DENSE needs a shape", definition.name);
+            return Err(RequestError::new(ErrorKind::Invalid, what));
+        }
+        self.expect_room(&definition.name)?;
+        Ok(schema)
+    }
+
+    /// Refuses a new table if the tables alone would take over half of the fullest node's memory budget. Nodes are assumed
+    /// to have this node's budget.
+    fn expect_room(&self, name: &str) -> Result<(), RequestError> {
+        let (state, budget) = (self.view.meta_state(), self.config.memory_budget);
+        let mut replicas: HashMap<u64, u64> = HashMap::new();
+        for placed in serving(&state).flat_map(|group| &group.replicas) {
+            *replicas.entry(placed.node).or_default() += 1;
+        }
+        let (tables, replicas) = (state.tables.len() as u64 + 1, replicas.into_values().max().unwrap_or(0));
+        let needed = 2 * tables * replicas * TABLE_BYTES;
+        if budget == 0 || needed <= budget || find_table(&state, name).is_some() {
+            return Ok(());
+        }
+        let what = format!(
+            "table {name:?} was not created: {tables} tables on {replicas} shards per node need a memory_budget of {needed} \
+             bytes, and it is {budget}. Raise it, add nodes or drop tables"
+        );
+        Err(RequestError::new(ErrorKind::Invalid, what))
+    }
+
+    /// Gives a table other hyper-parameters; they are in force on every shard when this returns.
+    ///
+    /// # Errors
+    /// CONFLICT for another kind of optimizer or an expected version that is not the table's, INVALID for numbers that make no
+    /// sense, UNKNOWN_TABLE; passing ones: it may or may not be changed.
+    pub async fn set_optimizer(
+        &self,
+        request: SetOptimizerRequest,
+    ) -> Result<TableDescription, RequestError> {
+        self.view.require_cluster()?;
+        let deadline = Instant::now() + DEADLINE;
+        let SetOptimizerRequest { name, number, optimizer, expected_version } = request;
+        expect_short_name(&name)?;
+        let set = SetTableOptimizer { name, number, optimizer, expected_version };
+        let outcome = self.proposer.propose_meta(Command::SetOptimizer(set), deadline).await?;
+        let table = outcome.table.ok_or_else(|| {
+            RequestError::new(ErrorKind::Internal, "the meta group's reply contains no table")
+        })?;
+        fail::fail_point!("set_optimizer::before_telling");
+        // Whoever set the same before may not have come to telling the shards.
+        let is_told = |t: &MetaTable| {
+            t.number == table.number && t.active && t.told_version >= table.definition_version
+        };
+        if !self.view.meta_state().tables.iter().any(is_told) {
+            self.tell_shards(&table, false, deadline).await?;
+        }
+        Ok(table)
+    }
+
+    /// Which table has this name now, through the log: its permanent number.
+    ///
+    /// # Errors
+    /// UNKNOWN_TABLE; INVALID for what is no table's name.
+    pub async fn find_table_to_drop(&self, name: &str) -> Result<u32, RequestError> {
+        self.view.require_cluster()?;
+        expect_short_name(name)?;
+        let find = Command::RemoveTable(RemoveTable { name: name.into(), number: 0 });
+        let outcome =
+            self.proposer.propose_meta(find, Instant::now() + DEADLINE).await.map_err(|e| {
+                match e.kind() {
+                    ErrorKind::Invalid => RequestError::new(ErrorKind::UnknownTable, e.to_string()),
+                    _ => e,
+                }
+            })?;
+        let table = outcome.table;
+        table.map(|t| t.number).ok_or_else(|| RequestError::new(ErrorKind::Internal, "no table was named"))
+    }
+
+    /// Drops the table with this number, and its rows; one that is gone is dropped. By number, because a drop whose
+    /// outcome is unknown is tried again, and by then the name may be another table's.
+    ///
+    /// # Errors
+    /// Passing ones: it may or may not be dropped.
+    pub async fn drop_table(&self, name: &str, number: u32) -> Result<(), RequestError> {
+        self.view.require_cluster()?;
+        expect_short_name(name)?;
+        let deadline = Instant::now() + DEADLINE;
+        let remove = Command::RemoveTable(RemoveTable { name: name.into(), number });
+        match self.proposer.propose_meta(remove, deadline).await?.table {
+            Some(table) => self.tell_shards(&table, true, deadline).await,
+            None => Ok(()),
+        }
+    }
+
+    /// Schema entries to all shards, then the mark that they have it.
+    pub(crate) async fn tell_shards(
+        &self,
+        table: &TableDescription,
+        dropped: bool,
+        deadline: Instant,
+    ) -> Result<(), RequestError> {
+        // Only the meta state says how the rows are laid out, and this node's copy may not have the table yet.
+        let eviction = table.definition.as_ref().and_then(|definition| definition.eviction);
+        let is_capped = eviction.is_some_and(|eviction| eviction.max_rows > 0);
+        let is_known = |state: &MetaState| !is_capped || state.next_table > table.number;
+        self.view.wait_for_meta(deadline, is_known).await;
+        let state = self.view.meta_state();
+        if !is_known(&state) {
+            let what = format!("this node has not yet received table {} from the meta group", table.number);
+            return Err(RequestError::new(ErrorKind::Unavailable, what).retry_soon());
+        }
+        let is_ordered = state.tables.iter().any(|known| known.number == table.number && known.ordered);
+        for entry in definition_entries(&state, table.clone(), is_ordered, dropped) {
+            try_join_all(serving(&state).map(|g| self.proposer.propose_to_shard(g.group, &entry, deadline)))
+                .await?;
+        }
+        let (number, definition_version) = (table.number, table.definition_version);
+        let activate = Command::ActivateTable(ActivateTable { number, dropped, definition_version });
+        self.proposer.propose_meta(activate, deadline).await?;
+        self.view
+            .wait_for_meta(deadline, |state| {
+                let told = |t: &MetaTable| t.active && !dropped && t.told_version >= definition_version;
+                state.tables.iter().find(|t| t.number == number).is_none_or(told)
+            })
+            .await;
+        Ok(())
+    }
+
+    /// What the meta leader finishes for others: tables that are neither here nor gone, and definitions that not every shard has.
+    async fn finish_tables(&self) {
+        let state = self.view.meta_state();
+        let is_incomplete = |table: &&MetaTable| {
+            table.dropped
+                || table.restoring == 0 && (!table.active || table.told_version < table.definition_version)
+        };
+        for table in state.tables.iter().filter(is_incomplete) {
+            let now = self.view.meta_state();
+            if now.restore.is_some() || !now.tables.contains(table) {
+                // A forced restore replaces the table, and its new shards must not get this change.
+                continue;
+            }
+            let described = crate::meta::state::description(table);
+            let deadline = Instant::now() + Duration::from_secs(2);
+            if let Err(error) = self.tell_shards(&described, table.dropped, deadline).await {
+                tracing::warn!(
+                    table = table.number, %error,
+                    "a table change has not reached every shard yet"
+                );
+            }
+        }
+    }
+
+    /// The number of an active table.
+    #[must_use]
+    pub fn table_number(&self, name: &str) -> Option<u32> {
+        find_table(&self.view.meta_state(), name).filter(|t| t.active).map(|t| t.number)
+    }
+}

@@ -1,0 +1,478 @@
+//! Jobs at the meta group's leader: workers join and tick here, wait here for one another, and are dead when they were not
+//! heard of here for their lease.
+//!
+//! Invariants:
+//! - leases are volatile: a new meta leader gives every worker a fresh one, so a worker dies late, never early;
+//! - a worker that waits is heard of as long as its call lasts;
+//! - a call waits for a bounded time, and its worker asks again: nobody waits at a node that does not lead any more;
+//! - a rank is given only when no shard takes a push of whoever had it before;
+//! - a worker is declared dead only by a leader that a quorum has just confirmed: one that was frozen or cut off has heard
+//!   of nobody. One that leads still, because it is alone or everybody stood still with it, first hears what was said meanwhile.
+//!
+//! Not here: what the commands do (`meta::jobs`).
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use derive_new::new;
+use evershard_proto::limits::{CURSOR_BYTES_MAX, OPEN_PARTITIONS_MAX, WORKER_NAME_BYTES_MAX};
+use evershard_proto::shard_command::{CLUSTER_VERSION_ELASTIC_JOBS, CLUSTER_VERSION_PLACEMENT};
+use evershard_proto::v1::meta_command::Command;
+use evershard_proto::v1::{
+    self, EndWorker, ErrorKind, JobDefinition, JobDescription, JoinJobReply, JoinJobRequest, JoinMetaJob,
+    MetaState, RecordTick, TickReply, TickRequest, WorkerIdentity, WorkerState,
+};
+use parking_lot::Mutex;
+use tokio_util::sync::CancellationToken;
+
+use super::holds::Holds;
+use super::sessions::{HEARD_WITHIN, Sessions};
+use crate::error::RequestError;
+use crate::meta::{jobs, steps};
+use crate::node::group::{Proposer, VersionGate, expect_short, expect_short_name};
+use crate::node::replica::{MetaView, Replicas};
+use crate::process::ticker::sleep_unless;
+
+const LEASES_PAUSE: Duration = Duration::from_millis(200);
+const SESSIONS_PAUSE: Duration = Duration::from_secs(5);
+
+/// For what is recorded through the log.
+pub(super) const RECORD_WITHIN: Duration = Duration::from_secs(5);
+/// The same, by the agent.
+const AGENT_WITHIN: Duration = Duration::from_secs(1);
+/// For every node to say that it knows what a job is defined with.
+const RAISE_WITHIN: Duration = Duration::from_secs(10);
+/// A call waits no longer than this for other workers: then its worker asks again.
+pub(super) const WAIT_MAX: Duration = Duration::from_secs(5);
+/// A waiting call looks this often whether its node still leads.
+pub(super) const LOOK_EVERY: Duration = Duration::from_millis(250);
+
+/// Of what tells one incarnation of a worker from another.
+const NONCE_BYTES: usize = 16;
+
+/// When each worker was last heard of, on the meta leader.
+#[derive(Debug, Default)]
+pub struct WorkerLeases {
+    heard: Mutex<Heard>,
+}
+
+#[derive(Debug, Default)]
+struct Heard {
+    term: u64,
+    at: HashMap<(u64, u32), (u64, Instant)>,
+}
+
+impl WorkerLeases {
+    /// Hears of a worker in the meta leader's term `term`.
+    pub(crate) fn renew(&self, term: u64, worker: &WorkerIdentity) {
+        let mut heard = self.heard.lock();
+        heard.enter(term);
+        heard.at.insert((worker.job, worker.rank), (worker.epoch, Instant::now()));
+    }
+
+    /// The live workers of `state` that were not heard of for their lease; one seen for the first time in this term is
+    /// heard of now.
+    fn expired(&self, term: u64, state: &MetaState) -> Vec<WorkerIdentity> {
+        let now = Instant::now();
+        let mut heard = self.heard.lock();
+        heard.enter(term);
+        let mut live = HashMap::new();
+        let mut expired = Vec::new();
+        for job in &state.jobs {
+            let lease = job.definition.as_ref().map_or(0, |definition| definition.lease_ms);
+            let lease = Duration::from_millis(u64::from(lease));
+            for (rank, worker) in (0..).zip(&job.workers).filter(|(_, w)| w.state() == WorkerState::Live) {
+                let key = (job.number, rank);
+                // An earlier incarnation may have been heard of last.
+                let known = heard.at.get(&key).filter(|(epoch, _)| *epoch == worker.epoch);
+                let at = known.map_or(now, |(_, at)| *at);
+                live.insert(key, (worker.epoch, at));
+                if now.duration_since(at) > lease {
+                    expired.push(WorkerIdentity { job: job.number, rank, epoch: worker.epoch });
+                }
+            }
+        }
+        // What is remembered is bounded by the workers there are.
+        heard.at = live;
+        expired
+    }
+}
+
+impl Heard {
+    fn enter(&mut self, term: u64) {
+        if self.term != term {
+            *self = Heard { term, at: HashMap::new() };
+        }
+    }
+}
+
+/// Serves jobs and their workers.
+#[derive(new)]
+pub struct JobCoordinator {
+    replicas: Arc<Replicas>,
+    worker_leases: Arc<WorkerLeases>,
+    holds: Holds,
+    view: Arc<MetaView>,
+    proposer: Arc<Proposer>,
+    versions: Arc<VersionGate>,
+    sessions: Arc<Sessions>,
+}
+
+impl JobCoordinator {
+    /// Runs until `stop`: on the meta leader, ends the workers and sessions whose leases expired.
+    pub async fn run(self: Arc<Self>, stop: CancellationToken) {
+        let mut sessions_at = Instant::now() + SESSIONS_PAUSE;
+        while sleep_unless(&stop, LEASES_PAUSE).await {
+            let Some(term) = self.view.ready_term() else { continue };
+            self.end_dead_workers(term).await;
+            if Instant::now() >= sessions_at {
+                self.sessions.expire_sessions(term).await;
+                sessions_at = Instant::now() + SESSIONS_PAUSE;
+            }
+        }
+    }
+
+    /// Creates a job, or finds it as defined. May be asked of any node.
+    ///
+    /// # Errors
+    /// INVALID, also when a node's build does not know what is asked for, or when this node cannot write to the target of a new schedule;
+    /// CONFLICT, UNAVAILABLE.
+    pub async fn create_job(
+        &self,
+        definition: JobDefinition,
+        resize: bool,
+        check_schedule: impl Future<Output = Result<(), RequestError>>,
+    ) -> Result<(), RequestError> {
+        self.view.require_cluster()?;
+        expect_short_name(&definition.name)?;
+        jobs::check_definition(&definition).map_err(|what| RequestError::new(ErrorKind::Invalid, what))?;
+        check_schedule.await?;
+        let raise_until = Instant::now() + RAISE_WITHIN;
+        let version =
+            if resize { CLUSTER_VERSION_ELASTIC_JOBS } else { jobs::needed_cluster_version(&definition) };
+        self.versions.require_cluster_version(version, raise_until).await?;
+        let create = v1::CreateJob { definition: Some(definition) };
+        let create = if resize { Command::ResizeJob(create) } else { Command::CreateJob(create) };
+        self.proposer.propose_meta(create, Instant::now() + RECORD_WITHIN).await.map(|_| ())
+    }
+
+    /// Removes a job; its workers are fenced. May be asked of any node.
+    ///
+    /// # Errors
+    /// UNKNOWN_JOB, UNAVAILABLE; INVALID for what is no job's name.
+    pub async fn remove_job(&self, name: String, number: Option<u64>) -> Result<(), RequestError> {
+        self.view.require_cluster()?;
+        expect_short_name(&name)?;
+        let state = self.view.meta_state();
+        // A proposal is retried too, so it names the job that the meta leader knows now.
+        let current = jobs::find_job(&state, &name).filter(|_| self.view.leads_meta()).map(|job| job.number);
+        let mut number = number.or(current).unwrap_or(0);
+        if state.cluster_version < CLUSTER_VERSION_PLACEMENT && number != 0 {
+            // Older builds would ignore the number in the log, so it is compared here.
+            self.view.confirm_meta_state().await?;
+            if self.view.meta_state().jobs.iter().all(|job| job.number != number) {
+                return Ok(());
+            }
+            number = 0;
+        }
+        let remove = Command::RemoveJob(v1::RemoveMetaJob { name, number });
+        self.proposer.propose_meta(remove, Instant::now() + RECORD_WITHIN).await.map(|_| ())
+    }
+
+    /// The jobs there are, or the one of a name, as the meta leader knows them.
+    ///
+    /// # Errors
+    /// NOT_LEADER elsewhere.
+    pub async fn jobs_here(
+        &self,
+        name: &str,
+        with_cursors: bool,
+    ) -> Result<Vec<JobDescription>, RequestError> {
+        self.view.expect_current().await?;
+        let state = self.view.meta_state();
+        let named = |job: &&v1::MetaJob| {
+            name.is_empty() || job.definition.as_ref().is_some_and(|definition| definition.name == name)
+        };
+        Ok(state.jobs.iter().filter(named).map(|job| jobs::describe(job, with_cursors)).collect())
+    }
+
+    /// Gives a rank to a new incarnation of its worker. When this has returned, no shard takes a push of the one before.
+    ///
+    /// # Errors
+    /// NOT_LEADER elsewhere; UNKNOWN_JOB, JOB_ABORTED, INVALID; UNAVAILABLE: the rank is taken or not, and the same call may
+    /// be made again.
+    pub async fn join_job_here(
+        &self,
+        request: JoinJobRequest,
+        follows_splits: bool,
+    ) -> Result<JoinJobReply, RequestError> {
+        self.view.leading_meta()?;
+        let deadline = Instant::now() + RECORD_WITHIN;
+        let JoinJobRequest { job, rank, nonce, name } = request;
+        expect_short_name(&job)?;
+        expect_short("a worker's name", name.len(), WORKER_NAME_BYTES_MAX)?;
+        expect_short("a worker's nonce", nonce.len(), NONCE_BYTES)?;
+        // An older build would drop the field, and its replica would differ.
+        let follows_splits =
+            follows_splits && self.view.meta_state().cluster_version >= CLUSTER_VERSION_PLACEMENT;
+        let join = Command::JoinJob(JoinMetaJob { job, rank, nonce, name, follows_splits });
+        let outcome = self.proposer.propose_meta(join, deadline).await?;
+        let worker = outcome.worker.ok_or_else(|| {
+            RequestError::new(ErrorKind::Internal, "the meta group's reply to a join contains no worker")
+        })?;
+        // Another leader may have recorded it: then this node's state may not have it yet, nor the sessions that end with it.
+        let term = self.view.leading_meta()?;
+        // An unsafe recovery may have lost who had the rank, and its sessions with it: then all that nobody knows of are to end, too. None has the
+        // number 0, with which the shards are told in any case.
+        let has_lost_some = !self.view.meta_state().skipped_groups.is_empty();
+        let unknown = if has_lost_some { vec![0] } else { Vec::new() };
+        // The worker renews its lease once it knows that it has one: until then this call does.
+        let mut ended = std::pin::pin!(self.sessions.end_sessions(unknown, deadline));
+        loop {
+            self.worker_leases.renew(term, &worker);
+            if let Ok(ended) = tokio::time::timeout(LOOK_EVERY, ended.as_mut()).await {
+                ended?;
+                break;
+            }
+        }
+        self.worker_leases.renew(term, &worker);
+        let state = self.view.meta_state();
+        let (job, known) = live(&state, &worker)?;
+        Ok(JoinJobReply {
+            worker: Some(worker),
+            clock: known.clock,
+            barriers: jobs::barriers_at_cursor(known),
+            cursor: known.cursor.clone(),
+            definition: job.definition.clone(),
+        })
+    }
+
+    /// Records how far a worker is, and waits until it may go on, or for as long as it asked.
+    ///
+    /// # Errors
+    /// NOT_LEADER elsewhere; FENCED, JOB_ABORTED, UNKNOWN_JOB, INVALID; UNAVAILABLE.
+    pub async fn tick_here(&self, request: TickRequest) -> Result<TickReply, RequestError> {
+        let term = self.view.leading_meta()?;
+        let worker = RequestError::need_worker(request.worker)?;
+        let (is_new, came_to) = {
+            let state = self.view.meta_state();
+            let (job, known) = live(&state, &worker)?;
+            let sums = job.definition.as_ref().is_some_and(steps::sums_steps);
+            let is_step = if sums { request.clock > known.clock } else { request.clock != known.clock };
+            (is_step || request.barriers > known.barriers, known.barriers)
+        };
+        self.worker_leases.renew(term, &worker);
+        let asked = request.barriers;
+        if is_new {
+            let TickRequest { clock, cursor, progress, .. } = request;
+            self.check_progress(&progress)?;
+            expect_short("a cursor", cursor.len(), CURSOR_BYTES_MAX)?;
+            // A replacement may end its step without a barrier that its predecessor came to. With fewer, the tick would pass for a late one.
+            let barriers = asked.max(came_to);
+            let tick = Command::Tick(RecordTick { worker: Some(worker), clock, barriers, cursor, progress });
+            self.proposer.propose_meta(tick, Instant::now() + RECORD_WITHIN).await?;
+        }
+        let wait = Duration::from_millis(request.wait_ms.into()).min(WAIT_MAX);
+        self.wait_for_others(&worker, asked, request.in_mid_step, Instant::now() + wait).await
+    }
+
+    async fn wait_for_others(
+        &self,
+        worker: &WorkerIdentity,
+        barrier: u64,
+        in_mid_step: bool,
+        until: Instant,
+    ) -> Result<TickReply, RequestError> {
+        let (mut waits_for, mut slowest, mut blocker) = (Vec::<u32>::new(), 0, None);
+        let look = |job: &v1::MetaJob| {
+            // Every tick wakes all waiters. They rescan the job only when one worker that blocks them has changed.
+            let worker_of = |ranks: &[u32]| ranks.last().and_then(|rank| job.workers.get(*rank as usize));
+            if blocker.is_none() || worker_of(&waits_for) != blocker.as_ref() || Instant::now() >= until {
+                waits_for = jobs::waits_at(job, worker.rank, barrier);
+                slowest = jobs::slowest(job).unwrap_or(0);
+                blocker = worker_of(&waits_for).cloned();
+            }
+            // Barriers of a job that sums its steps change no row.
+            let sums = job.definition.as_ref().is_some_and(steps::sums_steps);
+            let barriers = job.workers.get(worker.rank as usize).map_or(0, |own| own.barriers);
+            let is_held = match (sums, in_mid_step) {
+                (true, _) => false,
+                (false, true) => {
+                    self.holds.meets_in_mid_step(worker, barrier, !waits_for.is_empty());
+                    false
+                }
+                (false, false) => self.holds.is_held_at_tick(worker, barriers),
+            };
+            let may_go_on = waits_for.is_empty() && !is_held;
+            (may_go_on, may_go_on)
+        };
+        let may_go_on = self.watch_job(worker, until, look).await?;
+        Ok(TickReply { may_go_on, slowest, waits_for })
+    }
+
+    /// Looks at a worker's job whenever something changes, until `look` says that its answer is final or `until` is over.
+    /// The worker is heard of all the while.
+    ///
+    /// # Errors
+    /// NOT_LEADER when this node leads no longer; FENCED, JOB_ABORTED, UNKNOWN_JOB.
+    pub(super) async fn watch_job<T>(
+        &self,
+        worker: &WorkerIdentity,
+        until: Instant,
+        mut look: impl FnMut(&v1::MetaJob) -> (bool, T),
+    ) -> Result<T, RequestError> {
+        let meta = self.replicas.meta().ok_or_else(|| RequestError::not_leader(0, None))?;
+        let mut changes = meta.machine.watch();
+        loop {
+            let hold_over = self.holds.over();
+            let term = self.view.leading_meta()?;
+            let (is_final, answer) = look(live(&changes.borrow_and_update(), worker)?.0);
+            self.worker_leases.renew(term, worker);
+            let now = Instant::now();
+            if is_final || now >= until {
+                return Ok(answer);
+            }
+            // That nothing changed meanwhile is fine: it is looked again. A machine that is gone is seen above.
+            tokio::select! {
+                _ = changes.changed() => {}
+                () = hold_over => {}
+                () = tokio::time::sleep(LOOK_EVERY.min(until - now)) => {}
+            }
+        }
+    }
+
+    /// Leases a partition of the job's data to a worker.
+    ///
+    /// # Errors
+    /// As [`Self::tick_here`]; CONFLICT if the job is in the middle of another pass.
+    pub async fn lease_partition(
+        &self,
+        request: v1::LeasePartitionRequest,
+    ) -> Result<v1::LeasePartitionReply, RequestError> {
+        self.renew_worker_here(&RequestError::need_worker(request.worker)?)?;
+        if request.held.len() > OPEN_PARTITIONS_MAX {
+            return Err(not_leased());
+        }
+        let deadline = Instant::now() + RECORD_WITHIN;
+        self.versions.require_cluster_version(CLUSTER_VERSION_ELASTIC_JOBS, deadline).await?;
+        Ok(self
+            .proposer
+            .propose_meta(Command::LeasePartition(request), deadline)
+            .await?
+            .lease
+            .unwrap_or_default())
+    }
+
+    /// Keeps oversized progress out of the log, and any progress that an older replica would ignore.
+    pub(super) fn check_progress(&self, progress: &[v1::PartitionProgress]) -> Result<(), RequestError> {
+        let is_supported = self.view.meta_state().cluster_version >= CLUSTER_VERSION_ELASTIC_JOBS;
+        let limit = if is_supported { OPEN_PARTITIONS_MAX } else { 0 };
+        if progress.len() > limit { Err(not_leased()) } else { Ok(()) }
+    }
+
+    /// Hears of a worker that is busy.
+    ///
+    /// # Errors
+    /// As [`Self::tick_here`].
+    pub fn renew_worker_here(&self, worker: &WorkerIdentity) -> Result<(), RequestError> {
+        let term = self.view.leading_meta()?;
+        live(&self.view.meta_state(), worker)?;
+        self.worker_leases.renew(term, worker);
+        Ok(())
+    }
+
+    /// A worker has done its part.
+    ///
+    /// # Errors
+    /// NOT_LEADER elsewhere; FENCED when another has its rank, UNAVAILABLE.
+    pub async fn leave_job_here(&self, worker: WorkerIdentity) -> Result<(), RequestError> {
+        self.view.leading_meta()?;
+        let state = self.view.meta_state();
+        let job = state.jobs.iter().find(|job| job.number == worker.job);
+        let own = job.and_then(|job| job.workers.get(worker.rank as usize));
+        // A call that is made again.
+        if own.is_some_and(|own| own.epoch == worker.epoch && own.state() == WorkerState::Done) {
+            return Ok(());
+        }
+        live(&state, &worker)?;
+        let end = Command::EndWorker(EndWorker { worker: Some(worker), left: true });
+        self.proposer.propose_meta(end, Instant::now() + RECORD_WITHIN).await.map(|_| ())
+    }
+
+    /// Declares dead who was not heard of for its lease, and ends the sessions of whoever is fenced. Done by the meta
+    /// leader's agent, again and again.
+    pub(super) async fn end_dead_workers(&self, term: u64) {
+        let mut dead = self.worker_leases.expired(term, &self.view.meta_state());
+        if !dead.is_empty() {
+            // They may be well, and this process have stood still.
+            tokio::time::sleep(HEARD_WITHIN).await;
+            dead = self.worker_leases.expired(term, &self.view.meta_state());
+        }
+        // Short: the agent has more to do, and comes back. A shard without a leader is told then.
+        let deadline = Instant::now() + AGENT_WITHIN;
+        if !dead.is_empty() {
+            let Some(meta) = self.replicas.meta() else { return };
+            if meta.raft.read_index().await.is_err() || meta.raft.leadership().term != term {
+                return;
+            }
+        }
+        for worker in dead {
+            tracing::warn!(
+                job = worker.job,
+                rank = worker.rank,
+                epoch = worker.epoch,
+                "a worker's lease expired"
+            );
+            let end = Command::EndWorker(EndWorker { worker: Some(worker), left: false });
+            if let Err(error) = self.proposer.propose_meta(end, deadline).await {
+                tracing::warn!(%error, "cannot record a worker as dead; retrying");
+                return;
+            }
+        }
+        if self.view.meta_state().sessions.iter().any(|session| session.ending)
+            && let Err(error) = self.sessions.end_sessions(Vec::new(), deadline).await
+        {
+            tracing::warn!(%error, "cannot close the sessions of fenced workers; retrying");
+        }
+    }
+}
+
+fn not_leased() -> RequestError {
+    RequestError::new(ErrorKind::Invalid, "the request names more partitions than the worker has leased")
+}
+
+pub(super) fn live<'a>(
+    state: &'a MetaState,
+    worker: &WorkerIdentity,
+) -> Result<(&'a v1::MetaJob, &'a v1::MetaWorker), RequestError> {
+    jobs::live_worker(state, worker).map_err(|(kind, what)| RequestError::new(kind, what))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn state(lease_ms: u32, epoch: u64) -> MetaState {
+        let worker =
+            |epoch, state: WorkerState| v1::MetaWorker { epoch, state: state.into(), ..Default::default() };
+        let workers = vec![worker(epoch, WorkerState::Live), worker(9, WorkerState::Dead)];
+        let definition = JobDefinition { lease_ms, ..Default::default() };
+        let job = v1::MetaJob { number: 1, definition: Some(definition), workers, ..Default::default() };
+        MetaState { jobs: vec![job], ..Default::default() }
+    }
+
+    #[test]
+    fn a_worker_dies_when_its_incarnation_was_not_heard_of_in_this_term() {
+        let leases = WorkerLeases::default();
+        let worker = |epoch| WorkerIdentity { job: 1, rank: 0, epoch };
+        leases.renew(3, &worker(5));
+        std::thread::sleep(Duration::from_millis(3));
+        assert_eq!(leases.expired(3, &state(1, 5)), [worker(5)]);
+        assert!(leases.expired(3, &state(60_000, 5)).is_empty());
+        assert!(leases.expired(3, &state(1, 6)).is_empty(), "a new incarnation is heard of now");
+        assert!(leases.expired(4, &state(0, 6)).is_empty(), "a new term knows nobody");
+        assert!(leases.expired(4, &MetaState::default()).is_empty());
+        assert!(leases.heard.lock().at.is_empty(), "who is gone is not remembered");
+    }
+}

@@ -1,0 +1,161 @@
+//! Operators' requests about placement: checks them against the nodes' health, and records them in the meta group.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use derive_new::new;
+use evershard_proto::shard_command::{CLUSTER_VERSION_EXACT_COPIES, CLUSTER_VERSION_PLACEMENT};
+use evershard_proto::v1::change_placement_request::Change as Request;
+use evershard_proto::v1::placement_command::Change;
+use evershard_proto::v1::{
+    BeginMoves, ErrorKind, GroupPlacement, MetaState, MoveReason, Placement, ReplicaMove, ShardSplit,
+};
+
+use super::balancer::plan;
+use super::facts::{Facts, Health};
+use super::planner::Planner;
+use super::survey::{Survey, Surveyor};
+use super::transfer::pin;
+use crate::config::ServerConfig;
+use crate::error::RequestError;
+use crate::meta::moves::{self, is_draining, move_of};
+use crate::meta::state::{find_group, serving};
+use crate::node::group::{Proposer, VersionGate};
+use crate::node::replica::MetaView;
+use crate::node::routing::routing_table;
+
+const RECORD_WITHIN: Duration = Duration::from_secs(10);
+
+/// Answers on the meta leader.
+#[derive(new)]
+pub struct PlacementRequests {
+    config: Arc<ServerConfig>,
+    view: Arc<MetaView>,
+    proposer: Arc<Proposer>,
+    versions: Arc<VersionGate>,
+    surveyor: Arc<Surveyor>,
+}
+
+impl PlacementRequests {
+    /// What runs and what is planned.
+    pub(crate) async fn describe(&self) -> Result<Placement, RequestError> {
+        let (state, survey) = self.look().await?;
+        let (copies, facts) = (survey.copies(), survey.facts);
+        let plan = plan(Arc::clone(&state), facts.clone()).await;
+        let running =
+            state.groups.iter().flat_map(|g| g.replicas.iter().filter_map(|placed| move_of(g, placed)));
+        let splits = state.pending_splits.iter().filter_map(|split| find_group(&state, split.group));
+        let splits = splits.zip(serving(&state).count() as u32..).map(|(parent, new_shard)| ShardSplit {
+            shard: parent.shard,
+            group: parent.group,
+            new_shard,
+            bytes: facts.bytes_of(parent.group),
+        });
+        let waits = plan.waits_for.map(|node| format!("nothing is balanced while node {node} is down"));
+        let is_up = |node| facts.health(node) == Health::Up;
+        Ok(Placement {
+            replicas: state.replicas,
+            previous_replicas: state.former_replicas,
+            balance_paused: state.balance_paused || !self.config.auto_balance,
+            draining: state.draining.clone(),
+            running: running.map(|next| ReplicaMove { bytes: facts.bytes_of(next.group), ..next }).collect(),
+            planned: plan.moves,
+            copies,
+            splits: splits.collect(),
+            obstacles: plan.obstacles.into_iter().map(|(_, why)| why).chain(waits).collect(),
+            routing: Some(routing_table(&state, &self.view.leaders(), is_up)),
+        })
+    }
+
+    /// Records a change, or refuses it and changes nothing.
+    pub(crate) async fn change(&self, request: Request) -> Result<(), RequestError> {
+        let (state, Survey { facts, .. }) = self.look().await?;
+        let removes = matches!(request, Request::Drain(exit) if exit.remove);
+        let invalid = |why| RequestError::new(ErrorKind::Invalid, why);
+        let changes = self.translate(&state, &facts, request).map_err(invalid)?;
+        let mut after = MetaState::clone(&state);
+        for change in &changes {
+            moves::make(&mut after, change.clone()).map_err(invalid)?;
+        }
+        let concerned = match request {
+            Request::Drain(exit) if !is_draining(&state, exit.node) => Some(exit.node),
+            Request::Replicas(_) if after.replicas > state.replicas => Some(0),
+            _ => None,
+        };
+        let obstacles = plan(Arc::new(after), facts.clone()).await.obstacles;
+        if let Some((_, why)) = obstacles.into_iter().find(|(node, _)| Some(*node) == concerned) {
+            return Err(invalid(why));
+        }
+        let deadline = Instant::now() + RECORD_WITHIN;
+        // Otherwise a node that is gone would block its own removal.
+        let is_asked = |node| !removes || facts.health(node) == Health::Up;
+        self.versions.require_of(CLUSTER_VERSION_PLACEMENT, is_asked, deadline).await?;
+        for change in changes {
+            self.proposer.change_placement(change, deadline).await?;
+        }
+        Ok(())
+    }
+
+    async fn look(&self) -> Result<(Arc<MetaState>, Survey), RequestError> {
+        let term = self.view.leading_meta()?;
+        let survey = self.surveyor.take(&self.view.meta_state(), term).await;
+        Ok((self.view.meta_state(), survey))
+    }
+
+    fn translate(&self, state: &MetaState, facts: &Facts, request: Request) -> Result<Vec<Change>, String> {
+        Ok(vec![match request {
+            Request::Drain(exit) => Change::Drain(exit),
+            Request::CancelDrain(node) => Change::CancelDrain(node),
+            Request::Move(wanted) => return manual_move(state, facts, wanted),
+            Request::CancelMove(shard) => Change::CancelMove(find_shard(state, shard)?.group),
+            Request::Replicas(_)
+                if state.restore.is_some() && state.cluster_version < CLUSTER_VERSION_EXACT_COPIES =>
+            {
+                return Err("a restore is running, which would undo the change".into());
+            }
+            Request::Replicas(count) => Change::Replicas(count),
+            Request::Balance(true) if !self.config.auto_balance => {
+                return Err("the servers run with --auto-balance=false".into());
+            }
+            Request::Balance(is_on) => Change::Balance(is_on),
+            Request::Split(group) => {
+                find_group(state, group).map_or(Ok(()), |parent| facts.check_split(parent))?;
+                Change::BeginSplit(group)
+            }
+            Request::CancelSplit(group) => Change::CancelSplit(group),
+        }])
+    }
+}
+
+fn find_shard(state: &MetaState, shard: u32) -> Result<&GroupPlacement, String> {
+    serving(state).find(|group| group.shard == shard).ok_or_else(|| format!("there is no shard {shard}"))
+}
+
+fn manual_move(state: &MetaState, facts: &Facts, wanted: ReplicaMove) -> Result<Vec<Change>, String> {
+    let group = find_shard(state, wanted.shard)?;
+    let replicas = &group.replicas;
+    let stay = replicas.iter().filter(|r| !r.leaving && replicas.iter().all(|s| s.replaces != r.replica));
+    let stay: Vec<u64> = stay.map(|placed| placed.node).collect();
+    if wanted.to_node == 0 {
+        return Err("a move needs a destination".into());
+    }
+    if stay.contains(&wanted.to_node) && !stay.contains(&wanted.from_node) {
+        return Ok(Vec::new());
+    }
+    let planner = Planner::new(state, facts);
+    let from = |from_node| ReplicaMove {
+        group: group.group,
+        from_node,
+        reason: MoveReason::Manual.into(),
+        ..wanted
+    };
+    let load = |node: u64| serving(state).filter(|g| g.replicas.iter().any(|r| r.node == node)).count();
+    let preference =
+        |node: &u64| (planner.check(&from(*node)).is_ok(), facts.health(*node) != Health::Up, load(*node));
+    let source =
+        Some(wanted.from_node).filter(|node| *node != 0).or_else(|| stay.into_iter().max_by_key(preference));
+    let next = from(source.unwrap_or(0));
+    moves::check(state, &next)?;
+    planner.check(&next)?;
+    Ok(vec![pin(group.group, next.to_node), Change::BeginMoves(BeginMoves { moves: vec![next] })])
+}

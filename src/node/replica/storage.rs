@@ -1,0 +1,172 @@
+//! The node's data directory, and the engines that all of its replicas share.
+//!
+//! A directory with an identity but no log is refused, because the node would forget acknowledged pushes. So is one with data but no identity.
+
+use std::collections::{HashMap, HashSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use evershard_storage::disk::{DirectDisk, Disk, RealDisk};
+use evershard_storage::log::{Driver, Durability as LogDurability, GroupKey, Log, LogError, LogOptions};
+use evershard_storage::rocks::{RocksOptions, RocksShared};
+
+use super::error::NodeError;
+use super::identity::{Identity, IdentityError};
+use super::orphans::remove_leftovers;
+use crate::config::{self, Durability, ServerConfig};
+use crate::node::disk::DiskWatch;
+use crate::process::open_files;
+use crate::shard::flush::{Flusher, ReplayBounds};
+use crate::shard::memory::MemoryBudget;
+use crate::shard::{Prefetcher, Scrubber, Sweeper};
+use crate::telemetry::Stopwatch;
+
+/// Scratch space of replays in the data directory, emptied at every start.
+pub(crate) const REPLAYS_FOLDER: &str = "replays";
+
+/// Sizes RocksDB for the node. `disk_size` is 0 if it is unknown.
+fn rocks_options(config: &ServerConfig, disk_size: u64) -> RocksOptions {
+    let defaults = RocksOptions::default();
+    // A full disk then has about 4096 files.
+    let file_bytes = (disk_size / 4096).clamp(defaults.file_bytes, 2 << 30);
+    // A file that is closed loses its index and filter. No replica has more than a few of the node's files, so one
+    // limit for all is close to a shared budget.
+    let open_files = (open_files::raise_limit() / 4).clamp(defaults.open_files_per_replica.into(), 4096);
+    RocksOptions {
+        // Row reads do not fill it.
+        block_cache_bytes: 32 << 20,
+        background_threads: (config.apply_threads / 2).clamp(1, 32) as u8,
+        // With filters in memory, another run costs a read little, and a merge costs a whole copy of the shard.
+        level_0_files: 24,
+        open_files_per_replica: open_files as u16,
+        run_file_bytes_max: file_bytes.max(defaults.run_file_bytes_max),
+        file_bytes,
+        compaction_bytes_per_s: config.compaction_bytes_per_s,
+        ..defaults
+    }
+}
+
+/// The log, the store and their background threads.
+pub struct Storage {
+    pub(crate) log: Log,
+    pub(super) lost_logs: HashMap<GroupKey, String>,
+    pub(super) found_logs: HashSet<GroupKey>,
+    pub(crate) rocks: RocksShared,
+    pub(crate) flusher: Flusher,
+    pub(super) scrubber: Scrubber,
+    pub(crate) budget: Arc<MemoryBudget>,
+    pub(super) sweeper: Sweeper,
+    pub(crate) prefetcher: Prefetcher,
+}
+
+impl Storage {
+    /// Opens the data directory: checks whose it is, recovers the log. Blocks on the disk.
+    ///
+    /// # Errors
+    /// [`NodeError`]: the node does not start.
+    pub fn open(config: &ServerConfig) -> Result<(Self, DiskWatch, Option<Identity>), NodeError> {
+        let data = &config.data;
+        let io_error = |source| NodeError::Io { path: data.clone(), source };
+        let mut steps = Stopwatch::start();
+        std::fs::create_dir_all(data).map_err(|source| NodeError::of_data(data, source))?;
+        let identity = Identity::read(data, &config.cluster_id, config.node_id)?;
+        steps.ended("reading the identity");
+        let mut options = LogOptions::new(data.join("log"));
+        options.segment_bytes = config.log_segment_bytes;
+        options.cache_bytes = config.log_cache_bytes;
+        options.durability = match config.durability {
+            Durability::Fsync => LogDurability::Fsync,
+            Durability::Memory => LogDurability::Memory,
+        };
+        // Started replicas without a log: they would forget what they acknowledged. None is created in its place.
+        options.must_exist = identity.as_ref().is_some_and(|i| i.replicas.iter().any(|r| r.started));
+        let disk: Arc<dyn Disk> = match config.durability {
+            Durability::Fsync => {
+                Arc::new(DirectDisk { is_append_only: evershard_storage::log::is_segment_path })
+            }
+            Durability::Memory => Arc::new(RealDisk),
+        };
+        let (log, mut recovery) =
+            Log::open(options, disk, Driver::Threaded).map_err(|error| match error {
+                LogError::Gone { .. } => NodeError::LogGone { path: data.clone() },
+                other => NodeError::of_log(data, other),
+            })?;
+        let disk_bytes = log.stats().disk_bytes;
+        steps.ended(format_args!("recovering the log of {disk_bytes} bytes"));
+        if identity.is_none() && !(recovery.groups.is_empty() && recovery.quarantined.is_empty()) {
+            // Only replicas have logs, and none is made before the identity is written.
+            return Err(IdentityError::Gone { path: data.clone(), found: data.join("log") }.into());
+        }
+        if let Some(identity) = &identity {
+            remove_leftovers(data, &log, &mut recovery, identity);
+        }
+        if recovery.torn_bytes > 0 {
+            tracing::info!(
+                bytes = recovery.torn_bytes,
+                "cut a torn tail off the log: nothing acknowledged was in it"
+            );
+        }
+        if recovery.boot_changed {
+            tracing::error!(
+                "the system went down while this node ran with durability = memory: what it acknowledged may be gone, and \
+                 its replicas are quarantined until their groups replace them"
+            );
+        }
+        for damage in &recovery.damage {
+            // Every replica that the damage may have hit is quarantined: those the log still names, and, in
+            // `start_replica`, those it does not name any more.
+            tracing::error!(log = %data.join("log").display(), damage, "the log is corrupt");
+        }
+        let disk = DiskWatch::start(
+            data,
+            log.clone(),
+            config.disk_low_water_bytes,
+            config.log_segment_bytes,
+            Duration::from_millis(config.disk_stall_ms),
+        )
+        .map_err(io_error)?;
+        let disk_size = config::disk_bytes(data);
+        let rocks = RocksShared::new(rocks_options(config, disk_size))?;
+        let log_bytes_max = (disk_size / 8).max(1920 << 20);
+        let flusher = Flusher::with_threads(
+            Duration::from_millis(config.flush_interval_ms),
+            config.flush_dirty_bytes,
+            ReplayBounds::new(config.restart_seconds, config.apply_threads, log_bytes_max),
+            config.apply_threads.div_ceil(4),
+        )
+        .map_err(io_error)?;
+        let budget = MemoryBudget::new(config.memory_budget);
+        let sweeper = Sweeper::start(&budget).map_err(io_error)?;
+        let prefetcher = Prefetcher::with_threads(config.disk_read_threads).map_err(io_error)?;
+        let scrubber = Scrubber::start().map_err(io_error)?;
+
+        let replays = data.join(REPLAYS_FOLDER);
+        match std::fs::remove_dir_all(&replays) {
+            Err(source) if source.kind() != std::io::ErrorKind::NotFound => {
+                return Err(NodeError::Io { path: replays, source });
+            }
+            _ => {}
+        }
+        steps.ended("checking the disk, setting up RocksDB and threads");
+        let lost_logs = recovery.quarantined.into_iter().map(|q| (q.key, q.reason)).collect();
+        let found_logs = recovery.groups.into_iter().map(|g| g.key).collect();
+        Ok((
+            Storage { log, lost_logs, found_logs, rocks, flusher, scrubber, budget, sweeper, prefetcher },
+            disk,
+            identity,
+        ))
+    }
+
+    /// Stops the flusher, then the log. The groups must have ended.
+    pub async fn close(self: Arc<Self>) {
+        let ended = tokio::task::spawn_blocking(move || {
+            self.flusher.stop();
+            self.log.close()
+        });
+        match ended.await {
+            Ok(Ok(())) => tracing::info!("the node ended cleanly"),
+            Ok(Err(error)) => tracing::error!(%error, "the log did not close cleanly"),
+            Err(error) => tracing::error!(%error, "closing the node failed"),
+        }
+    }
+}

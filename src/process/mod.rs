@@ -1,0 +1,8 @@
+//! What belongs to the process and not to a component: failpoints, the file limit, essential threads and task timers.
+//!
+//! No request passes through here, and nothing here imports from the rest of the server.
+
+pub mod failpoints;
+pub mod open_files;
+pub(crate) mod ticker;
+pub mod vital_threads;

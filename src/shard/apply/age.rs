@@ -1,0 +1,44 @@
+//! Applies the entries that keep the age of rows through a restore.
+
+use evershard_proto::v1::TableAge;
+use evershard_proto::v1::age_entry::Change;
+
+use super::Target;
+use crate::model::{CommandOutcome, Writer};
+use crate::shard::state::SmallState;
+
+pub(super) fn apply(target: &Target<'_>, change: &Change) -> CommandOutcome {
+    let small = &mut target.small.lock().small;
+    match change {
+        Change::Order(table) => {
+            // The shape of existing rows never changes.
+            if !small.schemas.contains_key(table) && !small.dropped.contains_key(table) {
+                small.ages.entry(*table).or_default().is_ordered = true;
+            }
+        }
+        Change::Resume(ages) => ages.tables.iter().for_each(|age| resume(small, age, target.clock_ms)),
+    }
+    CommandOutcome::Done
+}
+
+/// Like a load, a late copy of the entry has no effect once the table serves.
+fn resume(small: &mut SmallState, age: &TableAge, clock_ms: u64) {
+    let table = age.table;
+    let Some(schema) = small.schemas.get(&table) else { return };
+    let (rules, is_loading) = (*schema.rules(), schema.is_loading());
+    if small.sessions.floor() > 0 && !is_loading {
+        return;
+    }
+    if rules.is_timed() {
+        small.set_table_time(table, age.time_ms, clock_ms);
+    }
+    if rules.steps_to_live > 0 {
+        small.clocks.insert(table, age.step);
+        if let Some(offsets) = &mut small.clock_offsets {
+            offsets.extend(age.offsets.iter().map(|offset| ((table, Writer::Job(offset.job)), offset.steps)));
+        }
+        if is_loading {
+            small.ages.entry(table).or_default().is_transplanted = true;
+        }
+    }
+}

@@ -1,0 +1,116 @@
+//! Applying what a restore puts into a new shard: rows of a checkpoint, and what the shard begins with beside them.
+//!
+//! Invariants:
+//! - rows enter a new shard with version 0 (design 14.1): a row or tombstone of a higher version is of an entry behind the loads, which
+//!   replay has ahead of them, and stays;
+//! - a new shard takes loads until it is told of sessions, which a restore does before the shard serves: a load that comes late, or twice,
+//!   changes nothing that was pushed;
+//! - a shard that serves takes them for a table whose definition says that it is being loaded. Its rows have the entry's version, as pushed
+//!   ones do: the next checkpoint builds upon the shard's last one, and is of what changed since;
+//! - the answer does not depend on rows.
+//!
+//! Not here: where rows come from (`crate::control::backup`), the entry's layout (`evershard_proto::load_body`).
+
+use std::sync::Arc;
+
+use evershard_proto::load_body::{LoadBody, LoadedRow};
+use evershard_proto::v1;
+use evershard_raft::state_machine::Halt;
+use evershard_storage::table::{RowHeader, Slot};
+
+use super::Target;
+use super::push::PushScratch;
+use crate::model::CommandOutcome;
+use crate::shard::state::TableEntry;
+
+/// Puts rows in.
+///
+/// # Errors
+/// [`Halt`] when a row cannot be read from the store. Rows that were put in are put in again when it is applied again.
+pub(super) fn apply(
+    target: &Target<'_>,
+    scratch: &mut PushScratch,
+    body: &LoadBody,
+) -> Result<CommandOutcome, Halt> {
+    let number = body.table;
+    let schema = {
+        let state = target.small.lock();
+        let schema = state.small.schemas.get(&number).map(Arc::clone);
+        if state.small.sessions.floor() > 0 && !schema.as_ref().is_some_and(|schema| schema.is_loading()) {
+            return Ok(CommandOutcome::Closed);
+        }
+        schema
+    };
+    let shape = (body.shape.dim, body.shape.state, body.shape.notes);
+    let schema = schema.filter(|schema| {
+        let own = schema.shape();
+        (own.dim, own.state, own.notes) == shape
+    });
+    let Some(schema) = schema else { return Ok(CommandOutcome::Invalid { table: number }) };
+    let version = if schema.is_loading() { target.index } else { 0 };
+    let keys: Vec<u64> = body.rows().map(|row| row.key).collect();
+    let range = target.rows.scope().range;
+    if !keys.iter().all(|key| range.contains(*key)) {
+        return Ok(CommandOutcome::Invalid { table: number });
+    }
+    let mut slots = Vec::new();
+    scratch.with_settled_rows(target, (number, schema.shape()), &keys, |_, mut entry| {
+        if version == 0 {
+            entry.scans.forget_journal();
+        }
+        entry.table.find_batch(&keys, &mut slots);
+        for (row, slot) in body.rows().zip(&slots) {
+            put((number, version), &row, *slot, &mut entry);
+        }
+    })?;
+    Ok(CommandOutcome::Done)
+}
+
+fn put(
+    (number, version): (u32, u64),
+    loaded: &LoadedRow<'_>,
+    slot: Option<Slot>,
+    entry: &mut TableEntry<'_>,
+) {
+    let slot = match slot {
+        Some(slot) if entry.table.row(slot).header().version >= version.max(1) => return,
+        Some(slot) => {
+            entry.scans.before_change(number, slot, loaded.key, entry.table.row(slot));
+            slot
+        }
+        None => entry.insert(loaded.key),
+    };
+    let mut row = entry.table.row_mut(slot);
+    let header = RowHeader { version, steps: loaded.steps, flags: loaded.flags };
+    *row.header_mut() = header;
+    row.floats_mut().fill(0.0);
+    let own = if header.is_counting() { row.notes_mut() } else { row.floats_mut() };
+    for (own, float) in own.iter_mut().zip(loaded.floats()) {
+        *own = float;
+    }
+}
+
+/// Puts in what else there is. Nothing goes back.
+pub(super) fn apply_state(target: &Target<'_>, loaded: &v1::LoadedState) -> CommandOutcome {
+    let mut state = target.small.lock();
+    let small = &mut state.small;
+    if small.sessions.floor() > 0 {
+        return CommandOutcome::Closed;
+    }
+    small.clock_ms = small.clock_ms.max(loaded.clock_ms);
+    for v1::TableClock { table, clock } in &loaded.clocks {
+        if small.schemas.get(table).is_some_and(|schema| schema.rules().steps_to_live > 0) {
+            let known = small.clocks.entry(*table).or_default();
+            *known = (*known).max(*clock);
+        }
+    }
+    for v1::JobSteps { job, steps } in &loaded.steps {
+        let is_behind = small.steps.progress(*job).is_none_or(|known| known.steps < *steps);
+        if let Some(last) = steps.checked_sub(1)
+            && is_behind
+        {
+            small.steps.record(*job, last, 0, 1, target.index);
+        }
+    }
+    CommandOutcome::Done
+}

@@ -1,0 +1,22 @@
+//! Applying a scrub entry: from here on a digest of the state as of this index is being taken, beside everything else: of
+//! the small state at once (replicas that disagree on what was applied would double or lose a push later), then of the rows.
+//!
+//! Invariants:
+//! - nothing replicated changes; a replica that cannot take the digest says so when it is asked;
+//! - of two entries with one id (it was proposed again, since nobody knew what became of it) the first counts, on every replica.
+
+use super::Target;
+use crate::model::CommandOutcome;
+use crate::shard::state::{Digest, ScanId};
+
+/// Applies one scrub entry.
+pub(super) fn apply(target: &Target<'_>, scrub_id: u64) -> CommandOutcome {
+    let id = ScanId::Scrub(scrub_id);
+    if target.rows.scan_result(id).is_some() {
+        return CommandOutcome::Done;
+    }
+    let mut small = Digest::default();
+    small.add_small_state(&target.small.lock().small.encode());
+    target.rows.begin_scan(id, target.index, small);
+    CommandOutcome::Done
+}

@@ -1,0 +1,111 @@
+//! Applies the entries of a split: freezing the group that is split, and filling its halves.
+//!
+//! Rows enter a half with version 0, as a restore's do. Replay puts them in again in order, and leaves rows that were
+//! pushed later.
+
+use evershard_proto::shard_command::ShardCommand;
+use evershard_proto::v1::split_entry::Step;
+use evershard_proto::v1::{SplitRows, SplitState, TableDescription};
+use evershard_raft::state_machine::Halt;
+
+use super::push::PushScratch;
+use super::{Target, load, schema};
+use crate::model::{CommandOutcome, SessionTable};
+use crate::shard::state::{LAST_ROUND, SmallState};
+
+pub(super) fn apply(
+    target: &Target<'_>,
+    scratch: &mut PushScratch,
+    step: &Step,
+) -> Result<CommandOutcome, Halt> {
+    let low = match step {
+        Step::State(state) => return Ok(begin_round(target, state)),
+        Step::Rows(rows) => return put_rows(target, scratch, rows),
+        Step::Freeze(low) | Step::Thaw(low) => *low,
+    };
+    let frozen_for = &mut target.small.lock().small.frozen_for;
+    match step {
+        // A later attempt exists only once the earlier one has failed.
+        Step::Freeze(_) if low >= *frozen_for => *frozen_for = low,
+        Step::Thaw(_) if low == *frozen_for => *frozen_for = 0,
+        _ => return Ok(CommandOutcome::Closed),
+    }
+    Ok(CommandOutcome::Done)
+}
+
+fn begin_round(target: &Target<'_>, entry: &SplitState) -> CommandOutcome {
+    let Ok(parent) = SmallState::decode(&entry.small_state) else { return CommandOutcome::Malformed };
+    let round = target.small.lock().small.filled_round;
+    if entry.round <= round {
+        return if entry.round == round { begun(&target.small.lock().small) } else { CommandOutcome::Closed };
+    }
+    let is_last = entry.round == LAST_ROUND;
+    if is_last && entry.keeps_ages && target.time_ms < target.clock_ms {
+        // A replay starts at this entry and knows only its time, so it would derive other offsets.
+        return CommandOutcome::Closed;
+    }
+    target.small.lock().small.ages.extend(&parent.ages);
+    let dropped = parent
+        .dropped
+        .keys()
+        .map(|number| (TableDescription { number: *number, ..Default::default() }, true));
+    for (table, is_dropped) in
+        dropped.chain(parent.schemas.values().map(|schema| (schema.description(), false)))
+    {
+        let outcome = schema::apply(target, &table, is_dropped);
+        // After an unsafe recovery, a half is filled from a copy that may be older than what it has.
+        if !matches!(outcome, CommandOutcome::Done | CommandOutcome::Dropped { .. }) {
+            return outcome;
+        }
+    }
+    let small = &mut target.small.lock().small;
+    small.filled_round = entry.round;
+    if is_last {
+        let timed = parent.schemas.values().filter(|schema| entry.keeps_ages && schema.rules().is_timed());
+        for table in timed.map(|schema| schema.number()) {
+            // A millisecond later, because the indexes that order writes within one start again.
+            let time_ms = parent.table_time_ms(table, parent.clock_ms).saturating_add(1);
+            small.set_table_time(table, time_ms, target.clock_ms.max(parent.clock_ms));
+        }
+        small.sessions = SessionTable::restore(parent.sessions.floor(), parent.sessions.live(), []);
+        small.clock_ms = small.clock_ms.max(parent.clock_ms);
+        (small.steps, small.clocks, small.clock_offsets) =
+            (parent.steps, parent.clocks, parent.clock_offsets);
+        small.kept_above = parent.kept_above.map(|_| target.index);
+    }
+    begun(small)
+}
+
+fn begun(small: &SmallState) -> CommandOutcome {
+    match small.filled_round {
+        LAST_ROUND => CommandOutcome::Filled { kept_above: small.kept_above.unwrap_or(0) },
+        _ => CommandOutcome::Done,
+    }
+}
+
+fn put_rows(
+    target: &Target<'_>,
+    scratch: &mut PushScratch,
+    entry: &SplitRows,
+) -> Result<CommandOutcome, Halt> {
+    let round = target.small.lock().small.filled_round;
+    if entry.round != round || [0, LAST_ROUND].contains(&round) {
+        return Ok(CommandOutcome::Closed);
+    }
+    let Ok(ShardCommand::Load(body)) = ShardCommand::decode(&entry.load) else {
+        return Ok(CommandOutcome::Malformed);
+    };
+    let outcome = load::apply(target, scratch, &body)?;
+    let shape = target.rows.schemas().get(&body.table).map(|schema| schema.shape());
+    let Some(shape) = shape.filter(|_| outcome == CommandOutcome::Done) else { return Ok(outcome) };
+    scratch.with_settled_rows(target, (body.table, shape), &entry.removed, |_, mut rows| {
+        for key in &entry.removed {
+            if let Some(slot) = rows.table.find_slot(*key)
+                && rows.table.row(slot).header().version == 0
+            {
+                rows.bury(body.table, slot, *key, 0);
+            }
+        }
+    })?;
+    Ok(outcome)
+}

@@ -1,0 +1,407 @@
+//! One flush cycle of one replica.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use evershard_raft::state_machine::{LogPosition, SnapshotMark};
+use evershard_storage::codec::RowFormat;
+use evershard_storage::mutants::Mutant;
+use evershard_storage::rocks::{FlushedState, RunWriter, StoreError};
+use evershard_storage::table::{DirtyRow, FlushCursor, RowHeader, Table};
+
+use super::{DurableIndex, space};
+use crate::shard::state::rows_a_lock;
+use crate::shard::{Debts, ShardError, ShardMachine, store_position};
+
+/// Rows copied under one taking of the lock for reading.
+const ROWS_PER_LOCK: usize = if cfg!(test) { 2 } else { 256 };
+/// Slots looked at for dirty bits under one taking of the lock.
+const SLOTS_PER_LOCK: u32 = 1 << 20;
+
+/// What a cycle did.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct FlushReport {
+    /// The store now holds everything up to here.
+    pub position: LogPosition,
+    /// Rows and tombstones written.
+    pub rows: u64,
+    /// Bytes of them.
+    pub bytes: u64,
+}
+
+/// What is noted at the beginning: the state as of `s`.
+#[derive(Default)]
+struct Noted {
+    position: LogPosition,
+    membership: Bytes,
+    small_state: Bytes,
+    floors: BTreeMap<u32, u64>,
+    kept_above: Option<u64>,
+    tables: Vec<u32>,
+    /// Dropped tables whose rows may be on disk.
+    unsettled: Vec<u32>,
+    /// See [`Debts`].
+    stored_to: u64,
+    /// The run will hold everything that is still needed of the store.
+    is_complete: bool,
+    /// See [`Debts`].
+    growth: i64,
+}
+
+/// Runs one cycle; `None` when there was nothing to flush, or while a snapshot is linked or installed: other replicas must not wait for
+/// that. Blocks on the disk and on the log.
+///
+/// # Errors
+/// [`ShardError`]; everything is as dirty as before.
+pub fn flush_replica(
+    machine: &ShardMachine,
+    log: &dyn DurableIndex,
+) -> Result<Option<FlushReport>, ShardError> {
+    let Some(mut debts) = machine.try_lock_debts() else { return Ok(None) };
+    if machine.rows().are_given_up() {
+        // What is left of the small state does not belong to what the store holds.
+        return Ok(None);
+    }
+    settle_absent(machine, &mut debts)?;
+    let wants_rewrite = space::prepare_rewrite(machine, &debts);
+    if !wants_rewrite {
+        space::reclaim(machine, &mut debts);
+    }
+    let Some(noted) = note(machine, &debts, wants_rewrite) else { return Ok(None) };
+    let mut cycle = Cycle { machine, noted, tombstones: Vec::new() };
+    let outcome = cycle.run(log);
+    // A run that failed may have been ingested all the same.
+    debts.tombstones_to =
+        cycle.tombstones.iter().map(|(_, version)| *version).fold(debts.tombstones_to, u64::max);
+    match outcome {
+        Ok(report) => {
+            cycle.finish(&mut debts, report.bytes);
+            space::reclaim(machine, &mut debts);
+            Ok(Some(report))
+        }
+        Err(error) => {
+            cycle.abort();
+            machine.note_failed_flush();
+            Err(error)
+        }
+    }
+}
+
+/// Writes only the dirty rows that are hardly used, so that they can leave memory. Replay still starts where it did, and
+/// skips these rows by their versions. Returns the bytes written, or `None` if a whole cycle is the better choice.
+///
+/// # Errors
+/// As [`flush_replica`].
+pub fn spill_replica(machine: &ShardMachine, log: &dyn DurableIndex) -> Result<Option<u64>, ShardError> {
+    let Some(mut debts) = machine.try_lock_debts() else { return Ok(None) };
+    let Some(noted) = note_cold(machine, &debts) else { return Ok(None) };
+    let mut cycle = Cycle { machine, noted, tombstones: Vec::new() };
+    match cycle.spill(log) {
+        Ok(bytes) => {
+            cycle.commit_tables();
+            // A row can be removed between the choice and its copy.
+            debts.tombstones_to =
+                cycle.tombstones.iter().map(|(_, version)| *version).fold(debts.tombstones_to, u64::max);
+            debts.tombstones.extend(cycle.tombstones);
+            space::count_run(machine, &mut debts, bytes, cycle.noted.growth);
+            space::reclaim(machine, &mut debts);
+            Ok(Some(bytes))
+        }
+        Err(error) => {
+            debts.tombstones_to = debts.tombstones_to.max(machine.rows().applied());
+            cycle.abort();
+            machine.note_failed_flush();
+            Err(error)
+        }
+    }
+}
+
+/// Chooses the rows of a spill, if they are between a half and seven eighths of the dirty ones.
+fn note_cold(machine: &ShardMachine, debts: &Debts) -> Option<Noted> {
+    let _between_entries = machine.lock_applier();
+    let state = machine.lock_small();
+    // The next cycle deletes all that the store has of a table that was cleared since the last one.
+    let was_cleared = state.small.floors.values().any(|floor| *floor > debts.stored_to);
+    let is_scanned = machine.rows().read().scans().need_cleared_rows();
+    if was_cleared || is_scanned || !machine.ready() || machine.flushed_position().is_none() {
+        return None;
+    }
+    let (position, tables) = (state.position?, Vec::from_iter(state.small.schemas.keys().copied()));
+    let mut set = machine.rows().write();
+    let dirty: u64 = set.tables().values().map(Table::dirty_rows).sum();
+    let cold: u64 =
+        tables.iter().filter_map(|number| Some(set.table_mut(*number)?.table.begin_cold_flush())).sum();
+    if cold == 0 || !(dirty / 2..=dirty - dirty / 8).contains(&cold) {
+        for number in &tables {
+            if let Some(entry) = set.table_mut(*number) {
+                entry.table.abort_flush();
+            }
+        }
+        return None;
+    }
+    Some(Noted {
+        position,
+        tables,
+        growth: set.tables().values().map(space::growth).sum(),
+        ..Noted::default()
+    })
+}
+
+/// Dropped tables that have nothing on disk need no clearing: after a restart that is to be found out.
+fn settle_absent(machine: &ShardMachine, debts: &mut Debts) -> Result<(), ShardError> {
+    let unsettled = debts.unsettled(&machine.lock_small().small);
+    for number in unsettled {
+        match machine.store().has_rows(number) {
+            Ok(false) => debts.settle(&[number]),
+            Err(source) if source.is_damage() => return Err(machine.rows().store_error(source)),
+            // Not known is as good as yes. And a store that an error has closed is opened anew by the run that follows, and by nobody before.
+            Ok(true) | Err(_) => {}
+        }
+    }
+    Ok(())
+}
+
+/// Step 1: between two entries, so that rows, small state and position belong together.
+fn note(machine: &ShardMachine, debts: &Debts, wants_rewrite: bool) -> Option<Noted> {
+    let _between_entries = machine.lock_applier();
+    let state = machine.lock_small();
+    let position = state.position?;
+    let is_flushed = machine.flushed_position() == Some(position) && debts.is_empty(&state.small);
+    if is_flushed || machine.rows().read().scans().need_cleared_rows() {
+        return None;
+    }
+    let tables: Vec<u32> = state.small.schemas.keys().copied().collect();
+    let mut set = machine.rows().write();
+    for number in &tables {
+        if let Some(entry) = set.table_mut(*number) {
+            entry.table.begin_flush();
+        }
+    }
+    let kept_above = state.small.kept_above.map(|index| set.scans().tombstones_needed_above(index));
+    let is_complete = wants_rewrite
+        && machine.ready()
+        && set.tables().values().all(|table| table.is_whole() && table.flushing_rows() == table.resident())
+        && !set.scans_need_the_store()
+        && !space::needs_tombstones(debts, kept_above);
+    Some(Noted {
+        position,
+        membership: state.membership.clone(),
+        small_state: state.small.encode(),
+        floors: state.small.floors.clone(),
+        kept_above,
+        is_complete,
+        growth: set.tables().values().map(space::growth).sum(),
+        tables,
+        // A scan that has not opened the store yet may need the rows of a table that was dropped since it began.
+        unsettled: if set.scans_need_the_store() { Vec::new() } else { debts.unsettled(&state.small) },
+        stored_to: debts.stored_to,
+    })
+}
+
+struct Cycle<'a> {
+    machine: &'a ShardMachine,
+    noted: Noted,
+    /// Tombstones written by this cycle.
+    tombstones: Vec<((u32, u64), u64)>,
+}
+
+impl Cycle<'_> {
+    fn run(&mut self, log: &dyn DurableIndex) -> Result<FlushReport, ShardError> {
+        let store = self.machine.store();
+        let mut run = store.begin_run().map_err(|error| self.store_error(error))?;
+        let mut dropped_at = 0;
+        for number in self.noted.tables.clone() {
+            self.write_table(&mut run, number, log).map_err(|error| self.store_error(error))?;
+        }
+        for number in &self.noted.unsettled {
+            run.drop_table(*number);
+        }
+        // A table dropped or cleared since the beginning: its rows are not all in this run, and nobody may see what replay makes
+        // of them before that.
+        {
+            // Scans that a clear ends are told of it by then, and do not look for what goes here.
+            let _between_entries = self.machine.lock_applier();
+            let state = self.machine.lock_small();
+            for (number, index) in state.small.dropped.iter().chain(&state.small.floors) {
+                if self.noted.tables.contains(number) {
+                    dropped_at = dropped_at.max(*index);
+                }
+            }
+            // All that is on disk of a table that was cleared since the last cycle is below its floor. Of one that was cleared before, newer
+            // rows may be there and nowhere else.
+            // What a scan still needs is left to compaction.
+            let is_scanned = self.machine.rows().read().scans().need_cleared_rows();
+            for (number, floor) in &state.small.floors {
+                if !is_scanned && *floor > self.noted.stored_to && self.noted.tables.contains(number) {
+                    run.drop_table(*number);
+                }
+            }
+        }
+        self.noted.is_complete &= dropped_at <= self.noted.position.index;
+        if self.noted.is_complete {
+            run.replace_all();
+        }
+        if self.machine.rows().may_lack_rows() {
+            run.expect_reads();
+        }
+        let complete_at = run.version_max().max(dropped_at).max(self.noted.position.index);
+        self.wait_durable(log, complete_at)?;
+        let report = FlushReport { position: self.noted.position, rows: run.rows(), bytes: run.bytes() };
+        let replay = FlushedState {
+            replay_from: Some(store_position(self.noted.position)),
+            complete_at,
+            membership: self.noted.membership.clone(),
+            small_state: self.noted.small_state.clone(),
+        };
+        // Before the record: from then on compaction may forget what this does not keep.
+        store.set_kept_above(self.noted.kept_above);
+        store.commit(run, complete_at, replay).map_err(|error| self.store_error(error))?;
+        Ok(report)
+    }
+
+    fn spill(&mut self, log: &dyn DurableIndex) -> Result<u64, ShardError> {
+        let store = self.machine.store();
+        let mut run = store.begin_run().map_err(|error| self.store_error(error))?;
+        for number in self.noted.tables.clone() {
+            self.write_table(&mut run, number, log).map_err(|error| self.store_error(error))?;
+        }
+        run.expect_reads();
+        let (complete_at, bytes) = (run.version_max(), run.bytes());
+        self.wait_durable(log, complete_at)?;
+        let mut replay = store.state();
+        if Mutant::SpillMovesReplay.is_on() {
+            replay.replay_from = Some(store_position(self.noted.position));
+        }
+        store.commit(run, complete_at, replay).map_err(|error| self.store_error(error))?;
+        Ok(bytes)
+    }
+
+    fn wait_durable(&self, log: &dyn DurableIndex, index: u64) -> Result<(), ShardError> {
+        let identity = self.machine.identity();
+        let (shard, group) = (identity.shard, identity.group);
+        if log.wait_durable(index) { Ok(()) } else { Err(ShardError::LogNotDurable { shard, group, index }) }
+    }
+
+    fn commit_tables(&self) {
+        for number in &self.noted.tables {
+            if let Some(entry) = self.machine.rows().write().table_mut(*number) {
+                entry.table.commit_flush();
+            }
+        }
+    }
+
+    /// Step 2 for one table: dirty rows, in order of their keys.
+    fn write_table(
+        &mut self,
+        run: &mut RunWriter<'_>,
+        number: u32,
+        log: &dyn DurableIndex,
+    ) -> Result<(), StoreError> {
+        let dirty = self.dirty_rows(number);
+        // No build that lacks the compact format can hold a 16-bit table.
+        let is_half = self.machine.rows().schemas().get(&number).is_some_and(|it| it.precision().is_half());
+        run.set_format(if is_half { RowFormat::Compact } else { RowFormat::Fixed });
+        let mut copies = Copies::default();
+        let shape = self.machine.rows().read().table(number).map(Table::shape);
+        let at_once = shape.map_or(ROWS_PER_LOCK, |shape| rows_a_lock(ROWS_PER_LOCK, shape));
+        for batch in dirty.chunks(at_once) {
+            log.pace(run.bytes());
+            copies.clear();
+            if let Some(table) = self.machine.rows().read().table(number) {
+                table.flush_rows(batch, |key, header, floats| copies.push(key, header, floats));
+            }
+            for (key, header, floats) in copies.iter() {
+                run.put(number, key, header, floats)?;
+                if header.is_tombstone() {
+                    self.tombstones.push(((number, key), header.version));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// The rows that the flush owes, in order of their keys.
+    fn dirty_rows(&self, number: u32) -> Vec<DirtyRow> {
+        let mut dirty = Vec::new();
+        let mut cursor = FlushCursor::default();
+        while !cursor.is_done() {
+            match self.machine.rows().read().table(number) {
+                Some(table) => table.flush_keys(&mut cursor, SLOTS_PER_LOCK, &mut dirty),
+                None => break,
+            }
+        }
+        dirty.sort_unstable();
+        dirty
+    }
+
+    /// After the commit: what was flushed is clean, and the snapshot mark moves.
+    fn finish(self, debts: &mut Debts, run_bytes: u64) {
+        self.commit_tables();
+        if self.noted.is_complete {
+            space::count_rewrite(debts, self.tombstones.len(), self.noted.growth);
+        } else {
+            space::count_run(self.machine, debts, run_bytes, self.noted.growth);
+        }
+        debts.tombstones.extend(self.tombstones);
+        // Replay begins behind these: nobody needs them any more. The store forgets its own when it compacts.
+        let old: Vec<(u32, u64)> = {
+            let is_old = |_: &(u32, u64), version: &mut u64| *version <= self.noted.position.index;
+            debts.tombstones.extract_if(.., is_old).map(|(place, _)| place).collect()
+        };
+        for old in old.chunks(ROWS_PER_LOCK) {
+            let mut set = self.machine.rows().write();
+            for (number, key) in old {
+                if let Some(mut entry) = set.table_mut(*number) {
+                    // Stays when it was pushed again meanwhile.
+                    entry.forget_tombstone(*key);
+                }
+            }
+        }
+        debts.settle(&self.noted.unsettled);
+        debts.stored_to = self.machine.store().state().complete_at;
+        // The record has them: compaction may forget what is below.
+        self.machine.store().set_floors(&self.noted.floors);
+        let mark = SnapshotMark { position: Some(self.noted.position), membership: self.noted.membership };
+        self.machine.set_mark(mark);
+    }
+
+    fn abort(self) {
+        for number in &self.noted.tables {
+            if let Some(entry) = self.machine.rows().write().table_mut(*number) {
+                entry.table.abort_flush();
+            }
+        }
+    }
+
+    fn store_error(&self, source: StoreError) -> ShardError {
+        self.machine.rows().store_error(source)
+    }
+}
+
+/// Rows copied out of memory, until they are written.
+#[derive(Debug, Default)]
+struct Copies {
+    heads: Vec<(u64, RowHeader, usize)>,
+    floats: Vec<f32>,
+}
+
+impl Copies {
+    fn clear(&mut self) {
+        self.heads.clear();
+        self.floats.clear();
+    }
+
+    fn push(&mut self, key: u64, header: RowHeader, floats: &[f32]) {
+        self.floats.extend_from_slice(floats);
+        self.heads.push((key, header, self.floats.len()));
+    }
+
+    fn iter(&self) -> impl Iterator<Item = (u64, RowHeader, &[f32])> {
+        let mut start = 0;
+        self.heads.iter().map(move |(key, header, end)| {
+            let floats = &self.floats[start..*end];
+            start = *end;
+            (*key, *header, floats)
+        })
+    }
+}
