@@ -54,6 +54,12 @@ impl RequestError {
         self.0.kind()
     }
 
+    /// Whether the same call may succeed later, or at another replica.
+    pub(crate) fn is_transient(&self) -> bool {
+        use ErrorKind::{Exhausted, NotLeader, Unavailable, UnknownGroup};
+        matches!(self.kind(), NotLeader | Unavailable | UnknownGroup | Exhausted)
+    }
+
     /// Another replica leads the group.
     #[must_use]
     pub fn not_leader(group: u64, leader: Option<&(u64, Peer)>) -> Self {

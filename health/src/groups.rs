@@ -3,6 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
+use evershard_proto::role::ReplicaRole;
 use evershard_proto::shard_command::CLUSTER_VERSION_PLACEMENT;
 use evershard_proto::v1::{ReplicaDescription, ReplicaStatus};
 
@@ -78,7 +79,7 @@ fn live_voter<'a>(survey: &'a Survey, placed: &ReplicaDescription) -> Option<&'a
         .get(&placed.node)
         .filter(|node| !has_expired(node.certificate_expires_s, survey.now))?;
     let replica = node.replicas.iter().find(|replica| replica.replica == placed.replica)?;
-    matches!(&*replica.role, "leader" | "follower" | "candidate").then_some(replica)
+    replica.role().votes().then_some(replica)
 }
 
 fn judge_group(
@@ -98,8 +99,10 @@ fn judge_group(
     let nodes = replicas.iter().map(|placed| placed.node);
     let voters =
         nodes.filter(|node| live.contains_key(node) || !is_receiving(*node)).collect::<BTreeSet<_>>().len();
-    let claim =
-        live.iter().filter(|(_, status)| status.role == "leader").max_by_key(|(_, status)| status.term);
+    let claim = live
+        .iter()
+        .filter(|(_, status)| status.role() == ReplicaRole::Leader)
+        .max_by_key(|(_, status)| status.term);
     let leader = claim.and_then(|(&leader, led)| {
         let follows = |status: &ReplicaStatus| status.term == led.term && status.leader_node == leader;
         let backers = live.iter().filter(|(node, status)| **node == leader || follows(status)).count();

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::SystemTime;
 
+use evershard_proto::role::ReplicaRole;
 use evershard_proto::v1::{NodeStatus, Placement, ReplicaDescription, Routing};
 use tonic::{Code, Status};
 
@@ -103,6 +104,7 @@ impl Survey {
 pub fn meta_leader(answers: &BTreeMap<u64, NodeStatus>) -> Option<u64> {
     let replicas =
         answers.iter().flat_map(|(node, status)| status.replicas.iter().map(move |replica| (*node, replica)));
-    let leaders = replicas.filter(|(_, replica)| replica.group == META_GROUP && replica.role == "leader");
+    let leaders =
+        replicas.filter(|(_, replica)| replica.group == META_GROUP && replica.role() == ReplicaRole::Leader);
     leaders.max_by_key(|(_, replica)| replica.term).map(|(node, _)| node)
 }

@@ -14,6 +14,7 @@ pub mod load_body;
 pub mod namespace;
 pub mod precision;
 pub mod push_body;
+pub mod role;
 pub mod shard_command;
 pub mod stream;
 pub mod tensor;

@@ -13,3 +13,31 @@ pub(crate) mod job;
 pub(crate) mod membership;
 pub(crate) mod placement;
 pub(crate) mod scrub;
+
+use std::sync::Arc;
+
+use crate::node::NodeParts;
+use crate::node::replica::NodeError;
+use crate::process::wiring::Tasks;
+
+/// The handle of each folder.
+pub(crate) struct Control {
+    pub(crate) membership: Arc<membership::Membership>,
+    pub(crate) catalog: Arc<catalog::Catalog>,
+    pub(crate) jobs: Arc<job::Jobs>,
+    pub(crate) scrubs: Arc<scrub::Scrubs>,
+    pub(crate) backups: Arc<backup::Backups>,
+    pub(crate) placement: Arc<placement::Placement>,
+}
+
+impl Control {
+    pub(crate) fn new(node: &NodeParts, tasks: &mut Tasks) -> Result<Self, NodeError> {
+        let membership = membership::Membership::new(node, tasks);
+        let catalog = catalog::build(node, tasks);
+        let jobs = job::Jobs::new(node, tasks);
+        let scrubs = scrub::Scrubs::new(node, tasks);
+        let backups = backup::Backups::new(node, &catalog, &jobs, tasks)?;
+        let placement = placement::Placement::new(node, &membership.joiner, &backups.retention, tasks);
+        Ok(Control { membership, catalog, jobs, scrubs, backups, placement })
+    }
+}

@@ -178,7 +178,7 @@ impl Checker<'_> {
                     "normal.std",
                     normal.std,
                     "at least 0, and small enough that initial values stay finite",
-                    { normal.std >= 0.0 && (normal.mean.abs() + 7.0 * normal.std).is_finite() },
+                    normal.std >= 0.0 && (normal.mean.abs() + 7.0 * normal.std).is_finite(),
                 )?,
             },
             Some(Kind::Constant(constant)) => Distribution::Constant {

@@ -12,11 +12,11 @@ use crate::meta::moves::is_draining;
 use crate::meta::state::{description, serving};
 
 /// Who leads a group, as this node knows: group -> node.
-pub type Leaders = HashMap<u64, u64>;
+pub(crate) type Leaders = HashMap<u64, u64>;
 
 /// The table as of `state`, with the leaders this node knows of. `up` says which nodes it hears of.
 #[must_use]
-pub fn routing_table(state: &MetaState, leaders: &Leaders, up: impl Fn(u64) -> bool) -> Routing {
+pub(crate) fn routing_table(state: &MetaState, leaders: &Leaders, up: impl Fn(u64) -> bool) -> Routing {
     let describe = |node: &evershard_proto::v1::NodeAddress| NodeDescription {
         id: node.id,
         address: node.address.clone(),

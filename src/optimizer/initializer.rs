@@ -17,7 +17,7 @@ const GOLDEN_GAMMA: u64 = 0x9e37_79b9_7f4a_7c15;
 
 /// Initial weights of a table's rows.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub struct Initializer {
+pub(crate) struct Initializer {
     /// Tables with different seeds start differently.
     pub seed: u64,
     /// What the values look like.
@@ -26,7 +26,7 @@ pub struct Initializer {
 
 /// The distribution of an [`Initializer`].
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub enum Distribution {
+pub(crate) enum Distribution {
     /// All zero.
     Zeros,
     /// All the same.
@@ -66,7 +66,7 @@ const TRIES: u64 = 128;
 
 impl Initializer {
     /// Writes the initial weights of `id`.
-    pub fn fill(&self, id: u64, weights: &mut [f32]) {
+    pub(crate) fn fill(&self, id: u64, weights: &mut [f32]) {
         match self.distribution {
             Distribution::Zeros => weights.fill(0.0),
             Distribution::Constant { value } => weights.fill(value),

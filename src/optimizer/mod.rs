@@ -34,16 +34,16 @@ mod sgd;
 #[cfg(test)]
 mod tests;
 
-pub use adagrad::Adagrad;
-pub use adam::Adam;
-pub use clipping::Clipping;
-pub use ftrl::Ftrl;
-pub use initializer::{Distribution, Initializer};
-pub use momentum::Momentum;
-pub use rms_prop::RmsProp;
-pub use rowwise_adagrad::RowwiseAdagrad;
-pub use schedule::{Decay, Schedule};
-pub use sgd::Sgd;
+pub(crate) use adagrad::Adagrad;
+pub(crate) use adam::Adam;
+pub(crate) use clipping::Clipping;
+pub(crate) use ftrl::Ftrl;
+pub(crate) use initializer::{Distribution, Initializer};
+pub(crate) use momentum::Momentum;
+pub(crate) use rms_prop::RmsProp;
+pub(crate) use rowwise_adagrad::RowwiseAdagrad;
+pub(crate) use schedule::{Decay, Schedule};
+pub(crate) use sgd::Sgd;
 
 /// How a table learns.
 #[derive(Debug, Clone, Copy, PartialEq)]

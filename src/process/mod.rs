@@ -1,4 +1,4 @@
-//! What belongs to the process and not to a component: failpoints, the file limit, essential threads and task timers.
+//! What belongs to the process and not to a component: failpoints, the file limit, essential threads and background tasks.
 //!
 //! No request passes through here, and nothing here imports from the rest of the server.
 
@@ -6,3 +6,4 @@ pub mod failpoints;
 pub mod open_files;
 pub(crate) mod ticker;
 pub mod vital_threads;
+pub(crate) mod wiring;

@@ -7,7 +7,7 @@ use evershard_health::display_name;
 use evershard_proto::v1::{JobDescription, WorkerState};
 use metrics::gauge;
 
-use crate::control::backup::CheckpointScheduler;
+use crate::control::backup::Backups;
 use crate::meta::jobs;
 use crate::node::replica::MetaView;
 use crate::telemetry::{metric_definitions as metric, render_once};
@@ -15,7 +15,7 @@ use crate::telemetry::{metric_definitions as metric, render_once};
 #[derive(new)]
 pub(super) struct ClusterGauges {
     view: Arc<MetaView>,
-    scheduler: Arc<CheckpointScheduler>,
+    backups: Arc<Backups>,
 }
 
 impl ClusterGauges {
@@ -27,7 +27,7 @@ impl ClusterGauges {
             // Not by lease, which lapses on a busy node: the series would flicker.
             let known = if self.view.leads_meta() { &state.jobs[..] } else { &[] };
             for mut job in known.iter().map(|job| jobs::describe(job, false)) {
-                self.scheduler.annotate(&mut job);
+                self.backups.scheduler.annotate(&mut job);
                 record(&job);
             }
         })

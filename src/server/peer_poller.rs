@@ -7,7 +7,7 @@ use derive_new::new;
 use tokio_util::sync::CancellationToken;
 
 use crate::config::ServerConfig;
-use crate::control::backup::Archiver;
+use crate::control::backup::Backups;
 use crate::control::membership::Fencing;
 use crate::node::peer::{Liveness, PeerClients};
 use crate::node::replica::{IdentityStore, MetaView};
@@ -24,7 +24,7 @@ pub(super) struct PeerPoller {
     identity: Arc<IdentityStore>,
     view: Arc<MetaView>,
     fencing: Arc<Fencing>,
-    archiver: Arc<Archiver>,
+    backups: Arc<Backups>,
 }
 
 impl PeerPoller {
@@ -51,7 +51,7 @@ impl PeerPoller {
                             this.fencing.heed(&status).await;
                             // Another cluster's node may have the address by now, and the same number.
                             if status.cluster_id == this.identity.cluster_id() {
-                                this.archiver.hear_archived(&status.archived);
+                                this.backups.archiver.hear_archived(&status.archived);
                                 this.liveness.hear(status);
                             }
                         }

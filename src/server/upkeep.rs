@@ -8,8 +8,8 @@ use evershard_proto::v1::MetaState;
 use tokio_util::sync::CancellationToken;
 
 use super::readiness::ReadinessProbe;
-use crate::control::membership::{Admission, Joiner};
-use crate::control::placement::{LocalAgent, VoterReconciler};
+use crate::control::membership::Membership;
+use crate::control::placement::Placement;
 use crate::node::replica::{Quarantine, Replicas};
 use crate::process::ticker::sleep_unless;
 use crate::telemetry::Readiness;
@@ -23,15 +23,12 @@ const LOCAL_PAUSE: Duration = Duration::from_millis(50);
 
 /// Runs the local duties in order.
 #[derive(new)]
-#[allow(clippy::too_many_arguments)] // One per handle.
 pub(super) struct Upkeep {
     replicas: Arc<Replicas>,
     readiness: Readiness,
     quarantine: Arc<Quarantine>,
-    joiner: Arc<Joiner>,
-    admission: Arc<Admission>,
-    agent: Arc<LocalAgent>,
-    voters: Arc<VoterReconciler>,
+    membership: Arc<Membership>,
+    placement: Arc<Placement>,
     probe: Arc<ReadinessProbe>,
 }
 
@@ -43,16 +40,18 @@ impl Upkeep {
         let mut flush_at = Instant::now();
         while sleep_unless(&stop, LOCAL_PAUSE).await {
             let now = Instant::now();
-            if now >= join_at && (self.joiner.needs_join() || (now >= ask_at && self.joiner.is_left_alone()))
+            if now >= join_at
+                && (self.membership.joiner.needs_join()
+                    || (now >= ask_at && self.membership.joiner.is_left_alone()))
             {
-                self.joiner.join().await;
+                self.membership.joiner.join().await;
                 join_at = Instant::now() + JOIN_PAUSE;
                 ask_at = Instant::now() + ASK_PAUSE;
             }
-            self.admission.learn_addresses();
+            self.membership.admission.learn_addresses();
             let state = self.replicas.meta().map(|meta| meta.machine.state());
-            let is_placed = self.agent.place_replicas().await;
-            self.voters.initialize_groups().await;
+            let is_placed = self.placement.agent.place_replicas().await;
+            self.placement.voters.initialize_groups().await;
             self.quarantine.quarantine_halted().await;
             if Instant::now() >= flush_at {
                 self.flush_meta().await;

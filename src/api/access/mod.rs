@@ -11,7 +11,7 @@ mod guard;
 mod keyring;
 mod listener;
 mod misdirected;
-pub mod policy;
+pub(crate) mod policy;
 mod tenant;
 
 pub(crate) use audit::{Audit, set_subject};

@@ -6,7 +6,7 @@ use evershard_security::Role;
 
 /// What a route requires, in ascending order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Need {
+pub(crate) enum Need {
     /// No credentials.
     Nothing,
     /// A token with at least this role.
@@ -17,7 +17,7 @@ pub enum Need {
 
 /// For a gRPC method path.
 #[must_use]
-pub fn of_method(path: &str) -> Need {
+pub(crate) fn of_method(path: &str) -> Need {
     match path {
         "/grpc.health.v1.Health/Check" | "/grpc.health.v1.Health/Watch" => return Need::Nothing,
         "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo"
@@ -62,7 +62,7 @@ pub(super) fn is_cluster_wide(path: &str) -> bool {
 
 /// For a path on the HTTP port, where every route is read-only.
 #[must_use]
-pub fn of_page(path: &str) -> Need {
+pub(crate) fn of_page(path: &str) -> Need {
     if matches!(path, "/livez" | "/readyz") { Need::Nothing } else { Need::Token(Role::Read) }
 }
 

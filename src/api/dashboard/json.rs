@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 use evershard_health::{Report, Survey, display_name, usage};
+use evershard_proto::role::ReplicaRole;
 use evershard_proto::v1::{
     GroupPlacement, JobDescription, MetaState, NamespaceUsage, NodeActivity, NodeAddress, Placement,
     ReplicaMove, ReplicaStatus, TableCount, WorkerDescription,
@@ -205,7 +206,7 @@ fn running<'a>(
 fn counts<'a>(group: &GroupPlacement, statuses: &Statuses<'a>) -> &'a [TableCount] {
     let rank = |status: &&ReplicaStatus| {
         let is_counted = status.tables.iter().all(|count| !count.uncounted);
-        (!status.tables.is_empty(), is_counted, status.role == "leader", status.applied)
+        (!status.tables.is_empty(), is_counted, status.role() == ReplicaRole::Leader, status.applied)
     };
     running(group, statuses).map(|(_, status)| status).max_by_key(rank).map_or(&[], |status| &status.tables)
 }

@@ -4,15 +4,15 @@ mod health;
 mod json;
 mod survey;
 
-use std::sync::Arc;
-
 use axum::Router;
 use axum::http::HeaderName;
 use axum::http::header::{CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE, X_CONTENT_TYPE_OPTIONS};
 use axum::routing::get;
 
+use crate::node::NodeParts;
+use crate::process::wiring::shared;
 pub(crate) use health::survey_nodes;
-pub(crate) use survey::Dashboard;
+use survey::Dashboard;
 
 const SCRIPT: &str = "text/javascript; charset=utf-8";
 const STYLE: &str = "text/css; charset=utf-8";
@@ -37,7 +37,8 @@ const ASSETS: [(&str, &str, &str); 10] = [
     asset!("vendor/uPlot.min.css", STYLE),
 ];
 
-pub(crate) fn routes(dashboard: Arc<Dashboard>) -> Router {
+pub(crate) fn routes(node: &NodeParts) -> Router {
+    let dashboard = shared!(Dashboard(node.config, node.peers, node.liveness, node.view));
     let cluster = move || async move { (headers("application/json"), dashboard.cluster().await) };
     ASSETS.into_iter().fold(
         Router::new().route("/api/cluster", get(cluster)),

@@ -17,7 +17,9 @@ use super::health::{ANSWER_WITHIN, survey_nodes};
 use super::json::Snapshot;
 use crate::api::access::in_scope;
 use crate::config::ServerConfig;
+use crate::error::RequestError;
 use crate::meta::state::META_GROUP;
+use crate::node::group::call_leader;
 use crate::node::peer::{Liveness, PeerClients};
 use crate::node::replica::MetaView;
 
@@ -77,13 +79,17 @@ impl Dashboard {
 
     /// Retries, because a busy leader refuses while it renews its lease.
     async fn jobs(&self) -> Option<Vec<JobDescription>> {
-        loop {
-            let mut leader = self.peers.jobs(&self.view.leader_address(META_GROUP)?).ok()?;
-            match leader.list_jobs(in_scope(&Scope::all(), ListJobsRequest::default())).await {
-                Ok(reply) => return Some(reply.into_inner().jobs),
-                Err(_) => tokio::time::sleep(RETRY_AFTER).await,
-            }
-        }
+        let call = |address: String| async move {
+            let reply = self
+                .peers
+                .jobs(&address)?
+                .list_jobs(in_scope(&Scope::all(), ListJobsRequest::default()))
+                .await;
+            Ok(reply.map_err(|status| RequestError::from_status(&status))?.into_inner().jobs)
+        };
+        call_leader(META_GROUP, RETRY_AFTER, || self.view.leader_address(META_GROUP), call, || false)
+            .await
+            .ok()
     }
 
     /// An older build has none.

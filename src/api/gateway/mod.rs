@@ -4,4 +4,4 @@ mod request;
 mod router;
 mod service;
 
-pub use service::Gateway;
+pub(super) use service::Gateway;

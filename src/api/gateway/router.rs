@@ -7,14 +7,14 @@ use std::time::Duration;
 use evershard_proto::namespace::Scope;
 use evershard_proto::v1::{ErrorKind, GetRoutingRequest, Routing, ShardDescription};
 use parking_lot::Mutex;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 use tonic::{Response, Status};
 
 use crate::api::access::in_scope;
 use crate::error::RequestError;
 use crate::meta::state::{META_GROUP, find_group, group_name};
 use crate::model::TableSchema;
-use crate::node::group::expect_short_name;
+use crate::node::group::{call_leader, expect_short_name};
 use crate::node::peer::{Liveness, PeerClients};
 use crate::node::replica::MetaView;
 use crate::node::routing::routing_table;
@@ -41,33 +41,23 @@ impl Router {
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {
-        use ErrorKind::{Exhausted, NotLeader, Unavailable, UnknownGroup};
         self.view.require_cluster()?;
         let deadline = Instant::now() + RETRY_FOR;
-        let mut hint = self.leaders.lock().get(&group).cloned();
-        let mut replicas = self.view.addresses_of_group(group).into_iter().cycle();
-        loop {
-            let address =
-                hint.or_else(|| replicas.next()).ok_or_else(|| RequestError::not_leader(group, None))?;
-            let error = match call(address.clone()).await {
-                Ok(reply) => {
-                    self.leaders.lock().insert(group, address);
-                    return Ok(reply.into_inner());
-                }
-                Err(status) => RequestError::from_status(&status),
-            };
-            if !matches!(error.kind(), NotLeader | Unavailable | UnknownGroup | Exhausted) {
-                return Err(error);
-            }
-            if self.is_split(group) {
+        let (last, call) = (self.leaders.lock().get(&group).cloned(), &call);
+        let mut guesses = last.into_iter().chain(self.view.addresses_of_group(group).into_iter().cycle());
+        let attempt = |address: String| async move {
+            let reply = call(address.clone()).await.map_err(|status| RequestError::from_status(&status))?;
+            self.leaders.lock().insert(group, address);
+            Ok(reply.into_inner())
+        };
+        let is_over = || self.is_split(group) || Instant::now() >= deadline;
+        match call_leader(group, PAUSE, || guesses.next(), attempt, is_over).await {
+            Err(error) if error.is_transient() && self.is_split(group) => {
                 let what = format!("group {group} was split: retry");
-                return Err(RequestError::new(Unavailable, what).in_group(group).retry_soon());
+                Err(RequestError::new(ErrorKind::Unavailable, what).in_group(group).retry_soon())
             }
-            if Instant::now() >= deadline {
-                return Err(self.explain(group, error));
-            }
-            hint = Some(error.0.leader_address).filter(|address| !address.is_empty());
-            sleep(PAUSE).await;
+            Err(error) if error.is_transient() => Err(self.explain(group, error)),
+            result => result,
         }
     }
 

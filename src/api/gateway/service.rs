@@ -35,7 +35,7 @@ use crate::node::replica::{MetaView, Usage};
 const CALLS_MAX: usize = 128;
 
 /// The plain table service.
-pub struct Gateway {
+pub(crate) struct Gateway {
     peers: Arc<PeerClients>,
     router: Router,
     view: Arc<MetaView>,

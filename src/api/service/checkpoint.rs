@@ -20,7 +20,7 @@ use tonic::{Request, Response, Status};
 use super::RequestError;
 use crate::api::access::policy::Need;
 use crate::api::access::{Audit, Tenant, in_scope, set_subject};
-use crate::control::backup::{Checkpointer, Replayer, Restorer};
+use crate::control::backup::Backups;
 use crate::node::peer::PeerClients;
 use crate::node::replica::MetaView;
 
@@ -66,12 +66,10 @@ fn audited<T: 'static>(
 
 /// The checkpoint service.
 #[derive(Clone, new)]
-pub struct CheckpointDoor {
+pub(super) struct CheckpointDoor {
     peers: Arc<PeerClients>,
     view: Arc<MetaView>,
-    checkpointer: Arc<Checkpointer>,
-    restorer: Arc<Restorer>,
-    replayer: Arc<Replayer>,
+    backups: Arc<Backups>,
 }
 
 #[tonic::async_trait]
@@ -95,7 +93,7 @@ impl CheckpointService for CheckpointDoor {
                 self.peers.checkpoints(&leader)?.create_checkpoint(in_scope(&tenant.scope, request)).await?;
             return Ok(audited(audit, Box::pin(asked.into_inner()), is_done));
         }
-        let checkpointer = self.checkpointer.clone();
+        let checkpointer = self.backups.checkpointer.clone();
         let events = events_of(|events| async move {
             checkpointer.create_checkpoint_here(&tenant.scope, request, &events).await
         });
@@ -136,7 +134,7 @@ impl CheckpointService for CheckpointDoor {
                 self.peers.checkpoints(&leader)?.restore_checkpoint(in_scope(&tenant.scope, request)).await?;
             return Ok(audited(audit, Box::pin(asked.into_inner()), is_done));
         }
-        let restorer = self.restorer.clone();
+        let restorer = self.backups.restorer.clone();
         let events = events_of(|events| async move {
             restorer.restore_checkpoint_here((&source, &tenant.scope), request, &events).await
         });
@@ -156,7 +154,7 @@ impl CheckpointService for CheckpointDoor {
             |it: &ReplayCheckpointEvent| matches!(it.event, Some(replay_checkpoint_event::Event::Done(_)));
         // Whoever is asked does it: the cluster stays as it is.
         self.view.require_cluster()?;
-        let (replayer, request) = (self.replayer.clone(), request.into_inner());
+        let (replayer, request) = (self.backups.replayer.clone(), request.into_inner());
         let events = events_of(|events| async move {
             replayer.replay_checkpoint_here(&tenant.scope, request, &events).await
         });

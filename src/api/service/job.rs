@@ -19,15 +19,14 @@ use tonic::{Request, Response, Status};
 
 use super::RequestError;
 use crate::api::access::{Audit, Tenant, set_subject};
-use crate::control::backup::CheckpointScheduler;
-use crate::control::job::{JobCoordinator, StepCoordinator};
+use crate::control::backup::Backups;
+use crate::control::job::Jobs;
 
 /// The job service.
 #[derive(Clone, new)]
-pub struct JobDoor {
-    jobs: Arc<JobCoordinator>,
-    steps: Arc<StepCoordinator>,
-    scheduler: Arc<CheckpointScheduler>,
+pub(super) struct JobDoor {
+    jobs: Arc<Jobs>,
+    backups: Arc<Backups>,
 }
 
 #[tonic::async_trait]
@@ -41,7 +40,7 @@ impl JobService for JobDoor {
             .ok_or_else(|| RequestError::new(ErrorKind::Invalid, "create_job needs a definition"))?;
         let mut stored = definition.clone();
         Tenant::of(&request).qualify(&mut stored.name)?;
-        match self.scheduler.changed_schedule(&stored) {
+        match self.backups.scheduler.changed_schedule(&stored) {
             None => Audit::skip(&request),
             Some(schedule) if schedule.url.is_empty() => {
                 set_subject(&request, |_| format!("{} (schedule off)", definition.name))
@@ -56,7 +55,10 @@ impl JobService for JobDoor {
                 Tenant::check_url(url)?;
             }
         }
-        self.jobs.create_job(stored.clone(), resize, self.scheduler.check_new_schedule(&stored)).await?;
+        self.jobs
+            .coordinator
+            .create_job(stored.clone(), resize, self.backups.scheduler.check_new_schedule(&stored))
+            .await?;
         Ok(Response::new(JobDescription { definition: Some(definition), ..Default::default() }))
     }
 
@@ -64,14 +66,14 @@ impl JobService for JobDoor {
         let follows_splits = request.metadata().contains_key(evershard_proto::SPLITS_METADATA);
         let (tenant, mut request) = (Tenant::of(&request), request.into_inner());
         tenant.qualify(&mut request.job)?;
-        let mut reply = self.jobs.join_job_here(request, follows_splits).await?;
+        let mut reply = self.jobs.coordinator.join_job_here(request, follows_splits).await?;
         reply.definition.as_mut().map(|definition| tenant.localize(&mut definition.name));
         Ok(Response::new(reply))
     }
 
     async fn tick(&self, request: Request<TickRequest>) -> Result<Response<TickReply>, Status> {
         Tenant::of(&request).check_worker(request.get_ref().worker)?;
-        Ok(Response::new(self.jobs.tick_here(request.into_inner()).await?))
+        Ok(Response::new(self.jobs.coordinator.tick_here(request.into_inner()).await?))
     }
 
     async fn arrive_at_step(
@@ -79,7 +81,7 @@ impl JobService for JobDoor {
         request: Request<ArriveAtStepRequest>,
     ) -> Result<Response<ArriveAtStepReply>, Status> {
         Tenant::of(&request).check_worker(request.get_ref().worker)?;
-        Ok(Response::new(self.steps.arrive_here(request.into_inner()).await?))
+        Ok(Response::new(self.jobs.steps.arrive_here(request.into_inner()).await?))
     }
 
     async fn complete_step(
@@ -87,7 +89,7 @@ impl JobService for JobDoor {
         request: Request<CompleteStepRequest>,
     ) -> Result<Response<CompleteStepReply>, Status> {
         Tenant::of(&request).check_worker(request.get_ref().worker)?;
-        self.steps.complete_step_here(request.into_inner()).await?;
+        self.jobs.steps.complete_step_here(request.into_inner()).await?;
         Ok(Response::new(CompleteStepReply {}))
     }
 
@@ -96,7 +98,7 @@ impl JobService for JobDoor {
         request: Request<LeasePartitionRequest>,
     ) -> Result<Response<LeasePartitionReply>, Status> {
         Tenant::of(&request).check_worker(request.get_ref().worker)?;
-        Ok(Response::new(self.jobs.lease_partition(request.into_inner()).await?))
+        Ok(Response::new(self.jobs.coordinator.lease_partition(request.into_inner()).await?))
     }
 
     async fn renew_worker(
@@ -104,13 +106,13 @@ impl JobService for JobDoor {
         request: Request<RenewWorkerRequest>,
     ) -> Result<Response<RenewWorkerReply>, Status> {
         Tenant::of(&request).check_worker(request.get_ref().worker)?;
-        self.jobs.renew_worker_here(&RequestError::need_worker(request.into_inner().worker)?)?;
+        self.jobs.coordinator.renew_worker_here(&RequestError::need_worker(request.into_inner().worker)?)?;
         Ok(Response::new(RenewWorkerReply {}))
     }
 
     async fn leave_job(&self, request: Request<LeaveJobRequest>) -> Result<Response<LeaveJobReply>, Status> {
         Tenant::of(&request).check_worker(request.get_ref().worker)?;
-        self.jobs.leave_job_here(RequestError::need_worker(request.into_inner().worker)?).await?;
+        self.jobs.coordinator.leave_job_here(RequestError::need_worker(request.into_inner().worker)?).await?;
         Ok(Response::new(LeaveJobReply {}))
     }
 
@@ -120,9 +122,9 @@ impl JobService for JobDoor {
         if !name.is_empty() {
             tenant.qualify(&mut name)?;
         }
-        let mut jobs = self.jobs.jobs_here(&name, with_cursors).await?;
+        let mut jobs = self.jobs.coordinator.jobs_here(&name, with_cursors).await?;
         jobs.retain_mut(|job| job.definition.as_mut().is_some_and(|it| tenant.localize(&mut it.name)));
-        jobs.iter_mut().for_each(|job| self.scheduler.annotate(job));
+        jobs.iter_mut().for_each(|job| self.backups.scheduler.annotate(job));
         Ok(Response::new(ListJobsReply { jobs }))
     }
 
@@ -137,7 +139,7 @@ impl JobService for JobDoor {
         });
         let mut name = request.get_ref().name.clone();
         Tenant::of(&request).qualify(&mut name)?;
-        self.jobs.remove_job(name, number.transpose()?).await?;
+        self.jobs.coordinator.remove_job(name, number.transpose()?).await?;
         Ok(Response::new(RemoveJobReply {}))
     }
 }

@@ -1,4 +1,4 @@
-//! `NamespaceService`, and the namespaces' part of a node's status.
+//! `NamespaceService`.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -12,44 +12,20 @@ use evershard_proto::v1::{ErrorKind, ListNamespacesReply, ListNamespacesRequest,
 use tonic::{Request, Response, Status};
 
 use super::RequestError;
+use super::status::StatusHandler;
 use crate::api::access::{Tenant, set_subject};
-use crate::control::backup::{Archive, CheckpointScheduler};
 use crate::node::group::{Proposer, VersionGate};
-use crate::node::replica::{MetaView, Usage};
+use crate::node::replica::MetaView;
 
 const SET_WITHIN: Duration = Duration::from_secs(10);
 
 /// The namespace service.
 #[derive(Clone, new)]
-#[new(visibility = "pub(crate)")]
-pub struct NamespaceHandler {
+pub(super) struct NamespaceHandler {
     view: Arc<MetaView>,
-    usage: Arc<Usage>,
+    status: Arc<StatusHandler>,
     proposer: Arc<Proposer>,
     versions: Arc<VersionGate>,
-    scheduler: Arc<CheckpointScheduler>,
-    archive: Arc<Archive>,
-}
-
-impl NamespaceHandler {
-    /// Adds usage and backup problems, and removes what the tenant may not read.
-    pub(super) fn complete(&self, mut status: NodeStatus, tenant: &Tenant) -> NodeStatus {
-        let state = self.view.meta_state();
-        status.namespaces = self.usage.list(&state);
-        status.namespaces.retain(|namespace| tenant.may_read(&namespace.name));
-        status.backup_problems = self.scheduler.problems();
-        status.backup_problems.extend(self.archive.problem());
-        status.backup_problems.retain(|problem| tenant.may_read(&problem.namespace));
-        if !tenant.may_read("*") {
-            let own: Vec<u32> =
-                crate::meta::namespaces::tables(&state, &tenant.scope).map(|table| table.number).collect();
-            status
-                .replicas
-                .iter_mut()
-                .for_each(|replica| replica.tables.retain(|count| own.contains(&count.table)));
-        }
-        status
-    }
 }
 
 #[tonic::async_trait]
@@ -59,7 +35,7 @@ impl NamespaceService for NamespaceHandler {
         request: Request<ListNamespacesRequest>,
     ) -> Result<Response<ListNamespacesReply>, Status> {
         self.view.require_cluster()?;
-        let (this, tenant) = (self.clone(), Tenant::of(&request));
+        let (this, tenant) = (self.status.clone(), Tenant::of(&request));
         let status = tokio::task::spawn_blocking(move || this.complete(NodeStatus::default(), &tenant)).await;
         let namespaces = status.map_err(|error| Status::internal(error.to_string()))?.namespaces;
         Ok(Response::new(ListNamespacesReply { namespaces }))

@@ -21,9 +21,9 @@ use tonic::{Request, Response, Status};
 use super::RequestError;
 use super::checkpoint::{Events, events_of};
 use crate::config::ServerConfig;
-use crate::control::backup::{PartLoader, PartReplayer, PartWriter};
-use crate::control::membership::{Admission, Bootstrap};
-use crate::control::scrub::Repairer;
+use crate::control::backup::Backups;
+use crate::control::membership::Membership;
+use crate::control::scrub::Scrubs;
 use crate::meta::state::META_GROUP;
 use crate::node::group::{Proposer, ReadIndex};
 use crate::node::peer::RecoveryEpoch;
@@ -32,19 +32,16 @@ use crate::node::replica::{IdentityStore, MetaView};
 /// The node service.
 #[derive(Clone, new)]
 #[allow(clippy::too_many_arguments)] // One per handle.
-pub struct NodeDoor {
+pub(super) struct NodeDoor {
     config: Arc<ServerConfig>,
     recovery: RecoveryEpoch,
     identity: Arc<IdentityStore>,
     view: Arc<MetaView>,
     proposer: Arc<Proposer>,
     read_index: Arc<ReadIndex>,
-    bootstrap: Arc<Bootstrap>,
-    admission: Arc<Admission>,
-    repairer: Arc<Repairer>,
-    part_writer: Arc<PartWriter>,
-    part_loader: Arc<PartLoader>,
-    part_replayer: Arc<PartReplayer>,
+    membership: Arc<Membership>,
+    scrubs: Arc<Scrubs>,
+    backups: Arc<Backups>,
 }
 
 impl NodeDoor {
@@ -69,7 +66,7 @@ impl NodeService for NodeDoor {
         &self,
         request: Request<CreateReplicaRequest>,
     ) -> Result<Response<CreateReplicaReply>, Status> {
-        self.bootstrap.hold_replica(request.into_inner()).await.map_err(RequestError::from)?;
+        self.membership.bootstrap.hold_replica(request.into_inner()).await.map_err(RequestError::from)?;
         Ok(Response::new(CreateReplicaReply {}))
     }
 
@@ -79,7 +76,7 @@ impl NodeService for NodeDoor {
         if !request.cluster_id.is_empty() {
             self.check_cluster(&request.cluster_id)?;
         }
-        self.admission.admit_node(&request).await?;
+        self.membership.admission.admit_node(&request).await?;
         let mut state = self.view.meta_state().as_ref().clone();
         // Only the meta leader needs them, and they could exceed the message limit.
         state.decisions.iter_mut().for_each(|decision| decision.sums.clear());
@@ -103,7 +100,7 @@ impl NodeService for NodeDoor {
     ) -> Result<Response<QuarantineReplicaReply>, Status> {
         let request = request.into_inner();
         self.check_cluster(&request.cluster_id)?;
-        self.repairer.quarantine_replica(&request).await?;
+        self.scrubs.repairer.quarantine_replica(&request).await?;
         Ok(Response::new(QuarantineReplicaReply {}))
     }
 
@@ -117,7 +114,7 @@ impl NodeService for NodeDoor {
         self.recovery.expect_same(request.metadata())?;
         let request = request.into_inner();
         self.check_cluster(&request.cluster_id)?;
-        let part_writer = self.part_writer.clone();
+        let part_writer = self.backups.part_writer.clone();
         let events = events_of(|events| async move { part_writer.write_part_here(request, &events).await });
         Ok(Response::new(events))
     }
@@ -130,7 +127,7 @@ impl NodeService for NodeDoor {
     ) -> Result<Response<Self::LoadPartStream>, Status> {
         let request = request.into_inner();
         self.check_cluster(&request.cluster_id)?;
-        let part_loader = self.part_loader.clone();
+        let part_loader = self.backups.part_loader.clone();
         let events = events_of(|events| async move { part_loader.load_part_here(request, &events).await });
         Ok(Response::new(events))
     }
@@ -143,7 +140,7 @@ impl NodeService for NodeDoor {
     ) -> Result<Response<Self::ReplayPartStream>, Status> {
         let request = request.into_inner();
         self.check_cluster(&request.cluster_id)?;
-        let part_replayer = self.part_replayer.clone();
+        let part_replayer = self.backups.part_replayer.clone();
         let events =
             events_of(|events| async move { part_replayer.replay_part_here(request, &events).await });
         Ok(Response::new(events))

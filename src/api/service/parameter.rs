@@ -60,7 +60,7 @@ const ANSWER_WITHIN: Duration = if cfg!(test) { Duration::from_millis(50) } else
 
 /// The parameter service of a node. Cheap to clone.
 #[derive(Clone)]
-pub struct ParameterDoor {
+pub(super) struct ParameterDoor {
     pub(super) replicas: Arc<Replicas>,
     pub(super) freshness: Arc<Freshness>,
     pub(super) push_gate: Arc<PushGate>,
@@ -88,7 +88,7 @@ pub struct ParameterDoor {
 
 /// What a node holds for its clients at the most.
 #[derive(Debug, Clone, Copy)]
-pub struct ClientBounds {
+pub(super) struct ClientBounds {
     /// Bytes in flight for one stream: requests being answered, and their replies until they are sent. At most `u32::MAX`.
     pub stream_bytes: usize,
     /// The same for all streams and single calls together. At most `u32::MAX`.
@@ -114,7 +114,7 @@ impl ParameterDoor {
     /// for clients; what tells which sessions, cluster version and recovery epoch the node knows of. Streams end when `stop` is
     /// cancelled; `tasks` owns what they spawn.
     #[must_use]
-    pub fn new(
+    pub(super) fn new(
         (replicas, freshness): (Arc<Replicas>, Arc<Freshness>),
         push_gate: Arc<PushGate>,
         (read_pool, cold_pool): (Arc<ReadPool>, Arc<ReadPool>),

@@ -21,7 +21,7 @@ const QUEUE_MAX: usize = 1024;
 
 /// The pool could not take or finish the work.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum ReadPoolError {
+pub(super) enum ReadPoolError {
     /// Too many pulls are waiting.
     #[error("{QUEUE_MAX} pulls are waiting for a thread")]
     Full,
@@ -35,7 +35,7 @@ pub enum ReadPoolError {
 
 /// A fixed number of named threads.
 #[derive(Debug)]
-pub struct ReadPool {
+pub(super) struct ReadPool {
     queue: Option<Sender<Work>>,
     threads: Vec<JoinHandle<()>>,
 }
@@ -45,7 +45,7 @@ impl ReadPool {
     ///
     /// # Errors
     /// What the system said when it refused a thread.
-    pub fn start(name: &str, threads: usize) -> std::io::Result<Self> {
+    pub(super) fn start(name: &str, threads: usize) -> std::io::Result<Self> {
         let (queue, work) = bounded::<Work>(QUEUE_MAX);
         let threads = (0..threads)
             .map(|n| {
@@ -67,7 +67,7 @@ impl ReadPool {
     ///
     /// # Errors
     /// [`ReadPoolError`]; `work` has not run, or not to its end.
-    pub async fn run<R: Send + 'static>(
+    pub(super) async fn run<R: Send + 'static>(
         &self,
         work: impl FnOnce() -> R + Send + 'static,
     ) -> Result<R, ReadPoolError> {
@@ -102,7 +102,7 @@ impl ReadPool {
     ///
     /// # Errors
     /// As [`ReadPool::run`].
-    pub async fn run_in<R: Send + 'static>(
+    pub(super) async fn run_in<R: Send + 'static>(
         &self,
         room: OwnedSemaphorePermit,
         work: impl FnOnce() -> R + Send + 'static,
@@ -126,7 +126,7 @@ impl Drop for ReadPool {
 impl ReadPoolError {
     /// The threads for reading did not do the work.
     #[must_use]
-    pub fn in_group(self, group: u64) -> RequestError {
+    pub(super) fn in_group(self, group: u64) -> RequestError {
         let refused = |kind| RequestError::new(kind, self.to_string()).in_group(group);
         match self {
             ReadPoolError::Full => refused(ErrorKind::Exhausted).retry_soon(),

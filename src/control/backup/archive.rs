@@ -44,7 +44,7 @@ const GROUPS_AT_ONCE: usize = 4;
 
 /// Where this node archives to, and how far the groups are.
 #[derive(Debug, Default)]
-pub struct Archive {
+pub(crate) struct Archive {
     target: Option<Target>,
     /// By group, the last entry that is archived, as far as this node knows.
     known: Mutex<HashMap<u64, u64>>,
@@ -132,7 +132,7 @@ impl Archive {
 
 /// Archives the logs of the groups that this node leads.
 #[derive(new)]
-pub struct Archiver {
+pub(crate) struct Archiver {
     config: Arc<ServerConfig>,
     replicas: Arc<Replicas>,
     archive: Arc<Archive>,
@@ -144,7 +144,7 @@ pub struct Archiver {
 
 impl Archiver {
     /// Runs until `stop`; ends at once when nothing is archived.
-    pub async fn run(self: Arc<Self>, stop: CancellationToken) {
+    pub(crate) async fn run(self: Arc<Self>, stop: CancellationToken) {
         let Some(target) = self.archive.target.clone() else { return };
         let pace = Pace::of(&self.config);
         // By group that is followed here: how far its archive is, since it has been behind.

@@ -60,7 +60,7 @@ async fn tell(events: &Events, event: Event) -> Result<(), RequestError> {
 
 /// Coordinates checkpoints.
 #[derive(new)]
-pub struct Checkpointer {
+pub(crate) struct Checkpointer {
     config: Arc<ServerConfig>,
     identity: Arc<IdentityStore>,
     view: Arc<MetaView>,

@@ -11,17 +11,91 @@ mod restore;
 mod schedule;
 mod target;
 
-pub use archive::leaving::ArchiveRetention;
-pub use archive::{Archive, Archiver};
-pub use create::Checkpointer;
-pub use create::cutting::Cutter;
-pub use part_loader::PartLoader;
-pub use part_replayer::{PartReplayer, Replaying};
-pub use part_writer::PartWriter;
-pub use replay::Replayer;
-pub use replay::parts::ReplayDispatcher;
-pub use restore::Restorer;
-pub use restore::filling::Filler;
-pub use restore::moved_rows::RowMover;
-pub use restore::some_tables::TableRestorer;
-pub use schedule::CheckpointScheduler;
+use std::num::NonZeroU64;
+use std::sync::Arc;
+
+use crate::control::catalog::Catalog;
+use crate::control::job::Jobs;
+use crate::node::NodeParts;
+use crate::node::replica::NodeError;
+use crate::process::wiring::{Tasks, shared};
+pub(crate) use archive::leaving::ArchiveRetention;
+use archive::{Archive, Archiver};
+use create::Checkpointer;
+use create::cutting::Cutter;
+use evershard_checkpoint::target::Rate;
+use part_loader::PartLoader;
+use part_replayer::{PartReplayer, Replaying};
+use part_writer::PartWriter;
+use replay::Replayer;
+use replay::parts::ReplayDispatcher;
+use restore::filling::Filler;
+use restore::some_tables::TableRestorer;
+use restore::{Restorer, Restoring};
+use schedule::CheckpointScheduler;
+
+pub(crate) struct Backups {
+    pub(crate) checkpointer: Arc<Checkpointer>,
+    pub(crate) scheduler: Arc<CheckpointScheduler>,
+    pub(crate) restorer: Arc<Restorer>,
+    pub(crate) replayer: Arc<Replayer>,
+    pub(crate) part_writer: Arc<PartWriter>,
+    pub(crate) part_loader: Arc<PartLoader>,
+    pub(crate) part_replayer: Arc<PartReplayer>,
+    pub(crate) replaying: Arc<Replaying>,
+    pub(crate) archive: Arc<Archive>,
+    pub(crate) archiver: Arc<Archiver>,
+    pub(crate) retention: Arc<ArchiveRetention>,
+}
+
+impl Backups {
+    pub(super) fn new(
+        node: &NodeParts,
+        catalog: &Arc<Catalog>,
+        jobs: &Jobs,
+        tasks: &mut Tasks,
+    ) -> Result<Arc<Self>, NodeError> {
+        let NodeParts {
+            config,
+            storage,
+            disk,
+            recovery,
+            peers,
+            liveness,
+            identity,
+            replicas,
+            view,
+            proposer,
+            versions,
+            ..
+        } = node;
+        let archive = Arc::new(Archive::open(&config.archive)?);
+        let rate = NonZeroU64::new(config.checkpoint_bytes_per_second).map(|rate| Arc::new(Rate::new(rate)));
+        let (restoring, replaying): (Restoring, Arc<Replaying>) = Default::default();
+        let cutter = shared!(Cutter(peers, recovery, jobs.holds, view, proposer, jobs.hold_waiter));
+        let checkpointer = shared!(Checkpointer(config, identity, view, versions, cutter, archive));
+        let filler = shared!(Filler(peers, identity, view));
+        let tables = shared!(TableRestorer(restoring, identity, view, proposer, catalog, filler));
+        let dispatcher = shared!(ReplayDispatcher(peers, liveness, identity, view));
+        let retention = shared!(ArchiveRetention(config, replicas, archive, liveness, identity, view));
+        let backups = Backups {
+            scheduler: shared!(CheckpointScheduler(config, jobs.holds, identity, view, checkpointer)),
+            restorer: shared!(Restorer(
+                config, restoring, liveness, view, proposer, versions, filler, tables
+            )),
+            replayer: shared!(Replayer(config, identity, view, dispatcher)),
+            part_writer: shared!(PartWriter(config, replicas, peers, rate, identity)),
+            part_loader: shared!(PartLoader(config, replicas)),
+            part_replayer: shared!(PartReplayer(config, storage, disk, replaying)),
+            archiver: shared!(Archiver(config, replicas, archive, liveness, identity, view, retention)),
+            checkpointer,
+            replaying,
+            archive,
+            retention,
+        };
+        tasks.add(|stop| backups.restorer.clone().run(stop));
+        tasks.add(|stop| backups.scheduler.clone().run(stop));
+        tasks.add(|stop| backups.archiver.clone().run(stop));
+        Ok(Arc::new(backups))
+    }
+}

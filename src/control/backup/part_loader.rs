@@ -57,7 +57,7 @@ struct Loader {
 
 /// Loads one shard from a checkpoint.
 #[derive(new)]
-pub struct PartLoader {
+pub(crate) struct PartLoader {
     config: Arc<ServerConfig>,
     replicas: Arc<Replicas>,
 }

@@ -60,7 +60,7 @@ impl DurableIndex for Archived {
 
 /// What this node replays. It owns a replay until nothing is left of it.
 #[derive(Debug, Default)]
-pub struct Replaying {
+pub(crate) struct Replaying {
     one_at_a_time: Arc<tokio::sync::Mutex<()>>,
     left: TaskTracker,
     ends: CancellationToken,
@@ -130,7 +130,7 @@ pub(super) fn replay_error(error: ReplayError) -> RequestError {
 
 /// Replays one shard from the archive.
 #[derive(new)]
-pub struct PartReplayer {
+pub(crate) struct PartReplayer {
     config: Arc<ServerConfig>,
     storage: Arc<Storage>,
     disk: Arc<DiskWatch>,

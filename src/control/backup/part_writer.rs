@@ -44,7 +44,7 @@ async fn tell(events: &PartEvents, event: Event) -> Result<(), RequestError> {
 
 /// Writes one shard's part of a checkpoint.
 #[derive(new)]
-pub struct PartWriter {
+pub(crate) struct PartWriter {
     config: Arc<ServerConfig>,
     replicas: Arc<Replicas>,
     peers: Arc<PeerClients>,

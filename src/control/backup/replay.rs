@@ -77,7 +77,7 @@ async fn tell(events: &ReplayEvents, event: Event) -> Result<(), RequestError> {
 
 /// Coordinates point-in-time replays.
 #[derive(new)]
-pub struct Replayer {
+pub(crate) struct Replayer {
     config: Arc<ServerConfig>,
     identity: Arc<IdentityStore>,
     view: Arc<MetaView>,

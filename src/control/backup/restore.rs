@@ -75,7 +75,7 @@ pub(crate) type RestoreEvents = mpsc::Sender<Result<RestoreCheckpointEvent, toni
 
 /// Which restore this node coordinates, if any: its agent leaves that one alone.
 #[derive(Debug, Default, Clone)]
-pub struct Restoring(Arc<Mutex<Option<u64>>>);
+pub(crate) struct Restoring(Arc<Mutex<Option<u64>>>);
 
 /// It is coordinated as long as this lives.
 #[derive(Debug)]
@@ -143,7 +143,7 @@ fn serve(state: &MetaState, built: &[GroupPlacement]) -> bool {
 /// Coordinates restores.
 #[derive(new)]
 #[allow(clippy::too_many_arguments)] // One per handle.
-pub struct Restorer {
+pub(crate) struct Restorer {
     config: Arc<ServerConfig>,
     restoring: Restoring,
     liveness: Arc<Liveness>,
@@ -156,7 +156,7 @@ pub struct Restorer {
 
 impl Restorer {
     /// Runs until `stop`: on the meta leader, finishes or aborts restores whose coordinator is gone.
-    pub async fn run(self: Arc<Self>, stop: CancellationToken) {
+    pub(crate) async fn run(self: Arc<Self>, stop: CancellationToken) {
         while sleep_unless(&stop, Duration::from_millis(200)).await {
             if self.view.ready_term().is_some() {
                 self.tend_restore().await;

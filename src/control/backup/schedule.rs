@@ -154,7 +154,7 @@ async fn try_target(config: &ServerConfig, url: &str) -> Result<(), RequestError
 
 /// Runs the checkpoint schedules of jobs.
 #[derive(new)]
-pub struct CheckpointScheduler {
+pub(crate) struct CheckpointScheduler {
     config: Arc<ServerConfig>,
     holds: Holds,
     identity: Arc<IdentityStore>,
@@ -166,7 +166,7 @@ pub struct CheckpointScheduler {
 
 impl CheckpointScheduler {
     /// Runs until `stop`.
-    pub async fn run(self: Arc<Self>, stop: CancellationToken) {
+    pub(crate) async fn run(self: Arc<Self>, stop: CancellationToken) {
         // A namespace's progress is here while no round of it runs.
         let mut idle: HashMap<Scope, Option<Progress>> = HashMap::new();
         let mut rounds = FuturesUnordered::new();

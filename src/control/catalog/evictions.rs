@@ -28,7 +28,7 @@ use crate::telemetry::metric_definitions as metric;
 
 /// Evicts rows from the shards that this node leads.
 #[derive(new)]
-pub struct Evictor {
+pub(super) struct Evictor {
     config: Arc<ServerConfig>,
     replicas: Arc<Replicas>,
     view: Arc<MetaView>,
@@ -37,7 +37,7 @@ pub struct Evictor {
 
 impl Evictor {
     /// Runs until `stop`.
-    pub async fn run(self: Arc<Self>, stop: CancellationToken) {
+    pub(super) async fn run(self: Arc<Self>, stop: CancellationToken) {
         let interval = match self.config.eviction_interval_ms {
             0 => Duration::from_secs(10),
             millis => Duration::from_millis(millis),

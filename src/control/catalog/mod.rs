@@ -3,5 +3,17 @@
 mod evictions;
 mod tables;
 
-pub use evictions::Evictor;
-pub use tables::Catalog;
+use std::sync::Arc;
+
+use crate::node::NodeParts;
+use crate::process::wiring::{Tasks, shared};
+use evictions::Evictor;
+pub(crate) use tables::Catalog;
+
+pub(super) fn build(node: &NodeParts, tasks: &mut Tasks) -> Arc<Catalog> {
+    let NodeParts { config, replicas, view, proposer, versions, .. } = node;
+    let catalog = shared!(Catalog(config, view, proposer, versions));
+    tasks.add(|stop| catalog.clone().run(stop));
+    tasks.add(|stop| shared!(Evictor(config, replicas, view, proposer)).run(stop));
+    catalog
+}

@@ -34,7 +34,7 @@ const FINISH_PAUSE: Duration = Duration::from_secs(3);
 
 /// Creates, changes and drops tables.
 #[derive(new)]
-pub struct Catalog {
+pub(crate) struct Catalog {
     config: Arc<ServerConfig>,
     view: Arc<MetaView>,
     proposer: Arc<Proposer>,
@@ -44,7 +44,7 @@ pub struct Catalog {
 impl Catalog {
     /// Runs until `stop`: on the meta group's leader, finishes tables for others. An agent of its own: while a shard has no leader, each table
     /// takes seconds, and lost replicas and dead workers must not wait with it.
-    pub async fn run(self: Arc<Self>, stop: CancellationToken) {
+    pub(crate) async fn run(self: Arc<Self>, stop: CancellationToken) {
         while sleep_unless(&stop, FINISH_PAUSE).await {
             if !self.view.leads_meta() {
                 continue;
@@ -60,7 +60,10 @@ impl Catalog {
     ///
     /// # Errors
     /// INVALID for a definition that makes no sense or that a node's build does not know, CONFLICT for another one under the same name.
-    pub async fn create_table(&self, definition: TableDefinition) -> Result<TableDescription, RequestError> {
+    pub(crate) async fn create_table(
+        &self,
+        definition: TableDefinition,
+    ) -> Result<TableDescription, RequestError> {
         let deadline = Instant::now() + DEADLINE;
         let is_tensor = self.validate(&definition)?.tensor().is_some();
         self.versions.require_cluster_version(needed_cluster_version(&definition), deadline).await?;
@@ -124,7 +127,7 @@ impl Catalog {
     /// # Errors
     /// CONFLICT for another kind of optimizer or an expected version that is not the table's, INVALID for numbers that make no
     /// sense, UNKNOWN_TABLE; passing ones: it may or may not be changed.
-    pub async fn set_optimizer(
+    pub(crate) async fn set_optimizer(
         &self,
         request: SetOptimizerRequest,
     ) -> Result<TableDescription, RequestError> {
@@ -152,7 +155,7 @@ impl Catalog {
     ///
     /// # Errors
     /// UNKNOWN_TABLE; INVALID for what is no table's name.
-    pub async fn find_table_to_drop(&self, name: &str) -> Result<u32, RequestError> {
+    pub(crate) async fn find_table_to_drop(&self, name: &str) -> Result<u32, RequestError> {
         self.view.require_cluster()?;
         expect_short_name(name)?;
         let find = Command::RemoveTable(RemoveTable { name: name.into(), number: 0 });
@@ -172,7 +175,7 @@ impl Catalog {
     ///
     /// # Errors
     /// Passing ones: it may or may not be dropped.
-    pub async fn drop_table(&self, name: &str, number: u32) -> Result<(), RequestError> {
+    pub(crate) async fn drop_table(&self, name: &str, number: u32) -> Result<(), RequestError> {
         self.view.require_cluster()?;
         expect_short_name(name)?;
         let deadline = Instant::now() + DEADLINE;
@@ -239,11 +242,5 @@ impl Catalog {
                 );
             }
         }
-    }
-
-    /// The number of an active table.
-    #[must_use]
-    pub fn table_number(&self, name: &str) -> Option<u32> {
-        find_table(&self.view.meta_state(), name).filter(|t| t.active).map(|t| t.number)
     }
 }

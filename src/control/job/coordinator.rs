@@ -53,7 +53,7 @@ const NONCE_BYTES: usize = 16;
 
 /// When each worker was last heard of, on the meta leader.
 #[derive(Debug, Default)]
-pub struct WorkerLeases {
+pub(crate) struct WorkerLeases {
     heard: Mutex<Heard>,
 }
 
@@ -109,7 +109,7 @@ impl Heard {
 
 /// Serves jobs and their workers.
 #[derive(new)]
-pub struct JobCoordinator {
+pub(crate) struct JobCoordinator {
     replicas: Arc<Replicas>,
     worker_leases: Arc<WorkerLeases>,
     holds: Holds,
@@ -121,7 +121,7 @@ pub struct JobCoordinator {
 
 impl JobCoordinator {
     /// Runs until `stop`: on the meta leader, ends the workers and sessions whose leases expired.
-    pub async fn run(self: Arc<Self>, stop: CancellationToken) {
+    pub(crate) async fn run(self: Arc<Self>, stop: CancellationToken) {
         let mut sessions_at = Instant::now() + SESSIONS_PAUSE;
         while sleep_unless(&stop, LEASES_PAUSE).await {
             let Some(term) = self.view.ready_term() else { continue };
@@ -138,7 +138,7 @@ impl JobCoordinator {
     /// # Errors
     /// INVALID, also when a node's build does not know what is asked for, or when this node cannot write to the target of a new schedule;
     /// CONFLICT, UNAVAILABLE.
-    pub async fn create_job(
+    pub(crate) async fn create_job(
         &self,
         definition: JobDefinition,
         resize: bool,
@@ -161,7 +161,7 @@ impl JobCoordinator {
     ///
     /// # Errors
     /// UNKNOWN_JOB, UNAVAILABLE; INVALID for what is no job's name.
-    pub async fn remove_job(&self, name: String, number: Option<u64>) -> Result<(), RequestError> {
+    pub(crate) async fn remove_job(&self, name: String, number: Option<u64>) -> Result<(), RequestError> {
         self.view.require_cluster()?;
         expect_short_name(&name)?;
         let state = self.view.meta_state();
@@ -184,7 +184,7 @@ impl JobCoordinator {
     ///
     /// # Errors
     /// NOT_LEADER elsewhere.
-    pub async fn jobs_here(
+    pub(crate) async fn jobs_here(
         &self,
         name: &str,
         with_cursors: bool,
@@ -202,7 +202,7 @@ impl JobCoordinator {
     /// # Errors
     /// NOT_LEADER elsewhere; UNKNOWN_JOB, JOB_ABORTED, INVALID; UNAVAILABLE: the rank is taken or not, and the same call may
     /// be made again.
-    pub async fn join_job_here(
+    pub(crate) async fn join_job_here(
         &self,
         request: JoinJobRequest,
         follows_splits: bool,
@@ -252,7 +252,7 @@ impl JobCoordinator {
     ///
     /// # Errors
     /// NOT_LEADER elsewhere; FENCED, JOB_ABORTED, UNKNOWN_JOB, INVALID; UNAVAILABLE.
-    pub async fn tick_here(&self, request: TickRequest) -> Result<TickReply, RequestError> {
+    pub(crate) async fn tick_here(&self, request: TickRequest) -> Result<TickReply, RequestError> {
         let term = self.view.leading_meta()?;
         let worker = RequestError::need_worker(request.worker)?;
         let (is_new, came_to) = {
@@ -346,7 +346,7 @@ impl JobCoordinator {
     ///
     /// # Errors
     /// As [`Self::tick_here`]; CONFLICT if the job is in the middle of another pass.
-    pub async fn lease_partition(
+    pub(crate) async fn lease_partition(
         &self,
         request: v1::LeasePartitionRequest,
     ) -> Result<v1::LeasePartitionReply, RequestError> {
@@ -375,7 +375,7 @@ impl JobCoordinator {
     ///
     /// # Errors
     /// As [`Self::tick_here`].
-    pub fn renew_worker_here(&self, worker: &WorkerIdentity) -> Result<(), RequestError> {
+    pub(crate) fn renew_worker_here(&self, worker: &WorkerIdentity) -> Result<(), RequestError> {
         let term = self.view.leading_meta()?;
         live(&self.view.meta_state(), worker)?;
         self.worker_leases.renew(term, worker);
@@ -386,7 +386,7 @@ impl JobCoordinator {
     ///
     /// # Errors
     /// NOT_LEADER elsewhere; FENCED when another has its rank, UNAVAILABLE.
-    pub async fn leave_job_here(&self, worker: WorkerIdentity) -> Result<(), RequestError> {
+    pub(crate) async fn leave_job_here(&self, worker: WorkerIdentity) -> Result<(), RequestError> {
         self.view.leading_meta()?;
         let state = self.view.meta_state();
         let job = state.jobs.iter().find(|job| job.number == worker.job);

@@ -31,7 +31,7 @@ const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
 /// Logs the progress of steps in the meta group.
 #[derive(new)]
-pub struct StepDecider {
+pub(crate) struct StepDecider {
     view: Arc<MetaView>,
     proposer: Arc<Proposer>,
     relay: Arc<StepRelay>,

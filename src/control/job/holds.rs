@@ -46,7 +46,7 @@ const STALLED_AFTER: Duration = Duration::from_secs(3);
 
 /// Who is held.
 #[derive(Debug, Clone, Default)]
-pub struct Holds {
+pub(crate) struct Holds {
     state: Arc<Mutex<State>>,
     /// Told when a hold is over, or somebody is held no more.
     over: Arc<Notify>,
@@ -318,7 +318,7 @@ pub(crate) fn places(state: &MetaState) -> Vec<Place> {
 
 /// Waits until all workers are paused.
 #[derive(new)]
-pub struct HoldWaiter {
+pub(crate) struct HoldWaiter {
     replicas: Arc<Replicas>,
     holds: Holds,
     view: Arc<MetaView>,

@@ -9,12 +9,43 @@ mod step_driver;
 mod step_sweep;
 mod steps;
 
-pub use coordinator::JobCoordinator;
-pub use decider::StepDecider;
-pub(crate) use holds::places;
-pub use holds::{HoldWaiter, Holds};
-pub use relay::StepRelay;
-pub use sessions::Sessions;
-pub use step_driver::StepDriver;
-pub use step_sweep::StepSweeper;
-pub use steps::StepCoordinator;
+use std::sync::Arc;
+
+use crate::node::NodeParts;
+use crate::process::wiring::{Tasks, shared, wire};
+use coordinator::{JobCoordinator, WorkerLeases};
+use decider::StepDecider;
+pub(crate) use holds::{HoldWaiter, Holds, places};
+use relay::StepRelay;
+use sessions::Sessions;
+pub(crate) use step_driver::StepDriver;
+use step_sweep::StepSweeper;
+use steps::StepCoordinator;
+
+pub(crate) struct Jobs {
+    pub(crate) sessions: Arc<Sessions>,
+    pub(crate) coordinator: Arc<JobCoordinator>,
+    pub(crate) steps: Arc<StepCoordinator>,
+    pub(crate) driver: Arc<StepDriver>,
+    pub(crate) holds: Holds,
+    pub(crate) hold_waiter: Arc<HoldWaiter>,
+}
+
+impl Jobs {
+    pub(super) fn new(node: &NodeParts, tasks: &mut Tasks) -> Arc<Self> {
+        let NodeParts { config, peers, raft_host, replicas, view, proposer, versions, .. } = node;
+        let (leases, holds): (Arc<WorkerLeases>, Holds) = Default::default();
+        let sessions = shared!(Sessions(config, peers, replicas, view, proposer));
+        let coordinator =
+            shared!(JobCoordinator(replicas, leases, holds, view, proposer, versions, sessions));
+        let relay = shared!(StepRelay(raft_host, view));
+        let decider = shared!(StepDecider(view, proposer, relay));
+        let driver = shared!(StepDriver(replicas, holds, view, coordinator, relay, decider));
+        let steps = shared!(StepCoordinator(leases, holds, view, proposer, coordinator, driver));
+        let hold_waiter = shared!(HoldWaiter(replicas, holds, view));
+        tasks.add(|stop| coordinator.clone().run(stop));
+        tasks.add(|stop| driver.clone().resume(stop));
+        tasks.add(|stop| wire!(StepSweeper(replicas, view)).run(stop));
+        Arc::new(Jobs { sessions, coordinator, steps, driver, holds, hold_waiter })
+    }
+}

@@ -23,7 +23,7 @@ const RECHECK: Duration = Duration::from_millis(50);
 
 /// Calls the shard leaders on behalf of workers.
 #[derive(new)]
-pub struct StepRelay {
+pub(crate) struct StepRelay {
     raft_host: Arc<RaftHost>,
     view: Arc<MetaView>,
 }

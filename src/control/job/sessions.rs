@@ -13,13 +13,14 @@ use derive_new::new;
 use evershard_proto::namespace::Scope;
 use evershard_proto::shard_command::{CLUSTER_VERSION_NAMESPACES, CLUSTER_VERSION_PLACEMENT, ShardCommand};
 use evershard_proto::v1::meta_command::Command;
-use evershard_proto::v1::{ErrorKind, ExpireSessions, OpenMetaSession, WorkerIdentity};
+use evershard_proto::v1::{ErrorKind, ExpireSessions, OpenMetaSession, RenewSessionRequest, WorkerIdentity};
 use parking_lot::Mutex;
 
 use crate::config::ServerConfig;
 use crate::error::RequestError;
 use crate::meta::state::serving;
 use crate::node::group::Proposer;
+use crate::node::peer::PeerClients;
 use crate::node::replica::{MetaView, Replicas};
 
 /// What was said to a process that stood still is heard within this, once it goes on.
@@ -63,8 +64,9 @@ impl Leases {
 
 /// Opens, renews and ends sessions.
 #[derive(new)]
-pub struct Sessions {
+pub(crate) struct Sessions {
     config: Arc<ServerConfig>,
+    peers: Arc<PeerClients>,
     replicas: Arc<Replicas>,
     view: Arc<MetaView>,
     proposer: Arc<Proposer>,
@@ -76,11 +78,28 @@ pub struct Sessions {
 }
 
 impl Sessions {
+    /// Renews a session here, or on the meta leader.
+    pub(crate) async fn renew(&self, session: u64) -> Result<(), RequestError> {
+        let error = match self.renew_session_here(session) {
+            Ok(()) => return Ok(()),
+            Err(error) => error,
+        };
+        let leader = error.0.leader_address.clone();
+        if error.kind() != ErrorKind::NotLeader || leader.is_empty() || leader == self.config.advertise {
+            return Err(error);
+        }
+        let mut client = self.peers.admin(&leader)?;
+        match client.renew_session(RenewSessionRequest { session }).await {
+            Ok(_) => Ok(()),
+            Err(status) => Err(RequestError::from_status(&status)),
+        }
+    }
+
     /// Issues a session number, for a worker if one is given; the same nonce gives the same number.
     ///
     /// # Errors
     /// FENCED when the worker does not have its rank; UNAVAILABLE when the meta group took no command in time.
-    pub async fn open_session(
+    pub(crate) async fn open_session(
         &self,
         nonce: bytes::Bytes,
         worker: Option<WorkerIdentity>,
@@ -107,7 +126,7 @@ impl Sessions {
     ///
     /// # Errors
     /// NOT_LEADER elsewhere; SESSION_EXPIRED when it ended.
-    pub fn renew_session_here(&self, session: u64) -> Result<(), RequestError> {
+    pub(crate) fn renew_session_here(&self, session: u64) -> Result<(), RequestError> {
         let meta = self.replicas.meta();
         let leadership = meta.as_ref().map(|m| m.raft.leadership()).unwrap_or_default();
         // One that was cut off would take a renewal that the next leader never hears of.

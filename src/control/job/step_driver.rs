@@ -67,7 +67,7 @@ struct Round {
 
 /// Ends BSP steps on behalf of their workers.
 #[derive(new)]
-pub struct StepDriver {
+pub(crate) struct StepDriver {
     replicas: Arc<Replicas>,
     holds: Holds,
     view: Arc<MetaView>,
@@ -131,7 +131,7 @@ impl StepDriver {
     }
 
     /// Runs until `stop`. On the meta leader, completes decided steps and ends the attempts of failed rounds and former leaders.
-    pub async fn resume(self: Arc<Self>, stop: CancellationToken) {
+    pub(crate) async fn resume(self: Arc<Self>, stop: CancellationToken) {
         while sleep_unless(&stop, RESUME_EVERY).await {
             let Some(term) = self.view.ready_term() else { continue };
             let state = self.view.meta_state();

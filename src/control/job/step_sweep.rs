@@ -20,14 +20,14 @@ const IDLE: Duration = Duration::from_secs(120);
 
 /// Sweeps the local shard replicas.
 #[derive(new)]
-pub struct StepSweeper {
+pub(super) struct StepSweeper {
     replicas: Arc<Replicas>,
     view: Arc<MetaView>,
 }
 
 impl StepSweeper {
     /// Runs until `stop`.
-    pub async fn run(self, stop: CancellationToken) {
+    pub(super) async fn run(self, stop: CancellationToken) {
         while sleep_unless(&stop, SWEEP_EVERY).await {
             for replica in self.replicas.shards() {
                 let leadership = replica.raft.leadership();

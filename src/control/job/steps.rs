@@ -51,7 +51,7 @@ fn reply(job: &MetaJob, worker: &WorkerIdentity, step: u64) -> ArriveAtStepReply
 
 /// Publishes and completes BSP steps.
 #[derive(new)]
-pub struct StepCoordinator {
+pub(crate) struct StepCoordinator {
     worker_leases: Arc<WorkerLeases>,
     holds: Holds,
     view: Arc<MetaView>,
@@ -66,7 +66,10 @@ impl StepCoordinator {
     ///
     /// # Errors
     /// NOT_LEADER elsewhere; FENCED, JOB_ABORTED, UNKNOWN_JOB, INVALID; UNAVAILABLE.
-    pub async fn arrive_here(&self, request: ArriveAtStepRequest) -> Result<ArriveAtStepReply, RequestError> {
+    pub(crate) async fn arrive_here(
+        &self,
+        request: ArriveAtStepRequest,
+    ) -> Result<ArriveAtStepReply, RequestError> {
         let term = self.view.leading_meta()?;
         let worker = RequestError::need_worker(request.worker)?;
         let is_new = {
@@ -127,7 +130,7 @@ impl StepCoordinator {
     ///
     /// # Errors
     /// As [`Self::arrive_here`].
-    pub async fn complete_step_here(&self, request: CompleteStepRequest) -> Result<(), RequestError> {
+    pub(crate) async fn complete_step_here(&self, request: CompleteStepRequest) -> Result<(), RequestError> {
         let term = self.view.leading_meta()?;
         let worker = RequestError::need_worker(request.worker)?;
         let is_first = {

@@ -14,6 +14,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use derive_new::new;
+use evershard_proto::role::ReplicaRole;
 use evershard_proto::v1::meta_command::Command;
 use evershard_proto::v1::{
     ErrorKind, GroupPlacement, JoinRequest, NodeAddress, RegisterNode, ReplaceReplica,
@@ -41,7 +42,7 @@ pub(super) struct Moved {
 
 /// Admits other nodes.
 #[derive(new)]
-pub struct Admission {
+pub(crate) struct Admission {
     config: Arc<ServerConfig>,
     peers: Arc<PeerClients>,
     raft_host: Arc<RaftHost>,
@@ -58,7 +59,7 @@ impl Admission {
     ///
     /// # Errors
     /// UNAVAILABLE when the node cannot be called back or the meta group takes no command; WRONG_CLUSTER; INVALID.
-    pub async fn admit_node(&self, request: &JoinRequest) -> Result<(), RequestError> {
+    pub(crate) async fn admit_node(&self, request: &JoinRequest) -> Result<(), RequestError> {
         expect_short("an address", request.address.len(), ADDRESS_BYTES_MAX)?;
         let deadline = Instant::now() + DEADLINE;
         let state = self.view.meta_state();
@@ -97,8 +98,9 @@ impl Admission {
             return Err(RequestError::new(ErrorKind::Conflict, what));
         }
         // What it holds and does not list as quarantined is alive, started or not.
-        let holds =
-            |replica: u64| status.replicas.iter().any(|r| r.replica == replica && r.role != "quarantined");
+        let holds = |replica: u64| {
+            status.replicas.iter().any(|r| r.replica == replica && r.role() != ReplicaRole::Quarantined)
+        };
         if let Some(before) = known.filter(|n| n.address != request.address)
             && !placed.iter().all(|(_, replica)| holds(*replica))
             && self

@@ -34,7 +34,7 @@ const ASK_WITHIN: Duration = Duration::from_secs(3);
 /// Creates a cluster.
 #[derive(new)]
 #[allow(clippy::too_many_arguments)] // One per handle.
-pub struct Bootstrap {
+pub(crate) struct Bootstrap {
     config: Arc<ServerConfig>,
     replicas: Arc<Replicas>,
     peers: Arc<PeerClients>,
@@ -51,7 +51,10 @@ impl Bootstrap {
     /// # Errors
     /// INVALID for a request that makes no sense, CONFLICT when there is a cluster already, UNAVAILABLE naming a node
     /// that does not answer (ask again once it does).
-    pub async fn init_cluster(self: &Arc<Self>, request: InitClusterRequest) -> Result<String, RequestError> {
+    pub(crate) async fn init_cluster(
+        self: &Arc<Self>,
+        request: InitClusterRequest,
+    ) -> Result<String, RequestError> {
         check(&request, self.config.node_id)?;
         let deadline = Instant::now() + DEADLINE;
         let existing = self.view.meta_state().cluster_id.clone();
@@ -163,7 +166,10 @@ impl Bootstrap {
     ///
     /// # Errors
     /// [`NodeError::WrongCluster`], [`NodeError::WrongNode`], [`NodeError::AlreadyHeld`].
-    pub async fn hold_replica(self: &Arc<Self>, request: CreateReplicaRequest) -> Result<(), NodeError> {
+    pub(crate) async fn hold_replica(
+        self: &Arc<Self>,
+        request: CreateReplicaRequest,
+    ) -> Result<(), NodeError> {
         if request.node != self.config.node_id {
             return Err(NodeError::WrongNode { own: self.config.node_id, asked: request.node });
         }

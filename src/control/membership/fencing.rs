@@ -43,7 +43,7 @@ const END_WITHIN: Duration = Duration::from_secs(5);
 /// Stops the replicas that an unsafe recovery gave up.
 #[derive(new)]
 #[allow(clippy::too_many_arguments)] // One per handle.
-pub struct Fencing {
+pub(crate) struct Fencing {
     config: Arc<ServerConfig>,
     storage: Arc<Storage>,
     peers: Arc<PeerClients>,
@@ -121,7 +121,7 @@ impl Fencing {
 
     /// Asks the peers for recoveries, before any replica starts: this node may have been given up while it was away. One
     /// that does not answer cannot be waited for: perhaps the whole cluster is starting.
-    pub async fn ask_for_recoveries(self: &Arc<Self>) {
+    pub(crate) async fn ask_for_recoveries(self: &Arc<Self>) {
         self.identity.follow_recoveries();
         let mut addresses = self.config.peers.clone();
         addresses.extend(self.remembered_addresses().await);

@@ -41,7 +41,7 @@ const REGISTER_WITHIN: Duration = Duration::from_secs(2);
 /// Joins this node to its cluster.
 #[derive(new)]
 #[allow(clippy::too_many_arguments)] // One per handle.
-pub struct Joiner {
+pub(crate) struct Joiner {
     config: Arc<ServerConfig>,
     replicas: Arc<Replicas>,
     peers: Arc<PeerClients>,

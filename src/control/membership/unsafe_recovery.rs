@@ -25,6 +25,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use derive_new::new;
+use evershard_proto::role::ReplicaRole;
 use evershard_proto::shard_command::ShardCommand;
 use evershard_proto::v1::placement_command::Change;
 use evershard_proto::v1::split_entry::Step;
@@ -112,7 +113,7 @@ fn others_of(state: &MetaState, group: u64, own: u64, members: &Members) -> BTre
 /// Recovers groups that lost their majority.
 #[derive(new)]
 #[allow(clippy::too_many_arguments)] // One per handle.
-pub struct UnsafeRecovery {
+pub(crate) struct UnsafeRecovery {
     config: Arc<ServerConfig>,
     storage: Arc<Storage>,
     replicas: Arc<Replicas>,
@@ -136,7 +137,7 @@ impl UnsafeRecovery {
     /// # Errors
     /// WRONG_CLUSTER or INVALID when the request is not meant for this node or not true, UNAVAILABLE while replicas are still being opened;
     /// nothing was changed then. INVALID also names the shards that are left over when the others were recovered.
-    pub async fn unsafe_recover(
+    pub(crate) async fn unsafe_recover(
         self: &Arc<Self>,
         request: UnsafeRecoverRequest,
     ) -> Result<UnsafeRecoverReply, RequestError> {
@@ -322,7 +323,7 @@ impl UnsafeRecovery {
             return Err(RequestError::new(ErrorKind::Invalid, format!("there is no node {lost}")));
         };
         let Ok(status) = self.peers.status_of(&address, ASK_WITHIN).await else { return Ok(Vec::new()) };
-        let is_held = |r: &ReplicaStatus| status.node == lost && r.role != "quarantined";
+        let is_held = |r: &ReplicaStatus| status.node == lost && r.role() != ReplicaRole::Quarantined;
         Ok(status.replicas.iter().filter(|r| is_held(r)).map(|r| r.replica).collect())
     }
 

@@ -46,7 +46,7 @@ const TRANSFER_PAUSE: Duration = Duration::from_secs(60);
 
 /// Repairs and balances the cluster.
 #[derive(new)]
-pub struct Balancer {
+pub(super) struct Balancer {
     config: Arc<ServerConfig>,
     view: Arc<MetaView>,
     proposer: Arc<Proposer>,
@@ -62,7 +62,7 @@ pub struct Balancer {
 
 impl Balancer {
     /// Runs until `stop`.
-    pub async fn run(mut self, stop: CancellationToken) {
+    pub(super) async fn run(mut self, stop: CancellationToken) {
         let (mut version, mut due) = (0, Instant::now());
         while sleep_unless(&stop, TICK).await {
             let Some(term) = self.view.ready_term() else { continue };

@@ -68,7 +68,7 @@ struct Memory {
 
 /// Applies backpressure and moves leadership when a disk is full or stalled, or the certificate has expired.
 #[derive(new)]
-pub struct DiskKeeper {
+pub(super) struct DiskKeeper {
     config: Arc<ServerConfig>,
     replicas: Arc<Replicas>,
     readiness: Readiness,
@@ -79,7 +79,7 @@ pub struct DiskKeeper {
 
 impl DiskKeeper {
     /// Runs until `stop`.
-    pub async fn run(self: Arc<Self>, stop: CancellationToken) {
+    pub(super) async fn run(self: Arc<Self>, stop: CancellationToken) {
         let mut memory = Memory::default();
         while sleep_unless(&stop, PAUSE).await {
             self.keep_to_disk(&mut memory).await;

@@ -33,7 +33,7 @@ const START_AGAIN_PAUSE: Duration = Duration::from_secs(2);
 /// Places and removes this node's replicas.
 #[derive(new)]
 #[allow(clippy::too_many_arguments)] // One per handle.
-pub struct LocalAgent {
+pub(crate) struct LocalAgent {
     config: Arc<ServerConfig>,
     replicas: Arc<Replicas>,
     identity: Arc<IdentityStore>,

@@ -12,12 +12,67 @@ mod survey;
 mod transfer;
 mod voters;
 
-pub use balancer::Balancer;
-pub use leaders::DiskKeeper;
-pub use local::LocalAgent;
-pub use requests::PlacementRequests;
-pub use splitter::Splitter;
-pub use survey::Surveyor;
-pub use transfer::LeaderMover;
+use std::sync::Arc;
+
+use crate::control::backup::ArchiveRetention;
+use crate::control::membership::Joiner;
+use crate::node::NodeParts;
+use crate::process::wiring::{Tasks, shared, wire};
+use balancer::Balancer;
+use leaders::DiskKeeper;
+use local::LocalAgent;
+pub(crate) use requests::PlacementRequests;
+use splitter::Splitter;
+use survey::Surveyor;
+use transfer::LeaderMover;
 pub(crate) use transfer::{FORWARDED_METADATA, Origin};
-pub use voters::VoterReconciler;
+use voters::VoterReconciler;
+
+pub(crate) struct Placement {
+    pub(crate) requests: Arc<PlacementRequests>,
+    pub(crate) mover: Arc<LeaderMover>,
+    pub(crate) agent: Arc<LocalAgent>,
+    pub(crate) voters: Arc<VoterReconciler>,
+}
+
+impl Placement {
+    pub(super) fn new(
+        node: &NodeParts,
+        joiner: &Arc<Joiner>,
+        retention: &Arc<ArchiveRetention>,
+        tasks: &mut Tasks,
+    ) -> Arc<Self> {
+        let NodeParts {
+            config,
+            started,
+            readiness,
+            disk,
+            push_gate,
+            peers,
+            liveness,
+            identity,
+            replicas,
+            view,
+            retries,
+            manager,
+            proposer,
+            versions,
+            ..
+        } = node;
+        let agent = shared!(LocalAgent(
+            config, replicas, identity, view, retries, manager, proposer, joiner, retention, disk
+        ));
+        let voters =
+            shared!(VoterReconciler(replicas, started, view, proposer, liveness, retention, identity));
+        let surveyor = shared!(Surveyor(config, peers, liveness));
+        let mover = shared!(LeaderMover(config, replicas, peers, view, proposer));
+        let requests = shared!(PlacementRequests(config, view, proposer, versions, surveyor));
+        tasks.add(|stop| voters.clone().run(stop));
+        tasks.add(|stop| wire!(Balancer(config, view, proposer, surveyor, mover)).run(stop));
+        tasks.add(|stop| wire!(Splitter(replicas, view, proposer, versions)).run(stop));
+        tasks.add(|stop| {
+            shared!(DiskKeeper(config, replicas, readiness, disk, push_gate, liveness)).run(stop)
+        });
+        Arc::new(Placement { requests, mover, agent, voters })
+    }
+}

@@ -28,7 +28,7 @@ const RECORD_WITHIN: Duration = Duration::from_secs(10);
 
 /// Answers on the meta leader.
 #[derive(new)]
-pub struct PlacementRequests {
+pub(crate) struct PlacementRequests {
     config: Arc<ServerConfig>,
     view: Arc<MetaView>,
     proposer: Arc<Proposer>,

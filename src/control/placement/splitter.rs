@@ -50,7 +50,7 @@ const RETRY_PAUSE_MAX: Duration = Duration::from_secs(60);
 
 /// Carries out the splits of the shards that this node leads.
 #[derive(new)]
-pub struct Splitter {
+pub(super) struct Splitter {
     replicas: Arc<Replicas>,
     view: Arc<MetaView>,
     proposer: Arc<Proposer>,
@@ -85,7 +85,7 @@ impl Sent {
 
 impl Splitter {
     /// Runs until `stop`.
-    pub async fn run(self, stop: CancellationToken) {
+    pub(super) async fn run(self, stop: CancellationToken) {
         let all =
             async { tokio::join!(self.split_in_turn(&stop), self.thaw_failed(&stop), self.refill(&stop)) };
         stop.run_until_cancelled(all).await;

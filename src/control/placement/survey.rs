@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use derive_new::new;
+use evershard_proto::role::ReplicaRole;
 use evershard_proto::v1::{CopyProgress, MetaState, NodeStatus, ReplicaStatus};
 use futures_util::future::join_all;
 use parking_lot::Mutex;
@@ -34,7 +35,7 @@ pub(super) struct Survey {
 
 /// Takes surveys on the meta leader.
 #[derive(new)]
-pub struct Surveyor {
+pub(crate) struct Surveyor {
     config: Arc<ServerConfig>,
     peers: Arc<PeerClients>,
     liveness: Arc<Liveness>,
@@ -109,11 +110,12 @@ impl Survey {
                 .iter()
                 .filter_map(|placed| Some((placed.node, *replicas.get(&placed.replica)?)));
             let (leader, led) =
-                seen.clone().filter(|(_, r)| r.role == "leader").max_by_key(|(_, r)| r.term)?;
+                seen.clone().filter(|(_, r)| r.role() == ReplicaRole::Leader).max_by_key(|(_, r)| r.term)?;
             let may_move = !is_changing(group)
                 && !is_pending(state, group.group)
                 && pins.get(&group.group) != Some(&leader);
-            let follows = |r: &ReplicaStatus| r.role == "follower" && r.applied + LAG_MAX >= led.applied;
+            let follows =
+                |r: &ReplicaStatus| r.role() == ReplicaRole::Follower && r.applied + LAG_MAX >= led.applied;
             let candidates = seen.filter(|(node, r)| may_move && may_lead(*node) && follows(r));
             Some(Led { shard: group.shard, leader, candidates: candidates.map(|(node, _)| node).collect() })
         });

@@ -26,7 +26,7 @@ const PIN_WITHIN: Duration = Duration::from_secs(1);
 
 /// Moves leaderships.
 #[derive(new)]
-pub struct LeaderMover {
+pub(crate) struct LeaderMover {
     config: Arc<ServerConfig>,
     replicas: Arc<Replicas>,
     peers: Arc<PeerClients>,

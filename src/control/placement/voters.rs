@@ -37,7 +37,7 @@ const TRANSFER_WITHIN: Duration = Duration::from_secs(2);
 
 /// Keeps the members of led groups in line with the placement.
 #[derive(new)]
-pub struct VoterReconciler {
+pub(crate) struct VoterReconciler {
     replicas: Arc<Replicas>,
     started: Instant,
     view: Arc<MetaView>,
@@ -52,7 +52,7 @@ pub struct VoterReconciler {
 
 impl VoterReconciler {
     /// Runs until `stop`: who is in the groups that this node leads.
-    pub async fn run(self: Arc<Self>, stop: CancellationToken) {
+    pub(crate) async fn run(self: Arc<Self>, stop: CancellationToken) {
         let (mut version, mut changed_at, mut checked_at) = (0, Instant::now(), Instant::now());
         while sleep_unless(&stop, CLUSTER_PAUSE).await {
             let state = self.view.meta_state();

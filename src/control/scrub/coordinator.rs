@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use derive_new::new;
+use evershard_proto::role::ReplicaRole;
 use evershard_proto::shard_command::ShardCommand;
 use evershard_proto::v1::{
     ErrorKind, GetNodeStatusRequest, GroupPlacement, MetaState, NodeAddress, NodeStatus, ReplicaDigest,
@@ -56,7 +57,7 @@ fn wanted<'a>(state: &'a MetaState, shards: &[u32]) -> Result<Vec<&'a GroupPlace
 
 /// Compares the digests of replicas.
 #[derive(new)]
-pub struct ScrubCoordinator {
+pub(crate) struct ScrubCoordinator {
     config: Arc<ServerConfig>,
     peers: Arc<PeerClients>,
     view: Arc<MetaView>,
@@ -71,12 +72,13 @@ impl ScrubCoordinator {
     ///
     /// # Errors
     /// INVALID for a shard that there is not; UNAVAILABLE when one has no leader until the deadline.
-    pub async fn scrub(
+    pub(crate) async fn scrub(
         self: &Arc<Self>,
         shards: &[u32],
         repair: bool,
         deadline: Instant,
     ) -> Result<ScrubReply, RequestError> {
+        self.view.require_cluster()?;
         let state = self.view.meta_state();
         let wanted = wanted(&state, shards)?;
         let scrubbed = self.scrub_groups(&state, &wanted, repair, deadline).await;
@@ -134,16 +136,12 @@ impl ScrubCoordinator {
         let mut ends = LogEnds::new();
         let mut found = self.collect(state, wanted, scrub_id, &mut ends).await;
         let mut pause = PAUSE;
-        while found.iter().any(|s| !s.problem.is_empty()) && Instant::now() + pause < deadline {
-            let unreachable = found.iter().all(|s| !s.problem.contains("no digest yet"));
-            if unreachable {
-                break;
-            }
+        while found.iter().any(|shard| shard.is_pending) && Instant::now() + pause < deadline {
             tokio::time::sleep(pause).await;
             pause = (pause * 2).min(PAUSE_MAX);
             found = self.collect(state, wanted, scrub_id, &mut ends).await;
         }
-        Ok(found)
+        Ok(found.into_iter().map(|found| found.shard).collect())
     }
 
     async fn collect(
@@ -152,7 +150,7 @@ impl ScrubCoordinator {
         wanted: &[&GroupPlacement],
         scrub_id: u64,
         ends: &mut LogEnds,
-    ) -> Vec<ShardDigests> {
+    ) -> Vec<Comparison> {
         let ask = |node: &NodeAddress| {
             let (id, address) = (node.id, node.address.clone());
             async move { (id, self.ask_status(id, &address, scrub_id).await) }
@@ -183,11 +181,18 @@ impl ScrubCoordinator {
     }
 }
 
+struct Comparison {
+    shard: ShardDigests,
+    /// A replica is still computing its digest.
+    is_pending: bool,
+}
+
 fn compare(
     group: &GroupPlacement,
     answers: &[(u64, Result<NodeStatus, RequestError>)],
     ends: &mut LogEnds,
-) -> ShardDigests {
+) -> Comparison {
+    let mut is_pending = false;
     let mut shard = ShardDigests { shard: group.shard, ..Default::default() };
     let mut problems = Vec::new();
     let mut indexes = Vec::new();
@@ -216,7 +221,7 @@ fn compare(
             None => continue,
         };
         match status.replicas.iter().find(|r| r.replica == placed.replica) {
-            Some(replica) if matches!(replica.role.as_str(), "quarantined" | "stopped") => {
+            Some(replica) if matches!(replica.role(), ReplicaRole::Quarantined | ReplicaRole::Stopped) => {
                 problems.push(format!(
                     "its replica on node {node} is quarantined: {}",
                     replica.quarantine_reason
@@ -241,7 +246,10 @@ fn compare(
             {
                 problems.push(format!("its replica on node {node} {}", replica.quarantine_reason));
             }
-            Some(_) => problems.push(format!("no digest yet from node {node}")),
+            Some(_) => {
+                is_pending = true;
+                problems.push(format!("no digest yet from node {node}"));
+            }
             // It was there, and never comes back: a successor has taken its place meanwhile, or a restore that of its group.
             None => problems.push(format!("its replica on node {node} is gone")),
         }
@@ -254,7 +262,7 @@ fn compare(
     let same = shard.digests.iter().all(|d| Some(&d.digest) == first.as_ref());
     shard.equal = problems.is_empty() && same && !shard.digests.is_empty();
     shard.problem = problems.join("; ");
-    shard
+    Comparison { shard, is_pending }
 }
 
 #[cfg(test)]
@@ -305,7 +313,7 @@ mod tests {
     }
 
     fn first_look(answers: &[(u64, Result<NodeStatus, RequestError>)]) -> ShardDigests {
-        compare(&group_of_two(), answers, &mut LogEnds::new())
+        compare(&group_of_two(), answers, &mut LogEnds::new()).shard
     }
 
     #[test]
@@ -335,7 +343,9 @@ mod tests {
         let mut ends = LogEnds::new();
         let mut problem = |applied, last_index| {
             let answers = [ignorant(1, applied, last_index), ignorant(2, applied, last_index)];
-            compare(&group_of_two(), &answers, &mut ends).problem
+            let found = compare(&group_of_two(), &answers, &mut ends);
+            assert_eq!(found.is_pending, applied < 9);
+            found.shard.problem
         };
         assert_eq!(problem(8, 9), "no digest yet from node 1; no digest yet from node 2");
         // Pushes go on: the end of the log is always ahead of what is applied.

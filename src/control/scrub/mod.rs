@@ -4,6 +4,25 @@ mod coordinator;
 mod repair;
 mod schedule;
 
-pub use coordinator::ScrubCoordinator;
-pub use repair::Repairer;
-pub use schedule::ScrubScheduler;
+use std::sync::Arc;
+
+use crate::node::NodeParts;
+use crate::process::wiring::{Tasks, shared};
+use coordinator::ScrubCoordinator;
+use repair::Repairer;
+use schedule::ScrubScheduler;
+
+pub(crate) struct Scrubs {
+    pub(crate) coordinator: Arc<ScrubCoordinator>,
+    pub(crate) repairer: Arc<Repairer>,
+}
+
+impl Scrubs {
+    pub(super) fn new(node: &NodeParts, tasks: &mut Tasks) -> Arc<Self> {
+        let NodeParts { config, peers, identity, view, manager, reporter, proposer, .. } = node;
+        let repairer = shared!(Repairer(config, peers, identity, view, manager));
+        let coordinator = shared!(ScrubCoordinator(config, peers, view, reporter, proposer, repairer));
+        tasks.add(|stop| shared!(ScrubScheduler(config, view, coordinator)).run(stop));
+        Arc::new(Scrubs { coordinator, repairer })
+    }
+}

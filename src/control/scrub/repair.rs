@@ -44,7 +44,7 @@ pub(super) fn minority<'a>(group: &'a GroupPlacement, shard: &ShardDigests) -> V
 
 /// Quarantines replicas that differ from their majority.
 #[derive(new)]
-pub struct Repairer {
+pub(crate) struct Repairer {
     config: Arc<ServerConfig>,
     peers: Arc<PeerClients>,
     identity: Arc<IdentityStore>,
@@ -114,7 +114,10 @@ impl Repairer {
     ///
     /// # Errors
     /// INVALID when it is not here, or its group has lost another replica already.
-    pub async fn quarantine_replica(&self, request: &QuarantineReplicaRequest) -> Result<(), RequestError> {
+    pub(crate) async fn quarantine_replica(
+        &self,
+        request: &QuarantineReplicaRequest,
+    ) -> Result<(), RequestError> {
         let invalid = |what: String| Err(RequestError::new(ErrorKind::Invalid, what).in_group(request.group));
         if request.node != self.config.node_id {
             return invalid(format!("this is node {}, not {}", self.config.node_id, request.node));

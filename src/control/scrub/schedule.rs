@@ -38,7 +38,7 @@ fn part_of(interval: Duration) -> Duration {
 
 /// Scrubs periodically.
 #[derive(new)]
-pub struct ScrubScheduler {
+pub(super) struct ScrubScheduler {
     config: Arc<ServerConfig>,
     view: Arc<MetaView>,
     scrubs: Arc<ScrubCoordinator>,
@@ -46,7 +46,7 @@ pub struct ScrubScheduler {
 
 impl ScrubScheduler {
     /// Runs until `stop`.
-    pub async fn run(self: Arc<Self>, stop: CancellationToken) {
+    pub(super) async fn run(self: Arc<Self>, stop: CancellationToken) {
         let interval = Duration::from_secs(self.config.scrub_interval_seconds.into());
         if interval.is_zero() {
             return;

@@ -7,24 +7,24 @@ use std::time::Duration;
 
 /// A point in time on this machine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Moment(Duration);
+pub(super) struct Moment(Duration);
 
 impl Moment {
     /// Now.
     #[must_use]
-    pub fn now() -> Self {
+    pub(super) fn now() -> Self {
         Moment(since_boot())
     }
 
     /// How long ago `earlier` was; nothing when it was not.
     #[must_use]
-    pub fn since(self, earlier: Moment) -> Duration {
+    pub(super) fn since(self, earlier: Moment) -> Duration {
         self.0.saturating_sub(earlier.0)
     }
 
     /// So much later.
     #[must_use]
-    pub fn after(self, time: Duration) -> Moment {
+    pub(super) fn after(self, time: Duration) -> Moment {
         Moment(self.0.saturating_add(time))
     }
 }

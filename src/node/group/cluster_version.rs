@@ -29,7 +29,7 @@ const DEADLINE: Duration = Duration::from_secs(20);
 
 /// Raises the cluster version.
 #[derive(new)]
-pub struct VersionGate {
+pub(crate) struct VersionGate {
     config: Arc<ServerConfig>,
     peers: Arc<PeerClients>,
     recovery: RecoveryEpoch,
@@ -42,7 +42,7 @@ impl VersionGate {
     ///
     /// # Errors
     /// NOT_INITIALIZED without a cluster; INVALID naming a node whose build is too old, UNAVAILABLE naming one that does not answer.
-    pub async fn raise_cluster_version(&self, version: Option<u32>) -> Result<u32, RequestError> {
+    pub(crate) async fn raise_cluster_version(&self, version: Option<u32>) -> Result<u32, RequestError> {
         self.view.require_cluster()?;
         let version = version.unwrap_or(CLUSTER_VERSION_MAX);
         let deadline = Instant::now() + DEADLINE;

@@ -2,13 +2,14 @@
 
 mod boot_clock;
 mod cluster_version;
+mod leader_call;
 mod limits;
 mod proposer;
 mod read_index;
 
-pub use boot_clock::Moment;
-pub use cluster_version::VersionGate;
+pub(crate) use cluster_version::VersionGate;
+pub(crate) use leader_call::call_leader;
 pub(crate) use limits::{ADDRESS_BYTES_MAX, expect_short, expect_short_name};
-pub use proposer::Proposer;
+pub(crate) use proposer::Proposer;
 pub(crate) use proposer::accepted;
-pub use read_index::{Freshness, ReadIndex};
+pub(crate) use read_index::{Freshness, ReadIndex};

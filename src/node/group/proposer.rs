@@ -16,6 +16,7 @@ use evershard_proto::v1::placement_command::Change;
 use evershard_proto::v1::{ErrorKind, MetaCommand, MetaOutcome, PlacementCommand, ProposeRequest};
 use prost::Message;
 
+use super::call_leader;
 use crate::config::ServerConfig;
 use crate::error::RequestError;
 use crate::meta::state::META_GROUP;
@@ -29,7 +30,7 @@ const ANSWER_WITHIN: Duration = Duration::from_secs(5);
 
 /// Proposes commands to any group, through its leader.
 #[derive(new)]
-pub struct Proposer {
+pub(crate) struct Proposer {
     config: Arc<ServerConfig>,
     replicas: Arc<Replicas>,
     peers: Arc<PeerClients>,
@@ -42,34 +43,22 @@ impl Proposer {
     ///
     /// # Errors
     /// UNAVAILABLE when no leader took it in time, naming the last reason.
-    pub async fn propose(
+    pub(crate) async fn propose(
         &self,
         group: u64,
         command: Bytes,
         deadline: Instant,
     ) -> Result<Bytes, RequestError> {
-        let mut hint: Option<String> = None;
-        let mut next = 0;
-        loop {
-            let last = match self.propose_once(group, &command, hint.take(), &mut next).await {
-                Ok(answer) => return Ok(answer),
-                Err(error) => error,
-            };
-            if !matches!(
-                last.kind(),
-                ErrorKind::NotLeader
-                    | ErrorKind::Unavailable
-                    | ErrorKind::UnknownGroup
-                    | ErrorKind::Exhausted
-            ) {
-                return Err(last);
-            }
-            if Instant::now() + PAUSE >= deadline {
+        let mut in_turn = self.view.replicas_in_turn(group);
+        // A group that this node does not know yet has no address, and is tried again.
+        let guess = || Some(self.view.leader_address(group).or_else(&mut in_turn).unwrap_or_default());
+        let call = |address| self.propose_once(group, &command, address);
+        match call_leader(group, PAUSE, guess, call, || Instant::now() + PAUSE >= deadline).await {
+            Err(last) if last.is_transient() => {
                 let what = format!("timed out proposing a command to group {group}; last error: {last}");
-                return Err(RequestError::new(ErrorKind::Unavailable, what).in_group(group).retry_soon());
+                Err(RequestError::new(ErrorKind::Unavailable, what).in_group(group).retry_soon())
             }
-            hint = Some(last.0.leader_address).filter(|address| !address.is_empty());
-            tokio::time::sleep(PAUSE).await;
+            result => result,
         }
     }
 
@@ -77,27 +66,14 @@ impl Proposer {
         &self,
         group: u64,
         command: &Bytes,
-        hint: Option<String>,
-        next: &mut usize,
+        address: String,
     ) -> Result<Bytes, RequestError> {
-        let local = self.replicas.raft(group);
-        if let Some(raft) = &local
-            && raft.leadership().is_self
-        {
+        let leads = self.replicas.raft(group).is_some_and(|raft| raft.leadership().is_self);
+        if leads || address == self.config.advertise {
             return self.propose_here(group, command.clone()).await;
         }
-        let known = hint.or_else(|| self.view.leader_address(group));
-        let address = known.or_else(|| {
-            // Nobody known: the replicas in turn.
-            let others = self.view.addresses_of_group(group);
-            *next += 1;
-            others.get((*next - 1) % others.len().max(1)).cloned()
-        });
-        let Some(address) = address else {
+        if address.is_empty() {
             return Err(RequestError::not_leader(group, None));
-        };
-        if address == self.config.advertise {
-            return self.propose_here(group, command.clone()).await;
         }
         let request =
             ProposeRequest { cluster_id: self.identity.cluster_id(), group, command: command.clone() };
@@ -112,7 +88,7 @@ impl Proposer {
     ///
     /// # Errors
     /// NOT_LEADER with a hint, or what the group said.
-    pub async fn propose_here(&self, group: u64, command: Bytes) -> Result<Bytes, RequestError> {
+    pub(crate) async fn propose_here(&self, group: u64, command: Bytes) -> Result<Bytes, RequestError> {
         let raft = self.replicas.raft(group).ok_or_else(|| {
             let what = format!("group {group} is not on node {}", self.config.node_id);
             RequestError::new(ErrorKind::UnknownGroup, what).in_group(group).retry_soon()
@@ -192,7 +168,7 @@ impl Proposer {
     ///
     /// # Errors
     /// CONFLICT or INVALID when it was refused, UNAVAILABLE when the meta group took none in time.
-    pub async fn propose_meta(
+    pub(crate) async fn propose_meta(
         &self,
         command: Command,
         deadline: Instant,

@@ -114,7 +114,7 @@ impl Known {
 
 /// See the [module](self). Shared by the doors and the task that asks.
 #[derive(Debug)]
-pub struct Freshness {
+pub(crate) struct Freshness {
     groups: Mutex<HashMap<u64, Known>>,
     wanted: Notify,
     /// Points taken in.
@@ -129,7 +129,7 @@ impl Default for Freshness {
 
 impl Freshness {
     /// Somebody reads `group` with this bound: points are asked for from now on, for a while.
-    pub fn want(&self, group: u64, bound: Duration) {
+    pub(crate) fn want(&self, group: u64, bound: Duration) {
         let interval = (bound / INTERVALS_PER_BOUND).clamp(INTERVAL_MIN, INTERVAL_MAX);
         let now = Moment::now();
         let until = now.after(WANTED_FOR);
@@ -153,7 +153,7 @@ impl Freshness {
     }
 
     /// Somebody waits for the next point of `group`.
-    pub fn hurry(&self, group: u64) {
+    pub(crate) fn hurry(&self, group: u64) {
         if let Some(known) = self.groups.lock().get_mut(&group)
             && !known.urgent
         {
@@ -165,14 +165,14 @@ impl Freshness {
     /// How long ago everything was acknowledged that a replica of `group` may lack when it has applied `index`; `None` when
     /// that cannot be told. Measured now: rows read before are as old, at the most.
     #[must_use]
-    pub fn age(&self, group: u64, index: u64) -> Option<Duration> {
+    pub(crate) fn age(&self, group: u64, index: u64) -> Option<Duration> {
         let fresh_at = self.groups.lock().get_mut(&group)?.fresh_at(index)?;
         Some(Moment::now().since(fresh_at))
     }
 
     /// The lowest index that would make a replica of `group` as fresh as `bound`, as far as is known.
     #[must_use]
-    pub fn index_for(&self, group: u64, bound: Duration) -> Option<u64> {
+    pub(crate) fn index_for(&self, group: u64, bound: Duration) -> Option<u64> {
         let now = Moment::now();
         let groups = self.groups.lock();
         let fresh = |point: &&Point| now.since(point.asked_at) <= bound;
@@ -181,7 +181,7 @@ impl Freshness {
 
     /// Changes with each point that is taken in.
     #[must_use]
-    pub fn watch(&self) -> watch::Receiver<u64> {
+    pub(crate) fn watch(&self) -> watch::Receiver<u64> {
         self.heard.subscribe()
     }
 
@@ -229,7 +229,7 @@ impl Freshness {
 
 /// Fetches and serves the read points of follower reads.
 #[derive(new)]
-pub struct ReadIndex {
+pub(crate) struct ReadIndex {
     config: Arc<ServerConfig>,
     replicas: Arc<Replicas>,
     peers: Arc<PeerClients>,
@@ -239,7 +239,7 @@ pub struct ReadIndex {
 
 impl ReadIndex {
     /// Runs until `stop`: asks the leaders for what BOUNDED pulls on this node need.
-    pub async fn run(self: Arc<Self>, stop: CancellationToken) {
+    pub(crate) async fn run(self: Arc<Self>, stop: CancellationToken) {
         let freshness = Arc::clone(&self.freshness);
         let mut asks = FuturesUnordered::new();
         let mut asking: HashSet<String> = HashSet::new();
@@ -285,7 +285,7 @@ impl ReadIndex {
     }
 
     /// Read points of the groups that this node leads, of those whose quorum answers.
-    pub async fn read_points(&self, groups: &[u64]) -> Vec<ReadPoint> {
+    pub(crate) async fn read_points(&self, groups: &[u64]) -> Vec<ReadPoint> {
         let asked = groups.iter().map(|group| async move {
             let replica = self.replicas.shard(*group).ok()?;
             match replica.raft.read_point().await {

@@ -42,7 +42,7 @@ type CheckpointClient = CheckpointServiceClient<InterceptedService<Channel, Reco
 
 /// Channels to other nodes.
 #[derive(Debug)]
-pub struct PeerClients {
+pub(crate) struct PeerClients {
     recovery: RecoveryEpoch,
     connector: Connector,
     channels: Mutex<HashMap<String, Channel>>,
@@ -51,7 +51,7 @@ pub struct PeerClients {
 impl PeerClients {
     /// Calls between nodes say the epoch `recovery`.
     #[must_use]
-    pub fn new(recovery: RecoveryEpoch, connector: Connector) -> Self {
+    pub(crate) fn new(recovery: RecoveryEpoch, connector: Connector) -> Self {
         PeerClients { recovery, connector, channels: Mutex::default() }
     }
 
@@ -59,7 +59,7 @@ impl PeerClients {
     ///
     /// # Errors
     /// INVALID when the address is no URI.
-    pub fn node(&self, address: &str) -> Result<NodeClient, RequestError> {
+    pub(crate) fn node(&self, address: &str) -> Result<NodeClient, RequestError> {
         let channel = InterceptedService::new(self.channel(address)?, self.recovery.clone());
         Ok(NodeServiceClient::new(channel).max_decoding_message_size(64 << 20))
     }
@@ -68,7 +68,7 @@ impl PeerClients {
     ///
     /// # Errors
     /// INVALID when the address is no URI.
-    pub fn checkpoints(&self, address: &str) -> Result<CheckpointClient, RequestError> {
+    pub(crate) fn checkpoints(&self, address: &str) -> Result<CheckpointClient, RequestError> {
         let channel = InterceptedService::new(self.channel(address)?, self.recovery.clone());
         Ok(CheckpointServiceClient::new(channel))
     }
@@ -77,7 +77,7 @@ impl PeerClients {
     ///
     /// # Errors
     /// INVALID when the address is no URI.
-    pub fn admin(&self, address: &str) -> Result<AdminServiceClient<Channel>, RequestError> {
+    pub(crate) fn admin(&self, address: &str) -> Result<AdminServiceClient<Channel>, RequestError> {
         Ok(AdminServiceClient::new(self.channel(address)?).max_decoding_message_size(MESSAGE_BYTES_MAX))
     }
 
@@ -85,7 +85,7 @@ impl PeerClients {
     ///
     /// # Errors
     /// The address is not a URL.
-    pub fn parameters(
+    pub(crate) fn parameters(
         &self,
         address: &str,
     ) -> Result<ParameterServiceClient<InterceptedService<Channel, RecoveryEpoch>>, RequestError> {

@@ -11,7 +11,7 @@ use tonic::codegen::{BoxFuture, Service, http};
 use tonic::server::NamedService;
 
 /// A service that comes once, when the node learns its cluster.
-pub struct LateRaftService<S>(Arc<OnceLock<S>>);
+pub(crate) struct LateRaftService<S>(Arc<OnceLock<S>>);
 
 impl<S> Clone for LateRaftService<S> {
     fn clone(&self) -> Self {
@@ -27,7 +27,7 @@ impl<S> Default for LateRaftService<S> {
 
 impl<S> LateRaftService<S> {
     /// Opens the door. Answers false when it was open already.
-    pub fn open(&self, server: S) -> bool {
+    pub(crate) fn open(&self, server: S) -> bool {
         self.0.set(server).is_ok()
     }
 }

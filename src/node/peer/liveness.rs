@@ -28,7 +28,7 @@ pub(super) struct Heard {
 
 /// Tracks which nodes are up, and the state of their disks.
 #[derive(new)]
-pub struct Liveness {
+pub(crate) struct Liveness {
     config: Arc<ServerConfig>,
     #[new(default)]
     heard: Mutex<HashMap<u64, Heard>>,
@@ -37,7 +37,7 @@ pub struct Liveness {
 impl Liveness {
     /// Whether this node hears of `node`: it is this one, or leads or was lately heard of in a group here.
     #[must_use]
-    pub fn hears_of(&self, node: u64) -> bool {
+    pub(crate) fn hears_of(&self, node: u64) -> bool {
         node == self.config.node_id
             || self.heard.lock().get(&node).is_some_and(|heard| heard.at.elapsed() < HEARD_WITHIN)
     }

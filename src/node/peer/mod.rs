@@ -6,7 +6,7 @@ mod late_raft;
 mod liveness;
 
 pub(crate) use clients::BRIEF_METADATA;
-pub use clients::PeerClients;
-pub use epoch::RecoveryEpoch;
-pub use late_raft::LateRaftService;
-pub use liveness::Liveness;
+pub(crate) use clients::PeerClients;
+pub(crate) use epoch::RecoveryEpoch;
+pub(crate) use late_raft::LateRaftService;
+pub(crate) use liveness::Liveness;

@@ -29,6 +29,15 @@ pub struct MetaView {
 }
 
 impl MetaView {
+    /// Each call gives the address of the next of the group's current replicas.
+    pub(crate) fn replicas_in_turn(&self, group: u64) -> impl FnMut() -> Option<String> {
+        let mut turns = 0..;
+        move || {
+            let addresses = self.addresses_of_group(group);
+            addresses.get(turns.next()? % addresses.len().max(1)).cloned()
+        }
+    }
+
     /// The cluster as this node knows it.
     #[must_use]
     pub fn meta_state(&self) -> Arc<MetaState> {

@@ -26,10 +26,13 @@ type LanesDoor = LateRaftService<evershard_raft::PeerService>;
 pub struct RaftHost {
     config: Arc<ServerConfig>,
     storage: Arc<Storage>,
-    lanes: LanesDoor,
+    #[new(default)]
+    pub(crate) lanes: LanesDoor,
     connector: Connector,
-    elections: Arc<Elections>,
-    calls: CallSlot,
+    #[new(default)]
+    pub(crate) elections: Arc<Elections>,
+    #[new(default)]
+    pub(crate) calls: CallSlot,
     #[new(default)]
     registry: OnceLock<Arc<GroupRegistry>>,
 }

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
 use derive_new::new;
+use evershard_proto::role::ReplicaRole;
 use evershard_proto::v1::{CopyProgress, GetNodeStatusRequest, NodeStatus, ReplicaStatus, TableCount};
 use evershard_raft::{Group, RebuildPhase, RebuildStatus, Role};
 use evershard_storage::rocks::table_bytes;
@@ -77,7 +78,7 @@ impl StatusReporter {
             if let Some(found) = quarantined.iter().find(|q| q.listed.replica == listed.replica) {
                 let quarantine_reason = found.reason.clone();
                 // Admission gives a successor to what is quarantined, and to nothing else.
-                let role = if found.is_lost { "quarantined" } else { "stopped" };
+                let role = if found.is_lost { ReplicaRole::Quarantined } else { ReplicaRole::Stopped };
                 replicas.push(ReplicaStatus { role: role.into(), quarantine_reason, ..named(listed) });
             } else if let Some(shard) =
                 self.replicas.shard(listed.group).ok().filter(|s| s.listed.replica == listed.replica)
@@ -89,7 +90,7 @@ impl StatusReporter {
                 status.flushed = meta.machine.flushed_index();
                 replicas.push(status);
             } else {
-                replicas.push(ReplicaStatus { role: "starting".into(), ..named(listed) });
+                replicas.push(ReplicaStatus { role: ReplicaRole::Starting.into(), ..named(listed) });
             }
         }
         self.with_replicas(replicas)
@@ -133,11 +134,11 @@ fn named(listed: ListedReplica) -> ReplicaStatus {
 fn raft_status(listed: ListedReplica, raft: &Group) -> ReplicaStatus {
     let status = raft.status();
     let role = match status.role {
-        Role::Leader => "leader",
-        Role::Follower => "follower",
-        Role::Learner => "learner",
-        Role::Candidate => "candidate",
-        Role::Stopped => "starting",
+        Role::Leader => ReplicaRole::Leader,
+        Role::Follower => ReplicaRole::Follower,
+        Role::Learner => ReplicaRole::Learner,
+        Role::Candidate => ReplicaRole::Candidate,
+        Role::Stopped => ReplicaRole::Starting,
     };
     let copy = |&RebuildStatus { node, phase, bytes_left }| {
         let phase = match phase {

@@ -48,9 +48,9 @@ use parking_lot::Mutex;
 use crate::model::{CommandOutcome, RowUse, TableSchema, Writer};
 use crate::shard::state::{AppliedState, AwaitedCuts, OffenceJournal, Rows, ShardError};
 
-pub use crate::shard::state::ShardScope;
-pub use push_check::validate_push;
-pub use push_refusal::PushRefusal;
+pub(crate) use crate::shard::state::ShardScope;
+pub(crate) use push_check::validate_push;
+pub(crate) use push_refusal::PushRefusal;
 pub(crate) use step_sum::{StepOffence, StepSum};
 
 /// Applies one shard's commands; keeps the buffers that pushes need.

@@ -23,7 +23,7 @@ use crate::shard::state::ShardScope;
 ///
 /// # Errors
 /// [`PushRefusal`], naming the first thing found.
-pub fn validate_push(
+pub(crate) fn validate_push(
     body: &PushBody<'_>,
     schemas: &BTreeMap<u32, Arc<TableSchema>>,
     scope: &ShardScope,

@@ -10,7 +10,7 @@
 
 mod part;
 mod plan;
-pub mod replay;
+pub(crate) mod replay;
 
-pub use part::{Part, PartError, Written, write_part};
-pub use plan::{LINKS_MAX, builds_upon};
+pub(crate) use part::{Part, PartError, Written, write_part};
+pub(crate) use plan::{LINKS_MAX, builds_upon};

@@ -27,7 +27,7 @@ const TOLD_EVERY: Duration = Duration::from_secs(5);
 
 /// A shard's part.
 #[derive(Debug, Clone)]
-pub struct Part {
+pub(crate) struct Part {
     /// The last link of its chain.
     pub link: Link,
     /// The small state as of the cut.
@@ -42,7 +42,7 @@ pub struct Part {
 
 /// How far a part is.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Written {
+pub(crate) struct Written {
     /// Rows of the runs that were put.
     pub rows: u64,
     /// Their bytes.
@@ -51,7 +51,7 @@ pub struct Written {
 
 /// A part was not written.
 #[derive(Debug, thiserror::Error)]
-pub enum PartError {
+pub(crate) enum PartError {
     /// The replica cannot give its rows.
     #[error("the replica {0}")]
     Skipped(SkipReason),
@@ -71,7 +71,7 @@ pub enum PartError {
 ///
 /// # Errors
 /// [`PartError`]: files that were put stay until a prune.
-pub async fn write_part(
+pub(crate) async fn write_part(
     ticket: CutTicket,
     mut begun: CutBegun,
     scope: &Scope,

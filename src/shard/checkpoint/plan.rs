@@ -3,7 +3,7 @@
 use evershard_checkpoint::manifest::{Link, RunEntry, ShardEntry};
 
 /// Links of a chain, its base among them: as many cuts are merged by whoever reads it.
-pub const LINKS_MAX: usize = 32;
+pub(crate) const LINKS_MAX: usize = 32;
 /// A chain begins anew when its deltas have this part of its base's bytes: whoever restores reads them all.
 const DELTAS_PART: u64 = 2;
 
@@ -14,7 +14,7 @@ fn bytes(links: &[Link]) -> u64 {
 /// The cut that a shard's part can build upon: that of `before`, if its chain may grow, and if the replica that writes has
 /// `remembered` what was removed since then (the lowest cut of which that is so; `None` when there is none).
 #[must_use]
-pub fn builds_upon(before: Option<&ShardEntry>, group: u64, remembered: Option<u64>) -> Option<u64> {
+pub(crate) fn builds_upon(before: Option<&ShardEntry>, group: u64, remembered: Option<u64>) -> Option<u64> {
     let before = before.filter(|before| before.group == group)?;
     let (base, deltas) = before.links.split_first()?;
     let may_grow = before.links.len() < LINKS_MAX

@@ -9,5 +9,5 @@ mod allocator;
 mod budget;
 
 pub(crate) use allocator::Allocated;
-pub use budget::MemoryBudget;
+pub(crate) use budget::MemoryBudget;
 pub(crate) use budget::{Account, TABLE_BYTES};

@@ -14,9 +14,8 @@ mod reader;
 mod search;
 mod table_scan;
 
-pub use crate::shard::state::Digest;
-pub use error::ReadError;
-pub use marks::Marks;
-pub use reader::{ColdPull, PullInfo, Reader};
+pub(crate) use crate::shard::state::Digest;
+pub(crate) use error::ReadError;
+pub(crate) use marks::Marks;
+pub(crate) use reader::{ColdPull, PullInfo, Reader};
 pub(crate) use search::Search;
-pub use table_scan::TablePiece;

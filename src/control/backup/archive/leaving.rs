@@ -152,7 +152,7 @@ fn last_said(log: &GroupLog, mut index: u64) -> u64 {
 
 /// Keeps replaced groups until their logs are archived.
 #[derive(new)]
-pub struct ArchiveRetention {
+pub(crate) struct ArchiveRetention {
     config: Arc<ServerConfig>,
     replicas: Arc<Replicas>,
     archive: Arc<Archive>,

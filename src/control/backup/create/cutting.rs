@@ -94,7 +94,7 @@ fn millis(duration: Duration) -> f64 {
 
 /// Cuts all shards at one moment.
 #[derive(new)]
-pub struct Cutter {
+pub(crate) struct Cutter {
     peers: Arc<PeerClients>,
     recovery: RecoveryEpoch,
     holds: Holds,

@@ -49,7 +49,7 @@ impl Work {
 
 /// Spreads the shards of a replay over the nodes.
 #[derive(new)]
-pub struct ReplayDispatcher {
+pub(crate) struct ReplayDispatcher {
     peers: Arc<PeerClients>,
     liveness: Arc<Liveness>,
     identity: Arc<IdentityStore>,

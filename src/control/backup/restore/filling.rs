@@ -20,6 +20,7 @@ use parking_lot::Mutex;
 use super::RestoreEvents;
 use super::plan::Plan;
 use crate::error::RequestError;
+use crate::node::group::call_leader;
 use crate::node::peer::PeerClients;
 use crate::node::replica::{IdentityStore, MetaView};
 
@@ -47,7 +48,7 @@ fn summed(progress: &Progress) -> RestoreProgress {
 
 /// Has the leaders of new groups load their rows.
 #[derive(new)]
-pub struct Filler {
+pub(crate) struct Filler {
     peers: Arc<PeerClients>,
     identity: Arc<IdentityStore>,
     view: Arc<MetaView>,
@@ -115,43 +116,21 @@ impl Filler {
     ) -> Result<LoadDone, RequestError> {
         let group = ask.group;
         let heard_at = Mutex::new(Instant::now());
-        let (mut hint, mut turn): (Option<String>, usize) = (None, 0);
-        loop {
-            let others = self.view.addresses_of_group(group);
-            let address = hint.take().or_else(|| others.get(turn % others.len().max(1)).cloned());
-            turn += 1;
-            let address = address.ok_or_else(|| RequestError::not_leader(group, None))?;
-            let heard = |rows, bytes| {
-                *heard_at.lock() = Instant::now();
-                tell(rows, bytes, false);
-            };
-            let error = match self.ask_to_fill(&address, ask.clone(), &heard).await {
-                Ok(done) => return Ok(done),
-                Err(error) => error,
-            };
-            let passes = matches!(
-                error.kind(),
-                ErrorKind::NotLeader
-                    | ErrorKind::UnknownGroup
-                    | ErrorKind::Unavailable
-                    | ErrorKind::Exhausted
-            );
-            if !passes || heard_at.lock().elapsed() > SILENT_MAX {
-                return Err(RequestError::new(
-                    error.kind(),
-                    format!("cannot load the checkpoint into group {group}: {error}"),
-                )
-                .in_group(group));
-            }
-            tracing::debug!(group, address, %error, "cannot load the checkpoint into a group; retrying");
-            hint = Some(error.0.leader_address).filter(|address| !address.is_empty());
-            tokio::time::sleep(PAUSE).await;
-        }
+        let heard = |rows, bytes| {
+            *heard_at.lock() = Instant::now();
+            tell(rows, bytes, false);
+        };
+        let call = |address| self.ask_to_fill(address, ask.clone(), &heard);
+        let is_silent = || heard_at.lock().elapsed() > SILENT_MAX;
+        call_leader(group, PAUSE, self.view.replicas_in_turn(group), call, is_silent).await.map_err(|error| {
+            RequestError::new(error.kind(), format!("cannot load the checkpoint into group {group}: {error}"))
+                .in_group(group)
+        })
     }
 
     async fn ask_to_fill(
         &self,
-        address: &str,
+        address: String,
         ask: LoadPartRequest,
         heard: &(dyn Fn(u64, u64) + Sync),
     ) -> Result<LoadDone, RequestError> {
@@ -159,7 +138,7 @@ impl Filler {
         let unavailable = |what: &str| {
             RequestError::new(ErrorKind::Unavailable, format!("the node at {address} {what}")).in_group(group)
         };
-        let mut client = self.peers.node(address)?;
+        let mut client = self.peers.node(&address)?;
         let asked = tokio::time::timeout(SILENT_MAX, client.load_part(ask)).await;
         let asked = asked.map_err(|_| unavailable("did not answer"))?;
         let mut events = asked.map_err(|status| RequestError::from_status(&status))?.into_inner();

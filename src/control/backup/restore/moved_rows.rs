@@ -5,10 +5,8 @@
 //! Not here: which tables, and what becomes of them (`some_tables`).
 
 use std::ops::RangeInclusive;
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use derive_new::new;
 use evershard_checkpoint::manifest::Content;
 use evershard_checkpoint::reader::{Batch, BatchRow, Selection, TableRows};
 use evershard_checkpoint::target::Target;
@@ -112,87 +110,76 @@ impl Waiting {
     }
 }
 
-/// Loads rows under a new table number.
-#[derive(new)]
-pub struct RowMover {
-    proposer: Arc<Proposer>,
-}
-
-impl RowMover {
-    /// Reads a source to its end, and puts every row into the log of its new shard. `tell` hears of rows and bytes that went.
-    ///
-    /// # Errors
-    /// CORRUPT for what is not as the manifest says; UNAVAILABLE when the target or a shard does not answer.
-    pub(super) async fn move_rows(
-        &self,
-        source: Source<'_>,
-        tell: &(dyn Fn(u64, u64) + Sync),
-    ) -> Result<Moved, RequestError> {
-        let Source { from: (target, content), keys, old, new, groups } = source;
-        let mut rows = TableRows::new(target, content, old, Selection { keys, counting: true });
-        let (mut batch, mut moved) = (Batch::default(), Moved::default());
-        let mut waiting: Vec<Waiting> = groups.iter().map(|_| Waiting::default()).collect();
-        let mut waiting_bytes = 0;
-        let mut sent = FuturesUnordered::new();
-        let send = |group: u64, body: LoadBody| async move {
-            self.proposer
-                .propose_to_shard(group, &ShardCommand::Load(body), Instant::now() + APPLIED_WITHIN)
-                .await
-        };
-        while rows.next_batch(&mut batch).await.map_err(|error| target_error(&error))? {
-            let Some(shape) = rows.shape() else { continue };
-            let shape = LoadShape { dim: shape.dim, state: shape.state, notes: shape.notes };
-            let (before, mut bytes) = (moved.rows, 0);
-            for row in batch.rows() {
-                let key = key_of(new, id_of(old, row.key));
-                let floats = (row.values, row.notes);
-                moved.rows += u64::from(row.head.is_live());
-                moved.read.add(old, row.key, row.head.steps, row.weights, floats);
-                moved.written.add(new, key, row.head.steps, row.weights, floats);
-                let at = groups.partition_point(|group| group.range_end < key);
-                let Some((rows_of_group, group)) = waiting.get_mut(at).zip(groups.get(at)) else {
-                    return Err(RequestError::new(
-                        ErrorKind::Internal,
-                        "a key is outside the range of every shard",
-                    ));
-                };
-                let length = rows_of_group.bytes();
-                rows_of_group.push(key, &row);
-                waiting_bytes += rows_of_group.bytes() - length;
-                bytes += 4 * (row.values.len() + row.notes.len()) as u64;
-                if rows_of_group.bytes() >= PUSH_BODY_BYTES_MAX {
-                    waiting_bytes -= rows_of_group.bytes();
-                    sent.push(send(group.group, rows_of_group.take(new, shape)));
-                }
+/// Reads a source to its end, and puts every row into the log of its new shard. `tell` hears of rows and bytes that went.
+///
+/// # Errors
+/// CORRUPT for what is not as the manifest says; UNAVAILABLE when the target or a shard does not answer.
+pub(super) async fn move_rows(
+    proposer: &Proposer,
+    source: Source<'_>,
+    tell: &(dyn Fn(u64, u64) + Sync),
+) -> Result<Moved, RequestError> {
+    let Source { from: (target, content), keys, old, new, groups } = source;
+    let mut rows = TableRows::new(target, content, old, Selection { keys, counting: true });
+    let (mut batch, mut moved) = (Batch::default(), Moved::default());
+    let mut waiting: Vec<Waiting> = groups.iter().map(|_| Waiting::default()).collect();
+    let mut waiting_bytes = 0;
+    let mut sent = FuturesUnordered::new();
+    let send = |group: u64, body: LoadBody| async move {
+        proposer.propose_to_shard(group, &ShardCommand::Load(body), Instant::now() + APPLIED_WITHIN).await
+    };
+    while rows.next_batch(&mut batch).await.map_err(|error| target_error(&error))? {
+        let Some(shape) = rows.shape() else { continue };
+        let shape = LoadShape { dim: shape.dim, state: shape.state, notes: shape.notes };
+        let (before, mut bytes) = (moved.rows, 0);
+        for row in batch.rows() {
+            let key = key_of(new, id_of(old, row.key));
+            let floats = (row.values, row.notes);
+            moved.rows += u64::from(row.head.is_live());
+            moved.read.add(old, row.key, row.head.steps, row.weights, floats);
+            moved.written.add(new, key, row.head.steps, row.weights, floats);
+            let at = groups.partition_point(|group| group.range_end < key);
+            let Some((rows_of_group, group)) = waiting.get_mut(at).zip(groups.get(at)) else {
+                return Err(RequestError::new(
+                    ErrorKind::Internal,
+                    "a key is outside the range of every shard",
+                ));
+            };
+            let length = rows_of_group.bytes();
+            rows_of_group.push(key, &row);
+            waiting_bytes += rows_of_group.bytes() - length;
+            bytes += 4 * (row.values.len() + row.notes.len()) as u64;
+            if rows_of_group.bytes() >= PUSH_BODY_BYTES_MAX {
+                waiting_bytes -= rows_of_group.bytes();
+                sent.push(send(group.group, rows_of_group.take(new, shape)));
             }
-            if waiting_bytes > WAITING_BYTES_MAX
-                && let Some((at, fullest)) =
-                    waiting.iter_mut().enumerate().max_by_key(|(_, rows)| rows.bytes())
-            {
-                waiting_bytes -= fullest.bytes();
-                sent.push(send(groups[at].group, fullest.take(new, shape)));
-            }
+        }
+        if waiting_bytes > WAITING_BYTES_MAX
+            && let Some((at, fullest)) = waiting.iter_mut().enumerate().max_by_key(|(_, rows)| rows.bytes())
+        {
+            waiting_bytes -= fullest.bytes();
+            sent.push(send(groups[at].group, fullest.take(new, shape)));
+        }
+        while sent.len() > IN_FLIGHT {
+            sent.next().await.transpose()?;
+        }
+        tell(moved.rows - before, bytes);
+        // Reading and laying out is work, and others want to work, too.
+        tokio::task::yield_now().await;
+    }
+    if let Some(shape) = rows.shape() {
+        let shape = LoadShape { dim: shape.dim, state: shape.state, notes: shape.notes };
+        for (group, mut rest) in groups.iter().zip(waiting).filter(|(_, rest)| !rest.heads.is_empty()) {
+            sent.push(send(group.group, rest.take(new, shape)));
             while sent.len() > IN_FLIGHT {
                 sent.next().await.transpose()?;
             }
-            tell(moved.rows - before, bytes);
-            // Reading and laying out is work, and others want to work, too.
-            tokio::task::yield_now().await;
         }
-        if let Some(shape) = rows.shape() {
-            let shape = LoadShape { dim: shape.dim, state: shape.state, notes: shape.notes };
-            for (group, mut rest) in groups.iter().zip(waiting).filter(|(_, rest)| !rest.heads.is_empty()) {
-                sent.push(send(group.group, rest.take(new, shape)));
-                while sent.len() > IN_FLIGHT {
-                    sent.next().await.transpose()?;
-                }
-            }
-        }
-        while let Some(answer) = sent.next().await {
-            answer?;
-        }
-        Ok(moved)
     }
+    while let Some(answer) = sent.next().await {
+        answer?;
+    }
+    Ok(moved)
 }
 
 #[cfg(test)]

@@ -36,7 +36,7 @@ use futures_util::future::try_join_all;
 use futures_util::{StreamExt, TryStreamExt, stream};
 
 use super::filling::Filler;
-use super::moved_rows::{Moved, RowMover, Source};
+use super::moved_rows::{Moved, Source, move_rows};
 use super::plan::{Plan, refused};
 use super::{
     ABORT_WITHIN, MADE_WITHIN, META_WITHIN, RestoreEvents, Restoring, another_is_under_way,
@@ -125,14 +125,13 @@ fn begun(state: &MetaState, id: u64) -> Vec<&MetaTable> {
 
 /// Restores single tables.
 #[derive(new)]
-pub struct TableRestorer {
+pub(crate) struct TableRestorer {
     restoring: Restoring,
     identity: Arc<IdentityStore>,
     view: Arc<MetaView>,
     proposer: Arc<Proposer>,
     catalog: Arc<Catalog>,
     filler: Arc<Filler>,
-    row_mover: Arc<RowMover>,
 }
 
 impl TableRestorer {
@@ -263,7 +262,7 @@ impl TableRestorer {
         };
         let moves = sources.into_iter().map(|(at, source)| {
             let told = &told;
-            async move { self.row_mover.move_rows(source, told).await.map(|moved| (at, moved)) }
+            async move { move_rows(&self.proposer, source, told).await.map(|moved| (at, moved)) }
         });
         let moves: Vec<_> = moves.collect();
         let moved: Vec<(usize, Moved)> =

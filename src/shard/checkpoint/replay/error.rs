@@ -9,7 +9,7 @@ use crate::shard::{ShardError, SmallStateError};
 
 /// Why a shard was not replayed.
 #[derive(Debug, thiserror::Error)]
-pub enum ReplayError {
+pub(crate) enum ReplayError {
     /// The archive lacks something, or cannot be read.
     #[error(transparent)]
     Archive(#[from] ArchiveError),

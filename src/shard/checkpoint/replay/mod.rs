@@ -16,8 +16,8 @@ mod revive;
 mod run;
 mod stop;
 
-pub use error::ReplayError;
-pub use revive::{Revived, revive};
+pub(crate) use error::ReplayError;
+pub(crate) use revive::{Revived, revive};
 pub(crate) use run::entry_at;
-pub use run::{Reached, replay};
-pub use stop::Stop;
+pub(crate) use run::{Reached, replay};
+pub(crate) use stop::Stop;

@@ -15,7 +15,7 @@ use crate::shard::{ShardMachine, ShardOptions, SmallState};
 
 /// A shard of a checkpoint that is to be brought to life.
 #[derive(Debug)]
-pub struct Revived<'a> {
+pub(crate) struct Revived<'a> {
     /// Where the checkpoint is.
     pub target: &'a Target,
     /// The checkpoint.
@@ -32,7 +32,7 @@ pub struct Revived<'a> {
 ///
 /// # Errors
 /// [`ReplayError`]; what is in `directory` is of no use then.
-pub fn revive(
+pub(crate) fn revive(
     revived: &Revived<'_>,
     directory: &Path,
     (rocks, options): (&RocksShared, ShardOptions),

@@ -18,7 +18,7 @@ const LOOK_EVERY: Duration = Duration::from_millis(500);
 
 /// Where a replay has come to.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Reached {
+pub(crate) struct Reached {
     /// Entries applied.
     pub entries: u64,
     /// When the last of them was proposed, by the wall clock; 0 when none says.
@@ -47,7 +47,7 @@ pub(crate) fn entry_at(group: u64, index: u64, entry: Entry) -> Result<Committed
 ///
 /// # Errors
 /// [`ReplayError`]: the archive lacks something before the point, or the point is before the replica's.
-pub fn replay(
+pub(crate) fn replay(
     machine: &ShardMachine,
     mut archived: Entries,
     stop: &Stop,

@@ -15,7 +15,7 @@ use crate::model::StepProgress;
 ///
 /// Steps come first: a shard's leader and the meta group's may tell the time differently, and a step that is over has to be in every shard.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Stop {
+pub(crate) struct Stop {
     /// Of jobs that sum their steps, by number: so many steps are in it.
     pub steps: BTreeMap<u64, u64>,
     /// Entries that were proposed by then come, too, until there is one of a later step; 0: none that the steps do not need.

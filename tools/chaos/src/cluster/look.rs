@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use evershard_proto::limits::MESSAGE_BYTES_MAX;
+use evershard_proto::role::ReplicaRole;
 use evershard_proto::v1::admin_service_client::AdminServiceClient;
 use evershard_proto::v1::cluster_service_client::ClusterServiceClient;
 use evershard_proto::v1::monitor_service_client::MonitorServiceClient;
@@ -102,7 +103,9 @@ impl Look {
     /// Who leads a shard. One that was away may still think that it does: the highest term counts.
     fn leading(&self, shard: u32) -> Option<(u64, &ReplicaStatus)> {
         let replicas = self.nodes.keys().filter_map(|node| Some((*node, self.replica(*node, shard)?)));
-        replicas.filter(|(_, replica)| replica.role == "leader").max_by_key(|(_, replica)| replica.term)
+        replicas
+            .filter(|(_, replica)| replica.role() == ReplicaRole::Leader)
+            .max_by_key(|(_, replica)| replica.term)
     }
 
     pub(crate) fn leader(&self, shard: u32) -> Option<u64> {
@@ -112,8 +115,9 @@ impl Look {
     /// Who follows in a shard that has a leader: the first behind it, by number, so that all have their turn.
     pub(crate) fn follower(&self, shard: u32) -> Option<u64> {
         let leader = self.leader(shard)?;
-        let follows =
-            |node: &u64| self.replica(*node, shard).is_some_and(|replica| replica.role == "follower");
+        let follows = |node: &u64| {
+            self.replica(*node, shard).is_some_and(|replica| replica.role() == ReplicaRole::Follower)
+        };
         let followers: Vec<u64> = self.nodes.keys().copied().filter(follows).collect();
         followers.iter().find(|node| **node > leader).or(followers.first()).copied()
     }
@@ -153,7 +157,7 @@ impl Look {
     }
 
     pub(crate) fn meta_leader(&self) -> Option<u64> {
-        let leaders = self.meta_voters().filter(|(_, replica)| replica.role == "leader");
+        let leaders = self.meta_voters().filter(|(_, replica)| replica.role() == ReplicaRole::Leader);
         leaders.max_by_key(|(_, replica)| replica.term).map(|(node, _)| node)
     }
 
@@ -254,7 +258,7 @@ impl Look {
             for replica in &status.replicas {
                 let ReplicaStatus { group, shard, replica: id, quarantine_reason: reason, .. } = replica;
                 let of = if *group == 0 { "the meta group".to_owned() } else { format!("shard {shard}") };
-                if replica.role == "quarantined" {
+                if replica.role() == ReplicaRole::Quarantined {
                     lost.push(format!("replica {id} of {of} on server {node} is quarantined: {reason}"));
                 } else if let Some(first) = first.iter().find(|first| first.group == *group)
                     && first.replica != *id
@@ -287,7 +291,7 @@ impl Look {
 }
 
 fn votes(replica: &ReplicaStatus) -> bool {
-    matches!(replica.role.as_str(), "leader" | "follower" | "candidate")
+    replica.role().votes()
 }
 
 #[cfg(test)]

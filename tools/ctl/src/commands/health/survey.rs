@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, SystemTime};
 
 use evershard_health::{Absence, META_GROUP, MetaEvidence, Survey, Verdict, judge, meta_leader};
+use evershard_proto::role::ReplicaRole;
 use evershard_proto::v1::{
     GetNodeStatusRequest, GetPlacementRequest, GetRoutingRequest, NodeStatus, Placement, Routing,
 };
@@ -106,7 +107,7 @@ struct LeaderReply {
 async fn ask_node(global: &Global, node: &Node) -> (Result<NodeStatus, Absence>, LeaderReply) {
     let status = answer(global, node.admin().get_node_status(GetNodeStatusRequest::default())).await;
     let mut replicas = status.iter().flat_map(|status| &status.replicas);
-    if !replicas.any(|replica| replica.group == META_GROUP && replica.role == "leader") {
+    if !replicas.any(|replica| replica.group == META_GROUP && replica.role() == ReplicaRole::Leader) {
         return (status, LeaderReply::default());
     }
     let mut cluster = node.cluster();

@@ -4,6 +4,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Args;
+use evershard_proto::role::ReplicaRole;
 use evershard_proto::v1::{GetNodeStatusRequest, TransferLeaderRequest};
 use serde_json::json;
 use tokio::time::{Instant, sleep};
@@ -46,7 +47,9 @@ pub(crate) async fn run(global: &Global, args: &TransferLeaderArgs) -> Result<Ex
         let status = target.admin().get_node_status(GetNodeStatusRequest::default()).await;
         let leads = status.is_ok_and(|status| {
             let replicas = &status.get_ref().replicas;
-            replicas.iter().any(|replica| replica.group == shard.group && replica.role == "leader")
+            replicas
+                .iter()
+                .any(|replica| replica.group == shard.group && replica.role() == ReplicaRole::Leader)
         });
         if leads {
             break;

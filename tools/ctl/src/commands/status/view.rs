@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use evershard_health::{Health, META_GROUP, NodeProblem, Report, Survey};
+use evershard_proto::role::ReplicaRole;
 use evershard_proto::tensor::TensorLayout;
 use evershard_proto::v1::{
     NodeStatus, ReplicaStatus, ShardDescription, TableDefinition, TableKind, TensorDtype,
@@ -117,6 +118,12 @@ pub(crate) struct ReplicaView {
     pub(crate) digest_index: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) quarantine_reason: Option<String>,
+}
+
+impl ReplicaView {
+    pub(crate) fn role(&self) -> ReplicaRole {
+        ReplicaRole::of(&self.role)
+    }
 }
 
 /// One table.
@@ -255,7 +262,7 @@ impl ShardView {
             .filter_map(|placed| {
                 account(answers, placed.node, placed.replica).map(|status| (placed.node, status))
             })
-            .filter(|(_, status)| status.role == "leader")
+            .filter(|(_, status)| status.role() == ReplicaRole::Leader)
             .max_by_key(|(_, status)| status.term);
         let highest =
             shard.replicas.iter().filter_map(|p| account(answers, p.node, p.replica)).map(|s| s.term).max();
@@ -321,7 +328,7 @@ impl TableView {
                 overhead_bytes += count.overhead_bytes;
             }
             // The leader's count; while it has none, another's; else whoever has most is nearest to the truth.
-            let leads = |of: &&ReplicaView| of.role == "leader" && Some(of.node) == shard.leader;
+            let leads = |of: &&ReplicaView| of.role() == ReplicaRole::Leader && Some(of.node) == shard.leader;
             let led = shard.replicas.iter().find(leads).and_then(count);
             match led.into_iter().chain(counts.clone()).find(|count| !count.uncounted) {
                 Some(count) => rows += count.rows,

@@ -260,7 +260,7 @@ async fn check_with_cluster(
     rows: u64,
 ) -> Result<bool, CtlError> {
     // A dry run needs no optimizer.
-    let optimizer = table.optimizer.clone().or(Some(OptimizerArg::Sgd.definition(None)));
+    let optimizer = table.optimizer.or(Some(OptimizerArg::Sgd.definition(None)));
     let request =
         &CheckImportRequest { definition: Some(TableDefinition { optimizer, ..table.clone() }), rows };
     let may_be_old = connection.routing.cluster_version < CLUSTER_VERSION_NAMESPACES;

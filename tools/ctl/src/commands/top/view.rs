@@ -1,5 +1,6 @@
 //! What two looks say together: how things stand, and how fast they move. Its fields are relied on by scripts.
 
+use evershard_proto::role::ReplicaRole;
 use serde::Serialize;
 
 use super::look::Look;
@@ -115,7 +116,8 @@ fn node_row(node: &NodeView, now: &Look, pace: &Pace<'_>) -> NodeRow {
 
 fn shard_row(shard: &ShardView, pace: &Pace<'_>) -> ShardRow {
     // A lost one may stand beside its successor, on the same node.
-    let leads = |replica: &&ReplicaView| replica.role == "leader" && Some(replica.node) == shard.leader;
+    let leads =
+        |replica: &&ReplicaView| replica.role() == ReplicaRole::Leader && Some(replica.node) == shard.leader;
     let leader = shard.replicas.iter().find(leads);
     // Of whoever is ahead: also right when the leadership has just moved.
     let applied = |shard: &ShardView| shard.replicas.iter().filter_map(|replica| replica.applied).max();
@@ -124,7 +126,9 @@ fn shard_row(shard: &ShardView, pace: &Pace<'_>) -> ShardRow {
     let rate =
         pace.of(applied(shard).map(|index| index as f64), known.and_then(applied).map(|index| index as f64));
     // Those that do not run say 0.
-    let runs = |replica: &&ReplicaView| !matches!(&*replica.role, "starting" | "quarantined" | "stopped");
+    let runs = |replica: &&ReplicaView| {
+        !matches!(replica.role(), ReplicaRole::Starting | ReplicaRole::Quarantined | ReplicaRole::Stopped)
+    };
     let slowest = shard.replicas.iter().filter(runs).filter_map(|replica| replica.applied).min();
     let is_well = |role: &str| matches!(role, "leader" | "follower");
     let ill = shard.replicas.iter().filter(|replica| !is_well(&replica.role));

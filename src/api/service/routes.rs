@@ -1,0 +1,120 @@
+//! Builds the handlers and routes each gRPC service to its own.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use evershard_proto::limits::MESSAGE_BYTES_MAX;
+use evershard_proto::v1::admin_service_server::AdminServiceServer;
+use evershard_proto::v1::checkpoint_service_server::CheckpointServiceServer;
+use evershard_proto::v1::cluster_service_server::ClusterServiceServer;
+use evershard_proto::v1::import_service_server::ImportServiceServer;
+use evershard_proto::v1::job_service_server::JobServiceServer;
+use evershard_proto::v1::monitor_service_server::MonitorServiceServer;
+use evershard_proto::v1::namespace_service_server::NamespaceServiceServer;
+use evershard_proto::v1::node_service_server::NodeServiceServer;
+use evershard_proto::v1::search_service_server::SearchServiceServer;
+use evershard_raft::CallHandler;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+use tonic::service::Routes;
+use tonic::service::interceptor::InterceptedService;
+use tonic::{Request, Status};
+
+use super::admin::AdminDoor;
+use super::checkpoint::CheckpointDoor;
+use super::cluster::ClusterHandler;
+use super::import::ImportHandler;
+use super::job::JobDoor;
+use super::monitor::MonitorHandler;
+use super::namespace::NamespaceHandler;
+use super::node::NodeDoor;
+use super::parameter_routes::ParameterRoutes;
+use super::relayed_step::RelayedSteps;
+use super::search::SearchHandler;
+use super::status::StatusHandler;
+use super::{ClientBounds, ParameterDoor, ReadPool};
+use crate::api::access::KnownCluster;
+use crate::config::ServerConfig;
+use crate::control::Control;
+use crate::node::NodeParts;
+use crate::process::wiring::{shared, wire};
+use crate::shard::ingest::Spill;
+use crate::telemetry::Exporter;
+
+/// Also returns the handler of relayed steps, which serves until it is dropped.
+pub(crate) fn routes(
+    node: &NodeParts,
+    control: &Control,
+    exporter: &Exporter,
+    known: KnownCluster,
+    streams: TaskTracker,
+    stop: CancellationToken,
+) -> std::io::Result<(Routes, Arc<dyn CallHandler>)> {
+    let NodeParts { config, replicas, recovery, liveness, raft_host, view, proposer, versions, .. } = node;
+    let Control { membership, catalog, jobs, scrubs, backups, placement } = control;
+    let pools = (
+        Arc::new(ReadPool::start("read", config.read_threads)?),
+        Arc::new(ReadPool::start("cold", config.disk_read_threads)?),
+    );
+    let parameter = ParameterDoor::new(
+        (replicas.clone(), node.freshness.clone()),
+        node.push_gate.clone(),
+        pools,
+        streams,
+        stop,
+        client_bounds(config),
+        (known, recovery.clone()),
+    )
+    .with_spill(Spill::new(config.data.clone()));
+    let relayed_steps: Arc<dyn CallHandler> = shared!(RelayedSteps(parameter));
+    raft_host.calls.fill(&relayed_steps);
+    let status =
+        shared!(StatusHandler(replicas, recovery, liveness, view, node.reporter, node.usage, backups));
+    let admin = AdminServiceServer::new(wire!(AdminDoor(
+        config, versions, membership, catalog, jobs, scrubs, placement, status
+    )));
+    let peer = NodeServiceServer::new(wire!(NodeDoor(
+        config,
+        recovery,
+        node.identity,
+        view,
+        proposer,
+        node.read_index,
+        membership,
+        scrubs,
+        backups
+    )));
+    let job = JobServiceServer::new(wire!(JobDoor(jobs, backups)));
+    let checkpoint = CheckpointServiceServer::new(wire!(CheckpointDoor(node.peers, view, backups)));
+    let cluster = wire!(ClusterHandler(recovery, liveness, raft_host, view, placement.requests));
+    let monitor = wire!(MonitorHandler(exporter, node.readiness, raft_host.elections));
+    let search = SearchServiceServer::new(SearchHandler::start(parameter.clone(), config.read_threads)?);
+    let (recovery, bounded) = (recovery.clone(), MESSAGE_BYTES_MAX);
+    let admit = move |request: Request<()>| -> Result<Request<()>, Status> {
+        recovery.admit(request.metadata())?;
+        Ok(request)
+    };
+    let routes = Routes::new(raft_host.lanes.clone())
+        .add_service(MonitorServiceServer::new(monitor))
+        .add_service(NamespaceServiceServer::new(wire!(NamespaceHandler(view, status, proposer, versions))))
+        .add_service(ImportServiceServer::new(wire!(ImportHandler(view, catalog, node.usage))))
+        .add_service(InterceptedService::new(search.max_decoding_message_size(bounded), admit.clone()))
+        .add_service(InterceptedService::new(ClusterServiceServer::new(cluster), admit.clone()))
+        .add_service(InterceptedService::new(wire!(ParameterRoutes(parameter, jobs.driver)), admit.clone()))
+        .add_service(InterceptedService::new(admin.max_decoding_message_size(bounded), admit.clone()))
+        .add_service(InterceptedService::new(job.max_decoding_message_size(bounded), admit.clone()))
+        .add_service(InterceptedService::new(checkpoint.max_decoding_message_size(bounded), admit.clone()))
+        .add_service(InterceptedService::new(peer.max_decoding_message_size(bounded), admit));
+    Ok((routes, relayed_steps))
+}
+
+fn client_bounds(config: &ServerConfig) -> ClientBounds {
+    // What a semaphore can count.
+    let in_flight = |bytes: u64| usize::try_from(bytes.min(u32::MAX.into())).unwrap_or(usize::MAX);
+    ClientBounds {
+        stream_bytes: in_flight(config.stream_in_flight_bytes),
+        node_bytes: in_flight(config.node_in_flight_bytes),
+        step_bytes: in_flight(config.step_buffer_bytes),
+        reply_patience: Duration::from_secs(config.reply_patience_seconds.into()),
+    }
+}

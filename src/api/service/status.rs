@@ -1,0 +1,102 @@
+//! The read-only calls of `AdminService`: the routing table, the node's status and its non-finite events.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use derive_new::new;
+use evershard_proto::v1::{
+    GetNodeStatusRequest, GetNonFiniteReply, GetNonFiniteRequest, GetRoutingRequest, NodeStatus, Routing,
+    WorkerIdentity,
+};
+use tonic::{Request, Response, Status};
+
+use super::non_finite::of_replica;
+use crate::api::access::Tenant;
+use crate::control::backup::Backups;
+use crate::node::peer::{BRIEF_METADATA, Liveness, RecoveryEpoch};
+use crate::node::replica::{MetaView, Replicas, StatusReporter, Usage};
+use crate::node::routing::routing_table;
+
+#[derive(new)]
+pub(crate) struct StatusHandler {
+    replicas: Arc<Replicas>,
+    recovery: RecoveryEpoch,
+    liveness: Arc<Liveness>,
+    view: Arc<MetaView>,
+    reporter: Arc<StatusReporter>,
+    usage: Arc<Usage>,
+    backups: Arc<Backups>,
+}
+
+impl StatusHandler {
+    pub(super) async fn routing(
+        &self,
+        request: Request<GetRoutingRequest>,
+    ) -> Result<Response<Routing>, Status> {
+        self.view.require_cluster()?;
+        if request.get_ref().confirmed {
+            self.view.confirm_meta_state().await?;
+        }
+        let leaders = self.view.leaders();
+        // The epoch first: a table is never said to be newer than it is.
+        let recovery_epoch = self.recovery.get();
+        let table = routing_table(&self.view.meta_state(), &leaders, |node| self.liveness.hears_of(node));
+        Ok(Response::new(Tenant::of(&request).local_routing(Routing { recovery_epoch, ..table })))
+    }
+
+    pub(super) fn non_finite(
+        &self,
+        request: &Request<GetNonFiniteRequest>,
+    ) -> Result<Response<GetNonFiniteReply>, Status> {
+        let table = request.get_ref().table;
+        Tenant::of(request).check_table(table)?;
+        let state = self.view.meta_state();
+        let workers = state.sessions.iter().filter_map(|known| Some((known.session, known.worker?)));
+        let workers: HashMap<u64, WorkerIdentity> = workers.collect();
+        let worker_of = |session| workers.get(&session).copied();
+        let replicas = self.replicas.shards();
+        let replicas = replicas.iter().map(|replica| of_replica(replica, table, worker_of)).collect();
+        Ok(Response::new(GetNonFiniteReply { replicas }))
+    }
+
+    pub(super) async fn node(
+        self: &Arc<Self>,
+        request: Request<GetNodeStatusRequest>,
+    ) -> Result<Response<NodeStatus>, Status> {
+        let is_brief = request.metadata().contains_key(BRIEF_METADATA);
+        let tenant = Tenant::of(&request);
+        // Digests cover all namespaces.
+        let request =
+            if tenant.may_read("*") { request.into_inner() } else { GetNodeStatusRequest::default() };
+        let this = self.clone();
+        let status = tokio::task::spawn_blocking(move || match is_brief {
+            true => this.reporter.brief(),
+            false => this.complete(this.reporter.status(&request), &tenant),
+        });
+        let status = status.await.map_err(|_| Status::internal("the status could not be read"))?;
+        Ok(Response::new(NodeStatus {
+            archived: self.backups.archive.marks(),
+            meta_version: self.view.meta_state().version,
+            ..status
+        }))
+    }
+
+    /// Adds usage and backup problems, and removes what the tenant may not read.
+    pub(super) fn complete(&self, mut status: NodeStatus, tenant: &Tenant) -> NodeStatus {
+        let state = self.view.meta_state();
+        status.namespaces = self.usage.list(&state);
+        status.namespaces.retain(|namespace| tenant.may_read(&namespace.name));
+        status.backup_problems = self.backups.scheduler.problems();
+        status.backup_problems.extend(self.backups.archive.problem());
+        status.backup_problems.retain(|problem| tenant.may_read(&problem.namespace));
+        if !tenant.may_read("*") {
+            let own: Vec<u32> =
+                crate::meta::namespaces::tables(&state, &tenant.scope).map(|table| table.number).collect();
+            status
+                .replicas
+                .iter_mut()
+                .for_each(|replica| replica.tables.retain(|count| own.contains(&count.table)));
+        }
+        status
+    }
+}
