@@ -54,12 +54,6 @@ impl RequestError {
         self.0.kind()
     }
 
-    /// Whether the same call may succeed later, or at another replica.
-    pub(crate) fn is_transient(&self) -> bool {
-        use ErrorKind::{Exhausted, NotLeader, Unavailable, UnknownGroup};
-        matches!(self.kind(), NotLeader | Unavailable | UnknownGroup | Exhausted)
-    }
-
     /// Another replica leads the group.
     #[must_use]
     pub fn not_leader(group: u64, leader: Option<&(u64, Peer)>) -> Self {
@@ -129,8 +123,8 @@ impl RequestError {
     /// What a gRPC status says of it, if the status is one of ours.
     #[must_use]
     pub fn from_status(status: &Status) -> Self {
-        match ErrorDetail::decode(status.details()) {
-            Ok(detail) if !status.details().is_empty() => RequestError(Box::new(detail)),
+        match evershard_proto::failure::detail_of(status) {
+            Some(detail) => RequestError(Box::new(detail)),
             _ => Self::new(ErrorKind::Unavailable, status.message().to_string()).retry_soon(),
         }
     }

@@ -25,13 +25,5 @@ fn golden(name: &str, encoded: &[u8]) -> Vec<u8> {
     golden_in(&package(env!("CARGO_MANIFEST_DIR")).join("tests/golden"), name, encoded)
 }
 
-/// Counts what decoders take.
 #[cfg(test)]
-#[global_allocator]
-static ALLOCATOR: evershard_formats::Counting = evershard_formats::Counting;
-
-#[cfg(test)]
-#[test]
-fn allocations_are_counted() {
-    assert!(evershard_formats::allocation::is_counting());
-}
+evershard_formats::count_allocations!();

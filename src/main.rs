@@ -4,7 +4,7 @@ use std::io::{ErrorKind, Write};
 use std::process::ExitCode;
 
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
-use evershard_server::config::{self, cli::ServerArgs};
+use evershard_server::config::{self, ServerArgs};
 use evershard_server::process::{failpoints, open_files, vital_threads};
 use evershard_server::server::dev::{self, DevArgs};
 use evershard_server::{server, telemetry};
@@ -38,7 +38,7 @@ enum Command {
 }
 
 fn main() -> ExitCode {
-    let matches = Cli::command().mut_subcommand("server", config::cli::show_defaults).get_matches();
+    let matches = Cli::command().mut_subcommand("server", config::show_defaults).get_matches();
     let cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
     let outcome = match cli.command {
         Command::Server(args) => run_server(&args),

@@ -9,7 +9,8 @@ use std::process::Command;
 use cargo_metadata::{DependencyKind, Metadata, MetadataCommand};
 
 /// Who may name whom (of ours). Tests may name more: see `TEST_ARROWS`.
-const ARROWS: [(&str, &[&str]); 15] = [
+const ARROWS: [(&str, &[&str]); 16] = [
+    ("evershard-cli", &[]),
     ("evershard-proto", &[]),
     ("evershard-storage", &[]),
     ("evershard-security", &[]),
@@ -19,6 +20,7 @@ const ARROWS: [(&str, &[&str]); 15] = [
     (
         "evershard",
         &[
+            "evershard-cli",
             "evershard-checkpoint",
             "evershard-health",
             "evershard-raft",
@@ -33,6 +35,7 @@ const ARROWS: [(&str, &[&str]); 15] = [
     (
         "evershardctl",
         &[
+            "evershard-cli",
             "evershard-checkpoint",
             "evershard-client",
             "evershard-health",
@@ -40,13 +43,20 @@ const ARROWS: [(&str, &[&str]); 15] = [
             "evershard-security",
         ],
     ),
-    ("evershard-doctor", &["evershard", "evershard-raft", "evershard-storage", "evershard-proto"]),
+    (
+        "evershard-doctor",
+        &["evershard-cli", "evershard", "evershard-raft", "evershard-storage", "evershard-proto"],
+    ),
     ("evershard-bench", &["evershard-client", "evershard-proto"]),
-    ("evershard-chaos", &["evershard-client", "evershard-proto", "evershard-security"]),
+    (
+        "evershard-chaos",
+        &["evershard-cli", "evershard-health", "evershard-client", "evershard-proto", "evershard-security"],
+    ),
     ("evershard-python", &["evershard-client", "evershard-proto"]),
 ];
 /// The server's tests drive it as its users do; the tests of every format share their tools.
-const TEST_ARROWS: [(&str, &str); 12] = [
+const TEST_ARROWS: [(&str, &str); 13] = [
+    ("evershard", "evershard-chaos"),
     ("evershard", "evershard-client"),
     ("evershard", "evershard-formats"),
     ("evershard-proto", "evershard-formats"),
@@ -72,7 +82,8 @@ const LAYERS: &[&[&str]] = &[
     &["lib", "main"],
     &["server"],
     &["api"],
-    &["api::service", "api::gateway", "api::dashboard"],
+    &["api::service"],
+    &["api::gateway", "api::dashboard"],
     &["api::access"],
     &["control"],
     &["control::placement"],

@@ -28,7 +28,5 @@ mod testing;
 pub mod verify;
 pub mod when;
 
-/// Counts what decoders take.
 #[cfg(test)]
-#[global_allocator]
-static ALLOCATOR: evershard_formats::Counting = evershard_formats::Counting;
+evershard_formats::count_allocations!();

@@ -3,12 +3,11 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use evershard_proto::role::ReplicaRole;
 use evershard_proto::shard_command::CLUSTER_VERSION_PLACEMENT;
 use evershard_proto::v1::{ReplicaDescription, ReplicaStatus};
 
 use crate::finding::{HAS, subject};
-use crate::{Finding, MetaEvidence, Survey, Verdict, has_expired};
+use crate::{Finding, MetaEvidence, Survey, Verdict, claimed_leader, has_expired};
 
 /// The number of the meta group.
 pub const META_GROUP: u64 = 0;
@@ -99,11 +98,8 @@ fn judge_group(
     let nodes = replicas.iter().map(|placed| placed.node);
     let voters =
         nodes.filter(|node| live.contains_key(node) || !is_receiving(*node)).collect::<BTreeSet<_>>().len();
-    let claim = live
-        .iter()
-        .filter(|(_, status)| status.role() == ReplicaRole::Leader)
-        .max_by_key(|(_, status)| status.term);
-    let leader = claim.and_then(|(&leader, led)| {
+    let claim = claimed_leader(live.iter().map(|(node, status)| (*node, *status)));
+    let leader = claim.and_then(|(leader, led)| {
         let follows = |status: &ReplicaStatus| status.term == led.term && status.leader_node == leader;
         let backers = live.iter().filter(|(node, status)| **node == leader || follows(status)).count();
         (2 * backers > voters).then_some(leader)

@@ -16,7 +16,7 @@ pub use finding::{Finding, Health, Verdict};
 pub use groups::{GroupHealth, META_GROUP, META_REPLICAS_MAX};
 pub use namespaces::{display_name, usage};
 pub use nodes::{NodeProblem, unreachable};
-pub use survey::{Absence, MetaEvidence, Survey, meta_leader};
+pub use survey::{Absence, MetaEvidence, Survey, claimed_leader, meta_leader};
 
 /// The verdict, and the state of the parts that it rests on.
 #[derive(Debug, Clone)]

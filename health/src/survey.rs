@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::SystemTime;
 
 use evershard_proto::role::ReplicaRole;
-use evershard_proto::v1::{NodeStatus, Placement, ReplicaDescription, Routing};
+use evershard_proto::v1::{NodeStatus, Placement, ReplicaDescription, ReplicaStatus, Routing};
 use tonic::{Code, Status};
 
 use crate::META_GROUP;
@@ -104,7 +104,12 @@ impl Survey {
 pub fn meta_leader(answers: &BTreeMap<u64, NodeStatus>) -> Option<u64> {
     let replicas =
         answers.iter().flat_map(|(node, status)| status.replicas.iter().map(move |replica| (*node, replica)));
-    let leaders =
-        replicas.filter(|(_, replica)| replica.group == META_GROUP && replica.role() == ReplicaRole::Leader);
-    leaders.max_by_key(|(_, replica)| replica.term).map(|(node, _)| node)
+    claimed_leader(replicas.filter(|(_, replica)| replica.group == META_GROUP)).map(|(node, _)| node)
+}
+
+/// Of one group's replicas and their nodes, the leader in the highest term. A deposed one may still claim to lead.
+pub fn claimed_leader<'a>(
+    replicas: impl Iterator<Item = (u64, &'a ReplicaStatus)>,
+) -> Option<(u64, &'a ReplicaStatus)> {
+    replicas.filter(|(_, status)| status.role() == ReplicaRole::Leader).max_by_key(|(_, status)| status.term)
 }

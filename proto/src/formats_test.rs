@@ -1,6 +1,5 @@
 //! Golden files and fuzz tests of what is laid out here: push bodies, shard commands, and protobuf messages.
 
-use evershard_formats::allocation::is_counting;
 use evershard_formats::golden::golden;
 use evershard_formats::{bytes_or_damaged, frugal, one_bit};
 use proptest::collection::vec;
@@ -32,11 +31,6 @@ fn a_push_that_replaces_rows_is_stable() {
     let bytes = golden(CRATE, "push-body-8.bin", &builder.finish(1, 2, 0));
     let section = PushBody::parse(&bytes).expect("valid").sections().next().expect("one section");
     assert_eq!((section.operation, section.payload()), (Operation::Replace, &row[..]));
-}
-
-#[test]
-fn allocations_are_counted() {
-    assert!(is_counting());
 }
 
 fn push_body() -> impl Strategy<Value = Vec<u8>> {

@@ -6,6 +6,7 @@
 pub mod checksum;
 pub mod digest;
 pub mod encoding;
+pub mod failure;
 #[cfg(test)]
 mod formats_test;
 pub mod key;
@@ -37,7 +38,5 @@ pub mod v1 {
         include_bytes!(concat!(env!("OUT_DIR"), "/evershard_descriptors.bin"));
 }
 
-/// Counts what decoders take.
 #[cfg(test)]
-#[global_allocator]
-static ALLOCATOR: evershard_formats::Counting = evershard_formats::Counting;
+evershard_formats::count_allocations!();

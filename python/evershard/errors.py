@@ -111,7 +111,7 @@ class Exhausted(EvershardError):
 
 
 class SessionExpired(EvershardError):
-    """The session ended: the outcome of pushes that were not acknowledged is unknown, the others are safe."""
+    """The session has ended, and nothing was applied. A push of unknown outcome raises :class:`PartialPush`."""
 
 
 class UnknownJob(EvershardError, KeyError):

@@ -104,8 +104,9 @@ def test_settings_without_a_flag_are_marked(binary):
 def defined_metrics():
     """Types by name, from the source: a running node omits series that have had no event."""
     source = read("src/telemetry/metric_definitions.rs") + read("storage/src/lib.rs")
-    kinds = {constant: kind for kind, constant in re.findall(r"describe_(\w+)!\(\s*(?:\w+::)?(\w+)", source)}
-    return {name: kinds[constant] for constant, name in re.findall(r'const (\w+): &str =\s*"(\w+)"', source)}
+    kinds = {constant: kind for kind, constant in re.findall(r"(\w+)!\(\w+::(\w+)", source)}
+    found = {name: kinds[constant] for constant, name in re.findall(r'const (\w+): &str =\s*"(\w+)"', source)}
+    return found | {name: kind for kind, name in re.findall(r' = (\w+)\("(\w+)"', source)}
 
 
 def test_every_metric_is_listed_with_its_type():

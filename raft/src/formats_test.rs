@@ -2,7 +2,6 @@
 //! nodes, snapshot messages.
 
 use bytes::Bytes;
-use evershard_formats::allocation::is_counting;
 use evershard_formats::golden::golden;
 use evershard_formats::{bytes_or_damaged, frugal};
 use openraft::raft::{
@@ -23,11 +22,6 @@ use crate::type_config::{
 type C = TypeConfig<Tokio>;
 
 const CRATE: &str = env!("CARGO_MANIFEST_DIR");
-
-#[test]
-fn allocations_are_counted() {
-    assert!(is_counting());
-}
 
 fn leader() -> LeaderId {
     LeaderId { term: 3, node_id: 2 }

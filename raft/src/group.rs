@@ -145,7 +145,7 @@ impl<RT: Runtime> Group<RT> {
     /// At once: [`ProposeError::Exhausted`], [`ProposeError::TooLarge`], [`ProposeError::Stopped`],
     /// [`ProposeError::Halted`]. The others come with the answer.
     pub fn propose(&self, command: Bytes) -> Result<Answer<RT>, ProposeError> {
-        self.submit(None, command, None, None)
+        self.submit(command, None, None)
     }
 
     /// The same for one of many concurrent senders, with a CRC-32 that the caller has verified. That checksum protects the
@@ -154,20 +154,11 @@ impl<RT: Runtime> Group<RT> {
     /// # Errors
     /// As [`Group::propose`].
     pub fn propose_from(&self, sender: u64, command: Bytes, crc: u32) -> Result<Answer<RT>, ProposeError> {
-        self.submit(None, command, Some(crc), Some(sender))
-    }
-
-    /// The same, stamped with `time_ms` by the caller.
-    ///
-    /// # Errors
-    /// As [`Group::propose`].
-    pub fn propose_at(&self, time_ms: u64, command: Bytes) -> Result<Answer<RT>, ProposeError> {
-        self.submit(Some(time_ms), command, None, None)
+        self.submit(command, Some(crc), Some(sender))
     }
 
     fn submit(
         &self,
-        time_ms: Option<u64>,
         payload: Bytes,
         crc: Option<u32>,
         sender: Option<u64>,
@@ -182,7 +173,7 @@ impl<RT: Runtime> Group<RT> {
         }
         let exhausted = || ProposeError::Exhausted { in_flight_bytes: inner.budget.bytes() };
         let held = inner.budget.take(payload.len() as u64).ok_or_else(exhausted)?;
-        let (proposal, answer) = Proposal::pair(time_ms, payload, crc, sender, held, &inner.state);
+        let (proposal, answer) = Proposal::pair(payload, crc, sender, held, &inner.state);
         match inner.proposals.try_send(proposal) {
             Ok(()) => Ok(answer),
             Err(mpsc::error::TrySendError::Full(_)) => Err(exhausted()),

@@ -73,7 +73,5 @@ pub use transport::peer_service::{PeerService, tuned};
 pub use type_config::{Peer, Runtime, Tokio};
 pub use unsafe_recovery::make_sole_voter;
 
-/// Counts what decoders take.
 #[cfg(test)]
-#[global_allocator]
-static ALLOCATOR: evershard_formats::Counting = evershard_formats::Counting;
+evershard_formats::count_allocations!();

@@ -63,7 +63,6 @@ impl<RT: Runtime> Future for Answer<RT> {
 
 /// A command on its way to openraft.
 pub(crate) struct Proposal<RT: Runtime> {
-    time_ms: Option<u64>,
     payload: Bytes,
     crc: Option<u32>,
     /// Set if it may wait for a round.
@@ -73,9 +72,8 @@ pub(crate) struct Proposal<RT: Runtime> {
 }
 
 impl<RT: Runtime> Proposal<RT> {
-    /// A proposal that holds `held` until its outcome is known, and the answer to it. Without `time_ms` the leader's clock stamps it.
+    /// A proposal that holds `held` until its outcome is known, and the answer to it.
     pub(crate) fn pair(
-        time_ms: Option<u64>,
         payload: Bytes,
         crc: Option<u32>,
         sender: Option<u64>,
@@ -84,10 +82,7 @@ impl<RT: Runtime> Proposal<RT> {
     ) -> (Self, Answer<RT>) {
         let (reply, receiver) = Reply::pair(Some(held));
         let queued_at = RT::Instant::now();
-        (
-            Self { time_ms, payload, crc, sender, queued_at, reply },
-            Answer { receiver, state: Arc::clone(state) },
-        )
+        (Self { payload, crc, sender, queued_at, reply }, Answer { receiver, state: Arc::clone(state) })
     }
 }
 
@@ -200,7 +195,7 @@ pub(crate) async fn run_proposer<RT: Runtime>(
         }
         for proposal in round.drain(..) {
             let replicated = leader.is_ready().then(|| state_machine.clock_ms());
-            let time_ms = proposal.time_ms.unwrap_or_else(|| clock.now_ms(replicated));
+            let time_ms = clock.now_ms(replicated);
             let command = Command { time_ms, payload: proposal.payload, crc: proposal.crc };
             if raft.client_write_ff(command, Some(proposal.reply)).await.is_err() {
                 // openraft is gone; dropping the queue tells everyone who waits.
@@ -258,7 +253,7 @@ mod tests {
             let (queue, mut proposals) = mpsc::channel(100);
             for (sender, bytes) in sent {
                 let (payload, held) = (Bytes::from(vec![0; *bytes]), budget.take(0).unwrap());
-                let (proposal, _) = Proposal::<SimRuntime>::pair(None, payload, None, *sender, held, &state);
+                let (proposal, _) = Proposal::<SimRuntime>::pair(payload, None, *sender, held, &state);
                 assert!(queue.try_send(proposal).is_ok());
             }
             let (answer, answered) = oneshot::channel::<()>();

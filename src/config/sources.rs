@@ -9,8 +9,7 @@ use serde::de::value::SeqAccessDeserializer;
 use serde::de::{self, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer};
 
-use super::cli::ServerArgs;
-use super::{ConfigError, HostShare, ServerConfig, derived};
+use super::{ConfigError, HostShare, ServerArgs, ServerConfig, derived, settings};
 
 /// `EVERSHARD_*` variables that are not fields of the server's configuration.
 const OTHER_VARIABLES: [&str; 13] = [
@@ -55,7 +54,7 @@ pub fn load(args: &ServerArgs) -> Result<ServerConfig, ConfigError> {
     let names: Vec<&str> = fields.iter().map(String::as_str).collect();
     figment = figment.merge(Env::prefixed("EVERSHARD_").only(&names));
     let given = figment.merge(Serialized::defaults(args));
-    let defaults = Serialized::defaults(ServerConfig::for_host(HostShare::detect(args.nodes_on_host)));
+    let defaults = Serialized::defaults(settings::defaults(HostShare::detect(args.nodes_on_host)));
     let mut config = read(&super::network::resolve_names(Figment::from(defaults).merge(given.clone()))?)?;
     let disk_bytes = derived::disk_bytes(&config.data) / args.nodes_on_host.map_or(1, u64::from);
     derived::derive(&mut config, disk_bytes, |name| given.contains(name));

@@ -25,8 +25,8 @@ use disk::{DiskWatch, PushGate};
 use group::{Freshness, Proposer, ReadIndex, VersionGate};
 use peer::{Liveness, PeerClients, RecoveryEpoch};
 use replica::{
-    IdentityStore, MetaView, NodeError, Quarantine, RaftHost, ReplicaManager, Replicas, Retries,
-    StatusReporter, Storage, Usage,
+    IdentityStore, MetaView, NodeError, Quarantine, RaftHost, ReplicaManager, Replicas, StatusReporter,
+    Storage, Usage,
 };
 
 /// For the constructors of the groups above. A component keeps the handles that it uses, never this.
@@ -44,7 +44,6 @@ pub(crate) struct NodeParts {
     pub(crate) identity: Arc<IdentityStore>,
     pub(crate) replicas: Arc<Replicas>,
     pub(crate) view: Arc<MetaView>,
-    pub(crate) retries: Arc<Retries>,
     pub(crate) manager: Arc<ReplicaManager>,
     pub(crate) quarantine: Arc<Quarantine>,
     pub(crate) reporter: Arc<StatusReporter>,
@@ -72,8 +71,7 @@ impl NodeParts {
         let identity = shared!(IdentityStore(config, recovery, raft_host));
         found.map_or(Ok(()), |found| identity.resume(found))?;
         let view = shared!(MetaView(config, replicas, raft_host));
-        let retries = shared!(Retries());
-        let manager = shared!(ReplicaManager(config, storage, replicas, raft_host, identity, view, retries));
+        let manager = shared!(ReplicaManager(config, storage, replicas, raft_host, identity, view));
         let reporter = shared!(StatusReporter(config, replicas, readiness, started, disk, identity));
         let proposer = shared!(Proposer(config, replicas, peers, identity, view));
         let read_index = shared!(ReadIndex(config, replicas, peers, freshness, identity));
@@ -82,7 +80,7 @@ impl NodeParts {
         Ok(NodeParts {
             push_gate: Arc::default(),
             liveness: shared!(Liveness(config)),
-            quarantine: shared!(Quarantine(storage, replicas, raft_host, identity, retries, manager)),
+            quarantine: shared!(Quarantine(storage, replicas, raft_host, identity, manager)),
             usage: shared!(Usage(replicas)),
             versions: shared!(VersionGate(config, peers, recovery, view, proposer)),
             config,
@@ -96,7 +94,7 @@ impl NodeParts {
             identity,
             replicas,
             view,
-            retries,
+
             manager,
             reporter,
             proposer,

@@ -10,13 +10,12 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tonic::service::Routes;
 
-use super::cluster_gauges::ClusterGauges;
 use super::gauges::Gauges;
 use super::health_gauges::HealthGauges;
 use super::peer_poller::PeerPoller;
 use super::readiness::ReadinessProbe;
 use super::upkeep::Upkeep;
-use super::{ServerError, http};
+use super::{ServerError, cluster_gauges, http};
 use crate::api::access::IsElsewhere;
 use crate::api::{self, dashboard};
 use crate::config::ServerConfig;
@@ -55,10 +54,10 @@ pub(super) fn assemble(
     let node = NodeParts::open(config, connector, readiness, &mut tasks)?;
     let control = Control::new(&node, &mut tasks)?;
     let mut gauges = wire!(Gauges(node.storage, node.replicas, node.raft_host, node.view));
-    let cluster_gauges = wire!(ClusterGauges(node.view, control.backups));
+    let (view, backups) = (node.view.clone(), control.backups.clone());
     let exporter = Exporter::new(recorder, move || {
         gauges.sample();
-        cluster_gauges.sample()
+        cluster_gauges::sample(&view, &backups)
     });
     let (routes, relayed_steps) = api::routes(&node, &control, &exporter, streams, doors_stop)?;
     let health = wire!(HealthGauges(node.peers, node.view));
@@ -74,7 +73,7 @@ pub(super) fn assemble(
     tasks.add(|stop| upkeep.run(stop));
     tasks.add(|stop| poller.run(stop));
     tasks.add(|stop| exporter.run(stop));
-    let (agents, replaying) = (tasks.futures, backups.replaying.clone());
+    let (agents, replaying) = (tasks.futures, backups.part_replayer.replaying.clone());
     let is_elsewhere: IsElsewhere = Arc::new(move |dialled| view.is_another_node(dialled));
 
     let shutdown = async move {

@@ -1,8 +1,5 @@
 //! Samples the metrics of the cluster's jobs.
 
-use std::sync::Arc;
-
-use derive_new::new;
 use evershard_health::display_name;
 use evershard_proto::v1::{JobDescription, WorkerState};
 use metrics::gauge;
@@ -12,26 +9,18 @@ use crate::meta::jobs;
 use crate::node::replica::MetaView;
 use crate::telemetry::{metric_definitions as metric, render_once};
 
-#[derive(new)]
-pub(super) struct ClusterGauges {
-    view: Arc<MetaView>,
-    backups: Arc<Backups>,
-}
-
-impl ClusterGauges {
-    /// Returns the series of jobs, which only the meta leader has.
-    pub(super) fn sample(&self) -> String {
-        let state = self.view.meta_state();
-        render_once(|| {
-            metric::describe_jobs();
-            // Not by lease, which lapses on a busy node: the series would flicker.
-            let known = if self.view.leads_meta() { &state.jobs[..] } else { &[] };
-            for mut job in known.iter().map(|job| jobs::describe(job, false)) {
-                self.backups.scheduler.annotate(&mut job);
-                record(&job);
-            }
-        })
-    }
+/// Returns the series of jobs, which only the meta leader has.
+pub(super) fn sample(view: &MetaView, backups: &Backups) -> String {
+    let state = view.meta_state();
+    render_once(|| {
+        metric::describe_jobs();
+        // Not by lease, which lapses on a busy node: the series would flicker.
+        let known = if view.leads_meta() { &state.jobs[..] } else { &[] };
+        for mut job in known.iter().map(|job| jobs::describe(job, false)) {
+            backups.scheduler.annotate(&mut job);
+            record(&job);
+        }
+    })
 }
 
 fn record(job: &JobDescription) {

@@ -8,6 +8,7 @@ use derive_new::new;
 use crate::meta::state::serving;
 use crate::model::Action;
 use crate::node::replica::{MetaView, RaftHost, Replicas, Storage};
+use crate::shard::ShardStatus;
 use crate::shard::memory::Allocated;
 use crate::telemetry::metric_definitions as metric;
 
@@ -90,7 +91,7 @@ impl Gauges {
                 let value = if role == known { 1.0 } else { 0.0 };
                 metrics::gauge!(metric::REPLICA_ROLE, "shard" => shard.clone(), "role" => known).set(value);
             }
-            let status = replica.machine.status();
+            let status = ShardStatus::of(&replica.machine);
             metrics::gauge!(metric::REPLICA_APPLIED_INDEX, "shard" => shard.clone())
                 .set(status.applied as f64);
             metrics::gauge!(metric::REPLICA_FLUSHED_INDEX, "shard" => shard.clone())

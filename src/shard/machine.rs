@@ -23,13 +23,15 @@ use parking_lot::{Mutex, MutexGuard};
 use super::options::ShardOptions;
 use super::recovery::{self, Debts};
 use super::scrubber::ScrubWaker;
-use super::warm_up::WarmUp;
+use super::snapshot;
+use super::warm_up::{self, WarmUp};
 use super::warm_up_pacer::{ApplyCounts, WarmUpPacer};
 use crate::model::{Admission, PushOutcome, StepProgress};
 use crate::shard::apply::{Applier, PushRefusal, ShardScope, Target, validate_push};
 use crate::shard::read::{Marks, ReadError, Reader};
 use crate::shard::state::{
-    AppliedState, AwaitedCuts, OffenceJournal, Prefetches, Rows, ScanId, ScrubResult, ShardError,
+    AppliedState, AwaitedCuts, OffenceJournal, Prefetches, Rows, ScanId, ScrubResult, ShardError, scan_begin,
+    scan_run,
 };
 
 /// A replica's state machine.
@@ -60,7 +62,7 @@ pub struct ShardMachine {
     sealed: AtomicBool,
     paused: AtomicBool,
     /// The first `kept_above` since the replica was opened.
-    pub(super) earliest_cut: OnceLock<u64>,
+    earliest_cut: OnceLock<u64>,
 }
 
 impl ShardMachine {
@@ -181,6 +183,18 @@ impl ShardMachine {
         self.clock_ms.load(Ordering::Acquire)
     }
 
+    /// The lowest cut that a delta can build upon; `None` when nothing was cut yet.
+    #[must_use]
+    pub fn remembered_above(&self) -> Option<u64> {
+        self.lock_small().small.kept_above
+    }
+
+    /// Where the archive has to begin. Later checkpoints do not move it.
+    #[must_use]
+    pub fn earliest_cut(&self) -> Option<u64> {
+        self.earliest_cut.get().copied()
+    }
+
     /// Whether table steps continue across jobs.
     #[must_use]
     pub fn has_relative_clocks(&self) -> bool {
@@ -266,11 +280,11 @@ impl ShardMachine {
             cold_reads: cold.prefetched() + cold.read_by_apply(),
         };
         let mut pacer = WarmUpPacer::new(counts());
-        self.rows.run_scan(&mut |id| {
+        scan_run::run_scan(&self.rows, &mut |id| {
             if matches!(id, ScanId::WarmUp(_)) && self.warming.follows_snapshot() {
                 std::thread::sleep(pacer.pause(Instant::now(), counts()));
             }
-            self.is_of_use(id) && go_on()
+            warm_up::is_of_use(self, id) && go_on()
         })
     }
 
@@ -437,7 +451,7 @@ impl StateMachine for ShardMachine {
         }
         // For a warm-up only when a replay ends: one that finds no place is tried again without this.
         if let Some(waker) = &self.scrub_waker
-            && ((!was_ready && self.is_cold()) || self.rows.has_scans())
+            && ((!was_ready && warm_up::is_cold(self)) || scan_begin::has_scans(&self.rows))
         {
             waker.wake();
         }
@@ -473,7 +487,7 @@ impl StateMachine for ShardMachine {
     }
 
     fn link_snapshot(&self, directory: &std::path::Path) -> Result<SnapshotMark, SnapshotError> {
-        self.link(directory)
+        snapshot::link(self, directory)
     }
 
     fn install_snapshot(
@@ -481,6 +495,6 @@ impl StateMachine for ShardMachine {
         mark: &SnapshotMark,
         directory: &std::path::Path,
     ) -> Result<(), SnapshotError> {
-        self.install(mark, directory)
+        snapshot::install(self, mark, directory)
     }
 }

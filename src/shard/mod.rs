@@ -14,17 +14,18 @@
 
 pub(crate) mod apply;
 pub(crate) mod checkpoint;
+pub(crate) mod cut;
 pub(crate) mod eviction;
 pub mod flush;
 pub mod ingest;
 pub(crate) mod memory;
+pub mod own_scans;
 pub(crate) mod read;
 pub mod state;
+pub mod warm_up;
 
-mod cut;
 mod machine;
 mod options;
-mod own_scans;
 mod preload;
 mod recovery;
 mod scrubber;
@@ -34,7 +35,6 @@ mod status;
 mod sweeper;
 #[cfg(test)]
 mod tests;
-mod warm_up;
 mod warm_up_pacer;
 
 pub use machine::ShardMachine;

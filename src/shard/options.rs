@@ -13,7 +13,7 @@ pub struct ShardOptions {
     /// The keys the shard owns.
     pub range: KeyRange,
     /// Rouses the thread that takes digests and warms up; without one that is done by `ShardMachine::run_scans` and
-    /// `ShardMachine::warm_up`.
+    /// `warm_up::warm_up`.
     pub scrub_waker: Option<ScrubWaker>,
     /// How much of the rows may be in memory.
     pub budget: Arc<MemoryBudget>,

@@ -11,6 +11,7 @@ use std::time::Duration;
 use parking_lot::{Condvar, Mutex};
 
 use super::machine::ShardMachine;
+use super::warm_up;
 
 /// After a warm-up that found no place among the scans that run, or waits for a snapshot: nobody says when it may begin.
 const RETRY: Duration = Duration::from_secs(1);
@@ -114,7 +115,7 @@ fn run(shared: &Shared) {
         for replica in &replicas {
             tend(replica, &mut || warm_hottest(shared));
         }
-        is_cold = replicas.iter().filter_map(Weak::upgrade).any(|machine| machine.is_cold());
+        is_cold = replicas.iter().filter_map(Weak::upgrade).any(|machine| warm_up::is_cold(&machine));
     }
 }
 
@@ -125,8 +126,8 @@ fn warm_hottest(shared: &Shared) -> bool {
     let replicas = shared.state.lock().replicas.clone();
     let mut cold = 0;
     for machine in replicas.iter().filter_map(Weak::upgrade) {
-        machine.warm_hottest(&mut || go_on() && is_open(&machine));
-        cold += usize::from(machine.awaits_warm_up());
+        warm_up::warm_hottest(&machine, &mut || go_on() && is_open(&machine));
+        cold += usize::from(machine.warming.awaits_warm_up());
     }
     // They have one budget.
     if let Some(machine) = replicas.iter().find_map(Weak::upgrade) {
@@ -138,7 +139,7 @@ fn warm_hottest(shared: &Shared) -> bool {
 /// Warms a replica up and takes its digests, until nothing is left to do, `go_on` says no, or the replica is closed.
 pub(super) fn tend(replica: &Weak<ShardMachine>, go_on: &mut dyn FnMut() -> bool) {
     while let Some(machine) = replica.upgrade() {
-        machine.warm_up();
+        warm_up::warm_up(&machine);
         if !go_on() || !machine.run_scan(&mut || go_on() && is_open(&machine)) {
             break;
         }

@@ -15,61 +15,62 @@ use evershard_storage::rocks::{FlushedState, StoreError};
 
 use super::machine::ShardMachine;
 use super::recovery::{self, log_position};
+use super::warm_up;
 
-impl ShardMachine {
-    /// See `StateMachine::link_snapshot`.
-    pub(super) fn link(&self, directory: &Path) -> Result<SnapshotMark, SnapshotError> {
-        let _one_at_a_time = self.lock_debts();
-        let state = self.store.link_to(directory).map_err(|error| snapshot_error(directory, error))?;
-        Ok(mark_of(&state))
-    }
+/// See `StateMachine::link_snapshot`.
+pub(super) fn link(machine: &ShardMachine, directory: &Path) -> Result<SnapshotMark, SnapshotError> {
+    let _one_at_a_time = machine.lock_debts();
+    let state = machine.store.link_to(directory).map_err(|error| snapshot_error(directory, error))?;
+    Ok(mark_of(&state))
+}
 
-    /// See `StateMachine::install_snapshot`.
-    pub(super) fn install(&self, mark: &SnapshotMark, directory: &Path) -> Result<(), SnapshotError> {
-        let mut debts = self.lock_debts();
-        let mut installed =
-            self.store.install(directory).map_err(|error| snapshot_error(directory, error))?;
-        let state = installed.state().clone();
-        // From here on the disk holds the new state: if it cannot be loaded, there is no way back to the old one.
-        let loaded = match recovery::recover(self.identity(), &state) {
-            Ok(loaded) if mark_of(&state).position == mark.position => Ok(loaded),
-            Ok(_) => Err(format!(
-                "its record ends at {:?}, the sender said {:?}",
-                state.replay_from, mark.position
-            )),
-            Err(error) => Err(error.to_string()),
-        };
-        let loaded = match loaded {
-            Ok(loaded) => loaded,
-            Err(reason) => {
-                let _between_entries = self.lock_applier();
-                self.rows.give_up(|| installed.show());
-                return Err(SnapshotError::Invalid(reason));
-            }
-        };
-        *debts = loaded.debts;
-        fail::fail_point!("install::before_rows");
-        let old = {
-            let _between_entries = self.lock_applier();
-            let mut small = self.lock_small();
-            let schemas = Arc::clone(&loaded.applied.small.schemas);
-            let floors = loaded.applied.small.floors.clone();
-            let reach = (loaded.applied.index(), loaded.complete_at);
-            let old = self.rows.replace((loaded.tables, floors), schemas, reach, || installed.show());
-            self.store.set_floors(&loaded.applied.small.floors);
-            self.store.set_kept_above(loaded.applied.small.kept_above);
-            self.warm_up_again();
-            *small = loaded.applied;
-            self.set_clock(&small);
-            self.set_mark(mark_of(&state));
-            old
-        };
-        // The doors look at the small state: they do not wait for this.
-        drop(old);
-        drop(installed);
-        super::preload::preload_snapshot(self);
-        Ok(())
-    }
+/// See `StateMachine::install_snapshot`.
+pub(super) fn install(
+    machine: &ShardMachine,
+    mark: &SnapshotMark,
+    directory: &Path,
+) -> Result<(), SnapshotError> {
+    let mut debts = machine.lock_debts();
+    let mut installed = machine.store.install(directory).map_err(|error| snapshot_error(directory, error))?;
+    let state = installed.state().clone();
+    // From here on the disk holds the new state: if it cannot be loaded, there is no way back to the old one.
+    let loaded = match recovery::recover(machine.identity(), &state) {
+        Ok(loaded) if mark_of(&state).position == mark.position => Ok(loaded),
+        Ok(_) => {
+            Err(format!("its record ends at {:?}, the sender said {:?}", state.replay_from, mark.position))
+        }
+        Err(error) => Err(error.to_string()),
+    };
+    let loaded = match loaded {
+        Ok(loaded) => loaded,
+        Err(reason) => {
+            let _between_entries = machine.lock_applier();
+            machine.rows.give_up(|| installed.show());
+            return Err(SnapshotError::Invalid(reason));
+        }
+    };
+    *debts = loaded.debts;
+    fail::fail_point!("install::before_rows");
+    let old = {
+        let _between_entries = machine.lock_applier();
+        let mut small = machine.lock_small();
+        let schemas = Arc::clone(&loaded.applied.small.schemas);
+        let floors = loaded.applied.small.floors.clone();
+        let reach = (loaded.applied.index(), loaded.complete_at);
+        let old = machine.rows.replace((loaded.tables, floors), schemas, reach, || installed.show());
+        machine.store.set_floors(&loaded.applied.small.floors);
+        machine.store.set_kept_above(loaded.applied.small.kept_above);
+        warm_up::warm_up_again(machine);
+        *small = loaded.applied;
+        machine.set_clock(&small);
+        machine.set_mark(mark_of(&state));
+        old
+    };
+    // The doors look at the small state: they do not wait for this.
+    drop(old);
+    drop(installed);
+    super::preload::preload_snapshot(machine);
+    Ok(())
 }
 
 pub(crate) fn mark_of(state: &FlushedState) -> SnapshotMark {

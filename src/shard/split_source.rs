@@ -10,6 +10,7 @@ use evershard_proto::v1::SplitRows;
 use evershard_storage::table::{RowHeader, RowShape};
 
 use super::machine::ShardMachine;
+use super::{ShardStatus, cut};
 use crate::model::KeyRange;
 use crate::shard::state::{
     ChangeTracker, ChangedKeys, CopyRound, CutSink, ShardError, SkipReason, SmallState, rows_a_lock,
@@ -77,7 +78,9 @@ impl Round {
     pub(crate) fn bytes(&self) -> u64 {
         let rows: Vec<(u32, u64)> = match &self.keys {
             Some(keys) => keys.iter().map(|(table, keys)| (*table, keys.len() as u64)).collect(),
-            None => self.machine.status().tables.iter().map(|table| (table.table, table.rows)).collect(),
+            None => {
+                ShardStatus::of(&self.machine).tables.iter().map(|table| (table.table, table.rows)).collect()
+            }
         };
         let row_bytes = |table| Some(ROW_HEADER_BYTES + 4 * self.state.schemas.get(&table)?.shape().floats());
         rows.into_iter().filter_map(|(table, rows)| Some(rows * row_bytes(table)? as u64)).sum()
@@ -96,7 +99,7 @@ impl Round {
         let mut batches = Batches { shapes, halves, open: BTreeMap::new(), bytes: 0, send, changes };
         let stopped = || SourceError::Skipped(SkipReason::Stopped);
         if self.keys.is_none() {
-            let (ticket, _) = self.machine.cut_here(scan, None).map_err(SourceError::Skipped)?;
+            let (ticket, _) = cut::cut_here(&self.machine, scan, None).map_err(SourceError::Skipped)?;
             batches.shapes.retain(|table, _| ticket.shapes().contains_key(table));
             if batches.shapes.len() != ticket.shapes().len() {
                 return Err(SourceError::Overtaken);

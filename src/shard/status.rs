@@ -1,6 +1,7 @@
 //! What an operator sees of a replica.
 
 use super::machine::ShardMachine;
+use crate::shard::state::Rows;
 
 /// A replica's figures, as of one moment.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -43,15 +44,15 @@ pub struct TableStatus {
     pub overhead_bytes: u64,
 }
 
-impl ShardMachine {
+impl ShardStatus {
     /// The replica's figures.
     #[must_use]
-    pub fn status(&self) -> ShardStatus {
+    pub fn of(machine: &ShardMachine) -> Self {
         let (applied, sessions) = {
-            let small = self.lock_small();
+            let small = machine.lock_small();
             (small.index(), small.small.sessions.len())
         };
-        let set = self.rows.read();
+        let set = machine.rows.read();
         let tables = set
             .tables()
             .iter()
@@ -70,25 +71,25 @@ impl ShardMachine {
             .collect();
         ShardStatus {
             applied,
-            flushed: self.mark.lock().position.map_or(0, |position| position.index),
-            complete_at: self.rows.complete_at(),
-            ready: self.ready(),
+            flushed: machine.mark.lock().position.map_or(0, |position| position.index),
+            complete_at: machine.rows.complete_at(),
+            ready: machine.ready(),
             sessions,
             tables,
         }
     }
+}
 
-    /// How many rows a flush would write now.
-    pub(crate) fn dirty_rows(&self) -> u64 {
-        self.rows.read().tables().values().map(|table| table.dirty_rows()).sum()
-    }
+/// How many rows a flush would write now.
+pub(crate) fn dirty_rows(rows: &Rows) -> u64 {
+    rows.read().tables().values().map(|table| table.dirty_rows()).sum()
+}
 
-    /// About how many bytes a flush would write now.
-    #[must_use]
-    pub fn dirty_bytes(&self) -> u64 {
-        const HEAD_BYTES: u64 = 24;
-        let set = self.rows.read();
-        let bytes = |shape: evershard_storage::table::RowShape| HEAD_BYTES + shape.floats() as u64 * 4;
-        set.tables().values().map(|table| table.dirty_rows() * bytes(table.shape())).sum()
-    }
+/// About how many bytes a flush would write now.
+#[must_use]
+pub(crate) fn dirty_bytes(rows: &Rows) -> u64 {
+    const HEAD_BYTES: u64 = 24;
+    let set = rows.read();
+    let bytes = |shape: evershard_storage::table::RowShape| HEAD_BYTES + shape.floats() as u64 * 4;
+    set.tables().values().map(|table| table.dirty_rows() * bytes(table.shape())).sum()
 }

@@ -13,7 +13,7 @@ use parking_lot::{Condvar, Mutex};
 
 use super::{Rows, ShardMachine};
 use crate::shard::memory::{Account, MemoryBudget};
-use crate::shard::state::Demand;
+use crate::shard::state::{Demand, sweep};
 
 /// How often it looks.
 const TURN: Duration = Duration::from_millis(100);
@@ -105,7 +105,7 @@ fn run(shared: &Shared, budget: &Arc<MemoryBudget>) {
         if !budget.is_crowded() {
             continue;
         }
-        let node = there().map(|rows| rows.demand()).fold(Demand::default(), Demand::plus);
-        there().for_each(|rows| rows.sweep(node));
+        let node = there().map(|rows| sweep::demand(&rows)).fold(Demand::default(), Demand::plus);
+        there().for_each(|rows| sweep::sweep(&rows, node));
     }
 }

@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 
 use super::machine::ShardMachine;
 use crate::shard::read::Digest;
-use crate::shard::state::ScanId;
+use crate::shard::state::{ScanId, hot_rows, scan_begin};
 
 /// A snapshot of which nothing has come for so long does not arrive any more.
 pub(super) const SILENCE_MAX: Duration = Duration::from_secs(60);
@@ -75,85 +75,88 @@ impl WarmUp {
         self.state.lock().is_installed
     }
 
+    /// As [`is_cold`], also while it is not ready.
+    pub(super) fn awaits_warm_up(&self) -> bool {
+        !self.state.lock().begun
+    }
+
     fn put_off(&self) {
         self.state.lock().begun = false;
     }
 }
 
-impl ShardMachine {
-    /// Whether a snapshot is arriving that will replace this replica's state.
-    pub(crate) fn receives_snapshot(&self) -> bool {
-        !self.warming.is_worth_it(Instant::now())
-    }
+/// Whether a snapshot is arriving that will replace this replica's state.
+pub(crate) fn receives_snapshot(machine: &ShardMachine) -> bool {
+    !machine.warming.is_worth_it(Instant::now())
+}
 
-    /// Brings the rows that were used most before the last stop to memory, on this thread: once after every opening and install,
-    /// as soon as the replica is ready. `go_on` is asked between batches.
-    pub fn warm_hottest(&self, go_on: &mut dyn FnMut() -> bool) {
-        if self.ready() && self.warming.begin_hottest(Instant::now()) {
-            self.rows.warm_hottest(&mut || self.warming.is_worth_it(Instant::now()) && go_on());
-        }
+/// Brings the rows that were used most before the last stop to memory, on this thread: once after every opening and install,
+/// as soon as the replica is ready. `go_on` is asked between batches.
+pub(crate) fn warm_hottest(machine: &ShardMachine, go_on: &mut dyn FnMut() -> bool) {
+    if machine.ready() && machine.warming.begin_hottest(Instant::now()) {
+        hot_rows::warm_hottest(&machine.rows, &mut || machine.warming.is_worth_it(Instant::now()) && go_on());
     }
+}
 
-    /// Remembers the rows that are used most, once those that were remembered before have begun to come: a replica that is stopped before
-    /// that has used hardly any. Blocks on the disk.
-    ///
-    /// # Errors
-    /// [`DurableFileError`]: what was remembered before is still there.
-    pub(crate) fn remember_hottest(&self) -> Result<(), DurableFileError> {
-        let has_begun = self.warming.state.lock().hottest_begun;
-        if has_begun { self.rows.remember_hottest() } else { Ok(()) }
+/// Remembers the rows that are used most, once those that were remembered before have begun to come: a replica that is stopped before
+/// that has used hardly any. Blocks on the disk.
+///
+/// # Errors
+/// [`DurableFileError`]: what was remembered before is still there.
+pub(crate) fn remember_hottest(machine: &ShardMachine) -> Result<(), DurableFileError> {
+    let has_begun = machine.warming.state.lock().hottest_begun;
+    if has_begun { hot_rows::remember_hottest(&machine.rows) } else { Ok(()) }
+}
+
+/// Brings rows to memory, as many as fit, and counts them: once after every opening and install, as soon as the replica is
+/// ready. Begins a scan, which is then among those that are pending; false when it is not the time, which may come when other scans
+/// have ended.
+pub fn warm_up(machine: &ShardMachine) -> bool {
+    if !is_cold(machine) || !machine.warming.is_worth_it(Instant::now()) {
+        return false;
     }
-
-    /// Brings rows to memory, as many as fit, and counts them: once after every opening and install, as soon as the replica is
-    /// ready. Begins a scan, which is then among those that are pending; false when it is not the time, which may come when other scans
-    /// have ended.
-    pub fn warm_up(&self) -> bool {
-        if !self.is_cold() || !self.warming.is_worth_it(Instant::now()) {
-            return false;
-        }
-        let _between_entries = self.lock_applier();
-        if !self.ready() || !self.warming.begin(Instant::now()) {
-            return false;
-        }
-        if self.rows.read().tables().values().all(Table::is_whole) {
-            return false;
-        }
-        let id = ScanId::WarmUp(self.rows.read().generation());
-        let begun =
-            self.rows.begin_scan_now(id, self.rows.applied(), Digest::default(), self.remembered_above());
-        if !begun {
-            self.warming.put_off();
-        }
-        begun
+    let _between_entries = machine.lock_applier();
+    if !machine.ready() || !machine.warming.begin(Instant::now()) {
+        return false;
     }
-
-    /// Whether a warm-up is still to begin: now, or when there is a place for it, or when a snapshot does not come after all.
-    pub(super) fn is_cold(&self) -> bool {
-        self.awaits_warm_up() && self.ready()
+    if machine.rows.read().tables().values().all(Table::is_whole) {
+        return false;
     }
-
-    /// As [`ShardMachine::is_cold`], also while it is not ready.
-    pub(super) fn awaits_warm_up(&self) -> bool {
-        !self.warming.state.lock().begun
+    let id = ScanId::WarmUp(machine.rows.read().generation());
+    let begun = scan_begin::begin_scan_now(
+        &machine.rows,
+        id,
+        machine.rows.applied(),
+        Digest::default(),
+        machine.remembered_above(),
+    );
+    if !begun {
+        machine.warming.put_off();
     }
+    begun
+}
 
-    /// Whether a scan that runs is worth its while. A warm-up is not when a snapshot takes the place of the rows that it reads: it would
-    /// only keep their files on the disk.
-    pub(super) fn is_of_use(&self, id: ScanId) -> bool {
-        match id {
-            ScanId::WarmUp(generation) => {
-                self.warming.is_worth_it(Instant::now()) && self.rows.read().generation() == generation
-            }
-            ScanId::Scrub(_) | ScanId::Local(_) | ScanId::Cut(_) => true,
+/// Whether a warm-up is still to begin: now, or when there is a place for it, or when a snapshot does not come after all.
+pub(super) fn is_cold(machine: &ShardMachine) -> bool {
+    machine.warming.awaits_warm_up() && machine.ready()
+}
+
+/// Whether a scan that runs is worth its while. A warm-up is not when a snapshot takes the place of the rows that it reads: it would
+/// only keep their files on the disk.
+pub(super) fn is_of_use(machine: &ShardMachine, id: ScanId) -> bool {
+    match id {
+        ScanId::WarmUp(generation) => {
+            machine.warming.is_worth_it(Instant::now()) && machine.rows.read().generation() == generation
         }
+        ScanId::Scrub(_) | ScanId::Local(_) | ScanId::Cut(_) => true,
     }
+}
 
-    /// A snapshot was installed: rows are on disk, and come to memory by another warm-up. Rouses the scrubber by itself: no entry may follow
-    /// for long.
-    pub(super) fn warm_up_again(&self) {
-        self.warming.begin_anew();
-        if let Some(waker) = &self.scrub_waker {
-            waker.wake();
-        }
+/// A snapshot was installed: rows are on disk, and come to memory by another warm-up. Rouses the scrubber by itself: no entry may follow
+/// for long.
+pub(super) fn warm_up_again(machine: &ShardMachine) {
+    machine.warming.begin_anew();
+    if let Some(waker) = &machine.scrub_waker {
+        waker.wake();
     }
 }

@@ -5,7 +5,7 @@
 mod elections;
 mod exporter;
 mod logging;
-pub mod metric_definitions;
+pub(crate) mod metric_definitions;
 mod readiness;
 mod stopwatch;
 

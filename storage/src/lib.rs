@@ -29,7 +29,5 @@ pub mod testing;
 /// The name of the histogram of the log's fsync calls.
 pub const LOG_FSYNC_SECONDS: &str = "evershard_log_fsync_seconds";
 
-/// Counts what decoders take.
 #[cfg(test)]
-#[global_allocator]
-static ALLOCATOR: evershard_formats::Counting = evershard_formats::Counting;
+evershard_formats::count_allocations!();

@@ -18,6 +18,7 @@ mod power;
 mod syscalls;
 
 use std::collections::BTreeMap;
+use std::ops::ControlFlow;
 use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -120,10 +121,14 @@ impl Memory {
         };
         let mut memory = Self::new();
         store
-            .load_rows(|table, key, header, floats| {
-                assert!(header.version <= state.complete_at, "{header:?} above {}", state.complete_at);
-                assert!(memory.tables[table as usize].load(key, header, floats));
-            })
+            .scan_rows(
+                || (),
+                |table, key, header, floats| {
+                    assert!(header.version <= state.complete_at, "{header:?} above {}", state.complete_at);
+                    assert!(memory.tables[table as usize].load(key, header, floats));
+                    ControlFlow::Continue(())
+                },
+            )
             .unwrap();
         let replayed = state.replay_from.map_or(0, |position| position.index);
         assert_eq!(state.small_state, small_state(replayed));
@@ -283,7 +288,7 @@ fn child() {
         }
         "install" => {
             let (store, _) = Memory::recover(&folder.join("replica"));
-            store.replace_with(&folder.join("links")).unwrap();
+            store.install(&folder.join("links")).unwrap().show();
         }
         other => panic!("{other}"),
     }
@@ -339,7 +344,7 @@ fn a_kill_at_any_step_of_an_install_leaves_the_old_state_or_the_new() {
         let (sender, _) = ReplicaStore::open(&path("sender"), &identity(2), &shared()).unwrap();
         sender.link_to(&path("again")).unwrap();
         let (store, _) = Memory::recover(&path("replica"));
-        store.replace_with(&path("again")).unwrap();
+        store.install(&path("again")).unwrap().show();
         drop(store);
         assert_eq!(check(&path("replica")), 74);
         assert!(!run_child("flush", folder.path(), point, 0));

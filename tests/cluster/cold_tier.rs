@@ -85,7 +85,7 @@ async fn a_table_of_ten_times_the_budget_is_exact() {
         let cold = metric(&cluster, id, "evershard_pull_cold_rows_total").await;
         eprintln!("node {id}: {used} bytes of {BUDGET}, {cold} rows of pulls from disk");
         // As the node counts it. Its resident set may have 500 MiB more (docs/operations/sizing.md), in which all of this table would not show:
-        // `python/bench/storage.py --parts hours` looks at that, with larger ones.
+        // `make bench-storage ARGS="--parts hours"` looks at that, with larger ones.
         assert!(used > 0.5 * BUDGET as f64, "node {id} keeps next to nothing in memory");
         // A message's rows may come on top, which counts with a budget as small as this.
         assert!(used <= 1.2 * BUDGET as f64, "node {id} is over its budget");

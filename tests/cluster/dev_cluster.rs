@@ -1,7 +1,6 @@
 //! `evershard dev` and `evershardctl`, as scripts use them: layout, `ready`, exit codes and the stable JSON shapes.
 
 use std::io::{BufRead, BufReader};
-use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Child, Command, Output, Stdio};
 use std::time::{Duration, Instant};
@@ -9,6 +8,7 @@ use std::time::{Duration, Instant};
 use crate::support::binaries::{self, ctl_binary};
 use crate::support::trainer::Trainer;
 use crate::support::{PATIENCE, ports};
+use evershard_cli::launch::tie_to_this_thread;
 use serde_json::Value;
 use tempfile::TempDir;
 
@@ -31,13 +31,7 @@ impl Dev {
     fn start(dir: TempDir, flags: &[&str]) -> Self {
         let mut command = evershard();
         command.arg("dev").arg("--dir").arg(dir.path()).args(flags).stdout(Stdio::piped());
-        // SAFETY: prctl takes a signal number by value and is async-signal-safe.
-        unsafe {
-            command.pre_exec(|| match libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGKILL) {
-                0 => Ok(()),
-                _ => Err(std::io::Error::last_os_error()),
-            });
-        }
+        tie_to_this_thread(&mut command);
         let mut child = command.spawn().unwrap();
         let mut line = String::new();
         BufReader::new(child.stdout.take().unwrap()).read_line(&mut line).unwrap();

@@ -36,7 +36,7 @@ async fn push_without_reply(cluster: &Cluster, leader: u64, table: &Table, ids: 
         if applied > before && lost > 0 {
             Ok(())
         } else {
-            Err(format!("applied {applied}, {lost} bytes swallowed"))
+            Err(format!("applied {applied}, {lost} pieces swallowed"))
         }
     })
     .await;

@@ -24,7 +24,7 @@ use evershard_raft::{CommittedEntry, Group, Halt, Runtime, SnapshotError, Snapsh
 use evershard_server::model::KeyRange;
 use evershard_server::shard::flush::FlushReport;
 use evershard_server::shard::ingest::SequenceDoor;
-use evershard_server::shard::{ScrubResult, ShardError, ShardMachine, ShardOptions};
+use evershard_server::shard::{ScrubResult, ShardError, ShardMachine, ShardOptions, own_scans, warm_up};
 use evershard_storage::log::GroupLog;
 use evershard_storage::rocks::{ReplicaIdentity, ReplicaStore, RocksOptions, RocksShared, StoreError};
 use openraft_rt_sim::SimRuntime;
@@ -256,7 +256,7 @@ impl Shard {
         }
         let applied = self.applied();
         if self.digested.swap(applied, Ordering::Relaxed) != applied
-            && let Some((index, digest)) = machine.digest()
+            && let Some((index, digest)) = own_scans::digest(&machine)
         {
             self.compare(index, false, digest.to_u128());
         }
@@ -272,7 +272,7 @@ impl Shard {
     /// Brings all rows to memory, once a start.
     pub fn warm_up(&self) {
         let Some(machine) = self.machine() else { return };
-        if machine.warm_up() {
+        if warm_up::warm_up(&machine) {
             machine.run_scans();
             Counts::add(&self.counts.warm_ups);
         }
@@ -306,7 +306,7 @@ impl Shard {
 
     /// The digest of everything it holds, and the index.
     pub fn digest(&self) -> Option<(u64, u128)> {
-        self.machine()?.digest().map(|(index, digest)| (index, digest.to_u128()))
+        own_scans::digest(&*self.machine()?).map(|(index, digest)| (index, digest.to_u128()))
     }
 }
 

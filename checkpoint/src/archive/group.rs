@@ -9,6 +9,8 @@ use super::error::{ArchiveError, SegmentFault};
 use super::segment::{Segment, SegmentKind};
 use super::{SEGMENT_BYTES_MAX, segment};
 use crate::hash::FileHash;
+use crate::target::archived::{get_archived, list_archived, put_archived};
+use crate::target::directory::{remove_staged_in, sync_folders};
 use crate::target::{Target, TargetError};
 
 /// Says until when there was nothing behind the last segment.
@@ -81,7 +83,7 @@ impl GroupArchive {
         let (hash, length) = (FileHash::of(&bytes), bytes.len() as u64);
         let last = segment.next().saturating_sub(1);
         let found = Found { kind: segment.kind, first: segment.first, last, bytes: length, hash };
-        self.target.put_archived(&format!("{}/{}", self.folder, found.name()), bytes).await?;
+        put_archived(&self.target, &format!("{}/{}", self.folder, found.name()), bytes).await?;
         Ok(length)
     }
 
@@ -100,7 +102,7 @@ impl GroupArchive {
             until_ms,
             entries: Vec::new(),
         };
-        self.target.put_archived(&format!("{}/{REACH}", self.folder), reach.encode()).await
+        put_archived(&self.target, &format!("{}/{REACH}", self.folder), reach.encode()).await
     }
 
     /// Until when nothing came behind the entry before `next`, as [`GroupArchive::put_reach`] last said; 0 when it said nothing, or
@@ -110,7 +112,7 @@ impl GroupArchive {
     /// It cannot be read; the store fails.
     pub async fn reach(&self, next: u64) -> Result<u64, ArchiveError> {
         let path = format!("{}/{REACH}", self.folder);
-        let bytes = match self.target.get_archived(&path, SEGMENT_BYTES_MAX).await {
+        let bytes = match get_archived(&self.target, &path, SEGMENT_BYTES_MAX).await {
             Ok(bytes) => bytes,
             Err(TargetError::Missing { .. }) => return Ok(0),
             Err(error) => return Err(error.into()),
@@ -130,7 +132,7 @@ impl GroupArchive {
     /// The store fails.
     pub async fn list(&self, from: u64, begin: Option<u64>) -> Result<Vec<Found>, TargetError> {
         let begin = begin.map(|index| format!("{index:020}"));
-        let mut listed = self.target.list_archived(&self.folder, begin.as_deref());
+        let mut listed = list_archived(&self.target, &self.folder, begin.as_deref());
         let mut found = Vec::new();
         while let Some(listed) = listed.next().await {
             let (name, bytes) = listed?;
@@ -145,12 +147,12 @@ impl GroupArchive {
     /// # Errors
     /// The disk fails. What is listed may be gone after a power cut.
     pub async fn settle(&self) -> Result<(), TargetError> {
-        self.target.sync_folders(&self.folder).await
+        sync_folders(&self.target, &self.folder).await
     }
 
     /// Removes what puts left that died on their way, longer ago than `age`.
     pub(super) async fn tidy(&self, age: Duration) -> Result<(), TargetError> {
-        self.target.remove_staged_in(&self.folder, age).await
+        remove_staged_in(&self.target, &self.folder, age).await
     }
 
     /// Reads a segment.
@@ -159,7 +161,7 @@ impl GroupArchive {
     /// It is missing, damaged, or not what its name says; the store fails.
     pub async fn read(&self, found: &Found) -> Result<Segment, ArchiveError> {
         let path = format!("{}/{}", self.folder, found.name());
-        let bytes = self.target.get_archived(&path, SEGMENT_BYTES_MAX).await?;
+        let bytes = get_archived(&self.target, &path, SEGMENT_BYTES_MAX).await?;
         let segment = segment::Segment::decode(&bytes).map_err(|fault| self.fault(path.clone(), fault))?;
         let said = (found.kind, self.group, found.first, found.last.checked_add(1), found.hash);
         let is = (segment.kind, segment.group, segment.first, Some(segment.next()), FileHash::of(&bytes));

@@ -7,6 +7,7 @@ use proptest::prelude::*;
 use tempfile::TempDir;
 
 use super::*;
+use crate::target::manifests::remove_manifest;
 use crate::testing::directory;
 
 const GROUP: u64 = 7;
@@ -266,7 +267,7 @@ async fn a_replayed_checkpoint_needs_what_was_archived_since_its_point() {
         trim(&target, false).await.expect("trimmed");
         let found = meta.list(0, None).await.expect("listed");
         assert_eq!(found.iter().map(|found| found.first).collect::<Vec<u64>>(), left);
-        target.remove_manifest(&content.name).await.expect("removed");
+        remove_manifest(&target, &content.name).await.expect("removed");
     }
 }
 

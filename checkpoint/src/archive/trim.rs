@@ -20,6 +20,8 @@ use super::error::ArchiveError;
 use super::group::{Found, GroupArchive};
 use super::segment::SegmentKind;
 use crate::manifest::Content;
+use crate::target::archived::archived_groups;
+use crate::target::manifests::{manifest_names, namespaces};
 use crate::target::{Target, TargetError};
 
 /// In the metadata of a checkpoint that was replayed: when the one was made that it goes back to, in milliseconds since 1970. Its own time
@@ -90,8 +92,8 @@ impl Needed {
 pub async fn trim(target: &Target, dry_run: bool) -> Result<Trimmed, ArchiveError> {
     let mut clusters: BTreeMap<String, Needed> = BTreeMap::new();
     // All namespaces share the archive.
-    for scope in target.namespaces().await?.iter().chain([target]) {
-        for name in scope.manifest_names().await? {
+    for scope in namespaces(target).await?.iter().chain([target]) {
+        for name in manifest_names(scope).await? {
             match scope.get_manifest(&name).await {
                 Ok(content) => {
                     let first = || Needed { since_ms: u64::MAX, horizon: u64::MAX, ..Needed::default() };
@@ -105,7 +107,7 @@ pub async fn trim(target: &Target, dry_run: bool) -> Result<Trimmed, ArchiveErro
     }
     let mut trimmed = Trimmed::default();
     for (cluster, needed) in clusters {
-        for group in target.archived_groups(&cluster).await? {
+        for group in archived_groups(target, &cluster).await? {
             let archive = GroupArchive::new(target, &cluster, group);
             if !dry_run {
                 archive.tidy(STAGED_FOR_MAX).await?;

@@ -66,7 +66,7 @@ pub enum ImportError {
     #[error("the thread that reads the files panicked")]
     Ended,
     /// This build does not know Parquet.
-    #[error("this build knows no Parquet (feature `parquet`)")]
+    #[error("this build cannot read Parquet: build it with the feature `parquet`")]
     NoParquet,
 }
 

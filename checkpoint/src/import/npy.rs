@@ -83,17 +83,17 @@ pub(crate) fn read_head(mut file: impl Read, path: &Path) -> Result<Head, Import
             file.read_exact(&mut length).map_err(failed(path, "read"))?;
             (u32::from_le_bytes(length), 12)
         }
-        _ => return Err(malformed(path, "it is no array of NumPy, or one of a newer version")),
+        _ => return Err(malformed(path, "it is not a NumPy array of format 1 to 3: save it again")),
     };
     if length > HEAD_BYTES_MAX {
-        return Err(malformed(path, format!("the head of an array has {length} bytes")));
+        return Err(malformed(path, format!("the NumPy header is corrupt: it declares {length} bytes")));
     }
     let mut text = Vec::new();
     file.take(length.into()).read_to_end(&mut text).map_err(failed(path, "read"))?;
     let text = std::str::from_utf8(&text).unwrap_or_default();
     let literal = read_literal(text);
     let Some((dtype, is_row_major, shape)) = literal.filter(|_| text.len() == length as usize) else {
-        return Err(malformed(path, "the head of an array cannot be read"));
+        return Err(malformed(path, "the NumPy header is corrupt: save the array again"));
     };
     Ok(Head { dtype, said: said(text), shape, is_row_major, bytes: before + u64::from(length) })
 }

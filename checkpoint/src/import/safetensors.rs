@@ -48,19 +48,21 @@ pub(crate) fn arrays(blob: &Blob) -> Result<Vec<Array>, ImportError> {
     let length = u64::from_le_bytes(length);
     let left = bytes.saturating_sub(LENGTH_BYTES);
     if length > left.min(HEAD_BYTES_MAX) {
-        return Err(wrong(format!("it says that its head has {length} bytes, and has {left} in all")));
+        return Err(wrong(format!("it is truncated or corrupt: its header needs {length} of {left} bytes")));
     }
     let mut text = Vec::new();
     file.take(length).read_to_end(&mut text).map_err(failed(path, "read"))?;
     let fields: BTreeMap<String, Value> = serde_json::from_slice(&text)
-        .map_err(|error| wrong(format!("its head is no JSON object: {error}")))?;
+        .map_err(|error| wrong(format!("its header is not a JSON object: {error}")))?;
     let data = left - length;
     let (mut arrays, mut ranges) = (Vec::new(), Vec::new());
     for (name, field) in fields.into_iter().filter(|(name, _)| name != "__metadata__") {
         let entry = Entry::deserialize(field).map_err(|error| wrong(format!("tensor {name}: {error}")))?;
         let (start, end) = entry.data_offsets;
         if start > end || end > data {
-            return Err(wrong(format!("tensor {name} is at {start} to {end} of {data} bytes")));
+            return Err(wrong(format!(
+                "it is truncated or corrupt: tensor {name} is at {start} to {end} of {data} bytes"
+            )));
         }
         ranges.push((start, end));
         let blob = blob.slice(LENGTH_BYTES + length + start, end - start).map_err(failed(path, "read"))?;

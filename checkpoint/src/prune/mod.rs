@@ -27,6 +27,8 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use crate::hash::FileHash;
 use crate::manifest::{Content, FileKind};
 use crate::name::CheckpointName;
+use crate::target::directory::{remove_staged, sync_folder};
+use crate::target::manifests::{manifest_names, remove_manifest};
 use crate::target::{Mark, MarkKind, StoreTime, Target, TargetError, Unneeded};
 pub use plan::{Keep, KeepError};
 
@@ -91,9 +93,9 @@ async fn read(
     mark: &mut Option<&mut Mark>,
     mut take: impl FnMut(CheckpointName, Result<Content, String>),
 ) -> Result<bool, TargetError> {
-    for name in target.manifest_names().await? {
+    for name in manifest_names(target).await? {
         if let Some(mark) = mark
-            && !target.keep_young(mark).await?
+            && !mark.keep_young(target).await?
         {
             return Ok(false);
         }
@@ -148,7 +150,7 @@ async fn needed(
 pub async fn plan(target: &Target, options: &PruneOptions) -> Result<PruneReport, TargetError> {
     let mut report = decide(target, options.keep).await?;
     let now = StoreTime::of_this_machine();
-    let (writing, _) = target.marks(MarkKind::Writing, now).await?;
+    let (writing, _) = MarkKind::Writing.marks(target, now).await?;
     if let Some(mark) = writing.into_iter().next() {
         report.files_left = Some(FilesLeft::Writing { mark });
         return Ok(report);
@@ -160,7 +162,7 @@ pub async fn plan(target: &Target, options: &PruneOptions) -> Result<PruneReport
             return Ok(report);
         }
     };
-    let mut files = target.unneeded(needed, now, options.grace);
+    let mut files = Unneeded::list(target, needed, now, options.grace);
     while let Some(file) = files.try_next().await? {
         report.files += 1;
         report.bytes += file.bytes;
@@ -202,13 +204,13 @@ async fn carry_out(
     mut watch: impl FnMut(&PruneReport) -> ControlFlow<()>,
 ) -> Result<PruneReport, TargetError> {
     for name in &report.removed {
-        target.remove_manifest(name).await?;
+        remove_manifest(target, name).await?;
     }
     // Before a file goes: a manifest that came back after a crash of the machine would be of files that are not there.
-    target.sync_folder("manifests").await?;
-    let mut mark = target.put_mark(MarkKind::Pruning, "").await?;
+    sync_folder(target, "manifests").await?;
+    let mut mark = Mark::put(target, MarkKind::Pruning, "").await?;
     let collected = collect(target, &mut mark, grace, &mut report, &mut watch).await;
-    let removed = target.remove_mark(mark).await;
+    let removed = mark.remove(target).await;
     report.files_left = collected?.err();
     removed?;
     Ok(report)
@@ -222,8 +224,8 @@ async fn collect(
     report: &mut PruneReport,
     watch: &mut impl FnMut(&PruneReport) -> ControlFlow<()>,
 ) -> Result<Result<(), FilesLeft>, TargetError> {
-    let now = target.store_time(mark).await?;
-    let (writing, died) = target.marks(MarkKind::Writing, now).await?;
+    let now = mark.store_time(target).await?;
+    let (writing, died) = MarkKind::Writing.marks(target, now).await?;
     if let Some(mark) = writing.into_iter().next() {
         return Ok(Err(FilesLeft::Writing { mark }));
     }
@@ -232,10 +234,10 @@ async fn collect(
         Ok(needed) => needed,
         Err(left) => return Ok(Err(left)),
     };
-    let mut files = target.unneeded(needed, now, grace).try_chunks(REMOVED_BETWEEN_LOOKS);
+    let mut files = Unneeded::list(target, needed, now, grace).try_chunks(REMOVED_BETWEEN_LOOKS);
     while let Some(some) = files.try_next().await.map_err(|error| error.1)? {
         // Whoever finds the mark stale begins to write. So nothing is removed with one that is not young.
-        if !target.keep_young(mark).await? {
+        if !mark.keep_young(target).await? {
             return Ok(Err(FilesLeft::Paused));
         }
         if watch(report).is_break() {
@@ -247,10 +249,10 @@ async fn collect(
             stream::iter(some).map(|Unneeded { path, .. }| async move { target.remove(&path).await });
         removals.buffer_unordered(REMOVED_AT_ONCE).try_collect::<()>().await?;
     }
-    let (_, stopped) = target.marks(MarkKind::Pruning, now).await?;
+    let (_, stopped) = MarkKind::Pruning.marks(target, now).await?;
     for path in died.iter().chain(&stopped) {
         target.remove(path).await?;
     }
-    target.remove_staged(grace.max(STAGED_GRACE_MIN)).await?;
+    remove_staged(target, grace.max(STAGED_GRACE_MIN)).await?;
     Ok(Ok(()))
 }

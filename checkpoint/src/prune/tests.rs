@@ -3,7 +3,8 @@
 use std::collections::BTreeSet;
 
 use super::*;
-use crate::target::{Dying, PRUNING_STALE_AFTER};
+use crate::target::put::create_manifest;
+use crate::target::{Dying, PRUNING_STALE_AFTER, Writing};
 use crate::testing::{content_of, directory, put_rows, rows_of};
 
 const HOUR: Duration = Duration::from_secs(3600);
@@ -92,7 +93,7 @@ async fn what_the_store_does_not_list_keeps_its_files() {
     std::os::unix::fs::symlink("/nowhere/at/all", home.path().join("manifests/c3.json")).expect("linked");
     assert_eq!(target.list().await.expect("a list").len(), 2);
     let names: Vec<String> =
-        target.manifest_names().await.expect("names").iter().map(ToString::to_string).collect();
+        manifest_names(&target).await.expect("names").iter().map(ToString::to_string).collect();
     assert_eq!(names, ["c1", "c2", "c3"]);
     prune(&target, &options(9)).await.expect("pruned");
     assert_eq!(files_of(&home, "files"), files);
@@ -138,9 +139,9 @@ async fn whoever_prunes_may_be_stopped_and_leaves_no_mark() {
 async fn a_prune_that_was_paused_removes_nothing_more() {
     let (_home, target) = directory();
     checkpoints(&target, 2).await;
-    target.remove_manifest(&"c1".parse().expect("a name")).await.expect("removed");
-    let mut mark = target.put_mark(MarkKind::Pruning, "").await.expect("a mark");
-    target.make_old(&mut mark, PRUNING_STALE_AFTER / 2);
+    remove_manifest(&target, &"c1".parse().expect("a name")).await.expect("removed");
+    let mut mark = Mark::put(&target, MarkKind::Pruning, "").await.expect("a mark");
+    mark.make_old(&target, PRUNING_STALE_AFTER / 2);
     let mut report = PruneReport::default();
     let mut watch = |_: &PruneReport| ControlFlow::Continue(());
     let left = collect(&target, &mut mark, Duration::ZERO, &mut report, &mut watch);
@@ -157,7 +158,7 @@ async fn a_manifest_that_came_too_late_goes_again() {
     let run = put_rows(&target, 1, [(7, [7.0; 3])]).await.expect("put");
     let content = content_of(&target, "new", 9, vec![run]).await.expect("put");
     let bytes = crate::manifest::encode(&content).expect("a manifest");
-    target.create_manifest(&content, bytes).await.expect("created");
+    create_manifest(&target, &content, bytes).await.expect("created");
     // Paused, and nothing was lost; paused, and a file was.
     writing.make_old(crate::target::WRITING_STALE_AFTER);
     writing.look_back_at(&content).await.expect("whole");
@@ -261,31 +262,32 @@ async fn while_somebody_writes_no_file_goes_and_the_dead_do_not_count() {
 async fn who_begins_waits_for_a_prune_and_not_for_a_dead_one() {
     let (_home, target) = directory();
     let name: CheckpointName = "new".parse().expect("a name");
-    let mut mark = target.put_mark(MarkKind::Pruning, "").await.expect("a mark");
-    let error = target.begin_within(&name, Duration::from_millis(300)).await.expect_err("it prunes");
+    let mut mark = Mark::put(&target, MarkKind::Pruning, "").await.expect("a mark");
+    let error =
+        Writing::begin_within(&target, &name, Duration::from_millis(300)).await.expect_err("it prunes");
     assert!(matches!(error, TargetError::Pruning { .. }), "{error}");
     let waiting = tokio::spawn({
         let (target, name) = (target.clone(), name.clone());
-        async move { target.begin_within(&name, HOUR).await.map(drop) }
+        async move { Writing::begin_within(&target, &name, HOUR).await.map(drop) }
     });
     tokio::time::sleep(Duration::from_millis(300)).await;
     assert!(!waiting.is_finished());
-    target.remove_mark(mark).await.expect("removed");
+    mark.remove(&target).await.expect("removed");
     waiting.await.expect("no panic").expect("begun");
-    mark = target.put_mark(MarkKind::Pruning, "").await.expect("a mark");
-    target.make_old(&mut mark, 2 * PRUNING_STALE_AFTER);
-    target.begin_within(&name, Duration::from_millis(300)).await.expect("begun");
+    mark = Mark::put(&target, MarkKind::Pruning, "").await.expect("a mark");
+    mark.make_old(&target, 2 * PRUNING_STALE_AFTER);
+    Writing::begin_within(&target, &name, Duration::from_millis(300)).await.expect("begun");
 }
 
 #[tokio::test]
 async fn a_mark_that_was_taken_for_stale_comes_back_under_another_name() {
     let (home, target) = directory();
-    let mut mark = target.put_mark(MarkKind::Writing, "x").await.expect("a mark");
+    let mut mark = Mark::put(&target, MarkKind::Writing, "x").await.expect("a mark");
     let first = files_of(&home, "writing");
-    target.renew_mark(&mut mark).await.expect("renewed");
+    mark.renew(&target).await.expect("renewed");
     assert_eq!(files_of(&home, "writing"), first, "it was young");
-    target.make_old(&mut mark, 2 * crate::target::WRITING_STALE_AFTER);
-    target.renew_mark(&mut mark).await.expect("renewed");
+    mark.make_old(&target, 2 * crate::target::WRITING_STALE_AFTER);
+    mark.renew(&target).await.expect("renewed");
     let second = files_of(&home, "writing");
     assert!(second.len() == 1 && second != first, "{first:?} {second:?}");
 }

@@ -6,14 +6,13 @@ use std::ops::ControlFlow;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
 use evershard_test_bucket::{Fault, TestBucket};
 use url::Url;
 
 use super::bucket::{Patience, open};
+use super::put::{create_manifest, encode_manifest};
 use super::*;
 use crate::diff::{Compared, Side, diff_table};
-use crate::manifest::Content;
 use crate::prune::{Keep, PruneOptions, prune};
 use crate::testing::{TABLE, content_of, put_rows, rows_of};
 use crate::verify::verify;
@@ -92,8 +91,8 @@ async fn of_two_who_create_one_name_one_does() {
     }
     let written = &target;
     let writings = contents.iter().map(|content| async move {
-        let bytes = written.encode_manifest(content)?;
-        written.create_manifest(content, bytes).await.map(|()| content)
+        let bytes = encode_manifest(written, content)?;
+        create_manifest(written, content, bytes).await.map(|()| content)
     });
     let done = futures_util::future::join_all(writings).await;
     let created: Vec<&Content> = done.iter().filter_map(|done| done.as_ref().ok().copied()).collect();

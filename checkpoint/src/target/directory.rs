@@ -9,77 +9,79 @@ use super::{Target, TargetError};
 
 const FOLDERS: [&str; 4] = ["files", "manifests", "writing", "pruning"];
 
-impl Target {
-    /// Makes durable which files a folder has, and has no more. Of a bucket that is.
-    pub(crate) async fn sync_folder(&self, folder: &'static str) -> Result<(), TargetError> {
-        self.on_disk("sync", folder, move |directory| match std::fs::File::open(directory.join(folder)) {
-            Ok(folder) => folder.sync_all(),
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
-            Err(error) => Err(error),
-        })
-        .await
-    }
+/// Makes durable which files a folder has, and has no more. Of a bucket that is.
+pub(crate) async fn sync_folder(target: &Target, folder: &'static str) -> Result<(), TargetError> {
+    on_disk(target, "sync", folder, move |directory| match std::fs::File::open(directory.join(folder)) {
+        Ok(folder) => folder.sync_all(),
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
+        Err(error) => Err(error),
+    })
+    .await
+}
 
-    /// The same of a folder and of those that it is in, which may be as new.
-    pub(crate) async fn sync_folders(&self, folder: &str) -> Result<(), TargetError> {
-        let innermost = PathBuf::from(folder);
-        self.on_disk("sync", folder, move |directory| {
-            for folder in innermost.ancestors() {
-                match std::fs::File::open(directory.join(folder)) {
-                    Ok(folder) => folder.sync_all()?,
-                    Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
-                    Err(error) => return Err(error),
-                }
+/// The same of a folder and of those that it is in, which may be as new.
+pub(crate) async fn sync_folders(target: &Target, folder: &str) -> Result<(), TargetError> {
+    let innermost = PathBuf::from(folder);
+    on_disk(target, "sync", folder, move |directory| {
+        for folder in innermost.ancestors() {
+            match std::fs::File::open(directory.join(folder)) {
+                Ok(folder) => folder.sync_all()?,
+                Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
+                Err(error) => return Err(error),
             }
-            Ok(())
-        })
-        .await
-    }
-
-    /// Removes what puts left that died on their way (`<name>#<number>`, which no listing shows), longer ago than `age`.
-    pub(crate) async fn remove_staged(&self, age: Duration) -> Result<(), TargetError> {
-        for folder in FOLDERS {
-            self.remove_staged_in(folder, age).await?;
         }
         Ok(())
-    }
+    })
+    .await
+}
 
-    /// The same in one folder.
-    pub(crate) async fn remove_staged_in(&self, folder: &str, age: Duration) -> Result<(), TargetError> {
-        let below = folder.to_owned();
-        self.on_disk("tidy", folder, move |directory| remove_staged(&directory.join(below), age)).await
+/// Removes what puts left that died on their way (`<name>#<number>`, which no listing shows), longer ago than `age`.
+pub(crate) async fn remove_staged(target: &Target, age: Duration) -> Result<(), TargetError> {
+    for folder in FOLDERS {
+        remove_staged_in(target, folder, age).await?;
     }
+    Ok(())
+}
 
-    /// The names in a folder; none of a bucket. The store's listing leaves out what it cannot look at (a stale handle, a bad sector): to
-    /// whoever removes what is not listed that is no small matter.
-    pub(super) async fn names_on_disk(&self, folder: &'static str) -> Result<Vec<String>, TargetError> {
-        self.on_disk("list", folder, move |directory| match std::fs::read_dir(directory.join(folder)) {
-            Ok(entries) => {
-                let text = |entry: std::fs::DirEntry| entry.file_name().into_string().ok();
-                entries.filter_map(|entry| entry.map(text).transpose()).collect()
-            }
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(Vec::new()),
-            Err(error) => Err(error),
-        })
-        .await
-    }
+/// The same in one folder.
+pub(crate) async fn remove_staged_in(
+    target: &Target,
+    folder: &str,
+    age: Duration,
+) -> Result<(), TargetError> {
+    let below = folder.to_owned();
+    on_disk(target, "tidy", folder, move |directory| remove_staged_on_disk(&directory.join(below), age)).await
+}
 
-    async fn on_disk<T: Default + Send + 'static>(
-        &self,
-        action: &'static str,
-        folder: &str,
-        work: impl FnOnce(&Path) -> std::io::Result<T> + Send + 'static,
-    ) -> Result<T, TargetError> {
-        let Some(directory) = self.directory.clone() else { return Ok(T::default()) };
-        let done = tokio::task::spawn_blocking(move || work(&directory)).await;
-        let done = done.unwrap_or_else(|error| Err(std::io::Error::other(error)));
-        done.map_err(|error| TargetError::Store {
-            target: self.url.to_string(),
-            action,
-            path: folder.to_owned(),
-            reason: error.to_string(),
-        })
-    }
+/// The names in a folder; none of a bucket. The store's listing leaves out what it cannot look at (a stale handle, a bad sector): to
+/// whoever removes what is not listed that is no small matter.
+pub(super) async fn names_on_disk(target: &Target, folder: &'static str) -> Result<Vec<String>, TargetError> {
+    on_disk(target, "list", folder, move |directory| match std::fs::read_dir(directory.join(folder)) {
+        Ok(entries) => {
+            let text = |entry: std::fs::DirEntry| entry.file_name().into_string().ok();
+            entries.filter_map(|entry| entry.map(text).transpose()).collect()
+        }
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(Vec::new()),
+        Err(error) => Err(error),
+    })
+    .await
+}
+
+async fn on_disk<T: Default + Send + 'static>(
+    target: &Target,
+    action: &'static str,
+    folder: &str,
+    work: impl FnOnce(&Path) -> std::io::Result<T> + Send + 'static,
+) -> Result<T, TargetError> {
+    let Some(directory) = target.directory.clone() else { return Ok(T::default()) };
+    let done = tokio::task::spawn_blocking(move || work(&directory)).await;
+    let done = done.unwrap_or_else(|error| Err(std::io::Error::other(error)));
+    done.map_err(|error| TargetError::Store {
+        target: target.url.to_string(),
+        action,
+        path: folder.to_owned(),
+        reason: error.to_string(),
+    })
 }
 
 fn is_staged(name: &str) -> bool {
@@ -87,7 +89,7 @@ fn is_staged(name: &str) -> bool {
     number.is_some_and(|number| !number.is_empty() && number.bytes().all(|byte| byte.is_ascii_digit()))
 }
 
-fn remove_staged(folder: &Path, age: Duration) -> std::io::Result<()> {
+fn remove_staged_on_disk(folder: &Path, age: Duration) -> std::io::Result<()> {
     let entries = match std::fs::read_dir(folder) {
         Ok(entries) => entries,
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(()),
@@ -133,9 +135,9 @@ mod tests {
             names.sort();
             names
         };
-        target.remove_staged(Duration::from_secs(3600)).await.expect("removed");
+        remove_staged(&target, Duration::from_secs(3600)).await.expect("removed");
         assert_eq!(names().len(), 6, "they are young");
-        target.remove_staged(Duration::ZERO).await.expect("removed");
+        remove_staged(&target, Duration::ZERO).await.expect("removed");
         assert_eq!(names(), ["#mine", "a.run", "b#", "c#1x"]);
     }
 }

@@ -12,7 +12,7 @@ use object_store::{GetOptions, GetRange, GetResult, ObjectStoreExt};
 
 use super::{Target, TargetError};
 use crate::hash::FileHasher;
-use crate::manifest::{FileEntry, RunEntry, STATE_BYTES_MAX, StateEntry};
+use crate::manifest::FileEntry;
 
 /// Of a bucket: what is asked for at a time, and in memory of each file that is open.
 const PIECE_BYTES: u64 = 4 << 20;
@@ -34,75 +34,48 @@ impl std::fmt::Debug for FileStream {
     }
 }
 
-impl Target {
-    /// Begins to read a run.
-    ///
-    /// # Errors
-    /// It is missing, has another length, or the store fails.
-    pub async fn read_run(&self, run: &RunEntry) -> Result<FileStream, TargetError> {
-        self.read_file(run.file()).await
-    }
-
-    /// Begins to read a file.
-    ///
-    /// # Errors
-    /// It is missing, has another length, or the store fails.
-    pub async fn read_file(&self, file: FileEntry) -> Result<FileStream, TargetError> {
-        let path = file.path();
-        // A file that is longer or shorter than it should be says so with its first piece.
-        let first = (!self.is_directory() && file.bytes > 0).then_some(GetRange::Bounded(0..PIECE_BYTES));
-        let options = GetOptions { range: first, ..GetOptions::default() };
-        let failed = |error| self.error("read", &path, &error);
-        let got = self.store.get_opts(&self.path(&path), options).await.map_err(failed)?;
-        if got.meta.size != file.bytes {
-            let (expected, found) = (file.bytes, got.meta.size);
-            return Err(TargetError::Length { target: self.url.to_string(), path, expected, found });
+async fn pieces_after(
+    target: &Target,
+    file: FileEntry,
+    first: GetResult,
+) -> object_store::Result<BoxStream<'static, object_store::Result<Bytes>>> {
+    let (store, path) = (target.store.clone(), target.path(&file.path()));
+    let first = first.bytes().await?;
+    let next = move |at: u64| {
+        let (store, path) = (store.clone(), path.clone());
+        async move {
+            let piece = store.get_range(&path, at..file.bytes.min(at + PIECE_BYTES)).await?;
+            let end = at + piece.len() as u64;
+            Ok((piece, end))
         }
-        let pieces = if self.is_directory() {
-            got.into_stream()
-        } else {
-            self.pieces_after(file, got).await.map_err(failed)?
-        };
-        Ok(FileStream { target: self.clone(), file, pieces, hasher: Some(FileHasher::default()) })
-    }
-
-    async fn pieces_after(
-        &self,
-        file: FileEntry,
-        first: GetResult,
-    ) -> object_store::Result<BoxStream<'static, object_store::Result<Bytes>>> {
-        let (store, path) = (self.store.clone(), self.path(&file.path()));
-        let first = first.bytes().await?;
-        let next = move |at: u64| {
-            let (store, path) = (store.clone(), path.clone());
-            async move {
-                let piece = store.get_range(&path, at..file.bytes.min(at + PIECE_BYTES)).await?;
-                let end = at + piece.len() as u64;
-                Ok((piece, end))
-            }
-        };
-        let rest = stream::try_unfold(first.len() as u64, move |at| {
-            let piece = (at < file.bytes).then(|| next(at));
-            async move { future::OptionFuture::from(piece).await.transpose() }
-        });
-        Ok(stream::once(future::ready(Ok(first))).chain(rest).boxed())
-    }
-
-    /// Reads a shard's small state.
-    ///
-    /// # Errors
-    /// It is missing, cut or damaged, or the store fails.
-    pub async fn read_state(&self, state: &StateEntry) -> Result<Bytes, TargetError> {
-        let mut file = self.read_file(state.file()).await?;
-        let mut bytes = Vec::with_capacity(state.bytes.min(STATE_BYTES_MAX) as usize);
-        while let Some(piece) = file.next().await? {
-            bytes.extend_from_slice(&piece);
-        }
-        Ok(bytes.into())
-    }
+    };
+    let rest = stream::try_unfold(first.len() as u64, move |at| {
+        let piece = (at < file.bytes).then(|| next(at));
+        async move { future::OptionFuture::from(piece).await.transpose() }
+    });
+    Ok(stream::once(future::ready(Ok(first))).chain(rest).boxed())
 }
 
 impl FileStream {
+    pub(super) async fn open(target: &Target, file: FileEntry) -> Result<FileStream, TargetError> {
+        let path = file.path();
+        // A file that is longer or shorter than it should be says so with its first piece.
+        let first = (!target.is_directory() && file.bytes > 0).then_some(GetRange::Bounded(0..PIECE_BYTES));
+        let options = GetOptions { range: first, ..GetOptions::default() };
+        let failed = |error| target.error("read", &path, &error);
+        let got = target.store.get_opts(&target.path(&path), options).await.map_err(failed)?;
+        if got.meta.size != file.bytes {
+            let (expected, found) = (file.bytes, got.meta.size);
+            return Err(TargetError::Length { target: target.url.to_string(), path, expected, found });
+        }
+        let pieces = if target.is_directory() {
+            got.into_stream()
+        } else {
+            pieces_after(target, file, got).await.map_err(failed)?
+        };
+        Ok(FileStream { target: target.clone(), file, pieces, hasher: Some(FileHasher::default()) })
+    }
+
     /// The file's path in its target.
     #[must_use]
     pub fn path(&self) -> String {

@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use tokio::sync::oneshot;
 
-use super::{Target, TargetError, Writing};
+use super::manifests::manifest_path;
+use super::{TargetError, Writing};
 use crate::manifest::Content;
-use crate::name::CheckpointName;
 
 /// Between two renewals. Several fit in, before anybody takes the mark for stale.
 const RENEW_EVERY: Duration = Duration::from_secs(60);
@@ -24,31 +24,14 @@ pub struct KeptWriting {
     target: String,
 }
 
-impl Target {
-    /// As [`Target::begin`], and has the mark kept young. Who goes another way while this waits leaves no mark either.
-    ///
-    /// # Errors
-    /// As [`Target::begin`].
-    pub async fn begin_kept(&self, name: &CheckpointName) -> Result<KeptWriting, TargetError> {
-        let (target, name) = (self.clone(), name.clone());
-        let path = Self::manifest_path(&name);
-        let begun = tokio::spawn(async move { Ok(target.begin(&name).await?.keep_young()) });
-        begun.await.unwrap_or_else(|_| Err(gone(self.url(), path)))
-    }
-}
-
-impl Writing {
-    /// Has the mark kept young by a task, until it is finished or dropped.
-    #[must_use]
-    pub fn keep_young(self) -> KeptWriting {
+impl KeptWriting {
+    pub(super) fn new(writing: Writing) -> Self {
         let (finish, asked) = oneshot::channel();
-        let target = self.target().url().to_owned();
-        tokio::spawn(keep(self, asked, RENEW_EVERY));
+        let target = writing.target().url().to_owned();
+        tokio::spawn(keep(writing, asked, RENEW_EVERY));
         KeptWriting { finish, target }
     }
-}
 
-impl KeptWriting {
     /// As [`Writing::finish`]. It goes on to its end, also when nobody waits for it any more.
     ///
     /// # Errors
@@ -56,12 +39,12 @@ impl KeptWriting {
     pub async fn finish(self, content: &Content) -> Result<(), TargetError> {
         let (reply, done) = oneshot::channel();
         let is_asked = self.finish.send((Box::new(content.clone()), reply)).is_ok();
-        let gone = || gone(&self.target, Target::manifest_path(&content.name));
+        let gone = || gone(&self.target, manifest_path(&content.name));
         if is_asked { done.await.unwrap_or_else(|_| Err(gone())) } else { Err(gone()) }
     }
 }
 
-fn gone(target: &str, path: String) -> TargetError {
+pub(super) fn gone(target: &str, path: String) -> TargetError {
     let reason = "the task that keeps the mark has ended".to_owned();
     TargetError::Store { target: target.to_owned(), action: "write", path, reason }
 }
@@ -97,7 +80,7 @@ async fn keep(mut writing: Writing, mut asked: oneshot::Receiver<Asked>, every: 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::target::MarkKind;
+    use crate::target::{Mark, MarkKind};
     use crate::testing::{content_of, directory, put_rows, rows_of};
 
     #[tokio::test]
@@ -126,13 +109,13 @@ mod tests {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
         // Dropped while it waits for a prune.
-        let pruning = target.put_mark(MarkKind::Pruning, "").await.expect("a mark");
+        let pruning = Mark::put(&target, MarkKind::Pruning, "").await.expect("a mark");
         tokio::select! {
             _ = target.begin_kept(&name) => panic!("somebody prunes"),
             () = tokio::time::sleep(Duration::from_millis(50)) => {}
         }
         assert_eq!(marks(), 1);
-        target.remove_mark(pruning).await.expect("removed");
+        pruning.remove(&target).await.expect("removed");
         while marks() > 0 {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }

@@ -14,6 +14,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use object_store::{ObjectMeta, ObjectStoreExt};
 use uuid::Uuid;
 
+use super::put::creates_once;
 use super::{PRUNING_STALE_AFTER, Target, TargetError, WRITING_STALE_AFTER};
 
 /// Whose mark it is.
@@ -38,6 +39,22 @@ impl MarkKind {
             MarkKind::Writing => WRITING_STALE_AFTER,
             MarkKind::Pruning => PRUNING_STALE_AFTER,
         }
+    }
+
+    /// The marks of a kind: first the paths of those whose makers live, then of those whose makers died.
+    pub(crate) async fn marks(
+        self,
+        target: &Target,
+        now: StoreTime,
+    ) -> Result<(Vec<String>, Vec<String>), TargetError> {
+        let found = target.listed(self.folder()).await?;
+        let (mut young, mut stale) = (Vec::new(), Vec::new());
+        for file in found {
+            let Some(name) = file.location.filename() else { continue };
+            let path = format!("{}/{name}", self.folder());
+            if now.age(&file) < self.stale_after() { young.push(path) } else { stale.push(path) }
+        }
+        Ok((young, stale))
     }
 }
 
@@ -97,101 +114,74 @@ impl Mark {
     pub(crate) fn is_young(&self) -> bool {
         self.age() < self.kind.stale_after() / 2
     }
-}
 
-impl Target {
     /// Puts a mark. `about` is for people, and a part of its name: a checkpoint's name, or nothing.
-    pub(crate) async fn put_mark(&self, kind: MarkKind, about: &str) -> Result<Mark, TargetError> {
+    pub(crate) async fn put(target: &Target, kind: MarkKind, about: &str) -> Result<Mark, TargetError> {
         let renewed = (Instant::now(), SystemTime::now());
         let mark = Mark { kind, about: about.to_owned(), path: new_path(kind, about), renewed };
-        self.write_mark(&mark).await?;
+        mark.write(target).await?;
         Ok(mark)
     }
 
     /// Puts a mark again: it is young then. `false`: somebody may have taken it for stale, whatever was seen before counts no more. It has
     /// another name then: whoever took it for stale removes the old one, and perhaps only now.
-    pub(crate) async fn renew_mark(&self, mark: &mut Mark) -> Result<bool, TargetError> {
+    pub(crate) async fn renew(&mut self, target: &Target) -> Result<bool, TargetError> {
         let renewed = (Instant::now(), SystemTime::now());
-        if mark.is_young() {
-            self.write_mark(mark).await?;
+        if self.is_young() {
+            self.write(target).await?;
             // The put itself may have been paused, and come too late.
-            if mark.age() < mark.kind.stale_after() / 4 * 3 {
-                mark.renewed = renewed;
+            if self.age() < self.kind.stale_after() / 4 * 3 {
+                self.renewed = renewed;
                 return Ok(true);
             }
         }
         let renewed = (Instant::now(), SystemTime::now());
-        let Mark { kind, about, .. } = &*mark;
+        let Mark { kind, about, .. } = &*self;
         let new = Mark { kind: *kind, about: about.clone(), path: new_path(*kind, about), renewed };
-        self.write_mark(&new).await?;
-        let old = std::mem::replace(mark, new);
-        self.remove_mark(old).await?;
+        new.write(target).await?;
+        let old = std::mem::replace(self, new);
+        old.remove(target).await?;
         Ok(false)
     }
 
-    /// Puts a mark again if it is time to. `false`: as [`Target::renew_mark`], or it is about to be so.
-    pub(crate) async fn keep_young(&self, mark: &mut Mark) -> Result<bool, TargetError> {
-        if mark.age() < mark.kind.stale_after() / 8 {
+    /// Puts a mark again if it is time to. `false`: as [`Mark::renew`], or it is about to be so.
+    pub(crate) async fn keep_young(&mut self, target: &Target) -> Result<bool, TargetError> {
+        if self.age() < self.kind.stale_after() / 8 {
             return Ok(true);
         }
-        Ok(mark.is_young() && self.renew_mark(mark).await?)
+        Ok(self.is_young() && self.renew(target).await?)
     }
 
-    async fn write_mark(&self, mark: &Mark) -> Result<(), TargetError> {
-        let put = self.store.put(&self.path(&mark.path), mark.text().into()).await;
-        put.map(drop).map_err(|error| self.store_error("write", &mark.path, &error))
+    async fn write(&self, target: &Target) -> Result<(), TargetError> {
+        let put = target.store.put(&target.path(&self.path), self.text().into()).await;
+        put.map(drop).map_err(|error| target.store_error("write", &self.path, &error))
     }
 
     /// That the store creates a file once, as a mark that was put shows.
-    pub(crate) async fn keeps_what_is_there(&self, mark: &Mark) -> Result<(), TargetError> {
-        self.creates_once(&mark.path, &mark.text()).await
+    pub(crate) async fn keeps_what_is_there(&self, target: &Target) -> Result<(), TargetError> {
+        creates_once(target, &self.path, &self.text()).await
     }
 
     /// As if nobody had renewed it for so long: for tests of pauses.
     #[cfg(test)]
-    pub(crate) fn make_old(&self, mark: &mut Mark, age: Duration) {
-        mark.renewed.1 -= age;
-        if let Some(directory) = &self.directory {
+    pub(crate) fn make_old(&mut self, target: &Target, age: Duration) {
+        self.renewed.1 -= age;
+        if let Some(directory) = &target.directory {
             let file =
-                std::fs::File::options().write(true).open(directory.join(&mark.path)).expect("the mark");
+                std::fs::File::options().write(true).open(directory.join(&self.path)).expect("the mark");
             file.set_modified(SystemTime::now() - age).expect("changed");
         }
     }
 
     /// Takes a mark away.
-    pub(crate) async fn remove_mark(&self, mark: Mark) -> Result<(), TargetError> {
-        self.remove(&mark.path).await
+    pub(crate) async fn remove(self, target: &Target) -> Result<(), TargetError> {
+        target.remove(&self.path).await
     }
 
     /// The store's clock, by the mark that was just put.
-    pub(crate) async fn store_time(&self, mark: &Mark) -> Result<StoreTime, TargetError> {
-        let meta = self.store.head(&self.path(&mark.path)).await;
-        let meta = meta.map_err(|error| self.error("inspect", &mark.path, &error))?;
-        Ok(StoreTime { at_ms: meta.last_modified.timestamp_millis(), read: mark.renewed.0 })
-    }
-
-    /// The marks of a kind: first the paths of those whose makers live, then of those whose makers died.
-    pub(crate) async fn marks(
-        &self,
-        kind: MarkKind,
-        now: StoreTime,
-    ) -> Result<(Vec<String>, Vec<String>), TargetError> {
-        let found = self.listed(kind.folder()).await?;
-        let (mut young, mut stale) = (Vec::new(), Vec::new());
-        for file in found {
-            let Some(name) = file.location.filename() else { continue };
-            let path = format!("{}/{name}", kind.folder());
-            if now.age(&file) < kind.stale_after() { young.push(path) } else { stale.push(path) }
-        }
-        Ok((young, stale))
-    }
-
-    /// Removes a file. One that is not there is removed.
-    pub(crate) async fn remove(&self, path: &str) -> Result<(), TargetError> {
-        let place = self.path(path);
-        match self.repeated(|| self.store.delete(&place)).await {
-            Ok(()) | Err(object_store::Error::NotFound { .. }) => Ok(()),
-            Err(error) => Err(self.error("remove", path, &error)),
-        }
+    pub(crate) async fn store_time(&self, target: &Target) -> Result<StoreTime, TargetError> {
+        let meta = target.store.head(&target.path(&self.path)).await;
+        let meta = meta.map_err(|error| target.error("inspect", &self.path, &error))?;
+        Ok(StoreTime { at_ms: meta.last_modified.timestamp_millis(), read: self.renewed.0 })
     }
 }

@@ -9,9 +9,8 @@ use object_store::path::Path;
 use url::{ParseError, Url};
 
 use super::error::reason;
-use super::rate::Rate;
 use super::redact::{environment, hide, secrets};
-use super::{Target, TargetError};
+use super::{Rate, Target, TargetError};
 
 /// How a target is used.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -56,91 +55,48 @@ fn shown(url: &str, secrets: &[String]) -> String {
     url.to_string()
 }
 
-impl Target {
-    /// Opens a target: `file:///directory`, whose directory is created; with the feature `clouds` also `s3://bucket/path`,
-    /// `gs://bucket/path` and `az://container/path`, whose credentials come from the environment (`AWS_*`, `GOOGLE_*`, `AZURE_*`).
-    /// Blocks on the disk.
-    ///
-    /// # Errors
-    /// The URL leads nowhere, or the directory cannot be created.
-    pub fn create(url: &str) -> Result<Self, TargetError> {
-        Self::open_with(url, TargetOptions { create: true, ..TargetOptions::default() })
+pub(super) fn check_url(text: &str) -> Result<(), TargetError> {
+    let shown = shown(text, &secrets(&environment()));
+    let bad = |reason: String| TargetError::Url { url: shown.clone(), reason };
+    let url = parse(text, &shown).map_err(bad)?;
+    if url.scheme() == "file" && url.to_file_path().is_err() {
+        return Err(bad(NO_PATH.into()));
     }
+    Ok(())
+}
 
-    /// Opens a target that exists, as [`Target::create`] does.
-    ///
-    /// # Errors
-    /// The URL leads nowhere.
-    pub fn open(url: &str) -> Result<Self, TargetError> {
-        Self::open_with(url, TargetOptions::default())
+pub(super) fn open_or_create(
+    text: &str,
+    options: TargetOptions,
+    variables: &[(String, String)],
+) -> Result<Target, TargetError> {
+    let shown = shown(text, &secrets(variables));
+    let bad = |reason: String| TargetError::Url { url: shown.clone(), reason };
+    let url = parse(text, &shown).map_err(bad)?;
+    #[cfg(feature = "clouds")]
+    let variables = &super::credentials::resolve(url.scheme(), variables).map_err(bad)?;
+    let secrets = secrets(variables);
+    let of_store = |store, root, directory| Target {
+        store,
+        root,
+        url: shown.as_str().into(),
+        directory,
+        rate: options.bytes_per_second.map(|rate| Arc::new(Rate::new(rate))),
+        bytes_read: Arc::default(),
+        secrets: secrets.clone().into(),
+    };
+    if url.scheme() != "file" {
+        let (store, root) = bucket(&url, variables, &secrets).map_err(bad)?;
+        return Ok(of_store(store, root, None));
     }
-
-    /// Opens a target, as [`Target::create`] does.
-    ///
-    /// # Errors
-    /// The URL leads nowhere, or the directory cannot be created.
-    pub fn open_with(text: &str, options: TargetOptions) -> Result<Self, TargetError> {
-        Self::open_in(text, options, &environment())
+    let directory = url.to_file_path().map_err(|()| bad(NO_PATH.into()))?;
+    if options.create {
+        std::fs::create_dir_all(&directory).map_err(|error| bad(error.to_string()))?;
     }
-
-    /// Opens a target, as [`Target::create`] does, with other variables than those of this process.
-    ///
-    /// # Errors
-    /// The URL leads nowhere, or the directory cannot be created.
-    pub fn open_in(
-        text: &str,
-        options: TargetOptions,
-        variables: &[(String, String)],
-    ) -> Result<Self, TargetError> {
-        let TargetOptions { create, bytes_per_second } = options;
-        let mut target = Self::open_or_create(text, create, variables)?;
-        target.rate = bytes_per_second.map(|rate| Arc::new(Rate::new(rate)));
-        Ok(target)
-    }
-
-    /// Looks at a URL alone: whether there is something, and is seen from here, is not asked.
-    ///
-    /// # Errors
-    /// It can be no target's.
-    pub fn check_url(text: &str) -> Result<(), TargetError> {
-        let shown = shown(text, &secrets(&environment()));
-        let bad = |reason: String| TargetError::Url { url: shown.clone(), reason };
-        let url = parse(text, &shown).map_err(bad)?;
-        if url.scheme() == "file" && url.to_file_path().is_err() {
-            return Err(bad(NO_PATH.into()));
-        }
-        Ok(())
-    }
-
-    fn open_or_create(text: &str, create: bool, variables: &[(String, String)]) -> Result<Self, TargetError> {
-        let shown = shown(text, &secrets(variables));
-        let bad = |reason: String| TargetError::Url { url: shown.clone(), reason };
-        let url = parse(text, &shown).map_err(bad)?;
-        #[cfg(feature = "clouds")]
-        let variables = &super::credentials::resolve(url.scheme(), variables).map_err(bad)?;
-        let secrets = secrets(variables);
-        let of_store = |store, root, directory| Target {
-            store,
-            root,
-            url: shown.as_str().into(),
-            directory,
-            rate: None,
-            bytes_read: Arc::default(),
-            secrets: secrets.clone().into(),
-        };
-        if url.scheme() != "file" {
-            let (store, root) = bucket(&url, variables, &secrets).map_err(bad)?;
-            return Ok(of_store(store, root, None));
-        }
-        let directory = url.to_file_path().map_err(|()| bad(NO_PATH.into()))?;
-        if create {
-            std::fs::create_dir_all(&directory).map_err(|error| bad(error.to_string()))?;
-        }
-        let store = LocalFileSystem::new_with_prefix(&directory)
-            .map_err(|error| bad(reason(&error, &secrets)))?
-            .with_fsync(true);
-        Ok(of_store(Arc::new(store), Path::default(), Some(directory.into())))
-    }
+    let store = LocalFileSystem::new_with_prefix(&directory)
+        .map_err(|error| bad(reason(&error, &secrets)))?
+        .with_fsync(true);
+    Ok(of_store(Arc::new(store), Path::default(), Some(directory.into())))
 }
 
 type Bucket = (Arc<dyn ObjectStore>, Path);

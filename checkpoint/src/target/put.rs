@@ -8,13 +8,14 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
+use object_store::path::Path;
 use object_store::{ObjectStoreExt, PutMode, PutOptions, PutPayload};
 
 use super::error::reason;
+use super::manifests::manifest_path;
 use super::{Target, TargetError};
 use crate::hash::FileHasher;
-use crate::manifest::{Content, FileEntry, FileKind, RunEntry, StateEntry, encode};
-use crate::run::Run;
+use crate::manifest::{Content, FileEntry, FileKind, encode};
 
 /// Files whose lengths are asked for at a time.
 const LOOKS_AT_ONCE: usize = 16;
@@ -29,179 +30,149 @@ const CREATE_TRIES: usize = 3;
 /// Only the second try may begin later than this, because the first may have stalled.
 const CREATE_WITHIN: Duration = Duration::from_secs(30);
 
-impl Target {
-    /// Puts a run, and says whether its bytes were uploaded: they were not there yet.
-    ///
-    /// # Errors
-    /// [`TargetError`]. A part of the file is never seen.
-    pub async fn put_run(&self, run: &Run) -> Result<(RunEntry, bool), TargetError> {
-        let (file, is_new) = self.put(FileKind::Run, &run.bytes).await?;
-        let entry = RunEntry {
-            hash: file.hash,
-            table: run.head.table,
-            rows: run.head.rows,
-            first_key: run.head.first_key,
-            last_key: run.head.last_key,
-            bytes: file.bytes,
-            crc32: file.crc32,
-        };
-        Ok((entry, is_new))
+pub(super) async fn put(
+    target: &Target,
+    kind: FileKind,
+    bytes: &Bytes,
+) -> Result<(FileEntry, bool), TargetError> {
+    let mut hasher = FileHasher::default();
+    hasher.update(bytes);
+    let found = hasher.finish();
+    let file = FileEntry { kind, hash: found.hash, bytes: found.bytes, crc32: found.crc32 };
+    match look_at(target, &file).await {
+        Ok(()) => return Ok((file, false)),
+        // Not there, or what was there is cut: the right bytes take its place.
+        Err(error) if error.is_damage() => {}
+        Err(error) => return Err(error),
     }
-
-    /// Puts a shard's small state, and says whether its bytes were uploaded.
-    ///
-    /// # Errors
-    /// [`TargetError`]. A part of the file is never seen.
-    pub async fn put_state(&self, state: &Bytes) -> Result<(StateEntry, bool), TargetError> {
-        let (file, is_new) = self.put(FileKind::State, state).await?;
-        Ok((StateEntry { hash: file.hash, bytes: file.bytes, crc32: file.crc32 }, is_new))
+    let path = file.path();
+    let put = if bytes.len() > PARTS_FROM_BYTES {
+        put_in_parts(target, &target.path(&path), bytes).await
+    } else {
+        target.may_go(file.bytes).await;
+        target.store.put(&target.path(&path), PutPayload::from_bytes(bytes.clone())).await.map(drop)
+    };
+    // Whatever the error says: when the answer to the last request of an upload is lost, its repetition hears that there is no such upload.
+    if let Err(error) = put
+        && (target.is_directory() || look_at(target, &file).await.is_err())
+    {
+        return Err(target.store_error("write", &path, &error));
     }
+    Ok((file, true))
+}
 
-    async fn put(&self, kind: FileKind, bytes: &Bytes) -> Result<(FileEntry, bool), TargetError> {
-        let mut hasher = FileHasher::default();
-        hasher.update(bytes);
-        let found = hasher.finish();
-        let file = FileEntry { kind, hash: found.hash, bytes: found.bytes, crc32: found.crc32 };
-        match self.look_at(&file).await {
-            Ok(()) => return Ok((file, false)),
-            // Not there, or what was there is cut: the right bytes take its place.
-            Err(error) if error.is_damage() => {}
-            Err(error) => return Err(error),
-        }
-        let path = file.path();
-        let put = if bytes.len() > PARTS_FROM_BYTES {
-            self.put_in_parts(&self.path(&path), bytes).await
-        } else {
-            self.may_go(file.bytes).await;
-            self.store.put(&self.path(&path), PutPayload::from_bytes(bytes.clone())).await.map(drop)
-        };
-        // Whatever the error says: when the answer to the last request of an upload is lost, its repetition hears that there is no such upload.
-        if let Err(error) = put
-            && (self.is_directory() || self.look_at(&file).await.is_err())
-        {
-            return Err(self.store_error("write", &path, &error));
-        }
-        Ok((file, true))
+/// A part is one request: a slow connection repeats it, and not the whole file. The file is there after the last.
+async fn put_in_parts(target: &Target, path: &Path, bytes: &Bytes) -> object_store::Result<()> {
+    let mut upload = target.store.put_multipart(path).await?;
+    let mut put = Ok(());
+    let mut at = 0;
+    while put.is_ok() && at < bytes.len() {
+        let part = bytes.slice(at..bytes.len().min(at + PART_BYTES));
+        at += part.len();
+        target.may_go(part.len() as u64).await;
+        put = upload.put_part(PutPayload::from_bytes(part)).await;
     }
-
-    /// A part is one request: a slow connection repeats it, and not the whole file. The file is there after the last.
-    async fn put_in_parts(&self, path: &object_store::path::Path, bytes: &Bytes) -> object_store::Result<()> {
-        let mut upload = self.store.put_multipart(path).await?;
-        let mut put = Ok(());
-        let mut at = 0;
-        while put.is_ok() && at < bytes.len() {
-            let part = bytes.slice(at..bytes.len().min(at + PART_BYTES));
-            at += part.len();
-            self.may_go(part.len() as u64).await;
-            put = upload.put_part(PutPayload::from_bytes(part)).await;
-        }
-        let put = match put {
-            Ok(()) => upload.complete().await.map(drop),
-            Err(error) => Err(error),
-        };
-        if put.is_err() {
-            // The error is the one of the part. What stays in the store is not seen.
-            let _ = tokio::time::timeout(ABORT_WITHIN, upload.abort()).await;
-        }
-        put
+    let put = match put {
+        Ok(()) => upload.complete().await.map(drop),
+        Err(error) => Err(error),
+    };
+    if put.is_err() {
+        // The error is the one of the part. What stays in the store is not seen.
+        let _ = tokio::time::timeout(ABORT_WITHIN, upload.abort()).await;
     }
+    put
+}
 
-    /// That a file is there, with its length. What is in it is not looked at.
-    async fn look_at(&self, file: &FileEntry) -> Result<(), TargetError> {
-        let path = file.path();
-        let meta = self.store.head(&self.path(&path)).await;
-        let found = meta.map_err(|error| self.error("inspect", &path, &error))?.size;
-        if found != file.bytes {
-            return Err(TargetError::Length {
-                target: self.url.to_string(),
-                path,
-                expected: file.bytes,
-                found,
-            });
-        }
-        Ok(())
+/// That a file is there, with its length. What is in it is not looked at.
+async fn look_at(target: &Target, file: &FileEntry) -> Result<(), TargetError> {
+    let path = file.path();
+    let meta = target.store.head(&target.path(&path)).await;
+    let found = meta.map_err(|error| target.error("inspect", &path, &error))?.size;
+    if found != file.bytes {
+        return Err(TargetError::Length {
+            target: target.url.to_string(),
+            path,
+            expected: file.bytes,
+            found,
+        });
     }
+    Ok(())
+}
 
-    /// That every file of a checkpoint is there, with its length. What is in them is not looked at.
-    ///
-    /// # Errors
-    /// The first that is missing or has another length; or the store fails.
-    pub async fn look_at_all(&self, content: &Content) -> Result<(), TargetError> {
-        self.look_at_files(&content.files()).await
-    }
+pub(super) async fn look_at_files(target: &Target, files: &[FileEntry]) -> Result<(), TargetError> {
+    let look = |file: FileEntry| {
+        let target = target.clone();
+        async move { look_at(&target, &file).await }
+    };
+    stream::iter(files.to_vec()).map(look).buffer_unordered(LOOKS_AT_ONCE).try_collect().await
+}
 
-    pub(super) async fn look_at_files(&self, files: &[FileEntry]) -> Result<(), TargetError> {
-        let look = |file: FileEntry| {
-            let target = self.clone();
-            async move { target.look_at(&file).await }
-        };
-        stream::iter(files.to_vec()).map(look).buffer_unordered(LOOKS_AT_ONCE).try_collect().await
-    }
+/// A manifest as bytes, before anything is asked of the store.
+pub(super) fn encode_manifest(target: &Target, content: &Content) -> Result<Vec<u8>, TargetError> {
+    let path = manifest_path(&content.name);
+    encode(content).map_err(|source| TargetError::Manifest { target: target.url.to_string(), path, source })
+}
 
-    /// A manifest as bytes, before anything is asked of the store.
-    pub(super) fn encode_manifest(&self, content: &Content) -> Result<Vec<u8>, TargetError> {
-        let path = Self::manifest_path(&content.name);
-        let target = || self.url.to_string();
-        encode(content).map_err(|source| TargetError::Manifest { target: target(), path, source })
-    }
-
-    /// Creates the manifest of files that are there.
-    pub(crate) async fn create_manifest(&self, content: &Content, bytes: Vec<u8>) -> Result<(), TargetError> {
-        let (path, bytes, began) = (Self::manifest_path(&content.name), Bytes::from(bytes), Instant::now());
-        let (target, name) = (self.url.to_string(), content.name.clone());
-        let mut tries = 1;
-        loop {
-            let options = PutOptions::from(PutMode::Create);
-            let put = self.store.put_opts(&self.path(&path), bytes.clone().into(), options).await;
-            let Err(error) = put else { return Ok(()) };
-            // It may be this very one that is there.
-            match self.is_there(&path, &bytes).await {
-                Ok(Some(true)) if !self.is_directory() => return Ok(()),
-                Ok(Some(false)) => return Err(TargetError::Exists { target, name }),
-                Ok(None)
-                    if tries < CREATE_TRIES
-                        && (tries == 1 || began.elapsed() < CREATE_WITHIN)
-                        && is_passing(&error) =>
-                {
-                    tries += 1;
-                }
-                Ok(None) => return Err(self.store_error("write", &path, &error)),
-                Ok(Some(true)) | Err(_) => {
-                    let reason = reason(&error, &self.secrets);
-                    return Err(TargetError::Unsure { target, name, reason });
-                }
+/// Creates the manifest of files that are there.
+pub(crate) async fn create_manifest(
+    target: &Target,
+    content: &Content,
+    bytes: Vec<u8>,
+) -> Result<(), TargetError> {
+    let (path, bytes, began) = (manifest_path(&content.name), Bytes::from(bytes), Instant::now());
+    let (url, name) = (target.url.to_string(), content.name.clone());
+    let mut tries = 1;
+    loop {
+        let options = PutOptions::from(PutMode::Create);
+        let put = target.store.put_opts(&target.path(&path), bytes.clone().into(), options).await;
+        let Err(error) = put else { return Ok(()) };
+        // It may be this very one that is there.
+        match is_there(target, &path, &bytes).await {
+            Ok(Some(true)) if !target.is_directory() => return Ok(()),
+            Ok(Some(false)) => return Err(TargetError::Exists { target: url, name }),
+            Ok(None)
+                if tries < CREATE_TRIES
+                    && (tries == 1 || began.elapsed() < CREATE_WITHIN)
+                    && is_passing(&error) =>
+            {
+                tries += 1;
+            }
+            Ok(None) => return Err(target.store_error("write", &path, &error)),
+            Ok(Some(true)) | Err(_) => {
+                let reason = reason(&error, &target.secrets);
+                return Err(TargetError::Unsure { target: url, name, reason });
             }
         }
     }
+}
 
-    /// Whether a file has these bytes; `None`: there is none.
-    async fn is_there(&self, path: &str, bytes: &Bytes) -> object_store::Result<Option<bool>> {
-        match self.store.get(&self.path(path)).await {
-            Ok(found) if found.meta.size != bytes.len() as u64 => Ok(Some(false)),
-            Ok(found) => Ok(Some(found.bytes().await? == *bytes)),
-            Err(object_store::Error::NotFound { .. }) => Ok(None),
-            Err(error) => Err(error),
-        }
+/// Whether a file has these bytes; `None`: there is none.
+async fn is_there(target: &Target, path: &str, bytes: &Bytes) -> object_store::Result<Option<bool>> {
+    match target.store.get(&target.path(path)).await {
+        Ok(found) if found.meta.size != bytes.len() as u64 => Ok(Some(false)),
+        Ok(found) => Ok(Some(found.bytes().await? == *bytes)),
+        Err(object_store::Error::NotFound { .. }) => Ok(None),
+        Err(error) => Err(error),
     }
+}
 
-    /// That the store creates a file once, seen by one that is there.
-    pub(super) async fn creates_once(&self, path: &str, text: &str) -> Result<(), TargetError> {
-        if self.is_directory() {
-            return Ok(());
+/// That the store creates a file once, seen by one that is there.
+pub(super) async fn creates_once(target: &Target, path: &str, text: &str) -> Result<(), TargetError> {
+    if target.is_directory() {
+        return Ok(());
+    }
+    let place = target.path(path);
+    let is_created = || async {
+        let options = PutOptions::from(PutMode::Create);
+        match target.store.put_opts(&place, text.to_owned().into(), options).await {
+            Err(object_store::Error::AlreadyExists { .. }) => Ok(false),
+            created => created.map(|_| true),
         }
-        let place = self.path(path);
-        let is_created = || async {
-            let options = PutOptions::from(PutMode::Create);
-            match self.store.put_opts(&place, text.to_owned().into(), options).await {
-                Err(object_store::Error::AlreadyExists { .. }) => Ok(false),
-                created => created.map(|_| true),
-            }
-        };
-        match self.repeated(is_created).await {
-            Ok(false) => Ok(()),
-            Ok(true) => Err(TargetError::Unconditional { target: self.url.to_string() }),
-            Err(error) => Err(self.store_error("write", path, &error)),
-        }
+    };
+    match target.repeated(is_created).await {
+        Ok(false) => Ok(()),
+        Ok(true) => Err(TargetError::Unconditional { target: target.url.to_string() }),
+        Err(error) => Err(target.store_error("write", path, &error)),
     }
 }
 

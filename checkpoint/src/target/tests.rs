@@ -1,8 +1,8 @@
 //! Targets: what is put is there, once; what is not whole is no checkpoint; secrets stay secret.
 
-use bytes::Bytes;
 use tempfile::TempDir;
 
+use super::put::{create_manifest, encode_manifest};
 use super::redact::hide;
 use super::*;
 use crate::manifest::{Content, ShardEntry};
@@ -57,12 +57,12 @@ async fn a_checkpoint_is_there_once_its_manifest_is() {
 async fn what_is_there_and_could_not_be_synced_is_not_taken_for_put() {
     let (_home, target) = target();
     let content = content(&target, "one").await;
-    let bytes = target.encode_manifest(&content).expect("encoded");
+    let bytes = encode_manifest(&target, &content).expect("encoded");
     let unsynced = Dying::without_syncs(&target);
     let error = unsynced.put_run(&run(0..20)).await.expect_err("it may go");
     assert!(error.to_string().contains("cannot be synced"), "{error}");
     assert!(!target.put_run(&run(0..20)).await.expect("put").1, "it is there");
-    let error = unsynced.create_manifest(&content, bytes).await.expect_err("it may go");
+    let error = create_manifest(&unsynced, &content, bytes).await.expect_err("it may go");
     assert!(matches!(&error, TargetError::Unsure { .. }), "{error}");
     assert!(target.has(&content.name).await.expect("asked"), "it is there");
 }

@@ -11,7 +11,6 @@ use super::marks::StoreTime;
 use super::{Target, TargetError};
 use crate::hash::FileHash;
 use crate::manifest::FileKind;
-use crate::name::CheckpointName;
 
 /// A file that nobody needs.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -31,27 +30,22 @@ fn file_of(meta: &ObjectMeta) -> Option<(FileKind, FileHash)> {
     Some((kind, hash.parse().ok()?))
 }
 
-impl Target {
+impl Unneeded {
     /// The files that are not among those needed and were put at least `grace` ago.
-    pub(crate) fn unneeded(
-        &self,
+    pub(crate) fn list(
+        target: &Target,
         needed: BTreeSet<(FileKind, FileHash)>,
         now: StoreTime,
         grace: Duration,
     ) -> BoxStream<'static, Result<Unneeded, TargetError>> {
-        let target = self.clone();
-        let files = self.store.list(Some(&self.path("files")));
+        let files = target.store.list(Some(&target.path("files")));
         let files = files.try_filter_map(move |meta| {
             let is_unneeded = file_of(&meta)
                 .is_some_and(|file| !needed.contains(&file) && now.age_at_first(&meta) >= grace);
             let path = format!("files/{}", meta.location.filename().unwrap_or_default());
             future::ok(is_unneeded.then_some(Unneeded { path, bytes: meta.size }))
         });
+        let target = target.clone();
         files.map_err(move |error| target.list_error("files", &error)).boxed()
-    }
-
-    /// Removes a checkpoint: its manifest, and no file.
-    pub(crate) async fn remove_manifest(&self, name: &CheckpointName) -> Result<(), TargetError> {
-        self.remove(&Self::manifest_path(name)).await
     }
 }

@@ -10,13 +10,16 @@
 
 use std::time::{Duration, Instant};
 
+use super::directory::sync_folder;
+use super::manifests::{manifest_path, remove_manifest};
 use super::marks::{Mark, MarkKind};
-use super::{Target, TargetError};
+use super::put::{create_manifest, encode_manifest, look_at_files};
+use super::{KeptWriting, Target, TargetError};
 use crate::manifest::{Content, FileEntry};
 use crate::name::CheckpointName;
 
 /// For a prune to end that is under way.
-const PRUNE_WAIT_MAX: Duration = Duration::from_secs(120);
+pub(super) const PRUNE_WAIT_MAX: Duration = Duration::from_secs(120);
 /// Between two looks at it.
 const PRUNE_LOOK_EVERY: Duration = Duration::from_millis(200);
 /// Files that are looked at before the mark's age is.
@@ -35,27 +38,19 @@ pub struct Writing {
     mark: Mark,
 }
 
-impl Target {
-    /// Begins a checkpoint. Waits until files are no longer being pruned.
-    ///
-    /// # Errors
-    /// There is one of this name already; files are being pruned for too long; or the store fails.
-    pub async fn begin(&self, name: &CheckpointName) -> Result<Writing, TargetError> {
-        self.begin_within(name, PRUNE_WAIT_MAX).await
-    }
-
+impl Writing {
     pub(crate) async fn begin_within(
-        &self,
+        target: &Target,
         name: &CheckpointName,
         wait_max: Duration,
     ) -> Result<Writing, TargetError> {
-        if self.has(name).await? {
-            return Err(TargetError::Exists { target: self.url.to_string(), name: name.clone() });
+        if target.has(name).await? {
+            return Err(TargetError::Exists { target: target.url.to_string(), name: name.clone() });
         }
-        let mark = self.put_mark(MarkKind::Writing, name.as_str()).await?;
-        let mut writing = Writing { target: self.clone(), name: name.clone(), mark };
+        let mark = Mark::put(target, MarkKind::Writing, name.as_str()).await?;
+        let mut writing = Writing { target: target.clone(), name: name.clone(), mark };
         let begun = async {
-            self.keeps_what_is_there(&writing.mark).await?;
+            writing.mark.keeps_what_is_there(target).await?;
             writing.wait_for_prunes(wait_max).await
         };
         match begun.await {
@@ -68,17 +63,6 @@ impl Target {
         }
     }
 
-    /// Makes a checkpoint of files that were put without [`Target::begin`]. It is whole or it is none, but a prune at the same time may
-    /// have taken old files that it builds upon: it fails then.
-    ///
-    /// # Errors
-    /// As [`Writing::finish`], and as [`Target::begin`].
-    pub async fn finish(&self, content: &Content) -> Result<(), TargetError> {
-        self.begin(&content.name).await?.finish(content).await
-    }
-}
-
-impl Writing {
     /// Where it goes.
     #[must_use]
     pub fn target(&self) -> &Target {
@@ -96,7 +80,13 @@ impl Writing {
     /// # Errors
     /// The store fails. The mark is as old as it was.
     pub async fn renew(&mut self) -> Result<(), TargetError> {
-        self.target.renew_mark(&mut self.mark).await.map(drop)
+        self.mark.renew(&self.target).await.map(drop)
+    }
+
+    /// Has the mark kept young by a task, until it is finished or dropped.
+    #[must_use]
+    pub fn keep_young(self) -> KeptWriting {
+        KeptWriting::new(self)
     }
 
     /// The end of [`Writing::finish`] alone.
@@ -108,15 +98,15 @@ impl Writing {
     /// As if this process had been paused.
     #[cfg(test)]
     pub(crate) fn make_old(&mut self, age: Duration) {
-        self.target.make_old(&mut self.mark, age);
+        self.mark.make_old(&self.target, age);
     }
 
     /// With a young mark: until nobody prunes who may not have seen it.
     async fn wait_for_prunes(&mut self, wait_max: Duration) -> Result<(), TargetError> {
         let began = Instant::now();
         loop {
-            let now = self.target.store_time(&self.mark).await?;
-            let (young, _) = self.target.marks(MarkKind::Pruning, now).await?;
+            let now = self.mark.store_time(&self.target).await?;
+            let (young, _) = MarkKind::Pruning.marks(&self.target, now).await?;
             let Some(path) = young.into_iter().next() else { return Ok(()) };
             let waited = began.elapsed();
             if waited >= wait_max {
@@ -124,7 +114,7 @@ impl Writing {
                 return Err(TargetError::Pruning { target, path, seconds: waited.as_secs() });
             }
             tokio::time::sleep(PRUNE_LOOK_EVERY.min(wait_max)).await;
-            if !self.target.keep_young(&mut self.mark).await? {
+            if !self.mark.keep_young(&self.target).await? {
                 self.renew().await?;
             }
         }
@@ -144,7 +134,7 @@ impl Writing {
         {
             return created;
         }
-        let mark = self.target.remove_mark(self.mark).await;
+        let mark = self.mark.remove(&self.target).await;
         if let Err(error) = mark {
             // The checkpoint is what it is. The mark holds prunes up until it is stale.
             tracing::warn!(
@@ -157,16 +147,16 @@ impl Writing {
 
     async fn create(&mut self, content: &Content) -> Result<(), TargetError> {
         if content.name != self.name {
-            let path = Target::manifest_path(&self.name);
+            let path = manifest_path(&self.name);
             let what = format!("it would be the manifest of {}", content.name);
             return Err(TargetError::Contradiction { target: self.target.url.to_string(), path, what });
         }
-        let bytes = self.target.encode_manifest(content)?;
+        let bytes = encode_manifest(&self.target, content)?;
         let files = content.files();
         while !self.look_at(&files).await? {}
         // Some were found there, perhaps when whoever had put them had not synced the folder yet, or could not.
-        self.target.sync_folder("files").await?;
-        self.target.create_manifest(content, bytes).await?;
+        sync_folder(&self.target, "files").await?;
+        create_manifest(&self.target, content, bytes).await?;
         self.look_back(&files).await
     }
 
@@ -175,8 +165,8 @@ impl Writing {
         self.renew().await?;
         self.wait_for_prunes(PRUNE_WAIT_MAX).await?;
         for some in files.chunks(LOOKS_BETWEEN_RENEWALS) {
-            self.target.look_at_files(some).await?;
-            if !self.target.keep_young(&mut self.mark).await? {
+            look_at_files(&self.target, some).await?;
+            if !self.mark.keep_young(&self.target).await? {
                 return Ok(false);
             }
         }
@@ -195,7 +185,7 @@ impl Writing {
         };
         match looked.await {
             Err(error @ (TargetError::Missing { .. } | TargetError::Length { .. })) => {
-                self.target.remove_manifest(&self.name).await?;
+                remove_manifest(&self.target, &self.name).await?;
                 Err(error)
             }
             looked => looked,
@@ -207,6 +197,6 @@ impl Writing {
     /// # Errors
     /// [`TargetError`]: the mark stays until it is stale.
     pub async fn abandon(self) -> Result<(), TargetError> {
-        self.target.remove_mark(self.mark).await
+        self.mark.remove(&self.target).await
     }
 }

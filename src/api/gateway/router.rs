@@ -4,6 +4,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use derive_new::new;
 use evershard_proto::namespace::Scope;
 use evershard_proto::v1::{ErrorKind, GetRoutingRequest, Routing, ShardDescription};
 use parking_lot::Mutex;
@@ -23,19 +24,17 @@ use crate::node::routing::routing_table;
 const RETRY_FOR: Duration = Duration::from_secs(15);
 const PAUSE: Duration = Duration::from_millis(25);
 
+#[derive(new)]
 pub(super) struct Router {
     view: Arc<MetaView>,
     peers: Arc<PeerClients>,
     liveness: Arc<Liveness>,
     /// By group, the address that answered last.
+    #[new(default)]
     leaders: Mutex<HashMap<u64, String>>,
 }
 
 impl Router {
-    pub(super) fn new(view: Arc<MetaView>, peers: Arc<PeerClients>, liveness: Arc<Liveness>) -> Self {
-        Router { view, peers, liveness, leaders: Mutex::default() }
-    }
-
     /// Repeats an idempotent call, given an address, until the group's leader answers it.
     pub(super) async fn call<T, F>(&self, group: u64, call: impl Fn(String) -> F) -> Result<T, RequestError>
     where
@@ -52,11 +51,11 @@ impl Router {
         };
         let is_over = || self.is_split(group) || Instant::now() >= deadline;
         match call_leader(group, PAUSE, || guesses.next(), attempt, is_over).await {
-            Err(error) if error.is_transient() && self.is_split(group) => {
+            Err(error) if error.kind().is_transient() && self.is_split(group) => {
                 let what = format!("group {group} was split: retry");
                 Err(RequestError::new(ErrorKind::Unavailable, what).in_group(group).retry_soon())
             }
-            Err(error) if error.is_transient() => Err(self.explain(group, error)),
+            Err(error) if error.kind().is_transient() => Err(self.explain(group, error)),
             result => result,
         }
     }

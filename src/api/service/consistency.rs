@@ -14,12 +14,15 @@
 //!
 //! Not here: how freshness is known (`crate::node::group::read_index`).
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use derive_new::new;
 use evershard_proto::v1::{Consistency, ErrorKind, PullRequest};
 
 use super::RequestError;
-use super::parameter::ParameterDoor;
+use crate::api::access::{KnownCluster, Tenant};
+use crate::node::group::Freshness;
 use crate::node::replica::ShardReplica;
 
 /// A replica that is not fresh enough has this long to become it; then the client asks another one.
@@ -66,16 +69,24 @@ fn too_stale(group: u64, what: String) -> RequestError {
     RequestError::new(ErrorKind::TooStale, format!("group {group}: {what}")).in_group(group)
 }
 
-impl ParameterDoor {
+/// The checks around every pull, scan and search.
+#[derive(Clone, new)]
+pub(crate) struct ReadConsistency {
+    freshness: Arc<Freshness>,
+    known: KnownCluster,
+}
+
+impl ReadConsistency {
     /// Waits until the replica may read, for a moment at the most.
     pub(super) async fn before_read(
         &self,
+        tenant: &Tenant,
         replica: &ShardReplica,
         table: u32,
         terms: &ReadTerms,
     ) -> Result<(), RequestError> {
         let group = replica.listed.group;
-        self.tenant.check_table(table)?;
+        tenant.check_table(table)?;
         replica.expect_unsealed()?;
         if matches!(terms.consistency, Consistency::Any | Consistency::Bounded)
             && replica.reader.schema(table).is_none()

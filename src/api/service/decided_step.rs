@@ -14,8 +14,10 @@ use evershard_proto::v1::{
     ErrorKind, PrepareStep, PreparedEntry, PreparedPart, ShardSum, StepDecision, StepPublication,
 };
 
+use super::RequestError;
+use super::step::StepHandler;
 use super::summed::{LOOK_EVERY, PARTS_AT_ONCE, Summed, attempt, propose_all};
-use super::{ParameterDoor, RequestError};
+use super::write_access::leading;
 use crate::meta::decisions::sum_for;
 use crate::model::{KeyRange, StepAttempt};
 use crate::node::replica::ShardReplica;
@@ -35,16 +37,16 @@ fn has_applied(replica: &ShardReplica, job: u64, step: u64) -> bool {
 /// One shard that this node leads.
 #[derive(new)]
 pub(super) struct DecidedSteps<'a> {
-    door: &'a ParameterDoor,
+    handler: &'a StepHandler,
     group: u64,
 }
 
 impl DecidedSteps<'_> {
     /// Fails unless the step could be prepared.
     pub(super) fn check(&self, proposal: &StepPublication) -> Result<(), RequestError> {
-        let (replica, term) = self.door.leading(self.group)?;
+        let (replica, term) = leading(&self.handler.replicas, self.group)?;
         if replica.steps.has_all(term, proposal) || has_applied(&replica, proposal.job, proposal.step) {
-            return self.door.push_gate.check(self.group);
+            return self.handler.writes.push_gate.check(self.group);
         }
         Err(lacks_parts(self.group))
     }
@@ -59,7 +61,7 @@ impl DecidedSteps<'_> {
         };
         let (job, step, until) = (proposal.job, proposal.step, Instant::now() + WAIT_MAX);
         while Instant::now() < until {
-            let (replica, term) = self.door.leading(self.group)?;
+            let (replica, term) = leading(&self.handler.replicas, self.group)?;
             let mut changes = replica.steps.watch();
             let is_busy = replica.steps.is_given_away(term, job, step);
             let prepared = replica.steps.prepared(term, job, StepAttempt { ballot: request.ballot, step });
@@ -69,15 +71,15 @@ impl DecidedSteps<'_> {
                 return Ok(Some((replica.reader.applied(), sum)));
             }
             if !is_busy {
-                self.door.push_gate.check(self.group)?;
+                self.handler.writes.push_gate.check(self.group)?;
                 if let Some(why) = replica.steps.failure(term, job, step) {
                     return Err(RequestError::new(ErrorKind::Internal, why).in_group(self.group));
                 }
                 let parts =
                     replica.steps.take_parts(term, proposal).ok_or_else(|| lacks_parts(self.group))?;
-                let preparing = prepare_parts(self.door.clone(), replica, term, request.clone(), parts);
+                let preparing = prepare_parts(self.handler.clone(), replica, term, request.clone(), parts);
                 // The work outlives this call.
-                self.door.tasks.spawn(preparing);
+                self.handler.tasks.spawn(preparing);
             }
             let _ = tokio::time::timeout(LOOK_EVERY, changes.changed()).await;
         }
@@ -86,10 +88,10 @@ impl DecidedSteps<'_> {
 
     /// Applies a decided step. Returns a log index that includes it.
     pub(super) async fn commit(&self, decision: &StepDecision) -> Result<Option<u64>, RequestError> {
-        let (replica, term) = self.door.leading(self.group)?;
+        let (replica, term) = leading(&self.handler.replicas, self.group)?;
         let committing = async {
             while !has_applied(&replica, decision.job, decision.step) {
-                self.door.push_gate.check(self.group)?;
+                self.handler.writes.push_gate.check(self.group)?;
                 let entries = replica.confirm_refusal(term, self.next_entries(&replica, decision)).await?;
                 propose_all(&replica, entries).await?;
             }
@@ -130,7 +132,7 @@ impl DecidedSteps<'_> {
             let next = (first..parts as u32).take(PARTS_AT_ONCE as usize);
             return Ok(next.map(|part| ShardCommand::Prepared(entry(part)).encode()).collect());
         }
-        if self.door.recovery.get() == 0 {
+        if self.handler.recovery.get() == 0 {
             return Err(internal(format!(
                 "step {step} of job {job} is decided, but this replica does not have its summed gradients"
             )));
@@ -147,7 +149,7 @@ impl DecidedSteps<'_> {
 }
 
 async fn prepare_parts(
-    door: ParameterDoor,
+    handler: StepHandler,
     replica: Arc<ShardReplica>,
     term: u64,
     request: PrepareStep,
@@ -156,7 +158,7 @@ async fn prepare_parts(
     let (proposal, ballot) = (request.proposal.unwrap_or_default(), request.ballot);
     let (job, step) = (proposal.job, proposal.step);
     let preparing = async {
-        let summed = Summed::of(&door.read_pool, &replica, &proposal, parts).await?;
+        let summed = Summed::of(&handler.read_pool, &replica, &proposal, parts).await?;
         // Only after an unsafe recovery of the meta group is a step prepared that is partly applied.
         let begun = replica.machine.step_progress(job).and_then(|known| known.begun(step));
         let whole = summed.whole(request.inline_bytes as usize).filter(|_| begun.is_none());
@@ -173,7 +175,7 @@ async fn prepare_parts(
         summed.note_offences();
         Ok(whole)
     };
-    if let Some(whole) = attempt(&door.stop, &replica, term, &proposal, preparing).await {
+    if let Some(whole) = attempt(&handler.stop, &replica, term, &proposal, preparing).await {
         replica.steps.set_prepared(term, job, StepAttempt { ballot, step }, whole);
     }
 }

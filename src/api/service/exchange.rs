@@ -12,40 +12,56 @@
 use std::sync::Arc;
 use std::task::Poll;
 
+use derive_new::new;
 use evershard_proto::limits::PULL_REPLY_BYTES_MAX;
 use evershard_proto::stream::BATCH_BYTES;
 use evershard_proto::v1::exchange_reply::Reply;
 use evershard_proto::v1::exchange_request::Request;
-use evershard_proto::v1::{ErrorKind, ExchangeReply, ExchangeRequest, FinishStepReply, PullRequest};
+use evershard_proto::v1::{ErrorKind, ExchangeReply, ExchangeRequest};
 use prost::Message;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+use tokio::sync::{Semaphore, mpsc};
 use tokio::task::JoinSet;
 use tokio_stream::{Stream, StreamExt};
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
 use tonic::Status;
 
-use super::RequestError;
+use super::client_budget::permits;
 use super::parameter::ParameterDoor;
 use super::replies::{Held, Permits, Replies, replies};
+use super::step::StepHandler;
+use super::{RequestError, scan};
 use crate::api::access::Turn;
 use crate::control::job::StepDriver;
+use crate::node::peer::RecoveryEpoch;
 use crate::telemetry::metric_definitions as metric;
 
 /// Larger pulls of one stream are read in parallel.
 const SMALL_PULL_BYTES: usize = 16 << 10;
 
-/// Serves one stream until the client or the node ends it. Without `steps`, workers end their BSP steps themselves.
+/// What all streams of a node share.
+#[derive(new)]
+pub(super) struct Streams {
+    steps: StepHandler,
+    driver: Arc<StepDriver>,
+    recovery: RecoveryEpoch,
+    tasks: TaskTracker,
+    stop: CancellationToken,
+}
+
+/// Serves one stream until the client or the node ends it.
 pub(super) fn serve(
+    streams: Arc<Streams>,
     door: ParameterDoor,
-    steps: Option<Arc<StepDriver>>,
     mut requests: impl Stream<Item = Result<ExchangeRequest, Status>> + Send + Unpin + 'static,
 ) -> Replies {
     let (sender, receiver, watch) = replies();
-    let tasks = door.tasks.clone();
+    let tasks = streams.tasks.clone();
     let door = Arc::new(door);
     tasks.spawn(async move {
-        let stuck = watch.stuck(door.bounds.reply_patience);
+        let stuck = watch.stuck(door.budget.bounds.reply_patience);
         let mut stuck = std::pin::pin!(stuck);
-        let budget = Arc::new(Semaphore::new(door.bounds.stream_bytes));
+        let budget = Arc::new(Semaphore::new(door.budget.bounds.stream_bytes));
         let mut answers = JoinSet::new();
         let mut begun_bytes = 0;
         loop {
@@ -59,7 +75,7 @@ pub(super) fn serve(
             let next = async {
                 match requests.try_next().await {
                     Ok(Some(request)) => {
-                        return door.admit(&request, &budget).await.map(|permits| (request, permits));
+                        return admit(&door, &request, &budget).await.map(|permits| (request, permits));
                     }
                     Ok(None) => {}
                     Err(status) => {
@@ -74,7 +90,7 @@ pub(super) fn serve(
             };
             let next = tokio::select! {
                 biased;
-                () = door.stop.cancelled() => break,
+                () = streams.stop.cancelled() => break,
                 () = sender.closed() => break,
                 () = &mut stuck => {
                     metrics::counter!(metric::STREAMS_CUT_TOTAL).increment(1);
@@ -89,7 +105,7 @@ pub(super) fn serve(
             let door = door.clone();
             let id = request.id;
             // An answer in time is worth nothing when the client is of another history.
-            if let Err(error) = door.recovery.expect(request.recovery_epoch) {
+            if let Err(error) = streams.recovery.expect(request.recovery_epoch) {
                 answers.spawn(async move { send(&replies, id, Err(error), permits).await });
                 continue;
             }
@@ -128,38 +144,40 @@ pub(super) fn serve(
                     });
                 }
                 Some(Request::Contribute(part)) => {
-                    let taken = door.contribute(&part).await.map(Reply::Contribute);
+                    let taken = streams.steps.contribute(&door.tenant, &part).await.map(Reply::Contribute);
                     drop(part);
                     run_or_spawn(&mut answers, async move { send(&replies, id, taken, permits).await }).await;
                 }
                 Some(Request::Step(step)) => {
+                    let streams = Arc::clone(&streams);
                     answers.spawn(async move {
-                        send(&replies, id, door.step(step).await.map(Reply::Step), permits).await;
+                        let reply = streams.steps.step(&door.tenant, step).await;
+                        send(&replies, id, reply.map(Reply::Step), permits).await;
                     });
                 }
                 Some(Request::FinishStep(finish)) => {
                     // It waits for other workers, whose parts may need the node's room.
                     drop(permits.1.split(permits.1.num_permits()));
-                    let steps = steps.clone();
+                    let driver = Arc::clone(&streams.driver);
                     answers.spawn(async move {
                         let owned = door
                             .tenant
                             .check_worker(finish.arrival.as_ref().and_then(|arrival| arrival.worker));
-                        let reply = match steps.filter(|_| owned.is_ok()) {
-                            Some(steps) => steps.finish(finish).await,
-                            None => owned.map(|()| FinishStepReply::default()),
+                        let reply = match owned {
+                            Ok(()) => driver.finish(finish).await,
+                            Err(error) => Err(error),
                         };
                         send(&replies, id, reply.map(Reply::FinishStep), permits).await;
                     });
                 }
                 Some(Request::Scan(scan)) => {
                     answers.spawn(async move {
-                        send(&replies, id, door.scan(scan).await.map(Reply::Scan), permits).await;
+                        send(&replies, id, scan::scan(&door, scan).await.map(Reply::Scan), permits).await;
                     });
                 }
                 Some(Request::Size(size)) => {
                     answers.spawn(async move {
-                        send(&replies, id, door.size(size).await.map(Reply::Size), permits).await;
+                        send(&replies, id, scan::size(&door, size).await.map(Reply::Size), permits).await;
                     });
                 }
                 None => {
@@ -174,59 +192,30 @@ pub(super) fn serve(
     receiver
 }
 
-impl ParameterDoor {
-    /// Waits until the stream and the node have room for a request and its reply; `None` when the node is shutting down.
-    async fn admit(&self, request: &ExchangeRequest, stream: &Arc<Semaphore>) -> Option<Permits> {
-        let reply_bytes = match &request.request {
-            Some(Request::Pull(pull)) => self.reply_bytes(pull),
-            Some(Request::PushPull(both)) => both.pull.as_ref().map_or(0, |pull| self.reply_bytes(pull)),
-            Some(Request::Scan(_)) => PULL_REPLY_BYTES_MAX,
-            Some(
-                Request::Push(_)
-                | Request::Contribute(_)
-                | Request::Step(_)
-                | Request::FinishStep(_)
-                | Request::Size(_),
-            )
-            | None => 0,
-        };
-        let cost = request.encoded_len() + reply_bytes;
-        let turn = match request.request {
-            // These wait for other workers.
-            Some(Request::Step(_) | Request::FinishStep(_)) => Turn::default(),
-            _ => self.tenant.turn(cost).await,
-        };
-        let ours =
-            Arc::clone(stream).acquire_many_owned(permits(cost, self.bounds.stream_bytes)).await.ok()?;
-        Some((ours, self.admit_to_node(cost).await?, turn))
-    }
-
-    /// Waits until the node has room for `cost` bytes; `None` when it is shutting down.
-    pub(super) async fn admit_to_node(&self, cost: usize) -> Option<OwnedSemaphorePermit> {
-        // In the order of asking: a large request is not passed by small ones for ever.
-        let admitted =
-            Arc::clone(&self.node_budget).acquire_many_owned(permits(cost, self.bounds.node_bytes));
-        tokio::select! {
-            () = self.stop.cancelled() => None,
-            admitted = admitted => admitted.ok(),
-        }
-    }
-
-    /// About how long a pull's reply is.
-    pub(super) fn reply_bytes(&self, pull: &PullRequest) -> usize {
-        let row_bytes =
-            self.replicas.shard(pull.group).ok().and_then(|replica| {
-                replica.reader.schema(pull.table).map(|schema| schema.dim() as usize * 4)
-            });
-        (pull.keys.len() / 8).saturating_mul(row_bytes.unwrap_or(0)).min(PULL_REPLY_BYTES_MAX)
-    }
-}
-
-/// What a request of `cost` bytes takes of a bound: at least 1 KiB, so that empty ones are bounded too; one that is larger
-/// than the bound goes alone.
-pub(super) fn permits(cost: usize, bound: usize) -> u32 {
-    // Fits: bounds are at most what a semaphore can count.
-    cost.max(1024).min(bound) as u32
+/// Waits until the stream and the node have room for a request and its reply; `None` when the node is shutting down.
+async fn admit(door: &ParameterDoor, request: &ExchangeRequest, stream: &Arc<Semaphore>) -> Option<Permits> {
+    let reply_bytes = match &request.request {
+        Some(Request::Pull(pull)) => door.reply_bytes(pull),
+        Some(Request::PushPull(both)) => both.pull.as_ref().map_or(0, |pull| door.reply_bytes(pull)),
+        Some(Request::Scan(_)) => PULL_REPLY_BYTES_MAX,
+        Some(
+            Request::Push(_)
+            | Request::Contribute(_)
+            | Request::Step(_)
+            | Request::FinishStep(_)
+            | Request::Size(_),
+        )
+        | None => 0,
+    };
+    let cost = request.encoded_len() + reply_bytes;
+    let turn = match request.request {
+        // These wait for other workers.
+        Some(Request::Step(_) | Request::FinishStep(_)) => Turn::default(),
+        _ => door.tenant.turn(cost).await,
+    };
+    let ours =
+        Arc::clone(stream).acquire_many_owned(permits(cost, door.budget.bounds.stream_bytes)).await.ok()?;
+    Some((ours, door.budget.admit_to_node(cost).await?, turn))
 }
 
 /// Small pulls and contributions rarely wait, and a task of their own would cost more than they do.

@@ -4,6 +4,7 @@
 
 mod admin;
 mod checkpoint;
+mod client_budget;
 mod cluster;
 mod consistency;
 mod decided_step;
@@ -34,6 +35,9 @@ mod summed;
 mod write_access;
 
 use crate::error::RequestError;
-use parameter::{ClientBounds, ParameterDoor};
-use read_pool::{ReadPool, ReadPoolError};
-pub(super) use routes::routes;
+pub(crate) use client_budget::{ClientBounds, ClientBudget};
+pub(crate) use consistency::ReadConsistency;
+pub(crate) use parameter::ParameterDoor;
+pub(crate) use read_pool::{ReadPool, ReadPoolError};
+pub(crate) use routes::routes;
+pub(crate) use write_access::WriteAccess;

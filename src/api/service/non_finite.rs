@@ -15,9 +15,8 @@ use evershard_proto::v1::{
 };
 
 use super::RequestError;
-use super::parameter::ParameterDoor;
 use crate::model::{Action, BadRows, BadValue, Offence, OffenceCounts, Source};
-use crate::node::replica::ShardReplica;
+use crate::node::replica::{Replicas, ShardReplica};
 use crate::shard::apply::{PushRefusal, StepOffence};
 use crate::shard::{OffenceLedger, Side};
 
@@ -62,29 +61,27 @@ pub(super) fn note_step(
     }
 }
 
-impl ParameterDoor {
-    /// Counts what a client found itself.
-    pub(super) fn report_non_finite(
-        &self,
-        report: &NonFiniteReport,
-    ) -> Result<NonFiniteReportReply, RequestError> {
-        let group = report.group;
-        let replica = self.replicas.shard(group)?;
-        let invalid = |what: String| RequestError::new(ErrorKind::Invalid, what).in_group(group);
-        if report.rows.len() > NON_FINITE_REPORT_ROWS_MAX {
-            return Err(invalid(format!("a report has at most {NON_FINITE_REPORT_ROWS_MAX} entries")));
-        }
-        // A table without a schema was dropped meanwhile, or is not here yet.
-        let known = report.rows.iter().filter_map(|told| Some((told, replica.reader.schema(told.table)?)));
-        let told = known.map(|(told, schema)| checked_rows(told, schema.dim()));
-        let told = told.collect::<Result<Vec<_>, _>>().map_err(invalid)?;
-        let source = source_of(report.session, report.worker.as_ref());
-        let time_ms = now_ms();
-        for (table, action, rows) in told {
-            replica.machine.offences().note(Side::Heard, table, Offence { source, action, rows, time_ms });
-        }
-        Ok(NonFiniteReportReply {})
+/// Counts what a client found itself.
+pub(super) fn note_report(
+    replicas: &Replicas,
+    report: &NonFiniteReport,
+) -> Result<NonFiniteReportReply, RequestError> {
+    let group = report.group;
+    let replica = replicas.shard(group)?;
+    let invalid = |what: String| RequestError::new(ErrorKind::Invalid, what).in_group(group);
+    if report.rows.len() > NON_FINITE_REPORT_ROWS_MAX {
+        return Err(invalid(format!("a report has at most {NON_FINITE_REPORT_ROWS_MAX} entries")));
     }
+    // A table without a schema was dropped meanwhile, or is not here yet.
+    let known = report.rows.iter().filter_map(|told| Some((told, replica.reader.schema(told.table)?)));
+    let told = known.map(|(told, schema)| checked_rows(told, schema.dim()));
+    let told = told.collect::<Result<Vec<_>, _>>().map_err(invalid)?;
+    let source = source_of(report.session, report.worker.as_ref());
+    let time_ms = now_ms();
+    for (table, action, rows) in told {
+        replica.machine.offences().note(Side::Heard, table, Offence { source, action, rows, time_ms });
+    }
+    Ok(NonFiniteReportReply {})
 }
 
 /// An entry of a report: its table, what was done, and to what.

@@ -15,6 +15,8 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use derive_new::new;
+use evershard_proto::limits::PULL_REPLY_BYTES_MAX;
 use evershard_proto::push_body::{
     CLUSTER_VERSION_IDS, PUSH_VERSION_IDS, PUSH_VERSION_REPLACE, PushBody, PushBodyError,
     checksum_with_header,
@@ -27,76 +29,44 @@ use evershard_proto::v1::{
 };
 use evershard_raft::Answer;
 use prost::Message;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::cold_reads;
 use super::consistency::ReadTerms;
-use super::non_finite::{note_refusal, source_of};
+use super::non_finite::{self, note_refusal, source_of};
 use super::pull_reply::{read_error, read_resident};
 use super::replies::Replies;
-use super::{ReadPool, ReadPoolError, RequestError, exchange, write_access};
-use crate::api::access::{Audit, KnownCluster, Tenant, Turn};
+use super::write_access::{self, leading};
+use super::{ClientBudget, ReadConsistency, ReadPool, ReadPoolError, RequestError, WriteAccess};
+use crate::api::access::{Audit, Tenant};
 use crate::model::PushOutcome;
-use crate::node::disk::PushGate;
-use crate::node::group::Freshness;
-use crate::node::peer::RecoveryEpoch;
-use crate::node::replica::{Replicas, ShardReplica, Usage};
+use crate::node::replica::{Replicas, ShardReplica};
 use crate::shard::apply::PushRefusal;
-use crate::shard::ingest::{OutOfOrder, Spill};
+use crate::shard::ingest::OutOfOrder;
 use crate::shard::read::ColdPull;
 use crate::shard::state::Fetched;
 use crate::telemetry::metric_definitions as metric;
 
 /// A pull whose reply is at most this long is answered on the runtime's own thread.
 const INLINE_PULL_BYTES_MAX: usize = 256 * 1024;
-/// For room, by a call that is not on a stream.
-const CALL_WAITS: Duration = Duration::from_secs(5);
 /// For a push in the log to be applied, which without a quorum may take for ever. Its client has asked again long since, and what it holds
 /// of the bounds is wanted by others.
 const ANSWER_WITHIN: Duration = if cfg!(test) { Duration::from_millis(50) } else { Duration::from_secs(60) };
 
 /// The parameter service of a node. Cheap to clone.
-#[derive(Clone)]
-pub(super) struct ParameterDoor {
+#[derive(Clone, new)]
+pub(crate) struct ParameterDoor {
     pub(super) replicas: Arc<Replicas>,
-    pub(super) freshness: Arc<Freshness>,
-    pub(super) push_gate: Arc<PushGate>,
-    pub(super) read_pool: Arc<ReadPool>,
+    pub(super) consistency: ReadConsistency,
+    writes: WriteAccess,
+    pub(super) budget: ClientBudget,
+    /// For large pulls.
+    read_pool: Arc<ReadPool>,
     /// For what must be read from disk.
     pub(super) cold_pool: Arc<ReadPool>,
-    pub(super) tasks: TaskTracker,
-    pub(super) stop: CancellationToken,
-    pub(super) bounds: ClientBounds,
-    /// What all streams and single calls of the node have in flight.
-    pub(super) node_budget: Arc<Semaphore>,
-    /// What pulls that wait for the disk may take of it, over all clients: half of what one client may have, so that a slow disk
-    /// leaves room for all that needs none, in the same stream too.
-    cold_budget: Arc<Semaphore>,
-    /// What the node keeps of steps that are not complete.
-    pub(super) step_budget: Arc<Semaphore>,
-    /// Takes the parts that exceed `step_budget`.
-    pub(super) spill: Option<Arc<Spill>>,
-    pub(super) known: KnownCluster,
-    pub(super) recovery: RecoveryEpoch,
-    pub(super) usage: Arc<Usage>,
     /// Of the call that this clone serves.
+    #[new(default)]
     pub(super) tenant: Tenant,
-}
-
-/// What a node holds for its clients at the most.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct ClientBounds {
-    /// Bytes in flight for one stream: requests being answered, and their replies until they are sent. At most `u32::MAX`.
-    pub stream_bytes: usize,
-    /// The same for all streams and single calls together. At most `u32::MAX`.
-    pub node_bytes: usize,
-    /// Bytes of gradients kept for steps that are not complete. At most `u32::MAX`.
-    pub step_bytes: usize,
-    /// How long a client may leave replies lying before its stream ends.
-    pub reply_patience: Duration,
 }
 
 /// A push on its way into the log.
@@ -110,73 +80,12 @@ pub(super) struct BegunPush {
 }
 
 impl ParameterDoor {
-    /// A door to `replicas`, with threads for large pulls and threads for pulls that read the disk, and bounds of what is held
-    /// for clients; what tells which sessions, cluster version and recovery epoch the node knows of. Streams end when `stop` is
-    /// cancelled; `tasks` owns what they spawn.
-    #[must_use]
-    pub(super) fn new(
-        (replicas, freshness): (Arc<Replicas>, Arc<Freshness>),
-        push_gate: Arc<PushGate>,
-        (read_pool, cold_pool): (Arc<ReadPool>, Arc<ReadPool>),
-        tasks: TaskTracker,
-        stop: CancellationToken,
-        bounds: ClientBounds,
-        (known, recovery): (KnownCluster, RecoveryEpoch),
-    ) -> Self {
-        ParameterDoor {
-            usage: Arc::new(Usage::new(Arc::clone(&replicas))),
-            tenant: Tenant::default(),
-            freshness,
-            replicas,
-            push_gate,
-            read_pool,
-            cold_pool,
-            tasks,
-            stop,
-            node_budget: Arc::new(Semaphore::new(bounds.node_bytes)),
-            cold_budget: Arc::new(Semaphore::new(cold_bytes(&bounds))),
-            step_budget: Arc::new(Semaphore::new(bounds.step_bytes)),
-            bounds,
-            spill: None,
-            known,
-            recovery,
-        }
-    }
-
-    pub(crate) fn with_spill(self, spill: Spill) -> Self {
-        Self { spill: Some(Arc::new(spill)), ..self }
-    }
-
-    /// Waits, for a while, until the node has room for a single call: such a call has no stream that could stand still instead.
-    async fn admit_call(&self, cost: usize) -> Result<(OwnedSemaphorePermit, Turn), RequestError> {
-        let turn = self.tenant.turn(cost).await;
-        match tokio::time::timeout(CALL_WAITS, self.admit_to_node(cost)).await {
-            Ok(Some(admitted)) => Ok((admitted, turn)),
-            Ok(None) => {
-                Err(RequestError::new(ErrorKind::Unavailable, "the node is shutting down").retry_soon())
-            }
-            Err(_) => {
-                let what =
-                    "the node has reached its memory limit for client requests (node_in_flight_bytes): retry";
-                Err(RequestError::new(ErrorKind::Exhausted, what).retry_soon())
-            }
-        }
-    }
-
-    /// The replica of `group`, if it leads and serves, and its term.
-    pub(super) fn leading(&self, group: u64) -> Result<(Arc<ShardReplica>, u64), RequestError> {
-        let replica = self.replicas.shard(group)?;
-        replica.expect_unsealed()?;
-        let term =
-            replica.raft.leading_term().map_err(|error| RequestError::from_not_serving(group, &error))?;
-        Ok((replica, term))
-    }
-
     /// Checks a push and hands it to the log, without waiting.
     pub(super) fn begin_push(&self, request: &PushRequest) -> Result<BegunPush, RequestError> {
         metrics::counter!(metric::PUSH_BYTES_TOTAL).increment(request.body.len() as u64);
         let since = Instant::now();
-        let (replica, term) = self.leading(request.group).inspect_err(|_| count_push("refused"))?;
+        let (replica, term) =
+            leading(&self.replicas, request.group).inspect_err(|_| count_push("refused"))?;
         let mut audits = Vec::new();
         let proposed =
             self.propose_push(&replica, term, request, &mut audits).inspect_err(|_| count_push("refused"));
@@ -191,15 +100,16 @@ impl ParameterDoor {
         audits: &mut Vec<Audit>,
     ) -> Result<(Answer, u64), RequestError> {
         let group = request.group;
-        self.push_gate
+        self.writes
+            .push_gate
             .check(group)
             .or_else(|shut| write_access::frees_space(&request.body).then_some(()).ok_or(shut))?;
-        let known = (self.known)();
+        let known = (self.writes.known)();
         let body = checked(replica, &request.body, None, |body| {
             *audits = write_access::audit_clears(&self.tenant, replica, body);
             self.tenant.check_session(body.session)?;
             write_access::check_not_replaced(&known, body)?;
-            write_access::check_tables(self, replica, body)
+            self.writes.check_tables(&self.tenant, replica, body)
         })?;
         check_version(group, body.version, known.cluster_version)?;
         let session = body.session;
@@ -269,6 +179,15 @@ impl ParameterDoor {
         reply
     }
 
+    /// About how long a pull's reply is.
+    pub(super) fn reply_bytes(&self, pull: &PullRequest) -> usize {
+        let row_bytes =
+            self.replicas.shard(pull.group).ok().and_then(|replica| {
+                replica.reader.schema(pull.table).map(|schema| schema.dim() as usize * 4)
+            });
+        (pull.keys.len() / 8).saturating_mul(row_bytes.unwrap_or(0)).min(PULL_REPLY_BYTES_MAX)
+    }
+
     /// Reads rows.
     pub(super) async fn pull_rows(&self, request: PullRequest) -> Result<PullReply, RequestError> {
         let since = Instant::now();
@@ -289,7 +208,7 @@ impl ParameterDoor {
         let group = request.group;
         let replica = self.replicas.shard(group)?;
         let terms = ReadTerms::of(&request)?;
-        self.before_read(&replica, request.table, &terms).await?;
+        self.consistency.before_read(&self.tenant, &replica, request.table, &terms).await?;
         let row_bytes = replica.reader.schema(request.table).map_or(0, |schema| schema.dim() as usize * 4);
         let lost = |error| ReadPoolError::in_group(error, group);
         let mut read = if request.keys.len() / 8 * row_bytes <= INLINE_PULL_BYTES_MAX {
@@ -302,7 +221,7 @@ impl ParameterDoor {
             None => read.reply(),
             Some(cold) => {
                 // Room and threads of their own: no pull of rows in memory waits for the disk behind this one.
-                let room = self.admit_cold(read.rows.len(), group)?;
+                let room = self.budget.admit_cold(read.rows.len(), group)?;
                 metrics::counter!(metric::PULL_COLD_ROWS_TOTAL).increment(cold.len() as u64);
                 let finish = move |cold: &ColdPull, fetched: &Fetched| {
                     cold.place(fetched, read.marks.as_mut(), &mut read.rows).map(|()| read.reply())
@@ -313,18 +232,8 @@ impl ParameterDoor {
                     .map_err(|error| read_error(group, &error))?
             }
         };
-        self.after_read(&replica, &terms, reply.index)?;
+        self.consistency.after_read(&replica, &terms, reply.index)?;
         Ok(reply)
-    }
-
-    /// Room for a pull that must wait for the disk.
-    pub(super) fn admit_cold(&self, bytes: usize, group: u64) -> Result<OwnedSemaphorePermit, RequestError> {
-        let permits = exchange::permits(bytes, cold_bytes(&self.bounds));
-        Arc::clone(&self.cold_budget).try_acquire_many_owned(permits).map_err(|_| {
-            let what = "pulls waiting for the disk have reached their memory limit (half of \
-                 stream_in_flight_bytes): retry";
-            RequestError::new(ErrorKind::Exhausted, what).in_group(group).retry_soon()
-        })
     }
 
     /// Begins the push of a combined request. Reads the rows first, unless the updated ones are wanted.
@@ -434,13 +343,14 @@ impl ParameterService for ParameterDoor {
 
     async fn pull(&self, request: Request<PullRequest>) -> Result<Response<PullReply>, Status> {
         let request = request.into_inner();
-        let _admitted = self.admit_call(request.encoded_len() + self.reply_bytes(&request)).await?;
+        let _admitted =
+            self.budget.admit_call(&self.tenant, request.encoded_len() + self.reply_bytes(&request)).await?;
         Ok(Response::new(self.pull_rows(request).await?))
     }
 
     async fn push(&self, request: Request<PushRequest>) -> Result<Response<PushReply>, Status> {
         let request = request.into_inner();
-        let _admitted = self.admit_call(request.encoded_len()).await?;
+        let _admitted = self.budget.admit_call(&self.tenant, request.encoded_len()).await?;
         let begun = self.begin_push(&request)?;
         drop(request);
         Ok(Response::new(Self::finish_push(begun).await?))
@@ -449,7 +359,7 @@ impl ParameterService for ParameterDoor {
     async fn push_pull(&self, request: Request<PushPullRequest>) -> Result<Response<PushPullReply>, Status> {
         let request = request.into_inner();
         let reply_bytes = request.pull.as_ref().map_or(0, |pull| self.reply_bytes(pull));
-        let _admitted = self.admit_call(request.encoded_len() + reply_bytes).await?;
+        let _admitted = self.budget.admit_call(&self.tenant, request.encoded_len() + reply_bytes).await?;
         let begun = self.begin_push_pull(request).await?;
         Ok(Response::new(self.finish_push_pull(begun).await?))
     }
@@ -461,19 +371,15 @@ impl ParameterService for ParameterDoor {
         let request = request.into_inner();
         self.tenant.check_worker(request.worker).and(self.tenant.check_session(request.session))?;
         request.rows.iter().try_for_each(|rows| self.tenant.check_table(rows.table))?;
-        let _admitted = self.admit_call(request.encoded_len()).await?;
-        Ok(Response::new(ParameterDoor::report_non_finite(self, &request)?))
+        let _admitted = self.budget.admit_call(&self.tenant, request.encoded_len()).await?;
+        Ok(Response::new(non_finite::note_report(&self.replicas, &request)?))
     }
 
+    /// Required by the generated trait. `ParameterRoutes` serves this path before tonic sees it.
     async fn exchange(
         &self,
-        request: Request<Streaming<ExchangeRequest>>,
+        _: Request<Streaming<ExchangeRequest>>,
     ) -> Result<Response<Self::ExchangeStream>, Status> {
-        Ok(Response::new(exchange::serve(self.clone(), None, request.into_inner())))
+        Err(Status::internal("an Exchange stream was routed to the handler of unary calls"))
     }
-}
-
-/// Room for pulls that wait for the disk.
-fn cold_bytes(bounds: &ClientBounds) -> usize {
-    bounds.node_bytes.min(bounds.stream_bytes) / 2
 }

@@ -13,14 +13,14 @@ use tonic::body::Body;
 use tonic::codegen::{BoxFuture, Service, http};
 use tonic::server::NamedService;
 
-use super::{ParameterDoor, exchange};
+use super::ParameterDoor;
+use super::exchange::{self, Streams};
 use crate::api::access::{Tenant, policy};
-use crate::control::job::StepDriver;
 
 #[derive(Clone, new)]
-pub(crate) struct ParameterRoutes {
+pub(super) struct ParameterRoutes {
     shards: ParameterDoor,
-    steps: Arc<StepDriver>,
+    streams: Arc<Streams>,
 }
 
 impl NamedService for ParameterRoutes {
@@ -48,7 +48,7 @@ impl Service<http::Request<Body>> for ParameterRoutes {
                 }
                 message
             });
-            let replies = exchange::serve(shards, Some(Arc::clone(&self.steps)), requests);
+            let replies = exchange::serve(Arc::clone(&self.streams), shards, requests);
             return Box::pin(std::future::ready(Ok(stream::respond(replies))));
         }
         ParameterServiceServer::new(shards)

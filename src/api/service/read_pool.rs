@@ -21,7 +21,7 @@ const QUEUE_MAX: usize = 1024;
 
 /// The pool could not take or finish the work.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub(super) enum ReadPoolError {
+pub(crate) enum ReadPoolError {
     /// Too many pulls are waiting.
     #[error("{QUEUE_MAX} pulls are waiting for a thread")]
     Full,
@@ -35,7 +35,7 @@ pub(super) enum ReadPoolError {
 
 /// A fixed number of named threads.
 #[derive(Debug)]
-pub(super) struct ReadPool {
+pub(crate) struct ReadPool {
     queue: Option<Sender<Work>>,
     threads: Vec<JoinHandle<()>>,
 }
@@ -45,7 +45,7 @@ impl ReadPool {
     ///
     /// # Errors
     /// What the system said when it refused a thread.
-    pub(super) fn start(name: &str, threads: usize) -> std::io::Result<Self> {
+    pub(crate) fn start(name: &str, threads: usize) -> std::io::Result<Self> {
         let (queue, work) = bounded::<Work>(QUEUE_MAX);
         let threads = (0..threads)
             .map(|n| {

@@ -10,16 +10,17 @@ use evershard_storage::mutants::Mutant;
 use futures_util::future::{BoxFuture, try_join_all};
 use prost::Message;
 
-use super::ParameterDoor;
 use super::decided_step::{DecidedSteps, lacks_parts};
+use super::step::StepHandler;
+use crate::api::access::Tenant;
 use crate::error::RequestError;
 
 /// How long one call waits for a step to be applied.
 const WAIT_MS: u32 = 500;
 
 #[derive(new)]
-pub(crate) struct RelayedSteps {
-    shards: ParameterDoor,
+pub(super) struct RelayedSteps {
+    handler: StepHandler,
 }
 
 impl RelayedSteps {
@@ -49,7 +50,7 @@ impl RelayedSteps {
         if let Some(index) = self.tell_manifests(group, request).await? {
             return Ok(Some((index, None)));
         }
-        let steps = DecidedSteps::new(&self.shards, group);
+        let steps = DecidedSteps::new(&self.handler, group);
         match &request.action {
             None | Some(Action::Publication(_)) => Ok(None),
             Some(Action::Check(proposal)) => steps.check(proposal).map(|()| None),
@@ -83,7 +84,7 @@ impl RelayedSteps {
                 publication: publication.cloned(),
                 wait_ms: WAIT_MS,
             };
-            let reply = self.shards.step(step).await?;
+            let reply = self.handler.step(&Tenant::default(), step).await?;
             if reply.applied {
                 return Ok(Some(reply.applied_index));
             }

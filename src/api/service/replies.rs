@@ -33,7 +33,7 @@ pub(super) type Held = (ExchangeReply, Permits);
 
 /// What the client receives. What a reply takes of the bounds is given back when the transport takes the reply.
 #[derive(Debug)]
-pub(super) struct Replies(Arc<Queue>);
+pub(crate) struct Replies(Arc<Queue>);
 
 #[derive(Debug)]
 struct Queue {

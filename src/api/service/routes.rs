@@ -13,6 +13,7 @@ use evershard_proto::v1::monitor_service_server::MonitorServiceServer;
 use evershard_proto::v1::namespace_service_server::NamespaceServiceServer;
 use evershard_proto::v1::node_service_server::NodeServiceServer;
 use evershard_proto::v1::search_service_server::SearchServiceServer;
+use evershard_proto::v1::table_service_server::TableServiceServer;
 use evershard_raft::CallHandler;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -22,7 +23,9 @@ use tonic::{Request, Status};
 
 use super::admin::AdminDoor;
 use super::checkpoint::CheckpointDoor;
+use super::client_budget::countable;
 use super::cluster::ClusterHandler;
+use super::exchange::Streams;
 use super::import::ImportHandler;
 use super::job::JobDoor;
 use super::monitor::MonitorHandler;
@@ -32,13 +35,14 @@ use super::parameter_routes::ParameterRoutes;
 use super::relayed_step::RelayedSteps;
 use super::search::SearchHandler;
 use super::status::StatusHandler;
-use super::{ClientBounds, ParameterDoor, ReadPool};
-use crate::api::access::KnownCluster;
+use super::step::StepHandler;
+use super::{ClientBounds, ClientBudget, ParameterDoor, ReadConsistency, ReadPool, WriteAccess};
+use crate::api::access::{KnownCluster, with_tenants};
+use crate::api::gateway::Gateway;
 use crate::config::ServerConfig;
 use crate::control::Control;
 use crate::node::NodeParts;
 use crate::process::wiring::{shared, wire};
-use crate::shard::ingest::Spill;
 use crate::telemetry::Exporter;
 
 /// Also returns the handler of relayed steps, which serves until it is dropped.
@@ -46,27 +50,22 @@ pub(crate) fn routes(
     node: &NodeParts,
     control: &Control,
     exporter: &Exporter,
-    known: KnownCluster,
-    streams: TaskTracker,
+    tasks: TaskTracker,
     stop: CancellationToken,
 ) -> std::io::Result<(Routes, Arc<dyn CallHandler>)> {
     let NodeParts { config, replicas, recovery, liveness, raft_host, view, proposer, versions, .. } = node;
     let Control { membership, catalog, jobs, scrubs, backups, placement } = control;
-    let pools = (
-        Arc::new(ReadPool::start("read", config.read_threads)?),
-        Arc::new(ReadPool::start("cold", config.disk_read_threads)?),
-    );
-    let parameter = ParameterDoor::new(
-        (replicas.clone(), node.freshness.clone()),
-        node.push_gate.clone(),
-        pools,
-        streams,
-        stop,
-        client_bounds(config),
-        (known, recovery.clone()),
-    )
-    .with_spill(Spill::new(config.data.clone()));
-    let relayed_steps: Arc<dyn CallHandler> = shared!(RelayedSteps(parameter));
+    let meta = view.clone();
+    let known: KnownCluster = Arc::new(move || meta.meta_state());
+    let read_pool = Arc::new(ReadPool::start("read", config.read_threads)?);
+    let cold_pool = Arc::new(ReadPool::start("cold", config.disk_read_threads)?);
+    let consistency = wire!(ReadConsistency(node.freshness, known));
+    let writes = wire!(WriteAccess(replicas, node.push_gate, known));
+    let budget = ClientBudget::new(client_bounds(config), stop.clone());
+    let parameter = wire!(ParameterDoor(replicas, consistency, writes, budget, read_pool, cold_pool));
+    let steps = StepHandler::new(node, writes, read_pool, tasks.clone(), stop.clone());
+    let streams = shared!(Streams(steps, jobs.driver, recovery, tasks, stop));
+    let relayed_steps: Arc<dyn CallHandler> = shared!(RelayedSteps(steps));
     raft_host.calls.fill(&relayed_steps);
     let status =
         shared!(StatusHandler(replicas, recovery, liveness, view, node.reporter, node.usage, backups));
@@ -87,8 +86,10 @@ pub(crate) fn routes(
     let job = JobServiceServer::new(wire!(JobDoor(jobs, backups)));
     let checkpoint = CheckpointServiceServer::new(wire!(CheckpointDoor(node.peers, view, backups)));
     let cluster = wire!(ClusterHandler(recovery, liveness, raft_host, view, placement.requests));
+    let gateway = TableServiceServer::new(wire!(Gateway(view, node.peers, liveness, node.usage)));
     let monitor = wire!(MonitorHandler(exporter, node.readiness, raft_host.elections));
-    let search = SearchServiceServer::new(SearchHandler::start(parameter.clone(), config.read_threads)?);
+    let search = SearchHandler::start(replicas.clone(), consistency, tasks, stop, config.read_threads)?;
+    let search = SearchServiceServer::new(search);
     let (recovery, bounded) = (recovery.clone(), MESSAGE_BYTES_MAX);
     let admit = move |request: Request<()>| -> Result<Request<()>, Status> {
         recovery.admit(request.metadata())?;
@@ -98,23 +99,21 @@ pub(crate) fn routes(
         .add_service(MonitorServiceServer::new(monitor))
         .add_service(NamespaceServiceServer::new(wire!(NamespaceHandler(view, status, proposer, versions))))
         .add_service(ImportServiceServer::new(wire!(ImportHandler(view, catalog, node.usage))))
+        .add_service(gateway.max_decoding_message_size(bounded))
         .add_service(InterceptedService::new(search.max_decoding_message_size(bounded), admit.clone()))
         .add_service(InterceptedService::new(ClusterServiceServer::new(cluster), admit.clone()))
-        .add_service(InterceptedService::new(wire!(ParameterRoutes(parameter, jobs.driver)), admit.clone()))
+        .add_service(InterceptedService::new(wire!(ParameterRoutes(parameter, streams)), admit.clone()))
         .add_service(InterceptedService::new(admin.max_decoding_message_size(bounded), admit.clone()))
         .add_service(InterceptedService::new(job.max_decoding_message_size(bounded), admit.clone()))
         .add_service(InterceptedService::new(checkpoint.max_decoding_message_size(bounded), admit.clone()))
         .add_service(InterceptedService::new(peer.max_decoding_message_size(bounded), admit));
-    Ok((routes, relayed_steps))
+    Ok((with_tenants(routes, known, config), relayed_steps))
 }
 
 fn client_bounds(config: &ServerConfig) -> ClientBounds {
-    // What a semaphore can count.
-    let in_flight = |bytes: u64| usize::try_from(bytes.min(u32::MAX.into())).unwrap_or(usize::MAX);
     ClientBounds {
-        stream_bytes: in_flight(config.stream_in_flight_bytes),
-        node_bytes: in_flight(config.node_in_flight_bytes),
-        step_bytes: in_flight(config.step_buffer_bytes),
+        stream_bytes: countable(config.stream_in_flight_bytes),
+        node_bytes: countable(config.node_in_flight_bytes),
         reply_patience: Duration::from_secs(config.reply_patience_seconds.into()),
     }
 }

@@ -8,11 +8,15 @@ use evershard_proto::v1::search_service_server::SearchService;
 use evershard_proto::v1::{ErrorKind, SearchShardEvent, SearchShardRequest, TopKQuery};
 use futures_util::stream::{self, BoxStream, StreamExt};
 use tokio::sync::Semaphore;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
 use tonic::{Request, Response, Status};
 
 use super::consistency::ReadTerms;
 use super::pull_reply::read_error;
-use super::{ParameterDoor, ReadPool, ReadPoolError, RequestError};
+use super::{ReadConsistency, ReadPool, ReadPoolError, RequestError};
+use crate::api::access::Tenant;
+use crate::node::replica::Replicas;
 use crate::shard::read::{ReadError, Search};
 
 /// Scans that take turns on a node. One with the largest request holds about 30 MB.
@@ -23,34 +27,50 @@ const REQUEST_BYTES_MIN: usize = 16 << 10;
 
 #[derive(Clone)]
 pub(crate) struct SearchHandler {
-    shards: ParameterDoor,
+    replicas: Arc<Replicas>,
+    consistency: ReadConsistency,
+    tasks: TaskTracker,
+    stop: CancellationToken,
     pool: Arc<ReadPool>,
     running: Arc<Semaphore>,
     request_bytes: Arc<Semaphore>,
 }
 
 impl SearchHandler {
-    pub(crate) fn start(shards: ParameterDoor, threads: usize) -> std::io::Result<Self> {
+    pub(crate) fn start(
+        replicas: Arc<Replicas>,
+        consistency: ReadConsistency,
+        tasks: TaskTracker,
+        stop: CancellationToken,
+        threads: usize,
+    ) -> std::io::Result<Self> {
         Ok(SearchHandler {
-            shards,
+            replicas,
+            consistency,
+            tasks,
+            stop,
             pool: Arc::new(ReadPool::start("search", threads.min(RUNNING_MAX))?),
             running: Arc::new(Semaphore::new(RUNNING_MAX)),
             request_bytes: Arc::new(Semaphore::new(REQUEST_BYTES_MAX)),
         })
     }
 
-    async fn search(self, request: SearchShardRequest) -> Result<SearchShardEvent, RequestError> {
+    async fn search(
+        self,
+        tenant: Tenant,
+        request: SearchShardRequest,
+    ) -> Result<SearchShardEvent, RequestError> {
         let SearchShardRequest { group, table, consistency, max_staleness_ms, min_index, query } = request;
         let refuse = |kind, what: &str| RequestError::new(kind, what).in_group(group);
         let _admitted =
             self.request_bytes.try_acquire_many(query.len().max(REQUEST_BYTES_MIN) as u32).map_err(|_| {
                 refuse(ErrorKind::Exhausted, "too many searches are waiting on this node: retry").retry_soon()
             })?;
-        let replica = self.shards.replicas.shard(group)?;
+        let replica = self.replicas.shard(group)?;
         let terms = ReadTerms::new(group, consistency, max_staleness_ms, min_index)?;
-        self.shards.before_read(&replica, table, &terms).await?;
+        self.consistency.before_read(&tenant, &replica, table, &terms).await?;
         // Rows only get newer from here on.
-        self.shards.after_read(&replica, &terms, replica.reader.applied())?;
+        self.consistency.after_read(&replica, &terms, replica.reader.applied())?;
         let failed = |error: ReadError| read_error(group, &error);
         let schema = replica.reader.check(table, &[]).map_err(failed)?;
         if schema.tensor().is_some() {
@@ -68,7 +88,7 @@ impl SearchHandler {
             let advance = move || search.advance().map(|flow| flow.map_break(|reply| seal(&reply)));
             let flow = self.run(group, advance).await?.map_err(failed)?;
             // A split, restore or move may have taken the replica meanwhile.
-            self.shards.replicas.shard(group)?.expect_unsealed()?;
+            self.replicas.shard(group)?.expect_unsealed()?;
             match flow {
                 ControlFlow::Continue(rest) => search = rest,
                 ControlFlow::Break(result) => return Ok(SearchShardEvent { result }),
@@ -85,7 +105,7 @@ impl SearchHandler {
             evershard_storage::scheduling::lower_priority();
             work()
         });
-        let done = self.shards.stop.run_until_cancelled(running).await;
+        let done = self.stop.run_until_cancelled(running).await;
         done.unwrap_or(Err(ReadPoolError::Stopped)).map_err(|error| error.in_group(group))
     }
 }
@@ -98,10 +118,8 @@ impl SearchService for SearchHandler {
         &self,
         request: Request<SearchShardRequest>,
     ) -> Result<Response<Self::SearchShardStream>, Status> {
-        let mut own = self.clone();
-        own.shards.tenant = crate::api::access::Tenant::of(&request);
         // A task, because a client that stops reading would otherwise keep its turn forever.
-        let search = self.shards.tasks.spawn(own.search(request.into_inner()));
+        let search = self.tasks.spawn(self.clone().search(Tenant::of(&request), request.into_inner()));
         let events =
             stream::unfold(Some(tokio_util::task::AbortOnDropHandle::new(search)), |search| async move {
                 let mut search = search?;

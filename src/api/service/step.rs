@@ -26,17 +26,23 @@ use evershard_proto::v1::{
     ContributeReply, ContributeRequest, ErrorKind, GroupStanding, StepPublication, StepReply, StepRequest,
     WorkerIdentity,
 };
+use tokio::sync::Semaphore;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
 
-use super::RequestError;
-use super::parameter::{ParameterDoor, checked};
+use super::client_budget::countable;
+use super::parameter::checked;
 use super::summed::{LOOK_EVERY, PROPOSE_WITHIN, Summed, attempt};
-use super::write_access::check_tables;
-use crate::shard::ingest::{StepPart, StepRefusal};
-
+use super::write_access::leading;
+use super::{ReadPool, RequestError, WriteAccess};
+use crate::api::access::Tenant;
 use crate::meta::splits::is_half;
 use crate::meta::state::find_group;
 use crate::meta::steps::undecided_publication;
-use crate::node::replica::ShardReplica;
+use crate::node::NodeParts;
+use crate::node::peer::RecoveryEpoch;
+use crate::node::replica::{Replicas, ShardReplica};
+use crate::shard::ingest::{Spill, StepPart, StepRefusal};
 use crate::telemetry::metric_definitions as metric;
 
 /// A call waits no longer than this for its step.
@@ -80,18 +86,46 @@ fn unless_applied<T>(
     }
 }
 
-impl ParameterDoor {
+/// Serves the BSP steps of the shards that this node leads. Cheap to clone.
+#[derive(Clone)]
+pub(super) struct StepHandler {
+    pub(super) replicas: Arc<Replicas>,
+    pub(super) recovery: RecoveryEpoch,
+    pub(super) writes: WriteAccess,
+    pub(super) read_pool: Arc<ReadPool>,
+    pub(super) tasks: TaskTracker,
+    pub(super) stop: CancellationToken,
+    /// What the node keeps of steps that are not complete.
+    step_budget: Arc<Semaphore>,
+    /// Takes the parts that exceed `step_budget`.
+    spill: Arc<Spill>,
+}
+
+impl StepHandler {
+    pub(super) fn new(
+        node: &NodeParts,
+        writes: WriteAccess,
+        read_pool: Arc<ReadPool>,
+        tasks: TaskTracker,
+        stop: CancellationToken,
+    ) -> Self {
+        let (replicas, recovery) = (node.replicas.clone(), node.recovery.clone());
+        let step_budget = Arc::new(Semaphore::new(countable(node.config.step_buffer_bytes)));
+        let spill = Arc::new(Spill::new(node.config.data.clone()));
+        StepHandler { replicas, recovery, writes, read_pool, tasks, stop, step_budget, spill }
+    }
+
     /// Whether a worker may contribute, as far as this node knows. A group that a restore has made takes nothing until the node knows
     /// that it serves, and by then it knows whom the restore has fenced: what they were at is of a state that is no more, and must not
     /// be taken for a step that the job is at.
-    fn check_worker(&self, group: u64, worker: &WorkerIdentity) -> Result<(), RequestError> {
-        self.tenant.check_job(worker.job)?;
+    fn check_worker(&self, tenant: &Tenant, group: u64, worker: &WorkerIdentity) -> Result<(), RequestError> {
+        tenant.check_job(worker.job)?;
         if worker.rank >= WORKERS_MAX {
             // Something is kept for each.
             let what = format!("no job has a worker {}: ranks are below {WORKERS_MAX}", worker.rank);
             return Err(RequestError::new(ErrorKind::Invalid, what).in_group(group));
         }
-        let state = (self.known)();
+        let state = (self.writes.known)();
         if find_group(&state, group).is_some_and(|known| known.standing() == GroupStanding::Building)
             && !is_half(&state, group)
         {
@@ -122,8 +156,8 @@ impl ParameterDoor {
             return Ok(());
         }
         let group = replica.listed.group;
-        self.push_gate.check(group)?;
-        let state = (self.known)();
+        self.writes.push_gate.check(group)?;
+        let state = (self.writes.known)();
         let Some(job) = state.jobs.iter().find(|job| job.number == worker.job) else { return Ok(()) };
         if job.workers.get(worker.rank as usize).is_none_or(|known| known.epoch < worker.epoch) {
             // Then what was published before it joined may not be known either.
@@ -141,21 +175,24 @@ impl ParameterDoor {
         let Some(contributions) = replica.steps.take_parts(term, publication) else { return };
         let (replica, publication) = (Arc::clone(replica), publication.clone());
         let taken = Taken { replica, term, publication, contributions };
-        let door = self.clone();
-        self.tasks.spawn(async move { door.propose(taken).await });
+        let handler = self.clone();
+        self.tasks.spawn(async move { handler.propose(taken).await });
     }
 
     /// Takes in a part of a worker's step.
     pub(super) async fn contribute(
         &self,
+        tenant: &Tenant,
         request: &ContributeRequest,
     ) -> Result<ContributeReply, RequestError> {
         let (group, worker) = (request.group, RequestError::need_worker(request.worker)?);
-        let (replica, term) = self.leading(group)?;
-        self.check_worker(group, &worker)?;
-        self.push_gate.check(group)?;
+        let (replica, term) = leading(&self.replicas, group)?;
+        self.check_worker(tenant, group, &worker)?;
+        self.writes.push_gate.check(group)?;
         let invalid = |what: &str| RequestError::new(ErrorKind::Invalid, what).in_group(group);
-        let body = checked(&replica, &request.body, Some(&worker), |body| check_tables(self, &replica, body));
+        let body = checked(&replica, &request.body, Some(&worker), |body| {
+            self.writes.check_tables(tenant, &replica, body)
+        });
         let body = replica.confirm_refusal(term, body).await?;
         if body.sections().any(|section| section.operation != Operation::Gradient || section.lr.is_some()) {
             return Err(invalid(
@@ -196,12 +233,16 @@ impl ParameterDoor {
     }
 
     async fn spill(&self, body: Bytes) -> io::Result<StepPart> {
-        let spill = self.spill.clone().ok_or(io::ErrorKind::Unsupported)?;
+        let spill = Arc::clone(&self.spill);
         tokio::time::timeout(WAIT_MAX, tokio::task::spawn_blocking(move || spill.write(&body))).await??
     }
 
     /// Says how far a step is; with a publication, gets it applied.
-    pub(super) async fn step(&self, request: StepRequest) -> Result<StepReply, RequestError> {
+    pub(super) async fn step(
+        &self,
+        tenant: &Tenant,
+        request: StepRequest,
+    ) -> Result<StepReply, RequestError> {
         let (group, worker) = (request.group, RequestError::need_worker(request.worker)?);
         let until = Instant::now() + Duration::from_millis(request.wait_ms.into()).min(WAIT_MAX);
         if let Some(publication) = &request.publication
@@ -210,9 +251,9 @@ impl ParameterDoor {
             let what = "the publication is not of this job and step";
             return Err(RequestError::new(ErrorKind::Invalid, what).in_group(group));
         }
-        self.check_worker(group, &worker)?;
+        self.check_worker(tenant, group, &worker)?;
         loop {
-            let (replica, term) = self.leading(group)?;
+            let (replica, term) = leading(&self.replicas, group)?;
             let mut changes = replica.steps.watch();
             if has_applied(&replica, &worker, request.step) {
                 let applied_index = replica.reader.applied();
@@ -227,7 +268,7 @@ impl ParameterDoor {
                 return Ok(StepReply { missing, ..StepReply::default() });
             }
             if let Some(publication) = &request.publication {
-                self.push_gate.check(group)?;
+                self.writes.push_gate.check(group)?;
                 if let Some(why) = replica.steps.failure(term, worker.job, request.step) {
                     return Err(RequestError::new(ErrorKind::Internal, why).in_group(group));
                 }

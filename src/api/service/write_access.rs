@@ -1,36 +1,61 @@
-//! What a push or a BSP contribution has to pass because of its namespace.
+//! What a push or a BSP contribution has to pass: leadership, disk space and the rules of its namespace.
+
+use std::sync::Arc;
 
 use evershard_proto::push_body::{Operation, PushBody};
 use evershard_proto::v1::{ErrorKind, MetaState};
 
-use super::{ParameterDoor, RequestError};
-use crate::api::access::{Audit, Tenant};
+use super::RequestError;
+use crate::api::access::{Audit, KnownCluster, Tenant};
 use crate::meta::namespace_restore::has_replaced;
-use crate::node::replica::ShardReplica;
+use crate::node::disk::PushGate;
+use crate::node::replica::{Replicas, ShardReplica, Usage};
+
+#[derive(Clone)]
+pub(crate) struct WriteAccess {
+    pub(super) push_gate: Arc<PushGate>,
+    pub(super) known: KnownCluster,
+    usage: Arc<Usage>,
+}
+
+impl WriteAccess {
+    pub(crate) fn new(replicas: Arc<Replicas>, push_gate: Arc<PushGate>, known: KnownCluster) -> Self {
+        WriteAccess { push_gate, known, usage: Arc::new(Usage::new(replicas)) }
+    }
+
+    /// Checks who owns the tables, and their quotas. `TableService` checks quotas itself, for all shards at once.
+    pub(super) fn check_tables(
+        &self,
+        tenant: &Tenant,
+        replica: &ShardReplica,
+        body: &PushBody<'_>,
+    ) -> Result<(), RequestError> {
+        let state = (self.known)();
+        let has_quotas = !state.quotas.is_empty() && !tenant.scope.is_all();
+        for section in body.sections() {
+            tenant.check_table(section.table)?;
+            if has_quotas
+                && section.operation.has_values()
+                && let Some(schema) = replica.reader.schema(section.table)
+            {
+                self.usage.check(&state, schema.name())?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// The replica of `group`, if it leads and serves, and its term.
+pub(super) fn leading(replicas: &Replicas, group: u64) -> Result<(Arc<ShardReplica>, u64), RequestError> {
+    let replica = replicas.shard(group)?;
+    replica.expect_unsealed()?;
+    let term = replica.raft.leading_term().map_err(|error| RequestError::from_not_serving(group, &error))?;
+    Ok((replica, term))
+}
 
 /// Whether it only removes rows, which neither a quota nor a low disk prevents.
 pub(super) fn frees_space(body: &[u8]) -> bool {
     PushBody::parse(body).is_ok_and(|body| body.sections().all(|section| !section.operation.has_values()))
-}
-
-/// Checks who owns the tables, and their quotas. `TableService` checks quotas itself, for all shards at once.
-pub(super) fn check_tables(
-    door: &ParameterDoor,
-    replica: &ShardReplica,
-    body: &PushBody<'_>,
-) -> Result<(), RequestError> {
-    let state = (door.known)();
-    let has_quotas = !state.quotas.is_empty() && !door.tenant.scope.is_all();
-    for section in body.sections() {
-        door.tenant.check_table(section.table)?;
-        if has_quotas
-            && section.operation.has_values()
-            && let Some(schema) = replica.reader.schema(section.table)
-        {
-            door.usage.check(&state, schema.name())?;
-        }
-    }
-    Ok(())
 }
 
 /// Keeps the workers from before a namespace's restore off its new tables, until the shards learn that their sessions ended.

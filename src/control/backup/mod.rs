@@ -25,7 +25,7 @@ use create::Checkpointer;
 use create::cutting::Cutter;
 use evershard_checkpoint::target::Rate;
 use part_loader::PartLoader;
-use part_replayer::{PartReplayer, Replaying};
+use part_replayer::PartReplayer;
 use part_writer::PartWriter;
 use replay::Replayer;
 use replay::parts::ReplayDispatcher;
@@ -42,7 +42,6 @@ pub(crate) struct Backups {
     pub(crate) part_writer: Arc<PartWriter>,
     pub(crate) part_loader: Arc<PartLoader>,
     pub(crate) part_replayer: Arc<PartReplayer>,
-    pub(crate) replaying: Arc<Replaying>,
     pub(crate) archive: Arc<Archive>,
     pub(crate) archiver: Arc<Archiver>,
     pub(crate) retention: Arc<ArchiveRetention>,
@@ -55,24 +54,11 @@ impl Backups {
         jobs: &Jobs,
         tasks: &mut Tasks,
     ) -> Result<Arc<Self>, NodeError> {
-        let NodeParts {
-            config,
-            storage,
-            disk,
-            recovery,
-            peers,
-            liveness,
-            identity,
-            replicas,
-            view,
-            proposer,
-            versions,
-            ..
-        } = node;
+        let NodeParts { config, peers, liveness, identity, replicas, view, proposer, versions, .. } = node;
         let archive = Arc::new(Archive::open(&config.archive)?);
         let rate = NonZeroU64::new(config.checkpoint_bytes_per_second).map(|rate| Arc::new(Rate::new(rate)));
-        let (restoring, replaying): (Restoring, Arc<Replaying>) = Default::default();
-        let cutter = shared!(Cutter(peers, recovery, jobs.holds, view, proposer, jobs.hold_waiter));
+        let restoring = Restoring::default();
+        let cutter = shared!(Cutter(peers, node.recovery, jobs.holds, view, proposer));
         let checkpointer = shared!(Checkpointer(config, identity, view, versions, cutter, archive));
         let filler = shared!(Filler(peers, identity, view));
         let tables = shared!(TableRestorer(restoring, identity, view, proposer, catalog, filler));
@@ -86,10 +72,9 @@ impl Backups {
             replayer: shared!(Replayer(config, identity, view, dispatcher)),
             part_writer: shared!(PartWriter(config, replicas, peers, rate, identity)),
             part_loader: shared!(PartLoader(config, replicas)),
-            part_replayer: shared!(PartReplayer(config, storage, disk, replaying)),
+            part_replayer: shared!(PartReplayer(config, node.storage, node.disk)),
             archiver: shared!(Archiver(config, replicas, archive, liveness, identity, view, retention)),
             checkpointer,
-            replaying,
             archive,
             retention,
         };

@@ -34,6 +34,7 @@ use crate::config::ServerConfig;
 use crate::error::RequestError;
 use crate::model::CommandOutcome;
 use crate::node::replica::{Replicas, ShardReplica};
+use crate::shard::own_scans;
 
 /// Entries whose answers are still to come.
 const IN_FLIGHT: usize = 16;
@@ -83,8 +84,9 @@ impl PartLoader {
         }
         fail::fail_point!("part_loader::loaded");
         let is_wanted = events.clone();
-        let mut digests =
-            tokio::task::spawn_blocking(move || machine.table_digests(&mut || !is_wanted.is_closed()));
+        let mut digests = tokio::task::spawn_blocking(move || {
+            own_scans::table_digests(&machine, &mut || !is_wanted.is_closed())
+        });
         let tables = loop {
             match tokio::time::timeout(TOLD_EVERY, &mut digests).await {
                 Ok(counted) => break counted.map_err(|_| internal(group, "counting the rows panicked"))?,

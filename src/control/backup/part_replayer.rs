@@ -33,7 +33,7 @@ use crate::shard::checkpoint::replay::{Reached, ReplayError, Revived, Stop, repl
 use crate::shard::checkpoint::{LINKS_MAX, Part, PartError, Written, write_part};
 use crate::shard::flush::DurableIndex;
 use crate::shard::memory::MemoryBudget;
-use crate::shard::{ShardMachine, ShardOptions};
+use crate::shard::{ShardMachine, ShardOptions, cut};
 
 /// Rows of a replay in memory, beside the node's own.
 const MEMORY_BYTES: u64 = 512 << 20;
@@ -134,7 +134,8 @@ pub(crate) struct PartReplayer {
     config: Arc<ServerConfig>,
     storage: Arc<Storage>,
     disk: Arc<DiskWatch>,
-    replaying: Arc<Replaying>,
+    #[new(default)]
+    pub(crate) replaying: Arc<Replaying>,
 }
 
 impl PartReplayer {
@@ -311,7 +312,7 @@ async fn write_replayed(
     };
     let above = Some(shard.cut).filter(|_| (1..LINKS_MAX).contains(&shard.links.len()));
     let (ticket, begun) =
-        machine.cut_here(0, above).map_err(|reason| unavailable(format!("the replay {reason}")))?;
+        cut::cut_here(machine, 0, above).map_err(|reason| unavailable(format!("the replay {reason}")))?;
     write_part(ticket, begun, scope, target, tell).await.map_err(|error| match error {
         PartError::Target(error) => target_error(&error),
         other => unavailable(other.to_string()),

@@ -27,6 +27,7 @@ use crate::error::RequestError;
 use crate::node::peer::PeerClients;
 use crate::node::replica::{IdentityStore, Replicas, ShardReplica};
 use crate::shard::checkpoint::{Part, PartError, write_part};
+use crate::shard::{cut, warm_up};
 
 /// From the time that the replica is ready until it has applied the cut: workers are waited for meanwhile, for a day if somebody says so.
 /// Whoever asked is gone before, if anything is wrong.
@@ -82,10 +83,12 @@ impl PartWriter {
         let builds_upon = replica.machine.remembered_above().unwrap_or(0);
         let mut ticket = match scope {
             // The coordinator comes to the same decision.
-            Some(_) => replica
-                .machine
-                .await_cut_above(checkpoint, if (1..=above).contains(&builds_upon) { above } else { 0 }),
-            None => replica.machine.await_cut(checkpoint),
+            Some(_) => cut::await_cut_above(
+                &replica.machine,
+                checkpoint,
+                if (1..=above).contains(&builds_upon) { above } else { 0 },
+            ),
+            None => cut::await_cut(&replica.machine, checkpoint),
         };
         let scope = scope.unwrap_or_else(Scope::all);
         tell(events, Event::Ready(PartReady { builds_upon })).await?;
@@ -125,7 +128,7 @@ impl PartWriter {
         if leadership.is_self {
             return Ok(false);
         }
-        if !replica.raft.votes() || !replica.is_complete() || replica.machine.receives_snapshot() {
+        if !replica.raft.votes() || !replica.is_complete() || warm_up::receives_snapshot(&replica.machine) {
             return Ok(true);
         }
         let Some((_, leader)) = leadership.leader else { return Ok(false) };

@@ -68,15 +68,8 @@ impl Evictor {
         for schema in tables {
             if let Err(error) = self.evict_table(replica, &schema).await {
                 // Leadership moved, or the shard has enough to do: the next look is soon.
-                let passing = matches!(
-                    error.kind(),
-                    ErrorKind::NotLeader
-                        | ErrorKind::Unavailable
-                        | ErrorKind::Exhausted
-                        | ErrorKind::UnknownGroup
-                );
                 let (shard, table) = (replica.listed.shard, schema.number());
-                if passing {
+                if error.kind().is_transient() {
                     tracing::debug!(shard, table, %error, "eviction postponed");
                 } else {
                     tracing::error!(shard, table, %error, "cannot evict rows");

@@ -25,7 +25,6 @@ use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use derive_new::new;
 use evershard_proto::namespace::Scope;
 use evershard_proto::v1::backup_problem::Kind;
 use evershard_proto::v1::{BackupProblem, MetaState, WorkerIdentity, WorkerState};
@@ -34,7 +33,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use crate::meta::{jobs, namespaces, steps};
-use crate::node::replica::{MetaView, Replicas};
+use crate::node::replica::MetaView;
 
 /// Between two looks at whether all are held: jobs change a few times a second, and ticks come without a change.
 const LOOK_EVERY: Duration = Duration::from_millis(2);
@@ -256,6 +255,19 @@ impl Holds {
         missing
     }
 
+    /// Waits until every job is held, and answers the state in which they are; or, after the deadline, who was waited for; or at once that
+    /// another term has begun. Whoever came or went on since is not held: that shows when this state is compared with a later one.
+    pub(crate) async fn wait_until_held(
+        &self,
+        view: &MetaView,
+        held: &Held,
+        deadline: Instant,
+    ) -> Result<Arc<MetaState>, String> {
+        let term = view.led_meta_term();
+        let leads = || term.is_some() && view.led_meta_term() == term;
+        self.wait(&held.scope, || view.meta_state(), leads, deadline).await
+    }
+
     /// Looks again and again at the state as it is `now`, and answers the one in which every job was seen to be held. Gives up when this
     /// node leads no more: workers are told to go on by another, which knows of no hold.
     async fn wait(
@@ -314,34 +326,6 @@ pub(crate) fn places(state: &MetaState) -> Vec<Place> {
         workers: job.workers.iter().map(|w| (w.state, w.epoch, w.clock, w.barriers)).collect(),
     };
     state.jobs.iter().map(place).collect()
-}
-
-/// Waits until all workers are paused.
-#[derive(new)]
-pub(crate) struct HoldWaiter {
-    replicas: Arc<Replicas>,
-    holds: Holds,
-    view: Arc<MetaView>,
-}
-
-impl HoldWaiter {
-    /// Waits until every job is held, and answers the state in which they are; or, after the deadline, who was waited for; or at once that
-    /// another term has begun. Whoever came or went on since is not held: that shows when this state is compared with a later one.
-    pub(crate) async fn wait_until_held(
-        &self,
-        held: &Held,
-        deadline: Instant,
-    ) -> Result<Arc<MetaState>, String> {
-        let term = self.led_meta_term();
-        let leads = || term.is_some() && self.led_meta_term() == term;
-        self.holds.wait(&held.scope, || self.view.meta_state(), leads, deadline).await
-    }
-
-    /// The term in which this node leads the meta group, for all that it knows. Its lease does not count: that may come back.
-    fn led_meta_term(&self) -> Option<u64> {
-        let leadership = self.replicas.meta()?.raft.leadership();
-        leadership.is_self.then_some(leadership.term)
-    }
 }
 
 #[cfg(test)]

@@ -12,14 +12,13 @@ mod steps;
 use std::sync::Arc;
 
 use crate::node::NodeParts;
-use crate::process::wiring::{Tasks, shared, wire};
+use crate::process::wiring::{Tasks, shared};
 use coordinator::{JobCoordinator, WorkerLeases};
 use decider::StepDecider;
-pub(crate) use holds::{HoldWaiter, Holds, places};
+pub(crate) use holds::{Holds, places};
 use relay::StepRelay;
 use sessions::Sessions;
 pub(crate) use step_driver::StepDriver;
-use step_sweep::StepSweeper;
 use steps::StepCoordinator;
 
 pub(crate) struct Jobs {
@@ -28,7 +27,6 @@ pub(crate) struct Jobs {
     pub(crate) steps: Arc<StepCoordinator>,
     pub(crate) driver: Arc<StepDriver>,
     pub(crate) holds: Holds,
-    pub(crate) hold_waiter: Arc<HoldWaiter>,
 }
 
 impl Jobs {
@@ -42,10 +40,9 @@ impl Jobs {
         let decider = shared!(StepDecider(view, proposer, relay));
         let driver = shared!(StepDriver(replicas, holds, view, coordinator, relay, decider));
         let steps = shared!(StepCoordinator(leases, holds, view, proposer, coordinator, driver));
-        let hold_waiter = shared!(HoldWaiter(replicas, holds, view));
         tasks.add(|stop| coordinator.clone().run(stop));
         tasks.add(|stop| driver.clone().resume(stop));
-        tasks.add(|stop| wire!(StepSweeper(replicas, view)).run(stop));
-        Arc::new(Jobs { sessions, coordinator, steps, driver, holds, hold_waiter })
+        tasks.add(|stop| step_sweep::run(replicas.clone(), view.clone(), stop));
+        Arc::new(Jobs { sessions, coordinator, steps, driver, holds })
     }
 }

@@ -3,7 +3,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use derive_new::new;
 use evershard_proto::shard_command::ShardCommand;
 use evershard_proto::v1::PreparedEntry;
 use evershard_proto::v1::prepared_entry::Action;
@@ -18,40 +17,30 @@ const SWEEP_EVERY: Duration = Duration::from_secs(1);
 /// A job that has been silent for this long has no worker waiting for a step.
 const IDLE: Duration = Duration::from_secs(120);
 
-/// Sweeps the local shard replicas.
-#[derive(new)]
-pub(super) struct StepSweeper {
-    replicas: Arc<Replicas>,
-    view: Arc<MetaView>,
-}
-
-impl StepSweeper {
-    /// Runs until `stop`.
-    pub(super) async fn run(self, stop: CancellationToken) {
-        while sleep_unless(&stop, SWEEP_EVERY).await {
-            for replica in self.replicas.shards() {
-                let leadership = replica.raft.leadership();
-                let is_over =
-                    |job, step| replica.machine.step_progress(job).is_some_and(|known| known.has(step));
-                replica.steps.sweep(leadership.is_self.then_some(leadership.term), is_over, IDLE);
-                if leadership.is_self {
-                    self.discard_abandoned(&replica);
-                }
+/// Runs until `stop`.
+pub(super) async fn run(replicas: Arc<Replicas>, view: Arc<MetaView>, stop: CancellationToken) {
+    while sleep_unless(&stop, SWEEP_EVERY).await {
+        for replica in replicas.shards() {
+            let leadership = replica.raft.leadership();
+            let is_over = |job, step| replica.machine.step_progress(job).is_some_and(|known| known.has(step));
+            replica.steps.sweep(leadership.is_self.then_some(leadership.term), is_over, IDLE);
+            if leadership.is_self {
+                discard_abandoned(&view, &replica);
             }
         }
     }
+}
 
-    fn discard_abandoned(&self, replica: &ShardReplica) {
-        let prepared: Vec<_> = {
-            let state = replica.machine.lock_small();
-            state.small.steps.prepared().iter().map(|(job, sum)| (*job, sum.attempt)).collect()
-        };
-        for (job, StepAttempt { ballot, step }) in prepared {
-            if is_abandoned(&self.view.meta_state(), ballot) {
-                let entry = PreparedEntry { job, step, ballot, action: Some(Action::Discard(true)) };
-                // If this fails, the next sweep finds the sum again.
-                let _ = replica.raft.propose(ShardCommand::Prepared(entry).encode());
-            }
+fn discard_abandoned(view: &MetaView, replica: &ShardReplica) {
+    let prepared: Vec<_> = {
+        let state = replica.machine.lock_small();
+        state.small.steps.prepared().iter().map(|(job, sum)| (*job, sum.attempt)).collect()
+    };
+    for (job, StepAttempt { ballot, step }) in prepared {
+        if is_abandoned(&view.meta_state(), ballot) {
+            let entry = PreparedEntry { job, step, ballot, action: Some(Action::Discard(true)) };
+            // If this fails, the next sweep finds the sum again.
+            let _ = replica.raft.propose(ShardCommand::Prepared(entry).encode());
         }
     }
 }

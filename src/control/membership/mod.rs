@@ -28,22 +28,8 @@ pub(crate) struct Membership {
 
 impl Membership {
     pub(super) fn new(node: &NodeParts, tasks: &mut Tasks) -> Arc<Self> {
-        let NodeParts {
-            config,
-            storage,
-            recovery,
-            peers,
-            liveness,
-            raft_host,
-            identity,
-            replicas,
-            view,
-            retries,
-            manager,
-            proposer,
-            versions,
-            ..
-        } = node;
+        let NodeParts { config, peers, identity, replicas, view, manager, proposer, versions, .. } = node;
+        let NodeParts { liveness, raft_host, recovery, storage, .. } = node;
         let bootstrap =
             shared!(Bootstrap(config, replicas, peers, identity, view, manager, proposer, versions));
         let fencing = shared!(Fencing(config, storage, peers, raft_host, identity, view, manager));
@@ -54,8 +40,8 @@ impl Membership {
             )),
             admission: shared!(Admission(config, peers, raft_host, view, proposer)),
             unsafe_recovery: shared!(UnsafeRecovery(
-                config, storage, replicas, peers, raft_host, identity, view, retries, manager, proposer,
-                versions, fencing
+                config, storage, replicas, peers, raft_host, identity, view, manager, proposer, versions,
+                fencing
             )),
             bootstrap,
             fencing,

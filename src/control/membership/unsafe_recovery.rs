@@ -46,7 +46,7 @@ use crate::meta::state::{META_GROUP, find_group, is_gone, serving};
 use crate::node::group::{Proposer, VersionGate};
 use crate::node::peer::PeerClients;
 use crate::node::replica::{
-    IdentityStore, ListedReplica, MetaView, RaftHost, ReplicaManager, Replicas, Retries, Storage, blocking,
+    IdentityStore, ListedReplica, MetaView, RaftHost, ReplicaManager, Replicas, Storage, blocking,
 };
 
 /// For a node that is said to be lost.
@@ -121,7 +121,6 @@ pub(crate) struct UnsafeRecovery {
     raft_host: Arc<RaftHost>,
     identity: Arc<IdentityStore>,
     view: Arc<MetaView>,
-    retries: Arc<Retries>,
     manager: Arc<ReplicaManager>,
     proposer: Arc<Proposer>,
     versions: Arc<VersionGate>,
@@ -158,7 +157,7 @@ impl UnsafeRecovery {
         listed.started
             && !listed.damaged
             && self.replicas.raft(listed.group).is_none()
-            && !self.retries.has_failed(listed.replica)
+            && !self.manager.retries.has_failed(listed.replica)
             && self.replicas.quarantined().iter().all(|found| found.listed.replica != listed.replica)
     }
 

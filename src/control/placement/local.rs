@@ -24,7 +24,7 @@ use crate::meta::state::{META_GROUP, gave_away, is_gone, serving};
 use crate::node::disk::DiskWatch;
 use crate::node::group::Proposer;
 use crate::node::replica::{
-    IdentityStore, ListedReplica, MetaView, NodeError, ReplicaManager, Replicas, Retries, ShardReplica,
+    IdentityStore, ListedReplica, MetaView, NodeError, ReplicaManager, Replicas, ShardReplica,
 };
 
 /// After a replica could not be opened, for a reason that may pass.
@@ -38,7 +38,6 @@ pub(crate) struct LocalAgent {
     replicas: Arc<Replicas>,
     identity: Arc<IdentityStore>,
     view: Arc<MetaView>,
-    retries: Arc<Retries>,
     manager: Arc<ReplicaManager>,
     proposer: Arc<Proposer>,
     joiner: Arc<Joiner>,
@@ -85,11 +84,11 @@ impl LocalAgent {
             let (group, replica) = (held.group, held.replica);
             if self.is_replaced(&state, &held) {
                 fail::fail_point!("placement::before_delete");
-                if !self.retries.rests(replica)
+                if !self.manager.retries.rests(replica)
                     && let Err(error) = self.manager.destroy_replica(held).await
                 {
                     tracing::error!(group, replica, %error, "cannot delete a replaced replica; retrying");
-                    self.retries.postpone(replica, START_AGAIN_PAUSE);
+                    self.manager.retries.postpone(replica, START_AGAIN_PAUSE);
                 }
             } else if is_gone(&state, group)
                 && let Err(error) = self.open_listed(held).await
@@ -169,12 +168,15 @@ impl LocalAgent {
     /// Starts a replica, unless it runs, is quarantined, or could not be opened a moment ago.
     async fn open_listed(&self, known: ListedReplica) -> Result<(), NodeError> {
         let quarantined = self.replicas.quarantined().iter().any(|q| q.listed.replica == known.replica);
-        if quarantined || self.retries.rests(known.replica) || self.replicas.raft(known.group).is_some() {
+        if quarantined
+            || self.manager.retries.rests(known.replica)
+            || self.replicas.raft(known.group).is_some()
+        {
             return Ok(());
         }
         let started = self.manager.start_replica(known).await;
         if started.is_err() {
-            self.retries.postpone(known.replica, START_AGAIN_PAUSE);
+            self.manager.retries.postpone(known.replica, START_AGAIN_PAUSE);
         }
         started
     }

@@ -42,28 +42,21 @@ impl Placement {
         retention: &Arc<ArchiveRetention>,
         tasks: &mut Tasks,
     ) -> Arc<Self> {
-        let NodeParts {
-            config,
-            started,
-            readiness,
-            disk,
-            push_gate,
-            peers,
-            liveness,
-            identity,
-            replicas,
-            view,
-            retries,
-            manager,
-            proposer,
-            versions,
-            ..
-        } = node;
+        let NodeParts { config, peers, liveness, identity, replicas, view, proposer, versions, disk, .. } =
+            node;
         let agent = shared!(LocalAgent(
-            config, replicas, identity, view, retries, manager, proposer, joiner, retention, disk
+            config,
+            replicas,
+            identity,
+            view,
+            node.manager,
+            proposer,
+            joiner,
+            retention,
+            disk
         ));
         let voters =
-            shared!(VoterReconciler(replicas, started, view, proposer, liveness, retention, identity));
+            shared!(VoterReconciler(replicas, node.started, view, proposer, liveness, retention, identity));
         let surveyor = shared!(Surveyor(config, peers, liveness));
         let mover = shared!(LeaderMover(config, replicas, peers, view, proposer));
         let requests = shared!(PlacementRequests(config, view, proposer, versions, surveyor));
@@ -71,7 +64,7 @@ impl Placement {
         tasks.add(|stop| wire!(Balancer(config, view, proposer, surveyor, mover)).run(stop));
         tasks.add(|stop| wire!(Splitter(replicas, view, proposer, versions)).run(stop));
         tasks.add(|stop| {
-            shared!(DiskKeeper(config, replicas, readiness, disk, push_gate, liveness)).run(stop)
+            shared!(DiskKeeper(config, replicas, node.readiness, disk, node.push_gate, liveness)).run(stop)
         });
         Arc::new(Placement { requests, mover, agent, voters })
     }

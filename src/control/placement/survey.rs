@@ -109,8 +109,7 @@ impl Survey {
                 .replicas
                 .iter()
                 .filter_map(|placed| Some((placed.node, *replicas.get(&placed.replica)?)));
-            let (leader, led) =
-                seen.clone().filter(|(_, r)| r.role() == ReplicaRole::Leader).max_by_key(|(_, r)| r.term)?;
+            let (leader, led) = evershard_health::claimed_leader(seen.clone())?;
             let may_move = !is_changing(group)
                 && !is_pending(state, group.group)
                 && pins.get(&group.group) != Some(&leader);

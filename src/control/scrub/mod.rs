@@ -10,7 +10,6 @@ use crate::node::NodeParts;
 use crate::process::wiring::{Tasks, shared};
 use coordinator::ScrubCoordinator;
 use repair::Repairer;
-use schedule::ScrubScheduler;
 
 pub(crate) struct Scrubs {
     pub(crate) coordinator: Arc<ScrubCoordinator>,
@@ -22,7 +21,7 @@ impl Scrubs {
         let NodeParts { config, peers, identity, view, manager, reporter, proposer, .. } = node;
         let repairer = shared!(Repairer(config, peers, identity, view, manager));
         let coordinator = shared!(ScrubCoordinator(config, peers, view, reporter, proposer, repairer));
-        tasks.add(|stop| shared!(ScrubScheduler(config, view, coordinator)).run(stop));
+        tasks.add(|stop| schedule::run(config.clone(), view.clone(), coordinator.clone(), stop));
         Arc::new(Scrubs { coordinator, repairer })
     }
 }

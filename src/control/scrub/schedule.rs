@@ -16,7 +16,6 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use derive_new::new;
 use evershard_proto::v1::ShardDigests;
 use tokio_util::sync::CancellationToken;
 
@@ -36,65 +35,60 @@ fn part_of(interval: Duration) -> Duration {
     interval.mul_f64((random >> 16) as f64 / (1u64 << 48) as f64)
 }
 
-/// Scrubs periodically.
-#[derive(new)]
-pub(super) struct ScrubScheduler {
+/// Runs until `stop`.
+pub(super) async fn run(
     config: Arc<ServerConfig>,
     view: Arc<MetaView>,
     scrubs: Arc<ScrubCoordinator>,
+    stop: CancellationToken,
+) {
+    let interval = Duration::from_secs(config.scrub_interval_seconds.into());
+    if interval.is_zero() {
+        return;
+    }
+    let mut due = Instant::now() + part_of(interval);
+    loop {
+        tokio::select! {
+            () = stop.cancelled() => return,
+            () = tokio::time::sleep_until(due.into()) => {}
+        }
+        tokio::select! {
+            () = stop.cancelled() => return,
+            () = scrub_all(&config, &view, &scrubs) => {}
+        }
+        // What took longer than the interval is followed by a pause all the same.
+        due = if due + interval > Instant::now() { due + interval } else { Instant::now() + interval };
+    }
 }
 
-impl ScrubScheduler {
-    /// Runs until `stop`.
-    pub(super) async fn run(self: Arc<Self>, stop: CancellationToken) {
-        let interval = Duration::from_secs(self.config.scrub_interval_seconds.into());
-        if interval.is_zero() {
+async fn scrub_all(config: &ServerConfig, view: &MetaView, scrubs: &Arc<ScrubCoordinator>) {
+    let state = view.meta_state();
+    let shards: Vec<u32> = serving(&state).map(|g| g.shard).collect();
+    let mut is_whole = !shards.is_empty();
+    for shard in shards {
+        if !view.leads_meta() {
             return;
         }
-        let mut due = Instant::now() + part_of(interval);
-        loop {
-            tokio::select! {
-                () = stop.cancelled() => return,
-                () = tokio::time::sleep_until(due.into()) => {}
+        if !serving(&view.meta_state()).any(|group| group.shard == shard) {
+            // A restore onto fewer shards came in between.
+            continue;
+        }
+        let deadline = Instant::now() + SHARD_WITHIN;
+        match scrubs.scrub(&[shard], config.scrub_repair, deadline).await {
+            Ok(reply) => {
+                for found in &reply.shards {
+                    tell(found);
+                    is_whole &= matches!(outcome(found), "equal" | "different" | "quarantined");
+                }
             }
-            tokio::select! {
-                () = stop.cancelled() => return,
-                () = self.scrub_all() => {}
+            Err(error) => {
+                tracing::error!(shard, %error, "a shard was not scrubbed");
+                is_whole = false;
             }
-            // What took longer than the interval is followed by a pause all the same.
-            due = if due + interval > Instant::now() { due + interval } else { Instant::now() + interval };
         }
     }
-
-    async fn scrub_all(&self) {
-        let state = self.view.meta_state();
-        let shards: Vec<u32> = serving(&state).map(|g| g.shard).collect();
-        let mut is_whole = !shards.is_empty();
-        for shard in shards {
-            if !self.view.leads_meta() {
-                return;
-            }
-            if !serving(&self.view.meta_state()).any(|group| group.shard == shard) {
-                // A restore onto fewer shards came in between.
-                continue;
-            }
-            let deadline = Instant::now() + SHARD_WITHIN;
-            match self.scrubs.scrub(&[shard], self.config.scrub_repair, deadline).await {
-                Ok(reply) => {
-                    for found in &reply.shards {
-                        tell(found);
-                        is_whole &= matches!(outcome(found), "equal" | "different" | "quarantined");
-                    }
-                }
-                Err(error) => {
-                    tracing::error!(shard, %error, "a shard was not scrubbed");
-                    is_whole = false;
-                }
-            }
-        }
-        if is_whole && let Ok(now) = SystemTime::now().duration_since(UNIX_EPOCH) {
-            metrics::gauge!(metric::SCRUBBED_TIMESTAMP_SECONDS).set(now.as_secs_f64());
-        }
+    if is_whole && let Ok(now) = SystemTime::now().duration_since(UNIX_EPOCH) {
+        metrics::gauge!(metric::SCRUBBED_TIMESTAMP_SECONDS).set(now.as_secs_f64());
     }
 }
 

@@ -17,7 +17,7 @@ pub(crate) async fn call_leader<T, F: Future<Output = Result<T, RequestError>>>(
     loop {
         let address = hint.or_else(&mut guess).ok_or_else(|| RequestError::not_leader(group, None))?;
         let error = match call(address).await {
-            Err(error) if error.is_transient() && !is_over() => error,
+            Err(error) if error.kind().is_transient() && !is_over() => error,
             result => return result,
         };
         tracing::debug!(group, %error, "retrying a call to the leader");

@@ -54,7 +54,7 @@ impl Proposer {
         let guess = || Some(self.view.leader_address(group).or_else(&mut in_turn).unwrap_or_default());
         let call = |address| self.propose_once(group, &command, address);
         match call_leader(group, PAUSE, guess, call, || Instant::now() + PAUSE >= deadline).await {
-            Err(last) if last.is_transient() => {
+            Err(last) if last.kind().is_transient() => {
                 let what = format!("timed out proposing a command to group {group}; last error: {last}");
                 Err(RequestError::new(ErrorKind::Unavailable, what).in_group(group).retry_soon())
             }

@@ -7,6 +7,7 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
+use derive_new::new;
 use evershard_proto::limits::MESSAGE_BYTES_MAX;
 use evershard_proto::v1::admin_service_client::AdminServiceClient;
 use evershard_proto::v1::checkpoint_service_client::CheckpointServiceClient;
@@ -41,20 +42,15 @@ type NodeClient = NodeServiceClient<InterceptedService<Channel, RecoveryEpoch>>;
 type CheckpointClient = CheckpointServiceClient<InterceptedService<Channel, RecoveryEpoch>>;
 
 /// Channels to other nodes.
-#[derive(Debug)]
+#[derive(Debug, new)]
 pub(crate) struct PeerClients {
     recovery: RecoveryEpoch,
     connector: Connector,
+    #[new(default)]
     channels: Mutex<HashMap<String, Channel>>,
 }
 
 impl PeerClients {
-    /// Calls between nodes say the epoch `recovery`.
-    #[must_use]
-    pub(crate) fn new(recovery: RecoveryEpoch, connector: Connector) -> Self {
-        PeerClients { recovery, connector, channels: Mutex::default() }
-    }
-
     /// The node service at `address`.
     ///
     /// # Errors

@@ -64,7 +64,8 @@ pub struct ReplicaManager {
     raft_host: Arc<RaftHost>,
     identity: Arc<IdentityStore>,
     view: Arc<MetaView>,
-    retries: Arc<Retries>,
+    #[new(default)]
+    pub(crate) retries: Retries,
     /// Logs that this process made itself.
     #[new(default)]
     made_logs: Mutex<HashSet<GroupKey>>,
@@ -458,25 +459,10 @@ mod tests {
         let (storage, replicas) =
             (Arc::new(Storage::open(&config).expect("opened").0), Arc::<Replicas>::default());
         let config = Arc::new(config);
-        let host = Arc::new(RaftHost::new(
-            config.clone(),
-            storage.clone(),
-            Default::default(),
-            Default::default(),
-            Default::default(),
-            Default::default(),
-        ));
+        let host = Arc::new(RaftHost::new(config.clone(), storage.clone(), Default::default()));
         let identity = Arc::new(IdentityStore::new(config.clone(), Default::default(), host.clone()));
         let view = Arc::new(MetaView::new(config.clone(), replicas.clone(), host.clone()));
-        let node = Arc::new(ReplicaManager::new(
-            config,
-            storage,
-            replicas,
-            host,
-            identity.clone(),
-            view,
-            Arc::new(Retries::new()),
-        ));
+        let node = Arc::new(ReplicaManager::new(config, storage, replicas, host, identity.clone(), view));
         identity.adopt("c").expect("a cluster");
         let listed = ListedReplica {
             group: 1,

@@ -180,6 +180,12 @@ impl MetaView {
         on.filter_map(|node| state.nodes.iter().find(|n| n.id == node)).map(|n| n.address.clone()).collect()
     }
 
+    /// The term in which this node leads the meta group, for all that it knows. Its lease does not count: that may come back.
+    pub(crate) fn led_meta_term(&self) -> Option<u64> {
+        let leadership = self.replicas.meta()?.raft.leadership();
+        leadership.is_self.then_some(leadership.term)
+    }
+
     /// The term in which this node leads the meta group and has applied its log.
     pub(crate) fn ready_term(&self) -> Option<u64> {
         let leadership = self.replicas.meta()?.raft.leadership();

@@ -24,7 +24,6 @@ pub use meta_view::MetaView;
 pub use quarantine::Quarantine;
 pub use raft_host::RaftHost;
 pub use registry::{MetaReplica, Replicas, ShardReplica};
-pub use retries::Retries;
 pub use status::StatusReporter;
 pub(crate) use storage::REPLAYS_FOLDER;
 pub use storage::Storage;

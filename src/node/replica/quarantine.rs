@@ -15,7 +15,7 @@ use super::identity_store::IdentityStore;
 use super::manager::ReplicaManager;
 use super::raft_host::RaftHost;
 use super::registry::{Quarantined, Replicas};
-use super::retries::{Retries, STOPPED_PAUSE};
+use super::retries::STOPPED_PAUSE;
 use super::storage::Storage;
 
 /// Takes halted and damaged replicas out of service.
@@ -25,7 +25,6 @@ pub struct Quarantine {
     replicas: Arc<Replicas>,
     raft_host: Arc<RaftHost>,
     identity: Arc<IdentityStore>,
-    retries: Arc<Retries>,
     manager: Arc<ReplicaManager>,
 }
 
@@ -59,7 +58,7 @@ impl Quarantine {
                 if let Ok(Err(error)) = closed.await {
                     tracing::error!(group = found.listed.group, %error, "cannot stop a quarantined replica");
                 }
-            } else if !found.is_lost && self.retries.has_rested(found.listed.replica) {
+            } else if !found.is_lost && self.manager.retries.has_rested(found.listed.replica) {
                 // From here on it is one of those that are still to be started.
                 self.replicas.remove(found.listed);
             }
@@ -73,7 +72,7 @@ impl Quarantine {
         for found in self.replicas.quarantined() {
             let replica = found.listed.replica;
 
-            if !found.is_lost || !unwritten.contains(&replica) || self.retries.rests(replica) {
+            if !found.is_lost || !unwritten.contains(&replica) || self.manager.retries.rests(replica) {
                 continue;
             }
             if let Err(error) = self.manager.lose_for(found.listed, found.reason).await {
@@ -81,9 +80,9 @@ impl Quarantine {
                     group = found.listed.group, replica, %error,
                     "cannot record a replica as lost; retrying"
                 );
-                self.retries.postpone(replica, STOPPED_PAUSE);
+                self.manager.retries.postpone(replica, STOPPED_PAUSE);
             } else {
-                self.retries.reset(replica);
+                self.manager.retries.reset(replica);
             }
         }
     }

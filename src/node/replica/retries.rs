@@ -3,17 +3,15 @@
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
-use derive_new::new;
 use parking_lot::Mutex;
 
 /// Before a replica that halted is opened again.
 pub(super) const STOPPED_PAUSE: Duration = Duration::from_secs(3);
 
 /// Retry times by replica.
-#[derive(new)]
-pub struct Retries {
+#[derive(Default)]
+pub(crate) struct Retries {
     /// When to try again to start replicas that could not be opened.
-    #[new(default)]
     start_again_at: Mutex<HashMap<u64, Instant>>,
 }
 

@@ -21,7 +21,7 @@ use crate::config::ServerConfig;
 use crate::model::CLUSTER_VERSION_MAX;
 use crate::node::disk::DiskWatch;
 use crate::process::ticker::sleep_unless;
-use crate::shard::{ScrubResult, SkipReason};
+use crate::shard::{ScrubResult, ShardStatus, SkipReason, own_scans};
 use crate::telemetry::Readiness;
 
 const MEASURE_EVERY: Duration = Duration::from_secs(5);
@@ -54,7 +54,7 @@ impl StatusReporter {
             let measured = tokio::task::spawn_blocking(move || {
                 let mut sizes = DiskBytes::new();
                 for shard in shards {
-                    for table in shard.machine.status().tables.iter().map(|status| status.table) {
+                    for table in ShardStatus::of(&shard.machine).tables.iter().map(|status| status.table) {
                         sizes
                             .insert((shard.listed.replica, table), table_bytes(shard.machine.store(), table));
                     }
@@ -167,7 +167,7 @@ fn shard_status(
     disk_bytes: &DiskBytes,
 ) -> ReplicaStatus {
     let mut status = raft_status(replica.listed, &replica.raft);
-    let shard = replica.machine.status();
+    let shard = ShardStatus::of(&replica.machine);
     status.applied = shard.applied;
     status.flushed = shard.flushed;
     status.copies.extend(replica.machine.rows().changes.round().map(|round| CopyProgress {
@@ -202,7 +202,7 @@ fn shard_status(
             }
         }
     } else if request.with_digest {
-        replica.machine.digest().map(|(index, digest)| (index, digest.to_string()))
+        own_scans::digest(&replica.machine).map(|(index, digest)| (index, digest.to_string()))
     } else {
         None
     };

@@ -194,13 +194,8 @@ pub(crate) async fn signal_node(layout: &Layout, node: u64, signal: Signal) -> R
     let Some(pid) = living_pid(layout, node) else {
         return Err(DevError::NodeState { node, state: "does not run".to_owned() });
     };
-    // SAFETY: kill(2) takes no pointers; `living_pid` saw that the process is a server of this directory.
-    if unsafe { libc::kill(pid, signal.number()) } != 0 {
-        return Err(DevError::NodeState {
-            node,
-            state: format!("cannot be signalled: {}", io::Error::last_os_error()),
-        });
-    }
+    evershard_cli::launch::send_signal(pid, signal.number())
+        .map_err(|error| DevError::NodeState { node, state: format!("cannot be signalled: {error}") })?;
     say(format_args!("node {node} told to end (pid {pid})"));
     wait_until(node, || living_pid(layout, node).is_none()).await
 }

@@ -2,12 +2,12 @@
 //!
 //! Invariant: a signal is sent only to a process that was not yet reaped, so never to a stranger that got its number.
 
-use std::fs::OpenOptions;
 use std::net::{Ipv4Addr, TcpListener};
 use std::os::unix::process::CommandExt;
-use std::process::{ExitStatus, Stdio};
+use std::process::ExitStatus;
 use std::time::Duration;
 
+use evershard_cli::launch::{configure_node, send_signal, tie_to_this_thread};
 use tokio::process::{Child, Command};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
@@ -57,7 +57,7 @@ impl NodeProcess {
             let status = loop {
                 tokio::select! {
                     status = child.wait() => break status,
-                    Some(signal) = wanted.recv() => send_signal(&child, signal),
+                    Some(signal) = wanted.recv() => { _ = child.id().map(|pid| send_signal(pid, signal)); }
                 }
             };
             if let Ok(status) = status {
@@ -71,13 +71,6 @@ impl NodeProcess {
     pub(crate) async fn signal(&self, signal: i32) {
         // A closed channel says that the process has ended.
         let _ = self.signals.send(signal).await;
-    }
-}
-
-fn send_signal(child: &Child, signal: i32) {
-    if let Some(pid) = child.id().and_then(|pid| i32::try_from(pid).ok()) {
-        // SAFETY: kill(2) takes no pointers; `id` is Some only before the child was reaped, so the number is its own.
-        let _ = unsafe { libc::kill(pid, signal) };
     }
 }
 
@@ -116,56 +109,23 @@ pub(crate) async fn await_ports(layout: &Layout, settings: &Settings, node: u64)
 pub(crate) fn spawn(layout: &Layout, settings: &Settings, node: u64, tie: Tie) -> Result<Child, DevError> {
     check_ports(settings, node)?;
     layout.create_dir(&layout.node(node))?;
-    let log_path = layout.log(node);
-    let open = || OpenOptions::new().create(true).append(true).open(&log_path);
-    let log_error = |source| DevError::File { action: "open", path: layout.log(node), source };
-    let log = open().map_err(log_error)?;
-    let log_too = open().map_err(log_error)?;
-
     let program = std::env::current_exe().map_err(|source| DevError::Spawn { node, source })?;
     let mut command = std::process::Command::new(program);
+    let ports = [settings.grpc_port(node), settings.http_port(node)];
+    let peers = settings.addresses().join(",");
+    configure_node(command.arg("server"), node, ports, &settings.address(node), &peers, &layout.node(node))
+        .map_err(|source| DevError::File { action: "open", path: layout.log(node), source })?;
     command
-        .arg("server")
-        .args(["--node-id", &node.to_string()])
-        .args(["--listen", &format!("127.0.0.1:{}", settings.grpc_port(node))])
-        .args(["--advertise", &settings.address(node)])
-        .args(["--http", &format!("127.0.0.1:{}", settings.http_port(node))])
-        .arg("--data")
-        .arg(layout.data(node))
-        .args(["--peers", &settings.addresses().join(",")])
         .args(["--durability", settings.durability_flag()])
         .args(["--nodes-on-host", &settings.node_count().to_string()])
         .args(if settings.tls { layout.authority().server_flags("127.0.0.1") } else { Vec::new() })
         .args(settings.server_args_of(node))
-        .stdin(Stdio::null())
-        .stdout(log)
-        .stderr(log_too)
         // A Ctrl-C on the terminal is for the parent: it ends the children in order.
         .process_group(0);
     if tie == Tie::Parent {
-        let parent = std::process::id();
-        // SAFETY: between fork and exec only async-signal-safe calls are made (prctl, getppid, _exit), and no memory
-        // is taken.
-        unsafe {
-            command.pre_exec(move || die_with_parent(parent));
-        }
+        tie_to_this_thread(&mut command);
     }
     let child = Command::from(command).spawn().map_err(|source| DevError::Spawn { node, source })?;
     layout.write(&layout.pid(node), &format!("{}\n", child.id().unwrap_or(0)))?;
     Ok(child)
-}
-
-/// Runs in the child: the kernel kills it when the thread that started it ends.
-fn die_with_parent(parent: u32) -> std::io::Result<()> {
-    // SAFETY: PR_SET_PDEATHSIG takes a signal number by value; getppid takes nothing; _exit does not return.
-    unsafe {
-        if libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGKILL) != 0 {
-            return Err(std::io::Error::last_os_error());
-        }
-        // The parent may have died before the line above.
-        if u32::try_from(libc::getppid()) != Ok(parent) {
-            libc::_exit(1);
-        }
-    }
-    Ok(())
 }

@@ -8,7 +8,7 @@
 
 use evershard_storage::table::{RowShape, Slot};
 
-use crate::shard::state::{Fetched, Rows, ShardError, TableEntry};
+use crate::shard::state::{Fetched, Rows, ShardError, TableEntry, cold};
 
 /// What the store has for a key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -72,7 +72,7 @@ impl ColdRows {
     /// Reads what [`ColdRows::settle`] lacked. Blocks on the disk; no lock is held.
     pub(super) fn read(&mut self, rows: &Rows, table: u32, shape: RowShape) -> Result<(), ShardError> {
         let before = self.fetched.len();
-        rows.fetch(table, shape, &self.wanted, &mut self.fetched)?;
+        cold::fetch(rows, table, shape, &self.wanted, &mut self.fetched)?;
         rows.cold_counts().add_read_by_apply(self.fetched.len() - before);
         self.wanted_at.iter().for_each(|at| self.known[*at] = Known::Nothing);
         for number in before..self.fetched.len() {

@@ -12,7 +12,7 @@
 
 use super::Target;
 use crate::model::CommandOutcome;
-use crate::shard::state::{CutBegun, SkipReason, SmallState, cleared_above};
+use crate::shard::state::{CutBegun, SkipReason, SmallState, cleared_above, scan_begin};
 
 /// The entry.
 #[derive(Debug, Clone, Copy)]
@@ -44,7 +44,7 @@ pub(super) fn apply(target: &Target<'_>, cut: Cut) -> CommandOutcome {
             return Err(SkipReason::CutTooOld);
         }
         let above = Some(own).filter(|above| *above > 0);
-        target.rows.begin_cut(cut.checkpoint, index, own)?;
+        scan_begin::begin_cut(target.rows, cut.checkpoint, index, own)?;
         let cleared = above.map(|above| cleared_above(&small.floors, above)).unwrap_or_default();
         Ok(CutBegun { index, term: target.term, above, small_state: small.encode(), cleared })
     });

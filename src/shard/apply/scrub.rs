@@ -7,7 +7,7 @@
 
 use super::Target;
 use crate::model::CommandOutcome;
-use crate::shard::state::{Digest, ScanId};
+use crate::shard::state::{Digest, ScanId, scan_begin};
 
 /// Applies one scrub entry.
 pub(super) fn apply(target: &Target<'_>, scrub_id: u64) -> CommandOutcome {
@@ -17,6 +17,6 @@ pub(super) fn apply(target: &Target<'_>, scrub_id: u64) -> CommandOutcome {
     }
     let mut small = Digest::default();
     small.add_small_state(&target.small.lock().small.encode());
-    target.rows.begin_scan(id, target.index, small);
+    scan_begin::begin_scan(target.rows, id, target.index, small);
     CommandOutcome::Done
 }

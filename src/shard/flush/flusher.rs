@@ -23,7 +23,7 @@ use tokio::sync::Notify;
 use super::due::{self, ReplayBounds, Unflushed};
 use super::pacer::{self, Paced};
 use super::{DurableIndex, flush_replica, spill_replica};
-use crate::shard::{ShardError, ShardMachine};
+use crate::shard::{ShardError, ShardMachine, status, warm_up};
 use crate::telemetry::metric_definitions as metric;
 
 /// How often a replica remembers which of its rows are hot, and how many times as long as that took it rests at least.
@@ -185,7 +185,7 @@ impl Flusher {
     pub(crate) fn report_backlog(&self) {
         let replicas = self.shared.state.lock().replicas.clone();
         let sum = |of: fn(&Replica) -> u64| replicas.iter().map(|replica| of(replica)).sum::<u64>() as f64;
-        metrics::gauge!(metric::DIRTY_ROWS).set(sum(|r| r.machine.dirty_rows()));
+        metrics::gauge!(metric::DIRTY_ROWS).set(sum(|r| status::dirty_rows(r.machine.rows())));
         metrics::gauge!(metric::UNFLUSHED_LOG_BYTES)
             .set(sum(|r| r.log.bytes_since(r.machine.flushed_index())));
         metrics::gauge!(metric::COMPACTION_PENDING_BYTES)
@@ -253,7 +253,7 @@ fn run(shared: &Shared) {
 
 /// One round: whoever is due has a turn.
 fn flush_due(shared: &Shared, replicas: &[Arc<Replica>]) {
-    let dirty = replicas.iter().map(|replica| replica.machine.dirty_bytes()).sum();
+    let dirty = replicas.iter().map(|replica| status::dirty_bytes(replica.machine.rows())).sum();
     let rate = pacer::rate(dirty, shared.interval);
     let mut unflushed: Vec<_> =
         replicas.iter().map(|replica| shared.look(replica, false, replicas.len())).collect();
@@ -298,7 +298,7 @@ impl Shared {
             put_off,
             had_turn,
             replay_cost: replica.replay_cost(),
-            dirty_bytes: replica.machine.dirty_bytes(),
+            dirty_bytes: status::dirty_bytes(replica.machine.rows()),
             dirty_bytes_max: self.dirty_bytes_max.min(replica.dirty_share(replicas)),
             waits_for_room: replica.machine.waits_for_flush(),
         }
@@ -322,7 +322,7 @@ impl Shared {
         self.is_stopping()
             || replica.state.lock().removed
             || replica.machine.waits_for_flush()
-            || replica.machine.dirty_bytes()
+            || status::dirty_bytes(replica.machine.rows())
                 >= self.dirty_bytes_max.min(replica.dirty_share(replicas.len())) / 2
             || self.log_presses(replica, replicas)
     }
@@ -348,7 +348,8 @@ impl Replica {
     fn replay_cost(&self) -> u64 {
         let (flushed, applied) = (self.machine.flushed_index(), self.machine.rows().applied());
         let bytes = self.log.bytes_since(flushed).saturating_sub(self.log.bytes_since(applied));
-        let cost = due::replay_cost(bytes, applied.saturating_sub(flushed), self.machine.dirty_rows());
+        let cost =
+            due::replay_cost(bytes, applied.saturating_sub(flushed), status::dirty_rows(self.machine.rows()));
         due::discounted(cost, || has_learner(self.machine.lock_small().membership.clone()))
     }
 
@@ -369,7 +370,7 @@ impl Replica {
     /// Has the replica remember which of its rows are hot. That it could not costs no more than a slower start.
     fn remember_hottest(&self) {
         let began = Instant::now();
-        if let Err(error) = self.machine.remember_hottest() {
+        if let Err(error) = warm_up::remember_hottest(&self.machine) {
             tracing::debug!(%error, "cannot save the list of hot rows; the next start may be slower");
         }
         self.state.lock().remember_at = Instant::now() + REMEMBER.max(began.elapsed() * REMEMBER_REST);
@@ -382,7 +383,7 @@ impl Replica {
         replicas: &[Arc<Replica>],
         log: &dyn DurableIndex,
     ) -> Result<Option<u64>, ShardError> {
-        let dirty = self.machine.dirty_bytes();
+        let dirty = status::dirty_bytes(self.machine.rows());
         let is_for_memory = (self.dirty_share(replicas.len())..shared.dirty_bytes_max).contains(&dirty)
             && self.machine.rows().may_lack_rows();
         if !is_for_memory || shared.log_presses(self, replicas) || self.state.lock().put_off {

@@ -10,7 +10,7 @@ use std::sync::atomic::Ordering;
 
 use evershard_storage::table::Table;
 
-use crate::shard::{Debts, ShardMachine};
+use crate::shard::{Debts, ShardMachine, status};
 
 /// Below this size, compacting a store is cheaper than creating a new one.
 const STORE_BYTES_MIN: u64 = if cfg!(test) { 1 } else { 2 << 20 };
@@ -24,7 +24,7 @@ const SLOTS_PER_LOCK: u32 = 1 << 14;
 
 /// If a rewrite is worthwhile, marks every row as dirty and returns true.
 pub(super) fn prepare_rewrite(machine: &ShardMachine, debts: &Debts) -> bool {
-    let dirty = machine.dirty_bytes();
+    let dirty = status::dirty_bytes(machine.rows());
     if dirty == 0 {
         return false;
     }

@@ -11,7 +11,7 @@ use evershard_storage::table::{RowHeader, Table};
 
 use super::{Marks, ReadError};
 use crate::model::{KeyRange, TableSchema};
-use crate::shard::state::{Absent, Fetched, RowSet, Rows};
+use crate::shard::state::{Absent, Fetched, RowSet, Rows, cold};
 
 /// Keys read under one taking of the lock: long pulls let apply in between.
 const KEYS_PER_LOCK: usize = 8 * Table::BATCH;
@@ -238,8 +238,7 @@ impl ColdPull {
     /// The first step of [`ColdPull::read`], for some of the keys. Several threads can each do a part.
     pub(crate) fn fetch(&self, part: Range<usize>) -> Result<Fetched, ReadError> {
         let (table, mut fetched) = (self.absent.table, Fetched::default());
-        self.rows
-            .fetch(table, self.schema.shape(), &self.absent.keys[part], &mut fetched)
+        cold::fetch(&self.rows, table, self.schema.shape(), &self.absent.keys[part], &mut fetched)
             .map_err(|error| ReadError::Disk { table, reason: error.to_string() })?;
         Ok(fetched)
     }
@@ -253,7 +252,7 @@ impl ColdPull {
     ) -> Result<(), ReadError> {
         let (table, shape) = (self.absent.table, self.schema.shape());
         let row_bytes = shape.dim as usize * 4;
-        if !self.rows.are_those_of(&self.absent) {
+        if !cold::are_those_of(&self.rows, &self.absent) {
             // While that is replayed, the store may have older rows than the pull's index says.
             let reason = "a snapshot was installed meanwhile".to_owned();
             return Err(ReadError::Disk { table, reason });
@@ -284,7 +283,7 @@ impl ColdPull {
             }
         }
         drop(found);
-        self.rows.take_in(&self.absent, fetched);
+        cold::take_in(&self.rows, &self.absent, fetched);
         Ok(())
     }
 }

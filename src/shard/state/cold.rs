@@ -4,7 +4,7 @@
 //! read is the row's current content as long as the key stays absent (`evershard_storage::table`, `residency`), because what is
 //! not in memory is in the store as it is.
 //!
-//! - A pull reads, answers, and offers what it read to memory ([`Rows::take_in`]).
+//! - A pull reads, answers, and offers what it read to memory ([`take_in`]).
 //! - Apply is the only one that changes rows: what it read stays right until it has changed it, whoever comes and goes.
 //! - A prefetch is a pull that answers nobody.
 //!
@@ -12,7 +12,6 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use evershard_storage::rocks::StoreError;
 use evershard_storage::table::{Departures, Probe, RowHeader, RowShape, Table};
 
 use super::error::ShardError;
@@ -148,98 +147,79 @@ impl Absent {
     }
 }
 
-impl Rows {
-    /// The keys that are absent from memory and may be on disk, with the shape of their rows; `None` when there are none.
-    pub(crate) fn absent(&self, number: u32, keys: &[u64]) -> Option<(Absent, RowShape)> {
-        let set = self.read();
-        let table = set.table(number).filter(|table| !table.is_whole())?;
-        let mut absent = Absent::new(&set, number);
-        for keys in keys.chunks(Table::BATCH) {
-            let probe = Probe::new(table, keys, 0);
-            (0..keys.len())
-                .filter(|at| probe.slot(table, *at).is_none())
-                .for_each(|at| absent.push(table, keys[at]));
+/// The keys that are absent from memory and may be on disk, with the shape of their rows; `None` when there are none.
+pub(crate) fn absent(rows: &Rows, number: u32, keys: &[u64]) -> Option<(Absent, RowShape)> {
+    let set = rows.read();
+    let table = set.table(number).filter(|table| !table.is_whole())?;
+    let mut absent = Absent::new(&set, number);
+    for keys in keys.chunks(Table::BATCH) {
+        let probe = Probe::new(table, keys, 0);
+        (0..keys.len())
+            .filter(|at| probe.slot(table, *at).is_none())
+            .for_each(|at| absent.push(table, keys[at]));
+    }
+    Some((absent, table.shape())).filter(|(absent, _)| !absent.keys.is_empty())
+}
+
+/// Reads rows and tombstones from the store, adding those to `fetched` that are not below the table's floor. Blocks on the
+/// disk.
+///
+/// # Errors
+/// [`ShardError`]; damage was reported.
+pub(crate) fn fetch(
+    rows: &Rows,
+    table: u32,
+    shape: RowShape,
+    keys: &[u64],
+    fetched: &mut Fetched,
+) -> Result<(), ShardError> {
+    fail::fail_point!("fetch::before_read");
+    let floor = rows.read().floor(table);
+    let mut misfit = None;
+    let read = rows.store().get_many(table, keys, |position, row| {
+        let Some((header, floats)) = row.filter(|(header, _)| header.version >= floor) else { return };
+        if !header.is_tombstone() && floats.len() != shape.stored_floats(header) {
+            misfit.get_or_insert((keys[position], floats.len()));
+            return;
         }
-        Some((absent, table.shape())).filter(|(absent, _)| !absent.keys.is_empty())
-    }
+        fetched.push(position, header, floats);
+    });
+    let read = read.map_err(|source| rows.store_error(source));
+    let result = read.and(match misfit {
+        Some((key, found)) => Err(rows.misfit(table, key, found, shape)),
+        None => Ok(()),
+    });
+    result.inspect_err(|error| rows.report(error))
+}
 
-    /// Reads rows and tombstones from the store, adding those to `fetched` that are not below the table's floor. Blocks on the
-    /// disk.
-    ///
-    /// # Errors
-    /// [`ShardError`]; damage was reported.
-    pub(crate) fn fetch(
-        &self,
-        table: u32,
-        shape: RowShape,
-        keys: &[u64],
-        fetched: &mut Fetched,
-    ) -> Result<(), ShardError> {
-        fail::fail_point!("fetch::before_read");
-        let floor = self.read().floor(table);
-        let mut misfit = None;
-        let read = self.store().get_many(table, keys, |position, row| {
-            let Some((header, floats)) = row.filter(|(header, _)| header.version >= floor) else { return };
-            if !header.is_tombstone() && floats.len() != shape.stored_floats(header) {
-                misfit.get_or_insert((keys[position], floats.len()));
-                return;
-            }
-            fetched.push(position, header, floats);
-        });
-        let read = read.map_err(|source| self.store_error(source));
-        let result = read.and(match misfit {
-            Some((key, found)) => Err(self.misfit(table, key, found, shape)),
-            None => Ok(()),
-        });
-        result.inspect_err(|error| self.report(error))
-    }
+/// Whether no snapshot was installed since `absent` was taken: what was read from the store meanwhile is of the same state.
+pub(crate) fn are_those_of(rows: &Rows, absent: &Absent) -> bool {
+    rows.read().generation() == absent.generation
+}
 
-    /// Whether no snapshot was installed since `absent` was taken: what was read from the store meanwhile is of the same state.
-    pub(crate) fn are_those_of(&self, absent: &Absent) -> bool {
-        self.read().generation() == absent.generation
-    }
-
-    /// Brings rows to memory that were read from the store after `absent` was taken; others leave for them. Rows whose keys came
-    /// or went meanwhile stay out. How many it brought.
-    pub(crate) fn take_in(&self, absent: &Absent, fetched: &Fetched) -> usize {
-        let (mut taken_in, mut first) = (0, 0);
-        while first < fetched.len() {
-            let mut set = self.write();
-            if set.generation() != absent.generation || set.floor(absent.table) != absent.floor {
-                break;
-            }
-            let Some(mut entry) = set.table_mut(absent.table) else { break };
-            let at_once = rows_a_lock(TAKEN_IN_AT_ONCE, entry.table.shape());
-            let last = (first + at_once).min(fetched.len());
-            entry.make_room(last - first);
-            for number in first..last {
-                let (position, header, floats) = fetched.get(number);
-                // A tombstone says what an absent key says.
-                if !header.is_tombstone() {
-                    let (key, seen) = (absent.keys[position], absent.seen[position]);
-                    taken_in += usize::from(entry.table.load_absent(key, seen, header, floats));
-                }
-            }
-            set.account();
-            first = last;
+/// Brings rows to memory that were read from the store after `absent` was taken; others leave for them. Rows whose keys came
+/// or went meanwhile stay out. How many it brought.
+pub(crate) fn take_in(rows: &Rows, absent: &Absent, fetched: &Fetched) -> usize {
+    let (mut taken_in, mut first) = (0, 0);
+    while first < fetched.len() {
+        let mut set = rows.write();
+        if set.generation() != absent.generation || set.floor(absent.table) != absent.floor {
+            break;
         }
-        taken_in
-    }
-
-    pub(crate) fn store_error(&self, source: StoreError) -> ShardError {
-        let identity = self.store().identity();
-        ShardError::Store { shard: identity.shard, group: identity.group, source }
-    }
-
-    pub(crate) fn misfit(&self, table: u32, key: u64, found: usize, shape: RowShape) -> ShardError {
-        let identity = self.store().identity();
-        ShardError::RowShape {
-            shard: identity.shard,
-            group: identity.group,
-            table,
-            key,
-            found,
-            expected: shape.floats(),
+        let Some(mut entry) = set.table_mut(absent.table) else { break };
+        let at_once = rows_a_lock(TAKEN_IN_AT_ONCE, entry.table.shape());
+        let last = (first + at_once).min(fetched.len());
+        entry.make_room(last - first);
+        for number in first..last {
+            let (position, header, floats) = fetched.get(number);
+            // A tombstone says what an absent key says.
+            if !header.is_tombstone() {
+                let (key, seen) = (absent.keys[position], absent.seen[position]);
+                taken_in += usize::from(entry.table.load_absent(key, seen, header, floats));
+            }
         }
+        set.account();
+        first = last;
     }
+    taken_in
 }

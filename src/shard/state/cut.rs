@@ -27,6 +27,7 @@ use tokio::sync::oneshot;
 use super::digest::Digest;
 use super::rows::{Floors, Rows};
 use super::scan_outcome::{ScanId, SkipReason};
+use super::scan_run;
 use super::scans::{Gathered, ScannedTable};
 
 /// Takes the rows of a cut.
@@ -161,7 +162,7 @@ impl CutTicket {
         go_on: &mut dyn FnMut() -> bool,
     ) -> Result<CutRows, SkipReason> {
         let id = ScanId::Cut(self.checkpoint);
-        let gathered = self.rows.scan(id, go_on, Some(sink)).map_err(|reason| {
+        let gathered = scan_run::scan(&self.rows, id, go_on, Some(sink)).map_err(|reason| {
             // Apply may have ended it, and said why.
             match self.rows.scan_result(id) {
                 Some(super::ScrubResult::Skipped(known)) if reason == SkipReason::Stopped => known,

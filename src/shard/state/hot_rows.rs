@@ -19,7 +19,7 @@ use std::path::PathBuf;
 use evershard_storage::durable_file::{self, DurableFileError};
 use evershard_storage::table::{Table, UsedRow};
 
-use super::cold::{Absent, Fetched, rows_a_lock};
+use super::cold::{self, Absent, Fetched, rows_a_lock};
 use super::rows::Rows;
 
 const MAGIC: [u8; 8] = *b"EVHOTROW";
@@ -38,103 +38,99 @@ const USED_AT_ONCE: usize = 256;
 /// A row's place: table and key.
 type Place = (u32, u64);
 
-impl Rows {
-    /// The rows in memory that are used most, the hottest first.
-    fn hottest(&self) -> Vec<Place> {
-        let tables: Vec<u32> = self.read().tables().keys().copied().collect();
-        let (mut hottest, mut found) = (Vec::new(), Vec::new());
-        for number in tables {
-            let mut next = Some(0);
-            while let Some(first) = next {
-                next = self
-                    .read()
-                    .table(number)
-                    .and_then(|table| table.used_rows(first, SLOTS_AT_ONCE, &mut found));
-                hottest.extend(found.drain(..).map(|row| (row, number)));
-                if hottest.len() > 2 * ROWS_MAX {
-                    keep_hottest(&mut hottest);
-                }
-            }
-        }
-        keep_hottest(&mut hottest);
-        hottest.sort_unstable_by(|one, other| other.cmp(one));
-        hottest.into_iter().map(|(row, number)| (number, row.key)).collect()
-    }
-
-    /// Remembers the rows that are used most. Blocks on the disk.
-    ///
-    /// # Errors
-    /// [`DurableFileError`]: what was remembered before is still there.
-    pub(crate) fn remember_hottest(&self) -> Result<(), DurableFileError> {
-        let hottest = self.hottest();
-        if hottest.is_empty() {
-            // A replica that just began has nothing to say: what it said before its restart is worth more.
-            return Ok(());
-        }
-        durable_file::write(&self.hot_rows_path(), MAGIC, VERSION, &encode(&hottest))
-    }
-
-    /// Brings the rows that were used most to memory, as far as there is room, the hottest first. `go_on` is asked between
-    /// batches, with no lock held. Blocks on the disk.
-    pub(crate) fn warm_hottest(&self, go_on: &mut dyn FnMut() -> bool) {
-        let hottest = match durable_file::read(&self.hot_rows_path(), MAGIC, VERSION) {
-            Ok(body) => decode(&body.unwrap_or_default()),
-            Err(error) => {
-                tracing::warn!(
-                    %error,
-                    "cannot read the list of hot rows; loading rows into memory without it"
-                );
-                return;
-            }
-        };
-        for batch in hottest.chunks(READ_AT_ONCE) {
-            if !go_on() || !self.warm_batch(batch) {
-                return;
+/// The rows in memory that are used most, the hottest first.
+fn hottest(rows: &Rows) -> Vec<Place> {
+    let tables: Vec<u32> = rows.read().tables().keys().copied().collect();
+    let (mut hottest, mut found) = (Vec::new(), Vec::new());
+    for number in tables {
+        let mut next = Some(0);
+        while let Some(first) = next {
+            next =
+                rows.read().table(number).and_then(|table| table.used_rows(first, SLOTS_AT_ONCE, &mut found));
+            hottest.extend(found.drain(..).map(|row| (row, number)));
+            if hottest.len() > 2 * ROWS_MAX {
+                keep_hottest(&mut hottest);
             }
         }
     }
+    keep_hottest(&mut hottest);
+    hottest.sort_unstable_by(|one, other| other.cmp(one));
+    hottest.into_iter().map(|(row, number)| (number, row.key)).collect()
+}
 
-    /// False when there is no room for more, or the store cannot be read.
-    fn warm_batch(&self, batch: &[Place]) -> bool {
-        let mut batch = batch.to_vec();
-        batch.sort_unstable();
-        for rows in batch.chunk_by(|one, other| one.0 == other.0) {
-            let number = rows[0].0;
-            let keys: Vec<u64> = rows.iter().map(|row| row.1).collect();
-            let shape = self.read().table(number).map(Table::shape);
-            let at_once = shape.map_or(USED_AT_ONCE, |shape| rows_a_lock(USED_AT_ONCE, shape));
-            for keys in keys.chunks(at_once) {
-                let Some((absent, shape)) = self.absent(number, keys) else { continue };
-                if !self.has_room_for(number, absent.keys.len()) {
-                    return false;
-                }
-                let mut fetched = Fetched::default();
-                // Errors were reported.
-                if self.fetch(number, shape, &absent.keys, &mut fetched).is_err() {
-                    return false;
-                }
-                self.take_in(&absent, &fetched);
-                self.count_uses(&absent);
+/// Remembers the rows that are used most. Blocks on the disk.
+///
+/// # Errors
+/// [`DurableFileError`]: what was remembered before is still there.
+pub(crate) fn remember_hottest(rows: &Rows) -> Result<(), DurableFileError> {
+    let hottest = hottest(rows);
+    if hottest.is_empty() {
+        // A replica that just began has nothing to say: what it said before its restart is worth more.
+        return Ok(());
+    }
+    durable_file::write(&hot_rows_path(rows), MAGIC, VERSION, &encode(&hottest))
+}
+
+/// Brings the rows that were used most to memory, as far as there is room, the hottest first. `go_on` is asked between
+/// batches, with no lock held. Blocks on the disk.
+pub(crate) fn warm_hottest(rows: &Rows, go_on: &mut dyn FnMut() -> bool) {
+    let hottest = match durable_file::read(&hot_rows_path(rows), MAGIC, VERSION) {
+        Ok(body) => decode(&body.unwrap_or_default()),
+        Err(error) => {
+            tracing::warn!(
+                %error,
+                "cannot read the list of hot rows; loading rows into memory without it"
+            );
+            return;
+        }
+    };
+    for batch in hottest.chunks(READ_AT_ONCE) {
+        if !go_on() || !warm_batch(rows, batch) {
+            return;
+        }
+    }
+}
+
+/// False when there is no room for more, or the store cannot be read.
+fn warm_batch(rows: &Rows, batch: &[Place]) -> bool {
+    let mut batch = batch.to_vec();
+    batch.sort_unstable();
+    for places in batch.chunk_by(|one, other| one.0 == other.0) {
+        let number = places[0].0;
+        let keys: Vec<u64> = places.iter().map(|row| row.1).collect();
+        let shape = rows.read().table(number).map(Table::shape);
+        let at_once = shape.map_or(USED_AT_ONCE, |shape| rows_a_lock(USED_AT_ONCE, shape));
+        for keys in keys.chunks(at_once) {
+            let Some((absent, shape)) = cold::absent(rows, number, keys) else { continue };
+            if !has_room_for(rows, number, absent.keys.len()) {
+                return false;
             }
-        }
-        true
-    }
-
-    fn has_room_for(&self, number: u32, rows: usize) -> bool {
-        let mut set = self.write();
-        set.table_mut(number).is_some_and(|entry| entry.has_room(rows))
-    }
-
-    /// What comes from the disk counts as used once: else what the scan brings next would be worth as much.
-    fn count_uses(&self, absent: &Absent) {
-        if let Some(table) = self.read().table(absent.table) {
-            table.visit(&absent.keys, |_, _| ());
+            let mut fetched = Fetched::default();
+            // Errors were reported.
+            if cold::fetch(rows, number, shape, &absent.keys, &mut fetched).is_err() {
+                return false;
+            }
+            cold::take_in(rows, &absent, &fetched);
+            count_uses(rows, &absent);
         }
     }
+    true
+}
 
-    pub(crate) fn hot_rows_path(&self) -> PathBuf {
-        self.store().directory().join(FILE_NAME)
+fn has_room_for(rows: &Rows, number: u32, count: usize) -> bool {
+    let mut set = rows.write();
+    set.table_mut(number).is_some_and(|entry| entry.has_room(count))
+}
+
+/// What comes from the disk counts as used once: else what the scan brings next would be worth as much.
+fn count_uses(rows: &Rows, absent: &Absent) {
+    if let Some(table) = rows.read().table(absent.table) {
+        table.visit(&absent.keys, |_, _| ());
     }
+}
+
+pub(crate) fn hot_rows_path(rows: &Rows) -> PathBuf {
+    rows.store().directory().join(FILE_NAME)
 }
 
 /// Cuts off all but the hottest.

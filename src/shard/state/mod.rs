@@ -1,22 +1,22 @@
 //! A shard's rows and replicated metadata, and the scans over them.
 
 mod changes;
-mod cold;
+pub(crate) mod cold;
 mod cut;
 mod digest;
 mod error;
-mod hot_rows;
+pub(crate) mod hot_rows;
 mod journal;
 mod offence_journal;
 mod prefetcher;
 mod rows;
-mod scan_begin;
+pub(crate) mod scan_begin;
 mod scan_outcome;
-mod scan_run;
+pub(crate) mod scan_run;
 mod scans;
 mod small_codec;
 mod small_state;
-mod sweep;
+pub(crate) mod sweep;
 
 pub(crate) use changes::{ChangeTracker, ChangedKeys, CopyRound};
 pub use cold::ColdCounts;

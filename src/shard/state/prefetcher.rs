@@ -18,7 +18,7 @@ use evershard_proto::shard_command::{KIND_EVICT, KIND_PREPARED, KIND_STEP, Shard
 use evershard_proto::v1::PreparedEntry;
 use evershard_proto::v1::prepared_entry::Action;
 
-use super::cold::Fetched;
+use super::cold::{self, Fetched};
 use super::rows::Rows;
 
 /// Pushes waiting for a thread; each holds its bytes, 256 KiB at the most.
@@ -153,9 +153,9 @@ fn run(hints: &Receiver<Hint>) {
 
 fn fetch(rows: &Rows, table: u32, keys: &[u64], fetched: &mut Fetched) {
     for keys in keys.chunks(KEYS_AT_ONCE) {
-        let Some((absent, shape)) = rows.absent(table, keys) else { continue };
+        let Some((absent, shape)) = cold::absent(rows, table, keys) else { continue };
         fetched.clear();
-        if rows.fetch(table, shape, &absent.keys, fetched).is_err() {
+        if cold::fetch(rows, table, shape, &absent.keys, fetched).is_err() {
             // It was reported; apply will meet it.
             return;
         }
@@ -164,6 +164,6 @@ fn fetch(rows: &Rows, table: u32, keys: &[u64], fetched: &mut Fetched) {
             rows.cold_counts().skip_hints(HINTS_SKIPPED);
         }
         // What apply read meanwhile was not prefetched in time, and does not count.
-        rows.cold_counts().add_prefetched(rows.take_in(&absent, fetched));
+        rows.cold_counts().add_prefetched(cold::take_in(rows, &absent, fetched));
     }
 }

@@ -15,8 +15,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use arc_swap::ArcSwap;
-use evershard_storage::rocks::ReplicaStore;
-use evershard_storage::table::{RowHeader, Slot, Table};
+use evershard_storage::rocks::{ReplicaStore, StoreError};
+use evershard_storage::table::{RowHeader, RowShape, Slot, Table};
 use parking_lot::{Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use super::changes::ChangeTracker;
@@ -327,6 +327,23 @@ impl Rows {
 
     pub(crate) fn store(&self) -> &ReplicaStore {
         &self.store
+    }
+
+    pub(crate) fn store_error(&self, source: StoreError) -> ShardError {
+        let identity = self.store().identity();
+        ShardError::Store { shard: identity.shard, group: identity.group, source }
+    }
+
+    pub(crate) fn misfit(&self, table: u32, key: u64, found: usize, shape: RowShape) -> ShardError {
+        let identity = self.store().identity();
+        ShardError::RowShape {
+            shard: identity.shard,
+            group: identity.group,
+            table,
+            key,
+            found,
+            expected: shape.floats(),
+        }
     }
 
     /// Tells whoever looks after the replica that its store is damaged, once. Other errors may pass.

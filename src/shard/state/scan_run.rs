@@ -58,101 +58,99 @@ struct Warm {
     partial: bool,
 }
 
-impl Rows {
-    /// Runs one of the pending scans to its end, on this thread; false when there is none. `go_on` is asked between slices,
-    /// while no lock is held: false ends the scan without a result.
-    pub(crate) fn run_scan(&self, go_on: &mut dyn FnMut(ScanId) -> bool) -> bool {
-        let Some(id) = self.read().scans().claim() else { return false };
-        let result = match self.scan(id, &mut || go_on(id), None) {
-            Ok(gathered) => ScrubResult::Done { index: gathered.index, digest: gathered.digest() },
-            Err(reason) => ScrubResult::Skipped(reason),
-        };
-        self.put_scan_result(id, result);
-        true
-    }
+/// Runs one of the pending scans to its end, on this thread; false when there is none. `go_on` is asked between slices,
+/// while no lock is held: false ends the scan without a result.
+pub(crate) fn run_scan(rows: &Rows, go_on: &mut dyn FnMut(ScanId) -> bool) -> bool {
+    let Some(id) = rows.read().scans().claim() else { return false };
+    let result = match scan(rows, id, &mut || go_on(id), None) {
+        Ok(gathered) => ScrubResult::Done { index: gathered.index, digest: gathered.digest() },
+        Err(reason) => ScrubResult::Skipped(reason),
+    };
+    rows.put_scan_result(id, result);
+    true
+}
 
-    /// Runs a scan that is the caller's to run.
-    pub(crate) fn scan(
-        &self,
-        id: ScanId,
-        go_on: &mut dyn FnMut() -> bool,
-        sink: Option<&mut dyn CutSink>,
-    ) -> Result<Gathered, SkipReason> {
-        let (go_on, taker) = (RefCell::new(go_on), RefCell::new(sink));
-        let go_on = || (*go_on.borrow_mut())();
-        let (pass, stopped) = (RefCell::new(None), Cell::new(false));
-        let from_memory = || {
-            self.read().scans().set_viewed(id);
-            loop {
-                if !go_on() || !self.hand_copies_over(id, &taker) {
-                    stopped.set(true);
+/// Runs a scan that is the caller's to run.
+pub(crate) fn scan(
+    rows: &Rows,
+    id: ScanId,
+    go_on: &mut dyn FnMut() -> bool,
+    sink: Option<&mut dyn CutSink>,
+) -> Result<Gathered, SkipReason> {
+    let (go_on, taker) = (RefCell::new(go_on), RefCell::new(sink));
+    let go_on = || (*go_on.borrow_mut())();
+    let (pass, stopped) = (RefCell::new(None), Cell::new(false));
+    let from_memory = || {
+        rows.read().scans().set_viewed(id);
+        loop {
+            if !go_on() || !hand_copies_over(rows, id, &taker) {
+                stopped.set(true);
+                return;
+            }
+            let set = rows.read();
+            match set.scans().add_unflushed(id, set.tables(), SLICE) {
+                Some(true) => {}
+                Some(false) => {
+                    let gathered = set.scans().finish(id);
+                    let begun = gathered.map(|gathered| Pass::new(rows, &set, (id, &taker), gathered));
+                    drop(set);
+                    if let Some(mut begun) = begun {
+                        stopped.set(!begun.hand_copies_over());
+                        *pass.borrow_mut() = Some(begun);
+                    }
                     return;
                 }
-                let set = self.read();
-                match set.scans().add_unflushed(id, set.tables(), SLICE) {
-                    Some(true) => {}
-                    Some(false) => {
-                        let gathered = set.scans().finish(id);
-                        let begun = gathered.map(|gathered| Pass::new(self, &set, (id, &taker), gathered));
-                        drop(set);
-                        if let Some(mut begun) = begun {
-                            stopped.set(!begun.hand_copies_over());
-                            *pass.borrow_mut() = Some(begun);
-                        }
-                        return;
-                    }
-                    // A snapshot was installed.
-                    None => return,
-                }
+                // A snapshot was installed.
+                None => return,
             }
-        };
-        let damage = Cell::new(None);
-        let from_store = |number: u32, key: u64, header: RowHeader, floats: &[f32]| {
-            let mut pass = pass.borrow_mut();
-            let Some(pass) = pass.as_mut().filter(|_| !stopped.get()) else { return ControlFlow::Break(()) };
-            match pass.row(number, key, header, floats) {
-                Ok(ControlFlow::Continue(())) => {}
-                Ok(ControlFlow::Break(())) => stopped.set(true),
-                Err(error) => {
-                    damage.set(Some(error));
-                    return ControlFlow::Break(());
-                }
-            }
-            if stopped.get() || (pass.seen.is_multiple_of(SLICE) && !go_on()) {
-                stopped.set(true);
+        }
+    };
+    let damage = Cell::new(None);
+    let from_store = |number: u32, key: u64, header: RowHeader, floats: &[f32]| {
+        let mut pass = pass.borrow_mut();
+        let Some(pass) = pass.as_mut().filter(|_| !stopped.get()) else { return ControlFlow::Break(()) };
+        match pass.row(number, key, header, floats) {
+            Ok(ControlFlow::Continue(())) => {}
+            Ok(ControlFlow::Break(())) => stopped.set(true),
+            Err(error) => {
+                damage.set(Some(error));
                 return ControlFlow::Break(());
             }
-            ControlFlow::Continue(())
-        };
-        let keys = self.read().scans().take_keys(id);
-        let scanned = match keys {
-            Some((keys, index)) => self.store().scan_keys(keys, index, from_memory, from_store),
-            None => self.store().scan_rows(from_memory, from_store),
-        };
-        let scanned = scanned.map_err(|source| self.store_error(source));
-        let mut result = match (scanned.and(damage.take().map_or(Ok(()), Err)), pass.into_inner()) {
-            (Ok(()), Some(pass)) if !stopped.get() => Ok(pass.finish()),
-            (Ok(()), _) => Err(SkipReason::Stopped),
-            (Err(error), _) => {
-                self.report(&error);
-                Err(SkipReason::ReadFailed)
-            }
-        };
-        let set = self.read();
-        if let Ok(gathered) = &mut result {
-            set.scans().complete_journal(id, gathered);
         }
-        set.scans().abandon(id);
-        result
+        if stopped.get() || (pass.seen.is_multiple_of(SLICE) && !go_on()) {
+            stopped.set(true);
+            return ControlFlow::Break(());
+        }
+        ControlFlow::Continue(())
+    };
+    let keys = rows.read().scans().take_keys(id);
+    let scanned = match keys {
+        Some((keys, index)) => rows.store().scan_keys(keys, index, from_memory, from_store),
+        None => rows.store().scan_rows(from_memory, from_store),
+    };
+    let scanned = scanned.map_err(|source| rows.store_error(source));
+    let mut result = match (scanned.and(damage.take().map_or(Ok(()), Err)), pass.into_inner()) {
+        (Ok(()), Some(pass)) if !stopped.get() => Ok(pass.finish()),
+        (Ok(()), _) => Err(SkipReason::Stopped),
+        (Err(error), _) => {
+            rows.report(&error);
+            Err(SkipReason::ReadFailed)
+        }
+    };
+    let set = rows.read();
+    if let Ok(gathered) = &mut result {
+        set.scans().complete_journal(id, gathered);
     }
+    set.scans().abandon(id);
+    result
+}
 
-    /// False when the sink takes no more.
-    fn hand_copies_over(&self, id: ScanId, taker: &Taker<'_>) -> bool {
-        let mut taker = taker.borrow_mut();
-        let Some(sink) = taker.as_mut() else { return true };
-        let copies = self.read().scans().take_copies(id);
-        copies.is_none_or(|copies| copies.hand_over(*sink).is_continue())
-    }
+/// False when the sink takes no more.
+fn hand_copies_over(rows: &Rows, id: ScanId, taker: &Taker<'_>) -> bool {
+    let mut taker = taker.borrow_mut();
+    let Some(sink) = taker.as_mut() else { return true };
+    let copies = rows.read().scans().take_copies(id);
+    copies.is_none_or(|copies| copies.hand_over(*sink).is_continue())
 }
 
 impl<'a, 's> Pass<'a, 's> {

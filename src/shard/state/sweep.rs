@@ -49,40 +49,36 @@ impl Demand {
     }
 }
 
-impl Rows {
-    /// Of all tables together.
-    pub(crate) fn demand(&self) -> Demand {
-        self.read().tables().values().map(Demand::of).fold(Demand::default(), Demand::plus)
-    }
+/// Of all tables together.
+pub(crate) fn demand(rows: &Rows) -> Demand {
+    rows.read().tables().values().map(Demand::of).fold(Demand::default(), Demand::plus)
+}
 
-    /// One turn of the sweeper; `node` is the demand of all its replicas.
-    pub(crate) fn sweep(&self, node: Demand) {
-        let numbers: Vec<u32> = self.read().tables().keys().copied().collect();
-        for number in numbers {
-            let mut set = self.write();
-            let Some(mut entry) = set.table_mut(number) else { continue };
-            let is_spare = Demand::of(entry.table).is_spare_in(node, entry.table.row_bytes());
-            entry.table.age_arrivals();
-            let (slots, piece) = (entry.table.slots(), entry.table.slots_per_piece());
-            if is_spare {
-                // Until a piece can go, or all of it.
-                if entry.table.free_slots() <= piece {
-                    let slots_max = (slots / SPARE_TURNS).min(EVICTED_AT_ONCE);
-                    entry.evict(slots_max, slots_max);
-                }
-            } else if entry.table.free_slots() <= slots / 16 {
-                // What is free already is enough for what comes; a hundredth of the table goes at a time.
-                entry.evict((slots / 100).clamp(1, EVICTED_AT_ONCE), SWEPT_AT_ONCE);
+/// One turn of the sweeper; `node` is the demand of all its replicas.
+pub(crate) fn sweep(rows: &Rows, node: Demand) {
+    let numbers: Vec<u32> = rows.read().tables().keys().copied().collect();
+    for number in numbers {
+        let mut set = rows.write();
+        let Some(mut entry) = set.table_mut(number) else { continue };
+        let is_spare = Demand::of(entry.table).is_spare_in(node, entry.table.row_bytes());
+        entry.table.age_arrivals();
+        let (slots, piece) = (entry.table.slots(), entry.table.slots_per_piece());
+        if is_spare {
+            // Until a piece can go, or all of it.
+            if entry.table.free_slots() <= piece {
+                let slots_max = (slots / SPARE_TURNS).min(EVICTED_AT_ONCE);
+                entry.evict(slots_max, slots_max);
             }
-            let enough = if is_spare { piece } else { 2 * piece };
-            if entry.table.free_slots() > enough || entry.table.resident() == 0 {
-                let (scans, table) = (entry.scans, entry.table);
-                table.give_back(GIVEN_BACK_AT_ONCE, |slot, key, row| {
-                    scans.before_leave(number, slot, key, row)
-                });
-            }
-            set.account();
+        } else if entry.table.free_slots() <= slots / 16 {
+            // What is free already is enough for what comes; a hundredth of the table goes at a time.
+            entry.evict((slots / 100).clamp(1, EVICTED_AT_ONCE), SWEPT_AT_ONCE);
         }
+        let enough = if is_spare { piece } else { 2 * piece };
+        if entry.table.free_slots() > enough || entry.table.resident() == 0 {
+            let (scans, table) = (entry.scans, entry.table);
+            table.give_back(GIVEN_BACK_AT_ONCE, |slot, key, row| scans.before_leave(number, slot, key, row));
+        }
+        set.account();
     }
 }
 

@@ -10,6 +10,7 @@ use super::harness::{Replica, apply, cases, command, fingerprint, pull};
 use super::reference::Reference;
 use super::script::{IDS, log, one, schema};
 use crate::model::{CommandOutcome, KeyRange, PushOutcome, Refusal, RefusalKind};
+use crate::shard::{ShardStatus, own_scans};
 
 const LOWER_HALF: KeyRange = KeyRange { start: 0, end: u64::MAX / 2 };
 
@@ -29,7 +30,7 @@ proptest! {
             }
         }
         machine.run_scans();
-        prop_assert_eq!(machine.digest().map(|(_, digest)| digest), Some(reference.digest()));
+        prop_assert_eq!(own_scans::digest(machine).map(|(_, digest)| digest), Some(reference.digest()));
         for table in reference.tables() {
             for id in IDS {
                 let key = evershard_proto::key::key_of(table, id);
@@ -42,7 +43,7 @@ proptest! {
                 }
             }
         }
-        let status = machine.status();
+        let status = ShardStatus::of(machine);
         prop_assert_eq!(status.tables.iter().map(|t| t.table).collect::<Vec<_>>(), reference.tables());
         for table in status.tables {
             prop_assert_eq!(table.rows, reference.rows(table.table));
@@ -258,7 +259,7 @@ fn a_dropped_number_never_comes_back() {
     };
     let answer = apply(machine, command(8, conflict));
     assert_eq!(CommandOutcome::decode(&answer), Ok(CommandOutcome::Conflict { table: 1 }));
-    assert_eq!(machine.status().tables.len(), 3);
+    assert_eq!(ShardStatus::of(machine).tables.len(), 3);
 }
 
 /// The SGD table of the script with another learning rate, at a version.
@@ -385,7 +386,7 @@ fn a_removed_row_starts_anew() {
     assert_ne!(trained.0, initial.0);
     apply(machine, command(6, one(1, 2, 1, Operation::Remove, &[(7, &[0.0; 3])])));
     assert_eq!(pull(machine, 1, 7), initial);
-    assert_eq!(machine.status().tables[0].tombstones, 1);
+    assert_eq!(ShardStatus::of(machine).tables[0].tombstones, 1);
     apply(machine, command(7, one(1, 3, 1, Operation::Gradient, &[(7, &[1.0; 3])])));
     assert_eq!(pull(machine, 1, 7), trained);
 }

@@ -8,7 +8,7 @@ use evershard_raft::state_machine::StateMachine;
 use super::harness::{Replica, apply, command, fingerprint, flush, flush_with, pull};
 use super::script::{clear, one, schema};
 use crate::model::{KeyRange, PushOutcome};
-use crate::shard::{ScrubResult, ShardMachine, SkipReason};
+use crate::shard::{ScrubResult, ShardMachine, ShardStatus, SkipReason, own_scans, warm_up};
 
 /// SGD, one column, zeros.
 const TABLE: u32 = 2;
@@ -56,7 +56,7 @@ fn assert_cleared(replica: &Replica) {
 }
 
 fn rows(replica: &Replica) -> Option<u64> {
-    let status = replica.machine().status();
+    let status = ShardStatus::of(replica.machine());
     let table = status.tables.iter().find(|table| table.table == TABLE).expect("it is there");
     table.is_counted.then_some(table.rows)
 }
@@ -83,7 +83,7 @@ fn rows_of_every_kind_go_and_stay_gone() {
     assert_eq!(replica.machine().lock_small().small.floors, [(TABLE, 10)].into());
     assert!(!replica.machine().store().has_rows(TABLE).expect("read"));
     assert_cleared(&replica);
-    replica.machine().warm_up();
+    warm_up::warm_up(replica.machine());
     replica.machine().run_scans();
     assert_eq!(rows(&replica), Some(0));
     // What is pushed now begins anew, and stays.
@@ -226,18 +226,18 @@ fn rows_that_are_ahead_of_the_clear_stay_in_replay() {
 fn a_digest_is_of_its_index_or_skipped() {
     let replica = filled();
     let machine = replica.machine();
-    let before = machine.digest().expect("ready");
+    let before = own_scans::digest(machine).expect("ready");
     // One whose pass over the store has not opened cannot know any more what was there.
     let scrub = evershard_proto::shard_command::ShardCommand::Scrub { scrub_id: 5 };
     apply(machine, command(10, scrub.encode()));
     apply(machine, command(11, clear(1, 8, TABLE)));
     machine.run_scans();
     assert_eq!(machine.scrub_result(5), Some(ScrubResult::Skipped(SkipReason::Cleared)));
-    let after = machine.digest().expect("ready");
+    let after = own_scans::digest(machine).expect("ready");
     assert_ne!(before.1, after.1);
     // One that has opened it ends as it began, whatever comes then.
     apply(machine, command(12, one(1, 9, TABLE, Operation::Set, &[(HOT, &[1.0])])));
-    let expected = machine.digest().expect("ready");
+    let expected = own_scans::digest(machine).expect("ready");
     let scrub = evershard_proto::shard_command::ShardCommand::Scrub { scrub_id: 6 };
     apply(machine, command(13, scrub.encode()));
     let mut turns = 0;
@@ -255,7 +255,7 @@ fn a_digest_is_of_its_index_or_skipped() {
     apply(other, command(10, evershard_proto::shard_command::ShardCommand::Scrub { scrub_id: 5 }.encode()));
     apply(other, command(11, clear(1, 8, TABLE)));
     apply(other, command(12, one(1, 9, TABLE, Operation::Set, &[(HOT, &[1.0])])));
-    assert_eq!(other.digest().expect("ready"), expected);
+    assert_eq!(own_scans::digest(other).expect("ready"), expected);
     apply(other, command(13, evershard_proto::shard_command::ShardCommand::Scrub { scrub_id: 6 }.encode()));
     other.run_scans();
     assert_eq!(machine.scrub_result(6), other.scrub_result(6));

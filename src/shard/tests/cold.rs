@@ -18,8 +18,11 @@ use super::script::{one, schema};
 use crate::model::KeyRange;
 use crate::shard::memory::MemoryBudget;
 use crate::shard::read::ReadError;
-use crate::shard::state::{Fetched, ScanId};
-use crate::shard::{OnDamage, Prefetcher, ScrubResult, Scrubber, ShardMachine, ShardOptions, SkipReason};
+use crate::shard::state::{Fetched, ScanId, cold};
+use crate::shard::{
+    OnDamage, Prefetcher, ScrubResult, Scrubber, ShardMachine, ShardOptions, ShardStatus, SkipReason, cut,
+    own_scans, status, warm_up,
+};
 
 /// Table 2 (SGD, one column) with ids 1 to `rows`, each its number, flushed.
 fn flushed(rows: u64, budget: u64) -> Replica {
@@ -46,7 +49,7 @@ fn a_table_has_no_room_for_more_rows_than_there_are_slots() {
 }
 
 fn resident(replica: &Replica) -> u64 {
-    replica.machine().status().tables[0].resident
+    ShardStatus::of(replica.machine()).tables[0].resident
 }
 
 #[test]
@@ -61,7 +64,7 @@ fn a_spill_frees_cold_rows_and_loses_no_hot_ones() {
         apply(replica.machine(), entry.clone());
     }
     assert!(spill_with(replica.machine(), || ()).is_some());
-    assert_eq!(replica.machine().dirty_rows(), 3);
+    assert_eq!(status::dirty_rows(replica.machine().rows()), 3);
     assert_eq!(replica.machine().rows().let_go(100), 9);
     assert_eq!(spill_with(replica.machine(), || ()), None, "only hot rows are left");
 
@@ -77,7 +80,7 @@ fn a_spill_frees_cold_rows_and_loses_no_hot_ones() {
 fn a_restarted_replica_reads_rows_on_use() {
     let mut replica = flushed(20, 0);
     replica.crash();
-    assert_eq!((resident(&replica), replica.machine().status().tables[0].is_counted), (0, false));
+    assert_eq!((resident(&replica), ShardStatus::of(replica.machine()).tables[0].is_counted), (0, false));
     assert_eq!(pull(replica.machine(), 2, 7), (vec![7.0], true));
     assert_eq!(pull(replica.machine(), 2, 99), (vec![0.0], false));
     assert_eq!(resident(&replica), 1, "what was read stays, what is absent takes nothing");
@@ -87,9 +90,9 @@ fn a_restarted_replica_reads_rows_on_use() {
     assert_eq!(pull(replica.machine(), 2, 8), (vec![9.0], true));
     assert_eq!(pull(replica.machine(), 2, 100), (vec![1.0], true));
     // The warm-up counts and brings the rest.
-    assert!(replica.machine().warm_up() && !replica.machine().warm_up());
+    assert!(warm_up::warm_up(replica.machine()) && !warm_up::warm_up(replica.machine()));
     replica.machine().run_scans();
-    let table = replica.machine().status().tables[0];
+    let table = ShardStatus::of(replica.machine()).tables[0];
     assert_eq!((table.rows, table.is_counted, table.resident), (21, true, 21));
     assert!(replica.machine().rows().read().table(2).expect("it is there").is_whole());
 }
@@ -100,14 +103,14 @@ fn a_warm_up_that_finds_no_place_is_tried_again() {
     let mut replica = flushed(20, 0);
     replica.crash();
     let machine = replica.machine();
-    let cuts: Vec<_> = (0..4).map(|number| machine.cut_here(number, None).expect("a place")).collect();
-    assert!(matches!(machine.cut_here(4, None), Err(SkipReason::Busy)));
+    let cuts: Vec<_> = (0..4).map(|number| cut::cut_here(machine, number, None).expect("a place")).collect();
+    assert!(matches!(cut::cut_here(machine, 4, None), Err(SkipReason::Busy)));
     let scrubber = Scrubber::start().expect("a thread");
     scrubber.add(machine);
     let no_place = Some(ScrubResult::Skipped(SkipReason::Busy));
     wait_until(|| machine.rows().scan_result(ScanId::WarmUp(0)) == no_place);
     drop(cuts);
-    wait_until(|| machine.status().tables[0].is_counted);
+    wait_until(|| ShardStatus::of(machine).tables[0].is_counted);
     assert_eq!(resident(&replica), 20);
 }
 
@@ -120,13 +123,13 @@ fn a_warm_up_that_a_snapshot_overtakes_brings_none_of_the_old_rows() {
     let mark = sender.machine().link_snapshot(&links).expect("linked");
     receiver.crash();
     let machine = receiver.machine();
-    assert!(machine.warm_up());
+    assert!(warm_up::warm_up(machine));
     let mut is_installed = false;
     // Whoever wants a digest may run it, while the scrubber begins the next one.
     machine.run_scan(&mut || {
         if !std::mem::replace(&mut is_installed, true) {
             machine.install_snapshot(&mark, &links).expect("installed");
-            assert!(machine.warm_up());
+            assert!(warm_up::warm_up(machine));
         }
         true
     });
@@ -158,24 +161,24 @@ fn what_was_read_too_long_ago_is_not_brought_to_memory() {
     assert_eq!(machine.rows().let_go(1), 1);
     let rows = machine.rows();
     let read = || {
-        let (absent, shape) = rows.absent(2, &[key_of(2, 1)]).expect("absent");
+        let (absent, shape) = cold::absent(rows, 2, &[key_of(2, 1)]).expect("absent");
         let mut fetched = Fetched::default();
-        rows.fetch(2, shape, &absent.keys, &mut fetched).expect("read");
+        cold::fetch(rows, 2, shape, &absent.keys, &mut fetched).expect("read");
         (absent, fetched)
     };
     let (absent, fetched) = read();
     apply(machine, command(3, one(1, 2, 2, Operation::Gradient, &[(1, &[-5.0])])));
-    rows.take_in(&absent, &fetched);
+    cold::take_in(rows, &absent, &fetched);
     assert_eq!(pull(machine, 2, 1), (vec![6.0], true), "it is in memory, and newer");
     flush(machine);
     assert_eq!(rows.let_go(1) + rows.let_go(1) + rows.let_go(1) + rows.let_go(1), 1);
-    rows.take_in(&absent, &fetched);
+    cold::take_in(rows, &absent, &fetched);
     assert_eq!(resident(&replica), 0);
     assert_eq!(pull(machine, 2, 1), (vec![6.0], true));
     // What is still so is taken.
     rows.let_go(1);
     let (absent, fetched) = read();
-    rows.take_in(&absent, &fetched);
+    cold::take_in(rows, &absent, &fetched);
     assert_eq!(resident(&replica), 1);
 }
 
@@ -193,9 +196,9 @@ fn a_removed_row_does_not_come_back_from_disk() {
     assert_eq!(pull(replica.machine(), 2, 2), (vec![0.0], false));
     apply(replica.machine(), command(6, one(1, 5, 2, Operation::Gradient, &[(2, &[-1.0])])));
     assert_eq!(pull(replica.machine(), 2, 2), (vec![1.0], true));
-    replica.machine().warm_up();
+    warm_up::warm_up(replica.machine());
     replica.machine().run_scans();
-    assert_eq!(replica.machine().status().tables[0].rows, 3);
+    assert_eq!(ShardStatus::of(replica.machine()).tables[0].rows, 3);
 }
 
 /// Before, they were read all at once: a message of 256 KiB may name gigabytes of wide rows.
@@ -234,14 +237,14 @@ fn a_removal_reads_its_cold_rows_some_at_a_time() {
 fn memory_stays_within_the_budget_and_nothing_is_lost() {
     const BUDGET: u64 = 16 << 10;
     let replica = flushed(2_000, BUDGET);
-    let table = replica.machine().status().tables[0];
+    let table = ShardStatus::of(replica.machine()).tables[0];
     assert!(table.memory_bytes <= BUDGET + BUDGET / 4, "{table:?}");
     assert!(table.resident > 50 && table.resident < 1_000, "{table:?}");
     for id in (1..=2_000).step_by(7) {
         assert_eq!(pull(replica.machine(), 2, id), (vec![id as f32], true));
     }
-    assert!(replica.machine().status().tables[0].memory_bytes <= BUDGET + BUDGET / 4);
-    replica.machine().digest().expect("ready");
+    assert!(ShardStatus::of(replica.machine()).tables[0].memory_bytes <= BUDGET + BUDGET / 4);
+    own_scans::digest(replica.machine()).expect("ready");
 }
 
 /// Dirty rows cannot leave: whoever let more in would have the kernel end the process.
@@ -273,7 +276,7 @@ fn cold(home: &std::path::Path, prefetcher: &Prefetcher, rows: u64) -> ShardMach
         apply(&machine, command(id + 1, one(1, id, 2, Operation::Gradient, &[(id, &[-1.0])])));
     }
     flush(&machine);
-    while machine.status().tables[0].resident > 0 {
+    while ShardStatus::of(&machine).tables[0].resident > 0 {
         machine.rows().let_go(u32::MAX);
     }
     machine
@@ -299,7 +302,7 @@ fn hinted_rows_come_to_memory_before_they_are_applied() {
     machine.announced(&push_of_three(6));
     // Ends, with what was hinted done, though the machine still has its end of the queue.
     drop(prefetcher);
-    assert_eq!(machine.status().tables[0].resident, 3);
+    assert_eq!(ShardStatus::of(&machine).tables[0].resident, 3);
     assert_eq!(counted(&machine), (3, 0));
     assert_eq!(pull(&machine, 2, 1), (vec![1.0], true), "nothing was applied");
     apply(&machine, command(7, push_of_three(6)));
@@ -356,7 +359,7 @@ fn a_row_that_does_not_fit_its_table_is_damage() {
     let refused = machine.pull(2, &keys, None, &mut rows);
     assert!(matches!(refused, Err(ReadError::Disk { table: 2, .. })), "{refused:?}");
     assert!(rows.is_empty() && told.load(Ordering::SeqCst));
-    assert!(machine.digest().is_none(), "a scrub finds it too");
+    assert!(own_scans::digest(&machine).is_none(), "a scrub finds it too");
     let index = machine.applied().expect("some").index + 1;
     let push = command(index, one(1, 2, 2, Operation::Gradient, &[(1, &[-1.0])]));
     let halt = machine.apply(&[push]).expect_err("a push to it halts");

@@ -14,6 +14,7 @@ use super::harness::{Replica, apply, command, fingerprint, flush, pull, wait_unt
 use super::script::{clear, one, schema};
 use crate::model::KeyRange;
 use crate::shard::flush::{DurableIndex, Flusher};
+use crate::shard::{ShardStatus, status};
 
 /// A log that is always durable.
 struct Durable;
@@ -176,7 +177,7 @@ async fn the_flusher_flushes_until_the_replica_is_removed() {
     while replica.machine().flushed_index() < 499 {
         std::thread::sleep(Duration::from_millis(1));
     }
-    assert_eq!(replica.machine().dirty_bytes(), 0);
+    assert_eq!(status::dirty_bytes(replica.machine().rows()), 0);
     flusher.remove(1, 1).await;
     assert!(flushed.load(Ordering::Relaxed) > 0);
     apply(replica.machine(), set_both(500));
@@ -229,5 +230,5 @@ fn unseen_ids_are_computed_alike_everywhere_and_not_written() {
     assert!(exists.iter().all(|exists| *exists == 0));
     assert_eq!(read(&second), (rows.clone(), exists.clone()));
     assert_eq!(read(&first), (rows, exists));
-    assert_eq!(first.machine().status().tables[0].rows, 0);
+    assert_eq!(ShardStatus::of(first.machine()).tables[0].rows, 0);
 }

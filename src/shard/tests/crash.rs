@@ -13,6 +13,7 @@ use super::harness::{
 use super::script::{IDS, TABLES, log, one, schema};
 use crate::model::KeyRange;
 use crate::shard::read::Marks;
+use crate::shard::{ShardStatus, own_scans, warm_up};
 
 /// What a replica goes through besides its log.
 #[derive(Debug, Clone)]
@@ -176,7 +177,7 @@ pub(super) fn live_through(replica: &mut Replica, entries: &[CommittedEntry], ev
             }
             Event::WarmUp { between } => {
                 let machine = Arc::clone(replica.machine());
-                machine.warm_up();
+                warm_up::warm_up(&machine);
                 let mut go_on = || {
                     for _ in 0..between {
                         next(&machine, entries);
@@ -233,7 +234,7 @@ proptest! {
         flush(replica.machine());
         flush(replica.machine());
         replica.crash();
-        prop_assert_eq!(replica.machine().status().tables.iter().map(|t| t.tombstones).sum::<u64>(), 0);
+        prop_assert_eq!(ShardStatus::of(replica.machine()).tables.iter().map(|t| t.tombstones).sum::<u64>(), 0);
         for table in TABLES {
             assert_scans_as_pulled(replica.machine(), table, 2);
         }
@@ -316,7 +317,7 @@ fn a_replica_that_is_ahead_of_its_log_serves_nothing() {
     let machine = replica.machine();
     assert_eq!(machine.applied().expect("some").index, 2);
     assert!(!machine.ready());
-    assert!(machine.digest().is_none());
+    assert!(own_scans::digest(machine).is_none());
     let refused = machine.reader().pull(2, &[], None, &mut bytes::BytesMut::new());
     assert!(
         matches!(refused, Err(crate::shard::read::ReadError::NotReady { applied: 2, complete_at: 3, .. })),
@@ -349,7 +350,7 @@ fn a_table_dropped_in_mid_flush_is_not_served_before_its_drop() {
     assert!(!replica.machine().ready());
     apply(replica.machine(), command(4, schema(2, true)));
     assert!(replica.machine().ready());
-    assert!(replica.machine().status().tables.is_empty());
+    assert!(ShardStatus::of(replica.machine()).tables.is_empty());
 }
 
 #[test]
@@ -371,7 +372,11 @@ fn a_dropped_tables_rows_leave_the_disk() {
     apply(replica.machine(), command(3, schema(2, true)));
     let rows = |replica: &Replica| {
         let mut rows = 0;
-        replica.machine().store().load_rows(|_, _, _, _| rows += 1).expect("read");
+        let count = |_, _, _, _: &[f32]| {
+            rows += 1;
+            std::ops::ControlFlow::Continue(())
+        };
+        replica.machine().store().scan_rows(|| (), count).expect("read");
         rows
     };
     assert_eq!(rows(&replica), 1);

@@ -15,8 +15,11 @@ use super::harness::{Replica, apply, cases, command, flush};
 use super::script::{clear, log, one, schema};
 use crate::model::{CommandOutcome, KeyRange};
 use crate::shard::read::Digest;
-use crate::shard::state::AddRow;
-use crate::shard::{CutBegun, CutRows, CutSink, CutTicket, ShardMachine, SkipReason, SmallState};
+use crate::shard::state::{AddRow, scan_begin};
+use crate::shard::{
+    CutBegun, CutRows, CutSink, CutTicket, ShardMachine, ShardStatus, SkipReason, SmallState, cut, own_scans,
+    warm_up,
+};
 
 /// What links of a chain add up to.
 #[derive(Debug, Default, Clone, PartialEq)]
@@ -73,7 +76,7 @@ fn shapes(machine: &ShardMachine) -> BTreeMap<u32, RowShape> {
 
 /// A cut with nothing beside it.
 fn cut_now(machine: &ShardMachine, index: u64, above: u64, chain: &mut Chain) -> CutRows {
-    let mut ticket = machine.await_cut(index);
+    let mut ticket = cut::await_cut(machine, index);
     assert_eq!(CommandOutcome::decode(&apply(machine, cut(index, index, above))), Ok(CommandOutcome::Done));
     let begun = begun(&mut ticket).expect("begun");
     assert_eq!((begun.index, begun.above), (index, (above > 0).then_some(above)));
@@ -117,10 +120,10 @@ proptest! {
         let (mut above, mut slices) = (0, slices.into_iter());
         for number in 0..cuts as u64 {
             machine.run_scans();
-            let expected = machine.digest().expect("ready").1;
+            let expected = own_scans::digest(machine).expect("ready").1;
             let shapes = shapes(machine);
             let index = machine.applied().map_or(1, |position| position.index + 1);
-            let mut ticket = machine.await_cut(number);
+            let mut ticket = cut::await_cut(machine, number);
             apply(machine, cut(index, number, above));
             shift += 1;
             let mut step = || {
@@ -169,8 +172,8 @@ fn a_cut_outlasts_a_clear_that_comes_before_it_has_opened_the_store() {
     let machine = replica.machine();
     flush(machine);
     machine.rows().let_go(2);
-    let expected = machine.digest().expect("ready").1;
-    let mut ticket = machine.await_cut(1);
+    let expected = own_scans::digest(machine).expect("ready").1;
+    let mut ticket = cut::await_cut(machine, 1);
     apply(machine, cut(6, 1, 0));
     apply(machine, command(7, clear(1, 5, TABLE)));
     let rows: Vec<(u64, &[f32])> = (2..=5).map(|id| (id, &[-9.0][..])).collect();
@@ -196,13 +199,19 @@ fn a_delta_has_what_changed_and_what_was_removed_and_nothing_else() {
     replica.crash();
     let rows = cut_now(replica.machine(), 9, 6, &mut chain);
     assert_eq!((chain.handed_over, rows.tables[0].rows), (3, 2), "two tombstones and a row");
-    assert_eq!(chain.digest(&shapes(replica.machine())), replica.machine().digest().expect("ready").1);
+    assert_eq!(
+        chain.digest(&shapes(replica.machine())),
+        own_scans::digest(replica.machine()).expect("ready").1
+    );
     // A cleared table needs no tombstones.
     apply(replica.machine(), command(10, clear(1, 7, TABLE)));
     apply(replica.machine(), command(11, one(1, 8, TABLE, Operation::Gradient, &[(5, &[-7.0])])));
     let rows = cut_now(replica.machine(), 12, 9, &mut chain);
     assert_eq!((chain.handed_over, rows.tables[0].rows), (1, 1));
-    assert_eq!(chain.digest(&shapes(replica.machine())), replica.machine().digest().expect("ready").1);
+    assert_eq!(
+        chain.digest(&shapes(replica.machine())),
+        own_scans::digest(replica.machine()).expect("ready").1
+    );
     // Nothing happened.
     cut_now(replica.machine(), 13, 12, &mut chain);
     assert_eq!(chain.handed_over, 0);
@@ -217,11 +226,11 @@ fn removed_before_a_delta() -> (Replica, Chain, CutTicket, Digest) {
     cut_now(machine, 6, 0, &mut chain);
     apply(machine, command(7, one(1, 5, TABLE, Operation::Remove, &[(2, &[])])));
     flush(machine);
-    assert_eq!(machine.status().tables[0].tombstones, 0);
-    let expected = machine.digest().expect("ready").1;
-    let ticket = machine.await_cut(8);
+    assert_eq!(ShardStatus::of(machine).tables[0].tombstones, 0);
+    let expected = own_scans::digest(machine).expect("ready").1;
+    let ticket = cut::await_cut(machine, 8);
     apply(machine, cut(8, 8, 6));
-    assert!(!machine.rows().has_scans(), "it is the ticket's to run: nobody is roused for it");
+    assert!(!scan_begin::has_scans(machine.rows()), "it is the ticket's to run: nobody is roused for it");
     (replica, chain, ticket, expected)
 }
 
@@ -272,7 +281,7 @@ fn pending_scrubs_do_not_refuse_a_cut() {
     for index in 6..12 {
         apply(replica.machine(), command(index, ShardCommand::Scrub { scrub_id: index }.encode()));
     }
-    let mut ticket = replica.machine().await_cut(12);
+    let mut ticket = cut::await_cut(replica.machine(), 12);
     apply(replica.machine(), cut(12, 12, 0));
     assert_eq!(begun(&mut ticket).map(|begun| begun.index), Ok(12));
 }
@@ -283,7 +292,7 @@ fn a_cut_builds_only_upon_what_is_remembered() {
     let machine = replica.machine();
     assert_eq!(machine.remembered_above(), None);
     let refused = |index, above| {
-        let mut ticket = machine.await_cut(index);
+        let mut ticket = cut::await_cut(machine, index);
         let answer = CommandOutcome::decode(&apply(machine, cut(index, index, above)));
         assert_eq!(answer, Ok(CommandOutcome::CutTooOld));
         assert_eq!(begun(&mut ticket), Err(SkipReason::CutTooOld));
@@ -312,7 +321,7 @@ fn a_cut_builds_only_upon_what_is_remembered() {
 fn a_ticket_that_goes_takes_its_scan_with_it_and_nobody_else_runs_it() {
     let replica = filled();
     let machine = replica.machine();
-    let mut ticket = machine.await_cut(1);
+    let mut ticket = cut::await_cut(machine, 1);
     apply(machine, cut(6, 1, 0));
     assert_eq!(machine.rows().read().scans().running().len(), 1);
     assert!(!machine.run_scan(&mut || true), "it is the ticket's");
@@ -320,7 +329,7 @@ fn a_ticket_that_goes_takes_its_scan_with_it_and_nobody_else_runs_it() {
     drop(ticket);
     assert!(machine.rows().read().scans().running().is_empty());
     // One that went before its cut, and a cut that nobody waits for.
-    drop(machine.await_cut(2));
+    drop(cut::await_cut(machine, 2));
     apply(machine, cut(7, 2, 0));
     apply(machine, cut(8, 3, 0));
     assert!(machine.rows().read().scans().running().is_empty());
@@ -331,7 +340,7 @@ fn a_ticket_that_goes_takes_its_scan_with_it_and_nobody_else_runs_it() {
             ControlFlow::Break(())
         }
     }
-    let mut ticket = machine.await_cut(4);
+    let mut ticket = cut::await_cut(machine, 4);
     apply(machine, cut(9, 4, 0));
     begun(&mut ticket).expect("begun");
     assert_eq!(ticket.rows(&mut Full, &mut || true), Err(SkipReason::Stopped));
@@ -357,7 +366,7 @@ fn a_replica_that_replays_cannot_give_its_rows() {
     let machine = replica.machine();
     assert!(!machine.ready());
     apply(machine, row);
-    let mut ticket = machine.await_cut(1);
+    let mut ticket = cut::await_cut(machine, 1);
     apply(machine, cut(7, 1, 0));
     assert_eq!(begun(&mut ticket), Err(SkipReason::Replaying));
     assert_eq!(machine.remembered_above(), Some(7), "the entry does its part all the same");
@@ -380,20 +389,20 @@ fn a_rewrite_keeps_clean_rows_and_waits_until_no_delta_needs_a_tombstone() {
     flush(machine);
     let flushed = rows_flushed_after_push(8, 6);
     cut_now(machine, 9, 6, &mut chain);
-    assert_eq!(chain.digest(&shapes(machine)), machine.digest().expect("ready").1);
+    assert_eq!(chain.digest(&shapes(machine)), own_scans::digest(machine).expect("ready").1);
     assert_eq!(flushed, 2, "only the dirty rows");
 
     cut_now(machine, 10, 9, &mut chain);
     assert_eq!(rows_flushed_after_push(11, 7), 3, "the clean row too");
     assert_eq!(machine.store().metrics().rows_estimate, 3, "the older files are gone");
-    let expected = machine.digest().expect("ready").1;
+    let expected = own_scans::digest(machine).expect("ready").1;
     replica.crash();
-    assert_eq!(replica.machine().digest().expect("ready").1, expected);
+    assert_eq!(own_scans::digest(replica.machine()).expect("ready").1, expected);
 }
 
 /// How many slices a cut's scan takes. Each is three rows.
 fn slices_of_cut(machine: &ShardMachine, index: u64, above: u64, chain: &mut Chain) -> usize {
-    let mut ticket = machine.await_cut(index);
+    let mut ticket = cut::await_cut(machine, index);
     apply(machine, cut(index, index, above));
     let (begun, mut link, mut slices) = (begun(&mut ticket).expect("begun"), Link::default(), 0);
     let mut count = || {
@@ -402,7 +411,7 @@ fn slices_of_cut(machine: &ShardMachine, index: u64, above: u64, chain: &mut Cha
     };
     let rows = ticket.rows(&mut link, &mut count).expect("all rows");
     chain.add(&begun, link);
-    let expected = machine.digest().expect("ready").1;
+    let expected = own_scans::digest(machine).expect("ready").1;
     assert_eq!((chain.digest(&shapes(machine)), rows.tables[0].digest), (expected, expected));
     assert_eq!(rows.tables[0].rows, chain.rows.len() as u64);
     slices
@@ -427,7 +436,7 @@ fn a_delta_reads_only_what_changed_also_after_a_restart() {
     assert!(slices_of_cut(replica.machine(), 10, 7, &mut chain) < 5);
     change(replica.machine(), 11, 8, 200);
     replica.crash();
-    assert!(replica.machine().warm_up());
+    assert!(warm_up::warm_up(replica.machine()));
     replica.machine().run_scans();
     change(replica.machine(), 13, 10, 300);
     assert!(slices_of_cut(replica.machine(), 15, 10, &mut chain) < 8);

@@ -10,7 +10,8 @@ use evershard_proto::shard_command::ShardCommand;
 use super::harness::{Replica, apply, command};
 use super::script::schema;
 use crate::model::KeyRange;
-use crate::shard::{CutBegun, ShardMachine};
+use crate::shard::state::scan_begin;
+use crate::shard::{CutBegun, ShardMachine, cut};
 
 /// Nothing here takes this long unless it never comes.
 const PATIENCE: Duration = Duration::from_secs(20);
@@ -28,7 +29,7 @@ fn scans(machine: &ShardMachine) -> usize {
 /// As apply does it for whoever waits for the cut.
 fn begin(machine: &ShardMachine, checkpoint: u64) -> CutBegun {
     let index = machine.rows().applied();
-    machine.rows().begin_cut(checkpoint, index, 0).expect("the state is kept");
+    scan_begin::begin_cut(machine.rows(), checkpoint, index, 0).expect("the state is kept");
     CutBegun { index, term: 1, above: None, small_state: Bytes::new(), cleared: BTreeMap::new() }
 }
 
@@ -38,7 +39,7 @@ fn a_ticket_that_goes_while_its_cut_is_applied_leaves_no_scan() {
     let machine = replica.machine();
     // Just before the state is kept for it, and just after.
     for (checkpoint, goes_before) in [(1, true), (2, false)] {
-        let mut ticket = Some(machine.await_cut(checkpoint));
+        let mut ticket = Some(cut::await_cut(machine, checkpoint));
         machine.awaited_cuts.tell(checkpoint, machine.rows(), || {
             if goes_before {
                 drop(ticket.take());
@@ -58,7 +59,7 @@ fn a_ticket_that_goes_while_its_cut_is_applied_leaves_no_scan() {
 fn a_ticket_that_goes_waits_for_no_cut_any_more_when_it_looks_for_its_scan() {
     let replica = with_table();
     let machine = replica.machine();
-    let ticket = machine.await_cut(1);
+    let ticket = cut::await_cut(machine, 1);
     let waits = || machine.awaited_cuts.tickets.lock().iter().any(|(_, told)| !told.is_closed());
     assert!(waits());
     // Nobody looks for scans while apply has the rows.

@@ -18,7 +18,7 @@ use crate::model::KeyRange;
 use crate::shard::flush::{DurableIndex, FlushReport, flush_replica, spill_replica};
 use crate::shard::memory::MemoryBudget;
 use crate::shard::read::Digest;
-use crate::shard::{OnDamage, ShardError, ShardMachine, ShardOptions, SmallState};
+use crate::shard::{OnDamage, ShardError, ShardMachine, ShardOptions, SmallState, own_scans};
 
 /// Each case opens stores on a real disk: fewer than usual, unless PROPTEST_CASES says otherwise.
 pub(super) fn cases() -> ProptestConfig {
@@ -164,7 +164,7 @@ pub(super) struct Fingerprint {
 
 pub(super) fn fingerprint(machine: &ShardMachine) -> Fingerprint {
     machine.run_scans();
-    let (_, digest) = machine.digest().expect("ready");
+    let (_, digest) = own_scans::digest(machine).expect("ready");
     let state = machine.lock_small();
     Fingerprint {
         digest,

@@ -8,7 +8,7 @@ use evershard_proto::push_body::Operation;
 use super::harness::{Replica, apply, command, flush, pull};
 use super::script::{one, schema};
 use crate::model::KeyRange;
-use crate::shard::state::{READ_AT_ONCE, ROWS_MAX};
+use crate::shard::state::{READ_AT_ONCE, ROWS_MAX, hot_rows};
 
 /// Table 2 (SGD, one column) with ids 1 to `rows`, each its number, flushed.
 fn flushed(rows: u64, budget: u64) -> Replica {
@@ -37,10 +37,10 @@ fn the_hottest_rows_are_remembered_and_come_first() {
     for _ in 0..3 {
         hot.iter().for_each(|id| drop(pull(replica.machine(), 2, *id)));
     }
-    replica.machine().rows().remember_hottest().expect("written");
+    hot_rows::remember_hottest(replica.machine().rows()).expect("written");
     replica.crash();
     assert_eq!(in_memory(&replica, 1..=100), BTreeSet::new());
-    replica.machine().rows().warm_hottest(&mut || true);
+    hot_rows::warm_hottest(replica.machine().rows(), &mut || true);
     let warm = in_memory(&replica, 1..=100);
     assert!(warm.is_superset(&hot) && warm.len() <= ROWS_MAX, "{warm:?}");
     for id in 1..=100 {
@@ -48,20 +48,20 @@ fn the_hottest_rows_are_remembered_and_come_first() {
     }
     // A replica that has just begun says nothing, and what was said stays.
     replica.crash();
-    replica.machine().rows().remember_hottest().expect("nothing to write");
-    replica.machine().rows().warm_hottest(&mut || true);
+    hot_rows::remember_hottest(replica.machine().rows()).expect("nothing to write");
+    hot_rows::warm_hottest(replica.machine().rows(), &mut || true);
     assert_eq!(in_memory(&replica, 1..=100), warm);
 }
 
 #[test]
 fn it_stops_when_told_and_where_there_is_no_file() {
     let mut replica = flushed(100, 0);
-    replica.machine().rows().warm_hottest(&mut || true);
+    hot_rows::warm_hottest(replica.machine().rows(), &mut || true);
     (1..=100).for_each(|id| drop(pull(replica.machine(), 2, id)));
-    replica.machine().rows().remember_hottest().expect("written");
+    hot_rows::remember_hottest(replica.machine().rows()).expect("written");
     replica.crash();
     let mut batches = 0;
-    replica.machine().rows().warm_hottest(&mut || {
+    hot_rows::warm_hottest(replica.machine().rows(), &mut || {
         batches += 1;
         batches < 2
     });
@@ -72,13 +72,13 @@ fn it_stops_when_told_and_where_there_is_no_file() {
 fn a_damaged_file_is_no_more_than_no_file() {
     let mut replica = flushed(10, 0);
     (1..=10).for_each(|id| drop(pull(replica.machine(), 2, id)));
-    replica.machine().rows().remember_hottest().expect("written");
-    let path = replica.machine().rows().hot_rows_path();
+    hot_rows::remember_hottest(replica.machine().rows()).expect("written");
+    let path = hot_rows::hot_rows_path(replica.machine().rows());
     let mut bytes = std::fs::read(&path).expect("it is there");
     bytes[30] ^= 1;
     std::fs::write(&path, &bytes).expect("written");
     replica.crash();
-    replica.machine().rows().warm_hottest(&mut || true);
+    hot_rows::warm_hottest(replica.machine().rows(), &mut || true);
     assert_eq!(in_memory(&replica, 1..=10), BTreeSet::new());
     assert_eq!(pull(replica.machine(), 2, 7), (vec![7.0], true));
 }
@@ -91,15 +91,15 @@ fn of_many_rows_the_hottest_are_kept_and_come_before_the_others() {
     for id in hot.iter().cycle().take(2 * hot.len()) {
         pull(replica.machine(), 2, *id);
     }
-    replica.machine().rows().remember_hottest().expect("written");
+    hot_rows::remember_hottest(replica.machine().rows()).expect("written");
     replica.crash();
     let mut batches = 0;
-    replica.machine().rows().warm_hottest(&mut || {
+    hot_rows::warm_hottest(replica.machine().rows(), &mut || {
         batches += 1;
         batches < 2
     });
     assert_eq!(in_memory(&replica, 1..=100), hot, "the first batch");
-    replica.machine().rows().warm_hottest(&mut || true);
+    hot_rows::warm_hottest(replica.machine().rows(), &mut || true);
     // Of those that were used as much, the ones that changed last.
     let all: BTreeSet<u64> = hot.into_iter().chain(97..=100).collect();
     assert_eq!((all.len(), in_memory(&replica, 1..=100)), (ROWS_MAX, all));

@@ -16,7 +16,7 @@ use super::crash::{events, live_through, next};
 use super::harness::{Replica, apply, cases, command, fingerprint, flush, pull};
 use super::script::{log, one, schema};
 use crate::model::{CommandOutcome, KeyRange, PushOutcome};
-use crate::shard::{CutSink, CutTable, ShardMachine, SkipReason};
+use crate::shard::{CutSink, CutTable, ShardMachine, SkipReason, cut, own_scans};
 
 #[derive(Default)]
 struct CutOut(Vec<(u32, u64, RowHeader, Vec<f32>)>);
@@ -31,7 +31,7 @@ impl CutSink for CutOut {
 /// All rows, in order, and the tables' digests.
 fn cut_out(machine: &ShardMachine) -> (CutOut, Vec<CutTable>) {
     let index = machine.applied().map_or(1, |position| position.index + 1);
-    let mut ticket = machine.await_cut(9);
+    let mut ticket = cut::await_cut(machine, 9);
     apply(machine, command(index, ShardCommand::Cut { checkpoint: 9, above: 0 }.encode()));
     ticket.begun().now_or_never().expect("told by the entry").expect("begun");
     let mut rows = CutOut::default();
@@ -97,7 +97,7 @@ proptest! {
             let outcome = CommandOutcome::decode(&apply(undisturbed.machine(), entry.clone()));
             prop_assert_eq!(outcome, Ok(CommandOutcome::Done));
         }
-        let found = undisturbed.machine().table_digests(&mut || true).expect("counted");
+        let found = own_scans::table_digests(undisturbed.machine(), &mut || true).expect("counted");
         prop_assert_eq!(&found, &tables);
 
         let first = entries.len() as u64 + 1;
@@ -156,9 +156,9 @@ fn nothing_comes_late_and_nothing_that_does_not_fit() {
     assert_eq!(outcome(machine, SESSIONS.encode()), CommandOutcome::Done);
     assert_eq!(outcome(machine, load(2, PLAIN, 6, &[1.0])), CommandOutcome::Closed);
     assert_eq!(outcome(machine, ShardCommand::LoadState(state).encode()), CommandOutcome::Closed);
-    let found = machine.table_digests(&mut || true).expect("counted");
+    let found = own_scans::table_digests(machine, &mut || true).expect("counted");
     assert_eq!(found.iter().map(|table| (table.table, table.rows)).collect::<Vec<_>>(), [(2, 1), (6, 0)]);
-    assert_eq!(machine.table_digests(&mut || false), Err(SkipReason::Stopped));
+    assert_eq!(own_scans::table_digests(machine, &mut || false), Err(SkipReason::Stopped));
 }
 
 #[test]

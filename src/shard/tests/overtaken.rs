@@ -16,7 +16,7 @@ use super::harness::{Replica, apply, command, flush, flush_with, pull, wait_unti
 use super::script::{clear, one, schema};
 use crate::model::KeyRange;
 use crate::shard::read::ReadError;
-use crate::shard::{ScrubResult, Scrubber, ShardMachine, ShardOptions};
+use crate::shard::{ScrubResult, Scrubber, ShardMachine, ShardOptions, ShardStatus, own_scans};
 
 /// SGD, one column, zeros.
 const TABLE: u32 = 2;
@@ -117,7 +117,7 @@ fn a_replica_whose_install_failed_half_way_answers_nothing() {
     assert!(matches!(read, Err(ReadError::Disk { table: TABLE, .. })), "{read:?}");
     let refused = machine.reader().pull(TABLE, &keys, None, &mut rows);
     assert!(matches!(refused, Err(ReadError::GivenUp { .. })), "{refused:?}");
-    assert!(!machine.ready() && machine.digest().is_none());
+    assert!(!machine.ready() && own_scans::digest(machine).is_none());
     assert_eq!(flush(machine), None, "the old small state would become that of the new rows");
     machine.apply(&[command(5, clear(1, 3, TABLE))]).expect_err("it must be rebuilt");
 }
@@ -153,6 +153,6 @@ fn rows_are_counted_after_an_install_though_no_entry_follows() {
     apply(&machine, command(1, ShardCommand::Scrub { scrub_id: SCRUB }.encode()));
     wait_until(|| machine.scrub_result(SCRUB) != Some(ScrubResult::Pending));
     machine.install_snapshot(&mark, &links).expect("installed");
-    wait_until(|| machine.status().tables[0].is_counted);
-    assert_eq!(machine.status().tables[0].rows, 1);
+    wait_until(|| ShardStatus::of(&machine).tables[0].is_counted);
+    assert_eq!(ShardStatus::of(&machine).tables[0].rows, 1);
 }

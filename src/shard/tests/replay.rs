@@ -26,7 +26,7 @@ use crate::model::KeyRange;
 use crate::shard::checkpoint::replay::{Reached, ReplayError, Revived, Stop, replay, revive};
 use crate::shard::checkpoint::{Part, write_part};
 use crate::shard::memory::MemoryBudget;
-use crate::shard::{ShardMachine, ShardOptions};
+use crate::shard::{ShardMachine, ShardOptions, cut};
 
 const GROUP: u64 = 1;
 /// Behind the wall's.
@@ -74,7 +74,7 @@ impl Place {
     }
 
     fn cut(&self, machine: &ShardMachine, above: Option<u64>) -> Part {
-        let (ticket, begun) = machine.cut_here(9, above).expect("cut");
+        let (ticket, begun) = cut::cut_here(machine, 9, above).expect("cut");
         self.runtime
             .block_on(write_part(ticket, begun, &Default::default(), &self.target, |_| ()))
             .expect("written")

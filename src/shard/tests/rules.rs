@@ -11,6 +11,7 @@ use super::harness::{Replica, apply, command, entry, fingerprint, flush, pull};
 use super::script::one;
 use crate::model::{CommandOutcome, KeyRange, PushOutcome, TableSchema};
 use crate::shard::eviction::{CutOff, look};
+use crate::shard::{ShardStatus, own_scans};
 
 const TABLE: u32 = 1;
 
@@ -79,7 +80,7 @@ fn an_id_came_as_often_as_its_rows_did_before_they_were_summed() {
     push(&replica, 2, &[5, 5, 5, 6]);
     assert_eq!((counted(&replica, 5), counted(&replica, 6)), (Some(3), Some(1)));
     assert_eq!((weight(&replica, 5), weight(&replica, 6)), (None, None), "they read as absent");
-    let status = replica.machine().status();
+    let status = ShardStatus::of(replica.machine());
     assert_eq!((status.tables[0].rows, status.tables[0].resident), (0, 2));
     // A client that summed them says so, and it is the same.
     let mut builder = PushBodyBuilder::new(0);
@@ -112,7 +113,7 @@ fn a_threshold_is_reached_across_restarts() {
     flush(replica.machine());
     replica.crash();
     let before = fingerprint(replica.machine());
-    assert!(replica.machine().digest().is_some());
+    assert!(own_scans::digest(replica.machine()).is_some());
     push(&replica, 3, &[5]);
     assert_ne!(fingerprint(replica.machine()).digest, before.digest, "a count is a part of the state");
     // Not flushed: replayed.
@@ -136,7 +137,7 @@ fn what_is_set_or_added_makes_a_row_and_what_is_removed_counts_anew() {
     assert_eq!(weight(&replica, 5), Some(10.0), "a row that is there is trained");
     applied(&replica, 6, one(1, 5, TABLE, Operation::Remove, &[(5, &[0.0]), (7, &[0.0])]));
     assert_eq!(
-        replica.machine().status().tables[0].tombstones,
+        ShardStatus::of(replica.machine()).tables[0].tombstones,
         2,
         "also of a count: replay must not go on with it"
     );
@@ -159,7 +160,7 @@ fn an_id_whose_hash_is_not_admitted_leaves_no_trace() {
     }
     let admitted = ids.iter().filter(|id| schema.rules().admits_id(**id)).count() as u64;
     assert!((60..140).contains(&admitted), "{admitted} of 200");
-    assert_eq!(replica.machine().status().tables[0].resident, admitted);
+    assert_eq!(ShardStatus::of(replica.machine()).tables[0].resident, admitted);
     // Nor does it take part in what is refused or out of step: a row made by hand is trained.
     let other = ids.iter().find(|id| !schema.rules().admits_id(**id)).expect("half of them");
     applied(&replica, 4, one(1, 3, TABLE, Operation::Set, &[(*other, &[4.0])]));
@@ -313,7 +314,7 @@ fn notes_of_eviction_rules_count_as_overhead() {
     let overhead = |eviction| {
         let replica = replica(None, eviction);
         push(&replica, 2, &(0..100).collect::<Vec<_>>());
-        let table = replica.machine().status().tables[0];
+        let table = ShardStatus::of(replica.machine()).tables[0];
         assert_eq!(table.resident, 100);
         // Weights of one float, and no optimizer state.
         assert_eq!(table.overhead_bytes, table.memory_bytes - table.free_bytes - 100 * 4);

@@ -12,7 +12,7 @@ use super::harness::{Replica, apply, cases, command, flush};
 use super::script::{log, one, schema};
 use crate::model::KeyRange;
 use crate::shard::read::Digest;
-use crate::shard::{ScrubResult, Scrubber, ShardMachine, ShardOptions, SkipReason};
+use crate::shard::{ScrubResult, Scrubber, ShardMachine, ShardOptions, SkipReason, own_scans};
 
 proptest! {
     #![proptest_config(cases())]
@@ -217,5 +217,5 @@ fn a_row_that_changes_and_is_flushed_before_the_scan_looks_counts_as_it_was() {
 fn with_small_state(machine: &ShardMachine) -> Digest {
     let mut beside = Digest::default();
     beside.add_small_state(&machine.lock_small().small.encode());
-    machine.digest().expect("ready").1.merge(beside)
+    own_scans::digest(machine).expect("ready").1.merge(beside)
 }

@@ -5,6 +5,8 @@ use evershard_proto::push_body::Operation;
 use super::harness::{Replica, apply, command, flush, pull};
 use super::script::{one, schema};
 use crate::model::KeyRange;
+use crate::shard::ShardStatus;
+use crate::shard::state::sweep;
 
 const BUDGET: u64 = 256 << 10;
 /// Of each table: more than the budget has room for.
@@ -32,7 +34,7 @@ fn fill(replica: &Replica, table: u32, dim: usize) {
 }
 
 fn resident(replica: &Replica, table: u32) -> u64 {
-    let status = replica.machine().status();
+    let status = ShardStatus::of(replica.machine());
     status.tables.iter().find(|known| known.table == table).expect("a table").resident
 }
 
@@ -52,9 +54,9 @@ fn a_table_that_is_used_gets_the_memory_of_one_that_is_not() {
         for id in ids.by_ref().take(100) {
             assert_eq!(pull(replica.machine(), NEW, id), (vec![id as f32; 2], true));
         }
-        rows.sweep(rows.demand());
+        sweep::sweep(rows, sweep::demand(rows));
         turns += 1;
-        assert!(turns < 3000, "{:?}", replica.machine().status());
+        assert!(turns < 3000, "{:?}", ShardStatus::of(replica.machine()));
     }
     assert!(rows.budget().used() <= BUDGET + BUDGET / 4);
     for id in (0..ROWS).step_by(97) {

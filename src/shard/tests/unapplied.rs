@@ -14,7 +14,10 @@ use tokio::time::timeout;
 
 use super::harness::{Replica, pull, wait_until};
 use super::script::{one, schema};
-use crate::api::service::{ClientBounds, ParameterDoor, ReadPool};
+use crate::api::access::KnownCluster;
+use crate::api::service::{
+    ClientBounds, ClientBudget, ParameterDoor, ReadConsistency, ReadPool, WriteAccess,
+};
 use crate::error::RequestError;
 use crate::model::KeyRange;
 use crate::node::replica::{ListedReplica, Replicas, ShardReplica};
@@ -62,16 +65,12 @@ fn a_push_that_is_not_applied_is_answered_and_keeps_its_place() {
     });
     let pool = Arc::new(ReadPool::start("test", 1).expect("a thread"));
     // Room for one call: what the one before holds, the next one lacks.
-    let (stream_bytes, node_bytes, step_bytes) = (1024, 1024, 1024);
-    let door = ParameterDoor::new(
-        (replicas, Arc::default()),
-        Arc::default(),
-        (pool.clone(), pool),
-        Default::default(),
-        Default::default(),
-        ClientBounds { stream_bytes, node_bytes, step_bytes, reply_patience: PATIENCE },
-        (Arc::new(|| Arc::new(MetaState { next_session: 8, ..Default::default() })), Default::default()),
-    );
+    let bounds = ClientBounds { stream_bytes: 1024, node_bytes: 1024, reply_patience: PATIENCE };
+    let budget = ClientBudget::new(bounds, Default::default());
+    let known: KnownCluster = Arc::new(|| Arc::new(MetaState { next_session: 8, ..Default::default() }));
+    let consistency = ReadConsistency::new(Arc::default(), known.clone());
+    let writes = WriteAccess::new(replicas.clone(), Arc::default(), known);
+    let door = ParameterDoor::new(replicas, consistency, writes, budget, pool.clone(), pool);
     let push = |seq| {
         let body = one(7, seq, 2, Operation::Add, &[(5, &[1.0])]);
         let request = tonic::Request::new(PushRequest { group: 1, body });

@@ -9,11 +9,11 @@ use evershard_raft::state_machine::StateMachine;
 use super::harness::{Replica, apply, command, fingerprint, flush, flush_with, pull, wait_until};
 use super::script::{one, schema};
 use crate::model::KeyRange;
-use crate::shard::Scrubber;
 use crate::shard::memory::MemoryBudget;
 use crate::shard::scrubber::tend;
-use crate::shard::state::ROWS_MAX;
-use crate::shard::warm_up::{SILENCE_MAX, WarmUp};
+use crate::shard::state::{ROWS_MAX, hot_rows};
+use crate::shard::warm_up::{self, SILENCE_MAX, WarmUp};
+use crate::shard::{Scrubber, ShardStatus};
 
 /// Table 2 (SGD, one column) with ids 1 to `rows`, each its number, on disk only; some are remembered as hot.
 fn cold(number: u64, rows: u64) -> Replica {
@@ -25,13 +25,13 @@ fn cold(number: u64, rows: u64) -> Replica {
     }
     flush(replica.machine());
     (1..=rows).for_each(|id| drop(pull(replica.machine(), 2, id)));
-    replica.machine().rows().remember_hottest().expect("written");
+    hot_rows::remember_hottest(replica.machine().rows()).expect("written");
     replica.crash();
     replica
 }
 
 fn resident(replica: &Replica) -> u64 {
-    replica.machine().status().tables[0].resident
+    ShardStatus::of(replica.machine()).tables[0].resident
 }
 
 #[test]
@@ -39,13 +39,13 @@ fn nothing_is_warmed_up_while_a_snapshot_arrives_and_everything_after_its_instal
     let (sender, receiver) = (cold(1, 40), cold(2, 20));
     let machine = receiver.machine();
     machine.snapshot_arrives();
-    machine.warm_hottest(&mut || true);
-    assert!(!machine.warm_up());
+    warm_up::warm_hottest(machine, &mut || true);
+    assert!(!warm_up::warm_up(machine));
     assert_eq!(resident(&receiver), 0);
     let links = sender.folder("links");
     let mark = sender.machine().link_snapshot(&links).expect("linked");
     machine.install_snapshot(&mark, &links).expect("installed");
-    assert!(machine.warm_up(), "it begins anew");
+    assert!(warm_up::warm_up(machine), "it begins anew");
     machine.run_scans();
     assert_eq!(resident(&receiver), 40);
 }
@@ -72,7 +72,7 @@ fn a_snapshot_taken_under_load_is_loaded_before_its_replay() {
 fn a_warm_up_under_way_ends_when_a_snapshot_arrives() {
     let replica = cold(1, 40);
     let machine = replica.machine();
-    assert!(machine.warm_up());
+    assert!(warm_up::warm_up(machine));
     let mut looks = 0;
     assert!(machine.run_scan(&mut || {
         looks += 1;
@@ -86,7 +86,7 @@ fn a_warm_up_under_way_ends_when_a_snapshot_arrives() {
     // So do the hottest: one batch was under way.
     let replica = cold(1, 40);
     let machine = replica.machine();
-    machine.warm_hottest(&mut || {
+    warm_up::warm_hottest(machine, &mut || {
         machine.snapshot_arrives();
         true
     });
@@ -100,7 +100,7 @@ fn a_warm_up_that_an_install_overtakes_lets_the_old_files_go() {
     let links = sender.folder("links");
     let mark = sender.machine().link_snapshot(&links).expect("linked");
     let machine = receiver.machine();
-    assert!(machine.warm_up());
+    assert!(warm_up::warm_up(machine));
     let mut looks = 0;
     machine.run_scan(&mut || {
         looks += 1;
@@ -116,7 +116,7 @@ fn a_warm_up_that_an_install_overtakes_lets_the_old_files_go() {
         entry.file_name().to_string_lossy().starts_with("rocks-")
     });
     assert_eq!(stores.count(), 1);
-    assert!(machine.warm_up());
+    assert!(warm_up::warm_up(machine));
     machine.run_scans();
     assert_eq!(resident(&receiver), 60);
 }
@@ -157,11 +157,11 @@ fn the_hottest_rows_of_a_replica_opened_later_come_before_the_whole_store_of_ano
     let scrubber = Scrubber::start().expect("a thread");
     let held = first.machine().rows().write();
     scrubber.add(first.machine());
-    wait_until(|| !first.machine().is_cold());
+    wait_until(|| !warm_up::is_cold(first.machine()));
     // Its warm-up has begun, and waits for the lock.
     scrubber.add(second.machine());
     drop(held);
-    wait_until(|| second.machine().status().tables[0].is_counted);
+    wait_until(|| ShardStatus::of(second.machine()).tables[0].is_counted);
     assert!(resident(&first) > 50 && resident(&first) < 600, "there is no room for all");
     assert!(resident(&second) >= ROWS_MAX as u64);
 }
@@ -178,7 +178,7 @@ fn replicas_of_one_budget_warm_up_to_about_the_same_size() {
     replicas.iter().for_each(|replica| scrubber.add(replica.machine()));
     drop(held);
     for replica in &replicas {
-        wait_until(|| replica.machine().status().tables[0].is_counted);
+        wait_until(|| ShardStatus::of(replica.machine()).tables[0].is_counted);
     }
     let sizes = replicas.each_ref().map(resident);
     assert!(sizes.iter().all(|rows| (200..600).contains(rows)), "{sizes:?}");
@@ -189,9 +189,9 @@ fn replicas_of_one_budget_warm_up_to_about_the_same_size() {
 fn hot_rows_stay_remembered_until_they_come_to_memory() {
     let mut replica = cold(1, 40);
     pull(replica.machine(), 2, 1);
-    replica.machine().remember_hottest().expect("nothing to write");
+    warm_up::remember_hottest(replica.machine()).expect("nothing to write");
     replica.crash();
-    replica.machine().warm_hottest(&mut || true);
+    warm_up::warm_hottest(replica.machine(), &mut || true);
     assert_eq!(resident(&replica), ROWS_MAX as u64);
-    replica.machine().remember_hottest().expect("written");
+    warm_up::remember_hottest(replica.machine()).expect("written");
 }

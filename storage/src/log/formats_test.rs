@@ -1,6 +1,5 @@
 //! Fuzz tests of what the log's files are made of. The golden files, and damage to whole logs, are in `storage/tests/log/`.
 
-use evershard_formats::allocation::is_counting;
 use evershard_formats::{bytes_or_damaged, damaged, frugal, one_bit};
 use proptest::collection::vec;
 use proptest::prelude::*;
@@ -10,11 +9,6 @@ use super::recovery::scan::{Body, scan};
 use super::segment::{HeaderCheck, Position, SEGMENT_HEADER_BYTES, check_header, encode_header};
 use super::{GroupKey, batch::Batch};
 use bytes::Bytes;
-
-#[test]
-fn allocations_are_counted() {
-    assert!(is_counting());
-}
 
 const SEGMENT: u64 = 3;
 

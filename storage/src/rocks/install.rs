@@ -66,15 +66,6 @@ impl Drop for Installed<'_> {
 }
 
 impl ReplicaStore {
-    /// As [`ReplicaStore::install`], shown at once. Answers the received state.
-    ///
-    /// # Errors
-    /// As [`ReplicaStore::install`].
-    pub fn replace_with(&self, directory: &Path) -> Result<FlushedState, StoreError> {
-        let installed = self.install(directory)?;
-        Ok(installed.state().clone())
-    }
-
     /// Replaces this store with what was received in `directory` (on the same file system), durably; takes RocksDB out of it.
     /// The record keeps our identity and takes the received state. Runs begun before are superseded.
     ///

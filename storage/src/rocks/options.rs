@@ -13,7 +13,7 @@ use rocksdb::{BlockBasedOptions, Cache, DBCompressionType, Env, LogLevel, Option
 
 use super::dead_rows::{Dead, DeadRows};
 use super::error::StoreError;
-use crate::disk::{FatalHandler, stop_process};
+use crate::disk::stop_process;
 
 /// Size-tiered compaction. Every flush spans the whole key range, so leveled compaction would rewrite a level for every
 /// few flushes. Here runs of similar size are merged once there are `level_0_files` of them. The server, which knows how
@@ -84,7 +84,6 @@ pub struct RocksShared {
     base: Options,
     /// Files of sorted runs.
     run: Arc<Options>,
-    on_failed_sync: FatalHandler,
 }
 
 impl std::fmt::Debug for RocksShared {
@@ -118,8 +117,7 @@ impl RocksShared {
         let rate = i64::try_from(options.compaction_bytes_per_s).unwrap_or(i64::MAX);
         base.set_ratelimiter(rate.max(1 << 20), 100_000, 10);
         let run = Arc::new(Options::default());
-        let mut shared =
-            Self { options, env, cache, write_buffers, base, run, on_failed_sync: Arc::new(stop_process) };
+        let mut shared = Self { options, env, cache, write_buffers, base, run };
         let mut run = shared.database(false, &Dead::default());
         // A run is compacted soon, and floats hardly compress: no time for it where training competes for the processor.
         run.set_compression_type(DBCompressionType::None);
@@ -127,17 +125,10 @@ impl RocksShared {
         Ok(shared)
     }
 
-    /// Calls `handler` instead of ending the process when a sync of a store has failed.
-    #[must_use]
-    pub fn with_failed_sync_handler(mut self, handler: FatalHandler) -> Self {
-        self.on_failed_sync = handler;
-        self
-    }
-
-    /// What a store does with whatever it answers: a failed sync goes no further than this, in production.
+    /// What a store does with whatever it answers: a failed sync goes no further than this.
     pub(super) fn watch<T>(&self, result: Result<T, StoreError>) -> Result<T, StoreError> {
         if let Err(StoreError::Sync { path, source }) = &result {
-            (self.on_failed_sync)(path, source);
+            stop_process(path, source);
         }
         result
     }

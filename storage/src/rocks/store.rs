@@ -205,18 +205,6 @@ impl ReplicaStore {
         self.database().scan(Some((table, from_key)), opened, found)
     }
 
-    /// As [`ReplicaStore::scan_rows`], to the end.
-    ///
-    /// # Errors
-    /// As [`ReplicaStore::scan_rows`].
-    pub fn load_rows(&self, mut load: impl FnMut(u32, u64, RowHeader, &[f32])) -> Result<(), StoreError> {
-        let all = |table, key, header, floats: &[f32]| {
-            load(table, key, header, floats);
-            ControlFlow::Continue(())
-        };
-        self.database().scan(None, || (), all)
-    }
-
     /// Whether there is a row or tombstone of a table: one seek.
     ///
     /// # Errors
@@ -324,26 +312,6 @@ impl ReplicaStore {
         self.replace_record(&mut changes, &raised)?;
         fail::fail_point!("flush::after_meta");
         Ok(())
-    }
-
-    /// Removes a dropped table's rows from disk. Only when `replay_from` has passed the entry that dropped it; may be called
-    /// again. Not part of a flush: see [`RunWriter::drop_table`] for that.
-    ///
-    /// # Errors
-    /// When the disk or RocksDB says no.
-    pub fn delete_table(&self, table: u32) -> Result<(), StoreError> {
-        self.shared.watch(self.delete_rows_of(table))
-    }
-
-    fn delete_rows_of(&self, table: u32) -> Result<(), StoreError> {
-        let mut run = self.begin_run()?;
-        let mut changes = self.changes()?;
-        if run.generation() != self.current.read().record.generation {
-            return Err(StoreError::Superseded);
-        }
-        run.drop_table(table);
-        let files = run.finish()?;
-        self.take_in(&mut changes, &run, &files).map(drop)
     }
 
     /// Makes `directory` (which does not exist, on the same file system) hold this store as it is now: hard links to its

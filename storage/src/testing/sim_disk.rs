@@ -46,7 +46,6 @@ pub(super) struct State {
     io_count: u64,
     power_cut_at: Option<u64>,
     fail_at: Option<(u64, i32)>,
-    syncs_fail: Option<i32>,
     is_full: bool,
     pub(super) is_off: bool,
     pub(super) generation: u64,
@@ -95,11 +94,6 @@ impl SimDisk {
     /// The I/O with this number fails, once, with this error number, and has no effect.
     pub fn fail_at(&self, io_number: u64, errno: i32) {
         self.state.lock().fail_at = Some((io_number, errno));
-    }
-
-    /// All syncs fail from now on (`Some`) or succeed again (`None`).
-    pub fn fail_syncs(&self, errno: Option<i32>) {
-        self.state.lock().syncs_fail = errno;
     }
 
     /// From now on no file can be made or grow (`true`), or there is space again (`false`).
@@ -199,12 +193,8 @@ impl State {
 
     /// A sync at which the power is cut has no certain effect: nothing becomes durable.
     pub(super) fn sync_io(&mut self, act: impl FnOnce(&mut State)) -> io::Result<()> {
-        let syncs_fail = self.syncs_fail;
         let is_cut = self.power_cut_at.is_some_and(|number| self.io_count + 1 >= number);
         self.io(|state| {
-            if let Some(errno) = syncs_fail {
-                return Err(io::Error::from_raw_os_error(errno));
-            }
             if !is_cut {
                 act(state);
             }

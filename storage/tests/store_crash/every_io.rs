@@ -224,7 +224,7 @@ fn a_kill_at_every_io_of_an_install_leaves_the_old_state_or_the_new() {
         let (sender, _) = ReplicaStore::open(&path("sender"), &identity(2), &shared()).unwrap();
         sender.link_to(&path("again")).unwrap();
         let (store, _) = Memory::recover(&path("replica"));
-        store.replace_with(&path("again")).unwrap();
+        store.install(&path("again")).unwrap().show();
         drop(store);
         assert_eq!(check(&path("replica")), 74, "{call:?}, the {kill_at}. call");
     }

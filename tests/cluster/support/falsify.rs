@@ -1,5 +1,6 @@
 //! A replica whose disk says something else than its peers', with all checksums right: only comparing digests finds it.
 
+use std::ops::ControlFlow;
 use std::path::Path;
 
 use evershard_storage::rocks::{ReplicaIdentity, ReplicaStore, RocksOptions, RocksShared};
@@ -26,11 +27,15 @@ fn change_a_row(folder: &Path, identity: &ReplicaIdentity, value: f32) {
     let (store, state) = ReplicaStore::open(folder, identity, &shared).unwrap();
     let mut first = None;
     store
-        .load_rows(|table, key, header, floats| {
-            if first.is_none() && header.is_live() {
-                first = Some((table, key, header, floats.to_vec()));
-            }
-        })
+        .scan_rows(
+            || (),
+            |table, key, header, floats| {
+                if first.is_none() && header.is_live() {
+                    first = Some((table, key, header, floats.to_vec()));
+                }
+                ControlFlow::Continue(())
+            },
+        )
         .unwrap();
     let (table, key, header, mut floats) = first.expect("a row was flushed");
     floats[0] += value;

@@ -19,11 +19,8 @@ impl Look {
 
     /// The node that leads a shard: of those that say that they do, the one of the highest term.
     pub(crate) fn leader(&self, shard: u32) -> Option<u64> {
-        let led_by = |node: &u64| {
-            let replica = self.replica(*node, shard).filter(|replica| replica.role == "leader")?;
-            Some((replica.term, *node))
-        };
-        self.0.keys().filter_map(led_by).max().map(|(_, node)| node)
+        let replicas = self.0.keys().filter_map(|node| Some((*node, self.replica(*node, shard)?)));
+        evershard_health::claimed_leader(replicas).map(|(node, _)| node)
     }
 
     pub(crate) fn is_ready(&self, node: u64) -> bool {

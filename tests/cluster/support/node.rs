@@ -1,13 +1,13 @@
 //! One server process of a test's cluster.
 
-use std::fs::OpenOptions;
-use std::os::unix::process::{CommandExt, ExitStatusExt};
+use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, ExitStatus, Stdio};
+use std::process::{Child, Command, ExitStatus};
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use evershard_cli::launch::{configure_node, send_signal, tie_to_this_thread};
 use evershard_proto::v1::NodeStatus;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
@@ -118,23 +118,14 @@ impl Node {
 
     pub(crate) fn command(&self, failpoints: Option<&str>) -> Command {
         let settings = &self.settings;
-        let log = OpenOptions::new().create(true).append(true).open(self.log()).unwrap();
-        let mut command = server();
+        let (mut command, ports) = (server(), [settings.grpc_port, settings.http_port]);
+        configure_node(&mut command, settings.id, ports, &settings.advertised, &settings.peers, &self.dir)
+            .unwrap();
         command
-            .args(["--node-id", &settings.id.to_string()])
-            .args(["--listen", &format!("127.0.0.1:{}", settings.grpc_port)])
-            .args(["--http", &format!("127.0.0.1:{}", settings.http_port)])
-            .args(["--advertise", &settings.advertised])
-            .args(["--peers", &settings.peers])
-            .arg("--data")
-            .arg(self.data())
             .args(&settings.server_args)
             // Zeroing segments of the default size would take much of a short test.
             .env("EVERSHARD_LOG_SEGMENT_BYTES", "8MiB")
-            .envs(settings.environment.iter().cloned())
-            .stdin(Stdio::null())
-            .stdout(log.try_clone().unwrap())
-            .stderr(log);
+            .envs(settings.environment.iter().cloned());
         if let Some(failpoints) = failpoints {
             command.env("EVERSHARD_FAILPOINTS", failpoints);
         }
@@ -224,9 +215,7 @@ impl Node {
     }
 
     fn signal(&self, signal: i32) {
-        // SAFETY: kill(2) takes no pointers; the child was not reaped yet, so the number is its own.
-        let sent = unsafe { libc::kill(self.pid(), signal) };
-        assert_eq!(sent, 0, "{}", std::io::Error::last_os_error());
+        send_signal(self.pid(), signal).unwrap();
     }
 
     /// The end of its log, for the message of a failing test.
@@ -256,14 +245,7 @@ impl Drop for Node {
 /// `evershard server`, dying with the test that starts it.
 pub(crate) fn server() -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_evershard"));
-    command.arg("server").env_remove("EVERSHARD_ENDPOINTS").process_group(0);
-    // SAFETY: prctl takes a signal number by value and is async-signal-safe.
-    unsafe {
-        command.pre_exec(|| match libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGKILL) {
-            0 => Ok(()),
-            _ => Err(std::io::Error::last_os_error()),
-        });
-    }
+    tie_to_this_thread(command.arg("server").env_remove("EVERSHARD_ENDPOINTS"));
     command
 }
 

@@ -11,7 +11,6 @@
 //! Not here: anything of the server. It is the program that users run, and any build of it can be tested.
 
 mod checks;
-mod child_process;
 mod cluster;
 mod drill;
 mod endpoints;
@@ -23,7 +22,6 @@ mod history;
 mod linearizability;
 mod options;
 mod plan;
-mod proxy;
 mod report;
 mod reshape;
 mod resources;
@@ -38,6 +36,7 @@ mod workload;
 use std::process::ExitCode;
 
 use clap::{Parser, ValueEnum};
+use evershard_chaos::proxy;
 
 use checks::Verdict;
 use error::ChaosError;

@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
-use std::io::{ErrorKind, Write as _};
 use std::path::{Path, PathBuf};
 
 use comfy_table::{ContentArrangement, Table, presets};
+use evershard_cli::terminal::print_line;
 use serde::Serialize;
 
 use crate::checks::{Compared, Findings, Promise, Trend, Verdict, verdict};
@@ -262,12 +262,7 @@ pub(crate) fn table<const N: usize>(head: [&str; N], rows: impl IntoIterator<Ite
 
 /// Prints data to stdout.
 pub(crate) fn print(text: &str) -> Result<(), ChaosError> {
-    let mut out = std::io::stdout().lock();
-    match writeln!(out, "{}", text.trim_end()).and_then(|()| out.flush()) {
-        // The reader has seen enough (`| head`).
-        Err(error) if error.kind() == ErrorKind::BrokenPipe => Ok(()),
-        other => Ok(other?),
-    }
+    Ok(print_line(text.trim_end()).map(drop)?)
 }
 
 #[cfg(test)]

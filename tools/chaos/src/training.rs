@@ -15,12 +15,12 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::Duration;
 
+use evershard_cli::launch::tie_to_this_thread;
 use evershard_security::{CA_VARIABLE, Credentials, TOKEN_FILE_VARIABLE, TOKEN_VARIABLE};
 use parking_lot::Mutex;
 use serde::Serialize;
 use tokio::time::sleep;
 
-use crate::child_process::tie_to_this_thread;
 use crate::error::ChaosError;
 
 /// `evershardctl` knows it as well.

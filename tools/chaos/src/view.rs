@@ -1,10 +1,10 @@
 //! The live view: faults, leaders, pushes, retries and the longest gap, on a terminal; lines now and then elsewhere. All of it on stderr.
 
 use std::collections::BTreeMap;
-use std::fmt::Display;
-use std::io::{IsTerminal, Write};
+use std::io::IsTerminal;
 use std::time::Duration;
 
+pub(crate) use evershard_cli::terminal::say;
 use indicatif::{MultiProgress, ProgressBar, ProgressStyle};
 use parking_lot::Mutex;
 
@@ -13,11 +13,6 @@ use crate::history::Sample;
 
 /// Without a terminal the state is told so often.
 const TELL_EVERY_S: f64 = 15.0;
-
-/// Says it on stderr. That nobody listens any more is no reason to leave a cluster broken, as a panic would.
-pub(crate) fn say(what: impl Display) {
-    let _ = writeln!(std::io::stderr(), "{what}");
-}
 
 /// What is shown at one moment.
 #[derive(Debug)]

@@ -1,14 +1,13 @@
 //! What an operation can fail with.
 //!
-//! Invariant: an error says whether something was changed: a [`Error::Refused`] changed nothing, an [`Error::Unavailable`]
-//! of a pull changed nothing, of a push it says what is unknown ([`Error::PartialPush`]).
+//! Invariant: a push that returns [`Error::Refused`] or [`Error::Unavailable`] was not applied. A push that was applied
+//! in part, or whose outcome is unknown, returns [`Error::PartialPush`].
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use evershard_proto::v1::{ErrorDetail, ErrorKind};
 use evershard_security::DENIED;
-use prost::Message;
 use tonic::Code;
 
 use crate::push::PushHandle;
@@ -82,7 +81,8 @@ pub enum Error {
         .0.applied.len(), .0.refused.len(), .0.unknown.len(), .0.cause
     )]
     PartialPush(Box<PartialPush>),
-    /// The client's session ended while pushes were not acknowledged: their outcome is unknown.
+    /// The call named a session that has ended. A push that was unacknowledged when its session ended returns
+    /// [`Error::PartialPush`] instead.
     #[error("{0}")]
     SessionExpired(String),
     /// The client was closed.
@@ -157,8 +157,8 @@ impl Error {
 
 /// What a gRPC status says; a status that is not the server's own is a passing failure.
 pub(crate) fn detail_of(status: &tonic::Status) -> ErrorDetail {
-    match ErrorDetail::decode(status.details()) {
-        Ok(detail) if !status.details().is_empty() => detail,
+    match evershard_proto::failure::detail_of(status) {
+        Some(detail) => detail,
         _ if status.code() == Code::PermissionDenied => ErrorDetail {
             kind: ErrorKind::Invalid as i32,
             message: status.message().into(),
@@ -180,16 +180,6 @@ pub(crate) fn detail_of(status: &tonic::Status) -> ErrorDetail {
 
 /// Whether the same request may succeed at another node or another time.
 pub(crate) fn is_passing(kind: ErrorKind) -> bool {
-    matches!(
-        kind,
-        ErrorKind::NotLeader
-            | ErrorKind::UnknownGroup
-            | ErrorKind::WrongRange
-            | ErrorKind::Unavailable
-            | ErrorKind::Exhausted
-            | ErrorKind::OutOfOrder
-            | ErrorKind::OtherRecovery
-            | ErrorKind::TooStale
-            | ErrorKind::NotInitialized
-    )
+    use ErrorKind::{NotInitialized, OtherRecovery, OutOfOrder, TooStale, WrongRange};
+    kind.is_transient() || matches!(kind, WrongRange | OutOfOrder | OtherRecovery | TooStale | NotInitialized)
 }

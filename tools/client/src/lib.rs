@@ -43,6 +43,8 @@ mod push_lane;
 mod replica_call;
 mod routing_cache;
 mod scan;
+#[doc(hidden)]
+pub mod services;
 mod session;
 mod stats;
 mod table;
@@ -78,13 +80,5 @@ pub use tensor::{Tensor, TensorVersion};
 pub use top_k::TopKOptions;
 pub use worker::Worker;
 
-/// Counts what decoders take.
 #[cfg(test)]
-#[global_allocator]
-static ALLOCATOR: evershard_formats::Counting = evershard_formats::Counting;
-
-#[cfg(test)]
-#[test]
-fn allocations_are_counted() {
-    assert!(evershard_formats::allocation::is_counting());
-}
+evershard_formats::count_allocations!();

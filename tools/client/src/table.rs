@@ -209,7 +209,8 @@ impl Table {
     /// Pushes gradients (`ids.len() x dim`); returns when a quorum has them and they are applied, each exactly once.
     ///
     /// # Errors
-    /// [`Error::Refused`] (nothing changed), [`Error::PartialPush`] (says what is known of each id).
+    /// [`Error::Refused`] or [`Error::Unavailable`] (the push was not applied),
+    /// [`Error::PartialPush`] (says what is known of each id).
     pub async fn push(&self, ids: &[u64], gradients: &[f32]) -> Result<PushReceipt, Error> {
         self.push_with(ids, gradients, PushOptions::default()).await
     }

@@ -3,18 +3,10 @@
 use std::future::Future;
 use std::time::Duration;
 
-use evershard_proto::limits::MESSAGE_BYTES_MAX;
+use evershard::services::Services;
 use evershard_proto::shard_command::CLUSTER_VERSION_NAMESPACES;
-use evershard_proto::v1::admin_service_client::AdminServiceClient;
-use evershard_proto::v1::checkpoint_service_client::CheckpointServiceClient;
-use evershard_proto::v1::cluster_service_client::ClusterServiceClient;
-use evershard_proto::v1::import_service_client::ImportServiceClient;
-use evershard_proto::v1::job_service_client::JobServiceClient;
-use evershard_proto::v1::monitor_service_client::MonitorServiceClient;
-use evershard_proto::v1::namespace_service_client::NamespaceServiceClient;
-use evershard_proto::v1::parameter_service_client::ParameterServiceClient;
 use evershard_proto::v1::{GetRoutingRequest, Routing};
-use evershard_security::{Channel, Connector};
+use evershard_security::Connector;
 use tokio::time::{Instant, sleep, timeout_at};
 use tonic::transport::Endpoint;
 use tonic::{Code, Response, Status};
@@ -33,7 +25,7 @@ const BACKOFF_MAX: Duration = Duration::from_secs(1);
 #[derive(Debug, Clone)]
 pub(crate) struct Node {
     pub(crate) address: String,
-    channel: Channel,
+    services: Services,
 }
 
 impl Node {
@@ -50,40 +42,15 @@ impl Node {
             .tcp_nodelay(true)
             .http2_keep_alive_interval(KEEP_ALIVE_EVERY)
             .keep_alive_timeout(KEEP_ALIVE_WITHIN);
-        Ok(Node { address: address.to_owned(), channel: connector.lazy(&endpoint) })
+        Ok(Node { address: address.to_owned(), services: Services(connector.lazy(&endpoint)) })
     }
+}
 
-    pub(crate) fn admin(&self) -> AdminServiceClient<Channel> {
-        AdminServiceClient::new(self.channel.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX)
-    }
+impl std::ops::Deref for Node {
+    type Target = Services;
 
-    /// Without a deadline of its own: a checkpoint takes as long as its target.
-    pub(crate) fn checkpoints(&self) -> CheckpointServiceClient<Channel> {
-        CheckpointServiceClient::new(self.channel.clone())
-    }
-
-    pub(crate) fn cluster(&self) -> ClusterServiceClient<Channel> {
-        ClusterServiceClient::new(self.channel.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX)
-    }
-
-    pub(crate) fn imports(&self) -> ImportServiceClient<Channel> {
-        ImportServiceClient::new(self.channel.clone())
-    }
-
-    pub(crate) fn jobs(&self) -> JobServiceClient<Channel> {
-        JobServiceClient::new(self.channel.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX)
-    }
-
-    pub(crate) fn monitor(&self) -> MonitorServiceClient<Channel> {
-        MonitorServiceClient::new(self.channel.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX)
-    }
-
-    pub(crate) fn namespaces(&self) -> NamespaceServiceClient<Channel> {
-        NamespaceServiceClient::new(self.channel.clone())
-    }
-
-    pub(crate) fn parameters(&self) -> ParameterServiceClient<Channel> {
-        ParameterServiceClient::new(self.channel.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX)
+    fn deref(&self) -> &Services {
+        &self.services
     }
 }
 

@@ -4,8 +4,8 @@ use evershard_checkpoint::archive::ArchiveError;
 use evershard_checkpoint::export::ExportError;
 use evershard_checkpoint::import::ImportError;
 use evershard_checkpoint::target::TargetError;
-use evershard_proto::v1::{ErrorDetail, ErrorKind};
-use prost::Message;
+pub(crate) use evershard_proto::failure::detail_of;
+use evershard_proto::v1::ErrorKind;
 use tonic::{Code, Status};
 
 use crate::settings::ConfigError;
@@ -159,22 +159,10 @@ impl CtlError {
     }
 }
 
-/// What the server said beyond the gRPC code, when it did.
-pub(crate) fn detail_of(status: &Status) -> Option<ErrorDetail> {
-    if status.details().is_empty() { None } else { ErrorDetail::decode(status.details()).ok() }
-}
-
 /// True when another try, there or elsewhere, may succeed.
 pub(crate) fn is_transient(status: &Status) -> bool {
-    if let Some(kind) = detail_of(status).and_then(|detail| ErrorKind::try_from(detail.kind).ok()) {
-        match kind {
-            ErrorKind::NotLeader
-            | ErrorKind::UnknownGroup
-            | ErrorKind::Unavailable
-            | ErrorKind::Exhausted => return true,
-            ErrorKind::Unspecified => {}
-            _ => return false,
-        }
+    if let Some(detail) = detail_of(status).filter(|detail| detail.kind() != ErrorKind::Unspecified) {
+        return detail.kind().is_transient();
     }
     // Nodes say more than a code: what is unknown, a connection says that broke.
     matches!(

@@ -5,13 +5,8 @@
 //!
 //! Not here: reading a node's disk while it is down (`evershard-doctor`).
 
-/// Talk that nobody hears any more (`2>&1 | head`) is no failure: the standard macro of this name panics then, in the middle of a
-/// command.
-macro_rules! eprintln {
-    ($($what:tt)*) => {{
-        let _unheard = std::io::Write::write_fmt(&mut std::io::stderr(), format_args!("{}\n", format_args!($($what)*)));
-    }};
-}
+#[macro_use(eprintln)]
+extern crate evershard_cli;
 
 mod cli;
 mod colour;
@@ -53,13 +48,5 @@ fn main() -> ExitCode {
     }
 }
 
-/// Counts what decoders take.
 #[cfg(test)]
-#[global_allocator]
-static ALLOCATOR: evershard_formats::Counting = evershard_formats::Counting;
-
-#[cfg(test)]
-#[test]
-fn allocations_are_counted() {
-    assert!(evershard_formats::allocation::is_counting());
-}
+evershard_formats::count_allocations!();

@@ -1,8 +1,7 @@
 //! Prints data to stdout: aligned tables for people, JSON for programs.
 
-use std::io::{ErrorKind, Write};
-
 use comfy_table::{Attribute, Cell, CellAlignment, ContentArrangement, Table, presets};
+use evershard_cli::terminal::print_line;
 use serde::Serialize;
 
 use crate::colour::{self, Tone};
@@ -16,12 +15,7 @@ pub(crate) fn json<T: Serialize>(value: &T) -> Result<(), CtlError> {
 
 /// Prints one block of text and ends the line.
 pub(crate) fn text_line(text: &str) -> Result<(), CtlError> {
-    let mut out = std::io::stdout().lock();
-    match writeln!(out, "{text}").and_then(|()| out.flush()) {
-        // The reader has seen enough (`| head`).
-        Err(error) if error.kind() == ErrorKind::BrokenPipe => Ok(()),
-        other => Ok(other?),
-    }
+    Ok(print_line(text).map(drop)?)
 }
 
 /// A table without lines, which scripts can cut too.

@@ -11,17 +11,11 @@
 //!
 //! Not here: repairing anything. A damaged replica is replaced by its peers (docs/operations/disaster-recovery.md).
 
-/// Talk that nobody hears any more (`2>&1 | head`) is no failure: the standard macro of this name panics then, in the middle of a
-/// command.
-macro_rules! eprintln {
-    ($($what:tt)*) => {{
-        let _unheard = std::io::Write::write_fmt(&mut std::io::stderr(), format_args!("{}\n", format_args!($($what)*)));
-    }};
-}
+#[macro_use(eprintln)]
+extern crate evershard_cli;
 
 mod cli;
 mod commands;
-mod confirm;
 mod data_directory;
 mod error;
 mod formats;
@@ -44,13 +38,5 @@ fn main() -> ExitCode {
     }
 }
 
-/// Counts what decoders take.
 #[cfg(test)]
-#[global_allocator]
-static ALLOCATOR: evershard_formats::Counting = evershard_formats::Counting;
-
-#[cfg(test)]
-#[test]
-fn allocations_are_counted() {
-    assert!(evershard_formats::allocation::is_counting());
-}
+evershard_formats::count_allocations!();

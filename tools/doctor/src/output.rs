@@ -1,9 +1,9 @@
 //! Prints data to stdout: aligned tables for people, JSON for programs.
 
-use std::io::{ErrorKind, Write};
 use std::ops::ControlFlow;
 
 use comfy_table::{Cell, CellAlignment, Color, ContentArrangement, Table, presets};
+use evershard_cli::terminal::print_line;
 use serde::Serialize;
 
 use crate::error::DoctorError;
@@ -16,13 +16,7 @@ pub(crate) fn json<T: Serialize>(value: &T) -> Result<(), DoctorError> {
 
 /// Prints one line, or a block of text; says to stop when the reader has seen enough (`| head`).
 pub(crate) fn line(text: &str) -> Result<ControlFlow<()>, DoctorError> {
-    match writeln!(std::io::stdout().lock(), "{text}") {
-        Err(error) if error.kind() == ErrorKind::BrokenPipe => Ok(ControlFlow::Break(())),
-        other => {
-            other?;
-            Ok(ControlFlow::Continue(()))
-        }
-    }
+    Ok(print_line(text)?)
 }
 
 /// Prints a table without lines, which scripts can cut too. `colour` is asked for the first cell of each row; colours show on a terminal

@@ -26,7 +26,7 @@ use super::chains::Chains;
 use super::content::Times;
 use super::writer::Writer;
 use crate::control::backup::lineage::{is_splitting, split_of};
-use crate::control::job::{HoldWaiter, Holds, places};
+use crate::control::job::{Holds, places};
 use crate::error::RequestError;
 use crate::meta::namespaces;
 use crate::meta::state::{find_group, serving};
@@ -100,7 +100,6 @@ pub(crate) struct Cutter {
     holds: Holds,
     view: Arc<MetaView>,
     proposer: Arc<Proposer>,
-    hold_waiter: Arc<HoldWaiter>,
     #[new(default)]
     chains: Chains,
 }
@@ -211,13 +210,15 @@ impl Cutter {
         let held = self.holds.begin(scope, &request.name).ok_or(Missed::Changed(ANOTHER))?;
         // Workers have all of their time, however long replicas took to open the target.
         let held_state =
-            self.hold_waiter.wait_until_held(&held, Instant::now() + within).await.map_err(|missing| {
-                if self.view.leading_meta().ok() != Some(term) {
-                    return Missed::Changed(LED_ELSEWHERE);
-                }
-                let what = format!("timed out pausing the jobs for the checkpoint: {missing}");
-                Missed::Failed(RequestError::new(ErrorKind::Unavailable, what))
-            })?;
+            self.holds.wait_until_held(&self.view, &held, Instant::now() + within).await.map_err(
+                |missing| {
+                    if self.view.leading_meta().ok() != Some(term) {
+                        return Missed::Changed(LED_ELSEWHERE);
+                    }
+                    let what = format!("timed out pausing the jobs for the checkpoint: {missing}");
+                    Missed::Failed(RequestError::new(ErrorKind::Unavailable, what))
+                },
+            )?;
         let held_state = namespaces::view(&held_state, scope);
         fail::fail_point!("checkpoint::held");
         if wanted.iter().any(|group| split_of(&held_state, group.group).is_some()) {

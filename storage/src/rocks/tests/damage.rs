@@ -101,7 +101,7 @@ fn a_flipped_byte_in_a_row_is_corrupt_not_another_row() {
     fs::write(rocks.join(&file), bytes).unwrap();
     // A cache of its own: the shared one still has the block as it was.
     let (store, _) = ReplicaStore::open(&directory, &identity(1), &self::shared()).unwrap();
-    let error = store.load_rows(|_, _, _, _| {}).unwrap_err();
+    let error = store.scan_rows(|| (), |_, _, _, _| ControlFlow::Continue(())).unwrap_err();
     assert!(matches!(&error, StoreError::Corrupt { path, .. } if *path == rocks), "{error}");
     assert!(error.to_string().contains(&file), "it names the file: {error}");
 }
@@ -200,7 +200,9 @@ fn rows_that_the_disk_does_not_give_back_are_named_and_no_damage() {
     let rocks = directory.join("rocks-0000000000000001");
     let file = names(&rocks).into_iter().find(|name| name.ends_with(".sst")).unwrap();
     lose_sectors_of(&rocks.join(&file));
-    for read in [store.get_many(1, &[1], |_, _| {}), store.load_rows(|_, _, _, _| {})] {
+    for read in
+        [store.get_many(1, &[1], |_, _| {}), store.scan_rows(|| (), |_, _, _, _| ControlFlow::Continue(()))]
+    {
         let error = read.unwrap_err();
         assert!(!error.is_damage() && error.to_string().contains(&file), "{error}");
         assert!(error.to_string().contains("Input/output error"), "{error}");

@@ -32,7 +32,15 @@ fn after_a_failure_of_rocksdb_the_next_run_opens_it_anew() {
         });
         assert!(refused.unwrap().to_string().contains("still in use"));
     };
-    store.load_rows(|_, _, _, _| refused_while_read()).unwrap();
+    store
+        .scan_rows(
+            || (),
+            |_, _, _, _| {
+                refused_while_read();
+                ControlFlow::Continue(())
+            },
+        )
+        .unwrap();
     store.get_many(1, &[1], |_, _| refused_while_read()).unwrap();
     flush(&store, 2, &[(1, 1, 2.0)]);
     assert_eq!((rows(&store), store.state()), (vec![row(1, 1, 2, 2.0)], state(2)));

@@ -7,6 +7,7 @@ mod inspection;
 mod snapshots;
 
 use std::fs;
+use std::ops::ControlFlow;
 use std::path::Path;
 
 use bytes::Bytes;
@@ -47,7 +48,15 @@ type Change = (&'static str, fn(&mut ReplicaIdentity));
 
 fn rows(store: &ReplicaStore) -> Vec<Row> {
     let mut rows = Vec::new();
-    store.load_rows(|table, key, header, floats| rows.push((table, key, header, floats.to_vec()))).unwrap();
+    store
+        .scan_rows(
+            || (),
+            |table, key, header, floats| {
+                rows.push((table, key, header, floats.to_vec()));
+                ControlFlow::Continue(())
+            },
+        )
+        .unwrap();
     rows
 }
 
@@ -259,8 +268,11 @@ fn deleting_a_table_removes_its_rows_only_and_may_be_repeated() {
         flush(&store, index, &[(1, index, 1.0), (u32::MAX, 0, 1.0), (u32::MAX, u64::MAX, 1.0)]);
     }
     flush(&store, 6, &[(u32::MAX, 1, 1.0)]);
-    store.delete_table(u32::MAX).unwrap();
-    store.delete_table(u32::MAX).unwrap();
+    for _ in 0..2 {
+        let mut run = store.begin_run().unwrap();
+        run.drop_table(u32::MAX);
+        store.commit(run, 6, state(6)).unwrap();
+    }
     drop(store);
     let (store, found) = ReplicaStore::open(&directory, &identity(1), &shared).unwrap();
     assert_eq!(found, state(6));

@@ -24,7 +24,7 @@ fn links_are_a_consistent_copy_and_removing_them_touches_nothing() {
     assert_eq!(rows(&store), [row(1, 1, 2, 2.0)]);
 
     let other = ReplicaStore::create(&folder.path().join("other"), &identity(2), &shared).unwrap();
-    assert_eq!(other.replace_with(&links).unwrap(), state(1));
+    assert_eq!(*other.install(&links).unwrap().state(), state(1));
     assert_eq!(rows(&other), [row(1, 1, 1, 1.0)]);
 }
 
@@ -42,7 +42,7 @@ fn an_install_replaces_everything_and_keeps_our_identity() {
         sender.link_to(&links).unwrap();
         let mut stale = receiver.begin_run().unwrap();
         stale.put(1, 8, header(1), &[]).unwrap();
-        assert_eq!(receiver.replace_with(&links).unwrap(), state(20 + round));
+        assert_eq!(*receiver.install(&links).unwrap().state(), state(20 + round));
         assert!(matches!(receiver.commit(stale, 1, state(90)), Err(StoreError::Superseded)));
         let expected = [row(1, 1, 20, 1.0), row(1, 2, 20, 2.0), row(1, 3, 20 + round, round as f32)];
         assert_eq!(rows(&receiver), expected);
@@ -67,12 +67,16 @@ fn a_reader_keeps_what_it_reads_through_an_install() {
     flush(&receiver, 3, &[(1, 7, 7.0), (1, 8, 8.0)]);
     let mut seen = Vec::new();
     receiver
-        .load_rows(|_, key, _, _| {
-            if seen.is_empty() {
-                receiver.replace_with(&folder.path().join("links")).unwrap();
-            }
-            seen.push(key);
-        })
+        .scan_rows(
+            || (),
+            |_, key, _, _| {
+                if seen.is_empty() {
+                    receiver.install(&folder.path().join("links")).unwrap().show();
+                }
+                seen.push(key);
+                ControlFlow::Continue(())
+            },
+        )
         .unwrap();
     assert_eq!(seen, [7, 8]);
     assert_eq!(rows(&receiver), [row(1, 1, 20, 1.0)]);
@@ -98,7 +102,7 @@ fn snapshots_of_others_or_of_the_past_or_damaged_are_refused_and_nothing_changes
         flush(&sender, 9, &[(1, 1, 1.0)]);
         let links = path(&format!("{field}-links"));
         sender.link_to(&links).unwrap();
-        match ours.replace_with(&links) {
+        match ours.install(&links) {
             Err(StoreError::IdentityMismatch { field: found, .. }) => assert_eq!(found, field),
             other => panic!("{other:?}"),
         }
@@ -107,7 +111,7 @@ fn snapshots_of_others_or_of_the_past_or_damaged_are_refused_and_nothing_changes
     let sender = ReplicaStore::create(&path("sender"), &identity(1), &shared).unwrap();
     flush(&sender, 4, &[(1, 1, 1.0)]);
     sender.link_to(&path("past")).unwrap();
-    assert!(matches!(ours.replace_with(&path("past")), Err(StoreError::Refused { .. })));
+    assert!(matches!(ours.install(&path("past")), Err(StoreError::Refused { .. })));
 
     flush(&sender, 6, &[(1, 1, 1.0)]);
     for damage in ["CURRENT", "MANIFEST", ".sst"] {
@@ -115,10 +119,10 @@ fn snapshots_of_others_or_of_the_past_or_damaged_are_refused_and_nothing_changes
         sender.link_to(&links).unwrap();
         let victim = names(&links.join("rocks")).into_iter().find(|name| name.contains(damage)).unwrap();
         fs::remove_file(links.join("rocks").join(victim)).unwrap();
-        let error = ours.replace_with(&links).unwrap_err();
+        let error = ours.install(&links).unwrap_err();
         assert!(matches!(error, StoreError::Corrupt { .. } | StoreError::Rocks { .. }), "{damage}: {error}");
     }
-    assert!(matches!(ours.replace_with(&path("nowhere")), Err(StoreError::Corrupt { .. })));
+    assert!(matches!(ours.install(&path("nowhere")), Err(StoreError::Corrupt { .. })));
 
     assert_eq!((ours.state(), rows(&ours)), (state(5), vec![row(1, 7, 5, 7.0)]));
     assert_eq!(names(ours.directory()), ["meta", "rocks-0000000000000001", "runs"]);
@@ -138,7 +142,7 @@ fn links_taken_during_commits_fit_their_record() {
                 let copy =
                     ReplicaStore::create(&folder.path().join(format!("copy-{round}")), &identity(2), &shared);
                 let copy = copy.unwrap();
-                copy.replace_with(&links).unwrap();
+                copy.install(&links).unwrap().show();
                 let version = rows(&copy).first().map(|(_, _, header, _)| header.version);
                 assert_eq!(version, linked.replay_from.map(|position| position.index));
             }

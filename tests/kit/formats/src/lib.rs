@@ -18,3 +18,17 @@ pub mod skip;
 pub use allocation::{Counting, frugal};
 pub use damage::{bytes_or_damaged, damaged, one_bit};
 pub use skip::skipped;
+
+/// Makes [`Counting`] the allocator of a crate's tests, and tests that it is.
+#[macro_export]
+macro_rules! count_allocations {
+    () => {
+        #[global_allocator]
+        static ALLOCATOR: $crate::Counting = $crate::Counting;
+
+        #[test]
+        fn allocations_are_counted() {
+            assert!($crate::allocation::is_counting());
+        }
+    };
+}

@@ -3,15 +3,12 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use evershard_proto::limits::MESSAGE_BYTES_MAX;
+use evershard_health::{META_GROUP, META_REPLICAS_MAX, claimed_leader};
 use evershard_proto::role::ReplicaRole;
-use evershard_proto::v1::admin_service_client::AdminServiceClient;
-use evershard_proto::v1::cluster_service_client::ClusterServiceClient;
-use evershard_proto::v1::monitor_service_client::MonitorServiceClient;
 use evershard_proto::v1::{
     GetNodeStatusRequest, GetRoutingRequest, NodeStatus, ReplicaDescription, ReplicaStatus, ShardDescription,
 };
-use evershard_security::{Channel, Connector, Credentials};
+use evershard_security::{Connector, Credentials};
 use futures_util::future::join_all;
 use tokio::time::timeout;
 use tonic::transport::Endpoint;
@@ -22,35 +19,16 @@ use crate::error::ChaosError;
 const ANSWER_WITHIN: Duration = Duration::from_secs(1);
 /// Creating a cluster takes longer.
 const CALL_MAX: Duration = Duration::from_secs(30);
-const META_GROUP: u64 = 0;
-const META_VOTERS_MAX: usize = 5;
 
-/// Asks one server.
-#[derive(Debug, Clone)]
-pub(super) struct Observer(Channel);
+pub(super) use evershard::services::Services as Observer;
 
-impl Observer {
-    /// Connects when it is first asked, and again after the server was away.
-    pub(super) fn new(address: &str, credentials: Credentials) -> Result<Self, ChaosError> {
-        let endpoint = Endpoint::from_shared(address.to_owned())
-            .map_err(|error| ChaosError::Usage { what: format!("{address} is not an address: {error}") })?;
-        Ok(Observer(
-            Connector::for_client(credentials)
-                .lazy(&endpoint.connect_timeout(ANSWER_WITHIN).timeout(CALL_MAX)),
-        ))
-    }
-
-    pub(super) fn admin(&self) -> AdminServiceClient<Channel> {
-        AdminServiceClient::new(self.0.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX)
-    }
-
-    pub(super) fn monitor(&self) -> MonitorServiceClient<Channel> {
-        MonitorServiceClient::new(self.0.clone())
-    }
-
-    pub(super) fn cluster(&self) -> ClusterServiceClient<Channel> {
-        ClusterServiceClient::new(self.0.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX)
-    }
+/// Connects when it is first asked, and again after the server was away.
+pub(super) fn observer(address: &str, credentials: Credentials) -> Result<Observer, ChaosError> {
+    let endpoint = Endpoint::from_shared(address.to_owned())
+        .map_err(|error| ChaosError::Usage { what: format!("{address} is not an address: {error}") })?;
+    Ok(Observer(
+        Connector::for_client(credentials).lazy(&endpoint.connect_timeout(ANSWER_WITHIN).timeout(CALL_MAX)),
+    ))
 }
 
 /// The servers that answered, at about one moment.
@@ -102,10 +80,7 @@ impl Look {
 
     /// Who leads a shard. One that was away may still think that it does: the highest term counts.
     fn leading(&self, shard: u32) -> Option<(u64, &ReplicaStatus)> {
-        let replicas = self.nodes.keys().filter_map(|node| Some((*node, self.replica(*node, shard)?)));
-        replicas
-            .filter(|(_, replica)| replica.role() == ReplicaRole::Leader)
-            .max_by_key(|(_, replica)| replica.term)
+        claimed_leader(self.nodes.keys().filter_map(|node| Some((*node, self.replica(*node, shard)?))))
     }
 
     pub(crate) fn leader(&self, shard: u32) -> Option<u64> {
@@ -143,12 +118,13 @@ impl Look {
     pub(crate) fn voters(&self) -> BTreeMap<(u64, u64), u64> {
         let all =
             self.nodes.iter().flat_map(|(node, status)| status.replicas.iter().map(move |one| (*node, one)));
-        all.filter(|(_, one)| votes(one)).map(|(node, one)| ((one.group, node), one.term)).collect()
+        all.filter(|(_, one)| one.role().votes()).map(|(node, one)| ((one.group, node), one.term)).collect()
     }
 
     fn meta_voters(&self) -> impl Iterator<Item = (u64, &ReplicaStatus)> {
-        let voter =
-            |node| self.replicas(node).iter().find(|replica| replica.group == META_GROUP && votes(replica));
+        let voter = |node| {
+            self.replicas(node).iter().find(|replica| replica.group == META_GROUP && replica.role().votes())
+        };
         self.nodes.keys().filter_map(move |node| Some((*node, voter(*node)?)))
     }
 
@@ -157,14 +133,13 @@ impl Look {
     }
 
     pub(crate) fn meta_leader(&self) -> Option<u64> {
-        let leaders = self.meta_voters().filter(|(_, replica)| replica.role() == ReplicaRole::Leader);
-        leaders.max_by_key(|(_, replica)| replica.term).map(|(node, _)| node)
+        claimed_leader(self.meta_voters()).map(|(node, _)| node)
     }
 
     /// Whether the meta group of a cluster of `nodes` has a leader and all its voters, at one index.
     pub(crate) fn has_current_meta_group(&self, nodes: usize) -> Result<(), String> {
         let applied: Vec<u64> = self.meta_voters().map(|(_, replica)| replica.applied).collect();
-        let is_whole = self.meta_leader().is_some() && applied.len() == nodes.min(META_VOTERS_MAX);
+        let is_whole = self.meta_leader().is_some() && applied.len() == nodes.min(META_REPLICAS_MAX);
         if is_whole && applied.iter().all(|index| *index == applied[0]) {
             return Ok(());
         }
@@ -173,13 +148,15 @@ impl Look {
 
     /// Whether the meta group has all its voters, and each shard has `replicas` that all vote.
     pub(crate) fn has_all_voters(&self, replicas: usize) -> Result<(), String> {
-        if self.meta_voters().count() != self.nodes.len().min(META_VOTERS_MAX) {
+        if self.meta_voters().count() != self.nodes.len().min(META_REPLICAS_MAX) {
             return Err("all voters of the meta group".to_owned());
         }
         self.committed()?;
         for shard in &self.shards {
             let is_voting = |placed: &ReplicaDescription| {
-                self.replicas(placed.node).iter().any(|one| one.replica == placed.replica && votes(one))
+                self.replicas(placed.node)
+                    .iter()
+                    .any(|one| one.replica == placed.replica && one.role().votes())
             };
             if shard.replicas.len() != replicas || !shard.replicas.iter().all(is_voting) {
                 return Err(format!("all voters of shard {}", shard.shard));
@@ -191,7 +168,7 @@ impl Look {
     /// Whether a shard has a replica that does not vote yet.
     pub(crate) fn has_learner(&self) -> bool {
         let mut replicas = self.nodes.values().flat_map(|status| &status.replicas);
-        replicas.any(|replica| replica.group != META_GROUP && !votes(replica))
+        replicas.any(|replica| replica.group != META_GROUP && !replica.role().votes())
     }
 
     /// Whether a server lacks a committed entry of some shard.
@@ -288,10 +265,6 @@ impl Look {
             None => Ok(()),
         }
     }
-}
-
-fn votes(replica: &ReplicaStatus) -> bool {
-    replica.role().votes()
 }
 
 #[cfg(test)]

@@ -30,9 +30,10 @@ impl Cluster {
     pub(super) async fn create_node(&self) -> Result<u64, ChaosError> {
         let (own, network) = (self.own()?, self.network.as_ref().expect("own servers have proxies"));
         let (node, server) = own.create(network).await?;
-        self.observers
-            .lock()
-            .insert(node, Observer::new(&own.url(server.address().port()), own.credentials())?);
+        self.observers.lock().insert(
+            node,
+            crate::cluster::look::observer(&own.url(server.address().port()), own.credentials())?,
+        );
         Ok(node)
     }
 

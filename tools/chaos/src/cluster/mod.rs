@@ -120,7 +120,7 @@ impl Cluster {
         let dev = DevCluster::of(endpoints, program)?;
         let mut observers = BTreeMap::new();
         for address in dev.endpoints.split(',') {
-            let observer = Observer::new(address, dev.credentials())?;
+            let observer = look::observer(address, dev.credentials())?;
             let answer = observer.admin().get_node_status(GetNodeStatusRequest::default()).await;
             let status = answer.map_err(|status| ChaosError::Silent {
                 address: address.to_owned(),
@@ -326,9 +326,8 @@ impl Cluster {
                 }
             }
             Keeper::Dev(dev) => {
-                if let Some(process) = dev.process(node).and_then(|process| i32::try_from(process).ok()) {
-                    // SAFETY: kill(2) takes no pointers. The file that names the process goes with it.
-                    let _ = unsafe { libc::kill(process, signal) };
+                if let Some(process) = dev.process(node) {
+                    let _ = evershard_cli::launch::send_signal(process, signal);
                 }
             }
         }

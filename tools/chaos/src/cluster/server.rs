@@ -2,16 +2,15 @@
 //!
 //! Invariant: a signal is sent only to a process that was not yet reaped, so never to a stranger that got its number.
 
-use std::fs::OpenOptions;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, ExitStatus, Stdio};
+use std::process::{Child, Command, ExitStatus};
 use std::time::Duration;
 
+use evershard_cli::launch::{configure_node, send_signal, tie_to_this_thread};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
-use crate::child_process::tie_to_this_thread;
 use crate::error::ChaosError;
 
 /// A server that was asked to end has so long before it is killed.
@@ -59,11 +58,6 @@ impl Server {
         &self.flags.advertise
     }
 
-    /// Where it tells what it counts.
-    pub(super) fn http(&self) -> SocketAddr {
-        (Ipv4Addr::LOCALHOST, self.flags.http_port).into()
-    }
-
     pub(super) fn data(&self) -> PathBuf {
         self.dir.join("data")
     }
@@ -83,26 +77,11 @@ impl Server {
     }
 
     fn command(&self, peers: &str) -> Result<Command, ChaosError> {
-        let path = self.dir.join("log");
-        let opened = OpenOptions::new().create(true).append(true).open(&path);
-        let logs = opened.and_then(|log| Ok((log.try_clone()?, log)));
-        let (out, err) = logs.map_err(|source| ChaosError::File { action: "open", path, source })?;
-        let flags = &self.flags;
+        let Flags { node, grpc_port, http_port, advertise, more } = &self.flags;
         let mut command = Command::new(&self.program);
-        command
-            .arg("server")
-            .args(["--node-id", &flags.node.to_string()])
-            .args(["--listen", &self.address().to_string()])
-            .args(["--http", &self.http().to_string()])
-            .args(["--advertise", &flags.advertise])
-            .args(["--peers", peers])
-            .arg("--data")
-            .arg(self.data())
-            .args(&flags.more)
-            .stdin(Stdio::null())
-            .stdout(out)
-            .stderr(err);
-        tie_to_this_thread(&mut command);
+        configure_node(command.arg("server"), *node, [*grpc_port, *http_port], advertise, peers, &self.dir)
+            .map_err(|source| ChaosError::File { action: "open", path: self.dir.join("log"), source })?;
+        tie_to_this_thread(command.args(more));
         Ok(command)
     }
 
@@ -125,10 +104,8 @@ impl Server {
         let mut child = self.child.lock();
         if let Some(running) = child.as_mut()
             && matches!(running.try_wait(), Ok(None))
-            && let Ok(process) = i32::try_from(running.id())
         {
-            // SAFETY: kill(2) takes no pointers; the child was not reaped yet, so the number is its own.
-            let _ = unsafe { libc::kill(process, signal) };
+            let _ = send_signal(running.id(), signal);
         }
     }
 

@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
+use evershard_cli::launch::tie_to_this_thread;
 use safetensors::SafeTensors;
 use tokio::process::Command;
 
 use super::finding::{Outcome, Stop};
 use super::model::{BLOCK, Seen, decode};
-use crate::child_process::tie_to_this_thread;
 use crate::error::ChaosError;
 
 #[derive(Debug, Clone)]

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 /// Whether bytes arrive.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(crate) enum Flow {
+pub enum Flow {
     /// They do.
     #[default]
     Pass,
@@ -20,25 +20,25 @@ pub(crate) enum Flow {
 
 /// The state of one wire. The default harms nothing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(crate) struct Conditions {
-    pub(crate) flow: Flow,
+pub struct Conditions {
+    pub flow: Flow,
     /// Everything arrives this much later.
-    pub(crate) delay: Duration,
+    pub delay: Duration,
     /// And up to this much more, drawn for each piece; the order stays.
-    pub(crate) jitter: Duration,
+    pub jitter: Duration,
     /// 0: no limit.
-    pub(crate) bytes_per_second: u32,
+    pub bytes_per_second: u32,
     /// One piece in so many is lost: it comes when TCP has noticed and sent it again, and what follows waits for it. 0: none.
-    pub(crate) lost_one_in: u32,
+    pub lost_one_in: u32,
     /// A bit flips where a checksum covers it (`covered`), once in so many bytes. 0: never.
-    pub(crate) flip_every_bytes: usize,
+    pub flip_every_bytes: usize,
     /// Between clients and a server: what they said on connections on which they pushed is said to it again (`replay`).
-    pub(crate) comes_again: bool,
+    pub comes_again: bool,
 }
 
 impl Conditions {
     /// Only the flow is another.
-    pub(crate) fn flow(flow: Flow) -> Self {
+    pub fn flow(flow: Flow) -> Self {
         Conditions { flow, ..Conditions::default() }
     }
 

@@ -29,24 +29,24 @@ use parking_lot::Mutex;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinHandle;
 
-pub(crate) use conditions::{Conditions, Flow};
+pub use conditions::{Conditions, Flow};
 use recorder::Recorder;
 use wire::Wire;
 
 /// Who talks to whom.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Party {
+pub enum Party {
     /// Whoever is no server of the run.
     Clients,
     Node(u64),
 }
 
 /// From whom, to whom.
-pub(crate) type Way = (Party, Party);
+pub type Way = (Party, Party);
 
 /// All wires of a run.
 #[derive(Debug, Default)]
-pub(crate) struct Network {
+pub struct Network {
     /// Created on first use.
     wires: Mutex<BTreeMap<Way, Arc<Wire>>>,
     /// The accept and replay tasks of each server.
@@ -63,7 +63,7 @@ impl Network {
     }
 
     /// Lets everybody in who comes to the door of `node`, which listens at `server` itself.
-    pub(crate) fn open_door(self: &Arc<Self>, node: u64, door: TcpListener, server: SocketAddr) {
+    pub fn open_door(self: &Arc<Self>, node: u64, door: TcpListener, server: SocketAddr) {
         let recorder = Arc::new(Recorder::default());
         let replay = tokio::spawn(Arc::clone(self).replay(node, server, Arc::clone(&recorder)));
         let network = Arc::clone(self);
@@ -83,7 +83,7 @@ impl Network {
     }
 
     /// Closes the proxy of a server that is gone for good.
-    pub(crate) fn remove(&self, node: u64) {
+    pub fn remove(&self, node: u64) {
         for task in self.tasks.lock().remove(&node).into_iter().flatten() {
             task.abort();
         }
@@ -92,12 +92,12 @@ impl Network {
     }
 
     /// From now on connections of this process are those of `node`.
-    pub(crate) fn belongs_to(&self, process: u32, node: u64) {
+    pub fn belongs_to(&self, process: u32, node: u64) {
         self.processes.lock().insert(node, process);
     }
 
     /// From now on what clients say first on each new connection is kept: without it nothing can come again.
-    pub(crate) fn record_clients(&self) {
+    pub fn record_clients(&self) {
         self.is_recording.store(true, Ordering::Relaxed);
     }
 
@@ -130,14 +130,14 @@ impl Network {
         connection::carry(stream, onward, &there, &back, recording).await;
     }
 
-    pub(crate) fn set(&self, ways: &[Way], conditions: Conditions) {
+    pub fn set(&self, ways: &[Way], conditions: Conditions) {
         for way in ways {
             self.wire(*way).set(conditions);
         }
     }
 
     /// How often connections and their bytes met what these wires did to them.
-    pub(crate) fn met(&self, ways: &[Way]) -> u64 {
+    pub fn met(&self, ways: &[Way]) -> u64 {
         ways.iter().map(|way| self.wire(*way).met()).sum()
     }
 }

@@ -201,7 +201,8 @@ impl Tensor {
     /// Pushes the gradient of the whole tensor; returns when a quorum has it and it is applied, each block exactly once.
     ///
     /// # Errors
-    /// [`Error::Refused`] (nothing changed), [`Error::PartialPush`] (its ids are numbers of blocks).
+    /// [`Error::Refused`] or [`Error::Unavailable`] (the push was not applied),
+    /// [`Error::PartialPush`] (its ids are numbers of blocks).
     pub async fn push(&self, gradient: &[f32]) -> Result<PushReceipt, Error> {
         self.push_begin(gradient, PushOptions::default()).await?.wait().await
     }

@@ -15,12 +15,12 @@ use std::process::ExitCode;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use clap::Args;
+use evershard_cli::terminal::confirm;
 use evershard_storage::disk::{Disk, RealDisk};
 use evershard_storage::durable_file::DurableFileError;
 use serde_json::json;
 
 use crate::cli::{Output, Place};
-use crate::confirm::confirm;
 use crate::data_directory::DataDirectory;
 use crate::error::DoctorError;
 use crate::formats::Identity;
@@ -61,7 +61,8 @@ pub(crate) fn run(output: Output, args: &SetAsideArgs) -> Result<ExitCode, Docto
     let directory = fs::canonicalize(asked.path()).map_err(failed(asked.path()))?;
     if !args.yes {
         eprintln!("{}\n\n{WHAT_FOLLOWS}", about(&asked));
-        confirm(&format!("set aside what is in {}?", directory.display()))?;
+        let question = format!("set aside what is in {}?", directory.display());
+        confirm(&question, |hint| DoctorError::NotConfirmed { hint })?;
     }
     drop(asked);
     // Where the log was gone there was nothing to lock: a node may have started since.

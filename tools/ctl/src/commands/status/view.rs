@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use evershard_health::{Health, META_GROUP, NodeProblem, Report, Survey};
+use evershard_health::{Health, META_GROUP, NodeProblem, Report, Survey, claimed_leader};
 use evershard_proto::role::ReplicaRole;
 use evershard_proto::tensor::TensorLayout;
 use evershard_proto::v1::{
@@ -255,17 +255,9 @@ impl ShardView {
             .map(|placed| ReplicaView::merge(placed.node, placed.replica, answers))
             .collect();
         replicas.sort_by_key(|replica| (replica.node, replica.replica));
-        // An old leader that was cut off may still believe: the highest term is right.
-        let believer = shard
-            .replicas
-            .iter()
-            .filter_map(|placed| {
-                account(answers, placed.node, placed.replica).map(|status| (placed.node, status))
-            })
-            .filter(|(_, status)| status.role() == ReplicaRole::Leader)
-            .max_by_key(|(_, status)| status.term);
-        let highest =
-            shard.replicas.iter().filter_map(|p| account(answers, p.node, p.replica)).map(|s| s.term).max();
+        let seen = shard.replicas.iter().filter_map(|p| Some((p.node, account(answers, p.node, p.replica)?)));
+        let believer = claimed_leader(seen.clone());
+        let highest = seen.map(|(_, status)| status.term).max();
         ShardView {
             id: shard.shard,
             group: shard.group,

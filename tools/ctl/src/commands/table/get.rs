@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use clap::Args;
+use evershard_cli::row_id::parse_id;
 use evershard_proto::key::key_of;
 use evershard_proto::v1::{Consistency, PullReply, PullRequest, Routing, ShardDescription};
 use serde::Serialize;
@@ -33,15 +34,6 @@ pub(crate) struct GetArgs {
     /// The row's id.
     #[arg(value_parser = parse_id, allow_negative_numbers = true)]
     id: u64,
-}
-
-fn parse_id(text: &str) -> Result<u64, String> {
-    let parsed = match text.strip_prefix("0x").or_else(|| text.strip_prefix("0X")) {
-        Some(digits) => u64::from_str_radix(digits, 16).ok(),
-        None if text.starts_with('-') => text.parse::<i64>().ok().map(i64::cast_unsigned),
-        None => text.parse().ok(),
-    };
-    parsed.ok_or_else(|| "not a 64-bit number".to_owned())
 }
 
 #[derive(Debug, Serialize)]
@@ -160,21 +152,4 @@ fn show(global: &Global, row: &RowView) -> Result<(), CtlError> {
         row.index,
         weights.join(", ")
     ))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn every_u64_is_an_id() {
-        assert_eq!(parse_id("0"), Ok(0));
-        assert_eq!(parse_id("18446744073709551615"), Ok(u64::MAX));
-        assert_eq!(parse_id("0xFFFFFFFFFFFFFFFE"), Ok(u64::MAX - 1));
-        assert_eq!(parse_id("-9223372036854775808"), Ok(1 << 63));
-        assert_eq!(parse_id("-1"), Ok(u64::MAX));
-        for wrong in ["", "x", "18446744073709551616", "0x", "1.5", "--1"] {
-            assert!(parse_id(wrong).is_err(), "{wrong}");
-        }
-    }
 }

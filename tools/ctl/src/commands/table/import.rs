@@ -282,7 +282,7 @@ async fn check_with_cluster(
 fn new_definition(args: &ImportArgs, import: &Import) -> Result<TableDefinition, CtlError> {
     if args.optimizer.is_none() && !args.dry_run {
         let what = format!(
-            "there is no table {}: say how it is trained, and it is created (--optimizer adagrad --lr 0.05)",
+            "there is no table {}: to create it, pass an optimizer, such as --optimizer adagrad --lr 0.05",
             args.table
         );
         return Err(CtlError::Usage { what });
@@ -304,7 +304,7 @@ fn check_definition(args: &ImportArgs, import: &Import, known: &TableDefinition)
         && known.optimizer != Some(optimizer.definition(args.lr))
     {
         let what = format!(
-            "table {table} is there, and has another optimizer: leave --optimizer out, or change it with `table set-optimizer`"
+            "table {table} exists with another optimizer: leave --optimizer out, or change it with `table set-optimizer`"
         );
         return Err(CtlError::Usage { what });
     }

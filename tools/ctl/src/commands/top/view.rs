@@ -130,8 +130,8 @@ fn shard_row(shard: &ShardView, pace: &Pace<'_>) -> ShardRow {
         !matches!(replica.role(), ReplicaRole::Starting | ReplicaRole::Quarantined | ReplicaRole::Stopped)
     };
     let slowest = shard.replicas.iter().filter(runs).filter_map(|replica| replica.applied).min();
-    let is_well = |role: &str| matches!(role, "leader" | "follower");
-    let ill = shard.replicas.iter().filter(|replica| !is_well(&replica.role));
+    let is_well = |role| matches!(role, ReplicaRole::Leader | ReplicaRole::Follower);
+    let ill = shard.replicas.iter().filter(|replica| !is_well(replica.role()));
     ShardRow {
         id: shard.id,
         leader: shard.leader,

@@ -3,6 +3,7 @@
 use std::process::ExitCode;
 
 use clap::Args;
+use evershard_cli::row_id::parse_id;
 use evershard_proto::key::key_of;
 use evershard_proto::precision::Precision;
 use evershard_proto::v1::TableDescription;
@@ -40,15 +41,6 @@ pub(crate) struct GetArgs {
     /// The row's id.
     #[arg(value_parser = parse_id, allow_negative_numbers = true)]
     id: u64,
-}
-
-fn parse_id(text: &str) -> Result<u64, String> {
-    let parsed = match text.strip_prefix("0x").or_else(|| text.strip_prefix("0X")) {
-        Some(digits) => u64::from_str_radix(digits, 16).ok(),
-        None if text.starts_with('-') => text.parse::<i64>().ok().map(i64::cast_unsigned),
-        None => text.parse().ok(),
-    };
-    parsed.ok_or_else(|| "not a 64-bit number".to_owned())
 }
 
 /// A row of one replica.
@@ -228,15 +220,4 @@ pub(super) fn run(output: Output, args: &GetArgs) -> Result<ExitCode, DoctorErro
         }
     }
     Ok(ExitCode::SUCCESS)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::parse_id;
-
-    #[test]
-    fn every_u64_is_an_id() {
-        assert_eq!([parse_id("0"), parse_id("-1"), parse_id("0xff")], [Ok(0), Ok(u64::MAX), Ok(255)]);
-        assert!(parse_id("x").is_err());
-    }
 }

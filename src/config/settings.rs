@@ -1,0 +1,277 @@
+//! Every setting of a node, declared once with its help, flag, type and default.
+
+use std::net::SocketAddr;
+use std::num::NonZeroU64;
+use std::path::PathBuf;
+
+use serde::{Deserialize, Serialize};
+
+use super::{Durability, HostShare, size, sources};
+
+/// Generates [`ServerConfig`], its defaults and [`ServerArgs`], in which an absent flag overrides nothing.
+///
+/// A setting's doc comment is its help. `#[arg(skip)]` means that it has no flag. With the type `A => B`,
+/// the flag takes an `A`, which `load` converts to a `B`.
+macro_rules! settings {
+    (@type $flag:ty) => { $flag };
+    (@type $flag:ty => $loaded:ty) => { $loaded };
+    (|$host:ident| $(
+        $(#[doc = $doc:tt])+
+        #[arg $arg:tt]
+        $(#[serde $serde:tt])?
+        $name:ident: $flag:ty $(=> $loaded:ty)? = $default:expr,
+    )+) => {
+        /// Everything a node needs to know. Sizes are in bytes.
+        #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+        #[serde(deny_unknown_fields)]
+        pub struct ServerConfig {
+            $(
+                $(#[doc = $doc])+
+                $(#[serde $serde])?
+                pub $name: settings!(@type $flag $(=> $loaded)?),
+            )+
+        }
+
+        pub(super) fn defaults($host: HostShare) -> ServerConfig {
+            ServerConfig { $($name: $default,)+ }
+        }
+
+        /// Flags of `evershard server`.
+        #[derive(Debug, Clone, Default, clap::Args, Serialize)]
+        pub struct ServerArgs {
+            /// Read settings from this TOML file (see --print-config for its keys).
+            #[arg(long, value_name = "FILE")]
+            #[serde(skip)]
+            pub config: Option<PathBuf>,
+            /// Print the configuration that would be used, as TOML, and exit.
+            #[arg(long)]
+            #[serde(skip)]
+            pub print_config: bool,
+            /// Number of nodes on this host. Divides the default memory budget and thread counts [default: 1].
+            #[arg(long, value_name = "N")]
+            #[serde(skip)]
+            pub nodes_on_host: Option<NonZeroU64>,
+            $(
+                $(#[doc = $doc])+
+                #[arg $arg]
+                #[serde(skip_serializing_if = "Option::is_none")]
+                pub $name: Option<$flag>,
+            )+
+        }
+    };
+}
+
+settings! { |host|
+    /// Node ID, unique in the cluster.
+    #[arg(long, value_name = "N")]
+    node_id: u64 = 1,
+    /// gRPC listen address.
+    #[arg(long, value_name = "HOST:PORT")]
+    listen: String => SocketAddr = SocketAddr::from(([127, 0, 0, 1], 7400)),
+    /// URL at which clients and other nodes reach this node [default: http:// or https:// + --listen].
+    #[arg(long, value_name = "URL")]
+    advertise: String = String::new(),
+    /// HTTP listen address for the dashboard, metrics and health checks.
+    #[arg(long, value_name = "HOST:PORT")]
+    http: String => SocketAddr = SocketAddr::from(([127, 0, 0, 1], 7401)),
+    /// The data directory.
+    #[arg(long, value_name = "DIR")]
+    data: PathBuf = PathBuf::from("evershard-data"),
+    /// URLs of other nodes through which to join the cluster.
+    #[arg(long, value_name = "URL,URL", value_delimiter = ',')]
+    #[serde(deserialize_with = "sources::texts")]
+    peers: Vec<String> = Vec::new(),
+    /// Expected cluster ID. The server rejects a data directory from any other cluster.
+    #[arg(long, value_name = "UUID")]
+    cluster_id: String = String::new(),
+    /// Failure domain of this node. With three or more zones, none holds a majority of a shard.
+    #[arg(long, value_name = "NAME")]
+    zone: String = String::new(),
+    /// Rebuild the replicas of a node that is down for this long on other nodes (0: disabled).
+    #[arg(long, value_name = "SECONDS")]
+    replace_after_seconds: u32 = 300,
+    /// Even out replicas and leaders over the nodes.
+    #[arg(long, num_args = 0..=1, default_missing_value = "true")]
+    auto_balance: bool = true,
+    /// Split a shard whose rows take more than this (0: disabled) [default: 6GiB].
+    #[arg(long, value_name = "BYTES", value_parser = size::parse)]
+    #[serde(deserialize_with = "size::deserialize")]
+    split_above_bytes: u64 = 6 << 30,
+    /// Split only shards that are larger than an even division of all rows into this many per node (0: any shard)
+    /// [default: 4, or 0 with --split-above-bytes].
+    #[arg(long, value_name = "N")]
+    shards_per_node: u32 = 4,
+    /// When to acknowledge a push: once a quorum has it on disk, or in memory.
+    #[arg(long, value_enum)]
+    durability: Durability = Durability::Fsync,
+    /// Interval between node pings, and between Raft heartbeats while a group needs them.
+    #[arg(long, value_name = "MS")]
+    heartbeat_ms: u64 = 30,
+    /// Approximate time without a ping reply before a node is suspected to have failed.
+    #[arg(long, value_name = "MS")]
+    election_min_ms: u64 = 100,
+    /// Leader lease duration. When it expires, followers of a suspected node start an election.
+    #[arg(long, value_name = "MS")]
+    election_max_ms: u64 = 200,
+    /// Log segment size.
+    #[arg(long, value_name = "BYTES", value_parser = size::parse)]
+    #[serde(deserialize_with = "size::deserialize")]
+    log_segment_bytes: u64 = 64 << 20,
+    /// Recent log entries kept in memory, over all groups.
+    #[arg(skip)]
+    #[serde(deserialize_with = "size::deserialize")]
+    log_cache_bytes: u64 = 64 << 20,
+    /// Log retained per shard for lagging followers. A node retains at most eight times this [default: 64MiB].
+    #[arg(long, value_name = "BYTES", value_parser = size::parse)]
+    #[serde(deserialize_with = "size::deserialize")]
+    log_retain_bytes: u64 = 64 << 20,
+    /// Memory for the rows of all shards, such as 4GiB; other rows are read from disk on use. 0 is unlimited
+    /// [default: 60 % of the RAM or cgroup limit above 512MiB].
+    #[arg(long, value_name = "BYTES", value_parser = size::parse)]
+    #[serde(deserialize_with = "size::deserialize")]
+    memory_budget: u64 = host.memory_budget(),
+    /// What compaction of all replicas together may write, at the most, in bytes a second, so as not to get in the way of the log.
+    #[arg(skip)]
+    #[serde(deserialize_with = "size::deserialize")]
+    compaction_bytes_per_s: u64 = host.compaction_bytes_per_s(),
+    /// Log retained per group while a replica is rebuilt. Pushes are slowed if they would exceed it
+    /// [default: 1/16 of the disk, at least 256MiB].
+    #[arg(long, value_name = "BYTES", value_parser = size::parse)]
+    #[serde(deserialize_with = "size::deserialize")]
+    log_hold_bytes: u64 = 2 << 30,
+    /// How long a restart may replay the log. A longer time allows fewer and larger flushes.
+    #[arg(long, value_name = "SECONDS")]
+    restart_seconds: u32 = 10,
+    /// Time between flushes of a shard; longer under load and with many shards [default: 2000].
+    #[arg(long, value_name = "MS")]
+    flush_interval_ms: u64 = 2000,
+    /// Dirty bytes per shard that trigger an immediate flush [default: half the memory budget, at least 256MiB].
+    #[arg(long, value_name = "BYTES", value_parser = size::parse)]
+    #[serde(deserialize_with = "size::deserialize")]
+    flush_dirty_bytes: u64 = 256 << 20,
+    /// Threads that apply log entries [default: half the cores, at least 2].
+    #[arg(long, value_name = "N")]
+    apply_threads: usize = host.pool_threads(),
+    /// Threads that serve large pulls [default: half the cores, at least 2].
+    #[arg(long, value_name = "N")]
+    read_threads: usize = host.pool_threads(),
+    /// Threads that read cold rows for pulls, and as many for pushes [default: --read-threads if that is given,
+    /// else twice the cores, at least 16].
+    #[arg(long, value_name = "N")]
+    disk_read_threads: usize = host.disk_read_threads(),
+    /// Proposed and not yet applied bytes, per group: above it pushes are answered EXHAUSTED.
+    #[arg(skip)]
+    #[serde(deserialize_with = "size::deserialize")]
+    group_in_flight_bytes: u64 = 8 << 20,
+    /// Free disk space below which the node rejects pushes and transfers leadership (0: 256 MiB, less on a
+    /// small disk).
+    #[arg(long, alias = "disk-low-water", value_name = "BYTES", value_parser = size::parse)]
+    #[serde(deserialize_with = "size::deserialize")]
+    disk_low_water_bytes: u64 = 0,
+    /// Duration of a disk stall after which the node steps down as leader of its groups.
+    #[arg(long, value_name = "MS")]
+    disk_stall_ms: u64 = 1000,
+    /// Requests being answered, and their replies until they are sent, per client stream. Pulls that wait for the disk take half of
+    /// it at the most, over all clients: above that they are answered EXHAUSTED.
+    #[arg(skip)]
+    #[serde(deserialize_with = "size::deserialize")]
+    stream_in_flight_bytes: u64 = 64 << 20,
+    /// Requests being answered, and their replies until they are sent, over all client streams: above it streams wait.
+    #[arg(skip)]
+    #[serde(deserialize_with = "size::deserialize")]
+    node_in_flight_bytes: u64 = 512 << 20,
+    /// Gradients kept for steps that are summed over workers and not complete yet: above it workers wait. The gradients of all
+    /// workers for one step must fit.
+    #[arg(skip)]
+    #[serde(deserialize_with = "size::deserialize")]
+    step_buffer_bytes: u64 = 512 << 20,
+    /// Beside a light namespace, a heavy one rests for this multiple of each request's duration; 0 never slows it.
+    #[arg(skip)]
+    heavy_namespace_rest: u32 = 5,
+    /// A client that leaves replies lying for this long, and takes none, loses its stream: what is held for it is wanted by others.
+    #[arg(skip)]
+    reply_patience_seconds: u32 = 60,
+    /// Time after which an inactive client's session expires.
+    #[arg(long, value_name = "SECONDS")]
+    session_lease_seconds: u32 = 3600,
+    /// Interval between eviction scans on each leader (0: disabled).
+    #[arg(long, value_name = "MS")]
+    eviction_interval_ms: u64 = 10_000,
+    /// Interval between scrubs, in which the meta group leader compares the replicas of every shard (0: only
+    /// on `evershardctl scrub`).
+    #[arg(long, value_name = "SECONDS")]
+    scrub_interval_seconds: u32 = 86_400,
+    /// Rebuild a replica that a periodic scrub finds to differ from an identical majority.
+    #[arg(long, num_args = 0..=1, default_missing_value = "true")]
+    scrub_repair: bool = true,
+    /// Archive the committed log to this URL for point-in-time restore: file:///path, s3://bucket/path,
+    /// gs://, az://. Must be the same on every node.
+    #[arg(long, value_name = "URL")]
+    archive: String = String::new(),
+    /// Interval between log archive uploads. Losing the entire cluster can lose this much recent data.
+    #[arg(long, value_name = "MS")]
+    archive_interval_ms: u64 = 5000,
+    /// Log retained per group while the archive is unavailable. Exceeding it leaves a gap in the archive.
+    #[arg(long, value_name = "BYTES", value_parser = size::parse)]
+    #[serde(deserialize_with = "size::deserialize")]
+    archive_hold_bytes: u64 = 2 << 30,
+    /// Rate limit for Raft snapshots sent by this node, across all receivers (0: unlimited). Lower it if
+    /// pushes slow down during a replica rebuild; raise it if the log outgrows --log-hold-bytes during one.
+    #[arg(long, visible_alias = "snapshot-rate", value_name = "BYTES", value_parser = size::parse)]
+    #[serde(deserialize_with = "size::deserialize")]
+    snapshot_bytes_per_second: u64 = host.snapshot_bytes_per_second(),
+    /// Snapshot rate limit while this node receives pushes, to protect training latency (0: no additional
+    /// limit) [default: 16MiB, or 8MiB with fewer than 4 cores].
+    #[arg(long, value_name = "BYTES", value_parser = size::parse)]
+    #[serde(deserialize_with = "size::deserialize")]
+    snapshot_busy_bytes_per_second: u64 = host.snapshot_busy_bytes_per_second(),
+    /// Rate limit for this node's checkpoint writes, across all concurrent checkpoints (0: unlimited).
+    #[arg(long, value_name = "BYTES", value_parser = size::parse)]
+    #[serde(deserialize_with = "size::deserialize")]
+    checkpoint_bytes_per_second: u64 = 100 << 20,
+    /// Allow listening on non-loopback addresses without TLS.
+    #[arg(long, num_args = 0..=1, default_missing_value = "true")]
+    insecure: bool = false,
+    /// Node certificate (PEM). Turns on TLS, which also needs --tls-key, --tls-ca and --access-file. All four
+    /// are reloaded when they change. `evershardctl certs init` creates them.
+    #[arg(long, value_name = "FILE")]
+    tls_cert: PathBuf = PathBuf::new(),
+    /// Private key of the node certificate (PEM).
+    #[arg(long, value_name = "FILE")]
+    tls_key: PathBuf = PathBuf::new(),
+    /// CAs that sign node certificates (PEM).
+    #[arg(long, value_name = "FILE")]
+    tls_ca: PathBuf = PathBuf::new(),
+    /// Names, roles and hashes of the valid tokens (TOML).
+    #[arg(long, value_name = "FILE")]
+    access_file: PathBuf = PathBuf::new(),
+    /// With TLS, also give full access to plaintext connections. For migrating a running cluster.
+    #[arg(long, num_args = 0..=1, default_missing_value = "true")]
+    allow_plaintext: bool = false,
+    /// Write and read checkpoints only under these URLs [default: anywhere].
+    #[arg(long, value_name = "URL,URL", value_delimiter = ',')]
+    #[serde(deserialize_with = "sources::texts")]
+    checkpoint_prefixes: Vec<String> = Vec::new(),
+    /// Form a cluster with this many shards once all --peers answer, unless one exists (0: wait for
+    /// `evershardctl cluster init`). Give every node the same peers.
+    #[arg(long, value_name = "N")]
+    bootstrap_shards: u32 = 0,
+    /// Replicas per shard for --bootstrap-shards.
+    #[arg(long, value_name = "N")]
+    bootstrap_replicas: u32 = 3,
+}
+
+/// Adds each setting's default to its help. They cannot be clap defaults, which would override the file and the environment.
+#[must_use]
+pub fn show_defaults(command: clap::Command) -> clap::Command {
+    let defaults = toml::Table::try_from(ServerConfig::default()).unwrap_or_default();
+    command.mut_args(|arg| {
+        let help = arg.get_help().map(ToString::to_string).unwrap_or_default();
+        let Some(value) = defaults.get(arg.get_id().as_str()).filter(|_| !help.contains("default:")) else {
+            return arg;
+        };
+        let value = value.to_string();
+        let value = value.trim_matches(['"', '[', ']']);
+        arg.help(format!("{help} [default: {}]", if value.is_empty() { "none" } else { value }))
+    })
+}
