@@ -107,7 +107,7 @@ fn what_is_no_table_says_why() {
         ("b.npy", npy_of("<f4", "(1, 7)", &bytes), "cannot have 24 bytes"),
         ("c.npy", npy_of("<c8", "(1, 3)", &bytes), "type <c8 is not supported"),
         ("e.npy", npy_of("<f4", "(1, 18446744073709551615)", &bytes), "cannot have 24 bytes"),
-        ("f.safetensors", [&(1_u64 << 40).to_le_bytes(), &b"{\"a\":1}"[..]].concat(), "1099511627776 bytes"),
+        ("f.safetensors", [&(1_u64 << 40).to_le_bytes(), &b"{\"a\":1}"[..]].concat(), "needs 1099511627776"),
         ("g.txt", b"\0\0binary".to_vec(), "none of safetensors"),
         ("h.txt", Vec::new(), "empty"),
     ] {

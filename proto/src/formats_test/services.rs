@@ -43,7 +43,7 @@ services! {
     ScrubRequest SetOptimizerRequest TableDescription TickReply TickRequest TransferLeaderReply TransferLeaderRequest
     TablePullReply TablePullRequest TablePushReply TablePushRequest
     ListNamespacesReply ListNamespacesRequest Quota SearchShardEvent SearchShardRequest TableTopKRequest TopKReply
-    AwaitFailoverReply AwaitFailoverRequest
+    AwaitFailoverReply AwaitFailoverRequest CheckImportReply CheckImportRequest
     ChangePlacementRequest GetPlacementRequest GetSplitOutcomeReply GetSplitOutcomeRequest Placement GetActivityRequest NodeActivity
     UnsafeRecoverReply UnsafeRecoverRequest WritePartEvent WritePartRequest
 }

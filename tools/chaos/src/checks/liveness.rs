@@ -168,7 +168,7 @@ mod tests {
         let leaderless = Converged { leaders: 9 * second, ..started };
         assert!(complaint(true, second, &leaderless).contains("every shard had a leader"));
         let silent = Converged { missing: Some("2 of 3 servers answer".to_owned()), ..leaderless };
-        assert!(complaint(false, second, &silent).ends_with("still: 2 of 3 servers answer"));
+        assert!(complaint(false, second, &silent).ends_with(": 2 of 3 servers answer"));
     }
 
     #[test]
