@@ -8,6 +8,7 @@ import threading
 
 import numpy as np
 import pytest
+from processes import freeze
 
 import evershard as es
 
@@ -67,7 +68,7 @@ def test_a_retry_that_was_broken_off_can_be_made_again(binary, tmp_path):
         cluster.create_table("t", dim=1, optimizer=es.SGD(lr=1.0), initializer=es.Zeros())
         table = impatient.table("t")
         table.push([1], [[1.0]])
-        os.kill(cluster.pid(1), signal.SIGSTOP)
+        freeze(cluster.pid(1))
         try:
             with pytest.raises(es.PartialPush) as failed:
                 table.push([1], [[1.0]])
@@ -85,7 +86,7 @@ def test_a_retry_that_was_broken_off_can_be_made_again(binary, tmp_path):
 
 @contextlib.contextmanager
 def frozen(cluster):
-    os.kill(cluster.pid(1), signal.SIGSTOP)
+    freeze(cluster.pid(1))
     try:
         yield
     finally:

@@ -16,6 +16,7 @@ import grpc
 import numpy as np
 import pytest
 from conftest import CALM
+from processes import freeze
 
 import evershard as es
 from evershard.local import find_binary
@@ -71,7 +72,7 @@ def test_frozen_and_dead_nodes(binary):
     short = "the meta group and 8 shards have 2 of 3 voters"
     with es.local(3, 8, server_args=CALM) as cluster:
         agree(cluster, "healthy")
-        os.kill(cluster.pid(1), signal.SIGSTOP)
+        freeze(cluster.pid(1))
         try:
             agree(cluster, "degraded", "node 1 is not answering", short, node=3)
             began = time.monotonic()

@@ -9,6 +9,7 @@ import time
 
 import numpy as np
 import pytest
+from processes import freeze
 
 import evershard as es
 
@@ -68,7 +69,7 @@ def test_a_paused_worker_wakes_up_fenced_and_its_pushes_count_once_or_not_at_all
     try:
         for _ in range(20):
             assert paused.stdout.readline().strip() == "stepped"
-        os.kill(paused.pid, signal.SIGSTOP)
+        freeze(paused.pid)
         time.sleep(6)
         with cluster.job(sgd.name, workers=1, staleness=None, lease=2.0).worker(0) as worker:
             clock, rows = worker.clock, sgd.pull(IDS)

@@ -9,6 +9,7 @@ import threading
 import numpy as np
 import pytest
 import torch
+from processes import freeze
 
 import evershard as es
 from evershard.torch import Embedding, EmbeddingGroup, Prefetch
@@ -209,7 +210,7 @@ def test_a_cluster_that_stands_still_holds_up_no_step_that_is_in_flight(binary, 
                     if step == 5:
                         until(lambda: ready.waiting == 6)
                         assert worker.clock == 5
-                        os.kill(cluster.pid(1), signal.SIGSTOP)
+                        freeze(cluster.pid(1))
                     if step == 11:
                         os.kill(cluster.pid(1), signal.SIGCONT)
                     (-group(batch)["e"].sum()).backward()
