@@ -205,6 +205,15 @@ impl Node {
     /// Freezes it: connections stay open, nothing answers.
     pub(crate) fn freeze(&self) {
         self.signal(libc::SIGSTOP);
+        // The signal is asynchronous: until one thread takes it, the others can still serve requests.
+        let deadline = Instant::now() + super::PATIENCE;
+        while std::fs::read_dir(format!("/proc/{}/task", self.pid())).unwrap().flatten().any(|task| {
+            let status = std::fs::read_to_string(task.path().join("status")).unwrap_or_default();
+            ["State:\tR", "State:\tS"].iter().any(|state| status.contains(state))
+        }) {
+            assert!(Instant::now() < deadline, "the server did not stop");
+            std::thread::sleep(Duration::from_millis(1));
+        }
         self.is_frozen.store(true, Ordering::SeqCst);
     }
 

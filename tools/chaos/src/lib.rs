@@ -1,4 +1,5 @@
-//! The fault-injecting proxy of `evershard-chaos`, which the server's cluster tests also use. It is not a stable interface.
+//! The parts of `evershard-chaos` that the server's cluster tests also use. They are not a stable interface.
 
+pub mod ports;
 #[allow(missing_docs)]
 pub mod proxy;

@@ -9,7 +9,6 @@ mod dev;
 mod look;
 mod members;
 mod own;
-mod ports;
 mod server;
 #[cfg(test)]
 mod tests;

@@ -5,12 +5,12 @@ use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use evershard_chaos::ports::Reservation;
 use evershard_security::{Authority, Credentials};
 use parking_lot::Mutex;
 use tokio::net::TcpListener;
 
 use super::Shape;
-use super::ports::Reservation;
 use super::server::{Flags, Server};
 use crate::error::ChaosError;
 use crate::proxy::Network;
@@ -49,7 +49,7 @@ impl OwnServers {
 
     /// Prepares the next server and its proxy, without starting the process.
     pub(super) async fn create(&self, network: &Arc<Network>) -> Result<(u64, Arc<Server>), ChaosError> {
-        let reserve = || Reservation::new().map_err(|source| ChaosError::Listen { port: 0, source });
+        let reserve = || Reservation::new(0).map_err(|source| ChaosError::Listen { port: 0, source });
         let ports = [reserve()?, reserve()?, reserve()?];
         let [port, grpc_port, http_port] = ports.each_ref().map(|reserved| reserved.port);
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port))
