@@ -3,27 +3,25 @@
 //! It walks: what the files have (`evershard_checkpoint::import`) -> all of it is read once and checked -> the table, created if it is not
 //! there -> batches of rows, several under way. A row is set, not added to, so doing it again gives the same.
 
+mod args;
+
 use std::collections::VecDeque;
-use std::path::PathBuf;
 use std::process::ExitCode;
 use std::sync::Arc;
 
-use clap::{Args, ValueEnum};
 use evershard::TensorDtype;
-use evershard::{PushHandle, Table, Tensor, definition};
+use evershard::{Client, PullOptions, PushHandle, ScanOptions, Table, Tensor, definition};
 use evershard_checkpoint::import::{Import, ImportBatch, ImportError, ImportOptions, ImportRows};
 use evershard_proto::shard_command::{CLUSTER_VERSION_ELASTIC_JOBS, CLUSTER_VERSION_NAMESPACES};
 use evershard_proto::tensor::TensorLayout;
-use evershard_proto::v1::optimizer::Kind;
-use evershard_proto::v1::{
-    Adagrad, Adam, AdamW, CheckImportRequest, Ftrl, NonFinitePolicy, Optimizer, RmsProp, RowwiseAdagrad, Sgd,
-    TableDefinition,
-};
+use evershard_proto::v1::{CheckImportRequest, NonFinitePolicy, TableDefinition};
 use indicatif::{ProgressBar, ProgressDrawTarget};
 use serde::Serialize;
 use tokio::sync::mpsc;
 use tonic::{Code, Response};
 
+pub(crate) use self::args::ImportArgs;
+use self::args::OptimizerArg;
 use crate::cli::{Global, Output};
 use crate::connection::Connection;
 use crate::error::CtlError;
@@ -34,138 +32,6 @@ use crate::progress;
 const BATCHES_UNDER_WAY: usize = 8;
 /// Batches that are read and not yet sent.
 const BATCHES_READ: usize = 2;
-
-/// Import rows from files into a table.
-#[derive(Debug, Args)]
-#[command(
-    after_help = "Reads safetensors, NumPy, torch.save, Parquet, Arrow, JSON Lines, CSV, TSV and word vectors, compressed or not.
-Several files, a directory or a safetensors index make one table. Rows are numbered from 0 only if nothing in the
-input could be ids. Input with several readings is refused, with the flags that choose each.
-
-All input is checked before the first row is written. Repeating an import gives the same result.
-
-Examples:
-  evershardctl table import vectors.npy --ids ids.npy --table items --dry-run
-  evershardctl table import glove.txt --hash-ids --table words --optimizer sgd
-  evershardctl table import model/day-1.safetensors --table items
-  evershardctl table import bert.safetensors --table words --array embeddings.word_embeddings.weight --optimizer adam --lr 0.001
-  evershardctl table import part-*.parquet --table items --optimizer adagrad --lr 0.05"
-)]
-pub(crate) struct ImportArgs {
-    /// Files or directories.
-    #[arg(required = true, value_name = "FILE")]
-    files: Vec<PathBuf>,
-    /// Target table. If it does not exist, it is created and --optimizer is required.
-    #[arg(long, value_name = "TABLE")]
-    table: String,
-    /// The vectors: an array, an exported table, or columns such as x,y or d0..d63 [default: detected].
-    #[arg(long, value_name = "NAME")]
-    array: Option<String>,
-    /// The ids: a column, an array or a file [default: detected].
-    #[arg(long, value_name = "NAME")]
-    ids: Option<String>,
-    /// Use the row numbers, from 0, as ids.
-    #[arg(long, conflicts_with_all = ["ids", "hash_ids"])]
-    row_numbers: bool,
-    /// Hash string keys to ids, as evershard.hash_ids does.
-    #[arg(long)]
-    hash_ids: bool,
-    /// Whether text files start with column names [default: detected].
-    #[arg(long, value_name = "BOOL")]
-    header: Option<bool>,
-    /// Between the cells of text files: comma, semicolon, tab, pipe, space, none or one character [default: detected].
-    #[arg(long, value_name = "SEP", value_parser = separator)]
-    separator: Option<u8>,
-    /// Whether double quotes enclose cells [default: true, except between spaces].
-    #[arg(long, value_name = "BOOL")]
-    quotes: Option<bool>,
-    /// Lines before the header or the data of each text file [default: detected].
-    #[arg(long, value_name = "N")]
-    skip_lines: Option<u64>,
-    /// Skip rows of empty cells even if ids are row numbers.
-    #[arg(long)]
-    skip_empty_rows: bool,
-    /// Report progress as lines, from which the Python package draws its bar.
-    #[arg(long, hide = true, env = "EVERSHARD_PROGRESS_LINES")]
-    progress_lines: bool,
-    /// Do not import exported optimizer state.
-    #[arg(long)]
-    weights_only: bool,
-    /// Check the input and report how it is read, without changing the cluster.
-    #[arg(long)]
-    dry_run: bool,
-    /// Create a dense tensor with the array's shape instead of a sparse table.
-    #[arg(long, requires = "optimizer")]
-    dense: bool,
-    /// Optimizer for a new table. Set other hyperparameters with `table set-optimizer`.
-    #[arg(long, value_enum)]
-    optimizer: Option<OptimizerArg>,
-    /// Learning rate [default: 0.001 for adam and adamw, 0.1 for ftrl, else 0.01].
-    #[arg(long, requires = "optimizer")]
-    lr: Option<f32>,
-    /// How a new table stores its weights [default: f32].
-    #[arg(long, value_enum, requires = "optimizer", conflicts_with = "dense")]
-    dtype: Option<DtypeArg>,
-}
-
-fn separator(text: &str) -> Result<u8, &'static str> {
-    evershard_checkpoint::import::separator(text)
-        .ok_or("expected comma, semicolon, tab, pipe, space, none or one ASCII character")
-}
-
-#[derive(Debug, Clone, Copy, ValueEnum)]
-enum DtypeArg {
-    F32,
-    Bf16,
-    F16,
-}
-
-impl From<DtypeArg> for TensorDtype {
-    fn from(dtype: DtypeArg) -> Self {
-        match dtype {
-            DtypeArg::F32 => Self::F32,
-            DtypeArg::Bf16 => Self::Bf16,
-            DtypeArg::F16 => Self::F16,
-        }
-    }
-}
-
-/// How a new table is trained, with the numbers that PyTorch has by default.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-enum OptimizerArg {
-    Sgd,
-    Adagrad,
-    RowwiseAdagrad,
-    Adam,
-    Adamw,
-    Rmsprop,
-    Ftrl,
-}
-
-impl OptimizerArg {
-    fn definition(self, lr: Option<f32>) -> Optimizer {
-        let lr = lr.unwrap_or(match self {
-            OptimizerArg::Adam | OptimizerArg::Adamw => 0.001,
-            OptimizerArg::Ftrl => 0.1,
-            _ => 0.01,
-        });
-        let kind = match self {
-            OptimizerArg::Sgd => Kind::Sgd(Sgd { lr }),
-            OptimizerArg::Adagrad => Kind::Adagrad(Adagrad { lr, eps: 1e-10, initial_accumulator: 0.0 }),
-            OptimizerArg::RowwiseAdagrad => {
-                Kind::RowwiseAdagrad(RowwiseAdagrad { lr, eps: 1e-10, initial_accumulator: 0.0 })
-            }
-            OptimizerArg::Adam => Kind::Adam(Adam { lr, beta1: 0.9, beta2: 0.999, eps: 1e-8 }),
-            OptimizerArg::Adamw => Kind::AdamW(AdamW { lr, beta1: 0.9, beta2: 0.999, eps: 1e-8 }),
-            OptimizerArg::Rmsprop => {
-                Kind::RmsProp(RmsProp { lr, alpha: 0.99, eps: 1e-8, ..Default::default() })
-            }
-            OptimizerArg::Ftrl => Kind::Ftrl(Ftrl { lr, beta: 1.0, ..Default::default() }),
-        };
-        let weight_decay = if self == OptimizerArg::Adamw { 0.01 } else { 0.0 };
-        Optimizer { kind: Some(kind), weight_decay, ..Default::default() }
-    }
-}
 
 #[derive(Debug, Serialize)]
 struct ImportedView<'a> {
@@ -276,6 +142,40 @@ async fn check_with_cluster(
         }
     });
     Ok(checked.await?.0)
+}
+
+/// Checks the quota for an existing sparse table, which keeps the rows that the input does not list.
+async fn check_added_rows(
+    global: &Global,
+    connection: &mut Connection,
+    import: Arc<Import>,
+    definition: &TableDefinition,
+) -> Result<(), CtlError> {
+    connection.begin_anew();
+    // Only a table without a byte quota takes this many.
+    if check_with_cluster(connection, definition, u64::MAX).await.is_ok() {
+        return Ok(());
+    }
+    let table = client(global, connection).await?.table(&definition.name).await?;
+    let mut total = table.size(ScanOptions::default()).await?;
+    if check_with_cluster(connection, definition, total + import.shape()[0]).await.is_ok() {
+        return Ok(());
+    }
+    let dim = definition.dim;
+    let (mut batches, reading) = read_ahead(blocking(move || import.rows(dim)).await?);
+    while let Some(mut batch) = batches.recv().await {
+        let options = PullOptions { want_exists: true, ..PullOptions::default() };
+        let found = table.pull_with(&batch.ids, options, &mut batch.values).await?;
+        total += found.exists.iter().map(|exists| u64::from(*exists == 0)).sum::<u64>();
+    }
+    reading.await?;
+    connection.begin_anew();
+    check_with_cluster(connection, definition, total).await.map(drop)
+}
+
+async fn client(global: &Global, connection: &Connection) -> Result<Client, CtlError> {
+    let addresses: Vec<&str> = connection.nodes().map(|(_, node)| node.address.as_str()).collect();
+    Ok(global.client(&addresses.join(",")).await?)
 }
 
 /// The definition of a table that is not there.
@@ -395,6 +295,9 @@ pub(crate) async fn run(global: &Global, args: &ImportArgs) -> Result<ExitCode, 
         notes: notes.await?,
         dry_run,
     };
+    if known.is_some() && wanted.tensor.is_none() {
+        check_added_rows(global, &mut connection, import.clone(), &wanted).await?;
+    }
     if global.output == Output::Table {
         progress.bar.suspend(|| view.explain());
     }
@@ -428,8 +331,7 @@ async fn store(
     let definition = table.clone();
     let rows = blocking(move || import.rows_for(&definition)).await?;
 
-    let addresses: Vec<&str> = connection.nodes().map(|(_, node)| node.address.as_str()).collect();
-    let client = global.client(&addresses.join(",")).await?;
+    let client = client(global, connection).await?;
     let into = match (view.created, table.tensor.is_some()) {
         (false, true) => Destination::Blocks(client.tensor(view.name).await?),
         (false, false) => Destination::Rows(client.table(view.name).await?),
@@ -442,14 +344,11 @@ async fn store(
     written
 }
 
-/// Reads on a thread of its own, and has a few batches under way.
-async fn write(
+/// Reads on its own thread. The future tells whether the batches ended because of an error.
+fn read_ahead(
     mut rows: ImportRows,
-    into: &Destination,
-    has_state: bool,
-    progress: &Progress,
-) -> Result<(), CtlError> {
-    let (read, mut batches) = mpsc::channel(BATCHES_READ);
+) -> (mpsc::Receiver<ImportBatch>, impl Future<Output = Result<(), ImportError>>) {
+    let (read, batches) = mpsc::channel(BATCHES_READ);
     let reading = tokio::task::spawn_blocking(move || {
         let mut batch = ImportBatch::default();
         while rows.next_batch(&mut batch)? {
@@ -459,6 +358,17 @@ async fn write(
         }
         Ok(())
     });
+    (batches, async { reading.await.unwrap_or(Err(ImportError::Ended)) })
+}
+
+/// Keeps a few batches in flight.
+async fn write(
+    rows: ImportRows,
+    into: &Destination,
+    has_state: bool,
+    progress: &Progress,
+) -> Result<(), CtlError> {
+    let (mut batches, reading) = read_ahead(rows);
     let mut under_way = VecDeque::new();
     while let Some(batch) = batches.recv().await {
         under_way.push_back((
@@ -472,7 +382,7 @@ async fn write(
     while !under_way.is_empty() {
         settle(&mut under_way, progress).await?;
     }
-    Ok(reading.await.unwrap_or(Err(ImportError::Ended))?)
+    Ok(reading.await?)
 }
 
 /// Waits for the batch that was begun first.
