@@ -85,6 +85,21 @@ def test_arrow(ctl, new, codec):
         ctl.reads(path, "--hash-ids", ids=es.hash_ids(keys))
 
 
+@pytest.mark.parametrize("keys", [pa.array(WORDS), pa.array(WORDS, pa.string_view()), pa.array(IDS)])
+@pytest.mark.parametrize(("new", "extends"), [(pa.ipc.new_file, 1), (pa.ipc.new_stream, 1), (pa.ipc.new_stream, 0)])
+def test_categorical_keys_in_arrow(ctl, keys, new, extends):
+    """The second batch extends the dictionary of the first, or replaces it."""
+    parts = [([2, 1, 0], keys[:3]), ([5, 4, 3], keys) if extends else ([2, 1, 0], keys[3:])]
+    ids = pa.chunked_array([pa.DictionaryArray.from_arrays(pa.array(at, pa.int8()), values) for at, values in parts])
+    table = pa.table({"genre": pa.array(list("ababab")).dictionary_encode(), "id": ids, "v": VECTORS.tolist()})
+    with new("a", table.schema, options=pa.ipc.IpcWriteOptions(compression="lz4", emit_dictionary_deltas=True)) as out:
+        out.write_table(table)
+    if keys.type == pa.int64():
+        ctl.reads("a", ids=ids.to_pylist())
+    else:
+        ctl.reads("a", "--hash-ids", ids=es.hash_ids(ids.to_pylist()))
+
+
 def test_the_pandas_index_of_a_feather_file(ctl):
     index = {"kind": "range", "name": "item", "start": 1, "stop": 7, "step": 1}
     ctl.reads(write("a", arrow(COLUMNS, metadata={"pandas": json.dumps({"index_columns": [index]})})), ids=NUMBERS + 1)
@@ -168,6 +183,8 @@ def test_other_formats_are_refused_by_name(ctl, word):
 def test_corrupt_files_of_real_writers_do_not_crash(ctl, torch, name, form):
     columns, out = {"id": list(map(str, IDS)), "v": VECTORS.tolist()}, io.BytesIO()
     torch.save({"id": IDS.tolist(), "v": torch.tensor(VECTORS)}, out, _use_new_zipfile_serialization=form == "torch")
+    if form == "arrow":
+        columns["id"] = pa.array(columns["id"]).dictionary_encode()
     intact = {"arrow": arrow(columns, pa.ipc.new_stream), "feather": arrow(columns, codec="lz4")}.get(
         form, out.getvalue()
     )

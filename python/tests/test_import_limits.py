@@ -1,11 +1,12 @@
 """The time and memory that `table import` takes, and what `--dry-run` refuses."""
 
+import re
 import subprocess
 import sys
 
 import numpy as np
 import pytest
-from table_files import IDS, VECTORS, Ctl, pa, write
+from table_files import IDS, VECTORS, WORDS, Ctl, pa, write
 
 import evershard as es
 
@@ -100,10 +101,53 @@ def test_a_page_that_declares_two_gigabytes(ctl):
     assert "128 MiB" in dry_run(ctl, write("a.parquet", bytes(content)), code=1, mebibytes=100)
 
 
+ONE_PAGE = {"data_page_size": 1 << 30, "max_rows_per_page": 1 << 30, "row_group_size": 1 << 30, "use_dictionary": False}
+
+
 def test_a_column_in_one_large_page(ctl):
-    options = {"data_page_size": 1 << 30, "max_rows_per_page": 1 << 30, "row_group_size": 1 << 30}
-    write("a.parquet", {"bias": pa.array(np.full(17 << 20, 0.5))}, use_dictionary=False, **options)
-    assert f"{17 << 20} rows" in dry_run(ctl, "a.parquet", seconds=60)
+    write("a.parquet", {"bias": np.random.default_rng(0).random(36 << 20)}, data_page_version="1.0", **ONE_PAGE)
+    assert f"{36 << 20} rows" in dry_run(ctl, "a.parquet", seconds=60, mebibytes=400)
+
+
+@pytest.mark.parametrize("version", ["1.0", "2.0"])
+@pytest.mark.parametrize("codec", ["none", "snappy", "gzip", "brotli", "zstd", "lz4"])
+def test_a_page_in_a_temporary_file_is_exact(ctl, codec, version):
+    vectors = (np.arange(2100 * 1024.0) % 1009).reshape(-1, 1024)
+    write("a.parquet", {"v": vectors}, compression=codec, data_page_version=version, **ONE_PAGE)
+    ctl.reads("a.parquet", ids=range(2100), vectors=vectors)
+
+
+def test_a_long_dictionary_of_keys(ctl):
+    indices = np.array([4_999_999, 0, 70_000, 3, 2**21, 9], np.int32)
+    keys = pa.DictionaryArray.from_arrays(indices, pa.array(np.arange(5_000_000)).cast(pa.string()))
+    write("a.parquet", {"id": keys, "v": VECTORS}, dictionary_pagesize_limit=1 << 30)
+    dry_run(ctl, "a.parquet", "--hash-ids", seconds=60, mebibytes=150)
+    ctl.reads("a.parquet", "--hash-ids", ids=es.hash_ids(keys.to_pylist()))
+
+
+def test_a_long_dictionary_of_values(ctl):
+    vectors = np.arange(2100 * 1024, dtype=np.float32).reshape(-1, 1024)
+    vectors[5] = 7
+    write("a.parquet", {"v": vectors}, dictionary_pagesize_limit=1 << 30, data_page_version="2.0")
+    ctl.reads("a.parquet", ids=range(2100), vectors=vectors)
+
+
+@pytest.mark.parametrize("offsets", [[0, 20 << 20], [0, *range(1, 20 << 20, 1 << 20)]])
+def test_huge_lists_in_a_small_page(ctl, offsets):
+    column = pa.ListArray.from_arrays(offsets, np.zeros(20 << 20))
+    write("a.parquet", {"v": column}, **{**ONE_PAGE, "use_dictionary": True})
+    assert "millions of values" in dry_run(ctl, "a.parquet", code=1, mebibytes=150)
+
+
+@pytest.mark.parametrize(("encoding", "array"), [("LENGTH_BYTE_ARRAY", 0), ("BYTE_ARRAY", 0), ("BYTE_ARRAY", 1)])
+def test_a_corrupt_count_of_delta_encoded_strings(ctl, encoding, array):
+    options = {"column_encoding": {"id": f"DELTA_{encoding}"}, "use_dictionary": False, "compression": "none"}
+    content = bytearray(write("a.parquet", {"id": WORDS, "v": VECTORS}, **options).read_bytes())
+    ctl.reads("a.parquet", "--hash-ids", ids=es.hash_ids(WORDS))
+    # An array of lengths starts with its block size, its miniblocks per block and its count.
+    at = list(re.finditer(b"\x80\x01\x04\x06", bytes(content)))[array].end() - 1
+    content[at : at + 5] = b"\xff\xff\xff\x7f\x00"
+    assert "corrupt" in dry_run(ctl, write("a.parquet", bytes(content)), "--hash-ids", code=1, mebibytes=100)
 
 
 def test_a_dry_run_checks_the_quota_and_the_role(binary, tmp_path, monkeypatch):
@@ -120,3 +164,9 @@ def test_a_dry_run_checks_the_quota_and_the_role(binary, tmp_path, monkeypatch):
         for _ in range(2):
             assert ctl.load(fits, "--optimizer", "sgd")["rows"] == 6
         assert "1 tables" in Ctl(binary, cluster, "u").refuses(fits, "--dry-run")
+        # Two of these ids are in the table, and four are new.
+        more = write("c.npz", {"id": IDS, "v": VECTORS + 1})
+        for flags in (["--dry-run"], []):
+            done = ctl.run("table", "import", more, "--table", "t", *flags)
+            assert done.returncode == 1 and "100 bytes, with 160" in done.stderr, done.stderr
+        assert cluster.table("t").size() == 6

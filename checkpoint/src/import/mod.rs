@@ -15,6 +15,7 @@ mod cell;
 mod choose_ids;
 mod choose_vectors;
 mod chunks;
+mod dictionary;
 mod directory;
 mod error;
 mod field;
@@ -24,6 +25,12 @@ mod index;
 mod list;
 mod npy;
 mod pandas;
+#[cfg(feature = "parquet")]
+mod parquet_buffer;
+#[cfg(feature = "parquet")]
+mod parquet_codec;
+#[cfg(feature = "parquet")]
+mod parquet_encoding;
 #[cfg(feature = "parquet")]
 mod parquet_file;
 #[cfg(feature = "parquet")]

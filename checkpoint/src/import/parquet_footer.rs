@@ -18,7 +18,7 @@ const DEPTH_MAX: usize = 16;
 const STRUCT: u8 = 12;
 
 pub(crate) fn read(blob: &Blob) -> Result<ParquetMetaData> {
-    let file = Input { blob: blob.clone(), has_pages: false, bytes_max: PAGE_BYTES_MAX };
+    let file = Input { blob: blob.clone(), page_bytes: None, bytes_max: PAGE_BYTES_MAX };
     ParquetMetaDataReader::new()
         .parse_and_finish(&file)
         .or_else(|error| without_unused_fields(&file).ok_or(error))

@@ -13,6 +13,7 @@ use parquet::schema::types::{ColumnDescPtr, ColumnDescriptor};
 use super::blob::Blob;
 use super::cell::{Cell, Convert};
 use super::field::Kind;
+use super::parquet_input::PAGE_BYTES_MAX;
 use super::parquet_pages::{Pages, READ_VALUES_MAX, TOO_WIDE};
 
 pub(crate) fn wrong(reason: impl Into<String>) -> ParquetError {
@@ -53,6 +54,7 @@ fn from_bytes<'a>(raw: &'a [u8], column: &ColumnDescriptor) -> Result<Cell<'a>> 
         (Some(LogicalType::Float16), Ok(raw)) => {
             Cell::Float(f16::from_le_bytes(raw).into(), f16::MANTISSA_DIGITS)
         }
+        _ if raw.len() as u64 > PAGE_BYTES_MAX => return Err(wrong("a string is larger than 128 MiB")),
         _ => Cell::Text(raw),
     })
 }
@@ -77,12 +79,22 @@ impl Leaf {
         let (column, mut definitions, mut repetitions) = (&*self.column, Vec::new(), Vec::new());
         self.fetched.store(0, Ordering::Relaxed);
         let is_unsigned = matches!(column.converted_type(), ConvertedType::UINT_32 | ConvertedType::UINT_64);
+        // A few lists at a time, because each can be far longer than the first.
+        let step = if column.max_rep_level() > 0 { 2 } else { rows };
         macro_rules! decode {
             ($reader:ident, $raw:ident => $cell:expr) => {{
                 let mut stored = Vec::new();
-                $reader.read_records(rows, Some(&mut definitions), Some(&mut repetitions), &mut stored)?;
-                if stored.len() as u64 > READ_VALUES_MAX {
-                    return Err(wrong(TOO_WIDE));
+                for start in (0..rows).step_by(step) {
+                    let count = step.min(rows - start);
+                    $reader.read_records(
+                        count,
+                        Some(&mut definitions),
+                        Some(&mut repetitions),
+                        &mut stored,
+                    )?;
+                    if repetitions.len() as u64 > READ_VALUES_MAX {
+                        return Err(wrong(TOO_WIDE));
+                    }
                 }
                 stored.iter().map(|$raw| convert($cell).map_err(wrong)).collect::<Result<Vec<T>>>()?
             }};

@@ -20,6 +20,11 @@ pub(crate) fn spill_error(error: std::io::Error) -> ImportError {
     failed(&std::env::temp_dir(), "use a temporary file (set TMPDIR to move it) in")(error)
 }
 
+/// [`spill_error`] for readers that return I/O errors.
+pub(crate) fn in_temporary_file(error: std::io::Error) -> std::io::Error {
+    std::io::Error::other(spill_error(error))
+}
+
 /// Floats in an unnamed file.
 struct Spill(File);
 

@@ -3,12 +3,14 @@
 use std::io::{self, BufReader, Read};
 use std::sync::Arc;
 
-use super::schema::{Layout, Storage};
+use super::schema::{Layout, Position, Storage};
 use super::{Batch, corrupt, unsigned};
 use crate::import::ImportError;
+use crate::import::array::Dtype;
 use crate::import::blob::{Blob, Stream, read_array, read_bytes};
-use crate::import::cell::{Cell, Convert};
+use crate::import::cell::{self, Cell, Convert};
 use crate::import::chunks::{self, Chunks};
+use crate::import::dictionary::Dictionary;
 use crate::import::error::malformed;
 use crate::import::field::{Decode, Field, Kind};
 
@@ -75,8 +77,7 @@ struct Cursor {
 }
 
 impl Cursor {
-    fn open(layout: &Layout, batch: &Batch) -> io::Result<Self> {
-        let Layout { storage, position, .. } = *layout;
+    fn open(storage: Storage, position: Position, batch: &Batch) -> io::Result<Self> {
         let (arrays, primary) = match storage {
             Storage::Unread { .. } => {
                 return Err(io::Error::other(
@@ -121,42 +122,33 @@ impl Cursor {
         Ok((start, self.offset.checked_sub(start).ok_or_else(corrupt)?))
     }
 
-    fn read_row<T>(&mut self, batch: &Batch, convert: Convert<T>, out: &mut Vec<T>) -> io::Result<()> {
+    /// Passes the bytes of the next row to `take`.
+    fn read_row(&mut self, batch: &Batch, take: impl FnOnce(&[u8]) -> io::Result<()>) -> io::Result<()> {
         let row = self.row;
         self.row += 1;
         let view: [u8; 16];
-        let (dtype, bytes) = match self.storage {
-            Storage::Scalar(dtype) => (Some(dtype), self.primary.read(row, 1, dtype.bytes())?),
-            Storage::FixedList(dtype, size) => {
-                (Some(dtype), self.primary.read(row * size, size, dtype.bytes())?)
-            }
+        take(match self.storage {
+            Storage::Scalar(dtype) => self.primary.read(row, 1, dtype.bytes())?,
+            Storage::FixedList(dtype, size) => self.primary.read(row * size, size, dtype.bytes())?,
             Storage::List { dtype, offset_bytes } => {
                 let (start, count) = self.span(row, offset_bytes)?;
-                (Some(dtype), self.data(batch, 3)?.read(start, count, dtype.bytes())?)
+                self.data(batch, 3)?.read(start, count, dtype.bytes())?
             }
             Storage::Strings { offset_bytes } => {
                 let (start, count) = self.span(row, offset_bytes)?;
-                (None, self.data(batch, 2)?.read(start, count, 1)?)
+                self.data(batch, 2)?.read(start, count, 1)?
             }
             Storage::StringViews => {
                 view = read_array(&mut self.primary.read(row, 1, 16)?)?;
                 let [count, index, start] = [0, 8, 12].map(|at| little_endian(&view[at..at + 4]));
                 // A string of up to 12 bytes is inside its view.
                 match view[4..].get(..count as usize) {
-                    Some(inline) => (None, inline),
-                    None => (None, self.data(batch, 2 + index as usize)?.read(start, count, 1)?),
+                    Some(inline) => inline,
+                    None => self.data(batch, 2 + index as usize)?.read(start, count, 1)?,
                 }
             }
             Storage::Unread { .. } => return Err(corrupt()),
-        };
-        let mut push =
-            |value: Result<T, String>| value.map(|value| out.push(value)).map_err(io::Error::other);
-        match dtype {
-            Some(dtype) => {
-                bytes.chunks(dtype.bytes()).try_for_each(|raw| push(dtype.convert(raw, false, convert)))
-            }
-            None => push(convert(Cell::Text(bytes))),
-        }
+        })
     }
 }
 
@@ -174,9 +166,9 @@ impl Column {
             Storage::FixedList(dtype, size) => (dtype.kind(), Some(size)),
             Storage::List { dtype, offset_bytes } => {
                 // An error shows when the column is chosen and read.
-                let first = batches
-                    .first()
-                    .and_then(|batch| Cursor::open(&layout, batch).ok()?.span(0, offset_bytes).ok());
+                let first = batches.iter().find(|batch| batch.dictionary.is_none()).and_then(|batch| {
+                    Cursor::open(layout.storage, layout.position, batch).ok()?.span(0, offset_bytes).ok()
+                });
                 (dtype.kind(), Some(first.map_or(1, |(_, count)| count.max(1))))
             }
             Storage::Strings { .. } | Storage::StringViews => (Kind::Text, None),
@@ -192,8 +184,66 @@ impl Column {
         }
     }
 
-    fn error(&self, reason: impl std::fmt::Display) -> ImportError {
-        malformed(&self.batches[0].body.path, format!("column {}: {reason}", self.layout.name))
+    fn append<T>(&self, row: &[u8], convert: Convert<T>, out: &mut Vec<T>) -> Result<(), String> {
+        let (Storage::Scalar(dtype) | Storage::FixedList(dtype, _) | Storage::List { dtype, .. }) =
+            self.layout.storage
+        else {
+            return convert(Cell::Text(row)).map(|value| out.push(value));
+        };
+        let (count, width) = ((row.len() / dtype.bytes()) as u64, self.width.max(1));
+        if count != width {
+            return Err(format!("a row has {count} values instead of {width}"));
+        }
+        row.chunks(dtype.bytes())
+            .try_for_each(|raw| dtype.convert(raw, false, convert).map(|value| out.push(value)))
+    }
+}
+
+/// A column's position within the file.
+#[derive(Default)]
+struct Reader {
+    batch: usize,
+    cursor: Option<Cursor>,
+    dictionary: Option<Dictionary>,
+}
+
+impl Reader {
+    fn load_dictionary(&mut self, layout: &Layout, batch: &Batch, extends: bool) -> io::Result<()> {
+        let dictionary = self.dictionary.take().filter(|_| extends).map_or_else(Dictionary::new, Ok)?;
+        let dictionary = self.dictionary.insert(dictionary);
+        let mut cursor = Cursor::open(layout.storage, Position::default(), batch)?;
+        (0..batch.rows).try_for_each(|_| cursor.read_row(batch, |value| dictionary.push(value)))
+    }
+
+    fn look_up(&mut self, index: &[u8], dtype: Dtype) -> io::Result<&[u8]> {
+        let index = dtype.convert(index, false, cell::id).map_err(io::Error::other)?;
+        self.dictionary.as_mut().ok_or_else(corrupt)?.get(index)
+    }
+
+    fn read<T>(&mut self, column: &Column, convert: Convert<T>, chunk: usize) -> io::Result<Vec<T>> {
+        let (layout, mut out) = (&column.layout, Vec::new());
+        let (own_id, indices) = layout.dictionary.unzip();
+        while let Some(batch) = column.batches.get(self.batch).filter(|_| out.len() < chunk) {
+            match batch.dictionary {
+                Some((id, extends)) if Some(id) == own_id => self.load_dictionary(layout, batch, extends)?,
+                Some(_) => {}
+                None => {
+                    let open = || {
+                        Cursor::open(indices.map_or(layout.storage, Storage::Scalar), layout.position, batch)
+                    };
+                    let mut cursor = self.cursor.take().map_or_else(open, Ok)?;
+                    while out.len() < chunk && cursor.row < batch.rows {
+                        cursor.read_row(batch, |stored| {
+                            let row = indices.map_or(Ok(stored), |dtype| self.look_up(stored, dtype))?;
+                            column.append(row, convert, &mut out).map_err(io::Error::other)
+                        })?;
+                    }
+                    self.cursor = (cursor.row < batch.rows).then_some(cursor);
+                }
+            }
+            self.batch += usize::from(self.cursor.is_none());
+        }
+        Ok(out)
     }
 }
 
@@ -203,22 +253,11 @@ impl Decode for Column {
         convert: Convert<T>,
         chunk: usize,
     ) -> Result<Chunks<T>, ImportError> {
-        let batches = std::iter::repeat_n(self.clone(), self.batches.len()).enumerate();
-        Ok(chunks::concat(batches.map(move |(at, column)| {
-            let mut cursor =
-                Cursor::open(&column.layout, &column.batches[at]).map_err(|error| column.error(error))?;
-            Ok(chunks::from_fn(move || {
-                let (batch, mut out) = (&column.batches[at], Vec::new());
-                while out.len() < chunk && cursor.row < batch.rows {
-                    let start = out.len();
-                    cursor.read_row(batch, convert, &mut out).map_err(|error| column.error(error))?;
-                    let (count, width) = ((out.len() - start) as u64, column.width.max(1));
-                    if count != width {
-                        return Err(column.error(format!("a row has {count} values instead of {width}")));
-                    }
-                }
-                Ok(out)
-            }))
-        })))
+        let (column, mut reader) = (self.clone(), Reader::default());
+        Ok(chunks::from_fn(move || {
+            reader.read(&column, convert, chunk).map_err(|error| {
+                malformed(&column.batches[0].body.path, format!("column {}: {error}", column.layout.name))
+            })
+        }))
     }
 }

@@ -48,6 +48,8 @@ struct Batch {
     buffers: Vec<(i64, i64)>,
     /// How many data buffers the first 0, 1, 2 and more view arrays have together.
     view_buffers: Vec<usize>,
+    /// If it holds a dictionary and not rows: its id, and whether it extends the previous one with that id.
+    dictionary: Option<(i64, bool)>,
 }
 
 impl Batch {
@@ -69,6 +71,7 @@ impl Batch {
                 .map(|buffer| (buffer.offset(), buffer.length()))
                 .collect(),
             view_buffers,
+            dictionary: None,
         })
     }
 }
@@ -113,7 +116,10 @@ impl Content {
                 self.schema = Some(Schema::new(schema, metadata.len())?)
             }
             MessageHeaderRef::RecordBatch(header) => self.batches.push(Batch::new(header, body)?),
-            MessageHeaderRef::DictionaryBatch(_) => {}
+            MessageHeaderRef::DictionaryBatch(header) => {
+                let dictionary = Some((valid(header.id())?, valid(header.is_delta())?));
+                self.batches.push(Batch { dictionary, ..Batch::new(required(header.data())?, body)? });
+            }
             _ => return Err(corrupt()),
         }
         Ok(end)
@@ -135,9 +141,12 @@ impl Content {
         let metadata = metadata(blob, end.checked_sub(bytes).ok_or_else(corrupt)?, bytes)?;
         let footer = valid(FooterRef::read_as_root(&metadata))?;
         content.schema = Some(Schema::new(required(footer.schema())?, metadata.len())?);
-        for block in valid(footer.record_batches())?.into_iter().flatten() {
-            let start = unsigned(block.offset())?;
-            at = if start < at { return Err(corrupt()) } else { content.add_message(blob, start)? };
+        for blocks in [footer.dictionaries(), footer.record_batches()] {
+            at = 0;
+            for block in valid(blocks)?.into_iter().flatten() {
+                let start = unsigned(block.offset())?;
+                at = if start < at { return Err(corrupt()) } else { content.add_message(blob, start)? };
+            }
         }
         Ok(content)
     }
@@ -146,9 +155,13 @@ impl Content {
 pub(crate) fn open(blob: &Blob) -> io::Result<InputFile> {
     let Content { schema, batches } = Content::read(blob)?;
     let schema = schema.ok_or_else(corrupt)?;
-    let batches: Arc<[Batch]> = batches.into_iter().filter(|batch| batch.rows > 0).collect();
-    let rows =
-        batches.iter().try_fold(0_u64, |rows, batch| rows.checked_add(batch.rows)).ok_or_else(corrupt)?;
+    let batches: Arc<[Batch]> =
+        batches.into_iter().filter(|batch| batch.rows > 0 || batch.dictionary.is_some()).collect();
+    let rows = batches
+        .iter()
+        .filter(|batch| batch.dictionary.is_none())
+        .try_fold(0_u64, |rows, batch| rows.checked_add(batch.rows))
+        .ok_or_else(corrupt)?;
     let mut fields =
         schema.columns.into_iter().map(|layout| Column::field(layout, batches.clone(), rows)).collect();
     pandas::apply_index(schema.pandas.as_deref(), &mut fields);

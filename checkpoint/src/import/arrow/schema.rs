@@ -2,7 +2,7 @@
 
 use std::io;
 
-use polars_arrow_format::ipc::{Endianness, FieldRef, Precision, SchemaRef, TypeRef, UnionMode};
+use polars_arrow_format::ipc::{Endianness, FieldRef, IntRef, Precision, SchemaRef, TypeRef, UnionMode};
 
 use super::{corrupt, required, unsigned, valid};
 use crate::import::array::Dtype;
@@ -44,6 +44,8 @@ pub(super) struct Layout {
     pub(super) name: String,
     pub(super) storage: Storage,
     pub(super) position: Position,
+    /// The id of its dictionary and the type of its indices. `storage` then describes the dictionary.
+    pub(super) dictionary: Option<(i64, Dtype)>,
 }
 
 pub(super) struct Schema {
@@ -62,7 +64,16 @@ impl Schema {
             let (field, position) = (valid(field)?, next);
             let name = valid(field.name())?.unwrap_or_default().to_owned();
             budget = budget.checked_sub(name.len() + 16).ok_or_else(corrupt)?;
-            columns.push(Layout { name, storage: visit(field, &mut next, &mut budget, 0)?, position });
+            let storage = visit(field, &mut next, &mut budget, 0)?;
+            let mut layout = Layout { name, storage, position, dictionary: None };
+            if let Some(encoding) = valid(field.dictionary())?
+                && let storage @ (Storage::Scalar(_) | Storage::Strings { .. } | Storage::StringViews) =
+                    visit_type(field, &mut Position::default(), &mut budget, 0)?
+            {
+                let indices = valid(encoding.index_type())?.map_or(Ok(Dtype::Signed(4)), integer)?;
+                layout = Layout { storage, dictionary: Some((valid(encoding.id())?, indices)), ..layout };
+            }
+            columns.push(layout);
         }
         for entry in valid(schema.custom_metadata())?.into_iter().flatten() {
             let entry = valid(entry)?;
@@ -77,13 +88,30 @@ impl Schema {
 /// Advances `next` past a field and its children.
 fn visit(field: FieldRef<'_>, next: &mut Position, budget: &mut usize, depth: usize) -> io::Result<Storage> {
     *budget = budget.checked_sub(1).filter(|_| depth < DEPTH_MAX).ok_or_else(corrupt)?;
-    let unread = |kind, is_nested| Storage::Unread { kind, is_nested };
-    let nested = unread(Kind::Other, true);
     next.nodes += 1;
     if valid(field.dictionary())?.is_some() {
         next.buffers += 2;
-        return Ok(unread(Kind::Text, false));
+        return Ok(Storage::Unread { kind: Kind::Text, is_nested: false });
     }
+    visit_type(field, next, budget, depth)
+}
+
+fn integer(int: IntRef<'_>) -> io::Result<Dtype> {
+    match (valid(int.bit_width())?, valid(int.is_signed())?) {
+        (bits @ (8 | 16 | 32 | 64), true) => Ok(Dtype::Signed(bits as usize / 8)),
+        (bits @ (8 | 16 | 32 | 64), false) => Ok(Dtype::Unsigned(bits as usize / 8)),
+        _ => Err(corrupt()),
+    }
+}
+
+fn visit_type(
+    field: FieldRef<'_>,
+    next: &mut Position,
+    budget: &mut usize,
+    depth: usize,
+) -> io::Result<Storage> {
+    let unread = |kind, is_nested| Storage::Unread { kind, is_nested };
+    let nested = unread(Kind::Other, true);
     let mut element = None;
     for child in valid(field.children())?.into_iter().flatten() {
         if let Storage::Scalar(dtype) = visit(valid(child)?, next, budget, depth + 1)? {
@@ -92,11 +120,7 @@ fn visit(field: FieldRef<'_>, next: &mut Position, budget: &mut usize, depth: us
     }
     let list = |offset_bytes| element.map_or(nested, |dtype| Storage::List { dtype, offset_bytes });
     let (buffers, storage) = match required(field.type_())? {
-        TypeRef::Int(int) => match (valid(int.bit_width())?, valid(int.is_signed())?) {
-            (bits @ (8 | 16 | 32 | 64), true) => (2, Storage::Scalar(Dtype::Signed(bits as usize / 8))),
-            (bits @ (8 | 16 | 32 | 64), false) => (2, Storage::Scalar(Dtype::Unsigned(bits as usize / 8))),
-            _ => return Err(corrupt()),
-        },
+        TypeRef::Int(int) => (2, Storage::Scalar(integer(int)?)),
         TypeRef::FloatingPoint(float) => match valid(float.precision())? {
             Precision::Half => (2, Storage::Scalar(Dtype::F16)),
             Precision::Single => (2, Storage::Scalar(Dtype::F32)),
