@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import partial
-from multiprocessing.connection import Connection
 
 import cli
 import monitor
@@ -33,12 +32,6 @@ def searcher(table: es.Table, case: str, _rank: int) -> Iterator[runner.Operatio
     yield product if "only" in case else lambda: [np.argpartition(of, -K)[-K:].copy() for of in product()]
 
 
-def search_forever(pipe: Connection, table: es.Table) -> None:
-    pipe.send(table.top_k(QUERIES, K))
-    while True:
-        table.top_k(QUERIES, K)
-
-
 def options(add: cli.Add) -> None:
     add("--seconds", type=float, default=15, help="duration of each case")
     add("--replicas", type=int, default=3)
@@ -61,7 +54,7 @@ def run(args: cli.Args) -> None:
         lines = [[case, f"{1e3 / rate:.0f}", f"{rate / rates['NumPy']:.2f}"] for case, rate in rates.items()]
         print(report.table(["case", "ms", "speed over NumPy's"], lines))
         alone = system.measure(cluster, workload, "push", 1, args.seconds)["batches_per_s"]
-        with runner.child(search_forever, table) as (_, pipe):
-            runner.receive(pipe)
+        with runner.running(partial(searcher, table, "dot")) as searches:
             beside = system.measure(cluster, workload, "push", 1, args.seconds)["batches_per_s"]
         print(f"pushes per second: {alone:.0f} alone, {beside:.0f} during searches, ratio {beside / alone:.2f}")
+        print(f"longest search during pushes: {1e3 * max(searches.latencies):.0f} ms")

@@ -13,12 +13,3 @@ pub fn prefer_batches() {
         }
     }
 }
-
-/// Gives the calling thread about a tenth of a core that another thread also wants. This cannot be undone.
-pub fn lower_priority() {
-    // SAFETY: the call takes no pointers. On Linux, process id 0 is the calling thread alone.
-    #[cfg(target_os = "linux")]
-    if unsafe { libc::setpriority(libc::PRIO_PROCESS, 0, 10) } != 0 {
-        tracing::debug!(error = %std::io::Error::last_os_error(), "keeping the thread's priority");
-    }
-}

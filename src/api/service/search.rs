@@ -1,4 +1,4 @@
-//! `SearchService`. Scans take turns on threads of low priority, so that training keeps most of the CPU.
+//! `SearchService`. Scans take turns on their own threads, so that pulls do not queue behind them.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -101,11 +101,7 @@ impl SearchHandler {
         group: u64,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, RequestError> {
-        let running = self.pool.run(|| {
-            evershard_storage::scheduling::lower_priority();
-            work()
-        });
-        let done = self.stop.run_until_cancelled(running).await;
+        let done = self.stop.run_until_cancelled(self.pool.run(work)).await;
         done.unwrap_or(Err(ReadPoolError::Stopped)).map_err(|error| error.in_group(group))
     }
 }

@@ -62,6 +62,9 @@ impl Block {
         self.ranking.add(&self.ids, &self.rows);
         self.ids.clear();
         self.rows.clear();
+        // No row lock is held here. The threads of a push would otherwise each wait for the end of this thread's time
+        // slice, even if it had a low priority. Yielding at a low priority starves the scan on a busy host.
+        std::thread::yield_now();
     }
 }
 
