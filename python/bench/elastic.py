@@ -119,7 +119,6 @@ def rebuild(args: cli.Args) -> None:
         placed = await_shards(cluster, is_stable, "every shard to have a leader")
         count = sum(lost in hosts(shard) for shard in placed.values())
         cluster.kill_node(lost)
-        monitor.wait_until(lambda: not (cluster.dir / f"node-{lost}/pid").exists(), "the killed node to exit")
         shutil.rmtree(cluster.dir / f"node-{lost}/data")
 
         def has_begun(shards: dict[int, Shard]) -> bool:

@@ -170,7 +170,6 @@ def restart(cluster: es.LocalCluster, workload: Workload) -> float:
     """Kills node 1 with SIGKILL. Returns the seconds from its start until it serves the rows of a new step."""
     cluster.kill_node(1)
     ids, gradients = next(workload.ids()), next(workload.gradients())
-    monitor.wait_until(lambda: not (cluster.dir / "node-1/pid").exists(), "the killed node to exit")
     start = time.monotonic()
     cluster.start_node(1)
     timeout = runner.TIMEOUT_SECONDS

@@ -123,8 +123,13 @@ class LocalCluster(Cluster):
         return int((self.dir / f"node-{node}" / "pid").read_text())
 
     def kill_node(self, node: int) -> None:
-        """Ends a node with SIGKILL, as a crash would. It stays dead until :meth:`start_node`."""
-        os.kill(self.pid(node), signal.SIGKILL)
+        """Ends a node with SIGKILL, as a crash would, and waits for it to exit. It stays dead until :meth:`start_node`."""
+        pid, deadline = self.pid(node), time.monotonic() + READY_SECONDS
+        os.kill(pid, signal.SIGKILL)
+        while not _has_exited(pid):
+            if time.monotonic() > deadline:
+                raise Unavailable(f"node {node} (pid {pid}) did not exit within {READY_SECONDS:.0f} s of SIGKILL: check its disk")
+            time.sleep(0.002)
 
     def start_node(self, node: int) -> None:
         """Starts a dead node again; it keeps its data."""
@@ -253,6 +258,15 @@ def _free(port: int) -> bool:
         except OSError:
             return False
     return True
+
+
+def _has_exited(pid: int) -> bool:
+    """A killed process holds its ports and file locks until its last thread exits, even if it already shows as a zombie."""
+    try:
+        status = pathlib.Path(f"/proc/{pid}/status").read_text()
+    except (FileNotFoundError, ProcessLookupError):
+        return True
+    return "State:\tZ" in status and "Threads:\t1\n" in status
 
 
 def _client(endpoints: tuple, options: dict) -> Cluster:

@@ -1,11 +1,16 @@
-"""Adding nodes to a `LocalCluster`."""
+"""Adding and killing the nodes of a `LocalCluster`."""
 
+import os
+import signal
 import time
+from urllib.parse import urlsplit
 
 import numpy as np
 import pytest
+from processes import freeze
 
 import evershard as es
+from evershard.local import _free
 
 IDS = np.arange(256)
 ONES = np.ones((256, 2), np.float32)
@@ -39,3 +44,18 @@ def test_an_added_node_gets_replicas_and_is_controlled_like_the_others(binary, t
         assert cluster.endpoints == endpoints
         np.testing.assert_array_equal(cluster.table("sums").pull(IDS), -2 * ONES)
         assert cluster.add_node(zone="b") == 5
+
+
+@pytest.mark.parametrize("reaped", [True, False])
+def test_a_killed_node_has_released_its_ports(binary, reaped):
+    with es.local(3, 1) as cluster:
+        try:
+            if not reaped:
+                freeze(cluster.process.pid)
+            for node, endpoint in enumerate(cluster.endpoints, 1):
+                port = urlsplit(endpoint).port
+                assert not _free(port)
+                cluster.kill_node(node)
+                assert _free(port) and _free(port + 1)
+        finally:
+            os.kill(cluster.process.pid, signal.SIGCONT)
