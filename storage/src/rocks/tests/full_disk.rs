@@ -5,7 +5,7 @@ use std::path::Path;
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use evershard_formats::skipped;
 use tempfile::TempDir;
@@ -118,7 +118,10 @@ impl Drop for SmallDisk {
 
 #[test]
 fn a_full_disk_is_told_and_flushes_go_on_when_there_is_space() {
-    let Some(disk) = SmallDisk::mount("size=12m") else { return };
+    // After a failed compaction up to 20 MB of runs pile up, and the next one preallocates 1.1 times its input.
+    // Both must fit, or removing the ballast would leave the disk full.
+    const DISK_BYTES: u64 = 48 << 20;
+    let Some(disk) = SmallDisk::mount(&format!("size={DISK_BYTES}")) else { return };
     let shared = shared();
     let directory = disk.0.path().join("s");
     let store = ReplicaStore::create(&directory, &identity(1), &shared).unwrap();
@@ -135,9 +138,8 @@ fn a_full_disk_is_told_and_flushes_go_on_when_there_is_space() {
         let ballast = disk.0.path().join("ballast");
         // From plenty of room for a run to none, a step smaller each round: every step of a commit hits the wall.
         let left = 2_000_000_u64.saturating_sub(round * 55_000);
-        let free: u64 = 12 << 20;
         let used: u64 = walk(&directory);
-        fs::write(&ballast, vec![1; (free - used).saturating_sub(left) as usize]).unwrap_or(());
+        fs::write(&ballast, vec![0; DISK_BYTES.saturating_sub(used + left) as usize]).unwrap_or(());
         match attempt(reached + 1, 4000) {
             Ok(()) => reached += 1,
             Err(error) => {
@@ -152,6 +154,11 @@ fn a_full_disk_is_told_and_flushes_go_on_when_there_is_space() {
         reached += 1;
     }
     assert!(full > 3 && reached > 44, "{full} {reached}");
+    let deadline = Instant::now() + Duration::from_secs(60);
+    while store.metrics().level_0_files > u64::from(shared.options().level_0_files) {
+        assert!(Instant::now() < deadline, "compaction did not resume: {:?}", store.metrics());
+        thread::sleep(Duration::from_millis(20));
+    }
     drop(store);
     let (store, found) = ReplicaStore::open(&directory, &identity(1), &shared).unwrap();
     assert_eq!(found.replay_from.unwrap().index, reached);
