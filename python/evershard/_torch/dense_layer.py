@@ -10,6 +10,7 @@ import torch
 from torch import nn
 
 from evershard._torch.remote import eager
+from evershard._torch.state import local_only
 from evershard.errors import AlreadyClosed
 
 
@@ -62,6 +63,8 @@ class DenseLayer:
             self.dense._checkpoints.refuse_jobs()
         for name in self.handles:
             state.pop(prefix + name, None)
+        if local_only.get():
+            return
         try:
             self.dense._prepare()
             state.update({prefix + name: values for name, values in self.pull().items()})
@@ -72,6 +75,8 @@ class DenseLayer:
 
     def _check(self, state: dict, prefix: str, *_: Any) -> None:
         state.update({prefix + name: h for name, h in self.handles.items() if name in self.owner._parameters})
+        if local_only.get():
+            return None
         if self.dense._checkpoints is not None:
             return self._load(state, prefix)
         # A restarted worker that loads its local state must not roll back the weights that all workers share.

@@ -20,6 +20,9 @@ _LISTS = ("params", "param_names")
 def save(optimizer: Any, saved: dict[str, Any]) -> dict[str, Any]:
     """Completes what PyTorch's method returned."""
     keys = [key for group in saved["param_groups"][: optimizer._own_groups] for key in group["params"]]
+    if state.local_only.get():
+        saved["state"].update({key: {"step": handle.steps} for key, handle in zip(keys, _handles(optimizer))})
+        return saved
     names = {one: one.save(optimizer, optimizer) for one in _stateful(optimizer) if one is not None}
     for key, handle in zip(keys, _handles(optimizer)):
         record = {"stamp": optimizer._stamp, "checkpoint": names.get(handle.source.member._checkpoints)}
@@ -43,6 +46,8 @@ def load(optimizer: Any, saved: dict[str, Any]) -> None:
         group.update({key: copy.deepcopy(value) for key, value in options.items() if key not in _LISTS})
     for handle, loaded in by_handle.items():
         handle.steps = int(loaded.get("step", 0))
+    if state.local_only.get():
+        return
 
     def import_all() -> None:
         for handle, entry in plain.items():

@@ -12,6 +12,7 @@ from __future__ import annotations
 import contextlib
 import json
 import warnings
+from contextvars import ContextVar
 from typing import Any
 
 import numpy as np
@@ -25,6 +26,8 @@ from evershard.errors import AlreadyClosed
 from evershard.tensor import Tensor
 
 REMEDY = "call evershard.torch.include_tables(model, url) before saving and loading"
+#: While set, saving and loading a state skip everything that is on the cluster.
+local_only = ContextVar("local_only", default=False)
 
 
 def warn_shared() -> None:
@@ -57,12 +60,16 @@ def decode(saved: Any) -> Any:
 
 def describe(module: Any) -> Any:
     """Identifies a module's table."""
+    if local_only.get():
+        return None
     record = _identity(module.table)
     return encode(record) if module._is_listed or module._checkpoints is not None else record
 
 
 def save(module: Any, state: dict[str, Any], prefix: str) -> None:
     """Adds the rows, or a reference to them, to a state that names the table."""
+    if local_only.get():
+        return
     table, checkpoints, record = module.table, module._checkpoints, {}
     if checkpoints is not None:
         checkpoints.refuse_jobs()
@@ -86,6 +93,8 @@ def save(module: Any, state: dict[str, Any], prefix: str) -> None:
 
 def load(module: Any, weight: torch.Tensor | None, saved: Any) -> None:
     """Loads the entries ``weight`` and ``_extra_state``, either of which may be None."""
+    if local_only.get():
+        return
     record, checkpoints = decode(saved), module._checkpoints
     in_place.unloaded.discard(module.table.name)
     if saved is not None and (not isinstance(record, dict) or not {"table", "number", "dim"} <= record.keys()):
