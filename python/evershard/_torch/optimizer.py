@@ -231,11 +231,6 @@ class Optimizer(torch.optim.Optimizer):
         hook.main_hook, hook.post_hook = shadow, end
 
     def _check_leased_step(self) -> None:
-        if (self._ddp is not None or self._ranks() is not None) and dist.get_world_size() > 1:
-            raise RuntimeError(
-                "leased data gives the ranks different numbers of batches, so they cannot average gradients: "
-                "use DenseParameters instead of DDP, Optimizer(distributed=False) and aggregate='mean'"
-            )
         handles = [weight.handle for weight in self._weights]
         if any(not one.is_applied and one.grad is not None and one.grad.any() for one in handles):
             grads = [one.grad for group in self.param_groups for one in group["params"] if one.grad is not None]
