@@ -70,6 +70,27 @@ def test_members_share_the_groups_step_and_accumulation(cluster, sgd, name):
     assert backward() == (-3, -3)
 
 
+@pytest.mark.parametrize("has_optimizer", [False, True])
+def test_backward_trains_only_its_inputs(small, name, has_optimizer):
+    tables = est.convert(nn.ModuleDict({key: nn.Embedding(ROWS, DIM) for key in "ab"}), small, es.SGD(), name=name)
+    layer = nn.Linear(DIM, 1)
+    dense = est.DenseParameters(layer, small, name, optimizer=es.SGD())
+    group = est.EmbeddingGroup(dict(tables.items()), dense)
+    optimizer = est.Optimizer(group) if has_optimizer else None
+
+    def weights():
+        return {**dense.state_dict(), **{key: table.weight.detach().clone() for key, table in tables.items()}}
+
+    for chosen in ("a", "weight", "output"):
+        rows, before = group({"a": IDS, "b": IDS}), weights()
+        inputs = {"a": tables["a"].weight, "weight": layer.weight, "output": rows["b"]}
+        layer(rows["a"] + rows["b"]).sum().backward(inputs=[inputs[chosen]])
+        if optimizer:
+            optimizer.step()
+            optimizer.zero_grad()
+        assert {key for key, now in weights().items() if not torch.equal(now, before[key])} == {chosen} - {"output"}
+
+
 def test_freezing_reaches_tables_and_dense_parameters(cluster, sgd, name):
     model = nn.Sequential(est.Embedding(table=sgd), nn.Linear(4, 1))
     dense = est.DenseParameters(model, cluster, name, optimizer=es.SGD())

@@ -6,6 +6,7 @@ A gradient goes to the module's `Optimizer`, else to an open ``accumulate()`` bl
 from __future__ import annotations
 
 import threading
+import weakref
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NamedTuple
 
@@ -25,6 +26,7 @@ from evershard.timing import Span
 
 #: Set from when an enabled ``GradScaler`` scales a loss until the next gradients are delivered.
 loss_scaling = threading.Event()
+_will_run: Callable[[Any], bool] = getattr(torch._C, "_will_engine_execute_node", lambda _: True)
 
 
 class Request(NamedTuple):
@@ -106,13 +108,17 @@ class _Track(torch.autograd.Function):
     def forward(ctx: Any, routes: list, rows: list, *handles: Handle) -> tuple:
         ctx.routes = routes
         ctx.set_materialize_grads(False)
-        return tuple(values.detach() for values in rows)
+        outputs = tuple(values.detach() for values in rows)
+        ctx.tensors = {at: weakref.ref(outputs[at]) for at, route in enumerate(routes) if route[0].ids is None}
+        return outputs
 
     @staticmethod
     def backward(ctx: Any, *grads: torch.Tensor | None) -> tuple:
         found = [(*route, grad) for route, grad in zip(ctx.routes, grads) if grad is not None]
         if all(request.handle.captured is None for request, _, _ in ctx.routes):
-            after_backward(_deliver, [(*route, grad.detach()) for *route, grad in found])
+            nodes = ctx.next_functions
+            wanted = [at for at, grad in enumerate(grads) if grad is not None and _is_wanted(ctx, at, nodes[at][0])]
+            after_backward(_deliver, [(*ctx.routes[at], grads[at].detach()) for at in wanted])  # type: ignore
         for request, _, _, grad in found:
             if request.handle.captured is not None:
                 if request.pooling:
@@ -122,6 +128,14 @@ class _Track(torch.autograd.Function):
                 request.handle.captured.append((request.ids, grad))
         # DDP waits for a gradient of every parameter.
         return (None, None, *(request.handle.like for request, _, _ in ctx.routes))
+
+
+def _is_wanted(ctx: Any, at: int, node: Any) -> bool:
+    """False if ``backward(inputs=...)`` names neither this handle nor the dense tensor that was pulled for it."""
+    if _will_run(node):
+        return True
+    pulled = ctx.tensors[at]() if at in ctx.tensors else None
+    return pulled is not None and pulled.retains_grad
 
 
 def _differentiable_sums(request: Request, pooling: Pooling, grad: torch.Tensor) -> torch.Tensor:
