@@ -3,6 +3,7 @@
 import contextlib
 import datetime
 import sys
+import warnings
 
 import pytest
 import torch
@@ -108,6 +109,34 @@ def test_a_scheduler_in_a_job_through_a_restart(small, name):
     assert_same(ours, plain)
     with pytest.raises(es.Conflict):
         est.convert(Net(), small, es.Adagrad(lr=0.7), name=name)
+
+
+@pytest.mark.parametrize("case", ["new", "same worker", "new job", "stateless", "loaded", "joined again", "new model"])
+def test_a_second_optimizer_warns_of_kept_state_unless_it_resumes(small, name, case):
+    def train(optimizer):
+        model(batch(0)).backward()
+        optimizer.step()
+        optimizer.zero_grad()
+        if worker:
+            worker.tick()
+
+    with es.connect(small.endpoints) as cluster, warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always", UserWarning)
+        model, _ = pair(cluster, name, optimizer=es.SGD() if case == "stateless" else ADAGRAD)
+        worker = cluster.job(name, 1).worker(0) if case in ("same worker", "new job", "joined again") else None
+        first = est.Optimizer(model, worker)
+        train(first)
+        if case in ("new job", "joined again"):
+            worker = cluster.job(name + "-tune" * (case == "new job"), 1).worker(0)
+        elif case == "new model":
+            model = est.convert(Net(), cluster, ADAGRAD, name=name, if_exists="resume")
+        second = est.Optimizer(model, worker)
+        if case == "loaded":
+            second.load_state_dict(first.state_dict())
+        train(second)
+        train(second)
+    said = [one for one in caught if "optimizer state" in str(one.message)]
+    assert len(said) == (case in ("new", "same worker", "new job"))
 
 
 def test_the_state_restores_rates_and_the_local_optimizer(small, name):
@@ -220,9 +249,6 @@ def compare_under_ddp(cluster, name, aggregate):
         if worker:
             worker.tick()
     assert_same(ours.module, plain.module)
-    if worker:
-        with pytest.raises(RuntimeError, match="DenseParameters instead of DDP"):
-            next(iter(est.PartitionDataset(worker, [range(3)], 2)))
     print("matches", flush=True)
 
 

@@ -16,7 +16,11 @@ import torch.distributed as dist
 
 from evershard.errors import EvershardError
 
-_BACKWARD, _ONCE = 1, 2
+BACKWARD, _ONCE = 1, 2
+OUT_OF_STEP = (
+    "the ranks ran different numbers of backward passes, writes or loads on the tables: use a table in "
+    "every pass, with empty ids if necessary, or pass distributed=False to the Optimizer"
+)
 
 
 def world_size() -> int:
@@ -53,29 +57,36 @@ class Ranks:
 
     def average(self, has_joined: bool = False, counts_joined: bool = True) -> None:
         """Replaces each handle's gradient with the mean over the ranks. A rank that has joined adds nothing."""
+        gradients = [None if has_joined else weight.handle.pending() for weight in self._weights]
+        self.sum(gradients, has_joined, lambda joined: len(joined) - (0 if counts_joined else joined.sum()))
+
+    def sum(self, gradients: Sequence[Any], has_joined: bool, divisor_of: Callable[[np.ndarray], int]) -> None:
+        """Gives each handle the sum of the ranks' ids and rows. The divisor may depend on which ranks have joined."""
         parts = []
-        for weight in self._weights:
-            ids, rows = (None if has_joined else weight.handle.pending()) or (None, None)
+        for weight, gradient in zip(self._weights, gradients):
+            ids, rows = gradient or (None, None)
             parts += [b"" if array is None else array.tobytes() for array in (ids, rows)]
             weight.handle.grad = None
-        joined, sizes = self._meet(_BACKWARD, has_joined, [len(part) for part in parts])
+        joined, sizes = self.meet(BACKWARD, has_joined, [len(part) for part in parts])
+        sizes = sizes.astype(np.int64)
         self.active = np.flatnonzero(joined == 0).tolist() if joined.any() else None
         payload = bytearray().join(parts).ljust(max(int(sizes.sum(1).max()), 1), b"\0")
         gathered = self._gather(np.frombuffer(payload, np.uint8))
-        divisor = np.float32(len(sizes) - (0 if counts_joined else joined.sum()))
+        divisor = np.float32(divisor_of(joined))
         for lengths, data in zip(sizes, () if has_joined else gathered):
             pieces = np.split(data, np.cumsum(lengths))
             for weight, ids, rows in zip(self._weights, pieces[0::2], pieces[1::2]):
                 share = rows.copy().view(np.float32) / divisor
                 if len(ids):
-                    weight.handle.accumulate(ids.copy().view(np.uint64), share.reshape(-1, weight.table.dim))
+                    share = share.reshape(-1, weight.table.dim)
+                    weight.handle.accumulate(ids.copy().view(np.uint64), share, keeps_zeros=True)
                 elif len(rows):
                     weight.handle.accumulate(None, share.reshape(weight.table.shape))
 
     def once(self, action: Callable[[], None]) -> None:
         """Runs `action` on the first rank, after all ranks have finished reading and before any continues."""
         if self.active is None:
-            self._meet(_ONCE, False, [0] * (2 * len(self._weights)))
+            self.meet(_ONCE, False, [0] * (2 * len(self._weights)))
         else:
             self._exchange(0, to_first=True)
         stamp = 0
@@ -99,13 +110,11 @@ class Ranks:
             (dist.recv if self.is_first == to_first else dist.send)(message, peer, self.group)
         return int(message)
 
-    def _meet(self, phase: int, has_joined: bool, numbers: list[int]) -> tuple[np.ndarray, np.ndarray]:
+    def meet(self, phase: int, has_joined: bool, numbers: Any) -> tuple[np.ndarray, np.ndarray]:
+        """Whether each rank has joined, and its numbers. Raises unless all ranks are in this phase."""
         gathered = np.stack(self._gather(np.array([phase, has_joined, *numbers], np.int64)))
         if (gathered[:, 0] != phase).any():
-            raise RuntimeError(
-                "the ranks ran different numbers of backward passes, writes or loads on the tables: use a table in "
-                "every pass, with empty ids if necessary, or pass distributed=False to the Optimizer"
-            )
+            raise RuntimeError(OUT_OF_STEP)
         return gathered[:, 1], gathered[:, 2:]
 
     def _gather(self, values: np.ndarray) -> list[np.ndarray]:

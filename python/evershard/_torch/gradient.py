@@ -15,16 +15,16 @@ from evershard._torch.remote import Remote, Source, View, find, names, replace
 
 #: The nominal row count of the gradient of a table that takes any id.
 _ANY_ID = 1 << 40
-_ELEMENTWISE = names(
+ELEMENTWISE = names(
     "abs add clamp clamp_max clamp_min clip clone div double float isfinite isinf isnan logical_not mul nan_to_num "
     "neg pow sign sqrt square sub true_divide __mul__ __rmul__ __truediv__ __pow__ __invert__"
 )
-_IN_PLACE = names(
+IN_PLACE = names(
     "clamp_ clamp_max_ clamp_min_ clip_ div_ mul_ nan_to_num_ neg_ sign_ true_divide_ zero_ __imul__ __idiv__ "
     "__itruediv__ _foreach_clamp_max_ _foreach_clamp_min_ _foreach_div_ _foreach_mul_ _foreach_zero_ "
     "_amp_foreach_non_finite_check_and_unscale_"
 )
-_NORMS = names("norm linalg_vector_norm _foreach_norm")
+NORMS = names("norm linalg_vector_norm _foreach_norm")
 _EXTREMES = names("all any max min")
 
 
@@ -78,12 +78,21 @@ class SparseRows(Source):
             return ids, self.read(ids, False).float().cpu().numpy()
         return self.ids, values[:-1]
 
-    def add(self, ids: np.ndarray, rows: np.ndarray) -> None:
-        """Accumulates a gradient."""
+    def as_tensor(self) -> Gradient:
+        """What ``.grad`` returns."""
+        return Gradient(self)
+
+    def replaced_by(self, tensor: torch.Tensor) -> SparseRows:
+        """The gradient after an assignment to ``.grad``. The present ids stay in the step."""
+        return SparseRows.from_tensor(self, tensor, self.ids)
+
+    def add(self, ids: np.ndarray, rows: np.ndarray, keeps_zeros: bool = False) -> SparseRows:
+        """Accumulates a gradient, and returns the object that holds the sum."""
         # zero_grad(set_to_none=False) leaves rows of zeros, which must not join the next step.
-        if self.values.any():
+        if keeps_zeros or self.values.any():
             ids, rows = _added(*self.stored(), ids, rows)
         self.ids, self.values = ids, SparseRows.of(self, ids, rows).values
+        return self
 
     def read(self, ids: np.ndarray, is_tracked: bool) -> torch.Tensor:
         return self.values[self._places(ids)]
@@ -117,12 +126,11 @@ class Gradient(View):
         if not gradients or not all(isinstance(one, Gradient) for one in gradients):
             return super().operate(func, name, args, kwargs)
         source = gradients[0].source
-        others = find((args[1:], kwargs), torch.Tensor)
-        if kwargs.get("out") is None and all(_is_scalar(other) for other in others):
-            if name in _IN_PLACE:
+        if has_scalar_operands(args, kwargs):
+            if name in IN_PLACE:
                 func(*replace(args, lambda one: one.source.values), **kwargs)
                 return None if "foreach" in name else args[0]
-            if name in _ELEMENTWISE and not source.fits:
+            if name in ELEMENTWISE and not source.fits:
                 return Gradient(SparseRows(source, source.ids, func(source.values, *args[1:], **kwargs)))
             if name in _EXTREMES and len(args) == 1 and not kwargs:
                 return func(source.values[: source.shape[0]])
@@ -131,15 +139,20 @@ class Gradient(View):
         return super().operate(func, name, args, kwargs)
 
 
+def has_scalar_operands(args: tuple, kwargs: dict) -> bool:
+    """Whether all operands after the first are scalars."""
+    return kwargs.get("out") is None and all(map(_is_scalar, find((args[1:], kwargs), torch.Tensor)))
+
+
 def _is_scalar(tensor: torch.Tensor) -> bool:
     return not isinstance(tensor, Remote) and tensor.numel() == 1 and tensor.dim() < 2 and not tensor.requires_grad
 
 
 def _ignores_zeros(name: str, args: tuple, kwargs: dict) -> bool:
     """Whether it reduces the whole tensor to a number that rows of zeros do not change."""
-    if kwargs.get("dim") is not None:
+    if kwargs.get("dim", kwargs.get("axis")) is not None:
         return False
-    if name in _NORMS and len(args) <= 2:
+    if name in NORMS and len(args) <= 2:
         order = (*args[1:], kwargs.get("p", kwargs.get("ord", 2)))[0]
         return order in (None, "fro") or (not isinstance(order, str) and order >= 0)
     return name in ("sum", "count_nonzero") and len(args) == 1

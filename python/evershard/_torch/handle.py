@@ -40,6 +40,8 @@ class Handle(Remote, nn.Parameter):  # type: ignore[misc]
     has_carried_state = False
     #: The optimizer steps in which it had a gradient.
     steps = 0
+    #: See kept_state.py.
+    trainer: Any = None
     max_bytes = MAX_PULL_BYTES
     #: During ``torch.autograd.grad``: the ids and gradients that would otherwise be delivered.
     captured: list | None = None
@@ -84,7 +86,7 @@ class Handle(Remote, nn.Parameter):  # type: ignore[misc]
         if not isinstance(self._gradient, SparseRows):
             return self._gradient
         if self._grad_view is None:
-            self._grad_view = Gradient(self._gradient)
+            self._grad_view = self._gradient.as_tensor()
         return self._grad_view
 
     @grad.setter
@@ -94,9 +96,12 @@ class Handle(Remote, nn.Parameter):  # type: ignore[misc]
         # Assigned zeros are not pushed: PyTorch's checkpointing steps with them to create optimizer state.
         self.is_applied = False
         self._is_blank = value is not None and not value.is_sparse and self._gradient is None and not value.any()
-        if value is not None and self.source.is_table:
-            value = SparseRows.from_tensor(self.source, value, self.ids)
-        self._gradient, self._grad_view = value, None
+        gradient: Any = value
+        if value is not None and isinstance(self._gradient, SparseRows):
+            gradient = self._gradient.replaced_by(value)
+        elif value is not None and self.source.is_table:
+            gradient = SparseRows.from_tensor(self.source, value, None)
+        self._gradient, self._grad_view = gradient, None
 
     @grad.deleter
     def grad(self) -> None:
@@ -105,10 +110,15 @@ class Handle(Remote, nn.Parameter):  # type: ignore[misc]
     @property
     def ids(self) -> np.ndarray | None:
         """The distinct ids that have a gradient; None for a dense tensor."""
-        return self._gradient.ids if isinstance(self._gradient, SparseRows) else None
+        return self._gradient.stored()[0] if isinstance(self._gradient, SparseRows) else None
 
-    def accumulate(self, ids: np.ndarray | None, rows: np.ndarray) -> None:
-        """Adds a gradient to `grad`."""
+    def set_gradient(self, rows: SparseRows | None) -> None:
+        """Replaces `grad` with the result of a backward pass."""
+        self.is_applied = self._is_blank = False
+        self._gradient, self._grad_view = rows, None
+
+    def accumulate(self, ids: np.ndarray | None, rows: np.ndarray, keeps_zeros: bool = False) -> None:
+        """Adds a gradient to `grad`. Unless `keeps_zeros`, a `grad` of zeros loses its ids."""
         self.is_applied = self._is_blank = False
         if ids is None:
             values = torch.tensor(rows, device=self.like.device)
@@ -116,7 +126,9 @@ class Handle(Remote, nn.Parameter):  # type: ignore[misc]
         elif self._gradient is None:
             self._gradient = SparseRows.of(self.source, ids, rows)
         else:
-            self._gradient.add(ids, rows)
+            total = self._gradient.add(ids, rows, keeps_zeros)
+            if total is not self._gradient:
+                self.set_gradient(total)
 
     def pending(self) -> tuple[np.ndarray | None, np.ndarray] | None:
         """The ids and the gradient that the next step pushes, if any."""

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import dataclasses
 import secrets
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any
+from typing import Any, Literal
 
 import numpy as np
 import torch
@@ -13,17 +14,21 @@ import torch.distributed as dist
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
-from evershard._torch import local_optimizers, optimizer_state, rules
+from evershard._torch import kept_state, local_optimizers, optimizer_state, rules
 from evershard._torch.accumulate import send
 from evershard._torch.distributed import Ranks, world_size
 from evershard._torch.exchange import Request, eager
 from evershard._torch.handle import Handle
 from evershard._torch.members import members_of
+from evershard._torch.sharded import ShardedRanks, summary
+from evershard._torch.step_guard import StepGuard
 from evershard.catalog import CorrectedRate
 from evershard.definitions import FTRL
 
 #: A table's rate must be positive. This one stands for 0: it updates only the optimizer state.
 _RATE_MIN = float(np.finfo(np.float32).tiny)
+#: With more ranks, averaging without sharding warns.
+_UNSHARDED_RANKS_MAX = 8
 
 
 @dataclasses.dataclass
@@ -68,7 +73,8 @@ class Optimizer(torch.optim.Optimizer):
         worker: makes each ``step()`` part of this worker's step. Call ``worker.tick()`` after it.
         local: the optimizer of the model's local parameters. This optimizer then steps, clears, schedules
             and saves both, and a ``GradScaler`` overflow in either skips both.
-        distributed: whether to average gradients over the ranks if ``torch.distributed`` is initialized.
+        distributed: whether to average gradients over the ranks if ``torch.distributed`` is initialized. With
+            ``"sharded"``, each rank sums and pushes only a share of the ids, and ``.grad`` holds only that share.
     """
 
     def __init__(
@@ -77,10 +83,12 @@ class Optimizer(torch.optim.Optimizer):
         worker: Any = None,
         *,
         local: torch.optim.Optimizer | None = None,
-        distributed: bool = True,
+        distributed: bool | Literal["sharded"] = True,
     ):
         if not isinstance(model, nn.Module):
             raise TypeError(f"Optimizer takes the model itself, not a {type(model).__name__}")
+        if isinstance(distributed, str) and distributed != "sharded":
+            raise ValueError(f"distributed must be True, False or 'sharded', not {distributed!r}")
         self._members = members_of(model)
         self._by_name = _weights_of(self._members)
         self._weights = list(self._by_name.values())
@@ -90,7 +98,8 @@ class Optimizer(torch.optim.Optimizer):
         self._last_step: tuple | None = None
         self._collectives: Ranks | None = None
         #: Changes with each push, so that a loaded state shows whether the tables have moved on.
-        self._stamp = secrets.randbits(62)
+        earlier = self._members[0]._optimizer
+        self._stamp: int = secrets.randbits(62) if earlier is None else earlier._stamp
         by_rate: dict[float | None, list[_Weight]] = {}
         for weight in self._weights:
             by_rate.setdefault(weight.table_lr if weight.module_lr is None else weight.module_lr, []).append(weight)
@@ -145,6 +154,8 @@ class Optimizer(torch.optim.Optimizer):
                 owner.worker = worker
         if worker is not None:
             worker._open_step.holders.add(self)
+            if self._distributed == "sharded" and worker.job._sums_steps:
+                StepGuard.of(worker)
         # The new worker repeats the unfinished step.
         for weight in self._weights:
             weight.handle.grad = None
@@ -176,6 +187,8 @@ class Optimizer(torch.optim.Optimizer):
         for hook in getattr(self, "_optimizer_load_state_dict_pre_hooks", {}).values():
             state_dict = hook(self, dict(state_dict)) or state_dict
         optimizer_state.load(self, state_dict)
+        for weight in self._weights:
+            weight.handle.trainer = None
         for hook in getattr(self, "_optimizer_load_state_dict_post_hooks", {}).values():
             hook(self)
 
@@ -205,7 +218,13 @@ class Optimizer(torch.optim.Optimizer):
             return None
         group = dist.group.WORLD if self._ddp is None else self._ddp.process_group
         if self._collectives is None or self._collectives.group is not group:
-            self._collectives = Ranks(group, self._weights, self._weights[0].handle.like.device)
+            kind = ShardedRanks if self._distributed == "sharded" else Ranks
+            self._collectives = kind(group, self._weights, self._weights[0].handle.like.device)
+            if kind is Ranks and dist.get_world_size(group) > _UNSHARDED_RANKS_MAX:
+                self._cluster._catalog.warn_once(
+                    f"each of the {dist.get_world_size(group)} ranks sums the table gradients of all ranks, so a step "
+                    "gets slower with every rank: pass distributed='sharded' to evershard.torch.Optimizer"
+                )
         return self._collectives
 
     def _extend_join(self, ddp: DistributedDataParallel, hook: Any) -> None:
@@ -251,6 +270,8 @@ class Optimizer(torch.optim.Optimizer):
             )
             if self._is_averaged:
                 ranks.average(counts_joined=getattr(ddp, "_divide_by_initial_world_size", True))
+                if isinstance(ranks, ShardedRanks) and (worker := self.worker) and worker.job._sums_steps:
+                    StepGuard.of(worker).expect(ranks)
 
     @eager
     def _push(self) -> None:
@@ -270,22 +291,55 @@ class Optimizer(torch.optim.Optimizer):
             self._send(worker, 1)
             self._stamp += 1
         else:
-            # One rank pushes the mean, which the job must not divide again.
+            # Each row of the mean is pushed by one rank, and the job must not divide it again.
             factor = worker.job.workers if worker is not None and worker.job._aggregate == "mean" else 1
-            ranks.once(lambda: self._send(worker, factor))
+            if isinstance(ranks, ShardedRanks) and ranks.active is None:
+                self._send_share(ranks, worker, factor)
+            else:
+                ranks.once(lambda: self._send(worker, factor))
             self._stamp = ranks.stamp
             # The ranks train as one, so each may load what another has saved.
             for member in self._members:
                 if len(member._origins) == 1:
                     member._origins += (ranks.stamp,)
         self._last_step = step
+        trained = [one for one in self._weights if one.handle._gradient is not None and not one.handle._is_blank]
         for weight in self._weights:
             weight.handle.is_applied = True
-            weight.handle.steps += weight.handle._gradient is not None and not weight.handle._is_blank
+        for weight in trained:
+            follows_clock = worker is not None and rules.counts_steps(weight.table)
+            weight.handle.steps = (worker.clock if follows_clock else weight.handle.steps) + 1
+        kept_state.record_step(self, trained, worker)
         for member in self._members:
             member._after_push(worker)
 
     def _send(self, worker: Any, factor: int) -> None:
+        items, changed = self._plan(worker, factor, Handle.pending)
+        self._publish(worker, changed)
+        send(self._cluster, worker, items)
+
+    def _send_share(self, ranks: ShardedRanks, worker: Any, factor: int) -> None:
+        items: list[tuple] = []
+
+        def prepare() -> None:
+            items[:], changed = self._plan(worker, factor, ranks.pending)
+            if ranks.is_first:
+                self._publish(worker, changed)
+            self._cluster._catalog.scheduled.update(weight.table.name for weight, _ in changed)
+
+        rates = [float(group.get("lr", 0)) for group in self.param_groups[: self._own_groups]]
+        is_synchronous = worker is not None and worker.job._sums_steps
+        state = summary(ranks.shares(), (rates, worker and worker.job.name, is_synchronous and worker.clock))
+        if is_synchronous:
+            # Nothing applies before the tick, so the ranks meet only there.
+            prepare()
+            StepGuard.of(worker).push(ranks, items, state)
+        else:
+            ranks.push(state, prepare, lambda: send(self._cluster, worker, items))
+        ranks.stamp = ranks.token
+
+    def _plan(self, worker: Any, factor: int, pending_of: Callable[[Handle], Any]) -> tuple[list[Any], list[Any]]:
+        """The items to push, and the weights whose definitions must change first."""
         catalog = self._cluster._catalog
         groups = {id(handle): group for group in self.param_groups for handle in group["params"]}
         items, changed = [], []
@@ -307,15 +361,13 @@ class Optimizer(torch.optim.Optimizer):
             wanted = (worker, weight.table.number, changes)
             if (changes or name in catalog.scheduled) and weight.published != wanted:
                 changed.append((weight, wanted))
-            pending = weight.handle.pending()
+            pending = pending_of(weight.handle)
             if pending is not None:
                 if rules.counts_steps(weight.table):
                     rate = self._rate_at_step(weight, group, worker)
                 rows = pending[1] if factor == 1 else pending[1] * np.float32(factor)
                 items.append((weight.table, pending[0], rows, rate if worker is None else None))
-        if changed:
-            self._publish(worker, changed)
-        send(self._cluster, worker, items)
+        return items, changed
 
     def _rate_at_step(self, weight: _Weight, group: dict[str, Any], worker: Any) -> float | None:
         """For SparseAdam. The servers correct the rate by the push's clock, which outside a job is that of step 1."""
@@ -328,11 +380,12 @@ class Optimizer(torch.optim.Optimizer):
                 f"SparseAdam corrects {weight.table.name!r} by the job's clock, which differs from the number of "
                 "steps in which it had a gradient: train without a worker for PyTorch's result"
             )
-        weight.handle.steps = worker.clock
         return None
 
     def _publish(self, worker: Any, changed: list[tuple[_Weight, tuple]]) -> None:
         """Writes the options that the groups have changed into the tables' definitions."""
+        if not changed:
+            return
         if any(rules.rule_of(weight.table) is None for weight, _ in changed):
             raise ValueError(_UNKNOWN_RATE)
         if worker is not None:

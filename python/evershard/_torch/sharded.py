@@ -1,0 +1,241 @@
+"""``distributed="sharded"``: each id has an owner rank, which sums its gradients and pushes them.
+
+A backward pass takes three collectives, whatever the number of tables: the sizes, the gradients, and the norms. The
+tensors of `DenseParameters` travel with them, and end up whole on every rank. Once a rank has run out of data inside
+DDP's ``join()``, the others average as without sharding.
+"""
+
+from __future__ import annotations
+
+import math
+import secrets
+import zlib
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import numpy as np
+import torch
+import torch.distributed as dist
+
+from evershard._torch import records
+from evershard._torch.distributed import OUT_OF_STEP, Ranks
+from evershard._torch.handle import Handle
+from evershard._torch.poll import Poll
+from evershard._torch.records import ABSOLUTE, COUNT, HEAD, MAX, MIN, POWERS, SQUARES
+from evershard._torch.share import Share
+from evershard.errors import EvershardError
+
+_SHARDED_BACKWARD, STEP, TICK = 3, 4, 5
+#: A meeting's numbers start with the phase, whether the rank has joined, and a random number.
+_FIELDS = 3
+#: Ranks on different processors may compute clipping factors that differ by this fraction.
+_SCALE_TOLERANCE = 1e-5
+DIFFERENT = (
+    "the ranks changed the tables' gradients in different ways, or differ in their learning rates, steps or jobs, but "
+    "each pushes only its share: run the same clipping, scaling, zero_grad(), step() and schedule on every rank, or "
+    "use distributed=True instead of 'sharded'"
+)
+
+
+class ShardedRanks(Ranks):
+    """The collectives of one sharded `Optimizer`."""
+
+    def __init__(self, group: Any, weights: Sequence[Any], device: torch.device):
+        super().__init__(group, weights, device)
+        self.rank, self.size = dist.get_rank(group), dist.get_world_size(group)
+        self.poll = Poll(self.rank, self.size)
+        #: The order of a norm that later backward passes reduce besides 1, 2 and infinity; 0 for none.
+        self.wanted_order = 0.0
+        #: A random number that the ranks agreed on in their last meeting.
+        self.token = 1
+        self._dense = [weight.handle for weight in weights if not weight.handle.source.is_table]
+        self._tables = [weight.handle for weight in weights if weight.handle.source.is_table]
+        self._by_dim: dict[int, list[Handle]] = {}
+        for handle in self._tables:
+            self._by_dim.setdefault(handle.source.width, []).append(handle)
+
+    def average(self, has_joined: bool = False, counts_joined: bool = True) -> None:
+        """Replaces each table's gradient with this rank's share of the mean."""
+        held = [share if share is not None and not share.is_zero else None for share in self.shares()]
+        with np.errstate(all="ignore"):
+            outgoing = [records.split(_new_records(tables, dim), self.size) for dim, tables in self._by_dim.items()]
+            counts = np.array([[len(part) for part in parts] for parts in outgoing]).reshape(-1, self.size).T
+            common = [self.wanted_order, *summary(held)]
+            joined, numbers = self.meet(_SHARDED_BACKWARD, has_joined, np.c_[np.tile(common, (self.size, 1)), counts])
+            self.poll.restart(self.token)
+            summaries = numbers[:, 1 : len(common)]
+            if joined.any():
+                if summaries[joined == 0, 0].any():
+                    require_equal(summaries)
+                    self._make_whole(has_joined)
+                elif not has_joined:
+                    self._drop_shares()
+                super().average(has_joined, counts_joined)
+                return
+            require_equal(summaries)
+            self.active = None
+            self._reduce(outgoing, numbers[:, len(common) :].astype(np.int64), float(numbers[:, 0].max()))
+
+    def shares(self) -> list[Share | None]:
+        """That of each table, if its gradient is one."""
+        return [handle._gradient if isinstance(handle._gradient, Share) else None for handle in self._tables]
+
+    def pending(self, handle: Handle) -> tuple[np.ndarray | None, np.ndarray] | None:
+        """What this rank pushes. A gradient that is whole on every rank goes through the first."""
+        share = handle._gradient
+        if not isinstance(share, Share):
+            return handle.pending() if self.is_first else None
+        if handle.is_applied and share.is_zero:
+            return None
+        ids, rows = share.owned()
+        return (ids, rows) if len(ids) else None
+
+    def push(self, state: list[float], publish: Callable[[], None], send: Callable[[], None]) -> None:
+        """For pushes that apply on arrival. They start when all ranks have finished reading and are in one `state`."""
+        for action, numbers in ((publish, state), (send, [0.0])):
+            has_failed = True
+            try:
+                action()
+                has_failed = False
+            finally:
+                answers = self.meet(STEP, False, [has_failed, *numbers])[1]
+            if answers[:, 0].any():
+                raise EvershardError(f"rank {answers[:, 0].argmax()} could not update the tables: see its error")
+            require_equal(answers[:, 1:])
+
+    def meet(self, phase: int, has_joined: bool, numbers: Any) -> tuple[np.ndarray, np.ndarray]:
+        """`numbers` may have a row for each rank. All meetings have one size, so a wrong phase is noticed."""
+        end = _FIELDS + np.shape(numbers)[-1]
+        message = np.zeros((self.size, _FIELDS + 3 + 2 * len(self._weights)))
+        message[:, :_FIELDS], message[:, _FIELDS:end] = (phase, has_joined, 1 + secrets.randbits(52)), numbers
+        answers = self._swap(message)
+        if (answers[:, 0] != phase).any():
+            raise RuntimeError(OUT_OF_STEP)
+        self.token = int(answers[0, 2])
+        return answers[:, 1].astype(int), answers[:, _FIELDS:end]
+
+    def _reduce(self, outgoing: list[list[np.ndarray]], counts: np.ndarray, order: float) -> None:
+        """Exchanges the gradients, sums this rank's, and shares their statistics and the dense tensors."""
+        dense, is_present = self._dense_slices()
+        pieces = [piece.reshape(-1) for pieces in zip(*outgoing, dense) for piece in pieces]
+        widths = [HEAD + dim for dim in self._by_dim]
+        sizes = np.c_[counts * widths, np.full(self.size, dense.shape[1])].astype(np.int64)
+        sent = np.reshape([len(piece) for piece in pieces], sizes.shape).sum(1)
+        data = self._swap(np.concatenate(pieces), sent.tolist(), sizes.sum(1).tolist())
+        ends = np.cumsum(sizes).tolist()
+        received = [data[start:end] for start, end in zip([0, *ends], ends)]
+        sums = []
+        for at, (dim, tables) in enumerate(self._by_dim.items()):
+            parts = [part.reshape(-1, HEAD + dim) for part in received[at :: len(widths) + 1]]
+            sums.append(records.Sums(parts, _held_records(tables, dim), len(tables)))
+        mean = np.zeros(dense.shape[1], np.float32)
+        for part in received[len(widths) :: len(widths) + 1] if self._dense else ():
+            mean += part / np.float32(self.size)
+        statistics = np.concatenate([*(one.statistics(order).reshape(-1) for one in sums), is_present])
+        message = np.concatenate([statistics.view(np.float32), mean])
+        answers = self._swap(np.tile(message, (self.size, 1)))
+        statistics = answers[:, : 2 * len(statistics)].copy().view(np.float64)
+        tables_end = statistics.shape[1] - len(self._dense)
+        self._set_shares(sums, statistics[:, :tables_end].reshape(self.size, -1, POWERS + 1), order)
+        self._set_dense(answers[:, len(message) - len(mean) :].reshape(-1), statistics[:, tables_end:].any(0))
+
+    def _set_shares(self, sums: list[records.Sums], statistics: np.ndarray, order: float) -> None:
+        totals = statistics.sum(0)
+        totals[:, MIN], totals[:, MAX] = statistics[:, :, MIN].min(0), statistics[:, :, MAX].max(0)
+        totals[:, SQUARES] **= 0.5
+        totals[:, POWERS] **= 1 / (order or 1)
+        numbered = enumerate(totals.tolist())
+        for one, tables in zip(sums, self._by_dim.values()):
+            starts = one.starts.tolist()
+            for handle, ids, start, end, (number, total) in zip(tables, one.ids, starts, starts[1:], numbered):
+                share, source, low, high = None, handle.source, total[MIN], total[MAX]
+                if total[COUNT]:
+                    if total[COUNT] != source.shape[0]:
+                        # A NaN stays, as the first argument.
+                        low, high = min(low, 0.0), max(high, 0.0)
+                    known = {order: total[POWERS]} if order else {}
+                    known.update({1.0: total[ABSOLUTE], 2.0: total[SQUARES], math.inf: max(abs(low), abs(high))})
+                    values = torch.from_numpy(one.rows[start:end]).to(handle.like.device)
+                    origin = (self.token + number) & 0xFFFFFFFF
+                    share = Share(source, ids, values, self, origin, {**known, "min": low, "max": high})
+                handle.set_gradient(share)
+
+    def _dense_slices(self) -> tuple[np.ndarray, np.ndarray]:
+        """The gradients of all dense tensors as one slice for each rank, and which tensors have one."""
+        total = sum(handle.source.width for handle in self._dense)
+        slices, is_present = np.zeros((self.size, -(-total // self.size)), np.float32), np.zeros(len(self._dense))
+        start = 0
+        for at, handle in enumerate(self._dense):
+            pending = handle.pending()
+            if pending is not None:
+                slices.reshape(-1)[start : start + pending[1].size], is_present[at] = pending[1].reshape(-1), 1
+            start += handle.source.width
+        return slices, is_present
+
+    def _set_dense(self, values: np.ndarray, is_present: np.ndarray) -> None:
+        for handle, has_gradient in zip(self._dense, is_present):
+            source = handle.source
+            handle.set_gradient(None)
+            if has_gradient:
+                handle.accumulate(None, values[: source.width].reshape(source.shape))
+            values = values[source.width :]
+
+    def _make_whole(self, has_joined: bool) -> None:
+        """Gives the ranks that have data the gradients that they would have without sharding."""
+        handles = [weight.handle for weight in self._weights]
+        later = [_new_parts(handle) for handle in handles]
+        self.sum([_held(handle) for handle in handles], has_joined, lambda _: 1)
+        for handle, parts in zip(handles, () if has_joined else later):
+            for ids, rows in parts:
+                handle.accumulate(ids, rows)
+
+    def _drop_shares(self) -> None:
+        for handle, share in zip(self._tables, self.shares()):
+            if share is not None:
+                handle.set_gradient(None)
+
+    def _swap(self, values: np.ndarray, sent: list[int] | None = None, wanted: list[int] | None = None) -> np.ndarray:
+        """Sends a part of `values` to each rank, and returns the parts received. By default all have one size."""
+        own = torch.from_numpy(values).to(self._device)
+        result = own.new_empty(own.shape if wanted is None else sum(wanted))
+        dist.all_to_all_single(result, own, wanted, sent, self.group)
+        return result.cpu().numpy()
+
+
+def summary(shares: Sequence[Share | None], context: Any = None) -> list[float]:
+    """Numbers that are equal on ranks whose shares belong to one gradient. The first is 0 if there is nothing."""
+    histories = [share and share.history for share in shares]
+    is_empty = context is None and not any(shares)
+    checksum = 0 if is_empty else 1 + zlib.crc32(repr((histories, context)).encode())
+    return [checksum, *(1.0 if share is None else share.scale for share in shares)]
+
+
+def require_equal(summaries: np.ndarray) -> None:
+    """Raises unless the ranks' results of `summary` agree."""
+    if (summaries != summaries[0]).any() and not (
+        (summaries[:, 0] == summaries[0, 0]).all()
+        and np.allclose(summaries, summaries[0], _SCALE_TOLERANCE, 0, equal_nan=True)
+    ):
+        raise RuntimeError(DIFFERENT)
+
+
+def _new_parts(handle: Handle) -> list[Any]:
+    """The ids and rows that this rank has added since the ranks last summed."""
+    if isinstance(handle._gradient, Share):
+        return handle._gradient.later
+    pending = handle.pending()
+    return [] if pending is None else [pending]
+
+
+def _held(handle: Handle) -> Any:
+    """The ids and rows of this rank's share of the earlier mean, if there is one."""
+    share = handle._gradient
+    return share.owned() if isinstance(share, Share) and not share.is_zero else None
+
+
+def _new_records(tables: list[Handle], dim: int) -> np.ndarray:
+    return records.pack([(at, *part) for at, handle in enumerate(tables) for part in _new_parts(handle)], dim)
+
+
+def _held_records(tables: list[Handle], dim: int) -> np.ndarray:
+    return records.pack([(at, *held) for at, held in enumerate(map(_held, tables)) if held is not None], dim)
