@@ -2,18 +2,31 @@
 
 from __future__ import annotations
 
+import dataclasses
 import threading
 import weakref
-from typing import Protocol
+from collections import deque
+from typing import Any, NamedTuple, Protocol
 
 #: Partition, number of its samples consumed, and whether those are all.
 Progress = tuple[int, int, bool]
 
 ONE_BATCH_PER_TICK = (
-    "leased data needs one worker.tick() after each batch, in the thread that took the batch. "
-    "Use micro_batches= to accumulate gradients, DataLoader(batch_size=None, num_workers=0) and "
-    "Prefetch(depth=0); to read ahead, do so inside the read function"
+    "leased data needs one worker.tick() after each batch, in the thread that took the batch. Use micro_batches= to "
+    "accumulate gradients, and lookahead=1 if a framework takes the next batch before it trains one. To read ahead, "
+    "give the leased data itself to DataLoader(batch_size=None), pipeline() or Prefetch; anything in between needs "
+    "DataLoader(batch_size=None, num_workers=0) and Prefetch(depth=0)"
 )
+
+
+class Leased(NamedTuple):
+    """The data of one step, and what the tick of that step must record."""
+
+    batch: Any
+    progress: list[Progress]
+    samples: int = 0
+    #: Whether the batch, or one of its micro-batches, is empty.
+    is_padded: bool = False
 
 
 class GradientHolder(Protocol):
@@ -23,6 +36,32 @@ class GradientHolder(Protocol):
         """Raises if a tick now would record samples without their gradients."""
 
 
+class Ranks(Protocol):
+    """The processes that run each step together, as those of DDP do."""
+
+    #: 1 if the worker steps on its own.
+    count: int
+
+    def gather(self, numbers: list[int]) -> list[list[int]]:
+        """Every rank's numbers. All ranks must call this."""
+
+    def has_pushed(self) -> bool:
+        """Whether another rank may have pushed this worker's gradients of the open step."""
+
+
+@dataclasses.dataclass(eq=False)
+class Iteration:
+    """One loop over leased data."""
+
+    #: How many batches the loop may take beyond the one that it trains next.
+    lookahead: int
+    ranks: Ranks | None
+    #: The partitions that it has leased and no tick has finished.
+    held: set[int] = dataclasses.field(default_factory=set)
+    #: Whether it was closed before its end, as by ``break``.
+    is_abandoned: bool = False
+
+
 class OpenStep:
     """The state of one worker since its last tick."""
 
@@ -30,51 +69,68 @@ class OpenStep:
         #: Whether the worker has pushed, or has begun a tick that did not return.
         self.needs_tick = False
         self.holders: weakref.WeakSet[GradientHolder] = weakref.WeakSet()
-        #: Identifies the worker's latest iterator over leased data, if it ever had one.
-        self.iterator: object = None
-        #: Whether that iterator was closed, as by ``break``.
-        self.is_abandoned = False
-        self._progress: list[Progress] = []
+        #: The worker's latest loop over leased data, if it ever had one.
+        self.iterator: Iteration | None = None
+        #: The steps that the loop has taken, without their batches. Each tick records the oldest.
+        self._progress: deque[Leased] = deque()
         self._thread = 0
 
-    def begin_iteration(self) -> object:
-        """Replaces the previous iterator. A batch that it yielded and nobody trained is yielded again."""
-        self._require_untrained()
-        self.iterator, self.is_abandoned, self._progress = object(), False, []
-        return self.iterator
+    @property
+    def current(self) -> Leased | None:
+        """What the calling thread's next tick records."""
+        return self._progress[0] if self._thread == threading.get_ident() and self._progress else None
 
-    def require_empty(self, iterator: object) -> None:
-        """Raises unless `iterator` may fill this step, or end it as an empty one."""
-        if iterator is not self.iterator:
+    def begin_iteration(self, iteration: Iteration) -> None:
+        """Replaces the previous loop. A batch that it took and did not train is yielded again."""
+        self._require_untrained(iteration)
+        self.iterator = iteration
+        self._progress.clear()
+
+    def require_room(self, iteration: Iteration) -> None:
+        """Raises unless `iteration` may take a batch."""
+        if iteration is not self.iterator:
             raise RuntimeError("a newer iterator has taken over this worker's partitions: use one at a time")
-        if self._progress:
+        if len(self._progress) > iteration.lookahead or (self._progress and self.current is None):
             raise RuntimeError(ONE_BATCH_PER_TICK)
-        self._require_untrained()
+        self._require_untrained(iteration)
 
-    def fill(self, progress: list[Progress]) -> None:
-        """Sets what the next tick records."""
-        self._progress, self._thread = progress, threading.get_ident()
+    def bind(self, leased: Leased) -> None:
+        """Makes a tick of this thread record `leased`: the next one that has nothing else to record."""
+        self._progress.append(leased._replace(batch=None))
+        self._thread = threading.get_ident()
+
+    def extend(self, progress: list[Progress]) -> None:
+        """Adds the progress of empty partitions to the step that was bound last."""
+        self._progress[-1].progress.extend(progress)
 
     def begin_tick(self) -> list[Progress]:
         """Returns the progress to record, which is the same for a repeated tick."""
-        if self._progress:
-            if self._thread != threading.get_ident():
+        if self.iterator is not None and self._progress:
+            if self.current is None:
                 raise RuntimeError(ONE_BATCH_PER_TICK)
-            self._check_holders()
-            if self.is_abandoned and not self.needs_tick:
-                self._progress = []
+            if not self._is_trained(self.iterator) and self.iterator.is_abandoned:
+                self._progress.clear()
         self.needs_tick = True
-        return self._progress
+        return self._progress[0].progress if self._progress else []
 
     def end_tick(self) -> None:
         """Begins the next step."""
-        self._progress, self.needs_tick = [], False
+        if self.iterator is not None and self._progress:
+            recorded = self._progress.popleft().progress
+            self.iterator.held.difference_update([partition for partition, _, is_over in recorded if is_over])
+        self.needs_tick = False
 
-    def _require_untrained(self) -> None:
-        self._check_holders()
-        if self.needs_tick:
+    def begin_leave(self) -> None:
+        """Raises if the other ranks could end the open step with this worker's gradients and without its samples."""
+        if self._progress and self.iterator and self.iterator.ranks and self.iterator.ranks.has_pushed():
+            raise RuntimeError("the ranks have trained a leased batch together: call worker.tick() before leaving")
+
+    def _require_untrained(self, iteration: Iteration) -> None:
+        if self._is_trained(iteration):
             raise RuntimeError("the worker's step is still open: call worker.tick() before taking a batch")
 
-    def _check_holders(self) -> None:
+    def _is_trained(self, iteration: Iteration) -> bool:
+        """Raises if it is trained in part."""
         for holder in self.holders:
             holder._check_leased_step()
+        return (iteration.ranks is not None and iteration.ranks.has_pushed()) or self.needs_tick

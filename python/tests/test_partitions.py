@@ -8,6 +8,7 @@ import sys
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
+from itertools import islice
 from pathlib import Path
 from unittest import mock
 
@@ -41,6 +42,16 @@ def train(worker, batches):
         worker.tick()
         seen.append(batch)
     return seen
+
+
+def one_ahead(batches):
+    """Takes each batch before it yields the previous one, as Lightning and accelerate do."""
+    batches = iter(batches)
+    for current in batches:
+        for following in batches:
+            yield current
+            current = following
+        yield current
 
 
 def work(endpoint, name, staleness, rank, fates):
@@ -164,12 +175,61 @@ def test_a_repeated_tick_carries_the_same_progress(small, name):
         assert next(DATA.batches(worker)) == [4, 5, 6, 7]
 
 
+def test_a_tick_records_no_batch_that_was_only_read(small, name):
+    table = counter(small, name)
+    with small.job(name, 1).worker(0) as worker:
+        batches = DATA.batches(worker)
+        assert batches.read_ahead() is None
+        push(worker, next(batches))
+        ahead = [batches.read_ahead().batch for _ in range(12)]
+        worker.tick()
+        assert batches.peek() == ahead[:1]
+        assert train(worker, islice(batches, 9)) == ahead[:9]
+        batches = DATA.batches(worker)
+        push(worker, next(batches))
+        while batches.read_ahead():
+            pass
+        worker.tick()
+        train(worker, batches)
+    assert (counts(table) == 1).all()
+
+
+def test_an_error_of_reading_ahead_waits_for_its_turn(small, name):
+    counter(small, name)
+    with small.job(name, 1).worker(0) as worker:
+        batches = es.Partitions([2, 1, 0], 1, lambda number: [2 // number]).batches(worker)
+        next(batches)
+        assert batches.read_ahead().batch == [2] and batches.read_ahead() is None
+        worker.tick()
+        assert train(worker, islice(batches, 1)) == [[2]]
+        with pytest.raises(ZeroDivisionError):
+            next(batches)
+
+
+@pytest.mark.parametrize(("workers", "staleness"), [(1, 0), (2, 0), (2, None)])
+def test_a_loop_may_declare_that_it_takes_batches_early(small, name, workers, staleness):
+    table, job = counter(small, name), small.job(name, workers, staleness)
+    data = es.Partitions(RANGES, 11, collate=np.array, lookahead=1)
+
+    def run(rank):
+        with job.worker(rank) as worker:
+            train(worker, islice(one_ahead(data.batches(worker)), 2))
+            return [len(ids) for epoch in (0, 1) for ids in train(worker, one_ahead(data.batches(worker, epoch)))]
+
+    with ThreadPoolExecutor() as pool:
+        sizes = list(pool.map(run, range(workers), timeout=60))
+    assert (counts(table) == 2).all()
+    assert workers > 1 or sizes == [[11] * 20]
+
+
 def test_misuse_is_refused(small, name):
     counter(small, name)
     with small.job(name, 1, 1).worker(0) as worker:
         train(worker, [next(DATA.batches(worker))])
         for error, match, batches in [
             (RuntimeError, "micro_batches", DATA.batches(worker)),
+            (RuntimeError, "lookahead", es.Partitions(RANGES, 4, lookahead=1).batches(worker)),
+            (RuntimeError, "StopIteration", es.Partitions(RANGES, 4, lambda _: next(iter(()))).batches(worker)),
             (es.Conflict, "finish epoch 0", DATA.batches(worker, 1)),
             (es.Conflict, "different list", es.Partitions(RANGES[::-1], 4).batches(worker)),
             (es.InvalidArgument, "same samples", es.Partitions(RANGES, 4, lambda _: []).batches(worker)),

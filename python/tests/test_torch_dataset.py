@@ -1,11 +1,17 @@
-"""`PartitionDataset` trains like a plain DataLoader, and refuses loops that would miscount samples."""
+"""`PartitionDataset` trains like a plain DataLoader, reads ahead, and refuses loops that would miscount samples."""
 
+import multiprocessing
+import os
 import pickle
+import random
+import threading
+from itertools import islice
 
 import pytest
 import torch
+from test_partitions import RANGES, SAMPLES, counter, counts, push
 from torch.utils.data import DataLoader
-from torch_models import adagrad, assert_same, batch, pair
+from torch_models import adagrad, assert_same, batch, on_ranks, pair
 
 import evershard.torch as est
 
@@ -35,19 +41,114 @@ def test_training_matches_pytorch(small, name, micro_batches):
     assert_same(ours, plain)
 
 
-def test_reading_ahead_is_refused(small, name):
+def read_with_process(ids):
+    return [(at, os.getpid()) for at in ids]
+
+
+def pieces(generator, samples, longest):
+    bounds = [0]
+    while bounds[-1] < samples:
+        bounds.append(min(samples, bounds[-1] + generator.randint(0, longest)))
+    return list(map(range, bounds, bounds[1:]))
+
+
+@pytest.mark.parametrize(
+    ("method", "persistent", "longest"), [("fork", False, 3), ("fork", True, 20), ("forkserver", True, 9)]
+)
+def test_loader_processes_read_and_each_sample_counts_once(small, name, method, persistent, longest):
+    table, generator = counter(small, name), random.Random(longest)
+    with small.job(name, 1).worker(0) as worker:
+        dataset = est.PartitionDataset(worker, pieces(generator, SAMPLES, longest), 4, read_with_process)
+        loader = DataLoader(dataset, None, num_workers=2, multiprocessing_context=method, persistent_workers=persistent)
+        processes = set()
+        for epoch, stop in ((0, 3), (0, 5), (0, None), (1, None)):
+            dataset.set_epoch(epoch)
+            sizes = []
+            for ids, pids in islice(loader, stop):
+                push(worker, ids)
+                worker.tick()
+                processes.update(pids.tolist())
+                sizes.append(len(ids))
+            assert sum(size < 4 for size in sizes) <= 2
+    assert (counts(table) == 2).all()
+    assert os.getpid() not in processes and len(processes) == (2 if persistent else 8)
+
+
+def test_loader_processes_read_at_once_and_ahead_of_the_loop(small, name):
+    context = multiprocessing.get_context("fork")
+    both, collated = context.Barrier(2), context.Semaphore(0)
+
+    def read(ids):
+        both.wait(60)
+        return ids
+
+    with small.job(name, 1).worker(0) as worker:
+        dataset = est.PartitionDataset(worker, [range(9), range(9, 18)], 2, read, collate=list)
+        loader = DataLoader(
+            dataset,
+            None,
+            num_workers=2,
+            multiprocessing_context=context,
+            collate_fn=lambda ids: collated.release() or sum(ids),
+        )
+        batches = iter(loader)
+        assert next(batches) == 0 + 1
+        assert all(collated.acquire(timeout=60) for _ in range(4))
+
+
+def test_a_loader_process_that_fails_ends_the_loop(small, name):
+    with small.job(name, 1).worker(0) as worker:
+        for read, error in ((lambda _: 1 / 0, ZeroDivisionError), (lambda _: os._exit(1), RuntimeError)):
+            dataset = est.PartitionDataset(worker, [0], 2, read)
+            with pytest.raises(error):
+                next(iter(DataLoader(dataset, None, num_workers=1, multiprocessing_context="fork")))
+
+
+@pytest.mark.parametrize("processes", [0, 2])
+def test_prefetch_reads_ahead_and_each_sample_counts_once(small, name, processes):
+    table, job = counter(small, name), small.job(name, 2, 1)
+    options = {"num_workers": processes, "multiprocessing_context": "fork" if processes else None}
+
+    def run(rank):
+        with job.worker(rank, steps_in_flight=rank) as worker:
+            group, pulled = est.EmbeddingGroup({"ids": est.Embedding(table=table)}), threading.Semaphore(0)
+            group.worker = worker
+            dataset = est.PartitionDataset(worker, RANGES, 4)
+            loader = DataLoader(dataset, None, **(options if rank else {}))
+            with est.Prefetch(group, loader, lambda ids: pulled.release() or {"ids": ids}, depth=2) as ready:
+                next(ready)
+                assert all(pulled.acquire(timeout=60) for _ in range(3))
+            worker.tick()
+            for stop in (3, None):
+                with est.Prefetch(group, loader, lambda ids: {"ids": ids}, depth=2) as ready:
+                    for rows in islice(ready, stop):
+                        (-group(rows)["ids"].sum()).backward()
+                        worker.tick()
+
+    on_ranks(2, run)
+    assert (counts(table) == 1).all()
+
+
+def test_what_would_miscount_is_refused(small, name):
+    class Wrapping(est.PartitionDataset):
+        def __iter__(self):
+            yield from (ids + 1 for ids in super().__iter__())
+
     with small.job(name, 1, 1).worker(0) as worker:
-        dataset = est.PartitionDataset(worker, [range(9)], 2)
-        for options in ({"batch_size": 2}, {"num_workers": 1, "multiprocessing_context": "fork"}):
-            loader = iter(DataLoader(dataset, **options))
+        dataset, wrapping = est.PartitionDataset(worker, [range(9)], 2), Wrapping(worker, [range(9)], 2)
+        forked = {"num_workers": 1, "multiprocessing_context": "fork"}
+        for loader in (DataLoader(dataset, 2), DataLoader(dataset, 2, **forked), DataLoader(wrapping, None, **forked)):
+            loader = iter(loader)
             with pytest.raises(RuntimeError, match="batch_size=None, num_workers=0"):
                 next(loader)
             assert not list(loader)
+        with pytest.raises(RuntimeError, match="batch_size=None"):
+            iter(DataLoader(est.PartitionDataset(worker, [range(9)], 2, lookahead=1), 2))
         with pytest.raises(TypeError, match="num_workers=0"):
             pickle.dumps(dataset)
         group = est.EmbeddingGroup({"user": pair(small, name)[0].user})
         group.worker = worker
-        with est.Prefetch(group, dataset, lambda ids: {"user": ids}) as ready:
+        with est.Prefetch(group, wrapping, lambda ids: {"user": ids}) as ready:
             next(ready)
             with pytest.raises(RuntimeError, match="depth=0"):
                 worker.tick()

@@ -1,22 +1,46 @@
-"""Leased data partitions as a PyTorch dataset."""
+"""Leased data partitions as a PyTorch dataset.
+
+A worker's leases and ticks belong to its own process. So a ``DataLoader`` over the dataset gets an iterator that leases
+here, and runs the lanes (partition_lane.py) in a second ``DataLoader`` with the same options.
+"""
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any, NoReturn
 
-from torch.utils.data import IterableDataset, default_collate, get_worker_info
+from torch.utils.data import DataLoader, IterableDataset, default_collate, get_worker_info
 
+from evershard._torch import lockstep
 from evershard.job import Worker
-from evershard.open_step import ONE_BATCH_PER_TICK
+from evershard.leased_batches import LeasedBatches
+from evershard.partition_lane import Lane, Reply, Request
+from evershard.partition_source import Lanes, PartitionSource
 from evershard.partitions import Partitions
+
+_USE_DIRECTLY = (
+    "give the PartitionDataset itself to DataLoader(batch_size=None), and batch with its batch_size= and collate=. A "
+    "dataset that wraps it or overrides __iter__ needs DataLoader(batch_size=None, num_workers=0)"
+)
+_LOADER_OPTIONS = (
+    "num_workers",
+    "pin_memory",
+    "pin_memory_device",
+    "timeout",
+    "worker_init_fn",
+    "multiprocessing_context",
+    "generator",
+    "prefetch_factor",
+    "persistent_workers",
+)
 
 
 class PartitionDataset(IterableDataset):
     """A worker's share of the job's data, in whole batches. Call ``worker.tick()`` after each.
 
-    Iterate over it directly or with ``DataLoader(dataset, batch_size=None)``. The other arguments are those of
-    :class:`evershard.Partitions`, except that `collate` defaults to PyTorch's ``default_collate``.
+    Iterate over it directly or with ``DataLoader(dataset, batch_size=None, num_workers=n)``. The other arguments are
+    those of :class:`evershard.Partitions`, except that `collate` defaults to PyTorch's ``default_collate``.
     """
 
     def __init__(
@@ -38,13 +62,83 @@ class PartitionDataset(IterableDataset):
         self._epoch, self._finished = epoch, None
 
     def __iter__(self) -> Iterator[Any]:
-        if get_worker_info() is not None:
-            raise RuntimeError(ONE_BATCH_PER_TICK)
-        current = (self.worker, self._epoch)
-        if current == self._finished:
-            raise RuntimeError(f"epoch {self._epoch} is finished: call set_epoch() before each epoch")
-        yield from self._data.batches(*current)
-        self._finished = current
+        return self._batches(None)
 
     def __reduce__(self) -> NoReturn:
-        raise TypeError(f"a PartitionDataset cannot be sent to another process: {ONE_BATCH_PER_TICK}")
+        raise TypeError(f"a PartitionDataset cannot be sent to another process: {_USE_DIRECTLY}")
+
+    def _batches(self, lanes: Lanes | None) -> LeasedBatches:
+        current: Any = None
+
+        def begin() -> PartitionSource:
+            nonlocal current
+            if get_worker_info() is not None:
+                raise RuntimeError(f"a PartitionDataset cannot be read in another process: {_USE_DIRECTLY}")
+            current = (self.worker, self._epoch)
+            if current == self._finished:
+                raise RuntimeError(f"epoch {self._epoch} is finished: call set_epoch() before each epoch")
+            return self._data._source(self.worker, self._epoch, lanes)
+
+        return LeasedBatches(begin, lambda: setattr(self, "_finished", current))
+
+
+class _LoaderLane(Lane):
+    def __getitem__(self, request: Request) -> Reply:
+        process = get_worker_info()
+        if process is not None and process.id != request.lane:
+            raise RuntimeError("this DataLoader does not use its processes in turn: pass persistent_workers=False")
+        return super().__getitem__(request)
+
+
+class _Requests:
+    """The sampler of the inner loader."""
+
+    requests: Iterator[Request] = iter(())
+
+    def __iter__(self) -> Iterator[Request]:
+        return self.requests
+
+
+def _unchanged(reply: Reply) -> Reply:
+    return reply
+
+
+def _run(loader: DataLoader, requests: Iterator[Request]) -> Iterator[Reply]:
+    inner = getattr(loader, "_evershard_lanes", None)
+    if inner is None:
+        dataset: Any = loader.dataset
+        lane: Any = _LoaderLane(dataset._data._recipe._replace(finish=loader.collate_fn))
+        options = {name: getattr(loader, name) for name in _LOADER_OPTIONS if hasattr(loader, name)}
+        inner = DataLoader(lane, None, sampler=_Requests(), collate_fn=_unchanged, **options)  # type: ignore[arg-type]
+        if loader.persistent_workers:
+            loader._evershard_lanes = inner  # type: ignore[attr-defined]
+    sampler: Any = inner.sampler
+    sampler.requests = requests
+    replies = iter(inner)
+    try:
+        yield from replies
+    finally:
+        # Left to the garbage collector after an error, each process takes five seconds to stop.
+        if inner.num_workers and not inner.persistent_workers:
+            replies._shutdown_workers()  # type: ignore[attr-defined]
+
+
+def _install() -> None:
+    original = DataLoader.__iter__
+
+    @functools.wraps(original)
+    def iterate(loader: DataLoader) -> Any:
+        dataset = loader.dataset
+        if isinstance(dataset, PartitionDataset):
+            if dataset._data._lookahead and (loader.batch_size or 1) > 1:
+                raise RuntimeError(f"this DataLoader would join several leased batches: {_USE_DIRECTLY}")
+            is_plain = type(loader)._get_iterator is DataLoader._get_iterator and loader.batch_size is None
+            if is_plain and type(dataset).__iter__ is PartitionDataset.__iter__:
+                return dataset._batches(Lanes(functools.partial(_run, loader), loader.num_workers))
+        return original(loader)
+
+    DataLoader.__iter__ = iterate  # type: ignore[method-assign, assignment]
+
+
+_install()
+lockstep.install()

@@ -24,6 +24,8 @@ Rows that nobody writes to are the same as without prefetching, and so is the mo
 In a job with a staleness of 0 every pull must have all of the last step: nothing is pulled ahead there. :class:`Prefetch` then
 pulls each batch when it is asked for (:attr:`Prefetch.depth` is 0), and the same program runs in step.
 
+Leased data is read ahead too, and each tick records the batch that was given last.
+
 Not here: what is pulled, and what becomes of it (modules.py).
 """
 
@@ -34,6 +36,8 @@ import queue
 import threading
 import weakref
 from typing import Any, Callable, Dict, Iterable, Iterator, List, Mapping, NamedTuple, Optional
+
+from evershard.leased_batches import LeasedBatches
 
 __all__ = ["Prefetch", "Prefetched"]
 
@@ -101,12 +105,10 @@ class Prefetch:
         if worker is not None and worker.job.staleness is not None:
             self.staleness = worker.job.staleness + worker.steps_in_flight + self.depth
         self._source = _Source(group, iter(batches), inputs, self.depth > 0)
+        self._owns_leased = self._source.leased is not None and self._source.leased is not batches
         self._feed: Optional[_Feed] = None
-        if self.depth > 0:
-            self._feed = _Feed(self._source, self.depth)
-            # The thread knows the feed and not this iterator, so that forgetting the iterator ends it.
-            weakref.finalize(self, self._feed.stop).atexit = False
-            self._feed.thread.start()
+        if self.depth > 0 and self._source.leased is None:
+            self._start_feed()
 
     @property
     def waiting(self) -> int:
@@ -122,6 +124,8 @@ class Prefetch:
             self._feed.stop()
             self._feed.join()
         self._source.over = True
+        if self._owns_leased:
+            self._source.leased.close()
 
     def __iter__(self) -> Iterator[Prefetched]:
         return self
@@ -130,6 +134,8 @@ class Prefetch:
         if self._source.over:
             raise StopIteration
         try:
+            if self.depth > 0 and self._source.leased is not None:
+                return self._next_leased(self._source.leased)
             return self._source.next() if self._feed is None else self._feed.next()
         except BaseException:
             # Also Ctrl-C while it waits: a batch must not be skipped unnoticed.
@@ -144,6 +150,30 @@ class Prefetch:
     def __exit__(self, *error: Any) -> None:
         self.close()
 
+    def _start_feed(self) -> None:
+        self._feed = _Feed(self._source, self.depth)
+        # The thread knows the feed and not this iterator, so that forgetting the iterator ends it.
+        self._stop_feed = weakref.finalize(self, self._feed.stop)
+        self._stop_feed.atexit = False
+        self._feed.thread.start()
+
+    def _next_leased(self, leased: LeasedBatches) -> Prefetched:
+        """The thread ends when no partition is free, because only this thread may tick while it waits for one."""
+        if self._feed is not None:
+            try:
+                ready = self._feed.next()
+            except StopIteration:
+                self._stop_feed.detach()
+                self._feed = None
+            else:
+                next(leased)
+                return ready
+        if self._source.over:
+            raise StopIteration
+        ready = self._source.prepare(next(leased))
+        self._start_feed()
+        return ready
+
 
 class _Source:
     """Batches, one after the other, with their rows."""
@@ -154,15 +184,25 @@ class _Source:
         self.is_reading = False
         self._group = group
         self._batches = batches
+        self.leased = batches if isinstance(batches, LeasedBatches) else None
         self._inputs = inputs
         self._ahead = ahead
 
     def next(self) -> Prefetched:
         self.is_reading = True
         try:
-            batch = next(self._batches)
+            if self._ahead and self.leased is not None:
+                step = self.leased.read_ahead()
+                if step is None:
+                    raise StopIteration
+                batch = step.batch
+            else:
+                batch = next(self._batches)
         finally:
             self.is_reading = False
+        return self.prepare(batch)
+
+    def prepare(self, batch: Any) -> Prefetched:
         if self.over:
             # Nobody may be waiting for this thread any more: no native call from here on.
             raise StopIteration

@@ -1,0 +1,113 @@
+"""Finds the ranks whose collectives make a worker run every step with them, and checks that its job allows that."""
+
+from __future__ import annotations
+
+import functools
+import gc
+import weakref
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch.nn.parallel import DistributedDataParallel
+
+from evershard import leased_batches
+from evershard._torch import empty_steps
+from evershard._torch.distributed import device_for, world_size
+from evershard._torch.members import find_members
+from evershard._torch.optimizer import Optimizer
+from evershard.errors import InvalidArgument
+from evershard.job import Worker
+
+#: In the order of their creation, which is the same on all ranks.
+_models: weakref.WeakKeyDictionary[DistributedDataParallel, None] = weakref.WeakKeyDictionary()
+
+
+def install() -> None:
+    """Makes leased data follow DDP; idempotent."""
+    if leased_batches.find_ranks is None and dist.is_available():
+        original = DistributedDataParallel.__init__
+
+        @functools.wraps(original)
+        def remember(self: DistributedDataParallel, *args: Any, **kwargs: Any) -> None:
+            original(self, *args, **kwargs)
+            _models[self] = None
+
+        DistributedDataParallel.__init__ = remember  # type: ignore[method-assign]
+    leased_batches.find_ranks = Lockstep
+
+
+class Lockstep:
+    """The `Ranks` of one loop over leased data."""
+
+    def __init__(self, worker: Worker):
+        # A forgotten worker must end its lease without waiting for the garbage collector.
+        self._worker = weakref.proxy(worker)
+        self._group, self._device = _find_group(worker)
+        self.count = 1 if self._group is None else dist.get_world_size(self._group)
+        self._check(_sharing(worker))
+        empty_steps.guard(worker._open_step)
+
+    def gather(self, numbers: list[int]) -> list[list[int]]:
+        own = torch.tensor(numbers, device=device_for(self._group, self._device))
+        gathered = [torch.empty_like(own) for _ in range(self.count)]
+        dist.all_gather(gathered, own, self._group)
+        return [one.tolist() for one in gathered]
+
+    def has_pushed(self) -> bool:
+        optimizers = _sharing(self._worker)
+        self._check(optimizers)
+        return any(optimizer._last_step == (self._worker, self._worker.clock) for optimizer in optimizers)
+
+    def _check(self, sharing: list[Optimizer]) -> None:
+        job = self._worker.job
+        if self.count == 1:
+            if sharing:
+                raise RuntimeError(
+                    "the loop over leased data began without the Optimizer that averages over the ranks: create it "
+                    "first, with worker="
+                )
+        elif not job._sums_steps or job.workers != self.count:
+            raise InvalidArgument(
+                f"leased data under DDP needs one worker for each of the {self.count} ranks, in a job with "
+                f"staleness=0 that sums or averages its steps, but got {job!r}: use job_from_environment()"
+            )
+        elif sharing and job._on_dead_worker == "continue":
+            raise InvalidArgument(
+                f"job {job.name!r} would end a step without a dead rank, whose samples are in the other ranks' "
+                "gradients: with leased data under DDP, create the job with on_dead_worker='wait'"
+            )
+
+
+def _optimizers(worker: Worker) -> list[Optimizer]:
+    """In the same order on all ranks."""
+    found = [one for one in worker._open_step.holders if isinstance(one, Optimizer)]
+    current = [one for one in found if one._members[0]._optimizer is one]
+    return sorted(current, key=lambda optimizer: optimizer._weights[0].table.name)
+
+
+def _sharing(worker: Worker) -> list[Optimizer]:
+    """The optimizers through which one rank pushes the gradients of another."""
+    ranks = [(one, one._ranks()) for one in _optimizers(worker)]
+    return [one for one, found in ranks if found is not None and dist.get_world_size(found.group) > 1]
+
+
+def _find_group(worker: Worker) -> tuple[Any, torch.device]:
+    if world_size() <= 1:
+        return None, torch.device("cpu")
+    if _models and not _sharing(worker):
+        # A discarded model must not count on the ranks that have not collected it yet.
+        gc.collect()
+    models = [(model, find_members(model)) for model in _models]
+    for member in (member for _, members in models for member in members):
+        if member._optimizer is not None and member._current_worker() is worker:
+            worker._open_step.holders.add(member._optimizer)
+    for optimizer in _sharing(worker):
+        return optimizer._ranks().group, optimizer._weights[0].handle.like.device  # type: ignore[union-attr]
+    for model, members in models:
+        workers = {member._current_worker() for member in members} - {None}
+        # Nothing ties local layers to a worker, so a model in training whose ranks fit the job is taken to be its own.
+        fits = worker.job._sums_steps and worker.job.workers == dist.get_world_size(model.process_group)
+        if worker in workers or (not workers and model.training and fits):
+            return model.process_group, model.device
+    return None, torch.device("cpu")

@@ -1,0 +1,280 @@
+"""Leased data under DDP. Training adds 1 to each sample's row of a counter, which shows how often it counted."""
+
+import copy
+import datetime
+import itertools
+import multiprocessing
+import multiprocessing.connection
+import os
+import random
+import signal
+import threading
+import uuid
+
+import numpy as np
+import pytest
+import torch
+import torch.distributed as dist
+from test_partitions import one_ahead
+from torch import nn
+from torch.nn.parallel import DistributedDataParallel
+from torch.utils.data import DataLoader
+from torch_models import ADAGRAD, adagrad, assert_same
+
+import evershard as es
+import evershard.torch as est
+
+BOUNDS = [0, 0, 30, 31, 31, 50, 58, 75, 91, 91]
+RANGES = list(map(range, BOUNDS, BOUNDS[1:]))
+SAMPLES, BATCH, EPOCHS = BOUNDS[-1], 4, 2
+MODES = [True, "sharded"]
+
+
+def launch(directory, count, function, *arguments):
+    """Runs the ranks and returns their exit codes. Like torchrun, it kills them all when one fails."""
+    context, store = multiprocessing.get_context("forkserver"), directory / uuid.uuid4().hex
+    ranks = [context.Process(target=run_rank, args=(store, at, count, function, arguments)) for at in range(count)]
+    try:
+        for rank in ranks:
+            rank.start()
+        while (live := [rank.sentinel for rank in ranks if rank.is_alive()]) and not any(r.exitcode for r in ranks):
+            assert multiprocessing.connection.wait(live, 180)
+    finally:
+        for rank in ranks:
+            rank.kill()
+            rank.join()
+    return [rank.exitcode for rank in ranks]
+
+
+def run_rank(store, rank, count, function, arguments):
+    os.environ["GLOO_SOCKET_IFNAME"] = "lo"
+    timeout = datetime.timedelta(seconds=60)
+    dist.init_process_group("gloo", store.as_uri(), timeout, count, rank)
+    function(es.connect(arguments[0]), *arguments[1:])
+    dist.barrier()
+
+
+def join(cluster, name, **options):
+    job = cluster.job(name, dist.get_world_size(), **{"on_dead_worker": "wait", "lease": 2.0, **options})
+    return job.worker(dist.get_rank())
+
+
+def counter(cluster, name):
+    plain = nn.Embedding.from_pretrained(torch.zeros(EPOCHS * SAMPLES, 1), freeze=False)
+    model = est.convert(nn.Sequential(plain), cluster, es.SGD(lr=1.0), name=name, if_exists="resume")
+    return DistributedDataParallel(model)
+
+
+def count(model, optimizer, ids):
+    (-dist.get_world_size() * model(ids).sum()).backward()
+    optimizer.step()
+    optimizer.zero_grad()
+
+
+def counts(cluster, name):
+    return cluster.table(f"{name}.0").pull(np.arange(EPOCHS * SAMPLES))[:, 0]
+
+
+class Scaled(nn.Module):
+    """For an empty batch its loss is NaN, and so are the plain gradients of `scale` and of row 0."""
+
+    def __init__(self):
+        super().__init__()
+        self.item = nn.Embedding(SAMPLES, 4)
+        self.head = nn.Linear(4, 1)
+        self.scale = nn.Parameter(torch.tensor(0.5))
+
+    def forward(self, batch):
+        loss = (self.head(self.item(batch["id"]))[:, 0] - batch["label"]).square().mean()
+        return loss * self.scale.exp() * self.item(torch.tensor([0])).square().sum()
+
+
+def read(ids):
+    return ({"id": at, "label": np.float32(at % 2)} for at in ids)
+
+
+def compare(cluster, name, mode, partitions=RANGES, processes=0, aggregate=None, **options):
+    """Trains a plain model on the samples of all ranks too. Returns the number of samples by step and rank."""
+    torch.manual_seed(0)
+    plain, ranks, sizes = Scaled(), dist.get_world_size(), []
+    model = DistributedDataParallel(est.convert(copy.deepcopy(plain), cluster, ADAGRAD, name=name))
+    with join(cluster, name, aggregate=aggregate) as worker:
+        optimizer, reference = est.Optimizer(model, worker, local=adagrad(model), distributed=mode), adagrad(plain)
+        dataset = est.PartitionDataset(worker, partitions, BATCH, read, shuffle_seed=1, **options)
+        loader = DataLoader(dataset, None, num_workers=processes, multiprocessing_context="fork" if processes else None)
+        for epoch in range(EPOCHS):
+            dataset.set_epoch(epoch)
+            seen = []
+            for step in one_ahead(loader) if "lookahead" in options else loader:
+                batches, everyone = step if "micro_batches" in options else [step], [None] * ranks
+                for batch in batches:
+                    model(batch).backward()
+                dist.all_gather_object(everyone, batches)
+                for batch in itertools.chain(*everyone):
+                    seen += batch["id"].tolist()
+                    if len(batch["id"]):
+                        (plain(batch) / ranks).backward()
+                for one in (optimizer, reference):
+                    one.step()
+                    one.zero_grad()
+                worker.tick()
+                sizes.append([sum(len(batch["id"]) for batch in theirs) for theirs in everyone])
+            assert sorted(seen) == list(itertools.chain(*partitions))
+        assert worker.clock == len(sizes)
+        assert_same(model.module, plain)
+    return np.array(sizes)
+
+
+def training(cluster):
+    for at, mode in enumerate(MODES):
+        # One rank never sees a sample.
+        assert np.sort(compare(cluster, f"one{at}", mode, [range(6)])).tolist() == [[0, 4], [0, 2]] * EPOCHS
+        compare(cluster, f"micro{at}", mode, micro_batches=3, aggregate="mean")
+    compare(cluster, "processes", MODES[-1], processes=2, micro_batches=2)
+    assert compare(cluster, "ahead", True, RANGES[1:-1], lookahead=1).sum(1).all()
+    # Loader processes do not take the partitions that another rank needs.
+    assert compare(cluster, "fair", True, [range(8), range(8, 16)], processes=2).tolist() == [[4, 4]] * 2 * EPOCHS
+
+
+def interruptions(cluster):
+    for at, mode in enumerate(MODES):
+        model = counter(cluster, name := f"break{at}")
+        with join(cluster, name) as worker:
+            optimizer = est.Optimizer(model, worker, distributed=mode)
+            data = es.Partitions(RANGES, BATCH, collate=torch.tensor)
+            for ids in data.batches(worker):
+                count(model, optimizer, ids)
+                break
+            with pytest.raises(RuntimeError, match="still open"):
+                next(data.batches(worker))
+            with pytest.raises(RuntimeError, match="before leaving"):
+                worker._open_step.begin_leave()
+            worker.tick()  # Counts the batch, also on a rank that did not push.
+            next(data.batches(worker))
+            worker.tick()  # Does not count the dropped batch.
+            for ids in data.batches(worker):
+                count(model, optimizer, ids)
+                worker.tick()
+            assert not list(es.Partitions([range(0)], 1).batches(worker, 1))
+        assert counts(cluster, name).tolist() == [1] * SAMPLES + [0] * SAMPLES
+
+
+def late_join(cluster):
+    """One rank joins at a step that the servers then complete with its predecessor's gradients."""
+    model, data = counter(cluster, "late"), es.Partitions(RANGES, BATCH, collate=torch.tensor)
+    with join(cluster, "late") as worker:
+        optimizer, handle = est.Optimizer(model, worker), worker._handle
+        count(model, optimizer, next(data.batches(worker)))
+        worker.tick()
+        ticks = []
+
+        class Behind:
+            clock, cursor = 0, b""
+
+            def tick(self, *arguments):
+                ticks.append(arguments)
+                worker._handle = handle
+
+        optimizer._last_step = None
+        if worker.rank == 1:
+            worker._handle = Behind()
+        next(data.batches(worker))
+        assert ticks == [(b"", [])] * worker.rank
+
+
+def local_layers_only(cluster):
+    table = cluster.create_table("raw", 1, es.SGD(lr=1.0), es.Zeros())
+    model = DistributedDataParallel(nn.Linear(1, 1))
+    with join(cluster, "raw", on_dead_worker="continue") as worker:
+        for ids in es.Partitions([range(9)], BATCH).batches(worker):
+            model(torch.ones(len(ids), 1)).mean().backward()
+            worker.push(table, np.array(ids, np.int64), -np.ones((len(ids), 1)))
+            worker.tick()
+    assert table.pull(np.arange(9)).tolist() == [[1]] * 9
+
+
+def independent_workers(cluster):
+    model = counter(cluster, "apart").module
+    with join(cluster, "apart") as worker:
+        optimizer = est.Optimizer(model, worker, distributed=False)
+        for ids in est.PartitionDataset(worker, [range(9)], BATCH):
+            assert len(ids)
+            count(model, optimizer, ids)
+            worker.tick()
+
+
+def refusals(cluster):
+    model = counter(cluster, "refused")
+    for at, (error, match, options, epoch) in enumerate(
+        [
+            (es.InvalidArgument, "on_dead_worker='wait'", {"on_dead_worker": "continue"}, 0),
+            (es.InvalidArgument, "staleness=0", {"staleness": 1}, 0),
+            (RuntimeError, "ranks differ", {}, dist.get_rank()),
+        ]
+    ):
+        with join(cluster, f"refused{at}", **options) as worker, pytest.raises(error, match=match):
+            est.Optimizer(model, worker)
+            next(es.Partitions(RANGES, BATCH).batches(worker, epoch))
+    model = model.module
+    with join(cluster, "optimizer") as worker:
+        batches = es.Partitions(RANGES, BATCH).batches(worker)
+        next(batches)
+        est.Optimizer(model, worker)
+        with pytest.raises(RuntimeError, match="create it first"):
+            worker.tick()
+
+
+def cases(cluster):
+    for case in (training, interruptions, late_join, local_layers_only, independent_workers, refusals):
+        case(cluster)
+
+
+def test_ranks_step_together(binary, tmp_path):
+    with es.local(1, 1, durability="memory") as cluster:
+        assert launch(tmp_path, 2, cases, cluster.endpoints[0]) == [0, 0]
+
+
+def work(cluster, mode, processes, fate):
+    """A fate is None, or the rank, the step of this run and the moment at which it gets SIGKILL."""
+
+    def die():
+        os.kill(os.getpid(), signal.SIGKILL)
+
+    model, steps = counter(cluster, "job"), itertools.count()
+    with join(cluster, "job") as worker:
+        optimizer = est.Optimizer(model, worker, distributed=mode)
+        dataset = est.PartitionDataset(worker, RANGES, BATCH, shuffle_seed=1)
+        loader = DataLoader(dataset, None, num_workers=processes, multiprocessing_context="fork" if processes else None)
+        for epoch in range(EPOCHS):
+            dataset.set_epoch(epoch)
+            for ids in loader:
+                moment = fate[2] if fate and fate[:2] == (worker.rank, next(steps)) else None
+                count(model, optimizer, ids + epoch * SAMPLES)
+                if moment is not None:
+                    threading.Timer(moment, die).start() if moment else die()
+                    worker.tick()
+                    die()
+                worker.tick()
+
+
+def test_each_sample_counts_once_through_kills_resizes_and_a_restore(binary, tmp_path):
+    generator = random.Random(0)
+    with es.local(1, 2) as cluster:
+
+        def run(ranks, mode, processes, moment=None):
+            fate = None if moment is None else (generator.randrange(ranks), generator.randrange(1, 3), moment)
+            codes = launch(tmp_path, ranks, work, cluster.endpoints[0], mode, processes, fate)
+            assert codes == [0] * ranks if fate is None else codes[fate[0]] == -signal.SIGKILL
+
+        run(2, True, 2, 0)
+        run(2, MODES[-1], 0, 0.002)
+        run(3, MODES[-1], 1, 0)
+        cluster.checkpoint(tmp_path.as_uri(), "middle")
+        saved = counts(cluster, "job")
+        assert 0 < saved.sum() < SAMPLES
+        run(3, True, 0)
+        assert (counts(cluster, "job") == 1).all()
+        cluster.restore(tmp_path.as_uri(), "middle")
+        assert (counts(cluster, "job") == saved).all()
+        run(2, MODES[-1], 2)
+        assert (counts(cluster, "job") == 1).all()
