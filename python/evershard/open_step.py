@@ -48,6 +48,9 @@ class Ranks(Protocol):
     def has_pushed(self) -> bool:
         """Whether another rank may have pushed this worker's gradients of the open step."""
 
+    def check_tick(self, leased: Leased) -> None:
+        """Raises if the other ranks cannot come to the tick that records `leased`."""
+
 
 @dataclasses.dataclass(eq=False)
 class Iteration:
@@ -110,6 +113,8 @@ class OpenStep:
                 raise RuntimeError(ONE_BATCH_PER_TICK)
             if not self._is_trained(self.iterator) and self.iterator.is_abandoned:
                 self._progress.clear()
+            elif self.iterator.ranks is not None:
+                self.iterator.ranks.check_tick(self._progress[0])
         self.needs_tick = True
         return self._progress[0].progress if self._progress else []
 

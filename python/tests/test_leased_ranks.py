@@ -159,6 +159,39 @@ def interruptions(cluster):
         assert counts(cluster, name).tolist() == [1] * SAMPLES + [0] * SAMPLES
 
 
+def overflow(cluster):
+    """All ranks skip the step in which one has an overflow, also if its step is padded."""
+    for at, mode in enumerate(MODES):
+        model = counter(cluster, name := f"overflow{at}")
+        with join(cluster, name) as worker:
+            optimizer, scaler = est.Optimizer(model, worker, distributed=mode), torch.amp.GradScaler("cpu", 4.0)
+            for batches in est.PartitionDataset(worker, [range(12)], BATCH, micro_batches=2):
+                for ids in batches:
+                    rows = model(ids)
+                    rows.register_hook(lambda grad, ids=ids: grad * torch.inf if 8 in ids else grad)
+                    scaler.scale(-2 * rows.sum()).backward()
+                scaler.step(optimizer)
+                scaler.update()
+                worker.tick()
+                optimizer.zero_grad()
+        assert counts(cluster, name)[:12].tolist() == [1] * 8 + [0] * 4
+
+
+def dense_parameters(cluster):
+    model = est.convert(Scaled(), cluster, ADAGRAD, name="dense")
+    layers = est.DenseParameters(model, cluster, "dense", optimizer=ADAGRAD)
+    with join(cluster, "dense") as worker:
+        optimizer = est.Optimizer(model, worker)
+        for batch in est.PartitionDataset(worker, [range(9)], BATCH, read):
+            layers.pull()
+            model(batch).backward()
+            optimizer.step()
+            optimizer.zero_grad()
+            worker.tick()
+        assert worker.clock == 3
+    assert all(weight.isfinite().all() for weight in est.materialize(model).parameters())
+
+
 def late_join(cluster):
     """One rank joins at a step that the servers then complete with its predecessor's gradients."""
     model, data = counter(cluster, "late"), es.Partitions(RANGES, BATCH, collate=torch.tensor)
@@ -182,7 +215,7 @@ def late_join(cluster):
         assert ticks == [(b"", [])] * worker.rank
 
 
-def local_layers_only(cluster):
+def local_layers(cluster):
     table = cluster.create_table("raw", 1, es.SGD(lr=1.0), es.Zeros())
     model = DistributedDataParallel(nn.Linear(1, 1))
     with join(cluster, "raw", on_dead_worker="continue") as worker:
@@ -215,6 +248,14 @@ def refusals(cluster):
         with join(cluster, f"refused{at}", **options) as worker, pytest.raises(error, match=match):
             est.Optimizer(model, worker)
             next(es.Partitions(RANGES, BATCH).batches(worker, epoch))
+    with join(cluster, "skipped") as worker:
+        optimizer = est.Optimizer(model, worker)
+        for ids in est.PartitionDataset(worker, [range(BATCH), range(2 * BATCH)], BATCH):
+            if not len(ids):
+                with pytest.raises(RuntimeError, match="skipped its empty batch"):
+                    worker.tick()
+            count(model, optimizer, ids)
+            worker.tick()
     model = model.module
     with join(cluster, "optimizer") as worker:
         batches = es.Partitions(RANGES, BATCH).batches(worker)
@@ -225,8 +266,10 @@ def refusals(cluster):
 
 
 def cases(cluster):
-    for case in (training, interruptions, late_join, local_layers_only, independent_workers, refusals):
+    for case in (training, interruptions, dense_parameters, late_join, local_layers, independent_workers, refusals):
         case(cluster)
+    if hasattr(torch.amp, "GradScaler"):
+        overflow(cluster)
 
 
 def test_ranks_step_together(binary, tmp_path):

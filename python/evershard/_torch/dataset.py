@@ -7,6 +7,7 @@ here, and runs the lanes (partition_lane.py) in a second ``DataLoader`` with the
 from __future__ import annotations
 
 import functools
+import sys
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any, NoReturn
 
@@ -132,6 +133,12 @@ def _install() -> None:
         if isinstance(dataset, PartitionDataset):
             if dataset._data._lookahead and (loader.batch_size or 1) > 1:
                 raise RuntimeError(f"this DataLoader would join several leased batches: {_USE_DIRECTLY}")
+            caller: Any = sys._getframe(1).f_locals.get("self")
+            if type(caller).__name__ == "DataLoaderDispatcher" and caller.state.num_processes > 1:
+                raise RuntimeError(
+                    "accelerate would send rank 0's leased batches to all ranks, but each rank leases its own: "
+                    "do not pass this loader to accelerator.prepare()"
+                )
             is_plain = type(loader)._get_iterator is DataLoader._get_iterator and loader.batch_size is None
             if is_plain and type(dataset).__iter__ is PartitionDataset.__iter__:
                 return dataset._batches(Lanes(functools.partial(_run, loader), loader.num_workers))

@@ -20,6 +20,7 @@ from evershard.open_step import OpenStep
 class _Thread(threading.local):
     def __init__(self) -> None:
         self.steps: weakref.WeakSet[OpenStep] = weakref.WeakSet()
+        self.passes = 0
 
 
 _thread = _Thread()
@@ -29,6 +30,11 @@ def guard(step: OpenStep) -> None:
     """Guards the backward passes in which this thread trains the worker's empty batches."""
     _thread.steps.add(step)
     _install()
+
+
+def passes() -> int:
+    """Grows with each backward pass of this thread."""
+    return _thread.passes
 
 
 @functools.cache
@@ -43,6 +49,7 @@ def _install() -> None:
 
 
 def _backward(original: Any, tensors: Any, args: tuple, kwargs: dict) -> Any:
+    _thread.passes += 1
     padded = [step.current for step in _thread.steps if step.current is not None and step.current.is_padded]
     if not padded:
         return original(tensors, *args, **kwargs)

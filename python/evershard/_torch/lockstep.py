@@ -18,6 +18,7 @@ from evershard._torch.members import find_members
 from evershard._torch.optimizer import Optimizer
 from evershard.errors import InvalidArgument
 from evershard.job import Worker
+from evershard.open_step import Leased
 
 #: In the order of their creation, which is the same on all ranks.
 _models: weakref.WeakKeyDictionary[DistributedDataParallel, None] = weakref.WeakKeyDictionary()
@@ -47,6 +48,8 @@ class Lockstep:
         self.count = 1 if self._group is None else dist.get_world_size(self._group)
         self._check(_sharing(worker))
         empty_steps.guard(worker._open_step)
+        #: The step that was ticked last, the backward passes until then, and whether one was its own.
+        self._ticked: tuple[Leased | None, int, bool] = (None, empty_steps.passes(), False)
 
     def gather(self, numbers: list[int]) -> list[list[int]]:
         own = torch.tensor(numbers, device=device_for(self._group, self._device))
@@ -58,6 +61,17 @@ class Lockstep:
         optimizers = _sharing(self._worker)
         self._check(optimizers)
         return any(optimizer._last_step == (self._worker, self._worker.clock) for optimizer in optimizers)
+
+    def check_tick(self, leased: Leased) -> None:
+        last, passes, was_trained = self._ticked
+        if leased is not last:
+            is_trained = empty_steps.passes() != passes
+            if self.count > 1 and was_trained and not is_trained and not leased.samples:
+                raise RuntimeError(
+                    "this rank skipped its empty batch, but the other ranks wait for its gradients: run the forward "
+                    "and backward pass and step() on every batch"
+                )
+            self._ticked = (leased, empty_steps.passes(), is_trained)
 
     def _check(self, sharing: list[Optimizer]) -> None:
         job = self._worker.job
