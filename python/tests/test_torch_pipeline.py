@@ -162,12 +162,14 @@ def overwriting():
 
 
 @pytest.mark.parametrize("loader", [drawing, overwriting])
-def test_a_loader_that_reading_ahead_would_change_is_read_in_turn(small, name, loader):
+@pytest.mark.parametrize("read_ahead", [None, True])
+def test_a_loader_that_reading_ahead_would_change_is_read_in_turn(small, name, loader, read_ahead):
     def draw(model, step):
         torch.rand(1)
 
     with pytest.warns(UserWarning, match="stops reading ahead"):
-        assert run(small, name, loader(), True, draw) == run(small, name, loader(), False, draw)
+        piped = run(small, name, loader(), True, draw, read_ahead=read_ahead)
+    assert piped == run(small, name, loader(), False, draw)
 
 
 @pytest.mark.parametrize("staleness", [0, 1, 3])
@@ -192,7 +194,7 @@ def test_no_batch_is_lost_to_a_break_or_an_error_of_the_loader(small, name):
         raise OSError("unreadable")
 
     module, seen = counter(small, name), []
-    piped = est.pipeline(module, loader())
+    piped = est.pipeline(module, loader(), read_ahead=True)
     for last in (4, None):
         with contextlib.nullcontext() if last else pytest.raises(OSError, match="unreadable"):
             for ids in piped:

@@ -1,154 +1,185 @@
-"""`pipeline`: reads a loader one batch ahead, so that pulls and pushes overlap the rest of a step."""
+"""`pipeline`: overlaps the pulls and pushes of a loop with the rest of its steps."""
 
 from __future__ import annotations
 
 import atexit
 import contextlib
-import inspect
+import functools
 import operator
-import pickle
-import random
-import warnings
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
-import numpy as np
-import torch
 from torch import nn
 
 from evershard._torch.ahead import Batch, Reader, state
+from evershard._torch.batches import Batches
 from evershard._torch.members import members_of
-from evershard._torch.prediction import Step, tensors_in
+from evershard._torch.prediction import Step
+from evershard._torch.stand_in import stand_in
 
 
 def pipeline(
-    model: nn.Module, loader: Iterable[Any], *, inputs: Callable[[Any], Any] | None = None, staleness: int = 0
-) -> Pipeline:
+    model: nn.Module,
+    loader: Iterable[Any],
+    *,
+    inputs: Callable[[Any], Any] | None = None,
+    staleness: int = 0,
+    read_ahead: bool | None = None,
+) -> Iterable[Any]:
     """Yields the batches of `loader` unchanged, and pulls the rows of the next one while the model computes.
+
+    The loader advances exactly as in the plain loop. The next batch is previewed, which works for sequences,
+    for a `DataLoader` with workers or over tensors, and for accelerate's loaders. The result has the loader's
+    length and attributes.
 
     Args:
         model: contains the embedding modules.
         inputs: returns the ids of a batch, in any nesting. By default they are looked for in the batch itself.
         staleness: with 0, results are those of the plain loop. Otherwise rows may lack this many of the last steps.
+        read_ahead: for a loader without a preview, such as a generator. True runs it one batch early, which is
+            correct only if it does not depend on the step. Otherwise no rows are pulled early, and None warns.
 
     Raises:
         ValueError: `staleness` is negative, or positive in a job with a staleness of 0.
     """
-    if operator.index(staleness) < 0:
-        raise ValueError(f"staleness must be at least 0, not {staleness}")
-    return Pipeline(members_of(model), loader, inputs or (lambda batch: batch), staleness)
+    if read_ahead is not None and not isinstance(read_ahead, bool):
+        raise TypeError(f"read_ahead must be True, False or None, not {read_ahead!r}")
+    return stand_in(loader, functools.partial(_Loops, Settings(model, inputs, staleness), read_ahead))
 
 
-class Pipeline:
-    """Can be iterated over as often as its loader."""
+class Settings:
+    """What all loops of a pipeline share."""
 
-    def __init__(self, members: list[Any], loader: Iterable[Any], inputs: Callable[[Any], Any], staleness: int):
-        self._members, self._loader, self._inputs, self._staleness = members, loader, inputs, staleness
-        self._plan: list[Step] = []
-        #: A generator or built-in iterator cannot start again, so a later loop needs what was read ahead.
-        self._source: _Source | None = None
-        if isinstance(loader, Iterator) and not inspect.isfunction(type(loader).__iter__):
-            self._source = _Source(loader)
+    def __init__(self, model: nn.Module, inputs: Callable[[Any], Any] | None, staleness: int):
+        if operator.index(staleness) < 0:
+            raise ValueError(f"staleness must be at least 0, not {staleness}")
+        self.members, self.inputs, self.staleness = members_of(model), inputs, staleness
+        #: Where the last step's ids were in its batch.
+        self.plan: list[Step] = []
 
-    def __len__(self) -> int:
-        return len(self._loader)  # type: ignore[arg-type]
+    def expect(self, batch: Any) -> Batch:
+        return Batch(batch if self.inputs is None else self.inputs(batch), self.plan)
 
-    def __iter__(self) -> Iterator[Any]:
-        reader, readers = Reader(self._members, self._staleness), state.readers
-        source = self._source or _Source(iter(self._loader))
 
-        def wait() -> None:
-            for cluster in reader.clusters:
-                cluster._deferred.wait()
+class Steps:
+    """The pulls and pushes of one loop. Pushes are deferred from `begin` until `stop`."""
 
-        readers.append(reader)
-        atexit.register(wait)
-        try:
-            yield from self._steps(reader, source)
-        finally:
-            readers.remove(reader)
-            atexit.unregister(wait)
-            wait()
-        for cluster in reader.clusters:
+    def __init__(self, settings: Settings):
+        self._settings = settings
+        self._reader: Reader | None = None
+        self._cleanup = contextlib.ExitStack()
+        self._is_leased = False
+
+    def begin(self, batch: list[Any], upcoming: Callable[[], list[Any]]) -> None:
+        """Starts a step. Its batch and the next one are each in a list, which is empty if they are unknown."""
+        settings = self._settings
+        workers = {member._current_worker() for member in settings.members} - {None}
+        if settings.staleness and any(worker.job.staleness == 0 for worker in workers):
+            raise ValueError("a job with a staleness of 0 cannot read stale rows: use pipeline(staleness=0)")
+        reader = self._reader or self._start()
+        self._learn(reader)
+        reader.current = reader.upcoming or (settings.expect(batch[0]) if batch else Batch(None, []))
+        reader.upcoming = None
+        # The next leased batch depends on this one's tick.
+        self._is_leased |= any(worker._open_step._progress for worker in workers)
+        for following in () if self._is_leased else upcoming():
+            # An error is raised again in that batch's turn.
+            with contextlib.suppress(Exception):
+                reader.upcoming = settings.expect(following)
+
+    def wait(self) -> None:
+        """Makes the steps so far visible to other clients, unless stale rows are allowed."""
+        if self._reader is not None and not self._settings.staleness:
+            _wait(self._reader)
+
+    def stop(self) -> None:
+        """Waits for the pushes, and leaves their errors to the next use of the cluster."""
+        if self._reader is not None:
+            self._learn(self._reader)
+        self._reader = None
+        self._cleanup.close()
+
+    def finish(self) -> None:
+        """Waits for the pushes, and raises their errors."""
+        clusters = () if self._reader is None else self._reader.clusters
+        self.stop()
+        for cluster in clusters:
             cluster._deferred.settle()
 
-    def _steps(self, reader: Reader, source: _Source) -> Iterator[Any]:
-        upcoming = None
-        for batch in source:
-            workers = {member._current_worker() for member in self._members} - {None}
-            if self._staleness and any(worker.job.staleness == 0 for worker in workers):
-                raise ValueError("a job with a staleness of 0 cannot read stale rows: use pipeline(staleness=0)")
-            reader.current, upcoming = upcoming or Batch(self._inputs(batch), self._plan), None
-            # The next leased batch depends on this one's tick.
-            is_leased = any(worker._open_step._progress for worker in workers)
-            if not is_leased and source.read_ahead():
-                # An error is raised again in that batch's turn.
-                with contextlib.suppress(Exception):
-                    upcoming = Batch(self._inputs(source.ahead[0]), self._plan)
-            reader.upcoming = upcoming
-            yield batch
-            self._plan = list(reader.current.prediction.confirmed) or self._plan
+    def _start(self) -> Reader:
+        reader = self._reader = Reader(self._settings.members, self._settings.staleness)
+
+        def wait() -> None:
+            _wait(reader)
+
+        state.readers.append(reader)
+        atexit.register(wait)
+        self._cleanup.callback(wait)
+        self._cleanup.callback(atexit.unregister, wait)
+        self._cleanup.callback(state.readers.remove, reader)
+        return reader
+
+    def _learn(self, reader: Reader) -> None:
+        self._settings.plan = list(reader.current.prediction.confirmed) or self._settings.plan
 
 
-class _Source:
-    """A loader's batches. The second is read in turn, which shows whether reading ahead could change a result."""
+def _wait(reader: Reader) -> None:
+    for cluster in reader.clusters:
+        cluster._deferred.wait()
 
-    def __init__(self, batches: Iterator[Any]):
-        self._batches = batches
-        #: The next batch, if it was read ahead.
-        self.ahead: list[Any] = []
-        self._error: Exception | None = None
-        self._first: list[Any] = []
-        self._is_safe: bool | None = None
 
-    def __iter__(self) -> _Source:
+class _Loops:
+    """Starts each loop over a pipeline."""
+
+    def __init__(self, settings: Settings, read_ahead: bool | None, loader: Iterable[Any]):
+        self._settings, self._read_ahead, self._loader = settings, read_ahead, loader
+        #: Of a loader that cannot start again, so that the next loop gets a batch that was read ahead.
+        self._kept: Batches | None = None
+
+    def __iter__(self) -> Iterator[Any]:
+        loader = self._loader
+        batches = self._kept or Batches(iter(loader), self._read_ahead, hasattr(loader, "state_dict"))
+        # An `__iter__` that uses no attribute cannot reset anything.
+        code = getattr(getattr(type(loader), "__iter__", None), "__code__", None)
+        if batches.iterator is loader and not (code and code.co_names):
+            self._kept = batches
+        return _Loop(batches, Steps(self._settings))
+
+
+class _Loop:
+    """Not a generator, because the loader's iterator may continue after an error."""
+
+    def __init__(self, batches: Batches, steps: Steps):
+        self._batches, self._steps = batches, steps
+
+    def __iter__(self) -> _Loop:
         return self
 
     def __next__(self) -> Any:
-        error, self._error = self._error, None
-        if error is not None:
-            raise error
-        if self.ahead:
-            return self.ahead.pop()
-        if self._first:
-            return self._probe(self._first.pop())
-        batch = next(self._batches)
-        if self._is_safe is None:
-            self._first.append(batch)
+        try:
+            if self._batches.may_depend_on_step:
+                self._steps.wait()
+            batch = next(self._batches)
+            self._steps.begin([batch], self._batches.upcoming)
+        except StopIteration:
+            self._steps.finish()
+            raise
+        except BaseException:
+            self._steps.stop()
+            # A traceback that outlives the loop must not keep a later `break` from ending it.
+            del self
+            raise
         return batch
 
-    def read_ahead(self) -> bool:
-        """Fills `ahead` if it can. The loader's error or end is kept for its turn."""
-        if self._is_safe:
-            try:
-                self.ahead.append(self._read())
-            except Exception as error:
-                self._error = error
-        return bool(self.ahead)
+    def __getattr__(self, name: str) -> Any:
+        if name.startswith("_"):
+            raise AttributeError(name)
+        return getattr(self._batches.iterator, name)
 
-    def _probe(self, first: Any) -> Any:
-        self._is_safe, before = True, _contents(first)
-        batch = self._read()
-        if _contents(first) != before:
-            self._give_up("overwrites its previous batch: yield copies")
-        return batch
+    def close(self) -> None:
+        """Ends the loop, as a `break` does."""
+        self._batches = Batches(iter(()))
+        self._steps.stop()
 
-    def _read(self) -> Any:
-        before = _random_state()
-        batch = next(self._batches)
-        if _random_state() != before:
-            self._give_up("draws from a global random generator: give it its own, or use DataLoader workers")
-        return batch
-
-    def _give_up(self, reason: str) -> None:
-        self._is_safe = False
-        warnings.warn(f"pipeline() stops reading ahead, because the loader {reason}", stacklevel=2)
-
-
-def _contents(batch: Any) -> list[bytes]:
-    flat = (tensor.cpu().reshape(-1).clone() for _, tensor in tensors_in(batch))
-    return [tensor.view(torch.uint8).numpy().tobytes() for tensor in flat if tensor.numel()]
-
-
-def _random_state() -> tuple:
-    return torch.get_rng_state().numpy().tobytes(), pickle.dumps(np.random.get_state()), random.getstate()
+    def __del__(self) -> None:
+        self._steps.stop()
