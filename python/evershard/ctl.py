@@ -21,7 +21,7 @@ from evershard.errors import EvershardError, InvalidArgument, Unavailable
 TIMEOUT_SECONDS = 6 * 3600
 
 
-def run(cluster: Any, *words: str, progress: bool = False) -> Any:
+def run(cluster: Any, *words: str, progress: bool = False, namespace: str | None = None) -> Any:
     """Returns the JSON output of a command, which has the cluster's addresses, namespace and credentials."""
     variables = {"tls_ca": "EVERSHARD_TLS_CA", "token": "EVERSHARD_TOKEN", "token_file": "EVERSHARD_TOKEN_FILE"}
     given = {variable: str(cluster._options[key]) for key, variable in variables.items() if cluster._options.get(key)}
@@ -30,7 +30,7 @@ def run(cluster: Any, *words: str, progress: bool = False) -> Any:
         hidden |= {"EVERSHARD_TOKEN", "EVERSHARD_TOKEN_FILE"}
     environment = {key: value for key, value in os.environ.items() if key not in hidden}
     # The user's contexts may describe another cluster.
-    environment.update(given, EVERSHARD_CONFIG=os.devnull, EVERSHARD_NAMESPACE=cluster.namespace)
+    environment.update(given, EVERSHARD_CONFIG=os.devnull, EVERSHARD_NAMESPACE=namespace or cluster.namespace)
     command = [_program(), "--endpoints", ",".join(cluster.endpoints), "--output", "json", *words]
     try:
         done = _execute(command, dict(environment, EVERSHARD_PROGRESS_LINES=str(progress).lower()))

@@ -165,6 +165,57 @@ def test_compile_matches(small, name):
     train(ours, plain, lambda model, step: penalty[model](model.item.weight))
 
 
+def wrappers():
+    from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoint_wrapper
+
+    found = {"module": nn.DataParallel, "_checkpoint_wrapped_module": checkpoint_wrapper}
+    return {**found, "_orig_mod": partial(torch.compile, backend="eager")} if hasattr(torch, "compile") else found
+
+
+def tables_of(cluster, name):
+    return {table.removeprefix(f"{name}.") for table in cluster.tables() if table.startswith(f"{name}.")}
+
+
+def test_wrappers_do_not_rename_tables(small, name):
+    expected = {"module.0", "module.1.weight", "module.1.bias", "module.1.running_mean", "module.1.running_var"}
+    for wrap in (lambda module: module, *wrappers().values()):
+        inner = nn.Sequential(nn.Embedding(ROWS, DIM), wrap(nn.BatchNorm1d(DIM)))
+        model = est.convert(wrap(nn.ModuleDict({"module": inner})), small, ADAGRAD, name=name, if_exists="resume")
+        est.DenseParameters(model, small, name, optimizer=ADAGRAD).pull()
+        assert tables_of(small, name) == {*expected, "module.1.num_batches_tracked"}
+        with pytest.raises(es.Conflict, match="already converted"):
+            est.convert(nn.DataParallel(model), small, es.SGD(), name=name)
+
+
+def test_tables_that_are_named_after_a_wrapper_are_resumed(small, name):
+    for number, (part, wrap) in enumerate(wrappers().items()):
+        prefix, plain = f"{name}-{number}", Net()
+        first = est.convert(copy.deepcopy(plain), small, ADAGRAD, name=f"{prefix}.{part}")
+        est.DenseParameters(first, small, f"{prefix}.{part}", optimizer=ADAGRAD).pull()
+        before = tables_of(small, prefix)
+        # Without its wrapper, "module" could be an ordinary attribute.
+        for is_wrapped in {True, part == "module"}:
+            inner = Net()
+            model = wrap(inner) if is_wrapped else inner
+            est.convert(model, small, ADAGRAD, name=prefix, if_exists="resume")
+            est.DenseParameters(model, small, prefix, optimizer=ADAGRAD)
+            torch.testing.assert_close(inner(batch(0)), plain(batch(0)))
+        assert tables_of(small, prefix) == before
+
+
+def test_a_plain_model_loads_a_state_that_has_the_rows(small, name):
+    ours, _ = pair(small, name)
+    ours(batch(0)).backward()
+    plain, state = Net(), ours.state_dict()
+    plain.load_state_dict(state)
+    assert_same(ours, plain)
+    with pytest.raises(RuntimeError, match=r"user\._extra_state"):
+        plain.load_state_dict({**state, "user._extra_state": torch.ones(3)})
+    del state["user.weight"]
+    with pytest.raises(RuntimeError, match=r"user\.weight"):
+        plain.load_state_dict(state)
+
+
 def test_saving_and_loading(small, name):
     ours, plain = pair(small, name)
     best, state = est.materialize(ours), copy.deepcopy(ours.state_dict())

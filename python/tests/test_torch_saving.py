@@ -154,6 +154,99 @@ def test_a_state_without_rows_says_so(cluster, name):
         est.convert(Net(), client, ADAGRAD, name=name, max_pull_bytes=0).state_dict()
 
 
+class Exported(Net):
+    def save_pretrained(self):
+        return self.state_dict()
+
+
+@pytest.mark.parametrize("limit", [0, 1 << 20])
+def test_the_state_of_a_jobs_model_has_its_rows_or_says_so(cluster, name, limit):
+    def check(save):
+        if limit:
+            torch.testing.assert_close(save()["user.weight"], est.materialize(model).user.weight)
+        else:
+            with pytest.warns(UserWarning, match="no rows"):
+                save()
+
+    with es.connect(cluster.endpoints) as client:
+        model = est.convert(Exported(), client, ADAGRAD, name=name, max_pull_bytes=limit)
+        with client.job(name, 1).worker(0) as worker:
+            run(model, est.Optimizer(model, worker), [0])
+            worker.tick()
+            pulled = client.stats()["rows_pulled"]
+            assert "user.weight" not in model.state_dict() and client.stats()["rows_pulled"] == pulled
+            check(model.save_pretrained)
+        check(model.state_dict)
+
+
+@pytest.mark.parametrize("kind", ["small", "large", "dense"])
+@pytest.mark.parametrize("apart", ["name", "namespace"])
+def test_a_trial_continues_from_the_state_of_another(cluster, name, tmp_path, kind, apart):
+    with es.connect(cluster.endpoints, namespace=name if apart == "namespace" else None) as client:
+        # The small trials share a directory, and the others have one each.
+        theirs = start(cluster, name, tmp_path / "theirs", kind)[:2]
+        own_name = name if apart == "namespace" else f"{name}-own"
+        ours = start(client, own_name, tmp_path / ("theirs" if kind == "small" else "ours"), kind)[:2]
+        run(*ours, [8, 9])
+        run(*theirs, range(3))
+        saved = through_a_file([part.state_dict() for part in theirs])
+        run(*theirs, [3])
+        for part, state in zip(ours, saved):
+            part.load_state_dict(state)
+        run(*ours, range(3, 6))
+        assert_same(ours[0], undisturbed(6))
+        assert_same(theirs[0], undisturbed(4))
+
+
+def test_rows_of_another_namespace_load_without_include_tables(cluster, name):
+    theirs = est.convert(undisturbed(2), cluster, ADAGRAD, name=name)
+    with es.connect(cluster.endpoints, namespace=name) as client:
+        ours, plain = pair(client, name)
+        with pytest.warns(UserWarning, match="restored no rows"):
+            est.convert(Net(), client, name=name).load_state_dict(theirs.state_dict())
+        assert_same(ours, plain)
+        ours.load_state_dict(theirs.state_dict())
+        assert_same(ours, undisturbed(2))
+
+
+@pytest.mark.filterwarnings("ignore:.*updates only the rows")
+def test_a_table_of_another_name_loads_or_says_what_differs(cluster, name, tmp_path):
+    def make(key, rule=ADAGRAD, dim=DIM):
+        model = est.convert(nn.Embedding(ROWS, dim, device="meta"), cluster, rule, name=name + key, max_pull_bytes=0)
+        est.include_tables(model, tmp_path)
+        return model
+
+    theirs, ours = make("a"), make("b", es.SGD(lr=0.1, momentum=0.5))
+    empty = theirs.state_dict()
+    theirs([1]).sum().backward()
+    ours([2]).sum().backward()
+    with pytest.warns(UserWarning, match="initial values|optimizer state") as said:
+        ours.load_state_dict(theirs.state_dict())
+    assert len(said) == 2 and ours.table.size() == 1 and torch.equal(ours([1]), theirs([1]))
+    with pytest.warns(UserWarning, match="initial values"):
+        ours.load_state_dict(empty)
+    assert ours.table.size() == 0
+    with pytest.raises(ValueError, match="has dim"):
+        make("c", dim=2).load_state_dict(empty)
+
+
+def test_a_released_checkpoint_of_a_wrapped_model_loads_into_new_tables(cluster, name, tmp_path):
+    parts = start(cluster, f"{name}._orig_mod", tmp_path)[:2]
+    run(*parts, range(3))
+    saved = through_a_file([part.state_dict() for part in parts])
+    for entry in (entry for entry in saved[1]["state"].values() if "table" in entry):
+        record = json.loads(bytes(entry["table"].tolist()))
+        text = json.dumps({key: record[key] for key in ("stamp", "checkpoint")})
+        entry["table"] = torch.tensor(list(text.encode()), dtype=torch.uint8)
+    for key in ("user", "item"):
+        cluster.drop_table(f"{name}._orig_mod.{key}")
+    parts = start(cluster, name, tmp_path)[:2]
+    for part, state in zip(parts, saved):
+        part.load_state_dict(state)
+    run(*parts, range(3, 6))
+    assert_same(parts[0], undisturbed(6))
+
+
 def test_released_states_load(cluster, name, tmp_path):
     model, optimizer, _ = start(cluster, name, tmp_path)
     table = model.user.table
@@ -233,7 +326,10 @@ def test_distributed_checkpoint(cluster, name, tmp_path, kind):
     run(*parts, range(3))
     dcp.save(dict(zip("mo", states.get_state_dict(*parts))), checkpoint_id=tmp_path / "dcp", no_dist=True)
     run(*parts, range(3, 5))
-    parts = start(cluster, name, tmp_path, kind)[:2]
+    # The records of the new state are longer than those in the files.
+    (tmp_path / "moved").mkdir()
+    (tmp_path / "tables").rename(tmp_path / "moved" / "tables")
+    parts = start(cluster, name, tmp_path / "moved", kind)[:2]
     loaded = dict(zip("mo", states.get_state_dict(*parts)))
     dcp.load(loaded, checkpoint_id=tmp_path / "dcp", no_dist=True)
     states.set_state_dict(*parts, model_state_dict=loaded["m"], optim_state_dict=loaded["o"])

@@ -3,6 +3,7 @@
 import contextlib
 import functools
 import gc
+import itertools
 import types
 import warnings
 
@@ -60,6 +61,34 @@ def test_converting_again_refuses_other_settings(client, name, change):
     with pytest.raises(es.Conflict, match="already converted"):
         est.convert(ours, client, **{"optimizer": ADAGRAD, "name": name, **change})
     assert_same(ours, plain)
+
+
+def test_a_second_convert_applies_to_what_is_still_local(client, name):
+    model, ids = nn.ModuleDict({key: nn.Embedding(ROWS, 1) for key in ("user", "item")}), torch.tensor([0])
+    for _ in range(2):
+        est.convert(model, client, es.SGD(lr=0.02), name=name, exclude=["item"])
+        est.convert(model, client, es.Adagrad(lr=0.1), name=f"{name}b", max_pull_bytes=0)
+        assert model["user"].weight.clone().shape == (ROWS, 1)
+    before = torch.cat([module(ids) for module in model.values()])
+    (3 * before).sum().backward()
+    moved = before - torch.cat([module(ids) for module in model.values()])
+    torch.testing.assert_close(moved.flatten(), torch.tensor([0.06, 0.1]))
+    assert [module.table.name for module in model.values()] == [f"{name}.user", f"{name}b.item"]
+    with pytest.raises(es.TooLarge):
+        model["item"].weight.clone()
+    with pytest.raises(es.Conflict, match="already converted"):
+        est.convert(model, client, es.SGD(lr=0.5), name=name, exclude=["item"])
+
+
+@pytest.mark.parametrize("devices", list(itertools.product(("cpu", "meta"), repeat=2)))
+def test_a_conflict_names_only_what_the_user_changed(client, name, devices):
+    est.convert(nn.Embedding(ROWS, DIM, device=devices[0]), client, es.SGD(lr=0.1), name=name)
+    with pytest.raises(es.Conflict, match=r"optimizer is .*0\.01") as caught:
+        est.convert(nn.Embedding(ROWS, DIM, device=devices[1]), client, es.SGD(lr=0.01), name=name)
+    assert "initializer" not in str(caught.value)
+    if devices[0] == "meta":
+        with pytest.raises(es.Conflict, match="seed="):
+            est.convert(nn.Embedding(ROWS, DIM, device=devices[1]), client, es.SGD(lr=0.1), name=name, seed=1)
 
 
 def test_a_missing_optimizer_warns(client, name):

@@ -13,6 +13,7 @@ from typing import Any
 import torch
 from torch import nn
 
+from evershard._torch.wrappers import tensor_names
 from evershard.definitions import SGD
 from evershard.errors import UnknownTable
 
@@ -43,7 +44,8 @@ class Buffers:
 
     def open(self, cluster: Any, create: bool) -> None:
         """Finds or creates the tensors."""
-        shapes = {f"{self.prefix}.{name}": self.module.get_buffer(name).shape for name in self.names}
+        stored = tensor_names(cluster, self.prefix, self.module, self.names)
+        shapes = {of: self.module.get_buffer(name).shape for of, name in zip(stored, self.names)}
         try:
             tensors = [
                 cluster.create_tensor(name, shape, optimizer=SGD(lr=1.0)) if create else cluster.tensor(name)

@@ -15,7 +15,7 @@ import torch
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
-from evershard._torch import local_optimizers, rules
+from evershard._torch import local_optimizers, plain_models, restarts, rules
 from evershard._torch.distributed import on_first_rank
 from evershard._torch.handle import Handle
 from evershard._torch.lookahead import Lookahead
@@ -24,6 +24,7 @@ from evershard._torch.remote import MAX_PULL_BYTES
 from evershard._torch.rows import Rows
 from evershard._torch.upload import has_row, has_values, upload_rows
 from evershard._torch.weight import TableWeight
+from evershard._torch.wrappers import plain_path, table_names
 from evershard.definitions import SGD, Adagrad, Adam, Constant, Normal, SparseAdam, Uniform
 from evershard.errors import Conflict
 from evershard.hashing import hash_ids
@@ -32,12 +33,15 @@ from evershard.tensor import table_dtype_name
 #: The converted modules of this process, by cluster and table number.
 _converted: weakref.WeakValueDictionary = weakref.WeakValueDictionary()
 
+plain_models.install()
+
 
 class _Converted:
     _is_converted = True
     table: Any
-    #: The path, table name and seed of the conversion.
+    #: The path, table name and seed of the conversion, and the paths of the embeddings that it excluded.
     _settings: tuple = (None,)
+    _excluded: frozenset = frozenset()
     #: The ``reset_parameters`` of the module's original class.
     _reset: Any = None
 
@@ -70,12 +74,14 @@ def convert(
     New tables get the current weights. All ranks may call this at the same time.
     Weights on the meta device are not uploaded: the servers generate PyTorch's initial distribution.
     An embedding that cannot move, such as one tied to an ``nn.Linear``, stays local with a warning.
+    A later call applies its settings to the embeddings that are still local.
 
     Args:
         model: not yet wrapped in ``DistributedDataParallel``.
         cluster: an :class:`evershard.Cluster`.
         optimizer: the tables' update rule, such as ``es.Adagrad(lr=0.05)``. None opens existing tables.
-        name: a table is called ``<name>.<module path>``. Different models need different names.
+        name: a table is called ``<name>.<module path>``, without wrappers such as ``torch.compile``.
+            Different models need different names.
         seed: combined with each table's name to seed weights on the meta device.
         exclude: paths of modules that stay local, together with their children.
         if_exists: what to do with an existing table. ``"resume"`` keeps its rows, ``"replace"`` drops it first,
@@ -87,8 +93,8 @@ def convert(
         The same model.
 
     Raises:
-        Conflict: a table exists with another dim, optimizer, dtype or seed, or the model was converted
-            with other settings.
+        Conflict: a table exists with another dim, optimizer, dtype or seed, or nothing is left to convert
+            and the model was converted with other settings.
     """
     if any(isinstance(module, DistributedDataParallel) for module in model.modules()):
         raise ValueError("convert the model before wrapping it in DistributedDataParallel")
@@ -121,21 +127,35 @@ def move(
 ) -> None:
     """`convert` with a function from module path to table name. The model is unchanged if this raises."""
     dtype = table_dtype_name(table_dtype)
-    for path, module in model.named_modules():
-        if isinstance(module, _Converted) and module._settings[0] == path:
+    paths = {
+        module: plain_path(model, path)
+        for path, module in model.named_modules()
+        if isinstance(module, (nn.Embedding, nn.EmbeddingBag))
+    }
+    excluded_paths = frozenset(path for module, path in paths.items() if module in excluded)
+    movable = list(_movable(model, excluded))
+    # The modules that keep the settings of an earlier call.
+    settled = [module for module in paths if isinstance(module, _Converted)]
+    if not movable:
+        problems = {}
+        for module in (module for module in settled if module._settings[0] == paths[module]):
             is_new = module in excluded or if_exists in ("replace", "error")
             is_new |= optimizer is not None and dtype != table_dtype_name(module.table.dtype)
-            _check_again(module, cluster, optimizer, (path, name_of(path), seed), is_new)
-    movable = list(_movable(model, excluded))
+            settings = (paths[module], name_of(paths[module]), seed)
+            problems[module] = _difference(module, cluster, optimizer, settings, is_new)
+        settled = [module for module, problem in problems.items() if problem]
+        # Repeating one of several calls changes nothing, although the others had other settings.
+        if settled and not any(not problems[module] and module._excluded == excluded_paths for module in problems):
+            raise Conflict(problems[settled[0]])
+    names = table_names(cluster, name_of, model, [path for path, _ in movable])
     if movable and if_exists in ("replace", "error"):
-        names = [name_of(path) for path, _ in movable]
         device = movable[0][1][0].weight.device
         device = torch.device("cpu") if device.type == "meta" else device
         on_first_rank(lambda: _make_room(cluster, names, if_exists), device)
     configs = {module: config for parent in model.modules() for module, config in _torchrec_tables(parent)}
     opened, discarded = [], []
-    for path, modules in movable:
-        name, weight = name_of(path), modules[0].weight
+    for name, (_, modules) in zip(names, movable):
+        path, weight = paths[modules[0]], modules[0].weight
         table, is_uploaded = _open(cluster, name, modules[0], optimizer, configs.get(modules[0]), seed, dtype)
         if if_exists is None and optimizer is not None and not (is_uploaded or weight.is_meta):
             discarded += [] if has_values(table, weight) else [name]
@@ -144,7 +164,14 @@ def move(
                 f"table {name!r} is shared with another model of this process: use name= to separate them",
                 stacklevel=3,
             )
-        opened.append((table, modules, (path, name, seed)))
+        is_empty = weight.is_meta and table.size() <= (modules[0].padding_idx is not None)
+        attributes = {
+            "_settings": (path, name_of(path), seed),
+            "_excluded": excluded_paths,
+            "_may_resume": if_exists is not None or weight.is_meta,
+            "_begins_with": restarts.NEW_ROWS if is_uploaded or is_empty else None,
+        }
+        opened.append((table, modules, attributes))
     if discarded:
         warnings.warn(
             f"convert() keeps the rows of the existing tables {discarded} and discards the model's weights: pass "
@@ -162,16 +189,13 @@ def move(
             "updates all rows of a dense embedding: use plain SGD or Adagrad for equal results, or accept the "
             "difference with sparse=True"
         )
-    for table, modules, settings in opened:
-        _take_over(modules, table, settings, is_reader=optimizer is None)
-    converted: list[Any] = [module for module in model.modules() if isinstance(module, _Converted)]
-    size = sum(4 * module.num_embeddings * module.embedding_dim for module in converted)
-    for module in converted:
-        module._saves_rows = size <= max_pull_bytes
+    for table, modules, attributes in opened:
+        _take_over(modules, table, attributes, is_reader=optimizer is None)
     for module in model.modules():
         if isinstance(module, Rows):
             module._list_handles()
-            module._handle.max_bytes = max_pull_bytes
+            if module not in settled:
+                module._handle.max_bytes = max_pull_bytes
         elif _batches_lookups(module):
             tables = [
                 (child, config) for child, config in _torchrec_tables(module) if isinstance(child, Rows)
@@ -180,21 +204,27 @@ def move(
                 (child, (0, feature), None) for child, config in tables for feature in config.feature_names
             ]
             module.forward = Lookahead(module, plan)
+    converted: list[Any] = [module for module in model.modules() if isinstance(module, _Converted)]
+    size = sum(4 * module.num_embeddings * module.embedding_dim for module in converted)
+    for module in converted:
+        module._saves_rows = size <= module._handle.max_bytes
+    restarts.watch(model, converted)
 
 
-def _check_again(module: Any, cluster: Any, optimizer: Any, settings: tuple, is_new: bool) -> None:
-    """Refuses a second conversion that asks for something else than the first."""
+def _difference(module: Any, cluster: Any, optimizer: Any, settings: tuple, is_new: bool) -> str | None:
+    """Why a second conversion of the module asks for something else than the first, if it does."""
     table = module.table
     if is_new or cluster is not table.cluster or settings != module._settings:
-        raise Conflict(
+        return (
             f"the model is already converted, with table {table.name!r}: to use other settings, convert "
             "evershard.torch.materialize(model)"
         )
     if optimizer is not None and optimizer != rules.rule_of(table):
-        raise Conflict(
+        return (
             f"the model is already converted, and table {table.name!r} was not opened with {optimizer!r}: change "
             "options with table.set_optimizer(), or convert evershard.torch.materialize(model) with if_exists='replace'"
         )
+    return None
 
 
 def _make_room(cluster: Any, names: list[str], if_exists: str | None) -> None:
@@ -205,7 +235,7 @@ def _make_room(cluster: Any, names: list[str], if_exists: str | None) -> None:
         cluster.drop_table(name)
 
 
-def _take_over(modules: list[Any], table: Any, settings: tuple, is_reader: bool) -> None:
+def _take_over(modules: list[Any], table: Any, attributes: dict[str, Any], is_reader: bool) -> None:
     """Turns the modules that share a weight, and the weight itself, into their counterparts on the cluster."""
     weight = modules[0].weight
     grad, optimizers = weight.grad, list(local_optimizers.holding(weight))
@@ -216,7 +246,7 @@ def _take_over(modules: list[Any], table: Any, settings: tuple, is_reader: bool)
         if type(module).reset_parameters not in (nn.Embedding.reset_parameters, nn.EmbeddingBag.reset_parameters):
             module._reset = type(module).reset_parameters
         module.__class__ = ConvertedEmbedding if isinstance(module, nn.Embedding) else ConvertedEmbeddingBag
-        vars(module).update(table=table, lr=None, _handle=handle, _settings=settings, _is_reader=is_reader)
+        vars(module).update(attributes, table=table, lr=None, _handle=handle, _is_reader=is_reader)
         module._origins = () if is_reader else (secrets.randbits(62),)
     handle.grad = grad
     for optimizer in optimizers:
@@ -321,10 +351,13 @@ def _open(
         is_generated = weight.is_meta
         try:
             table = cluster.create_table(name, dim, optimizer, initializer if is_generated else None, dtype=dtype)
-        except Conflict:
+        except Conflict as first:
             # One process may build the model on the meta device and another with weights.
             is_generated = not is_generated
-            table = cluster.create_table(name, dim, optimizer, initializer if is_generated else None, dtype=dtype)
+            try:
+                table = cluster.create_table(name, dim, optimizer, initializer if is_generated else None, dtype=dtype)
+            except Conflict as second:
+                raise _explain(first, second) from None
             if is_generated and table.size() <= (module.padding_idx is not None):
                 raise Conflict(
                     f"table {name!r} was created from the meta device and would ignore these weights: "
@@ -339,7 +372,16 @@ def _open(
         raise Conflict(
             f"table {name!r} lacks some of its {rows} rows: convert the model with the weights first"
         )
-    return table, is_uploaded
+    # A handle that has written does not follow a restore by another rank.
+    return cluster.table(name), is_uploaded
+
+
+def _explain(*conflicts: Conflict) -> Conflict:
+    """Reports the attempt with fewer differences, since the user gave neither attempt's initializer."""
+    message = min(map(str, conflicts), key=lambda text: "initializer is " in text)
+    if "initializer is " in message:
+        message += ". The initializer of a converted table follows from seed= and the weight's device"
+    return Conflict(f"{message}. Convert with the table's settings, another name= or if_exists='replace'")
 
 
 def _carry_state(table: Any, weight: torch.Tensor) -> None:

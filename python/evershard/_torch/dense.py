@@ -21,9 +21,11 @@ from evershard._torch.dense_layer import DenseLayer
 from evershard._torch.exchange import Request, eager, run
 from evershard._torch.handle import Handle
 from evershard._torch.member import NO_CONTEXT, Member
+from evershard._torch.restarts import LOADED_ROWS
 from evershard._torch.state import warn_shared
 from evershard._torch.upload import are_initialized, upload_tensors
 from evershard._torch.weight import TensorWeight
+from evershard._torch.wrappers import tensor_names
 
 __all__ = ["DenseParameters"]
 
@@ -106,9 +108,10 @@ class DenseParameters(Member):
         for parameter, of in zip(initial, names):
             if parameter.dtype not in _DTYPES:
                 raise TypeError(f"parameter {of} has dtype {parameter.dtype}: cast it to float32, float16 or bfloat16")
+        stored = tensor_names(cluster, name, module, names)
         if optimizer is None:
             try:
-                tensors = [cluster.tensor(f"{name}.{of}") for of in names]
+                tensors = [cluster.tensor(of) for of in stored]
             except UnknownTable as error:
                 raise UnknownTable(f"{error}: pass optimizer= to create the tensors") from None
             for tensor, parameter in zip(tensors, initial):
@@ -119,7 +122,7 @@ class DenseParameters(Member):
                     )
         else:
             tensors = cluster._create_tensors(
-                [(f"{name}.{of}", p.shape, p.dtype, optimizer, None) for p, of in zip(initial, names)]
+                [(of, p.shape, p.dtype, optimizer, None) for p, of in zip(initial, stored)]
             )
         if gradient_encoding is not None:
             tensors = [tensor.with_encoding(gradient_encoding) for tensor in tensors]
@@ -204,6 +207,7 @@ class DenseParameters(Member):
                 raise ValueError(f"the state needs {name!r} with the shape {list(tensor.shape)}")
         for name, tensor in tensors.items():
             tensor.assign(state[name])
+        self._begins_with = LOADED_ROWS
         self.pull()
 
     def _prepare(self, overwrite: bool = False) -> None:
@@ -265,6 +269,7 @@ class DenseParameters(Member):
     def _after_push(self, worker: Any) -> None:
         self._is_stale = True
         self._buffers.publish(worker)
+        super()._after_push(worker)
 
     def __getstate__(self) -> Dict[str, Any]:
         warn_shared()

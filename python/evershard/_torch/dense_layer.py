@@ -10,6 +10,7 @@ import torch
 from torch import nn
 
 from evershard._torch.remote import eager
+from evershard._torch.restarts import LOADED_ROWS
 from evershard._torch.state import local_only
 from evershard.errors import AlreadyClosed
 
@@ -104,6 +105,7 @@ class DenseLayer:
         with dense._checkpoints.writing([tensor for tensor, _ in saved]):
             for tensor, values in saved:
                 tensor.assign(values)
+        dense._begins_with = LOADED_ROWS
         dense._is_stale = True
 
 

@@ -39,6 +39,7 @@ def install() -> None:
                 if key.endswith("_extra_state") and "table" in _record(self, key):
                     _fit_module(self, key)
                 elif path[-3::2] == ("state", "table") and "stamp" in _record(self, key):
+                    _fit_size(self, key)
                     _fit_optimizer(self, path[:-3])
 
         DefaultLoadPlanner.set_up_planner = set_up_planner  # type: ignore[method-assign]
@@ -63,13 +64,18 @@ def _record(planner: Any, key: str) -> dict[str, Any]:
     return {}
 
 
+def _fit_size(planner: Any, record: str) -> None:
+    saved = planner.metadata.state_dict_metadata
+    if record in saved:
+        planner.state_dict[record].resize_(saved[record].size)
+
+
 def _fit_module(planner: Any, record: str) -> None:
     saved, wanted = planner.metadata.state_dict_metadata, planner.state_dict
     keys = {record, record.removesuffix("_extra_state") + "weight"} & wanted.keys()
     if keys & saved.keys():
         unloaded.add(_record(planner, record)["table"])
-        if record in saved:
-            wanted[record].resize_(saved[record].size)
+        _fit_size(planner, record)
         for key in keys - saved.keys():
             _leave_out(planner, key)
 

@@ -8,7 +8,7 @@ from typing import Any
 from evershard._torch.accumulate import Accumulating, Accumulation
 
 #: Attributes that belong to one process and are not copied or pickled.
-NO_CONTEXT = {"worker": None, "accumulation": None, "_optimizer": None, "_groups": (), "_origins": ()}
+NO_CONTEXT = {"worker": None, "accumulation": None, "_optimizer": None, "_groups": (), "_origins": (), "_start": None}
 
 
 class Member(Accumulating):
@@ -25,6 +25,11 @@ class Member(Accumulating):
     _is_reader = False
     #: Random numbers that mark the states that this object has saved; the last one is current.
     _origins: tuple = ()
+    #: For restarts.py: the check of the first step, what is known of the rows, and whether `convert` keeps
+    #: trained rows without a warning.
+    _start: Any = None
+    _begins_with: str | None = None
+    _may_resume = False
 
     def _join(self, group: Any) -> None:
         if group not in self._groups:
@@ -44,3 +49,5 @@ class Member(Accumulating):
 
     def _after_push(self, worker: Any) -> None:
         """Called when the member's gradients have been sent."""
+        if self._start is not None:
+            self._start.after_push(self, worker)

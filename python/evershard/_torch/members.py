@@ -6,6 +6,7 @@ from typing import Any
 
 from torch import nn
 
+from evershard._torch import restarts
 from evershard._torch.dense_layer import layers_of
 from evershard._torch.modules import EmbeddingGroup
 from evershard._torch.rows import Rows
@@ -24,8 +25,9 @@ def find_members(model: nn.Module) -> list[Any]:
 
 
 def members_of(model: nn.Module) -> list[Any]:
-    """As `find_members`, but there must be some."""
+    """As `find_members`, for a model that is about to be trained. There must be some."""
     members = find_members(model)
     if not members:
         raise ValueError("the model has no weights on a cluster: call evershard.torch.convert() first")
+    restarts.watch(model, members)
     return members

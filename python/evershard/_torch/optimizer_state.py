@@ -12,7 +12,8 @@ from typing import Any
 
 import torch
 
-from evershard._torch import local_optimizers, rules, state
+from evershard._torch import local_optimizers, restarts, rules, state
+from evershard._torch.loading_ranks import load_once
 
 _LISTS = ("params", "param_names")
 
@@ -25,8 +26,10 @@ def save(optimizer: Any, saved: dict[str, Any]) -> dict[str, Any]:
         return saved
     names = {one: one.save(optimizer, optimizer) for one in _stateful(optimizer) if one is not None}
     for key, handle in zip(keys, _handles(optimizer)):
-        record = {"stamp": optimizer._stamp, "checkpoint": names.get(handle.source.member._checkpoints)}
-        saved["state"][key] = {"table": state.encode(record, 96)}
+        record, checkpoints = {"stamp": optimizer._stamp, "checkpoint": None}, handle.source.member._checkpoints
+        if checkpoints in names:
+            record.update(checkpoints.reference(names[checkpoints], handle.source.table))
+        saved["state"][key] = {"table": state.encode(record, state.size_of(record, 96))}
         if rules.counts_steps(handle.source.table):
             saved["state"][key]["step"] = torch.tensor(handle.steps)
     return saved if optimizer._local is None else {**saved, "local": optimizer._local.state_dict()}
@@ -49,19 +52,27 @@ def load(optimizer: Any, saved: dict[str, Any]) -> None:
     if state.local_only.get():
         return
 
-    def import_all() -> None:
+    def import_all(_: bool) -> None:
         for handle, entry in plain.items():
             rules.import_state(handle.source.table, entry)
 
     if plain:
-        ranks = optimizer._ranks()
-        import_all() if ranks is None else ranks.once(import_all)
+        first = next(iter(plain))
+        steps = repr([int(entry.get("step", 0)) for entry in plain.values()])
+        load_once(import_all, optimizer, first.like.device, f"plain {first.source.table.name}", steps)
+    records = {h: state.decode(entry["table"]) for h, entry in by_handle.items() if entry.get("table") is not None}
+    # Frameworks load a state straight back, which resumes nothing.
+    is_own = any(record["stamp"] == optimizer._stamp for record in records.values())
+    with restarts.loading([] if is_own else optimizer._members):
+        _restore(optimizer, by_handle, records, plain)
+
+
+def _restore(optimizer: Any, by_handle: dict[Any, dict], records: dict[Any, dict], plain: dict[Any, dict]) -> None:
+    """Restores the tables' state from the checkpoints that the records name, or warns."""
     for checkpoints, handles in _stateful(optimizer).items():
-        entry = by_handle.get(handles[0])
-        record = state.decode(entry["table"]) if entry and entry.get("table") is not None else {}
+        entry, record = by_handle.get(handles[0]), records.get(handles[0], {})
         if checkpoints is not None and record.get("checkpoint"):
-            tables = [handle.source.table for handle in handles]
-            checkpoints.restore(record["checkpoint"], tables, optimizer, optimizer)
+            checkpoints.restore({h.source.table.name: records.get(h, {}) for h in handles}, optimizer, optimizer)
         elif record:
             _warn_unless(record["stamp"] == optimizer._stamp or optimizer.worker is not None)
         elif entry is None:
@@ -118,4 +129,4 @@ def _sizes(groups: list[dict[str, Any]]) -> list[int]:
 
 def _warn_unless(is_restored: bool) -> None:
     if not is_restored:
-        warnings.warn(f"the optimizer state of the tables was not restored: {state.REMEDY}", stacklevel=4)
+        warnings.warn(f"the optimizer state of the tables was not restored: {state.REMEDY}", stacklevel=5)

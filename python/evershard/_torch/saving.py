@@ -6,22 +6,28 @@ import multiprocessing.context
 import os
 import secrets
 import warnings
+import zlib
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, nullcontext, suppress
 from pathlib import Path
 from typing import Any
+from urllib.parse import urlsplit
 
 import torch.distributed as dist
 from torch import nn
 
 from evershard import ctl
-from evershard._torch.distributed import on_first_rank, world_size
+from evershard._torch.distributed import world_size
+from evershard._torch.loading_ranks import load_once
 from evershard._torch.members import members_of
 from evershard._torch.pruning import Pruner
+from evershard._torch.restarts import LOADED_ROWS
 from evershard._torch.rules import rule_of
 from evershard._torch.state import assign
+from evershard._torch.table_copy import copy_table
 from evershard._torch.upload import read_rows, read_tensor
-from evershard.errors import Conflict, EvershardError
+from evershard._torch.wrappers import former_name
+from evershard.errors import Conflict, EvershardError, InvalidArgument
 from evershard.tensor import Tensor
 
 
@@ -108,34 +114,44 @@ class TableCheckpoints:
                 self._equals.setdefault(table.name, {})[self._name] = set(map(id, self._members))
         return self._name
 
-    def restore(self, name: str, tables: Sequence[Any], user: Any, optimizer: Any) -> None:
-        """Restores tables with their optimizer state. If the optimizer asks, small ones keep their weights."""
+    def reference(self, name: str, table: Any) -> dict[str, Any]:
+        """What a state records of a table in the checkpoint `name`, so that another model can load it too."""
+        place = {"checkpoint": name, "namespace": self._cluster.namespace, "path": urlsplit(self.url).path}
+        return {**place, "table": table.name, "initializer": _initializer_of(table)}
+
+    def restore(self, references: dict[str, dict[str, Any]], user: Any, optimizer: Any) -> None:
+        """Restores tables with their optimizer state. If the optimizer asks, small ones keep their weights.
+
+        Args:
+            references: by table name, all to one checkpoint. Those of version 0.2.0 have only its name.
+        """
         self.refuse_jobs()
-        names = {table.name for table in tables}
+        names, place = set(references), next(iter(references.values()))
+        name = place["checkpoint"]
 
         def is_stale(table: str) -> bool:
             served = self._equals.get(table, {}).get(name)
             return served is None or id(user) in served
 
-        def run() -> None:
+        def run(is_alone: bool) -> None:
+            # A restore replaces the tables, and only ranks that have not pushed follow it.
+            in_place = is_alone and optimizer is not None and optimizer._distributed == "sharded"
+            in_place = in_place and bool(optimizer._ranks().stamp)
             with self.writing(()):
                 stale = set(filter(is_stale, names))
                 kept = self._small_weights(stale) if user is optimizer else {}
                 if stale:
-                    self._replace(name, stale, kept)
+                    self._replace(place, {table: references[table] for table in stale}, kept, in_place)
                 self._equals.update({table: {name: set()} for table in stale})
                 for table in names:
                     self._equals[table][name].add(id(user))
                 self._equals = {table: entry for table, entry in self._equals.items() if table not in kept}
                 self._unasked = self._unasked | (stale - kept.keys()) if user is optimizer else self._unasked - names
 
-        ranks = None if optimizer is None else optimizer._ranks()
-        if ranks is not None:
-            ranks.once(run)
-        elif optimizer is None:
-            on_first_rank(run, self._members[0]._weights()[0][1].like.device)
-        else:
-            run()
+        device = self._members[0]._weights()[0][1].like.device
+        # Before the first step, each rank that saves makes a checkpoint of its own.
+        is_own = name == self._name and not self._made_at[1]
+        load_once(run, optimizer, device, f"{user is optimizer} {min(names)}", name, is_own)
         self._reopen()
 
     @contextmanager
@@ -168,15 +184,55 @@ class TableCheckpoints:
                 "use cluster.checkpoint() or cluster.job(checkpoints=...), and cluster.restore()"
             )
 
-    def _replace(self, name: str, tables: set[str], kept: dict[str, Any]) -> None:
-        self._cluster.restore(self.url, name, tables=sorted(tables))
+    def _replace(self, place: dict, tables: dict[str, dict], kept: dict[str, Any], in_place: bool) -> None:
+        # A state may choose another directory of the target, but never another server.
+        parts = urlsplit(self.url)
+        path = place.get("path", parts.path)
+        try:
+            self._read(self.url, place, tables, in_place)
+        except InvalidArgument:
+            if "path" not in place:
+                self._read(self.url, place, self._wrapped_names(place["checkpoint"], tables), in_place)
+            elif path != parts.path and path.startswith("/"):
+                self._read(parts._replace(path=path).geturl(), place, tables, in_place)
+            else:
+                raise
         self._reopen()
+        for member in self._members:
+            is_loaded = member._start is not None and member._begins_with == LOADED_ROWS
+            if is_loaded and any(table.name in tables for table, _ in member._weights()):
+                member._start.record([member])
         for table in (table for table in self._tables() if table.name in tables):
             # The checkpoint has the definition of its time, which a scheduler may have changed.
             if rule_of(table) is not None:
                 self._cluster._set_optimizer(table, rule_of(table))
             if table.name in kept:
                 assign(table, kept[table.name])
+
+    def _read(self, url: str, place: dict, tables: dict[str, dict], in_place: bool) -> None:
+        name, namespace = place["checkpoint"], place.get("namespace", self._cluster.namespace)
+        sources = {table: reference.get("table", table) for table, reference in tables.items()}
+        same = sorted(table for table, source in sources.items() if source == table and not in_place)
+        if same:
+            other = None if namespace == self._cluster.namespace else namespace
+            self._cluster.restore(url, name, tables=same, from_namespace=other)
+        weights = {table.name: (table, member) for member in self._members for table, _ in member._weights()}
+        for key in sorted(tables.keys() - set(same)):
+            (table, member), source = weights[key], sources[key]
+            copy_table(url, name, namespace, source, table)
+            is_complete = isinstance(table, Tensor) or table.size() == member.num_embeddings
+            if source != key and not is_complete and tables[key].get("initializer") != _initializer_of(table):
+                warnings.warn(
+                    f"the rows that {source!r} never trained have other initial values in {key!r}: for equal ones, "
+                    "give both models the same name and seed, in different namespaces",
+                    stacklevel=1,
+                )
+
+    def _wrapped_names(self, name: str, tables: dict[str, dict[str, Any]]) -> dict[str, dict[str, Any]]:
+        """Completes the references of version 0.2.0, in whose checkpoints the names include wrappers."""
+        shown = ctl.run(self._cluster, "checkpoint", "show", f"--from={self.url}", "--", name)
+        saved = [table["name"] for table in shown["tables"]]
+        return {table: {"table": former_name(table, saved), **reference} for table, reference in tables.items()}
 
     def _small_weights(self, names: set[str]) -> dict[str, Any]:
         weights = {}
@@ -209,3 +265,7 @@ class TableCheckpoints:
         if multiprocessing.context.get_spawning_popen() is None:
             return type(None), ()
         return TableCheckpoints, (self._cluster, [], self.url, self._directory), {"_members": self._members}
+
+
+def _initializer_of(table: Any) -> int:
+    return zlib.crc32(repr(table.cluster._catalog.get(table.name).initializer).encode())

@@ -1,7 +1,8 @@
 """``state_dict()`` and copies of an embedding module.
 
 A state names its table in ``_extra_state``. It also has the rows, as ``weight``, if the model's tables are small,
-or else the name of a server-side checkpoint if `include_tables` was called.
+or else the name of a server-side checkpoint if `include_tables` was called. In a running job it has neither, because
+workers save it as their local state.
 
 A table may have other users, so a state of the module's own table rolls it back only if this module saved it, or
 after `include_tables`.
@@ -11,6 +12,8 @@ from __future__ import annotations
 
 import contextlib
 import json
+import sys
+import traceback
 import warnings
 from contextvars import ContextVar
 from typing import Any
@@ -18,7 +21,7 @@ from typing import Any
 import numpy as np
 import torch
 
-from evershard._torch import in_place
+from evershard._torch import in_place, restarts
 from evershard._torch.handle import materializing
 from evershard._torch.rules import has_state
 from evershard._torch.upload import chunks, read_rows
@@ -28,6 +31,7 @@ from evershard.tensor import Tensor
 REMEDY = "call evershard.torch.include_tables(model, url) before saving and loading"
 #: While set, saving and loading a state skip everything that is on the cluster.
 local_only = ContextVar("local_only", default=False)
+_NAMES = ("table", "namespace", "path", "initializer")
 
 
 def warn_shared() -> None:
@@ -58,6 +62,16 @@ def decode(saved: Any) -> Any:
         ) from None
 
 
+def names_table(record: Any) -> bool:
+    """Whether a decoded ``_extra_state`` is one of these modules'."""
+    return isinstance(record, dict) and {"table", "number", "dim"} <= record.keys()
+
+
+def size_of(record: dict[str, Any], rest: int) -> int:
+    """A size for `encode` that all ranks agree on. `rest` bounds what the record has apart from these names."""
+    return rest + sum(len(json.dumps({key: record[key]})) for key in _NAMES if key in record)
+
+
 def describe(module: Any) -> Any:
     """Identifies a module's table."""
     if local_only.get():
@@ -71,9 +85,10 @@ def save(module: Any, state: dict[str, Any], prefix: str) -> None:
     if local_only.get():
         return
     table, checkpoints, record = module.table, module._checkpoints, {}
+    worker = module._current_worker()
     if checkpoints is not None:
         checkpoints.refuse_jobs()
-    elif module._current_worker() is not None or not module._is_converted:
+    elif ((worker is not None and not worker._has_left) or not module._is_converted) and not _is_export():
         return
     if module._saves_rows:
         try:
@@ -83,10 +98,16 @@ def save(module: Any, state: dict[str, Any], prefix: str) -> None:
             return
         record["origin"] = module._origins[-1] if module._origins else 0
     if checkpoints is not None and (not record or (module._optimizer is None and has_state(table))):
-        record["checkpoint"] = checkpoints.save(module, module._optimizer)
+        record.update(checkpoints.reference(checkpoints.save(module, module._optimizer), table))
     if record:
-        size = len(json.dumps(table.name)) + 192
-        state[prefix + "_extra_state"] = encode({**_identity(table), **record}, size)
+        record = {**_identity(table), "namespace": table.cluster.namespace, **record}
+        state[prefix + "_extra_state"] = encode(record, size_of(record, 192))
+    elif _is_export():
+        warnings.warn(
+            f"save_pretrained() writes no rows of table {table.name!r}, so the model will load with random ones: save "
+            "evershard.torch.materialize(model), or export a checkpoint of the cluster",
+            stacklevel=1,
+        )
     else:
         table.cluster._catalog.warn_once(f"state_dict() has no rows, because the tables are large: {REMEDY}")
 
@@ -97,27 +118,36 @@ def load(module: Any, weight: torch.Tensor | None, saved: Any) -> None:
         return
     record, checkpoints = decode(saved), module._checkpoints
     in_place.unloaded.discard(module.table.name)
-    if saved is not None and (not isinstance(record, dict) or not {"table", "number", "dim"} <= record.keys()):
+    if saved is not None and not names_table(record):
         raise ValueError(
             f"the _extra_state for table {module.table.name!r} is not what evershard.torch saves: load an unchanged "
             f"state_dict(), not {record!r}"
         )
     # Rows beside a record of neither kind were added by the caller, and load like those of a plain state.
     is_ours = saved is not None and record["table"] == module.table.name and record.keys() & {"origin", "checkpoint"}
+    namespace = module.table.cluster.namespace
+    if is_ours and checkpoints is None and record.get("namespace", namespace) != namespace:
+        # This is another table of the same name. Readers and workers may still be using a fork of it.
+        is_ours = module._is_reader or module._current_worker() is not None
     if is_ours or (saved is not None and weight is None):
         has_rows = weight is not None or "checkpoint" in record
         is_own = record.get("origin") in module._origins and module._current_worker() is None
         may_write = checkpoints is not None or is_own
-        _reopen(module, record, must_have_rows=not (has_rows and may_write))
-        if checkpoints is not None and "checkpoint" in record:
-            checkpoints.restore(record["checkpoint"], [module.table], module, module._optimizer)
-        elif not (weight is not None and may_write):
-            reason = "the tables may have other users" if has_rows else "the state only names the tables"
-            warnings.warn(f"load_state_dict() restored no rows, because {reason}: {REMEDY}", stacklevel=1)
-            return
+        # Frameworks load a state straight back, which resumes nothing.
+        with restarts.loading([] if record.get("origin") in module._origins else [module]):
+            _reopen(module, record, must_have_rows=not (has_rows and may_write))
+            if checkpoints is not None and "checkpoint" in record:
+                checkpoints.restore({module.table.name: record}, module, module._optimizer)
+            elif not (weight is not None and may_write):
+                reason = "the tables may have other users" if has_rows else "the state only names the tables"
+                warnings.warn(f"load_state_dict() restored no rows, because {reason}: {REMEDY}", stacklevel=1)
+                return
     if weight is not None:
         with contextlib.nullcontext() if checkpoints is None else checkpoints.writing([module.table]):
-            assign(module.table, weight)
+            # A handle that has written does not follow a restore by another rank.
+            assign(module.table if checkpoints is None else module.table.cluster.table(module.table.name), weight)
+        if not has_state(module.table):
+            module._begins_with = module._begins_with or restarts.NEW_ROWS
 
 
 def assign(table: Any, weight: torch.Tensor) -> None:
@@ -129,6 +159,14 @@ def assign(table: Any, weight: torch.Tensor) -> None:
             table.assign(np.r_[chunk], weight[chunk].detach().clone())
 
 
+def _is_export() -> bool:
+    """Whether the state is for the ``save_pretrained()`` of a Hugging Face library, which has no hook.
+
+    Its loader fills in missing weights at random, where ``load_state_dict()`` raises.
+    """
+    return any(frame.f_code.co_name == "save_pretrained" for frame, _ in traceback.walk_stack(sys._getframe()))
+
+
 def _identity(table: Any) -> dict[str, Any]:
     return {"table": table.name, "number": table.number, "dim": table.dim}
 
@@ -138,10 +176,10 @@ def _reopen(module: Any, record: dict[str, Any], must_have_rows: bool) -> None:
 
     ``restore(tables=...)`` gives a table a new number, so a different number alone is not an error.
     """
-    if record["table"] != module.table.name:
+    if record["table"] != module.table.name and must_have_rows:
         raise ValueError(
             f"the state is of table {record['table']!r}, but the module has table {module.table.name!r}: build the "
-            "module with the saved name"
+            f"module with the saved name, or {REMEDY}"
         )
     module._reopen_all()
     table = module.table

@@ -1,0 +1,38 @@
+"""Lets a plain model load the state of a converted one, if that has the rows.
+
+The state keeps the entry that names each table, because that entry stops an evaluator or a restarted worker from
+rolling the table back. PyTorch's embeddings ignore it instead.
+"""
+
+from __future__ import annotations
+
+import functools
+from typing import Any
+
+from torch import nn
+
+from evershard._torch.state import decode, names_table
+
+
+@functools.cache
+def install() -> None:
+    """Overrides the loading method that PyTorch's embeddings inherit."""
+    for kind in (nn.Embedding, nn.EmbeddingBag):
+        kind._load_from_state_dict = _loader(kind)  # type: ignore[method-assign]
+
+
+def _loader(kind: Any) -> Any:
+    def load(self: Any, state_dict: Any, prefix: str, *args: Any, **kwargs: Any) -> None:
+        key = prefix + "_extra_state"
+        if key in state_dict and prefix + "weight" in state_dict and _is_unexpected_record(self, state_dict[key]):
+            state_dict = {name: value for name, value in state_dict.items() if name != key}
+        super(kind, self)._load_from_state_dict(state_dict, prefix, *args, **kwargs)
+
+    return load
+
+
+def _is_unexpected_record(module: nn.Module, value: Any) -> bool:
+    try:
+        return type(module).set_extra_state is nn.Module.set_extra_state and names_table(decode(value))
+    except ValueError:
+        return False
