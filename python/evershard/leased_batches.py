@@ -63,6 +63,11 @@ class LeasedBatches:
         self._is_over = False
         self._pause = _PAUSE_MIN
 
+    @property
+    def waiting(self) -> int:
+        """The steps that were read ahead and not yet taken."""
+        return len(self._ready)
+
     def read_ahead(self) -> Leased | None:
         """Reads one more step, which a later ``next()`` returns. It binds nothing, and runs no tick or collective.
 

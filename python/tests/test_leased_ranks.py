@@ -132,8 +132,6 @@ def training(cluster):
         compare(cluster, f"micro{at}", mode, micro_batches=3, aggregate="mean")
     compare(cluster, "processes", MODES[-1], processes=2, micro_batches=2)
     assert compare(cluster, "ahead", True, RANGES[1:-1], lookahead=1).sum(1).all()
-    # Loader processes do not take the partitions that another rank needs.
-    assert compare(cluster, "fair", True, [range(8), range(8, 16)], processes=2).tolist() == [[4, 4]] * 2 * EPOCHS
 
 
 def interruptions(cluster):
@@ -167,14 +165,14 @@ def overflow(cluster):
             optimizer, scaler = est.Optimizer(model, worker, distributed=mode), torch.amp.GradScaler("cpu", 4.0)
             for batches in est.PartitionDataset(worker, [range(12)], BATCH, micro_batches=2):
                 for ids in batches:
-                    rows = model(ids)
+                    rows = model(ids).clone()
                     rows.register_hook(lambda grad, ids=ids: grad * torch.inf if 8 in ids else grad)
                     scaler.scale(-2 * rows.sum()).backward()
                 scaler.step(optimizer)
                 scaler.update()
                 worker.tick()
                 optimizer.zero_grad()
-        assert counts(cluster, name)[:12].tolist() == [1] * 8 + [0] * 4
+        assert counts(cluster, name)[:12].tolist() == [1] * 8 + [0] * 4 and scaler.get_scale() == 2
 
 
 def dense_parameters(cluster):

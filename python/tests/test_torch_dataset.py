@@ -96,6 +96,13 @@ def test_loader_processes_read_at_once_and_ahead_of_the_loop(small, name):
         assert all(collated.acquire(timeout=60) for _ in range(4))
 
 
+def test_loader_processes_leave_partitions_for_other_workers(small, name):
+    with small.job(name, 2).worker(0) as worker:
+        dataset = est.PartitionDataset(worker, [range(9)] * 5, 2)
+        next(iter(DataLoader(dataset, None, num_workers=2, multiprocessing_context="fork")))
+        assert worker._open_step.iterator.held == {0, 1}
+
+
 def test_a_loader_process_that_fails_ends_the_loop(small, name):
     with small.job(name, 1).worker(0) as worker:
         for read, error in ((lambda _: 1 / 0, ZeroDivisionError), (lambda _: os._exit(1), RuntimeError)):
@@ -119,8 +126,9 @@ def test_prefetch_reads_ahead_and_each_sample_counts_once(small, name, processes
                 next(ready)
                 assert all(pulled.acquire(timeout=60) for _ in range(3))
             worker.tick()
+            batches = iter(loader)
             for stop in (3, None):
-                with est.Prefetch(group, loader, lambda ids: {"ids": ids}, depth=2) as ready:
+                with est.Prefetch(group, batches, lambda ids: {"ids": ids}, depth=2) as ready:
                     for rows in islice(ready, stop):
                         (-group(rows)["ids"].sum()).backward()
                         worker.tick()

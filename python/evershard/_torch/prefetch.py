@@ -166,12 +166,16 @@ class Prefetch:
                 self._stop_feed.detach()
                 self._feed = None
             else:
-                next(leased)
+                if next(leased) is not ready.batch:
+                    leased.close()
+                    raise RuntimeError("another loop took a leased batch that Prefetch had read: use one at a time")
                 return ready
         if self._source.over:
             raise StopIteration
         ready = self._source.prepare(next(leased))
-        self._start_feed()
+        # An earlier consumer of the same iterator may have read ahead.
+        if not leased.waiting:
+            self._start_feed()
         return ready
 
 
