@@ -78,7 +78,7 @@ class Batches:
         elif self._read_ahead is None:
             self._refuse(
                 f"{reason}. Use a list or a DataLoader with workers, or pass read_ahead=True to est.pipeline if the "
-                "loader does not depend on the training step. read_ahead=False silences this warning"
+                "loader and the training step share no state. read_ahead=False silences this warning"
             )
         elif self._read_ahead and not self._is_checked:
             self._must_check = True

@@ -37,7 +37,7 @@ def pipeline(
         inputs: returns the ids of a batch, in any nesting. By default they are looked for in the batch itself.
         staleness: with 0, results are those of the plain loop. Otherwise rows may lack this many of the last steps.
         read_ahead: for a loader without a preview, such as a generator. True runs it one batch early, which is
-            correct only if it does not depend on the step. Otherwise no rows are pulled early, and None warns.
+            correct only if it shares no state with the step. Otherwise no rows are pulled early, and None warns.
 
     Raises:
         ValueError: `staleness` is negative, or positive in a job with a staleness of 0.

@@ -85,7 +85,7 @@ def compare(cluster, train, *, late_max, **options):
     return net.seen
 
 
-def lightning(net, is_piped, loader, wraps=False, fail_at=None, **options):
+def lightning(net, is_piped, loader, wraps=False, fail_at=None, staleness=0, **options):
     import pytorch_lightning as pl
 
     class Module(pl.LightningModule):
@@ -99,6 +99,7 @@ def lightning(net, is_piped, loader, wraps=False, fail_at=None, **options):
             return self.net(**batch.get("first", batch))["loss"]
 
         def validation_step(self, batch, _):
+            assert wraps or not ahead.state.readers
             self.losses.append(self.net(**batch)["loss"].item())
 
         def configure_optimizers(self):
@@ -114,7 +115,7 @@ def lightning(net, is_piped, loader, wraps=False, fail_at=None, **options):
     model = Module()
     trainer = pl.Trainer(accelerator="cpu", max_epochs=2, accumulate_grad_batches=2, **quiet, **options)
     if is_piped and not wraps:
-        est.pipeline_trainer(model, trainer)
+        est.pipeline_trainer(model, trainer, staleness=staleness)
         with pytest.raises(ValueError, match="already"):
             est.pipeline_trainer(model, trainer)
     with pytest.raises(OSError, match="stopped") if fail_at else contextlib.nullcontext():
@@ -122,7 +123,7 @@ def lightning(net, is_piped, loader, wraps=False, fail_at=None, **options):
     return model.losses
 
 
-def transformers(net, is_piped, directory, dataset, resumes=False, **options):
+def transformers(net, is_piped, directory, dataset, resumes=False, staleness=0, **options):
     import transformers
 
     options = {"max_steps": 16, "gradient_accumulation_steps": 3, "eval_strategy": "steps", "eval_steps": 6, **options}
@@ -138,7 +139,7 @@ def transformers(net, is_piped, directory, dataset, resumes=False, **options):
     )
     trainer = transformers.Trainer(net, arguments, None, dataset, samples(), optimizers=(optimizer_of(net), None))
     if is_piped:
-        est.pipeline_trainer(net, trainer)
+        est.pipeline_trainer(net, trainer, staleness=staleness)
     trainer.train()
     if resumes:
         trainer.train(str(Path(arguments.output_dir, "checkpoint-2")))
@@ -202,6 +203,12 @@ def test_transformers(cluster, tmp_path, dataset):
 def test_transformers_resumes_within_an_epoch(cluster, tmp_path):
     options = {"resumes": True, "max_steps": 6, "eval_strategy": "no"}
     compare(cluster, transformers, directory=tmp_path, dataset=Noisy(), late_max=3, **options)
+
+
+def test_validation_reads_no_stale_rows(cluster, tmp_path):
+    # No id repeats within an epoch, so only validation could tell.
+    compare(cluster, lightning, loader=LOADERS["data"], val_check_interval=10, staleness=1, late_max=12)
+    compare(cluster, transformers, directory=tmp_path, dataset=Noisy(), max_steps=8, staleness=1, late_max=3)
 
 
 @pytest.mark.parametrize("kind", ["dataset", "workers", "stream"])
