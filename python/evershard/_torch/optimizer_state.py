@@ -28,7 +28,7 @@ def save(optimizer: Any, saved: dict[str, Any]) -> dict[str, Any]:
     for key, handle in zip(keys, _handles(optimizer)):
         record, checkpoints = {"stamp": optimizer._stamp, "checkpoint": None}, handle.source.member._checkpoints
         if checkpoints in names:
-            record.update(checkpoints.reference(names[checkpoints], handle.source.table))
+            record.update(checkpoints._reference(names[checkpoints], handle.source.table))
         saved["state"][key] = {"table": state.encode(record, state.size_of(record, 96))}
         if rules.counts_steps(handle.source.table):
             saved["state"][key]["step"] = torch.tensor(handle.steps)

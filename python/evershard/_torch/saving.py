@@ -114,7 +114,7 @@ class TableCheckpoints:
                 self._equals.setdefault(table.name, {})[self._name] = set(map(id, self._members))
         return self._name
 
-    def reference(self, name: str, table: Any) -> dict[str, Any]:
+    def _reference(self, name: str, table: Any) -> dict[str, Any]:
         """What a state records of a table in the checkpoint `name`, so that another model can load it too."""
         place = {"checkpoint": name, "namespace": self._cluster.namespace, "path": urlsplit(self.url).path}
         return {**place, "table": table.name, "initializer": _initializer_of(table)}

@@ -98,7 +98,7 @@ def save(module: Any, state: dict[str, Any], prefix: str) -> None:
             return
         record["origin"] = module._origins[-1] if module._origins else 0
     if checkpoints is not None and (not record or (module._optimizer is None and has_state(table))):
-        record.update(checkpoints.reference(checkpoints.save(module, module._optimizer), table))
+        record.update(checkpoints._reference(checkpoints.save(module, module._optimizer), table))
     if record:
         record = {**_identity(table), "namespace": table.cluster.namespace, **record}
         state[prefix + "_extra_state"] = encode(record, size_of(record, 192))
