@@ -210,7 +210,8 @@ REFUSED = [
 def check_uses_of_grad(cluster):
     def train(run):
         run.backward()
-        grads = [run.net.item.weight.grad.mul_(-2), run.net.flag.weight.grad]
+        run.net.item.weight.grad.float().mul_(-2)
+        grads = [run.net.item.weight.grad, run.net.flag.weight.grad]
         results = [use(grad) for use in TOGETHER + (ALONE if run.rank == 1 else []) for grad in grads]
         run.net.item.weight.grad = grads[0].clamp(min=-0.1) * 2
         run.net.user.weight.grad = torch.ones(run.net.user.weight.shape).tril()

@@ -113,7 +113,7 @@ class Handle(Remote, nn.Parameter):  # type: ignore[misc]
         return self._gradient.stored()[0] if isinstance(self._gradient, SparseRows) else None
 
     def set_gradient(self, rows: SparseRows | None) -> None:
-        """Replaces `grad` with the result of a backward pass."""
+        """Replaces `grad` without the checks of an assignment."""
         self.is_applied = self._is_blank = False
         self._gradient, self._grad_view = rows, None
 

@@ -29,6 +29,8 @@ from evershard.definitions import FTRL
 _RATE_MIN = float(np.finfo(np.float32).tiny)
 #: With more ranks, averaging without sharding warns.
 _UNSHARDED_RANKS_MAX = 8
+#: The default of ``zero_grad()``, which changed in PyTorch 2.
+_SETS_TO_NONE = not torch.__version__.startswith("1.")
 
 
 @dataclasses.dataclass
@@ -168,6 +170,13 @@ class Optimizer(torch.optim.Optimizer):
         if self._local is not None:
             self._local.step()
         return loss
+
+    def zero_grad(self, set_to_none: bool = _SETS_TO_NONE) -> None:
+        """As in PyTorch."""
+        # PyTorch would first build each table's `.grad`.
+        for weight in self._weights if set_to_none else ():
+            weight.handle.set_gradient(None)
+        super().zero_grad(set_to_none)
 
     def add_param_group(self, param_group: dict[str, Any]) -> None:
         """Adds local parameters to the `local` optimizer."""

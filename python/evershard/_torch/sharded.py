@@ -234,8 +234,8 @@ def _held(handle: Handle) -> Any:
 
 
 def _new_records(tables: list[Handle], dim: int) -> np.ndarray:
-    return records.pack([(at, *part) for at, handle in enumerate(tables) for part in _new_parts(handle)], dim)
+    return records.pack([(at, ids, rows) for at, one in enumerate(tables) for ids, rows in _new_parts(one)], dim)
 
 
 def _held_records(tables: list[Handle], dim: int) -> np.ndarray:
-    return records.pack([(at, *held) for at, held in enumerate(map(_held, tables)) if held is not None], dim)
+    return records.pack([(at, held[0], held[1]) for at, held in enumerate(map(_held, tables)) if held], dim)

@@ -174,8 +174,11 @@ class SharedGradient(Gradient):
                 share.reduce("min")
                 share.reduce("max")
         if name in ELEMENTWISE:
+            values = func(shares[0].values, *args[1:], **kwargs)
+            if values is shares[0].values:
+                return args[0]
             shares = [copy.copy(shares[0])]
-            shares[0].values, shares[0].later = func(shares[0].values, *args[1:], **kwargs), []
+            shares[0].values, shares[0].later = values, []
             result = shares[0].as_tensor()
         else:
             result = super().operate(func, name, args, kwargs)
