@@ -139,6 +139,20 @@ def test_a_second_optimizer_warns_of_kept_state_unless_it_resumes(small, name, c
     assert len(said) == (case in ("new", "same worker", "new job"))
 
 
+def test_a_new_optimizer_after_a_restore_resumes_without_a_warning(binary, tmp_path):
+    with es.local(1, 1, durability="memory") as cluster, warnings.catch_warnings():
+        warnings.filterwarnings("error", ".*optimizer state")
+        model, _ = pair(cluster, "restored")
+        first = est.Optimizer(model)
+        model(batch(0)).backward()
+        first.step()
+        cluster.checkpoint(f"file://{tmp_path}", "saved")
+        cluster.restore(f"file://{tmp_path}", "saved")
+        est.Optimizer(model).step()
+        with pytest.warns(UserWarning, match="optimizer state"):
+            est.Optimizer(model).step()
+
+
 def test_the_state_restores_rates_and_the_local_optimizer(small, name):
     ours, _ = pair(small, name)
     saved = est.Optimizer(ours, local=adagrad(ours))

@@ -12,6 +12,9 @@ from typing import Any, NamedTuple
 
 from evershard._torch import rules
 
+#: Counts this process's restores. A new Optimizer after one resumes from the checkpoint.
+_restores = 0
+
 
 class Trainer(NamedTuple):
     """What last pushed a handle's gradient."""
@@ -19,7 +22,14 @@ class Trainer(NamedTuple):
     optimizer: weakref.ref
     #: The job's name and the worker's epoch.
     worker: tuple | None
-    table: int
+    #: The table's number and `_restores`.
+    contents: tuple[int, int]
+
+
+def record_restore() -> None:
+    """Notes that a checkpoint has replaced the tables' state."""
+    global _restores
+    _restores += 1
 
 
 def record_step(optimizer: Any, weights: Sequence[Any], worker: Any) -> None:
@@ -27,8 +37,9 @@ def record_step(optimizer: Any, weights: Sequence[Any], worker: Any) -> None:
     own, identity, kept = weakref.ref(optimizer), worker and (worker.job.name, worker.epoch), []
     for weight in weights:
         table, last = weight.table, weight.handle.trainer
-        weight.handle.trainer = Trainer(own, identity, table.number)
-        is_new = last is not None and last.optimizer() is not optimizer and last.table == table.number
+        contents = (table.number, _restores)
+        weight.handle.trainer = Trainer(own, identity, contents)
+        is_new = last is not None and last.optimizer() is not optimizer and last.contents == contents
         if is_new and rules.has_state(table) and not _resumes(worker, last.worker):
             kept.append(table)
     if kept:

@@ -18,13 +18,14 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim import lr_scheduler
 
 from evershard import timing
-from evershard._torch import local_optimizers, rules
+from evershard._torch import kept_state, local_layers, local_optimizers, rules
 from evershard._torch.dense_layer import layers_of
 from evershard._torch.exchange import loss_scaling
 from evershard._torch.members import find_members
 from evershard._torch.optimizer import Optimizer
 from evershard._torch.remote import REMEDY, Remote
 from evershard._torch.rows import Rows
+from evershard.cluster import Cluster
 
 _kernels = torch.library.Library("aten", "IMPL")
 _can_alias = torch.ops.aten._has_compatible_shallow_copy_type.default
@@ -39,10 +40,12 @@ def install() -> None:
     _wrap(torch.optim.Optimizer, "load_state_dict", _load_plain_state)
     _wrap(getattr(lr_scheduler, "LRScheduler", None) or lr_scheduler._LRScheduler, "step", _step_all_groups)
     _wrap(nn.Module, "requires_grad_", _requires_grad_with_handles)
+    _wrap(nn.Module, "load_state_dict", _record_load)
     if dist.is_available():
         _wrap(dist, "_broadcast_coalesced", _broadcast_local)
         _wrap(DistributedDataParallel, "_build_params_for_reducer", _expect_dense_handles)
         _wrap(DistributedDataParallel, "join_hook", _join_with_tables)
+    _wrap(Cluster, "restore", _record_restore)
     local_optimizers.find_existing()
     timing.profiler_range = _profiler_range
     # ``other.data = weight.data`` reaches neither hook of a tensor subclass, but asks this operator first.
@@ -118,6 +121,18 @@ def _requires_grad_with_handles(original: Any, self: Any, requires_grad: bool = 
             for handle in layer.handles.values():
                 handle.requires_grad_(requires_grad)
     return original(self, requires_grad)
+
+
+def _record_load(original: Any, self: Any, *args: Any, **kwargs: Any) -> Any:
+    result = original(self, *args, **kwargs)
+    local_layers.record_load(self.parameters())
+    return result
+
+
+def _record_restore(original: Any, *args: Any, **kwargs: Any) -> Any:
+    report = original(*args, **kwargs)
+    kept_state.record_restore()
+    return report
 
 
 def _record_scale(original: Any, self: Any, outputs: Any) -> Any:
