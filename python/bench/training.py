@@ -1,8 +1,10 @@
 """Step time of a click model with 26 tables, beside FBGEMM's fused kernel: `make bench-training`.
 
 A sleep stands for the accelerator. The peer runs in the worker's process and is neither replicated nor durable; it
-needs `pip install fbgemm-gpu-cpu`. Evershard has three replicas with fsync. `--auc` instead trains the demo's model
-with each staleness of the pipeline.
+needs `pip install fbgemm-gpu-cpu`. Evershard has three replicas with fsync.
+
+The second case, `ranks`, measures the CPU time of one DDP rank for 2 and 8 ranks, beside TorchRec. `--auc` instead
+trains the demo's model with each staleness of the pipeline.
 """
 
 from __future__ import annotations
@@ -19,6 +21,7 @@ from typing import Any
 import cli
 import monitor
 import numpy as np
+import ranks
 import report
 import runner
 import system_evershard as system
@@ -137,6 +140,8 @@ def accuracy(epochs: int) -> None:
 def options(add: cli.Add) -> None:
     add("--seconds", type=float, default=60, help="duration of each case")
     add("--accelerator-ms", type=float, default=50, help="length of the sleep in each step")
+    add("--steps", type=cli.count, default=100, help="timed steps of each run of `ranks`")
+    add("--only", choices=["speed", "ranks"], help="run one of the two cases")
     add("--auc", type=int, metavar="EPOCHS", help="measure accuracy after this many epochs")
 
 
@@ -144,5 +149,8 @@ def run(args: cli.Args) -> None:
     print(f"PyTorch {torch.__version__}")
     if args.auc:
         accuracy(args.auc)
-    else:
+        return
+    if args.only != "ranks":
         speed(args)
+    if args.only != "speed":
+        ranks.run(SIZES, args.steps)

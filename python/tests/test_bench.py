@@ -73,6 +73,16 @@ def test_a_requirement_must_hold_for_every_worker_count() -> None:
     assert "2.00 / 1.00" in cpu and "yes" in cpu
 
 
+def test_only_the_sharded_case_is_judged_and_by_both_ratios() -> None:
+    pytest.importorskip("torch")
+    import ranks
+
+    results = {ranks.PEER: [(20, 0), (30, 0)], "default": [(30, 5), (90, 9)], ranks.SHARDED: [(30, 5), (54, 9)]}
+    _, default, sharded = ranks.summary(results).splitlines()[2:]
+    assert "3.00" in default and "<=" not in default
+    assert "<= 1.9: yes" in sharded and "<= 1.7: NO" in sharded
+
+
 def test_the_chart_is_well_formed() -> None:
     root = ElementTree.fromstring(chart.svg([[("a < b", {"1": 2.0, "4": 0.0})]]))
     assert len(root.findall("{*}path")) == 2
