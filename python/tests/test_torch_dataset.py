@@ -137,6 +137,25 @@ def test_prefetch_reads_ahead_and_each_sample_counts_once(small, name, processes
     assert (counts(table) == 1).all()
 
 
+def test_a_pipeline_reads_ahead_and_matches_pytorch(small, name):
+    (ours, plain), collated, seen = pair(small, name), [], []
+    with small.job(name, 1).worker(0) as worker:
+        runs = [(ours, est.Optimizer(ours, worker, local=adagrad(ours))), (plain, adagrad(plain))]
+        dataset = est.PartitionDataset(worker, range(4), 5, batch)
+        loader = est.pipeline(ours, DataLoader(dataset, None, collate_fn=lambda ids: collated.append(ids) or ids))
+        for stop in (3, None):
+            for ids in islice(loader, stop):
+                for model, optimizer in runs:
+                    model(ids).backward()
+                    optimizer.step()
+                    optimizer.zero_grad()
+                worker.tick()
+                seen.append(ids)
+            assert len(collated) == len(seen) + 1
+    assert torch.equal(torch.cat(seen), torch.cat([batch(seed) for seed in range(4)]))
+    assert_same(ours, plain)
+
+
 def test_what_would_miscount_is_refused(small, name):
     class Wrapping(est.PartitionDataset):
         def __iter__(self):

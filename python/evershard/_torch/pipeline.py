@@ -16,6 +16,7 @@ from evershard._torch.batches import Batches
 from evershard._torch.members import members_of
 from evershard._torch.prediction import Step
 from evershard._torch.stand_in import stand_in
+from evershard.leased_batches import LeasedBatches
 
 
 def pipeline(
@@ -70,7 +71,7 @@ class Steps:
         self._cleanup = contextlib.ExitStack()
         self._is_leased = False
 
-    def begin(self, batch: list[Any], upcoming: Callable[[], list[Any]]) -> None:
+    def begin(self, batch: list[Any], upcoming: Callable[[], list[Any]], can_peek: bool = False) -> None:
         """Starts a step. Its batch and the next one are each in a list, which is empty if they are unknown."""
         settings = self._settings
         workers = {member._current_worker() for member in settings.members} - {None}
@@ -80,9 +81,9 @@ class Steps:
         self._learn(reader)
         reader.current = reader.upcoming or (settings.expect(batch[0]) if batch else Batch(None, []))
         reader.upcoming = None
-        # The next leased batch depends on this one's tick.
+        # Only the leased iterator itself can show a batch without binding it to the next tick.
         self._is_leased |= any(worker._open_step._progress for worker in workers)
-        for following in () if self._is_leased else upcoming():
+        for following in () if self._is_leased and not can_peek else upcoming():
             # An error is raised again in that batch's turn.
             with contextlib.suppress(Exception):
                 reader.upcoming = settings.expect(following)
@@ -160,7 +161,10 @@ class _Loop:
             if self._batches.may_depend_on_step:
                 self._steps.wait()
             batch = next(self._batches)
-            self._steps.begin([batch], self._batches.upcoming)
+            if isinstance(self._batches.iterator, LeasedBatches):
+                self._steps.begin([batch], self._batches.iterator.peek, can_peek=True)
+            else:
+                self._steps.begin([batch], self._batches.upcoming)
         except StopIteration:
             self._steps.finish()
             raise
