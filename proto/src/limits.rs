@@ -42,6 +42,8 @@ pub const JOBS_MAX: usize = 256;
 pub const WORKERS_MAX: u32 = 4096;
 /// Bytes of a worker's cursor.
 pub const CURSOR_BYTES_MAX: usize = 16 * 1024;
+/// Bytes of the record of a worker's local state, encoded.
+pub const LOCAL_STATE_BYTES_MAX: usize = 2 * 1024;
 /// Bytes of the URL of a schedule's target.
 pub const URL_BYTES_MAX: usize = 2 * 1024;
 /// Bytes of what a worker calls itself.

@@ -22,6 +22,7 @@ __all__ = [
     "InvalidArgument",
     "JobAborted",
     "LengthMismatch",
+    "LocalStateLost",
     "NoOptimizer",
     "NonFiniteGradient",
     "OutOfRange",
@@ -129,6 +130,10 @@ class Fenced(EvershardError):
 
 class JobAborted(EvershardError):
     """A worker of the job died, and the job was made with ``on_dead_worker="abort"``."""
+
+
+class LocalStateLost(EvershardError):
+    """Neither the job's hosts nor the cluster have the local state of its clock. Restore a checkpoint, or accept older state."""
 
 
 class PartialPush(EvershardError):

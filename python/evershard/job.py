@@ -138,6 +138,9 @@ class Worker:
         self._handle = handle
         self._has_left = False
         self._open_step = OpenStep()
+        self._first_clock: int = handle.clock
+        #: Set by `evershard.torch.resume`.
+        self._local_state: Any = None
         self._steps: Optional[StepsInFlight] = None
         if steps_in_flight > 0:
             self._steps = StepsInFlight(handle, steps_in_flight)
@@ -203,8 +206,13 @@ class Worker:
             # bytes(3) would be three zeros.
             raise TypeError(f"cursor must be bytes, not {cursor!r}: use str(position).encode()")
         with Span("tick"):
-            (self._steps or self._handle).tick(bytes(cursor), self._open_step.begin_tick())
+            progress = self._open_step.begin_tick()
+            if self._local_state is not None:
+                self._local_state.before_tick()
+            (self._steps or self._handle).tick(bytes(cursor), progress)
         self._open_step.end_tick()
+        if self._local_state is not None:
+            self._local_state.after_tick(None if self._steps else self._handle.clock)
 
     def barrier(self) -> None:
         """Waits until every worker has come to its barrier of the same number."""
@@ -218,12 +226,18 @@ class Worker:
 
     def leave(self) -> None:
         """Its part is done: nobody waits for it any more. When this raises, it may be called again."""
+        self._open_step.begin_leave()
         self._drain()
+        if self._local_state is not None:
+            self._local_state.keeper.save()
         if self._steps is not None:
             self._steps.stop()
             self._steps.join()
         self._handle.leave()
         self._has_left = True
+        kept, self._local_state = self._local_state, None
+        if kept is not None:
+            kept.keeper.close(is_saved=True)
 
     def __enter__(self) -> "Worker":
         return self
@@ -241,10 +255,14 @@ class Worker:
 
     def _abandon(self) -> None:
         """It stops without a word."""
-        if self._steps is not None:
-            self._steps.abandon()
-        else:
-            self._handle.abandon()
+        kept, self._local_state = self._local_state, None
+        try:
+            if kept is not None:
+                if self._steps is not None:
+                    self._steps.stop()
+                kept.keeper.close()
+        finally:
+            (self._steps or self._handle).abandon()
 
     def __repr__(self) -> str:
         return f"evershard.Worker({self.job.name!r}, rank={self.rank}, epoch={self.epoch})"

@@ -8,6 +8,8 @@
 
 * :func:`convert` turns a model's embeddings into tables; :func:`materialize` returns a plain PyTorch copy.
 * :func:`pipeline` overlaps pulls and pushes with the rest of a step; :func:`timings` shows where its time goes.
+  :func:`pipeline_trainer` does the same for a ``Trainer`` of Lightning or transformers.
+* :func:`resume` keeps the local layers, their optimizer and the scheduler in step with a job.
 * :func:`include_tables` makes the tables follow a framework's checkpoints.
 * :class:`Embedding` and :class:`EmbeddingBag` replace those of ``torch.nn``. ``EmbeddingCollection`` and
   ``EmbeddingBagCollection`` replace those of TorchRec, and need it installed.
@@ -31,6 +33,7 @@ from typing import Any
 
 from evershard._torch import patches
 from evershard.launch import Launch, from_environment, job_from_environment
+from evershard._resume.call import resume
 from evershard._torch.accumulate import Accumulating, Accumulation, send  # noqa: F401 - existing import paths
 from evershard._torch.convert import convert
 from evershard._torch.dataset import PartitionDataset
@@ -42,6 +45,7 @@ from evershard._torch.pipeline import pipeline
 from evershard._torch.prefetch import Prefetch, Prefetched
 from evershard._torch.rows import Rows, ids_of  # noqa: F401 - existing import paths
 from evershard._torch.saving import TableCheckpoints, include_tables
+from evershard._torch.trainers import pipeline_trainer
 from evershard.timing import timings
 
 __all__ = [
@@ -62,6 +66,8 @@ __all__ = [
     "job_from_environment",
     "materialize",
     "pipeline",
+    "pipeline_trainer",
+    "resume",
     "timings",
 ]
 

@@ -12,6 +12,7 @@ mod connection;
 mod definitions;
 mod driver;
 mod errors;
+mod local_state;
 mod lookups;
 mod parts;
 mod pending;
@@ -41,6 +42,7 @@ fn _evershard(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_class::<tensor_handle::TensorHandle>()?;
     module.add_class::<tensor_handle::TensorVersionHandle>()?;
     module.add_class::<worker::WorkerHandle>()?;
+    module.add_class::<local_state::LocalStateHandle>()?;
     module.add_class::<lookups::Lookups>()?;
     module.add_class::<rows_ahead::RowsAhead>()?;
     module.add_class::<pending::PendingPush>()?;

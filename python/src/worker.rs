@@ -21,6 +21,7 @@ use pyo3::types::{PyBytes, PyDict, PyList};
 use tokio::sync::Mutex;
 
 use crate::errors::{InvalidArgument, exception};
+use crate::local_state::LocalStateHandle;
 use crate::parts::{OwnedPush, push_parts};
 use crate::process_bound::ProcessBound;
 use crate::runtime::{transfer, wait};
@@ -170,6 +171,10 @@ impl WorkerHandle {
     fn cursor<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyBytes>> {
         let cursor = self.look(py, |worker| worker.cursor().to_vec())?;
         Ok(PyBytes::new(py, &cursor))
+    }
+
+    fn local_states(&self, py: Python<'_>) -> PyResult<LocalStateHandle> {
+        self.look(py, Worker::local_states).map(LocalStateHandle::new)
     }
 
     /// Gradients as part of this step; waits for the quorum, or leaves that to the next tick.

@@ -16,14 +16,14 @@ use evershard_proto::v1::{
     DecideStep, MetaJob, MetaOutcome, MetaState, ShardSum, StepContributor, StepDecision, WorkerState,
 };
 
-use super::jobs::counts;
+use super::jobs::{counts, policy};
 use super::state::refused;
 use super::steps::{apply_arrivals, job_sums_steps, publish};
 
 /// The workers whose gradients make the job's step, once all who count have arrived. `is_arriving` names further ranks whose
 /// arrival is about to be logged.
 pub fn contributors(job: &MetaJob, is_arriving: impl Fn(u32) -> bool) -> Option<Vec<StepContributor>> {
-    let policy = job.definition.as_ref()?.dead_worker();
+    let policy = policy(job);
     let counting = (0..).zip(&job.workers).filter(|(_, worker)| counts(worker, policy));
     let arrived = counting.map(|(rank, worker)| {
         let has_arrived = worker.state() == WorkerState::Live && (worker.arrived || is_arriving(rank));

@@ -146,6 +146,16 @@ fn commands() -> Vec<Command> {
             clock: 0,
         }),
         Command::StepDone(v1::RecordStepDone { job: 1, step: 0, ballot: 0 }),
+        Command::SetLocalState(v1::SetLocalStateRequest {
+            worker: Some(FIRST),
+            state: Some(v1::LocalState {
+                shared: true,
+                version: 1,
+                clocks: vec![0],
+                table: "evershard.state.ml".into(),
+                ..Default::default()
+            }),
+        }),
         Command::ClaimBallot(1),
         Command::DecideStep(v1::DecideStep {
             decision: Some(v1::StepDecision { job: 1, step: 0, ballot: 1, sums: vec![Default::default()] }),

@@ -156,6 +156,16 @@ pub fn live_worker<'a>(
     }
 }
 
+/// What happens when a worker dies. Ranks that share their local state cannot continue without each other.
+pub(super) fn policy(job: &MetaJob) -> DeadWorkerPolicy {
+    match job.definition.as_ref().map(JobDefinition::dead_worker).unwrap_or_default() {
+        DeadWorkerPolicy::Continue if job.local_states.first().is_some_and(|state| state.shared) => {
+            DeadWorkerPolicy::Wait
+        }
+        policy => policy,
+    }
+}
+
 /// Whether others wait for a worker: one that nobody ever was is still to come.
 pub(super) fn counts(worker: &MetaWorker, policy: DeadWorkerPolicy) -> bool {
     match worker.state() {
@@ -168,7 +178,7 @@ pub(super) fn counts(worker: &MetaWorker, policy: DeadWorkerPolicy) -> bool {
 /// The clock of the slowest worker that counts, `None` when none does.
 #[must_use]
 pub fn slowest(job: &MetaJob) -> Option<u64> {
-    let policy = job.definition.as_ref().map_or(DeadWorkerPolicy::Continue, JobDefinition::dead_worker);
+    let policy = policy(job);
     job.workers.iter().filter(|worker| counts(worker, policy)).map(|worker| worker.clock).min()
 }
 
@@ -191,7 +201,7 @@ pub fn waits_for(job: &MetaJob, rank: u32) -> Vec<u32> {
 pub fn waits_at(job: &MetaJob, rank: u32, barrier: u64) -> Vec<u32> {
     let Some(definition) = &job.definition else { return Vec::new() };
     let Some(own) = job.workers.get(rank as usize) else { return Vec::new() };
-    let policy = definition.dead_worker();
+    let policy = policy(job);
     let is_behind = |worker: &MetaWorker| {
         if sums_steps(definition) {
             // Barriers are matched within the step, because a rank may have missed earlier steps and their barriers.
@@ -357,7 +367,8 @@ pub(super) fn apply_tick(state: &mut MetaState, tick: v1::RecordTick) -> MetaOut
             identity.rank, tick.clock, tick.barriers, worker.clock, worker.barriers
         ));
     }
-    if tick.clock > worker.clock {
+    let ends_step = tick.clock > worker.clock;
+    if ends_step {
         let holder = partitions::holder_of(&identity);
         if let Err(refusal) = partitions::stage(&mut job.data, holder, &tick.progress) {
             return refused(refusal);
@@ -370,6 +381,9 @@ pub(super) fn apply_tick(state: &mut MetaState, tick: v1::RecordTick) -> MetaOut
     }
     worker.clock = tick.clock;
     worker.barriers = tick.barriers;
+    if ends_step {
+        super::local_state::forget_unkept(job, identity.rank, identity.epoch);
+    }
     MetaOutcome::default()
 }
 
@@ -378,7 +392,7 @@ pub(super) fn apply_end_worker(state: &mut MetaState, end: &v1::EndWorker) -> Me
     let Some(job) = state.jobs.iter_mut().find(|job| job.number == identity.job) else {
         return MetaOutcome::default();
     };
-    let policy = job.definition.as_ref().map_or(DeadWorkerPolicy::Continue, JobDefinition::dead_worker);
+    let policy = policy(job);
     let Some(worker) = job.workers.get_mut(identity.rank as usize) else { return MetaOutcome::default() };
     // Somebody else has the rank meanwhile, or it ended already.
     if worker.epoch != identity.epoch || worker.state() != WorkerState::Live {
@@ -407,11 +421,18 @@ pub(super) fn apply_remove(state: &mut MetaState, remove: &v1::RemoveMetaJob) ->
     let Some(at) = state.jobs.iter().position(is_meant) else {
         return of_kind(ErrorKind::UnknownJob, format!("there is no job {:?}", remove.name));
     };
-    let number = state.jobs.remove(at).number;
-    for session in &mut state.sessions {
-        session.ending |= session.worker.as_ref().is_some_and(|worker| worker.job == number);
-    }
+    let job = take(state, at);
+    super::local_state::drop_tables(state, &job);
     MetaOutcome::default()
+}
+
+/// Removes the job at this position, and ends the sessions of its workers.
+pub(super) fn take(state: &mut MetaState, at: usize) -> MetaJob {
+    let job = state.jobs.remove(at);
+    for session in &mut state.sessions {
+        session.ending |= session.worker.as_ref().is_some_and(|worker| worker.job == job.number);
+    }
+    job
 }
 
 /// A job as people and programs see it.

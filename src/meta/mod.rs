@@ -6,11 +6,13 @@
 //! Not here: acting on the state (`placement/`, `catalog/`, `job/`), and telling clients about it (`routing/`).
 
 mod after_loss;
+pub(crate) mod bookkeeping;
 pub mod cluster_version;
 pub mod decisions;
 #[cfg(test)]
 mod fuzz;
 pub mod jobs;
+pub(crate) mod local_state;
 mod machine;
 pub mod moves;
 pub(crate) mod namespace_restore;

@@ -8,7 +8,8 @@ use evershard_proto::namespace::Scope;
 use evershard_proto::v1::meta_command::Command;
 use evershard_proto::v1::{MetaOutcome, MetaState, NamespaceRestore, TableDefinition};
 
-use super::jobs::{check_definition, name_of};
+use super::bookkeeping::is_disposable;
+use super::jobs::{self, check_definition, name_of};
 use super::restore::job_of;
 use super::state::{conflict, find_table, refused};
 use super::{namespaces, table_restore};
@@ -63,10 +64,10 @@ pub(super) fn check(
     };
     let table = namespaces::tables(state, &scope)
         .map(table_restore::name_of)
-        .find(|name| tables.iter().all(|new| new.name != *name));
+        .find(|name| tables.iter().all(|new| new.name != *name) && !is_disposable(state, name));
     let job = namespaces::jobs(state, &scope)
         .map(name_of)
-        .find(|name| restore.jobs.iter().all(|new| name_of(new) != *name));
+        .find(|name| restore.jobs.iter().all(|new| name_of(new) != *name) && !is_disposable(state, name));
     table.map(|name| lacks("table", name, "drop")).or(job.map(|name| lacks("job", name, "remove")))
 }
 
@@ -88,14 +89,23 @@ pub(super) fn finish(state: &mut MetaState, id: u64) {
             state.tables[at].origin = if old.origin == 0 { old.number } else { old.origin };
         }
     }
+    let is_leftover = |state: &MetaState, name: &str| {
+        Scope::of(name).as_str() == restore.namespace && is_disposable(state, name)
+    };
+    for at in 0..state.tables.len() {
+        if state.tables[at].restoring == 0 && is_leftover(state, table_restore::name_of(&state.tables[at])) {
+            (state.tables[at].dropped, state.tables[at].active) = (true, false);
+            state.version += 1;
+        }
+    }
+    while let Some(at) = state.jobs.iter().position(|job| is_leftover(state, name_of(job))) {
+        jobs::take(state, at);
+    }
     for job in restore.jobs {
         let (number, at) = (job.number, state.jobs.iter().position(|old| name_of(old) == name_of(&job)));
-        let old = at.map(|at| state.jobs.remove(at));
+        let old = at.map(|at| jobs::take(state, at));
         let mut job = job_of(job, number, old.as_ref());
         if let Some(old) = old {
-            for session in &mut state.sessions {
-                session.ending |= session.worker.is_some_and(|worker| worker.job == old.number);
-            }
             job.former_numbers =
                 [old.number].into_iter().chain(old.former_numbers).take(FORMER_NUMBERS_MAX).collect();
         }

@@ -16,13 +16,16 @@
 use std::collections::BTreeSet;
 
 use evershard_proto::limits::{JOBS_MAX, SHARDS_MAX, TABLES_MAX};
-use evershard_proto::shard_command::{CLUSTER_VERSION_EXACT_COPIES, CLUSTER_VERSION_RESTORES};
+use evershard_proto::shard_command::{
+    CLUSTER_VERSION_EXACT_COPIES, CLUSTER_VERSION_RESTORES, CLUSTER_VERSION_WHOLE_JOBS,
+};
 use evershard_proto::v1::meta_command::Command;
 use evershard_proto::v1::{
     self, BeginRestore, DeadWorkerPolicy, ErrorKind, GroupStanding, MetaJob, MetaOutcome, MetaRestore,
     MetaState, MetaTable, MetaWorker, WorkerState,
 };
 
+use super::bookkeeping::is_disposable;
 use super::jobs::{check_definition, find_job, of_kind};
 use super::placement::plan_shards;
 use super::state::{META_SHARD, conflict, refused};
@@ -155,7 +158,8 @@ fn check_present(state: &MetaState, begin: &BeginRestore) -> Result<(), Box<Meta
         }
         let new_name =
             |new: &v1::TableDescription| new.definition.as_ref().map_or("", |d| d.name.as_str()) == name;
-        if table.active && !table.dropped && !begin.tables.iter().any(new_name) {
+        if table.active && !table.dropped && !begin.tables.iter().any(new_name) && !is_disposable(state, name)
+        {
             return no(conflict(format!(
                 "the checkpoint has no table {name:?}, and a restore replaces everything: drop the table first"
             )));
@@ -171,7 +175,7 @@ fn check_present(state: &MetaState, begin: &BeginRestore) -> Result<(), Box<Meta
     }
     for job in &state.jobs {
         let name = job_name(job);
-        if !begin.jobs.iter().any(|new| job_name(new) == name) {
+        if !begin.jobs.iter().any(|new| job_name(new) == name) && !is_disposable(state, name) {
             return no(conflict(format!(
                 "the checkpoint has no job {name:?}, and its tables are replaced: remove the job first"
             )));
@@ -228,7 +232,9 @@ pub(super) fn apply_finish(state: &mut MetaState, finish: &v1::FinishRestore) ->
     }
     let highest = begun.tables.iter().map(|table| table.number).max().unwrap_or(0);
     state.next_table = state.next_table.max(highest.saturating_add(1));
-    state.tables = begun.tables.into_iter().map(|table| table_of(table, &begun.ordered)).collect();
+    let restored = state.cluster_version >= CLUSTER_VERSION_WHOLE_JOBS;
+    let tables = begun.tables.into_iter().map(|table| table_of(table, &begun.ordered));
+    state.tables = tables.map(|table| MetaTable { restored, ..table }).collect();
     let former = std::mem::take(&mut state.jobs);
     let jobs = begun.jobs.into_iter().zip(job_numbers);
     state.jobs = jobs
@@ -291,6 +297,12 @@ pub(super) fn job_of(job: MetaJob, number: u64, known: Option<&MetaJob>) -> Meta
         next_epoch,
         step: job.step,
         data: job.data,
+        local_states: job
+            .local_states
+            .into_iter()
+            .map(|state| v1::LocalState { epoch: 0, ..state })
+            .collect(),
+        rollback: job.rollback,
         // Publications are told from each other by their numbers: they go on.
         publications: known.map_or(0, |known| known.publications),
         ..MetaJob::default()

@@ -62,6 +62,7 @@ pub fn apply(state: &mut MetaState, command: MetaCommand) -> MetaOutcome {
         Command::CreateJob(create) => jobs::apply_create(state, create),
         Command::ResizeJob(resize) => super::resize::apply(state, resize),
         Command::LeasePartition(request) => super::partitions::apply_lease(state, &request),
+        Command::SetLocalState(set) => super::local_state::apply_set(state, set),
         Command::JoinJob(join) => jobs::apply_join(state, join),
         Command::Tick(tick) => jobs::apply_tick(state, tick),
         Command::EndWorker(end) => jobs::apply_end_worker(state, &end),

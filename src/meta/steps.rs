@@ -19,11 +19,11 @@
 use evershard_proto::limits::CURSOR_BYTES_MAX;
 use evershard_proto::shard_command::CLUSTER_VERSION_DECIDED_STEPS;
 use evershard_proto::v1::{
-    self, Aggregation, DeadWorkerPolicy, JobDefinition, MetaJob, MetaOutcome, MetaState, StepContributor,
-    StepPublication, WorkerState,
+    self, Aggregation, JobDefinition, MetaJob, MetaOutcome, MetaState, StepContributor, StepPublication,
+    WorkerState,
 };
 
-use super::jobs::{counts, live_worker, of_kind};
+use super::jobs::{counts, live_worker, of_kind, policy};
 use super::partitions;
 use super::state::refused;
 
@@ -73,7 +73,7 @@ pub(super) fn publish_on_arrival(cluster_version: u32, job: &mut MetaJob, stuck:
     if needs_decision(cluster_version, job) || !sums_steps(&definition) || !job.aborted.is_empty() {
         return;
     }
-    let policy: DeadWorkerPolicy = definition.dead_worker();
+    let policy = policy(job);
     let mut former: Vec<u32> = Vec::new();
     if let Some(publication) = &job.publication {
         let holding = holding(job, publication);
@@ -167,7 +167,7 @@ pub(super) fn apply_arrivals(state: &mut MetaState, arrivals: Vec<v1::RecordArri
 
 /// How many more arrivals the step can expect. A worker at a barrier that `rank` skipped waits for that arrival first.
 pub(crate) fn expected_arrivals(job: &MetaJob, rank: u32) -> usize {
-    let policy = job.definition.as_ref().map(JobDefinition::dead_worker).unwrap_or_default();
+    let policy = policy(job);
     let barriers = job.workers.get(rank as usize).map_or(0, |own| own.barriers_in_step);
     job.workers
         .iter()
@@ -192,6 +192,7 @@ pub(super) fn apply_step_done(state: &mut MetaState, done: &v1::RecordStepDone) 
     job.step = job.step.saturating_add(1);
     let step = job.step;
     for one in &publication.contributors {
+        super::local_state::forget_unkept(job, one.rank, one.epoch);
         if let Some(worker) = job.workers.get_mut(one.rank as usize) {
             worker.cursor = std::mem::take(&mut worker.arriving_cursor);
             worker.barriers_in_step = 0;

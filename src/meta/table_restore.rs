@@ -15,7 +15,7 @@
 use std::collections::BTreeSet;
 
 use evershard_proto::limits::TABLES_MAX;
-use evershard_proto::shard_command::CLUSTER_VERSION_RESTORES;
+use evershard_proto::shard_command::{CLUSTER_VERSION_RESTORES, CLUSTER_VERSION_WHOLE_JOBS};
 use evershard_proto::v1::meta_command::Command;
 use evershard_proto::v1::{
     AbortTables, BeginTables, ErrorKind, FinishTables, MetaOutcome, MetaState, MetaTable, NamespaceRestore,
@@ -29,7 +29,7 @@ use crate::model::TableSchema;
 /// What a restored table's definition begins with: shards take no more loads from the first version on.
 pub(crate) const RESTORED_VERSION: u64 = 1;
 
-pub(super) fn name_of(table: &MetaTable) -> &str {
+pub(crate) fn name_of(table: &MetaTable) -> &str {
     table.definition.as_ref().map_or("", |definition| &definition.name)
 }
 
@@ -152,6 +152,7 @@ pub(super) fn apply_finish(state: &mut MetaState, finish: &FinishTables) -> Meta
         if is_ours(table) {
             table.restoring = 0;
             table.active = true;
+            table.restored = state.cluster_version >= CLUSTER_VERSION_WHOLE_JOBS;
             table.definition_version = RESTORED_VERSION;
             table.told_version = RESTORED_VERSION;
         } else if names.contains(name_of(table)) {

@@ -39,6 +39,7 @@ pub(crate) fn routing_table(state: &MetaState, leaders: &Leaders, up: impl Fn(u6
         recovery_epoch: 0,
         cluster_version: state.cluster_version,
         split_groups: state.finished_splits.iter().map(|split| split.group).collect(),
+        restored_tables: state.tables.iter().filter(|t| t.active && t.restored).map(|t| t.number).collect(),
     }
 }
 

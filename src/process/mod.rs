@@ -5,5 +5,6 @@
 pub mod failpoints;
 pub mod open_files;
 pub(crate) mod ticker;
+pub(crate) mod turns;
 pub mod vital_threads;
 pub(crate) mod wiring;

@@ -13,7 +13,9 @@ const VERSION_PLAIN: u32 = 1;
 /// With a job's position in its data, which readers of version 1 would drop.
 const VERSION_DATA: u32 = 2;
 /// With 16-bit weights, which earlier readers would take for f32.
-const VERSION: u32 = 3;
+const VERSION_HALF: u32 = 3;
+/// With a job's local state, which earlier readers would drop.
+const VERSION: u32 = 4;
 /// For messages.
 pub(super) const VERSION_READ: u32 = VERSION;
 
@@ -38,7 +40,8 @@ pub fn encode(content: &Content) -> Result<Vec<u8>, ManifestError> {
     content.check()?;
     let version =
         if content.jobs.iter().all(|job| job.data.is_empty()) { VERSION_PLAIN } else { VERSION_DATA };
-    let version = if content.tables.iter().any(|table| table.is_half()) { VERSION } else { version };
+    let version = if content.tables.iter().any(|table| table.is_half()) { VERSION_HALF } else { version };
+    let version = if content.jobs.iter().all(|job| job.local_states.is_empty()) { version } else { VERSION };
     let text = serde_json::to_string(content).map_err(|error| malformed(&error))?;
     let checksum = FileHash::of(text.as_bytes()).to_string();
     let content = RawValue::from_string(text).map_err(|error| malformed(&error))?;

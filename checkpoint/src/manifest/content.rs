@@ -86,6 +86,9 @@ pub struct JobEntry {
     /// Its `v1::JobData`, encoded. Empty unless it leases partitions.
     #[serde(default, with = "text::base64", skip_serializing_if = "Vec::is_empty")]
     pub data: Vec<u8>,
+    /// Its `v1::LocalStates`, encoded. Empty unless its workers keep local state.
+    #[serde(default, with = "text::base64", skip_serializing_if = "Vec::is_empty")]
+    pub local_states: Vec<u8>,
 }
 
 /// A worker as of the cut.

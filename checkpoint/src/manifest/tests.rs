@@ -74,6 +74,7 @@ pub(crate) fn sample() -> Content {
         parent: Some("day-0".parse().expect("a name")),
         jobs: vec![JobEntry {
             data: Vec::new(),
+            local_states: Vec::new(),
             name: "ml".into(),
             number: 2,
             definition: job,
@@ -110,13 +111,22 @@ fn half_precision_needs_version_3() {
 }
 
 #[test]
+fn local_state_needs_version_4() {
+    let mut content = sample();
+    content.jobs[0].local_states = vec![10, 2, 24, 1];
+    let bytes = golden(env!("CARGO_MANIFEST_DIR"), "manifest-4.json", &encode(&content).expect("valid"));
+    assert!(String::from_utf8_lossy(&bytes).contains("\"version\":4,"));
+    assert_eq!(decode(&bytes).expect("valid"), content);
+}
+
+#[test]
 fn an_edited_manifest_and_one_of_another_version_are_refused() {
     let text = String::from_utf8(encode(&sample()).expect("valid")).expect("text");
     let edited = text.replace("\"rows\":6", "\"rows\":7");
     assert_ne!(edited, text);
     assert!(matches!(decode(edited.as_bytes()), Err(ManifestError::Checksum { .. })));
-    let newer = text.replace("\"version\":1", "\"version\":4");
-    assert!(matches!(decode(newer.as_bytes()), Err(ManifestError::Version { found: 4 })));
+    let newer = text.replace("\"version\":1", "\"version\":5");
+    assert!(matches!(decode(newer.as_bytes()), Err(ManifestError::Version { found: 5 })));
     let other = text.replace("evershard-checkpoint", "something-else");
     assert!(matches!(decode(other.as_bytes()), Err(ManifestError::Malformed { .. })));
     for length in 0..text.len() {

@@ -318,6 +318,19 @@ impl Target {
         self.begin(&content.name).await?.finish(content).await
     }
 
+    /// Gives a checkpoint another name. An interrupted call leaves it under both, and can be repeated.
+    ///
+    /// # Errors
+    /// As [`Target::finish`]; [`TargetError::Exists`] if a different checkpoint has that name.
+    pub async fn rename(&self, content: &Content, name: CheckpointName) -> Result<(), TargetError> {
+        let renamed = Content { name, ..content.clone() };
+        if self.get_manifest(&renamed.name).await.ok().as_ref() != Some(&renamed) {
+            self.finish(&renamed).await?;
+        }
+        manifests::remove_manifest(self, &content.name).await?;
+        directory::sync_folder(self, "manifests").await
+    }
+
     /// As [`Target::begin`], and has the mark kept young. Who goes another way while this waits leaves no mark either.
     ///
     /// # Errors

@@ -45,6 +45,7 @@ services! {
     ListNamespacesReply ListNamespacesRequest Quota SearchShardEvent SearchShardRequest TableTopKRequest TopKReply
     AwaitFailoverReply AwaitFailoverRequest CheckImportReply CheckImportRequest
     ChangePlacementRequest GetPlacementRequest GetSplitOutcomeReply GetSplitOutcomeRequest Placement GetActivityRequest NodeActivity
+    SetLocalStateReply SetLocalStateRequest WatchLocalStateReply WatchLocalStateRequest
     UnsafeRecoverReply UnsafeRecoverRequest WritePartEvent WritePartRequest
 }
 

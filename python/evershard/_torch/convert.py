@@ -15,7 +15,7 @@ import torch
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
-from evershard._torch import local_optimizers, plain_models, restarts, rules
+from evershard._torch import local_layers, local_optimizers, plain_models, restarts, rules
 from evershard._torch.distributed import on_first_rank
 from evershard._torch.handle import Handle
 from evershard._torch.lookahead import Lookahead
@@ -209,6 +209,7 @@ def move(
     for module in converted:
         module._saves_rows = size <= module._handle.max_bytes
     restarts.watch(model, converted)
+    local_layers.forget_loads(model)
 
 
 def _difference(module: Any, cluster: Any, optimizer: Any, settings: tuple, is_new: bool) -> str | None:

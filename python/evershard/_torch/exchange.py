@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 import numpy as np
 import torch
 
+from evershard._torch import local_layers
 from evershard._torch.accumulate import Accumulation, _added
 from evershard._torch.ahead import read, start_upcoming
 from evershard._torch.backward import after_backward
@@ -98,6 +99,7 @@ def _worker_of(request: Request, group: Any) -> Any:
                 f"table {request.table.name!r} and the worker use different connections: call job() of the cluster "
                 "object that opened the table"
             )
+        local_layers.before_lookup(worker)
     return worker
 
 

@@ -29,6 +29,12 @@ def holding(parameter: torch.Tensor) -> Iterator[Any]:
             yield optimizer
 
 
+def parameters() -> list[list[torch.Tensor]]:
+    """The local parameters of each optimizer."""
+    groups = (getattr(optimizer, "param_groups", ()) for optimizer in list(_known.values()))
+    return [[one for group in some for one in group["params"] if not isinstance(one, Handle)] for some in groups]
+
+
 def remove_handles(optimizer: Any) -> None:
     """Removes the handles from the optimizer's groups."""
     _known[id(optimizer)] = optimizer

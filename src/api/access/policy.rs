@@ -42,6 +42,7 @@ pub(crate) fn of_method(path: &str) -> Need {
         | ("ImportService", "CheckImport")
         | ("JobService", "CreateJob" | "JoinJob" | "RenewWorker" | "LeaveJob" | "RemoveJob")
         | ("JobService", "Tick" | "ArriveAtStep" | "CompleteStep" | "LeasePartition")
+        | ("LocalStateService", "WatchLocalState" | "SetLocalState")
         | ("ParameterService", "Push" | "PushPull" | "ReportNonFinite")
         | ("TableService", "CreateTable" | "OpenSession" | "RenewSession" | "Push") => Role::Train,
         ("AdminService", "InitCluster" | "DropTable" | "Scrub" | "TransferLeader")

@@ -15,7 +15,7 @@ mod exchange;
 mod fuzz;
 mod import;
 mod job;
-
+mod local_state;
 mod monitor;
 mod namespace;
 mod node;

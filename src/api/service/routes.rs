@@ -9,6 +9,7 @@ use evershard_proto::v1::checkpoint_service_server::CheckpointServiceServer;
 use evershard_proto::v1::cluster_service_server::ClusterServiceServer;
 use evershard_proto::v1::import_service_server::ImportServiceServer;
 use evershard_proto::v1::job_service_server::JobServiceServer;
+use evershard_proto::v1::local_state_service_server::LocalStateServiceServer;
 use evershard_proto::v1::monitor_service_server::MonitorServiceServer;
 use evershard_proto::v1::namespace_service_server::NamespaceServiceServer;
 use evershard_proto::v1::node_service_server::NodeServiceServer;
@@ -28,6 +29,7 @@ use super::cluster::ClusterHandler;
 use super::exchange::Streams;
 use super::import::ImportHandler;
 use super::job::JobDoor;
+use super::local_state::LocalStateHandler;
 use super::monitor::MonitorHandler;
 use super::namespace::NamespaceHandler;
 use super::node::NodeDoor;
@@ -84,6 +86,7 @@ pub(crate) fn routes(
         backups
     )));
     let job = JobServiceServer::new(wire!(JobDoor(jobs, backups)));
+    let local_state = LocalStateServiceServer::new(wire!(LocalStateHandler(jobs)));
     let checkpoint = CheckpointServiceServer::new(wire!(CheckpointDoor(node.peers, view, backups)));
     let cluster = wire!(ClusterHandler(recovery, liveness, raft_host, view, placement.requests));
     let gateway = TableServiceServer::new(wire!(Gateway(view, node.peers, liveness, node.usage)));
@@ -105,6 +108,7 @@ pub(crate) fn routes(
         .add_service(InterceptedService::new(wire!(ParameterRoutes(parameter, streams)), admit.clone()))
         .add_service(InterceptedService::new(admin.max_decoding_message_size(bounded), admit.clone()))
         .add_service(InterceptedService::new(job.max_decoding_message_size(bounded), admit.clone()))
+        .add_service(InterceptedService::new(local_state, admit.clone()))
         .add_service(InterceptedService::new(checkpoint.max_decoding_message_size(bounded), admit.clone()))
         .add_service(InterceptedService::new(peer.max_decoding_message_size(bounded), admit));
     Ok((with_tenants(routes, known, config), relayed_steps))

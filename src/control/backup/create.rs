@@ -33,9 +33,11 @@ use super::lineage::split_of;
 use super::target::{create_target, target_error};
 use crate::config::ServerConfig;
 use crate::error::RequestError;
+use crate::meta::namespaces;
 use crate::meta::state::find_group;
 use crate::node::group::VersionGate;
 use crate::node::replica::{IdentityStore, MetaView};
+use crate::process::turns::Turns;
 use crate::telemetry::metric_definitions as metric;
 use cutting::{Cutter, Moment, shard_cuts};
 use writer::Writer;
@@ -43,6 +45,7 @@ use writer::Writer;
 mod chains;
 pub(super) mod content;
 pub(super) mod cutting;
+mod superseded;
 mod writer;
 
 /// For every node to say that it knows what a cut is.
@@ -67,6 +70,9 @@ pub(crate) struct Checkpointer {
     versions: Arc<VersionGate>,
     cutter: Arc<Cutter>,
     archive: Arc<Archive>,
+    /// Of two requests for one name, the second must not set aside the checkpoint of the first.
+    #[new(default)]
+    renaming: Turns<Scope>,
 }
 
 impl Checkpointer {
@@ -108,6 +114,11 @@ impl Checkpointer {
             .map_err(|error| RequestError::new(ErrorKind::Invalid, format!("{error}")))?;
         self.versions.require_cluster_version(CLUSTER_VERSION_CUTS, Instant::now() + RAISE_WITHIN).await?;
         let target = create_target(&self.config, &request.url).await?;
+        {
+            let _renaming = self.renaming.lock(scope).await;
+            let state = namespaces::view(&self.view.meta_state(), scope);
+            superseded::set_aside(&target, &name, &state).await.map_err(|error| target_error(&error))?;
+        }
         // Dropped on whatever way, it takes its mark away.
         let writing = target.begin_kept(&name).await.map_err(|error| target_error(&error))?;
         self.archive.begin().await;

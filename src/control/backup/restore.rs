@@ -18,9 +18,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use derive_new::new;
+use evershard_checkpoint::manifest::Content;
 use evershard_proto::namespace::Scope;
 use evershard_proto::shard_command::{
-    CLUSTER_VERSION_ELASTIC_JOBS, CLUSTER_VERSION_EXACT_COPIES, CLUSTER_VERSION_RESTORES, ShardCommand,
+    CLUSTER_VERSION_ELASTIC_JOBS, CLUSTER_VERSION_EXACT_COPIES, CLUSTER_VERSION_RESTORES,
+    CLUSTER_VERSION_WHOLE_JOBS, ShardCommand,
 };
 use evershard_proto::v1::meta_command::Command;
 use evershard_proto::v1::restore_checkpoint_event::Event;
@@ -38,7 +40,7 @@ use super::target::open_target;
 use crate::config::ServerConfig;
 use crate::error::RequestError;
 use crate::meta::state::serving;
-use crate::meta::{namespaces, table_restore};
+use crate::meta::{bookkeeping, jobs, namespaces, table_restore};
 use crate::model::KeyRange;
 use crate::model::needed_cluster_version;
 use crate::node::group::{Proposer, VersionGate};
@@ -129,6 +131,19 @@ async fn propose_once_thawed(
     }
 }
 
+/// Whether a restore of a whole scope brings local state, or has to remove bookkeeping.
+fn needs_whole_jobs(state: &MetaState, scope: &Scope, content: &Content) -> bool {
+    let present = namespaces::tables(state, scope)
+        .map(table_restore::name_of)
+        .chain(namespaces::jobs(state, scope).map(jobs::name_of));
+    let is_saved = |name: &str| {
+        content.tables.iter().any(|table| table.name == name)
+            || content.jobs.iter().any(|job| job.name == name)
+    };
+    content.jobs.iter().any(|job| !job.local_states.is_empty())
+        || present.filter(|name| bookkeeping::has(name)).any(|name| !scope.local(name).is_some_and(is_saved))
+}
+
 /// The groups that a restore has made. No split runs at the same time.
 fn building(state: &MetaState) -> Vec<GroupPlacement> {
     let built = |group: &&GroupPlacement| group.standing() == GroupStanding::Building;
@@ -216,6 +231,12 @@ impl Restorer {
             self.versions
                 .require_of(CLUSTER_VERSION_EXACT_COPIES, is_asked, Instant::now() + RAISE_WITHIN)
                 .await?;
+        }
+        if request.tables.is_empty() && needs_whole_jobs(&state, scope, &plan.content) {
+            let is_asked = |node| !request.force || self.liveness.hears_of(node);
+            let (version, until) = (CLUSTER_VERSION_WHOLE_JOBS, Instant::now() + RAISE_WITHIN);
+            self.versions.require_of(version, is_asked, until).await?;
+            self.view.wait_for_meta(until, |state| state.cluster_version >= version).await;
         }
         if !request.tables.is_empty() || !is_cluster {
             return self.table_restorer.restore_some_tables(scope, (&target, &plan), &request, events).await;

@@ -236,7 +236,13 @@ impl JobCoordinator {
                 break;
             }
         }
-        self.worker_leases.renew(term, &worker);
+        // A decided step ends without its workers. Repeating it would read rows that it has changed, and ranks that join one
+        // after another would start at different clocks.
+        let is_settled = |job: &v1::MetaJob| job.publication.is_none() || job.ballot == 0;
+        if !self.watch_job(&worker, deadline, |job| (is_settled(job), is_settled(job))).await? {
+            let what = "the job's last step is still being applied: try again";
+            return Err(RequestError::new(ErrorKind::Unavailable, what).retry_soon());
+        }
         let state = self.view.meta_state();
         let (job, known) = live(&state, &worker)?;
         Ok(JoinJobReply {

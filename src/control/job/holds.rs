@@ -32,7 +32,7 @@ use evershard_storage::mutants::Mutant;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use crate::meta::{jobs, namespaces, steps};
+use crate::meta::{jobs, local_state, namespaces, steps};
 use crate::node::replica::MetaView;
 
 /// Between two looks at whether all are held: jobs change a few times a second, and ticks come without a change.
@@ -68,6 +68,8 @@ struct Hold {
     checkpoint: String,
     /// Those that are held now.
     jobs: HashSet<u64>,
+    /// The jobs and ranks whose local state it waits for.
+    wanted: HashSet<(u64, u32)>,
     /// What it has been waiting for, once that takes long.
     stalled: Option<String>,
 }
@@ -92,6 +94,8 @@ pub(crate) struct Place {
     is_published: bool,
     /// State, epoch, clock, barriers.
     workers: Vec<(i32, u64, u64, u64)>,
+    /// Their versions.
+    local_states: Vec<u64>,
 }
 
 impl Drop for Held {
@@ -216,6 +220,48 @@ impl Holds {
         self.over.notify_waiters();
     }
 
+    /// Whether a checkpoint waits for the local state of this rank.
+    pub(crate) fn wants_local_state(&self, job: u64, rank: u32) -> bool {
+        self.state.lock().holds.values().any(|hold| hold.wanted.contains(&(job, rank)))
+    }
+
+    /// Whether the hold waits for the local state of a live worker of this job.
+    fn is_uploading(&self, scope: &Scope, state: &MetaState, job: u64) -> bool {
+        let holds = self.state.lock();
+        let workers = state.jobs.iter().filter(|known| known.number == job).flat_map(|known| &known.workers);
+        (0..).zip(workers).any(|(rank, worker)| {
+            worker.state() == WorkerState::Live
+                && holds.holds.get(scope).is_some_and(|hold| hold.wanted.contains(&(job, rank)))
+        })
+    }
+
+    /// Asks the held jobs that have stopped for the local state that the cluster lacks, and adds that to what is `missing`.
+    fn request_local_states(&self, scope: &Scope, state: &MetaState, missing: &mut Vec<(u64, String)>) {
+        let mut holds = self.state.lock();
+        let Some(hold) = holds.holds.get_mut(scope) else { return };
+        let mut wanted = HashSet::new();
+        for job in namespaces::jobs(state, scope).filter(|job| hold.jobs.contains(&job.number)) {
+            if missing.iter().any(|(late, _)| *late == job.number) {
+                continue;
+            }
+            wanted.extend(local_state::unsaved(job).map(|rank| (job.number, rank)));
+            if let Some(rank) = local_state::unsaved(job).next() {
+                let name = scope.local(jobs::name_of(job)).unwrap_or_default();
+                let what = format!(
+                    "the upload of the local state of worker {rank} of job {name:?} (if its workers were \
+                     killed, restart or remove the job)"
+                );
+                missing.push((job.number, what));
+            }
+        }
+        let is_new = !wanted.is_subset(&hold.wanted);
+        hold.wanted = wanted;
+        drop(holds);
+        if is_new {
+            self.over.notify_waiters();
+        }
+    }
+
     /// What is waited for until the held jobs stand between two steps, each with its job or 0.
     fn missing(&self, scope: &Scope, state: &MetaState) -> Vec<(u64, String)> {
         let holds = self.state.lock();
@@ -287,7 +333,9 @@ impl Holds {
                 // The state must be from after that.
                 continue;
             }
-            let (late, missing): (Vec<u64>, Vec<String>) = self.missing(scope, &state).into_iter().unzip();
+            let mut missing = self.missing(scope, &state);
+            self.request_local_states(scope, &state, &mut missing);
+            let (late, missing): (Vec<u64>, Vec<String>) = missing.into_iter().unzip();
             match all_until {
                 Some(_) if late.is_empty() => return Ok(state),
                 Some(until) if Instant::now() < until => {}
@@ -298,7 +346,12 @@ impl Holds {
                 }
                 _ => {
                     all_until = None;
-                    self.release(scope, |job| !late.contains(job));
+                    // A job that continued would have to upload its local state again.
+                    let keeps_state = |job: &u64| {
+                        state.jobs.iter().any(|known| known.number == *job && !known.local_states.is_empty())
+                    };
+                    let are_uploading = late.iter().all(|job| self.is_uploading(scope, &state, *job));
+                    self.release(scope, |job| !(late.contains(job) || (are_uploading && keeps_state(job))));
                 }
             }
             let missing = missing.join(", ");
@@ -324,6 +377,7 @@ pub(crate) fn places(state: &MetaState) -> Vec<Place> {
         publications: job.publications,
         is_published: job.publication.is_some(),
         workers: job.workers.iter().map(|w| (w.state, w.epoch, w.clock, w.barriers)).collect(),
+        local_states: job.local_states.iter().map(|local| local.version).collect(),
     };
     state.jobs.iter().map(place).collect()
 }

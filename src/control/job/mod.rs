@@ -3,6 +3,7 @@
 mod coordinator;
 mod decider;
 mod holds;
+mod local_state;
 mod relay;
 mod sessions;
 mod step_driver;
@@ -16,6 +17,7 @@ use crate::process::wiring::{Tasks, shared};
 use coordinator::{JobCoordinator, WorkerLeases};
 use decider::StepDecider;
 pub(crate) use holds::{Holds, places};
+use local_state::LocalStates;
 use relay::StepRelay;
 use sessions::Sessions;
 pub(crate) use step_driver::StepDriver;
@@ -26,6 +28,7 @@ pub(crate) struct Jobs {
     pub(crate) coordinator: Arc<JobCoordinator>,
     pub(crate) steps: Arc<StepCoordinator>,
     pub(crate) driver: Arc<StepDriver>,
+    pub(crate) local_states: Arc<LocalStates>,
     pub(crate) holds: Holds,
 }
 
@@ -40,9 +43,10 @@ impl Jobs {
         let decider = shared!(StepDecider(view, proposer, relay));
         let driver = shared!(StepDriver(replicas, holds, view, coordinator, relay, decider));
         let steps = shared!(StepCoordinator(leases, holds, view, proposer, coordinator, driver));
+        let local_states = shared!(LocalStates(holds, view, proposer, versions, coordinator));
         tasks.add(|stop| coordinator.clone().run(stop));
         tasks.add(|stop| driver.clone().resume(stop));
         tasks.add(|stop| step_sweep::run(replicas.clone(), view.clone(), stop));
-        Arc::new(Jobs { sessions, coordinator, steps, driver, holds })
+        Arc::new(Jobs { sessions, coordinator, steps, driver, local_states, holds })
     }
 }

@@ -101,7 +101,7 @@ impl Client {
 
     /// Replaces the namespace's tables and jobs, or some tables, with a checkpoint. Nothing changes until all rows are
     /// verified. After a full restore, workers must join again and table handles stay valid. After one of some tables,
-    /// open those again.
+    /// open those again to write to them; handles that have only read follow.
     ///
     /// # Errors
     /// [`Error::Refused`]: INVALID, CORRUPT, CONFLICT when the cluster has what the checkpoint has nothing for; UNAVAILABLE.

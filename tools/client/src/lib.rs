@@ -22,6 +22,7 @@ mod acked;
 mod admin;
 mod backoff;
 mod batch;
+mod binding;
 mod cached_rows;
 mod checkpoint;
 mod client;
@@ -31,6 +32,8 @@ mod endpoints;
 mod error;
 mod group_call;
 mod job;
+#[doc(hidden)]
+pub mod local_state;
 pub mod metrics;
 mod node_channel;
 mod non_finite;

@@ -201,8 +201,12 @@ impl Client {
             .map(|(parts, options)| (parts.iter().map(|part| part.content(*options)).collect(), *options))
             .collect();
         for content in contents.iter_mut().flat_map(|(contents, _)| contents) {
-            let is_meant =
-                |key: u32| key == content.table || self.inner.routing.renumbered(key) == Some(content.table);
+            let is_meant = |key: u32| {
+                key == content.table
+                    || self.inner.routing.known().is_some_and(|routing| {
+                        routing.successor(key).is_some_and(|table| table.number == content.table)
+                    })
+            };
             content.urgent = urgent.iter().find(|(key, _)| is_meant(**key)).map(|(_, ids)| ids.as_slice());
         }
         push::begin_all(&self.inner, &contents).await

@@ -6,6 +6,7 @@ use evershard_proto::push_body::{Encoding, Operation, counts_occurrences};
 use evershard_proto::v1::{ErrorKind, Optimizer, SetOptimizerRequest, TableDefinition, TableDescription};
 
 use crate::Error;
+use crate::binding::Binding;
 use crate::client::{Client, Inner};
 use crate::pull::{self, PullInfo, PullOptions, Wanted};
 use crate::push::{self, Content, PushHandle, PushOptions, PushReceipt};
@@ -15,19 +16,16 @@ use crate::scan::{self, ScanOptions, TableScan};
 #[derive(Debug, Clone)]
 pub struct Table {
     pub(crate) inner: Arc<Inner>,
-    /// When the handle was made.
-    number: u32,
-    origin: u32,
+    binding: Arc<Binding>,
     definition: Arc<TableDefinition>,
     encoding: Encoding,
 }
 
 impl Table {
     pub(crate) fn new(inner: Arc<Inner>, description: &TableDescription) -> Self {
-        let number = description.number;
-        let origin = if description.origin == 0 { number } else { description.origin };
+        let binding = Arc::new(Binding::new(description));
         let definition = Arc::new(description.definition.clone().unwrap_or_default());
-        Table { inner, number, origin, definition, encoding: Encoding::F32 }
+        Table { inner, binding, definition, encoding: Encoding::F32 }
     }
 
     /// The same table through another client.
@@ -35,11 +33,15 @@ impl Table {
         Table { inner, ..self.clone() }
     }
 
-    /// Whether a call that used the number `used` failed because the namespace was restored, and should be repeated.
+    /// Whether a call that used the number `used` failed because of a restore, and should be repeated.
     pub(crate) async fn was_renumbered(&self, used: u32, error: &Error) -> bool {
-        error.kind() == ErrorKind::UnknownTable
-            && self.inner.refresh_numbers().await.is_ok()
-            && self.number() != used
+        if error.kind() != ErrorKind::UnknownTable || self.inner.refresh_numbers().await.is_err() {
+            return false;
+        }
+        if let Some(routing) = self.inner.routing.known() {
+            self.binding.follow_name(&routing, &self.definition);
+        }
+        self.number() != used
     }
 
     /// Runs `call` with the table's number, and again if a restore has changed it.
@@ -84,13 +86,13 @@ impl Table {
     /// The number that the servers use for the table. A restore of its namespace changes it, and the handle follows.
     #[must_use]
     pub fn number(&self) -> u32 {
-        self.inner.routing.renumbered(self.origin).unwrap_or(0).max(self.number)
+        self.binding.number(self.inner.routing.known().as_deref(), &self.definition)
     }
 
     /// The table's first number, which identifies it across restores of its namespace.
     #[must_use]
     pub fn origin(&self) -> u32 {
-        self.origin
+        self.binding.origin()
     }
 
     /// How it was defined when this handle was made. See [`Table::set_optimizer`].
@@ -112,6 +114,7 @@ impl Table {
     /// sense; UNKNOWN_TABLE. [`Error::Unavailable`]: it may be changed or not, on some shards already; the servers finish
     /// what they began, and the call may be made again.
     pub async fn set_optimizer(&self, optimizer: Optimizer) -> Result<Table, Error> {
+        self.binding.note_write();
         let set = |number| {
             self.inner.admin.set_optimizer(SetOptimizerRequest {
                 name: self.name().to_owned(),
@@ -294,6 +297,7 @@ impl Table {
     /// # Errors
     /// As [`Table::push`]; a [`Error::PartialPush`] names no ids, and its retry clears the shards that have not answered.
     pub async fn clear(&self) -> Result<PushReceipt, Error> {
+        self.binding.note_write();
         self.with_number(|number| async move { push::clear(&self.inner, number).await?.wait().await }).await
     }
 
@@ -349,6 +353,7 @@ impl Table {
         values: &'a [f32],
         options: PushOptions,
     ) -> Content<'a> {
+        self.binding.note_write();
         let non_finite = self.definition.non_finite();
         let encoding = match operation {
             Operation::Gradient => options.encoding.unwrap_or(self.encoding),

@@ -35,6 +35,7 @@ use crate::client::Client;
 use crate::contribution::{Contribution, Progress};
 use crate::error::Refusal;
 use crate::job::{call, call_within};
+use crate::local_state::LocalStates;
 use crate::parts::Prepared;
 use crate::push::{self, Content, PushOptions, PushReceipt};
 use crate::{Error, PullPart, PushPart, Table};
@@ -140,6 +141,12 @@ impl Worker {
     #[must_use]
     pub fn table(&self, table: &Table) -> Table {
         table.through(self.client.inner.clone())
+    }
+
+    #[doc(hidden)]
+    #[must_use]
+    pub fn local_states(&self) -> LocalStates {
+        LocalStates { client: self.client.clone(), worker: self.identity }
     }
 
     /// Counters of this worker's pushes and pulls.

@@ -8,7 +8,9 @@ use evershard_checkpoint::manifest::{
 };
 use evershard_checkpoint::name::CheckpointName;
 use evershard_proto::digest::Digest;
-use evershard_proto::v1::{CreateCheckpointRequest, ErrorKind, MetaJob, MetaState, PartDone, WorkerState};
+use evershard_proto::v1::{
+    CreateCheckpointRequest, ErrorKind, LocalStates, MetaJob, MetaState, PartDone, WorkerState,
+};
 use prost::Message;
 
 use super::cutting::{Cut, Moment, shard_before};
@@ -148,5 +150,6 @@ pub(crate) fn job_entry(job: &MetaJob) -> JobEntry {
         step,
         workers: (0..).zip(&job.workers).map(worker).collect(),
         data: partitions::committed(job).unwrap_or_default().encode_to_vec(),
+        local_states: LocalStates { states: job.local_states.clone() }.encode_to_vec(),
     }
 }

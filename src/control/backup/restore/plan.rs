@@ -3,24 +3,25 @@
 //! Not here: doing it (`restores`).
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::SystemTime;
 
 use evershard_checkpoint::manifest::{Content, Standing};
 use evershard_checkpoint::name::CheckpointName;
 use evershard_checkpoint::target::Target;
 use evershard_proto::digest::Digest;
-use evershard_proto::shard_command::CLUSTER_VERSION_EXACT_COPIES;
+use evershard_proto::shard_command::{CLUSTER_VERSION_EXACT_COPIES, CLUSTER_VERSION_WHOLE_JOBS};
 use evershard_proto::v1::{
-    BeginRestore, ErrorKind, JobSteps, LoadedState, MetaJob, MetaRestore, MetaState, MetaWorker, PartTable,
-    RestoreCheckpointRequest, RestoreDone, RestorePlan, RestoredTable, TableClock, TableDescription,
-    WorkerState,
+    BeginRestore, ErrorKind, JobSteps, LoadedState, LocalStates, MetaJob, MetaRestore, MetaState, MetaWorker,
+    PartTable, RestoreCheckpointRequest, RestoreDone, RestorePlan, RestoredTable, Rollback, TableClock,
+    TableDescription, WorkerState,
 };
 
 use super::ages::Ages;
 use crate::control::backup::target::target_error;
 use crate::error::RequestError;
-use crate::meta::restore;
 use crate::meta::state::serving;
 use crate::meta::steps::sums_steps;
+use crate::meta::{local_state, restore};
 use crate::model::KeyRange;
 use crate::shard::SmallState;
 
@@ -109,7 +110,7 @@ impl Plan {
             shards,
             replicas,
             tables: self.tables()?,
-            jobs: self.jobs()?,
+            jobs: self.jobs(state)?,
             force: request.force,
             keeps_replica_count: request.replicas == 0
                 && state.cluster_version >= CLUSTER_VERSION_EXACT_COPIES,
@@ -145,7 +146,8 @@ impl Plan {
         self.content.tables.iter().map(table).collect()
     }
 
-    pub(super) fn jobs(&self) -> Result<Vec<MetaJob>, RequestError> {
+    pub(super) fn jobs(&self, state: &MetaState) -> Result<Vec<MetaJob>, RequestError> {
+        let at_unix_ms = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64;
         let job = |job: &evershard_checkpoint::manifest::JobEntry| {
             let definition = job.decode().map_err(|error| corrupt(&job.name, &error))?;
             let ranks = job.workers.last().map_or(0, |worker| worker.rank as usize + 1);
@@ -168,7 +170,13 @@ impl Plan {
             let workers = job.workers.iter().map(worker).collect();
             let data = (!job.data.is_empty()).then(|| prost::Message::decode(&job.data[..]));
             let data = data.transpose().map_err(|error| corrupt(&job.name, &error))?;
-            Ok(MetaJob { definition: Some(definition), workers, step, data, ..MetaJob::default() })
+            let LocalStates { states: local_states } =
+                prost::Message::decode(&job.local_states[..]).map_err(|error| corrupt(&job.name, &error))?;
+            local_states.iter().try_for_each(local_state::check).map_err(|what| corrupt(&job.name, &what))?;
+            let rollback = (state.cluster_version >= CLUSTER_VERSION_WHOLE_JOBS)
+                .then_some(Rollback { step: job.step, at_unix_ms });
+            let definition = Some(definition);
+            Ok(MetaJob { definition, workers, step, data, local_states, rollback, ..MetaJob::default() })
         };
         self.content.jobs.iter().map(job).collect()
     }

@@ -158,7 +158,8 @@ impl TableRestorer {
         let mut begin = BeginTables { id, tables: wanted.definitions.clone(), ordered, whole: None };
         let mut outline = wanted.outline(&state);
         if request.tables.is_empty() {
-            begin.whole = Some(NamespaceRestore { id, namespace: scope.to_string(), jobs: plan.jobs()? });
+            begin.whole =
+                Some(NamespaceRestore { id, namespace: scope.to_string(), jobs: plan.jobs(&state)? });
             outline.jobs = plan.content.jobs.iter().map(|job| job.name.clone()).collect();
             let workers = namespaces::jobs(&state, scope).flat_map(|job| &job.workers);
             outline.fenced_workers =

@@ -79,14 +79,9 @@ impl RoutingCache {
         self.table.read().clone()
     }
 
-    /// The number that the last known namespace restore gave to a table.
-    pub(crate) fn renumbered(&self, origin: u32) -> Option<u32> {
-        self.table.read().as_ref()?.renumbered.get(&origin).copied()
-    }
-
-    /// The highest such number, which rises with every namespace restore.
+    /// The highest number that a namespace restore has given to a table. It rises with every such restore.
     pub(crate) fn last_renumbered(&self) -> u32 {
-        self.table.read().as_ref().and_then(|table| table.renumbered.values().max().copied()).unwrap_or(0)
+        self.table.read().as_ref().and_then(|table| table.last_successor()).unwrap_or(0)
     }
 
     /// What everything is asked under.

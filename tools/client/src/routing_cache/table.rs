@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
-use evershard_proto::v1::{ErrorDetail, Routing};
+use evershard_proto::v1::{ErrorDetail, Routing, TableDescription};
 
 use crate::node_channel::passing;
 
@@ -23,8 +23,8 @@ pub(crate) struct RoutingTable {
     pub(crate) routing: Routing,
     /// Ascending by `range_start`; covers every key.
     pub(crate) shards: Vec<Shard>,
-    /// The current numbers of tables that a restore of their namespace has replaced, by their origins.
-    pub(crate) renumbered: BTreeMap<u32, u32>,
+    /// By origin: the positions of the tables that a restore of their namespace has put in the place of others.
+    successors: BTreeMap<u32, usize>,
 }
 
 impl RoutingTable {
@@ -44,9 +44,17 @@ impl RoutingTable {
         if shards.first().is_none_or(|s| s.range_start != 0) {
             return Err(passing("the routing table does not cover every key".into()));
         }
-        let restored = routing.tables.iter().filter(|table| table.origin != 0);
-        let renumbered = restored.map(|table| (table.origin, table.number)).collect();
-        Ok(RoutingTable { routing, shards, renumbered })
+        let restored = routing.tables.iter().enumerate().filter(|(_, table)| table.origin != 0);
+        let successors = restored.map(|(at, table)| (table.origin, at)).collect();
+        Ok(RoutingTable { routing, shards, successors })
+    }
+
+    pub(crate) fn successor(&self, origin: u32) -> Option<&TableDescription> {
+        self.successors.get(&origin).map(|at| &self.routing.tables[*at])
+    }
+
+    pub(super) fn last_successor(&self) -> Option<u32> {
+        self.successors.values().map(|at| self.routing.tables[*at].number).max()
     }
 
     /// The position in `shards` of the owner of `key`.

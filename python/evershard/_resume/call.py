@@ -1,0 +1,150 @@
+"""``resume()``: finds the local state of the job's clock, loads it, and starts a run that keeps it."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import os
+import secrets
+import warnings
+import weakref
+from typing import Any
+
+import numpy as np
+import torch.distributed as dist
+
+from evershard._resume.copies import Copies
+from evershard._resume.keeper import Keeper
+from evershard._resume.objects import Objects
+from evershard._resume.store import Record, Store
+from evershard._resume.team import Team
+from evershard._resume.tracker import Tracker
+from evershard._torch.distributed import world_size
+from evershard.errors import InvalidArgument, LocalStateLost
+from evershard.job import Worker
+
+
+def resume(
+    worker: Worker, *objects: Any, if_lost: str = "error", directory: str | os.PathLike | None = None
+) -> int:
+    """Loads the state that `objects` had at the job's clock, and keeps it at every ``worker.tick()`` from then on.
+
+    Call it on every rank, after the objects are built and before the first step. Returns the clock.
+
+    Args:
+        worker: has not ticked yet.
+        objects: models, optimizers, schedulers or anything else with ``state_dict()`` and ``load_state_dict()``, and
+            ``torch.Generator`` objects. Pass the same ones in the same order in every run.
+        if_lost: ``"continue"`` warns instead of raising, and loads the newest older state if there is one.
+        directory: holds this host's copies of the state, and must outlive the process. By default ``/dev/shm``, or
+            the temporary directory if that is full.
+
+    Raises:
+        LocalStateLost: neither a host of the job nor the cluster has the state of the job's clock.
+    """
+    if not isinstance(worker, Worker):
+        raise TypeError(f"resume() takes the job's worker first, not a {type(worker).__name__}")
+    if if_lost not in ("error", "continue"):
+        raise InvalidArgument(f"if_lost is 'error' or 'continue', not {if_lost!r}")
+    clock = worker.clock
+    if worker._local_state is not None or clock != worker._first_clock or worker._open_step.needs_tick:
+        raise RuntimeError("call resume() once for each worker, with all objects, before its first step")
+    kept = Objects(objects)
+    team = _team_of(worker, kept)
+    cluster, is_shared = worker.job.cluster, team.size > 1
+    store = Store(cluster, worker.job.name, worker._handle.local_states(), 0 if is_shared else worker.rank, is_shared)
+    try:
+        identity = [cluster.routing()["cluster_id"], cluster.namespace, worker.job.name, store.rank]
+        copies = Copies(hashlib.blake2b(json.dumps(identity).encode(), digest_size=12).hexdigest(), directory)
+        run, before, is_writer = _begin(worker, kept, team, store, copies, if_lost)
+    except BaseException:
+        store.close()
+        raise
+    keeper = Keeper(store, copies, (run, before), team.rank, is_writer)
+    slots = worker.steps_in_flight + 2
+    worker._local_state = Tracker(kept, team, copies if is_writer else None, keeper, clock, slots)
+    weakref.finalize(worker, keeper.stop).atexit = False
+    return clock
+
+
+def _team_of(worker: Worker, kept: Objects) -> Team:
+    """The process group whose ranks are the job's workers, if they step together."""
+    job = worker.job
+    groups = [ddp.process_group for ddp in kept.ddps] or [dist.group.WORLD] * (world_size() > 1)
+    group = next((one for one in groups if dist.get_world_size(one) > 1), None)
+    if group is not None and job._sums_steps and dist.get_world_size(group) == job.workers:
+        return Team(group, kept.device)
+    if group is not None and kept.ddps:
+        raise InvalidArgument(
+            "under DDP, resume() needs a job with one worker for each rank and staleness=0, because the ranks must "
+            "come back at the same clock: use job_from_environment(cluster, name)"
+        )
+    return Team(None, kept.device)
+
+
+def _begin(worker: Worker, kept: Objects, team: Team, store: Store, copies: Copies, if_lost: str) -> tuple[str, str, bool]:
+    """Loads the state. Returns the new run, the run of the loaded copy, and whether this process writes the copies."""
+    clock = worker.clock
+    # All ranks have joined after this exchange, so no earlier worker changes the clock or the record any more.
+    starts = [json.loads(one) for one in team.gather(json.dumps([clock, secrets.token_hex(8), secrets.token_hex(8)]).encode())]
+    if any(start[0] != clock for start in starts):
+        raise RuntimeError(f"the ranks are at the clocks {[start[0] for start in starts]}: restart all of them")
+    _, run, unused = starts[0]
+    record = store.read()[1]
+    before = record.run_of(clock) or unused
+    data = _find(team, store, copies, record, clock) if clock else None
+    if clock and data is None:
+        before, data = unused, _older(worker, team, store, copies, record, if_lost)
+    if data is not None:
+        kept.load(data, team)
+    is_writer = copies.claim(run)
+    # This also finds values that cannot be saved, before any training is at stake.
+    buffers = kept.save(team, is_writer)
+    if is_writer:
+        current = copies.list().get((before, clock))
+        if current is None and clock:
+            exact = [np.frombuffer(data, np.uint8)] if data is not None and before != unused else buffers
+            copies.write(before, "loaded", clock, exact)
+        copies.remove(spared=run, kept=copies.list().get((before, clock)))
+    if team.rank == 0:
+        store.begin(record, run, clock, before)
+    return run, before, is_writer
+
+
+def _find(team: Team, store: Store, copies: Copies, record: Record, clock: int) -> bytes | None:
+    """The state of a clock, from any rank's host or else from the cluster."""
+    run = record.run_of(clock)
+    data = team.first(None if run is None else copies.read(run, clock))
+    return data or team.first(None if team.rank else _download(store, record, clock))
+
+
+def _download(store: Store, record: Record, clock: int) -> bytes | None:
+    rank = store.rank
+    if not record.version and rank:
+        # A rank that a resize has added starts like the first.
+        rank, record = 0, store.read(0)[1]
+        if record.find(clock) and not record.is_shared:
+            warnings.warn(f"worker {store.rank} has no local state, and starts with that of worker 0", stacklevel=5)
+    stored = record.find(clock)
+    return None if stored is None else store.download(rank, stored)
+
+
+def _older(worker: Worker, team: Team, store: Store, copies: Copies, record: Record, if_lost: str) -> bytes | None:
+    clock, job = worker.clock, worker.job.name
+    on_host = [at for run, at in copies.list() if at < clock and run == record.run_of(at)]
+    in_cluster = [one for one in record.stored if one.clock < clock]
+    newest = max([0, *on_host, *(one.clock for one in in_cluster)])
+    newest = max(int(one) for one in team.gather(str(newest).encode()))
+    fallback = f"the state of clock {newest}" if newest else "the objects as they are"
+    if if_lost == "error":
+        raise LocalStateLost(
+            f"job {job!r} is at clock {clock}, but neither its hosts nor the cluster have the local state of that "
+            f"clock. Restore the newest checkpoint with cluster.restore(), or pass if_lost='continue' to go on with "
+            f"the trained tables and {fallback}"
+        )
+    data = team.first(copies.read(record.run_of(newest) or "", newest))
+    stored = next((one for one in in_cluster if one.clock == newest), None)
+    data = data or team.first(None if team.rank or stored is None else store.download(store.rank, stored))
+    fallback = fallback if data else "the objects as they are"
+    warnings.warn(f"job {job!r} continues at clock {clock} with {fallback}", stacklevel=4)
+    return data

@@ -1,0 +1,135 @@
+"""Encodes a ``state_dict()`` as JSON and the raw bytes of its tensors. Decoding runs no code."""
+
+from __future__ import annotations
+
+import collections
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import numpy as np
+import torch
+
+_SEQUENCES: dict[str, Any] = {kind.__name__: kind for kind in (list, tuple, set, frozenset, torch.Size)}
+_MAPPINGS: dict[str, Any] = {kind.__name__: kind for kind in (dict, collections.OrderedDict, collections.Counter)}
+_PLAIN = (type(None), bool, int, float, str)
+
+
+class Section:
+    """Arrays that are stored one after another."""
+
+    def __init__(self) -> None:
+        self.parts: list[np.ndarray | torch.Tensor] = []
+        self.size = 0
+
+    def add(self, part: np.ndarray | torch.Tensor, size: int) -> int:
+        """Returns the part's offset."""
+        self.parts.append(part)
+        self.size += size
+        return self.size - size
+
+    def buffers(self) -> list[np.ndarray]:
+        """The parts' bytes. Those in CPU memory are not copied."""
+        return [_bytes_of(part) for part in self.parts]
+
+
+class Encoder:
+    """Turns values into JSON values. Tensors that `is_common` accepts go to the first section, others to the second."""
+
+    def __init__(self, is_common: Callable[[torch.Tensor], bool]):
+        self.sections = (Section(), Section())
+        self._is_common = is_common
+
+    def encode(self, value: Any) -> Any:
+        kind = type(value)
+        if kind in _PLAIN:
+            return value
+        if isinstance(value, torch.Tensor):
+            return self._tensor(value)
+        if isinstance(value, dict):
+            name = kind.__name__ if kind in _MAPPINGS.values() else "dict"
+            # Schedulers of older PyTorch list their methods, which the loading object has already.
+            items = [[self.encode(key), self.encode(one)] for key, one in value.items() if not _is_code(one)]
+            return [name, items, self.encode(getattr(value, "_metadata", None))]
+        if kind in _SEQUENCES.values():
+            return [kind.__name__, [self.encode(one) for one in value]]
+        if kind is collections.deque:
+            return ["deque", [self.encode(one) for one in value], value.maxlen]
+        if kind is bytes:
+            return ["bytes", self.encode(np.frombuffer(value, np.uint8))]
+        if isinstance(value, (np.ndarray, np.generic)) and value.dtype.kind in "biufcSUMm":
+            array = np.asarray(value)
+            offset = self.sections[1].add(array, array.nbytes)
+            return ["array" if isinstance(value, np.ndarray) else "scalar", array.dtype.str, array.shape, offset]
+        if isinstance(value, (torch.dtype, torch.device)):
+            return [kind.__name__, str(value)]
+        raise TypeError(
+            f"a {kind.__name__} cannot be saved: state_dict() must return tensors, arrays, numbers and strings, "
+            "in dicts, lists and tuples"
+        )
+
+    def _tensor(self, tensor: torch.Tensor) -> list[Any]:
+        if tensor.layout == torch.sparse_coo:
+            parts = (tensor._indices(), tensor._values())
+            return ["sparse", *map(self._tensor, parts), tuple(tensor.shape), tensor.is_coalesced()]
+        if tensor.layout != torch.strided or tensor.is_quantized or type(tensor) not in (torch.Tensor, torch.nn.Parameter):
+            raise TypeError(f"a {type(tensor).__name__} of {tensor.dtype} and {tensor.layout} cannot be saved")
+        section = 0 if self._is_common(tensor) else 1
+        offset = self.sections[section].add(tensor, tensor.numel() * tensor.element_size())
+        return ["tensor", str(tensor.dtype), tuple(tensor.shape), section, offset, tensor.device.type]
+
+
+def decode(encoded: Any, sections: Sequence[memoryview]) -> Any:
+    """The inverse of `Encoder.encode`. The result shares no memory with the sections."""
+    if not isinstance(encoded, list):
+        return encoded
+    kind, *fields = encoded
+    if kind in _MAPPINGS:
+        mapping = _MAPPINGS[kind]({decode(key, sections): decode(one, sections) for key, one in fields[0]})
+        if fields[1] is not None and kind != "dict":
+            mapping._metadata = decode(fields[1], sections)
+        return mapping
+    if kind in _SEQUENCES:
+        return _SEQUENCES[kind](decode(one, sections) for one in fields[0])
+    if kind == "deque":
+        return collections.deque((decode(one, sections) for one in fields[0]), fields[1])
+    if kind == "bytes":
+        return decode(fields[0], sections).tobytes()
+    if kind in ("array", "scalar"):
+        dtype, shape, offset = fields
+        array = np.frombuffer(sections[1], dtype, int(np.prod(shape)), offset).reshape(shape).copy()
+        return array if kind == "array" else array[()]
+    if kind == "tensor":
+        dtype, shape, section, offset, device = fields
+        tensor = torch.empty(shape, dtype=_dtype(dtype), device="cpu")
+        target = _bytes_of(tensor)
+        target[:] = np.frombuffer(sections[section], np.uint8, len(target), offset)
+        # Each rank has a device of its own, so only the type is kept.
+        return tensor.cuda() if device == "cuda" and torch.cuda.is_available() else tensor
+    if kind == "sparse":
+        checks: dict[str, Any] = {"check_invariants": True} if hasattr(torch.sparse, "check_sparse_tensor_invariants") else {}
+        tensor = torch.sparse_coo_tensor(*(decode(one, sections) for one in fields[:2]), fields[2], **checks)
+        return tensor.coalesce() if fields[3] else tensor
+    if kind in ("dtype", "device"):
+        return _dtype(fields[0]) if kind == "dtype" else torch.device(fields[0])
+    raise ValueError(f"the saved state has a value of the unknown kind {kind!r}: upgrade the evershard package")
+
+
+def _is_code(value: Any) -> bool:
+    return callable(value) and hasattr(value, "__name__")
+
+
+def _dtype(name: str) -> torch.dtype:
+    dtype = getattr(torch, name.removeprefix("torch."), None)
+    if not isinstance(dtype, torch.dtype):
+        raise ValueError(f"the saved state has the dtype {name!r}, which this PyTorch lacks")
+    return dtype
+
+
+def _bytes_of(part: np.ndarray | torch.Tensor) -> np.ndarray:
+    if isinstance(part, np.ndarray):
+        return np.ascontiguousarray(part).reshape(-1).view(np.uint8)
+    if not part.numel():
+        return np.empty(0, np.uint8)
+    flat = part.detach().cpu().resolve_conj().contiguous().view(-1)
+    # A tensor of one element counts as contiguous with any stride.
+    return flat.as_strided(flat.shape, (1,)).view(torch.uint8).numpy()

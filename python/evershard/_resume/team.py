@@ -1,0 +1,52 @@
+"""The ranks that keep their local state together, and their exchanges of bytes."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import numpy as np
+import torch
+import torch.distributed as dist
+
+from evershard._torch.distributed import device_for
+
+
+class Team:
+    """A process group, or this process alone if `group` is None. Each wait is bounded by the group's timeout."""
+
+    def __init__(self, group: Any, weights: torch.device):
+        self._group = group
+        self.size = 1 if group is None else dist.get_world_size(group)
+        self.rank = 0 if group is None else dist.get_rank(group)
+        self._device = weights if group is None else device_for(group, weights)
+
+    def gather_fixed(self, data: bytes) -> list[bytes]:
+        """Every rank's data, which must have the same length."""
+        if self.size == 1:
+            return [data]
+        own = self._tensor(data)
+        gathered = [torch.empty_like(own) for _ in range(self.size)]
+        dist.all_gather(gathered, own, self._group)
+        return [one.cpu().numpy().tobytes() for one in gathered]
+
+    def gather(self, data: bytes) -> list[bytes]:
+        """Every rank's data."""
+        sizes = self._sizes(data)
+        return [one[:size] for one, size in zip(self.gather_fixed(data.ljust(max(*sizes, 1))), sizes)]
+
+    def first(self, data: bytes | None) -> bytes | None:
+        """The data of the lowest rank that has any."""
+        sizes = self._sizes(data or b"")
+        source = next((rank for rank, size in enumerate(sizes) if size), None)
+        if source is None or self.size == 1:
+            return data or None
+        tensor = self._tensor((data or b"") if self.rank == source else bytes(sizes[source]))
+        is_world = self._group is dist.group.WORLD
+        dist.broadcast(tensor, source if is_world else dist.get_global_rank(self._group, source), self._group)
+        return bytes(tensor.cpu().numpy().data)
+
+    def _sizes(self, data: bytes) -> list[int]:
+        return [int.from_bytes(one, "little") for one in self.gather_fixed(len(data).to_bytes(8, "little"))]
+
+    def _tensor(self, data: bytes) -> torch.Tensor:
+        return torch.from_numpy(np.frombuffer(data, np.uint8).copy()).to(self._device)

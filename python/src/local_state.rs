@@ -1,0 +1,79 @@
+//! The record of a job's local state, as the Python half holds it.
+
+use std::sync::Arc;
+use std::sync::mpsc::sync_channel;
+use std::time::Duration;
+
+use evershard::Error;
+use evershard::local_state::{LocalState, LocalStates};
+use pyo3::prelude::*;
+use pyo3::types::PyBytes;
+use tokio::sync::watch;
+
+use crate::errors::exception;
+use crate::process_bound::ProcessBound;
+use crate::runtime::{runtime, wait};
+
+/// The longest single call of [`LocalStateHandle::wait_until_wanted`].
+const WATCH_FOR: Duration = Duration::from_secs(3);
+
+/// A record's version, whether it is shared, and its opaque part.
+type Record<'py> = (u64, bool, Bound<'py, PyBytes>);
+
+/// Calls on behalf of one worker.
+#[pyclass(frozen, module = "evershard._evershard")]
+#[derive(Debug)]
+pub(crate) struct LocalStateHandle {
+    states: ProcessBound<LocalStates>,
+    is_stopped: Arc<watch::Sender<bool>>,
+}
+
+impl LocalStateHandle {
+    pub(crate) fn new(states: LocalStates) -> Self {
+        LocalStateHandle { states: ProcessBound::new(states), is_stopped: Arc::default() }
+    }
+}
+
+#[pymethods]
+impl LocalStateHandle {
+    /// The clock of a rank, and its record if there is one.
+    fn get<'py>(&self, py: Python<'py>, rank: u32) -> PyResult<(u64, Option<Record<'py>>)> {
+        let reply = wait(py, self.states.get()?.watch(rank, Duration::ZERO))?;
+        let reply = reply.map_err(|error| exception(py, error))?;
+        Ok((reply.clock, reply.state.map(|it| (it.version, it.shared, PyBytes::new(py, &it.record)))))
+    }
+
+    fn set(
+        &self,
+        py: Python<'_>,
+        place: (u32, bool, String),
+        version: u64,
+        clocks: Vec<u64>,
+        record: &[u8],
+    ) -> PyResult<()> {
+        let (rank, shared, table) = place;
+        let state =
+            LocalState { rank, shared, version, clocks, record: record.to_vec().into(), table, epoch: 0 };
+        wait(py, self.states.get()?.set(state))?.map_err(|error| exception(py, error))
+    }
+
+    /// Whether a checkpoint waits for the rank's state. Returns false after a few seconds, and at once after `stop()`.
+    ///
+    /// It waits outside the driver, where a call in progress would keep the training thread from doing its own I/O.
+    fn wait_until_wanted(&self, py: Python<'_>, rank: u32) -> PyResult<bool> {
+        let (states, mut is_stopped) = (self.states.get()?.clone(), self.is_stopped.subscribe());
+        let (reply, replied) = sync_channel(1);
+        runtime()?.spawn(async move {
+            let wanted = tokio::select! {
+                watched = states.watch(rank, WATCH_FOR) => watched.map(|watched| watched.wanted),
+                _ = is_stopped.wait_for(|is_stopped| *is_stopped) => Ok(false),
+            };
+            let _ = reply.send(wanted);
+        });
+        py.detach(move || replied.recv()).unwrap_or(Err(Error::Closed)).map_err(|error| exception(py, error))
+    }
+
+    fn stop(&self) {
+        self.is_stopped.send_replace(true);
+    }
+}

@@ -1,0 +1,244 @@
+"""`est.resume` in one process. test_whole_job.py kills ranks under DDP."""
+
+import collections
+import contextlib
+import os
+import random
+import shutil
+import warnings
+
+import numpy as np
+import pytest
+import torch
+from torch import nn
+
+import evershard as es
+import evershard.torch as est
+from evershard._resume import codec, copies
+
+
+class Box:
+    def __init__(self, state=None):
+        self.state = state
+
+    def state_dict(self):
+        return self.state
+
+    def load_state_dict(self, state):
+        self.state = state
+
+
+@pytest.fixture
+def team(small, name):
+    with es.connect(small.endpoints, namespace=name) as cluster, warnings.catch_warnings():
+        warnings.simplefilter("error", UserWarning)
+        yield cluster
+
+
+def crash(worker):
+    """Stops a worker as SIGKILL would."""
+    worker._local_state.keeper.stop()
+    worker._local_state = None
+    worker._abandon()
+
+
+def count(cluster, directory, until, ends=lambda worker: worker.leave(), mark=0, staleness=0, in_flight=0, **options):
+    """Runs a job whose state is the list of its steps. Returns the state that it began with."""
+    box, worker = Box([]), cluster.job("job", 1, staleness).worker(0, steps_in_flight=in_flight)
+    try:
+        clock = est.resume(worker, box, directory=directory, **options)
+    except BaseException:
+        worker._abandon()
+        raise
+    began = list(box.state)
+    for step in range(clock, until):
+        box.state = [*box.state, step + mark]
+        worker.tick()
+    ends(worker)
+    return began
+
+
+def same(a, b):
+    if type(a) is not type(b):
+        return False
+    if isinstance(a, torch.Tensor):
+        return (a.dtype, a.shape, a.layout) == (b.dtype, b.shape, b.layout) and repr(a) == repr(b)
+    if isinstance(a, dict):
+        return same(list(a.items()), list(b.items()))
+    if isinstance(a, (list, tuple)):
+        return len(a) == len(b) and all(map(same, a, b))
+    return repr(a) == repr(b)
+
+
+def test_states_come_back_with_their_types(team, tmp_path):
+    tensors = [torch.rand(3, 4).t(), torch.ones(2, dtype=torch.bfloat16), torch.tensor(True), torch.empty(0, 3)]
+    tensors += [torch.eye(3).to_sparse(), torch.rand(4)[1::9], torch.rand(2, dtype=torch.complex64)]
+    plain = [None, True, 2**70, -0.0, float("nan"), float("inf"), "é\0", b"\0\xff", b"", (1, [2]), {3}, torch.Size([2])]
+    others = [np.arange(6).reshape(2, 3).T, np.float32(0.1), np.array("ab"), torch.float16, collections.deque([1], 3)]
+    state = collections.OrderedDict(tensors=tensors, plain=plain, others=others, keys={(1, 2): collections.Counter([7])})
+    state["random"] = (random.getstate(), np.random.get_state(), np.random.default_rng().bit_generator.state)
+    for box in (Box(state), Box()):
+        with team.job("job", 1).worker(0) as worker:
+            est.resume(worker, box, directory=tmp_path)
+            worker.tick()
+    assert same(box.state, state)
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_a_damaged_state_raises_or_decodes_to_plain_values(seed):
+    rng, encoder = random.Random(seed), codec.Encoder(lambda tensor: False)
+    tree = encoder.encode({"a": [torch.ones(3), np.ones(2), b"x", torch.float32, (1,)]})
+    data = memoryview(b"".join(buffer.data for buffer in encoder.sections[1].buffers()))
+    words = ["os.system", "torch.load", "|O", "tensor", "array", "dtype", -1, 99, None, []]
+
+    def damage(value):
+        if rng.random() < 0.05:
+            return rng.choice(words)
+        return [damage(one) for one in value] if isinstance(value, (list, tuple)) else value
+
+    for _ in range(300):
+        with contextlib.suppress(TypeError, ValueError, LookupError, RuntimeError, AttributeError):
+            decoded = codec.decode(damage(tree), (data, data))
+            codec.Encoder(lambda tensor: False).encode(decoded)
+    assert same(codec.decode(tree, (data, data))["a"][0], torch.ones(3))
+
+
+def test_what_cannot_be_kept_is_refused_before_the_first_step(team, tmp_path):
+    with team.job("job", 1).worker(0) as worker:
+        with pytest.raises(TypeError, match="state_dict"):
+            est.resume(worker, object(), directory=tmp_path)
+        with pytest.raises(TypeError, match="a Box cannot be saved"):
+            est.resume(worker, Box({"a": Box()}), directory=tmp_path)
+        est.resume(worker, Box(), directory=tmp_path)
+        with pytest.raises(RuntimeError, match="once"):
+            est.resume(worker, Box(), directory=tmp_path)
+        worker.tick()
+    with team.job("job", 1).worker(0) as worker, pytest.raises(ValueError, match="1 objects"):
+        est.resume(worker, Box(), Box(), directory=tmp_path)
+
+
+@pytest.mark.parametrize(("staleness", "in_flight"), [(0, 0), (None, 0), (2, 3)])
+def test_a_crash_keeps_the_state_of_the_clock(team, tmp_path, staleness, in_flight):
+    for until in (1, 2, 9, 9, 20):
+        began = count(team, tmp_path, until, crash, staleness=staleness, in_flight=in_flight)
+        assert began == list(range(len(began)))
+    clock = team.job("job", 1, staleness).describe()["workers"][0]["clock"]
+    assert clock >= 20 - in_flight
+    assert len(count(team, tmp_path, 0, staleness=staleness)) >= clock
+
+
+def test_lost_state_raises_and_names_the_choices(team, tmp_path):
+    count(team, tmp_path / "first", 3)
+    count(team, tmp_path / "first", 5, crash)
+    with pytest.raises(es.LocalStateLost, match=r"clock 5.*cluster\.restore.*if_lost='continue'.*clock 3"):
+        count(team, tmp_path / "second", 6)
+    with pytest.warns(UserWarning, match="continues at clock 5 with the state of clock 3"):
+        assert count(team, tmp_path / "second", 6, crash, if_lost="continue") == [0, 1, 2]
+    assert count(team, tmp_path / "second", 6) == [0, 1, 2, 5]
+
+
+def test_the_copy_of_a_failed_tick_never_loads(team, tmp_path):
+    def fails_in_tick(worker):
+        worker._local_state.before_tick()
+        crash(worker)
+
+    count(team, tmp_path / "first", 2, fails_in_tick)
+    shutil.copytree(tmp_path / "first", tmp_path / "second")
+    count(team, tmp_path / "second", 3, crash, mark=100)
+    with pytest.raises(es.LocalStateLost):
+        count(team, tmp_path / "first", 4)
+    assert count(team, tmp_path / "second", 4) == [0, 1, 102]
+
+
+def test_copies_from_before_a_restore_or_of_a_removed_job_never_load(team, tmp_path):
+    url = (tmp_path / "checkpoints").as_uri()
+    count(team, tmp_path / "first", 2, lambda worker: (team.checkpoint(url, "two"), crash(worker)))
+    count(team, tmp_path / "first", 4, crash)
+    team.restore(url, "two")
+    assert count(team, tmp_path / "second", 4, crash, mark=100) == [0, 1]
+    with pytest.raises(es.LocalStateLost):
+        count(team, tmp_path / "first", 5)
+    team.remove_job("job")
+    assert team.tables() == []
+    count(team, tmp_path / "third", 4, crash, mark=200)
+    with pytest.raises(es.LocalStateLost):
+        count(team, tmp_path / "second", 5)
+
+
+def test_no_checkpoint_is_made_without_the_state(team, tmp_path):
+    count(team, tmp_path, 2, crash)
+    command = ["checkpoint", "create", "--to", (tmp_path / "to").as_uri(), "--name", "a", "--hold-within", "1"]
+    with pytest.raises(es.EvershardError, match="local state of worker 0"):
+        es.ctl.run(team, *command)
+    count(team, tmp_path, 2)
+    assert es.ctl.run(team, *command)["name"] == "a"
+
+
+def test_the_cluster_keeps_one_state(team, tmp_path):
+    for _ in range(3):
+        with team.job("job", 1).worker(0) as worker:
+            est.resume(worker, Box(torch.rand(30_000)), directory=tmp_path)
+            worker.tick()
+    assert team.table("evershard.state.job").size() == 10
+
+
+def test_a_full_directory_falls_back_to_the_next(tmp_path, monkeypatch):
+    monkeypatch.setattr(copies, "_SHARED_MEMORY", tmp_path)
+    monkeypatch.setattr(copies.tempfile, "gettempdir", lambda: str(tmp_path / "disk"))
+    (tmp_path / "disk").mkdir()
+    allocate = os.posix_fallocate
+
+    def allocate_on_disk(descriptor, offset, size):
+        if "/disk/" not in os.readlink(f"/proc/self/fd/{descriptor}"):
+            raise OSError(28, "No space left on device")
+        allocate(descriptor, offset, size)
+
+    monkeypatch.setattr(os, "posix_fallocate", allocate_on_disk)
+    copies.Copies("key", None).write("run", 0, 7, [np.arange(3, dtype=np.uint8)])
+    assert copies.Copies("key", None).read("run", 7) == b"\0\1\2"
+    assert [path.stat().st_mode & 0o777 for path in tmp_path.glob("disk/*/*")] == [0o600]
+
+
+def model_in(team):
+    torch.manual_seed(0)
+    model = nn.Sequential(nn.Embedding(20, 4), nn.Linear(4, 1))
+    model.load_state_dict(model.state_dict())  # As pretrained weights are loaded.
+    return est.convert(model, team, es.Adagrad(lr=0.3), if_exists="resume")
+
+
+def step(model, optimizer):
+    model(torch.arange(20)).pow(2).mean().backward()
+    optimizer.step()
+    optimizer.zero_grad()
+
+
+def test_a_scheduler_that_steps_after_the_tick_warns(team, tmp_path):
+    model = model_in(team)
+    with team.job("job", 1).worker(0) as worker:
+        optimizer = est.Optimizer(model, worker, local=torch.optim.Adam(model.parameters()))
+        scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 1)
+        est.resume(worker, model, optimizer, scheduler, directory=tmp_path)
+        step(model, optimizer)
+        worker.tick()
+        scheduler.step()
+        with pytest.warns(UserWarning, match="make it before tick"):
+            model(torch.arange(2))
+
+
+@pytest.mark.parametrize("restart", ["forgets", "loads", "keeps the model", "resumes", "is frozen"])
+def test_only_a_restart_with_untrained_layers_warns(team, tmp_path, restart):
+    warnings.filterwarnings("ignore", "table .* is shared with another model of this process")
+    model = model_in(team)
+    for is_first in (True, False):
+        if not is_first and restart != "keeps the model":
+            trained, model = model, model_in(team)
+            if restart == "loads":
+                model[1].load_state_dict(trained[1].state_dict())
+            model[1].requires_grad_(restart != "is frozen")
+        warns = pytest.warns(UserWarning, match=r"resume\(") if restart == "forgets" and not is_first else None
+        with team.job("job", 1).worker(0) as worker, warns or contextlib.nullcontext():
+            optimizer = est.Optimizer(model, worker, local=torch.optim.Adam(model.parameters()))
+            if restart == "resumes":
+                est.resume(worker, model, optimizer, directory=tmp_path)
+            step(model, optimizer)
+            worker.tick()

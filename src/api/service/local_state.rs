@@ -1,0 +1,38 @@
+//! `LocalStateService`.
+
+use std::sync::Arc;
+
+use derive_new::new;
+use evershard_proto::v1::local_state_service_server::LocalStateService;
+use evershard_proto::v1::{
+    SetLocalStateReply, SetLocalStateRequest, WatchLocalStateReply, WatchLocalStateRequest,
+};
+use tonic::{Request, Response, Status};
+
+use crate::api::access::Tenant;
+use crate::control::job::Jobs;
+
+#[derive(new)]
+pub(crate) struct LocalStateHandler {
+    jobs: Arc<Jobs>,
+}
+
+#[tonic::async_trait]
+impl LocalStateService for LocalStateHandler {
+    async fn watch_local_state(
+        &self,
+        request: Request<WatchLocalStateRequest>,
+    ) -> Result<Response<WatchLocalStateReply>, Status> {
+        Tenant::of(&request).check_worker(request.get_ref().worker)?;
+        Ok(Response::new(self.jobs.local_states.watch(request.into_inner()).await?))
+    }
+
+    async fn set_local_state(
+        &self,
+        request: Request<SetLocalStateRequest>,
+    ) -> Result<Response<SetLocalStateReply>, Status> {
+        Tenant::of(&request).check_worker(request.get_ref().worker)?;
+        self.jobs.local_states.set(request.into_inner()).await?;
+        Ok(Response::new(SetLocalStateReply {}))
+    }
+}

@@ -1,0 +1,24 @@
+//! The tables and jobs that the Python package creates for itself.
+//!
+//! They describe the users' tables and jobs. A restore whose checkpoint lacks them therefore removes them, where it would refuse
+//! to remove anything that a user has made.
+
+use evershard_proto::namespace::split;
+use evershard_proto::shard_command::CLUSTER_VERSION_WHOLE_JOBS;
+use evershard_proto::v1::MetaState;
+
+/// Begins the name of a table with the local state of a job.
+pub(super) const STATE_TABLE: &str = "evershard.state.";
+const TABLES: [&str; 3] = ["evershard.scheduled", "evershard.shares", "evershard.starts"];
+const LOCK_JOB: &str = "evershard.initialize.";
+
+/// Whether this stored name of a table or job is one of them.
+pub(crate) fn has(stored: &str) -> bool {
+    let name = split(stored).1;
+    TABLES.contains(&name) || name.starts_with(STATE_TABLE) || name.starts_with(LOCK_JOB)
+}
+
+/// Whether a restore may remove it. Older builds refuse to.
+pub(super) fn is_disposable(state: &MetaState, stored: &str) -> bool {
+    state.cluster_version >= CLUSTER_VERSION_WHOLE_JOBS && has(stored)
+}

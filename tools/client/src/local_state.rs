@@ -1,0 +1,41 @@
+//! The record of the state that a job's workers keep outside the tables. For the Python package; not a stable interface.
+
+use std::time::Duration;
+
+use evershard_proto::v1::local_state_service_client::LocalStateServiceClient;
+pub use evershard_proto::v1::{LocalState, WatchLocalStateReply};
+use evershard_proto::v1::{SetLocalStateRequest, WatchLocalStateRequest, WorkerIdentity};
+
+use crate::job::PATIENCE;
+use crate::{Client, Error};
+
+/// Makes calls for a worker, also while that worker waits in a tick.
+#[derive(Debug, Clone)]
+pub struct LocalStates {
+    pub(crate) client: Client,
+    pub(crate) worker: WorkerIdentity,
+}
+
+impl LocalStates {
+    /// Returns a rank's record when a checkpoint waits for its state, or after `wait`.
+    pub async fn watch(&self, rank: u32, wait: Duration) -> Result<WatchLocalStateReply, Error> {
+        let wait_ms = u32::try_from(wait.min(PATIENCE / 2).as_millis()).unwrap_or(u32::MAX);
+        let request = WatchLocalStateRequest { worker: Some(self.worker), rank, wait_ms };
+        let (inner, ask) = (&self.client.inner, |channel| async move {
+            LocalStateServiceClient::new(channel).watch_local_state(request).await
+        });
+        let asked = inner.jobs.ask("read a job's local state", Client::deadline(inner) + wait, PATIENCE, ask);
+        // The call renews the worker's lease, so it must not outlive the client.
+        inner.stop.run_until_cancelled(asked).await.unwrap_or(Err(Error::Closed))
+    }
+
+    /// Replaces a record. CONFLICT unless its version follows the recorded one.
+    pub async fn set(&self, state: LocalState) -> Result<(), Error> {
+        let request = SetLocalStateRequest { worker: Some(self.worker), state: Some(state) };
+        let (inner, ask) = (&self.client.inner, |channel| {
+            let request = request.clone();
+            async move { LocalStateServiceClient::new(channel).set_local_state(request).await }
+        });
+        inner.jobs.ask("record a job's local state", Client::deadline(inner), PATIENCE, ask).await.map(drop)
+    }
+}
