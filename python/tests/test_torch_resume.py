@@ -235,8 +235,9 @@ def test_only_a_restart_with_untrained_layers_warns(team, tmp_path, restart):
             if restart == "loads":
                 model[1].load_state_dict(trained[1].state_dict())
             model[1].requires_grad_(restart != "is frozen")
-        warns = pytest.warns(UserWarning, match=r"resume\(") if restart == "forgets" and not is_first else None
-        with team.job("job", 1).worker(0) as worker, warns or contextlib.nullcontext():
+        is_warned = restart == "forgets" and not is_first
+        warns = pytest.warns(UserWarning, match=r"resume\(") if is_warned else contextlib.nullcontext()
+        with team.job("job", 1).worker(0) as worker, warns:
             optimizer = est.Optimizer(model, worker, local=torch.optim.Adam(model.parameters()))
             if restart == "resumes":
                 est.resume(worker, model, optimizer, directory=tmp_path)
