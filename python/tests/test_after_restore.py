@@ -28,11 +28,12 @@ def test_handles_that_only_read_follow_every_restore(home, tmp_path):
         tensor.assign(np.full(2, value, np.float32))
         home.checkpoint(url, f"at-{value:.0f}")
     other = connect(home)
+    pulled, scanned, searched, dense = *(other.table("items") for _ in range(3)), other.tensor("bias")
     reads = [
-        lambda table=other.table("items"): table.pull([7])[0, 0],
-        lambda table=other.table("items"): next(table.scan())[1][0, 0],
-        lambda table=other.table("items"): table.size() * table.top_k([[1.0]], 1)[1][0, 0],
-        lambda tensor=other.tensor("bias"): tensor.pull()[1],
+        lambda: pulled.pull([7])[0, 0],
+        lambda: next(scanned.scan())[1][0, 0],
+        lambda: searched.size() * searched.top_k([[1.0]], 1)[1][0, 0],
+        lambda: dense.pull()[1],
     ]
     for value, tables in ((1, ["items", "bias"]), (2, ["items", "bias"]), (1, []), (2, ["items", "bias"])):
         home.restore(url, f"at-{value}", tables=tables)

@@ -75,7 +75,9 @@ def test_states_come_back_with_their_types(team, tmp_path):
     tensors += [torch.eye(3).to_sparse(), torch.rand(4)[1::9], torch.rand(2, dtype=torch.complex64)]
     plain = [None, True, 2**70, -0.0, float("nan"), float("inf"), "é\0", b"\0\xff", b"", (1, [2]), {3}, torch.Size([2])]
     others = [np.arange(6).reshape(2, 3).T, np.float32(0.1), np.array("ab"), torch.float16, collections.deque([1], 3)]
-    state = collections.OrderedDict(tensors=tensors, plain=plain, others=others, keys={(1, 2): collections.Counter([7])})
+    state = collections.OrderedDict(
+        tensors=tensors, plain=plain, others=others, keys={(1, 2): collections.Counter([7])}
+    )
     state["random"] = (random.getstate(), np.random.get_state(), np.random.default_rng().bit_generator.state)
     for box in (Box(state), Box()):
         with team.job("job", 1).worker(0) as worker:

@@ -42,7 +42,9 @@ def train(rank, ranks, endpoints, home, attempt, fault, options):
     model = nn.parallel.DistributedDataParallel(est.convert(plain, cluster, es.Adagrad(lr=0.1), if_exists="resume"))
     generators = [torch.default_generator] * options.get("generators", True)
     torch.manual_seed(1 + rank)
-    with cluster.job("job", ranks, lease=options.get("lease", 60), checkpoints=options.get("schedule")).worker(rank) as worker:
+    with cluster.job("job", ranks, lease=options.get("lease", 60), checkpoints=options.get("schedule")).worker(
+        rank
+    ) as worker:
         local = torch.optim.Adam(model.parameters(), lr=0.01)
         optimizer = est.Optimizer(model, worker, local=local, distributed=options.get("distributed", "sharded"))
         scheduler = torch.optim.lr_scheduler.MultiStepLR(optimizer, [7, 14, 21], 0.7)

@@ -24,9 +24,7 @@ from evershard.errors import InvalidArgument, LocalStateLost
 from evershard.job import Worker
 
 
-def resume(
-    worker: Worker, *objects: Any, if_lost: str = "error", directory: str | os.PathLike | None = None
-) -> int:
+def resume(worker: Worker, *objects: Any, if_lost: str = "error", directory: str | os.PathLike | None = None) -> int:
     """Loads the state that `objects` had at the job's clock, and keeps it at every ``worker.tick()`` from then on.
 
     Call it on every rank, after the objects are built and before the first step. Returns the clock.
@@ -82,11 +80,15 @@ def _team_of(worker: Worker, kept: Objects) -> Team:
     return Team(None, kept.device)
 
 
-def _begin(worker: Worker, kept: Objects, team: Team, store: Store, copies: Copies, if_lost: str) -> tuple[str, str, bool]:
+def _begin(
+    worker: Worker, kept: Objects, team: Team, store: Store, copies: Copies, if_lost: str
+) -> tuple[str, str, bool]:
     """Loads the state. Returns the new run, the run of the loaded copy, and whether this process writes the copies."""
     clock = worker.clock
     # All ranks have joined after this exchange, so no earlier worker changes the clock or the record any more.
-    starts = [json.loads(one) for one in team.gather(json.dumps([clock, secrets.token_hex(8), secrets.token_hex(8)]).encode())]
+    starts = [
+        json.loads(one) for one in team.gather(json.dumps([clock, secrets.token_hex(8), secrets.token_hex(8)]).encode())
+    ]
     if any(start[0] != clock for start in starts):
         raise RuntimeError(f"the ranks are at the clocks {[start[0] for start in starts]}: restart all of them")
     _, run, unused = starts[0]

@@ -71,7 +71,11 @@ class Encoder:
         if tensor.layout == torch.sparse_coo:
             parts = (tensor._indices(), tensor._values())
             return ["sparse", *map(self._tensor, parts), tuple(tensor.shape), tensor.is_coalesced()]
-        if tensor.layout != torch.strided or tensor.is_quantized or type(tensor) not in (torch.Tensor, torch.nn.Parameter):
+        if (
+            tensor.layout != torch.strided
+            or tensor.is_quantized
+            or type(tensor) not in (torch.Tensor, torch.nn.Parameter)
+        ):
             raise TypeError(f"a {type(tensor).__name__} of {tensor.dtype} and {tensor.layout} cannot be saved")
         section = 0 if self._is_common(tensor) else 1
         offset = self.sections[section].add(tensor, tensor.numel() * tensor.element_size())
@@ -106,7 +110,9 @@ def decode(encoded: Any, sections: Sequence[memoryview]) -> Any:
         # Each rank has a device of its own, so only the type is kept.
         return tensor.cuda() if device == "cuda" and torch.cuda.is_available() else tensor
     if kind == "sparse":
-        checks: dict[str, Any] = {"check_invariants": True} if hasattr(torch.sparse, "check_sparse_tensor_invariants") else {}
+        checks: dict[str, Any] = (
+            {"check_invariants": True} if hasattr(torch.sparse, "check_sparse_tensor_invariants") else {}
+        )
         tensor = torch.sparse_coo_tensor(*(decode(one, sections) for one in fields[:2]), fields[2], **checks)
         return tensor.coalesce() if fields[3] else tensor
     if kind in ("dtype", "device"):

@@ -26,7 +26,7 @@ _SHARED_MEMORY = Path("/dev/shm")
 
 
 class Copies:
-    """The files of one job's state on this host. `key` identifies the job, and is followed by the run in their names."""
+    """The files of one job's state on this host. Their names are `key`, which identifies the job, and the run."""
 
     def __init__(self, key: str, directory: str | os.PathLike | None):
         self._key = key
@@ -80,7 +80,9 @@ class Copies:
                 header = file.read(_HEADER.size)
                 boot, found, size = _HEADER.unpack(header)
                 data = file.read(size)
-                if (boot, found, len(data)) == (self._boot, clock, size) and os.pread(file.fileno(), _HEADER.size, 0) == header:
+                if (boot, found, len(data)) == (self._boot, clock, size) and os.pread(
+                    file.fileno(), _HEADER.size, 0
+                ) == header:
                     return data
         return None
 

@@ -65,7 +65,7 @@ class Keeper:
             self._upload(run, at)
 
     def close(self, is_saved: bool = False) -> None:
-        """Saves the state unless that was done, and then deletes the copies. They stay if the cluster lacks the state."""
+        """Saves the state unless that was done, and deletes the copies. They stay if the cluster lacks the state."""
         if self._pid != os.getpid() or self._stopped.is_set():
             return
         try:
@@ -76,7 +76,9 @@ class Keeper:
         except _ENDED:
             pass
         except (EvershardError, OSError) as error:
-            warnings.warn(f"the local state stays only on this host, because it was not uploaded: {error}", stacklevel=2)
+            warnings.warn(
+                f"the local state stays only on this host, because it was not uploaded: {error}", stacklevel=2
+            )
         finally:
             self.stop()
 

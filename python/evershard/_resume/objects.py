@@ -31,12 +31,17 @@ class Objects:
 
     def __init__(self, objects: Sequence[Any]):
         for one in objects:
-            if not isinstance(one, torch.Generator) and not (hasattr(one, "state_dict") and hasattr(one, "load_state_dict")):
-                raise TypeError(f"resume() takes objects with state_dict() and load_state_dict(), not a {type(one).__name__}")
+            has_state = hasattr(one, "state_dict") and hasattr(one, "load_state_dict")
+            if not has_state and not isinstance(one, torch.Generator):
+                kind = type(one).__name__
+                raise TypeError(f"resume() takes objects with state_dict() and load_state_dict(), not a {kind}")
         modules = [one for one in objects if isinstance(one, nn.Module)]
         members = [member for module in modules for member in find_members(module)]
         optimizers = [*objects, *(member._optimizer for member in members)]
-        wrappers = [*(m for module in modules for m in module.modules()), *(getattr(one, "_ddp", None) for one in optimizers)]
+        wrappers = [
+            *(m for module in modules for m in module.modules()),
+            *(getattr(one, "_ddp", None) for one in optimizers),
+        ]
         self.ddps = list(dict.fromkeys(one for one in wrappers if isinstance(one, DistributedDataParallel)))
         self._dense = [member for member in members if isinstance(member, DenseParameters)]
         # The state of a `DenseParameters` is on the cluster.
@@ -54,7 +59,7 @@ class Objects:
         with _local():
             tree = [encoder.encode(_state_of(one)) for one in self._objects]
         common, rest = encoder.sections
-        parts = [_framed(tree), *(buffer.data for buffer in rest.buffers())]
+        parts: list[Any] = [_framed(tree), *(buffer.data for buffer in rest.buffers())]
         versions, differ = [b"".join(parts)], False
         if team.size > 1:
             # DDP's tensors are compared only after 1, 2, 4, ... steps, which finds setups that let them differ.
@@ -74,7 +79,11 @@ class Objects:
         distinct = {version: at for at, version in enumerate(dict.fromkeys(versions))}
         sizes = [common.size, *map(len, distinct)]
         header = {"ranks": [distinct[one] for one in versions], "differ": differ, "sizes": sizes}
-        return [np.frombuffer(_framed(header), np.uint8), *common.buffers(), *(np.frombuffer(one, np.uint8) for one in distinct)]
+        return [
+            np.frombuffer(_framed(header), np.uint8),
+            *common.buffers(),
+            *(np.frombuffer(one, np.uint8) for one in distinct),
+        ]
 
     def load(self, data: bytes, team: Team) -> None:
         header, body = _unframed(memoryview(data))
@@ -104,7 +113,10 @@ class Objects:
 
     def fingerprint(self) -> list[Any]:
         """Changes when a scheduler steps or a parameter is written."""
-        return [*(getattr(one, "last_epoch", None) for one in self._objects), *(one._version for one in self._parameters)]
+        return [
+            *(getattr(one, "last_epoch", None) for one in self._objects),
+            *(one._version for one in self._parameters),
+        ]
 
     def _replicated(self) -> set[int]:
         """The addresses of the parameters that DDP keeps equal, and of their optimizer state."""
