@@ -117,20 +117,21 @@ def calm(small, tmp_path_factory):
 def test_random_kills_of_ranks_hosts_and_servers(binary, tmp_path, seed):
     rng, home, calm = random.Random(seed), tmp_path / "killed", tmp_path / "calm"
     with es.local(3, 2) as cluster:
-        assert launch(cluster, calm)
-        for step in sorted(rng.sample(range(STEPS - 6), 6)):
-            fault = (step, rng.randrange(2), rng.choice(POINTS), signal.SIGKILL, rng.uniform(0, 0.02))
+        # The sum of two ranks' gradients would not depend on its order.
+        assert launch(cluster, calm, 3)
+        for step in sorted(rng.sample(range(STEPS - 6), 5)):
+            fault = (step, rng.randrange(3), rng.choice(POINTS), signal.SIGKILL, rng.uniform(0, 0.02))
             node, delay = rng.randint(1, 3), rng.uniform(0, 0.6)
 
             def kill_server(node=node, delay=delay):
                 time.sleep(delay)
                 cluster.kill_node(node)
 
-            launch(cluster, home, 2, fault, rng.choice([signal.SIGKILL, signal.SIGTERM]), kill_server)
+            launch(cluster, home, 3, fault, rng.choice([signal.SIGKILL, signal.SIGTERM]), kill_server)
             cluster.start_node(node)
             if fault[2] != "resume":
-                wipe(home, [rng.randrange(2)])
-        assert launch(cluster, home)
+                wipe(home, rng.sample(range(3), 2))
+        assert launch(cluster, home, 3)
     assert torch.load(home / "start.pt")[0] > 0
     assert_same(home, calm)
 

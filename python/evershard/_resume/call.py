@@ -49,6 +49,8 @@ def resume(worker: Worker, *objects: Any, if_lost: str = "error", directory: str
         raise RuntimeError("call resume() once for each worker, with all objects, before its first step")
     kept = Objects(objects)
     team = _team_of(worker, kept)
+    for ddp in kept.ddps:
+        _fix_buckets(ddp)
     cluster, is_shared = worker.job.cluster, team.size > 1
     store = Store(cluster, worker.job.name, worker._handle.local_states(), 0 if is_shared else worker.rank, is_shared)
     try:
@@ -63,6 +65,16 @@ def resume(worker: Worker, *objects: Any, if_lost: str = "error", directory: str
     worker._local_state = Tracker(kept, team, copies if is_writer else None, keeper, clock, slots)
     weakref.finalize(worker, keeper.stop).atexit = False
     return clock
+
+
+def _fix_buckets(ddp: Any) -> None:
+    """Makes DDP lay out its buckets now, and not after a run's first step.
+
+    The layout decides the order in which three or more ranks' gradients are summed, and so their rounding.
+    """
+    if dist.get_world_size(ddp.process_group) > 2 and hasattr(ddp, "reducer"):
+        ddp.reducer._push_all_rebuilt_params()
+        ddp.reducer._rebuild_buckets()
 
 
 def _team_of(worker: Worker, kept: Objects) -> Team:
