@@ -17,7 +17,7 @@ from __future__ import annotations
 
 import os
 import weakref
-from typing import TYPE_CHECKING, Any, Dict, Optional, Sequence
+from typing import TYPE_CHECKING, Any, Callable, Dict, Optional, Sequence
 
 import numpy as np
 
@@ -142,10 +142,12 @@ class Worker:
         #: Set by `evershard.torch.resume`.
         self._local_state: Any = None
         self._steps: Optional[StepsInFlight] = None
+        #: How many stale pipelines let the steps of this BSP worker end in the background.
+        self._overlaps = 0
+        #: While they do, from their first tick on: the clock once all ticks are over.
+        self._clock_ahead: Optional[int] = None
         if steps_in_flight > 0:
-            self._steps = StepsInFlight(handle, steps_in_flight)
-            # The thread does not know the worker, so that forgetting the worker ends it.
-            weakref.finalize(self, self._steps.stop).atexit = False
+            self._start_steps(steps_in_flight)
 
     @property
     def clock(self) -> int:
@@ -207,12 +209,23 @@ class Worker:
             raise TypeError(f"cursor must be bytes, not {cursor!r}: use str(position).encode()")
         with Span("tick"):
             progress = self._open_step.begin_tick()
+            # A first tick may advance the clock by more than 1, so a pipeline waits for it.
+            is_overlapped = self._clock_ahead is not None
+            steps = self._steps if self.steps_in_flight or is_overlapped else None
+            if is_overlapped:
+                # The copy of the local state replaces that of the clock before.
+                steps.wait_for_ticks()
+                self.job.cluster._deferred.add_steps(steps)
+            elif steps is None:
+                self._drain(goes_on=True)
             if self._local_state is not None:
                 self._local_state.before_tick()
-            (self._steps or self._handle).tick(bytes(cursor), progress)
+            (steps or self._handle).tick(bytes(cursor), progress)
         self._open_step.end_tick()
+        if self._overlaps:
+            self._clock_ahead = self._clock_ahead + 1 if is_overlapped else self._handle.clock
         if self._local_state is not None:
-            self._local_state.after_tick(None if self._steps else self._handle.clock)
+            self._local_state.after_tick(None if steps else self._handle.clock)
 
     def barrier(self) -> None:
         """Waits until every worker has come to its barrier of the same number."""
@@ -267,18 +280,44 @@ class Worker:
     def __repr__(self) -> str:
         return f"evershard.Worker({self.job.name!r}, rank={self.rank}, epoch={self.epoch})"
 
+    @property
+    def _open_clock(self) -> int:
+        """The clock, without waiting for a pipeline's tick."""
+        return self.clock if self._clock_ahead is None else self._clock_ahead
+
+    def _start_steps(self, limit: int) -> None:
+        self._steps = StepsInFlight(self._handle, limit, is_optional=not self.steps_in_flight)
+        # The thread does not know the worker, so that forgetting the worker ends it.
+        weakref.finalize(self, self._steps.stop).atexit = False
+
+    def _overlap(self, begins: bool) -> None:
+        """A stale pipeline begins or ends. Its last tick is waited for by the next use of the worker or its cluster."""
+        if self._steps is None:
+            self._start_steps(1)
+        self._overlaps += 1 if begins else -1
+        self._clock_ahead = None
+
     def _push_many(self, items: Sequence[tuple], and_wait: bool) -> None:
         cluster = self.job.cluster
-        groups = cluster._groups(cluster._connection(), items, None, in_job=True)
-        if any(lr is not None for _, lr in groups):
-            raise InvalidArgument("a worker's push cannot set a learning rate: use a schedule or set_optimizer()")
+        groups = _groups(cluster, cluster._unsettled() if self._overlaps else cluster._connection(), items)
         self._open_step.needs_tick = True
-        for group, _ in groups:
-            if self._steps is not None and not and_wait:
+        for group in groups:
+            if (self.steps_in_flight or self._overlaps) and not and_wait:
                 self._steps.push(group)
                 continue
             self._drain(goes_on=True)
             self._handle.push_many(group, and_wait)
+
+    def _push_later(self, items: Callable[[], Sequence[tuple]]) -> None:
+        """Under a stale pipeline: the thread of the steps asks for the items, and pushes them."""
+        cluster = self.job.cluster
+
+        def push(handle: "_evershard.WorkerHandle") -> None:
+            for group in _groups(cluster, cluster._unsettled(), items()):
+                handle.push_many(group, False)
+
+        self._open_step.needs_tick = True
+        self._steps.run(push)
 
     def _require_current(self) -> None:
         """Waits for steps in flight, and raises if the worker has lost its rank. Precedes writes that are not fenced."""
@@ -290,6 +329,13 @@ class Worker:
         """Waits for steps in flight; `goes_on`: before something else is done."""
         if self._steps is not None:
             self._steps.drain(goes_on)
+
+
+def _groups(cluster: "Cluster", native: "_evershard.Connection", items: Sequence[tuple]) -> list:
+    groups = cluster._groups(native, items, None, in_job=True)
+    if any(lr is not None for _, lr in groups):
+        raise InvalidArgument("a worker's push cannot set a learning rate: use a schedule or set_optimizer()")
+    return [group for group, _ in groups]
 
 
 def _item(table: Any, ids: Any, grads: Any) -> tuple:

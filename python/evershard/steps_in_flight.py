@@ -20,7 +20,7 @@ import atexit
 import collections
 import threading
 import weakref
-from typing import TYPE_CHECKING, Any, Callable, Deque, Optional, Tuple
+from typing import TYPE_CHECKING, Any, Callable, Deque, List, Optional, Tuple
 
 import numpy as np
 
@@ -38,16 +38,21 @@ _Call = Tuple[Callable[["_evershard.WorkerHandle"], None], bool]
 class StepsInFlight:
     """The thread of one worker, and what it has yet to do."""
 
-    def __init__(self, handle: "_evershard.WorkerHandle", limit: int):
+    def __init__(self, handle: "_evershard.WorkerHandle", limit: int, is_optional: bool = False):
         #: How many steps may be under way.
         self.limit = limit
+        #: Whether the worker can go on without this thread, as after a pipeline.
+        self.is_optional = is_optional
         self._handle = handle
         self._calls: Deque[_Call] = collections.deque()
-        #: Ticks that were called and are not over; and whether any call is.
+        #: Ticks that were called and are not over.
         self._ending = 0
         #: The cursor of the last end of a step, until `tick` has returned for it or something else came behind it.
         self._unheard: Optional[bytes] = None
-        self._is_busy = False
+        #: How many calls were made, and how many of them are over.
+        self._added = self._done = 0
+        #: Pulls that the next tick must not overtake.
+        self._holds: List[threading.Event] = []
         self._is_over = False
         self._is_abandoned = False
         self._has_ended = False
@@ -65,15 +70,49 @@ class StepsInFlight:
         group = _copied(group)
         self._add((lambda handle: handle.push_many(group, False), False))
 
+    def run(self, call: Callable[["_evershard.WorkerHandle"], None]) -> None:
+        """Any other call, in its turn."""
+        self._add((call, False))
+
+    def hold(self, pulled: threading.Event) -> None:
+        """The next tick or drain waits for this, and pushes do not. It may depend only on the calls so far."""
+        self._holds.append(pulled)
+
+    def marker(self, cancelled: threading.Event) -> Callable[[], bool]:
+        """A function for any thread, which waits for the calls so far and raises their error. False if it is cancelled."""
+        count = self._added
+
+        def wait() -> bool:
+            with self._changed:
+                while self._done < count and not self._is_over:
+                    if cancelled.is_set():
+                        return False
+                    self._changed.wait(0.1)
+                self._wait(lambda: self._done >= count)
+            return True
+
+        return wait
+
+    def wait_for_ticks(self) -> None:
+        self._wait(lambda: not self._ending)
+
+    def wait(self) -> None:
+        """As :meth:`drain`, and leaves errors to the worker's next call."""
+        with self._changed:
+            self._release_holds()
+            self._changed.wait_for(lambda: self._done == self._added or self._is_over)
+
     def tick(self, cursor: bytes, progress: list) -> None:
         """Ends the step; returns when at most `limit` are under way. Broken off, it may be called again."""
+        self._release_holds()
         self._add((lambda handle: handle.tick(cursor, progress), True), cursor)
         self._wait(lambda: self._ending <= self.limit)
         self._unheard = None
 
     def drain(self, goes_on: bool = False) -> None:
         """Returns when everything is done. `goes_on`: something else comes behind it, and the worker does not just look."""
-        self._wait(lambda: not self._calls and not self._is_busy)
+        self._release_holds()
+        self._wait(lambda: self._done == self._added)
         if goes_on:
             self._unheard = None
 
@@ -98,6 +137,14 @@ class StepsInFlight:
         if self.thread is not threading.current_thread():
             self.thread.join()
 
+    def _release_holds(self) -> None:
+        with self._changed:
+            if self._holds and not self._is_over:
+                self._calls.extend((lambda _, pulled=pulled: pulled.wait(), False) for pulled in self._holds)
+                self._added += len(self._holds)
+                self._changed.notify_all()
+            self._holds = []
+
     def _add(self, call: _Call, cursor: Optional[bytes] = None) -> None:
         """`cursor`: that of an end of a step."""
         with self._changed:
@@ -107,6 +154,7 @@ class StepsInFlight:
             # One that was broken off is there already.
             if cursor is None or cursor != self._unheard:
                 self._calls.append(call)
+                self._added += 1
                 self._ending += call[1]
                 self._unheard = cursor
             self._changed.notify_all()
@@ -132,7 +180,7 @@ class StepsInFlight:
             except BaseException as failed:  # noqa: BLE001 - raised by the worker's next call
                 error = failed
             with self._changed:
-                self._is_busy = False
+                self._done += 1
                 self._ending -= call[1]
                 self._error = error
                 self._is_over = self._is_over or error is not None
@@ -146,7 +194,7 @@ class StepsInFlight:
         """The next call; None when there shall be none any more."""
         with self._changed:
             self._changed.wait_for(lambda: self._calls or self._is_over)
-            self._has_ended, self._is_busy = self._is_over, not self._is_over
+            self._has_ended = self._is_over
             return None if self._is_over else self._calls.popleft()
 
 
@@ -165,5 +213,9 @@ def _end_all() -> None:
     for steps in list(_all):
         # Not in a forked child, which has no such thread. Other workers may never come to where a tick waits for them.
         if steps.thread.is_alive():
-            steps.abandon()
+            if steps.is_optional and steps._done == steps._added:
+                # A later exit handler may still leave the job.
+                steps.stop()
+            else:
+                steps.abandon()
             steps.join()

@@ -183,9 +183,10 @@ def test_rows_lack_at_most_the_stated_number_of_steps(cluster, name, staleness):
         assert other.table(name).pull([0]).item() == 50
 
 
-def test_stale_rows_are_refused_under_bsp(small, name):
-    with small.job(name, 1).worker(0) as worker, pytest.raises(ValueError, match="stale rows"):
-        run(small, name, batches(), True, worker=worker, staleness=1)
+@pytest.mark.parametrize(("aggregate", "staleness"), [("sum", 2), ("apart", 1)])
+def test_staleness_that_bsp_cannot_make_deterministic_is_refused(small, name, aggregate, staleness):
+    with small.job(name, 1, aggregate=aggregate).worker(0) as worker, pytest.raises(ValueError, match="stale rows"):
+        run(small, name, batches(), True, worker=worker, staleness=staleness)
 
 
 def test_no_batch_is_lost_to_a_break_or_an_error_of_the_loader(small, name):

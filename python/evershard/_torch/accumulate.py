@@ -20,7 +20,7 @@ from typing import Any, Dict, List, Optional, Tuple
 
 import numpy as np
 
-from evershard._torch.ahead import reader_of
+from evershard._torch.ahead import engine_of, owned, summed
 from evershard._torch.distributed import world_size
 from evershard.timing import Span
 
@@ -34,15 +34,18 @@ def send(cluster: Any, worker: Any, items: List[_Item]) -> None:
     """Pushes: as part of the worker's step when there is one, else at once, returning when a quorum has them or a pipeline will wait."""
     if not items:
         return
-    reader = reader_of(cluster)
+    engine = engine_of(cluster)
     with Span("push"):
-        if worker is not None:
-            worker.push_many_async(items)
+        if worker is not None and worker._overlaps:
+            own = owned(items)
+            worker._push_later(lambda: summed(own))
+        elif worker is not None:
+            worker.push_many_async(summed(items))
         # Other ranks may read as soon as this one has passed its next collective.
-        elif reader is not None and world_size() <= 1:
-            reader.push(cluster, items)
+        elif engine is not None and world_size() <= 1:
+            engine.push(cluster, items)
         else:
-            cluster.push_many(items)
+            cluster.push_many(summed(items))
 
 
 class Accumulating:

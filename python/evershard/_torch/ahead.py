@@ -1,17 +1,25 @@
-"""The path of every lookup to its rows. While a pipeline runs, it serves them from pulls that began a step earlier."""
+"""The path of every lookup to its rows, and the engine that does the sparse work of a pipeline in the background.
+
+One thread finds the next batch's distinct ids, and pulls and pools their rows. Another sums gradients and starts their
+pushes. A stale pull of a BSP job runs after one tick and before the next, so it lacks exactly one step.
+"""
 
 from __future__ import annotations
 
+import contextlib
+import os
 import threading
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import numpy as np
 import torch
 
-from evershard._evershard import RowsAhead
-from evershard._torch.pooling import Distinct, find_distinct
-from evershard._torch.prediction import Prediction, Step
+from evershard._evershard import PendingPush, RowsAhead
+from evershard._torch.lane import Lane, Task
+from evershard._torch.pooling import Distinct, find_distinct, gather
+from evershard._torch.prediction import Key, Prediction, Step, key_of
+from evershard.errors import EvershardError
 from evershard.timing import Span
 
 #: A smaller push takes no longer than its first stage would.
@@ -21,10 +29,11 @@ STAGED_BYTES_MIN = 256 << 10
 class _State(threading.local):
     def __init__(self) -> None:
         #: Of the pipelines that this thread is iterating over, outermost first.
-        self.readers: list[Reader] = []
+        self.engines: list[Engine] = []
 
 
 state = _State()
+os.register_at_fork(after_in_child=lambda: state.engines.clear())
 
 
 class Batch:
@@ -32,52 +41,80 @@ class Batch:
 
     def __init__(self, inputs: Any, plan: list[Step]):
         self.prediction = Prediction(inputs, plan)
-        expected = self.prediction.ids
-        self.found = dict(zip(expected, find_distinct([(key[0], ids) for key, ids in expected.items()])))
-        self.is_started = False
+        self.task: Task | None = None
+        self._found: dict[Key, Distinct] | None = None
 
-    def of(self, cluster: Any) -> list[Distinct]:
-        return [found for found in self.found.values() if found.table.cluster is cluster]
+    @property
+    def found(self) -> dict[Key, Distinct]:
+        """Those that were started and not yet claimed. An error of the background work is raised once."""
+        if self._found is None:
+            if self.task is None:
+                return {}
+            with Span("pull"):
+                try:
+                    self._found = self.task.result()
+                except Exception:
+                    self._found = {}
+                    raise
+        return self._found
 
 
-class Reader:
+class Engine:
     """The state of one iteration over a pipeline."""
 
     def __init__(self, members: list[Any], staleness: int):
         self.members, self.staleness = set(members), staleness
         self.clusters = {table.cluster for member in members for table, _ in member._weights()}
         self.current = Batch(None, [])
-        #: The next batch, if it was read ahead.
+        #: The next batch, if it was previewed.
         self.upcoming: Batch | None = None
+        #: The BSP workers whose steps end in the background.
+        self.workers: set[Any] = set()
+        self._reader = Lane("evershard-reader").finish_before_exit()
+        self.writer = Lane("evershard-writer").finish_before_exit()
 
-    def claim(self, module: Any, ids: np.ndarray) -> Distinct | None:
+    def overlap(self, workers: set[Any]) -> None:
+        if workers != self.workers:
+            for worker in workers ^ self.workers:
+                worker._overlap(worker in workers)
+            self.workers, self.upcoming = workers, None
+
+    def close(self) -> None:
+        self.overlap(set())
+        self._reader.close()
+        self.writer.close()
+
+    def claim(self, key: Key, ids: np.ndarray) -> Distinct | None:
         """Notes a lookup of the current batch, and returns its rows if it was expected."""
-        key = (module, ids.tobytes())
         self.current.prediction.learn(key, ids)
         found = self.current.found.pop(key, None)
-        return found if found is not None and found.table is module.table else None
+        return found if found is not None and found.table is key[0].table else None
 
     def start_upcoming(self) -> None:
-        """Starts the next batch's pulls, behind the pushes that it may not miss."""
+        """Starts the next batch's pulls, behind the pushes and ticks that it may not miss."""
         batch = self.upcoming
-        if batch is None or batch.is_started or not batch.found:
+        if batch is None or batch.task is not None or not batch.prediction.ids:
             return
-        batch.is_started = True
-        for cluster in self.clusters:
-            wanted = batch.of(cluster)
-            native, pending = cluster._unsettled(), cluster._deferred.pending
-            after = pending[: max(len(pending) - max(self.staleness - 1, 0), 0)]
-            pulls = RowsAhead.start([(found.table._in(cluster, native), found.ids) for found in wanted], after)
-            for found, pull in zip(wanted, pulls):
-                found.ahead = pull
+        ticks = [worker._steps.marker(self._reader.closed) for worker in self.workers]
+        pushes = [push for cluster in self.clusters for push in cluster._deferred.older_than(self.staleness - 1)]
+        pulled = threading.Event()
+        batch.task = self._reader.submit(_fetch, list(batch.prediction.ids), self.staleness, pushes, ticks, pulled)
+        for worker in self.workers:
+            worker._steps.hold(pulled)
+            worker.job.cluster._deferred.add_steps(worker._steps)
 
     def push(self, cluster: Any, items: list[tuple]) -> None:
         """Starts a push. The rows that the next batch reads go first, so that its lookups wait only for those."""
-        wanted = []
-        if self.upcoming and not self.staleness and sum(item[2].nbytes for item in items) >= STAGED_BYTES_MIN:
-            wanted = self.upcoming.of(cluster)
         native, deferred = cluster._unsettled(), cluster._deferred
         deferred.settle(self.staleness)
+        if self.staleness:
+            own = owned(items)
+            task = self.writer.submit(lambda: native.push_begin(cluster._groups(native, summed(own), None)))
+            deferred.add(_LaterPush(task), is_staged=False)
+            return
+        items, wanted = summed(items), []
+        if self.upcoming and sum(item[2].nbytes for item in items) >= STAGED_BYTES_MIN:
+            wanted = [found for found in self.upcoming.found.values() if found.table.cluster is cluster]
         urgent = [(found.table.number, found.ids) for found in wanted]
         push = native.push_begin(cluster._groups(native, items, None), urgent)
         deferred.add(push, is_staged=bool(wanted))
@@ -85,59 +122,124 @@ class Reader:
             found.urgent_in = push
 
 
-def reader_of(cluster: Any) -> Reader | None:
+class _LaterPush:
+    """A `PendingPush` that the writer thread has yet to start."""
+
+    def __init__(self, task: Task):
+        self._task = task
+
+    def done(self) -> bool:
+        return self._task.done() and (self._task.exception() is not None or self._task.result().done())
+
+    def wait(self) -> None:
+        self._task.result().wait()
+
+
+def owned(items: list[tuple]) -> list[tuple]:
+    """Items of a push that another thread may read later."""
+    return [(table, ids, rows if callable(rows) else rows.copy(), lr) for table, ids, rows, lr in items]
+
+
+def summed(items: list[tuple]) -> list[tuple]:
+    """Waits for the rows of those items that have a function in their place."""
+    return [(table, ids, rows() if callable(rows) else rows, lr) for table, ids, rows, lr in items]
+
+
+def _fetch(
+    keys: list[Key],
+    staleness: int,
+    pushes: list[PendingPush],
+    ticks: list[Callable[[], bool]],
+    pulled: threading.Event,
+) -> dict[Key, Distinct]:
+    """Runs on the reader thread. It reads the ids from the keys, because the step may change the batch."""
+    try:
+        found = find_distinct([(module, np.frombuffer(ids, np.uint64)) for module, ids in keys])
+        for push in pushes:
+            # The training thread raises this.
+            with contextlib.suppress(Exception):
+                push.wait()
+        if not all(wait() for wait in ticks):
+            return {}
+        for cluster in {one.table.cluster for one in found}:
+            # The lookup repeats a pull that failed, unless the fresher rows would change the bits of a BSP job.
+            with contextlib.suppress(*(() if ticks else (EvershardError,))):
+                _pull(cluster, [one for one in found if one.table.cluster is cluster], staleness)
+    finally:
+        pulled.set()
+    gather([(module, one, one.rows) for (module, _), one in zip(keys, found) if one.rows is not None])
+    return dict(zip(keys, found))
+
+
+def _pull(cluster: Any, wanted: list[Distinct], staleness: int) -> None:
+    native = cluster._unsettled()
+    requests = [(found.table._in(cluster, native), found.ids) for found in wanted]
+    if staleness:
+        for found, rows in zip(wanted, native.pull_many(requests)):
+            found.rows = torch.from_numpy(rows.reshape(-1, found.table.dim))
+    else:
+        for found, pull in zip(wanted, RowsAhead.start(requests, [])):
+            found.ahead = pull
+
+
+def engine_of(cluster: Any) -> Engine | None:
     """That of this thread's innermost pipeline on the cluster."""
-    return next((reader for reader in reversed(state.readers) if cluster in reader.clusters), None)
+    for engine in reversed(state.engines):
+        if cluster in engine.clusters:
+            return engine
+    return None
 
 
-def distinct(lookups: Sequence[tuple[Any, np.ndarray]]) -> list[Distinct]:
+def distinct(lookups: Sequence[tuple[Any, np.ndarray]], keys: Sequence[Key] | None = None) -> list[Distinct]:
     """The distinct ids of each module's lookup."""
-    if not state.readers:
+    if not state.engines:
         return find_distinct(lookups)
-    claimed = [_claim(*lookup) for lookup in lookups]
-    rest = iter(find_distinct([lookup for lookup, found in zip(lookups, claimed) if found is None]))
+    keys = keys or [key_of(*lookup) for lookup in lookups]
+    claimed = [_claim(key, ids) for key, (_, ids) in zip(keys, lookups)]
+    missing = [lookup for lookup, found in zip(lookups, claimed) if found is None]
+    rest = iter(find_distinct(missing) if missing else ())
     return [found or next(rest) for found in claimed]
 
 
-def _claim(module: Any, ids: np.ndarray) -> Distinct | None:
-    reader = reader_of(module.table.cluster)
-    return reader.claim(module, ids) if reader is not None and module in reader.members else None
+def _claim(key: Key, ids: np.ndarray) -> Distinct | None:
+    engine = engine_of(key[0].table.cluster)
+    return engine.claim(key, ids) if engine is not None and key[0] in engine.members else None
 
 
-def settle(cluster: Any, lookups: Sequence[Distinct | None]) -> int:
-    """Waits for the deferred pushes that the lookups may not miss. Returns how many they may."""
-    reader = reader_of(cluster)
-    staleness = 0 if reader is None else reader.staleness
+def settle(cluster: Any, lookups: Sequence[Distinct | None]) -> None:
+    """Waits for the deferred pushes that the lookups may not miss."""
+    engine = engine_of(cluster)
     # A forked child drops its parent's pushes here.
     cluster._unsettled()
     push = cluster._deferred.staged
     if push is not None and all(found is not None and found.urgent_in is push for found in lookups):
         with Span("wait_for_push"):
             if push._wait_for_urgent_rows():
-                return staleness
-    cluster._deferred.settle(staleness)
-    return staleness
+                return
+    cluster._deferred.settle(0 if engine is None else engine.staleness)
 
 
 def read(cluster: Any, parts: Sequence[tuple[Any, np.ndarray | None, Distinct | None]]) -> list[torch.Tensor]:
     """The rows of each table's ids, or each whole tensor."""
-    staleness = settle(cluster, [found for _, _, found in parts])
+    settle(cluster, [found for _, _, found in parts])
+    rows: dict[int, torch.Tensor] = {}
     early = {}
     for at, (_, _, found) in enumerate(parts):
-        if found is not None and found.ahead is not None:
+        if found is not None and found.rows is not None:
+            rows[at], found.rows = found.rows, None
+        elif found is not None and found.ahead is not None:
             early[at], found.ahead = found.ahead, None
-    late = [at for at in range(len(parts)) if at not in early]
-    rows: dict[int, np.ndarray] = {}
+    late = [at for at in range(len(parts)) if at not in early and at not in rows]
     with Span("pull"):
         if early:
-            taken = RowsAhead.take(list(early.values()), not staleness)
-            rows.update((at, flat.reshape(-1, parts[at][0].dim)) for at, flat in zip(early, taken))
+            taken = RowsAhead.take(list(early.values()), True)
+            rows.update((at, torch.from_numpy(flat.reshape(-1, parts[at][0].dim))) for at, flat in zip(early, taken))
         if late:
-            rows.update(zip(late, cluster.pull_many([parts[at][:2] for at in late])))
-    return [torch.from_numpy(rows[at]) for at in range(len(parts))]
+            rows.update(zip(late, map(torch.from_numpy, cluster.pull_many([parts[at][:2] for at in late]))))
+    return [rows[at] for at in range(len(parts))]
 
 
 def start_upcoming() -> None:
     """Called when the pulled rows have been used, so that the background work does not compete with lookups."""
-    for reader in state.readers:
-        reader.start_upcoming()
+    for engine in state.engines:
+        engine.start_upcoming()

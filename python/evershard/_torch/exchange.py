@@ -5,6 +5,8 @@ A gradient goes to the module's `Optimizer`, else to an open ``accumulate()`` bl
 
 from __future__ import annotations
 
+import functools
+import itertools
 import threading
 import weakref
 from collections.abc import Callable, Iterator, Sequence
@@ -15,12 +17,13 @@ import torch
 
 from evershard._torch import local_layers
 from evershard._torch.accumulate import Accumulation, _added
-from evershard._torch.ahead import read, start_upcoming
+from evershard._torch.ahead import engine_of, read, start_upcoming
 from evershard._torch.backward import after_backward
 from evershard._torch.distributed import world_size
 from evershard._torch.handle import Handle
+from evershard._torch.lane import Task
 from evershard._torch.member import Member
-from evershard._torch.pooling import Distinct, Pooling, pool, sum_gradients
+from evershard._torch.pooling import Distinct, Pooling, are_private, pool, sum_gradients
 from evershard._torch.remote import eager
 from evershard.job import Worker
 from evershard.timing import Span
@@ -28,6 +31,7 @@ from evershard.timing import Span
 #: Set from when an enabled ``GradScaler`` scales a loss until the next gradients are delivered.
 loss_scaling = threading.Event()
 _will_run: Callable[[Any], bool] = getattr(torch._C, "_will_engine_execute_node", lambda _: True)
+_calls = itertools.count()
 
 
 class Request(NamedTuple):
@@ -46,6 +50,16 @@ class Request(NamedTuple):
     found: Distinct | None = None
     #: Computes the same output as `finish` natively, if it can.
     pooling: Pooling | None = None
+
+
+class _Route(NamedTuple):
+    """Where the gradient of one lookup goes."""
+
+    request: Request
+    worker: Any
+    group: Any
+    #: Grows with each call of a module. Gradients are added in descending order, however they share autograd nodes.
+    call: int
 
 
 def pull(requests: Sequence[Request]) -> list[torch.Tensor]:
@@ -74,17 +88,41 @@ def run(
         start_upcoming()
     if torch.is_grad_enabled():
         # With an Optimizer, eval() does not stop gradients, as in PyTorch.
-        trained = [
-            at
-            for at, request in enumerate(requests)
-            if (training[at] or request.member._optimizer is not None) and request.handle.requires_grad
-        ]
-        if trained:
-            routes = [(requests[at], workers[at], group) for at in trained]
-            handles = [requests[at].handle for at in trained]
-            for at, tracked in zip(trained, _Track.apply(routes, [values[at] for at in trained], *handles)):
+        call, routes = next(_calls), {}
+        for at, request in enumerate(requests):
+            if (training[at] or request.member._optimizer is not None) and request.handle.is_trained:
+                route = _Route(request, workers[at], group, call)
+                if request.pooling and request.pooling.found.tracked:
+                    values[at] = _take_tracked(route, request.pooling.found, values[at].shape)
+                else:
+                    routes[at] = route
+        if routes:
+            handles = [route.request.handle for route in routes.values()]
+            for at, tracked in zip(routes, _Track.apply([*routes.values()], [values[at] for at in routes], *handles)):
                 values[at] = tracked
+    for pooling, _ in native.values():
+        pooling.found.tracked = None
     return [value if request.pooling else request.finish(value) for request, value in zip(requests, values)]
+
+
+def track_together(lookups: Sequence[tuple[Any, Distinct]]) -> None:
+    """Gives the gathered outputs of lookups that are still to come one autograd node."""
+    # DDP takes every input of a node for used, and an expected lookup may never come.
+    if torch.is_grad_enabled() and not world_size():
+        gathered = [(module._handle, found) for module, found in lookups if found.gathered is not None]
+        ready = [(handle, found) for handle, found in gathered if handle.is_trained]
+        if ready:
+            routes: list[_Route | None] = [None] * len(ready)
+            outputs = _Track.apply(routes, [found.gathered for _, found in ready], *(handle for handle, _ in ready))
+            for at, ((_, found), output) in enumerate(zip(ready, outputs)):
+                found.tracked = (routes, at, output)
+
+
+def _take_tracked(route: _Route, found: Any, shape: torch.Size) -> torch.Tensor:
+    routes, at, output = found.tracked
+    routes[at] = route
+    # With a node of its own, the output's hooks run only if it has a gradient. It is not a view, like any lookup's.
+    return torch.ops.aten._unsafe_view.default(output, shape)
 
 
 def _worker_of(request: Request, group: Any) -> Any:
@@ -108,20 +146,20 @@ class _Track(torch.autograd.Function):
 
     @staticmethod
     def forward(ctx: Any, routes: list, rows: list, *handles: Handle) -> tuple:
-        ctx.routes = routes
+        ctx.routes, ctx.handles = routes, handles
         ctx.set_materialize_grads(False)
         outputs = tuple(values.detach() for values in rows)
-        ctx.tensors = {at: weakref.ref(outputs[at]) for at, route in enumerate(routes) if route[0].ids is None}
+        ctx.tensors = {at: weakref.ref(outputs[at]) for at, one in enumerate(routes) if one and one.request.ids is None}
         return outputs
 
     @staticmethod
     def backward(ctx: Any, *grads: torch.Tensor | None) -> tuple:
-        found = [(*route, grad) for route, grad in zip(ctx.routes, grads) if grad is not None]
-        if all(request.handle.captured is None for request, _, _ in ctx.routes):
+        found = [(at, ctx.routes[at], grad) for at, grad in enumerate(grads) if grad is not None]
+        if all(handle.captured is None for handle in ctx.handles):
             nodes = ctx.next_functions
-            wanted = [at for at, grad in enumerate(grads) if grad is not None and _is_wanted(ctx, at, nodes[at][0])]
-            after_backward(_deliver, [(*ctx.routes[at], grads[at].detach()) for at in wanted])  # type: ignore
-        for request, _, _, grad in found:
+            wanted = [(route, grad.detach()) for at, route, grad in found if _is_wanted(ctx, at, nodes[at][0])]
+            after_backward(_deliver, wanted)
+        for _, (request, *_), grad in found:
             if request.handle.captured is not None:
                 if request.pooling:
                     grad = _differentiable_sums(request, request.pooling, grad)
@@ -129,7 +167,7 @@ class _Track(torch.autograd.Function):
                     grad = grad.index_fill(0, torch.tensor(request.padding), 0)
                 request.handle.captured.append((request.ids, grad))
         # DDP waits for a gradient of every parameter.
-        return (None, None, *(request.handle.like for request, _, _ in ctx.routes))
+        return (None, None, *(handle.like for handle in ctx.handles))
 
 
 def _is_wanted(ctx: Any, at: int, node: Any) -> bool:
@@ -145,17 +183,39 @@ def _differentiable_sums(request: Request, pooling: Pooling, grad: torch.Tensor)
     rows = grad.new_zeros(pooling.rows, pooling.dim).requires_grad_()
     with torch.enable_grad():
         output = request.finish(rows)
-    return torch.autograd.grad(output, rows, grad, create_graph=torch.is_grad_enabled())[0]
+    return torch.autograd.grad(output, rows, grad.reshape(output.shape), create_graph=torch.is_grad_enabled())[0]
+
+
+def _sums(gradients: list) -> list[np.ndarray]:
+    """The gradient of the rows that each route pushes."""
+    pooled = iter(sum_gradients([(route.request.pooling, grad) for route, grad in gradients if route.request.pooling]))
+    sums = []
+    for (request, *_), grad in gradients:
+        rows = next(pooled) if request.pooling else grad.contiguous().numpy()
+        sums.append(rows if request.padding is None else np.delete(rows, request.padding, 0))
+    return sums
+
+
+def _start_sums(gradients: list) -> list[Any]:
+    """As `_sums`. If nothing needs them yet, a pipeline computes them, and each is a function that waits for it."""
+    requests = [route.request for route, _ in gradients]
+    engine = engine_of(requests[0].table.cluster) if requests and not world_size() else None
+    can_wait = (one.member._optimizer is not None and not one.handle.hooks for one in requests)
+    if engine is None or not all(can_wait) or not are_private([grad for _, grad in gradients]):
+        return _sums(gradients)
+    task = engine.writer.submit(_sums, gradients)
+    return [functools.partial(_part_of, task, at) for at in range(len(gradients))]
+
+
+def _part_of(task: Task, at: int) -> np.ndarray:
+    return task.result()[at]
 
 
 def _after_hooks(gradients: list) -> Iterator[tuple]:
     """Each route with its ids and rows. The gradients of a weight that has hooks are summed first."""
     hooked: dict[int, tuple] = {}
-    summed = iter(sum_gradients([(request.pooling, grad) for request, _, _, grad in gradients if request.pooling]))
-    for request, worker, group, grad in gradients:
-        ids, rows = request.ids, next(summed) if request.pooling else grad.contiguous().numpy()
-        if request.padding is not None:
-            ids, rows = np.delete(ids, request.padding), np.delete(rows, request.padding, 0)
+    for ((request, worker, group, _), _), rows in zip(gradients, _start_sums(gradients)):
+        ids = request.ids if request.padding is None else np.delete(request.ids, request.padding)
         if not request.handle.hooks:
             yield request, worker, group, ids, rows
             continue
@@ -190,7 +250,7 @@ def _warn_before_push(request: Request, worker: Any) -> None:
 @eager
 def _deliver(gradients: list) -> None:
     with Span("gradients"):
-        _route(gradients)
+        _route(sorted(gradients, key=lambda gradient: -gradient[0].call))
 
 
 def _route(gradients: list) -> None:
@@ -219,6 +279,6 @@ def _route(gradients: list) -> None:
         optimizer._after_backward()
     for sums in pushes.values():
         sums._send()
-    for handle in {id(request.handle): request.handle for request, *_ in gradients}.values():
+    for handle in {id(route.request.handle): route.request.handle for route, _ in gradients}.values():
         for hook in list(handle.post_hooks.values()):
             hook(handle)

@@ -5,6 +5,8 @@ Clipping, ``GradScaler`` and ``zero_grad()`` run on the stored rows, so their co
 
 from __future__ import annotations
 
+import functools
+from collections.abc import Callable
 from typing import Any
 
 import numpy as np
@@ -32,10 +34,13 @@ class SparseRows(Source):
     """Rows by id. `values` has one more row at the end, which stands for all other ids."""
 
     def __init__(self, of: Source, ids: np.ndarray, values: torch.Tensor):
+        self._describe(of)
+        self.ids, self.values = ids, values
+
+    def _describe(self, of: Source) -> None:
         self.name = of.name if isinstance(of, SparseRows) else f"the gradient of {of.name}"
         self.shape = of.shape if of.is_bounded else (_ANY_ID, of.width)
         self.is_bounded, self.max_bytes = of.is_bounded, of.max_bytes
-        self.ids, self.values = ids, values
 
     @classmethod
     def of(cls, source: Source, ids: np.ndarray, rows: np.ndarray) -> SparseRows:
@@ -108,6 +113,22 @@ class SparseRows(Source):
         _, wanted, found = np.intersect1d(ids, self.ids, assume_unique=True, return_indices=True)
         places[wanted] = found
         return torch.from_numpy(places)
+
+
+class PendingRows(SparseRows):
+    """A gradient that another thread is summing. Only a use of its values waits, and works on a copy."""
+
+    def __init__(self, of: Source, ids: np.ndarray, sums: Callable[[], np.ndarray]):
+        self._describe(of)
+        self._of, self.ids, self.sums = of, ids, sums
+
+    @functools.cached_property
+    def values(self) -> torch.Tensor:  # type: ignore[override]
+        return SparseRows.of(self._of, self.ids, self.sums()).values
+
+    @property
+    def is_unused(self) -> bool:
+        return "values" not in vars(self)
 
 
 class Gradient(View):

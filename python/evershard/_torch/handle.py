@@ -19,7 +19,7 @@ from torch import nn
 from torch.utils._mode_utils import no_dispatch
 from torch.utils.hooks import RemovableHandle
 
-from evershard._torch.gradient import Gradient, SparseRows
+from evershard._torch.gradient import Gradient, PendingRows, SparseRows
 from evershard._torch.remote import MAX_PULL_BYTES, REMEDY, Remote, find, unchanged
 
 #: While `materialize` copies a model: makes the ordinary parameter that replaces a handle.
@@ -108,6 +108,11 @@ class Handle(Remote, nn.Parameter):  # type: ignore[misc]
         self.grad = None
 
     @property
+    def is_trained(self) -> bool:
+        """``requires_grad``, without the cost of ``__torch_function__``."""
+        return unchanged(torch.Tensor.requires_grad.__get__, (self,))  # type: ignore[attr-defined]
+
+    @property
     def ids(self) -> np.ndarray | None:
         """The distinct ids that have a gradient; None for a dense tensor."""
         return self._gradient.stored()[0] if isinstance(self._gradient, SparseRows) else None
@@ -117,9 +122,14 @@ class Handle(Remote, nn.Parameter):  # type: ignore[misc]
         self.is_applied = self._is_blank = False
         self._gradient, self._grad_view = rows, None
 
-    def accumulate(self, ids: np.ndarray | None, rows: np.ndarray, keeps_zeros: bool = False) -> None:
-        """Adds a gradient to `grad`. Unless `keeps_zeros`, a `grad` of zeros loses its ids."""
+    def accumulate(self, ids: np.ndarray | None, rows: Any, keeps_zeros: bool = False) -> None:
+        """Adds a gradient, or a function that waits for one. Unless `keeps_zeros`, a `grad` of zeros loses its ids."""
         self.is_applied = self._is_blank = False
+        if callable(rows):
+            if ids is not None and self._gradient is None:
+                self._gradient = PendingRows(self.source, ids, rows)
+                return
+            rows = rows()
         if ids is None:
             values = torch.tensor(rows, device=self.like.device)
             self._gradient = values if self._gradient is None else self._gradient + values
@@ -139,6 +149,13 @@ class Handle(Remote, nn.Parameter):  # type: ignore[misc]
             return (ids, rows) if len(ids) and (not self.is_applied or rows.any()) else None
         rows = self._gradient.detach().float().cpu().numpy()
         return None if self._is_blank and not rows.any() else (None, rows)
+
+    def pending_later(self) -> tuple[np.ndarray | None, Any] | None:
+        """As `pending`, but rows that may still be being summed are a function that waits for them."""
+        gradient = self._gradient
+        if isinstance(gradient, PendingRows) and gradient.is_unused and not self.is_applied:
+            return gradient.ids, gradient.sums
+        return self.pending()
 
     def register_hook(self, hook: Callable) -> RemovableHandle:
         """As in PyTorch. The hook runs at the end of the backward pass."""

@@ -60,7 +60,7 @@ class Lockstep:
     def has_pushed(self) -> bool:
         optimizers = _sharing(self._worker)
         self._check(optimizers)
-        return any(optimizer._last_step == (self._worker, self._worker.clock) for optimizer in optimizers)
+        return any(optimizer._last_step == (self._worker, self._worker._open_clock) for optimizer in optimizers)
 
     def check_tick(self, leased: Leased) -> None:
         last, passes, was_trained = self._ticked

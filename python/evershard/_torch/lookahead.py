@@ -15,9 +15,10 @@ import numpy as np
 import torch
 from torch import nn
 
-from evershard._torch.ahead import distinct, read, reader_of, settle, start_upcoming
-from evershard._torch.pooling import Distinct, Pooling, pool
-from evershard._torch.prediction import Key, Prediction
+from evershard._torch.ahead import distinct, engine_of, read, settle, start_upcoming
+from evershard._torch.exchange import track_together
+from evershard._torch.pooling import Distinct, gather
+from evershard._torch.prediction import Key, Prediction, key_of
 from evershard._torch.remote import eager
 from evershard.timing import Span
 
@@ -75,7 +76,7 @@ def lookup(module: Any, ids: np.ndarray) -> tuple[Distinct, torch.Tensor | None]
     """The distinct ids, and their rows if a `Lookahead` call is running."""
     if not _state.calls:
         return distinct([(module, ids)])[0], None
-    key, predictions = (module, ids.tobytes()), [prediction for _, prediction in _state.calls]
+    key, predictions = key_of(module, ids), [prediction for _, prediction in _state.calls]
     # A call that predicted the lookup keeps it; otherwise the outermost call that has the ids takes it.
     for prediction in [one for one in predictions if key in one.ids] or predictions:
         if prediction.learn(key, ids):
@@ -90,13 +91,15 @@ def lookup(module: Any, ids: np.ndarray) -> tuple[Distinct, torch.Tensor | None]
 
 def _is_stale(module: Any, found: Distinct, writes: int) -> bool:
     cluster = module.table.cluster
+    # Stale steps complete at any time, and reads are allowed to miss them.
+    if getattr(engine_of(cluster), "staleness", 0):
+        return False
     # Any other write would have settled this push first.
     if found.urgent_in is not None and found.urgent_in is cluster._deferred.staged:
         return False
     if writes == cluster.stats()["messages_acked"] and not cluster._deferred.pending:
         return False
-    # Stale steps complete at any time, and reads are allowed to miss them.
-    return not (getattr(module._current_worker(), "steps_in_flight", 0) or getattr(reader_of(cluster), "staleness", 0))
+    return not getattr(module._current_worker(), "steps_in_flight", 0)
 
 
 @eager
@@ -128,12 +131,11 @@ def _pull(wanted: dict[Key, np.ndarray]) -> None:
     _state.unused.update(wanted)
     for cluster in {module.table.cluster for module, _ in wanted}:
         keys = [key for key in wanted if key[0].table.cluster is cluster]
-        found = distinct([(key[0], wanted[key]) for key in keys])
+        found = distinct([(key[0], wanted[key]) for key in keys], keys)
         settle(cluster, found)
         writes = cluster.stats()["messages_acked"]
         rows = read(cluster, [(one.table, one.ids, one) for one in found])
         _state.pulled.update((key, (one, values, writes)) for key, one, values in zip(keys, found, rows))
-        # Bags are pooled at their lookup, which has their offsets.
-        plain = [at for at, (module, _) in enumerate(keys) if not module._has_bags and module._pools_natively()]
-        for at, output in zip(plain, pool([(Pooling(found[at], found[at].inverse.shape), rows[at]) for at in plain])):
-            found[at].gathered = output
+        gather([(key[0], one, values) for key, one, values in zip(keys, found, rows)])
+        if len(keys) > 1 and engine_of(cluster) is not None:
+            track_together([(key[0], one) for key, one in zip(keys, found)])

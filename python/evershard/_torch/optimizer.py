@@ -214,7 +214,7 @@ class Optimizer(torch.optim.Optimizer):
                         key=f"group options {ignored}",
                     )
 
-    def _accumulate(self, request: Request, ids: np.ndarray | None, rows: np.ndarray) -> None:
+    def _accumulate(self, request: Request, ids: np.ndarray | None, rows: Any) -> None:
         weight = self._by_name[request.table.name]
         if request.lr != weight.module_lr:
             raise ValueError(
@@ -289,7 +289,7 @@ class Optimizer(torch.optim.Optimizer):
         if not self._is_averaged:
             raise RuntimeError("the last backward pass ran under no_sync(): run one outside it before step()")
         worker, ranks = self.worker, self._ranks()
-        step = (worker, worker.clock) if worker is not None and worker.job._sums_steps else None
+        step = (worker, worker._open_clock) if worker is not None and worker.job._sums_steps else None
         if step is not None and step == self._last_step:
             raise RuntimeError(
                 "a synchronous job applies one update per tick: call worker.tick() after step()"
@@ -317,13 +317,13 @@ class Optimizer(torch.optim.Optimizer):
             weight.handle.is_applied = True
         for weight in trained:
             follows_clock = worker is not None and rules.counts_steps(weight.table)
-            weight.handle.steps = (worker.clock if follows_clock else weight.handle.steps) + 1
+            weight.handle.steps = (worker._open_clock if follows_clock else weight.handle.steps) + 1
         kept_state.record_step(self, trained, worker)
         for member in self._members:
             member._after_push(worker)
 
     def _send(self, worker: Any, factor: int) -> None:
-        items, changed = self._plan(worker, factor, Handle.pending)
+        items, changed = self._plan(worker, factor, Handle.pending_later if factor == 1 else Handle.pending)
         self._publish(worker, changed)
         send(self._cluster, worker, items)
 
@@ -338,7 +338,7 @@ class Optimizer(torch.optim.Optimizer):
 
         rates = [float(group.get("lr", 0)) for group in self.param_groups[: self._own_groups]]
         is_synchronous = worker is not None and worker.job._sums_steps
-        state = summary(ranks.shares(), (rates, worker and worker.job.name, is_synchronous and worker.clock))
+        state = summary(ranks.shares(), (rates, worker and worker.job.name, is_synchronous and worker._open_clock))
         if is_synchronous:
             # Nothing applies before the tick, so the ranks meet only there.
             prepare()
@@ -384,7 +384,7 @@ class Optimizer(torch.optim.Optimizer):
             betas, step = group.get("betas", weight.options["betas"]), weight.handle.steps + 1
             factor = rules.bias_correction(betas, step) / rules.bias_correction(betas, 1)
             return CorrectedRate(float(group["lr"]) * factor)
-        if weight.handle.steps and weight.handle.steps != worker.clock:
+        if weight.handle.steps and weight.handle.steps != worker._open_clock:
             self._cluster._catalog.warn_once(
                 f"SparseAdam corrects {weight.table.name!r} by the job's clock, which differs from the number of "
                 "steps in which it had a gradient: train without a worker for PyTorch's result"

@@ -6,15 +6,17 @@ import atexit
 import contextlib
 import functools
 import operator
+import os
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
 from torch import nn
 
-from evershard._torch.ahead import Batch, Reader, state
+from evershard._torch.ahead import Batch, Engine, state
 from evershard._torch.batches import Batches
 from evershard._torch.members import members_of
 from evershard._torch.prediction import Step
+from evershard._torch.preview import is_patient
 from evershard._torch.stand_in import stand_in
 from evershard.leased_batches import LeasedBatches
 
@@ -37,11 +39,12 @@ def pipeline(
         model: contains the embedding modules.
         inputs: returns the ids of a batch, in any nesting. By default they are looked for in the batch itself.
         staleness: with 0, results are those of the plain loop. Otherwise rows may lack this many of the last steps.
+            In a BSP job it can be 1: the rows that were pulled early then lack exactly one step.
         read_ahead: for a loader without a preview, such as a generator. True runs it one batch early, which is
             correct only if it shares no state with the step. Otherwise no rows are pulled early, and None warns.
 
     Raises:
-        ValueError: `staleness` is negative, or positive in a job with a staleness of 0.
+        ValueError: `staleness` is negative, above 1 in a BSP job, or positive in one with ``aggregate="apart"``.
     """
     if read_ahead is not None and not isinstance(read_ahead, bool):
         raise TypeError(f"read_ahead must be True, False or None, not {read_ahead!r}")
@@ -67,65 +70,100 @@ class Steps:
 
     def __init__(self, settings: Settings):
         self._settings = settings
-        self._reader: Reader | None = None
+        self._engine: Engine | None = None
         self._cleanup = contextlib.ExitStack()
         self._is_leased = False
+        self._pid = os.getpid()
 
     def begin(self, batch: list[Any], upcoming: Callable[[], list[Any]], can_peek: bool = False) -> None:
         """Starts a step. Its batch and the next one are each in a list, which is empty if they are unknown."""
-        settings = self._settings
-        workers = {member._current_worker() for member in settings.members} - {None}
-        if settings.staleness and any(worker.job.staleness == 0 for worker in workers):
-            raise ValueError("a job with a staleness of 0 cannot read stale rows: use pipeline(staleness=0)")
-        reader = self._reader or self._start()
-        self._learn(reader)
-        reader.current = reader.upcoming or (settings.expect(batch[0]) if batch else Batch(None, []))
-        reader.upcoming = None
+        settings, workers = self._settings, self._workers()
+        overlapped = self._overlapped(workers)
+        engine = self._engine or self._start()
+        engine.overlap(overlapped)
+        self._learn(engine)
+        engine.current = engine.upcoming or (settings.expect(batch[0]) if batch else Batch(None, []))
+        engine.upcoming = None
         # Only the leased iterator itself can show a batch without binding it to the next tick.
         self._is_leased |= any(worker._open_step._progress for worker in workers)
-        for following in () if self._is_leased and not can_peek else upcoming():
+        for following in () if self._is_leased and not can_peek else _preview(upcoming, bool(overlapped)):
             # An error is raised again in that batch's turn.
             with contextlib.suppress(Exception):
-                reader.upcoming = settings.expect(following)
+                engine.upcoming = settings.expect(following)
+
+    def preview(self, upcoming: Callable[[], list[Any]]) -> list[Any]:
+        """For a caller that previews a batch before `begin`."""
+        return _preview(upcoming, bool(self._overlapped(self._workers())))
 
     def wait(self) -> None:
         """Makes the steps so far visible to other clients, unless stale rows are allowed."""
-        if self._reader is not None and not self._settings.staleness:
-            _wait(self._reader)
+        if self._engine is not None and not self._settings.staleness:
+            _wait(self._engine)
 
     def stop(self) -> None:
-        """Waits for the pushes, and leaves their errors to the next use of the cluster."""
-        if self._reader is not None:
-            self._learn(self._reader)
-        self._reader = None
-        self._cleanup.close()
+        """Waits for the pushes, and leaves their errors to the next use of the cluster.
+
+        A BSP tick goes on in the background, because the loop may be ending with the failure of another rank.
+        """
+        if self._engine is not None:
+            self._learn(self._engine)
+        self._engine = None
+        # A forked child has neither the threads nor the pushes.
+        if self._pid == os.getpid():
+            self._cleanup.close()
 
     def finish(self) -> None:
-        """Waits for the pushes, and raises their errors."""
-        clusters = () if self._reader is None else self._reader.clusters
+        """Waits for the pushes and ticks, and raises their errors."""
+        clusters, workers = ((), ()) if self._engine is None else (self._engine.clusters, self._engine.workers)
         self.stop()
         for cluster in clusters:
             cluster._deferred.settle()
+        for worker in workers:
+            worker._drain()
 
-    def _start(self) -> Reader:
-        reader = self._reader = Reader(self._settings.members, self._settings.staleness)
+    def _workers(self) -> set[Any]:
+        return {member._current_worker() for member in self._settings.members} - {None}
+
+    def _overlapped(self, workers: set[Any]) -> set[Any]:
+        """The BSP workers whose steps end in the background."""
+        staleness = self._settings.staleness
+        found = {worker for worker in workers if staleness and worker.job.staleness == 0 and not worker._has_left}
+        if found and (staleness > 1 or not all(worker.job._sums_steps for worker in found)):
+            raise ValueError(
+                "in a job with a staleness of 0, stale rows lack exactly one summed step: use pipeline(staleness=1) "
+                "with aggregate='sum' or 'mean', or pipeline(staleness=0)"
+            )
+        return found
+
+    def _start(self) -> Engine:
+        engine = self._engine = Engine(self._settings.members, self._settings.staleness)
+        self._pid = os.getpid()
 
         def wait() -> None:
-            _wait(reader)
+            _wait(engine)
 
-        state.readers.append(reader)
+        state.engines.append(engine)
         atexit.register(wait)
         self._cleanup.callback(wait)
         self._cleanup.callback(atexit.unregister, wait)
-        self._cleanup.callback(state.readers.remove, reader)
-        return reader
+        self._cleanup.callback(engine.close)
+        self._cleanup.callback(state.engines.remove, engine)
+        return engine
 
-    def _learn(self, reader: Reader) -> None:
-        self._settings.plan = list(reader.current.prediction.confirmed) or self._settings.plan
+    def _learn(self, engine: Engine) -> None:
+        self._settings.plan = list(engine.current.prediction.confirmed) or self._settings.plan
 
 
-def _wait(reader: Reader) -> None:
-    for cluster in reader.clusters:
+def _preview(upcoming: Callable[[], list[Any]], must_wait: bool) -> list[Any]:
+    token = is_patient.set(must_wait)
+    try:
+        return upcoming()
+    finally:
+        is_patient.reset(token)
+
+
+def _wait(engine: Engine) -> None:
+    for cluster in engine.clusters:
         cluster._deferred.wait()
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import collections
 import dataclasses
 from collections.abc import Sequence
 from typing import Any
@@ -23,12 +24,16 @@ class Distinct:
     inverse: np.ndarray
     #: The position of the padding row. Unless the module is converted, it is one past the end and is not pulled.
     padding: int | None
-    #: Their pull, if a pipeline has started it.
+    #: Their pull, if an exact pipeline has started it.
     ahead: RowsAhead | None = None
+    #: Their values, if a stale pipeline has pulled them. The first use takes them.
+    rows: torch.Tensor | None = None
     #: The push that sent these rows in its first stage.
     urgent_in: PendingPush | None = None
-    #: The row of each id, if it was gathered together with those of other tables. The first use takes it.
+    #: The lookup's output, if it was pooled ahead. The first use takes it.
     gathered: torch.Tensor | None = None
+    #: The routes of an autograd node that other lookups share, a position in them, and `gathered` as its output there.
+    tracked: tuple[list, int, torch.Tensor] | None = None
 
 
 def find_distinct(lookups: Sequence[tuple[Any, np.ndarray]]) -> list[Distinct]:
@@ -77,7 +82,32 @@ def pool(lookups: Sequence[tuple[Pooling, torch.Tensor]]) -> list[torch.Tensor]:
     return outputs
 
 
+def pool_ahead(lookups: Sequence[tuple[Pooling, torch.Tensor]]) -> None:
+    """Makes the outputs now, and keeps each for the next `pool` of its lookup."""
+    for (pooling, _), output in zip(lookups, pool(lookups)):
+        pooling.found.gathered = output
+
+
+def gather(lookups: Sequence[tuple[Any, Distinct, torch.Tensor]]) -> None:
+    """Pools the expected lookups of modules ahead. Bags are pooled at their lookup, which has their offsets."""
+    plain = [one for one in lookups if one[1].gathered is None and not one[0]._has_bags and one[0]._pools_natively()]
+    pool_ahead([(Pooling(found, found.inverse.shape), rows) for _, found, rows in plain])
+
+
 def sum_gradients(lookups: Sequence[tuple[Pooling, torch.Tensor]]) -> list[np.ndarray]:
     """The gradient of each lookup's distinct rows, given that of its output."""
     arrays = [(pooling, grad.to_dense().numpy().reshape(-1, pooling.dim)) for pooling, grad in lookups]
     return [sums.reshape(-1, pooling.dim) for sums, (pooling, _) in zip(Lookups.sum_gradients(arrays), lookups)]
+
+
+def are_private(grads: Sequence[torch.Tensor]) -> bool:
+    """Whether nothing else refers to the memory of these tensors, so that it cannot change while it is summed."""
+    if not hasattr(torch._C, "_storage_Use_Count") or any(grad.layout != torch.strided for grad in grads):
+        return False
+    storages = [grad.untyped_storage() for grad in grads]
+    users = collections.Counter(storage._cdata for storage in storages)
+    # The storage object is a user too. Memory that cannot be resized belongs to NumPy or another library.
+    return all(
+        storage.resizable() and torch._C._storage_Use_Count(address) == users[address] + 1
+        for address, storage in {storage._cdata: storage for storage in storages}.items()
+    )

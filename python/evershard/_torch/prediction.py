@@ -23,6 +23,10 @@ Step = tuple
 Key = tuple[Any, bytes]
 
 
+def key_of(module: Any, ids: np.ndarray) -> Key:
+    return module, ids.tobytes()
+
+
 class Prediction:
     """The lookups that `plan` expects for these inputs, and the plan for the next inputs."""
 
@@ -42,7 +46,7 @@ class Prediction:
             except (KeyError, IndexError, ValueError):
                 # The inputs have changed.
                 continue
-            key = (module, ids.tobytes())
+            key = key_of(module, ids)
             self.ids[key] = ids
             self._steps.setdefault(key, []).append(step)
 

@@ -32,11 +32,15 @@ Not here: what is pulled, and what becomes of it (modules.py).
 from __future__ import annotations
 
 import atexit
-import queue
+import collections
+import contextlib
 import threading
 import weakref
-from typing import Any, Callable, Dict, Iterable, Iterator, List, Mapping, NamedTuple, Optional
+from concurrent.futures import InvalidStateError
+from typing import Any, Callable, Dict, Iterable, Iterator, List, Mapping, Optional
 
+from evershard._torch.lane import Lane
+from evershard._torch.pooling import pool_ahead
 from evershard.leased_batches import LeasedBatches
 
 __all__ = ["Prefetch", "Prefetched"]
@@ -113,7 +117,7 @@ class Prefetch:
     @property
     def waiting(self) -> int:
         """Batches that are ready now."""
-        return 0 if self._feed is None else self._feed.ready.qsize()
+        return 0 if self._feed is None else self._feed.waiting()
 
     def close(self) -> None:
         """Ends the thread, after the pull that it is at. What was pulled ahead is forgotten.
@@ -155,7 +159,6 @@ class Prefetch:
         # The thread knows the feed and not this iterator, so that forgetting the iterator ends it.
         self._stop_feed = weakref.finalize(self, self._feed.stop)
         self._stop_feed.atexit = False
-        self._feed.thread.start()
 
     def _next_leased(self, leased: LeasedBatches) -> Prefetched:
         """The thread ends when no partition is free, because only this thread may tick while it waits for one."""
@@ -214,44 +217,46 @@ class _Source:
         if self._ahead:
             _refuse_what_learns(inputs)
         requests = self._group._plan(inputs)
-        return Prefetched(self._group, batch, inputs, requests, self._group._pull(requests), self._ahead)
-
-
-class _Item(NamedTuple):
-    """A batch, or the exception in its place; `StopIteration` after the last one."""
-
-    value: Optional[Prefetched]
-    error: Optional[BaseException]
+        rows = self._group._pull(requests)
+        if self._ahead:
+            pool_ahead([(request.pooling, values) for request, values in zip(requests, rows) if request.pooling])
+        return Prefetched(self._group, batch, inputs, requests, rows, self._ahead)
 
 
 class _Feed:
     """The thread and what it has ready.
 
-    Invariant: batches pulled or being pulled, and not yet asked for, are `depth` at most: the thread takes a permit for
-    each, and each batch that is asked for gives one.
+    Invariant: batches pulled or being pulled, and not yet asked for, are `depth` at most: each is a task of the lane, and
+    each batch that is asked for adds one.
     """
 
     def __init__(self, source: _Source, depth: int):
         self.source = source
-        self.ready: "queue.Queue[_Item]" = queue.Queue()
-        self.thread = threading.Thread(target=_run, args=(self, source), name="evershard-prefetch", daemon=True)
-        self.permits = threading.Semaphore(depth)
+        self._lane = Lane("evershard-prefetch", depth + 1)
+        self.thread = self._lane.thread
+        self._has_ended = False
         _feeds.add(self)
         # Last registered, first run: before what ends the servers of an `es.local`, which the thread may be pulling from.
         atexit.unregister(_end_all)
         atexit.register(_end_all)
+        self._tasks = collections.deque(self._lane.submit(self._read) for _ in range(depth))
+
+    def waiting(self) -> int:
+        """An error, or the end, counts as one batch."""
+        failed = [task.exception() is not None for task in self._tasks.copy() if task.done()]
+        return failed.count(False) + any(failed)
 
     def next(self) -> Prefetched:
         # The batch that is given is not ahead any more: the thread may go on with another.
-        self.permits.release()
-        item = self.ready.get()
-        if item.error is not None:
-            raise item.error
-        return item.value
+        self._tasks.append(self._lane.submit(self._read))
+        try:
+            return self._tasks[0].result()
+        finally:
+            self._tasks.popleft()
 
     def stop(self) -> None:
         self.source.over = True
-        self.permits.release()
+        self._lane.close()
 
     def join(self) -> None:
         if self.thread is threading.current_thread():
@@ -260,23 +265,20 @@ class _Feed:
             self.thread.join(BATCH_SECONDS)
         while self.thread.is_alive() and not self.source.is_reading:
             self.thread.join(0.1)
-        if self.thread.is_alive():
-            # It is left with its batches; whoever waits for one hears of the end from here.
-            self.ready.put(_Item(None, StopIteration()))
+        # If it is left with its batches, whoever waits for one hears of the end from here.
+        for task in self._tasks.copy():
+            with contextlib.suppress(InvalidStateError):
+                task.set_exception(StopIteration())
 
-
-def _run(feed: _Feed, source: _Source) -> None:
-    while True:
-        feed.permits.acquire()
-        if source.over:
-            # Whoever waits for a batch while another thread closes hears that there are no more.
-            feed.ready.put(_Item(None, StopIteration()))
-            return
+    def _read(self) -> Prefetched:
+        if self.source.over or self._has_ended:
+            raise StopIteration
         try:
-            feed.ready.put(_Item(source.next(), None))
-        except BaseException as error:  # noqa: BLE001 - raised where the batch is asked for
-            feed.ready.put(_Item(None, error))
-            return
+            return self.source.next()
+        except BaseException:
+            self._has_ended = True
+            self._lane.close()
+            raise
 
 
 #: Feeds whose thread may run: a daemon thread inside a native call must not meet the end of the interpreter.

@@ -7,11 +7,13 @@ attributes of other libraries are only read, so a version that lacks them costs 
 from __future__ import annotations
 
 import collections
+import contextvars
 import gc
 import inspect
 import itertools
 import queue
 import time
+import warnings
 from collections.abc import Iterator
 from typing import Any
 
@@ -23,6 +25,9 @@ from torch.utils.data._utils.worker import _IterableDatasetStopIteration
 
 #: Seconds to wait for a DataLoader's workers.
 WORKER_WAIT_MAX = 5.0
+#: The same while `is_patient`, which is set if a missing preview would change results.
+PATIENT_WAIT_MAX = 300.0
+is_patient = contextvars.ContextVar("is_patient", default=False)
 
 _SEQUENCE_ITERATORS = {type(iter(sequence)) for sequence in ([0], (0,), range(1), np.zeros(1))}
 _ARRAYS = (torch.Tensor, np.ndarray, np.memmap)
@@ -237,13 +242,20 @@ def _from_workers(iterator: Any) -> list[Any]:
     if not isinstance(iterator._data_queue, _Results):
         iterator._data_queue = _Results(iterator._data_queue)
     results = iterator._data_queue
-    deadline = time.monotonic() + (0 if results.is_late else WORKER_WAIT_MAX)
+    seconds = 0 if results.is_late else PATIENT_WAIT_MAX if is_patient.get() else WORKER_WAIT_MAX
+    deadline = time.monotonic() + seconds
     while not any(isinstance(result, Exception) for result in results.early):
         batch = _next_result(iterator, dict(results.early))
         if batch is not None:
             results.is_late = False
             return [one for one in batch if not isinstance(one, torch._utils.ExceptionWrapper)]
         if not results.receive(deadline - time.monotonic()):
+            if seconds and is_patient.get():
+                warnings.warn(
+                    f"the DataLoader's workers made no batch in {seconds:g} s. Until they are ahead again, steps read "
+                    "fresher rows, so the bits of this run may not repeat",
+                    stacklevel=1,
+                )
             break
     return []
 

@@ -10,6 +10,7 @@ after each step, and before a worker's first, in case no rank survived to read i
 
 from __future__ import annotations
 
+import functools
 import weakref
 from typing import Any
 
@@ -53,7 +54,7 @@ class StepGuard:
         if worker.job._on_dead_worker == "continue" and ranks.size > 1:
             if self._ledger is None:
                 self._ledger = worker.job.cluster.create_table(SHARES, 1, SGD(lr=1.0))
-                self._check_ledger(worker)
+                _check_ledger(self._ledger, self._row, worker.job.name, worker.clock)
             items = [*items, (self._ledger, self._row, np.full((1, 1), 1 if ranks.rank else 1 - ranks.size, "f"))]
         with Span("push"):
             worker.push_many(items)
@@ -73,7 +74,12 @@ class StepGuard:
         else:
             self._inner(*args, **kwargs)
         if self._ledger is not None:
-            self._check_ledger(worker)
+            check = functools.partial(_check_ledger, self._ledger, self._row, worker.job.name, worker._open_clock)
+            if worker._overlaps:
+                worker._steps.run(lambda _: check())
+            else:
+                with Span("tick"):
+                    check()
 
     def _meet(self, ranks: ShardedRanks) -> None:
         state = self._open.pop(ranks) or summary([None] * len(ranks.shares()))
@@ -85,13 +91,11 @@ class StepGuard:
         else:
             self._refusal = ""
 
-    def _check_ledger(self, worker: Any) -> None:
-        with Span("tick"):
-            is_complete = not self._ledger.pull(self._row).any()
-        if not is_complete:
-            self._ledger.assign(self._row, [[0.0]])
-            raise EvershardError(
-                f"a step of job {worker.job.name!r} before step {worker.clock} was applied without the share of a rank "
-                "that died in tick(): restore a checkpoint to undo it, or restart the ranks to accept it. "
-                "on_dead_worker='wait' prevents this"
-            )
+
+def _check_ledger(ledger: Any, row: np.ndarray, job: str, clock: int) -> None:
+    if ledger.pull(row).any():
+        ledger.assign(row, [[0.0]])
+        raise EvershardError(
+            f"a step of job {job!r} before step {clock} was applied without the share of a rank that died in tick(): "
+            "restore a checkpoint to undo it, or restart the ranks to accept it. on_dead_worker='wait' prevents this"
+        )

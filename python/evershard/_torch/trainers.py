@@ -48,7 +48,7 @@ class _Hooks:
 
     def preview(self, iterator: Iterator[Any]) -> list[Any]:
         try:
-            return preview(iterator)
+            return self.steps.preview(lambda: preview(iterator))
         except NoPreview as error:
             if not self._has_warned:
                 self._has_warned = True

@@ -1,0 +1,168 @@
+"""The work that a pipeline does in the background changes nothing that a program can observe."""
+
+import threading
+import time
+
+import pytest
+import torch
+from test_torch_pipeline import batches, counter
+from torch import nn
+from torch.utils.checkpoint import checkpoint
+from torch_models import ADAGRAD, DIM, ROWS
+
+import evershard as es
+import evershard.torch as est
+from evershard._torch import ahead, exchange
+
+
+class Fields(nn.Module):
+    """The gradients of `shared` have a sum whose bits depend on its order."""
+
+    def __init__(self):
+        super().__init__()
+        self.shared, self.other = nn.Embedding(ROWS, DIM, padding_idx=3), nn.Embedding(ROWS, DIM)
+        self.unused = nn.Embedding(ROWS, DIM)
+
+    def forward(self, ids):
+        shared = [self.shared(ids[:, at]) * 3**at for at in range(3)]
+        return torch.cat([*shared, self.other(ids).sum(1)], 1), self.unused(ids[:, 0])
+
+
+def fields(cluster, name):
+    torch.manual_seed(0)
+    return est.convert(Fields(), cluster, ADAGRAD, name=name)
+
+
+@pytest.fixture
+def threads(monkeypatch):
+    """Delays the background work, and records the threads that do each kind of it."""
+    seen = {}
+
+    def watch(module, function):
+        original = getattr(module, function)
+
+        def delayed(lookups):
+            if lookups:
+                seen.setdefault(function, []).append(threading.current_thread().name)
+                time.sleep(0.02 * (threading.current_thread() is not threading.main_thread()))
+            return original(lookups)
+
+        monkeypatch.setattr(module, function, delayed)
+
+    watch(exchange, "sum_gradients")
+    watch(ahead, "find_distinct")
+    return seen
+
+
+def plain(model, optimizer, ids):
+    model(ids)[0].sin().sum().backward()
+
+
+def clipped(model, optimizer, ids):
+    plain(model, optimizer, ids)
+    return nn.utils.clip_grad_norm_(model.parameters(), 0.1).item()
+
+
+def accumulated(model, optimizer, ids):
+    output, unused = model(ids)
+    output.sin().sum().backward()
+    unused.mul_(2).cos().sum().backward()
+    plain(model, optimizer, ids.flip(0))
+
+
+def hooked(model, optimizer, ids):
+    output, unused = model(ids)
+    unused.register_hook(lambda grad: pytest.fail("the hook of an unused output ran"))
+    with model.other.weight.register_hook(lambda grad: 2 * grad):
+        output.sin().sum().backward()
+    unused.detach_()
+    return model.unused.weight.grad is None
+
+
+def differentiated(model, optimizer, ids):
+    loss = model(ids)[0].sin().sum()
+    (grad,) = torch.autograd.grad(loss, model.other.weight, retain_graph=True)
+    loss.backward(inputs=[model.shared.weight])
+    return grad.tolist(), model.other.weight.grad is None
+
+
+def recomputed(model, optimizer, ids):
+    for is_reentrant in (False, True):
+        scale = torch.ones(1, requires_grad=True)
+        checkpoint(lambda one: model(ids)[0] * one, scale, use_reentrant=is_reentrant).sin().sum().backward()
+
+
+def overwritten(model, optimizer, ids):
+    output = model(ids)[1]
+    output.backward(grad := output.detach().sin())
+    grad.zero_()
+
+
+@pytest.mark.parametrize("step", [plain, clipped, accumulated, hooked, differentiated, recomputed, overwritten])
+def test_an_exact_pipeline_has_the_bits_of_the_plain_loop(small, name, threads, step):
+    results = []
+    for is_piped in (False, True):
+        model, seen = fields(small, f"{name}.{is_piped}"), []
+        optimizer, loader = est.Optimizer(model), batches()[:5]
+        for ids in est.pipeline(model, loader) if is_piped else loader:
+            seen.append(step(model, optimizer, ids))
+            optimizer.step()
+            optimizer.zero_grad()
+        results.append((seen, [one.tolist() for one in est.materialize(model).parameters()]))
+    assert results[0] == results[1]
+
+
+def test_the_training_thread_only_hands_tensors_over(small, name, threads):
+    model = fields(small, name)
+    optimizer = est.Optimizer(model)
+    for step, ids in enumerate(est.pipeline(model, batches()[:5], staleness=1)):
+        if step == 2:
+            threads.clear()
+        output, unused = model(ids)
+        nodes, rest = set(), [output.grad_fn, unused.grad_fn]
+        while rest:
+            nodes.add(node := rest.pop())
+            rest += [following for following, _ in node.next_functions if following is not None]
+        assert not step or sum("Track" in node.name() for node in nodes) == 1
+        output.sin().sum().backward()
+        optimizer.step()
+        optimizer.zero_grad()
+    assert set(threads["find_distinct"]) == {"evershard-reader"}
+    if hasattr(torch._C, "_storage_Use_Count"):
+        assert set(threads["sum_gradients"]) == {"evershard-writer"}
+
+
+@pytest.mark.parametrize("in_job", [False, True])
+@pytest.mark.parametrize("is_clipped", [False, True])
+def test_a_gradient_may_change_while_it_is_being_pushed(small, name, monkeypatch, in_job, is_clipped):
+    module, groups = counter(small, name), es.Cluster._groups
+    monkeypatch.setattr(es.Cluster, "_groups", lambda *args, **kwargs: time.sleep(0.02) or groups(*args, **kwargs))
+    with small.job(name, 1).worker(0) as worker:
+        optimizer = est.Optimizer(module, worker if in_job else None)
+        for step, ids in enumerate(est.pipeline(module, [torch.tensor([0])] * 6, staleness=1)):
+            (-module(ids)).sum().backward()
+            if is_clipped:
+                nn.utils.clip_grad_value_(module.parameters(), 5)
+            optimizer.step()
+            optimizer.zero_grad(set_to_none=step % 2 == 0)
+            if in_job:
+                worker.tick()
+    assert module.table.pull([0]).item() == 6
+
+
+def test_the_error_of_a_background_push_is_raised_once(small, name):
+    module, errors = counter(small, name), []
+    optimizer = est.Optimizer(module)
+    for step, ids in enumerate(est.pipeline(module, [torch.tensor([0])] * 6, staleness=1)):
+        if step == 3:
+            with pytest.raises(es.NonFiniteGradient):
+                module.table.size()
+            errors.append(step)
+        (module(ids) * (torch.nan if step == 2 else -1)).sum().backward()
+        optimizer.step()
+        optimizer.zero_grad()
+    assert (errors, module.table.pull([0]).item()) == ([3], 5)
+    for thread in threading.enumerate():
+        if thread.name in ("evershard-reader", "evershard-writer"):
+            thread.join(60)
+            assert not thread.is_alive()
