@@ -81,7 +81,7 @@ def compare(cluster, train, *, late_max, **options):
         assert len(late - {None}) <= late_max if is_piped else len(late - {None}) == len(net.seen) > late_max
         weights = {key: value.tolist() for key, value in est.materialize(net).state_dict().items()}
         results.append((net.seen, weights, extra, torch.rand(1).item()))
-    assert results[0] == results[1] and not ahead.state.readers
+    assert results[0] == results[1] and not ahead.state.engines
     return net.seen
 
 
@@ -99,7 +99,7 @@ def lightning(net, is_piped, loader, wraps=False, fail_at=None, staleness=0, **o
             return self.net(**batch.get("first", batch))["loss"]
 
         def validation_step(self, batch, _):
-            assert wraps or not ahead.state.readers
+            assert wraps or not ahead.state.engines
             self.losses.append(self.net(**batch)["loss"].item())
 
         def configure_optimizers(self):
