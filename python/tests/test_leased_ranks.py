@@ -319,3 +319,65 @@ def test_each_sample_counts_once_through_kills_resizes_and_a_restore(binary, tmp
         assert (counts(cluster, "job") == saved).all()
         run(2, MODES[-1], 2)
         assert (counts(cluster, "job") == 1).all()
+
+
+class Counted(nn.Module):
+    """Training adds 1 and the step's number to each sample's row, and fits the local layer."""
+
+    def __init__(self):
+        super().__init__()
+        torch.manual_seed(0)
+        self.rows = nn.Embedding.from_pretrained(torch.zeros(EPOCHS * SAMPLES, 2), freeze=False)
+        self.head = nn.Linear(2, 1)
+
+    def forward(self, ids, step):
+        error = self.head(torch.stack([ids.sin(), ids.cos()], 1))[:, 0] - ids % 3
+        return error.square().sum() - (self.rows(ids) * torch.tensor([1, step])).sum()
+
+
+def work_with_local_state(cluster, directory, mode, processes, fate):
+    """A fate is None, or the rank, the clock and the delay after the start of tick() at which it gets SIGKILL."""
+    model = DistributedDataParallel(est.convert(Counted(), cluster, es.SGD(lr=1.0), name="kept", if_exists="resume"))
+    with join(cluster, "kept") as worker:
+        local = torch.optim.Adam(model.module.head.parameters(), 0.05)
+        optimizer = est.Optimizer(model, worker, local=local, distributed=mode)
+        scheduler = torch.optim.lr_scheduler.ExponentialLR(local, 0.95)
+        est.resume(worker, model, optimizer, scheduler, directory=directory)
+        dataset = est.PartitionDataset(worker, RANGES, BATCH, shuffle_seed=1)
+        loader = DataLoader(dataset, None, num_workers=processes, multiprocessing_context="fork" if processes else None)
+        for epoch in range(EPOCHS):
+            dataset.set_epoch(epoch)
+            for ids in loader:
+                (dist.get_world_size() * model(ids + epoch * SAMPLES, worker.clock)).backward()
+                optimizer.step()
+                optimizer.zero_grad()
+                scheduler.step()
+                if fate and fate[:2] == (worker.rank, worker.clock):
+                    killer = threading.Timer(fate[2], os.kill, (os.getpid(), signal.SIGKILL))
+                    killer.start()
+                    if fate[2]:
+                        worker.tick()
+                    killer.join()
+                worker.tick()
+    torch.save(model.module.head.state_dict(), directory / f"head-{worker.rank}.pt")
+
+
+def test_resume_keeps_the_local_layers_in_step_with_leased_data(small, tmp_path):
+    runs = [(True, 0, (1, 3, 0)), ("sharded", 2, (0, 9, 0.002)), ("sharded", 0, (1, 17, 0.1)), ("sharded", 1, None)]
+    for mode, processes, fate in runs:
+        codes = launch(tmp_path, 2, work_with_local_state, small.endpoints[0], tmp_path, mode, processes, fate)
+        assert codes == [0, 0] if fate is None else codes[fate[0]] == -signal.SIGKILL
+    counted, steps = torch.from_numpy(small.table("kept.rows").pull(np.arange(EPOCHS * SAMPLES))).T
+    assert (counted == 1).all()
+
+    # Leases depend on timing, so the undisturbed run takes each step's samples from the table.
+    plain = Counted()
+    optimizer = torch.optim.Adam(plain.head.parameters(), 0.05)
+    scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.95)
+    for step in range(int(steps.max()) + 1):
+        plain((steps == step).nonzero()[:, 0], step).backward()
+        optimizer.step()
+        optimizer.zero_grad()
+        scheduler.step()
+    for rank in range(2):
+        torch.testing.assert_close(torch.load(tmp_path / f"head-{rank}.pt"), plain.head.state_dict())
