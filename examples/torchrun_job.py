@@ -1,10 +1,11 @@
-"""A PyTorch model in a synchronous job under torchrun, which restarts the workers when one is killed.
+"""The usual job: DDP under torchrun, with the embeddings on Evershard. It survives the death of a rank and a server.
 
     evershard dev --dir data &
     torchrun --master-addr 127.0.0.1 --nproc-per-node 2 --max-restarts 1 \\
-        examples/torchrun_job.py --endpoints "$(cat data/endpoints)" --kill-at 40
+        examples/torchrun_job.py --endpoints "$(cat data/endpoints)" \\
+        --kill-at 40 --kill-server-at 70 --server-pid "$(cat data/node-1/pid)"
 
-All weights, the optimizer state and the step count are on the cluster, so a restarted worker loads nothing.
+The dense layers, their optimizer and the scheduler stay on the ranks, and est.resume() restores them after a restart.
 At the end, rank 0 repeats the run in plain PyTorch and prints the largest difference between the weights.
 """
 
@@ -15,12 +16,14 @@ import os
 import signal
 
 import torch
+import torch.distributed as dist
 from torch import nn
+from torch.optim.lr_scheduler import StepLR
 
 import evershard as es
 import evershard.torch as est
 
-IDS, DIM, BATCH, LR = 100, 8, 64, 0.1
+IDS, DIM, BATCH, LR, ACCUMULATOR = 100, 8, 64, 0.1, 0.01
 
 
 class Model(nn.Module):
@@ -36,19 +39,28 @@ class Model(nn.Module):
 
 
 def loss_of(model: nn.Module, step: int, rank: int) -> torch.Tensor:
-    """The batch depends only on the step and rank, so a restarted worker sees the same data."""
+    """The batch depends only on the step and rank, so a restarted rank sees the same data."""
     user, item = torch.randint(IDS, (2, BATCH), generator=torch.Generator().manual_seed(4096 * step + rank))
     return nn.functional.binary_cross_entropy_with_logits(model(user, item), (user > item).float())
 
 
 def train_locally(steps: int, ranks: int) -> nn.Module:
     model = Model()
-    optimizer = torch.optim.Adagrad(model.parameters(), lr=LR, initial_accumulator_value=0.01)
+    optimizer = torch.optim.Adagrad(model.parameters(), lr=LR, initial_accumulator_value=ACCUMULATOR)
+    scheduler = StepLR(optimizer, 10, 0.9)
     for step in range(steps):
         torch.stack([loss_of(model, step, rank) for rank in range(ranks)]).mean().backward()
         optimizer.step()
         optimizer.zero_grad()
+        scheduler.step()
     return model
+
+
+def init_process_group(here: est.Launch) -> None:
+    """torchrun's store can outlive a restart. The prefix hides the addresses of the dead ranks in it."""
+    store = next(dist.rendezvous("env://"))[0] if here.world_size > 1 else dist.HashStore()
+    store = dist.PrefixStore(f"attempt-{here.restart_count}", store)
+    dist.init_process_group("gloo", store=store, rank=here.rank, world_size=here.world_size)
 
 
 def main() -> None:
@@ -57,28 +69,40 @@ def main() -> None:
     parser.add_argument("--name", default="torchrun-example", help="name of the job and prefix of its tables")
     parser.add_argument("--steps", type=int, default=100, help="number of training steps")
     parser.add_argument("--kill-at", type=int, help="the last rank kills itself once, during this step")
+    parser.add_argument("--kill-server-at", type=int, help="rank 0 kills a server once, after this step")
+    parser.add_argument("--server-pid", type=int, help="the process id of that server, on the host of rank 0")
     options, here = parser.parse_args(), est.from_environment()
+    if options.kill_server_at is not None and (options.server_pid or 0) <= 0:
+        parser.error("--kill-server-at needs a server's process id in --server-pid")
+    init_process_group(here)
 
     with es.connect(options.endpoints) as cluster:
-        rule = es.Adagrad(lr=LR, initial_accumulator=0.01)
-        model = est.convert(Model(), cluster, optimizer=rule, name=options.name)
-        dense = est.DenseParameters(model, cluster, options.name, optimizer=rule)
+        rule = es.Adagrad(lr=LR, initial_accumulator=ACCUMULATOR)
+        model = est.convert(Model(), cluster, optimizer=rule, name=options.name, if_exists="resume")
+        ddp = nn.parallel.DistributedDataParallel(model)
         with est.job_from_environment(cluster, options.name, aggregate="mean").worker(here.rank) as worker:
-            print(f"rank {here.rank} starts at step {worker.clock}", flush=True)
-            optimizer = est.Optimizer(model, worker=worker)
-            while (step := worker.clock) < options.steps:
-                dense.pull()
-                loss_of(model, step, here.rank).backward()
+            dense = torch.optim.Adagrad(model.head.parameters(), lr=LR, initial_accumulator_value=ACCUMULATOR)
+            optimizer = est.Optimizer(ddp, worker, local=dense, distributed="sharded")
+            scheduler = StepLR(optimizer, 10, 0.9)
+            first = est.resume(worker, ddp, optimizer, scheduler)
+            print(f"rank {here.rank} starts at step {first}", flush=True)
+            for step in range(first, options.steps):
+                loss_of(ddp, step, here.rank).backward()
                 optimizer.step()
                 optimizer.zero_grad()
+                scheduler.step()
                 if (step, here.rank, here.restart_count) == (options.kill_at, here.world_size - 1, 0):
                     os.kill(os.getpid(), signal.SIGKILL)
-                worker.tick()
+                worker.tick()  # Ends the step, so all changes to the local state come before it.
+                if (step, here.rank) == (options.kill_server_at, 0):
+                    os.kill(options.server_pid, signal.SIGKILL)
+                    print(f"killed a server after step {step}", flush=True)
         if here.rank == 0:
             trained = est.materialize(model).state_dict()
             expected = train_locally(options.steps, here.world_size).state_dict()
             difference = max(float((trained[key] - expected[key]).abs().max()) for key in expected)
             print(f"largest difference from plain PyTorch: {difference:.1e}")
+    dist.destroy_process_group()
 
 
 if __name__ == "__main__":

@@ -11,6 +11,7 @@ from torch_models import ADAGRAD, DIM, ROWS, batch, pair, torchrun, train
 
 import evershard as es
 import evershard.torch as est
+from evershard.local import _has_exited
 
 ROOT = pathlib.Path(__file__).resolve().parents[2]
 FEATURES = [f"c{number}" for number in range(26)]
@@ -122,10 +123,13 @@ def test_bag_collections_take_deduplicated_batches(small, name, calls):
     assert calls == ["pull_many"] * 2
 
 
-def test_the_torchrun_example_survives_a_worker_kill(small, name, tmp_path):
-    arguments = ["--endpoints", small.endpoints[0], "--name", name, "--steps", 30, "--kill-at", 12]
+def test_the_torchrun_example_survives_the_death_of_a_rank_and_a_server(doomed, tmp_path):
+    leader = doomed.pid(doomed.routing()["shards"][0]["leader"])
+    arguments = ["--endpoints", ",".join(doomed.endpoints), "--steps", 30, "--kill-at", 12]
+    arguments += ["--kill-server-at", 18, "--server-pid", leader]
     output = torchrun(tmp_path, 1, ROOT / "examples" / "torchrun_job.py", *arguments)
-    assert "rank 1 starts at step 12" in output
+    assert "rank 0 starts at step 12" in output and "rank 1 starts at step 12" in output
+    assert "killed a server after step 18" in output and _has_exited(leader)
     assert float(re.search(r"difference from plain PyTorch: (\S+)", output)[1]) < 1e-5
 
 
