@@ -13,7 +13,7 @@ from typing import Callable
 
 import evershard as es
 
-from evershard.demo.kills import Kill, Killer, leaders
+from evershard.demo.kills import Kill, Killer, RankKill, leaders
 from evershard.demo.outages import Watcher
 from evershard.demo.training import Training
 
@@ -61,9 +61,7 @@ class Display:
             f"  {self._figures(training)}",
             f"  leaders  {self._leader_words(lambda text: f'{RED}{text}{RESET}')}",
         ]
-        if killer is not None:
-            lines += [f"  {self._kill_words(n, kill, training)}" for n, kill in enumerate(killer.kills, 1)]
-        return lines
+        return lines + [f"  {words}" for words, _ in self._stories(training, killer)]
 
     def _figures(self, training: Training) -> str:
         return (
@@ -89,11 +87,25 @@ class Display:
             return f"{words}, started again, catching up"
         return f"{words}, dead"
 
+    def _rank_kill_words(self, kill: RankKill, training: Training) -> str:
+        words = f"rank {kill.rank} killed at {kill.at - training.began:.1f} s"
+        if kill.resumed_at is None:
+            return f"{words}, restarting all ranks"
+        return f"{words}, all ranks restarted and resumed at their step {kill.resumed_step} after {kill.resumed_at - kill.at:.1f} s"
+
+    def _stories(self, training: Training, killer: Killer | Watcher | None) -> list[tuple[str, bool]]:
+        """The kills of nodes and ranks in time order: the words for each, and whether the recovery is complete."""
+        if killer is None:
+            return []
+        nodes = [(k.at, k.caught_up_at, self._kill_words(n, k, training)) for n, k in enumerate(killer.kills, 1)]
+        ranks = [(k.at, k.resumed_at, self._rank_kill_words(k, training)) for k in killer.rank_kills]
+        return [(words, end is not None) for _, end, words in sorted(nodes + ranks, key=lambda story: story[0])]
+
     def _tell_kills(self, training: Training, killer: Killer | Watcher | None, told: int) -> int:
         """One line for a kill, when its story is complete."""
-        kills = [] if killer is None else killer.kills
-        while told < len(kills) and (kills[told].caught_up_at is not None or not training.running()):
-            print(self._kill_words(told + 1, kills[told], training), flush=True)
+        stories = self._stories(training, killer)
+        while told < len(stories) and (stories[told][1] or not training.running()):
+            print(stories[told][0], flush=True)
             told += 1
         return told
 

@@ -4,6 +4,8 @@ Each round: wait for its moment in the training; SIGKILL the node that leads the
 a leader elsewhere; leave the node dead a while; start it again; wait until its replicas have caught up. A minority is
 dead at any time, so nothing may be lost.
 
+Between these rounds it kills DDP ranks, and waits until the restarted ranks train again.
+
 Not here: what the workers saw of it (training.py, report.py).
 """
 
@@ -41,26 +43,38 @@ class Kill:
     caught_up_at: Optional[float] = None
 
 
+@dataclasses.dataclass
+class RankKill:
+    """The kill of a DDP rank. The restarted ranks continued at `resumed_step`, and had all trained by `resumed_at`."""
+
+    rank: int
+    at: float
+    resumed_step: Optional[int] = None
+    resumed_at: Optional[float] = None
+
+
 class Killer(threading.Thread):
     """Carries out the kills. `failure` says why it gave up, None when it did not."""
 
-    def __init__(self, cluster: es.LocalCluster, ctl: pathlib.Path, training: Training, kills: int):
+    def __init__(self, cluster: es.LocalCluster, ctl: pathlib.Path, training: Training, kills: int, rank_kills: int = 0):
         super().__init__(name="killer", daemon=True)
         self.kills: list[Kill] = []
+        self.rank_kills: list[RankKill] = []
         self.failure: Optional[str] = None
         self._cluster = cluster
         self._ctl = ctl
         self._training = training
-        self._wanted = kills
+        span = LAST_AT - FIRST_AT
+        self._rounds = [(FIRST_AT + span * number / max(kills - 1, 1), self._round) for number in range(kills)]
+        self._rounds += [(FIRST_AT + span * (number + 0.25) / rank_kills, self._rank_round) for number in range(rank_kills)]
 
     def run(self) -> None:
         try:
-            for number in range(self._wanted):
-                moment = FIRST_AT + (LAST_AT - FIRST_AT) * number / max(self._wanted - 1, 1)
+            for moment, carry_out in sorted(self._rounds, key=lambda planned: planned[0]):
                 self._wait("the training's next moment", lambda: self._training.progress() >= moment, None)
                 if not self._training.running():
                     return
-                self._round()
+                carry_out()
         except Exception as error:  # Whatever it is, the demo must say so.
             self.failure = f"{type(error).__name__}: {error}"
 
@@ -76,6 +90,20 @@ class Killer(threading.Thread):
         kill.started_at = time.monotonic()
         self._wait(f"node {node} to catch up", self._caught_up, RECOVER_SECONDS)
         kill.caught_up_at = time.monotonic()
+
+    def _rank_round(self) -> None:
+        training = self._training
+        kill = RankKill(len(self.rank_kills) % training.workers, time.monotonic())
+        self.rank_kills.append(kill)
+        training.kill_rank(kill.rank)
+        counts = {rank: len(acks) for rank, acks in training.acks.items()}
+
+        def all_train() -> bool:
+            return all(len(training.acks[rank]) > count for rank, count in counts.items())
+
+        self._wait("the restarted ranks to train", all_train, RECOVER_SECONDS)
+        if training.failure is None:
+            kill.resumed_step, kill.resumed_at = training.first_step, time.monotonic()
 
     def _busiest(self) -> tuple[int, int]:
         led = collections.Counter(leaders(self._cluster).values())

@@ -1,10 +1,10 @@
-"""The demo's recommender: embeddings and dense layers on the servers, arithmetic in the worker.
+"""The demo's recommender: embeddings on the servers, arithmetic in the worker.
 
 A small DLRM crossed with NeuMF: six categorical features, each an embedding of `DIM` values (genre is a bag); all
 pairwise dot products, next to the embeddings themselves, go through a multilayer perceptron to one logit.
 
-Everything that learns is on the servers: one table per feature, and a dense tensor for each parameter of the perceptron's
-layers, so all workers train one model. Each training step is one pull and one push, of all of them together.
+Each feature has a table. The perceptron's layers are either local, for DDP, or dense tensors on the servers, so that
+independent workers train one model. Each training step is one pull and one push, of all of them together.
 
 Not here: where the data come from, and who runs the steps.
 """
@@ -51,9 +51,14 @@ def create_tables(
 
 
 class Recommender(nn.Module):
-    """Ratings to logits. Constructing it draws the initial dense layers from the seed: the same in every worker."""
+    """Ratings to logits. Constructing it draws the initial dense layers from the seed: the same in every worker.
 
-    def __init__(self, tables: dict[str, es.Table], prefix: str, encoding: str = "f32", seed: int = SEED):
+    With `local`, the layers stay in this process and `dense` is None.
+    """
+
+    def __init__(
+        self, tables: dict[str, es.Table], prefix: str, encoding: str = "f32", seed: int = SEED, local: bool = False
+    ):
         super().__init__()
         pairs = len(FEATURES) * (len(FEATURES) - 1) // 2
         with torch.random.fork_rng():
@@ -62,7 +67,7 @@ class Recommender(nn.Module):
                 nn.Linear(len(FEATURES) * DIM + pairs, HIDDEN), nn.ReLU(), nn.Dropout(DROPOUT), nn.Linear(HIDDEN, 1)
             )
         cluster = tables["user"].cluster
-        self.dense = DenseParameters(
+        self.dense = None if local else DenseParameters(
             self.layers, cluster, f"{prefix}.dense", optimizer=es.Adagrad(lr=DENSE_LR), gradient_encoding=encoding
         )
         self.group = EmbeddingGroup(
@@ -92,18 +97,20 @@ def train_step(
     batch: Ratings,
     end_step: Callable[[], None] = lambda: None,
     acknowledged: Callable[[], None] = lambda: None,
+    ddp: Optional[nn.parallel.DistributedDataParallel] = None,
 ) -> tuple[float, int]:
     """Pull, forward, backward, push, and whatever ends the step; calls `acknowledged` after the pull and after the step.
 
     Gradients are summed over the batch, not averaged: a row's gradient then does not shrink with the batch size.
+    They are also summed over the ranks of `ddp`, the model's wrapper.
 
     Returns the mean loss of the batch, and the rows moved: those pulled and those pushed.
     """
     model.train()
-    logits = model(batch)
+    logits = (model if ddp is None else ddp)(batch)
     acknowledged()
     loss = nn.functional.binary_cross_entropy_with_logits(logits, torch.from_numpy(batch.label), reduction="sum")
-    loss.backward()
+    (loss if ddp is None else loss * ddp.process_group.size()).backward()
     end_step()
     acknowledged()
     return float(loss.detach()) / len(batch), 2 * model.group.last_rows

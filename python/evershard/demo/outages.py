@@ -9,7 +9,7 @@ import threading
 import time
 from typing import Any
 
-from evershard.demo.kills import Kill, ctl_json
+from evershard.demo.kills import Kill, RankKill, ctl_json
 from evershard.demo.training import Training
 
 POLL_S = 0.5
@@ -21,6 +21,7 @@ class Watcher(threading.Thread):
     def __init__(self, ctl: pathlib.Path, training: Training):
         super().__init__(name="watcher", daemon=True)
         self.kills: list[Kill] = []
+        self.rank_kills: list[RankKill] = []
         self.failure: str | None = None
         self._ctl, self._training = ctl, training
         self._live: dict[int, dict[str, Any]] = {}

@@ -22,6 +22,8 @@ def verdict(report: dict[str, Any]) -> list[str]:
         problems.append(f"test AUC of the undisturbed run, {report['undisturbed']['auc']:.4f}, is below {AUC_MIN}")
     if len(report["kills"]) < report["kills_wanted"]:
         problems.append(f"{len(report['kills'])} leaders were killed, not {report['kills_wanted']}")
+    if len(report["rank_kills"]) < report["rank_kills_wanted"]:
+        problems.append(f"{len(report['rank_kills'])} ranks were killed, not {report['rank_kills_wanted']}")
     if audit["lost_units"]:
         problems.append(f"{audit['lost_units']} units of acknowledged pushes are lost ({audit['lost_rows']} rows)")
     if audit["doubled_units"]:
@@ -40,6 +42,10 @@ def same_bits(report: dict[str, Any]) -> bool | None:
     if report["staleness"] != 0 or report["undisturbed"] is None:
         return None
     return report["with_kills"]["bits"] == report["undisturbed"]["bits"]
+
+
+def workers_of(report: dict[str, Any]) -> str:
+    return f"{report['workers']} {'DDP ranks' if report['ddp'] else 'workers'}"
 
 
 def gap_figures(kills: list[dict[str, Any]]) -> dict[str, float | None]:
@@ -87,10 +93,23 @@ def write_picture(report: dict[str, Any], path: pathlib.Path) -> None:
             fontsize=8,
             color="tab:red",
         )
+    for kill in report["rank_kills"]:
+        for axis in (above, below):
+            axis.axvspan(kill["at_s"], kill["resumed_at_s"], color="tab:orange", alpha=0.2, linewidth=0)
+        above.annotate(
+            f" kill -9 rank {kill['rank']}\n all ranks restart",
+            (kill["at_s"], 0.5),
+            xycoords=("data", "axes fraction"),
+            fontsize=8,
+            color="tab:orange",
+        )
+    killed = f"{len(report['kills'])} leaders"
+    if ranks := len(report["rank_kills"]):
+        killed += f" and {ranks} rank{'s' * (ranks > 1)}"
     lost, doubled = report["audit"]["lost_units"], report["audit"]["doubled_units"]
     figure.suptitle(
-        f"MovieLens 100k, {report['workers']} workers, {report['nodes']} servers, {report['shards']} shards: "
-        f"{len(report['kills'])} leaders killed, {lost} lost, {doubled} doubled"
+        f"MovieLens 100k, {workers_of(report)}, {report['nodes']} servers, {report['shards']} shards: "
+        f"{killed} killed, {lost} lost, {doubled} doubled"
     )
     above.set_ylabel("training loss")
     below.set_ylabel("thousand rows/s (pulled + pushed)")
@@ -108,7 +127,7 @@ def text(report: dict[str, Any]) -> str:
     run, calm, audit, gaps = report["with_kills"], report["undisturbed"], report["audit"], report["gaps"]
     lines = [
         "",
-        f"MovieLens 100k on {report['nodes']} servers, {report['shards']} shards, {report['workers']} workers",
+        f"MovieLens 100k on {report['nodes']} servers, {report['shards']} shards, {workers_of(report)}",
         "",
     ]
     rows = [("test AUC", f"{run['auc']:.4f}" + (f"    undisturbed run: {calm['auc']:.4f}" if calm else ""))]
@@ -118,6 +137,12 @@ def text(report: dict[str, Any]) -> str:
     rows.append(("leaders killed", f"{len(report['kills'])}    {nodes}"))
     if gaps["p50_ms"] is not None:
         rows.append(("gap seen by workers", f"p50 {gaps['p50_ms']:.0f} ms, max {gaps['max_ms']:.0f} ms"))
+    if report["rank_kills"]:
+        ranks = ", ".join(
+            f"rank {kill['rank']} (all resumed at step {kill['resumed_step']} after {kill['resumed_at_s'] - kill['at_s']:.1f} s)"
+            for kill in report["rank_kills"]
+        )
+        rows.append(("ranks killed", f"{len(report['rank_kills'])}    {ranks}"))
     rows.append(("audit pushes", f"{audit['pushes']:,} acknowledged ({audit['rows']:,} rows)"))
     rows.append(("lost", f"{audit['lost_units']}"))
     rows.append(("doubled", f"{audit['doubled_units']}"))

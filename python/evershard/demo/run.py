@@ -1,13 +1,16 @@
-"""`make demo`: train a recommender on a replicated cluster, kill its leaders, and prove that nothing was lost.
+"""`make demo`: train a recommender on a replicated cluster, kill its leaders and a rank, and prove that nothing was lost.
 
-Starts three servers with eight shards and trains MovieLens 100k on them with four worker processes, twice: while the node
-that leads the most shards is killed with SIGKILL, three times, and the same steps again, undisturbed. The workers go in step
-(BSP: their gradients are summed, `--staleness 0`), unless they are told to go ahead of each other. Then it compares the two
-models bit by bit, the audit table with what was acknowledged, and all replicas with each other, and writes
-`report.json` and `report.png` to the `--out` directory.
+Starts three servers with eight shards and trains MovieLens 100k on them with four DDP ranks, twice. In the first run the node
+that leads the most shards is killed with SIGKILL, three times. So is one rank, after which all ranks restart and `est.resume`
+brings back their dense layers. The second run takes the same steps undisturbed. Then it compares the two models bit by bit,
+the audit table with what was acknowledged, and all replicas with each other, and writes `report.json` and `report.png` to the
+`--out` directory.
 
-Exit code 0 only when at least the wanted leaders were killed, no acknowledged push was lost or doubled, all replicas are
-bit-identical, the test AUC is at least 0.76, and, of workers that go in step, both models have the same bits.
+DDP needs `--staleness 0`, the default. With another staleness the workers are independent, the dense layers are on the servers,
+and no worker is killed.
+
+Exit code 0 only when at least the wanted leaders and ranks were killed, no acknowledged push was lost or doubled, all replicas
+are bit-identical, the test AUC is at least 0.76, and, with a staleness of 0, both models have the same bits.
 
 With `--endpoints` it trains on an existing cluster, slowly enough for an operator to kill a node meanwhile. It then does not
 compare the replicas, because that reads every row of every table.
@@ -53,15 +56,20 @@ def main() -> int:
         type=staleness,
         default=0,
         metavar="N|any",
-        help="steps that a worker may be ahead of the slowest: 0 (default) sums the gradients of all, any: nobody waits",
+        help="steps that a worker may be ahead of the slowest: 0 (default) trains with DDP, any: nobody waits",
     )
-    parser.add_argument("--encoding", choices=["f32", "bf16", "f16", "int8"], default="f32", help="how gradients travel")
+    parser.add_argument("--encoding", choices=["f32", "bf16", "f16", "int8"], default="f32", help="how gradients travel to the servers")
     parser.add_argument(
         "--endpoints",
         metavar="URLS",
         help="train on this cluster while you kill a node; credentials come from EVERSHARD_TLS_CA and EVERSHARD_TOKEN_FILE",
     )
-    parser.add_argument("--kills", type=int, help="kills to train through (default: 3, or 1 with --endpoints)")
+    parser.add_argument("--kills", type=int, help="server kills to train through (default: 3, or 1 with --endpoints)")
+    parser.add_argument(
+        "--rank-kills",
+        type=int,
+        help="DDP ranks to kill; needs --staleness 0 and no --endpoints (default: 1 then, unless --kills is 0)",
+    )
     parser.add_argument(
         "--seconds", type=float, default=60, help="with --endpoints, the time that you have for the kills (default: 60)"
     )
@@ -79,6 +87,11 @@ def main() -> int:
     directory = out / "cluster"
     if options.kills is None:
         options.kills = 3 if options.endpoints is None else 1
+    can_kill_ranks = options.staleness == 0 and options.endpoints is None
+    if options.rank_kills is None:
+        options.rank_kills = int(can_kill_ranks and options.kills > 0)
+    if options.rank_kills < 0 or (options.rank_kills and not can_kill_ranks):
+        parser.error("--rank-kills must be at least 0, and above 0 it needs --staleness 0 and no --endpoints")
     if options.endpoints is None and any(directory.glob("*")) and not (directory / "dev.log").exists():
         parser.error(f"{directory} is not from an earlier demo; choose another --out")
 
@@ -88,6 +101,8 @@ def main() -> int:
     for old in ("report.json", "report.png"):
         (out / old).unlink(missing_ok=True)
     data.ensure_wheel()
+    if options.staleness == 0 and not 0 < options.batch <= (most := len(data.load()[0]) // WORKERS):
+        parser.error(f"--batch must be from 1 to {most}, so that each of the {WORKERS} ranks gets a batch")
     out.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(prefix="evershard-demo-") as scratch:
         if options.endpoints is None:
@@ -154,16 +169,15 @@ def demo(cluster: es.Cluster, names: tuple[str, ...], scratch: pathlib.Path, opt
     """Both runs and the checks after them; None when a run broke off (said on stderr)."""
     ctl, is_local, routing = find_ctl(), options.endpoints is None, cluster.routing()
     screen = display.Display(cluster, [node["id"] for node in routing["nodes"]])
-    training, killer = train(
-        names[0], "Training while leaders are killed", cluster, ctl, screen, scratch, options, options.kills
-    )
+    title = f"Training while leaders{' and ranks' if options.rank_kills else ''} are killed"
+    training, killer = train(names[0], title, cluster, ctl, screen, scratch, options, options.kills, options.rank_kills)
     if training is None:
         return None
     calm = None
     if not options.skip_undisturbed:
         steps = training.steps_by_rank()
         undisturbed, _ = train(
-            names[1], "The same steps, undisturbed", cluster, ctl, screen, scratch, options, 0, steps
+            names[1], "The same steps, undisturbed", cluster, ctl, screen, scratch, options, 0, 0, steps
         )
         if undisturbed is None:
             return None
@@ -176,11 +190,22 @@ def demo(cluster: es.Cluster, names: tuple[str, ...], scratch: pathlib.Path, opt
         "workers": WORKERS,
         "durability": options.durability if is_local else None,
         "staleness": options.staleness,
+        "ddp": options.staleness == 0,
         "encoding": options.encoding,
         "kills_wanted": options.kills,
+        "rank_kills_wanted": options.rank_kills,
         "with_kills": {**training.summary(), "bits": training.bits()},
         "undisturbed": calm,
         "kills": [describe(kill, training) for kill in killer.kills],
+        "rank_kills": [
+            {
+                "rank": kill.rank,
+                "at_s": round(kill.at - training.began, 3),
+                "resumed_at_s": round(kill.resumed_at - training.began, 3),
+                "resumed_step": kill.resumed_step,
+            }
+            for kill in killer.rank_kills
+        ],
         "audit": training.audit(),
         "scrub": scrub(ctl, ",".join(cluster.endpoints)) if is_local else None,
     }
@@ -195,24 +220,25 @@ def demo(cluster: es.Cluster, names: tuple[str, ...], scratch: pathlib.Path, opt
 
 
 def train(
-    name, title, cluster, ctl, screen, scratch, options, kill_count, steps=None
+    name, title, cluster, ctl, screen, scratch, options, kill_count, rank_kills, steps=None
 ) -> tuple[Training | None, kills.Killer | Watcher]:
     """One training, shown while it runs."""
     endpoints = ",".join(cluster.endpoints)
     by_operator = options.endpoints is not None and kill_count > 0
     settings = (WORKERS, options.epochs, options.batch, options.staleness, scratch, steps, options.encoding)
-    training = Training(name, endpoints, *settings, seconds=options.seconds if by_operator else 0.0)
-    killer = Watcher(ctl, training) if by_operator else kills.Killer(cluster, ctl, training, kill_count)
+    seconds = options.seconds if by_operator else 0.0
+    training = Training(name, endpoints, *settings, seconds=seconds, ddp=options.staleness == 0)
+    killer = Watcher(ctl, training) if by_operator else kills.Killer(cluster, ctl, training, kill_count, rank_kills)
     try:
         training.begin()
         killer.start()
         if by_operator:
             invite_kill(training, options.seconds)
-        if kill_count == 0 or by_operator:
+        if kill_count + rank_kills == 0 or by_operator:
             training.release()
         else:
             release_after(killer, training)
-        screen.show(title, training, killer if kill_count else None)
+        screen.show(title, training, killer)
         training.finish()
         killer.join()
     finally:

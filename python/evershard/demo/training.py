@@ -1,6 +1,6 @@
 """One training run of the demo: its worker processes, and what they report.
 
-Not here: what a worker does (worker.py), kills (kills.py), verdicts (report.py).
+Not here: what a worker does (worker.py), the audit (audit.py), kills (kills.py), verdicts (report.py).
 """
 
 from __future__ import annotations
@@ -17,14 +17,18 @@ import time
 from typing import Any, Optional
 
 import numpy as np
+import torch
 
 import evershard as es
 
 from evershard.demo import data, model, worker
+from evershard.demo.audit import Audit
 
 EVALUATE_EVERY_S = 2.5
 RATE_WINDOW_S = 2.0
-READY_SECONDS = 120.0
+READY_SECONDS = 300.0
+#: Between SIGTERM and SIGKILL at a restart, as in torchrun.
+GRACE_SECONDS = 30.0
 #: Every id of every table of the model is below.
 IDS_MAX = 2048
 
@@ -49,10 +53,12 @@ class Training:
         seed: int = model.SEED,
         seconds: float = 0.0,
         row_dtype: Optional[str] = None,
+        ddp: bool = False,
     ):
         """`steps` says how many each rank trains; by default whole epochs, and on until :meth:`release`.
 
-        The workers pause between steps so that the training lasts at least `seconds`.
+        The workers pause between steps so that the training lasts at least `seconds`. With `ddp`, which needs a staleness of
+        0, they are DDP ranks with local dense layers.
         """
         self.name = name
         self.workers = workers
@@ -65,53 +71,80 @@ class Training:
         self.failure: Optional[str] = None
         self.acks: dict[int, list[float]] = {rank: [] for rank in range(workers)}
         self.done: dict[int, dict[str, Any]] = {}
+        #: The job's clock when the present workers joined it.
+        self.first_step = 0
         self._train, self._test = data.load()
-        self.steps_planned = epochs * (len(self._train) // batch) if steps is None else sum(steps.values())
-        self._audit_pushes: dict[int, int] = {}
+        per_epoch = len(self._train) // batch
+        per_epoch -= per_epoch % workers if ddp else 0
+        self.steps_planned = epochs * per_epoch if steps is None else sum(steps.values())
+        self._clocks: dict[int, int] = {}
         self._rows = 0
         self._recent: collections.deque = collections.deque()
         self._seconds: dict[int, list[float]] = {}
         self._lock = threading.Lock()
-        self._cluster = es.connect(endpoints, timeout=worker.TIMEOUT_S, connect_timeout=worker.TIMEOUT_S)
-        self._tables = model.create_tables(self._cluster, name, seed=seed, row_dtype=row_dtype)
-        self._net = model.Recommender(self._tables, name, seed=seed)
-        self._net.dense.initialize()
-        self.audit_table = self._cluster.create_table(
-            f"{name}.audit", dim=worker.AUDIT_DIM, optimizer=es.SGD(lr=1.0), initializer=es.Zeros()
+        self._cluster, *clients = (
+            es.connect(endpoints, timeout=worker.TIMEOUT_S, connect_timeout=worker.TIMEOUT_S) for _ in range(1 + workers)
         )
-        self._accounts = [scratch / f"{name}-{rank}.npy" for rank in range(workers)]
+        self._tables = model.create_tables(self._cluster, name, seed=seed, row_dtype=row_dtype)
+        self._net = model.Recommender(self._tables, name, seed=seed, local=ddp)
+        self._shared = scratch.absolute() / name
+        if ddp:
+            self._shared.mkdir()
+            worker.publish(self._net.layers, self._shared / worker.LAYERS)
+        else:
+            self._net.dense.initialize()
+        self._audit = Audit(clients, f"{name}.audit", self._fail)
         self._errors = [scratch / f"{name}-{rank}.err" for rank in range(workers)]
         common = ["--epochs", str(epochs), "--batch", str(batch), "--encoding", encoding, "--seed", str(seed)]
         common += [] if staleness is None else ["--staleness", str(staleness)]
         common += [] if row_dtype is None else ["--row-dtype", row_dtype]
         common += ["--pace", str(seconds * workers / max(self.steps_planned, 1))]
-        self._processes = [self._start(rank, common, (steps or {}).get(rank)) for rank in range(workers)]
-        self._ready = threading.Semaphore(0)
-        self._threads = [threading.Thread(target=self._read, args=(rank,), daemon=True) for rank in range(workers)]
-        for thread in self._threads:
-            thread.start()
+        common += ["--ddp", str(self._shared)] if ddp else []
+        self._common, self._steps = common, steps or {}
+        #: When the workers were started again.
+        self._restarts: list[float] = []
+        #: The processes whose end is no failure.
+        self._replaced: list[subprocess.Popen] = []
+        self._restarting = threading.Lock()
+        self._start_all()
         self._evaluator = threading.Thread(target=self._evaluate_often, daemon=True)
 
     def begin(self) -> None:
         """Lets all workers go at once, when all are ready."""
-        for _ in range(self.workers):
-            if not self._ready.acquire(timeout=READY_SECONDS):
-                self._fail(f"workers were not ready in {READY_SECONDS:.0f} s")
+        if self._await_ready():
+            self.began = time.monotonic()
+            self._tell_all("go")
+            self._audit.start()
+            self._evaluator.start()
+
+    def kill_rank(self, rank: int) -> None:
+        """Sends SIGKILL to a rank. Then, as torchrun does, terminates the others and starts all of them again."""
+        with self._restarting:
+            self._replaced = self._processes
+            self._processes[rank].kill()
+            self._processes[rank].wait()
+            for process in self._processes:
+                process.terminate()
+            deadline = time.monotonic() + GRACE_SECONDS
+            for process, thread in zip(self._processes, self._threads):
+                thread.join(max(deadline - time.monotonic(), 0))
+                process.kill()
+                process.wait()
+                thread.join()
             if self.failure:
                 return
-        self.began = time.monotonic()
-        for process in self._processes:
-            self._say(process, "go")
-        self._evaluator.start()
+            self._restarts.append(time.monotonic())
+            self._start_all()
+        if self._await_ready():
+            self._tell_all("go")
 
     def release(self) -> None:
         """Lets the workers end when their epochs are done."""
-        for process in self._processes:
-            self._say(process, "stop")
+        self._tell_all("stop")
 
     def running(self) -> bool:
         """False when all workers ended, or one failed."""
-        return self.failure is None and any(thread.is_alive() for thread in self._threads)
+        return self.failure is None and len(self.done) < self.workers
 
     def progress(self) -> float:
         """Steps done over steps planned; beyond 1 while the workers wait for the last kill."""
@@ -127,7 +160,7 @@ class Training:
 
     def audit_pushes(self) -> int:
         """Audit pushes acknowledged so far."""
-        return sum(self._audit_pushes.values())
+        return self._audit.pushes
 
     def complete(self) -> None:
         """From the first step to the last, when nothing has to be waited for between. Nobody trains on, however it ends."""
@@ -147,22 +180,33 @@ class Training:
         for rank, process in enumerate(self._processes):
             if process.wait() != 0 and self.failure is None:
                 self._fail(f"worker {rank} ended with code {process.returncode}")
+        self._audit.stop(wait=True)
         if self._evaluator.is_alive():
             self._evaluator.join()
         if self.failure is None:
             self.auc = self._evaluate()
 
     def kill(self) -> None:
-        """Ends all workers at once."""
-        for process in self._processes:
-            if process.poll() is None:
-                process.kill()
-                process.wait()
+        """Ends all workers at once, and the audit."""
+        self._audit.stop(wait=False)
+        with self._restarting:
+            for process in self._processes:
+                if process.poll() is None:
+                    self._fail("the training was stopped")
+                    process.kill()
+                    process.wait()
 
     def gap(self, rank: int, since: float, until: float) -> Optional[float]:
-        """The longest a worker waited between two acknowledged operations, of the waits that touch this time."""
+        """The longest a worker waited between two acknowledged operations, of the waits that touch this time.
+
+        A restart of the workers is no such wait.
+        """
         acks = self.acks[rank]
-        waits = [after - before for before, after in zip(acks, acks[1:]) if after > since and before < until]
+        waits = [
+            after - before
+            for before, after in zip(acks, acks[1:])
+            if after > since and before < until and not any(before < at < after for at in self._restarts)
+        ]
         return max(waits, default=None)
 
     def summary(self) -> dict[str, Any]:
@@ -187,23 +231,7 @@ class Training:
 
     def audit(self) -> dict[str, Any]:
         """Compares the audit table with the accounts of what was acknowledged."""
-        account = sum(np.load(path) for path in self._accounts)
-        table = self.audit_table.pull(np.arange(worker.AUDIT_ROWS))
-        applied = -table.astype(np.int64)
-        exact = bool(np.array_equal(table, -applied.astype(np.float32)))
-        missing = np.maximum(account - applied, 0)
-        surplus = np.maximum(applied - account, 0)
-        return {
-            "pushes": sum(line["audit_pushes"] for line in self.done.values()),
-            "rows": int(account[:, 0].sum()),
-            "units": int(account.sum()),
-            "lost_rows": int(missing[:, 0].sum()),
-            "lost_units": int(missing.sum()),
-            "doubled_rows": int(surplus[:, 0].sum()),
-            "doubled_units": int(surplus.sum()),
-            "errors": [line["audit_error"] for line in self.done.values() if line["audit_error"]]
-            + ([] if exact else ["the audit table holds values that are not integers"]),
-        }
+        return self._audit.result()
 
     def steps_by_rank(self) -> dict[int, int]:
         """How many steps each worker has done, once it is done."""
@@ -214,44 +242,65 @@ class Training:
         digest = hashlib.sha256()
         for name in sorted(self._tables):
             digest.update(self._tables[name].pull(np.arange(IDS_MAX)).tobytes())
-        for _, values in sorted(self._net.dense.state_dict().items()):
+        for _, values in sorted(self._layers().items()):
             digest.update(values.numpy().tobytes())
         return digest.hexdigest()
 
     def close(self) -> None:
         """Disconnects."""
+        self._audit.close()
         self._cluster.close()
 
-    def _start(self, rank: int, common: list[str], steps: Optional[int]) -> subprocess.Popen:
+    def _start_all(self) -> None:
+        self._ready = threading.Semaphore(0)
+        self._processes = [self._start(rank) for rank in range(self.workers)]
+        self._threads = [threading.Thread(target=self._read, args=(rank,), daemon=True) for rank in range(self.workers)]
+        for thread in self._threads:
+            thread.start()
+
+    def _start(self, rank: int) -> subprocess.Popen:
         command = [sys.executable, "-m", worker.__name__, "--endpoints", self.endpoints, "--prefix", self.name]
-        command += ["--rank", str(rank), "--workers", str(self.workers), "--account", str(self._accounts[rank]), *common]
-        command += [] if steps is None else ["--steps", str(steps)]
-        environment = {**os.environ, "OMP_NUM_THREADS": "1", "PYTHONUNBUFFERED": "1"}
+        command += ["--rank", str(rank), "--workers", str(self.workers), "--attempt", str(len(self._restarts)), *self._common]
+        command += ["--steps", str(self._steps[rank])] if rank in self._steps else []
+        environment = {**os.environ, "OMP_NUM_THREADS": "1", "PYTHONUNBUFFERED": "1", "GLOO_SOCKET_IFNAME": "lo"}
         with open(self._errors[rank], "wb") as errors:
             return subprocess.Popen(
                 command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=errors, env=environment, text=True
             )
 
-    @staticmethod
-    def _say(process: subprocess.Popen, word: str) -> None:
-        try:
-            process.stdin.write(word + "\n")
-            process.stdin.flush()
-        except (BrokenPipeError, ValueError):
-            pass  # It ended; its reader says how.
+    def _await_ready(self) -> bool:
+        for _ in range(self.workers):
+            if not self._ready.acquire(timeout=READY_SECONDS):
+                self._fail(f"workers were not ready in {READY_SECONDS:.0f} s")
+            if self.failure:
+                return False
+        return True
+
+    def _tell_all(self, word: str) -> None:
+        for process in self._processes:
+            try:
+                process.stdin.write(word + "\n")
+                process.stdin.flush()
+            except (BrokenPipeError, ValueError):
+                pass  # It ended; its reader says how.
 
     def _read(self, rank: int) -> None:
         process = self._processes[rank]
         for line in process.stdout:
+            # Gloo logs to stdout, and a kill can cut a line short.
+            if not (line.startswith("{") and line.endswith("\n")):
+                continue
             event = json.loads(line)
             if event["kind"] == "ready":
                 self._ready.release()
+            elif event["kind"] == "joined":
+                self.first_step = event["clock"]
             elif event["kind"] == "progress":
                 self._progress(rank, event)
             else:
-                self.done[rank] = event
                 self.ended = time.monotonic()
-        if rank not in self.done:
+                self.done[rank] = event
+        if rank not in self.done and process not in self._replaced:
             process.wait()
             last = self._errors[rank].read_text(errors="replace").strip().splitlines()[-1:]
             self._fail(f"worker {rank} ended with code {process.returncode}: {''.join(last)}")
@@ -260,17 +309,25 @@ class Training:
     def _progress(self, rank: int, event: dict[str, Any]) -> None:
         with self._lock:
             self.acks[rank].extend(event["acks"])
-            self.steps += event["steps"]
+            # A killed rank has not reported its last steps.
+            self._clocks[rank] = event["clock"]
+            self.steps = sum(self._clocks.values())
             self.loss = event["loss"] if np.isnan(self.loss) else 0.9 * self.loss + 0.1 * event["loss"]
             self._rows += event["rows"]
-            self._audit_pushes[rank] = event["audit_pushes"]
             self._recent.append((event["at"], event["rows"]))
             second = self._seconds.setdefault(int(event["at"] - self.began), [0.0, 0, 0])
             second[0] += event["loss"] * event["steps"]
             second[1] += event["steps"]
             second[2] += event["rows"]
 
+    def _layers(self) -> dict[str, torch.Tensor]:
+        if self._net.dense is None:
+            return torch.load(self._shared / worker.LAYERS, weights_only=True)
+        return self._net.dense.state_dict()
+
     def _evaluate(self) -> float:
+        if self._net.dense is None:
+            self._net.layers.load_state_dict(self._layers())
         return data.auc(self._test.label, model.predict(self._net, self._test))
 
     def _evaluate_often(self) -> None:

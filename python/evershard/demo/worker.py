@@ -1,88 +1,52 @@
-"""One training process of the demo: trains its share of the ratings, and pushes countable gradients beside it.
+"""One training process of the demo: a worker of a job that trains its share of the ratings.
 
-It is a worker of a job: its gradients are parts of steps, and each step ends with a tick. With a staleness of 0 they are
-summed with those of the others before they are applied, and nobody is ahead of anybody.
+With `--ddp` it is a DDP rank with local dense layers, which `est.resume` brings back after a restart. Otherwise the dense
+layers are on the servers too, which works with any staleness.
 
-It writes JSON lines to stdout: `ready`; progress about four times a second (steps, loss, rows, and the moment each pull
-and step was acknowledged); and `done`. It begins at the first line on stdin, trains its epochs, and goes on until a
-second line (or the end of stdin) tells it that all kills are over; or it trains as many steps as it is told.
+It writes JSON lines to stdout: `ready`; `joined`, with the step at which it starts; progress about four times a second
+(steps, loss, rows, and the moment each pull and step was acknowledged); and `done`. It begins at the first line on stdin,
+trains its epochs, and goes on until a second line (or the end of stdin) tells it that all kills are over; or it trains as
+many steps as it is told.
 
-The audit: a thread pushes gradients that are small positive integers to a table with SGD, lr = 1 and zeros to begin
-with, and adds to its own account what was acknowledged. Sums stay below 2**24, so f32 is exact: at the end the table
-must hold the negated sum of all accounts, to the bit. One push lost or applied twice shows.
-
-Not here: starting processes, kills, verdicts.
+Not here: starting processes, the audit, kills, verdicts.
 """
 
 from __future__ import annotations
 
 import argparse
+import datetime
+import itertools
 import json
+import pathlib
 import sys
 import threading
 import time
 
 import numpy as np
 import torch
+import torch.distributed as dist
+from torch.nn.parallel import DistributedDataParallel
 
 import evershard as es
+import evershard.torch as est
 
 from evershard.demo import data, model
-from evershard.torch import pipeline
 
-AUDIT_ROWS = 2000
-AUDIT_DIM = 8
-AUDIT_BATCH = 64
-AUDIT_UNITS_MAX = 4
-AUDIT_PAUSE_S = 0.04
 REPORT_S = 0.25
 TIMEOUT_S = 60.0
 #: Longer than any trouble that operations live through: a worker taken for dead would be missing in the sums of the others.
 LEASE_S = 120.0
-
-
-class Audit(threading.Thread):
-    """Pushes integers until told to stop, and keeps the account of what was acknowledged.
-
-    Invariant: `account` is the exact sum of all pushes that returned. A push that raised ends the audit; its error is in
-    `error`, since its outcome may be unknown.
-    """
-
-    def __init__(self, table: es.Table, rank: int):
-        super().__init__(name="audit", daemon=True)
-        self.account = np.zeros((AUDIT_ROWS, AUDIT_DIM), np.int64)
-        self.pushes = 0
-        self.error: Exception | None = None
-        self._table = table
-        self._random = np.random.default_rng([11, rank])
-        self._stop_now = threading.Event()
-
-    def run(self) -> None:
-        while not self._stop_now.wait(AUDIT_PAUSE_S):
-            # Drawn with repeats: duplicates in one push must be summed.
-            ids = self._random.integers(0, AUDIT_ROWS, AUDIT_BATCH)
-            units = self._random.integers(1, AUDIT_UNITS_MAX, (AUDIT_BATCH, AUDIT_DIM))
-            # Column 0 counts rows, whatever their units.
-            units[:, 0] = 1
-            try:
-                self._table.push(ids, units.astype(np.float32))
-            except es.EvershardError as error:
-                self.error = error
-                return
-            np.add.at(self.account, ids, units)
-            self.pushes += 1
-
-    def stop(self) -> None:
-        """Ends after the push in flight."""
-        self._stop_now.set()
-        self.join()
+#: The file in the directory of `--ddp` to which rank 0 publishes its dense layers.
+LAYERS = "layers.pt"
+PUBLISH_EVERY_STEPS = 20
 
 
 class Reporter:
     """Collects what happened since the last line, and writes the next one when it is due."""
 
-    def __init__(self, rank: int):
+    def __init__(self, rank: int, clock: int):
         self.rank = rank
+        self._clock = clock
         self._acks: list[float] = []
         self._loss, self._steps, self._rows, self._due = 0.0, 0, 0, 0.0
 
@@ -90,13 +54,14 @@ class Reporter:
         """A pull or push of the training was answered, now."""
         self._acks.append(round(time.monotonic(), 5))
 
-    def step(self, loss: float, rows: int, audit_pushes: int) -> None:
+    def step(self, loss: float, rows: int) -> None:
         """A training step ended."""
         self._loss, self._steps, self._rows = self._loss + loss, self._steps + 1, self._rows + rows
+        self._clock += 1
         if time.monotonic() >= self._due:
-            self.flush(audit_pushes)
+            self.flush()
 
-    def flush(self, audit_pushes: int) -> None:
+    def flush(self) -> None:
         """Writes the line now."""
         acks, self._acks = self._acks, []
         if self._steps:
@@ -107,7 +72,7 @@ class Reporter:
                 steps=self._steps,
                 loss=self._loss / self._steps,
                 rows=self._rows,
-                audit_pushes=audit_pushes,
+                clock=self._clock,
                 acks=acks,
             )
         self._loss, self._steps, self._rows = 0.0, 0, 0
@@ -128,6 +93,20 @@ def batches(size: int, batch: int, rank: int, workers: int, epoch: int, seed: in
             yield order[at : at + batch]
 
 
+def publish(layers: torch.nn.Module, path: pathlib.Path) -> None:
+    """Saves a copy of the local layers for evaluation. Restarted ranks do not read it."""
+    partial = path.with_suffix(".partial")
+    torch.save(layers.state_dict(), partial)
+    partial.replace(path)
+
+
+def wrap(net: model.Recommender, options: argparse.Namespace) -> DistributedDataParallel:
+    """Waits for the other ranks of this attempt."""
+    store = (options.ddp / f"rendezvous-{options.attempt}").as_uri()
+    dist.init_process_group("gloo", store, datetime.timedelta(seconds=2 * LEASE_S), options.workers, options.rank)
+    return DistributedDataParallel(net)
+
+
 def main() -> None:
     """Trains until the epochs are done and the orchestrator agrees."""
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
@@ -143,27 +122,24 @@ def main() -> None:
     parser.add_argument("--encoding", default="f32", help="how gradients travel")
     parser.add_argument("--row-dtype", help="store this type, with row-wise Adagrad")
     parser.add_argument("--seed", type=int, default=model.SEED)
-    parser.add_argument("--account", required=True, help="file for the audit account (.npy)")
+    parser.add_argument("--ddp", type=pathlib.Path, metavar="DIR", help="be a DDP rank; all ranks share this directory")
+    parser.add_argument("--attempt", type=int, default=0, help="how often the ranks were restarted")
     options = parser.parse_args()
 
     torch.set_num_threads(1)
     torch.manual_seed(1000 * options.seed + options.rank)
 
-    train, _ = data.load()
+    ratings, _ = data.load()
     cluster = es.connect(options.endpoints, timeout=TIMEOUT_S, connect_timeout=TIMEOUT_S)
     tables = model.create_tables(cluster, options.prefix, options.encoding, options.seed, options.row_dtype)
-    net = model.Recommender(tables, options.prefix, options.encoding, options.seed)
-    reporter = Reporter(options.rank)
-    audit = Audit(cluster.table(f"{options.prefix}.audit"), options.rank)
+    net = model.Recommender(tables, options.prefix, options.encoding, options.seed, local=bool(options.ddp))
+    ddp = wrap(net, options) if options.ddp else None
+    local = torch.optim.Adagrad(net.layers.parameters(), lr=model.DENSE_LR) if options.ddp else None
     emit(kind="ready", rank=options.rank)
     if not sys.stdin.readline():
         return
     released = threading.Event()
     threading.Thread(target=lambda: (sys.stdin.readline(), released.set()), daemon=True).start()
-    audit.start()
-
-    def is_over(epoch: int, steps: int) -> bool:
-        return steps >= options.steps if options.steps is not None else epoch >= options.epochs and released.is_set()
 
     job = cluster.job(
         options.prefix,
@@ -172,41 +148,78 @@ def main() -> None:
         aggregate="sum" if options.staleness == 0 else None,
         lease=LEASE_S,
     )
-    epoch = steps = 0
-    began = None
     with job.worker(options.rank) as member:
-        net.group.worker = member
-        while not is_over(epoch, steps):
-            shares = batches(len(train), options.batch, options.rank, options.workers, epoch, options.seed)
-            for batch in pipeline(net, map(train.take, shares), inputs=model.inputs_of):
-                cursor = b"%d" % (steps + 1)
-                loss, moved = model.train_step(
-                    net, batch, lambda: member.tick(cursor), reporter.acknowledged
-                )
-                steps += 1
-                reporter.step(loss, moved, audit.pushes)
-                began = began or time.monotonic()
-                if (ahead := began + steps * options.pace - time.monotonic()) > 0:
-                    time.sleep(ahead)
-                    reporter.acknowledged()  # Keeps the pause out of the next gap.
-                if audit.error is not None:
-                    raise audit.error
-                if is_over(epoch, steps):
-                    break
-            epoch += 1
-
-    audit.stop()
-    reporter.flush(audit.pushes)
-    np.save(options.account, audit.account)
-    emit(
-        kind="done",
-        rank=options.rank,
-        steps=steps,
-        audit_pushes=audit.pushes,
-        audit_error=None if audit.error is None else f"{type(audit.error).__name__}: {audit.error}",
-        client=cluster.stats(),
-    )
+        steps = train(net, ddp, local, member, ratings, released, options)
+    if options.ddp:
+        dist.barrier()
+        dist.destroy_process_group()
+    emit(kind="done", rank=options.rank, steps=steps, client=cluster.stats())
     cluster.close()
+
+
+def train(
+    net: model.Recommender,
+    ddp: DistributedDataParallel | None,
+    local: torch.optim.Optimizer | None,
+    member: es.Worker,
+    ratings: data.Ratings,
+    released: threading.Event,
+    options: argparse.Namespace,
+) -> int:
+    """Trains from the job's clock on. Returns the rank's steps, including those before a restart."""
+    optimizer = per_epoch = None
+    epoch = skipped = steps = 0
+    if ddp is not None:
+        optimizer = est.Optimizer(ddp, member, local=local, distributed="sharded")
+        steps = est.resume(member, ddp, optimizer, directory=options.ddp)
+        # All ranks need the same number of batches.
+        per_epoch = len(ratings) // options.batch // options.workers
+        epoch, skipped = divmod(steps, per_epoch)
+    else:
+        net.group.worker = member
+    emit(kind="joined", rank=options.rank, clock=steps)
+    reporter = Reporter(options.rank, steps)
+    publishes = ddp is not None and options.rank == 0
+
+    def is_over() -> bool:
+        if options.steps is not None:
+            return steps >= options.steps
+        if epoch < options.epochs:
+            return False
+        is_released = torch.tensor([int(released.is_set())])
+        if ddp is not None:
+            dist.all_reduce(is_released)  # All ranks must stop at the same step.
+        return bool(is_released)
+
+    def end_step() -> None:
+        if optimizer is not None:
+            optimizer.step()
+            optimizer.zero_grad()
+        member.tick(b"%d" % (steps + 1))
+
+    began = None
+    while not is_over():
+        shares = batches(len(ratings), options.batch, options.rank, options.workers, epoch, options.seed)
+        loader = map(ratings.take, itertools.islice(shares, skipped, per_epoch))
+        for batch in est.pipeline(net, loader, inputs=model.inputs_of, read_ahead=True):
+            if ddp is not None:
+                # A repeated step drops the same units.
+                torch.default_generator.manual_seed(1_000_003 * options.seed + steps * options.workers + options.rank)
+            reporter.step(*model.train_step(net, batch, end_step, reporter.acknowledged, ddp))
+            steps += 1
+            if publishes and steps % PUBLISH_EVERY_STEPS == 0:
+                publish(net.layers, options.ddp / LAYERS)
+            began = began or time.monotonic()
+            if (ahead := began + steps * options.pace - time.monotonic()) > 0:
+                time.sleep(ahead)
+                reporter.acknowledged()  # Keeps the pause out of the next gap.
+            if is_over():
+                break
+        epoch, skipped = epoch + 1, 0
+    if publishes:
+        publish(net.layers, options.ddp / LAYERS)
+    reporter.flush()
+    return steps
 
 
 if __name__ == "__main__":
