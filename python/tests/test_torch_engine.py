@@ -1,5 +1,7 @@
 """The work that a pipeline does in the background changes nothing that a program can observe."""
 
+import contextlib
+import itertools
 import threading
 import time
 
@@ -150,18 +152,46 @@ def test_a_gradient_may_change_while_it_is_being_pushed(small, name, monkeypatch
     assert module.table.pull([0]).item() == 6
 
 
-def test_the_error_of_a_background_push_is_raised_once(small, name):
-    module, errors = counter(small, name), []
+@pytest.mark.parametrize("in_job", [False, True])
+def test_a_stale_loop_can_skip_a_gradient_that_is_not_finite(small, name, in_job):
+    module = counter(small, name)
+    with small.job(name, 1).worker(0) as worker:
+        optimizer = est.Optimizer(module, worker if in_job else None)
+        for step, ids in enumerate(est.pipeline(module, [torch.tensor([0])] * 6, staleness=1)):
+            (module(ids) * (torch.nan if step == 3 else -1)).sum().backward()
+            with pytest.raises(es.NonFiniteGradient) if step == 3 else contextlib.nullcontext():
+                optimizer.step()
+            optimizer.zero_grad()
+            if in_job:
+                worker.tick()
+    assert module.table.pull([0]).item() == 5
+
+
+def fail_push(monkeypatch, number):
+    """Makes one push fail before it is sent, a little later than it was asked for."""
+    calls, groups = itertools.count(), es.Cluster._groups
+
+    def failing(*args, **kwargs):
+        if next(calls) == number:
+            time.sleep(0.05)
+            raise MemoryError
+        return groups(*args, **kwargs)
+
+    monkeypatch.setattr(es.Cluster, "_groups", failing)
+
+
+def test_the_error_of_a_background_push_is_raised_once(small, name, monkeypatch):
+    module = counter(small, name)
     optimizer = est.Optimizer(module)
+    fail_push(monkeypatch, 2)
     for step, ids in enumerate(est.pipeline(module, [torch.tensor([0])] * 6, staleness=1)):
         if step == 3:
-            with pytest.raises(es.NonFiniteGradient):
+            with pytest.raises(MemoryError):
                 module.table.size()
-            errors.append(step)
-        (module(ids) * (torch.nan if step == 2 else -1)).sum().backward()
+        (-module(ids)).sum().backward()
         optimizer.step()
         optimizer.zero_grad()
-    assert (errors, module.table.pull([0]).item()) == ([3], 5)
+    assert module.table.pull([0]).item() == 5
     for thread in threading.enumerate():
         if thread.name in ("evershard-reader", "evershard-writer"):
             thread.join(60)

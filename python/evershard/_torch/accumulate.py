@@ -20,7 +20,7 @@ from typing import Any, Dict, List, Optional, Tuple
 
 import numpy as np
 
-from evershard._torch.ahead import engine_of, owned, summed
+from evershard._torch.ahead import engine_of, has_non_finite, owned, summed
 from evershard._torch.distributed import world_size
 from evershard.timing import Span
 
@@ -36,7 +36,9 @@ def send(cluster: Any, worker: Any, items: List[_Item]) -> None:
         return
     engine = engine_of(cluster)
     with Span("push"):
-        if worker is not None and worker._overlaps:
+        if worker is not None and worker._overlaps and has_non_finite(items):
+            worker.push_many(summed(items))
+        elif worker is not None and worker._overlaps:
             own = owned(items)
             worker._push_later(lambda: summed(own))
         elif worker is not None:

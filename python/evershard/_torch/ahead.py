@@ -107,13 +107,16 @@ class Engine:
         """Starts a push. The rows that the next batch reads go first, so that its lookups wait only for those."""
         native, deferred = cluster._unsettled(), cluster._deferred
         deferred.settle(self.staleness)
-        if self.staleness:
+        if self.staleness and not has_non_finite(items):
             own = owned(items)
             task = self.writer.submit(lambda: native.push_begin(cluster._groups(native, summed(own), None)))
             deferred.add(_LaterPush(task), is_staged=False)
             return
         items, wanted = summed(items), []
-        if self.upcoming and sum(item[2].nbytes for item in items) >= STAGED_BYTES_MIN:
+        if self.staleness:
+            # The writer may not have started an earlier push yet.
+            deferred.settle()
+        elif self.upcoming and sum(item[2].nbytes for item in items) >= STAGED_BYTES_MIN:
             wanted = [found for found in self.upcoming.found.values() if found.table.cluster is cluster]
         urgent = [(found.table.number, found.ids) for found in wanted]
         push = native.push_begin(cluster._groups(native, items, None), urgent)
@@ -133,6 +136,11 @@ class _LaterPush:
 
     def wait(self) -> None:
         self._task.result().wait()
+
+
+def has_non_finite(items: list[tuple]) -> bool:
+    """Such a push starts on the training thread, which may catch its error. Pending sums have been checked."""
+    return not all(callable(rows) or np.isfinite(rows).all() for _, _, rows, _ in items)
 
 
 def owned(items: list[tuple]) -> list[tuple]:

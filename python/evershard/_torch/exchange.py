@@ -23,7 +23,7 @@ from evershard._torch.distributed import world_size
 from evershard._torch.handle import Handle
 from evershard._torch.lane import Task
 from evershard._torch.member import Member
-from evershard._torch.pooling import Distinct, Pooling, are_private, pool, sum_gradients
+from evershard._torch.pooling import Distinct, Pooling, are_finite, are_private, pool, sum_gradients
 from evershard._torch.remote import eager
 from evershard.job import Worker
 from evershard.timing import Span
@@ -201,7 +201,9 @@ def _start_sums(gradients: list) -> list[Any]:
     requests = [route.request for route, _ in gradients]
     engine = engine_of(requests[0].table.cluster) if requests and not world_size() else None
     can_wait = (one.member._optimizer is not None and not one.handle.hooks for one in requests)
-    if engine is None or not all(can_wait) or not are_private([grad for _, grad in gradients]):
+    grads = [grad for _, grad in gradients]
+    # step() itself raises for a gradient that is not finite, so that a loop can skip the batch.
+    if engine is None or not (all(can_wait) and are_private(grads)) or (engine.staleness and not are_finite(grads)):
         return _sums(gradients)
     task = engine.writer.submit(_sums, gradients)
     return [functools.partial(_part_of, task, at) for at in range(len(gradients))]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import collections
 import dataclasses
+import math
 from collections.abc import Sequence
 from typing import Any
 
@@ -111,3 +112,9 @@ def are_private(grads: Sequence[torch.Tensor]) -> bool:
         storage.resizable() and torch._C._storage_Use_Count(address) == users[address] + 1
         for address, storage in {storage._cdata: storage for storage in storages}.items()
     )
+
+
+def are_finite(grads: Sequence[torch.Tensor]) -> bool:
+    """May be False although they are. It reads each storage once, because most gradients are columns of one matrix."""
+    by_storage = {grad.untyped_storage()._cdata: grad for grad in grads}
+    return all(math.isfinite(grad.new_empty(0).set_(grad.untyped_storage()).sum()) for grad in by_storage.values())
