@@ -35,10 +35,9 @@ use crate::client::Client;
 use crate::contribution::{Contribution, Progress};
 use crate::error::Refusal;
 use crate::job::{call, call_within};
-use crate::local_state::LocalStates;
 use crate::parts::Prepared;
 use crate::push::{self, Content, PushOptions, PushReceipt};
-use crate::{Error, PullPart, PushPart, Table};
+use crate::{Error, PullPart, PushPart, Table, local_state};
 use meeting::{Meeting, Position};
 use renewal::{is_end, renew};
 
@@ -144,9 +143,8 @@ impl Worker {
     }
 
     #[doc(hidden)]
-    #[must_use]
-    pub fn local_states(&self) -> LocalStates {
-        LocalStates { client: self.client.clone(), worker: self.identity }
+    pub fn local_states(&self) -> local_state::LocalStates {
+        local_state::LocalStates { client: self.client.clone(), worker: self.identity }
     }
 
     /// Counters of this worker's pushes and pulls.
