@@ -26,7 +26,8 @@ ping-renews-lease evershard-raft::simulation sleeping::a_sleeping_leader_serves_
 ping-proves-leader evershard-raft::simulation sleeping::a_leader_that_stops_on_a_live_node_is_replaced
 sleep-before-commit evershard-raft::simulation sleeping::followers_learn_the_last_commit_before_the_group_sleeps
 publish-unverified evershard::cluster summed_steps::a_step_is_not_published_while_a_shard_lacks_a_part
-spill-moves-replay evershard shard::tests::cold::a_spill_frees_cold_rows_and_loses_no_hot_ones"
+spill-moves-replay evershard shard::tests::cold::a_spill_frees_cold_rows_and_loses_no_hot_ones
+handover-skipped evershard::cluster chaos_histories::reads_and_writes_are_linearizable_across_restores"
 
 if [ -n "${ONLY:-}" ]; then
     MUTANTS="$(grep "^$ONLY " <<< "$MUTANTS")" || fail "ONLY is the name of a mutant, not '$ONLY'"

@@ -1,12 +1,13 @@
-//! Rules for quotas, checkpoints and the archive.
+//! Rules for tables, quotas, checkpoints and the archive.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytesize::ByteSize;
 use evershard_proto::namespace::{self, Scope};
 use evershard_proto::v1::backup_problem::Kind;
 use evershard_proto::v1::{BackupProblem, NamespaceUsage};
 
+use crate::finding::{IS, subject};
 use crate::{Finding, Survey, Verdict};
 
 /// A stored table or job name as operators see it: `ads/items`, or `items` in the default namespace.
@@ -43,7 +44,22 @@ pub(crate) fn findings(survey: &Survey) -> Vec<Finding> {
         let subject = (problem.kind() != Kind::Archive).then_some((&problem.namespace, &problem.subject));
         problems.entry((problem.kind, subject)).or_insert(problem);
     }
-    problems.into_values().map(backup).chain(usage(survey).iter().flat_map(quotas)).collect()
+    let others = problems.into_values().map(backup);
+    missing_tables(survey).into_iter().chain(others).chain(usage(survey).iter().flat_map(quotas)).collect()
+}
+
+fn missing_tables(survey: &Survey) -> Option<Finding> {
+    let missing = survey.answers.values().flat_map(|status| &status.missing_tables);
+    let names: BTreeSet<String> = missing.map(|table| display_name(&table.name)).collect();
+    let tables = subject("table", &Vec::from_iter(&names), IS);
+    let remedy = "wait a moment; if it stays, restore a checkpoint or drop the table";
+    (!names.is_empty()).then(|| {
+        Finding::new(
+            Verdict::Unavailable,
+            format!("{tables} missing on a shard after an unsafe recovery"),
+            remedy,
+        )
+    })
 }
 
 fn backup(problem: &BackupProblem) -> Finding {

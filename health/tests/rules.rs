@@ -180,6 +180,13 @@ fn a_token_that_most_nodes_refuse_is_not_an_outage() {
 }
 
 #[test]
+fn a_table_that_a_shard_lacks_is_unavailable() {
+    let mut survey = cluster(3, 3);
+    survey.node(1).missing_tables.push(MissingTable { shard: 0, name: "items".into() });
+    survey.expect(Verdict::Unavailable, &["table items is missing on a shard after an unsafe recovery"]);
+}
+
+#[test]
 fn a_quota_warns_and_then_degrades_by_the_highest_estimate() {
     let mut survey = cluster(3, 3);
     for (node, bytes) in [(1, 900), (2, 800), (3, 0)] {

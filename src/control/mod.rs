@@ -24,6 +24,7 @@ use crate::process::wiring::Tasks;
 pub(crate) struct Control {
     pub(crate) membership: Arc<membership::Membership>,
     pub(crate) catalog: Arc<catalog::Catalog>,
+    pub(crate) table_repair: Arc<catalog::TableRepair>,
     pub(crate) jobs: Arc<job::Jobs>,
     pub(crate) scrubs: Arc<scrub::Scrubs>,
     pub(crate) backups: Arc<backup::Backups>,
@@ -33,11 +34,11 @@ pub(crate) struct Control {
 impl Control {
     pub(crate) fn new(node: &NodeParts, tasks: &mut Tasks) -> Result<Self, NodeError> {
         let membership = membership::Membership::new(node, tasks);
-        let catalog = catalog::build(node, tasks);
+        let (catalog, table_repair) = catalog::build(node, tasks);
         let jobs = job::Jobs::new(node, tasks);
         let scrubs = scrub::Scrubs::new(node, tasks);
         let backups = backup::Backups::new(node, &catalog, &jobs, tasks)?;
         let placement = placement::Placement::new(node, &membership.joiner, &backups.retention, tasks);
-        Ok(Control { membership, catalog, jobs, scrubs, backups, placement })
+        Ok(Control { membership, catalog, table_repair, jobs, scrubs, backups, placement })
     }
 }

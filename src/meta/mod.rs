@@ -11,6 +11,7 @@ pub mod cluster_version;
 pub mod decisions;
 #[cfg(test)]
 mod fuzz;
+pub(crate) mod handover;
 pub mod jobs;
 pub(crate) mod local_state;
 mod machine;

@@ -8,6 +8,7 @@ use evershard_proto::v1::{
     GroupPlacement, MetaState, NodeDescription, ReplicaDescription, Routing, ShardDescription,
 };
 
+use crate::meta::handover;
 use crate::meta::moves::is_draining;
 use crate::meta::state::{description, serving};
 
@@ -32,14 +33,14 @@ pub(crate) fn routing_table(state: &MetaState, leaders: &Leaders, up: impl Fn(u6
         version: state.version,
         nodes: state.nodes.iter().map(describe).collect(),
         shards: serving(state).map(|g| shard(g, leaders)).collect(),
-        tables: state.tables.iter().filter(|t| t.active).map(description).collect(),
+        tables: handover::visible(state).map(description).collect(),
         software_version: env!("CARGO_PKG_VERSION").into(),
         meta_leader_node: leaders.get(&0).copied().unwrap_or(0),
         // Its node's own: not in the state.
         recovery_epoch: 0,
         cluster_version: state.cluster_version,
         split_groups: state.finished_splits.iter().map(|split| split.group).collect(),
-        restored_tables: state.tables.iter().filter(|t| t.active && t.restored).map(|t| t.number).collect(),
+        restored_tables: handover::visible(state).filter(|t| t.restored).map(|t| t.number).collect(),
     }
 }
 

@@ -11,7 +11,7 @@ use std::sync::OnceLock;
 const VARIABLE: &str = "EVERSHARD_MUTANT";
 
 /// What the variable takes.
-const NAMES: [(&str, Mutant); 22] = [
+const NAMES: [(&str, Mutant); 23] = [
     ("ack-before-fsync", Mutant::AckBeforeFsync),
     ("no-dedup", Mutant::NoDedup),
     ("sessions-left-out", Mutant::SessionsLeftOut),
@@ -34,6 +34,7 @@ const NAMES: [(&str, Mutant); 22] = [
     ("sleep-before-commit", Mutant::SleepBeforeCommit),
     ("publish-unverified", Mutant::PublishUnverified),
     ("spill-moves-replay", Mutant::SpillMovesReplay),
+    ("handover-skipped", Mutant::HandoverSkipped),
 ];
 
 /// A known bug.
@@ -83,6 +84,8 @@ pub enum Mutant {
     PublishUnverified,
     /// A flush of only the cold rows moves the start of replay, as if it had written all.
     SpillMovesReplay,
+    /// Clients are given a restored table while shards still serve the former one.
+    HandoverSkipped,
 }
 
 impl Mutant {

@@ -26,7 +26,7 @@ async fn seeded_histories_match_the_model() {
     let out = tempfile::tempdir().unwrap();
     // These two have a split, a move, a table restore, workers that die and a wiped disk.
     let words = ["--seed", "470", "--histories", "2", "--steps", "8", "--no-bias", "--shorten-seconds", "0"];
-    let output = explore(out.path()).args(words).output().await.unwrap();
+    let output = explore(out.path()).args(words).args(["--without", "race"]).output().await.unwrap();
     let report = report(&output);
     assert_eq!(report["verdict"], "valid", "{:#} {:#}", report["findings"], report["errors"]);
     assert_eq!((output.status.code(), &report["histories"]), (Some(0), &json!(2)));
@@ -35,6 +35,27 @@ async fn seeded_histories_match_the_model() {
     let count = |name: &str| pairs[name].as_array().unwrap().len() as u64;
     assert!(count("overlapped") > 0 && count("followed") > 0);
     assert!((1..pairs["total"].as_u64().unwrap()).contains(&count("uncovered")));
+}
+
+#[tokio::test]
+async fn reads_and_writes_are_linearizable_across_restores() {
+    let race = json!({"kind": "race", "spans": 0, "operation": {"race": {"tables": 24}}});
+    let history = json!({
+        "seed": 1,
+        "setup": {
+            "nodes": 1, "shards": 2, "replicas": 1, "server_args": [], "archive": false, "replace_after_seconds": 300,
+            "bulk_rows": 1, "workers": 1, "lease_seconds": 10, "waits_for_dead_workers": false,
+        },
+        "steps": [race],
+    });
+    let out = tempfile::tempdir().unwrap();
+    let file = out.path().join("given.json");
+    std::fs::write(&file, history.to_string()).unwrap();
+    let mut command = explore(out.path());
+    let report =
+        report(&command.arg("--history").arg(&file).args(["--shorten-seconds", "0"]).output().await.unwrap());
+    assert_eq!(report["verdict"], "valid", "{:#} {:#}", report["findings"], report["errors"]);
+    assert_eq!(report["operations"]["race"], 1);
 }
 
 #[cfg(feature = "failpoints")]

@@ -3,5 +3,6 @@
 mod request;
 mod router;
 mod service;
+mod sessions;
 
 pub(super) use service::Gateway;

@@ -13,6 +13,7 @@ use tonic::{Response, Status};
 
 use crate::api::access::in_scope;
 use crate::error::RequestError;
+use crate::meta::handover;
 use crate::meta::state::{META_GROUP, find_group, group_name};
 use crate::model::TableSchema;
 use crate::node::group::{call_leader, expect_short_name};
@@ -23,6 +24,8 @@ use crate::node::routing::routing_table;
 /// Long enough for a failover.
 const RETRY_FOR: Duration = Duration::from_secs(15);
 const PAUSE: Duration = Duration::from_millis(25);
+
+type Found = (TableSchema, Vec<ShardDescription>);
 
 #[derive(new)]
 pub(super) struct Router {
@@ -89,33 +92,38 @@ impl Router {
     }
 
     /// A table's schema, and the shards in key order.
-    pub(super) async fn table(
-        &self,
-        name: &str,
-    ) -> Result<(TableSchema, Vec<ShardDescription>), RequestError> {
+    pub(super) async fn table(&self, name: &str) -> Result<Found, RequestError> {
         expect_short_name(name)?;
-        let find = |routing: &Routing| {
-            let table = routing
-                .tables
-                .iter()
-                .find(|table| table.definition.as_ref().is_some_and(|definition| definition.name == name));
-            TableSchema::from_description(table?).ok()
-        };
-        let mut routing = routing_table(&self.view.meta_state(), &HashMap::new(), |_| true);
-        if find(&routing).is_none() {
+        let state = self.view.meta_state();
+        let known = find(routing_table(&state, &HashMap::new(), |_| true), name);
+        match known.filter(|_| !handover::is_pending(&state, &Scope::of(name))) {
+            Some(found) => Ok(found),
             // This node may not have heard of it yet.
-            let ask = |address: String| async move {
-                self.peers
-                    .admin(&address)?
-                    .get_routing(in_scope(&Scope::all(), GetRoutingRequest { confirmed: true }))
-                    .await
-            };
-            routing = self.call(META_GROUP, ask).await?;
+            None => self.confirmed(name).await,
         }
-        let schema = find(&routing).ok_or_else(|| {
-            RequestError::new(ErrorKind::UnknownTable, format!("there is no table {name:?}"))
-        })?;
-        routing.shards.sort_by_key(|shard| shard.range_start);
-        Ok((schema, routing.shards))
     }
+
+    /// The table that has taken the name of one that a shard no longer has, if any.
+    pub(super) async fn successor(&self, former: &TableSchema) -> Result<Option<Found>, RequestError> {
+        let found = self.confirmed(former.name()).await?;
+        Ok((found.0.number() != former.number()).then_some(found))
+    }
+
+    async fn confirmed(&self, name: &str) -> Result<Found, RequestError> {
+        let ask = |address: String| async move {
+            let request = in_scope(&Scope::all(), GetRoutingRequest { confirmed: true });
+            self.peers.admin(&address)?.get_routing(request).await
+        };
+        find(self.call(META_GROUP, ask).await?, name)
+            .ok_or_else(|| RequestError::new(ErrorKind::UnknownTable, format!("there is no table {name:?}")))
+    }
+}
+
+fn find(mut routing: Routing, name: &str) -> Option<Found> {
+    let mut tables = routing.tables.iter();
+    let table =
+        tables.find(|table| table.definition.as_ref().is_some_and(|definition| definition.name == name))?;
+    let schema = TableSchema::from_description(table).ok()?;
+    routing.shards.sort_by_key(|shard| shard.range_start);
+    Some((schema, routing.shards))
 }

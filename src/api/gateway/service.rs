@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use evershard_proto::limits::{MESSAGE_BYTES_MAX, PULL_PART_BYTES};
 use evershard_proto::namespace::Scope;
-use evershard_proto::push_body::under_session;
+use evershard_proto::push_body::{PushBodyBuilder, under_session};
 use evershard_proto::top_k::{result_of, seal};
 use evershard_proto::v1::table_service_server::TableService;
 use evershard_proto::v1::{
@@ -17,13 +17,13 @@ use evershard_proto::v1::{
 };
 use futures_util::future::{join_all, try_join_all};
 use futures_util::stream::{FuturesUnordered, StreamExt};
-use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tonic::{Request, Response, Status};
 use tonic_types::{ErrorDetails, StatusExt};
 
 use super::request::{Rows, push_bodies};
 use super::router::Router;
+use super::sessions::{Pool, Session};
 use crate::api::access::{Tenant, in_scope, set_subject};
 use crate::error::RequestError;
 use crate::meta::state::META_GROUP;
@@ -41,8 +41,7 @@ pub(crate) struct Gateway {
     view: Arc<MetaView>,
     usage: Arc<Usage>,
     calls: Semaphore,
-    /// For pushes without a session: idle sessions and their next sequence numbers, at most one per concurrent call.
-    idle_sessions: Mutex<Vec<(u64, u64)>>,
+    sessions: Pool,
 }
 
 fn standard_status(error: RequestError) -> Status {
@@ -70,7 +69,7 @@ impl Gateway {
             usage,
             peers,
             calls: Semaphore::new(CALLS_MAX),
-            idle_sessions: Mutex::default(),
+            sessions: Pool::default(),
         }
     }
 
@@ -110,12 +109,52 @@ impl Gateway {
             .await
     }
 
-    async fn borrow_session(&self) -> Result<(u64, u64), RequestError> {
-        let idle = self.idle_sessions.lock().pop();
-        match idle {
-            Some((session, sequence)) if self.renew(session).await.is_ok() => Ok((session, sequence)),
-            _ => Ok((self.open(&Scope::all(), OpenSessionRequest::default()).await?.session, 1)),
+    /// Opens or renews a pooled session, and returns its number and its next sequence number.
+    async fn prepare(
+        &self,
+        session: &mut Session,
+        shards: &[ShardDescription],
+    ) -> Result<(u64, u64), RequestError> {
+        if session.number != 0 {
+            match self.renew(session.number).await {
+                Err(error) if error.kind() == ErrorKind::SessionExpired => *session = Session::unopened(),
+                renewed => drop(renewed?),
+            }
         }
+        if session.is_unsettled {
+            // A shard that has the failed push answers as before. On the others, this takes its place.
+            let empty = vec![PushBodyBuilder::new(0).finish(0, 1, 0); shards.len()];
+            for error in self.push_to(shards, empty, (session.number, session.sequence)).await {
+                match error.kind() {
+                    ErrorKind::OutOfOrder | ErrorKind::SessionExpired => *session = Session::unopened(),
+                    kind if kind.is_transient() => return Err(error),
+                    _ => {}
+                }
+            }
+        }
+        if session.number == 0 {
+            let request = OpenSessionRequest { nonce: session.nonce.clone(), worker: None };
+            session.number = self.open(&Scope::all(), request).await?.session;
+        }
+        (session.sequence, session.is_unsettled) = (session.sequence + 1, true);
+        Ok((session.number, session.sequence))
+    }
+
+    /// Sends each shard its body, and returns the errors.
+    async fn push_to(
+        &self,
+        shards: &[ShardDescription],
+        bodies: Vec<Bytes>,
+        (session, sequence): (u64, u64),
+    ) -> Vec<RequestError> {
+        let pushes = shards.iter().map(|shard| shard.group).zip(bodies).map(|(group, body)| async move {
+            let request = &PushRequest { group, body: under_session(&body, session, sequence) };
+            self.router
+                .call(group, |to| async move { self.peers.parameters(&to)?.push(request.clone()).await })
+                .await
+        });
+        let pushes: Vec<_> = pushes.collect();
+        join_all(pushes).await.into_iter().filter_map(Result::err).collect()
     }
 
     async fn push_rows(
@@ -154,26 +193,19 @@ impl Gateway {
             }
         };
         let mut bodies = lay_out(shards.clone()).await?;
-        let (session, sequence) = match own {
+        let mut pooled = None;
+        let numbers = match own {
             Some(own) => self.renew(own.0).await.map(|_| own)?,
-            None => self.borrow_session().await?,
+            None => self.prepare(&mut pooled.insert(self.sessions.borrow()).session, &shards).await?,
         };
-        loop {
-            let pushes = shards.iter().map(|shard| shard.group).zip(bodies).map(|(group, body)| async move {
-                let request = &PushRequest { group, body: under_session(&body, session, sequence) };
-                self.router
-                    .call(group, |to| async move { self.peers.parameters(&to)?.push(request.clone()).await })
-                    .await
-            });
-            let pushes: Vec<_> = pushes.collect();
-            let Some(error) = join_all(pushes).await.into_iter().find_map(Result::err) else { break };
+        while let Some(error) = self.push_to(&shards, bodies, numbers).await.into_iter().next() {
             // No shard is split while a session of this service is live. So the split preceded the session, the split
             // group applied nothing of it, and the other shards recognise the repeated number.
             shards = self.router.after_split(&shards).ok_or(error)?;
             bodies = lay_out(shards.clone()).await?;
         }
-        if own.is_none() {
-            self.idle_sessions.lock().push((session, sequence + 1));
+        if let Some(pooled) = &mut pooled {
+            pooled.session.is_unsettled = false;
         }
         Ok(TablePushReply {})
     }
@@ -184,10 +216,13 @@ impl Gateway {
         mut request: TablePullRequest,
     ) -> Result<TablePullReply, RequestError> {
         tenant.qualify(&mut request.table)?;
-        let (schema, mut shards) = self.router.table(&request.table).await?;
+        let (mut schema, mut shards) = self.router.table(&request.table).await?;
         let _turn = tenant.turn(request.ids.len().max(1) * schema.dim() as usize * 4).await;
         loop {
             match self.pull_from(&schema, &shards, &request.ids).await {
+                Err(error) if error.kind() == ErrorKind::UnknownTable => {
+                    (schema, shards) = self.router.successor(&schema).await?.ok_or(error)?;
+                }
                 Err(error) => shards = self.router.after_split(&shards).ok_or(error)?,
                 pulled => return pulled,
             }

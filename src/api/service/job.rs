@@ -122,7 +122,7 @@ impl JobService for JobDoor {
         if !name.is_empty() {
             tenant.qualify(&mut name)?;
         }
-        let mut jobs = self.jobs.coordinator.jobs_here(&name, with_cursors).await?;
+        let mut jobs = self.jobs.coordinator.jobs_here(&tenant.scope, &name, with_cursors).await?;
         jobs.retain_mut(|job| job.definition.as_mut().is_some_and(|it| tenant.localize(&mut it.name)));
         jobs.iter_mut().for_each(|job| self.backups.scheduler.annotate(job));
         Ok(Response::new(ListJobsReply { jobs }))

@@ -24,8 +24,8 @@ use evershard_proto::push_body::{
 use evershard_proto::shard_command::CLUSTER_VERSION_ELASTIC_JOBS;
 use evershard_proto::v1::parameter_service_server::ParameterService;
 use evershard_proto::v1::{
-    ErrorKind, ExchangeRequest, NonFiniteReport, NonFiniteReportReply, PullReply, PullRequest, PushPullReply,
-    PushPullRequest, PushReply, PushRequest, WorkerIdentity,
+    ContributeRequest, ErrorKind, ExchangeRequest, NonFiniteReport, NonFiniteReportReply, PullReply,
+    PullRequest, PushPullReply, PushPullRequest, PushReply, PushRequest,
 };
 use evershard_raft::Answer;
 use prost::Message;
@@ -41,7 +41,7 @@ use super::{ClientBudget, ReadConsistency, ReadPool, ReadPoolError, RequestError
 use crate::api::access::{Audit, Tenant};
 use crate::model::PushOutcome;
 use crate::node::replica::{Replicas, ShardReplica};
-use crate::shard::apply::PushRefusal;
+use crate::shard::apply::{PushRefusal, validate_push_except};
 use crate::shard::ingest::OutOfOrder;
 use crate::shard::read::ColdPull;
 use crate::shard::state::Fetched;
@@ -287,11 +287,11 @@ fn outcome_reply(group: u64, outcome: PushOutcome) -> Result<PushReply, RequestE
     }
 }
 
-/// Everything that can be checked of a push body before it is proposed; `worker` contributes it to a step.
+/// Everything that can be checked of a push body before it is proposed; `part` is the request that contributes it to a step.
 pub(super) fn checked<'a>(
     replica: &ShardReplica,
     bytes: &'a [u8],
-    worker: Option<&WorkerIdentity>,
+    part: Option<&ContributeRequest>,
     admit: impl FnOnce(&PushBody<'_>) -> Result<(), RequestError>,
 ) -> Result<PushBody<'a>, RequestError> {
     let group = replica.listed.group;
@@ -299,10 +299,18 @@ pub(super) fn checked<'a>(
         .map_err(|error| RequestError::new(kind_of(&error), error.to_string()).in_group(group))?;
     admit(&body).map_err(|error| error.in_group(group))?;
     let refused = |refusal: PushRefusal| {
-        note_refusal(replica, source_of(body.session, worker), &refusal);
+        note_refusal(replica, source_of(body.session, part.and_then(|part| part.worker.as_ref())), &refusal);
         RequestError::from(refusal.detail()).in_group(group)
     };
-    replica.machine.check_push(&body).map_err(refused)?;
+    let checked = if part.is_some_and(|part| part.resent) {
+        // The leader that accepted it first would have left dropped tables out of the sum.
+        let is_dropped = |table| replica.machine.lock_small().small.dropped.contains_key(&table);
+        let rows = replica.machine.rows();
+        validate_push_except(&body, &rows.schemas(), &rows.scope(), is_dropped)
+    } else {
+        replica.machine.check_push(&body)
+    };
+    checked.map_err(refused)?;
     Ok(body)
 }
 

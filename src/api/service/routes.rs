@@ -56,7 +56,7 @@ pub(crate) fn routes(
     stop: CancellationToken,
 ) -> std::io::Result<(Routes, Arc<dyn CallHandler>)> {
     let NodeParts { config, replicas, recovery, liveness, raft_host, view, proposer, versions, .. } = node;
-    let Control { membership, catalog, jobs, scrubs, backups, placement } = control;
+    let Control { membership, catalog, table_repair, jobs, scrubs, backups, placement } = control;
     let meta = view.clone();
     let known: KnownCluster = Arc::new(move || meta.meta_state());
     let read_pool = Arc::new(ReadPool::start("read", config.read_threads)?);
@@ -69,8 +69,16 @@ pub(crate) fn routes(
     let streams = shared!(Streams(steps, jobs.driver, recovery, tasks, stop));
     let relayed_steps: Arc<dyn CallHandler> = shared!(RelayedSteps(steps));
     raft_host.calls.fill(&relayed_steps);
-    let status =
-        shared!(StatusHandler(replicas, recovery, liveness, view, node.reporter, node.usage, backups));
+    let status = shared!(StatusHandler(
+        replicas,
+        recovery,
+        liveness,
+        view,
+        node.reporter,
+        node.usage,
+        backups,
+        table_repair
+    ));
     let admin = AdminServiceServer::new(wire!(AdminDoor(
         config, versions, membership, catalog, jobs, scrubs, placement, status
     )));

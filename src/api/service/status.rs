@@ -4,6 +4,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use derive_new::new;
+use evershard_proto::namespace::split;
 use evershard_proto::v1::{
     GetNodeStatusRequest, GetNonFiniteReply, GetNonFiniteRequest, GetRoutingRequest, NodeStatus, Routing,
     WorkerIdentity,
@@ -13,11 +14,13 @@ use tonic::{Request, Response, Status};
 use super::non_finite::of_replica;
 use crate::api::access::Tenant;
 use crate::control::backup::Backups;
+use crate::control::catalog::TableRepair;
 use crate::node::peer::{BRIEF_METADATA, Liveness, RecoveryEpoch};
 use crate::node::replica::{MetaView, Replicas, StatusReporter, Usage};
 use crate::node::routing::routing_table;
 
 #[derive(new)]
+#[allow(clippy::too_many_arguments)] // One per handle.
 pub(crate) struct StatusHandler {
     replicas: Arc<Replicas>,
     recovery: RecoveryEpoch,
@@ -26,6 +29,7 @@ pub(crate) struct StatusHandler {
     reporter: Arc<StatusReporter>,
     usage: Arc<Usage>,
     backups: Arc<Backups>,
+    table_repair: Arc<TableRepair>,
 }
 
 impl StatusHandler {
@@ -36,6 +40,7 @@ impl StatusHandler {
         self.view.require_cluster()?;
         if request.get_ref().confirmed {
             self.view.confirm_meta_state().await?;
+            self.view.await_handover(&Tenant::of(&request).scope).await?;
         }
         let leaders = self.view.leaders();
         // The epoch first: a table is never said to be newer than it is.
@@ -89,6 +94,8 @@ impl StatusHandler {
         status.backup_problems = self.backups.scheduler.problems();
         status.backup_problems.extend(self.backups.archive.problem());
         status.backup_problems.retain(|problem| tenant.may_read(&problem.namespace));
+        status.missing_tables = self.table_repair.missing(&state);
+        status.missing_tables.retain(|table| tenant.may_read(split(&table.name).0));
         if !tenant.may_read("*") {
             let own: Vec<u32> =
                 crate::meta::namespaces::tables(&state, &tenant.scope).map(|table| table.number).collect();

@@ -190,8 +190,8 @@ impl StepHandler {
         self.check_worker(tenant, group, &worker)?;
         self.writes.push_gate.check(group)?;
         let invalid = |what: &str| RequestError::new(ErrorKind::Invalid, what).in_group(group);
-        let body = checked(&replica, &request.body, Some(&worker), |body| {
-            self.writes.check_tables(tenant, &replica, body)
+        let body = checked(&replica, &request.body, Some(request), |body| {
+            self.writes.check_part(tenant, (&replica, term), body, (worker.job, request.resent))
         });
         let body = replica.confirm_refusal(term, body).await?;
         if body.sections().any(|section| section.operation != Operation::Gradient || section.lr.is_some()) {

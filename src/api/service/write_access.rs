@@ -1,26 +1,33 @@
 //! What a push or a BSP contribution has to pass: leadership, disk space and the rules of its namespace.
 
+use std::collections::HashMap;
 use std::sync::Arc;
 
 use evershard_proto::push_body::{Operation, PushBody};
 use evershard_proto::v1::{ErrorKind, MetaState};
+use parking_lot::Mutex;
 
 use super::RequestError;
 use crate::api::access::{Audit, KnownCluster, Tenant};
 use crate::meta::namespace_restore::has_replaced;
+use crate::meta::state::find_group;
 use crate::node::disk::PushGate;
 use crate::node::replica::{Replicas, ShardReplica, Usage};
+
+type Pair = (u64, u64);
 
 #[derive(Clone)]
 pub(crate) struct WriteAccess {
     pub(super) push_gate: Arc<PushGate>,
     pub(super) known: KnownCluster,
     usage: Arc<Usage>,
+    /// By group and job: the term and step in which parts were accepted past a quota.
+    past_quota: Arc<Mutex<HashMap<Pair, Pair>>>,
 }
 
 impl WriteAccess {
     pub(crate) fn new(replicas: Arc<Replicas>, push_gate: Arc<PushGate>, known: KnownCluster) -> Self {
-        WriteAccess { push_gate, known, usage: Arc::new(Usage::new(replicas)) }
+        WriteAccess { push_gate, known, usage: Arc::new(Usage::new(replicas)), past_quota: Arc::default() }
     }
 
     /// Checks who owns the tables, and their quotas. `TableService` checks quotas itself, for all shards at once.
@@ -30,18 +37,49 @@ impl WriteAccess {
         replica: &ShardReplica,
         body: &PushBody<'_>,
     ) -> Result<(), RequestError> {
-        let state = (self.known)();
-        let has_quotas = !state.quotas.is_empty() && !tenant.scope.is_all();
-        for section in body.sections() {
-            tenant.check_table(section.table)?;
-            if has_quotas
-                && section.operation.has_values()
-                && let Some(schema) = replica.reader.schema(section.table)
-            {
-                self.usage.check(&state, schema.name())?;
-            }
+        body.sections().try_for_each(|section| tenant.check_table(section.table))?;
+        self.check_quotas(tenant, replica, body)
+    }
+
+    /// The same for a part of a BSP step. A step whose parts were accepted must be able to end under another leader, so resent
+    /// parts pass a quota. Clients could claim that of any part, so it holds for only one step of a job in a term.
+    pub(super) fn check_part(
+        &self,
+        tenant: &Tenant,
+        (replica, term): (&ShardReplica, u64),
+        body: &PushBody<'_>,
+        (job, is_resent): (u64, bool),
+    ) -> Result<(), RequestError> {
+        body.sections().try_for_each(|section| tenant.check_table(section.table))?;
+        let (key, now) = ((replica.listed.group, job), (term, body.clock));
+        let within = self.check_quotas(tenant, replica, body);
+        let mut past_quota = self.past_quota.lock();
+        if within.is_ok() {
+            past_quota.remove(&key);
+        } else if is_resent && past_quota.get(&key).is_none_or(|then| *then == now || then.0 < term) {
+            let state = (self.known)();
+            past_quota.retain(|(group, job), _| {
+                find_group(&state, *group).is_some() && state.jobs.iter().any(|known| known.number == *job)
+            });
+            past_quota.insert(key, now);
+            return Ok(());
         }
-        Ok(())
+        within
+    }
+
+    fn check_quotas(
+        &self,
+        tenant: &Tenant,
+        replica: &ShardReplica,
+        body: &PushBody<'_>,
+    ) -> Result<(), RequestError> {
+        let state = (self.known)();
+        if state.quotas.is_empty() || tenant.scope.is_all() {
+            return Ok(());
+        }
+        let growing = body.sections().filter(|section| section.operation.has_values());
+        let mut schemas = growing.filter_map(|section| replica.reader.schema(section.table));
+        schemas.try_for_each(|schema| self.usage.check(&state, schema.name()))
     }
 }
 

@@ -17,7 +17,7 @@ use std::time::{Duration, Instant, SystemTime};
 use derive_new::new;
 use evershard_checkpoint::manifest::Content;
 use evershard_checkpoint::name::CheckpointName;
-use evershard_checkpoint::target::Target;
+use evershard_checkpoint::target::{Target, TargetError};
 use evershard_proto::namespace::Scope;
 use evershard_proto::shard_command::CLUSTER_VERSION_CUTS;
 use evershard_proto::v1::create_checkpoint_event::Event;
@@ -26,7 +26,7 @@ use evershard_proto::v1::{
     CreateCheckpointRequest, ErrorKind, GroupPlacement, MetaState, ReplicaPlacement,
 };
 use futures_util::future::try_join_all;
-use tokio::sync::mpsc;
+use tokio::sync::{Semaphore, mpsc};
 
 use super::Archive;
 use super::lineage::split_of;
@@ -38,6 +38,7 @@ use crate::meta::state::find_group;
 use crate::node::group::VersionGate;
 use crate::node::replica::{IdentityStore, MetaView};
 use crate::process::turns::Turns;
+use crate::shard::SmallState;
 use crate::telemetry::metric_definitions as metric;
 use cutting::{Cutter, Moment, shard_cuts};
 use writer::Writer;
@@ -52,13 +53,21 @@ mod writer;
 const RAISE_WITHIN: Duration = Duration::from_secs(20);
 /// How often a checkpoint starts over because a split or a move removed a replica that was writing.
 const RESTARTS_MAX: u32 = 3;
+/// A replica runs four such scans at a time, and a restore needs one. Further checkpoints wait, in order.
+const CHECKPOINTS_AT_ONCE: usize = 3;
+/// Those that run have deadlines of their own, but may write terabytes.
+const TURN_WITHIN: Duration = Duration::from_secs(24 * 3600);
 
 /// Where the events go.
 pub(crate) type Events = mpsc::Sender<Result<CreateCheckpointEvent, tonic::Status>>;
 
 async fn tell(events: &Events, event: Event) -> Result<(), RequestError> {
     let sent = events.send(Ok(CreateCheckpointEvent { event: Some(event) })).await;
-    sent.map_err(|_| RequestError::new(ErrorKind::Withdrawn, "checkpoint cancelled: the client disconnected"))
+    sent.map_err(|_| disconnected())
+}
+
+fn disconnected() -> RequestError {
+    RequestError::new(ErrorKind::Withdrawn, "checkpoint cancelled: the client disconnected")
 }
 
 /// Coordinates checkpoints.
@@ -73,6 +82,8 @@ pub(crate) struct Checkpointer {
     /// Of two requests for one name, the second must not set aside the checkpoint of the first.
     #[new(default)]
     renaming: Turns<Scope>,
+    #[new(value = "Semaphore::new(CHECKPOINTS_AT_ONCE)")]
+    turns: Semaphore,
 }
 
 impl Checkpointer {
@@ -122,7 +133,14 @@ impl Checkpointer {
         // Dropped on whatever way, it takes its mark away.
         let writing = target.begin_kept(&name).await.map_err(|error| target_error(&error))?;
         self.archive.begin().await;
-        let before = if request.base { None } else { self.checkpoint_before(&target).await? };
+        let _turn = tokio::select! {
+            turn = tokio::time::timeout(TURN_WITHIN, self.turns.acquire()) => turn.map_err(|_| {
+                let what = format!("other checkpoints have been running for {TURN_WITHIN:?}: try again");
+                RequestError::new(ErrorKind::Unavailable, what)
+            })?,
+            () = events.closed() => return Err(disconnected()),
+        };
+        let before = if request.base { None } else { self.checkpoint_before(scope, &target).await? };
         let (moment, parts) = self.cut_and_write(scope, &request, before.as_ref(), events).await?;
         let (wait_ms, hold_ms) = (moment.times.wait_ms, moment.times.hold_ms);
         let content = content::content_of(&moment, (name, request), parts, before.as_ref())?;
@@ -178,18 +196,23 @@ impl Checkpointer {
     }
 
     /// The newest checkpoint of this cluster at the target. One that cannot be read, or lacks a file, is not built upon: it says so in the log.
-    async fn checkpoint_before(&self, target: &Target) -> Result<Option<Content>, RequestError> {
+    async fn checkpoint_before(
+        &self,
+        scope: &Scope,
+        target: &Target,
+    ) -> Result<Option<Content>, RequestError> {
         let mut listed = target.list().await.map_err(|error| target_error(&error))?;
         listed.sort_by_key(|listed| std::cmp::Reverse(listed.created_ms));
         let cluster = self.identity.cluster_id();
         for listed in listed {
             let intact = match target.get_manifest(&listed.name).await {
                 Ok(content) if content.cluster != cluster => continue,
-                Ok(content) => target.look_at_all(&content).await.map(|()| content),
+                Ok(content) => self.as_parent(scope, target, content).await,
                 Err(error) => Err(error),
             };
             match intact {
-                Ok(content) => return Ok(Some(content)),
+                Ok(None) => {}
+                Ok(parent) => return Ok(parent),
                 Err(error) if error.is_of_the_store() => return Err(target_error(&error)),
                 Err(error) => {
                     tracing::warn!(%error, "no usable previous checkpoint; writing a full one");
@@ -198,6 +221,27 @@ impl Checkpointer {
             }
         }
         Ok(None)
+    }
+
+    /// The checkpoint, unless it leaves out tables that the scope had then. It is another namespace's then, and was copied here.
+    async fn as_parent(
+        &self,
+        scope: &Scope,
+        target: &Target,
+        content: Content,
+    ) -> Result<Option<Content>, TargetError> {
+        target.look_at_all(&content).await?;
+        let state = self.view.meta_state();
+        let new: Vec<u32> = namespaces::tables(&state, scope)
+            .map(|table| table.number)
+            .filter(|number| content.table(*number).is_none())
+            .collect();
+        let Some(shard) = content.shards.first().filter(|_| !new.is_empty()) else {
+            return Ok(Some(content));
+        };
+        let then = SmallState::decode(&target.read_state(&shard.state).await?);
+        let is_own = then.is_ok_and(|then| new.iter().all(|number| !then.schemas.contains_key(number)));
+        Ok(is_own.then_some(content))
     }
 
     async fn collect_parts(
@@ -230,9 +274,7 @@ impl Checkpointer {
         });
         tokio::select! {
             parts = try_join_all(parts) => parts,
-            () = events.closed() => {
-                Err(RequestError::new(ErrorKind::Withdrawn, "checkpoint cancelled: the client disconnected"))
-            }
+            () = events.closed() => Err(disconnected()),
         }
     }
 }

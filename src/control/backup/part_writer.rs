@@ -27,7 +27,7 @@ use crate::error::RequestError;
 use crate::node::peer::PeerClients;
 use crate::node::replica::{IdentityStore, Replicas, ShardReplica};
 use crate::shard::checkpoint::{Part, PartError, write_part};
-use crate::shard::{cut, warm_up};
+use crate::shard::{SkipReason, cut, warm_up};
 
 /// From the time that the replica is ready until it has applied the cut: workers are waited for meanwhile, for a day if somebody says so.
 /// Whoever asked is gone before, if anything is wrong.
@@ -102,7 +102,11 @@ impl PartWriter {
                     "the replica did not reach the cut of checkpoint {name} within {CUT_WITHIN:?}"
                 ))
             })?
-            .map_err(|reason| unavailable(format!("the replica {reason}")))?;
+            .map_err(|reason| {
+                let kind =
+                    if reason == SkipReason::Busy { ErrorKind::Exhausted } else { ErrorKind::Unavailable };
+                RequestError::new(kind, format!("group {group}: the replica {reason}")).in_group(group)
+            })?;
         tell(events, Event::Begun(PartBegun { index: begun.index })).await?;
         let progress = |written: crate::shard::checkpoint::Written| {
             let progress = PartProgress { rows: written.rows, bytes: written.bytes };

@@ -144,6 +144,15 @@ fn needs_whole_jobs(state: &MetaState, scope: &Scope, content: &Content) -> bool
         || present.filter(|name| bookkeeping::has(name)).any(|name| !scope.local(name).is_some_and(is_saved))
 }
 
+/// The state to check a request against. A dry run must not raise the cluster version, and assumes what a real one would.
+fn state_for(view: &MetaView, request: &RestoreCheckpointRequest) -> Arc<MetaState> {
+    let mut state = view.meta_state();
+    if request.dry_run && state.cluster_version < CLUSTER_VERSION_WHOLE_JOBS {
+        Arc::make_mut(&mut state).cluster_version = CLUSTER_VERSION_WHOLE_JOBS;
+    }
+    state
+}
+
 /// The groups that a restore has made. No split runs at the same time.
 fn building(state: &MetaState) -> Vec<GroupPlacement> {
     let built = |group: &&GroupPlacement| group.standing() == GroupStanding::Building;
@@ -232,7 +241,7 @@ impl Restorer {
                 .require_of(CLUSTER_VERSION_EXACT_COPIES, is_asked, Instant::now() + RAISE_WITHIN)
                 .await?;
         }
-        if request.tables.is_empty() && needs_whole_jobs(&state, scope, &plan.content) {
+        if request.tables.is_empty() && !request.dry_run && needs_whole_jobs(&state, scope, &plan.content) {
             let is_asked = |node| !request.force || self.liveness.hears_of(node);
             let (version, until) = (CLUSTER_VERSION_WHOLE_JOBS, Instant::now() + RAISE_WITHIN);
             self.versions.require_of(version, is_asked, until).await?;
@@ -247,7 +256,7 @@ impl Restorer {
                 .await?;
         }
         let answering = self.filler.answering_nodes().await;
-        let (begin, outline) = plan.begin(&self.view.meta_state(), &answering, &request)?;
+        let (begin, outline) = plan.begin(&state_for(&self.view, &request), &answering, &request)?;
         if request.dry_run {
             plan.look_at_files(&target, &[]).await?;
         }

@@ -1,6 +1,7 @@
 //! Table definitions and row eviction.
 
 mod evictions;
+mod repair;
 mod tables;
 
 use std::sync::Arc;
@@ -8,12 +9,15 @@ use std::sync::Arc;
 use crate::node::NodeParts;
 use crate::process::wiring::{Tasks, shared};
 use evictions::Evictor;
+pub(crate) use repair::TableRepair;
 pub(crate) use tables::Catalog;
 
-pub(super) fn build(node: &NodeParts, tasks: &mut Tasks) -> Arc<Catalog> {
+pub(super) fn build(node: &NodeParts, tasks: &mut Tasks) -> (Arc<Catalog>, Arc<TableRepair>) {
     let NodeParts { config, replicas, view, proposer, versions, .. } = node;
     let catalog = shared!(Catalog(config, view, proposer, versions));
     tasks.add(|stop| catalog.clone().run(stop));
     tasks.add(|stop| shared!(Evictor(config, replicas, view, proposer)).run(stop));
-    catalog
+    let repair = shared!(TableRepair(replicas, node.recovery, view, proposer));
+    tasks.add(|stop| repair.clone().run(stop));
+    (catalog, repair)
 }

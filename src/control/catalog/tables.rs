@@ -2,6 +2,7 @@
 //!
 //! Invariants:
 //! - a table is visible to clients (active) only when every shard has its schema;
+//! - a name passes to another table only when every shard has dropped the former one (`meta::handover`);
 //! - a change is there when every shard has it; shards take no older definition for a newer one, so several may tell them;
 //! - a creation, change or drop that was cut off half-way is finished by the meta leader's agent: each step may be repeated.
 
@@ -10,6 +11,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use derive_new::new;
+use evershard_proto::namespace::Scope;
 use evershard_proto::v1::meta_command::Command;
 use evershard_proto::v1::{
     ActivateTable, CreateTable, ErrorKind, MetaState, MetaTable, RemoveTable, SetOptimizerRequest,
@@ -21,7 +23,9 @@ use tokio_util::sync::CancellationToken;
 use crate::config::ServerConfig;
 use crate::error::RequestError;
 use crate::meta::cluster_version::definition_entries;
-use crate::meta::state::{apply_create_table, find_table, serving};
+use crate::meta::handover;
+use crate::meta::state::{apply_create_table, description, find_table, serving};
+use crate::meta::table_restore::name_of;
 use crate::model::{TableSchema, needed_cluster_version};
 use crate::node::group::{Proposer, VersionGate, accepted, expect_short_name};
 use crate::node::replica::MetaView;
@@ -31,6 +35,7 @@ use crate::shard::memory::TABLE_BYTES;
 const DEADLINE: Duration = Duration::from_secs(20);
 /// A table that is incomplete for this long is finished by the meta leader: whoever created it is gone.
 const FINISH_PAUSE: Duration = Duration::from_secs(3);
+const DROPS_AT_ONCE: usize = 32;
 
 /// Creates, changes and drops tables.
 #[derive(new)]
@@ -73,9 +78,10 @@ impl Catalog {
         let table = outcome.table.ok_or_else(|| {
             RequestError::new(ErrorKind::Internal, "the meta group's reply contains no table")
         })?;
+        self.complete_handover(&table, deadline).await?;
         let active = self.view.meta_state().tables.iter().any(|t| t.number == table.number && t.active);
         if !active {
-            self.tell_shards(&table, false, deadline).await?;
+            self.tell_shards(&table, deadline).await?;
         }
         Ok(table)
     }
@@ -135,18 +141,25 @@ impl Catalog {
         let deadline = Instant::now() + DEADLINE;
         let SetOptimizerRequest { name, number, optimizer, expected_version } = request;
         expect_short_name(&name)?;
+        // A checkpoint of another cluster may have given the number to another table.
+        let is_another = |table: &MetaTable| table.number == number && name_of(table) != name;
+        if !name.is_empty() && self.view.meta_state().tables.iter().any(is_another) {
+            let what = format!("table {name:?} (number {number}) was dropped");
+            return Err(RequestError::new(ErrorKind::UnknownTable, what));
+        }
         let set = SetTableOptimizer { name, number, optimizer, expected_version };
         let outcome = self.proposer.propose_meta(Command::SetOptimizer(set), deadline).await?;
         let table = outcome.table.ok_or_else(|| {
             RequestError::new(ErrorKind::Internal, "the meta group's reply contains no table")
         })?;
+        self.complete_handover(&table, deadline).await?;
         fail::fail_point!("set_optimizer::before_telling");
         // Whoever set the same before may not have come to telling the shards.
         let is_told = |t: &MetaTable| {
             t.number == table.number && t.active && t.told_version >= table.definition_version
         };
         if !self.view.meta_state().tables.iter().any(is_told) {
-            self.tell_shards(&table, false, deadline).await?;
+            self.tell_shards(&table, deadline).await?;
         }
         Ok(table)
     }
@@ -180,40 +193,96 @@ impl Catalog {
         expect_short_name(name)?;
         let deadline = Instant::now() + DEADLINE;
         let remove = Command::RemoveTable(RemoveTable { name: name.into(), number });
-        match self.proposer.propose_meta(remove, deadline).await?.table {
-            Some(table) => self.tell_shards(&table, true, deadline).await,
-            None => Ok(()),
+        if self.proposer.propose_meta(remove, deadline).await?.table.is_none() {
+            return Ok(());
         }
+        let is_dropped = |state: &MetaState| state.tables.iter().all(|t| t.number != number || t.dropped);
+        self.await_state(deadline, number, is_dropped).await?;
+        self.finish_drops(deadline).await
     }
 
-    /// Schema entries to all shards, then the mark that they have it.
-    pub(crate) async fn tell_shards(
+    /// Has the shards drop every table that the meta group has dropped, and then the meta group forget them.
+    pub(crate) async fn finish_drops(&self, deadline: Instant) -> Result<(), RequestError> {
+        let state = self.view.meta_state();
+        let dropped: Vec<&MetaTable> = state.tables.iter().filter(|table| table.dropped).collect();
+        for some in dropped.chunks(DROPS_AT_ONCE) {
+            try_join_all(
+                some.iter().map(|table| self.propose_definition(&state, description(table), true, deadline)),
+            )
+            .await?;
+        }
+        for some in dropped.chunks(DROPS_AT_ONCE) {
+            let forget = |table: &&MetaTable| {
+                let (number, definition_version) = (table.number, table.definition_version);
+                let forget = ActivateTable { number, dropped: true, definition_version };
+                self.proposer.propose_meta(Command::ActivateTable(forget), deadline)
+            };
+            try_join_all(some.iter().map(forget)).await?;
+        }
+        let is_forgotten = |old: &MetaTable| dropped.iter().all(|table| table.number != old.number);
+        let are_gone =
+            |state: &MetaState| state.tables.iter().filter(|table| table.dropped).all(is_forgotten);
+        self.view.wait_for_meta(deadline, are_gone).await;
+        Ok(())
+    }
+
+    /// Returns when no shard serves a former table of this one's name.
+    async fn complete_handover(
         &self,
         table: &TableDescription,
+        deadline: Instant,
+    ) -> Result<(), RequestError> {
+        let is_filled =
+            |state: &MetaState| state.tables.iter().all(|t| t.number != table.number || t.restoring == 0);
+        let state = self.await_state(deadline, table.number, is_filled).await?;
+        let name = table.definition.as_ref().map_or("", |definition| &definition.name);
+        let has_former = state.tables.iter().any(|former| former.dropped && name_of(former) == name);
+        if has_former || handover::is_pending(&state, &Scope::of(name)) {
+            self.finish_drops(deadline).await?;
+        }
+        Ok(())
+    }
+
+    /// This node's copy of the meta state, once that has had the table of this number and `fits`.
+    async fn await_state(
+        &self,
+        deadline: Instant,
+        number: u32,
+        fits: impl Fn(&MetaState) -> bool,
+    ) -> Result<Arc<MetaState>, RequestError> {
+        let is_known = |state: &MetaState| state.next_table > number && fits(state);
+        self.view.wait_for_meta(deadline, is_known).await;
+        Some(self.view.meta_state()).filter(|state| is_known(state)).ok_or_else(|| {
+            let what = format!("this node has not yet received table {number} from the meta group");
+            RequestError::new(ErrorKind::Unavailable, what).retry_soon()
+        })
+    }
+
+    async fn propose_definition(
+        &self,
+        state: &MetaState,
+        table: TableDescription,
         dropped: bool,
         deadline: Instant,
     ) -> Result<(), RequestError> {
-        // Only the meta state says how the rows are laid out, and this node's copy may not have the table yet.
-        let eviction = table.definition.as_ref().and_then(|definition| definition.eviction);
-        let is_capped = eviction.is_some_and(|eviction| eviction.max_rows > 0);
-        let is_known = |state: &MetaState| !is_capped || state.next_table > table.number;
-        self.view.wait_for_meta(deadline, is_known).await;
-        let state = self.view.meta_state();
-        if !is_known(&state) {
-            let what = format!("this node has not yet received table {} from the meta group", table.number);
-            return Err(RequestError::new(ErrorKind::Unavailable, what).retry_soon());
-        }
+        // Only the meta state says how the rows are laid out.
         let is_ordered = state.tables.iter().any(|known| known.number == table.number && known.ordered);
-        for entry in definition_entries(&state, table.clone(), is_ordered, dropped) {
-            try_join_all(serving(&state).map(|g| self.proposer.propose_to_shard(g.group, &entry, deadline)))
+        for entry in definition_entries(state, table, is_ordered, dropped) {
+            try_join_all(serving(state).map(|g| self.proposer.propose_to_shard(g.group, &entry, deadline)))
                 .await?;
         }
+        Ok(())
+    }
+
+    /// Schema entries to all shards, then the mark that they have it.
+    async fn tell_shards(&self, table: &TableDescription, deadline: Instant) -> Result<(), RequestError> {
+        self.propose_definition(&self.view.meta_state(), table.clone(), false, deadline).await?;
         let (number, definition_version) = (table.number, table.definition_version);
-        let activate = Command::ActivateTable(ActivateTable { number, dropped, definition_version });
+        let activate = Command::ActivateTable(ActivateTable { number, dropped: false, definition_version });
         self.proposer.propose_meta(activate, deadline).await?;
         self.view
             .wait_for_meta(deadline, |state| {
-                let told = |t: &MetaTable| t.active && !dropped && t.told_version >= definition_version;
+                let told = |t: &MetaTable| t.active && t.told_version >= definition_version;
                 state.tables.iter().find(|t| t.number == number).is_none_or(told)
             })
             .await;
@@ -223,19 +292,24 @@ impl Catalog {
     /// What the meta leader finishes for others: tables that are neither here nor gone, and definitions that not every shard has.
     async fn finish_tables(&self) {
         let state = self.view.meta_state();
+        // A forced restore replaces the tables, and its new shards must not get these changes.
+        if state.restore.is_none()
+            && let Err(error) = self.finish_drops(Instant::now() + DEADLINE).await
+        {
+            tracing::warn!(%error, "a dropped table is not gone from every shard yet");
+        }
         let is_incomplete = |table: &&MetaTable| {
-            table.dropped
-                || table.restoring == 0 && (!table.active || table.told_version < table.definition_version)
+            !table.dropped
+                && table.restoring == 0
+                && (!table.active || table.told_version < table.definition_version)
         };
         for table in state.tables.iter().filter(is_incomplete) {
             let now = self.view.meta_state();
             if now.restore.is_some() || !now.tables.contains(table) {
-                // A forced restore replaces the table, and its new shards must not get this change.
                 continue;
             }
-            let described = crate::meta::state::description(table);
             let deadline = Instant::now() + Duration::from_secs(2);
-            if let Err(error) = self.tell_shards(&described, table.dropped, deadline).await {
+            if let Err(error) = self.tell_shards(&description(table), deadline).await {
                 tracing::warn!(
                     table = table.number, %error,
                     "a table change has not reached every shard yet"

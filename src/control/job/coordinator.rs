@@ -17,6 +17,7 @@ use std::time::{Duration, Instant};
 
 use derive_new::new;
 use evershard_proto::limits::{CURSOR_BYTES_MAX, OPEN_PARTITIONS_MAX, WORKER_NAME_BYTES_MAX};
+use evershard_proto::namespace::Scope;
 use evershard_proto::shard_command::{CLUSTER_VERSION_ELASTIC_JOBS, CLUSTER_VERSION_PLACEMENT};
 use evershard_proto::v1::meta_command::Command;
 use evershard_proto::v1::{
@@ -186,10 +187,12 @@ impl JobCoordinator {
     /// NOT_LEADER elsewhere.
     pub(crate) async fn jobs_here(
         &self,
+        scope: &Scope,
         name: &str,
         with_cursors: bool,
     ) -> Result<Vec<JobDescription>, RequestError> {
         self.view.expect_current().await?;
+        self.view.await_handover(scope).await?;
         let state = self.view.meta_state();
         let named = |job: &&v1::MetaJob| {
             name.is_empty() || job.definition.as_ref().is_some_and(|definition| definition.name == name)
@@ -211,6 +214,7 @@ impl JobCoordinator {
         let deadline = Instant::now() + RECORD_WITHIN;
         let JoinJobRequest { job, rank, nonce, name } = request;
         expect_short_name(&job)?;
+        let scope = Scope::of(&job);
         expect_short("a worker's name", name.len(), WORKER_NAME_BYTES_MAX)?;
         expect_short("a worker's nonce", nonce.len(), NONCE_BYTES)?;
         // An older build would drop the field, and its replica would differ.
@@ -236,6 +240,7 @@ impl JobCoordinator {
                 break;
             }
         }
+        self.view.await_handover(&scope).await?;
         // A decided step ends without its workers. Repeating it would read rows that it has changed, and ranks that join one
         // after another would start at different clocks.
         let is_settled = |job: &v1::MetaJob| job.publication.is_none() || job.ballot == 0;

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use derive_new::new;
+use evershard_proto::namespace::Scope;
 use evershard_proto::v1::{ErrorKind, MetaState};
 use evershard_raft::{NotServing, Reachability};
 use parking_lot::RwLock;
@@ -12,10 +13,13 @@ use super::error::NodeError;
 use super::registry::Replicas;
 use crate::config::ServerConfig;
 use crate::error::RequestError;
+use crate::meta::handover;
 use crate::meta::state::{META_GROUP, find_group, gave_away};
 use crate::node::routing::Leaders;
 
 const CONFIRM_WITHIN: Duration = Duration::from_secs(5);
+/// Shorter than a client waits for one node.
+const HANDOVER_WITHIN: Duration = Duration::from_secs(1);
 
 /// Reads the meta state, from the local replica or from a mirror.
 #[derive(new)]
@@ -100,6 +104,17 @@ impl MetaView {
         while !fits(&self.meta_state()) && Instant::now() < deadline {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
+    }
+
+    /// Returns when no name in the scope is passing to another table. Precedes every reply that would show the new one.
+    pub(crate) async fn await_handover(&self, scope: &Scope) -> Result<(), RequestError> {
+        let is_over = |state: &MetaState| !handover::is_pending(state, scope);
+        self.wait_for_meta(Instant::now() + HANDOVER_WITHIN, is_over).await;
+        if is_over(&self.meta_state()) {
+            return Ok(());
+        }
+        let what = "a table is being replaced, and some shard has not dropped the former one yet: try again";
+        Err(RequestError::new(ErrorKind::Unavailable, what).retry_soon())
     }
 
     /// The leader of each group, from local replicas and pings. Leaders that are down or cut off are left out.

@@ -122,6 +122,7 @@ impl StatusReporter {
             meta_version: 0,
             namespaces: Vec::new(),
             backup_problems: Vec::new(),
+            missing_tables: Vec::new(),
             uptime_ms: u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX),
         }
     }

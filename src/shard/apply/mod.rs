@@ -49,7 +49,7 @@ use crate::model::{CommandOutcome, RowUse, TableSchema, Writer};
 use crate::shard::state::{AppliedState, AwaitedCuts, OffenceJournal, Rows, ShardError};
 
 pub(crate) use crate::shard::state::ShardScope;
-pub(crate) use push_check::validate_push;
+pub(crate) use push_check::{validate_push, validate_push_except};
 pub(crate) use push_refusal::PushRefusal;
 pub(crate) use step_sum::{StepOffence, StepSum};
 

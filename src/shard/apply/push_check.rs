@@ -28,11 +28,21 @@ pub(crate) fn validate_push(
     schemas: &BTreeMap<u32, Arc<TableSchema>>,
     scope: &ShardScope,
 ) -> Result<(), PushRefusal> {
+    validate_push_except(body, schemas, scope, |_| false)
+}
+
+/// The same, without the sections of some tables.
+pub(crate) fn validate_push_except(
+    body: &PushBody<'_>,
+    schemas: &BTreeMap<u32, Arc<TableSchema>>,
+    scope: &ShardScope,
+    is_skipped: impl Fn(u32) -> bool,
+) -> Result<(), PushRefusal> {
     if body.seq == 0 {
         return Err(PushRefusal::SeqZero { shard: scope.shard });
     }
     let mut tables = Vec::new();
-    for section in body.sections() {
+    for section in body.sections().filter(|section| !is_skipped(section.table)) {
         if tables.contains(&section.table) {
             return Err(PushRefusal::RepeatedTable { shard: scope.shard, table: section.table });
         }

@@ -8,10 +8,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use bytes::Bytes;
 use evershard_checkpoint::manifest::{Link, LinkKind, RunEntry, StateEntry};
 use evershard_checkpoint::run::{RowHead, Run, RunError, RunShape, RunWriter};
 use evershard_checkpoint::target::{Target, TargetError};
 use evershard_proto::namespace::Scope;
+use evershard_proto::push_body::PushBody;
 use evershard_storage::table::{RowHeader, RowShape};
 use tokio::sync::mpsc;
 
@@ -79,10 +81,13 @@ pub(crate) async fn write_part(
     mut tell: impl FnMut(Written),
 ) -> Result<Part, PartError> {
     let (complete, mut runs) = mpsc::channel(RUNS_WAITING);
-    let schemas = SmallState::decode(&begun.small_state)
-        .map_err(|_| PartError::Skipped(SkipReason::ReadFailed))?
-        .schemas;
+    let small =
+        SmallState::decode(&begun.small_state).map_err(|_| PartError::Skipped(SkipReason::ReadFailed))?;
+    let schemas = Arc::clone(&small.schemas);
     let is_wanted = |table: &u32| schemas.get(table).is_some_and(|schema| scope.contains(schema.name()));
+    if !scope.is_all() {
+        begun.small_state = without_other_sums(small, is_wanted).encode();
+    }
     let mut shapes = ticket.shapes();
     shapes.retain(|table, _| is_wanted(table));
     begun.cleared.retain(|table, _| is_wanted(table));
@@ -127,6 +132,16 @@ pub(crate) async fn write_part(
     let kind = if begun.above.is_some() { LinkKind::Delta } else { LinkKind::Base };
     let link = Link { kind, cut: begun.index, runs: entries, floors: begun.cleared };
     Ok(Part { link, state, term: begun.term, tables, bytes_added })
+}
+
+/// Removes the prepared steps that have gradients of other tables. Only the scope's own jobs were paused for the cut.
+fn without_other_sums(small: SmallState, is_wanted: impl Fn(&u32) -> bool) -> SmallState {
+    let is_own = |part: &Bytes| {
+        PushBody::parse_step(part).is_ok_and(|body| body.sections().all(|section| is_wanted(&section.table)))
+    };
+    let mut prepared = small.steps.prepared().clone();
+    prepared.retain(|_, sum| sum.parts.iter().all(is_own));
+    SmallState { steps: small.steps.with_prepared(prepared), ..small }
 }
 
 /// Rows of a table on their way to a run.

@@ -43,7 +43,7 @@ impl std::fmt::Display for SkipReason {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(match self {
             Self::Replaying => "was still replaying its log",
-            Self::Busy => "was busy with other scrubs",
+            Self::Busy => "was busy with other scrubs or checkpoints",
             Self::Replaced => "installed a snapshot meanwhile",
             Self::Stopped => "aborted the scan",
             Self::Cleared => "had a table cleared meanwhile",

@@ -39,7 +39,7 @@ impl CachedRows {
             if std::mem::replace(valid_for, (epoch, number)) != (epoch, number) {
                 indexes.clear();
             }
-            let all = Wanted::all(number, dim, ids);
+            let all = Wanted::all((number, table.name()), dim, ids);
             let wanted = Wanted { newer_than: Some(indexes), may_be_removed: true, ..all };
             let take = |place: usize, row: &[u8]| get_row(&mut rows[place * dim..][..dim], row);
             let pulled = match pull_each(inner, wanted, PullOptions::default(), take).await {

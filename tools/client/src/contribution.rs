@@ -296,7 +296,7 @@ impl Contribution {
             if progress == Progress::Applied || lacking.is_empty() {
                 return Ok(progress);
             }
-            let sent = lacking.into_iter().map(|body| self.send(inner, group, body, deadline));
+            let sent = lacking.into_iter().map(|body| self.send(inner, group, (body, true), deadline));
             try_join_all(sent).await?;
         }
     }
@@ -341,8 +341,14 @@ impl Contribution {
         Ok((progress, missing.iter().filter_map(|place| bodies.get(*place as usize).cloned()).collect()))
     }
 
-    async fn send(&self, inner: &Inner, group: u64, body: Bytes, deadline: Instant) -> Result<(), Error> {
-        let request = ContributeRequest { group, worker: Some(self.worker), body };
+    async fn send(
+        &self,
+        inner: &Inner,
+        group: u64,
+        (body, resent): (Bytes, bool),
+        deadline: Instant,
+    ) -> Result<(), Error> {
+        let request = ContributeRequest { group, worker: Some(self.worker), body, resent };
         let call = GroupCall { operation: "contribute to a step at", group, to: To::Leader, deadline };
         call.ask(inner, Request::Contribute(request), |reply| match reply {
             Reply::Contribute(ContributeReply {}) => Ok(()),
@@ -366,8 +372,9 @@ impl Begun {
                 kept.of_push(self.push)
             };
             let groups: BTreeSet<u64> = parts.iter().map(|(group, _)| *group).collect();
-            let sent =
-                parts.into_iter().map(|(group, body)| self.contribution.send(&inner, group, body, deadline));
+            let sent = parts
+                .into_iter()
+                .map(|(group, body)| self.contribution.send(&inner, group, (body, false), deadline));
             let is_split = |group: &u64| inner.routing.splits.contains(*group);
             match try_join_all(sent).await {
                 Err(error) if error.is_gone() && groups.iter().any(is_split) => {}

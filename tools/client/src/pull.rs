@@ -58,6 +58,7 @@ pub struct PullInfo {
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Wanted<'a> {
     pub(crate) table: u32,
+    pub(crate) name: &'a str,
     pub(crate) dim: usize,
     pub(crate) ids: &'a [u64],
     /// By group: only rows that entries behind this log index changed. Of other groups every row.
@@ -68,8 +69,8 @@ pub(crate) struct Wanted<'a> {
 
 impl<'a> Wanted<'a> {
     /// All rows of these ids.
-    pub(crate) fn all(table: u32, dim: usize, ids: &'a [u64]) -> Self {
-        Wanted { table, dim, ids, newer_than: None, may_be_removed: false }
+    pub(crate) fn all((table, name): (u32, &'a str), dim: usize, ids: &'a [u64]) -> Self {
+        Wanted { table, name, dim, ids, newer_than: None, may_be_removed: false }
     }
 }
 
@@ -135,7 +136,7 @@ async fn pull_once(
 ) -> Result<Pulled, Error> {
     let terms = options.terms();
     terms.check()?;
-    let Wanted { table, dim, ids, newer_than, may_be_removed } = wanted;
+    let Wanted { table, name, dim, ids, newer_than, may_be_removed } = wanted;
     check_count(ids)?;
     let mut pulled = Pulled::default();
     pulled.info.exists = vec![0; if options.want_exists { ids.len() } else { 0 }];
@@ -144,6 +145,7 @@ async fn pull_once(
     }
     let (since, mut taken) = (Instant::now(), 0);
     let routing = inner.routing.table(deadline).await?;
+    routing.check_table(table, name)?;
     let batch = Batch::new(table, ids);
     let mut parts = batch.split(&routing, dim * 4, PULL_PART_BYTES).into_iter();
     let zeros = vec![0; if options.absent == Absent::Zeros { dim * 4 } else { 0 }];

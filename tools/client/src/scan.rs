@@ -87,6 +87,11 @@ impl TableScan {
                 None => {
                     self.options.terms(0).check()?;
                     let routing = self.source.inner.routing.table(deadline).await?;
+                    if let Err(error) = routing.check_table(self.table, self.source.name()) {
+                        self.source.was_renumbered(self.table, &error).await.then_some(()).ok_or(error)?;
+                        self.table = self.source.number();
+                        continue;
+                    }
                     let groups: VecDeque<u64> = routing.shards.iter().map(|shard| shard.group).collect();
                     self.groups.insert(groups).front().copied()
                 }
@@ -175,7 +180,7 @@ impl TableScan {
 }
 
 /// Rows of a table that exist, over all shards: of each as of some moment of the call.
-pub(crate) async fn size(inner: &Inner, table: u32, options: ScanOptions) -> Result<u64, Error> {
+pub(crate) async fn size(inner: &Inner, table: (u32, &str), options: ScanOptions) -> Result<u64, Error> {
     let terms = options.terms(0);
     terms.check()?;
     let deadline = Client::deadline(inner);
@@ -187,8 +192,14 @@ pub(crate) async fn size(inner: &Inner, table: u32, options: ScanOptions) -> Res
     }
 }
 
-async fn size_once(inner: &Inner, table: u32, terms: ReadTerms, deadline: Instant) -> Result<u64, Error> {
+async fn size_once(
+    inner: &Inner,
+    (table, name): (u32, &str),
+    terms: ReadTerms,
+    deadline: Instant,
+) -> Result<u64, Error> {
     let routing = inner.routing.table(deadline).await?;
+    routing.check_table(table, name)?;
     let counted = routing.shards.iter().map(|shard| {
         let group = shard.group;
         let call = ReplicaCall { operation: "count a table at", group, terms, deadline };

@@ -163,7 +163,7 @@ impl Table {
         out: &mut [f32],
     ) -> Result<PullInfo, Error> {
         loop {
-            let wanted = Wanted::all(self.number(), self.dim(), ids);
+            let wanted = Wanted::all((self.number(), self.name()), self.dim(), ids);
             match pull::pull(&self.inner, wanted, options, out).await {
                 Err(error) if self.was_renumbered(wanted.table, &error).await => {}
                 result => return result,
@@ -183,7 +183,7 @@ impl Table {
     /// # Errors
     /// As [`Table::pull`]; [`Error::Unavailable`] when a replica that was just started has not counted within the deadline.
     pub async fn size(&self, options: ScanOptions) -> Result<u64, Error> {
-        self.with_number(|number| scan::size(&self.inner, number, options)).await
+        self.with_number(|number| scan::size(&self.inner, (number, self.name()), options)).await
     }
 
     /// The exact best `k` rows for each of `queries` (`n x dim`), found by the servers. Rows that were never written, and
@@ -298,7 +298,10 @@ impl Table {
     /// As [`Table::push`]; a [`Error::PartialPush`] names no ids, and its retry clears the shards that have not answered.
     pub async fn clear(&self) -> Result<PushReceipt, Error> {
         self.binding.note_write();
-        self.with_number(|number| async move { push::clear(&self.inner, number).await?.wait().await }).await
+        self.with_number(
+            |number| async move { push::clear(&self.inner, number, self.name()).await?.wait().await },
+        )
+        .await
     }
 
     /// Pulls the rows, then pushes to them: the rows are those before the push.

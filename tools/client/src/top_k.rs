@@ -96,9 +96,14 @@ fn requests(vectors: &[f32], dim: usize, k: u32, options: TopKOptions<'_>) -> Re
 
 async fn search_all_shards(table: &Table, query: &TopKQuery, terms: ReadTerms) -> Result<TopKReply, Error> {
     let routing = table.inner.routing.table(Client::deadline(&table.inner)).await?;
+    let number = table.number();
+    routing.check_table(number, table.name())?;
     let (sealed, mut best) = (seal(query), TopKReply::default());
-    let mut scans: FuturesUnordered<_> =
-        routing.shards.iter().map(|shard| search_shard(table, shard.group, &sealed, terms)).collect();
+    let mut scans: FuturesUnordered<_> = routing
+        .shards
+        .iter()
+        .map(|shard| search_shard(table, (number, shard.group), &sealed, terms))
+        .collect();
     while let Some(found) = scans.try_next().await? {
         query.merge(&mut best, found);
     }
@@ -108,7 +113,7 @@ async fn search_all_shards(table: &Table, query: &TopKQuery, terms: ReadTerms) -
 /// Asks each follower once if the terms allow it, and then the leader until it answers.
 async fn search_shard(
     table: &Table,
-    group: u64,
+    (number, group): (u32, u64),
     query: &Bytes,
     terms: ReadTerms,
 ) -> Result<TopKReply, Error> {
@@ -116,7 +121,7 @@ async fn search_shard(
     let is_bounded = terms.consistency == Consistency::Bounded;
     let mut request = SearchShardRequest {
         group,
-        table: table.number(),
+        table: number,
         consistency: terms.consistency.into(),
         max_staleness_ms: terms.max_staleness_ms,
         min_index: if is_bounded { routing.acked.of(group) } else { 0 },

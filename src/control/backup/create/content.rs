@@ -15,7 +15,7 @@ use prost::Message;
 
 use super::cutting::{Cut, Moment, shard_before};
 use crate::error::RequestError;
-use crate::meta::{jobs, partitions, steps};
+use crate::meta::{jobs, partitions, steps, table_restore};
 
 /// How long workers were waited for, and held.
 pub(super) struct Times {
@@ -38,6 +38,7 @@ pub(super) fn content_of(
     let mut counted: BTreeMap<u32, (u64, Digest)> = BTreeMap::new();
     let (mut shards, mut bytes_added, mut has_deltas) = (Vec::new(), 0, false);
     for (cut, part) in cuts.iter().zip(parts) {
+        expect_tables(moment, cut, &part)?;
         bytes_added += part.bytes_added;
         has_deltas |= cut.above.is_some();
         for table in &part.tables {
@@ -73,6 +74,20 @@ pub(super) fn content_of(
     content.bytes_total = content.sum_of_bytes();
     content.bytes_added = content.bytes_added.min(content.bytes_total);
     Ok(content)
+}
+
+/// A shard that lacks a table, as after an unsafe recovery, must not pass for one with no rows of it.
+fn expect_tables(moment: &Moment, cut: &Cut, part: &PartDone) -> Result<(), RequestError> {
+    let present: BTreeSet<u32> = part.tables.iter().map(|table| table.table).collect();
+    let mut listed = moment.state.tables.iter().filter(|table| table.active);
+    match listed.find(|table| !present.contains(&table.number) && moment.served.contains(&table.number)) {
+        None => Ok(()),
+        Some(table) => {
+            let (shard, name) = (cut.placement.shard, table_restore::name_of(table));
+            let what = format!("shard {shard} lacks table {name:?}: check `evershardctl health`");
+            Err(RequestError::new(ErrorKind::Unavailable, what))
+        }
+    }
 }
 
 /// The tables that there are, with what was counted of each.

@@ -28,8 +28,8 @@ use super::writer::Writer;
 use crate::control::backup::lineage::{is_splitting, split_of};
 use crate::control::job::{Holds, places};
 use crate::error::RequestError;
-use crate::meta::namespaces;
 use crate::meta::state::{find_group, serving};
+use crate::meta::{handover, namespaces};
 use crate::node::group::Proposer;
 use crate::node::peer::{PeerClients, RecoveryEpoch};
 use crate::node::replica::MetaView;
@@ -62,6 +62,8 @@ pub(super) struct Cut {
 pub(super) struct Moment {
     /// The scope's view of the meta group's state then.
     pub(super) state: Arc<MetaState>,
+    /// The tables that every shard had before its cut.
+    pub(super) served: Vec<u32>,
     /// Of which recovery epoch all of it is.
     pub(super) recovery_epoch: u64,
     pub(super) cuts: Vec<Cut>,
@@ -127,6 +129,9 @@ impl Cutter {
             let changed = match self.look_for_a_moment(scope, request, before, asked_at, within).await {
                 Ok(moment) => return Ok(moment),
                 Err(Missed::Failed(error)) if self.is_due_to_placement(&placed, &error) => SPLIT,
+                Err(Missed::Failed(error)) if error.kind() == ErrorKind::Exhausted => {
+                    "a shard was busy with other scans"
+                }
                 Err(Missed::Failed(error)) => return Err(error),
                 Err(Missed::Changed(what)) => what,
                 Err(Missed::Forgotten) => {
@@ -184,6 +189,9 @@ impl Cutter {
             // It may take hours.
             let what = "a checkpoint is being restored: try again";
             return Err(RequestError::new(ErrorKind::Unavailable, what).retry_soon().into());
+        }
+        if handover::is_pending(&state, &Scope::all()) {
+            return Err(Missed::Changed("a table was being replaced"));
         }
         let wanted: Vec<&GroupPlacement> = serving(&state).collect();
         let checkpoint = (uuid::Uuid::new_v4().as_u128() as u64).max(1);
@@ -247,6 +255,7 @@ impl Cutter {
         let is_same = serving(&state).map(|group| group.group).eq(wanted.iter().map(|group| group.group));
         // A table that came meanwhile may be cut half filled.
         let came = is_restoring(&held_state)
+            || handover::is_pending(&held_state, &Scope::all())
             || state.tables.iter().any(|table| table.number >= held_state.next_table);
         if !is_same || came || is_restoring(&state) {
             return Err(Missed::Changed(
@@ -275,7 +284,9 @@ impl Cutter {
         }
         self.chains
             .record(scope, cuts.iter().map(|cut| (cut.placement.group, cut.above.unwrap_or(cut.index))));
-        Ok(Moment { state, recovery_epoch, cuts, writers, times })
+        let served =
+            held_state.tables.iter().filter(|table| table.active).map(|table| table.number).collect();
+        Ok(Moment { state, served, recovery_epoch, cuts, writers, times })
     }
 
     /// Proposes the cuts, all at once, and answers when the last is committed.

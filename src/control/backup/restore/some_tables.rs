@@ -46,7 +46,7 @@ use crate::control::catalog::Catalog;
 use crate::error::RequestError;
 use crate::meta::cluster_version::definition_entries;
 use crate::meta::namespaces;
-use crate::meta::state::{description, find_table, serving};
+use crate::meta::state::{find_table, serving};
 use crate::meta::table_restore::{self, RESTORED_VERSION, running};
 use crate::model::KeyRange;
 use crate::node::group::Proposer;
@@ -147,7 +147,7 @@ impl TableRestorer {
         events: &RestoreEvents,
     ) -> Result<(), RequestError> {
         let wanted = Wanted::of(plan, request)?;
-        let state = self.view.meta_state();
+        let state = super::state_for(&self.view, request);
         let id = (uuid::Uuid::new_v4().as_u128() as u64).max(1);
         let ordered = wanted
             .entries
@@ -413,23 +413,23 @@ impl TableRestorer {
         let mut jobs = before.namespace_restore.iter().flat_map(|restore| &restore.jobs);
         let has_jobs = jobs.all(|new| state.jobs.iter().any(|job| job.number == new.number));
         if running(&before) == Some(id) && has_jobs && numbers.iter().all(serves) {
-            self.drop_replaced(&state).await;
-            return Ok(());
+            return self.drop_replaced().await;
         }
         // The meta group's leader of that moment took this node for dead.
         let what = "the restore was aborted by the meta group's leader: nothing has changed; try again";
         Err(RequestError::new(ErrorKind::Unavailable, what).retry_soon())
     }
 
-    /// Until the shards have dropped them, whoever has the old tables open pushes to rows that go.
-    async fn drop_replaced(&self, state: &MetaState) {
-        for table in state.tables.iter().filter(|table| table.dropped) {
-            let until = Instant::now() + META_WITHIN;
-            if let Err(error) = self.catalog.tell_shards(&description(table), true, until).await {
-                // The agent of whoever leads the meta group does it.
-                tracing::warn!(table = table.number, %error, "a replaced table is not dropped on every shard yet");
-            }
-        }
+    /// The restore takes effect when the shards have dropped the former tables (`meta::handover`).
+    async fn drop_replaced(&self) -> Result<(), RequestError> {
+        fail::fail_point!("some_tables::flipped");
+        self.catalog.finish_drops(Instant::now() + MADE_WITHIN).await.map_err(|error| {
+            let what = format!(
+                "{error}; the restore is committed, and takes effect when every shard has a leader again: check \
+                 `evershardctl health`"
+            );
+            RequestError::new(ErrorKind::Unavailable, what)
+        })
     }
 
     /// Drops tables that somebody began to restore who is gone. To be asked while nobody coordinates here.

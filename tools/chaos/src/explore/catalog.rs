@@ -14,7 +14,7 @@ use super::operations::backups::{self, Until};
 use super::operations::faults::{self, Target};
 use super::operations::jobs::{self, Job, Mode, Plan, Point};
 use super::operations::tables::{self, Reading};
-use super::operations::{audit, losses, namespaces, placement};
+use super::operations::{audit, losses, namespaces, placement, race};
 use super::world::Turn;
 use crate::fault::Fault;
 
@@ -35,6 +35,7 @@ pub(super) enum Operation {
     NamespaceTrain { namespace: u32, steps: u32 },
     NamespaceCheckpoint { namespace: u32 },
     NamespaceRestore { checkpoint: u32, fork: bool },
+    Race { tables: u32 },
     AddNode,
     Drain { node: u32 },
     Move { shard: u32, from: u32, to: u32 },
@@ -90,6 +91,7 @@ impl Operation {
             Self::NamespaceTrain { namespace, steps } => namespaces::train(turn, namespace, steps).await,
             Self::NamespaceCheckpoint { namespace } => namespaces::checkpoint(turn, namespace).await,
             Self::NamespaceRestore { checkpoint, fork } => namespaces::restore(turn, checkpoint, fork).await,
+            Self::Race { tables } => race::run(turn, tables).await,
             Self::AddNode => placement::add_node(turn).await,
             Self::Drain { node } => placement::drain(turn, node).await,
             Self::Move { shard, from, to } => placement::move_one(turn, shard, from, to).await,
@@ -200,6 +202,7 @@ pub(super) const KINDS: &[Kind] = &[
         checkpoint: dice.early(),
         fork: dice.random.random(),
     }),
+    kind("race", |dice| Operation::Race { tables: dice.of(&[1, 4, 24]) }).only(is_small),
     kind("add-node", |_| Operation::AddNode).only(is_small),
     kind("drain", |dice| Operation::Drain { node: dice.pick() }).only(is_small),
     kind("move", |dice| Operation::Move { shard: dice.pick(), from: dice.pick(), to: dice.pick() })

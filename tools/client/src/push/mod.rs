@@ -98,7 +98,9 @@ pub(crate) async fn begin_all(
         let (messages, _) = pack_checked(inner, &now, *options, deadline).await?;
         packed.extend(messages.into_iter().map(|message| (message, options.clock)));
         for content in later {
-            streamed.push((content, *options, inner.routing.table(deadline).await?));
+            let routing = inner.routing.table(deadline).await?;
+            routing.check_table(content.table, content.name)?;
+            streamed.push((content, *options, routing));
         }
     }
     for (message, clock) in packed {
@@ -197,6 +199,7 @@ async fn pack_checked(
         return Ok((Vec::new(), 0));
     }
     let routing = inner.routing.table(deadline).await?;
+    contents.iter().try_for_each(|content| routing.check_table(content.table, content.name))?;
     let mut found = Found::default();
     let packed = if contents.iter().any(Content::touches_residuals) {
         packing::pack(contents, &routing, options.lr, &mut inner.residuals.lock(), &mut found)
@@ -217,11 +220,12 @@ async fn pack_checked(
 }
 
 /// Begins to clear a table: a message to every shard.
-pub(crate) async fn clear(inner: &Arc<Inner>, table: u32) -> Result<PushHandle, Error> {
+pub(crate) async fn clear(inner: &Arc<Inner>, table: u32, name: &str) -> Result<PushHandle, Error> {
     let deadline = Client::deadline(inner);
     let routing = inner.routing.table(deadline).await?;
     let mut handle = PushHandle::new(inner.clone());
     inner.check_not_restored()?;
+    routing.check_table(table, name)?;
     handle.receipt = PushReceipt { messages: routing.shards.len(), rows: 0 };
     inner.residuals.lock().forget_table(table);
     for shard in &routing.shards {

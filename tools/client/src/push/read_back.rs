@@ -61,7 +61,7 @@ pub(crate) async fn push_and_read(
         inner.stats.pulled(ids.len() as u64);
         return Ok(receipt);
     }
-    match pull::pull(inner, Wanted::all(table, dim, ids), PullOptions::default(), out).await {
+    match pull::pull(inner, Wanted::all((table, content.name), dim, ids), PullOptions::default(), out).await {
         Ok(_) => Ok(receipt),
         // Any other error would invite the caller to push again.
         Err(error) => Err(Error::PartialPush(Box::new(PartialPush {

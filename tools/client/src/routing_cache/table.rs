@@ -5,8 +5,9 @@
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
-use evershard_proto::v1::{ErrorDetail, Routing, TableDescription};
+use evershard_proto::v1::{ErrorDetail, ErrorKind, Routing, TableDescription};
 
+use crate::Error;
 use crate::node_channel::passing;
 
 /// A shard, for sending to it.
@@ -25,6 +26,8 @@ pub(crate) struct RoutingTable {
     pub(crate) shards: Vec<Shard>,
     /// By origin: the positions of the tables that a restore of their namespace has put in the place of others.
     successors: BTreeMap<u32, usize>,
+    /// By number: the name of each listed table, and `None` for the restored tables of other namespaces.
+    names: BTreeMap<u32, Option<String>>,
 }
 
 impl RoutingTable {
@@ -46,7 +49,20 @@ impl RoutingTable {
         }
         let restored = routing.tables.iter().enumerate().filter(|(_, table)| table.origin != 0);
         let successors = restored.map(|(at, table)| (table.origin, at)).collect();
-        Ok(RoutingTable { routing, shards, successors })
+        let listed =
+            routing.tables.iter().map(|it| (it.number, it.definition.as_ref().map(|d| d.name.clone())));
+        let names = routing.restored_tables.iter().map(|number| (*number, None)).chain(listed).collect();
+        Ok(RoutingTable { routing, shards, successors, names })
+    }
+
+    /// A checkpoint of another cluster brings its own table numbers, so on these shards a handle's number may mean another table.
+    /// Every request is checked against the routing that chose its shard.
+    pub(crate) fn check_table(&self, number: u32, name: &str) -> Result<(), Error> {
+        if self.names.get(&number).is_some_and(|known| known.as_deref() != Some(name)) {
+            let what = format!("table {name:?} (number {number}) was dropped or replaced: open it again");
+            return Err(Error::refused(ErrorKind::UnknownTable, what));
+        }
+        Ok(())
     }
 
     pub(crate) fn successor(&self, origin: u32) -> Option<&TableDescription> {

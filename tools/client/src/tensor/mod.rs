@@ -425,7 +425,10 @@ impl Tensor {
             get_row(&mut out[to], &row[from..]);
         };
         loop {
-            let wanted = Wanted { newer_than, ..Wanted::all(self.number(), self.table.dim(), &ids) };
+            let wanted = Wanted {
+                newer_than,
+                ..Wanted::all((self.number(), self.table.name()), self.table.dim(), &ids)
+            };
             match pull::pull_each(&self.table.inner, wanted, PullOptions::default(), &mut take).await {
                 Err(error) if self.table.was_renumbered(wanted.table, &error).await => {}
                 pulled => return pulled,

@@ -213,6 +213,10 @@ fn meta_command(payload: &[u8]) -> Words {
             let change = placement.change.as_ref().map(|change| format!("{change:?}")).unwrap_or_default();
             words("placement", change.chars().take(200).collect::<String>())
         }
+        Command::SetLocalState(set) => {
+            let state = set.state.clone().unwrap_or_default();
+            words("local-state", format!("of rank {}, stored for clocks {:?}", state.rank, state.clocks))
+        }
         Command::FinishTables(restore) => words("restore", format!("{:016x} of tables is done", restore.id)),
     }
 }

@@ -9,4 +9,5 @@ pub(super) mod jobs;
 pub(super) mod losses;
 pub(super) mod namespaces;
 pub(super) mod placement;
+pub(super) mod race;
 pub(super) mod tables;

@@ -1,0 +1,96 @@
+//! Brings the tables of a shard back in line with the catalog after an unsafe recovery.
+//!
+//! The survivor may lack entries that created, changed or dropped tables, and the meta group considers those delivered. So each
+//! leader compares its shard with the meta state. Its copy of that may lag, which is safe: a shard ignores older definitions,
+//! and never takes back a drop.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use derive_new::new;
+use evershard_proto::shard_command::ShardCommand;
+use evershard_proto::v1::{MetaState, MetaTable, MissingTable};
+use tokio_util::sync::CancellationToken;
+
+use crate::meta::cluster_version::definition_entries;
+use crate::meta::state::{description, find_table, serving};
+use crate::meta::table_restore::name_of;
+use crate::node::group::Proposer;
+use crate::node::peer::RecoveryEpoch;
+use crate::node::replica::{MetaView, Replicas, ShardReplica};
+use crate::process::ticker::sleep_unless;
+
+const LOOK_EVERY: Duration = Duration::from_millis(500);
+const PROPOSE_WITHIN: Duration = Duration::from_secs(5);
+
+#[derive(new)]
+pub(crate) struct TableRepair {
+    replicas: Arc<Replicas>,
+    recovery: RecoveryEpoch,
+    view: Arc<MetaView>,
+    proposer: Arc<Proposer>,
+}
+
+impl TableRepair {
+    /// Runs until `stop`.
+    pub(super) async fn run(self: Arc<Self>, stop: CancellationToken) {
+        while sleep_unless(&stop, LOOK_EVERY).await {
+            let state = self.view.meta_state();
+            for replica in self.led(&state) {
+                for entry in entries_for(&state, &replica) {
+                    let (group, deadline) = (replica.listed.group, Instant::now() + PROPOSE_WITHIN);
+                    let proposed = self.proposer.propose_to_shard(group, &entry, deadline);
+                    match stop.run_until_cancelled(proposed).await {
+                        Some(Ok(())) => {
+                            tracing::warn!(group, "repeated a table change that an unsafe recovery lost")
+                        }
+                        _ => break,
+                    }
+                }
+            }
+        }
+    }
+
+    /// The listed tables that a shard led here cannot serve.
+    pub(crate) fn missing(&self, state: &MetaState) -> Vec<MissingTable> {
+        let of_replica = |replica: Arc<ShardReplica>| {
+            let schemas = replica.machine.rows().schemas();
+            let is_served = move |number| schemas.get(&number).is_some_and(|schema| !schema.is_loading());
+            let tables = state.tables.iter().filter(move |table| table.active && !is_served(table.number));
+            tables.map(move |table| MissingTable {
+                shard: replica.listed.shard,
+                name: name_of(table).to_owned(),
+            })
+        };
+        self.led(state).into_iter().flat_map(of_replica).collect()
+    }
+
+    fn led(&self, state: &MetaState) -> Vec<Arc<ShardReplica>> {
+        if self.recovery.get() == 0 || state.restore.is_some() {
+            return Vec::new();
+        }
+        let replicas = serving(state).filter_map(|group| self.replicas.shard(group.group).ok());
+        replicas.filter(|replica| replica.raft.leading_term().is_ok() && replica.is_complete()).collect()
+    }
+}
+
+fn entries_for(state: &MetaState, replica: &ShardReplica) -> Vec<ShardCommand> {
+    let schemas = replica.machine.rows().schemas();
+    let is_behind = |table: &&MetaTable| match schemas.get(&table.number) {
+        Some(schema) => schema.version() < table.told_version,
+        None => !replica.machine.lock_small().small.dropped.contains_key(&table.number),
+    };
+    let behind = state.tables.iter().filter(|table| table.active).filter(is_behind);
+    let defined =
+        behind.flat_map(|table| definition_entries(state, description(table), table.ordered, false));
+    let unlisted = schemas.values().filter(|schema| {
+        let number = schema.number();
+        // If the meta group has lost entries too, an unlisted table may be the only copy of rows that were restored.
+        let is_replaced = || find_table(state, schema.name()).is_some_and(|current| current.number > number);
+        number < state.next_table
+            && state.tables.iter().all(|table| table.number != number)
+            && (state.skipped_groups.is_empty() || is_replaced())
+    });
+    let dropped = unlisted.map(|schema| ShardCommand::Schema { table: schema.description(), dropped: true });
+    dropped.chain(defined).collect()
+}
