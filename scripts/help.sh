@@ -4,7 +4,7 @@ set -euo pipefail
 cat <<TEXT
 Evershard: a parameter server for distributed ML training that does not lose anything.
 
-  make demo     train a recommender on a 3-node cluster while leaders are killed, and prove that nothing was lost
+  make demo     train a recommender with DDP on a 3-node cluster while leaders and a rank are killed, and prove that nothing was lost
   make test     everything that must hold: unit, cluster, crash and Python tests
 
   make build    release binaries in bin/, the Python wheel installed in .venv

@@ -5,7 +5,8 @@ metadata:
   name: {{ .Release.Name }}-example
   namespace: {{ .Release.Namespace | quote }}
 spec:
-  # The weights and the step count are on the cluster, so a replacement pod resumes where this one stopped.
+  # A pod that gets SIGTERM saves its dense layers to the cluster, and its replacement resumes there. If the job's
+  # only pod is lost without that, est.resume() raises LocalStateLost.
   backoffLimit: 3
   template:
     spec:
