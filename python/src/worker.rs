@@ -27,6 +27,9 @@ use crate::process_bound::ProcessBound;
 use crate::runtime::{transfer, wait};
 use crate::table_handle::TableHandle;
 
+/// The least time that a tick still has after its worker was abandoned.
+const STOP_GRACE: std::time::Duration = std::time::Duration::from_secs(1);
+
 /// How a job was asked for.
 pub(crate) fn options(
     workers: u32,
@@ -55,6 +58,14 @@ pub(crate) fn options(
         }
     };
     Ok(JobOptions { workers, staleness, dead_worker, lease, aggregation })
+}
+
+/// Ends a while after the flag is set. A summed step waits for other workers without looking at it.
+async fn given_up(waits_no_more: &AtomicBool) {
+    while !waits_no_more.load(Ordering::Relaxed) {
+        tokio::time::sleep(STOP_GRACE).await;
+    }
+    tokio::time::sleep(STOP_GRACE).await;
 }
 
 /// A job as a dictionary.
@@ -245,10 +256,15 @@ impl WorkerHandle {
             finished,
         });
         let worker = self.call()?;
-        let cursor = cursor.to_vec();
+        let (cursor, waits_no_more) = (cursor.to_vec(), &self.waits_no_more);
         transfer(py, 0, async {
             let mut place = worker.lock().await;
-            place.as_mut().ok_or(Error::Closed)?.tick_with_progress(&cursor, progress.collect()).await
+            let tick = place.as_mut().ok_or(Error::Closed)?.tick_with_progress(&cursor, progress.collect());
+            tokio::select! {
+                biased;
+                ended = tick => ended,
+                () = given_up(waits_no_more) => Err(Error::Closed),
+            }
         })?
         .map_err(|error| exception(py, error))
     }
