@@ -105,7 +105,7 @@ def test_an_exact_pipeline_has_the_bits_of_the_plain_loop(small, name, threads, 
     results = []
     for is_piped in (False, True):
         model, seen = fields(small, f"{name}.{is_piped}"), []
-        optimizer, loader = est.Optimizer(model), batches()[:5]
+        optimizer, loader = est.Optimizer(model), [ids % 5 for ids in batches()[:5]]
         for ids in est.pipeline(model, loader) if is_piped else loader:
             seen.append(step(model, optimizer, ids))
             optimizer.step()
