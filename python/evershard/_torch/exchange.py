@@ -32,6 +32,7 @@ from evershard.timing import Span
 loss_scaling = threading.Event()
 _will_run: Callable[[Any], bool] = getattr(torch._C, "_will_engine_execute_node", lambda _: True)
 _calls = itertools.count()
+_unsafe_view = torch.ops.aten._unsafe_view.default
 
 
 class Request(NamedTuple):
@@ -122,7 +123,7 @@ def _take_tracked(route: _Route, found: Any, shape: torch.Size) -> torch.Tensor:
     routes, at, output = found.tracked
     routes[at] = route
     # With a node of its own, the output's hooks run only if it has a gradient. It is not a view, like any lookup's.
-    return torch.ops.aten._unsafe_view.default(output, shape)
+    return _unsafe_view(output, shape)
 
 
 def _worker_of(request: Request, group: Any) -> Any:

@@ -61,6 +61,9 @@ def ids_of(ids: Any) -> Tuple[np.ndarray, Tuple[int, ...]]:
     """Ids as ``int64[n]`` (a u64 id keeps its bits) and their shape."""
     if torch.jit.is_tracing() or isinstance(ids, fx.Proxy) or type(ids).__name__ in ("FakeTensor", "FunctionalTensor"):
         raise RuntimeError(_NO_TRACING)
+    if type(ids) is torch.Tensor and ids.dtype is torch.int64 and ids.is_cpu:
+        array = ids.numpy()
+        return array.ravel(), array.shape
     array = ids.detach().cpu().numpy() if isinstance(ids, torch.Tensor) else np.asarray(ids)
     if array.dtype.kind not in "iu" and array.size:
         raise TypeError(f"ids must be integers, not {array.dtype}")
