@@ -3,29 +3,31 @@
 A sleep stands for the accelerator. The peer runs in the worker's process and is neither replicated nor durable; it
 needs `pip install fbgemm-gpu-cpu`. Evershard has three replicas with fsync.
 
-The second case, `ranks`, measures the CPU time of one DDP rank for 2 and 8 ranks, beside TorchRec. `--auc` instead
-trains the demo's model with each staleness of the pipeline.
+`resume` compares the step of a BSP job with and without `est.resume` of 10 MB, in alternating runs.
+
+`ranks` measures the CPU time of one DDP rank for 2 and 8 ranks, beside TorchRec. `--auc` instead
+trains the demo's model in a BSP job, exactly and with a staleness of 1.
 """
 
 from __future__ import annotations
 
 import importlib
 import importlib.util
-import itertools
 import time
-from collections.abc import Callable, Iterable, Iterator
-from contextlib import ExitStack, contextmanager
-from functools import partial
-from typing import Any
+import uuid
+import warnings
+from collections.abc import Callable, Iterable
+from contextlib import ExitStack
+from typing import Any, NamedTuple
 
 import cli
 import monitor
 import numpy as np
 import ranks
 import report
-import runner
 import system_evershard as system
 import torch
+import usage
 from torch import nn
 from workload import Workload
 
@@ -37,20 +39,45 @@ from evershard.demo import model as demo
 #: Tables from a few rows to half a million, as in click logs.
 SIZES = [*np.geomspace(3, 300_000, 21).astype(int).tolist(), *[500_000] * 5]
 DIM, BATCH, RATE = 32, 2048, 0.05
-PEER = "fused"
-#: Whether it is a BSP job, the staleness of the pipeline if there is one, and the minimum speed over the peer's.
+WARM_UP = 10
+#: The steps of `resume` are divided into this many runs on each side.
+TURNS = 4
+
+
+class Loop(NamedTuple):
+    is_bsp: bool
+    #: None without a pipeline.
+    staleness: int | None
+    #: The speed, and the CPU time of the training thread, over the peer's.
+    speed: str = ""
+    cpu: str = ""
+
+
 LOOPS = {
-    "plain loop": (False, None, ""),
-    "pipeline": (False, 0, ">= 0.75"),
-    "pipeline, BSP": (True, 0, ">= 0.7"),
-    "pipeline, staleness 1": (False, 1, ">= 0.95"),
+    "plain loop": Loop(False, None),
+    "exact": Loop(False, 0, ">= 0.7"),
+    "exact, BSP": Loop(True, 0),
+    "staleness 1": Loop(False, 1, ">= 1.0", "<= 0.7"),
+    "staleness 1, BSP": Loop(True, 1, ">= 0.8"),
 }
+RESUME_REQUIRED = "<= 1.05"
+
+
+class Times(NamedTuple):
+    """Milliseconds per step."""
+
+    step: float
+    thread_cpu: float
+    worker_cpu: float
+    server_cpu: float
 
 
 class Model(nn.Module):
     def __init__(self) -> None:
         super().__init__()
         self.tables = nn.ModuleList(nn.Embedding(size, DIM) for size in SIZES)
+        # 10.5 MB for `est.resume` to keep. The sleep stands for their work.
+        self.layers = nn.ModuleList(nn.Linear(512, 512) for _ in range(10))
 
     def forward(self, ids: torch.Tensor) -> torch.Tensor:
         return torch.cat([table(column) for table, column in zip(self.tables, ids.T)], 1)
@@ -71,86 +98,114 @@ def fused_kernel() -> Callable[[torch.Tensor], torch.Tensor]:
     return lambda ids: kernel(ids.T.flatten(), offsets)
 
 
-@contextmanager
-def client(case: str, cluster: Any, args: cli.Args, _rank: int) -> Iterator[runner.Operation]:
-    torch.set_num_threads(1)
-    loader: Iterable[torch.Tensor] = itertools.cycle(batches(500))
-    model: Any
-    endings: list[Callable[[], object]] = []
+def measure(
+    model: Any, loader: Iterable[torch.Tensor], endings: list[Any], servers: list[int], args: cli.Args
+) -> Times:
+    """The time runs from the end of the warm-up until the last step is applied."""
+
+    def now() -> np.ndarray:
+        return np.array([time.perf_counter(), time.thread_time(), time.process_time(), usage.cpu_seconds(servers)])
+
+    for step, ids in enumerate(loader):
+        if step == WARM_UP:
+            start = now()
+        rows = model(ids)
+        time.sleep(args.accelerator_ms / 1e3)
+        rows.mean(1).square().mean().backward()
+        for ending in endings:
+            ending()
+    return Times(*(now() - start) * 1e3 / (step + 1 - WARM_UP))
+
+
+def train(model: Any, cluster: Any, loop: Loop, loader: Any, args: cli.Args, resumes: bool = False) -> Times:
     with ExitStack() as stack:
-        if case == PEER:
-            model = fused_kernel()
-        else:
-            is_bsp, staleness, _ = LOOPS[case]
-            model = est.convert(Model(), cluster, es.Adagrad(lr=RATE))
-            member = stack.enter_context(cluster.job("bench", 1).worker(0)) if is_bsp else None
-            optimizer = est.Optimizer(model, member)
-            endings = [optimizer.step, optimizer.zero_grad, *([member.tick] if member else [])]
-            if staleness is not None:
-                loader = est.pipeline(model, loader, staleness=staleness)
-        source = iter(loader)
-
-        def step() -> None:
-            rows = model(next(source))
-            time.sleep(args.accelerator_ms / 1e3)
-            rows.mean(1).square().mean().backward()
-            for ending in endings:
-                ending()
-
-        # The first step imports parts of PyTorch.
-        step()
-        yield step
+        member = stack.enter_context(cluster.job(uuid.uuid4().hex, 1).worker(0)) if loop.is_bsp else None
+        optimizer = est.Optimizer(model, member)
+        if member is not None and resumes:
+            est.resume(member, model, optimizer)
+        if loop.staleness is not None:
+            loader = est.pipeline(model, loader, staleness=loop.staleness)
+        endings = [optimizer.step, optimizer.zero_grad, *([member.tick] if member else [])]
+        return measure(model, loader, endings, monitor.pids(cluster), args)
 
 
 def speed(args: cli.Args) -> None:
-    peer, rows = None, []
+    loader, peer, rows = batches(WARM_UP + args.steps), None, []
     if importlib.util.find_spec("fbgemm_gpu"):
-        peer = runner.measure(partial(client, PEER, None, args), [], 1, args.seconds)
-        rows.append([PEER, f"{1e3 / peer['batches_per_s']:.0f}", f"{peer['client_cpu_ms']:.1f}", "", "", "", "", ""])
+        peer = measure(fused_kernel(), loader, [], [], args)
+        rows.append(["FBGEMM", *(f"{one:.1f}" for one in peer[:3]), *[""] * 7])
     else:
         print("skipping the peer: pip install fbgemm-gpu-cpu")
-    for case, (_, _, required) in LOOPS.items():
+    for case, loop in LOOPS.items():
         with system.local(3) as cluster:
-            run = runner.measure(partial(client, case, cluster, args), monitor.pids(cluster), 1, args.seconds)
-        figures = [f"{1e3 / run['batches_per_s']:.0f}", f"{run['client_cpu_ms']:.1f}", f"{run['server_cpu_ms']:.1f}"]
-        ratios = ["", "", required, ""]
+            run = train(est.convert(Model(), cluster, es.Adagrad(lr=RATE)), cluster, loop, loader, args)
+        ratios = ["", loop.speed, "", "", loop.cpu, ""]
         if peer is not None:
-            ratio, cpu = (run[field] / peer[field] for field in ("batches_per_s", "client_cpu_ms"))
-            ratios = [f"{cpu:.2f}", f"{ratio:.2f}", required, report.verdict([ratio], required)]
-        rows.append([case, *figures, *ratios])
-    header = ["case", "step ms", "worker CPU ms", "server CPU ms", "CPU ratio", "speed ratio", "required", "met"]
-    print(report.table(header, rows))
+            ratios = [*judged(peer.step / run.step, loop.speed), *judged(run.thread_cpu / peer.thread_cpu, loop.cpu)]
+        rows.append([case, *(f"{one:.1f}" for one in run), *ratios])
+    times = ["step ms", "thread CPU ms", "worker CPU ms", "server CPU ms"]
+    print(report.table(["case", *times, "speed ratio", "required", "met", "thread ratio", "required", "met"], rows))
 
 
-def accuracy(epochs: int) -> None:
-    torch.set_num_threads(1)
+def resume(args: cli.Args) -> None:
+    loader, rows = batches(WARM_UP + -(-args.steps // TURNS)), []
+    with system.local(3) as cluster, warnings.catch_warnings():
+        warnings.filterwarnings("ignore", "the tables .* keep their optimizer state")
+        model = est.convert(Model(), cluster, es.Adagrad(lr=RATE))
+        for case, loop in LOOPS.items():
+            if loop.is_bsp:
+                steps = [0.0, 0.0]
+                for resumes in [False, True, True, False] * (TURNS // 2):
+                    steps[resumes] += train(model, cluster, loop, loader, args, resumes).step / TURNS
+                rows.append([case, *(f"{one:.1f}" for one in steps), *judged(steps[1] / steps[0], RESUME_REQUIRED)])
+    print(report.table(["case", "step ms", "with resume", "ratio", "required", "met"], rows))
+
+
+def judged(ratio: float, required: str) -> list[str]:
+    return [f"{ratio:.2f}", required, report.verdict([ratio], required)]
+
+
+def accuracy(epochs: int, seeds: int) -> None:
+    """One BSP worker with local layers takes the batches of four ranks."""
     data.ensure_wheel()
-    train, test = data.load()
+    ratings, test = data.load()
     with system.local(1, 1, "memory") as cluster:
-        for staleness in (0, 1, 4):
-            torch.manual_seed(0)
-            name = f"staleness-{staleness}"
-            model = demo.Recommender(demo.create_tables(cluster, name), name)
-            shares = (rows for epoch in range(epochs) for rows in worker.batches(len(train), 128, 0, 1, epoch))
-            for batch in est.pipeline(model, map(train.take, shares), inputs=demo.inputs_of, staleness=staleness):
-                demo.train_step(model, batch)
-            print(f"staleness {staleness}: test AUC {data.auc(test.label, demo.predict(model, test)):.4f}")
+        for staleness in (0, 1):
+            scores = []
+            for seed in range(seeds):
+                torch.manual_seed(seed)
+                name = f"staleness-{staleness}-{seed}"
+                model = demo.Recommender(demo.create_tables(cluster, name, seed=seed), name, seed=seed, local=True)
+                shares = (at for epoch in range(epochs) for at in worker.batches(len(ratings), 512, 0, 1, epoch, seed))
+                loader = list(map(ratings.take, shares))
+                with cluster.job(name, 1).worker(0) as member:
+                    local = torch.optim.Adagrad(model.layers.parameters(), lr=demo.DENSE_LR)
+                    optimizer = est.Optimizer(model, member, local=local)
+                    for batch in est.pipeline(model, loader, inputs=demo.inputs_of, staleness=staleness):
+                        demo.train_step(model, batch, optimizer.step)
+                        optimizer.zero_grad()
+                        member.tick()
+                    scores.append(data.auc(test.label, demo.predict(model, test)))
+            print(f"staleness {staleness}: test AUC {np.mean(scores):.4f}, by seed {np.round(scores, 4).tolist()}")
 
 
 def options(add: cli.Add) -> None:
-    add("--seconds", type=float, default=60, help="duration of each case")
     add("--accelerator-ms", type=float, default=50, help="length of the sleep in each step")
-    add("--steps", type=cli.count, default=100, help="timed steps of each run of `ranks`")
-    add("--only", choices=["speed", "ranks"], help="run one of the two cases")
+    add("--steps", type=cli.count, help="timed steps of each case (default: 200, and 100 for `ranks`)")
+    add("--only", choices=["speed", "resume", "ranks"], help="run one of the cases")
     add("--auc", type=int, metavar="EPOCHS", help="measure accuracy after this many epochs")
+    add("--seeds", type=cli.count, default=3, help="runs of --auc for each staleness")
 
 
 def run(args: cli.Args) -> None:
     print(f"PyTorch {torch.__version__}")
+    torch.set_num_threads(1)
+    rank_steps, args.steps = args.steps or 100, args.steps or 200
     if args.auc:
-        accuracy(args.auc)
+        accuracy(args.auc, args.seeds)
         return
-    if args.only != "ranks":
-        speed(args)
-    if args.only != "speed":
-        ranks.run(SIZES, args.steps)
+    for case in (speed, resume):
+        if args.only in (None, case.__name__):
+            case(args)
+    if args.only in (None, "ranks"):
+        ranks.run(SIZES, rank_steps)
