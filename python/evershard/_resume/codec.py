@@ -11,7 +11,7 @@ import torch
 
 _SEQUENCES: dict[str, Any] = {kind.__name__: kind for kind in (list, tuple, set, frozenset, torch.Size)}
 _MAPPINGS: dict[str, Any] = {kind.__name__: kind for kind in (dict, collections.OrderedDict, collections.Counter)}
-_PLAIN = (type(None), bool, int, float, str)
+_PLAIN = {type(None), bool, int, float, str}
 
 
 class Section:
@@ -48,7 +48,11 @@ class Encoder:
         if isinstance(value, dict):
             name = kind.__name__ if kind in _MAPPINGS.values() else "dict"
             # Schedulers of older PyTorch list their methods, which the loading object has already.
-            items = [[self.encode(key), self.encode(one)] for key, one in value.items() if not _is_code(one)]
+            items = [
+                (key, one) if type(key) in _PLAIN and type(one) in _PLAIN else (self.encode(key), self.encode(one))
+                for key, one in value.items()
+                if not (callable(one) and hasattr(one, "__name__"))
+            ]
             return [name, items, self.encode(getattr(value, "_metadata", None))]
         if kind in _SEQUENCES.values():
             return [kind.__name__, [self.encode(one) for one in value]]
@@ -120,10 +124,6 @@ def decode(encoded: Any, sections: Sequence[memoryview]) -> Any:
     raise ValueError(f"the saved state has a value of the unknown kind {kind!r}: upgrade the evershard package")
 
 
-def _is_code(value: Any) -> bool:
-    return callable(value) and hasattr(value, "__name__")
-
-
 def _dtype(name: str) -> torch.dtype:
     dtype = getattr(torch, name.removeprefix("torch."), None)
     if not isinstance(dtype, torch.dtype):
@@ -136,6 +136,8 @@ def _bytes_of(part: np.ndarray | torch.Tensor) -> np.ndarray:
         return np.ascontiguousarray(part).reshape(-1).view(np.uint8)
     if not part.numel():
         return np.empty(0, np.uint8)
+    if part.dtype is torch.float32 and part.device.type == "cpu":
+        return _bytes_of(part.detach().numpy())
     flat = part.detach().cpu().resolve_conj().contiguous().view(-1)
     # A tensor of one element counts as contiguous with any stride.
     return flat.as_strided(flat.shape, (1,)).view(torch.uint8).numpy()

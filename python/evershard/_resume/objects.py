@@ -140,6 +140,9 @@ def _unwrapped(one: Any) -> Any:
 
 
 def _state_of(one: Any) -> Any:
+    if getattr(type(one), "state_dict", None) is nn.Module.state_dict:
+        # Detaching the tables' handles would cost more than everything else but the copy.
+        return one.state_dict(keep_vars=True)
     return one.get_state() if isinstance(one, torch.Generator) else one.state_dict()
 
 
