@@ -45,7 +45,7 @@ class Audit:
     def result(self) -> dict[str, Any]:
         """Compares the table with the account."""
         self.stop(wait=True)
-        account, table = self._account, self._tables[0].pull(np.arange(ROWS))
+        account, table = self._account, np.asarray(self._tables[0].pull(np.arange(ROWS)))
         applied = -table.astype(np.int64)
         is_exact = np.array_equal(table, -applied.astype(np.float32))
         missing, surplus = np.maximum(account - applied, 0), np.maximum(applied - account, 0)
