@@ -37,8 +37,15 @@ async fn seeded_histories_match_the_model() {
     assert!((1..pairs["total"].as_u64().unwrap()).contains(&count("uncovered")));
 }
 
+#[cfg(feature = "failpoints")]
 #[tokio::test]
 async fn reads_and_writes_are_linearizable_across_restores() {
+    use std::time::Duration;
+
+    use tokio::time::sleep;
+
+    use crate::support::gate::Gate;
+
     let race = json!({"kind": "race", "spans": 0, "operation": {"race": {"tables": 24}}});
     let history = json!({
         "seed": 1,
@@ -51,9 +58,22 @@ async fn reads_and_writes_are_linearizable_across_restores() {
     let out = tempfile::tempdir().unwrap();
     let file = out.path().join("given.json");
     std::fs::write(&file, history.to_string()).unwrap();
+    // The gate widens the time between the meta group's change and the shards', while the clients go on.
+    let gate = Gate::new(out.path(), "some_tables::flipped");
+    let delay_restores = async {
+        loop {
+            gate.close();
+            sleep(Duration::from_millis(400)).await;
+            gate.open();
+            sleep(Duration::from_millis(30)).await;
+        }
+    };
     let mut command = explore(out.path());
-    let report =
-        report(&command.arg("--history").arg(&file).args(["--shorten-seconds", "0"]).output().await.unwrap());
+    command.arg("--history").arg(&file).args(["--shorten-seconds", "0"]).envs([Gate::environment(&[&gate])]);
+    let report = tokio::select! {
+        output = command.output() => report(&output.unwrap()),
+        () = delay_restores => unreachable!(),
+    };
     assert_eq!(report["verdict"], "valid", "{:#} {:#}", report["findings"], report["errors"]);
     assert_eq!(report["operations"]["race"], 1);
 }
