@@ -12,6 +12,8 @@ import torch
 _SEQUENCES: dict[str, Any] = {kind.__name__: kind for kind in (list, tuple, set, frozenset, torch.Size)}
 _MAPPINGS: dict[str, Any] = {kind.__name__: kind for kind in (dict, collections.OrderedDict, collections.Counter)}
 _PLAIN = {type(None), bool, int, float, str}
+#: By address and length. A view keeps its memory alive, so no other tensor can have that address.
+Views = dict[tuple[int, int], np.ndarray]
 
 
 class Section:
@@ -27,9 +29,19 @@ class Section:
         self.size += size
         return self.size - size
 
-    def buffers(self) -> list[np.ndarray]:
-        """The parts' bytes. Those in CPU memory are not copied."""
-        return [_bytes_of(part) for part in self.parts]
+    def buffers(self, views: Views | None = None) -> list[np.ndarray]:
+        """The parts' bytes. Those in CPU memory are not copied, and `views` keeps them for the next call."""
+        views = {} if views is None else views
+        earlier, buffers = dict(views), []
+        views.clear()
+        for part in self.parts:
+            if isinstance(part, torch.Tensor) and _is_viewable(part):
+                key = (part.data_ptr(), part.numel())
+                views[key] = earlier[key] if key in earlier else part.detach().numpy().reshape(-1).view(np.uint8)
+                buffers.append(views[key])
+            else:
+                buffers.append(_bytes_of(part))
+        return buffers
 
 
 class Encoder:
@@ -45,6 +57,8 @@ class Encoder:
             return value
         if isinstance(value, torch.Tensor):
             return self._tensor(value)
+        if kind is dict and {*map(type, value)} == {str} and _PLAIN.issuperset(map(type, value.values())):
+            return value
         if isinstance(value, dict):
             name = kind.__name__ if kind in _MAPPINGS.values() else "dict"
             # Schedulers of older PyTorch list their methods, which the loading object has already.
@@ -89,7 +103,7 @@ class Encoder:
 def decode(encoded: Any, sections: Sequence[memoryview]) -> Any:
     """The inverse of `Encoder.encode`. The result shares no memory with the sections."""
     if not isinstance(encoded, list):
-        return encoded
+        return encoded  # A plain value, or a dict of them.
     kind, *fields = encoded
     if kind in _MAPPINGS:
         mapping = _MAPPINGS[kind]({decode(key, sections): decode(one, sections) for key, one in fields[0]})
@@ -131,13 +145,15 @@ def _dtype(name: str) -> torch.dtype:
     return dtype
 
 
+def _is_viewable(tensor: torch.Tensor) -> bool:
+    return tensor.dtype is torch.float32 and tensor.is_cpu and tensor.numel() > 1 and tensor.is_contiguous()
+
+
 def _bytes_of(part: np.ndarray | torch.Tensor) -> np.ndarray:
     if isinstance(part, np.ndarray):
         return np.ascontiguousarray(part).reshape(-1).view(np.uint8)
     if not part.numel():
         return np.empty(0, np.uint8)
-    if part.dtype is torch.float32 and part.device.type == "cpu":
-        return _bytes_of(part.detach().numpy())
     flat = part.detach().cpu().resolve_conj().contiguous().view(-1)
     # A tensor of one element counts as contiguous with any stride.
     return flat.as_strided(flat.shape, (1,)).view(torch.uint8).numpy()

@@ -54,9 +54,10 @@ class Copies:
             # The size of the JSON varies a little from step to step.
             target = self._maps[name] = self._allocate(name, _HEADER.size + size + 4096)
         target[: _HEADER.size] = 0
-        offset = _HEADER.size
+        # Unlike NumPy, a memoryview keeps the GIL. Beside a pipeline's threads, each buffer would wait to get it back.
+        offset, memory = _HEADER.size, target.data
         for buffer in buffers:
-            target[offset : offset + len(buffer)] = buffer
+            memory[offset : offset + len(buffer)] = buffer.data
             offset += len(buffer)
         header = np.frombuffer(_HEADER.pack(self._boot, clock, size), np.uint8)
         target[16 : _HEADER.size] = header[16:]

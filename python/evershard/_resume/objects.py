@@ -18,7 +18,7 @@ import torch
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
-from evershard._resume.codec import Encoder, decode
+from evershard._resume.codec import Encoder, Views, decode
 from evershard._resume.team import Team
 from evershard._torch.dense import DenseParameters
 from evershard._torch.members import find_members
@@ -50,6 +50,7 @@ class Objects:
         self.device = next((one.device for one in self._parameters), torch.device("cpu"))
         self._trusts_ddp = True
         self._saves = 0
+        self._views: Views = {}
 
     def save(self, team: Team, is_writer: bool) -> list[np.ndarray]:
         """The parts of the state; none unless `is_writer`. All ranks must call this."""
@@ -81,7 +82,7 @@ class Objects:
         header = {"ranks": [distinct[one] for one in versions], "differ": differ, "sizes": sizes}
         return [
             np.frombuffer(_framed(header), np.uint8),
-            *common.buffers(),
+            *common.buffers(self._views),
             *(np.frombuffer(one, np.uint8) for one in distinct),
         ]
 
