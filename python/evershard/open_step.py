@@ -127,7 +127,13 @@ class OpenStep:
 
     def begin_leave(self) -> None:
         """Raises if the other ranks could end the open step with this worker's gradients and without its samples."""
-        if self._progress and self.iterator and self.iterator.ranks and self.iterator.ranks.has_pushed():
+        try:
+            ranks = self.iterator.ranks if self._progress and self.iterator else None
+            has_pushed = bool(ranks and ranks.has_pushed())
+        except RuntimeError:
+            # The loop is refused as it is set up, and no rank can tick in it.
+            return
+        if has_pushed:
             raise RuntimeError("the ranks have trained a leased batch together: call worker.tick() before leaving")
 
     def _require_untrained(self, iteration: Iteration) -> None:
