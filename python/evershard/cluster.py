@@ -364,7 +364,7 @@ class Cluster:
         """Puts a checkpoint in the place of everything in the namespace, or of some tables.
 
         Until all of it is there, counted and digested, nothing changes. After a whole restore all workers are fenced: they join
-        again, and go on from their cursors. After one of tables, ask for them anew with :meth:`table` to write to them.
+        again, and go on from their cursors. After one of tables, reopen them with :meth:`table` to write to them.
 
         Args:
             url: as for :meth:`checkpoint`.

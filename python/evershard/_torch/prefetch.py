@@ -265,7 +265,7 @@ class _Feed:
             self.thread.join(BATCH_SECONDS)
         while self.thread.is_alive() and not self.source.is_reading:
             self.thread.join(0.1)
-        # If it is left with its batches, whoever waits for one hears of the end from here.
+        # If it is left with its batches, this tells a waiting reader that they have ended.
         for task in self._tasks.copy():
             with contextlib.suppress(InvalidStateError):
                 task.set_exception(StopIteration())

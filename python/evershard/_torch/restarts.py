@@ -121,7 +121,7 @@ def _record(cluster: Any, tables: dict[Any, Any], local: set[nn.Parameter], work
     rows, exist = starts.pull(ids, return_exists=True)
     mixed = []
     for (table, begins_with), row, exists in zip(tables.items(), rows, exist):
-        # A worker that repeats the first step of its job resumes. A job that was made anew counts epochs from 1.
+        # A worker that repeats the first step of its job resumes. A recreated job counts epochs from 1.
         is_same_job = worker is not None and row[1] == job and row[2] < epoch
         if not exists or begins_with == NEW_ROWS:
             row[0] = _ANY if begins_with == LOADED_ROWS else fingerprint
