@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import unquote, urlparse
 
+from evershard.binary import find_binary
 from evershard.errors import EvershardError, InvalidArgument, Unavailable
 
 #: The program has its own timeouts for stalls. This one bounds a whole import or prune.
@@ -95,9 +96,6 @@ def _follow(lines: Iterable[str], messages: list[str]) -> None:
 
 
 def _program() -> str:
-    # Imported late, because local.py builds on cluster.py, which uses this module.
-    from evershard.local import find_binary
-
     try:
         beside = str(Path(find_binary()).with_name("evershardctl"))
     except InvalidArgument:

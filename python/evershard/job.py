@@ -30,7 +30,7 @@ from evershard.timing import Span
 
 if TYPE_CHECKING:
     from evershard import _evershard
-    from evershard.cluster import Cluster
+    from evershard.owner import Owner
 
 __all__ = ["Job", "Worker"]
 
@@ -40,7 +40,7 @@ class Job:
 
     def __init__(
         self,
-        cluster: "Cluster",
+        cluster: "Owner",
         name: str,
         workers: int,
         staleness: Optional[int],
@@ -50,7 +50,7 @@ class Job:
         checkpoints: Optional[CheckpointEvery] = None,
     ):
         #: The cluster it belongs to.
-        self.cluster = cluster
+        self.cluster: Any = cluster
         #: Its name.
         self.name = name
         #: How many ranks it began with.
@@ -331,7 +331,7 @@ class Worker:
             self._steps.drain(goes_on)
 
 
-def _groups(cluster: "Cluster", native: "_evershard.Connection", items: Sequence[tuple]) -> list:
+def _groups(cluster: "Owner", native: "_evershard.Connection", items: Sequence[tuple]) -> list:
     groups = cluster._groups(native, items, None, in_job=True)
     if any(lr is not None for _, lr in groups):
         raise InvalidArgument("a worker's push cannot set a learning rate: use a schedule or set_optimizer()")

@@ -21,8 +21,8 @@ from evershard.errors import InvalidArgument, LengthMismatch, UnknownTable, Wron
 
 if TYPE_CHECKING:
     from evershard import _evershard
-    from evershard.cluster import Cluster
     from evershard.definitions import Optimizer
+    from evershard.owner import Owner
 
 __all__ = ["Table"]
 
@@ -30,9 +30,9 @@ __all__ = ["Table"]
 class Table:
     """Made by :meth:`evershard.Cluster.create_table` or :meth:`evershard.Cluster.table`. May be pickled."""
 
-    def __init__(self, cluster: "Cluster", handle: "_evershard.TableHandle", native: "_evershard.Connection"):
+    def __init__(self, cluster: "Owner", handle: "_evershard.TableHandle", native: "_evershard.Connection"):
         #: The cluster it belongs to.
-        self.cluster = cluster
+        self.cluster: Any = cluster
         #: Its name.
         self.name: str = handle.name
         #: Values a row.
@@ -332,7 +332,7 @@ class Table:
     def __deepcopy__(self, memo: Any) -> "Table":
         return self
 
-    def _in(self, cluster: "Cluster", native: "_evershard.Connection") -> "_evershard.TableHandle":
+    def _in(self, cluster: "Owner", native: "_evershard.Connection") -> "_evershard.TableHandle":
         """The native handle on this connection: looked up again after a fork or unpickling."""
         if cluster is not self.cluster:
             raise InvalidArgument(
@@ -398,7 +398,7 @@ def _checked_bound(consistency: str, max_staleness_ms: Optional[int]) -> int:
     return int(max_staleness_ms)
 
 
-def _unpickle(cluster: "Cluster", name: str, dim: int, number: int, encoding: str) -> Table:
+def _unpickle(cluster: "Owner", name: str, dim: int, number: int, encoding: str) -> Table:
     table = Table.__new__(Table)
     table.cluster, table.name, table.dim, table.number = cluster, name, dim, number
     table.encoding = encoding

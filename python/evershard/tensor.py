@@ -19,8 +19,8 @@ from evershard.errors import InvalidArgument, LengthMismatch, UnknownTable
 
 if TYPE_CHECKING:
     from evershard import _evershard
-    from evershard.cluster import Cluster
     from evershard.definitions import Optimizer
+    from evershard.owner import Owner
 
 __all__ = ["Tensor"]
 
@@ -50,9 +50,9 @@ def dtype_name(dtype: Any) -> str:
 class Tensor:
     """Made by :meth:`evershard.Cluster.create_tensor` or :meth:`evershard.Cluster.tensor`. May be pickled."""
 
-    def __init__(self, cluster: "Cluster", handle: "_evershard.TensorHandle", native: "_evershard.Connection"):
+    def __init__(self, cluster: "Owner", handle: "_evershard.TensorHandle", native: "_evershard.Connection"):
         #: The cluster it belongs to.
-        self.cluster = cluster
+        self.cluster: Any = cluster
         #: Its name.
         self.name: str = handle.name
         #: Its sizes; ``()`` of a single value.
@@ -254,7 +254,7 @@ class Tensor:
         if not out.flags.c_contiguous or not out.flags.writeable:
             raise InvalidArgument("out must be C-contiguous and writeable")
 
-    def _in(self, cluster: "Cluster", native: "_evershard.Connection") -> "_evershard.TensorHandle":
+    def _in(self, cluster: "Owner", native: "_evershard.Connection") -> "_evershard.TensorHandle":
         """The native handle on this connection: looked up again after a fork or unpickling."""
         if cluster is not self.cluster:
             raise InvalidArgument(
