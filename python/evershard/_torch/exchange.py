@@ -88,22 +88,30 @@ def run(
     if rows is None:
         start_upcoming()
     if torch.is_grad_enabled():
-        # With an Optimizer, eval() does not stop gradients, as in PyTorch.
-        call, routes = next(_calls), {}
-        for at, request in enumerate(requests):
-            if (training[at] or request.member._optimizer is not None) and request.handle.is_trained:
-                route = _Route(request, workers[at], group, call)
-                if request.pooling and request.pooling.found.tracked:
-                    values[at] = _take_tracked(route, request.pooling.found, values[at].shape)
-                else:
-                    routes[at] = route
+        call = next(_calls)
+        routes = {
+            at: _Route(request, workers[at], group, call)
+            for at, request in enumerate(requests)
+            if _is_trained(request, training[at])
+        }
         if routes:
             handles = [route.request.handle for route in routes.values()]
             for at, tracked in zip(routes, _Track.apply([*routes.values()], [values[at] for at in routes], *handles)):
                 values[at] = tracked
-    for pooling, _ in native.values():
-        pooling.found.tracked = None
     return [value if request.pooling else request.finish(value) for request, value in zip(requests, values)]
+
+
+def run_one(request: Request, training: bool, rows: torch.Tensor | None) -> Any:
+    """As `run`, with a short path for an output that `track_together` has prepared."""
+    pooling = request.pooling
+    if pooling is not None and pooling.found.tracked is not None:
+        (routes, at, output), pooling.found.tracked = pooling.found.tracked, None
+        if torch.is_grad_enabled() and _is_trained(request, training):
+            routes[at] = _Route(request, _worker_of(request, None), None, next(_calls))
+            pooling.found.gathered = None
+            # With a node of its own, the output's hooks run only if it has a gradient. It is not a view.
+            return _unsafe_view(output, (*pooling.shape, pooling.dim))
+    return run([request], [training], rows=None if rows is None else [rows])[0]
 
 
 def track_together(lookups: Sequence[tuple[Any, Distinct]]) -> None:
@@ -119,11 +127,9 @@ def track_together(lookups: Sequence[tuple[Any, Distinct]]) -> None:
                 found.tracked = (routes, at, output)
 
 
-def _take_tracked(route: _Route, found: Any, shape: torch.Size) -> torch.Tensor:
-    routes, at, output = found.tracked
-    routes[at] = route
-    # With a node of its own, the output's hooks run only if it has a gradient. It is not a view, like any lookup's.
-    return _unsafe_view(output, shape)
+def _is_trained(request: Request, training: bool) -> bool:
+    """With an Optimizer, ``eval()`` does not stop gradients, as in PyTorch."""
+    return (training or request.member._optimizer is not None) and request.handle.is_trained
 
 
 def _worker_of(request: Request, group: Any) -> Any:

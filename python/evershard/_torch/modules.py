@@ -13,7 +13,7 @@ from torch.nn import functional
 from evershard._torch.accumulate import Accumulating
 from evershard._torch.ahead import distinct
 from evershard._torch.dense import DenseParameters
-from evershard._torch.exchange import Request, eager, pull, run
+from evershard._torch.exchange import Request, eager, pull, run, run_one
 from evershard._torch.lookahead import lookup
 from evershard._torch.member import NO_CONTEXT
 from evershard._torch.prefetch import Prefetched
@@ -229,7 +229,7 @@ def _forward(module: Any, *arguments: Any) -> torch.Tensor:
     with Span("lookup"):
         ids, *rest = module._plan(*arguments)
         found, rows = lookup(module, ids)
-        return run([module._request(found, *rest)], [module.training], rows=None if rows is None else [rows])[0]
+        return run_one(module._request(found, *rest), module.training, rows)
 
 
 def requests_for(lookups: Sequence[tuple[Any, tuple]]) -> list[Request]:
