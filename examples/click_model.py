@@ -5,9 +5,9 @@
     .venv/bin/python examples/click_model.py --kill            # the busiest server is killed half-way
 
 DeepFM: a weight of each value, products of their vectors in pairs, and a perceptron over the vectors and the counts. Two
-tables hold the values (one id for each value of each category), dense tensors the perceptron; each step is one pull and one
-push of all of them. The next batches are pulled while this one is computed. The data are drawn as they are needed
-(click_data.py), so an example is seen once, and the test AUC says what was learned; it can reach that of the hidden model.
+tables hold the values (one id for each value of each category), dense tensors the perceptron; the ids are too many to allocate,
+so the tables are est.Embedding modules. est.pipeline pulls the next batch while this one is computed. The data are drawn as
+they are needed (click_data.py), so an example is seen once, and the test AUC can reach that of the hidden model.
 
 Not here: data, processes, clusters (click_data.py, common.py).
 """
@@ -16,7 +16,6 @@ from __future__ import annotations
 
 import argparse
 import sys
-from typing import Any
 
 import common  # First: it finds the server binary.
 import numpy as np
@@ -25,7 +24,7 @@ from torch import nn
 
 import click_data
 import evershard as es
-from evershard.torch import DenseParameters, Embedding, EmbeddingGroup, Prefetch
+import evershard.torch as est
 
 DIM = 16
 HIDDEN = (64, 32)
@@ -48,21 +47,16 @@ class ClickModel(nn.Module):
         optimizer = es.Adagrad(lr=0.05, initial_accumulator=10.0)
         vectors = cluster.create_table(f"{name}.vectors", dim=DIM, optimizer=optimizer, initializer=es.Normal(std=0.01))
         weights = cluster.create_table(f"{name}.weights", dim=1, optimizer=optimizer, initializer=es.Zeros())
-        self.dense = DenseParameters(self.layers, cluster, f"{name}.dense", optimizer=es.Adagrad(lr=0.01))
-        self.group = EmbeddingGroup({"vector": Embedding(table=vectors), "weight": Embedding(table=weights)}, self.dense)
+        self.vectors, self.weights = est.Embedding(table=vectors), est.Embedding(table=weights)
+        # Workers that are steps apart cannot use DDP, so they share the perceptron through the servers.
+        self.dense = est.DenseParameters(self.layers, cluster, f"{name}.dense", optimizer=es.Adagrad(lr=0.01))
 
-    def forward(self, counts: np.ndarray, rows: Any) -> torch.Tensor:
-        """Logits, ``float32[n]``; `rows` is what the group takes."""
-        out = self.group(rows)
-        vectors, weights = out["vector"], out["weight"]
+    def forward(self, batch: click_data.Clicks) -> torch.Tensor:
+        """Logits, ``float32[n]``."""
+        vectors, weights = self.vectors(batch.ids), self.weights(batch.ids)
         pairs = (vectors.sum(1).square() - vectors.square().sum(1)).sum(1) / 2
-        deep = self.layers(torch.cat([torch.from_numpy(counts), vectors.flatten(1)], 1))
+        deep = self.layers(torch.cat([torch.from_numpy(batch.counts), vectors.flatten(1)], 1))
         return deep.squeeze(1) + weights.sum((1, 2)) + pairs
-
-
-def inputs_of(batch: click_data.Clicks) -> dict[str, np.ndarray]:
-    """What the group looks up for a batch."""
-    return {"vector": batch.ids, "weight": batch.ids}
 
 
 def work(rank: int, say, stop, endpoints: str, options: argparse.Namespace) -> None:
@@ -72,35 +66,35 @@ def work(rank: int, say, stop, endpoints: str, options: argparse.Namespace) -> N
         model = ClickModel(cluster, options.name)
         job = cluster.job(options.name, workers=options.workers, staleness=options.staleness, lease=common.LEASE_S)
         with job.worker(rank) as worker:
-            model.group.worker = worker
+            optimizer = est.Optimizer(model, worker)
             meter = common.Meter(say)
             begin = int(worker.cursor or b"0")
             steps = range(begin, options.steps if options.steps is not None else sys.maxsize)
             batches = ((step, click_data.draw(options.batch, TRAIN_SEED, rank, step)) for step in steps)
-            with Prefetch(model.group, batches, lambda numbered: inputs_of(numbered[1]), options.prefetch) as ready:
-                for pulled in ready:
-                    step, batch = pulled.batch
-                    logits = model(batch.counts, pulled)
-                    # Summed, not averaged: what a value's gradient is does not depend on the batch that it is in.
-                    loss = nn.functional.binary_cross_entropy_with_logits(
-                        logits, torch.from_numpy(batch.label), reduction="sum"
-                    )
-                    loss.backward()  # Pushes, as part of the step.
-                    worker.tick(b"%d" % (step + 1))  # Waits for the pushes, and for workers that are too far behind.
-                    meter.step(loss.item(), 2 * model.group.last_rows)
-                    if stop.is_set():
-                        break
+            for step, batch in est.pipeline(model, batches, staleness=options.prefetch, read_ahead=True):
+                # Summed, not averaged: what a value's gradient is does not depend on the batch that it is in.
+                loss = nn.functional.binary_cross_entropy_with_logits(
+                    model(batch), torch.from_numpy(batch.label), reduction="sum"
+                )
+                loss.backward()
+                optimizer.step()
+                optimizer.zero_grad()
+                worker.tick(b"%d" % (step + 1))  # Waits for the pushes, and for workers that are too far behind.
+                meter.step(loss.item(), 4 * len(np.unique(batch.ids)))  # Two tables, each pulled and pushed.
+                if stop.is_set():
+                    break
             meter.tell()
 
 
 def test_auc(model: ClickModel, test: click_data.Clicks, batch: int = 4096) -> float:
     """Reads only: nothing is pushed under ``no_grad``."""
     model.eval()
+    model.dense.pull()
     scores = []
     with torch.no_grad():
         for at in range(0, len(test.label), batch):
             part = click_data.Clicks(*(column[at : at + batch] for column in test))
-            scores.append(model(part.counts, inputs_of(part)).numpy())
+            scores.append(model(part).numpy())
     return common.auc(test.label, np.concatenate(scores))
 
 
@@ -108,14 +102,12 @@ def train(cluster: es.Cluster, options: argparse.Namespace) -> None:
     """Starts the workers, and shows how the model gets on until the time is over."""
     torch.set_num_threads(1)
     model = ClickModel(cluster, options.name)
-    if common.is_new(cluster, options.name):
-        model.dense.initialize()
     test = click_data.draw(options.test, TEST_SEED)
     best = common.auc(test.label, test.probability)
     slack = "any" if options.staleness is None else options.staleness
     print(
         f"\n{click_data.CARDINALITIES.sum():,} values of {click_data.FIELDS} categories, {options.workers} workers, staleness "
-        f"{slack}, {options.prefetch} batches pulled ahead\n{test.label.mean():.1%} of test examples are clicks; the hidden "
+        f"{slack}, pipeline staleness {options.prefetch}\n{test.label.mean():.1%} of test examples are clicks; the hidden "
         f"model itself has a test AUC of {best:.4f}\n",
         flush=True,
     )
@@ -155,7 +147,7 @@ def main() -> None:
     parser = common.arguments(__doc__, staleness=2)
     parser.add_argument("--batch", type=int, default=512, help="examples of one worker's step (default 512)")
     parser.add_argument("--minutes", type=float, help="how long (default 2, unless --steps)")
-    parser.add_argument("--prefetch", type=int, default=1, help="batches pulled ahead (default 1; none with a staleness of 0)")
+    parser.add_argument("--prefetch", type=int, default=1, help="the pipeline's staleness (default 1; 0 with --staleness 0)")
     parser.add_argument("--test", type=int, default=20_000, help="test examples (default 20000)")
     options = common.parse(parser)
     if options.minutes is None and options.steps is None:

@@ -99,11 +99,6 @@ def cluster_of(options: argparse.Namespace) -> Iterator[es.Cluster]:
             yield cluster
 
 
-def is_new(cluster: es.Cluster, name: str) -> bool:
-    """Whether no job of that name ever ran: then somebody has to publish initial values."""
-    return all(job["name"] != name for job in cluster.jobs())
-
-
 def kill_busiest(cluster: es.LocalCluster) -> str:
     """Ends the server that leads the most shards, as a crash would; says what it did."""
     led = collections.Counter(shard["leader"] for shard in cluster.routing()["shards"])

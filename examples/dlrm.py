@@ -5,9 +5,9 @@
     .venv/bin/python examples/dlrm.py --kill-worker      # a worker is killed half-way; another takes its rank, at its cursor
 
 Numbers go through a bottom perceptron to a vector; each category has an embedding; the products of all these vectors in pairs,
-beside the bottom's vector, go through a top perceptron to a logit (Naumov et al. 2019). One pull brings the rows of a batch and
-the layers, one push takes the gradients of both. The workers are at most 2 steps apart, and pull the rows of the next batch
-while they compute this one. The test AUC is 0.773 to 0.783; by the means of films and people it is 0.760.
+beside the bottom's vector, go through a top perceptron to a logit (Naumov et al. 2019). The model is plain PyTorch, and
+est.convert moves its embeddings to the servers. The workers are at most 2 steps apart, and est.pipeline pulls the rows of the
+next batch while they compute this one. By the means of films and people, the test AUC is 0.760.
 
 Not here: data, processes, clusters (evershard.demo.data, common.py).
 """
@@ -15,7 +15,6 @@ Not here: data, processes, clusters (evershard.demo.data, common.py).
 from __future__ import annotations
 
 import argparse
-from typing import Any
 
 import common  # First: it finds the server binary.
 import numpy as np
@@ -23,10 +22,11 @@ import torch
 from torch import nn
 
 import evershard as es
+import evershard.torch as est
 from evershard.demo import data
-from evershard.torch import DenseParameters, Embedding, EmbeddingBag, EmbeddingGroup, Prefetch
 
-CATEGORIES = ("user", "item", "age", "occupation", "hour", "genre")
+#: The rows of each category's table.
+CATEGORIES = {"user": 2048, "item": 2048, "age": 32, "occupation": 32, "hour": 24, "genre": 32}
 NUMBERS = 5
 DIM = 16
 DROPOUT = 0.2
@@ -35,7 +35,7 @@ DROPOUT = 0.2
 class Dlrm(nn.Module):
     """Numbers and categories to logits."""
 
-    def __init__(self, cluster: es.Cluster, name: str):
+    def __init__(self):
         super().__init__()
         vectors = len(CATEGORIES) + 1
         torch.manual_seed(0)  # The layers begin with the same values in every process.
@@ -44,32 +44,31 @@ class Dlrm(nn.Module):
             nn.Linear(DIM + vectors * (vectors - 1) // 2, 64), nn.ReLU(), nn.Dropout(DROPOUT), nn.Linear(64, 1)
         )
         self.pairs = torch.triu_indices(vectors, vectors, offset=1)
-        # Takes the parameters of both perceptrons out of this module: from here on they are on the servers.
-        dense = DenseParameters(self, cluster, f"{name}.dense", optimizer=es.Adagrad(lr=0.01))
-        embeddings: dict[str, nn.Module] = {}
-        for seed, category in enumerate(CATEGORIES):
-            table = cluster.create_table(
-                f"{name}.{category}",
-                dim=DIM,
-                optimizer=es.Adagrad(lr=0.03, weight_decay=0.1),
-                initializer=es.Normal(std=0.01, seed=seed),
-            )
-            # A film has several genres.
-            embeddings[category] = EmbeddingBag(table=table) if category == "genre" else Embedding(table=table)
-        self.group = EmbeddingGroup(embeddings, dense)
+        self.embeddings = nn.ModuleDict()
+        for category, rows in CATEGORIES.items():
+            kind = nn.EmbeddingBag if category == "genre" else nn.Embedding  # A film has several genres.
+            self.embeddings[category] = kind(rows, DIM, sparse=True)
+            nn.init.normal_(self.embeddings[category].weight, std=0.01)
 
-    def forward(self, numbers: np.ndarray, rows: Any) -> torch.Tensor:
-        """Logits, ``float32[n]``; `rows` is what the group takes."""
-        out = self.group(rows)
-        bottom = self.bottom(torch.from_numpy(numbers))
-        vectors = torch.stack([bottom, *(out[category] for category in CATEGORIES)], 1)
+    def forward(self, numbers: torch.Tensor, categories: dict[str, tuple[torch.Tensor, ...]]) -> torch.Tensor:
+        """Logits, ``float32[n]``."""
+        bottom = self.bottom(numbers)
+        vectors = torch.stack([bottom, *(module(*categories[name]) for name, module in self.embeddings.items())], 1)
         products = torch.bmm(vectors, vectors.transpose(1, 2))[:, self.pairs[0], self.pairs[1]]
         return self.top(torch.cat([bottom, products], 1)).squeeze(1)
 
 
-def categories_of(ratings: data.Ratings) -> dict[str, Any]:
-    """What the group looks up for these ratings."""
-    return {**{name: getattr(ratings, name) for name in CATEGORIES[:-1]}, "genre": ratings.genre_bags()}
+def on_cluster(cluster: es.Cluster, name: str) -> tuple[Dlrm, est.DenseParameters]:
+    """The model and its perceptrons. Workers that are steps apart cannot use DDP, so those are on the servers too."""
+    model = est.convert(Dlrm(), cluster, es.Adagrad(lr=0.03, weight_decay=0.1), name=name, if_exists="resume")
+    return model, est.DenseParameters(model, cluster, f"{name}.dense", optimizer=es.Adagrad(lr=0.01))
+
+
+def inputs_of(ratings: data.Ratings, numbers: Numbers) -> tuple[torch.Tensor, dict[str, tuple[torch.Tensor, ...]]]:
+    """The model's arguments for these ratings."""
+    arrays = {name: ratings.genre_bags() if name == "genre" else [getattr(ratings, name)] for name in CATEGORIES}
+    categories = {name: tuple(torch.from_numpy(one.astype(np.int64)) for one in parts) for name, parts in arrays.items()}
+    return torch.from_numpy(numbers.of(ratings)), categories
 
 
 class Numbers:
@@ -93,36 +92,35 @@ def work(rank: int, say, stop, endpoints: str, options: argparse.Namespace) -> N
     train, _ = data.load()
     numbers = Numbers(train)
     with es.connect(endpoints) as cluster:
-        model = Dlrm(cluster, options.name)
+        model, _ = on_cluster(cluster, options.name)
         job = cluster.job(options.name, workers=options.workers, staleness=options.staleness, lease=common.LEASE_S)
         with job.worker(rank) as worker:
-            model.group.worker = worker
+            optimizer = est.Optimizer(model, worker)
             meter = common.Meter(say)
             begin = int(worker.cursor or b"0")
             steps = common.shuffled(begin, options.steps, len(train), options.batch, rank, options.workers)
-            batches = ((step, train.take(positions)) for step, positions in steps)
-            with Prefetch(model.group, batches, lambda numbered: categories_of(numbered[1])) as ready:
-                for pulled in ready:
-                    step, batch = pulled.batch
-                    torch.manual_seed(step * options.workers + rank)  # Dropout, the same for whoever does this step.
-                    logits = model(numbers.of(batch), pulled)
-                    loss = nn.functional.binary_cross_entropy_with_logits(
-                        logits, torch.from_numpy(batch.label), reduction="sum"
-                    )
-                    loss.backward()  # Pushes, as part of the step.
-                    worker.tick(b"%d" % (step + 1))
-                    meter.step(loss.item(), 2 * model.group.last_rows)
-                    if stop.is_set():
-                        break
+            batches = ((step, inputs_of(train.take(at), numbers), torch.from_numpy(train.label[at])) for step, at in steps)
+            staleness = 0 if options.staleness == 0 else 1
+            for step, inputs, label in est.pipeline(model, batches, staleness=staleness, read_ahead=True):
+                torch.manual_seed(step * options.workers + rank)  # Dropout, the same for whoever does this step.
+                loss = nn.functional.binary_cross_entropy_with_logits(model(*inputs), label, reduction="sum")
+                loss.backward()
+                optimizer.step()
+                optimizer.zero_grad()
+                worker.tick(b"%d" % (step + 1))
+                meter.step(loss.item(), 2 * sum(len(ids.unique()) for ids, *_ in inputs[1].values()))
+                if stop.is_set():
+                    break
             meter.tell()
 
 
-def test_auc(model: Dlrm, numbers: Numbers, test: data.Ratings, batch: int = 2048) -> float:
+def test_auc(model: Dlrm, layers: est.DenseParameters, numbers: Numbers, test: data.Ratings, batch: int = 2048) -> float:
     """Reads only: nothing is pushed under ``no_grad``."""
     model.eval()
+    layers.pull()
     with torch.no_grad():
         parts = [test.take(np.arange(at, min(at + batch, len(test)))) for at in range(0, len(test), batch)]
-        scores = [model(numbers.of(part), categories_of(part)).numpy() for part in parts]
+        scores = [model(*inputs_of(part, numbers)).numpy() for part in parts]
     return common.auc(test.label, np.concatenate(scores))
 
 
@@ -143,9 +141,7 @@ def train_model(cluster: es.Cluster, options: argparse.Namespace) -> None:
     train, test = data.load()
     in_epoch = common.steps_of_epoch(len(train), options.batch, options.workers)
     numbers, by_means = Numbers(train), baseline(train, test)
-    model = Dlrm(cluster, options.name)
-    if common.is_new(cluster, options.name):
-        model.group.dense.initialize()
+    model, layers = on_cluster(cluster, options.name)
     if options.steps is None:
         options.steps = options.epochs * in_epoch
     print(f"\n{len(train):,} ratings to train on, {len(test):,} to test with; {options.workers} workers")
@@ -163,7 +159,7 @@ def train_model(cluster: es.Cluster, options: argparse.Namespace) -> None:
             ratings_per_s=ratings / part.seconds,
             rows_per_s=part.since.rows / part.seconds,
             train_loss=part.since.loss / ratings if ratings else None,
-            test_AUC=test_auc(model, numbers, test),
+            test_AUC=test_auc(model, layers, numbers, test),
         )
 
     def progress(_: float, total: common.Told) -> float:
@@ -176,7 +172,7 @@ def train_model(cluster: es.Cluster, options: argparse.Namespace) -> None:
         whole = common.follow(workers, options.every, show, progress, half_way)
     print(
         f"\n{whole.total.steps * options.batch:,} ratings in {whole.at:.0f} s; test AUC "
-        f"{test_auc(model, numbers, test):.4f}, by the means of films and people {by_means:.4f}"
+        f"{test_auc(model, layers, numbers, test):.4f}, by the means of films and people {by_means:.4f}"
     )
 
 

@@ -38,9 +38,12 @@ class Model(nn.Module):
         return self.head(torch.cat([self.user(user), self.item(item)], 1)).squeeze(1)
 
 
-def loss_of(model: nn.Module, step: int, rank: int) -> torch.Tensor:
-    """The batch depends only on the step and rank, so a restarted rank sees the same data."""
-    user, item = torch.randint(IDS, (2, BATCH), generator=torch.Generator().manual_seed(4096 * step + rank))
+def batch_of(step: int, rank: int) -> torch.Tensor:
+    """Users and items. They depend only on the step and rank, so a restarted rank sees the same data."""
+    return torch.randint(IDS, (2, BATCH), generator=torch.Generator().manual_seed(4096 * step + rank))
+
+
+def loss_of(model: nn.Module, user: torch.Tensor, item: torch.Tensor) -> torch.Tensor:
     return nn.functional.binary_cross_entropy_with_logits(model(user, item), (user > item).float())
 
 
@@ -49,7 +52,7 @@ def train_locally(steps: int, ranks: int) -> nn.Module:
     optimizer = torch.optim.Adagrad(model.parameters(), lr=LR, initial_accumulator_value=ACCUMULATOR)
     scheduler = StepLR(optimizer, 10, 0.9)
     for step in range(steps):
-        torch.stack([loss_of(model, step, rank) for rank in range(ranks)]).mean().backward()
+        torch.stack([loss_of(model, *batch_of(step, rank)) for rank in range(ranks)]).mean().backward()
         optimizer.step()
         optimizer.zero_grad()
         scheduler.step()
@@ -89,8 +92,9 @@ def main() -> None:
             scheduler = StepLR(optimizer, 10, 0.9)
             first = est.resume(worker, ddp, optimizer, scheduler)
             print(f"rank {here.rank} starts at step {first}", flush=True)
-            for step in range(first, options.steps):
-                loss_of(ddp, step, here.rank).backward()
+            batches = (tuple(batch_of(step, here.rank)) for step in range(first, options.steps))
+            for step, (user, item) in enumerate(est.pipeline(ddp, batches, read_ahead=True), first):
+                loss_of(ddp, user, item).backward()
                 optimizer.step()
                 optimizer.zero_grad()
                 scheduler.step()
