@@ -22,6 +22,7 @@ import numpy as np
 
 from evershard._torch.ahead import engine_of, has_non_finite, owned, summed
 from evershard._torch.distributed import world_size
+from evershard._torch.occurrences import Counts, combined, with_repeats
 from evershard.timing import Span
 
 __all__ = ["Accumulating", "Accumulation", "send"]
@@ -71,16 +72,18 @@ class Accumulation:
         self._owner = owner
         self._target: Optional[Tuple[Any, Any]] = None
         self._sums: Dict[tuple, _Item] = {}
+        self._counts: Dict[tuple, Counts] = {}
         self._members: set = set()
 
-    def add(self, cluster: Any, worker: Any, items: List[_Item]) -> None:
-        """Takes the gradients of one backward pass; the ids of an item are distinct."""
+    def add(self, cluster: Any, worker: Any, items: List[_Item], counts: Counts = ()) -> None:
+        """Takes the gradients of one backward pass; the ids of an item are distinct. `counts` need a single item."""
         if self._target is None:
             self._target = (cluster, worker)
         elif self._target[0] is not cluster or self._target[1] is not worker:
             raise ValueError("a module's worker or cluster changed inside accumulate(): set it before the block")
         for table, ids, rows, lr in items:
             key = (table.number, table.encoding, lr)
+            self._counts[key] = combined(self._counts.get(key, ()), counts)
             if key in self._sums and ids is None:
                 self._sums[key][2][...] += rows
             elif key in self._sums:
@@ -100,16 +103,17 @@ class Accumulation:
         self._owner.accumulation = None
         if kind is None:
             self._send()
-        self._sums = {}
+        self._sums, self._counts = {}, {}
 
     def _check_leased_step(self) -> None:
         if self._sums:
             raise RuntimeError("end the accumulate() block before worker.tick(); micro_batches= gives a step several batches")
 
     def _send(self) -> None:
-        sums, self._sums = self._sums, {}
+        sums, counts, self._sums, self._counts = self._sums, self._counts, {}, {}
         if self._target is not None:
-            send(*self._target, list(sums.values()))
+            items = [(table, *with_repeats(table, ids, rows, counts[key]), lr) for key, (table, ids, rows, lr) in sums.items()]
+            send(*self._target, items)
             for member in self._members:
                 member._after_push(self._target[1])
 

@@ -14,9 +14,12 @@ import numpy as np
 import torch
 import torch.distributed as dist
 
+from evershard._torch.occurrences import Counts, Occurrences, combined
 from evershard.errors import EvershardError
 
 BACKWARD, _ONCE = 1, 2
+#: What a rank sends of each weight: ids, rows and counts.
+PARTS = 3
 OUT_OF_STEP = (
     "the ranks ran different numbers of backward passes, writes or loads on the tables: use a table in "
     "every pass, with empty ids if necessary, or pass distributed=False to the Optimizer"
@@ -58,14 +61,26 @@ class Ranks:
     def average(self, has_joined: bool = False, counts_joined: bool = True) -> None:
         """Replaces each handle's gradient with the mean over the ranks. A rank that has joined adds nothing."""
         gradients = [None if has_joined else weight.handle.pending() for weight in self._weights]
-        self.sum(gradients, has_joined, lambda joined: len(joined) - (0 if counts_joined else joined.sum()))
+        before = [Occurrences() if has_joined else weight.handle.occurrences for weight in self._weights]
+        self.sum(gradients, before, has_joined, lambda joined: len(joined) - (0 if counts_joined else joined.sum()))
 
-    def sum(self, gradients: Sequence[Any], has_joined: bool, divisor_of: Callable[[np.ndarray], int]) -> None:
-        """Gives each handle the sum of the ranks' ids and rows. The divisor may depend on which ranks have joined."""
+    def sum(
+        self,
+        gradients: Sequence[Any],
+        occurrences: Sequence[Occurrences],
+        has_joined: bool,
+        divisor_of: Callable[[np.ndarray], int],
+    ) -> None:
+        """Gives each handle the sum of the ranks' ids, rows and local counts.
+
+        The divisor may depend on which ranks have joined.
+        """
         parts = []
-        for weight, gradient in zip(self._weights, gradients):
+        agreed: list[Counts] = [one.agreed for one in occurrences]
+        for weight, gradient, (local, _) in zip(self._weights, gradients, occurrences):
             ids, rows = gradient or (None, None)
             parts += [b"" if array is None else array.tobytes() for array in (ids, rows)]
+            parts.append(b"".join(pairs.tobytes() for pairs in local))
             weight.handle.grad = None
         joined, sizes = self.meet(BACKWARD, has_joined, [len(part) for part in parts])
         sizes = sizes.astype(np.int64)
@@ -75,18 +90,23 @@ class Ranks:
         divisor = np.float32(divisor_of(joined))
         for lengths, data in zip(sizes, () if has_joined else gathered):
             pieces = np.split(data, np.cumsum(lengths))
-            for weight, ids, rows in zip(self._weights, pieces[0::2], pieces[1::2]):
+            for at, weight in enumerate(self._weights):
+                ids, rows, counts = pieces[PARTS * at : PARTS * (at + 1)]
+                if len(counts):
+                    agreed[at] = combined(agreed[at], (counts.copy().view(np.uint64).reshape(-1, 2),))
                 share = rows.copy().view(np.float32) / divisor
                 if len(ids):
                     share = share.reshape(-1, weight.table.dim)
                     weight.handle.accumulate(ids.copy().view(np.uint64), share, keeps_zeros=True)
                 elif len(rows):
                     weight.handle.accumulate(None, share.reshape(weight.table.shape))
+        for weight, total in zip(self._weights, agreed):
+            weight.handle.occurrences = Occurrences((), total)
 
     def once(self, action: Callable[[], None]) -> None:
         """Runs `action` on the first rank, after all ranks have finished reading and before any continues."""
         if self.active is None:
-            self.meet(_ONCE, False, [0] * (2 * len(self._weights)))
+            self.meet(_ONCE, False, [0] * (PARTS * len(self._weights)))
         else:
             self._exchange(0, to_first=True)
         stamp = 0

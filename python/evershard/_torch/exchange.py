@@ -23,6 +23,7 @@ from evershard._torch.distributed import world_size
 from evershard._torch.handle import Handle
 from evershard._torch.lane import Task
 from evershard._torch.member import Member
+from evershard._torch.occurrences import combined, count
 from evershard._torch.pooling import Distinct, Pooling, are_finite, are_private, pool, sum_gradients
 from evershard._torch.remote import eager
 from evershard.job import Worker
@@ -221,19 +222,22 @@ def _part_of(task: Task, at: int) -> np.ndarray:
 
 
 def _after_hooks(gradients: list) -> Iterator[tuple]:
-    """Each route with its ids and rows. The gradients of a weight that has hooks are summed first."""
+    """Each route with its ids, rows and counts. The gradients of a weight that has hooks are summed first."""
     hooked: dict[int, tuple] = {}
     for ((request, worker, group, _), _), rows in zip(gradients, _start_sums(gradients)):
         ids = request.ids if request.padding is None else np.delete(request.ids, request.padding)
+        found = request.found
+        counts = () if found is None else count(request.table, found.ids, found.inverse, request.padding)
         if not request.handle.hooks:
-            yield request, worker, group, ids, rows
+            yield request, worker, group, ids, rows, counts
             continue
         if id(request.handle) in hooked:
-            earlier, sums = hooked[id(request.handle)][3:]
+            earlier, sums, counted = hooked[id(request.handle)][3:]
             ids, rows = (None, sums + rows) if ids is None else _added(earlier, sums, ids, rows)
-        hooked[id(request.handle)] = (request, worker, group, ids, rows)
-    for request, worker, group, ids, rows in hooked.values():
-        yield (request, worker, group, *request.handle.run_hooks(ids, rows))
+            counts = combined(counted, counts)
+        hooked[id(request.handle)] = (request, worker, group, ids, rows, counts)
+    for request, worker, group, ids, rows, counts in hooked.values():
+        yield (request, worker, group, *request.handle.run_hooks(ids, rows), counts)
 
 
 def _warn_before_push(request: Request, worker: Any) -> None:
@@ -265,20 +269,20 @@ def _deliver(gradients: list) -> None:
 def _route(gradients: list) -> None:
     pushes: dict[tuple, Accumulation] = {}
     optimizers = set()
-    for request, worker, group, ids, rows in _after_hooks(gradients):
+    for request, worker, group, ids, rows, counts in _after_hooks(gradients):
         member, cluster = request.member, request.table.cluster
         if member._optimizer is not None:
             optimizers.add(member._optimizer)
         if ids is not None and not len(ids):
             continue
         if member._optimizer is not None:
-            member._optimizer._accumulate(request, ids, rows)
+            member._optimizer._accumulate(request, ids, rows, counts)
         else:
             _warn_before_push(request, worker)
             sums = member._current_accumulation(group) or pushes.setdefault(
                 (cluster, worker), Accumulation(member)
             )
-            sums.add(cluster, worker, [(request.table, ids, rows, request.lr)])
+            sums.add(cluster, worker, [(request.table, ids, rows, request.lr)], counts)
             sums._members.add(member)
         if isinstance(worker, Worker):
             worker._open_step.holders.add(member._optimizer or sums)

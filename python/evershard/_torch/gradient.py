@@ -13,6 +13,7 @@ import numpy as np
 import torch
 
 from evershard._torch.accumulate import _added
+from evershard._torch.occurrences import Occurrences
 from evershard._torch.remote import Remote, Source, View, find, names, replace
 
 #: The nominal row count of the gradient of a table that takes any id.
@@ -32,6 +33,8 @@ _EXTREMES = names("all any max min")
 
 class SparseRows(Source):
     """Rows by id. `values` has one more row at the end, which stands for all other ids."""
+
+    occurrences = Occurrences()
 
     def __init__(self, of: Source, ids: np.ndarray, values: torch.Tensor):
         self._describe(of)
@@ -96,6 +99,8 @@ class SparseRows(Source):
         # zero_grad(set_to_none=False) leaves rows of zeros, which must not join the next step.
         if keeps_zeros or self.values.any():
             ids, rows = _added(*self.stored(), ids, rows)
+        else:
+            self.occurrences = Occurrences()
         self.ids, self.values = ids, SparseRows.of(self, ids, rows).values
         return self
 
@@ -149,6 +154,8 @@ class Gradient(View):
         source = gradients[0].source
         if has_scalar_operands(args, kwargs):
             if name in IN_PLACE:
+                for one in gradients if name.endswith("zero_") else ():
+                    one.source.occurrences = Occurrences()
                 func(*replace(args, lambda one: one.source.values), **kwargs)
                 return None if "foreach" in name else args[0]
             if name in ELEMENTWISE and not source.fits:

@@ -20,6 +20,7 @@ from torch.utils._mode_utils import no_dispatch
 from torch.utils.hooks import RemovableHandle
 
 from evershard._torch.gradient import Gradient, PendingRows, SparseRows
+from evershard._torch.occurrences import Counts, Occurrences, combined
 from evershard._torch.remote import MAX_PULL_BYTES, REMEDY, Remote, find, unchanged
 
 #: While `materialize` copies a model: makes the ordinary parameter that replaces a handle.
@@ -99,6 +100,7 @@ class Handle(Remote, nn.Parameter):  # type: ignore[misc]
         gradient: Any = value
         if value is not None and isinstance(self._gradient, SparseRows):
             gradient = self._gradient.replaced_by(value)
+            gradient.occurrences = self.occurrences if any(self.occurrences) else gradient.occurrences
         elif value is not None and self.source.is_table:
             gradient = SparseRows.from_tensor(self.source, value, None)
         self._gradient, self._grad_view = gradient, None
@@ -116,6 +118,22 @@ class Handle(Remote, nn.Parameter):  # type: ignore[misc]
     def ids(self) -> np.ndarray | None:
         """The distinct ids that have a gradient; None for a dense tensor."""
         return self._gradient.stored()[0] if isinstance(self._gradient, SparseRows) else None
+
+    @property
+    def occurrences(self) -> Occurrences:
+        """How often the ids of the gradient were looked up. They are discarded with it."""
+        return self._gradient.occurrences if isinstance(self._gradient, SparseRows) else Occurrences()
+
+    @occurrences.setter
+    def occurrences(self, value: Occurrences) -> None:
+        if isinstance(self._gradient, SparseRows):
+            self._gradient.occurrences = value
+
+    def add_counts(self, counts: Counts) -> None:
+        """Follows `accumulate`, for the gradient of a lookup."""
+        if counts:
+            local, agreed = self.occurrences
+            self.occurrences = Occurrences(combined(local, counts), agreed)
 
     def set_gradient(self, rows: SparseRows | None) -> None:
         """Replaces `grad` without the checks of an assignment."""

@@ -20,6 +20,7 @@ from evershard._torch.distributed import Ranks, world_size
 from evershard._torch.exchange import Request, eager
 from evershard._torch.handle import Handle
 from evershard._torch.members import members_of
+from evershard._torch.occurrences import Counts, Occurrences, combined, with_repeats
 from evershard._torch.sharded import ShardedRanks, summary
 from evershard._torch.step_guard import StepGuard
 from evershard.catalog import CorrectedRate
@@ -214,13 +215,14 @@ class Optimizer(torch.optim.Optimizer):
                         key=f"group options {ignored}",
                     )
 
-    def _accumulate(self, request: Request, ids: np.ndarray | None, rows: Any) -> None:
+    def _accumulate(self, request: Request, ids: np.ndarray | None, rows: Any, counts: Counts) -> None:
         weight = self._by_name[request.table.name]
         if request.lr != weight.module_lr:
             raise ValueError(
                 f"lr of {request.table.name!r} was changed: set it in the Optimizer's param_groups"
             )
         weight.handle.accumulate(ids, rows)
+        weight.handle.add_counts(counts)
 
     def _ranks(self) -> Ranks | None:
         if not (self._distributed and world_size()):
@@ -314,7 +316,7 @@ class Optimizer(torch.optim.Optimizer):
         self._last_step = step
         trained = [one for one in self._weights if one.handle._gradient is not None and not one.handle._is_blank]
         for weight in self._weights:
-            weight.handle.is_applied = True
+            weight.handle.is_applied, weight.handle.occurrences = True, Occurrences()
         for weight in trained:
             follows_clock = worker is not None and rules.counts_steps(weight.table)
             weight.handle.steps = (worker._open_clock if follows_clock else weight.handle.steps) + 1
@@ -375,7 +377,8 @@ class Optimizer(torch.optim.Optimizer):
                 if rules.counts_steps(weight.table):
                     rate = self._rate_at_step(weight, group, worker)
                 rows = pending[1] if factor == 1 else pending[1] * np.float32(factor)
-                items.append((weight.table, pending[0], rows, rate if worker is None else None))
+                ids, rows = with_repeats(weight.table, pending[0], rows, combined(*weight.handle.occurrences))
+                items.append((weight.table, ids, rows, rate if worker is None else None))
         return items, changed
 
     def _rate_at_step(self, weight: _Weight, group: dict[str, Any], worker: Any) -> float | None:

@@ -11,6 +11,7 @@ from types import SimpleNamespace
 import numpy as np
 
 from evershard._evershard import Lookups
+from evershard._torch.occurrences import Counts
 from evershard._torch.share import owners
 
 #: A table's position among those of its dim, ids, and their rows.
@@ -31,6 +32,24 @@ def pack(parts: Sequence[Part], dim: int) -> np.ndarray:
         words[:, 2] = np.repeat(tables, [len(one) for one in ids])
         np.concatenate(rows, out=records[:, HEAD:])
     return records
+
+
+def pack_counts(counts: Sequence[Counts]) -> np.ndarray:
+    """The counts of each table as records of dim 1, whose value has the bits of an integer."""
+    parts = [(at, pairs) for at, one in enumerate(counts) for pairs in one]
+    return pack([(at, pairs[:, 0], pairs[:, 1:].astype(np.uint32).view(np.float32)) for at, pairs in parts], 1)
+
+
+def unpack_counts(received: Sequence[np.ndarray]) -> dict[int, Counts]:
+    """The inverse of `pack_counts` for the records of all ranks, by table."""
+    records = np.concatenate(received).reshape(-1, HEAD + 1)
+    if not len(records):
+        return {}
+    words = records.view(np.uint32)
+    order = np.argsort(words[:, 2], kind="stable")
+    tables, starts = np.unique(words[order, 2], return_index=True)
+    pairs = np.stack([_ids(records)[order], words[order, HEAD]], 1)
+    return {table: (part,) for table, part in zip(tables.tolist(), np.split(pairs, starts[1:]))}
 
 
 def split(records: np.ndarray, ranks: int) -> list[np.ndarray]:

@@ -50,6 +50,8 @@ _REFUSED = names(
 _ASSIGNMENTS = names("__setitem__ __iadd__ __isub__ __imul__ __idiv__ __itruediv__ __ipow__")
 _BY_INDEX = names("index_select index_add_ index_copy_ index_fill_")
 _ARRAYS = (torch.Tensor, np.ndarray)
+#: Distinct ids, and the position among them of each id of an operation.
+_Index = tuple[np.ndarray, np.ndarray]
 
 
 class Source:
@@ -89,6 +91,10 @@ class Source:
     def read(self, ids: np.ndarray, is_tracked: bool) -> torch.Tensor:
         """A new tensor of these distinct rows. If tracked, its gradient goes to the weight."""
         raise NotImplementedError
+
+    def select(self, ids: np.ndarray, inverse: np.ndarray, is_tracked: bool) -> torch.Tensor:
+        """As `read`, for an operation that indexes by ``ids[inverse]``."""
+        return self.read(ids, is_tracked)
 
     def write(self, ids: np.ndarray, rows: torch.Tensor) -> None:
         """Replaces these distinct rows."""
@@ -268,13 +274,14 @@ def _address(tensor: torch.Tensor) -> int:
 class _Pull:
     """The rows of one source during one operation."""
 
-    def __init__(self, remotes: list[Any], ids: np.ndarray | None):
+    def __init__(self, remotes: list[Any], index: _Index | None):
         self.source: Source = remotes[0].source
-        self.is_range = ids is None
-        self.ids = self._span(remotes) if ids is None else ids
-        self.offset = int(self.ids[0]) * self.source.width if ids is None and len(self.ids) else 0
+        self.is_range = index is None
+        self.ids = self._span(remotes) if index is None else index[0]
+        self.offset = int(self.ids[0]) * self.source.width if index is None and len(self.ids) else 0
         self.parent = next((one for one in remotes if one.requires_grad), None)
-        self.stored = self.source.read(self.ids, self.parent is not None)
+        source, is_tracked = self.source, self.parent is not None
+        self.stored = source.read(self.ids, is_tracked) if index is None else source.select(*index, is_tracked)
         self.values = self.stored.to(self.source.like)
         self.before = self.values.detach().clone()
 
@@ -326,11 +333,11 @@ def _with_values(func: Any, name: str, args: tuple, kwargs: dict) -> Any:
     in_place = name in _ASSIGNMENTS or (name.endswith("_") and not name.endswith("__"))
     if in_place and torch.is_grad_enabled() and any(target.requires_grad for target in find(args[:1])):
         raise RuntimeError("a leaf Variable that requires grad is being used in an in-place operation")
-    table, ids, args, kwargs = _narrowed(name, args, kwargs)
+    table, index, args, kwargs = _narrowed(name, args, kwargs)
     by_source: dict[int, list[Any]] = {}
     for remote in remotes:
         by_source.setdefault(id(remote.source), []).append(remote)
-    pulls = {key: _Pull(group, ids if group[0] is table else None) for key, group in by_source.items()}
+    pulls = {key: _Pull(group, index if group[0] is table else None) for key, group in by_source.items()}
     operands = {id(remote): pulls[id(remote.source)].operand(remote) for remote in remotes}
     args, kwargs = replace((args, kwargs), lambda remote: operands[id(remote)])
     result = func(*args, **kwargs)
@@ -346,8 +353,8 @@ def _with_values(func: Any, name: str, args: tuple, kwargs: dict) -> Any:
     return result
 
 
-def _narrowed(name: str, args: tuple, kwargs: dict) -> tuple[Any, np.ndarray | None, tuple, dict]:
-    """For an operation that selects rows by id: the table, the distinct ids, and arguments that index those."""
+def _narrowed(name: str, args: tuple, kwargs: dict) -> tuple[Any, _Index | None, tuple, dict]:
+    """For an operation that selects rows by id: the table, its index, and arguments for the distinct rows."""
     whole = (None, None, args, kwargs)
     if name in ("__getitem__", "__setitem__"):
         table, at = args[0], 1
@@ -382,4 +389,4 @@ def _narrowed(name: str, args: tuple, kwargs: dict) -> tuple[Any, np.ndarray | N
         padding = kwargs["padding_idx"] + (count if kwargs["padding_idx"] < 0 else 0)
         kwargs = {**kwargs, "padding_idx": next(iter(np.flatnonzero(distinct == padding).tolist()), None)}
     narrowed = (places, *given[1:]) if isinstance(given, tuple) else places
-    return table, distinct.view(np.uint64), (*args[:at], narrowed, *args[at + 1 :]), kwargs
+    return table, (distinct.view(np.uint64), inverse.reshape(-1)), (*args[:at], narrowed, *args[at + 1 :]), kwargs

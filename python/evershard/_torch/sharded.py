@@ -18,11 +18,12 @@ import torch
 import torch.distributed as dist
 
 from evershard._torch import records
-from evershard._torch.distributed import OUT_OF_STEP, Ranks
+from evershard._torch.distributed import OUT_OF_STEP, PARTS, Ranks
 from evershard._torch.handle import Handle
+from evershard._torch.occurrences import Occurrences, combined
 from evershard._torch.poll import Poll
 from evershard._torch.records import ABSOLUTE, COUNT, HEAD, MAX, MIN, POWERS, SQUARES
-from evershard._torch.share import Share
+from evershard._torch.share import Share, owners
 from evershard.errors import EvershardError
 
 _SHARDED_BACKWARD, STEP, TICK = 3, 4, 5
@@ -59,6 +60,8 @@ class ShardedRanks(Ranks):
         held = [share if share is not None and not share.is_zero else None for share in self.shares()]
         with np.errstate(all="ignore"):
             outgoing = [records.split(_new_records(tables, dim), self.size) for dim, tables in self._by_dim.items()]
+            lookups = records.pack_counts([handle.occurrences.local for handle in self._tables])
+            outgoing.append(records.split(lookups, self.size))
             counts = np.array([[len(part) for part in parts] for parts in outgoing]).reshape(-1, self.size).T
             common = [self.wanted_order, *summary(held)]
             joined, numbers = self.meet(_SHARDED_BACKWARD, has_joined, np.c_[np.tile(common, (self.size, 1)), counts])
@@ -106,7 +109,7 @@ class ShardedRanks(Ranks):
     def meet(self, phase: int, has_joined: bool, numbers: Any) -> tuple[np.ndarray, np.ndarray]:
         """`numbers` may have a row for each rank. All meetings have one size, so a wrong phase is noticed."""
         end = _FIELDS + np.shape(numbers)[-1]
-        message = np.zeros((self.size, _FIELDS + 3 + 2 * len(self._weights)))
+        message = np.zeros((self.size, _FIELDS + 3 + PARTS * len(self._weights)))
         message[:, :_FIELDS], message[:, _FIELDS:end] = (phase, has_joined, 1 + secrets.randbits(52)), numbers
         answers = self._swap(message)
         if (answers[:, 0] != phase).any():
@@ -115,10 +118,13 @@ class ShardedRanks(Ranks):
         return answers[:, 1].astype(int), answers[:, _FIELDS:end]
 
     def _reduce(self, outgoing: list[list[np.ndarray]], counts: np.ndarray, order: float) -> None:
-        """Exchanges the gradients, sums this rank's, and shares their statistics and the dense tensors."""
+        """Exchanges the gradients, sums this rank's, and shares their statistics and the dense tensors.
+
+        `outgoing` has the records of each dim, and then those of the ids' counts.
+        """
         dense, is_present = self._dense_slices()
         pieces = [piece.reshape(-1) for pieces in zip(*outgoing, dense) for piece in pieces]
-        widths = [HEAD + dim for dim in self._by_dim]
+        widths = [HEAD + dim for dim in (*self._by_dim, 1)]
         sizes = np.c_[counts * widths, np.full(self.size, dense.shape[1])].astype(np.int64)
         sent = np.reshape([len(piece) for piece in pieces], sizes.shape).sum(1)
         data = self._swap(np.concatenate(pieces), sent.tolist(), sizes.sum(1).tolist())
@@ -136,7 +142,11 @@ class ShardedRanks(Ranks):
         answers = self._swap(np.tile(message, (self.size, 1)))
         statistics = answers[:, : 2 * len(statistics)].copy().view(np.float64)
         tables_end = statistics.shape[1] - len(self._dense)
+        earlier = [handle.occurrences.agreed for handle in self._tables]
         self._set_shares(sums, statistics[:, :tables_end].reshape(self.size, -1, POWERS + 1), order)
+        lookups = records.unpack_counts(received[len(widths) - 1 :: len(widths) + 1])
+        for at, handle in enumerate(self._tables):
+            handle.occurrences = Occurrences((), combined(earlier[at], lookups.get(at, ())))
         self._set_dense(answers[:, len(message) - len(mean) :].reshape(-1), statistics[:, tables_end:].any(0))
 
     def _set_shares(self, sums: list[records.Sums], statistics: np.ndarray, order: float) -> None:
@@ -184,10 +194,13 @@ class ShardedRanks(Ranks):
         """Gives the ranks that have data the gradients that they would have without sharding."""
         handles = [weight.handle for weight in self._weights]
         later = [_new_parts(handle) for handle in handles]
-        self.sum([_held(handle) for handle in handles], has_joined, lambda _: 1)
-        for handle, parts in zip(handles, () if has_joined else later):
+        before = [handle.occurrences for handle in handles]
+        owned = [tuple(pairs[owners(pairs[:, 0], self.size) == self.rank] for pairs in one.agreed) for one in before]
+        self.sum([_held(handle) for handle in handles], [Occurrences(one) for one in owned], has_joined, lambda _: 1)
+        for handle, parts, (local, _) in zip(handles, () if has_joined else later, before):
             for ids, rows in parts:
                 handle.accumulate(ids, rows)
+            handle.add_counts(local)
 
     def _drop_shares(self) -> None:
         for handle, share in zip(self._tables, self.shares()):

@@ -11,6 +11,7 @@ import torch
 from evershard._torch.distributed import world_size
 from evershard._torch.exchange import Request, pull, run
 from evershard._torch.handle import Handle
+from evershard._torch.pooling import Distinct
 from evershard._torch.remote import Source
 from evershard._torch.upload import chunks
 
@@ -35,8 +36,8 @@ class _Weight(Source):
     def max_bytes(self) -> int:  # type: ignore[override]
         return self.handle.max_bytes
 
-    def _read(self, ids: np.ndarray | None, is_tracked: bool) -> torch.Tensor:
-        request = Request(self.member, self.handle, self.table, ids, self.member.lr, lambda rows: rows)
+    def _read(self, ids: np.ndarray | None, is_tracked: bool, found: Distinct | None = None) -> torch.Tensor:
+        request = Request(self.member, self.handle, self.table, ids, self.member.lr, lambda rows: rows, found=found)
         return run([request], [self.member.training])[0] if is_tracked else pull([request])[0]
 
     def _write(self, assign: Callable[[], None]) -> None:
@@ -80,7 +81,10 @@ class TableWeight(_Weight):
         return self.member.num_embeddings is not None
 
     def read(self, ids: np.ndarray, is_tracked: bool) -> torch.Tensor:
-        rows = self._read(ids, is_tracked)
+        return self.select(ids, np.arange(len(ids)), is_tracked)
+
+    def select(self, ids: np.ndarray, inverse: np.ndarray, is_tracked: bool) -> torch.Tensor:
+        rows = self._read(ids, is_tracked, Distinct(self.table, ids, inverse, None))
         if self.member.padding_idx is None or self.member._is_converted:
             return rows
         return rows.masked_fill(torch.from_numpy(ids.view(np.int64) == self.member.padding_idx)[:, None], 0)
