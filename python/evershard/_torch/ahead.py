@@ -172,7 +172,7 @@ def _fetch(
         for cluster in {one.table.cluster for one in found}:
             # The lookup repeats a pull that failed, unless the fresher rows would change the bits of a BSP job.
             with contextlib.suppress(*(() if ticks else (EvershardError,))):
-                _pull(cluster, [one for one in found if one.table.cluster is cluster], staleness)
+                _pull(cluster, [one for one in found if one.table.cluster is cluster and not one.terms], staleness)
     finally:
         pulled.set()
     gather([(module, one, one.rows) for (module, _), one in zip(keys, found) if one.rows is not None])
@@ -232,8 +232,11 @@ def read(cluster: Any, parts: Sequence[tuple[Any, np.ndarray | None, Distinct | 
     settle(cluster, [found for _, _, found in parts])
     rows: dict[int, torch.Tensor] = {}
     early = {}
-    for at, (_, _, found) in enumerate(parts):
-        if found is not None and found.rows is not None:
+    for at, (table, ids, found) in enumerate(parts):
+        if found is not None and found.terms:
+            with Span("pull"):
+                rows[at] = torch.from_numpy(table.pull(ids, **found.terms))
+        elif found is not None and found.rows is not None:
             rows[at], found.rows = found.rows, None
         elif found is not None and found.ahead is not None:
             early[at], found.ahead = found.ahead, None

@@ -35,9 +35,11 @@ class EmbeddingBagCollection(torchrec.EmbeddingBagCollection):
         optimizer: Any = None,
         name: str = "",
         seed: int = 0,
+        consistency: str = "leader",
+        max_staleness_ms: int | None = None,
     ):
         super().__init__(tables, is_weighted, torch.device("meta"))
-        _move(self, device, cluster, optimizer, name, seed)
+        _move(self, device, cluster, optimizer, name, seed, (consistency, max_staleness_ms))
         # `forward` knows its lookups in advance and needs no `Lookahead`.
         self.__dict__.pop("forward", None)
 
@@ -83,13 +85,15 @@ class EmbeddingCollection(torchrec.EmbeddingCollection):
         optimizer: Any = None,
         name: str = "",
         seed: int = 0,
+        consistency: str = "leader",
+        max_staleness_ms: int | None = None,
     ):
         super().__init__(tables, torch.device("meta"), need_indices)
-        _move(self, device, cluster, optimizer, name, seed)
+        _move(self, device, cluster, optimizer, name, seed, (consistency, max_staleness_ms))
 
 
-def _move(collection: Any, device: Any, cluster: Any, optimizer: Any, name: str, seed: int) -> None:
+def _move(collection: Any, device: Any, cluster: Any, optimizer: Any, name: str, seed: int, terms: Any) -> None:
     prefix = f"{name}." if name else ""
-    move(collection, cluster, optimizer, lambda path: prefix + path.partition(".")[2], seed, set(), "resume")
+    move(collection, cluster, optimizer, lambda path: prefix + path.partition(".")[2], seed, set(), "resume", terms)
     collection._device = torch.device("cpu" if device is None else device)
     collection.to(collection._device)

@@ -21,7 +21,7 @@ from evershard._torch.handle import Handle
 from evershard._torch.lookahead import Lookahead
 from evershard._torch.modules import Embedding, EmbeddingBag, EmbeddingGroup
 from evershard._torch.remote import MAX_PULL_BYTES
-from evershard._torch.rows import Rows
+from evershard._torch.rows import Rows, check_consistency
 from evershard._torch.upload import has_row, has_values, upload_rows
 from evershard._torch.weight import TableWeight
 from evershard._torch.wrappers import plain_path, table_names
@@ -39,6 +39,8 @@ plain_models.install()
 class _Converted:
     _is_converted = True
     table: Any
+    consistency: str
+    max_staleness_ms: int | None
     #: The path, table name and seed of the conversion, and the paths of the embeddings that it excluded.
     _settings: tuple = (None,)
     _excluded: frozenset = frozenset()
@@ -68,6 +70,8 @@ def convert(
     if_exists: str | None = None,
     max_pull_bytes: int = MAX_PULL_BYTES,
     table_dtype: Any = "f32",
+    consistency: str = "leader",
+    max_staleness_ms: int | None = None,
 ) -> nn.Module:
     """Turns every ``nn.Embedding`` and ``nn.EmbeddingBag`` of a model into a table, in place.
 
@@ -88,6 +92,7 @@ def convert(
             and ``"error"`` raises. The default resumes, and warns if that discards the model's weights.
         max_pull_bytes: the most that one operation on a whole ``weight``, or ``state_dict()``, may pull.
         table_dtype: how the tables store weights, as ``dtype`` of :meth:`evershard.Cluster.create_table`.
+        consistency, max_staleness_ms: of the lookups, as for :class:`Embedding`.
 
     Returns:
         The same model.
@@ -110,7 +115,8 @@ def convert(
     def name_of(path: str) -> str:
         return ".".join(filter(None, (name, path)))
 
-    move(model, cluster, optimizer, name_of, seed, excluded, if_exists, max_pull_bytes, table_dtype)
+    terms = (consistency, max_staleness_ms)
+    move(model, cluster, optimizer, name_of, seed, excluded, if_exists, terms, max_pull_bytes, table_dtype)
     return model
 
 
@@ -122,10 +128,15 @@ def move(
     seed: int,
     excluded: set,
     if_exists: str | None,
+    terms: tuple[str, int | None],
     max_pull_bytes: int = MAX_PULL_BYTES,
     table_dtype: Any = "f32",
 ) -> None:
-    """`convert` with a function from module path to table name. The model is unchanged if this raises."""
+    """`convert` with a function from module path to table name. The model is unchanged if this raises.
+
+    `terms` are the consistency and its bound.
+    """
+    check_consistency(*terms)
     dtype = table_dtype_name(table_dtype)
     paths = {
         module: plain_path(model, path)
@@ -141,6 +152,7 @@ def move(
         for module in (module for module in settled if module._settings[0] == paths[module]):
             is_new = module in excluded or if_exists in ("replace", "error")
             is_new |= optimizer is not None and dtype != table_dtype_name(module.table.dtype)
+            is_new |= terms != (module.consistency, module.max_staleness_ms)
             settings = (paths[module], name_of(paths[module]), seed)
             problems[module] = _difference(module, cluster, optimizer, settings, is_new)
         settled = [module for module, problem in problems.items() if problem]
@@ -168,6 +180,8 @@ def move(
         attributes = {
             "_settings": (path, name_of(path), seed),
             "_excluded": excluded_paths,
+            "consistency": terms[0],
+            "max_staleness_ms": terms[1],
             "_may_resume": if_exists is not None or weight.is_meta,
             "_begins_with": restarts.NEW_ROWS if is_uploaded or is_empty else None,
         }

@@ -22,6 +22,7 @@ from evershard._torch.exchange import Request, eager, run
 from evershard._torch.handle import Handle
 from evershard._torch.member import NO_CONTEXT, Member
 from evershard._torch.restarts import LOADED_ROWS
+from evershard._torch.rows import Rows
 from evershard._torch.state import warn_shared
 from evershard._torch.upload import are_initialized, upload_tensors
 from evershard._torch.weight import TensorWeight
@@ -54,6 +55,10 @@ class DenseParameters(Member):
 
     After a push, calling one of the layers pulls first, unless :meth:`pull` or a group has done so.
 
+    A reader's values follow its rows. Until it pushes, and without a worker or an :class:`Optimizer`, each call of a module
+    that contains embeddings pulls first, and so does a layer that is called by itself after a lookup. With ``optimizer``,
+    that applies only in eval mode or without gradients. Tensors are always read from the leaders.
+
     Persistent buffers, such as BatchNorm's statistics, are pulled with the parameters and written with the gradients.
 
     If an ``optimizer`` is given and all tensors are still zero, the first pull publishes the module's initial values. One
@@ -83,6 +88,12 @@ class DenseParameters(Member):
     _is_stale = True
     #: Whether the last pull was implicit, and its values have no gradient.
     _lacks_graph = False
+    _has_pushed = False
+    #: Whether a call of the whole module is running.
+    _is_running = False
+    #: For a reader: the layers called since the last pull, and the client's count of pulled rows after it.
+    _called: frozenset = frozenset()
+    _rows_pulled = 0
 
     def __init__(
         self,
@@ -170,10 +181,41 @@ class DenseParameters(Member):
             # Its `forward` is about to pull through the group.
             return
         trains = torch.is_grad_enabled() and (self.training or self._optimizer is not None)
-        if self._is_stale or (self._lacks_graph and trains):
-            with contextlib.suppress(AlreadyClosed):
+        is_reader = self._is_only_read(trains)
+        try:
+            if self._is_stale or (self._lacks_graph and trains):
                 self.pull()
                 self._lacks_graph = not trains
+            elif is_reader and self._lags_rows(owner):
+                self._refresh(trains)
+        except AlreadyClosed:
+            return
+        if is_reader:
+            self._called |= {owner}
+            self._is_running |= owner is self.module
+
+    def _is_only_read(self, trains: bool) -> bool:
+        """False in a group too, which pulls the values with its rows."""
+        is_trained = self._has_pushed or self._optimizer is not None or self.worker is not None
+        return not (is_trained or self._groups or (trains and self._creates))
+
+    def _lags_rows(self, owner: nn.Module) -> bool:
+        """Whether a call of this layer may meet rows that are newer than the values."""
+        if self._is_running and owner is not self.module:
+            return False
+        if self._rows_pulled != self.cluster.stats()["rows_pulled"]:
+            return True
+        # The lookups of a new pass may come after the layer.
+        is_new_pass = owner is self.module or owner in self._called
+        return is_new_pass and any(isinstance(module, Rows) for module in self.module.modules())
+
+    def _refresh(self, trains: bool) -> None:
+        """Pulls. Values that have a graph get one again, because a first step may still follow."""
+        has_graph = any(values is not None and values.requires_grad for values, _ in self._loaded.values())
+        with torch.inference_mode(False) if has_graph else contextlib.nullcontext():
+            with torch.set_grad_enabled(has_graph or trains):
+                self._pull(has_graph or trains)
+        self._lacks_graph = not (has_graph or trains)
 
     @property
     def numel(self) -> int:
@@ -187,8 +229,12 @@ class DenseParameters(Member):
     @eager
     def pull(self) -> None:
         """Loads the values now on the cluster into the module."""
+        self._pull(self.module.training)
+
+    def _pull(self, is_training: bool) -> None:
         plans = self._plans()
-        run(plans, [self.module.training] * len(plans))
+        run(plans, [is_training] * len(plans))
+        self._called, self._rows_pulled = frozenset(), self.cluster.stats()["rows_pulled"]
 
     def state_dict(self) -> Dict[str, torch.Tensor]:
         """A copy of the parameters and buffers on the cluster, by name; fits the module as it was before."""
@@ -267,13 +313,13 @@ class DenseParameters(Member):
             layer.owner._parameters.update(layer.handles)
 
     def _after_push(self, worker: Any) -> None:
-        self._is_stale = True
+        self._is_stale = self._has_pushed = True
         self._buffers.publish(worker)
         super()._after_push(worker)
 
     def __getstate__(self) -> Dict[str, Any]:
         warn_shared()
-        return {**vars(self), **NO_CONTEXT, "_loaded": {}}
+        return {**vars(self), **NO_CONTEXT, "_loaded": {}, "_called": frozenset(), "_has_pushed": False, "_is_running": False}
 
     def __setstate__(self, state: Dict[str, Any]) -> None:
         vars(self).update(state, _is_stale=True, _loaded={})

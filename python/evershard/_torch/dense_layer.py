@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import warnings
 from functools import partial
 from typing import Any
@@ -14,6 +15,9 @@ from evershard._torch.restarts import LOADED_ROWS
 from evershard._torch.state import local_only
 from evershard.errors import AlreadyClosed
 
+#: Older versions of PyTorch skip a forward hook after an error.
+_ALWAYS = dict.fromkeys({"always_call"} & inspect.signature(nn.Module.register_forward_hook).parameters.keys(), True)
+
 
 def layers_of(module: nn.Module) -> list[DenseLayer]:
     """One entry for each `DenseParameters` that has parameters of this module itself."""
@@ -22,6 +26,8 @@ def layers_of(module: nn.Module) -> list[DenseLayer]:
 
 class DenseLayer:
     """The hooks of one `DenseParameters` on one module."""
+
+    _last_hook: int | None = None
 
     def __init__(self, dense: Any, owner: nn.Module, numbers: dict[str, int]):
         self.dense = dense
@@ -35,6 +41,8 @@ class DenseLayer:
             owner._register_load_state_dict_pre_hook(partial(DenseLayer._check, self)).id,
             owner.register_forward_pre_hook(partial(_before_forward, self)).id,
         )
+        if owner is dense.module:
+            self._last_hook = owner.register_forward_hook(partial(_after_forward, self), **_ALWAYS).id
 
     def remove(self) -> None:
         """Removes the hooks, the handles and the pulled values."""
@@ -45,6 +53,8 @@ class DenseLayer:
         # Older pickles have no third hook.
         for hook in self._hooks[2:]:
             del self.owner._forward_pre_hooks[hook]
+        for hooks in ("_forward_hooks", "_forward_hooks_always_called"):
+            vars(self.owner).get(hooks, {}).pop(self._last_hook, None)
         for name in ("_cluster_layers", "_apply", *self.numbers, *self.handles):
             vars(self.owner).pop(name, None)
             self.owner._parameters.pop(name, None)
@@ -112,6 +122,11 @@ class DenseLayer:
 @eager
 def _before_forward(layer: DenseLayer, owner: nn.Module, arguments: tuple) -> None:
     layer.dense._pull_if_stale(owner)
+
+
+@eager
+def _after_forward(layer: DenseLayer, *_: Any) -> None:
+    layer.dense._is_running = False
 
 
 def _apply(owner: nn.Module, convert: Any, *args: Any, **kwargs: Any) -> nn.Module:

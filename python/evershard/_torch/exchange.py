@@ -145,6 +145,12 @@ def _worker_of(request: Request, group: Any) -> Any:
                 f"table {request.table.name!r} and the worker use different connections: call job() of the cluster "
                 "object that opened the table"
             )
+        level = request.found and request.found.terms and request.found.terms["consistency"]
+        if level in ("bounded", "any") and worker.job.staleness is not None and not worker._has_left:
+            raise ValueError(
+                f"with consistency={level!r}, the rows of {request.table.name!r} may be older than the staleness of "
+                f"job {worker.job.name!r} allows: train with consistency='leader', or in a job with staleness=None"
+            )
         local_layers.before_lookup(worker)
     return worker
 

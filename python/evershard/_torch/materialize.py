@@ -98,7 +98,8 @@ def _restore_embedding(module: Any) -> None:
     if type(module).forward not in (Embedding.forward, EmbeddingBag.forward):
         raise _no_equivalent(module.table)
     weight = module._handle
-    own = ("table", "lr", "_handle", "_checkpoints", "_saves_rows", "_settings", "_excluded", "_reset")
+    own: tuple = ("table", "lr", "_handle", "_checkpoints", "_saves_rows", "_settings", "_excluded", "_reset")
+    own += ("consistency", "max_staleness_ms")
     for name in (*own, "_is_converted", "_is_listed", "_is_reader", "_begins_with", "_may_resume", *NO_CONTEXT):
         vars(module).pop(name, None)
     module.__class__ = nn.Embedding if isinstance(module, Embedding) else nn.EmbeddingBag

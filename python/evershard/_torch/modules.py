@@ -51,6 +51,8 @@ class Embedding(Rows):
         max_norm, norm_type, scale_grad_by_freq: as in PyTorch.
         sparse: has no effect, because only the rows that were used are ever updated.
         device, dtype: of the output; ``to()`` changes them. They do not affect how the table stores rows.
+        consistency, max_staleness_ms: of the lookups, as for :meth:`evershard.Table.pull`. With another level than
+            ``"leader"``, each lookup is a round trip of its own.
     """
 
     def __init__(
@@ -71,6 +73,8 @@ class Embedding(Rows):
         sparse: bool = False,
         device: Any = None,
         dtype: torch.dtype | None = None,
+        consistency: str = "leader",
+        max_staleness_ms: int | None = None,
     ):
         super().__init__(
             num_embeddings,
@@ -88,6 +92,8 @@ class Embedding(Rows):
             norm_type=norm_type,
             scale_grad_by_freq=scale_grad_by_freq,
             sparse=sparse,
+            consistency=consistency,
+            max_staleness_ms=max_staleness_ms,
         )
 
     def _plan(self, input: Any) -> tuple[np.ndarray, Any, tuple | None]:
@@ -141,6 +147,8 @@ class EmbeddingBag(Rows):
         sparse: bool = False,
         device: Any = None,
         dtype: torch.dtype | None = None,
+        consistency: str = "leader",
+        max_staleness_ms: int | None = None,
     ):
         if mode not in ("sum", "mean", "max"):
             raise ValueError(f"mode must be 'sum', 'mean' or 'max', not {mode!r}")
@@ -160,6 +168,8 @@ class EmbeddingBag(Rows):
             norm_type=norm_type,
             scale_grad_by_freq=scale_grad_by_freq,
             sparse=sparse,
+            consistency=consistency,
+            max_staleness_ms=max_staleness_ms,
         )
         self.mode = mode
         self.include_last_offset = include_last_offset

@@ -25,6 +25,8 @@ class Distinct:
     inverse: np.ndarray
     #: The position of the padding row. Unless the module is converted, it is one past the end and is not pulled.
     padding: int | None
+    #: The consistency arguments of ``Table.pull``, unless the default ones apply. Only that call takes them.
+    terms: dict[str, Any] | None = None
     #: Their pull, if an exact pipeline has started it.
     ahead: RowsAhead | None = None
     #: Their values, if a stale pipeline has pulled them. The first use takes them.
@@ -50,7 +52,7 @@ def find_distinct(lookups: Sequence[tuple[Any, np.ndarray]]) -> list[Distinct]:
                     ids = np.delete(ids, at)
                     padding = len(ids)
                     inverse = np.where(inverse == at, padding, inverse - (inverse > at))
-        results.append(Distinct(module.table, ids.view(np.uint64), inverse, padding))
+        results.append(Distinct(module.table, ids.view(np.uint64), inverse, padding, module._read_terms()))
     return results
 
 

@@ -16,7 +16,8 @@ from torch import fx, nn
 from evershard._torch import in_place
 from evershard._torch import state as torch_state
 from evershard.definitions import FTRL
-from evershard.errors import UnknownTable
+from evershard.errors import InvalidArgument, UnknownTable
+from evershard.table import _checked_bound
 from evershard._torch.exchange import Request
 from evershard._torch.handle import Handle
 from evershard._torch.member import NO_CONTEXT, Member
@@ -57,6 +58,13 @@ def _table(table, cluster, dim, optimizer, initializer):
     return table
 
 
+def check_consistency(consistency: str, max_staleness_ms: Optional[int]) -> None:
+    """Raises what a pull with these arguments would."""
+    if consistency not in ("leader", "linearizable", "bounded", "any"):
+        raise InvalidArgument(f"consistency must be 'leader', 'linearizable', 'bounded' or 'any', not {consistency!r}")
+    _checked_bound(consistency, max_staleness_ms)
+
+
 def ids_of(ids: Any) -> Tuple[np.ndarray, Tuple[int, ...]]:
     """Ids as ``int64[n]`` (a u64 id keeps its bits) and their shape."""
     if torch.jit.is_tracing() or isinstance(ids, fx.Proxy) or type(ids).__name__ in ("FakeTensor", "FunctionalTensor"):
@@ -80,6 +88,8 @@ class Rows(Member, nn.Module):
     #: Whether ``state_dict()`` has the rows themselves.
     _saves_rows = False
     _has_bags = False
+    consistency = "leader"
+    max_staleness_ms: Optional[int] = None
     _handle: Handle
     max_norm: Optional[float]
     norm_type: float
@@ -95,6 +105,7 @@ class Rows(Member, nn.Module):
         if None not in (padding_idx, num_embeddings) and not -num_embeddings <= padding_idx < num_embeddings:
             raise ValueError(f"padding_idx {padding_idx} must be within num_embeddings {num_embeddings}")
         vars(self).update(OPTIONS, **options, _handle=Handle(torch.empty(0, device="cpu")))
+        check_consistency(self.consistency, self.max_staleness_ms)
         self._handle.source = TableWeight(self, self._handle)
         self.to(device=device, dtype=dtype or torch.float32)
         self.table = _table(table, cluster, embedding_dim, optimizer, initializer)
@@ -184,6 +195,11 @@ class Rows(Member, nn.Module):
 
     def __prepare_scriptable__(self) -> Any:
         raise RuntimeError(_NO_TRACING)
+
+    def _read_terms(self) -> Optional[Dict[str, Any]]:
+        if self.consistency == "leader":
+            return None
+        return {"consistency": self.consistency, "max_staleness_ms": self.max_staleness_ms}
 
     def _pools_natively(self) -> bool:
         like = self._handle.like
