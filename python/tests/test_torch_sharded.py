@@ -16,7 +16,7 @@ import torch.distributed as dist
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.nn.utils import clip_grad_norm_, clip_grad_value_
-from torch_models import ADAGRAD, ROWS, Net, adagrad, batch
+from torch_models import ADAGRAD, ADMISSION, ROWS, Net, adagrad, admitted, batch, repeated_ids
 
 import evershard as es
 import evershard.torch as est
@@ -173,6 +173,53 @@ def check_join(cluster):
             run.optimizer.zero_grad()
 
     compare(cluster, train)
+
+
+class Counted(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.narrow, self.wide = nn.Embedding(9, 1, device="meta"), nn.Embedding(9, 2, device="meta")
+        self.scale = nn.Parameter(torch.ones(()))
+
+    def forward(self, ids):
+        return self.scale * (self.narrow(ids).sum() + self.wide(9 - ids).sum())
+
+
+def check_repeats_count_over_all_ranks(cluster):
+    rank = dist.get_rank()
+
+    def accumulated(model, optimizer, ids):
+        model(ids).backward()
+        optimizer.zero_grad(set_to_none=False)
+        # Rank 0 has no ids in the first pass.
+        parts = ids.view(3, RANKS, -1)[:, rank]
+        for letter, part in zip("ynny", [*parts, ids[:0]] if rank else [ids[:0], *parts]):
+            with contextlib.nullcontext() if letter == "y" else model.no_sync():
+                model(part).backward()
+        clip_grad_norm_(model.parameters(), 0.3)
+        optimizer.step()
+
+    def joined(model, optimizer, ids):
+        # Rank 0 runs out of data in the middle of the step.
+        parts = ids.chunk(9)[[slice(0, 1), slice(1, 5), slice(5, 9)][rank]]
+        with model.join():
+            for part in parts:
+                model(part).backward()
+            if rank:
+                optimizer.step()
+
+    for mode, step in itertools.product((True, "sharded"), (accumulated, joined)):
+        name = f"sharded-{next(numbers)}"
+        net = est.convert(Counted(), cluster, ADAGRAD, name=name, admission=ADMISSION)
+        model = DistributedDataParallel(net)
+        optimizer = est.Optimizer(model, local=adagrad(model), distributed=mode)
+        for seed, least in enumerate((7, 4, 3)):
+            step(model, optimizer, repeated_ids(seed))
+            optimizer.zero_grad()
+            dist.barrier()
+            found = admitted(net.narrow.table), admitted(net.wide.table)
+            assert found == ([*range(least, 9)], [*range(1, 10 - least)]), (mode, step, found)
+            dist.barrier()
 
 
 ALONE = [

@@ -15,6 +15,7 @@ import evershard.torch as est
 ROWS, DIM = 20, 4
 # A positive accumulator keeps Adagrad from amplifying rounding errors in gradients near zero.
 ADAGRAD = es.Adagrad(lr=0.1, initial_accumulator=0.1)
+ADMISSION = es.Admission(filter_freq=7)
 
 
 def adagrad(model):
@@ -39,6 +40,16 @@ class Net(nn.Module):
 
 def batch(seed):
     return torch.randint(ROWS, (8, 3), generator=torch.Generator().manual_seed(seed))
+
+
+def repeated_ids(seed):
+    """The ids 1 to 8 in a random order, each as often as its value."""
+    ids = torch.arange(9).repeat_interleave(torch.arange(9))
+    return ids[torch.randperm(len(ids), generator=torch.Generator().manual_seed(seed))]
+
+
+def admitted(table):
+    return sorted(table.export()[0].tolist())
 
 
 def pair(cluster, name, make=Net, optimizer=ADAGRAD):

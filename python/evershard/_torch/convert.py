@@ -20,14 +20,14 @@ from evershard._torch.distributed import on_first_rank
 from evershard._torch.handle import Handle
 from evershard._torch.lookahead import Lookahead
 from evershard._torch.modules import Embedding, EmbeddingBag, EmbeddingGroup
+from evershard._torch.opening import Dynamic, open_table
 from evershard._torch.remote import MAX_PULL_BYTES
 from evershard._torch.rows import Rows, check_consistency
-from evershard._torch.upload import has_row, has_values, upload_rows
+from evershard._torch.upload import has_values
 from evershard._torch.weight import TableWeight
 from evershard._torch.wrappers import plain_path, table_names
-from evershard.definitions import SGD, Adagrad, Adam, Constant, Normal, SparseAdam, Uniform
+from evershard.definitions import SGD, Adagrad, Adam, Admission, Eviction, Initializer, SparseAdam
 from evershard.errors import Conflict
-from evershard.hashing import hash_ids
 from evershard.tensor import table_dtype_name
 
 #: The converted modules of this process, by cluster and table number.
@@ -41,6 +41,7 @@ class _Converted:
     table: Any
     consistency: str
     max_staleness_ms: int | None
+    _dynamic: Any
     #: The path, table name and seed of the conversion, and the paths of the embeddings that it excluded.
     _settings: tuple = (None,)
     _excluded: frozenset = frozenset()
@@ -70,6 +71,10 @@ def convert(
     if_exists: str | None = None,
     max_pull_bytes: int = MAX_PULL_BYTES,
     table_dtype: Any = "f32",
+    admission: Admission | None = None,
+    eviction: Eviction | None = None,
+    unbounded: bool = False,
+    initializer: Initializer | None = None,
     consistency: str = "leader",
     max_staleness_ms: int | None = None,
 ) -> nn.Module:
@@ -79,6 +84,9 @@ def convert(
     Weights on the meta device are not uploaded: the servers generate PyTorch's initial distribution.
     An embedding that cannot move, such as one tied to an ``nn.Linear``, stays local with a warning.
     A later call applies its settings to the embeddings that are still local.
+
+    With `admission`, `eviction` or `unbounded`, rows come and go. No weights are uploaded then: the servers generate
+    each row, the padding id reads as zeros, and ``state_dict()`` has no rows.
 
     Args:
         model: not yet wrapped in ``DistributedDataParallel``.
@@ -92,13 +100,17 @@ def convert(
             and ``"error"`` raises. The default resumes, and warns if that discards the model's weights.
         max_pull_bytes: the most that one operation on a whole ``weight``, or ``state_dict()``, may pull.
         table_dtype: how the tables store weights, as ``dtype`` of :meth:`evershard.Cluster.create_table`.
+        admission, eviction: the tables' rules, as for :meth:`evershard.Cluster.create_table`.
+        unbounded: makes every 64-bit id valid. ``num_embeddings`` becomes None.
+        initializer: with one of these three, replaces PyTorch's initial distribution. Its seed is combined with
+            `seed` and each table's name.
         consistency, max_staleness_ms: of the lookups, as for :class:`Embedding`.
 
     Returns:
         The same model.
 
     Raises:
-        Conflict: a table exists with another dim, optimizer, dtype or seed, or nothing is left to convert
+        Conflict: a table exists with another dim, optimizer, dtype, seed or rule, or nothing is left to convert
             and the model was converted with other settings.
     """
     if any(isinstance(module, DistributedDataParallel) for module in model.modules()):
@@ -109,6 +121,13 @@ def convert(
         raise ValueError(f"if_exists={if_exists!r} creates tables, so it needs an optimizer")
     if max_pull_bytes < 0:
         raise ValueError(f"max_pull_bytes must be at least 0, not {max_pull_bytes}")
+    if not isinstance(unbounded, bool):
+        raise TypeError(f"unbounded must be True or False, not {unbounded!r}: select modules with exclude=")
+    dynamic = None
+    if admission is not None or eviction is not None or unbounded:
+        dynamic = Dynamic(admission, eviction, unbounded, initializer)
+    elif initializer is not None:
+        raise ValueError("initializer= needs admission=, eviction= or unbounded=: other tables get the model's weights")
     paths = [exclude] if isinstance(exclude, str) else exclude
     excluded = {module for path in paths for module in model.get_submodule(path).modules()}
 
@@ -116,7 +135,7 @@ def convert(
         return ".".join(filter(None, (name, path)))
 
     terms = (consistency, max_staleness_ms)
-    move(model, cluster, optimizer, name_of, seed, excluded, if_exists, terms, max_pull_bytes, table_dtype)
+    move(model, cluster, optimizer, name_of, seed, excluded, if_exists, terms, max_pull_bytes, table_dtype, dynamic)
     return model
 
 
@@ -131,6 +150,7 @@ def move(
     terms: tuple[str, int | None],
     max_pull_bytes: int = MAX_PULL_BYTES,
     table_dtype: Any = "f32",
+    dynamic: Dynamic | None = None,
 ) -> None:
     """`convert` with a function from module path to table name. The model is unchanged if this raises.
 
@@ -144,7 +164,7 @@ def move(
         if isinstance(module, (nn.Embedding, nn.EmbeddingBag))
     }
     excluded_paths = frozenset(path for module, path in paths.items() if module in excluded)
-    movable = list(_movable(model, excluded))
+    movable = list(_movable(model, excluded, dynamic is not None and dynamic.unbounded))
     # The modules that keep the settings of an earlier call.
     settled = [module for module in paths if isinstance(module, _Converted)]
     if not movable:
@@ -153,6 +173,7 @@ def move(
             is_new = module in excluded or if_exists in ("replace", "error")
             is_new |= optimizer is not None and dtype != table_dtype_name(module.table.dtype)
             is_new |= terms != (module.consistency, module.max_staleness_ms)
+            is_new |= dynamic != module._dynamic and (optimizer is not None or dynamic is not None)
             settings = (paths[module], name_of(paths[module]), seed)
             problems[module] = _difference(module, cluster, optimizer, settings, is_new)
         settled = [module for module, problem in problems.items() if problem]
@@ -168,21 +189,24 @@ def move(
     opened, discarded = [], []
     for name, (_, modules) in zip(names, movable):
         path, weight = paths[modules[0]], modules[0].weight
-        table, is_uploaded = _open(cluster, name, modules[0], optimizer, configs.get(modules[0]), seed, dtype)
-        if if_exists is None and optimizer is not None and not (is_uploaded or weight.is_meta):
+        config = configs.get(modules[0])
+        table, is_uploaded, kind = open_table(cluster, name, modules[0], optimizer, config, seed, dtype, dynamic)
+        is_generated = weight.is_meta or kind is not None
+        if if_exists is None and optimizer is not None and not (is_uploaded or is_generated):
             discarded += [] if has_values(table, weight) else [name]
         if _converted.setdefault((cluster, table.number), modules[0]) is not modules[0]:
             warnings.warn(
                 f"table {name!r} is shared with another model of this process: use name= to separate them",
                 stacklevel=3,
             )
-        is_empty = weight.is_meta and table.size() <= (modules[0].padding_idx is not None)
+        is_empty = is_generated and table.size() <= (kind is None and modules[0].padding_idx is not None)
         attributes = {
             "_settings": (path, name_of(path), seed),
             "_excluded": excluded_paths,
             "consistency": terms[0],
             "max_staleness_ms": terms[1],
-            "_may_resume": if_exists is not None or weight.is_meta,
+            "_dynamic": kind,
+            "_may_resume": if_exists is not None or is_generated,
             "_begins_with": restarts.NEW_ROWS if is_uploaded or is_empty else None,
         }
         opened.append((table, modules, attributes))
@@ -192,6 +216,14 @@ def move(
             "if_exists='resume' to confirm that, or if_exists='replace' to start from the model's weights",
             stacklevel=3,
         )
+    if dynamic is not None and dynamic.initializer is None and optimizer is not None:
+        unused = [table.name for table, (first, *_), _ in opened if first.weight.numel() and not first.weight.is_meta]
+        if unused:
+            warnings.warn(
+                f"the rows of {unused} start from the modules' default distribution, because admission=, eviction= "
+                "and unbounded= upload no weights: pass initializer=, or build the embeddings on the meta device",
+                stacklevel=3,
+            )
     if any(modules[0].sparse for _, modules, _ in opened) and isinstance(optimizer, Adam):
         cluster._catalog.warn_once(
             "es.Adam corrects its bias by each row's own number of updates, while torch.optim.SparseAdam counts all "
@@ -219,8 +251,9 @@ def move(
             ]
             module.forward = Lookahead(module, plan)
     converted: list[Any] = [module for module in model.modules() if isinstance(module, _Converted)]
-    size = sum(4 * module.num_embeddings * module.embedding_dim for module in converted)
-    for module in converted:
+    complete = [module for module in converted if module._dynamic is None]
+    size = sum(4 * module.num_embeddings * module.embedding_dim for module in complete)
+    for module in complete:
         module._saves_rows = size <= module._handle.max_bytes
     restarts.watch(model, converted)
     local_layers.forget_loads(model)
@@ -263,7 +296,10 @@ def _take_over(modules: list[Any], table: Any, attributes: dict[str, Any], is_re
         module.__class__ = ConvertedEmbedding if isinstance(module, nn.Embedding) else ConvertedEmbeddingBag
         vars(module).update(attributes, table=table, lr=None, _handle=handle, _is_reader=is_reader)
         module._origins = () if is_reader else (secrets.randbits(62),)
-    handle.grad = grad
+        if module._dynamic is not None and module._dynamic.unbounded:
+            module.num_embeddings = None
+    # The gradient of a weight that was not uploaded is discarded with it.
+    handle.grad = grad if modules[0]._dynamic is None else None
     for optimizer in optimizers:
         local_optimizers.remove_handles(optimizer)
 
@@ -280,7 +316,7 @@ def _batches_lookups(module: nn.Module) -> bool:
     return any(isinstance(child, Rows) for child in module.modules())
 
 
-def _movable(model: nn.Module, excluded: set) -> Iterator[tuple[str, list[Any]]]:
+def _movable(model: nn.Module, excluded: set, is_unbounded: bool) -> Iterator[tuple[str, list[Any]]]:
     """For each embedding weight that can move: the first path to it, and the modules that share it."""
     users: dict[int, list[Any]] = {}
     for module in model.modules():
@@ -303,7 +339,7 @@ def _movable(model: nn.Module, excluded: set) -> Iterator[tuple[str, list[Any]]]
         elif module.weight.dtype == torch.float64:
             reason = "it is float64 and tables store float32"
         else:
-            if module is sharing[0] and module.weight.numel():
+            if module is sharing[0] and module.weight.shape[1] and (len(module.weight) or is_unbounded):
                 yield path, sharing
             continue
         warnings.warn(
@@ -334,87 +370,3 @@ def _torchrec_tables(module: Any) -> list[tuple[Any, Any]]:
         if isinstance(module._modules.get(children), nn.ModuleDict) and configs in vars(module):
             return [(module._modules[children][config.name], config) for config in vars(module)[configs]]
     return []
-
-
-def _initializer(module: Any, config: Any, seed: int) -> Any:
-    """The server's equivalent of the module's initial distribution; None if there is none."""
-    if config is None:
-        return Normal(std=1.0, seed=seed) if type(module) in (nn.Embedding, nn.EmbeddingBag) else None
-    if getattr(config.init_fn, "func", None) is not nn.init.uniform_:
-        return None
-    low, high = config.init_fn.keywords.get("a", 0.0), config.init_fn.keywords.get("b", 1.0)
-    return Constant(low) if low == high else Uniform(low, high, seed)
-
-
-def _open(
-    cluster: Any, name: str, module: Any, optimizer: Any, config: Any, seed: int, dtype: str
-) -> tuple[Any, bool]:
-    """Creates or finds the module's table, and returns it once it has its initial rows.
-
-    Also returns whether this call uploaded them all.
-    """
-    is_uploaded = False
-    weight = module.weight
-    rows, dim = weight.shape
-    initializer = _initializer(module, config, int(hash_ids(f"{seed}:{name}")) % (1 << 64))
-    if optimizer is None:
-        table = Embedding(None, dim, table=name, cluster=cluster).table
-        is_generated = bool(table.pull([-1]).any())
-    else:
-        if weight.is_meta and initializer is None:
-            weight = _run_initializer(name, module, config)
-        is_generated = weight.is_meta
-        try:
-            table = cluster.create_table(name, dim, optimizer, initializer if is_generated else None, dtype=dtype)
-        except Conflict as first:
-            # One process may build the model on the meta device and another with weights.
-            is_generated = not is_generated
-            try:
-                table = cluster.create_table(name, dim, optimizer, initializer if is_generated else None, dtype=dtype)
-            except Conflict as second:
-                raise _explain(first, second) from None
-            if is_generated and table.size() <= (module.padding_idx is not None):
-                raise Conflict(
-                    f"table {name!r} was created from the meta device and would ignore these weights: "
-                    "drop it, and convert the model that has the weights first"
-                ) from None
-    if is_generated:
-        if module.padding_idx is not None:
-            upload_rows(table, torch.zeros(1, dim, device="cpu"), module.padding_idx)
-    elif optimizer is not None and not weight.is_meta:
-        is_uploaded = upload_rows(table, weight, finish=lambda: _carry_state(table, module.weight))
-    elif not has_row(table, rows - 1):
-        raise Conflict(
-            f"table {name!r} lacks some of its {rows} rows: convert the model with the weights first"
-        )
-    # A handle that has written does not follow a restore by another rank.
-    return cluster.table(name), is_uploaded
-
-
-def _explain(*conflicts: Conflict) -> Conflict:
-    """Reports the attempt with fewer differences, since the user gave neither attempt's initializer."""
-    message = min(map(str, conflicts), key=lambda text: "initializer is " in text)
-    if "initializer is " in message:
-        message += ". The initializer of a converted table follows from seed= and the weight's device"
-    return Conflict(f"{message}. Convert with the table's settings, another name= or if_exists='replace'")
-
-
-def _carry_state(table: Any, weight: torch.Tensor) -> None:
-    """Continues from the state of an optimizer that has trained the weight in this process."""
-    for optimizer in local_optimizers.holding(weight):
-        state = optimizer.state.get(weight, {})
-        try:
-            if state.get("step", 1):
-                rules.import_state(table, state, weight)
-                # `Handle.take_over` keeps the attributes.
-                vars(weight).update(has_carried_state=bool(state), steps=int(state.get("step", 0)))
-        except ValueError as error:
-            warnings.warn(f"convert() starts without optimizer state: {error}", stacklevel=2)
-
-
-def _run_initializer(name: str, module: Any, config: Any) -> torch.Tensor:
-    if config is None:
-        raise ValueError(f"the initial distribution of {name!r} is unknown: build that module on the CPU")
-    weight = torch.empty_like(module.weight, device="cpu").normal_()
-    config.init_fn(weight)
-    return weight

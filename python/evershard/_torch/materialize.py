@@ -9,6 +9,7 @@ import types
 from collections.abc import Mapping
 from typing import Any
 
+import numpy as np
 import torch
 from torch import nn
 
@@ -17,6 +18,7 @@ from evershard._torch.dense import DenseParameters
 from evershard._torch.dense_layer import layers_of
 from evershard._torch.handle import Handle, materializing
 from evershard._torch.lookahead import Lookahead
+from evershard._torch.mapped import MappedEmbedding, MappedEmbeddingBag
 from evershard._torch.member import NO_CONTEXT
 from evershard._torch.modules import Embedding, EmbeddingBag, EmbeddingGroup, arguments_of
 from evershard._torch.rows import Rows
@@ -31,7 +33,7 @@ class LocalGroup(nn.Module):
     def forward(self, inputs: Mapping[str, Any]) -> dict[str, torch.Tensor]:
         outputs = {}
         for name, value in inputs.items():
-            arguments = arguments_of(value, isinstance(self.embeddings[name], nn.EmbeddingBag))
+            arguments = arguments_of(value, isinstance(self.embeddings[name], (nn.EmbeddingBag, MappedEmbeddingBag)))
             outputs[name] = self.embeddings[name](
                 *(a if a is None else torch.as_tensor(a) for a in arguments)
             )
@@ -43,14 +45,18 @@ def materialize(model: nn.Module) -> nn.Module:
 
     The copy needs no cluster. Tied weights stay tied. Pause training first if the copy must be consistent.
 
+    An embedding without ``num_embeddings`` keeps the rows that exist: ``rows[i]`` belongs to ``ids[i]``. It takes the
+    same ids as before, and reads all others as zeros.
+
     Raises:
-        ValueError: a module has no ``num_embeddings``, or overrides an embedding's ``forward``, or its ``forward``
-            was replaced by a function that calls the original model.
+        ValueError: a module overrides an embedding's ``forward``, or its ``forward`` was replaced by a function that
+            calls the original model, or it has the weight of an embedding without ``num_embeddings``.
     """
     _refuse_closures(model)
     for dense in {layer.dense for module in model.modules() for layer in layers_of(module)}:
         dense._prepare()
-    token = materializing.set(functools.partial(_parameter, {}))
+    ids: dict[nn.Parameter, torch.Tensor] = {}
+    token = materializing.set(functools.partial(_parameter, {}, ids))
     try:
         plain = copy.deepcopy(model)
     finally:
@@ -68,7 +74,12 @@ def materialize(model: nn.Module) -> nn.Module:
             if isinstance(value, (Lookahead, DenseParameters)) or name == "_cluster_buffers":
                 delattr(module, name)
         if isinstance(module, Rows):
-            _restore_embedding(module)
+            _restore_embedding(module, ids.get(module._handle))
+        elif any(parameter in ids for parameter in module.parameters(recurse=False)):
+            raise ValueError(
+                f"a {type(module).__name__} has the weight of an embedding without num_embeddings, whose rows a copy "
+                "stores in another order: look ids up by calling the embedding"
+            )
         elif type(module) is EmbeddingGroup:
             module.__class__ = LocalGroup  # type: ignore[assignment]
         elif "_plain_class" in vars(type(module)):
@@ -76,17 +87,19 @@ def materialize(model: nn.Module) -> nn.Module:
     return plain
 
 
-def _parameter(made: dict[tuple, nn.Parameter], handle: Handle) -> nn.Parameter:
-    """The ordinary parameter that replaces every reference to a handle."""
+def _parameter(made: dict[tuple, nn.Parameter], ids: dict[nn.Parameter, torch.Tensor], handle: Handle) -> nn.Parameter:
+    """The ordinary parameter that replaces every reference to a handle. That of an unbounded table goes into `ids`."""
     source: Any = handle.source
     module, table = source.member, source.table
     if not source.is_table:
         return nn.Parameter(read_tensor(table).to(handle.like), handle.requires_grad)
-    if not source.is_bounded:
-        raise _no_equivalent(table)
-    zero_row = None if module._is_converted else module.padding_idx
-    key = (table.cluster, table.number, source.shape, zero_row, handle.dtype, handle.device)
-    if key not in made:
+    zero_row = None if module._stores_padding() or not source.is_bounded else module.padding_idx
+    key = (table.cluster, table.number, module.num_embeddings, zero_row, handle.dtype, handle.device)
+    if key not in made and not source.is_bounded:
+        existing, values = _export(table)
+        made[key] = nn.Parameter(values.to(handle.like), handle.requires_grad)
+        ids[made[key]] = existing.to(handle.device)
+    elif key not in made:
         values = read_rows(table, module.num_embeddings).to(handle.like)
         if zero_row is not None:
             values[zero_row] = 0
@@ -94,23 +107,33 @@ def _parameter(made: dict[tuple, nn.Parameter], handle: Handle) -> nn.Parameter:
     return made[key]
 
 
-def _restore_embedding(module: Any) -> None:
+def _export(table: Any) -> tuple[torch.Tensor, torch.Tensor]:
+    """The ids and rows of a table, as `Mapped` has them."""
+    ids, rows = table.export()
+    order, values = np.argsort(ids.view(np.int64)), np.zeros((len(ids) + 2, table.dim), np.float32)
+    rows.take(order, 0, out=values[:-2], mode="clip")
+    return torch.from_numpy(ids.view(np.int64)[order]), torch.from_numpy(values)
+
+
+def _restore_embedding(module: Any, ids: torch.Tensor | None) -> None:
     if type(module).forward not in (Embedding.forward, EmbeddingBag.forward):
-        raise _no_equivalent(module.table)
+        raise ValueError(
+            f"the module of table {module.table.name!r} has a custom forward, so PyTorch has no equivalent: read its "
+            "rows with table.export()"
+        )
     weight = module._handle
     own: tuple = ("table", "lr", "_handle", "_checkpoints", "_saves_rows", "_settings", "_excluded", "_reset")
-    own += ("consistency", "max_staleness_ms")
+    own += ("_dynamic", "consistency", "max_staleness_ms")
     for name in (*own, "_is_converted", "_is_listed", "_is_reader", "_begins_with", "_may_resume", *NO_CONTEXT):
         vars(module).pop(name, None)
-    module.__class__ = nn.Embedding if isinstance(module, Embedding) else nn.EmbeddingBag
-    module.weight = weight
-
-
-def _no_equivalent(table: Any) -> ValueError:
-    return ValueError(
-        f"the module of table {table.name!r} has no num_embeddings or a custom forward, so PyTorch has no "
-        "equivalent: read its rows with table.export()"
-    )
+    if ids is None:
+        module.__class__ = nn.Embedding if isinstance(module, Embedding) else nn.EmbeddingBag
+        module.weight = weight
+    else:
+        module.__class__ = MappedEmbedding if isinstance(module, Embedding) else MappedEmbeddingBag
+        module._parameters.pop("weight", None)
+        module.rows = weight
+        module.register_buffer("ids", ids)
 
 
 def _refuse_closures(model: nn.Module) -> None:

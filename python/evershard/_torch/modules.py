@@ -101,6 +101,7 @@ class Embedding(Rows):
         ids, shape = ids_of(input)
         if (
             self._is_converted
+            and self.num_embeddings is not None
             and isinstance(input, torch.Tensor)
             and input.dtype not in (torch.int32, torch.int64)
         ):

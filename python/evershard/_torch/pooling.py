@@ -23,7 +23,7 @@ class Distinct:
     ids: np.ndarray
     #: For each id of the lookup, its position in `ids`.
     inverse: np.ndarray
-    #: The position of the padding row. Unless the module is converted, it is one past the end and is not pulled.
+    #: The position of the padding row. Unless the table stores it, it is one past the end and is not pulled.
     padding: int | None
     #: The consistency arguments of ``Table.pull``, unless the default ones apply. Only that call takes them.
     terms: dict[str, Any] | None = None
@@ -48,7 +48,7 @@ def find_distinct(lookups: Sequence[tuple[Any, np.ndarray]]) -> list[Distinct]:
             at = int(np.searchsorted(ids, module.padding_idx))
             if at < len(ids) and ids[at] == module.padding_idx:
                 padding = at
-                if not module._is_converted:
+                if not module._stores_padding():
                     ids = np.delete(ids, at)
                     padding = len(ids)
                     inverse = np.where(inverse == at, padding, inverse - (inverse > at))

@@ -83,8 +83,10 @@ def ids_of(ids: Any) -> Tuple[np.ndarray, Tuple[int, ...]]:
 class Rows(Member, nn.Module):
     """What `Embedding` and `EmbeddingBag` share: a table, and ids to distinct rows."""
 
-    #: Made from PyTorch weights: the padding row is read from the table, and id tensors must be int32 or int64.
+    #: Made from a module or the weights of PyTorch: id tensors must be int32 or int64, unless any id is valid.
     _is_converted = False
+    #: The arguments of `convert`, if they make rows come and go.
+    _dynamic: Any = None
     #: Whether ``state_dict()`` has the rows themselves.
     _saves_rows = False
     _has_bags = False
@@ -156,6 +158,10 @@ class Rows(Member, nn.Module):
         module._list_handles()
         return module.requires_grad_(not freeze)
 
+    def _stores_padding(self) -> bool:
+        """Whether the padding row is read from the table. Otherwise it is zeros."""
+        return self._is_converted and self._dynamic is None
+
     def _weights(self) -> List[Tuple[Any, Handle]]:
         return [(self.table, self._handle)]
 
@@ -226,7 +232,7 @@ class Rows(Member, nn.Module):
             return compute(torch.from_numpy(found.inverse).to(weight.device), weight, padding)
 
         pooling = Pooling(found, *layout) if layout is not None and self._pools_natively() else None
-        return Request(self, self._handle, self.table, distinct, self.lr, finish, padding if self._is_converted else None, found, pooling)
+        return Request(self, self._handle, self.table, distinct, self.lr, finish, padding if self._stores_padding() else None, found, pooling)
 
     def _renormalize(self, ids: np.ndarray, rows: torch.Tensor, max_norm: float) -> None:
         """Applies ``max_norm`` to the rows, and in training also to the table."""
@@ -235,10 +241,14 @@ class Rows(Member, nn.Module):
             if worker is not None and not worker.job._sums_steps:
                 raise ValueError("max_norm would overwrite other workers' updates: use staleness=0, or normalize the output")
             # Prefetched rows are too old to be written back.
-            rows.data.copy_(torch.from_numpy(self.table.pull(ids)))
+            current, exists = self.table.pull(ids, return_exists=True)
+            rows.data.copy_(torch.from_numpy(current))
         before = rows.data.clone()
         torch.embedding_renorm_(rows.data, torch.arange(len(rows)), max_norm, self.norm_type)
         changed = (rows.data != before).any(1)
+        if rows.requires_grad and any(self.table.cluster._catalog.get(self.table.name).layout[2:3]):
+            # An assignment would bypass the table's admission rule.
+            changed &= torch.from_numpy(exists)
         if rows.requires_grad and changed.any():
             if worker is not None:
                 worker._require_current()

@@ -109,7 +109,8 @@ def save(module: Any, state: dict[str, Any], prefix: str) -> None:
             stacklevel=1,
         )
     else:
-        table.cluster._catalog.warn_once(f"state_dict() has no rows, because the tables are large: {REMEDY}")
+        reason = "the tables are large" if module._dynamic is None else "they come and go"
+        table.cluster._catalog.warn_once(f"state_dict() has no rows, because {reason}: {REMEDY}")
 
 
 def load(module: Any, weight: torch.Tensor | None, saved: Any) -> None:

@@ -85,7 +85,7 @@ class TableWeight(_Weight):
 
     def select(self, ids: np.ndarray, inverse: np.ndarray, is_tracked: bool) -> torch.Tensor:
         rows = self._read(ids, is_tracked, Distinct(self.table, ids, inverse, None))
-        if self.member.padding_idx is None or self.member._is_converted:
+        if self.member.padding_idx is None or self.member._stores_padding():
             return rows
         return rows.masked_fill(torch.from_numpy(ids.view(np.int64) == self.member.padding_idx)[:, None], 0)
 

@@ -1,0 +1,174 @@
+"""Every way to train counts the repeats of an id as `Table.push` does. test_torch_sharded.py has the DDP cases."""
+
+import contextlib
+import math
+
+import numpy as np
+import pytest
+import torch
+from teams import eventually
+from torch import nn
+from torch_models import ADMISSION, admitted, repeated_ids
+
+import evershard as es
+import evershard.torch as est
+from evershard._torch import occurrences
+
+RULE = es.SGD(lr=1.0)
+
+
+@pytest.fixture
+def table(small, name):
+    return small.create_table(name, 2, RULE, es.Zeros(), admission=ADMISSION)
+
+
+def by_module(table, steps):
+    module = est.Embedding(table=table)
+    for ids in steps:
+        module(ids).sum().backward()
+
+
+def by_name(table, steps):
+    with es.connect(table.cluster.endpoints) as other:
+        by_module(other.table(table.name), steps)
+
+
+def by_pytorch_arithmetic(table, steps):
+    module = est.Embedding(table=table, dtype=torch.float64)
+    for ids in steps:
+        module(ids).sum().backward()
+
+
+def by_padded_bags(table, steps):
+    module = est.EmbeddingBag(mode="sum", padding_idx=0, table=table)
+    for ids in steps:
+        module(torch.stack([ids, 0 * ids], 1)).sum().backward()
+
+
+def by_group(table, steps, feed=lambda group, batches: batches):
+    group = est.EmbeddingGroup({"one": est.Embedding(table=table), "bag": est.EmbeddingBag(mode="sum", table=table)})
+    for batch in feed(group, [{"one": ids[:18], "bag": ids[18:].view(3, -1)} for ids in steps]):
+        sum(rows.sum() for rows in group(batch).values()).backward()
+
+
+def by_prefetch(table, steps):
+    by_group(table, steps, est.Prefetch)
+
+
+def by_accumulation(table, steps):
+    module = est.Embedding(table=table)
+    for ids in steps:
+        with contextlib.suppress(KeyError), module.accumulate():
+            module(ids).sum().backward()
+            raise KeyError
+        with module.accumulate():
+            # More passes than the counts keep apart.
+            for one in ids.split(1):
+                module(one).sum().backward()
+
+
+def by_optimizer(table, steps, worker=None, staleness=None, before=lambda *_: None, after=lambda _: None, look=None):
+    module = est.Embedding(20, table=table)
+    optimizer = est.Optimizer(module, worker)
+    for ids in steps if staleness is None else est.pipeline(module, steps, staleness=staleness):
+        before(module, optimizer, ids)
+        for part in ids.chunk(3 if staleness is None else 1):
+            (module(part) if look is None else look(module, part)).sum().backward()
+        after(module)
+        optimizer.step()
+        optimizer.zero_grad(set_to_none=staleness is not None)
+        if worker is not None:
+            worker.tick()
+
+
+def by_job(table, steps, **options):
+    with table.cluster.job(table.name, 1).worker(0) as worker:
+        by_optimizer(table, steps, worker, **options)
+
+
+def discarding(clear):
+    def before(module, optimizer, ids):
+        module(ids).sum().backward()
+        clear(module, optimizer)
+
+    return before
+
+
+def add_hook(module, *_):
+    module.weight.register_hook(lambda grad: grad * 1)
+
+
+def replace_grad(module):
+    module.weight.grad = module.weight.grad.clone()
+
+
+PATHS = {
+    **{path.__name__: (path, {}) for path in (by_module, by_name, by_pytorch_arithmetic, by_padded_bags, by_group)},
+    **{path.__name__: (path, {}) for path in (by_prefetch, by_accumulation, by_optimizer, by_job)},
+    "pipeline": (by_optimizer, {"staleness": 0}),
+    "stale pipeline": (by_optimizer, {"staleness": 2}),
+    "stale job": (by_job, {"staleness": 1}),
+    "hook": (by_optimizer, {"before": add_hook, "look": lambda one, ids: torch.cat([one(ids[:5]), one(ids[5:])])}),
+    "assigned grad": (by_optimizer, {"after": replace_grad}),
+    "indexed weight": (by_optimizer, {"look": lambda module, ids: module.weight[ids]}),
+    "discarded": (by_optimizer, {"before": discarding(lambda _, optimizer: optimizer.zero_grad(True))}),
+    "zeroed": (by_optimizer, {"before": discarding(lambda module, _: module.zero_grad(False))}),
+    "scaled to zero": (by_optimizer, {"before": discarding(lambda module, _: module.weight.grad.mul_(0))}),
+}
+
+
+@pytest.mark.parametrize("path", PATHS)
+def test_a_path_admits_and_trains_what_push_does(small, table, path):
+    train, options = PATHS[path]
+    steps = [repeated_ids(seed) for seed in range(3)]
+    pushed = small.create_table(f"{table.name}-pushed", 2, RULE, es.Zeros(), admission=ADMISSION)
+    for ids in steps:
+        pushed.push(ids, torch.ones(len(ids), 2))
+    train(table, steps, **options)
+    assert admitted(table) == admitted(pushed) == [3, 4, 5, 6, 7, 8]
+    assert table.pull(np.arange(9)).tolist() == pushed.pull(np.arange(9)).tolist()
+
+
+def test_a_step_without_zero_grad_counts_old_ids_once_more(table):
+    module = est.Embedding(table=table)
+    optimizer = est.Optimizer(module)
+    module(repeated_ids(0)).sum().backward()
+    optimizer.step()
+    optimizer.step()
+    assert admitted(table) == [6, 7, 8]
+
+
+def test_repeats_change_no_bit_and_send_no_more_rows(small, name):
+    results = []
+    for suffix, eviction in (("", None), ("-counted", es.Eviction(max_rows=10**6))):
+        table = small.create_table(name + suffix, 3, es.Adam(lr=0.1), es.Constant(0.3), eviction=eviction)
+        module, before = est.Embedding(table=table), small.stats()["rows_pushed"]
+        for seed in range(3):
+            module(repeated_ids(seed)).sin().cumsum(0).sum().backward()
+        results.append((table.pull(np.arange(9)).tobytes(), small.stats()["rows_pushed"] - before))
+    assert results[0] == results[1]
+
+
+def test_a_skipped_row_is_not_admitted_by_its_repeats(small, name):
+    table = small.create_table(name, 2, RULE, es.Zeros(), "skip_row", es.Admission(filter_freq=2))
+    for _ in range(2):
+        rows = est.Embedding(table=table)(torch.tensor([1, 1, 1, 2, 2, 2]))
+        rows.backward(torch.tensor([[math.nan, 1.0]] * 3 + [[1.0, 1.0]] * 3))
+    assert admitted(table) == [2]
+
+
+def test_repeats_are_only_added_where_they_matter(small, name, table):
+    ids, rows = np.array([3], np.uint64), np.ones((1, 2), np.float32)
+    for one, expected in ((small.create_table(f"{name}-plain", 2, RULE), 1), (table, ADMISSION.filter_freq)):
+        counts = occurrences.count(one, ids, np.zeros(1000, np.int64), None)
+        assert len(occurrences.with_repeats(one, ids, rows, counts)[1]) == expected
+
+
+def test_max_rows_keeps_the_ids_with_most_repeats(binary, tmp_path):
+    with es.local(1, 1, str(tmp_path), durability="memory", server_args=["--eviction-interval-ms=50"]) as cluster:
+        plain = nn.Embedding(9, 2, padding_idx=8, device="meta")
+        module = est.convert(plain, cluster, RULE, eviction=es.Eviction(max_rows=3))
+        module(torch.tensor([0, 1, 2, 3, 4, 5, 6, 7, 8] + [1, 4, 6, 8] * 5)).sum().backward()
+        eventually(lambda: module.table.size() == 3)
+        assert admitted(module.table) == [1, 4, 6]
+        assert not module(torch.tensor([8])).any()
