@@ -11,6 +11,7 @@ pub(crate) mod backup;
 pub(crate) mod catalog;
 pub(crate) mod job;
 pub(crate) mod membership;
+mod phases;
 pub(crate) mod placement;
 pub(crate) mod scrub;
 

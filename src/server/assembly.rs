@@ -53,7 +53,8 @@ pub(super) fn assemble(
     let mut tasks = Tasks { stop, futures: Vec::new() };
     let node = NodeParts::open(config, connector, readiness, &mut tasks)?;
     let control = Control::new(&node, &mut tasks)?;
-    let mut gauges = wire!(Gauges(node.storage, node.replicas, node.raft_host, node.view));
+    let mut gauges =
+        wire!(Gauges(node.storage, node.replicas, node.raft_host, node.view, control.jobs.holds));
     let (view, backups) = (node.view.clone(), control.backups.clone());
     let exporter = Exporter::new(recorder, move || {
         gauges.sample();

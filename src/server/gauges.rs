@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use derive_new::new;
 
+use crate::control::job::Holds;
 use crate::meta::state::serving;
 use crate::model::Action;
 use crate::node::replica::{MetaView, RaftHost, Replicas, Storage};
@@ -22,6 +23,7 @@ pub(super) struct Gauges {
     replicas: Arc<Replicas>,
     raft_host: Arc<RaftHost>,
     view: Arc<MetaView>,
+    holds: Holds,
     /// The shards of the previous sample.
     #[new(default)]
     measured: BTreeSet<u32>,
@@ -32,6 +34,11 @@ impl Gauges {
     pub(super) fn sample(&mut self) {
         self.count_snapshots();
         self.count_replicas();
+        let scans =
+            self.replicas.shards().into_iter().map(|it| it.machine.rows().read().scans().running().len());
+        metrics::gauge!(metric::SCANS_RUNNING).set(scans.sum::<usize>() as f64);
+        metrics::gauge!(metric::SESSIONS).set(self.view.meta_state().sessions.len() as f64);
+        metrics::gauge!(metric::CHECKPOINT_HOLDS).set(self.holds.count() as f64);
         metrics::gauge!(metric::TIMER_STRETCH).set(evershard_raft::timer_stretch());
     }
 

@@ -22,6 +22,7 @@ use std::time::Duration;
 
 use evershard_proto::v1::{FILE_DESCRIPTORS, parameter_service_server, table_service_server};
 use evershard_security::{Protocol, SecurityError};
+use metrics_exporter_prometheus::PrometheusHandle;
 use tokio::net::TcpListener;
 use tokio::task::{JoinError, JoinSet};
 use tokio_util::sync::CancellationToken;
@@ -89,6 +90,18 @@ pub enum ServerError {
 /// # Errors
 /// [`ServerError`]; when it could not start, nothing was changed.
 pub async fn run(config: ServerConfig, stop: CancellationToken) -> Result<(), ServerError> {
+    run_with(config, install_recorder()?, stop).await
+}
+
+/// As [`run`], for one of several nodes in a process. The caller routes the node's metrics to `recorder`.
+///
+/// # Errors
+/// As [`run`].
+pub async fn run_with(
+    config: ServerConfig,
+    recorder: PrometheusHandle,
+    stop: CancellationToken,
+) -> Result<(), ServerError> {
     let address = config.listen;
     let mut steps = Stopwatch::start();
     tracing::info!(node = config.node_id, data = %config.data.display(), build = env!("CARGO_PKG_VERSION"), "starting");
@@ -103,7 +116,6 @@ pub async fn run(config: ServerConfig, stop: CancellationToken) -> Result<(), Se
     let readiness = Readiness::starting();
     let http = TcpListener::bind(config.http).await;
     let http = http.map_err(|source| ServerError::HttpBind { address: config.http, source })?;
-    let recorder = install_recorder()?;
     let keyring = tokio::task::spawn_blocking({
         let config = config.clone();
         move || Keyring::load(&config)

@@ -3,7 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use metrics_exporter_prometheus::{BuildError, Matcher, PrometheusBuilder, PrometheusHandle};
+use metrics_exporter_prometheus::{
+    BuildError, Matcher, PrometheusBuilder, PrometheusHandle, PrometheusRecorder,
+};
 use tokio::sync::Mutex;
 use tokio_util::sync::CancellationToken;
 
@@ -16,11 +18,20 @@ const SAMPLE_WITHIN: Duration = Duration::from_millis(500);
 const BUCKETS: [f64; 13] =
     [0.0005, 0.001, 0.002, 0.004, 0.008, 0.016, 0.032, 0.064, 0.128, 0.256, 0.512, 1.0, 4.0];
 
+/// A node's metrics recorder.
+///
+/// # Errors
+/// The histogram buckets are invalid.
+pub fn build_recorder() -> Result<PrometheusRecorder, BuildError> {
+    let buckets = Matcher::Suffix("_seconds".into());
+    Ok(PrometheusBuilder::new().set_buckets_for_metric(buckets, &BUCKETS)?.build_recorder())
+}
+
 /// Installs the process's metrics recorder.
 pub(crate) fn install_recorder() -> Result<PrometheusHandle, BuildError> {
-    let handle = PrometheusBuilder::new()
-        .set_buckets_for_metric(Matcher::Suffix("_seconds".into()), &BUCKETS)?
-        .install_recorder()?;
+    let recorder = build_recorder()?;
+    let handle = recorder.handle();
+    metrics::set_global_recorder(recorder)?;
     metric_definitions::describe();
     Ok(handle)
 }

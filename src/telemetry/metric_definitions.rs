@@ -87,6 +87,9 @@ define! { describe_node:
     /// Rows and counts of ids that this node, as a leader, found to go and had the shard evict; those that changed meanwhile stayed.
     EVICTIONS_TOTAL = counter("evershard_evictions_total", Count), "Rows that the rules of their tables let go of";
     /// Shards scrubbed through this node, by `result` (`equal`, `different`, `quarantined`, `incomplete`, `failed`).
+    SESSIONS = gauge("evershard_sessions"), "Open client sessions, in this node's copy of the meta state";
+    SCANS_RUNNING = gauge("evershard_scans_running"), "Scans of this node's replicas for scrubs, checkpoints and splits";
+    CHECKPOINT_HOLDS = gauge("evershard_checkpoint_holds"), "Checkpoints for which this node is pausing jobs";
     SCRUBS_TOTAL = counter("evershard_scrubs_total", Count), "Shards scrubbed through this node, by result";
     /// When this node last ended a scheduled scrub that compared all replicas of all shards, in unix time.
     SCRUBBED_TIMESTAMP_SECONDS = gauge("evershard_scrubbed_timestamp_seconds", Seconds),

@@ -11,6 +11,7 @@ mod stopwatch;
 
 pub(crate) use elections::ELECTIONS_KEPT;
 pub use elections::Elections;
+pub use exporter::build_recorder;
 pub(crate) use exporter::{Exporter, install_recorder, render_once};
 pub use logging::init_logging;
 pub(crate) use readiness::Expiry;

@@ -11,7 +11,7 @@ use std::sync::OnceLock;
 const VARIABLE: &str = "EVERSHARD_MUTANT";
 
 /// What the variable takes.
-const NAMES: [(&str, Mutant); 23] = [
+const NAMES: [(&str, Mutant); 30] = [
     ("ack-before-fsync", Mutant::AckBeforeFsync),
     ("no-dedup", Mutant::NoDedup),
     ("sessions-left-out", Mutant::SessionsLeftOut),
@@ -35,6 +35,13 @@ const NAMES: [(&str, Mutant); 23] = [
     ("publish-unverified", Mutant::PublishUnverified),
     ("spill-moves-replay", Mutant::SpillMovesReplay),
     ("handover-skipped", Mutant::HandoverSkipped),
+    ("sums-of-others", Mutant::SumsOfOthers),
+    ("copy-built-upon", Mutant::CopyBuiltUpon),
+    ("resend-refused", Mutant::ResendRefused),
+    ("tables-unrepaired", Mutant::TablesUnrepaired),
+    ("checkpoints-unqueued", Mutant::CheckpointsUnqueued),
+    ("session-not-returned", Mutant::SessionNotReturned),
+    ("quota-bypassed", Mutant::QuotaBypassed),
 ];
 
 /// A known bug.
@@ -86,6 +93,20 @@ pub enum Mutant {
     SpillMovesReplay,
     /// Clients are given a restored table while shards still serve the former one.
     HandoverSkipped,
+    /// A namespace's checkpoint keeps the prepared gradients of other namespaces.
+    SumsOfOthers,
+    /// A checkpoint builds on a copy of another namespace's checkpoint.
+    CopyBuiltUpon,
+    /// A new leader refuses resent parts of a step, for a quota or a dropped table.
+    ResendRefused,
+    /// A table that a shard lost in an unsafe recovery is neither repaired nor reported.
+    TablesUnrepaired,
+    /// Concurrent checkpoints fail when a shard is busy.
+    CheckpointsUnqueued,
+    /// A cancelled plain gRPC push leaves its session open.
+    SessionNotReturned,
+    /// Plain gRPC pushes ignore the byte quota.
+    QuotaBypassed,
 }
 
 impl Mutant {

@@ -15,6 +15,7 @@ use evershard_proto::v1::{
     RenewSessionReply, RenewSessionRequest, SearchShardRequest, ShardDescription, TableDescription,
     TablePullReply, TablePullRequest, TablePushReply, TablePushRequest, TableTopKRequest, TopKReply,
 };
+use evershard_storage::mutants::Mutant;
 use futures_util::future::{join_all, try_join_all};
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::sync::Semaphore;
@@ -175,7 +176,7 @@ impl Gateway {
         };
         let (schema, mut shards) = self.router.table(&request.table).await?;
         tenant.check_session(request.session)?;
-        if !request.values.is_empty() {
+        if !request.values.is_empty() && !Mutant::QuotaBypassed.is_on() {
             // A repeated request may be applied on some shards already, so its number must not be used for another.
             let kind = if own.is_some() { ErrorKind::Exhausted } else { ErrorKind::TooLarge };
             self.usage

@@ -3,6 +3,7 @@
 //! A session returns to the pool however its call ends, also if that is cancelled, so there is at most one per concurrent call.
 
 use bytes::Bytes;
+use evershard_storage::mutants::Mutant;
 use parking_lot::Mutex;
 
 #[derive(Debug, Clone, Default)]
@@ -39,6 +40,8 @@ impl Pool {
 
 impl Drop for Borrowed<'_> {
     fn drop(&mut self) {
-        self.pool.0.lock().push(std::mem::take(&mut self.session));
+        if !(Mutant::SessionNotReturned.is_on() && self.session.is_unsettled) {
+            self.pool.0.lock().push(std::mem::take(&mut self.session));
+        }
     }
 }

@@ -93,6 +93,8 @@ impl CheckpointService for CheckpointDoor {
                 self.peers.checkpoints(&leader)?.create_checkpoint(in_scope(&tenant.scope, request)).await?;
             return Ok(audited(audit, Box::pin(asked.into_inner()), is_done));
         }
+        // Before the stream opens: until then, clients try another node.
+        self.view.leading_meta()?;
         let checkpointer = self.backups.checkpointer.clone();
         let events = events_of(|events| async move {
             checkpointer.create_checkpoint_here(&tenant.scope, request, &events).await
@@ -134,6 +136,7 @@ impl CheckpointService for CheckpointDoor {
                 self.peers.checkpoints(&leader)?.restore_checkpoint(in_scope(&tenant.scope, request)).await?;
             return Ok(audited(audit, Box::pin(asked.into_inner()), is_done));
         }
+        self.view.leading_meta()?;
         let restorer = self.backups.restorer.clone();
         let events = events_of(|events| async move {
             restorer.restore_checkpoint_here((&source, &tenant.scope), request, &events).await

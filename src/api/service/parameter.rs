@@ -28,6 +28,7 @@ use evershard_proto::v1::{
     PullRequest, PushPullReply, PushPullRequest, PushReply, PushRequest,
 };
 use evershard_raft::Answer;
+use evershard_storage::mutants::Mutant;
 use prost::Message;
 use tonic::{Request, Response, Status, Streaming};
 
@@ -302,7 +303,7 @@ pub(super) fn checked<'a>(
         note_refusal(replica, source_of(body.session, part.and_then(|part| part.worker.as_ref())), &refusal);
         RequestError::from(refusal.detail()).in_group(group)
     };
-    let checked = if part.is_some_and(|part| part.resent) {
+    let checked = if part.is_some_and(|part| part.resent) && !Mutant::ResendRefused.is_on() {
         // The leader that accepted it first would have left dropped tables out of the sum.
         let is_dropped = |table| replica.machine.lock_small().small.dropped.contains_key(&table);
         let rows = replica.machine.rows();

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use evershard_proto::push_body::{Operation, PushBody};
 use evershard_proto::v1::{ErrorKind, MetaState};
+use evershard_storage::mutants::Mutant;
 use parking_lot::Mutex;
 
 use super::RequestError;
@@ -56,7 +57,10 @@ impl WriteAccess {
         let mut past_quota = self.past_quota.lock();
         if within.is_ok() {
             past_quota.remove(&key);
-        } else if is_resent && past_quota.get(&key).is_none_or(|then| *then == now || then.0 < term) {
+        } else if is_resent
+            && !Mutant::ResendRefused.is_on()
+            && past_quota.get(&key).is_none_or(|then| *then == now || then.0 < term)
+        {
             let state = (self.known)();
             past_quota.retain(|(group, job), _| {
                 find_group(&state, *group).is_some() && state.jobs.iter().any(|known| known.number == *job)

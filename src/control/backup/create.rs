@@ -25,6 +25,7 @@ use evershard_proto::v1::{
     CheckpointCut, CheckpointDone, CheckpointHeld, CheckpointProgress, CreateCheckpointEvent,
     CreateCheckpointRequest, ErrorKind, GroupPlacement, MetaState, ReplicaPlacement,
 };
+use evershard_storage::mutants::Mutant;
 use futures_util::future::try_join_all;
 use tokio::sync::{Semaphore, mpsc};
 
@@ -82,7 +83,9 @@ pub(crate) struct Checkpointer {
     /// Of two requests for one name, the second must not set aside the checkpoint of the first.
     #[new(default)]
     renaming: Turns<Scope>,
-    #[new(value = "Semaphore::new(CHECKPOINTS_AT_ONCE)")]
+    #[new(
+        value = "Semaphore::new(if Mutant::CheckpointsUnqueued.is_on() { 100 } else { CHECKPOINTS_AT_ONCE })"
+    )]
     turns: Semaphore,
 }
 
@@ -241,7 +244,7 @@ impl Checkpointer {
         };
         let then = SmallState::decode(&target.read_state(&shard.state).await?);
         let is_own = then.is_ok_and(|then| new.iter().all(|number| !then.schemas.contains_key(number)));
-        Ok(is_own.then_some(content))
+        Ok((is_own || Mutant::CopyBuiltUpon.is_on()).then_some(content))
     }
 
     async fn collect_parts(

@@ -29,9 +29,9 @@ use part_replayer::PartReplayer;
 use part_writer::PartWriter;
 use replay::Replayer;
 use replay::parts::ReplayDispatcher;
+use restore::Restorer;
+use restore::context::Context;
 use restore::filling::Filler;
-use restore::some_tables::TableRestorer;
-use restore::{Restorer, Restoring};
 use schedule::CheckpointScheduler;
 
 pub(crate) struct Backups {
@@ -57,18 +57,15 @@ impl Backups {
         let NodeParts { config, peers, liveness, identity, replicas, view, proposer, versions, .. } = node;
         let archive = Arc::new(Archive::open(&config.archive)?);
         let rate = NonZeroU64::new(config.checkpoint_bytes_per_second).map(|rate| Arc::new(Rate::new(rate)));
-        let restoring = Restoring::default();
         let cutter = shared!(Cutter(peers, node.recovery, jobs.holds, view, proposer));
         let checkpointer = shared!(Checkpointer(config, identity, view, versions, cutter, archive));
         let filler = shared!(Filler(peers, identity, view));
-        let tables = shared!(TableRestorer(restoring, identity, view, proposer, catalog, filler));
+        let context = shared!(Context(view, proposer, catalog, filler));
         let dispatcher = shared!(ReplayDispatcher(peers, liveness, identity, view));
         let retention = shared!(ArchiveRetention(config, replicas, archive, liveness, identity, view));
         let backups = Backups {
             scheduler: shared!(CheckpointScheduler(config, jobs.holds, identity, view, checkpointer)),
-            restorer: shared!(Restorer(
-                config, restoring, liveness, view, proposer, versions, filler, tables
-            )),
+            restorer: shared!(Restorer(config, liveness, view, versions, context)),
             replayer: shared!(Replayer(config, identity, view, dispatcher)),
             part_writer: shared!(PartWriter(config, replicas, peers, rate, identity)),
             part_loader: shared!(PartLoader(config, replicas)),

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use derive_new::new;
 use evershard_proto::shard_command::ShardCommand;
 use evershard_proto::v1::{MetaState, MetaTable, MissingTable};
+use evershard_storage::mutants::Mutant;
 use tokio_util::sync::CancellationToken;
 
 use crate::meta::cluster_version::definition_entries;
@@ -66,7 +67,7 @@ impl TableRepair {
     }
 
     fn led(&self, state: &MetaState) -> Vec<Arc<ShardReplica>> {
-        if self.recovery.get() == 0 || state.restore.is_some() {
+        if self.recovery.get() == 0 || state.restore.is_some() || Mutant::TablesUnrepaired.is_on() {
             return Vec::new();
         }
         let replicas = serving(state).filter_map(|group| self.replicas.shard(group.group).ok());

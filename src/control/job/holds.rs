@@ -138,6 +138,10 @@ impl Holds {
         Some(Held { holds: self.clone(), scope: scope.clone() })
     }
 
+    pub(crate) fn count(&self) -> usize {
+        self.state.lock().holds.len()
+    }
+
     /// Whether a hold has a part of the scope.
     pub(crate) fn is_held(&self, scope: &Scope) -> bool {
         self.state.lock().overlaps(scope)

@@ -7,6 +7,7 @@ mod local_state;
 mod relay;
 mod sessions;
 mod step_driver;
+mod step_round;
 mod step_sweep;
 mod steps;
 
@@ -21,6 +22,7 @@ use local_state::LocalStates;
 use relay::StepRelay;
 use sessions::Sessions;
 pub(crate) use step_driver::StepDriver;
+use step_round::Rounds;
 use steps::StepCoordinator;
 
 pub(crate) struct Jobs {
@@ -41,7 +43,8 @@ impl Jobs {
             shared!(JobCoordinator(replicas, leases, holds, view, proposer, versions, sessions));
         let relay = shared!(StepRelay(raft_host, view));
         let decider = shared!(StepDecider(view, proposer, relay));
-        let driver = shared!(StepDriver(replicas, holds, view, coordinator, relay, decider));
+        let rounds = shared!(Rounds(replicas, holds, view, relay, decider));
+        let driver = shared!(StepDriver(view, coordinator, decider, rounds));
         let steps = shared!(StepCoordinator(leases, holds, view, proposer, coordinator, driver));
         let local_states = shared!(LocalStates(holds, view, proposer, versions, coordinator));
         tasks.add(|stop| coordinator.clone().run(stop));

@@ -14,6 +14,7 @@ use evershard_checkpoint::run::{RowHead, Run, RunError, RunShape, RunWriter};
 use evershard_checkpoint::target::{Target, TargetError};
 use evershard_proto::namespace::Scope;
 use evershard_proto::push_body::PushBody;
+use evershard_storage::mutants::Mutant;
 use evershard_storage::table::{RowHeader, RowShape};
 use tokio::sync::mpsc;
 
@@ -85,7 +86,7 @@ pub(crate) async fn write_part(
         SmallState::decode(&begun.small_state).map_err(|_| PartError::Skipped(SkipReason::ReadFailed))?;
     let schemas = Arc::clone(&small.schemas);
     let is_wanted = |table: &u32| schemas.get(table).is_some_and(|schema| scope.contains(schema.name()));
-    if !scope.is_all() {
+    if !scope.is_all() && !Mutant::SumsOfOthers.is_on() {
         begun.small_state = without_other_sums(small, is_wanted).encode();
     }
     let mut shapes = ticket.shapes();

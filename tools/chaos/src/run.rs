@@ -21,6 +21,7 @@ use crate::endpoints::Endpoints;
 use crate::error::ChaosError;
 use crate::fault::Fault;
 use crate::history::History;
+use crate::host::ThisMachine;
 use crate::options::{Output, RunArgs};
 use crate::plan::{Plan, server_program};
 use crate::report::{self, Report};
@@ -103,6 +104,7 @@ async fn begin(args: &RunArgs, plan: Plan) -> Result<(Drill, Option<TempDir>), C
             source,
         })?;
     let shape = Shape {
+        host: Arc::new(ThisMachine),
         program,
         nodes: plan.nodes,
         shards: args.shards,

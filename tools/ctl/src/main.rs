@@ -1,52 +1,5 @@
-//! `evershardctl`: looks at a cluster and changes it, over the same gRPC services that any client may use.
-//!
-//! Data goes to stdout, talk to stderr. Exit codes: 0 done, 1 failed, 2 wrong usage, 3 the cluster is unavailable.
-//! One file per command: `commands/<noun>/<verb>.rs`.
-//!
-//! Not here: reading a node's disk while it is down (`evershard-doctor`).
+//! The `evershardctl` program. Its code is a library, so that the simulator can run it too.
 
-#[macro_use(eprintln)]
-extern crate evershard_cli;
-
-mod cli;
-mod colour;
-mod commands;
-mod confirm;
-mod connection;
-mod error;
-mod output;
-mod placement;
-mod progress;
-mod settings;
-
-use std::process::ExitCode;
-
-use clap::Parser;
-
-use cli::Cli;
-
-fn main() -> ExitCode {
-    // clap exits with 2 on wrong usage by itself.
-    let cli = Cli::parse();
-    colour::choose(cli.flags.color);
-    let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
-        Ok(runtime) => runtime,
-        Err(error) => {
-            eprintln!("evershardctl: cannot start: {error}");
-            return ExitCode::from(1);
-        }
-    };
-    let done = runtime.block_on(commands::run(cli));
-    // A disk that hangs may hold a thread for ever: nobody waits for what it would say.
-    runtime.shutdown_background();
-    match done {
-        Ok(code) => code,
-        Err(error) => {
-            eprintln!("evershardctl: {error}");
-            ExitCode::from(error.exit_code())
-        }
-    }
+fn main() -> std::process::ExitCode {
+    evershardctl::run(std::env::args_os()).into()
 }
-
-#[cfg(test)]
-evershard_formats::count_allocations!();

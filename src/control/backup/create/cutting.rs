@@ -129,7 +129,9 @@ impl Cutter {
             let changed = match self.look_for_a_moment(scope, request, before, asked_at, within).await {
                 Ok(moment) => return Ok(moment),
                 Err(Missed::Failed(error)) if self.is_due_to_placement(&placed, &error) => SPLIT,
-                Err(Missed::Failed(error)) if error.kind() == ErrorKind::Exhausted => {
+                Err(Missed::Failed(error))
+                    if error.kind() == ErrorKind::Exhausted && !Mutant::CheckpointsUnqueued.is_on() =>
+                {
                     "a shard was busy with other scans"
                 }
                 Err(Missed::Failed(error)) => return Err(error),

@@ -2,11 +2,13 @@
 //!
 //! Not here: what the leader does (`part_loader`).
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use derive_new::new;
 use evershard_checkpoint::target::stall_limit;
+use evershard_proto::digest::Digest;
 use evershard_proto::v1::load_part_event::Event as PartEvent;
 use evershard_proto::v1::restore_checkpoint_event::Event;
 use evershard_proto::v1::{
@@ -16,8 +18,8 @@ use evershard_proto::v1::{
 use futures_util::future::join_all;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use parking_lot::Mutex;
+use tokio::sync::mpsc;
 
-use super::RestoreEvents;
 use super::plan::Plan;
 use crate::error::RequestError;
 use crate::node::group::call_leader;
@@ -31,6 +33,9 @@ const ANSWER_WITHIN: Duration = Duration::from_secs(2);
 const PAUSE: Duration = Duration::from_millis(200);
 /// A group of which nothing is heard for so long is given up.
 const SILENT_MAX: Duration = Duration::from_secs(60);
+
+/// Where the events go.
+pub(crate) type RestoreEvents = mpsc::Sender<Result<RestoreCheckpointEvent, tonic::Status>>;
 
 /// Rows and bytes of each group so far, and whether it is done.
 type Progress = Mutex<Vec<(u64, u64, bool)>>;
@@ -108,8 +113,38 @@ impl Filler {
         Ok(filled.into_iter().flatten().collect())
     }
 
+    /// Rows and digests of all tables, as the shards' leaders find them.
+    pub(super) async fn count_tables(
+        &self,
+        groups: &[GroupPlacement],
+        plan: &Plan,
+        request: &RestoreCheckpointRequest,
+    ) -> Result<BTreeMap<u32, (u64, Digest)>, RequestError> {
+        let ask = |group: u64| LoadPartRequest {
+            cluster_id: self.identity.cluster_id(),
+            group,
+            url: request.url.clone(),
+            name: request.name.clone(),
+            created_ms: plan.content.created_ms,
+            ..LoadPartRequest::default()
+        };
+        let counts: Vec<_> =
+            groups.iter().map(|group| self.fill_one(ask(group.group), &|_, _, _| ())).collect();
+        let counted: Vec<_> = stream::iter(counts).buffer_unordered(FILLED_AT_ONCE).try_collect().await?;
+        let mut sums: BTreeMap<u32, (u64, Digest)> = BTreeMap::new();
+        for part in counted.iter().flat_map(|done| &done.tables) {
+            let raw: [u8; 16] = part.digest[..]
+                .try_into()
+                .map_err(|_| RequestError::new(ErrorKind::Internal, "a digest has the wrong length"))?;
+            let (rows, digest) = sums.entry(part.table).or_default();
+            *rows += part.rows;
+            *digest = digest.merge(Digest::from_u128(u128::from_le_bytes(raw)));
+        }
+        Ok(sums)
+    }
+
     /// Has a group filled by whoever leads it, and hears what is in it then.
-    pub(super) async fn fill_one(
+    async fn fill_one(
         &self,
         ask: LoadPartRequest,
         tell: &(dyn Fn(u64, u64, bool) + Sync),

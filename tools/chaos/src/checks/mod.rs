@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use parking_lot::Mutex;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 pub(crate) use damage::check_damage;
 pub(crate) use leaks::{Calm, Trend};
@@ -24,7 +24,7 @@ pub(crate) use rows::{check_replicas, check_sums};
 const MESSAGES_MAX: usize = 10;
 
 /// What a cluster owes, whatever happens to it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Promise {
     /// Every acknowledged push is in the table, once.

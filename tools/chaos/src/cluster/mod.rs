@@ -29,6 +29,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tonic::Code;
 
 use crate::error::ChaosError;
+use crate::host::Host;
 use crate::proxy::Network;
 use crate::resources::Resources;
 use dev::DevCluster;
@@ -46,6 +47,7 @@ const POLL: Duration = Duration::from_millis(50);
 /// What a cluster of our own is made of.
 #[derive(Debug, Clone)]
 pub(crate) struct Shape {
+    pub(crate) host: Arc<dyn Host>,
     pub(crate) program: PathBuf,
     pub(crate) nodes: u64,
     pub(crate) shards: u32,
@@ -77,7 +79,10 @@ pub(crate) struct Cluster {
 impl Cluster {
     fn new(keeper: Keeper, observers: BTreeMap<u64, Observer>) -> Self {
         Cluster {
-            network: matches!(keeper, Keeper::Own(_)).then(Arc::default),
+            network: match &keeper {
+                Keeper::Own(servers) => Some(Arc::new(Network::new(Arc::clone(&servers.shape.host)))),
+                Keeper::Dev(_) => None,
+            },
             keeper,
             observers: Mutex::new(observers),
             down: Mutex::default(),
@@ -304,7 +309,7 @@ impl Cluster {
             Keeper::Own(_) if !self.down.lock().contains(&node) && self.process(node).is_some() => {}
             Keeper::Own(servers) => {
                 if let Some(server) = servers.get(node) {
-                    let process = server.start(&servers.endpoints())?;
+                    let process = server.start(&*servers.shape.host, &servers.endpoints())?;
                     if let Some(network) = &self.network {
                         network.belongs_to(process, node);
                     }

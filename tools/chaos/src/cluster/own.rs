@@ -5,7 +5,6 @@ use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use evershard_chaos::ports::Reservation;
 use evershard_security::{Authority, Credentials};
 use parking_lot::Mutex;
 use tokio::net::TcpListener;
@@ -13,11 +12,12 @@ use tokio::net::TcpListener;
 use super::Shape;
 use super::server::{Flags, Server};
 use crate::error::ChaosError;
+use crate::ports::Reservation;
 use crate::proxy::Network;
 
 #[derive(Debug)]
 pub(super) struct OwnServers {
-    shape: Shape,
+    pub(super) shape: Shape,
     dir: PathBuf,
     state: Mutex<State>,
 }

@@ -1,17 +1,17 @@
 //! One server process of a cluster of our own.
-//!
-//! Invariant: a signal is sent only to a process that was not yet reaped, so never to a stranger that got its number.
 
+use std::fs::File;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, ExitStatus};
+use std::process::{Command, ExitStatus};
 use std::time::Duration;
 
-use evershard_cli::launch::{configure_node, send_signal, tie_to_this_thread};
+use evershard_cli::launch::configure_node;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
 use crate::error::ChaosError;
+use crate::host::{Host, Process};
 
 /// A server that was asked to end has so long before it is killed.
 const GRACE: Duration = Duration::from_secs(15);
@@ -34,7 +34,7 @@ pub(super) struct Server {
     program: PathBuf,
     flags: Flags,
     dir: PathBuf,
-    child: Mutex<Option<Child>>,
+    child: Mutex<Option<Box<dyn Process>>>,
 }
 
 impl Server {
@@ -64,48 +64,45 @@ impl Server {
 
     /// Starts it and answers its process id. Must be called where the runtime is blocked on (`main`): the kernel ends it with the
     /// thread that started it.
-    pub(super) fn start(&self, peers: &str) -> Result<u32, ChaosError> {
-        let mut child = self.child.lock();
-        let started = self.command(peers)?.spawn().map_err(|source| ChaosError::Program {
+    pub(super) fn start(&self, host: &dyn Host, peers: &str) -> Result<u32, ChaosError> {
+        let Flags { node, grpc_port, http_port, advertise, more } = &self.flags;
+        let (mut command, log) = (Command::new(&self.program), self.dir.join("log"));
+        let output = configure_node(
+            command.arg("server"),
+            *node,
+            [*grpc_port, *http_port],
+            advertise,
+            peers,
+            &self.dir,
+        )
+        .and_then(|()| File::options().append(true).open(&log))
+        .and_then(|file| Ok([file.try_clone()?, file]))
+        .map_err(|source| ChaosError::File { action: "open", path: log, source })?;
+        let started = host.spawn(command.args(more), output).map_err(|source| ChaosError::Program {
             action: "start",
             program: self.program.clone(),
             source,
         })?;
-        let process = started.id();
-        *child = Some(started);
-        Ok(process)
-    }
-
-    fn command(&self, peers: &str) -> Result<Command, ChaosError> {
-        let Flags { node, grpc_port, http_port, advertise, more } = &self.flags;
-        let mut command = Command::new(&self.program);
-        configure_node(command.arg("server"), *node, [*grpc_port, *http_port], advertise, peers, &self.dir)
-            .map_err(|source| ChaosError::File { action: "open", path: self.dir.join("log"), source })?;
-        tie_to_this_thread(command.args(more));
-        Ok(command)
+        Ok(self.child.lock().insert(started).id())
     }
 
     /// Its process id, unless it is down.
     pub(super) fn process(&self) -> Option<u32> {
         let mut child = self.child.lock();
-        let running = child.as_mut()?;
-        // An error means that nobody knows, so it is taken for running.
-        if matches!(running.try_wait(), Ok(Some(_))) { None } else { Some(running.id()) }
+        let child = child.as_mut()?;
+        child.ended().is_none().then(|| child.id())
     }
 
     /// How it ended, when nobody ended it.
     pub(super) fn ended_by_itself(&self) -> Option<String> {
-        let status = self.child.lock().as_mut()?.try_wait().ok()??;
+        let status = self.child.lock().as_mut()?.ended()?;
         Some(format!("ended by itself: {status}; see {}", self.dir.join("log").display()))
     }
 
     /// Sends a signal to it, if it runs.
     pub(super) fn signal(&self, signal: i32) {
-        let mut child = self.child.lock();
-        if let Some(running) = child.as_mut()
-            && matches!(running.try_wait(), Ok(None))
-        {
-            let _ = send_signal(running.id(), signal);
+        if let Some(child) = self.child.lock().as_mut() {
+            child.signal(signal);
         }
     }
 
@@ -119,18 +116,6 @@ impl Server {
             }
             sleep(POLL).await;
         }
-        let mut ended = self.child.lock().take()?;
-        // It was reaped, and the answer kept.
-        ended.try_wait().ok().flatten()
-    }
-}
-
-impl Drop for Server {
-    fn drop(&mut self) {
-        if let Some(child) = self.child.get_mut() {
-            // The run is over, whatever became of the process.
-            let _ = child.kill();
-            let _ = child.wait();
-        }
+        self.child.lock().take()?.ended()
     }
 }

@@ -14,7 +14,9 @@ async fn scripted(script: &str) -> (Cluster, TempDir) {
     let program = home.path().join("program");
     std::fs::write(&program, format!("#!/bin/sh\n{script}\n")).unwrap();
     std::fs::set_permissions(&program, std::fs::Permissions::from_mode(0o755)).unwrap();
-    let shape = Shape { program, nodes: 1, shards: 1, replicas: 1, server_args: Vec::new(), tls: false };
+    let host = Arc::new(crate::host::ThisMachine);
+    let shape =
+        Shape { host, program, nodes: 1, shards: 1, replicas: 1, server_args: Vec::new(), tls: false };
     let cluster = Cluster::empty(shape, home.path());
     cluster.add_node().await.unwrap();
     let log = home.path().join("node-1/log");

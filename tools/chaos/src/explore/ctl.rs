@@ -1,21 +1,21 @@
 //! Runs `evershardctl`, and reads the files that it exports.
 
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
-use std::process::Stdio;
+use std::fs::File;
+use std::io::{self, Seek};
+use std::path::Path;
+use std::process::Command;
+use std::time::Duration;
 
-use evershard_cli::launch::tie_to_this_thread;
 use safetensors::SafeTensors;
-use tokio::process::Command;
+use tokio::time::sleep;
 
 use super::finding::{Outcome, Stop};
 use super::model::{BLOCK, Seen, decode};
 use crate::error::ChaosError;
+use crate::host::Host;
 
-#[derive(Debug, Clone)]
-pub(super) struct Ctl {
-    pub(super) program: PathBuf,
-}
+const POLL: Duration = Duration::from_millis(10);
 
 #[derive(Debug)]
 pub(super) struct Reply {
@@ -42,22 +42,30 @@ pub(super) struct Exported {
     pub(super) removed: Vec<u64>,
 }
 
-impl Ctl {
-    pub(super) async fn run(&self, endpoints: &str, words: &[&str]) -> Outcome<Reply> {
-        let mut command = Command::new(&self.program);
+/// Its output passes through unnamed files in `scratch`.
+pub(super) async fn run(
+    host: &dyn Host,
+    program: &Path,
+    scratch: &Path,
+    endpoints: &str,
+    words: &[&str],
+) -> Outcome<Reply> {
+    let run = async {
+        let (stdout, stderr) = (tempfile::tempfile_in(scratch)?, tempfile::tempfile_in(scratch)?);
+        let mut command = Command::new(program);
         // The user's contexts and credentials are for other clusters.
-        command
-            .env_clear()
-            .args(["--endpoints", endpoints])
-            .args(words)
-            .stdin(Stdio::null())
-            .kill_on_drop(true);
-        tie_to_this_thread(command.as_std_mut());
-        let failed = |source| ChaosError::File { action: "run", path: self.program.clone(), source };
-        let output = command.output().await.map_err(failed)?;
-        let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-        Ok(Reply { code: output.status.code(), stdout: text(&output.stdout), stderr: text(&output.stderr) })
-    }
+        command.env_clear().args(["--endpoints", endpoints]).args(words);
+        let mut process = host.spawn(&mut command, [stdout.try_clone()?, stderr.try_clone()?])?;
+        let status = loop {
+            match process.ended() {
+                Some(status) => break status,
+                None => sleep(POLL).await,
+            }
+        };
+        let text = |mut file: File| file.rewind().and_then(|()| io::read_to_string(file));
+        Ok(Reply { code: status.code(), stdout: text(stdout)?, stderr: text(stderr)? })
+    };
+    Ok(run.await.map_err(|source| ChaosError::File { action: "run", path: program.to_path_buf(), source })?)
 }
 
 /// Reads the tables of an export in safetensors format.

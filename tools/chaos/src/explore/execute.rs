@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use futures_util::future::LocalBoxFuture;
 use futures_util::stream::{FuturesUnordered, StreamExt};
+use serde::{Deserialize, Serialize};
 use tokio::time::{sleep, timeout};
 
 use super::catalog::Operation;
@@ -26,7 +27,7 @@ const STALL: Duration = Duration::from_secs(5);
 const TICK: Duration = Duration::from_millis(20);
 const WATCH_EVERY: Duration = Duration::from_millis(500);
 
-#[derive(Debug, Default)]
+#[derive(Debug, Default, Serialize, Deserialize)]
 pub(super) struct Executed {
     /// The steps that took effect, by kind.
     pub(super) operations: Vec<(String, Window)>,
@@ -35,6 +36,9 @@ pub(super) struct Executed {
     pub(super) comparisons: u64,
     /// From the end of the last step until the cluster was healthy.
     pub(super) healing: Duration,
+    /// Identifies a simulated execution.
+    pub(super) digest: Option<u64>,
+    #[serde(skip)]
     pub(super) stop: Option<Stop>,
 }
 

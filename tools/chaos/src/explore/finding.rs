@@ -2,13 +2,13 @@
 
 use std::fmt::{self, Display};
 
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 use crate::checks::Promise;
 use crate::error::ChaosError;
 
 /// A violated guarantee.
-#[derive(Debug, Clone, Serialize)]
+#[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct Finding {
     pub(super) promise: Promise,
     /// The table or operation concerned. Findings with the same promise and subject count as the same.

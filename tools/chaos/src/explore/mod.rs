@@ -15,11 +15,13 @@ mod options;
 mod pairs;
 mod report;
 mod shorten;
+pub mod simulation;
 mod watch;
 mod world;
 
 use std::cell::{Cell, RefCell};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::stream::{FuturesUnordered, StreamExt};
@@ -27,13 +29,13 @@ use tokio::time::timeout;
 
 use crate::checks::Verdict;
 use crate::error::ChaosError;
+use crate::host::ThisMachine;
 use crate::options::Output;
 use crate::plan::server_program;
 use crate::report::{print, remove_earlier};
 use crate::run::{Interrupts, claim};
 use crate::view::say;
 use catalog::{KINDS, Kind};
-use ctl::Ctl;
 use execute::{Executed, execute};
 use finding::Stop;
 use history::History;
@@ -101,10 +103,9 @@ impl<'a> Exploration<'a> {
             (minutes, _) => Duration::try_from_secs_f64(60.0 * minutes.unwrap_or(MINUTES))
                 .map_err(|error| ChaosError::Usage { what: format!("--minutes: {error}") })?,
         };
-        let server = server_program(args.evershard.as_deref());
         let settings = Settings {
-            ctl: Ctl { program: server.with_file_name("evershardctl") },
-            server,
+            host: Arc::new(ThisMachine),
+            server: server_program(args.evershard.as_deref()),
             server_args: args.server_args.clone(),
             heal_within: Duration::from_secs(args.heal_seconds.into()),
         };
@@ -121,6 +122,7 @@ impl<'a> Exploration<'a> {
             pairs: Coverage::default(),
             findings: Vec::new(),
             errors: Vec::new(),
+            digests: Default::default(),
         };
         let kinds = KINDS.iter().filter(|kind| !args.without.iter().any(|name| name == kind.name)).collect();
         let out = std::path::absolute(&args.out).map_err(|source| ChaosError::File {
@@ -150,23 +152,27 @@ impl<'a> Exploration<'a> {
     async fn run(&mut self) -> Result<(), ChaosError> {
         let (args, settings, began) = (self.args, self.settings.clone(), Instant::now());
         let mut numbers = 0..args.histories.unwrap_or(if self.saved.is_some() { 1 } else { u64::MAX });
-        let mut running = FuturesUnordered::new();
+        let (mut running, mut lanes) =
+            (FuturesUnordered::new(), Vec::from_iter(0..usize::from(args.parallel)));
         loop {
             let has_failed = !self.report.findings.is_empty() || !self.report.errors.is_empty();
             // When nothing could be run so far, the next history will not do better.
             let goes_on = !has_failed || (args.keep_going && self.report.histories > 0);
             while goes_on
-                && running.len() < args.parallel.into()
+                && let Some(&lane) = lanes.last()
                 && began.elapsed() < self.time
                 && let Some(number) = numbers.next()
             {
                 let (history, settings) = (self.history(number), &settings);
                 let dir = new_directory(&self.out, &format!("seed-{}", history.seed))?;
                 history.save(&dir.join("history.json"))?;
-                running
-                    .push(async move { (execute(&history, settings, &dir.join("run")).await, history, dir) });
+                lanes.pop();
+                running.push(async move {
+                    (run_one(&history, args, settings, &dir.join("run"), lane).await, history, dir, lane)
+                });
             }
-            let Some((executed, history, dir)) = running.next().await else { return Ok(()) };
+            let Some((executed, history, dir, lane)) = running.next().await else { return Ok(()) };
+            lanes.push(lane);
             let (seed, outcome) = (history.seed, self.record(executed, &history, &dir));
             let (seconds, pairs) = (began.elapsed().as_secs_f64(), &self.report.pairs);
             say(format_args!(
@@ -186,6 +192,7 @@ impl<'a> Exploration<'a> {
             *report.operations.entry(kind).or_default() += 1;
         }
         report.comparisons += executed.comparisons;
+        report.digests.extend(executed.digest.map(|digest| (history.seed, format!("{digest:016x}"))));
         report.longest_healing_s = report.longest_healing_s.max(executed.healing.as_secs_f64());
         report.histories += u64::from(!matches!(executed.stop, Some(Stop::Tool(_))));
         let (file, kept) = (dir.join("history.json"), dir.join("run"));
@@ -225,8 +232,9 @@ impl<'a> Exploration<'a> {
             let (scratch, attempts) = (file.with_file_name("attempts"), Cell::new(0));
             let failed = RefCell::new(Vec::new());
             let fails = async |history: &History| {
-                let dir = scratch.join(attempts.replace(attempts.get() + 1).to_string());
-                match execute(history, &self.settings, &dir).await.stop {
+                let attempt = attempts.replace(attempts.get() + 1);
+                let dir = scratch.join(attempt.to_string());
+                match run_one(history, self.args, &self.settings, &dir, attempt).await.stop {
                     Some(Stop::Found(finding)) if finding.is_like(&wanted) => {
                         say(format_args!(
                             "seed {} also fails with {} steps",
@@ -260,6 +268,20 @@ impl<'a> Exploration<'a> {
             remove(&scratch);
         }
         Ok(())
+    }
+}
+
+async fn run_one(
+    history: &History,
+    args: &ExploreArgs,
+    settings: &Settings,
+    dir: &Path,
+    lane: usize,
+) -> Executed {
+    if args.simulate {
+        simulation::simulate(history, settings, dir, lane, args.keep).await
+    } else {
+        execute(history, settings, dir).await
     }
 }
 

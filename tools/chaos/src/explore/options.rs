@@ -24,6 +24,10 @@ The verdict, in report.txt and report.json under --out, and as the exit code:
 
 Ctrl-C abandons the histories in progress and reports the others.")]
 pub(crate) struct ExploreArgs {
+    /// Run each history in one process, in simulated time, where it repeats exactly. Needs evershard-simulator next to
+    /// the server binary.
+    #[arg(long)]
+    pub(super) simulate: bool,
     /// Start new histories for this long [default: 5, or no limit with --histories].
     #[arg(long, value_name = "M")]
     pub(super) minutes: Option<f64>,

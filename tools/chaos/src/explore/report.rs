@@ -30,6 +30,8 @@ pub(super) struct Report {
     pub(super) findings: Vec<Failure>,
     /// Why histories could not be run.
     pub(super) errors: Vec<String>,
+    /// Of each simulated execution, by seed. Equal digests mean that the same threads ran at the same times.
+    pub(super) digests: BTreeMap<u64, String>,
 }
 
 #[derive(Debug, Default, Serialize)]

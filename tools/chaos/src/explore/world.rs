@@ -19,7 +19,7 @@ use tokio::sync::{Mutex, OwnedMutexGuard, RwLock};
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
-use super::ctl::{Ctl, Reply};
+use super::ctl::{self, Reply};
 use super::finding::Outcome;
 use super::history::Setup;
 use super::model::{Contents, Model, Seen, Time, Window};
@@ -27,6 +27,7 @@ use super::operations::namespaces::Namespaces;
 use super::watch::Watch;
 use crate::cluster::{Cluster, Look, Shape};
 use crate::error::ChaosError;
+use crate::host::Host;
 
 /// Held while the set of nodes or the replica count changes, and while a disk is lost.
 pub(super) const TOPOLOGY: &str = "/topology";
@@ -39,8 +40,9 @@ const POLL: Duration = Duration::from_millis(200);
 /// The options that apply to every history.
 #[derive(Debug, Clone)]
 pub(super) struct Settings {
+    pub(super) host: Arc<dyn Host>,
+    /// `evershardctl` is next to it.
     pub(super) server: PathBuf,
-    pub(super) ctl: Ctl,
     pub(super) server_args: Vec<String>,
     pub(super) heal_within: Duration,
 }
@@ -118,8 +120,8 @@ impl World {
         server_args.retain(|own| !settings.server_args.iter().any(|given| is_same_flag(own, given)));
         server_args.extend(settings.server_args.iter().cloned());
         let Setup { nodes, shards, replicas, .. } = *setup;
-        let shape =
-            Shape { program: settings.server.clone(), nodes, shards, replicas, server_args, tls: false };
+        let (host, program) = (Arc::clone(&settings.host), settings.server.clone());
+        let shape = Shape { host, program, nodes, shards, replicas, server_args, tls: false };
         let cluster = Cluster::start(&shape, dir).await?;
         cluster.await_leaders().await?;
         let client = connect(&cluster, settings, DEFAULT).await?;
@@ -188,7 +190,8 @@ impl World {
     }
 
     pub(super) async fn ctl(&self, words: &[&str]) -> Outcome<Reply> {
-        self.settings.ctl.run(&self.cluster.endpoints(), words).await
+        let program = self.settings.server.with_file_name("evershardctl");
+        ctl::run(&*self.settings.host, &program, &self.dir, &self.cluster.endpoints(), words).await
     }
 
     pub(super) async fn lock(&self, name: &str) -> OwnedMutexGuard<()> {

@@ -4,12 +4,11 @@
 //! to. So "nobody hears server 2, and it hears all" is a matter of the wires that begin at it.
 //!
 //! A server tells everybody one address, so each server has one door, a listener at that address; who comes in is found out at the
-//! door (`caller`), and the connection is then carried over the wires of its two parties (`connection`). Servers need to know nothing
+//! door (by the `Host`), and the connection is then carried over the wires of its two parties (`connection`). Servers need to know nothing
 //! of it: any build can be tested.
 //!
 //! Not here: which faults there are (`faults`).
 
-mod caller;
 mod conditions;
 mod connection;
 mod covered;
@@ -29,6 +28,7 @@ use parking_lot::Mutex;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinHandle;
 
+use crate::host::{Host, ThisMachine};
 pub use conditions::{Conditions, Flow};
 use recorder::Recorder;
 use wire::Wire;
@@ -45,8 +45,9 @@ pub enum Party {
 pub type Way = (Party, Party);
 
 /// All wires of a run.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct Network {
+    host: Arc<dyn Host>,
     /// Created on first use.
     wires: Mutex<BTreeMap<Way, Arc<Wire>>>,
     /// The accept and replay tasks of each server.
@@ -57,7 +58,18 @@ pub struct Network {
     is_recording: AtomicBool,
 }
 
+impl Default for Network {
+    fn default() -> Self {
+        Network::new(Arc::new(ThisMachine))
+    }
+}
+
 impl Network {
+    pub(crate) fn new(host: Arc<dyn Host>) -> Self {
+        let (wires, tasks, processes, is_recording) = Default::default();
+        Network { host, wires, tasks, processes, is_recording }
+    }
+
     fn wire(&self, way: Way) -> Arc<Wire> {
         Arc::clone(self.wires.lock().entry(way).or_default())
     }
@@ -121,8 +133,11 @@ impl Network {
             return;
         };
         let processes = self.processes.lock().clone();
-        let asked = tokio::task::spawn_blocking(move || caller::node_at(from, door, &processes)).await;
-        let caller = asked.ok().flatten().map_or(Party::Clients, Party::Node);
+        let (host, ids) = (Arc::clone(&self.host), Vec::from_iter(processes.values().copied()));
+        let process =
+            tokio::task::spawn_blocking(move || host.process_at(from, door, &ids)).await.ok().flatten();
+        let caller = processes.iter().find(|(_, id)| Some(**id) == process);
+        let caller = caller.map_or(Party::Clients, |(node, _)| Party::Node(*node));
         let called = Party::Node(node);
         let (there, back) = (self.wire((caller, called)), self.wire((called, caller)));
         let is_recorded = caller == Party::Clients && self.is_recording.load(Ordering::Relaxed);

@@ -14,6 +14,8 @@ use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
+use serde::{Deserialize, Serialize};
+
 pub(super) use family::{BLOCK, BLOCKS, Family, decode, encode};
 pub(super) use rows::{Change, Rows};
 pub(super) use samples::Samples;
@@ -27,7 +29,7 @@ pub(super) type KeyRange = (u64, u64);
 pub(super) type Seen = BTreeMap<u64, f32>;
 
 /// Something happened at an unknown moment between these times.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Window {
     pub(super) from: Time,
     pub(super) to: Time,

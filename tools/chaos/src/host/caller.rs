@@ -2,19 +2,18 @@
 //!
 //! Servers know each other by one address each, so the address that a connection came to does not tell who calls.
 
-use std::collections::BTreeMap;
 use std::fs;
 use std::io::{Read, Write};
 use std::net::{SocketAddr, SocketAddrV4};
 use std::os::fd::FromRawFd;
 
-/// The node, of those given with their process ids, that made the connection from `caller` to `door`.
-pub(super) fn node_at(caller: SocketAddr, door: SocketAddr, processes: &BTreeMap<u64, u32>) -> Option<u64> {
+/// Which of the `processes` made the connection from `caller` to `door`.
+pub(super) fn process_at(caller: SocketAddr, door: SocketAddr, processes: &[u32]) -> Option<u32> {
     let (SocketAddr::V4(caller), SocketAddr::V4(door)) = (caller, door) else { return None };
     let listed = || Some(inode_of(&fs::read_to_string("/proc/net/tcp").ok()?, caller, door)?.to_owned());
     let socket =
         format!("socket:[{}]", ask_kernel(caller, door).map(|inode| inode.to_string()).or_else(listed)?);
-    processes.iter().find(|(_, process)| has_open(**process, &socket)).map(|(node, _)| *node)
+    processes.iter().copied().find(|process| has_open(*process, &socket))
 }
 
 /// Looks up one socket's inode with sock_diag(7), which not every kernel has. It takes 0.1 ms, where reading
@@ -85,9 +84,8 @@ mod tests {
         let caller = TcpStream::connect(door.local_addr().unwrap()).unwrap();
         let (from, to) = (caller.local_addr().unwrap(), caller.peer_addr().unwrap());
         // The first process of a system has no connection of ours.
-        let processes = BTreeMap::from([(1, 1), (2, std::process::id())]);
-        assert_eq!(node_at(from, to, &processes), Some(2));
-        assert_eq!(node_at(from, to, &BTreeMap::from([(1, 1)])), None);
+        assert_eq!(process_at(from, to, &[1, std::process::id()]), Some(std::process::id()));
+        assert_eq!(process_at(from, to, &[1]), None);
     }
 
     #[test]

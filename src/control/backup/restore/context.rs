@@ -1,0 +1,79 @@
+//! What a restore works with.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use derive_new::new;
+use evershard_checkpoint::target::Target;
+use evershard_proto::v1::meta_command::Command;
+use evershard_proto::v1::restore_checkpoint_event::Event;
+use evershard_proto::v1::{
+    ErrorKind, GroupPlacement, MetaState, RestoreCheckpointEvent, RestoreCheckpointRequest,
+};
+
+use super::filling::{Filler, RestoreEvents};
+use super::plan::Plan;
+use super::shards::Shards;
+use crate::control::catalog::Catalog;
+use crate::error::RequestError;
+use crate::node::group::Proposer;
+use crate::node::replica::MetaView;
+
+/// For a command to the meta group.
+const META_WITHIN: Duration = Duration::from_secs(20);
+/// The caller waits for its error meanwhile.
+pub(super) const ABORT_WITHIN: Duration = Duration::from_secs(5);
+
+/// The parts of the node.
+#[derive(new)]
+pub(crate) struct Context {
+    pub(super) view: Arc<MetaView>,
+    pub(super) proposer: Arc<Proposer>,
+    pub(super) catalog: Arc<Catalog>,
+    pub(super) filler: Arc<Filler>,
+}
+
+impl Context {
+    pub(super) fn shards<'a>(&'a self, groups: &'a [GroupPlacement]) -> Shards<'a> {
+        Shards { view: &self.view, proposer: &self.proposer, groups }
+    }
+
+    pub(super) async fn record(&self, command: Command) -> Result<(), RequestError> {
+        self.proposer.propose_meta(command, Instant::now() + META_WITHIN).await.map(drop)
+    }
+
+    /// This node's meta state once it `fits`, or at the deadline.
+    pub(super) async fn state_when(&self, fits: impl Fn(&MetaState) -> bool) -> Arc<MetaState> {
+        self.view.wait_for_meta(Instant::now() + META_WITHIN, fits).await;
+        self.view.meta_state()
+    }
+}
+
+/// A request, with its checkpoint and its caller.
+#[derive(Clone, Copy)]
+pub(super) struct Order<'a> {
+    pub(super) request: &'a RestoreCheckpointRequest,
+    pub(super) target: &'a Target,
+    pub(super) plan: &'a Plan,
+    pub(super) events: &'a RestoreEvents,
+}
+
+impl Order<'_> {
+    pub(super) async fn tell(self, event: Event) -> Result<(), RequestError> {
+        self.events.send(Ok(RestoreCheckpointEvent { event: Some(event) })).await.map_err(|_| withdrawn())
+    }
+
+    /// Resolves when the caller has gone.
+    pub(super) async fn withdrawal(self) -> RequestError {
+        self.events.closed().await;
+        withdrawn()
+    }
+}
+
+fn withdrawn() -> RequestError {
+    RequestError::new(ErrorKind::Withdrawn, "restore cancelled: the client disconnected")
+}
+
+pub(super) fn aborted_early() -> RequestError {
+    RequestError::new(ErrorKind::Unavailable, "the restore was aborted before it began").retry_soon()
+}

@@ -1,0 +1,104 @@
+//! What both kinds of restore tell the shards besides rows.
+
+use std::time::{Duration, Instant};
+
+use evershard_proto::push_body::PushBodyBuilder;
+use evershard_proto::shard_command::{CLUSTER_VERSION_EXACT_COPIES, ShardCommand};
+use evershard_proto::v1::age_entry::Change;
+use evershard_proto::v1::{ErrorKind, GroupPlacement, MetaJob, TableAge, TableAges, TableDescription};
+use futures_util::future::try_join_all;
+
+use crate::error::RequestError;
+use crate::meta::cluster_version::definition_entries;
+use crate::node::group::Proposer;
+use crate::node::replica::MetaView;
+
+/// For groups to be created, and to have leaders.
+pub(super) const MADE_WITHIN: Duration = Duration::from_secs(60);
+/// Between two proposals to a frozen group.
+const THAW_POLL: Duration = Duration::from_millis(50);
+
+/// Proposes until the deadline. A restore cancels splits, but a group that one has frozen refuses commands until its leader thaws it.
+pub(super) async fn propose_once_thawed(
+    proposer: &Proposer,
+    group: u64,
+    command: &ShardCommand,
+    deadline: Instant,
+) -> Result<(), RequestError> {
+    loop {
+        match proposer.propose_to_shard(group, command, deadline).await {
+            Err(error) if error.kind() == ErrorKind::Unavailable && Instant::now() + THAW_POLL < deadline => {
+                tokio::time::sleep(THAW_POLL).await;
+            }
+            outcome => return outcome,
+        }
+    }
+}
+
+/// The groups that receive a restore's rows.
+pub(super) struct Shards<'a> {
+    pub(super) view: &'a MetaView,
+    pub(super) proposer: &'a Proposer,
+    pub(super) groups: &'a [GroupPlacement],
+}
+
+impl Shards<'_> {
+    /// Records on every shard how many steps each restored job has done, with an empty last step.
+    pub(super) async fn resume_steps(&self, jobs: &[MetaJob]) -> Result<(), RequestError> {
+        for job in jobs {
+            let Some(step) = job.step.checked_sub(1) else { continue };
+            let body = PushBodyBuilder::new(0).finish(0, 1, step);
+            let (entry, deadline) = (
+                ShardCommand::Step { job: job.number, step, part: 0, of: 1, body },
+                Instant::now() + MADE_WITHIN,
+            );
+            try_join_all(
+                self.groups
+                    .iter()
+                    .map(|group| propose_once_thawed(self.proposer, group.group, &entry, deadline)),
+            )
+            .await?;
+        }
+        Ok(())
+    }
+
+    /// Continues the time and the step of tables that have their rows, so that loading does not age them.
+    pub(super) async fn resume_ages(
+        &self,
+        ages_of: impl Fn(&GroupPlacement) -> Vec<TableAge>,
+    ) -> Result<(), RequestError> {
+        if self.view.meta_state().cluster_version < CLUSTER_VERSION_EXACT_COPIES {
+            return Ok(());
+        }
+        let deadline = Instant::now() + MADE_WITHIN;
+        let ages = self.groups.iter().map(|group| (group.group, ages_of(group)));
+        let told = ages.filter(|(_, tables)| !tables.is_empty()).map(|(group, tables)| async move {
+            let entry = ShardCommand::Age(Change::Resume(TableAges { tables }));
+            propose_once_thawed(self.proposer, group, &entry, deadline).await
+        });
+        let told: Vec<_> = told.collect();
+        try_join_all(told).await.map(drop)
+    }
+
+    /// Definitions to all shards, in order, each with whether the table is ordered.
+    pub(super) async fn tell_definitions(
+        &self,
+        tables: Vec<(TableDescription, bool)>,
+    ) -> Result<(), RequestError> {
+        let deadline = Instant::now() + MADE_WITHIN;
+        let entries: Vec<ShardCommand> = tables
+            .into_iter()
+            .flat_map(|(table, is_ordered)| {
+                definition_entries(&self.view.meta_state(), table, is_ordered, false)
+            })
+            .collect();
+        let entries = &entries;
+        let told = self.groups.iter().map(|group| async move {
+            for entry in entries {
+                propose_once_thawed(self.proposer, group.group, entry, deadline).await?;
+            }
+            Ok::<_, RequestError>(())
+        });
+        try_join_all(told).await.map(|_| ())
+    }
+}

@@ -1,0 +1,287 @@
+//! One attempt to complete a BSP step, on the meta leader, with one call per worker, two per node and two meta log entries.
+//!
+//! ```text
+//! step: Observe
+//! step: Decide
+//! step: Observe
+//! step: Apply
+//! ```
+//!
+//! `Observe` derives each next phase from the meta state, so a new leader continues a decided step without its workers. After
+//! any failure the round ends. The workers then resend what the shards lack, and start another. `meta::decisions` has the
+//! commands.
+//!
+//! Below cluster version 7, `Record` logs all arrivals, the last one publishes the step, and `ApplyPublished` follows.
+
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use derive_new::new;
+use evershard_proto::v1::meta_command::Command;
+use evershard_proto::v1::relay_step_request::Action;
+use evershard_proto::v1::{
+    MetaJob, MetaState, RecordArrival, RecordStepDone, StepContributor, StepDecision, WorkerManifest,
+};
+use parking_lot::Mutex;
+use tokio::sync::{Notify, watch};
+
+use super::coordinator::{LOOK_EVERY, live};
+use super::holds::Recording;
+use super::{Holds, StepDecider, StepRelay};
+use crate::control::phases::{Next, Protocol, drive};
+use crate::error::RequestError;
+use crate::meta::decisions::contributors;
+use crate::meta::steps::{expected_arrivals, needs_decision};
+use crate::node::replica::{MetaView, Replicas};
+
+/// Arrivals are logged after this long even if others are missing, so that job status shows the stragglers.
+const LINGER: Duration = Duration::from_millis(100);
+
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+pub(super) struct Key {
+    pub(super) term: u64,
+    pub(super) job: u64,
+    pub(super) step: u64,
+}
+
+#[derive(Default)]
+pub(super) struct Outcome {
+    /// Empty unless the round has ended the step.
+    pub(super) contributors: Vec<StepContributor>,
+    pub(super) applied: HashMap<u64, u64>,
+    /// A failure that resending parts cannot fix.
+    pub(super) error: Option<RequestError>,
+}
+
+/// By rank.
+type Arrivals = BTreeMap<u32, (RecordArrival, WorkerManifest)>;
+
+/// Where workers meet a round.
+#[derive(Default)]
+pub(super) struct Inbox {
+    /// Not logged yet, and how many of them wake the round.
+    pending: Mutex<(Arrivals, usize)>,
+    wake: Notify,
+    pub(super) outcome: watch::Sender<Arc<Outcome>>,
+}
+
+impl Inbox {
+    pub(super) fn add(&self, arrival: Option<(u32, (RecordArrival, WorkerManifest))>) {
+        let (pending, wake_at) = &mut *self.pending.lock();
+        pending.extend(arrival);
+        if pending.len() >= *wake_at {
+            self.wake.notify_one();
+        }
+    }
+}
+
+#[derive(Debug, Clone, Copy)]
+enum Phase {
+    /// Waits until the meta state or the arrivals call for another phase.
+    Observe,
+    /// This node takes the job's next ballot.
+    Claim,
+    /// The shards confirm the parts of some workers, whose arrivals are then logged.
+    Record,
+    /// All have arrived. The shards sum their parts, and the meta group logs the decision.
+    Decide,
+    /// The shards apply the decision, and the meta group logs the end of the step.
+    Apply,
+    /// The same for a step without a decision.
+    ApplyPublished,
+}
+
+/// Runs rounds.
+#[derive(new)]
+pub(crate) struct Rounds {
+    replicas: Arc<Replicas>,
+    holds: Holds,
+    view: Arc<MetaView>,
+    relay: Arc<StepRelay>,
+    decider: Arc<StepDecider>,
+}
+
+impl Rounds {
+    pub(super) async fn run(&self, key: Key, inbox: &Inbox) -> Result<Outcome, RequestError> {
+        let Some(states) = self.replicas.meta().map(|meta| meta.machine.watch()) else {
+            return Ok(Outcome::default());
+        };
+        let state = states.borrow().clone();
+        let round = Round {
+            parts: self,
+            key,
+            inbox,
+            states,
+            state,
+            verified: BTreeMap::new(),
+            due: None,
+            batch: None,
+        };
+        drive(round, Phase::Observe, std::future::pending()).await
+    }
+}
+
+/// Arrivals that are due to be logged.
+struct Batch {
+    arrivals: Arrivals,
+    is_last: bool,
+    /// The contributors, if the step can be decided with these.
+    all: Option<Vec<StepContributor>>,
+    /// A checkpoint waits for this.
+    _recording: Recording,
+}
+
+struct Round<'a> {
+    parts: &'a Rounds,
+    key: Key,
+    inbox: &'a Inbox,
+    states: watch::Receiver<Arc<MetaState>>,
+    /// As last observed.
+    state: Arc<MetaState>,
+    /// The workers whose parts the shards have confirmed.
+    verified: BTreeMap<u32, WorkerManifest>,
+    /// When the pending arrivals are logged at the latest.
+    due: Option<Instant>,
+    batch: Option<Batch>,
+}
+
+impl Protocol for Round<'_> {
+    const NAME: &'static str = "step";
+    type Phase = Phase;
+    type Output = Outcome;
+
+    async fn perform(&mut self, phase: Phase) -> Result<Next<Self>, RequestError> {
+        let state = Arc::clone(&self.state);
+        let ended = match (phase, find_job(&state, self.key)) {
+            (Phase::Observe, _) => {
+                return Ok(self.observe().await?.map_or(Next::Done(Outcome::default()), Next::Phase));
+            }
+            (Phase::Apply, job) => self.apply(job).await?,
+            (_, None) => Some(Outcome::default()),
+            (Phase::Claim, Some(job)) => self.parts.decider.claim(job).await.map(|()| None)?,
+            (Phase::Record | Phase::Decide, Some(job)) => self.log_batch(job).await.map(|()| None)?,
+            (Phase::ApplyPublished, Some(job)) => self.apply_published(job).await?,
+        };
+        Ok(ended.map_or(Next::Phase(Phase::Observe), Next::Done))
+    }
+}
+
+fn find_job(state: &MetaState, key: Key) -> Option<&MetaJob> {
+    state.jobs.iter().find(|job| (job.number, job.step) == (key.job, key.step))
+}
+
+fn find_decision(state: &MetaState, key: Key) -> Option<&StepDecision> {
+    state.decisions.iter().find(|decision| (decision.job, decision.step) == (key.job, key.step))
+}
+
+impl Round<'_> {
+    /// `None` if the round has nothing left to do.
+    async fn observe(&mut self) -> Result<Option<Phase>, RequestError> {
+        let Rounds { view, holds, decider, .. } = self.parts;
+        while view.leading_meta()? == self.key.term {
+            let hold_over = holds.over();
+            let state = self.states.borrow_and_update().clone();
+            self.state = Arc::clone(&state);
+            if find_decision(&state, self.key).is_some() {
+                return Ok(Some(Phase::Apply));
+            }
+            let Some(job) = find_job(&state, self.key) else { break };
+            self.verified.retain(|_, one| one.worker.is_some_and(|worker| live(&state, &worker).is_ok()));
+            if job.publication.is_some() {
+                return Ok(Some(Phase::ApplyPublished));
+            }
+            if needs_decision(state.cluster_version, job) && !decider.holds_ballot(job) {
+                return Ok(Some(Phase::Claim));
+            }
+            if self.inbox.outcome.is_closed() {
+                break;
+            }
+            self.batch = self.take_batch(job);
+            if let Some(batch) = &self.batch {
+                return Ok(Some(if batch.all.is_some() { Phase::Decide } else { Phase::Record }));
+            }
+            let pause =
+                self.due.and_then(|due| due.checked_duration_since(Instant::now())).unwrap_or(LOOK_EVERY);
+            tokio::select! {
+                Ok(()) = self.states.changed() => {}
+                () = self.inbox.wake.notified() => {}
+                () = hold_over => {}
+                () = tokio::time::sleep(pause) => {}
+            }
+        }
+        Ok(None)
+    }
+
+    fn take_batch(&mut self, job: &MetaJob) -> Option<Batch> {
+        let (pending, wake_at) = &mut *self.inbox.pending.lock();
+        let is_awaited = |worker| live(&self.state, &worker).is_ok_and(|(_, known)| !known.arrived);
+        pending.retain(|_, (_, one)| one.worker.is_some_and(is_awaited));
+        let first = pending.keys().next();
+        *wake_at = first.map_or(1, |rank| expected_arrivals(job, *rank));
+        self.due = first.map(|_| self.due.unwrap_or_else(|| Instant::now() + LINGER));
+        let is_last = pending.len() >= *wake_at;
+        let all = contributors(job, |rank| pending.contains_key(&rank))
+            .filter(|_| needs_decision(self.state.cluster_version, job));
+        let is_due = is_last || all.is_some() || self.due.is_some_and(|due| due <= Instant::now());
+        let recording = is_due.then(|| self.parts.holds.record(self.key.job))??;
+        Some(Batch { arrivals: std::mem::take(pending), is_last, all, _recording: recording })
+    }
+
+    async fn log_batch(&mut self, job: &MetaJob) -> Result<(), RequestError> {
+        let Some(Batch { arrivals, is_last, all, _recording }) = self.batch.take() else { return Ok(()) };
+        let (arrivals, manifests): (_, Vec<_>) =
+            arrivals.into_iter().map(|(rank, (arrival, one))| (arrival, (rank, one))).unzip();
+        // A shard may have changed leaders since the earlier batches.
+        let earlier = self.verified.values().filter(|_| is_last);
+        let workers: Vec<_> = manifests.iter().map(|(_, one)| one).chain(earlier).collect();
+        let Rounds { relay, decider, .. } = self.parts;
+        if let Some(all) = all {
+            decider.decide(&self.state, job, all, arrivals, &workers).await?;
+        } else {
+            relay.send(&self.state, self.key.step, &workers, None).await?;
+            decider.record_arrivals(arrivals).await?;
+        }
+        self.verified.extend(manifests);
+        self.due = None;
+        Ok(())
+    }
+
+    /// Returns `None` while some shards are still applying the step.
+    async fn apply(&self, job: Option<&MetaJob>) -> Result<Option<Outcome>, RequestError> {
+        let Some(decision) = find_decision(&self.state, self.key) else { return Ok(None) };
+        fail::fail_point!("step::published");
+        let commit = Action::Commit(decision.clone());
+        let Some(reply) = self.parts.relay.send(&self.state, decision.step, &[], Some(&commit)).await? else {
+            return Ok(None);
+        };
+        fail::fail_point!("step::applied");
+        let done = RecordStepDone { job: decision.job, step: decision.step, ballot: decision.ballot };
+        self.parts.decider.record(Command::StepDone(done)).await?;
+        let publication = job.and_then(|job| job.publication.clone()).unwrap_or_default();
+        Ok(Some(Outcome { contributors: publication.contributors, applied: reply.applied, error: None }))
+    }
+
+    async fn apply_published(&self, job: &MetaJob) -> Result<Option<Outcome>, RequestError> {
+        let Key { job: number, step, .. } = self.key;
+        let Some((publication, any)) = job.publication.as_ref().zip(self.verified.values().next()) else {
+            return Ok(Some(Outcome::default()));
+        };
+        fail::fail_point!("step::published");
+        let apply = Action::Publication(publication.clone());
+        let Some(reply) = self.parts.relay.send(&self.state, step, &[any], Some(&apply)).await? else {
+            return Ok(None);
+        };
+        self.parts.decider.record(Command::StepDone(RecordStepDone { job: number, step, ballot: 0 })).await?;
+        // Another publication may have replaced this one meanwhile.
+        let stands = |job: &MetaJob| (job.number, job.publications) == (number, publication.number);
+        if !self.states.borrow().jobs.iter().any(stands) {
+            return Ok(Some(Outcome::default()));
+        }
+        Ok(Some(Outcome {
+            contributors: publication.contributors.clone(),
+            applied: reply.applied,
+            error: None,
+        }))
+    }
+}

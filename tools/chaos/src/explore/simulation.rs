@@ -1,0 +1,162 @@
+//! Runs a history in `evershard-simulator`, one process each. Both ends of the exchange are here.
+
+use std::io::{self, Write};
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+use std::sync::Arc;
+use std::time::Duration;
+
+use evershard_cli::launch::tie_to_this_thread;
+use serde::{Deserialize, Serialize};
+use tokio::process::Command;
+use tokio::time::timeout;
+
+use super::execute::{Executed, execute};
+use super::finding::{Finding, Stop};
+use super::history::History;
+use super::world::Settings;
+use crate::error::ChaosError;
+use crate::host::Host;
+
+/// The simulator's exit code after a panic in a client or a check.
+pub const PANICKED: i32 = 101;
+const ORDER: &str = "order.json";
+/// The simulator's name for its directory. Paths are sent in requests, so their length must not vary.
+const DIRECTORY: &str = "/proc/self/cwd";
+/// In real time.
+const TIME_LIMIT: Duration = Duration::from_secs(600);
+/// jemalloc's own threads and timers would run outside the simulation.
+const ALLOCATOR_OPTIONS: &str = "background_thread:false,narenas:1,dirty_decay_ms:-1,muzzy_decay_ms:-1";
+/// The few variables that the simulated programs see.
+const PASSED_ON: [&str; 4] = ["EVERSHARD_LOG", "EVERSHARD_MUTANT", "RUST_BACKTRACE", "LD_LIBRARY_PATH"];
+
+/// What the simulator is to run.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Order {
+    history: History,
+    server_args: Vec<String>,
+    heal_within: Duration,
+}
+
+#[derive(Serialize, Deserialize)]
+struct Answer {
+    executed: Executed,
+    finding: Option<Finding>,
+}
+
+impl Order {
+    /// Reads the order from the current directory.
+    pub fn receive() -> io::Result<Self> {
+        let text = std::fs::read(ORDER).map_err(|error| {
+            io::Error::other(format!("{ORDER}: {error}; use `evershard-chaos explore --simulate`"))
+        })?;
+        Ok(serde_json::from_slice(&text)?)
+    }
+
+    /// Decides everything in the simulation.
+    pub fn seed(&self) -> u64 {
+        self.history.seed
+    }
+
+    /// Runs the history, and answers on stdout. `digest` identifies the execution.
+    pub async fn carry_out(self, host: Arc<dyn Host>, digest: fn() -> u64) -> io::Result<()> {
+        let Order { history, server_args, heal_within } = self;
+        let settings = Settings { host, server: PathBuf::from("evershard"), server_args, heal_within };
+        let mut executed = execute(&history, &settings, Path::new(DIRECTORY)).await;
+        executed.digest = Some(digest());
+        let finding = match executed.stop.take() {
+            Some(Stop::Tool(error)) => return Err(io::Error::other(error)),
+            Some(Stop::Found(finding)) => Some(finding),
+            None => None,
+        };
+        writeln!(io::stdout(), "{}", serde_json::to_string(&Answer { executed, finding })?)
+    }
+}
+
+/// As [`execute`], on the `lane`-th core. The data and logs are left in `dir` only with `keep` or after a failure.
+pub(super) async fn simulate(
+    history: &History,
+    settings: &Settings,
+    dir: &Path,
+    lane: usize,
+    keep: bool,
+) -> Executed {
+    let program = settings.server.with_file_name("evershard-simulator");
+    let order = Order {
+        history: history.clone(),
+        server_args: settings.server_args.clone(),
+        heal_within: settings.heal_within,
+    };
+    let attempt = async {
+        // Memory is much faster than a disk for a server's many small files.
+        let scratch = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir())?;
+        std::fs::write(scratch.path().join(ORDER), serde_json::to_vec(&order)?)?;
+        let answer = run(&program, scratch.path(), lane).await;
+        if keep || !matches!(answer, Ok(Answer { finding: None, .. })) {
+            copy(scratch.path(), dir)?;
+        }
+        answer
+    };
+    match attempt.await {
+        Ok(Answer { executed, mut finding }) => {
+            if let Some(Finding { message, .. }) = &mut finding {
+                *message = message.replace(DIRECTORY, &dir.to_string_lossy());
+            }
+            Executed { stop: finding.map(Stop::Found), ..executed }
+        }
+        Err(source) => {
+            let stop = Some(ChaosError::File { action: "run", path: program, source }.into());
+            Executed { stop, ..Executed::default() }
+        }
+    }
+}
+
+async fn run(program: &Path, scratch: &Path, lane: usize) -> io::Result<Answer> {
+    let mut command =
+        Command::new(if program.exists() { std::path::absolute(program)? } else { program.into() });
+    let passed_on = PASSED_ON.into_iter().filter_map(|name| Some((name, std::env::var_os(name)?)));
+    command.env_clear().envs(passed_on).env("MALLOC_CONF", ALLOCATOR_OPTIONS).env("TZ", "UTC");
+    command.current_dir(scratch).stdin(Stdio::null()).kill_on_drop(true);
+    tie_to_this_thread(command.as_std_mut());
+    // SAFETY: `prepare` makes only system calls, and does not allocate.
+    unsafe { command.as_std_mut().pre_exec(move || prepare(lane)) };
+    let output = timeout(TIME_LIMIT, command.output()).await??;
+    serde_json::from_slice(&output.stdout).map_err(|_| {
+        io::Error::other(format!("{}: {}", output.status, String::from_utf8_lossy(&output.stderr).trim()))
+    })
+}
+
+/// Pins the process to one core, on which passing the turn is cheapest, and fixes its addresses, which some hash tables
+/// depend on. Where the system refuses, a history is slower, or may differ from its last run.
+fn prepare(lane: usize) -> io::Result<()> {
+    let size = size_of::<libc::cpu_set_t>();
+    // SAFETY: the pointers are to live locals, for which zeros are valid.
+    unsafe {
+        libc::personality(libc::ADDR_NO_RANDOMIZE as _);
+        libc::sched_setscheduler(0, libc::SCHED_BATCH, &libc::sched_param { sched_priority: 0 });
+        let (mut allowed, mut chosen): (libc::cpu_set_t, libc::cpu_set_t) = std::mem::zeroed();
+        libc::sched_getaffinity(0, size, &raw mut allowed);
+        let mut cores = (0..8 * size).filter(|core| libc::CPU_ISSET(*core, &allowed)).cycle();
+        if let Some(core) = cores.nth(lane) {
+            libc::CPU_SET(core, &mut chosen);
+            libc::sched_setaffinity(0, size, &raw const chosen);
+        }
+    }
+    Ok(())
+}
+
+/// Leaves out links.
+fn copy(from: &Path, to: &Path) -> io::Result<()> {
+    std::fs::create_dir_all(to)?;
+    for entry in std::fs::read_dir(from)? {
+        let entry = entry?;
+        let (kind, target) = (entry.file_type()?, to.join(entry.file_name()));
+        if kind.is_dir() {
+            copy(&entry.path(), &target)?;
+        } else if kind.is_file() {
+            std::fs::copy(entry.path(), target)?;
+        }
+    }
+    Ok(())
+}

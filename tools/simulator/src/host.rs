@@ -1,0 +1,98 @@
+//! Starts `evershard server` and `evershardctl` as simulated processes.
+
+use std::ffi::OsString;
+use std::fs::File;
+use std::io;
+use std::net::SocketAddr;
+use std::os::fd::IntoRawFd;
+use std::os::unix::process::ExitStatusExt;
+use std::process::{Command, ExitStatus};
+
+use clap::{Args, FromArgMatches};
+use evershard_chaos::host::{Host, Process};
+use evershard_server::config::{self, ServerArgs};
+use evershard_server::server;
+use parking_lot::Mutex;
+use tokio::sync::oneshot;
+use tokio_util::sync::CancellationToken;
+
+use crate::kernel::{self, ProcessId};
+use crate::recorders;
+
+#[derive(Debug)]
+pub(crate) struct SimulatedHost;
+
+impl Host for SimulatedHost {
+    fn spawn(&self, command: &mut Command, output: [File; 2]) -> io::Result<Box<dyn Process>> {
+        let words: Vec<OsString> = command.get_args().map(OsString::from).collect();
+        let (id, stop) = (kernel::create_process(output.map(File::into_raw_fd)), CancellationToken::new());
+        let process = SimulatedProcess { id, stop: stop.clone() };
+        let main = move || {
+            kernel::move_to(id);
+            let code = if words.first().is_some_and(|word| word == "server") {
+                u8::from(serve(words, stop).inspect_err(|error| eprintln!("evershard: {error}")).is_err())
+            } else {
+                evershardctl::run([OsString::from("evershardctl")].into_iter().chain(words))
+            };
+            kernel::end_process(id, i32::from(code) << 8);
+        };
+        std::thread::Builder::new().stack_size(8 << 20).spawn(main)?;
+        Ok(Box::new(process))
+    }
+
+    fn process_at(&self, caller: SocketAddr, _: SocketAddr, _: &[u32]) -> Option<u32> {
+        kernel::network::owner(caller)
+    }
+
+    fn set_trap(&self, point: &str) -> Option<oneshot::Receiver<u32>> {
+        let (sender, receiver) = oneshot::channel();
+        let sender = Mutex::new(Some(sender));
+        let spring = move || {
+            let Some(sender) = sender.lock().take() else { return };
+            if sender.send(kernel::process()).is_ok() {
+                kernel::suspend(kernel::process());
+            }
+        };
+        fail::cfg_callback(point, spring).ok().map(|()| receiver)
+    }
+}
+
+fn serve(words: Vec<OsString>, stop: CancellationToken) -> Result<(), Box<dyn std::error::Error>> {
+    let matches = ServerArgs::augment_args(clap::Command::new("server")).try_get_matches_from(words)?;
+    let mut config = config::load(&ServerArgs::from_arg_matches(&matches)?)?;
+    // RocksDB remembers the paths that a killed server had open, so each start uses a new name for its directory.
+    if let (Some(parent), Some(name)) = (config.data.parent(), config.data.file_name()) {
+        let alias = parent.join(format!("as-{}", kernel::process()));
+        std::os::unix::fs::symlink(".", &alias)?;
+        config.data = alias.join(name);
+    }
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    Ok(runtime.block_on(server::run_with(config, recorders::create()?, stop))?)
+}
+
+#[derive(Debug)]
+struct SimulatedProcess {
+    id: ProcessId,
+    stop: CancellationToken,
+}
+
+impl Process for SimulatedProcess {
+    fn id(&self) -> u32 {
+        self.id
+    }
+
+    fn signal(&mut self, signal: i32) {
+        // Other processes must not be left waiting for a lock in RocksDB's global state.
+        kernel::await_idle();
+        match signal {
+            libc::SIGTERM => self.stop.cancel(),
+            libc::SIGSTOP => kernel::suspend(self.id),
+            libc::SIGCONT => kernel::resume(self.id),
+            _ => kernel::end_process(self.id, signal),
+        }
+    }
+
+    fn ended(&mut self) -> Option<ExitStatus> {
+        kernel::wait_status(self.id).map(ExitStatus::from_raw)
+    }
+}
