@@ -1,4 +1,4 @@
-//! Breaks the cluster, round after round, lets it come to itself after each, and watches it meanwhile.
+//! Plays the rounds of `evershard-chaos run` through `explore`, checks the recovery after each, and watches the cluster meanwhile.
 //!
 //! Invariants:
 //! - what was begun in a round is ended in it, whatever goes wrong: nothing stays frozen or cut off;
@@ -12,18 +12,16 @@ use std::time::Duration;
 
 use evershard::Client;
 use parking_lot::Mutex;
-use tokio::time::{Instant, MissedTickBehavior, interval_at, sleep, sleep_until};
+use tokio::time::{Instant, MissedTickBehavior, interval_at, sleep};
 use tokio_util::sync::CancellationToken;
 
 use crate::checks::{Calm, Checks, Promise, await_healing, await_standstill, check_damage, check_replicas};
 use crate::cluster::{Cluster, Look};
-use crate::error::ChaosError;
+use crate::explore::preset::{Failure, Preset, Witness};
 use crate::fault::Fault;
 use crate::history::{History, Sample, ServerSample};
 use crate::plan::Plan;
-use crate::reshape;
-use crate::schedule::{Round, Schedule, Stroke};
-use crate::strike::Strike;
+use crate::schedule::{Round, Schedule};
 use crate::training::Training;
 use crate::view::{State, View};
 use crate::workload::{Seen, Workload};
@@ -36,10 +34,10 @@ const LOOK_EVERY: Duration = Duration::from_secs(1);
 #[derive(Debug)]
 pub(crate) struct Drill {
     pub(crate) plan: Plan,
-    pub(crate) cluster: Cluster,
+    pub(crate) cluster: Arc<Cluster>,
     /// The servers before anything was broken, or after the last round in which replicas could move.
     pub(crate) baseline: Mutex<Look>,
-    /// Looks at the cluster; it has no pushes under way, but for what makes a follower fall behind.
+    /// Looks at the cluster, and does not push.
     pub(crate) client: Client,
     pub(crate) workload: Workload,
     /// What the user wants to see trained meanwhile.
@@ -58,25 +56,26 @@ impl Drill {
     }
 
     /// Plays rounds until time is over and every fault had its turn.
-    pub(crate) async fn play(&self) {
+    pub(crate) async fn play(&self, preset: &Preset) {
         let shards = u32::try_from(self.shards()).unwrap_or(u32::MAX);
         let mut schedule = Schedule::new(self.plan.seed, &self.plan.faults, shards);
         let (mut is_dealt_out, mut second_turns) = (false, 0);
         while !is_dealt_out || self.history.elapsed() < self.plan.time {
             let Some(round) = schedule.next() else { return };
             let begun = Instant::now();
-            match self.play_round(&round).await {
+            match preset.play(&round).await {
                 Ok(missed) => {
                     for fault in missed.into_iter().take(SECOND_TURNS_MAX - second_turns) {
                         second_turns += 1;
                         schedule.again(fault);
                     }
                 }
-                Err(error) => {
-                    if matches!(error, ChaosError::Stalled { .. }) {
-                        self.checks.broken(Promise::Liveness, error.to_string());
-                    } else {
-                        self.checks.unknown(Promise::Coverage, format!("cannot inject a fault: {error}"));
+                Err(failure) => {
+                    match failure {
+                        Failure::Stalled(what) => self.checks.broken(Promise::Liveness, what),
+                        Failure::Tool(error) => {
+                            self.checks.unknown(Promise::Coverage, format!("cannot inject a fault: {error}"))
+                        }
                     }
                     self.forget_replica_ids();
                     // What is down because of that is not the cluster's fault.
@@ -95,49 +94,6 @@ impl Drill {
                 return;
             }
         }
-    }
-
-    /// Answers the faults that did not do what they were meant to.
-    async fn play_round(&self, round: &Round) -> Result<Vec<Fault>, ChaosError> {
-        for stroke in round.strokes.iter().filter(|stroke| stroke.fault.changes_placement()) {
-            reshape::prepare(&self.cluster, &self.plan, stroke.fault).await?;
-        }
-        let begun = Instant::now();
-        let both = |(at, stroke): (usize, &Stroke)| [(stroke.begins, at, false), (stroke.ends, at, true)];
-        let mut moments: Vec<(Duration, usize, bool)> =
-            round.strokes.iter().enumerate().flat_map(both).collect();
-        // A placement change ends last, because it may not complete until the other fault is healed.
-        moments.sort_unstable_by_key(|&(moment, at, is_end)| {
-            (is_end && round.strokes[at].fault.changes_placement(), moment, at, is_end)
-        });
-        let mut going_on: BTreeMap<usize, (Strike, usize, Instant)> = BTreeMap::new();
-        let (mut missed, mut outcome) = (Vec::new(), Ok(()));
-        for (moment, at, is_end) in moments {
-            self.wait_until(begun + moment).await;
-            if is_end && let Some((strike, number, over)) = going_on.remove(&at) {
-                self.wait_until(over).await;
-                let fault = strike.fault;
-                match strike.end(&self.cluster, &self.client, &self.plan).await {
-                    Ok(counts) => {
-                        self.history.end(number, counts);
-                        missed.extend((!counts).then_some(fault));
-                    }
-                    Err(error) => outcome = Err(error),
-                }
-            } else if !is_end && outcome.is_ok() && !self.stop.is_cancelled() {
-                let stroke = &round.strokes[at];
-                match Strike::begin(&self.cluster, stroke).await {
-                    Ok(strike) => {
-                        let number = self.history.begin(strike.fault, strike.nodes.clone(), &strike.led);
-                        self.tell(&format!("{} hits {}", strike.fault, servers(&strike.nodes)));
-                        // To begin takes time when there is no leader to hit: it lasts as long all the same.
-                        going_on.insert(at, (strike, number, Instant::now() + (stroke.ends - stroke.begins)));
-                    }
-                    Err(error) => outcome = Err(error),
-                }
-            }
-        }
-        outcome.map(|()| missed)
     }
 
     /// Everything is mended: the cluster must come to itself, with equal replicas.
@@ -289,12 +245,24 @@ impl Drill {
     fn tell(&self, what: &str) {
         self.view.tell(self.history.elapsed(), what);
     }
+}
 
-    async fn wait_until(&self, moment: Instant) {
-        tokio::select! {
-            () = sleep_until(moment) => {}
-            () = self.stop.cancelled() => {}
-        }
+impl Witness for Drill {
+    fn hit(&self, fault: Fault, nodes: &[u64], look: &Look) -> usize {
+        self.tell(&format!("{fault} hits {}", servers(nodes)));
+        self.history.begin(
+            fault,
+            nodes.to_vec(),
+            &Vec::from_iter(nodes.iter().map(|node| look.led_by(*node))),
+        )
+    }
+
+    fn ended(&self, number: usize, counts: bool) {
+        self.history.end(number, counts);
+    }
+
+    fn interruption(&self) -> &CancellationToken {
+        &self.stop
     }
 }
 

@@ -2,7 +2,6 @@
 
 use std::io;
 use std::path::PathBuf;
-use std::time::Duration;
 
 /// Every message names the file, program or flag.
 #[derive(Debug, thiserror::Error)]
@@ -43,9 +42,6 @@ pub(crate) enum ChaosError {
     /// No cluster to break.
     #[error("the cluster was not ready within {seconds} s: {missing}")]
     NotReady { seconds: u64, missing: String },
-    /// A placement change did not complete after all faults were healed. Reported as a liveness violation.
-    #[error("{what} did not succeed within {within:?}: {state}")]
-    Stalled { what: String, within: Duration, state: String },
     /// The cluster refused to be created.
     #[error("the cluster could not be created: {status}")]
     Init { status: Box<tonic::Status> },

@@ -1,7 +1,7 @@
 //! `evershard-chaos`: breaks a cluster while clients push to it, and says whether it kept its promises.
 //!
 //! A run walks: `options` -> `plan` (everything decided) -> `cluster` (servers, each behind a door of `proxy`) and `workload` (clients that
-//! know what they were told) -> `drill`: rounds of `schedule`, each fault done by a `strike`, and after each round `checks`; meanwhile the user's
+//! know what they were told) -> `drill`: rounds of `schedule`, which the executor of `explore` carries out, and after each round `checks`; meanwhile the user's
 //! `training`, if there is one -> `report`.
 //!
 //! `explore` uses the same cluster, proxies and faults for generated histories of every operation.
@@ -29,7 +29,6 @@ pub mod ports;
 #[allow(missing_docs)]
 pub mod proxy;
 mod report;
-mod reshape;
 mod resources;
 mod run;
 mod schedule;
@@ -48,7 +47,8 @@ use error::ChaosError;
 use fault::Fault;
 use options::{Cli, Command};
 
-/// Runs the command line. Await it on the main thread, which the servers' lives are tied to.
+/// Runs the command line. Call it on the main thread, which the servers' lives are tied to.
+#[tokio::main]
 pub async fn main() -> ExitCode {
     let verdict = match Cli::parse().command {
         Command::Run(args) => run::run(&args).await,

@@ -6,7 +6,7 @@ use std::future::pending;
 use std::mem::MaybeUninit;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use evershard::ClientOptions;
 use parking_lot::Mutex;
@@ -19,6 +19,7 @@ use crate::cluster::{Cluster, Shape};
 use crate::drill::Drill;
 use crate::endpoints::Endpoints;
 use crate::error::ChaosError;
+use crate::explore::preset::Preset;
 use crate::fault::Fault;
 use crate::history::History;
 use crate::host::ThisMachine;
@@ -55,7 +56,17 @@ pub(crate) async fn run(args: &RunArgs) -> Result<Verdict, ChaosError> {
         let (drill, done) = (Arc::clone(&drill), observed.clone());
         tokio::spawn(async move { drill.observe(&done).await })
     };
-    play(&drill).await;
+    let scratch = tempfile::tempdir().map_err(|source| ChaosError::File {
+        action: "create",
+        path: std::env::temp_dir(),
+        source,
+    })?;
+    let repair =
+        if drill.plan.faults.contains(&Fault::Lose) { drill.plan.replace_after } else { Duration::ZERO };
+    let (cluster, within) = (Arc::clone(&drill.cluster), drill.plan.converge_within + repair);
+    let preset =
+        Preset::new(cluster, within, home.as_ref().unwrap_or(&scratch).path(), drill.clone()).await?;
+    play(&drill, &preset).await;
     conclude(&drill).await;
     observed.cancel();
     // It ends with its token; if it did not, the report lacks some samples.
@@ -164,7 +175,7 @@ async fn prepare(args: &RunArgs, plan: Plan, cluster: Cluster) -> Result<Drill, 
         view: View::new(plan.time),
         calm: Mutex::new(calm),
         plan,
-        cluster,
+        cluster: Arc::new(cluster),
         baseline: Mutex::new(beginning),
         client,
         workload,
@@ -255,10 +266,10 @@ fn tell_what_stays(cluster: &Cluster, home: Option<&Path>) {
 }
 
 /// Faults, and what trains meanwhile. To be awaited where [`run`] is.
-async fn play(drill: &Drill) {
+async fn play(drill: &Drill, preset: &Preset) {
     let over = CancellationToken::new();
     let faults = async {
-        drill.play().await;
+        drill.play(preset).await;
         over.cancel();
     };
     tokio::join!(faults, drill.train(&over));

@@ -42,8 +42,5 @@ fn simulate() -> Result<(), Box<dyn std::error::Error>> {
     vital_threads::end_with_them();
     // RocksDB's thread pools are global. Started here, they outlive every server.
     RocksShared::new(RocksOptions::default())?;
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    runtime.block_on(order.carry_out(Arc::new(host::SimulatedHost), kernel::digest))?;
-    std::mem::forget(runtime);
-    Ok(())
+    Ok(order.carry_out(Arc::new(host::SimulatedHost), kernel::digest)?)
 }

@@ -78,6 +78,12 @@ impl Look {
         self.replicas(node).len() as u64
     }
 
+    pub(crate) fn hosts_a_shard(&self, node: u64) -> bool {
+        self.shards
+            .iter()
+            .any(|of| self.replica(node, of.shard).is_some_and(|replica| replica.role().votes()))
+    }
+
     /// Who leads a shard. One that was away may still think that it does: the highest term counts.
     fn leading(&self, shard: u32) -> Option<(u64, &ReplicaStatus)> {
         claimed_leader(self.nodes.keys().filter_map(|node| Some((*node, self.replica(*node, shard)?))))
@@ -136,14 +142,14 @@ impl Look {
         claimed_leader(self.meta_voters()).map(|(node, _)| node)
     }
 
-    /// Whether the meta group of a cluster of `nodes` has a leader and all its voters, at one index.
-    pub(crate) fn has_current_meta_group(&self, nodes: usize) -> Result<(), String> {
-        let applied: Vec<u64> = self.meta_voters().map(|(_, replica)| replica.applied).collect();
-        let is_whole = self.meta_leader().is_some() && applied.len() == nodes.min(META_REPLICAS_MAX);
-        if is_whole && applied.iter().all(|index| *index == applied[0]) {
-            return Ok(());
-        }
-        Err(format!("the meta group to catch up: it has {} voters on {nodes} servers", applied.len()))
+    pub(crate) fn meta_committed(&self) -> Option<u64> {
+        claimed_leader(self.meta_voters()).map(|(_, leader)| leader.committed)
+    }
+
+    /// Whether the meta group of a cluster of `nodes` has all its voters, and each has applied `index`.
+    pub(crate) fn has_applied_meta(&self, index: u64, nodes: usize) -> bool {
+        self.meta_voters().filter(|(_, replica)| replica.applied >= index).count()
+            >= nodes.min(META_REPLICAS_MAX)
     }
 
     /// Whether the meta group has all its voters, and each shard has `replicas` that all vote.

@@ -3,11 +3,13 @@
 use std::time::Duration;
 
 use evershard_proto::v1::change_placement_request::Change;
-use evershard_proto::v1::{ChangePlacementRequest, GetPlacementRequest, Placement};
+use evershard_proto::v1::{
+    ChangePlacementRequest, GetPlacementRequest, ListNamespacesRequest, Placement, Quota,
+};
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
-use tonic::Code;
+use tonic::{Code, Response};
 
 use super::look::Observer;
 use super::own::OwnServers;
@@ -90,12 +92,35 @@ impl Cluster {
                 None => observer.cluster().get_placement(GetPlacementRequest {}).await,
             }
         };
+        self.ask_all(ask).await
+    }
+
+    pub(crate) async fn set_quota(&self, quota: Quota) -> Result<Quota, String> {
+        // Only one server gets it, or a late copy could undo the next change.
+        let leader =
+            self.look().await.meta_leader().and_then(|node| self.observers.lock().get(&node).cloned());
+        let reply = leader.ok_or("a meta leader")?.namespaces().set_quota(quota).await;
+        reply.map(Response::into_inner).map_err(|status| status.to_string())
+    }
+
+    /// As the first server that answers knows them.
+    pub(crate) async fn namespaces(&self) -> Result<Vec<String>, String> {
+        let list =
+            async |observer: Observer| observer.namespaces().list_namespaces(ListNamespacesRequest {}).await;
+        Ok(self.ask_all(list).await?.namespaces.into_iter().map(|namespace| namespace.name).collect())
+    }
+
+    /// The first reply.
+    async fn ask_all<T>(
+        &self,
+        ask: impl AsyncFn(Observer) -> tonic::Result<Response<T>>,
+    ) -> Result<T, String> {
         let observers = self.observers.lock().clone();
         let mut answers: FuturesUnordered<_> =
             observers.into_values().map(|observer| timeout(ANSWER_WITHIN, ask(observer))).collect();
         while let Some(answer) = answers.next().await {
             match answer {
-                Ok(Ok(placement)) => return Ok(placement.into_inner()),
+                Ok(Ok(reply)) => return Ok(reply.into_inner()),
                 Ok(Err(status)) if matches!(status.code(), Code::InvalidArgument | Code::Unimplemented) => {
                     return Err(status.to_string());
                 }

@@ -1,115 +1,21 @@
-//! Every operation that a history can contain.
+//! The kinds of operations, and how their arguments are drawn.
 //!
-//! To add one, give it a variant of [`Operation`], an arm in [`Operation::run`] and a row in [`KINDS`]. Generation,
+//! To add one, give it a variant of [`Operation`], an arm in `Operation::perform` and a row in [`KINDS`]. Generation,
 //! pair coverage, saved files and shortening follow from those.
 
 use rand::Rng;
 use rand::rngs::StdRng;
-use serde::{Deserialize, Serialize};
 
-use super::finding::Outcome;
 use super::history::Setup;
 use super::model::{Change, Family};
-use super::operations::backups::{self, Until};
-use super::operations::faults::{self, Target};
-use super::operations::jobs::{self, Job, Mode, Plan, Point};
-use super::operations::tables::{self, Reading};
-use super::operations::{audit, losses, namespaces, placement, race};
-use super::world::Turn;
+use super::operation::{CRASH_POINTS, Operation};
+use super::operations::backups::Until;
+use super::operations::faults::Target;
+use super::operations::jobs::{Job, Mode, Plan, Point};
+use super::operations::tables::Reading;
+use super::operations::tenants::jobs::Style;
+use super::operations::tenants::tables::CatalogChange;
 use crate::fault::Fault;
-
-/// Numbers that name a shard, node, table or checkpoint are taken modulo how many there are. Checkpoint 0 is the newest.
-#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
-pub(super) enum Operation {
-    Write { table: Family, change: Change, times: u64, salt: u64 },
-    Read(Reading),
-    CreateTables { count: u32 },
-    DropTable { table: u32 },
-    Train { job: Job, plan: Plan },
-    Checkpoint { base: bool },
-    Restore { checkpoint: u32, shards: u32 },
-    RestoreTable { checkpoint: u32, table: u32 },
-    Replay { checkpoint: u32, until: Until },
-    ExportSince { checkpoint: u32 },
-    NamespaceTrain { namespace: u32, steps: u32 },
-    NamespaceCheckpoint { namespace: u32 },
-    NamespaceRestore { checkpoint: u32, fork: bool },
-    Race { tables: u32 },
-    AddNode,
-    Drain { node: u32 },
-    Move { shard: u32, from: u32, to: u32 },
-    Split { shard: u32 },
-    SetReplicas { count: u32 },
-    TransferLeader { shard: u32, to: u32 },
-    UnsafeRecover { survivor: u32 },
-    Wipe { node: u32 },
-    Lose { node: u32 },
-    Outage { first: u32 },
-    Fault { fault: Fault, target: Target, shard: u32, millis: u64 },
-    AwaitHealth,
-    Audit,
-}
-
-impl Operation {
-    /// Faults and changes of placement mostly matter for what runs during them.
-    pub(super) fn is_lasting(self) -> bool {
-        matches!(
-            self,
-            Self::Fault { .. }
-                | Self::Train { plan: Plan::Death { .. }, .. }
-                | Self::Move { .. }
-                | Self::Drain { .. }
-                | Self::SetReplicas { .. }
-        )
-    }
-
-    /// Returns whether the operation took effect.
-    pub(super) async fn run(self, turn: &Turn<'_>) -> Outcome<bool> {
-        match self {
-            Self::Checkpoint { .. }
-            | Self::Restore { .. }
-            | Self::RestoreTable { .. }
-            | Self::Replay { .. }
-            | Self::ExportSince { .. }
-                if backups::is_too_large(turn.world) =>
-            {
-                Ok(false)
-            }
-            Self::Write { table, change, times, salt } => {
-                tables::write(turn, table, change, times, salt).await
-            }
-            Self::Read(reading) => tables::read(turn, reading).await,
-            Self::CreateTables { count } => tables::create_many(turn, count).await,
-            Self::DropTable { table } => tables::drop_one(turn, table).await,
-            Self::Train { job, plan } => jobs::train(turn, job, plan).await,
-            Self::Checkpoint { base } => backups::checkpoint(turn, base).await,
-            Self::Restore { checkpoint, shards } => backups::restore(turn, checkpoint, shards).await,
-            Self::RestoreTable { checkpoint, table } => backups::restore_table(turn, checkpoint, table).await,
-            Self::Replay { checkpoint, until } => backups::replay(turn, checkpoint, until).await,
-            Self::ExportSince { checkpoint } => backups::export_since(turn, checkpoint).await,
-            Self::NamespaceTrain { namespace, steps } => namespaces::train(turn, namespace, steps).await,
-            Self::NamespaceCheckpoint { namespace } => namespaces::checkpoint(turn, namespace).await,
-            Self::NamespaceRestore { checkpoint, fork } => namespaces::restore(turn, checkpoint, fork).await,
-            Self::Race { tables } => race::run(turn, tables).await,
-            Self::AddNode => placement::add_node(turn).await,
-            Self::Drain { node } => placement::drain(turn, node).await,
-            Self::Move { shard, from, to } => placement::move_one(turn, shard, from, to).await,
-            Self::Split { shard } => placement::split(turn, shard).await,
-            Self::SetReplicas { count } => placement::set_replicas(turn, count).await,
-            Self::TransferLeader { shard, to } => placement::transfer_leader(turn, shard, to).await,
-            Self::UnsafeRecover { survivor } => losses::unsafe_recover(turn, survivor).await,
-            Self::Wipe { node } => losses::wipe(turn, node).await,
-            Self::Lose { node } => losses::lose(turn, node).await,
-            Self::Outage { first } => faults::outage(turn, first).await,
-            Self::Fault { fault, target, shard, millis } => {
-                faults::strike(turn, fault, target, shard, millis).await
-            }
-            Self::AwaitHealth => audit::health(turn).await,
-            Self::Audit => audit::contents(turn).await,
-        }
-    }
-}
 
 /// A family of operations that pair coverage counts as one.
 #[derive(Debug)]
@@ -149,6 +55,9 @@ const PARTITIONS: [Fault; 5] = [Fault::Partition, Fault::Bridge, Fault::Ring, Fa
 const BAD_LINKS: [Fault; 4] = [Fault::Delay, Fault::Loss, Fault::Slow, Fault::Flip];
 const LOST_CALLS: [Fault; 4] = [Fault::CutClients, Fault::DropReplies, Fault::HalfOpen, Fault::Reset];
 
+/// The kind that only the simulator has.
+pub(super) const CRASH: &str = "crash";
+
 pub(super) const KINDS: &[Kind] = &[
     kind("write", |dice| dice.write(&[Family::Plain, Family::Momentum], &ROW_CHANGES)),
     kind("bulk-write", |dice| dice.write(&[Family::Bulk], &[Change::Push, Change::Assign])),
@@ -164,7 +73,11 @@ pub(super) const KINDS: &[Kind] = &[
     kind("max-rows", |dice| dice.write(&[Family::MaxRows], &[Change::Push])),
     kind("read", |dice| Operation::Read(dice.of(&READINGS))),
     kind("create-tables", |dice| {
-        let counts: &[u32] = if is_small(dice.setup) { &[2, 5, 10, 20, 40, 150] } else { &[300, 600, 800] };
+        let counts: &[u32] = match is_small(dice.setup) {
+            _ if dice.setup.is_compact => &[2, 3, 5],
+            true => &[2, 5, 10, 20, 40, 150],
+            false => &[300, 600, 800],
+        };
         Operation::CreateTables { count: dice.of(counts) }
     }),
     kind("drop-table", |dice| Operation::DropTable { table: dice.pick() }),
@@ -193,16 +106,51 @@ pub(super) const KINDS: &[Kind] = &[
     })
     .only(|setup| setup.archive),
     kind("export-since", |dice| Operation::ExportSince { checkpoint: dice.early() }),
-    kind("namespace-train", |dice| Operation::NamespaceTrain {
-        namespace: dice.early(),
-        steps: dice.random.random_range(1..=6),
+    kind("namespace-use", |dice| Operation::NamespaceUse {
+        namespace: dice.tenant(),
+        with_plain: dice.random.random(),
     }),
-    kind("namespace-checkpoint", |dice| Operation::NamespaceCheckpoint { namespace: dice.early() }),
+    kind("namespace-catalog", |dice| {
+        let change = dice.of(&[CatalogChange::Create, CatalogChange::Drop, CatalogChange::Recreate]);
+        Operation::NamespaceCatalog { namespace: dice.tenant(), change, patience_ms: dice.patience() }
+    }),
+    kind("namespace-optimizer", |dice| Operation::NamespaceCatalog {
+        namespace: dice.tenant(),
+        change: CatalogChange::Tune,
+        patience_ms: dice.patience(),
+    }),
+    kind("namespace-train", |dice| {
+        let style = Style {
+            is_wide: dice.random.random_bool(0.3),
+            is_scheduled: false,
+            is_slow: dice.random.random_bool(0.4),
+        };
+        Operation::NamespaceTrain { namespace: dice.tenant(), steps: dice.random.random_range(1..=4), style }
+    }),
+    kind("namespace-schedule", |dice| Operation::NamespaceTrain {
+        namespace: dice.tenant(),
+        steps: 4,
+        style: Style { is_scheduled: true, ..Style::default() },
+    }),
+    kind("namespace-checkpoint", |dice| Operation::NamespaceCheckpoint {
+        namespace: dice.tenant(),
+        count: dice.of(&[1, 1, 1, 2, 2, 6]),
+        patience_ms: dice.patience(),
+    }),
     kind("namespace-restore", |dice| Operation::NamespaceRestore {
         checkpoint: dice.early(),
-        fork: dice.random.random(),
+        fork: dice.random.random_bool(0.3),
+        only_items: dice.random.random_bool(0.4),
+        patience_ms: dice.patience(),
     }),
-    kind("race", |dice| Operation::Race { tables: dice.of(&[1, 4, 24]) }).only(is_small),
+    kind("namespace-copy", |dice| Operation::NamespaceCopy { namespace: dice.random.random_range(0..2) }),
+    kind("namespace-quota", |dice| Operation::NamespaceQuota { namespace: dice.tenant() }),
+    kind("quotas", |_| Operation::ProbeQuotas).only(is_small),
+    kind("cancelled-pushes", |dice| Operation::CancelPushes { namespace: dice.tenant() }).only(is_small),
+    kind("race", |dice| Operation::Race {
+        tables: dice.of(if dice.setup.is_compact { &[1, 2, 3] } else { &[1, 4, 24] }),
+    })
+    .only(is_small),
     kind("add-node", |_| Operation::AddNode).only(is_small),
     kind("drain", |dice| Operation::Drain { node: dice.pick() }).only(is_small),
     kind("move", |dice| Operation::Move { shard: dice.pick(), from: dice.pick(), to: dice.pick() })
@@ -212,7 +160,11 @@ pub(super) const KINDS: &[Kind] = &[
         .only(is_small),
     kind("transfer-leader", |dice| Operation::TransferLeader { shard: dice.pick(), to: dice.pick() })
         .only(is_replicated),
-    kind("unsafe-recover", |dice| Operation::UnsafeRecover { survivor: dice.pick() }).only(is_replicated),
+    kind("unsafe-recover", |dice| Operation::UnsafeRecover {
+        survivor: dice.pick(),
+        lags: dice.random.random(),
+    })
+    .only(is_replicated),
     kind("wipe", |dice| Operation::Wipe { node: dice.pick() }).only(is_replicated),
     kind("lose", |dice| Operation::Lose { node: dice.pick() }).only(repairs_soon),
     kind("outage", |dice| Operation::Outage { first: dice.early() }).only(repairs_soon),
@@ -223,6 +175,10 @@ pub(super) const KINDS: &[Kind] = &[
     kind("partition", |dice| dice.fault(&PARTITIONS)).only(is_replicated),
     kind("bad-link", |dice| dice.fault(&BAD_LINKS)),
     kind("lost-calls", |dice| dice.fault(&LOST_CALLS)),
+    kind(CRASH, |dice| Operation::Crash {
+        point: dice.random.random_range(0..CRASH_POINTS.len()),
+        victim: dice.early(),
+    }),
 ];
 
 /// Draws the arguments of operations.
@@ -245,6 +201,16 @@ impl Dice<'_> {
     /// 0 half of the time.
     fn early(&mut self) -> u32 {
         if self.random.random() { 0 } else { self.pick() }
+    }
+
+    /// Mostly the first, so that operations meet.
+    fn tenant(&mut self) -> u32 {
+        self.of(&[0, 0, 0, 1])
+    }
+
+    /// Some calls are cancelled.
+    fn patience(&mut self) -> Option<u64> {
+        self.random.random_bool(0.2).then(|| self.random.random_range(1..60))
     }
 
     fn write(&mut self, tables: &[Family], changes: &[Change]) -> Operation {
@@ -273,6 +239,7 @@ impl Dice<'_> {
     fn fault(&mut self, faults: &[Fault]) -> Operation {
         let (fault, target) =
             (self.of(faults), self.of(&[Target::Leader, Target::Follower, Target::MetaLeader]));
-        Operation::Fault { fault, target, shard: self.pick(), millis: self.random.random_range(100..2500) }
+        let millis = self.random.random_range(100..if self.setup.is_compact { 1500 } else { 2500 });
+        Operation::Fault { fault, target, shard: self.pick(), millis, after_ms: 0 }
     }
 }

@@ -4,8 +4,10 @@
 //! When that takes long, faults end early, since they may be the cause. With no fault left, something must make
 //! progress within the healing time. That is the deadline of every wait in an operation.
 
+use std::future::poll_fn;
 use std::path::Path;
 use std::rc::Rc;
+use std::task::Poll;
 use std::time::Duration;
 
 use futures_util::future::LocalBoxFuture;
@@ -13,18 +15,19 @@ use futures_util::stream::{FuturesUnordered, StreamExt};
 use serde::{Deserialize, Serialize};
 use tokio::time::{sleep, timeout};
 
-use super::catalog::Operation;
 use super::finding::{Finding, Outcome, Stop};
 use super::history::{History, Step};
 use super::model::{Family, Rows, Time, Window};
+use super::operation::Operation;
 use super::operations::backups::{OLDEST, Until};
 use super::operations::tables;
-use super::world::{Settings, Turn, World};
+use super::turn::Turn;
+use super::world::{Settings, World};
 use crate::checks::Promise;
 
 /// A wait this long releases the faults in progress.
 const STALL: Duration = Duration::from_secs(5);
-const TICK: Duration = Duration::from_millis(20);
+const TICK: Duration = Duration::from_millis(250);
 const WATCH_EVERY: Duration = Duration::from_millis(500);
 
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -48,12 +51,7 @@ pub(super) async fn execute(history: &History, settings: &Settings, dir: &Path) 
         Ok(world) => world,
         Err(error) => return Executed { stop: Some(error.into()), ..Executed::default() },
     };
-    let mut executor = Executor {
-        world: &world,
-        running: Vec::new(),
-        futures: FuturesUnordered::new(),
-        result: Executed::default(),
-    };
+    let mut executor = Executor::new(&world);
     let outcome = tokio::select! {
         outcome = executor.run(history) => outcome,
         fallen = watch(&world) => Err(fallen),
@@ -75,8 +73,23 @@ pub(super) async fn execute(history: &History, settings: &Settings, dir: &Path) 
 
 fn fallen(world: &World) -> Option<Stop> {
     let (node, how) = world.cluster.fallen().pop()?;
-    let message = format!("server {node} {how}");
-    Some(Stop::Found(Finding { promise: Promise::Processes, subject: "server".to_owned(), message }))
+    Some(Stop::broken(Promise::Processes, "server", format_args!("server {node} {how}")))
+}
+
+/// Runs some steps to their end on a cluster that goes on, and returns the kinds of those that took effect.
+pub(super) async fn execute_steps(world: &World, steps: &[Step]) -> Outcome<Vec<String>> {
+    let mut executor = Executor::new(world);
+    let poll = async {
+        loop {
+            sleep(WATCH_EVERY).await;
+            world.look().await;
+        }
+    };
+    tokio::select! {
+        outcome = executor.run_steps(steps) => outcome?,
+        () = poll => {}
+    }
+    Ok(executor.result.operations.drain(..).map(|(kind, _)| kind).collect())
 }
 
 /// Polls the servers until one has ended by itself.
@@ -103,18 +116,26 @@ struct Executor<'a> {
     result: Executed,
 }
 
-impl Executor<'_> {
-    async fn run(&mut self, history: &History) -> Outcome {
-        // An export needs a table, so this one always exists.
-        tables::ensure(self.world, Family::Bulk.name(), Family::Bulk, Rows::new(Family::Bulk).into()).await?;
-        for (step, number) in history.steps.iter().zip(1..) {
+impl<'a> Executor<'a> {
+    fn new(world: &'a World) -> Self {
+        Executor { world, running: Vec::new(), futures: FuturesUnordered::new(), result: Executed::default() }
+    }
+
+    async fn run_steps(&mut self, steps: &[Step]) -> Outcome {
+        for (step, number) in steps.iter().zip(1..) {
             self.result.started = number;
             self.start(number, step.clone());
             self.drive(|one| one.number == number && one.turn.began.get().is_none()).await?;
             self.finish(|one| one.number == number && one.step.spans == 0).await?;
             self.finish(|one| one.number.saturating_add(one.step.spans) <= number).await?;
         }
-        self.finish(|_| true).await?;
+        self.finish(|_| true).await
+    }
+
+    async fn run(&mut self, history: &History) -> Outcome {
+        // An export needs a table, so this one always exists.
+        tables::ensure(self.world, Family::Bulk.name(), Family::Bulk, Rows::new(Family::Bulk).into()).await?;
+        self.run_steps(&history.steps).await?;
         let (ended, operations) = (self.world.now(), self.result.operations.len());
         let closing = [
             ("health", Operation::AwaitHealth),
@@ -122,8 +143,13 @@ impl Executor<'_> {
             ("replay", Operation::Replay { checkpoint: OLDEST, until: Until::StepsBack(0) }),
             ("replay", Operation::Replay { checkpoint: OLDEST, until: Until::Percent(100) }),
             ("export-since", Operation::ExportSince { checkpoint: 0 }),
+            ("leftovers", Operation::Leftovers),
         ];
-        for ((kind, operation), number) in closing.into_iter().zip(history.steps.len() + 1..) {
+        let checks_backups = !history.setup.is_compact || !self.world.checkpoints.borrow().is_empty();
+        let closing = closing
+            .into_iter()
+            .filter(|(kind, _)| checks_backups || !matches!(*kind, "replay" | "export-since"));
+        for ((kind, operation), number) in closing.zip(history.steps.len() + 1..) {
             self.start(number, Step { kind: kind.to_owned(), spans: 0, operation });
             let outcome = self.finish(|_| true).await;
             // The closing checks do not count toward coverage.
@@ -154,7 +180,13 @@ impl Executor<'_> {
         let began = self.world.now();
         let mut progress = began;
         while self.running.iter().any(&is_awaited) {
-            if let Ok(Some((number, outcome))) = timeout(TICK, self.futures.next()).await {
+            let (futures, running) = (&mut self.futures, &self.running);
+            // A step's future is what lets it begin, so that can be seen after each poll.
+            let next = poll_fn(|context| match futures.poll_next_unpin(context) {
+                Poll::Pending if !running.iter().any(&is_awaited) => Poll::Ready(None),
+                polled => polled,
+            });
+            if let Ok(Some((number, outcome))) = timeout(TICK, next).await {
                 self.record(number, outcome)?;
                 progress = self.world.now();
             }

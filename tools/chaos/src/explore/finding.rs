@@ -33,6 +33,8 @@ pub(super) enum Stop {
     Found(Finding),
     /// The tool itself failed, which says nothing about the cluster.
     Tool(ChaosError),
+    /// Too much was lost for an unsafe recovery, and the cluster said so.
+    Unrecoverable,
 }
 
 pub(super) type Outcome<T = ()> = Result<T, Stop>;
@@ -40,17 +42,16 @@ pub(super) type Outcome<T = ()> = Result<T, Stop>;
 impl Stop {
     /// A result that the model does not allow.
     pub(super) fn wrong(table: &str, message: impl Display) -> Self {
-        let (subject, message) = (table.to_owned(), message.to_string());
-        Stop::Found(Finding { promise: Promise::Reads, subject, message })
+        Stop::broken(Promise::Reads, table, message)
+    }
+
+    pub(super) fn broken(promise: Promise, subject: &str, message: impl Display) -> Self {
+        Stop::Found(Finding { promise, subject: subject.to_owned(), message: message.to_string() })
     }
 
     /// An operation failed that had to succeed. The executor names the subject.
     pub(super) fn failed(message: impl Display) -> Self {
-        Stop::Found(Finding {
-            promise: Promise::Liveness,
-            subject: String::new(),
-            message: message.to_string(),
-        })
+        Stop::broken(Promise::Liveness, "", message)
     }
 }
 

@@ -13,16 +13,29 @@ use super::pairs::Pairs;
 
 /// The share of steps that aim at an uncovered pair, if there is one within reach.
 const AIMED: f64 = 0.75;
+const NAMESPACED: f64 = 0.3;
 /// A cluster with this many shards is slow, so its histories are short.
 const WIDE_SHARDS: u32 = 128;
 const WIDE_STEPS: usize = 5;
 
-pub(super) fn generate(seed: u64, kinds: &[&'static Kind], steps: usize, covered: Option<&Pairs>) -> History {
+pub(super) fn generate(
+    seed: u64,
+    kinds: &[&'static Kind],
+    (steps, is_compact): (usize, bool),
+    covered: Option<&Pairs>,
+) -> History {
     let random = &mut StdRng::seed_from_u64(seed);
-    let setup = draw_setup(random);
+    let setup = draw_setup(random, is_compact);
     let mut kinds: Vec<&Kind> = kinds.iter().copied().filter(|kind| (kind.fits)(&setup)).collect();
     kinds.shuffle(random);
-    let swarm = &kinds[..random.random_range(7..=14).min(kinds.len())];
+    let swarm = random.random_range(if is_compact { 4..=9 } else { 7..=14 }).min(kinds.len());
+    // The operations of other namespaces meet only each other's rows, so some histories consist mostly of them.
+    if random.random_bool(NAMESPACED) {
+        kinds[2.min(swarm)..].sort_by_key(|kind| !kind.name.starts_with("namespace-"));
+    }
+    let swarm = &kinds[..swarm];
+    let uses_default = !is_compact
+        || swarm.iter().filter(|kind| kind.name.starts_with("namespace-")).count() < swarm.len() / 2;
     let mut history = History { seed, setup, steps: Vec::new() };
     let add = |history: &mut History, random: &mut StdRng, kind: &Kind, may_span| {
         let operation = (kind.draw)(&mut Dice { random, setup: &history.setup });
@@ -43,9 +56,13 @@ pub(super) fn generate(seed: u64, kinds: &[&'static Kind], steps: usize, covered
         "max-rows",
     ];
     let mut opening = vec![if is_wide { "create-tables" } else { "bulk-write" }];
-    opening.extend(data.choose_multiple(random, 3));
-    opening.extend(["checkpoint", "bsp"]);
-    for kind in opening.iter().filter_map(|name| kinds.iter().find(|kind| kind.name == *name)) {
+    opening.extend(data.choose_multiple(random, if is_compact { 1 } else { 3 }));
+    opening.extend(["checkpoint", "bsp"].into_iter().filter(|_| !is_compact || random.random_bool(0.3)));
+    for kind in opening
+        .iter()
+        .filter(|_| uses_default)
+        .filter_map(|name| kinds.iter().find(|kind| kind.name == *name))
+    {
         add(&mut history, random, kind, false);
     }
     let mut covered = covered.cloned();
@@ -84,17 +101,24 @@ fn of<T: Copy>(random: &mut StdRng, all: &[T]) -> T {
     all[random.random_range(0..all.len())]
 }
 
-fn draw_setup(random: &mut StdRng) -> Setup {
+fn draw_setup(random: &mut StdRng, is_compact: bool) -> Setup {
     let shapes = [(1, 1), (2, 1), (3, 3), (3, 3), (3, 3), (3, 3), (4, 3), (4, 3), (5, 3), (5, 3), (5, 5)];
-    let ((nodes, replicas), shards) = if random.random_ratio(1, 15) {
+    let ((nodes, replicas), shards) = if is_compact {
+        (of(random, &shapes[..9]), of(random, &[1, 1, 2, 2, 3]))
+    } else if random.random_ratio(1, 15) {
         ((1, 1), WIDE_SHARDS)
     } else {
         (of(random, &shapes), of(random, &[1, 1, 2, 2, 3, 4, 8]))
     };
     // Slow timers: a busy machine must not cause elections.
     let mut server_args = vec!["--heartbeat-ms=100", "--election-min-ms=600", "--election-max-ms=1200"];
-    server_args.extend(["--disk-stall-ms=8000", "--log-segment-bytes=4MiB"]);
-    let choices: [(f64, &[&str]); 4] = [
+    server_args.extend([
+        "--disk-stall-ms=8000",
+        if is_compact { "--log-segment-bytes=1MiB" } else { "--log-segment-bytes=4MiB" },
+    ]);
+    server_args.extend(is_compact.then_some("--disk-read-threads=2"));
+    let choices: [(f64, &[&str]); 5] = [
+        (0.05, &["--session-lease-seconds=20"]),
         (0.7, &["--log-retain-bytes=64KiB", "--flush-interval-ms=300"]),
         (0.6, &["--snapshot-bytes-per-second=1MiB", "--snapshot-busy-bytes-per-second=0"]),
         (0.5, &["--auto-balance=false"]),
@@ -112,12 +136,13 @@ fn draw_setup(random: &mut StdRng) -> Setup {
         shards,
         replicas,
         server_args: server_args.into_iter().map(str::to_owned).collect(),
-        archive: random.random_bool(0.7),
+        archive: random.random_bool(if is_compact { 0.4 } else { 0.7 }),
         replace_after_seconds: of(random, &[3, 3, 5, 300]),
-        bulk_rows: of(random, &[256, 2048, 4096]),
+        bulk_rows: of(random, if is_compact { &[16, 16, 128] } else { &[256, 2048, 4096] }),
         workers: of(random, &[1, 2, 2, 3, 3]),
         lease_seconds: of(random, &[2, 4, 6]),
         waits_for_dead_workers: random.random_bool(0.4),
+        is_compact,
     }
 }
 
@@ -130,19 +155,19 @@ mod tests {
     fn a_seed_gives_one_history_which_survives_saving() {
         let kinds: Vec<&Kind> = KINDS.iter().collect();
         for seed in 0..50 {
-            let history = generate(seed, &kinds, 30, None);
-            assert_eq!(history, generate(seed, &kinds, 30, None));
-            assert_ne!(history.steps, generate(seed + 1, &kinds, 30, None).steps);
+            let history = generate(seed, &kinds, (30, false), None);
+            assert_eq!(history, generate(seed, &kinds, (30, false), None));
+            assert_ne!(history.steps, generate(seed + 1, &kinds, (30, false), None).steps);
             assert_eq!(history, serde_json::from_str(&serde_json::to_string(&history).unwrap()).unwrap());
         }
     }
 
     #[test]
-    fn aiming_plans_every_pair_within_seventy_histories() {
+    fn aiming_plans_every_pair_within_a_hundred_histories() {
         let kinds: Vec<&Kind> = KINDS.iter().collect();
         let mut covered = Pairs::default();
-        for seed in 0..70 {
-            let steps = generate(seed, &kinds, 24, Some(&covered)).steps;
+        for seed in 0..100 {
+            let steps = generate(seed, &kinds, (24, false), Some(&covered)).steps;
             for (at, step) in steps.iter().enumerate() {
                 for (earlier, overlap) in neighbors(&steps[..at]) {
                     covered.add(earlier, &step.kind, overlap);

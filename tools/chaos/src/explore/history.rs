@@ -8,7 +8,7 @@ use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 
-use super::catalog::Operation;
+use super::operation::Operation;
 use crate::error::ChaosError;
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -19,7 +19,7 @@ pub(super) struct History {
 }
 
 /// The cluster at the start, and the settings of its jobs.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub(super) struct Setup {
     pub(super) nodes: u64,
     pub(super) shards: u32,
@@ -34,6 +34,9 @@ pub(super) struct Setup {
     pub(super) lease_seconds: u64,
     /// `on_dead_worker` is "wait" instead of "continue".
     pub(super) waits_for_dead_workers: bool,
+    /// It has few rows and tables and light loads, so that many histories can run.
+    #[serde(default)]
+    pub(super) is_compact: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]

@@ -10,12 +10,17 @@ mod finding;
 mod generate;
 mod history;
 mod model;
+mod operation;
 mod operations;
 mod options;
 mod pairs;
+mod placement;
+pub(crate) mod preset;
 mod report;
 mod shorten;
 pub mod simulation;
+mod tenant;
+mod turn;
 mod watch;
 mod world;
 
@@ -35,7 +40,7 @@ use crate::plan::server_program;
 use crate::report::{print, remove_earlier};
 use crate::run::{Interrupts, claim};
 use crate::view::say;
-use catalog::{KINDS, Kind};
+use catalog::{CRASH, KINDS, Kind};
 use execute::{Executed, execute};
 use finding::Stop;
 use history::History;
@@ -123,8 +128,12 @@ impl<'a> Exploration<'a> {
             findings: Vec::new(),
             errors: Vec::new(),
             digests: Default::default(),
+            is_simulated: args.simulate,
         };
-        let kinds = KINDS.iter().filter(|kind| !args.without.iter().any(|name| name == kind.name)).collect();
+        let is_left_out = |kind: &Kind| {
+            args.without.iter().any(|name| name == kind.name) || (kind.name == CRASH && !args.simulate)
+        };
+        let kinds = KINDS.iter().filter(|kind| !is_left_out(kind)).collect();
         let out = std::path::absolute(&args.out).map_err(|source| ChaosError::File {
             action: "resolve",
             path: args.out.clone(),
@@ -144,9 +153,11 @@ impl<'a> Exploration<'a> {
     fn history(&self, number: u64) -> History {
         let (seed, covered) = (self.report.seed.wrapping_add(number), &self.report.pairs.met);
         let covered = (!self.args.no_bias).then_some(covered);
-        self.saved
-            .clone()
-            .unwrap_or_else(|| generate::generate(seed, &self.kinds, self.args.steps.into(), covered))
+        let size = (
+            self.args.steps.map_or(if self.args.simulate { 8 } else { 24 }, usize::from),
+            self.args.simulate,
+        );
+        self.saved.clone().unwrap_or_else(|| generate::generate(seed, &self.kinds, size, covered))
     }
 
     async fn run(&mut self) -> Result<(), ChaosError> {
@@ -197,9 +208,10 @@ impl<'a> Exploration<'a> {
         report.histories += u64::from(!matches!(executed.stop, Some(Stop::Tool(_))));
         let (file, kept) = (dir.join("history.json"), dir.join("run"));
         match executed.stop {
-            None => {
+            None | Some(Stop::Unrecoverable) => {
                 if !self.args.keep {
-                    remove(&kept);
+                    // A simulated history is cheap to run again, and there are thousands.
+                    remove(if self.args.simulate { dir } else { &kept });
                 }
                 "valid".to_owned()
             }

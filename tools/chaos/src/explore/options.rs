@@ -14,6 +14,7 @@ use crate::options::Output;
   evershard-chaos explore                                   fresh seeds for 5 minutes, until a finding
   evershard-chaos explore --minutes 45 --parallel 3 --keep-going --require-pairs
   evershard-chaos explore --seed 7 --histories 1 --no-bias  one history, given by its seed alone
+  evershard-chaos explore --simulate --histories 1000       small histories in simulated time
   evershard-chaos explore --history chaos-report/seed-7/shortened.json
 
 The verdict, in report.txt and report.json under --out, and as the exit code:
@@ -40,9 +41,9 @@ pub(crate) struct ExploreArgs {
     /// Run a saved history instead of generating new ones.
     #[arg(long, value_name = "FILE", conflicts_with_all = ["seed", "steps", "without", "no_bias"])]
     pub(super) history: Option<PathBuf>,
-    /// Random steps in each history, after a few that create data.
-    #[arg(long, value_name = "N", default_value_t = 24, value_parser = value_parser!(u16).range(0..=1000))]
-    pub(super) steps: u16,
+    /// Random steps in each history, after a few that create data [default: 24, or 8 with --simulate].
+    #[arg(long, value_name = "N", value_parser = value_parser!(u16).range(0..=1000))]
+    pub(super) steps: Option<u16>,
     /// Histories to run at once, each on its own cluster.
     #[arg(long, value_name = "N", default_value_t = 2, value_parser = value_parser!(u16).range(1..=64))]
     pub(super) parallel: u16,

@@ -30,6 +30,7 @@ pub(super) struct Report {
     pub(super) findings: Vec<Failure>,
     /// Why histories could not be run.
     pub(super) errors: Vec<String>,
+    pub(super) is_simulated: bool,
     /// Of each simulated execution, by seed. Equal digests mean that the same threads ran at the same times.
     pub(super) digests: BTreeMap<u64, String>,
 }
@@ -85,7 +86,8 @@ impl fmt::Display for Report {
         }
         for Failure { finding, history, file, kept } in &self.findings {
             write!(f, "\n\n{finding}\n{history}\nlogs: {}", kept.display())?;
-            write!(f, "\nrepeat: evershard-chaos explore --history {}", file.display())?;
+            let simulate = if self.is_simulated { " --simulate" } else { "" };
+            write!(f, "\nrepeat: evershard-chaos explore{simulate} --history {}", file.display())?;
         }
         self.errors.iter().try_for_each(|error| write!(f, "\n\nnot run: {error}"))
     }

@@ -30,7 +30,7 @@ mod tests {
 
     #[tokio::test]
     async fn only_the_overlapping_steps_that_cause_the_failure_remain() {
-        let mut history = generate(1, &KINDS.iter().collect::<Vec<_>>(), 30, None);
+        let mut history = generate(1, &KINDS.iter().collect::<Vec<_>>(), (30, false), None);
         (history.steps[9].kind, history.steps[9].spans) = ("first".to_owned(), 8);
         history.steps[16].kind = "second".to_owned();
         let fails = async |history: &History| {

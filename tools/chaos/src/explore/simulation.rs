@@ -60,6 +60,7 @@ impl Order {
     }
 
     /// Runs the history, and answers on stdout. `digest` identifies the execution.
+    #[tokio::main(flavor = "current_thread")]
     pub async fn carry_out(self, host: Arc<dyn Host>, digest: fn() -> u64) -> io::Result<()> {
         let Order { history, server_args, heal_within } = self;
         let settings = Settings { host, server: PathBuf::from("evershard"), server_args, heal_within };
@@ -68,7 +69,7 @@ impl Order {
         let finding = match executed.stop.take() {
             Some(Stop::Tool(error)) => return Err(io::Error::other(error)),
             Some(Stop::Found(finding)) => Some(finding),
-            None => None,
+            Some(Stop::Unrecoverable) | None => None,
         };
         writeln!(io::stdout(), "{}", serde_json::to_string(&Answer { executed, finding })?)
     }

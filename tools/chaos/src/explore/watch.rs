@@ -2,6 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use evershard_health::META_GROUP;
+
 use super::model::Time;
 use crate::cluster::Look;
 
@@ -17,8 +19,8 @@ pub(super) struct Watch {
     pub(super) last_disturbance: Time,
     /// Every replica has applied what was acknowledged before this time.
     pub(super) synced: Time,
-    /// When tables, jobs or nodes last changed.
-    pub(super) last_structural_change: Time,
+    /// When nodes or the places of replicas last changed.
+    pub(super) last_topology_change: Time,
     /// Lost servers whose replicas are not rebuilt yet.
     pub(super) repairs: usize,
     /// An unsafe recovery may have lost entries that were archived.
@@ -38,6 +40,10 @@ impl Watch {
             self.last_fault = now;
         }
         let committed = look.is_ready(nodes).and_then(|()| look.committed()).ok();
+        let committed = committed.zip(look.meta_committed()).map(|(mut shards, meta)| {
+            shards.insert(META_GROUP, meta);
+            shards
+        });
         let is_starved = now > self.last_poll + STARVED_AFTER;
         self.last_poll = now;
         if self.faults + self.repairs > 0
@@ -50,6 +56,7 @@ impl Watch {
         if let (Some((since, goal)), Some(committed)) = (&self.goal, &committed)
             && goal.keys().eq(committed.keys())
             && look.has_applied(goal).is_ok()
+            && look.has_applied_meta(goal[&META_GROUP], nodes)
         {
             self.synced = *since;
         }

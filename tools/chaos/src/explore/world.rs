@@ -1,11 +1,11 @@
 //! Everything that the operations of one history share. They all run on one thread.
 //!
-//! Locks keep apart only what the model cannot judge together. They are taken in this order: [`TOPOLOGY`], a job,
-//! [`World::data`], a table. [`POWER`] is innermost.
+//! Locks keep apart only what the model of the default namespace cannot judge together: writers of one table, and changes of
+//! its catalog. They are taken in this order: [`TOPOLOGY`], a job, [`World::catalog`], a table's name. [`POWER`] is innermost.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
-use std::fmt::Display;
+use std::fmt::{Debug, Display};
 use std::fs::File;
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -16,17 +16,17 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use evershard::{CachedRows, Client, ClientOptions, Table, Tensor};
 use evershard_proto::namespace::DEFAULT;
 use tokio::sync::{Mutex, OwnedMutexGuard, RwLock};
-use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
 use super::ctl::{self, Reply};
 use super::finding::Outcome;
 use super::history::Setup;
 use super::model::{Contents, Model, Seen, Time, Window};
-use super::operations::namespaces::Namespaces;
+use super::tenant::{Tenant, Tenants};
 use super::watch::Watch;
 use crate::cluster::{Cluster, Look, Shape};
 use crate::error::ChaosError;
+use crate::fault::Fault;
 use crate::host::Host;
 
 /// Held while the set of nodes or the replica count changes, and while a disk is lost.
@@ -34,8 +34,8 @@ pub(super) const TOPOLOGY: &str = "/topology";
 /// Held while a server is stopped or started.
 pub(super) const POWER: &str = "/power";
 pub(super) const EVICTION_INTERVAL: Duration = Duration::from_millis(300);
-const LOG_EVERY: Duration = Duration::from_secs(2);
-const POLL: Duration = Duration::from_millis(200);
+/// Connections and caches can show a fault for this long after it ended.
+const AFTERMATH: Duration = Duration::from_secs(5);
 
 /// The options that apply to every history.
 #[derive(Debug, Clone)]
@@ -45,6 +45,16 @@ pub(super) struct Settings {
     pub(super) server: PathBuf,
     pub(super) server_args: Vec<String>,
     pub(super) heal_within: Duration,
+}
+
+/// Follows the faults of `evershard-chaos run`, each of which ends at its own time.
+pub(crate) trait Witness: Debug {
+    /// Returns a number for [`Witness::ended`].
+    fn hit(&self, fault: Fault, nodes: &[u64], look: &Look) -> usize;
+    /// `counts` if it did what it was meant to.
+    fn ended(&self, number: usize, counts: bool);
+    /// Ends the faults early.
+    fn interruption(&self) -> &CancellationToken;
 }
 
 #[derive(Debug, Clone)]
@@ -78,7 +88,8 @@ pub(super) struct Saved {
 pub(super) struct World {
     pub(super) setup: Setup,
     pub(super) settings: Settings,
-    pub(super) cluster: Cluster,
+    pub(super) cluster: Arc<Cluster>,
+    pub(super) witness: Option<Arc<dyn Witness>>,
     pub(super) dir: PathBuf,
     /// Of checkpoints and the archive.
     pub(super) url: String,
@@ -87,13 +98,16 @@ pub(super) struct World {
     /// By table number.
     pub(super) cached_rows: RefCell<BTreeMap<u32, CachedRows>>,
     pub(super) checkpoints: RefCell<Vec<Rc<Saved>>>,
-    /// Locked like a table.
-    pub(super) namespaces: Mutex<Namespaces>,
+    pub(super) tenants: RefCell<Tenants>,
     pub(super) watch: RefCell<Watch>,
     /// Counts full restores and unsafe recoveries.
     pub(super) era: Cell<u64>,
-    /// Those two hold it exclusively, and other users of tables share it.
-    pub(super) data: RwLock<()>,
+    /// A full restore holds it exclusively. Whatever adds, removes or saves tables and jobs shares it; reads and writes do not.
+    pub(super) catalog: RwLock<()>,
+    /// Cancelled when the majority is lost, which ends the clients. Replaced when the recovery is over.
+    pub(super) majority: RefCell<CancellationToken>,
+    /// Calls that may open a session.
+    pub(super) connections: Cell<u64>,
     /// Tables compared with the model.
     pub(super) comparisons: Cell<u64>,
     client: RefCell<Client>,
@@ -106,15 +120,17 @@ pub(super) struct World {
 impl World {
     /// Starts a cluster in `dir`, which must be an absolute path.
     pub(super) async fn start(setup: &Setup, settings: &Settings, dir: &Path) -> Result<Self, ChaosError> {
-        let failed = |source| ChaosError::File { action: "create", path: dir.to_path_buf(), source };
-        std::fs::create_dir_all(dir.join("checkpoints")).map_err(failed)?;
-        let log = File::create(dir.join("events.log")).map_err(failed)?;
-        let url = format!("file://{}/checkpoints", dir.display());
+        let path = dir.join("checkpoints");
+        std::fs::create_dir_all(&path).map_err(|source| ChaosError::File {
+            action: "create",
+            path,
+            source,
+        })?;
         let mut server_args = setup.server_args.clone();
         server_args.push(format!("--replace-after-seconds={}", setup.replace_after_seconds));
         server_args.push(format!("--eviction-interval-ms={}", EVICTION_INTERVAL.as_millis()));
         if setup.archive {
-            server_args.push(format!("--archive={url}"));
+            server_args.push(format!("--archive={}", url_in(dir)));
         }
         let is_same_flag = |own: &str, given: &str| own.split('=').next() == given.split('=').next();
         server_args.retain(|own| !settings.server_args.iter().any(|given| is_same_flag(own, given)));
@@ -124,21 +140,38 @@ impl World {
         let shape = Shape { host, program, nodes, shards, replicas, server_args, tls: false };
         let cluster = Cluster::start(&shape, dir).await?;
         cluster.await_leaders().await?;
+        Self::over(Arc::new(cluster), setup, settings, dir, None).await
+    }
+
+    /// Uses a cluster that runs, and writes its own files to `dir`.
+    pub(super) async fn over(
+        cluster: Arc<Cluster>,
+        setup: &Setup,
+        settings: &Settings,
+        dir: &Path,
+        witness: Option<Arc<dyn Witness>>,
+    ) -> Result<Self, ChaosError> {
+        let path = dir.join("events.log");
+        let log =
+            File::create(&path).map_err(|source| ChaosError::File { action: "create", path, source })?;
         let client = connect(&cluster, settings, DEFAULT).await?;
         let world = World {
             setup: setup.clone(),
             settings: settings.clone(),
             cluster,
             dir: dir.to_path_buf(),
-            url,
+            url: url_in(dir),
+            witness,
             model: RefCell::default(),
             handles: RefCell::default(),
             cached_rows: RefCell::default(),
             checkpoints: RefCell::default(),
-            namespaces: Mutex::default(),
+            tenants: RefCell::default(),
             watch: RefCell::default(),
             era: Cell::default(),
-            data: RwLock::default(),
+            catalog: RwLock::default(),
+            majority: RefCell::default(),
+            connections: Cell::default(),
             comparisons: Cell::default(),
             client: RefCell::new(client),
             locks: RefCell::default(),
@@ -147,6 +180,7 @@ impl World {
             log,
         };
         world.look().await;
+        world.watch.borrow_mut().last_disturbance = Time::ZERO;
         Ok(world)
     }
 
@@ -180,6 +214,7 @@ impl World {
     }
 
     pub(super) async fn connect_to(&self, namespace: &str) -> Outcome<Client> {
+        self.connections.update(|count| count + 1);
         Ok(connect(&self.cluster, &self.settings, namespace).await?)
     }
 
@@ -207,8 +242,24 @@ impl World {
         self.handles.borrow().get(table).cloned()
     }
 
-    pub(super) fn note_structural_change(&self) {
-        self.watch.borrow_mut().last_structural_change = self.now();
+    pub(super) fn tenant(&self, pick: u32) -> Rc<Tenant> {
+        self.tenants.borrow_mut().get(pick)
+    }
+
+    /// The pause after the `round`-th call of a load. In a compact history, a long load slows down.
+    pub(super) fn pause(&self, usual: Duration, round: u64) -> Duration {
+        if self.setup.is_compact { usual * (1 + round.min(100) as u32 / 2) } else { usual }
+    }
+
+    /// Whether a fault or an election may have affected what began at `from`.
+    pub(super) async fn was_disturbed(&self, from: Time) -> bool {
+        self.look().await;
+        let last = self.watch.borrow().last_disturbance;
+        !last.is_zero() && last + AFTERMATH > from
+    }
+
+    pub(super) fn note_topology_change(&self) {
+        self.watch.borrow_mut().last_topology_change = self.now();
     }
 
     /// Polls the servers.
@@ -220,6 +271,10 @@ impl World {
     }
 }
 
+fn url_in(dir: &Path) -> String {
+    format!("file://{}/checkpoints", dir.display())
+}
+
 async fn connect(
     cluster: &Cluster,
     settings: &Settings,
@@ -228,87 +283,4 @@ async fn connect(
     // The executor's deadline comes first, so a call never ends with an unknown outcome.
     let options = ClientOptions { deadline: 10 * settings.heal_within, ..ClientOptions::default() };
     Client::connect_in(&cluster.endpoints(), namespace, options, cluster.credentials()).await
-}
-
-/// The link between a running operation and the executor, which also enforces the deadline of every wait.
-#[derive(Debug)]
-pub(super) struct Turn<'a> {
-    pub(super) world: &'a World,
-    /// Later steps are meant to overlap this one.
-    pub(super) is_background: bool,
-    /// Set when the operation has begun to take effect. The next step can start then.
-    pub(super) began: Cell<Option<Time>>,
-    /// Tells a fault or a repeating operation to end.
-    pub(super) release: CancellationToken,
-    /// It repeats until it is released, and blocks nothing by design.
-    pub(super) is_load: Cell<bool>,
-    pub(super) last_progress: Cell<Time>,
-    most_voters: Cell<usize>,
-    pub(super) waiting_for: RefCell<String>,
-    next_log: Cell<Time>,
-}
-
-impl<'a> Turn<'a> {
-    pub(super) fn new(world: &'a World, is_background: bool) -> Self {
-        Turn {
-            world,
-            is_background,
-            began: Cell::default(),
-            release: CancellationToken::new(),
-            is_load: Cell::default(),
-            last_progress: Cell::new(world.now()),
-            most_voters: Cell::new(0),
-            waiting_for: RefCell::default(),
-            next_log: Cell::default(),
-        }
-    }
-
-    pub(super) fn begin(&self) {
-        self.began.set(self.began.get().or(Some(self.world.now())));
-    }
-
-    /// Restarts the deadline, for an operation that consists of many calls.
-    pub(super) fn progress(&self) {
-        self.last_progress.set(self.world.now());
-    }
-
-    /// Looks at a cluster that is refilling its replicas. A new maximum of voters counts as progress, because all the
-    /// throttled snapshots together can take longer than the deadline.
-    pub(super) async fn look_while_refilling(&self) -> Look {
-        let look = self.world.look().await;
-        let voters = look.voters().len();
-        if voters > self.most_voters.get() {
-            self.most_voters.set(voters);
-            self.progress();
-        }
-        look
-    }
-
-    /// Whether a repeating operation should go on.
-    pub(super) fn repeats(&self) -> bool {
-        self.is_background && !self.release.is_cancelled()
-    }
-
-    /// Pauses before the next attempt, and records why for the report.
-    pub(super) async fn wait_for(&self, what: impl Display) {
-        let what = what.to_string();
-        if self.waiting_for.replace(what.clone()) != what && self.world.now() >= self.next_log.get() {
-            self.next_log.set(self.world.now() + LOG_EVERY);
-            self.world.log(format_args!("    waiting for {what}"));
-        }
-        sleep(POLL).await;
-    }
-
-    /// Repeats `attempt` until it succeeds.
-    pub(super) async fn until<T>(&self, attempt: impl AsyncFn() -> Result<T, String>) -> T {
-        loop {
-            match attempt().await {
-                Ok(value) => {
-                    self.waiting_for.take();
-                    return value;
-                }
-                Err(missing) => self.wait_for(missing).await,
-            }
-        }
-    }
 }

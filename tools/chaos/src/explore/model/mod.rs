@@ -5,6 +5,7 @@
 //! row is checked by itself.
 
 mod family;
+pub(super) mod register;
 mod rows;
 mod samples;
 #[cfg(test)]
@@ -76,9 +77,48 @@ struct Incarnation {
     dropped: Window,
 }
 
+impl Incarnation {
+    fn changed_since(&self, time: Time) -> bool {
+        [self.created, self.dropped].iter().any(|window| window.from != NEVER && window.to >= time)
+    }
+}
+
+/// A write in progress.
+#[derive(Debug)]
+struct Write {
+    change: Change,
+    ids: Vec<u64>,
+    number: f32,
+    clock: u64,
+    from: Time,
+    /// The incarnations that it may reach, and whether a restore may yet undo it there.
+    reached: Vec<(Rc<RefCell<Rows>>, bool)>,
+}
+
+impl Write {
+    fn reach(&mut self, table: &Incarnation, now: Time) {
+        if let Contents::Rows(rows) = &table.contents {
+            let mut reached = rows.borrow_mut();
+            let is_uncertain = reached.family == Family::MaxRows && table.changed_since(now);
+            if is_uncertain {
+                reached.allow_any_eviction(now);
+            }
+            reached.begin_at(self.clock, self.change, &self.ids, self.number, now);
+            if is_uncertain {
+                reached.allow_any_eviction(now);
+            }
+            self.reached.push((Rc::clone(rows), table.created.to == NEVER));
+        }
+    }
+}
+
 #[derive(Debug, Default)]
 pub(super) struct Model {
     tables: BTreeMap<String, Vec<Incarnation>>,
+    /// By table.
+    writes: BTreeMap<String, Write>,
+    /// When each job last trained.
+    pub(super) trained: BTreeMap<String, Time>,
     /// Every shard that has existed, or that a requested split can create.
     pub(super) ranges: BTreeSet<KeyRange>,
 }
@@ -101,7 +141,63 @@ impl Model {
             last.dropped.from = last.dropped.from.min(now);
         }
         let (created, dropped) = (Window { from: now, to: NEVER }, Window { from: NEVER, to: NEVER });
-        all.extend(contents.map(|contents| Incarnation { contents, created, dropped }));
+        let Some(new) = contents.map(|contents| Incarnation { contents, created, dropped }) else { return };
+        if let Some(write) = self.writes.get_mut(name) {
+            write.reach(&new, now);
+        }
+        all.push(new);
+    }
+
+    /// Whether a table was being created, replaced or dropped at `time` or later.
+    pub(super) fn changed_since(&self, name: &str, time: Time) -> bool {
+        self.tables.get(name).into_iter().flatten().any(|table| table.changed_since(time))
+    }
+
+    /// Records that a write begins, and returns the clock to push it with. Writes to one table must not overlap each other.
+    pub(super) fn begin_write(
+        &mut self,
+        name: &str,
+        change: Change,
+        ids: &[u64],
+        number: f32,
+        now: Time,
+    ) -> u64 {
+        let live = || self.tables.get(name).into_iter().flatten().filter(|table| table.dropped.to == NEVER);
+        let clock_of = |table: &Incarnation| match &table.contents {
+            Contents::Rows(rows) => rows.borrow().writes,
+            Contents::Samples(_) => 0,
+        };
+        let clock = 1 + live().map(clock_of).max().unwrap_or(0);
+        let mut write = Write { change, ids: ids.to_vec(), number, clock, from: now, reached: Vec::new() };
+        live().for_each(|table| write.reach(table, now));
+        self.writes.insert(name.to_owned(), write);
+        clock
+    }
+
+    /// Returns whether the write overlapped a change of its table, and so was allowed to fail.
+    pub(super) fn end_write(&mut self, name: &str, is_acknowledged: bool, now: Time) -> bool {
+        let Some(write) = self.writes.remove(name) else { return true };
+        for (rows, may_be_undone) in write.reached.iter().filter(|_| is_acknowledged) {
+            rows.borrow_mut().acknowledge_unless_undone(*may_be_undone, now);
+        }
+        self.changed_since(name, write.from)
+    }
+
+    /// Checks a read that overlapped a change of its table. Each row may be of another incarnation.
+    pub(super) fn check_rows_apart(&self, name: &str, window: Window, seen: &Seen) -> Result<(), String> {
+        let mut all = Vec::new();
+        for table in self.tables.get(name).into_iter().flatten() {
+            match &table.contents {
+                _ if table.created.from > window.to || table.dropped.to < window.from => {}
+                Contents::Rows(rows) => all.push(rows.borrow()),
+                Contents::Samples(_) => return Ok(()),
+            }
+        }
+        let ids: BTreeSet<u64> = all.iter().flat_map(|rows| rows.ids()).chain(seen.keys().copied()).collect();
+        let is_wrong = |id: &&u64| !all.iter().any(|rows| rows.allows(**id, window, seen.get(id).copied()));
+        let wrong: Vec<_> =
+            ids.iter().filter(is_wrong).map(|id| format!("row {id} is {:?}", seen.get(id))).collect();
+        complain(&wrong, ids.len())
     }
 
     pub(super) fn end_change(&mut self, name: &str, now: Time) {
@@ -115,7 +211,8 @@ impl Model {
     }
 
     /// Writes acknowledged after `since` may have been lost.
-    pub(super) fn may_lose(&self, since: Time) {
+    pub(super) fn may_lose(&mut self, since: Time) {
+        self.writes.clear();
         for name in self.tables.keys() {
             if let Some(Contents::Rows(rows)) = self.current(name) {
                 rows.borrow_mut().may_lose(since);

@@ -64,7 +64,8 @@ impl Candidate {
 pub(crate) struct Rows {
     pub(crate) family: Family,
     rows: BTreeMap<u64, Vec<Candidate>>,
-    writes: u64,
+    /// The clock of the last write.
+    pub(super) writes: u64,
     /// It was restored alone. Each writer then continues from the table's step, so clocks do not say when a row is due.
     pub(crate) is_transplanted: bool,
 }
@@ -79,9 +80,9 @@ impl Rows {
         self.rows.keys().copied().collect()
     }
 
-    /// Records that a write begins, and returns the clock to push it with.
-    pub(crate) fn begin(&mut self, change: Change, ids: &[u64], number: f32, now: Time) -> u64 {
-        self.writes += 1;
+    /// Records that a write with this clock begins. A restored table can be ahead of it.
+    pub(super) fn begin_at(&mut self, clock: u64, change: Change, ids: &[u64], number: f32, now: Time) {
+        self.writes = clock.max(self.writes + 1);
         let (family, write) = (self.family, self.writes);
         for id in if change == Change::Clear { self.ids() } else { ids.to_vec() } {
             let candidates = self.rows.entry(id).or_insert_with(|| vec![Candidate::ABSENT]);
@@ -109,18 +110,18 @@ impl Rows {
                 }
             }
         }
-        write
     }
 
-    /// Records that the last write was acknowledged.
-    pub(crate) fn acknowledge(&mut self, now: Time) {
-        let write = self.writes;
+    /// Records that the last write was acknowledged. If it `may_be_undone` by the restore that creates this table, the
+    /// restored rows stay possible.
+    pub(super) fn acknowledge_unless_undone(&mut self, may_be_undone: bool, now: Time) {
+        let (first, write) = (u64::from(may_be_undone), self.writes);
         for candidates in
             self.rows.values_mut().filter(|all| all.last().is_some_and(|last| last.write == write))
         {
             // These assumed an expiry that cannot have happened yet.
             candidates.retain(|candidate| candidate.from <= now);
-            for old in candidates.iter_mut().filter(|candidate| candidate.write < write) {
+            for old in candidates.iter_mut().filter(|candidate| (first..write).contains(&candidate.write)) {
                 old.until = old.until.min(now);
             }
         }
@@ -159,9 +160,7 @@ impl Rows {
             let mut possible = self.possible(id, window);
             let values: Vec<_> = possible.iter().map(Candidate::value).collect();
             let found = seen.get(&id).copied();
-            // A block that was never written reads as zeros.
-            let absent = (self.family == Family::Tensor).then_some(0.0);
-            possible.retain(|candidate| candidate.value().or(absent) == found.or(absent));
+            possible.retain(|candidate| self.reads_as(candidate, found));
             if possible.is_empty() {
                 wrong.push(format!("row {id} is {found:?}, expected one of {values:?}"));
             }
@@ -169,6 +168,23 @@ impl Rows {
         }
         super::complain(&wrong, rows.len())?;
         Ok(Rows { rows, ..*self })
+    }
+
+    pub(super) fn allows(&self, id: u64, window: Window, found: Option<f32>) -> bool {
+        self.possible(id, window).iter().any(|candidate| self.reads_as(candidate, found))
+    }
+
+    fn reads_as(&self, candidate: &Candidate, found: Option<f32>) -> bool {
+        // A block that was never written reads as zeros.
+        let absent = (self.family == Family::Tensor).then_some(0.0);
+        candidate.value().or(absent) == found.or(absent)
+    }
+
+    /// Lets `max_rows` evict any row, while the table's number and with it the shards of its rows are unknown.
+    pub(super) fn allow_any_eviction(&mut self, now: Time) {
+        for candidate in self.rows.values_mut().flatten().filter(|candidate| candidate.rank().is_some()) {
+            candidate.evictable_from = candidate.evictable_from.min(now);
+        }
     }
 
     fn possible(&self, id: u64, window: Window) -> Vec<Candidate> {

@@ -12,8 +12,8 @@ fn during(from: u64, to: u64) -> Window {
 
 /// Takes one second.
 fn write(rows: &mut Rows, change: Change, ids: &[u64], number: f32, begin: u64) {
-    rows.begin(change, ids, number, at(begin));
-    rows.acknowledge(at(begin + 1));
+    rows.begin_at(0, change, ids, number, at(begin));
+    rows.acknowledge_unless_undone(false, at(begin + 1));
 }
 
 /// Which of absent, 1, 2 and 3 row 0 can be.

@@ -2,14 +2,18 @@
 
 use std::collections::BTreeSet;
 
+use evershard::ScanOptions;
+use evershard_proto::namespace::DEFAULT;
+
 use super::jobs::{self, Job, Plan};
 use super::placement::await_placement;
 use super::tables::{self, Reading};
+use super::tenants;
 use crate::checks::{Checks, Promise, Verdict, check_replicas};
-use crate::explore::finding::{Finding, Outcome, Stop};
+use crate::explore::finding::{Outcome, Stop};
 use crate::explore::model::Contents;
-use crate::explore::world::Turn;
-use crate::reshape::is_settled;
+use crate::explore::placement::is_settled;
+use crate::explore::turn::Turn;
 
 /// All servers are ready, no placement work is left, all replicas are current, and `evershardctl health` agrees.
 pub(crate) async fn health(turn: &Turn<'_>) -> Outcome<bool> {
@@ -31,6 +35,51 @@ pub(crate) async fn health(turn: &Turn<'_>) -> Outcome<bool> {
     }
 }
 
+/// A cluster that reports healthy serves every table that it lists. Returns the namespaces other than the default one.
+pub(super) async fn expect_served(turn: &Turn<'_>) -> Outcome<Vec<String>> {
+    health(turn).await?;
+    let mut namespaces = turn.until(async || turn.world.cluster.namespaces().await).await;
+    for namespace in &namespaces {
+        let client = turn.world.connect_to(namespace).await?;
+        let listed = async || Ok::<_, evershard::Error>(client.routing().await?.tables);
+        for table in listed().await? {
+            let Some(definition) = table.definition.as_ref().filter(|it| it.tensor.is_none()) else {
+                continue;
+            };
+            let counted = async { client.table(&definition.name).await?.size(ScanOptions::default()).await };
+            if let Err(error) = counted.await
+                && listed().await?.contains(&table)
+            {
+                let what = format_args!("the cluster is healthy and lists it in {namespace}, but: {error}");
+                return Err(Stop::wrong(&definition.name, what));
+            }
+        }
+    }
+    namespaces.retain(|namespace| namespace != DEFAULT);
+    Ok(namespaces)
+}
+
+/// Without clients, no scan or hold is left, and no session once its lease is over.
+pub(crate) async fn leftovers(turn: &Turn<'_>) -> Outcome<bool> {
+    let world = turn.world;
+    world.tenants.borrow_mut().retire();
+    world.client().close().await;
+    world.handles.take();
+    world.cached_rows.take();
+    let has_short_leases =
+        world.setup.server_args.iter().any(|flag| flag.starts_with("--session-lease-seconds"));
+    let gauges = ["evershard_scans_running", "evershard_checkpoint_holds", "evershard_sessions"];
+    for gauge in &gauges[..if has_short_leases { 3 } else { 2 }] {
+        for node in world.cluster.nodes() {
+            while let Some(left) = world.cluster.counter(node, gauge).await.filter(|left| *left > 0.0) {
+                turn.wait_for(format_args!("{gauge} of server {node} to fall from {left}")).await;
+                tokio::time::sleep(std::time::Duration::from_secs(1)).await;
+            }
+        }
+    }
+    Ok(true)
+}
+
 /// Finishes open epochs, then checks the list of tables, their rows, overdue evictions and the replicas' digests.
 pub(crate) async fn contents(turn: &Turn<'_>) -> Outcome<bool> {
     let world = turn.world;
@@ -38,7 +87,6 @@ pub(crate) async fn contents(turn: &Turn<'_>) -> Outcome<bool> {
         jobs::train(turn, job, Plan::FinishEpoch).await?;
         turn.progress();
     }
-    let _data = world.data.write().await;
     let handles = world.handles.borrow().clone();
     let is_listed = async || {
         let listed = world.client().routing().await.map_err(|error| error.to_string())?.tables;
@@ -50,7 +98,7 @@ pub(crate) async fn contents(turn: &Turn<'_>) -> Outcome<bool> {
     };
     turn.until(is_listed).await;
     tables::check_all(turn, Reading::Scan).await?;
-    world.namespaces.lock().await.check(turn).await?;
+    tenants::audit(turn).await?;
     let shards: Vec<_> =
         world.look().await.shards().iter().map(|of| (of.range_start, of.range_end)).collect();
     let since = world.now();
@@ -68,7 +116,7 @@ pub(crate) async fn contents(turn: &Turn<'_>) -> Outcome<bool> {
     match checks.findings().remove(&Promise::Replicas).filter(|found| found.verdict() != Verdict::Valid) {
         Some(found) => {
             let message = [found.broken, found.unknown].concat().join("; ");
-            Err(Stop::Found(Finding { promise: Promise::Replicas, subject: "digests".to_owned(), message }))
+            Err(Stop::broken(Promise::Replicas, "digests", message))
         }
         None => Ok(true),
     }

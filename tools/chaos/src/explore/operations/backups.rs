@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
-use evershard::{CheckpointOptions, ErrorKind, RestoreDone, RestoreOptions};
+use evershard::{CheckpointOptions, Error, ErrorKind, RestoreDone, RestoreOptions};
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
@@ -16,16 +16,13 @@ use super::tables::{self, Reading};
 use crate::explore::ctl::{Exported, read_export};
 use crate::explore::finding::{Outcome, Stop};
 use crate::explore::model::{Contents, Family, Rows, Time, Window};
-use crate::explore::world::{EVICTION_INTERVAL, Saved, Turn, World};
+use crate::explore::turn::Turn;
+use crate::explore::world::{EVICTION_INTERVAL, Saved, World};
 
-/// Connections and caches can show a fault for this long after it ended.
-pub(super) const AFTERMATH: Duration = Duration::from_secs(5);
 /// The precision that is expected of `--to-time`.
 const CLOCK_ERROR: Duration = Duration::from_millis(250);
 /// Chooses the oldest checkpoint that fits.
 pub(crate) const OLDEST: u32 = u32::MAX;
-/// The cluster runs one checkpoint or table restore at a time.
-const BACKUP: &str = "/backup";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
@@ -41,16 +38,21 @@ pub(crate) fn is_too_large(world: &World) -> bool {
     world.handles.borrow().len() * world.setup.shards as usize > 5000
 }
 
+/// Whether a checkpoint or a restore was refused, with nothing changed, because a restore or a change of a table is in progress.
+pub(super) fn is_in_the_way(error: &Error) -> bool {
+    let causes = ["is being restored", "are being restored", "restore is in progress", "is still being made"];
+    error.kind() == ErrorKind::Unavailable && causes.iter().any(|cause| error.to_string().contains(cause))
+}
+
 pub(crate) async fn checkpoint(turn: &Turn<'_>, base: bool) -> Outcome<bool> {
-    let _data = turn.world.data.read().await;
+    let _catalog = turn.world.catalog.read().await;
     create(turn, base, true).await?;
     Ok(true)
 }
 
-/// A checkpoint may fail only if the cluster was disturbed. The caller holds the data lock.
+/// A checkpoint may fail only during a restore, or if the cluster was disturbed. The caller holds the catalog lock.
 async fn create(turn: &Turn<'_>, base: bool, begins_turn: bool) -> Outcome<Rc<Saved>> {
     let world = turn.world;
-    let _backup = world.lock(BACKUP).await;
     if begins_turn {
         turn.begin();
     }
@@ -59,8 +61,6 @@ async fn create(turn: &Turn<'_>, base: bool, begins_turn: bool) -> Outcome<Rc<Sa
         let options = CheckpointOptions { base, ..CheckpointOptions::default() };
         let created = world.client().checkpoint(&world.url, &name, options).await;
         let window = world.since(from);
-        world.look().await;
-        let was_disturbed = world.watch.borrow().last_disturbance + AFTERMATH > from;
         match created {
             Ok(_) => {
                 let mut saved = verify(world, name, window, None).await?;
@@ -68,7 +68,9 @@ async fn create(turn: &Turn<'_>, base: bool, begins_turn: bool) -> Outcome<Rc<Sa
                 turn.progress();
                 return Ok(keep(world, saved));
             }
-            Err(error) if was_disturbed => turn.wait_for(format_args!("a checkpoint: {error}")).await,
+            Err(error) if is_in_the_way(&error) || world.was_disturbed(from).await => {
+                turn.wait_for(format_args!("a checkpoint: {error}")).await
+            }
             Err(error) => {
                 return Err(Stop::failed(format_args!("a checkpoint failed without a fault: {error}")));
             }
@@ -82,7 +84,7 @@ fn keep(world: &World, saved: Saved) -> Rc<Saved> {
     saved
 }
 
-async fn export(world: &World, name: &str, more: &[&str]) -> Outcome<BTreeMap<String, Exported>> {
+pub(super) async fn export(world: &World, name: &str, more: &[&str]) -> Outcome<BTreeMap<String, Exported>> {
     let out = world.dir.join(world.unique_name("export"));
     let words = ["checkpoint", "export", name, "--from", &world.url, "--format", "safetensors", "--out"];
     let reply = world.ctl(&[&words[..], &[&out.to_string_lossy()], more].concat()).await?;
@@ -112,7 +114,7 @@ async fn verify(world: &World, name: String, window: Window, step: Option<(&str,
     Ok(Saved { name, tables, window, era: world.era.get(), is_replayable: false, inexact: Vec::new() })
 }
 
-/// The `pick`-th newest checkpoint that fits, after creating one if none does. The caller holds the data lock.
+/// The `pick`-th newest checkpoint that fits, after creating one if none does. The caller holds the catalog lock.
 async fn choose(turn: &Turn<'_>, pick: u32, fits: impl Fn(&Saved) -> bool) -> Outcome<Rc<Saved>> {
     loop {
         let all: Vec<_> =
@@ -126,10 +128,10 @@ async fn choose(turn: &Turn<'_>, pick: u32, fits: impl Fn(&Saved) -> bool) -> Ou
 }
 
 /// Restores the default namespace, onto `shards` shards unless that is 0.
-/// Workers go on until the restore fences them.
+/// Reads and writes go on, and so do workers until the restore fences them.
 pub(crate) async fn restore(turn: &Turn<'_>, pick: u32, shards: u32) -> Outcome<bool> {
     let world = turn.world;
-    let _data = world.data.write().await;
+    let _catalog = world.catalog.write().await;
     let saved = choose(turn, pick, |_| true).await?;
     world.era.update(|era| era + 1);
     let extra: Vec<String> =
@@ -137,11 +139,6 @@ pub(crate) async fn restore(turn: &Turn<'_>, pick: u32, shards: u32) -> Outcome<
     for table in extra {
         remove_with_job(world, &table).await?;
         turn.progress();
-    }
-    let mut others = world.namespaces.lock().await;
-    // Only a cluster without other namespaces gets new shards.
-    if shards != 0 {
-        others.remove_all(turn).await?;
     }
     let groups: Vec<u64> = world.look().await.shards().iter().map(|shard| shard.group).collect();
     let (from, names) = (world.now(), saved.tables.keys().cloned().collect::<Vec<String>>());
@@ -151,11 +148,11 @@ pub(crate) async fn restore(turn: &Turn<'_>, pick: u32, shards: u32) -> Outcome<
         let is_new = world.look().await.shards().first().is_some_and(|shard| !groups.contains(&shard.group));
         is_new.then_some(()).ok_or("the restored shards".to_owned())
     };
-    if others.is_empty() {
+    // Beside other namespaces, the shards stay and never stop serving.
+    if done.away_ms > 0.0 {
         turn.until(has_new_shards).await;
+        world.note_topology_change();
     }
-    others.check(turn).await?;
-    world.reconnect().await?;
     adopt(turn, &done, from).await?;
     for job in &saved.inexact {
         remove_with_job(world, job).await?;
@@ -165,17 +162,22 @@ pub(crate) async fn restore(turn: &Turn<'_>, pick: u32, shards: u32) -> Outcome<
 
 pub(crate) async fn restore_table(turn: &Turn<'_>, pick: u32, table: u32) -> Outcome<bool> {
     let world = turn.world;
-    let _data = world.data.read().await;
+    let _catalog = world.catalog.read().await;
     let table_of = |saved: &Saved| tables::pick_table(saved.tables.keys(), table);
     let plain = Family::Plain.name();
-    let lock = world.lock(plain).await;
     if world.checkpoints.borrow().iter().all(|saved| table_of(saved).is_none()) {
         tables::ensure(world, plain, Family::Plain, Rows::new(Family::Plain).into()).await?;
+    }
+    let lock = tables::lock_name(world, plain).await;
+    if world.handle(plain).is_none()
+        && world.checkpoints.borrow().iter().all(|saved| table_of(saved).is_none())
+    {
+        return Ok(false);
     }
     let saved = choose(turn, pick, |saved| table_of(saved).is_some()).await?;
     drop(lock);
     let Some(name) = table_of(&saved) else { return Ok(false) };
-    let _locks = (world.lock(&name).await, world.lock(BACKUP).await);
+    let _name = tables::lock_name(world, &name).await;
     let (from, names) = (world.now(), vec![name]);
     let options = RestoreOptions { tables: names.clone(), ..RestoreOptions::default() };
     let done = run_restore(turn, &saved, &names, options).await?;
@@ -191,7 +193,7 @@ async fn run_restore(
     turn: &Turn<'_>,
     saved: &Saved,
     names: &[String],
-    options: RestoreOptions,
+    mut options: RestoreOptions,
 ) -> Outcome<RestoreDone> {
     let world = turn.world;
     world.log(format_args!("    restoring {} with {options:?}", saved.name));
@@ -208,6 +210,10 @@ async fn run_restore(
             }
             Err(error) => error,
         };
+        // Only a cluster without other namespaces gets new shards.
+        if error.kind() == ErrorKind::Invalid {
+            options.shards = 0;
+        }
         // The checkpoint can have a job's table from just before the job was created.
         if error.kind() == ErrorKind::Conflict && options.tables.is_empty() {
             for job in Job::all() {
@@ -228,12 +234,11 @@ async fn adopt(turn: &Turn<'_>, done: &RestoreDone, from: Time) -> Outcome {
             tables::apply_cap(world, from);
         }
     }
-    world.note_structural_change();
     sleep(2 * EVICTION_INTERVAL).await;
     tables::check_all(turn, Reading::Scan).await
 }
 
-async fn remove_job(world: &World, name: &str) -> Outcome {
+pub(super) async fn remove_job(world: &World, name: &str) -> Outcome {
     match world.client().remove_job(name).await {
         Err(error) if error.kind() != ErrorKind::UnknownJob => Err(error.into()),
         _ => Ok(()),
@@ -264,7 +269,7 @@ pub(crate) async fn replay(turn: &Turn<'_>, pick: u32, until: Until) -> Outcome<
     if !world.setup.archive {
         return Ok(false);
     }
-    let _data = world.data.read().await;
+    let _catalog = world.catalog.read().await;
     let base = choose(turn, pick, |saved| saved.is_replayable && saved.era == world.era.get()).await?;
     turn.begin();
     let (step, percent) = match until {
@@ -298,7 +303,7 @@ pub(crate) async fn replay(turn: &Turn<'_>, pick: u32, until: Until) -> Outcome<
         let reply = world.ctl(&words).await?;
         let problem = format!("the replay of {} {flag} {point}: {}", base.name, reply.text());
         // The archive can lag while a fault lasts.
-        let may_fail = reply.code == Some(3) || world.watch.borrow().last_disturbance + AFTERMATH > from;
+        let may_fail = reply.code == Some(3) || world.was_disturbed(from).await;
         match serde_json::from_str(&reply.stdout) {
             Ok(replayed) if reply.is_success() => break replayed,
             // The archive keeps the lost entries, so it lacks the new ones that have their indexes.
@@ -333,7 +338,7 @@ fn choose_step(world: &World, since: Time, back: u32) -> Option<(String, u64, Wi
 /// Takes a checkpoint, and checks that its changes since an earlier one turn that one's export into its own.
 pub(crate) async fn export_since(turn: &Turn<'_>, pick: u32) -> Outcome<bool> {
     let world = turn.world;
-    let _data = world.data.read().await;
+    let _catalog = world.catalog.read().await;
     let earlier = choose(turn, pick, |_| true).await?;
     let later = create(turn, false, true).await?;
     let mut changes = export(world, &later.name, &["--since", &earlier.name]).await?;

@@ -6,13 +6,14 @@ use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
 use crate::explore::finding::Outcome;
-use crate::explore::world::{POWER, Turn, World};
+use crate::explore::turn::Turn;
+use crate::explore::world::{POWER, World};
 use crate::fault::Fault;
-use crate::schedule::Stroke;
 use crate::strike::Strike;
 
 /// How far an outage outlasts `replace_after_seconds`.
 const REPAIR_TIME: Duration = Duration::from_secs(5);
+const LEADER_WITHIN: Duration = Duration::from_secs(3);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
@@ -43,10 +44,14 @@ impl Drop for Faulty<'_> {
 /// Lets the next steps start, and returns after `least` or when the operation is released, whichever is later.
 pub(super) async fn hold(turn: &Turn<'_>, least: Duration) {
     turn.begin();
-    tokio::join!(sleep(least), turn.release.cancelled());
+    match &turn.world.witness {
+        Some(witness) => drop(witness.interruption().run_until_cancelled(sleep(least)).await),
+        None => drop(tokio::join!(sleep(least), turn.release.cancelled())),
+    }
 }
 
-pub(crate) async fn strike(
+/// Returns whether the fault hit what it was meant to.
+pub(super) async fn strike(
     turn: &Turn<'_>,
     fault: Fault,
     target: Target,
@@ -54,28 +59,34 @@ pub(crate) async fn strike(
     millis: u64,
 ) -> Outcome<bool> {
     let world = turn.world;
-    if fault.changes_placement() || (world.cluster.nodes().len() as u64) < fault.servers_min() {
+    if (world.cluster.nodes().len() as u64) < fault.servers_min() {
         return Ok(false);
     }
     let power = world.lock(POWER).await;
-    let look = world.look().await;
-    let shard = shard % look.shards().len().max(1) as u32;
-    let meant = match target {
-        Target::Leader => look.leader(shard),
-        Target::Follower => look.follower(shard),
-        Target::MetaLeader => look.meta_leader(),
+    // An election may be under way because of another fault.
+    let deadline = world.now() + if world.witness.is_some() { LEADER_WITHIN } else { Duration::ZERO };
+    let (look, shard, meant) = loop {
+        let look = world.look().await;
+        let shard = shard % look.shards().len().max(1) as u32;
+        let meant = match target {
+            Target::Leader => look.leader(shard),
+            Target::Follower => look.follower(shard),
+            Target::MetaLeader => look.meta_leader(),
+        };
+        if meant.is_some() || world.now() >= deadline {
+            break (look, shard, meant);
+        }
+        turn.wait_for("a server to hit").await;
     };
     // Only a server that answers is sure to handle SIGTERM.
     let Some(node) = meant.or_else(|| look.answering().first().copied()) else { return Ok(false) };
     let _faulty = Faulty::new(world);
-    let stroke = Stroke { fault, shard, begins: Duration::ZERO, ends: Duration::from_millis(millis) };
-    let strike = Strike::hit(&world.cluster, &stroke, Some(node), &look).await?;
+    let strike = Strike::hit(&world.cluster, fault, shard, node, &look).await?;
     drop(power);
-    world.log(format_args!("    {fault} hits servers {:?}", strike.nodes));
-    hold(turn, stroke.ends).await;
+    turn.hits(&strike.nodes, &look);
+    hold(turn, Duration::from_millis(millis)).await;
     let _power = world.lock(POWER).await;
-    strike.undo(&world.cluster).await?;
-    Ok(true)
+    Ok(strike.end(&world.cluster, &world.client()).await? && meant.is_some())
 }
 
 /// Keeps the largest minority of the servers down until their replicas are due to be replaced.

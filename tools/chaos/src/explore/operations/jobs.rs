@@ -13,8 +13,9 @@ use tokio::time::{sleep, timeout};
 
 use super::tables::{self, Reading};
 use crate::explore::finding::{Outcome, Stop};
-use crate::explore::model::{Contents, Family, Samples, encode};
-use crate::explore::world::{Handle, Turn};
+use crate::explore::model::{Contents, Family, NEVER, Samples, encode};
+use crate::explore::turn::Turn;
+use crate::explore::world::Handle;
 
 const BATCH: u64 = 8;
 const PARTITIONS: u32 = 4;
@@ -87,7 +88,8 @@ pub(crate) enum Plan {
 pub(crate) async fn train(turn: &Turn<'_>, job: Job, plan: Plan) -> Outcome<bool> {
     let (world, name) = (turn.world, job.name());
     let _job = world.lock(&name).await;
-    let data = world.data.read().await;
+    let catalog = world.catalog.read().await;
+    world.model.borrow_mut().trained.insert(name.clone(), NEVER);
     let handle =
         tables::ensure(world, &name, Family::Plain, Samples::new(job.mode == Mode::Bsp).into()).await?;
     let (Handle::Sparse(table), Some(Contents::Samples(samples))) =
@@ -108,14 +110,13 @@ pub(crate) async fn train(turn: &Turn<'_>, job: Job, plan: Plan) -> Outcome<bool
         turn.begin();
     }
     let members = try_join_all((0..workers).map(|rank| run.join(rank))).await?;
-    drop(data);
+    drop(catalog);
     if !matches!(plan, Plan::Death { .. }) {
         turn.is_load.set(true);
         turn.begin();
     }
     try_join_all(members.into_iter().map(|member| run.work(member))).await?;
-    world.note_structural_change();
-    let _data = world.data.read().await;
+    world.model.borrow_mut().trained.insert(name.clone(), world.now());
     tables::check(world, &name, Reading::Scan).await?;
     Ok(true)
 }
@@ -178,7 +179,7 @@ impl Run<'_> {
         }
     }
 
-    /// The caller holds the data lock.
+    /// The caller holds the catalog lock.
     async fn join(&self, rank: u32) -> Outcome<Member> {
         let client = self.turn.world.connect().await?;
         let worker = self.open(&client).await?.worker(rank).await?;
@@ -222,7 +223,7 @@ impl Run<'_> {
             };
             drop(member);
             sleep(delay).await;
-            let _data = world.data.read().await;
+            let _catalog = world.catalog.read().await;
             if is_restored() {
                 return Ok(());
             }
@@ -244,7 +245,8 @@ impl Run<'_> {
             }
             _ => (None, None, Duration::ZERO),
         };
-        sleep(STEP_PAUSE).await;
+        let round = if self.turn.repeats() { step.into() } else { 0 };
+        sleep(self.turn.world.pause(STEP_PAUSE, round)).await;
         let Some((ids, progress)) = self.next_batch(member).await? else { return Ok(Stepped::EpochFinished) };
         if death == Some(Point::BeforePush) {
             return Ok(Stepped::Died);

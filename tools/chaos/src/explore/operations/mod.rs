@@ -4,10 +4,14 @@
 
 pub(super) mod audit;
 pub(super) mod backups;
+pub(super) mod crashes;
 pub(super) mod faults;
 pub(super) mod jobs;
 pub(super) mod losses;
-pub(super) mod namespaces;
 pub(super) mod placement;
+mod plain;
 pub(super) mod race;
+pub(super) mod recovery;
+pub(super) mod reshape;
 pub(super) mod tables;
+pub(super) mod tenants;

@@ -9,8 +9,9 @@ use tokio::time::timeout;
 use super::tables;
 use crate::explore::finding::Outcome;
 use crate::explore::model::Family;
-use crate::explore::world::{POWER, TOPOLOGY, Turn};
-use crate::reshape::{describe, drain as drain_change, hosts, move_replica, nodes, shards};
+use crate::explore::placement::{describe, drain as drain_change, hosts, move_replica, nodes, shards};
+use crate::explore::turn::Turn;
+use crate::explore::world::{POWER, TOPOLOGY};
 
 const NODES_MAX: usize = 6;
 const LEARNER_WITHIN: Duration = Duration::from_millis(1500);
@@ -18,6 +19,26 @@ const LEARNER_WITHIN: Duration = Duration::from_millis(1500);
 const CLIENT_REFRESH: Duration = Duration::from_secs(25);
 /// The cluster may refuse a move, a split or a transfer, for example during another. It is skipped after this time.
 const ACCEPTED_WITHIN: Duration = Duration::from_secs(3);
+
+/// How an operation chooses its server.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Pick {
+    Nth(u32),
+    LeaderOf(u32),
+}
+
+impl Pick {
+    pub(super) async fn among(self, turn: &Turn<'_>, nodes: &[u64]) -> Option<u64> {
+        let look = turn.world.look().await;
+        let node = match self {
+            Pick::Nth(pick) => choose(nodes, pick),
+            Pick::LeaderOf(shard) => {
+                look.leader(shard).filter(|leader| nodes.contains(leader)).or(choose(nodes, shard))
+            }
+        };
+        node.inspect(|node| turn.hits(&[*node], &look))
+    }
+}
 
 /// Waits until the meta leader's placement satisfies `is_done`.
 pub(super) async fn await_placement(
@@ -56,16 +77,16 @@ fn choose<T: Clone>(all: &[T], pick: u32) -> Option<T> {
 }
 
 /// Starts a server and waits until it has joined. The caller holds the topology lock.
-async fn join(turn: &Turn<'_>) -> Outcome {
+pub(super) async fn join(turn: &Turn<'_>) -> Outcome<u64> {
     let node = {
         let _power = turn.world.lock(POWER).await;
         turn.world.cluster.add_node().await?
     };
     await_placement(turn, &format!("server {node} to join"), |now| nodes(now).contains(&node)).await;
     turn.world.watch.borrow_mut().joined.insert(node, turn.world.now());
-    turn.world.note_structural_change();
+    turn.world.note_topology_change();
     turn.progress();
-    Ok(())
+    Ok(node)
 }
 
 /// Waits until idle clients know a server other than `leaving`.
@@ -97,15 +118,17 @@ pub(crate) async fn add_node(turn: &Turn<'_>) -> Outcome<bool> {
     Ok(true)
 }
 
-pub(crate) async fn drain(turn: &Turn<'_>, pick: u32) -> Outcome<bool> {
+pub(crate) async fn drain(turn: &Turn<'_>, pick: Pick) -> Outcome<bool> {
     let world = turn.world;
     let _topology = world.lock(TOPOLOGY).await;
-    let Some(node) = choose(&world.cluster.nodes(), pick) else { return Ok(false) };
+    let before = world.cluster.nodes();
     ensure_spare(turn).await?;
+    let Some(node) = pick.among(turn, &before).await else { return Ok(false) };
     await_known_successor(turn, node).await;
     remove(turn, node).await;
     let _power = world.lock(POWER).await;
     world.cluster.destroy(node).await?;
+    world.cluster.release(node);
     Ok(true)
 }
 
@@ -114,7 +137,7 @@ pub(super) async fn remove(turn: &Turn<'_>, node: u64) {
     request(turn, drain_change(node, true)).await;
     begin_copying(turn).await;
     await_placement(turn, &format!("the removal of server {node}"), |now| !nodes(now).contains(&node)).await;
-    turn.world.note_structural_change();
+    turn.world.note_topology_change();
 }
 
 pub(crate) async fn set_replicas(turn: &Turn<'_>, count: u32) -> Outcome<bool> {
@@ -129,27 +152,28 @@ pub(crate) async fn set_replicas(turn: &Turn<'_>, count: u32) -> Outcome<bool> {
     let has_count = |shard: &ShardDescription| shard.replicas.len() == count as usize;
     let is_done = |now: &Placement| now.running.is_empty() && shards(now).iter().all(has_count);
     await_placement(turn, &format!("{count} replicas"), is_done).await;
-    world.note_structural_change();
+    world.note_topology_change();
     Ok(true)
 }
 
-pub(crate) async fn move_one(turn: &Turn<'_>, shard: u32, from: u32, to: u32) -> Outcome<bool> {
+pub(crate) async fn move_one(turn: &Turn<'_>, shard: u32, from: Pick, to: u32) -> Outcome<bool> {
     let world = turn.world;
     let topology = world.lock(TOPOLOGY).await;
     ensure_spare(turn).await?;
     let Some(shard) = choose(shards(&current(turn).await), shard) else { return Ok(false) };
     let (used, free): (Vec<u64>, Vec<u64>) =
         world.cluster.nodes().into_iter().partition(|node| hosts(&shard, *node));
-    let (Some(from), Some(to)) = (choose(&used, from), choose(&free, to)) else { return Ok(false) };
+    let (Some(from), Some(to)) = (from.among(turn, &used).await, choose(&free, to)) else { return Ok(false) };
     if timeout(ACCEPTED_WITHIN, request(turn, move_replica(shard.shard, from, to))).await.is_err() {
         return Ok(false);
     }
     begin_copying(turn).await;
     drop(topology);
     let is_done = |now: &Placement| now.running.iter().all(|running| running.group != shard.group);
-    await_placement(turn, &format!("the move of shard {}", shard.shard), is_done).await;
-    world.note_structural_change();
-    Ok(true)
+    let after = await_placement(turn, &format!("the move of shard {}", shard.shard), is_done).await;
+    world.note_topology_change();
+    // If a fault kept `to` silent, repair may have chosen another server.
+    Ok(shards(&after).iter().any(|of| of.shard == shard.shard && hosts(of, to)))
 }
 
 pub(crate) async fn split(turn: &Turn<'_>, shard: u32) -> Outcome<bool> {
@@ -165,8 +189,8 @@ pub(crate) async fn split(turn: &Turn<'_>, shard: u32) -> Outcome<bool> {
     }
     turn.begin();
     let is_done = |now: &Placement| now.splits.iter().all(|split| split.group != shard.group);
-    await_placement(turn, &format!("the split of shard {}", shard.shard), is_done).await;
-    Ok(true)
+    let after = await_placement(turn, &format!("the split of shard {}", shard.shard), is_done).await;
+    Ok(shards(&after).iter().all(|of| of.group != shard.group))
 }
 
 pub(crate) async fn transfer_leader(turn: &Turn<'_>, shard: u32, to: u32) -> Outcome<bool> {

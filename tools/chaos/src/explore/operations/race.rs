@@ -7,18 +7,16 @@ use std::cell::{Cell, RefCell};
 use std::time::Duration;
 
 use evershard::{CheckpointOptions, Client, ErrorKind, RestoreOptions, Table, definition};
-use evershard_proto::namespace::METADATA;
-use evershard_proto::v1::table_service_client::TableServiceClient;
-use evershard_proto::v1::{TablePullRequest, TablePushRequest, table_push_request};
+use evershard_proto::v1::TablePullRequest;
 use futures_util::future::{join_all, try_join_all};
 use rand::seq::IndexedRandom;
-use tokio::time::{sleep, timeout};
-use tonic::Request;
-use tonic::transport::Channel;
+use tokio::time::sleep;
 
+use super::plain;
 use crate::checks::Promise;
-use crate::explore::finding::{Finding, Outcome, Stop};
-use crate::explore::world::{Turn, World};
+use crate::explore::finding::{Outcome, Stop};
+use crate::explore::turn::Turn;
+use crate::explore::world::World;
 use crate::linearizability::{Action, Flaw, Operation, Register, pieces};
 
 const WRITTEN: u64 = 1;
@@ -27,9 +25,6 @@ const MARK: u64 = 2;
 const CHECKPOINTS: u64 = 3;
 const FIRST_VALUE: u64 = CHECKPOINTS + 1;
 const PAUSE_MICROS_MAX: u64 = 8_000;
-/// Plain calls are cancelled after one of these.
-const PATIENCES: [Duration; 4] =
-    [Duration::from_millis(2), Duration::from_millis(10), Duration::from_secs(1), Duration::from_secs(5)];
 
 #[derive(Debug, Clone, Copy)]
 enum Role {
@@ -58,7 +53,6 @@ struct Race<'a> {
 
 pub(crate) async fn run(turn: &Turn<'_>, tables: u32) -> Outcome<bool> {
     let world = turn.world;
-    let _data = world.data.read().await;
     let race = Race {
         world,
         namespace: world.unique_name("race"),
@@ -86,7 +80,6 @@ pub(crate) async fn run(turn: &Turn<'_>, tables: u32) -> Outcome<bool> {
         (left == 0).then_some(()).ok_or(format!("{left} tables of {} to be dropped", race.namespace))
     };
     turn.until(remove).await;
-    world.note_structural_change();
     Ok(true)
 }
 
@@ -137,7 +130,8 @@ impl Race<'_> {
             (self.world.connect_to(&self.namespace).await?, &self.tables[self.tables.len() - 1]);
         let mut handle = client.table(name).await?;
         while !self.is_over.get() {
-            sleep(Duration::from_micros(rand::random_range(0..PAUSE_MICROS_MAX))).await;
+            let pause = Duration::from_micros(rand::random_range(0..PAUSE_MICROS_MAX));
+            sleep(self.world.pause(pause, self.last_value.get())).await;
             let call = (number, self.world.now());
             match role {
                 Role::Writer => {
@@ -155,20 +149,19 @@ impl Race<'_> {
                 }
                 Role::PlainWriter => {
                     let value = self.next_value();
-                    let request = TablePushRequest {
-                        table: name.clone(),
-                        ids: vec![WRITTEN],
-                        values: vec![value as f32],
-                        operation: table_push_request::Operation::Assign.into(),
-                        ..TablePushRequest::default()
-                    };
+                    let request =
+                        plain::request(&self.namespace, plain::assignment(name, WRITTEN, vec![value as f32]));
                     let written =
-                        self.plain(request, async |mut node, request| node.push(request).await).await;
-                    self.record(WRITTEN, call, Action::Assign, value, written.is_some());
+                        plain::call(self.world, request, async |mut node, request| node.push(request).await)
+                            .await;
+                    self.record(WRITTEN, call, Action::Assign, value, written.is_ok());
                 }
                 Role::PlainReader => {
                     let request = TablePullRequest { table: name.clone(), ids: vec![WRITTEN, MARK] };
-                    let reply = self.plain(request, async |mut node, request| node.pull(request).await).await;
+                    let request = plain::request(&self.namespace, request);
+                    let reply =
+                        plain::call(self.world, request, async |mut node, request| node.pull(request).await)
+                            .await;
                     for (row, value) in [WRITTEN, MARK].into_iter().zip(reply.unwrap_or_default().values) {
                         self.record(row, call, Action::ReadByLease, value as u64, true);
                     }
@@ -185,23 +178,6 @@ impl Race<'_> {
         }
         self.record(MARK, call, Action::ReadByLease, values[1] as u64, true);
         Ok(())
-    }
-
-    /// Calls any node without the client. None if that fails or is cancelled.
-    async fn plain<Q, R>(
-        &self,
-        message: Q,
-        send: impl AsyncFnOnce(TableServiceClient<Channel>, Request<Q>) -> tonic::Result<tonic::Response<R>>,
-    ) -> Option<R> {
-        let node = *self.world.cluster.nodes().choose(&mut rand::rng())?;
-        let patience = *PATIENCES.choose(&mut rand::rng())?;
-        let mut request = Request::new(message);
-        request.metadata_mut().insert(METADATA, self.namespace.parse().ok()?);
-        let call = async {
-            let node = TableServiceClient::connect(self.world.cluster.endpoint(node)).await.ok()?;
-            send(node, request).await.ok()
-        };
-        Some(timeout(patience, call).await.ok()??.into_inner())
     }
 
     fn next_value(&self) -> u64 {
@@ -230,11 +206,7 @@ impl Race<'_> {
                     Err(Flaw::Broken(how)) => {
                         let message =
                             format!("row {row} of {}, where client 0 restores: {how}", self.namespace);
-                        return Err(Stop::Found(Finding {
-                            promise: Promise::Order,
-                            subject: String::new(),
-                            message,
-                        }));
+                        return Err(Stop::broken(Promise::Order, "", message));
                     }
                     Err(Flaw::Unknown(why)) => self.world.log(format_args!("    {why}")),
                     Ok(()) => {}

@@ -9,12 +9,14 @@ use evershard::{
 use evershard_proto::key::mix64;
 use futures_util::stream::{self, StreamExt, TryStreamExt};
 use serde::{Deserialize, Serialize};
+use tokio::sync::OwnedMutexGuard;
 use tokio::time::sleep;
 
 use crate::explore::ctl::add_rows;
 use crate::explore::finding::{Outcome, Stop};
 use crate::explore::model::{BLOCK, BLOCKS, Change, Contents, Family, Rows, Seen, encode};
-use crate::explore::world::{Handle, Turn, World};
+use crate::explore::turn::Turn;
+use crate::explore::world::{Handle, World};
 
 /// Writes choose among this many ids, so that they meet.
 const IDS: u64 = 96;
@@ -35,8 +37,14 @@ pub(crate) enum Reading {
     Bounded,
 }
 
-/// Creates a table unless it exists. The caller holds its lock.
+/// Held while a table is created, dropped or restored alone.
+pub(super) async fn lock_name(world: &World, name: &str) -> OwnedMutexGuard<()> {
+    world.lock(&format!("/name/{name}")).await
+}
+
+/// Creates a table unless it exists. The caller shares the catalog lock.
 pub(crate) async fn ensure(world: &World, name: &str, family: Family, empty: Contents) -> Outcome<Handle> {
+    let _name = lock_name(world, name).await;
     if let Some(handle) = world.handle(name) {
         return Ok(handle);
     }
@@ -48,7 +56,6 @@ pub(crate) async fn ensure(world: &World, name: &str, family: Family, empty: Con
     };
     world.model.borrow_mut().end_change(name, world.now());
     world.handles.borrow_mut().insert(name.to_owned(), handle.clone());
-    world.note_structural_change();
     Ok(handle)
 }
 
@@ -83,6 +90,7 @@ pub(crate) async fn write(
     } else {
         u64::MAX
     };
+    let mut contested = 0;
     for round in (0..most).take_while(|round| *round < times || turn.repeats()) {
         let random = mix64(salt << 32 | round);
         let ids: Vec<u64> = match family {
@@ -99,7 +107,10 @@ pub(crate) async fn write(
         };
         let number = numbers[(random >> 32) as usize % numbers.len()];
         write_once(turn, family.name(), family, change, &ids, number).await?;
-        sleep(PAUSE).await;
+        // Each write during a restore adds to the states that the model must allow.
+        let is_contested = turn.world.model.borrow().changed_since(family.name(), turn.world.now());
+        contested = if is_contested { contested + 1 } else { 0 };
+        sleep(turn.world.pause(PAUSE, round).max(PAUSE * contested / 4)).await;
     }
     Ok(true)
 }
@@ -113,13 +124,18 @@ async fn write_once(
     number: f32,
 ) -> Outcome {
     let world = turn.world;
-    let _locks = (world.data.read().await, world.lock(name).await);
-    let handle = ensure(world, name, family, Rows::new(family).into()).await?;
+    if world.handle(name).is_none() {
+        let _catalog = world.catalog.read().await;
+        ensure(world, name, family, Rows::new(family).into()).await?;
+    }
+    let _writer = world.lock(name).await;
+    let Some(handle) = world.handle(name) else { return Ok(()) };
     turn.begin();
-    let Some(Contents::Rows(rows)) = world.model.borrow().current(name) else { return Ok(()) };
-    let clock = rows.borrow_mut().begin(change, ids, number, world.now());
-    rows.borrow_mut().apply_cap(handle.number(), &world.model.borrow().ranges, world.now());
-    match &handle {
+    let clock = world.model.borrow_mut().begin_write(name, change, ids, number, world.now());
+    if family == Family::MaxRows {
+        apply_cap(world, world.now());
+    }
+    let written = match &handle {
         Handle::Sparse(table) => {
             let values = encode(ids, table.dim(), number);
             match change {
@@ -128,12 +144,11 @@ async fn write_once(
                     let parts = vec![PushPart::Rows { table, ids, gradients: &values }];
                     let urgent = [(table.number(), ids[..ids.len() / 2].to_vec())].into();
                     let groups = [(parts, PushOptions { clock, ..PushOptions::default() })];
-                    world
-                        .client()
-                        .push_staged_begin(&groups, &urgent)
-                        .await?
-                        .wait_in_stages(sleep(PAUSE))
-                        .await
+                    let client = table.client();
+                    async {
+                        client.push_staged_begin(&groups, &urgent).await?.wait_in_stages(sleep(PAUSE)).await
+                    }
+                    .await
                 }
                 Change::Push => {
                     table.push_with(ids, &values, PushOptions { clock, ..PushOptions::default() }).await
@@ -152,9 +167,9 @@ async fn write_once(
                 _ => tensor.assign_rows(blocks, &values).await,
             }
         }
-    }?;
-    rows.borrow_mut().acknowledge(world.now());
-    Ok(())
+    };
+    let may_fail = world.model.borrow_mut().end_write(name, written.is_ok(), world.now());
+    written.map(drop).or_else(|error| if may_fail { Ok(()) } else { Err(error.into()) })
 }
 
 /// Pushes to `count` small tables, and creates those that are missing.
@@ -179,13 +194,13 @@ pub(super) fn pick_table<'a>(names: impl Iterator<Item = &'a String>, pick: u32)
 
 pub(crate) async fn drop_one(turn: &Turn<'_>, pick: u32) -> Outcome<bool> {
     let world = turn.world;
-    let _data = world.data.read().await;
+    let _catalog = world.catalog.read().await;
     let name =
         pick_table(world.handles.borrow().keys(), pick).unwrap_or_else(|| Family::Plain.name().to_owned());
-    let _table = world.lock(&name).await;
     if name == Family::Plain.name() {
         ensure(world, &name, Family::Plain, Rows::new(Family::Plain).into()).await?;
     }
+    let _name = lock_name(world, &name).await;
     turn.begin();
     drop_table(world, &name).await
 }
@@ -199,26 +214,24 @@ pub(super) async fn drop_table(world: &World, name: &str) -> Outcome<bool> {
     world.model.borrow_mut().begin_change(name, None, world.now());
     world.client().drop_table(name).await?;
     world.model.borrow_mut().end_change(name, world.now());
-    world.note_structural_change();
     Ok(true)
 }
 
 /// Reads every table, and in the background again until it is released.
 pub(crate) async fn read(turn: &Turn<'_>, reading: Reading) -> Outcome<bool> {
     turn.is_load.set(true);
-    loop {
-        let data = turn.world.data.read().await;
-        turn.begin();
+    turn.begin();
+    for round in 0.. {
         check_all(turn, reading).await?;
-        drop(data);
         if !turn.repeats() {
-            return Ok(true);
+            break;
         }
-        sleep(10 * PAUSE).await;
+        sleep(turn.world.pause(10 * PAUSE, round)).await;
     }
+    Ok(true)
 }
 
-/// Compares every table with the model. The caller holds the data lock.
+/// Compares every table with the model.
 pub(super) async fn check_all(turn: &Turn<'_>, reading: Reading) -> Outcome {
     let names: Vec<String> = turn.world.handles.borrow().keys().cloned().collect();
     let check = async |name: String| {
@@ -251,13 +264,17 @@ pub(super) async fn check(world: &World, name: &str, reading: Reading) -> Outcom
         Handle::Sparse(table) => {
             let ids = if name == Family::Bulk.name() { world.setup.bulk_rows } else { SMALL_TABLE_ROWS };
             if reading == Reading::Leader && ids == SMALL_TABLE_ROWS {
-                check_cached(world, table).await?;
-                check_top_k(table).await?;
+                let compared = check_cached(world, table).await.and(check_top_k(table).await);
+                if !world.model.borrow().changed_since(name, from) {
+                    compared?;
+                }
             }
             pull(table, consistency, (0..ids).collect()).await
         }
     };
+    let is_contested = world.model.borrow().changed_since(name, from);
     let seen = match read {
+        Err(_) if is_contested => return Ok(Seen::new()),
         Ok((ids, values)) => {
             let mut seen = Seen::new();
             add_rows(&mut seen, &ids, &values).map_err(|error| Stop::wrong(name, error))?;
@@ -267,7 +284,11 @@ pub(super) async fn check(world: &World, name: &str, reading: Reading) -> Outcom
         Err(error) => return Err(error.into()),
     };
     world.comparisons.update(|count| count + 1);
-    let resolved = world.model.borrow().resolve(name, world.since(from), None, seen.as_ref());
+    let (model, window) = (world.model.borrow(), world.since(from));
+    let resolved = match &seen {
+        Some(seen) if is_contested => model.check_rows_apart(name, window, seen),
+        seen => model.resolve(name, window, None, seen.as_ref()).map(drop),
+    };
     resolved.map_err(|error| Stop::wrong(name, format_args!("in a read ({reading:?}), {error}")))?;
     Ok(seen.unwrap_or_default())
 }

@@ -1,0 +1,60 @@
+//! Kills a server at the moment when one reaches a failpoint. Only the simulator can do that.
+
+use std::time::Duration;
+
+use tokio::time::sleep;
+
+use super::faults::Faulty;
+use crate::explore::finding::Outcome;
+use crate::explore::turn::Turn;
+use crate::explore::world::POWER;
+
+/// Some points come after the operation has returned, such as the deletion of a replica.
+const REACHED_WITHIN: Duration = Duration::from_millis(1500);
+const DOWN_FOR: Duration = Duration::from_millis(200);
+
+/// Runs `cause`. Victim 0 is the server that reaches the point, and any other number counts on from that one.
+pub(crate) async fn at_point(
+    turn: &Turn<'_>,
+    point: &str,
+    victim: u32,
+    cause: impl Future<Output = Outcome<bool>>,
+) -> Outcome<bool> {
+    let world = turn.world;
+    let Some(mut trap) = world.settings.host.set_trap(point) else { return Ok(false) };
+    let is_over = tokio_util::sync::CancellationToken::new();
+    let cause = async {
+        let outcome = cause.await;
+        is_over.cancel();
+        outcome
+    };
+    let crash = async {
+        let too_late = async {
+            is_over.cancelled().await;
+            sleep(REACHED_WITHIN).await;
+        };
+        let process = tokio::select! {
+            biased;
+            process = &mut trap => process.ok(),
+            () = too_late => None,
+        };
+        drop(trap);
+        let all = world.cluster.nodes();
+        let Some(at) =
+            all.iter().position(|node| process.is_some() && world.cluster.process(*node) == process)
+        else {
+            return Ok(false);
+        };
+        let (_faulty, power) = (Faulty::new(world), world.lock(POWER).await);
+        let victim = all[(at + victim as usize) % all.len()];
+        world.log(format_args!("    server {} is at {point}; killing {victim}", all[at]));
+        world.cluster.kill(victim).await?;
+        world.cluster.signal(all[at], libc::SIGCONT);
+        drop(power);
+        sleep(DOWN_FOR).await;
+        let _power = world.lock(POWER).await;
+        world.cluster.start_node(victim).await?;
+        Ok(true)
+    };
+    Ok(tokio::try_join!(cause, crash)?.1)
+}
