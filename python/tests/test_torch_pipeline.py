@@ -162,12 +162,12 @@ def overwriting():
 
 
 @pytest.mark.parametrize("loader", [drawing, overwriting])
-@pytest.mark.parametrize("read_ahead", [None, True])
+@pytest.mark.parametrize("read_ahead", [False, True])
 def test_a_loader_that_reading_ahead_would_change_is_read_in_turn(small, name, loader, read_ahead):
     def draw(model, step):
         torch.rand(1)
 
-    with pytest.warns(UserWarning, match="stops reading ahead"):
+    with pytest.warns(UserWarning, match="stops reading ahead") if read_ahead else contextlib.nullcontext():
         piped = run(small, name, loader(), True, draw, read_ahead=read_ahead)
     assert piped == run(small, name, loader(), False, draw)
 

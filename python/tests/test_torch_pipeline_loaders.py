@@ -198,18 +198,21 @@ def refusals():
 
 
 @pytest.mark.parametrize("kind", [*PREVIEWED, *REFUSED])
-def test_batches_and_effects_are_those_of_the_plain_loop(module, calls, kind):
+def test_batches_and_effects_are_those_of_the_plain_loop(module, calls, caplog, kind):
+    caplog.set_level("INFO", "evershard")
     make = {**PREVIEWED, **REFUSED}[kind]
     expected = observe(make, lambda loader: loader, module)
     steps = calls.count("pull_many")
     calls.clear()
     with refusals() as said:
         assert observe(make, lambda loader: est.pipeline(module, loader), module) == expected
+    assert not said
     if kind in PREVIEWED:
         # A step pulls in its turn at the start of a loop, after an error, and while the ids are being located.
-        assert not said and calls.count("pull_many") <= 4 + expected.count(OSError) < steps
+        assert not caplog.messages and calls.count("pull_many") <= 4 + expected.count(OSError) < steps
     else:
-        assert said and all("read_ahead=" in one for one in said) and calls.count("pull_many") == steps
+        assert 1 <= len(caplog.messages) <= 3 and all("read_ahead=" in one for one in caplog.messages)
+        assert calls.count("pull_many") == steps
 
 
 def test_the_step_changes_the_batches_that_follow(module):
@@ -240,7 +243,7 @@ def test_a_loader_sees_the_previous_step_through_another_client(small, module, m
                 yield from [0]
 
         loader = DataLoader(IDS, None, sampler=counts()) if is_sampler else (IDS[at] for at in counts())
-        for ids in est.pipeline(module, loader, read_ahead=False):
+        for ids in est.pipeline(module, loader):
             (-module(ids)).sum().backward()
 
 
@@ -263,7 +266,7 @@ def test_a_break_closes_a_generator_at_once(module):
 
 
 def test_a_break_ends_the_pipeline_although_an_error_is_kept(module, calls):
-    batches = iter(est.pipeline(module, Flaky(), read_ahead=False))
+    batches = iter(est.pipeline(module, Flaky()))
     with pytest.raises(OSError) as kept:
         list(batches)
     next(batches)
@@ -386,3 +389,12 @@ def test_bad_arguments(module):
         est.pipeline(module, BATCHES, read_ahead=2)
     with pytest.raises(TypeError, match="needs a Trainer"):
         est.pipeline_trainer(module, object())
+
+
+def test_a_long_lookup_that_differs_from_its_prediction_in_one_id(module, calls):
+    module.table.assign([1], np.ones((1, 1), np.float32))
+    for step, ids in enumerate(est.pipeline(module, [torch.zeros(2048, dtype=torch.long)] * 6, staleness=1)):
+        ids = ids.clone()
+        ids[5] = step == 5
+        assert module(ids).flatten().tolist() == ids.tolist()
+    assert calls.count("pull_many") == 3

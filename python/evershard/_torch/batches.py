@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import gc
 import inspect
+import logging
 import random
 import warnings
 from collections.abc import Iterator
@@ -18,16 +19,18 @@ from evershard._torch.preview import NoPreview, is_inert, preview
 #: Of a larger array, evenly spaced elements are compared.
 COMPARED_ELEMENTS_MAX = 1 << 17
 
+log = logging.getLogger("evershard")
+
 
 class Batches:
     """Calls `iterator` exactly when it is called itself, unless `read_ahead` is true.
 
     Args:
-        read_ahead: what to do if the iterator has no preview: warn (None), nothing (False), or advance it early (True).
+        read_ahead: whether to advance the iterator early if it has no preview.
         has_position: whether the program can save the loader's position, which rules out advancing it early.
     """
 
-    def __init__(self, iterator: Iterator[Any], read_ahead: bool | None = None, has_position: bool = False):
+    def __init__(self, iterator: Iterator[Any], read_ahead: bool = False, has_position: bool = False):
         self.iterator = iterator
         self._read_ahead, self._has_position = read_ahead, has_position or hasattr(iterator, "state_dict")
         self._current: Any = None
@@ -35,6 +38,7 @@ class Batches:
         self._error: Exception | None = None
         #: One batch is read in its turn and checked before any is read early.
         self._must_check = self._is_checked = False
+        self._is_explained = read_ahead
 
     @property
     def may_depend_on_step(self) -> bool:
@@ -70,15 +74,18 @@ class Batches:
             return preview(self.iterator, self._current)
         except NoPreview as error:
             reason = str(error)
-        if self._read_ahead is not False and self._has_position:
+        if not self._is_explained:
+            self._is_explained = True
+            # Not a warning: the loop is correct, and only slower.
+            log.info(
+                "pipeline() pulls no rows early, because the loader %s. Use a list or a DataLoader with workers, or "
+                "pass read_ahead=True if the loader and the training step share no state",
+                reason,
+            )
+        elif self._read_ahead and self._has_position:
             self._refuse(
                 f"{reason}, and reading ahead would change its saved position. Use a list or a DataLoader with "
-                "workers, which are previewed instead. read_ahead=False silences this warning"
-            )
-        elif self._read_ahead is None:
-            self._refuse(
-                f"{reason}. Use a list or a DataLoader with workers, or pass read_ahead=True to est.pipeline if the "
-                "loader and the training step share no state. read_ahead=False silences this warning"
+                "workers, which are previewed instead, or remove read_ahead=True"
             )
         elif self._read_ahead and not self._is_checked:
             self._must_check = True

@@ -27,7 +27,7 @@ def pipeline(
     *,
     inputs: Callable[[Any], Any] | None = None,
     staleness: int = 0,
-    read_ahead: bool | None = None,
+    read_ahead: bool = False,
 ) -> Iterable[Any]:
     """Yields the batches of `loader` unchanged, and pulls the rows of the next one while the model computes.
 
@@ -41,13 +41,14 @@ def pipeline(
         staleness: with 0, results are those of the plain loop. Otherwise rows may lack this many of the last steps.
             In a BSP job it can be 1: the rows that were pulled early then lack exactly one step.
         read_ahead: for a loader without a preview, such as a generator. True runs it one batch early, which is
-            correct only if it shares no state with the step. Otherwise no rows are pulled early, and None warns.
+            correct only if it shares no state with the step. Otherwise no rows are pulled early, and the logger
+            ``evershard`` gives the reason at level INFO.
 
     Raises:
         ValueError: `staleness` is negative, above 1 in a BSP job, or positive in one with ``aggregate="apart"``.
     """
-    if read_ahead is not None and not isinstance(read_ahead, bool):
-        raise TypeError(f"read_ahead must be True, False or None, not {read_ahead!r}")
+    if not isinstance(read_ahead, bool):
+        raise TypeError(f"read_ahead must be True or False, not {read_ahead!r}")
     return stand_in(loader, functools.partial(_Loops, Settings(model, inputs, staleness), read_ahead))
 
 
@@ -170,7 +171,7 @@ def _wait(engine: Engine) -> None:
 class _Loops:
     """Starts each loop over a pipeline."""
 
-    def __init__(self, settings: Settings, read_ahead: bool | None, loader: Iterable[Any]):
+    def __init__(self, settings: Settings, read_ahead: bool, loader: Iterable[Any]):
         self._settings, self._read_ahead, self._loader = settings, read_ahead, loader
         #: Of a loader that cannot start again, so that the next loop gets a batch that was read ahead.
         self._kept: Batches | None = None

@@ -16,6 +16,7 @@ import torch
 NESTING_MAX = 5
 #: With fewer samples, unrelated ids too often differ by a constant.
 SHIFTED_SAMPLES_MIN = 8
+MANY_IDS_MIN = 1024
 
 #: The embedding module, the path to an input, an index into it or None, and optionally a shift for each id of a sample.
 Step = tuple
@@ -23,8 +24,15 @@ Step = tuple
 Key = tuple[Any, bytes]
 
 
+class _ManyIds(bytes):
+    """Hashing all their bytes would take ten times as long as copying and comparing them."""
+
+    def __hash__(self) -> int:
+        return hash(self[::129])
+
+
 def key_of(module: Any, ids: np.ndarray) -> Key:
-    return module, ids.tobytes()
+    return module, ids.tobytes() if ids.size < MANY_IDS_MIN else _ManyIds(ids.tobytes())
 
 
 class Prediction:

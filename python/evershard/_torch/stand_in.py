@@ -10,6 +10,14 @@ from typing import Any
 import torch
 from torch.utils.data import DataLoader
 
+from evershard._torch.batches import log
+from evershard._torch.distributed import world_size
+
+_DROPPED = (
+    "accelerate drops the pipeline from a loader that it prepares: "
+    "call est.pipeline(model, accelerator.prepare(loader))"
+)
+
 
 def stand_in(loader: Iterable[Any], wrap: Callable[[Any], Iterable[Any]]) -> Iterable[Any]:
     """Has the attributes and the length of `loader`, and iterates over ``wrap(loader)``.
@@ -38,11 +46,11 @@ def stand_in(loader: Iterable[Any], wrap: Callable[[Any], Iterable[Any]]) -> Ite
             target = _loader_of(self)
             # accelerate asks this before it builds a loader of its own from the dataset.
             if name == "_is_accelerate_prepared" and isinstance(target, DataLoader) and not hasattr(target, name):
-                warnings.warn(
-                    "accelerate drops the pipeline from a loader that it prepares: "
-                    "call est.pipeline(model, accelerator.prepare(loader))",
-                    stacklevel=2,
-                )
+                # With several ranks, that loader also divides the batches among them.
+                if world_size() > 1:
+                    warnings.warn(_DROPPED, stacklevel=2)
+                else:
+                    log.info(_DROPPED)
             return getattr(target, name)
 
         def __setattr__(self, name: str, value: Any) -> None:

@@ -216,12 +216,13 @@ def test_accelerate(cluster, kind):
     compare(cluster, accelerate, loader=LOADERS[kind], late_max=4)
 
 
-def test_accelerate_prepares_a_pipeline(cluster):
+def test_accelerate_prepares_a_pipeline(cluster, caplog, recwarn):
     from accelerate import Accelerator
 
     net = est.convert(Net(), cluster, ADAGRAD, name="prepared")
-    with pytest.warns(UserWarning, match="drops the pipeline"):
+    with caplog.at_level("INFO", "evershard"):
         loader = Accelerator(cpu=True).prepare(est.pipeline(net, LOADERS["data"]()))
+    assert "drops the pipeline" in caplog.text and not any("pipeline" in str(one.message) for one in recwarn)
     assert [loader.end_of_dataloader for _ in loader] == [False] * 24 + [True]
 
 
