@@ -78,15 +78,19 @@ def lookup(module: Any, ids: np.ndarray) -> tuple[Distinct, torch.Tensor | None]
         return distinct([(module, ids)])[0], None
     key, predictions = key_of(module, ids), [prediction for _, prediction in _state.calls]
     # A call that predicted the lookup keeps it; otherwise the outermost call that has the ids takes it.
-    for prediction in [one for one in predictions if key in one.ids] or predictions:
+    if len(predictions) > 1:
+        predictions = [one for one in predictions if key in one.ids] or predictions
+    for prediction in predictions:
         if prediction.learn(key, ids):
             break
-    if key not in _state.pulled or _is_stale(module, *_state.pulled[key][::2]):
+    pulled = _state.pulled.get(key)
+    if pulled is None or _is_stale(module, pulled[0], pulled[2]):
         _pull({key: ids})
+        pulled = _state.pulled[key]
     _state.unused.discard(key)
     if not _state.unused:
         start_upcoming()
-    return _state.pulled[key][:2]
+    return pulled[:2]
 
 
 def _is_stale(module: Any, found: Distinct, writes: int) -> bool:

@@ -99,7 +99,9 @@ def gather(lookups: Sequence[tuple[Any, Distinct, torch.Tensor]]) -> None:
 
 def sum_gradients(lookups: Sequence[tuple[Pooling, torch.Tensor]]) -> list[np.ndarray]:
     """The gradient of each lookup's distinct rows, given that of its output."""
-    arrays = [(pooling, grad.to_dense().numpy().reshape(-1, pooling.dim)) for pooling, grad in lookups]
+    # `to_dense` releases the GIL even if it has nothing to do.
+    dense = [(pooling, grad if grad.layout == torch.strided else grad.to_dense()) for pooling, grad in lookups]
+    arrays = [(pooling, grad.numpy().reshape(-1, pooling.dim)) for pooling, grad in dense]
     return [sums.reshape(-1, pooling.dim) for sums, (pooling, _) in zip(Lookups.sum_gradients(arrays), lookups)]
 
 

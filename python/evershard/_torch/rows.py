@@ -210,13 +210,13 @@ class Rows(Member, nn.Module):
     def _pools_natively(self) -> bool:
         like = self._handle.like
         is_plain = self.max_norm is None and not self.scale_grad_by_freq
-        return is_plain and like.dtype == torch.float32 and like.device.type == "cpu"
+        return is_plain and like.dtype is torch.float32 and like.is_cpu
 
     def _request(self, found: Distinct, compute: Callable[..., torch.Tensor], layout: Optional[tuple]) -> Request:
         """`compute` takes the indices, the weight and the padding index. `layout` has the arguments of an equivalent `Pooling`."""
         distinct, padding, limit = found.ids, found.padding, self.num_embeddings
         signed = distinct.view(np.int64)
-        if limit is not None and len(signed) and (signed[0] < 0 or signed[-1] >= limit):
+        if limit is not None and len(signed) and (signed.item(0) < 0 or signed.item(-1) >= limit):
             raise IndexError(f"id out of range for {limit} embeddings: {signed[(signed < 0) | (signed >= limit)][0]}")
         if self._is_listed and self._parameters.get("weight") is not self._handle:
             raise RuntimeError(_REPLACED)
