@@ -169,8 +169,8 @@ def accuracy(epochs: int, seeds: int) -> None:
     """One BSP worker with local layers takes the batches of four ranks."""
     data.ensure_wheel()
     ratings, test = data.load()
-    with system.local(1, 1, "memory") as cluster:
-        for staleness in (0, 1):
+    for staleness in (0, 1):
+        with system.local(1, 1, "memory") as cluster:
             scores = []
             for seed in range(seeds):
                 torch.manual_seed(seed)
