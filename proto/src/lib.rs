@@ -26,6 +26,9 @@ pub const RECOVERY_METADATA: &str = "evershard-recovery";
 /// Metadata of `OpenSession` and `JoinJob`: the client carries its pushes over a split. No shard is split while a session
 /// or a worker without it is live.
 pub const SPLITS_METADATA: &str = "evershard-splits";
+/// Metadata of calls that may be retried: `CALL:ATTEMPT`, a random number and a count from 0. Once an attempt has changed a
+/// table, job or quota, earlier attempts that arrive late change nothing.
+pub const ATTEMPT_METADATA: &str = "evershard-attempt";
 /// Metadata of `RemoveJob`: the job's number, so that a retry cannot remove a new job of the same name.
 pub const JOB_NUMBER_METADATA: &str = "evershard-job";
 

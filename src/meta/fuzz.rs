@@ -175,6 +175,12 @@ fn commands() -> Vec<Command> {
         }),
         Command::FinishTables(v1::FinishTables { id: 8 }),
         Command::AbortTables(v1::AbortTables { id: 8 }),
+        Command::Attempted(Box::new(v1::AttemptedCommand {
+            attempt: Some(v1::CallAttempt { call: 1, number: 1 }),
+            command: Some(Box::new(MetaCommand {
+                command: Some(Command::SetQuota(v1::Quota { namespace: "ads".into(), ..Default::default() })),
+            })),
+        })),
         Command::SetQuota(v1::Quota { namespace: "ads".into(), bytes: 1, tables: 1, jobs: 1 }),
         Command::BeginTables(v1::BeginTables {
             id: 9,

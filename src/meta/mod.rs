@@ -6,6 +6,7 @@
 //! Not here: acting on the state (`placement/`, `catalog/`, `job/`), and telling clients about it (`routing/`).
 
 mod after_loss;
+pub(crate) mod attempts;
 pub(crate) mod bookkeeping;
 pub mod cluster_version;
 pub mod decisions;

@@ -17,7 +17,7 @@ use evershard_proto::v1::{
 };
 
 use super::{
-    after_loss, cluster_version, decisions, jobs, moves, namespaces, restore, set_optimizer, steps,
+    after_loss, attempts, cluster_version, decisions, jobs, moves, namespaces, restore, set_optimizer, steps,
     table_restore,
 };
 
@@ -40,6 +40,10 @@ pub fn apply(state: &mut MetaState, command: MetaCommand) -> MetaOutcome {
         return waits;
     }
     let outcome = match command {
+        Command::Attempted(attempted) => match attempts::admit(state, *attempted) {
+            Ok(command) => apply(state, MetaCommand { command: Some(command) }),
+            Err(refusal) => *refusal,
+        },
         Command::Placement(change) => moves::apply(state, change),
         Command::SetQuota(quota) => namespaces::apply_set_quota(state, quota),
         Command::Init(init) => apply_init(state, init),

@@ -10,6 +10,7 @@ use axum::extract::{Request, State};
 use axum::http::HeaderMap;
 use axum::middleware::{self, Next};
 use axum::response::Response;
+use evershard_proto::ATTEMPT_METADATA;
 use evershard_proto::namespace::{DEFAULT, DIRECTORY, METADATA, Scope};
 use evershard_proto::shard_command::CLUSTER_VERSION_NAMESPACES;
 use evershard_proto::v1::{ErrorKind, MetaState, Routing, TableDescription, WorkerIdentity};
@@ -23,6 +24,7 @@ use super::fairness::{Fairness, Turn};
 use super::policy::Need;
 use crate::config::ServerConfig;
 use crate::error::RequestError;
+use crate::node::group::as_attempt;
 
 /// The meta group's state, as far as this node knows.
 pub(crate) type KnownCluster = Arc<dyn Fn() -> Arc<MetaState> + Send + Sync>;
@@ -58,7 +60,8 @@ async fn attach(State(shared): State<Arc<Shared>>, mut request: Request, next: N
             let grant = call.as_ref().map(|call| call.caller.grant());
             let is_confined = grant.is_some_and(|grant| grant.role_in("*") < grant.role_in(scope.as_str()));
             request.extensions_mut().insert(Tenant { scope, is_confined, call, shared: Some(shared) });
-            next.run(request).await
+            let attempt = request.headers().get(ATTEMPT_METADATA).cloned();
+            as_attempt(attempt.as_ref().and_then(|value| value.to_str().ok()), next.run(request)).await
         }
         Err(error) => Status::from(error).into_http(),
     };

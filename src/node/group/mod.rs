@@ -1,5 +1,6 @@
 //! Proposals and reads in Raft groups, wherever their leaders are.
 
+mod attempt;
 mod boot_clock;
 mod cluster_version;
 mod leader_call;
@@ -7,6 +8,7 @@ mod limits;
 mod proposer;
 mod read_index;
 
+pub(crate) use attempt::as_attempt;
 pub(crate) use cluster_version::VersionGate;
 pub(crate) use leader_call::call_leader;
 pub(crate) use limits::{ADDRESS_BYTES_MAX, expect_short, expect_short_name};

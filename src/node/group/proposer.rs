@@ -10,15 +10,19 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use derive_new::new;
-use evershard_proto::shard_command::ShardCommand;
+use evershard_proto::shard_command::{CLUSTER_VERSION_WHOLE_JOBS, ShardCommand};
 use evershard_proto::v1::meta_command::Command;
 use evershard_proto::v1::placement_command::Change;
-use evershard_proto::v1::{ErrorKind, MetaCommand, MetaOutcome, PlacementCommand, ProposeRequest};
+use evershard_proto::v1::{
+    AttemptedCommand, ErrorKind, MetaCommand, MetaOutcome, PlacementCommand, ProposeRequest,
+};
 use prost::Message;
 
+use super::attempt::next_attempt;
 use super::call_leader;
 use crate::config::ServerConfig;
 use crate::error::RequestError;
+use crate::meta::attempts::needs_attempt;
 use crate::meta::state::META_GROUP;
 use crate::model::CommandOutcome;
 use crate::node::peer::PeerClients;
@@ -49,10 +53,20 @@ impl Proposer {
         command: Bytes,
         deadline: Instant,
     ) -> Result<Bytes, RequestError> {
+        self.propose_anew(group, || command.clone(), deadline).await
+    }
+
+    /// As [`Proposer::propose`], with a new command for each attempt.
+    async fn propose_anew(
+        &self,
+        group: u64,
+        command: impl Fn() -> Bytes,
+        deadline: Instant,
+    ) -> Result<Bytes, RequestError> {
         let mut in_turn = self.view.replicas_in_turn(group);
         // A group that this node does not know yet has no address, and is tried again.
         let guess = || Some(self.view.leader_address(group).or_else(&mut in_turn).unwrap_or_default());
-        let call = |address| self.propose_once(group, &command, address);
+        let call = |address| self.propose_once(group, command(), address);
         match call_leader(group, PAUSE, guess, call, || Instant::now() + PAUSE >= deadline).await {
             Err(last) if last.kind().is_transient() => {
                 let what = format!("timed out proposing a command to group {group}; last error: {last}");
@@ -62,21 +76,15 @@ impl Proposer {
         }
     }
 
-    async fn propose_once(
-        &self,
-        group: u64,
-        command: &Bytes,
-        address: String,
-    ) -> Result<Bytes, RequestError> {
+    async fn propose_once(&self, group: u64, command: Bytes, address: String) -> Result<Bytes, RequestError> {
         let leads = self.replicas.raft(group).is_some_and(|raft| raft.leadership().is_self);
         if leads || address == self.config.advertise {
-            return self.propose_here(group, command.clone()).await;
+            return self.propose_here(group, command).await;
         }
         if address.is_empty() {
             return Err(RequestError::not_leader(group, None));
         }
-        let request =
-            ProposeRequest { cluster_id: self.identity.cluster_id(), group, command: command.clone() };
+        let request = ProposeRequest { cluster_id: self.identity.cluster_id(), group, command };
         let mut client = self.peers.node(&address)?;
         match client.propose(request).await {
             Ok(reply) => Ok(reply.into_inner().answer),
@@ -173,8 +181,17 @@ impl Proposer {
         command: Command,
         deadline: Instant,
     ) -> Result<MetaOutcome, RequestError> {
-        let bytes = MetaCommand { command: Some(command) }.encode_to_vec();
-        let answer = self.propose(META_GROUP, bytes.into(), deadline).await?;
+        let is_numbered =
+            needs_attempt(&command) && self.view.meta_state().cluster_version >= CLUSTER_VERSION_WHOLE_JOBS;
+        let command = MetaCommand { command: Some(command) };
+        let encode = || match is_numbered.then(next_attempt).flatten() {
+            None => command.encode_to_vec().into(),
+            attempt => {
+                let attempted = AttemptedCommand { attempt, command: Some(Box::new(command.clone())) };
+                MetaCommand { command: Some(Command::Attempted(Box::new(attempted))) }.encode_to_vec().into()
+            }
+        };
+        let answer = self.propose_anew(META_GROUP, encode, deadline).await?;
         let outcome = MetaOutcome::decode(answer).map_err(|e| {
             RequestError::new(ErrorKind::Internal, format!("cannot decode the meta group's reply: {e}"))
         })?;

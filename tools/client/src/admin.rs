@@ -27,7 +27,7 @@ type Client = AdminServiceClient<Asked>;
 
 /// The admin service behind `channel`, asked under `recovery_epoch`.
 pub(crate) fn client(channel: Channel, recovery_epoch: u64) -> Client {
-    of_channel(InterceptedService::new(channel, AskUnder(recovery_epoch)))
+    of_channel(InterceptedService::new(channel, AskUnder::epoch(recovery_epoch)))
 }
 
 /// Asks a node for the routing table as of now: only the meta group's leader answers.

@@ -187,7 +187,7 @@ impl Reports {
     async fn tell_node(&self, address: &str, report: &NonFiniteReport) -> Result<(), Status> {
         let channel = self.shared.routing.unary_channel(address);
         let channel = channel.map_err(|detail| Status::unavailable(detail.message))?;
-        let epoch = AskUnder(self.shared.routing.recovery_epoch());
+        let epoch = AskUnder::epoch(self.shared.routing.recovery_epoch());
         let mut client = ParameterServiceClient::new(InterceptedService::new(channel, epoch));
         let Err(status) = client.report_non_finite(report.clone()).await else { return Ok(()) };
         tracing::debug!(address, %status, "cannot report non-finite values to the server");

@@ -8,6 +8,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use evershard_proto::v1::{OpenSessionRequest, RenewSessionRequest, WorkerIdentity};
@@ -43,6 +44,7 @@ pub(crate) struct Sessions {
     /// Whose they are: they end when it is fenced, and no more are opened.
     worker: Option<WorkerIdentity>,
     shared: tokio::sync::Mutex<Option<u64>>,
+    is_shared_in_doubt: AtomicBool,
     live: Mutex<BTreeMap<u64, Lease>>,
     opened: Notify,
 }
@@ -53,6 +55,7 @@ impl Sessions {
             admin,
             worker,
             shared: tokio::sync::Mutex::new(None),
+            is_shared_in_doubt: AtomicBool::new(false),
             live: Mutex::default(),
             opened: Notify::new(),
         })
@@ -69,6 +72,9 @@ impl Sessions {
                 elapsed: since.elapsed(),
             });
         };
+        if self.is_shared_in_doubt.swap(false, Ordering::Relaxed) {
+            *shared = None;
+        }
         // One that ended, or that every lane gave up, is not kept alive any more.
         if let Some(session) = *shared
             && let Some(lease) = self.live.lock().get_mut(&session)
@@ -79,6 +85,11 @@ impl Sessions {
         let session = self.open(deadline).await?;
         *shared = Some(session);
         Ok(session)
+    }
+
+    /// A restore has probably ended the shared session, so later lanes get a new one. A worker is fenced, and cannot.
+    pub(crate) fn doubt_shared(&self) {
+        self.is_shared_in_doubt.store(self.worker.is_none(), Ordering::Relaxed);
     }
 
     /// A session of its own, for a lane that gave one up, until [`Sessions::release`].

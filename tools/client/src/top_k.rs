@@ -184,7 +184,7 @@ async fn attempt(
 ) -> Result<TopKReply, ErrorDetail> {
     let channel = InterceptedService::new(
         inner.routing.unary_channel(address)?,
-        AskUnder(inner.routing.recovery_epoch()),
+        AskUnder::epoch(inner.routing.recovery_epoch()),
     );
     let mut client = SearchServiceClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
     let events = match tokio::time::timeout(inner.options.attempt_timeout, client.search_shard(request)).await

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use evershard_proto::v1::ErrorKind;
-use evershard_proto::{RECOVERY_METADATA, SPLITS_METADATA};
+use evershard_proto::{ATTEMPT_METADATA, RECOVERY_METADATA, SPLITS_METADATA};
 use evershard_security::Channel;
 use parking_lot::Mutex;
 use tonic::metadata::MetadataValue;
@@ -19,6 +19,7 @@ use tonic::{Request, Response, Status};
 use crate::Error;
 use crate::backoff::Backoff;
 use crate::error::{detail_of, is_passing};
+use crate::nonce::nonce;
 use crate::routing_cache::{META_GROUP, RoutingCache, failover};
 
 /// A channel whose calls say under which recovery epoch they are made.
@@ -27,11 +28,24 @@ pub(crate) type Asked = InterceptedService<Channel, AskUnder>;
 /// Says the recovery epoch that a call is made under: a node that has not heard of it refuses. Also declares that
 /// this client follows splits.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct AskUnder(pub(crate) u64);
+pub(crate) struct AskUnder {
+    epoch: u64,
+    /// The call and its number of earlier attempts.
+    attempt: Option<(u64, u32)>,
+}
+
+impl AskUnder {
+    pub(crate) fn epoch(epoch: u64) -> Self {
+        AskUnder { epoch, attempt: None }
+    }
+}
 
 impl Interceptor for AskUnder {
     fn call(&mut self, mut request: Request<()>) -> Result<Request<()>, Status> {
-        request.metadata_mut().insert(RECOVERY_METADATA, MetadataValue::from(self.0));
+        request.metadata_mut().insert(RECOVERY_METADATA, MetadataValue::from(self.epoch));
+        if let Some(Ok(attempt)) = self.attempt.map(|(call, number)| format!("{call}:{number}").parse()) {
+            request.metadata_mut().insert(ATTEMPT_METADATA, attempt);
+        }
         request.metadata_mut().insert(SPLITS_METADATA, MetadataValue::from_static("1"));
         Ok(request)
     }
@@ -43,17 +57,22 @@ struct Tried {
     since: Instant,
     addresses: Vec<String>,
     last: String,
+    /// Identifies the call.
+    call: u64,
+    /// Attempts that may still arrive.
+    abandoned: u32,
 }
 
 impl Default for Tried {
     fn default() -> Self {
-        Tried { since: Instant::now(), addresses: Vec::new(), last: "nothing was tried".into() }
+        let (call, last) = (u128::from_le_bytes(nonce()) as u64, "nothing was tried".into());
+        Tried { since: Instant::now(), addresses: Vec::new(), last, call, abandoned: 0 }
     }
 }
 
 impl Tried {
     fn unavailable(self, operation: &str) -> Error {
-        let Tried { since, addresses: tried, last } = self;
+        let Tried { since, addresses: tried, last, .. } = self;
         Error::Unavailable { operation: operation.into(), tried, last, elapsed: since.elapsed() }
     }
 }
@@ -173,8 +192,9 @@ impl Asker {
             let detail = match self.routing.unary_channel(&address) {
                 Err(detail) => detail,
                 Ok(channel) => {
-                    let epoch = AskUnder(self.routing.recovery_epoch());
-                    let asked = Box::pin(ask(InterceptedService::new(channel, epoch)));
+                    let attempt = Some((tried.call, tried.abandoned));
+                    let under = AskUnder { epoch: self.routing.recovery_epoch(), attempt };
+                    let asked = Box::pin(ask(InterceptedService::new(channel, under)));
                     let reply = if self.follows_leader {
                         failover::unless_replaced(&self.routing, (META_GROUP, &address), left, asked).await
                     } else {
@@ -190,6 +210,7 @@ impl Asker {
                     }
                 }
             };
+            tried.abandoned += u32::from(detail.kind() != ErrorKind::NotLeader);
             match detail.kind() {
                 ErrorKind::SessionExpired => {
                     return Err(Failed::ForGood(Error::SessionExpired(detail.message)));

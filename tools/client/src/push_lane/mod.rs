@@ -49,7 +49,7 @@ pub(crate) struct LaneContext {
 #[derive(Debug, Default)]
 struct Lanes {
     open: HashMap<u64, mpsc::Sender<Submission>>,
-    /// Groups whose lanes have handed over. If an unsafe recovery brings one back, its numbers need a new session.
+    /// Groups that were replaced. If an unsafe recovery brings one back, its numbers need a new session.
     retired: HashSet<u64>,
 }
 
@@ -73,10 +73,20 @@ impl LaneContext {
                     return Route::Split(successors);
                 }
                 if self.stop.is_cancelled() || !lanes.open.keys().any(|other| splits.contains(*other)) {
+                    self.note_restore(&mut lanes);
                     return Route::Lane(self.start_lane(&mut lanes, group, VecDeque::new()));
                 }
             }
             self.stop.run_until_cancelled(handed_over).await;
+        }
+    }
+
+    /// A push that is resent under an ended session has an unknown outcome, so restored groups must not inherit one.
+    fn note_restore(&self, lanes: &mut Lanes) {
+        for group in lanes.open.keys().filter(|group| self.routing.is_gone(**group)) {
+            if lanes.retired.insert(*group) {
+                self.sessions.doubt_shared();
+            }
         }
     }
 

@@ -29,6 +29,7 @@ const ASK_TIMEOUT: Duration = Duration::from_secs(1);
 const HEAD_START: Duration = Duration::from_millis(50);
 
 const REFRESH_EVERY: Duration = Duration::from_secs(20);
+const REFRESH_RETRY: Duration = Duration::from_secs(2);
 
 type Refreshed = Result<Arc<RoutingTable>, ErrorDetail>;
 
@@ -45,7 +46,9 @@ impl RoutingCache {
     pub(crate) async fn keep_fresh(self: Arc<Self>) {
         loop {
             tokio::time::sleep(REFRESH_EVERY).await;
-            let _ = self.refresh(Instant::now() + REFRESH_EVERY).await;
+            while self.refresh(Instant::now() + REFRESH_EVERY).await.is_err() {
+                tokio::time::sleep(REFRESH_RETRY).await;
+            }
         }
     }
 

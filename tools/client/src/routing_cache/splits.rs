@@ -73,8 +73,10 @@ impl RoutingCache {
     pub(crate) async fn split_outcome(&self, group: u64, session: u64) -> Option<SessionOutcome> {
         let ask = |address: String| async move {
             let channel = self.unary_channel(&address).ok()?;
-            let mut client =
-                ClusterServiceClient::new(InterceptedService::new(channel, AskUnder(self.recovery_epoch())));
+            let mut client = ClusterServiceClient::new(InterceptedService::new(
+                channel,
+                AskUnder::epoch(self.recovery_epoch()),
+            ));
             let asked = client.get_split_outcome(GetSplitOutcomeRequest { group, session });
             timeout(ASK_TIMEOUT, asked).await.ok()?.ok()
         };

@@ -57,6 +57,23 @@ async fn with_nothing_outstanding_an_ended_session_is_replaced_unheard() {
 }
 
 #[tokio::test]
+async fn a_restored_group_gets_a_new_session() {
+    let (mut node, table) = one_node().await;
+    let one = begin(&table, 1).await;
+    let before = node.content(1).await;
+    let session = before.session;
+    before.apply(7);
+    one.wait().await.unwrap();
+    node.restore();
+    table.client().routing().await.unwrap();
+    let two = begin(&table, 2).await;
+    let after = node.content(1).await;
+    assert_ne!(after.session, session);
+    after.apply(1);
+    two.wait().await.unwrap();
+}
+
+#[tokio::test]
 async fn what_may_have_been_applied_before_its_session_ended_is_unknown() {
     let (mut node, table) = one_node().await;
     let one = begin(&table, 1).await;

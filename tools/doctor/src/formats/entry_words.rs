@@ -135,6 +135,7 @@ fn meta_command(payload: &[u8]) -> Words {
         Err(error) => return words("unknown", error.to_string()),
     };
     match command {
+        Command::Attempted(attempted) => meta_command(&attempted.command.unwrap_or_default().encode_to_vec()),
         Command::Init(init) => {
             words("cluster", format!("{} begins with {} nodes", init.cluster_id, init.nodes.len()))
         }
