@@ -29,7 +29,7 @@ use crate::endpoint::Endpoint;
 use crate::error::GroupError;
 use crate::executor::{self, ApplyExecutor};
 use crate::group::{Group, GroupInner};
-use crate::leader_clock::{LeaderClock, NO_LAG};
+use crate::leader_clock::{Lags, LeaderClock};
 use crate::leadership::LeaderWatch;
 use crate::liveness::Reachability;
 use crate::log_store::LogStore;
@@ -138,10 +138,11 @@ impl<RT: Runtime> GroupHost<RT> {
 
         let counters = Arc::clone(self.snapshots.counters());
         let installer = Arc::new(Installer::new(incoming, Arc::clone(&self.executor), counters));
+        let lags = Arc::new(Lags::new(Arc::clone(&self.options.clock)));
         let endpoint = Arc::new(Endpoint::new(
             (group, replica),
             raft.clone(),
-            (Arc::clone(&state), Arc::clone(&activity)),
+            (Arc::clone(&state), Arc::clone(&activity), Arc::clone(&lags)),
             Arc::downgrade(&state_machine),
             Arc::clone(&installer),
             Arc::clone(&self.executor),
@@ -183,7 +184,7 @@ impl<RT: Runtime> GroupHost<RT> {
             budget: Budget::new(limits.in_flight_bytes, limits.in_flight_entries),
             proposals,
             archived: AtomicU64::new(0),
-            clock_lag_ms: Arc::new(AtomicU64::new(NO_LAG)),
+            lags,
         });
         self.router.add(Arc::clone(&inner.endpoint));
         self.start_tasks(&inner, queue, installer);
@@ -197,11 +198,18 @@ impl<RT: Runtime> GroupHost<RT> {
         installer: Arc<Installer>,
     ) {
         let timing = &self.options.timing;
-        let clock = LeaderClock::new(Arc::clone(&self.options.clock), Arc::clone(&inner.clock_lag_ms));
+        let clock = LeaderClock::new(Arc::clone(&self.options.clock));
         let time = (clock, Arc::clone(&inner.leader), Arc::clone(&inner.state_machine));
         let weak = Arc::downgrade(inner);
         let is_outrun = move || weak.upgrade().is_some_and(|inner| inner.is_copy_outrun());
-        let proposer = run_proposer(inner.raft.clone(), queue, time, is_outrun, inner.stop.clone());
+        let proposer = run_proposer(
+            inner.raft.clone(),
+            queue,
+            time,
+            Arc::clone(&inner.lags),
+            is_outrun,
+            inner.stop.clone(),
+        );
         let (group, options, liveness) =
             (inner.group, self.options.clone(), Arc::clone(self.router.liveness()));
         let elected = move |previous: Option<u64>| {

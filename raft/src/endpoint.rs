@@ -25,6 +25,7 @@ use crate::activity::Activity;
 use crate::applier::{Applier, ApplierState, SnapshotData, meta_of};
 use crate::cursor::DecodeError;
 use crate::executor::{self, ApplyExecutor};
+use crate::leader_clock::Lags;
 use crate::options::{LEARNER_UNAPPLIED_BYTES_MAX, UNAPPLIED_MAX};
 use crate::snapshot::installer::{Installer, ReceiveError};
 use crate::snapshot::message::{self, Begin, Begun, Chunk, Finish, Forget};
@@ -45,6 +46,7 @@ pub(crate) struct Endpoint<RT: Runtime> {
     log: GroupLog,
     door_open: AtomicBool,
     activity: Arc<Activity>,
+    lags: Arc<Lags>,
     /// When pings last stopped showing a leader.
     leaderless_at: Mutex<RT::Instant>,
     /// When a leader last sent it anything, or it was opened.
@@ -55,7 +57,7 @@ impl<RT: Runtime> Endpoint<RT> {
     pub(crate) fn new(
         (group, replica): (u64, u64),
         raft: Raft<TypeConfig<RT>, Applier<RT>>,
-        (state, activity): (Arc<ApplierState>, Arc<Activity>),
+        (state, activity, lags): (Arc<ApplierState>, Arc<Activity>, Arc<Lags>),
         state_machine: Weak<dyn StateMachine>,
         installer: Arc<Installer>,
         executor: Arc<dyn ApplyExecutor>,
@@ -72,6 +74,7 @@ impl<RT: Runtime> Endpoint<RT> {
             log,
             door_open: AtomicBool::new(false),
             activity,
+            lags,
             leaderless_at: Mutex::new(RT::Instant::now()),
             led_at: Mutex::new(RT::Instant::now()),
         }
@@ -229,6 +232,13 @@ impl<RT: Runtime> Endpoint<RT> {
         let request = codec::decode_append::<RT>(body).map_err(unreadable)?;
         if !self.has_room(&request) {
             return Err(Refusal::NoRoom);
+        }
+        if let Some(entry) = request.entries.last().filter(|entry| Some(entry.log_id) > request.leader_commit)
+            && let Payload::Normal(command) = &entry.payload
+            && command.time_ms > 0
+            && *entry.log_id.committed_leader_id() == request.vote.leader_id
+        {
+            self.lags.note_received(request.vote.leader_id.term, command.time_ms);
         }
         let previous = request.prev_log_id;
         let last = request.entries.last().map(|entry| entry.log_id).or(previous);

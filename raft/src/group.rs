@@ -30,7 +30,7 @@ use crate::budget::Budget;
 use crate::endpoint::Endpoint;
 use crate::error::{GroupError, NotServing, ProposeError};
 use crate::executor::{self, ApplyExecutor};
-use crate::leader_clock::NO_LAG;
+use crate::leader_clock::Lags;
 use crate::leadership::{LeaderWatch, Leadership};
 use crate::membership::CAUGHT_UP_LAG;
 use crate::options::RaftOptions;
@@ -82,8 +82,7 @@ pub(crate) struct GroupInner<RT: Runtime> {
     pub(crate) proposals: mpsc::Sender<Proposal<RT>>,
     /// The last entry that is archived, as this replica was told.
     pub(crate) archived: AtomicU64,
-    /// See [`Group::clock_lag_ms`]; [`NO_LAG`] while it is not known.
-    pub(crate) clock_lag_ms: Arc<AtomicU64>,
+    pub(crate) lags: Arc<Lags>,
 }
 
 impl<RT: Runtime> GroupInner<RT> {
@@ -289,11 +288,11 @@ impl<RT: Runtime> Group<RT> {
         self.inner.archived.store(index, Ordering::Release);
     }
 
-    /// How far the times that this replica gave its last proposals are behind its wall clock, in milliseconds: no time passes in a
-    /// group that nobody leads. `None` while it has proposed nothing as a leader.
+    /// How far the times of a term's entries are behind the wall clock, in milliseconds: no time passes in a group that nobody
+    /// leads. `None` unless this replica has seen one of them being proposed since it was opened.
     #[must_use]
-    pub fn clock_lag_ms(&self) -> Option<u64> {
-        Some(self.inner.clock_lag_ms.load(Ordering::Acquire)).filter(|lag| *lag != NO_LAG)
+    pub fn clock_lag_ms(&self, term: u64) -> Option<u64> {
+        self.inner.lags.of_term(term)
     }
 
     /// The group's part of the node's log.

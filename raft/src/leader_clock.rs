@@ -6,14 +6,47 @@
 //!
 //! Not here: the replicated clock itself (the state machine's).
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::collections::BTreeMap;
+
+use parking_lot::Mutex;
 
 use crate::options::WallClock;
 use crate::type_config::Runtime;
 
-/// No proposal was stamped yet.
-pub(crate) const NO_LAG: u64 = u64::MAX;
+const TERMS_KEPT: usize = 64;
+
+/// How far the times of the latest terms' entries are behind the wall clock, where this replica saw them being proposed.
+pub(crate) struct Lags {
+    wall: WallClock,
+    by_term: Mutex<BTreeMap<u64, u64>>,
+}
+
+impl Lags {
+    pub(crate) fn new(wall: WallClock) -> Self {
+        Lags { wall, by_term: Mutex::default() }
+    }
+
+    pub(crate) fn of_term(&self, term: u64) -> Option<u64> {
+        self.by_term.lock().get(&term).copied()
+    }
+
+    pub(crate) fn note_proposed(&self, term: u64, time_ms: u64) {
+        self.note(term, time_ms, |_, new| new);
+    }
+
+    /// Of an entry that is not committed yet, and so is recent. The one that came fastest says the most.
+    pub(crate) fn note_received(&self, term: u64, time_ms: u64) {
+        self.note(term, time_ms, u64::min);
+    }
+
+    fn note(&self, term: u64, time_ms: u64, merge: fn(u64, u64) -> u64) {
+        let (lag, mut by_term) = ((self.wall)().saturating_sub(time_ms), self.by_term.lock());
+        by_term.entry(term).and_modify(|known| *known = merge(*known, lag)).or_insert(lag);
+        if by_term.len() > TERMS_KEPT {
+            by_term.pop_first();
+        }
+    }
+}
 
 /// The leader's clock for entries: never behind what it gave out before, and ahead of the group's replicated clock, as it was
 /// when this replica first led, by at most the time that passed since plus a second, whatever the wall clock says (design 14.11).
@@ -25,19 +58,16 @@ pub(crate) struct LeaderClock<RT: Runtime> {
     /// The latest time that it could give out at some moment.
     base: Option<(u64, RT::Instant)>,
     last: u64,
-    /// How far `last` was behind the wall's, for [`crate::Group::clock_lag_ms`].
-    lag_ms: Arc<AtomicU64>,
 }
 
 impl<RT: Runtime> LeaderClock<RT> {
-    pub(crate) fn new(wall: WallClock, lag_ms: Arc<AtomicU64>) -> Self {
-        Self { wall, base: None, last: 0, lag_ms }
+    pub(crate) fn new(wall: WallClock) -> Self {
+        Self { wall, base: None, last: 0 }
     }
 
     /// Gives out the time of a proposal.
-    fn give(&mut self, wall: u64, time_ms: u64) -> u64 {
+    fn give(&mut self, time_ms: u64) -> u64 {
         self.last = time_ms;
-        self.lag_ms.store(wall.saturating_sub(time_ms), Ordering::Release);
         time_ms
     }
 
@@ -48,7 +78,7 @@ impl<RT: Runtime> LeaderClock<RT> {
         let Some(replicated) = replicated else { return self.last };
         if replicated == 0 {
             // Nothing has happened in the group that could be long ago.
-            return self.give(wall, wall.max(self.last));
+            return self.give(wall.max(self.last));
         }
         let now = crate::stretch::real_now::<RT>();
         let latest = |(base, at): (u64, RT::Instant)| {
@@ -62,12 +92,15 @@ impl<RT: Runtime> LeaderClock<RT> {
             self.base = Some((replicated.saturating_add(gain), now));
         }
         let latest = self.base.map_or(replicated, latest);
-        self.give(wall, wall.clamp(self.last, latest.max(self.last)))
+        self.give(wall.clamp(self.last, latest.max(self.last)))
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+    use std::sync::atomic::{AtomicU64, Ordering};
+
     use super::*;
     use crate::type_config::Tokio;
 
@@ -79,8 +112,7 @@ mod tests {
     fn clock() -> (LeaderClock<Tokio>, Arc<AtomicU64>) {
         let wall = Arc::new(AtomicU64::new(THEN));
         let read = Arc::clone(&wall);
-        let lag_ms = Arc::new(AtomicU64::new(NO_LAG));
-        (LeaderClock::new(Arc::new(move || read.load(Ordering::Relaxed)), lag_ms), wall)
+        (LeaderClock::new(Arc::new(move || read.load(Ordering::Relaxed))), wall)
     }
 
     #[test]
@@ -106,10 +138,14 @@ mod tests {
     fn how_far_it_is_behind_the_wall_is_known() {
         let (mut clock, wall) = clock();
         assert_eq!(clock.now_ms(None), 0);
-        assert_eq!(clock.lag_ms.load(Ordering::Relaxed), NO_LAG, "that moves no clock");
         wall.fetch_add(DAY, Ordering::Relaxed);
-        let time = clock.now_ms(Some(THEN));
-        assert_eq!(time + clock.lag_ms.load(Ordering::Relaxed), THEN + DAY);
+        let (time, lags) = (clock.now_ms(Some(THEN)), Lags::new(Arc::clone(&clock.wall)));
+        lags.note_proposed(2, time);
+        lags.note_received(3, time);
+        wall.fetch_add(MINUTE, Ordering::Relaxed);
+        lags.note_received(3, time);
+        let lag = Some(THEN + DAY - time);
+        assert_eq!([1, 2, 3].map(|term| lags.of_term(term)), [None, lag, lag]);
         assert!(time < THEN + 1000 + MINUTE);
     }
 

@@ -25,7 +25,7 @@ use crate::applier::ApplierState;
 use crate::budget::InFlight;
 use crate::error::ProposeError;
 use crate::group::RaftOf;
-use crate::leader_clock::LeaderClock;
+use crate::leader_clock::{Lags, LeaderClock};
 use crate::leadership::LeaderWatch;
 use crate::reply::Reply;
 use crate::state_machine::StateMachine;
@@ -161,6 +161,7 @@ pub(crate) async fn run_proposer<RT: Runtime>(
     raft: RaftOf<RT>,
     mut proposals: mpsc::Receiver<Proposal<RT>>,
     (mut clock, leader, state_machine): (LeaderClock<RT>, Arc<LeaderWatch<RT>>, Arc<dyn StateMachine>),
+    lags: Arc<Lags>,
     is_copy_outrun: impl Fn() -> bool,
     stop: CancellationToken,
 ) {
@@ -196,6 +197,9 @@ pub(crate) async fn run_proposer<RT: Runtime>(
         for proposal in round.drain(..) {
             let replicated = leader.is_ready().then(|| state_machine.clock_ms());
             let time_ms = clock.now_ms(replicated);
+            if let Some(term) = replicated.and_then(|_| leader.term_led_now()) {
+                lags.note_proposed(term, time_ms);
+            }
             let command = Command { time_ms, payload: proposal.payload, crc: proposal.crc };
             if raft.client_write_ff(command, Some(proposal.reply)).await.is_err() {
                 // openraft is gone; dropping the queue tells everyone who waits.

@@ -17,6 +17,19 @@ pub struct Batch {
     pub entries: VecDeque<Entry>,
 }
 
+/// A lag below this can vanish under the next leader. Larger ones only grow.
+const RECOVERABLE_LAG_MS: u64 = 1000;
+
+/// Entries of a term whose lag no replica remembered. They were proposed no earlier than the former lag says.
+#[derive(Debug, Clone, Copy)]
+struct Undated {
+    first: u64,
+    /// The time in the last of them.
+    time_ms: u64,
+    /// By the wall clock, as far as later segments tell.
+    proposed_by_ms: u64,
+}
+
 /// Gives out the entries of a group in their order. At its end it may be asked again: more may have been archived.
 #[derive(Debug)]
 pub struct Entries {
@@ -28,6 +41,9 @@ pub struct Entries {
     /// What was listed and is not read yet.
     found: VecDeque<Found>,
     lag_ms: u64,
+    /// The term whose lag that is.
+    lag_term: Option<u64>,
+    undated: Vec<Undated>,
     /// Of the last segment that was read.
     until_ms: u64,
 }
@@ -35,7 +51,8 @@ pub struct Entries {
 impl Entries {
     pub(super) fn new(archive: GroupArchive, index: u64, term: Option<u64>) -> Self {
         let (next, before) = (index.saturating_add(1), (term, None));
-        Entries { archive, next, before, found: VecDeque::new(), lag_ms: 0, until_ms: 0 }
+        let (found, undated) = Default::default();
+        Entries { archive, next, before, found, lag_ms: 0, lag_term: None, undated, until_ms: 0 }
     }
 
     /// The index of the next entry.
@@ -61,12 +78,24 @@ impl Entries {
             listed.iter().rev().filter(|found| found.kind == SegmentKind::Entries && found.first < self.next);
         for found in earlier.take(SEGMENTS_MAX) {
             // A replay does not need these segments, and a prune may delete them.
-            if let Some(lag_ms) = self.archive.read(found).await.ok()?.lag_ms {
-                self.lag_ms = lag_ms;
+            let segment = self.archive.read(found).await.ok()?;
+            if let Some(lag_ms) = segment.lag_ms {
+                (self.lag_ms, self.lag_term) = (lag_ms, segment.entries.last().map(|entry| entry.term));
                 return Some(lag_ms);
             }
         }
         None
+    }
+
+    /// Checks that the entries up to `index` were proposed by `time_ms`, given that their batches' lags say so.
+    ///
+    /// # Errors
+    /// The archive does not tell.
+    pub fn expect_proposed_by(&self, index: u64, time_ms: u64) -> Result<(), ArchiveError> {
+        match self.undated.iter().find(|some| some.first <= index && some.proposed_by_ms > time_ms) {
+            Some(some) => Err(ArchiveError::Undated { group: self.archive.group(), first: some.first }),
+            None => Ok(()),
+        }
     }
 
     /// The next entries; `None` when there are none yet.
@@ -125,8 +154,31 @@ impl Entries {
         }
         self.next += entries.len() as u64;
         self.until_ms = until_ms;
-        // Of an old leader's entries only its successor can say, and that has known none: they are of the time before.
-        self.lag_ms = lag_ms.unwrap_or(self.lag_ms);
+        self.date(first, &entries, lag_ms);
         Ok(Batch { first, lag_ms: self.lag_ms, entries })
+    }
+
+    /// Takes in what the segment that was just read says about times.
+    fn date(&mut self, first: u64, entries: &VecDeque<Entry>, lag_ms: Option<u64>) {
+        let term = entries.back().map(|entry| entry.term);
+        if let Some(lag_ms) = lag_ms {
+            (self.lag_ms, self.lag_term) = (lag_ms, term);
+        }
+        let is_undated =
+            |entry: &Entry| lag_ms.is_none() && entry.time_ms > 0 && Some(entry.term) != self.lag_term;
+        if let Some((at, last)) =
+            entries.iter().position(is_undated).zip(entries.iter().rfind(|it| is_undated(it)))
+        {
+            self.undated.push(Undated {
+                first: first + at as u64,
+                time_ms: last.time_ms,
+                proposed_by_ms: u64::MAX,
+            });
+        }
+        for some in &mut self.undated {
+            let by_lag = lag_ms.map(|lag_ms| some.time_ms.saturating_add(lag_ms.max(RECOVERABLE_LAG_MS)));
+            let by_upload = (self.until_ms > 0).then_some(self.until_ms);
+            some.proposed_by_ms = by_lag.into_iter().chain(by_upload).fold(some.proposed_by_ms, u64::min);
+        }
     }
 }

@@ -66,6 +66,17 @@ pub enum ArchiveError {
         /// The last.
         last: u64,
     },
+    /// The replicas were restarted before any of them had archived how far a leader's times lagged.
+    #[error(
+        "the archive does not tell whether entry {first} of group {group} was proposed by that time, because \
+         its servers restarted before they archived it; choose an earlier or later time, or use --to-index"
+    )]
+    Undated {
+        /// The group.
+        group: u64,
+        /// The first entry in doubt.
+        first: u64,
+    },
     /// The log went on another way than what is archived before: an unsafe recovery lost committed entries.
     #[error(
         "after entry {index} the archive of group {group} has another history: entries were lost in an \

@@ -298,3 +298,19 @@ proptest! {
         prop_assert!(Segment::decode(&flipped.into()).is_err());
     }
 }
+
+#[tokio::test]
+async fn entries_of_a_term_without_a_lag_are_dated_by_what_follows() {
+    let (_home, archive) = archive();
+    let unknown = |first, last| Segment { lag_ms: None, until_ms: 0, ..segment(first, last) };
+    let later = Segment { lag_ms: Some(7000), until_ms: 0, ..segment(20, 20) };
+    for segment in [segment(1, 4), unknown(5, 9), unknown(10, 19), later] {
+        archive.put(&segment).await.expect("put");
+    }
+    let mut entries = archive.entries(0, 1);
+    read(&mut entries).await.expect("whole");
+    assert!(entries.expect_proposed_by(9, 9005).is_ok(), "its term's lag is known");
+    let refused = entries.expect_proposed_by(19, 25_999).expect_err("it may lag by 7 s");
+    assert!(matches!(refused, ArchiveError::Undated { first: 10, .. }), "{refused}");
+    assert!(entries.expect_proposed_by(19, 26_000).is_ok());
+}

@@ -8,8 +8,10 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use evershard_checkpoint::archive::{ArchiveError, Entry, GroupArchive, SEGMENT_BYTES, Segment, SegmentKind};
 use evershard_checkpoint::target::{Target, TargetError};
+use evershard_proto::shard_command::KIND_CUT;
 use evershard_proto::v1::MetaState;
-use evershard_raft::Group;
+use evershard_raft::state_machine::{CommittedEntry, EntryContent};
+use evershard_raft::{Group, committed_entry};
 use evershard_storage::log::GroupLog;
 use prost::Message;
 
@@ -197,6 +199,7 @@ impl GroupTurns {
         if let Kind::Shard(Some(cut)) = led.kind
             && !follows
         {
+            let Some(cut) = first_cut(led, cut).await else { return Ok(()) };
             known.note(led.group, cut);
             self.next = Some(cut + 1);
         }
@@ -295,6 +298,27 @@ pub(super) async fn last_archived(
     Ok(entries.map(|found| found.last).max().max(known).or(first_state))
 }
 
+/// The first cut in the log, up to `known`. A restarted replica remembers only its latest. `None` if the log cannot be read.
+async fn first_cut(led: &Led, known: u64) -> Option<u64> {
+    let raft = led.raft.clone();
+    let scan = move || {
+        let (log, mut next) = (raft.log(), 0);
+        while next < known {
+            let entries = log.read(next..known, SEGMENT_BYTES).ok()?;
+            let Some(last) = entries.last() else { break };
+            next = last.index + 1;
+            let is_cut = |entry: &CommittedEntry| matches!(&entry.content, EntryContent::Command { command, .. } if command.first() == Some(&KIND_CUT));
+            if let Some(cut) =
+                entries.into_iter().filter_map(|entry| committed_entry(entry).ok()).find(is_cut)
+            {
+                return Some(cut.position.index);
+            }
+        }
+        Some(known)
+    };
+    tokio::task::spawn_blocking(scan).await.ok()?
+}
+
 /// The next segment; `None` when the log changes under it: the next turn looks again. `follows`: something was archived before.
 async fn read(led: &Led, next: u64, follows: bool) -> Option<Segment> {
     let (raft, applied, group) = (led.raft.clone(), led.applied, led.group);
@@ -308,12 +332,10 @@ async fn read(led: &Led, next: u64, follows: bool) -> Option<Segment> {
         Some((id_before(log, first)?, first, entries))
     });
     let (before, first, mut entries) = read.await.ok()??;
-    // How far the clock of a leader was behind is known of this one alone.
-    let own = entries.iter().position(|entry| entry.term >= led.term).unwrap_or(entries.len());
-    let lag_ms = if own == 0 { led.raft.clock_lag_ms() } else { None };
-    if own > 0 {
-        entries.truncate(own);
-    }
+    // Each term has a lag of its own.
+    let term = entries.first()?.term;
+    entries.truncate(entries.partition_point(|entry| entry.term == term));
+    let lag_ms = led.raft.clock_lag_ms(term);
     let entry = |entry: evershard_storage::log::Entry| Entry {
         term: entry.term,
         leader: entry.leader,

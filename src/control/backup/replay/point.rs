@@ -133,7 +133,10 @@ async fn find(archive: &GroupArchive, point: Point) -> Result<Found, ReplayError
             let entry = entry_at(group, index, entry)?;
             if let EntryContent::Command { time_ms, .. } = &entry.content {
                 let proposed_ms = time_ms.saturating_add(batch.lag_ms);
-                if matches!(point, Point::Time(until) if proposed_ms > until) {
+                if let Point::Time(until) = point
+                    && proposed_ms > until
+                {
+                    entries.expect_proposed_by(index - 1, until)?;
                     return Ok((replay.state().clone(), at_ms));
                 }
                 at_ms = proposed_ms;
@@ -146,7 +149,10 @@ async fn find(archive: &GroupArchive, point: Point) -> Result<Found, ReplayError
     }
     match point {
         // All that was answered by then is there.
-        Point::Time(until) if entries.until_ms().await? >= until => Ok((replay.state().clone(), at_ms)),
+        Point::Time(until) if entries.until_ms().await? >= until => {
+            entries.expect_proposed_by(entries.position(), until)?;
+            Ok((replay.state().clone(), at_ms))
+        }
         Point::Last => Ok((replay.state().clone(), at_ms)),
         _ => Err(ReplayError::Ends { group, index: entries.position() - 1, wanted: point.in_words() }),
     }

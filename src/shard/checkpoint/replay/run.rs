@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use evershard_checkpoint::archive::{Batch, Entries, Entry};
+use evershard_proto::push_body::KIND_PUSH;
 use evershard_proto::shard_command::{KIND_CUT, KIND_SCRUB, ShardCommand};
 use evershard_raft::committed_entry;
 use evershard_raft::state_machine::{CommittedEntry, EntryContent, StateMachine};
@@ -73,9 +74,11 @@ pub(crate) fn replay(
     }
     let (mut reached, mut lag_ms) = (Reached::default(), 0);
     let mut next: VecDeque<CommittedEntry> = VecDeque::new();
+    // The last push that was taken for its time alone.
+    let mut last_push = 0;
     loop {
         if stop.frozen_at > 0 && at() >= stop.frozen_at {
-            return Ok(reached);
+            break;
         }
         let lacks = if at() < stop.began_at {
             Some(format!("entry {}, which completes its split", stop.began_at))
@@ -110,7 +113,7 @@ pub(crate) fn replay(
             }
             // All that was answered by then is there, and nothing more was.
             if lacks.is_none() && runtime.block_on(archived.until_ms())? >= stop.time_ms {
-                return Ok(reached);
+                break;
             }
             if Instant::now() >= deadline {
                 let wanted = lacks.unwrap_or_else(|| stop.in_words());
@@ -121,11 +124,14 @@ pub(crate) fn replay(
         }
         let Some(entry) = next.front() else { continue };
         if lacks.is_none() && !stop.takes(entry, lag_ms) {
-            return Ok(reached);
+            break;
         }
         let Some(mut entry) = next.pop_front() else { continue };
         if let EntryContent::Command { time_ms, command } = &mut entry.content {
             reached.time_ms = time_ms.saturating_add(lag_ms);
+            if lacks.is_none() && command.first() == Some(&KIND_PUSH) {
+                last_push = entry.position.index;
+            }
             if let Some(instead) = without_scan(command) {
                 *command = instead;
             }
@@ -137,4 +143,6 @@ pub(crate) fn replay(
             return Err(ReplayError::NoSplit { group, index: stop.began_at });
         }
     }
+    archived.expect_proposed_by(last_push, stop.time_ms)?;
+    Ok(reached)
 }
