@@ -7,7 +7,7 @@
 SHELL := /usr/bin/env bash
 .DEFAULT_GOAL := help
 BENCHMARKS := $(addprefix bench-,peers growth storage failover scale elastic large training top-k sharing torch-modules steps slack increments checkpoint-cost text-import)
-.PHONY: help setup build dist docs test test-install test-upgrade test-buckets test-frameworks test-monitoring test-deploy quick demo lint bench $(BENCHMARKS) chaos explore soak seeds fuzz mutants clean clean-cache
+.PHONY: help setup build dist docs test test-install test-upgrade test-buckets test-frameworks test-monitoring test-deploy quick demo lint bench $(BENCHMARKS) chaos explore simulate soak seeds fuzz mutants clean clean-cache
 
 help:
 	@scripts/help.sh
@@ -65,6 +65,9 @@ chaos:
 
 explore:
 	@MINUTES="$(MINUTES)" scripts/explore.sh $(ARGS)
+
+simulate:
+	@HISTORIES="$(HISTORIES)" scripts/simulate.sh $(ARGS)
 
 soak:
 	@HOURS="$(HOURS)" scripts/soak.sh

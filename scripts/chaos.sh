@@ -5,7 +5,7 @@
 # memory; else such tests are skipped, and the table says so.
 source "$(dirname "$0")/common.sh"
 
-rows="${ROW:-$(seq 26)}" # also when it is empty
+rows="${ROW:-$(cut -d " " -f 1 tests/fault-matrix.txt | grep -x "[0-9]\+" | uniq)}" # also when it is empty
 [[ "$rows" =~ ^[0-9[:space:]]+$ ]] || fail "ROW is a number, or some, not '$rows'"
 
 scripts/setup.sh test

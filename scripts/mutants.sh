@@ -27,7 +27,14 @@ ping-proves-leader evershard-raft::simulation sleeping::a_leader_that_stops_on_a
 sleep-before-commit evershard-raft::simulation sleeping::followers_learn_the_last_commit_before_the_group_sleeps
 publish-unverified evershard::cluster summed_steps::a_step_is_not_published_while_a_shard_lacks_a_part
 spill-moves-replay evershard shard::tests::cold::a_spill_frees_cold_rows_and_loses_no_hot_ones
-handover-skipped evershard::cluster chaos_histories::reads_and_writes_are_linearizable_across_restores"
+handover-skipped evershard-simulator::histories checks::rows_are_linearizable_across_restores
+sums-of-others evershard-simulator::histories checks::a_checkpoint_holds_no_gradient_of_another_namespace
+copy-built-upon evershard-simulator::histories checks::a_checkpoint_is_whole_beside_copied_ones
+checkpoints-unqueued evershard-simulator::histories checks::concurrent_checkpoints_wait_their_turn
+resend-refused evershard-simulator::histories checks::an_accepted_step_ends_under_a_new_leader
+tables-unrepaired evershard-simulator::histories checks::a_recovered_cluster_serves_every_table_that_it_lists
+session-not-returned evershard-simulator::histories checks::cancelled_pushes_leave_no_session
+quota-bypassed evershard-simulator::histories checks::quotas_hold_through_every_node"
 
 if [ -n "${ONLY:-}" ]; then
     MUTANTS="$(grep "^$ONLY " <<< "$MUTANTS")" || fail "ONLY is the name of a mutant, not '$ONLY'"

@@ -9,7 +9,7 @@ use std::process::Command;
 use cargo_metadata::{DependencyKind, Metadata, MetadataCommand};
 
 /// Who may name whom (of ours). Tests may name more: see `TEST_ARROWS`.
-const ARROWS: [(&str, &[&str]); 16] = [
+const ARROWS: [(&str, &[&str]); 17] = [
     ("evershard-cli", &[]),
     ("evershard-proto", &[]),
     ("evershard-storage", &[]),
@@ -52,10 +52,11 @@ const ARROWS: [(&str, &[&str]); 16] = [
         "evershard-chaos",
         &["evershard-cli", "evershard-health", "evershard-client", "evershard-proto", "evershard-security"],
     ),
+    ("evershard-simulator", &["evershard", "evershard-chaos", "evershard-storage", "evershardctl"]),
     ("evershard-python", &["evershard-client", "evershard-proto"]),
 ];
 /// The server's tests drive it as its users do; the tests of every format share their tools.
-const TEST_ARROWS: [(&str, &str); 13] = [
+const TEST_ARROWS: [(&str, &str); 14] = [
     ("evershard", "evershard-chaos"),
     ("evershard", "evershard-client"),
     ("evershard", "evershard-formats"),
@@ -66,6 +67,7 @@ const TEST_ARROWS: [(&str, &str); 13] = [
     ("evershard-client", "evershard-formats"),
     ("evershardctl", "evershard-formats"),
     ("evershard-doctor", "evershard-formats"),
+    ("evershard-simulator", "evershard-formats"),
     ("evershard-checkpoint", "evershard-test-bucket"),
     ("evershardctl", "evershard-test-bucket"),
     ("evershard", "evershard-test-bucket"),
@@ -89,6 +91,7 @@ const LAYERS: &[&[&str]] = &[
     &["control::placement"],
     &["control::backup"],
     &["control::membership", "control::catalog", "control::job", "control::scrub"],
+    &["control::phases"],
     &["node"],
     &["node::group"],
     &["node::replica"],

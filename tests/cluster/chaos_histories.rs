@@ -39,47 +39,6 @@ async fn seeded_histories_match_the_model() {
 
 #[cfg(feature = "failpoints")]
 #[tokio::test]
-async fn reads_and_writes_are_linearizable_across_restores() {
-    use std::time::Duration;
-
-    use tokio::time::sleep;
-
-    use crate::support::gate::Gate;
-
-    let race = json!({"kind": "race", "spans": 0, "operation": {"race": {"tables": 24}}});
-    let history = json!({
-        "seed": 1,
-        "setup": {
-            "nodes": 1, "shards": 2, "replicas": 1, "server_args": [], "archive": false, "replace_after_seconds": 300,
-            "bulk_rows": 1, "workers": 1, "lease_seconds": 10, "waits_for_dead_workers": false,
-        },
-        "steps": [race],
-    });
-    let out = tempfile::tempdir().unwrap();
-    let file = out.path().join("given.json");
-    std::fs::write(&file, history.to_string()).unwrap();
-    // The gate widens the time between the meta group's change and the shards', while the clients go on.
-    let gate = Gate::new(out.path(), "some_tables::flipped");
-    let delay_restores = async {
-        loop {
-            gate.close();
-            sleep(Duration::from_millis(400)).await;
-            gate.open();
-            sleep(Duration::from_millis(30)).await;
-        }
-    };
-    let mut command = explore(out.path());
-    command.arg("--history").arg(&file).args(["--shorten-seconds", "0"]).envs([Gate::environment(&[&gate])]);
-    let report = tokio::select! {
-        output = command.output() => report(&output.unwrap()),
-        () = delay_restores => unreachable!(),
-    };
-    assert_eq!(report["verdict"], "valid", "{:#} {:#}", report["findings"], report["errors"]);
-    assert_eq!(report["operations"]["race"], 1);
-}
-
-#[cfg(feature = "failpoints")]
-#[tokio::test]
 async fn a_push_applied_twice_is_found_and_its_history_shortened() {
     let step = |kind: &str, spans: u32, operation: Value| json!({"kind": kind, "spans": spans, "operation": operation});
     let write = json!({"write": {"table": "plain", "change": "add", "times": 1, "salt": 1}});

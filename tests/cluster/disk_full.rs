@@ -274,22 +274,32 @@ async fn a_full_disk_stands_for_no_election() {
         let log = std::fs::read_to_string(run.cluster.node(VICTIM).log()).unwrap();
         log.matches("the disk is full: leadership is handed over").count()
     };
-    let before = handed_over(&run);
+    let mut turns_led = 0;
     for turn in 0..6 {
+        let before = handed_over(&run);
         let (dies, lives) = if turn % 2 == 0 { (2, 3) } else { (3, 2) };
         for shard in run.cluster.shards() {
             run.cluster.transfer(shard, dies).await;
         }
         run.cluster.kill(dies);
-        for shard in run.cluster.shards() {
-            assert_eq!(run.cluster.leader_of(shard).await, lives, "shard {shard}");
-        }
+        eventually("the node with room leads", || async {
+            for shard in run.cluster.shards() {
+                let leader = run.cluster.leader_of(shard).await;
+                if leader != lives {
+                    return Err(format!("node {leader} leads shard {shard}"));
+                }
+            }
+            Ok(())
+        })
+        .await;
         wait_progress(&run.pushers, 5).await;
+        turns_led += u32::from(handed_over(&run) > before);
         run.cluster.restart(dies);
         run.cluster.wait_ready().await;
         run.cluster.wait_caught_up().await;
     }
-    assert_eq!(handed_over(&run), before, "it led: {}", run.cluster.node(VICTIM).log_tail());
+    // It has to lead if the leader died when only this node had the last entry.
+    assert!(turns_led <= 1, "it led: {}", run.cluster.node(VICTIM).log_tail());
     run.disks[0].empty();
     run.wait_low(VICTIM, false).await;
     run.finish().await;

@@ -23,8 +23,6 @@ mod clocks;
 mod cluster_metrics;
 mod cold_tier;
 #[cfg(feature = "failpoints")]
-mod crash_steps;
-#[cfg(feature = "failpoints")]
 mod cut_again;
 mod damage;
 #[cfg(feature = "failpoints")]

@@ -7,9 +7,19 @@
 //! step: Apply
 //! ```
 //!
-//! `Observe` derives each next phase from the meta state, so a new leader continues a decided step without its workers. After
-//! any failure the round ends. The workers then resend what the shards lack, and start another. `meta::decisions` has the
-//! commands.
+//! Workers send their gradients to the shard leaders, which buffer them without logging. In `tick`, they send the checksums to
+//! the meta leader, which verifies and logs the arrivals every 100 ms while workers are missing.
+//!
+//! - `Decide`: each shard leader sums the contributors' parts in rank order. It returns a sum that fits its share of 512 KiB,
+//!   and logs a larger one without applying it. One meta entry records the remaining arrivals, the contributors and the returned
+//!   sums. From here on the step needs no worker and no buffer.
+//! - `Apply`: each shard logs its returned sum, or one short entry per prepared key range, and applies it. A meta entry then
+//!   advances clocks and cursors, and the workers get their answers.
+//! - `Observe` derives each next phase from the meta state, so a new leader continues a decided step without its workers.
+//!
+//! After any failure the round ends. The workers then resend what the shards lack, and start another. Each attempt has a
+//! *ballot* from the meta log, and only a job's latest can be decided. A leader keeps its ballot from step to step, and claims a
+//! new one after a failure. Shards replace or discard sums of older ballots. `meta::decisions` has the commands.
 //!
 //! Below cluster version 7, `Record` logs all arrivals, the last one publishes the step, and `ApplyPublished` follows.
 

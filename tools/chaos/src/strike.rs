@@ -77,16 +77,16 @@ impl Strike {
                     Fault::Ring => nodes.extend(&others),
                     _ => {}
                 }
-                let (ways, conditions) = of_network.on_wires(target, &others);
-                let mut met = 0;
-                if let Some(network) = &cluster.network {
-                    met = network.met(&ways);
-                    network.set(&ways, conditions);
-                }
-                Undo::Mend { ways, met }
+                break_wires(cluster, of_network, target, &others)
             }
         };
         Ok(Strike { nodes, is_on_target, undo })
+    }
+
+    /// Cuts two servers from each other.
+    pub(crate) fn between(cluster: &Cluster, one: u64, other: u64) -> Self {
+        let undo = break_wires(cluster, Fault::Bridge, one, &[other]);
+        Strike { nodes: vec![one, other], is_on_target: true, undo }
     }
 
     /// Takes it back; whether it did what it was meant to. What has to be pushed for that, `client` pushes.
@@ -122,4 +122,14 @@ impl Strike {
             }
         }
     }
+}
+
+fn break_wires(cluster: &Cluster, fault: Fault, target: u64, others: &[u64]) -> Undo {
+    let (ways, conditions) = fault.on_wires(target, others);
+    let mut met = 0;
+    if let Some(network) = &cluster.network {
+        met = network.met(&ways);
+        network.set(&ways, conditions);
+    }
+    Undo::Mend { ways, met }
 }

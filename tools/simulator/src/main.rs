@@ -40,6 +40,8 @@ fn simulate() -> Result<(), Box<dyn std::error::Error>> {
         }
     }));
     vital_threads::end_with_them();
+    // This tells Rust's threads from RocksDB's.
+    std::thread::spawn(|| {});
     // RocksDB's thread pools are global. Started here, they outlive every server.
     RocksShared::new(RocksOptions::default())?;
     Ok(order.carry_out(Arc::new(host::SimulatedHost), kernel::digest)?)

@@ -9,6 +9,9 @@
 //! restore: Finish
 //! ```
 //!
+//! `Begin` creates hidden groups. In `Fill`, their leaders load their key ranges through their logs, at row version 0, and the
+//! counts and digests must match the manifest. A log entry seals each old group, and all earlier sessions end.
+//!
 //! Until `Commit`, nothing that serves is touched, and a failure leads to `Abort`. From then on the restore can only be
 //! finished, and any meta leader repeats it from `Seal`. So it is not committed while a group could not be sealed: the others
 //! would be, and would wait for it for ever. `meta::restore` has the commands.

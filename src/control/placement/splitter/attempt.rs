@@ -8,8 +8,13 @@
 //! split: Swap
 //! ```
 //!
-//! The shard serves until `Freeze`. If that falls within a BSP step, `Thaw` leads back to `CatchUp`. After any failure the
-//! shard's leader, whichever that is by then, claims new halves and thaws the shard. `meta::splits` has the commands.
+//! The meta group has recorded two new groups, the *halves*, on the shard's nodes. The leader copies all rows through their
+//! logs, and then in rounds those that changed meanwhile, until few do. The shard serves until `Freeze`. If that falls within a
+//! BSP step, `Thaw` leads back to `CatchUp`. `Swap` is one meta entry, which also records each session's last sequence number.
+//! From that, a client knows which pushes in flight were applied, and sends the others to the halves.
+//!
+//! After any failure the shard's leader, whichever that is by then, claims new halves and thaws the shard. `meta::splits` has
+//! the commands.
 
 use std::time::{Duration, Instant};
 

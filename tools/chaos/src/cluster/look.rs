@@ -78,6 +78,16 @@ impl Look {
         self.replicas(node).len() as u64
     }
 
+    /// Fails if a server keeps a replica that no shard lists.
+    pub(crate) fn has_no_stray_replica(&self) -> Result<(), String> {
+        let listed = Vec::from_iter(self.shards.iter().flat_map(|of| &of.replicas).map(|one| one.replica));
+        let mut all = self.nodes.values().flat_map(|status| &status.replicas);
+        let stray = all.find(|one| one.group != META_GROUP && !listed.contains(&one.replica));
+        stray.map_or(Ok(()), |one| {
+            Err(format!("replica {} of group {} to be deleted", one.replica, one.group))
+        })
+    }
+
     pub(crate) fn hosts_a_shard(&self, node: u64) -> bool {
         self.shards
             .iter()

@@ -15,6 +15,7 @@ use tokio::time::timeout;
 use super::execute::{Executed, execute};
 use super::finding::{Finding, Stop};
 use super::history::History;
+use super::operation::CRASH_POINTS;
 use super::world::Settings;
 use crate::error::ChaosError;
 use crate::host::Host;
@@ -26,10 +27,16 @@ const ORDER: &str = "order.json";
 const DIRECTORY: &str = "/proc/self/cwd";
 /// In real time.
 const TIME_LIMIT: Duration = Duration::from_secs(600);
-/// jemalloc's own threads and timers would run outside the simulation.
-const ALLOCATOR_OPTIONS: &str = "background_thread:false,narenas:1,dirty_decay_ms:-1,muzzy_decay_ms:-1";
+/// jemalloc's own threads and timers would run outside the simulation. Huge pages save page faults.
+const ALLOCATOR_OPTIONS: &str =
+    "background_thread:false,narenas:1,dirty_decay_ms:-1,muzzy_decay_ms:-1,thp:always";
 /// The few variables that the simulated programs see.
 const PASSED_ON: [&str; 4] = ["EVERSHARD_LOG", "EVERSHARD_MUTANT", "RUST_BACKTRACE", "LD_LIBRARY_PATH"];
+
+/// The failpoints at which a history can kill a server. It names one by its position.
+pub fn crash_points() -> impl Iterator<Item = &'static str> {
+    CRASH_POINTS.into_iter().map(|(point, _)| point)
+}
 
 /// What the simulator is to run.
 #[derive(Debug, Serialize, Deserialize)]
@@ -128,14 +135,13 @@ async fn run(program: &Path, scratch: &Path, lane: usize) -> io::Result<Answer> 
     })
 }
 
-/// Pins the process to one core, on which passing the turn is cheapest, and fixes its addresses, which some hash tables
-/// depend on. Where the system refuses, a history is slower, or may differ from its last run.
+/// Pins the process to one core and fixes its addresses, because thread pools and some hash tables depend on them. Where the
+/// system refuses, a history may differ from its last run.
 fn prepare(lane: usize) -> io::Result<()> {
     let size = size_of::<libc::cpu_set_t>();
     // SAFETY: the pointers are to live locals, for which zeros are valid.
     unsafe {
         libc::personality(libc::ADDR_NO_RANDOMIZE as _);
-        libc::sched_setscheduler(0, libc::SCHED_BATCH, &libc::sched_param { sched_priority: 0 });
         let (mut allowed, mut chosen): (libc::cpu_set_t, libc::cpu_set_t) = std::mem::zeroed();
         libc::sched_getaffinity(0, size, &raw mut allowed);
         let mut cores = (0..8 * size).filter(|core| libc::CPU_ISSET(*core, &allowed)).cycle();

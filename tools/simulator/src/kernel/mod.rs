@@ -1,18 +1,20 @@
-//! Runs real threads one at a time, in an order that the seed decides.
+//! Runs threads one at a time, in an order that the seed decides.
 //!
 //! A thread runs until it blocks. It then picks the next one, and passes the turn on. When none can run, time jumps to the
 //! next deadline or packet. A process is a set of threads and sockets; those of a killed process never get a turn again.
 
 pub(crate) mod clock;
+pub(crate) mod context;
 mod delays;
 pub(crate) mod network;
 mod scheduler;
 
 use std::cell::RefCell;
-use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicU32, AtomicUsize};
 
 use clock::{MICROSECOND, Nanos};
+use context::Context;
 use delays::Delays;
 use network::{Fd, Network};
 use scheduler::Scheduler;
@@ -39,7 +41,7 @@ struct Kernel {
 
 struct Exclusive(RefCell<Option<Kernel>>);
 
-// SAFETY: only the thread that has the turn runs, and the turn passes through `switch`, which orders memory.
+// SAFETY: all simulated threads run on one real thread.
 unsafe impl Sync for Exclusive {}
 
 static KERNEL: Exclusive = Exclusive(RefCell::new(None));
@@ -104,22 +106,14 @@ impl Kernel {
 /// Passes the turn on, and returns when the calling thread has it again.
 fn switch() {
     let (own, next) = with(|kernel| {
-        let (own, id) = (kernel.scheduler.threads[thread()].gate, kernel.next());
+        let (own, id) = (kernel.scheduler.threads[thread()].context, kernel.next());
         let next = &kernel.scheduler.threads[id];
         THREAD.store(id, Relaxed);
         PROCESS.store(next.process, Relaxed);
-        (own, next.gate)
+        (own, next.context)
     });
     if !std::ptr::eq(own, next) {
-        next.store(1, Release);
-        raw::futex(next, libc::FUTEX_WAKE, 1);
-        await_turn(own);
-    }
-}
-
-pub(crate) fn await_turn(gate: &AtomicU32) {
-    while gate.swap(0, Acquire) == 0 {
-        raw::futex(gate, libc::FUTEX_WAIT, 0);
+        own.switch_to(next);
     }
 }
 
@@ -161,16 +155,15 @@ pub(crate) fn await_idle() {
     }
 }
 
-/// The new thread must wait at the gate before it does anything.
-pub(crate) fn create_thread(process: ProcessId) -> (ThreadId, &'static AtomicU32) {
+/// The new thread must park in its context before it does anything.
+pub(crate) fn create_thread(process: ProcessId) -> (ThreadId, &'static Context) {
     with(|kernel| {
         let id = kernel.scheduler.add_thread(process);
         kernel.scheduler.ready.push(id);
-        (id, kernel.scheduler.threads[id].gate)
+        (id, kernel.scheduler.threads[id].context)
     })
 }
 
-/// The real thread stays parked, so that its exit does not run beside the next thread.
 pub(crate) fn end_thread() -> ! {
     with(|kernel| kernel.scheduler.end_thread(thread()));
     switch();

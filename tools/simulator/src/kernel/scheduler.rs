@@ -2,13 +2,13 @@
 
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, VecDeque};
-use std::sync::atomic::AtomicU32;
 
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 use rustc_hash::FxHashMap;
 
 use super::clock::Nanos;
+use super::context::Context;
 use super::network::Fd;
 
 pub(crate) type ProcessId = u32;
@@ -26,8 +26,7 @@ pub(crate) enum Signal {
 #[derive(Debug)]
 pub(super) struct Thread {
     pub(super) process: ProcessId,
-    /// The real thread sleeps on this futex until it is 1.
-    pub(super) gate: &'static AtomicU32,
+    pub(super) context: &'static Context,
     pub(super) was_signalled: bool,
     pub(super) has_ended: bool,
     awaited: Option<Signal>,
@@ -73,10 +72,9 @@ impl Scheduler {
     }
 
     pub(super) fn add_thread(&mut self, process: ProcessId) -> ThreadId {
-        let gate = Box::leak(Box::default());
         self.threads.push(Thread {
             process,
-            gate,
+            context: Context::new(),
             was_signalled: false,
             has_ended: false,
             awaited: None,

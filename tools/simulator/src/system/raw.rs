@@ -30,6 +30,34 @@ pub(crate) fn futex(word: &AtomicU32, operation: i32, value: usize) {
     let _ = unsafe { call(libc::SYS_futex, [word.as_ptr() as usize, operation, value]) };
 }
 
+/// The base of the running thread's thread-local storage.
+pub(crate) fn thread_pointer() -> usize {
+    let pointer;
+    // SAFETY: this is where the platform's ABI keeps it.
+    unsafe {
+        #[cfg(target_arch = "x86_64")]
+        asm!("mov {}, fs:0", out(reg) pointer, options(nostack));
+        #[cfg(target_arch = "aarch64")]
+        asm!("mrs {}, tpidr_el0", out(reg) pointer, options(nostack));
+    }
+    pointer
+}
+
+/// # Safety
+/// The caller must continue as the thread that has this pointer.
+pub(crate) unsafe fn set_thread_pointer(pointer: usize) {
+    // SAFETY: as above.
+    unsafe {
+        #[cfg(target_arch = "x86_64")]
+        {
+            const ARCH_SET_FS: usize = 0x1002;
+            let _ = call(libc::SYS_arch_prctl, [ARCH_SET_FS, pointer]);
+        }
+        #[cfg(target_arch = "aarch64")]
+        asm!("msr tpidr_el0, {}", in(reg) pointer, options(nostack));
+    }
+}
+
 /// Returns the `errno` of a failure.
 pub(crate) fn flock(fd: Fd, operation: i32) -> Option<i32> {
     // SAFETY: it takes no pointers.

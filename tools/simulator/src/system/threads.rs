@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 use std::ptr;
-use std::sync::atomic::AtomicU32;
 use std::sync::{Mutex, OnceLock};
 
 use libc::{
@@ -13,6 +12,7 @@ use libc::{
 use super::time::{deadline, getrandom, nanos};
 use super::{raw, returned};
 use crate::kernel::clock::{self, MICROSECOND, MILLISECOND, Nanos};
+use crate::kernel::context::{Context, await_parked};
 use crate::kernel::{self, HARNESS, Signal, ThreadId};
 
 type Routine = extern "C" fn(*mut c_void) -> *mut c_void;
@@ -22,10 +22,12 @@ type Create = unsafe extern "C" fn(*mut pthread_t, *const pthread_attr_t, Routin
 const DESTRUCTOR_ROUNDS: usize = 4;
 
 static THREADS: Mutex<BTreeMap<pthread_t, ThreadId>> = Mutex::new(BTreeMap::new());
+/// Where the first thread began, which `main` creates. So does every thread of Rust's standard library.
+static RUST_ROUTINE: OnceLock<usize> = OnceLock::new();
 static EXIT_KEY: OnceLock<pthread_key_t> = OnceLock::new();
 
 struct Start {
-    gate: &'static AtomicU32,
+    context: &'static Context,
     routine: Routine,
     argument: *mut c_void,
 }
@@ -38,32 +40,24 @@ unsafe extern "C" fn pthread_create(
     argument: *mut c_void,
 ) -> c_int {
     // RocksDB shares its threads among all servers, so they must not end with one.
-    let is_shared = library_of(routine as _) != library_of(enter as _);
-    let (id, gate) = kernel::create_thread(if is_shared { HARNESS } else { kernel::process() });
-    let start = Box::into_raw(Box::new(Start { gate, routine, argument }));
+    let is_shared = routine as usize != *RUST_ROUTINE.get_or_init(|| routine as usize);
+    let (id, context) = kernel::create_thread(if is_shared { HARNESS } else { kernel::process() });
+    let start = Box::into_raw(Box::new(Start { context, routine, argument }));
     // SAFETY: the next definition of this name is the C library's. `enter` takes over `start`.
     let handle = unsafe {
         let create: Create = std::mem::transmute(libc::dlsym(libc::RTLD_NEXT, c"pthread_create".as_ptr()));
         assert_eq!(create(thread, attributes, enter, start.cast()), 0, "cannot start a thread");
         *thread
     };
+    await_parked();
     THREADS.lock().expect("no panic holds it").insert(handle, id);
     0
 }
 
-fn library_of(address: *const c_void) -> *mut c_void {
-    // SAFETY: zeros are a valid `Dl_info`, which `dladdr` only fills in.
-    unsafe {
-        let mut info: libc::Dl_info = std::mem::zeroed();
-        libc::dladdr(address, &raw mut info);
-        info.dli_fbase
-    }
-}
-
 extern "C" fn enter(start: *mut c_void) -> *mut c_void {
-    // SAFETY: `pthread_create` passed a box, which is freed only once this thread has the turn.
+    // SAFETY: `pthread_create` passed a box.
     let start = unsafe { Box::from_raw(start.cast::<Start>()) };
-    kernel::await_turn(start.gate);
+    start.context.park();
     schedule_exit(1);
     (start.routine)(start.argument)
 }
@@ -205,7 +199,7 @@ extern "C" fn _exit(code: c_int) -> ! {
     raw::exit_now(code)
 }
 
-/// All threads share one core and one priority, and waking one must not preempt the waker.
+/// All simulated threads run on one real thread, which must keep its priority.
 #[unsafe(no_mangle)]
 extern "C" fn sched_setscheduler(_: c_int, _: c_int, _: *const c_void) -> c_int {
     0

@@ -59,13 +59,14 @@ pub(super) async fn expect_served(turn: &Turn<'_>) -> Outcome<Vec<String>> {
     Ok(namespaces)
 }
 
-/// Without clients, no scan or hold is left, and no session once its lease is over.
+/// Without clients, no scan, hold or unlisted replica is left, and no session once its lease is over.
 pub(crate) async fn leftovers(turn: &Turn<'_>) -> Outcome<bool> {
     let world = turn.world;
     world.tenants.borrow_mut().retire();
     world.client().close().await;
     world.handles.take();
     world.cached_rows.take();
+    turn.until(async || world.look().await.has_no_stray_replica()).await;
     let has_short_leases =
         world.setup.server_args.iter().any(|flag| flag.starts_with("--session-lease-seconds"));
     let gauges = ["evershard_scans_running", "evershard_checkpoint_holds", "evershard_sessions"];

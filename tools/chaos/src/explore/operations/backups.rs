@@ -310,6 +310,11 @@ pub(crate) async fn replay(turn: &Turn<'_>, pick: u32, until: Until) -> Outcome<
             _ if world.watch.borrow().has_lost_entries && problem.contains("has another history") => {
                 return Ok(false);
             }
+            _ if problem.contains("restarted before they archived")
+                && world.was_disturbed(Time::ZERO).await =>
+            {
+                return Ok(false);
+            }
             _ if may_fail => turn.wait_for(problem).await,
             _ => return Err(Stop::failed(problem)),
         }

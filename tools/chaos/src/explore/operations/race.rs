@@ -24,7 +24,9 @@ const MARK: u64 = 2;
 /// Checkpoint `n` has the value `n` in both rows, and is restored at most once.
 const CHECKPOINTS: u64 = 3;
 const FIRST_VALUE: u64 = CHECKPOINTS + 1;
-const PAUSE_MICROS_MAX: u64 = 8_000;
+const PAUSE_MICROS_MAX: u64 = 4_000;
+/// The clients slow down only if a restore outlasts this many calls.
+const EAGER_CALLS: u64 = 200;
 
 #[derive(Debug, Clone, Copy)]
 enum Role {
@@ -47,6 +49,8 @@ struct Race<'a> {
     tables: Vec<String>,
     last_value: Cell<u64>,
     is_over: Cell<bool>,
+    /// Since the latest restore began.
+    calls_begun: Cell<u64>,
     /// With their rows.
     calls: RefCell<Vec<(u64, Operation)>>,
 }
@@ -59,6 +63,7 @@ pub(crate) async fn run(turn: &Turn<'_>, tables: u32) -> Outcome<bool> {
         tables: (0..tables.max(1)).map(|number| format!("table-{number:02}")).collect(),
         last_value: Cell::new(FIRST_VALUE),
         is_over: Cell::new(false),
+        calls_begun: Cell::new(0),
         calls: RefCell::default(),
     };
     let admin = world.connect_to(&race.namespace).await?;
@@ -91,7 +96,12 @@ impl Race<'_> {
         let mut names = Vec::new();
         for value in 1..=FIRST_VALUE {
             let rows = [value as f32; 2];
-            try_join_all(tables.iter().map(|table| table.assign(&[WRITTEN, MARK], &rows))).await?;
+            // A restore of the whole cluster may have ended the session.
+            let assign = async || {
+                let assigned = try_join_all(tables.iter().map(|table| table.assign(&[WRITTEN, MARK], &rows)));
+                assigned.await.map_err(|error| format!("a write to {}: {error}", self.namespace))
+            };
+            turn.until(assign).await;
             let save = async || {
                 let name = self.world.unique_name("checkpoint");
                 let saved = admin.checkpoint(&self.world.url, &name, CheckpointOptions::default()).await;
@@ -110,6 +120,7 @@ impl Race<'_> {
             let tables = if value % 2 == 0 { self.tables.clone() } else { Vec::new() };
             let (options, called) =
                 (RestoreOptions { tables, ..RestoreOptions::default() }, self.world.now());
+            self.calls_begun.set(0);
             let restored = admin.restore(&self.world.url, name, options).await;
             for row in [WRITTEN, MARK] {
                 self.record(row, (0, called), Action::Assign, value, restored.is_ok());
@@ -131,7 +142,8 @@ impl Race<'_> {
         let mut handle = client.table(name).await?;
         while !self.is_over.get() {
             let pause = Duration::from_micros(rand::random_range(0..PAUSE_MICROS_MAX));
-            sleep(self.world.pause(pause, self.last_value.get())).await;
+            let begun = self.calls_begun.replace(self.calls_begun.get() + 1);
+            sleep(self.world.pause(pause, begun.saturating_sub(EAGER_CALLS))).await;
             let call = (number, self.world.now());
             match role {
                 Role::Writer => {

@@ -24,7 +24,7 @@ use crate::explore::world::{POWER, TOPOLOGY};
 use crate::fault::Fault;
 use crate::strike::Strike;
 
-/// With `lags`, the survivor is cut off from the other servers until the operation is released.
+/// With `lags`, the survivor is cut off from the other servers, or from one leader, until the operation is released.
 pub(crate) async fn unsafe_recover(turn: &Turn<'_>, pick: u32, lags: bool) -> Outcome<bool> {
     let world = turn.world;
     let _topology = world.lock(TOPOLOGY).await;
@@ -52,14 +52,20 @@ pub(crate) async fn unsafe_recover(turn: &Turn<'_>, pick: u32, lags: bool) -> Ou
     }
     let first = pick as usize % able.len();
     able.rotate_left(first);
-    let survivor = able.iter().copied().find(|node| look.lags(*node)).unwrap_or(able[0]);
+    // Cut from one shard's leader only, the survivor learns of tables that its replica of the shard lacks.
+    let is_apart = |node: &u64| Some(*node) != look.meta_leader();
+    let leader = look.shards().iter().filter_map(|shard| look.leader(shard.shard)).find(is_apart);
+    let beside = able.iter().copied().filter(is_apart).find(|node| Some(*node) != leader);
+    let bridge = leader.zip(beside).filter(|_| lags && !pick.is_multiple_of(3));
+    let any = able.iter().copied().find(|node| look.lags(*node)).unwrap_or(able[0]);
+    let survivor = bridge.map_or(any, |(_, beside)| beside);
     let lost: Vec<u64> = all.iter().copied().filter(|node| *node != survivor).collect();
 
     let faulty = Faulty::new(world);
-    let cut = if lags {
-        Some(Strike::hit(&world.cluster, Fault::Partition, 0, survivor, &look).await?)
-    } else {
-        None
+    let cut = match bridge {
+        Some((leader, _)) => Some(Strike::between(&world.cluster, leader, survivor)),
+        None if lags => Some(Strike::hit(&world.cluster, Fault::Partition, 0, survivor, &look).await?),
+        None => None,
     };
     if lags {
         hold(turn, Duration::ZERO).await;
@@ -80,13 +86,14 @@ pub(crate) async fn unsafe_recover(turn: &Turn<'_>, pick: u32, lags: bool) -> Ou
     for node in &lost {
         world.cluster.wipe(*node).await?;
     }
-    if let Some(cut) = cut {
-        cut.end(&world.cluster, &world.client()).await?;
-    }
     drop((faulty, power));
     turn.begin();
     recover(turn, survivor, &lost, &placement.routing.map(|routing| routing.cluster_id).unwrap_or_default())
         .await?;
+    // What the cut held back arrives now, when its senders are fenced.
+    if let Some(cut) = cut {
+        cut.end(&world.cluster, &world.client()).await?;
+    }
     let power = world.lock(POWER).await;
     for node in lost {
         world.cluster.start_node(node).await?;
@@ -122,9 +129,12 @@ async fn start_over(turn: &Turn<'_>, synced: Time) -> Outcome {
     // A restore of the cluster that is still in progress makes this wait.
     client.create_table(definition::sparse("recovered", 1, None)).await?;
     client.drop_table("recovered").await?;
+    // A quota that was reached keeps the cluster from reporting healthy.
+    for namespace in turn.until(async || world.cluster.namespaces().await).await {
+        tenants::limits::set_quota(turn, Quota { namespace, ..Quota::default() }).await;
+    }
     for namespace in audit::expect_served(turn).await? {
         let tenant = world.connect_to(&namespace).await?;
-        tenants::limits::set_quota(turn, Quota { namespace, ..Quota::default() }).await;
         turn.until(async || tenants::limits::drop_all(&tenant).await.map_err(|error| error.to_string()))
             .await;
     }

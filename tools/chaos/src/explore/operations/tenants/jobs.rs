@@ -19,7 +19,7 @@ use crate::explore::world::World;
 pub(super) const COUNTED: [u64; 8] = [0, 1, 2, 3, 4, 5, 6, 7];
 /// Too many for the meta log, so the shards log their sums.
 const WIDE_ROWS: u64 = 2400;
-const WIDE_STEPS_MAX: u32 = 4;
+const WIDE_STEPS_MAX: u32 = 10;
 const STEP_PAUSE: Duration = Duration::from_millis(20);
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -59,9 +59,13 @@ pub(crate) async fn train(turn: &Turn<'_>, pick: u32, steps: u32, style: Style) 
     turn.is_load.set(!style.is_slow);
     for step in (0..).take_while(|step| *step < steps || turn.repeats()) {
         if !run.step(&mut worker, step).await? {
-            break;
+            // It reports the pushes of the step that it did not end.
+            let _ = worker.leave().await;
+            return Ok(true);
         }
-        sleep(world.pause(STEP_PAUSE, step.into())).await;
+        if !style.is_wide || step >= WIDE_STEPS_MAX {
+            sleep(world.pause(STEP_PAUSE, step.into())).await;
+        }
     }
     worker.leave().await.or_else(|error| run.excuse(error))?;
     Ok(true)

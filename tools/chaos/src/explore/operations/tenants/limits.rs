@@ -16,7 +16,7 @@ use crate::explore::turn::Turn;
 use crate::explore::world::World;
 
 const TABLES_ALLOWED: u32 = 2;
-const CANCELLED_PUSHES: u64 = 24;
+const CANCELLED_PUSHES: u64 = 64;
 /// Calls that a node may not have noticed to be cancelled when the next arrives.
 const LINGERING_CALLS: f64 = 6.0;
 /// No other operation uses this row of a tenant's counts.
@@ -60,7 +60,8 @@ pub(crate) async fn probe_quotas(turn: &Turn<'_>) -> Outcome<bool> {
         return Err(Stop::wrong("quota", format_args!("{namespace} has more than {TABLES_ALLOWED} tables")));
     }
     // Enough rows for every shard to have some.
-    table.assign(&Vec::from_iter(0..256), &[1.0; 256]).await?;
+    let ids = Vec::from_iter(0..256);
+    turn.until(async || table.assign(&ids, &[1.0; 256]).await.map_err(|error| error.to_string())).await;
     set_quota(turn, Quota { bytes: 1, ..quota.clone() }).await;
     for node in world.cluster.nodes() {
         turn.until(async || is_refused_by(world, node, &namespace).await).await;
@@ -109,7 +110,7 @@ pub(crate) async fn cancel_pushes(turn: &Turn<'_>, pick: u32) -> Outcome<bool> {
     for _ in 0..CANCELLED_PUSHES {
         let request =
             plain::request(&tenant.namespace, plain::assignment(COUNTS, SPARE_ROW, vec![0.0; COUNTS_DIM]));
-        let _ = timeout(Duration::from_millis(rand::random_range(2..10)), service.push(request)).await;
+        let _ = timeout(Duration::from_millis(rand::random_range(1..6)), service.push(request)).await;
     }
     // Other operations open a session for a client and one for its worker.
     let allowed = before + LINGERING_CALLS + 2.0 * (world.connections.get() - connections) as f64;

@@ -1,0 +1,65 @@
+//! Small histories that reach the faults of the mutants in `scripts/mutants.sh`.
+
+use serde_json::{Value, json};
+
+use crate::support::{Run, history, step};
+
+/// This seed has many long delays.
+const SEED: u64 = 2;
+
+fn expect_valid(shards: u32, steps: &[Value]) {
+    Run::of(&history(SEED, 3, shards, steps)).expect_valid();
+}
+
+fn checkpoint(namespace: u32, count: u32) -> Value {
+    step(0, json!({"namespace-checkpoint": {"namespace": namespace, "count": count}}))
+}
+
+fn train(spans: usize, is_wide: bool, is_slow: bool) -> Value {
+    let style = json!({"is_wide": is_wide, "is_scheduled": false, "is_slow": is_slow});
+    step(spans, json!({"namespace-train": {"namespace": 0, "steps": 1, "style": style}}))
+}
+
+#[test]
+fn rows_are_linearizable_across_restores() {
+    expect_valid(2, &vec![step(0, json!({"race": {"tables": 1}})); 8]);
+}
+
+#[test]
+fn a_checkpoint_holds_no_gradient_of_another_namespace() {
+    let round = [train(2, true, false), checkpoint(1, 1), checkpoint(1, 1)];
+    expect_valid(1, &[&[checkpoint(1, 1)][..], &round, &round].concat());
+}
+
+#[test]
+fn a_checkpoint_is_whole_beside_copied_ones() {
+    expect_valid(1, &[step(0, json!({"namespace-copy": {"namespace": 0}})), checkpoint(1, 1)]);
+}
+
+#[test]
+fn concurrent_checkpoints_wait_their_turn() {
+    expect_valid(3, &vec![checkpoint(0, 6); 4]);
+}
+
+#[test]
+fn an_accepted_step_ends_under_a_new_leader() {
+    let quota = step(2, json!({"namespace-quota": {"namespace": 0}}));
+    let kill = json!({"fault": {"fault": "kill", "target": "leader", "shard": 0, "millis": 800}});
+    expect_valid(1, &[train(2, false, true), quota, step(0, kill), step(0, json!("await-health"))]);
+}
+
+#[test]
+fn a_recovered_cluster_serves_every_table_that_it_lists() {
+    let loss = step(1, json!({"unsafe-recover": {"survivor": 1, "lags": true}}));
+    expect_valid(2, &[loss, step(0, json!({"create-tables": {"count": 2}}))]);
+}
+
+#[test]
+fn cancelled_pushes_leave_no_session() {
+    expect_valid(1, &[step(0, json!({"cancel-pushes": {"namespace": 0}}))]);
+}
+
+#[test]
+fn quotas_hold_through_every_node() {
+    expect_valid(1, &[step(0, json!("probe-quotas"))]);
+}

@@ -1,0 +1,7 @@
+//! Histories of whole clusters in simulated time. They need the workspace's other binaries and `evershard/failpoints`.
+
+mod checks;
+mod crashes;
+mod seeds;
+mod support;
+mod transcripts;

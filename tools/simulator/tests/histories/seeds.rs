@@ -1,0 +1,22 @@
+//! Generated histories.
+
+use std::collections::BTreeSet;
+
+use crate::support::Run;
+
+#[test]
+fn generated_histories_match_the_model() {
+    let report = Run::new(&["--seed=1", "--histories=24", "--no-bias", "--parallel=1"]).expect_valid();
+    assert_eq!(report["histories"], 24);
+    assert!(report["operations"].as_object().unwrap().len() > 30, "{}", report["operations"]);
+}
+
+#[test]
+fn a_seed_gives_one_execution() {
+    let digests = |parallel| {
+        Run::new(&["--seed=100", "--histories=4", "--no-bias", parallel]).expect_valid()["digests"].take()
+    };
+    let first = digests("--parallel=1");
+    assert_eq!(first, digests("--parallel=2"));
+    assert_eq!(BTreeSet::from_iter(first.as_object().unwrap().values().map(ToString::to_string)).len(), 4);
+}
