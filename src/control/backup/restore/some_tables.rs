@@ -66,8 +66,9 @@ pub(super) async fn restore(
     begin: BeginTables,
 ) -> Result<Vec<u32>, RequestError> {
     let (state, tables, groups, copied) = Default::default();
+    let term = context.view.ready_term();
     let restore =
-        TableRestore { context, order, entries, begin, state, tables, groups, copied, failure: None };
+        TableRestore { context, order, entries, begin, term, state, tables, groups, copied, failure: None };
     drive(restore, Phase::Begin, order.withdrawal()).await
 }
 
@@ -84,6 +85,8 @@ struct TableRestore<'a> {
     order: Order<'a>,
     entries: &'a [&'a TableEntry],
     begin: BeginTables,
+    /// In which this node led the meta group at the start.
+    term: Option<u64>,
     /// Just after `Begin`.
     state: Arc<MetaState>,
     /// In the order of `entries`.
@@ -137,7 +140,9 @@ impl Protocol for TableRestore<'_> {
             }
             Phase::Abort => {
                 abort(self.context, self.begin.id).await;
-                return Err(self.failure.take().unwrap_or_else(aborted_early));
+                // A new leader drops the hidden tables, which looks like lost rows from here.
+                let is_deposed = self.context.view.ready_term() != self.term;
+                return Err(self.failure.take().filter(|_| !is_deposed).unwrap_or_else(aborted_by_leader));
             }
         }))
     }
@@ -264,8 +269,7 @@ impl TableRestore<'_> {
         }
         if self.tables.iter().any(|new| find(new).is_some_and(|table| table.dropped)) {
             // The meta leader of that moment took this node for dead.
-            let what = "the restore was aborted by the meta group's leader: nothing has changed; try again";
-            return Err(RequestError::new(ErrorKind::Unavailable, what).retry_soon());
+            return Err(aborted_by_leader());
         }
         Err(unknown(ErrorKind::Unavailable, &"another node has led the meta group meanwhile"))
     }
@@ -279,6 +283,11 @@ impl TableRestore<'_> {
             RequestError::new(ErrorKind::Unavailable, what)
         })
     }
+}
+
+fn aborted_by_leader() -> RequestError {
+    let what = "the restore was aborted by the meta group's leader: nothing has changed; try again";
+    RequestError::new(ErrorKind::Unavailable, what).retry_soon()
 }
 
 fn differs(name: &str, found: &str, (rows, digest): (u64, &str)) -> RequestError {

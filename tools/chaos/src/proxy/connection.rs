@@ -110,6 +110,8 @@ async fn collect(
     let mut conditions = wire.watch();
     let mut before = Conditions::default();
     let (mut is_torn, mut unflipped_bytes) = (false, 0);
+    // Its resend passes: a client rightly gives up on a message that is corrupted every time.
+    let mut last_flipped = Vec::new();
     // When the wire is free for the next piece, and when the last one is due.
     let (mut free, mut due) = (Instant::now(), Instant::now());
     loop {
@@ -157,7 +159,9 @@ async fn collect(
         if now.flip_every_bytes > 0
             && unflipped_bytes >= now.flip_every_bytes
             && let Some(covered) = first_covered(&bytes)
+            && bytes[covered.clone()] != last_flipped
         {
+            last_flipped = bytes[covered.clone()].to_vec();
             wire.meet();
             unflipped_bytes = 0;
             bytes[rand::random_range(covered)] ^= 1u8 << rand::random_range(0..8u32);

@@ -1,6 +1,7 @@
 //! The checks that end every history, once its faults and operations are over.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use evershard::ScanOptions;
 use evershard_proto::namespace::DEFAULT;
@@ -14,6 +15,9 @@ use crate::explore::finding::{Outcome, Stop};
 use crate::explore::model::Contents;
 use crate::explore::placement::is_settled;
 use crate::explore::turn::Turn;
+
+/// A replica of a replaced group waits this long for the end of the group's archive.
+const ARCHIVE_WAIT: Duration = Duration::from_secs(120);
 
 /// All servers are ready, no placement work is left, all replicas are current, and `evershardctl health` agrees.
 pub(crate) async fn health(turn: &Turn<'_>) -> Outcome<bool> {
@@ -66,7 +70,13 @@ pub(crate) async fn leftovers(turn: &Turn<'_>) -> Outcome<bool> {
     world.client().close().await;
     world.handles.take();
     world.cached_rows.take();
-    turn.until(async || world.look().await.has_no_stray_replica()).await;
+    let excused_until = world.now() + if world.setup.archive { ARCHIVE_WAIT } else { Duration::ZERO };
+    while let Err(stray) = world.look().await.has_no_stray_replica() {
+        turn.wait_for(stray).await;
+        if world.now() < excused_until {
+            turn.progress();
+        }
+    }
     let has_short_leases =
         world.setup.server_args.iter().any(|flag| flag.starts_with("--session-lease-seconds"));
     let gauges = ["evershard_scans_running", "evershard_checkpoint_holds", "evershard_sessions"];
@@ -74,7 +84,7 @@ pub(crate) async fn leftovers(turn: &Turn<'_>) -> Outcome<bool> {
         for node in world.cluster.nodes() {
             while let Some(left) = world.cluster.counter(node, gauge).await.filter(|left| *left > 0.0) {
                 turn.wait_for(format_args!("{gauge} of server {node} to fall from {left}")).await;
-                tokio::time::sleep(std::time::Duration::from_secs(1)).await;
+                tokio::time::sleep(Duration::from_secs(1)).await;
             }
         }
     }
