@@ -182,9 +182,6 @@ pub(crate) async fn restore_table(turn: &Turn<'_>, pick: u32, table: u32) -> Out
     let options = RestoreOptions { tables: names.clone(), ..RestoreOptions::default() };
     let done = run_restore(turn, &saved, &names, options).await?;
     adopt(turn, &done, from).await?;
-    if let Some(Contents::Rows(rows)) = world.model.borrow().current(&names[0]) {
-        rows.borrow_mut().is_transplanted = true;
-    }
     Ok(true)
 }
 
@@ -230,6 +227,9 @@ async fn adopt(turn: &Turn<'_>, done: &RestoreDone, from: Time) -> Outcome {
     for table in &done.tables {
         tables::reopen(turn, &table.name, table.number).await;
         world.model.borrow_mut().end_change(&table.name, world.now());
+        if let Some(Contents::Rows(rows)) = world.model.borrow().current(&table.name) {
+            rows.borrow_mut().is_transplanted |= done.away_ms == 0.0;
+        }
         if table.name == Family::MaxRows.name() {
             tables::apply_cap(world, from);
         }
