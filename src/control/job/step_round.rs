@@ -2,6 +2,8 @@
 //!
 //! ```text
 //! step: Observe
+//! step: Claim
+//! step: Observe
 //! step: Decide
 //! step: Observe
 //! step: Apply
@@ -18,8 +20,8 @@
 //! - `Observe` derives each next phase from the meta state, so a new leader continues a decided step without its workers.
 //!
 //! After any failure the round ends. The workers then resend what the shards lack, and start another. Each attempt has a
-//! *ballot* from the meta log, and only a job's latest can be decided. A leader keeps its ballot from step to step, and claims a
-//! new one after a failure. Shards replace or discard sums of older ballots. `meta::decisions` has the commands.
+//! *ballot* from the meta log, and only a job's latest can be decided. A leader keeps its ballot from step to step, so `Claim` runs
+//! only at first and after a failure. Shards replace or discard sums of older ballots. `meta::decisions` has the commands.
 //!
 //! Below cluster version 7, `Record` logs all arrivals, the last one publishes the step, and `ApplyPublished` follows.
 

@@ -163,7 +163,7 @@ impl FakeNode {
         timeout(PATIENCE, self.pushes.recv()).await.expect("no push came").expect("the node runs")
     }
 
-    /// A checkpoint was restored: another group is in the place of the one there was. Nothing may be pushed to that.
+    /// A checkpoint was restored: another group is in the place of the one there was.
     pub(crate) fn restore(&self) {
         let mut routing = self.state.routing.lock();
         routing.version += 1;
@@ -250,7 +250,11 @@ impl ParameterService for Service {
                     }
                     _ => continue,
                 };
-                assert!(push.group == GROUP || !state.routing.lock().split_groups.is_empty());
+                let routing = state.routing.lock().clone();
+                assert!(
+                    [GROUP, routing.shards[0].group].contains(&push.group)
+                        || !routing.split_groups.is_empty()
+                );
                 let body = PushBody::parse(&push.body).unwrap();
                 let mut ids = Vec::new();
                 for section in body.sections() {

@@ -66,7 +66,7 @@ pub(crate) struct Rows {
     rows: BTreeMap<u64, Vec<Candidate>>,
     /// The clock of the last write.
     pub(super) writes: u64,
-    /// It was restored alone. Each writer then continues from the table's step, so clocks do not say when a row is due.
+    /// It was restored into the same shards. Each writer then continues from the table's step, so clocks do not say when a row is due.
     pub(crate) is_transplanted: bool,
 }
 

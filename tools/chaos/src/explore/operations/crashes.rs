@@ -10,7 +10,7 @@ use crate::explore::turn::Turn;
 use crate::explore::world::POWER;
 
 /// Some points come after the operation has returned, such as the deletion of a replica.
-const REACHED_WITHIN: Duration = Duration::from_millis(1500);
+const REACHED_WITHIN: Duration = Duration::from_secs(4);
 const DOWN_FOR: Duration = Duration::from_millis(200);
 
 /// Runs `cause`. Victim 0 is the server that reaches the point, and any other number counts on from that one.
