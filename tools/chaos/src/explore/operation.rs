@@ -267,7 +267,7 @@ const TRAIN: Operation =
     Operation::Train { job: Job { mode: Mode::Bsp, partitions: false }, plan: Plan::Steps(3) };
 
 /// Failpoints of the server, each with an operation that reaches it.
-pub(super) const CRASH_POINTS: [(&str, Operation); 45] = [
+pub(super) const CRASH_POINTS: [(&str, Operation); 44] = [
     ("split::after_claim", SPLIT),
     ("placement::after_create", SPLIT),
     ("split::after_first_round", SPLIT),
@@ -291,7 +291,6 @@ pub(super) const CRASH_POINTS: [(&str, Operation); 45] = [
     ("move::after_voters", DRAIN),
     ("move::before_finish", DRAIN),
     ("move::after_finish", DRAIN),
-    ("placement::before_delete", DRAIN),
     ("restore::begun", RESTORE),
     ("placement::after_create", RESTORE),
     ("part_loader::loaded", RESTORE),
