@@ -1,6 +1,8 @@
-//! Generated histories.
+//! Generated histories, and saved ones that once had a finding.
 
 use std::collections::BTreeSet;
+
+use evershard_formats::golden::package;
 
 use crate::support::Run;
 
@@ -19,4 +21,15 @@ fn a_seed_gives_one_execution() {
     let first = digests("--parallel=1");
     assert_eq!(first, digests("--parallel=2"));
     assert_eq!(BTreeSet::from_iter(first.as_object().unwrap().values().map(ToString::to_string)).len(), 4);
+}
+
+#[test]
+fn saved_histories_match_the_model() {
+    let folder = package(env!("CARGO_MANIFEST_DIR")).join("tests/histories/found");
+    let files = Vec::from_iter(std::fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path()));
+    assert!(!files.is_empty());
+    for file in files {
+        eprintln!("{}", file.display());
+        Run::of(&serde_json::from_slice(&std::fs::read(file).unwrap()).unwrap()).expect_valid();
+    }
 }
