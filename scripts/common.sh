@@ -6,8 +6,10 @@ EVERSHARD_CACHE="${EVERSHARD_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/evershard}"
 export EVERSHARD_CACHE
 export CARGO_TARGET_DIR="${CARGO_TARGET_DIR:-$EVERSHARD_CACHE/target}"
 VENV="${VENV:-.venv}"
-# Every test command selects the same packages and features, so that nothing is compiled twice.
-WORKSPACE=(--locked --workspace --features evershard/failpoints)
+# Every test command selects the same packages, features and options, so that nothing is compiled twice. Each codegen unit compiles
+# its own copy of every async function that it awaits. So there are few, and then incremental compilation saves little.
+WORKSPACE=(--locked --workspace --features evershard/failpoints --config 'build.rustc-workspace-wrapper="scripts/rustc.sh"'
+    --config profile.dev.incremental=false --config "profile.dev.codegen-units=$((($(nproc) + 1) / 2))")
 
 say() { printf '\033[1mevershard:\033[0m %s\n' "$*" >&2; }
 fail() { printf 'evershard: %s\n' "$*" >&2; exit 1; }

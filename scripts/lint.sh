@@ -5,8 +5,16 @@ source "$(dirname "$0")/common.sh"
 scripts/setup.sh test
 use_rocksdb
 cargo fmt --all --check
-cargo clippy "${WORKSPACE[@]}" --all-targets -- -D warnings
-scripts/lint-python.sh
+scripts/lint-python.sh &
+python_lint=$!
+
+# Clippy runs as part of the test build (scripts/rustc.sh). Huge pages make the compiler faster.
+build=(cargo build --lib --tests --examples "${WORKSPACE[@]}")
+MALLOC_CONF=thp:always "${build[@]}"
+# This repeats the warnings, and prints nothing else.
+[ -z "$("${build[@]}" --quiet 2>&1)" ] || fail "rustc or clippy warned"
+wait "$python_lint" || fail "ruff or mypy failed"
+
 if command -v cargo-deny > /dev/null; then
     cargo deny --offline check bans licenses sources
 else

@@ -6,6 +6,7 @@ with the reason; tests of pure Python run all the same.
 
 import contextlib
 import fcntl
+import gc
 import importlib
 import itertools
 import multiprocessing
@@ -18,6 +19,8 @@ import sys
 
 # Set before NumPy and PyTorch load, here and in child processes: their thread pools spin while other tests need the cores.
 os.environ.update(OMP_NUM_THREADS="1", MKL_NUM_THREADS="1", OPENBLAS_NUM_THREADS="1")
+# Zeroing log segments of the default size would take much of a short test.
+os.environ["EVERSHARD_LOG_SEGMENT_BYTES"] = "8MiB"
 
 import pytest
 
@@ -32,6 +35,11 @@ _numbers = itertools.count(1)
 # For clusters that lose no node: fewer heartbeats while idle, and no elections on a busy machine.
 CALM = ["--heartbeat-ms", "200", "--election-min-ms", "1000", "--election-max-ms", "1500"]
 PORTS_PER_PROCESS = 24
+
+
+def pytest_collection_finish():
+    """Spares each garbage collection a pass over all objects of PyTorch."""
+    gc.freeze()
 
 
 @pytest.fixture(scope="session", autouse=True)
