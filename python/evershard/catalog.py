@@ -33,6 +33,9 @@ class Definition(NamedTuple):
     layout: tuple = ()
 
 
+_UNKNOWN = Definition()
+
+
 class Catalog:
     """Definitions by table name."""
 
@@ -46,7 +49,7 @@ class Catalog:
 
     def get(self, name: str) -> Definition:
         """The table's definition; an empty one if it is unknown."""
-        return self.definitions.get(name, Definition())
+        return self.definitions.get(name, _UNKNOWN)
 
     def add(self, name: str, definition: Definition) -> None:
         """Records a definition that the servers accepted."""

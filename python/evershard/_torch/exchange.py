@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import functools
 import itertools
+import math
 import threading
 import weakref
 from collections.abc import Callable, Iterator, Sequence
@@ -24,7 +25,7 @@ from evershard._torch.handle import Handle
 from evershard._torch.lane import Task
 from evershard._torch.member import Member
 from evershard._torch.occurrences import combined, count
-from evershard._torch.pooling import Distinct, Pooling, are_finite, are_private, pool, sum_gradients
+from evershard._torch.pooling import Distinct, Pooling, pool, private_memory, sum_gradients
 from evershard._torch.remote import eager
 from evershard.job import Worker
 from evershard.timing import Span
@@ -173,6 +174,8 @@ class _Track(torch.autograd.Function):
             nodes = ctx.next_functions
             wanted = [(route, grad.detach()) for at, route, grad in found if _is_wanted(ctx, at, nodes[at][0])]
             after_backward(_deliver, wanted)
+            if not world_size():
+                return (None,) * (2 + len(ctx.handles))
         for _, (request, *_), grad in found:
             if request.handle.captured is not None:
                 if request.pooling:
@@ -214,10 +217,11 @@ def _start_sums(gradients: list) -> list[Any]:
     """As `_sums`. If nothing needs them yet, a pipeline computes them, and each is a function that waits for it."""
     requests = [route.request for route, _ in gradients]
     engine = engine_of(requests[0].table.cluster) if requests and not world_size() else None
-    can_wait = (one.member._optimizer is not None and not one.handle.hooks for one in requests)
-    grads = [grad for _, grad in gradients]
+    if engine is None or any(one.member._optimizer is None or one.handle.hooks for one in requests):
+        return _sums(gradients)
+    memory = private_memory([grad for _, grad in gradients])
     # step() itself raises for a gradient that is not finite, so that a loop can skip the batch.
-    if engine is None or not (all(can_wait) and are_private(grads)) or (engine.staleness and not are_finite(grads)):
+    if memory is None or (engine.staleness and not all(math.isfinite(values.sum()) for values in memory)):
         return _sums(gradients)
     task = engine.writer.submit(_sums, gradients)
     return [functools.partial(_part_of, task, at) for at in range(len(gradients))]
@@ -298,6 +302,7 @@ def _route(gradients: list) -> None:
         optimizer._after_backward()
     for sums in pushes.values():
         sums._send()
-    for handle in {id(route.request.handle): route.request.handle for route, _ in gradients}.values():
+    hooked = [route.request.handle for route, _ in gradients if route.request.handle.post_hooks]
+    for handle in {id(handle): handle for handle in hooked}.values():
         for hook in list(handle.post_hooks.values()):
             hook(handle)

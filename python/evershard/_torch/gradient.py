@@ -37,13 +37,24 @@ class SparseRows(Source):
     occurrences = Occurrences()
 
     def __init__(self, of: Source, ids: np.ndarray, values: torch.Tensor):
-        self._describe(of)
+        self._weight: Source = of._weight if isinstance(of, SparseRows) else of
         self.ids, self.values = ids, values
 
-    def _describe(self, of: Source) -> None:
-        self.name = of.name if isinstance(of, SparseRows) else f"the gradient of {of.name}"
-        self.shape = of.shape if of.is_bounded else (_ANY_ID, of.width)
-        self.is_bounded, self.max_bytes = of.is_bounded, of.max_bytes
+    @property
+    def name(self) -> str:  # type: ignore[override]
+        return f"the gradient of {self._weight.name}"
+
+    @property
+    def shape(self) -> tuple[int, ...]:  # type: ignore[override]
+        return self._weight.shape if self.is_bounded else (_ANY_ID, self._weight.width)
+
+    @property
+    def is_bounded(self) -> bool:  # type: ignore[override]
+        return self._weight.is_bounded
+
+    @property
+    def max_bytes(self) -> int:  # type: ignore[override]
+        return self._weight.max_bytes
 
     @classmethod
     def of(cls, source: Source, ids: np.ndarray, rows: np.ndarray) -> SparseRows:
@@ -123,13 +134,12 @@ class SparseRows(Source):
 class PendingRows(SparseRows):
     """A gradient that another thread is summing. Only a use of its values waits, and works on a copy."""
 
-    def __init__(self, of: Source, ids: np.ndarray, sums: Callable[[], np.ndarray]):
-        self._describe(of)
-        self._of, self.ids, self.sums = of, ids, sums
+    def __init__(self, weight: Source, ids: np.ndarray, sums: Callable[[], np.ndarray]):
+        self._weight, self.ids, self.sums = weight, ids, sums
 
     @functools.cached_property
     def values(self) -> torch.Tensor:  # type: ignore[override]
-        return SparseRows.of(self._of, self.ids, self.sums()).values
+        return SparseRows.of(self._weight, self.ids, self.sums()).values
 
     @property
     def is_unused(self) -> bool:

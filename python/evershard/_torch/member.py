@@ -36,7 +36,7 @@ class Member(Accumulating):
             self._groups = weakref.WeakSet([*self._groups, group])
 
     def _current_worker(self) -> Any:
-        if self.worker is not None:
+        if self.worker is not None or not self._groups:
             return self.worker
         workers = [g.worker for g in self._groups if g.worker is not None and not g.worker._has_left]
         if len({(worker.job.name, worker.rank) for worker in workers}) > 1:

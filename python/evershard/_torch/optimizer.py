@@ -315,8 +315,9 @@ class Optimizer(torch.optim.Optimizer):
                     member._origins += (ranks.stamp,)
         self._last_step = step
         trained = [one for one in self._weights if one.handle._gradient is not None and not one.handle._is_blank]
+        no_lookups = Occurrences()
         for weight in self._weights:
-            weight.handle.is_applied, weight.handle.occurrences = True, Occurrences()
+            weight.handle.is_applied, weight.handle.occurrences = True, no_lookups
         for weight in trained:
             follows_clock = worker is not None and rules.counts_steps(weight.table)
             weight.handle.steps = (worker._open_clock if follows_clock else weight.handle.steps) + 1
@@ -355,8 +356,9 @@ class Optimizer(torch.optim.Optimizer):
         groups = {id(handle): group for group in self.param_groups for handle in group["params"]}
         items, changed = [], []
         for weight in self._weights:
-            group, name, rate = groups[id(weight.handle)], weight.table.name, None
-            changes = rules.changes_in(group, weight.options, weight.table)
+            table = weight.table
+            group, name, rate = groups[id(weight.handle)], table.name, None
+            changes = rules.changes_in(group, weight.options, table)
             # Schedulers add "initial_lr".
             if "lr" in group and (
                 group["lr"] != weight.table_lr or "initial_lr" in group or name in catalog.scheduled or changes
@@ -369,16 +371,16 @@ class Optimizer(torch.optim.Optimizer):
             # A worker's push carries no rate, so the rate goes into the table's definition too.
             if worker is not None and rate is not None:
                 changes["lr"] = max(rate, _RATE_MIN)
-            wanted = (worker, weight.table.number, changes)
+            wanted = (worker, table.number, changes)
             if (changes or name in catalog.scheduled) and weight.published != wanted:
                 changed.append((weight, wanted))
             pending = pending_of(weight.handle)
             if pending is not None:
-                if rules.counts_steps(weight.table):
+                if rules.counts_steps(table):
                     rate = self._rate_at_step(weight, group, worker)
                 rows = pending[1] if factor == 1 else pending[1] * np.float32(factor)
-                ids, rows = with_repeats(weight.table, pending[0], rows, combined(*weight.handle.occurrences))
-                items.append((weight.table, ids, rows, rate if worker is None else None))
+                ids, rows = with_repeats(table, pending[0], rows, combined(*weight.handle.occurrences))
+                items.append((table, ids, rows, rate if worker is None else None))
         return items, changed
 
     def _rate_at_step(self, weight: _Weight, group: dict[str, Any], worker: Any) -> float | None:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import collections
 import dataclasses
-import math
 from collections.abc import Sequence
 from typing import Any
 
@@ -105,20 +104,19 @@ def sum_gradients(lookups: Sequence[tuple[Pooling, torch.Tensor]]) -> list[np.nd
     return [sums.reshape(-1, pooling.dim) for sums, (pooling, _) in zip(Lookups.sum_gradients(arrays), lookups)]
 
 
-def are_private(grads: Sequence[torch.Tensor]) -> bool:
-    """Whether nothing else refers to the memory of these tensors, so that it cannot change while it is summed."""
-    if not hasattr(torch._C, "_storage_Use_Count") or any(grad.layout != torch.strided for grad in grads):
-        return False
-    storages = [grad.untyped_storage() for grad in grads]
-    users = collections.Counter(storage._cdata for storage in storages)
-    # The storage object is a user too. Memory that cannot be resized belongs to NumPy or another library.
-    return all(
-        storage.resizable() and torch._C._storage_Use_Count(address) == users[address] + 1
-        for address, storage in {storage._cdata: storage for storage in storages}.items()
-    )
+def private_memory(grads: Sequence[torch.Tensor]) -> list[torch.Tensor] | None:
+    """Each storage of these tensors as a flat tensor. None if anything else refers to one, and so could change it.
 
-
-def are_finite(grads: Sequence[torch.Tensor]) -> bool:
-    """May be False although they are. It reads each storage once, because most gradients are columns of one matrix."""
-    by_storage = {grad.untyped_storage()._cdata: grad for grad in grads}
-    return all(math.isfinite(grad.new_empty(0).set_(grad.untyped_storage()).sum()) for grad in by_storage.values())
+    Most gradients are columns of one matrix, so there are few storages.
+    """
+    if not hasattr(torch._C, "_storage_Use_Count") or {grad.layout for grad in grads} != {torch.strided}:
+        return None
+    addresses = [grad.untyped_storage()._cdata for grad in grads]
+    users, memory = collections.Counter(addresses), []
+    for address, grad in dict(zip(addresses, grads)).items():
+        storage = grad.untyped_storage()
+        # The storage object is a user too. Memory that cannot be resized belongs to NumPy or another library.
+        if not storage.resizable() or torch._C._storage_Use_Count(address) != users[address] + 1:
+            return None
+        memory.append(grad.new_empty(0).set_(storage))
+    return memory

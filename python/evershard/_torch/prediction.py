@@ -27,8 +27,7 @@ Key = tuple[Any, bytes]
 class _ManyIds(bytes):
     """Hashing all their bytes would take ten times as long as copying and comparing them."""
 
-    def __hash__(self) -> int:
-        return hash(self[::129])
+    __hash__ = bytes.__len__
 
 
 def key_of(module: Any, ids: np.ndarray) -> Key:
