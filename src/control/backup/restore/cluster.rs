@@ -63,8 +63,10 @@ pub(super) async fn restore(
     order: Order<'_>,
     begin: BeginRestore,
 ) -> Result<Duration, RequestError> {
+    let (term, id) = (context.view.ready_term(), begin.id);
     let restore = ClusterRestore { order: Some(order), ..ClusterRestore::new(context, begin) };
-    drive(restore, Phase::Begin, order.withdrawal()).await
+    let interruption = context.interruption(order, term, |state| under_way(state, id).is_some());
+    drive(restore, Phase::Begin, interruption).await
 }
 
 /// Finishes or aborts a restore whose coordinator is gone.

@@ -23,6 +23,8 @@ use crate::node::replica::MetaView;
 const META_WITHIN: Duration = Duration::from_secs(20);
 /// The caller waits for its error meanwhile.
 pub(super) const ABORT_WITHIN: Duration = Duration::from_secs(5);
+/// Between two checks whether another leader has ended the restore.
+const TAKEOVER_POLL: Duration = Duration::from_millis(100);
 
 /// The parts of the node.
 #[derive(new)]
@@ -47,6 +49,26 @@ impl Context {
         self.view.wait_for_meta(Instant::now() + META_WITHIN, fits).await;
         self.view.meta_state()
     }
+
+    /// Resolves when the caller has gone, or when another leader has ended the restore that this node began in `term`.
+    ///
+    /// That leader removes what the restore has built, so calls to it would only time out.
+    pub(super) async fn interruption(
+        &self,
+        order: Order<'_>,
+        term: Option<u64>,
+        is_running: impl Fn(&MetaState) -> bool,
+    ) -> RequestError {
+        loop {
+            let leads = term.is_some() && self.view.ready_term() == term;
+            if !leads && !is_running(&self.view.meta_state()) {
+                return aborted_by_leader();
+            }
+            if tokio::time::timeout(TAKEOVER_POLL, order.events.closed()).await.is_ok() {
+                return withdrawn();
+            }
+        }
+    }
 }
 
 /// A request, with its checkpoint and its caller.
@@ -62,12 +84,6 @@ impl Order<'_> {
     pub(super) async fn tell(self, event: Event) -> Result<(), RequestError> {
         self.events.send(Ok(RestoreCheckpointEvent { event: Some(event) })).await.map_err(|_| withdrawn())
     }
-
-    /// Resolves when the caller has gone.
-    pub(super) async fn withdrawal(self) -> RequestError {
-        self.events.closed().await;
-        withdrawn()
-    }
 }
 
 fn withdrawn() -> RequestError {
@@ -76,4 +92,9 @@ fn withdrawn() -> RequestError {
 
 pub(super) fn aborted_early() -> RequestError {
     RequestError::new(ErrorKind::Unavailable, "the restore was aborted before it began").retry_soon()
+}
+
+pub(super) fn aborted_by_leader() -> RequestError {
+    let what = "the restore was aborted by the meta group's leader: nothing has changed; try again";
+    RequestError::new(ErrorKind::Unavailable, what).retry_soon()
 }

@@ -26,7 +26,7 @@ use evershard_proto::v1::{
 };
 use futures_util::{StreamExt, TryStreamExt, stream};
 
-use super::context::{ABORT_WITHIN, Context, Order, aborted_early};
+use super::context::{ABORT_WITHIN, Context, Order, aborted_by_leader, aborted_early};
 use super::moved_rows::{Moved, Source, move_rows};
 use super::shards::MADE_WITHIN;
 use crate::control::phases::{Next, Protocol, drive};
@@ -66,10 +66,10 @@ pub(super) async fn restore(
     begin: BeginTables,
 ) -> Result<Vec<u32>, RequestError> {
     let (state, tables, groups, copied) = Default::default();
-    let term = context.view.ready_term();
+    let (term, id) = (context.view.ready_term(), begin.id);
     let restore =
         TableRestore { context, order, entries, begin, term, state, tables, groups, copied, failure: None };
-    drive(restore, Phase::Begin, order.withdrawal()).await
+    drive(restore, Phase::Begin, context.interruption(order, term, |state| running(state) == Some(id))).await
 }
 
 /// If this fails, the meta leader does it later.
@@ -283,11 +283,6 @@ impl TableRestore<'_> {
             RequestError::new(ErrorKind::Unavailable, what)
         })
     }
-}
-
-fn aborted_by_leader() -> RequestError {
-    let what = "the restore was aborted by the meta group's leader: nothing has changed; try again";
-    RequestError::new(ErrorKind::Unavailable, what).retry_soon()
 }
 
 fn differs(name: &str, found: &str, (rows, digest): (u64, &str)) -> RequestError {
