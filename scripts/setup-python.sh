@@ -31,6 +31,7 @@ need numpy
 for purpose in "$@"; do
     case "$purpose" in
         demo) need matplotlib ;;
+        bench) need confluent_kafka confluent-kafka ;;
         test)
             need pytest "pytest>=8,<10"
             need xdist pytest-xdist
@@ -38,6 +39,7 @@ for purpose in "$@"; do
             need mypy
             need safetensors
             need pyarrow
+            need confluent_kafka confluent-kafka
             need selenium
             need grpc_tools grpcio-tools
             need grpc_status grpcio-status

@@ -41,6 +41,7 @@ from evershard.job import Job, Worker
 from evershard.local import LocalCluster, local
 from evershard.partitions import Partitions
 from evershard.schedules import Cosine, Schedule, StepDecay, WarmUp
+from evershard.streams import Files, Kafka, Stream, StreamReader, StreamSource
 from evershard.table import Table
 from evershard.tensor import Tensor
 
@@ -57,9 +58,11 @@ __all__ = [
     "Constant",
     "Cosine",
     "Eviction",
+    "Files",
     "Glorot",
     "Initializer",
     "Job",
+    "Kafka",
     "LocalCluster",
     "Normal",
     "Optimizer",
@@ -68,6 +71,9 @@ __all__ = [
     "RMSprop",
     "Schedule",
     "StepDecay",
+    "Stream",
+    "StreamReader",
+    "StreamSource",
     "Table",
     "Tensor",
     "TensorVersion",

@@ -28,6 +28,7 @@ __all__ = [
     "OutOfRange",
     "PartialPush",
     "SessionExpired",
+    "StreamError",
     "TooLarge",
     "Unavailable",
     "UnknownJob",
@@ -134,6 +135,20 @@ class JobAborted(EvershardError):
 
 class LocalStateLost(EvershardError):
     """Neither the job's hosts nor the cluster have the local state of its clock. Restore a checkpoint, or accept older state."""
+
+
+class StreamError(EvershardError):
+    """An event of a stream was deleted before it was trained, or does not decode. All events before it were yielded."""
+
+    def __init__(self, message: str, partition: str, offset: int):
+        super().__init__(message)
+        #: The partition's name, as ``evershardctl job seek`` takes it.
+        self.partition = partition
+        #: The offset of the event.
+        self.offset = offset
+
+    def __reduce__(self) -> Any:
+        return type(self), (self.args[0], self.partition, self.offset)
 
 
 class PartialPush(EvershardError):

@@ -102,7 +102,8 @@ class Job:
 
         Returns:
             ``{"name", "staleness", "aborted", "workers": [{"rank", "state", "epoch", "clock", "cursor",
-            "waits_for"}]}``; ``state`` is ``"absent"``, ``"live"``, ``"dead"`` or ``"done"``.
+            "waits_for"}], "stream"}``; ``state`` is ``"absent"``, ``"live"``, ``"dead"`` or ``"done"``. ``stream`` is None, or
+            ``[{"name", "offset", "end", "lag", "rank"}]`` for the partitions of an :class:`evershard.Stream`.
 
         Raises:
             UnknownJob: nobody has joined it yet, or it was removed.
@@ -192,7 +193,8 @@ class Worker:
     def tick(self, cursor: bytes = b"") -> None:
         """Ends the step, and returns when the job's staleness allows the next one. With steps in flight: when no more than those
         are; it then raises what went wrong with an earlier step, and so does every later call. Take the rank again to go on, at
-        the cursor of the last step that is over. It also records the batch last taken from :class:`evershard.Partitions`.
+        the cursor of the last step that is over. It also records the batch last taken from :class:`evershard.Partitions`
+        or :class:`evershard.Stream`.
 
         Args:
             cursor: bytes, at most 16 KiB; where a replacement would go on.

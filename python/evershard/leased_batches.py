@@ -82,6 +82,10 @@ class LeasedBatches:
             leased = source.read() if iteration is source.worker._open_step.iterator else None
         except Exception as error:
             self._error, leased = error, None
+        except BaseException:
+            # Ctrl-C may have dropped samples that the source counts as read.
+            self.close()
+            raise
         if leased is not None:
             self._ready.append(leased)
         return leased
@@ -127,12 +131,12 @@ class LeasedBatches:
         worker = source.worker
         iteration = Iteration(source.lookahead, find_ranks(worker) if find_ranks else None)
         worker._open_step.begin_iteration(iteration)
-        ranks = _lockstep(iteration)
+        ranks = lockstep_of(iteration)
         if ranks is not None:
             # This also makes every rank join, and so discard its predecessor's open step, before any rank ticks.
             identities, clocks = zip(*ranks.gather([source.identity, worker.clock]))
             if len(set(identities)) > 1:
-                raise RuntimeError("the ranks differ in their job, epoch, micro_batches or lookahead: use the same")
+                raise RuntimeError("the ranks differ in job, data, epoch, micro_batches or lookahead: use the same")
             if worker.clock < max(clocks):
                 # The rank joined while the servers were applying its predecessor's step. That step is not repeated.
                 worker._handle.tick(worker.cursor, [])
@@ -140,10 +144,10 @@ class LeasedBatches:
         return source, iteration
 
     def _take(self, source: Source, iteration: Iteration, is_first: bool) -> Leased | None:
-        worker, step, ranks = source.worker, source.worker._open_step, _lockstep(iteration)
+        worker, step, ranks = source.worker, source.worker._open_step, lockstep_of(iteration)
         while True:
             step.require_room(iteration)
-            leased = self._read(source)
+            leased = self._read(source.read)
             is_early = step.current is not None
             state = [leased is not None, source.is_finished and leased is None, source.has_leased]
             # Here the job cannot answer for all ranks: a predecessor's step or one of theirs is still to end.
@@ -168,15 +172,16 @@ class LeasedBatches:
             step.bind(Leased(None, progress))
             worker.tick(worker.cursor)
 
-    def _read(self, source: Source) -> Leased | None:
+    def _read(self, read: Callable[[], Leased | None]) -> Leased | None:
         if self._ready:
             return self._ready.popleft()
         if self._error is not None:
             raise self._error
-        return source.read()
+        return read()
 
 
-def _lockstep(iteration: Iteration) -> Ranks | None:
+def lockstep_of(iteration: Iteration) -> Ranks | None:
+    """The ranks, if there are several."""
     return iteration.ranks if iteration.ranks is not None and iteration.ranks.count > 1 else None
 
 

@@ -8,7 +8,7 @@ import weakref
 from collections import deque
 from typing import Any, NamedTuple, Protocol
 
-#: Partition, number of its samples consumed, and whether those are all.
+#: Partition, its next offset, and whether the worker is done with it: it is finished, or a stream releases it.
 Progress = tuple[int, int, bool]
 
 ONE_BATCH_PER_TICK = (
@@ -45,6 +45,9 @@ class Ranks(Protocol):
     def gather(self, numbers: list[int]) -> list[list[int]]:
         """Every rank's numbers. All ranks must call this."""
 
+    def share(self, value: Any, rank: int) -> Any:
+        """The value of `rank`, which is pickled. All ranks must call this."""
+
     def has_pushed(self) -> bool:
         """Whether another rank may have pushed this worker's gradients of the open step."""
 
@@ -59,7 +62,7 @@ class Iteration:
     #: How many batches the loop may take beyond the one that it trains next.
     lookahead: int
     ranks: Ranks | None
-    #: The partitions that it has leased and no tick has finished.
+    #: The partitions that it has leased and no tick has finished. In a stream, those that a tick is to release.
     held: set[int] = dataclasses.field(default_factory=set)
     #: Whether it was closed before its end, as by ``break``.
     is_abandoned: bool = False

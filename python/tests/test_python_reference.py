@@ -23,9 +23,9 @@ INTERNAL = re.compile(
     r"\w+\.(numbers|extra_repr|[gs]et_extra_state)|Accumulation\.add|Prefetched\.(rows_for|requests)"
     r"|TableCheckpoints\.(save|restore|writing|warn_unasked|refuse_jobs)"
 )
-# Classes that other calls return. Their constructors are not public.
+# Protocols, and classes that other calls return. Their constructors are not public.
 RETURNED = {"Cluster", "LocalCluster", "Table", "Tensor", "TensorVersion", "PendingPush", "Job", "Worker"}
-RETURNED |= {"Accumulation", "Launch", "Prefetched", "TableCheckpoints"}
+RETURNED |= {"Accumulation", "Launch", "Prefetched", "TableCheckpoints", "StreamReader", "StreamSource"}
 # The page's introduction gives these for all calls.
 COMMON_ERRORS = {"DeadlineExceeded", "Unavailable", "InvalidArgument", "UnknownTable"}
 # The page lists these under another name.

@@ -57,6 +57,12 @@ class Lockstep:
         dist.all_gather(gathered, own, self._group)
         return [one.tolist() for one in gathered]
 
+    def share(self, value: Any, rank: int) -> Any:
+        values, group = [value], self._group
+        source = rank if group is dist.group.WORLD else dist.get_global_rank(group, rank)
+        dist.broadcast_object_list(values, source, group, device_for(group, self._device))
+        return values[0]
+
     def has_pushed(self) -> bool:
         optimizers = _sharing(self._worker)
         self._check(optimizers)
@@ -64,7 +70,8 @@ class Lockstep:
 
     def check_tick(self, leased: Leased) -> None:
         last, passes, was_trained = self._ticked
-        if leased is not last:
+        # All ranks skip the backward pass of a step without a batch.
+        if leased is not last and (leased.samples or leased.is_padded):
             is_trained = empty_steps.passes() != passes
             if self.count > 1 and was_trained and not is_trained and not leased.samples:
                 raise RuntimeError(

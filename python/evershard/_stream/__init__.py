@@ -1,0 +1,1 @@
+"""The implementation of `evershard.Stream` and its sources."""

@@ -1,0 +1,73 @@
+"""The iterator over a stream. It decides when a worker steps: for events, for progress, or because others wait."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterator
+from typing import Any
+
+from evershard._stream.feed import Feed
+from evershard.errors import StreamError
+from evershard.leased_batches import LeasedBatches, lockstep_of
+from evershard.open_step import Iteration, Leased, Ranks
+
+#: Seconds between reads of a source that has too few events.
+_PAUSE_MIN, _PAUSE_MAX = 0.001, 0.05
+
+
+class StreamBatches(LeasedBatches):
+    """Its source is a `Feed`, and it never ends."""
+
+    def __init__(self, begin: Callable[[], Any]):
+        super().__init__(begin)
+
+    def _take(self, source: Any, iteration: Iteration, is_first: bool) -> Leased:
+        worker, ranks, pauses = source.worker, lockstep_of(iteration), _pauses()
+        while True:
+            worker._open_step.require_room(iteration)
+            try:
+                leased = self._alone(source, pauses) if ranks is None else self._together(source, ranks, pauses)
+            except StreamError:
+                # A seek past the error must not skip a batch whose tick is still in flight.
+                worker._drain()
+                raise
+            if leased is not None and (leased.samples or leased.is_padded):
+                return leased
+            if leased is not None:
+                worker._open_step.bind(leased)
+                worker.tick(worker.cursor)
+
+    def _alone(self, feed: Feed, pauses: Iterator[float]) -> Leased | None:
+        leased = self._read(feed.read)
+        if leased is not None:
+            return leased
+        left = feed.seconds_left
+        if left and not feed.demand.wait(feed.worker.clock, min(next(pauses), left)):
+            return None
+        return self._read(feed.read) or feed.flush()
+
+    def _together(self, feed: Feed, ranks: Ranks, pauses: Iterator[float]) -> Leased | None:
+        """Each round is one collective, so none waits for the next event."""
+        leased, error = None, None
+        try:
+            leased = self._read(feed.read)
+        except StreamError as failed:
+            error = failed
+        own = [error is not None, leased is not None or not feed.seconds_left, leased is not None or feed.has_events]
+        has_failed, is_due, has_events, has_model = zip(*ranks.gather(list(map(int, [*own, bool(feed.model)]))))
+        if any(has_failed):
+            shared = ranks.share(error, has_failed.index(1))
+            raise error or shared
+        if not any(is_due):
+            time.sleep(min(next(pauses), feed.seconds_left))
+            return None
+        if any(has_events) and not all(has_model):
+            feed.model = ranks.share(feed.model, has_model.index(1))
+        return leased or feed.flush(needs_batch=any(has_events))
+
+
+def _pauses() -> Iterator[float]:
+    pause = _PAUSE_MIN
+    while True:
+        yield pause
+        pause = min(2 * pause, _PAUSE_MAX)

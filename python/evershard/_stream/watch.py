@@ -1,0 +1,187 @@
+"""The background threads of a loop over a stream. Neither touches the loop's state, nor waits for the worker."""
+
+from __future__ import annotations
+
+import atexit
+import logging
+import threading
+import time
+import weakref
+from collections.abc import Callable, Collection
+from typing import TYPE_CHECKING, NamedTuple
+
+from evershard._stream.source import StreamReader
+
+if TYPE_CHECKING:
+    from evershard._evershard import StreamHandle
+
+SYNC_SECONDS = 1.0
+#: For how long the source or the cluster may be unreachable: at the start of a loop, and later.
+START_SECONDS, OUTAGE_SECONDS = 10.0, 300.0
+#: The process cannot exit during a poll.
+POLL_SECONDS = 1.0
+
+log = logging.getLogger("evershard")
+
+
+class Held(NamedTuple):
+    """A partition that the job has given to this worker."""
+
+    number: int
+    name: str
+    committed: int
+    end: int
+    is_surplus: bool
+
+
+class View(NamedTuple):
+    """One reply of the job."""
+
+    #: The value of `Sync.round` when its request was sent.
+    round: int
+    held: list[Held]
+    #: Numbers of the partitions that the source has stopped listing.
+    missing: Collection[int]
+    #: The loop adds those of `missing` that it has finished, and the next request asks the job to forget them.
+    gone: list[int]
+
+
+class _Watcher:
+    def __init__(self, name: str):
+        #: Why the thread has ended.
+        self.error: Exception | None = None
+        self._is_stopped = False
+        self._wake = threading.Event()
+        self._thread = threading.Thread(target=self._run, name=name, daemon=True)
+
+    def start(self) -> None:
+        _running.add(self)
+        # The last handler registered runs first: before the servers of an `es.local` are stopped.
+        atexit.unregister(_end_all)
+        atexit.register(_end_all)
+        self._thread.start()
+
+    def stop(self) -> None:
+        """The thread ends after its current call."""
+        self._is_stopped = True
+        self._wake.set()
+
+    def _run(self) -> None:
+        raise NotImplementedError
+
+
+_running: weakref.WeakSet[_Watcher] = weakref.WeakSet()
+
+
+def _end_all() -> None:
+    """A daemon thread must not be in a native call when the interpreter ends. A forked child has no live one."""
+    watchers = [watcher for watcher in _running if watcher._thread.is_alive()]
+    for watcher in watchers:
+        watcher.stop()
+    for watcher in watchers:
+        watcher._thread.join()
+
+
+class Sync(_Watcher):
+    """Reports the source's partitions to the job, and keeps the latest reply. Calls `close` once it is stopped."""
+
+    def __init__(
+        self, handle: StreamHandle, fingerprint: int, clock: int, reader: StreamReader, close: Callable[[], None]
+    ):
+        super().__init__("evershard-stream-sync")
+        self.view: View | None = None
+        self.round = 0
+        #: The worker's clock, as the loop last saw it.
+        self.clock = clock
+        self._handle, self._fingerprint, self._reader, self._close = handle, fingerprint, reader, close
+        self._removals = 0
+
+    def renew(self) -> None:
+        """Outdates the replies to all requests so far, and sends another."""
+        self.round += 1
+        self._wake.set()
+
+    def _run(self) -> None:
+        try:
+            self._repeat()
+        except Exception as error:
+            self.error = error
+        while not self._is_stopped:
+            self._wake.wait()
+            self._wake.clear()
+        self._close()
+
+    def _repeat(self) -> None:
+        failing_since = None
+        while not self._is_stopped:
+            began, cpu = time.monotonic(), time.thread_time()
+            try:
+                self._sync()
+                failing_since = None
+            except (ConnectionError, TimeoutError) as error:
+                is_new, failing_since = failing_since is None, failing_since or began
+                if time.monotonic() - failing_since >= (START_SECONDS if self.view is None else OUTAGE_SECONDS):
+                    raise
+                if is_new and not self._is_stopped:
+                    log.warning("the stream retries after an error: %s", error)
+            # Thousands of partitions must not take more than a twentieth of the interpreter's time.
+            self._wake.wait(max(SYNC_SECONDS, 20 * (time.thread_time() - cpu)))
+            self._wake.clear()
+
+    def _sync(self) -> None:
+        while not self._is_stopped:
+            listing = self._reader.partitions()
+            # A partition that is new in the reply may be younger than the listing.
+            missing = {held.number for held in self.view.held if held.name not in listing} if self.view else set()
+            gone = list(missing.intersection(self.view.gone)) if self.view else []
+            seen = [(name, first, end) for name, (first, end) in listing.items()]
+            round, removals = self.round, self._removals
+            if self._is_stopped:
+                return
+            self._removals, held = self._handle.sync(self._fingerprint, self.clock, removals, seen, gone)
+            self.view = View(round, list(map(Held._make, held)), missing, [])
+            if self._removals == removals:
+                return
+
+
+class Demand(_Watcher):
+    """Finds out whether another worker or a checkpoint waits for this worker's tick."""
+
+    def __init__(self, handle: StreamHandle):
+        super().__init__("evershard-stream-demand")
+        self._handle = handle
+        self._asked: int | None = None
+        self._demanded: int | None = None
+        self._answered = threading.Event()
+
+    def wait(self, clock: int, seconds: float) -> bool:
+        """Whether the tick at `clock` is waited for. Returns as soon as it is, and otherwise after `seconds`."""
+        self._answered.clear()
+        if self.error is None and self._demanded != clock:
+            self._asked = clock
+            self._wake.set()
+            if self._thread.ident is None:
+                self.start()
+            self._answered.wait(seconds)
+        if self.error is not None:
+            raise self.error
+        return self._demanded == clock
+
+    def _run(self) -> None:
+        while not self._is_stopped:
+            self._wake.wait()
+            self._wake.clear()
+            clock = self._asked
+            if clock is None or clock == self._demanded or self._is_stopped:
+                continue
+            try:
+                if self._handle.await_demand(clock, POLL_SECONDS):
+                    self._demanded = clock
+                    self._answered.set()
+            except (ConnectionError, TimeoutError):
+                # `Sync` decides when an outage has lasted too long.
+                continue
+            except Exception as error:
+                self.error = error
+                self._answered.set()
+                return
