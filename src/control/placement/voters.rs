@@ -45,9 +45,9 @@ pub(crate) struct VoterReconciler {
     liveness: Arc<Liveness>,
     retention: Arc<ArchiveRetention>,
     identity: Arc<IdentityStore>,
-    /// By group, since when the end of its move has waited, and for which successor.
+    /// By replica, since when its deletion has waited.
     #[new(default)]
-    finishing: Mutex<HashMap<u64, (u64, Instant)>>,
+    finishing: Mutex<HashMap<u64, Instant>>,
 }
 
 impl VoterReconciler {
@@ -131,7 +131,7 @@ impl VoterReconciler {
                 return self
                     .set_voters(raft, stay.filter(|r| members.voters.contains_key(r)).collect())
                     .await;
-            } else if has_left(&raft.committed_members()) {
+            } else if has_left(&raft.committed_members()) && self.may_delete(placement, old, None, raft) {
                 self.finish_replacement(placement.group, old, 0).await;
             }
         }
@@ -142,7 +142,7 @@ impl VoterReconciler {
             if is_done(replacement, &members) {
                 // The old one's files go then. While another leader may still undo the change, they may be all that is left.
                 if is_done(replacement, &raft.committed_members())
-                    && self.may_delete(placement, replacement, raft)
+                    && self.may_delete(placement, replacement.replaces, Some(replacement), raft)
                 {
                     fail::fail_point!("move::before_finish");
                     self.finish_replacement(placement.group, replacement.replaces, new).await;
@@ -174,20 +174,32 @@ impl VoterReconciler {
         Ok(())
     }
 
-    /// Whether the replica that was replaced has nothing that both its successor and the archive lack. The wait is bounded,
-    /// because the group's next repair waits with it.
-    fn may_delete(&self, placement: &GroupPlacement, successor: &ReplicaPlacement, raft: &Group) -> bool {
-        let (group, new, index) = (placement.group, successor.replica, raft.membership_index());
-        let old = placement.replicas.iter().find(|placed| placed.replica == successor.replaces);
-        let is_useful = |old: &ReplicaPlacement| old.node != successor.node && self.view.reaches(old.node);
+    /// Whether a replica that has left has nothing that the archive or its successor lacks. The wait is bounded, because the
+    /// group's next repair waits with it.
+    fn may_delete(
+        &self,
+        placement: &GroupPlacement,
+        old: u64,
+        successor: Option<&ReplicaPlacement>,
+        raft: &Group,
+    ) -> bool {
+        let (index, patience) = (raft.membership_index(), self.retention.patience());
+        let is_useful = placement.replicas.iter().any(|placed| {
+            placed.replica == old
+                && successor.is_none_or(|new| new.node != placed.node)
+                && self.view.reaches(placed.node)
+        });
+        let is_complete =
+            successor.is_none_or(|new| raft.has_entry(new.replica, index) || !self.view.reaches(new.node));
         let mut finishing = self.finishing.lock();
-        let since = finishing.remove(&group).filter(|(known, _)| *known == new).map(|(_, since)| since);
-        let is_complete = raft.has_entry(new, index) || !self.view.reaches(successor.node);
-        let waits = old.is_some_and(is_useful)
-            && since.is_none_or(|since| since.elapsed() < self.retention.patience())
-            && !(is_complete && self.retention.has_archived(group, index));
+        let since = finishing.remove(&old).unwrap_or_else(Instant::now);
+        // Those that another leader has finished.
+        finishing.retain(|_, since| since.elapsed() < 2 * patience);
+        let waits = is_useful
+            && since.elapsed() < patience
+            && !(is_complete && self.retention.has_archived(placement.group, index));
         if waits {
-            finishing.insert(group, (new, since.unwrap_or_else(Instant::now)));
+            finishing.insert(old, since);
         }
         !waits
     }

@@ -200,6 +200,12 @@ impl GroupTurns {
             && !follows
         {
             let Some(cut) = first_cut(led, cut).await else { return Ok(()) };
+            // A replica that was built from a snapshot does not know the cuts before it. Another one may.
+            let may_be_earlier = led.raft.log().state().last_purged.is_some_and(|purged| purged.index >= cut);
+            if may_be_earlier && !self.accepts_gap(led, cut + 1) {
+                self.term = None;
+                return Ok(());
+            }
             known.note(led.group, cut);
             self.next = Some(cut + 1);
         }
