@@ -196,3 +196,84 @@ def test_the_error_of_a_background_push_is_raised_once(small, name, monkeypatch)
         if thread.name in ("evershard-reader", "evershard-writer"):
             thread.join(60)
             assert not thread.is_alive()
+
+
+class Interrupted(Fields):
+    """Runs `change` after its call has prepared the lookups."""
+
+    def forward(self, ids, change):
+        with change(self, ids) or contextlib.nullcontext():
+            other = self.other(ids[:, 1])
+        return other, self.shared(ids[:, 0])
+
+
+def add_one(ids):
+    """Changes the last sample, and leaves the tensor's version as it is."""
+    ids.numpy()[-1] += 1
+
+
+CHANGES = {
+    "ids": lambda model, ids: add_one(ids),
+    "no_grad": lambda model, ids: torch.no_grad(),
+    "frozen": lambda model, ids: model.other.requires_grad_(False) and None,
+    "dtype": lambda model, ids: model.other.double() and None,
+    "max_norm": lambda model, ids: setattr(model.other, "max_norm", 0.5),
+    "num_embeddings": lambda model, ids: setattr(model.other, "num_embeddings", 1),
+    "lr": lambda model, ids: setattr(model.other, "lr", 0.5),
+    "weight": lambda model, ids: model.other._parameters.update(weight=None),
+    "write": lambda model, ids: model.other.table.assign(ids[:1, 1], torch.ones(1, DIM)),
+}
+
+
+@pytest.mark.parametrize("change", CHANGES)
+def test_a_prepared_lookup_sees_what_changed_during_the_call(small, name, change):
+    results = []
+    for is_piped in (False, True):
+        torch.manual_seed(0)
+        model = est.convert(Interrupted(), small, ADAGRAD, name=f"{name}.{is_piped}")
+        optimizer, loader = est.Optimizer(model), [ids % 5 for ids in batches()[:4]]
+        try:
+            for step, ids in enumerate(est.pipeline(model, loader) if is_piped else loader):
+                other, shared = model(ids, CHANGES[change] if step == 3 else lambda *_: None)
+                (other * shared).sum().backward()
+                optimizer.step()
+                optimizer.zero_grad()
+            rows = model.other.table.pull(range(6))
+            results.append((other.tolist(), other.dtype, other.requires_grad, rows.tolist()))
+        except (IndexError, RuntimeError, ValueError) as error:
+            results.append((step, str(error).replace(f".{is_piped}", "")))
+    assert results[0] == results[1]
+
+
+def test_an_id_out_of_range_raises_only_at_its_lookup(small, name):
+    model, reached = est.convert(Interrupted(), small, ADAGRAD, name=name), []
+    loader = batches()[:4]
+    loader[3][0, 1] = ROWS
+    with pytest.raises(IndexError, match=f"out of range for {ROWS}"):
+        for ids in est.pipeline(model, loader, staleness=1):
+            model(ids, lambda *_: reached.append(1))
+    assert len(reached) == 4
+
+
+def test_a_batch_that_changes_after_its_preview_costs_one_round_trip(small, name, calls):
+    model = fields(small, name)
+    plain = est.materialize(model)
+    for step, ids in enumerate(est.pipeline(model, [ids % 5 for ids in batches()[:4]], staleness=1)):
+        if step == 3:
+            add_one(ids)
+        calls.clear()
+        assert torch.equal(model(ids)[1], plain(ids)[1])
+    assert calls == ["pull_many"]
+
+
+def test_tables_of_one_group_keep_their_own_options(small, name):
+    model = nn.ModuleList()
+    for decay in (0.5, 0.25):
+        table = small.create_table(f"{name}.{decay}", 1, es.SGD(lr=1.0, weight_decay=decay))
+        table.assign([0], [[1.0]])
+        model.append(est.Embedding(table=table))
+    optimizer = est.Optimizer(model)
+    optimizer.param_groups[0]["weight_decay"] = 0.5
+    sum(0 * module([0]).sum() for module in model).backward()
+    optimizer.step()
+    assert [module.table.pull([0]).item() for module in model] == [0.5, 0.5]

@@ -18,7 +18,7 @@ import torch
 from evershard._evershard import PendingPush, RowsAhead
 from evershard._torch.lane import Lane, Task
 from evershard._torch.pooling import Distinct, find_distinct, gather
-from evershard._torch.prediction import Key, Prediction, Step, key_of
+from evershard._torch.prediction import Key, Prediction, Step, ids_in, key_of
 from evershard.errors import EvershardError
 from evershard.timing import Span
 
@@ -84,21 +84,27 @@ class Engine:
         self._reader.close()
         self.writer.close()
 
-    def claim(self, key: Key, ids: np.ndarray) -> Distinct | None:
-        """Notes a lookup of the current batch, and returns its rows if it was expected."""
-        self.current.prediction.learn(key, ids)
-        found = self.current.found.pop(key, None)
-        return found if found is not None and found.table is key[0].table else None
+    def claim(self, keys: Sequence[Key]) -> list[Distinct | None]:
+        """Notes lookups of the current batch, and returns the rows of those that were expected."""
+        claimed, started, learn = [], None, self.current.prediction.learn
+        for key in keys:
+            found = None
+            if key[0] in self.members:
+                started = started or self.current.found
+                learn(key)
+                found = started.pop(key, None)
+            claimed.append(found if found is not None and found.table is key[0].table else None)
+        return claimed
 
     def start_upcoming(self) -> None:
         """Starts the next batch's pulls, behind the pushes and ticks that it may not miss."""
         batch = self.upcoming
-        if batch is None or batch.task is not None or not batch.prediction.ids:
+        if batch is None or batch.task is not None or batch.prediction.is_empty:
             return
         ticks = [worker._steps.marker(self._reader.closed) for worker in self.workers]
         pushes = [push for cluster in self.clusters for push in cluster._deferred.older_than(self.staleness - 1)]
         pulled = threading.Event()
-        batch.task = self._reader.submit(_fetch, list(batch.prediction.ids), self.staleness, pushes, ticks, pulled)
+        batch.task = self._reader.submit(_fetch, batch.prediction, self.staleness, pushes, ticks, pulled)
         for worker in self.workers:
             worker._steps.hold(pulled)
             worker.job.cluster._deferred.add_steps(worker._steps)
@@ -154,15 +160,16 @@ def summed(items: list[tuple]) -> list[tuple]:
 
 
 def _fetch(
-    keys: list[Key],
+    prediction: Prediction,
     staleness: int,
     pushes: list[PendingPush],
     ticks: list[Callable[[], bool]],
     pulled: threading.Event,
 ) -> dict[Key, Distinct]:
-    """Runs on the reader thread. It reads the ids from the keys, because the step may change the batch."""
+    """Runs on the reader thread."""
     try:
-        found = find_distinct([(module, np.frombuffer(ids, np.uint64)) for module, ids in keys])
+        keys = list(prediction.expected())
+        found = find_distinct([(key[0], ids_in(key)) for key in keys])
         for push in pushes:
             # The training thread raises this.
             with contextlib.suppress(Exception):
@@ -184,7 +191,7 @@ def _pull(cluster: Any, wanted: list[Distinct], staleness: int) -> None:
     requests = [(found.table._in(cluster, native), found.ids) for found in wanted]
     if staleness:
         for found, rows in zip(wanted, native.pull_many(requests)):
-            found.rows = torch.from_numpy(rows.reshape(-1, found.table.dim))
+            found.rows = rows.reshape(-1, found.table.dim)
     else:
         for found, pull in zip(wanted, RowsAhead.start(requests, [])):
             found.ahead = pull
@@ -198,20 +205,23 @@ def engine_of(cluster: Any) -> Engine | None:
     return None
 
 
-def distinct(lookups: Sequence[tuple[Any, np.ndarray]], keys: Sequence[Key] | None = None) -> list[Distinct]:
-    """The distinct ids of each module's lookup."""
-    if not state.engines:
-        return find_distinct(lookups)
-    keys = keys or [key_of(*lookup) for lookup in lookups]
-    claimed = [_claim(key, ids) for key, (_, ids) in zip(keys, lookups)]
-    missing = [lookup for lookup, found in zip(lookups, claimed) if found is None]
+def batch_prediction() -> Prediction | None:
+    """That of the current batch of this thread's innermost pipeline."""
+    return state.engines[-1].current.prediction if state.engines else None
+
+
+def distinct(lookups: Sequence[tuple[Any, np.ndarray]]) -> list[Distinct]:
+    """The distinct ids of each module's lookup. The modules belong to one cluster."""
+    return claim([key_of(*lookup) for lookup in lookups]) if state.engines and lookups else find_distinct(lookups)
+
+
+def claim(keys: Sequence[Key]) -> list[Distinct]:
+    """As `distinct`, for one or more keys."""
+    engine = engine_of(keys[0][0].table.cluster)
+    claimed = [None] * len(keys) if engine is None else engine.claim(keys)
+    missing = [(key[0], ids_in(key)) for key, found in zip(keys, claimed) if found is None]
     rest = iter(find_distinct(missing) if missing else ())
     return [found or next(rest) for found in claimed]
-
-
-def _claim(key: Key, ids: np.ndarray) -> Distinct | None:
-    engine = engine_of(key[0].table.cluster)
-    return engine.claim(key, ids) if engine is not None and key[0] in engine.members else None
 
 
 def settle(cluster: Any, lookups: Sequence[Distinct | None]) -> None:
@@ -230,24 +240,30 @@ def settle(cluster: Any, lookups: Sequence[Distinct | None]) -> None:
 def read(cluster: Any, parts: Sequence[tuple[Any, np.ndarray | None, Distinct | None]]) -> list[torch.Tensor]:
     """The rows of each table's ids, or each whole tensor."""
     settle(cluster, [found for _, _, found in parts])
-    rows: dict[int, torch.Tensor] = {}
-    early = {}
+    return [torch.from_numpy(rows) for rows in read_settled(cluster, parts)]
+
+
+def read_settled(cluster: Any, parts: Sequence[tuple[Any, np.ndarray | None, Distinct | None]]) -> list[np.ndarray]:
+    """As `read`, after `settle`."""
+    rows: list[Any] = [None] * len(parts)
+    early, late = {}, []
     for at, (table, ids, found) in enumerate(parts):
         if found is not None and found.terms:
             with Span("pull"):
-                rows[at] = torch.from_numpy(table.pull(ids, **found.terms))
+                rows[at] = table.pull(ids, **found.terms)
         elif found is not None and found.rows is not None:
             rows[at], found.rows = found.rows, None
         elif found is not None and found.ahead is not None:
             early[at], found.ahead = found.ahead, None
-    late = [at for at in range(len(parts)) if at not in early and at not in rows]
-    with Span("pull"):
-        if early:
-            taken = RowsAhead.take(list(early.values()), True)
-            rows.update((at, torch.from_numpy(flat.reshape(-1, parts[at][0].dim))) for at, flat in zip(early, taken))
-        if late:
-            rows.update(zip(late, map(torch.from_numpy, cluster.pull_many([parts[at][:2] for at in late]))))
-    return [rows[at] for at in range(len(parts))]
+        else:
+            late.append(at)
+    if early or late:
+        with Span("pull"):
+            for at, flat in zip(early, RowsAhead.take(list(early.values()), True) if early else ()):
+                rows[at] = flat.reshape(-1, parts[at][0].dim)
+            for at, values in zip(late, cluster.pull_many([parts[at][:2] for at in late]) if late else ()):
+                rows[at] = values
+    return rows
 
 
 def start_upcoming() -> None:

@@ -5,7 +5,6 @@ A gradient goes to the module's `Optimizer`, else to an open ``accumulate()`` bl
 
 from __future__ import annotations
 
-import functools
 import itertools
 import math
 import threading
@@ -21,8 +20,8 @@ from evershard._torch.accumulate import Accumulation, _added
 from evershard._torch.ahead import engine_of, read, start_upcoming
 from evershard._torch.backward import after_backward
 from evershard._torch.distributed import world_size
+from evershard._torch.gradient import PendingSums
 from evershard._torch.handle import Handle
-from evershard._torch.lane import Task
 from evershard._torch.member import Member
 from evershard._torch.occurrences import combined, count
 from evershard._torch.pooling import Distinct, Pooling, pool, private_memory, sum_gradients
@@ -35,6 +34,8 @@ loss_scaling = threading.Event()
 _will_run: Callable[[Any], bool] = getattr(torch._C, "_will_engine_execute_node", lambda _: True)
 _calls = itertools.count()
 _unsafe_view = torch.ops.aten._unsafe_view.default
+# The operator without its Python wrapper.
+_unsafe_view = getattr(_unsafe_view, "_op", _unsafe_view)
 
 
 class Request(NamedTuple):
@@ -63,6 +64,10 @@ class _Route(NamedTuple):
     group: Any
     #: Grows with each call of a module. Gradients are added in descending order, however they share autograd nodes.
     call: int
+
+
+#: A request with its flat output, the routes of a shared autograd node, and its position in them.
+Tracked = tuple[Request, torch.Tensor, list, int]
 
 
 def pull(requests: Sequence[Request]) -> list[torch.Tensor]:
@@ -98,35 +103,32 @@ def run(
         }
         if routes:
             handles = [route.request.handle for route in routes.values()]
-            for at, tracked in zip(routes, _Track.apply([*routes.values()], [values[at] for at in routes], *handles)):
+            own = [values[at].detach() for at in routes]
+            for at, tracked in zip(routes, _Track.apply([*routes.values()], own, *handles)):
                 values[at] = tracked
     return [value if request.pooling else request.finish(value) for request, value in zip(requests, values)]
 
 
-def run_one(request: Request, training: bool, rows: torch.Tensor | None) -> Any:
-    """As `run`, with a short path for an output that `track_together` has prepared."""
-    pooling = request.pooling
-    if pooling is not None and pooling.found.tracked is not None:
-        (routes, at, output), pooling.found.tracked = pooling.found.tracked, None
-        if torch.is_grad_enabled() and _is_trained(request, training):
-            routes[at] = _Route(request, _worker_of(request, None), None, next(_calls))
-            pooling.found.gathered = None
-            # With a node of its own, the output's hooks run only if it has a gradient. It is not a view.
-            return _unsafe_view(output, (*pooling.shape, pooling.dim))
-    return run([request], [training], rows=None if rows is None else [rows])[0]
-
-
-def track_together(lookups: Sequence[tuple[Any, Distinct]]) -> None:
+def track_together(requests: Sequence[Request]) -> list[Tracked]:
     """Gives the gathered outputs of lookups that are still to come one autograd node."""
-    # DDP takes every input of a node for used, and an expected lookup may never come.
-    if torch.is_grad_enabled() and not world_size():
-        gathered = [(module._handle, found) for module, found in lookups if found.gathered is not None]
-        ready = [(handle, found) for handle, found in gathered if handle.is_trained]
-        if ready:
-            routes: list[_Route | None] = [None] * len(ready)
-            outputs = _Track.apply(routes, [found.gathered for _, found in ready], *(handle for handle, _ in ready))
-            for at, ((_, found), output) in enumerate(zip(ready, outputs)):
-                found.tracked = (routes, at, output)
+    routes: list[_Route | None] = [None] * len(requests)
+    found: list[Any] = [request.found for request in requests]
+    outputs = _Track.apply(routes, [one.gathered for one in found], *[request.handle for request in requests])
+    for one in found:
+        one.gathered = None
+    # With a node of its own, an output's hooks run only if it has a gradient. It is not a view.
+    own = [_unsafe_view(output, (len(one.inverse), one.table.dim)) for one, output in zip(found, outputs)]
+    return list(zip(requests, own, itertools.repeat(routes), itertools.count()))
+
+
+def hand_over(tracked: Tracked, training: bool, shape: tuple) -> torch.Tensor | None:
+    """The output for ids of this shape. None if the lookup takes no gradient after all, and must use `run`."""
+    request, output, routes, at = tracked
+    if torch.is_grad_enabled() and _is_trained(request, training):
+        routes[at] = _Route(request, _worker_of(request, None), None, next(_calls))
+        return output if len(shape) == 1 else _unsafe_view(output, (*shape, request.table.dim))
+    request.found.gathered = output.detach()  # type: ignore[union-attr]
+    return None
 
 
 def _is_trained(request: Request, training: bool) -> bool:
@@ -157,26 +159,31 @@ def _worker_of(request: Request, group: Any) -> Any:
 
 
 class _Track(torch.autograd.Function):
-    """The identity on pulled rows or on natively pooled outputs, as a function of their handles."""
+    """The identity on pulled rows or on natively pooled outputs, as a function of their handles.
+
+    The tensors of `outputs` become the node's outputs, so nothing else may use them.
+    """
 
     @staticmethod
-    def forward(ctx: Any, routes: list, rows: list, *handles: Handle) -> tuple:
+    def forward(ctx: Any, routes: list, outputs: list, *handles: Handle) -> tuple:
         ctx.routes, ctx.handles = routes, handles
         ctx.set_materialize_grads(False)
-        outputs = tuple(values.detach() for values in rows)
         ctx.tensors = {at: weakref.ref(outputs[at]) for at, one in enumerate(routes) if one and one.request.ids is None}
-        return outputs
+        return tuple(outputs)
 
     @staticmethod
     def backward(ctx: Any, *grads: torch.Tensor | None) -> tuple:
-        found = [(at, ctx.routes[at], grad) for at, grad in enumerate(grads) if grad is not None]
-        if all(handle.captured is None for handle in ctx.handles):
-            nodes = ctx.next_functions
-            wanted = [(route, grad.detach()) for at, route, grad in found if _is_wanted(ctx, at, nodes[at][0])]
+        routes = ctx.routes
+        if not [handle for handle in ctx.handles if handle.captured is not None]:
+            wanted = [
+                (routes[at], grad.detach())
+                for at, (grad, (node, _)) in enumerate(zip(grads, ctx.next_functions))
+                if grad is not None and (_will_run(node) or _is_retained(ctx, at))
+            ]
             after_backward(_deliver, wanted)
             if not world_size():
                 return (None,) * (2 + len(ctx.handles))
-        for _, (request, *_), grad in found:
+        for request, grad in [(route.request, grad) for route, grad in zip(routes, grads) if grad is not None]:
             if request.handle.captured is not None:
                 if request.pooling:
                     grad = _differentiable_sums(request, request.pooling, grad)
@@ -187,10 +194,8 @@ class _Track(torch.autograd.Function):
         return (None, None, *(handle.like for handle in ctx.handles))
 
 
-def _is_wanted(ctx: Any, at: int, node: Any) -> bool:
-    """False if ``backward(inputs=...)`` names neither this handle nor the dense tensor that was pulled for it."""
-    if _will_run(node):
-        return True
+def _is_retained(ctx: Any, at: int) -> bool:
+    """Whether ``backward(inputs=...)`` names the dense tensor that was pulled for a handle."""
     pulled = ctx.tensors[at]() if at in ctx.tensors else None
     return pulled is not None and pulled.retains_grad
 
@@ -213,30 +218,33 @@ def _sums(gradients: list) -> list[np.ndarray]:
     return sums
 
 
-def _start_sums(gradients: list) -> list[Any]:
-    """As `_sums`. If nothing needs them yet, a pipeline computes them, and each is a function that waits for it."""
+def _start_sums(gradients: list) -> PendingSums | None:
+    """Has a pipeline compute `_sums`, if nothing needs them yet."""
     requests = [route.request for route, _ in gradients]
     engine = engine_of(requests[0].table.cluster) if requests and not world_size() else None
-    if engine is None or any(one.member._optimizer is None or one.handle.hooks for one in requests):
-        return _sums(gradients)
+    if engine is None or [one for one in requests if one.member._optimizer is None or one.handle.hooks]:
+        return None
     memory = private_memory([grad for _, grad in gradients])
+    if memory is None:
+        return None
     # step() itself raises for a gradient that is not finite, so that a loop can skip the batch.
-    if memory is None or (engine.staleness and not all(math.isfinite(values.sum()) for values in memory)):
-        return _sums(gradients)
-    task = engine.writer.submit(_sums, gradients)
-    return [functools.partial(_part_of, task, at) for at in range(len(gradients))]
+    check = engine.writer.submit(_are_finite, memory) if engine.staleness else None
+    return PendingSums(engine.writer.submit(_sums, gradients), check)
 
 
-def _part_of(task: Task, at: int) -> np.ndarray:
-    return task.result()[at]
+def _are_finite(memory: list[torch.Tensor]) -> bool:
+    return all(math.isfinite(values.sum()) for values in memory)
 
 
 def _after_hooks(gradients: list) -> Iterator[tuple]:
     """Each route with its ids, rows and counts. The gradients of a weight that has hooks are summed first."""
     hooked: dict[int, tuple] = {}
-    for ((request, worker, group, _), _), rows in zip(gradients, _start_sums(gradients)):
+    pending = _start_sums(gradients)
+    ready = [] if pending else _sums(gradients)
+    for at, ((request, worker, group, _), _) in enumerate(gradients):
         ids = request.ids if request.padding is None else np.delete(request.ids, request.padding)
         found = request.found
+        rows: Any = (pending, at) if pending else ready[at]
         counts = () if found is None else count(request.table, found.ids, found.inverse, request.padding)
         if not request.handle.hooks:
             yield request, worker, group, ids, rows, counts
@@ -280,14 +288,15 @@ def _route(gradients: list) -> None:
     pushes: dict[tuple, Accumulation] = {}
     optimizers = set()
     for request, worker, group, ids, rows, counts in _after_hooks(gradients):
-        member, cluster = request.member, request.table.cluster
-        if member._optimizer is not None:
-            optimizers.add(member._optimizer)
+        member, optimizer = request.member, request.member._optimizer
+        if optimizer is not None:
+            optimizers.add(optimizer)
         if ids is not None and not len(ids):
             continue
-        if member._optimizer is not None:
-            member._optimizer._accumulate(request, ids, rows, counts)
+        if optimizer is not None:
+            optimizer._accumulate(request, ids, rows, counts)
         else:
+            cluster = request.table.cluster
             _warn_before_push(request, worker)
             sums = member._current_accumulation(group) or pushes.setdefault(
                 (cluster, worker), Accumulation(member)
@@ -295,7 +304,7 @@ def _route(gradients: list) -> None:
             sums.add(cluster, worker, [(request.table, ids, rows, request.lr)], counts)
             sums._members.add(member)
         if isinstance(worker, Worker):
-            worker._open_step.holders.add(member._optimizer or sums)
+            worker._open_step.holders.add(optimizer or sums)
     loss_scaling.clear()
     # All ranks must run their collectives in the same order.
     for optimizer in sorted(optimizers, key=lambda optimizer: optimizer._weights[0].table.name):

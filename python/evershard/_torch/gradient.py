@@ -6,13 +6,13 @@ Clipping, ``GradScaler`` and ``zero_grad()`` run on the stored rows, so their co
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable
 from typing import Any
 
 import numpy as np
 import torch
 
 from evershard._torch.accumulate import _added
+from evershard._torch.lane import Task
 from evershard._torch.occurrences import Occurrences
 from evershard._torch.remote import Remote, Source, View, find, names, replace
 
@@ -131,19 +131,44 @@ class SparseRows(Source):
         return torch.from_numpy(places)
 
 
-class PendingRows(SparseRows):
-    """A gradient that another thread is summing. Only a use of its values waits, and works on a copy."""
+class PendingSums:
+    """The gradients of one backward pass, while another thread sums them.
 
-    def __init__(self, weight: Source, ids: np.ndarray, sums: Callable[[], np.ndarray]):
-        self._weight, self.ids, self.sums = weight, ids, sums
+    Args:
+        check: whether they are finite; None if their push does not start in the background.
+    """
+
+    def __init__(self, sums: Task, check: Task | None):
+        self._sums, self._check = sums, check
+        self._rows: list[np.ndarray] | None = None
+
+    def rows(self) -> list[np.ndarray]:
+        if self._rows is None:
+            self._rows = self._sums.result()
+        return self._rows
+
+    def passes_check(self) -> bool:
+        if self._check is not None and self._check.result():
+            self._check = None
+        return self._check is None
+
+
+class PendingRows(SparseRows):
+    """One of `PendingSums`. Only a use of its values waits for the sums, and works on a copy."""
+
+    def __init__(self, weight: Source, ids: np.ndarray, of: PendingSums, at: int):
+        self._weight, self.ids, self._of, self._at = weight, ids, of, at
+
+    def sums(self) -> np.ndarray:
+        return self._of.rows()[self._at]
 
     @functools.cached_property
     def values(self) -> torch.Tensor:  # type: ignore[override]
         return SparseRows.of(self._weight, self.ids, self.sums()).values
 
-    @property
-    def is_unused(self) -> bool:
-        return "values" not in vars(self)
+    def may_push_later(self) -> bool:
+        """Whether `sums` is still the gradient, and no error of its push is expected."""
+        return "values" not in self.__dict__ and self._of.passes_check()
 
 
 class Gradient(View):

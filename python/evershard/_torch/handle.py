@@ -25,6 +25,7 @@ from evershard._torch.remote import MAX_PULL_BYTES, REMEDY, Remote, find, unchan
 
 #: While `materialize` copies a model: makes the ordinary parameter that replaces a handle.
 materializing: contextvars.ContextVar[Any] = contextvars.ContextVar("materializing", default=None)
+_requires_grad = torch.Tensor.requires_grad.__get__  # type: ignore[attr-defined]
 
 
 class Handle(Remote, nn.Parameter):  # type: ignore[misc]
@@ -112,7 +113,7 @@ class Handle(Remote, nn.Parameter):  # type: ignore[misc]
     @property
     def is_trained(self) -> bool:
         """``requires_grad``, without the cost of ``__torch_function__``."""
-        return unchanged(torch.Tensor.requires_grad.__get__, (self,))  # type: ignore[attr-defined]
+        return torch._C._disabled_torch_function_impl(_requires_grad, (), (self,))
 
     @property
     def ids(self) -> np.ndarray | None:
@@ -141,13 +142,17 @@ class Handle(Remote, nn.Parameter):  # type: ignore[misc]
         self._gradient, self._grad_view = rows, None
 
     def accumulate(self, ids: np.ndarray | None, rows: Any, keeps_zeros: bool = False) -> None:
-        """Adds a gradient, or a function that waits for one. Unless `keeps_zeros`, a `grad` of zeros loses its ids."""
+        """Adds a gradient: an array, or `PendingSums` and a position in them.
+
+        Unless `keeps_zeros`, a `grad` of zeros loses its ids.
+        """
         self.is_applied = self._is_blank = False
-        if callable(rows):
+        if isinstance(rows, tuple):
+            sums, at = rows
             if ids is not None and self._gradient is None:
-                self._gradient = PendingRows(self.source, ids, rows)
+                self._gradient = PendingRows(self.source, ids, sums, at)
                 return
-            rows = rows()
+            rows = sums.rows()[at]
         if ids is None:
             values = torch.tensor(rows, device=self.like.device)
             self._gradient = values if self._gradient is None else self._gradient + values
@@ -171,7 +176,7 @@ class Handle(Remote, nn.Parameter):  # type: ignore[misc]
     def pending_later(self) -> tuple[np.ndarray | None, Any] | None:
         """As `pending`, but rows that may still be being summed are a function that waits for them."""
         gradient = self._gradient
-        if isinstance(gradient, PendingRows) and gradient.is_unused and not self.is_applied:
+        if isinstance(gradient, PendingRows) and not self.is_applied and gradient.may_push_later():
             return gradient.ids, gradient.sums
         return self.pending()
 

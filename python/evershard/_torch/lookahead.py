@@ -3,33 +3,53 @@
 A call pulls the rows of the lookups that it expects (prediction.py) before ``forward`` starts. A wrong prediction
 costs a round trip and never changes a result. Rows are discarded when the outermost ``forward`` ends, and whenever
 this client has written since.
+
+In a pipeline, a call also prepares the outputs of its lookups, with one autograd node. A lookup then only compares its
+ids and its module's settings with the expected ones, and takes its output.
 """
 
 from __future__ import annotations
 
 import functools
+import itertools
 import threading
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
 from torch import nn
 
-from evershard._torch.ahead import distinct, engine_of, read, settle, start_upcoming
-from evershard._torch.exchange import track_together
+from evershard._torch.ahead import batch_prediction, claim, distinct, engine_of, read_settled, settle, start_upcoming
+from evershard._torch.distributed import world_size
+from evershard._torch.exchange import Tracked, hand_over, track_together
 from evershard._torch.pooling import Distinct, gather
-from evershard._torch.prediction import Key, Prediction, key_of
+from evershard._torch.prediction import Key, Prediction, Step, key_of
 from evershard._torch.remote import eager
 from evershard.timing import Span
+
+
+class _Prepared(NamedTuple):
+    """An expected lookup that has its output."""
+
+    #: The object that the other collections hold, which they find without comparing the ids again.
+    key: Key
+    tracked: Tracked
+    #: The module's ``_request_terms()`` at the start of the call.
+    terms: tuple
+    prediction: Prediction
+    steps: dict[Step, None]
 
 
 class _State(threading.local):
     def __init__(self) -> None:
         #: The running calls, outermost first.
         self.calls: list[tuple[Lookahead, Prediction]] = []
-        #: By module and ids: the distinct ids, their rows, and the client's write count.
-        self.pulled: dict[tuple, tuple] = {}
+        #: The distinct ids, their rows, and the client's write count.
+        self.pulled: dict[Key, tuple[Distinct, np.ndarray, int | None]] = {}
         self.unused: set[Key] = set()
+        self.prepared: dict[Key, _Prepared] = {}
+        #: The modules that have had a lookup in `prepared`.
+        self.modules: set[Any] = set()
 
 
 _state = _State()
@@ -72,28 +92,53 @@ class Lookahead:
             _leave(depth)
 
 
-def lookup(module: Any, ids: np.ndarray) -> tuple[Distinct, torch.Tensor | None]:
+def take_prepared(module: Any, input: Any) -> torch.Tensor | None:
+    """The output of a lookup, if a running call has prepared it and it is still valid."""
+    state = _state
+    if module not in state.modules:
+        return None
+    ids, shape = module._flat_ids_of(input)
+    prepared = state.prepared.pop(key_of(module, ids), None)
+    if prepared is None:
+        return None
+    key, tracked, terms, prediction, steps = prepared
+    found, _, writes = state.pulled[key]
+    if terms != module._request_terms() or _is_stale(module, found, writes):
+        return None
+    prediction.confirmed.update(steps)
+    module._check_handle()
+    output = hand_over(tracked, module.training, shape)
+    _use(key)
+    return output
+
+
+def lookup(module: Any, ids: np.ndarray) -> tuple[Distinct, np.ndarray | None]:
     """The distinct ids, and their rows if a `Lookahead` call is running."""
     if not _state.calls:
         return distinct([(module, ids)])[0], None
     key, predictions = key_of(module, ids), [prediction for _, prediction in _state.calls]
     # A call that predicted the lookup keeps it; otherwise the outermost call that has the ids takes it.
     if len(predictions) > 1:
-        predictions = [one for one in predictions if key in one.ids] or predictions
+        predictions = [one for one in predictions if key in one.expected()] or predictions
     for prediction in predictions:
-        if prediction.learn(key, ids):
+        if prediction.learn(key):
             break
     pulled = _state.pulled.get(key)
     if pulled is None or _is_stale(module, pulled[0], pulled[2]):
-        _pull({key: ids})
+        _pull([key])
         pulled = _state.pulled[key]
-    _state.unused.discard(key)
-    if not _state.unused:
-        start_upcoming()
+    _use(key)
     return pulled[:2]
 
 
-def _is_stale(module: Any, found: Distinct, writes: int) -> bool:
+def _use(key: Key) -> None:
+    unused = _state.unused
+    unused.discard(key)
+    if not unused:
+        start_upcoming()
+
+
+def _is_stale(module: Any, found: Distinct, writes: int | None) -> bool:
     cluster = module.table.cluster
     # Stale steps complete at any time, and reads are allowed to miss them.
     if getattr(engine_of(cluster), "staleness", 0):
@@ -114,9 +159,10 @@ def _depth() -> int:
 @eager
 def _enter(owner: Lookahead, arguments: tuple) -> None:
     with Span("lookup"):
-        prediction = Prediction(arguments, owner.plan)
+        prediction = Prediction(arguments, owner.plan, batch_prediction())
         _state.calls.append((owner, prediction))
-        _pull({key: ids for key, ids in prediction.ids.items() if key not in _state.pulled})
+        expected, pulled = prediction.expected(), _state.pulled
+        _pull([key for key in expected if key not in pulled] if pulled else list(expected), prediction)
 
 
 @eager
@@ -126,20 +172,37 @@ def _leave(depth: int) -> None:
     del _state.calls[depth:]
     if not depth:
         _state.pulled.clear()
+        _state.prepared.clear()
+        _state.modules.clear()
         if _state.unused:
             _state.unused.clear()
             start_upcoming()
 
 
-def _pull(wanted: dict[Key, np.ndarray]) -> None:
+def _pull(wanted: list[Key], prediction: Prediction | None = None) -> None:
     _state.unused.update(wanted)
-    for cluster in {module.table.cluster for module, _ in wanted}:
-        keys = [key for key in wanted if key[0].table.cluster is cluster]
-        found = distinct([(key[0], wanted[key]) for key in keys], keys)
+    clusters = {module.table.cluster for module, _ in wanted}
+    for cluster in clusters:
+        keys = wanted if len(clusters) == 1 else [key for key in wanted if key[0].table.cluster is cluster]
+        modules, found, engine = [module for module, _ in keys], claim(keys), engine_of(cluster)
         settle(cluster, found)
-        writes = cluster.stats()["messages_acked"]
-        rows = read(cluster, [(one.table, one.ids, one) for one in found])
-        _state.pulled.update((key, (one, values, writes)) for key, one, values in zip(keys, found, rows))
-        gather([(key[0], one, values) for key, one, values in zip(keys, found, rows)])
-        if len(keys) > 1 and engine_of(cluster) is not None:
-            track_together([(key[0], one) for key, one in zip(keys, found)])
+        writes = None if engine is not None and engine.staleness else cluster.stats()["messages_acked"]
+        rows = read_settled(cluster, [(one.table, one.ids, one) for one in found])
+        _state.pulled.update(zip(keys, zip(found, rows, itertools.repeat(writes))))
+        gather(zip(modules, found, rows))
+        # DDP takes every input of a node for used, and an expected lookup may never come.
+        if prediction and len(keys) > 1 and engine is not None and torch.is_grad_enabled() and not world_size():
+            _prepare(keys, found, prediction)
+
+
+def _prepare(keys: list[Key], found: list[Distinct], prediction: Prediction) -> None:
+    gathered = [(key, one) for key, one in zip(keys, found) if one.gathered is not None and key[0]._handle.is_trained]
+    # The module may have changed since another thread gathered its output.
+    requests = {
+        key: request for key, one in gathered if (request := key[0]._expected_request(one)) and request.pooling
+    }
+    if requests:
+        expected = prediction.expected()
+        for key, tracked in zip(requests, track_together(list(requests.values()))):
+            _state.prepared[key] = _Prepared(key, tracked, key[0]._request_terms(), prediction, expected[key])
+        _state.modules.update([module for module, _ in requests])

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Mapping, Sequence
 from typing import Any
 
@@ -13,12 +14,15 @@ from torch.nn import functional
 from evershard._torch.accumulate import Accumulating
 from evershard._torch.ahead import distinct
 from evershard._torch.dense import DenseParameters
-from evershard._torch.exchange import Request, eager, pull, run, run_one
-from evershard._torch.lookahead import lookup
+from evershard._torch.exchange import Request, eager, pull, run
+from evershard._torch.lookahead import lookup, take_prepared
 from evershard._torch.member import NO_CONTEXT
+from evershard._torch.pooling import Distinct
 from evershard._torch.prefetch import Prefetched
 from evershard._torch.rows import Rows, ids_of
 from evershard.timing import Span
+
+_ID_DTYPES = (torch.int64, torch.int32)
 
 
 class _InvalidOffsets(ValueError, RuntimeError):
@@ -34,6 +38,10 @@ def arguments_of(value: Any, is_bag: bool) -> tuple:
         ):
             return tuple(value)
     return value if isinstance(value, tuple) else (value,)
+
+
+def _embed(module: Any, shape: tuple, indices: torch.Tensor, weight: torch.Tensor, padding: int | None) -> torch.Tensor:
+    return functional.embedding(indices.view(shape), weight, padding, scale_grad_by_freq=module.scale_grad_by_freq)
 
 
 class Embedding(Rows):
@@ -96,23 +104,30 @@ class Embedding(Rows):
             max_staleness_ms=max_staleness_ms,
         )
 
-    def _plan(self, input: Any) -> tuple[np.ndarray, Any, tuple | None]:
-        """The flat ids, and the other arguments of `_request`."""
-        ids, shape = ids_of(input)
+    def _flat_ids_of(self, input: Any) -> tuple[np.ndarray, tuple[int, ...]]:
+        ids_and_shape = ids_of(input)
         if (
-            self._is_converted
+            isinstance(input, torch.Tensor)
+            and input.dtype not in _ID_DTYPES
+            and self._is_converted
             and self.num_embeddings is not None
-            and isinstance(input, torch.Tensor)
-            and input.dtype not in (torch.int32, torch.int64)
         ):
             raise TypeError(f"ids must be int32 or int64, not {input.dtype}")
+        return ids_and_shape
 
-        def compute(indices: torch.Tensor, weight: torch.Tensor, padding: int | None) -> torch.Tensor:
-            return functional.embedding(
-                indices.view(shape), weight, padding, scale_grad_by_freq=self.scale_grad_by_freq
-            )
+    def _plan(self, input: Any) -> tuple[np.ndarray, Any, tuple | None]:
+        """The flat ids, and the other arguments of `_request`."""
+        ids, shape = self._flat_ids_of(input)
+        return ids, functools.partial(_embed, self, shape), (shape,)
 
-        return ids, compute, (shape,)
+    def _expected_request(self, found: Distinct) -> Request | None:
+        """That of a lookup of flat ids. None if the lookup would raise."""
+        try:
+            self._check_id_range(found)
+        except IndexError:
+            return None
+        shape = found.inverse.shape
+        return self._unchecked_request(found, functools.partial(_embed, self, shape), (shape,))
 
     def forward(self, input: Any) -> torch.Tensor:
         """Rows of ``input`` (integer tensor or array of any shape): ``[*input.shape, dim]``."""
@@ -237,10 +252,14 @@ class EmbeddingBag(Rows):
 
 @eager
 def _forward(module: Any, *arguments: Any) -> torch.Tensor:
+    output = take_prepared(module, arguments[0])
+    if output is not None:
+        return output
     with Span("lookup"):
-        ids, *rest = module._plan(*arguments)
+        ids, compute, layout = module._plan(*arguments)
         found, rows = lookup(module, ids)
-        return run_one(module._request(found, *rest), module.training, rows)
+        request = module._request(found, compute, layout)
+        return run([request], [module.training], rows=None if rows is None else [torch.from_numpy(rows)])[0]
 
 
 def requests_for(lookups: Sequence[tuple[Any, tuple]]) -> list[Request]:

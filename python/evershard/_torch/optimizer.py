@@ -24,7 +24,7 @@ from evershard._torch.occurrences import Counts, Occurrences, combined, with_rep
 from evershard._torch.sharded import ShardedRanks, summary
 from evershard._torch.step_guard import StepGuard
 from evershard.catalog import CorrectedRate
-from evershard.definitions import FTRL
+from evershard.definitions import FTRL, SparseAdam
 
 #: A table's rate must be positive. This one stands for 0: it updates only the optimizer state.
 _RATE_MIN = float(np.finfo(np.float32).tiny)
@@ -42,7 +42,7 @@ class _Weight:
     #: The ``lr=`` of its modules, and the rate in its definition if that is known.
     module_lr: float | None
     table_lr: float | None
-    #: The other options of its definition, as a parameter group has them.
+    #: The other options of its definition, as a parameter group has them. Equal ones are one object.
     options: dict[str, Any]
     #: The worker, table number and changes for which the definition was last updated.
     published: tuple | None = None
@@ -222,7 +222,8 @@ class Optimizer(torch.optim.Optimizer):
                 f"lr of {request.table.name!r} was changed: set it in the Optimizer's param_groups"
             )
         weight.handle.accumulate(ids, rows)
-        weight.handle.add_counts(counts)
+        if counts:
+            weight.handle.add_counts(counts)
 
     def _ranks(self) -> Ranks | None:
         if not (self._distributed and world_size()):
@@ -314,13 +315,14 @@ class Optimizer(torch.optim.Optimizer):
                 if len(member._origins) == 1:
                     member._origins += (ranks.stamp,)
         self._last_step = step
-        trained = [one for one in self._weights if one.handle._gradient is not None and not one.handle._is_blank]
-        no_lookups = Occurrences()
+        trained, no_lookups = [], Occurrences()
         for weight in self._weights:
-            weight.handle.is_applied, weight.handle.occurrences = True, no_lookups
-        for weight in trained:
-            follows_clock = worker is not None and rules.counts_steps(weight.table)
-            weight.handle.steps = (worker._open_clock if follows_clock else weight.handle.steps) + 1
+            handle = weight.handle
+            handle.is_applied, handle.occurrences = True, no_lookups
+            if handle._gradient is not None and not handle._is_blank:
+                follows_clock = worker is not None and rules.counts_steps(weight.table)
+                handle.steps = (worker._open_clock if follows_clock else handle.steps) + 1
+                trained.append(weight)
         kept_state.record_step(self, trained, worker)
         for member in self._members:
             member._after_push(worker)
@@ -355,31 +357,35 @@ class Optimizer(torch.optim.Optimizer):
         catalog = self._cluster._catalog
         groups = {id(handle): group for group in self.param_groups for handle in group["params"]}
         items, changed = [], []
+        # Most weights share their group and options.
+        changes_of: dict[tuple, dict[str, Any]] = {}
         for weight in self._weights:
-            table = weight.table
-            group, name, rate = groups[id(weight.handle)], table.name, None
-            changes = rules.changes_in(group, weight.options, table)
+            handle = weight.handle
+            table, group, rate = handle.source.table, groups[id(handle)], None
+            rule, is_scheduled = catalog.get(table.name).optimizer, table.name in catalog.scheduled
+            kind = (id(group), id(weight.options), rule is None)
+            changes = changes_of.get(kind)
+            if changes is None:
+                changes = changes_of[kind] = rules.changes_in(group, weight.options, table)
             # Schedulers add "initial_lr".
-            if "lr" in group and (
-                group["lr"] != weight.table_lr or "initial_lr" in group or name in catalog.scheduled or changes
-            ):
+            if "lr" in group and (group["lr"] != weight.table_lr or "initial_lr" in group or is_scheduled or changes):
                 rate = float(group["lr"])
                 if not rate >= 0:
-                    raise ValueError(f"the learning rate of {name!r} must be at least 0, not {rate}")
-            if rate == 0 and isinstance(catalog.get(name).optimizer, FTRL):
-                continue
-            # A worker's push carries no rate, so the rate goes into the table's definition too.
-            if worker is not None and rate is not None:
-                changes["lr"] = max(rate, _RATE_MIN)
-            wanted = (worker, table.number, changes)
-            if (changes or name in catalog.scheduled) and weight.published != wanted:
+                    raise ValueError(f"the learning rate of {table.name!r} must be at least 0, not {rate}")
+                if rate == 0 and isinstance(rule, FTRL):
+                    continue
+                # A worker's push carries no rate, so the rate goes into the table's definition too.
+                if worker is not None:
+                    changes = {**changes, "lr": max(rate, _RATE_MIN)}
+            if (changes or is_scheduled) and weight.published != (wanted := (worker, table.number, changes)):
                 changed.append((weight, wanted))
-            pending = pending_of(weight.handle)
+            pending = pending_of(handle)
             if pending is not None:
-                if rules.counts_steps(table):
+                if isinstance(rule, SparseAdam):
                     rate = self._rate_at_step(weight, group, worker)
-                rows = pending[1] if factor == 1 else pending[1] * np.float32(factor)
-                ids, rows = with_repeats(table, pending[0], rows, combined(*weight.handle.occurrences))
+                ids, rows = pending if factor == 1 else (pending[0], pending[1] * np.float32(factor))
+                if any(occurrences := handle.occurrences):
+                    ids, rows = with_repeats(table, ids, rows, combined(*occurrences))
                 items.append((table, ids, rows, rate if worker is None else None))
         return items, changed
 
@@ -431,10 +437,13 @@ def _group_of(rate: float | None, weights: list[_Weight], local: Any) -> _Group:
 
 def _weights_of(members: list[Any]) -> dict[str, _Weight]:
     weights: dict[str, _Weight] = {}
+    shared: dict[tuple, dict[str, Any]] = {}
     for member in members:
         for table, handle in member._weights():
             rule = rules.rule_of(table)
-            new = _Weight(handle, member.lr, getattr(rule, "lr", None), rules.options_of(rule))
+            options = rules.options_of(rule)
+            options = shared.setdefault(tuple(options.items()), options)
+            new = _Weight(handle, member.lr, getattr(rule, "lr", None), options)
             weight = weights.setdefault(table.name, new)
             if table.cluster is not next(iter(weights.values())).table.cluster:
                 raise ValueError("the model's tables belong to several clusters: use one Optimizer for each")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import collections
 import dataclasses
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import Any
 
 import numpy as np
@@ -29,13 +29,11 @@ class Distinct:
     #: Their pull, if an exact pipeline has started it.
     ahead: RowsAhead | None = None
     #: Their values, if a stale pipeline has pulled them. The first use takes them.
-    rows: torch.Tensor | None = None
+    rows: np.ndarray | None = None
     #: The push that sent these rows in its first stage.
     urgent_in: PendingPush | None = None
     #: The lookup's output, if it was pooled ahead. The first use takes it.
     gathered: torch.Tensor | None = None
-    #: The routes of an autograd node that other lookups share, a position in them, and `gathered` as its output there.
-    tracked: tuple[list, int, torch.Tensor] | None = None
 
 
 def find_distinct(lookups: Sequence[tuple[Any, np.ndarray]]) -> list[Distinct]:
@@ -69,15 +67,22 @@ class Pooling:
         self.skipped = found.padding if bounds is not None or found.padding == self.rows else None
 
 
+def _pooled(lookups: Sequence[tuple[Pooling, np.ndarray]]) -> list[torch.Tensor]:
+    buffers = Lookups.pool([(pooling, rows.reshape(-1)) for pooling, rows in lookups]) if lookups else ()
+    return [
+        torch.from_numpy(buffer[start:].reshape(*pooling.shape, pooling.dim))
+        for (pooling, _), (buffer, start) in zip(lookups, buffers)
+    ]
+
+
 def pool(lookups: Sequence[tuple[Pooling, torch.Tensor]]) -> list[torch.Tensor]:
     """The output of each lookup, given its distinct rows."""
-    missing = [(pooling, rows.numpy().reshape(-1)) for pooling, rows in lookups if pooling.found.gathered is None]
-    made, outputs = iter(Lookups.pool(missing) if missing else ()), []
+    made = iter(_pooled([(pooling, rows.numpy()) for pooling, rows in lookups if pooling.found.gathered is None]))
+    outputs = []
     for pooling, _ in lookups:
         output, pooling.found.gathered = pooling.found.gathered, None
         if output is None:
-            buffer, start = next(made)
-            output = torch.from_numpy(buffer[start:].reshape(*pooling.shape, pooling.dim))
+            output = next(made)
         elif len(pooling.shape) != 1:
             output = output.view(*pooling.shape, pooling.dim)
         outputs.append(output)
@@ -90,10 +95,15 @@ def pool_ahead(lookups: Sequence[tuple[Pooling, torch.Tensor]]) -> None:
         pooling.found.gathered = output
 
 
-def gather(lookups: Sequence[tuple[Any, Distinct, torch.Tensor]]) -> None:
+def gather(lookups: Iterable[tuple[Any, Distinct, np.ndarray]]) -> None:
     """Pools the expected lookups of modules ahead. Bags are pooled at their lookup, which has their offsets."""
-    plain = [one for one in lookups if one[1].gathered is None and not one[0]._has_bags and one[0]._pools_natively()]
-    pool_ahead([(Pooling(found, found.inverse.shape), rows) for _, found, rows in plain])
+    plain = [
+        (Pooling(found, found.inverse.shape), rows)
+        for module, found, rows in lookups
+        if found.gathered is None and not module._has_bags and module._pools_natively()
+    ]
+    for (pooling, _), output in zip(plain, _pooled(plain)):
+        pooling.found.gathered = output
 
 
 def sum_gradients(lookups: Sequence[tuple[Pooling, torch.Tensor]]) -> list[np.ndarray]:

@@ -67,11 +67,11 @@ def check_consistency(consistency: str, max_staleness_ms: Optional[int]) -> None
 
 def ids_of(ids: Any) -> Tuple[np.ndarray, Tuple[int, ...]]:
     """Ids as ``int64[n]`` (a u64 id keeps its bits) and their shape."""
-    if torch.jit.is_tracing() or isinstance(ids, fx.Proxy) or type(ids).__name__ in ("FakeTensor", "FunctionalTensor"):
-        raise RuntimeError(_NO_TRACING)
-    if type(ids) is torch.Tensor and ids.dtype is torch.int64 and ids.is_cpu:
+    if type(ids) is torch.Tensor and ids.dtype is torch.int64 and ids.is_cpu and not torch._C._is_tracing():
         array = ids.numpy()
         return array.ravel(), array.shape
+    if torch.jit.is_tracing() or isinstance(ids, fx.Proxy) or type(ids).__name__ in ("FakeTensor", "FunctionalTensor"):
+        raise RuntimeError(_NO_TRACING)
     array = ids.detach().cpu().numpy() if isinstance(ids, torch.Tensor) else np.asarray(ids)
     if array.dtype.kind not in "iu" and array.size:
         raise TypeError(f"ids must be integers, not {array.dtype}")
@@ -214,14 +214,27 @@ class Rows(Member, nn.Module):
 
     def _request(self, found: Distinct, compute: Callable[..., torch.Tensor], layout: Optional[tuple]) -> Request:
         """`compute` takes the indices, the weight and the padding index. `layout` has the arguments of an equivalent `Pooling`."""
-        distinct, padding, limit = found.ids, found.padding, self.num_embeddings
-        signed = distinct.view(np.int64)
+        self._check_id_range(found)
+        self._check_handle()
+        return self._unchecked_request(found, compute, layout)
+
+    def _check_id_range(self, found: Distinct) -> None:
+        signed, limit = found.ids.view(np.int64), self.num_embeddings
         if limit is not None and len(signed) and (signed.item(0) < 0 or signed.item(-1) >= limit):
             raise IndexError(f"id out of range for {limit} embeddings: {signed[(signed < 0) | (signed >= limit)][0]}")
+
+    def _check_handle(self) -> None:
         if self._is_listed and self._parameters.get("weight") is not self._handle:
             raise RuntimeError(_REPLACED)
         if in_place.unloaded:
             in_place.warn_unloaded(self.table.name)
+
+    def _request_terms(self) -> tuple:
+        """What `_check_id_range` and `_unchecked_request` read, of all that a program can change."""
+        return self.table, self.lr, self.num_embeddings, self._pools_natively()
+
+    def _unchecked_request(self, found: Distinct, compute: Callable[..., torch.Tensor], layout: Optional[tuple]) -> Request:
+        distinct, padding = found.ids, found.padding
 
         def finish(rows: torch.Tensor) -> torch.Tensor:
             if self.max_norm is not None:
@@ -232,7 +245,7 @@ class Rows(Member, nn.Module):
             return compute(torch.from_numpy(found.inverse).to(weight.device), weight, padding)
 
         pooling = Pooling(found, *layout) if layout is not None and self._pools_natively() else None
-        return Request(self, self._handle, self.table, distinct, self.lr, finish, padding if self._stores_padding() else None, found, pooling)
+        return Request(self, self._handle, self.table, distinct, self.lr, finish, padding if padding is not None and self._stores_padding() else None, found, pooling)
 
     def _renormalize(self, ids: np.ndarray, rows: torch.Tensor, max_norm: float) -> None:
         """Applies ``max_norm`` to the rows, and in training also to the table."""
