@@ -14,6 +14,7 @@ PyTorch modules are in :mod:`evershard.torch`, errors in :mod:`evershard.errors`
 
 from evershard import _moved, errors  # noqa: F401 - _moved registers import aliases
 from evershard._evershard import PendingPush, TensorVersion, __version__
+from evershard.changes import Change, FollowProgress, RowsChanged, TableDropped, TableReset, TensorChanged
 from evershard.cluster import Cluster, connect
 from evershard.definitions import (
     FTRL,
@@ -36,6 +37,7 @@ from evershard.definitions import (
     Zeros,
 )
 from evershard.errors import *  # noqa: F403 - the errors' own __all__
+from evershard.following import follow
 from evershard.hashing import hash_ids
 from evershard.job import Job, Worker
 from evershard.local import LocalCluster, local
@@ -53,12 +55,14 @@ __all__ = [
     "AdamW",
     "SparseAdam",
     "Admission",
+    "Change",
     "CheckpointEvery",
     "Cluster",
     "Constant",
     "Cosine",
     "Eviction",
     "Files",
+    "FollowProgress",
     "Glorot",
     "Initializer",
     "Job",
@@ -69,13 +73,17 @@ __all__ = [
     "Partitions",
     "PendingPush",
     "RMSprop",
+    "RowsChanged",
     "Schedule",
     "StepDecay",
     "Stream",
     "StreamReader",
     "StreamSource",
     "Table",
+    "TableDropped",
+    "TableReset",
     "Tensor",
+    "TensorChanged",
     "TensorVersion",
     "TruncatedNormal",
     "Uniform",
@@ -84,6 +92,7 @@ __all__ = [
     "Zeros",
     "__version__",
     "connect",
+    "follow",
     "hash_ids",
     "local",
     *errors.__all__,

@@ -2,18 +2,22 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
 import re
+import selectors
 import shutil
 import subprocess
 import sys
 import tempfile
 import threading
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from pathlib import Path
-from typing import Any
+from typing import IO, Any
 from urllib.parse import unquote, urlparse
+
+import numpy as np
 
 from evershard.binary import find_binary
 from evershard.errors import EvershardError, InvalidArgument, Unavailable
@@ -40,7 +44,78 @@ def run(cluster: Any, *words: str, progress: bool = False, namespace: str | None
     # A listing that includes an unreadable checkpoint is complete, although the exit code is 1.
     if done.returncode == 0 or (words[:2] == ("checkpoint", "list") and done.stdout.strip()):
         return json.loads(done.stdout)
-    raise {2: InvalidArgument, 3: Unavailable}.get(done.returncode, EvershardError)(done.stderr.strip())
+    raise _error(done.returncode, done.stderr)
+
+
+class Failed(Exception):
+    """The command that was being read has failed. Its type tells it from the reader's own errors."""
+
+    def __init__(self, error: EvershardError, silent_seconds: float = 0.0):
+        self.error, self.silent_seconds = error, silent_seconds
+
+
+class Output:
+    """What a running command writes. A read raises `Failed` if the command fails, or is silent for too long."""
+
+    def __init__(self, process: subprocess.Popen[bytes], messages: IO[bytes], timeout: float):
+        assert process.stdout is not None
+        self._process, self._messages, self._timeout = process, messages, timeout
+        self._pipe, self._buffer = process.stdout.fileno(), bytearray()
+
+    def line(self) -> bytearray:
+        """Empty once the command has succeeded."""
+        while b"\n" not in self._buffer and self._fill():
+            pass
+        return self._take(self._buffer.find(b"\n") + 1)
+
+    def array(self, dtype: str, count: int) -> np.ndarray:
+        size = count * np.dtype(dtype).itemsize
+        while len(self._buffer) < size:
+            if not self._fill():
+                raise Failed(EvershardError("the output of evershardctl ended early"))
+        return np.frombuffer(self._take(size), dtype)
+
+    def _take(self, size: int) -> bytearray:
+        taken = self._buffer[:size]
+        del self._buffer[:size]
+        return taken
+
+    def _fill(self) -> bool:
+        with selectors.DefaultSelector() as selector:
+            selector.register(self._pipe, selectors.EVENT_READ)
+            if not selector.select(self._timeout):
+                error = Unavailable(f"evershardctl sent nothing for {self._timeout:g} s: check the checkpoints' store")
+                raise Failed(error, self._timeout)
+        chunk = os.read(self._pipe, 1 << 20)
+        self._buffer += chunk
+        if not chunk and (code := self._process.wait(self._timeout)):
+            self._messages.seek(0)
+            raise Failed(_error(code, self._messages.read().decode(errors="replace")))
+        return bool(chunk)
+
+
+@contextlib.contextmanager
+def reading(words: list[str], given: str, timeout: float) -> Iterator[Output]:
+    """Runs a command that needs no cluster until the block ends. `given` is its input."""
+    hidden = {f"EVERSHARD_{name}" for name in ("CONTEXT", "ENDPOINTS", "TLS_CA", "TOKEN", "TOKEN_FILE")}
+    environment = {key: value for key, value in os.environ.items() if key not in hidden}
+    environment["EVERSHARD_CONFIG"] = os.devnull
+    with tempfile.TemporaryFile() as stdin, tempfile.TemporaryFile() as messages:
+        stdin.write(given.encode())
+        stdin.seek(0)
+        # Ctrl-C is for this process. If it dies, the command's next write fails and ends it.
+        with subprocess.Popen(
+            [_program(), *words],
+            stdin=stdin,
+            stdout=subprocess.PIPE,
+            stderr=messages,
+            env=environment,
+            start_new_session=True,
+        ) as process:
+            try:
+                yield Output(process, messages, timeout)
+            finally:
+                process.kill()
 
 
 def directory_of(url: str) -> Path | None:
@@ -60,6 +135,11 @@ def delete_checkpoints(cluster: Any, url: str, names: list[str]) -> None:
     if unknown:
         raise InvalidArgument(f"{url} has no checkpoint {min(unknown)!r}")
     run(cluster, "checkpoint", "delete", "--from", url, "--yes", "--", *names)
+
+
+def _error(code: int, message: str) -> EvershardError:
+    kind = {2: InvalidArgument, 3: Unavailable}.get(code, EvershardError)
+    return kind(message.strip() or f"evershardctl ended with code {code}")
 
 
 def _execute(command: list[str], environment: dict[str, str]) -> subprocess.CompletedProcess[str]:
