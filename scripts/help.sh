@@ -29,6 +29,7 @@ Evershard: a parameter server for distributed ML training that does not lose any
   make bench-top-k     top-k search beside NumPy, and the push rate meanwhile
   make bench-sharing   a light job's step rate while another namespace saturates the cluster
   make bench-stream    es.Stream's events per second beside a bare Kafka consumer's
+  make bench-follow    bytes and restore time of 200 small checkpoints; the time until a following cluster shows a push
   make bench-large     a 15 GiB table in 2 GiB of memory, moves and splits of large shards (30 minutes, 50 GiB of disk)
   make bench-torch-modules, bench-steps, bench-slack, bench-increments, bench-checkpoint-cost, bench-text-import    see docs/reference/performance.md
   make chaos    every row of the fault matrix at full length (ROW=7 for one): kills, partitions, power cuts, disks, clocks, damage

@@ -15,7 +15,7 @@ from collections.abc import Callable
 import report
 
 NAMES = ["peers", "growth", "storage", "failover", "scale", "elastic", "large", "training", "top-k", "sharing"]
-NAMES += ["torch-modules", "steps", "slack", "increments", "checkpoint-cost", "text-import", "stream"]
+NAMES += ["torch-modules", "steps", "slack", "increments", "checkpoint-cost", "text-import", "stream", "follow"]
 #: `ArgumentParser.add_argument`.
 Add = Callable[..., object]
 Args = argparse.Namespace
