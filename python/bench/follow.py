@@ -35,7 +35,7 @@ from evershard.local import find_binary
 
 POLL_SECONDS = 0.02
 #: A row that has not arrived this long after the measurement has an infinite delay.
-DRAIN_SECONDS = 30
+DRAIN_SECONDS = 20
 
 
 def options(add: cli.Add) -> None:
@@ -45,8 +45,8 @@ def options(add: cli.Add) -> None:
     add("--restores", type=cli.count, default=3, help="chain: restores of each kind")
     add("--rows", type=cli.count, default=1 << 21, help="delay: rows of the table, at 512 bytes each")
     add("--rates", type=cli.positive, nargs="+", default=[20, math.inf], help="delay: limits on the steps per second")
-    add("--seconds", type=cli.positive, default=30, help="delay: duration at each rate")
-    add("--every", type=cli.positive, default=0.2, help="delay: seconds of the checkpoint schedule")
+    add("--seconds", type=cli.positive, default=25, help="delay: duration at each rate")
+    add("--every", type=cli.count, default=1, help="delay: steps between checkpoints; at most two a second")
     add("--replicas", type=cli.count, default=3, help="delay: nodes of the training cluster; the copy has one")
     add("--shards", type=cli.count, default=8)
 
@@ -64,7 +64,8 @@ def chain(args: cli.Args) -> None:
         raise cli.UsageError(f"--share is at most 1, not {args.share}")
     workload, random = Workload(rows=args.chain_rows), np.random.default_rng(0)
     changed = math.ceil(args.share * workload.rows)
-    with system.local(1, args.shards) as cluster:
+    # The default rate limit would hide what the chain costs a restore.
+    with system.local(1, args.shards, server_args=["--checkpoint-bytes-per-second", "0"]) as cluster:
         (table,), gradients = system.fill(cluster, workload), values(changed, workload.dim)
         targets = {"last": cluster.dir / "chain", "base": cluster.dir / "base"}
         cluster.checkpoint(targets["last"].as_uri(), "first")
@@ -158,7 +159,7 @@ def delay(args: cli.Args) -> None:
         cluster.checkpoint(url, "first")
         print(f"first copy: {follow_once()['seconds']:.1f} s")
         monitor.settle(cluster, 10)
-        job = cluster.job("follow", 1, checkpoints=es.CheckpointEvery(url, seconds=args.every, keep_last=3))
+        job = cluster.job("follow", 1, checkpoints=es.CheckpointEvery(url, steps=args.every, keep_last=3))
         for rate in args.rates:
             acknowledged: list[tuple[int, float]] = []
             with follower(copy, url) as log, runner.running(partial(trainer, job, workload, rate, acknowledged)):
