@@ -171,6 +171,11 @@ class Workers:
         self._processes[rank] = self._start(rank)
         return f"kill -9 of worker {rank}; process {self._processes[rank].pid} takes its rank and goes on at its cursor"
 
+    def kill(self) -> None:
+        """Kills all workers, for a loop that never ends by itself."""
+        for process in self._processes:
+            process.kill()
+
     def __enter__(self) -> "Workers":
         return self
 

@@ -6,6 +6,7 @@ import re
 import signal
 import subprocess
 import sys
+from xml.etree import ElementTree
 
 import pytest
 
@@ -94,3 +95,12 @@ def test_what_the_cluster_refuses_is_one_line():
     command = [sys.executable, str(ROOT / "examples" / "click_model.py"), "--endpoints", "localhost", "--steps", "1"]
     done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
     assert done.returncode == 1 and re.fullmatch(r"InvalidArgument: .*http://host:port\n", done.stderr), done.stderr
+
+
+def test_online_trains_each_rating_once_and_serves_it(binary, movielens, tmp_path):
+    command = [sys.executable, str(ROOT / "examples" / "online.py"), "--ratings", "6000", "--rate", "2000"]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=300, check=False, cwd=tmp_path)
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert "kill -9 of worker 0" in done.stdout and "kill -9 of node" in done.stdout
+    assert "6,000 ratings were written, 6,000 trained and 6,000 served" in done.stdout
+    assert ElementTree.parse(tmp_path / "online.svg").findall("{*}polyline")

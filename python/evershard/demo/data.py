@@ -127,6 +127,13 @@ def load() -> tuple[Ratings, Ratings]:
     return everything.take(order[test:]), everything.take(order[:test])
 
 
+def history() -> np.ndarray:
+    """All ratings in the order of their time: ``int64[n, 4]`` of user, item, stars and Unix seconds."""
+    with zipfile.ZipFile(ensure_wheel()) as wheel:
+        ratings = np.array(_rows(wheel, "inter"), np.float64).astype(np.int64)
+    return ratings[np.argsort(ratings[:, 3], kind="stable")]
+
+
 def auc(labels: np.ndarray, scores: np.ndarray) -> float:
     """Area under the ROC curve: how often a liked film scores above a disliked one (ties count half)."""
     _, rank_of, counts = np.unique(scores, return_inverse=True, return_counts=True)
