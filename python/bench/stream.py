@@ -1,7 +1,8 @@
 """Events per second of `es.Stream` over those of a bare Kafka consumer with the same decode: `make bench-stream`.
 
 Both read the same topic of librdkafka's mock broker in turns, with the same client settings. The stream's loop ticks
-after every batch, so its time includes committing the offsets. Each pass is timed from its first batch on.
+after every batch, so its time includes a BSP step that commits the offsets, which costs the same for every batch size.
+Each pass is timed from its first batch on. CPU time is that of this process, which includes the broker.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ REQUIRED = ">= 0.7"
 
 
 def options(add: cli.Add) -> None:
-    add("--rounds", type=cli.count, default=15, help="passes over the topic, for each consumer and batch size")
+    add("--rounds", type=cli.count, default=7, help="passes over the topic, for each consumer and batch size")
     add("--batches", type=cli.count, nargs="+", default=[Workload.batch, 1024, 256], help="batch sizes")
     add("--replicas", type=int, default=3)
 
@@ -50,10 +51,12 @@ def bare(kafka: Any, source: es.Kafka, size: int) -> Iterator[list[Any]]:
             yield [json.loads(message.value()) for message in consumer.consume(size, 1.0) if not message.error()]
 
 
-def streamed(job: es.Job, source: es.Kafka, size: int) -> Iterator[list[Any]]:
+def streamed(job: es.Job, source: es.Kafka, size: int, ticks: list[float]) -> Iterator[list[Any]]:
     with job.worker(0) as worker, contextlib.suppress(GeneratorExit):
         for batch in es.Stream(source, size).batches(worker):
+            began = time.perf_counter()
             worker.tick()
+            ticks.append(time.perf_counter() - began)
             yield batch
 
 
@@ -84,11 +87,14 @@ def run(args: cli.Args) -> None:
     with system.local(args.replicas) as cluster:
         for size in args.batches:
             rounds = []
+            ticks: list[float] = []
             for _ in range(args.rounds):
                 peer = rates(bare(kafka, source, size), size)
-                own = rates(streamed(cluster.job(next(names), 1), source, size), size)
+                own = rates(streamed(cluster.job(next(names), 1), source, size, ticks), size)
                 rounds.append([peer[0], own[0], own[0] / peer[0], own[1] / peer[1]])
             peer_rate, rate, ratio, by_cpu = map(statistics.median, zip(*rounds))
             verdict = f"{REQUIRED}: {report.verdict([ratio], REQUIRED)}" if size == Workload.batch else ""
-            lines.append([str(size), f"{peer_rate:.0f}", f"{rate:.0f}", f"{ratio:.2f}", f"{by_cpu:.2f}", verdict])
-    print(report.table(["batch", "bare events/s", "stream events/s", "ratio", "ratio by CPU time", "required"], lines))
+            figures = [f"{figure:.2f}" for figure in (1e3 * statistics.mean(ticks), ratio, by_cpu)]
+            lines.append([str(size), f"{peer_rate:.0f}", f"{rate:.0f}", *figures, verdict])
+    header = ["batch", "bare events/s", "stream events/s", "ms per tick", "ratio", "ratio by CPU time", "required"]
+    print(report.table(header, lines))

@@ -102,8 +102,8 @@ class Job:
 
         Returns:
             ``{"name", "staleness", "aborted", "workers": [{"rank", "state", "epoch", "clock", "cursor",
-            "waits_for"}], "stream"}``; ``state`` is ``"absent"``, ``"live"``, ``"dead"`` or ``"done"``. ``stream`` is None, or
-            ``[{"name", "offset", "end", "lag", "rank"}]`` for the partitions of an :class:`evershard.Stream`.
+            "waits_for"}]}``; ``state`` is ``"absent"``, ``"live"``, ``"dead"`` or ``"done"``. A job with partitions of an
+            :class:`evershard.Stream` also has ``"stream": [{"name", "offset", "end", "lag", "rank"}]``.
 
         Raises:
             UnknownJob: nobody has joined it yet, or it was removed.

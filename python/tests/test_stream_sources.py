@@ -84,6 +84,9 @@ def test_files_are_chosen_by_name_and_read_in_its_order(tmp_path):
     assert available(opened(es.Files(tmp_path, pattern="*.txt")))[0] == [b"a/1.txt", b"b.txt"]
     with pytest.raises(es.InvalidArgument, match="not a directory"):
         es.Files(tmp_path / "b.txt").open()
+    (tmp_path / os.fsdecode(b"\xff")).touch()
+    with pytest.raises(es.InvalidArgument, match="not UTF-8"):
+        opened(es.Files(tmp_path))
 
 
 @pytest.mark.parametrize("decode", [int, lambda line: next(iter([int(line)] if line.isdigit() else []))])

@@ -25,6 +25,7 @@ class StreamBatches(LeasedBatches):
         worker, ranks, pauses = source.worker, lockstep_of(iteration), _pauses()
         while True:
             worker._open_step.require_room(iteration)
+            source.note_clock()
             try:
                 leased = self._alone(source, pauses) if ranks is None else self._together(source, ranks, pauses)
             except StreamError:

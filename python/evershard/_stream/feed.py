@@ -21,6 +21,8 @@ from evershard.job import Worker
 from evershard.open_step import Leased, Progress
 from evershard.partition_lane import Recipe
 
+_NEVER_BEHIND = 2**64 - 1
+
 
 class Settings(NamedTuple):
     """The arguments of :class:`evershard.Stream`."""
@@ -91,6 +93,11 @@ class Feed:
     def seconds_left(self) -> float:
         """Until the step that is being filled is due, even if it has only progress."""
         return max(self._deadline - time.monotonic(), 0.0)
+
+    def note_clock(self) -> None:
+        """After its first step a worker repeats no other's, and a clock sent from the background would be stale."""
+        if self._sync.clock != _NEVER_BEHIND and self.worker.clock != self.worker._first_clock:
+            self._sync.clock = _NEVER_BEHIND
 
     def read(self) -> Leased | None:
         """The next step, if it has events and is full or due."""

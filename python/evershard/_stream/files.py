@@ -97,6 +97,8 @@ class _Reader:
             known = before.get(name)
             if known is not None and known.inode == status.st_ino and known.head[0] >= min(status.st_size, _HEAD_BYTES):
                 listing[name] = _File(status.st_size, known.inode, known.head)
+            elif name.encode(errors="replace").decode() != name:
+                raise InvalidArgument(f"the name of {self._path(name)!r} is not UTF-8: rename the file")
             else:
                 listing[name] = _File(status.st_size, status.st_ino, self._head(name, _HEAD_BYTES))
         self._refuse_second_names(before, listing)

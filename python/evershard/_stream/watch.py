@@ -91,7 +91,7 @@ class Sync(_Watcher):
         super().__init__("evershard-stream-sync")
         self.view: View | None = None
         self.round = 0
-        #: The worker's clock, as the loop last saw it.
+        #: The job grants nothing to a worker whose clock is behind, because it may repeat its predecessor's step.
         self.clock = clock
         self._handle, self._fingerprint, self._reader, self._close = handle, fingerprint, reader, close
         self._removals = 0
