@@ -1,7 +1,7 @@
 """Events per second of `es.Stream` over those of a bare Kafka consumer with the same decode: `make bench-stream`.
 
 Both read the same topic of librdkafka's mock broker in turns, with the same client settings. The stream's loop ticks
-after every batch, so its time includes a BSP step that commits the offsets, which costs the same for every batch size.
+after every batch, so its time includes a BSP step that commits the offsets, during which it decodes the next batch.
 Each pass is timed from its first batch on. CPU time is that of this process, which includes the broker.
 """
 
@@ -13,6 +13,7 @@ import json
 import random
 import statistics
 import time
+import timeit
 from collections.abc import Callable, Iterator
 from typing import Any
 
@@ -51,13 +52,16 @@ def bare(kafka: Any, source: es.Kafka, size: int) -> Iterator[list[Any]]:
             yield [json.loads(message.value()) for message in consumer.consume(size, 1.0) if not message.error()]
 
 
-def streamed(job: es.Job, source: es.Kafka, size: int, ticks: list[float]) -> Iterator[list[Any]]:
+def streamed(job: es.Job, source: es.Kafka, size: int) -> Iterator[list[Any]]:
     with job.worker(0) as worker, contextlib.suppress(GeneratorExit):
         for batch in es.Stream(source, size).batches(worker):
-            began = time.perf_counter()
-            worker.tick()
-            ticks.append(time.perf_counter() - began)
             yield batch
+            worker.tick()
+
+
+def empty_steps(cluster: es.Cluster) -> list[float]:
+    with cluster.job("empty", 1).worker(0) as worker:
+        return [1e3 * seconds for seconds in timeit.repeat(worker.tick, repeat=100, number=1)]
 
 
 def rates(batches: Any, size: int) -> list[float]:
@@ -85,16 +89,16 @@ def run(args: cli.Args) -> None:
     print(f"{EVENTS} JSON events of 4 fields; R={args.replicas}; librdkafka {kafka.libversion()[0]}")
     lines, names = [], map("stream-{}".format, itertools.count())
     with system.local(args.replicas) as cluster:
+        print(f"an empty step without a stream: {report.spread(empty_steps(cluster))}")
         for size in args.batches:
             rounds = []
-            ticks: list[float] = []
             for _ in range(args.rounds):
                 peer = rates(bare(kafka, source, size), size)
-                own = rates(streamed(cluster.job(next(names), 1), source, size, ticks), size)
+                own = rates(streamed(cluster.job(next(names), 1), source, size), size)
                 rounds.append([peer[0], own[0], own[0] / peer[0], own[1] / peer[1]])
             peer_rate, rate, ratio, by_cpu = map(statistics.median, zip(*rounds))
             verdict = f"{REQUIRED}: {report.verdict([ratio], REQUIRED)}" if size == Workload.batch else ""
-            figures = [f"{figure:.2f}" for figure in (1e3 * statistics.mean(ticks), ratio, by_cpu)]
+            figures = [f"{figure:.2f}" for figure in (1e3 * size / rate, ratio, by_cpu)]
             lines.append([str(size), f"{peer_rate:.0f}", f"{rate:.0f}", *figures, verdict])
-    header = ["batch", "bare events/s", "stream events/s", "ms per tick", "ratio", "ratio by CPU time", "required"]
+    header = ["batch", "bare events/s", "stream events/s", "ms per batch", "ratio", "ratio by CPU time", "required"]
     print(report.table(header, lines))

@@ -222,7 +222,11 @@ class Worker:
                 self._drain(goes_on=True)
             if self._local_state is not None:
                 self._local_state.before_tick()
-            (steps or self._handle).tick(bytes(cursor), progress)
+            if steps is not None:
+                steps.tick(bytes(cursor), progress)
+            else:
+                with self._open_step.waiting():
+                    self._handle.tick(bytes(cursor), progress)
         self._open_step.end_tick()
         if self._overlaps:
             self._clock_ahead = self._clock_ahead + 1 if is_overlapped else self._handle.clock

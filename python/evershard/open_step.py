@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import threading
 import weakref
 from collections import deque
+from collections.abc import Callable
 from typing import Any, NamedTuple, Protocol
 
 #: Partition, its next offset, and whether the worker is done with it: it is finished, or a stream releases it.
@@ -66,6 +68,8 @@ class Iteration:
     held: set[int] = dataclasses.field(default_factory=set)
     #: Whether it was closed before its end, as by ``break``.
     is_abandoned: bool = False
+    #: Surrounds a tick's wait for the servers, which the loop can use to read.
+    during_tick: Callable[[], contextlib.AbstractContextManager[Any]] = contextlib.nullcontext
 
 
 class OpenStep:
@@ -120,6 +124,10 @@ class OpenStep:
                 self.iterator.ranks.check_tick(self._progress[0])
         self.needs_tick = True
         return self._progress[0].progress if self._progress else []
+
+    def waiting(self) -> contextlib.AbstractContextManager[Any]:
+        """Surrounds a tick's wait for the servers."""
+        return contextlib.nullcontext() if self.iterator is None else self.iterator.during_tick()
 
     def end_tick(self) -> None:
         """Begins the next step."""

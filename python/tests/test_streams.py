@@ -8,6 +8,7 @@ import random
 import signal
 import threading
 import time
+import weakref
 from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace
 
@@ -84,11 +85,12 @@ class Stoppable:
 
     def open(self):
         reader = self.source.open()
-        read = reader.read
+        read, deadline = reader.read, time.monotonic() + 120
 
         def read_or_stop(count):
             if self.is_stopped:
                 raise Stop
+            assert time.monotonic() < deadline
             return read(count)
 
         reader.read = read_or_stop
@@ -267,9 +269,9 @@ def seek(cluster, *words):
     ctl.run(cluster, "job", "seek", *map(str, words))
 
 
-def train_until_error(job, stream, **options):
+def train_until_error(job, source, **options):
     with pytest.raises(es.StreamError) as raised, job.worker(0, **options) as worker:
-        for batch in stream.batches(worker):
+        for batch in es.Stream(Stoppable(source), 4).batches(worker):
             push(worker, [event for event in batch if event >= 0])
             worker.tick()
     return raised.value
@@ -278,11 +280,11 @@ def train_until_error(job, stream, **options):
 def test_a_bad_event_stops_the_job_at_its_offset_until_a_seek(small, name, broker):
     broker.send(name, [*range(9), "bad", *range(9, 12), "worse"], 1)
     table, job = counter(small, name), small.job(name, 1, None)
-    stream = es.Stream(es.Kafka(broker.address, name, int, QUICK), 4)
+    source = es.Kafka(broker.address, name, int, QUICK)
     for offset, trained in [(9, 9), (9, 9), (13, 12)]:
         if trained == 12:
             seek(small, name, 1, 10)
-        error = train_until_error(job, stream, steps_in_flight=4)
+        error = train_until_error(job, source, steps_in_flight=4)
         assert (error.partition, error.offset, partitions(job)["1"]["offset"]) == ("1", offset, offset)
         assert counts(table, 12) == [1] * trained + [0] * (12 - trained)
 
@@ -292,26 +294,26 @@ def test_retention_raises_only_for_events_that_the_job_has_missed(small, name, b
     broker.expire(name, 2)
     broker.send(name, [1, "bad"], 2)
     table, job = counter(small, name), small.job(name, 1)
-    stream = es.Stream(es.Kafka(broker.address, name, int, QUICK), 4)
-    assert train_until_error(job, stream).offset == 9
+    source = es.Kafka(broker.address, name, int, QUICK)
+    assert train_until_error(job, source).offset == 9
     broker.expire(name, 2)
     broker.send(name, [2, "bad"], 2)
-    error = train_until_error(job, stream)
+    error = train_until_error(job, source)
     assert (error.partition, error.offset) == ("2", 9) and "retention" in str(error)
     seek(small, name, *str(error).rstrip("`").split()[-2:])
-    assert train_until_error(job, stream).offset == 18
+    assert train_until_error(job, source).offset == 18
     assert counts(table, 3) == [0, 1, 1]
 
 
 def test_a_file_that_was_deleted_too_early_raises(small, name, tmp_path):
     write(tmp_path / "a", [0, "bad", 1])
-    table, job, stream = counter(small, name), small.job(name, 1), es.Stream(es.Files(tmp_path, int), 4)
-    train_until_error(job, stream)
+    table, job, source = counter(small, name), small.job(name, 1), es.Files(tmp_path, int)
+    train_until_error(job, source)
     (tmp_path / "a").unlink()
-    error = train_until_error(job, stream)
+    error = train_until_error(job, source)
     assert (error.partition, error.offset) == ("a", 2) and "deleted" in str(error)
     seek(small, name, "a", "end")
-    with Team(job, es.Files(tmp_path, int)).start(0) as team:
+    with Team(job, source).start(0) as team:
         team.until(lambda: not partitions(job))
     assert counts(table, 2) == [1, 0]
 
@@ -326,7 +328,38 @@ def test_a_running_worker_follows_a_seek(small, name):
         listings = log.listings
         until(lambda: log.listings > listings + 1)
         assert partitions(job)["a"]["offset"] == 90_000
-        assert next(batches) == [9000]
+        # The event after the first may have been read already.
+        if (batch := next(batches)) == [1]:
+            worker.tick()
+            batch = next(batches)
+        assert batch == [9000]
+
+
+def test_the_next_batch_is_decoded_during_the_tick_and_not_after_it(small, name, tmp_path):
+    write(tmp_path / "a", range(9))
+    job, began, decoded = small.job(name, 2), threading.Event(), []
+
+    def decode(line):
+        if line == b"1":
+            began.set()
+            until(lambda: clocks(job) == [1, 1])
+            time.sleep(0.05)
+        return decoded.append(int(line))
+
+    with job.worker(0) as worker, job.worker(1) as other, ThreadPoolExecutor(1) as pool:
+        batches = es.Stream(es.Files(tmp_path, decode), 1).batches(worker)
+        next(batches)
+        has_begun = pool.submit(lambda: (began.wait(30), other.tick()))
+        worker.tick()
+        assert decoded == [0, 1] and has_begun.result()[0]
+
+
+def test_a_forgotten_loop_does_not_keep_its_worker(small, name):
+    worker = small.job(name, 1).worker(0)
+    for _ in itertools.islice(es.Stream(Log(a=range(9)), 1).batches(worker), 2):
+        worker.tick()
+    worker = weakref.ref(worker)
+    assert worker() is None
 
 
 def test_a_new_loop_continues_from_the_last_tick(small, name):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import time
 from collections.abc import Callable, Iterator
 from typing import Any
@@ -21,8 +22,17 @@ class StreamBatches(LeasedBatches):
     def __init__(self, begin: Callable[[], Any]):
         super().__init__(begin)
 
+    def close(self) -> None:
+        if self._started is not None:
+            # The cycle would keep a forgotten worker's lease until the next garbage collection.
+            self._started[1].during_tick = contextlib.nullcontext
+        super().close()
+
+    __del__ = close
+
     def _take(self, source: Any, iteration: Iteration, is_first: bool) -> Leased:
         worker, ranks, pauses = source.worker, lockstep_of(iteration), _pauses()
+        iteration.during_tick = source.filling
         while True:
             worker._open_step.require_room(iteration)
             source.note_clock()

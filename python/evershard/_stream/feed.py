@@ -8,6 +8,7 @@ Invariants:
 
 from __future__ import annotations
 
+import contextlib
 import copy
 import math
 import os
@@ -16,7 +17,7 @@ import time
 from typing import Any, NamedTuple
 
 from evershard._stream.source import StreamReader, StreamSource, failure
-from evershard._stream.watch import Demand, Held, Sync, View
+from evershard._stream.watch import Demand, Held, Helper, Sync, View
 from evershard.job import Worker
 from evershard.open_step import Leased, Progress
 from evershard.partition_lane import Recipe
@@ -34,7 +35,7 @@ class Settings(NamedTuple):
 
 
 class _Guarded:
-    """A reader that the sync thread closes, possibly while `Prefetch` or an exiting program still reads."""
+    """A reader and the lock of its feed. The loop, the helper and `Prefetch` read, and the sync thread closes."""
 
     def __init__(self, reader: StreamReader):
         self.reader, self.lock, self.is_closed = reader, threading.Lock(), False
@@ -67,7 +68,10 @@ class Feed:
         self._progress: dict[int, Progress] = {}
         self._deadline = math.inf
         self._empty: Leased | None = None
-        self._error: Exception | None = None
+        self._error: BaseException | None = None
+        #: Whether the last read found a full step.
+        self._is_busy = False
+        self._helper = Helper()
 
     def open(self, held: set[int], is_padded: bool) -> None:
         """A tick removes the partitions that it releases from `held`."""
@@ -84,6 +88,7 @@ class Feed:
         if hasattr(self, "_sync") and self._pid == os.getpid():
             self._sync.stop()
             self.demand.stop()
+            self._helper.stop()
 
     @property
     def has_events(self) -> bool:
@@ -101,21 +106,19 @@ class Feed:
 
     def read(self) -> Leased | None:
         """The next step, if it has events and is full or due."""
-        if self._error is None:
-            try:
-                self._finish_releases()
-                with self._guarded.lock:
-                    if self._guarded.is_closed:
-                        raise RuntimeError("the stream is closed")
-                    self._follow_job()
-                    self._fill()
-            except Exception as error:
-                self._error = error
-        if self._events and (len(self._events) == self._size or self._error is not None or not self.seconds_left):
-            return self.flush()
+        self._finish_releases()
+        with self._guarded.lock:
+            self._advance()
+            self._is_busy = len(self._events) == self._size
+            if self._is_busy or (self._events and (self._error is not None or not self.seconds_left)):
+                return self.flush()
         if self._error is not None:
             raise self._error
         return None
+
+    def filling(self) -> contextlib.AbstractContextManager[None]:
+        """Decodes the next step during the block, unless events are scarce."""
+        return self._helper.running(self._fill_early) if self._is_busy else contextlib.nullcontext()
 
     def flush(self, needs_batch: bool = False) -> Leased:
         """The step as it is. Without events, it has a batch only if `needs_batch`."""
@@ -129,6 +132,24 @@ class Feed:
         # The loop may change its batch.
         return copy.deepcopy(self._empty)._replace(progress=progress)
 
+    def _fill_early(self) -> None:
+        with self._guarded.lock:
+            self._advance()
+
+    def _advance(self) -> None:
+        if self._error is not None:
+            return
+        try:
+            if self._guarded.is_closed:
+                raise RuntimeError("the stream is closed")
+            self._follow_job()
+            self._fill()
+        except BaseException as error:
+            # Also SystemExit from `decode` on the helper's thread, after which events are missing.
+            self._error = error
+            if not isinstance(error, Exception) and threading.current_thread() is threading.main_thread():
+                raise
+
     def _fill(self) -> None:
         while wanted := self._size - len(self._events):
             events, offsets = self._guarded.reader.read(wanted)
@@ -138,10 +159,10 @@ class Feed:
             self._check(len(events), wanted, advanced)
             if self._is_padded and not self.model:
                 self.model = copy.deepcopy(events[:1])
-            self._events += events
+            progress = {self._numbers[name]: (self._numbers[name], at, False) for name, at in advanced.items()}
+            # One statement, so that a signal handler's exception does not part events from their progress.
+            self._events, self._progress = self._events + events, {**self._progress, **progress}
             self._positions.update(advanced)
-            for name, offset in advanced.items():
-                self._progress[self._numbers[name]] = (self._numbers[name], offset, False)
             self._deadline = min(self._deadline, time.monotonic() + self._settings.max_wait)
 
     def _check(self, count: int, wanted: int, advanced: dict[str, int]) -> None:
@@ -153,11 +174,13 @@ class Feed:
             )
 
     def _finish_releases(self) -> None:
-        ticked = self._releasing - self._unreleased
+        with self._guarded.lock:
+            ticked = self._releasing - self._unreleased
         if ticked:
             self.worker._drain()
-            self._releasing -= ticked
-            self._sync.renew()
+            with self._guarded.lock:
+                self._releasing -= ticked
+                self._sync.renew()
 
     def _follow_job(self) -> None:
         if self._sync.error is not None:

@@ -23,7 +23,7 @@ class StreamSource(Protocol):
 
 
 class StreamReader(Protocol):
-    """Reads a `StreamSource` for one loop. Only `partitions` runs at the same time as another method."""
+    """Reads a `StreamSource` for one loop, on several threads. Only `partitions` runs during another method."""
 
     def partitions(self) -> Mapping[str, tuple[int, int]]:
         """Lists every partition, with its first offset and the offset after its last event.

@@ -1,13 +1,14 @@
-"""The background threads of a loop over a stream. Neither touches the loop's state, nor waits for the worker."""
+"""The background threads of a loop over a stream. None of them waits for the worker."""
 
 from __future__ import annotations
 
 import atexit
+import contextlib
 import logging
 import threading
 import time
 import weakref
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterator
 from typing import TYPE_CHECKING, NamedTuple
 
 from evershard._stream.source import StreamReader
@@ -142,6 +143,36 @@ class Sync(_Watcher):
             self.view = View(round, list(map(Held._make, held)), missing, [])
             if self._removals == removals:
                 return
+
+
+class Helper(_Watcher):
+    """Makes a call while the loop's thread waits for something else."""
+
+    def __init__(self) -> None:
+        super().__init__("evershard-stream-read")
+        self._calls: list[Callable[[], None]] = []
+        self._busy = threading.Lock()
+
+    @contextlib.contextmanager
+    def running(self, call: Callable[[], None]) -> Iterator[None]:
+        """When the block has ended, the call is over or will not be made."""
+        if self._thread.ident is None:
+            self.start()
+        self._calls.append(call)
+        self._wake.set()
+        try:
+            yield
+        finally:
+            with self._busy:
+                self._calls.clear()
+
+    def _run(self) -> None:
+        while not self._is_stopped:
+            self._wake.wait()
+            self._wake.clear()
+            with self._busy:
+                if self._calls:
+                    self._calls.pop()()
 
 
 class Demand(_Watcher):
