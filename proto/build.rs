@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-const FILES: [&str; 15] = [
+const FILES: [&str; 16] = [
     "evershard/v1/parameter.proto",
     "evershard/v1/admin.proto",
     "evershard/v1/checkpoint.proto",
@@ -18,6 +18,7 @@ const FILES: [&str; 15] = [
     "evershard/v1/import.proto",
     "evershard/v1/monitor.proto",
     "evershard/v1/local_state.proto",
+    "evershard/v1/stream.proto",
 ];
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {

@@ -34,7 +34,10 @@ checkpoints-unqueued evershard-simulator::histories checks::concurrent_checkpoin
 resend-refused evershard-simulator::histories checks::an_accepted_step_ends_under_a_new_leader
 tables-unrepaired evershard-simulator::histories checks::a_recovered_cluster_serves_every_table_that_it_lists
 session-not-returned evershard-simulator::histories checks::cancelled_pushes_leave_no_session
-quota-bypassed evershard-simulator::histories checks::quotas_hold_through_every_node"
+quota-bypassed evershard-simulator::histories checks::quotas_hold_through_every_node
+split-unmarked evershard-simulator::histories checks::a_copy_follows_across_a_split_and_a_merge
+merge-loses-run evershard-simulator::histories checks::a_copy_follows_across_a_split_and_a_merge
+release-forgets-offset evershard-simulator::histories checks::events_count_once_while_partitions_move"
 
 if [ -n "${ONLY:-}" ]; then
     MUTANTS="$(grep "^$ONLY " <<< "$MUTANTS")" || fail "ONLY is the name of a mutant, not '$ONLY'"

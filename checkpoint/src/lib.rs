@@ -2,8 +2,8 @@
 //!
 //! - [`run`]: a file of rows. [`manifest`]: what a checkpoint is made of. [`target`]: where both lie.
 //! - [`archive`]: the log behind the cuts, to replay a checkpoint to a later point.
-//! - [`reader`]: the rows of a table, merged over the links of each part.
-//! - [`verify`], [`prune`], [`diff`], `export` (a feature): what is done with whole checkpoints. `import`: files of others, as rows.
+//! - [`reader`]: the rows of a table, merged over the links of each part. [`merge`] writes several links as one.
+//! - [`verify`], [`prune`], [`diff`], `export` and `follow` (a feature): what is done with whole checkpoints. `import`: files of others, as rows.
 //! - [`when`]: times, for people.
 //!
 //! Not here: cutting and scanning (the server), the command line (`evershardctl checkpoint`).
@@ -12,10 +12,13 @@ pub mod archive;
 pub mod diff;
 #[cfg(feature = "export")]
 pub mod export;
+#[cfg(feature = "export")]
+pub mod follow;
 pub mod hash;
 #[cfg(feature = "export")]
 pub mod import;
 pub mod manifest;
+pub mod merge;
 pub mod name;
 pub mod prune;
 pub mod reader;

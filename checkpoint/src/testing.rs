@@ -45,7 +45,7 @@ pub(crate) async fn content_of(
     let mut shard = content.shards[1].clone();
     (shard.first_key, shard.cut) = (0, 10);
     shard.state = target.put_state(&Bytes::from_static(b"small")).await?.0;
-    shard.links = vec![Link { kind: LinkKind::Base, cut: 10, runs, floors: BTreeMap::new() }];
+    shard.links = vec![Link { group: None, kind: LinkKind::Base, cut: 10, runs, floors: BTreeMap::new() }];
     content.shards = vec![shard];
     (content.name, content.created_ms, content.parent) = (name.parse().expect("a name"), created_ms, None);
     (content.bytes_total, content.bytes_added) = (content.sum_of_bytes(), 0);

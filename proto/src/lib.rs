@@ -10,6 +10,7 @@ pub mod failure;
 #[cfg(test)]
 mod formats_test;
 pub mod key;
+mod lag;
 pub mod limits;
 pub mod load_body;
 pub mod namespace;

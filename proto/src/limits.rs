@@ -51,6 +51,8 @@ pub const WORKER_NAME_BYTES_MAX: usize = 128;
 
 /// Partitions of one job that may be started and unfinished.
 pub const OPEN_PARTITIONS_MAX: usize = 16_384;
+/// Bytes of the name of a stream's partition.
+pub const PARTITION_NAME_BYTES_MAX: usize = 255;
 
 /// The largest k of a top-k search.
 pub const TOP_K_MAX: u32 = 16_384;

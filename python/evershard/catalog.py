@@ -10,10 +10,12 @@ the number of `SCHEDULED` itself, and counts only once that number has changed.
 
 from __future__ import annotations
 
+import re
 import warnings
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
+from evershard.definitions import Admission, Eviction
 from evershard.errors import InvalidArgument, UnknownTable
 from evershard.hashing import hash_ids
 
@@ -69,6 +71,18 @@ class Catalog:
         self.definitions[name] = self.get(name)._replace(optimizer=optimizer)
         self.scheduled.discard(name)
 
+    def set_rules(self, table: Any, admission: Any, eviction: Any) -> None:
+        """Records that the user replaced the table's rules. `None` leaves one as it is."""
+        known = self.get(table.name)
+        if not known.layout:
+            return
+        layout = (*known.layout[:2], admission or known.layout[2], eviction or known.layout[3], *known.layout[4:])
+        self.definitions[table.name] = known._replace(layout=layout)
+        if table.name in self.scheduled:
+            # The rows that release 0.2.0 wrote are valid only with the old rules.
+            self.scheduled.discard(table.name)
+            self.mark_scheduled([table])
+
     def forget(self, name: str) -> None:
         """Records that the table was dropped."""
         self.definitions.pop(name, None)
@@ -79,7 +93,7 @@ class Catalog:
         """Keeps the current definitions valid for later clients. Call it before changing the rates."""
         new = [table for table in tables if table.name not in self.scheduled]
         if new:
-            ids = [key for table in new for key in _fingerprints(table, self.get(table.name))]
+            ids = sorted({key for table in new for key in _fingerprints(table, self.get(table.name))})
             records = new[0].cluster.create_table(SCHEDULED, 1)
             records.assign(ids, [[float(records.number)]] * len(ids))
             self.scheduled.update(table.name for table in new)
@@ -91,8 +105,8 @@ class Catalog:
         except UnknownTable:
             return False
         table = cluster.tensor(name) if isinstance(definition.layout[0], list) else cluster.table(name)
-        by_number, by_name = records.pull(_fingerprints(table, definition))[:, 0]
-        if not by_number and by_name in (0, records.number):
+        rows = records.pull(_fingerprints(table, definition)).reshape(-1, 2)
+        if all(not by_number and by_name in (0, records.number) for by_number, by_name in rows):
             return False
         self.scheduled.add(name)
         return True
@@ -125,5 +139,13 @@ class Catalog:
             warnings.warn(message, stacklevel=4)
 
 
+def names_other_rules(conflict: Exception) -> bool:
+    """Whether the servers refused a definition for its admission or eviction rule."""
+    return re.search(r"[:;] (admission|eviction) is ", str(conflict)) is not None
+
+
 def _fingerprints(table: Any, definition: Definition) -> list[int]:
-    return [int(hash_ids(repr((key, *definition)))) for key in (table.number, table.name)]
+    """By number and by name: without the rules, which `set_rules` may change, and as release 0.2.0 has them."""
+    layout = tuple(None if isinstance(part, (Admission, Eviction)) else part for part in definition.layout)
+    forms = (definition._replace(layout=layout), definition)
+    return [int(hash_ids(repr((key, *form)))) for form in forms for key in (table.number, table.name)]

@@ -20,7 +20,7 @@ import numpy as np
 
 from evershard import _evershard, ctl
 from evershard.arrays import as_ids
-from evershard.catalog import Catalog, Definition
+from evershard.catalog import Catalog, Definition, names_other_rules
 from evershard.deferred import DeferredPushes
 from evershard.definitions import Admission, CheckpointEvery, Eviction, Initializer, Optimizer
 from evershard.errors import AlreadyClosed, Conflict, InvalidArgument
@@ -130,8 +130,8 @@ class Cluster:
         definition = Definition(optimizer, initializer, (dim, non_finite, admission, eviction, dtype))
         try:
             handle = native.create_table(name, dim, kinds, rules, non_finite, dtype)
-        except Conflict:
-            if not self._catalog.accept_scheduled(self, name, definition):
+        except Conflict as conflict:
+            if names_other_rules(conflict) or not self._catalog.accept_scheduled(self, name, definition):
                 raise
             handle = native.table(name)
         self._catalog.add(name, definition)
@@ -215,6 +215,11 @@ class Cluster:
             raise TypeError(f"cannot remove the optimizer of {table.name!r}: pass one of the same kind, not None")
         change = native.set_tensor_optimizer if isinstance(table, Tensor) else native.set_optimizer
         change(table._in(self, native), definition)
+
+    def _set_rules(self, table: Table, admission: Optional[Admission], eviction: Optional[Eviction]) -> None:
+        native = self._connection()
+        native.set_rules(table._in(self, native), _definition(admission), _definition(eviction))
+        self._catalog.set_rules(table, admission, eviction)
 
     def drop_table(self, name: str) -> None:
         """Removes a table and all its rows, or a tensor, for good.

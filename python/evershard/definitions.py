@@ -208,13 +208,20 @@ class Eviction:
 
     ``expire_seconds``: not changed for longer. ``steps_to_live``: not changed while the table's step (which follows the clocks of its
     pushes) grew by more. ``min_l2``: the norm of the weights is below. ``max_rows``: of more rows than that over all
-    shards, those that came least often.
+    shards, those that came least often. ``half_life_steps``: with ``max_rows``, the counts are halved every so
+    many steps, so that new ids can replace former favourites.
     """
 
     expire_seconds: int = 0
     steps_to_live: int = 0
     min_l2: float = 0.0
     max_rows: int = 0
+    half_life_steps: int = 0
+
+    def __repr__(self) -> str:
+        # Clusters store hashes of this text, so it must not change for the rules of earlier releases.
+        fields = {name: value for name, value in vars(self).items() if value or name != "half_life_steps"}
+        return f"{type(self).__qualname__}({', '.join(f'{name}={value!r}' for name, value in fields.items())})"
 
 
 @dataclasses.dataclass(frozen=True)

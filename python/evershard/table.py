@@ -21,7 +21,7 @@ from evershard.errors import InvalidArgument, LengthMismatch, UnknownTable, Wron
 
 if TYPE_CHECKING:
     from evershard import _evershard
-    from evershard.definitions import Optimizer
+    from evershard.definitions import Admission, Eviction, Optimizer
     from evershard.owner import Owner
 
 __all__ = ["Table"]
@@ -315,6 +315,18 @@ class Table:
         After this, :meth:`evershard.Cluster.create_table` with the old optimizer raises ``Conflict``.
         """
         self.cluster._set_optimizer(self, optimizer)
+
+    def set_rules(self, admission: "Optional[Admission]" = None, eviction: "Optional[Eviction]" = None) -> None:
+        """Replaces the table's admission rule, its eviction rule, or both. A rule that is not given stays as it is.
+
+        The rows and their counts stay. After this, :meth:`evershard.Cluster.create_table` needs the new rules.
+
+        Raises:
+            Conflict: the change turns a rule on or off for which rows or pushes carry data, such as ``max_rows``.
+            InvalidArgument: numbers that make no sense.
+            UnknownTable: the table was dropped.
+        """
+        self.cluster._set_rules(self, admission, eviction)
 
     #: TensorFlow's words for the same.
     lookup = pull

@@ -170,6 +170,18 @@ impl Connection {
         self.run(py, table.table()?.set_optimizer(optimizer)).map(|_| ())
     }
 
+    fn set_rules(
+        &self,
+        py: Python<'_>,
+        table: &TableHandle,
+        admission: Option<Kind>,
+        eviction: Option<Kind>,
+    ) -> PyResult<()> {
+        let admission = admission.as_ref().map(definitions::admission_of).transpose()?;
+        let eviction = eviction.as_ref().map(definitions::eviction_of).transpose()?;
+        self.run(py, table.table()?.set_rules(admission, eviction)).map(|_| ())
+    }
+
     fn drop_table(&self, py: Python<'_>, name: &str) -> PyResult<()> {
         let client = self.client.get()?;
         self.run(py, client.drop_table(name))

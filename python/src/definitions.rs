@@ -114,20 +114,21 @@ fn expect(kind: &Kind, name: &str) -> PyResult<()> {
     if kind.0 == name { Ok(()) } else { Err(other()) }
 }
 
-fn admission_of(kind: &Kind) -> PyResult<Admission> {
+pub(crate) fn admission_of(kind: &Kind) -> PyResult<Admission> {
     expect(kind, "Admission")?;
     let filter_freq = u32::try_from(kind.whole("filter_freq")?)
         .map_err(|_| PyTypeError::new_err("filter_freq of Admission must be below 2**32"))?;
     Ok(Admission { filter_freq, admit_probability: kind.double("admit_probability")?, seed: kind.seed()? })
 }
 
-fn eviction_of(kind: &Kind) -> PyResult<Eviction> {
+pub(crate) fn eviction_of(kind: &Kind) -> PyResult<Eviction> {
     expect(kind, "Eviction")?;
     Ok(Eviction {
         expire_seconds: kind.whole("expire_seconds")?,
         steps_to_live: kind.whole("steps_to_live")?,
         min_l2: kind.float("min_l2")?,
         max_rows: kind.whole("max_rows")?,
+        half_life_steps: kind.whole("half_life_steps")?,
     })
 }
 

@@ -21,6 +21,7 @@ mod routing;
 mod rows_ahead;
 mod runtime;
 mod scan;
+mod streams;
 mod table_handle;
 mod tensor_handle;
 mod top_k;
@@ -43,6 +44,7 @@ fn _evershard(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_class::<tensor_handle::TensorVersionHandle>()?;
     module.add_class::<worker::WorkerHandle>()?;
     module.add_class::<local_state::LocalStateHandle>()?;
+    module.add_class::<streams::StreamHandle>()?;
     module.add_class::<lookups::Lookups>()?;
     module.add_class::<rows_ahead::RowsAhead>()?;
     module.add_class::<pending::PendingPush>()?;

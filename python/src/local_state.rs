@@ -1,10 +1,8 @@
 //! The record of a job's local state, as the Python half holds it.
 
 use std::sync::Arc;
-use std::sync::mpsc::sync_channel;
 use std::time::Duration;
 
-use evershard::Error;
 use evershard::local_state::{LocalState, LocalStates};
 use pyo3::prelude::*;
 use pyo3::types::PyBytes;
@@ -12,7 +10,7 @@ use tokio::sync::watch;
 
 use crate::errors::exception;
 use crate::process_bound::ProcessBound;
-use crate::runtime::{runtime, wait};
+use crate::runtime::{wait, wait_apart};
 
 /// The longest single call of [`LocalStateHandle::wait_until_wanted`].
 const WATCH_FOR: Duration = Duration::from_secs(3);
@@ -58,19 +56,14 @@ impl LocalStateHandle {
     }
 
     /// Whether a checkpoint waits for the rank's state. Returns false after a few seconds, and at once after `stop()`.
-    ///
-    /// It waits outside the driver, where a call in progress would keep the training thread from doing its own I/O.
     fn wait_until_wanted(&self, py: Python<'_>, rank: u32) -> PyResult<bool> {
         let (states, mut is_stopped) = (self.states.get()?.clone(), self.is_stopped.subscribe());
-        let (reply, replied) = sync_channel(1);
-        runtime()?.spawn(async move {
-            let wanted = tokio::select! {
+        wait_apart(py, async move {
+            tokio::select! {
                 watched = states.watch(rank, WATCH_FOR) => watched.map(|watched| watched.wanted),
                 _ = is_stopped.wait_for(|is_stopped| *is_stopped) => Ok(false),
-            };
-            let _ = reply.send(wanted);
-        });
-        py.detach(move || replied.recv()).unwrap_or(Err(Error::Closed)).map_err(|error| exception(py, error))
+            }
+        })
     }
 
     fn stop(&self) {

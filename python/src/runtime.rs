@@ -105,3 +105,14 @@ fn wait_with<F: Future<Output: Send> + Send>(py: Python<'_>, io: Io, future: F) 
         }
     }
 }
+
+/// Waits for a long poll outside the driver, where a call in progress would keep the training thread from doing its own I/O.
+pub(crate) fn wait_apart<T: Send + 'static>(
+    py: Python<'_>,
+    call: impl Future<Output = Result<T, evershard::Error>> + Send + 'static,
+) -> PyResult<T> {
+    let (reply, replied) = std::sync::mpsc::sync_channel(1);
+    runtime()?.spawn(async move { reply.send(call.await).is_ok() });
+    let result = py.detach(move || replied.recv()).unwrap_or(Err(evershard::Error::Closed));
+    result.map_err(|error| crate::errors::exception(py, error))
+}

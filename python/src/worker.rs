@@ -10,6 +10,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, PoisonError};
 use std::thread::ThreadId;
 
+use evershard::local_state::LocalStates;
+use evershard::streams::Streams;
 use evershard::{
     Aggregation, DataPass, DeadWorkerPolicy, Error, Job, JobDescription, JobOptions, PartitionProgress,
     Worker, WorkerState,
@@ -25,6 +27,7 @@ use crate::local_state::LocalStateHandle;
 use crate::parts::{OwnedPush, push_parts};
 use crate::process_bound::ProcessBound;
 use crate::runtime::{transfer, wait};
+use crate::streams::StreamHandle;
 use crate::table_handle::TableHandle;
 
 /// The least time that a tick still has after its worker was abandoned.
@@ -93,6 +96,19 @@ pub(crate) fn describe<'py>(py: Python<'py>, job: &JobDescription) -> PyResult<B
         workers.append(one)?;
     }
     all.set_item("workers", workers)?;
+    let stream = PyList::empty(py);
+    for partition in &job.stream {
+        let one = PyDict::new(py);
+        one.set_item("name", &partition.name)?;
+        one.set_item("offset", partition.offset)?;
+        one.set_item("end", partition.end)?;
+        one.set_item("lag", partition.lag())?;
+        one.set_item("rank", partition.rank)?;
+        stream.append(one)?;
+    }
+    if !stream.is_empty() {
+        all.set_item("stream", stream)?;
+    }
     Ok(all)
 }
 
@@ -185,7 +201,11 @@ impl WorkerHandle {
     }
 
     fn local_states(&self, py: Python<'_>) -> PyResult<LocalStateHandle> {
-        self.look(py, Worker::local_states).map(LocalStateHandle::new)
+        self.look(py, LocalStates::of).map(LocalStateHandle::new)
+    }
+
+    fn streams(&self, py: Python<'_>) -> PyResult<StreamHandle> {
+        self.look(py, Streams::of).map(|streams| StreamHandle(ProcessBound::new(streams)))
     }
 
     /// Gradients as part of this step; waits for the quorum, or leaves that to the next tick.

@@ -18,6 +18,8 @@ pub(crate) fn needs_attempt(command: &Command) -> bool {
         Command::CreateTable(_)
             | Command::CreateTensor(_)
             | Command::SetOptimizer(_)
+            | Command::SetRules(_)
+            | Command::SeekStream(_)
             | Command::SetQuota(_)
             | Command::CreateJob(_)
             | Command::ResizeJob(_)

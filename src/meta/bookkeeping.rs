@@ -1,4 +1,4 @@
-//! The tables and jobs that the Python package creates for itself.
+//! The tables and jobs that the Python package and the admin tool create for themselves.
 //!
 //! They describe the users' tables and jobs. A restore whose checkpoint lacks them therefore removes them, where it would refuse
 //! to remove anything that a user has made.
@@ -11,11 +11,15 @@ use evershard_proto::v1::MetaState;
 pub(super) const STATE_TABLE: &str = "evershard.state.";
 const TABLES: [&str; 3] = ["evershard.scheduled", "evershard.shares", "evershard.starts"];
 const LOCK_JOB: &str = "evershard.initialize.";
+const FOLLOW_JOB: &str = "evershard.follow";
 
 /// Whether this stored name of a table or job is one of them.
 pub(crate) fn has(stored: &str) -> bool {
     let name = split(stored).1;
-    TABLES.contains(&name) || name.starts_with(STATE_TABLE) || name.starts_with(LOCK_JOB)
+    TABLES.contains(&name)
+        || name.starts_with(STATE_TABLE)
+        || name.starts_with(LOCK_JOB)
+        || name == FOLLOW_JOB
 }
 
 /// Whether a restore may remove it. Older builds refuse to.

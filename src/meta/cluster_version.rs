@@ -53,7 +53,8 @@ pub fn definition_entries(
     dropped: bool,
 ) -> Vec<ShardCommand> {
     let eviction = table.definition.as_ref().and_then(|definition| definition.eviction.as_ref());
-    let counts_steps = eviction.is_some_and(|eviction| eviction.steps_to_live > 0);
+    let counts_steps =
+        eviction.is_some_and(|eviction| eviction.steps_to_live > 0 || eviction.half_life_steps > 0);
     let enable = counts_steps && state.cluster_version >= CLUSTER_VERSION_ELASTIC_JOBS;
     enable
         .then_some(ShardCommand::RelativeClocks)

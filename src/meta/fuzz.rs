@@ -156,6 +156,18 @@ fn commands() -> Vec<Command> {
                 ..Default::default()
             }),
         }),
+        Command::SyncStream(v1::SyncStreamRequest {
+            worker: Some(FIRST),
+            seen: vec![v1::SourcePartition { name: "0".into(), first: 1, end: 2 }],
+            gone: vec![0],
+            ..Default::default()
+        }),
+        Command::SeekStream(v1::SeekStreamRequest { job: "ml".into(), partition: "0".into(), offset: 3 }),
+        Command::SetRules(v1::SetRulesRequest {
+            name: "items".into(),
+            eviction: Some(v1::Eviction { min_l2: 1.0, ..Default::default() }),
+            ..Default::default()
+        }),
         Command::ClaimBallot(1),
         Command::DecideStep(v1::DecideStep {
             decision: Some(v1::StepDecision { job: 1, step: 0, ballot: 1, sums: vec![Default::default()] }),

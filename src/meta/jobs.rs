@@ -455,6 +455,7 @@ pub fn describe(job: &MetaJob, with_cursors: bool) -> v1::JobDescription {
         number: job.number,
         // No part of the state: whoever makes them knows.
         scheduled: None,
+        stream: super::streams::describe(job),
     }
 }
 

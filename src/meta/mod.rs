@@ -1,6 +1,6 @@
 //! The meta group (group 0): who is in the cluster, which tables and shards there are, and who may do what next.
 //!
-//! `state.rs`, `set_optimizer.rs`, `cluster_version.rs`, `after_loss.rs`, `jobs.rs`, `moves.rs`, `splits.rs`, `steps.rs`, `decisions.rs`, `restore.rs`, `table_restore.rs` and `placement.rs` are the pure core, `machine.rs` drives it
+//! `state.rs`, `redefine.rs`, `cluster_version.rs`, `after_loss.rs`, `jobs.rs`, `moves.rs`, `splits.rs`, `steps.rs`, `decisions.rs`, `restore.rs`, `table_restore.rs` and `placement.rs` are the pure core, `machine.rs` drives it
 //! from the log and keeps it on disk; `replay.rs` does so from an archive.
 //!
 //! Not here: acting on the state (`placement/`, `catalog/`, `job/`), and telling clients about it (`routing/`).
@@ -22,13 +22,14 @@ pub(crate) mod namespaces;
 pub mod partitions;
 mod placement;
 mod record;
+mod redefine;
 mod replay;
 mod resize;
 pub(crate) mod restore;
-mod set_optimizer;
 pub mod splits;
 pub mod state;
 pub mod steps;
+pub(crate) mod streams;
 pub(crate) mod table_restore;
 
 pub use machine::MetaMachine;

@@ -9,6 +9,7 @@ use evershard_proto::v1::{
     JobData, LeasePartitionReply, LeasePartitionRequest, MetaJob, MetaOutcome, MetaState, PartitionLease,
     PartitionProgress, StepContributor, WorkerIdentity, WorkerState,
 };
+use evershard_storage::mutants::Mutant;
 
 use super::jobs::{live_worker, of_kind};
 use super::state::{conflict, refused};
@@ -17,7 +18,7 @@ pub(super) fn holder_of(worker: &WorkerIdentity) -> StepContributor {
     StepContributor { rank: worker.rank, epoch: worker.epoch }
 }
 
-fn is_finished(data: &JobData) -> bool {
+pub(super) fn is_finished(data: &JobData) -> bool {
     data.open.is_empty() && data.pass.is_none_or(|pass| data.next >= pass.partitions)
 }
 
@@ -26,12 +27,12 @@ fn published(job: &MetaJob) -> &[StepContributor] {
 }
 
 /// Whether the worker's current step may count with its predecessor's gradients, which would discard its own.
-fn repeats_step(job: &MetaJob, worker: StepContributor, clock: u64) -> bool {
+pub(super) fn repeats_step(job: &MetaJob, worker: StepContributor, clock: u64) -> bool {
     published(job).iter().any(|one| one.rank == worker.rank && *one != worker)
         || (clock < job.step && job.last_contributors.contains(&worker.rank))
 }
 
-fn is_free(job: &MetaJob, lease: &PartitionLease) -> bool {
+pub(super) fn is_free(job: &MetaJob, lease: &PartitionLease) -> bool {
     lease.holder.is_none_or(|holder| {
         let worker = job.workers.get(holder.rank as usize);
         let is_live =
@@ -54,6 +55,13 @@ pub(super) fn apply_lease(state: &mut MetaState, request: &LeasePartitionRequest
     };
     let mut data = job.data.clone().unwrap_or_default();
     match data.pass {
+        known if data.stream.is_some() => {
+            return if known.is_some_and(|known| known.number >= pass.number) {
+                reply(None, true)
+            } else {
+                conflict(format!("epoch {} cannot begin: this job trains on a stream", pass.number))
+            };
+        }
         Some(current) if current == pass => {}
         Some(current) if current.number > pass.number => return reply(None, true),
         Some(current) if current.number == pass.number => {
@@ -108,12 +116,14 @@ pub(super) fn stage(
     holder: StepContributor,
     progress: &[PartitionProgress],
 ) -> Result<(), String> {
+    // A seek may have overtaken the worker.
+    let is_stream = data.as_ref().is_some_and(|data| data.stream.is_some());
     let open = data.as_mut().map_or(&mut [][..], |data| &mut data.open);
     let place = |&PartitionProgress { partition, offset, .. }| match open
         .iter()
         .position(|lease| lease.partition == partition && lease.holder == Some(holder))
     {
-        Some(at) if offset >= open[at].offset => Ok(at),
+        Some(at) if offset >= open[at].offset || is_stream => Ok(at),
         Some(at) => {
             Err(format!("partition {partition} cannot go back from offset {} to {offset}", open[at].offset))
         }
@@ -129,10 +139,14 @@ pub(super) fn stage(
 /// Ends a step: the contributors' staged progress takes effect, and any other is discarded.
 pub(super) fn commit(data: &mut Option<JobData>, contributors: &[StepContributor]) {
     let Some(data) = data else { return };
+    let is_stream = data.stream.is_some();
     data.open.retain_mut(|lease| match lease.pending.take() {
         Some(progress) if lease.holder.is_some_and(|holder| contributors.contains(&holder)) => {
-            lease.offset = progress.offset;
-            !progress.finished
+            if !(progress.finished && Mutant::ReleaseForgetsOffset.is_on()) {
+                lease.offset = lease.offset.max(progress.offset);
+            }
+            lease.holder.take_if(|_| progress.finished);
+            is_stream || !progress.finished
         }
         _ => true,
     });

@@ -38,6 +38,8 @@ pub(super) fn keeps_waiting(state: &MetaState, command: &Command) -> Option<Meta
         Command::CreateTable(_)
         | Command::CreateTensor(_)
         | Command::SetOptimizer(_)
+        | Command::SetRules(_)
+        | Command::SeekStream(_)
         | Command::CreateJob(_)
         | Command::ResizeJob(_)
         | Command::RemoveJob(_) => true,

@@ -7,7 +7,7 @@
 //! Invariants:
 //! - a group's placement names at most one replacement per lost replica;
 //! - a table's number outlives its name: a dropped table's number never comes back;
-//! - a table's definition changes in its hyper-parameters only, and under a growing version (`set_optimizer.rs`);
+//! - a table's definition changes in its hyper-parameters and rules only, and under a growing version (`redefine.rs`);
 //! - `version` grows with every change that a routing table shows.
 
 use evershard_proto::limits::TABLES_MAX;
@@ -17,8 +17,8 @@ use evershard_proto::v1::{
 };
 
 use super::{
-    after_loss, attempts, cluster_version, decisions, jobs, moves, namespaces, restore, set_optimizer, steps,
-    table_restore,
+    after_loss, attempts, cluster_version, decisions, jobs, moves, namespaces, redefine, restore, steps,
+    streams, table_restore,
 };
 
 pub use super::placement::{begins_empty, plan_cluster};
@@ -52,7 +52,8 @@ pub fn apply(state: &mut MetaState, command: MetaCommand) -> MetaOutcome {
         Command::CreateTensor(create) => apply_create_table(state, create),
         Command::ActivateTable(activate) => apply_activate_table(state, &activate),
         Command::RemoveTable(remove) => apply_remove_table(state, &remove),
-        Command::SetOptimizer(set) => set_optimizer::apply(state, set),
+        Command::SetOptimizer(set) => redefine::apply_optimizer(state, set),
+        Command::SetRules(set) => redefine::apply_rules(state, &set),
         Command::RaiseVersion(raise) => cluster_version::apply_raise(state, &raise),
         Command::RaiseAfterLoss(raise) => after_loss::apply(state, &raise),
         Command::OpenSession(open) => apply_open_session(state, open),
@@ -66,6 +67,8 @@ pub fn apply(state: &mut MetaState, command: MetaCommand) -> MetaOutcome {
         Command::CreateJob(create) => jobs::apply_create(state, create),
         Command::ResizeJob(resize) => super::resize::apply(state, resize),
         Command::LeasePartition(request) => super::partitions::apply_lease(state, &request),
+        Command::SyncStream(request) => streams::apply_sync(state, &request),
+        Command::SeekStream(seek) => streams::apply_seek(state, &seek),
         Command::SetLocalState(set) => super::local_state::apply_set(state, set),
         Command::JoinJob(join) => jobs::apply_join(state, join),
         Command::Tick(tick) => jobs::apply_tick(state, tick),
@@ -146,9 +149,13 @@ pub(crate) fn apply_create_table(state: &mut MetaState, create: v1::CreateTable)
         if known_definition != definition {
             let differing = crate::model::differences(&known_definition, &definition);
             let name = &definition.name;
-            let changed = known.definition_version > 0 && known_definition.optimizer != definition.optimizer;
-            let how = if changed {
+            let rules = |table: &v1::TableDefinition| (table.admission, table.eviction);
+            let how = if known.definition_version == 0 {
+                ""
+            } else if known_definition.optimizer != definition.optimizer {
                 " (its optimizer was changed since, by set_optimizer or by a restore)"
+            } else if rules(&known_definition) != rules(&definition) {
+                " (set_rules may have changed its rules since)"
             } else {
                 ""
             };

@@ -59,6 +59,8 @@ pub(super) fn keeps_waiting(state: &MetaState, command: &Command) -> Option<Meta
         Command::CreateTable(create) | Command::CreateTensor(create) => &create.definition.as_ref()?.name,
         Command::SetOptimizer(set) if set.number > 0 => of_number(set.number),
         Command::SetOptimizer(set) => &set.name,
+        Command::SetRules(set) if set.number > 0 => of_number(set.number),
+        Command::SetRules(set) => &set.name,
         Command::RemoveTable(remove) if remove.number > 0 => of_number(remove.number),
         Command::BeginRestore(_) => return Some(busy()),
         _ => return None,

@@ -66,8 +66,12 @@ fn admission_of(definition: &TableDefinition) -> String {
 
 fn eviction_of(definition: &TableDefinition) -> String {
     let Some(rule) = &definition.eviction else { return "none".to_owned() };
+    let decay = match rule.half_life_steps {
+        0 => String::new(),
+        steps => format!(", half_life_steps={steps}"),
+    };
     format!(
-        "Eviction(expire_seconds={}, steps_to_live={}, min_l2={}, max_rows={})",
+        "Eviction(expire_seconds={}, steps_to_live={}, min_l2={}, max_rows={}{decay})",
         rule.expire_seconds, rule.steps_to_live, rule.min_l2, rule.max_rows
     )
 }

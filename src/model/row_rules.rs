@@ -5,8 +5,8 @@
 //! with such rules have:
 //!
 //! ```text
-//! frequency u32 (max_rows) | seconds u32 (expire_seconds, or ordered) | clock u64, the low half first (steps_to_live)
-//!   | moment u32 (ordered)
+//! frequency u32 (max_rows) | seconds u32 (expire_seconds, or ordered) | clock u64, the low half first
+//!   (steps_to_live or half_life_steps) | moment u32 (ordered)
 //! ```
 //!
 //! Not here: counting (`apply::row_update`), looking for rows that are to go (`eviction`).
@@ -16,6 +16,7 @@ use evershard_proto::namespace::Scope;
 use evershard_proto::push_body::counts_occurrences;
 use evershard_proto::shard_command::{
     CLUSTER_VERSION_HALF_ROWS, CLUSTER_VERSION_NAMESPACES, CLUSTER_VERSION_SPARSE_ADAM,
+    CLUSTER_VERSION_WHOLE_JOBS,
 };
 use evershard_proto::v1;
 
@@ -41,6 +42,8 @@ pub struct RowRules {
     pub min_l2: f32,
     /// Rows over all shards; 0: as many as there are.
     pub max_rows: u64,
+    /// Frequencies are halved at each multiple of this in the table's step; 0: never.
+    half_life_steps: u64,
     /// Rows record when they were written. Otherwise only their versions order them, and a copy resets those.
     pub is_ordered: bool,
 }
@@ -112,6 +115,13 @@ impl RowRules {
         if !(eviction.min_l2.is_finite() && eviction.min_l2 >= 0.0) {
             return refused("eviction.min_l2", eviction.min_l2, "finite and at least 0");
         }
+        if eviction.half_life_steps > 0 && eviction.max_rows == 0 {
+            return refused(
+                "eviction.half_life_steps",
+                eviction.half_life_steps as f32,
+                "0 without max_rows",
+            );
+        }
         Ok(RowRules {
             filter_freq: admission.filter_freq,
             admit_probability: (probability > 0.0 && probability < 1.0).then_some(probability),
@@ -121,6 +131,7 @@ impl RowRules {
             steps_to_live: eviction.steps_to_live,
             min_l2: eviction.min_l2,
             max_rows: eviction.max_rows,
+            half_life_steps: eviction.half_life_steps,
             is_ordered: false,
         })
     }
@@ -164,13 +175,37 @@ impl RowRules {
         self.expire_seconds > 0 || self.is_ordered
     }
 
+    /// Whether rows record the table's step at their last write.
+    #[must_use]
+    pub fn counts_steps(&self) -> bool {
+        self.steps_to_live > 0 || self.half_life_steps > 0
+    }
+
+    /// What is left at step `now` of a frequency that was recorded at step `then`.
+    #[must_use]
+    pub fn decayed(&self, frequency: u32, then: u64, now: u64) -> u32 {
+        let period = |step: u64| step.checked_div(self.half_life_steps).unwrap_or(0);
+        let halvings = u32::try_from(period(now).saturating_sub(period(then))).unwrap_or(u32::MAX);
+        frequency.checked_shr(halvings).unwrap_or(0)
+    }
+
+    /// The rule that one of the two has and the other lacks, if rows or pushes carry data for it.
+    #[must_use]
+    pub fn incompatibility(&self, other: &RowRules) -> Option<&'static str> {
+        let needs =
+            |rules: &RowRules| [rules.max_rows > 0, rules.is_timed(), rules.counts_steps(), rules.counts];
+        let names = ["max_rows", "expire_seconds", "steps_to_live or half_life_steps", "filter_freq"];
+        let differs = needs(self).into_iter().zip(needs(other)).position(|(own, other)| own != other);
+        differs.map(|at| names[at])
+    }
+
     /// Words that each row has for notes.
     #[must_use]
     pub fn notes(&self) -> u32 {
         u32::from(self.max_rows > 0)
             + u32::from(self.is_timed())
             + u32::from(self.is_ordered)
-            + 2 * u32::from(self.steps_to_live > 0)
+            + 2 * u32::from(self.counts_steps())
     }
 
     /// Reads a row's notes.
@@ -180,7 +215,7 @@ impl RowRules {
         let mut word = |is_noted: bool| if is_noted { words.next().unwrap_or(0) } else { 0 };
         let frequency = word(self.max_rows > 0);
         let seconds = word(self.is_timed());
-        let has_clock = self.steps_to_live > 0;
+        let has_clock = self.counts_steps();
         let clock = u64::from(word(has_clock)) | u64::from(word(has_clock)) << 32;
         RowNotes { frequency, seconds, clock, moment: word(self.is_ordered) }
     }
@@ -189,11 +224,12 @@ impl RowRules {
     pub fn note(&self, notes: &mut [f32], happened: RowUse) {
         let before = self.read(notes);
         let clock = before.clock.max(happened.clock);
+        let frequency = self.decayed(before.frequency, before.clock, clock);
         let after = [
-            (self.max_rows > 0, before.frequency.saturating_add(happened.occurrences)),
+            (self.max_rows > 0, frequency.saturating_add(happened.occurrences)),
             (self.is_timed(), happened.seconds),
-            (self.steps_to_live > 0, clock as u32),
-            (self.steps_to_live > 0, (clock >> 32) as u32),
+            (self.counts_steps(), clock as u32),
+            (self.counts_steps(), (clock >> 32) as u32),
             (self.is_ordered, happened.moment),
         ];
         let words = after.into_iter().filter_map(|(is_noted, word)| is_noted.then_some(word));
@@ -204,6 +240,9 @@ impl RowRules {
 /// The cluster version that a table's definition needs.
 #[must_use]
 pub fn needed_cluster_version(definition: &v1::TableDefinition) -> u32 {
+    if definition.eviction.is_some_and(|eviction| eviction.half_life_steps > 0) {
+        return CLUSTER_VERSION_WHOLE_JOBS;
+    }
     if !Scope::default().contains(&definition.name) {
         return CLUSTER_VERSION_NAMESPACES;
     }
@@ -260,6 +299,20 @@ mod tests {
         assert_ne!(chosen(1), chosen(2));
         // Replicas of every build must choose alike.
         assert_eq!(&chosen(1)[..6], GOLDEN_CHOICE);
+    }
+
+    #[test]
+    fn a_frequency_is_halved_at_each_multiple_of_the_half_life() {
+        let eviction = v1::Eviction { max_rows: 1, half_life_steps: 10, ..Default::default() };
+        assert!(rules(v1::Admission::default(), v1::Eviction { max_rows: 0, ..eviction }).is_err());
+        let rules = rules(v1::Admission::default(), eviction).expect("valid");
+        let mut notes = [0.0; 3];
+        let frequencies =
+            [(5, 64), (9, 16), (10, 1), (35, 2), (20, 1), (u64::MAX, 3)].map(|(clock, occurrences)| {
+                rules.note(&mut notes, RowUse { occurrences, ..RowUse::at(0, 0, clock) });
+                rules.read(&notes).frequency
+            });
+        assert_eq!(frequencies, [64, 80, 41, 12, 13, 3]);
     }
 
     const GOLDEN_CHOICE: &[u64] = &[0, 2, 3, 4, 5, 6];

@@ -231,22 +231,22 @@ impl TableSchema {
     /// True when both define the same table, whatever their numbers and versions: creating it again is then no conflict.
     #[must_use]
     pub fn same_definition(&self, other: &TableSchema) -> bool {
-        self.optimizer == other.optimizer && self.same_but_for_optimizer(other)
+        self.optimizer == other.optimizer && self.rules == other.rules && self.same_but_for_settings(other)
     }
 
     /// True when the rows of one are rows of the other, to the meaning of every float: the definitions differ in numbers of
-    /// the optimizer at most.
+    /// the optimizer and of the rules at most.
     #[must_use]
     pub fn differs_in_hyper_parameters_only(&self, other: &TableSchema) -> bool {
         let same_state = match (&self.optimizer, &other.optimizer) {
             (Some(own), Some(other)) => own.keeps_state_of(other),
             (own, other) => own.is_none() && other.is_none(),
         };
-        same_state && self.same_but_for_optimizer(other)
+        same_state && self.rules.incompatibility(&other.rules).is_none() && self.same_but_for_settings(other)
     }
 
     /// An absent initialiser is zeros, and zeros have no use for a seed.
-    fn same_but_for_optimizer(&self, other: &TableSchema) -> bool {
+    fn same_but_for_settings(&self, other: &TableSchema) -> bool {
         let start = |schema: &TableSchema| match schema.initializer {
             Initializer { distribution: Distribution::Zeros, .. } => None,
             initializer => Some(initializer),
@@ -257,7 +257,6 @@ impl TableSchema {
             && self.definition.tensor == other.definition.tensor
             && self.precision == other.precision
             && self.non_finite == other.non_finite
-            && self.rules == other.rules
             && start(self) == start(other)
     }
 

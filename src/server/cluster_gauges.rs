@@ -43,6 +43,9 @@ fn record(job: &JobDescription) {
     gauge!(metric::JOB_STEP, &label).set(step as f64);
     gauge!(metric::JOB_STEP_SPREAD, &label).set(live().max().map_or(0, |fastest| fastest - step) as f64);
     gauge!(metric::JOB_ABORTED, &label).set(u8::from(!job.aborted.is_empty()));
+    if let Some(lag) = job.stream_lag() {
+        gauge!(metric::JOB_STREAM_LAG, &label).set(lag as f64);
+    }
     if let Some(schedule) = definition.checkpoints.as_ref().filter(|schedule| !schedule.url.is_empty()) {
         gauge!(metric::JOB_CHECKPOINT_INTERVAL_SECONDS, &label).set(schedule.every_ms as f64 / 1e3);
     }

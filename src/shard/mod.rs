@@ -27,6 +27,7 @@ pub mod warm_up;
 mod machine;
 mod options;
 mod preload;
+mod recent_keys;
 mod recovery;
 mod scrubber;
 mod snapshot;
@@ -50,4 +51,5 @@ pub use crate::shard::state::{
     Prefetcher, Prefetches, Rows, ScrubResult, ShardError, Side, SkipReason, SmallState, SmallStateError,
     TableOffences,
 };
+pub(crate) use recent_keys::RecentKeys;
 pub(crate) use split_source::{Round, SplitSource};

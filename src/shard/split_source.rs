@@ -75,6 +75,11 @@ impl Drop for SplitSource {
 }
 
 impl Round {
+    /// `None` for all rows.
+    pub(crate) fn keys(&self) -> Option<&ChangedKeys> {
+        self.keys.as_ref()
+    }
+
     pub(crate) fn bytes(&self) -> u64 {
         let rows: Vec<(u32, u64)> = match &self.keys {
             Some(keys) => keys.iter().map(|(table, keys)| (*table, keys.len() as u64)).collect(),

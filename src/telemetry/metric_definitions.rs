@@ -140,6 +140,8 @@ define! { describe_jobs:
     JOB_STEP_SPREAD = gauge("evershard_job_step_spread"), "Steps between the fastest and the slowest live worker";
     JOB_WORKERS = gauge("evershard_job_workers"), "Workers, by state";
     JOB_ABORTED = gauge("evershard_job_aborted"), "1 if the job was aborted";
+    JOB_STREAM_LAG = gauge("evershard_job_stream_lag"),
+        "Offsets of the stream that are not trained yet, over all partitions";
     JOB_CHECKPOINT_INTERVAL_SECONDS = gauge("evershard_job_checkpoint_interval_seconds"),
         "Time between scheduled checkpoints; 0 if scheduled by steps only";
     JOB_CHECKPOINT_AGE_SECONDS = gauge("evershard_job_checkpoint_age_seconds"),

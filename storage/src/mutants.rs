@@ -11,7 +11,7 @@ use std::sync::OnceLock;
 const VARIABLE: &str = "EVERSHARD_MUTANT";
 
 /// What the variable takes.
-const NAMES: [(&str, Mutant); 30] = [
+const NAMES: [(&str, Mutant); 33] = [
     ("ack-before-fsync", Mutant::AckBeforeFsync),
     ("no-dedup", Mutant::NoDedup),
     ("sessions-left-out", Mutant::SessionsLeftOut),
@@ -42,6 +42,9 @@ const NAMES: [(&str, Mutant); 30] = [
     ("checkpoints-unqueued", Mutant::CheckpointsUnqueued),
     ("session-not-returned", Mutant::SessionNotReturned),
     ("quota-bypassed", Mutant::QuotaBypassed),
+    ("split-unmarked", Mutant::SplitUnmarked),
+    ("merge-loses-run", Mutant::MergeLosesRun),
+    ("release-forgets-offset", Mutant::ReleaseForgetsOffset),
 ];
 
 /// A known bug.
@@ -107,6 +110,12 @@ pub enum Mutant {
     SessionNotReturned,
     /// Plain gRPC pushes ignore the byte quota.
     QuotaBypassed,
+    /// The halves of a split build upon their parent's checkpoint without the rows that changed since.
+    SplitUnmarked,
+    /// A merged link of a checkpoint lacks one of its runs.
+    MergeLosesRun,
+    /// A step that releases a stream's partition does not commit its offset.
+    ReleaseForgetsOffset,
 }
 
 impl Mutant {

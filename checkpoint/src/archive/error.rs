@@ -57,7 +57,10 @@ pub enum ArchiveError {
         last: u64,
     },
     /// Entries are gone, and nothing says why.
-    #[error("entries {first} to {last} of group {group} are missing in the archive: was it pruned?")]
+    #[error(
+        "entries {first} to {last} of group {group} are missing in the archive: was it pruned, or did an unsafe \
+         recovery lose later ones?"
+    )]
     Missing {
         /// The group.
         group: u64,

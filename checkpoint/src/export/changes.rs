@@ -1,32 +1,14 @@
 //! What changed in a sparse table between two checkpoints.
 //!
-//! If a shard's chain of deltas extends the earlier one, only the new deltas are read. Otherwise both sides are compared in full.
+//! If a shard's deltas reach back to the earlier checkpoint, only the newer ones are read. Otherwise both sides are compared in full.
 
 use evershard_proto::key::id_of;
 
 use super::{ExportError, Source};
 use crate::diff::Side;
 use crate::diff::rows::Rows;
-use crate::manifest::{Content, Link, ShardEntry};
-use crate::reader::{Batch, BatchRow, Selection, TableRows};
-
-/// The links after those of the earlier checkpoint, if they describe all changes of the table.
-fn new_links<'a>(earlier: &Content, shard: &'a ShardEntry, table: u32) -> Option<&'a [Link]> {
-    let before = earlier
-        .shards
-        .iter()
-        .find(|other| (other.first_key, other.last_key) == (shard.first_key, shard.last_key))?;
-    let (shared, new) = shard.links.split_at_checked(before.links.len())?;
-    let content = |link: &Link| {
-        let files: Vec<_> = link.runs.iter().filter(|run| run.table == table).map(|run| run.hash).collect();
-        (files, link.floors.get(&table).copied())
-    };
-    // A clear leaves no tombstones.
-    let was_cleared = new.iter().any(|link| link.floors.get(&table).is_some_and(|floor| *floor > before.cut));
-    let same_history = before.group == shard.group && shared.last()?.cut == before.cut;
-    (same_history && !was_cleared && shared.iter().map(content).eq(before.links.iter().map(content)))
-        .then_some(new)
-}
+use crate::manifest::Content;
+use crate::reader::{Batch, BatchRow, Position, Selection, TableRows};
 
 fn is_same(a: &BatchRow<'_>, b: &BatchRow<'_>) -> bool {
     let bits = |value: &f32| value.to_bits();
@@ -46,11 +28,11 @@ pub(super) async fn for_each(
     let name = content.tables.iter().find(|entry| entry.number == table).map(|entry| &entry.name);
     // A table that was created again has another number, and so other keys for the same ids.
     let before = earlier.tables.iter().find(|entry| Some(&entry.name) == name).map(|entry| entry.number);
+    let since = Position::of(earlier);
     for shard in &content.shards {
-        if let Some(links) = new_links(earlier, shard, table).filter(|_| before == Some(table)) {
-            let mut records =
-                TableRows::records(target, ShardEntry { links: links.to_vec(), ..shard.clone() }, table)
-                    .widened(content);
+        let records = TableRows::changes(target, content, table, &since, shard.first_key..=shard.last_key);
+        if let Some(records) = records.filter(|_| before == Some(table)) {
+            let mut records = records.widened(content);
             let mut batch = Batch::default();
             while records.next_batch(&mut batch).await? {
                 batch

@@ -37,7 +37,7 @@ use crate::target::Target;
 pub use error::ExportError;
 use out::OutDir;
 use plan::plan;
-pub use plan::{Dtype, Tensor};
+pub use plan::{Dtype, Tensor, constant_of};
 
 /// Bytes of a safetensors file, when nobody says.
 pub const FILE_BYTES_DEFAULT: u64 = 4 << 30;

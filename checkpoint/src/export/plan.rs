@@ -168,7 +168,8 @@ impl TablePlan {
 }
 
 /// The values of a row that was never changed, when they are all the same.
-fn constant_of(definition: &TableDefinition) -> Option<f32> {
+#[must_use]
+pub fn constant_of(definition: &TableDefinition) -> Option<f32> {
     match definition.initializer.and_then(|initializer| initializer.kind) {
         None | Some(initializer::Kind::Zeros(_)) => Some(0.0),
         Some(initializer::Kind::Constant(constant)) => Some(constant.value),

@@ -139,10 +139,10 @@ fn check_shard(shard: &ShardEntry, files: &mut Files) -> Result<(), ManifestErro
     if shard.links.len() > LINKS_MAX {
         return invalid(place, format!("more than {LINKS_MAX} links"));
     }
-    if !shard.links.is_sorted_by(|a, b| a.cut < b.cut) {
+    if !shard.links.is_sorted_by(|a, b| shard.place_of(a) < shard.place_of(b)) {
         return invalid(place, "the cuts of its links do not ascend");
     }
-    if shard.links.last().is_none_or(|last| last.cut != shard.cut) {
+    if shard.links.last().is_none_or(|last| (last.group, last.cut) != (None, shard.cut)) {
         return invalid(place, "its last link is of another cut");
     }
     for (number, link) in shard.links.iter().enumerate() {
@@ -170,16 +170,17 @@ fn check_link(
         return invalid("", "a table was cleared after its cut");
     }
     for run in &link.runs {
-        check_run(shard, run)?;
+        check_run(shard, link, run)?;
         files.add("", run.file())?;
         files.runs += 1;
     }
     Ok(())
 }
 
-fn check_run(shard: &ShardEntry, run: &RunEntry) -> Result<(), ManifestError> {
+fn check_run(shard: &ShardEntry, link: &Link, run: &RunEntry) -> Result<(), ManifestError> {
     let name = run.file().path();
-    if run.first_key > run.last_key || run.first_key < shard.first_key || run.last_key > shard.last_key {
+    let is_outside = run.first_key < shard.first_key || run.last_key > shard.last_key;
+    if run.first_key > run.last_key || (is_outside && link.group.is_none()) {
         return invalid("", format!("the keys of {name} are not the shard's"));
     }
     if run.bytes > RUN_BYTES_MAX as u64 + (16 << 20) || run.rows == 0 {

@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
 use super::MANIFEST_BYTES_MAX;
-use super::content::Content;
+use super::content::{Content, TableEntry};
 use super::error::ManifestError;
 use crate::hash::FileHash;
 
@@ -14,7 +14,7 @@ const VERSION_PLAIN: u32 = 1;
 const VERSION_DATA: u32 = 2;
 /// With 16-bit weights, which earlier readers would take for f32.
 const VERSION_HALF: u32 = 3;
-/// With a job's local state, which earlier readers would drop.
+/// With a job's local state or stream, a table that decays, or links from before a split. Earlier readers would misread these.
 const VERSION: u32 = 4;
 /// For messages.
 pub(super) const VERSION_READ: u32 = VERSION;
@@ -41,7 +41,10 @@ pub fn encode(content: &Content) -> Result<Vec<u8>, ManifestError> {
     let version =
         if content.jobs.iter().all(|job| job.data.is_empty()) { VERSION_PLAIN } else { VERSION_DATA };
     let version = if content.tables.iter().any(|table| table.is_half()) { VERSION_HALF } else { version };
-    let version = if content.jobs.iter().all(|job| job.local_states.is_empty()) { version } else { VERSION };
+    let is_newest = content.jobs.iter().any(|job| !job.local_states.is_empty() || job.has_stream())
+        || content.tables.iter().any(TableEntry::decays)
+        || content.shards.iter().flat_map(|shard| &shard.links).any(|link| link.group.is_some());
+    let version = if is_newest { VERSION } else { version };
     let text = serde_json::to_string(content).map_err(|error| malformed(&error))?;
     let checksum = FileHash::of(text.as_bytes()).to_string();
     let content = RawValue::from_string(text).map_err(|error| malformed(&error))?;

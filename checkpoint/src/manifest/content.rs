@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use evershard_proto::precision::Precision;
-use evershard_proto::v1::{JobDefinition, TableDefinition};
+use evershard_proto::v1::{JobData, JobDefinition, TableDefinition};
 use prost::Message;
 use serde::{Deserialize, Serialize};
 
@@ -159,6 +159,12 @@ impl Content {
 }
 
 impl TableEntry {
+    /// Whether it has `half_life_steps`, which changes the notes of its rows.
+    #[must_use]
+    pub fn decays(&self) -> bool {
+        self.decode().is_ok_and(|definition| definition.eviction.is_some_and(|rule| rule.half_life_steps > 0))
+    }
+
     /// Whether its runs hold two weights per word.
     #[must_use]
     pub fn is_half(&self) -> bool {
@@ -175,6 +181,12 @@ impl TableEntry {
 }
 
 impl JobEntry {
+    /// Whether it trains on a stream.
+    #[must_use]
+    pub fn has_stream(&self) -> bool {
+        JobData::decode(&self.data[..]).is_ok_and(|data| data.stream.is_some())
+    }
+
     /// The definition, as far as this build knows its fields.
     ///
     /// # Errors

@@ -42,6 +42,10 @@ pub struct Link {
     /// Tables that were cleared since the link before, and the entries that did it: rows of lower versions are none.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub floors: BTreeMap<u32, u64>,
+    /// The group that wrote it, if that was split since. Its cut, floors and versions are of that group's log, and its runs may
+    /// have keys of other shards.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub group: Option<u64>,
 }
 
 /// Which rows a link has.
@@ -137,6 +141,12 @@ impl StateEntry {
 }
 
 impl ShardEntry {
+    /// The group and the cut of one of its links. They ascend along the chain, because a half has a higher number than its parent.
+    #[must_use]
+    pub fn place_of(&self, link: &Link) -> (u64, u64) {
+        (link.group.unwrap_or(self.group), link.cut)
+    }
+
     /// The files of its part.
     pub fn files(&self) -> impl Iterator<Item = FileEntry> {
         let runs = self.links.iter().flat_map(|link| link.runs.iter().map(RunEntry::file));

@@ -22,8 +22,20 @@ pub(crate) fn sample() -> Content {
     let job = JobDefinition { name: "ml".into(), workers: 2, ..Default::default() }.encode_to_vec();
     let state = StateEntry { hash: FileHash::of(b"state"), bytes: 50, crc32: 9 };
     let half = u64::MAX / 2;
-    let base = Link { kind: LinkKind::Base, cut: 10, runs: vec![run("a", 0, half)], floors: BTreeMap::new() };
-    let delta = Link { kind: LinkKind::Delta, cut: 20, runs: vec![run("b", 5, 5)], floors: [(4, 15)].into() };
+    let base = Link {
+        group: None,
+        kind: LinkKind::Base,
+        cut: 10,
+        runs: vec![run("a", 0, half)],
+        floors: BTreeMap::new(),
+    };
+    let delta = Link {
+        group: None,
+        kind: LinkKind::Delta,
+        cut: 20,
+        runs: vec![run("b", 5, 5)],
+        floors: [(4, 15)].into(),
+    };
     let other =
         Link { kind: LinkKind::Base, cut: 9, runs: vec![run("c", half + 1, u64::MAX)], ..base.clone() };
     let worker = |rank| WorkerEntry {

@@ -110,6 +110,7 @@ async fn a_chain_keeps_its_base_when_the_bases_checkpoint_goes() {
     let changed = put_rows(&target, 15, [(3, [3.0; 3]), (20, [2.0; 3])]).await.expect("put");
     let mut second = content_of(&target, "second", 2, vec![base]).await.expect("put");
     second.shards[0].links.push(crate::manifest::Link {
+        group: None,
         kind: crate::manifest::LinkKind::Delta,
         cut: 20,
         runs: vec![changed],

@@ -23,7 +23,7 @@ async fn link(target: &Target, cut: u64, runs: &[&[(u64, u64, u32)]]) -> Link {
         entries.push(target.put_run(&run.finish().expect("rows")).await.expect("put").0);
     }
     let kind = if cut == 10 { LinkKind::Base } else { LinkKind::Delta };
-    Link { kind, cut, runs: entries, floors: BTreeMap::new() }
+    Link { group: None, kind, cut, runs: entries, floors: BTreeMap::new() }
 }
 
 /// A delta has the keys 0 to `rows`; a run of the base begins at the last of them, and is not opened before.

@@ -16,18 +16,21 @@ mod batch;
 mod boundary_tests;
 mod cursor;
 mod part;
+mod position;
 #[cfg(test)]
 mod tests;
 
+use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
 use evershard_proto::precision::Precision;
 
-use crate::manifest::{Content, ShardEntry};
+use crate::manifest::{Content, Link, ShardEntry};
 use crate::run::RunShape;
 use crate::target::{Target, TargetError};
 pub use batch::{Batch, BatchRow};
 use part::PartRows;
+pub use position::Position;
 
 /// Which rows of a table.
 #[derive(Debug, Clone, PartialEq)]
@@ -59,8 +62,8 @@ pub struct TableRows {
     table: u32,
     selection: Selection,
     tombstones: bool,
-    /// Those not begun yet, the next one last.
-    shards: Vec<ShardEntry>,
+    /// Those not begun yet, the next one last, each with the group and cut since which it is read.
+    shards: Vec<(ShardEntry, Option<(u64, u64)>)>,
     part: Option<PartRows>,
     shape: Option<RunShape>,
     /// The precision and the dim of a table whose weights are widened.
@@ -74,7 +77,8 @@ impl TableRows {
         let overlaps = |shard: &&ShardEntry| {
             shard.first_key <= *selection.keys.end() && shard.last_key >= *selection.keys.start()
         };
-        let shards = content.shards.iter().rev().filter(overlaps).cloned().collect();
+        let shards =
+            content.shards.iter().rev().filter(overlaps).map(|shard| (shard.clone(), None)).collect();
         TableRows {
             target: target.clone(),
             table,
@@ -95,11 +99,49 @@ impl TableRows {
             table,
             selection: Selection::all(),
             tombstones: true,
-            shards: vec![shard],
+            shards: vec![(shard, None)],
             part: None,
             shape: None,
             half: None,
         }
+    }
+
+    /// The newest record of each of `keys` that changed after `since`, tombstones included. It reads only the links that are
+    /// newer. `None` if they do not tell every change.
+    #[must_use]
+    pub fn changes(
+        target: &Target,
+        content: &Content,
+        table: u32,
+        since: &Position,
+        keys: RangeInclusive<u64>,
+    ) -> Option<Self> {
+        let overlaps =
+            |shard: &&ShardEntry| shard.first_key <= *keys.end() && shard.last_key >= *keys.start();
+        let newer = |shard: &ShardEntry| {
+            let since = since.within(content, shard)?;
+            let links = shard.links.iter().filter(|link| shard.place_of(link) > since);
+            // A clear leaves no tombstones.
+            let clears =
+                |link: &Link| link.floors.get(&table).is_some_and(|at| (shard.place_of(link).0, *at) > since);
+            let of_table = |link: &Link| Link {
+                runs: link.runs.iter().filter(|run| run.table == table).copied().collect(),
+                floors: BTreeMap::new(),
+                ..*link
+            };
+            let part = ShardEntry { links: links.clone().map(of_table).collect(), ..*shard };
+            (!links.into_iter().any(clears)).then_some((part, Some(since)))
+        };
+        Some(TableRows {
+            shards: content.shards.iter().rev().filter(overlaps).map(newer).collect::<Option<_>>()?,
+            target: target.clone(),
+            table,
+            selection: Selection { keys, counting: true },
+            tombstones: true,
+            part: None,
+            shape: None,
+            half: None,
+        })
     }
 
     /// Returns 16-bit weights as f32, and not as they are stored. `content` defines the table.
@@ -122,8 +164,8 @@ impl TableRows {
         batch.clear();
         loop {
             if self.part.is_none() {
-                let Some(shard) = self.shards.pop() else { return Ok(false) };
-                let part = PartRows::new(&self.target, &shard, self.table, self.selection.clone());
+                let Some((shard, since)) = self.shards.pop() else { return Ok(false) };
+                let part = PartRows::new(&self.target, (&shard, since), self.table, &self.selection);
                 self.part.insert(part).tombstones = self.tombstones;
             }
             if let Some(part) = &mut self.part {

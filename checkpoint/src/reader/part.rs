@@ -1,6 +1,6 @@
 //! The rows of a table in one shard's part: a merge of its runs.
 
-use std::cmp::Reverse;
+use std::cmp::{Ordering, Reverse};
 use std::collections::BinaryHeap;
 
 use super::Selection;
@@ -24,29 +24,45 @@ pub(super) struct PartRows {
     cursors: Vec<(usize, Cursor)>,
     /// By the key that a run stands at, or begins with; of equal keys the run of the latest link first.
     next: BinaryHeap<Reverse<(u64, Reverse<usize>, usize)>>,
-    /// By link: rows of lower versions are none.
-    floors: Vec<u64>,
+    /// By link: rows of lower versions are left out, and whether it is from before a split.
+    floors: Vec<(u64, bool)>,
     /// The key that was decided last: what has it still says what was before. Runs may begin at it that are not open yet, behind the
     /// end of a batch too.
     last: Option<u64>,
 }
 
 impl PartRows {
-    pub(super) fn new(target: &Target, shard: &ShardEntry, table: u32, selection: Selection) -> Self {
-        let mut floors = vec![0; shard.links.len()];
-        let mut floor = 0;
+    /// With `since`, a group and a cut, records from before that are left out.
+    pub(super) fn new(
+        target: &Target,
+        (shard, since): (&ShardEntry, Option<(u64, u64)>),
+        table: u32,
+        selection: &Selection,
+    ) -> Self {
+        let keys = shard.first_key.max(*selection.keys.start())..=shard.last_key.min(*selection.keys.end());
+        let selection = Selection { keys, ..selection.clone() };
+        let mut floors = vec![(0, false); shard.links.len()];
+        let mut first = since.map_or((0, 0), |(group, cut)| (group, cut.saturating_add(1)));
         for (number, link) in shard.links.iter().enumerate().rev() {
-            floor = floor.max(link.floors.get(&table).copied().unwrap_or(0));
-            floors[number] = floor;
+            let (group, _) = shard.place_of(link);
+            first = first.max(link.floors.get(&table).map_or((0, 0), |floor| (group, *floor)));
+            let floor = match group.cmp(&first.0) {
+                Ordering::Less => u64::MAX,
+                Ordering::Equal => first.1,
+                Ordering::Greater => 0,
+            };
+            floors[number] = (floor, group != shard.group);
         }
-        let (mut cursors, mut above) = (Vec::new(), None);
+        let (mut cursors, mut before) = (Vec::new(), None);
         for (number, link) in shard.links.iter().enumerate() {
+            let (group, cut) = shard.place_of(link);
+            let above = before.filter(|(earlier, _)| *earlier == group).map(|(_, cut)| cut);
             for run in link.runs.iter().filter(|run| run.table == table) {
                 if run.first_key <= *selection.keys.end() && run.last_key >= *selection.keys.start() {
-                    cursors.push((number, Cursor::new(*run, (above, link.cut))));
+                    cursors.push((number, Cursor::new(*run, (above, cut))));
                 }
             }
-            above = Some(link.cut);
+            before = Some((group, cut));
         }
         let at = |(place, (link, cursor)): (usize, &(usize, Cursor))| {
             Reverse((cursor.first_key(), Reverse(*link), place))
@@ -102,7 +118,13 @@ impl PartRows {
                 let is_row = self.tombstones
                     || row.head.is_live()
                     || (self.selection.counting && row.head.is_counting());
-                if is_first && is_row && row.head.version >= self.floors[link.0] {
+                let (floor, is_inherited) = self.floors[link.0];
+                if is_first && is_row && row.head.version >= floor {
+                    let mut row = row;
+                    if is_inherited {
+                        // As the split has copied it.
+                        row.head.version = 0;
+                    }
                     batch.push(&row, found);
                     floats += found.floats(&row.head);
                 }

@@ -93,7 +93,7 @@ proptest! {
                 version += 1;
                 let kind = if number == 0 { LinkKind::Base } else { LinkKind::Delta };
                 let runs = put(&target, &changed, bytes_max, *twice).await;
-                shard.links.push(Link { kind, cut: version, runs, floors });
+                shard.links.push(Link { group: None, kind, cut: version, runs, floors });
                 shard.cut = version;
                 content.shards = vec![shard.clone()];
                 (content.bytes_total, content.bytes_added) = (content.sum_of_bytes(), 0);

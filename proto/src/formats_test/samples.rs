@@ -150,7 +150,13 @@ pub(super) fn meta_state_with_rules() -> v1::MetaState {
 
 pub(super) fn table_with_rules() -> v1::TableDescription {
     let admission = Some(v1::Admission { filter_freq: 3, admit_probability: 0.5, seed: 9 });
-    let eviction = Some(v1::Eviction { expire_seconds: 4, steps_to_live: 5, min_l2: 0.5, max_rows: 1 << 40 });
+    let eviction = Some(v1::Eviction {
+        expire_seconds: 4,
+        steps_to_live: 5,
+        min_l2: 0.5,
+        max_rows: 1 << 40,
+        half_life_steps: 0,
+    });
     let name = "items".to_owned();
     let definition = v1::TableDefinition { name, dim: 16, admission, eviction, ..Default::default() };
     v1::TableDescription {

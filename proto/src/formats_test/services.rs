@@ -46,6 +46,7 @@ services! {
     AwaitFailoverReply AwaitFailoverRequest CheckImportReply CheckImportRequest
     ChangePlacementRequest GetPlacementRequest GetSplitOutcomeReply GetSplitOutcomeRequest Placement GetActivityRequest NodeActivity
     SetLocalStateReply SetLocalStateRequest WatchLocalStateReply WatchLocalStateRequest
+    AwaitDemandReply AwaitDemandRequest SeekStreamReply SeekStreamRequest SetRulesRequest SyncStreamReply SyncStreamRequest
     UnsafeRecoverReply UnsafeRecoverRequest WritePartEvent WritePartRequest
 }
 

@@ -83,6 +83,6 @@ def _limit(table: Any) -> int:
     if not layout:
         return _NO_LIMIT
     admission, eviction = layout[2:4]
-    if eviction is not None and eviction.max_rows:
-        return _NO_LIMIT
-    return 1 if admission is None else max(admission.filter_freq, 1)
+    # Another client may raise filter_freq.
+    counts = (eviction is not None and eviction.max_rows) or (admission is not None and admission.filter_freq > 1)
+    return _NO_LIMIT if counts else 1

@@ -36,7 +36,7 @@ pub(crate) fn of_method(path: &str) -> Need {
         | ("ParameterService", "Pull" | "Exchange")
         | ("SearchService", "SearchShard")
         | ("TableService", "Pull" | "TopK") => Role::Read,
-        ("AdminService", "CreateTable" | "SetOptimizer" | "OpenSession" | "RenewSession")
+        ("AdminService", "CreateTable" | "SetOptimizer" | "SetRules" | "OpenSession" | "RenewSession")
         | ("CheckpointService", "CreateCheckpoint")
         | ("ClusterService", "GetSplitOutcome")
         | ("ImportService", "CheckImport")
@@ -44,6 +44,7 @@ pub(crate) fn of_method(path: &str) -> Need {
         | ("JobService", "Tick" | "ArriveAtStep" | "CompleteStep" | "LeasePartition")
         | ("LocalStateService", "WatchLocalState" | "SetLocalState")
         | ("ParameterService", "Push" | "PushPull" | "ReportNonFinite")
+        | ("StreamService", "SyncStream" | "AwaitDemand" | "SeekStream")
         | ("TableService", "CreateTable" | "OpenSession" | "RenewSession" | "Push") => Role::Train,
         ("AdminService", "InitCluster" | "DropTable" | "Scrub" | "TransferLeader")
         | ("AdminService", "RaiseVersion" | "UnsafeRecover")
@@ -76,7 +77,15 @@ pub(crate) fn of_exchange(request: &ExchangeRequest) -> Need {
 /// Admin methods are logged, and so are the changes to tables, jobs and checkpoints that `train` may make.
 pub(super) fn is_audited(path: &str, need: Need) -> bool {
     need == Need::Token(Role::Admin)
-        || ["/CreateTable", "/SetOptimizer", "/CreateCheckpoint", "/CreateJob", "/RemoveJob"]
-            .iter()
-            .any(|method| path.ends_with(method))
+        || [
+            "/CreateTable",
+            "/SetOptimizer",
+            "/SetRules",
+            "/CreateCheckpoint",
+            "/CreateJob",
+            "/RemoveJob",
+            "/SeekStream",
+        ]
+        .iter()
+        .any(|method| path.ends_with(method))
 }

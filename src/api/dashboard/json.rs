@@ -264,6 +264,7 @@ fn job(job: &JobDescription) -> Value {
         "aborted": text(&job.aborted),
         "workers": list(&job.workers, worker),
         "checkpoint": checkpoint,
+        "stream_lag": job.stream_lag(),
     })
 }
 

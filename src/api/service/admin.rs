@@ -9,8 +9,8 @@ use evershard_proto::v1::{
     CreateTableRequest, DropTableReply, DropTableRequest, ErrorKind, GetNodeStatusRequest, GetNonFiniteReply,
     GetNonFiniteRequest, GetRoutingRequest, InitClusterReply, InitClusterRequest, NodeStatus,
     OpenSessionReply, OpenSessionRequest, RaiseVersionReply, RaiseVersionRequest, RenewSessionReply,
-    RenewSessionRequest, Routing, ScrubReply, ScrubRequest, SetOptimizerRequest, TableDescription,
-    TransferLeaderReply, TransferLeaderRequest, UnsafeRecoverReply, UnsafeRecoverRequest,
+    RenewSessionRequest, Routing, ScrubReply, ScrubRequest, SetOptimizerRequest, SetRulesRequest,
+    TableDescription, TransferLeaderReply, TransferLeaderRequest, UnsafeRecoverReply, UnsafeRecoverRequest,
 };
 use tonic::{Request, Response, Status};
 
@@ -86,6 +86,16 @@ impl AdminService for AdminDoor {
         let (tenant, mut request) = (Tenant::of(&request), request.into_inner());
         tenant.qualify(&mut request.name).and(tenant.check_table(request.number))?;
         Ok(Response::new(tenant.local_table(self.catalog.set_optimizer(request).await?)))
+    }
+
+    async fn set_rules(
+        &self,
+        request: Request<SetRulesRequest>,
+    ) -> Result<Response<TableDescription>, Status> {
+        set_subject(&request, |asked| asked.name.clone());
+        let (tenant, mut request) = (Tenant::of(&request), request.into_inner());
+        tenant.qualify(&mut request.name).and(tenant.check_table(request.number))?;
+        Ok(Response::new(tenant.local_table(self.catalog.set_rules(request).await?)))
     }
 
     async fn drop_table(

@@ -31,6 +31,7 @@ mod scan;
 mod search;
 mod status;
 mod step;
+mod stream;
 mod summed;
 mod write_access;
 

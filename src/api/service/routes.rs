@@ -14,6 +14,7 @@ use evershard_proto::v1::monitor_service_server::MonitorServiceServer;
 use evershard_proto::v1::namespace_service_server::NamespaceServiceServer;
 use evershard_proto::v1::node_service_server::NodeServiceServer;
 use evershard_proto::v1::search_service_server::SearchServiceServer;
+use evershard_proto::v1::stream_service_server::StreamServiceServer;
 use evershard_proto::v1::table_service_server::TableServiceServer;
 use evershard_raft::CallHandler;
 use tokio_util::sync::CancellationToken;
@@ -38,6 +39,7 @@ use super::relayed_step::RelayedSteps;
 use super::search::SearchHandler;
 use super::status::StatusHandler;
 use super::step::StepHandler;
+use super::stream::StreamHandler;
 use super::{ClientBounds, ClientBudget, ParameterDoor, ReadConsistency, ReadPool, WriteAccess};
 use crate::api::access::{KnownCluster, with_tenants};
 use crate::api::gateway::Gateway;
@@ -95,6 +97,7 @@ pub(crate) fn routes(
     )));
     let job = JobServiceServer::new(wire!(JobDoor(jobs, backups)));
     let local_state = LocalStateServiceServer::new(wire!(LocalStateHandler(jobs)));
+    let stream = StreamServiceServer::new(wire!(StreamHandler(jobs)));
     let checkpoint = CheckpointServiceServer::new(wire!(CheckpointDoor(node.peers, view, backups)));
     let cluster = wire!(ClusterHandler(recovery, liveness, raft_host, view, placement.requests));
     let gateway = TableServiceServer::new(wire!(Gateway(view, node.peers, liveness, node.usage)));
@@ -117,6 +120,7 @@ pub(crate) fn routes(
         .add_service(InterceptedService::new(admin.max_decoding_message_size(bounded), admit.clone()))
         .add_service(InterceptedService::new(job.max_decoding_message_size(bounded), admit.clone()))
         .add_service(InterceptedService::new(local_state, admit.clone()))
+        .add_service(InterceptedService::new(stream.max_decoding_message_size(bounded), admit.clone()))
         .add_service(InterceptedService::new(checkpoint.max_decoding_message_size(bounded), admit.clone()))
         .add_service(InterceptedService::new(peer.max_decoding_message_size(bounded), admit));
     Ok((with_tenants(routes, known, config), relayed_steps))

@@ -166,7 +166,7 @@ impl Checkpointer {
         &self,
         scope: &Scope,
         request: &CreateCheckpointRequest,
-        before: Option<&Content>,
+        mut before: Option<&Content>,
         events: &Events,
     ) -> Result<(Moment, Vec<evershard_proto::v1::PartDone>), RequestError> {
         let mut restarts = 0;
@@ -179,6 +179,10 @@ impl Checkpointer {
                 Ok(parts) => return Ok((moment, parts)),
                 Err(error) => error,
             };
+            if error.kind() == ErrorKind::Corrupt && before.take().is_some() {
+                tracing::warn!(%error, "cannot merge the files of earlier checkpoints; writing a full one");
+                continue;
+            }
             let Some(shard) = self.overtaken_shard(&moment, &error) else { return Err(error) };
             if restarts == RESTARTS_MAX {
                 let what = format!("shard {shard} was split or moved while its rows were written: try again");

@@ -1,6 +1,7 @@
 //! What became of a group. A split continues its history in two new groups, and a full restore ends it.
 
-use evershard_proto::v1::{FinishedSplit, MetaState};
+use evershard_checkpoint::manifest::{Content, ShardEntry};
+use evershard_proto::v1::{FinishedSplit, GroupPlacement, MetaState};
 
 use crate::meta::state::{is_gone, serving};
 
@@ -28,4 +29,32 @@ pub(super) fn has_ended(state: &MetaState, group: u64) -> bool {
 pub(super) fn began_at(state: &MetaState, group: u64) -> Option<u64> {
     let mut halves = state.finished_splits.iter().flat_map(|split| (split.low..).zip(&split.began_at));
     halves.find(|(half, _)| *half == group).map(|(_, index)| *index).filter(|index| *index > 0)
+}
+
+/// The chain that a shard's next part continues. A half continues its parent's, from the entry that it began with.
+pub(super) fn chain_of(state: &MetaState, before: &Content, shard: &GroupPlacement) -> Option<ShardEntry> {
+    let (first_key, last_key) = (shard.range_start, shard.range_end);
+    let mut chain = chain_of_group(state, before, shard.group)?;
+    if chain.first_key > first_key || chain.last_key < last_key {
+        return None;
+    }
+    for link in &mut chain.links {
+        link.runs.retain(|run| run.first_key <= last_key && run.last_key >= first_key);
+    }
+    Some(ShardEntry { first_key, last_key, ..chain })
+}
+
+fn chain_of_group(state: &MetaState, before: &Content, group: u64) -> Option<ShardEntry> {
+    if let Some(own) = before.shards.iter().find(|shard| shard.group == group) {
+        return Some(own.clone());
+    }
+    let split = state.finished_splits.iter().find(|split| (split.low..=split.low + 1).contains(&group))?;
+    let mut parent = chain_of_group(state, before, split.group)?;
+    if !(1..=parent.cut).contains(&split.marked_since) {
+        return None;
+    }
+    for link in &mut parent.links {
+        link.group.get_or_insert(parent.group);
+    }
+    Some(ShardEntry { group, cut: began_at(state, group)?, ..parent })
 }

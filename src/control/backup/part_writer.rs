@@ -9,16 +9,19 @@
 //! Not here: the part itself (`crate::shard::checkpoint`), who is asked (`checkpoints`).
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use derive_new::new;
-use evershard_checkpoint::target::Rate;
+use evershard_checkpoint::manifest::{Link, LinkKind};
+use evershard_checkpoint::merge::merge;
+use evershard_checkpoint::target::{Rate, Target};
 use evershard_proto::namespace::Scope;
 use evershard_proto::v1::write_part_event::Event;
 use evershard_proto::v1::{
     ErrorKind, PartBegun, PartDone, PartProgress, PartReady, PartTable, ReadPointsRequest, WritePartEvent,
     WritePartRequest,
 };
+use evershard_storage::mutants::Mutant;
 use tokio::sync::mpsc;
 
 use super::target::{create_target, target_error};
@@ -26,7 +29,7 @@ use crate::config::ServerConfig;
 use crate::error::RequestError;
 use crate::node::peer::PeerClients;
 use crate::node::replica::{IdentityStore, Replicas, ShardReplica};
-use crate::shard::checkpoint::{Part, PartError, write_part};
+use crate::shard::checkpoint::{Part, PartError, Written, write_part};
 use crate::shard::{SkipReason, cut, warm_up};
 
 /// From the time that the replica is ready until it has applied the cut: workers are waited for meanwhile, for a day if somebody says so.
@@ -34,6 +37,9 @@ use crate::shard::{SkipReason, cut, warm_up};
 const CUT_WITHIN: Duration = Duration::from_secs(25 * 60 * 60);
 /// For the leader to say how far the group is, and then for this replica to come there. Whoever asks waits for both.
 const CATCH_UP_WITHIN: Duration = Duration::from_secs(1);
+
+/// The coordinator gives up a writer that is silent.
+const MERGE_TOLD_EVERY: Duration = Duration::from_secs(1);
 
 /// Where the events go.
 pub(crate) type PartEvents = mpsc::Sender<Result<WritePartEvent, tonic::Status>>;
@@ -63,7 +69,7 @@ impl PartWriter {
         request: WritePartRequest,
         events: &PartEvents,
     ) -> Result<(), RequestError> {
-        let WritePartRequest { group, checkpoint, url, name, namespace, above, .. } = request;
+        let WritePartRequest { group, checkpoint, url, name, namespace, above, merge, .. } = request;
         let scope = namespace.parse::<Scope>().ok();
         let replica = self.replicas.shard(group)?;
         let unavailable = |what: String| {
@@ -108,21 +114,26 @@ impl PartWriter {
                 RequestError::new(kind, format!("group {group}: the replica {reason}")).in_group(group)
             })?;
         tell(events, Event::Begun(PartBegun { index: begun.index })).await?;
-        let progress = |written: crate::shard::checkpoint::Written| {
+        let progress = |written: Written| {
             let progress = PartProgress { rows: written.rows, bytes: written.bytes };
             // Who does not take them in time does without, and who is gone is noticed below.
             let _ = events.try_send(Ok(WritePartEvent { event: Some(Event::Progress(progress)) }));
         };
-        let part = tokio::select! {
-            part = write_part(ticket, begun, &scope, &target, progress) => part,
+        let written = async {
+            let mut part = write_part(ticket, begun, &scope, &target, progress).await?;
+            let merged = merge_earlier(&target, &merge, &mut part, || progress(Written::default())).await?;
+            Ok((part, merged))
+        };
+        let written = tokio::select! {
+            written = written => written,
             () = events.closed() => return Ok(()),
         };
-        let part = part.map_err(|error| match error {
+        let (part, merged) = written.map_err(|error| match error {
             PartError::Target(error) => target_error(&error),
             other => unavailable(other.to_string()),
         })?;
         fail::fail_point!("part_writer::written");
-        tell(events, Event::Done(done(part)?)).await
+        tell(events, Event::Done(done(part, merged)?)).await
     }
 
     /// Whether this replica lacks what its group had a while ago: it is being filled, or was away. When nobody can say how far the group is, it
@@ -149,7 +160,31 @@ impl PartWriter {
     }
 }
 
-fn done(part: Part) -> Result<PartDone, RequestError> {
+/// Merges the links that the coordinator has named in `order`, unless the part is a base.
+async fn merge_earlier(
+    target: &Target,
+    order: &[u8],
+    part: &mut Part,
+    tell: impl Fn(),
+) -> Result<Option<Link>, PartError> {
+    let earlier = serde_json::from_slice(order).ok().filter(|_| part.link.kind == LinkKind::Delta);
+    let Some(earlier) = earlier else { return Ok(None) };
+    let (tables, mut told_at) = (part.tables.iter().map(|table| table.table).collect(), Instant::now());
+    let tell = || {
+        if told_at.elapsed() >= MERGE_TOLD_EVERY {
+            tell();
+            told_at = Instant::now();
+        }
+    };
+    let Some((mut merged, bytes_added)) = merge(target, &earlier, &tables, tell).await? else {
+        return Ok(None);
+    };
+    merged.runs.pop_if(|_| Mutant::MergeLosesRun.is_on());
+    part.bytes_added += bytes_added;
+    Ok(Some(merged))
+}
+
+fn done(part: Part, merged: Option<Link>) -> Result<PartDone, RequestError> {
     let json = |encoded: Result<Vec<u8>, serde_json::Error>| {
         encoded.map_err(|error| {
             RequestError::new(
@@ -169,5 +204,6 @@ fn done(part: Part) -> Result<PartDone, RequestError> {
         bytes_added: part.bytes_added,
         tables: part.tables.iter().map(table).collect(),
         term: part.term,
+        merged: merged.map(|link| json(serde_json::to_vec(&link))).transpose()?.unwrap_or_default().into(),
     })
 }

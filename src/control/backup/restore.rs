@@ -54,7 +54,7 @@ fn needs_whole_jobs(state: &MetaState, scope: &Scope, content: &Content) -> bool
         content.tables.iter().any(|table| table.name == name)
             || content.jobs.iter().any(|job| job.name == name)
     };
-    content.jobs.iter().any(|job| !job.local_states.is_empty())
+    content.jobs.iter().any(|job| !job.local_states.is_empty() || job.has_stream())
         || present.filter(|name| bookkeeping::has(name)).any(|name| !scope.local(name).is_some_and(is_saved))
 }
 
@@ -151,7 +151,9 @@ impl Restorer {
                 .require_of(CLUSTER_VERSION_EXACT_COPIES, is_asked, Instant::now() + RAISE_WITHIN)
                 .await?;
         }
-        if request.tables.is_empty() && !request.dry_run && needs_whole_jobs(&state, scope, &plan.content) {
+        let needs_version_8 = (request.tables.is_empty() && needs_whole_jobs(&state, scope, &plan.content))
+            || plan.content.tables.iter().any(|table| is_wanted(&table.name) && table.decays());
+        if needs_version_8 && !request.dry_run {
             let is_asked = |node| !request.force || self.liveness.hears_of(node);
             let (version, until) = (CLUSTER_VERSION_WHOLE_JOBS, Instant::now() + RAISE_WITHIN);
             self.versions.require_of(version, is_asked, until).await?;

@@ -48,6 +48,8 @@ use outcomes::Outcomes;
 pub(super) mod outcomes;
 
 const LOOK_EVERY: Duration = Duration::from_millis(500);
+/// While this node has schedules to tend: the delay adds to that of a serving copy.
+const TEND_EVERY: Duration = Duration::from_millis(100);
 /// For a target to be listed and to take a mark, when a schedule is set. Less than clients wait for an answer.
 const TRY_WITHIN: Duration = Duration::from_secs(4);
 /// After one that failed.
@@ -171,6 +173,7 @@ impl CheckpointScheduler {
         let mut idle: HashMap<Scope, Option<Progress>> = HashMap::new();
         let mut rounds = FuturesUnordered::new();
         loop {
+            let pause = if idle.is_empty() { LOOK_EVERY } else { TEND_EVERY };
             let ended = async {
                 while let Some((scope, progress)) = rounds.next().await {
                     idle.insert(scope, Some(progress));
@@ -178,7 +181,7 @@ impl CheckpointScheduler {
                 std::future::pending::<()>().await;
             };
             tokio::select! {
-                goes_on = sleep_unless(&stop, LOOK_EVERY) => if !goes_on { return },
+                goes_on = sleep_unless(&stop, pause) => if !goes_on { return },
                 () = ended => {}
             }
             let mut scopes = HashSet::new();

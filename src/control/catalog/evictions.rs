@@ -102,7 +102,7 @@ impl Evictor {
         let group = replica.listed.group;
         let table = schema.number();
         // For tables created before the cluster version was raised.
-        if schema.rules().steps_to_live > 0
+        if schema.rules().counts_steps()
             && !replica.machine.has_relative_clocks()
             && self.view.meta_state().cluster_version >= CLUSTER_VERSION_ELASTIC_JOBS
         {

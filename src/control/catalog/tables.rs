@@ -12,10 +12,11 @@ use std::time::{Duration, Instant};
 
 use derive_new::new;
 use evershard_proto::namespace::Scope;
+use evershard_proto::shard_command::CLUSTER_VERSION_WHOLE_JOBS;
 use evershard_proto::v1::meta_command::Command;
 use evershard_proto::v1::{
     ActivateTable, CreateTable, ErrorKind, MetaState, MetaTable, RemoveTable, SetOptimizerRequest,
-    SetTableOptimizer, TableDefinition, TableDescription, TableKind,
+    SetRulesRequest, SetTableOptimizer, TableDefinition, TableDescription, TableKind,
 };
 use futures_util::future::try_join_all;
 use tokio_util::sync::CancellationToken;
@@ -137,18 +138,34 @@ impl Catalog {
         &self,
         request: SetOptimizerRequest,
     ) -> Result<TableDescription, RequestError> {
+        let SetOptimizerRequest { name, number, optimizer, expected_version } = request;
+        let set = SetTableOptimizer { name: name.clone(), number, optimizer, expected_version };
+        self.redefine(&name, number, Command::SetOptimizer(set)).await
+    }
+
+    /// The same for admission and eviction.
+    pub(crate) async fn set_rules(&self, request: SetRulesRequest) -> Result<TableDescription, RequestError> {
+        self.view.require_cluster()?;
+        self.versions.require_cluster_version(CLUSTER_VERSION_WHOLE_JOBS, Instant::now() + DEADLINE).await?;
+        self.redefine(&request.name.clone(), request.number, Command::SetRules(request)).await
+    }
+
+    async fn redefine(
+        &self,
+        name: &str,
+        number: u32,
+        change: Command,
+    ) -> Result<TableDescription, RequestError> {
         self.view.require_cluster()?;
         let deadline = Instant::now() + DEADLINE;
-        let SetOptimizerRequest { name, number, optimizer, expected_version } = request;
-        expect_short_name(&name)?;
+        expect_short_name(name)?;
         // A checkpoint of another cluster may have given the number to another table.
         let is_another = |table: &MetaTable| table.number == number && name_of(table) != name;
         if !name.is_empty() && self.view.meta_state().tables.iter().any(is_another) {
             let what = format!("table {name:?} (number {number}) was dropped");
             return Err(RequestError::new(ErrorKind::UnknownTable, what));
         }
-        let set = SetTableOptimizer { name, number, optimizer, expected_version };
-        let outcome = self.proposer.propose_meta(Command::SetOptimizer(set), deadline).await?;
+        let outcome = self.proposer.propose_meta(change, deadline).await?;
         let table = outcome.table.ok_or_else(|| {
             RequestError::new(ErrorKind::Internal, "the meta group's reply contains no table")
         })?;

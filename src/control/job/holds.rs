@@ -47,7 +47,7 @@ const STALLED_AFTER: Duration = Duration::from_secs(3);
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Holds {
     state: Arc<Mutex<State>>,
-    /// Told when a hold is over, or somebody is held no more.
+    /// Told when a hold begins or is over, or somebody is held no more.
     over: Arc<Notify>,
 }
 
@@ -164,7 +164,14 @@ impl Holds {
     /// Holds these jobs too. Returns whether any is new.
     fn hold(&self, scope: &Scope, jobs: impl Iterator<Item = u64>) -> bool {
         let mut state = self.state.lock();
-        state.holds.get_mut(scope).is_some_and(|hold| jobs.filter(|job| hold.jobs.insert(*job)).count() > 0)
+        let hold = state.holds.get_mut(scope);
+        let is_new = hold.is_some_and(|hold| jobs.filter(|job| hold.jobs.insert(*job)).count() > 0);
+        drop(state);
+        if is_new {
+            // Idle workers of streams come to a tick only when they are asked.
+            self.over.notify_waiters();
+        }
+        is_new
     }
 
     fn release(&self, scope: &Scope, is_meant: impl Fn(&u64) -> bool) {
@@ -205,6 +212,12 @@ impl Holds {
             state.workers.insert((worker.job, worker.rank, worker.epoch), barriers);
         }
         is_held
+    }
+
+    /// Whether a hold waits for this worker of a job that does not sum its steps.
+    pub(crate) fn awaits_tick(&self, worker: &WorkerIdentity) -> bool {
+        let state = self.state.lock();
+        state.is_held(worker.job) && !state.workers.contains_key(&(worker.job, worker.rank, worker.epoch))
     }
 
     /// A worker has come to its barrier of this number in the middle of its step, and `waits` there, or goes on.

@@ -10,6 +10,7 @@ mod step_driver;
 mod step_round;
 mod step_sweep;
 mod steps;
+mod streams;
 
 use std::sync::Arc;
 
@@ -24,6 +25,7 @@ use sessions::Sessions;
 pub(crate) use step_driver::StepDriver;
 use step_round::Rounds;
 use steps::StepCoordinator;
+use streams::Streams;
 
 pub(crate) struct Jobs {
     pub(crate) sessions: Arc<Sessions>,
@@ -31,6 +33,7 @@ pub(crate) struct Jobs {
     pub(crate) steps: Arc<StepCoordinator>,
     pub(crate) driver: Arc<StepDriver>,
     pub(crate) local_states: Arc<LocalStates>,
+    pub(crate) streams: Arc<Streams>,
     pub(crate) holds: Holds,
 }
 
@@ -47,9 +50,10 @@ impl Jobs {
         let driver = shared!(StepDriver(view, coordinator, decider, rounds));
         let steps = shared!(StepCoordinator(leases, holds, view, proposer, coordinator, driver));
         let local_states = shared!(LocalStates(holds, view, proposer, versions, coordinator));
+        let streams = shared!(Streams(holds, view, proposer, versions, coordinator, driver));
         tasks.add(|stop| coordinator.clone().run(stop));
         tasks.add(|stop| driver.clone().resume(stop));
         tasks.add(|stop| step_sweep::run(replicas.clone(), view.clone(), stop));
-        Arc::new(Jobs { sessions, coordinator, steps, driver, local_states, holds })
+        Arc::new(Jobs { sessions, coordinator, steps, driver, local_states, streams, holds })
     }
 }

@@ -12,7 +12,7 @@ use evershard_proto::v1::{
     WorkerManifest,
 };
 use parking_lot::Mutex;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 
 use super::coordinator::{LOOK_EVERY, WAIT_MAX, live};
@@ -38,6 +38,8 @@ pub(crate) struct StepDriver {
     /// Of the rounds that run.
     #[new(default)]
     inboxes: Mutex<HashMap<Key, Arc<Inbox>>>,
+    #[new(default)]
+    arrived: Notify,
 }
 
 impl StepDriver {
@@ -92,6 +94,19 @@ impl StepDriver {
         self.wait(round, worker, until).await?.and_then(|outcome| outcome.error.clone()).map_or(Ok(()), Err)
     }
 
+    /// Returns when a worker has come to the end of this step, and that is not logged yet.
+    pub(super) async fn await_arrival(&self, job: u64, step: u64) {
+        loop {
+            let arrived = self.arrived.notified();
+            let key = self.view.led_meta_term().map(|term| Key { term, job, step });
+            if key.is_some_and(|key| self.inboxes.lock().get(&key).is_some_and(|inbox| inbox.has_arrivals()))
+            {
+                return;
+            }
+            arrived.await;
+        }
+    }
+
     /// Runs until `stop`. On the meta leader, completes decided steps and ends the attempts of failed rounds and former leaders.
     pub(crate) async fn resume(self: Arc<Self>, stop: CancellationToken) {
         while sleep_unless(&stop, RESUME_EVERY).await {
@@ -135,6 +150,7 @@ impl StepDriver {
         let inbox = inboxes.entry(key).or_default();
         let outcome = inbox.outcome.subscribe();
         inbox.add(arrival);
+        self.arrived.notify_waiters();
         if is_new {
             tokio::spawn(Arc::clone(self).run(key, Arc::clone(inbox)));
         }

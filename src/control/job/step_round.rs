@@ -79,6 +79,10 @@ pub(super) struct Inbox {
 }
 
 impl Inbox {
+    pub(super) fn has_arrivals(&self) -> bool {
+        !self.pending.lock().0.is_empty()
+    }
+
     pub(super) fn add(&self, arrival: Option<(u32, (RecordArrival, WorkerManifest))>) {
         let (pending, wake_at) = &mut *self.pending.lock();
         pending.extend(arrival);

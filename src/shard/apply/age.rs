@@ -32,7 +32,7 @@ fn resume(small: &mut SmallState, age: &TableAge, clock_ms: u64) {
     if rules.is_timed() {
         small.set_table_time(table, age.time_ms, clock_ms);
     }
-    if rules.steps_to_live > 0 {
+    if rules.counts_steps() {
         small.clocks.insert(table, age.step);
         if let Some(offsets) = &mut small.clock_offsets {
             offsets.extend(age.offsets.iter().map(|offset| ((table, Writer::Job(offset.job)), offset.steps)));

@@ -99,7 +99,7 @@ pub(super) fn apply_state(target: &Target<'_>, loaded: &v1::LoadedState) -> Comm
     }
     small.clock_ms = small.clock_ms.max(loaded.clock_ms);
     for v1::TableClock { table, clock } in &loaded.clocks {
-        if small.schemas.get(table).is_some_and(|schema| schema.rules().steps_to_live > 0) {
+        if small.schemas.get(table).is_some_and(|schema| schema.rules().counts_steps()) {
             let known = small.clocks.entry(*table).or_default();
             *known = (*known).max(*clock);
         }

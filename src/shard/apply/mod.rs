@@ -87,9 +87,9 @@ impl Target<'_> {
         RowUse::at(if schema.rules().is_timed() { time() } else { 0 }, self.index, table_step)
     }
 
-    /// Notes a write to a table, and returns the step for its rows: 0 unless the table has `steps_to_live`.
+    /// Notes a write to a table, and returns the step for its rows: 0 unless its rules count steps.
     fn table_step(&self, schema: &TableSchema, writer: Writer, clock: u64) -> u64 {
-        if schema.rules().steps_to_live == 0 {
+        if !schema.rules().counts_steps() {
             return 0;
         }
         self.small.lock().small.advance_table_step(schema.number(), writer, clock)

@@ -3,7 +3,7 @@
 //! Invariants:
 //! - creating a table again is no error when the definition is the same, and a conflict otherwise: a row's shape never
 //!   changes under it;
-//! - a definition is replaced by one of a higher version only, and in numbers of its optimizer only: entries may come in any
+//! - a definition is replaced by one of a higher version only, and in numbers of its optimizer and rules only: entries may come in any
 //!   order and any number of times, and every shard ends with the highest version. No row is touched;
 //! - a dropped table's number never comes back, and its rows are gone from memory at once; from the disk with the next
 //!   flush cycle.

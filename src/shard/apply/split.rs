@@ -1,17 +1,21 @@
 //! Applies the entries of a split: freezing the group that is split, and filling its halves.
 //!
 //! Rows enter a half with version 0, as a restore's do. Replay puts them in again in order, and leaves rows that were
-//! pushed later.
+//! pushed or marked later.
 
 use evershard_proto::shard_command::ShardCommand;
 use evershard_proto::v1::split_entry::Step;
-use evershard_proto::v1::{SplitRows, SplitState, TableDescription};
+use evershard_proto::v1::{SplitMarks, SplitRows, SplitState, TableDescription};
 use evershard_raft::state_machine::Halt;
+use evershard_storage::table::RowHeader;
 
 use super::push::PushScratch;
 use super::{Target, load, schema};
 use crate::model::{CommandOutcome, SessionTable};
-use crate::shard::state::{LAST_ROUND, SmallState};
+use crate::shard::state::{LAST_ROUND, SmallState, rows_a_lock};
+
+/// Rows that are marked under one taking of the lock; fewer of wide ones.
+const MARKED_AT_ONCE: usize = 4096;
 
 pub(super) fn apply(
     target: &Target<'_>,
@@ -21,6 +25,7 @@ pub(super) fn apply(
     let low = match step {
         Step::State(state) => return Ok(begin_round(target, state)),
         Step::Rows(rows) => return put_rows(target, scratch, rows),
+        Step::Marks(marks) => return mark(target, scratch, marks),
         Step::Freeze(low) | Step::Thaw(low) => *low,
     };
     let frozen_for = &mut target.small.lock().small.frozen_for;
@@ -108,4 +113,34 @@ fn put_rows(
         }
     })?;
     Ok(outcome)
+}
+
+/// No value changes, so a late copy of the entry is harmless.
+fn mark(target: &Target<'_>, scratch: &mut PushScratch, marks: &SplitMarks) -> Result<CommandOutcome, Halt> {
+    if target.small.lock().small.filled_round != LAST_ROUND {
+        return Ok(CommandOutcome::Closed);
+    }
+    let (number, version) = (marks.table, target.index);
+    let Some(shape) = target.rows.schemas().get(&number).map(|schema| schema.shape()) else {
+        return Ok(CommandOutcome::Done);
+    };
+    for keys in marks.keys.chunks(rows_a_lock(MARKED_AT_ONCE, shape)) {
+        scratch.with_settled_rows(target, (number, shape), keys, |_, mut rows| {
+            for &key in keys {
+                match rows.table.find_slot(key) {
+                    Some(slot) if rows.table.row(slot).header().version >= version => {}
+                    Some(slot) => {
+                        rows.scans.before_change(number, slot, key, rows.table.row(slot));
+                        rows.table.row_mut(slot).header_mut().version = version;
+                    }
+                    None => {
+                        let slot = rows.insert(key);
+                        let header = RowHeader { version, steps: 0, flags: RowHeader::TOMBSTONE };
+                        *rows.table.row_mut(slot).header_mut() = header;
+                    }
+                }
+            }
+        })?;
+    }
+    Ok(CommandOutcome::Done)
 }

@@ -13,4 +13,4 @@ mod plan;
 pub(crate) mod replay;
 
 pub(crate) use part::{Part, PartError, Written, write_part};
-pub(crate) use plan::{LINKS_MAX, builds_upon};
+pub(crate) use plan::{LINKS_MAX, builds_upon, to_merge};

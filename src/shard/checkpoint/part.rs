@@ -131,7 +131,7 @@ pub(crate) async fn write_part(
     bytes_added += if is_new { state.bytes } else { 0 };
     entries.sort_by_key(|run| (run.table, run.first_key, run.hash));
     let kind = if begun.above.is_some() { LinkKind::Delta } else { LinkKind::Base };
-    let link = Link { kind, cut: begun.index, runs: entries, floors: begun.cleared };
+    let link = Link { group: None, kind, cut: begun.index, runs: entries, floors: begun.cleared };
     Ok(Part { link, state, term: begun.term, tables, bytes_added })
 }
 

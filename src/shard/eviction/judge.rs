@@ -53,12 +53,13 @@ impl Judge {
         let header = row.header();
         let notes = self.rules.read(row.notes());
         let evicted = EvictedRow { key, version: header.version };
+        let recent = |frequency| self.rules.decayed(frequency, notes.clock, self.cut_off.step);
         if self.is_over(&notes) || (header.is_live() && self.is_small(row.weights())) {
             self.going.push(evicted);
         } else if header.is_counting() {
-            self.counting.hear(header.steps, &notes, evicted);
+            self.counting.hear(recent(header.steps), &notes, evicted);
         } else {
-            self.rows.hear(notes.frequency, &notes, evicted);
+            self.rows.hear(recent(notes.frequency), &notes, evicted);
         }
     }
 
@@ -217,6 +218,13 @@ mod tests {
         // More than are remembered: the rest waits for the next look.
         let many: Vec<Record> = (1..=40).map(|key| (key, 1, 0, 0)).collect();
         assert_eq!(going(rules, NEVER, &many, &[0.0; 2]), (1..=8).collect::<Vec<_>>());
+    }
+
+    #[test]
+    fn a_former_favourite_loses_to_a_row_that_is_used_now() {
+        let rules = rules(Eviction { max_rows: 1, half_life_steps: 10, ..Default::default() });
+        let at = |step| going(rules, CutOff { step, ..NEVER }, &[(1, 64, 0, 0), (2, 5, 0, step)], &[0.0; 2]);
+        assert_eq!((at(39), at(40)), (vec![2], vec![1]));
     }
 
     #[test]

@@ -25,7 +25,7 @@ pub struct SmallState {
     pub steps: StepTable,
     /// Tables that were cleared, and the entry that did it last: rows of lower versions are no rows.
     pub floors: BTreeMap<u32, u64>,
-    /// Of tables whose rows live for so many steps: their step. See [`SmallState::advance_table_step`].
+    /// Of tables whose rules count steps: their step. See [`SmallState::advance_table_step`].
     pub clocks: BTreeMap<u32, u64>,
     /// Removed rows of higher versions are remembered, for the next checkpoint; `None` until the first cut.
     pub kept_above: Option<u64>,

@@ -313,13 +313,18 @@ impl Reference {
         if eviction.expire_seconds > 0 {
             row.seconds = (self.clock_ms / 1000) as u32;
         }
+        let last_clock = row.clock;
         if eviction.steps_to_live > 0 {
             // A row that is admitted forgets what it knew while it was counting.
             row.clock = if is_live || is_rare { row.clock.max(occasion.clock) } else { occasion.clock };
         }
         if eviction.max_rows > 0 && !is_rare {
             let more = if is_filtered { all } else { came };
-            row.frequency = row.frequency.saturating_add(more);
+            let (mut halvings, mut clock) = (0, row.clock);
+            while halvings < 32 && clock / eviction.half_life_steps > last_clock / eviction.half_life_steps {
+                (halvings, clock) = (halvings + 1, clock - eviction.half_life_steps);
+            }
+            row.frequency = ((u64::from(row.frequency) >> halvings) as u32).saturating_add(more);
         }
         (!is_rare).then_some(row)
     }

@@ -66,7 +66,13 @@ pub(super) fn definition(table: u32) -> v1::TableDefinition {
             ),
             non_finite: v1::NonFinitePolicy::SkipRow as i32,
             admission: Some(v1::Admission { filter_freq: 2, ..Default::default() }),
-            eviction: Some(v1::Eviction { expire_seconds: 5, steps_to_live: 3, min_l2: 0.25, max_rows: 100 }),
+            eviction: Some(v1::Eviction {
+                expire_seconds: 5,
+                steps_to_live: 3,
+                min_l2: 0.25,
+                max_rows: 100,
+                half_life_steps: 2,
+            }),
             ..base
         },
         _ => v1::TableDefinition { dim: 2, ..base },

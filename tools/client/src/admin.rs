@@ -8,7 +8,8 @@ use evershard_proto::limits::MESSAGE_BYTES_MAX;
 use evershard_proto::v1::admin_service_client::AdminServiceClient;
 use evershard_proto::v1::{
     CreateTableRequest, DropTableRequest, GetNodeStatusRequest, GetRoutingRequest, NodeStatus, Routing,
-    ScrubReply, ScrubRequest, SetOptimizerRequest, TableDefinition, TableDescription, TransferLeaderRequest,
+    ScrubReply, ScrubRequest, SetOptimizerRequest, SetRulesRequest, TableDefinition, TableDescription,
+    TransferLeaderRequest,
 };
 use evershard_security::Channel;
 use tonic::service::interceptor::InterceptedService;
@@ -68,7 +69,8 @@ impl Admin {
     ///
     /// # Errors
     /// [`Error::Unavailable`] when the meta group has no leader in time.
-    pub(crate) async fn confirmed_routing(&self) -> Result<Routing, Error> {
+    #[doc(hidden)]
+    pub async fn confirmed_routing(&self) -> Result<Routing, Error> {
         let asked = self.asker.ask(ASK_ROUTING, self.deadline(), self.deadline, confirmed);
         Ok(self.routing.adopt_confirmed(asked.await?)?.routing.clone())
     }
@@ -103,6 +105,18 @@ impl Admin {
         self.call("set an optimizer", self.deadline(), |mut client| {
             let request = request.clone();
             async move { client.set_optimizer(request).await }
+        })
+        .await
+    }
+
+    /// Gives a table other rules for admission and eviction: see [`crate::Table::set_rules`].
+    ///
+    /// # Errors
+    /// As [`Admin::set_optimizer`].
+    pub async fn set_rules(&self, request: SetRulesRequest) -> Result<TableDescription, Error> {
+        self.call("set a table's rules", self.deadline(), |mut client| {
+            let request = request.clone();
+            async move { client.set_rules(request).await }
         })
         .await
     }

@@ -50,6 +50,8 @@ mod scan;
 pub mod services;
 mod session;
 mod stats;
+#[doc(hidden)]
+pub mod streams;
 mod table;
 mod tensor;
 mod top_k;
@@ -68,7 +70,8 @@ pub use evershard_proto::tensor::TensorLayout;
 pub use evershard_proto::v1::{
     Admission, Consistency, DataPass, ErrorKind, Eviction, JobDefinition, JobDescription,
     LeasePartitionReply, Matches, Metric, Optimizer, PartitionProgress, Routing, SetOptimizerRequest,
-    TableDefinition, TableDescription, TensorDtype, WorkerDescription, WorkerState,
+    SetRulesRequest, StreamPartition, TableDefinition, TableDescription, TensorDtype, WorkerDescription,
+    WorkerState,
 };
 pub use evershard_security::Credentials;
 pub use job::{Aggregation, DeadWorkerPolicy, Job, JobOptions};

@@ -7,16 +7,22 @@ pub use evershard_proto::v1::{LocalState, WatchLocalStateReply};
 use evershard_proto::v1::{SetLocalStateRequest, WatchLocalStateRequest, WorkerIdentity};
 
 use crate::job::PATIENCE;
-use crate::{Client, Error};
+use crate::{Client, Error, Worker};
 
 /// Makes calls for a worker, also while that worker waits in a tick.
 #[derive(Debug, Clone)]
 pub struct LocalStates {
-    pub(crate) client: Client,
-    pub(crate) worker: WorkerIdentity,
+    client: Client,
+    worker: WorkerIdentity,
 }
 
 impl LocalStates {
+    /// For this worker.
+    #[must_use]
+    pub fn of(worker: &Worker) -> Self {
+        LocalStates { client: worker.client().clone(), worker: worker.identity() }
+    }
+
     /// Returns a rank's record when a checkpoint waits for its state, or after `wait`.
     pub async fn watch(&self, rank: u32, wait: Duration) -> Result<WatchLocalStateReply, Error> {
         let wait_ms = u32::try_from(wait.min(PATIENCE / 2).as_millis()).unwrap_or(u32::MAX);

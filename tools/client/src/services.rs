@@ -25,5 +25,6 @@ impl Services {
         monitor: monitor_service_client::MonitorServiceClient,
         namespaces: namespace_service_client::NamespaceServiceClient,
         parameters: parameter_service_client::ParameterServiceClient,
+        streams: stream_service_client::StreamServiceClient,
     }
 }

@@ -3,7 +3,10 @@
 use std::sync::Arc;
 
 use evershard_proto::push_body::{Encoding, Operation, counts_occurrences};
-use evershard_proto::v1::{ErrorKind, Optimizer, SetOptimizerRequest, TableDefinition, TableDescription};
+use evershard_proto::v1::{
+    Admission, ErrorKind, Eviction, Optimizer, SetOptimizerRequest, SetRulesRequest, TableDefinition,
+    TableDescription,
+};
 
 use crate::Error;
 use crate::binding::Binding;
@@ -121,6 +124,30 @@ impl Table {
                 number,
                 optimizer: Some(optimizer),
                 expected_version: None,
+            })
+        };
+        let description = self.with_number(set).await?;
+        let definition = description.definition.map_or_else(|| self.definition.clone(), Arc::new);
+        Ok(Table { definition, ..self.clone() })
+    }
+
+    /// Replaces the table's admission rule, its eviction rule, or both, as [`Table::set_optimizer`] replaces its optimizer.
+    /// `None` leaves a rule as it is.
+    ///
+    /// # Errors
+    /// As [`Table::set_optimizer`]. CONFLICT for a change that needs other data in rows or pushes, such as adding `max_rows`.
+    pub async fn set_rules(
+        &self,
+        admission: Option<Admission>,
+        eviction: Option<Eviction>,
+    ) -> Result<Table, Error> {
+        self.binding.note_write();
+        let set = |number| {
+            self.inner.admin.set_rules(SetRulesRequest {
+                name: self.name().to_owned(),
+                number,
+                admission,
+                eviction,
             })
         };
         let description = self.with_number(set).await?;

@@ -37,7 +37,7 @@ use crate::error::Refusal;
 use crate::job::{call, call_within};
 use crate::parts::Prepared;
 use crate::push::{self, Content, PushOptions, PushReceipt};
-use crate::{Error, PullPart, PushPart, Table, local_state};
+use crate::{Error, PullPart, PushPart, Table};
 use meeting::{Meeting, Position};
 use renewal::{is_end, renew};
 
@@ -142,9 +142,8 @@ impl Worker {
         table.through(self.client.inner.clone())
     }
 
-    #[doc(hidden)]
-    pub fn local_states(&self) -> local_state::LocalStates {
-        local_state::LocalStates { client: self.client.clone(), worker: self.identity }
+    pub(crate) fn identity(&self) -> WorkerIdentity {
+        self.identity
     }
 
     /// Counters of this worker's pushes and pulls.

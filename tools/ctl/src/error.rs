@@ -78,6 +78,15 @@ pub(crate) enum CtlError {
     /// A checkpoint that is not whole.
     #[error("checkpoint {name} failed verification: {problems} problems")]
     NotWhole { name: String, problems: usize },
+    /// Nothing to follow.
+    #[error("there is no checkpoint at this URL for this namespace")]
+    NoCheckpoint,
+    /// A checkpoint that cannot be copied as it is.
+    #[error("row {id} of table {table} is not finite: repair it, and create another checkpoint")]
+    NotFinite { table: String, id: u64 },
+    /// A second writer.
+    #[error("table {table} changed while it was copied: nothing else may write to a copy")]
+    CopyChanged { table: String },
     /// The configuration file, or the environment.
     #[error(transparent)]
     Config(#[from] ConfigError),
@@ -146,6 +155,9 @@ impl CtlError {
             | CtlError::Client(_)
             | CtlError::NotWritten(_)
             | CtlError::NotWhole { .. }
+            | CtlError::NoCheckpoint
+            | CtlError::NotFinite { .. }
+            | CtlError::CopyChanged { .. }
             | CtlError::NotInitialized { .. }
             | CtlError::NoNamespaces { .. }
             | CtlError::Refused { .. }

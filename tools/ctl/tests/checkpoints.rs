@@ -61,7 +61,7 @@ async fn create(target: &Target, name: &str, created_ms: u64, rows: u64, lr: f32
         rows: 0,
         digest: "0".repeat(32),
     };
-    let link = Link { kind: LinkKind::Base, cut: 9, runs, floors: BTreeMap::new() };
+    let link = Link { group: None, kind: LinkKind::Base, cut: 9, runs, floors: BTreeMap::new() };
     let shard = ShardEntry {
         shard: 0,
         group: 1,

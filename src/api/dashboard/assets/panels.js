@@ -118,6 +118,7 @@ function jobView(job) {
   const present = Object.keys(CONDITIONS).filter((condition) => byCondition.has(condition));
   const tallies = present.map((condition) => `${count(byCondition.get(condition).length)} ${condition}`);
   const mode = job.mode === "SSP" ? `SSP, staleness ${job.staleness}` : job.mode;
+  const lag = Number.isFinite(job.stream_lag) && `stream lag ${count(job.stream_lag)}`;
   return el(
     "article",
     "",
@@ -126,7 +127,7 @@ function jobView(job) {
       "heading",
       el("h3", "", job.name),
       job.aborted && status("bad", "aborted"),
-      el("span", "muted", joined(mode, `step ${count(job.step)}`, tallies.join(", "))),
+      el("span", "muted", joined(mode, `step ${count(job.step)}`, tallies.join(", "), lag)),
       checkpointStatus(job),
     ),
     (job.isRunning || job.findings.length > 0) && workerViews(job.workers),

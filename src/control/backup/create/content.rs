@@ -13,9 +13,10 @@ use evershard_proto::v1::{
 };
 use prost::Message;
 
-use super::cutting::{Cut, Moment, shard_before};
+use super::cutting::{Cut, Moment};
 use crate::error::RequestError;
 use crate::meta::{jobs, partitions, steps, table_restore};
+use crate::shard::checkpoint::to_merge;
 
 /// How long workers were waited for, and held.
 pub(super) struct Times {
@@ -48,7 +49,7 @@ pub(super) fn content_of(
             *rows += table.rows;
             *digest = digest.merge(Digest::from_u128(u128::from_le_bytes(raw)));
         }
-        shards.push(shard_entry(cut, &part, before)?);
+        shards.push(shard_entry(cut, &part)?);
     }
     shards.sort_by_key(|shard| shard.first_key);
     let tables = table_entries(state, &counted);
@@ -111,7 +112,7 @@ pub(crate) fn table_entries(state: &MetaState, counted: &BTreeMap<u32, (u64, Dig
     tables
 }
 
-fn shard_entry(cut: &Cut, part: &PartDone, before: Option<&Content>) -> Result<ShardEntry, RequestError> {
+fn shard_entry(cut: &Cut, part: &PartDone) -> Result<ShardEntry, RequestError> {
     let link: Link = serde_json::from_slice(&part.link).map_err(malformed)?;
     let kind = if cut.above.is_some() { LinkKind::Delta } else { LinkKind::Base };
     if (link.kind, link.cut) != (kind, cut.index) {
@@ -120,10 +121,10 @@ fn shard_entry(cut: &Cut, part: &PartDone, before: Option<&Content>) -> Result<S
             link.kind, link.cut, cut.index
         )));
     }
-    let mut links = match cut.above {
-        Some(_) => shard_before(before, &cut.placement).map_or_else(Vec::new, |shard| shard.links.clone()),
-        None => Vec::new(),
-    };
+    let mut links = cut.chain.as_ref().map_or_else(Vec::new, |chain| chain.links.clone());
+    if let Some(range) = to_merge(&links).filter(|_| !part.merged.is_empty()) {
+        links.splice(range, [serde_json::from_slice(&part.merged).map_err(malformed)?]);
+    }
     // Nobody needs what a table left behind that was dropped since.
     let tables: BTreeSet<u32> = part.tables.iter().map(|table| table.table).collect();
     for link in &mut links {

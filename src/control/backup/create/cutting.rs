@@ -9,11 +9,13 @@
 //! - workers are held for what must be done while they are, and for nothing else: a replica that writes hears later that its cut is
 //!   committed (a follower with the next message of its leader), and is waited for when workers train again.
 
+use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use derive_new::new;
 use evershard_checkpoint::manifest::{Content, ShardEntry};
+use evershard_proto::limits::MESSAGE_BYTES_MAX;
 use evershard_proto::namespace::Scope;
 use evershard_proto::shard_command::{CLUSTER_VERSION_NAMESPACES, ShardCommand};
 use evershard_proto::v1::{
@@ -25,15 +27,16 @@ use futures_util::future::try_join_all;
 use super::chains::Chains;
 use super::content::Times;
 use super::writer::Writer;
-use crate::control::backup::lineage::{is_splitting, split_of};
+use crate::control::backup::lineage::{chain_of, is_splitting, split_of};
 use crate::control::job::{Holds, places};
 use crate::error::RequestError;
 use crate::meta::state::{find_group, serving};
+use crate::meta::table_restore::name_of;
 use crate::meta::{handover, namespaces};
 use crate::node::group::Proposer;
 use crate::node::peer::{PeerClients, RecoveryEpoch};
 use crate::node::replica::MetaView;
-use crate::shard::checkpoint::builds_upon;
+use crate::shard::checkpoint::{builds_upon, to_merge};
 
 /// For workers to end their step, when nobody says.
 const HOLD_WITHIN: Duration = Duration::from_secs(60);
@@ -54,6 +57,8 @@ pub(super) struct Cut {
     pub(super) placement: GroupPlacement,
     /// The cut that the part builds upon.
     pub(super) above: Option<u64>,
+    /// The chain that ends there, if the part builds upon one.
+    pub(super) chain: Option<ShardEntry>,
     pub(super) index: u64,
     pub(super) node: u64,
 }
@@ -201,7 +206,9 @@ impl Cutter {
         let before = before.filter(|before| before.recovery_epoch == recovery_epoch);
         // Older builds write all tables, and build upon what the entry says.
         let chained = Some(scope).filter(|_| state.cluster_version >= CLUSTER_VERSION_NAMESPACES);
-        let asked = wanted.iter().map(|group| {
+        let chains: Vec<_> =
+            wanted.iter().map(|group| (*group, before.and_then(|it| chain_of(&state, it, group)))).collect();
+        let asked = chains.iter().map(|(group, chain)| {
             let ask = WritePartRequest {
                 cluster_id: state.cluster_id.clone(),
                 group: group.group,
@@ -209,7 +216,8 @@ impl Cutter {
                 url: request.url.clone(),
                 name: request.name.clone(),
                 namespace: chained.map(Scope::to_string).unwrap_or_default(),
-                above: builds_upon(shard_before(before, group), group.group, Some(0)).unwrap_or(0),
+                above: builds_upon(chain.as_ref(), Some(0)).unwrap_or(0),
+                merge: chain.as_ref().and_then(merge_order).unwrap_or_default().into(),
             };
             Writer::begin(&self.view, &self.peers, &state, group, ask)
         });
@@ -238,7 +246,7 @@ impl Cutter {
         let arrived_at = Instant::now();
         let held_at = places(&held_state);
         let cut_deadline = arrived_at + CUT_WITHIN;
-        let cut = self.cut_all(chained, &wanted, &writers, checkpoint, before, cut_deadline).await;
+        let cut = self.cut_all(chained, chains, &writers, checkpoint, term, cut_deadline).await;
         let mut cuts = cut.map_err(|error| match error.kind() {
             // The replica that writes had not applied somebody else's base when it was asked.
             ErrorKind::Conflict if !Mutant::ForgottenIsFatal.is_on() => Missed::Forgotten,
@@ -295,26 +303,29 @@ impl Cutter {
     async fn cut_all(
         &self,
         chained: Option<&Scope>,
-        wanted: &[&GroupPlacement],
+        chains: Vec<(&GroupPlacement, Option<ShardEntry>)>,
         writers: &[Writer],
         checkpoint: u64,
-        before: Option<&Content>,
+        term: u64,
         deadline: Instant,
     ) -> Result<Vec<Cut>, RequestError> {
-        let cut = |(group, writer): (&&GroupPlacement, &Writer)| {
-            let placement = GroupPlacement::clone(group);
-            let above = builds_upon(shard_before(before, &placement), placement.group, writer.remembered());
-            let others = chained
-                .and_then(|scope| self.chains.oldest_of_others(scope, placement.group, writer.remembered()?));
+        let state = self.view.meta_state();
+        let present: HashSet<Scope> = state.tables.iter().map(|table| Scope::of(name_of(table))).collect();
+        let cut = |((group, chain), writer): ((&GroupPlacement, Option<ShardEntry>), &Writer)| {
+            let placement = group.clone();
+            let above = builds_upon(chain.as_ref(), writer.remembered());
+            let others = chained.and_then(|scope| {
+                self.chains.oldest_of_others((scope, &present), (group.group, term), writer.remembered())
+            });
             let command =
                 ShardCommand::Cut { checkpoint, above: above.into_iter().chain(others).min().unwrap_or(0) };
             let node = writer.node();
             async move {
                 self.proposer.propose_to_shard(placement.group, &command, deadline).await?;
-                Ok::<_, RequestError>(Cut { placement, above, index: 0, node })
+                Ok::<_, RequestError>(Cut { placement, above, chain: above.and(chain), index: 0, node })
             }
         };
-        try_join_all(wanted.iter().zip(writers).map(cut)).await
+        try_join_all(chains.into_iter().zip(writers).map(cut)).await
     }
 }
 
@@ -330,12 +341,9 @@ pub(super) fn shard_cuts(cuts: &[Cut]) -> Vec<ShardCut> {
     cuts.iter().map(cut).collect()
 }
 
-/// The shard's entry in the checkpoint before, if it is of the same group and keys.
-pub(super) fn shard_before<'a>(
-    before: Option<&'a Content>,
-    group: &GroupPlacement,
-) -> Option<&'a ShardEntry> {
-    before?.shards.iter().find(|shard| {
-        (shard.group, shard.first_key, shard.last_key) == (group.group, group.range_start, group.range_end)
-    })
+/// The links that a writer is to merge. Without it a chain grows until the shard writes a base.
+fn merge_order(chain: &ShardEntry) -> Option<Vec<u8>> {
+    let links = chain.links[to_merge(&chain.links)?].to_vec();
+    let json = serde_json::to_vec(&ShardEntry { links, ..*chain }).ok()?;
+    (json.len() <= MESSAGE_BYTES_MAX / 4).then_some(json)
 }

@@ -30,7 +30,7 @@ impl Ages {
     pub(super) fn add_shard(&mut self, keys: KeyRange, state: &SmallState) {
         for (&table, schema) in state.schemas.iter() {
             let rules = *schema.rules();
-            if !rules.is_timed() && rules.steps_to_live == 0 {
+            if !rules.is_timed() && !rules.counts_steps() {
                 continue;
             }
             let own = (table, Writer::Job(0))..=(table, Writer::Job(u64::MAX));

@@ -13,14 +13,20 @@
 //! BSP step, `Thaw` leads back to `CatchUp`. `Swap` is one meta entry, which also records each session's last sequence number.
 //! From that, a client knows which pushes in flight were applied, and sends the others to the halves.
 //!
+//! If the shard has checkpoints, `CatchUp` also finds the rows that changed since, and `CopyRest` marks them in the halves.
+//!
 //! After any failure the shard's leader, whichever that is by then, claims new halves and thaws the shard. `meta::splits` has
 //! the commands.
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use evershard_proto::shard_command::CLUSTER_VERSION_WHOLE_JOBS;
 use evershard_proto::v1::placement_command::Change;
 use evershard_proto::v1::split_entry::Step;
 use evershard_proto::v1::{FinishedSplit, RefusedPush, SessionOutcome};
+use evershard_storage::mutants::Mutant;
+use tokio_util::sync::CancellationToken;
 
 use super::halves::{Halves, PROPOSE_WITHIN, Sent, failed, propose_once};
 use crate::control::phases::{Next, Protocol, drive};
@@ -29,7 +35,7 @@ use crate::model::SessionTable;
 use crate::node::group::Proposer;
 use crate::node::replica::{MetaView, ShardReplica};
 use crate::shard::state::LAST_ROUND;
-use crate::shard::{Round, SplitSource};
+use crate::shard::{RecentKeys, Round, SplitSource};
 
 /// The shard is frozen after a round this short, because the last one takes about as long.
 const SHORT_ROUND: Duration = Duration::from_millis(40);
@@ -74,6 +80,7 @@ pub(super) async fn split(
         source,
         unsent: Some(everything),
         sent: Sent::default(),
+        recent: None,
         freezes: 0,
         frozen_since: Instant::now(),
     };
@@ -91,6 +98,7 @@ struct Attempt<'a> {
     unsent: Option<Round>,
     /// The last round.
     sent: Sent,
+    recent: Option<RecentKeys>,
     freezes: u32,
     frozen_since: Instant,
     /// What `Swap` proposes.
@@ -113,6 +121,9 @@ impl Protocol for Attempt<'_> {
             }
             Phase::CatchUp => {
                 self.catch_up().await?;
+                if self.freezes == 0 && self.find_recent().await? {
+                    self.catch_up().await?;
+                }
                 Phase::Freeze
             }
             Phase::Freeze if self.freezes == FREEZES_MAX => {
@@ -154,7 +165,24 @@ impl Protocol for Attempt<'_> {
 
 impl Attempt<'_> {
     fn next_round(&mut self) -> Result<Round, RequestError> {
-        self.unsent.take().map_or_else(|| self.source.next_round().map_err(failed), Ok)
+        let round = self.unsent.take().map_or_else(|| self.source.next_round().map_err(failed), Ok)?;
+        self.recent = self.recent.take().and_then(|recent| recent.with(round.keys()?));
+        Ok(round)
+    }
+
+    /// Returns whether it has scanned the shard.
+    async fn find_recent(&mut self) -> Result<bool, RequestError> {
+        let (machine, scan) = (Arc::clone(&self.parent.machine), self.halves.low());
+        if self.view.meta_state().cluster_version < CLUSTER_VERSION_WHOLE_JOBS
+            || machine.remembered_above().is_none()
+        {
+            return Ok(false);
+        }
+        let stop = CancellationToken::new();
+        let _stops = stop.clone().drop_guard();
+        let find = move || RecentKeys::find(&machine, scan, &mut || !stop.is_cancelled());
+        self.recent = tokio::task::spawn_blocking(find).await.map_err(failed)?;
+        Ok(true)
     }
 
     async fn catch_up(&mut self) -> Result<(), RequestError> {
@@ -199,6 +227,12 @@ impl Attempt<'_> {
         self.halves.send(last).await?;
         fail::fail_point!("split::after_last_rows");
         self.finished.began_at = self.halves.send_state(LAST_ROUND, &state).await?;
+        if let Some(recent) = self.recent.take() {
+            if !Mutant::SplitUnmarked.is_on() {
+                self.halves.mark(&recent.keys).await?;
+            }
+            self.finished.marked_since = recent.since;
+        }
         (self.finished.session_floor, self.finished.sessions) =
             (state.sessions.floor(), outcomes(&state.sessions));
         Ok(())

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use evershard_proto::shard_command::{CLUSTER_VERSION_EXACT_COPIES, ShardCommand};
 use evershard_proto::v1::split_entry::Step;
-use evershard_proto::v1::{ErrorKind, MetaState, SplitRows, SplitState};
+use evershard_proto::v1::{ErrorKind, MetaState, SplitMarks, SplitRows, SplitState};
 use futures_util::future::try_join_all;
 use futures_util::{TryFutureExt, TryStreamExt, stream};
 use tokio::sync::mpsc;
@@ -13,11 +13,14 @@ use crate::error::RequestError;
 use crate::model::{CommandOutcome, KeyRange, SessionTable};
 use crate::node::group::Proposer;
 use crate::shard::Round;
-use crate::shard::state::SmallState;
+use crate::shard::state::{ChangedKeys, SmallState};
 
 pub(super) const PROPOSE_WITHIN: Duration = Duration::from_secs(15);
 /// Enough that the copy is not bound by the latency of a commit.
 const BATCHES_AT_ONCE: usize = 24;
+
+/// Keys in one entry of marks.
+const MARKS_AT_ONCE: usize = 8192;
 
 /// A round that was copied.
 #[derive(Clone, Copy, Default)]
@@ -77,6 +80,22 @@ impl<'a> Halves<'a> {
             small_state: SmallState { sessions, steps, ..state.clone() }.encode(),
         };
         try_join_all((0..self.halves.len()).map(|half| self.to_half(half, Step::State(entry.clone())))).await
+    }
+
+    /// After the last round, gives these rows new versions.
+    pub(super) async fn mark(&self, changed: &ChangedKeys) -> Result<(), RequestError> {
+        let mut entries = Vec::new();
+        for (half, (_, range)) in self.halves.iter().enumerate() {
+            for (table, keys) in changed {
+                let mut keys = Vec::from_iter(keys.iter().copied().filter(|key| range.contains(*key)));
+                keys.sort_unstable();
+                let marks =
+                    keys.chunks(MARKS_AT_ONCE).map(|keys| SplitMarks { table: *table, keys: keys.to_vec() });
+                entries.extend(marks.map(|marks| Ok((half, Step::Marks(marks)))));
+            }
+        }
+        let send = |(half, step)| self.to_half(half, step).map_ok(drop);
+        stream::iter(entries).try_for_each_concurrent(BATCHES_AT_ONCE, send).await
     }
 
     async fn to_half(&self, half: usize, step: Step) -> Result<u64, RequestError> {

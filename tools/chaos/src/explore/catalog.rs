@@ -71,6 +71,7 @@ pub(super) const KINDS: &[Kind] = &[
     kind("steps-to-live", |dice| dice.write(&[Family::StepsToLive], &[Change::Push])),
     kind("min-l2", |dice| dice.write(&[Family::MinL2], &ROW_CHANGES)),
     kind("max-rows", |dice| dice.write(&[Family::MaxRows], &[Change::Push])),
+    kind("decay", |dice| dice.write(&[Family::Decay], &[Change::Push])),
     kind("read", |dice| Operation::Read(dice.of(&READINGS))),
     kind("create-tables", |dice| {
         let counts: &[u32] = match is_small(dice.setup) {
@@ -87,6 +88,10 @@ pub(super) const KINDS: &[Kind] = &[
     kind("partitions", |dice| {
         let mode = dice.job().mode;
         dice.train(mode, true)
+    }),
+    kind("stream", |dice| Operation::Train {
+        job: Job { partitions: true, stream: true, ..dice.job() },
+        plan: Plan::Steps(dice.random.random_range(2..=8)),
     }),
     kind("resize", |dice| Operation::Train { job: dice.job(), plan: Plan::Resize(dice.pick()) }),
     kind("death-before-push", |dice| dice.death(Point::BeforePush)),
@@ -106,6 +111,11 @@ pub(super) const KINDS: &[Kind] = &[
     })
     .only(|setup| setup.archive),
     kind("export-since", |dice| Operation::ExportSince { checkpoint: dice.early() }),
+    kind("follow", |dice| Operation::Follow {
+        rounds: dice.of(&[1, 2, 2, 3, 3, 18]),
+        patience_ms: dice.patience(),
+    })
+    .only(is_small),
     kind("namespace-use", |dice| Operation::NamespaceUse {
         namespace: dice.tenant(),
         with_plain: dice.random.random(),
@@ -220,14 +230,16 @@ impl Dice<'_> {
 
     /// BSP has the strongest guarantees, so it gets the most turns.
     fn job(&mut self) -> Job {
-        Job {
-            mode: self.of(&[Mode::Bsp, Mode::Bsp, Mode::Bsp, Mode::Ssp, Mode::Asp]),
-            partitions: self.random.random(),
-        }
+        let mode = self.of(&[Mode::Bsp, Mode::Bsp, Mode::Bsp, Mode::Ssp, Mode::Asp]);
+        let (partitions, stream) = self.of(&[(false, false), (true, false), (true, true)]);
+        Job { mode, partitions, stream }
     }
 
     fn train(&mut self, mode: Mode, partitions: bool) -> Operation {
-        Operation::Train { job: Job { mode, partitions }, plan: Plan::Steps(self.random.random_range(1..=6)) }
+        Operation::Train {
+            job: Job { mode, partitions, stream: false },
+            plan: Plan::Steps(self.random.random_range(1..=6)),
+        }
     }
 
     fn death(&mut self, point: Point) -> Operation {

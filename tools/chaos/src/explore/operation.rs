@@ -15,7 +15,7 @@ use super::operations::placement::{self, Pick};
 use super::operations::tables::{self, Reading};
 use super::operations::tenants::jobs::Style;
 use super::operations::tenants::tables::CatalogChange;
-use super::operations::{audit, crashes, losses, race, recovery, reshape, tenants};
+use super::operations::{audit, crashes, follow, losses, race, recovery, reshape, tenants};
 use super::turn::Turn;
 use crate::fault::Fault;
 
@@ -57,6 +57,10 @@ pub(super) enum Operation {
     },
     ExportSince {
         checkpoint: u32,
+    },
+    Follow {
+        rounds: u32,
+        patience_ms: Option<u64>,
     },
     NamespaceUse {
         namespace: u32,
@@ -195,6 +199,7 @@ impl Operation {
             | Self::RestoreTable { .. }
             | Self::Replay { .. }
             | Self::ExportSince { .. }
+            | Self::Follow { .. }
                 if backups::is_too_large(turn.world) =>
             {
                 Ok(false)
@@ -211,6 +216,7 @@ impl Operation {
             Self::RestoreTable { checkpoint, table } => backups::restore_table(turn, checkpoint, table).await,
             Self::Replay { checkpoint, until } => backups::replay(turn, checkpoint, until).await,
             Self::ExportSince { checkpoint } => backups::export_since(turn, checkpoint).await,
+            Self::Follow { rounds, patience_ms } => follow::run(turn, rounds, patience_ms).await,
             Self::NamespaceUse { namespace, with_plain } => {
                 tenants::tables::read_and_write(turn, namespace, with_plain).await
             }
@@ -264,7 +270,7 @@ const RESTORE_TABLES: Operation =
     Operation::NamespaceRestore { checkpoint: 0, fork: false, only_items: false, patience_ms: None };
 const CHECKPOINT: Operation = Operation::Checkpoint { base: false };
 const TRAIN: Operation =
-    Operation::Train { job: Job { mode: Mode::Bsp, partitions: false }, plan: Plan::Steps(3) };
+    Operation::Train { job: Job { mode: Mode::Bsp, partitions: false, stream: false }, plan: Plan::Steps(3) };
 
 /// Failpoints of the server, each with an operation that reaches it.
 pub(super) const CRASH_POINTS: [(&str, Operation); 44] = [

@@ -67,7 +67,8 @@ impl Tensor {
     }
 
     /// As a table of blocks.
-    pub(crate) fn table(&self) -> &Table {
+    #[doc(hidden)]
+    pub fn table(&self) -> &Table {
         &self.table
     }
 

@@ -368,6 +368,13 @@ impl AdminService for Service {
         Ok(Response::new(DropTableReply { number: if number == 0 { TABLE } else { number } }))
     }
 
+    async fn set_rules(
+        &self,
+        _: Request<evershard_proto::v1::SetRulesRequest>,
+    ) -> Result<Response<evershard_proto::v1::TableDescription>, Status> {
+        Err(Status::unimplemented("not part of these tests"))
+    }
+
     async fn set_optimizer(
         &self,
         _: Request<SetOptimizerRequest>,

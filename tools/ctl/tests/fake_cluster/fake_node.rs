@@ -179,6 +179,13 @@ impl AdminService for FakeNode {
         Err(Status::unimplemented("not in this script"))
     }
 
+    async fn set_rules(
+        &self,
+        _: Request<pb::SetRulesRequest>,
+    ) -> Result<Response<pb::TableDescription>, Status> {
+        Err(Status::unimplemented("not part of these tests"))
+    }
+
     async fn set_optimizer(
         &self,
         asked: Request<pb::SetOptimizerRequest>,

@@ -113,6 +113,7 @@ fn shard_command(payload: &[u8]) -> Words {
                 SplitStep::Thaw(low) => format!("thawed after group {low} failed"),
                 SplitStep::State(state) => format!("round {} begins", state.round),
                 SplitStep::Rows(rows) => format!("rows of round {}", rows.round),
+                SplitStep::Marks(marks) => format!("{} rows are marked as changed", marks.keys.len()),
             },
         ),
         Ok(ShardCommand::Seal) => words("seal", "the group ends: another has its keys"),
@@ -154,6 +155,17 @@ fn meta_command(payload: &[u8]) -> Words {
         Command::SetOptimizer(table) => {
             words("table", format!("{} {} gets other hyper-parameters", table.number, table.name))
         }
+        Command::SetRules(table) => {
+            words("table", format!("{} {} gets other rules", table.number, table.name))
+        }
+        Command::SyncStream(sync) => words(
+            "stream",
+            format!("{} reports {} partitions", worker(sync.worker.as_ref()), sync.seen.len()),
+        ),
+        Command::SeekStream(seek) => words(
+            "stream",
+            format!("{}: partition {} goes to offset {}", seek.job, seek.partition, seek.offset),
+        ),
         Command::OpenSession(session) => match &session.worker {
             Some(owner) => words("session", format!("one is opened for {}", worker(Some(owner)))),
             None => words("session", "one is opened"),

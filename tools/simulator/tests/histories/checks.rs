@@ -63,3 +63,24 @@ fn cancelled_pushes_leave_no_session() {
 fn quotas_hold_through_every_node() {
     expect_valid(1, &[step(0, json!("probe-quotas"))]);
 }
+
+#[test]
+fn a_copy_follows_across_a_split_and_a_merge() {
+    let write =
+        |table, change| step(0, json!({"write": {"table": table, "change": change, "times": 2, "salt": 1}}));
+    let follow = |rounds: u32| step(0, json!({"follow": {"rounds": rounds}}));
+    let split = step(0, json!({"split": {"shard": 0}}));
+    let before = [write("bulk", "push"), write("momentum", "push"), follow(1)];
+    expect_valid(1, &[&before[..], &[write("momentum", "remove"), split, follow(18)]].concat());
+}
+
+#[test]
+fn events_count_once_while_partitions_move() {
+    let job = json!({"mode": "bsp", "partitions": true, "stream": true});
+    let train = |plan| step(0, json!({"train": {"job": job, "plan": plan}}));
+    let death = json!({"death": {"point": "in-tick", "rank": 1, "after_ms": 0, "replace_after_ms": 7000}});
+    expect_valid(
+        1,
+        &[train(json!({"steps": 6})), train(death), train(json!({"resize": 0})), train(json!({"steps": 6}))],
+    );
+}

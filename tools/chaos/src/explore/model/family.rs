@@ -34,6 +34,8 @@ pub(crate) enum Family {
     StepsToLive,
     MinL2,
     MaxRows,
+    /// `max_rows` with counts that decay. The model does not predict which rows go.
+    Decay,
 }
 
 impl Family {
@@ -50,6 +52,7 @@ impl Family {
             Family::StepsToLive => "steps-to-live",
             Family::MinL2 => "min-l2",
             Family::MaxRows => "max-rows",
+            Family::Decay => "decay",
         }
     }
 
@@ -57,13 +60,14 @@ impl Family {
         self.eviction().is_some()
     }
 
-    fn eviction(self) -> Option<Eviction> {
+    pub(crate) fn eviction(self) -> Option<Eviction> {
         let none = Eviction::default();
         match self {
             Family::Expiry => Some(Eviction { expire_seconds: EXPIRE_SECONDS, ..none }),
             Family::StepsToLive => Some(Eviction { steps_to_live: STEPS_TO_LIVE, ..none }),
             Family::MinL2 => Some(Eviction { min_l2: MIN_L2, ..none }),
             Family::MaxRows => Some(Eviction { max_rows: MAX_ROWS, ..none }),
+            Family::Decay => Some(Eviction { max_rows: MAX_ROWS, half_life_steps: 2, ..none }),
             _ => None,
         }
     }

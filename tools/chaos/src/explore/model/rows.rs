@@ -94,6 +94,7 @@ impl Rows {
                 let evictable_from = match (family, row) {
                     (Family::Expiry, Some(_)) => now + Time::from_secs(EXPIRE_SECONDS),
                     (Family::MinL2, Some(row)) if row.value.abs() < MIN_L2 => now,
+                    (Family::Decay, Some(_)) => now,
                     _ => NEVER,
                 };
                 match successors.iter_mut().find(|known| known.row == row) {
@@ -237,7 +238,7 @@ impl Rows {
             let ids: Vec<u64> = seen.keys().copied().filter(|id| holds(range, table, *id)).collect();
             let shard_step = ids.iter().filter_map(|id| steps(*id).min()).max().unwrap_or(0);
             let is_due = |id: &&u64| match self.family {
-                Family::MaxRows => ids.len() > share(range),
+                Family::MaxRows | Family::Decay => ids.len() > share(range),
                 Family::StepsToLive => {
                     !self.is_transplanted && steps(**id).all(|step| step + STEPS_TO_LIVE < shard_step)
                 }

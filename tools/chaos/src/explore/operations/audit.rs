@@ -94,7 +94,7 @@ pub(crate) async fn leftovers(turn: &Turn<'_>) -> Outcome<bool> {
 /// Finishes open epochs, then checks the list of tables, their rows, overdue evictions and the replicas' digests.
 pub(crate) async fn contents(turn: &Turn<'_>) -> Outcome<bool> {
     let world = turn.world;
-    for job in Job::all().filter(|job| job.partitions && world.handle(&job.name()).is_some()) {
+    for job in Job::all().filter(|job| job.partitions && !job.stream && world.handle(&job.name()).is_some()) {
         jobs::train(turn, job, Plan::FinishEpoch).await?;
         turn.progress();
     }

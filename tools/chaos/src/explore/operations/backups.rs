@@ -51,7 +51,7 @@ pub(crate) async fn checkpoint(turn: &Turn<'_>, base: bool) -> Outcome<bool> {
 }
 
 /// A checkpoint may fail only during a restore, or if the cluster was disturbed. The caller holds the catalog lock.
-async fn create(turn: &Turn<'_>, base: bool, begins_turn: bool) -> Outcome<Rc<Saved>> {
+pub(super) async fn create(turn: &Turn<'_>, base: bool, begins_turn: bool) -> Outcome<Rc<Saved>> {
     let world = turn.world;
     if begins_turn {
         turn.begin();
@@ -307,7 +307,10 @@ pub(crate) async fn replay(turn: &Turn<'_>, pick: u32, until: Until) -> Outcome<
         match serde_json::from_str(&reply.stdout) {
             Ok(replayed) if reply.is_success() => break replayed,
             // The archive keeps the lost entries, so it lacks the new ones that have their indexes.
-            _ if world.watch.borrow().has_lost_entries && problem.contains("has another history") => {
+            _ if world.watch.borrow().has_lost_entries
+                && (problem.contains("has another history")
+                    || problem.contains("recovery lose later ones")) =>
+            {
                 return Ok(false);
             }
             _ if problem.contains("restarted before they archived")

@@ -1,9 +1,10 @@
-//! Training in each job mode, with cursors or data partitions, resizing, and a worker's death.
+//! Training in each job mode, with cursors, data partitions or a stream, resizing, and a worker's death.
 
 use std::cell::RefCell;
 use std::rc::Rc;
 use std::time::Duration;
 
+use evershard::streams::{SourcePartition, StreamPartition, Streams, SyncStreamRequest};
 use evershard::{
     Client, DataPass, DeadWorkerPolicy, Error, ErrorKind, JobOptions, PartitionProgress, Table, Worker,
 };
@@ -35,23 +36,31 @@ pub(crate) enum Mode {
     Asp,
 }
 
-/// Each of the six jobs has a table of the same name.
+/// Each of the nine jobs has a table of the same name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Job {
     pub(crate) mode: Mode,
     /// It leases data partitions. Otherwise each rank reads its own data by a cursor.
     pub(crate) partitions: bool,
+    /// Its partitions are those of an endless stream.
+    #[serde(default)]
+    pub(crate) stream: bool,
 }
 
 impl Job {
     pub(crate) fn all() -> impl Iterator<Item = Job> {
-        let both = |mode| [false, true].map(|partitions| Job { mode, partitions });
-        [Mode::Bsp, Mode::Ssp, Mode::Asp].into_iter().flat_map(both)
+        let sources = [(false, false), (true, false), (true, true)];
+        let each = move |mode| sources.map(|(partitions, stream)| Job { mode, partitions, stream });
+        [Mode::Bsp, Mode::Ssp, Mode::Asp].into_iter().flat_map(each)
     }
 
     pub(crate) fn name(self) -> String {
-        format!("job-{:?}-{}", self.mode, if self.partitions { "partitions" } else { "cursors" })
-            .to_lowercase()
+        let source = match self {
+            Job { stream: true, .. } => "stream",
+            Job { partitions: true, .. } => "partitions",
+            _ => "cursors",
+        };
+        format!("job-{:?}-{source}", self.mode).to_lowercase()
     }
 }
 
@@ -290,6 +299,9 @@ impl Run<'_> {
         &self,
         member: &mut Member,
     ) -> Result<Option<(Vec<u64>, Vec<PartitionProgress>)>, Error> {
+        if self.job.stream {
+            return self.next_events(&member.worker).await.map(Some);
+        }
         if !self.job.partitions {
             return Ok(Some((
                 sample_ids(member.worker.rank().into(), member.cursor * BATCH, BATCH),
@@ -317,6 +329,30 @@ impl Run<'_> {
         let progress = PartitionProgress { offset, finished: offset >= PARTITION_SAMPLES, ..held };
         member.partition = (!progress.finished).then_some(progress);
         Ok(Some((ids, vec![progress])))
+    }
+
+    /// The stream gains partitions as the job gets on. The worker trains one of its own, and releases it if that is due.
+    async fn next_events(&self, worker: &Worker) -> Result<(Vec<u64>, Vec<PartitionProgress>), Error> {
+        let (streams, clock) = (Streams::of(worker), worker.clock());
+        let listed =
+            |number: u64| SourcePartition { name: number.to_string(), first: 0, end: (clock + 1) * BATCH };
+        let seen = (0..(2 + clock / 2).min(5)).map(listed).collect();
+        let held =
+            streams.sync(SyncStreamRequest { clock, seen, ..SyncStreamRequest::default() }).await?.held;
+        let ids = |one: &StreamPartition, first, count| {
+            sample_ids(one.name.parse().unwrap_or(u64::MAX), first, count)
+        };
+        for one in &held {
+            self.samples.borrow_mut().commit(&ids(one, 0, one.offset), self.turn.world.now());
+        }
+        let Some(one) = held.iter().find(|one| one.surplus).or(held.get(clock as usize % held.len().max(1)))
+        else {
+            streams.await_demand(clock, STEP_PAUSE).await?;
+            return Ok(Default::default());
+        };
+        let progress =
+            PartitionProgress { partition: one.partition, offset: one.offset + BATCH, finished: one.surplus };
+        Ok((ids(one, one.offset, BATCH), vec![progress]))
     }
 }
 

@@ -6,6 +6,7 @@ pub(super) mod audit;
 pub(super) mod backups;
 pub(super) mod crashes;
 pub(super) mod faults;
+pub(super) mod follow;
 pub(super) mod jobs;
 pub(super) mod losses;
 pub(super) mod placement;

@@ -115,7 +115,7 @@ pub(crate) async fn write(
     Ok(true)
 }
 
-async fn write_once(
+pub(super) async fn write_once(
     turn: &Turn<'_>,
     name: &str,
     family: Family,
@@ -138,6 +138,12 @@ async fn write_once(
     let written = match &handle {
         Handle::Sparse(table) => {
             let values = encode(ids, table.dim(), number);
+            if let Some(rule) = family.eviction().filter(|_| family == Family::Decay && number < 0.0) {
+                // If a restore makes this fail, the write below reports what it should.
+                let _ = table
+                    .set_rules(None, Some(evershard::Eviction { half_life_steps: 1 + clock % 3, ..rule }))
+                    .await;
+            }
             match change {
                 // Under these rules the first stage can evict rows of the second, which the model does not allow.
                 Change::Push if number < 0.0 && !matches!(family, Family::StepsToLive | Family::MaxRows) => {

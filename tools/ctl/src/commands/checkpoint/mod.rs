@@ -1,9 +1,11 @@
-//! `evershardctl checkpoint ...`. All but `create`, `replay` and `restore` use the target alone: they need no cluster.
+//! `evershardctl checkpoint ...`. All but `create`, `follow`, `replay` and `restore` use the target alone: they need no cluster.
 
+mod changes;
 mod create;
 mod diff;
 mod events;
 mod export;
+mod follow;
 mod list;
 mod patience;
 mod point;
@@ -33,6 +35,11 @@ pub(crate) enum CheckpointCommand {
     Restore(restore::RestoreArgs),
     /// Roll a checkpoint forward with the archived log, for example to just before a NaN.
     Replay(replay::ReplayArgs),
+    /// Keep the tables equal to the newest checkpoint of another cluster or namespace.
+    Follow(follow::FollowArgs),
+    /// Write the changes of new checkpoints for the Python package.
+    #[command(hide = true)]
+    Changes(follow::FeedArgs),
     /// List the checkpoints in a directory or bucket.
     #[command(after_help = "Examples:
   evershardctl checkpoint list --from file:///ckpt
@@ -80,6 +87,8 @@ pub(crate) async fn run(global: &Global, command: &CheckpointCommand) -> Result<
         CheckpointCommand::Create(args) => create::run(global, args).await,
         CheckpointCommand::Restore(args) => restore::run(global, args).await,
         CheckpointCommand::Replay(args) => replay::run(global, args).await,
+        CheckpointCommand::Follow(args) => follow::run(global, args).await,
+        CheckpointCommand::Changes(args) => changes::run(global, args).await,
         CheckpointCommand::List { from } => list::run(global, &open(global, from)?).await,
         CheckpointCommand::Show { name, from } => show::run(global, &open(global, from)?, name).await,
         CheckpointCommand::Verify { name, from } => verify::run(global, &open(global, from)?, name).await,

@@ -3,6 +3,7 @@
 pub(crate) mod list;
 mod remove;
 mod schedule;
+mod seek;
 mod show;
 mod view;
 
@@ -33,6 +34,8 @@ pub(crate) enum JobCommand {
     },
     /// Set or disable a job's checkpoint schedule.
     Schedule(schedule::ScheduleArgs),
+    /// Set the offset of a partition of the job's stream, to skip events or to train them again.
+    Seek(seek::SeekArgs),
     /// Remove a job and fence its workers, rejecting their later pushes. Tables are not affected.
     #[command(after_help = "Example:\n  evershardctl job remove ml --yes")]
     Remove {
@@ -49,6 +52,7 @@ pub(crate) async fn run(global: &Global, command: &JobCommand) -> Result<ExitCod
         JobCommand::List => list::run(global).await,
         JobCommand::Show { job } => show::run(global, job).await,
         JobCommand::Schedule(args) => schedule::run(global, args).await,
+        JobCommand::Seek(args) => seek::run(global, args).await,
         JobCommand::Remove { job, yes } => remove::run(global, job, *yes).await,
     }
 }

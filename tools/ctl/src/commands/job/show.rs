@@ -45,6 +45,14 @@ pub(crate) async fn run(global: &Global, name: &str) -> Result<ExitCode, CtlErro
                 if title == "state" { Tone::of_state(text) } else { Tone::Plain }
             };
             output::print(&output::toned(head, rows, tone))?;
+            if !job.stream.is_empty() {
+                let rows = job.stream.iter().map(|one| {
+                    let rank = one.rank.map_or_else(|| "-".to_owned(), |rank| rank.to_string());
+                    [one.name.clone(), one.offset.to_string(), one.end.to_string(), one.lag.to_string(), rank]
+                });
+                output::text_line("")?;
+                output::print(&output::table(["partition", "offset", "end", "lag", "rank"], rows))?;
+            }
         }
     }
     Ok(ExitCode::SUCCESS)

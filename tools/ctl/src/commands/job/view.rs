@@ -1,7 +1,7 @@
 //! A job as it is shown: the JSON of `job list`, `job show` and `status`, and its words for people.
 
 use evershard_proto::v1::{
-    Aggregation, CheckpointSchedule, DeadWorkerPolicy, JobDescription, ScheduledCheckpoints,
+    Aggregation, CheckpointSchedule, DeadWorkerPolicy, JobDescription, ScheduledCheckpoints, StreamPartition,
     WorkerDescription, WorkerState,
 };
 use serde::Serialize;
@@ -26,6 +26,20 @@ pub(crate) struct JobView {
     pub(crate) slowest: Option<u64>,
     pub(crate) fastest: Option<u64>,
     pub(crate) workers: Vec<WorkerView>,
+    /// Absent unless it trains on a stream.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(crate) stream: Vec<PartitionView>,
+}
+
+/// A partition of its stream.
+#[derive(Debug, Serialize)]
+pub(crate) struct PartitionView {
+    pub(crate) name: String,
+    pub(crate) offset: u64,
+    pub(crate) end: u64,
+    pub(crate) lag: u64,
+    /// Null while no live worker holds it.
+    pub(crate) rank: Option<u32>,
 }
 
 /// Checkpoints that the servers make while it gets on.
@@ -104,6 +118,7 @@ impl JobView {
             slowest: clocks.iter().min().copied(),
             fastest: clocks.iter().max().copied(),
             workers: job.workers.iter().map(|worker| WorkerView::of(worker, fastest)).collect(),
+            stream: job.stream.iter().map(PartitionView::of).collect(),
             name: definition.name,
         }
     }
@@ -190,5 +205,12 @@ impl WorkerView {
             waits_for: worker.waits_for.clone(),
             name: worker.name.clone(),
         }
+    }
+}
+
+impl PartitionView {
+    fn of(partition: &StreamPartition) -> Self {
+        let StreamPartition { offset, end, rank, .. } = *partition;
+        PartitionView { name: partition.name.clone(), offset, end, lag: partition.lag(), rank }
     }
 }

@@ -148,6 +148,7 @@ fn eviction_of(definition: &TableDefinition) -> Value {
             "steps_to_live": rule.steps_to_live,
             "min_l2": rule.min_l2,
             "max_rows": rule.max_rows,
+            "half_life_steps": rule.half_life_steps,
         })
     })
 }

@@ -1,4 +1,4 @@
-//! Other hyper-parameters for a table: which change is taken, and under which version.
+//! Other hyper-parameters or rules for a table: which change is taken, and under which version.
 //!
 //! Invariants:
 //! - a change that is taken raises the definition's version by one: of two that race, the one that is applied here later has
@@ -7,45 +7,69 @@
 //!
 //! Not here: telling the shards (`catalog/tables.rs`), what a shard does with it (`apply/schema.rs`).
 
-use evershard_proto::v1::{ErrorKind, MetaOutcome, MetaState, MetaTable, SetTableOptimizer, TableDefinition};
+use evershard_proto::v1::{
+    ErrorKind, MetaOutcome, MetaState, MetaTable, SetRulesRequest, SetTableOptimizer, TableDefinition,
+};
 
 use super::state::{conflict, description, refused};
+use super::table_restore::name_of;
 use crate::model::{TableSchema, differences};
 
+pub(super) fn apply_optimizer(state: &mut MetaState, set: SetTableOptimizer) -> MetaOutcome {
+    apply(state, (&set.name, set.number), set.expected_version, |known| match set.optimizer {
+        Some(optimizer) => Ok(TableDefinition { optimizer: Some(optimizer), ..known.clone() }),
+        None => Err(format!("table {:?}: set_optimizer needs an optimizer", known.name)),
+    })
+}
+
+pub(super) fn apply_rules(state: &mut MetaState, set: &SetRulesRequest) -> MetaOutcome {
+    apply(state, (&set.name, set.number), None, |known| {
+        let (admission, eviction) = (set.admission.or(known.admission), set.eviction.or(known.eviction));
+        Ok(TableDefinition { admission, eviction, ..known.clone() })
+    })
+}
+
 /// Applies one change. Setting what is set already changes nothing, so that a call may be made again.
-pub(super) fn apply(state: &mut MetaState, set: SetTableOptimizer) -> MetaOutcome {
-    let Some(table) = state.tables.iter_mut().find(|table| is_meant(table, &set)) else {
-        let which = match set.number {
-            0 => format!("there is no table {:?}", set.name),
-            number => format!("table {:?} (number {number}) was dropped", set.name),
+fn apply(
+    state: &mut MetaState,
+    (name, number): (&str, u32),
+    expected_version: Option<u64>,
+    change: impl FnOnce(&TableDefinition) -> Result<TableDefinition, String>,
+) -> MetaOutcome {
+    let Some(table) = state.tables.iter_mut().find(|table| is_meant(table, name, number)) else {
+        let which = match number {
+            0 => format!("there is no table {name:?}"),
+            number => format!("table {name:?} (number {number}) was dropped"),
         };
         return MetaOutcome { kind: ErrorKind::UnknownTable as u32, ..refused(which) };
     };
     let known = table.definition.clone().unwrap_or_default();
-    let Some(optimizer) = set.optimizer else {
-        return refused(format!("table {:?}: set_optimizer needs an optimizer", known.name));
+    let asked = match change(&known) {
+        Ok(asked) => asked,
+        Err(error) => return refused(error),
     };
-    let asked = TableDefinition { optimizer: Some(optimizer), ..known.clone() };
     if asked == known {
         return MetaOutcome { table: Some(description(table)), ..MetaOutcome::default() };
     }
     let version = table.definition_version;
-    if set.expected_version.is_some_and(|expected| expected != version) {
+    if expected_version.is_some_and(|expected| expected != version) {
         let what = "was changed meanwhile: read its definition again";
         return conflict(format!("table {:?} {what} (it is of version {version} now)", known.name));
     }
-    let schemas = (TableSchema::new(table.number, &known), TableSchema::new(table.number, &asked));
-    match schemas {
+    let schema = |definition| TableSchema::new(table.number, definition).map(|it| it.ordered(table.ordered));
+    match (schema(&known), schema(&asked)) {
         (_, Err(error)) | (Err(error), _) => return refused(error.to_string()),
-        (Ok(known_schema), Ok(asked_schema))
-            if !known_schema.differs_in_hyper_parameters_only(&asked_schema) =>
-        {
-            let differing = differences(&known, &asked);
-            return conflict(format!(
-                "table {:?}: {differing}: set_optimizer changes hyper-parameters only, another kind of optimizer keeps other \
-                 state in the rows",
-                known.name
-            ));
+        (Ok(old), Ok(new)) if !old.differs_in_hyper_parameters_only(&new) => {
+            let why = match old.rules().incompatibility(new.rules()) {
+                Some(rule) => format!(
+                    "set_rules cannot turn {rule} on or off, because rows or pushes carry data for it. Keep \
+                     the rule with a value that has no effect, or create a new table"
+                ),
+                None => "set_optimizer changes hyper-parameters only, another kind of optimizer keeps other \
+                         state in the rows"
+                    .to_owned(),
+            };
+            return conflict(format!("table {:?}: {}: {why}", known.name, differences(&known, &asked)));
         }
         (Ok(_), Ok(_)) => {}
     }
@@ -56,11 +80,10 @@ pub(super) fn apply(state: &mut MetaState, set: SetTableOptimizer) -> MetaOutcom
     MetaOutcome { table: Some(described), ..MetaOutcome::default() }
 }
 
-fn is_meant(table: &MetaTable, set: &SetTableOptimizer) -> bool {
-    let named = || table.definition.as_ref().is_some_and(|definition| definition.name == set.name);
+fn is_meant(table: &MetaTable, name: &str, number: u32) -> bool {
     !table.dropped
         && table.restoring == 0
-        && if set.number == 0 { named() } else { table.number == set.number }
+        && if number == 0 { name_of(table) == name } else { table.number == number }
 }
 
 #[cfg(test)]

@@ -1,0 +1,239 @@
+//! Brings a copy of the tables to the newest checkpoint of a target.
+//!
+//! A copy stores a [`Token`]. If a checkpoint's deltas reach back to it, only the rows that changed since are read, and the
+//! checkpoints in between need not exist. Otherwise a table is sent whole.
+//!
+//! Invariants:
+//! - the token is saved before the first change and after the last, so a copy can be interrupted anywhere;
+//! - changes set and remove rows, so they can be repeated.
+
+mod newest;
+#[cfg(test)]
+mod tests;
+mod token;
+
+use std::sync::Arc;
+
+use evershard_proto::key::id_of;
+use evershard_proto::namespace::split;
+use evershard_proto::push_body::steps_to_floats;
+use evershard_proto::v1::TableDefinition;
+
+use crate::manifest::{Content, TableEntry};
+use crate::reader::{Batch, Position, Selection, TableRows};
+use crate::target::{Target, TargetError};
+use newest::Newest;
+pub use token::{BadToken, Token};
+
+/// Rows are passed on once they have this many bytes.
+const CHANGES_BYTES: usize = 1 << 20;
+
+/// Changes of one table. No id occurs twice.
+#[derive(Debug, Default)]
+pub struct Changes {
+    /// In ascending order of their keys at the source.
+    pub ids: Vec<u64>,
+    /// One row for each id.
+    pub rows: Vec<f32>,
+    /// These may include ids that the copy does not have.
+    pub removed: Vec<u64>,
+}
+
+/// What is kept equal to the checkpoints.
+#[expect(async_fn_in_trait, reason = "its futures stay on the caller's task")]
+pub trait Sink {
+    /// Why it failed.
+    type Error: From<TargetError>;
+    /// Whether rows have the layout of a replacement, with optimizer state and steps, instead of the weights alone.
+    const WITH_STATE: bool;
+
+    /// Stores the token, once all earlier changes are stored. `content` is the checkpoint that is being applied.
+    async fn save(&mut self, token: &Token, content: &Content) -> Result<(), Self::Error>;
+    /// Removes a table, if it is there.
+    async fn drop_table(&mut self, name: &str) -> Result<(), Self::Error>;
+    /// Begins a table that has this number at the source. With `is_whole` all its rows follow, and any other is to be removed.
+    async fn begin(&mut self, number: u32, table: TableDefinition, is_whole: bool)
+    -> Result<(), Self::Error>;
+    /// Applies changes to that table.
+    async fn apply(&mut self, changes: Changes) -> Result<(), Self::Error>;
+    /// Ends the table, which now has `rows` rows if that is known. Returns false to have it sent whole next time.
+    async fn end(&mut self, rows: Option<u64>) -> Result<bool, Self::Error>;
+}
+
+/// The tables of a checkpoint that a copy gets. Those with the local state of jobs are of no use without the jobs.
+pub fn followed(content: &Content) -> impl Iterator<Item = &TableEntry> {
+    content.tables.iter().filter(|table| !split(&table.name).1.starts_with("evershard.state."))
+}
+
+/// The checkpoints of a target.
+#[derive(Debug)]
+pub struct Feed {
+    target: Target,
+    newest: Newest,
+}
+
+/// One run of [`Feed::advance`].
+struct Pass<'a, S> {
+    token: &'a mut Token,
+    sink: &'a mut S,
+    /// Of the checkpoint that it began with.
+    first: Position,
+    /// The checkpoint that it reads.
+    content: Arc<Content>,
+}
+
+impl Feed {
+    /// Reads nothing yet.
+    #[must_use]
+    pub fn new(target: Target) -> Self {
+        Feed { target, newest: Newest::default() }
+    }
+
+    /// The newest checkpoint.
+    ///
+    /// # Errors
+    /// The store fails, or the manifest that was stored last cannot be read.
+    pub async fn newest(&mut self) -> Result<Option<Arc<Content>>, TargetError> {
+        self.newest.find(&self.target).await
+    }
+
+    /// Applies a checkpoint. If that is pruned meanwhile, it continues with a newer one, and the token is then at neither.
+    ///
+    /// # Errors
+    /// Of the target or the sink. The last token that was saved stays valid.
+    pub async fn advance<S: Sink>(
+        &mut self,
+        token: &mut Token,
+        content: &Arc<Content>,
+        sink: &mut S,
+    ) -> Result<(), S::Error> {
+        let is_ahead = token.applying.as_ref().is_some_and(|applying| !applying.leads_to(content));
+        let gone: Vec<String> = token
+            .tables
+            .keys()
+            .filter(|name| followed(content).all(|table| table.name != **name))
+            .cloned()
+            .collect();
+        token.keep_intact(|name| !is_ahead && !gone.iter().any(|gone| gone == name));
+        for table in followed(content) {
+            let has_deltas =
+                TableRows::changes(&self.target, content, table.number, &token.done, 0..=u64::MAX).is_some();
+            token
+                .tables
+                .entry(table.name.clone())
+                .or_default()
+                .take_if(|known| *known != table.number || !has_deltas);
+        }
+        let first = Position::of(content);
+        token.applying = Some(first.clone());
+        sink.save(token, content).await?;
+        for name in &gone {
+            sink.drop_table(name).await?;
+        }
+        let mut pass = Pass { token, sink, first, content: Arc::clone(content) };
+        let mut tables = std::collections::BTreeMap::new();
+        for table in followed(content) {
+            let is_intact = self.send(&mut pass, table).await?;
+            tables.insert(table.name.clone(), is_intact.then_some(table.number));
+        }
+        let Pass { token, sink, first, .. } = pass;
+        let applying = token.applying.take().filter(|last| *last != first);
+        *token = Token { done: first, applying, tables };
+        sink.save(token, content).await
+    }
+
+    async fn send<S: Sink>(&mut self, pass: &mut Pass<'_, S>, table: &TableEntry) -> Result<bool, S::Error> {
+        let (number, is_whole) =
+            (table.number, pass.token.tables.get(&table.name) != Some(&Some(table.number)));
+        let definition = table.decode().map_err(|error| self.contradiction(&pass.content, table, &error))?;
+        let dim = definition.dim as usize;
+        pass.sink.begin(number, definition, is_whole).await?;
+        let (mut batch, mut changes) = (Batch::default(), Changes::default());
+        let mut rows = self.rows(pass, table, is_whole, 0)?;
+        let mut next_key = Some(0);
+        while let Some(from) = next_key {
+            match rows.next_batch(&mut batch).await {
+                Ok(true) => {}
+                Ok(false) => break,
+                Err(error) => {
+                    self.move_on(pass, error).await?;
+                    rows = self.rows(pass, table, is_whole, from)?;
+                    continue;
+                }
+            }
+            for row in batch.rows() {
+                next_key = row.key.checked_add(1);
+                if !row.head.is_live() {
+                    changes.removed.push(id_of(number, row.key));
+                } else if row.weights != dim {
+                    let what = format!("a row has {} weights, not {dim}", row.weights);
+                    return Err(self.contradiction(&pass.content, table, &what).into());
+                } else {
+                    changes.ids.push(id_of(number, row.key));
+                    changes.rows.extend_from_slice(if S::WITH_STATE {
+                        row.values
+                    } else {
+                        &row.values[..dim]
+                    });
+                    changes
+                        .rows
+                        .extend(S::WITH_STATE.then(|| steps_to_floats(row.head.steps)).into_iter().flatten());
+                }
+            }
+            if size_of_val(&changes.rows[..]) + size_of_val(&changes.removed[..]) >= CHANGES_BYTES {
+                pass.sink.apply(std::mem::take(&mut changes)).await?;
+            }
+        }
+        if !changes.ids.is_empty() || !changes.removed.is_empty() {
+            pass.sink.apply(changes).await?;
+        }
+        let is_of_first = pass.token.applying.as_ref() == Some(&pass.first);
+        pass.sink.end(is_of_first.then_some(table.rows)).await
+    }
+
+    /// What the copy lacks of a table, from a key on.
+    fn rows<S>(
+        &self,
+        pass: &Pass<'_, S>,
+        table: &TableEntry,
+        is_whole: bool,
+        from: u64,
+    ) -> Result<TableRows, TargetError> {
+        let (content, keys) = (&pass.content, from..=u64::MAX);
+        let rows = match content.table(table.number) {
+            None => None,
+            Some(_) if is_whole => {
+                Some(TableRows::new(&self.target, content, table.number, Selection { keys, counting: false }))
+            }
+            Some(_) => TableRows::changes(&self.target, content, table.number, &pass.token.done, keys),
+        };
+        let what = "it was replaced or cleared while an earlier checkpoint was read: try again";
+        Ok(rows.ok_or_else(|| self.contradiction(content, table, &what))?.widened(content))
+    }
+
+    /// Continues with the newest checkpoint after a prune has taken a file. A long copy would otherwise never end.
+    async fn move_on<S: Sink>(&mut self, pass: &mut Pass<'_, S>, error: TargetError) -> Result<(), S::Error> {
+        // Rows of a damaged file may have been sent before its hash was checked.
+        if !matches!(error, TargetError::Missing { .. }) {
+            return Err(error.into());
+        }
+        let at = Position::of(&pass.content);
+        let newer = self.newest().await?.filter(|newer| Position::of(newer) != at && at.leads_to(newer));
+        pass.content = newer.ok_or(error)?;
+        pass.token.applying = Some(Position::of(&pass.content));
+        pass.sink.save(pass.token, &pass.content).await
+    }
+
+    fn contradiction(
+        &self,
+        content: &Content,
+        table: &TableEntry,
+        what: &dyn std::fmt::Display,
+    ) -> TargetError {
+        TargetError::Contradiction {
+            target: self.target.url().to_owned(),
+            path: format!("manifests/{}.json", content.name),
+            what: format!("table {}: {what}", table.name),
+        }
+    }
+}

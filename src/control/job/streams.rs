@@ -1,0 +1,92 @@
+//! Serves the workers of jobs that train on a stream, on the meta leader. `meta::streams` has the commands.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use derive_new::new;
+use evershard_proto::limits::{OPEN_PARTITIONS_MAX, PARTITION_NAME_BYTES_MAX};
+use evershard_proto::shard_command::CLUSTER_VERSION_WHOLE_JOBS;
+use evershard_proto::v1::meta_command::Command;
+use evershard_proto::v1::{
+    AwaitDemandRequest, ErrorKind, MetaJob, MetaWorker, SeekStreamRequest, SyncStreamReply,
+    SyncStreamRequest, WorkerIdentity, WorkerState,
+};
+
+use super::coordinator::{JobCoordinator, RECORD_WITHIN, WAIT_MAX, live};
+use super::{Holds, StepDriver};
+use crate::error::RequestError;
+use crate::meta::{steps, streams};
+use crate::node::group::{Proposer, VersionGate, expect_short, expect_short_name};
+use crate::node::replica::MetaView;
+
+#[derive(new)]
+pub(crate) struct Streams {
+    holds: Holds,
+    view: Arc<MetaView>,
+    proposer: Arc<Proposer>,
+    versions: Arc<VersionGate>,
+    jobs: Arc<JobCoordinator>,
+    driver: Arc<StepDriver>,
+}
+
+impl Streams {
+    /// A request that changes nothing is not logged, so a quiet stream writes nothing.
+    pub(crate) async fn sync(&self, mut request: SyncStreamRequest) -> Result<SyncStreamReply, RequestError> {
+        let worker = RequestError::need_worker(request.worker)?;
+        if request.seen.len().max(request.gone.len()) > OPEN_PARTITIONS_MAX {
+            let what = format!("a stream has at most {OPEN_PARTITIONS_MAX} partitions");
+            return Err(RequestError::new(ErrorKind::Invalid, what));
+        }
+        // A deposed leader could return a partition that the worker has released.
+        self.view.expect_current().await?;
+        self.jobs.renew_worker_here(&worker)?;
+        let state = self.view.meta_state();
+        let (job, _) = live(&state, &worker)?;
+        streams::keep_news(job, &mut request);
+        let (data, reply) =
+            streams::synced(job, &request).map_err(|(kind, what)| RequestError::new(kind, what))?;
+        if job.data.as_ref() == Some(&data) {
+            return Ok(reply);
+        }
+        let deadline = Instant::now() + RECORD_WITHIN;
+        self.versions.require_cluster_version(CLUSTER_VERSION_WHOLE_JOBS, deadline).await?;
+        let outcome = self.proposer.propose_meta(Command::SyncStream(request), deadline).await?;
+        Ok(outcome.stream.unwrap_or_default())
+    }
+
+    /// Waits until an idle worker has to end an empty step. Otherwise it ends none, because steps age rows and schedules.
+    pub(crate) async fn await_demand(&self, request: AwaitDemandRequest) -> Result<bool, RequestError> {
+        let worker = RequestError::need_worker(request.worker)?;
+        let until = Instant::now() + Duration::from_millis(request.wait_ms.into()).min(WAIT_MAX);
+        let look = |job: &MetaJob| {
+            let is_wanted = self.is_wanted(job, &worker, request.clock);
+            (is_wanted, is_wanted)
+        };
+        // Arrivals are logged late, so the meta state does not show them in time.
+        tokio::select! {
+            biased;
+            is_wanted = self.jobs.watch_job(&worker, until, look) => is_wanted,
+            () = self.driver.await_arrival(worker.job, request.clock) => Ok(true),
+        }
+    }
+
+    fn is_wanted(&self, job: &MetaJob, worker: &WorkerIdentity, clock: u64) -> bool {
+        let mut live = job.workers.iter().filter(|other| other.state() == WorkerState::Live);
+        if job.definition.as_ref().is_some_and(steps::sums_steps) {
+            let barriers = job.workers.get(worker.rank as usize).map_or(0, |own| own.barriers_in_step);
+            let waits = |other: &MetaWorker| other.arrived || other.barriers_in_step > barriers;
+            job.step > clock || (job.step == clock && live.any(waits))
+        } else {
+            live.any(|other| other.clock > clock) || self.holds.awaits_tick(worker)
+        }
+    }
+
+    pub(crate) async fn seek(&self, request: SeekStreamRequest) -> Result<(), RequestError> {
+        self.view.require_cluster()?;
+        expect_short_name(&request.job)?;
+        expect_short("a partition's name", request.partition.len(), PARTITION_NAME_BYTES_MAX)?;
+        let deadline = Instant::now() + RECORD_WITHIN;
+        self.versions.require_cluster_version(CLUSTER_VERSION_WHOLE_JOBS, deadline).await?;
+        self.proposer.propose_meta(Command::SeekStream(request), deadline).await.map(drop)
+    }
+}

@@ -1,0 +1,178 @@
+//! The partitions of a job's endless stream: which there are, and to which worker each is due.
+//!
+//! They are leases of `partitions`, so its invariants hold. A live worker gives a partition up by releasing it in a step, which
+//! commits the release together with the last gradients of its events.
+
+use std::collections::{HashMap, HashSet};
+
+use evershard_proto::limits::{OPEN_PARTITIONS_MAX, PARTITION_NAME_BYTES_MAX};
+use evershard_proto::v1::{
+    ErrorKind, JobData, JobStream, MetaJob, MetaOutcome, MetaState, MetaWorker, PartitionLease,
+    SeekStreamRequest, StreamPartition, SyncStreamReply, SyncStreamRequest, WorkerState,
+};
+
+use super::jobs::{counts, live_worker, name_of, of_kind, policy};
+use super::partitions::{holder_of, is_finished, is_free, repeats_step};
+use super::state::{conflict, refused};
+
+type Refusal = (ErrorKind, String);
+
+/// The ranks that share the partitions. A rank that the others wait for keeps its share, so nothing moves during a restart.
+fn readers(job: &MetaJob) -> Vec<u32> {
+    let waits = job.definition.as_ref().is_some_and(|definition| !definition.asynchronous);
+    let reads =
+        |worker: &MetaWorker| worker.state() == WorkerState::Live || (waits && counts(worker, policy(job)));
+    (0..).zip(&job.workers).filter(|(_, worker)| reads(worker)).map(|(rank, _)| rank).collect()
+}
+
+fn due_to(readers: &[u32], lease: &PartitionLease) -> Option<u32> {
+    (lease.partition as usize).checked_rem(readers.len()).map(|at| readers[at])
+}
+
+fn view(job: &MetaJob, readers: &[u32], lease: &PartitionLease) -> StreamPartition {
+    let rank = lease.holder.filter(|_| !is_free(job, lease)).map(|holder| holder.rank);
+    StreamPartition {
+        partition: lease.partition,
+        name: lease.name.clone(),
+        offset: lease.offset,
+        end: lease.end,
+        rank,
+        surplus: rank.is_some() && rank != due_to(readers, lease),
+    }
+}
+
+/// Empty unless the job trains on a stream.
+pub(super) fn describe(job: &MetaJob) -> Vec<StreamPartition> {
+    let Some(data) = job.data.as_ref().filter(|data| data.stream.is_some()) else { return Vec::new() };
+    let readers = readers(job);
+    data.open.iter().map(|lease| view(job, &readers, lease)).collect()
+}
+
+/// Leaves out what the job knows, and the ends that other workers report, so that little of a request is logged.
+pub(crate) fn keep_news(job: &MetaJob, request: &mut SyncStreamRequest) {
+    let own = request.worker.as_ref().map(holder_of);
+    let open = job.data.iter().flat_map(|data| &data.open);
+    let known: HashMap<&str, &PartitionLease> = open.map(|lease| (lease.name.as_str(), lease)).collect();
+    request.seen.retain(|seen| {
+        known
+            .get(seen.name.as_str())
+            .is_none_or(|lease| seen.end > lease.end && (lease.holder == own || is_free(job, lease)))
+    });
+}
+
+/// The job's data after a request, and the reply.
+///
+/// # Errors
+/// CONFLICT if the job has other data; INVALID past a limit.
+pub(crate) fn synced(
+    job: &MetaJob,
+    request: &SyncStreamRequest,
+) -> Result<(JobData, SyncStreamReply), Refusal> {
+    let (name, holder) = (name_of(job), holder_of(&request.worker.unwrap_or_default()));
+    let mut data = job.data.clone().unwrap_or_default();
+    let mut stream = match data.stream {
+        Some(stream) if stream.fingerprint == request.fingerprint => stream,
+        Some(_) => {
+            let what =
+                format!("job {name:?} has the offsets of another stream: use the same source, or a new job");
+            return Err((ErrorKind::Conflict, what));
+        }
+        None if is_finished(&data) => JobStream { fingerprint: request.fingerprint, removals: 0 },
+        None => {
+            let what = format!("job {name:?} cannot begin a stream: finish its epoch first");
+            return Err((ErrorKind::Conflict, what));
+        }
+    };
+    add_seen(&mut data, request, request.removals == stream.removals)?;
+    let gone: HashSet<u32> = request.gone.iter().copied().collect();
+    let is_over = |lease: &mut PartitionLease| {
+        gone.contains(&lease.partition)
+            && lease.holder == Some(holder)
+            && lease.pending.is_none()
+            && lease.offset >= lease.end
+    };
+    stream.removals = stream.removals.wrapping_add(data.open.extract_if(.., is_over).count() as u64);
+    data.stream = Some(stream);
+    let readers = readers(job);
+    if !repeats_step(job, holder, request.clock) {
+        for lease in &mut data.open {
+            if due_to(&readers, lease) == Some(holder.rank) && is_free(job, lease) {
+                (lease.holder, lease.pending) = (Some(holder), None);
+            }
+        }
+    }
+    let held = data.open.iter().filter(|lease| lease.holder == Some(holder));
+    let held = held.map(|lease| view(job, &readers, lease)).collect();
+    Ok((data, SyncStreamReply { removals: stream.removals, held }))
+}
+
+fn add_seen(data: &mut JobData, request: &SyncStreamRequest, may_add: bool) -> Result<(), Refusal> {
+    let mut places: HashMap<String, usize> =
+        data.open.iter().enumerate().map(|(at, lease)| (lease.name.clone(), at)).collect();
+    for seen in &request.seen {
+        let name = &seen.name;
+        if let Some(at) = places.get(name) {
+            data.open[*at].end = seen.end.max(data.open[*at].end);
+            continue;
+        }
+        if !(1..=PARTITION_NAME_BYTES_MAX).contains(&name.len()) || name.chars().any(char::is_control) {
+            let name: String = name.chars().take(PARTITION_NAME_BYTES_MAX).collect();
+            let what = format!(
+                "a partition's name has 1 to {PARTITION_NAME_BYTES_MAX} bytes and no control characters: {name:?}"
+            );
+            return Err((ErrorKind::Invalid, what));
+        }
+        if !may_add {
+            continue;
+        }
+        if data.open.len() >= OPEN_PARTITIONS_MAX || data.next == u32::MAX {
+            return Err((
+                ErrorKind::Invalid,
+                format!("a stream has at most {OPEN_PARTITIONS_MAX} partitions"),
+            ));
+        }
+        places.insert(name.clone(), data.open.len());
+        // A later partition starts at 0, so that a worker notices if its first events are deleted already.
+        let offset = if data.stream.is_none() { seen.first } else { 0 };
+        let (partition, name, end) = (data.next, name.clone(), seen.end);
+        data.open.push(PartitionLease { partition, offset, name, end, ..PartitionLease::default() });
+        data.next += 1;
+    }
+    Ok(())
+}
+
+pub(super) fn apply_sync(state: &mut MetaState, request: &SyncStreamRequest) -> MetaOutcome {
+    let Some(worker) = request.worker else { return refused("a stream needs a worker") };
+    let (data, reply) = match live_worker(state, &worker).and_then(|(job, _)| synced(job, request)) {
+        Ok(synced) => synced,
+        Err((kind, error)) => return of_kind(kind, error),
+    };
+    if let Some(job) = state.jobs.iter_mut().find(|job| job.number == worker.job) {
+        job.data = Some(data);
+    }
+    MetaOutcome { stream: Some(reply), ..MetaOutcome::default() }
+}
+
+pub(super) fn apply_seek(state: &mut MetaState, seek: &SeekStreamRequest) -> MetaOutcome {
+    let Some(job) = state.jobs.iter_mut().find(|job| name_of(job) == seek.job) else {
+        return of_kind(ErrorKind::UnknownJob, format!("there is no job {:?}", seek.job));
+    };
+    let Some((at, known)) = describe(job).into_iter().enumerate().find(|(_, one)| one.name == seek.partition)
+    else {
+        return refused(format!("job {:?} has no partition {:?}", seek.job, seek.partition));
+    };
+    // Its progress would undo the seek.
+    if let Some(rank) = known.rank.filter(|_| seek.offset < known.offset) {
+        return conflict(format!(
+            "partition {:?} cannot go back from offset {} while worker {rank} holds it: stop the job's workers first",
+            known.name, known.offset
+        ));
+    }
+    if let Some(data) = &mut job.data {
+        data.open[at].offset = seek.offset;
+    }
+    MetaOutcome::default()
+}
+
+#[cfg(test)]
+mod tests;

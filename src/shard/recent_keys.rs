@@ -1,0 +1,50 @@
+//! The keys that changed since a shard's last checkpoints, which a split marks in the halves. Their next checkpoints are then deltas.
+
+use std::ops::ControlFlow;
+
+use evershard_storage::table::RowHeader;
+
+use super::cut;
+use super::machine::ShardMachine;
+use crate::shard::state::{ChangedKeys, CutSink};
+
+/// They are marked while the shard is frozen. With more, each half writes a base.
+const KEYS_MAX: usize = 1 << 18;
+
+#[derive(Debug, Default)]
+pub(crate) struct RecentKeys {
+    /// The cut since which they changed.
+    pub(crate) since: u64,
+    pub(crate) keys: ChangedKeys,
+    count: usize,
+}
+
+impl RecentKeys {
+    /// Scans the replica, and blocks on the disk. `None` if it was never cut, or if keys cannot tell its changes.
+    pub(crate) fn find(machine: &ShardMachine, scan: u64, go_on: &mut dyn FnMut() -> bool) -> Option<Self> {
+        let since = machine.remembered_above()?;
+        let (ticket, begun) = cut::cut_here(machine, scan, Some(since)).ok()?;
+        let mut recent = RecentKeys::default();
+        let is_whole = begun.cleared.is_empty() && ticket.rows(&mut recent, go_on).is_ok();
+        // A later cut lets the store drop older tombstones, perhaps before the scan came to them.
+        let since = machine.remembered_above()?;
+        is_whole.then_some(RecentKeys { since, ..recent })
+    }
+
+    /// Adds keys that changed after the scan began.
+    pub(crate) fn with(mut self, more: &ChangedKeys) -> Option<Self> {
+        let mut more = more.iter().flat_map(|(table, keys)| keys.iter().map(|key| (*table, *key)));
+        more.try_for_each(|(table, key)| self.add(table, key)).is_continue().then_some(self)
+    }
+
+    fn add(&mut self, table: u32, key: u64) -> ControlFlow<()> {
+        self.count += usize::from(self.keys.entry(table).or_default().insert(key));
+        if self.count > KEYS_MAX { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+    }
+}
+
+impl CutSink for RecentKeys {
+    fn row(&mut self, table: u32, key: u64, _: RowHeader, _: &[f32]) -> ControlFlow<()> {
+        self.add(table, key)
+    }
+}

@@ -1,0 +1,170 @@
+//! `evershardctl checkpoint follow`: keeps the cluster's tables equal to the newest checkpoint.
+//!
+//! It applies each checkpoint as the worker of a job, whose cursor is the token. Joining fences an earlier follower, so none of
+//! that one's pushes can overwrite a newer row.
+
+mod copy;
+
+use std::process::ExitCode;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use clap::Args;
+use evershard::{Client, ErrorKind, JobOptions};
+use evershard_checkpoint::follow::{Feed, followed};
+use evershard_checkpoint::manifest::Content;
+use evershard_checkpoint::target::Target;
+use evershard_proto::namespace::Scope;
+use serde_json::json;
+
+use crate::cli::{Global, Output};
+use crate::error::CtlError;
+use crate::output;
+use copy::ClusterCopy;
+
+const JOB: &str = "evershard.follow";
+const AFTER_FAILURE: Duration = Duration::from_secs(1);
+
+/// Where the checkpoints are, and how often to look.
+#[derive(Debug, Args)]
+pub(crate) struct FeedArgs {
+    /// The directory or bucket.
+    #[arg(long, value_name = "URL")]
+    pub(super) from: String,
+    /// Stop at the newest checkpoint, instead of waiting for more.
+    #[arg(long)]
+    pub(super) once: bool,
+    /// How often to look for a new checkpoint.
+    #[arg(long, value_name = "DURATION", default_value = "200ms", value_parser = humantime::parse_duration)]
+    pub(super) interval: Duration,
+}
+
+impl FeedArgs {
+    /// `None` while there is no checkpoint yet, which is an error with `--once`.
+    pub(super) async fn newest(&self, feed: &mut Feed) -> Result<Option<Arc<Content>>, CtlError> {
+        match feed.newest().await? {
+            None if self.once => Err(CtlError::NoCheckpoint),
+            newest => Ok(newest),
+        }
+    }
+}
+
+/// Keep the tables equal to the newest checkpoint of another cluster or namespace.
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Reads only the rows that changed, and applies removals, dense tensors and dropped tables too. The copies have no
+eviction rules, and nothing else may write to them. The position is stored in the job evershard.follow, so the
+command continues where it was stopped.
+
+Examples:
+  evershardctl --endpoints serving:7400 checkpoint follow --from s3://bucket/model
+  evershardctl --namespace serving checkpoint follow --from file:///ckpt --from-namespace default --once")]
+pub(crate) struct FollowArgs {
+    #[command(flatten)]
+    feed: FeedArgs,
+    /// Follow the checkpoints of this namespace [default: the selected one].
+    #[arg(long, value_name = "NAME")]
+    from_namespace: Option<Scope>,
+    /// Overwrite existing tables that this command did not create.
+    #[arg(long)]
+    force: bool,
+}
+
+pub(super) async fn run(global: &Global, args: &FollowArgs) -> Result<ExitCode, CtlError> {
+    let source = args.from_namespace.as_ref().unwrap_or(&global.namespace);
+    if source.is_all() || global.namespace.is_all() {
+        return Err(CtlError::Usage { what: "follow one namespace at a time, not '*'".into() });
+    }
+    let mut feed = Feed::new(Target::open(&args.feed.from)?.of_scope(source));
+    let connection = super::connect(global).await?;
+    let addresses = Vec::from_iter(connection.nodes().map(|(_, node)| node.address.as_str())).join(",");
+    let mut reported = String::new();
+    loop {
+        let error = match global.client(&addresses).await {
+            Ok(client) => {
+                let followed = follow(global, args, &mut feed, &client, &mut reported).await;
+                client.close().await;
+                match followed {
+                    Ok(()) => return Ok(ExitCode::SUCCESS),
+                    Err(error) => error,
+                }
+            }
+            Err(error) => error.into(),
+        };
+        if args.feed.once || is_permanent(&error) {
+            return Err(error);
+        }
+        if std::mem::replace(&mut reported, error.to_string()) != reported {
+            eprintln!("retrying: {reported}");
+        }
+        tokio::time::sleep(AFTER_FAILURE).await;
+    }
+}
+
+fn is_permanent(error: &CtlError) -> bool {
+    match error {
+        CtlError::Client(error) => error.kind() == ErrorKind::Invalid,
+        other => other.exit_code() == 2 || matches!(other, CtlError::Output(_)),
+    }
+}
+
+/// Returns only with `--once`, or with an error. A success clears the last error that was `reported`.
+async fn follow(
+    global: &Global,
+    args: &FollowArgs,
+    feed: &mut Feed,
+    client: &Client,
+    reported: &mut String,
+) -> Result<(), CtlError> {
+    let mut applied: Option<Arc<Content>> = None;
+    loop {
+        let newest = args.feed.newest(feed).await?;
+        let Some(content) = newest.filter(|newest| applied.as_ref() != Some(newest)) else {
+            tokio::time::sleep(args.feed.interval).await;
+            continue;
+        };
+        let began = Instant::now();
+        let Some((rows, removed)) = apply(feed, client, &content, args.force).await? else { continue };
+        let (name, seconds) = (content.name.as_str(), began.elapsed().as_secs_f64());
+        match global.output {
+            Output::Json => output::text_line(
+                &json!({ "checkpoint": name, "rows": rows, "removed": removed, "seconds": seconds })
+                    .to_string(),
+            )?,
+            Output::Table => {
+                eprintln!("at {name}: {rows} rows written and {removed} removed in {seconds:.2} s")
+            }
+        }
+        if args.feed.once {
+            return Ok(());
+        }
+        reported.clear();
+        applied = Some(content);
+    }
+}
+
+/// Returns how many rows were written and removed, or `None` if the tables need another pass.
+async fn apply(
+    feed: &mut Feed,
+    client: &Client,
+    content: &Arc<Content>,
+    force: bool,
+) -> Result<Option<(u64, u64)>, CtlError> {
+    let job = client.job(JOB, JobOptions { staleness: None, ..JobOptions::default() }).await?;
+    let mut worker = job.worker(0).await?;
+    let applied = async {
+        let (mut copy, mut token) = ClusterCopy::open(&mut worker, content).await?;
+        let mut names = followed(content).map(|table| &table.name);
+        if let Some(name) = names.find(|name| !force && copy.has(name) && !token.has(name)) {
+            let what =
+                format!("table {name} exists, and is not a copy: drop it, or pass --force to overwrite it");
+            return Err(CtlError::Usage { what });
+        }
+        feed.advance(&mut token, content, &mut copy).await?;
+        Ok(token.is_at(content).then_some(copy.counts()))
+    };
+    let applied = applied.await;
+    // A live worker would delay the checkpoints of this cluster.
+    let left = worker.leave().await;
+    applied.and_then(|applied| Ok(left.map(|()| applied)?))
+}
