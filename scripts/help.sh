@@ -15,7 +15,7 @@ Evershard: a parameter server for distributed ML training that does not lose any
   make test-buckets    checkpoint and restore against local SeaweedFS (S3) and Azurite servers (needs micromamba)
   make test-frameworks RecBole, PyG, DeepCTR, Lightning, transformers and accelerate against plain PyTorch
   make test-monitoring the alert rules and Grafana queries against a real Prometheus
-  make test-deploy     the Helm chart against an API server, and as three hosts in network namespaces (needs root)
+  make test-deploy     the Helm chart, the systemd unit, the server image and the Compose file (needs root)
   make quick    the tests that need no cluster (a minute or two)
   make lint     rustfmt, clippy, ruff and mypy; warnings are errors
   make bench    the benchmarks from bench-peers to bench-sharing; each alone takes options (ARGS=--help)

@@ -1,20 +1,24 @@
 #!/usr/bin/env bash
-# Tests deploy/ against a Kubernetes control plane, with hosts in network namespaces. Needs root. Arguments go to pytest.
+# Tests deploy/ against a Kubernetes control plane, under systemd and in containers. Needs root. Arguments go to pytest.
 # EVERSHARD_BIN names the server, and Python must then find the evershard package. Without it, both are built.
+# The systemd and image tests install that server on a minimal Debian, so it must be self-contained, as in a release.
 source "$(dirname "$0")/common.sh"
 
 [ "$(id -u)" -eq 0 ] || fail "network namespaces need root"
-for tool in ip unshare openssl; do
-    command -v "$tool" > /dev/null || fail "$tool is missing: install iproute2, util-linux and openssl"
+for tool in ip unshare pgrep openssl debootstrap buildah crun systemd-nspawn; do
+    command -v "$tool" > /dev/null ||
+        fail "$tool is missing: install iproute2, util-linux, procps, openssl, debootstrap, buildah, crun and systemd-container"
 done
 kubernetes="$(conda_environment kubernetes-1.34 "130 MB" \
     kubernetes-server=1.34 kubernetes-client=1.34 kubernetes-helm=4 etcd)" ||
     fail "Kubernetes, Helm and etcd come from conda-forge, which needs micromamba"
+compose="$(conda_environment compose-5 "10 MB" docker-compose=5)" || fail "could not install Docker Compose from conda-forge"
 "$VENV/bin/python" -c 'import matplotlib, pytest, torch' 2> /dev/null || scripts/setup-python.sh test demo
 [ -n "${EVERSHARD_BIN:-}" ] || scripts/build.sh
 EVERSHARD_BIN="$(realpath -e "${EVERSHARD_BIN:-bin/evershard}")"
-export EVERSHARD_BIN PATH="$kubernetes/bin:$PATH"
+export EVERSHARD_BIN PATH="$kubernetes/bin:$compose/bin:$PATH" DEPLOY_ROOTS="${DEPLOY_ROOTS:-$EVERSHARD_CACHE/deploy}"
 "$VENV/bin/python" -c 'from evershard.demo import data; data.ensure_wheel()'
+"$VENV/bin/python" deploy/tests/roots.py
 
 # The tests have no route out of these namespaces. Their processes, mounts and links all end with pytest.
 exec unshare --net --mount --pid --fork --kill-child --mount-proc bash -euc '
@@ -23,4 +27,4 @@ exec unshare --net --mount --pid --fork --kill-child --mount-proc bash -euc '
     echo "127.0.0.1 localhost" > /run/evershard-test/hosts
     printf "passwd: files\ngroup: files\nhosts: files\n" > /run/evershard-test/nsswitch.conf
     for file in hosts nsswitch.conf; do mount --bind "/run/evershard-test/$file" "/etc/$file"; done
-    "$@"' - "$VENV/bin/python" -m pytest -q -p no:cacheprovider deploy/tests "$@"
+    "$@"' - "$VENV/bin/python" -m pytest -q -rfEs -p no:cacheprovider deploy/tests "$@"

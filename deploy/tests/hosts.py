@@ -43,6 +43,7 @@ class Host:
         self.root = network.directory / f"{name}.{number}"
         self.log = network.directory / f"{name}.{number}.log"
         self.mounts = {path: (path, "ro") for path in SYSTEM}
+        self.enter = ["ip", "netns", "exec", self.link]
         self._network, self._processes = network, []
         (self.root / "etc").mkdir(parents=True)
         for file in ("hosts", "nsswitch.conf"):
@@ -63,7 +64,7 @@ class Host:
         steps.append(["exec", "chroot", f"--userspec={user}", str(self.root), "env", "-i", *variables, *command])
         script = "\n".join(map(shlex.join, steps))
         with open(self.log, "a") as log:
-            enter = ["ip", "netns", "exec", self.link, "unshare", "--uts", "sh", "-ec", script]
+            enter = [*self.enter, "unshare", "--mount", "--uts", "sh", "-ec", script]
             self._processes.append(subprocess.Popen(enter, stdout=log, stderr=log))
         return self._processes[-1]
 

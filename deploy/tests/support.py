@@ -13,8 +13,8 @@ CHART = ROOT / "deploy/helm/evershard"
 BIN = pathlib.Path(os.environ["EVERSHARD_BIN"]).parent
 
 
-def run(*command, check=True, stdin=None):
-    done = subprocess.run(list(map(str, command)), input=stdin, capture_output=True, text=True, timeout=180)
+def run(*command, check=True, stdin=None, seconds=180):
+    done = subprocess.run(list(map(str, command)), input=stdin, capture_output=True, text=True, timeout=seconds)
     assert not check or done.returncode == 0, f"{command}: exit {done.returncode}\n{done.stdout}{done.stderr}"
     return done
 
