@@ -30,7 +30,8 @@ class Machine(Host):
         self._shared = shared
         self._nspawn: subprocess.Popen[bytes] | None = None
         # Without a service manager outside, systemd-nspawn takes over the group that it starts in.
-        self._cgroups = [group / f"{network.directory.name}-{os.urandom(4).hex()}" for group in tracking_cgroups()]
+        child = f"evershard-test-{os.urandom(4).hex()}"
+        self._cgroups = [group / child for group in tracking_cgroups()]
         upper, work = (self.root.with_name(f"{self.root.name}.{suffix}") for suffix in ("upper", "work"))
         self.root.rename(upper)
         for directory in (self.root, work):
