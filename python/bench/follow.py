@@ -46,7 +46,7 @@ def options(add: cli.Add) -> None:
     add("--rows", type=cli.count, default=1 << 21, help="delay: rows of the table, at 512 bytes each")
     add("--rates", type=cli.positive, nargs="+", default=[20, math.inf], help="delay: limits on the steps per second")
     add("--seconds", type=cli.positive, default=25, help="delay: duration at each rate")
-    add("--every", type=cli.count, default=1, help="delay: steps between checkpoints; at most two a second")
+    add("--every", type=cli.count, default=1, help="delay: steps between checkpoints")
     add("--replicas", type=cli.count, default=3, help="delay: nodes of the training cluster; the copy has one")
     add("--shards", type=cli.count, default=8)
 

@@ -3,12 +3,14 @@
 //! Of a bucket a file comes in pieces, a request each that is over before the piece is handed on: whoever merges many files lets some of
 //! them wait, for hours, and no connection lasts that long.
 
+use std::fs::File;
+use std::io::{self, Read};
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use futures_util::stream::BoxStream;
 use futures_util::{StreamExt, future, stream};
-use object_store::{GetOptions, GetRange, GetResult, ObjectStoreExt};
+use object_store::{GetOptions, GetRange, GetResult, GetResultPayload, ObjectStoreExt};
 
 use super::{Target, TargetError};
 use crate::hash::FileHasher;
@@ -16,6 +18,9 @@ use crate::manifest::FileEntry;
 
 /// Of a bucket: what is asked for at a time, and in memory of each file that is open.
 const PIECE_BYTES: u64 = 4 << 20;
+
+/// Bytes of one read from a directory.
+const FILE_PIECE_BYTES: usize = 256 << 10;
 
 /// A file that is being read.
 ///
@@ -56,6 +61,21 @@ async fn pieces_after(
     Ok(stream::once(future::ready(Ok(first))).chain(rest).boxed())
 }
 
+/// The store's own stream would make a round trip to a blocking thread for every 8 KiB.
+fn pieces_of(file: File) -> BoxStream<'static, object_store::Result<Bytes>> {
+    let read = |file: File| {
+        let mut piece = Vec::with_capacity(FILE_PIECE_BYTES);
+        let count = (&file).take(FILE_PIECE_BYTES as u64).read_to_end(&mut piece)?;
+        Ok::<_, io::Error>((count > 0).then(|| (Bytes::from(piece), file)))
+    };
+    let next = move |file| async move {
+        let piece =
+            tokio::task::spawn_blocking(move || read(file)).await.unwrap_or_else(|error| Err(error.into()));
+        piece.map_err(|error| object_store::Error::Generic { store: "directory", source: error.into() })
+    };
+    stream::try_unfold(file, next).boxed()
+}
+
 impl FileStream {
     pub(super) async fn open(target: &Target, file: FileEntry) -> Result<FileStream, TargetError> {
         let path = file.path();
@@ -68,10 +88,10 @@ impl FileStream {
             let (expected, found) = (file.bytes, got.meta.size);
             return Err(TargetError::Length { target: target.url.to_string(), path, expected, found });
         }
-        let pieces = if target.is_directory() {
-            got.into_stream()
-        } else {
-            pieces_after(target, file, got).await.map_err(failed)?
+        let pieces = match got.payload {
+            GetResultPayload::File(opened, _) => pieces_of(opened),
+            GetResultPayload::Stream(_) if target.is_directory() => got.into_stream(),
+            GetResultPayload::Stream(_) => pieces_after(target, file, got).await.map_err(failed)?,
         };
         Ok(FileStream { target: target.clone(), file, pieces, hasher: Some(FileHasher::default()) })
     }

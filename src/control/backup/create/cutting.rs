@@ -47,6 +47,9 @@ const LED_AGAIN_WITHIN: Duration = Duration::from_secs(20);
 /// Between two moments: workers that start come one after another.
 const LOOK_AGAIN: Duration = Duration::from_millis(250);
 
+/// At most this part of the shards merges links in one checkpoint.
+const MERGING_PART: usize = 8;
+
 const SPLIT: &str = "a shard was being split or moved";
 const ANOTHER: &str = "another checkpoint was being cut";
 /// Whoever led in between knew of no hold, and told workers to go on.
@@ -208,7 +211,9 @@ impl Cutter {
         let chained = Some(scope).filter(|_| state.cluster_version >= CLUSTER_VERSION_NAMESPACES);
         let chains: Vec<_> =
             wanted.iter().map(|group| (*group, before.and_then(|it| chain_of(&state, it, group)))).collect();
+        let merging = merging(&chains);
         let asked = chains.iter().map(|(group, chain)| {
+            let merged = chain.as_ref().filter(|_| merging.contains(&group.group));
             let ask = WritePartRequest {
                 cluster_id: state.cluster_id.clone(),
                 group: group.group,
@@ -217,7 +222,7 @@ impl Cutter {
                 name: request.name.clone(),
                 namespace: chained.map(Scope::to_string).unwrap_or_default(),
                 above: builds_upon(chain.as_ref(), Some(0)).unwrap_or(0),
-                merge: chain.as_ref().and_then(merge_order).unwrap_or_default().into(),
+                merge: merged.and_then(merge_order).unwrap_or_default().into(),
             };
             Writer::begin(&self.view, &self.peers, &state, group, ask)
         });
@@ -339,6 +344,14 @@ pub(super) fn shard_cuts(cuts: &[Cut]) -> Vec<ShardCut> {
         above: cut.above.unwrap_or(0),
     };
     cuts.iter().map(cut).collect()
+}
+
+/// The groups that merge links in this checkpoint. All are due at about the same time, and together they would stall a follower.
+fn merging(chains: &[(&GroupPlacement, Option<ShardEntry>)]) -> HashSet<u64> {
+    let all = chains.iter().filter_map(|(_, chain)| chain.as_ref());
+    let mut due: Vec<&ShardEntry> = all.filter(|chain| to_merge(&chain.links).is_some()).collect();
+    due.sort_by_key(|chain| std::cmp::Reverse(chain.links.len()));
+    due.into_iter().take(chains.len().div_ceil(MERGING_PART)).map(|chain| chain.group).collect()
 }
 
 /// The links that a writer is to merge. Without it a chain grows until the shard writes a base.

@@ -101,6 +101,13 @@ impl<'a> ClusterCopy<'a> {
         if let Some(optimizer) = wanted.optimizer.filter(|_| known.optimizer != wanted.optimizer) {
             table = table.set_optimizer(optimizer).await?;
         }
+        if wanted.admission.is_some() && known.admission != wanted.admission {
+            // Without `max_rows` the copy may be unable to take the rule, which decides nothing here.
+            match table.set_rules(wanted.admission, None).await {
+                Err(error) if error.kind() != ErrorKind::Conflict => return Err(error),
+                _ => {}
+            }
+        }
         Ok(Some(table).filter(|table| table.definition().optimizer == wanted.optimizer))
     }
 
