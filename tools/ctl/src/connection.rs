@@ -7,6 +7,7 @@ use evershard::services::Services;
 use evershard_proto::shard_command::CLUSTER_VERSION_NAMESPACES;
 use evershard_proto::v1::{GetRoutingRequest, Routing};
 use evershard_security::Connector;
+use futures_util::future::select_all;
 use tokio::time::{Instant, sleep, timeout_at};
 use tonic::transport::Endpoint;
 use tonic::{Code, Response, Status};
@@ -18,6 +19,7 @@ const CONNECT_MAX: Duration = Duration::from_secs(2);
 /// A process that stands still accepts connections and answers nothing: then the next node is asked.
 const KEEP_ALIVE_EVERY: Duration = Duration::from_secs(3);
 const KEEP_ALIVE_WITHIN: Duration = Duration::from_secs(5);
+const NEXT_ENDPOINT_AFTER: Duration = Duration::from_millis(500);
 const BACKOFF_FIRST: Duration = Duration::from_millis(50);
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
 
@@ -75,15 +77,17 @@ impl Connection {
             .iter()
             .map(|address| Node::new(address.trim(), &connector))
             .collect::<Result<Vec<_>, _>>()?;
-        let (routing, _) =
-            first(&endpoints, deadline, global.timeout, "return its routing table", |node| async move {
-                let routing = node.admin().get_routing(GetRoutingRequest::default()).await?;
-                if routing.get_ref().cluster_id.is_empty() {
-                    return Err(not_initialized());
-                }
-                Ok(routing)
-            })
-            .await?;
+        // The request changes nothing, so a silent endpoint need not be waited for: each attempt starts one endpoint later.
+        let ask = |skipped: usize| {
+            let mut endpoints = endpoints.clone();
+            endpoints.rotate_left(skipped);
+            async move {
+                sleep(NEXT_ENDPOINT_AFTER * skipped as u32).await;
+                first(&endpoints, deadline, global.timeout, "return its routing table", routing_of).await
+            }
+        };
+        let attempts = (0..endpoints.len().max(1)).map(|skipped| Box::pin(ask(skipped)));
+        let (routing, _) = select_all(attempts).await.0?;
         // The node that answered stands for its own address; the cluster knows the others.
         let mut nodes = Vec::with_capacity(routing.nodes.len());
         for node in &routing.nodes {
@@ -157,7 +161,7 @@ impl Connection {
         first(&nodes, self.deadline, self.seconds, action, ask).await
     }
 
-    /// Asks any node; on trouble that may pass the next one, until one answers or time is up.
+    /// Asks any node, those known to be down last; on trouble that may pass the next one, until one answers or time is up.
     pub(crate) async fn call<T, F>(
         &self,
         action: &'static str,
@@ -166,8 +170,18 @@ impl Connection {
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {
-        first(&self.nodes, self.deadline, self.seconds, action, ask).await
+        let mut nodes = self.nodes.clone();
+        let is_down = |own: &Node| {
+            self.routing.nodes.iter().any(|node| node.address == own.address && node.state == "down")
+        };
+        nodes.sort_by_key(is_down);
+        first(&nodes, self.deadline, self.seconds, action, ask).await
     }
+}
+
+async fn routing_of(node: Node) -> Result<Response<Routing>, Status> {
+    let routing = node.admin().get_routing(GetRoutingRequest::default()).await?;
+    if routing.get_ref().cluster_id.is_empty() { Err(not_initialized()) } else { Ok(routing) }
 }
 
 fn not_initialized() -> Status {
