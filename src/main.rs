@@ -83,11 +83,16 @@ fn run_server(args: &ServerArgs) -> Result<(), Box<dyn std::error::Error>> {
         let stop = CancellationToken::new();
         let mut terminate = signal(SignalKind::terminate())?;
         let mut interrupt = signal(SignalKind::interrupt())?;
+        let mut hangup = signal(SignalKind::hangup())?;
         let mut serving = std::pin::pin!(server::run(config, stop.clone()));
-        tokio::select! {
-            ended = &mut serving => return ended.map_err(Box::from),
-            _ = terminate.recv() => {}
-            _ = interrupt.recv() => {}
+        loop {
+            tokio::select! {
+                ended = &mut serving => return ended.map_err(Box::from),
+                _ = terminate.recv() => break,
+                _ = interrupt.recv() => break,
+                // The keyring reads its files every second anyway.
+                _ = hangup.recv() => tracing::info!("SIGHUP: changed certificates and tokens apply within a second"),
+            }
         }
         stop.cancel();
         serving.await.map_err(Box::from)

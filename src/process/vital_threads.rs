@@ -8,6 +8,8 @@ use std::io::Write;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
+use super::stderr::{self, Stderr};
+
 /// Who is told to end waits for so long for a disk that gives no answer.
 const HANGS_AFTER: Duration = Duration::from_secs(25);
 /// Between two looks at it.
@@ -22,7 +24,9 @@ const VITAL: [&str; 7] =
 pub fn end_with_them() {
     let tell = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
-        tell(panic);
+        if !stderr::is_stalled() {
+            tell(panic);
+        }
         if let Some(name) = std::thread::current().name().filter(|name| VITAL.contains(name)) {
             end_process(&format!("the thread {name}"), &panic.to_string());
         }
@@ -49,7 +53,7 @@ pub(crate) fn end_if_hung(hung_for: impl Fn() -> Duration + Send + 'static) {
 /// starts it again. Not by `exit`: that waits for RocksDB's compactions, and the node would look well until then.
 pub(crate) fn end_process(what: &str, why: &str) -> ! {
     // With nobody to tell, the status says it.
-    let _ = writeln!(std::io::stderr(), "evershard: fatal: {what} ended: {why}; stopping the node");
+    let _ = Stderr.write(format!("evershard: fatal: {what} ended: {why}; stopping the node\n").as_bytes());
     // SAFETY: it takes a number, and nothing of this process is there when it is through.
     unsafe { libc::_exit(70) }
 }

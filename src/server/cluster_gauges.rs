@@ -1,9 +1,9 @@
 //! Samples the metrics of the cluster's jobs.
 
-use evershard_health::display_name;
 use evershard_proto::v1::{JobDescription, WorkerState};
 use metrics::gauge;
 
+use super::labels::label_of;
 use crate::control::backup::Backups;
 use crate::meta::jobs;
 use crate::node::replica::MetaView;
@@ -18,16 +18,16 @@ pub(super) fn sample(view: &MetaView, backups: &Backups) -> String {
         let known = if view.leads_meta() { &state.jobs[..] } else { &[] };
         for mut job in known.iter().map(|job| jobs::describe(job, false)) {
             backups.scheduler.annotate(&mut job);
-            record(&job);
+            let name = job.definition.as_ref().map_or("", |definition| &definition.name);
+            record(&job, &label_of(name, known.iter().map(jobs::name_of)));
         }
     })
 }
 
-fn record(job: &JobDescription) {
+fn record(job: &JobDescription, job_name: &str) {
     let Some(definition) = &job.definition else { return };
     // Prometheus reserves the label `job`.
-    let job_name = display_name(&definition.name);
-    let label = [("training_job", job_name.clone())];
+    let label = [("training_job", job_name.to_owned())];
     let in_state = |state| job.workers.iter().filter(move |worker| worker.state() == state);
     for (state, name) in [
         (WorkerState::Absent, "absent"),
@@ -35,7 +35,7 @@ fn record(job: &JobDescription) {
         (WorkerState::Dead, "dead"),
         (WorkerState::Done, "done"),
     ] {
-        let workers = gauge!(metric::JOB_WORKERS, "training_job" => job_name.clone(), "state" => name);
+        let workers = gauge!(metric::JOB_WORKERS, "training_job" => job_name.to_owned(), "state" => name);
         workers.set(in_state(state).count() as f64);
     }
     let live = || in_state(WorkerState::Live).map(|worker| worker.clock);

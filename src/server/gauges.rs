@@ -112,7 +112,9 @@ impl Gauges {
                     continue;
                 };
                 for action in Action::ALL.into_iter().filter(|action| counts.of(*action) > 0) {
-                    let table = evershard_health::display_name(schema.name());
+                    let all = replica.machine.rows().schemas();
+                    let table =
+                        super::labels::label_of(schema.name(), all.values().map(|other| other.name()));
                     metrics::counter!(metric::NON_FINITE_TOTAL, "shard" => shard.clone(), "table" => table, "action" => action.name())
                         .absolute(counts.of(action));
                 }

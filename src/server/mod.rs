@@ -11,6 +11,7 @@ pub mod dev;
 mod gauges;
 mod health_gauges;
 mod http;
+mod labels;
 mod peer_poller;
 mod readiness;
 mod upkeep;

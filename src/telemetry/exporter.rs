@@ -10,6 +10,7 @@ use tokio::sync::Mutex;
 use tokio_util::sync::CancellationToken;
 
 use super::metric_definitions;
+use crate::process::stderr;
 use crate::process::ticker::sleep_unless;
 
 const UPKEEP_INTERVAL: Duration = Duration::from_secs(1);
@@ -62,6 +63,7 @@ impl Exporter {
             tokio::task::spawn_blocking(move || (*sample)()).await.ok()
         };
         let further = tokio::time::timeout(SAMPLE_WITHIN, sampled).await.ok().flatten();
+        metrics::counter!(metric_definitions::LOG_LINES_DROPPED_TOTAL).absolute(stderr::dropped());
         self.handle.render() + &further.unwrap_or_default()
     }
 

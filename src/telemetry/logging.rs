@@ -4,6 +4,8 @@ use std::io::IsTerminal;
 
 use tracing_subscriber::EnvFilter;
 
+use crate::process::stderr::Stderr;
+
 /// Filters written for 0.1 name these modules without their group.
 const GROUPS: [(&str, &str); 5] = [
     ("api", "access dashboard gateway service"),
@@ -33,7 +35,7 @@ pub fn init_logging() {
         chosen.unwrap_or_else(|| EnvFilter::new("info,openraft=error,h2=warn,hyper=warn,tonic=warn"));
     let subscriber = tracing_subscriber::fmt()
         .with_env_filter(filter)
-        .with_writer(std::io::stderr)
+        .with_writer(|| Stderr)
         .with_ansi(std::io::stderr().is_terminal())
         .with_target(true)
         // When stderr takes nothing (its disk is full, or its reader is gone), it would be told so by `eprintln!`, and that

@@ -83,6 +83,7 @@ define! { describe_node:
     ARCHIVED_BYTES_TOTAL = counter("evershard_archived_bytes_total", Bytes), "Put into the archive of the log";
     /// Bytes of log that the groups led by this node have and the archive does not: near `archive_hold_bytes` there will be a gap.
     ARCHIVE_LAG_BYTES = gauge("evershard_archive_lag_bytes", Bytes), "Log of led groups that is not archived yet";
+    LOG_LINES_DROPPED_TOTAL = counter("evershard_log_lines_dropped_total", Count), "Log lines that stderr did not take";
     ARCHIVE_GAPS_TOTAL = counter("evershard_archive_gaps_total", Count), "Log that was purged before it was archived";
     /// Rows and counts of ids that this node, as a leader, found to go and had the shard evict; those that changed meanwhile stayed.
     EVICTIONS_TOTAL = counter("evershard_evictions_total", Count), "Rows that the rules of their tables let go of";
