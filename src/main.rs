@@ -5,7 +5,7 @@ use std::process::ExitCode;
 
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use evershard_server::config::{self, ServerArgs};
-use evershard_server::process::{failpoints, open_files, vital_threads};
+use evershard_server::process::{failpoints, open_files, stderr, vital_threads};
 use evershard_server::server::dev::{self, DevArgs};
 use evershard_server::{server, telemetry};
 use tokio::signal::unix::{SignalKind, signal};
@@ -71,6 +71,7 @@ fn run_server(args: &ServerArgs) -> Result<(), Box<dyn std::error::Error>> {
         return Ok(());
     }
     failpoints::arm_from_environment()?;
+    stderr::detach()?;
     telemetry::init_logging();
     vital_threads::end_with_them();
     open_files::raise_limit();

@@ -4,7 +4,7 @@
 
 pub mod failpoints;
 pub mod open_files;
-pub(crate) mod stderr;
+pub mod stderr;
 pub(crate) mod ticker;
 pub(crate) mod turns;
 pub mod vital_threads;

@@ -4,7 +4,7 @@
 //! fit into the queue are dropped and counted.
 
 use std::io::{self, Write};
-use std::sync::LazyLock;
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
 use std::time::Duration;
@@ -17,11 +17,18 @@ type Line = (Vec<u8>, SyncSender<()>);
 
 static IS_STALLED: AtomicBool = AtomicBool::new(false);
 static DROPPED: AtomicU64 = AtomicU64::new(0);
-/// `None` if the thread could not be started.
-static QUEUE: LazyLock<Option<SyncSender<Line>>> = LazyLock::new(|| {
+static QUEUE: OnceLock<SyncSender<Line>> = OnceLock::new();
+
+/// Starts the thread. Without it, as where several nodes share a process, lines are written directly.
+///
+/// # Errors
+/// The thread could not be started.
+pub fn detach() -> io::Result<()> {
     let (queue, lines) = sync_channel(LINES_MAX);
-    std::thread::Builder::new().name("stderr".to_owned()).spawn(move || write_all(&lines)).ok().map(|_| queue)
-});
+    std::thread::Builder::new().name("stderr".to_owned()).spawn(move || write_all(&lines))?;
+    QUEUE.get_or_init(|| queue);
+    Ok(())
+}
 
 fn write_all(lines: &Receiver<Line>) {
     while let Ok(first) = lines.recv() {
@@ -39,7 +46,7 @@ pub(crate) struct Stderr;
 
 impl Write for Stderr {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        let Some(queue) = &*QUEUE else { return io::stderr().write(line) };
+        let Some(queue) = QUEUE.get() else { return io::stderr().write(line) };
         let (written, is_written) = sync_channel(0);
         if queue.try_send((line.to_vec(), written)).is_err() {
             DROPPED.fetch_add(1, Ordering::Relaxed);
