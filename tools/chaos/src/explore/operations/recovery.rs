@@ -16,6 +16,7 @@ use super::losses::await_whole;
 use super::placement::current;
 use super::tables::{self, Reading};
 use super::{audit, tenants};
+use crate::cluster::Look;
 use crate::explore::finding::{Outcome, Stop};
 use crate::explore::model::{Family, Rows, Time};
 use crate::explore::placement::hosts;
@@ -43,9 +44,7 @@ pub(crate) async fn unsafe_recover(turn: &Turn<'_>, pick: u32, lags: bool) -> Ou
             .ok_or("replicas to learn the topology".to_owned())
     };
     let look = turn.until(knows_topology).await;
-    let hosts_all =
-        |node: &u64| look.votes_in_meta(*node) && look.shards().iter().all(|shard| hosts(shard, *node));
-    let mut able: Vec<u64> = all.iter().copied().filter(hosts_all).collect();
+    let mut able: Vec<u64> = all.iter().copied().filter(|node| hosts_all(&look, *node)).collect();
     // With two replicas, the one that is left is not a majority either.
     if able.is_empty() || placement.replicas < 2 {
         return Ok(false);
@@ -69,6 +68,14 @@ pub(crate) async fn unsafe_recover(turn: &Turn<'_>, pick: u32, lags: bool) -> Ou
     };
     if lags {
         hold(turn, Duration::ZERO).await;
+    }
+    // A spare server may have taken over from the one that was cut off, which then has nothing to recover.
+    let may_be_replaced = lags && all.len() > placement.replicas as usize;
+    if may_be_replaced && !hosts_all(&world.look().await, survivor) {
+        if let Some(cut) = cut {
+            cut.end(&world.cluster, &world.client()).await?;
+        }
+        return Ok(false);
     }
     let power = world.lock(POWER).await;
     let synced = world.watch.borrow().synced;
@@ -104,6 +111,10 @@ pub(crate) async fn unsafe_recover(turn: &Turn<'_>, pick: u32, lags: bool) -> Ou
     world.note_topology_change();
     world.majority.replace(CancellationToken::new());
     Ok(true)
+}
+
+fn hosts_all(look: &Look, node: u64) -> bool {
+    look.votes_in_meta(node) && look.shards().iter().all(|shard| hosts(shard, node))
 }
 
 async fn recover(turn: &Turn<'_>, survivor: u64, lost: &[u64], cluster_id: &str) -> Outcome {
