@@ -3,8 +3,8 @@
     .venv/bin/python examples/online.py
 
 MovieLens 100k is replayed in time order into a directory, which two workers read as a stream. Their job writes a
-checkpoint up to twice a second, and `evershardctl checkpoint follow` applies each to the serving cluster. A worker and
-a training server are killed on the way.
+checkpoint whenever the last one is done, and `evershardctl checkpoint follow` applies each to the serving cluster.
+A worker and a training server are killed on the way.
 
 Each rating is predicted from the serving cluster before it enters the stream. The chart compares that AUC with the
 one of a copy that was frozen early, and shows how far serving is behind the stream.
