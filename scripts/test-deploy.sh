@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Tests deploy/ against a Kubernetes control plane, under systemd and in containers. Needs root. Arguments go to pytest.
 # EVERSHARD_BIN names the server, and Python must then find the evershard package. Without it, both are built.
-# The systemd and image tests install that server on a minimal Debian, so it must be self-contained, as in a release.
+# The systemd tests install that server on a minimal Debian, so it must be self-contained, as in a release.
 source "$(dirname "$0")/common.sh"
 
 [ "$(id -u)" -eq 0 ] || fail "network namespaces need root"

@@ -9,6 +9,7 @@ import json
 import os
 import pathlib
 import platform
+import re
 import shutil
 import sys
 import tarfile
@@ -20,7 +21,7 @@ from support import BIN, ROOT, run
 ROOTS = pathlib.Path(os.environ["DEPLOY_ROOTS"]).resolve()
 HOST = ROOTS / "host"
 IMAGE = ROOTS / "image"
-#: The image's OCI configuration under "config", or why there is no image under "skipped" or "failed".
+#: The image's OCI configuration under "config", or the error of its build under "failed".
 OUTCOME = ROOTS / "image.json"
 
 
@@ -43,20 +44,10 @@ def pack(checkout: pathlib.Path) -> None:
         tar.addfile(tarfile.TarInfo(f"{name}/THIRD-PARTY-NOTICES"))
 
 
-def default_spec(bundle: pathlib.Path, root: pathlib.Path) -> dict[str, Any]:
-    run("crun", "spec", "--bundle", bundle)
-    spec = json.loads((bundle / "config.json").read_text())
-    spec["root"]["path"], spec["process"]["terminal"] = str(root), False
-    return spec
-
-
-def crun_error(bundle: pathlib.Path) -> str | None:
-    """Why this machine cannot run even a trivial container. Buildah needs crun too, for each RUN."""
-    spec = default_spec(bundle, HOST)
-    spec["process"]["args"] = ["true"]
-    (bundle / "config.json").write_text(json.dumps(spec))
-    done = run("crun", "--root", bundle / "state", "run", "--bundle", bundle, bundle.name, check=False, stdin="")
-    return f"crun cannot run a container here: {done.stderr.strip()}" if done.returncode else None
+def private_libraries() -> list[str]:
+    """What a development build loads from outside the system's directories, such as RocksDB. A release has none."""
+    paths = re.findall(r"=> (/\S+)", run("ldd", BIN / "evershard").stdout)
+    return [path for path in paths if not path.startswith(("/lib", "/usr/lib"))]
 
 
 def build_image(scratch: pathlib.Path) -> dict[str, Any]:
@@ -67,6 +58,9 @@ def build_image(scratch: pathlib.Path) -> dict[str, Any]:
     debootstrap(ROOTS / "base", "trixie")
     container = buildah("from", "scratch")
     buildah("add", container, ROOTS / "base", "/")
+    for library in private_libraries():
+        buildah("copy", container, os.path.realpath(library), f"/usr/local/lib/{os.path.basename(library)}")
+    buildah("run", "--isolation=chroot", container, "ldconfig")
     buildah("commit", "--rm", container, "localhost/base")
 
     context = scratch / "context"
@@ -74,7 +68,8 @@ def build_image(scratch: pathlib.Path) -> dict[str, Any]:
     pack(context)
     for name in ("LICENSE", ".dockerignore", "deploy/Dockerfile"):
         shutil.copy(ROOT / name, context)
-    flags = ["--runtime=crun", "--network=host", "--pull-never", "--build-arg=SERVER_BASE=localhost/base"]
+    # This isolation needs no OCI runtime, and so no particular layout of cgroups.
+    flags = ["--isolation=chroot", "--pull-never", "--build-arg=SERVER_BASE=localhost/base"]
     buildah("build", *flags, "--target=server", "--tag=localhost/server", context)
     run("cp", "-a", buildah("mount", buildah("from", "--pull-never", "localhost/server")), IMAGE)
     return json.loads(buildah("inspect", "--type=image", "localhost/server"))["OCIv1"]["config"]
@@ -87,9 +82,8 @@ def main() -> None:
     debootstrap(HOST, suite, "--include=systemd,dbus")
     run("rm", "-rf", "--one-file-system", IMAGE, OUTCOME)
     with tempfile.TemporaryDirectory(prefix="evershard-", dir=ROOTS) as directory:
-        scratch = pathlib.Path(directory)
         try:
-            outcome = {"skipped": error} if (error := crun_error(scratch)) else {"config": build_image(scratch)}
+            outcome = {"config": build_image(pathlib.Path(directory))}
         except AssertionError as failure:  # Fails the image's tests, and lets the others run.
             outcome = {"failed": str(failure)}
     OUTCOME.write_text(json.dumps(outcome))

@@ -1,17 +1,18 @@
-"""The services of deploy/compose.yaml, as containers of the server image and as plain processes. No engine runs."""
+"""The services of deploy/compose.yaml, as containers of the server image under systemd-nspawn and under crun."""
 
 import concurrent.futures
 import contextlib
 import json
 import os
-import subprocess
+import pathlib
+import re
 import threading
 
 import numpy as np
 import pytest
-from hosts import Host
-from roots import IMAGE, OUTCOME, default_spec
-from support import BIN, ROOT, request, run, wait_for
+from roots import OUTCOME
+from runtimes import Crun, Nspawn
+from support import ROOT, request, run, wait_for
 
 import evershard as es
 
@@ -26,84 +27,19 @@ def services():
     return json.loads(done.stdout)["services"]
 
 
-class Process:
-    """Runs a service's command as the image's user, who can write only to the volume. There is no memory limit."""
-
-    def __init__(self, network, name, service, volume):
-        self._service, self._host = service, Host(network, name)
-        self._host.enter = []  # network_mode: host
-        cache = os.environ["EVERSHARD_CACHE"]  # A development build links to RocksDB in here.
-        self._host.mounts |= {"/usr/local/bin": (BIN, "ro"), cache: (cache, "ro")}
-        self._host.mounts[service["volumes"][0]["target"]] = (volume, "rw")
-        self.log, self.remove = self._host.log, self._host.destroy
-
-    def start(self):
-        command = ["/usr/local/bin/evershard", *self._service["command"]]
-        self._process = self._host.start(command, self._service["environment"], f"{USER}:{USER}")
-
-    def stop(self, signal):
-        self._process.send_signal(signal)
-        return self._process.wait(60)
-
-
-class Container:
-    """Runs a service under crun. The user, entry point and working directory come from the image."""
-
-    def __init__(self, network, name, service, volume):
-        outcome = json.loads(OUTCOME.read_text())
-        if "skipped" in outcome:
-            pytest.skip(outcome["skipped"])
-        assert "config" in outcome, outcome["failed"]
-        image, target = outcome["config"], service["volumes"][0]["target"]
-        assert image["User"] == f"{USER}:{USER}"
-        # An engine gives a new volume the owner of the image's directory.
-        assert (IMAGE / target.lstrip("/")).stat().st_uid == USER
-
-        self._name, self._bundle = f"evershard-test-{name}", volume.with_suffix(".bundle")
-        self._bundle.mkdir()
-        self.log = self._bundle / "log"
-        self._limit = int(service["mem_limit"])
-        spec = default_spec(self._bundle, IMAGE)
-        spec["root"]["readonly"] = service["read_only"]
-        spec["mounts"].append({"destination": target, "type": "bind", "source": str(volume), "options": ["bind"]})
-        spec["linux"]["namespaces"] = [kind for kind in spec["linux"]["namespaces"] if kind["type"] != "network"]
-        spec["linux"]["resources"]["memory"] = {"limit": self._limit}
-        spec["process"] |= {
-            "args": image["Entrypoint"] + service["command"],
-            "env": image["Env"] + [f"{key}={value}" for key, value in service["environment"].items()],
-            "cwd": image["WorkingDir"],
-            "user": {"uid": USER, "gid": USER},
-            "capabilities": {},
-            "rlimits": [],
-        }
-        (self._bundle / "config.json").write_text(json.dumps(spec))
-
-    def start(self):
-        with open(self.log, "a") as log:
-            command = ["crun", "run", "--bundle", self._bundle, self._name]
-            self._process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
-
-    def stop(self, signal):
-        settings = run("crun", "exec", self._name, "evershard", "server", "--print-config").stdout
-        assert 0 < int(settings.split("memory_budget = ")[1].split()[0]) < self._limit
-        run("crun", "kill", self._name, signal)
-        return self._process.wait(60)
-
-    def remove(self):
-        run("crun", "delete", "--force", self._name, check=False)
-
-
-@pytest.fixture(params=[Container, Process])
+@pytest.fixture(params=[Nspawn, Crun])
 def nodes(request, network, services, tmp_path):
-    nodes = []
+    outcome = json.loads(OUTCOME.read_text())
+    assert "config" in outcome, outcome["failed"]
+    nodes = [request.param(outcome["config"], service, tmp_path / name) for name, service in services.items()]
     with contextlib.ExitStack() as stack:
-        for name, service in services.items():
-            assert service["network_mode"] == "host"
-            volume = tmp_path / service["volumes"][0]["source"]
-            volume.mkdir()
-            os.chown(volume, USER, USER)
-            nodes.append(request.param(network, name, service, volume))
-            stack.callback(nodes[-1].remove)
+        for node in nodes:
+            stack.callback(node.remove)
+        nodes[0].start("true")
+        code, error = nodes[0].wait(), nodes[0].log.read_text().strip()
+        if "cgroups in hybrid mode not supported" in error:
+            pytest.skip(f"crun cannot run a container here: {error}")
+        assert code == 0, error
         yield nodes
 
 
@@ -114,6 +50,32 @@ def start(nodes):
         wait_for("the cluster", lambda: all(request("127.0.0.1", port, "/readyz")[0] == 200 for port in HTTP_PORTS))
     finally:
         print(*[node.log.read_text()[-2000:] for node in nodes], sep="\n")
+
+
+def test_the_server_has_no_privileges_and_can_write_only_to_its_volume(nodes):
+    start(nodes)
+    process = pathlib.Path(f"/proc/{nodes[0].pids()[0]}")
+    status = dict(re.findall(r"(?m)^(\w+):\t(\w+)", (process / "status").read_text()))
+    expected = {"Name": "evershard", "Uid": str(USER), "Gid": str(USER), "CapBnd": "0" * 16, "NoNewPrivs": "1"}
+    assert {name: status[name] for name in expected} == expected
+    paths = ["/", "/etc", "/usr/local/bin", "/var/lib", "/var/lib/evershard"]
+    writable = [path for path in paths if not os.statvfs(f"{process}/root{path}").f_flag & os.ST_RDONLY]
+    assert writable == ["/var/lib/evershard"]
+
+
+def test_the_memory_limit_is_enforced_and_sets_the_budget(nodes):
+    node = nodes[0]
+    if not node.limits_memory:
+        pytest.skip("the memory limit of systemd-nspawn needs cgroup v1")
+    node.start("evershard", "server", "--print-config")
+    assert node.wait() == 0
+    budget = int(re.search(r"memory_budget = (\d+)", node.log.read_text())[1])
+    assert budget == pytest.approx(0.6 * (node.memory_limit - (512 << 20)), rel=0.01)
+    node.memory_limit = 64 << 20
+    for mebibytes, code in [(16, 0), (128, 128 + 9)]:
+        # The shell outlives dd, and reports its signal.
+        node.start("sh", "-c", f"dd if=/dev/zero of=/dev/null count=1 bs={mebibytes}M; exit $?")
+        assert node.wait() == code, node.log.read_text()
 
 
 def test_the_trial_trains_through_a_kill_of_each_node_and_keeps_its_rows(nodes, services):
