@@ -331,7 +331,8 @@ impl Run<'_> {
         Ok(Some((ids, vec![progress])))
     }
 
-    /// The stream gains partitions as the job gets on. The worker trains one of its own, and releases it if that is due.
+    /// The stream gains partitions as the job gets on. The worker trains one of its own, and releases it if that is due,
+    /// or now and then by choice.
     async fn next_events(&self, worker: &Worker) -> Result<(Vec<u64>, Vec<PartitionProgress>), Error> {
         let (streams, clock) = (Streams::of(worker), worker.clock());
         let listed =
@@ -350,8 +351,8 @@ impl Run<'_> {
             streams.await_demand(clock, STEP_PAUSE).await?;
             return Ok(Default::default());
         };
-        let progress =
-            PartitionProgress { partition: one.partition, offset: one.offset + BATCH, finished: one.surplus };
+        let finished = one.surplus || clock % 4 == 3;
+        let progress = PartitionProgress { partition: one.partition, offset: one.offset + BATCH, finished };
         Ok((ids(one, one.offset, BATCH), vec![progress]))
     }
 }
