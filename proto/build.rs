@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-const FILES: [&str; 16] = [
+const FILES: [&str; 17] = [
     "evershard/v1/parameter.proto",
     "evershard/v1/admin.proto",
     "evershard/v1/checkpoint.proto",
@@ -19,6 +19,7 @@ const FILES: [&str; 16] = [
     "evershard/v1/monitor.proto",
     "evershard/v1/local_state.proto",
     "evershard/v1/stream.proto",
+    "evershard/v1/link.proto",
 ];
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {

@@ -66,15 +66,18 @@ impl Health {
     }
 }
 
+/// "shard 3", "shards 3, 5" or "40 shards".
+pub(crate) fn list(noun: &str, ids: &[impl Display]) -> String {
+    match ids {
+        [id] => format!("{noun} {id}"),
+        _ if ids.len() > LISTED_MAX => format!("{} {noun}s", ids.len()),
+        _ => format!("{noun}s {}", ids.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")),
+    }
+}
+
 /// "shard 3 has", "shards 3, 5 have" or "40 shards have".
 pub(crate) fn subject(noun: &str, ids: &[impl Display], [singular, plural]: [&str; 2]) -> String {
-    match ids {
-        [id] => format!("{noun} {id} {singular}"),
-        _ if ids.len() > LISTED_MAX => format!("{} {noun}s {plural}", ids.len()),
-        _ => {
-            format!("{noun}s {} {plural}", ids.iter().map(ToString::to_string).collect::<Vec<_>>().join(", "))
-        }
-    }
+    format!("{} {}", list(noun, ids), if ids.len() == 1 { singular } else { plural })
 }
 
 pub(crate) const IS: [&str; 2] = ["is", "are"];

@@ -34,6 +34,9 @@ pub enum NodeProblem {
     /// Its disk is below the low-water mark.
     #[serde(rename = "disk low")]
     DiskLow,
+    /// It cannot exchange full-size messages with another node.
+    #[serde(rename = "bad link")]
+    BadLink,
     /// For any other reason.
     #[serde(rename = "not ready")]
     NotReady,
@@ -54,6 +57,7 @@ impl NodeProblem {
             Self::Refused => (["fails", "fail"], "authentication", CHECK_CREDENTIALS),
             Self::DiskStalled => (HAS, "a stalled disk", "check or replace the disk"),
             Self::DiskLow => (IS, "low on disk space", "free space, remove rows or add a node"),
+            Self::BadLink => (HAS, "a bad link", "check the network"),
             Self::NotReady => (IS, "not ready", "if this lasts, read the node's log"),
         }
     }

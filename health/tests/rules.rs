@@ -229,3 +229,43 @@ fn backup_problems_are_reported_once_and_without_control_characters() {
     ];
     survey.expect(Verdict::Degraded, &reasons);
 }
+
+/// `links` are (reporter, peer). The reporters are not ready, as when they see no leader.
+fn with_links(state: peer_link::State, links: &[(u64, u64)]) -> Survey {
+    let mut survey = cluster(3, 3);
+    for &(from, node) in links {
+        survey.node(from).ready = false;
+        survey.node(from).links.push(PeerLink { node, state: state.into() });
+    }
+    survey
+}
+
+#[test]
+fn the_node_or_link_at_fault_is_named() {
+    use peer_link::State::{Cut, SmallOnly};
+    let unreachable = with_links(Cut, &[(1, 2), (3, 2)]);
+    unreachable.expect(Verdict::Degraded, &["node 2 is cut off from nodes 1, 3"]);
+    assert_eq!(Vec::from_iter(judge(&unreachable).nodes.into_keys()), [2]);
+    with_links(SmallOnly, &[(1, 2), (2, 1), (2, 3), (3, 2)])
+        .expect(Verdict::Degraded, &["node 2 cannot exchange large messages with nodes 1, 3"]);
+    let bridge = with_links(Cut, &[(3, 1)]);
+    bridge.expect(Verdict::Degraded, &["the link between nodes 1 and 3 is cut"]);
+    assert_eq!(Vec::from_iter(judge(&bridge).nodes.into_keys()), [1, 3]);
+}
+
+#[test]
+fn links_to_a_dead_node_are_not_listed() {
+    let mut survey = cluster(3, 3);
+    survey.answers.remove(&3);
+    survey.node(1).links.push(PeerLink { node: 3, state: peer_link::State::Cut.into() });
+    survey.expect(Verdict::Degraded, &["node 3 is down", "the meta group and shard 0 have 2 of 3 voters"]);
+}
+
+#[test]
+fn relayed_clients_are_named() {
+    let mut survey = cluster(3, 3);
+    for (relay, client) in [(1, "10.0.0.7"), (3, "10.0.0.8"), (3, "10.0.0.7")] {
+        survey.node(relay).relayed.push(RelayedClient { client: client.into(), node: 2 });
+    }
+    survey.expect(Verdict::Degraded, &["clients 10.0.0.7, 10.0.0.8 reach node 2 only through nodes 1, 3"]);
+}

@@ -12,6 +12,7 @@ mod formats_test;
 pub mod key;
 mod lag;
 pub mod limits;
+pub mod link;
 pub mod load_body;
 pub mod namespace;
 pub mod precision;

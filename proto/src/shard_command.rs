@@ -65,6 +65,8 @@ pub const CLUSTER_VERSION_HALF_ROWS: u32 = 7;
 pub const CLUSTER_VERSION_DECIDED_STEPS: u32 = 7;
 /// The cluster version that adds the local state of jobs, and records what was restored.
 pub const CLUSTER_VERSION_WHOLE_JOBS: u32 = 8;
+/// The cluster version from which every node relays for clients.
+pub const CLUSTER_VERSION_RELAYS: u32 = 8;
 /// The version of all of the above.
 pub const SHARD_COMMAND_VERSION: u8 = 1;
 /// Of a schema entry with a definition that was changed: builds that know no changes must halt, and not refuse it.

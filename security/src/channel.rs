@@ -6,6 +6,7 @@ use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use tokio::sync::Notify;
 use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::http::header::{AUTHORIZATION, HeaderValue};
@@ -68,6 +69,15 @@ pub struct Channel {
     /// Of a channel that connects on first use, whose name is resolved before the connect timeout starts.
     pub(crate) host: Option<Arc<(Resolver, String)>>,
     pub(crate) namespace: Option<Arc<str>>,
+    pub(crate) failures: Option<Arc<Notify>>,
+}
+
+impl Channel {
+    /// Notifies `failures` whenever a call fails for lack of a connection.
+    #[must_use]
+    pub fn reporting_to(self, failures: Arc<Notify>) -> Self {
+        Channel { failures: Some(failures), ..self }
+    }
 }
 
 impl Service<http::Request<Body>> for Channel {
@@ -82,21 +92,31 @@ impl Service<http::Request<Body>> for Channel {
     fn call(&mut self, mut request: http::Request<Body>) -> Self::Future {
         // The original holds the slot that `poll_ready` reserved.
         let spare = self.clone();
-        let Channel { mut inner, bearer, host, namespace } = std::mem::replace(self, spare);
+        let Channel { mut inner, bearer, host, namespace, failures } = std::mem::replace(self, spare);
         Box::pin(async move {
+            let report = |status: Status| {
+                if let Some(failures) = &failures {
+                    failures.notify_one();
+                }
+                status
+            };
+            let failed = |error| report(status_of(error));
             if let Some((resolver, host)) = host.as_deref() {
-                resolver.prepare(host).await.map_err(|error| Status::unavailable(error.to_string()))?;
+                resolver
+                    .prepare(host)
+                    .await
+                    .map_err(|error| report(Status::unavailable(error.to_string())))?;
             }
             if let Some(bearer) = bearer
                 && let Some(header) = bearer.header().await.map_err(|error| denied(&error))?
             {
                 request.headers_mut().insert(AUTHORIZATION, header);
             }
-            let Some(namespace) = namespace else { return inner.call(request).await.map_err(status_of) };
+            let Some(namespace) = namespace else { return inner.call(request).await.map_err(failed) };
             let header = HeaderValue::from_str(&namespace)
                 .map_err(|_| Status::invalid_argument(format!("{namespace:?} is not a namespace")))?;
             request.headers_mut().insert(NAMESPACE_METADATA, header);
-            let response = inner.call(request).await.map_err(status_of)?;
+            let response = inner.call(request).await.map_err(failed)?;
             check_echo(&namespace, &response)?;
             Ok(response)
         })

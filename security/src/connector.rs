@@ -6,14 +6,14 @@ use std::task::{Context, Poll};
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::TokioIo;
 use rustls::ClientConfig;
-use tokio::io::BufReader;
+use tokio::io::{AsyncRead, AsyncWrite, BufReader, DuplexStream};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
-use tokio_rustls::client::TlsStream;
 use tonic::Status;
 use tonic::codegen::{BoxFuture, Service, StdError};
 use tonic::transport::{Endpoint, Uri};
 
+use crate::addresses::AnsweringFirst;
 use crate::channel::{Bearer, status_of};
 use crate::node_tls::server_name;
 use crate::resolver::Resolver;
@@ -21,12 +21,19 @@ use crate::{
     CA_VARIABLE, Channel, Credentials, NodeTls, READ_BUFFER_BYTES, SecurityError, WRITE_BUFFER_BYTES, pem,
 };
 
+/// Stands in for TCP on the way to one server.
+pub trait Tunnel: std::fmt::Debug + Send + Sync {
+    /// A new connection to that server.
+    fn open(&self) -> BoxFuture<DuplexStream, StdError>;
+}
+
 /// Cheap to clone. The default has no credentials.
 #[derive(Debug, Clone)]
 pub struct Connector {
     identity: Identity,
     resolver: Resolver,
     namespace: Option<Arc<str>>,
+    tunnel: Option<Arc<dyn Tunnel>>,
 }
 
 #[derive(Debug, Clone)]
@@ -49,6 +56,7 @@ impl Connector {
             identity: Identity::Client(Arc::new(Bearer::new(credentials))),
             resolver: Resolver::default(),
             namespace: None,
+            tunnel: None,
         }
     }
 
@@ -60,6 +68,7 @@ impl Connector {
             identity: Identity::Node { tls, allow_plaintext },
             resolver: Resolver::default(),
             namespace: None,
+            tunnel: None,
         }
     }
 
@@ -72,15 +81,18 @@ impl Connector {
         Connector { namespace: (namespace != "default").then(|| namespace.into()), ..self }
     }
 
+    /// Sends the bytes of its connections through `tunnel`. TLS still ends at the server.
+    #[must_use]
+    pub fn through(self, tunnel: Arc<dyn Tunnel>) -> Self {
+        Connector { tunnel: Some(tunnel), ..self }
+    }
+
     /// A channel that connects on first use, and again after a failure.
     #[must_use]
     pub fn lazy(&self, endpoint: &Endpoint) -> Channel {
-        let (bearer, inner) = match self.dialer(endpoint) {
-            Some(dialer) => (self.bearer(), endpoint.connect_with_connector_lazy(dialer)),
-            None => (None, endpoint.connect_with_connector_lazy(self.tcp())),
-        };
-        let host = Some(Arc::new((self.resolver.clone(), host_of(endpoint).to_owned())));
-        Channel { inner, bearer, host, namespace: self.namespace.clone() }
+        let inner = endpoint.connect_with_connector_lazy(Dialer(self.clone()));
+        let host = (self.resolver.clone(), host_of(endpoint).to_owned());
+        Channel { host: self.tunnel.is_none().then(|| Arc::new(host)), ..self.channel(endpoint, inner) }
     }
 
     /// Connects now.
@@ -88,39 +100,61 @@ impl Connector {
     /// # Errors
     /// `UNAUTHENTICATED` if the handshake is refused, `UNAVAILABLE` if there is no connection.
     pub async fn connect(&self, endpoint: &Endpoint) -> Result<Channel, Status> {
-        self.resolver
-            .prepare(host_of(endpoint))
-            .await
-            .map_err(|error| Status::unavailable(error.to_string()))?;
-        let (bearer, connected) = match self.dialer(endpoint) {
-            Some(dialer) => (self.bearer(), endpoint.connect_with_connector(dialer).await),
-            None => (None, endpoint.connect_with_connector(self.tcp()).await),
+        if self.tunnel.is_none() {
+            let prepared = self.resolver.prepare(host_of(endpoint)).await;
+            prepared.map_err(|error| Status::unavailable(error.to_string()))?;
+        }
+        let inner = endpoint.connect_with_connector(Dialer(self.clone())).await;
+        Ok(self.channel(endpoint, inner.map_err(status_of)?))
+    }
+
+    /// A bare TCP connection. The caller sets the deadline.
+    ///
+    /// # Errors
+    /// The name does not resolve, or no address accepts.
+    pub async fn socket(&self, uri: Uri) -> Result<TcpStream, StdError> {
+        let port = uri.port_u16().unwrap_or(if uri.scheme_str() == Some("https") { 443 } else { 80 });
+        let mut tcp =
+            HttpConnector::new_with_resolver(AnsweringFirst { resolver: self.resolver.clone(), port });
+        tcp.enforce_http(false);
+        tcp.set_nodelay(true);
+        Ok(tcp.call(uri).await?.into_inner())
+    }
+
+    fn uses_tls(&self, uri: &Uri) -> bool {
+        matches!(self.identity, Identity::Node { allow_plaintext: false, .. })
+            || uri.scheme_str() == Some("https")
+    }
+
+    fn channel(&self, endpoint: &Endpoint, inner: tonic::transport::Channel) -> Channel {
+        let bearer = match &self.identity {
+            Identity::Client(bearer) if self.uses_tls(endpoint.uri()) => Some(bearer.clone()),
+            Identity::Client(_) | Identity::Node { .. } => None,
         };
-        Ok(Channel {
-            bearer,
-            inner: connected.map_err(status_of)?,
-            host: None,
-            namespace: self.namespace.clone(),
+        Channel { inner, bearer, host: None, namespace: self.namespace.clone(), failures: None }
+    }
+
+    async fn transport(&self, uri: Uri) -> Result<Box<dyn Io>, StdError> {
+        Ok(match &self.tunnel {
+            Some(tunnel) => Box::new(tunnel.open().await?),
+            None => Box::new(self.socket(uri).await?),
         })
     }
 
-    fn tcp(&self) -> HttpConnector<Resolver> {
-        let mut tcp = HttpConnector::new_with_resolver(self.resolver.clone());
-        tcp.enforce_http(false);
-        tcp.set_nodelay(true);
-        tcp
-    }
-
-    fn dialer(&self, endpoint: &Endpoint) -> Option<Dialer> {
-        let is_strict = matches!(self.identity, Identity::Node { allow_plaintext: false, .. });
-        (is_strict || endpoint.uri().scheme_str() == Some("https"))
-            .then(|| Dialer(self.identity.clone(), self.tcp()))
-    }
-
-    fn bearer(&self) -> Option<Arc<Bearer>> {
-        match &self.identity {
-            Identity::Client(bearer) => Some(bearer.clone()),
-            Identity::Node { .. } => None,
+    async fn dial(&self, uri: Uri) -> Result<Box<dyn Io>, StdError> {
+        if !self.uses_tls(&uri) {
+            return self.transport(uri).await;
+        }
+        let (config, name) = (self.identity.config().await?, server_name(uri.host().unwrap_or_default())?);
+        let socket = BufReader::with_capacity(READ_BUFFER_BYTES, self.transport(uri).await?);
+        let widen =
+            |session: &mut rustls::ClientConnection| session.set_buffer_limit(Some(WRITE_BUFFER_BYTES));
+        match TlsConnector::from(config).connect_with(name, socket, widen).await {
+            Ok(stream) => Ok(Box::new(stream)),
+            Err(error) => Err(match error.downcast::<rustls::Error>() {
+                Ok(refused) => SecurityError::Handshake(refused).into(),
+                Err(broken) => broken.into(),
+            }),
         }
     }
 }
@@ -144,11 +178,15 @@ impl Identity {
     }
 }
 
-/// Makes TLS connections with the current certificates. tonic's own TLS settings cannot be reloaded.
-struct Dialer(Identity, HttpConnector<Resolver>);
+trait Io: AsyncRead + AsyncWrite + Send + Unpin {}
+
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> Io for T {}
+
+/// Makes connections with the current certificates. tonic's own TLS settings cannot be reloaded.
+struct Dialer(Connector);
 
 impl Service<Uri> for Dialer {
-    type Response = TokioIo<TlsStream<BufReader<TcpStream>>>;
+    type Response = TokioIo<Box<dyn Io>>;
     type Error = StdError;
     type Future = BoxFuture<Self::Response, StdError>;
 
@@ -157,19 +195,7 @@ impl Service<Uri> for Dialer {
     }
 
     fn call(&mut self, uri: Uri) -> Self::Future {
-        let (identity, mut tcp) = (self.0.clone(), self.1.clone());
-        Box::pin(async move {
-            let (config, name) = (identity.config().await?, server_name(uri.host().unwrap_or_default())?);
-            let socket = BufReader::with_capacity(READ_BUFFER_BYTES, tcp.call(uri).await?.into_inner());
-            let widen =
-                |session: &mut rustls::ClientConnection| session.set_buffer_limit(Some(WRITE_BUFFER_BYTES));
-            match TlsConnector::from(config).connect_with(name, socket, widen).await {
-                Ok(stream) => Ok(TokioIo::new(stream)),
-                Err(error) => Err(match error.downcast::<rustls::Error>() {
-                    Ok(refused) => SecurityError::Handshake(refused).into(),
-                    Err(broken) => broken.into(),
-                }),
-            }
-        })
+        let connector = self.0.clone();
+        Box::pin(async move { connector.dial(uri).await.map(TokioIo::new) })
     }
 }

@@ -4,6 +4,7 @@
 //! Which role may call what is decided by the server's `access` module.
 
 mod access_list;
+mod addresses;
 mod authority;
 mod channel;
 mod connector;
@@ -16,7 +17,7 @@ mod resolver;
 pub use access_list::{AccessList, Grant, Role, hash_token};
 pub use authority::{Authority, DEFAULT_DAYS, Permissions};
 pub use channel::{Channel, NAMESPACE_METADATA};
-pub use connector::Connector;
+pub use connector::{Connector, Tunnel};
 pub use credentials::{CA_VARIABLE, Credentials, TOKEN_FILE_VARIABLE, TOKEN_VARIABLE};
 pub use error::{DENIED, SecurityError};
 pub use node_tls::{NODE_NAME, NodeFiles, NodeTls, Protocol, is_node};

@@ -7,13 +7,10 @@ use std::collections::HashMap;
 use std::io;
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
 use std::sync::Arc;
-use std::task::{Context, Poll};
 use std::time::Duration;
 
-use hyper_util::client::legacy::connect::dns::Name;
 use parking_lot::Mutex;
 use tokio::sync::watch;
-use tonic::codegen::{BoxFuture, Service};
 
 /// How long an attempt waits for an answer if it has previous addresses.
 const FRESH_WITHIN: Duration = Duration::from_millis(100);
@@ -61,7 +58,7 @@ impl Resolver {
         if is_literal || is_known() { Ok(()) } else { self.resolve(host).await.map(drop) }
     }
 
-    async fn resolve(&self, host: &str) -> io::Result<Vec<SocketAddr>> {
+    pub(crate) async fn resolve(&self, host: &str) -> io::Result<Vec<SocketAddr>> {
         let mut known = self.start(host)?;
         let within = if known.borrow().addresses.is_empty() { FIRST_WITHIN } else { FRESH_WITHIN };
         // Without an answer, the previous addresses apply.
@@ -99,21 +96,6 @@ impl Resolver {
             thread.inspect_err(|_| known.send_modify(|known| known.is_looked_up = false))?;
         }
         Ok(known.subscribe())
-    }
-}
-
-impl Service<Name> for Resolver {
-    type Response = std::vec::IntoIter<SocketAddr>;
-    type Error = io::Error;
-    type Future = BoxFuture<Self::Response, io::Error>;
-
-    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Poll::Ready(Ok(()))
-    }
-
-    fn call(&mut self, name: Name) -> Self::Future {
-        let resolver = self.clone();
-        Box::pin(async move { Ok(resolver.resolve(name.as_str()).await?.into_iter()) })
     }
 }
 

@@ -185,9 +185,9 @@ settings! { |host|
     #[arg(skip)]
     #[serde(deserialize_with = "size::deserialize")]
     step_buffer_bytes: u64 = 512 << 20,
-    /// Beside a light namespace, a heavy one rests for this multiple of each request's duration; 0 never slows it.
+    /// While a light namespace waits, a heavy one rests for this multiple of each request's duration; 0 never slows it.
     #[arg(skip)]
-    heavy_namespace_rest: u32 = 5,
+    heavy_namespace_rest: u32 = 2,
     /// A client that leaves replies lying for this long, and takes none, loses its stream: what is held for it is wanted by others.
     #[arg(skip)]
     reply_patience_seconds: u32 = 60,

@@ -23,7 +23,7 @@ use crate::process::wiring::{Tasks, shared};
 use crate::telemetry::Readiness;
 use disk::{DiskWatch, PushGate};
 use group::{Freshness, Proposer, ReadIndex, VersionGate};
-use peer::{Liveness, PeerClients, RecoveryEpoch};
+use peer::{Links, Liveness, PeerClients, RecoveryEpoch};
 use replica::{
     IdentityStore, MetaView, NodeError, Quarantine, RaftHost, ReplicaManager, Replicas, StatusReporter,
     Storage, Usage,
@@ -40,6 +40,7 @@ pub(crate) struct NodeParts {
     pub(crate) recovery: RecoveryEpoch,
     pub(crate) peers: Arc<PeerClients>,
     pub(crate) liveness: Arc<Liveness>,
+    pub(crate) links: Arc<Links>,
     pub(crate) raft_host: Arc<RaftHost>,
     pub(crate) identity: Arc<IdentityStore>,
     pub(crate) replicas: Arc<Replicas>,
@@ -80,6 +81,7 @@ impl NodeParts {
         Ok(NodeParts {
             push_gate: Arc::default(),
             liveness: shared!(Liveness(config)),
+            links: shared!(Links(config)),
             quarantine: shared!(Quarantine(storage, replicas, raft_host, identity, manager)),
             usage: shared!(Usage(replicas)),
             versions: shared!(VersionGate(config, peers, recovery, view, proposer)),

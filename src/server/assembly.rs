@@ -12,6 +12,7 @@ use tonic::service::Routes;
 
 use super::gauges::Gauges;
 use super::health_gauges::HealthGauges;
+use super::link_prober::LinkProber;
 use super::peer_poller::PeerPoller;
 use super::readiness::ReadinessProbe;
 use super::upkeep::Upkeep;
@@ -73,6 +74,7 @@ pub(super) fn assemble(
         shared!(PeerPoller(config, node.peers, node.liveness, node.identity, view, fencing, backups));
     tasks.add(|stop| upkeep.run(stop));
     tasks.add(|stop| poller.run(stop));
+    tasks.add(|stop| shared!(LinkProber(config, node.peers, node.links, view)).run(stop));
     tasks.add(|stop| exporter.run(stop));
     let (agents, replaying) = (tasks.futures, backups.part_replayer.replaying.clone());
     let is_elsewhere: IsElsewhere = Arc::new(move |dialled| view.is_another_node(dialled));

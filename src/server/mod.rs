@@ -12,6 +12,7 @@ mod gauges;
 mod health_gauges;
 mod http;
 mod labels;
+mod link_prober;
 mod peer_poller;
 mod readiness;
 mod upkeep;

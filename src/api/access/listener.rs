@@ -48,6 +48,11 @@ pub(crate) struct Origin {
 }
 
 impl Origin {
+    /// The address of a gRPC caller.
+    pub(crate) fn of<T>(request: &tonic::Request<T>) -> Option<SocketAddr> {
+        request.extensions().get::<ConnectInfo<Origin>>().map(|origin| origin.address)
+    }
+
     /// Breaks the connection at its next write.
     pub(super) fn close(&self) {
         self.is_closed.store(true, Ordering::Relaxed);

@@ -15,7 +15,7 @@ pub(crate) mod policy;
 mod tenant;
 
 pub(crate) use audit::{Audit, set_subject};
-pub(crate) use fairness::Turn;
+pub(crate) use fairness::{Fairness, Turn};
 pub(crate) use guard::guarded;
 pub(crate) use keyring::Keyring;
 pub(crate) use listener::{Listener, Origin};

@@ -31,6 +31,7 @@ pub(crate) fn of_method(path: &str) -> Need {
         ("AdminService", "GetRouting" | "GetNodeStatus" | "GetNonFinite")
         | ("ClusterService", "AwaitFailover" | "GetPlacement")
         | ("JobService", "ListJobs")
+        | ("LinkService", "Probe" | "Tunnel")
         | ("NamespaceService", "ListNamespaces")
         | ("MonitorService", "GetActivity")
         | ("ParameterService", "Pull" | "Exchange")

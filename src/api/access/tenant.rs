@@ -22,7 +22,6 @@ use super::audit::Audit;
 use super::caller::Call;
 use super::fairness::{Fairness, Turn};
 use super::policy::Need;
-use crate::config::ServerConfig;
 use crate::error::RequestError;
 use crate::node::group::as_attempt;
 
@@ -31,7 +30,7 @@ pub(crate) type KnownCluster = Arc<dyn Fn() -> Arc<MetaState> + Send + Sync>;
 
 struct Shared {
     known: KnownCluster,
-    fairness: Fairness,
+    fairness: Arc<Fairness>,
 }
 
 /// The default is that of work inside the node.
@@ -44,11 +43,8 @@ pub(crate) struct Tenant {
 }
 
 /// Gives every call of `routes` a [`Tenant`]. The guard goes around this.
-pub(crate) fn with_tenants(routes: Routes, known: KnownCluster, config: &ServerConfig) -> Routes {
-    let shared = Arc::new(Shared {
-        known,
-        fairness: Fairness::new(config.apply_threads, config.heavy_namespace_rest),
-    });
+pub(crate) fn with_tenants(routes: Routes, known: KnownCluster, fairness: Arc<Fairness>) -> Routes {
+    let shared = Arc::new(Shared { known, fairness });
     routes.into_axum_router().layer(middleware::from_fn_with_state(shared, attach)).into()
 }
 

@@ -16,7 +16,7 @@ use crate::api::access::{Tenant, set_subject};
 use crate::control::placement::PlacementRequests;
 use crate::error::RequestError;
 use crate::meta::splits::outcome_of;
-use crate::node::peer::{Liveness, RecoveryEpoch};
+use crate::node::peer::{Links, Liveness, RecoveryEpoch};
 use crate::node::replica::{MetaView, RaftHost};
 use crate::node::routing::routing_table;
 
@@ -28,6 +28,7 @@ const ELECTION_POLL: Duration = Duration::from_millis(2);
 pub(crate) struct ClusterHandler {
     recovery: RecoveryEpoch,
     liveness: Arc<Liveness>,
+    links: Arc<Links>,
     raft_host: Arc<RaftHost>,
     view: Arc<MetaView>,
     placement: Arc<PlacementRequests>,
@@ -83,7 +84,9 @@ impl ClusterService for ClusterHandler {
         let until = Instant::now() + SUSPECT_WITHIN;
         loop {
             let changed = registry.liveness().changed();
-            if registry.liveness().reachability(node) != Reachability::Up {
+            if registry.liveness().reachability(node) != Reachability::Up
+                || self.links.unreached().contains(&node)
+            {
                 break;
             }
             if tokio::time::timeout_at(until.into(), changed).await.is_err() {

@@ -15,6 +15,7 @@ mod exchange;
 mod fuzz;
 mod import;
 mod job;
+mod link;
 mod local_state;
 mod monitor;
 mod namespace;

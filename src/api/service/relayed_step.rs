@@ -1,10 +1,13 @@
 //! Verifies, prepares or applies a BSP step on this node's shards, when the meta leader relays it.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use derive_new::new;
 use evershard_proto::limits::{SHARDS_MAX, WORKERS_MAX};
+use evershard_proto::namespace::{Scope, split};
 use evershard_proto::v1::relay_step_request::Action;
-use evershard_proto::v1::{ErrorKind, RelayStepReply, RelayStepRequest, ShardSum, StepRequest};
+use evershard_proto::v1::{ErrorKind, PrepareStep, RelayStepReply, RelayStepRequest, ShardSum, StepRequest};
 use evershard_raft::CallHandler;
 use evershard_storage::mutants::Mutant;
 use futures_util::future::{BoxFuture, try_join_all};
@@ -12,7 +15,7 @@ use prost::Message;
 
 use super::decided_step::{DecidedSteps, lacks_parts};
 use super::step::StepHandler;
-use crate::api::access::Tenant;
+use crate::api::access::{Fairness, Tenant};
 use crate::error::RequestError;
 
 /// How long one call waits for a step to be applied.
@@ -21,6 +24,7 @@ const WAIT_MS: u32 = 500;
 #[derive(new)]
 pub(super) struct RelayedSteps {
     handler: StepHandler,
+    fairness: Arc<Fairness>,
 }
 
 impl RelayedSteps {
@@ -30,8 +34,14 @@ impl RelayedSteps {
         if request.groups.len() > SHARDS_MAX as usize || request.workers.len() > WORKERS_MAX as usize {
             return Err(RequestError::new(ErrorKind::TooLarge, "too many groups or workers"));
         }
+        if let Some(Action::Prepare(PrepareStep { proposal: Some(proposal), .. })) = &request.action {
+            self.fairness.note_step(|| self.scope_of(proposal.job), false);
+        }
         let answers =
             try_join_all(request.groups.iter().map(|group| self.relay_to(*group, &request))).await?;
+        if let Some(Action::Commit(decision)) = &request.action {
+            self.fairness.note_step(|| self.scope_of(decision.job), true);
+        }
         let mut reply = RelayStepReply::default();
         for (group, answer) in request.groups.iter().zip(answers) {
             let Some((index, sum)) = answer else { continue };
@@ -39,6 +49,12 @@ impl RelayedSteps {
             reply.sums.extend(sum);
         }
         Ok(reply)
+    }
+
+    fn scope_of(&self, job: u64) -> Option<Scope> {
+        let state = (self.handler.writes.known)();
+        let definition = state.jobs.iter().find(|known| known.number == job)?.definition.as_ref()?;
+        split(&definition.name).0.parse().ok()
     }
 
     /// Returns the group's log index if it has completed the action, and its sum if that belongs in the decision.

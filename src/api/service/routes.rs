@@ -9,6 +9,7 @@ use evershard_proto::v1::checkpoint_service_server::CheckpointServiceServer;
 use evershard_proto::v1::cluster_service_server::ClusterServiceServer;
 use evershard_proto::v1::import_service_server::ImportServiceServer;
 use evershard_proto::v1::job_service_server::JobServiceServer;
+use evershard_proto::v1::link_service_server::LinkServiceServer;
 use evershard_proto::v1::local_state_service_server::LocalStateServiceServer;
 use evershard_proto::v1::monitor_service_server::MonitorServiceServer;
 use evershard_proto::v1::namespace_service_server::NamespaceServiceServer;
@@ -30,6 +31,7 @@ use super::cluster::ClusterHandler;
 use super::exchange::Streams;
 use super::import::ImportHandler;
 use super::job::JobDoor;
+use super::link::LinkHandler;
 use super::local_state::LocalStateHandler;
 use super::monitor::MonitorHandler;
 use super::namespace::NamespaceHandler;
@@ -41,7 +43,7 @@ use super::status::StatusHandler;
 use super::step::StepHandler;
 use super::stream::StreamHandler;
 use super::{ClientBounds, ClientBudget, ParameterDoor, ReadConsistency, ReadPool, WriteAccess};
-use crate::api::access::{KnownCluster, with_tenants};
+use crate::api::access::{Fairness, KnownCluster, with_tenants};
 use crate::api::gateway::Gateway;
 use crate::config::ServerConfig;
 use crate::control::Control;
@@ -69,12 +71,15 @@ pub(crate) fn routes(
     let parameter = wire!(ParameterDoor(replicas, consistency, writes, budget, read_pool, cold_pool));
     let steps = StepHandler::new(node, writes, read_pool, tasks.clone(), stop.clone());
     let streams = shared!(Streams(steps, jobs.driver, recovery, tasks, stop));
-    let relayed_steps: Arc<dyn CallHandler> = shared!(RelayedSteps(steps));
+    let fairness = Arc::new(Fairness::new(config.apply_threads, config.heavy_namespace_rest));
+    let relayed_steps: Arc<dyn CallHandler> = shared!(RelayedSteps(steps, fairness));
+    let link = LinkServiceServer::new(wire!(LinkHandler(node.peers, node.links, view, tasks, stop)));
     raft_host.calls.fill(&relayed_steps);
     let status = shared!(StatusHandler(
         replicas,
         recovery,
         liveness,
+        node.links,
         view,
         node.reporter,
         node.usage,
@@ -99,7 +104,7 @@ pub(crate) fn routes(
     let local_state = LocalStateServiceServer::new(wire!(LocalStateHandler(jobs)));
     let stream = StreamServiceServer::new(wire!(StreamHandler(jobs)));
     let checkpoint = CheckpointServiceServer::new(wire!(CheckpointDoor(node.peers, view, backups)));
-    let cluster = wire!(ClusterHandler(recovery, liveness, raft_host, view, placement.requests));
+    let cluster = wire!(ClusterHandler(recovery, liveness, node.links, raft_host, view, placement.requests));
     let gateway = TableServiceServer::new(wire!(Gateway(view, node.peers, liveness, node.usage)));
     let monitor = wire!(MonitorHandler(exporter, node.readiness, raft_host.elections));
     let search = SearchHandler::start(replicas.clone(), consistency, tasks, stop, config.read_threads)?;
@@ -110,6 +115,7 @@ pub(crate) fn routes(
         Ok(request)
     };
     let routes = Routes::new(raft_host.lanes.clone())
+        .add_service(link)
         .add_service(MonitorServiceServer::new(monitor))
         .add_service(NamespaceServiceServer::new(wire!(NamespaceHandler(view, status, proposer, versions))))
         .add_service(ImportServiceServer::new(wire!(ImportHandler(view, catalog, node.usage))))
@@ -123,7 +129,7 @@ pub(crate) fn routes(
         .add_service(InterceptedService::new(stream.max_decoding_message_size(bounded), admit.clone()))
         .add_service(InterceptedService::new(checkpoint.max_decoding_message_size(bounded), admit.clone()))
         .add_service(InterceptedService::new(peer.max_decoding_message_size(bounded), admit));
-    Ok((with_tenants(routes, known, config), relayed_steps))
+    Ok((with_tenants(routes, known, fairness), relayed_steps))
 }
 
 fn client_bounds(config: &ServerConfig) -> ClientBounds {

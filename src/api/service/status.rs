@@ -15,7 +15,7 @@ use super::non_finite::of_replica;
 use crate::api::access::Tenant;
 use crate::control::backup::Backups;
 use crate::control::catalog::TableRepair;
-use crate::node::peer::{BRIEF_METADATA, Liveness, RecoveryEpoch};
+use crate::node::peer::{BRIEF_METADATA, Links, Liveness, RecoveryEpoch};
 use crate::node::replica::{MetaView, Replicas, StatusReporter, Usage};
 use crate::node::routing::routing_table;
 
@@ -25,6 +25,7 @@ pub(crate) struct StatusHandler {
     replicas: Arc<Replicas>,
     recovery: RecoveryEpoch,
     liveness: Arc<Liveness>,
+    links: Arc<Links>,
     view: Arc<MetaView>,
     reporter: Arc<StatusReporter>,
     usage: Arc<Usage>,
@@ -86,7 +87,7 @@ impl StatusHandler {
         }))
     }
 
-    /// Adds usage and backup problems, and removes what the tenant may not read.
+    /// Adds usage, links and backup problems, and removes what the tenant may not read.
     pub(super) fn complete(&self, mut status: NodeStatus, tenant: &Tenant) -> NodeStatus {
         let state = self.view.meta_state();
         status.namespaces = self.usage.list(&state);
@@ -96,7 +97,10 @@ impl StatusHandler {
         status.backup_problems.retain(|problem| tenant.may_read(&problem.namespace));
         status.missing_tables = self.table_repair.missing(&state);
         status.missing_tables.retain(|table| tenant.may_read(split(&table.name).0));
-        if !tenant.may_read("*") {
+        status.links = self.links.describe(|node| self.view.reaches(node));
+        if tenant.may_read("*") {
+            status.relayed = self.links.relayed();
+        } else {
             let own: Vec<u32> =
                 crate::meta::namespaces::tables(&state, &tenant.scope).map(|table| table.number).collect();
             status

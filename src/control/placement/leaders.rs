@@ -8,6 +8,9 @@
 //!
 //! A node whose certificate has expired avoids leading like a full one, because no client can connect to it.
 //!
+//! A node that cannot send full-size messages to a quorum hands over and does not stand, while another voter can. One
+//! that only has more failing links than another voter hands over and still stands (`LinkMap::better_than`).
+//!
 //! A leader also refuses pushes when so many of its followers' disks are below their marks that only they could make the
 //! quorum: what those have left is for what a group needs to live.
 //!
@@ -33,7 +36,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::config::ServerConfig;
 use crate::node::disk::{DiskView, DiskWatch, PushGate};
-use crate::node::peer::Liveness;
+use crate::node::peer::{LinkMap, Links, Liveness};
 use crate::node::replica::Replicas;
 use crate::process::ticker::sleep_unless;
 use crate::telemetry::Readiness;
@@ -62,11 +65,13 @@ struct Memory {
     hand_over_at: HashMap<u64, Instant>,
     /// Since when the disk hangs.
     stalled_since: Option<Instant>,
+    /// Since when another voter of the group has had better links.
+    outranked_since: HashMap<u64, Instant>,
     /// Something was in trouble at the last look: there is something to take back when nothing is.
     was_troubled: bool,
 }
 
-/// Applies backpressure and moves leadership when a disk is full or stalled, or the certificate has expired.
+/// Applies backpressure and moves leadership when a disk is full or stalled, links fail, or the certificate has expired.
 #[derive(new)]
 pub(super) struct DiskKeeper {
     config: Arc<ServerConfig>,
@@ -75,6 +80,7 @@ pub(super) struct DiskKeeper {
     disk: Arc<DiskWatch>,
     push_gate: Arc<PushGate>,
     liveness: Arc<Liveness>,
+    links: Arc<Links>,
 }
 
 impl DiskKeeper {
@@ -94,24 +100,29 @@ impl DiskKeeper {
         let mut unflushed = self.unflushed();
         let has_expired = self.readiness.has_expired();
         let avoids_leading = view.is_low || has_expired;
-        let is_troubled =
-            avoids_leading || view.is_stalled || self.liveness.hears_of_full() || !unflushed.is_empty();
+        let links = self.links.map();
+        let is_troubled = avoids_leading
+            || view.is_stalled
+            || self.liveness.hears_of_full()
+            || !unflushed.is_empty()
+            || links.failures(self.config.node_id) > 0;
         if !is_troubled && !std::mem::replace(&mut memory.was_troubled, is_troubled) {
             return;
         }
         memory.was_troubled = is_troubled;
         let mut shut = HashMap::new();
-        let mut moving = Vec::new();
+        let (mut moving, mut yielding) = (Vec::new(), Vec::new());
         let (shards, meta) = (self.replicas.shards(), self.replicas.meta());
         let groups = shards.iter().map(|r| &r.raft).chain(meta.iter().map(|m| &m.raft));
         for raft in groups {
             let leadership = raft.leadership();
             let others: Vec<u64> = raft.members().voters.values().map(|peer| peer.node).collect();
-            let can_others = others.iter().any(|other| self.liveness.has_room(*other));
+            let can_others = others.iter().any(|other| self.could_lead(*other, &links, &others));
+            let better = self.better_linked(raft.group(), &links, &others, memory);
+            let is_cut_off = !better.is_empty() && !links.has_quorum(self.config.node_id, &others);
             let waited = Duration::from_millis(self.config.election_max_ms) * LEADERLESS_TIMEOUTS;
-            raft.set_may_stand(
-                !view.is_stalled && (!avoids_leading || !can_others || raft.unled_for() > waited),
-            );
+            let stands_back = is_cut_off || (avoids_leading && can_others);
+            raft.set_may_stand(!view.is_stalled && (!stands_back || raft.unled_for() > waited));
             // With everybody in trouble, a silent leader would only take the reads away too.
             raft.set_heartbeats(!(can_others && memory.is_stalled_for(SILENT_AFTER)));
             if !leadership.is_self {
@@ -122,8 +133,16 @@ impl DiskKeeper {
             if let Some(reason) = self.full_reason(&view, &others).or(stuck) {
                 shut.insert(raft.group(), reason);
             }
-            if is_in_trouble && memory.is_hand_over_due(raft.group()) {
-                moving.push(raft.clone());
+            if !memory.is_hand_over_due(raft.group()) {
+                continue;
+            }
+            // A successor that lacks entries refuses, but the attempt ends this term, and the others then elect one.
+            let is_current = |to: &u64| is_cut_off || raft.lag(*to).is_some_and(|lag| lag <= CAUGHT_UP_LAG);
+            if let Some(to) = raft.successor_among(|peer| better.contains(&peer.node)).filter(is_current) {
+                memory.hand_over_at.insert(raft.group(), Instant::now() + HAND_OVER_PAUSE);
+                yielding.push(hand_over(raft.clone(), to, "another node has better links"));
+            } else if is_in_trouble {
+                moving.push((raft.clone(), others));
             }
         }
         self.push_gate.set(shut);
@@ -136,15 +155,34 @@ impl DiskKeeper {
         } else {
             ("the disk is refusing flushes", STUCK_PAUSE)
         };
-        let moved = moving.into_iter().filter_map(|raft| {
-            let to = raft.successor_among(|peer: &Peer| self.liveness.has_room(peer.node))?;
+        let moved = moving.into_iter().filter_map(|(raft, voters)| {
+            let to = raft.successor_among(|peer: &Peer| self.could_lead(peer.node, &links, &voters))?;
             // One that lags would leave the group without a leader until it has caught up.
             raft.lag(to).filter(|lag| view.is_stalled || *lag <= CAUGHT_UP_LAG)?;
             memory.hand_over_at.insert(raft.group(), Instant::now() + pause);
             Some(hand_over(raft, to, what))
         });
-        let moved: Vec<_> = moved.collect();
-        join_all(moved).await;
+        yielding.extend(moved);
+        join_all(yielding).await;
+    }
+
+    fn could_lead(&self, node: u64, links: &LinkMap, voters: &[u64]) -> bool {
+        self.liveness.has_room(node) && links.has_quorum(node, voters)
+    }
+
+    /// The voters that this node should yield to. Peers notice the same fault up to a round of probes later, and its end
+    /// up to two, so their advantage must last longer than that.
+    fn better_linked(&self, group: u64, links: &LinkMap, voters: &[u64], memory: &mut Memory) -> Vec<u64> {
+        let has_quorum = links.has_quorum(self.config.node_id, voters);
+        let mut better = links.better_than(self.config.node_id, voters);
+        better.retain(|node| !has_quorum || self.liveness.has_room(*node));
+        if better.is_empty() {
+            memory.outranked_since.remove(&group);
+            return better;
+        }
+        let lasted = memory.outranked_since.entry(group).or_insert_with(Instant::now).elapsed();
+        let rounds = if has_quorum { 2.8 } else { 1.3 };
+        if lasted >= self.links.probe_within().mul_f32(rounds) { better } else { Vec::new() }
     }
 
     /// Why a group led here takes no pushes.

@@ -64,7 +64,8 @@ impl Placement {
         tasks.add(|stop| wire!(Balancer(config, view, proposer, surveyor, mover)).run(stop));
         tasks.add(|stop| wire!(Splitter(replicas, view, proposer, versions)).run(stop));
         tasks.add(|stop| {
-            shared!(DiskKeeper(config, replicas, node.readiness, disk, node.push_gate, liveness)).run(stop)
+            shared!(DiskKeeper(config, replicas, node.readiness, disk, node.push_gate, liveness, node.links))
+                .run(stop)
         });
         Arc::new(Placement { requests, mover, agent, voters })
     }

@@ -99,8 +99,10 @@ impl Survey {
         let replicas: HashMap<u64, &ReplicaStatus> =
             self.answers.values().flat_map(|status| &status.replicas).map(|r| (r.replica, r)).collect();
         let pins = self.facts.pins(state);
+        let link_faults = evershard_health::link_faults(self.answers.values());
         let may_lead = |node: u64| {
             self.uptime_if_ready(node) >= Some(LEADS_AFTER)
+                && !link_faults.iter().any(|fault| fault.suspects().any(|suspect| suspect == node))
                 && self.facts.nodes.get(&node).is_some_and(|facts| facts.room.is_some())
                 && !is_draining(state, node)
         };

@@ -13,6 +13,7 @@ use evershard_proto::v1::admin_service_client::AdminServiceClient;
 use evershard_proto::v1::checkpoint_service_client::CheckpointServiceClient;
 use evershard_proto::v1::cluster_service_client::ClusterServiceClient;
 use evershard_proto::v1::job_service_client::JobServiceClient;
+use evershard_proto::v1::link_service_client::LinkServiceClient;
 use evershard_proto::v1::monitor_service_client::MonitorServiceClient;
 use evershard_proto::v1::node_service_client::NodeServiceClient;
 use evershard_proto::v1::parameter_service_client::ParameterServiceClient;
@@ -20,6 +21,7 @@ use evershard_proto::v1::search_service_client::SearchServiceClient;
 use evershard_proto::v1::{ErrorKind, GetNodeStatusRequest, NodeStatus};
 use evershard_security::{Channel, Connector};
 use parking_lot::Mutex;
+use tokio::net::TcpStream;
 use tonic::metadata::MetadataMap;
 use tonic::service::interceptor::InterceptedService;
 use tonic::transport::Endpoint;
@@ -107,6 +109,19 @@ impl PeerClients {
         Ok(MonitorServiceClient::new(self.channel(address)?))
     }
 
+    /// On a new connection, which a lost probe may block without harm to other calls.
+    pub(crate) fn link(&self, address: &str) -> Result<LinkServiceClient<Channel>, RequestError> {
+        Ok(LinkServiceClient::new(self.connector.lazy(&endpoint(address)?)))
+    }
+
+    /// A bare connection to `address`.
+    pub(crate) async fn socket(&self, address: &str) -> Result<TcpStream, RequestError> {
+        let connecting = self.connector.socket(endpoint(address)?.uri().clone());
+        let socket = tokio::time::timeout(CONNECT_TIMEOUT, connecting).await;
+        let failed = |error| RequestError::new(ErrorKind::Unavailable, format!("{address}: {error}"));
+        socket.unwrap_or_else(|late| Err(late.into())).map_err(failed)
+    }
+
     /// The status of the node at `address`.
     pub(crate) async fn status_of(
         &self,
@@ -145,9 +160,7 @@ impl PeerClients {
         if let Some(channel) = channels.get(address) {
             return Ok(channel.clone());
         }
-        let endpoint = Endpoint::from_shared(address.to_string())
-            .map_err(|e| RequestError::new(ErrorKind::Invalid, format!("address {address:?}: {e}")))?;
-        let endpoint = endpoint
+        let endpoint = endpoint(address)?
             .connect_timeout(CONNECT_TIMEOUT)
             .timeout(CALL_TIMEOUT)
             .tcp_nodelay(true)
@@ -161,4 +174,9 @@ impl PeerClients {
         channels.insert(address.to_string(), channel.clone());
         Ok(channel)
     }
+}
+
+fn endpoint(address: &str) -> Result<Endpoint, RequestError> {
+    Endpoint::from_shared(address.to_string())
+        .map_err(|e| RequestError::new(ErrorKind::Invalid, format!("address {address:?}: {e}")))
 }

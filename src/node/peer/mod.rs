@@ -3,10 +3,14 @@
 mod clients;
 mod epoch;
 mod late_raft;
+mod link_map;
+mod links;
 mod liveness;
 
 pub(crate) use clients::BRIEF_METADATA;
 pub(crate) use clients::PeerClients;
 pub(crate) use epoch::RecoveryEpoch;
 pub(crate) use late_raft::LateRaftService;
+pub(crate) use link_map::LinkMap;
+pub(crate) use links::Links;
 pub(crate) use liveness::Liveness;

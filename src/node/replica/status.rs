@@ -123,6 +123,8 @@ impl StatusReporter {
             namespaces: Vec::new(),
             backup_problems: Vec::new(),
             missing_tables: Vec::new(),
+            links: Vec::new(),
+            relayed: Vec::new(),
             uptime_ms: u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX),
         }
     }

@@ -49,6 +49,8 @@ pub(crate) enum Fault {
     Loss,
     /// Limit bandwidth between a leader and each other server to 128 KiB/s
     Slow,
+    /// Drop large packets between a leader and the other servers, as a wrong MTU does; pings still pass
+    Mtu,
     /// Leave connections to a leader half-open: dead, with no notice to the initiator
     HalfOpen,
     /// Reset existing and new connections to a leader
@@ -107,7 +109,7 @@ impl Fault {
         match self {
             // Two servers that do not reach each other reach no third: that is a partition. And each is the next of the other.
             Fault::Bridge | Fault::Ring => 3,
-            Fault::Partition | Fault::CutFollower | Fault::Mute | Fault::Deaf | Fault::Slow => 2,
+            Fault::Partition | Fault::CutFollower | Fault::Mute | Fault::Deaf | Fault::Slow | Fault::Mtu => 2,
             _ => 1,
         }
     }
@@ -139,6 +141,7 @@ impl Fault {
             | Fault::Delay
             | Fault::Loss
             | Fault::Slow
+            | Fault::Mtu
             | Fault::HalfOpen
             | Fault::Flip => 1000..6000,
         }
@@ -183,6 +186,7 @@ impl Fault {
             Fault::Slow => {
                 (both(&servers), Conditions { bytes_per_second: 128 << 10, ..Conditions::default() })
             }
+            Fault::Mtu => (both(&servers), Conditions { packet_bytes_max: 1400, ..Conditions::default() }),
             Fault::HalfOpen => (from(&all), Conditions::flow(Flow::Forget)),
             Fault::Reset => (from(&all), Conditions::flow(Flow::Reset)),
             Fault::Flip => (both(&all), Conditions { flip_every_bytes: 32 << 10, ..Conditions::default() }),

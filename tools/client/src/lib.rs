@@ -40,6 +40,7 @@ mod non_finite;
 mod nonce;
 mod options;
 mod parts;
+mod paths;
 mod pull;
 mod push;
 mod push_lane;

@@ -26,11 +26,10 @@ use tokio_util::task::TaskTracker;
 use tonic::metadata::MetadataMap;
 use tonic::transport::Endpoint;
 
-const WINDOW_BYTES: u32 = 32 << 20;
+use crate::paths::{Path, Paths};
+
 /// Requests queued for a node.
 const QUEUE_MAX: usize = 1024;
-/// A node that does not answer a ping in this time is given up: its stream breaks.
-const PING: Duration = Duration::from_secs(1);
 
 struct Outgoing {
     request: Request,
@@ -41,7 +40,7 @@ struct Outgoing {
 #[derive(Debug)]
 pub(crate) struct NodeChannels {
     connect_timeout: Duration,
-    connector: Connector,
+    pub(crate) paths: Arc<Paths>,
     queues: Mutex<HashMap<String, mpsc::Sender<Outgoing>>>,
     recovery: Arc<AtomicU64>,
     tasks: TaskTracker,
@@ -60,7 +59,7 @@ impl NodeChannels {
     ) -> Arc<Self> {
         Arc::new(NodeChannels {
             connect_timeout,
-            connector,
+            paths: Paths::new(connect_timeout, connector, tasks.clone(), stop.clone()),
             queues: Mutex::default(),
             recovery: Arc::default(),
             tasks,
@@ -88,23 +87,13 @@ impl NodeChannels {
         });
     }
 
-    /// A plain channel for unary calls, made lazily.
-    pub(crate) fn lazy(&self, address: &str) -> Result<Channel, ErrorDetail> {
-        Ok(self.connector.lazy(&self.endpoint(address)?))
+    /// The shared channel for unary calls.
+    pub(crate) fn unary(&self, address: &str) -> Result<Channel, ErrorDetail> {
+        Ok(self.path(address)?.way.borrow().channel.clone())
     }
 
-    fn endpoint(&self, address: &str) -> Result<Endpoint, ErrorDetail> {
-        let endpoint = Endpoint::from_shared(address.to_string())
-            .map_err(|e| passing(format!("address {address:?}: {e}")))?;
-        Ok(endpoint
-            .connect_timeout(self.connect_timeout)
-            .tcp_nodelay(true)
-            .max_frame_size(stream::FRAME_BYTES)
-            .initial_stream_window_size(WINDOW_BYTES)
-            .initial_connection_window_size(WINDOW_BYTES)
-            .http2_keep_alive_interval(PING)
-            .keep_alive_timeout(PING)
-            .keep_alive_while_idle(true))
+    fn path(&self, address: &str) -> Result<Path, ErrorDetail> {
+        self.paths.to(address).map_err(|e| passing(format!("address {address:?}: {e}")))
     }
 
     /// Queues a request for the node at `address`.
@@ -140,16 +129,31 @@ impl NodeChannels {
     /// Connects when there is something to send, exchanges until the stream breaks, and again.
     async fn run(&self, address: &str, mut waiting: mpsc::Receiver<Outgoing>) {
         while let Some(first) = waiting.recv().await {
-            match self.connect(address).await {
-                Ok((requests, replies)) => {
-                    exchange(address, first, &mut waiting, requests, replies, &self.recovery).await;
-                }
+            let mut path = match self.path(address) {
+                Ok(path) => path,
                 Err(error) => {
                     fail(first, &error);
-                    while let Ok(next) = waiting.try_recv() {
-                        fail(next, &error);
+                    continue;
+                }
+            };
+            let connector = path.way.borrow_and_update().connector.clone();
+            let used = async {
+                match self.connect(address, &connector, &path.endpoint).await {
+                    Ok((requests, replies)) => {
+                        exchange(address, first, &mut waiting, requests, replies, &self.recovery).await;
+                    }
+                    Err(error) => {
+                        fail(first, &error);
+                        while let Ok(next) = waiting.try_recv() {
+                            fail(next, &error);
+                        }
                     }
                 }
+            };
+            // A change of the way breaks the stream like any failure, and its requests are sent again.
+            tokio::select! {
+                () = used => path.failures.notify_one(),
+                _ = path.way.changed() => {}
             }
         }
     }
@@ -157,11 +161,12 @@ impl NodeChannels {
     async fn connect(
         &self,
         address: &str,
+        connector: &Connector,
+        endpoint: &Endpoint,
     ) -> Result<(mpsc::Sender<ExchangeRequest>, Incoming<evershard_proto::v1::ExchangeReply>), ErrorDetail>
     {
         let unreachable = |e: &dyn std::error::Error| passing(format!("{address}: {}", innermost(e)));
-        let endpoint = self.endpoint(address)?;
-        let connecting = tokio::time::timeout(self.connect_timeout, self.connector.connect(&endpoint));
+        let connecting = tokio::time::timeout(self.connect_timeout, connector.connect(endpoint));
         let channel: Channel = connecting
             .await
             .map_err(|_| passing(format!("{address}: no connection within {:?}", self.connect_timeout)))?

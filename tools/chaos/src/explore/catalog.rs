@@ -3,6 +3,8 @@
 //! To add one, give it a variant of [`Operation`], an arm in `Operation::perform` and a row in [`KINDS`]. Generation,
 //! pair coverage, saved files and shortening follow from those.
 
+use std::ops::Range;
+
 use rand::Rng;
 use rand::rngs::StdRng;
 
@@ -53,6 +55,7 @@ const ROW_CHANGES: [Change; 5] = [Change::Push, Change::Push, Change::Assign, Ch
 const READINGS: [Reading; 4] = [Reading::Scan, Reading::Leader, Reading::Linearizable, Reading::Bounded];
 const PARTITIONS: [Fault; 5] = [Fault::Partition, Fault::Bridge, Fault::Ring, Fault::Mute, Fault::Deaf];
 const BAD_LINKS: [Fault; 4] = [Fault::Delay, Fault::Loss, Fault::Slow, Fault::Flip];
+const PARTIAL: [Fault; 3] = [Fault::Mtu, Fault::CutClients, Fault::Bridge];
 const LOST_CALLS: [Fault; 4] = [Fault::CutClients, Fault::DropReplies, Fault::HalfOpen, Fault::Reset];
 
 /// The kind that only the simulator has.
@@ -185,6 +188,8 @@ pub(super) const KINDS: &[Kind] = &[
     kind("partition", |dice| dice.fault(&PARTITIONS)).only(is_replicated),
     kind("bad-link", |dice| dice.fault(&BAD_LINKS)),
     kind("lost-calls", |dice| dice.fault(&LOST_CALLS)),
+    // Long enough for leaders to yield and for clients to find a relay.
+    kind("partial", |dice| dice.fault_lasting(&PARTIAL, 2500..7000)),
     kind(CRASH, |dice| Operation::Crash {
         point: dice.random.random_range(0..CRASH_POINTS.len()),
         victim: dice.early(),
@@ -249,9 +254,13 @@ impl Dice<'_> {
     }
 
     fn fault(&mut self, faults: &[Fault]) -> Operation {
+        self.fault_lasting(faults, 100..if self.setup.is_compact { 1500 } else { 2500 })
+    }
+
+    fn fault_lasting(&mut self, faults: &[Fault], millis: Range<u64>) -> Operation {
         let (fault, target) =
             (self.of(faults), self.of(&[Target::Leader, Target::Follower, Target::MetaLeader]));
-        let millis = self.random.random_range(100..if self.setup.is_compact { 1500 } else { 2500 });
+        let millis = self.random.random_range(millis);
         Operation::Fault { fault, target, shard: self.pick(), millis, after_ms: 0 }
     }
 }

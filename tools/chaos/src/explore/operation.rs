@@ -150,6 +150,8 @@ pub(super) enum Operation {
         victim: u32,
     },
     AwaitHealth,
+    /// Writes the verdict of `evershardctl health` to the log of events.
+    LogHealth,
     Audit,
     Leftovers,
 }
@@ -254,6 +256,10 @@ impl Operation {
             Self::Crash { point, victim } => {
                 let (point, cause) = CRASH_POINTS[point % CRASH_POINTS.len()];
                 crashes::at_point(turn, point, victim, Box::pin(cause.run(turn))).await
+            }
+            Self::LogHealth => {
+                turn.world.log(turn.world.ctl(&["health"]).await?.stdout);
+                Ok(true)
             }
             Self::Leftovers => audit::leftovers(turn).await,
             Self::AwaitHealth => audit::health(turn).await,

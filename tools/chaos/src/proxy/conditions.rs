@@ -30,6 +30,8 @@ pub struct Conditions {
     pub bytes_per_second: u32,
     /// One piece in so many is lost: it comes when TCP has noticed and sent it again, and what follows waits for it. 0: none.
     pub lost_one_in: u32,
+    /// A larger piece does not arrive before the fault is over, and what follows waits for it. 0: no limit.
+    pub packet_bytes_max: usize,
     /// A bit flips where a checksum covers it (`covered`), once in so many bytes. 0: never.
     pub flip_every_bytes: usize,
     /// Between clients and a server: what they said on connections on which they pushed is said to it again (`replay`).
@@ -44,6 +46,6 @@ impl Conditions {
 
     /// Most pieces pass as if nothing were wrong.
     pub(super) fn spares_most(&self) -> bool {
-        self.lost_one_in > 0 || self.flip_every_bytes > 0 || self.comes_again
+        self.lost_one_in > 0 || self.packet_bytes_max > 0 || self.flip_every_bytes > 0 || self.comes_again
     }
 }

@@ -155,6 +155,10 @@ async fn collect(
             is_torn = true;
             continue;
         }
+        if (1..length).contains(&now.packet_bytes_max) {
+            wire.meet();
+            wire.until(|now| now.packet_bytes_max == 0).await;
+        }
         unflipped_bytes += length;
         if now.flip_every_bytes > 0
             && unflipped_bytes >= now.flip_every_bytes

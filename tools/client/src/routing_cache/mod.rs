@@ -48,7 +48,6 @@ pub(crate) struct RoutingCache {
     pub(crate) splits: Splits,
     round: Mutex<Option<Round>>,
     probes: Mutex<HashMap<String, failover::Probe>>,
-    admin: Mutex<HashMap<String, Channel>>,
 }
 
 impl RoutingCache {
@@ -62,7 +61,6 @@ impl RoutingCache {
             splits: Splits::default(),
             round: Mutex::default(),
             probes: Mutex::default(),
-            admin: Mutex::default(),
         }
     }
 
@@ -153,6 +151,7 @@ impl RoutingCache {
             return Ok(old.clone());
         }
         let table = Arc::new(RoutingTable::new(routing)?);
+        self.channels.paths.learn_nodes(&table.routing);
         if let Some(old) = known.as_ref() {
             self.splits.record(old, &table);
         }
@@ -168,10 +167,11 @@ impl RoutingCache {
         }
     }
 
-    /// Nodes to ask: those of the table, then those the user gave.
+    /// Nodes to ask: those of the table, the live ones first, then those the user gave.
     pub(crate) fn addresses(&self) -> Vec<String> {
-        let mut all: Vec<String> =
-            self.known().map_or(Vec::new(), |t| t.routing.nodes.iter().map(|n| n.address.clone()).collect());
+        let mut nodes = self.known().map_or(Vec::new(), |table| table.routing.nodes.clone());
+        nodes.sort_by_key(|node| node.state == "down");
+        let mut all: Vec<String> = nodes.into_iter().map(|node| node.address).collect();
         for seed in &self.seeds {
             if !all.contains(seed) {
                 all.push(seed.clone());
@@ -220,13 +220,7 @@ impl RoutingCache {
 
     /// A channel for unary calls to a node.
     pub(crate) fn unary_channel(&self, address: &str) -> Result<Channel, ErrorDetail> {
-        let mut channels = self.admin.lock();
-        if let Some(channel) = channels.get(address) {
-            return Ok(channel.clone());
-        }
-        let channel = self.channels.lazy(address)?;
-        channels.insert(address.to_string(), channel.clone());
-        Ok(channel)
+        self.channels.unary(address)
     }
 }
 

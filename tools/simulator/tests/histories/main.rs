@@ -2,6 +2,7 @@
 
 mod checks;
 mod crashes;
+mod partial_failures;
 mod seeds;
 mod support;
 mod transcripts;

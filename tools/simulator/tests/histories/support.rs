@@ -64,6 +64,11 @@ impl Run {
         serde_json::from_slice(&output.stdout).unwrap()
     }
 
+    /// The log of the steps of the history with this seed.
+    pub(crate) fn events(&self, seed: u64) -> String {
+        std::fs::read_to_string(self.out.path().join(format!("seed-{seed}/run/events.log"))).unwrap()
+    }
+
     /// What the first three servers logged in the history with this seed.
     pub(crate) fn logs(&self, seed: u64) -> String {
         let log = |node| self.out.path().join(format!("seed-{seed}/run/node-{node}/log"));

@@ -23,6 +23,7 @@ fn state_of(node: &NodeView) -> &str {
     match node.problem {
         Some(NodeProblem::Expired) => "expired",
         Some(NodeProblem::Refused) => "denied",
+        Some(NodeProblem::BadLink) => "bad link",
         _ if node.state == "starting" => "not ready",
         _ => &node.state,
     }

@@ -1,0 +1,90 @@
+//! Probes the link to each other node with full-size messages. Pings are small, and pass where entries may not.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use derive_new::new;
+use evershard_proto::link::{full_size_probe, is_answer};
+use evershard_proto::v1::ProbeRequest;
+use evershard_proto::v1::link_service_client::LinkServiceClient;
+use evershard_proto::v1::peer_link::State;
+use evershard_security::Channel;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep_until, timeout};
+use tokio_util::sync::CancellationToken;
+
+use crate::config::ServerConfig;
+use crate::node::peer::{Links, PeerClients};
+use crate::node::replica::MetaView;
+use crate::process::ticker::sleep_unless;
+
+const PROBE_EVERY: Duration = Duration::from_millis(400);
+
+/// The nodes that a peer does not reach. An older build does not say.
+type Report = Option<Vec<u64>>;
+
+#[derive(new)]
+pub(super) struct LinkProber {
+    config: Arc<ServerConfig>,
+    peers: Arc<PeerClients>,
+    links: Arc<Links>,
+    view: Arc<MetaView>,
+}
+
+impl LinkProber {
+    /// Keeps one task for each other node, until `stop`.
+    pub(super) async fn run(self: Arc<Self>, stop: CancellationToken) {
+        let (mut probed, mut tasks) = (BTreeSet::from([self.config.node_id]), JoinSet::new());
+        while sleep_unless(&stop, PROBE_EVERY).await {
+            while let Some(ended) = tasks.try_join_next() {
+                probed.remove(&ended.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic())));
+            }
+            for node in self.view.meta_state().nodes.iter().filter(|node| probed.insert(node.id)) {
+                tasks.spawn(Arc::clone(&self).watch(node.id, node.address.clone()));
+            }
+        }
+    }
+
+    /// Returns `node` once it has left the cluster or this address.
+    async fn watch(self: Arc<Self>, node: u64, address: String) -> u64 {
+        let is_listed =
+            || self.view.meta_state().nodes.iter().any(|it| it.id == node && it.address == address);
+        let mut client = None;
+        while is_listed() {
+            let began = Instant::now();
+            let (state, unreached) = match self.probe(&mut client, &address, full_size_probe()).await {
+                Some(unreached) => (State::Working, unreached),
+                None => {
+                    self.links.record_failure(node);
+                    match self.probe(&mut client, &address, ProbeRequest::default()).await {
+                        Some(unreached) => (State::SmallOnly, unreached),
+                        None if self.view.reaches(node) => (State::Slow, None),
+                        None => (State::Cut, None),
+                    }
+                }
+            };
+            self.links.record_round(node, state, unreached);
+            sleep_until(began + PROBE_EVERY).await;
+        }
+        self.links.forget(node);
+        node
+    }
+
+    /// `None` without an answer, which also ends the connection.
+    async fn probe(
+        &self,
+        kept: &mut Option<LinkServiceClient<Channel>>,
+        address: &str,
+        request: ProbeRequest,
+    ) -> Option<Report> {
+        let mut client = kept.take().or_else(|| self.peers.link(address).ok())?;
+        let unreached = match timeout(self.links.probe_within(), client.probe(request)).await.ok()? {
+            Ok(reply) => Some(reply.into_inner().unreached),
+            Err(status) if is_answer(&status) => None,
+            Err(_) => return None,
+        };
+        *kept = Some(client);
+        Some(unreached)
+    }
+}
