@@ -28,6 +28,7 @@ Evershard: a parameter server for distributed ML training that does not lose any
   make bench-training  step time and worker CPU of a 26-table PyTorch model, beside FBGEMM's fused kernel
   make bench-top-k     top-k search beside NumPy, and the push rate meanwhile
   make bench-sharing   a light job's step rate while another namespace saturates the cluster
+  make bench-network   plain and BSP steps at 0 to 20 ms of round-trip time, as round trips per step (needs root)
   make bench-stream    es.Stream's events per second beside a bare Kafka consumer's
   make bench-follow    bytes and restore time of 200 small checkpoints; the time until a following cluster shows a push
   make bench-large     a 15 GiB table in 2 GiB of memory, moves and splits of large shards (30 minutes, 50 GiB of disk)
