@@ -18,7 +18,8 @@ use crate::support::secured::{Certs, HOST, channel};
 
 /// Restated here so that opening a method to more callers takes two changes.
 const READ: &str = "AdminService/GetRouting AdminService/GetNodeStatus AdminService/GetNonFinite ClusterService/AwaitFailover
-    ClusterService/GetPlacement JobService/ListJobs MonitorService/GetActivity ParameterService/Pull ParameterService/Exchange
+    ClusterService/GetPlacement JobService/ListJobs LinkService/Probe LinkService/Tunnel MonitorService/GetActivity
+    ParameterService/Pull ParameterService/Exchange
     NamespaceService/ListNamespaces SearchService/SearchShard TableService/TopK TableService/Pull ServerReflection/ServerReflectionInfo";
 const ADMIN: &str = "AdminService/InitCluster AdminService/DropTable AdminService/Scrub AdminService/TransferLeader
     AdminService/RaiseVersion AdminService/UnsafeRecover CheckpointService/RestoreCheckpoint CheckpointService/ReplayCheckpoint

@@ -47,7 +47,7 @@ services! {
     ChangePlacementRequest GetPlacementRequest GetSplitOutcomeReply GetSplitOutcomeRequest Placement GetActivityRequest NodeActivity
     SetLocalStateReply SetLocalStateRequest WatchLocalStateReply WatchLocalStateRequest
     AwaitDemandReply AwaitDemandRequest SeekStreamReply SeekStreamRequest SetRulesRequest SyncStreamReply SyncStreamRequest
-    UnsafeRecoverReply UnsafeRecoverRequest WritePartEvent WritePartRequest
+    UnsafeRecoverReply UnsafeRecoverRequest WritePartEvent WritePartRequest ProbeReply ProbeRequest TunnelBytes
 }
 
 /// What a field holds, by its wire type.
