@@ -81,7 +81,7 @@ def test_every_setting_is_listed_with_its_default(binary):
     # --print-config shows this setting after deriving it from `listen`.
     assert actual["advertise"] == f"http://{actual['listen']}"
     actual["advertise"] = "empty"
-    sizes = ("memory_budget", "flush_dirty_bytes", "log_hold_bytes")
+    sizes = ("memory_budget", "flush_dirty_bytes", "log_hold_bytes", "direct_reads_above_bytes")
     rates = ("snapshot_bytes_per_second", "snapshot_busy_bytes_per_second", "compaction_bytes_per_s")
     for name in (*sizes, *rates, "apply_threads", "read_threads", "disk_read_threads"):
         assert int(actual[name]) > 0

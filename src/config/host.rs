@@ -31,6 +31,11 @@ impl HostShare {
         (self.memory_bytes.saturating_sub(OVERHEAD_BYTES) / 5 * 3).max(BUDGET_MIN)
     }
 
+    /// The page cache has less than this beside the default budget.
+    pub(super) fn direct_reads_above_bytes(self) -> u64 {
+        self.memory_bytes / 2
+    }
+
     /// The size of the apply and read pools. At least two, so that one disk read does not stall every shard.
     pub(super) fn pool_threads(self) -> usize {
         (self.cores / 2).clamp(2, 256)

@@ -130,6 +130,10 @@ settings! { |host|
     #[arg(long, value_name = "BYTES", value_parser = size::parse)]
     #[serde(deserialize_with = "size::deserialize")]
     memory_budget: u64 = host.memory_budget(),
+    /// Stores above this size, all together, are read in batches that bypass the page cache [default: half the RAM or cgroup limit].
+    #[arg(skip)]
+    #[serde(deserialize_with = "size::deserialize")]
+    direct_reads_above_bytes: u64 = host.direct_reads_above_bytes(),
     /// What compaction of all replicas together may write, at the most, in bytes a second, so as not to get in the way of the log.
     #[arg(skip)]
     #[serde(deserialize_with = "size::deserialize")]

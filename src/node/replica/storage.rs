@@ -3,6 +3,7 @@
 //! A directory with an identity but no log is refused, because the node would forget acknowledged pushes. So is one with data but no identity.
 
 use std::collections::{HashMap, HashSet};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -32,6 +33,7 @@ fn rocks_options(config: &ServerConfig, disk_size: u64) -> RocksOptions {
     // A file that is closed loses its index and filter. No replica has more than a few of the node's files, so one
     // limit for all is close to a shared budget.
     let open_files = (open_files::raise_limit() / 4).clamp(defaults.open_files_per_replica.into(), 4096);
+    let is_large = bytes_under(&config.data.join("replicas")) > config.direct_reads_above_bytes;
     RocksOptions {
         // Row reads do not fill it.
         block_cache_bytes: 32 << 20,
@@ -42,8 +44,19 @@ fn rocks_options(config: &ServerConfig, disk_size: u64) -> RocksOptions {
         run_file_bytes_max: file_bytes.max(defaults.run_file_bytes_max),
         file_bytes,
         compaction_bytes_per_s: config.compaction_bytes_per_s,
+        // Files are opened on first use, so the replay after a restart would not know yet that the stores are large.
+        direct_reads_above_bytes: if is_large { 0 } else { config.direct_reads_above_bytes },
         ..defaults
     }
+}
+
+/// Ignores what it cannot read.
+fn bytes_under(directory: &Path) -> u64 {
+    let size = |entry: std::fs::DirEntry| match entry.metadata() {
+        Ok(metadata) if metadata.is_dir() => bytes_under(&entry.path()),
+        metadata => metadata.map_or(0, |metadata| metadata.len()),
+    };
+    std::fs::read_dir(directory).into_iter().flatten().flatten().map(size).sum()
 }
 
 /// The log, the store and their background threads.

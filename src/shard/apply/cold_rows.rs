@@ -52,7 +52,10 @@ impl ColdRows {
         let absent = || (0..keys.len()).filter(|at| self.slots[*at].is_none());
         if !is_whole {
             self.wanted_at.clear();
-            self.wanted_at.extend(absent().filter(|at| self.known[*at] == Known::NotRead));
+            // A whole table is here for its tombstones.
+            let may_be_stored = |key| entry.table.is_whole() || entry.table.may_be_on_disk(key);
+            self.wanted_at
+                .extend(absent().filter(|at| self.known[*at] == Known::NotRead && may_be_stored(keys[*at])));
             self.wanted.clear();
             self.wanted.extend(self.wanted_at.iter().map(|at| keys[*at]));
             if !self.wanted.is_empty() {

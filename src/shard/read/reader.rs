@@ -305,14 +305,13 @@ struct Pull {
 impl Pull {
     fn gather(&mut self, table: &Table, rows: &mut BytesMut, mut marks: Option<&mut Marks>) {
         let row_bytes = table.shape().dim as usize * 4;
-        let may_be_cold = !table.is_whole();
         let Pull { keys, initial, cold, absent, done } = self;
         table.visit(keys, |position, row| {
             let is_absent = row.is_none();
             let row = row.filter(|row| row.is_live());
             match (row, absent.as_mut()) {
                 (Some(row), _) => put_floats(row.weights(), rows),
-                (None, Some(absent)) if is_absent && may_be_cold => {
+                (None, Some(absent)) if is_absent && table.may_be_on_disk(keys[position]) => {
                     absent.push(table, keys[position]);
                     cold.push(*done + position);
                     rows.put_bytes(0, row_bytes);

@@ -155,7 +155,7 @@ pub(crate) fn absent(rows: &Rows, number: u32, keys: &[u64]) -> Option<(Absent, 
     for keys in keys.chunks(Table::BATCH) {
         let probe = Probe::new(table, keys, 0);
         (0..keys.len())
-            .filter(|at| probe.slot(table, *at).is_none())
+            .filter(|at| probe.slot(table, *at).is_none() && table.may_be_on_disk(keys[*at]))
             .for_each(|at| absent.push(table, keys[at]));
     }
     Some((absent, table.shape())).filter(|(absent, _)| !absent.keys.is_empty())
@@ -198,8 +198,11 @@ pub(crate) fn are_those_of(rows: &Rows, absent: &Absent) -> bool {
 }
 
 /// Brings rows to memory that were read from the store after `absent` was taken; others leave for them. Rows whose keys came
-/// or went meanwhile stay out. How many it brought.
+/// or went meanwhile stay out. `fetched` must cover all keys: the others are remembered as not on disk. How many it brought.
 pub(crate) fn take_in(rows: &Rows, absent: &Absent, fetched: &Fetched) -> usize {
+    if fetched.len() < absent.keys.len() {
+        note_not_on_disk(rows, absent, fetched);
+    }
     let (mut taken_in, mut first) = (0, 0);
     while first < fetched.len() {
         let mut set = rows.write();
@@ -222,4 +225,16 @@ pub(crate) fn take_in(rows: &Rows, absent: &Absent, fetched: &Fetched) -> usize 
         first = last;
     }
     taken_in
+}
+
+fn note_not_on_disk(rows: &Rows, absent: &Absent, fetched: &Fetched) {
+    let mut set = rows.write();
+    if set.generation() == absent.generation
+        && let Some(entry) = set.table_mut(absent.table)
+    {
+        let mut found = fetched.iter().map(|(position, ..)| position).peekable();
+        let lacking = (0..absent.keys.len()).filter(|at| found.next_if_eq(at).is_none());
+        entry.table.note_not_on_disk(lacking.map(|at| (absent.keys[at], absent.seen[at])));
+        set.account();
+    }
 }

@@ -183,6 +183,26 @@ fn what_was_read_too_long_ago_is_not_brought_to_memory() {
 }
 
 #[test]
+fn a_new_id_is_looked_up_on_disk_once_and_again_after_its_row_has_left() {
+    let replica = flushed(1, 0);
+    let (machine, rows) = (replica.machine(), replica.machine().rows());
+    assert_eq!(rows.let_go(1), 1);
+    let absent = |id| cold::absent(rows, 2, &[key_of(2, id)]).map(|(absent, _)| absent);
+    assert_eq!(pull(machine, 2, 7), (vec![0.0], false));
+    assert!(absent(7).is_none());
+    // This read of id 8 ends only after its row was created, flushed and evicted.
+    let late = absent(8).expect("never read");
+    apply(machine, command(3, one(1, 2, 2, Operation::Gradient, &[(7, &[-7.0]), (8, &[-8.0])])));
+    flush(machine);
+    while resident(&replica) > 0 {
+        rows.let_go(2);
+    }
+    cold::take_in(rows, &late, &Fetched::default());
+    apply(machine, command(4, one(1, 3, 2, Operation::Gradient, &[(7, &[-1.0]), (8, &[-1.0])])));
+    assert_eq!([7, 8].map(|id| pull(machine, 2, id).0[0]), [8.0, 9.0]);
+}
+
+#[test]
 fn a_removed_row_does_not_come_back_from_disk() {
     let mut replica = flushed(3, 0);
     replica.machine().rows().let_go(3);

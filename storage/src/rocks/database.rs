@@ -13,6 +13,7 @@ use parking_lot::{MappedRwLockReadGuard, RwLock, RwLockReadGuard};
 use rocksdb::checkpoint::Checkpoint;
 use rocksdb::{DB, IngestExternalFileOptions, ReadOptions};
 
+use super::batch;
 use super::dead_rows::Dead;
 use super::durable;
 use super::error::{StoreError, misses_file};
@@ -278,7 +279,9 @@ impl Database {
             // A row that is read stays in memory, so its block is rarely needed again.
             let mut options = ReadOptions::default();
             options.fill_cache(false);
-            let values = db.batched_multi_get_cf_opt(&family, &bytes, false, &options);
+            let lookup = |keys: &[_]| db.batched_multi_get_cf_opt(&family, keys, false, &options);
+            let is_direct = batch::open_bytes() > self.shared.options().direct_reads_above_bytes;
+            let values = if is_direct { batch::look_up(&bytes, lookup) } else { lookup(&bytes) };
             for (offset, (value, &key)) in values.into_iter().zip(keys).enumerate() {
                 let position = batch * BATCH + offset;
                 match value.map_err(|error| self.read_error(&error))? {

@@ -14,6 +14,7 @@
 //!
 //! Not here: rows in memory (`table`), the log (`log`), what the small state holds (the server).
 
+mod batch;
 mod database;
 mod dead_rows;
 mod durable;

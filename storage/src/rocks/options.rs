@@ -15,6 +15,11 @@ use super::dead_rows::{Dead, DeadRows};
 use super::error::StoreError;
 use crate::disk::stop_process;
 
+/// Keys are hashed, so the index of a file with one table is evenly spaced. Interpolating in it misses the CPU cache less
+/// often than a binary search.
+const INTERPOLATED: &str =
+    "block_based_table_factory={index_block_search_type=kAuto;uniform_cv_threshold=0.5}";
+
 /// Size-tiered compaction. Every flush spans the whole key range, so leveled compaction would rewrite a level for every
 /// few flushes. Here runs of similar size are merged once there are `level_0_files` of them. The server, which knows how
 /// much of a store is obsolete, bounds the space with `ReplicaStore::reclaim_space`; the limit here is a backstop.
@@ -52,6 +57,8 @@ pub struct RocksOptions {
     /// Bytes a second that compaction of all replicas together may write, handed out ten times a second: so that it writes evenly, not
     /// in bursts that the log's syncs wait behind. Far more than flushes bring, or runs would pile up.
     pub compaction_bytes_per_s: u64,
+    /// While the process has more bytes of table files open, rows are read in batches that bypass the page cache.
+    pub direct_reads_above_bytes: u64,
 }
 
 impl Default for RocksOptions {
@@ -69,6 +76,7 @@ impl Default for RocksOptions {
             level_0_files: 12,
             compression: false,
             compaction_bytes_per_s: 256 << 20,
+            direct_reads_above_bytes: u64::MAX,
         }
     }
 }
@@ -96,10 +104,9 @@ impl RocksShared {
     /// Once per node.
     ///
     /// # Errors
-    /// [`StoreError::Rocks`] when RocksDB has no environment for us.
+    /// [`StoreError::Rocks`] when RocksDB refuses the options.
     pub fn new(options: RocksOptions) -> Result<Self, StoreError> {
-        let mut env =
-            Env::new().map_err(|error| StoreError::rocks(Path::new("."), "make an environment", &error))?;
+        let mut env = super::batch::environment();
         env.set_low_priority_background_threads(i32::from(options.background_threads.max(1)));
         // Memtable flushes hardly happen: nothing is written through memtables.
         env.set_high_priority_background_threads(1);
@@ -108,9 +115,11 @@ impl RocksShared {
             WriteBufferManager::new_write_buffer_manager_with_cache(8 << 20, false, cache.clone());
         // Every run is taken in under a snapshot (`Database::ingest`), and letting go of one would have RocksDB write files of the
         // last level again only to forget their sequence numbers.
-        let mut base = Options::default()
+        let mut base = Options::default();
+        base.set_block_based_table_factory(&tables(&options, &cache));
+        let mut base = base
             .get_options_from_string(format!(
-                "bottommost_file_compaction_delay=4294967295;{}",
+                "bottommost_file_compaction_delay=4294967295;{INTERPOLATED};{}",
                 tiered(&options)
             ))
             .map_err(|error| StoreError::rocks(Path::new("."), "make options", &error))?;
@@ -165,7 +174,6 @@ impl RocksShared {
         options.set_arena_block_size(16 << 10);
         options.set_max_write_buffer_number(2);
         options.set_write_buffer_manager(&self.write_buffers);
-        options.set_block_based_table_factory(&self.tables());
         options.set_max_open_files(i32::from(self.options.open_files_per_replica));
         options.set_max_file_opening_threads(2);
         // Opening reads no table properties: restart time must not depend on the size of the table.
@@ -195,21 +203,21 @@ impl RocksShared {
         options.set_stats_persist_period_sec(0);
         options
     }
+}
 
-    fn tables(&self) -> BlockBasedOptions {
-        let mut tables = BlockBasedOptions::default();
-        tables.set_block_cache(&self.cache);
-        // Keys are hashed, so a cold read uses one row of its block.
-        tables.set_block_size(self.options.block_bytes);
-        // Delta-encodes the index, so that a search touches fewer cache lines.
-        tables.set_index_block_restart_interval(8);
-        // The first with a checksum over the end of a file too, which says where its index is.
-        tables.set_format_version(6);
-        // A pull of an id never seen asks every level: the filter answers for it.
-        tables.set_bloom_filter(self.options.filter_bits_per_row, false);
-        tables.set_optimize_filters_for_memory(true);
-        // An open file keeps its index and filter in memory. In the cache they would be evicted and then reread whole.
-        tables.set_cache_index_and_filter_blocks(false);
-        tables
-    }
+fn tables(options: &RocksOptions, cache: &Cache) -> BlockBasedOptions {
+    let mut tables = BlockBasedOptions::default();
+    tables.set_block_cache(cache);
+    // Keys are hashed, so a cold read uses one row of its block.
+    tables.set_block_size(options.block_bytes);
+    // Delta-encodes the index, so that a search touches fewer cache lines.
+    tables.set_index_block_restart_interval(8);
+    // The first with a checksum over the end of a file too, which says where its index is.
+    tables.set_format_version(6);
+    // A pull of an id never seen asks every level: the filter answers for it.
+    tables.set_bloom_filter(options.filter_bits_per_row, false);
+    tables.set_optimize_filters_for_memory(true);
+    // An open file keeps its index and filter in memory. In the cache they would be evicted and then reread whole.
+    tables.set_cache_index_and_filter_blocks(false);
+    tables
 }

@@ -30,6 +30,7 @@ mod flush;
 mod hash;
 mod index;
 mod lookup;
+mod nowhere;
 mod residency;
 mod row;
 mod segment;

@@ -19,6 +19,7 @@ use super::Table;
 use super::arena::Arena;
 use super::dirty::Dirty;
 use super::index::Index;
+use super::nowhere::Nowhere;
 use super::row::RowRef;
 use super::slot::Slot;
 
@@ -43,13 +44,22 @@ pub(super) struct Residency {
     /// counted or took at the same time.
     uses: Vec<AtomicU8>,
     departures: Vec<u32>,
+    nowhere: Nowhere,
     /// See [`Table::arrivals`].
     arrivals: u64,
 }
 
 impl Residency {
     pub(super) fn new(whole: bool) -> Self {
-        Self { whole, times_made_whole: 0, hand: 0, uses: Vec::new(), departures: Vec::new(), arrivals: 0 }
+        Self {
+            whole,
+            times_made_whole: 0,
+            hand: 0,
+            uses: Vec::new(),
+            departures: Vec::new(),
+            nowhere: Nowhere::default(),
+            arrivals: 0,
+        }
     }
 
     /// The row in this slot was used. Two that do so at once may count as one.
@@ -81,6 +91,7 @@ impl Residency {
         }
         let count = &mut self.departures[stripe(key)];
         *count = count.wrapping_add(1);
+        self.nowhere.remove(key);
     }
 
     fn departures(&self, key: u64) -> Departures {
@@ -88,7 +99,7 @@ impl Residency {
     }
 
     pub(super) fn bytes(&self) -> usize {
-        self.uses.capacity() + self.departures.capacity() * size_of::<u32>()
+        self.uses.capacity() + self.departures.capacity() * size_of::<u32>() + self.nowhere.bytes()
     }
 
     /// A slot's count.
@@ -268,6 +279,21 @@ impl Table {
         floats: &[f32],
     ) -> bool {
         self.departures(key) == seen && self.load(key, header, floats)
+    }
+
+    /// Remembers that the disk had nothing for these keys, except for those that may have left memory since their
+    /// departures were taken.
+    pub fn note_not_on_disk(&mut self, keys: impl Iterator<Item = (u64, Departures)>) {
+        let keys: Vec<u64> =
+            keys.filter(|(key, seen)| self.departures(*key) == *seen).map(|(key, _)| key).collect();
+        self.residency.nowhere.extend(&keys);
+    }
+
+    /// Whether a key that is absent from memory has to be looked up on disk.
+    #[inline]
+    #[must_use]
+    pub fn may_be_on_disk(&self, key: u64) -> bool {
+        !self.is_whole() && !self.residency.nowhere.contains(key)
     }
 
     /// The slot's row leaves, if there is one.

@@ -1,5 +1,6 @@
 //! The store from outside: round trips, order, overwrites; what all tests share.
 
+mod batches;
 mod damage;
 mod filters;
 mod full_disk;
