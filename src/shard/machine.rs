@@ -21,7 +21,7 @@ use evershard_storage::table::Table;
 use parking_lot::{Mutex, MutexGuard};
 
 use super::options::ShardOptions;
-use super::recovery::{self, Debts};
+use super::recovery::{self, Backlog, Debts};
 use super::scrubber::ScrubWaker;
 use super::snapshot;
 use super::warm_up::{self, WarmUp};
@@ -50,8 +50,7 @@ pub struct ShardMachine {
     /// Waiting for room did not help the last time, or a flush has failed since one succeeded.
     waits_in_vain: AtomicBool,
     waits_for_flush: AtomicBool,
-    /// The store is due for another compaction, although the last one has not ended.
-    pub(crate) compaction_is_late: AtomicBool,
+    pub(crate) backlog: Mutex<Backlog>,
     offences: OffenceJournal,
     pub(super) awaited_cuts: AwaitedCuts,
     pub(super) local_scans: AtomicU64,
@@ -105,7 +104,7 @@ impl ShardMachine {
             prefetches: options.prefetches,
             waits_in_vain: AtomicBool::new(false),
             waits_for_flush: AtomicBool::new(false),
-            compaction_is_late: AtomicBool::new(false),
+            backlog: Mutex::default(),
             offences: OffenceJournal::default(),
             awaited_cuts: AwaitedCuts::default(),
             local_scans: AtomicU64::new(0),
@@ -473,8 +472,7 @@ impl StateMachine for ShardMachine {
     }
 
     fn is_copy_outrun(&self) -> bool {
-        self.rows().changes.is_outrun()
-            || (self.compaction_is_late.load(Ordering::Relaxed) && self.store().is_reclaiming())
+        self.rows().changes.is_outrun() || (self.backlog.lock().is_late && self.store().is_reclaiming())
     }
 
     fn snapshot_arrives(&self) {

@@ -42,6 +42,16 @@ pub(crate) struct Debts {
     pub(crate) growth: i64,
 }
 
+/// The obsolete bytes of a store as of its last flush. Unlike [`Debts`], it can be read during a flush.
+#[derive(Debug, Default)]
+pub(crate) struct Backlog {
+    pub(crate) waiting: u64,
+    /// Those that the last compaction was started for.
+    pub(crate) started: u64,
+    /// The store is due for another compaction, although the last one has not ended.
+    pub(crate) is_late: bool,
+}
+
 impl Debts {
     /// The dropped tables whose rows may still be on disk.
     pub(crate) fn unsettled(&self, small: &SmallState) -> Vec<u32> {

@@ -26,9 +26,10 @@ const RETRY: Duration = Duration::from_secs(1);
 const REST: u32 = 10;
 
 /// Estimates the work of a restart, in units of replaying one byte of log. Each entry has a fixed overhead, and each
-/// dirty row has to be read from the store once.
-pub(super) fn replay_cost(log_bytes: u64, entries: u64, dirty_rows: u64) -> u64 {
-    log_bytes + entries * 4096 + dirty_rows * 2048
+/// dirty row has to be read from the store once. That costs more for `cold_rows`, the dirty rows of tables that exceed
+/// memory, because their blocks come from the disk one by one.
+pub(super) fn replay_cost(log_bytes: u64, entries: u64, (resident_rows, cold_rows): (u64, u64)) -> u64 {
+    log_bytes + entries * 4096 + resident_rows * 2048 + cold_rows * 8192
 }
 
 /// The part of a [`replay_cost`] that counts. While the group builds a replica, flushes would compete with the copy for

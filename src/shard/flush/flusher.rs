@@ -17,6 +17,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use evershard_raft::describe::has_learner;
+use evershard_storage::table::Table;
 use parking_lot::{Condvar, Mutex};
 use tokio::sync::Notify;
 
@@ -188,8 +189,7 @@ impl Flusher {
         metrics::gauge!(metric::DIRTY_ROWS).set(sum(|r| status::dirty_rows(r.machine.rows())));
         metrics::gauge!(metric::UNFLUSHED_LOG_BYTES)
             .set(sum(|r| r.log.bytes_since(r.machine.flushed_index())));
-        metrics::gauge!(metric::COMPACTION_PENDING_BYTES)
-            .set(sum(|r| r.machine.store().metrics().compaction_pending_bytes));
+        metrics::gauge!(metric::COMPACTION_PENDING_BYTES).set(sum(|r| super::space::backlog(&r.machine)));
     }
 
     /// Ends the thread after its running cycle. Fine when it has ended.
@@ -348,8 +348,11 @@ impl Replica {
     fn replay_cost(&self) -> u64 {
         let (flushed, applied) = (self.machine.flushed_index(), self.machine.rows().applied());
         let bytes = self.log.bytes_since(flushed).saturating_sub(self.log.bytes_since(applied));
-        let cost =
-            due::replay_cost(bytes, applied.saturating_sub(flushed), status::dirty_rows(self.machine.rows()));
+        let dirty = |is_whole| {
+            let set = self.machine.rows().read();
+            set.tables().values().filter(|table| table.is_whole() == is_whole).map(Table::dirty_rows).sum()
+        };
+        let cost = due::replay_cost(bytes, applied.saturating_sub(flushed), (dirty(true), dirty(false)));
         due::discounted(cost, || has_learner(self.machine.lock_small().membership.clone()))
     }
 

@@ -6,8 +6,6 @@
 //! started here when 40 % of a store is obsolete. If it is that obsolete again before the compaction ends, pushes are
 //! slowed until then.
 
-use std::sync::atomic::Ordering;
-
 use evershard_storage::table::Table;
 
 use crate::shard::{Debts, ShardMachine, status};
@@ -95,11 +93,19 @@ pub(super) fn reclaim(machine: &ShardMachine, debts: &mut Debts) {
     store.delete_obsolete_files();
     let is_due = obsolete >= OBSOLETE_BYTES_MIN && is_due(obsolete, store.metrics().disk_bytes);
     let has_started = is_due && store.reclaim_space();
+    let mut backlog = machine.backlog.lock();
+    backlog.is_late = is_due && !has_started && obsolete >= LATE_BYTES_MIN;
+    backlog.waiting = obsolete;
     if has_started {
-        debts.obsolete_bytes = Some(0);
+        (backlog.waiting, backlog.started, debts.obsolete_bytes) = (0, obsolete, Some(0));
     }
-    let is_late = is_due && !has_started && obsolete >= LATE_BYTES_MIN;
-    machine.compaction_is_late.store(is_late, Ordering::Relaxed);
+}
+
+/// The obsolete bytes that compaction has yet to remove.
+pub(super) fn backlog(machine: &ShardMachine) -> u64 {
+    let is_reclaiming = machine.store().is_reclaiming();
+    let backlog = machine.backlog.lock();
+    backlog.waiting + if is_reclaiming { backlog.started } else { 0 }
 }
 
 /// Whether a store of `stored` bytes should be rid of its `obsolete` ones now.

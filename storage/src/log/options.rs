@@ -45,6 +45,8 @@ pub struct LogOptions {
     pub queue_bytes_max: u64,
     /// Bytes taken into one batch, and so into one sync.
     pub batch_bytes_max: u64,
+    /// Opening verifies this many bytes at the end of the log. Large entries before them are verified when they are read.
+    pub verified_bytes: u64,
     /// When an append counts as done.
     pub durability: Durability,
     /// With `Durability::Memory`: how long written bytes may stay unsynced.
@@ -66,6 +68,7 @@ impl LogOptions {
             cache_bytes: 64 << 20,
             queue_bytes_max: 64 << 20,
             batch_bytes_max: 8 << 20,
+            verified_bytes: 256 << 20,
             durability: Durability::Fsync,
             sync_interval: Duration::from_millis(5),
             boot_id: system_boot_id(),

@@ -1,10 +1,13 @@
 //! Bits flip, files shrink and vanish: it is noticed, and only those it concerns are quarantined.
 
-use crate::model::{DIRECTORY, Model, ModelGroup, contents, entry, floor, ok, open, options, segments};
+use crate::model::{
+    DIRECTORY, Model, ModelGroup, contents, entry, floor, ok, open, open_with, options, segments,
+};
 use crate::script::{Run, Step, steps};
 use bytes::Bytes;
 use evershard_storage::log::{
-    Driver, GroupKey, Log, LogError, LogInspection, LogRecord, QuarantineCause, RecordContent, Recovery,
+    Driver, GroupKey, Log, LogError, LogInspection, LogOptions, LogRecord, QuarantineCause, RecordContent,
+    Recovery,
 };
 use evershard_storage::testing::SimDisk;
 use std::collections::BTreeSet;
@@ -369,6 +372,54 @@ fn a_damaged_entry_is_found_when_it_is_read() {
     assert!(recovery.damage.is_empty(), "it is known whose it is: {:?}", recovery.damage);
     log.forget(GroupKey { group: 1, replica: 10 }).unwrap();
     assert!(log.damaged().is_empty());
+}
+
+/// Entries of 20 kB in several segments. Returns where each one's body begins.
+fn large_entries() -> (SimDisk, Vec<(PathBuf, usize)>) {
+    let disk = SimDisk::new(1);
+    let options = LogOptions { segment_bytes: 64 << 10, ..options(&Arc::default()) };
+    let (log, _) = open_with(options, &disk, Driver::Inline).unwrap();
+    let group = log.group(1, 10).unwrap();
+    let payload = |index: u64| vec![0x80 + index as u8; 20_000];
+    (0..12).for_each(|index| group.append(vec![entry(index, 1, &payload(index))], ok()));
+    drop((log, group));
+    disk.kill_process();
+    let find = |index| {
+        let start = &payload(index)[..100];
+        let at = |path: &PathBuf| disk.contents(path)?.windows(100).position(|window| window == start);
+        segments(&disk).into_iter().find_map(|path| at(&path).map(|at| (path, at))).unwrap()
+    };
+    let places = (0..12).map(find).collect();
+    (disk, places)
+}
+
+#[test]
+fn a_restart_skips_large_entries_of_synced_segments_and_verifies_them_on_use() {
+    let (disk, places) = large_entries();
+    disk.flip_bit(&places[1].0, (places[1].1 + 5000) * 8);
+    assert_eq!(quarantined(&look(&disk)).len(), 1, "an inspection reads everything");
+    let (log, recovery) = open(&disk, Driver::Inline).unwrap();
+    assert!(recovery.quarantined.is_empty());
+    let group = log.group(1, 10).unwrap();
+    assert_eq!(group.read(2..12, u64::MAX).unwrap().len(), 10);
+    assert_eq!(group.read(1..2, u64::MAX).unwrap_err().kind(), std::io::ErrorKind::InvalidData);
+    assert_eq!(log.damaged().len(), 1);
+}
+
+#[test]
+fn a_restart_still_finds_bad_headers_and_short_segments_among_large_entries() {
+    for index in 0..8 {
+        let (disk, places) = large_entries();
+        let (path, body) = &places[index];
+        if index % 2 == 0 {
+            disk.flip_bit(path, (body - 20) * 8);
+        } else {
+            disk.edit(path, |bytes| bytes.truncate(body + 100));
+        }
+        let looked = look(&disk);
+        assert_eq!(quarantined(&looked).len(), 1, "entry {index}");
+        assert_eq!(open(&disk, Driver::Inline).unwrap().1, looked, "entry {index}");
+    }
 }
 
 /// One bad entry of a group that does not move holds neither its group back nor the log.

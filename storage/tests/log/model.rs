@@ -48,6 +48,7 @@ pub(crate) fn options(fatal: &Arc<AtomicU64>) -> LogOptions {
     LogOptions {
         segment_bytes: 4096,
         cache_bytes: 2000,
+        verified_bytes: 0,
         durability: Durability::Fsync,
         boot_id: "boot-1".to_owned(),
         on_fatal: Arc::new(move |_, _| {

@@ -13,7 +13,7 @@ use std::path::PathBuf;
 use bytes::Bytes;
 
 use super::scan::{Body, SegmentScan};
-use super::{Judged, Verdict, is_untouched, judge_files, torn_bytes};
+use super::{Judged, Verdict, files, is_untouched, judge_files, torn_bytes};
 use crate::disk::{Disk, read_whole};
 use crate::log::floor::Floor;
 use crate::log::record::{HEADER_BYTES, RecordHeader, RecordKind};
@@ -131,7 +131,8 @@ impl LogInspection {
         if numbers.is_empty() && is_untouched(&found) {
             return Err(gone());
         }
-        let Judged { known, scans, verdict, groups, .. } = judge_files(options, disk, found, &numbers)?;
+        let Judged { known, scans, verdict, groups, .. } =
+            judge_files(options, found, &numbers, |numbers| files::scan_all(options, disk, numbers))?;
         let mut recovery = Recovery {
             torn_bytes: torn_bytes(&scans, &verdict),
             boot_changed: known.is_boot_changed,

@@ -7,6 +7,7 @@
 //!
 //! Not here: what the handles do afterwards.
 
+mod files;
 pub(super) mod inspection;
 mod replay;
 pub(super) mod scan;
@@ -20,8 +21,7 @@ use super::floor::{Floor, FloorFound, FloorRecord};
 use super::group_index::GroupIndex;
 use super::record::RecordHeader;
 use super::segment::{
-    HeaderCheck, Position, SEGMENT_HEADER_BYTES, Segment, Space, file_name, is_spare_name, known_version,
-    parse_file_name,
+    Position, SEGMENT_HEADER_BYTES, Segment, Space, file_name, is_spare_name, parse_file_name,
 };
 use super::{Durability, GroupKey, LogError, LogOptions, QuarantineCause};
 use crate::disk::Disk;
@@ -80,7 +80,7 @@ pub(super) fn open(options: &LogOptions, disk: &dyn Disk) -> Result<Opened, LogE
         Floor::replace(disk, directory, said.clone())?;
     }
     let Judged { known, scans, verdict, mut groups, quarantined } =
-        judge_files(options, disk, found, &numbers)?;
+        judge_files(options, found, &numbers, |numbers| files::scan_needed(options, disk, numbers))?;
     let torn_bytes = torn_bytes(&scans, &verdict);
     remove_leftovers(options, disk, &numbers, known.first, &verdict)?;
     let mut opened = go_on(options, disk, &known, verdict, &quarantined)?;
@@ -107,13 +107,12 @@ struct Judged {
 /// Reads the segments of these numbers, and changes nothing.
 fn judge_files(
     options: &LogOptions,
-    disk: &dyn Disk,
     found: FloorFound,
     numbers: &[u64],
+    scan: impl FnOnce(&[u64]) -> Result<BTreeMap<u64, SegmentScan>, LogError>,
 ) -> Result<Judged, LogError> {
     let known = known(options, found, numbers);
-    let scans =
-        scan_files(options, disk, &numbers[numbers.partition_point(|number| *number < known.first)..])?;
+    let scans = scan(&numbers[numbers.partition_point(|number| *number < known.first)..])?;
     let mut verdict = judge(known.first, known.synced, &scans);
     verdict.damage.extend(known.damage.clone());
     let (mut groups, mut quarantined) = replay(&scans, &verdict);
@@ -192,55 +191,6 @@ fn floor_record(options: &LogOptions, first_segment: u64, synced: Position) -> F
         is_clean: false,
         boot_id: options.boot_id.clone(),
     }
-}
-
-/// Scans a long log on several threads, so that reads and checksums overlap.
-fn scan_files(
-    options: &LogOptions,
-    disk: &dyn Disk,
-    numbers: &[u64],
-) -> Result<BTreeMap<u64, SegmentScan>, LogError> {
-    const THREADS: usize = 3;
-    let scan_part = |part: &[u64]| -> Result<BTreeMap<_, _>, LogError> {
-        let mut buffer = Vec::new();
-        part.iter().map(|&number| Ok((number, scan_file(options, disk, number, &mut buffer)?))).collect()
-    };
-    // Each thread holds a whole segment in memory.
-    if numbers.len() < 4 * THREADS || !(1 << 20..=64 << 20).contains(&options.segment_bytes) {
-        return scan_part(numbers);
-    }
-    std::thread::scope(|scope| {
-        let parts = numbers.chunks(numbers.len().div_ceil(THREADS));
-        let threads: Vec<_> = parts.map(|part| scope.spawn(move || scan_part(part))).collect();
-        let mut scans = BTreeMap::new();
-        for thread in threads {
-            scans.extend(thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))?);
-        }
-        Ok(scans)
-    })
-}
-
-fn scan_file(
-    options: &LogOptions,
-    disk: &dyn Disk,
-    number: u64,
-    buffer: &mut Vec<u8>,
-) -> Result<SegmentScan, LogError> {
-    let path = options.directory.join(file_name(number));
-    // Room for what one batch may go beyond the end; the file's length is a fact, not a claim.
-    // One buffer serves all segments: faulting in fresh memory takes longer than the read.
-    let read = disk.open(&path).and_then(|file| {
-        let length = file.length()? as usize;
-        buffer.reserve_exact(length.max(options.segment_bytes as usize).saturating_sub(buffer.len()));
-        buffer.resize(length, 0);
-        file.read_exact_at(buffer, 0)
-    });
-    read.map_err(LogError::io("read", &path))?;
-    let scan = scan::scan(number, buffer);
-    if let HeaderCheck::OtherVersion(found) = scan.header {
-        return Err(LogError::UnsupportedVersion { path, found, known: known_version() });
-    }
-    Ok(scan)
 }
 
 fn replay(

@@ -16,7 +16,7 @@ use bytes::Bytes;
 /// A record's body, as far as recovery needs it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Body {
-    /// As written. Entries stay on the disk; small bodies are kept.
+    /// As written, or skipped (`files`). Entries stay on the disk; small bodies are kept.
     Good(Bytes),
     /// Not what was written.
     Bad,
@@ -93,7 +93,7 @@ pub(crate) fn scan(number: u64, bytes: &[u8]) -> SegmentScan {
     scan
 }
 
-fn kept(header: &RecordHeader, body: &[u8]) -> Bytes {
+pub(super) fn kept(header: &RecordHeader, body: &[u8]) -> Bytes {
     if header.kind == RecordKind::Entry { Bytes::new() } else { Bytes::copy_from_slice(body) }
 }
 
