@@ -37,7 +37,8 @@ session-not-returned evershard-simulator::histories checks::cancelled_pushes_lea
 quota-bypassed evershard-simulator::histories checks::quotas_hold_through_every_node
 split-unmarked evershard-simulator::histories checks::a_copy_follows_across_a_split_and_a_merge
 merge-loses-run evershard-simulator::histories checks::a_copy_follows_across_a_split_and_a_merge
-release-forgets-offset evershard-simulator::histories checks::events_count_once_while_partitions_move"
+release-forgets-offset evershard-simulator::histories checks::events_count_once_while_partitions_move
+answer-unsettled evershard-simulator::histories checks::events_count_once_while_partitions_move"
 
 if [ -n "${ONLY:-}" ]; then
     MUTANTS="$(grep "^$ONLY " <<< "$MUTANTS")" || fail "ONLY is the name of a mutant, not '$ONLY'"

@@ -272,6 +272,18 @@ impl ShardCommand {
     /// # Errors
     /// [`ShardCommandError::Unknown`] for a kind or version of another build, [`ShardCommandError::Malformed`] otherwise.
     pub fn decode(bytes: &[u8]) -> Result<Self, ShardCommandError> {
+        Self::decode_with(bytes, Bytes::copy_from_slice)
+    }
+
+    /// As [`ShardCommand::decode`], but the sums of a step share the memory of `bytes`.
+    ///
+    /// # Errors
+    /// As [`ShardCommand::decode`].
+    pub fn decode_shared(bytes: &Bytes) -> Result<Self, ShardCommandError> {
+        Self::decode_with(bytes, |part| bytes.slice_ref(part))
+    }
+
+    fn decode_with(bytes: &[u8], keep: impl Fn(&[u8]) -> Bytes) -> Result<Self, ShardCommandError> {
         let (kind, version) = match bytes {
             [kind, version, ..] => (*kind, *version),
             _ => {
@@ -328,7 +340,7 @@ impl ShardCommand {
                 if part >= of || step == u64::MAX {
                     return Err(malformed("a part or a step beyond the last one"));
                 }
-                Ok(ShardCommand::Step { job, step, part, of, body: Bytes::copy_from_slice(sums) })
+                Ok(ShardCommand::Step { job, step, part, of, body: keep(sums) })
             }
             KIND_EVICT => {
                 let (Some(clock_ms), Some(step)) = (word(8), word(16)) else {
@@ -366,7 +378,8 @@ impl ShardCommand {
                 entry.step.map(ShardCommand::Split).ok_or_else(|| malformed("no step"))
             }
             KIND_PREPARED => {
-                let entry = v1::PreparedEntry::decode(body).map_err(|error| malformed(&error.to_string()))?;
+                let entry =
+                    v1::PreparedEntry::decode(keep(body)).map_err(|error| malformed(&error.to_string()))?;
                 if entry.action.is_none() || entry.step == u64::MAX {
                     return Err(malformed("no action, or a step beyond the last one"));
                 }

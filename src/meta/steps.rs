@@ -35,7 +35,7 @@ pub fn sums_steps(definition: &JobDefinition) -> bool {
 }
 
 /// The same, of a job.
-pub(super) fn job_sums_steps(job: &MetaJob) -> bool {
+pub(crate) fn job_sums_steps(job: &MetaJob) -> bool {
     job.definition.as_ref().is_some_and(sums_steps)
 }
 

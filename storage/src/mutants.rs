@@ -11,7 +11,7 @@ use std::sync::OnceLock;
 const VARIABLE: &str = "EVERSHARD_MUTANT";
 
 /// What the variable takes.
-const NAMES: [(&str, Mutant); 33] = [
+const NAMES: [(&str, Mutant); 34] = [
     ("ack-before-fsync", Mutant::AckBeforeFsync),
     ("no-dedup", Mutant::NoDedup),
     ("sessions-left-out", Mutant::SessionsLeftOut),
@@ -45,6 +45,7 @@ const NAMES: [(&str, Mutant); 33] = [
     ("split-unmarked", Mutant::SplitUnmarked),
     ("merge-loses-run", Mutant::MergeLosesRun),
     ("release-forgets-offset", Mutant::ReleaseForgetsOffset),
+    ("answer-unsettled", Mutant::AnswerUnsettled),
 ];
 
 /// A known bug.
@@ -116,6 +117,8 @@ pub enum Mutant {
     MergeLosesRun,
     /// A step that releases a stream's partition does not commit its offset.
     ReleaseForgetsOffset,
+    /// Calls do not wait for the end of a BSP step whose workers were answered.
+    AnswerUnsettled,
 }
 
 impl Mutant {

@@ -73,6 +73,7 @@ impl JobService for JobDoor {
 
     async fn tick(&self, request: Request<TickRequest>) -> Result<Response<TickReply>, Status> {
         Tenant::of(&request).check_worker(request.get_ref().worker)?;
+        self.jobs.driver.settle(request.get_ref().worker).await?;
         Ok(Response::new(self.jobs.coordinator.tick_here(request.into_inner()).await?))
     }
 
@@ -81,6 +82,7 @@ impl JobService for JobDoor {
         request: Request<ArriveAtStepRequest>,
     ) -> Result<Response<ArriveAtStepReply>, Status> {
         Tenant::of(&request).check_worker(request.get_ref().worker)?;
+        self.jobs.driver.settle(request.get_ref().worker).await?;
         Ok(Response::new(self.jobs.steps.arrive_here(request.into_inner()).await?))
     }
 
@@ -98,6 +100,7 @@ impl JobService for JobDoor {
         request: Request<LeasePartitionRequest>,
     ) -> Result<Response<LeasePartitionReply>, Status> {
         Tenant::of(&request).check_worker(request.get_ref().worker)?;
+        self.jobs.driver.settle(request.get_ref().worker).await?;
         Ok(Response::new(self.jobs.coordinator.lease_partition(request.into_inner()).await?))
     }
 
@@ -112,6 +115,7 @@ impl JobService for JobDoor {
 
     async fn leave_job(&self, request: Request<LeaveJobRequest>) -> Result<Response<LeaveJobReply>, Status> {
         Tenant::of(&request).check_worker(request.get_ref().worker)?;
+        self.jobs.driver.settle(request.get_ref().worker).await?;
         self.jobs.coordinator.leave_job_here(RequestError::need_worker(request.into_inner().worker)?).await?;
         Ok(Response::new(LeaveJobReply {}))
     }
@@ -122,6 +126,7 @@ impl JobService for JobDoor {
         if !name.is_empty() {
             tenant.qualify(&mut name)?;
         }
+        self.jobs.driver.settle_all().await;
         let mut jobs = self.jobs.coordinator.jobs_here(&tenant.scope, &name, with_cursors).await?;
         jobs.retain_mut(|job| job.definition.as_mut().is_some_and(|it| tenant.localize(&mut it.name)));
         jobs.iter_mut().for_each(|job| self.backups.scheduler.annotate(job));

@@ -24,6 +24,7 @@ impl LocalStateService for LocalStateHandler {
         request: Request<WatchLocalStateRequest>,
     ) -> Result<Response<WatchLocalStateReply>, Status> {
         Tenant::of(&request).check_worker(request.get_ref().worker)?;
+        self.jobs.driver.settle(request.get_ref().worker).await?;
         Ok(Response::new(self.jobs.local_states.watch(request.into_inner()).await?))
     }
 
@@ -32,6 +33,7 @@ impl LocalStateService for LocalStateHandler {
         request: Request<SetLocalStateRequest>,
     ) -> Result<Response<SetLocalStateReply>, Status> {
         Tenant::of(&request).check_worker(request.get_ref().worker)?;
+        self.jobs.driver.settle(request.get_ref().worker).await?;
         self.jobs.local_states.set(request.into_inner()).await?;
         Ok(Response::new(SetLocalStateReply {}))
     }

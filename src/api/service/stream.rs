@@ -25,6 +25,7 @@ impl StreamService for StreamHandler {
         request: Request<SyncStreamRequest>,
     ) -> Result<Response<SyncStreamReply>, Status> {
         Tenant::of(&request).check_worker(request.get_ref().worker)?;
+        self.jobs.driver.settle(request.get_ref().worker).await?;
         Ok(Response::new(self.jobs.streams.sync(request.into_inner()).await?))
     }
 

@@ -26,8 +26,8 @@ pub(super) const PROPOSE_WITHIN: Duration = Duration::from_secs(10);
 pub(super) const PARTS_AT_ONCE: u32 = 16;
 /// Before a full log is asked again.
 const PAUSE: Duration = Duration::from_millis(5);
-/// A shard's step of up to this size is summed and cut on the runtime.
-const SMALL_BYTES_MAX: usize = 64 << 10;
+/// A shard's step of up to this size is summed and cut on the runtime, which takes no longer than a pull of that size.
+const SMALL_BYTES_MAX: usize = 512 << 10;
 
 /// A shard's sum, not logged yet.
 pub(super) struct Summed<'a> {

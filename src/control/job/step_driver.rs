@@ -8,9 +8,10 @@ use derive_new::new;
 use evershard_proto::limits::CURSOR_BYTES_MAX;
 use evershard_proto::shard_command::CLUSTER_VERSION_ELASTIC_JOBS;
 use evershard_proto::v1::{
-    ArriveAtStepRequest, ErrorKind, FinishStepReply, FinishStepRequest, RecordArrival, WorkerIdentity,
-    WorkerManifest,
+    ArriveAtStepRequest, ErrorKind, FinishStepReply, FinishStepRequest, RecordArrival, StepDecision,
+    WorkerIdentity, WorkerManifest,
 };
+use evershard_storage::mutants::Mutant;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
@@ -19,6 +20,7 @@ use super::coordinator::{LOOK_EVERY, WAIT_MAX, live};
 use super::step_round::{Inbox, Key, Outcome, Rounds};
 use super::{JobCoordinator, StepDecider};
 use crate::error::RequestError;
+use crate::meta::steps::job_sums_steps;
 use crate::node::group::expect_short;
 use crate::node::replica::MetaView;
 use crate::process::ticker::sleep_unless;
@@ -27,6 +29,8 @@ use crate::process::ticker::sleep_unless;
 const AFTER_FAILURE: Duration = Duration::from_millis(50);
 /// How often the meta leader looks for steps that no worker is waiting for.
 const RESUME_EVERY: Duration = Duration::from_secs(1);
+/// Shorter than a client waits for one node.
+const SETTLE_WITHIN: Duration = Duration::from_secs(1);
 
 /// Ends BSP steps on behalf of their workers.
 #[derive(new)]
@@ -63,6 +67,9 @@ impl StepDriver {
                 "the manifest needs sorted groups and one checksum for each",
             ));
         }
+        if live(&self.view.meta_state(), &identity)?.0.step < step {
+            self.settle(worker).await?;
+        }
         let state = self.view.meta_state();
         if state.cluster_version < CLUSTER_VERSION_ELASTIC_JOBS || live(&state, &identity)?.0.step != step {
             return Ok(FinishStepReply::default());
@@ -80,6 +87,46 @@ impl StepDriver {
             return Ok(FinishStepReply::default());
         }
         Ok(FinishStepReply { done: true, waiting: false, applied: outcome.applied.clone() })
+    }
+
+    /// Returns when the meta state shows the end of every step that the worker's job has been answered for. It must precede
+    /// every call that depends on the job's clocks, cursors or offsets.
+    pub(crate) async fn settle(self: &Arc<Self>, worker: Option<WorkerIdentity>) -> Result<(), RequestError> {
+        let number = RequestError::need_worker(worker)?.job;
+        if self.view.meta_state().jobs.iter().any(|job| job.number == number && !job_sums_steps(job)) {
+            return Ok(());
+        }
+        self.settle_where(|job| job == number).await
+    }
+
+    /// The same for a listing, which must also work while a step cannot end. It then shows that step as in progress.
+    pub(crate) async fn settle_all(self: &Arc<Self>) {
+        let _ = self.settle_where(|_| true).await;
+    }
+
+    async fn settle_where(self: &Arc<Self>, is_meant: impl Fn(u64) -> bool) -> Result<(), RequestError> {
+        // A deposed leader does not know what its successor has answered.
+        self.view.expect_current().await?;
+        let term = self.view.leading_meta()?;
+        let mut states = self.rounds.states().ok_or_else(|| RequestError::not_leader(0, None))?;
+        let state = states.borrow().clone();
+        let keys = state.decisions.iter().map(|one| Key { term, job: one.job, step: one.step });
+        let is_unanswered =
+            |key: &Key| self.inboxes.lock().get(key).is_some_and(|inbox| inbox.is_unanswered());
+        let open: Vec<Key> = keys.filter(|key| is_meant(key.job) && !is_unanswered(key)).collect();
+        if open.is_empty() || Mutant::AnswerUnsettled.is_on() {
+            return Ok(());
+        }
+        for key in &open {
+            self.join(*key, None);
+        }
+        let is_open = |one: &StepDecision| open.contains(&Key { term, job: one.job, step: one.step });
+        let ended = states.wait_for(|state| !state.decisions.iter().any(is_open));
+        if matches!(tokio::time::timeout(SETTLE_WITHIN, ended).await, Ok(Ok(_))) {
+            return Ok(());
+        }
+        let what = "the job's last step is still being applied: try again";
+        Err(RequestError::new(ErrorKind::Unavailable, what).retry_soon())
     }
 
     /// Drives a step for a worker whose arrival is logged. Returns when the round ends, however it does, or at `until`.
@@ -171,10 +218,10 @@ impl StepDriver {
                     ErrorKind::Internal => Some(error),
                     _ => None,
                 };
-                Outcome { error, ..Outcome::default() }
+                Arc::new(Outcome { error, ..Outcome::default() })
             }
         };
         self.inboxes.lock().remove(&key);
-        inbox.outcome.send_replace(Arc::new(outcome));
+        inbox.outcome.send_replace(outcome);
     }
 }

@@ -7,6 +7,7 @@
 //! step: Decide
 //! step: Observe
 //! step: Apply
+//! step: Finish
 //! ```
 //!
 //! Workers send their gradients to the shard leaders, which buffer them without logging. In `tick`, they send the checksums to
@@ -15,8 +16,10 @@
 //! - `Decide`: each shard leader sums the contributors' parts in rank order. It returns a sum that fits its share of 512 KiB,
 //!   and logs a larger one without applying it. One meta entry records the remaining arrivals, the contributors and the returned
 //!   sums. From here on the step needs no worker and no buffer.
-//! - `Apply`: each shard logs its returned sum, or one short entry per prepared key range, and applies it. A meta entry then
-//!   advances clocks and cursors, and the workers get their answers.
+//! - `Apply`: each shard logs its returned sum, or one short entry per prepared key range, and applies it. The workers then
+//!   get their answers.
+//! - `Finish`: a meta entry advances clocks and cursors. Calls that depend on them wait for it (`StepDriver::settle`). Below
+//!   cluster version 8 another leader would not wait, so the answers follow this phase.
 //! - `Observe` derives each next phase from the meta state, so a new leader continues a decided step without its workers.
 //!
 //! After any failure the round ends. The workers then resend what the shards lack, and start another. Each attempt has a
@@ -27,9 +30,11 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use derive_new::new;
+use evershard_proto::shard_command::CLUSTER_VERSION_WHOLE_JOBS;
 use evershard_proto::v1::meta_command::Command;
 use evershard_proto::v1::relay_step_request::Action;
 use evershard_proto::v1::{
@@ -76,9 +81,15 @@ pub(super) struct Inbox {
     pending: Mutex<(Arrivals, usize)>,
     wake: Notify,
     pub(super) outcome: watch::Sender<Arc<Outcome>>,
+    /// This round is making the decision, so no worker can have its answer yet.
+    is_unanswered: AtomicBool,
 }
 
 impl Inbox {
+    pub(super) fn is_unanswered(&self) -> bool {
+        self.is_unanswered.load(Ordering::SeqCst)
+    }
+
     pub(super) fn has_arrivals(&self) -> bool {
         !self.pending.lock().0.is_empty()
     }
@@ -102,9 +113,11 @@ enum Phase {
     Record,
     /// All have arrived. The shards sum their parts, and the meta group logs the decision.
     Decide,
-    /// The shards apply the decision, and the meta group logs the end of the step.
+    /// The shards apply the decision.
     Apply,
-    /// The same for a step without a decision.
+    /// The meta group logs the end of the step.
+    Finish,
+    /// Both, for a step without a decision.
     ApplyPublished,
 }
 
@@ -119,9 +132,13 @@ pub(crate) struct Rounds {
 }
 
 impl Rounds {
-    pub(super) async fn run(&self, key: Key, inbox: &Inbox) -> Result<Outcome, RequestError> {
-        let Some(states) = self.replicas.meta().map(|meta| meta.machine.watch()) else {
-            return Ok(Outcome::default());
+    pub(super) fn states(&self) -> Option<watch::Receiver<Arc<MetaState>>> {
+        self.replicas.meta().map(|meta| meta.machine.watch())
+    }
+
+    pub(super) async fn run(&self, key: Key, inbox: &Inbox) -> Result<Arc<Outcome>, RequestError> {
+        let Some(states) = self.states() else {
+            return Ok(Arc::default());
         };
         let state = states.borrow().clone();
         let round = Round {
@@ -133,6 +150,7 @@ impl Rounds {
             verified: BTreeMap::new(),
             due: None,
             batch: None,
+            applied: Arc::default(),
         };
         drive(round, Phase::Observe, std::future::pending()).await
     }
@@ -160,26 +178,29 @@ struct Round<'a> {
     /// When the pending arrivals are logged at the latest.
     due: Option<Instant>,
     batch: Option<Batch>,
+    /// The result of `Apply`.
+    applied: Arc<Outcome>,
 }
 
 impl Protocol for Round<'_> {
     const NAME: &'static str = "step";
     type Phase = Phase;
-    type Output = Outcome;
+    type Output = Arc<Outcome>;
 
     async fn perform(&mut self, phase: Phase) -> Result<Next<Self>, RequestError> {
         let state = Arc::clone(&self.state);
         let ended = match (phase, find_job(&state, self.key)) {
             (Phase::Observe, _) => {
-                return Ok(self.observe().await?.map_or(Next::Done(Outcome::default()), Next::Phase));
+                return Ok(self.observe().await?.map_or(Next::Done(Arc::default()), Next::Phase));
             }
-            (Phase::Apply, job) => self.apply(job).await?,
+            (Phase::Apply, job) => return self.apply(job).await.map(Next::Phase),
+            (Phase::Finish, _) => return self.finish().await.map(Next::Done),
             (_, None) => Some(Outcome::default()),
             (Phase::Claim, Some(job)) => self.parts.decider.claim(job).await.map(|()| None)?,
             (Phase::Record | Phase::Decide, Some(job)) => self.log_batch(job).await.map(|()| None)?,
             (Phase::ApplyPublished, Some(job)) => self.apply_published(job).await?,
         };
-        Ok(ended.map_or(Next::Phase(Phase::Observe), Next::Done))
+        Ok(ended.map(Arc::new).map_or(Next::Phase(Phase::Observe), Next::Done))
     }
 }
 
@@ -253,6 +274,7 @@ impl Round<'_> {
         let workers: Vec<_> = manifests.iter().map(|(_, one)| one).chain(earlier).collect();
         let Rounds { relay, decider, .. } = self.parts;
         if let Some(all) = all {
+            self.inbox.is_unanswered.store(true, Ordering::SeqCst);
             decider.decide(&self.state, job, all, arrivals, &workers).await?;
         } else {
             relay.send(&self.state, self.key.step, &workers, None).await?;
@@ -263,19 +285,29 @@ impl Round<'_> {
         Ok(())
     }
 
-    /// Returns `None` while some shards are still applying the step.
-    async fn apply(&self, job: Option<&MetaJob>) -> Result<Option<Outcome>, RequestError> {
-        let Some(decision) = find_decision(&self.state, self.key) else { return Ok(None) };
+    /// Returns the next phase, which is `Observe` while some shards are still applying the step.
+    async fn apply(&mut self, job: Option<&MetaJob>) -> Result<Phase, RequestError> {
+        let Some(decision) = find_decision(&self.state, self.key) else { return Ok(Phase::Observe) };
         fail::fail_point!("step::published");
         let commit = Action::Commit(decision.clone());
         let Some(reply) = self.parts.relay.send(&self.state, decision.step, &[], Some(&commit)).await? else {
-            return Ok(None);
+            return Ok(Phase::Observe);
         };
         fail::fail_point!("step::applied");
-        let done = RecordStepDone { job: decision.job, step: decision.step, ballot: decision.ballot };
-        self.parts.decider.record(Command::StepDone(done)).await?;
-        let publication = job.and_then(|job| job.publication.clone()).unwrap_or_default();
-        Ok(Some(Outcome { contributors: publication.contributors, applied: reply.applied, error: None }))
+        let contributors = job.and_then(|job| job.publication.clone()).unwrap_or_default().contributors;
+        self.applied = Arc::new(Outcome { contributors, applied: reply.applied, error: None });
+        self.inbox.is_unanswered.store(false, Ordering::SeqCst);
+        if self.state.cluster_version >= CLUSTER_VERSION_WHOLE_JOBS {
+            self.inbox.outcome.send_replace(Arc::clone(&self.applied));
+        }
+        Ok(Phase::Finish)
+    }
+
+    async fn finish(&self) -> Result<Arc<Outcome>, RequestError> {
+        if let Some(&StepDecision { job, step, ballot, .. }) = find_decision(&self.state, self.key) {
+            self.parts.decider.record(Command::StepDone(RecordStepDone { job, step, ballot })).await?;
+        }
+        Ok(Arc::clone(&self.applied))
     }
 
     async fn apply_published(&self, job: &MetaJob) -> Result<Option<Outcome>, RequestError> {

@@ -26,6 +26,7 @@ const JOB: u64 = 1;
 const PARTS: [u32; 2] = [2, 1];
 const AGREEMENT: &str = "all shards apply the same contributions";
 const ONCE: &str = "the applied samples are the committed ones";
+const ORDERED: &str = "no call of an answered worker overtakes the end of its step";
 const DURABLE: &str = "every shard can apply a decided step";
 
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -33,6 +34,7 @@ enum Mutant {
     DecideUnprepared,
     ReuseBallot,
     SplitDropsPrepared,
+    AnswerUnsettled,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -93,6 +95,7 @@ struct World {
     unused_ballot: Option<u64>,
     faults: u8,
     is_exempt: bool,
+    is_overtaken: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -106,6 +109,7 @@ enum Action {
     Prepare(usize, usize),
     Decide(usize),
     Apply(usize),
+    Answer(u32),
     Discard,
     Done,
     LoseLeader(usize),
@@ -152,14 +156,21 @@ impl World {
     }
 
     /// One pass of the client's loop: take a sample if the last one counted, send it to all shards, and arrive.
-    fn tick(&mut self, rank: u32) -> Option<()> {
+    fn tick(&mut self, rank: u32, settles: bool) -> Option<()> {
         let (mut own, job) = (self.workers[rank as usize]?, self.job()?.clone());
         let worker = Some(WorkerIdentity { job: JOB, rank, epoch: own.epoch });
         if own.clock < job.step && own.is_ticking {
             (own.clock, own.is_ticking) = (job.step, !job.last_contributors.contains(&rank));
         }
+        // The meta leader holds such a worker's calls back, but its gradients reach the shards.
+        let is_held = own.clock > job.step && settles && !self.meta.0.decisions.is_empty();
+        self.is_overtaken |= own.clock > job.step && !is_held;
+        if self.is_overtaken {
+            return Some(());
+        }
         if !own.is_ticking {
             if own.sample.is_none() {
+                (!is_held).then_some(())?;
                 let pass = Some(v1::DataPass { number: 0, partitions: 3, fingerprint: 0 });
                 let lease = v1::LeasePartitionRequest { worker, pass, held: vec![], clock: own.clock };
                 let leased = self.run(Command::LeasePartition(lease))?.lease?.leased;
@@ -178,7 +189,7 @@ impl World {
             };
             lacks_contributors(&job) && self.shards.iter().any(lacks)
         });
-        if undecided_publication(&job).is_none() || stuck {
+        if !is_held && (undecided_publication(&job).is_none() || stuck) {
             let progress = own.sample.map(|(partition, offset)| v1::PartitionProgress {
                 partition: partition.into(),
                 offset: offset.into(),
@@ -264,7 +275,7 @@ impl Protocol {
             world.faults = world.faults.checked_sub(1)?;
         }
         match action {
-            Action::Tick(rank) => world.tick(rank)?,
+            Action::Tick(rank) => world.tick(rank, self.mutant != Some(Mutant::AnswerUnsettled))?,
             Action::Kill(rank) => drop(world.workers[rank as usize].take()?),
             Action::Expire(rank) if world.workers[rank as usize].is_none() => {
                 let known = &world.job()?.workers[rank as usize];
@@ -309,6 +320,14 @@ impl Protocol {
                 if shard.has(step) {
                     shard.buffer = [None; 2];
                 }
+            }
+            Action::Answer(rank) => {
+                let step = world.meta.0.decisions.first().filter(|one| one.step + 1 < self.steps)?.step;
+                let (own, published) = (world.workers[rank as usize]?, world.job()?.publication.as_ref()?);
+                let counts = published.contributors.contains(&StepContributor { rank, epoch: own.epoch });
+                (counts && own.clock == step && world.shards.iter().all(|shard| shard.has(step)))
+                    .then_some(())?;
+                world.workers[rank as usize] = Some(Worker { clock: step + 1, is_ticking: false, ..own });
             }
             Action::Discard => {
                 let attempt = world.shards[0].table.prepared().get(&JOB)?.attempt;
@@ -365,6 +384,7 @@ impl Model for Protocol {
             unused_ballot: None,
             faults: self.faults,
             is_exempt: false,
+            is_overtaken: false,
         };
         let definition = v1::JobDefinition {
             name: "j".into(),
@@ -385,7 +405,9 @@ impl Model for Protocol {
             return;
         }
         actions.extend([Claim, Begin, Discard, Done, RemoveJob, Raise, Split(0)]);
-        actions.extend((0..2).flat_map(|rank| [Tick(rank), Kill(rank), Expire(rank), Replace(rank)]));
+        actions.extend(
+            (0..2).flat_map(|rank| [Tick(rank), Answer(rank), Kill(rank), Expire(rank), Replace(rank)]),
+        );
         actions.extend((0..2).flat_map(|shard| [Apply(shard), LoseLeader(shard)]));
         actions.extend((0..world.attempts.len()).flat_map(|at| [Prepare(at, 0), Prepare(at, 1), Decide(at)]));
     }
@@ -397,6 +419,7 @@ impl Model for Protocol {
 
     fn properties(&self) -> Vec<Property<Self>> {
         vec![
+            Property::always(ORDERED, |_, world: &World| !world.is_overtaken),
             Property::always(AGREEMENT, |_, world: &World| world.agrees()),
             Property::always(ONCE, |_, world: &World| world.counts_once()),
             Property::always(DURABLE, |_, world: &World| world.is_durable()),
@@ -464,4 +487,5 @@ fn the_check_finds_the_mutants() {
     breaks(Protocol { mutant: Some(Mutant::DecideUnprepared), ..BASE }, DURABLE);
     breaks(Protocol { mutant: Some(Mutant::SplitDropsPrepared), ..BASE }, DURABLE);
     breaks(Protocol { mutant: Some(Mutant::ReuseBallot), ..BASE }, AGREEMENT);
+    breaks(Protocol { mutant: Some(Mutant::AnswerUnsettled), steps: 2, faults: 0, ..BASE }, ORDERED);
 }

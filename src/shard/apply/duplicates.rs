@@ -119,6 +119,10 @@ impl Distinct {
         }
     }
 
+    pub(super) fn has_sums(&self) -> bool {
+        !self.sums.is_empty()
+    }
+
     /// The first key whose sum is not finite, if any, and the sum.
     pub(super) fn first_bad_sum(&self) -> Option<(u64, &[f32])> {
         let sums = self.keys.iter().zip(&self.sources).filter(|(_, source)| source.sum != NONE);

@@ -101,15 +101,15 @@ impl Applier {
     ///
     /// # Errors
     /// [`Halt`] when the command's kind or version is of another build, or the store cannot be read: the entry is not applied.
-    pub(crate) fn command(&mut self, target: &Target<'_>, command: &[u8]) -> Result<Bytes, Halt> {
-        match command {
+    pub(crate) fn command(&mut self, target: &Target<'_>, command: &Bytes) -> Result<Bytes, Halt> {
+        match &command[..] {
             [
                 KIND_PUSH,
                 PUSH_VERSION | PUSH_VERSION_ENCODED | PUSH_VERSION_CLEAR | PUSH_VERSION_COUNTED
                 | PUSH_VERSION_IDS | PUSH_VERSION_REPLACE,
                 ..,
             ] => Ok(push::apply(target, &mut self.push, command)?.encode()),
-            _ => match ShardCommand::decode(command) {
+            _ => match ShardCommand::decode_shared(command) {
                 Ok(command) => Ok(self.shard_command(target, command)?.encode()),
                 Err(ShardCommandError::Malformed { kind, .. }) if kind != 0 => {
                     Ok(CommandOutcome::Malformed.encode())

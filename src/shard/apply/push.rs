@@ -154,13 +154,15 @@ pub(super) fn change_section(
     let is_skipped = |row| skip_rows && !Magnitude::of_row(section, row).is_finite();
     distinct.collect(section, (clip, counts), is_skipped);
     let mut bad_sums = None;
+    // Without sums, the scan above has seen every value.
+    let per_row = if dirty || distinct.has_sums() { policy } else { NonFinite::Reject };
     let happened = target.row_use(schema, table_step);
     let changed = scratch.with_settled_rows(
         target,
         (section.table, schema.shape()),
         distinct.keys(),
         |update, table| {
-            bad_sums = RowUpdate::new(section, (schema, policy), target, clock, happened)
+            bad_sums = RowUpdate::new(section, (schema, per_row), target, clock, happened)
                 .run(&distinct, update, table);
         },
     );

@@ -22,7 +22,7 @@ use evershard_proto::push_body::{
     Encoding, HEADER_BYTES, Operation, PushBody, PushBodyBuilder, SECTION_BYTES, Section,
 };
 
-use super::finite;
+use super::finite::{self, Magnitude};
 use super::offences::{action_of, add_row};
 use crate::model::{Action, BadRows, KeyRange, NonFinite, TableSchema};
 
@@ -53,6 +53,7 @@ impl Hasher for KeyHasher {
 #[derive(Debug)]
 struct TableSum {
     dim: usize,
+    /// Of the first keys. The others are added when a section may repeat one.
     places: HashMap<u64, u32, BuildHasherDefault<KeyHasher>>,
     /// In order of first appearance.
     keys: Vec<u64>,
@@ -144,6 +145,24 @@ impl StepSum {
             sums: Vec::new(),
             occurrences: Vec::new(),
         });
+        // Ids ascend strictly, so a table's first section of them is its own sum.
+        if table.keys.is_empty()
+            && section.has_ids()
+            && section.encoding == Encoding::F32
+            && (policy == NonFinite::Reject || Magnitude::of(section).is_finite())
+        {
+            table.keys.extend(section.keys());
+            table.sums.extend(section.payload().as_chunks().0.iter().map(|raw| f32::from_le_bytes(*raw)));
+            if schema.rules().counts() {
+                table.occurrences.extend((0..section.count()).map(|row| section.occurrences(row)));
+            }
+            return None;
+        }
+        let indexed = table.places.len();
+        table.places.reserve(table.keys.len() - indexed + section.count());
+        table.places.extend(table.keys[indexed..].iter().copied().zip(indexed as u32..));
+        table.keys.reserve(section.count());
+        table.sums.reserve(section.count() * dim);
         values.resize(dim, 0.0);
         for (row, key) in section.keys().enumerate() {
             decode_row(section.encoding, section.row(row), values);
@@ -181,12 +200,12 @@ impl StepSum {
         sections.sum()
     }
 
-    /// Into how many parts it is cut, so that most entries are not longer than a push, and none is too long. At least one: also
+    /// Into how many parts it is cut, so that an entry is about as long as a push, and none is too long. At least one: also
     /// a step without rows is applied.
     pub(crate) fn parts(&self) -> u32 {
-        // Some are fuller than others.
-        let mut of = (self.bytes().div_ceil(PUSH_BODY_BYTES_MAX / 4 * 3) as u32).clamp(1, PARTS_MAX);
-        while of < PARTS_MAX {
+        let bytes = self.bytes();
+        let mut of = (bytes.div_ceil(PUSH_BODY_BYTES_MAX) as u32).clamp(1, PARTS_MAX);
+        while of < PARTS_MAX && bytes > STEP_BODY_BYTES_HARD_MAX / 4 {
             let mut sizes = vec![0usize; of as usize];
             for table in self.tables.values() {
                 for key in &table.keys {
@@ -205,8 +224,9 @@ impl StepSum {
     /// Lays out the parts from `first` to before `end`, of `of`; `step` is the clock that schedules go by.
     pub(crate) fn cut(&self, of: u32, first: u32, end: u32, step: u64) -> Vec<Bytes> {
         let wanted = (end.min(of) - first) as usize;
-        let mut bodies: Vec<_> =
-            (0..wanted).map(|_| PushBodyBuilder::new(HEADER_BYTES + SECTION_BYTES)).collect();
+        // Some parts are fuller than others.
+        let capacity = HEADER_BYTES + self.bytes() / of as usize * 9 / 8;
+        let mut bodies: Vec<_> = (0..wanted).map(|_| PushBodyBuilder::new(capacity)).collect();
         let mut rows: Vec<Vec<u32>> = vec![Vec::new(); wanted];
         for (number, table) in &self.tables {
             rows.iter_mut().for_each(Vec::clear);
@@ -226,12 +246,12 @@ impl StepSum {
                 } else {
                     body.counted_section(*number, Encoding::F32, dim, None, &keys, &came)
                 };
-                let places = payload.chunks_exact_mut(table.dim * 4);
-                for (to, place) in places.zip(rows) {
-                    let start = *place as usize * table.dim;
-                    for (raw, value) in to.chunks_exact_mut(4).zip(&table.sums[start..start + table.dim]) {
-                        raw.copy_from_slice(&value.to_le_bytes());
-                    }
+                let mut rest = payload.as_chunks_mut().0;
+                for run in rows.chunk_by(|place, next| place + 1 == *next) {
+                    let sums = &table.sums[run[0] as usize * table.dim..][..run.len() * table.dim];
+                    let to;
+                    (to, rest) = rest.split_at_mut(sums.len());
+                    to.iter_mut().zip(sums).for_each(|(raw, value)| *raw = value.to_le_bytes());
                 }
             }
         }
@@ -240,6 +260,9 @@ impl StepSum {
     }
 
     fn part_of(&self, key: u64, of: u32) -> u32 {
+        if of == 1 {
+            return 0;
+        }
         let width = u128::from(self.range.end - self.range.start) + 1;
         let at = u128::from(key.saturating_sub(self.range.start));
         // Below `of`: keys were checked to be in the range.

@@ -124,7 +124,7 @@ fn run(hints: &Receiver<Hint>) {
         }
         // A replica that is gone, and what is no push, need nothing.
         let Some(rows) = hint.rows.upgrade() else { continue };
-        let sums = match ShardCommand::decode(&hint.command) {
+        let sums = match ShardCommand::decode_shared(&hint.command) {
             Ok(ShardCommand::Evict { table, rows: evicted, .. }) => {
                 keys.clear();
                 keys.extend(evicted.iter().map(|row| row.key));
@@ -159,7 +159,7 @@ fn fetch(rows: &Rows, table: u32, keys: &[u64], fetched: &mut Fetched) {
             // It was reported; apply will meet it.
             return;
         }
-        // Apply has to look for new ids again, so during a bulk load a prefetch only doubles the work.
+        // During a bulk load, apply looks for the same new ids at the same time.
         if absent.keys.len() >= NEW_KEYS_MIN && fetched.len() == 0 {
             rows.cold_counts().skip_hints(HINTS_SKIPPED);
         }
