@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import time
+from collections import defaultdict
 from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import partial
@@ -16,35 +18,58 @@ from workload import Workload
 import evershard as es
 
 HEAVY, LIGHT = Workload(batch=16_384), Workload(rows=10_000, batch=64)
+#: The pause after each step of the nearly idle job.
+IDLE_SECONDS = 0.5
+
+#: A worker's kind ("heavy", "light" or "idle"), and its namespace.
+Home = tuple[str, es.Cluster]
 
 
 @contextmanager
-def client(homes: list[tuple[bool, es.Cluster]], rank: int) -> Iterator[runner.Operation]:
-    """`homes` says for each rank whether it is the light worker, and where it runs."""
-    is_light, cluster = homes[rank]
-    if not is_light:
+def client(homes: list[Home], rank: int) -> Iterator[runner.Operation]:
+    kind, cluster = homes[rank]
+    if kind == "heavy":
         yield system.operation(cluster, HEAVY, "step")
         return
     table = cluster.create_table("light", LIGHT.dim, es.SGD(lr=0.1))
     with cluster.job("light", 1).worker(0) as worker:
-        yield system.job_step(worker, table, LIGHT, worker.push)
+        step = system.job_step(worker, table, LIGHT, worker.push)
+
+        def idle() -> None:
+            step()
+            time.sleep(IDLE_SECONDS)
+
+        yield idle if kind == "idle" else step
 
 
 def options(add: cli.Add) -> None:
-    add("--seconds", type=float, default=20, help="duration of each case")
+    add("--seconds", type=float, default=20, help="duration of each case, over all turns")
+    add("--turns", type=cli.count, default=4, help="the cases alternate, because the machine's speed varies")
     add("--workers", type=int, default=4, help="of the heavy job")
 
 
 def run(args: cli.Args) -> None:
     with system.local(3) as cluster, es.connect(cluster.endpoints, namespace="light") as other:
-        pids, heavy = monitor.pids(cluster), [(False, cluster)] * args.workers
+        system.fill(cluster, HEAVY)
+        pids = monitor.pids(cluster)
+        heavy: list[Home] = [("heavy", cluster)] * args.workers
+        cases: dict[str, list[Home]] = {
+            "light alone": [("light", other)],
+            "heavy alone": heavy,
+            "one namespace": [("light", cluster), *heavy],
+            "two namespaces": [("light", other), *heavy],
+            "beside a nearly idle one": [("idle", other), *heavy],
+        }
+        rates: dict[str, dict[str, float]] = {case: defaultdict(float) for case in cases}
+        for _ in range(args.turns):
+            for case, homes in cases.items():
+                result = runner.measure(partial(client, homes), pids, len(homes), args.seconds / args.turns)
+                for (kind, _), rate in zip(homes, result["worker_rates"]):
+                    rates[case][kind] += rate / args.turns
 
-        def rates(*homes: tuple[bool, es.Cluster]) -> list[float]:
-            return list(runner.measure(partial(client, list(homes)), pids, len(homes), args.seconds)["worker_rates"])
+    def cell(case: str, kind: str) -> str:
+        rate = rates[case].get(kind)
+        return f"{rate:.1f} ({rate / rates[f'{kind} alone'][kind]:.2f})" if rate is not None else ""
 
-        alone = [sum(rates((True, other))), sum(rates(*heavy))]
-        rows = [["alone", *(f"{one:.1f}" for one in alone)]]
-        for case, home in (("one namespace", cluster), ("two namespaces", other)):
-            first, *rest = rates((True, home), *heavy)
-            rows.append([case, *(f"{one:.1f} ({one / base:.2f})" for one, base in zip((first, sum(rest)), alone))])
+    rows = [[case, cell(case, "light"), cell(case, "heavy")] for case in cases]
     print(report.table(["case", "light steps/s", "heavy steps/s"], rows))
