@@ -1,6 +1,7 @@
 """Measures tables of many times the memory budget: `make bench-large`.
 
-table    load rate, step rate and checkpoint times of one node with 30 M rows and a budget of 2 GiB
+table    load, step, restart, trainer and checkpoint times of one node with 30 M rows and a budget of 2 GiB
+cycle    the step rate on that table until compaction has rewritten it once
 move     a 2.5 GiB shard with three replicas moves under two pushing threads
 reshape  a 6 GiB shard with one replica moves, then splits, under two pushing threads
 bytes    disk space per row of 64 with row-wise Adagrad, by dtype
@@ -11,6 +12,7 @@ Cases shrink if the temporary directory has too little space.
 
 from __future__ import annotations
 
+import itertools
 import os
 import shutil
 import subprocess
@@ -36,6 +38,9 @@ GIB = 1 << 30
 #: A row of 64 with Adagrad, on disk.
 ROW_BYTES = 540
 LOAD_BATCH = 50_000
+ACCELERATOR_SECONDS = 0.05
+CYCLE_SECONDS_MAX = 3600
+COMPACTED = 'disk_written_bytes_total{part="compaction"}'
 
 
 def fitting_rows(rows: int, copies: float) -> int:
@@ -71,18 +76,77 @@ def cached_share(directory: Path) -> str:
     return f"{cached / size:.0%} of {size / GIB:.1f} GiB"
 
 
-def table(args: cli.Args) -> None:
+def trainer_step(target: es.Table, workload: Workload, seconds: float) -> float:
+    """Seconds per step of an exact `est.pipeline`, with a sleep for the accelerator."""
+    import torch
+
+    import evershard.torch as est
+
+    torch.set_num_threads(1)
+    model, ends = est.Embedding(table=target), []
+    optimizer = est.Optimizer(model)
+    for ids in est.pipeline(model, map(torch.from_numpy, workload.ids()), read_ahead=True):
+        rows = model(ids)
+        time.sleep(ACCELERATOR_SECONDS)
+        rows.square().mean().backward()
+        optimizer.step()
+        optimizer.zero_grad()
+        ends.append(time.monotonic())
+        if ends[-1] > ends[0] + seconds:
+            break
+    return float(np.diff(ends).mean())
+
+
+def new_id_cpu(cluster: es.LocalCluster, workload: Workload, steps: int = 200) -> float:
+    """Milliseconds of server CPU per step whose ids are all new."""
+    (target,), gradients = system.create_tables(cluster, workload), workload.gradients()
+    before = usage.cpu_seconds(monitor.pids(cluster))
+    for first in itertools.islice(itertools.count(workload.rows, workload.batch), steps):
+        ids = np.arange(first, first + workload.batch)
+        target.pull(ids)
+        target.push(ids, next(gradients))
+    return 1e3 * (usage.cpu_seconds(monitor.pids(cluster)) - before) / steps
+
+
+def large_workload(args: cli.Args) -> Workload:
     if args.rows < 5 * LOAD_BATCH:
         raise cli.UsageError(f"--rows must be at least {5 * LOAD_BATCH}")
-    large = Workload(rows=fitting_rows(args.rows, copies=2.8))
-    flags = ["--memory-budget", str(2 * GIB * large.rows // 30_000_000)]
-    with system.local(1) as cluster:
-        system.fill(cluster, Workload())
-        small = system.measure(cluster, Workload(), "step", 1, args.seconds / 10)
-    with system.local(1, server_args=flags) as cluster:
+    return Workload(rows=fitting_rows(args.rows, copies=2.8))
+
+
+@contextmanager
+def loaded(large: Workload) -> Iterator[es.LocalCluster]:
+    with system.local(1, server_args=["--memory-budget", str(2 * GIB * large.rows // 30_000_000)]) as cluster:
         rates = load(system.create_tables(cluster, large)[0], large.rows)
         fifths = ", ".join(f"{rate / 1e3:.0f}" for rate in rates)
         print(f"load of {large.rows:,} rows: slowest over first fifth {min(rates) / rates[0]:.2f} ({fifths} k rows/s)")
+        yield cluster
+
+
+def in_memory(seconds: float) -> tuple[runner.Result, float]:
+    """The step, and the trainer's step, on the standard table."""
+    with system.local(1) as cluster:
+        (target,) = system.fill(cluster, Workload())
+        return system.measure(cluster, Workload(), "step", 1, seconds), trainer_step(target, Workload(), seconds / 2)
+
+
+def restart_under_load(cluster: es.LocalCluster, workload: Workload, args: cli.Args) -> float:
+    system.measure(cluster, workload, "step", 1, args.seconds / 5)
+    return system.restart(cluster, workload)
+
+
+def table(args: cli.Args) -> None:
+    large, old_restart = large_workload(args), None
+    if args.baseline:
+        with patch.dict(os.environ, EVERSHARD_BIN=str(args.baseline.resolve())), loaded(large) as cluster:
+            old = system.measure(cluster, large, "step", 1, args.seconds)
+            old_cpu, old_restart = new_id_cpu(cluster, large), restart_under_load(cluster, large, args)
+            print(
+                f"baseline: {old['batches_per_s']:.0f} steps/s, server CPU {old['server_cpu_ms']:.1f} ms per step "
+                f"and {old_cpu:.1f} ms with new ids, restart {old_restart:.1f} s"
+            )
+    small, small_trainer = in_memory(args.seconds / 10)
+    with loaded(large) as cluster:
         cached = cached_share(cluster.dir)
         steps = system.measure(cluster, large, "step", 1, args.seconds)
         print(
@@ -97,12 +161,40 @@ def table(args: cli.Args) -> None:
         )
         print("  written per pushed byte:", ", ".join(f"{k} {v:.2f}" for k, v in steps["write_amplification"].items()))
         print("  CPU by thread:", ", ".join(f"{k} {v:.0%}" for k, v in steps["thread_shares"].items() if v >= 0.01))
-        print(f"  restart after SIGKILL: {system.restart(cluster, large):.1f} s")
+        trainer = trainer_step(cluster.table("bench-0"), large, args.seconds / 10)
+        print(
+            f"trainer: {small_trainer / trainer:.2f} of its speed in memory "
+            f"({1e3 * trainer:.1f} against {1e3 * small_trainer:.1f} ms per step)"
+        )
+        print(f"server CPU per step of new ids: {new_id_cpu(cluster, large):.1f} ms")
+        restart = restart_under_load(cluster, large, args)
+        ratio = f" ({restart / old_restart:.2f} of the baseline's)" if old_restart else ""
+        print(f"restart after SIGKILL: {restart:.1f} s{ratio}")
         url, step = f"file://{cluster.dir}/checkpoints", system.operation(cluster, large, "step")
         _, base = runner.timed(lambda: cluster.checkpoint(url, "base"))
         step()
         _, increment = runner.timed(lambda: cluster.checkpoint(url, "increment"))
         print(f"incremental checkpoint over the base: {increment / base:.3f} ({increment:.1f} s against {base:.0f} s)")
+
+
+def cycle(args: cli.Args) -> None:
+    large, (small, _) = large_workload(args), in_memory(args.seconds / 10)
+    with loaded(large) as cluster, runner.running(partial(system.client, cluster.endpoints, large, "step")) as steps:
+        start, before = time.monotonic(), monitor.metrics(cluster)
+        compacted, backlog, slowest = 0.0, 0.0, float("inf")
+        while compacted < large.live_bytes and time.monotonic() < start + CYCLE_SECONDS_MAX:
+            slowest = min(slowest, steps.rate(*runner.idle(args.seconds / 20)))
+            now = monitor.metrics(cluster)
+            compacted = now.get(COMPACTED, 0) - before.get(COMPACTED, 0)
+            backlog = max(backlog, now["compaction_pending_bytes"])
+        end = time.monotonic()
+        rate, written = steps.rate(start, end), monitor.write_amplification(before, now)
+    print(
+        f"steps for {end - start:.0f} s, in which compaction wrote {compacted / large.live_bytes:.2f} of the table: "
+        f"{rate / small['batches_per_s']:.2f} of the rate in memory ({rate:.0f} against {small['batches_per_s']:.0f} "
+        f"steps/s; {slowest:.0f} in the slowest {args.seconds / 20:g} s); backlog up to {backlog / GIB:.1f} GiB"
+    )
+    print("  written per pushed byte:", ", ".join(f"{part} {ratio:.2f}" for part, ratio in written.items()))
 
 
 @contextmanager
@@ -173,7 +265,7 @@ def options(add: cli.Add) -> None:
     add("--rows", type=cli.count, default=30_000_000, help="rows in table; the budget scales with them")
     add("--seconds", type=cli.positive, default=300, help="length of the steps in table")
     add("--runs", type=cli.count, default=3, help="runs of workers")
-    add("--baseline", type=Path, metavar="PROGRAM", help="also run workers on this server")
+    add("--baseline", type=Path, metavar="PROGRAM", help="also run table and workers on this server")
 
 
-CASES = {"table": table, "move": move, "reshape": reshape, "bytes": row_bytes, "workers": workers}
+CASES = {"table": table, "cycle": cycle, "move": move, "reshape": reshape, "bytes": row_bytes, "workers": workers}

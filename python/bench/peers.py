@@ -39,7 +39,7 @@ PEERS = {"openembedding": system_openembedding, "torch": system_torch}
 TURNS = {
     "pull": ["r1", "openembedding", "r3"],
     "step-cold": ["r1"],
-    "step": ["r1", "openembedding", "r3"],
+    "step": ["r1", "openembedding", "r3", "baseline"],
     "step-bf16": ["r3"],
     "push": [],
     "push-pull": [],
@@ -84,7 +84,7 @@ def run_evershard(
             yield result
 
 
-def run_baseline(args: cli.Args, case: str) -> Result:
+def run_baseline(args: cli.Args, case: str) -> list[Result]:
     """Runs this script on the other build's package and server."""
     package, binary = args.baseline
     with tempfile.NamedTemporaryFile() as output:
@@ -97,7 +97,7 @@ def run_baseline(args: cli.Args, case: str) -> Result:
         ]
         environment = {**os.environ, "PYTHONPATH": package, "EVERSHARD_BIN": binary}
         subprocess.check_output([sys.executable, *sys.argv, *overrides], env=environment)
-        return dict(json.load(output))
+        return [json.loads(line) for line in output]
 
 
 def run_turn(args: cli.Args, workload: Workload, system: str, case: str) -> Iterator[Result]:
@@ -108,7 +108,7 @@ def run_turn(args: cli.Args, workload: Workload, system: str, case: str) -> Iter
         for workers in args.workers:
             yield PEERS[system].measure(workload, case, workers, args.peer_seconds or seconds)
     elif args.baseline:
-        yield run_baseline(args, case)
+        yield from run_baseline(args, case)
 
 
 def names(known: list[str]) -> Callable[[str], list[str]]:
@@ -130,7 +130,7 @@ def options(add: cli.Add) -> None:
     add("--durability", choices=["fsync", "memory"], default="fsync")
     add("--server-args", default="", help="more server flags, as --server-args='--flag value'")
     add("--no-restart", action="store_true", help="skip the restart after the step cases")
-    add("--baseline", nargs=2, metavar=("PACKAGE_DIR", "BINARY"), help="a build to compare load times with")
+    add("--baseline", nargs=2, metavar=("PACKAGE_DIR", "BINARY"), help="a build to compare R=3 steps and loads with")
     add("--json", type=Path, metavar="FILE", help="append one JSON line per run")
 
 

@@ -29,6 +29,7 @@ SUMMARY = [
     ("stores over live data, R=3", "store_over_live", "r3 step", "", "<= 2", ""),
     ("restart seconds, R=1", "restart_s", "r1 step", "", "<= 5", ""),
     ("restart seconds, R=3", "restart_s", "r3 step", "", "<= 5", ""),
+    ("step, R=3, over the baseline's", RATE, "r3 step", "baseline step", ">= 1.15", "1.4"),
     ("baseline load time, R=3", "load_s", "baseline load", "r3 load", ">= 3", ""),
     ("baseline load time, {percent} % in memory", "load_s", "baseline load-cold", "r3 load-cold", ">= 3", ""),
 ]
