@@ -49,7 +49,8 @@ def find_distinct(lookups: Sequence[tuple[Any, np.ndarray]]) -> list[Distinct]:
                     ids = np.delete(ids, at)
                     padding = len(ids)
                     inverse = np.where(inverse == at, padding, inverse - (inverse > at))
-        results.append(Distinct(module.table, ids.view(np.uint64), inverse, padding, module._read_terms()))
+        terms = module._read_terms() if hasattr(module, "consistency") else None
+        results.append(Distinct(module.table, ids.view(np.uint64), inverse, padding, terms))
     return results
 
 
