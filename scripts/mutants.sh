@@ -38,7 +38,8 @@ quota-bypassed evershard-simulator::histories checks::quotas_hold_through_every_
 split-unmarked evershard-simulator::histories checks::a_copy_follows_across_a_split_and_a_merge
 merge-loses-run evershard-simulator::histories checks::a_copy_follows_across_a_split_and_a_merge
 release-forgets-offset evershard-simulator::histories checks::events_count_once_while_partitions_move
-answer-unsettled evershard-simulator::histories checks::events_count_once_while_partitions_move"
+answer-unsettled evershard::cluster decided_steps::an_answered_step_counts_once_although_its_end_is_not_logged
+absence-kept evershard shard::tests::cold::a_new_id_is_looked_up_on_disk_once_and_again_after_its_row_has_left"
 
 if [ -n "${ONLY:-}" ]; then
     MUTANTS="$(grep "^$ONLY " <<< "$MUTANTS")" || fail "ONLY is the name of a mutant, not '$ONLY'"

@@ -11,7 +11,7 @@ use std::sync::OnceLock;
 const VARIABLE: &str = "EVERSHARD_MUTANT";
 
 /// What the variable takes.
-const NAMES: [(&str, Mutant); 34] = [
+const NAMES: [(&str, Mutant); 35] = [
     ("ack-before-fsync", Mutant::AckBeforeFsync),
     ("no-dedup", Mutant::NoDedup),
     ("sessions-left-out", Mutant::SessionsLeftOut),
@@ -46,6 +46,7 @@ const NAMES: [(&str, Mutant); 34] = [
     ("merge-loses-run", Mutant::MergeLosesRun),
     ("release-forgets-offset", Mutant::ReleaseForgetsOffset),
     ("answer-unsettled", Mutant::AnswerUnsettled),
+    ("absence-kept", Mutant::AbsenceKept),
 ];
 
 /// A known bug.
@@ -119,6 +120,8 @@ pub enum Mutant {
     ReleaseForgetsOffset,
     /// Calls do not wait for the end of a BSP step whose workers were answered.
     AnswerUnsettled,
+    /// An id is still remembered as absent after its row has left memory.
+    AbsenceKept,
 }
 
 impl Mutant {

@@ -229,6 +229,23 @@ async fn a_worker_and_all_servers_die_after_a_step_is_applied() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_answered_step_counts_once_although_its_end_is_not_logged() {
+    let mut run = Run::at_version(8, DeadWorkerPolicy::Wait, SMALL, "step::answered").await;
+    run.gate.close();
+    let (mut victim, mut survivor) = (run.job.worker(0).await.unwrap(), run.job.worker(1).await.unwrap());
+    tokio::join!(run.work.push(&victim), run.work.push(&survivor));
+    let ticks = timeout(PATIENCE, async { tokio::try_join!(victim.tick(&[1]), survivor.tick(&[1])) });
+    ticks.await.expect("the answers do not wait for the third commit").unwrap();
+    run.gate.reached().await;
+    run.work.has_steps(1).await.unwrap();
+    // This call depends on the job's clocks.
+    assert!(timeout(Duration::from_millis(500), victim.leave()).await.is_err(), "it overtook the step");
+    run.strike(Fault::KillAll).await;
+    run.gate.open();
+    run.replace_and_finish(run.work.train(survivor)).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_decided_step_outlives_its_workers_its_job_and_all_servers() {
     let mut run = Run::start(DeadWorkerPolicy::Abort, LARGE, "step::published").await;
     for worker in run.train_to_gate().await {

@@ -304,6 +304,7 @@ impl Round<'_> {
     }
 
     async fn finish(&self) -> Result<Arc<Outcome>, RequestError> {
+        fail::fail_point!("step::answered");
         if let Some(&StepDecision { job, step, ballot, .. }) = find_decision(&self.state, self.key) {
             self.parts.decider.record(Command::StepDone(RecordStepDone { job, step, ballot })).await?;
         }

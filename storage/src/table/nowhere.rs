@@ -3,6 +3,8 @@
 //! Invariant: the disk has no row for a key in here. Rows reach the disk only from memory, so a key is forgotten when its
 //! row leaves memory.
 
+use crate::mutants::Mutant;
+
 /// Room for this many reads of the largest size, because several workers are between pull and push.
 const READS: usize = 8;
 const KEYS_MAX: usize = 1 << 15;
@@ -28,7 +30,7 @@ impl Nowhere {
     }
 
     pub(super) fn remove(&mut self, key: u64) {
-        if self.contains(key) {
+        if self.contains(key) && !Mutant::AbsenceKept.is_on() {
             let place = self.place(key);
             self.0[place] = vacant(place);
         }
