@@ -85,7 +85,9 @@ def trainer_step(target: es.Table, workload: Workload, seconds: float) -> float:
     torch.set_num_threads(1)
     model, ends = est.Embedding(table=target), []
     optimizer = est.Optimizer(model)
-    for ids in est.pipeline(model, map(torch.from_numpy, workload.ids()), read_ahead=True):
+    # A list, because the pipeline does not read ahead of a loader that draws from a global generator.
+    batches = itertools.islice(workload.ids(), 2 + int(seconds / ACCELERATOR_SECONDS))
+    for ids in est.pipeline(model, list(map(torch.from_numpy, batches))):
         rows = model(ids)
         time.sleep(ACCELERATOR_SECONDS)
         rows.square().mean().backward()
