@@ -93,7 +93,7 @@ pub(crate) fn receives_snapshot(machine: &ShardMachine) -> bool {
 /// Brings the rows that were used most before the last stop to memory, on this thread: once after every opening and install,
 /// as soon as the replica is ready. `go_on` is asked between batches.
 pub(crate) fn warm_hottest(machine: &ShardMachine, go_on: &mut dyn FnMut() -> bool) {
-    if machine.ready() && machine.warming.begin_hottest(Instant::now()) {
+    if machine.ready() && !is_paused(machine) && machine.warming.begin_hottest(Instant::now()) {
         hot_rows::warm_hottest(&machine.rows, &mut || machine.warming.is_worth_it(Instant::now()) && go_on());
     }
 }
@@ -112,7 +112,7 @@ pub(crate) fn remember_hottest(machine: &ShardMachine) -> Result<(), DurableFile
 /// ready. Begins a scan, which is then among those that are pending; false when it is not the time, which may come when other scans
 /// have ended.
 pub fn warm_up(machine: &ShardMachine) -> bool {
-    if !is_cold(machine) || !machine.warming.is_worth_it(Instant::now()) {
+    if !is_cold(machine) || is_paused(machine) || !machine.warming.is_worth_it(Instant::now()) {
         return false;
     }
     let _between_entries = machine.lock_applier();
@@ -134,6 +134,11 @@ pub fn warm_up(machine: &ShardMachine) -> bool {
         machine.warming.put_off();
     }
     begun
+}
+
+/// Other replicas of the node are still replaying their logs.
+fn is_paused(machine: &ShardMachine) -> bool {
+    machine.store().shared().pause().is_on()
 }
 
 /// Whether a warm-up is still to begin: now, or when there is a place for it, or when a snapshot does not come after all.

@@ -391,7 +391,7 @@ impl ReplicaManager {
                 shards.push(*listed);
             }
         }
-        outcomes.extend(self.start_replicas(shards).await);
+        outcomes.extend(self.storage.undisturbed(self.start_replicas(shards)).await);
         for (listed, outcome) in outcomes {
             match outcome {
                 Ok(()) => {}

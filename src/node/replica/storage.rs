@@ -170,6 +170,15 @@ impl Storage {
         ))
     }
 
+    /// Runs `replay` while compactions and warm-ups wait, so that it has the disk to itself.
+    pub(super) async fn undisturbed<T>(&self, replay: impl Future<Output = T>) -> T {
+        self.rocks.pause().set(true);
+        let outcome = replay.await;
+        self.rocks.pause().set(false);
+        self.scrubber.waker().wake();
+        outcome
+    }
+
     /// Stops the flusher, then the log. The groups must have ended.
     pub async fn close(self: Arc<Self>) {
         let ended = tokio::task::spawn_blocking(move || {

@@ -25,11 +25,23 @@ const RETRY: Duration = Duration::from_secs(1);
 /// A cycle of length t puts the next one off by at least this many t.
 const REST: u32 = 10;
 
+/// The rows that a replay of the log since the last flush would look up.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Touched {
+    /// Dirty rows of tables that are fully in memory.
+    pub(super) resident: u64,
+    /// Dirty rows of other tables, and rows that were spilled.
+    pub(super) cold: u64,
+    /// How many of all these are in no file yet.
+    pub(super) new: u64,
+}
+
 /// Estimates the work of a restart, in units of replaying one byte of log. Each entry has a fixed overhead, and each
-/// dirty row has to be read from the store once. That costs more for `cold_rows`, the dirty rows of tables that exceed
-/// memory, because their blocks come from the disk one by one.
-pub(super) fn replay_cost(log_bytes: u64, entries: u64, (resident_rows, cold_rows): (u64, u64)) -> u64 {
-    log_bytes + entries * 4096 + resident_rows * 2048 + cold_rows * 8192
+/// row has to be looked up in the store once. A cold row is a random read, priced at 16,000 per second and apply thread.
+pub(super) fn replay_cost(log_bytes: u64, entries: u64, rows: Touched) -> u64 {
+    let all = rows.resident + rows.cold;
+    let read = rows.cold.min(all.saturating_sub(rows.new));
+    log_bytes + entries * 4096 + (all - read) * 2048 + read * 20_480
 }
 
 /// The part of a [`replay_cost`] that counts. While the group builds a replica, flushes would compete with the copy for
@@ -164,6 +176,14 @@ mod tests {
         assert!(!is_due(8, 3, ReplayBounds::new(30, 2, u64::MAX)));
         assert!(is_due(8, 3, ReplayBounds::new(30, 2, 1 << 30)), "the disk is small");
         assert!(is_due(1, 10, ReplayBounds::new(10, 8, u64::MAX)));
+    }
+
+    #[test]
+    fn only_cold_rows_that_are_in_a_file_cost_a_random_read() {
+        let cost = |resident, cold, new| replay_cost(0, 0, Touched { resident, cold, new });
+        assert_eq!(cost(0, 100, 0), 10 * cost(100, 0, 0));
+        assert_eq!(cost(0, 100, 100), cost(100, 0, 0));
+        assert_eq!(cost(100, 100, 100), cost(100, 100, 0), "the new rows may all be resident ones");
     }
 
     const INTERVAL: Duration = Duration::from_secs(2);

@@ -21,7 +21,7 @@ use evershard_storage::table::Table;
 use parking_lot::{Condvar, Mutex};
 use tokio::sync::Notify;
 
-use super::due::{self, ReplayBounds, Unflushed};
+use super::due::{self, ReplayBounds, Touched, Unflushed};
 use super::pacer::{self, Paced};
 use super::{DurableIndex, flush_replica, spill_replica};
 use crate::shard::{ShardError, ShardMachine, status, warm_up};
@@ -64,6 +64,10 @@ struct ReplicaState {
     applied: (u64, Instant),
     /// When the hot rows are to be remembered next.
     remember_at: Instant,
+    /// The rows that were spilled since the last flush.
+    spilled: u64,
+    /// The replica's [`growth`] when the last run began.
+    growth: i64,
 }
 
 #[derive(Default)]
@@ -138,6 +142,8 @@ impl Flusher {
             put_off: false,
             applied: (0, Instant::now()),
             remember_at: Instant::now() + REMEMBER,
+            spilled: 0,
+            growth: 0,
         };
         self.shared.state.lock().replicas.push(Arc::new(Replica {
             machine,
@@ -333,6 +339,11 @@ impl Shared {
     }
 }
 
+/// By how many rows a replica has grown since it was opened.
+fn growth(machine: &ShardMachine) -> i64 {
+    machine.rows().read().tables().values().map(Table::live_changes).sum()
+}
+
 impl Replica {
     /// Dirty rows cannot leave memory: no replica may let them grow to more than this part of the node's budget.
     /// The part is larger while memory is free.
@@ -346,13 +357,23 @@ impl Replica {
     /// Work that a flush would spare a restart. Entries that are not applied yet do not count, because no flush helps against
     /// them: else a replica that replays a long log would be flushed over and over meanwhile.
     fn replay_cost(&self) -> u64 {
-        let (flushed, applied) = (self.machine.flushed_index(), self.machine.rows().applied());
-        let bytes = self.log.bytes_since(flushed).saturating_sub(self.log.bytes_since(applied));
-        let dirty = |is_whole| {
+        self.cost_of(self.touched())
+    }
+
+    fn touched(&self) -> Touched {
+        let dirty = |is_whole| -> u64 {
             let set = self.machine.rows().read();
             set.tables().values().filter(|table| table.is_whole() == is_whole).map(Table::dirty_rows).sum()
         };
-        let cost = due::replay_cost(bytes, applied.saturating_sub(flushed), (dirty(true), dirty(false)));
+        let (resident, cold, growth) = (dirty(true), dirty(false), growth(&self.machine));
+        let state = self.state.lock();
+        Touched { resident, cold: cold + state.spilled, new: (growth - state.growth).max(0) as u64 }
+    }
+
+    fn cost_of(&self, rows: Touched) -> u64 {
+        let (flushed, applied) = (self.machine.flushed_index(), self.machine.rows().applied());
+        let bytes = self.log.bytes_since(flushed).saturating_sub(self.log.bytes_since(applied));
+        let cost = due::replay_cost(bytes, applied.saturating_sub(flushed), rows);
         due::discounted(cost, || has_learner(self.machine.lock_small().membership.clone()))
     }
 
@@ -392,7 +413,14 @@ impl Replica {
         if !is_for_memory || shared.log_presses(self, replicas) || self.state.lock().put_off {
             return Ok(None);
         }
-        spill_replica(&self.machine, log)
+        // A replay would have to read the new rows too, once they are in a file.
+        if due::log_presses(self.cost_of(Touched { new: 0, ..self.touched() }), 0, shared.replay) {
+            return Ok(None);
+        }
+        let before = status::dirty_rows(self.machine.rows());
+        let bytes = spill_replica(&self.machine, log)?;
+        self.state.lock().spilled += bytes.map_or(0, |bytes| before.min(before * bytes / dirty.max(1)));
+        Ok(bytes)
     }
 
     /// One cycle; true when it is the last.
@@ -400,8 +428,10 @@ impl Replica {
         let began = Instant::now();
         let (hurry, wait) = (|| shared.is_pressed(self, replicas), |pause| shared.wait(pause));
         let log = Paced::new(&*self.log, rate, &hurry, &wait);
+        let grown = growth(&self.machine);
         let result = match self.spill(shared, replicas, &log) {
             Ok(Some(bytes)) => {
+                self.state.lock().growth = grown;
                 metrics::counter!(metric::DISK_WRITTEN_BYTES_TOTAL, "part" => "flush").increment(bytes);
                 return false;
             }
@@ -413,6 +443,9 @@ impl Replica {
             state.ended = Instant::now();
             state.took = began.elapsed().saturating_sub(log.paused());
             state.put_off = result.is_err();
+            if result.is_ok() {
+                (state.spilled, state.growth) = (0, grown);
+            }
         }
         match result {
             Ok(Some(report)) => {

@@ -315,6 +315,16 @@ fn push_of_three(seq: u64) -> bytes::Bytes {
 }
 
 #[test]
+fn a_warm_up_waits_while_the_node_replays() {
+    let (home, prefetcher) = (tempfile::tempdir().expect("a folder"), Prefetcher::start().expect("threads"));
+    let machine = cold(home.path(), &prefetcher, 3);
+    machine.store().shared().pause().set(true);
+    assert!(!crate::shard::warm_up::warm_up(&machine));
+    machine.store().shared().pause().set(false);
+    assert!(crate::shard::warm_up::warm_up(&machine));
+}
+
+#[test]
 fn hinted_rows_come_to_memory_before_they_are_applied() {
     let prefetcher = Prefetcher::start().expect("threads");
     let home = tempfile::tempdir().expect("a folder");

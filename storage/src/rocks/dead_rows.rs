@@ -21,6 +21,7 @@ use rocksdb::CompactionDecision;
 use rocksdb::compaction_filter::CompactionFilter;
 use rocksdb::compaction_filter_factory::{CompactionFilterContext, CompactionFilterFactory};
 
+use super::pause::Pause;
 use crate::codec::{row_version, tombstone_version};
 use crate::keyspace::DiskKey;
 
@@ -60,7 +61,7 @@ impl Dead {
 
 /// Makes a filter a compaction.
 #[derive(Debug)]
-pub(super) struct DeadRows(pub(super) Dead);
+pub(super) struct DeadRows(pub(super) Dead, pub(super) Pause);
 
 impl CompactionFilterFactory for DeadRows {
     type Filter = Filter;
@@ -70,7 +71,7 @@ impl CompactionFilterFactory for DeadRows {
         // In this order: what is kept is told before a record is that no longer needs the rest.
         let replayed_to = replayed_to.load(Ordering::Acquire);
         let forgotten_to = replayed_to.min(kept_above.load(Ordering::Acquire));
-        Filter { forgotten_to, floors: Arc::clone(&floors.read()) }
+        Filter { forgotten_to, floors: Arc::clone(&floors.read()), pause: self.1.clone() }
     }
 
     fn name(&self) -> &CStr {
@@ -84,6 +85,7 @@ pub(super) struct Filter {
     /// Tombstones up to this version go.
     forgotten_to: u64,
     floors: Floors,
+    pause: Pause,
 }
 
 impl Filter {
@@ -96,6 +98,7 @@ impl Filter {
 
 impl CompactionFilter for Filter {
     fn filter(&mut self, _level: u32, key: &[u8], value: &[u8]) -> CompactionDecision {
+        self.pause.throttle();
         let is_old = tombstone_version(value).is_some_and(|version| version <= self.forgotten_to);
         if is_old || (!self.floors.is_empty() && self.is_cleared(key, value)) {
             // RocksDB leaves a deletion in its place where older files may have the row.

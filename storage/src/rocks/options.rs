@@ -13,6 +13,7 @@ use rocksdb::{BlockBasedOptions, Cache, DBCompressionType, Env, LogLevel, Option
 
 use super::dead_rows::{Dead, DeadRows};
 use super::error::StoreError;
+use super::pause::Pause;
 use crate::disk::stop_process;
 
 /// Keys are hashed, so the index of a file with one table is evenly spaced. Interpolating in it misses the CPU cache less
@@ -92,6 +93,7 @@ pub struct RocksShared {
     base: Options,
     /// Files of sorted runs.
     run: Arc<Options>,
+    pause: Pause,
 }
 
 impl std::fmt::Debug for RocksShared {
@@ -126,7 +128,7 @@ impl RocksShared {
         let rate = i64::try_from(options.compaction_bytes_per_s).unwrap_or(i64::MAX);
         base.set_ratelimiter(rate.max(1 << 20), 100_000, 10);
         let run = Arc::new(Options::default());
-        let mut shared = Self { options, env, cache, write_buffers, base, run };
+        let mut shared = Self { options, env, cache, write_buffers, base, run, pause: Pause::default() };
         let mut run = shared.database(false, &Dead::default());
         // A run is compacted soon, and floats hardly compress: no time for it where training competes for the processor.
         run.set_compression_type(DBCompressionType::None);
@@ -148,6 +150,12 @@ impl RocksShared {
         &self.options
     }
 
+    /// The switch for background work.
+    #[must_use]
+    pub fn pause(&self) -> &Pause {
+        &self.pause
+    }
+
     /// Bytes of the shared cache in use.
     #[must_use]
     pub fn cache_bytes(&self) -> usize {
@@ -162,7 +170,7 @@ impl RocksShared {
     pub(super) fn database(&self, create: bool, dead: &Dead) -> Options {
         let mut options = self.base.clone();
         options.create_if_missing(create);
-        options.set_compaction_filter_factory(DeadRows(dead.clone()));
+        options.set_compaction_filter_factory(DeadRows(dead.clone(), self.pause.clone()));
         // Counters only: they say what compaction writes.
         options.enable_statistics();
         options.set_statistics_level(StatsLevel::ExceptHistogramOrTimers);

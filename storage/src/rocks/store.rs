@@ -377,7 +377,9 @@ impl ReplicaStore {
         self.database().number("rocksdb.estimate-table-readers-mem")
     }
 
-    pub(super) fn shared(&self) -> &RocksShared {
+    /// What it shares with the node's other stores.
+    #[must_use]
+    pub fn shared(&self) -> &RocksShared {
         &self.shared
     }
 

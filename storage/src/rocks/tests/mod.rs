@@ -377,3 +377,25 @@ fn a_scan_sees_what_was_committed_before_it_opened() {
         .unwrap();
     assert_eq!(seen, [(1, 2)]);
 }
+
+#[test]
+fn a_paused_compaction_lets_its_store_close_and_ends_after_the_pause() {
+    let (folder, shared) = (TempDir::new().unwrap(), shared());
+    let directory = folder.path().join("s");
+    let store = ReplicaStore::create(&directory, &identity(1), &shared).unwrap();
+    let all: Vec<_> = (0..50_000).map(|key| (1, key, 1.0)).collect();
+    flush(&store, 1, &all);
+    flush(&store, 2, &all);
+    shared.pause().set(true);
+    assert!(store.reclaim_space());
+    std::thread::sleep(std::time::Duration::from_millis(500));
+    assert!(store.is_reclaiming());
+    drop(store);
+    let store = ReplicaStore::open(&directory, &identity(1), &shared).unwrap();
+    assert!(store.reclaim_space());
+    shared.pause().set(false);
+    while store.is_reclaiming() {
+        std::thread::sleep(std::time::Duration::from_millis(5));
+    }
+    assert_eq!((store.metrics().level_0_files, rows(&store).len()), (0, all.len()));
+}
