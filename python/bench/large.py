@@ -1,7 +1,7 @@
 """Measures tables of many times the memory budget: `make bench-large`.
 
 table    load, step, restart, trainer and checkpoint times of one node with 30 M rows and a budget of 2 GiB
-cycle    the step rate on that table until compaction has rewritten it once
+cycle    the step rate on that table until compaction has written twice its size, which covers a whole cycle
 move     a 2.5 GiB shard with three replicas moves under two pushing threads
 reshape  a 6 GiB shard with one replica moves, then splits, under two pushing threads
 bytes    disk space per row of 64 with row-wise Adagrad, by dtype
@@ -184,7 +184,7 @@ def cycle(args: cli.Args) -> None:
     with loaded(large) as cluster, runner.running(partial(system.client, cluster.endpoints, large, "step")) as steps:
         start, before = time.monotonic(), monitor.metrics(cluster)
         compacted, backlog, slowest = 0.0, 0.0, float("inf")
-        while compacted < large.live_bytes and time.monotonic() < start + CYCLE_SECONDS_MAX:
+        while compacted < 2 * large.live_bytes and time.monotonic() < start + CYCLE_SECONDS_MAX:
             slowest = min(slowest, steps.rate(*runner.idle(args.seconds / 20)))
             now = monitor.metrics(cluster)
             compacted = now.get(COMPACTED, 0) - before.get(COMPACTED, 0)

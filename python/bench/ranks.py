@@ -50,16 +50,25 @@ class Model(nn.Module):
         return self.head(self.tables(inputs).values())
 
 
-def peer(sizes: Sequence[int], batches: list[Any]) -> tuple[nn.Module, Any, list[Any]]:
-    """The model, its optimizer, and the batches in TorchRec's format."""
+def torchrec_tables(sizes: Sequence[int], batches: list[Any]) -> tuple[nn.Module, list[Any]]:
+    """Tables with a fused optimizer for TorchRec to shard, and the batches in its format."""
     torchrec = importlib.import_module("torchrec")
-    names, lengths = [f"f{at}" for at in range(len(sizes))], torch.ones(len(sizes) * BATCH, dtype=torch.int32)
+    names, lengths = [f"f{at}" for at in range(len(sizes))], torch.ones(batches[0].numel(), dtype=torch.int32)
     configs = [torchrec.EmbeddingBagConfig(size, DIM, name, feature_names=[name]) for name, size in zip(names, sizes)]
     tables = torchrec.EmbeddingBagCollection(configs, device=torch.device("meta"))
     fuse = importlib.import_module("torch.distributed.optim")._apply_optimizer_in_backward
     fuse(torch.optim.Adagrad, tables.parameters(), {"lr": RATE})
-    model = torchrec.distributed.DistributedModelParallel(Model(tables, len(sizes)), device=torch.device("cpu"))
-    inputs = [torchrec.KeyedJaggedTensor(names, ids.T.flatten(), lengths=lengths) for ids in batches]
+    return tables, [torchrec.KeyedJaggedTensor(names, ids.T.flatten(), lengths=lengths) for ids in batches]
+
+
+def shard(model: nn.Module) -> Any:
+    return importlib.import_module("torchrec.distributed").DistributedModelParallel(model, device=torch.device("cpu"))
+
+
+def peer(sizes: Sequence[int], batches: list[Any]) -> tuple[nn.Module, Any, list[Any]]:
+    """The model, its optimizer, and the batches in TorchRec's format."""
+    tables, inputs = torchrec_tables(sizes, batches)
+    model = shard(Model(tables, len(sizes)))
     return model, torch.optim.SGD(model.module.head.parameters(), lr=0.01), inputs
 
 

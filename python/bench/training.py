@@ -1,7 +1,7 @@
-"""Step time of a click model with 26 tables, beside FBGEMM's fused kernel: `make bench-training`.
+"""Step time of a click model with 26 tables, beside FBGEMM and TorchRec: `make bench-training`.
 
-A sleep stands for the accelerator. The peer runs in the worker's process and is neither replicated nor durable; it
-needs `pip install fbgemm-gpu-cpu`. Evershard has three replicas with fsync.
+A sleep stands for the accelerator. The peers run in the worker's process and are neither replicated nor durable; they
+need `pip install fbgemm-gpu-cpu torchrec`. Evershard has three replicas with fsync.
 
 `resume` compares the step of a BSP job with and without `est.resume` of 10 MB, in alternating runs.
 
@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import importlib
 import importlib.util
+import os
 import time
 import uuid
 import warnings
@@ -27,6 +28,7 @@ import ranks
 import report
 import system_evershard as system
 import torch
+import torch.distributed as dist
 import usage
 from torch import nn
 from workload import Workload
@@ -129,6 +131,18 @@ def train(model: Any, cluster: Any, loop: Loop, loader: Any, args: cli.Args, res
         return measure(model, loader, endings, monitor.pids(cluster), args)
 
 
+def torchrec_step(loader: list[torch.Tensor], args: cli.Args) -> Times:
+    """`DistributedModelParallel` on one rank."""
+    os.environ["GLOO_SOCKET_IFNAME"] = "lo"
+    dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+    try:
+        tables, inputs = ranks.torchrec_tables(SIZES, loader)
+        model = ranks.shard(tables)
+        return measure(lambda features: model(features).values(), inputs, [], [], args)
+    finally:
+        dist.destroy_process_group()
+
+
 def speed(args: cli.Args) -> None:
     loader, peer, rows = batches(WARM_UP + args.steps), None, []
     if importlib.util.find_spec("fbgemm_gpu"):
@@ -136,6 +150,9 @@ def speed(args: cli.Args) -> None:
         rows.append(["FBGEMM", *(f"{one:.1f}" for one in peer[:3]), *[""] * 7])
     else:
         print("skipping the peer: pip install fbgemm-gpu-cpu")
+    if peer is not None and importlib.util.find_spec("torchrec"):
+        run = torchrec_step(loader, args)
+        rows.append(["TorchRec", *(f"{one:.1f}" for one in run[:3]), "", f"{peer.step / run.step:.2f}", *[""] * 5])
     for case, loop in LOOPS.items():
         with system.local(3) as cluster:
             run = train(est.convert(Model(), cluster, es.Adagrad(lr=RATE)), cluster, loop, loader, args)

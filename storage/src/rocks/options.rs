@@ -18,8 +18,12 @@ use crate::disk::stop_process;
 
 /// Keys are hashed, so the index of a file with one table is evenly spaced. Interpolating in it misses the CPU cache less
 /// often than a binary search.
-const INTERPOLATED: &str =
-    "block_based_table_factory={index_block_search_type=kAuto;uniform_cv_threshold=0.5}";
+const INTERPOLATED: &str = "index_block_search_type=kAuto;uniform_cv_threshold=0.5";
+/// Starts a block on a new page if that wastes less than an eighth of one. A disk serves reads of one page faster than
+/// reads across two.
+const ALIGNED: &str = "super_block_alignment_size=4096;super_block_alignment_space_overhead_ratio=8";
+/// The runs of a smaller store are not padded, because the page cache holds it.
+const ALIGNED_ABOVE_BYTES: u64 = 256 << 20;
 
 /// Size-tiered compaction. Every flush spans the whole key range, so leveled compaction would rewrite a level for every
 /// few flushes. Here runs of similar size are merged once there are `level_0_files` of them. The server, which knows how
@@ -91,8 +95,8 @@ pub struct RocksShared {
     write_buffers: WriteBufferManager,
     /// Has what copies of it share: the limit to what compaction writes.
     base: Options,
-    /// Files of sorted runs.
-    run: Arc<Options>,
+    /// Files of sorted runs, packed and aligned.
+    run: Arc<[Options; 2]>,
     pause: Pause,
 }
 
@@ -117,22 +121,26 @@ impl RocksShared {
             WriteBufferManager::new_write_buffer_manager_with_cache(8 << 20, false, cache.clone());
         // Every run is taken in under a snapshot (`Database::ingest`), and letting go of one would have RocksDB write files of the
         // last level again only to forget their sequence numbers.
-        let mut base = Options::default();
-        base.set_block_based_table_factory(&tables(&options, &cache));
-        let mut base = base
-            .get_options_from_string(format!(
-                "bottommost_file_compaction_delay=4294967295;{INTERPOLATED};{}",
+        let with_blocks = |layout: &str| {
+            let mut base = Options::default();
+            base.set_block_based_table_factory(&tables(&options, &cache));
+            base.get_options_from_string(format!(
+                "bottommost_file_compaction_delay=4294967295;block_based_table_factory={{{INTERPOLATED};{layout}}};{}",
                 tiered(&options)
             ))
-            .map_err(|error| StoreError::rocks(Path::new("."), "make options", &error))?;
+            .map_err(|error| StoreError::rocks(Path::new("."), "make options", &error))
+        };
+        let (packed, mut base) = (with_blocks("")?, with_blocks(ALIGNED)?);
         let rate = i64::try_from(options.compaction_bytes_per_s).unwrap_or(i64::MAX);
         base.set_ratelimiter(rate.max(1 << 20), 100_000, 10);
-        let run = Arc::new(Options::default());
-        let mut shared = Self { options, env, cache, write_buffers, base, run, pause: Pause::default() };
-        let mut run = shared.database(false, &Dead::default());
-        // A run is compacted soon, and floats hardly compress: no time for it where training competes for the processor.
-        run.set_compression_type(DBCompressionType::None);
-        shared.run = Arc::new(run);
+        let mut shared =
+            Self { options, env, cache, write_buffers, base, run: Arc::default(), pause: Pause::default() };
+        shared.run = Arc::new([packed, shared.base.clone()].map(|base| {
+            let mut run = shared.complete(base, false, &Dead::default());
+            // A run is compacted soon, and floats hardly compress: no time for it where training competes for the processor.
+            run.set_compression_type(DBCompressionType::None);
+            run
+        }));
         Ok(shared)
     }
 
@@ -162,13 +170,17 @@ impl RocksShared {
         self.cache.get_usage()
     }
 
-    pub(super) fn run(&self) -> &Options {
-        &self.run
+    /// For a run of a store of `store_bytes`.
+    pub(super) fn run(&self, store_bytes: u64) -> &Options {
+        &self.run[usize::from(store_bytes > ALIGNED_ABOVE_BYTES)]
     }
 
     /// Options of one replica's database.
     pub(super) fn database(&self, create: bool, dead: &Dead) -> Options {
-        let mut options = self.base.clone();
+        self.complete(self.base.clone(), create, dead)
+    }
+
+    fn complete(&self, mut options: Options, create: bool, dead: &Dead) -> Options {
         options.create_if_missing(create);
         options.set_compaction_filter_factory(DeadRows(dead.clone(), self.pause.clone()));
         // Counters only: they say what compaction writes.

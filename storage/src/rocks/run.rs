@@ -202,7 +202,8 @@ impl<'store> RunWriter<'store> {
             Some(writer) => writer,
             None => {
                 let path = self.store.run_path(self.number, self.files.len());
-                let writer = SstFileWriter::create(self.store.shared().run());
+                let stored = self.store.database().number("rocksdb.live-sst-files-size");
+                let writer = SstFileWriter::create(self.store.shared().run(stored));
                 self.files.push(path.clone());
                 writer.open(&path).map_err(|error| StoreError::rocks(&path, "create a run", &error))?;
                 writer

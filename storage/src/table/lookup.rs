@@ -52,6 +52,7 @@ impl<'keys> Probe<'keys> {
             if let Some(place) = home.matches(*hash).next() {
                 probe.likely[position] = Some(home.slot(place));
                 probe.rows[position] = table.arena.pointer(home.slot(place));
+                table.residency.prefetch(home.slot(place));
             } else {
                 probe.elsewhere |= u128::from(home.has_overflow()) << position;
             }

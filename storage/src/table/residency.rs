@@ -74,6 +74,12 @@ impl Residency {
         }
     }
 
+    /// Prepares for [`Residency::used`].
+    #[inline]
+    pub(super) fn prefetch(&self, slot: Slot) {
+        super::arena::prefetch(self.uses.as_ptr().wrapping_add(place(slot.number()).0).cast());
+    }
+
     /// A row came into this slot.
     #[inline]
     pub(super) fn arrived(&mut self, slot: Slot) {

@@ -4,7 +4,7 @@
 //! asks for, and fails those keys. All blocks are then read at once, and the second pass looks up the failed keys with
 //! them. RocksDB verifies their checksums as usual.
 //!
-//! Whatever the batch cannot read, for any reason, the second pass reads in the ordinary way. Errors come from there.
+//! A block that the page cache has is read from there in the first pass. Whatever the batch cannot read, for any reason, the second pass reads in the ordinary way. Errors come from there.
 
 mod aio;
 mod hook;
@@ -140,7 +140,7 @@ impl Batch {
         if length > BLOCK_BYTES_MAX
             || self.blocks.len() == aio::READS_MAX
             || self.opened.iter().any(|opened| Arc::ptr_eq(opened, file))
-            || file.direct().is_none()
+            || file.direct().is_none_or(|direct| direct.is_cached(offset, length))
         {
             return Offer::Declined;
         }

@@ -1,9 +1,10 @@
 //! A table file that RocksDB has open, and a second descriptor of it for direct reads.
 
 use std::fs::{File, OpenOptions};
+use std::os::fd::AsRawFd;
 use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
 const ALIGNMENT_MAX: usize = 4096;
@@ -27,6 +28,27 @@ pub(super) struct Direct {
     pub(super) file: File,
     /// Of offsets, lengths and buffers.
     pub(super) alignment: usize,
+}
+
+impl Direct {
+    /// Whether the page cache has these bytes. Before Linux 6.5, or where the call is forbidden, it never seems to.
+    pub(super) fn is_cached(&self, offset: u64, length: usize) -> bool {
+        const SYS_CACHESTAT: libc::c_long = 451;
+        static IS_REFUSED: AtomicBool = AtomicBool::new(false);
+        // Tests read fresh files, and must see both answers.
+        if IS_REFUSED.load(Ordering::Relaxed) || (cfg!(test) && offset / 4096 % 4 != 1) {
+            return false;
+        }
+        let (range, mut counts) = ([offset, length as u64], [0_u64; 5]);
+        // SAFETY: the kernel reads `range` and writes `counts`, which have the layout of its two structures.
+        let result = unsafe {
+            libc::syscall(SYS_CACHESTAT, self.file.as_raw_fd(), range.as_ptr(), counts.as_mut_ptr(), 0)
+        };
+        if result != 0 {
+            IS_REFUSED.store(true, Ordering::Relaxed);
+        }
+        counts[0] > (offset + length.saturating_sub(1) as u64) / 4096 - offset / 4096
+    }
 }
 
 impl TableFile {
