@@ -9,7 +9,7 @@ use std::process::Command;
 use cargo_metadata::{DependencyKind, Metadata, MetadataCommand};
 
 /// Who may name whom (of ours). Tests may name more: see `TEST_ARROWS`.
-const ARROWS: [(&str, &[&str]); 17] = [
+const ARROWS: [(&str, &[&str]); 18] = [
     ("evershard-cli", &[]),
     ("evershard-proto", &[]),
     ("evershard-storage", &[]),
@@ -17,6 +17,7 @@ const ARROWS: [(&str, &[&str]); 17] = [
     ("evershard-raft", &["evershard-storage", "evershard-proto", "evershard-security"]),
     ("evershard-health", &["evershard-proto"]),
     ("evershard-checkpoint", &["evershard-proto"]),
+    ("evershard-import", &["evershard-proto"]),
     (
         "evershard",
         &[
@@ -39,6 +40,7 @@ const ARROWS: [(&str, &[&str]); 17] = [
             "evershard-checkpoint",
             "evershard-client",
             "evershard-health",
+            "evershard-import",
             "evershard-proto",
             "evershard-security",
         ],
@@ -56,7 +58,7 @@ const ARROWS: [(&str, &[&str]); 17] = [
     ("evershard-python", &["evershard-client", "evershard-proto"]),
 ];
 /// The server's tests drive it as its users do; the tests of every format share their tools.
-const TEST_ARROWS: [(&str, &str); 14] = [
+const TEST_ARROWS: [(&str, &str); 15] = [
     ("evershard", "evershard-chaos"),
     ("evershard", "evershard-client"),
     ("evershard", "evershard-formats"),
@@ -65,6 +67,7 @@ const TEST_ARROWS: [(&str, &str); 14] = [
     ("evershard-raft", "evershard-formats"),
     ("evershard-checkpoint", "evershard-formats"),
     ("evershard-client", "evershard-formats"),
+    ("evershard-import", "evershard-formats"),
     ("evershardctl", "evershard-formats"),
     ("evershard-doctor", "evershard-formats"),
     ("evershard-simulator", "evershard-formats"),

@@ -3,7 +3,7 @@
 //! - [`run`]: a file of rows. [`manifest`]: what a checkpoint is made of. [`target`]: where both lie.
 //! - [`archive`]: the log behind the cuts, to replay a checkpoint to a later point.
 //! - [`reader`]: the rows of a table, merged over the links of each part. [`merge`] writes several links as one.
-//! - [`verify`], [`prune`], [`diff`], `export` and `follow` (a feature): what is done with whole checkpoints. `import`: files of others, as rows.
+//! - [`verify`], [`prune`], [`diff`], `export` and `follow` (a feature): what is done with whole checkpoints.
 //! - [`when`]: times, for people.
 //!
 //! Not here: cutting and scanning (the server), the command line (`evershardctl checkpoint`).
@@ -15,16 +15,12 @@ pub mod export;
 #[cfg(feature = "export")]
 pub mod follow;
 pub mod hash;
-#[cfg(feature = "export")]
-pub mod import;
 pub mod manifest;
 pub mod merge;
 pub mod name;
 pub mod prune;
 pub mod reader;
 pub mod run;
-#[cfg(feature = "export")]
-mod slots;
 pub mod target;
 #[cfg(test)]
 mod testing;

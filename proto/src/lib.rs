@@ -19,6 +19,7 @@ pub mod precision;
 pub mod push_body;
 pub mod role;
 pub mod shard_command;
+pub mod slots;
 pub mod stream;
 pub mod tensor;
 pub mod top_k;

@@ -3,12 +3,12 @@
 use std::collections::BTreeSet;
 
 use evershard_proto::limits::DIM_MAX;
+use evershard_proto::slots::{Slot, slots_of};
 use evershard_proto::tensor::TensorLayout;
 use evershard_proto::v1::{TableDefinition, initializer};
 
 use super::{ExportError, ExportOptions, Source, changes};
 use crate::manifest::TableEntry;
-use crate::slots::{Slot, slots_of};
 use crate::target::TargetError;
 
 /// What a tensor's elements are.

@@ -2,8 +2,8 @@
 
 use evershard_checkpoint::archive::ArchiveError;
 use evershard_checkpoint::export::ExportError;
-use evershard_checkpoint::import::ImportError;
 use evershard_checkpoint::target::TargetError;
+use evershard_import::ImportError;
 pub(crate) use evershard_proto::failure::detail_of;
 use evershard_proto::v1::ErrorKind;
 use tonic::{Code, Status};

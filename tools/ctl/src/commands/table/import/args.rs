@@ -81,7 +81,7 @@ pub(crate) struct ImportArgs {
 }
 
 fn separator(text: &str) -> Result<u8, &'static str> {
-    evershard_checkpoint::import::separator(text)
+    evershard_import::separator(text)
         .ok_or("expected comma, semicolon, tab, pipe, space, none or one ASCII character")
 }
 

@@ -1,6 +1,6 @@
 //! `evershardctl table import FILE... --table NAME`: rows of files become rows of a table.
 //!
-//! It walks: what the files have (`evershard_checkpoint::import`) -> all of it is read once and checked -> the table, created if it is not
+//! It walks: what the files have (`evershard_import`) -> all of it is read once and checked -> the table, created if it is not
 //! there -> batches of rows, several under way. A row is set, not added to, so doing it again gives the same.
 
 mod args;
@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use evershard::TensorDtype;
 use evershard::{Client, PullOptions, PushHandle, ScanOptions, Table, Tensor, definition};
-use evershard_checkpoint::import::{Import, ImportBatch, ImportError, ImportOptions, ImportRows};
+use evershard_import::{Import, ImportBatch, ImportError, ImportOptions, ImportRows};
 use evershard_proto::shard_command::{CLUSTER_VERSION_ELASTIC_JOBS, CLUSTER_VERSION_NAMESPACES};
 use evershard_proto::tensor::TensorLayout;
 use evershard_proto::v1::{CheckImportRequest, NonFinitePolicy, TableDefinition};

@@ -6,13 +6,13 @@ use std::sync::Arc;
 
 use super::pickle::{Id, Pickle, Value, corrupt};
 use super::{Storages, element, storage};
-use crate::import::array::{Array, Dtype, span};
-use crate::import::blob::Blob;
-use crate::import::cell::{Cell, Convert};
-use crate::import::chunks::{self, Chunks};
-use crate::import::error::malformed;
-use crate::import::field::{Decode, Field, InputFile, Kind};
-use crate::import::{ImportError, ImportOptions};
+use crate::array::{Array, Dtype, span};
+use crate::blob::Blob;
+use crate::cell::{Cell, Convert};
+use crate::chunks::{self, Chunks};
+use crate::error::malformed;
+use crate::field::{Decode, Field, InputFile, Kind};
+use crate::{ImportError, ImportOptions};
 
 const DEPTH_MAX: usize = 64;
 const FIELDS_MAX: usize = 1 << 16;

@@ -12,7 +12,7 @@ use super::field::Field;
 use super::parts::{self, Part};
 use super::rows::State;
 use super::{ImportError, ImportOptions, ImportRows, cell, files, spill};
-use crate::slots::slots_of;
+use evershard_proto::slots::slots_of;
 
 /// What was found for a table, before its rows are read.
 #[derive(Debug)]

@@ -7,11 +7,11 @@ use std::collections::HashMap;
 use std::io::{self, BufReader, Seek};
 
 use self::pickle::{Id, Pickle, Value, corrupt};
-use crate::import::ImportOptions;
-use crate::import::archive::Member;
-use crate::import::array::Dtype;
-use crate::import::blob::{Blob, read_array};
-use crate::import::field::InputFile;
+use crate::ImportOptions;
+use crate::archive::Member;
+use crate::array::Dtype;
+use crate::blob::{Blob, read_array};
+use crate::field::InputFile;
 
 /// The first pickle of a file from before PyTorch 1.6.
 const LEGACY_SIGNATURE: i128 = 0x1950_a86a_20f9_469c_fc6c;

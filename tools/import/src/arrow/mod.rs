@@ -14,9 +14,9 @@ use polars_arrow_format::ipc::{CompressionType, FooterRef, MessageHeaderRef, Mes
 
 use self::column::Column;
 use self::schema::Schema;
-use crate::import::blob::{Blob, Codec, read_array};
-use crate::import::field::InputFile;
-use crate::import::pandas;
+use crate::blob::{Blob, Codec, read_array};
+use crate::field::InputFile;
+use crate::pandas;
 
 const METADATA_BYTES_MAX: u64 = 32 << 20;
 const SIGNATURE: &[u8] = b"ARROW1";

@@ -1,9 +1,9 @@
 //! Tells the title lines and the header of a text file from its data.
 
 use super::records::Record;
-use crate::import::cell::{integer, is_missing, number, quoted};
-use crate::import::field::is_id_name;
-use crate::import::{ImportOptions, list};
+use crate::cell::{integer, is_missing, number, quoted};
+use crate::field::is_id_name;
+use crate::{ImportOptions, list};
 
 pub(super) fn is_numeric(cell: &[u8]) -> bool {
     number(cell).is_some() || list::length(cell).is_some()

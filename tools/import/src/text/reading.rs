@@ -7,9 +7,9 @@ use std::io;
 
 use super::header::{Preamble, is_numeric};
 use super::records::{Dialect, NONE, Record, Records};
-use crate::import::cell::{integer, is_missing, number, quoted};
-use crate::import::field::is_id_name;
-use crate::import::{ImportOptions, list};
+use crate::cell::{integer, is_missing, number, quoted};
+use crate::field::is_id_name;
+use crate::{ImportOptions, list};
 
 /// The later a separator is listed, the more often it also occurs inside cells.
 const SEPARATORS: [(&str, u8); 6] =

@@ -8,8 +8,8 @@ use serde_json::value::RawValue;
 
 use super::LINES;
 use super::records::{CELLS_MAX, Record, Records, decode};
-use crate::import::blob::Blob;
-use crate::import::format::JSON_DOCUMENT;
+use crate::blob::Blob;
+use crate::format::JSON_DOCUMENT;
 
 /// An object's members in their order. Numbers stay text, so that long ids are not rounded.
 struct Members<'a>(Vec<(String, &'a RawValue)>);

@@ -17,13 +17,13 @@ use self::profile::Profile;
 use self::reading::Reading;
 pub use self::reading::separator;
 use self::records::{Dialect, NONE, Record, Records, Text};
-use crate::import::blob::Blob;
-use crate::import::cell::{self, Cell, Convert};
-use crate::import::chunks::{self, CHUNK, Chunks};
-use crate::import::directory::has_extension;
-use crate::import::error::{failed, malformed};
-use crate::import::field::{Field, InputFile, Kind, Source, is_id_name, numbered};
-use crate::import::{ImportError, ImportOptions, list};
+use crate::blob::Blob;
+use crate::cell::{self, Cell, Convert};
+use crate::chunks::{self, CHUNK, Chunks};
+use crate::directory::has_extension;
+use crate::error::{failed, malformed};
+use crate::field::{Field, InputFile, Kind, Source, is_id_name, numbered};
+use crate::{ImportError, ImportOptions, list};
 
 const LINES: Dialect = Dialect { separator: NONE, quotes: false, trusts_quotes: false };
 /// Cells that decide which columns could be ids.

@@ -5,8 +5,8 @@ use std::io;
 use polars_arrow_format::ipc::{Endianness, FieldRef, IntRef, Precision, SchemaRef, TypeRef, UnionMode};
 
 use super::{corrupt, required, unsigned, valid};
-use crate::import::array::Dtype;
-use crate::import::field::Kind;
+use crate::array::Dtype;
+use crate::field::Kind;
 
 const DEPTH_MAX: usize = 32;
 

@@ -5,14 +5,14 @@ use std::sync::Arc;
 
 use super::schema::{Layout, Position, Storage};
 use super::{Batch, corrupt, unsigned};
-use crate::import::ImportError;
-use crate::import::array::Dtype;
-use crate::import::blob::{Blob, Stream, read_array, read_bytes};
-use crate::import::cell::{self, Cell, Convert};
-use crate::import::chunks::{self, Chunks};
-use crate::import::dictionary::Dictionary;
-use crate::import::error::malformed;
-use crate::import::field::{Decode, Field, Kind};
+use crate::ImportError;
+use crate::array::Dtype;
+use crate::blob::{Blob, Stream, read_array, read_bytes};
+use crate::cell::{self, Cell, Convert};
+use crate::chunks::{self, Chunks};
+use crate::dictionary::Dictionary;
+use crate::error::malformed;
+use crate::field::{Decode, Field, Kind};
 
 const CELL_BYTES_MAX: u64 = 4 << 20;
 

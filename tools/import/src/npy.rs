@@ -3,10 +3,10 @@
 use std::io::Read;
 use std::path::Path;
 
-use crate::import::ImportError;
-use crate::import::array::{Array, Dtype};
-use crate::import::blob::Blob;
-use crate::import::error::{failed, malformed};
+use crate::ImportError;
+use crate::array::{Array, Dtype};
+use crate::blob::Blob;
+use crate::error::{failed, malformed};
 
 const BEGINNING: [u8; 6] = *b"\x93NUMPY";
 /// NumPy itself takes no more than 10 000 unless it is told to.

@@ -6,8 +6,8 @@ use std::ops::Range;
 use encoding_rs_io::DecodeReaderBytesBuilder;
 use memchr::{memchr, memchr_iter, memchr2};
 
-use crate::import::blob::{Blob, Stream};
-use crate::import::cell::number;
+use crate::blob::{Blob, Stream};
+use crate::cell::number;
 
 pub(super) const RECORD_BYTES_MAX: usize = 4 << 20;
 pub(super) const CELLS_MAX: usize = 1 << 19;
@@ -196,8 +196,7 @@ impl<R: BufRead> Records<R> {
             let rest = || bytes[start..line_end].split(|byte| *byte == separator).skip(1);
             let is_row = rest().count() == memchr_iter(separator, &bytes[close..]).count()
                 && rest().any(|cell| {
-                    !cell.starts_with(b" ")
-                        && (number(cell).is_some() || crate::import::list::length(cell).is_some())
+                    !cell.starts_with(b" ") && (number(cell).is_some() || crate::list::length(cell).is_some())
                 });
             if !ends_there || is_row || (separator == b'\t' && bytes[start..close].contains(&b'\t')) {
                 return Err(record.error(STRAY));

@@ -4,7 +4,7 @@ use evershard_proto::push_body::steps_to_floats;
 
 use super::ImportError;
 use super::chunks::{CHUNK, Reader};
-use crate::slots::Slot;
+use evershard_proto::slots::Slot;
 
 /// Some rows.
 #[derive(Debug, Clone, Default, PartialEq)]

@@ -85,3 +85,6 @@ pub struct ImportOptions {
     /// Ignores exported optimizer state.
     pub weights_only: bool,
 }
+
+#[cfg(test)]
+evershard_formats::count_allocations!();

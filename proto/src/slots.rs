@@ -1,17 +1,21 @@
 //! The names and sizes of each optimizer's state, for export and import.
 
-use evershard_proto::v1::{Optimizer, optimizer};
+use crate::v1::{Optimizer, optimizer};
 
 /// A part of a row's optimizer state, under the name that PyTorch has for it.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Slot {
-    pub(crate) name: &'static str,
-    pub(crate) count: usize,
-    pub(crate) initial: f32,
+pub struct Slot {
+    /// Such as `exp_avg`.
+    pub name: &'static str,
+    /// Its values per row.
+    pub count: usize,
+    /// Their value in a row that was never updated.
+    pub initial: f32,
 }
 
 /// The parts of a row's state, in their order; `None` of an optimizer that this build does not know.
-pub(crate) fn slots_of(optimizer: &Optimizer, dim: usize) -> Option<Vec<Slot>> {
+#[must_use]
+pub fn slots_of(optimizer: &Optimizer, dim: usize) -> Option<Vec<Slot>> {
     let slot = |name, initial| Slot { name, count: dim, initial };
     Some(match optimizer.kind.as_ref()? {
         optimizer::Kind::Sgd(_) => Vec::new(),

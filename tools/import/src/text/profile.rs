@@ -1,8 +1,8 @@
 //! What the cells of a text column look like.
 
-use crate::import::cell::{integer, is_missing, may_be_grouped, number};
-use crate::import::field::Kind;
-use crate::import::list;
+use crate::cell::{integer, is_missing, may_be_grouped, number};
+use crate::field::Kind;
+use crate::list;
 
 const WORD_BYTES_KEPT: usize = 256;
 

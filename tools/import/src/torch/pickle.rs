@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::io::{self, Read};
 
-use crate::import::blob::{read_array, read_bytes};
+use crate::blob::{read_array, read_bytes};
 
 const BYTES_MAX: u64 = 32 << 20;
 const OPERATIONS_MAX: usize = 4 << 20;
