@@ -1,6 +1,6 @@
 //! The members of a zip archive, which is also the container of npz and `torch.save` files.
 
-use std::io::BufReader;
+use std::io::{self, BufReader};
 
 use zip::CompressionMethod;
 use zip::result::ZipError;
@@ -16,12 +16,40 @@ pub(crate) struct Member {
     pub(crate) bytes: u64,
 }
 
+/// Whether, from byte `start` on, the end of an archive is followed by the start of another.
+fn has_second_archive(whole: &Blob, start: u64) -> io::Result<bool> {
+    const END_BYTES: usize = 22;
+    const STEP: usize = 1 << 20;
+    for at in (start..whole.bytes).step_by(STEP) {
+        let bytes = whole.slice(at, whole.bytes - at)?.head((STEP + END_BYTES + 4) as u64)?;
+        let starts_another =
+            |end: usize| bytes.get(end + END_BYTES..).is_some_and(|rest| rest.starts_with(b"PK\x03\x04"));
+        if memchr::memmem::find_iter(&bytes, b"PK\x05\x06").any(starts_another) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
 pub(crate) fn members(whole: &Blob) -> Result<Vec<Member>, ImportError> {
     let path = &whole.path;
-    let wrong =
-        |error: ZipError| malformed(path, format!("the zip archive is truncated or corrupt: {error}"));
+    let several = || {
+        malformed(
+            path,
+            "it has several archives, as when torch.save is called twice on one file: save one object in each file",
+        )
+    };
+    let wrong = |error: ZipError| match has_second_archive(whole, 0) {
+        Ok(true) => several(),
+        _ => malformed(path, format!("the zip archive is truncated or corrupt: {error}")),
+    };
     let file = whole.section().map_err(failed(path, "open"))?;
     let mut archive = zip::ZipArchive::new(BufReader::new(file)).map_err(wrong)?;
+    if archive.offset() > 0
+        || has_second_archive(whole, archive.central_directory_start()).map_err(failed(path, "read"))?
+    {
+        return Err(several());
+    }
     let mut members = Vec::new();
     for number in 0..archive.len() {
         let entry = archive.by_index_raw(number).map_err(wrong)?;

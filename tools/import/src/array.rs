@@ -24,6 +24,7 @@ pub(crate) enum Dtype {
     /// Padded with zeros, as is `Utf32`.
     Bytes(usize),
     Utf32(usize),
+    Uuid,
     /// Not supported.
     Other,
 }
@@ -33,7 +34,7 @@ impl Dtype {
         match self {
             Dtype::F16 | Dtype::Bf16 | Dtype::F32 | Dtype::F64 => Kind::Float,
             Dtype::Signed(_) | Dtype::Unsigned(_) => Kind::Int,
-            Dtype::Bytes(_) | Dtype::Utf32(_) => Kind::Text,
+            Dtype::Bytes(_) | Dtype::Utf32(_) | Dtype::Uuid => Kind::Text,
             Dtype::Other => Kind::Other,
         }
     }
@@ -43,6 +44,7 @@ impl Dtype {
             Dtype::F16 | Dtype::Bf16 => 2,
             Dtype::F32 => 4,
             Dtype::F64 => 8,
+            Dtype::Uuid => 16,
             Dtype::Signed(bytes) | Dtype::Unsigned(bytes) | Dtype::Bytes(bytes) | Dtype::Utf32(bytes) => {
                 bytes
             }
@@ -66,6 +68,17 @@ impl Dtype {
             Dtype::Bf16 => Cell::Float(bf16::from_bits(word(raw) as u16).into(), bf16::MANTISSA_DIGITS),
             Dtype::F32 => Cell::Float(f32::from_bits(word(raw) as u32).into(), f32::MANTISSA_DIGITS),
             Dtype::F64 => Cell::Float(f64::from_bits(word(raw)), f64::MANTISSA_DIGITS),
+            Dtype::Signed(16) | Dtype::Unsigned(16) => {
+                let value = raw.iter().rfold(0_i128, |value, byte| value << 8 | i128::from(*byte));
+                if value < 0 && self == Dtype::Unsigned(16) {
+                    return Err("an integer has more than 127 bits".into());
+                }
+                Cell::Int(value)
+            }
+            Dtype::Uuid => {
+                text = cell::uuid(raw);
+                Cell::Text(text.as_bytes())
+            }
             Dtype::Signed(bytes) => {
                 Cell::Int(i128::from(word(raw)) << (128 - 8 * bytes) >> (128 - 8 * bytes))
             }
@@ -142,8 +155,9 @@ impl Array {
         let path = blob.path.clone();
         let wrong = move |reason: &str| malformed(&path, format!("array {name}: {reason}"));
         if dtype == Dtype::Other {
+            let note = if said == "|O" { " (pickled objects)" } else { "" };
             return Err(wrong(&format!(
-                "type {said} is not supported: convert it to floats, integers or strings"
+                "type {said}{note} is not supported: convert it to floats, integers or strings"
             )));
         }
         let mut input = blob.open()?;

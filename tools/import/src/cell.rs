@@ -52,6 +52,14 @@ pub(crate) fn text(cell: Cell<'_>) -> Result<Vec<u8>, String> {
     if let Cell::Text(text) = cell { Ok(text.to_vec()) } else { Err("it holds numbers, not strings".into()) }
 }
 
+/// The canonical text of a UUID's 16 bytes, as Python's `str` gives it.
+pub(crate) fn uuid(raw: &[u8]) -> String {
+    let byte = |(at, byte): (usize, &u8)| {
+        format!("{}{byte:02x}", if [4, 6, 8, 10].contains(&at) { "-" } else { "" })
+    };
+    raw.iter().enumerate().map(byte).collect()
+}
+
 pub(crate) fn integer(text: &[u8]) -> Option<i128> {
     std::str::from_utf8(text).ok()?.trim().parse().ok()
 }

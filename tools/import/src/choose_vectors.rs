@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, HashMap};
 
 use super::error::listed;
 use super::field::{Field, InputFile, Kind, numbered};
+use super::unread::{Unread, is_vector_name};
 use super::{ImportError, ImportOptions, list};
 
 /// An index that pandas wrote without a name.
@@ -59,7 +60,11 @@ fn parse<'a>(fields: &[&'a Field], text: &str) -> Option<Vec<&'a Field>> {
 }
 
 /// The names of the fields that form a row, from left to right.
-pub(crate) fn choose(files: &[InputFile], options: &ImportOptions) -> Result<Vec<String>, ImportError> {
+pub(crate) fn choose(
+    files: &[InputFile],
+    unread: &[Unread],
+    options: &ImportOptions,
+) -> Result<Vec<String>, ImportError> {
     let mut seen = std::collections::HashSet::new();
     // The types of an empty part say nothing.
     let mut all: Vec<&Field> = files.iter().flat_map(|file| &file.fields).collect();
@@ -123,6 +128,11 @@ pub(crate) fn choose(files: &[InputFile], options: &ImportOptions) -> Result<Vec
         }
     };
     let name = options.array.as_ref().unwrap_or(&options.table);
+    if let Some([only]) = chosen.as_deref().filter(|_| options.array.is_none())
+        && !only.name.eq_ignore_ascii_case(name)
+    {
+        check_rivals(only, &free)?;
+    }
     if find(&all, &format!("{name}.ids")).is_some()
         && chosen.as_ref().is_none_or(|chosen| chosen[0].name.ends_with(".vectors"))
         && find(&all, &format!("{name}.vectors")).is_none()
@@ -140,13 +150,38 @@ pub(crate) fn choose(files: &[InputFile], options: &ImportOptions) -> Result<Vec
     match chosen {
         Some(chosen) => Ok(names(&chosen)),
         None if candidates.is_empty() => Err(ImportError::Input(format!(
-            "the input has no numeric vectors; its fields are: {}",
-            listed(names(&all))
+            "the input has no numeric vectors; its fields are: {}{}",
+            listed(names(&all)),
+            unread.first().map_or(String::new(), |entry| format!("; {}", entry.describe()))
         ))),
         None => Err(ImportError::NoArray {
             name: name.clone(),
             existing: listed(candidates.iter().map(|fields| describe(&names(fields))).collect()),
         }),
+    }
+}
+
+/// Refuses the only float array if it may just accompany vectors that are quantized or encoded.
+fn check_rivals(only: &Field, free: &[&Field]) -> Result<(), ImportError> {
+    let name = only.name.to_lowercase();
+    let is_scale = ["scale", "absmax", "zero"].iter().any(|word| name.contains(word));
+    let is_rival = |field: &&&Field| match field.kind {
+        Kind::Float => false,
+        Kind::Text => {
+            !is_vector_name(&only.name)
+                && is_vector_name(&field.name)
+                && field.is_scalar()
+                && field.rows() == only.rows()
+                && field.source.first_text().is_none_or(|text| list::may_be_encoded(&text))
+        }
+        _ => !field.is_scalar() && (is_scale || (only.is_scalar() && field.rows() == only.rows())),
+    };
+    match free.iter().find(is_rival).filter(|_| only.kind == Kind::Float) {
+        Some(rival) => Err(ImportError::Input(format!(
+            "'{}' may hold the vectors in a quantized or encoded form: save them as plain floats. To import '{}' as it is, name it with --array",
+            rival.name, only.name
+        ))),
+        None => Ok(()),
     }
 }
 

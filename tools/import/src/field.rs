@@ -1,11 +1,13 @@
 //! An array or a column, whatever the format of its file.
 
+use std::collections::HashMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 
 use super::ImportError;
 use super::cell::{self, Cell, Convert};
 use super::chunks::{CHUNK, Chunks};
+use super::unread::Unread;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Kind {
@@ -100,6 +102,11 @@ pub(crate) struct InputFile {
     pub(crate) empty_row: Option<u64>,
     /// Its only row was taken for a header.
     pub(crate) is_header_only: bool,
+    pub(crate) unread: Vec<Unread>,
+    /// Where its arrays start within larger ones, if it is a shard of a distributed checkpoint.
+    pub(crate) offsets: HashMap<String, Vec<u64>>,
+    /// Which of the user's paths led to it.
+    pub(crate) argument: usize,
 }
 
 /// Splits `d12` into `d` and 12.

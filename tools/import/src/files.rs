@@ -6,10 +6,12 @@ use std::path::{Path, PathBuf};
 use super::array::Array;
 use super::blob::{Blob, Codec, Scratch};
 use super::cell::quoted;
-use super::directory::{self, BINARY, TEXT, has_extension, name_of, natural_order};
+use super::directory::{self, BINARY, TEXT};
 use super::error::{failed, malformed};
 use super::field::InputFile;
 use super::format::{Format, SPREADSHEET};
+use super::names::{has_extension, name_of, natural_order};
+use super::unread::Unread;
 use super::{ImportError, ImportOptions, archive, arrow, index, npy, safetensors, text, torch, word2vec};
 
 /// Layers of archives and compression around a file.
@@ -21,7 +23,7 @@ fn list(directory: &Path, found: &mut Vec<Blob>) -> Result<(), ImportError> {
     let mut entries: Vec<PathBuf> = entries.map_err(failed(directory, "list"))?;
     entries.sort_by_cached_key(|path| natural_order(path));
     for path in entries {
-        refuse_delta(&path)?;
+        refuse_layout(&path)?;
         let is_export = || {
             Blob::of_file(&path).and_then(|blob| open_parquet(&blob)).is_ok_and(|file| file.table.is_some())
         };
@@ -37,7 +39,14 @@ fn list(directory: &Path, found: &mut Vec<Blob>) -> Result<(), ImportError> {
     Ok(())
 }
 
-fn refuse_delta(path: &Path) -> Result<(), ImportError> {
+/// Refuses the files of directories in which an index that import does not read says what they hold.
+fn refuse_layout(path: &Path) -> Result<(), ImportError> {
+    if has_extension(path, &["distcp"]) {
+        return Err(malformed(
+            path,
+            "it is part of a PyTorch distributed checkpoint: convert the directory with torch.distributed.checkpoint.format_utils.dcp_to_torch_save",
+        ));
+    }
     if path.iter().any(|name| name == "_delta_log") {
         return Err(malformed(
             path,
@@ -59,10 +68,13 @@ pub(crate) fn open_all(
     paths: &[PathBuf],
     options: &ImportOptions,
     notes: &mut Vec<String>,
+    unread: &mut Vec<Unread>,
 ) -> Result<Vec<InputFile>, ImportError> {
-    let mut opener = Opener { options, notes, scratch: Scratch::default(), files: Vec::new() };
-    for path in index::with_indexed(paths)? {
-        refuse_delta(&path)?;
+    let mut opener =
+        Opener { options, notes, scratch: Scratch::default(), files: Vec::new(), skipped: Vec::new() };
+    for (argument, path) in index::with_indexed(paths)?.into_iter().enumerate() {
+        let known = opener.files.len();
+        refuse_layout(&path)?;
         if path.is_dir() {
             let mut found = Vec::new();
             list(&path, &mut found)?;
@@ -70,8 +82,10 @@ pub(crate) fn open_all(
         } else if !["_SUCCESS", "_metadata", "_common_metadata"].contains(&&*name_of(&path)) {
             opener.open(Blob::of_file(&path)?, 0)?;
         }
+        opener.files[known..].iter_mut().for_each(|file| file.argument = argument);
     }
-    let files = opener.files;
+    let Opener { files, skipped, .. } = opener;
+    unread.extend(skipped.into_iter().chain(files.iter().flat_map(|file| file.unread.clone())));
     for file in &files {
         let mut names = HashSet::new();
         if let Some(field) = file.fields.iter().find(|field| !names.insert(&field.name)) {
@@ -84,7 +98,8 @@ pub(crate) fn open_all(
         );
     }
     if files.iter().all(|file| file.fields.is_empty()) {
-        let reasons: Vec<&str> = notes.iter().take(5).map(String::as_str).collect();
+        let cause = unread.first().map(Unread::describe);
+        let reasons: Vec<&str> = cause.iter().chain(notes.iter().take(5)).map(String::as_str).collect();
         return Err(ImportError::Input([&["the input has no data"], &reasons[..]].concat().join("; ")));
     }
     Ok(files)
@@ -95,11 +110,12 @@ struct Opener<'a> {
     notes: &'a mut Vec<String>,
     scratch: Scratch,
     files: Vec<InputFile>,
+    skipped: Vec<Unread>,
 }
 
 impl Opener<'_> {
     fn open_data(&mut self, blobs: Vec<Blob>, depth: usize) -> Result<(), ImportError> {
-        directory::select(blobs, self.options, self.notes)?
+        directory::select(blobs, self.options, self.notes, &mut self.skipped)?
             .into_iter()
             .try_for_each(|blob| self.open(blob, depth))
     }
@@ -129,7 +145,10 @@ impl Opener<'_> {
             Format::Foreign(advice) => return Err(malformed(&blob.path, advice)),
             Format::Empty => empty(&blob)?,
             Format::Npy => of_arrays(&blob, vec![npy::array(&blob, blob.stem(), blob.bytes)?]),
-            Format::Safetensors => of_arrays(&blob, safetensors::arrays(&blob)?),
+            Format::Safetensors => {
+                let (arrays, offsets) = safetensors::read(&blob)?;
+                InputFile { offsets, ..of_arrays(&blob, arrays) }
+            }
             Format::Parquet => open_parquet(&blob)?,
             Format::Arrow => arrow::open(&blob).map_err(failed(&blob.path, "read the Arrow file"))?,
             Format::LegacyTorch => torch::open_legacy(&blob, self.options)
@@ -160,7 +179,7 @@ impl Opener<'_> {
             });
             self.files.push(of_arrays(blob, arrays.collect::<Result<_, _>>()?));
         } else {
-            members.iter().try_for_each(|member| refuse_delta(&member.blob.path))?;
+            members.iter().try_for_each(|member| refuse_layout(&member.blob.path))?;
             members.retain(|member| {
                 !member.name.split('/').any(|name| name != "." && name.starts_with(['.', '_']))
             });
@@ -177,6 +196,7 @@ impl Opener<'_> {
 fn of_arrays(blob: &Blob, arrays: Vec<Array>) -> InputFile {
     InputFile {
         path: blob.path.clone(),
+        unread: arrays.iter().flat_map(npy::unread).collect(),
         fields: arrays.into_iter().map(Array::into_field).collect(),
         ..InputFile::default()
     }

@@ -8,7 +8,7 @@ use super::{torch, word2vec};
 const HEAD_BYTES: u64 = 4096;
 
 pub(crate) const JSON_DOCUMENT: &str = "it is one JSON document: write JSON Lines, with one object for each row, as pandas does with to_json(orient='records', lines=True)";
-const PICKLE: &str = "it is a Python pickle, which import does not execute: load it in Python, and write it with numpy.savez or gensim's save_word2vec_format";
+pub(crate) const PICKLE: &str = "it is a Python pickle, which import does not execute: load it in Python, and write it with numpy.savez or gensim's save_word2vec_format";
 pub(crate) const SPREADSHEET: &str = "it is an Excel or other office document: save the sheet as CSV";
 const HTML: &str = "it is an HTML page, perhaps of a failed download: download the data again";
 const FOREIGN: [(&[u8], &str); 13] = [

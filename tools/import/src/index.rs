@@ -1,6 +1,6 @@
-//! The index of a model in several safetensors files: it says which tensor is in which. Whoever names it means all of them.
+//! The index of a model in several safetensors or PyTorch files: it says which tensor is in which. Whoever names it means all of them.
 //!
-//! Not here: what is in them, which they say themselves (`safetensors`).
+//! Not here: what is in them, which they say themselves.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -13,7 +13,7 @@ use super::ImportError;
 use super::error::{failed, malformed};
 
 /// What its name ends with.
-const ENDING: &str = ".safetensors.index.json";
+const ENDING: &str = ".index.json";
 /// A line for each of a hundred thousand tensors is a tenth of that.
 const INDEX_BYTES_MAX: u64 = 64 << 20;
 

@@ -5,7 +5,8 @@
 //!
 //! Invariants:
 //! - memory does not grow with the number of rows;
-//! - damaged or ambiguous input is an error, and whatever is left out is reported.
+//! - damaged or ambiguous input is an error, and whatever is left out is reported;
+//! - ids and vectors are found by elimination only if nothing `unread` could hold them, and `joining` keeps alternatives apart.
 
 mod archive;
 mod array;
@@ -22,7 +23,9 @@ mod field;
 mod files;
 mod format;
 mod index;
+mod joining;
 mod list;
+mod names;
 mod npy;
 mod pandas;
 #[cfg(feature = "parquet")]
@@ -44,12 +47,14 @@ mod parquet_pages;
 mod parts;
 mod rows;
 mod safetensors;
+mod sidecar;
 mod spill;
 mod table;
 #[cfg(test)]
 mod tests;
 mod text;
 mod torch;
+mod unread;
 mod word2vec;
 
 pub use error::ImportError;

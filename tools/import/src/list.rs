@@ -22,6 +22,12 @@ fn argument(text: &[u8]) -> Option<&[u8]> {
 pub(crate) fn enclosed(cell: &[u8]) -> Option<&[u8]> {
     let cell = cell.trim_ascii();
     match argument(cell).unwrap_or(cell) {
+        // A JSON object or a Python dict.
+        [b'{', inner @ ..]
+            if inner.contains(&b':') && matches!(inner.trim_ascii_start(), [b'"' | b'\'', ..]) =>
+        {
+            None
+        }
         // A spreadsheet's negative number.
         [b'(', inner @ .., b')'] if number(inner).is_some() => None,
         [b'[', b'[', inner @ .., b']', b']']
@@ -35,7 +41,7 @@ pub(crate) fn enclosed(cell: &[u8]) -> Option<&[u8]> {
 /// A list has one kind of separator. A missing value is an empty item.
 pub(crate) fn items(cell: &[u8]) -> impl Iterator<Item = &[u8]> {
     let inner = enclosed(cell).unwrap_or(cell);
-    let separator = b";|,".iter().copied().find(|separator| inner.contains(separator));
+    let separator = b";|,\x02".iter().copied().find(|separator| inner.contains(separator));
     inner
         .split(move |byte| separator.map_or(b" \r\n".contains(byte), |separator| *byte == separator))
         .filter(move |item| separator.is_some() || !item.is_empty())

@@ -1,18 +1,21 @@
 //! NumPy's npy: what an array says of itself. A magic, a length, and a literal of Python; then the elements.
 
-use std::io::Read;
+use std::io::{BufReader, Read};
 use std::path::Path;
 
 use crate::ImportError;
 use crate::array::{Array, Dtype};
 use crate::blob::Blob;
 use crate::error::{failed, malformed};
+use crate::torch::unread::of_stream;
+use crate::unread::{Holds, Unread};
 
 const BEGINNING: [u8; 6] = *b"\x93NUMPY";
 /// NumPy itself takes no more than 10 000 unless it is told to.
 const HEAD_BYTES_MAX: u32 = 1 << 16;
 /// Types of one number have three or four.
 const SAID_CHARACTERS_MAX: usize = 20;
+const RECORD: &str = "a record";
 
 /// What stands before the elements.
 #[derive(Debug, PartialEq, Eq)]
@@ -48,7 +51,7 @@ fn said(text: &str) -> String {
     let said = text.split_once("'descr':").map_or("", |(_, rest)| rest.trim_start());
     match said.strip_prefix('\'').and_then(|rest| rest.split('\'').next()) {
         Some(said) => said.chars().take(SAID_CHARACTERS_MAX).collect(),
-        None => "a record".to_owned(),
+        None => RECORD.to_owned(),
     }
 }
 
@@ -107,8 +110,38 @@ pub(crate) fn array(blob: &Blob, name: String, bytes: u64) -> Result<Array, Impo
     if dtype == Dtype::Other || array.element_bytes() == Some(found) {
         return Ok(array);
     }
+    let next = array.element_bytes().and_then(|own| blob.slice(head.checked_add(own)?, 6).ok()?.head(6).ok());
+    if blob.codec.is_none() && next.is_some_and(|next| next == BEGINNING) {
+        return Err(malformed(
+            &blob.path,
+            "several arrays were saved to it: save one in each file, or use numpy.savez",
+        ));
+    }
     let Array { name, shape, .. } = array;
     Err(malformed(&blob.path, format!("array {name} of shape {shape:?} cannot have {found} bytes")))
+}
+
+/// What an array of records or of pickled objects could hold.
+pub(crate) fn unread(array: &Array) -> Vec<Unread> {
+    let name = array.name.clone();
+    match (&*array.said, &array.shape[..]) {
+        (RECORD, [rows, ..]) => {
+            vec![Unread { name, what: "a NumPy record array", rows: *rows..=*rows, holds: Holds::Either }]
+        }
+        ("|O", [] | [1]) => {
+            let what = "a pickled Python object";
+            let content = array.blob.stream().map(BufReader::new).and_then(|mut input| {
+                std::io::copy(&mut input.by_ref().take(array.head), &mut std::io::sink())?;
+                Ok(of_stream(&mut input, &name, what))
+            });
+            content.unwrap_or_else(|_| vec![Unread::opaque(name, what)])
+        }
+        ("|O", [rows, ..]) => {
+            let holds = if array.shape.len() > 1 { Holds::Either } else { Holds::Ids };
+            vec![Unread { name, what: "an array of pickled Python objects", rows: *rows..=*rows, holds }]
+        }
+        _ => Vec::new(),
+    }
 }
 
 #[cfg(test)]

@@ -14,6 +14,7 @@ use super::chunks::{self, Chunks};
 use super::error::malformed;
 use super::field::{Decode, Field, InputFile, Kind};
 use super::parquet_leaf::{Leaf, kind_of, wrong};
+use super::unread::{Holds, Unread};
 use super::{ImportError, pandas, parquet_footer};
 
 const SPARK_VECTOR: [&str; 4] = ["type", "size", "indices", "values"];
@@ -35,7 +36,7 @@ pub(crate) fn open(blob: &Blob) -> Result<InputFile, ImportError> {
     let tensor_shape =
         tensor_shape.filter(|shape| shape.iter().copied().try_fold(1, u64::checked_mul) == Some(rows));
 
-    let mut fields = Vec::new();
+    let (mut fields, mut unread) = (Vec::new(), Vec::new());
     let leaves: Vec<_> = metadata.file_metadata().schema_descr().columns().iter().enumerate().collect();
     for members in leaves.chunk_by(|(_, a), (_, b)| {
         a.path().parts().len() > 1 && a.path().parts().first() == b.path().parts().first()
@@ -45,6 +46,14 @@ pub(crate) fn open(blob: &Blob) -> Result<InputFile, ImportError> {
         for &(place, leaf) in members {
             let name = if members.len() == 1 { leaf.path().parts()[0].clone() } else { leaf.path().string() };
             let kind = if leaf.max_rep_level() > 1 { Kind::Other } else { kind_of(leaf) };
+            if leaf.max_rep_level() > 1 && kind_of(leaf) == Kind::Float {
+                unread.push(Unread {
+                    name: name.clone(),
+                    what: "a nested list",
+                    rows: rows..=rows,
+                    holds: Holds::Vectors,
+                });
+            }
             let mut column = Column {
                 blob: blob.clone(),
                 metadata: metadata.clone(),
@@ -76,6 +85,7 @@ pub(crate) fn open(blob: &Blob) -> Result<InputFile, ImportError> {
         path: path.into(),
         fields,
         is_tabular: true,
+        unread,
         table: text("evershard.table"),
         ..InputFile::default()
     })

@@ -11,7 +11,7 @@ use parquet::file::metadata::RowGroupMetaData;
 use parquet::schema::types::{ColumnDescPtr, ColumnDescriptor};
 
 use super::blob::Blob;
-use super::cell::{Cell, Convert};
+use super::cell::{Cell, Convert, uuid};
 use super::field::Kind;
 use super::parquet_input::PAGE_BYTES_MAX;
 use super::parquet_pages::{Pages, READ_VALUES_MAX, TOO_WIDE};
@@ -113,6 +113,11 @@ impl Leaf {
             ColumnReader::Int32ColumnReader(r) => decode!(r, v => scaled((*v).into(), column)?),
             ColumnReader::Int64ColumnReader(r) => decode!(r, v => scaled((*v).into(), column)?),
             ColumnReader::ByteArrayColumnReader(r) => decode!(r, v => from_bytes(v.data(), column)?),
+            ColumnReader::FixedLenByteArrayColumnReader(r)
+                if column.logical_type_ref() == Some(&LogicalType::Uuid) =>
+            {
+                decode!(r, v => Cell::Text(uuid(v.data()).as_bytes()))
+            }
             ColumnReader::FixedLenByteArrayColumnReader(r) => decode!(r, v => from_bytes(v.data(), column)?),
             ColumnReader::BoolColumnReader(_) | ColumnReader::Int96ColumnReader(_) => {
                 return Err(wrong("it holds no numbers"));

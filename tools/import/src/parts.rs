@@ -5,10 +5,11 @@ use std::path::Path;
 
 use super::choose_ids::is_default_index;
 use super::chunks::{self, Chunks};
-use super::directory::natural_order;
 use super::error::{listed, malformed};
 use super::field::{Field, InputFile, Kind, is_id_name};
-use super::{ImportError, ImportOptions, choose_ids, choose_vectors, list, spill};
+use super::names::natural_order;
+use super::unread::{self, Unread};
+use super::{ImportError, ImportOptions, choose_ids, choose_vectors, joining, list, spill};
 
 /// Consecutive rows of the table.
 #[derive(Debug, Clone)]
@@ -124,11 +125,19 @@ fn select_exported(files: &mut Vec<InputFile>, options: &mut ImportOptions) -> R
     Ok(())
 }
 
-/// Returns at least one part, all of the same width and with ids from the same source.
+#[derive(Debug)]
+pub(crate) struct Assembly {
+    /// At least one, all of the same width and with ids from the same source.
+    pub(crate) parts: Vec<Part>,
+    /// Why they are refused if two of them share an id.
+    pub(crate) if_overlapping: Option<String>,
+}
+
 pub(crate) fn assemble(
     mut files: Vec<InputFile>,
+    unread: &[Unread],
     mut options: ImportOptions,
-) -> Result<Vec<Part>, ImportError> {
+) -> Result<Assembly, ImportError> {
     select_exported(&mut files, &mut options)?;
     merge_numbered(&mut files, &options);
     let has_rows = |file: &&InputFile| file.fields.iter().any(|field| field.rows() > 0);
@@ -147,7 +156,7 @@ pub(crate) fn assemble(
             "it has text but no rows of numbers: pass --header true if it is a header alone, or see --separator",
         ));
     }
-    let names = choose_vectors::choose(&files, &options)?;
+    let names = choose_vectors::choose(&files, unread, &options)?;
     let (mut owners, rest): (Vec<&InputFile>, Vec<_>) =
         files.iter().partition(|file| file.fields.iter().any(|field| field.name == names[0]));
     let is_single = owners.len() == 1;
@@ -198,6 +207,9 @@ pub(crate) fn assemble(
     if options.ids.is_none() && parts.iter().all(|part| part.ids.as_ref().is_some_and(is_default_index)) {
         parts.iter_mut().for_each(|part| part.ids = None);
     }
+    check_unread(&parts, unread, &options)?;
+    let vectors: Vec<_> = owners.iter().zip(&parts).map(|(file, part)| (*file, &part.vectors[0])).collect();
+    let if_overlapping = joining::check(&vectors, parts[0].ids.is_some(), &options)?;
     if parts[0].ids.is_none() && !options.row_numbers && !is_single {
         if let Some(number) = missing_part(&files) {
             return Err(ImportError::Input(format!(
@@ -214,7 +226,24 @@ pub(crate) fn assemble(
             return Err(ImportError::Input("the parts have no ids, and their order is doubtful: list them in the right order and pass --row-numbers".into()));
         }
     }
-    Ok(parts)
+    Ok(Assembly { parts, if_overlapping })
+}
+
+/// Refuses what the user did not name, if the real thing may be among the `unread`.
+fn check_unread(parts: &[Part], unread: &[Unread], options: &ImportOptions) -> Result<(), ImportError> {
+    let mut rows: Vec<u64> = parts.iter().map(|part| part.vectors[0].rows()).collect();
+    rows.push(rows.iter().copied().fold(0, u64::saturating_add));
+    if let [only] = &parts[0].vectors[..]
+        && options.array.is_none()
+        && !only.name.eq_ignore_ascii_case(&options.table)
+    {
+        unread::check_vectors(unread, only, &rows)?;
+    }
+    // A tensor has no ids.
+    if options.ids.is_some() || options.row_numbers || options.dense {
+        return Ok(());
+    }
+    unread::check_ids(unread, parts[0].ids.as_ref(), &rows)
 }
 
 /// A hole in file numbers that otherwise count up by one, as in 0, 1, 3 or in 0, 2.
@@ -271,6 +300,17 @@ fn part_of(
             ),
         ));
     }
+    let has_ids =
+        |file: &InputFile| file.fields.iter().any(|field| ids.is_some_and(|ids| ids.name == field.name));
+    if ids.is_some_and(|ids| ids.rows() < rows)
+        && let Some((file, line)) =
+            paired.iter().filter(|file| has_ids(file)).find_map(|file| Some((file, file.empty_row?)))
+    {
+        return Err(malformed(
+            &file.path,
+            format!("line {line} is blank, and a key cannot be empty: give that row a name"),
+        ));
+    }
     if let Some(field) = vectors
         .iter()
         .filter(|_| names.len() > 1)
@@ -280,11 +320,9 @@ fn part_of(
         return Err(ImportError::Shape {
             name: field.name.clone(),
             shape: field.shape.clone(),
-            wanted: format!("one value for each of {rows} rows: see --ids and --row-numbers"),
+            wanted: format!("one value for each of {rows} rows: see --ids, --header and --row-numbers"),
         });
     }
-    let has_ids =
-        |file: &InputFile| file.fields.iter().any(|field| ids.is_some_and(|ids| ids.name == field.name));
     let sources = [owner].iter().chain(paired).filter(|file| has_ids(file)).count();
     for other in paired {
         let has_vectors = other.fields.iter().any(|field| field.kind == Kind::Float && !field.is_scalar());

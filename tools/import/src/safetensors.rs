@@ -1,6 +1,6 @@
 //! Safetensors: what a file says of itself. A length, so many bytes of JSON, and the tensors' elements without a gap between them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::io::Read;
 
 use serde::Deserialize;
@@ -40,7 +40,20 @@ fn dtype_of(text: &str) -> Dtype {
     }
 }
 
-pub(crate) fn arrays(blob: &Blob) -> Result<Vec<Array>, ImportError> {
+/// By tensor, where it starts within a larger one.
+type Offsets = HashMap<String, Vec<u64>>;
+
+/// What PyTorch's distributed checkpoints record in each shard.
+fn offsets(metadata: &Value) -> Option<Offsets> {
+    let shards: HashMap<String, Value> =
+        serde_json::from_str(metadata["DCP_SHARDING_INFO"].as_str()?).ok()?;
+    shards
+        .into_iter()
+        .map(|(name, shard)| Some((name, Vec::deserialize(&shard["saved_offsets"]).ok()?)))
+        .collect()
+}
+
+pub(crate) fn read(blob: &Blob) -> Result<(Vec<Array>, Offsets), ImportError> {
     let (mut file, bytes, path) = (blob.open()?, blob.bytes, &blob.path);
     let wrong = |reason: String| malformed(path, reason);
     let mut length = [0; LENGTH_BYTES as usize];
@@ -54,7 +67,7 @@ pub(crate) fn arrays(blob: &Blob) -> Result<Vec<Array>, ImportError> {
     file.take(length).read_to_end(&mut text).map_err(failed(path, "read"))?;
     let fields: BTreeMap<String, Value> = serde_json::from_slice(&text)
         .map_err(|error| wrong(format!("its header is not a JSON object: {error}")))?;
-    let data = left - length;
+    let (data, offsets) = (left - length, fields.get("__metadata__").and_then(offsets).unwrap_or_default());
     let (mut arrays, mut ranges) = (Vec::new(), Vec::new());
     for (name, field) in fields.into_iter().filter(|(name, _)| name != "__metadata__") {
         let entry = Entry::deserialize(field).map_err(|error| wrong(format!("tensor {name}: {error}")))?;
@@ -94,5 +107,5 @@ pub(crate) fn arrays(blob: &Blob) -> Result<Vec<Array>, ImportError> {
     if at != data {
         return Err(wrong(format!("its tensors have {at} bytes, and there are {data}")));
     }
-    Ok(arrays)
+    Ok((arrays, offsets))
 }

@@ -9,7 +9,7 @@ use super::choose_vectors::{describe, find, is_unnamed_index};
 use super::chunks::{self, Chunks, Reader};
 use super::error::{listed, malformed};
 use super::field::Field;
-use super::parts::{self, Part};
+use super::parts::{self, Assembly, Part};
 use super::rows::State;
 use super::{ImportError, ImportOptions, ImportRows, cell, files, spill};
 use evershard_proto::slots::slots_of;
@@ -21,6 +21,7 @@ pub struct Import {
     shape: Vec<u64>,
     options: ImportOptions,
     notes: Vec<String>,
+    if_overlapping: Option<String>,
 }
 
 impl Import {
@@ -40,16 +41,19 @@ impl Import {
     /// # Errors
     /// A file is damaged or of an unknown format, or the input is ambiguous.
     pub fn open_with(paths: &[PathBuf], mut options: ImportOptions) -> Result<Self, ImportError> {
-        let mut notes = Vec::new();
-        let mut files = files::open_all(paths, &options, &mut notes)?;
+        let (mut notes, mut unread) = (Vec::new(), Vec::new());
+        let mut files = files::open_all(paths, &options, &mut notes, &mut unread)?;
         let fields: Vec<&Field> = files.iter().flat_map(|file| &file.fields).collect();
         if let Some(ids) =
             options.ids.as_ref().filter(|ids| Path::new(ids).is_file() && find(&fields, ids).is_none())
         {
             let path = PathBuf::from(ids);
             files.retain(|file| file.path.canonicalize().ok() != path.canonicalize().ok());
+            unread.retain(|entry| Path::new(&entry.name).canonicalize().ok() != path.canonicalize().ok());
             let detected = ImportOptions { separator: None, skip_lines: None, ..options.clone() };
-            for mut file in files::open_all(std::slice::from_ref(&path), &detected, &mut notes)? {
+            for mut file in
+                files::open_all(std::slice::from_ref(&path), &detected, &mut notes, &mut Vec::new())?
+            {
                 file.fields.retain(|field| !is_unnamed_index(field));
                 let [only] = &mut file.fields[..] else {
                     return Err(malformed(
@@ -61,7 +65,7 @@ impl Import {
                 files.push(file);
             }
         }
-        let parts = parts::assemble(files, options.clone())?;
+        let Assembly { parts, if_overlapping } = parts::assemble(files, &unread, options.clone())?;
         let mut shape = parts[0].shape();
         if parts.len() > 1 {
             let rows = parts.iter().fold(0_u64, |rows, part| rows.saturating_add(part.vectors[0].rows()));
@@ -82,7 +86,7 @@ impl Import {
             }
             _ => {}
         }
-        Ok(Import { parts, shape, options, notes })
+        Ok(Import { parts, shape, options, notes, if_overlapping })
     }
 
     /// The sizes of the values.
@@ -138,6 +142,9 @@ impl Import {
                 .key_of(id)
                 .map_or_else(|| format!("id {id}"), |key| format!("key {}", cell::quoted(&key)));
             let repeats = format!("{shown} occurs more than once in '{name}'");
+            if let Some(refusal) = self.if_overlapping.as_ref().filter(|_| self.parts_with(id) > 1) {
+                return Err(ImportError::Input(format!("{repeats}: {refusal}")));
+            }
             if table.tensor.is_some() {
                 return Err(ImportError::Input(format!("{repeats}, and a dense tensor needs each row once")));
             }
@@ -170,6 +177,16 @@ impl Import {
         table.tensor.is_some()
             || self.has_state_for(table)
             || !vectors.all(|field| field.source.is_finite(field.rows()))
+    }
+
+    fn parts_with(&self, id: u64) -> usize {
+        let has_it = |ids: Chunks<u64>| ids.map_while(Result::ok).any(|chunk| chunk.contains(&id));
+        let fields = self.parts.iter().filter_map(|part| part.ids.as_ref());
+        fields.filter(|field| field.source.ids(self.to_id()).is_ok_and(has_it)).count()
+    }
+
+    fn to_id(&self) -> cell::Convert<u64> {
+        if self.options.hash_ids { cell::hashed_id } else { cell::id }
     }
 
     /// The string that was hashed to `id`.
@@ -231,7 +248,7 @@ impl Import {
     }
 
     fn ids(&self) -> Option<Chunks<u64>> {
-        let convert = if self.options.hash_ids { cell::hashed_id } else { cell::id };
+        let convert = self.to_id();
         let fields: Vec<Field> = self.parts.iter().map(|part| part.ids.clone()).collect::<Option<_>>()?;
         Some(chunks::concat(fields.into_iter().map(move |field| field.source.ids(convert))))
     }

@@ -280,7 +280,7 @@ proptest! {
     fn fuzz_safetensors_head(bytes in bytes_or_damaged(Just(sample_safetensors()))) {
         let home = TempDir::new().expect("a folder");
         let blob = Blob::of_file(&write(&home, "x", &bytes)).expect("a file");
-        if let Ok(arrays) = frugal(bytes.len(), || safetensors::arrays(&blob)) {
+        if let Ok(arrays) = frugal(bytes.len(), || safetensors::read(&blob).map(|(arrays, _)| arrays)) {
             prop_assert!(arrays.iter().map(|array| array.blob.bytes).sum::<u64>() <= blob.bytes);
         }
     }

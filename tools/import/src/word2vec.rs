@@ -12,6 +12,7 @@ use super::field::{Decode, Field, InputFile, Kind};
 
 const HEADER_BYTES_MAX: u64 = 64;
 const KEY_BYTES_MAX: u64 = 1 << 16;
+const SPACES: &str = ": a key may have a space, which this format cannot hold, or the file is incomplete";
 
 /// The row count, the width and the bytes after the first line.
 fn header(head: &[u8]) -> Option<(u64, u32, &[u8])> {
@@ -66,13 +67,22 @@ impl Column {
         convert: Convert<T>,
         out: &mut Vec<T>,
     ) -> io::Result<()> {
-        let mismatch =
-            |what| io::Error::other(format!("the first line declares {} rows, and {what} follow", self.rows));
+        let mismatch = |what| {
+            io::Error::other(format!("the first line declares {} rows, and {what} follow{SPACES}", self.rows))
+        };
         let (mut key, mut values) = (Vec::new(), Vec::with_capacity(4 * self.dim as usize));
         input.take(KEY_BYTES_MAX).read_until(b' ', &mut key)?;
         // The original tool ends a row with a line feed, and gensim does not.
         let key =
             key.strip_prefix(b"\n").unwrap_or(&key).strip_suffix(b" ").ok_or_else(|| mismatch("fewer"))?;
+        // After a key with a space, the next key starts with the end of the values.
+        if key.contains(&0) || (self.is_key && std::str::from_utf8(key).is_err()) {
+            return Err(io::Error::other(format!(
+                "row {} has the key {}, which is not UTF-8 text{SPACES}",
+                row + 1,
+                cell::quoted(key)
+            )));
+        }
         read_bytes(input, 4 * u64::from(self.dim), &mut values)?;
         let mut push = |cell| {
             convert(cell)

@@ -172,7 +172,7 @@ impl Column {
                 (dtype.kind(), Some(first.map_or(1, |(_, count)| count.max(1))))
             }
             Storage::Strings { .. } | Storage::StringViews => (Kind::Text, None),
-            Storage::Unread { kind, is_nested } => (kind, is_nested.then_some(1)),
+            Storage::Unread { kind, is_nested, .. } => (kind, is_nested.then_some(1)),
         };
         let (name, shape) = (layout.name.clone(), [rows].into_iter().chain(width).collect());
         Field {

@@ -13,10 +13,11 @@ use polars_arrow_format::ipc::planus::{self, ReadAsRoot};
 use polars_arrow_format::ipc::{CompressionType, FooterRef, MessageHeaderRef, MessageRef, RecordBatchRef};
 
 use self::column::Column;
-use self::schema::Schema;
+use self::schema::{Layout, Schema, Storage};
 use crate::blob::{Blob, Codec, read_array};
 use crate::field::InputFile;
 use crate::pandas;
+use crate::unread::Unread;
 
 const METADATA_BYTES_MAX: u64 = 32 << 20;
 const SIGNATURE: &[u8] = b"ARROW1";
@@ -162,8 +163,13 @@ pub(crate) fn open(blob: &Blob) -> io::Result<InputFile> {
         .filter(|batch| batch.dictionary.is_none())
         .try_fold(0_u64, |rows, batch| rows.checked_add(batch.rows))
         .ok_or_else(corrupt)?;
+    let nested = |layout: &Layout| {
+        let Storage::Unread { holds, .. } = layout.storage else { return None };
+        Some(Unread { name: layout.name.clone(), what: "a nested column", rows: rows..=rows, holds: holds? })
+    };
+    let unread = schema.columns.iter().filter_map(nested).collect();
     let mut fields =
         schema.columns.into_iter().map(|layout| Column::field(layout, batches.clone(), rows)).collect();
     pandas::apply_index(schema.pandas.as_deref(), &mut fields);
-    Ok(InputFile { path: blob.path.clone(), fields, is_tabular: true, ..InputFile::default() })
+    Ok(InputFile { path: blob.path.clone(), fields, is_tabular: true, unread, ..InputFile::default() })
 }

@@ -7,6 +7,7 @@ use polars_arrow_format::ipc::{Endianness, FieldRef, IntRef, Precision, SchemaRe
 use super::{corrupt, required, unsigned, valid};
 use crate::array::Dtype;
 use crate::field::Kind;
+use crate::unread::Holds;
 
 const DEPTH_MAX: usize = 32;
 
@@ -27,6 +28,8 @@ pub(super) enum Storage {
     Unread {
         kind: Kind,
         is_nested: bool,
+        /// What may be nested in it.
+        holds: Option<Holds>,
     },
 }
 
@@ -91,17 +94,24 @@ fn visit(field: FieldRef<'_>, next: &mut Position, budget: &mut usize, depth: us
     next.nodes += 1;
     if valid(field.dictionary())?.is_some() {
         next.buffers += 2;
-        return Ok(Storage::Unread { kind: Kind::Text, is_nested: false });
+        return Ok(Storage::Unread { kind: Kind::Text, is_nested: false, holds: None });
     }
     visit_type(field, next, budget, depth)
 }
 
 fn integer(int: IntRef<'_>) -> io::Result<Dtype> {
     match (valid(int.bit_width())?, valid(int.is_signed())?) {
-        (bits @ (8 | 16 | 32 | 64), true) => Ok(Dtype::Signed(bits as usize / 8)),
-        (bits @ (8 | 16 | 32 | 64), false) => Ok(Dtype::Unsigned(bits as usize / 8)),
+        (bits @ (8 | 16 | 32 | 64 | 128), true) => Ok(Dtype::Signed(bits as usize / 8)),
+        (bits @ (8 | 16 | 32 | 64 | 128), false) => Ok(Dtype::Unsigned(bits as usize / 8)),
         _ => Err(corrupt()),
     }
+}
+
+fn is_uuid(field: FieldRef<'_>) -> io::Result<bool> {
+    let mut entries = valid(field.custom_metadata())?.into_iter().flatten().flatten();
+    Ok(entries.any(|entry| {
+        matches!((entry.key(), entry.value()), (Ok(Some("ARROW:extension:name")), Ok(Some("arrow.uuid"))))
+    }))
 }
 
 fn visit_type(
@@ -110,14 +120,25 @@ fn visit_type(
     budget: &mut usize,
     depth: usize,
 ) -> io::Result<Storage> {
-    let unread = |kind, is_nested| Storage::Unread { kind, is_nested };
-    let nested = unread(Kind::Other, true);
-    let mut element = None;
+    let unread = |kind| Storage::Unread { kind, is_nested: false, holds: None };
+    let (mut element, mut has_vectors) = (None, false);
     for child in valid(field.children())?.into_iter().flatten() {
-        if let Storage::Scalar(dtype) = visit(valid(child)?, next, budget, depth + 1)? {
-            element = Some(dtype);
+        match visit(valid(child)?, next, budget, depth + 1)? {
+            Storage::Scalar(dtype) => element = Some(dtype),
+            Storage::FixedList(dtype, _) | Storage::List { dtype, .. } => {
+                has_vectors |= dtype.kind() == Kind::Float
+            }
+            Storage::Unread { holds, .. } => has_vectors |= holds.is_some_and(|holds| holds != Holds::Ids),
+            _ => {}
         }
     }
+    let nested =
+        Storage::Unread { kind: Kind::Other, is_nested: true, holds: has_vectors.then_some(Holds::Vectors) };
+    let record = Storage::Unread {
+        kind: Kind::Other,
+        is_nested: true,
+        holds: Some(if has_vectors { Holds::Either } else { Holds::Ids }),
+    };
     let list = |offset_bytes| element.map_or(nested, |dtype| Storage::List { dtype, offset_bytes });
     let (buffers, storage) = match required(field.type_())? {
         TypeRef::Int(int) => (2, Storage::Scalar(integer(int)?)),
@@ -139,21 +160,24 @@ fn visit_type(
             (1, element.map_or(nested, |dtype| Storage::FixedList(dtype, size)))
         }
         TypeRef::Decimal(decimal) => {
-            (2, unread(if valid(decimal.scale())? == 0 { Kind::Int } else { Kind::Float }, false))
+            (2, unread(if valid(decimal.scale())? == 0 { Kind::Int } else { Kind::Float }))
         }
-        TypeRef::FixedSizeBinary(_) => (2, unread(Kind::Text, false)),
-        TypeRef::RunEndEncoded(_) => (0, unread(Kind::Text, false)),
-        TypeRef::Null(_) => (0, unread(Kind::Other, false)),
-        TypeRef::Struct(_) => (1, nested),
+        TypeRef::FixedSizeBinary(binary) if valid(binary.byte_width())? == 16 && is_uuid(field)? => {
+            (2, Storage::Scalar(Dtype::Uuid))
+        }
+        TypeRef::FixedSizeBinary(_) => (2, unread(Kind::Text)),
+        TypeRef::RunEndEncoded(_) => (0, unread(Kind::Text)),
+        TypeRef::Null(_) => (0, unread(Kind::Other)),
+        TypeRef::Struct(_) => (1, record),
         TypeRef::Map(_) => (2, nested),
-        TypeRef::ListView(_) | TypeRef::LargeListView(_) => (3, nested),
-        TypeRef::Union(union) => (1 + usize::from(valid(union.mode())? == UnionMode::Dense), nested),
+        TypeRef::ListView(_) | TypeRef::LargeListView(_) => (3, record),
+        TypeRef::Union(union) => (1 + usize::from(valid(union.mode())? == UnionMode::Dense), record),
         TypeRef::Bool(_)
         | TypeRef::Date(_)
         | TypeRef::Time(_)
         | TypeRef::Timestamp(_)
         | TypeRef::Interval(_)
-        | TypeRef::Duration(_) => (2, unread(Kind::Other, false)),
+        | TypeRef::Duration(_) => (2, unread(Kind::Other)),
     };
     next.buffers += buffers;
     Ok(storage)

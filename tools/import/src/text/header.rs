@@ -1,5 +1,7 @@
 //! Tells the title lines and the header of a text file from its data.
 
+use std::collections::HashSet;
+
 use super::records::Record;
 use crate::cell::{integer, is_missing, number, quoted};
 use crate::field::is_id_name;
@@ -109,8 +111,11 @@ fn is_header(cells: &[&[u8]], below: &[Record]) -> Option<bool> {
     // pandas labels unnamed columns 0, 1, 2.
     let counts_from = |first| numbers.iter().zip(first..).all(|(number, expected)| *number == Some(expected));
     let lacks_values = cells.last().is_some_and(|last| is_value(last) && !is_numeric(last));
-    if lacks_values || !(counts_from(0) || counts_from(1)) {
+    if lacks_values {
         return Some(false);
+    }
+    if !(counts_from(0) || counts_from(1)) {
+        return (!may_be_labels(cells, below)).then_some(false);
     }
     let has_label = cells[0].is_empty()
         || cells.iter().enumerate().any(|(at, cell)| {
@@ -119,4 +124,17 @@ fn is_header(cells: &[&[u8]], below: &[Record]) -> Option<bool> {
     let is_series_label =
         || cells[cells.len() - 1] == b"0" && below.iter().all(|row| row.get(cells.len() - 1).contains(&b'.'));
     (has_label || (numbers.len() < 2 && !is_series_label())).then_some(has_label)
+}
+
+/// Whether a row has distinct counts above columns of decimals, as a slice of a pandas frame has.
+fn may_be_labels(cells: &[&[u8]], below: &[Record]) -> bool {
+    let is_decimal = |cell: &[u8]| number(cell).is_some() && integer(cell).is_none();
+    let is_above_decimals =
+        |at: &usize| !below.is_empty() && below.iter().all(|row| is_decimal(row.get(*at)));
+    let labels: Option<Vec<u64>> =
+        (0..cells.len()).filter(is_above_decimals).map(|at| integer(cells[at])?.try_into().ok()).collect();
+    labels.is_some_and(|labels| {
+        let is_named = is_id_name(&String::from_utf8_lossy(cells[0]));
+        labels.len() > usize::from(!is_named) && labels.iter().collect::<HashSet<_>>().len() == labels.len()
+    })
 }

@@ -1,5 +1,6 @@
 //! The columns of a CSV, TSV, word vector or JSON Lines file. One pass over the file finds their types and the row count.
 
+mod comments;
 mod header;
 mod json;
 mod profile;
@@ -12,6 +13,7 @@ use std::sync::Arc;
 
 use evershard_proto::limits::DIM_MAX;
 
+use self::comments::Comments;
 use self::header::Preamble;
 use self::profile::Profile;
 use self::reading::Reading;
@@ -20,12 +22,14 @@ use self::records::{Dialect, NONE, Record, Records, Text};
 use crate::blob::Blob;
 use crate::cell::{self, Cell, Convert};
 use crate::chunks::{self, CHUNK, Chunks};
-use crate::directory::has_extension;
 use crate::error::{failed, malformed};
 use crate::field::{Field, InputFile, Kind, Source, is_id_name, numbered};
+use crate::names::has_extension;
+use crate::unread::{Holds, Unread};
 use crate::{ImportError, ImportOptions, list};
 
-const LINES: Dialect = Dialect { separator: NONE, quotes: false, trusts_quotes: false };
+const LINES: Dialect =
+    Dialect { separator: NONE, quotes: false, trusts_quotes: false, comments: Comments::NONE };
 /// Cells that decide which columns could be ids.
 const SAMPLED_CELLS: usize = 1 << 22;
 
@@ -41,6 +45,21 @@ struct Table {
     hash_ids: bool,
 }
 
+struct Scanned {
+    rows: u64,
+    /// The line of the first.
+    empty_row: Option<u64>,
+    comments: u64,
+}
+
+/// The control character between the numbers of a line, as Hive writes them.
+fn control_separator(line: &[u8]) -> Option<u8> {
+    let is_control = |byte: &u8| byte.is_ascii_control() && !byte.is_ascii_whitespace();
+    let decimals =
+        line.split(is_control).skip(1).filter(|cell| cell.contains(&b'.') && cell::number(cell).is_some());
+    line.iter().copied().find(is_control).filter(|_| decimals.count() > 0)
+}
+
 pub(crate) fn open(blob: &Blob, options: &ImportOptions) -> Result<InputFile, ImportError> {
     let (path, skipped_lines) = (&blob.path, options.skip_lines.unwrap_or(0));
     let (text, is_cut) = records::sample(blob, skipped_lines).map_err(failed(path, "read"))?;
@@ -52,6 +71,14 @@ pub(crate) fn open(blob: &Blob, options: &ImportOptions) -> Result<InputFile, Im
             .map_err(failed(path, "read"))?;
     if let Some(doubt) = &preamble.doubt {
         return Err(malformed(path, doubt));
+    }
+    if let Some(byte) =
+        first.as_ref().filter(|row| row.used() == 1).and_then(|row| control_separator(row.get(0)))
+    {
+        return Err(malformed(
+            path,
+            format!("a control character separates its cells: pass --separator $'\\x{byte:02x}'"),
+        ));
     }
     let mut width = preamble.names.as_ref().map(Vec::len).or(first.as_ref().map(Record::used));
     if let Some((_, dim)) = preamble.declared {
@@ -116,7 +143,7 @@ fn are_column_names(names: &[String]) -> bool {
 impl Table {
     fn into_file(mut self, options: &ImportOptions) -> Result<InputFile, ImportError> {
         let path = self.blob.path.clone();
-        let (rows, empty_row) = self.scan(options).map_err(failed(&path, "read"))?;
+        let Scanned { rows, empty_row, comments } = self.scan(options).map_err(failed(&path, "read"))?;
         if let Some((declared, _)) = self.preamble.declared.filter(|(declared, _)| *declared != rows) {
             return Err(malformed(
                 &path,
@@ -148,17 +175,30 @@ impl Table {
                 source: Arc::new(Column(table.clone(), at)),
             });
         }
+        let nested = |(name, _): (&String, _)| Unread {
+            name: name.clone(),
+            what: "a nested object",
+            rows: rows..=rows,
+            holds: Holds::Vectors,
+        };
         Ok(InputFile {
             path,
             fields,
             is_tabular: true,
-            table: None,
-            notes: Vec::new(),
+            notes: Vec::from_iter((comments > 0).then(|| format!("skipped {comments} comment lines"))),
+            unread: table
+                .names
+                .iter()
+                .zip(&table.profiles)
+                .filter(|(_, profile)| profile.has_nested_list())
+                .map(nested)
+                .collect(),
             titles: table.preamble.titles.clone(),
             empty_row: empty_row.filter(|_| !options.skip_empty_rows),
             is_header_only: rows == 0
                 && header.is_some_and(|names| !are_column_names(names))
                 && options.header.is_none(),
+            ..InputFile::default()
         })
     }
 
@@ -192,8 +232,8 @@ impl Table {
         Ok(false)
     }
 
-    /// Fills in the profiles. Returns the row count, and the line of the first empty row.
-    fn scan(&mut self, options: &ImportOptions) -> io::Result<(u64, Option<u64>)> {
+    /// Fills in the profiles.
+    fn scan(&mut self, options: &ImportOptions) -> io::Result<Scanned> {
         let (mut records, mut record, width) = (self.data()?, Record::default(), self.names.len());
         self.profiles = vec![Profile::default(); width];
         for (at, (name, profile)) in self.names.iter().zip(&mut self.profiles).enumerate() {
@@ -221,7 +261,7 @@ impl Table {
             rows += 1;
         }
         self.profiles.iter_mut().for_each(Profile::finish);
-        Ok((rows, empty_row))
+        Ok(Scanned { rows, empty_row, comments: records.comments })
     }
 
     /// Refuses a table that is too wide from its first row. Two integer columns may be an index and ids.
@@ -332,6 +372,16 @@ impl Source for Column {
 
     fn ids(&self, convert: Convert<u64>) -> Result<Chunks<u64>, ImportError> {
         let Column(table, at) = self;
+        if table.profiles[*at].has_objects() && table.json.as_ref().is_some_and(|keys| keys.has_literals[*at])
+        {
+            return Err(malformed(
+                &table.blob.path,
+                format!(
+                    "{} has nested objects: write each id as a plain number or string, or see --ids and --row-numbers",
+                    table.names[*at]
+                ),
+            ));
+        }
         if table.hash_ids && table.json.as_ref().is_some_and(|keys| keys.has_literals[*at]) {
             return Err(malformed(
                 &table.blob.path,

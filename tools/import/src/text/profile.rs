@@ -104,6 +104,16 @@ impl Profile {
         self.integers + self.floats == rows && self.list.is_none() && !self.has_non_finite && !self.has_comma
     }
 
+    pub(super) fn has_objects(&self) -> bool {
+        self.first_word.starts_with(b"{")
+    }
+
+    /// Whether its first object holds a list of numbers.
+    pub(super) fn has_nested_list(&self) -> bool {
+        self.has_objects()
+            && self.first_word.windows(2).any(|pair| matches!(pair, [b'[', b'-' | b'0'..=b'9']))
+    }
+
     pub(super) fn has_words(&self) -> bool {
         self.words > self.missing
     }

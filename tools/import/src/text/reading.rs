@@ -5,6 +5,7 @@
 use std::collections::HashSet;
 use std::io;
 
+use super::comments::Comments;
 use super::header::{Preamble, is_numeric};
 use super::records::{Dialect, NONE, Record, Records};
 use crate::cell::{integer, is_missing, number, quoted};
@@ -72,6 +73,7 @@ impl Reading {
             separator,
             quotes: options.quotes.unwrap_or(quotes),
             trusts_quotes: options.quotes.is_some(),
+            comments: Comments::of(text, options),
         };
         let sample = split(text, is_cut, dialect)?;
         let mut widths: Vec<usize> = sample[sample.len() / 2..].iter().map(Record::used).collect();

@@ -6,6 +6,7 @@ use std::ops::Range;
 use encoding_rs_io::DecodeReaderBytesBuilder;
 use memchr::{memchr, memchr_iter, memchr2};
 
+use super::comments::Comments;
 use crate::blob::{Blob, Stream};
 use crate::cell::number;
 
@@ -20,6 +21,7 @@ pub(super) struct Dialect {
     pub(super) quotes: bool,
     /// The user stated that quotes enclose cells, even cells that look like several rows.
     pub(super) trusts_quotes: bool,
+    pub(super) comments: Comments,
 }
 
 #[derive(Debug, Clone, Default)]
@@ -76,6 +78,9 @@ pub(super) struct Records<R> {
     input: R,
     dialect: Dialect,
     line: u64,
+    skipped: u64,
+    /// The comment lines so far.
+    pub(super) comments: u64,
     /// What ended the last line.
     line_end: &'static [u8],
     /// Cells after this many need not be split.
@@ -85,7 +90,8 @@ pub(super) struct Records<R> {
 impl<R: BufRead> Records<R> {
     /// Starts after `skipped` lines.
     pub(super) fn new(input: R, dialect: Dialect, skipped: u64) -> io::Result<Self> {
-        let mut records = Records { input, dialect, line: 0, line_end: b"", wanted: CELLS_MAX };
+        let mut records =
+            Records { input, dialect, line: 0, skipped, comments: 0, line_end: b"", wanted: CELLS_MAX };
         while records.line < skipped && records.append_line(&mut Vec::new())? {}
         Ok(records)
     }
@@ -123,10 +129,16 @@ impl<R: BufRead> Records<R> {
 
     /// Reads the next record, which may be blank. Returns false at the end.
     pub(super) fn read(&mut self, record: &mut Record) -> io::Result<bool> {
-        record.bytes.clear();
         record.cells.clear();
-        if !self.append_line(&mut record.bytes)? {
-            return Ok(false);
+        loop {
+            record.bytes.clear();
+            if !self.append_line(&mut record.bytes)? {
+                return Ok(false);
+            }
+            if !self.dialect.comments.contain(&record.bytes, self.line.saturating_sub(self.skipped)) {
+                break;
+            }
+            self.comments += 1;
         }
         record.line = self.line;
         if memchr(0, &record.bytes).is_some() {

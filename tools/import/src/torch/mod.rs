@@ -2,6 +2,7 @@
 
 mod pickle;
 mod tensors;
+pub(crate) mod unread;
 
 use std::collections::HashMap;
 use std::io::{self, BufReader, Seek};

@@ -14,7 +14,12 @@ pub(super) type Id = usize;
 #[derive(Debug)]
 pub(super) enum Value {
     Int(i128),
+    Float {
+        is_whole: bool,
+    },
     Text(String),
+    /// Their number.
+    Bytes(u64),
     /// A class or function, as `module.name`.
     Global(String),
     /// A list, tuple or set.
@@ -179,12 +184,14 @@ impl Parser<'_> {
         let text = |bytes| String::from_utf8(bytes).map_or(Value::Other, Value::Text);
         let object = |call| Value::Object { call, items: Vec::new(), state: None };
         Ok(match code {
-            // None, booleans, floats and bytes
+            // None and booleans
             b'N' | 0x88 | 0x89 => Value::Other,
-            b'G' => self.unsigned(8).map(|_| Value::Other)?,
-            b'C' => self.counted(1).map(|_| Value::Other)?,
-            b'B' => self.counted(4).map(|_| Value::Other)?,
-            0x8e | 0x96 => self.counted(8).map(|_| Value::Other)?,
+            b'G' => {
+                Value::Float { is_whole: f64::from_be_bytes(read_array(&mut self.input)?).fract() == 0.0 }
+            }
+            b'C' => Value::Bytes(self.counted(1)?.len() as u64),
+            b'B' => Value::Bytes(self.counted(4)?.len() as u64),
+            0x8e | 0x96 => Value::Bytes(self.counted(8)?.len() as u64),
             b'K' => Value::Int(self.unsigned(1)?.into()),
             b'M' => Value::Int(self.unsigned(2)?.into()),
             b'J' => Value::Int(i32::from_le_bytes(read_array(&mut self.input)?).into()),

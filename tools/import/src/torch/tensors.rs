@@ -16,7 +16,7 @@ use crate::{ImportError, ImportOptions};
 
 const DEPTH_MAX: usize = 64;
 const FIELDS_MAX: usize = 1 << 16;
-const NAME_BYTES_MAX: usize = 512;
+pub(super) const NAME_BYTES_MAX: usize = 512;
 const STACK: &str = "it seems to hold one tensor for each row: combine them with torch.stack, and save the ids beside the result";
 
 pub(super) fn find(
@@ -40,7 +40,18 @@ pub(super) fn find(
         return Err(io::Error::other(STACK));
     }
     let notes = fields.is_empty().then(|| "the PyTorch file has no tensors".into()).into_iter().collect();
-    Ok(InputFile { path: blob.path.clone(), fields, notes, ..InputFile::default() })
+    let mut unread = super::unread::find(&pickle);
+    unread.iter_mut().filter(|entry| entry.name.is_empty()).for_each(|entry| entry.name = blob.stem());
+    Ok(InputFile { path: blob.path.clone(), fields, notes, unread, ..InputFile::default() })
+}
+
+pub(super) fn child_name(parent: &str, key: &str) -> String {
+    match key {
+        // A whole module gets the names of its state_dict.
+        "_modules" | "_parameters" | "_buffers" => parent.to_owned(),
+        _ if parent.is_empty() => format!("{key:.NAME_BYTES_MAX$}"),
+        _ => format!("{parent}.{key:.NAME_BYTES_MAX$}"),
+    }
 }
 
 struct Walk<'a> {
@@ -70,12 +81,7 @@ impl Walk<'_> {
         self.budget =
             budget.ok_or_else(|| io::Error::other("its objects are nested too deeply: save a state_dict"))?;
         self.ancestors.push(id);
-        let child = |key: &str| match key {
-            // A whole module gets the names of its state_dict.
-            "_modules" | "_parameters" | "_buffers" => name.to_owned(),
-            _ if name.is_empty() => format!("{key:.NAME_BYTES_MAX$}"),
-            _ => format!("{name}.{key:.NAME_BYTES_MAX$}"),
-        };
+        let child = |key: &str| child_name(name, key);
         let is_key = |item: &Id| matches!(pickle.values[*item], Value::Int(_) | Value::Text(_));
         if let Value::Object { call, state, .. } = pickle.values[id] {
             if !self.call(call, state, name)? {
@@ -106,7 +112,9 @@ impl Walk<'_> {
                     .try_for_each(|(at, item)| self.visit(*item, &child(&at.to_string())))?;
             }
             if self.fields.len() == known
-                && items.iter().any(|item| !matches!(pickle.values[*item], Value::Other))
+                && items.iter().any(|item| {
+                    !matches!(pickle.values[*item], Value::Other | Value::Float { .. } | Value::Bytes(_))
+                })
             {
                 let kind = if pickle.text(items[0]).is_some() { Kind::Text } else { Kind::Int };
                 self.add(name, kind, vec![items.len() as u64], Ok((pickle.clone(), id)));
