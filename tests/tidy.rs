@@ -212,6 +212,49 @@ fn imports_between_server_modules_point_down() {
     assert_none(problems, "imports against the layers");
 }
 
+/// The first name of each path that follows `crate::` in the code before the tests.
+fn named_from_crate(text: &str) -> BTreeSet<String> {
+    let lines = text.lines().take_while(|line| !line.ends_with("mod tests {"));
+    let code = lines.filter(|line| !line.trim_start().starts_with("//")).collect::<String>();
+    let first =
+        |path: &str| path.trim().chars().take_while(|c| c.is_alphanumeric() || *c == '_').collect::<String>();
+    let paths = code.split("crate::").skip(1).flat_map(|rest| match rest.strip_prefix('{') {
+        Some(list) => list.split(';').next().unwrap_or_default().split(',').collect(),
+        None => vec![rest],
+    });
+    paths.map(first).collect()
+}
+
+#[test]
+fn the_rust_client_has_no_import_cycle() {
+    let source = Path::new("tools/client/src");
+    let lib = read(&source.join("lib.rs")).expect("text");
+    let exports = lib.split("pub use ").skip(1).filter_map(|rest| rest.split(';').next()?.split_once("::"));
+    let homes: BTreeMap<&str, &str> = exports
+        .flat_map(|(module, names)| names.split(['{', '}', ',']).map(move |name| (name.trim(), module)))
+        .collect();
+    let mut imports: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
+    for file in with_extension(&tracked(), "rs").filter(|file| !is_test(file)) {
+        let Ok(path) = file.strip_prefix(source) else { continue };
+        let module = path.with_extension("").iter().next().expect("a name").to_string_lossy().into_owned();
+        let named = named_from_crate(&read(file).expect("text"));
+        let modules = named.iter().map(|name| homes.get(name.as_str()).copied().unwrap_or(name));
+        let others: Vec<String> = modules.filter(|other| *other != module).map(Into::into).collect();
+        imports.entry(module).or_default().extend(others);
+    }
+    assert!(imports["tensor"].contains("table"), "re-exports are resolved");
+    // What remains after removing the modules that import nothing, again and again, is on or above a cycle.
+    while let Some((leaf, _)) =
+        imports.iter().find(|(_, named)| named.iter().all(|name| !imports.contains_key(name)))
+    {
+        imports.remove(&leaf.clone());
+    }
+    assert_none(
+        imports.iter().map(|(module, named)| format!("{module} -> {named:?}")).collect(),
+        "import cycles",
+    );
+}
+
 #[test]
 fn each_engine_is_named_by_one_room_only() {
     let mut problems = Vec::new();

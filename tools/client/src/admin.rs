@@ -4,21 +4,19 @@ use std::future::Future;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use evershard_proto::limits::MESSAGE_BYTES_MAX;
 use evershard_proto::v1::admin_service_client::AdminServiceClient;
 use evershard_proto::v1::{
     CreateTableRequest, DropTableRequest, GetNodeStatusRequest, GetRoutingRequest, NodeStatus, Routing,
     ScrubReply, ScrubRequest, SetOptimizerRequest, SetRulesRequest, TableDefinition, TableDescription,
     TransferLeaderRequest,
 };
-use evershard_security::Channel;
-use tonic::service::interceptor::InterceptedService;
 use tonic::{Response, Status};
 
 use crate::Error;
+use crate::asked::{self, Asked};
 use crate::error::detail_of;
 use crate::routing_cache::RoutingCache;
-use crate::unary::{AskUnder, Asked, Asker};
+use crate::unary::Asker;
 
 const ASK_ROUTING: &str = "ask for the routing table";
 /// For a node to say whether it leads the meta group, when what others know will do.
@@ -26,18 +24,9 @@ const LEADER_WITHIN: Duration = Duration::from_secs(2);
 
 type Client = AdminServiceClient<Asked>;
 
-/// The admin service behind `channel`, asked under `recovery_epoch`.
-pub(crate) fn client(channel: Channel, recovery_epoch: u64) -> Client {
-    of_channel(InterceptedService::new(channel, AskUnder::epoch(recovery_epoch)))
-}
-
 /// Asks a node for the routing table as of now: only the meta group's leader answers.
 async fn confirmed(channel: Asked) -> Result<Response<Routing>, Status> {
-    of_channel(channel).get_routing(GetRoutingRequest { confirmed: true }).await
-}
-
-fn of_channel(channel: Asked) -> Client {
-    Client::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX)
+    asked::admin(channel).get_routing(GetRoutingRequest { confirmed: true }).await
 }
 
 /// Admin calls; cheap to clone. Each asks the nodes in turn until one answers or the deadline is over.
@@ -179,7 +168,7 @@ impl Admin {
         };
         let channel = self.routing.unary_channel(address).map_err(|e| unavailable(e.message))?;
         // Of whatever epoch it is: this only looks.
-        let mut client = client(channel, 0);
+        let mut client = asked::admin_under(channel, 0);
         match tokio::time::timeout(self.deadline, client.get_node_status(request)).await {
             Ok(Ok(reply)) => Ok(reply.into_inner()),
             Ok(Err(status)) => Err(unavailable(detail_of(&status).message)),
@@ -198,6 +187,6 @@ impl Admin {
         F: Future<Output = Result<Response<T>, Status>>,
     {
         let left = deadline.saturating_duration_since(Instant::now());
-        self.asker.ask(operation, deadline, left, |channel| ask(of_channel(channel))).await
+        self.asker.ask(operation, deadline, left, |channel| ask(asked::admin(channel))).await
     }
 }

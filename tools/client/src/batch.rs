@@ -158,9 +158,8 @@ pub(crate) fn get_row(to: &mut [f32], from: &[u8]) {
 }
 
 #[cfg(test)]
-pub(crate) mod tests {
+mod tests {
     use super::*;
-    use evershard_proto::v1::{Routing, ShardDescription};
     use proptest::prelude::*;
     use std::collections::BTreeMap;
 
@@ -185,16 +184,5 @@ pub(crate) mod tests {
             }
             prop_assert_eq!(seen, model);
         }
-    }
-
-    pub(crate) fn routing(shards: u64) -> Routing {
-        let start = |i: u64| ((u128::from(i) << 64) / u128::from(shards)) as u64;
-        let describe = |i| ShardDescription {
-            shard: i as u32,
-            group: i + 1,
-            range_start: start(i),
-            ..Default::default()
-        };
-        Routing { shards: (0..shards).map(describe).collect(), ..Default::default() }
     }
 }

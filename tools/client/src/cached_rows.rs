@@ -32,7 +32,7 @@ impl CachedRows {
     /// As [`Table::pull`].
     pub async fn refresh(&mut self) -> Result<usize, Error> {
         let CachedRows { table, ids, rows, indexes, valid_for } = self;
-        let (inner, dim) = (&table.inner, table.dim());
+        let (inner, dim) = (&table.bound.inner, table.dim());
         rows.resize(ids.len() * dim, 0.0);
         loop {
             let (epoch, number) = (inner.routing.recovery_epoch(), table.number());
@@ -43,7 +43,7 @@ impl CachedRows {
             let wanted = Wanted { newer_than: Some(indexes), may_be_removed: true, ..all };
             let take = |place: usize, row: &[u8]| get_row(&mut rows[place * dim..][..dim], row);
             let pulled = match pull_each(inner, wanted, PullOptions::default(), take).await {
-                Err(error) if table.was_renumbered(number, &error).await => continue,
+                Err(error) if table.bound.was_renumbered(number, &error).await => continue,
                 pulled => pulled?,
             };
             if inner.routing.recovery_epoch() == epoch {

@@ -1,129 +1,32 @@
-//! The client: connects, makes and finds tables, owns what runs in the background.
+//! The client: connects, and makes and finds tables and jobs.
 //!
 //! Invariant: every task this client starts ends when its last handle is dropped or [`Client::close`] is called.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Instant;
 
 use evershard_proto::limits::TABLE_NAME_BYTES_MAX;
 use evershard_proto::namespace;
-use evershard_proto::shard_command::CLUSTER_VERSION_NAMESPACES;
-use evershard_proto::v1::{ErrorKind, Optimizer, Routing, TableDefinition, TableDescription, WorkerIdentity};
+use evershard_proto::push_body::Operation;
+use evershard_proto::v1::{ErrorKind, JobDescription, Optimizer, Routing, TableDefinition, TableDescription};
 use evershard_security::{Connector, Credentials};
-use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::admin::Admin;
+use crate::checkpoint::{self, CheckpointDone, CheckpointOptions, RestoreDone, RestoreOptions};
+use crate::context::{Client, Inner, Shared, require_namespaces};
+use crate::job::{self, Job, JobOptions};
 use crate::node_channel::NodeChannels;
-use crate::non_finite::Reports;
 use crate::options::check_namespace;
-use crate::push::Residuals;
-use crate::push_lane::PushLanes;
+use crate::parts::{self, Prepared, PullPart, PushPart};
+use crate::push::{self, Content, PushHandle, PushOptions, PushReceipt};
 use crate::routing_cache::RoutingCache;
-use crate::session::Sessions;
-use crate::stats::{Stats, StatsSnapshot};
+use crate::stats::StatsSnapshot;
 use crate::unary::Asker;
 use crate::{ClientOptions, Error, Table, Tensor, endpoints};
-
-/// A connection to a cluster; cheap to clone.
-#[derive(Debug, Clone)]
-pub struct Client {
-    pub(crate) inner: Arc<Inner>,
-}
-
-/// What all handles of a client share.
-#[derive(Debug)]
-pub(crate) struct Inner {
-    shared: Shared,
-    pub(crate) lanes: PushLanes,
-    /// What encodings left out of gradients.
-    pub(crate) residuals: Mutex<Residuals>,
-    /// Tells of values that are not finite.
-    pub(crate) reports: Reports,
-    pub(crate) tasks: TaskTracker,
-    pub(crate) stop: CancellationToken,
-    /// The client whose connections these are.
-    of: Option<Arc<Inner>>,
-    /// Of a worker: [`RoutingCache::last_renumbered`] when it joined.
-    renumbered_at_join: Option<u32>,
-}
-
-/// What a client shares with those of its workers.
-#[derive(Debug, Clone)]
-pub(crate) struct Shared {
-    pub(crate) options: ClientOptions,
-    pub(crate) routing: Arc<RoutingCache>,
-    pub(crate) channels: Arc<NodeChannels>,
-    pub(crate) admin: Admin,
-    pub(crate) jobs: Asker,
-    pub(crate) stats: Arc<Stats>,
-    pub(crate) push_bytes: Arc<Semaphore>,
-}
-
-impl std::ops::Deref for Inner {
-    type Target = Shared;
-
-    fn deref(&self) -> &Shared {
-        &self.shared
-    }
-}
-
-impl Inner {
-    /// Lanes and sessions of their own, a worker's if one is given.
-    fn new(
-        shared: Shared,
-        worker: Option<WorkerIdentity>,
-        tasks: TaskTracker,
-        stop: CancellationToken,
-    ) -> Self {
-        let sessions = Sessions::new(shared.admin.clone(), worker);
-        let lanes = PushLanes::new(
-            shared.options.clone(),
-            shared.routing.clone(),
-            shared.channels.clone(),
-            sessions.clone(),
-            shared.stats.clone(),
-            tasks.clone(),
-            stop.clone(),
-        );
-        let reports = Reports::new(shared.clone(), sessions.clone(), worker);
-        tasks.spawn(sessions.renew(stop.clone()));
-        let residuals = Mutex::new(Residuals::new(shared.options.residual_bytes));
-        let renumbered_at_join = worker.map(|_| shared.routing.last_renumbered());
-        Inner { shared, lanes, residuals, reports, tasks, stop, of: None, renumbered_at_join }
-    }
-
-    /// Keeps a worker's pushes out of restored tables, even on shards that have yet to learn that it is fenced.
-    pub(crate) fn check_not_restored(&self) -> Result<(), Error> {
-        if self.renumbered_at_join.is_some_and(|then| self.routing.last_renumbered() > then) {
-            return Err(Error::refused(
-                ErrorKind::Fenced,
-                "the worker's namespace was restored: join the job again",
-            ));
-        }
-        Ok(())
-    }
-
-    /// Fetches the current table numbers from the meta leader, if this cluster can change them.
-    pub(crate) async fn refresh_numbers(&self) -> Result<(), Error> {
-        if self
-            .routing
-            .known()
-            .is_some_and(|table| table.routing.cluster_version >= CLUSTER_VERSION_NAMESPACES)
-        {
-            Box::pin(self.admin.confirmed_routing()).await?;
-        }
-        Ok(())
-    }
-}
-
-impl Drop for Inner {
-    fn drop(&mut self) {
-        self.stop.cancel();
-    }
-}
 
 impl Client {
     /// Connects to a cluster through any of its nodes: `http://a:7400,http://b:7400`. Must be called on a tokio runtime,
@@ -181,18 +84,6 @@ impl Client {
         let push_bytes = Arc::new(Semaphore::new(options.push_bytes_in_flight));
         let shared = Shared { options, routing, channels, admin, jobs, stats: Arc::default(), push_bytes };
         Ok(Client { inner: Arc::new(Inner::new(shared, None, tasks, stop)) })
-    }
-
-    /// A client over the same connections whose pushes are a worker's: they end when it is fenced.
-    pub(crate) fn for_worker(&self, worker: WorkerIdentity) -> Self {
-        let inner = &self.inner;
-        let (tasks, stop) = (TaskTracker::new(), inner.stop.child_token());
-        let mut shared = inner.shared.clone();
-        shared.stats = Arc::default();
-        let mut own = Inner::new(shared, Some(worker), tasks, stop);
-        // The connections are those of the client it was made from, which live as long as it does.
-        own.of = Some(inner.clone());
-        Client { inner: Arc::new(own) }
     }
 
     /// Creates a table, or finds it as defined.
@@ -297,6 +188,183 @@ impl Client {
         self.inner.admin.drop_table(name).await
     }
 
+    /// Begins a push to several tables at once: one message a shard where they fit.
+    ///
+    /// # Errors
+    /// [`Error::Refused`] when lengths do not fit, a value is not finite, or a table is given twice.
+    pub async fn push_many_begin(
+        &self,
+        pushes: &[(&Table, &[u64], &[f32])],
+        options: PushOptions,
+    ) -> Result<PushHandle, Error> {
+        let contents: Vec<Content<'_>> = pushes
+            .iter()
+            .map(|(t, ids, values)| t.content(Operation::Gradient, ids, values, options))
+            .collect();
+        push::begin(&self.inner, &contents, options).await
+    }
+
+    /// Pushes to several tables at once.
+    ///
+    /// # Errors
+    /// As [`Table::push`].
+    pub async fn push_many(&self, pushes: &[(&Table, &[u64], &[f32])]) -> Result<PushReceipt, Error> {
+        self.push_many_begin(pushes, PushOptions::default()).await?.wait().await
+    }
+
+    /// Pulls from several tables at once.
+    ///
+    /// # Errors
+    /// As [`Table::pull`].
+    pub async fn pull_many(&self, pulls: &mut [(&Table, &[u64], &mut [f32])]) -> Result<(), Error> {
+        let all = pulls.iter_mut().map(|(table, ids, out)| table.pull(ids, out));
+        futures_util::future::try_join_all(all).await.map(|_| ())
+    }
+
+    /// Begins a push to several tables and tensors at once: one message a shard where they fit.
+    ///
+    /// # Errors
+    /// [`Error::Refused`] when a part cannot be pushed, or a table or tensor is given twice.
+    pub async fn push_parts_begin(
+        &self,
+        parts: &[PushPart<'_>],
+        options: PushOptions,
+    ) -> Result<PushHandle, Error> {
+        let prepared = Prepared::all(parts)?;
+        let contents: Vec<Content<'_>> = prepared.iter().map(|part| part.content(options)).collect();
+        push::begin(&self.inner, &contents, options).await
+    }
+
+    /// Begins a push in groups, each with options of its own, such as a learning rate; a table or tensor comes once in each. It is one
+    /// push: one handle tells of all of it.
+    ///
+    /// # Errors
+    /// As [`Client::push_parts_begin`]: nothing of any group is sent then.
+    pub async fn push_groups_begin(
+        &self,
+        groups: &[(Vec<PushPart<'_>>, PushOptions)],
+    ) -> Result<PushHandle, Error> {
+        self.push_staged_begin(groups, &BTreeMap::new()).await
+    }
+
+    /// As [`Client::push_groups_begin`], but of the tables whose numbers or origins are in `urgent`, only the listed ids are sent now.
+    /// A trainer lists those of its next batch, and so waits for fewer rows.
+    ///
+    /// The other rows are sent by [`PushHandle::wait_in_stages`]. Await it before the next push to these tables, which would
+    /// overtake them. Dropping the handle discards them.
+    ///
+    /// # Errors
+    /// As [`Client::push_groups_begin`].
+    pub async fn push_staged_begin(
+        &self,
+        groups: &[(Vec<PushPart<'_>>, PushOptions)],
+        urgent: &BTreeMap<u32, Vec<u64>>,
+    ) -> Result<PushHandle, Error> {
+        let mut prepared = Vec::with_capacity(groups.len());
+        for (parts, options) in groups {
+            prepared.push((Prepared::all(parts)?, *options));
+        }
+        let mut contents: Vec<(Vec<Content<'_>>, PushOptions)> = prepared
+            .iter()
+            .map(|(parts, options)| (parts.iter().map(|part| part.content(*options)).collect(), *options))
+            .collect();
+        for content in contents.iter_mut().flat_map(|(contents, _)| contents) {
+            let is_meant = |key: u32| {
+                key == content.table
+                    || self.inner.routing.known().is_some_and(|routing| {
+                        routing.successor(key).is_some_and(|table| table.number == content.table)
+                    })
+            };
+            content.urgent = urgent.iter().find(|(key, _)| is_meant(**key)).map(|(_, ids)| ids.as_slice());
+        }
+        push::begin_all(&self.inner, &contents).await
+    }
+
+    /// Pushes to several tables and tensors at once.
+    ///
+    /// # Errors
+    /// As [`Table::push`] and [`Tensor::push`].
+    pub async fn push_parts(&self, parts: &[PushPart<'_>]) -> Result<PushReceipt, Error> {
+        self.push_parts_begin(parts, PushOptions::default()).await?.wait().await
+    }
+
+    /// Pulls from several tables and tensors at once.
+    ///
+    /// # Errors
+    /// As [`Table::pull`] and [`Tensor::pull`].
+    pub async fn pull_parts(&self, parts: &mut [PullPart<'_>]) -> Result<(), Error> {
+        parts::pull_all(parts).await
+    }
+
+    /// Creates a job, or finds it as defined. A job that differs only in `workers` is resized if its workers have stopped; this waits
+    /// for the leases of killed workers to expire.
+    ///
+    /// # Errors
+    /// [`Error::Refused`]: CONFLICT when it exists with another definition, INVALID for one that makes no sense.
+    pub async fn job(&self, name: &str, options: JobOptions) -> Result<Job, Error> {
+        job::create(self, name, options).await
+    }
+
+    /// The jobs there are, or the one of a name.
+    ///
+    /// # Errors
+    /// [`Error::Unavailable`].
+    pub async fn jobs(&self, name: Option<&str>) -> Result<Vec<JobDescription>, Error> {
+        job::list(&self.inner, name).await
+    }
+
+    /// Removes a job; its workers are fenced. Retries never remove a newer job of the same name.
+    ///
+    /// # Errors
+    /// [`Error::Refused`]: UNKNOWN_JOB, INVALID for a name that is too long; [`Error::Unavailable`].
+    pub async fn remove_job(&self, name: &str) -> Result<(), Error> {
+        job::remove(&self.inner, name).await
+    }
+
+    /// Creates a checkpoint of the client's namespace, exact at one point between two steps of every job. Returns when all of it is at the
+    /// target: `url` is a directory or bucket as every node sees it.
+    ///
+    /// # Errors
+    /// [`Error::Refused`]: CONFLICT when there is one of that name, INVALID for a name or URL; UNAVAILABLE when workers did not end their
+    /// step, or a shard or the target does not answer. There is no checkpoint then.
+    pub async fn checkpoint(
+        &self,
+        url: &str,
+        name: &str,
+        options: CheckpointOptions,
+    ) -> Result<CheckpointDone, Error> {
+        checkpoint::create(&self.inner, url, name, options).await
+    }
+
+    /// Replaces the namespace's tables and jobs, or some tables, with a checkpoint. Nothing changes until all rows are
+    /// verified. After a full restore, workers must join again and table handles stay valid. After one of some tables,
+    /// open those again to write to them; handles that have only read follow.
+    ///
+    /// # Errors
+    /// [`Error::Refused`]: INVALID, CORRUPT, CONFLICT when the cluster has what the checkpoint has nothing for; UNAVAILABLE.
+    pub async fn restore(
+        &self,
+        url: &str,
+        name: &str,
+        options: RestoreOptions,
+    ) -> Result<RestoreDone, Error> {
+        self.restore_from(None, url, name, options).await
+    }
+
+    /// Restores a checkpoint of `namespace` into the client's own, which forks it. `None` is the client's own.
+    ///
+    /// # Errors
+    /// As [`Client::restore`]. The client needs the read role in `namespace`.
+    pub async fn restore_from(
+        &self,
+        namespace: Option<&str>,
+        url: &str,
+        name: &str,
+        options: RestoreOptions,
+    ) -> Result<RestoreDone, Error> {
+        checkpoint::restore(&self.inner, namespace, url, name, options).await
+    }
+
     /// Nodes, shards, tables and leaders, fresh.
     ///
     /// # Errors
@@ -327,21 +395,6 @@ impl Client {
     fn handle(&self, description: &TableDescription) -> Table {
         Table::new(self.inner.clone(), description)
     }
-
-    pub(crate) fn deadline(inner: &Inner) -> Instant {
-        Instant::now() + inner.options.deadline
-    }
-}
-
-/// Guards requests whose namespace an older server would ignore.
-pub(crate) fn require_namespaces(routing: &Routing) -> Result<(), Error> {
-    let version = routing.cluster_version;
-    if version >= CLUSTER_VERSION_NAMESPACES {
-        return Ok(());
-    }
-    Err(Error::invalid(format!(
-        "cluster version {version} has no namespaces: upgrade all nodes, then run `evershardctl cluster raise-version`"
-    )))
 }
 
 /// The table of this name.

@@ -27,7 +27,7 @@ use futures_util::future::{join_all, try_join_all};
 use parking_lot::Mutex;
 
 use crate::Error;
-use crate::client::{Client, Inner};
+use crate::context::Inner;
 use crate::group_call::{GroupCall, To};
 use crate::push::{Content, PushOptions, PushReceipt, pack_for_step};
 use crate::routing_cache::{META_GROUP, RoutingCache, RoutingTable};
@@ -209,7 +209,7 @@ impl Contribution {
         let arrival = Some(ArriveAtStepRequest { wait_ms: arrival.wait_ms.min(patience), ..arrival });
         let request = FinishStepRequest { arrival, manifest: Some(StepManifest { groups, checksums }) };
         loop {
-            let deadline = Client::deadline(inner);
+            let deadline = inner.deadline();
             let call = GroupCall { operation: "end a step at", group: META_GROUP, to: To::Leader, deadline };
             let reply = call
                 .ask(inner, Request::FinishStep(request.clone()), |reply| match reply {
@@ -240,7 +240,7 @@ impl Contribution {
     /// # Errors
     /// What a shard refused; [`Error::Unavailable`].
     pub(crate) async fn deliver(&self, inner: &Arc<Inner>) -> Result<(), Error> {
-        let deadline = Client::deadline(inner);
+        let deadline = inner.deadline();
         loop {
             let routing = self.shards(inner, deadline).await?;
             let groups = routing.shards.iter().map(|shard| self.tell(inner, shard.group, None, deadline));
@@ -263,7 +263,7 @@ impl Contribution {
         inner: &Arc<Inner>,
         publication: &StepPublication,
     ) -> Result<Progress, Error> {
-        let deadline = Client::deadline(inner);
+        let deadline = inner.deadline();
         loop {
             let routing = self.shards(inner, deadline).await?;
             let told =
@@ -364,7 +364,7 @@ impl Begun {
     /// # Errors
     /// What a shard refused, or [`Error::Unavailable`]: the push is not part of the step, on no shard.
     pub(crate) async fn wait(mut self, inner: Arc<Inner>) -> Result<PushReceipt, Error> {
-        let deadline = Client::deadline(&inner);
+        let deadline = inner.deadline();
         let (groups, sent) = loop {
             let parts = {
                 let mut kept = self.contribution.kept.lock();

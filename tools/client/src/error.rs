@@ -3,14 +3,13 @@
 //! Invariant: a push that returns [`Error::Refused`] or [`Error::Unavailable`] was not applied. A push that was applied
 //! in part, or whose outcome is unknown, returns [`Error::PartialPush`].
 
+use std::any::Any;
 use std::sync::Arc;
 use std::time::Duration;
 
 use evershard_proto::v1::{ErrorDetail, ErrorKind};
 use evershard_security::DENIED;
 use tonic::Code;
-
-use crate::push::PushHandle;
 
 /// A request that the server or this client refused, for good. Nothing was changed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -38,20 +37,8 @@ pub struct PartialPush {
     pub cause: String,
     /// The kind of the first refusal.
     pub kind: Option<ErrorKind>,
-    pub(crate) retry: Option<Arc<parking_lot::Mutex<Option<PushHandle>>>>,
-}
-
-impl PartialPush {
-    /// Sends again what was not acknowledged, under its old numbers, and then what was never sent: each id that was not
-    /// refused ends up applied exactly once. It is acknowledged only when every id of the whole push is applied. Possible
-    /// once, as long as the error lives; dropping the error gives up on what was sent, and its outcome stays unknown.
-    ///
-    /// What was never sent comes after pushes that were begun since. The error holds its bytes, which count towards
-    /// [`crate::ClientOptions::push_bytes_in_flight`] only while they are under way.
-    #[must_use]
-    pub fn retry(&self) -> Option<PushHandle> {
-        self.retry.as_ref().and_then(|handle| handle.lock().take())
-    }
+    /// The push itself. Only `push` knows its type.
+    pub(crate) retry: Option<Arc<dyn Any + Send + Sync>>,
 }
 
 /// Anything that can go wrong.
@@ -176,10 +163,4 @@ pub(crate) fn detail_of(status: &tonic::Status) -> ErrorDetail {
             ..Default::default()
         },
     }
-}
-
-/// Whether the same request may succeed at another node or another time.
-pub(crate) fn is_passing(kind: ErrorKind) -> bool {
-    use ErrorKind::{NotInitialized, OtherRecovery, OutOfOrder, TooStale, WrongRange};
-    kind.is_transient() || matches!(kind, WrongRange | OutOfOrder | OtherRecovery | TooStale | NotInitialized)
 }

@@ -4,14 +4,14 @@
 
 use std::time::{Duration, Instant};
 
+use evershard_proto::failure::Action;
+use evershard_proto::v1::ErrorDetail;
 use evershard_proto::v1::exchange_reply::Reply;
 use evershard_proto::v1::exchange_request::Request;
-use evershard_proto::v1::{ErrorDetail, ErrorKind};
 
 use crate::Error;
 use crate::backoff::Backoff;
-use crate::client::Inner;
-use crate::error::is_passing;
+use crate::context::Inner;
 use crate::node_channel::passing;
 use crate::routing_cache::failover;
 
@@ -74,9 +74,9 @@ impl GroupCall {
                     Err(detail) => detail,
                 }
             };
-            let kind = detail.kind();
-            if !is_passing(kind) && kind != ErrorKind::Corrupt {
-                return Err(Error::refused(kind, detail.message));
+            let action = detail.kind().action();
+            if !action.retries() && action != Action::ResendDamaged {
+                return Err(Error::refused(detail.kind(), detail.message));
             }
             if inner.routing.is_gone(group) {
                 return Err(Error::gone(group));
@@ -87,7 +87,7 @@ impl GroupCall {
             }
             inner.stats.retried();
             // A full queue is no reason to look for another leader.
-            if !inner.routing.hear_of_recovery(&detail) && kind != ErrorKind::Exhausted {
+            if !inner.routing.hear_of_recovery(&detail) && action != Action::BackOff {
                 inner.routing.hint(group, &address, Some(&detail.leader_address));
             }
             let pause = backoff.pause_after(&detail);
@@ -103,7 +103,7 @@ impl GroupCall {
                     elapsed: started.elapsed(),
                 });
             }
-            if kind == ErrorKind::Exhausted || matches!(self.to, To::Address(_)) {
+            if action == Action::BackOff || matches!(self.to, To::Address(_)) {
                 tokio::time::sleep(pause).await;
             } else if failover::pause(
                 &inner.routing,
@@ -115,7 +115,7 @@ impl GroupCall {
                 backoff.reset();
                 continue;
             }
-            if kind != ErrorKind::Exhausted && detail.leader_address.is_empty() {
+            if action != Action::BackOff && detail.leader_address.is_empty() {
                 // Whoever answers knows more than we do; nobody answering is known at the next try.
                 let _ = Box::pin(inner.routing.refresh(self.deadline)).await;
             }

@@ -20,18 +20,22 @@
 
 mod acked;
 mod admin;
+mod asked;
 mod backoff;
 mod batch;
 mod binding;
+mod bound;
 mod cached_rows;
 mod checkpoint;
 mod client;
+mod context;
 mod contribution;
 pub mod definition;
 mod endpoints;
 mod error;
 mod group_call;
 mod job;
+mod job_call;
 #[doc(hidden)]
 pub mod local_state;
 pub mod metrics;
@@ -45,6 +49,7 @@ mod pull;
 mod push;
 mod push_lane;
 mod replica_call;
+mod residuals;
 mod routing_cache;
 mod scan;
 #[doc(hidden)]
@@ -64,7 +69,7 @@ pub use cached_rows::CachedRows;
 pub use checkpoint::{
     CheckpointDone, CheckpointOptions, CheckpointSchedule, RestoreDone, RestoreOptions, RestorePlan,
 };
-pub use client::Client;
+pub use context::Client;
 pub use error::{Error, PartialPush, Refusal};
 pub use evershard_proto::push_body::Encoding;
 pub use evershard_proto::tensor::TensorLayout;

@@ -6,7 +6,7 @@ use evershard_proto::v1::local_state_service_client::LocalStateServiceClient;
 pub use evershard_proto::v1::{LocalState, WatchLocalStateReply};
 use evershard_proto::v1::{SetLocalStateRequest, WatchLocalStateRequest, WorkerIdentity};
 
-use crate::job::PATIENCE;
+use crate::job_call::PATIENCE;
 use crate::{Client, Error, Worker};
 
 /// Makes calls for a worker, also while that worker waits in a tick.
@@ -30,7 +30,7 @@ impl LocalStates {
         let (inner, ask) = (&self.client.inner, |channel| async move {
             LocalStateServiceClient::new(channel).watch_local_state(request).await
         });
-        let asked = inner.jobs.ask("read a job's local state", Client::deadline(inner) + wait, PATIENCE, ask);
+        let asked = inner.jobs.ask("read a job's local state", inner.deadline() + wait, PATIENCE, ask);
         // The call renews the worker's lease, so it must not outlive the client.
         inner.stop.run_until_cancelled(asked).await.unwrap_or(Err(Error::Closed))
     }
@@ -42,6 +42,6 @@ impl LocalStates {
             let request = request.clone();
             async move { LocalStateServiceClient::new(channel).set_local_state(request).await }
         });
-        inner.jobs.ask("record a job's local state", Client::deadline(inner), PATIENCE, ask).await.map(drop)
+        inner.jobs.ask("record a job's local state", inner.deadline(), PATIENCE, ask).await.map(drop)
     }
 }

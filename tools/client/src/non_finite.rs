@@ -24,9 +24,10 @@ use tokio::time::timeout_at;
 use tonic::service::interceptor::InterceptedService;
 use tonic::{Code, Status};
 
-use crate::client::Shared;
+use crate::asked::AskUnder;
+use crate::node_channel::NodeChannels;
+use crate::routing_cache::RoutingCache;
 use crate::session::Sessions;
-use crate::unary::AskUnder;
 
 /// How long a report may take.
 const TELL_WITHIN: Duration = Duration::from_secs(1);
@@ -78,7 +79,8 @@ struct Pending {
 /// A client's reports; cheap to clone.
 #[derive(Debug, Clone)]
 pub(crate) struct Reports {
-    shared: Shared,
+    routing: Arc<RoutingCache>,
+    channels: Arc<NodeChannels>,
     sessions: Arc<Sessions>,
     worker: Option<WorkerIdentity>,
     /// The session that the client is known by.
@@ -89,9 +91,15 @@ pub(crate) struct Reports {
 }
 
 impl Reports {
-    pub(crate) fn new(shared: Shared, sessions: Arc<Sessions>, worker: Option<WorkerIdentity>) -> Self {
+    pub(crate) fn new(
+        routing: Arc<RoutingCache>,
+        channels: Arc<NodeChannels>,
+        sessions: Arc<Sessions>,
+        worker: Option<WorkerIdentity>,
+    ) -> Self {
         Reports {
-            shared,
+            routing,
+            channels,
             sessions,
             worker,
             session: Arc::default(),
@@ -114,7 +122,7 @@ impl Reports {
         }
         let reports = self.clone();
         let _entered = self.runtime.enter();
-        self.shared.channels.spawn(async move {
+        self.channels.spawn(async move {
             while let Some(found) = reports.next() {
                 reports.send(found).await;
             }
@@ -152,7 +160,7 @@ impl Reports {
             }
         };
         let mut unsent: Vec<NonFiniteRows> = found.0.into_values().collect();
-        while let Ok(routing) = self.shared.routing.table(deadline).await {
+        while let Ok(routing) = self.routing.table(deadline).await {
             let mut groups: BTreeMap<usize, Vec<NonFiniteRows>> = BTreeMap::new();
             for rows in unsent.drain(..) {
                 groups.entry(routing.shard_of(key_of(rows.table, rows.id))).or_default().push(rows);
@@ -160,7 +168,7 @@ impl Reports {
             for (shard, rows) in groups {
                 let shard = &routing.shards[shard];
                 let report = NonFiniteReport { group: shard.group, session, worker: self.worker, rows };
-                let leader = self.shared.routing.leader(shard.group);
+                let leader = self.routing.leader(shard.group);
                 let others = shard.replicas.iter().map(|(_, address)| address.clone());
                 let mut may_be_split = false;
                 for address in leader.into_iter().chain(others) {
@@ -179,15 +187,15 @@ impl Reports {
                 return;
             }
             tokio::time::sleep(RETRY_PAUSE).await;
-            let _ = self.shared.routing.refresh(deadline).await;
+            let _ = self.routing.refresh(deadline).await;
         }
     }
 
     /// Fails when another node may be told: this one is not there, is not asked for this, or its connection broke.
     async fn tell_node(&self, address: &str, report: &NonFiniteReport) -> Result<(), Status> {
-        let channel = self.shared.routing.unary_channel(address);
+        let channel = self.routing.unary_channel(address);
         let channel = channel.map_err(|detail| Status::unavailable(detail.message))?;
-        let epoch = AskUnder::epoch(self.shared.routing.recovery_epoch());
+        let epoch = AskUnder::epoch(self.routing.recovery_epoch());
         let mut client = ParameterServiceClient::new(InterceptedService::new(channel, epoch));
         let Err(status) = client.report_non_finite(report.clone()).await else { return Ok(()) };
         tracing::debug!(address, %status, "cannot report non-finite values to the server");

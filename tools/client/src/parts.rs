@@ -5,14 +5,13 @@
 //! Not here: what becomes of one of them (`table`, `tensor`).
 
 use std::borrow::Cow;
-use std::collections::BTreeMap;
 use std::ops::Range;
 
 use evershard_proto::push_body::Operation;
 
-use crate::push::{self, Content, PushHandle, PushOptions, PushReceipt};
+use crate::push::{Content, PushOptions};
 use crate::tensor::Blocks;
-use crate::{Client, Error, Table, Tensor, TensorVersion};
+use crate::{Error, Table, Tensor, TensorVersion};
 
 /// What to push to one table or tensor.
 #[derive(Debug, Clone)]
@@ -152,80 +151,7 @@ impl<'a> Prepared<'a> {
     }
 }
 
-impl Client {
-    /// Begins a push to several tables and tensors at once: one message a shard where they fit.
-    ///
-    /// # Errors
-    /// [`Error::Refused`] when a part cannot be pushed, or a table or tensor is given twice.
-    pub async fn push_parts_begin(
-        &self,
-        parts: &[PushPart<'_>],
-        options: PushOptions,
-    ) -> Result<PushHandle, Error> {
-        let prepared = Prepared::all(parts)?;
-        let contents: Vec<Content<'_>> = prepared.iter().map(|part| part.content(options)).collect();
-        push::begin(&self.inner, &contents, options).await
-    }
-
-    /// Begins a push in groups, each with options of its own, such as a learning rate; a table or tensor comes once in each. It is one
-    /// push: one handle tells of all of it.
-    ///
-    /// # Errors
-    /// As [`Client::push_parts_begin`]: nothing of any group is sent then.
-    pub async fn push_groups_begin(
-        &self,
-        groups: &[(Vec<PushPart<'_>>, PushOptions)],
-    ) -> Result<PushHandle, Error> {
-        self.push_staged_begin(groups, &BTreeMap::new()).await
-    }
-
-    /// As [`Client::push_groups_begin`], but of the tables whose numbers or origins are in `urgent`, only the listed ids are sent now.
-    /// A trainer lists those of its next batch, and so waits for fewer rows.
-    ///
-    /// The other rows are sent by [`PushHandle::wait_in_stages`]. Await it before the next push to these tables, which would
-    /// overtake them. Dropping the handle discards them.
-    ///
-    /// # Errors
-    /// As [`Client::push_groups_begin`].
-    pub async fn push_staged_begin(
-        &self,
-        groups: &[(Vec<PushPart<'_>>, PushOptions)],
-        urgent: &BTreeMap<u32, Vec<u64>>,
-    ) -> Result<PushHandle, Error> {
-        let mut prepared = Vec::with_capacity(groups.len());
-        for (parts, options) in groups {
-            prepared.push((Prepared::all(parts)?, *options));
-        }
-        let mut contents: Vec<(Vec<Content<'_>>, PushOptions)> = prepared
-            .iter()
-            .map(|(parts, options)| (parts.iter().map(|part| part.content(*options)).collect(), *options))
-            .collect();
-        for content in contents.iter_mut().flat_map(|(contents, _)| contents) {
-            let is_meant = |key: u32| {
-                key == content.table
-                    || self.inner.routing.known().is_some_and(|routing| {
-                        routing.successor(key).is_some_and(|table| table.number == content.table)
-                    })
-            };
-            content.urgent = urgent.iter().find(|(key, _)| is_meant(**key)).map(|(_, ids)| ids.as_slice());
-        }
-        push::begin_all(&self.inner, &contents).await
-    }
-
-    /// Pushes to several tables and tensors at once.
-    ///
-    /// # Errors
-    /// As [`Table::push`] and [`Tensor::push`].
-    pub async fn push_parts(&self, parts: &[PushPart<'_>]) -> Result<PushReceipt, Error> {
-        self.push_parts_begin(parts, PushOptions::default()).await?.wait().await
-    }
-
-    /// Pulls from several tables and tensors at once.
-    ///
-    /// # Errors
-    /// As [`Table::pull`] and [`Tensor::pull`].
-    pub async fn pull_parts(&self, parts: &mut [PullPart<'_>]) -> Result<(), Error> {
-        let all = parts.iter_mut().map(PullPart::pull);
-        futures_util::future::try_join_all(all).await.map(|_| ())
-    }
+pub(crate) async fn pull_all(parts: &mut [PullPart<'_>]) -> Result<(), Error> {
+    let all = parts.iter_mut().map(PullPart::pull);
+    futures_util::future::try_join_all(all).await.map(|_| ())
 }

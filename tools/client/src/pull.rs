@@ -15,7 +15,7 @@ use futures_util::stream::{FuturesUnordered, StreamExt};
 
 use crate::Error;
 use crate::batch::{Batch, Part, check_count, get_row};
-use crate::client::{Client, Inner};
+use crate::context::Inner;
 use crate::replica_call::{AskedTerms, ReadTerms, ReplicaCall};
 
 /// What a row that does not exist reads as.
@@ -118,7 +118,7 @@ pub(crate) async fn pull_each(
     options: PullOptions,
     mut take: impl FnMut(usize, &[u8]),
 ) -> Result<Pulled, Error> {
-    let deadline = Client::deadline(inner);
+    let deadline = inner.deadline();
     loop {
         match pull_once(inner, wanted, options, deadline, &mut take).await {
             Err(error) if error.is_gone() && Instant::now() < deadline => {}

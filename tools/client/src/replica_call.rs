@@ -13,7 +13,7 @@ use evershard_proto::v1::exchange_request::Request;
 
 use crate::Error;
 use crate::acked::ONLY_THE_LEADER;
-use crate::client::Inner;
+use crate::context::Inner;
 use crate::group_call::{GroupCall, To};
 
 /// A follower that has not answered by then may be gone: another one is asked.

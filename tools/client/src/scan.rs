@@ -16,9 +16,10 @@ use evershard_proto::v1::exchange_request::Request;
 use evershard_proto::v1::{Consistency, ScanReply, ScanRequest, SizeReply, SizeRequest};
 use futures_util::future::try_join_all;
 
-use crate::client::{Client, Inner};
+use crate::Error;
+use crate::bound::Bound;
+use crate::context::Inner;
 use crate::replica_call::{AskedTerms, ReadTerms, ReplicaCall};
-use crate::{Error, Table};
 
 /// How to read a table as a whole.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -56,7 +57,7 @@ pub struct ScanPiece {
 /// A table being read; see the module.
 #[derive(Debug)]
 pub struct TableScan {
-    source: Table,
+    source: Bound,
     /// Fixed from the first piece on.
     table: u32,
     dim: usize,
@@ -70,7 +71,7 @@ pub struct TableScan {
 }
 
 impl TableScan {
-    pub(crate) fn new(source: Table, options: ScanOptions) -> Self {
+    pub(crate) fn new(source: Bound, options: ScanOptions) -> Self {
         let (table, dim) = (source.number(), source.dim());
         TableScan { source, table, dim, options, groups: None, from_key: 0, index: 0, has_begun: false }
     }
@@ -81,7 +82,7 @@ impl TableScan {
     /// [`Error::Refused`], with UNKNOWN_GROUP or UNKNOWN_TABLE when a checkpoint was restored since the first piece; [`Error::Unavailable`].
     pub async fn next_piece(&mut self) -> Result<Option<ScanPiece>, Error> {
         loop {
-            let deadline = Client::deadline(&self.source.inner);
+            let deadline = self.source.inner.deadline();
             let group = match &self.groups {
                 Some(groups) => groups.front().copied(),
                 None => {
@@ -183,7 +184,7 @@ impl TableScan {
 pub(crate) async fn size(inner: &Inner, table: (u32, &str), options: ScanOptions) -> Result<u64, Error> {
     let terms = options.terms(0);
     terms.check()?;
-    let deadline = Client::deadline(inner);
+    let deadline = inner.deadline();
     loop {
         match size_once(inner, table, terms, deadline).await {
             Err(error) if error.is_gone() && Instant::now() < deadline => {}

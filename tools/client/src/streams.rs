@@ -7,7 +7,7 @@ use evershard_proto::v1::stream_service_client::StreamServiceClient;
 use evershard_proto::v1::{AwaitDemandRequest, WorkerIdentity};
 pub use evershard_proto::v1::{SourcePartition, StreamPartition, SyncStreamReply, SyncStreamRequest};
 
-use crate::job::PATIENCE;
+use crate::job_call::PATIENCE;
 use crate::{Client, Error, Worker};
 
 /// Makes calls for a worker, also while that worker waits in a tick.
@@ -32,7 +32,7 @@ impl Streams {
             let request = request.clone();
             async move { client.sync_stream(request).await }
         });
-        let asked = inner.jobs.ask("lease a stream's partitions", Client::deadline(inner), PATIENCE, ask);
+        let asked = inner.jobs.ask("lease a stream's partitions", inner.deadline(), PATIENCE, ask);
         // The call renews the worker's lease, so it must not outlive the client.
         inner.stop.run_until_cancelled(asked).await.unwrap_or(Err(Error::Closed))
     }
@@ -45,7 +45,7 @@ impl Streams {
         let (inner, ask) = (&self.client.inner, |channel| async move {
             StreamServiceClient::new(channel).await_demand(request).await
         });
-        let asked = inner.jobs.ask("wait for other workers", Client::deadline(inner) + wait, PATIENCE, ask);
+        let asked = inner.jobs.ask("wait for other workers", inner.deadline() + wait, PATIENCE, ask);
         Ok(inner.stop.run_until_cancelled(asked).await.unwrap_or(Err(Error::Closed))?.wanted)
     }
 }

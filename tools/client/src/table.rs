@@ -4,13 +4,13 @@ use std::sync::Arc;
 
 use evershard_proto::push_body::{Encoding, Operation, counts_occurrences};
 use evershard_proto::v1::{
-    Admission, ErrorKind, Eviction, Optimizer, SetOptimizerRequest, SetRulesRequest, TableDefinition,
-    TableDescription,
+    Admission, Eviction, Optimizer, SetOptimizerRequest, SetRulesRequest, TableDefinition, TableDescription,
 };
 
 use crate::Error;
 use crate::binding::Binding;
-use crate::client::{Client, Inner};
+use crate::bound::Bound;
+use crate::context::{Client, Inner};
 use crate::pull::{self, PullInfo, PullOptions, Wanted};
 use crate::push::{self, Content, PushHandle, PushOptions, PushReceipt};
 use crate::scan::{self, ScanOptions, TableScan};
@@ -18,9 +18,7 @@ use crate::scan::{self, ScanOptions, TableScan};
 /// A table of a cluster; cheap to clone.
 #[derive(Debug, Clone)]
 pub struct Table {
-    pub(crate) inner: Arc<Inner>,
-    binding: Arc<Binding>,
-    definition: Arc<TableDefinition>,
+    pub(crate) bound: Bound,
     encoding: Encoding,
 }
 
@@ -28,23 +26,12 @@ impl Table {
     pub(crate) fn new(inner: Arc<Inner>, description: &TableDescription) -> Self {
         let binding = Arc::new(Binding::new(description));
         let definition = Arc::new(description.definition.clone().unwrap_or_default());
-        Table { inner, binding, definition, encoding: Encoding::F32 }
+        Table { bound: Bound { inner, binding, definition }, encoding: Encoding::F32 }
     }
 
     /// The same table through another client.
     pub(crate) fn through(&self, inner: Arc<Inner>) -> Self {
-        Table { inner, ..self.clone() }
-    }
-
-    /// Whether a call that used the number `used` failed because of a restore, and should be repeated.
-    pub(crate) async fn was_renumbered(&self, used: u32, error: &Error) -> bool {
-        if error.kind() != ErrorKind::UnknownTable || self.inner.refresh_numbers().await.is_err() {
-            return false;
-        }
-        if let Some(routing) = self.inner.routing.known() {
-            self.binding.follow_name(&routing, &self.definition);
-        }
-        self.number() != used
+        Table { bound: Bound { inner, ..self.bound.clone() }, ..*self }
     }
 
     /// Runs `call` with the table's number, and again if a restore has changed it.
@@ -55,7 +42,7 @@ impl Table {
         loop {
             let number = self.number();
             match call(number).await {
-                Err(error) if self.was_renumbered(number, &error).await => {}
+                Err(error) if self.bound.was_renumbered(number, &error).await => {}
                 result => return result,
             }
         }
@@ -77,31 +64,31 @@ impl Table {
     /// The table's name.
     #[must_use]
     pub fn name(&self) -> &str {
-        &self.definition.name
+        self.bound.name()
     }
 
     /// Floats a row.
     #[must_use]
     pub fn dim(&self) -> usize {
-        self.definition.dim as usize
+        self.bound.dim()
     }
 
     /// The number that the servers use for the table. A restore of its namespace changes it, and the handle follows.
     #[must_use]
     pub fn number(&self) -> u32 {
-        self.binding.number(self.inner.routing.known().as_deref(), &self.definition)
+        self.bound.number()
     }
 
     /// The table's first number, which identifies it across restores of its namespace.
     #[must_use]
     pub fn origin(&self) -> u32 {
-        self.binding.origin()
+        self.bound.binding.origin()
     }
 
     /// How it was defined when this handle was made. See [`Table::set_optimizer`].
     #[must_use]
     pub fn definition(&self) -> &TableDefinition {
-        &self.definition
+        &self.bound.definition
     }
 
     /// Gives the table other hyper-parameters (learning rate, schedule, weight decay, clipping, ...): all of them as `optimizer`
@@ -117,9 +104,9 @@ impl Table {
     /// sense; UNKNOWN_TABLE. [`Error::Unavailable`]: it may be changed or not, on some shards already; the servers finish
     /// what they began, and the call may be made again.
     pub async fn set_optimizer(&self, optimizer: Optimizer) -> Result<Table, Error> {
-        self.binding.note_write();
+        self.bound.binding.note_write();
         let set = |number| {
-            self.inner.admin.set_optimizer(SetOptimizerRequest {
+            self.bound.inner.admin.set_optimizer(SetOptimizerRequest {
                 name: self.name().to_owned(),
                 number,
                 optimizer: Some(optimizer),
@@ -127,8 +114,8 @@ impl Table {
             })
         };
         let description = self.with_number(set).await?;
-        let definition = description.definition.map_or_else(|| self.definition.clone(), Arc::new);
-        Ok(Table { definition, ..self.clone() })
+        let definition = description.definition.map_or_else(|| self.bound.definition.clone(), Arc::new);
+        Ok(Table { bound: Bound { definition, ..self.bound.clone() }, ..*self })
     }
 
     /// Replaces the table's admission rule, its eviction rule, or both, as [`Table::set_optimizer`] replaces its optimizer.
@@ -141,9 +128,9 @@ impl Table {
         admission: Option<Admission>,
         eviction: Option<Eviction>,
     ) -> Result<Table, Error> {
-        self.binding.note_write();
+        self.bound.binding.note_write();
         let set = |number| {
-            self.inner.admin.set_rules(SetRulesRequest {
+            self.bound.inner.admin.set_rules(SetRulesRequest {
                 name: self.name().to_owned(),
                 number,
                 admission,
@@ -151,14 +138,14 @@ impl Table {
             })
         };
         let description = self.with_number(set).await?;
-        let definition = description.definition.map_or_else(|| self.definition.clone(), Arc::new);
-        Ok(Table { definition, ..self.clone() })
+        let definition = description.definition.map_or_else(|| self.bound.definition.clone(), Arc::new);
+        Ok(Table { bound: Bound { definition, ..self.bound.clone() }, ..*self })
     }
 
     /// The client that this handle belongs to.
     #[must_use]
     pub fn client(&self) -> Client {
-        Client { inner: self.inner.clone() }
+        Client { inner: self.bound.inner.clone() }
     }
 
     /// Pulls the rows of `ids` into `out` (`ids.len() x dim`, row by row). Never writes at the server.
@@ -191,8 +178,8 @@ impl Table {
     ) -> Result<PullInfo, Error> {
         loop {
             let wanted = Wanted::all((self.number(), self.name()), self.dim(), ids);
-            match pull::pull(&self.inner, wanted, options, out).await {
-                Err(error) if self.was_renumbered(wanted.table, &error).await => {}
+            match pull::pull(&self.bound.inner, wanted, options, out).await {
+                Err(error) if self.bound.was_renumbered(wanted.table, &error).await => {}
                 result => return result,
             }
         }
@@ -202,7 +189,7 @@ impl Table {
     /// on the pieces are of different moments, each whole in itself.
     #[must_use]
     pub fn scan(&self, options: ScanOptions) -> TableScan {
-        TableScan::new(self.clone(), options)
+        TableScan::new(self.bound.clone(), options)
     }
 
     /// How many rows exist: pushed or assigned, and not removed.
@@ -210,7 +197,7 @@ impl Table {
     /// # Errors
     /// As [`Table::pull`]; [`Error::Unavailable`] when a replica that was just started has not counted within the deadline.
     pub async fn size(&self, options: ScanOptions) -> Result<u64, Error> {
-        self.with_number(|number| scan::size(&self.inner, (number, self.name()), options)).await
+        self.with_number(|number| scan::size(&self.bound.inner, (number, self.name()), options)).await
     }
 
     /// The exact best `k` rows for each of `queries` (`n x dim`), found by the servers. Rows that were never written, and
@@ -233,7 +220,7 @@ impl Table {
         k: u32,
         options: crate::TopKOptions<'_>,
     ) -> Result<Vec<crate::Matches>, Error> {
-        self.with_number(|_| crate::top_k::search(self, queries, k, options)).await
+        self.with_number(|_| crate::top_k::search(&self.bound, queries, k, options)).await
     }
 
     /// Pushes gradients (`ids.len() x dim`); returns when a quorum has them and they are applied, each exactly once.
@@ -286,7 +273,7 @@ impl Table {
     pub async fn replace_begin(&self, ids: &[u64], rows: &[f32]) -> Result<PushHandle, Error> {
         let (options, dim) = (PushOptions::default(), (rows.len() / ids.len().max(1)).max(self.dim()));
         push::begin(
-            &self.inner,
+            &self.bound.inner,
             &[Content { dim, ..self.content(Operation::Replace, ids, rows, options) }],
             options,
         )
@@ -324,10 +311,10 @@ impl Table {
     /// # Errors
     /// As [`Table::push`]; a [`Error::PartialPush`] names no ids, and its retry clears the shards that have not answered.
     pub async fn clear(&self) -> Result<PushReceipt, Error> {
-        self.binding.note_write();
-        self.with_number(
-            |number| async move { push::clear(&self.inner, number, self.name()).await?.wait().await },
-        )
+        self.bound.binding.note_write();
+        self.with_number(|number| async move {
+            push::clear(&self.bound.inner, number, self.name()).await?.wait().await
+        })
         .await
     }
 
@@ -358,7 +345,7 @@ impl Table {
         out: &mut [f32],
     ) -> Result<PushReceipt, Error> {
         push::push_and_read(
-            &self.inner,
+            &self.bound.inner,
             self.content(Operation::Gradient, ids, gradients, options),
             options,
             out,
@@ -373,7 +360,7 @@ impl Table {
         values: &[f32],
         options: PushOptions,
     ) -> Result<PushHandle, Error> {
-        push::begin(&self.inner, &[self.content(operation, ids, values, options)], options).await
+        push::begin(&self.bound.inner, &[self.content(operation, ids, values, options)], options).await
     }
 
     pub(crate) fn content<'a>(
@@ -383,8 +370,8 @@ impl Table {
         values: &'a [f32],
         options: PushOptions,
     ) -> Content<'a> {
-        self.binding.note_write();
-        let non_finite = self.definition.non_finite();
+        self.bound.binding.note_write();
+        let non_finite = self.bound.definition.non_finite();
         let encoding = match operation {
             Operation::Gradient => options.encoding.unwrap_or(self.encoding),
             Operation::Set | Operation::Replace | Operation::Add | Operation::Remove | Operation::Clear => {
@@ -392,7 +379,7 @@ impl Table {
             }
         };
         let (name, dim) = (self.name(), self.dim());
-        let counts = counts_occurrences(&self.definition);
+        let counts = counts_occurrences(&self.bound.definition);
         Content {
             table: self.number(),
             name,
@@ -406,40 +393,5 @@ impl Table {
             continues: false,
             urgent: None,
         }
-    }
-}
-
-impl Client {
-    /// Begins a push to several tables at once: one message a shard where they fit.
-    ///
-    /// # Errors
-    /// [`Error::Refused`] when lengths do not fit, a value is not finite, or a table is given twice.
-    pub async fn push_many_begin(
-        &self,
-        pushes: &[(&Table, &[u64], &[f32])],
-        options: PushOptions,
-    ) -> Result<PushHandle, Error> {
-        let contents: Vec<Content<'_>> = pushes
-            .iter()
-            .map(|(t, ids, values)| t.content(Operation::Gradient, ids, values, options))
-            .collect();
-        push::begin(&self.inner, &contents, options).await
-    }
-
-    /// Pushes to several tables at once.
-    ///
-    /// # Errors
-    /// As [`Table::push`].
-    pub async fn push_many(&self, pushes: &[(&Table, &[u64], &[f32])]) -> Result<PushReceipt, Error> {
-        self.push_many_begin(pushes, PushOptions::default()).await?.wait().await
-    }
-
-    /// Pulls from several tables at once.
-    ///
-    /// # Errors
-    /// As [`Table::pull`].
-    pub async fn pull_many(&self, pulls: &mut [(&Table, &[u64], &mut [f32])]) -> Result<(), Error> {
-        let all = pulls.iter_mut().map(|(table, ids, out)| table.pull(ids, out));
-        futures_util::future::try_join_all(all).await.map(|_| ())
     }
 }

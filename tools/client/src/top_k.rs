@@ -5,6 +5,7 @@
 use std::time::Instant;
 
 use bytes::Bytes;
+use evershard_proto::failure::Action;
 use evershard_proto::limits::{MESSAGE_BYTES_MAX, TOP_K_ITEMS_MAX, TOP_K_QUERIES_MAX};
 use evershard_proto::top_k::{result_of, seal};
 use evershard_proto::v1::search_service_client::SearchServiceClient;
@@ -14,16 +15,17 @@ use evershard_proto::v1::{
 use futures_util::stream::{FuturesUnordered, TryStreamExt};
 use tonic::service::interceptor::InterceptedService;
 
+use crate::Error;
 use crate::acked::ONLY_THE_LEADER;
+use crate::asked::AskUnder;
 use crate::backoff::Backoff;
-use crate::client::{Client, Inner};
-use crate::error::{detail_of, is_passing};
+use crate::bound::Bound;
+use crate::context::Inner;
+use crate::error::detail_of;
 use crate::node_channel::passing;
 use crate::replica_call::ReadTerms;
-use crate::unary::AskUnder;
-use crate::{Error, Table};
 
-/// Options of [`Table::top_k`].
+/// Options of [`crate::Table::top_k`].
 #[derive(Debug, Clone, Copy, Default)]
 pub struct TopKOptions<'a> {
     /// The dot product by default.
@@ -39,7 +41,7 @@ pub struct TopKOptions<'a> {
 }
 
 pub(crate) async fn search(
-    table: &Table,
+    table: &Bound,
     vectors: &[f32],
     k: u32,
     options: TopKOptions<'_>,
@@ -54,7 +56,7 @@ pub(crate) async fn search(
             match search_all_shards(table, &query, terms).await {
                 Err(error)
                     if error.is_gone()
-                        && Instant::now() < *deadline.get_or_insert(Client::deadline(&table.inner)) => {}
+                        && Instant::now() < *deadline.get_or_insert(table.inner.deadline()) => {}
                 best => break best?,
             }
         };
@@ -94,8 +96,8 @@ fn requests(vectors: &[f32], dim: usize, k: u32, options: TopKOptions<'_>) -> Re
     Ok(requests)
 }
 
-async fn search_all_shards(table: &Table, query: &TopKQuery, terms: ReadTerms) -> Result<TopKReply, Error> {
-    let routing = table.inner.routing.table(Client::deadline(&table.inner)).await?;
+async fn search_all_shards(table: &Bound, query: &TopKQuery, terms: ReadTerms) -> Result<TopKReply, Error> {
+    let routing = table.inner.routing.table(table.inner.deadline()).await?;
     let number = table.number();
     routing.check_table(number, table.name())?;
     let (sealed, mut best) = (seal(query), TopKReply::default());
@@ -112,7 +114,7 @@ async fn search_all_shards(table: &Table, query: &TopKQuery, terms: ReadTerms) -
 
 /// Asks each follower once if the terms allow it, and then the leader until it answers.
 async fn search_shard(
-    table: &Table,
+    table: &Bound,
     (number, group): (u32, u64),
     query: &Bytes,
     terms: ReadTerms,
@@ -149,11 +151,11 @@ async fn search_shard(
         let detail = match inner.stop.run_until_cancelled(attempt(inner, &address, request.clone())).await {
             None => return Err(Error::Closed),
             Some(Ok(found)) => return Ok(found),
-            Some(Err(detail)) if is_passing(detail.kind()) => detail,
+            Some(Err(detail)) if detail.kind().action().retries() => detail,
             Some(Err(detail)) => return Err(Error::refused(detail.kind(), detail.message)),
         };
-        let deadline = *deadline.get_or_insert(Client::deadline(inner));
-        if !routing.hear_of_recovery(&detail) && detail.kind() != ErrorKind::Exhausted {
+        let deadline = *deadline.get_or_insert(inner.deadline());
+        if !routing.hear_of_recovery(&detail) && detail.kind().action() != Action::BackOff {
             routing.hint(group, &address, Some(&detail.leader_address));
         }
         tokio::time::sleep(backoff.pause_after(&detail)).await;

@@ -8,48 +8,16 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use evershard_proto::v1::ErrorKind;
-use evershard_proto::{ATTEMPT_METADATA, RECOVERY_METADATA, SPLITS_METADATA};
-use evershard_security::Channel;
 use parking_lot::Mutex;
-use tonic::metadata::MetadataValue;
-use tonic::service::Interceptor;
 use tonic::service::interceptor::InterceptedService;
-use tonic::{Request, Response, Status};
+use tonic::{Response, Status};
 
 use crate::Error;
+use crate::asked::{AskUnder, Asked};
 use crate::backoff::Backoff;
-use crate::error::{detail_of, is_passing};
+use crate::error::detail_of;
 use crate::nonce::nonce;
 use crate::routing_cache::{META_GROUP, RoutingCache, failover};
-
-/// A channel whose calls say under which recovery epoch they are made.
-pub(crate) type Asked = InterceptedService<Channel, AskUnder>;
-
-/// Says the recovery epoch that a call is made under: a node that has not heard of it refuses. Also declares that
-/// this client follows splits.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct AskUnder {
-    epoch: u64,
-    /// The call and its number of earlier attempts.
-    attempt: Option<(u64, u32)>,
-}
-
-impl AskUnder {
-    pub(crate) fn epoch(epoch: u64) -> Self {
-        AskUnder { epoch, attempt: None }
-    }
-}
-
-impl Interceptor for AskUnder {
-    fn call(&mut self, mut request: Request<()>) -> Result<Request<()>, Status> {
-        request.metadata_mut().insert(RECOVERY_METADATA, MetadataValue::from(self.epoch));
-        if let Some(Ok(attempt)) = self.attempt.map(|(call, number)| format!("{call}:{number}").parse()) {
-            request.metadata_mut().insert(ATTEMPT_METADATA, attempt);
-        }
-        request.metadata_mut().insert(SPLITS_METADATA, MetadataValue::from_static("1"));
-        Ok(request)
-    }
-}
 
 /// Who was asked in vain, and what was heard last.
 #[derive(Debug)]
@@ -215,7 +183,7 @@ impl Asker {
                 ErrorKind::SessionExpired => {
                     return Err(Failed::ForGood(Error::SessionExpired(detail.message)));
                 }
-                kind if !is_passing(kind) => {
+                kind if !kind.action().retries() => {
                     return Err(Failed::ForGood(Error::refused(kind, detail.message)));
                 }
                 // Once or twice a turn: nodes that point at each other are not followed for ever.

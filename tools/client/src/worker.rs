@@ -20,6 +20,7 @@ use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use bytes::Bytes;
+use evershard_proto::failure::Action;
 use evershard_proto::limits::CURSOR_BYTES_MAX;
 use evershard_proto::shard_command::CLUSTER_VERSION_ELASTIC_JOBS;
 use evershard_proto::v1::{
@@ -31,15 +32,15 @@ use parking_lot::Mutex;
 use tokio::task::JoinHandle;
 use tokio_util::sync::DropGuard;
 
-use crate::client::Client;
+use crate::context::Client;
 use crate::contribution::{Contribution, Progress};
 use crate::error::Refusal;
-use crate::job::{call, call_within};
-use crate::parts::Prepared;
+use crate::job_call::{call, call_within};
+use crate::parts::{self, Prepared};
 use crate::push::{self, Content, PushOptions, PushReceipt};
 use crate::{Error, PullPart, PushPart, Table};
 use meeting::{Meeting, Position};
-use renewal::{is_end, renew};
+use renewal::renew;
 
 /// How long a node is asked to wait for the other workers in one call.
 const WAIT_MS: u32 = 3000;
@@ -81,7 +82,7 @@ impl Worker {
         let definition = joined.definition.unwrap_or_default();
         let lease_ms = definition.lease_ms;
         let sums = definition.aggregation() != Aggregation::Apart;
-        let client = client.for_worker(identity);
+        let client = client.inner.for_worker(identity);
         let fenced = Arc::new(Mutex::new(None));
         let stop = client.inner.stop.child_token();
         // The task holds no handle of the client: it ends with the last one.
@@ -167,7 +168,7 @@ impl Worker {
     /// As [`Client::pull_parts`]; FENCED when the worker knows that it is.
     pub async fn pull_parts(&self, parts: &mut [PullPart<'_>]) -> Result<(), Error> {
         self.check()?;
-        self.client.pull_parts(parts).await
+        parts::pull_all(parts).await
     }
 
     /// Pushes gradients as part of this step; returns when they are applied. In a job that sums its steps: when the leaders have
@@ -467,7 +468,7 @@ impl Worker {
     /// Remembers that the worker is fenced, if that is what an error says.
     fn note(&self, error: Error) -> Error {
         if let Error::Refused(refusal) = &error
-            && is_end(refusal.kind)
+            && refusal.kind.action() == Action::Rejoin
         {
             *self.fenced.lock() = Some(refusal.clone());
         }
@@ -483,7 +484,7 @@ impl Worker {
             client.renew_worker(request).await
         });
         let Err(Error::Refused(refusal)) = asked.await else { return error };
-        if !is_end(refusal.kind) {
+        if refusal.kind.action() != Action::Rejoin {
             return error;
         }
         *self.fenced.lock() = Some(refusal.clone());

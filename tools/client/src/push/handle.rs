@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
 use super::{PushReceipt, submit};
-use crate::client::{Client, Inner};
+use crate::context::Inner;
 use crate::push_lane::{InFlight, MessageContent, ParkedPush, Settled};
 use crate::{Error, ErrorKind, PartialPush, Refusal};
 
@@ -98,7 +98,7 @@ impl PushHandle {
         self.wait_in_stages(async {}).await
     }
 
-    /// As [`PushHandle::wait`], for [`Client::push_staged_begin`]. If all urgent rows are applied, `pause` runs before the
+    /// As [`PushHandle::wait`], for [`crate::Client::push_staged_begin`]. If all urgent rows are applied, `pause` runs before the
     /// others are sent.
     ///
     /// # Errors
@@ -133,7 +133,7 @@ impl PushHandle {
 
     /// Gets everything under way that is not: first what has numbers, then what has none.
     async fn resume(&mut self) -> Result<Vec<InFlight>, Error> {
-        let deadline = Client::deadline(&self.inner);
+        let deadline = self.inner.deadline();
         if self.settled.lost == 0 {
             // What an earlier wait complained of is about to be tried again.
             self.first_cause = None;
@@ -218,7 +218,7 @@ impl PushHandle {
         let kind = refusal.as_ref().map(|refusal| refusal.kind);
         let cause = refusal.map(|refusal| refusal.message).or(cause).unwrap_or_default();
         let (applied, refused) = (self.applied.clone(), self.refused.clone());
-        let retry = (!self.parts.is_empty()).then(|| Arc::new(Mutex::new(Some(self))));
+        let retry = (!self.parts.is_empty()).then(|| Arc::new(Mutex::new(Some(self))) as _);
         Err(Error::PartialPush(Box::new(PartialPush {
             applied,
             refused,
@@ -228,5 +228,18 @@ impl PushHandle {
             kind,
             retry,
         })))
+    }
+}
+
+impl PartialPush {
+    /// Sends again what was not acknowledged, under its old numbers, and then what was never sent: each id that was not
+    /// refused ends up applied exactly once. It is acknowledged only when every id of the whole push is applied. Possible
+    /// once, as long as the error lives; dropping the error gives up on what was sent, and its outcome stays unknown.
+    ///
+    /// What was never sent comes after pushes that were begun since. The error holds its bytes, which count towards
+    /// [`crate::ClientOptions::push_bytes_in_flight`] only while they are under way.
+    #[must_use]
+    pub fn retry(&self) -> Option<PushHandle> {
+        self.retry.as_ref()?.downcast_ref::<Mutex<Option<PushHandle>>>()?.lock().take()
     }
 }

@@ -6,7 +6,7 @@
 //! - handing over ends at the push's deadline: what found no room until then is unsent, and kept for a retry.
 //!
 //! `content.rs` is what a caller gives, checked; `packing.rs` makes messages of it, with the rows of an id as `row_sum.rs` adds
-//! them and `row_encoder.rs` encodes the sum, in the bytes of `encode.rs`; what that left out is in `residuals.rs`; `id_order.rs`
+//! them and `row_encoder.rs` encodes the sum, in the bytes of `encode.rs`; what that left out is in `crate::residuals`; `id_order.rs`
 //! says which rows are named by ids; `handle.rs` waits for what becomes of messages; this file begins a push.
 
 mod content;
@@ -15,7 +15,6 @@ mod handle;
 mod id_order;
 mod packing;
 mod read_back;
-mod residuals;
 mod row_encoder;
 mod row_sum;
 
@@ -31,13 +30,13 @@ use evershard_proto::stream::BATCH_BYTES;
 use evershard_proto::v1::ErrorKind;
 pub use handle::PushHandle;
 pub(crate) use read_back::push_and_read;
-pub(crate) use residuals::Residuals;
 
 use crate::Error;
 use crate::batch::{Batch, Part};
-use crate::client::{Client, Inner};
+use crate::context::Inner;
 use crate::non_finite::Found;
 use crate::push_lane::{MessageContent, ReadBack, Settled, Submission, Unsent};
+use crate::residuals::Residuals;
 use crate::routing_cache::RoutingTable;
 
 /// How to push.
@@ -75,7 +74,7 @@ pub(crate) async fn begin_all(
     inner: &Arc<Inner>,
     groups: &[(Vec<Content<'_>>, PushOptions)],
 ) -> Result<PushHandle, Error> {
-    let deadline = Client::deadline(inner);
+    let deadline = inner.deadline();
     let mut handle = PushHandle::new(inner.clone());
     let mut is_safe = true;
     // Before any is packed: that changes what encodings left out of earlier pushes.
@@ -221,7 +220,7 @@ async fn pack_checked(
 
 /// Begins to clear a table: a message to every shard.
 pub(crate) async fn clear(inner: &Arc<Inner>, table: u32, name: &str) -> Result<PushHandle, Error> {
-    let deadline = Client::deadline(inner);
+    let deadline = inner.deadline();
     let routing = inner.routing.table(deadline).await?;
     let mut handle = PushHandle::new(inner.clone());
     inner.check_not_restored()?;
@@ -247,7 +246,7 @@ pub(crate) async fn pack_for_step(
     contents: &[Content<'_>],
     options: PushOptions,
 ) -> Result<(Vec<(u64, PushBodyBuilder)>, PushReceipt), Error> {
-    let deadline = Client::deadline(inner);
+    let deadline = inner.deadline();
     check_whole(inner, contents, options).await?;
     let (messages, rows) = pack_checked(inner, contents, options, deadline).await?;
     let receipt = PushReceipt { messages: messages.len(), rows };

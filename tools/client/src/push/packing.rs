@@ -21,12 +21,12 @@ use evershard_proto::v1::NonFinitePolicy;
 
 use super::content::Content;
 use super::id_order;
-use super::residuals::Residuals;
 use super::row_encoder::RowEncoder;
 use super::row_sum::sum_rows;
 use crate::Error;
 use crate::batch::{Batch, Part};
 use crate::non_finite::Found;
+use crate::residuals::Residuals;
 use crate::routing_cache::RoutingTable;
 
 /// Bytes of weights that a message removes of a table. It has no more than their names; but until they are flushed, removed rows take as

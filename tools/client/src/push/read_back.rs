@@ -12,7 +12,7 @@ use tokio::sync::oneshot;
 
 use super::{Content, PushHandle, PushOptions, PushReceipt, check_whole, pack_checked, send};
 use crate::batch::{Batch, get_row};
-use crate::client::{Client, Inner};
+use crate::context::Inner;
 use crate::pull::{self, PullOptions, Wanted};
 use crate::push_lane::ReadBack;
 use crate::{Error, PartialPush};
@@ -25,7 +25,7 @@ pub(crate) async fn push_and_read(
     out: &mut [f32],
 ) -> Result<PushReceipt, Error> {
     let Content { table, dim, ids, .. } = content;
-    let deadline = Client::deadline(inner);
+    let deadline = inner.deadline();
     pull::check_output(ids, dim, out)?;
     check_whole(inner, &[content], options).await?;
     let mut handle = PushHandle::new(inner.clone());

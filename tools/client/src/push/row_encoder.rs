@@ -13,11 +13,11 @@ use evershard_proto::v1::{ErrorKind, NonFiniteAction, NonFinitePolicy};
 
 use super::content::Content;
 use super::encode::encode_row;
-use super::residuals::Residuals;
 use super::row_sum::{clipped, first_bad};
 use crate::Error;
 use crate::batch::get_row;
 use crate::non_finite::Found;
+use crate::residuals::Residuals;
 
 /// Residuals to be, by table and id.
 pub(super) type LeftOut = Vec<((u32, u64), Box<[f32]>)>;

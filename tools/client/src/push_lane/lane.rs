@@ -22,10 +22,11 @@ use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 use std::time::Instant;
 
+use evershard_proto::failure::Action;
 use evershard_proto::limits::PUSHES_IN_FLIGHT_MAX;
 use evershard_proto::push_body::{PushBodyBuilder, under_session};
+use evershard_proto::v1::ErrorDetail;
 use evershard_proto::v1::exchange_reply::Reply;
-use evershard_proto::v1::{ErrorDetail, ErrorKind};
 use futures_util::future::BoxFuture;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::sync::mpsc;
@@ -334,7 +335,7 @@ impl Lane {
         // A full queue, a gap and a damaged message are no reasons to look for another leader.
         if self.context.routing.hear_of_recovery(detail) {
             self.refresh = true;
-        } else if !matches!(detail.kind(), ErrorKind::Exhausted | ErrorKind::OutOfOrder | ErrorKind::Corrupt)
+        } else if !matches!(detail.kind().action(), Action::BackOff | Action::Resend | Action::ResendDamaged)
         {
             self.context.routing.hint(self.group, address, Some(&detail.leader_address));
             failover::suspect(&detail.leader_address, address).clone_into(&mut self.suspect);

@@ -15,9 +15,8 @@
 //! | INTERNAL and such | empty it                          | nothing                   | again, some times; then end    |
 //! | SESSION_EXPIRED   | another session, or the end of it | the end of the session    | the same                       |
 
+use evershard_proto::failure::Action;
 use evershard_proto::v1::{ErrorDetail, ErrorKind};
-
-use crate::error::is_passing;
 
 /// What to do.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -54,25 +53,20 @@ pub(super) struct Sent {
 
 impl Verdict {
     pub(super) fn of(detail: &ErrorDetail, sent: Sent) -> Verdict {
-        match detail.kind() {
-            ErrorKind::SessionExpired => Verdict::SessionExpired,
+        match detail.kind().action() {
+            Action::EndSession => Verdict::SessionExpired,
             // 0 is no number: a server that does not say what it expects.
-            ErrorKind::OutOfOrder if (1..sent.first_unacked).contains(&detail.expected_seq) => {
-                Verdict::SessionLost
-            }
-            ErrorKind::Forgotten => Verdict::Unknown,
-            ErrorKind::Withdrawn if sent.emptied => Verdict::Refused,
-            ErrorKind::Withdrawn => Verdict::Unknown,
+            Action::Resend if (1..sent.first_unacked).contains(&detail.expected_seq) => Verdict::SessionLost,
+            Action::Settle if sent.emptied && detail.kind() == ErrorKind::Withdrawn => Verdict::Refused,
+            Action::Settle => Verdict::Unknown,
             // An empty body has no keys: this is the record of the content.
-            ErrorKind::WrongRange if sent.empty => Verdict::Refused,
-            kind if is_passing(kind) => Verdict::Again,
+            Action::Refresh if sent.empty && detail.kind() == ErrorKind::WrongRange => Verdict::Refused,
+            Action::Reroute | Action::BackOff | Action::Refresh | Action::Resend => Verdict::Again,
             _ if sent.emptied && !sent.empty => Verdict::Ignore,
-            ErrorKind::Corrupt => Verdict::Failed,
-            ErrorKind::Internal | ErrorKind::Unspecified | ErrorKind::WrongCluster if sent.empty => {
-                Verdict::Failed
-            }
-            _ if sent.empty => Verdict::Refused,
-            _ => Verdict::Empty,
+            Action::ResendDamaged => Verdict::Failed,
+            Action::Fail if sent.empty => Verdict::Failed,
+            Action::Refuse | Action::Rejoin if sent.empty => Verdict::Refused,
+            Action::Refuse | Action::Rejoin | Action::Fail => Verdict::Empty,
         }
     }
 }

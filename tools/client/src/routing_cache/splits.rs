@@ -15,8 +15,8 @@ use tokio::time::{sleep, timeout};
 use tonic::service::interceptor::InterceptedService;
 
 use super::{RoutingCache, RoutingTable};
+use crate::asked::AskUnder;
 use crate::backoff::Backoff;
-use crate::unary::AskUnder;
 
 const ASK_TIMEOUT: Duration = Duration::from_secs(1);
 

@@ -94,7 +94,15 @@ impl RoutingTable {
 /// A table of equal shards, for tests of other modules.
 #[cfg(test)]
 pub(crate) fn table_for_tests(shards: u64) -> RoutingTable {
-    RoutingTable::new(crate::batch::tests::routing(shards)).expect("covers all")
+    let start = |i: u64| ((u128::from(i) << 64) / u128::from(shards)) as u64;
+    let describe = |i| evershard_proto::v1::ShardDescription {
+        shard: i as u32,
+        group: i + 1,
+        range_start: start(i),
+        ..Default::default()
+    };
+    let routing = Routing { shards: (0..shards).map(describe).collect(), ..Default::default() };
+    RoutingTable::new(routing).expect("covers all")
 }
 
 #[cfg(test)]
@@ -112,7 +120,7 @@ mod tests {
         fn fuzz_routing(
             bytes in bytes_or_damaged(prop::sample::select(vec![
                 says(1).encode_to_vec(),
-                crate::batch::tests::routing(5).encode_to_vec(),
+                table_for_tests(5).routing.encode_to_vec(),
             ])),
             keys in prop::collection::vec(any::<u64>(), 0..20),
         ) {

@@ -184,8 +184,8 @@ impl Tensor {
         version: Option<&TensorVersion>,
         out: &mut [f32],
     ) -> Result<TensorVersion, Error> {
-        let inner = &self.table.inner;
-        let deadline = Client::deadline(inner);
+        let inner = &self.table.bound.inner;
+        let deadline = inner.deadline();
         // A round that an unsafe recovery came into says nothing: indexes of the history that it gave up may be used again.
         loop {
             let (epoch, number) = (inner.routing.recovery_epoch(), self.number());
@@ -320,7 +320,7 @@ impl Tensor {
                 ..self.table.content(operation, &piece.ids, &piece.values, options)
             })
             .collect();
-        push::begin(&self.table.inner, &contents, options).await
+        push::begin(&self.table.bound.inner, &contents, options).await
     }
 
     /// A gradient as blocks, if it can be pushed.
@@ -430,8 +430,8 @@ impl Tensor {
                 newer_than,
                 ..Wanted::all((self.number(), self.table.name()), self.table.dim(), &ids)
             };
-            match pull::pull_each(&self.table.inner, wanted, PullOptions::default(), &mut take).await {
-                Err(error) if self.table.was_renumbered(wanted.table, &error).await => {}
+            match pull::pull_each(&self.table.bound.inner, wanted, PullOptions::default(), &mut take).await {
+                Err(error) if self.table.bound.was_renumbered(wanted.table, &error).await => {}
                 pulled => return pulled,
             }
         }

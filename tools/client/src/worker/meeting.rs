@@ -17,7 +17,7 @@ use evershard_proto::v1::{PartitionProgress, TickReply, TickRequest};
 
 use super::{WAIT_MS, Worker};
 use crate::Error;
-use crate::job::call;
+use crate::job_call::call;
 
 /// Where a worker is in its data at the end of a step.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

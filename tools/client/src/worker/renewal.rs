@@ -3,18 +3,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use evershard_proto::v1::{ErrorKind, RenewWorkerRequest, WorkerIdentity};
+use evershard_proto::failure::Action;
+use evershard_proto::v1::{RenewWorkerRequest, WorkerIdentity};
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
-use crate::client::Inner;
+use crate::context::Inner;
 use crate::error::{Error, Refusal};
-use crate::job::call;
-
-/// Whether it is over for this incarnation.
-pub(super) fn is_end(kind: ErrorKind) -> bool {
-    matches!(kind, ErrorKind::Fenced | ErrorKind::JobAborted | ErrorKind::UnknownJob)
-}
+use crate::job_call::call;
 
 /// Keeps a worker's lease until `stop`, or until it is fenced.
 pub(super) async fn renew(
@@ -40,7 +36,7 @@ pub(super) async fn renew(
         };
         match told {
             Ok(_) => {}
-            Err(Error::Refused(refusal)) if is_end(refusal.kind) => {
+            Err(Error::Refused(refusal)) if refusal.kind.action() == Action::Rejoin => {
                 *fenced.lock() = Some(refusal);
                 return;
             }

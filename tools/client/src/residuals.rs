@@ -32,11 +32,11 @@ impl Residuals {
     }
 
     /// What an id's last gradient left out, if that is known.
-    pub(super) fn get(&self, table: u32, id: u64) -> Option<&[f32]> {
+    pub(crate) fn get(&self, table: u32, id: u64) -> Option<&[f32]> {
         self.young.get(&(table, id)).or_else(|| self.old.get(&(table, id))).map(|values| &**values)
     }
 
-    pub(super) fn put(&mut self, table: u32, id: u64, values: Box<[f32]>) {
+    pub(crate) fn put(&mut self, table: u32, id: u64, values: Box<[f32]>) {
         let bytes = ENTRY_BYTES + size_of_val(&*values);
         if bytes > self.bytes_max / 2 {
             return;
@@ -50,7 +50,7 @@ impl Residuals {
         }
     }
 
-    pub(super) fn forget(&mut self, table: u32, id: u64) {
+    pub(crate) fn forget(&mut self, table: u32, id: u64) {
         if self.young.is_empty() && self.old.is_empty() {
             return;
         }
@@ -61,7 +61,7 @@ impl Residuals {
     }
 
     /// All of a table's.
-    pub(super) fn forget_table(&mut self, table: u32) {
+    pub(crate) fn forget_table(&mut self, table: u32) {
         self.old.retain(|(of, _), _| *of != table);
         let young_bytes = &mut self.young_bytes;
         self.young.retain(|(of, _), values| {
