@@ -48,7 +48,9 @@ class CargoHook(interface.BuildHookInterface):  # type: ignore[misc, type-arg, u
 
         def stripped(name: str) -> str:
             copy = os.path.join(self._staging.name, name)
-            subprocess.check_call(["strip", "-o", copy, release / name])
+            # scripts/dist.sh names a server that it has optimized with a profile.
+            guided = os.environ.get("EVERSHARD_WHEEL_SERVER") if name == "evershard" else None
+            subprocess.check_call(["strip", "-o", copy, guided or release / name])
             return copy
 
         module = stripped("lib_evershard.so")

@@ -19,9 +19,11 @@ rm -rf "$VENV/wheel"
 "$VENV/bin/python" -m hatchling build --target wheel --directory "$VENV/wheel"
 mkdir -p bin
 for binary in evershard evershardctl evershard-doctor evershard-bench evershard-chaos; do
+    built="$CARGO_TARGET_DIR/release/$binary"
+    [ "$binary" != evershard ] || built="${EVERSHARD_WHEEL_SERVER:-$built}"
     # A running cluster keeps the file it started from: replace, never overwrite.
-    if ! cmp -s "$CARGO_TARGET_DIR/release/$binary" "bin/$binary"; then
-        cp "$CARGO_TARGET_DIR/release/$binary" "bin/.$binary.new"
+    if ! cmp -s "$built" "bin/$binary"; then
+        cp "$built" "bin/.$binary.new"
         mv "bin/.$binary.new" "bin/$binary"
     fi
 done

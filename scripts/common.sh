@@ -33,6 +33,25 @@ use_static_rocksdb() {
     export ROCKSDB_LIB_DIR ROCKSDB_STATIC=1
 }
 
+# For packages, which must run on glibc 2.28: conda-forge's compiler and sysroot, with the C++ library linked statically.
+use_portable_toolchain() {
+    local prefix machine platform=64 tools
+    machine="$(uname -m)"
+    [ "$machine" = x86_64 ] || platform="$machine"
+    if ! prefix="$(conda_environment gcc-14-glibc-2.28 "150 MB" "gxx_impl_linux-$platform=14" "sysroot_linux-$platform=2.28")"; then
+        say "without micromamba, the packages need a glibc as new as this machine's"
+        return
+    fi
+    # The compiler would write its own directory into each binary's library path.
+    sed -i 's/%{!static:-rpath [^}]*}//' "$prefix"/lib/gcc/*/*/specs
+    mkdir -p "$prefix/static"
+    ln -sf "$prefix"/lib/gcc/*/*/libstdc++.a "$prefix/static/"
+    tools="$prefix/bin/$machine-conda-linux-gnu"
+    export CC="$tools-gcc" CXX="$tools-g++" AR="$tools-ar" "CARGO_TARGET_${machine^^}_UNKNOWN_LINUX_GNU_LINKER=$tools-gcc"
+    export RUSTFLAGS="${RUSTFLAGS:-} -Lnative=$prefix/static" CARGO_TARGET_DIR="$CARGO_TARGET_DIR/portable"
+    PORTABLE_TAG="manylinux_2_28_$machine"
+}
+
 # For development builds: conda-forge's build of the version in Cargo.lock, unless ROCKSDB_STATIC is set.
 use_rocksdb() {
     local version prefix

@@ -1,8 +1,14 @@
 #!/usr/bin/env bash
 # Writes the wheel, the sdist and a tarball of the wheel's binaries to dist/.
+# PGO=0 skips the two further builds that optimize the server with a profile.
 source "$(dirname "$0")/common.sh"
 
+use_portable_toolchain
 scripts/build.sh
+if [ "${PGO:-1}" != 0 ]; then
+    server="$(scripts/guided-server.sh)"
+    [ -z "$server" ] || EVERSHARD_WHEEL_SERVER="$server" scripts/build.sh
+fi
 python="$VENV/bin/python"
 "$python" -c 'import auditwheel, wheel.wheelfile' 2> /dev/null || {
     say "installing auditwheel and wheel with pip into $VENV"
@@ -20,6 +26,8 @@ cp "$VENV"/wheel/*.whl "$out"
 audit="$("$python" -m auditwheel show "$out"/*.whl)"
 [[ "${audit//$'\n'/ }" =~ following\ platform\ tag:\ \"(manylinux[^\"]+) ]] || fail "the wheel is not self-contained: $audit"
 platform="${BASH_REMATCH[1]}"
+[ "$(printf '%s\n' "$platform" "${PORTABLE_TAG:-$platform}" | sort -V | head -n 1)" = "$platform" ] ||
+    fail "the wheel needs more than $PORTABLE_TAG: $audit"
 "$python" -m wheel tags --remove --platform-tag "$platform" "$out"/*.whl > /dev/null
 
 name="$(basename "$out"/*.tar.gz .tar.gz)-$platform"

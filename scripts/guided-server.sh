@@ -18,10 +18,12 @@ server="$work/evershard-$(sha256sum < "$CARGO_TARGET_DIR/release/evershard" | cu
 if [ ! -x "$server" ]; then
     rm -rf "$work"
     mkdir -p "$work"
+    use_static_rocksdb
     # With --target, build scripts and macros are compiled once, and without the flags.
     # Symbol names depend on cargo's profile and arguments, so the two builds may differ only in RUSTFLAGS.
     build() {
-        RUSTFLAGS="${RUSTFLAGS:-} $*" cargo build --release --locked -p evershard --target "$host" --target-dir "$work/target"
+        CARGO_PROFILE_RELEASE_CODEGEN_UNITS=1 RUSTFLAGS="${RUSTFLAGS:-} $*" \
+            cargo build --release --locked -p evershard --target "$host" --target-dir "$work/target"
     }
     built="$work/target/$host/release/evershard"
 

@@ -16,7 +16,7 @@ FILES_AT_ONCE=12
 CACHE="${EVERSHARD_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/evershard}"
 CXX="${CXX:-g++}"
 COMPILER="$($CXX -dumpfullversion 2>/dev/null || echo none)"
-DIR="$CACHE/rocksdb-$ROCKSDB_SYS_VERSION-lz4-O2-$(uname -m)-cxx$COMPILER"
+DIR="$CACHE/rocksdb-$ROCKSDB_SYS_VERSION-lz4-O2-$($CXX -dumpmachine 2>/dev/null || echo none)-cxx$COMPILER"
 
 say() { echo "evershard: $*" >&2; }
 

@@ -8,6 +8,8 @@ for step in "$@"; do
     [[ "$step" =~ ^(wheel|sdist|pip|cargo)$ ]] || fail "the steps are wheel, sdist, pip and cargo, not '$step'"
 done
 if [[ "$*" =~ wheel|sdist ]]; then scripts/dist.sh; else scripts/setup.sh build; fi
+# After a build of the packages, the other steps share its cache.
+if [[ "$*" =~ wheel|sdist ]]; then use_portable_toolchain; fi
 use_static_rocksdb
 CARGO_TARGET_DIR="$(realpath -m "$CARGO_TARGET_DIR")"
 unset EVERSHARD_BIN PYTHONPATH

@@ -39,11 +39,12 @@ jobs:
       - run: make docs
 
   wheel:
-    # The packages need a glibc as new as that of the machine that builds them.
     runs-on: ubuntu-22.04
     timeout-minutes: 120
     steps:
       - uses: actions/checkout@v5
+      # For the glibc 2.28 sysroot and LLVM's profile tool.
+      - uses: mamba-org/setup-micromamba@v2
       - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
       - uses: actions/cache@v4
         with:
