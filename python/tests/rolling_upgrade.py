@@ -6,6 +6,7 @@ Usage: rolling_upgrade.py OLD_SERVER NEW_SERVER DIRECTORY. scripts/test-upgrade.
 import contextlib
 import http.client
 import json
+import os
 import subprocess
 import sys
 import threading
@@ -126,9 +127,13 @@ def upgrade(servers, load, old, new):
     servers.ctl(new, "cluster", "raise-version", "--yes")
     assert check("version raised") > version
 
-    with contextlib.suppress(subprocess.CalledProcessError):
+    if os.environ.get("RELEASE") == "0.1.0":
+        with contextlib.suppress(subprocess.CalledProcessError):
+            servers.ctl(new, "shard", "split", "0")
+            raise AssertionError("a shard was split under clients that cannot follow")
+    else:
         servers.ctl(new, "shard", "split", "0")
-        raise AssertionError("a shard was split under old clients")
+        check("a shard split")
     for node, spare in zip(NODES, SPARES):
         servers.start(spare, new, f"--peers={servers.endpoints}")
         servers.wait_for(spare, "/readyz")

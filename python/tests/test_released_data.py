@@ -2,9 +2,9 @@
 
 Each archive in released/ holds the data directories of three nodes killed with SIGKILL, a base and an incremental
 checkpoint, and the values that the release computed. That of 0.1.0 also has a log archive and row counts. That of
-0.1.1 has neither, but a shard was split between its checkpoints.
+0.1.1 has neither, but a shard was split between its checkpoints. That of 0.2.0 has both, and a second namespace.
 
-To record a release as 0.1.0 was recorded, use its own build, never a later one:
+To record a release as 0.2.0 was recorded, use its own build, never a later one:
 
     release=$EVERSHARD_CACHE/release-COMMIT    # built by scripts/test-upgrade.sh
     PYTHONPATH=$release EVERSHARD_BIN=$release/bin/evershard python python/tests/test_released_data.py VERSION
@@ -25,7 +25,7 @@ import evershard as es
 
 FIXTURES = Path(__file__).parent / "released"
 # Data directories store the nodes' addresses, so only one test can open them at a time. No other test uses these ports.
-BASE_PORT = 19700  # The nodes of 0.1.1 start at 19400.
+BASE_PORT = 19100  # The nodes of 0.1.0 start at 19700, and those of 0.1.1 at 19400.
 FLAGS = ["--log-segment-bytes", str(1 << 20)]
 IDS = np.array([0, 2**64 - 1, *range(1, 200)], np.uint64)
 TABLES = {
@@ -55,7 +55,17 @@ def train(cluster, steps):
     return np.append([table.size() for table in tables], values.view(np.uint32))
 
 
-@pytest.fixture(params=["0.1.0", "0.1.1"])
+def train_namespace(cluster):
+    """Takes a step on a 16-bit table in another namespace. Returns the bits of its rows."""
+    with es.connect(cluster.endpoints, namespace="team") as team:
+        table = team.create_table("half", 4, es.SparseAdam(lr=0.01), es.Normal(std=0.1), dtype="bf16")
+        with team.job("job", workers=1, staleness=0).worker(0) as worker:
+            worker.push(table, IDS, np.full((len(IDS), 4), 0.25))
+            worker.tick()
+        return table.pull(IDS).view(np.uint32)
+
+
+@pytest.fixture(params=["0.1.0", "0.1.1", "0.2.0"])
 def released(request, binary, tmp_path):
     subprocess.run(["tar", "-xf", FIXTURES / f"{request.param}.tar.xz", "-C", tmp_path], check=True)
     return tmp_path
@@ -72,6 +82,8 @@ def assert_continues(cluster, released):
 def test_data_directories(released):
     with es.local(dir=released / "cluster", server_args=FLAGS) as cluster:
         assert_continues(cluster, released)
+        if (released / "namespace.npy").exists():
+            np.testing.assert_array_equal(train_namespace(cluster), np.load(released / "namespace.npy"))
 
 
 def test_an_incremental_checkpoint(released):
@@ -80,7 +92,7 @@ def test_an_incremental_checkpoint(released):
         assert_continues(cluster, released)
 
 
-@pytest.mark.parametrize("released", ["0.1.0"], indirect=True)
+@pytest.mark.parametrize("released", ["0.1.0", "0.2.0"], indirect=True)
 def test_a_base_checkpoint_and_the_log_archive(binary, released):
     with es.local(1, 2, server_args=FLAGS) as cluster:
         checkpoints = (released / "checkpoints").as_uri()
@@ -105,6 +117,7 @@ def record(work, version):
         cluster.table("adam").remove(IDS[5:9])
         cluster.table("adam").push(IDS[20:30], np.ones((10, 4)), encoding="bf16")
         np.save(work / "stored.npy", train(cluster, 2))
+        train_namespace(cluster)
         time.sleep(2)  # For the archive.
         for node in (1, 2, 3):
             cluster.kill_node(node)
@@ -122,7 +135,8 @@ def record(work, version):
             np.testing.assert_array_equal(train(cluster, 0), np.load(work / "stored.npy"))
             cluster.checkpoint(checkpoints, "increment")
             np.save(work / "continued.npy", train(cluster, 3))
-        for name in ("checkpoints", "stored.npy", "continued.npy"):
+            np.save(work / "namespace.npy", train_namespace(cluster))
+        for name in ("checkpoints", "stored.npy", "continued.npy", "namespace.npy"):
             archive.add(work / name, name)
 
 
