@@ -391,7 +391,7 @@ fn a_paused_compaction_lets_its_store_close_and_ends_after_the_pause() {
     std::thread::sleep(std::time::Duration::from_millis(500));
     assert!(store.is_reclaiming());
     drop(store);
-    let store = ReplicaStore::open(&directory, &identity(1), &shared).unwrap();
+    let (store, _) = ReplicaStore::open(&directory, &identity(1), &shared).unwrap();
     assert!(store.reclaim_space());
     shared.pause().set(false);
     while store.is_reclaiming() {
