@@ -70,6 +70,17 @@ def test_the_usual_entries_of_a_checkpoint_are_not_ids(ctl, torch):
     ctl.reads("a.pt", "--array", "model.emb.weight", ids=NUMBERS)
 
 
+def test_ids_that_are_read_are_no_rivals_of_themselves(ctl, torch):
+    rows = torch.tensor(VECTORS)
+    torch.save((IDS.tolist(), rows), "a.pt")
+    ctl.reads("a.pt")
+    torch.save({"ids": IDS.tolist(), "index": dict(zip(IDS.tolist(), range(6))), "x": rows}, "a.pt")
+    ctl.reads("a.pt")
+    write("in/titles.json", json.dumps(KEYS))
+    write("in/a.npz", {"id": IDS, "x": VECTORS})
+    ctl.reads("in")
+
+
 def test_an_unread_entry_may_hold_the_vectors(ctl, torch):
     bias = VECTORS[:, :1]
     torch.save({"id": IDS.tolist(), "rows": VECTORS.tolist(), "bias": torch.tensor(bias)}, "a.pt")

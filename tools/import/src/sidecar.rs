@@ -55,10 +55,13 @@ pub(crate) fn inspect(blob: &Blob) -> Result<Vec<Unread>, ImportError> {
         }
         _ => return Ok(vec![Unread::opaque(name, "a data file of another kind")]),
     };
-    Ok(sizes
-        .into_iter()
-        .map(|rows| Unread { name: name.clone(), what, rows, holds: Holds::Either })
-        .collect())
+    let decimals =
+        content.windows(3).filter(|three| matches!(three, [b'0'..=b'9', b'.', b'0'..=b'9'])).count();
+    let entry = |rows: RangeInclusive<u64>| {
+        let holds = if decimals as u64 >= 2 * rows.start() { Holds::Either } else { Holds::Ids };
+        Unread { name: name.clone(), what, rows, holds }
+    };
+    Ok(sizes.into_iter().map(entry).collect())
 }
 
 /// The first line may be a header.

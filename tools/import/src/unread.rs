@@ -54,12 +54,10 @@ impl Unread {
 /// Refuses row numbers, or `ids` that nothing marks as such, beside an entry that could be the real ids. `rows` are the
 /// row counts of the table and its parts.
 pub(crate) fn check_ids(unread: &[Unread], ids: Option<&Field>, rows: &[u64]) -> Result<(), ImportError> {
-    let is_rival =
-        |entry: &&Unread| entry.may_be(Holds::Ids, rows) && ids.is_none_or(|ids| ids.name != entry.name);
-    let Some(entry) = unread.iter().find(is_rival).filter(|_| ids.is_none_or(|ids| !ids.is_named_id()))
-    else {
-        return Ok(());
-    };
+    let rival = unread
+        .iter()
+        .find(|entry| entry.may_be(Holds::Ids, rows) && ids.is_none_or(|ids| ids.name != entry.name));
+    let Some(entry) = rival.filter(|_| ids.is_none_or(|ids| !ids.is_named_id())) else { return Ok(()) };
     let flag = ids.map_or("--row-numbers".into(), |ids| format!("--ids '{}'", ids.name));
     Err(ImportError::Input(format!(
         "{}, and it may hold the ids or keys: save them as a plain array, list or column in the order of the rows. If it does not, pass {flag}",

@@ -1,5 +1,6 @@
 //! Finds the tensors in a parsed pickle, and everything beside them that could be their ids.
 
+use std::collections::HashSet;
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -12,6 +13,7 @@ use crate::cell::{Cell, Convert};
 use crate::chunks::{self, Chunks};
 use crate::error::malformed;
 use crate::field::{Decode, Field, InputFile, Kind};
+use crate::unread::Holds;
 use crate::{ImportError, ImportOptions};
 
 const DEPTH_MAX: usize = 64;
@@ -42,7 +44,25 @@ pub(super) fn find(
     let notes = fields.is_empty().then(|| "the PyTorch file has no tensors".into()).into_iter().collect();
     let mut unread = super::unread::find(&pickle);
     unread.iter_mut().filter(|entry| entry.name.is_empty()).for_each(|entry| entry.name = blob.stem());
+    // A list that is a field competes as one if it has a key for each row.
+    let lists: HashSet<_> = fields
+        .iter()
+        .filter(|field| field.is_scalar())
+        .map(|field| (field.name.clone(), field.rows()))
+        .collect();
+    for entry in unread.iter_mut().filter(|entry| entry.holds == Holds::Ids) {
+        if lists.contains(&(entry.name.clone(), *entry.rows.start())) {
+            entry.rows = entry.rows.start().saturating_add(1)..=*entry.rows.end();
+        }
+    }
     Ok(InputFile { path: blob.path.clone(), fields, notes, unread, ..InputFile::default() })
+}
+
+pub(super) fn key_text(pickle: &Pickle, key: Id) -> String {
+    match &pickle.values[key] {
+        Value::Int(key) => key.to_string(),
+        _ => format!("{:.NAME_BYTES_MAX$}", pickle.text(key).unwrap_or("?")),
+    }
 }
 
 pub(super) fn child_name(parent: &str, key: &str) -> String {
@@ -95,11 +115,7 @@ impl Walk<'_> {
                     self.add(name, Kind::Text, vec![entries.len() as u64], Err("it is a dict: save the keys as a list in the order of the rows, or pass --row-numbers"));
                 }
                 for [key, value] in entries {
-                    let name = match &pickle.values[*key] {
-                        Value::Int(key) => child(&key.to_string()),
-                        _ => child(pickle.text(*key).unwrap_or("?")),
-                    };
-                    self.visit(*value, &name)?;
+                    self.visit(*value, &child(&key_text(pickle, *key)))?;
                 }
                 state.map_or(Ok(()), |state| self.visit(state, name))?;
             }

@@ -4,7 +4,7 @@ use std::io::Read;
 use std::ops::RangeInclusive;
 
 use super::pickle::{Id, Pickle, Value};
-use super::tensors::{NAME_BYTES_MAX, child_name};
+use super::tensors::{NAME_BYTES_MAX, child_name, key_text};
 use crate::unread::{Holds, Unread, rows_of_keys};
 
 /// Callables whose results hold one value, or describe one.
@@ -27,8 +27,13 @@ pub(super) fn find(pickle: &Pickle) -> Vec<Unread> {
             let is_container =
                 matches!(pickle.values[child], Value::List(_) | Value::Object { .. } | Value::Bytes(_));
             if is_container && !std::mem::replace(&mut seen[child], true) && stack.len() < ENTRIES_MAX {
-                let key = key.and_then(|key| pickle.text(key)).filter(|_| name.len() < NAME_BYTES_MAX);
-                stack.push((child, key.map_or_else(|| name.clone(), |key| child_name(&name, key))));
+                let key = match key {
+                    Key::Index(at) => Some(at.to_string()),
+                    Key::Value(key) => Some(key_text(pickle, key)),
+                    Key::None => None,
+                };
+                let key = key.filter(|_| name.len() < NAME_BYTES_MAX);
+                stack.push((child, key.map_or_else(|| name.clone(), |key| child_name(&name, &key))));
             }
         }
     }
@@ -37,6 +42,13 @@ pub(super) fn find(pickle: &Pickle) -> Vec<Unread> {
 
 /// Bounds the memory. A pickle with more containers than this has a long list or dict of them, which is reported.
 const ENTRIES_MAX: usize = 1 << 14;
+
+/// What a value is called within its parent.
+enum Key {
+    Index(u32),
+    Value(Id),
+    None,
+}
 
 struct Scan<'a> {
     pickle: &'a Pickle,
@@ -70,21 +82,25 @@ impl Scan<'_> {
     }
 
     /// Returns the children to visit, each with its key.
-    fn visit(&mut self, id: Id, name: &str) -> Vec<(Id, Option<Id>)> {
+    fn visit(&mut self, id: Id, name: &str) -> Vec<(Id, Key)> {
         let pickle = self.pickle;
         match &pickle.values[id] {
             Value::Bytes(count) => self.add(name, "raw bytes", 1..=*count, Holds::Either),
             Value::List(items) => {
                 let inner = if self.list(items, name) { &items[..] } else { &[] };
-                return inner.iter().map(|item| (*item, None)).collect();
+                return inner.iter().zip(0..).map(|(item, at)| (*item, Key::Index(at))).collect();
             }
             Value::Object { call, items, state } => {
                 let arguments = call.map_or(&[][..], |(_, arguments)| pickle.list(arguments));
                 if !self.is_single(id) && self.call(id, arguments, *state, name) {
                     let entries = items.as_chunks::<2>().0;
                     self.dict(entries, name);
-                    let inner = arguments.iter().chain(state).map(|item| (*item, None));
-                    return entries.iter().map(|[key, value]| (*value, Some(*key))).chain(inner).collect();
+                    let inner = arguments.iter().chain(state).map(|item| (*item, Key::None));
+                    return entries
+                        .iter()
+                        .map(|[key, value]| (*value, Key::Value(*key)))
+                        .chain(inner)
+                        .collect();
                 }
             }
             _ => {}
@@ -97,7 +113,7 @@ impl Scan<'_> {
         let (values, count) = (&self.pickle.values, items.len() as u64);
         let all = |holds: &dyn Fn(Id) -> bool| count > 1 && items.iter().all(|item| holds(*item));
         let is_floats =
-            |id| self.pickle.list(id).iter().any(|item| matches!(values[*item], Value::Float { .. }));
+            |id| self.pickle.list(id).iter().take(8).any(|item| matches!(values[*item], Value::Float { .. }));
         let is_row = |id| matches!(values[id], Value::List(_)) || self.maker(id).contains("._re");
         if all(&|id| matches!(values[id], Value::Text(_))) {
             self.add(name, "a Python list inside another value", rows_of_keys(count), Holds::Ids);
@@ -131,12 +147,20 @@ impl Scan<'_> {
             |id| pickle.count(id).is_some_and(|row| row < count + 8) || self.maker(id).ends_with("scalar");
         let is_plain = |id| self.is_key(id) || matches!(pickle.values[id], Value::List(_));
         let is_text = |id| matches!(pickle.values[id], Value::Text(_));
+        let has_lists = entries.iter().all(|[_, value]| matches!(pickle.values[*value], Value::List(_)));
         let is_index = count > SETTINGS_MAX
+            || has_lists
             || entries.iter().all(|[_, value]| is_row(*value))
             || entries.iter().all(|[key, value]| !is_text(*key) && is_plain(*value));
         let is_state = entries.iter().any(|[_, value]| self.maker(*value).starts_with("torch."));
         if count > 1 && is_index && !is_state {
-            self.add(name, "a Python dict", rows_of_keys(count), Holds::Either);
+            let has_keys = entries.iter().all(|[_, value]| self.is_key(*value));
+            self.add(
+                name,
+                "a Python dict",
+                rows_of_keys(count),
+                if has_keys { Holds::Ids } else { Holds::Either },
+            );
         }
     }
 
