@@ -149,6 +149,7 @@ def table(args: cli.Args) -> None:
             )
     small, small_trainer = in_memory(args.seconds / 10)
     with loaded(large) as cluster:
+        first_trainer = trainer_step(cluster.table("bench-0"), large, args.seconds / 10)
         cached = cached_share(cluster.dir)
         steps = system.measure(cluster, large, "step", 1, args.seconds)
         print(
@@ -163,10 +164,13 @@ def table(args: cli.Args) -> None:
         )
         print("  written per pushed byte:", ", ".join(f"{k} {v:.2f}" for k, v in steps["write_amplification"].items()))
         print("  CPU by thread:", ", ".join(f"{k} {v:.0%}" for k, v in steps["thread_shares"].items() if v >= 0.01))
+        before = monitor.metrics(cluster).get(COMPACTED, 0)
         trainer = trainer_step(cluster.table("bench-0"), large, args.seconds / 10)
+        compacted = monitor.metrics(cluster).get(COMPACTED, 0) - before
         print(
-            f"trainer: {small_trainer / trainer:.2f} of its speed in memory "
-            f"({1e3 * trainer:.1f} against {1e3 * small_trainer:.1f} ms per step)"
+            f"trainer, over its speed in memory ({1e3 * small_trainer:.1f} ms per step): "
+            f"{small_trainer / first_trainer:.2f} after the load; {small_trainer / trainer:.2f} after the steps, "
+            f"while compaction wrote {compacted / GIB:.1f} GiB"
         )
         print(f"server CPU per step of new ids: {new_id_cpu(cluster, large):.1f} ms")
         restart = restart_under_load(cluster, large, args)
@@ -191,11 +195,14 @@ def cycle(args: cli.Args) -> None:
             backlog = max(backlog, now["compaction_pending_bytes"])
         end = time.monotonic()
         rate, written = steps.rate(start, end), monitor.write_amplification(before, now)
+        spans = np.arange(start, end - args.seconds / 3, args.seconds / 3)
+        course = ", ".join(f"{steps.rate(at, at + args.seconds / 3):.0f}" for at in spans)
     print(
         f"steps for {end - start:.0f} s, in which compaction wrote {compacted / large.live_bytes:.2f} of the table: "
         f"{rate / small['batches_per_s']:.2f} of the rate in memory ({rate:.0f} against {small['batches_per_s']:.0f} "
         f"steps/s; {slowest:.0f} in the slowest {args.seconds / 20:g} s); backlog up to {backlog / GIB:.1f} GiB"
     )
+    print(f"  steps/s in each {args.seconds / 3:g} s: {course}")
     print("  written per pushed byte:", ", ".join(f"{part} {ratio:.2f}" for part, ratio in written.items()))
 
 
