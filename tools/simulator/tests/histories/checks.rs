@@ -11,6 +11,14 @@ fn expect_valid(shards: u32, steps: &[Value]) {
     Run::of(&history(SEED, 3, shards, steps)).expect_valid();
 }
 
+/// For faults that only some schedules reach. Any change to the servers shifts the schedule of a seed.
+fn expect_valid_in_several_schedules(shards: u32, steps: &[Value]) {
+    for seed in 1..=8 {
+        println!("seed {seed}");
+        Run::of(&history(seed, 3, shards, steps)).expect_valid();
+    }
+}
+
 fn checkpoint(namespace: u32, count: u32) -> Value {
     step(0, json!({"namespace-checkpoint": {"namespace": namespace, "count": count}}))
 }
@@ -22,7 +30,7 @@ fn train(spans: usize, is_wide: bool, is_slow: bool) -> Value {
 
 #[test]
 fn rows_are_linearizable_across_restores() {
-    expect_valid(2, &vec![step(0, json!({"race": {"tables": 1}})); 8]);
+    expect_valid_in_several_schedules(2, &vec![step(0, json!({"race": {"tables": 1}})); 8]);
 }
 
 #[test]
@@ -51,7 +59,7 @@ fn an_accepted_step_ends_under_a_new_leader() {
 #[test]
 fn a_recovered_cluster_serves_every_table_that_it_lists() {
     let loss = step(1, json!({"unsafe-recover": {"survivor": 1, "lags": true}}));
-    expect_valid(2, &[loss, step(0, json!({"create-tables": {"count": 2}}))]);
+    expect_valid_in_several_schedules(2, &[loss, step(0, json!({"create-tables": {"count": 2}}))]);
 }
 
 #[test]
