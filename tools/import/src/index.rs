@@ -1,6 +1,4 @@
-//! The index of a model in several safetensors or PyTorch files: it says which tensor is in which. Whoever names it means all of them.
-//!
-//! Not here: what is in them, which they say themselves.
+//! Expands the index of a sharded safetensors or PyTorch model into the files that it lists.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
