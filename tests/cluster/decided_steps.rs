@@ -4,12 +4,14 @@
 
 use std::time::Duration;
 
-use evershard::{DeadWorkerPolicy, Job, JobOptions, Worker};
+use evershard::{CheckpointOptions, DeadWorkerPolicy, Job, JobOptions, Worker};
 use evershard_proto::v1::change_placement_request::Change;
 use tempfile::TempDir;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
+use crate::restore::{request, restored};
+use crate::support::checkpoint::Place;
 use crate::support::gate::Gate;
 use crate::support::placement::{change, ctl_ok, settled};
 use crate::support::trainer::{Table, Trainer, in_step};
@@ -117,6 +119,15 @@ impl Run {
 
     async fn train(&self, rank: u32) -> JoinHandle<()> {
         self.work.train(self.job.worker(rank).await.unwrap())
+    }
+
+    /// Both workers join and tick once.
+    async fn one_step(&self) -> [Worker; 2] {
+        let (mut first, mut second) = (self.job.worker(0).await.unwrap(), self.job.worker(1).await.unwrap());
+        tokio::join!(self.work.push(&first), self.work.push(&second));
+        let ticks = timeout(PATIENCE, async { tokio::try_join!(first.tick(&[1]), second.tick(&[1])) });
+        ticks.await.expect("the answers do not wait for the third commit").unwrap();
+        [first, second]
     }
 
     /// Starts both workers, and returns when their first step is at the gate.
@@ -232,10 +243,7 @@ async fn a_worker_and_all_servers_die_after_a_step_is_applied() {
 async fn an_answered_step_counts_once_although_its_end_is_not_logged() {
     let mut run = Run::at_version(8, DeadWorkerPolicy::Wait, SMALL, "step::answered").await;
     run.gate.close();
-    let (mut victim, mut survivor) = (run.job.worker(0).await.unwrap(), run.job.worker(1).await.unwrap());
-    tokio::join!(run.work.push(&victim), run.work.push(&survivor));
-    let ticks = timeout(PATIENCE, async { tokio::try_join!(victim.tick(&[1]), survivor.tick(&[1])) });
-    ticks.await.expect("the answers do not wait for the third commit").unwrap();
+    let [victim, survivor] = run.one_step().await;
     run.gate.reached().await;
     run.work.has_steps(1).await.unwrap();
     // This call depends on the job's clocks.
@@ -243,6 +251,30 @@ async fn an_answered_step_counts_once_although_its_end_is_not_logged() {
     run.strike(Fault::KillAll).await;
     run.gate.open();
     run.replace_and_finish(run.work.train(survivor)).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_retrained_step_takes_its_checkpoint_name_although_its_end_is_not_logged() {
+    let mut run = Run::at_version(8, DeadWorkerPolicy::Wait, SMALL, "step::answered").await;
+    let (place, client) = (Place::new(), run.trainer.client.clone());
+    let save = |name| client.checkpoint(&place.url, name, CheckpointOptions::default());
+    save("start").await.unwrap();
+    let workers = run.one_step().await;
+    save("step-1").await.unwrap();
+    for worker in workers {
+        worker.leave().await.unwrap();
+    }
+    restored(&mut run.cluster, 1, request(&place, "start")).await;
+
+    run.gate.close();
+    let _workers = run.one_step().await;
+    run.gate.reached().await;
+    let mut saving = std::pin::pin!(save("step-1"));
+    let early = timeout(Duration::from_millis(500), &mut saving).await;
+    assert!(early.is_err(), "it did not wait for the step: {early:?}");
+    run.gate.open();
+    saving.await.unwrap();
+    assert_eq!(place.target.list().await.unwrap().len(), 3);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -35,7 +35,10 @@ pub(super) async fn set_aside(
 /// Whether a job of this cluster was restored to before the checkpoint since it was made, and is at its step again.
 fn is_superseded(earlier: &Content, state: &MetaState) -> bool {
     let has_returned = |job: &MetaJob| {
-        let now = job_entry(job);
+        let mut now = job_entry(job);
+        // Workers are answered before the end of a decided step is logged, and the cut comes after it.
+        now.step +=
+            u64::from(state.decisions.iter().any(|one| (one.job, one.step) == (job.number, now.step)));
         job.rollback.is_some_and(|back| back.step < now.step && earlier.created_ms < back.at_unix_ms)
             && earlier.jobs.iter().any(|then| (&then.name, then.step) == (&now.name, now.step))
     };
