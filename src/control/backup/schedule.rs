@@ -44,20 +44,16 @@ use crate::node::replica::{IdentityStore, MetaView};
 use crate::process::ticker::sleep_unless;
 use crate::telemetry::metric_definitions as metric;
 use outcomes::Outcomes;
+use retry::{Retry, with_time_held};
 
 pub(super) mod outcomes;
+mod retry;
 
 const LOOK_EVERY: Duration = Duration::from_millis(500);
 /// While this node has schedules to tend: the delay adds to that of a serving copy.
 const TEND_EVERY: Duration = Duration::from_millis(100);
 /// For a target to be listed and to take a mark, when a schedule is set. Less than clients wait for an answer.
 const TRY_WITHIN: Duration = Duration::from_secs(4);
-/// After one that failed.
-const AGAIN_AFTER: Duration = Duration::from_secs(15);
-/// Between two looks at whether workers are held for it.
-const LOOK_AT_HOLDS_EVERY: Duration = Duration::from_millis(100);
-/// Workers that were held in vain for a time t are left alone for this many t.
-const REST: u32 = 10;
 /// In a manifest's metadata: the job whose schedule made it.
 pub(super) const SCHEDULED_BY: &str = "scheduled-by";
 /// Of a job's name, in those of its checkpoints.
@@ -74,23 +70,7 @@ struct Last {
 #[derive(Default)]
 struct Progress {
     last: HashMap<u64, Last>,
-    not_before: HashMap<u64, Instant>,
-}
-
-/// What comes of `work`, and for how long workers were held meanwhile.
-async fn with_time_held<T>(holds: &Holds, scope: &Scope, work: impl Future<Output = T>) -> (T, Duration) {
-    let mut work = std::pin::pin!(work);
-    let (mut held, mut looked_at) = (Duration::ZERO, Instant::now());
-    loop {
-        tokio::select! {
-            done = &mut work => return (done, held),
-            () = tokio::time::sleep(LOOK_AT_HOLDS_EVERY) => {}
-        }
-        if holds.is_held(scope) {
-            held += looked_at.elapsed();
-        }
-        looked_at = Instant::now();
-    }
+    retries: HashMap<u64, Retry>,
 }
 
 fn scheduled(state: &MetaState) -> impl Iterator<Item = (&MetaJob, &CheckpointSchedule)> {
@@ -205,7 +185,11 @@ impl CheckpointScheduler {
         let state = self.view.meta_state();
         for (job, schedule) in scheduled(&state).filter(|(job, _)| scope.contains(jobs::name_of(job))) {
             let number = job.number;
-            if progress.not_before.get(&number).is_some_and(|at| Instant::now() < *at) {
+            if progress
+                .retries
+                .get(&number)
+                .is_some_and(|retry| !retry.is_due(&state, &scope, Instant::now()))
+            {
                 continue;
             }
             let tending = self.tend_schedule(&scope, job, schedule, progress.last.get(&number).copied());
@@ -220,8 +204,7 @@ impl CheckpointScheduler {
                         "a scheduled checkpoint failed; retrying"
                     );
                     self.outcomes.failed(number, &schedule.url, error.to_string());
-                    // A tenth of their time is what workers may lose. What a slow target takes costs them nothing.
-                    progress.not_before.insert(number, Instant::now() + AGAIN_AFTER.max(held * REST));
+                    progress.retries.insert(number, Retry::after(Instant::now(), held));
                 }
             }
         }
@@ -443,23 +426,6 @@ mod tests {
         assert!(due(&by_steps, 103, 200, 0));
         let by_both = schedule(60_000, 100);
         assert!(due(&by_both, 100, 101, 60) && due(&by_both, 100, 200, 1) && !due(&by_both, 100, 150, 1));
-    }
-
-    #[tokio::test]
-    async fn a_slow_target_takes_no_time_of_the_workers() {
-        // Many short waits: however late this thread has its turn, there is a look in between.
-        let slow = async || {
-            for _ in 0..30 {
-                tokio::time::sleep(Duration::from_millis(10)).await;
-            }
-        };
-        let holds = Holds::default();
-        assert_eq!(with_time_held(&holds, &Scope::all(), slow()).await.1, Duration::ZERO);
-        let holding = async {
-            let _held = holds.begin(&Scope::all(), "test").expect("nothing is held");
-            slow().await;
-        };
-        assert!(with_time_held(&holds, &Scope::all(), holding).await.1 >= LOOK_AT_HOLDS_EVERY);
     }
 
     #[test]
