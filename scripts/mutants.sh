@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Known bugs (storage/src/mutants.rs), one at a time: each must make the test beside it fail. Without any of them all of these
-# tests must pass. ONLY=name tries one. Each is listed in docs/internals/testing.md.
+# tests must pass. ONLY=name tries one.
 source "$(dirname "$0")/common.sh"
 
 # Mutant, test binary, and the cheapest test that must catch it.

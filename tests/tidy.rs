@@ -356,10 +356,9 @@ fn what_applies_entries_is_deterministic() {
     assert_none(problems, "what replicas may disagree on");
 }
 
-/// Known bugs that can be switched on: each is in the code, in the script that shows who catches it, and in the document that
-/// says so.
+/// Known bugs that can be switched on: each is in the code, and in the script that shows which test catches it.
 #[test]
-fn every_mutant_is_in_the_code_the_script_and_the_document() {
+fn every_mutant_is_in_the_code_and_the_script() {
     let files = tracked();
     let list = Path::new("storage/src/mutants.rs");
     let mut asked = BTreeSet::new();
@@ -381,13 +380,11 @@ fn every_mutant_is_in_the_code_the_script_and_the_document() {
     assert_eq!(asked, chosen, "what the code asks for, and what can be chosen");
     assert!(names.len() > 10, "{names:?}");
     let script = read(Path::new("scripts/mutants.sh")).unwrap_or_default();
-    let document = read(Path::new("docs/internals/testing.md")).unwrap_or_default();
     for name in names.values() {
         assert!(
             script.lines().any(|line| line.starts_with(&format!("{name} "))),
             "not in the script: {name}"
         );
-        assert!(document.contains(&format!("\n| `{name}` | ")), "not in docs/internals/testing.md: {name}");
     }
 }
 
