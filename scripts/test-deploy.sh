@@ -22,6 +22,7 @@ export EVERSHARD_BIN PATH="$kubernetes/bin:$compose/bin:$PATH" DEPLOY_ROOTS="${D
 
 # The tests have no route out of these namespaces. Their processes, mounts and links all end with pytest.
 exec unshare --net --mount --pid --fork --kill-child --mount-proc bash -euc '
+    ip link set lo up
     mount -t tmpfs tmpfs /run
     mkdir /run/evershard-test
     echo "127.0.0.1 localhost" > /run/evershard-test/hosts

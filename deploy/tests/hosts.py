@@ -19,7 +19,6 @@ class Network:
         self.directory = directory
         self.hosts = []
         self.numbers = itertools.count(2)
-        run("ip", "link", "set", "lo", "up")
         run("ip", "link", "add", "lan", "address", "02:00:00:00:00:01", "up", "type", "bridge")
         run("ip", "address", "add", "10.77.0.1/24", "dev", "lan")
 
