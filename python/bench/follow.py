@@ -55,10 +55,6 @@ def file_bytes(directory: Path) -> int:
     return sum(path.stat().st_size for path in directory.rglob("*") if path.is_file())
 
 
-def judged(figure: float, required: str) -> list[str]:
-    return [f"{figure:.2f}", f"{required}: {report.verdict([figure], required)}"]
-
-
 def chain(args: cli.Args) -> None:
     if args.share > 1:
         raise cli.UsageError(f"--share is at most 1, not {args.share}")
@@ -88,10 +84,10 @@ def chain(args: cli.Args) -> None:
     print(f"{args.checkpoints} checkpoints of {changed} changed rows; R=1, {args.shards} shards")
     sizes = [f"{size / 2**20:.1f} MiB" for size in (written, workload.live_bytes)]
     lines = [
-        ["written, over the table's bytes", *sizes, *judged(written / workload.live_bytes, "<= 1")],
-        ["restore of the last, over a base's", f"{last:.2f} s", f"{base:.2f} s", *judged(last / base, "<= 2")],
+        ["written, over the table's bytes", *sizes, f"{written / workload.live_bytes:.2f}"],
+        ["restore of the last, over a base's", f"{last:.2f} s", f"{base:.2f} s", f"{last / base:.2f}"],
     ]
-    print(report.table(["figure", "chain", "compared with", "ratio", "required"], lines))
+    print(report.table(["figure", "chain", "compared with", "ratio"], lines))
 
 
 @contextlib.contextmanager
@@ -167,13 +163,13 @@ def delay(args: cli.Args) -> None:
             applied = [json.loads(line)["rows"] for line in log.read_text().splitlines()]
             median, p95, longest = np.percentile(found, [50, 95, 100], method="higher")
             counts = [f"{len(found) / args.seconds:.0f}", str(len(applied)), f"{np.median(applied or [0]):.0f}"]
-            lines.append([f"{rate:g}", *counts, f"{p95:.2f}", f"{longest:.2f}", *judged(median, "<= 5")])
+            lines.append([f"{rate:g}", *counts, f"{p95:.2f}", f"{longest:.2f}", f"{median:.2f}"])
         cluster.checkpoint(url, "last")
         follow_once()
         ids, copied = next(workload.ids()), copy.table(table.name)
         if copied.size() != table.size() or not np.array_equal(copied.pull(ids), table.pull(ids)):
             raise RuntimeError("the copy differs from the table")
-    header = ["limit", "steps/s", "checkpoints applied", "median rows in one", "p95 s", "max s", "median s", "required"]
+    header = ["limit", "steps/s", "checkpoints applied", "median rows in one", "p95 s", "max s", "median s"]
     print(report.table(header, lines))
 
 

@@ -124,12 +124,10 @@ def summary(results: dict[str, list[tuple[float, float]]]) -> str:
     rows = []
     for case, ((few, _), (many, servers)) in results.items():
         row = [case, f"{few:.1f}", f"{many:.1f}", "" if case == PEER else f"{servers:.1f}"]
-        for base, required in ((few, "<= 1.9"), (results[PEER][1][0] if PEER in results else None, "<= 1.7")):
-            row += [f"{many / base:.2f}" if base else ""]
-            row += [f"{required}: {report.verdict([many / base], required)}" if base and case == SHARDED else ""]
-        rows.append(row)
+        bases = (few, results[PEER][1][0] if PEER in results else None)
+        rows.append(row + [f"{many / base:.2f}" if base else "" for base in bases])
     header = ["case", f"rank CPU ms, {FEW} ranks", f"{MANY} ranks", f"server CPU ms, {MANY} ranks"]
-    return report.table([*header, f"over {FEW} ranks", "required", "over the peer", "required"], rows)
+    return report.table([*header, f"over {FEW} ranks", "over the peer"], rows)
 
 
 def run(sizes: Sequence[int], steps: int) -> None:

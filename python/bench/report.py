@@ -1,4 +1,4 @@
-"""Benchmark results as text: each run, and the summary against the performance targets."""
+"""Benchmark results as text: each run, and a summary of the ratios."""
 
 from __future__ import annotations
 
@@ -12,26 +12,26 @@ from pathlib import Path
 from runner import Result
 
 RATE = "batches_per_s"
-#: Label, field, "system case" of the numerator and of the denominator (if any), required, target.
+#: Label, field, "system case" of the numerator and of the denominator (if any).
 SUMMARY = [
-    ("pull, R=1", RATE, "r1 pull", "openembedding pull", ">= 0.8", "1.2"),
-    ("pull, R=3", RATE, "r3 pull", "openembedding pull", ">= 0.6", "1.0"),
-    ("step, R=1", RATE, "r1 step", "openembedding step", ">= 0.7", "1.2"),
-    ("step, R=3", RATE, "r3 step", "openembedding step", ">= 0.25", "0.5"),
-    ("step, R=3, bf16", RATE, "r3 step-bf16", "openembedding step", "", "0.7"),
-    ("CPU per row of one R=3 server", "cpu_ms_per_server", "r3 step", "openembedding step", "<= 2.5", "1.0"),
-    ("dense 16 MiB pull, R=1", RATE, "r1 dense-pull", "torch dense-pull", ">= 0.7", "1.0"),
-    ("dense 16 MiB push, R=1", RATE, "r1 dense-push", "torch dense-push", ">= 0.25", "0.5"),
-    ("step, R=1, {percent} % in memory", RATE, "r1 step-cold", "r1 step", ">= 0.5", "0.8"),
-    ("flush + compaction CPU share, R=1", "background_share", "r1 step", "", "<= 0.15", ""),
-    ("flush + compaction CPU share, R=3", "background_share", "r3 step", "", "<= 0.15", ""),
-    ("stores over live data, R=1", "store_over_live", "r1 step", "", "<= 2", ""),
-    ("stores over live data, R=3", "store_over_live", "r3 step", "", "<= 2", ""),
-    ("restart seconds, R=1", "restart_s", "r1 step", "", "<= 5", ""),
-    ("restart seconds, R=3", "restart_s", "r3 step", "", "<= 5", ""),
-    ("step, R=3, over the baseline's", RATE, "r3 step", "baseline step", ">= 1.15", "1.4"),
-    ("baseline load time, R=3", "load_s", "baseline load", "r3 load", ">= 3", ""),
-    ("baseline load time, {percent} % in memory", "load_s", "baseline load-cold", "r3 load-cold", ">= 3", ""),
+    ("pull, R=1", RATE, "r1 pull", "openembedding pull"),
+    ("pull, R=3", RATE, "r3 pull", "openembedding pull"),
+    ("step, R=1", RATE, "r1 step", "openembedding step"),
+    ("step, R=3", RATE, "r3 step", "openembedding step"),
+    ("step, R=3, bf16", RATE, "r3 step-bf16", "openembedding step"),
+    ("CPU per row of one R=3 server", "cpu_ms_per_server", "r3 step", "openembedding step"),
+    ("dense 16 MiB pull, R=1", RATE, "r1 dense-pull", "torch dense-pull"),
+    ("dense 16 MiB push, R=1", RATE, "r1 dense-push", "torch dense-push"),
+    ("step, R=1, {percent} % in memory", RATE, "r1 step-cold", "r1 step"),
+    ("flush + compaction CPU share, R=1", "background_share", "r1 step", ""),
+    ("flush + compaction CPU share, R=3", "background_share", "r3 step", ""),
+    ("stores over live data, R=1", "store_over_live", "r1 step", ""),
+    ("stores over live data, R=3", "store_over_live", "r3 step", ""),
+    ("restart seconds, R=1", "restart_s", "r1 step", ""),
+    ("restart seconds, R=3", "restart_s", "r3 step", ""),
+    ("step, R=3, over the baseline's", RATE, "r3 step", "baseline step"),
+    ("baseline load time, R=3", "load_s", "baseline load", "r3 load"),
+    ("baseline load time, {percent} % in memory", "load_s", "baseline load-cold", "r3 load-cold"),
 ]
 
 
@@ -105,7 +105,7 @@ def summary(results: list[Result], percent: int) -> str:
         return statistics.median(found) if found else None
 
     counts, rows = sorted({run["workers"] for run in results}), []
-    for label, field, numerator, denominator, required, target in SUMMARY:
+    for label, field, numerator, denominator in SUMMARY:
         ratios = {}
         for workers in counts:
             top = median(field, numerator, workers)
@@ -114,15 +114,6 @@ def summary(results: list[Result], percent: int) -> str:
                 ratios[workers] = top / bottom
         if ratios:
             shown = " / ".join(f"{ratios[n]:.2f}" if n in ratios else "-" for n in counts)
-            met = verdict(list(ratios.values()), required)
-            rows.append([label.format(percent=percent), denominator, shown, required, target, met])
-    header = ["case", "relative to", " / ".join(map(str, counts)) + " workers", "required", "target", "met"]
+            rows.append([label.format(percent=percent), denominator, shown])
+    header = ["case", "relative to", " / ".join(map(str, counts)) + " workers"]
     return table(header, rows) if rows else ""
-
-
-def verdict(figures: list[float], required: str) -> str:
-    if not required:
-        return ""
-    relation, limit = required.split()
-    met = min(figures) >= float(limit) if relation == ">=" else max(figures) <= float(limit)
-    return "yes" if met else "NO"

@@ -26,7 +26,6 @@ import evershard as es
 
 #: The mock keeps 5 MiB of each of a topic's partitions.
 PARTITIONS, EVENTS = 4, 200_000
-REQUIRED = ">= 0.7"
 
 
 def options(add: cli.Add) -> None:
@@ -97,8 +96,7 @@ def run(args: cli.Args) -> None:
                 own = rates(streamed(cluster.job(next(names), 1), source, size), size)
                 rounds.append([peer[0], own[0], own[0] / peer[0], own[1] / peer[1]])
             peer_rate, rate, ratio, by_cpu = map(statistics.median, zip(*rounds))
-            verdict = f"{REQUIRED}: {report.verdict([ratio], REQUIRED)}" if size == Workload.batch else ""
             figures = [f"{figure:.2f}" for figure in (1e3 * size / rate, ratio, by_cpu)]
-            lines.append([str(size), f"{peer_rate:.0f}", f"{rate:.0f}", *figures, verdict])
-    header = ["batch", "bare events/s", "stream events/s", "ms per batch", "ratio", "ratio by CPU time", "required"]
+            lines.append([str(size), f"{peer_rate:.0f}", f"{rate:.0f}", *figures])
+    header = ["batch", "bare events/s", "stream events/s", "ms per batch", "ratio", "ratio by CPU time"]
     print(report.table(header, lines))

@@ -50,19 +50,15 @@ class Loop(NamedTuple):
     is_bsp: bool
     #: None without a pipeline.
     staleness: int | None
-    #: The speed, and the CPU time of the training thread, over the peer's.
-    speed: str = ""
-    cpu: str = ""
 
 
 LOOPS = {
     "plain loop": Loop(False, None),
-    "exact": Loop(False, 0, ">= 0.7"),
+    "exact": Loop(False, 0),
     "exact, BSP": Loop(True, 0),
-    "staleness 1": Loop(False, 1, ">= 1.0", "<= 0.7"),
-    "staleness 1, BSP": Loop(True, 1, ">= 0.8"),
+    "staleness 1": Loop(False, 1),
+    "staleness 1, BSP": Loop(True, 1),
 }
-RESUME_REQUIRED = "<= 1.05"
 
 
 class Times(NamedTuple):
@@ -147,21 +143,21 @@ def speed(args: cli.Args) -> None:
     loader, peer, rows = batches(WARM_UP + args.steps), None, []
     if importlib.util.find_spec("fbgemm_gpu"):
         peer = measure(fused_kernel(), loader, [], [], args)
-        rows.append(["FBGEMM", *(f"{one:.1f}" for one in peer[:3]), *[""] * 7])
+        rows.append(["FBGEMM", *(f"{one:.1f}" for one in peer[:3]), "", "", ""])
     else:
         print("skipping the peer: pip install fbgemm-gpu-cpu")
     if peer is not None and importlib.util.find_spec("torchrec"):
         run = torchrec_step(loader, args)
-        rows.append(["TorchRec", *(f"{one:.1f}" for one in run[:3]), "", f"{peer.step / run.step:.2f}", *[""] * 5])
+        rows.append(["TorchRec", *(f"{one:.1f}" for one in run[:3]), "", f"{peer.step / run.step:.2f}", ""])
     for case, loop in LOOPS.items():
         with system.local(3) as cluster:
             run = train(est.convert(Model(), cluster, es.Adagrad(lr=RATE)), cluster, loop, loader, args)
-        ratios = ["", loop.speed, "", "", loop.cpu, ""]
+        ratios = ["", ""]
         if peer is not None:
-            ratios = [*judged(peer.step / run.step, loop.speed), *judged(run.thread_cpu / peer.thread_cpu, loop.cpu)]
+            ratios = [f"{peer.step / run.step:.2f}", f"{run.thread_cpu / peer.thread_cpu:.2f}"]
         rows.append([case, *(f"{one:.1f}" for one in run), *ratios])
     times = ["step ms", "thread CPU ms", "worker CPU ms", "server CPU ms"]
-    print(report.table(["case", *times, "speed ratio", "required", "met", "thread ratio", "required", "met"], rows))
+    print(report.table(["case", *times, "speed ratio", "thread ratio"], rows))
 
 
 def resume(args: cli.Args) -> None:
@@ -174,12 +170,8 @@ def resume(args: cli.Args) -> None:
                 steps = [0.0, 0.0]
                 for resumes in [False, True, True, False] * (TURNS // 2):
                     steps[resumes] += train(model, cluster, loop, loader, args, resumes).step / TURNS
-                rows.append([case, *(f"{one:.1f}" for one in steps), *judged(steps[1] / steps[0], RESUME_REQUIRED)])
-    print(report.table(["case", "step ms", "with resume", "ratio", "required", "met"], rows))
-
-
-def judged(ratio: float, required: str) -> list[str]:
-    return [f"{ratio:.2f}", required, report.verdict([ratio], required)]
+                rows.append([case, *(f"{one:.1f}" for one in steps), f"{steps[1] / steps[0]:.2f}"])
+    print(report.table(["case", "step ms", "with resume", "ratio"], rows))
 
 
 def accuracy(epochs: int, seeds: int) -> None:

@@ -65,22 +65,22 @@ def test_the_default_turns_are_those_of_the_summary() -> None:
     assert peers.plan(["r3", "torch"], ["step-cold"]) == [("r3", "step-cold")]
 
 
-def test_a_requirement_must_hold_for_every_worker_count() -> None:
+def test_the_summary_has_a_ratio_for_every_worker_count() -> None:
     fields = ("system", "workers", "batches_per_s", "cpu_ms_per_server")
     runs = [("r3", 1, 30, 2), ("r3", 4, 20, 1), ("openembedding", 1, 100, 1), ("openembedding", 4, 100, 1)]
     rate, cpu = report.summary([dict(zip(fields, run), case="step") for run in runs], 20).splitlines()[2:]
-    assert "0.30 / 0.20" in rate and "NO" in rate
-    assert "2.00 / 1.00" in cpu and "yes" in cpu
+    assert "0.30 / 0.20" in rate
+    assert "2.00 / 1.00" in cpu
 
 
-def test_only_the_sharded_case_is_judged_and_by_both_ratios() -> None:
+def test_ranks_are_compared_with_fewer_ranks_and_with_the_peer() -> None:
     pytest.importorskip("torch")
     import ranks
 
-    results = {ranks.PEER: [(20, 0), (30, 0)], "default": [(30, 5), (90, 9)], ranks.SHARDED: [(30, 5), (54, 9)]}
+    results = {ranks.PEER: [(20, 0), (45, 0)], "default": [(30, 5), (90, 9)], ranks.SHARDED: [(30, 5), (54, 9)]}
     _, default, sharded = ranks.summary(results).splitlines()[2:]
-    assert "3.00" in default and "<=" not in default
-    assert "<= 1.9: yes" in sharded and "<= 1.7: NO" in sharded
+    assert default.replace(" ", "").endswith("|3.00|2.00|")
+    assert sharded.replace(" ", "").endswith("|1.80|1.20|")
 
 
 def test_the_chart_is_well_formed() -> None:
