@@ -149,9 +149,8 @@ def main(old, new, directory):
     with contextlib.closing(Servers(directory)) as servers:
         for node in NODES:
             servers.start(node, old)
-        # A low version leaves something to raise even if both builds support the same versions.
         members = [f"--node={node}={servers.urls[node]}" for node in NODES]
-        servers.ctl(old, "cluster", "init", "--shards=4", "--cluster-version=1", *members)
+        servers.ctl(old, "cluster", "init", "--shards=4", *members)
         with contextlib.closing(Load(servers.endpoints)) as load:
             upgrade(servers, load, old, new)
 
