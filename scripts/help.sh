@@ -19,7 +19,7 @@ Evershard: a parameter server for distributed ML training that does not lose any
   make quick    the tests that need no cluster (a minute or two)
   make lint     rustfmt, clippy, ruff and mypy; warnings are errors
   make bench    the benchmarks from bench-peers to bench-sharing; each alone takes options (ARGS=--help)
-  make bench-peers     Evershard and the installed peers in turns, against the performance targets (20 minutes)
+  make bench-peers     Evershard and the installed peers in turns (20 minutes)
   make bench-growth    rate, CPU and memory by batch size, dim, tables per step and table size
   make bench-storage   restart time by table size, space after removing rows, snapshot transfer
   make bench-failover  the longest step of a worker when a leader is killed
