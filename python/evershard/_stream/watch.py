@@ -139,8 +139,8 @@ class Sync(_Watcher):
             round, removals = self.round, self._removals
             if self._is_stopped:
                 return
-            self._removals, held = self._handle.sync(self._fingerprint, self.clock, removals, seen, gone)
-            self.view = View(round, list(map(Held._make, held)), missing, [])
+            self._removals, held = self._handle.sync(self._fingerprint, self.clock, removals, seen, gone)[:2]
+            self.view = View(round, [Held._make(one[:5]) for one in held], missing, [])
             if self._removals == removals:
                 return
 
