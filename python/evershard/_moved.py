@@ -1,4 +1,4 @@
-"""Keeps the former names ``evershard.torch_*`` importable. Programs and pickled models refer to them."""
+"""Keeps the former names of modules, such as ``evershard.torch_rows``, importable for programs and pickles."""
 
 from __future__ import annotations
 
@@ -14,6 +14,7 @@ _NAMES = (
     "lookahead materialize member modules optimizer patches prefetch rows state upload weight"
 )
 MOVED = {f"evershard.torch_{name}": f"evershard._torch.{name}" for name in _NAMES.split()}
+MOVED["evershard.steps_in_flight"] = MOVED["evershard.deferred"] = "evershard._step.queue"
 
 
 class _Aliases(importlib.abc.MetaPathFinder, importlib.abc.Loader):

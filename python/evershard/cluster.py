@@ -20,8 +20,8 @@ import numpy as np
 
 from evershard import _evershard, ctl
 from evershard.arrays import as_ids
+from evershard._step.queue import Backlog
 from evershard.catalog import Catalog, Definition, names_other_rules
-from evershard.deferred import DeferredPushes
 from evershard.definitions import Admission, CheckpointEvery, Eviction, Initializer, Optimizer
 from evershard.errors import AlreadyClosed, Conflict, InvalidArgument
 from evershard.job import Job
@@ -86,7 +86,7 @@ class Cluster:
             self._options["namespace"] = os.environ.get("EVERSHARD_NAMESPACE") or "default"
         self._closed = False
         self._catalog = Catalog()
-        self._deferred = DeferredPushes()
+        self._deferred = Backlog()
         self._native: Optional[_evershard.Connection] = None
         self._pid = os.getpid()
         # A signal handler that comes while it connects may use the cluster itself.
@@ -494,7 +494,7 @@ class Cluster:
         if self._pid != pid:
             # A forked child: the parent's threads are gone, and its lock may have been held.
             self._lock, self._native, self._pid = threading.RLock(), None, pid
-            self._deferred = DeferredPushes()
+            self._deferred = Backlog()
         native = self._native
         if native is None:
             with self._lock:

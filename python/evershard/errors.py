@@ -14,8 +14,10 @@ __all__ = [
     "AlreadyClosed",
     "Conflict",
     "Corrupt",
+    "DataWarning",
     "DeadlineExceeded",
     "EvershardError",
+    "EvershardWarning",
     "Exhausted",
     "Fenced",
     "Internal",
@@ -23,11 +25,16 @@ __all__ = [
     "JobAborted",
     "LengthMismatch",
     "LocalStateLost",
+    "LoopWarning",
+    "ModelWarning",
     "NoOptimizer",
     "NonFiniteGradient",
+    "OptimizerWarning",
     "OutOfRange",
     "PartialPush",
+    "PerformanceWarning",
     "SessionExpired",
+    "StateWarning",
     "StreamError",
     "TooLarge",
     "Unavailable",
@@ -194,3 +201,31 @@ class AlreadyClosed(EvershardError, ValueError):
 
 class Internal(EvershardError):
     """A bug, or a state that should not occur; please report it."""
+
+
+class EvershardWarning(UserWarning):
+    """Base of all warnings of the package."""
+
+
+class LoopWarning(EvershardWarning):
+    """A training loop makes its calls in an order, or on objects, that give other weights than it seems to expect."""
+
+
+class StateWarning(EvershardWarning):
+    """State is not saved or not restored in full, so a restart or a loaded checkpoint does not continue exactly."""
+
+
+class ModelWarning(EvershardWarning):
+    """A weight on the cluster starts or behaves differently from a local one."""
+
+
+class OptimizerWarning(EvershardWarning):
+    """An option, rate or schedule does not apply to a table as it would in PyTorch."""
+
+
+class DataWarning(EvershardWarning):
+    """A source of data has changed or lacks something, so samples or rows may be missing."""
+
+
+class PerformanceWarning(EvershardWarning):
+    """The results are right, but take more time or memory than they need."""

@@ -19,6 +19,7 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from evershard.errors import Conflict, DeadlineExceeded, UnknownJob
+from evershard.job import step_of
 
 LEASE_SECONDS = 10.0
 #: How long a caller waits for an owner that is alive and makes no progress.
@@ -69,7 +70,7 @@ def _try_as_owner(
                 table.cluster.remove_job(f"{_prefix(table)}{number}")
         return is_owner
     finally:
-        worker._abandon()
+        step_of(worker).abandon()
 
 
 def _prefix(table: Any) -> str:

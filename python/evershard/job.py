@@ -21,12 +21,12 @@ from typing import TYPE_CHECKING, Any, Callable, Dict, Optional, Sequence
 
 import numpy as np
 
+from evershard._step.hooks import Hook, Slot
+from evershard._step.step import Step
 from evershard.definitions import CheckpointEvery
 from evershard.errors import Fenced, InvalidArgument, UnknownJob
-from evershard.open_step import OpenStep
-from evershard.steps_in_flight import StepsInFlight
+from evershard.open_step import open_step_of
 from evershard.tensor import Tensor
-from evershard.timing import Span
 
 if TYPE_CHECKING:
     from evershard import _evershard
@@ -136,31 +136,21 @@ class Worker:
         self.rank: int = handle.rank
         #: Its fencing epoch: of two that claim the rank, the higher one has it.
         self.epoch: int = handle.epoch
-        self._handle = handle
-        self._has_left = False
-        self._open_step = OpenStep()
-        self._first_clock: int = handle.clock
-        #: Set by `evershard.torch.resume`.
-        self._local_state: Any = None
-        self._steps: Optional[StepsInFlight] = None
-        #: How many stale pipelines let the steps of this BSP worker end in the background.
-        self._overlaps = 0
-        #: While they do, from their first tick on: the clock once all ticks are over.
-        self._clock_ahead: Optional[int] = None
-        if steps_in_flight > 0:
-            self._start_steps(steps_in_flight)
+        self._step = Step(handle, steps_in_flight, job._sums_steps, job._aggregate == "mean", job._on_dead_worker)
+        # The queue's thread does not know the worker, so that forgetting the worker ends it.
+        weakref.finalize(self, _stop, weakref.ref(self._step.queue)).atexit = False
 
     @property
     def clock(self) -> int:
         """Steps that the rank has done, by whichever incarnation; those in flight are waited for."""
-        self._drain()
-        return self._handle.clock
+        self._step.drain()
+        return self._step.handle.clock
 
     @property
     def cursor(self) -> bytes:
         """What the rank's last tick said; empty before the first. Steps in flight are waited for."""
-        self._drain()
-        return self._handle.cursor
+        self._step.drain()
+        return self._step.handle.cursor
 
     def pull(self, table: Any, ids: Any = None, out: Optional[np.ndarray] = None) -> np.ndarray:
         """Reads rows of a table, or a tensor, see :meth:`Table.pull` and :meth:`Tensor.pull`: every push of the steps that the
@@ -209,54 +199,15 @@ class Worker:
         if not isinstance(cursor, (bytes, bytearray, memoryview)):
             # bytes(3) would be three zeros.
             raise TypeError(f"cursor must be bytes, not {cursor!r}: use str(position).encode()")
-        with Span("tick"):
-            progress = self._open_step.begin_tick()
-            # A first tick may advance the clock by more than 1, so a pipeline waits for it.
-            is_overlapped = self._clock_ahead is not None
-            steps = self._steps if self.steps_in_flight or is_overlapped else None
-            if is_overlapped:
-                # The copy of the local state replaces that of the clock before.
-                steps.wait_for_ticks()
-                self.job.cluster._deferred.add_steps(steps)
-            elif steps is None:
-                self._drain(goes_on=True)
-            if self._local_state is not None:
-                self._local_state.before_tick()
-            if steps is not None:
-                steps.tick(bytes(cursor), progress)
-            else:
-                with self._open_step.waiting():
-                    self._handle.tick(bytes(cursor), progress)
-        self._open_step.end_tick()
-        if self._overlaps:
-            self._clock_ahead = self._clock_ahead + 1 if is_overlapped else self._handle.clock
-        if self._local_state is not None:
-            self._local_state.after_tick(None if steps else self._handle.clock)
+        self._step.tick(bytes(cursor), self.job.cluster._deferred)
 
     def barrier(self) -> None:
         """Waits until every worker has come to its barrier of the same number."""
-        if self._open_step.iterator is not None and not self.job._sums_steps:
-            raise InvalidArgument(
-                "with leased data, barrier() needs a BSP job that sums its steps, because workers take different "
-                "numbers of batches: rely on the end of the epoch, which waits for all of its samples"
-            )
-        self._drain(goes_on=True)
-        self._handle.barrier()
+        self._step.barrier()
 
     def leave(self) -> None:
         """Its part is done: nobody waits for it any more. When this raises, it may be called again."""
-        self._open_step.begin_leave()
-        self._drain()
-        if self._local_state is not None:
-            self._local_state.keeper.save()
-        if self._steps is not None:
-            self._steps.stop()
-            self._steps.join()
-        self._handle.leave()
-        self._has_left = True
-        kept, self._local_state = self._local_state, None
-        if kept is not None:
-            kept.keeper.close(is_saved=True)
+        self._step.leave()
 
     def __enter__(self) -> "Worker":
         return self
@@ -273,68 +224,73 @@ class Worker:
             self._abandon()
 
     def _abandon(self) -> None:
-        """It stops without a word."""
-        kept, self._local_state = self._local_state, None
-        try:
-            if kept is not None:
-                if self._steps is not None:
-                    self._steps.stop()
-                kept.keeper.close()
-        finally:
-            (self._steps or self._handle).abandon()
+        self._step.abandon()
 
     def __repr__(self) -> str:
         return f"evershard.Worker({self.job.name!r}, rank={self.rank}, epoch={self.epoch})"
 
-    @property
-    def _open_clock(self) -> int:
-        """The clock, without waiting for a pipeline's tick."""
-        return self.clock if self._clock_ahead is None else self._clock_ahead
-
-    def _start_steps(self, limit: int) -> None:
-        self._steps = StepsInFlight(self._handle, limit, is_optional=not self.steps_in_flight)
-        # The thread does not know the worker, so that forgetting the worker ends it.
-        weakref.finalize(self, self._steps.stop).atexit = False
-
-    def _overlap(self, begins: bool) -> None:
-        """A stale pipeline begins or ends. Its last tick is waited for by the next use of the worker or its cluster."""
-        if self._steps is None:
-            self._start_steps(1)
-        self._overlaps += 1 if begins else -1
-        self._clock_ahead = None
-
     def _push_many(self, items: Sequence[tuple], and_wait: bool) -> None:
-        cluster = self.job.cluster
-        groups = _groups(cluster, cluster._unsettled() if self._overlaps else cluster._connection(), items)
-        self._open_step.needs_tick = True
+        cluster, step = self.job.cluster, self._step
+        groups = _groups(cluster, cluster._unsettled() if step.queue.overlaps else cluster._connection(), items)
+        step.needs_tick = True
         for group in groups:
-            if (self.steps_in_flight or self._overlaps) and not and_wait:
-                self._steps.push(group)
-                continue
-            self._drain(goes_on=True)
-            self._handle.push_many(group, and_wait)
+            step.queue.push(group, and_wait)
 
-    def _push_later(self, items: Callable[[], Sequence[tuple]]) -> None:
-        """Under a stale pipeline: the thread of the steps asks for the items, and pushes them."""
-        cluster = self.job.cluster
+    # The former interface, for the modules that do not use `step_of` yet.
+    _handle = property(lambda self: self._step.handle)
+    _first_clock = property(lambda self: self._step.first_clock)
+    _open_step = property(lambda self: open_step_of(self._step))
 
-        def push(handle: "_evershard.WorkerHandle") -> None:
-            for group in _groups(cluster, cluster._unsettled(), items()):
-                handle.push_many(group, False)
+    def _drain(self) -> None:
+        self._step.drain()
 
-        self._open_step.needs_tick = True
-        self._steps.run(push)
+    @property
+    def _local_state(self) -> Any:
+        return getattr(self._step.hooks.get(Slot.STATE), "tracker", None)
 
-    def _require_current(self) -> None:
-        """Waits for steps in flight, and raises if the worker has lost its rank. Precedes writes that are not fenced."""
-        self._drain(goes_on=True)
-        if not any((w["rank"], w["epoch"], w["state"]) == (self.rank, self.epoch, "live") for w in self.job.describe()["workers"]):
-            raise Fenced(f"{self!r} no longer has its rank: join the job again")
+    @_local_state.setter
+    def _local_state(self, tracker: Any) -> None:
+        self._step.hooks.remove(Slot.STATE)
+        if tracker is not None:
+            self._step.hooks.add(Slot.STATE, _TrackerHook(tracker))
 
-    def _drain(self, goes_on: bool = False) -> None:
-        """Waits for steps in flight; `goes_on`: before something else is done."""
-        if self._steps is not None:
-            self._steps.drain(goes_on)
+
+class _TrackerHook(Hook):
+    def __init__(self, tracker: Any):
+        self.tracker = tracker
+        self.before_lookup, self.after_tick = tracker.before_lookup, tracker.after_tick
+        self.before_tick = lambda tick: tracker.before_tick()
+        self.before_leave, self.on_leave = tracker.keeper.save, tracker.keeper.close
+
+
+def step_of(worker: Worker) -> Step:
+    """The package's interface to a worker's steps."""
+    return worker._step
+
+
+def push_later(worker: Worker, items: Callable[[], Sequence[tuple]]) -> None:
+    """Under a stale pipeline: the thread of the worker's queue asks for the items, and pushes them."""
+    cluster = worker.job.cluster
+
+    def push(handle: "_evershard.WorkerHandle") -> None:
+        for group in _groups(cluster, cluster._unsettled(), items()):
+            handle.push_many(group, False)
+
+    worker._step.needs_tick = True
+    worker._step.queue.run(push)
+
+
+def require_current(worker: Worker) -> None:
+    """Waits for steps in flight, and raises if the worker has lost its rank. Precedes writes that are not fenced."""
+    worker._step.queue.drain(goes_on=True)
+    if not any((w["rank"], w["epoch"], w["state"]) == (worker.rank, worker.epoch, "live") for w in worker.job.describe()["workers"]):
+        raise Fenced(f"{worker!r} no longer has its rank: join the job again")
+
+
+def _stop(reference: "weakref.ref[Any]") -> None:
+    queue = reference()
+    if queue is not None:
+        queue.stop()
 
 
 def _groups(cluster: "Owner", native: "_evershard.Connection", items: Sequence[tuple]) -> list:

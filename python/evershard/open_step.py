@@ -10,8 +10,9 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any, NamedTuple, Protocol
 
-#: Partition, its next offset, and whether the worker is done with it: it is finished, or a stream releases it.
-Progress = tuple[int, int, bool]
+from evershard._step.hooks import Hook, Progress, Slot, Tick
+from evershard._step.step import Step
+from evershard.errors import InvalidArgument
 
 ONE_BATCH_PER_TICK = (
     "leased data needs one worker.tick() after each batch, in the thread that took the batch. Use micro_batches= to "
@@ -29,13 +30,6 @@ class Leased(NamedTuple):
     samples: int = 0
     #: Whether the batch, or one of its micro-batches, is empty.
     is_padded: bool = False
-
-
-class GradientHolder(Protocol):
-    """Keeps gradients between ``backward()`` and their push."""
-
-    def _check_leased_step(self) -> None:
-        """Raises if a tick now would record samples without their gradients."""
 
 
 class Ranks(Protocol):
@@ -72,13 +66,20 @@ class Iteration:
     during_tick: Callable[[], contextlib.AbstractContextManager[Any]] = contextlib.nullcontext
 
 
-class OpenStep:
-    """The state of one worker since its last tick."""
+def open_step_of(step: Step) -> OpenStep:
+    """The worker's hook for leased data, which the first call adds."""
+    found = step.hooks.get(Slot.DATA)
+    if not isinstance(found, OpenStep):
+        found = OpenStep(step)
+        step.hooks.add(Slot.DATA, found)
+    return found
 
-    def __init__(self) -> None:
-        #: Whether the worker has pushed, or has begun a tick that did not return.
-        self.needs_tick = False
-        self.holders: weakref.WeakSet[GradientHolder] = weakref.WeakSet()
+
+class OpenStep(Hook):
+    """The leased samples that one worker has taken since its last tick."""
+
+    def __init__(self, step: Step) -> None:
+        self._step = weakref.proxy(step)
         #: The worker's latest loop over leased data, if it ever had one.
         self.iterator: Iteration | None = None
         #: The steps that the loop has taken, without their batches. Each tick records the oldest.
@@ -113,8 +114,16 @@ class OpenStep:
         """Adds the progress of empty partitions to the step that was bound last."""
         self._progress[-1].progress.extend(progress)
 
-    def begin_tick(self) -> list[Progress]:
-        """Returns the progress to record, which is the same for a repeated tick."""
+    @property
+    def needs_tick(self) -> bool:
+        return bool(self._step.needs_tick)
+
+    @property
+    def has_batch(self) -> bool:
+        """Whether a batch was taken and is not recorded yet."""
+        return bool(self._progress)
+
+    def check_tick(self) -> None:
         if self.iterator is not None and self._progress:
             if self.current is None:
                 raise RuntimeError(ONE_BATCH_PER_TICK)
@@ -122,21 +131,27 @@ class OpenStep:
                 self._progress.clear()
             elif self.iterator.ranks is not None:
                 self.iterator.ranks.check_tick(self._progress[0])
-        self.needs_tick = True
-        return self._progress[0].progress if self._progress else []
 
-    def waiting(self) -> contextlib.AbstractContextManager[Any]:
-        """Surrounds a tick's wait for the servers."""
-        return contextlib.nullcontext() if self.iterator is None else self.iterator.during_tick()
+    def before_tick(self, tick: Tick) -> None:
+        # A repeated tick records the same progress.
+        if self._progress:
+            tick.progress = self._progress[0].progress
+        if self.iterator is not None:
+            tick.waiting = self.iterator.during_tick
 
-    def end_tick(self) -> None:
-        """Begins the next step."""
+    def after_tick(self, clock: int | None) -> None:
         if self.iterator is not None and self._progress:
             recorded = self._progress.popleft().progress
             self.iterator.held.difference_update([partition for partition, _, is_over in recorded if is_over])
-        self.needs_tick = False
 
-    def begin_leave(self) -> None:
+    def check_barrier(self) -> None:
+        if self.iterator is not None and not self._step.is_summed:
+            raise InvalidArgument(
+                "with leased data, barrier() needs a BSP job that sums its steps, because workers take different "
+                "numbers of batches: rely on the end of the epoch, which waits for all of its samples"
+            )
+
+    def check_leave(self) -> None:
         """Raises if the other ranks could end the open step with this worker's gradients and without its samples."""
         try:
             ranks = self.iterator.ranks if self._progress and self.iterator else None
@@ -153,6 +168,6 @@ class OpenStep:
 
     def _is_trained(self, iteration: Iteration) -> bool:
         """Raises if it is trained in part."""
-        for holder in self.holders:
+        for holder in self._step.holders:
             holder._check_leased_step()
         return (iteration.ranks is not None and iteration.ranks.has_pushed()) or self.needs_tick

@@ -10,14 +10,14 @@ from collections.abc import Sequence
 from typing import Any, Protocol
 
 from evershard._evershard import Connection
+from evershard._step.queue import Backlog
 from evershard.catalog import Catalog
-from evershard.deferred import DeferredPushes
 from evershard.definitions import Optimizer
 
 
 class Owner(Protocol):
     _catalog: Catalog
-    _deferred: DeferredPushes
+    _deferred: Backlog
 
     def table(self, name: str) -> Any: ...
 

@@ -23,6 +23,7 @@ from torch_models import ADAGRAD, adagrad, assert_same
 
 import evershard as es
 import evershard.torch as est
+from evershard.open_step import open_step_of
 
 BOUNDS = [0, 0, 30, 31, 31, 50, 58, 75, 91, 91]
 RANGES = list(map(range, BOUNDS, BOUNDS[1:]))
@@ -146,7 +147,7 @@ def interruptions(cluster):
             with pytest.raises(RuntimeError, match="still open"):
                 next(data.batches(worker))
             with pytest.raises(RuntimeError, match="before leaving"):
-                worker._open_step.begin_leave()
+                open_step_of(worker._step).check_leave()
             worker.tick()  # Counts the batch, also on a rank that did not push.
             next(data.batches(worker))
             worker.tick()  # Does not count the dropped batch.
@@ -194,7 +195,7 @@ def late_join(cluster):
     """One rank joins at a step that the servers then complete with its predecessor's gradients."""
     model, data = counter(cluster, "late"), es.Partitions(RANGES, BATCH, collate=torch.tensor)
     with join(cluster, "late") as worker:
-        optimizer, handle = est.Optimizer(model, worker), worker._handle
+        optimizer, handle = est.Optimizer(model, worker), worker._step.queue.handle
         count(model, optimizer, next(data.batches(worker)))
         worker.tick()
         ticks = []
@@ -204,11 +205,11 @@ def late_join(cluster):
 
             def tick(self, *arguments):
                 ticks.append(arguments)
-                worker._handle = handle
+                worker._step.queue.handle = handle
 
         optimizer._last_step = None
         if worker.rank == 1:
-            worker._handle = Behind()
+            worker._step.queue.handle = Behind()
         next(data.batches(worker))
         assert ticks == [(b"", [])] * worker.rank
 

@@ -251,7 +251,8 @@ def test_batches_that_never_come_hold_up_neither_close_nor_the_end_of_the_progra
     code = (
         "import sys, threading\n"
         "from evershard import torch_prefetch\n"
-        "torch_prefetch.BATCH_SECONDS = 0.1\n"
+        "from evershard._step.threads import Thread\n"
+        "Thread.STAY_SECONDS = 0.1\n"
         "begun = threading.Semaphore(0)\n"
         "class Group:\n"
         "    worker = None\n"

@@ -148,8 +148,8 @@ def test_a_tick_that_was_broken_off_and_is_called_again_is_one_step(cluster, sgd
     with job.worker(1) as slow, job.worker(0, steps_in_flight=1) as fast:
 
         def is_waiting():
-            with fast._steps._changed:
-                return fast._steps._ending == 2
+            with fast._step.queue._changed:
+                return fast._step.queue._ticks_in_flight == 2
 
         fast.tick(b"1")
         fast.tick(b"2")

@@ -8,7 +8,6 @@ import multiprocessing
 import os
 import traceback
 import warnings
-from functools import partial
 
 import pytest
 import torch
@@ -20,6 +19,7 @@ from torch_models import ADAGRAD, ADMISSION, ROWS, Net, adagrad, admitted, batch
 
 import evershard as es
 import evershard.torch as est
+from evershard._step.hooks import Hook, Slot
 from evershard._torch import optimizer as optimizer_module
 from evershard._torch import poll, state
 
@@ -314,15 +314,20 @@ def check_a_step_without_a_share_is_reported(cluster):
         dist.all_gather_object(errors, errors[0])
         return any("without the share of a rank" in error for error in errors)
 
-    def tick(run, has_survivors):
+    class DropOut(Hook):
         """Rank 2 drops out after the ranks have met."""
-        run.worker.leave() if run.rank == 2 else es.Worker.tick(run.worker)
-        if run.rank == 2 or not has_survivors:
-            raise SystemExit
+
+        def before_tick(self, tick):
+            if run.rank == 2:
+                run.worker.leave()
+                raise SystemExit
+            if not has_survivors:
+                run.worker._step.handle.tick(b"", [])
+                raise SystemExit
 
     for has_survivors in (True, False):
         run = Run(cluster, "sharded", {})
-        run.worker._step_guard._inner = partial(tick, run, has_survivors)
+        run.worker._step.hooks.add(Slot.STATE, DropOut())
         run.backward()
         assert is_reported(run.finish) == has_survivors
         run.optimizer.worker = run.job.worker(run.rank)

@@ -185,7 +185,7 @@ def train(cluster, home, mode, fate):
             dist.all_reduce(samples := torch.tensor(len(ids)))
             local.state = {"steps": local.state["steps"] + 1, "samples": local.state["samples"] + int(samples)}
             worker.tick()
-            overlapped += bool(worker._steps._ending)
+            overlapped += bool(worker._step.queue._ticks_in_flight)
             if fate and fate[:2] == (worker.rank, step):
                 threading.Timer(fate[2], os.kill, (os.getpid(), signal.SIGKILL)).start()
             if fate and step == 1 and worker.rank == 0:

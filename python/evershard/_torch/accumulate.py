@@ -23,6 +23,7 @@ import numpy as np
 from evershard._torch.ahead import engine_of, has_non_finite, owned, summed
 from evershard._torch.distributed import world_size
 from evershard._torch.occurrences import Counts, combined, with_repeats
+from evershard.job import push_later, step_of
 from evershard.timing import Span
 
 __all__ = ["Accumulating", "Accumulation", "send"]
@@ -37,11 +38,11 @@ def send(cluster: Any, worker: Any, items: List[_Item]) -> None:
         return
     engine = engine_of(cluster)
     with Span("push"):
-        if worker is not None and worker._overlaps and has_non_finite(items):
+        if worker is not None and step_of(worker).queue.overlaps and has_non_finite(items):
             worker.push_many(summed(items))
-        elif worker is not None and worker._overlaps:
+        elif worker is not None and step_of(worker).queue.overlaps:
             own = owned(items)
-            worker._push_later(lambda: summed(own))
+            push_later(worker, lambda: summed(own))
         elif worker is not None:
             worker.push_many_async(summed(items))
         # Other ranks may read as soon as this one has passed its next collective.

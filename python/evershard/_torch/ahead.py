@@ -16,10 +16,11 @@ import numpy as np
 import torch
 
 from evershard._evershard import PendingPush, RowsAhead
-from evershard._torch.lane import Lane, Task
+from evershard._step.threads import Lane, Task
 from evershard._torch.pooling import Distinct, find_distinct, gather
 from evershard._torch.prediction import Key, Prediction, Step, ids_in, key_of
 from evershard.errors import EvershardError
+from evershard.job import step_of
 from evershard.timing import Span
 
 #: A smaller push takes no longer than its first stage would.
@@ -70,13 +71,13 @@ class Engine:
         self.upcoming: Batch | None = None
         #: The BSP workers whose steps end in the background.
         self.workers: set[Any] = set()
-        self._reader = Lane("evershard-reader").finish_before_exit()
-        self.writer = Lane("evershard-writer").finish_before_exit()
+        self._reader = Lane("evershard-reader")
+        self.writer = Lane("evershard-writer")
 
     def overlap(self, workers: set[Any]) -> None:
         if workers != self.workers:
             for worker in workers ^ self.workers:
-                worker._overlap(worker in workers)
+                step_of(worker).queue.overlap(worker in workers)
             self.workers, self.upcoming = workers, None
 
     def close(self) -> None:
@@ -101,13 +102,13 @@ class Engine:
         batch = self.upcoming
         if batch is None or batch.task is not None or batch.prediction.is_empty:
             return
-        ticks = [worker._steps.marker(self._reader.closed) for worker in self.workers]
+        ticks = [step_of(worker).queue.marker(self._reader.closed) for worker in self.workers]
         pushes = [push for cluster in self.clusters for push in cluster._deferred.older_than(self.staleness - 1)]
         pulled = threading.Event()
         batch.task = self._reader.submit(_fetch, batch.prediction, self.staleness, pushes, ticks, pulled)
         for worker in self.workers:
-            worker._steps.hold(pulled)
-            worker.job.cluster._deferred.add_steps(worker._steps)
+            step_of(worker).queue.hold(pulled)
+            worker.job.cluster._deferred.add_queue(step_of(worker).queue)
 
     def push(self, cluster: Any, items: list[tuple]) -> None:
         """Starts a push. The rows that the next batch reads go first, so that its lookups wait only for those."""

@@ -16,6 +16,7 @@ from torch import nn
 from evershard._torch.wrappers import tensor_names
 from evershard.definitions import SGD
 from evershard.errors import UnknownTable
+from evershard.job import step_of
 
 
 class Buffers:
@@ -85,8 +86,8 @@ class Buffers:
             if torch.equal(buffer, self.cast(name, base)) or not self._fits(name, buffer):
                 continue
             values = self._base[name] = buffer.to(torch.float32, copy=True)
-            if worker is not None and worker.job._sums_steps:
-                divisor = 1 if worker.job._aggregate == "mean" else worker.job.workers
+            if worker is not None and step_of(worker).is_summed:
+                divisor = 1 if step_of(worker).is_mean else worker.job.workers
                 changes.append((self.tensors[name], (base - values) / divisor))
             else:
                 self.tensors[name].assign(values)

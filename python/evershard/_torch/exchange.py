@@ -26,7 +26,7 @@ from evershard._torch.member import Member
 from evershard._torch.occurrences import combined, count
 from evershard._torch.pooling import Distinct, Pooling, pool, private_memory, sum_gradients
 from evershard._torch.remote import eager
-from evershard.job import Worker
+from evershard.job import Worker, step_of
 from evershard.timing import Span
 
 #: Set from when an enabled ``GradScaler`` scales a loss until the next gradients are delivered.
@@ -149,12 +149,13 @@ def _worker_of(request: Request, group: Any) -> Any:
                 "object that opened the table"
             )
         level = request.found and request.found.terms and request.found.terms["consistency"]
-        if level in ("bounded", "any") and worker.job.staleness is not None and not worker._has_left:
+        if level in ("bounded", "any") and worker.job.staleness is not None and not step_of(worker).has_left:
             raise ValueError(
                 f"with consistency={level!r}, the rows of {request.table.name!r} may be older than the staleness of "
                 f"job {worker.job.name!r} allows: train with consistency='leader', or in a job with staleness=None"
             )
-        local_layers.before_lookup(worker)
+        if step_of(worker).awaits_lookup and torch.is_grad_enabled():
+            local_layers.before_lookup(worker)
     return worker
 
 
@@ -304,7 +305,7 @@ def _route(gradients: list) -> None:
             sums.add(cluster, worker, [(request.table, ids, rows, request.lr)], counts)
             sums._members.add(member)
         if isinstance(worker, Worker):
-            worker._open_step.holders.add(optimizer or sums)
+            step_of(worker).holders.add(optimizer or sums)
     loss_scaling.clear()
     # All ranks must run their collectives in the same order.
     for optimizer in sorted(optimizers, key=lambda optimizer: optimizer._weights[0].table.name):

@@ -11,8 +11,8 @@ from typing import Any
 import numpy as np
 import torch
 
+from evershard._step.threads import Task
 from evershard._torch.accumulate import _added
-from evershard._torch.lane import Task
 from evershard._torch.occurrences import Occurrences
 from evershard._torch.remote import Remote, Source, View, find, names, replace
 

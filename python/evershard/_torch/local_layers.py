@@ -11,8 +11,10 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
+from evershard._step.hooks import Slot
 from evershard._torch import local_optimizers
 from evershard._torch.distributed import world_size
+from evershard.job import step_of
 
 #: By id, the parameters that were loaded since `convert`, or that an earlier worker has trained.
 _continued: weakref.WeakValueDictionary[int, torch.Tensor] = weakref.WeakValueDictionary()
@@ -30,16 +32,17 @@ def forget_loads(model: nn.Module) -> None:
 
 
 def before_lookup(worker: Any) -> None:
-    if worker._local_state is not None:
-        worker._local_state.before_lookup()
-    if worker in _checked or not torch.is_grad_enabled():
+    """Precedes the first lookup with gradients of each step."""
+    step = step_of(worker)
+    step.before_lookup()
+    if worker in _checked:
         return
     _checked.add(worker)
     groups = local_optimizers.parameters()
     fresh = [one for group in groups if not any(id(one) in _continued for one in group) for one in group]
     record_load(fresh)
     # The first rank may have loaded for all.
-    if worker._first_clock and worker._local_state is None and not (world_size() and dist.get_rank()):
+    if step.first_clock and not step.hooks.get(Slot.STATE) and not (world_size() and dist.get_rank()):
         _warn_at_gradient(weakref.ref(worker), fresh)
 
 
@@ -50,10 +53,11 @@ def _warn_at_gradient(reference: weakref.ref[Any], parameters: list[torch.Tensor
         while hooks:
             hooks.pop().remove()
         worker = reference()
-        if worker is not None and not worker._has_left and worker._local_state is None:
+        if worker is not None and not step_of(worker).has_left and not step_of(worker).hooks.get(Slot.STATE):
             warnings.warn(
-                f"job {worker.job.name!r} continues at clock {worker._first_clock}, but its local parameters start "
-                "afresh: call evershard.torch.resume(worker, model, optimizer) before the first step of every run",
+                f"job {worker.job.name!r} continues at clock {step_of(worker).first_clock}, but its local parameters "
+                "start afresh: call evershard.torch.resume(worker, model, optimizer) before the first step of every "
+                "run",
                 stacklevel=1,
             )
 

@@ -17,8 +17,8 @@ from evershard._torch.distributed import device_for, world_size
 from evershard._torch.members import find_members
 from evershard._torch.optimizer import Optimizer
 from evershard.errors import InvalidArgument
-from evershard.job import Worker
-from evershard.open_step import Leased
+from evershard.job import Worker, step_of
+from evershard.open_step import Leased, open_step_of
 
 #: In the order of their creation, which is the same on all ranks.
 _models: weakref.WeakKeyDictionary[DistributedDataParallel, None] = weakref.WeakKeyDictionary()
@@ -47,7 +47,7 @@ class Lockstep:
         self._group, self._device = _find_group(worker)
         self.count = 1 if self._group is None else dist.get_world_size(self._group)
         self._check(_sharing(worker))
-        empty_steps.guard(worker._open_step)
+        empty_steps.guard(open_step_of(step_of(worker)))
         #: The step that was ticked last, the backward passes until then, and whether one was its own.
         self._ticked: tuple[Leased | None, int, bool] = (None, empty_steps.passes(), False)
 
@@ -66,7 +66,7 @@ class Lockstep:
     def has_pushed(self) -> bool:
         optimizers = _sharing(self._worker)
         self._check(optimizers)
-        return any(optimizer._last_step == (self._worker, self._worker._open_clock) for optimizer in optimizers)
+        return any(one._last_step == (self._worker, step_of(self._worker).open_clock) for one in optimizers)
 
     def check_tick(self, leased: Leased) -> None:
         last, passes, was_trained = self._ticked
@@ -81,19 +81,19 @@ class Lockstep:
             self._ticked = (leased, empty_steps.passes(), is_trained)
 
     def _check(self, sharing: list[Optimizer]) -> None:
-        job = self._worker.job
+        job, step = self._worker.job, step_of(self._worker)
         if self.count == 1:
             if sharing:
                 raise RuntimeError(
                     "the loop over leased data began without the Optimizer that averages over the ranks: create it "
                     "first, with worker="
                 )
-        elif not job._sums_steps or job.workers != self.count:
+        elif not step.is_summed or job.workers != self.count:
             raise InvalidArgument(
                 f"leased data under DDP needs one worker for each of the {self.count} ranks, in a job with "
                 f"staleness=0 that sums or averages its steps, but got {job!r}: use job_from_environment()"
             )
-        elif sharing and job._on_dead_worker == "continue":
+        elif sharing and step.on_dead_worker == "continue":
             raise InvalidArgument(
                 f"job {job.name!r} would end a step without a dead rank, whose samples are in the other ranks' "
                 "gradients: with leased data under DDP, create the job with on_dead_worker='wait'"
@@ -102,7 +102,7 @@ class Lockstep:
 
 def _optimizers(worker: Worker) -> list[Optimizer]:
     """In the same order on all ranks."""
-    found = [one for one in worker._open_step.holders if isinstance(one, Optimizer)]
+    found = [one for one in step_of(worker).holders if isinstance(one, Optimizer)]
     current = [one for one in found if one._members[0]._optimizer is one]
     return sorted(current, key=lambda optimizer: optimizer._weights[0].table.name)
 
@@ -122,13 +122,13 @@ def _find_group(worker: Worker) -> tuple[Any, torch.device]:
     models = [(model, find_members(model)) for model in _models]
     for member in (member for _, members in models for member in members):
         if member._optimizer is not None and member._current_worker() is worker:
-            worker._open_step.holders.add(member._optimizer)
+            step_of(worker).holders.add(member._optimizer)
     for optimizer in _sharing(worker):
         return optimizer._ranks().group, optimizer._weights[0].handle.like.device  # type: ignore[union-attr]
     for model, members in models:
         workers = {member._current_worker() for member in members} - {None}
         # Nothing ties local layers to a worker, so a model in training whose ranks fit the job is taken to be its own.
-        fits = worker.job._sums_steps and worker.job.workers == dist.get_world_size(model.process_group)
+        fits = step_of(worker).is_summed and worker.job.workers == dist.get_world_size(model.process_group)
         if worker in workers or (not workers and model.training and fits):
             return model.process_group, model.device
     return None, torch.device("cpu")

@@ -6,6 +6,7 @@ import weakref
 from typing import Any
 
 from evershard._torch.accumulate import Accumulating, Accumulation
+from evershard.job import step_of
 
 #: Attributes that belong to one process and are not copied or pickled.
 NO_CONTEXT = {"worker": None, "accumulation": None, "_optimizer": None, "_groups": (), "_origins": (), "_start": None}
@@ -38,7 +39,7 @@ class Member(Accumulating):
     def _current_worker(self) -> Any:
         if self.worker is not None or not self._groups:
             return self.worker
-        workers = [g.worker for g in self._groups if g.worker is not None and not g.worker._has_left]
+        workers = [g.worker for g in self._groups if g.worker is not None and not step_of(g.worker).has_left]
         if len({(worker.job.name, worker.rank) for worker in workers}) > 1:
             raise ValueError("this module is in groups with different workers: call it through one group")
         return max(workers, key=lambda worker: worker.epoch, default=None)

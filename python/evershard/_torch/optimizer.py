@@ -25,6 +25,7 @@ from evershard._torch.sharded import ShardedRanks, summary
 from evershard._torch.step_guard import StepGuard
 from evershard.catalog import CorrectedRate
 from evershard.definitions import FTRL, SparseAdam
+from evershard.job import require_current, step_of
 
 #: A table's rate must be positive. This one stands for 0: it updates only the optimizer state.
 _RATE_MIN = float(np.finfo(np.float32).tiny)
@@ -156,8 +157,8 @@ class Optimizer(torch.optim.Optimizer):
             for owner in (member, *member._groups):
                 owner.worker = worker
         if worker is not None:
-            worker._open_step.holders.add(self)
-            if self._distributed == "sharded" and worker.job._sums_steps:
+            step_of(worker).holders.add(self)
+            if self._distributed == "sharded" and step_of(worker).is_summed:
                 StepGuard.of(worker)
         # The new worker repeats the unfinished step.
         for weight in self._weights:
@@ -282,7 +283,7 @@ class Optimizer(torch.optim.Optimizer):
             )
             if self._is_averaged:
                 ranks.average(counts_joined=getattr(ddp, "_divide_by_initial_world_size", True))
-                if isinstance(ranks, ShardedRanks) and (worker := self.worker) and worker.job._sums_steps:
+                if isinstance(ranks, ShardedRanks) and (worker := self.worker) and step_of(worker).is_summed:
                     StepGuard.of(worker).expect(ranks)
 
     @eager
@@ -292,7 +293,7 @@ class Optimizer(torch.optim.Optimizer):
         if not self._is_averaged:
             raise RuntimeError("the last backward pass ran under no_sync(): run one outside it before step()")
         worker, ranks = self.worker, self._ranks()
-        step = (worker, worker._open_clock) if worker is not None and worker.job._sums_steps else None
+        step = (worker, step_of(worker).open_clock) if worker is not None and step_of(worker).is_summed else None
         if step is not None and step == self._last_step:
             raise RuntimeError(
                 "a synchronous job applies one update per tick: call worker.tick() after step()"
@@ -304,7 +305,7 @@ class Optimizer(torch.optim.Optimizer):
             self._stamp += 1
         else:
             # Each row of the mean is pushed by one rank, and the job must not divide it again.
-            factor = worker.job.workers if worker is not None and worker.job._aggregate == "mean" else 1
+            factor = worker.job.workers if worker is not None and step_of(worker).is_mean else 1
             if isinstance(ranks, ShardedRanks) and ranks.active is None:
                 self._send_share(ranks, worker, factor)
             else:
@@ -321,7 +322,7 @@ class Optimizer(torch.optim.Optimizer):
             handle.is_applied, handle.occurrences = True, no_lookups
             if handle._gradient is not None and not handle._is_blank:
                 follows_clock = worker is not None and rules.counts_steps(weight.table)
-                handle.steps = (worker._open_clock if follows_clock else handle.steps) + 1
+                handle.steps = (step_of(worker).open_clock if follows_clock else handle.steps) + 1
                 trained.append(weight)
         kept_state.record_step(self, trained, worker)
         for member in self._members:
@@ -342,8 +343,9 @@ class Optimizer(torch.optim.Optimizer):
             self._cluster._catalog.scheduled.update(weight.table.name for weight, _ in changed)
 
         rates = [float(group.get("lr", 0)) for group in self.param_groups[: self._own_groups]]
-        is_synchronous = worker is not None and worker.job._sums_steps
-        state = summary(ranks.shares(), (rates, worker and worker.job.name, is_synchronous and worker._open_clock))
+        is_synchronous = worker is not None and step_of(worker).is_summed
+        clock = is_synchronous and step_of(worker).open_clock
+        state = summary(ranks.shares(), (rates, worker and worker.job.name, clock))
         if is_synchronous:
             # Nothing applies before the tick, so the ranks meet only there.
             prepare()
@@ -395,7 +397,7 @@ class Optimizer(torch.optim.Optimizer):
             betas, step = group.get("betas", weight.options["betas"]), weight.handle.steps + 1
             factor = rules.bias_correction(betas, step) / rules.bias_correction(betas, 1)
             return CorrectedRate(float(group["lr"]) * factor)
-        if weight.handle.steps and weight.handle.steps != worker._open_clock:
+        if weight.handle.steps and weight.handle.steps != step_of(worker).open_clock:
             self._cluster._catalog.warn_once(
                 f"SparseAdam corrects {weight.table.name!r} by the job's clock, which differs from the number of "
                 "steps in which it had a gradient: train without a worker for PyTorch's result"
@@ -409,7 +411,7 @@ class Optimizer(torch.optim.Optimizer):
         if any(rules.rule_of(weight.table) is None for weight, _ in changed):
             raise ValueError(_UNKNOWN_RATE)
         if worker is not None:
-            worker._require_current()
+            require_current(worker)
         self._cluster._catalog.mark_scheduled([weight.table for weight, _ in changed])
 
         def publish(weight: _Weight, wanted: tuple) -> None:

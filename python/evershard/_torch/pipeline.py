@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import atexit
 import contextlib
 import functools
 import operator
@@ -12,13 +11,16 @@ from typing import Any
 
 from torch import nn
 
+from evershard._step.threads import AtExit
 from evershard._torch.ahead import Batch, Engine, state
 from evershard._torch.batches import Batches
 from evershard._torch.members import members_of
 from evershard._torch.prediction import Step
 from evershard._torch.preview import is_patient
 from evershard._torch.stand_in import stand_in
+from evershard.job import step_of
 from evershard.leased_batches import LeasedBatches
+from evershard.open_step import open_step_of
 
 
 def pipeline(
@@ -86,7 +88,7 @@ class Steps:
         engine.current = engine.upcoming or (settings.expect(batch[0]) if batch else Batch(None, []))
         engine.upcoming = None
         # Only the leased iterator itself can show a batch without binding it to the next tick.
-        self._is_leased |= any(worker._open_step._progress for worker in workers)
+        self._is_leased |= any(open_step_of(step_of(worker)).has_batch for worker in workers)
         for following in () if self._is_leased and not can_peek else _preview(upcoming, bool(overlapped)):
             # An error is raised again in that batch's turn.
             with contextlib.suppress(Exception):
@@ -120,7 +122,7 @@ class Steps:
         for cluster in clusters:
             cluster._deferred.settle()
         for worker in workers:
-            worker._drain()
+            step_of(worker).drain()
 
     def _workers(self) -> set[Any]:
         return {member._current_worker() for member in self._settings.members} - {None}
@@ -128,8 +130,8 @@ class Steps:
     def _overlapped(self, workers: set[Any]) -> set[Any]:
         """The BSP workers whose steps end in the background."""
         staleness = self._settings.staleness
-        found = {worker for worker in workers if staleness and worker.job.staleness == 0 and not worker._has_left}
-        if found and (staleness > 1 or not all(worker.job._sums_steps for worker in found)):
+        found = {one for one in workers if staleness and one.job.staleness == 0 and not step_of(one).has_left}
+        if found and (staleness > 1 or not all(step_of(worker).is_summed for worker in found)):
             raise ValueError(
                 "in a job with a staleness of 0, stale rows lack exactly one summed step: use pipeline(staleness=1) "
                 "with aggregate='sum' or 'mean', or pipeline(staleness=0)"
@@ -144,9 +146,8 @@ class Steps:
             _wait(engine)
 
         state.engines.append(engine)
-        atexit.register(wait)
         self._cleanup.callback(wait)
-        self._cleanup.callback(atexit.unregister, wait)
+        self._cleanup.callback(AtExit(wait).cancel)
         self._cleanup.callback(engine.close)
         self._cleanup.callback(state.engines.remove, engine)
         return engine

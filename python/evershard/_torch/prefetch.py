@@ -31,7 +31,6 @@ Not here: what is pulled, and what becomes of it (modules.py).
 
 from __future__ import annotations
 
-import atexit
 import collections
 import contextlib
 import threading
@@ -39,14 +38,11 @@ import weakref
 from concurrent.futures import InvalidStateError
 from typing import Any, Callable, Dict, Iterable, Iterator, List, Mapping, Optional
 
-from evershard._torch.lane import Lane
+from evershard._step.threads import Lane
 from evershard._torch.pooling import pool_ahead
 from evershard.leased_batches import LeasedBatches
 
 __all__ = ["Prefetch", "Prefetched"]
-
-#: How long the end of a thread is waited for while ``batches`` has it: the next one may never come.
-BATCH_SECONDS = 5.0
 
 
 class Prefetched:
@@ -232,13 +228,9 @@ class _Feed:
 
     def __init__(self, source: _Source, depth: int):
         self.source = source
-        self._lane = Lane("evershard-prefetch", depth + 1)
+        self._lane = Lane("evershard-prefetch", depth + 1, lambda: source.is_reading, lambda: setattr(source, "over", True))
         self.thread = self._lane.thread
         self._has_ended = False
-        _feeds.add(self)
-        # Last registered, first run: before what ends the servers of an `es.local`, which the thread may be pulling from.
-        atexit.unregister(_end_all)
-        atexit.register(_end_all)
         self._tasks = collections.deque(self._lane.submit(self._read) for _ in range(depth))
 
     def waiting(self) -> int:
@@ -261,10 +253,7 @@ class _Feed:
     def join(self) -> None:
         if self.thread is threading.current_thread():
             return
-        if self.thread.is_alive():
-            self.thread.join(BATCH_SECONDS)
-        while self.thread.is_alive() and not self.source.is_reading:
-            self.thread.join(0.1)
+        self.thread.finish()
         # If it is left with its batches, this tells a waiting reader that they have ended.
         for task in self._tasks.copy():
             with contextlib.suppress(InvalidStateError):
@@ -279,18 +268,6 @@ class _Feed:
             self._has_ended = True
             self._lane.close()
             raise
-
-
-#: Feeds whose thread may run: a daemon thread inside a native call must not meet the end of the interpreter.
-_feeds: "weakref.WeakSet[_Feed]" = weakref.WeakSet()
-
-
-def _end_all() -> None:
-    for feed in list(_feeds):
-        # Not in a forked child, which has no such thread, and may have its locks as they were held.
-        if feed.thread.is_alive():
-            feed.stop()
-            feed.join()
 
 
 def _in_step(worker: Any) -> bool:

@@ -25,6 +25,7 @@ from evershard._torch.pooling import Distinct, Pooling
 from evershard._torch.upload import as_stored, upload_rows
 from evershard._torch.weight import TableWeight
 
+from evershard.job import require_current, step_of
 __all__ = ["Rows", "ids_of"]
 
 #: Options of PyTorch's embeddings, with their defaults.
@@ -251,7 +252,7 @@ class Rows(Member, nn.Module):
         """Applies ``max_norm`` to the rows, and in training also to the table."""
         if rows.requires_grad:
             worker = self._current_worker()
-            if worker is not None and not worker.job._sums_steps:
+            if worker is not None and not step_of(worker).is_summed:
                 raise ValueError("max_norm would overwrite other workers' updates: use staleness=0, or normalize the output")
             # Prefetched rows are too old to be written back.
             current, exists = self.table.pull(ids, return_exists=True)
@@ -264,7 +265,7 @@ class Rows(Member, nn.Module):
             changed &= torch.from_numpy(exists)
         if rows.requires_grad and changed.any():
             if worker is not None:
-                worker._require_current()
+                require_current(worker)
             self.table.assign(ids[changed.numpy()], rows.data[changed])
 
     def get_extra_state(self) -> Any:

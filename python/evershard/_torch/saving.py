@@ -28,6 +28,7 @@ from evershard._torch.table_copy import copy_table
 from evershard._torch.upload import read_rows, read_tensor
 from evershard._torch.wrappers import former_name
 from evershard.errors import Conflict, EvershardError, InvalidArgument
+from evershard.job import step_of
 from evershard.tensor import Tensor
 
 
@@ -178,7 +179,7 @@ class TableCheckpoints:
     def refuse_jobs(self) -> None:
         """Raises if the model trains in a job."""
         workers = (member._current_worker() for member in self._members)
-        if any(worker is not None and not worker._has_left for worker in workers):
+        if any(worker is not None and not step_of(worker).has_left for worker in workers):
             raise ValueError(
                 "include_tables() is not for the workers of a job, whose clocks must be saved with the rows: "
                 "use cluster.checkpoint() or cluster.job(checkpoints=...), and cluster.restore()"

@@ -26,6 +26,7 @@ from evershard._torch.handle import materializing
 from evershard._torch.rules import has_state
 from evershard._torch.upload import chunks, read_rows
 from evershard.errors import AlreadyClosed
+from evershard.job import step_of
 from evershard.tensor import Tensor
 
 REMEDY = "call evershard.torch.include_tables(model, url) before saving and loading"
@@ -88,7 +89,7 @@ def save(module: Any, state: dict[str, Any], prefix: str) -> None:
     worker = module._current_worker()
     if checkpoints is not None:
         checkpoints.refuse_jobs()
-    elif ((worker is not None and not worker._has_left) or not module._is_converted) and not _is_export():
+    elif ((worker is not None and not step_of(worker).has_left) or not module._is_converted) and not _is_export():
         return
     if module._saves_rows:
         try:

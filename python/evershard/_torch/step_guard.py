@@ -16,21 +16,22 @@ from typing import Any
 
 import numpy as np
 
+from evershard._step.hooks import Hook, Slot
 from evershard._torch.sharded import TICK, ShardedRanks, require_equal, summary
 from evershard.definitions import SGD
 from evershard.errors import EvershardError
 from evershard.hashing import hash_ids
+from evershard.job import Worker, step_of
 from evershard.timing import Span
 
 SHARES = "evershard.shares"
 
 
-class StepGuard:
-    """Wraps the ``tick()`` of one worker."""
+class StepGuard(Hook):
+    """Checks the ticks of one worker."""
 
-    def __init__(self, worker: Any):
-        # A forgotten worker must end its lease without waiting for the garbage collector.
-        self._worker, self._inner = weakref.ref(worker), vars(worker).get("tick")
+    def __init__(self, worker: Worker):
+        self._worker = weakref.proxy(worker)
         #: For each sharded Optimizer with gradients in the open step: the summary of what it pushed, if it has.
         self._open: dict[Any, list[float] | None] = {}
         self._refusal = ""
@@ -38,11 +39,14 @@ class StepGuard:
         self._row = hash_ids([worker.job.name])
 
     @classmethod
-    def of(cls, worker: Any) -> StepGuard:
-        """The worker's guard, which the first call installs."""
-        if "_step_guard" not in vars(worker):
-            worker._step_guard = worker.tick = cls(worker)
-        return worker._step_guard
+    def of(cls, worker: Worker) -> StepGuard:
+        """The worker's guard, which the first call adds."""
+        hooks = step_of(worker).hooks
+        guard = hooks.get(Slot.GUARD)
+        if not isinstance(guard, cls):
+            guard = cls(worker)
+            hooks.add(Slot.GUARD, guard)
+        return guard
 
     def expect(self, ranks: ShardedRanks) -> None:
         """Notes a backward pass. All ranks must push its gradients, or none."""
@@ -50,8 +54,8 @@ class StepGuard:
 
     def push(self, ranks: ShardedRanks, items: list[tuple], state: list[float]) -> None:
         """Pushes this rank's share. It waits, so that a failure is known before the ranks meet."""
-        worker: Any = self._worker()
-        if worker.job._on_dead_worker == "continue" and ranks.size > 1:
+        worker = self._worker
+        if step_of(worker).on_dead_worker == "continue" and ranks.size > 1:
             if self._ledger is None:
                 self._ledger = worker.job.cluster.create_table(SHARES, 1, SGD(lr=1.0))
                 _check_ledger(self._ledger, self._row, worker.job.name, worker.clock)
@@ -60,8 +64,8 @@ class StepGuard:
             worker.push_many(items)
         self._open[ranks] = state
 
-    def __call__(self, *args: Any, **kwargs: Any) -> None:
-        worker: Any = self._worker()
+    def check_tick(self) -> None:
+        worker = self._worker
         while self._open and not self._refusal:
             self._meet(next(iter(self._open)))
         if self._refusal:
@@ -69,17 +73,15 @@ class StepGuard:
                 f"step {worker.clock} of job {worker.job.name!r} was not applied, because not all ranks have pushed "
                 f"their share of it: restart the ranks, or join the job again on all of them. Cause: {self._refusal}"
             )
-        if self._inner is None:
-            type(worker).tick(worker, *args, **kwargs)
-        else:
-            self._inner(*args, **kwargs)
+
+    def after_tick(self, clock: int | None) -> None:
         if self._ledger is not None:
-            check = functools.partial(_check_ledger, self._ledger, self._row, worker.job.name, worker._open_clock)
-            if worker._overlaps:
-                worker._steps.run(lambda _: check())
+            step = step_of(self._worker)
+            check = functools.partial(_check_ledger, self._ledger, self._row, self._worker.job.name, step.open_clock)
+            if step.queue.overlaps:
+                step.queue.run(lambda _: check())
             else:
-                with Span("tick"):
-                    check()
+                check()
 
     def _meet(self, ranks: ShardedRanks) -> None:
         state = self._open.pop(ranks) or summary([None] * len(ranks.shares()))

@@ -14,6 +14,7 @@ from evershard._torch.handle import Handle
 from evershard._torch.pooling import Distinct
 from evershard._torch.remote import Source
 from evershard._torch.upload import chunks
+from evershard.job import step_of
 
 
 class _Weight(Source):
@@ -49,7 +50,7 @@ class _Weight(Source):
                 "use evershard.torch.materialize(model) for an independent copy"
             )
         worker = self.member._current_worker()
-        if worker is not None and not worker._has_left:
+        if worker is not None and not step_of(worker).has_left:
             raise RuntimeError(
                 f"a write to {self.name} would not be part of the job's steps: write before the worker joins, "
                 "or call assign() of the table in one worker"

@@ -1,0 +1,104 @@
+"""The calls by which other parts of the package take part in a worker's steps."""
+
+from __future__ import annotations
+
+import contextlib
+import enum
+from collections.abc import Callable, Sequence
+from typing import Any
+
+#: Partition, its next offset, and whether the worker is done with it: it is finished, or a stream releases it.
+Progress = tuple[int, int, bool]
+
+
+class Slot(enum.IntEnum):
+    """A worker has at most one hook in each slot, and calls them in this order."""
+
+    #: Sharded ranks meet first, so that all of them refuse a step that one cannot end.
+    GUARD = 0
+    #: Leased partitions and streams.
+    DATA = 1
+    #: The warnings about a training loop.
+    CHECKS = 2
+    #: The local state is copied last, when nothing can refuse the tick any more.
+    STATE = 3
+
+
+class Tick:
+    """What a tick records besides its cursor. Hooks fill it in."""
+
+    progress: Sequence[Progress] = ()
+    #: Surrounds the wait for the servers, unless the tick ends in the background.
+    waiting: Callable[[], contextlib.AbstractContextManager[Any]] = contextlib.nullcontext
+
+
+class Hook:
+    """Each method does nothing by default. All run in the thread that uses the worker.
+
+    A hook may refer to the worker or its `Step` only weakly, because a forgotten worker must end its lease without
+    waiting for the garbage collector.
+    """
+
+    def before_lookup(self) -> None:
+        """Precedes the first lookup with gradients of each step. A step may have none."""
+
+    def check_tick(self) -> None:
+        """Raises to refuse a tick. The step then stays open."""
+
+    def before_tick(self, tick: Tick) -> None:
+        """Follows all checks. A tick that fails may be repeated, and then calls this again."""
+
+    def after_tick(self, clock: int | None) -> None:
+        """`clock` is None if the tick may still be in flight. This runs even if an earlier hook has raised."""
+
+    def check_barrier(self) -> None:
+        """Raises to refuse a barrier."""
+
+    def check_leave(self) -> None:
+        """Raises to refuse ``leave()``."""
+
+    def before_leave(self) -> None:
+        """All steps are over, and the worker still has its rank. If this raises, ``leave()`` may be repeated."""
+
+    def on_leave(self, has_left: bool) -> None:
+        """The last call. Unless `has_left`, the worker is being abandoned, and its lease ends after this."""
+
+
+class Hooks:
+    """Those of one worker."""
+
+    def __init__(self) -> None:
+        self._by_slot: dict[Slot, Hook] = {}
+        self.in_order: tuple[Hook, ...] = ()
+
+    def get(self, slot: Slot) -> Hook | None:
+        return self._by_slot.get(slot)
+
+    def add(self, slot: Slot, hook: Hook) -> None:
+        if slot in self._by_slot:
+            raise RuntimeError(f"the worker already has a hook in the slot {slot.name}")
+        self._by_slot[slot] = hook
+        self._sort()
+
+    def remove(self, slot: Slot) -> None:
+        self._by_slot.pop(slot, None)
+        self._sort()
+
+    def after_tick(self, clock: int | None) -> None:
+        _call_all(self.in_order, lambda hook: hook.after_tick(clock))
+
+    def on_leave(self, has_left: bool) -> None:
+        """Also removes the hooks."""
+        hooks, self.in_order, self._by_slot = self.in_order, (), {}
+        _call_all(hooks, lambda hook: hook.on_leave(has_left))
+
+    def _sort(self) -> None:
+        self.in_order = tuple(self._by_slot[slot] for slot in sorted(self._by_slot))
+
+
+def _call_all(hooks: tuple[Hook, ...], call: Callable[[Hook], None]) -> None:
+    if hooks:
+        try:
+            call(hooks[0])
+        finally:
+            _call_all(hooks[1:], call)

@@ -1,0 +1,330 @@
+"""Pushes and ticks that end in the background, while the next step is computed.
+
+A worker sends all of its pushes and ticks through its `StepQueue`. With ``steps_in_flight`` or under a stale pipeline,
+a thread makes these calls in their order, and otherwise the caller does. Invariants:
+
+* at most `limit` steps are in flight when `StepQueue.tick` returns;
+* nothing follows a failed call: every later call raises its error, and the cursor is that of the last finished step;
+* a tick that was interrupted, and is repeated before anything else, counts once.
+
+The `Backlog` of a connection lists what a pipeline has not waited for: pushes outside a job, and workers' queues. Every
+other use of the cluster waits for it first, so a program cannot tell those calls from synchronous ones.
+"""
+
+from __future__ import annotations
+
+import threading
+import weakref
+from collections import deque
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, Protocol
+
+import numpy as np
+
+from evershard._step.hooks import Tick
+from evershard._step.threads import Thread
+from evershard.errors import AlreadyClosed
+from evershard.timing import Span
+
+if TYPE_CHECKING:
+    from evershard._evershard import WorkerHandle
+
+Call = Callable[["WorkerHandle"], None]
+
+
+class StepQueue:
+    """The pushes and ticks of one worker. Its thread starts with the first call that needs it."""
+
+    def __init__(self, handle: WorkerHandle, steps_in_flight: int):
+        self.handle = handle
+        self.limit = steps_in_flight or 1
+        #: How many stale pipelines let the steps of this BSP worker end in the background.
+        self.overlaps = 0
+        #: While they do, from their first tick on: the clock once all ticks are over.
+        self.clock_ahead: int | None = None
+        self.thread: Thread | None = None
+        self._is_always_behind = steps_in_flight > 0
+        #: Each with whether it is a tick.
+        self._calls: deque[tuple[Call, bool]] = deque()
+        self._added = self._done = self._ticks_in_flight = 0
+        #: The cursor of the last tick, until `tick` has returned for it or another call has followed.
+        self._unreported: bytes | None = None
+        #: Pulls that the next tick must not overtake.
+        self._holds: list[threading.Event] = []
+        self._is_over = self._is_abandoned = self._has_ended = False
+        self._error: BaseException | None = None
+        self._changed = threading.Condition()
+        if steps_in_flight:
+            self._start()
+
+    def overlap(self, begins: bool) -> None:
+        """A stale pipeline begins or ends. The next use of the worker or its cluster waits for its last tick."""
+        if self.thread is None:
+            self._start()
+        self.overlaps += 1 if begins else -1
+        self.clock_ahead = None
+
+    def push(self, group: list, and_wait: bool) -> None:
+        """Adds gradients to the open step. Their arrays may be changed when this returns."""
+        if (self._is_always_behind or self.overlaps) and not and_wait:
+            own = _copied(group)
+            self.run(lambda handle: handle.push_many(own, False))
+        else:
+            self.drain(goes_on=True)
+            self.handle.push_many(group, and_wait)
+
+    def run(self, call: Call) -> None:
+        """Has the thread make any other call, in its turn."""
+        self._add(call)
+
+    def prepare_tick(self, backlog: Backlog) -> None:
+        """Waits for the calls that must be over before the hooks of the next tick run."""
+        if self.clock_ahead is not None:
+            # The copy of the local state replaces that of the clock before.
+            self._wait(lambda: not self._ticks_in_flight)
+            backlog.add_queue(self)
+        elif not self._is_always_behind:
+            self.drain(goes_on=True)
+
+    def tick(self, cursor: bytes, tick: Tick) -> int | None:
+        """Ends the step. Returns the new clock, or None if the tick may still be in flight."""
+        # A first tick may advance the clock by more than 1, so a pipeline waits for it.
+        if self.clock_ahead is None and not self._is_always_behind:
+            with tick.waiting():
+                self.handle.tick(cursor, tick.progress)
+            clock = self.handle.clock
+            self.clock_ahead = clock if self.overlaps else None
+            return clock
+        progress = tick.progress
+        self._release_holds()
+        self._add(lambda handle: handle.tick(cursor, progress), cursor)
+        self._wait(lambda: self._ticks_in_flight <= self.limit)
+        self._unreported = None
+        if self.clock_ahead is not None:
+            self.clock_ahead += 1
+        return None
+
+    def hold(self, pulled: threading.Event) -> None:
+        """The next tick or drain waits for this, and pushes do not. It may depend only on the calls so far."""
+        self._holds.append(pulled)
+
+    def marker(self, cancelled: threading.Event) -> Callable[[], bool]:
+        """A function for any thread, which waits for the calls so far and raises their error. False if cancelled."""
+        count = self._added
+
+        def wait() -> bool:
+            with self._changed:
+                while self._done < count and not self._is_over:
+                    if cancelled.is_set():
+                        return False
+                    self._changed.wait(0.1)
+                self._wait(lambda: self._done >= count)
+            return True
+
+        return wait
+
+    def drain(self, goes_on: bool = False) -> None:
+        """Waits for all calls, and raises their error. With `goes_on`, a tick after this is a new one."""
+        if self.thread is not None:
+            self._release_holds()
+            self._wait(lambda: self._done == self._added)
+            if goes_on:
+                self._unreported = None
+
+    def wait(self) -> None:
+        """As `drain`, but leaves errors to the worker's next call."""
+        with self._changed:
+            self._release_holds()
+            self._changed.wait_for(lambda: self._done == self._added or self._is_over)
+
+    def stop(self) -> None:
+        """The thread ends after its current call, and drops the others."""
+        with self._changed:
+            self._is_over = True
+            self._changed.notify_all()
+
+    def finish(self) -> None:
+        """Stops the thread and waits for it."""
+        if self.thread is not None:
+            self.stop()
+            self.thread.finish()
+
+    def abandon(self) -> None:
+        """Stops the thread and ends the lease, without waiting. A call that waits for other workers ends soon."""
+        with self._changed:
+            self._is_over = self._is_abandoned = True
+            self._changed.notify_all()
+            if self.thread is not None and not self._has_ended:
+                self.handle.stop_waiting()
+                return
+        self.handle.abandon()
+
+    def _start(self) -> None:
+        self.thread = Thread("evershard-steps", self._run, self._stop_at_exit)
+        self.thread.start()
+
+    def _stop_at_exit(self) -> None:
+        if not self._is_always_behind and self._done == self._added:
+            # A later exit handler may still leave the job.
+            self.stop()
+        else:
+            # Other workers may never arrive where a tick waits for them.
+            self.abandon()
+
+    def _release_holds(self) -> None:
+        with self._changed:
+            if self._holds and not self._is_over:
+                self._calls.extend((_waiting_for(pulled), False) for pulled in self._holds)
+                self._added += len(self._holds)
+                self._changed.notify_all()
+            self._holds = []
+
+    def _add(self, call: Call, cursor: bytes | None = None) -> None:
+        """Only a tick has a `cursor`."""
+        with self._changed:
+            self._raise()
+            if self._is_over:
+                raise AlreadyClosed("the worker has left its job: rejoin with job.worker()")
+            # An interrupted tick is queued already.
+            if cursor is None or cursor != self._unreported:
+                self._calls.append((call, cursor is not None))
+                self._added += 1
+                self._ticks_in_flight += cursor is not None
+                self._unreported = cursor
+            self._changed.notify_all()
+
+    def _wait(self, condition: Callable[[], bool]) -> None:
+        with self._changed:
+            self._changed.wait_for(lambda: condition() or self._error is not None or self._is_over)
+            self._raise()
+            if not condition():
+                raise AlreadyClosed(
+                    "the worker has left its job with steps in flight: rejoin, and resume from its cursor"
+                )
+
+    def _raise(self) -> None:
+        if self._error is not None:
+            raise self._error
+
+    def _run(self) -> None:
+        while (call := self._next()) is not None:
+            error = None
+            try:
+                call[0](self.handle)
+            except BaseException as failed:
+                error = failed
+            with self._changed:
+                self._done += 1
+                self._ticks_in_flight -= call[1]
+                self._error = error
+                self._is_over = self._is_over or error is not None
+                self._changed.notify_all()
+            # This frees the gradients.
+            del call
+        if self._is_abandoned:
+            self.handle.abandon()
+
+    def _next(self) -> tuple[Call, bool] | None:
+        with self._changed:
+            self._changed.wait_for(lambda: self._calls or self._is_over)
+            self._has_ended = self._is_over
+            return None if self._is_over else self._calls.popleft()
+
+
+#: The name under which ``evershard.steps_in_flight`` exported it.
+StepsInFlight = StepQueue
+
+
+def _waiting_for(pulled: threading.Event) -> Call:
+    def wait(_: WorkerHandle) -> None:
+        pulled.wait()
+
+    return wait
+
+
+def _copied(value: Any) -> Any:
+    """With arrays of its own, because gradients may be autograd's memory."""
+    if isinstance(value, np.ndarray):
+        return value.copy()
+    return type(value)(_copied(part) for part in value) if isinstance(value, (list, tuple)) else value
+
+
+class PendingPush(Protocol):
+    def done(self) -> bool: ...
+
+    def wait(self) -> None: ...
+
+
+class _OwnQueues(threading.local):
+    def __init__(self) -> None:
+        #: Only the thread of a worker waits for its ticks, because they may be waiting for another thread's worker.
+        self.queues: weakref.WeakSet[StepQueue] = weakref.WeakSet()
+
+
+class Backlog:
+    """The error of a push is raised once, in the thread that pushed."""
+
+    def __init__(self) -> None:
+        #: Each push with the thread that started it, oldest first.
+        self._threads: dict[PendingPush, int] = {}
+        self._staged: PendingPush | None = None
+        self._own = _OwnQueues()
+
+    @property
+    def pending(self) -> list[PendingPush]:
+        return list(self._threads)
+
+    @property
+    def staged(self) -> PendingPush | None:
+        """The only pending push, if it is sent in two stages."""
+        return self._staged if len(self._threads) == 1 and self._staged in self._threads else None
+
+    def older_than(self, count: int) -> list[PendingPush]:
+        """The pending pushes without the last `count`."""
+        pushes = self.pending
+        return pushes[: max(len(pushes) - max(count, 0), 0)]
+
+    def add_queue(self, queue: StepQueue) -> None:
+        """Its worker raises its errors."""
+        self._own.queues.add(queue)
+
+    def add(self, push: PendingPush, is_staged: bool) -> None:
+        self._threads[push] = threading.get_ident()
+        if is_staged:
+            self._staged = push
+
+    def settle(self, keep: int = 0) -> None:
+        """Waits for all but the last `keep` pushes, and raises the first error of this thread's."""
+        if not keep and self._own.queues:
+            with Span("tick"):
+                for queue in self._own.queues:
+                    queue.wait()
+            self._own.queues.clear()
+        if not self._threads:
+            return
+        pushes = self._threads.copy()
+        with Span("wait_for_push"):
+            for position, (push, thread) in enumerate(pushes.items()):
+                # A later push would overtake the second stage.
+                if position >= len(pushes) - keep and push is not self._staged and not push.done():
+                    return
+                try:
+                    push.wait()
+                except Exception:
+                    # A signal handler may raise while the push goes on.
+                    if not push.done():
+                        raise
+                    if thread == threading.get_ident():
+                        del self._threads[push]
+                        raise
+                else:
+                    self._threads.pop(push, None)
+
+    def wait(self) -> None:
+        """Waits for all pushes, and leaves their errors to `settle`."""
+        for push in self.pending:
+            try:
+                push.wait()
+            except Exception:
+                if not push.done():
+                    raise
