@@ -15,6 +15,10 @@ _NAMES = (
 )
 MOVED = {f"evershard.torch_{name}": f"evershard._torch.{name}" for name in _NAMES.split()}
 MOVED["evershard.steps_in_flight"] = MOVED["evershard.deferred"] = "evershard._step.queue"
+for _name in ("empty_batch", "leased_batches", "open_step", "partition_lane", "partition_source"):
+    MOVED[f"evershard.{_name}"] = f"evershard._data.{_name}"
+for _name in ("", ".batches", ".feed", ".files", ".kafka", ".source", ".watch"):
+    MOVED[f"evershard._stream{_name}"] = f"evershard._data.stream{_name}"
 
 
 class _Aliases(importlib.abc.MetaPathFinder, importlib.abc.Loader):
@@ -25,4 +29,5 @@ class _Aliases(importlib.abc.MetaPathFinder, importlib.abc.Loader):
         sys.modules[module.__name__] = importlib.import_module(MOVED[module.__name__])
 
 
-sys.meta_path.append(_Aliases())
+# The default finder would load the modules of a moved package a second time.
+sys.meta_path.insert(0, _Aliases())

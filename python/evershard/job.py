@@ -25,7 +25,7 @@ from evershard._step.hooks import Hook, Slot
 from evershard._step.step import Step
 from evershard.definitions import CheckpointEvery
 from evershard.errors import Fenced, InvalidArgument, UnknownJob
-from evershard.open_step import open_step_of
+from evershard._data.open_step import open_step_of
 from evershard.tensor import Tensor
 
 if TYPE_CHECKING:

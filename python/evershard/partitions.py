@@ -9,11 +9,11 @@ import os
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
+from evershard._data.leased_batches import LeasedBatches
+from evershard._data.partition_lane import Lane, Recipe
+from evershard._data.partition_source import Lanes, PartitionSource
 from evershard.errors import InvalidArgument
 from evershard.job import Worker
-from evershard.leased_batches import LeasedBatches
-from evershard.partition_lane import Lane, Recipe
-from evershard.partition_source import Lanes, PartitionSource
 
 __all__ = ["Partitions"]
 

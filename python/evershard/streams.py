@@ -7,14 +7,14 @@ import operator
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from evershard._stream.batches import StreamBatches
-from evershard._stream.feed import Feed, Settings
-from evershard._stream.files import Files
-from evershard._stream.kafka import Kafka
-from evershard._stream.source import StreamReader, StreamSource
+from evershard._data.partition_lane import Recipe
+from evershard._data.stream.batches import StreamBatches
+from evershard._data.stream.feed import Feed, Settings
+from evershard._data.stream.files import Files
+from evershard._data.stream.kafka import Kafka
+from evershard._data.stream.source import StreamReader, StreamSource
 from evershard.errors import InvalidArgument
 from evershard.job import Worker
-from evershard.partition_lane import Recipe
 from evershard.partitions import _hash
 
 __all__ = ["Files", "Kafka", "Stream", "StreamReader", "StreamSource"]

@@ -9,7 +9,7 @@ import torch
 from torch.nn.utils.rnn import pad_sequence
 from torch.utils.data import default_collate
 
-from evershard.empty_batch import empty_batch
+from evershard._data.empty_batch import empty_batch
 
 Pair = namedtuple("Pair", "ids text")
 

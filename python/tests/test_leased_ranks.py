@@ -23,7 +23,7 @@ from torch_models import ADAGRAD, adagrad, assert_same
 
 import evershard as es
 import evershard.torch as est
-from evershard.open_step import open_step_of
+from evershard._data.open_step import open_step_of
 
 BOUNDS = [0, 0, 30, 31, 31, 50, 58, 75, 91, 91]
 RANGES = list(map(range, BOUNDS, BOUNDS[1:]))

@@ -12,7 +12,7 @@ import pytest
 from brokers import QUICK, Broker
 
 import evershard as es
-from evershard._stream import files, kafka
+from evershard._data.stream import files, kafka
 
 
 @pytest.fixture(scope="module")

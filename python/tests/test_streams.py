@@ -21,7 +21,8 @@ from test_partitions import counter, push
 
 import evershard as es
 from evershard import ctl
-from evershard._stream import watch
+from evershard._data.stream import watch
+from evershard.job import step_of
 
 MODES = {"BSP": 0, "SSP": 2, "ASP": None}
 SYNC_SECONDS = 0.05
@@ -258,14 +259,14 @@ def test_a_release_takes_the_events_that_wait_for_their_batch_along(small, name)
 def test_a_reply_from_before_a_release_does_not_bring_the_partition_back(small, name, monkeypatch):
     job, log = small.job(name, 1, None), Log(a=range(999), b=range(999))
     worker, other = job.worker(0, steps_in_flight=2), None
-    handle = worker._steps._handle
+    handle = step_of(worker).queue.handle
 
     def slow_tick(*arguments):
         listings = log.listings
         until(lambda: log.listings > listings + 1)
         handle.tick(*arguments)
 
-    monkeypatch.setattr(worker._steps, "_handle", SimpleNamespace(tick=slow_tick))
+    monkeypatch.setattr(step_of(worker).queue, "handle", SimpleNamespace(tick=slow_tick))
     with contextlib.closing(es.Stream(log, 1).batches(worker)) as batches, worker:
         for _ in itertools.islice(batches, 10):
             worker.tick()

@@ -14,6 +14,8 @@ from torch.utils.data import DataLoader
 from torch_models import adagrad, assert_same, batch, on_ranks, pair
 
 import evershard.torch as est
+from evershard._data.open_step import open_step_of
+from evershard.job import step_of
 
 
 @pytest.mark.parametrize("micro_batches", [1, 3])
@@ -100,7 +102,7 @@ def test_loader_processes_leave_partitions_for_other_workers(small, name):
     with small.job(name, 2).worker(0) as worker:
         dataset = est.PartitionDataset(worker, [range(9)] * 5, 2)
         next(iter(DataLoader(dataset, None, num_workers=2, multiprocessing_context="fork")))
-        assert worker._open_step.iterator.held == {0, 1}
+        assert open_step_of(step_of(worker)).iterator.held == {0, 1}
 
 
 def test_a_loader_process_that_fails_ends_the_loop(small, name):

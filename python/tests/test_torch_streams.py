@@ -19,7 +19,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 import evershard as es
 import evershard.torch as est
-from evershard._stream import watch
+from evershard._data.stream import watch
 
 EVENTS = EPOCHS * SAMPLES
 

@@ -1,7 +1,7 @@
 """Leased data partitions as a PyTorch dataset.
 
 A worker's leases and ticks belong to its own process. So a ``DataLoader`` over the dataset gets an iterator that leases
-here, and runs the lanes (partition_lane.py) in a second ``DataLoader`` with the same options.
+here, and runs the lanes (_data/partition_lane.py) in a second ``DataLoader`` with the same options.
 """
 
 from __future__ import annotations
@@ -13,11 +13,11 @@ from typing import Any, NoReturn
 
 from torch.utils.data import DataLoader, IterableDataset, default_collate, get_worker_info
 
+from evershard._data.leased_batches import LeasedBatches
+from evershard._data.partition_lane import Lane, Reply, Request
+from evershard._data.partition_source import Lanes, PartitionSource
 from evershard._torch import lockstep
 from evershard.job import Worker
-from evershard.leased_batches import LeasedBatches
-from evershard.partition_lane import Lane, Reply, Request
-from evershard.partition_source import Lanes, PartitionSource
 from evershard.partitions import Partitions
 
 _USE_DIRECTLY = (

@@ -14,7 +14,7 @@ from typing import Any
 
 import torch
 
-from evershard.open_step import OpenStep
+from evershard._data.open_step import OpenStep
 
 
 class _Thread(threading.local):

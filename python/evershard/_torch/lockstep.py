@@ -11,14 +11,14 @@ import torch
 import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
-from evershard import leased_batches
+from evershard._data import leased_batches
+from evershard._data.open_step import Leased, open_step_of
 from evershard._torch import empty_steps
 from evershard._torch.distributed import device_for, world_size
 from evershard._torch.members import find_members
 from evershard._torch.optimizer import Optimizer
 from evershard.errors import InvalidArgument
 from evershard.job import Worker, step_of
-from evershard.open_step import Leased, open_step_of
 
 #: In the order of their creation, which is the same on all ranks.
 _models: weakref.WeakKeyDictionary[DistributedDataParallel, None] = weakref.WeakKeyDictionary()

@@ -11,6 +11,8 @@ from typing import Any
 
 from torch import nn
 
+from evershard._data.leased_batches import LeasedBatches
+from evershard._data.open_step import open_step_of
 from evershard._step.threads import AtExit
 from evershard._torch.ahead import Batch, Engine, state
 from evershard._torch.batches import Batches
@@ -19,8 +21,6 @@ from evershard._torch.prediction import Step
 from evershard._torch.preview import is_patient
 from evershard._torch.stand_in import stand_in
 from evershard.job import step_of
-from evershard.leased_batches import LeasedBatches
-from evershard.open_step import open_step_of
 
 
 def pipeline(

@@ -40,7 +40,7 @@ from typing import Any, Callable, Dict, Iterable, Iterator, List, Mapping, Optio
 
 from evershard._step.threads import Lane
 from evershard._torch.pooling import pool_ahead
-from evershard.leased_batches import LeasedBatches
+from evershard._data.leased_batches import LeasedBatches
 
 __all__ = ["Prefetch", "Prefetched"]
 

@@ -8,9 +8,10 @@ from collections.abc import Callable, Iterable, Iterator
 from itertools import islice
 from typing import Any, NamedTuple
 
-from evershard.empty_batch import empty_batch
+from evershard._data.empty_batch import empty_batch
+from evershard._data.open_step import Leased
+from evershard._step.hooks import Progress
 from evershard.errors import InvalidArgument
-from evershard.open_step import Leased, Progress
 
 
 class Recipe(NamedTuple):

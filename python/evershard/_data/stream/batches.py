@@ -7,10 +7,11 @@ import time
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from evershard._stream.feed import Feed
+from evershard._data.leased_batches import LeasedBatches, lockstep_of
+from evershard._data.open_step import Iteration, Leased, Ranks, open_step_of
+from evershard._data.stream.feed import Feed
 from evershard.errors import StreamError
-from evershard.leased_batches import LeasedBatches, lockstep_of
-from evershard.open_step import Iteration, Leased, Ranks
+from evershard.job import step_of
 
 #: Seconds between reads of a source that has too few events.
 _PAUSE_MIN, _PAUSE_MAX = 0.001, 0.05
@@ -32,20 +33,20 @@ class StreamBatches(LeasedBatches):
 
     def _take(self, source: Any, iteration: Iteration, is_first: bool) -> Leased:
         worker, ranks, pauses = source.worker, lockstep_of(iteration), _pauses()
-        iteration.during_tick = source.filling
+        open_step, iteration.during_tick = open_step_of(step_of(worker)), source.filling
         while True:
-            worker._open_step.require_room(iteration)
+            open_step.require_room(iteration)
             source.note_clock()
             try:
                 leased = self._alone(source, pauses) if ranks is None else self._together(source, ranks, pauses)
             except StreamError:
                 # A seek past the error must not skip a batch whose tick is still in flight.
-                worker._drain()
+                step_of(worker).drain()
                 raise
             if leased is not None and (leased.samples or leased.is_padded):
                 return leased
             if leased is not None:
-                worker._open_step.bind(leased)
+                open_step.bind(leased)
                 worker.tick(worker.cursor)
 
     def _alone(self, feed: Feed, pauses: Iterator[float]) -> Leased | None:

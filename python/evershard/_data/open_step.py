@@ -142,7 +142,7 @@ class OpenStep(Hook):
     def after_tick(self, clock: int | None) -> None:
         if self.iterator is not None and self._progress:
             recorded = self._progress.popleft().progress
-            self.iterator.held.difference_update([partition for partition, _, is_over in recorded if is_over])
+            self.iterator.held.difference_update([progress[0] for progress in recorded if progress[2]])
 
     def check_barrier(self) -> None:
         if self.iterator is not None and not self._step.is_summed:

@@ -14,8 +14,8 @@ from collections import deque
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, NamedTuple
 
-from evershard._stream.source import StreamReader, decode_all, failure, undecodable
-from evershard.errors import InvalidArgument, StreamError
+from evershard._data.stream.source import StreamReader, decode_all, failure, undecodable
+from evershard.errors import DataWarning, InvalidArgument, StreamError
 
 CHUNK_BYTES = 1 << 18
 LINE_BYTES_MAX = 64 << 20
@@ -195,6 +195,7 @@ class _Reader:
             warnings.warn(
                 f"the line at offset {self._positions[name]} of {self._path(name)} has no newline (\\n), so it is not "
                 "trained yet: end every line with one",
+                DataWarning,
                 stacklevel=1,
             )
         return known == size

@@ -11,9 +11,10 @@ import itertools
 from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
-from evershard.job import Worker
-from evershard.open_step import Leased, Progress
-from evershard.partition_lane import Reply, Request
+from evershard._data.open_step import Leased
+from evershard._data.partition_lane import Reply, Request
+from evershard._step.hooks import Progress
+from evershard.job import Worker, step_of
 
 #: The most unread partitions for one lane. It needs that many only if they are smaller than a batch.
 _STOCK_MAX = 16
@@ -117,10 +118,10 @@ class PartitionSource:
         return not self._none_is_free and self._unleased > (unread + 1) * (self.worker.job.workers - 1)
 
     def _lease(self) -> bool:
-        held = list(self._held)
+        held, step = list(self._held), step_of(self.worker)
         # A partition whose finishing tick is still in flight would be returned again.
-        self.worker._drain()
-        leased, self.is_finished = self.worker._handle.lease_partition(
+        step.drain()
+        leased, self.is_finished = step.handle.lease_partition(
             self._epoch, len(self._order), self._fingerprint, held
         )
         self._none_is_free = leased is None

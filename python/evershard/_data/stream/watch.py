@@ -2,16 +2,15 @@
 
 from __future__ import annotations
 
-import atexit
 import contextlib
 import logging
 import threading
 import time
-import weakref
 from collections.abc import Callable, Collection, Iterator
 from typing import TYPE_CHECKING, NamedTuple
 
-from evershard._stream.source import StreamReader
+from evershard._data.stream.source import StreamReader
+from evershard._step.threads import Thread
 
 if TYPE_CHECKING:
     from evershard._evershard import StreamHandle
@@ -53,13 +52,9 @@ class _Watcher:
         self.error: Exception | None = None
         self._is_stopped = False
         self._wake = threading.Event()
-        self._thread = threading.Thread(target=self._run, name=name, daemon=True)
+        self._thread = Thread(name, self._run, self.stop)
 
     def start(self) -> None:
-        _running.add(self)
-        # The last handler registered runs first: before the servers of an `es.local` are stopped.
-        atexit.unregister(_end_all)
-        atexit.register(_end_all)
         self._thread.start()
 
     def stop(self) -> None:
@@ -69,18 +64,6 @@ class _Watcher:
 
     def _run(self) -> None:
         raise NotImplementedError
-
-
-_running: weakref.WeakSet[_Watcher] = weakref.WeakSet()
-
-
-def _end_all() -> None:
-    """A daemon thread must not be in a native call when the interpreter ends. A forked child has no live one."""
-    watchers = [watcher for watcher in _running if watcher._thread.is_alive()]
-    for watcher in watchers:
-        watcher.stop()
-    for watcher in watchers:
-        watcher._thread.join()
 
 
 class Sync(_Watcher):

@@ -16,11 +16,12 @@ import threading
 import time
 from typing import Any, NamedTuple
 
-from evershard._stream.source import StreamReader, StreamSource, failure
-from evershard._stream.watch import Demand, Held, Helper, Sync, View
-from evershard.job import Worker
-from evershard.open_step import Leased, Progress
-from evershard.partition_lane import Recipe
+from evershard._data.open_step import Leased
+from evershard._data.partition_lane import Recipe
+from evershard._data.stream.source import StreamReader, StreamSource, failure
+from evershard._data.stream.watch import Demand, Held, Helper, Sync, View
+from evershard._step.hooks import Progress
+from evershard.job import Worker, step_of
 
 _NEVER_BEHIND = 2**64 - 1
 
@@ -78,7 +79,7 @@ class Feed:
         self._unreleased, self._is_padded = held, is_padded
         # This waits for the ticks in flight, so the first reply has their offsets.
         clock = self.worker.clock
-        handle = self.worker._handle.streams()
+        handle = step_of(self.worker).handle.streams()
         self._guarded = guarded = _Guarded(self._settings.source.open())
         self.demand = Demand(handle)
         self._sync = Sync(handle, self._settings.fingerprint, clock, guarded.reader, guarded.close)
@@ -101,7 +102,7 @@ class Feed:
 
     def note_clock(self) -> None:
         """After its first step a worker repeats no other's, and a clock sent from the background would be stale."""
-        if self._sync.clock != _NEVER_BEHIND and self.worker.clock != self.worker._first_clock:
+        if self._sync.clock != _NEVER_BEHIND and self.worker.clock != step_of(self.worker).first_clock:
             self._sync.clock = _NEVER_BEHIND
 
     def read(self) -> Leased | None:
@@ -177,7 +178,7 @@ class Feed:
         with self._guarded.lock:
             ticked = self._releasing - self._unreleased
         if ticked:
-            self.worker._drain()
+            step_of(self.worker).drain()
             with self._guarded.lock:
                 self._releasing -= ticked
                 self._sync.renew()

@@ -11,8 +11,9 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any, Protocol
 
-from evershard.job import Worker
-from evershard.open_step import Iteration, Leased, Progress, Ranks
+from evershard._data.open_step import Iteration, Leased, Ranks, open_step_of
+from evershard._step.hooks import Progress
+from evershard.job import Worker, step_of
 
 #: Seconds between the empty steps of an idle ASP worker. In other modes the tick itself waits.
 _PAUSE_MIN, _PAUSE_MAX = 0.02, 0.5
@@ -79,7 +80,7 @@ class LeasedBatches:
             return None
         source, iteration = self._started
         try:
-            leased = source.read() if iteration is source.worker._open_step.iterator else None
+            leased = source.read() if iteration is open_step_of(step_of(source.worker)).iterator else None
         except Exception as error:
             self._error, leased = error, None
         except BaseException:
@@ -118,7 +119,7 @@ class LeasedBatches:
             self.close()
             raise
         if leased is not None:
-            source.worker._open_step.bind(leased)
+            open_step_of(step_of(source.worker)).bind(leased)
             return leased.batch
         self._started, self._is_over = None, True
         source.close()
@@ -130,7 +131,7 @@ class LeasedBatches:
         source = self._begin()
         worker = source.worker
         iteration = Iteration(source.lookahead, find_ranks(worker) if find_ranks else None)
-        worker._open_step.begin_iteration(iteration)
+        open_step_of(step_of(worker)).begin_iteration(iteration)
         ranks = lockstep_of(iteration)
         if ranks is not None:
             # This also makes every rank join, and so discard its predecessor's open step, before any rank ticks.
@@ -139,12 +140,12 @@ class LeasedBatches:
                 raise RuntimeError("the ranks differ in job, data, epoch, micro_batches or lookahead: use the same")
             if worker.clock < max(clocks):
                 # The rank joined while the servers were applying its predecessor's step. That step is not repeated.
-                worker._handle.tick(worker.cursor, [])
+                step_of(worker).handle.tick(worker.cursor, [])
         source.open(iteration.held, ranks is not None)
         return source, iteration
 
     def _take(self, source: Source, iteration: Iteration, is_first: bool) -> Leased | None:
-        worker, step, ranks = source.worker, source.worker._open_step, lockstep_of(iteration)
+        worker, step, ranks = source.worker, open_step_of(step_of(source.worker)), lockstep_of(iteration)
         while True:
             step.require_room(iteration)
             leased = self._read(source.read)

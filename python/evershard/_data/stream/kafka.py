@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
-from evershard._stream.source import StreamReader, decode_all, failure, undecodable
+from evershard._data.stream.source import StreamReader, decode_all, failure, undecodable
 from evershard.errors import InvalidArgument, Unavailable
 
 #: Seconds that the brokers have to answer a request for partitions or offsets.

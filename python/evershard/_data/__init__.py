@@ -1,0 +1,1 @@
+"""The implementation of leased partitions and streams. `open_step` has their hook."""
