@@ -14,6 +14,7 @@ _NAMES = (
     "lookahead materialize member modules optimizer patches prefetch rows state upload weight"
 )
 MOVED = {f"evershard.torch_{name}": f"evershard._torch.{name}" for name in _NAMES.split()}
+MOVED["evershard._torch.preview"] = "evershard._torch.compat.preview"
 MOVED["evershard.steps_in_flight"] = MOVED["evershard.deferred"] = "evershard._step.queue"
 for _name in ("empty_batch", "leased_batches", "open_step", "partition_lane", "partition_source"):
     MOVED[f"evershard.{_name}"] = f"evershard._data.{_name}"

@@ -16,7 +16,7 @@ from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 from evershard.definitions import Admission, Eviction
-from evershard.errors import InvalidArgument, UnknownTable
+from evershard.errors import InvalidArgument, ModelWarning, OptimizerWarning, UnknownTable
 from evershard.hashing import hash_ids
 
 SCHEDULED = "evershard.scheduled"
@@ -61,6 +61,7 @@ class Catalog:
                     self.warn_once(
                         f"tables {other!r} and {name!r} start with identical random rows: "
                         "give each initializer its own seed=",
+                        ModelWarning,
                         key=repr(known.initializer),
                     )
                     break
@@ -124,19 +125,21 @@ class Catalog:
         if getattr(self.get(name).optimizer, "schedule", None) is not None:
             self.warn_once(
                 f"the schedule of table {name!r} never advances outside a job: push through a worker of "
-                "cluster.job(), or use a PyTorch scheduler with evershard.torch.Optimizer"
+                "cluster.job(), or use a PyTorch scheduler with evershard.torch.Optimizer",
+                OptimizerWarning,
             )
         if name in self.scheduled:
             self.warn_once(
                 f"table {name!r} has the learning rate that a scheduler set last: "
-                "use evershard.torch.Optimizer, or reset the rate with set_optimizer()"
+                "use evershard.torch.Optimizer, or reset the rate with set_optimizer()",
+                OptimizerWarning,
             )
 
-    def warn_once(self, message: str, key: str = "") -> None:
-        """Issues a ``UserWarning`` once per client and `key`, which defaults to the message."""
+    def warn_once(self, message: str, category: type[Warning], key: str = "") -> None:
+        """Warns once per client and `key`, which defaults to the message."""
         if (key or message) not in self._warned:
             self._warned.add(key or message)
-            warnings.warn(message, stacklevel=4)
+            warnings.warn(message, category, stacklevel=4)
 
 
 def names_other_rules(conflict: Exception) -> bool:

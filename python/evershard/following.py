@@ -15,7 +15,7 @@ import numpy as np
 
 from evershard import ctl
 from evershard.changes import Change, FollowProgress, RowsChanged, TableDropped, TableReset, TensorChanged
-from evershard.errors import EvershardError, InvalidArgument
+from evershard.errors import DataWarning, EvershardError, InvalidArgument
 from evershard.hashing import hash_ids
 
 __all__ = ["follow"]
@@ -126,7 +126,9 @@ class _Decoder:
         if kind == "token":
             self.position = event["token"]
             if event["complete"] and self._unseen:
-                warnings.warn(f"checkpoint {event['checkpoint']} has no table {min(self._unseen)!r}", stacklevel=3)
+                warnings.warn(
+                    f"checkpoint {event['checkpoint']} has no table {min(self._unseen)!r}", DataWarning, stacklevel=3
+                )
                 self._unseen.clear()
             yield FollowProgress(self._token, event["checkpoint"], event["complete"])
         elif kind == "drop" and self._wants(event["table"]):

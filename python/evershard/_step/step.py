@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import weakref
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING, Any, Protocol
 
 from evershard._step.hooks import Hooks, Tick
 from evershard._step.queue import Backlog, StepQueue
@@ -18,6 +18,16 @@ class GradientHolder(Protocol):
 
     def _check_leased_step(self) -> None:
         """Raises if a tick now would record samples without their gradients."""
+
+
+class TickRanks(Protocol):
+    """Ranks that run a collective in each tick, and so must tick together."""
+
+    def gather(self, numbers: list[int]) -> list[list[int]]:
+        """Every rank's numbers. All ranks must call this."""
+
+    def share(self, value: Any, rank: int) -> Any:
+        """The value of `rank`, which is pickled. All ranks must call this."""
 
 
 class Step:
@@ -37,6 +47,8 @@ class Step:
         #: Whether the step has had no lookup with gradients.
         self.awaits_lookup = True
         self.holders: weakref.WeakSet[GradientHolder] = weakref.WeakSet()
+        #: Set by `evershard.torch.resume`.
+        self.tick_ranks: TickRanks | None = None
 
     @property
     def handle(self) -> WorkerHandle:

@@ -13,18 +13,16 @@ import weakref
 from collections.abc import Callable
 from typing import Any
 
-import torch
-from torch.autograd import Variable
 from torch.autograd.function import BackwardCFunction
 
+from evershard._torch.compat import private
+
 _thread = threading.local()
-#: PyTorch 1.13 does not number its passes.
-_task_id: Callable[[], int | None] = getattr(torch._C, "_current_graph_task_id", lambda: None)
 
 
 def after_backward(deliver: Callable[[list], None], values: list) -> None:
     """Adds values to the running pass. All calls of one pass must give the same `deliver`."""
-    task = _task_id()
+    task = private.pass_number()
 
     def collect() -> None:
         batch = _thread.batch() if getattr(_thread, "batch", None) else None
@@ -32,10 +30,10 @@ def after_backward(deliver: Callable[[list], None], values: list) -> None:
             batch = _Batch(deliver, task)
             _thread.batch = weakref.ref(batch)
             # Runs after all callbacks that were queued during the pass, including those of DDP.
-            Variable._execution_engine.queue_callback(batch.finish)
+            private.at_end_of_pass(batch.finish)
         batch.values.extend(values)
 
-    Variable._execution_engine.queue_callback(collect)
+    private.at_end_of_pass(collect)
 
 
 class _Batch:
@@ -54,7 +52,7 @@ class _Batch:
 
         def resume(*_: Any) -> None:
             # A later pass may reach the same node: another nested one, or any after the outer pass failed.
-            task = _task_id()
+            task = private.pass_number()
             if task is not None and self.task is not None:
                 is_outer = task < self.task
             elif thread == threading.get_ident():

@@ -14,7 +14,9 @@ from typing import Any
 import numpy as np
 import torch
 
-from evershard._torch.preview import NoPreview, is_inert, preview
+from evershard._torch.compat import private
+from evershard._torch.compat.preview import NoPreview, is_inert, preview
+from evershard.errors import PerformanceWarning
 
 #: Of a larger array, evenly spaced elements are compared.
 COMPARED_ELEMENTS_MAX = 1 << 17
@@ -123,7 +125,7 @@ class Batches:
 
 
 def warn_of_refusal(reason: str) -> None:
-    warnings.warn(f"pipeline() stops reading ahead, because the loader {reason}", stacklevel=2)
+    warnings.warn(f"pipeline() stops reading ahead, because the loader {reason}", PerformanceWarning, stacklevel=2)
 
 
 def _contents(batch: Any) -> list[Any]:
@@ -151,7 +153,7 @@ def _memory(value: Any) -> Any:
         except (TypeError, RuntimeError):
             if value.device.type != "cpu" or value.dtype != torch.bfloat16:
                 # Reading a device's memory would wait for its kernels. Inference tensors have no version.
-                return None if value.is_inference() else value._version
+                return None if value.is_inference() else private.version_of(value)
             value = value.detach().view(torch.int16).numpy()
     if isinstance(value, float):
         return value.hex()

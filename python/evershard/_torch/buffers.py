@@ -13,9 +13,10 @@ from typing import Any
 import torch
 from torch import nn
 
+from evershard._torch.compat import private
 from evershard._torch.wrappers import tensor_names
 from evershard.definitions import SGD
-from evershard.errors import UnknownTable
+from evershard.errors import StateWarning, UnknownTable
 from evershard.job import step_of
 
 
@@ -38,7 +39,7 @@ class Buffers:
             owner = module.get_submodule(path)
             # Of several DenseParameters over one module, the first takes the buffers.
             taken = vars(owner).setdefault("_cluster_buffers", [])
-            is_free = attribute not in (*taken, *owner._non_persistent_buffers_set)
+            is_free = attribute not in (*taken, *private.unsaved_buffers_of(owner))
             if is_free and buffer.numel() and self._fits(name, buffer):
                 taken.append(attribute)
                 self.names.append(name)
@@ -56,6 +57,7 @@ class Buffers:
             warnings.warn(
                 f"the buffers of {self.prefix!r} are not on the cluster and stay local: "
                 "train it with DenseParameters(optimizer=...) to store them",
+                StateWarning,
                 stacklevel=2,
             )
         else:
@@ -104,6 +106,7 @@ class Buffers:
         warnings.warn(
             f"buffer {self.prefix}.{name} does not fit a finite float32 tensor of fixed shape and stays local: "
             "save it with state_dict(), or register it with persistent=False if it is a constant",
+            StateWarning,
             stacklevel=2,
         )
         return False

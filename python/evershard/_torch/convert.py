@@ -16,6 +16,7 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 from evershard._torch import local_layers, local_optimizers, plain_models, restarts, rules
+from evershard._torch.compat import private
 from evershard._torch.distributed import on_first_rank
 from evershard._torch.handle import Handle
 from evershard._torch.lookahead import Lookahead
@@ -27,7 +28,7 @@ from evershard._torch.upload import has_values
 from evershard._torch.weight import TableWeight
 from evershard._torch.wrappers import plain_path, table_names
 from evershard.definitions import SGD, Adagrad, Adam, Admission, Eviction, Initializer, SparseAdam
-from evershard.errors import Conflict
+from evershard.errors import Conflict, ModelWarning, OptimizerWarning, StateWarning
 from evershard.tensor import table_dtype_name
 
 #: The converted modules of this process, by cluster and table number.
@@ -197,6 +198,7 @@ def move(
         if _converted.setdefault((cluster, table.number), modules[0]) is not modules[0]:
             warnings.warn(
                 f"table {name!r} is shared with another model of this process: use name= to separate them",
+                ModelWarning,
                 stacklevel=3,
             )
         is_empty = is_generated and table.size() <= (kind is None and modules[0].padding_idx is not None)
@@ -214,6 +216,7 @@ def move(
         warnings.warn(
             f"convert() keeps the rows of the existing tables {discarded} and discards the model's weights: pass "
             "if_exists='resume' to confirm that, or if_exists='replace' to start from the model's weights",
+            StateWarning,
             stacklevel=3,
         )
     if dynamic is not None and dynamic.initializer is None and optimizer is not None:
@@ -222,18 +225,21 @@ def move(
             warnings.warn(
                 f"the rows of {unused} start from the modules' default distribution, because admission=, eviction= "
                 "and unbounded= upload no weights: pass initializer=, or build the embeddings on the meta device",
+                ModelWarning,
                 stacklevel=3,
             )
     if any(modules[0].sparse for _, modules, _ in opened) and isinstance(optimizer, Adam):
         cluster._catalog.warn_once(
             "es.Adam corrects its bias by each row's own number of updates, while torch.optim.SparseAdam counts all "
-            "steps, so rarely used rows take other steps: use es.SparseAdam for equal results"
+            "steps, so rarely used rows take other steps: use es.SparseAdam for equal results",
+            OptimizerWarning,
         )
     if any(not modules[0].sparse for _, modules, _ in opened) and _moves_unused_rows(optimizer):
         cluster._catalog.warn_once(
             f"{type(optimizer).__name__} with these options updates only the rows of each batch, while PyTorch "
             "updates all rows of a dense embedding: use plain SGD or Adagrad for equal results, or accept the "
-            "difference with sparse=True"
+            "difference with sparse=True",
+            OptimizerWarning,
         )
     for table, modules, attributes in opened:
         _take_over(modules, table, attributes, is_reader=optimizer is None)
@@ -345,13 +351,14 @@ def _movable(model: nn.Module, excluded: set, is_unbounded: bool) -> Iterator[tu
         warnings.warn(
             f"embedding {path!r} stays local because {reason}: train it with the local optimizer, "
             "and list it in exclude= to silence this warning",
+            ModelWarning,
             stacklevel=4,
         )
 
 
 def _is_plain(module: nn.Module) -> bool:
     """Whether it is an embedding that differs from PyTorch's only in how it is initialized."""
-    if list(module._parameters) != ["weight"] or "forward" in vars(module):
+    if list(private.parameters_of(module)) != ["weight"] or "forward" in vars(module):
         return False
     for kind in type(module).__mro__:
         if kind in (nn.Embedding, nn.EmbeddingBag):
@@ -367,6 +374,7 @@ def _torchrec_tables(module: Any) -> list[tuple[Any, Any]]:
         ("embedding_bags", "_embedding_bag_configs"),
         ("embeddings", "_embedding_configs"),
     ):
-        if isinstance(module._modules.get(children), nn.ModuleDict) and configs in vars(module):
-            return [(module._modules[children][config.name], config) for config in vars(module)[configs]]
+        modules = private.children_of(module)
+        if isinstance(modules.get(children), nn.ModuleDict) and configs in vars(module):
+            return [(modules[children][config.name], config) for config in vars(module)[configs]]
     return []

@@ -17,6 +17,7 @@ from evershard._data.leased_batches import LeasedBatches
 from evershard._data.partition_lane import Lane, Reply, Request
 from evershard._data.partition_source import Lanes, PartitionSource
 from evershard._torch import lockstep
+from evershard._torch.compat import private, table
 from evershard.job import Worker
 from evershard.partitions import Partitions
 
@@ -121,31 +122,25 @@ def _run(loader: DataLoader, requests: Iterator[Request]) -> Iterator[Reply]:
     finally:
         # Left to the garbage collector after an error, each process takes five seconds to stop.
         if inner.num_workers and not inner.persistent_workers:
-            replies._shutdown_workers()  # type: ignore[attr-defined]
+            private.stop_workers(replies)
 
 
-def _install() -> None:
-    original = DataLoader.__iter__
-
-    @functools.wraps(original)
-    def iterate(loader: DataLoader) -> Any:
-        dataset = loader.dataset
-        if isinstance(dataset, PartitionDataset):
-            if dataset._data._lookahead and (loader.batch_size or 1) > 1:
-                raise RuntimeError(f"this DataLoader would join several leased batches: {_USE_DIRECTLY}")
-            caller: Any = sys._getframe(1).f_locals.get("self")
-            if type(caller).__name__ == "DataLoaderDispatcher" and caller.state.num_processes > 1:
-                raise RuntimeError(
-                    "accelerate would send rank 0's leased batches to all ranks, but each rank leases its own: "
-                    "do not pass this loader to accelerator.prepare()"
-                )
-            is_plain = type(loader)._get_iterator is DataLoader._get_iterator and loader.batch_size is None
-            if is_plain and type(dataset).__iter__ is PartitionDataset.__iter__:
-                return dataset._batches(Lanes(functools.partial(_run, loader), loader.num_workers))
-        return original(loader)
-
-    DataLoader.__iter__ = iterate  # type: ignore[method-assign, assignment]
+def _iterate(original: Any, loader: DataLoader) -> Any:
+    dataset = loader.dataset
+    if isinstance(dataset, PartitionDataset):
+        if dataset._data._lookahead and (loader.batch_size or 1) > 1:
+            raise RuntimeError(f"this DataLoader would join several leased batches: {_USE_DIRECTLY}")
+        caller: Any = sys._getframe(2).f_locals.get("self")
+        if type(caller).__name__ == "DataLoaderDispatcher" and caller.state.num_processes > 1:
+            raise RuntimeError(
+                "accelerate would send rank 0's leased batches to all ranks, but each rank leases its own: "
+                "do not pass this loader to accelerator.prepare()"
+            )
+        is_plain = private.has_plain_iterator(loader) and loader.batch_size is None
+        if is_plain and type(dataset).__iter__ is PartitionDataset.__iter__:
+            return dataset._batches(Lanes(functools.partial(_run, loader), loader.num_workers))
+    return original(loader)
 
 
-_install()
+table.wrap("iterate loader", _iterate)
 lockstep.install()

@@ -14,7 +14,8 @@ from typing import Any, Dict, Iterable, List, Mapping, NamedTuple, Optional, Tup
 import torch
 from torch import nn
 
-from evershard.errors import AlreadyClosed, UnknownTable
+from evershard._torch.compat import private
+from evershard.errors import AlreadyClosed, ModelWarning, UnknownTable
 from evershard.tensor import Tensor
 from evershard._torch.buffers import Buffers
 from evershard._torch.dense_layer import DenseLayer
@@ -143,7 +144,7 @@ class DenseParameters(Member):
         self._initial = initial
         for place in places:
             # A module that is in several places has several names, and one parameter.
-            place.owner._parameters.pop(place.name, None)
+            private.parameters_of(place.owner).pop(place.name, None)
             setattr(place.owner, place.name, initial[place.number])
         self._creates = optimizer is not None
         self._attach()
@@ -270,7 +271,9 @@ class DenseParameters(Member):
             upload_tensors(list(buffers.tensors.values()), [self.module.get_buffer(name) for name in buffers.tensors], overwrite)
             upload_tensors(tensors, self._initial, overwrite)
         elif not are_initialized(tensors, self._initial):
-            warnings.warn(f"all weights of {self.name!r} are zero: call initialize() in one process first", stacklevel=2)
+            warnings.warn(
+                f"all weights of {self.name!r} are zero: call initialize() in one process first", ModelWarning, stacklevel=2
+            )
         self._is_prepared = True
 
     def _plans(self) -> List[Request]:
@@ -284,16 +287,17 @@ class DenseParameters(Member):
     def _load(self, number: int, values: torch.Tensor) -> None:
         self._is_stale = self._lacks_graph = False
         previous, version = self._loaded.get(number, (None, 0))
-        if previous is not None and previous._version != version:
+        if previous is not None and private.version_of(previous) != version:
             warnings.warn(
                 f"a write to a parameter of {self.name!r} is lost at the next pull: use DenseParameters.load_state_dict()",
+                ModelWarning,
                 stacklevel=2,
             )
         for place in self._places:
             if place.number == number:
                 values = values.to(getattr(place.owner, place.name))
                 setattr(place.owner, place.name, values)
-        self._loaded[number] = (None, 0) if values.is_inference() else (values, values._version)
+        self._loaded[number] = (None, 0) if values.is_inference() else (values, private.version_of(values))
 
     def _reopen(self, numbers: Iterable[int]) -> None:
         """Looks up these parameters and all buffers by name again, since ``restore(tables=...)`` replaces them."""
@@ -310,7 +314,7 @@ class DenseParameters(Member):
 
     def _list_handles(self) -> None:
         for layer in self._layers:
-            layer.owner._parameters.update(layer.handles)
+            private.parameters_of(layer.owner).update(layer.handles)
 
     def _after_push(self, worker: Any) -> None:
         self._is_stale = self._has_pushed = True
@@ -342,7 +346,7 @@ def _take_out(module: nn.Module) -> Tuple[List[_Place], List[torch.Tensor]]:
     values: List[torch.Tensor] = []
     seen: Dict[int, int] = {}
     for prefix, owner in module.named_modules(remove_duplicate=False):
-        for name, parameter in owner._parameters.items():
+        for name, parameter in private.parameters_of(owner).items():
             if parameter is None or isinstance(parameter, Handle) or not parameter.requires_grad or not parameter.numel():
                 continue
             # A parameter that two modules share (tied weights) stays one: its gradients are summed.

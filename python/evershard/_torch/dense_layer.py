@@ -10,10 +10,11 @@ from typing import Any
 import torch
 from torch import nn
 
+from evershard._torch.compat import private
 from evershard._torch.remote import eager
 from evershard._torch.restarts import LOADED_ROWS
 from evershard._torch.state import local_only
-from evershard.errors import AlreadyClosed
+from evershard.errors import AlreadyClosed, StateWarning
 
 #: Older versions of PyTorch skip a forward hook after an error.
 _ALWAYS = dict.fromkeys({"always_call"} & inspect.signature(nn.Module.register_forward_hook).parameters.keys(), True)
@@ -35,10 +36,10 @@ class DenseLayer:
         #: For each attribute, its position in ``dense.tensors``.
         self.numbers = numbers
         self.handles = {f"_{name}_handle": dense._handles[number] for name, number in numbers.items()}
-        vars(owner).update(_cluster_layers=[*layers_of(owner), self], _apply=partial(_apply, owner))
+        vars(owner).update(_cluster_layers=[*layers_of(owner), self])
+        private.override_conversion(owner, partial(_apply, owner))
         self._hooks = (
-            owner._register_state_dict_hook(partial(DenseLayer._save, self)).id,
-            owner._register_load_state_dict_pre_hook(partial(DenseLayer._check, self)).id,
+            *private.add_state_hooks(owner, partial(DenseLayer._save, self), partial(DenseLayer._check, self)),
             owner.register_forward_pre_hook(partial(_before_forward, self)).id,
         )
         if owner is dense.module:
@@ -46,18 +47,11 @@ class DenseLayer:
 
     def remove(self) -> None:
         """Removes the hooks, the handles and the pulled values."""
-        del (
-            self.owner._state_dict_hooks[self._hooks[0]],
-            self.owner._load_state_dict_pre_hooks[self._hooks[1]],
-        )
-        # Older pickles have no third hook.
-        for hook in self._hooks[2:]:
-            del self.owner._forward_pre_hooks[hook]
-        for hooks in ("_forward_hooks", "_forward_hooks_always_called"):
-            vars(self.owner).get(hooks, {}).pop(self._last_hook, None)
-        for name in ("_cluster_layers", "_apply", *self.numbers, *self.handles):
+        private.remove_hooks(self.owner, self._hooks, self._last_hook)
+        private.override_conversion(self.owner, None)
+        for name in ("_cluster_layers", *self.numbers, *self.handles):
             vars(self.owner).pop(name, None)
-            self.owner._parameters.pop(name, None)
+            private.parameters_of(self.owner).pop(name, None)
 
     def pull(self) -> dict[str, torch.Tensor]:
         """The values on the cluster, by attribute."""
@@ -81,11 +75,13 @@ class DenseLayer:
             state.update({prefix + name: values for name, values in self.pull().items()})
         except AlreadyClosed:
             warnings.warn(
-                "state_dict() lacks the weights on the cluster: call it before close()", stacklevel=1
+                "state_dict() lacks the weights on the cluster: call it before close()",
+                StateWarning, stacklevel=1
             )
 
     def _check(self, state: dict, prefix: str, *_: Any) -> None:
-        state.update({prefix + name: h for name, h in self.handles.items() if name in self.owner._parameters})
+        listed = private.parameters_of(self.owner)
+        state.update({prefix + name: h for name, h in self.handles.items() if name in listed})
         if local_only.get():
             return None
         if self.dense._checkpoints is not None:
@@ -98,6 +94,7 @@ class DenseLayer:
                 warnings.warn(
                     f"load_state_dict() did not restore the weights of {self.dense.name!r} on the cluster: "
                     "use DenseParameters.load_state_dict() or cluster.restore()",
+                    StateWarning,
                     stacklevel=1,
                 )
         return None
@@ -135,9 +132,9 @@ def _apply(owner: nn.Module, convert: Any, *args: Any, **kwargs: Any) -> nn.Modu
         for name, (key, handle) in zip(layer.numbers, layer.handles.items()):
             setattr(owner, name, convert(getattr(owner, name)))
             handle.follow(convert)
-            if key in owner._parameters:
-                listed[key] = owner._parameters.pop(key)
+            if key in private.parameters_of(owner):
+                listed[key] = private.parameters_of(owner).pop(key)
     try:
-        return type(owner)._apply(owner, convert, *args, **kwargs)
+        return private.convert_plainly(owner, convert, *args, **kwargs)
     finally:
-        owner._parameters.update(listed)
+        private.parameters_of(owner).update(listed)

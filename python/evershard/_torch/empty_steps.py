@@ -7,7 +7,6 @@ mean gets NaN, which DDP would spread to all ranks. Autograd has no hook at the 
 
 from __future__ import annotations
 
-import functools
 import threading
 import weakref
 from typing import Any
@@ -15,6 +14,7 @@ from typing import Any
 import torch
 
 from evershard._data.open_step import OpenStep
+from evershard._torch.compat import table
 
 
 class _Thread(threading.local):
@@ -29,7 +29,7 @@ _thread = _Thread()
 def guard(step: OpenStep) -> None:
     """Guards the backward passes in which this thread trains the worker's empty batches."""
     _thread.steps.add(step)
-    _install()
+    table.wrap("backward", _backward)
 
 
 def passes() -> int:
@@ -37,18 +37,7 @@ def passes() -> int:
     return _thread.passes
 
 
-@functools.cache
-def _install() -> None:
-    original = torch.autograd.backward
-
-    @functools.wraps(original)
-    def backward(tensors: Any, *args: Any, **kwargs: Any) -> Any:
-        return _backward(original, tensors, args, kwargs)
-
-    torch.autograd.backward = backward
-
-
-def _backward(original: Any, tensors: Any, args: tuple, kwargs: dict) -> Any:
+def _backward(original: Any, tensors: Any, *args: Any, **kwargs: Any) -> Any:
     _thread.passes += 1
     padded = [step.current for step in _thread.steps if step.current is not None and step.current.is_padded]
     if not padded:

@@ -19,6 +19,7 @@ from evershard._torch import local_layers
 from evershard._torch.accumulate import Accumulation, _added
 from evershard._torch.ahead import engine_of, read, start_upcoming
 from evershard._torch.backward import after_backward
+from evershard._torch.compat.private import unsafe_view, will_run
 from evershard._torch.distributed import world_size
 from evershard._torch.gradient import PendingSums
 from evershard._torch.handle import Handle
@@ -26,16 +27,13 @@ from evershard._torch.member import Member
 from evershard._torch.occurrences import combined, count
 from evershard._torch.pooling import Distinct, Pooling, pool, private_memory, sum_gradients
 from evershard._torch.remote import eager
+from evershard.errors import LoopWarning
 from evershard.job import Worker, step_of
 from evershard.timing import Span
 
 #: Set from when an enabled ``GradScaler`` scales a loss until the next gradients are delivered.
 loss_scaling = threading.Event()
-_will_run: Callable[[Any], bool] = getattr(torch._C, "_will_engine_execute_node", lambda _: True)
 _calls = itertools.count()
-_unsafe_view = torch.ops.aten._unsafe_view.default
-# The operator without its Python wrapper.
-_unsafe_view = getattr(_unsafe_view, "_op", _unsafe_view)
 
 
 class Request(NamedTuple):
@@ -117,7 +115,7 @@ def track_together(requests: Sequence[Request]) -> list[Tracked]:
     for one in found:
         one.gathered = None
     # With a node of its own, an output's hooks run only if it has a gradient. It is not a view.
-    own = [_unsafe_view(output, (len(one.inverse), one.table.dim)) for one, output in zip(found, outputs)]
+    own = [unsafe_view(output, (len(one.inverse), one.table.dim)) for one, output in zip(found, outputs)]
     return list(zip(requests, own, itertools.repeat(routes), itertools.count()))
 
 
@@ -126,7 +124,7 @@ def hand_over(tracked: Tracked, training: bool, shape: tuple) -> torch.Tensor | 
     request, output, routes, at = tracked
     if torch.is_grad_enabled() and _is_trained(request, training):
         routes[at] = _Route(request, _worker_of(request, None), None, next(_calls))
-        return output if len(shape) == 1 else _unsafe_view(output, (*shape, request.table.dim))
+        return output if len(shape) == 1 else unsafe_view(output, (*shape, request.table.dim))
     request.found.gathered = output.detach()  # type: ignore[union-attr]
     return None
 
@@ -179,7 +177,7 @@ class _Track(torch.autograd.Function):
             wanted = [
                 (routes[at], grad.detach())
                 for at, (grad, (node, _)) in enumerate(zip(grads, ctx.next_functions))
-                if grad is not None and (_will_run(node) or _is_retained(ctx, at))
+                if grad is not None and (will_run(node) or _is_retained(ctx, at))
             ]
             after_backward(_deliver, wanted)
             if not world_size():
@@ -265,17 +263,20 @@ def _warn_before_push(request: Request, worker: Any) -> None:
     if loss_scaling.is_set():
         warn(
             "backward() pushes gradients before GradScaler can unscale them: "
-            "create an evershard.torch.Optimizer and pass it to scaler.step()"
+            "create an evershard.torch.Optimizer and pass it to scaler.step()",
+            LoopWarning,
         )
     elif request.member._is_reader:
         warn(
             "backward() trains the tables of a model that was converted without an optimizer: call "
-            "requires_grad_(False) or eval() to only read them, or create an evershard.torch.Optimizer to train them"
+            "requires_grad_(False) or eval() to only read them, or create an evershard.torch.Optimizer to train them",
+            LoopWarning,
         )
     elif request.handle.is_in_local_optimizer or (worker is None and request.member._is_listed and world_size() > 1):
         warn(
             "backward() updates the tables at once, so clipping, accumulation, schedulers and averaging over ranks "
-            "skip them: use evershard.torch.Optimizer(model, local=optimizer) in place of the optimizer"
+            "skip them: use evershard.torch.Optimizer(model, local=optimizer) in place of the optimizer",
+            LoopWarning,
         )
 
 

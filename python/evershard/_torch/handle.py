@@ -16,9 +16,9 @@ from typing import Any
 import numpy as np
 import torch
 from torch import nn
-from torch.utils._mode_utils import no_dispatch
 from torch.utils.hooks import RemovableHandle
 
+from evershard._torch.compat import private
 from evershard._torch.gradient import Gradient, PendingRows, SparseRows
 from evershard._torch.occurrences import Counts, Occurrences, combined
 from evershard._torch.remote import MAX_PULL_BYTES, REMEDY, Remote, find, unchanged
@@ -62,9 +62,7 @@ class Handle(Remote, nn.Parameter):  # type: ignore[misc]
     def take_over(cls, weight: nn.Parameter) -> Handle:
         """Turns a parameter into a handle in place, so that references to it stay valid. Its hooks stay too."""
         handle = cls(_empty_like(weight), weight.requires_grad)
-        if weight._backward_hooks is not None:
-            handle.hooks, weight._backward_hooks = weight._backward_hooks, None
-        post_hooks = getattr(weight, "_post_accumulate_grad_hooks", None) or OrderedDict()
+        handle.hooks, post_hooks = private.take_hooks(weight)
         handle.post_hooks, weight.grad = post_hooks, None
         if type(weight) is not nn.Parameter:
             return handle
@@ -113,7 +111,7 @@ class Handle(Remote, nn.Parameter):  # type: ignore[misc]
     @property
     def is_trained(self) -> bool:
         """``requires_grad``, without the cost of ``__torch_function__``."""
-        return torch._C._disabled_torch_function_impl(_requires_grad, (), (self,))
+        return private.call_plainly(_requires_grad, (), (self,))
 
     @property
     def ids(self) -> np.ndarray | None:
@@ -213,7 +211,7 @@ class Handle(Remote, nn.Parameter):  # type: ignore[misc]
         like = _empty_like(convert(self.like))
         if (like.dtype, like.device) != (self.like.dtype, self.like.device):
             self.like = like
-            with no_dispatch():
+            with private.no_dispatch():
                 unchanged(torch.Tensor.data.__set__, (self, like))
                 # The hidden gradient must have the parameter's dtype.
                 unchanged(torch.Tensor.grad.__set__, (self, None))

@@ -6,43 +6,35 @@ fewer optimizer entries, and those of plain PyTorch have no records.
 
 from __future__ import annotations
 
-import contextlib
-import functools
 import json
 import warnings
 from typing import Any
 
 import torch
 
+from evershard._torch.compat import private, table
 from evershard._torch.rules import OPTIONS
+from evershard.errors import StateWarning
 
 #: The names of the tables whose state was filled from a file, but not given to ``load_state_dict()`` yet.
 unloaded: set[str] = set()
 
 
-@functools.cache
 def install() -> None:
-    """Wraps the load planner. Called when the first state is made, because the import is slow."""
-    # PyTorch 1.13 lacks the module.
-    with contextlib.suppress(ImportError):
-        from torch.distributed.checkpoint.default_planner import DefaultLoadPlanner
+    """Wraps the load planner."""
+    table.wrap("plan load", _set_up_planner)
 
-        original = DefaultLoadPlanner.set_up_planner
 
-        @functools.wraps(original)
-        def set_up_planner(self: Any, *args: Any, **kwargs: Any) -> None:
-            original(self, *args, **kwargs)
-            # That planner makes its own state, of uninitialized tensors.
-            if self.metadata is None or type(self).__name__ == "_EmptyStateDictLoadPlanner":
-                return
-            for key, path in self.mappings.items():
-                if key.endswith("_extra_state") and "table" in _record(self, key):
-                    _fit_module(self, key)
-                elif path[-3::2] == ("state", "table") and "stamp" in _record(self, key):
-                    _fit_size(self, key)
-                    _fit_optimizer(self, path[:-3])
-
-        DefaultLoadPlanner.set_up_planner = set_up_planner  # type: ignore[method-assign]
+def _set_up_planner(original: Any, self: Any, *args: Any, **kwargs: Any) -> None:
+    original(self, *args, **kwargs)
+    if self.metadata is None or private.makes_own_state(self):
+        return
+    for key, path in self.mappings.items():
+        if key.endswith("_extra_state") and "table" in _record(self, key):
+            _fit_module(self, key)
+        elif path[-3::2] == ("state", "table") and "stamp" in _record(self, key):
+            _fit_size(self, key)
+            _fit_optimizer(self, path[:-3])
 
 
 def warn_unloaded(name: str) -> None:
@@ -52,6 +44,7 @@ def warn_unloaded(name: str) -> None:
         warnings.warn(
             f"torch.distributed.checkpoint.load() did not change table {name!r}: pass the loaded state to "
             "load_state_dict() or set_state_dict()",
+            StateWarning,
             stacklevel=1,
         )
 

@@ -11,6 +11,7 @@ from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 from evershard._torch import rules
+from evershard.errors import OptimizerWarning
 
 #: Counts this process's restores. A new Optimizer after one resumes from the checkpoint.
 _restores = 0
@@ -46,7 +47,8 @@ def record_step(optimizer: Any, weights: Sequence[Any], worker: Any) -> None:
         kept[0].cluster._catalog.warn_once(
             f"the tables {[table.name for table in kept]} keep their optimizer state, unlike the parameters of a new "
             "PyTorch optimizer. To start without it, convert evershard.torch.materialize(model) with "
-            "if_exists='replace'. To keep it, reuse the earlier Optimizer or load its state_dict()"
+            "if_exists='replace'. To keep it, reuse the earlier Optimizer or load its state_dict()",
+            OptimizerWarning,
         )
 
 

@@ -15,6 +15,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
+from evershard._torch.compat import private
 from evershard._torch.distributed import on_first_rank, world_size
 from evershard.errors import EvershardError
 
@@ -57,7 +58,7 @@ def load_once(
 
 
 def _store(prefix: str) -> Any:
-    return dist.PrefixStore(prefix, dist.distributed_c10d._get_default_store())
+    return dist.PrefixStore(prefix, private.default_store())
 
 
 def _lead(store: Any, group: Any, stamp: int, action: Callable[[bool], None], source: str) -> bool:

@@ -14,6 +14,7 @@ from torch import nn
 from evershard._step.hooks import Slot
 from evershard._torch import local_optimizers
 from evershard._torch.distributed import world_size
+from evershard.errors import StateWarning
 from evershard.job import step_of
 
 #: By id, the parameters that were loaded since `convert`, or that an earlier worker has trained.
@@ -58,6 +59,7 @@ def _warn_at_gradient(reference: weakref.ref[Any], parameters: list[torch.Tensor
                 f"job {worker.job.name!r} continues at clock {step_of(worker).first_clock}, but its local parameters "
                 "start afresh: call evershard.torch.resume(worker, model, optimizer) before the first step of every "
                 "run",
+                StateWarning,
                 stacklevel=1,
             )
 

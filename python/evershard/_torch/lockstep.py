@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import functools
 import gc
 import weakref
 from typing import Any
@@ -14,6 +13,7 @@ from torch.nn.parallel import DistributedDataParallel
 from evershard._data import leased_batches
 from evershard._data.open_step import Leased, open_step_of
 from evershard._torch import empty_steps
+from evershard._torch.compat import table
 from evershard._torch.distributed import device_for, world_size
 from evershard._torch.members import find_members
 from evershard._torch.optimizer import Optimizer
@@ -26,16 +26,13 @@ _models: weakref.WeakKeyDictionary[DistributedDataParallel, None] = weakref.Weak
 
 def install() -> None:
     """Makes leased data follow DDP; idempotent."""
-    if leased_batches.find_ranks is None and dist.is_available():
-        original = DistributedDataParallel.__init__
-
-        @functools.wraps(original)
-        def remember(self: DistributedDataParallel, *args: Any, **kwargs: Any) -> None:
-            original(self, *args, **kwargs)
-            _models[self] = None
-
-        DistributedDataParallel.__init__ = remember  # type: ignore[method-assign]
+    table.wrap("new DDP", _remember)
     leased_batches.find_ranks = Lockstep
+
+
+def _remember(original: Any, self: DistributedDataParallel, *args: Any, **kwargs: Any) -> None:
+    original(self, *args, **kwargs)
+    _models[self] = None
 
 
 class Lockstep:

@@ -14,6 +14,7 @@ import torch
 from torch import nn
 
 from evershard._torch import lookahead
+from evershard._torch.compat import private
 from evershard._torch.dense import DenseParameters
 from evershard._torch.dense_layer import layers_of
 from evershard._torch.handle import Handle, materializing
@@ -131,7 +132,7 @@ def _restore_embedding(module: Any, ids: torch.Tensor | None) -> None:
         module.weight = weight
     else:
         module.__class__ = MappedEmbedding if isinstance(module, Embedding) else MappedEmbeddingBag
-        module._parameters.pop("weight", None)
+        private.parameters_of(module).pop("weight", None)
         module.rows = weight
         module.register_buffer("ids", ids)
 
@@ -141,7 +142,8 @@ def _refuse_closures(model: nn.Module) -> None:
     live = {id(module) for module in model.modules() if any(isinstance(one, Rows) for one in module.modules())}
     for path, module in model.named_modules():
         # torch.compile's wrapper builds a new forward when it is copied.
-        if "_orig_mod" not in module._modules and _holds(vars(module).get("forward"), live, set(), False):
+        is_compiled = private.COMPILED in private.children_of(module)
+        if not is_compiled and _holds(vars(module).get("forward"), live, set(), False):
             raise ValueError(
                 f"forward of module {path!r} was replaced by a function that calls the original model, so a copy "
                 "would not be independent: unwrap the model first, or bind the function with types.MethodType"

@@ -13,6 +13,7 @@ from torch.nn import functional
 
 from evershard._torch.accumulate import Accumulating
 from evershard._torch.ahead import distinct
+from evershard._torch.compat import private
 from evershard._torch.dense import DenseParameters
 from evershard._torch.exchange import Request, eager, pull, run
 from evershard._torch.lookahead import lookup, take_prepared
@@ -309,7 +310,7 @@ class EmbeddingGroup(Accumulating, nn.Module):
             self._members()
 
     def __getstate__(self) -> dict[str, Any]:
-        return {**vars(self), **NO_CONTEXT, "_compiled_call_impl": None}
+        return {**vars(self), **NO_CONTEXT, **private.NOT_COMPILED}
 
     @eager
     def forward(self, inputs: Mapping[str, Any] | Prefetched) -> dict[str, torch.Tensor]:

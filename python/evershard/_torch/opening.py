@@ -13,7 +13,7 @@ from evershard._torch import local_optimizers, rules
 from evershard._torch.modules import Embedding
 from evershard._torch.upload import has_row, upload_rows
 from evershard.definitions import Constant, Normal, Uniform
-from evershard.errors import Conflict
+from evershard.errors import Conflict, OptimizerWarning
 from evershard.hashing import hash_ids
 
 
@@ -131,7 +131,7 @@ def _carry_state(table: Any, weight: torch.Tensor) -> None:
                 # `Handle.take_over` keeps the attributes.
                 vars(weight).update(has_carried_state=bool(state), steps=int(state.get("step", 0)))
         except ValueError as error:
-            warnings.warn(f"convert() starts without optimizer state: {error}", stacklevel=2)
+            warnings.warn(f"convert() starts without optimizer state: {error}", OptimizerWarning, stacklevel=2)
 
 
 def _run_initializer(name: str, module: Any, config: Any) -> torch.Tensor:

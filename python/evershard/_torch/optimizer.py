@@ -16,6 +16,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from evershard._torch import kept_state, local_optimizers, optimizer_state, rules
 from evershard._torch.accumulate import send
+from evershard._torch.compat import private
 from evershard._torch.distributed import Ranks, world_size
 from evershard._torch.exchange import Request, eager
 from evershard._torch.handle import Handle
@@ -25,6 +26,7 @@ from evershard._torch.sharded import ShardedRanks, summary
 from evershard._torch.step_guard import StepGuard
 from evershard.catalog import CorrectedRate
 from evershard.definitions import FTRL, SparseAdam
+from evershard.errors import OptimizerWarning, PerformanceWarning
 from evershard.job import require_current, step_of
 
 #: A table's rate must be positive. This one stands for 0: it updates only the optimizer state.
@@ -195,12 +197,13 @@ class Optimizer(torch.optim.Optimizer):
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Loads the result of `state_dict`, or the state of a plain PyTorch optimizer of the same model."""
-        for hook in getattr(self, "_optimizer_load_state_dict_pre_hooks", {}).values():
+        before, after = private.load_hooks_of(self)
+        for hook in before:
             state_dict = hook(self, dict(state_dict)) or state_dict
         optimizer_state.load(self, state_dict)
         for weight in self._weights:
             weight.handle.trainer = None
-        for hook in getattr(self, "_optimizer_load_state_dict_post_hooks", {}).values():
+        for hook in after:
             hook(self)
 
     def _warn_of_groups_without_effect(self, local: torch.optim.Optimizer) -> None:
@@ -213,6 +216,7 @@ class Optimizer(torch.optim.Optimizer):
                     self._cluster._catalog.warn_once(
                         f"the options {ignored} of a local parameter group do not apply to {weight.table.name!r}: "
                         "set them in the table's update rule, or in this Optimizer's param_groups",
+                        OptimizerWarning,
                         key=f"group options {ignored}",
                     )
 
@@ -236,7 +240,8 @@ class Optimizer(torch.optim.Optimizer):
             if kind is Ranks and dist.get_world_size(group) > _UNSHARDED_RANKS_MAX:
                 self._cluster._catalog.warn_once(
                     f"each of the {dist.get_world_size(group)} ranks sums the table gradients of all ranks, so a step "
-                    "gets slower with every rank: pass distributed='sharded' to evershard.torch.Optimizer"
+                    "gets slower with every rank: pass distributed='sharded' to evershard.torch.Optimizer",
+                    PerformanceWarning,
                 )
         return self._collectives
 
@@ -267,7 +272,7 @@ class Optimizer(torch.optim.Optimizer):
         if any(not one.is_applied and one.grad is not None and one.grad.any() for one in handles):
             grads = [one.grad for group in self.param_groups for one in group["params"] if one.grad is not None]
             # After an overflow, GradScaler skips step() on purpose.
-            if all((grad._values() if grad.is_sparse else grad).isfinite().all() for grad in grads):
+            if all(private.stored_values(grad).isfinite().all() for grad in grads):
                 raise RuntimeError(
                     "gradients are not pushed yet: call step() before worker.tick(), or zero_grad() to discard "
                     "them; micro_batches= gives a step several batches"
@@ -282,7 +287,7 @@ class Optimizer(torch.optim.Optimizer):
                 ddp is None or ddp.require_forward_param_sync or ddp.require_backward_grad_sync
             )
             if self._is_averaged:
-                ranks.average(counts_joined=getattr(ddp, "_divide_by_initial_world_size", True))
+                ranks.average(counts_joined=private.counts_joined_ranks(ddp))
                 if isinstance(ranks, ShardedRanks) and (worker := self.worker) and step_of(worker).is_summed:
                     StepGuard.of(worker).expect(ranks)
 
@@ -400,7 +405,8 @@ class Optimizer(torch.optim.Optimizer):
         if weight.handle.steps and weight.handle.steps != step_of(worker).open_clock:
             self._cluster._catalog.warn_once(
                 f"SparseAdam corrects {weight.table.name!r} by the job's clock, which differs from the number of "
-                "steps in which it had a gradient: train without a worker for PyTorch's result"
+                "steps in which it had a gradient: train without a worker for PyTorch's result",
+                OptimizerWarning,
             )
         return None
 

@@ -14,6 +14,7 @@ import torch
 
 from evershard._torch import local_optimizers, restarts, rules, state
 from evershard._torch.loading_ranks import load_once
+from evershard.errors import StateWarning
 
 _LISTS = ("params", "param_names")
 
@@ -129,4 +130,4 @@ def _sizes(groups: list[dict[str, Any]]) -> list[int]:
 
 def _warn_unless(is_restored: bool) -> None:
     if not is_restored:
-        warnings.warn(f"the optimizer state of the tables was not restored: {state.REMEDY}", stacklevel=5)
+        warnings.warn(f"the optimizer state of the tables was not restored: {state.REMEDY}", StateWarning, stacklevel=5)

@@ -1,24 +1,17 @@
-"""The PyTorch functions that Evershard wraps, because they have no hooks.
-
-All behave as before for models without weights on a cluster.
-"""
+"""What the wrappers of compat/table.py do for converted models, optimizers and DDP."""
 
 from __future__ import annotations
 
 import functools
 import warnings
-from collections.abc import Callable
 from typing import Any
 
 import torch
-import torch.distributed as dist
-import torch.library
-from torch import nn
-from torch.nn.parallel import DistributedDataParallel
-from torch.optim import lr_scheduler
 
 from evershard import timing
-from evershard._torch import kept_state, local_layers, local_optimizers, rules
+from evershard._torch import kept_state, local_layers, local_optimizers, rules, schedulers
+from evershard._torch.compat import private
+from evershard._torch.compat import table as patch_table
 from evershard._torch.dense_layer import layers_of
 from evershard._torch.exchange import loss_scaling
 from evershard._torch.members import find_members
@@ -26,55 +19,42 @@ from evershard._torch.optimizer import Optimizer
 from evershard._torch.remote import REMEDY, Remote
 from evershard._torch.rows import Rows
 from evershard.cluster import Cluster
+from evershard.errors import OptimizerWarning
 
-_kernels = torch.library.Library("aten", "IMPL")
-_can_alias = torch.ops.aten._has_compatible_shallow_copy_type.default
+_WRAPPED_RESTORE = Cluster.restore
 
 
 def install() -> None:
     """Installs the wrappers; idempotent."""
-    if hasattr(nn.Module.requires_grad_, "_is_evershard"):
+    if Cluster.restore is _record_restore:
         return
-    _wrap(getattr(torch.amp, "GradScaler", None) or torch.cuda.amp.GradScaler, "scale", _record_scale)
-    _wrap(torch.optim.Optimizer, "add_param_group", _add_local_parameters)
-    _wrap(torch.optim.Optimizer, "load_state_dict", _load_plain_state)
-    _wrap(getattr(lr_scheduler, "LRScheduler", None) or lr_scheduler._LRScheduler, "step", _step_all_groups)
-    _wrap(nn.Module, "requires_grad_", _requires_grad_with_handles)
-    _wrap(nn.Module, "load_state_dict", _record_load)
-    if dist.is_available():
-        _wrap(dist, "_broadcast_coalesced", _broadcast_local)
-        _wrap(DistributedDataParallel, "_build_params_for_reducer", _expect_dense_handles)
-        _wrap(DistributedDataParallel, "join_hook", _join_with_tables)
-    _wrap(Cluster, "restore", _record_restore)
+    wrappers: dict[str, Any] = {
+        "scale loss": _record_scale,
+        "add group": _add_local_parameters,
+        "load optimizer": _load_plain_state,
+        "step scheduler": _step_all_groups,
+        "requires grad": _requires_grad_with_handles,
+        "load module": _record_load,
+        "broadcast": _broadcast_local,
+        "DDP parameters": _expect_dense_handles,
+        "DDP join": _join_with_tables,
+    }
+    for name, wrapper in wrappers.items():
+        patch_table.wrap(name, wrapper)
+    patch_table.watch_aliases(_refuse_aliases)
+    schedulers.install()
     local_optimizers.find_existing()
     timing.profiler_range = _profiler_range
-    # ``other.data = weight.data`` reaches neither hook of a tensor subclass, but asks this operator first.
-    if hasattr(_can_alias, "decompose"):
-        _kernels.impl("_has_compatible_shallow_copy_type", _refuse_aliases, "PythonTLSSnapshot")
-
-
-def _wrap(owner: Any, name: str, wrapper: Callable[..., Any]) -> None:
-    # A private function that another version of PyTorch lacks must not prevent the import.
-    if name.startswith("_") and not hasattr(owner, name):
-        return
-    original = getattr(owner, name)
-
-    @functools.wraps(original)
-    def wrapped(*args: Any, **kwargs: Any) -> Any:
-        return wrapper(original, *args, **kwargs)
-
-    wrapped._is_evershard = True  # type: ignore[attr-defined]
-    setattr(owner, name, wrapped)
+    Cluster.restore = _record_restore  # type: ignore[method-assign]
 
 
 def _profiler_range(name: str) -> Any:
-    return torch.profiler.record_function(name).__enter__() if torch.autograd._profiler_enabled() else None
+    return torch.profiler.record_function(name).__enter__() if private.is_profiling() else None
 
 
-def _refuse_aliases(target: torch.Tensor, values: torch.Tensor) -> bool:
+def _refuse_aliases(target: torch.Tensor, values: torch.Tensor) -> None:
     if isinstance(values, Remote) and not isinstance(target, Remote):
         raise RuntimeError(f"a local tensor cannot share memory with {values.source.name}: {REMEDY}")
-    return bool(_can_alias.decompose(target, values))
 
 
 def _add_local_parameters(original: Any, self: Any, param_group: Any) -> None:
@@ -97,6 +77,7 @@ def _load_plain_state(original: Any, self: Any, state_dict: Any) -> None:
             warnings.warn(
                 f"the saved learning rate {group.get('lr')} does not apply to {table.name!r}: load the state into "
                 "evershard.torch.Optimizer(model, local=optimizer)",
+                OptimizerWarning,
                 stacklevel=3,
             )
     return None
@@ -129,8 +110,9 @@ def _record_load(original: Any, self: Any, *args: Any, **kwargs: Any) -> Any:
     return result
 
 
-def _record_restore(original: Any, *args: Any, **kwargs: Any) -> Any:
-    report = original(*args, **kwargs)
+@functools.wraps(_WRAPPED_RESTORE)
+def _record_restore(*args: Any, **kwargs: Any) -> Any:
+    report = _WRAPPED_RESTORE(*args, **kwargs)
     kept_state.record_restore()
     return report
 

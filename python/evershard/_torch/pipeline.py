@@ -16,9 +16,9 @@ from evershard._data.open_step import open_step_of
 from evershard._step.threads import AtExit
 from evershard._torch.ahead import Batch, Engine, state
 from evershard._torch.batches import Batches
+from evershard._torch.compat.preview import is_patient
 from evershard._torch.members import members_of
 from evershard._torch.prediction import Step
-from evershard._torch.preview import is_patient
 from evershard._torch.stand_in import stand_in
 from evershard.job import step_of
 

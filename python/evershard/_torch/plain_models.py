@@ -6,29 +6,25 @@ rolling the table back. PyTorch's embeddings ignore it instead.
 
 from __future__ import annotations
 
-import functools
 from typing import Any
 
 from torch import nn
 
+from evershard._torch.compat import table
 from evershard._torch.state import decode, names_table
 
 
-@functools.cache
 def install() -> None:
     """Overrides the loading method that PyTorch's embeddings inherit."""
-    for kind in (nn.Embedding, nn.EmbeddingBag):
-        kind._load_from_state_dict = _loader(kind)  # type: ignore[method-assign]
+    table.wrap("load embedding", _load)
+    table.wrap("load bag", _load)
 
 
-def _loader(kind: Any) -> Any:
-    def load(self: Any, state_dict: Any, prefix: str, *args: Any, **kwargs: Any) -> None:
-        key = prefix + "_extra_state"
-        if key in state_dict and prefix + "weight" in state_dict and _is_unexpected_record(self, state_dict[key]):
-            state_dict = {name: value for name, value in state_dict.items() if name != key}
-        super(kind, self)._load_from_state_dict(state_dict, prefix, *args, **kwargs)
-
-    return load
+def _load(original: Any, self: Any, state_dict: Any, prefix: str, *args: Any, **kwargs: Any) -> None:
+    key = prefix + "_extra_state"
+    if key in state_dict and prefix + "weight" in state_dict and _is_unexpected_record(self, state_dict[key]):
+        state_dict = {name: value for name, value in state_dict.items() if name != key}
+    original(self, state_dict, prefix, *args, **kwargs)
 
 
 def _is_unexpected_record(module: nn.Module, value: Any) -> bool:

@@ -12,7 +12,7 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-from torch.distributed import distributed_c10d
+from evershard._torch.compat import private
 
 #: Seconds. The longer deadline applies to a reduction that all ranks have asked for before.
 FIRST_DEADLINE, DEADLINE = 10.0, 30.0
@@ -34,12 +34,12 @@ class Poll:
             # Some stores cannot delete.
             with contextlib.suppress(RuntimeError):
                 for suffix in (self._rank, *(("count", "total") if self._rank == 0 else ())):
-                    distributed_c10d._get_default_store().delete_key(f"{key}/{suffix}")
+                    private.default_store().delete_key(f"{key}/{suffix}")
         self._prefix, self._asked = f"evershard/{token}/", set()
 
     def reduce(self, subject: str, version: str, kind: Any, part: Any, combine: Callable[[list[Any]], float]) -> float:
         """Combines the parts of all ranks, in rank order. `version` identifies the values that they come from."""
-        store, key = distributed_c10d._get_default_store(), f"{self._prefix}{version}/{kind}"
+        store, key = private.default_store(), f"{self._prefix}{version}/{kind}"
         if key not in self._asked:
             self._asked.add(key)
             store.set(f"{key}/{self._rank}", json.dumps(part))

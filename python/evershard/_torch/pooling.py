@@ -11,6 +11,7 @@ import numpy as np
 import torch
 
 from evershard._evershard import Lookups, PendingPush, RowsAhead
+from evershard._torch.compat import private
 from evershard.arrays import as_ids
 
 
@@ -120,14 +121,14 @@ def private_memory(grads: Sequence[torch.Tensor]) -> list[torch.Tensor] | None:
 
     Most gradients are columns of one matrix, so there are few storages.
     """
-    if not hasattr(torch._C, "_storage_Use_Count") or {grad.layout for grad in grads} != {torch.strided}:
+    if private.storage_users is None or {grad.layout for grad in grads} != {torch.strided}:
         return None
-    addresses = [grad.untyped_storage()._cdata for grad in grads]
+    addresses = [private.storage_address(grad) for grad in grads]
     users, memory = collections.Counter(addresses), []
     for address, grad in dict(zip(addresses, grads)).items():
         storage = grad.untyped_storage()
         # The storage object is a user too. Memory that cannot be resized belongs to NumPy or another library.
-        if not storage.resizable() or torch._C._storage_Use_Count(address) != users[address] + 1:
+        if not storage.resizable() or private.storage_users(address) != users[address] + 1:
             return None
         memory.append(grad.new_empty(0).set_(storage))
     return memory

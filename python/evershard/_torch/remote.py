@@ -15,10 +15,10 @@ from typing import Any
 import numpy as np
 import torch
 
+from evershard._torch.compat import private
+from evershard._torch.compat.private import eager
 from evershard.errors import TooLarge
 
-#: Decorates code that ``torch.compile`` must run as it is. PyTorch 1.13 has no compiler.
-eager: Callable[[Any], Any] = getattr(torch, "_disable_dynamo", lambda function: function)
 MAX_PULL_BYTES = 256 << 20
 REMEDY = (
     "use .clone() for a local copy of the values or evershard.torch.materialize(model) for one of the model, "
@@ -146,7 +146,8 @@ class Remote:
             meta = _meta(first)
             result = func(meta, *args[1:], **kwargs)
             parts = result if isinstance(result, tuple) else (result,)
-            if all(part is meta or (part._base is meta._base and part.dtype == meta.dtype) for part in parts):
+            base = private.base_of(meta)
+            if all(part is meta or (private.base_of(part) is base and part.dtype == meta.dtype) for part in parts):
                 return replace(result, lambda part: first if part is meta else _view_like(first, part), torch.Tensor)
         return _with_values(func, name, args, kwargs)
 
@@ -164,7 +165,7 @@ class View(Remote, torch.Tensor):  # type: ignore[misc]
         shape, like = source.shape if geometry is None else geometry[0], source.like
         # Native code that reads the memory directly gets NaN, not a null pointer.
         with torch.inference_mode(False):
-            view = torch.Tensor._make_subclass(cls, torch.tensor(math.nan).to(like).expand(shape))
+            view = private.make_subclass(cls, torch.tensor(math.nan).to(like).expand(shape))
         view.source, view.geometry = source, geometry
         return view
 
@@ -210,12 +211,12 @@ def name_of(func: Any) -> str | None:
     if name == "__set__":
         name = func.__self__.__name__
         return f"{name}=" if name in ("data", "requires_grad", "real") else None
-    return None if name in ("__hash__", "__dir__", "_is_view", "_has_compatible_shallow_copy_type") else name
+    return None if name in ("__hash__", "__dir__", *private.WITHOUT_VALUES) else name
 
 
 def unchanged(func: Any, args: Any, kwargs: Any = None) -> Any:
     """Runs the function on the objects themselves."""
-    return torch._C._disabled_torch_function_impl(func, (), tuple(args), kwargs or {})
+    return private.call_plainly(func, (), tuple(args), kwargs or {})
 
 
 def replace(value: Any, function: Callable[[Any], Any], kind: Any = Remote) -> Any:

@@ -18,9 +18,10 @@ from typing import Any
 import torch.distributed as dist
 from torch import nn
 
+from evershard._torch.compat import private
 from evershard._torch.distributed import world_size
 from evershard._torch.handle import Handle
-from evershard.errors import EvershardError, UnknownTable
+from evershard.errors import EvershardError, StateWarning, UnknownTable
 from evershard.hashing import hash_ids
 
 STARTS = "evershard.starts"
@@ -80,6 +81,7 @@ class Start:
                 f"this run has loaded no checkpoint, but an earlier run has trained the tables {mixed}, so it mixes "
                 "their rows with a fresh start: load a checkpoint before the first step, or start again with new "
                 "tables, for example by convert(if_exists='replace')",
+                StateWarning,
                 stacklevel=1,
             )
 
@@ -111,7 +113,7 @@ class Start:
 def _record(cluster: Any, tables: dict[Any, Any], local: set[nn.Parameter], worker: Any) -> list[str]:
     rank = worker.rank if worker is not None else dist.get_rank() if world_size() else 0
     shapes = sorted(tuple(one.shape) for one in local)
-    fingerprint = _number(sorted(one._version for one in local))
+    fingerprint = _number(sorted(private.version_of(one) for one in local))
     job, epoch = (0, 0) if worker is None else (_number(worker.job.name), worker.epoch)
     try:
         starts = cluster.table(STARTS)

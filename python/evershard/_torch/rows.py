@@ -13,10 +13,11 @@ import numpy as np
 import torch
 from torch import fx, nn
 
+from evershard._torch.compat import private
 from evershard._torch import in_place
 from evershard._torch import state as torch_state
 from evershard.definitions import FTRL
-from evershard.errors import InvalidArgument, UnknownTable
+from evershard.errors import InvalidArgument, ModelWarning, UnknownTable
 from evershard.table import _checked_bound
 from evershard._torch.exchange import Request
 from evershard._torch.handle import Handle
@@ -24,8 +25,8 @@ from evershard._torch.member import NO_CONTEXT, Member
 from evershard._torch.pooling import Distinct, Pooling
 from evershard._torch.upload import as_stored, upload_rows
 from evershard._torch.weight import TableWeight
-
 from evershard.job import require_current, step_of
+
 __all__ = ["Rows", "ids_of"]
 
 #: Options of PyTorch's embeddings, with their defaults.
@@ -68,7 +69,7 @@ def check_consistency(consistency: str, max_staleness_ms: Optional[int]) -> None
 
 def ids_of(ids: Any) -> Tuple[np.ndarray, Tuple[int, ...]]:
     """Ids as ``int64[n]`` (a u64 id keeps its bits) and their shape."""
-    if type(ids) is torch.Tensor and ids.dtype is torch.int64 and ids.is_cpu and not torch._C._is_tracing():
+    if type(ids) is torch.Tensor and ids.dtype is torch.int64 and ids.is_cpu and not private.is_tracing():
         array = ids.numpy()
         return array.ravel(), array.shape
     if torch.jit.is_tracing() or isinstance(ids, fx.Proxy) or type(ids).__name__ in ("FakeTensor", "FunctionalTensor"):
@@ -81,7 +82,7 @@ def ids_of(ids: Any) -> Tuple[np.ndarray, Tuple[int, ...]]:
     return np.ascontiguousarray(array, np.int64).reshape(-1), array.shape
 
 
-class Rows(Member, nn.Module):
+class Rows(Member, private.OwnWeights):
     """What `Embedding` and `EmbeddingBag` share: a table, and ids to distinct rows."""
 
     #: Made from a module or the weights of PyTorch: id tensors must be int32 or int64, unless any id is valid.
@@ -131,6 +132,7 @@ class Rows(Member, nn.Module):
             catalog.warn_once(
                 f"the rows of table {self.table.name!r} start as zeros, unlike PyTorch's: create it with "
                 "initializer=es.Normal(std=1.0, seed=...), or with es.Zeros() if zeros are intended",
+                ModelWarning,
                 key="zero rows",
             )
 
@@ -151,6 +153,7 @@ class Rows(Member, nn.Module):
             warnings.warn(
                 f"table {table.name!r} keeps its existing rows, which differ from the pretrained ones: "
                 "to replace them, call table.clear() first",
+                ModelWarning,
                 stacklevel=2,
             )
         module = cls(rows, dim, table=table, **{"device": embeddings.device, "dtype": embeddings.dtype, **options})
@@ -168,7 +171,7 @@ class Rows(Member, nn.Module):
 
     def _list_handles(self) -> None:
         """Adds the handle to ``parameters()``. Until then the module has none, and saved optimizer states fit."""
-        self._parameters["weight"] = self._handle
+        private.parameters_of(self)["weight"] = self._handle
         self._is_listed = True
 
     def _reopen_all(self) -> None:
@@ -178,7 +181,7 @@ class Rows(Member, nn.Module):
             self.table = current.with_encoding(self.table.encoding)
 
     def __getattr__(self, name: str) -> Any:
-        if name == "weight" and name not in self._parameters:
+        if name == "weight" and name not in private.parameters_of(self):
             raise AttributeError(_NO_WEIGHT)
         return super().__getattr__(name)
 
@@ -187,16 +190,13 @@ class Rows(Member, nn.Module):
             raise AttributeError(_REPLACED)
         super().__setattr__(name, value)
 
-    def _replicate_for_data_parallel(self) -> Any:
-        raise RuntimeError("nn.DataParallel cannot replicate a module on the cluster: use DistributedDataParallel")
-
-    def _apply(self, fn: Any, *args: Any, **kwargs: Any) -> Any:
+    def _convert_weights(self, inherited: Any, fn: Any, *args: Any, **kwargs: Any) -> Any:
         self._handle.follow(fn)
-        if self._parameters.get("weight") is not self._handle:
-            return super()._apply(fn, *args, **kwargs)
-        self._parameters["weight"] = None
+        if private.parameters_of(self).get("weight") is not self._handle:
+            return inherited(fn, *args, **kwargs)
+        private.parameters_of(self)["weight"] = None
         try:
-            return super()._apply(fn, *args, **kwargs)
+            return inherited(fn, *args, **kwargs)
         finally:
             self._list_handles()
 
@@ -225,7 +225,7 @@ class Rows(Member, nn.Module):
             raise IndexError(f"id out of range for {limit} embeddings: {signed[(signed < 0) | (signed >= limit)][0]}")
 
     def _check_handle(self) -> None:
-        if self._is_listed and self._parameters.get("weight") is not self._handle:
+        if self._is_listed and private.parameters_of(self).get("weight") is not self._handle:
             raise RuntimeError(_REPLACED)
         if in_place.unloaded:
             in_place.warn_unloaded(self.table.name)
@@ -281,20 +281,20 @@ class Rows(Member, nn.Module):
         if state is not self:
             torch_state.load(self, None, state)
 
-    def _save_to_state_dict(self, destination: Any, prefix: str, keep_vars: bool) -> None:
-        super()._save_to_state_dict(destination, prefix, keep_vars)
+    def _save_weights(self, inherited: Any, destination: Any, prefix: str, keep_vars: bool) -> None:
+        inherited(destination, prefix, keep_vars)
         if self._is_listed:
             destination.pop(prefix + "weight", None)
         if not keep_vars:
             torch_state.save(self, destination, prefix)
 
-    def _load_from_state_dict(self, state: Any, prefix: str, *rest: Any) -> None:  # type: ignore[override]
+    def _load_weights(self, inherited: Any, state: Any, prefix: str, *rest: Any) -> None:
         if not self._is_listed:
-            return super()._load_from_state_dict(state, prefix, *rest)
+            return inherited(state, prefix, *rest)
         state, shape = dict(state), (self.num_embeddings, self.embedding_dim)
         # PyTorch would run the hooks later, after the rows have been loaded.
-        hooks, self._load_state_dict_pre_hooks = self._load_state_dict_pre_hooks, {}
-        self._parameters["weight"] = None
+        hooks = private.swap_load_hooks(self, {})
+        private.parameters_of(self)["weight"] = None
         try:
             for hook in hooks.values():
                 hook(state, prefix, *rest)
@@ -305,14 +305,14 @@ class Rows(Member, nn.Module):
                 torch_state.load(self, weight, state.get(prefix + "_extra_state"))
                 # Leaves nothing for `set_extra_state` to do.
                 state[prefix + "_extra_state"] = self
-            super()._load_from_state_dict(state, prefix, *rest)
+            inherited(state, prefix, *rest)
         finally:
-            self._load_state_dict_pre_hooks = hooks
+            private.swap_load_hooks(self, hooks)
             self._list_handles()
 
     def __getstate__(self) -> Dict[str, Any]:
         torch_state.warn_shared()
-        return {**vars(self), **NO_CONTEXT, "_compiled_call_impl": None, "_copying": self._handle.copy_with_module()}
+        return {**vars(self), **NO_CONTEXT, **private.NOT_COMPILED, "_copying": self._handle.copy_with_module()}
 
     def __setstate__(self, state: Dict[str, Any]) -> None:
         # Older pickles have neither options nor a handle.
@@ -321,7 +321,7 @@ class Rows(Member, nn.Module):
         if not torch_state.materializing.get():
             if not isinstance(self._handle, Handle):
                 raise RuntimeError("a weight was copied before its module: copy evershard.torch.materialize(model) instead")
-            self._is_listed = self._parameters.get("weight") is self._handle
+            self._is_listed = private.parameters_of(self).get("weight") is self._handle
             self._handle.source, self._handle.is_copy = TableWeight(self, self._handle), True
 
     def extra_repr(self) -> str:

@@ -27,7 +27,7 @@ from evershard._torch.state import assign
 from evershard._torch.table_copy import copy_table
 from evershard._torch.upload import read_rows, read_tensor
 from evershard._torch.wrappers import former_name
-from evershard.errors import Conflict, EvershardError, InvalidArgument
+from evershard.errors import Conflict, EvershardError, InvalidArgument, StateWarning
 from evershard.job import step_of
 from evershard.tensor import Tensor
 
@@ -173,6 +173,7 @@ class TableCheckpoints:
             warnings.warn(
                 f"loading the optimizer state also restored the rows of {names}, which are too large to keep "
                 "apart from it: load the model state of the same checkpoint",
+                StateWarning,
                 stacklevel=2,
             )
 
@@ -226,6 +227,7 @@ class TableCheckpoints:
                 warnings.warn(
                     f"the rows that {source!r} never trained have other initial values in {key!r}: for equal ones, "
                     "give both models the same name and seed, in different namespaces",
+                    StateWarning,
                     stacklevel=1,
                 )
 
@@ -259,7 +261,7 @@ class TableCheckpoints:
         try:
             self.prune()
         except (EvershardError, OSError, ValueError) as error:
-            warnings.warn(f"old checkpoints in {self.url} were not pruned: {error}", stacklevel=2)
+            warnings.warn(f"old checkpoints in {self.url} were not pruned: {error}", StateWarning, stacklevel=2)
 
     def __reduce__(self) -> Any:
         # A trainer may send the model to the processes that it spawns. Other copies must not roll tables back.

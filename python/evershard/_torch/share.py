@@ -15,12 +15,12 @@ from typing import Any, NoReturn
 import numpy as np
 import torch
 
+from evershard._torch.compat.private import FOREACH_NORM, UNSCALE
 from evershard._torch.gradient import ELEMENTWISE, IN_PLACE, NORMS, Gradient, SparseRows, has_scalar_operands
 from evershard._torch.remote import Source, find, names, replace
 
-_UNSCALE = "_amp_foreach_non_finite_check_and_unscale_"
 #: Operations without their underscores and ``foreach`` prefix.
-_SCALINGS = names(f"mul rmul imul div idiv truediv itruediv true_divide neg {_UNSCALE.strip('_')}")
+_SCALINGS = names(f"mul rmul imul div idiv truediv itruediv true_divide neg {UNSCALE.strip('_')}")
 _CLAMPS = names("clamp clamp_max clamp_min clip")
 _COPIES = names("clone float double")
 _REDUCTIONS = NORMS | names("all any max min sum mean count_nonzero")
@@ -169,7 +169,7 @@ class SharedGradient(Gradient):
                 raise RuntimeError(f"{share.name} is incomplete under no_sync(): use it after a pass outside no_sync()")
         if name in _REDUCTIONS:
             return _reduce(func, name, args, kwargs)
-        if name == _UNSCALE:
+        if name == UNSCALE:
             for share in shares:
                 share.reduce("min")
                 share.reduce("max")
@@ -200,7 +200,7 @@ def _probed(func: Any, args: tuple, kwargs: dict) -> list[torch.Tensor]:
 
 
 def _reduce(func: Any, name: str, args: tuple, kwargs: dict) -> Any:
-    if name == "_foreach_norm":
+    if name == FOREACH_NORM:
         return tuple(torch.linalg.vector_norm(one, *args[1:2], **kwargs) for one in args[0])
     share, kind = args[0].source, {"mean": "sum", "count_nonzero": 0.0}.get(name, name)
     options = {key for key, value in kwargs.items() if value is not None} - {"p", "ord", "keepdim", "dtype"}

@@ -25,7 +25,7 @@ from evershard._torch import in_place, restarts
 from evershard._torch.handle import materializing
 from evershard._torch.rules import has_state
 from evershard._torch.upload import chunks, read_rows
-from evershard.errors import AlreadyClosed
+from evershard.errors import AlreadyClosed, ModelWarning, StateWarning
 from evershard.job import step_of
 from evershard.tensor import Tensor
 
@@ -41,6 +41,7 @@ def warn_shared() -> None:
         warnings.warn(
             "a copied or pickled model shares its weights on the cluster with the original, and has no worker "
             "or Optimizer: use evershard.torch.materialize(model) for an independent copy",
+            ModelWarning,
             stacklevel=1,
         )
 
@@ -95,7 +96,9 @@ def save(module: Any, state: dict[str, Any], prefix: str) -> None:
         try:
             state[prefix + "weight"] = read_rows(table, module.num_embeddings)
         except AlreadyClosed:
-            warnings.warn("state_dict() lacks the weights on the cluster: call it before close()", stacklevel=1)
+            warnings.warn(
+                "state_dict() lacks the weights on the cluster: call it before close()", StateWarning, stacklevel=1
+            )
             return
         record["origin"] = module._origins[-1] if module._origins else 0
     if checkpoints is not None and (not record or (module._optimizer is None and has_state(table))):
@@ -107,11 +110,12 @@ def save(module: Any, state: dict[str, Any], prefix: str) -> None:
         warnings.warn(
             f"save_pretrained() writes no rows of table {table.name!r}, so the model will load with random ones: save "
             "evershard.torch.materialize(model), or export a checkpoint of the cluster",
+            StateWarning,
             stacklevel=1,
         )
     else:
         reason = "the tables are large" if module._dynamic is None else "they come and go"
-        table.cluster._catalog.warn_once(f"state_dict() has no rows, because {reason}: {REMEDY}")
+        table.cluster._catalog.warn_once(f"state_dict() has no rows, because {reason}: {REMEDY}", StateWarning)
 
 
 def load(module: Any, weight: torch.Tensor | None, saved: Any) -> None:
@@ -142,7 +146,9 @@ def load(module: Any, weight: torch.Tensor | None, saved: Any) -> None:
                 checkpoints.restore({module.table.name: record}, module, module._optimizer)
             elif not (weight is not None and may_write):
                 reason = "the tables may have other users" if has_rows else "the state only names the tables"
-                warnings.warn(f"load_state_dict() restored no rows, because {reason}: {REMEDY}", stacklevel=1)
+                warnings.warn(
+                    f"load_state_dict() restored no rows, because {reason}: {REMEDY}", StateWarning, stacklevel=1
+                )
                 return
     if weight is not None:
         with contextlib.nullcontext() if checkpoints is None else checkpoints.writing([module.table]):

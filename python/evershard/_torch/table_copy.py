@@ -8,6 +8,7 @@ from typing import Any
 
 from evershard import ctl
 from evershard._torch.rules import has_state
+from evershard.errors import StateWarning
 from evershard.tensor import Tensor
 
 
@@ -29,5 +30,6 @@ def copy_table(url: str, checkpoint: str, namespace: str, source: str, table: An
             warnings.warn(
                 f"table {table.name!r} has the rows of {source!r} but not their optimizer state: give both the same "
                 "kind of optimizer",
+                StateWarning,
                 stacklevel=1,
             )

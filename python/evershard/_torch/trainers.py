@@ -10,11 +10,11 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 from torch import nn
-from torch.utils._pytree import tree_unflatten
 
 from evershard._torch.batches import warn_of_refusal
+from evershard._torch.compat.preview import NoPreview, is_inert, preview
+from evershard._torch.compat.private import tree_unflatten
 from evershard._torch.pipeline import Settings, Steps
-from evershard._torch.preview import NoPreview, is_inert, preview
 
 
 def pipeline_trainer(

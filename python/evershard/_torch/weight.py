@@ -14,6 +14,7 @@ from evershard._torch.handle import Handle
 from evershard._torch.pooling import Distinct
 from evershard._torch.remote import Source
 from evershard._torch.upload import chunks
+from evershard.errors import LoopWarning
 from evershard.job import step_of
 
 
@@ -61,7 +62,8 @@ class _Weight(Source):
         if optimizer is None and world_size() > 1:
             self.table.cluster._catalog.warn_once(
                 "all ranks share the weights on the cluster, so a write that each rank makes is applied once per "
-                "rank: write before convert(), or after creating the evershard.torch.Optimizer"
+                "rank: write before convert(), or after creating the evershard.torch.Optimizer",
+                LoopWarning,
             )
         return assign()
 

@@ -9,8 +9,7 @@ from typing import Any
 from torch import nn
 from torch.nn.parallel import DataParallel, DistributedDataParallel
 
-#: The attributes in which ``torch.compile``, activation checkpointing and FSDP keep the module that they wrap.
-_WRAPPED = ("_orig_mod", "_checkpoint_wrapped_module", "_fsdp_wrapped_module")
+from evershard._torch.compat.private import WRAPPED, children_of
 
 
 def plain_path(model: nn.Module, path: str) -> str:
@@ -19,9 +18,9 @@ def plain_path(model: nn.Module, path: str) -> str:
     parent: nn.Module | None = model
     for part in path.split("."):
         is_parallel = part == "module" and isinstance(parent, (DataParallel, DistributedDataParallel))
-        if not is_parallel and part not in _WRAPPED:
+        if not is_parallel and part not in WRAPPED:
             kept.append(part)
-        parent = getattr(parent, "_modules", {}).get(part)
+        parent = None if parent is None else children_of(parent).get(part)
     return ".".join(kept)
 
 
@@ -39,11 +38,11 @@ def table_names(cluster: Any, name_of: Callable[[str], str], model: nn.Module, p
             chosen.append(wrapped)
         else:
             # An ordinary attribute may be called "module" too.
-            chosen.append(former_name(plain, existing, _WRAPPED))
+            chosen.append(former_name(plain, existing, WRAPPED))
     return chosen
 
 
-def former_name(name: str, existing: Collection[str], wrappers: tuple = (*_WRAPPED, "module")) -> str:
+def former_name(name: str, existing: Collection[str], wrappers: tuple = (*WRAPPED, "module")) -> str:
     """The existing name that has only `wrappers` more than `name`. It is `name` itself if that or none exists."""
     if name in existing:
         return name

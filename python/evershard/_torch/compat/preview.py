@@ -23,6 +23,8 @@ from torch.utils import data
 from torch.utils.data import dataloader
 from torch.utils.data._utils.worker import _IterableDatasetStopIteration
 
+from evershard.errors import DataWarning
+
 #: Seconds to wait for a DataLoader's workers.
 WORKER_WAIT_MAX = 5.0
 #: The same while `is_patient`, which is set if a missing preview would change results.
@@ -254,6 +256,7 @@ def _from_workers(iterator: Any) -> list[Any]:
                 warnings.warn(
                     f"the DataLoader's workers made no batch in {seconds:g} s. Until they are ahead again, steps read "
                     "fresher rows, so the bits of this run may not repeat",
+                    DataWarning,
                     stacklevel=1,
                 )
             break

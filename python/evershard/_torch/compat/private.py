@@ -1,0 +1,196 @@
+"""PyTorch's private functions and attributes, under names of the package. `SINCE` lists those that may be missing."""
+
+from __future__ import annotations
+
+import operator
+from collections import OrderedDict
+from collections.abc import Callable, Iterable
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.autograd import Variable
+from torch.utils._mode_utils import no_dispatch as no_dispatch
+from torch.utils._pytree import tree_unflatten as tree_unflatten
+from torch.utils.data import DataLoader
+
+#: The names with a fallback, each with a version of PyTorch from which on it must exist.
+SINCE = {
+    "_checkpoint_wrapped_module": (2, 0),
+    "_compiled_call_impl": (2, 1),
+    "_current_graph_task_id": (2, 0),
+    "_disable_dynamo": (2, 1),
+    "_EmptyStateDictLoadPlanner": (2, 3),
+    "_forward_hooks_always_called": (2, 1),
+    "_fsdp_wrapped_module": (2, 0),
+    "_in_order": (2, 6),
+    "_opt_called": (2, 4),
+    "_optimizer_load_state_dict_post_hooks": (2, 1),
+    "_optimizer_load_state_dict_pre_hooks": (2, 1),
+    "_orig_mod": (2, 0),
+    "_post_accumulate_grad_hooks": (2, 1),
+    "_storage_Use_Count": (2, 1),
+    "_will_engine_execute_node": (2, 0),
+}
+
+# Tensors.
+
+version_of = operator.attrgetter("_version")
+base_of = operator.attrgetter("_base")
+make_subclass = torch.Tensor._make_subclass
+#: Takes a function, ``()``, its arguments and keywords, and calls it without ``__torch_function__``.
+call_plainly = torch._C._disabled_torch_function_impl
+is_tracing = torch._C._is_tracing
+unsafe_view = torch.ops.aten._unsafe_view.default
+# The operator without its Python wrapper.
+unsafe_view = getattr(unsafe_view, "_op", unsafe_view)
+#: Decorates code that ``torch.compile`` must run as it is.
+eager: Callable[[Any], Any] = getattr(torch, "_disable_dynamo", lambda function: function)
+#: How many objects refer to the storage at a `storage_address`. None if PyTorch cannot tell.
+storage_users: Callable[[int], int] | None = getattr(torch._C, "_storage_Use_Count", None)
+#: Private operations that reach ``__torch_function__``.
+UNSCALE = "_amp_foreach_non_finite_check_and_unscale_"
+FOREACH_NORM = "_foreach_norm"
+WITHOUT_VALUES = ("_is_view", "_has_compatible_shallow_copy_type")
+
+
+def storage_address(tensor: torch.Tensor) -> int:
+    return int(tensor.untyped_storage()._cdata)
+
+
+def stored_values(tensor: torch.Tensor) -> torch.Tensor:
+    """Also of a sparse tensor that is not coalesced."""
+    return tensor._values() if tensor.is_sparse else tensor
+
+
+def take_hooks(weight: torch.Tensor) -> tuple[OrderedDict, OrderedDict]:
+    """Removes and returns the gradient's hooks. Also returns those that follow its accumulation, which stay."""
+    hooks = weight._backward_hooks
+    if hooks is not None:
+        weight._backward_hooks = None
+    after = getattr(weight, "_post_accumulate_grad_hooks", None) or OrderedDict()
+    return OrderedDict() if hooks is None else hooks, after
+
+
+# Autograd.
+
+will_run: Callable[[Any], bool] = getattr(torch._C, "_will_engine_execute_node", lambda _: True)
+#: The number of the running backward pass, if PyTorch numbers them.
+pass_number: Callable[[], int | None] = getattr(torch._C, "_current_graph_task_id", lambda: None)
+
+
+def at_end_of_pass(callback: Callable[[], None]) -> None:
+    Variable._execution_engine.queue_callback(callback)
+
+
+def is_profiling() -> bool:
+    return bool(torch.autograd._profiler_enabled())
+
+
+# Modules.
+
+#: A module's own dicts, which may be changed.
+parameters_of = operator.attrgetter("_parameters")
+children_of = operator.attrgetter("_modules")
+unsaved_buffers_of = operator.attrgetter("_non_persistent_buffers_set")
+#: The attributes in which ``torch.compile``, activation checkpointing and FSDP keep the module that they wrap.
+COMPILED = "_orig_mod"
+WRAPPED = (COMPILED, "_checkpoint_wrapped_module", "_fsdp_wrapped_module")
+#: The state of a copy must not call the original's compiled code.
+NOT_COMPILED = {"_compiled_call_impl": None}
+
+
+class OwnWeights(nn.Module):
+    """A module whose weight PyTorch must not move, save or load. Each method takes PyTorch's own first."""
+
+    _convert_weights: Callable[..., Any]
+    _save_weights: Callable[..., None]
+    _load_weights: Callable[..., None]
+
+    def _replicate_for_data_parallel(self) -> Any:
+        raise RuntimeError("nn.DataParallel cannot replicate a module on the cluster: use DistributedDataParallel")
+
+    def _apply(self, *args: Any, **kwargs: Any) -> Any:
+        return self._convert_weights(super()._apply, *args, **kwargs)
+
+    def _save_to_state_dict(self, *args: Any, **kwargs: Any) -> None:
+        self._save_weights(super()._save_to_state_dict, *args, **kwargs)
+
+    def _load_from_state_dict(self, *args: Any) -> None:
+        self._load_weights(super()._load_from_state_dict, *args)
+
+
+def swap_load_hooks(module: nn.Module, hooks: dict) -> dict:
+    """Replaces the hooks that precede the loading of a state, and returns the former ones."""
+    former, module._load_state_dict_pre_hooks = module._load_state_dict_pre_hooks, hooks
+    return former
+
+
+def add_state_hooks(module: nn.Module, after_save: Callable, before_load: Callable) -> tuple[int, int]:
+    """Returns the hooks' ids."""
+    return module._register_state_dict_hook(after_save).id, module._register_load_state_dict_pre_hook(before_load).id
+
+
+def remove_hooks(module: nn.Module, ids: Iterable[int], after_forward: int | None) -> None:
+    """`ids` are those of `add_state_hooks`, and then those of hooks that precede ``forward``."""
+    after_save, before_load, *before_forward = ids
+    del module._state_dict_hooks[after_save], module._load_state_dict_pre_hooks[before_load]
+    for hook in before_forward:
+        del module._forward_pre_hooks[hook]
+    for hooks in ("_forward_hooks", "_forward_hooks_always_called"):
+        vars(module).get(hooks, {}).pop(after_forward, None)
+
+
+def override_conversion(module: nn.Module, function: Callable | None) -> None:
+    """Makes ``to()`` and its relatives of this one module call `function`. None undoes that."""
+    if function is None:
+        vars(module).pop("_apply", None)
+    else:
+        vars(module)["_apply"] = function
+
+
+def convert_plainly(module: nn.Module, *args: Any, **kwargs: Any) -> nn.Module:
+    """What `override_conversion` has replaced."""
+    return type(module)._apply(module, *args, **kwargs)
+
+
+# Optimizers.
+
+
+def load_hooks_of(optimizer: torch.optim.Optimizer) -> tuple[list[Callable], list[Callable]]:
+    """Those before and after ``load_state_dict()``."""
+    names = ("_optimizer_load_state_dict_pre_hooks", "_optimizer_load_state_dict_post_hooks")
+    before, after = (list(getattr(optimizer, name, {}).values()) for name in names)
+    return before, after
+
+
+def mark_stepped(optimizer: torch.optim.Optimizer) -> None:
+    """Keeps a scheduler from warning that it steps before its optimizer."""
+    optimizer._opt_called = True
+
+
+# Ranks, checkpoints and loaders.
+
+
+def default_store() -> Any:
+    return dist.distributed_c10d._get_default_store()
+
+
+def counts_joined_ranks(ddp: Any) -> bool:
+    """Whether DDP's mean counts the ranks that have run out of data. `ddp` may be None."""
+    return bool(getattr(ddp, "_divide_by_initial_world_size", True))
+
+
+def makes_own_state(planner: Any) -> bool:
+    """Whether a load planner fills a state of uninitialized tensors."""
+    return type(planner).__name__ == "_EmptyStateDictLoadPlanner"
+
+
+def has_plain_iterator(loader: DataLoader) -> bool:
+    return type(loader)._get_iterator is DataLoader._get_iterator
+
+
+def stop_workers(iterator: Any) -> None:
+    """Of a DataLoader's iterator."""
+    iterator._shutdown_workers()

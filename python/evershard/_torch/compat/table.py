@@ -1,0 +1,117 @@
+"""The functions of PyTorch that the package wraps, because they have no hooks. Nothing else changes PyTorch.
+
+Each wrapper lives with its topic, and leaves models without weights on a cluster as they were.
+"""
+
+from __future__ import annotations
+
+import functools
+import importlib
+import re
+import warnings
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+import torch
+import torch.distributed as dist
+import torch.library
+
+from evershard.errors import ModelWarning
+
+VERSION = tuple(map(int, re.findall(r"\d+", torch.__version__)[:2]))
+
+
+class Patch(NamedTuple):
+    """A function of a module, or a method of one of its classes."""
+
+    module: str
+    #: The first of these classes that the module has. Empty for a function.
+    classes: str
+    attribute: str
+    since: tuple[int, int] = (1, 13)
+
+    @property
+    def applies(self) -> bool:
+        return self.since <= VERSION and (dist.is_available() or not re.search("distributed|parallel", self.module))
+
+    def owner(self) -> Any:
+        """Raises `AttributeError` or `ImportError` if PyTorch lacks the function."""
+        module = importlib.import_module(self.module)
+        names = self.classes.split()
+        owner = getattr(module, next((one for one in names if hasattr(module, one)), names[0])) if names else module
+        getattr(owner, self.attribute)
+        return owner
+
+
+_DDP = ("torch.nn.parallel", "DistributedDataParallel")
+_SCHEDULERS = "torch.optim.lr_scheduler"
+PATCHES = {
+    "scale loss": Patch("torch.amp" if hasattr(torch.amp, "GradScaler") else "torch.cuda.amp", "GradScaler", "scale"),
+    "add group": Patch("torch.optim", "Optimizer", "add_param_group"),
+    "load optimizer": Patch("torch.optim", "Optimizer", "load_state_dict"),
+    "step scheduler": Patch(_SCHEDULERS, "LRScheduler _LRScheduler", "step"),
+    "new scheduler": Patch(_SCHEDULERS, "LRScheduler _LRScheduler", "__init__"),
+    "new plateau scheduler": Patch(_SCHEDULERS, "ReduceLROnPlateau", "__init__"),
+    "new sequential scheduler": Patch(_SCHEDULERS, "SequentialLR", "__init__"),
+    "new chained scheduler": Patch(_SCHEDULERS, "ChainedScheduler", "__init__"),
+    "requires grad": Patch("torch.nn", "Module", "requires_grad_"),
+    "load module": Patch("torch.nn", "Module", "load_state_dict"),
+    "load embedding": Patch("torch.nn", "Embedding", "_load_from_state_dict"),
+    "load bag": Patch("torch.nn", "EmbeddingBag", "_load_from_state_dict"),
+    "broadcast": Patch("torch.distributed", "", "_broadcast_coalesced"),
+    "new DDP": Patch(*_DDP, "__init__"),
+    "DDP parameters": Patch(*_DDP, "_build_params_for_reducer"),
+    "DDP join": Patch(*_DDP, "join_hook"),
+    "iterate loader": Patch("torch.utils.data", "DataLoader", "__iter__"),
+    # Installed with the first loop over leased data.
+    "backward": Patch("torch.autograd", "", "backward"),
+    # Installed with the first state of a table, because the import is slow.
+    "plan load": Patch("torch.distributed.checkpoint.default_planner", "DefaultLoadPlanner", "set_up_planner", (2, 0)),
+}
+installed: set[str] = set()
+_kernels = torch.library.Library("aten", "IMPL")
+
+
+def wrap(name: str, wrapper: Callable[..., Any]) -> None:
+    """Installs one of `PATCHES`, once. `wrapper` takes the original function, and then its arguments."""
+    patch = PATCHES[name]
+    if name in installed or not patch.applies:
+        return
+    installed.add(name)
+    try:
+        owner = patch.owner()
+    except (AttributeError, ImportError):
+        warnings.warn(
+            f"PyTorch {torch.__version__} lacks {patch.attribute} of {patch.classes or patch.module}, which "
+            "evershard.torch adapts to weights on a cluster: use a version that the PyTorch guide lists",
+            ModelWarning,
+            stacklevel=1,
+        )
+        return
+    original = getattr(owner, patch.attribute)
+    if patch.attribute not in vars(owner):
+        original = functools.wraps(original)(_inherited(owner, patch.attribute))
+
+    @functools.wraps(original)
+    def wrapped(*args: Any, **kwargs: Any) -> Any:
+        return wrapper(original, *args, **kwargs)
+
+    setattr(owner, patch.attribute, wrapped)
+
+
+def watch_aliases(check: Callable[[torch.Tensor, torch.Tensor], None]) -> None:
+    """Calls `check` before ``target.data = values``, which reaches neither hook of a tensor subclass."""
+    operator = torch.ops.aten._has_compatible_shallow_copy_type.default
+
+    def kernel(target: torch.Tensor, values: torch.Tensor) -> bool:
+        check(target, values)
+        return bool(operator.decompose(target, values))
+
+    if "aliases" not in installed and hasattr(operator, "decompose"):
+        installed.add("aliases")
+        _kernels.impl("_has_compatible_shallow_copy_type", kernel, "PythonTLSSnapshot")
+
+
+def _inherited(owner: Any, attribute: str) -> Callable[..., Any]:
+    """A subclass with several bases must still reach the next one."""
+    return lambda self, *args, **kwargs: getattr(super(owner, self), attribute)(*args, **kwargs)

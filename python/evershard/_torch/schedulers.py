@@ -1,0 +1,26 @@
+"""Finds the learning-rate schedulers of an optimizer, which does not refer to them."""
+
+from __future__ import annotations
+
+import weakref
+from typing import Any
+
+from evershard._torch.compat import table
+
+#: By id, in the order of their creation.
+_known: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
+
+
+def install() -> None:
+    for name in ("new scheduler", "new plateau scheduler", "new sequential scheduler", "new chained scheduler"):
+        table.wrap(name, _remember)
+
+
+def of(optimizer: Any) -> list[Any]:
+    """The live schedulers of the optimizer, oldest first."""
+    return [one for one in list(_known.values()) if getattr(one, "optimizer", None) is optimizer]
+
+
+def _remember(original: Any, self: Any, *args: Any, **kwargs: Any) -> None:
+    original(self, *args, **kwargs)
+    _known[id(self)] = self
