@@ -62,7 +62,7 @@ def train_locally(steps: int, ranks: int) -> nn.Module:
 def init_process_group(here: est.Launch) -> None:
     """torchrun's store can outlive a restart. The prefix hides the addresses of the dead ranks in it.
 
-    Hosts count restarts differently, so for several of them see the launch command in docs/guide/pytorch.md.
+    Hosts count restarts differently, so for several of them see the launch command in docs/guide/many-ranks.md.
     """
     store = next(dist.rendezvous("env://"))[0] if here.world_size > 1 else dist.HashStore()
     store = dist.PrefixStore(f"attempt-{here.restart_count}", store)
