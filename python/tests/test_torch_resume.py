@@ -5,6 +5,7 @@ import contextlib
 import os
 import random
 import shutil
+import types
 import warnings
 
 import numpy as np
@@ -15,6 +16,8 @@ from torch import nn
 import evershard as es
 import evershard.torch as est
 from evershard._resume import codec, copies
+from evershard._step.hooks import Slot, Tick
+from evershard.job import step_of
 
 
 class Box:
@@ -37,9 +40,9 @@ def team(small, name):
 
 def crash(worker):
     """Stops a worker as SIGKILL would."""
-    worker._local_state.keeper.stop()
-    worker._local_state = None
-    worker._abandon()
+    step_of(worker).hooks.get(Slot.STATE).keeper.stop()
+    step_of(worker).hooks.remove(Slot.STATE)
+    step_of(worker).abandon()
 
 
 def count(cluster, directory, until, ends=lambda worker: worker.leave(), mark=0, staleness=0, in_flight=0, **options):
@@ -48,7 +51,7 @@ def count(cluster, directory, until, ends=lambda worker: worker.leave(), mark=0,
     try:
         clock = est.resume(worker, box, directory=directory, **options)
     except BaseException:
-        worker._abandon()
+        step_of(worker).abandon()
         raise
     began = list(box.state)
     for step in range(clock, until):
@@ -105,13 +108,18 @@ def test_a_damaged_state_raises_or_decodes_to_plain_values(seed):
     assert same(codec.decode(tree, (data, data))["a"][0], torch.ones(3))
 
 
-def test_what_cannot_be_kept_is_refused_before_the_first_step(team, tmp_path):
+def test_what_cannot_be_kept_is_refused_before_the_first_tick(team, tmp_path):
     with team.job("job", 1).worker(0) as worker:
         with pytest.raises(TypeError, match="state_dict"):
             est.resume(worker, object(), directory=tmp_path)
         with pytest.raises(TypeError, match="a Box cannot be saved"):
-            est.resume(worker, Box({"a": Box()}), directory=tmp_path)
-        est.resume(worker, Box(), directory=tmp_path)
+            est.resume(worker, torch.optim.SGD([{"params": [torch.ones(1)], "a": Box()}], 1), directory=tmp_path)
+        box = Box({"a": Box()})
+        est.resume(worker, box, directory=tmp_path)
+        with pytest.raises(TypeError, match="a Box cannot be saved"):
+            worker.tick()
+        assert worker.clock == 0
+        box.state = None
         with pytest.raises(RuntimeError, match="once"):
             est.resume(worker, Box(), directory=tmp_path)
         worker.tick()
@@ -141,7 +149,7 @@ def test_lost_state_raises_and_names_the_choices(team, tmp_path):
 
 def test_the_copy_of_a_failed_tick_never_loads(team, tmp_path):
     def fails_in_tick(worker):
-        worker._local_state.before_tick()
+        step_of(worker).hooks.get(Slot.STATE).before_tick(Tick())
         crash(worker)
 
     count(team, tmp_path / "first", 2, fails_in_tick)
@@ -199,6 +207,108 @@ def test_a_full_directory_falls_back_to_the_next(tmp_path, monkeypatch):
     copies.Copies("key", None).write("run", 0, 7, [np.arange(3, dtype=np.uint8)])
     assert copies.Copies("key", None).read("run", 7) == b"\0\1\2"
     assert [path.stat().st_mode & 0o777 for path in tmp_path.glob("disk/*/*")] == [0o600]
+
+
+def test_copies_leave_room_in_shared_memory(tmp_path, monkeypatch):
+    monkeypatch.setattr(copies, "_SHARED_MEMORY", tmp_path / "memory")
+    monkeypatch.setattr(copies.tempfile, "gettempdir", lambda: str(tmp_path / "disk"))
+    for name in ("memory", "disk"):
+        (tmp_path / name).mkdir()
+
+    def sizes(name):
+        return [path.stat().st_size >> 20 for path in tmp_path.glob(f"{name}/*/*")]
+
+    def usage(_):
+        return types.SimpleNamespace(total=64 << 20, free=(64 - sum(sizes("memory"))) << 20)
+
+    monkeypatch.setattr(copies.shutil, "disk_usage", usage)
+    kept = copies.Copies("key", None)
+    for slot, megabytes in enumerate((10, 11)):
+        kept.write("run", slot, slot, [np.zeros(megabytes << 20, np.uint8)])
+    assert (sizes("memory"), sizes("disk")) == ([10], [11])
+
+
+@pytest.mark.parametrize("then", ["leaves", "leaves before a step", "ticks and crashes", "crashes in a tick"])
+def test_the_state_survives_the_deletion_of_its_files(team, tmp_path, then):
+    def clean(worker):
+        shutil.rmtree(tmp_path / "host")
+        if then == "ticks and crashes":
+            worker.tick()
+        elif then == "crashes in a tick":
+            step_of(worker).hooks.get(Slot.STATE).before_tick(Tick())
+        worker.leave() if then.startswith("leaves") else crash(worker)
+
+    if then == "leaves before a step":
+        count(team, tmp_path / "host", 5, crash)
+    count(team, tmp_path / "host", 5, clean)
+    assert count(team, tmp_path / "host", 5) == list(range(5))
+
+
+def test_leaving_without_a_copy_to_upload_raises(team, tmp_path):
+    with team.job("job", 1).worker(0) as worker:
+        est.resume(worker, Box(), directory=tmp_path)
+        worker.tick()
+        for path in tmp_path.glob("*/*"):
+            with path.open("r+b") as file:
+                file.write(bytes(8))
+        with pytest.raises(es.LocalStateLost, match="clock 1 was overwritten"):
+            worker.leave()
+        worker.tick()
+
+
+def test_files_with_the_names_of_version_0_3_load(team, tmp_path):
+    count(team, tmp_path, 3, crash)
+    for path in list(tmp_path.glob("*/*")):
+        path.rename(path.with_name(path.name.rpartition("-")[0]))
+    assert count(team, tmp_path, 3) == [0, 1, 2]
+    assert not list(tmp_path.glob("*/*"))
+
+
+def test_a_loader_is_not_asked_for_its_state_before_the_first_tick(team, tmp_path):
+    for _ in range(2):
+        with team.job("job", 1).worker(0) as worker:
+            box = Box()
+            box.state_dict = pytest.fail
+            est.resume(worker, box, directory=tmp_path)
+            del box.state_dict
+            worker.tick()
+
+
+@pytest.mark.parametrize("shuffles", ["by epoch", "by itself"])
+def test_a_stateful_loader_and_the_generator_continue_exactly(team, tmp_path, shuffles):
+    loaders = pytest.importorskip("torchdata.stateful_dataloader")
+    warnings.filterwarnings("ignore", "'set_vital' is deprecated")
+
+    def train(job, until):
+        torch.manual_seed(0)
+        sampler, seen = torch.utils.data.DistributedSampler(range(12), 1, 0), []
+        order = {"sampler": sampler} if shuffles == "by epoch" else {"shuffle": True}
+        loader = loaders.StatefulDataLoader(range(12), 3, **order)
+        with team.job(job, 1).worker(0) as worker:
+            for epoch in range(est.resume(worker, torch.default_generator, loader, directory=tmp_path) // 4, 3):
+                sampler.set_epoch(epoch)
+                for batch in loader:
+                    seen.append((batch.tolist(), torch.rand(()).item()))
+                    worker.tick()
+                    if worker.clock == until:
+                        return seen
+
+    assert train("restarted", 6) + train("restarted", 12) == train("calm", 12)
+
+
+def test_the_default_generator_includes_that_of_the_device(team, tmp_path, monkeypatch):
+    generator = torch.Generator()
+    module = types.SimpleNamespace(
+        get_rng_state=lambda device: generator.get_state(), set_rng_state=lambda state, _: generator.set_state(state)
+    )
+    monkeypatch.setattr(torch, "meta", module, raising=False)
+    optimizer, drawn = torch.optim.SGD([torch.ones(1, device="meta")], 1), []
+    for _ in range(2):
+        with team.job("job", 1).worker(0) as worker:
+            if not est.resume(worker, optimizer, torch.default_generator, directory=tmp_path):
+                worker.tick()
+            drawn.append(torch.rand((), generator=generator))
+    assert drawn[0] == drawn[1]
 
 
 def model_in(team):

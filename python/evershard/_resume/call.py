@@ -8,6 +8,7 @@ import os
 import secrets
 import warnings
 import weakref
+from collections.abc import Sequence
 from typing import Any
 
 import numpy as np
@@ -17,11 +18,13 @@ from evershard._resume.copies import Copies
 from evershard._resume.keeper import Keeper
 from evershard._resume.objects import Objects
 from evershard._resume.store import Record, Store
-from evershard._resume.team import Team
+from evershard._resume.team import Team, TickRanks
 from evershard._resume.tracker import Tracker
+from evershard._step.hooks import Slot
+from evershard._torch.compat import local_state
 from evershard._torch.distributed import world_size
-from evershard.errors import InvalidArgument, LocalStateLost
-from evershard.job import Worker
+from evershard.errors import InvalidArgument, LocalStateLost, StateWarning
+from evershard.job import Worker, step_of
 
 
 def resume(worker: Worker, *objects: Any, if_lost: str = "error", directory: str | os.PathLike | None = None) -> int:
@@ -35,24 +38,31 @@ def resume(worker: Worker, *objects: Any, if_lost: str = "error", directory: str
             ``torch.Generator`` objects. Pass the same ones in the same order in every run.
         if_lost: ``"continue"`` warns instead of raising, and loads the newest older state if there is one.
         directory: holds this host's copies of the state, and must outlive the process. By default ``/dev/shm``, or
-            the temporary directory if that is full.
+            the temporary directory if that would leave too little of it. Hosts may share a directory.
 
     Raises:
         LocalStateLost: neither a host of the job nor the cluster has the state of the job's clock.
     """
+    return start(worker, objects, if_lost=if_lost, directory=directory, warns_of_changes=True)
+
+
+def start(
+    worker: Worker, objects: Sequence[Any], *, if_lost: str, directory: str | os.PathLike | None, warns_of_changes: bool
+) -> int:
+    """As `resume`. Without `warns_of_changes`, the caller repeats what it changes after a tick when it restarts."""
     if not isinstance(worker, Worker):
         raise TypeError(f"resume() takes the job's worker first, not a {type(worker).__name__}")
     if if_lost not in ("error", "continue"):
         raise InvalidArgument(f"if_lost is 'error' or 'continue', not {if_lost!r}")
-    clock = worker.clock
-    if worker._local_state is not None or clock != worker._first_clock or worker._open_step.needs_tick:
+    clock, step = worker.clock, step_of(worker)
+    if step.hooks.get(Slot.STATE) or clock != step.first_clock or step.needs_tick:
         raise RuntimeError("call resume() once for each worker, with all objects, before its first step")
     kept = Objects(objects)
     team = _team_of(worker, kept)
     for ddp in kept.ddps:
         _fix_buckets(ddp)
     cluster, is_shared = worker.job.cluster, team.size > 1
-    store = Store(cluster, worker.job.name, worker._handle.local_states(), 0 if is_shared else worker.rank, is_shared)
+    store = Store(cluster, worker.job.name, step.handle.local_states(), 0 if is_shared else worker.rank, is_shared)
     try:
         identity = [cluster.routing()["cluster_id"], cluster.namespace, worker.job.name, store.rank]
         copies = Copies(hashlib.blake2b(json.dumps(identity).encode(), digest_size=12).hexdigest(), directory)
@@ -62,7 +72,10 @@ def resume(worker: Worker, *objects: Any, if_lost: str = "error", directory: str
         raise
     keeper = Keeper(store, copies, (run, before), team.rank, is_writer)
     slots = worker.steps_in_flight + 2
-    worker._local_state = Tracker(kept, team, copies if is_writer else None, keeper, clock, slots)
+    step.hooks.add(
+        Slot.STATE, Tracker(kept, team, copies if is_writer else None, keeper, clock, slots, warns_of_changes)
+    )
+    step.tick_ranks = TickRanks(team) if is_shared else None
     weakref.finalize(worker, keeper.stop).atexit = False
     return clock
 
@@ -73,8 +86,7 @@ def _fix_buckets(ddp: Any) -> None:
     The layout decides the order in which three or more ranks' gradients are summed, and so their rounding.
     """
     if dist.get_world_size(ddp.process_group) > 2 and hasattr(ddp, "reducer"):
-        ddp.reducer._push_all_rebuilt_params()
-        ddp.reducer._rebuild_buckets()
+        local_state.rebuild_buckets(ddp)
 
 
 def _team_of(worker: Worker, kept: Objects) -> Team:
@@ -82,7 +94,7 @@ def _team_of(worker: Worker, kept: Objects) -> Team:
     job = worker.job
     groups = [ddp.process_group for ddp in kept.ddps] or [dist.group.WORLD] * (world_size() > 1)
     group = next((one for one in groups if dist.get_world_size(one) > 1), None)
-    if group is not None and job._sums_steps and dist.get_world_size(group) == job.workers:
+    if group is not None and step_of(worker).is_summed and dist.get_world_size(group) == job.workers:
         return Team(group, kept.device)
     if group is not None and kept.ddps:
         raise InvalidArgument(
@@ -97,10 +109,12 @@ def _begin(
 ) -> tuple[str, str, bool]:
     """Loads the state. Returns the new run, the run of the loaded copy, and whether this process writes the copies."""
     clock = worker.clock
+    run, unused = secrets.token_hex(8), secrets.token_hex(8)
+    if team.rank == 0:
+        # The rank that uploads first must be a writer, which can read its copies even if they are deleted.
+        copies.claim(run)
     # All ranks have joined after this exchange, so no earlier worker changes the clock or the record any more.
-    starts = [
-        json.loads(one) for one in team.gather(json.dumps([clock, secrets.token_hex(8), secrets.token_hex(8)]).encode())
-    ]
+    starts = [json.loads(one) for one in team.gather(json.dumps([clock, run, unused]).encode())]
     if any(start[0] != clock for start in starts):
         raise RuntimeError(f"the ranks are at the clocks {[start[0] for start in starts]}: restart all of them")
     _, run, unused = starts[0]
@@ -111,17 +125,18 @@ def _begin(
         before, data = unused, _older(worker, team, store, copies, record, if_lost)
     if data is not None:
         kept.load(data, team)
-    is_writer = copies.claim(run)
-    # This also finds values that cannot be saved, before any training is at stake.
-    buffers = kept.save(team, is_writer)
+    kept.check()
+    is_writer = team.rank == 0 or copies.claim(run)
+    if clock:
+        buffers = kept.save(team, is_writer) if data is None else [np.frombuffer(data, np.uint8)]
+        if is_writer and not copies.adopt(before, clock):
+            copies.write(before, "loaded", clock, buffers)
     if is_writer:
-        current = copies.list().get((before, clock))
-        if current is None and clock:
-            exact = [np.frombuffer(data, np.uint8)] if data is not None and before != unused else buffers
-            copies.write(before, "loaded", clock, exact)
-        copies.remove(spared=run, kept=copies.list().get((before, clock)))
+        copies.prune(run, before)
     if team.rank == 0:
         store.begin(record, run, clock, before)
+    # No rank may upload before the record names this run.
+    team.gather_fixed(b"\0")
     return run, before, is_writer
 
 
@@ -138,7 +153,9 @@ def _download(store: Store, record: Record, clock: int) -> bytes | None:
         # A rank that a resize has added starts like the first.
         rank, record = 0, store.read(0)[1]
         if record.find(clock) and not record.is_shared:
-            warnings.warn(f"worker {store.rank} has no local state, and starts with that of worker 0", stacklevel=5)
+            warnings.warn(
+                f"worker {store.rank} has no local state, and starts with that of worker 0", StateWarning, stacklevel=6
+            )
     stored = record.find(clock)
     return None if stored is None else store.download(rank, stored)
 
@@ -160,5 +177,5 @@ def _older(worker: Worker, team: Team, store: Store, copies: Copies, record: Rec
     stored = next((one for one in in_cluster if one.clock == newest), None)
     data = data or team.first(None if team.rank or stored is None else store.download(store.rank, stored))
     fallback = fallback if data else "the objects as they are"
-    warnings.warn(f"job {job!r} continues at clock {clock} with {fallback}", stacklevel=4)
+    warnings.warn(f"job {job!r} continues at clock {clock} with {fallback}", StateWarning, stacklevel=5)
     return data

@@ -3,11 +3,16 @@
 from __future__ import annotations
 
 import collections
-from collections.abc import Callable, Sequence
+import functools
+import sys
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
 import numpy as np
 import torch
+
+from evershard._resume import devices
+from evershard._torch.compat import local_state
 
 _SEQUENCES: dict[str, Any] = {kind.__name__: kind for kind in (list, tuple, set, frozenset, torch.Size)}
 _MAPPINGS: dict[str, Any] = {kind.__name__: kind for kind in (dict, collections.OrderedDict, collections.Counter)}
@@ -21,13 +26,17 @@ class Section:
 
     def __init__(self) -> None:
         self.parts: list[np.ndarray | torch.Tensor] = []
+        #: The encoded value of each part. It has the part's offset, and for a tensor the section.
+        self.values: list[list[Any]] = []
         self.size = 0
 
-    def add(self, part: np.ndarray | torch.Tensor, size: int) -> int:
-        """Returns the part's offset."""
+    def add(self, part: np.ndarray | torch.Tensor, size: int, value: list[Any]) -> list[Any]:
+        """Writes the part's offset into `value`, and returns that."""
+        value[4 if value[0] == "tensor" else 3] = self.size
         self.parts.append(part)
+        self.values.append(value)
         self.size += size
-        return self.size - size
+        return value
 
     def buffers(self, views: Views | None = None) -> list[np.ndarray]:
         """The parts' bytes. Those in CPU memory are not copied, and `views` keeps them for the next call."""
@@ -67,7 +76,7 @@ class Encoder:
                 for key, one in value.items()
                 if not (callable(one) and hasattr(one, "__name__"))
             ]
-            return [name, items, self.encode(getattr(value, "_metadata", None))]
+            return [name, items, self.encode(getattr(value, local_state.METADATA, None))]
         if kind in _SEQUENCES.values():
             return [kind.__name__, [self.encode(one) for one in value]]
         if kind is collections.deque:
@@ -76,8 +85,8 @@ class Encoder:
             return ["bytes", self.encode(np.frombuffer(value, np.uint8))]
         if isinstance(value, (np.ndarray, np.generic)) and value.dtype.kind in "biufcSUMm":
             array = np.asarray(value)
-            offset = self.sections[1].add(array, array.nbytes)
-            return ["array" if isinstance(value, np.ndarray) else "scalar", array.dtype.str, array.shape, offset]
+            name = "array" if isinstance(value, np.ndarray) else "scalar"
+            return self.sections[1].add(array, array.nbytes, [name, array.dtype.str, array.shape, 0])
         if isinstance(value, (torch.dtype, torch.device)):
             return [kind.__name__, str(value)]
         raise TypeError(
@@ -85,9 +94,28 @@ class Encoder:
             "in dicts, lists and tuples"
         )
 
+    def make_common(self, digests: dict[int, bytes]) -> None:
+        """Moves the tensors at these positions of the second section to the first, and updates the encoded values.
+
+        Their order is that of their digests, so ranks that move the same contents get the same first section.
+        """
+        (common, old), rest = self.sections, Section()
+        buffers, first = old.buffers(), {}
+        for at in sorted(digests, key=digests.__getitem__):
+            if digests[at] not in first:
+                first[digests[at]] = common.add(buffers[at], len(buffers[at]), old.values[at])
+            old.values[at][3:5] = 0, first[digests[at]][4]
+        for at, buffer in enumerate(buffers):
+            if at not in digests:
+                rest.add(buffer, len(buffer), old.values[at])
+        self.sections = (common, rest)
+
     def _tensor(self, tensor: torch.Tensor) -> list[Any]:
+        if type(tensor) is not torch.Tensor and _is_dtensor(tensor):
+            whole: Any = tensor.detach()
+            return ["dtensor", self._tensor(whole.to_local()), _layout_of(whole), tuple(whole.shape), whole.stride()]
         if tensor.layout == torch.sparse_coo:
-            parts = (tensor._indices(), tensor._values())
+            parts = local_state.sparse_parts(tensor)
             return ["sparse", *map(self._tensor, parts), tuple(tensor.shape), tensor.is_coalesced()]
         if (
             tensor.layout != torch.strided
@@ -96,26 +124,27 @@ class Encoder:
         ):
             raise TypeError(f"a {type(tensor).__name__} of {tensor.dtype} and {tensor.layout} cannot be saved")
         section = 0 if self._is_common(tensor) else 1
-        offset = self.sections[section].add(tensor, tensor.numel() * tensor.element_size())
-        return ["tensor", str(tensor.dtype), tuple(tensor.shape), section, offset, tensor.device.type]
+        value = ["tensor", str(tensor.dtype), tuple(tensor.shape), section, 0, tensor.device.type]
+        return self.sections[section].add(tensor, tensor.numel() * tensor.element_size(), value)
 
 
-def decode(encoded: Any, sections: Sequence[memoryview]) -> Any:
+def decode(encoded: Any, sections: Sequence[memoryview], layouts: Mapping[str, Any] | None = None) -> Any:
     """The inverse of `Encoder.encode`. The result shares no memory with the sections."""
     if not isinstance(encoded, list):
         return encoded  # A plain value, or a dict of them.
     kind, *fields = encoded
+    inner = functools.partial(decode, sections=sections, layouts=layouts)
     if kind in _MAPPINGS:
-        mapping = _MAPPINGS[kind]({decode(key, sections): decode(one, sections) for key, one in fields[0]})
+        mapping = _MAPPINGS[kind]({inner(key): inner(one) for key, one in fields[0]})
         if fields[1] is not None and kind != "dict":
-            mapping._metadata = decode(fields[1], sections)
+            setattr(mapping, local_state.METADATA, inner(fields[1]))
         return mapping
     if kind in _SEQUENCES:
-        return _SEQUENCES[kind](decode(one, sections) for one in fields[0])
+        return _SEQUENCES[kind](inner(one) for one in fields[0])
     if kind == "deque":
-        return collections.deque((decode(one, sections) for one in fields[0]), fields[1])
+        return collections.deque((inner(one) for one in fields[0]), fields[1])
     if kind == "bytes":
-        return decode(fields[0], sections).tobytes()
+        return inner(fields[0]).tobytes()
     if kind in ("array", "scalar"):
         dtype, shape, offset = fields
         array = np.frombuffer(sections[1], dtype, int(np.prod(shape)), offset).reshape(shape).copy()
@@ -125,17 +154,39 @@ def decode(encoded: Any, sections: Sequence[memoryview]) -> Any:
         tensor = torch.empty(shape, dtype=_dtype(dtype), device="cpu")
         target = _bytes_of(tensor)
         target[:] = np.frombuffer(sections[section], np.uint8, len(target), offset)
-        # Each rank has a device of its own, so only the type is kept.
-        return tensor.cuda() if device == "cuda" and torch.cuda.is_available() else tensor
+        return devices.restored(tensor, device)
+    if kind == "dtensor":
+        local, layout, shape, stride = fields
+        if not layouts or layout not in layouts:
+            raise ValueError(
+                f"the saved state has a DTensor that is laid out as {layout}, unlike all parameters now: resume with "
+                "the same number of ranks and the same sharding"
+            )
+        build, mesh, placements = layouts[layout]
+        return build(inner(local), mesh, placements, run_check=False, shape=torch.Size(shape), stride=tuple(stride))
     if kind == "sparse":
         checks: dict[str, Any] = (
             {"check_invariants": True} if hasattr(torch.sparse, "check_sparse_tensor_invariants") else {}
         )
-        tensor = torch.sparse_coo_tensor(*(decode(one, sections) for one in fields[:2]), fields[2], **checks)
+        tensor = torch.sparse_coo_tensor(*(inner(one) for one in fields[:2]), fields[2], **checks)
         return tensor.coalesce() if fields[3] else tensor
     if kind in ("dtype", "device"):
         return _dtype(fields[0]) if kind == "dtype" else torch.device(fields[0])
     raise ValueError(f"the saved state has a value of the unknown kind {kind!r}: upgrade the evershard package")
+
+
+def layouts_of(tensors: Iterable[Any]) -> dict[str, Any]:
+    """What `decode` needs to rebuild a DTensor that is laid out like one of these."""
+    found = (one for one in tensors if _is_dtensor(one))
+    return {_layout_of(one): (type(one).from_local, one.device_mesh, one.placements) for one in found}
+
+
+def _is_dtensor(tensor: torch.Tensor) -> bool:
+    return isinstance(tensor, getattr(sys.modules.get("torch.distributed.tensor"), "DTensor", ()))
+
+
+def _layout_of(tensor: Any) -> str:
+    return f"{', '.join(map(repr, tensor.placements))} over the ranks {tensor.device_mesh.mesh.tolist()}"
 
 
 def _dtype(name: str) -> torch.dtype:

@@ -2,26 +2,28 @@
 
 from __future__ import annotations
 
-import atexit
+import contextlib
 import math
 import os
-import signal
 import threading
 import time
 import warnings
-from typing import Any
+from collections.abc import Iterator
 
+from evershard._resume import sigterm
 from evershard._resume.copies import Copies
 from evershard._resume.store import Store
-from evershard.errors import AlreadyClosed, EvershardError, Fenced, JobAborted, UnknownJob
+from evershard._step.threads import AtExit, Thread
+from evershard.errors import AlreadyClosed, EvershardError, Fenced, JobAborted, LocalStateLost, StateWarning, UnknownJob
 
 #: The worker can change nothing any more.
 _ENDED = (Fenced, JobAborted, UnknownJob, AlreadyClosed)
 _POLL_SECONDS, _RETRY_SECONDS = 0.05, 1.0
+#: A tick in flight usually ends within this time, which saves the upload of the clock before it.
+_TICK_SECONDS = 0.2
 #: A low estimate, for how long to wait for another rank's upload.
 _UPLOAD_BYTES_PER_SECOND = 20e6
-
-_open: list[Keeper] = []
+_ATTEMPTS = 4
 
 
 class Keeper:
@@ -35,50 +37,34 @@ class Keeper:
 
     def __init__(self, store: Store, copies: Copies, runs: tuple[str, str], turn: int, is_writer: bool):
         self._store, self._copies, self.runs, self._turn, self._is_writer = store, copies, runs, turn, is_writer
+        self._signal_store = store.another()
         self._pid = os.getpid()
         self._stopped = threading.Event()
-        self._thread = threading.Thread(target=self._serve_checkpoints, name="evershard-state", daemon=True)
+        self._is_saving = False
+        self._checked_clock: int | None = None
+        self._thread = Thread("evershard-state", self._serve_checkpoints, self.stop)
         if not turn:
             self._thread.start()
-        _open.append(self)
-        # The last handler registered runs first: before the servers of an `es.local` are stopped.
-        atexit.unregister(_close_all)
-        atexit.register(_close_all)
-        if threading.current_thread() is threading.main_thread() and signal.getsignal(signal.SIGTERM) == signal.SIG_DFL:
-            signal.signal(signal.SIGTERM, _terminate)
+        sigterm.register(self)
+        self._at_exit = AtExit(self.close)
 
-    def save(self) -> None:
-        """Returns when the cluster has the state of the job's clock, and that of a tick that may still complete."""
-        began = time.monotonic()
-        while True:
-            clock, record = self._store.read()
-            copies = self._copies.list()
-            wanted = [(record.run_of(at) or "", at) for at in (clock, clock + 1) if at and not record.find(at)]
-            wanted = [label for label in wanted if label in copies]
-            if not wanted:
-                return
-            size = max(_size_of(copies[label]) for label in wanted)
-            if time.monotonic() - began >= math.log2(1 + self._turn) * (1 + size / _UPLOAD_BYTES_PER_SECOND):
-                break
-            time.sleep(_POLL_SECONDS)
-        for run, at in wanted:
-            self._upload(run, at)
+    def save(self, ahead: float = math.inf) -> None:
+        """Returns when the cluster has the state of the job's clock, and of `ahead` ticks that may still complete."""
+        self._is_saving = True
+        try:
+            self._save(self._store, ahead)
+        finally:
+            self._is_saving = False
 
-    def close(self, is_saved: bool = False) -> None:
+    def close(self, is_saved: bool = False, ahead: float = math.inf) -> None:
         """Saves the state unless that was done, and deletes the copies. They stay if the cluster lacks the state."""
         if self._pid != os.getpid() or self._stopped.is_set():
             return
         try:
-            if not is_saved:
-                self.save()
-            if self._is_writer:
-                self._copies.remove(self.runs)
-        except _ENDED:
-            pass
-        except (EvershardError, OSError) as error:
-            warnings.warn(
-                f"the local state stays only on this host, because it was not uploaded: {error}", stacklevel=2
-            )
+            with _reporting():
+                if not is_saved:
+                    self._save_despite_handlers(ahead)
+                self._remove_copies()
         finally:
             self.stop()
 
@@ -87,52 +73,91 @@ class Keeper:
         if self._pid != os.getpid() or self._stopped.is_set():
             return
         self._stopped.set()
+        self._at_exit.cancel()
         self._store.handle.stop()
-        if self._thread.is_alive() and self._thread is not threading.current_thread():
-            self._thread.join()
+        self._thread.finish()
+        sigterm.unregister(self)
         self._store.close()
-        _open.remove(self)
-        is_main = threading.current_thread() is threading.main_thread()
-        if not _open and is_main and signal.getsignal(signal.SIGTERM) is _terminate:
-            signal.signal(signal.SIGTERM, signal.SIG_DFL)
+        self._signal_store.close()
 
-    def _upload(self, run: str, clock: int) -> None:
+    def save_before_death(self) -> None:
+        if not self._stopped.is_set():
+            with _reporting():
+                self._save(self._signal_store, math.inf)
+                self._remove_copies()
+
+    def save_if_stuck(self) -> None:
+        # The worker reports errors when it stops.
+        with contextlib.suppress(EvershardError, OSError):
+            earlier, self._checked_clock = self._checked_clock, self._signal_store.read()[0]
+            if earlier == self._checked_clock and not self._is_saving:
+                self._save(self._signal_store, math.inf)
+
+    def _save_despite_handlers(self, ahead: float) -> None:
+        """A DataLoader's signal handler raises RuntimeError wherever the main thread is when its workers die."""
+        for _ in range(_ATTEMPTS - 1):
+            with contextlib.suppress(RuntimeError):
+                return self.save(ahead)
+        self.save(ahead)
+
+    def _save(self, store: Store, ahead: float) -> None:
+        began = time.monotonic()
+        while wanted := self._wanted(store, ahead):
+            delay = math.log2(1 + self._turn) * (1 + max(wanted.values()) / _UPLOAD_BYTES_PER_SECOND)
+            if time.monotonic() - began >= delay + _TICK_SECONDS * (len(wanted) > 1):
+                break
+            time.sleep(_POLL_SECONDS)
+        for at, label in enumerate(sorted(wanted, key=lambda label: label[1])):
+            if not at or label in self._wanted(store, ahead):
+                self._upload(store, *label)
+        clock, record = store.read()
+        is_needed = clock == self._copies.last_clock and not record.find(clock)
+        if is_needed and (record.run_of(clock), clock) not in self._copies.list():
+            raise LocalStateLost(
+                f"this host's copy of the local state of clock {clock} was overwritten, and the cluster lacks it: save "
+                "the objects yourself, and restart with if_lost='continue'"
+            )
+
+    def _wanted(self, store: Store, ahead: float) -> dict[tuple[str, int], int]:
+        """The sizes of the copies that a restart may need and the cluster lacks, by run and clock."""
+        clock, record = store.read()
+        return {
+            (run, at): size
+            for (run, at), size in self._copies.list().items()
+            if clock <= at <= clock + ahead and run == record.run_of(at) and not record.find(at)
+        }
+
+    def _upload(self, store: Store, run: str, clock: int) -> None:
         data = self._copies.read(run, clock)
         if data is not None:
-            self._store.upload(run, clock, data)
+            store.upload(run, clock, data)
+
+    def _remove_copies(self) -> None:
+        if self._is_writer:
+            self._copies.remove(self.runs)
 
     def _serve_checkpoints(self) -> None:
         while not self._stopped.is_set():
             try:
                 if self._store.handle.wait_until_wanted(self._store.rank):
                     clock, record = self._store.read()
-                    self._upload(record.run_of(clock) or "", clock)
+                    self._upload(self._store, record.run_of(clock) or "", clock)
                     self._stopped.wait(_POLL_SECONDS)
             except _ENDED:
                 return
             except (EvershardError, OSError) as error:
                 if not self._stopped.is_set():
-                    warnings.warn(f"checkpoints cannot get the job's local state: {error}", stacklevel=1)
+                    warnings.warn(f"checkpoints cannot get the job's local state: {error}", StateWarning, stacklevel=1)
                 self._stopped.wait(_RETRY_SECONDS)
 
 
-def _size_of(path: Any) -> int:
+@contextlib.contextmanager
+def _reporting() -> Iterator[None]:
     try:
-        return int(path.stat().st_size)
-    except FileNotFoundError:
-        return 0
-
-
-def _close_all() -> None:
-    for keeper in list(_open):
-        keeper.close()
-
-
-def _terminate(number: int, frame: Any) -> None:
-    """Saves the state, and then dies of the signal as it would have without this handler."""
-    signal.signal(number, signal.SIG_IGN)
-    try:
-        _close_all()
-    finally:
-        signal.signal(number, signal.SIG_DFL)
-        os.kill(os.getpid(), number)
+        yield
+    except _ENDED:
+        pass
+    except (EvershardError, OSError) as error:
+        warnings.warn(
+            f"the local state stays only on this host, because it was not uploaded: {error}", StateWarning, stacklevel=1
+        )

@@ -1,7 +1,8 @@
 """The objects given to ``resume()``, and the state of all ranks as one sequence of bytes.
 
-The bytes are a JSON header, the tensors that DDP keeps equal, and each distinct version of the rest. Ranks compare the
-rest at every step, so buffers, samplers and generators come back to their own rank.
+The bytes are a JSON header, the tensors that are equal on all ranks, and each distinct version of the rest. DDP keeps
+its parameters equal. Ranks compare everything else at every step, so buffers, samplers and generators come back to
+their own rank.
 """
 
 from __future__ import annotations
@@ -18,12 +19,19 @@ import torch
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
-from evershard._resume.codec import Encoder, Views, decode
+from evershard._resume import devices
+from evershard._resume.codec import Encoder, Views, decode, layouts_of
 from evershard._resume.team import Team
+from evershard._torch.compat import local_state, private
 from evershard._torch.dense import DenseParameters
 from evershard._torch.members import find_members
 from evershard._torch.remote import Remote
 from evershard._torch.state import local_only
+from evershard.errors import StateWarning
+
+#: A smaller tensor is not worth the exchange that finds out whether it is equal on all ranks.
+_COMPARED_BYTES_MIN = 8192
+_DIGEST_BYTES = 16
 
 
 class Objects:
@@ -51,30 +59,62 @@ class Objects:
         self._trusts_ddp = True
         self._saves = 0
         self._views: Views = {}
+        self._staging = devices.Staging()
+        groups = (group for one in objects if isinstance(one, torch.optim.Optimizer) for group in one.param_groups)
+        tensors = [*(p for module in modules for p in module.parameters()), *(p for g in groups for p in g["params"])]
+        self._layouts = layouts_of([*tensors, *(buffer for module in modules for buffer in module.buffers())])
+        self._devices = devices.with_generators([one.device for one in tensors])
+
+    def check(self) -> None:
+        """Raises if a model, optimizer or scheduler cannot be saved.
+
+        Other objects wait for the first tick, because ``state_dict()`` starts a loader, before its ``set_epoch()``.
+        """
+        with _local():
+            for one in self._objects:
+                if isinstance(one, (nn.Module, torch.optim.Optimizer)) or hasattr(one, "last_epoch"):
+                    Encoder(lambda tensor: True).encode(_state_of(one))
 
     def save(self, team: Team, is_writer: bool) -> list[np.ndarray]:
         """The parts of the state; none unless `is_writer`. All ranks must call this."""
         self._saves += 1
         replicated = self._replicated() if team.size > 1 else None
         encoder = Encoder(lambda tensor: replicated is None or tensor.data_ptr() in replicated)
-        with _local():
-            tree = [encoder.encode(_state_of(one)) for one in self._objects]
+        tree = self._encode(encoder)
         common, rest = encoder.sections
-        parts: list[Any] = [_framed(tree), *(buffer.data for buffer in rest.buffers())]
-        versions, differ = [b"".join(parts)], False
+        # DDP overwrites buffers with those of its first rank, so they do not matter for a resize.
+        sent = {buffer.data_ptr() for ddp in self.ddps if ddp.broadcast_buffers for buffer in ddp.buffers()}
+        are_sent = [isinstance(one, torch.Tensor) and one.data_ptr() in sent for one in rest.parts]
+        # DDP's tensors are compared only after 1, 2, 4, ... steps, which finds setups that let them differ.
+        is_checked = team.size > 1 and not self._saves & (self._saves - 1)
+        self._staging.fetch([rest.parts, common.parts] if is_writer or is_checked else [rest.parts])
+        rest.parts[:] = buffers = rest.buffers()
+        is_equal, differ = True, False
         if team.size > 1:
-            # DDP's tensors are compared only after 1, 2, 4, ... steps, which finds setups that let them differ.
-            checked = common.buffers() if not self._saves & (self._saves - 1) else []
-            sent = {buffer.data_ptr() for ddp in self.ddps if ddp.broadcast_buffers for buffer in ddp.buffers()}
-            are_sent = [False, *(isinstance(one, torch.Tensor) and one.data_ptr() in sent for one in rest.parts)]
-            lasting = [part for part, is_sent in zip(parts, are_sent) if not is_sent]
-            digests = team.gather_fixed(_digest([_framed(common.size), *checked]) + _digest(lasting) + _digest(parts))
-            if len({one[:16] for one in digests}) > 1:
+            text, digests = _framed(tree), [_digest([buffer]) for buffer in buffers]
+            large = {
+                at: digests[at]
+                for at, buffer in enumerate(buffers)
+                if len(buffer) >= _COMPARED_BYTES_MIN and rest.values[at][0] == "tensor"
+            }
+            own = [
+                _digest([_framed(common.size), *(common.buffers() if is_checked else [])]),
+                _digest([text, *(digest for digest, is_sent in zip(digests, are_sent) if not is_sent)]),
+                _digest([text, *digests]),
+                bytes([bool(large)]) * _DIGEST_BYTES,
+            ]
+            trusted, lasting, whole, has_large = map(set, zip(*map(_split, team.gather_fixed(b"".join(own)))))
+            if len(trusted) > 1:
                 self._trusts_ddp = False
                 return self.save(team, is_writer)
-            # DDP overwrites buffers with those of its first rank, so they do not matter for a resize.
-            differ = len({one[16:32] for one in digests}) > 1
-            versions = team.gather(versions[0]) if len(set(digests)) > 1 else versions * team.size
+            is_equal, differ = len(whole) == 1, len(lasting) > 1
+            if not is_equal and all(map(any, has_large)):
+                everywhere = set.intersection(*(set(_split(one)) for one in team.gather(b"".join(large.values()))))
+                encoder.make_common({at: digest for at, digest in large.items() if digest in everywhere})
+        if is_equal and not is_writer:
+            return []
+        parts: list[Any] = [_framed(tree), *(buffer.data for buffer in encoder.sections[1].buffers())]
+        versions = [b"".join(parts)] * team.size if is_equal else team.gather(b"".join(parts))
         if not is_writer:
             return []
         distinct = {version: at for at, version in enumerate(dict.fromkeys(versions))}
@@ -101,14 +141,20 @@ class Objects:
             warnings.warn(
                 f"the job's {len(ranks)} ranks differed in their state, such as a generator: each of the "
                 f"{team.size} now continues with that of its rank modulo {len(ranks)}",
-                stacklevel=4,
+                StateWarning,
+                stacklevel=5,
             )
+        generators = [one for one in self._objects if isinstance(one, torch.Generator)]
         # These buffers are pulled from the cluster, and a change to them would be pushed.
         pulled = [(buffer, buffer.clone()) for dense in self._dense for buffer in dense.module.buffers()]
         with _local():
             for one, encoded in zip(self._objects, tree):
-                state = decode(encoded, (common, rest))
-                one.set_state(state) if isinstance(one, torch.Generator) else one.load_state_dict(state)
+                if not isinstance(one, torch.Generator):
+                    one.load_state_dict(decode(encoded, (common, rest), self._layouts))
+                    local_state.spare_generators(one, generators)
+        for one, encoded in zip(self._objects, tree):
+            if isinstance(one, torch.Generator):
+                self._set_generator(one, decode(encoded, (common, rest)))
         for buffer, before in pulled:
             buffer.copy_(before)
 
@@ -116,8 +162,35 @@ class Objects:
         """Changes when a scheduler steps or a parameter is written."""
         return [
             *(getattr(one, "last_epoch", None) for one in self._objects),
-            *(one._version for one in self._parameters),
+            *map(private.version_of, self._parameters),
         ]
+
+    def _encode(self, encoder: Encoder) -> list[Any]:
+        """Generators come last, because another object's ``state_dict()`` may draw from them."""
+        with _local():
+            tree = [
+                None if isinstance(one, torch.Generator) else encoder.encode(_state_of(one)) for one in self._objects
+            ]
+        for at, one in enumerate(self._objects):
+            if isinstance(one, torch.Generator):
+                tree[at] = encoder.encode(self._get_generator(one))
+        return tree
+
+    def _get_generator(self, generator: torch.Generator) -> Any:
+        """PyTorch's default generator stands for those of the model's devices too."""
+        if generator is not torch.default_generator or not self._devices:
+            return generator.get_state()
+        return [
+            generator.get_state(),
+            *((one.type, devices.module_of(one).get_rng_state(one)) for one in self._devices),
+        ]
+
+    def _set_generator(self, generator: torch.Generator, state: Any) -> None:
+        own, *others = state if isinstance(state, list) else [state]
+        generator.set_state(own)
+        for device, (kind, saved) in zip(self._devices, others):
+            if device.type == kind:
+                devices.module_of(device).set_rng_state(saved, device)
 
     def _replicated(self) -> set[int]:
         """The addresses of the parameters that DDP keeps equal, and of their optimizer state."""
@@ -135,8 +208,10 @@ class Objects:
 
 def _unwrapped(one: Any) -> Any:
     """Wrappers change the keys of a state, and may differ between runs."""
-    while isinstance(one, DistributedDataParallel) or (isinstance(one, nn.Module) and "_orig_mod" in one._modules):
-        one = one.module if isinstance(one, DistributedDataParallel) else one._orig_mod
+    if isinstance(one, DistributedDataParallel):
+        return _unwrapped(one.module)
+    if isinstance(one, nn.Module) and private.COMPILED in private.children_of(one):
+        return _unwrapped(getattr(one, private.COMPILED))
     return one
 
 
@@ -144,7 +219,7 @@ def _state_of(one: Any) -> Any:
     if getattr(type(one), "state_dict", None) is nn.Module.state_dict:
         # Detaching the tables' handles would cost more than everything else but the copy.
         return one.state_dict(keep_vars=True)
-    return one.get_state() if isinstance(one, torch.Generator) else one.state_dict()
+    return one.state_dict()
 
 
 @contextmanager
@@ -167,7 +242,11 @@ def _unframed(data: memoryview) -> tuple[Any, memoryview]:
 
 
 def _digest(buffers: Sequence[Any]) -> bytes:
-    digest = hashlib.blake2b(digest_size=16)
+    digest = hashlib.blake2b(digest_size=_DIGEST_BYTES)
     for buffer in buffers:
         digest.update(buffer)
     return digest.digest()
+
+
+def _split(digests: bytes) -> list[bytes]:
+    return [digests[at : at + _DIGEST_BYTES] for at in range(0, len(digests), _DIGEST_BYTES)]

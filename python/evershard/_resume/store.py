@@ -59,11 +59,16 @@ class Store:
 
     def __init__(self, cluster: Cluster, job: str, handle: _evershard.LocalStateHandle, rank: int, is_shared: bool):
         self.handle, self.rank, self.is_shared = handle, rank, is_shared
-        # A connection of its own does not wait for the training's pushes, also in a signal handler.
+        self._job = job
+        # A connection of its own does not wait for the training's pushes.
         self._cluster = cluster._another()
         self._name = f"evershard.state.{job}"
         if len(self._name.encode()) > _NAME_BYTES_MAX:
             self._name = f"evershard.state.{_digest(job.encode())}"
+
+    def another(self) -> Store:
+        """The same state through a separate connection."""
+        return Store(self._cluster, self._job, self.handle, self.rank, self.is_shared)
 
     def close(self) -> None:
         self._cluster.close()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pickle
 from typing import Any
 
 import numpy as np
@@ -50,3 +51,17 @@ class Team:
 
     def _tensor(self, data: bytes) -> torch.Tensor:
         return torch.from_numpy(np.frombuffer(data, np.uint8).copy()).to(self._device)
+
+
+class TickRanks:
+    """Lets a stream tell idle ranks of a tick, before the others wait for them in its exchange."""
+
+    def __init__(self, team: Team):
+        self._team = team
+
+    def gather(self, numbers: list[int]) -> list[list[int]]:
+        gathered = self._team.gather_fixed(np.array(numbers, np.int64).tobytes())
+        return [np.frombuffer(one, np.int64).tolist() for one in gathered]
+
+    def share(self, value: Any, rank: int) -> Any:
+        return pickle.loads(self._team.first(pickle.dumps(value) if rank == self._team.rank else None) or b"")

@@ -1,0 +1,170 @@
+"""Uploads the local state on SIGTERM.
+
+Python runs a signal handler only between the main thread's bytecodes, so not inside a collective, and the handler for
+a dead DataLoader worker raises inside it. A thread therefore does the upload. ``signal.set_wakeup_fd`` wakes it, and
+the handler only keeps the main thread from training on. That thread may be stopped anywhere, so the upload must need
+no lock and no connection that it uses.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import os
+import select
+import signal
+import socket
+import threading
+import time
+from typing import Any, NoReturn, Protocol
+
+from evershard._step.threads import Thread
+
+#: The handler sends this, in case other code has taken the wakeup descriptor. No signal has this number.
+_TERMINATE = b"\0"
+#: After a SIGTERM that the program handles itself: how often, and for how long, to check that it is not stuck.
+_CHECK_SECONDS, _WATCH_SECONDS = 1.0, 300.0
+
+
+class Saver(Protocol):
+    def save_before_death(self) -> None:
+        """The process ends after this."""
+
+    def save_if_stuck(self) -> None:
+        """Saves if the clock has not moved since the previous call."""
+
+
+class _Listener:
+    """Only the main thread creates and closes one."""
+
+    def __init__(self) -> None:
+        self._reader, self._writer = socket.socketpair()
+        self._writer.setblocking(False)
+        self.thread = Thread("evershard-sigterm", self._run, self._end)
+        #: An event loop's descriptor, which still gets every signal.
+        self._previous = signal.set_wakeup_fd(self._writer.fileno(), warn_on_full_buffer=False)
+        self.thread.start()
+
+    def terminate(self) -> None:
+        with contextlib.suppress(OSError):
+            self._writer.send(_TERMINATE, socket.MSG_NOSIGNAL)
+
+    def close(self, is_forked: bool = False) -> None:
+        current = signal.set_wakeup_fd(self._previous if self._is_previous_open() else -1)
+        if current != self._writer.fileno():
+            signal.set_wakeup_fd(current)
+        if not is_forked:
+            self._end()
+            self.thread.finish()
+        self._reader.close()
+        self._writer.close()
+
+    def _is_previous_open(self) -> bool:
+        try:
+            return not os.get_blocking(self._previous)
+        except OSError:
+            return False
+
+    def _end(self) -> None:
+        """Ends the thread, after the signals so far."""
+        self._writer.shutdown(socket.SHUT_WR)
+
+    def _run(self) -> None:
+        poll, watched_until = select.poll(), 0.0
+        poll.register(self._reader, select.POLLIN)
+        while True:
+            if not poll.poll(1000 * _CHECK_SECONDS if time.monotonic() < watched_until else None):
+                for saver in list(_savers):
+                    saver.save_if_stuck()
+                continue
+            number = self._reader.recv(1)
+            if not number:
+                return
+            is_sigterm = number[0] == signal.SIGTERM
+            if number == _TERMINATE or (is_sigterm and signal.getsignal(signal.SIGTERM) is _handle):
+                try:
+                    for saver in list(_savers):
+                        saver.save_before_death()
+                finally:
+                    _die()
+            if is_sigterm:
+                watched_until = time.monotonic() + _WATCH_SECONDS
+            if self._previous >= 0:
+                with contextlib.suppress(OSError):
+                    os.write(self._previous, number)
+
+
+_savers: list[Saver] = []
+_listener: _Listener | None = None
+_forking = threading.local()
+
+
+def register(saver: Saver) -> None:
+    """Signals can be set up only on the main thread. A handler of the program stays in place."""
+    global _listener
+    _savers.append(saver)
+    if threading.current_thread() is threading.main_thread():
+        _listener = _listener or _Listener()
+        if signal.getsignal(signal.SIGTERM) == signal.SIG_DFL:
+            signal.signal(signal.SIGTERM, _handle)
+
+
+def unregister(saver: Saver) -> None:
+    _savers.remove(saver)
+    if not _savers and threading.current_thread() is threading.main_thread():
+        _uninstall()
+
+
+def _uninstall(is_forked: bool = False) -> None:
+    global _listener
+    if _listener is not None:
+        _listener.close(is_forked)
+        _listener = None
+        if signal.getsignal(signal.SIGTERM) is _handle:
+            signal.signal(signal.SIGTERM, signal.SIG_DFL)
+
+
+def _handle(number: int, frame: Any) -> NoReturn:
+    listener, is_waiting = _listener, True
+    try:
+        while listener is not None and is_waiting:
+            # Other handlers raise here, such as that for the DataLoader's workers, which got the same signal.
+            with contextlib.suppress(Exception):
+                while listener.thread.is_alive():
+                    listener.terminate()
+                    time.sleep(0.1)
+                is_waiting = False
+    finally:
+        _die()
+
+
+def _die() -> NoReturn:
+    """Ends the process as SIGTERM does without a handler. Unlike ``signal.signal``, this works on any thread."""
+    try:
+        ctypes.CDLL(None).signal(int(signal.SIGTERM), None)
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])
+        signal.raise_signal(signal.SIGTERM)
+    finally:
+        # The first process of a container survives that.
+        os._exit(128 + signal.SIGTERM)
+
+
+def _before_fork() -> None:
+    """Until a child has dropped the wakeup descriptor, a SIGTERM to it would end the parent."""
+    _forking.mask = None if _listener is None else signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
+
+
+def _after_fork() -> None:
+    if _forking.mask is not None:
+        signal.pthread_sigmask(signal.SIG_SETMASK, _forking.mask)
+
+
+def _in_child() -> None:
+    try:
+        _savers.clear()
+        _uninstall(is_forked=True)
+    finally:
+        _after_fork()
+
+
+os.register_at_fork(before=_before_fork, after_in_parent=_after_fork, after_in_child=_in_child)

@@ -1,0 +1,42 @@
+"""The private parts of PyTorch that only the saving and loading of a job's local state needs."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+import torch
+from torch.utils.data import DataLoader
+
+#: The attribute of a ``state_dict()`` that has the modules' versions.
+METADATA = "_metadata"
+
+
+def sparse_parts(tensor: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
+    """The indices and values, also of a tensor that is not coalesced."""
+    return tensor._indices(), tensor._values()
+
+
+def rebuild_buckets(ddp: Any) -> None:
+    """Makes DDP lay out its buckets in the order of the parameters, and keep that layout."""
+    ddp.reducer._push_all_rebuilt_params()
+    ddp.reducer._rebuild_buckets()
+
+
+def spare_generators(loader: Any, generators: Sequence[torch.Generator]) -> None:
+    """Undoes the random draws with which a ``StatefulDataLoader`` rebuilds its loaded iterator.
+
+    An undisturbed run made these draws when the epoch began, so the loaded generators already reflect them.
+    """
+    if not generators or not isinstance(loader, DataLoader) or getattr(loader, "next_iter_state", None) is None:
+        return
+
+    def rebuild() -> Any:
+        del loader._get_iterator
+        states = [one.get_state() for one in generators]
+        iterator = loader._get_iterator()
+        for one, state in zip(generators, states):
+            one.set_state(state)
+        return iterator
+
+    loader._get_iterator = rebuild  # type: ignore[method-assign]
