@@ -37,6 +37,7 @@ class Partitions:
         collate: makes a batch from a list of samples.
         lookahead: how many batches the loop takes before it trains the first of them, beyond that one. Lightning
             and accelerate need 1. Each tick records the oldest batch, so the loop must train all of them in order.
+        drop_last: skips the samples of every batch that is shorter than `batch_size`, and records them as done.
     """
 
     def __init__(
@@ -49,6 +50,7 @@ class Partitions:
         micro_batches: int | None = None,
         collate: Callable[[list[Any]], Any] = list,
         lookahead: int = 0,
+        drop_last: bool = False,
     ):
         if isinstance(partitions, (str, bytes, set, frozenset)):
             raise TypeError(f"partitions must be an ordered list, not a {type(partitions).__name__}")
@@ -62,7 +64,7 @@ class Partitions:
                 raise InvalidArgument(f"{name} must be at least 1, not {value}")
         if operator.index(lookahead) < 0:
             raise InvalidArgument(f"lookahead must be at least 0, not {lookahead}")
-        self._recipe = Recipe(partitions, read, batch_size, micro_batches, collate)
+        self._recipe = Recipe(partitions, read, batch_size, micro_batches, collate, drop_last=drop_last)
         self._seed, self._lookahead = shuffle_seed, lookahead
         self._fingerprint = _hash([partitions, shuffle_seed])
 

@@ -16,6 +16,7 @@ import numpy as np
 import pytest
 
 import evershard as es
+from evershard.job import step_of
 
 BOUNDS = [0, 0, 30, 31, 31, 60, 68, 95, 121, 121]
 RANGES = list(map(range, BOUNDS, BOUNDS[1:]))
@@ -167,7 +168,7 @@ def test_a_repeated_tick_carries_the_same_progress(small, name):
     with small.job(name, 1).worker(0) as worker:
         batches = DATA.batches(worker)
         next(batches)
-        with mock.patch.object(worker, "_handle") as handle, pytest.raises(KeyboardInterrupt):
+        with mock.patch.object(step_of(worker).queue, "handle") as handle, pytest.raises(KeyboardInterrupt):
             handle.tick.side_effect = KeyboardInterrupt
             worker.tick()
         batches.close()
@@ -249,3 +250,15 @@ def test_the_fingerprint_is_stable():
 
 if __name__ == "__main__":
     work(*ast.literal_eval(sys.argv[1]))
+
+
+@pytest.mark.parametrize("options", [{}, {"micro_batches": 4}, {"lookahead": 1}])
+def test_drop_last_skips_only_the_short_batch_and_ends_the_epoch(small, name, options):
+    data = es.Partitions(RANGES, BATCH, drop_last=True, **options)
+    with small.job(name, 1).worker(0) as worker:
+        for epoch in range(2):
+            seen, batches = [], data.batches(worker, epoch)
+            for step in one_ahead(batches) if "lookahead" in options else batches:
+                seen += step if "micro_batches" in options else [step]
+                worker.tick()
+            assert seen == np.arange(SAMPLES - 1).reshape(-1, BATCH).tolist()

@@ -24,6 +24,7 @@ class Recipe(NamedTuple):
     collate: Callable[[list[Any]], Any]
     #: Applied to each step's batch or list of batches.
     finish: Callable[[Any], Any] | None = None
+    drop_last: bool = False
 
     def samples(self, index: int, offset: int) -> Iterator[Any]:
         """The samples of a partition, from `offset` on."""
@@ -115,6 +116,8 @@ class Lane:
             ended += not self._ahead
         if self._progress and (request.flush or not wanted):
             samples, progress, self._samples, self._progress = self._samples, self._progress, [], []
+            if recipe.drop_last:
+                del samples[len(samples) - len(samples) % recipe.batch_size :]
             model = samples[:1] if request.is_padded else []
             leased = recipe.step(samples, progress, model) if samples else Leased(None, progress)
         return Reply(request, leased, ended, bool(self._progress))
