@@ -34,6 +34,7 @@ class Stream:
         max_wait: seconds that an event waits for its batch to fill.
         micro_batches: for gradient accumulation, yields lists of up to this many batches, one list per step.
         collate: makes a batch from a list of events.
+        min_batch_size: the fewest events in a batch that has any. Fewer wait for more, also beyond `max_wait`.
     """
 
     def __init__(
@@ -44,16 +45,19 @@ class Stream:
         *,
         micro_batches: int | None = None,
         collate: Callable[[list[Any]], Any] = list,
+        min_batch_size: int = 1,
     ):
         if not isinstance(getattr(source, "identity", None), str) or not hasattr(source, "open"):
             raise TypeError(f"source must be es.Kafka(...), es.Files(...) or another StreamSource, not {source!r}")
         for name, value in (("batch_size", batch_size), ("micro_batches", micro_batches)):
             if value is not None and operator.index(value) < 1:
                 raise InvalidArgument(f"{name} must be at least 1, not {value}")
+        if not 1 <= operator.index(min_batch_size) <= batch_size:
+            raise InvalidArgument(f"min_batch_size must be from 1 to batch_size ({batch_size}), not {min_batch_size}")
         if not 0 <= max_wait < math.inf:
             raise InvalidArgument(f"max_wait must be a finite number of seconds and at least 0, not {max_wait}")
         recipe = Recipe([], None, batch_size, micro_batches, collate)
-        self._settings = Settings(source, recipe, max_wait, _hash(["stream", source.identity]))
+        self._settings = Settings(source, recipe, max_wait, _hash(["stream", source.identity]), min_batch_size)
 
     def batches(self, worker: Worker) -> Iterator[Any]:
         """Yields this worker's share of the stream, and never ends. Push each batch's gradients, then tick.
@@ -62,7 +66,7 @@ class Stream:
         Under DDP it yields an empty batch when another rank has events. A new iterator continues from the last tick.
 
         Raises:
-            StreamError: an event was deleted before it was trained, or does not decode.
+            StreamError: an event was deleted before it was trained or does not decode, or a partition was replaced.
             Conflict: the job reads another stream, or has an unfinished epoch.
             RuntimeError: a batch was requested before the previous one's tick.
         """

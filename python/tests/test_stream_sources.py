@@ -1,23 +1,38 @@
 """The readers of `es.Files` and `es.Kafka`, without a cluster."""
 
+import bz2
 import contextlib
+import ctypes
+import errno
 import gzip
+import io
+import lzma
 import os
 import pickle
 import random
 import socket
+import tarfile
 import time
+import zipfile
+import zlib
 
 import pytest
-from brokers import QUICK, Broker
+from brokers import QUICK, Broker, FaultyBroker
 
 import evershard as es
 from evershard._data.stream import files, kafka
+from evershard._data.stream import source as sources
+from evershard._data.stream.source import Position, Stored
 
 
 @pytest.fixture(scope="module")
 def broker():
     return Broker()
+
+
+@pytest.fixture(scope="module")
+def faulty():
+    return FaultyBroker(2)
 
 
 def append(path, data):
@@ -105,6 +120,7 @@ def test_a_bad_line_raises_after_the_lines_before_it(tmp_path, decode):
     [
         (lambda path: path.write_text("1\n"), "truncated"),
         (lambda path: path.write_text("3\n4\n5\n"), "rewritten"),
+        (lambda path: (path.write_text("3\n2\n"), os.utime(path, (0, 0))), "rewritten"),
         (lambda path: path.rename(path.with_name("b")), "a was renamed or linked to b"),
         (lambda path: path.with_name("latest").symlink_to(path), "a was renamed or linked to latest"),
         (lambda path: append(path, b"9" * 200), "line has more than"),
@@ -142,6 +158,115 @@ def test_what_is_no_line_raises(tmp_path, data, offset, match):
     (tmp_path / "a").write_bytes(data)
     with pytest.raises(es.StreamError, match=match):
         available(opened(es.Files(tmp_path), {"a": offset}))
+
+
+def archive(kind):
+    packed = io.BytesIO()
+    if kind == "zip":
+        with zipfile.ZipFile(packed, "w") as file:
+            file.writestr("a", "1\n")
+    else:
+        with tarfile.open(fileobj=packed, mode="w") as file:
+            file.addfile(tarfile.TarInfo("a"))
+    return packed.getvalue()
+
+
+def test_compressed_files_raise_and_text_that_begins_like_one_does_not(tmp_path):
+    packed = {
+        "bzip2": bz2.compress(b"1\n"),
+        "xz": lzma.compress(b"1\n"),
+        "LZMA": lzma.compress(b"1\n", lzma.FORMAT_ALONE),
+        "zstd": bytes.fromhex("28b52ffd0458110000310a"),
+        "7-Zip": bytes.fromhex("377abcaf271c00040a"),
+        "zip": archive("zip"),
+        "tar": archive("tar"),
+    }
+    for kind, data in packed.items():
+        (tmp_path / "a").write_bytes(data)
+        with pytest.raises(es.StreamError, match=f"the file is (a )?{kind}"):
+            available(opened(es.Files(tmp_path)))
+    for line in (b"BZh91,1", b"PK,1", b"7z,1", b"x" * 257 + b"ustar"):
+        (tmp_path / "a").write_bytes(line + b"\n")
+        assert available(opened(es.Files(tmp_path)))[0] == [line]
+
+
+LINES = b"".join(b"%05d\n" % number for number in range(1000))
+
+
+def trained(directory, name, data):
+    """Writes and reads a file, and returns what a job would store."""
+    (directory / name).write_bytes(data)
+    reader = opened(es.Files(directory), {name: 0})
+    available(reader, 100)
+    return Stored(7, name, len(data), len(data), False, reader.take_fingerprints()[name])
+
+
+def resumed(source, name, offset, fingerprint):
+    reader = source.open()
+    reader.partitions()
+    reader.resume({name: Position(offset, fingerprint)})
+    return reader
+
+
+def test_a_stored_fingerprint_stays_valid_and_covers_both_ends_of_what_was_trained(tmp_path):
+    stored = trained(tmp_path, "a", LINES)
+    assert stored.fingerprint[1] == zlib.crc32(LINES[:1024]) << 32 | zlib.crc32(LINES[-1024:])
+    append(tmp_path / "a", b"-1\n")
+    assert available(resumed(es.Files(tmp_path, int), "a", len(LINES), stored.fingerprint))[0] == [-1]
+    for data in (b"9" + LINES[1:], LINES[:-2] + b"0\n", LINES[:-6]):
+        (tmp_path / "a").write_bytes(data)
+        with pytest.raises(es.StreamError, match=r"replaced.*job seek JOB a 0"):
+            available(resumed(es.Files(tmp_path), "a", len(LINES), stored.fingerprint))
+
+
+def recognized(directory, stored, reader=None):
+    reader = reader or es.Files(directory).open()
+    return reader.recognize(list(reader.partitions()), [], [stored])
+
+
+def test_a_returning_file_is_told_from_a_new_one_of_its_name(tmp_path, monkeypatch):
+    stored, reader = trained(tmp_path, "a", LINES), es.Files(tmp_path).open()
+    cases = [(b"", {}), (LINES[:2000], {}), (LINES, {"a": stored}), (LINES + b"1\n", {"a": stored})]
+    for data, expected in [*cases, (b"1\n", {"a": None}), (LINES[:-2] + b"0\n", {"a": None})]:
+        (tmp_path / "a").write_bytes(data)
+        assert recognized(tmp_path, stored, reader) == expected
+    monkeypatch.setattr(files, "COPY_SECONDS", 0)
+    (tmp_path / "a").write_bytes(LINES[:2000])
+    assert recognized(tmp_path, stored, reader) == {"a": None}
+
+
+@pytest.mark.parametrize(
+    ("data", "appended", "is_touched", "is_refused"),
+    [(LINES, b"", False, True), (LINES, b"1\n", True, True), (LINES, b"", True, False), (b"id\n", b"1\n", True, False)],
+    ids=["renamed", "renamed and grown", "a copy with the same inode", "only the same header and inode"],
+)
+def test_a_renamed_file_is_told_from_a_similar_one(tmp_path, caplog, data, appended, is_touched, is_refused):
+    stored = trained(tmp_path, "a", data)
+    (tmp_path / "a").rename(tmp_path / "b")
+    if is_touched:
+        append(tmp_path / "b", appended)
+        os.utime(tmp_path / "b", (0, 0))
+    if is_refused:
+        with pytest.raises(es.StreamError, match="a was renamed or linked to b"):
+            recognized(tmp_path, stored)
+    else:
+        assert recognized(tmp_path, stored) == {"b": None}
+        assert ("begins like the deleted file a" in caplog.text) == (data is LINES)
+
+
+def test_a_file_that_cannot_be_read_is_retried_up_to_a_deadline(tmp_path, monkeypatch):
+    def stale(*_, **__):
+        raise OSError(errno.ESTALE, "stale handle")
+
+    (tmp_path / "a").write_text("1\n")
+    reader = opened(es.Files(tmp_path, int))
+    with monkeypatch.context() as patch:
+        patch.setattr(files, "open", stale, raising=False)
+        assert available(reader)[0] == []
+        patch.setattr(sources, "FAULT_SECONDS", 0)
+        with pytest.raises(OSError, match="stale handle"):
+            available(reader)
+    assert available(reader)[0] == [1]
 
 
 def test_an_old_line_without_a_newline_warns(tmp_path):
@@ -182,6 +307,86 @@ def test_an_offset_past_the_end_raises(broker):
     reader = opened(es.Kafka(broker.address, "short", config=QUICK), {"0": 7})
     with contextlib.closing(reader), pytest.raises(es.StreamError, match=r"partition 0, offset 7: .*no longer have"):
         read_until(reader, [], {}, lambda: False)
+
+
+def consumed(reader, count):
+    """Reads `count` events of partition 0, and returns them and the position after them."""
+    events, offsets = [], {}
+    read_until(reader, events, offsets, lambda: len(events) >= count)
+    return events, ("0", offsets["0"], reader.take_fingerprints()["0"])
+
+
+def test_a_mirror_continues_at_an_offset_and_a_topic_with_other_messages_raises(broker, faulty):
+    for mock, topic, values in [(broker, "first", "12"), (faulty, "mirror", "123"), (faulty, "other", "134")]:
+        for value in values:
+            mock.producer.produce(topic, value, partition=0, timestamp=1000)
+        assert mock.producer.flush(30) == 0
+    with contextlib.closing(opened(es.Kafka(broker.address, "first", int, QUICK))) as reader:
+        _, position = consumed(reader, 2)
+    with contextlib.closing(resumed(es.Kafka(faulty.address, "mirror", int, QUICK), *position)) as reader:
+        assert consumed(reader, 1)[0] == [3]
+    reader = resumed(es.Kafka(faulty.address, "other", int, QUICK), *position)
+    with contextlib.closing(reader), pytest.raises(es.StreamError, match=r"offset 2: .*not the trained one.*JOB 0 0"):
+        consumed(reader, 1)
+
+
+def test_a_recreated_topic_raises_although_its_messages_are_equal(faulty):
+    def send():
+        for value in "12":
+            faulty.producer.produce("again", value, partition=0, timestamp=1000)
+        assert faulty.producer.flush(30) == 0
+
+    send()
+    topic = es.Kafka(faulty.address, "again", int, QUICK)
+    with contextlib.closing(opened(topic)) as running:
+        _, position = consumed(running, 2)
+        faulty.recreate("again")
+        send()
+        running.partitions()
+        with contextlib.closing(resumed(topic, *position)) as restarted:
+            for reader in (running, restarted):
+                with pytest.raises(es.StreamError, match="deleted and created again"):
+                    reader.read(1)
+
+
+@pytest.mark.parametrize("is_listed", [True, False])
+def test_retention_may_delete_the_last_trained_message(faulty, is_listed):
+    topic = es.Kafka(faulty.address, name := f"expired-{is_listed}", int, QUICK)
+    faulty.send(name, [1], 0)
+    with contextlib.closing(opened(topic)) as reader:
+        _, (_, offset, fingerprint) = consumed(reader, 1)
+        reader.assign({})
+        faulty.send(name, [2], 0)
+        faulty.call("partition_delete_records", name, 0, ctypes.c_int64(1))
+        if is_listed:
+            assert reader.partitions()["0"] == (1, 2)
+        reader.resume({"0": Position(offset, fingerprint)})
+        assert consumed(reader, 1)[0] == [2]
+
+
+def test_a_retriable_fetch_error_is_outlasted_up_to_a_deadline(faulty, monkeypatch):
+    faulty.send("flaky", [1, 2], 0)
+    topic = es.Kafka(faulty.address, "flaky", int, {**QUICK, "fetch.error.backoff.ms": 10})
+    faulty.fail_fetches("flaky", 0, faulty.kafka.KafkaError.REQUEST_TIMED_OUT, faulty.kafka.KafkaError.UNKNOWN)
+    with contextlib.closing(opened(topic)) as reader:
+        assert consumed(reader, 2)[0] == [1, 2]
+        monkeypatch.setattr(sources, "FAULT_SECONDS", 0)
+        faulty.fail_fetches("flaky", 0, faulty.kafka.KafkaError.REQUEST_TIMED_OUT)
+        with pytest.raises(es.StreamError, match="offset 2: the fetch failed"):
+            consumed(reader, 1)
+
+
+def test_a_broker_that_is_down_hides_only_its_partitions(monkeypatch):
+    mock = FaultyBroker(2)
+    mock.call("topic_create", "split", 2, 1)
+    for partition in (0, 1):
+        mock.call("partition_set_leader", "split", partition, partition + 1)
+        mock.send("split", [1], partition)
+    with contextlib.closing(opened(es.Kafka(mock.address, "split", int, QUICK))) as reader:
+        monkeypatch.setattr(kafka, "REQUEST_SECONDS", 2)
+        mock.send("split", [2], 0)
+        mock.call("broker_set_down", 2)
+        assert (reader.partitions(), reader.unavailable) == ({"0": (0, 2), "1": (0, 1)}, {"1"})
 
 
 def test_a_wrong_topic_address_or_config_is_named(broker, monkeypatch):

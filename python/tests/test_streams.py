@@ -1,10 +1,12 @@
 """Streams in jobs. Event i adds 1 to row i, so a pull shows how often each event counted."""
 
+import base64
 import contextlib
 import itertools
 import json
 import multiprocessing
 import os
+import pickle
 import random
 import signal
 import threading
@@ -12,7 +14,6 @@ import time
 import urllib.request
 import weakref
 from concurrent.futures import ThreadPoolExecutor
-from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -21,7 +22,7 @@ from test_partitions import counter, push
 
 import evershard as es
 from evershard import ctl
-from evershard._data.stream import watch
+from evershard._data.stream import feed, watch
 from evershard.job import step_of
 
 MODES = {"BSP": 0, "SSP": 2, "ASP": None}
@@ -31,6 +32,8 @@ SYNC_SECONDS = 0.05
 @pytest.fixture(autouse=True)
 def frequent_syncs(monkeypatch):
     monkeypatch.setattr(watch, "SYNC_SECONDS", SYNC_SECONDS)
+    monkeypatch.setattr(feed, "LATE_SECONDS", 0.2)
+    monkeypatch.setattr(feed, "FORGET_SECONDS", 0.2)
 
 
 @pytest.fixture(scope="module")
@@ -136,9 +139,9 @@ def write(path, events):
 class Team:
     """Workers on threads."""
 
-    def __init__(self, job, source, batch_size=4, max_wait=0.01, **options):
+    def __init__(self, job, source, batch_size=4, max_wait=0.01, min_batch_size=1, **options):
         self.job, self.source, self.options = job, Stoppable(source), options
-        self.stream = es.Stream(self.source, batch_size, max_wait)
+        self.stream = es.Stream(self.source, batch_size, max_wait, min_batch_size=min_batch_size)
         self.pool, self.futures, self.batches = ThreadPoolExecutor(4), [], {}
 
     def start(self, *ranks):
@@ -261,18 +264,51 @@ def test_a_reply_from_before_a_release_does_not_bring_the_partition_back(small, 
     worker, other = job.worker(0, steps_in_flight=2), None
     handle = step_of(worker).queue.handle
 
-    def slow_tick(*arguments):
-        listings = log.listings
-        until(lambda: log.listings > listings + 1)
-        handle.tick(*arguments)
+    class SlowHandle:
+        def __getattr__(self, attribute):
+            return getattr(handle, attribute)
 
-    monkeypatch.setattr(step_of(worker).queue, "handle", SimpleNamespace(tick=slow_tick))
+        def tick(self, *arguments):
+            listings = log.listings
+            until(lambda: log.listings > listings + 1)
+            handle.tick(*arguments)
+
+    monkeypatch.setattr(step_of(worker).queue, "handle", SlowHandle())
     with contextlib.closing(es.Stream(log, 1).batches(worker)) as batches, worker:
         for _ in itertools.islice(batches, 10):
             worker.tick()
             other = other or job.worker(1)
     other.leave()
     assert partitions(job)["a"]["offset"] > partitions(job)["b"]["offset"]
+
+
+def test_too_few_events_wait_without_blocking_a_peer_or_a_move(small, name):
+    table, job, log = counter(small, name), small.job(name, 1), Log(a=[], b=[0, 1])
+    with Team(job, log, min_batch_size=3).start(0) as team:
+        team.until(lambda: log.listings > 5)
+        team.start(1).until(lambda: partitions(job)["b"]["rank"] == 1)
+        log.partitions["a"] += range(2, 11)
+        team.until(lambda: sum(counts(table, 11)) == 8)
+        assert [one["offset"] for one in partitions(job).values()] == [80, 0]
+        log.partitions["a"] += [11, 12]
+        log.partitions["b"] += [13]
+        team.until(lambda: is_trained(job, 2))
+    assert counts(table, 14) == [1] * 14
+    assert team.batches == {0: [[2, 3, 4, 5], [6, 7, 8, 9], [10, 11, 12]], 1: [[0, 1, 13]]}
+
+
+def test_each_micro_batch_has_the_minimum_size_and_an_error_names_the_rest(small, name, tmp_path):
+    write(tmp_path / "a", [*range(5), "bad"])
+    job = small.job(name, 1)
+    with job.worker(0) as worker:
+        batches = es.Stream(es.Files(tmp_path, int), 2, 0, micro_batches=3, min_batch_size=2).batches(worker)
+        assert next(batches) == [[0, 1], [2, 3]]
+        worker.tick()
+        with pytest.raises(es.StreamError, match="holds back 1 earlier"):
+            next(batches)
+    assert partitions(job)["a"]["offset"] == 8
+    with pytest.raises(es.InvalidArgument, match="min_batch_size"):
+        es.Stream(Log(), 2, min_batch_size=3)
 
 
 def test_new_files_are_spread_and_finished_ones_forgotten(small, name, tmp_path):
@@ -491,3 +527,17 @@ def test_each_event_counts_once_through_kills_a_resize_and_a_restore(binary, bro
         assert counts(table, sent)[-1] == 0
         start(1, 0)
         check()
+
+
+def test_pickles_of_release_0_3_0_keep_their_settings():
+    pickled = (
+        "gASVzwEAAAAAAACMEWV2ZXJzaGFyZC5zdHJlYW1zlIwGU3RyZWFtlJOUKYGUfZSMCV9zZXR0aW5nc5SMFmV2ZXJzaGFyZC5fc3RyZWFtLmZl"
+        "ZWSUjAhTZXR0aW5nc5STlCiMF2V2ZXJzaGFyZC5fc3RyZWFtLmZpbGVzlIwFRmlsZXOUk5QpgZR9lCiMCl9kaXJlY3RvcnmUjAcvZXZlbnRz"
+        "lIwHX2RlY29kZZSMCGJ1aWx0aW5zlIwDaW50lJOUjAhfcGF0dGVybpSMASqUjAhpZGVudGl0eZSMEmRpcmVjdG9yeSAnZXZlbnRzJ5R1YowY"
+        "ZXZlcnNoYXJkLnBhcnRpdGlvbl9sYW5llIwGUmVjaXBllJOUKF2UTksCTmgRjARsaXN0lJOUTnSUgZRHP+AAAAAAAACKCC77vSNJpvERdJSB"
+        "lHNijBRldmVyc2hhcmQucGFydGl0aW9uc5SMClBhcnRpdGlvbnOUk5QpgZR9lCiMB19yZWNpcGWUaBooXZRoEYwFcmFuZ2WUk5RLAEsDSwGH"
+        "lFKUYU5LAk5oHU50lIGUjAVfc2VlZJROjApfbG9va2FoZWFklEsAjAxfZmluZ2VycHJpbnSUigiEqqhKnaa7AXVihpQu"
+    )
+    stream, data = pickle.loads(base64.b64decode(pickled))
+    assert stream._settings[1:] == es.Stream(es.Files("/events", int), 2, 0.5)._settings[1:]
+    assert vars(data) == vars(es.Partitions([range(3)], 2))

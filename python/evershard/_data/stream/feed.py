@@ -3,7 +3,7 @@
 Invariants:
 - a step's progress covers exactly the events of that step and the ones before;
 - a partition's release follows all of its events, and replies count for it again only once that tick is over;
-- an error is raised after all events that were read before it.
+- an error is raised after all events that were read before it, except those that are too few for a batch.
 """
 
 from __future__ import annotations
@@ -18,10 +18,17 @@ from typing import Any, NamedTuple
 
 from evershard._data.open_step import Leased
 from evershard._data.partition_lane import Recipe
-from evershard._data.stream.source import StreamReader, StreamSource, failure
-from evershard._data.stream.watch import Demand, Held, Helper, Sync, View
+from evershard._data.stream import source as sources
+from evershard._data.stream.source import CheckedReader, Faults, Position, Stored, StreamReader, StreamSource, failure
+from evershard._data.stream.watch import Demand, Helper, Sync, View
 from evershard._step.hooks import Progress
+from evershard.errors import StreamError, Unavailable
 from evershard.job import Worker, step_of
+
+#: For how long this host may see a partition shorter than another did, or not at all. NFS caches a listing for 60 s.
+LATE_SECONDS = 65.0
+#: For how long a trained partition must be missing, if the job could not recognize it after forgetting it.
+FORGET_SECONDS = 20.0
 
 _NEVER_BEHIND = 2**64 - 1
 
@@ -33,6 +40,15 @@ class Settings(NamedTuple):
     recipe: Recipe
     max_wait: float
     fingerprint: int
+    min_batch_size: int = 1
+
+
+class _Short(NamedTuple):
+    """Events that are too few for a batch, the positions after them, and when they are due."""
+
+    events: list[Any]
+    positions: dict[str, Position]
+    deadline: float = math.inf
 
 
 class _Guarded:
@@ -40,6 +56,13 @@ class _Guarded:
 
     def __init__(self, reader: StreamReader):
         self.reader, self.lock, self.is_closed = reader, threading.Lock(), False
+        self.checked = reader if isinstance(reader, CheckedReader) else None
+
+    def resume(self, positions: dict[str, Position]) -> None:
+        if self.checked is not None:
+            self.checked.resume(positions)
+        else:
+            self.reader.assign({name: position.offset for name, position in positions.items()})
 
     def close(self) -> None:
         with self.lock:
@@ -59,15 +82,18 @@ class Feed:
         self._size = settings.recipe.batch_size * (settings.recipe.micro_batches or 1)
         self._pid = os.getpid()
         self._view: View | None = None
-        #: By name: the job's number and the next offset of each partition that is held and not being released.
+        #: By name: the job's number and the position of each partition that is held and not being released.
         self._numbers: dict[str, int] = {}
-        self._positions: dict[str, int] = {}
+        self._positions: dict[str, Position] = {}
         self._assigned: set[str] = set()
         self._releasing: set[int] = set()
         #: The step that is being filled, and when it is due although it is short.
         self._events: list[Any] = []
         self._progress: dict[int, Progress] = {}
         self._deadline = math.inf
+        #: Follows that step, and is read again whenever the reader's partitions change.
+        self._short = _Short([], {})
+        self._faults = Faults(settings.source.identity)
         self._empty: Leased | None = None
         self._error: BaseException | None = None
         #: Whether the last read found a full step.
@@ -76,7 +102,7 @@ class Feed:
 
     def open(self, held: set[int], is_padded: bool) -> None:
         """A tick removes the partitions that it releases from `held`."""
-        self._unreleased, self._is_padded = held, is_padded
+        self._unreleased, self.is_padded = held, is_padded
         # This waits for the ticks in flight, so the first reply has their offsets.
         clock = self.worker.clock
         handle = step_of(self.worker).handle.streams()
@@ -113,8 +139,12 @@ class Feed:
             self._is_busy = len(self._events) == self._size
             if self._is_busy or (self._events and (self._error is not None or not self.seconds_left)):
                 return self.flush()
-        if self._error is not None:
-            raise self._error
+        error, kept = self._error, len(self._short.events)
+        if isinstance(error, StreamError) and kept:
+            note = f"min_batch_size holds back {kept} earlier events, and a seek also skips those of its partition"
+            raise StreamError(f"{error}. {note}", error.partition, error.offset) from error
+        if error is not None:
+            raise error
         return None
 
     def filling(self) -> contextlib.AbstractContextManager[None]:
@@ -126,7 +156,7 @@ class Feed:
         events, progress, recipe = self._events, list(self._progress.values()), self._settings.recipe
         self._events, self._progress, self._deadline = [], {}, math.inf
         if events:
-            return recipe.step(events, progress, events[:1] if self._is_padded else [])
+            return recipe.step(events, progress, events[:1] if self.is_padded else [])
         if not needs_batch:
             return Leased(None, progress)
         self._empty = self._empty or recipe.step([], [], self.model)
@@ -152,27 +182,50 @@ class Feed:
                 raise
 
     def _fill(self) -> None:
-        while wanted := self._size - len(self._events):
-            events, offsets = self._guarded.reader.read(wanted)
-            advanced = {name: offset for name, offset in offsets.items() if offset != self._positions.get(name)}
-            if not events and not advanced:
+        batch_size, least = self._settings.recipe.batch_size, self._settings.min_batch_size
+        while (count := len(self._events) + len(self._short.events)) < self._size:
+            # Offsets are known only between reads, so a read must not pass a point at which the step may end.
+            events, moved = self._read(self._size - count if least == 1 else batch_size - count % batch_size)
+            if not moved:
                 return
-            self._check(len(events), wanted, advanced)
-            if self._is_padded and not self.model:
+            if self.is_padded and not self.model:
                 self.model = copy.deepcopy(events[:1])
-            progress = {self._numbers[name]: (self._numbers[name], at, False) for name, at in advanced.items()}
+            deadline = min(self._short.deadline, time.monotonic() + self._settings.max_wait)
+            read = _Short(self._short.events + events, {**self._short.positions, **moved}, deadline)
+            if 0 < (count + len(events)) % batch_size < least:
+                self._short = read
+                continue
+            numbered = {self._numbers[name]: at for name, at in read.positions.items()}
+            progress = {number: self._record(number, at) for number, at in numbered.items()}
+            events, progress, short = self._events + read.events, {**self._progress, **progress}, _Short([], {})
             # One statement, so that a signal handler's exception does not part events from their progress.
-            self._events, self._progress = self._events + events, {**self._progress, **progress}
-            self._positions.update(advanced)
-            self._deadline = min(self._deadline, time.monotonic() + self._settings.max_wait)
+            self._events, self._progress, self._short = events, progress, short
+            self._positions.update(read.positions)
+            self._deadline = min(self._deadline, deadline)
 
-    def _check(self, count: int, wanted: int, advanced: dict[str, int]) -> None:
-        wrong = {name: at for name, at in advanced.items() if name not in self._assigned or at < self._positions[name]}
-        if wrong or count > wanted or not advanced:
+    def _read(self, wanted: int) -> tuple[list[Any], dict[str, Position]]:
+        """Returns events, and the positions that have advanced or got their first fingerprint."""
+
+        def position(name: str) -> Position:
+            return self._short.positions.get(name) or self._positions.get(name, Position(-1))
+
+        events, offsets = self._guarded.reader.read(wanted)
+        advanced = {name: offset for name, offset in offsets.items() if offset != position(name).offset}
+        wrong = {name: at for name, at in advanced.items() if name not in self._assigned or at < position(name).offset}
+        if wrong or len(events) > wanted or (events and not advanced):
             raise RuntimeError(
-                f"read({wanted}) of {self._settings.source.identity} returned {count} events and the offsets "
+                f"read({wanted}) of {self._settings.source.identity} returned {len(events)} events and the offsets "
                 f"{wrong or advanced}: return at most that many, with the offsets after them, of assigned partitions"
             )
+        fingerprints = self._guarded.checked.take_fingerprints() if self._guarded.checked else {}
+        if self._view is not None and self._view.keeps_fingerprints:
+            advanced = {**{name: position(name).offset for name in fingerprints}, **advanced}
+        return events, {name: Position(offset, fingerprints.get(name)) for name, offset in advanced.items()}
+
+    def _record(self, number: int, position: Position, is_released: bool = False) -> Progress:
+        is_kept = position.fingerprint is not None and self._view is not None and self._view.keeps_fingerprints
+        progress: Any = (number, position.offset, is_released, position.fingerprint)
+        return progress if is_kept else progress[:3]
 
     def _finish_releases(self) -> None:
         with self._guarded.lock:
@@ -193,30 +246,56 @@ class Feed:
         for held in view.held:
             if held.number in self._releasing:
                 continue
-            own = self._positions[held.name] if self._numbers.get(held.name) == held.number else -1
+            is_known = self._numbers.get(held.name) == held.number
+            position = self._positions[held.name] if is_known else Position(-1)
             # The job's offset is ahead for a partition that is new here, and after a seek.
-            position, has_moved = max(own, held.committed), has_moved or own < held.committed
+            if position.offset < held.committed:
+                position, has_moved = Position(held.committed, held.fingerprint), True
             if held.is_surplus:
                 self._release(held.number, position)
                 continue
             numbers[held.name], positions[held.name] = held.number, position
             if held.number in view.missing:
-                self._retire(held, position, view)
-            else:
+                self._retire(held, position.offset, view)
+                continue
+            self._watch(held, position.offset, view)
+            # Until a request has reported a partition, the job may not have its first offset.
+            if held.name in view.ends or (is_known and held.name in self._assigned):
                 assigned.add(held.name)
         if has_moved or assigned != self._assigned:
-            self._guarded.reader.assign({name: at for name, at in positions.items() if name in assigned})
+            self._short = _Short([], {})
+            self._guarded.resume({name: at for name, at in positions.items() if name in assigned})
         self._numbers, self._positions, self._assigned = numbers, positions, assigned
+        self._faults.keep_only(numbers)
 
-    def _release(self, number: int, position: int) -> None:
+    def _release(self, number: int, position: Position) -> None:
         self._releasing.add(number)
         self._unreleased.add(number)
-        self._progress[number], self._deadline = (number, position, True), 0.0
+        self._progress[number], self._deadline = self._record(number, position, True), 0.0
 
-    def _retire(self, held: Held, position: int, view: View) -> None:
-        if position < held.end:
-            problem = f"the partition was deleted, although it had events up to offset {held.end}. Restore it"
-            raise failure(self._settings.source.identity, held.name, position, problem, "end")
+    def _watch(self, held: Stored, offset: int, view: View) -> None:
+        """Raises if a partition stays unavailable, or shorter than it was."""
+        source, end = self._settings.source.identity, view.ends.get(held.name)
+        if held.name in view.unavailable:
+            if self._faults.note(held.name, "it has no leader that answers") >= sources.FAULT_SECONDS:
+                raise Unavailable(f"partition {held.name} of {source} has no leader that answers: check the brokers")
+        # A custom source's ends may be estimates, and an older cluster could never lower the end.
+        elif end is not None and end < held.end and self._guarded.checked and view.keeps_fingerprints:
+            problem = f"it ends at offset {end}, although it had events up to offset {held.end}"
+            if self._faults.note(held.name, problem) >= LATE_SECONDS:
+                problem += ", so it was truncated. Restore it"
+                raise failure(source, held.name, offset, problem, min(offset, end))
+        elif end is not None:
+            self._faults.clear(held.name)
+
+    def _retire(self, held: Stored, offset: int, view: View) -> None:
+        """Has the job forget a missing partition that was trained. Raises if another one stays missing."""
+        if offset < held.end:
+            if self._faults.note(held.name, "it has untrained events, but this host does not see it") >= LATE_SECONDS:
+                problem = f"the partition was deleted, although it had events up to offset {held.end}. Restore it"
+                raise failure(self._settings.source.identity, held.name, offset, problem, "end")
         # The job would refuse a later tick's progress for a partition that it has forgotten.
-        if position == held.committed and held.number not in self._progress:
-            view.gone.append(held.number)
+        elif offset == held.committed and held.number not in self._progress:
+            can_return = held.fingerprint is not None or not offset
+            if can_return or self._faults.note(held.name) >= FORGET_SECONDS:
+                view.gone.append(held.number)

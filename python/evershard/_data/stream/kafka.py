@@ -2,11 +2,23 @@
 
 from __future__ import annotations
 
+import contextlib
+import time
+import zlib
 from collections.abc import Callable, Iterable, Mapping
-from typing import Any
+from typing import Any, NamedTuple
 
-from evershard._data.stream.source import StreamReader, decode_all, failure, undecodable
-from evershard.errors import InvalidArgument, Unavailable
+from evershard._data.stream import source as sources
+from evershard._data.stream.source import (
+    CheckedReader,
+    Faults,
+    Fingerprint,
+    StreamReader,
+    decode_all,
+    failure,
+    undecodable,
+)
+from evershard.errors import InvalidArgument, StreamError, Unavailable
 
 #: Seconds that the brokers have to answer a request for partitions or offsets.
 REQUEST_SECONDS = 10.0
@@ -22,6 +34,29 @@ _FIXED = {
 _RESERVED = {"bootstrap.servers", "metadata.broker.list", "auto.commit.enable", "default.topic.config"}
 #: The client needs a group id. By default it stops fetching for a second whenever its queue is full.
 DEFAULTS = {"group.id": "evershard", "fetch.queue.backoff.ms": 10}
+#: Errors of a connection. The listing decides when they have lasted too long.
+_DISCONNECTED = {"_TRANSPORT", "_ALL_BROKERS_DOWN", "_RESOLVE", "_TIMED_OUT"}
+#: Errors after which the client repeats its fetch. After others it may skip messages.
+_RETRIED = {
+    "_TIMED_OUT_QUEUE",
+    "_UNKNOWN_PARTITION",
+    "_UNKNOWN_TOPIC",
+    "BROKER_NOT_AVAILABLE",
+    "FENCED_LEADER_EPOCH",
+    "KAFKA_STORAGE_ERROR",
+    "LEADER_NOT_AVAILABLE",
+    "NETWORK_EXCEPTION",
+    "NOT_LEADER_FOR_PARTITION",
+    "OFFSET_NOT_AVAILABLE",
+    "REPLICA_NOT_AVAILABLE",
+    "REQUEST_TIMED_OUT",
+    "UNKNOWN",
+    "UNKNOWN_LEADER_EPOCH",
+    "UNKNOWN_TOPIC_ID",
+    "UNKNOWN_TOPIC_OR_PART",
+}
+#: Seconds after which a fetch error counts as over, and a failed request for the topic's id is repeated.
+_QUIET_SECONDS = 60.0
 
 
 class Kafka:
@@ -74,102 +109,255 @@ def _library() -> Any:
     return confluent_kafka
 
 
-class _Reader:
+class _Origin(NamedTuple):
+    """Checksums of the cluster's id and the topic's id, or 0 for one that is unknown."""
+
+    cluster: int = 0
+    topic: int = 0
+
+    def replaces(self, fingerprint: Fingerprint) -> bool:
+        """A topic in another cluster may be a mirror with the same offsets, so only its messages can tell."""
+        cluster, topic = divmod(fingerprint[0], 2**32)
+        return cluster == self.cluster and 0 != topic != self.topic != 0
+
+
+class _Anchor(NamedTuple):
+    """The last message before a position. Only transaction markers and aborted messages can follow it."""
+
+    offset: int
+    checksum: int
+
+    @classmethod
+    def of(cls, message: Any) -> _Anchor:
+        checksum = zlib.crc32(b"%d" % message.timestamp()[1])
+        return cls(message.offset(), zlib.crc32(message.value() or b"", zlib.crc32(message.key() or b"", checksum)))
+
+
+class _Reader(CheckedReader):
+    """A fingerprint has the `_Origin`, and the distance and checksum of the `_Anchor`, where fetching starts."""
+
     def __init__(self, source: Kafka):
+        super().__init__()
         self._source, self._kafka = source, _library()
         try:
             self._consumer = self._kafka.Consumer(source._config)
-            # On the first consumer's connections, a request would wait behind a fetch.
-            self._lister = self._kafka.Consumer(source._config)
+            self._lister = _Lister(source)
         except self._kafka.KafkaException as error:
             raise InvalidArgument(f"the config of {source.identity} is invalid: {error.args[0].str()}") from None
-        self._positions: dict[str, int] = {}
-        self._firsts: dict[str, int] = {}
+        #: As of the last restart: the topic, and the lister's count of doubts.
+        self._origin, self._doubts = _Origin(), 0
+        #: The anchors that were not fetched yet.
+        self._unchecked: dict[str, _Anchor] = {}
+        self._faults = Faults(source.identity, _QUIET_SECONDS)
         self._error: Exception | None = None
 
     def partitions(self) -> dict[str, tuple[int, int]]:
-        source = self._source
-        # Serves the callbacks, such as the one that renews a token.
-        self._lister.poll(0)
-        try:
-            topic = self._lister.list_topics(source._topic, REQUEST_SECONDS).topics[source._topic]
-            if topic.error is not None:
-                raise self._kafka.KafkaException(topic.error)
-            firsts = self._offsets(topic.partitions, self._kafka.OFFSET_BEGINNING)
-            ends = self._offsets(topic.partitions, self._kafka.OFFSET_END)
-        except self._kafka.KafkaException as error:
-            raise Unavailable(
-                f"cannot list {source.identity} at {source._config['bootstrap.servers']} ({error.args[0].str()}): "
-                "check the brokers, the topic and the credentials"
-            ) from None
-        self._firsts = firsts
-        return {name: (first, ends[name]) for name, first in firsts.items()}
-
-    def assign(self, offsets: Mapping[str, int]) -> None:
-        self._positions = dict(offsets)
-        self._consumer.assign([self._at(int(name), offset) for name, offset in offsets.items()])
+        listing, self.unavailable = self._lister.partitions()
+        return listing
 
     def read(self, count: int) -> tuple[list[Any], dict[str, int]]:
+        if self._error is None and (self._origin, self._doubts) != (self._lister.origin, self._lister.doubts):
+            self._restart(set())
         if self._error is not None:
             raise self._error
         # The client takes at most a million at once.
         messages, kind = self._consumer.consume(min(count, 1_000_000), 0), self._kafka.Message
         ends: dict[str, int] = {}
-        problem = None
-        if any(map(kind.error, messages)):
-            messages, ends, problem = self._without_notices(messages)
+        if self._unchecked or any(map(kind.error, messages)):
+            messages, ends, self._error = self._only_events(messages)
         events, cause = decode_all(self._source._decode, list(map(kind.value, messages)))
         if cause is not None:
             bad, messages, ends = messages[len(events)], messages[: len(events)], {}
             name, offset = str(bad.partition()), bad.offset()
             self._error = undecodable(self._source.identity, name, offset, offset + 1, cause)
         lasts = dict(zip(map(kind.partition, messages), messages))
-        offsets = {str(number): last.offset() + 1 for number, last in lasts.items()}
+        offsets = {}
+        for number, last in lasts.items():
+            offsets[str(number)] = self._move(str(number), last.offset() + 1, _Anchor.of(last))
         for name, end in ends.items():
-            if end > offsets.get(name, self._positions[name]):
-                offsets[name] = end
-        self._positions.update(offsets)
-        if problem is not None and cause is None:
-            self._error = self._explain(problem)
+            if end > self._positions[name].offset:
+                offsets[name] = self._move(name, end, self._anchor(name))
         return events, offsets
 
     def close(self) -> None:
         self._consumer.close()
         self._lister.close()
 
-    def _at(self, partition: int, offset: int) -> Any:
-        return self._kafka.TopicPartition(self._source._topic, partition, offset)
+    def _restart(self, unchanged: set[str]) -> None:
+        self._origin, self._doubts, self._unchecked = self._lister.origin, self._lister.doubts, {}
+        starts = []
+        for name, (offset, fingerprint) in self._positions.items():
+            anchor = self._anchor(name)
+            if fingerprint is not None and self._origin.replaces(fingerprint):
+                self._error = self._error or self._replaced(name, "the topic was deleted and created again")
+            elif anchor is not None and anchor.offset >= self._lister.first(name):
+                self._unchecked[name], offset = anchor, anchor.offset
+            elif fingerprint is None and offset > self._lister.first(name):
+                self._move(name, offset, None)
+            starts.append(self._at(name, offset))
+        self._consumer.assign(starts)
 
-    def _offsets(self, partitions: Iterable[int], which: int) -> dict[str, int]:
-        found = self._lister.offsets_for_times([self._at(number, which) for number in partitions], REQUEST_SECONDS)
-        for one in found:
-            if one.error is not None or one.offset < 0:
-                unknown = self._kafka.KafkaError(self._kafka.KafkaError.OFFSET_NOT_AVAILABLE)
-                raise self._kafka.KafkaException(unknown if one.error is None else one.error)
-        return {str(one.partition): one.offset for one in found}
+    def _at(self, name: str, offset: int) -> Any:
+        return self._kafka.TopicPartition(self._source._topic, int(name), offset)
 
-    def _without_notices(self, messages: list[Any]) -> tuple[list[Any], dict[str, int], Any]:
-        """Returns the events' messages and the partitions' ends before the first lasting error, and that error's."""
-        codes, kept, ends = self._kafka.KafkaError, [], {}
+    def _anchor(self, name: str) -> _Anchor | None:
+        offset, fingerprint = self._positions[name]
+        distance, checksum = divmod(fingerprint[1] if fingerprint else 0, 2**32)
+        return _Anchor(offset - distance, checksum) if distance else None
+
+    def _move(self, name: str, offset: int, anchor: _Anchor | None) -> int:
+        content = (offset - anchor.offset) << 32 | anchor.checksum if anchor and offset - anchor.offset < 2**32 else 0
+        self._advance(name, offset, (self._origin.cluster << 32 | self._origin.topic, content))
+        self._faults.clear(name)
+        return offset
+
+    def _only_events(self, messages: list[Any]) -> tuple[list[Any], dict[str, int], Exception | None]:
+        """Returns the untrained messages and the partitions' ends before the first lasting error, and that error."""
+        kept: list[Any] = []
+        ends: dict[str, int] = {}
+        offsets = {name: position.offset for name, position in self._positions.items()} if messages else {}
         for message in messages:
-            error = message.error()
+            name, error = str(message.partition()), message.error()
             if error is None:
-                kept.append(message)
-            elif error.code() == codes._PARTITION_EOF:
-                ends[str(message.partition())] = message.offset()
-            elif error.code() not in (codes._TRANSPORT, codes._ALL_BROKERS_DOWN, codes._RESOLVE, codes._TIMED_OUT):
-                return kept, ends, message
+                anchor = self._unchecked.pop(name, None)
+                if message.offset() >= offsets[name]:
+                    # If there is an anchor, compaction has removed it.
+                    kept.append(message)
+                    offsets[name] = message.offset() + 1
+                elif _Anchor.of(message) != anchor:
+                    problem = "the message before this offset is not the trained one, so the topic was recreated or "
+                    return kept, ends, self._replaced(name, problem + "the partition was truncated")
+            elif error.name() == "_PARTITION_EOF":
+                if message.offset() >= offsets[name]:
+                    offsets[name] = ends[name] = message.offset()
+                    self._unchecked.pop(name, None)
+            elif error.name() == "_AUTO_OFFSET_RESET" and name in self._unchecked and self._has_expired(name):
+                del self._unchecked[name]
+                self._consumer.incremental_unassign([self._at(name, offsets[name])])
+                self._consumer.incremental_assign([self._at(name, offsets[name])])
+            elif error.name() not in _DISCONNECTED and not self._is_brief(name, error):
+                return kept, ends, self._explain(name, offsets.get(name), error)
         return kept, ends, None
 
-    def _explain(self, message: Any) -> Exception:
-        name, error, source = str(message.partition()), message.error(), self._source.identity
-        if name not in self._positions:
+    def _has_expired(self, name: str) -> bool:
+        """Whether an anchor that is out of range lies before the partition's start, and not after its end."""
+        return self._unchecked[name].offset < self._lister.end(name)
+
+    def _is_brief(self, name: str, error: Any) -> bool:
+        problem = f"the fetch failed ({error.str()})"
+        return error.name() in _RETRIED and self._faults.note(name, problem) < sources.FAULT_SECONDS
+
+    def _replaced(self, name: str, problem: str) -> StreamError:
+        offset, first = self._positions[name].offset, self._lister.first(name)
+        return failure(self._source.identity, name, offset, f"{problem}. Start a new job", first)
+
+    def _explain(self, name: str, offset: int | None, error: Any) -> Exception:
+        source, first = self._source.identity, self._lister.first(name)
+        if offset is None:
             return Unavailable(f"cannot read {source} ({error.str()}): check the brokers and the credentials")
-        offset, first = self._positions[name], self._firsts.get(name, 0)
-        if error.code() != self._kafka.KafkaError._AUTO_OFFSET_RESET:
+        if error.name() not in ("_AUTO_OFFSET_RESET", "_LOG_TRUNCATION"):
             return failure(source, name, offset, f"the fetch failed ({error.str()}). Fix the cause", "OFFSET")
         if offset < first:
             problem = f"retention has deleted the events before offset {first}. Start a new job"
             return failure(source, name, offset, problem, first)
         problem = f"the brokers no longer have this offset ({error.str()}). Start a new job"
         return failure(source, name, offset, problem, "OFFSET")
+
+
+class _Lister:
+    """Has its own connections, because on the reader's a request would wait behind a fetch."""
+
+    def __init__(self, source: Kafka):
+        self.origin = _Origin()
+        #: Counts the signs that the topic may have been replaced or truncated.
+        self.doubts = 0
+        self._source, self._kafka = source, _library()
+        self._consumer = self._kafka.Consumer(source._config)
+        self._admin: Any = None
+        self._next_description = 0.0
+        self._listing: dict[str, tuple[int, int]] = {}
+
+    def first(self, name: str) -> int:
+        return self._listing.get(name, (0, 0))[0]
+
+    def end(self, name: str) -> int:
+        return self._listing.get(name, (0, 0))[1]
+
+    def partitions(self) -> tuple[dict[str, tuple[int, int]], set[str]]:
+        """Returns every partition's last known offsets, and the names of those that did not answer now."""
+        source = self._source
+        # Serves the callbacks, such as the one that renews a token.
+        self._consumer.poll(0)
+        try:
+            cluster = self._consumer.list_topics(source._topic, REQUEST_SECONDS)
+            topic = cluster.topics[source._topic]
+            if topic.error is not None:
+                self.doubts += 1
+                raise self._kafka.KafkaException(topic.error)
+            by_leader: dict[int, list[int]] = {}
+            for number, partition in topic.partitions.items():
+                if partition.leader in cluster.brokers:
+                    by_leader.setdefault(partition.leader, []).append(number)
+            found = self._ranges_of_any(list(by_leader.values()))
+        except self._kafka.KafkaException as error:
+            raise Unavailable(
+                f"cannot list {source.identity} at {source._config['bootstrap.servers']} ({error.args[0].str()}): "
+                "check the brokers, the topic and the credentials"
+            ) from None
+        has_shrunk = any(end < self.end(name) for name, (_, end) in found.items())
+        names = list(map(str, topic.partitions))
+        self._listing = {name: found.get(name) or self._listing.get(name, (0, 0)) for name in names}
+        self.origin, self.doubts = self._identify(cluster), self.doubts + has_shrunk
+        return self._listing, set(names) - found.keys()
+
+    def close(self) -> None:
+        self._consumer.close()
+        self._admin = None
+
+    def _ranges_of_any(self, groups: list[list[int]]) -> dict[str, tuple[int, int]]:
+        """One leader that does not answer fails a request for all, so each is then asked alone."""
+        found = {}
+        try:
+            found = self._ranges([number for group in groups for number in group], REQUEST_SECONDS)
+        except self._kafka.KafkaException:
+            for group in groups if len(groups) > 1 else ():
+                with contextlib.suppress(self._kafka.KafkaException):
+                    found.update(self._ranges(group, REQUEST_SECONDS / 5))
+            if not found:
+                raise
+        if not found:
+            raise self._kafka.KafkaException(self._kafka.KafkaError(self._kafka.KafkaError.LEADER_NOT_AVAILABLE))
+        return found
+
+    def _ranges(self, numbers: list[int], seconds: float) -> dict[str, tuple[int, int]]:
+        def offsets(which: int) -> dict[int, int]:
+            asked = [self._kafka.TopicPartition(self._source._topic, number, which) for number in numbers]
+            found = self._consumer.offsets_for_times(asked, seconds) if asked else []
+            return {one.partition: one.offset for one in found if one.error is None and one.offset >= 0}
+
+        firsts, ends = offsets(self._kafka.OFFSET_BEGINNING), offsets(self._kafka.OFFSET_END)
+        return {str(number): (first, ends[number]) for number, first in firsts.items() if number in ends}
+
+    def _identify(self, cluster: Any) -> _Origin:
+        """The topic's id is optional: brokers before Kafka 2.8 have none, and the request needs a controller."""
+        origin = _Origin(zlib.crc32((cluster.cluster_id or "").encode()))
+        origin = self.origin if origin.cluster == self.origin.cluster else origin
+        if cluster.controller_id not in cluster.brokers or time.monotonic() < self._next_description:
+            return origin
+        from confluent_kafka.admin import AdminClient
+
+        try:
+            if self._admin is None:
+                # It would log each property that only consumers have, and it refuses their callbacks.
+                config = {key: value for key, value in self._source._config.items() if key != "on_commit"}
+                self._admin = AdminClient({**config, "log_level": 0})
+            self._admin.poll(0)
+            topics = self._kafka.TopicCollection([self._source._topic])
+            (future,) = self._admin.describe_topics(topics, request_timeout=REQUEST_SECONDS / 5).values()
+            id = future.result(REQUEST_SECONDS).topic_id
+        except Exception as error:
+            sources.log.debug("cannot get the id of %s: %s", self._source.identity, error)
+            self._next_description = time.monotonic() + _QUIET_SECONDS
+            return origin
+        bits = (id.get_most_significant_bits(), id.get_least_significant_bits())
+        return origin._replace(topic=zlib.crc32(b"%d %d" % bits)) if any(bits) else origin

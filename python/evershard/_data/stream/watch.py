@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import contextlib
-import logging
 import threading
 import time
-from collections.abc import Callable, Collection, Iterator
-from typing import TYPE_CHECKING, NamedTuple
+from collections.abc import Callable, Collection, Iterator, Mapping
+from typing import TYPE_CHECKING, Any, NamedTuple
 
-from evershard._data.stream.source import StreamReader
+from evershard._data.stream.source import CheckedReader, Stored, StreamReader, log
 from evershard._step.threads import Thread
 
 if TYPE_CHECKING:
@@ -21,29 +20,22 @@ START_SECONDS, OUTAGE_SECONDS = 10.0, 300.0
 #: The process cannot exit during a poll.
 POLL_SECONDS = 1.0
 
-log = logging.getLogger("evershard")
-
-
-class Held(NamedTuple):
-    """A partition that the job has given to this worker."""
-
-    number: int
-    name: str
-    committed: int
-    end: int
-    is_surplus: bool
-
 
 class View(NamedTuple):
     """One reply of the job."""
 
     #: The value of `Sync.round` when its request was sent.
     round: int
-    held: list[Held]
+    held: list[Stored]
+    #: By name: the ends that the request reported, and the partitions for which the source could give none.
+    ends: Mapping[str, int]
+    unavailable: Collection[str]
     #: Numbers of the partitions that the source has stopped listing.
     missing: Collection[int]
     #: The loop adds those of `missing` that it has finished, and the next request asks the job to forget them.
     gone: list[int]
+    #: False below cluster version 9.
+    keeps_fingerprints: bool
 
 
 class _Watcher:
@@ -78,7 +70,10 @@ class Sync(_Watcher):
         #: The job grants nothing to a worker whose clock is behind, because it may repeat its predecessor's step.
         self.clock = clock
         self._handle, self._fingerprint, self._reader, self._close = handle, fingerprint, reader, close
+        self._checked = reader if isinstance(reader, CheckedReader) else None
         self._removals = 0
+        #: The names that may be reported while `_removals` holds, each with the forgotten partition that it continues.
+        self._admitted: dict[str, Stored | None] = {}
 
     def renew(self) -> None:
         """Outdates the replies to all requests so far, and sends another."""
@@ -96,13 +91,13 @@ class Sync(_Watcher):
         self._close()
 
     def _repeat(self) -> None:
-        failing_since = None
+        failing_since, retried = None, OSError if self._checked else (ConnectionError, TimeoutError)
         while not self._is_stopped:
             began, cpu = time.monotonic(), time.thread_time()
             try:
                 self._sync()
                 failing_since = None
-            except (ConnectionError, TimeoutError) as error:
+            except retried as error:
                 is_new, failing_since = failing_since is None, failing_since or began
                 if time.monotonic() - failing_since >= (START_SECONDS if self.view is None else OUTAGE_SECONDS):
                     raise
@@ -113,19 +108,55 @@ class Sync(_Watcher):
             self._wake.clear()
 
     def _sync(self) -> None:
+        """A name that may be new is first compared with all of the job's partitions, and reported in a second round."""
+        surveys = 0
         while not self._is_stopped:
-            listing = self._reader.partitions()
+            listing, view = self._reader.partitions(), self.view
+            unavailable = set(self._checked.unavailable if self._checked else ())
             # A partition that is new in the reply may be younger than the listing.
-            missing = {held.number for held in self.view.held if held.name not in listing} if self.view else set()
-            gone = list(missing.intersection(self.view.gone)) if self.view else []
-            seen = [(name, first, end) for name, (first, end) in listing.items()]
+            missing = {held.number for held in view.held if held.name not in listing} if view else set()
+            gone = list(missing.intersection(view.gone)) if view else []
+            admitted = self._admitted = {name: former for name, former in self._admitted.items() if name in listing}
+            # The job takes first offsets only from its first request, so those cannot wait.
+            new = {name for name, (first, _) in listing.items() if not first and name not in admitted} - unavailable
+            new = new if view is None or view.keeps_fingerprints else set()
+            seen = [(name, *ends) for name, ends in listing.items() if name not in new and name not in unavailable]
+            returned = [former.number for former in admitted.values() if former is not None]
             round, removals = self.round, self._removals
             if self._is_stopped:
                 return
-            self._removals, held = self._handle.sync(self._fingerprint, self.clock, removals, seen, gone)[:2]
-            self.view = View(round, [Held._make(one[:5]) for one in held], missing, [])
-            if self._removals == removals:
+            self._removals, held, keeps_fingerprints, current, forgotten = self._call(
+                self._fingerprint, self.clock, removals, seen, gone, sorted(unavailable), returned, bool(new)
+            )
+            if self._removals != removals:
+                self._admitted = {}
+            if new:
+                names = [name for name in listing if name in new]
+                self._admit(names, list(map(Stored._make, current)), list(map(Stored._make, forgotten)))
+                surveys += 1
+            ends = {name: end for name, _, end in seen}
+            self.view = View(round, list(map(Stored._make, held)), ends, unavailable, missing, [], keeps_fingerprints)
+            if self._removals == removals and (not new or surveys > 1):
                 return
+
+    def _call(self, *arguments: Any) -> Any:
+        if "wants_all" in (getattr(self._handle.sync, "__text_signature__", None) or ""):
+            return self._handle.sync(*arguments)
+        removals, held = self._handle.sync(*arguments[:5])[:2]
+        return removals, [(*one, None) for one in held], False, [], []
+
+    def _admit(self, names: list[str], current: list[Stored], forgotten: list[Stored]) -> None:
+        self._admitted = dict.fromkeys(stored.name for stored in current)
+        names = [name for name in names if name not in self._admitted]
+        found = self._checked.recognize(names, current, forgotten) if self._checked and names else dict.fromkeys(names)
+        self._admitted.update(found)
+        unchecked = {stored.name: stored for stored in forgotten if stored.fingerprint is None}
+        for name, former in found.items():
+            if former is not None:
+                log.warning("the stream's partition %s is back, and continues at offset %d", name, former.committed)
+            elif name in unchecked:
+                message = "the stream's partition %s was trained up to offset %d and deleted. Its name is back, at 0"
+                log.warning(message, name, unchecked[name].committed)
 
 
 class Helper(_Watcher):
