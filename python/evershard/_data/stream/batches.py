@@ -8,8 +8,9 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 from evershard._data.leased_batches import LeasedBatches, lockstep_of
-from evershard._data.open_step import Iteration, Leased, Ranks, open_step_of
+from evershard._data.open_step import Iteration, Leased, open_step_of
 from evershard._data.stream.feed import Feed
+from evershard._step.step import TickRanks
 from evershard.errors import StreamError
 from evershard.job import step_of
 
@@ -32,7 +33,9 @@ class StreamBatches(LeasedBatches):
     __del__ = close
 
     def _take(self, source: Any, iteration: Iteration, is_first: bool) -> Leased:
-        worker, ranks, pauses = source.worker, lockstep_of(iteration), _pauses()
+        worker, pauses = source.worker, _pauses()
+        # A rank that waits in a tick's collective has not reached the servers, so they cannot tell an idle one.
+        ranks = lockstep_of(iteration) or step_of(worker).tick_ranks
         open_step, iteration.during_tick = open_step_of(step_of(worker)), source.filling
         while True:
             open_step.require_room(iteration)
@@ -58,7 +61,7 @@ class StreamBatches(LeasedBatches):
             return None
         return self._read(feed.read) or feed.flush()
 
-    def _together(self, feed: Feed, ranks: Ranks, pauses: Iterator[float]) -> Leased | None:
+    def _together(self, feed: Feed, ranks: TickRanks, pauses: Iterator[float]) -> Leased | None:
         """Each round is one collective, so none waits for the next event."""
         leased, error = None, None
         try:
@@ -73,9 +76,10 @@ class StreamBatches(LeasedBatches):
         if not any(is_due):
             time.sleep(min(next(pauses), feed.seconds_left))
             return None
-        if any(has_events) and not all(has_model):
+        needs_batch = any(has_events) and feed.is_padded
+        if needs_batch and not all(has_model):
             feed.model = ranks.share(feed.model, has_model.index(1))
-        return leased or feed.flush(needs_batch=any(has_events))
+        return leased or feed.flush(needs_batch)
 
 
 def _pauses() -> Iterator[float]:
