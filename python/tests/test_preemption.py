@@ -184,8 +184,9 @@ def test_hosts_share_a_directory_and_equal_tensors_are_kept_once(start, tmp_path
 
     assert exit_codes(start(train_on_hosts, 2, "AB", 1)) == [0, 0]
     assert megabytes() == [3, 3]
-    # Each host is lost once. The second run takes no step, and must leave the copy of the other host.
-    for hosts, until in (("CB", 1), ("CD", 2), ("ED", 4)):
+    assert exit_codes(start(train_on_hosts, 2, "CB", 1)) == [0, 0]
+    assert megabytes() == [3, 3, 3], "a host leaves the copies of the others, which it cannot read"
+    for hosts, until in (("CD", 2), ("ED", 4)):
         assert exit_codes(start(train_on_hosts, 2, hosts, until)) == [0, 0]
     assert megabytes() == [4, 4, 4, 4], "two copies on each host, and none of earlier hosts"
 
@@ -213,3 +214,19 @@ def train_sharded_layers(job, rank, home):
 def test_each_rank_gets_its_part_of_a_dtensor(start):
     pytest.importorskip("torch.distributed.tensor")
     assert exit_codes(start(train_sharded_layers, 2)) == [0, 0]
+
+
+def train_a_stream(job, rank, home):
+    with job.worker(rank) as worker:
+        est.resume(worker, torch.default_generator, directory=home)
+        for batch in es.Stream(es.Files(str(home / "events"), int), 10, 0.1).batches(worker):
+            assert len(batch)
+            worker.tick()
+
+
+def test_a_rank_without_events_takes_part_in_the_ticks(start, team, tmp_path):
+    (tmp_path / "events").mkdir()
+    (tmp_path / "events" / "only").write_text("1\n" * 50)
+    processes = start(train_a_stream, 2)
+    eventually(lambda: [one["offset"] for job in team.jobs() for one in job.get("stream", ())] == [100])
+    assert all(process.is_alive() for process in processes)

@@ -189,7 +189,9 @@ def _run_of(path: Path) -> str:
 def _is_crowded(directory: Path, size: int) -> bool:
     """Whether a file of this size would leave too little shared memory."""
     space = shutil.disk_usage(directory)
-    return directory.parent == _SHARED_MEMORY and space.free - size < min(_FREE_SHARE * space.total, _FREE_BYTES)
+    # A file system without a limit reports no size.
+    is_limited = directory.parent == _SHARED_MEMORY and space.total > 0
+    return is_limited and space.free - size < min(_FREE_SHARE * space.total, _FREE_BYTES)
 
 
 def _private(directory: Path) -> Path:
