@@ -24,7 +24,7 @@ import numpy as np
 from evershard._step.hooks import Hook, Slot
 from evershard._step.step import Step
 from evershard.definitions import CheckpointEvery
-from evershard.errors import Fenced, InvalidArgument, UnknownJob
+from evershard.errors import Fenced, InvalidArgument, NonFiniteGradient, UnknownJob
 from evershard._data.open_step import open_step_of
 from evershard.tensor import Tensor
 
@@ -232,9 +232,15 @@ class Worker:
     def _push_many(self, items: Sequence[tuple], and_wait: bool) -> None:
         cluster, step = self.job.cluster, self._step
         groups = _groups(cluster, cluster._unsettled() if step.queue.overlaps else cluster._connection(), items)
-        step.needs_tick = True
+        needed_tick, step.needs_tick = step.needs_tick, True
         for group in groups:
-            step.queue.push(group, and_wait)
+            try:
+                step.queue.push(group, and_wait)
+            except NonFiniteGradient:
+                # Nothing of this group was sent.
+                step.needs_tick = needed_tick
+                raise
+            needed_tick = True
 
     # The former interface, for the modules that do not use `step_of` yet.
     _handle = property(lambda self: self._step.handle)

@@ -1,11 +1,23 @@
-"""Imports go one way in the package. Those inside functions and under TYPE_CHECKING count too."""
+"""The boundaries inside the package.
+
+Imports go one way; those inside functions and under TYPE_CHECKING count too. Only job.py uses private members of a
+worker, only _step/threads.py makes threads, and only _torch/compat/ patches PyTorch or uses its private names.
+"""
 
 import ast
+import functools
 import graphlib
 import importlib.util
+import inspect
+import re
+import sys
 from pathlib import Path
 
 import pytest
+import torch
+
+import evershard as es
+from evershard._torch.compat import private, table
 
 PACKAGE = Path(__file__).resolve().parents[1] / "evershard"
 
@@ -51,3 +63,158 @@ def test_a_cycle_is_found(tmp_path, back):
     (package / "lower.py").write_text(back)
     with pytest.raises(graphlib.CycleError):
         graphlib.TopologicalSorter(import_graph(package)).prepare()
+
+
+def sources():
+    """The text of each module of the library, by its path in the package."""
+    paths = (path for path in PACKAGE.rglob("*.py*") if path.suffix in (".py", ".pyi"))
+    found = {path.relative_to(PACKAGE).as_posix(): path.read_text(encoding="utf-8") for path in paths}
+    return {path: text for path, text in found.items() if not path.startswith("demo/")}
+
+
+def is_private(name):
+    return isinstance(name, str) and re.fullmatch(r"_[A-Za-z]\w*", name) is not None
+
+
+def members_used(tree):
+    """Each attribute, also of ``getattr`` and its relatives: the source of its owner, its name, and if it is set."""
+    for node in ast.walk(tree):
+        if isinstance(node, ast.Attribute):
+            yield ast.unparse(node.value), node.attr, not isinstance(node.ctx, ast.Load)
+        elif isinstance(node, ast.Call) and re.fullmatch(r"(get|has|set|del)attr", ast.unparse(node.func)):
+            name = getattr(node.args[1], "value", None)
+            yield ast.unparse(node.args[0]), name if isinstance(name, str) else "", node.func.id[:3] in ("set", "del")
+
+
+def worker_intrusions(tree):
+    for owner, name, is_set in members_used(tree):
+        if re.search(r"(^|[._])(worker|job)(\(\))?$", owner) and (is_private(name) or is_set):
+            yield f"{owner}.{name}"
+
+
+def own_threads(tree):
+    for owner, name, _ in members_used(tree):
+        if owner == "atexit" or (owner == "threading" and name in ("Thread", "Timer")):
+            yield f"{owner}.{name}"
+    for node in ast.walk(tree):
+        if isinstance(node, ast.ImportFrom) and node.module in ("threading", "atexit"):
+            yield ast.unparse(node)
+
+
+def plain_warnings(tree):
+    for node in ast.walk(tree):
+        if isinstance(node, ast.Call) and re.search(r"(^|\.)warn(_once)?$", ast.unparse(node.func)):
+            category = ast.unparse(node.args[1]) if node.args[1:] else ""
+            if category != "category" and not (category.endswith("Warning") and hasattr(es.errors, category)):
+                yield ast.unparse(node)[:60]
+
+
+@functools.cache
+def own_names():
+    """The private names that the package defines, or stores on objects of PyTorch."""
+    names = {"_cluster_buffers", "_cluster_layers", "_plain_class", "_plain_groups"}
+    for path, text in sources().items():
+        for node in () if path.startswith("_torch/compat/") else ast.walk(ast.parse(text)):
+            if isinstance(node, ast.ClassDef):
+                for member in node.body:
+                    targets = getattr(member, "targets", [getattr(member, "target", None)])
+                    names |= {getattr(member, "name", ""), *(getattr(one, "id", "") for one in targets)}
+            elif isinstance(node, ast.Attribute) and isinstance(node.ctx, ast.Store):
+                names |= {node.attr} if ast.unparse(node.value) == "self" else set()
+    return names
+
+
+@functools.cache
+def pytorch_names():
+    """The private names in the source of PyTorch's classes that the package works with, and of its native ones."""
+    modules = [torch.nn.modules.module, torch.nn.parallel.distributed, torch.optim.lr_scheduler]
+    modules += [sys.modules[torch.optim.Optimizer.__module__], torch.distributed.distributed_c10d]
+    modules += [torch.utils.data.dataloader]
+    if table.PATCHES["plan load"].applies:
+        modules.append(importlib.import_module(table.PATCHES["plan load"].module))
+    names = {name for module in modules for name in re.findall(r"\b_[A-Za-z]\w*", inspect.getsource(module))}
+    natives = (torch, torch._C, torch.Tensor, torch.UntypedStorage, torch.autograd, torch.autograd.Variable)
+    return names.union(*map(dir, (*natives, torch.distributed, torch.distributed.Reducer)))
+
+
+def pytorch_intrusions(tree):
+    imported = set()
+    for node in ast.walk(tree):
+        if isinstance(node, (ast.Import, ast.ImportFrom)):
+            for alias in node.names:
+                parts = [*getattr(node, "module", "").split("."), *alias.name.split(".")]
+                parts = list(filter(None, parts))
+                if parts[0] == "torch":
+                    imported.add(alias.asname or alias.name.partition(".")[0])
+                    yield from filter(is_private, parts)
+        elif isinstance(node, ast.ClassDef) and any(re.search(r"Module|Rows", ast.unparse(one)) for one in node.bases):
+            overrides = (one.name for one in node.body if isinstance(one, ast.FunctionDef) and is_private(one.name))
+            yield from (name for name in overrides if hasattr(torch.nn.Module, name))
+    for owner, name, is_set in members_used(tree):
+        is_pytorch = re.match(r"\w*", owner).group() in imported
+        # The package's own classes also use these names.
+        is_shared = name in own_names() and (name not in ("_parameters", "_modules", "_version") or owner == "self")
+        # This is Lightning's.
+        is_shared |= owner.endswith("combined_loader")
+        is_internal = is_private(name) and (is_pytorch or (name in pytorch_names() and not is_shared))
+        if (is_pytorch and is_set) or is_internal:
+            yield f"{owner}.{name}"
+
+
+@pytest.mark.parametrize(
+    "find, allowed, examples",
+    [
+        (worker_intrusions, ("job.py",), ["worker._step", "self._worker.job._lease", "worker.tick = guard"]),
+        # These two only run other processes.
+        (own_threads, ("_step/threads.py", "local.py", "ctl.py"), ["threading.Thread()", "atexit.register(end)"]),
+        (plain_warnings, (), ["warnings.warn('text')", "warnings.warn('text', UserWarning)"]),
+        (
+            pytorch_intrusions,
+            ("_torch/compat/",),
+            [
+                "from torch import nn\nnn.Module.forward = ours",
+                "import torch\nsetattr(torch.autograd, name, ours)",
+                "from torch.utils._pytree import tree_map",
+                "module._parameters",
+                "getattr(tensor, '_backward_hooks', None)",
+                "class Ours(nn.Module):\n    def _apply(self): ...",
+            ],
+        ),
+    ],
+)
+def test_a_boundary_holds(find, allowed, examples):
+    assert [example for example in examples if not list(find(ast.parse(example)))] == []
+    checked = {path: ast.parse(text) for path, text in sources().items() if not path.startswith(allowed)}
+    assert [f"{path}: {found}" for path, tree in checked.items() for found in find(tree)] == []
+
+
+@pytest.mark.parametrize("name", table.PATCHES)
+def test_pytorch_has_each_patched_function(name):
+    patch = table.PATCHES[name]
+    assert not patch.applies or callable(getattr(patch.owner(), patch.attribute))
+    assert any(f'"{name}"' in text for path, text in sources().items() if not path.endswith("table.py"))
+
+
+def test_a_missing_function_is_reported(monkeypatch):
+    monkeypatch.setitem(table.PATCHES, "gone", table.Patch("torch.nn", "Module", "_gone"))
+    with pytest.warns(es.ModelWarning, match="lacks _gone of Module"):
+        table.wrap("gone", print)
+
+
+def test_pytorch_has_each_private_name():
+    """Many uses have a fallback, which would otherwise hide that a version has renamed something."""
+    used = set()
+    for path, text in sources().items():
+        if path.startswith("_torch/compat/"):
+            nodes = list(ast.walk(ast.parse(text)))
+            names = {getattr(node, "attr", None) or getattr(node, "value", None) for node in nodes}
+            own = {node.attr for node in nodes if isinstance(node, ast.Attribute) and ast.unparse(node.value) == "self"}
+            used |= set(filter(is_private, names - own))
+    root, known = Path(torch.__file__).parent, set(pytorch_names())
+    for path in ("_dynamo/eval_frame.py", "distributed/algorithms/_checkpoint/checkpoint_wrapper.py", "_ops.py"):
+        known.update(re.findall(r"\w+", (root / path).read_text(encoding="utf-8")))
+    for path in (root / "distributed/fsdp").glob("*.py"):
+        known.update(re.findall(r"\w+", path.read_text(encoding="utf-8")))
+    missing = {name for name in used - known if not hasattr(torch.ops.aten, name)}
+    assert {"_version", "_task_info", *private.SINCE} <= used
+    assert {name for name in missing if private.SINCE.get(name, (0, 0)) <= table.VERSION} == set()

@@ -335,6 +335,20 @@ def check_a_step_without_a_share_is_reported(cluster):
         assert is_reported(run.optimizer.step) != has_survivors
 
 
+def check_all_ranks_skip_a_non_finite_batch(cluster):
+    def train(run):
+        for is_bad in (False, True, False):
+            run.backward(factor=math.inf if is_bad and run.rank == 1 else 1.0)
+            with pytest.raises(es.NonFiniteGradient) if is_bad else contextlib.nullcontext():
+                run.optimizer.step()
+            run.optimizer.zero_grad()
+            if run.worker:
+                run.worker.tick()
+
+    compare(cluster, train)
+    compare(cluster, train, is_dense=True, job={})
+
+
 def check_the_default_warns_of_many_ranks(cluster):
     for mode, limit, count in ((True, RANKS, 0), ("sharded", RANKS - 1, 0), (True, RANKS - 1, 1), (True, RANKS - 1, 0)):
         with pytest.MonkeyPatch.context() as patch, warnings.catch_warnings(record=True) as caught:

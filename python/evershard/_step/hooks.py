@@ -42,6 +42,9 @@ class Hook:
     def before_lookup(self) -> None:
         """Precedes the first lookup with gradients of each step. A step may have none."""
 
+    def before_stale_lookup(self) -> None:
+        """Precedes each lookup between an optimizer's step in a synchronous job and its tick."""
+
     def check_tick(self) -> None:
         """Raises to refuse a tick. The step then stays open."""
 

@@ -41,12 +41,14 @@ class Step:
         self.on_dead_worker = on_dead_worker
         #: The clock at which the worker joined.
         self.first_clock: int = handle.clock
-        self.has_left = False
+        self.has_left = self.is_abandoned = False
         #: Whether the worker has pushed, or has begun a tick that did not return.
         self.needs_tick = False
         #: Whether the step has had no lookup with gradients.
         self.awaits_lookup = True
         self.holders: weakref.WeakSet[GradientHolder] = weakref.WeakSet()
+        #: The ids of the optimizers that have stepped in it, on this rank or through another.
+        self.stepped: set[int] = set()
         #: Set by `evershard.torch.resume`.
         self.tick_ranks: TickRanks | None = None
 
@@ -73,6 +75,11 @@ class Step:
         for hook in self.hooks.in_order:
             hook.before_lookup()
 
+    def before_stale_lookup(self) -> None:
+        """For a lookup while an optimizer has `stepped`."""
+        for hook in self.hooks.in_order:
+            hook.before_stale_lookup()
+
     def tick(self, cursor: bytes, backlog: Backlog) -> None:
         with Span("tick"):
             for hook in self.hooks.in_order:
@@ -83,6 +90,7 @@ class Step:
                 hook.before_tick(tick)
             clock = self.queue.tick(cursor, tick)
             self.needs_tick, self.awaits_lookup = False, True
+            self.stepped.clear()
             self.hooks.after_tick(clock)
 
     def barrier(self) -> None:
@@ -104,6 +112,8 @@ class Step:
 
     def abandon(self) -> None:
         """Ends the lease without leaving the job."""
+        self.is_abandoned = True
+        self.stepped.clear()
         try:
             self.queue.stop()
             self.hooks.on_leave(False)

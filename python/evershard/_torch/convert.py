@@ -29,6 +29,7 @@ from evershard._torch.weight import TableWeight
 from evershard._torch.wrappers import plain_path, table_names
 from evershard.definitions import SGD, Adagrad, Adam, Admission, Eviction, Initializer, SparseAdam
 from evershard.errors import Conflict, ModelWarning, OptimizerWarning, StateWarning
+from evershard.job import step_of
 from evershard.tensor import table_dtype_name
 
 #: The converted modules of this process, by cluster and table number.
@@ -195,7 +196,10 @@ def move(
         is_generated = weight.is_meta or kind is not None
         if if_exists is None and optimizer is not None and not (is_uploaded or is_generated):
             discarded += [] if has_values(table, weight) else [name]
-        if _converted.setdefault((cluster, table.number), modules[0]) is not modules[0]:
+        earlier = _converted.get((cluster, table.number))
+        if earlier is None or _has_ended(getattr(earlier, "worker", None)):
+            _converted[cluster, table.number] = modules[0]
+        elif earlier is not modules[0]:
             warnings.warn(
                 f"table {name!r} is shared with another model of this process: use name= to separate them",
                 ModelWarning,
@@ -263,6 +267,11 @@ def move(
         module._saves_rows = size <= module._handle.max_bytes
     restarts.watch(model, converted)
     local_layers.forget_loads(model)
+
+
+def _has_ended(worker: Any) -> bool:
+    """A new model then continues the job of the earlier one."""
+    return worker is not None and (step_of(worker).has_left or step_of(worker).is_abandoned)
 
 
 def _difference(module: Any, cluster: Any, optimizer: Any, settings: tuple, is_new: bool) -> str | None:

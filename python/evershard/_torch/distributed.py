@@ -15,7 +15,7 @@ import torch
 import torch.distributed as dist
 
 from evershard._torch.occurrences import Counts, Occurrences, combined
-from evershard.errors import EvershardError
+from evershard.errors import EvershardError, NonFiniteGradient
 
 BACKWARD, _ONCE = 1, 2
 #: What a rank sends of each weight: ids, rows and counts.
@@ -24,6 +24,9 @@ OUT_OF_STEP = (
     "the ranks ran different numbers of backward passes, writes or loads on the tables: use a table in "
     "every pass, with empty ids if necessary, or pass distributed=False to the Optimizer"
 )
+NON_FINITE = "the ranks' gradient has NaN or an infinity, so no rank has pushed it: call zero_grad() to skip the batch"
+#: In place of a stamp.
+_NON_FINITE = -1
 
 
 def world_size() -> int:
@@ -114,11 +117,16 @@ class Ranks:
             if self.is_first:
                 action()
                 stamp = 1 + secrets.randbits(62)
+        except NonFiniteGradient:
+            stamp = _NON_FINITE
+            raise
         finally:
             if self.active is None:
                 self.stamp = int(self._gather(np.array([stamp], np.int64))[0][0])
             else:
                 self.stamp = self._exchange(stamp, to_first=False)
+        if self.stamp == _NON_FINITE:
+            raise NonFiniteGradient(NON_FINITE)
         if not self.stamp:
             raise EvershardError("the first rank could not update the tables: see its error")
 

@@ -152,8 +152,11 @@ def _worker_of(request: Request, group: Any) -> Any:
                 f"with consistency={level!r}, the rows of {request.table.name!r} may be older than the staleness of "
                 f"job {worker.job.name!r} allows: train with consistency='leader', or in a job with staleness=None"
             )
-        if step_of(worker).awaits_lookup and torch.is_grad_enabled():
+        step = step_of(worker)
+        if step.awaits_lookup and torch.is_grad_enabled():
             local_layers.before_lookup(worker)
+        if step.stepped:
+            step.before_stale_lookup()
     return worker
 
 
@@ -291,8 +294,9 @@ def _route(gradients: list) -> None:
     optimizers = set()
     for request, worker, group, ids, rows, counts in _after_hooks(gradients):
         member, optimizer = request.member, request.member._optimizer
-        if optimizer is not None:
+        if optimizer is not None and optimizer not in optimizers:
             optimizers.add(optimizer)
+            optimizer._before_gradients()
         if ids is not None and not len(ids):
             continue
         if optimizer is not None:

@@ -92,6 +92,7 @@ def _parameter(made: dict[tuple, nn.Parameter], ids: dict[nn.Parameter, torch.Te
     """The ordinary parameter that replaces every reference to a handle. That of an unbounded table goes into `ids`."""
     source: Any = handle.source
     module, table = source.member, source.table
+    module._before_whole_read()
     if not source.is_table:
         return nn.Parameter(read_tensor(table).to(handle.like), handle.requires_grad)
     zero_row = None if module._stores_padding() or not source.is_bounded else module.padding_idx

@@ -48,6 +48,10 @@ class Member(Accumulating):
         owners = (self, *self._groups) if group is None else (group, self, *self._groups)
         return next((owner.accumulation for owner in owners if owner.accumulation is not None), None)
 
+    def _before_whole_read(self) -> None:
+        if self._optimizer is not None:
+            self._optimizer._warn_of_early_read()
+
     def _after_push(self, worker: Any) -> None:
         """Called when the member's gradients have been sent."""
         if self._start is not None:

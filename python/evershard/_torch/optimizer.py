@@ -14,7 +14,7 @@ import torch.distributed as dist
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
-from evershard._torch import kept_state, local_optimizers, optimizer_state, rules
+from evershard._torch import kept_state, local_optimizers, optimizer_state, rules, schedulers
 from evershard._torch.accumulate import send
 from evershard._torch.compat import private
 from evershard._torch.distributed import Ranks, world_size
@@ -26,7 +26,7 @@ from evershard._torch.sharded import ShardedRanks, summary
 from evershard._torch.step_guard import StepGuard
 from evershard.catalog import CorrectedRate
 from evershard.definitions import FTRL, SparseAdam
-from evershard.errors import OptimizerWarning, PerformanceWarning
+from evershard.errors import LoopWarning, OptimizerWarning, PerformanceWarning
 from evershard.job import require_current, step_of
 
 #: A table's rate must be positive. This one stands for 0: it updates only the optimizer state.
@@ -103,6 +103,12 @@ class Optimizer(torch.optim.Optimizer):
         self._distributed, self._is_averaged = distributed, True
         self._last_step: tuple | None = None
         self._collectives: Ranks | None = None
+        #: Whether a backward pass has run since the last ``step()`` or ``zero_grad()``.
+        self._has_gradients = False
+        #: For mistakes.py: its checks, and what `resume` keeps for them.
+        self._checks: Any = None
+        self._history: dict[str, Any] = {"steps": 0, "opening": [], "schedulers": []}
+        self._local_rates = _rates_of(local)
         #: Changes with each push, so that a loaded state shows whether the tables have moved on.
         earlier = self._members[0]._optimizer
         self._stamp: int = secrets.randbits(62) if earlier is None else earlier._stamp
@@ -155,6 +161,7 @@ class Optimizer(torch.optim.Optimizer):
 
     @worker.setter
     def worker(self, worker: Any) -> None:
+        is_rejoining = any(member.worker not in (None, worker) for member in self._members)
         for member in self._members:
             for owner in (member, *member._groups):
                 owner.worker = worker
@@ -165,6 +172,10 @@ class Optimizer(torch.optim.Optimizer):
         # The new worker repeats the unfinished step.
         for weight in self._weights:
             weight.handle.grad = None
+        if is_rejoining:
+            self._has_gradients, self._last_step = False, None
+            if self._local is not None:
+                self._local.zero_grad(set_to_none=True)
 
     def step(self, closure: Any = None) -> Any:
         """Pushes all gradients. Without a worker, it returns when a quorum of replicas has them."""
@@ -181,6 +192,9 @@ class Optimizer(torch.optim.Optimizer):
         for weight in self._weights if set_to_none else ():
             weight.handle.set_gradient(None)
         super().zero_grad(set_to_none)
+        self._has_gradients = False
+        if self._checks is not None:
+            self._checks.after_zero_grad(self)
 
     def add_param_group(self, param_group: dict[str, Any]) -> None:
         """Adds local parameters to the `local` optimizer."""
@@ -219,6 +233,46 @@ class Optimizer(torch.optim.Optimizer):
                         OptimizerWarning,
                         key=f"group options {ignored}",
                     )
+
+    def _warn_of_local_scheduler(self, local: torch.optim.Optimizer) -> None:
+        """In plain PyTorch, a scheduler of `local` would also cover the tables that were given to it."""
+        before, self._local_rates = self._local_rates, _rates_of(local)
+        if not schedulers.of(local) or schedulers.of(self):
+            return
+        groups = zip(local_optimizers.plain_groups(local), before, self._local_rates)
+        scheduled = {id(one) for parameters, old, new in groups if old != new for one in parameters}
+        rates = {id(handle): group.get("lr") for group in self.param_groups for handle in group["params"]}
+        for weight in self._weights:
+            is_constant = rates[id(weight.handle)] in (weight.table_lr, weight.module_lr)
+            is_constant &= getattr(rules.rule_of(weight.table), "schedule", None) is None
+            if id(weight.handle) in scheduled and weight.handle.is_trained and is_constant:
+                self._cluster._catalog.warn_once(
+                    f"a scheduler of the local optimizer does not change the rate of {weight.table.name!r}: give the "
+                    "scheduler the evershard.torch.Optimizer, or give the local optimizer only the local parameters",
+                    LoopWarning,
+                    key="local scheduler",
+                )
+
+    def _schedulers(self) -> list[Any]:
+        return schedulers.of(self) + ([] if self._local is None else schedulers.of(self._local))
+
+    def _has_stepped(self) -> bool:
+        """Whether a synchronous job has a step of this optimizer that only the next tick applies."""
+        return self._last_step is not None and id(self) in step_of(self._last_step[0]).stepped
+
+    def _warn_of_early_read(self) -> None:
+        """Precedes a read of whole weights."""
+        if self._has_stepped():
+            self._cluster._catalog.warn_once(
+                "weights were read after step() and before the job's step ended, so their rows lack this step while "
+                "the local parameters have it: read them after worker.tick(), or in a function of Run.after_step()",
+                LoopWarning,
+            )
+
+    def _before_gradients(self) -> None:
+        self._has_gradients = True
+        if self._checks is not None:
+            self._checks.before_gradients(self)
 
     def _accumulate(self, request: Request, ids: np.ndarray | None, rows: Any, counts: Counts) -> None:
         weight = self._by_name[request.table.name]
@@ -301,8 +355,13 @@ class Optimizer(torch.optim.Optimizer):
         step = (worker, step_of(worker).open_clock) if worker is not None and step_of(worker).is_summed else None
         if step is not None and step == self._last_step:
             raise RuntimeError(
-                "a synchronous job applies one update per tick: call worker.tick() after step()"
+                "a synchronous job applies one update per tick: call worker.tick() after step(), or in a Run, call "
+                "step() at most once per batch"
             )
+        if self._checks is not None:
+            self._checks.before_push(self, worker)
+        if self._local is not None and _rates_of(self._local) != self._local_rates:
+            self._warn_of_local_scheduler(self._local)
         for checkpoints in {member._checkpoints for member in self._members} - {None}:
             checkpoints.warn_unasked()
         if ranks is None:
@@ -320,7 +379,9 @@ class Optimizer(torch.optim.Optimizer):
             for member in self._members:
                 if len(member._origins) == 1:
                     member._origins += (ranks.stamp,)
-        self._last_step = step
+        self._last_step, self._has_gradients = step, False
+        if step is not None:
+            step_of(worker).stepped.add(id(self))
         trained, no_lookups = [], Occurrences()
         for weight in self._weights:
             handle = weight.handle
@@ -332,6 +393,9 @@ class Optimizer(torch.optim.Optimizer):
         kept_state.record_step(self, trained, worker)
         for member in self._members:
             member._after_push(worker)
+        if self._checks is not None:
+            self._history["steps"] += 1
+            self._checks.after_push(self)
 
     def _send(self, worker: Any, factor: int) -> None:
         items, changed = self._plan(worker, factor, Handle.pending_later if factor == 1 else Handle.pending)
@@ -340,6 +404,7 @@ class Optimizer(torch.optim.Optimizer):
 
     def _send_share(self, ranks: ShardedRanks, worker: Any, factor: int) -> None:
         items: list[tuple] = []
+        ranks.require_finite()
 
         def prepare() -> None:
             items[:], changed = self._plan(worker, factor, ranks.pending)
@@ -426,6 +491,12 @@ class Optimizer(torch.optim.Optimizer):
 
         with ThreadPoolExecutor(32) as pool:
             list(pool.map(publish, *zip(*changed)))
+
+
+def _rates_of(local: Any) -> list[Any]:
+    """Reading a rate that is a tensor would wait for its device."""
+    rates = () if local is None else (group.get("lr") for group in local.param_groups)
+    return [rate if isinstance(rate, float) else None for rate in rates]
 
 
 def _group_of(rate: float | None, weights: list[_Weight], local: Any) -> _Group:

@@ -24,7 +24,8 @@ def save(optimizer: Any, saved: dict[str, Any]) -> dict[str, Any]:
     keys = [key for group in saved["param_groups"][: optimizer._own_groups] for key in group["params"]]
     if state.local_only.get():
         saved["state"].update({key: {"step": handle.steps} for key, handle in zip(keys, _handles(optimizer))})
-        return saved
+        counts = [(type(one).__name__, getattr(one, "last_epoch", 0)) for one in optimizer._schedulers()]
+        return {**saved, "history": {**optimizer._history, "schedulers": sorted(set(counts))}}
     names = {one: one.save(optimizer, optimizer) for one in _stateful(optimizer) if one is not None}
     for key, handle in zip(keys, _handles(optimizer)):
         record, checkpoints = {"stamp": optimizer._stamp, "checkpoint": None}, handle.source.member._checkpoints
@@ -51,6 +52,7 @@ def load(optimizer: Any, saved: dict[str, Any]) -> None:
     for handle, loaded in by_handle.items():
         handle.steps = int(loaded.get("step", 0))
     if state.local_only.get():
+        optimizer._history = saved.get("history", optimizer._history)
         return
 
     def import_all(_: bool) -> None:

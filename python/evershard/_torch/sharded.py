@@ -18,15 +18,15 @@ import torch
 import torch.distributed as dist
 
 from evershard._torch import records
-from evershard._torch.distributed import OUT_OF_STEP, PARTS, Ranks
+from evershard._torch.distributed import NON_FINITE, OUT_OF_STEP, PARTS, Ranks
 from evershard._torch.handle import Handle
 from evershard._torch.occurrences import Occurrences, combined
 from evershard._torch.poll import Poll
 from evershard._torch.records import ABSOLUTE, COUNT, HEAD, MAX, MIN, POWERS, SQUARES
 from evershard._torch.share import Share, owners
-from evershard.errors import EvershardError
+from evershard.errors import EvershardError, NonFiniteGradient
 
-_SHARDED_BACKWARD, STEP, TICK = 3, 4, 5
+_SHARDED_BACKWARD, STEP, TICK, _FINITE = 3, 4, 5, 6
 #: A meeting's numbers start with the phase, whether the rank has joined, and a random number.
 _FIELDS = 3
 #: Ranks on different processors may compute clipping factors that differ by this fraction.
@@ -49,6 +49,7 @@ class ShardedRanks(Ranks):
         self.wanted_order = 0.0
         #: A random number that the ranks agreed on in their last meeting.
         self.token = 1
+        self._saw_non_finite = False
         self._dense = [weight.handle for weight in weights if not weight.handle.source.is_table]
         self._tables = [weight.handle for weight in weights if weight.handle.source.is_table]
         self._by_dim: dict[int, list[Handle]] = {}
@@ -92,6 +93,19 @@ class ShardedRanks(Ranks):
             return None
         ids, rows = share.owned()
         return (ids, rows) if len(ids) else None
+
+    def require_finite(self) -> None:
+        """Raises on all ranks if one could not push its share. They meet only if the backward pass gave a reason."""
+        is_suspect = self._saw_non_finite or not all(math.isfinite(one.scale) for one in self.shares() if one)
+        dense = [handle._gradient for handle in self._dense if handle._gradient is not None]
+        # These are equal on all ranks.
+        is_finite = all(math.isfinite(one.sum()) or one.isfinite().all() for one in dense)
+        if is_suspect:
+            pending = [self.pending(handle) for handle in self._tables]
+            is_finite &= all(np.isfinite(one[1]).all() for one in pending if one is not None)
+            is_finite = bool(self.meet(_FINITE, False, [is_finite])[1].all())
+        if not is_finite:
+            raise NonFiniteGradient(NON_FINITE)
 
     def push(self, state: list[float], publish: Callable[[], None], send: Callable[[], None]) -> None:
         """For pushes that apply on arrival. They start when all ranks have finished reading and are in one `state`."""
@@ -151,6 +165,7 @@ class ShardedRanks(Ranks):
 
     def _set_shares(self, sums: list[records.Sums], statistics: np.ndarray, order: float) -> None:
         totals = statistics.sum(0)
+        self._saw_non_finite = not np.isfinite(totals[:, ABSOLUTE]).all()
         totals[:, MIN], totals[:, MAX] = statistics[:, :, MIN].min(0), statistics[:, :, MAX].max(0)
         totals[:, SQUARES] **= 0.5
         totals[:, POWERS] **= 1 / (order or 1)

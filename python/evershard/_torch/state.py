@@ -15,6 +15,7 @@ import json
 import sys
 import traceback
 import warnings
+from collections.abc import Iterator
 from contextvars import ContextVar
 from typing import Any
 
@@ -33,6 +34,16 @@ REMEDY = "call evershard.torch.include_tables(model, url) before saving and load
 #: While set, saving and loading a state skip everything that is on the cluster.
 local_only = ContextVar("local_only", default=False)
 _NAMES = ("table", "namespace", "path", "initializer")
+
+
+@contextlib.contextmanager
+def only_local() -> Iterator[None]:
+    """Sets `local_only`."""
+    token = local_only.set(True)
+    try:
+        yield
+    finally:
+        local_only.reset(token)
 
 
 def warn_shared() -> None:

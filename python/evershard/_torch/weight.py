@@ -84,6 +84,7 @@ class TableWeight(_Weight):
         return self.member.num_embeddings is not None
 
     def read(self, ids: np.ndarray, is_tracked: bool) -> torch.Tensor:
+        self.member._before_whole_read()
         return self.select(ids, np.arange(len(ids)), is_tracked)
 
     def select(self, ids: np.ndarray, inverse: np.ndarray, is_tracked: bool) -> torch.Tensor:
@@ -118,6 +119,7 @@ class TensorWeight(_Weight):
         return self.table.shape
 
     def read(self, ids: np.ndarray, is_tracked: bool) -> torch.Tensor:
+        self.member._before_whole_read()
         self.member._prepare()
         return self._read(None, is_tracked).float().view(1, -1)
 

@@ -1,0 +1,69 @@
+"""The states of random generators, in a form that ``resume`` can keep."""
+
+from __future__ import annotations
+
+import array
+import random
+from collections.abc import Callable, Iterable
+from typing import Any
+
+import numpy as np
+import torch
+
+KINDS = (torch.Generator, np.random.Generator, np.random.RandomState, random.Random)
+
+
+def state_of(generator: Any) -> Any:
+    """Plain values that compare with ``==``. The modules `random` and ``np.random`` stand for their generators."""
+    if isinstance(generator, torch.Generator):
+        return generator.get_state().numpy().tobytes()
+    if isinstance(generator, np.random.Generator):
+        return _mapped(generator.bit_generator.state, np.ndarray, _packed)
+    if generator is random or isinstance(generator, random.Random):
+        version, words, gaussian = generator.getstate()
+        return version, array.array("I", words).tobytes(), gaussian
+    return _mapped(generator.get_state(legacy=False), np.ndarray, _packed)
+
+
+def set_state(generator: Any, state: Any) -> None:
+    if isinstance(generator, torch.Generator):
+        generator.set_state(torch.from_numpy(np.frombuffer(state, np.uint8).copy()))
+    elif isinstance(generator, np.random.Generator):
+        generator.bit_generator.state = _mapped(state, tuple, _unpacked)
+    elif generator is random or isinstance(generator, random.Random):
+        generator.setstate((state[0], tuple(array.array("I", state[1])), state[2]))
+    else:
+        generator.set_state(_mapped(state, tuple, _unpacked))
+
+
+class Generators:
+    """The global generators, those of the model's CUDA devices, and those that the program has named."""
+
+    def __init__(self, named: Iterable[Any], devices: Iterable[torch.device]):
+        cuda = sorted({one.index for one in devices if one.type == "cuda"})
+        self.all = [torch.default_generator, np.random, random, *named]
+        self.all += [torch.cuda.default_generators[index] for index in cuda]
+        self._initial = [state_of(one) for one in self.all]
+
+    def get(self) -> dict[int, Any]:
+        """Leaves out those that the loops have not drawn from, which usually differ between the ranks."""
+        states = map(state_of, self.all)
+        return {at: state for at, state in enumerate(states) if state != self._initial[at]}
+
+    def set(self, states: dict[int, Any]) -> None:
+        for at, generator in enumerate(self.all):
+            set_state(generator, states.get(at, self._initial[at]))
+
+
+def _mapped(value: Any, kind: type, function: Callable[[Any], Any]) -> Any:
+    if isinstance(value, dict):
+        return {key: _mapped(one, kind, function) for key, one in value.items()}
+    return function(value) if isinstance(value, kind) else value
+
+
+def _packed(values: np.ndarray) -> tuple[str, bytes]:
+    return values.dtype.str, values.tobytes()
+
+
+def _unpacked(packed: tuple[str, bytes]) -> np.ndarray:
+    return np.frombuffer(packed[1], packed[0]).copy()

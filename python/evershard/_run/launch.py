@@ -1,0 +1,91 @@
+"""Gives a run its process group, and makes its tables and its job start or resume together."""
+
+from __future__ import annotations
+
+import os
+import secrets
+import time
+from collections.abc import Mapping
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import nn
+
+from evershard._torch.convert import convert
+from evershard._torch.distributed import device_for, on_first_rank, world_size
+from evershard.cluster import Cluster
+from evershard.errors import Conflict
+from evershard.launch import from_environment
+
+
+def join_ranks(device: torch.device) -> bool:
+    """Initializes the process group under a launcher, unless the script has. Returns whether this call did."""
+    if world_size() or from_environment().world_size == 1:
+        return False
+    if device.type == "cuda":
+        torch.cuda.set_device(device)
+    store, rank, size = next(dist.rendezvous("env://", timeout=dist.default_pg_timeout))
+    store = dist.PrefixStore(_agree_on_prefix(dist.PrefixStore("evershard/start", store), rank, size), store)
+    dist.init_process_group("nccl" if device.type == "cuda" else "gloo", store=store, rank=rank, world_size=size)
+    return True
+
+
+def _agree_on_prefix(store: Any, rank: int, size: int) -> str:
+    """A new one for each start. The store of torchrun keeps the addresses of the ranks that it has replaced.
+
+    Hosts differ in their count of restarts, so each rank asks the first under a random name.
+    """
+    own = secrets.token_hex(8)
+    if rank:
+        store.set(f"name/{rank}", own)
+        prefix = str(store.get(f"answer/{own}").decode())
+        store.add(f"ready/{prefix}/{rank}", 1)
+        return prefix
+    deadline = time.monotonic() + dist.default_pg_timeout.total_seconds()
+    waiting = list(range(1, size))
+    while waiting := [other for other in waiting if not store.add(f"ready/{own}/{other}", 0)]:
+        if time.monotonic() > deadline:
+            raise TimeoutError(f"the ranks {waiting} have not started their Run: see their errors")
+        for other in waiting:
+            store.set(f"answer/{store.get(f'name/{other}').decode()}", own)
+        time.sleep(0.01)
+    return own
+
+
+def leave_ranks() -> None:
+    if world_size():
+        dist.destroy_process_group()
+
+
+def open_tables(
+    cluster: Cluster, name: str, model: nn.Module, rule: Any, fresh: bool, options: Mapping[str, Any], device: Any
+) -> None:
+    """Converts the model. With `fresh`, it first removes the job."""
+    jobs = [job for job in cluster.jobs() if job["name"] == name]
+    if fresh:
+        # No rank joins before all have answered. A job that a restart finds was created after its tables.
+        has_restarted = from_environment().restart_count or os.environ.get("SLURM_RESTART_COUNT", "0") != "0"
+        fresh = not _on_any_rank(bool(has_restarted and jobs), device)
+    if fresh:
+        on_first_rank(lambda: cluster.remove_job(name) if jobs else None, device)
+    elif rule is not None and _has_lost_tables(cluster, name, jobs):
+        raise Conflict(
+            f"job {name!r} has trained, but its tables do not exist: restore a checkpoint, use another name, or start "
+            "again with fresh=True"
+        )
+    if rule is not None:
+        convert(model, cluster, rule, name=name, if_exists="replace" if fresh else "resume", **options)
+
+
+def _has_lost_tables(cluster: Cluster, name: str, jobs: list[dict[str, Any]]) -> bool:
+    has_trained = any(worker["clock"] for job in jobs for worker in job["workers"])
+    return has_trained and not any(table == name or table.startswith(f"{name}.") for table in cluster.tables())
+
+
+def _on_any_rank(value: bool, device: torch.device) -> bool:
+    if world_size() <= 1:
+        return value
+    total = torch.tensor([int(value)], device=device_for(None, device))
+    dist.all_reduce(total)
+    return bool(total)

@@ -1,0 +1,167 @@
+"""Starts a loop over a loader so that a restart continues it, and later loops, with the same batches."""
+
+from __future__ import annotations
+
+import copy
+import gc
+import itertools
+import warnings
+import zlib
+from collections.abc import Iterator
+from typing import Any
+
+from torch.utils.data import DataLoader
+
+from evershard._run.generators import KINDS, Generators, set_state, state_of
+from evershard.errors import DataWarning
+
+#: How many generators and loaders are remembered from one loop to a later one.
+_REMEMBERED_MAX = 8
+
+
+def is_stateful(loader: Any) -> bool:
+    return hasattr(loader, "state_dict") and hasattr(loader, "load_state_dict")
+
+
+def set_epoch(loader: Any, epoch: int) -> None:
+    for part in _parts(loader):
+        if hasattr(part, "set_epoch"):
+            part.set_epoch(epoch)
+
+
+class Loaders:
+    """What the loaders of one run carry from loop to loop. `memory` is part of the run's state."""
+
+    def __init__(self, generators: Generators, memory: dict[str, Any], ranks: int):
+        self._generators, self._ranks = generators, ranks
+        #: By a checksum of the state in which a loader's generator was first seen: its state after the last loop. None
+        #: if the program sets that first state again.
+        self._ends: dict[int, Any] = memory.setdefault("generators", {})
+        #: By the loop's place, without the epoch: the epoch, and the loader's state after it.
+        self._loops: dict[tuple, tuple] = memory.setdefault("loaders", {})
+        self._unclaimed = {*self._ends, *self._loops}
+        #: A loader that the script has built before its loops is taken to be the one of the earlier epochs.
+        self._early = {id(one): one for one in gc.get_objects() if _may_carry(one)} if self._loops else {}
+        self._known: dict[int, Any] = {}
+        self._started: dict[tuple, Any] = {}
+
+    def skip(self, loader: Any, place: tuple) -> None:
+        """Gives the loader the state that it had after the last loop in this place, once after a restart."""
+        key = place[::2]
+        if key not in self._unclaimed or key not in self._loops:
+            return
+        self._unclaimed.remove(key)
+        epoch, state = self._loops[key]
+        if epoch == place[1] or id(loader) in self._early:
+            if state is not None and is_stateful(loader):
+                loader.load_state_dict(state)
+            else:
+                self._start_workers(loader, place)
+
+    def begin(self, loader: Any, place: tuple) -> tuple[Iterator[Any], dict[str, Any]]:
+        """The iterator, and what `resume` needs of this moment."""
+        self.skip(loader, place)
+        own = self._adopt(loader)
+        start = {
+            "generators": self._generators.get(),
+            "own": [state_of(one) for one in own],
+            "has_workers": any(one is loader for one in self._started.values()),
+            "ranks": self._ranks,
+        }
+        self._note_start(loader, place)
+        return iter(loader), start
+
+    def resume(self, loader: Any, place: tuple, start: dict[str, Any], count: int, state: Any) -> tuple[Iterator, int]:
+        """An iterator after `count` batches, and that number for today's ranks. This changes the generators."""
+        self._unclaimed.discard(place[::2])
+        if start["has_workers"] and state is None:
+            self._start_workers(loader, place)
+        self._generators.set(start["generators"])
+        for generator, saved in zip(self._adopt(loader), start["own"]):
+            set_state(generator, saved)
+        self._note_start(loader, place)
+        if start["ranks"] != self._ranks:
+            count, state = count * start["ranks"] // self._ranks, None
+            warnings.warn(
+                f"the run has changed from {start['ranks']} to {self._ranks} ranks inside a loop over a loader, so it "
+                f"continues after {count} batches, and may skip or repeat samples of this epoch: use leased data",
+                DataWarning,
+                stacklevel=1,
+            )
+            start["ranks"] = self._ranks
+        if state is not None:
+            loader.load_state_dict(state)
+            return iter(loader), count
+        iterator = iter(loader)
+        found = sum(1 for _ in itertools.islice(iterator, count))
+        if found < count:
+            warnings.warn(
+                f"the run had trained {count} batches of this loop, but its loader now ends after {found}: give "
+                "batches() the same data after a restart",
+                DataWarning,
+                stacklevel=1,
+            )
+        return iterator, count
+
+    def end(self, loader: Any, place: tuple, is_exhausted: bool) -> None:
+        for first, generator in self._known.items():
+            if self._ends.get(first) is not None:
+                self._ends[first] = state_of(generator)
+        if _may_carry(loader):
+            # The next loop over a DataLoader starts again, but one with a loaded state would continue.
+            has_state = is_stateful(loader) and (is_exhausted or not isinstance(loader, DataLoader))
+            _remember(self._loops, place[::2], (place[1], copy.deepcopy(loader.state_dict()) if has_state else None))
+
+    def _adopt(self, loader: Any) -> list[Any]:
+        """The loader's own generators. After a restart they continue from the end of their last loop."""
+        found = {id(one): one for part in _parts(loader) if isinstance(one := getattr(part, "generator", None), KINDS)}
+        own = [one for one in found.values() if not any(one is kept for kept in self._generators.all)]
+        for generator in own:
+            state = state_of(generator)
+            first = zlib.crc32(repr(state).encode())
+            if first in self._unclaimed and first in self._ends:
+                self._unclaimed.remove(first)
+                if self._ends[first] is not None:
+                    set_state(generator, self._ends[first])
+            elif first in self._ends:
+                self._ends[first] = None
+            elif any(generator is one for one in self._known.values()):
+                continue
+            else:
+                _remember(self._ends, first, state)
+            _remember(self._known, first, generator)
+        return own
+
+    def _note_start(self, loader: Any, place: tuple) -> None:
+        if getattr(loader, "persistent_workers", False):
+            _remember(self._started, place[::2], loader)
+
+    def _start_workers(self, loader: Any, place: tuple) -> None:
+        """Only the first loop over persistent workers draws their seed, which shifts the draws of the sampler."""
+        if getattr(loader, "persistent_workers", False) and not any(one is loader for one in self._started.values()):
+            generators = [*self._generators.all, *(getattr(part, "generator", None) for part in _parts(loader))]
+            states = [(one, state_of(one)) for one in generators if one is not None]
+            iter(loader)
+            for generator, state in states:
+                set_state(generator, state)
+            self._note_start(loader, place)
+
+
+def _may_carry(loader: Any) -> bool:
+    kind = type(loader)
+    if issubclass(kind, DataLoader):
+        return is_stateful(kind) or bool(getattr(loader, "persistent_workers", False))
+    return all(any(name in vars(base) for base in kind.__mro__) for name in ("load_state_dict", "__iter__"))
+
+
+def _parts(loader: Any) -> list[Any]:
+    batches = getattr(loader, "batch_sampler", None)
+    parts = (loader, getattr(loader, "sampler", None), batches, getattr(batches, "sampler", None))
+    return list({id(one): one for one in (*parts, getattr(loader, "dataset", None)) if one is not None}.values())
+
+
+def _remember(entries: dict[Any, Any], key: Any, value: Any) -> None:
+    entries.pop(key, None)
+    entries[key] = value
+    if len(entries) > _REMEMBERED_MAX:
+        del entries[next(iter(entries))]

@@ -1,0 +1,147 @@
+"""One loop over `Run.batches`: it commits a step when the next batch is requested, or when the loop ends."""
+
+from __future__ import annotations
+
+import copy
+import gc
+import inspect
+import sys
+import types
+from collections.abc import Callable, Iterator
+from typing import Any
+
+from torch.utils.data import DataLoader
+
+from evershard._data.leased_batches import LeasedBatches
+from evershard._run import loaders
+from evershard._run.progress import AFTER, BEFORE, BROKEN, INSIDE, Place, Progress
+from evershard._torch.dataset import PartitionDataset
+from evershard.job import Worker
+from evershard.partitions import Partitions
+from evershard.streams import Stream
+
+
+class Loop:
+    """Starts or continues the loop at `place`."""
+
+    def __init__(self, progress: Progress, memory: loaders.Loaders, data: Any, place: Place):
+        self.progress, self.place, self.is_open = progress, place, True
+        self._loaders, self._data = memory, data
+        self._is_leased = _leased_data(data) is not None
+        self._has_batch = False
+        self._source: Any = None
+        self._batches: Any = None
+
+    def start(self, worker: Worker, epoch: int | None, pipelined: Callable[[Iterator[Any]], Iterator[Any]]) -> None:
+        progress, at, data = self.progress, self.progress.at, self._data
+        is_resumed = progress.target == self.place and at["moment"] == INSIDE
+        if not is_resumed or self._is_leased:
+            progress.arrive()
+            progress.commit(self.place, BEFORE)
+            at["batches"] = 0
+        if self._is_leased:
+            self._source = _lease(data, worker, at["leased_epochs"])
+        else:
+            if epoch is not None:
+                loaders.set_epoch(data, epoch)
+            if is_resumed:
+                saved = (at["start"], at["batches"], at["loader"])
+                self._source, at["batches"] = self._loaders.resume(data, self.place, *saved)
+                progress.arrive()
+            else:
+                self._source, at["start"] = self._loaders.begin(data, self.place)
+                if isinstance(self._source, LeasedBatches):
+                    raise TypeError("give batches() the Partitions, PartitionDataset or Stream itself")
+        at.update(moment=INSIDE)
+        self._batches = pipelined(self._source)
+
+    def commit(self) -> None:
+        """Ends the last batch."""
+        if self._has_batch:
+            self._has_batch = False
+            self._count_batch()
+            # The job records each leased batch, also one that the loop has skipped.
+            self.progress.commit(self.place, INSIDE, is_forced=self._is_leased)
+
+    def next(self) -> Any:
+        batch = next(self._batches)
+        self._has_batch = True
+        return batch
+
+    def close(self, is_exhausted: bool) -> None:
+        """Stops reading, and notes what later loops need. It commits nothing."""
+        self.is_open, at = False, self.progress.at
+        if self._has_batch:
+            self._count_batch()
+        self.stop()
+        if self._is_leased:
+            at["leased_epochs"] += is_exhausted
+        else:
+            self._loaders.end(self._data, self.place, is_exhausted)
+        at["marks"][self.place[2]] = self.progress.generators.get()
+        self.progress.end_outer()
+        at.update(moment=AFTER if is_exhausted else BROKEN)
+
+    def stop(self) -> None:
+        """Stops reading."""
+        source, batches, self._source, self._batches = self._source, self._batches, None, None
+        self.is_open = False
+        if batches is not None:
+            batches.close()
+        if isinstance(source, LeasedBatches):
+            source.close()
+
+    def _count_batch(self) -> None:
+        at = self.progress.at
+        at["batches"] += 1
+        if not self._is_leased and loaders.is_stateful(self._data):
+            at["loader"] = copy.copy(self._data.state_dict())
+
+
+class Batches:
+    """What `Run.batches` returns. It has the length of its data, and each iteration is a new loop."""
+
+    def __init__(self, data: Any, iterate: Callable[[], Iterator[Any]]):
+        self._data, self._iterate = data, iterate
+        self._begun: Iterator[Any] | None = None
+
+    def __iter__(self) -> Iterator[Any]:
+        return self._begun or self._iterate()
+
+    def __next__(self) -> Any:
+        self._begun = iter(self)
+        return next(self._begun)
+
+    def __len__(self) -> int:
+        return len(self._data)
+
+
+def consumer() -> types.FrameType | None:
+    """The frame that drives the calling generator, beyond other generators such as that of a progress bar."""
+    frame: types.FrameType | None = sys._getframe(1)
+    while frame is not None and frame.f_code.co_flags & inspect.CO_GENERATOR:
+        frame = frame.f_back
+    return frame
+
+
+def may_be_raising(frame: types.FrameType) -> bool:
+    """Python closes a loop's generator in the same way for ``break`` and for an exception, which has a traceback."""
+    return any(isinstance(one, types.TracebackType) for one in gc.get_referrers(frame))
+
+
+def _leased_data(data: Any) -> Any:
+    source = data.dataset if isinstance(data, DataLoader) else data
+    return source if isinstance(source, (Partitions, PartitionDataset, Stream)) else None
+
+
+def _lease(data: Any, worker: Worker, epoch: int) -> Iterator[Any]:
+    source = _leased_data(data)
+    if isinstance(source, Stream):
+        return source.batches(worker)
+    if (source if isinstance(source, Partitions) else source._data)._lookahead:
+        raise ValueError("Run trains each leased batch before it takes the next: remove lookahead=")
+    if isinstance(source, Partitions):
+        return source.batches(worker, epoch)
+    source.worker = worker
+    source.set_epoch(epoch)
+    return iter(data)

@@ -1,0 +1,134 @@
+"""A loop over `resume` and ``tick()`` warns of its mistakes, and correct loops that resemble them do not."""
+
+import contextlib
+import warnings
+
+import pytest
+import torch
+from torch import nn
+from torch.optim.lr_scheduler import LambdaLR
+
+import evershard as es
+import evershard.torch as est
+
+BATCHES = torch.randint(64, (16, 8), generator=torch.Generator().manual_seed(0))
+RESTART_AT = 4
+
+
+class Bundle:
+    def __init__(self, *parts):
+        self.parts = parts
+
+    def state_dict(self):
+        return [one.state_dict() for one in self.parts]
+
+    def load_state_dict(self, states):
+        for one, state in zip(self.parts, states):
+            one.load_state_dict(state)
+
+
+def loop(cluster, directory, how, is_restart):
+    torch.manual_seed(0)
+    model = nn.Sequential(nn.Embedding(64, 2), nn.Linear(2, 1))
+    name = "other" if how == "renamed" and is_restart else "model"
+    est.convert(model, cluster, es.SGD(lr=0.1), name=name, if_exists="replace" if how == "replaced" else "resume")
+    with cluster.job("job", 1, 1 if "SSP" in how else 0).worker(0) as worker:
+        trained = model[1] if how == "only the layers are scheduled" else model
+        inner = torch.optim.SGD(trained.parameters(), lr=0.1, momentum=0 if how == "stateless" else 0.9)
+        optimizer = est.Optimizer(model, None if how in ("no worker", "late worker") else worker, local=inner)
+        scheduler = LambdaLR(inner if "scheduled" in how else optimizer, lambda step: 0.9**step)
+        kept = {
+            "no model": [optimizer, scheduler],
+            "no optimizer": [model],
+            "stateless": [model],
+            "inner optimizer": [model, inner, scheduler],
+            "no scheduler": [model, optimizer],
+            "advanced scheduler": [model, optimizer],
+            "bundle": [Bundle(model, optimizer, scheduler)],
+        }.get(how, [model, optimizer, scheduler])
+        first = est.resume(worker, *kept, directory=directory)
+        if how == "late worker":
+            optimizer.worker = worker
+        if how == "advanced scheduler":
+            scheduler.last_epoch = first
+        for step in range(0 if how == "from 0" else first, 12 if is_restart else RESTART_AT):
+            loss = model(BATCHES[step % RESTART_AT if how == "epochs" else step]).pow(2).mean()
+            if how == "discarded gradients":
+                model.zero_grad(set_to_none=step % 2 == 0)
+            loss.backward()
+            if how != "tick while accumulating" or step % 2:
+                optimizer.step()
+                optimizer.zero_grad()
+                if how not in ("no optimizer", "stateless"):
+                    scheduler.step()
+            if how == "discarded gradients":
+                model(BATCHES[0]).sum().backward()
+            if how == "early read":
+                model[0].weight.norm()
+            if how != "no tick under SSP" and (how != "rare ticks under SSP" or step % 2):
+                worker.tick()
+            model[0].weight.norm()
+
+
+def warnings_of(small, name, directory, how):
+    with es.connect(small.endpoints, namespace=name) as cluster, warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        for is_restart in (False, True):
+            loop(cluster, directory, how, is_restart)
+    return [one for one in caught if issubclass(one.category, es.EvershardWarning)]
+
+
+@pytest.mark.parametrize(
+    "how, category, text",
+    [
+        ("no tick under SSP", es.LoopWarning, "without a tick"),
+        ("tick while accumulating", es.LoopWarning, "gradients of an earlier step"),
+        ("no worker", es.LoopWarning, "pushes outside job"),
+        ("all are scheduled by the inner optimizer", es.LoopWarning, "scheduler of the local optimizer"),
+        ("from 0", es.LoopWarning, "first batches again"),
+        ("early read", es.LoopWarning, "weights were read after step"),
+        ("no model", es.StateWarning, "lose the model's local parameters"),
+        ("no optimizer", es.StateWarning, "lose the state of the local optimizer"),
+        ("inner optimizer", es.StateWarning, "lose the scheduled learning rates"),
+        ("no scheduler", es.StateWarning, "LambdaLR had taken 4 steps"),
+        ("replaced", es.StateWarning, "are new"),
+        ("renamed", es.StateWarning, "are new"),
+    ],
+)
+def test_a_mistake_warns(small, name, tmp_path, how, category, text):
+    first = warnings_of(small, name, tmp_path, how)[0]
+    assert first.category is category and text in str(first.message)
+
+
+@pytest.mark.parametrize(
+    "how",
+    [
+        "as documented",
+        "SSP",
+        "rare ticks under SSP",
+        "late worker",
+        "stateless",
+        "bundle",
+        "advanced scheduler",
+        "only the layers are scheduled",
+        "discarded gradients",
+        "epochs",
+    ],
+)
+def test_a_correct_loop_does_not_warn(small, name, tmp_path, how):
+    assert [str(one.message) for one in warnings_of(small, name, tmp_path, how)] == []
+
+
+@pytest.mark.parametrize("how", ["resume", "assign"])
+def test_a_rejoin_discards_local_gradients(small, name, tmp_path, how):
+    model = est.convert(nn.Sequential(nn.Embedding(64, 2), nn.Linear(2, 1)), small, es.SGD(lr=0.1), name=name)
+    local, job = torch.optim.SGD(model[1].parameters(), lr=0.1), small.job(name, 1)
+    with contextlib.suppress(KeyboardInterrupt), job.worker(0) as worker:
+        optimizer = est.Optimizer(model, worker, local=local if how == "assign" else None)
+        model(BATCHES[0]).sum().backward()
+        raise KeyboardInterrupt
+    with job.worker(0) as worker:
+        optimizer.worker = worker
+        if how == "resume":
+            est.resume(worker, model, local, directory=tmp_path)
+        assert [one.grad for one in model.parameters()] == [None] * 3

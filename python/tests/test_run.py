@@ -1,0 +1,316 @@
+"""`est.Run` in one process: it matches plain PyTorch, and ends with the same bits wherever it is interrupted."""
+
+import contextlib
+import itertools
+import random
+import sys
+import types
+import warnings
+
+import numpy as np
+import pytest
+import torch
+from torch import nn
+from torch.optim.lr_scheduler import ExponentialLR, ReduceLROnPlateau
+from torch.optim.swa_utils import AveragedModel
+from torch.utils.data import DataLoader, DistributedSampler
+
+import evershard as es
+import evershard.torch as est
+
+ROWS = 24
+IDS = torch.arange(ROWS)
+RULE = es.SGD(lr=0.1)
+
+
+class Crash(Exception):
+    pass
+
+
+@pytest.fixture
+def team(small, name):
+    with es.connect(small.endpoints, namespace=name) as cluster, warnings.catch_warnings():
+        warnings.simplefilter("error", UserWarning)
+        yield cluster
+
+
+def new_model(sparse=False):
+    torch.manual_seed(0), np.random.seed(0), random.seed(0)
+    return nn.Sequential(nn.Embedding(ROWS, 3, sparse=sparse), nn.Dropout(0.2), nn.Linear(3, 1))
+
+
+def sgd(parameters):
+    return torch.optim.SGD(parameters, lr=0.1)
+
+
+def backward(run, ids):
+    noise = np.random.rand() + random.random()
+    (run.model(torch.as_tensor(ids)) - noise).pow(2).mean().backward()
+
+
+def step(run):
+    run.optimizer.step()
+    run.optimizer.zero_grad()
+
+
+def weights(*models):
+    return torch.cat([one.detach().flatten() for model in models for one in model.parameters()])
+
+
+def plain(script):
+    model, hooks = new_model(), []
+    run = types.SimpleNamespace(model=model, optimizer=sgd(model.parameters()), step=0, after_step=hooks.append)
+    vars(run).update(keep=lambda one: one, batches=lambda one: one, materialize=lambda: model, epochs=range)
+    run.optimizer.register_step_post_hook(lambda *_: setattr(run, "step", run.step + 1) or [hook() for hook in hooks])
+    return script(run, lambda: None)
+
+
+def train(cluster, directory, name, script, crash_at=None, **options):
+    """Returns the script's result, which is None if it crashed at that call of its `point`.
+
+    If `crash_at` is a set, it crashes at each line and step that is not in the set yet.
+    """
+    points = itertools.count()
+
+    def point():
+        here = (sys._getframe(1).f_lineno, run.step)
+        if isinstance(crash_at, set) and here not in crash_at:
+            crash_at.add(here)
+            raise Crash
+        if next(points) == crash_at:
+            raise Crash
+
+    options = {"local": sgd, "directory": directory, **options}
+    with contextlib.suppress(Crash), est.Run(cluster, name, new_model(), RULE, **options) as run:
+        return script(run, point)
+
+
+def with_average(run, point):
+    """Accumulates across the end of an epoch."""
+
+    def update():
+        point()
+        average.update_parameters(run.model)
+
+    loader, scheduler = DataLoader(IDS, 8, shuffle=True), ExponentialLR(run.optimizer, 0.5)
+    average, count = run.keep(AveragedModel(run.materialize())), run.keep(nn.BatchNorm1d(1)).num_batches_tracked
+    run.after_step(update)
+    for _ in run.epochs(3):
+        for ids in run.batches(loader):
+            backward(run, ids)
+            count += 1
+            if count % 2 == 0:
+                step(run)
+            point()
+        scheduler.step()
+        point()
+    return weights(run.materialize(), average)
+
+
+def with_two_loops(run, point):
+    """Draws its data and changes its rate before the loops, and ends one with ``break``."""
+    scheduler, plateau = ExponentialLR(run.optimizer, 0.9), ReduceLROnPlateau(run.optimizer, patience=0)
+    own = DataLoader(IDS, 12, shuffle=True, generator=torch.Generator().manual_seed(1))
+    for epoch in run.epochs(3):
+        for group in run.optimizer.param_groups:
+            group["lr"] *= 0.9
+        drawn = torch.randint(ROWS, (4, 5))
+        point()
+        for ids in run.batches(own):
+            backward(run, ids), step(run), scheduler.step(), point()
+        for ids in run.batches(list((drawn + random.randrange(ROWS)) % ROWS)):
+            backward(run, ids), step(run), point()
+            if run.step % 4 == 0:
+                break
+        with torch.no_grad():
+            plateau.step(epoch + run.model(IDS).sum().item() / 100)
+        point()
+    return weights(run.materialize())
+
+
+def without_epochs(run, point):
+    scheduler, rng = ExponentialLR(run.optimizer, 0.5), run.keep(np.random.default_rng(2))
+    for _ in range(3):
+        for ids in run.batches(rng.integers(ROWS, size=(2, 5))):
+            backward(run, ids + 0 * rng.integers(9)), step(run), point()
+        scheduler.step()
+        point()
+    return weights(run.materialize())
+
+
+class Endless:
+    """Continues where its last loop ended."""
+
+    def __init__(self):
+        self.at, self.reads = 0, 0
+
+    def __iter__(self):
+        while True:
+            self.at, self.reads = self.at + 1, self.reads + 1
+            if self.at % 3 == 0:
+                return
+            yield (IDS[:4] + self.at) % ROWS
+
+    def state_dict(self):
+        return {"at": self.at}
+
+    def load_state_dict(self, state):
+        self.at = state["at"]
+
+
+def over(make_loader, epochs=3):
+    def script(run, point):
+        loader = make_loader()
+        for _ in run.epochs(epochs):
+            for ids in run.batches(loader):
+                backward(run, ids), step(run), point()
+            point()
+        return weights(run.materialize())
+
+    return script
+
+
+def assert_restarts_exactly(team, tmp_path, script):
+    calm = train(team, tmp_path, "calm", script)
+    for offset, crashes in enumerate((itertools.repeat(set()), itertools.cycle([3, 5]))):
+        results = (train(team, tmp_path, f"crashed{offset}", script, at) for at in itertools.islice(crashes, 60))
+        assert torch.equal(next(one for one in results if one is not None), calm)
+    assert torch.equal(train(team, tmp_path, "calm", script), calm), "a finished run trains nothing"
+    return calm
+
+
+@pytest.mark.parametrize("script", [with_average, with_two_loops, without_epochs, over(Endless)])
+def test_it_matches_pytorch_wherever_it_crashes(team, tmp_path, script):
+    torch.testing.assert_close(assert_restarts_exactly(team, tmp_path, script), plain(script))
+
+
+def test_leased_data_counts_once(team, tmp_path):
+    ranges = [range(10), range(10, 16)]
+    direct = assert_restarts_exactly(team, tmp_path, over(lambda: es.Partitions(ranges, 8, shuffle_seed=1)))
+    script = over(lambda: est.PartitionDataset(None, ranges, 8, shuffle_seed=1))
+    assert torch.equal(train(team, tmp_path, "dataset", script), direct)
+
+
+@pytest.mark.parametrize("crash_at", [3, 4])
+def test_persistent_workers_continue(team, tmp_path, crash_at):
+    script = over(lambda: DataLoader(IDS, 12, shuffle=True, num_workers=1, persistent_workers=True))
+    assert train(team, tmp_path, "run", script, crash_at) is None
+    torch.testing.assert_close(train(team, tmp_path, "run", script), plain(script))
+
+
+def test_a_loader_with_a_state_is_not_read_again(team, tmp_path):
+    train(team, tmp_path, "run", over(Endless, 1), 1)
+    loader = Endless()
+    train(team, tmp_path, "run", over(lambda: loader, 1))
+    assert (loader.at, loader.reads) == (3, 2)
+
+
+def test_the_sampler_gets_the_epoch_and_more_epochs_continue(team, tmp_path):
+    seen = []
+
+    def script(run, point):
+        for _ in run.epochs(count):
+            seen.extend(run.batches(DataLoader(IDS, ROWS, sampler=sampler)))
+
+    sampler, expected = DistributedSampler(IDS, 1, 0), []
+    for count in (1, 3):  # noqa: B007
+        train(team, tmp_path, "run", script)
+    for epoch in range(3):
+        sampler.set_epoch(epoch)
+        expected.append(list(sampler))
+    assert [one.tolist() for one in seen] == expected
+
+
+@pytest.mark.parametrize("kind", ["list", "stream", "held"])
+def test_a_script_that_ends_with_break_continues_there(team, tmp_path, kind):
+    (tmp_path / "events").mkdir()
+    (tmp_path / "events" / "a").write_text("".join(f"{one}\n" for one in range(8)))
+    data = es.Stream(es.Files(tmp_path / "events", int), 2) if kind == "stream" else np.arange(8).reshape(4, 2)
+    seen = []
+
+    def script(run, point):
+        held = iter(run.batches(data))
+        for ids in held if kind == "held" else run.batches(data):
+            backward(run, ids), step(run), seen.extend(ids)
+            if run.step % 2 == 0:
+                break
+        scripts.append(held)
+
+    scripts = []
+    for _ in range(2):
+        train(team, tmp_path, "run", script)
+    assert seen == list(range(8))
+
+
+def test_sparse_adam_counts_only_steps(team, tmp_path):
+    def script(run):
+        for _ in run.epochs(3):
+            for ids in run.batches([IDS, IDS]):
+                run.model(ids).pow(2).sum().backward(), step(run)
+
+    ours, theirs = (nn.Embedding.from_pretrained(torch.ones(ROWS, 2), False, sparse=True) for _ in range(2))
+    with est.Run(team, "run", ours, es.SparseAdam(lr=0.1), directory=tmp_path) as run:
+        script(run)
+    optimizer = torch.optim.SparseAdam(theirs.parameters(), lr=0.1)
+    script(types.SimpleNamespace(model=theirs, optimizer=optimizer, epochs=range, batches=iter))
+    torch.testing.assert_close(run.materialize().weight, theirs.weight)
+
+
+def test_tables_and_job_start_again_together(team, tmp_path, monkeypatch):
+    once, twice = (train(team, tmp_path, "run", over(Endless, count)) for count in (1, 2))
+    assert not torch.equal(once, twice)
+    for variable in ("TORCHELASTIC_RESTART_COUNT", "SLURM_RESTART_COUNT"):
+        with monkeypatch.context() as patch:
+            patch.setenv(variable, "1")
+            assert torch.equal(train(team, tmp_path, "run", over(Endless, 1), fresh=True), twice)
+    assert torch.equal(train(team, tmp_path, "run", over(Endless, 1), fresh=True), once)
+    team.drop_table("run.0")
+    with pytest.raises(es.Conflict, match="its tables do not exist"):
+        train(team, tmp_path, "run", over(Endless))
+
+
+@pytest.mark.parametrize(
+    "mistake, error, match",
+    [
+        (lambda run: run.materialize(), es.LoopWarning, "lack this step"),
+        (lambda run: run.model(IDS), es.LoopWarning, "lack this step"),
+        (lambda run: run.keep(nn.Linear(1, 1)), RuntimeError, "before its first loop"),
+        (lambda run: ExponentialLR(run.optimizer, 0.5), RuntimeError, "a scheduler was created after"),
+        (lambda run: list(run.batches([])), RuntimeError, "one loop over batches"),
+        (step, RuntimeError, "at most once per batch"),
+    ],
+)
+def test_a_mistake_after_the_step_is_reported(team, tmp_path, mistake, error, match):
+    def script(run, point):
+        for ids in run.batches([IDS, IDS]):
+            backward(run, ids), step(run)
+            _ = mistake(run)
+
+    with pytest.raises(error, match=match):
+        train(team, tmp_path, "run", script)
+
+
+def test_a_restart_that_differs_is_reported(team, tmp_path):
+    train(team, tmp_path, "run", over(lambda: [IDS] * 3), 2)
+    with pytest.raises(ValueError, match="other schedulers or kept objects"):
+        train(team, tmp_path, "run", with_average)
+    with pytest.warns(es.LoopWarning, match="without a loop"):
+        train(team, tmp_path, "run", lambda run, point: None)
+    with pytest.warns(es.DataWarning, match="now ends after 1"):
+        train(team, tmp_path, "run", over(lambda: [IDS]))
+
+
+@pytest.mark.parametrize(
+    "options, match",
+    [
+        ({"local": None}, "pass local="),
+        ({"local": sgd(nn.Linear(1, 1).parameters())}, "takes a function"),
+        ({"staleness": 2}, "no argument 'staleness'"),
+        ({"aggregate": "apart"}, "aggregate must be"),
+        ({"distributed": False}, "distributed must be"),
+    ],
+)
+def test_bad_arguments_are_refused(team, tmp_path, options, match):
+    with pytest.raises((TypeError, ValueError), match=match):
+        train(team, tmp_path, "run", None, **options)
+    assert not team.jobs()
