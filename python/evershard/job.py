@@ -21,11 +21,9 @@ from typing import TYPE_CHECKING, Any, Callable, Dict, Optional, Sequence
 
 import numpy as np
 
-from evershard._step.hooks import Hook, Slot
 from evershard._step.step import Step
 from evershard.definitions import CheckpointEvery
 from evershard.errors import Fenced, InvalidArgument, NonFiniteGradient, UnknownJob
-from evershard._data.open_step import open_step_of
 from evershard.tensor import Tensor
 
 if TYPE_CHECKING:
@@ -241,32 +239,6 @@ class Worker:
                 step.needs_tick = needed_tick
                 raise
             needed_tick = True
-
-    # The former interface, for the modules that do not use `step_of` yet.
-    _handle = property(lambda self: self._step.handle)
-    _first_clock = property(lambda self: self._step.first_clock)
-    _open_step = property(lambda self: open_step_of(self._step))
-
-    def _drain(self) -> None:
-        self._step.drain()
-
-    @property
-    def _local_state(self) -> Any:
-        return getattr(self._step.hooks.get(Slot.STATE), "tracker", None)
-
-    @_local_state.setter
-    def _local_state(self, tracker: Any) -> None:
-        self._step.hooks.remove(Slot.STATE)
-        if tracker is not None:
-            self._step.hooks.add(Slot.STATE, _TrackerHook(tracker))
-
-
-class _TrackerHook(Hook):
-    def __init__(self, tracker: Any):
-        self.tracker = tracker
-        self.before_lookup, self.after_tick = tracker.before_lookup, tracker.after_tick
-        self.before_tick = lambda tick: tracker.before_tick()
-        self.before_leave, self.on_leave = tracker.keeper.save, tracker.keeper.close
 
 
 def step_of(worker: Worker) -> Step:

@@ -21,6 +21,7 @@ from evershard._resume.store import Record, Store
 from evershard._resume.team import Team, TickRanks
 from evershard._resume.tracker import Tracker
 from evershard._step.hooks import Slot
+from evershard._torch import mistakes
 from evershard._torch.compat import local_state
 from evershard._torch.distributed import world_size
 from evershard.errors import InvalidArgument, LocalStateLost, StateWarning
@@ -43,7 +44,9 @@ def resume(worker: Worker, *objects: Any, if_lost: str = "error", directory: str
     Raises:
         LocalStateLost: neither a host of the job nor the cluster has the state of the job's clock.
     """
-    return start(worker, objects, if_lost=if_lost, directory=directory, warns_of_changes=True)
+    clock = start(worker, objects, if_lost=if_lost, directory=directory, warns_of_changes=True)
+    mistakes.watch(worker, objects)
+    return clock
 
 
 def start(
