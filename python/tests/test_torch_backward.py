@@ -150,4 +150,4 @@ def test_traps_warn_once(small, name, optimizer, initializer, tables, remedy):
             est.Embedding(table=client.create_table(name + table, DIM, optimizer, initializer))(
                 IDS
             ).sum().backward()
-    assert [remedy in str(w.message) for w in caught if w.category is UserWarning] == [True]
+    assert [remedy in str(w.message) for w in caught if issubclass(w.category, UserWarning)] == [True]

@@ -21,7 +21,7 @@ def warns_once(text=None):
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always", UserWarning)
         yield
-    said = [str(warning.message) for warning in caught if warning.category is UserWarning]
+    said = [str(warning.message) for warning in caught if issubclass(warning.category, UserWarning)]
     assert [text in message for message in said] == [True] if text else not said, said
 
 
