@@ -184,6 +184,12 @@ def test_it_matches_pytorch_wherever_it_crashes(team, tmp_path, script):
     torch.testing.assert_close(assert_restarts_exactly(team, tmp_path, script), plain(script))
 
 
+def test_a_stateful_data_loader_continues(team, tmp_path):
+    warnings.filterwarnings("ignore", module="torch")
+    stateful = pytest.importorskip("torchdata.stateful_dataloader")
+    assert_restarts_exactly(team, tmp_path, over(lambda: stateful.StatefulDataLoader(IDS, 12, shuffle=True)))
+
+
 def test_leased_data_counts_once(team, tmp_path):
     ranges = [range(10), range(10, 16)]
     direct = assert_restarts_exactly(team, tmp_path, over(lambda: es.Partitions(ranges, 8, shuffle_seed=1)))
@@ -203,6 +209,28 @@ def test_a_loader_with_a_state_is_not_read_again(team, tmp_path):
     loader = Endless()
     train(team, tmp_path, "run", over(lambda: loader, 1))
     assert (loader.at, loader.reads) == (3, 2)
+
+
+def test_a_script_without_a_seed_trains_each_sample_once(team, tmp_path):
+    def script(run, point):
+        torch.seed()
+        for ids in run.batches(DataLoader(IDS, 4, shuffle=True)):
+            point(), backward(run, ids), step(run), seen.extend(ids.tolist())
+
+    seen = []
+    for crash_at in (2, 2, None):
+        train(team, tmp_path, "run", script, crash_at)
+    assert sorted(seen) == IDS.tolist()
+
+
+def test_an_error_inside_a_generator_does_not_pass_for_break(team, tmp_path):
+    def steps(run, point):
+        for ids in run.batches([IDS] * 3):
+            backward(run, ids), step(run), point()
+            yield
+
+    train(team, tmp_path, "run", lambda run, point: list(steps(run, point)), 1)
+    assert team.jobs()[0]["workers"][0]["clock"] == 1
 
 
 def test_the_sampler_gets_the_epoch_and_more_epochs_continue(team, tmp_path):

@@ -44,11 +44,19 @@ class Generators:
         self.all = [torch.default_generator, np.random, random, *named]
         self.all += [torch.cuda.default_generators[index] for index in cuda]
         self._initial = [state_of(one) for one in self.all]
+        #: The initial states of those that the loops have drawn from. A script without a seed starts with others.
+        self.drawn: dict[int, Any] = {}
 
     def get(self) -> dict[int, Any]:
         """Leaves out those that the loops have not drawn from, which usually differ between the ranks."""
         states = map(state_of, self.all)
-        return {at: state for at, state in enumerate(states) if state != self._initial[at]}
+        changed = {at: state for at, state in enumerate(states) if state != self._initial[at]}
+        self.drawn.update({at: self._initial[at] for at in changed})
+        return changed
+
+    def load_drawn(self, drawn: dict[int, Any]) -> None:
+        self.drawn = drawn
+        self._initial = [drawn.get(at, state) for at, state in enumerate(self._initial)]
 
     def set(self, states: dict[int, Any]) -> None:
         for at, generator in enumerate(self.all):

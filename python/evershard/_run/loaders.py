@@ -52,11 +52,12 @@ class Loaders:
             return
         self._unclaimed.remove(key)
         epoch, state = self._loops[key]
-        if epoch == place[1] or id(loader) in self._early:
+        # After gc.freeze(), no list has the objects that existed by then.
+        if epoch == place[1] or id(loader) in self._early or not any(one is loader for one in gc.get_objects()):
             if state is not None and is_stateful(loader):
                 loader.load_state_dict(state)
-            else:
-                self._start_workers(loader, place)
+            if isinstance(loader, DataLoader):
+                self._prime(loader, place)
 
     def begin(self, loader: Any, place: tuple) -> tuple[Iterator[Any], dict[str, Any]]:
         """The iterator, and what `resume` needs of this moment."""
@@ -75,7 +76,7 @@ class Loaders:
         """An iterator after `count` batches, and that number for today's ranks. This changes the generators."""
         self._unclaimed.discard(place[::2])
         if start["has_workers"] and state is None:
-            self._start_workers(loader, place)
+            self._prime(loader, place)
         self._generators.set(start["generators"])
         for generator, saved in zip(self._adopt(loader), start["own"]):
             set_state(generator, saved)
@@ -103,19 +104,17 @@ class Loaders:
             )
         return iterator, count
 
-    def end(self, loader: Any, place: tuple, is_exhausted: bool) -> None:
+    def end(self, loader: Any, place: tuple) -> None:
         for first, generator in self._known.items():
             if self._ends.get(first) is not None:
                 self._ends[first] = state_of(generator)
         if _may_carry(loader):
-            # The next loop over a DataLoader starts again, but one with a loaded state would continue.
-            has_state = is_stateful(loader) and (is_exhausted or not isinstance(loader, DataLoader))
-            _remember(self._loops, place[::2], (place[1], copy.deepcopy(loader.state_dict()) if has_state else None))
+            state = copy.deepcopy(loader.state_dict()) if is_stateful(loader) else None
+            _remember(self._loops, place[::2], (place[1], state))
 
     def _adopt(self, loader: Any) -> list[Any]:
         """The loader's own generators. After a restart they continue from the end of their last loop."""
-        found = {id(one): one for part in _parts(loader) if isinstance(one := getattr(part, "generator", None), KINDS)}
-        own = [one for one in found.values() if not any(one is kept for kept in self._generators.all)]
+        own = [one for one in _generators_of(loader) if not any(one is kept for kept in self._generators.all)]
         for generator in own:
             state = state_of(generator)
             first = zlib.crc32(repr(state).encode())
@@ -136,15 +135,21 @@ class Loaders:
         if getattr(loader, "persistent_workers", False):
             _remember(self._started, place[::2], loader)
 
-    def _start_workers(self, loader: Any, place: tuple) -> None:
-        """Only the first loop over persistent workers draws their seed, which shifts the draws of the sampler."""
-        if getattr(loader, "persistent_workers", False) and not any(one is loader for one in self._started.values()):
-            generators = [*self._generators.all, *(getattr(part, "generator", None) for part in _parts(loader))]
-            states = [(one, state_of(one)) for one in generators if one is not None]
-            iter(loader)
-            for generator, state in states:
-                set_state(generator, state)
-            self._note_start(loader, place)
+    def _prime(self, loader: Any, place: tuple) -> None:
+        """Stands for the loops before a restart, without drawing from a generator.
+
+        The first loop over a DataLoader differs from later ones: it seeds persistent workers, or uses a loaded state.
+        """
+        states = [(one, state_of(one)) for one in (*self._generators.all, *_generators_of(loader))]
+        iter(loader)
+        for generator, state in states:
+            set_state(generator, state)
+        self._note_start(loader, place)
+
+
+def _generators_of(loader: Any) -> list[Any]:
+    found = (getattr(part, "generator", None) for part in _parts(loader))
+    return list({id(one): one for one in found if isinstance(one, KINDS)}.values())
 
 
 def _may_carry(loader: Any) -> bool:

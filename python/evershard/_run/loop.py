@@ -31,6 +31,12 @@ class Loop:
         self._has_batch = False
         self._source: Any = None
         self._batches: Any = None
+        self._steps_before = -1
+
+    @property
+    def has_trained(self) -> bool:
+        """Also before a restart."""
+        return bool(self.progress.at["steps"] > self._steps_before)
 
     def start(self, worker: Worker, epoch: int | None, pipelined: Callable[[Iterator[Any]], Iterator[Any]]) -> None:
         progress, at, data = self.progress, self.progress.at, self._data
@@ -38,7 +44,7 @@ class Loop:
         if not is_resumed or self._is_leased:
             progress.arrive()
             progress.commit(self.place, BEFORE)
-            at["batches"] = 0
+            at["batches"], self._steps_before = 0, -1 if is_resumed else at["steps"]
         if self._is_leased:
             self._source = _lease(data, worker, at["leased_epochs"])
         else:
@@ -77,7 +83,7 @@ class Loop:
         if self._is_leased:
             at["leased_epochs"] += is_exhausted
         else:
-            self._loaders.end(self._data, self.place, is_exhausted)
+            self._loaders.end(self._data, self.place)
         at["marks"][self.place[2]] = self.progress.generators.get()
         self.progress.end_outer()
         at.update(moment=AFTER if is_exhausted else BROKEN)
@@ -116,17 +122,27 @@ class Batches:
         return len(self._data)
 
 
-def consumer() -> types.FrameType | None:
-    """The frame that drives the calling generator, beyond other generators such as that of a progress bar."""
-    frame: types.FrameType | None = sys._getframe(1)
-    while frame is not None and frame.f_code.co_flags & inspect.CO_GENERATOR:
-        frame = frame.f_back
-    return frame
+def consumers() -> list[types.FrameType]:
+    """The frames that drive the calling generator: other generators, such as a progress bar, and then a function."""
+    frames, frame = [], sys._getframe(1).f_back
+    while frame is not None:
+        frames.append(frame)
+        frame = frame.f_back if frame.f_code.co_flags & inspect.CO_GENERATOR else None
+    return frames
 
 
-def may_be_raising(frame: types.FrameType) -> bool:
+def may_be_raising(frames: list[types.FrameType]) -> bool:
     """Python closes a loop's generator in the same way for ``break`` and for an exception, which has a traceback."""
-    return any(isinstance(one, types.TracebackType) for one in gc.get_referrers(frame))
+
+    def has_traceback() -> bool:
+        found = [one for one in gc.get_referrers(*frames) if isinstance(one, types.TracebackType)]
+        return any(not any(isinstance(error, GeneratorExit) for error in gc.get_referrers(one)) for one in found)
+
+    if not has_traceback():
+        return False
+    # An earlier exception may have left garbage, and only on some ranks.
+    gc.collect()
+    return has_traceback()
 
 
 def _leased_data(data: Any) -> Any:

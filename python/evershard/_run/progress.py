@@ -8,6 +8,7 @@ from typing import Any
 
 from evershard._run.generators import Generators
 from evershard._torch.compat import private
+from evershard._torch.dense import DenseParameters
 from evershard._torch.optimizer import Optimizer
 from evershard._torch.state import only_local
 from evershard.job import Worker, step_of
@@ -50,13 +51,14 @@ class Progress:
         self._left_off: dict[int, Any] = {}
 
     def state_dict(self) -> dict[str, Any]:
-        return {**self.at, "generators": self.generators.get()}
+        return {**self.at, "generators": self.generators.get(), "drawn": self.generators.drawn}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         if not isinstance(state, dict) or state.get("version") != self.at["version"]:
             raise ValueError(
                 f"job {self._worker.job.name!r} was not trained by this version of Run: use another name, or fresh=True"
             )
+        self.generators.load_drawn(state.pop("drawn"))
         self.at, self.target, self.has_saved_break = state, state["place"], state["moment"] == BROKEN
 
     def hold(self) -> None:
@@ -74,9 +76,14 @@ class Progress:
                 raise RuntimeError("a restart has repeated a step outside the run's loops: train inside run.batches()")
             # A step() that ends the accumulation of a skipped loop had no gradients.
             self._optimizer._last_step = None
+            # These buffers are pulled from the cluster, and a change to them would be pushed.
+            dense = [one for one in self._optimizer._members if isinstance(one, DenseParameters)]
+            pulled = [(buffer, buffer.clone()) for one in dense for buffer in one.module.buffers()]
             with only_local():
                 for one, state in zip(self._objects, self._loaded):
                     one.load_state_dict(state)
+            for buffer, values in pulled:
+                buffer.copy_(values)
             self._left_off = self.at.pop("generators")
             self.generators.set(self._left_off)
             self.target, self._loaded = None, []

@@ -18,10 +18,11 @@ from torch.utils.data import DataLoader
 from evershard._resume.call import start
 from evershard._run import generators, launch
 from evershard._run.loaders import Loaders, is_stateful
-from evershard._run.loop import Batches, Loop, consumer, may_be_raising
+from evershard._run.loop import Batches, Loop, consumers, may_be_raising
 from evershard._run.progress import AFTER, BEFORE, BROKEN, INSIDE, Place, Progress
 from evershard._step.threads import AtExit
 from evershard._torch import mistakes, rules, schedulers
+from evershard._torch.dense import DenseParameters
 from evershard._torch.distributed import world_size
 from evershard._torch.materialize import materialize
 from evershard._torch.members import find_members
@@ -126,8 +127,8 @@ class Run:
         self._require_unstarted("keep()")
         if not (is_stateful(one) or isinstance(one, (*generators.KINDS, DataLoader))):
             raise TypeError(f"keep() takes a generator or an object with state_dict(), not a {type(one).__name__}")
-        # `batches` keeps the state of a loader.
-        if not isinstance(one, DataLoader):
+        # `batches` keeps the state of a loader, and the cluster that of `DenseParameters`.
+        if not isinstance(one, (DataLoader, DenseParameters)):
             self._kept.append(one)
         return one
 
@@ -223,8 +224,8 @@ class Run:
             return
         if not is_in_epoch:
             progress.begin_outer()
-        loop, driver = Loop(progress, self._loaders, data, place), id(consumer())
-        self._loop = loop
+        loop = self._loop = Loop(progress, self._loaders, data, place)
+        driver = [id(frame) for frame in consumers()[-1:]]
         try:
             loop.start(self._worker, place[1] if is_in_epoch else None, pipelined)
             while True:
@@ -240,8 +241,8 @@ class Run:
                 loop.commit()
         except GeneratorExit:
             # Otherwise the next boundary commits the step, unless the exception ends the run.
-            frame = consumer()
-            if loop.is_open and frame is not None and id(frame) == driver and not may_be_raising(frame):
+            frames = consumers()
+            if loop.is_open and frames and [id(frames[-1])] == driver and not may_be_raising(frames):
                 self._break(loop)
             raise
         except BaseException as error:
@@ -250,7 +251,7 @@ class Run:
                 self._error = RuntimeError(f"a loop of this run has failed with {error!r}: start the run again")
             raise
         loop.close(is_exhausted=True)
-        progress.commit(place, AFTER, not is_in_epoch and self._may_commit_end())
+        progress.commit(place, AFTER, not is_in_epoch and loop.has_trained and self._may_commit_end())
 
     def _skips(self, progress: Progress, data: Any, place: Place) -> bool:
         """Whether an earlier start has finished this loop."""
