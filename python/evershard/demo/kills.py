@@ -38,6 +38,7 @@ class Kill:
     pid: int
     led: int
     at: float
+    step: int
     leaders_back_at: Optional[float] = None
     started_at: Optional[float] = None
     caught_up_at: Optional[float] = None
@@ -80,7 +81,7 @@ class Killer(threading.Thread):
 
     def _round(self) -> None:
         node, led = self._busiest()
-        kill = Kill(node, self._cluster.pid(node), led, time.monotonic())
+        kill = Kill(node, self._cluster.pid(node), led, time.monotonic(), self._training.clock())
         self._cluster.kill_node(node)
         self.kills.append(kill)
         self._wait("new leaders", lambda: self._leads_nothing(node), RECOVER_SECONDS)

@@ -41,7 +41,8 @@ class Watcher(threading.Thread):
         for number, before in self._live.items():
             # A supervisor can restart a node between two polls.
             if number not in live or live[number]["uptime_ms"] < before["uptime_ms"]:
-                self.kills.append(Kill(number, pid=0, led=before["leads"], at=self._polled))
+                step = self._training.clock()
+                self.kills.append(Kill(number, pid=0, led=before["leads"], at=self._polled, step=step))
         self._live, self._polled = live, now
         for kill in self.kills:
             if kill.caught_up_at is None and kill.node in live:

@@ -62,59 +62,55 @@ def write_json(report: dict[str, Any], path: pathlib.Path) -> None:
 
 
 def write_picture(report: dict[str, Any], path: pathlib.Path) -> None:
-    """Loss and throughput over time, kills and returns marked."""
+    """Loss by step and throughput by second, with kills and returns marked."""
     import matplotlib
 
     matplotlib.use("Agg")
     from matplotlib import pyplot
 
-    figure, (above, below) = pyplot.subplots(2, 1, sharex=True, figsize=(10, 6.5), layout="constrained")
-    runs = [("undisturbed", "0.55", report["undisturbed"]), ("with kills", "tab:blue", report["with_kills"])]
-    for label, colour, run in runs:
+    figure, (above, below) = pyplot.subplots(2, 1, figsize=(10, 5.5), layout="constrained")
+    # The undisturbed run's line is wider, so that it shows behind an identical one.
+    runs = [("undisturbed", "0.75", 4.0, report["undisturbed"]), ("with kills", "tab:blue", 1.0, report["with_kills"])]
+    for label, colour, width, run in runs:
         if run is None:
             continue
         series = run["series"]
-        above.plot(series["second"], series["loss"], color=colour, label=f"{label}: test AUC {run['auc']:.4f}")
+        above.plot(run["loss_by_step"], color=colour, linewidth=width, label=f"{label}: test AUC {run['auc']:.4f}")
         below.plot(
             series["second"],
             [rate / 1000 for rate in series["rows_per_s"]],
             color=colour,
             label=f"{label}: mean {run['rows_per_s'] / 1000:.0f} k rows/s",
         )
+
+    def note(axis: Any, x: float, y: float, text: str, colour: str) -> None:
+        axis.annotate(text, (x, y), xycoords=("data", "axes fraction"), fontsize=8, color=colour)
+
     for kill in report["kills"]:
-        for axis in (above, below):
-            axis.axvline(kill["at_s"], color="tab:red", linewidth=1)
-            if kill["caught_up_at_s"] is not None:
-                axis.axvline(kill["caught_up_at_s"], color="tab:green", linewidth=1, linestyle=":")
-        below.annotate(
-            f" kill -9 node {kill['node']} ({kill['led']} leaders)\n gap {kill['gap_max_ms']:.0f} ms",
-            (kill["at_s"], 0.03),
-            xycoords=("data", "axes fraction"),
-            fontsize=8,
-            color="tab:red",
-        )
+        above.axvline(kill["step"], color="tab:red", linewidth=1)
+        note(above, kill["step"], 0.03, f" kill -9 node {kill['node']} ({kill['led']} leaders)", "tab:red")
+        below.axvline(kill["at_s"], color="tab:red", linewidth=1)
+        note(below, kill["at_s"], 0.03, f" gap {kill['gap_max_ms']:.0f} ms", "tab:red")
+        if kill["caught_up_at_s"] is not None:
+            below.axvline(kill["caught_up_at_s"], color="tab:green", linewidth=1, linestyle=":")
     for kill in report["rank_kills"]:
-        for axis in (above, below):
-            axis.axvspan(kill["at_s"], kill["resumed_at_s"], color="tab:orange", alpha=0.2, linewidth=0)
-        above.annotate(
-            f" kill -9 rank {kill['rank']}\n all ranks restart",
-            (kill["at_s"], 0.5),
-            xycoords=("data", "axes fraction"),
-            fontsize=8,
-            color="tab:orange",
-        )
+        above.axvline(kill["resumed_step"], color="tab:orange", linewidth=1)
+        note(above, kill["resumed_step"], 0.92, f" kill -9 rank {kill['rank']}", "tab:orange")
+        below.axvspan(kill["at_s"], kill["resumed_at_s"], color="tab:orange", alpha=0.2, linewidth=0)
+        note(below, kill["at_s"], 0.5, " all ranks restart", "tab:orange")
     killed = f"{len(report['kills'])} leaders"
     if ranks := len(report["rank_kills"]):
         killed += f" and {ranks} rank{'s' * (ranks > 1)}"
     lost, doubled = report["audit"]["lost_units"], report["audit"]["doubled_units"]
     figure.suptitle(
         f"MovieLens 100k, {workers_of(report)}, {report['nodes']} servers, {report['shards']} shards: "
-        f"{killed} killed, {lost} lost, {doubled} doubled"
+        f"{killed} killed, {lost} lost, {doubled} doubled" + (", identical models" if same_bits(report) else "")
     )
     above.set_ylabel("training loss")
-    below.set_ylabel("thousand rows/s (pulled + pushed)")
+    above.set_xlabel("step")
+    below.set_ylabel("thousand rows/s\n(pulled + pushed)")
     below.set_xlabel("seconds (red: kill, green: node back and caught up)")
-    below.set_ylim(0, below.get_ylim()[1] * 1.25)  # Room for the legend.
+    below.set_ylim(0, below.get_ylim()[1] * 1.4)  # Room for the legend.
     for axis in (above, below):
         axis.grid(alpha=0.25)
         axis.legend(loc="upper right", fontsize=8)

@@ -280,6 +280,7 @@ def describe(kill: kills.Kill, training: Training) -> dict[str, Any]:
         "node": kill.node,
         "led": kill.led,
         "at_s": since(kill.at),
+        "step": kill.step,
         "leaders_back_at_s": since(kill.leaders_back_at),
         "started_at_s": since(kill.started_at),
         "caught_up_at_s": since(kill.caught_up_at),

@@ -8,6 +8,7 @@ from __future__ import annotations
 import collections
 import hashlib
 import json
+import math
 import os
 import pathlib
 import subprocess
@@ -78,6 +79,8 @@ class Training:
         per_epoch -= per_epoch % workers if ddp else 0
         self.steps_planned = epochs * per_epoch if steps is None else sum(steps.values())
         self._clocks: dict[int, int] = {}
+        #: By step and rank.
+        self._losses: dict[int, dict[int, float]] = collections.defaultdict(dict)
         self._rows = 0
         self._recent: collections.deque = collections.deque()
         self._seconds: dict[int, list[float]] = {}
@@ -150,6 +153,10 @@ class Training:
         """Steps done over steps planned; beyond 1 while the workers wait for the last kill."""
         return self.steps / self.steps_planned
 
+    def clock(self) -> int:
+        """The mean number of steps that a worker has reported."""
+        return self.steps // self.workers
+
     def rows_per_s(self) -> float:
         """Rows pulled and pushed, over the last moments."""
         now = time.monotonic()
@@ -210,11 +217,12 @@ class Training:
         return max(waits, default=None)
 
     def summary(self) -> dict[str, Any]:
-        """Figures and the series by second."""
+        """Figures, the series by second, and the mean loss of each step (None unless all workers reported it)."""
         seconds = max(self.ended - self.began, 1e-9)
         with self._lock:
             # Seconds in which nothing was acknowledged are in the series, with rate 0.
             series = [(s, self._seconds.get(s, [0.0, 0, 0])) for s in range(max(self._seconds, default=-1) + 1)]
+            steps = [self._losses[step].values() for step in range(max(self._losses, default=-1) + 1)]
         return {
             "auc": round(self.auc, 5),
             "loss": round(self.loss, 5),
@@ -222,6 +230,7 @@ class Training:
             "seconds": round(seconds, 2),
             "steps_per_s": round(self.steps / seconds, 1),
             "rows_per_s": round(self._rows / seconds),
+            "loss_by_step": [round(math.fsum(one) / len(one), 5) if len(one) == self.workers else None for one in steps],
             "series": {
                 "second": [second for second, _ in series],
                 "loss": [round(loss / steps, 5) if steps else None for _, (loss, steps, _) in series],
@@ -312,12 +321,16 @@ class Training:
             # A killed rank has not reported its last steps.
             self._clocks[rank] = event["clock"]
             self.steps = sum(self._clocks.values())
-            self.loss = event["loss"] if np.isnan(self.loss) else 0.9 * self.loss + 0.1 * event["loss"]
+            losses = event["losses"]
+            for step, loss in enumerate(losses, event["clock"] - len(losses)):
+                self._losses[step][rank] = loss
+            mean = sum(losses) / len(losses)
+            self.loss = mean if np.isnan(self.loss) else 0.9 * self.loss + 0.1 * mean
             self._rows += event["rows"]
             self._recent.append((event["at"], event["rows"]))
             second = self._seconds.setdefault(int(event["at"] - self.began), [0.0, 0, 0])
-            second[0] += event["loss"] * event["steps"]
-            second[1] += event["steps"]
+            second[0] += sum(losses)
+            second[1] += len(losses)
             second[2] += event["rows"]
 
     def _layers(self) -> dict[str, torch.Tensor]:

@@ -4,7 +4,7 @@ With `--ddp` it is a DDP rank with local dense layers, which `est.resume` brings
 layers are on the servers too, which works with any staleness.
 
 It writes JSON lines to stdout: `ready`; `joined`, with the step at which it starts; progress about four times a second
-(steps, loss, rows, and the moment each pull and step was acknowledged); and `done`. It begins at the first line on stdin,
+(each step's loss, rows, and the moment each pull and step was acknowledged); and `done`. It begins at the first line on stdin,
 trains its epochs, and goes on until a second line (or the end of stdin) tells it that all kills are over; or it trains as
 many steps as it is told.
 
@@ -48,7 +48,8 @@ class Reporter:
         self.rank = rank
         self._clock = clock
         self._acks: list[float] = []
-        self._loss, self._steps, self._rows, self._due = 0.0, 0, 0, 0.0
+        self._losses: list[float] = []
+        self._rows, self._due = 0, 0.0
 
     def acknowledged(self) -> None:
         """A pull or push of the training was answered, now."""
@@ -56,7 +57,8 @@ class Reporter:
 
     def step(self, loss: float, rows: int) -> None:
         """A training step ended."""
-        self._loss, self._steps, self._rows = self._loss + loss, self._steps + 1, self._rows + rows
+        self._losses.append(loss)
+        self._rows += rows
         self._clock += 1
         if time.monotonic() >= self._due:
             self.flush()
@@ -64,18 +66,17 @@ class Reporter:
     def flush(self) -> None:
         """Writes the line now."""
         acks, self._acks = self._acks, []
-        if self._steps:
+        if self._losses:
             emit(
                 kind="progress",
                 rank=self.rank,
                 at=round(time.monotonic(), 4),
-                steps=self._steps,
-                loss=self._loss / self._steps,
+                losses=self._losses,
                 rows=self._rows,
                 clock=self._clock,
                 acks=acks,
             )
-        self._loss, self._steps, self._rows = 0.0, 0, 0
+        self._losses, self._rows = [], 0
         self._due = time.monotonic() + REPORT_S
 
 
