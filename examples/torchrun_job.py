@@ -5,18 +5,20 @@
         examples/torchrun_job.py --endpoints "$(cat data/endpoints)" \\
         --kill-at 40 --kill-server-at 70 --server-pid "$(cat data/node-1/pid)"
 
-The dense layers, their optimizer and the scheduler stay on the ranks, and est.resume() restores them after a restart.
+The dense layers, their optimizer and the scheduler stay on the ranks, and est.Run restores them after a restart.
 At the end, rank 0 repeats the run in plain PyTorch and prints the largest difference between the weights.
+For several hosts, see docs/guide/many-ranks.md.
 """
 
 from __future__ import annotations
 
 import argparse
+import contextlib
+import functools
 import os
 import signal
 
 import torch
-import torch.distributed as dist
 from torch import nn
 from torch.optim.lr_scheduler import StepLR
 
@@ -59,16 +61,6 @@ def train_locally(steps: int, ranks: int) -> nn.Module:
     return model
 
 
-def init_process_group(here: est.Launch) -> None:
-    """torchrun's store can outlive a restart. The prefix hides the addresses of the dead ranks in it.
-
-    Hosts count restarts differently, so for several of them see the launch command in docs/guide/many-ranks.md.
-    """
-    store = next(dist.rendezvous("env://"))[0] if here.world_size > 1 else dist.HashStore()
-    store = dist.PrefixStore(f"attempt-{here.restart_count}", store)
-    dist.init_process_group("gloo", store=store, rank=here.rank, world_size=here.world_size)
-
-
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
     parser.add_argument("--endpoints", required=True, help="comma-separated server addresses")
@@ -80,36 +72,37 @@ def main() -> None:
     options, here = parser.parse_args(), est.from_environment()
     if options.kill_server_at is not None and (options.server_pid or 0) <= 0:
         parser.error("--kill-server-at needs a server's process id in --server-pid")
-    init_process_group(here)
 
     with es.connect(options.endpoints) as cluster:
         rule = es.Adagrad(lr=LR, initial_accumulator=ACCUMULATOR)
-        model = est.convert(Model(), cluster, optimizer=rule, name=options.name, if_exists="resume")
-        ddp = nn.parallel.DistributedDataParallel(model)
-        with est.job_from_environment(cluster, options.name, aggregate="mean").worker(here.rank) as worker:
-            dense = torch.optim.Adagrad(model.head.parameters(), lr=LR, initial_accumulator_value=ACCUMULATOR)
-            optimizer = est.Optimizer(ddp, worker, local=dense, distributed="sharded")
-            scheduler = StepLR(optimizer, 10, 0.9)
-            first = est.resume(worker, ddp, optimizer, scheduler)
-            print(f"rank {here.rank} starts at step {first}", flush=True)
-            batches = (tuple(batch_of(step, here.rank)) for step in range(first, options.steps))
-            for step, (user, item) in enumerate(est.pipeline(ddp, batches, read_ahead=True), first):
-                loss_of(ddp, user, item).backward()
-                optimizer.step()
-                optimizer.zero_grad()
+        dense = functools.partial(torch.optim.Adagrad, lr=LR, initial_accumulator_value=ACCUMULATOR)
+        batches = (tuple(batch_of(step, here.rank)) for step in range(options.steps))
+        with est.Run(cluster, options.name, Model(), rule, local=dense, distributed="sharded") as run:
+            scheduler = StepLR(run.optimizer, 10, 0.9)
+
+            @run.after_step
+            def kill_server() -> None:
+                if (run.step - 1, run.rank) == (options.kill_server_at, 0):
+                    # A restart may call this again for the same step.
+                    with contextlib.suppress(ProcessLookupError):
+                        os.kill(options.server_pid, signal.SIGKILL)
+                    print(f"killed a server after step {run.step - 1}", flush=True)
+
+            for count, (user, item) in enumerate(run.batches(batches, read_ahead=True)):
+                step = run.step
+                if count == 0:
+                    print(f"rank {run.rank} starts at step {step}", flush=True)
+                loss_of(run.model, user, item).backward()
+                run.optimizer.step()
+                run.optimizer.zero_grad()
                 scheduler.step()
-                if (step, here.rank, here.restart_count) == (options.kill_at, here.world_size - 1, 0):
+                if (step, run.rank, here.restart_count) == (options.kill_at, run.world_size - 1, 0):
                     os.kill(os.getpid(), signal.SIGKILL)
-                worker.tick()  # Ends the step, so all changes to the local state come before it.
-                if (step, here.rank) == (options.kill_server_at, 0):
-                    os.kill(options.server_pid, signal.SIGKILL)
-                    print(f"killed a server after step {step}", flush=True)
         if here.rank == 0:
-            trained = est.materialize(model).state_dict()
+            trained = run.materialize().state_dict()
             expected = train_locally(options.steps, here.world_size).state_dict()
             difference = max(float((trained[key] - expected[key]).abs().max()) for key in expected)
             print(f"largest difference from plain PyTorch: {difference:.1e}")
-    dist.destroy_process_group()
 
 
 if __name__ == "__main__":

@@ -1,7 +1,7 @@
 """`make demo`: train a recommender on a replicated cluster, kill its leaders and a rank, and prove that nothing was lost.
 
 Starts three servers with eight shards and trains MovieLens 100k on them with four DDP ranks, twice. In the first run the node
-that leads the most shards is killed with SIGKILL, three times. So is one rank, after which all ranks restart and `est.resume`
+that leads the most shards is killed with SIGKILL, three times. So is one rank, after which all ranks restart and `est.Run`
 brings back their dense layers. The second run takes the same steps undisturbed. Then it compares the two models bit by bit,
 the audit table with what was acknowledged, and all replicas with each other, and writes `report.json` and `report.png` to the
 `--out` directory.

@@ -1,6 +1,6 @@
 """One training process of the demo: a worker of a job that trains its share of the ratings.
 
-With `--ddp` it is a DDP rank with local dense layers, which `est.resume` brings back after a restart. Otherwise the dense
+With `--ddp` it is a DDP rank with local dense layers, which `est.Run` brings back after a restart. Otherwise the dense
 layers are on the servers too, which works with any staleness.
 
 It writes JSON lines to stdout: `ready`; `joined`, with the step at which it starts; progress about four times a second
@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import argparse
 import datetime
+import functools
 import itertools
 import json
 import pathlib
@@ -25,7 +26,6 @@ import time
 import numpy as np
 import torch
 import torch.distributed as dist
-from torch.nn.parallel import DistributedDataParallel
 
 import evershard as es
 import evershard.torch as est
@@ -44,9 +44,11 @@ PUBLISH_EVERY_STEPS = 20
 class Reporter:
     """Collects what happened since the last line, and writes the next one when it is due."""
 
-    def __init__(self, rank: int, clock: int):
+    def __init__(self, rank: int, pace: float):
         self.rank = rank
-        self._clock = clock
+        self._pace = pace
+        self._clock = 0
+        self._began: float | None = None
         self._acks: list[float] = []
         self._losses: list[float] = []
         self._rows, self._due = 0, 0.0
@@ -55,13 +57,18 @@ class Reporter:
         """A pull or push of the training was answered, now."""
         self._acks.append(round(time.monotonic(), 5))
 
-    def step(self, loss: float, rows: int) -> None:
-        """A training step ended."""
+    def step(self, clock: int, loss: float, rows: int) -> None:
+        """The step that follows `clock` was trained. This pauses if the steps are faster than the pace."""
+        if self._began is None:
+            self._began = time.monotonic()
+            emit(kind="joined", rank=self.rank, clock=clock)
         self._losses.append(loss)
-        self._rows += rows
-        self._clock += 1
+        self._clock, self._rows = clock + 1, self._rows + rows
         if time.monotonic() >= self._due:
             self.flush()
+        if (ahead := self._began + self._clock * self._pace - time.monotonic()) > 0:
+            time.sleep(ahead)
+            self.acknowledged()  # Keeps the pause out of the next gap.
 
     def flush(self) -> None:
         """Writes the line now."""
@@ -101,11 +108,10 @@ def publish(layers: torch.nn.Module, path: pathlib.Path) -> None:
     partial.replace(path)
 
 
-def wrap(net: model.Recommender, options: argparse.Namespace) -> DistributedDataParallel:
+def join_ranks(options: argparse.Namespace) -> None:
     """Waits for the other ranks of this attempt."""
     store = (options.ddp / f"rendezvous-{options.attempt}").as_uri()
     dist.init_process_group("gloo", store, datetime.timedelta(seconds=2 * LEASE_S), options.workers, options.rank)
-    return DistributedDataParallel(net)
 
 
 def main() -> None:
@@ -134,23 +140,17 @@ def main() -> None:
     cluster = es.connect(options.endpoints, timeout=TIMEOUT_S, connect_timeout=TIMEOUT_S)
     tables = model.create_tables(cluster, options.prefix, options.encoding, options.seed, options.row_dtype)
     net = model.Recommender(tables, options.prefix, options.encoding, options.seed, local=bool(options.ddp))
-    ddp = wrap(net, options) if options.ddp else None
-    local = torch.optim.Adagrad(net.layers.parameters(), lr=model.DENSE_LR) if options.ddp else None
+    if options.ddp:
+        join_ranks(options)
     emit(kind="ready", rank=options.rank)
     if not sys.stdin.readline():
         return
     released = threading.Event()
     threading.Thread(target=lambda: (sys.stdin.readline(), released.set()), daemon=True).start()
 
-    job = cluster.job(
-        options.prefix,
-        workers=options.workers,
-        staleness=options.staleness,
-        aggregate="sum" if options.staleness == 0 else None,
-        lease=LEASE_S,
-    )
-    with job.worker(options.rank) as member:
-        steps = train(net, ddp, local, member, ratings, released, options)
+    reporter = Reporter(options.rank, options.pace)
+    steps = (train_with_ddp if options.ddp else train_without_ddp)(net, cluster, ratings, reporter, released, options)
+    reporter.flush()
     if options.ddp:
         dist.barrier()
         dist.destroy_process_group()
@@ -158,68 +158,74 @@ def main() -> None:
     cluster.close()
 
 
-def train(
+def train_with_ddp(
     net: model.Recommender,
-    ddp: DistributedDataParallel | None,
-    local: torch.optim.Optimizer | None,
-    member: es.Worker,
+    cluster: es.Cluster,
     ratings: data.Ratings,
+    reporter: Reporter,
     released: threading.Event,
     options: argparse.Namespace,
 ) -> int:
-    """Trains from the job's clock on. Returns the rank's steps, including those before a restart."""
-    optimizer = per_epoch = None
-    epoch = skipped = steps = 0
-    if ddp is not None:
-        optimizer = est.Optimizer(ddp, member, local=local, distributed="sharded")
-        steps = est.resume(member, ddp, optimizer, directory=options.ddp)
-        # All ranks need the same number of batches.
-        per_epoch = len(ratings) // options.batch // options.workers
-        epoch, skipped = divmod(steps, per_epoch)
-    else:
-        net.group.worker = member
-    emit(kind="joined", rank=options.rank, clock=steps)
-    reporter = Reporter(options.rank, steps)
-    publishes = ddp is not None and options.rank == 0
+    """Continues where the job is. Returns the rank's steps, including those before a restart."""
+    # All ranks need the same number of batches.
+    per_epoch = len(ratings) // options.batch // options.workers
+    shares = functools.partial(batches, len(ratings), options.batch, options.rank, options.workers, seed=options.seed)
+    loader = (ratings.take(at) for epoch in itertools.count() for at in itertools.islice(shares(epoch), per_epoch))
+
+    def is_over(steps: int) -> bool:
+        if options.steps is not None:
+            return steps >= options.steps
+        if steps < options.epochs * per_epoch:
+            return False
+        is_released = torch.tensor([int(released.is_set())])
+        dist.all_reduce(is_released)  # All ranks must stop at the same step.
+        return bool(is_released)
+
+    local = functools.partial(torch.optim.Adagrad, lr=model.DENSE_LR)
+    settings = {"distributed": "sharded", "directory": options.ddp, "aggregate": "sum", "lease": LEASE_S}
+    with est.Run(cluster, options.prefix, net, local=local, **settings) as run:
+        run.after_step(reporter.acknowledged)
+        for batch in run.batches(loader, inputs=model.inputs_of, read_ahead=True):
+            reporter.step(run.step, *model.train_step(net, batch, run.optimizer.step, reporter.acknowledged, run.model))
+            run.optimizer.zero_grad()
+            if run.rank == 0 and run.step % PUBLISH_EVERY_STEPS == 0:
+                publish(net.layers, options.ddp / LAYERS)
+            if is_over(run.step):
+                break
+    if run.rank == 0:
+        publish(net.layers, options.ddp / LAYERS)
+    return run.step
+
+
+def train_without_ddp(
+    net: model.Recommender,
+    cluster: es.Cluster,
+    ratings: data.Ratings,
+    reporter: Reporter,
+    released: threading.Event,
+    options: argparse.Namespace,
+) -> int:
+    """Trains as an independent worker, which `est.Run` does not offer. Returns the number of steps."""
+    aggregate = "sum" if options.staleness == 0 else None
+    job = cluster.job(options.prefix, options.workers, staleness=options.staleness, aggregate=aggregate, lease=LEASE_S)
+    epoch = steps = 0
 
     def is_over() -> bool:
         if options.steps is not None:
             return steps >= options.steps
-        if epoch < options.epochs:
-            return False
-        is_released = torch.tensor([int(released.is_set())])
-        if ddp is not None:
-            dist.all_reduce(is_released)  # All ranks must stop at the same step.
-        return bool(is_released)
+        return epoch >= options.epochs and released.is_set()
 
-    def end_step() -> None:
-        if optimizer is not None:
-            optimizer.step()
-            optimizer.zero_grad()
-        member.tick(b"%d" % (steps + 1))
-
-    began = None
-    while not is_over():
-        shares = batches(len(ratings), options.batch, options.rank, options.workers, epoch, options.seed)
-        loader = map(ratings.take, itertools.islice(shares, skipped, per_epoch))
-        for batch in est.pipeline(net, loader, inputs=model.inputs_of, read_ahead=True):
-            if ddp is not None:
-                # A repeated step drops the same units.
-                torch.default_generator.manual_seed(1_000_003 * options.seed + steps * options.workers + options.rank)
-            reporter.step(*model.train_step(net, batch, end_step, reporter.acknowledged, ddp))
-            steps += 1
-            if publishes and steps % PUBLISH_EVERY_STEPS == 0:
-                publish(net.layers, options.ddp / LAYERS)
-            began = began or time.monotonic()
-            if (ahead := began + steps * options.pace - time.monotonic()) > 0:
-                time.sleep(ahead)
-                reporter.acknowledged()  # Keeps the pause out of the next gap.
-            if is_over():
-                break
-        epoch, skipped = epoch + 1, 0
-    if publishes:
-        publish(net.layers, options.ddp / LAYERS)
-    reporter.flush()
+    with job.worker(options.rank) as member:
+        net.group.worker = member
+        while not is_over():
+            shares = batches(len(ratings), options.batch, options.rank, options.workers, epoch, options.seed)
+            for batch in est.pipeline(net, map(ratings.take, shares), inputs=model.inputs_of, read_ahead=True):
+                tick = functools.partial(member.tick, b"%d" % (steps + 1))
+                reporter.step(steps, *model.train_step(net, batch, tick, reporter.acknowledged))
+                steps += 1
+                if is_over():
+                    break
+            epoch += 1
     return steps
 
 
