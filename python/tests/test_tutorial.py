@@ -66,8 +66,10 @@ def test_the_tutorial(binary, tmp_path, monkeypatch, capsys):
     _, crash, resume, checkpoint, export = "".join(re.findall(r"```sh\n(.*?)```", PAGE, re.DOTALL)).splitlines()
 
     with es.local(1, 2, "data", durability="memory") as cluster:
-        assert launch(crash) == (-signal.SIGKILL, "rank 0 starts at step 0\nrank 1 starts at step 0\n")
-        assert launch(resume) == (0, "rank 0 starts at step 60\nrank 1 starts at step 60\n")
+        code, before = launch(crash)
+        assert code == -signal.SIGKILL and re.findall(r"step (\d+)", before)[:3] == ["0", "20", "40"]
+        code, after = launch(resume)
+        assert (code, re.findall(r"step (\d+)", after)) == (0, ["60", "80"])
 
         served = runpy.run_path("serve.py")
         assert capsys.readouterr().out == "[3 3 3 3 3]\n"
