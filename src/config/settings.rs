@@ -198,6 +198,10 @@ settings! { |host|
     /// Time after which an inactive client's session expires.
     #[arg(long, value_name = "SECONDS")]
     session_lease_seconds: u32 = 3600,
+    /// On SIGTERM or SIGINT, keep serving for up to this long while live workers have local state that the
+    /// cluster lacks (0: stop at once).
+    #[arg(long, value_name = "SECONDS")]
+    stop_wait_seconds: u32 = 20,
     /// Interval between eviction scans on each leader (0: disabled).
     #[arg(long, value_name = "MS")]
     eviction_interval_ms: u64 = 10_000,

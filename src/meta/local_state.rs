@@ -15,7 +15,9 @@
 use evershard_proto::limits::LOCAL_STATE_BYTES_MAX;
 use evershard_proto::namespace::Scope;
 use evershard_proto::shard_command::CLUSTER_VERSION_WHOLE_JOBS;
-use evershard_proto::v1::{LocalState, MetaJob, MetaOutcome, MetaState, SetLocalStateRequest, WorkerState};
+use evershard_proto::v1::{
+    LocalState, MetaJob, MetaOutcome, MetaState, MetaWorker, SetLocalStateRequest, WorkerState,
+};
 use prost::Message;
 
 use super::bookkeeping::STATE_TABLE;
@@ -45,6 +47,25 @@ pub(crate) fn unsaved(job: &MetaJob) -> impl Iterator<Item = u32> {
         clock > 0 && !is_left_behind && !state.clocks.contains(&clock)
     };
     job.local_states.iter().filter(is_needed).map(|state| state.rank)
+}
+
+/// Whether a live worker keeps some local state of the job.
+pub(crate) fn is_kept(job: &MetaJob) -> bool {
+    job.local_states.iter().any(|state| has_keeper(job, state))
+}
+
+/// Whether a live worker could upload a state that the cluster lacks.
+pub(crate) fn awaits_upload(job: &MetaJob) -> bool {
+    unsaved(job).filter_map(|rank| find(job, rank)).any(|state| has_keeper(job, state))
+}
+
+fn has_keeper(job: &MetaJob, state: &LocalState) -> bool {
+    let is_live = |worker: &MetaWorker| worker.state() == WorkerState::Live;
+    if state.shared {
+        job.workers.iter().any(is_live)
+    } else {
+        job.workers.get(state.rank as usize).is_some_and(is_live)
+    }
 }
 
 /// # Errors
@@ -201,6 +222,19 @@ mod tests {
         assert!(lacking(&state).is_empty());
         end(&mut state, first);
         assert_eq!(lacking(&state), [1]);
+    }
+
+    #[test]
+    fn an_upload_is_awaited_while_a_live_worker_can_make_it() {
+        let (mut state, [first, second]) = job();
+        assert!(!is_kept(&state.jobs[0]));
+        run(&mut state, set(first, true, 1, &[7]));
+        assert!(is_kept(&state.jobs[0]) && !awaits_upload(&state.jobs[0]));
+        state.jobs[0].step = 8;
+        end(&mut state, first);
+        assert!(awaits_upload(&state.jobs[0]), "any rank can upload a shared state");
+        end(&mut state, second);
+        assert!(!is_kept(&state.jobs[0]) && !awaits_upload(&state.jobs[0]));
     }
 
     #[test]

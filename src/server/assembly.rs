@@ -1,6 +1,7 @@
 //! Builds the groups of a node, bottom-up, and the tasks that span several of them.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use evershard_security::Connector;
 use futures_util::FutureExt;
@@ -15,6 +16,7 @@ use super::health_gauges::HealthGauges;
 use super::link_prober::LinkProber;
 use super::peer_poller::PeerPoller;
 use super::readiness::ReadinessProbe;
+use super::stop_wait::wait_for_uploads;
 use super::upkeep::Upkeep;
 use super::{ServerError, cluster_gauges, http};
 use crate::api::access::IsElsewhere;
@@ -37,6 +39,8 @@ pub(super) struct Assembly {
     pub(super) disk: Arc<DiskWatch>,
     pub(super) pages: axum::Router,
     pub(super) agents: Vec<BoxFuture<'static, ()>>,
+    /// Precedes the shutdown: waits for workers to upload their local state.
+    pub(super) uploads: BoxFuture<'static, ()>,
     /// Moves leadership away, then ends the groups, the flusher and the log. Replays are given up meanwhile.
     pub(super) shutdown: BoxFuture<'static, ()>,
 }
@@ -65,6 +69,8 @@ pub(super) fn assemble(
     let health = wire!(HealthGauges(node.peers, node.view));
     let pages =
         http::routes(node.readiness.clone(), exporter.clone(), health).merge(dashboard::routes(&node));
+    let stop_wait = Duration::from_secs(node.config.stop_wait_seconds.into());
+    let uploads = wait_for_uploads(node.view.clone(), stop_wait).boxed();
 
     let NodeParts { config, readiness, storage, disk, raft_host, replicas, view, manager, .. } = node;
     let Control { membership, backups, placement, .. } = control;
@@ -90,5 +96,6 @@ pub(super) fn assemble(
         drop(relayed_steps);
         storage.close().await;
     };
-    Ok(Assembly { routes, is_elsewhere, fencing, manager, disk, pages, agents, shutdown: shutdown.boxed() })
+    let shutdown = shutdown.boxed();
+    Ok(Assembly { routes, is_elsewhere, fencing, manager, disk, pages, agents, uploads, shutdown })
 }

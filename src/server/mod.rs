@@ -15,6 +15,7 @@ mod labels;
 mod link_prober;
 mod peer_poller;
 mod readiness;
+mod stop_wait;
 mod upkeep;
 
 use std::convert::Infallible;
@@ -132,7 +133,7 @@ pub async fn run_with(
         let connector = keyring.as_deref().map(Keyring::connector).unwrap_or_default();
         move || assemble(config, connector, recorder, readiness, tasks, doors_stop, agents_stop)
     });
-    let Assembly { routes, is_elsewhere, fencing, manager, disk, pages, agents, shutdown } =
+    let Assembly { routes, is_elsewhere, fencing, manager, disk, pages, agents, uploads, shutdown } =
         assembled.await.map_err(|_| NodeError::Unfinished { what: "opening the data directory" })??;
     steps.ended("opening the data directory");
 
@@ -162,6 +163,7 @@ pub async fn run_with(
             () = stop.cancelled() => {}
             () = tell_when_ready(&readiness, steps) => stop.cancelled().await,
         }
+        uploads.await;
     };
     tokio::select! {
         () = stopped => {}

@@ -18,6 +18,8 @@ use super::layout::{Layout, Settings};
 /// How long a killed process may take to be gone.
 const DYING_MAX: Duration = Duration::from_secs(10);
 const DYING_POLL: Duration = Duration::from_millis(50);
+/// A variable and not a flag, so that the user's own `--stop-wait-seconds` overrides it.
+const STOP_WAIT_VARIABLE: &str = "EVERSHARD_STOP_WAIT_SECONDS";
 
 /// How long the life of a child is tied to ours.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -122,6 +124,10 @@ pub(crate) fn spawn(layout: &Layout, settings: &Settings, node: u64, tie: Tie) -
         .args(settings.server_args_of(node))
         // A Ctrl-C on the terminal is for the parent: it ends the children in order.
         .process_group(0);
+    // The parent kills nodes that are slow to stop, and their workers often run in the process that stops it.
+    if std::env::var_os(STOP_WAIT_VARIABLE).is_none() {
+        command.env(STOP_WAIT_VARIABLE, "0");
+    }
     if tie == Tie::Parent {
         tie_to_this_thread(&mut command);
     }
