@@ -2,15 +2,45 @@
 
 use std::time::Duration;
 
-use evershard::streams::{SourcePartition, Streams, SyncStreamRequest};
+use evershard::PartitionProgress;
+use evershard::streams::{PartitionFingerprint, SourcePartition, StreamPartition, Streams, SyncStreamRequest};
 use pyo3::prelude::*;
 
 use crate::errors::exception;
 use crate::process_bound::ProcessBound;
 use crate::runtime::{wait, wait_apart};
 
-/// A partition's number, name, offset and end, and whether it is due to another worker.
-type Held = (u32, String, u64, u64, bool);
+/// A partition's number, name, offset and end, whether it is due to another worker, and its fingerprint.
+type Partition = (u32, String, u64, u64, bool, Option<(u64, u64)>);
+/// The fields of `SyncStreamReply`, in their order.
+type Reply = (u64, Vec<Partition>, bool, Vec<Partition>, Vec<Partition>);
+
+fn tuples(partitions: Vec<StreamPartition>) -> Vec<Partition> {
+    let tuple = |it: StreamPartition| {
+        let fingerprint = it.fingerprint.map(|fingerprint| (fingerprint.origin, fingerprint.content));
+        (it.partition, it.name, it.offset, it.end, it.surplus, fingerprint)
+    };
+    partitions.into_iter().map(tuple).collect()
+}
+
+/// A partition's number, its next offset, whether the worker is done with it, and optionally its fingerprint.
+#[derive(Debug, FromPyObject)]
+pub(crate) enum Progress {
+    Plain(u32, u64, bool),
+    Checked(u32, u64, bool, (u64, u64)),
+}
+
+impl From<Progress> for PartitionProgress {
+    fn from(progress: Progress) -> Self {
+        let (partition, offset, finished, fingerprint) = match progress {
+            Progress::Plain(partition, offset, finished) => (partition, offset, finished, None),
+            Progress::Checked(partition, offset, finished, (origin, content)) => {
+                (partition, offset, finished, Some(PartitionFingerprint { origin, content }))
+            }
+        };
+        PartitionProgress { partition, offset, finished, fingerprint }
+    }
+}
 
 /// Calls on behalf of one worker.
 #[pyclass(frozen, module = "evershard._evershard")]
@@ -19,7 +49,9 @@ pub(crate) struct StreamHandle(pub(crate) ProcessBound<Streams>);
 
 #[pymethods]
 impl StreamHandle {
-    /// `seen` has each partition's name, first offset and end. Returns the count of removals, and what the worker holds.
+    /// `seen` has each partition's name, first offset and end, and `unavailable` the names of partitions without them.
+    #[pyo3(signature = (fingerprint, clock, removals, seen, gone, unavailable=Vec::new(), returned=Vec::new(), wants_all=false))]
+    #[allow(clippy::too_many_arguments)]
     fn sync(
         &self,
         py: Python<'_>,
@@ -28,12 +60,20 @@ impl StreamHandle {
         removals: u64,
         seen: Vec<(String, u64, u64)>,
         gone: Vec<u32>,
-    ) -> PyResult<(u64, Vec<Held>)> {
-        let seen = seen.into_iter().map(|(name, first, end)| SourcePartition { name, first, end }).collect();
-        let request = SyncStreamRequest { worker: None, clock, fingerprint, removals, seen, gone };
+        unavailable: Vec<String>,
+        returned: Vec<u32>,
+        wants_all: bool,
+    ) -> PyResult<Reply> {
+        let listed =
+            seen.into_iter().map(|(name, first, end)| SourcePartition { name, first, end, unavailable: false });
+        let unlisted =
+            unavailable.into_iter().map(|name| SourcePartition { name, first: 0, end: 0, unavailable: true });
+        let seen = listed.chain(unlisted).collect();
+        let request =
+            SyncStreamRequest { worker: None, clock, fingerprint, removals, seen, gone, returned, wants_all };
         let reply = wait(py, self.0.get()?.sync(request))?.map_err(|error| exception(py, error))?;
-        let held = reply.held.into_iter().map(|it| (it.partition, it.name, it.offset, it.end, it.surplus));
-        Ok((reply.removals, held.collect()))
+        let (held, open, forgotten) = (tuples(reply.held), tuples(reply.open), tuples(reply.forgotten));
+        Ok((reply.removals, held, reply.keeps_fingerprints, open, forgotten))
     }
 
     /// Whether another worker or a checkpoint waits for the tick at `clock`. Returns false after `seconds`, or 3 at most.

@@ -269,12 +269,8 @@ impl WorkerHandle {
         Ok((reply.leased.map(|leased| (leased.partition, leased.offset)), reply.pass_finished))
     }
 
-    fn tick(&self, py: Python<'_>, cursor: &[u8], progress: Vec<(u32, u64, bool)>) -> PyResult<()> {
-        let progress = progress.into_iter().map(|(partition, offset, finished)| PartitionProgress {
-            partition,
-            offset,
-            finished,
-        });
+    fn tick(&self, py: Python<'_>, cursor: &[u8], progress: Vec<crate::streams::Progress>) -> PyResult<()> {
+        let progress = progress.into_iter().map(PartitionProgress::from);
         let worker = self.call()?;
         let (cursor, waits_no_more) = (cursor.to_vec(), &self.waits_no_more);
         transfer(py, 0, async {

@@ -158,7 +158,7 @@ fn commands() -> Vec<Command> {
         }),
         Command::SyncStream(v1::SyncStreamRequest {
             worker: Some(FIRST),
-            seen: vec![v1::SourcePartition { name: "0".into(), first: 1, end: 2 }],
+            seen: vec![v1::SourcePartition { name: "0".into(), first: 1, end: 2, unavailable: false }],
             gone: vec![0],
             ..Default::default()
         }),

@@ -103,7 +103,8 @@ pub(super) fn apply_lease(state: &mut MetaState, request: &LeasePartitionRequest
     if lease.holder.replace(holder) != Some(holder) {
         lease.pending = None;
     }
-    let leased = PartitionProgress { partition: lease.partition, offset: lease.offset, finished: false };
+    let (partition, offset) = (lease.partition, lease.offset);
+    let leased = PartitionProgress { partition, offset, ..PartitionProgress::default() };
     if let Some(job) = state.jobs.iter_mut().find(|job| job.number == worker.job) {
         job.data = Some(data);
     }
@@ -118,6 +119,7 @@ pub(super) fn stage(
 ) -> Result<(), String> {
     // A seek may have overtaken the worker.
     let is_stream = data.as_ref().is_some_and(|data| data.stream.is_some());
+    let is_kept = data.as_ref().and_then(|data| data.stream).is_some_and(|stream| stream.keeps_fingerprints);
     let open = data.as_mut().map_or(&mut [][..], |data| &mut data.open);
     let place = |&PartitionProgress { partition, offset, .. }| match open
         .iter()
@@ -131,7 +133,8 @@ pub(super) fn stage(
     };
     let places = progress.iter().map(place).collect::<Result<Vec<_>, _>>()?;
     for (at, progress) in places.into_iter().zip(progress) {
-        open[at].pending = Some(*progress);
+        let fingerprint = progress.fingerprint.filter(|_| is_kept);
+        open[at].pending = Some(PartitionProgress { fingerprint, ..*progress });
     }
     Ok(())
 }
@@ -142,8 +145,9 @@ pub(super) fn commit(data: &mut Option<JobData>, contributors: &[StepContributor
     let is_stream = data.stream.is_some();
     data.open.retain_mut(|lease| match lease.pending.take() {
         Some(progress) if lease.holder.is_some_and(|holder| contributors.contains(&holder)) => {
-            if !(progress.finished && Mutant::ReleaseForgetsOffset.is_on()) {
-                lease.offset = lease.offset.max(progress.offset);
+            let is_lost = progress.finished && Mutant::ReleaseForgetsOffset.is_on();
+            if progress.offset >= lease.offset && !is_lost {
+                (lease.offset, lease.fingerprint) = (progress.offset, progress.fingerprint);
             }
             lease.holder.take_if(|_| progress.finished);
             is_stream || !progress.finished

@@ -6,9 +6,10 @@
 use std::collections::{HashMap, HashSet};
 
 use evershard_proto::limits::{OPEN_PARTITIONS_MAX, PARTITION_NAME_BYTES_MAX};
+use evershard_proto::shard_command::CLUSTER_VERSION_STREAM_FINGERPRINTS;
 use evershard_proto::v1::{
     ErrorKind, JobData, JobStream, MetaJob, MetaOutcome, MetaState, MetaWorker, PartitionLease,
-    SeekStreamRequest, StreamPartition, SyncStreamReply, SyncStreamRequest, WorkerState,
+    SeekStreamRequest, SourcePartition, StreamPartition, SyncStreamReply, SyncStreamRequest, WorkerState,
 };
 
 use super::jobs::{counts, live_worker, name_of, of_kind, policy};
@@ -16,6 +17,9 @@ use super::partitions::{holder_of, is_finished, is_free, repeats_step};
 use super::state::{conflict, refused};
 
 type Refusal = (ErrorKind, String);
+
+/// A removed partition is remembered until this many new ones were added.
+const REMEMBERED_FOR_ADDITIONS: u64 = 1024;
 
 /// The ranks that share the partitions. A rank that the others wait for keeps its share, so nothing moves during a restart.
 fn readers(job: &MetaJob) -> Vec<u32> {
@@ -38,6 +42,7 @@ fn view(job: &MetaJob, readers: &[u32], lease: &PartitionLease) -> StreamPartiti
         end: lease.end,
         rank,
         surplus: rank.is_some() && rank != due_to(readers, lease),
+        fingerprint: lease.fingerprint,
     }
 }
 
@@ -54,9 +59,10 @@ pub(crate) fn keep_news(job: &MetaJob, request: &mut SyncStreamRequest) {
     let open = job.data.iter().flat_map(|data| &data.open);
     let known: HashMap<&str, &PartitionLease> = open.map(|lease| (lease.name.as_str(), lease)).collect();
     request.seen.retain(|seen| {
-        known
-            .get(seen.name.as_str())
-            .is_none_or(|lease| seen.end > lease.end && (lease.holder == own || is_free(job, lease)))
+        known.get(seen.name.as_str()).is_none_or(|lease| {
+            let is_news = seen.end > lease.end || lease.awaits_first || lease.awaits_end;
+            is_news && !seen.unavailable && (lease.holder == own || is_free(job, lease))
+        })
     });
 }
 
@@ -67,6 +73,7 @@ pub(crate) fn keep_news(job: &MetaJob, request: &mut SyncStreamRequest) {
 pub(crate) fn synced(
     job: &MetaJob,
     request: &SyncStreamRequest,
+    cluster_version: u32,
 ) -> Result<(JobData, SyncStreamReply), Refusal> {
     let (name, holder) = (name_of(job), holder_of(&request.worker.unwrap_or_default()));
     let mut data = job.data.clone().unwrap_or_default();
@@ -77,13 +84,14 @@ pub(crate) fn synced(
                 format!("job {name:?} has the offsets of another stream: use the same source, or a new job");
             return Err((ErrorKind::Conflict, what));
         }
-        None if is_finished(&data) => JobStream { fingerprint: request.fingerprint, removals: 0 },
+        None if is_finished(&data) => JobStream { fingerprint: request.fingerprint, ..JobStream::default() },
         None => {
             let what = format!("job {name:?} cannot begin a stream: finish its epoch first");
             return Err((ErrorKind::Conflict, what));
         }
     };
-    add_seen(&mut data, request, request.removals == stream.removals)?;
+    stream.keeps_fingerprints = cluster_version >= CLUSTER_VERSION_STREAM_FINGERPRINTS;
+    add_seen(&mut data, &mut stream, request)?;
     let gone: HashSet<u32> = request.gone.iter().copied().collect();
     let is_over = |lease: &mut PartitionLease| {
         gone.contains(&lease.partition)
@@ -91,7 +99,11 @@ pub(crate) fn synced(
             && lease.pending.is_none()
             && lease.offset >= lease.end
     };
-    stream.removals = stream.removals.wrapping_add(data.open.extract_if(.., is_over).count() as u64);
+    let removed: Vec<PartitionLease> = data.open.extract_if(.., is_over).collect();
+    stream.removals = stream.removals.wrapping_add(removed.len() as u64);
+    if stream.keeps_fingerprints {
+        remember(&mut data, removed, stream.additions);
+    }
     data.stream = Some(stream);
     let readers = readers(job);
     if !repeats_step(job, holder, request.clock) {
@@ -103,16 +115,64 @@ pub(crate) fn synced(
     }
     let held = data.open.iter().filter(|lease| lease.holder == Some(holder));
     let held = held.map(|lease| view(job, &readers, lease)).collect();
-    Ok((data, SyncStreamReply { removals: stream.removals, held }))
+    let all = |leases: &[PartitionLease]| -> Vec<StreamPartition> {
+        let is_wanted = request.wants_all && stream.keeps_fingerprints;
+        if is_wanted { leases.iter().map(|lease| view(job, &readers, lease)).collect() } else { Vec::new() }
+    };
+    let (open, forgotten) = (all(&data.open), all(&data.forgotten));
+    let JobStream { removals, keeps_fingerprints, .. } = stream;
+    Ok((data, SyncStreamReply { removals, held, keeps_fingerprints, open, forgotten }))
 }
 
-fn add_seen(data: &mut JobData, request: &SyncStreamRequest, may_add: bool) -> Result<(), Refusal> {
+/// Adds `removed` to the forgotten partitions, and drops those that are too old or too many.
+fn remember(data: &mut JobData, removed: Vec<PartitionLease>, additions: u64) {
+    let trained = removed.into_iter().filter(|lease| lease.offset > 0);
+    let forgotten = trained.map(|lease| PartitionLease { holder: None, forgotten_at: additions, ..lease });
+    data.forgotten.extend(forgotten);
+    data.forgotten.retain(|lease| additions.saturating_sub(lease.forgotten_at) < REMEMBERED_FOR_ADDITIONS);
+    let room = OPEN_PARTITIONS_MAX.saturating_sub(data.open.len());
+    let excess = data.forgotten.len().saturating_sub(room);
+    data.forgotten.drain(..excess);
+}
+
+/// Drops what a cluster of this version cannot store from a checkpoint's data.
+pub(crate) fn fit_to_version(data: &mut JobData, cluster_version: u32) {
+    if cluster_version >= CLUSTER_VERSION_STREAM_FINGERPRINTS {
+        return;
+    }
+    if let Some(stream) = &mut data.stream {
+        (stream.keeps_fingerprints, stream.additions) = (false, 0);
+    }
+    data.forgotten.clear();
+    for lease in &mut data.open {
+        (lease.fingerprint, lease.awaits_first, lease.awaits_end) = (None, false, false);
+    }
+}
+
+fn update(lease: &mut PartitionLease, seen: &SourcePartition) {
+    if seen.unavailable {
+        return;
+    }
+    if lease.awaits_first {
+        lease.offset = lease.offset.max(seen.first);
+    }
+    lease.end = if lease.awaits_end { seen.end } else { seen.end.max(lease.end) };
+    (lease.awaits_first, lease.awaits_end) = (false, false);
+}
+
+fn add_seen(data: &mut JobData, stream: &mut JobStream, request: &SyncStreamRequest) -> Result<(), Refusal> {
+    let (may_add, is_first) = (request.removals == stream.removals, data.stream.is_none());
+    let numbers: HashSet<u32> = request.returned.iter().copied().collect();
+    let returned = data.forgotten.iter().filter(|lease| numbers.contains(&lease.partition));
+    let returned: HashMap<&str, &PartitionLease> =
+        returned.map(|lease| (lease.name.as_str(), lease)).collect();
+    let mut revived = HashSet::new();
     let mut places: HashMap<String, usize> =
         data.open.iter().enumerate().map(|(at, lease)| (lease.name.clone(), at)).collect();
     for seen in &request.seen {
         let name = &seen.name;
         if let Some(at) = places.get(name) {
-            data.open[*at].end = seen.end.max(data.open[*at].end);
+            update(&mut data.open[*at], seen);
             continue;
         }
         if !(1..=PARTITION_NAME_BYTES_MAX).contains(&name.len()) || name.chars().any(char::is_control) {
@@ -122,10 +182,12 @@ fn add_seen(data: &mut JobData, request: &SyncStreamRequest, may_add: bool) -> R
             );
             return Err((ErrorKind::Invalid, what));
         }
-        if !may_add {
+        let is_full = data.open.len() >= OPEN_PARTITIONS_MAX;
+        // A listing is within the limit, so a full job has partitions that are gone. Their removal makes room.
+        if !may_add || (is_full && stream.keeps_fingerprints) {
             continue;
         }
-        if data.open.len() >= OPEN_PARTITIONS_MAX || data.next == u32::MAX {
+        if is_full || data.next == u32::MAX {
             return Err((
                 ErrorKind::Invalid,
                 format!("a stream has at most {OPEN_PARTITIONS_MAX} partitions"),
@@ -133,17 +195,32 @@ fn add_seen(data: &mut JobData, request: &SyncStreamRequest, may_add: bool) -> R
         }
         places.insert(name.clone(), data.open.len());
         // A later partition starts at 0, so that a worker notices if its first events are deleted already.
-        let offset = if data.stream.is_none() { seen.first } else { 0 };
-        let (partition, name, end) = (data.next, name.clone(), seen.end);
-        data.open.push(PartitionLease { partition, offset, name, end, ..PartitionLease::default() });
+        let mut lease = PartitionLease {
+            partition: data.next,
+            offset: if is_first { seen.first } else { 0 },
+            name: name.clone(),
+            end: seen.end,
+            awaits_first: is_first && seen.unavailable && stream.keeps_fingerprints,
+            ..PartitionLease::default()
+        };
+        if let Some(former) = returned.get(name.as_str()) {
+            (lease.offset, lease.fingerprint) = (former.offset, former.fingerprint);
+            revived.insert(former.partition);
+        } else if stream.keeps_fingerprints {
+            stream.additions += 1;
+        }
+        data.open.push(lease);
         data.next += 1;
     }
+    data.forgotten.retain(|lease| !revived.contains(&lease.partition));
     Ok(())
 }
 
 pub(super) fn apply_sync(state: &mut MetaState, request: &SyncStreamRequest) -> MetaOutcome {
     let Some(worker) = request.worker else { return refused("a stream needs a worker") };
-    let (data, reply) = match live_worker(state, &worker).and_then(|(job, _)| synced(job, request)) {
+    let version = state.cluster_version;
+    let found = live_worker(state, &worker);
+    let (data, reply) = match found.and_then(|(job, _)| synced(job, request, version)) {
         Ok(synced) => synced,
         Err((kind, error)) => return of_kind(kind, error),
     };
@@ -169,7 +246,10 @@ pub(super) fn apply_seek(state: &mut MetaState, seek: &SeekStreamRequest) -> Met
         ));
     }
     if let Some(data) = &mut job.data {
-        data.open[at].offset = seek.offset;
+        let lease = &mut data.open[at];
+        // The operator accepts the partition as it is now.
+        (lease.offset, lease.fingerprint, lease.awaits_first) = (seek.offset, None, false);
+        lease.awaits_end = data.stream.is_some_and(|stream| stream.keeps_fingerprints);
     }
     MetaOutcome::default()
 }

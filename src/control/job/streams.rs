@@ -33,7 +33,7 @@ impl Streams {
     /// A request that changes nothing is not logged, so a quiet stream writes nothing.
     pub(crate) async fn sync(&self, mut request: SyncStreamRequest) -> Result<SyncStreamReply, RequestError> {
         let worker = RequestError::need_worker(request.worker)?;
-        if request.seen.len().max(request.gone.len()) > OPEN_PARTITIONS_MAX {
+        if request.seen.len().max(request.gone.len()).max(request.returned.len()) > OPEN_PARTITIONS_MAX {
             let what = format!("a stream has at most {OPEN_PARTITIONS_MAX} partitions");
             return Err(RequestError::new(ErrorKind::Invalid, what));
         }
@@ -43,8 +43,8 @@ impl Streams {
         let state = self.view.meta_state();
         let (job, _) = live(&state, &worker)?;
         streams::keep_news(job, &mut request);
-        let (data, reply) =
-            streams::synced(job, &request).map_err(|(kind, what)| RequestError::new(kind, what))?;
+        let (data, reply) = streams::synced(job, &request, state.cluster_version)
+            .map_err(|(kind, what)| RequestError::new(kind, what))?;
         if job.data.as_ref() == Some(&data) {
             return Ok(reply);
         }

@@ -193,7 +193,7 @@ impl World {
             let progress = own.sample.map(|(partition, offset)| v1::PartitionProgress {
                 partition: partition.into(),
                 offset: offset.into(),
-                finished: false,
+                ..Default::default()
             });
             let progress = progress.into_iter().collect();
             self.run(Command::Arrive(v1::RecordArrival {

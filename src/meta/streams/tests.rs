@@ -3,7 +3,7 @@
 use evershard_proto::v1::meta_command::Command;
 use evershard_proto::v1::{
     CreateJob, DataPass, EndWorker, JobDefinition, JoinMetaJob, LeasePartitionRequest, MetaCommand,
-    PartitionProgress, RecordTick, SourcePartition, WorkerIdentity,
+    PartitionFingerprint, PartitionProgress, RecordTick, WorkerIdentity,
 };
 
 use super::*;
@@ -25,6 +25,16 @@ impl Job {
         job
     }
 
+    fn with_fingerprints() -> Self {
+        let mut job = Job::new();
+        job.0.cluster_version = CLUSTER_VERSION_STREAM_FINGERPRINTS;
+        job
+    }
+
+    fn data(&self) -> &JobData {
+        self.0.jobs[0].data.as_ref().unwrap()
+    }
+
     fn run(&mut self, command: Command) -> MetaOutcome {
         apply(&mut self.0, MetaCommand { command: Some(command) })
     }
@@ -43,7 +53,7 @@ impl Job {
 
     fn tick(&mut self, worker: WorkerIdentity, partition: u32, offset: u64, finished: bool) -> String {
         let clock = self.0.jobs[0].workers[worker.rank as usize].clock + 1;
-        let progress = vec![PartitionProgress { partition, offset, finished }];
+        let progress = vec![PartitionProgress { partition, offset, finished, fingerprint: fingerprint(offset) }];
         self.run(Command::Tick(RecordTick { worker: Some(worker), clock, progress, ..RecordTick::default() }))
             .error
     }
@@ -55,8 +65,19 @@ impl Job {
 
 /// Each partition has the offsets 5 to 9.
 fn listing(worker: WorkerIdentity, names: &[&str]) -> SyncStreamRequest {
-    let seen = names.iter().map(|name| SourcePartition { name: (*name).into(), first: 5, end: 10 }).collect();
+    let seen = |name: &&str| SourcePartition { name: (*name).into(), first: 5, end: 10, unavailable: false };
+    let seen = names.iter().map(seen).collect();
     SyncStreamRequest { worker: Some(worker), seen, ..SyncStreamRequest::default() }
+}
+
+fn numbered(worker: WorkerIdentity, numbers: std::ops::Range<usize>, removals: u64) -> SyncStreamRequest {
+    let names: Vec<String> = numbers.map(|number| number.to_string()).collect();
+    let names: Vec<&str> = names.iter().map(String::as_str).collect();
+    SyncStreamRequest { removals, ..listing(worker, &names) }
+}
+
+fn fingerprint(offset: u64) -> Option<PartitionFingerprint> {
+    (offset > 0).then_some(PartitionFingerprint { origin: 1, content: offset })
 }
 
 fn held(name: &str, offset: u64, surplus: bool) -> (String, u64, bool) {
@@ -123,4 +144,86 @@ fn a_stream_follows_a_finished_epoch_and_nothing_follows_a_stream() {
     let other = SyncStreamRequest { fingerprint: 1, ..listing(worker, &[]) };
     assert!(job.run(Command::SyncStream(other)).error.contains("another stream"));
     assert!(job.run(Command::SyncStream(listing(worker, &["a\n"]))).error.contains("control characters"));
+}
+
+#[test]
+fn a_fingerprint_commits_with_its_offset_and_a_seek_clears_it() {
+    let mut job = Job::with_fingerprints();
+    let worker = job.join(0);
+    job.sync(listing(worker, &["a"]));
+    job.tick(worker, 0, 6, false);
+    assert_eq!(job.data().open[0].fingerprint, fingerprint(6));
+    job.seek(8);
+    job.tick(worker, 0, 7, false);
+    assert_eq!((job.data().open[0].offset, job.data().open[0].fingerprint), (8, None));
+    // Only the first report after the seek lowers the end.
+    for end in [9, 8] {
+        let mut shorter = listing(worker, &["a"]);
+        shorter.seen[0].end = end;
+        keep_news(&job.0.jobs[0], &mut shorter);
+        job.sync(shorter);
+        assert_eq!(job.data().open[0].end, 9);
+    }
+}
+
+#[test]
+fn a_forgotten_partition_returns_at_its_offset_until_many_others_were_added() {
+    let mut job = Job::with_fingerprints();
+    let worker = job.join(0);
+    job.sync(listing(worker, &["a"]));
+    job.tick(worker, 0, 10, false);
+    let gone = SyncStreamRequest { gone: vec![0], wants_all: true, ..listing(worker, &[]) };
+    let reply = job.run(Command::SyncStream(gone)).stream.unwrap();
+    assert_eq!((reply.open.len(), reply.forgotten[0].fingerprint), (0, fingerprint(10)));
+    let returned = SyncStreamRequest { removals: 1, returned: vec![0], ..listing(worker, &["a"]) };
+    assert_eq!(job.sync(returned), [held("a", 10, false)]);
+    assert_eq!((job.data().open[0].fingerprint, job.data().forgotten.len()), (fingerprint(10), 0));
+    job.sync(SyncStreamRequest { gone: vec![1], ..listing(worker, &[]) });
+    let additions = REMEMBERED_FOR_ADDITIONS as usize;
+    job.sync(numbered(worker, 1..additions, 2));
+    assert_eq!(job.data().forgotten.len(), 1);
+    job.sync(numbered(worker, 0..additions, 2));
+    assert_eq!(job.data().forgotten.len(), 0);
+}
+
+#[test]
+fn a_full_stream_adds_partitions_once_others_are_removed() {
+    let mut job = Job::with_fingerprints();
+    let worker = job.join(0);
+    job.sync(numbered(worker, 0..OPEN_PARTITIONS_MAX, 0));
+    job.tick(worker, 0, 10, false);
+    let full = SyncStreamRequest { gone: vec![0], ..listing(worker, &["a"]) };
+    assert_eq!(job.sync(full).len(), OPEN_PARTITIONS_MAX - 1);
+    assert_eq!(job.data().forgotten.len(), 1);
+    let after = job.sync(SyncStreamRequest { removals: 1, ..listing(worker, &["a"]) });
+    assert_eq!((after.last(), job.data().forgotten.len()), (Some(&held("a", 0, false)), 0));
+}
+
+#[test]
+fn a_partition_that_is_unavailable_at_the_start_begins_at_its_first_offset() {
+    let mut job = Job::with_fingerprints();
+    let worker = job.join(0);
+    let seen = vec![SourcePartition { name: "a".into(), unavailable: true, ..SourcePartition::default() }];
+    let unavailable = SyncStreamRequest { seen, ..listing(worker, &[]) };
+    for _ in 0..2 {
+        assert_eq!(job.sync(unavailable.clone()), [held("a", 0, false)]);
+    }
+    assert_eq!(job.sync(listing(worker, &["a"])), [held("a", 5, false)]);
+}
+
+#[test]
+fn an_older_cluster_stores_nothing_new() {
+    let (mut old, mut new) = (Job::new(), Job::with_fingerprints());
+    for job in [&mut old, &mut new] {
+        let worker = job.join(0);
+        job.sync(listing(worker, &["a", "b", "c"]));
+        job.seek(6);
+        job.tick(worker, 1, 7, false);
+        job.tick(worker, 2, 10, false);
+        job.sync(SyncStreamRequest { gone: vec![2], ..listing(worker, &[]) });
+    }
+    let mut restored = new.data().clone();
+    assert_ne!(&restored, old.data());
+    fit_to_version(&mut restored, CLUSTER_VERSION_STREAM_FINGERPRINTS - 1);
+    assert_eq!(&restored, old.data());
 }

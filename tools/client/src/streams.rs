@@ -5,7 +5,9 @@ use std::time::Duration;
 use evershard_proto::limits::MESSAGE_BYTES_MAX;
 use evershard_proto::v1::stream_service_client::StreamServiceClient;
 use evershard_proto::v1::{AwaitDemandRequest, WorkerIdentity};
-pub use evershard_proto::v1::{SourcePartition, StreamPartition, SyncStreamReply, SyncStreamRequest};
+pub use evershard_proto::v1::{
+    PartitionFingerprint, SourcePartition, StreamPartition, SyncStreamReply, SyncStreamRequest,
+};
 
 use crate::job_call::PATIENCE;
 use crate::{Client, Error, Worker};

@@ -21,7 +21,7 @@ use crate::control::backup::target::target_error;
 use crate::error::RequestError;
 use crate::meta::state::serving;
 use crate::meta::steps::sums_steps;
-use crate::meta::{local_state, restore};
+use crate::meta::{local_state, restore, streams};
 use crate::model::KeyRange;
 use crate::shard::SmallState;
 
@@ -169,7 +169,11 @@ impl Plan {
             let step = if sums_steps(&definition) { job.step } else { 0 };
             let workers = job.workers.iter().map(worker).collect();
             let data = (!job.data.is_empty()).then(|| prost::Message::decode(&job.data[..]));
-            let data = data.transpose().map_err(|error| corrupt(&job.name, &error))?;
+            let mut data: Option<evershard_proto::v1::JobData> =
+                data.transpose().map_err(|error| corrupt(&job.name, &error))?;
+            if let Some(data) = &mut data {
+                streams::fit_to_version(data, state.cluster_version);
+            }
             let LocalStates { states: local_states } =
                 prost::Message::decode(&job.local_states[..]).map_err(|error| corrupt(&job.name, &error))?;
             local_states.iter().try_for_each(local_state::check).map_err(|what| corrupt(&job.name, &what))?;
