@@ -39,6 +39,7 @@ for purpose in "$@"; do
             need mypy
             need safetensors
             need pyarrow
+            need torchdata
             need confluent_kafka confluent-kafka
             need selenium
             need grpc_tools grpcio-tools
