@@ -6,6 +6,9 @@
 //!
 //! This library is not a stable interface. What is public is used by the binary, the doctor or a test.
 
+// The futures that write a checkpoint nest deeper than the default allows.
+#![recursion_limit = "256"]
+
 mod api;
 pub mod config;
 mod control;

@@ -4,6 +4,7 @@
 //! - [`archive`]: the log behind the cuts, to replay a checkpoint to a later point.
 //! - [`reader`]: the rows of a table, merged over the links of each part. [`merge`] writes several links as one.
 //! - [`verify`], [`prune`], [`diff`], `export` and `follow` (a feature): what is done with whole checkpoints.
+//! - [`newest`]: which checkpoint of a target has the newest state.
 //! - [`when`]: times, for people.
 //!
 //! Not here: cutting and scanning (the server), the command line (`evershardctl checkpoint`).
@@ -18,6 +19,7 @@ pub mod hash;
 pub mod manifest;
 pub mod merge;
 pub mod name;
+pub mod newest;
 pub mod prune;
 pub mod reader;
 pub mod run;

@@ -62,7 +62,7 @@ pub async fn merge(
 }
 
 async fn put(target: &Target, run: &Run, link: &mut Link) -> Result<u64, TargetError> {
-    let (entry, is_new) = target.put_run(run).await?;
+    let entry = target.put_run(run).await?;
     link.runs.push(entry);
-    Ok(if is_new { entry.bytes } else { 0 })
+    Ok(entry.bytes)
 }

@@ -31,7 +31,7 @@ pub(crate) async fn put_rows(
     for (key, floats) in rows {
         run.push(key, RowHead { version, steps: 1, flags: 0 }, &floats).expect("it goes in");
     }
-    Ok(target.put_run(&run.finish().expect("rows")).await?.0)
+    Ok(target.put_run(&run.finish().expect("rows")).await?)
 }
 
 /// A checkpoint's content: a base of these runs, as of `cut`.
@@ -44,7 +44,7 @@ pub(crate) async fn content_of(
     let mut content = sample();
     let mut shard = content.shards[1].clone();
     (shard.first_key, shard.cut) = (0, 10);
-    shard.state = target.put_state(&Bytes::from_static(b"small")).await?.0;
+    shard.state = target.put_state(&Bytes::from_static(b"small")).await?;
     shard.links = vec![Link { group: None, kind: LinkKind::Base, cut: 10, runs, floors: BTreeMap::new() }];
     content.shards = vec![shard];
     (content.name, content.created_ms, content.parent) = (name.parse().expect("a name"), created_ms, None);

@@ -72,6 +72,10 @@ fn backup(problem: &BackupProblem) -> Finding {
             format!("the last checkpoint of job {subject:?}{place} failed: {detail}"),
             "fix the cause; the schedule retries by itself",
         ),
+        Kind::Prune => (
+            format!("older checkpoints of job {subject:?}{place} are not removed: {detail}"),
+            "fix the cause; the schedule prunes again after its next checkpoint",
+        ),
         Kind::Archive => (
             format!("the log cannot be archived: {detail}"),
             "check the archive's credentials, permissions and space on every node",

@@ -34,6 +34,8 @@ pub const TABLE_NAME_BYTES_MAX: usize = 128;
 pub const EVICTED_ROWS_MAX: usize = 4096;
 /// Shards in a cluster.
 pub const SHARDS_MAX: u32 = 4096;
+/// Tables times shards: a checkpoint has a file for each.
+pub const TABLE_SHARDS_MAX: usize = 1 << 20;
 /// Replicas of a shard in a new cluster: each is one more that every push is sent to.
 pub const REPLICAS_MAX: u32 = 15;
 /// Jobs in a cluster.
@@ -42,6 +44,10 @@ pub const JOBS_MAX: usize = 256;
 pub const WORKERS_MAX: u32 = 4096;
 /// Bytes of a worker's cursor.
 pub const CURSOR_BYTES_MAX: usize = 16 * 1024;
+/// Bytes of the workers, cursors, partitions and local state records of all jobs together.
+pub const JOB_STATE_BYTES_MAX: usize = 128 << 20;
+/// Bytes of a reply that lists jobs. It has their state, and whom each worker waits for.
+pub const JOBS_REPLY_BYTES_MAX: usize = 1 << 30;
 /// Bytes of the record of a worker's local state, encoded.
 pub const LOCAL_STATE_BYTES_MAX: usize = 2 * 1024;
 /// Bytes of the URL of a schedule's target.

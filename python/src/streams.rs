@@ -3,7 +3,9 @@
 use std::time::Duration;
 
 use evershard::PartitionProgress;
-use evershard::streams::{PartitionFingerprint, SourcePartition, StreamPartition, Streams, SyncStreamRequest};
+use evershard::streams::{
+    PartitionFingerprint, SourcePartition, StreamPartition, Streams, SyncStreamRequest,
+};
 use pyo3::prelude::*;
 
 use crate::errors::exception;
@@ -64,8 +66,12 @@ impl StreamHandle {
         returned: Vec<u32>,
         wants_all: bool,
     ) -> PyResult<Reply> {
-        let listed =
-            seen.into_iter().map(|(name, first, end)| SourcePartition { name, first, end, unavailable: false });
+        let listed = seen.into_iter().map(|(name, first, end)| SourcePartition {
+            name,
+            first,
+            end,
+            unavailable: false,
+        });
         let unlisted =
             unavailable.into_iter().map(|name| SourcePartition { name, first: 0, end: 0, unavailable: true });
         let seen = listed.chain(unlisted).collect();

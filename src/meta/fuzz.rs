@@ -163,6 +163,7 @@ fn commands() -> Vec<Command> {
             ..Default::default()
         }),
         Command::SeekStream(v1::SeekStreamRequest { job: "ml".into(), partition: "0".into(), offset: 3 }),
+        Command::Part(v1::CommandPart { id: 3, index: 0, count: 1, bytes: vec![0x92, 0x02, 0x00].into() }),
         Command::SetRules(v1::SetRulesRequest {
             name: "items".into(),
             eviction: Some(v1::Eviction { min_l2: 1.0, ..Default::default() }),

@@ -8,6 +8,7 @@
 mod after_loss;
 pub(crate) mod attempts;
 pub(crate) mod bookkeeping;
+pub(crate) mod capacity;
 pub mod cluster_version;
 pub mod decisions;
 #[cfg(test)]
@@ -27,6 +28,7 @@ mod replay;
 mod resize;
 pub(crate) mod restore;
 pub mod splits;
+pub(crate) mod staging;
 pub mod state;
 pub mod steps;
 pub(crate) mod streams;

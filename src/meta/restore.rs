@@ -305,6 +305,7 @@ pub(super) fn job_of(job: MetaJob, number: u64, known: Option<&MetaJob>) -> Meta
             .map(|state| v1::LocalState { epoch: 0, ..state })
             .collect(),
         rollback: job.rollback,
+        lineage: job.lineage,
         // Publications are told from each other by their numbers: they go on.
         publications: known.map_or(0, |known| known.publications),
         ..MetaJob::default()

@@ -44,6 +44,7 @@ pub fn apply(state: &mut MetaState, command: MetaCommand) -> MetaOutcome {
             Ok(command) => apply(state, MetaCommand { command: Some(command) }),
             Err(refusal) => *refusal,
         },
+        Command::Part(part) => super::staging::apply_part(state, part),
         Command::Placement(change) => moves::apply(state, change),
         Command::SetQuota(quota) => namespaces::apply_set_quota(state, quota),
         Command::Init(init) => apply_init(state, init),

@@ -15,10 +15,13 @@
 use std::collections::BTreeSet;
 
 use evershard_proto::limits::TABLES_MAX;
-use evershard_proto::shard_command::{CLUSTER_VERSION_RESTORES, CLUSTER_VERSION_WHOLE_JOBS};
+use evershard_proto::shard_command::{
+    CLUSTER_VERSION_RESTORES, CLUSTER_VERSION_SAFE_BACKUPS, CLUSTER_VERSION_WHOLE_JOBS,
+};
 use evershard_proto::v1::meta_command::Command;
 use evershard_proto::v1::{
-    AbortTables, BeginTables, ErrorKind, FinishTables, MetaOutcome, MetaState, MetaTable, NamespaceRestore,
+    self, AbortTables, BeginTables, ErrorKind, FinishTables, MetaOutcome, MetaState, MetaTable,
+    NamespaceRestore,
 };
 
 use super::jobs::of_kind;
@@ -116,7 +119,12 @@ pub(crate) fn check(state: &MetaState, begin: &BeginTables) -> Result<(), Box<Me
     if let Some(refused) = whole.or_else(|| namespaces::check_more_tables(state, tables)) {
         return no(refused);
     }
-    if (tables.is_empty() && begin.whole.is_none()) || state.tables.len() + tables.len() > TABLES_MAX {
+    // From this version on, a table that is being replaced does not count twice.
+    let is_replacing = |table: &&v1::TableDefinition| {
+        version >= CLUSTER_VERSION_SAFE_BACKUPS && find_table(state, &table.name).is_some()
+    };
+    let added = tables.len() - tables.iter().filter(is_replacing).count();
+    if (tables.is_empty() && begin.whole.is_none()) || state.tables.len() + added > TABLES_MAX {
         return no(refused(format!(
             "a restore needs at least one table, and the existing and restored tables together cannot \
              exceed {TABLES_MAX}"

@@ -83,6 +83,7 @@ pub(super) fn assemble(
     tasks.add(|stop| shared!(LinkProber(config, node.peers, node.links, view)).run(stop));
     tasks.add(|stop| exporter.run(stop));
     let (agents, replaying) = (tasks.futures, backups.part_replayer.replaying.clone());
+    let markers = backups.markers.clone();
     let is_elsewhere: IsElsewhere = Arc::new(move |dialled| view.is_another_node(dialled));
 
     let shutdown = async move {
@@ -92,7 +93,7 @@ pub(super) fn assemble(
                 registry.shutdown().await;
             }
         };
-        tokio::join!(groups, replaying.end());
+        tokio::join!(groups, replaying.end(), markers.await_removed());
         drop(relayed_steps);
         storage.close().await;
     };

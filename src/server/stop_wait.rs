@@ -22,7 +22,10 @@ pub(super) async fn wait_for_uploads(view: Arc<MetaView>, limit: Duration) {
     if limit.is_zero() || !has_keepers {
         return;
     }
-    tracing::info!(limit_seconds = limit.as_secs(), "stopping: waiting for workers to upload their local state");
+    tracing::info!(
+        limit_seconds = limit.as_secs(),
+        "stopping: waiting for workers to upload their local state"
+    );
     let began = Instant::now();
     let mut awaited_at = began;
     while awaited_at.elapsed() < LINGER {

@@ -33,7 +33,7 @@ async fn a_bucket_takes_checkpoints_and_gives_them_back() {
     let table = trainer.integers("items", DIM).await;
     push(&table, 0..5000).await;
     for (method, text) in
-        [("PUT", "/files/"), ("PUT", "/manifests/"), ("HEAD", "/files/"), ("GET", "list-type")]
+        [("PUT", "/files/"), ("PUT", "/manifests/"), ("HEAD", "/writing/"), ("GET", "list-type")]
     {
         bucket.fail(method, text, Fault::Status(503), 2);
         bucket.fail(method, text, Fault::LostAnswer, 1);

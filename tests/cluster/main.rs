@@ -37,6 +37,7 @@ mod edge_ids;
 mod elastic;
 mod eviction;
 #[cfg(feature = "failpoints")]
+mod failing_targets;
 mod failpoints;
 #[cfg(feature = "failpoints")]
 mod filled_while_cut;

@@ -2,8 +2,6 @@
 
 use std::time::Duration;
 
-use futures_util::StreamExt;
-
 use super::entries::Entries;
 use super::error::{ArchiveError, SegmentFault};
 use super::segment::{Segment, SegmentKind};
@@ -132,10 +130,8 @@ impl GroupArchive {
     /// The store fails.
     pub async fn list(&self, from: u64, begin: Option<u64>) -> Result<Vec<Found>, TargetError> {
         let begin = begin.map(|index| format!("{index:020}"));
-        let mut listed = list_archived(&self.target, &self.folder, begin.as_deref());
         let mut found = Vec::new();
-        while let Some(listed) = listed.next().await {
-            let (name, bytes) = listed?;
+        for (name, bytes) in list_archived(&self.target, &self.folder, begin.as_deref()).await? {
             found.extend(Found::parse(&name, bytes).filter(|segment| segment.last >= from));
         }
         found.sort_by_key(|segment| (segment.first, segment.last));
@@ -152,7 +148,8 @@ impl GroupArchive {
 
     /// Removes what puts left that died on their way, longer ago than `age`.
     pub(super) async fn tidy(&self, age: Duration) -> Result<(), TargetError> {
-        remove_staged_in(&self.target, &self.folder, age).await
+        let is_own = |name: &str, _: &std::path::Path| name == REACH || Found::parse(name, 0).is_some();
+        remove_staged_in(&self.target, &self.folder, is_own, age).await
     }
 
     /// Reads a segment.

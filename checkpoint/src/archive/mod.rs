@@ -29,7 +29,9 @@ pub use entries::{Batch, Entries};
 pub use error::{ArchiveError, SegmentFault};
 pub use group::{Found, GroupArchive};
 pub use segment::{Entry, Segment, SegmentKind};
-pub use trim::{REPLAYED_SINCE, Trimmed, trim};
+pub use trim::{Trimmed, trim};
+
+pub use crate::manifest::REPLAYED_SINCE;
 
 /// Bytes of entries in a segment, about. One that is longer has a segment of its own.
 pub const SEGMENT_BYTES: u64 = 8 << 20;

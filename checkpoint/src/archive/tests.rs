@@ -185,7 +185,7 @@ async fn halves_keep_their_whole_log_while_a_checkpoint_has_their_parent() {
         }
     }
     let segments_left = async || {
-        trim(&target, false).await.expect("trimmed");
+        trim(&target, None, false).await.expect("trimmed");
         let mut counts = Vec::new();
         for group in 1..=4 {
             counts
@@ -227,13 +227,13 @@ async fn what_no_checkpoint_needs_is_trimmed() {
         found.iter().map(|found| (found.first, found.last)).collect()
     };
     // What a leader left that was killed while it put a segment.
-    let staged = home.path().join(format!("archive/{cluster}/{GROUP}/x.log#1"));
+    let staged = home.path().join(format!("archive/{cluster}/{GROUP}/reach#1"));
     let file = std::fs::File::create(&staged).expect("created");
     file.set_modified(std::time::SystemTime::now() - 2 * super::trim::STAGED_FOR_MAX).expect("changed");
-    let planned = trim(&target, true).await.expect("planned");
+    let planned = trim(&target, None, true).await.expect("planned");
     assert!(staged.exists());
     assert_eq!(left(group(GROUP)).await.len(), 4, "a dry run");
-    assert_eq!(trim(&target, false).await.expect("trimmed"), planned);
+    assert_eq!(trim(&target, None, false).await.expect("trimmed"), planned);
     assert_eq!(planned.segments, 4 + 2 + 2);
     assert!(!staged.exists());
     assert_eq!(left(group(GROUP - 1)).await, [], "older than all checkpoints");
@@ -241,10 +241,10 @@ async fn what_no_checkpoint_needs_is_trimmed() {
     assert_eq!(left(group(GROUP + 1)).await.len(), 4, "its first checkpoint is still to come");
     assert_eq!(left(group(0)).await[..2], [(6, 6), (7, 9)], "from the state of a day before");
     assert_eq!(left(elsewhere).await.len(), 1);
-    assert_eq!(trim(&target, false).await.expect("trimmed"), Trimmed::default());
+    assert_eq!(trim(&target, None, false).await.expect("trimmed").segments, 0);
     // A manifest that cannot be read may need anything.
     std::fs::write(home.path().join("manifests/two.json"), "{").expect("written");
-    trim(&target, false).await.expect_err("not known");
+    trim(&target, None, false).await.expect_err("not known");
 }
 
 /// It was made on day 9 and is of day 5: the clocks of that time are what it is taken further with.
@@ -264,7 +264,7 @@ async fn a_replayed_checkpoint_needs_what_was_archived_since_its_point() {
         content.name = name.parse().expect("a name");
         content.metadata.insert(REPLAYED_SINCE.to_owned(), since);
         target.finish(&content).await.expect("a checkpoint");
-        trim(&target, false).await.expect("trimmed");
+        trim(&target, None, false).await.expect("trimmed");
         let found = meta.list(0, None).await.expect("listed");
         assert_eq!(found.iter().map(|found| found.first).collect::<Vec<u64>>(), left);
         remove_manifest(&target, &content.name).await.expect("removed");

@@ -19,14 +19,11 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use super::error::ArchiveError;
 use super::group::{Found, GroupArchive};
 use super::segment::SegmentKind;
-use crate::manifest::Content;
+use crate::manifest::{Content, REPLAYED_SINCE};
+use crate::target::Target;
 use crate::target::archived::archived_groups;
 use crate::target::manifests::{manifest_names, namespaces};
-use crate::target::{Target, TargetError};
 
-/// In the metadata of a checkpoint that was replayed: when the one was made that it goes back to, in milliseconds since 1970. Its own time
-/// is that of the replay, long after its point.
-pub const REPLAYED_SINCE: &str = "replayed.since";
 /// A checkpoint is cut before it is whole, and has the time of the latter. No upload takes longer.
 const UPLOAD_MAX_MS: u64 = 24 * 60 * 60 * 1000;
 /// No put is still on its way after so long: what it left is of somebody who died.
@@ -37,12 +34,16 @@ const REMOVED_AT_ONCE: usize = 16;
 const META_GROUP: u64 = 0;
 
 /// What went, or would go.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Trimmed {
     /// Segments.
     pub segments: u64,
     /// Their bytes.
     pub bytes: u64,
+    /// Whether the archive has any log of the checkpoints' clusters.
+    pub is_found: bool,
+    /// The URLs to which those clusters archived whose log is not here, according to their checkpoints.
+    pub elsewhere: BTreeSet<String>,
 }
 
 /// What the checkpoints of a cluster need.
@@ -56,10 +57,12 @@ struct Needed {
     horizon: u64,
     /// When the oldest was made.
     since_ms: u64,
+    archives: BTreeSet<String>,
 }
 
 impl Needed {
     fn add(&mut self, content: &Content) {
+        self.archives.extend(Some(content.archive.clone()).filter(|url| !url.is_empty()));
         for shard in &content.shards {
             let cut = self.cuts.entry(shard.group).or_insert(shard.cut);
             *cut = shard.cut.min(*cut);
@@ -68,7 +71,7 @@ impl Needed {
         // Splits run one at a time, so groups start to serve in the order of their numbers. The shards of a replayed checkpoint may be of
         // different moments.
         let groups = content.shards.iter().map(|shard| shard.group);
-        let horizon = if content.metadata.contains_key(REPLAYED_SINCE) { groups.min() } else { groups.max() };
+        let horizon = if content.is_replayed() { groups.min() } else { groups.max() };
         self.horizon = self.horizon.min(horizon.unwrap_or(0));
         // One that cannot be read may be of any time.
         let since_ms = content.metadata.get(REPLAYED_SINCE).map(|since_ms| since_ms.parse().unwrap_or(0));
@@ -85,29 +88,42 @@ impl Needed {
     }
 }
 
-/// Removes it; with `dry_run` only says what would go.
+/// Removes from `archive`, or else from `checkpoints`, the log that no checkpoint at either needs. With `dry_run` it only says
+/// what would go.
 ///
 /// # Errors
 /// The store fails; a manifest, or a state of the meta group, cannot be read. What went by then was not needed.
-pub async fn trim(target: &Target, dry_run: bool) -> Result<Trimmed, ArchiveError> {
+pub async fn trim(
+    checkpoints: &Target,
+    archive: Option<&Target>,
+    dry_run: bool,
+) -> Result<Trimmed, ArchiveError> {
     let mut clusters: BTreeMap<String, Needed> = BTreeMap::new();
-    // All namespaces share the archive.
-    for scope in namespaces(target).await?.iter().chain([target]) {
+    let (target, mut scopes) = (archive.unwrap_or(checkpoints), Vec::new());
+    for root in archive.into_iter().chain([checkpoints]) {
+        // All namespaces share the archive.
+        scopes.extend(namespaces(root).await?.into_iter().chain([root.clone()]));
+    }
+    for scope in &scopes {
         for name in manifest_names(scope).await? {
             match scope.get_manifest(&name).await {
                 Ok(content) => {
                     let first = || Needed { since_ms: u64::MAX, horizon: u64::MAX, ..Needed::default() };
                     clusters.entry(content.cluster.clone()).or_insert_with(first).add(&content);
                 }
-                // Removed since.
-                Err(TargetError::Unknown { .. }) => {}
+                Err(error) if error.is_no_checkpoint() => {}
                 Err(error) => return Err(error.into()),
             }
         }
     }
     let mut trimmed = Trimmed::default();
     for (cluster, needed) in clusters {
-        for group in archived_groups(target, &cluster).await? {
+        let groups = archived_groups(target, &cluster).await?;
+        trimmed.is_found |= !groups.is_empty();
+        if groups.is_empty() {
+            trimmed.elsewhere.extend(needed.archives.iter().cloned());
+        }
+        for group in groups {
             let archive = GroupArchive::new(target, &cluster, group);
             if !dry_run {
                 archive.tidy(STAGED_FOR_MAX).await?;

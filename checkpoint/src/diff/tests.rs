@@ -28,7 +28,7 @@ async fn put(target: &Target, rows: &Rows, version: u64) -> Vec<RunEntry> {
             let head = RowHead { version, steps: row.steps, flags };
             run.push(**key, head, &row.floats[..SHAPE.floats(&head)]).expect("it goes in");
         }
-        entries.push(target.put_run(&run.finish().expect("rows")).await.expect("put").0);
+        entries.push(target.put_run(&run.finish().expect("rows")).await.expect("put"));
     }
     entries
 }

@@ -46,7 +46,7 @@ async fn put(target: &Target, table: u32, shape: RunShape, rows: &[(u64, u32, Ve
             let head = RowHead { version: 3, steps: **steps, flags: 0 };
             run.push(*key, head, floats).expect("it goes in");
         }
-        entries.push(target.put_run(&run.finish().expect("rows")).await.expect("put").0);
+        entries.push(target.put_run(&run.finish().expect("rows")).await.expect("put"));
     }
     entries
 }

@@ -7,7 +7,6 @@
 //! - the token is saved before the first change and after the last, so a copy can be interrupted anywhere;
 //! - changes set and remove rows, so they can be repeated.
 
-mod newest;
 #[cfg(test)]
 mod tests;
 mod token;
@@ -20,9 +19,9 @@ use evershard_proto::push_body::steps_to_floats;
 use evershard_proto::v1::TableDefinition;
 
 use crate::manifest::{Content, TableEntry};
+use crate::newest::Newest;
 use crate::reader::{Batch, Position, Selection, TableRows};
 use crate::target::{Target, TargetError};
-use newest::Newest;
 pub use token::{BadToken, Token};
 
 /// Rows are passed on once they have this many bytes.
@@ -89,12 +88,19 @@ impl Feed {
         Feed { target, newest: Newest::default() }
     }
 
+    /// Where the checkpoints are.
+    #[must_use]
+    pub fn url(&self) -> &str {
+        self.target.url()
+    }
+
     /// The newest checkpoint.
     ///
     /// # Errors
-    /// The store fails, or the manifest that was stored last cannot be read.
+    /// The store fails, or a manifest that may be the newest cannot be read.
     pub async fn newest(&mut self) -> Result<Option<Arc<Content>>, TargetError> {
-        self.newest.find(&self.target).await
+        self.newest.refresh(&self.target).await?;
+        self.newest.find(&self.target, None).await
     }
 
     /// Applies a checkpoint. If that is pruned meanwhile, it continues with a newer one, and the token is then at neither.

@@ -77,7 +77,7 @@ impl Source {
                 let floats = value.map_or(Vec::new(), |value| vec![value; 3]);
                 run.push(**key, RowHead { version: *version, steps: 0, flags }, &floats).unwrap();
             }
-            runs.push(self.target.put_run(&run.finish().unwrap()).await.unwrap().0);
+            runs.push(self.target.put_run(&run.finish().unwrap()).await.unwrap());
         }
         self.index += 1;
         let (cut, floors) = (self.index, std::mem::take(&mut self.floors));

@@ -47,6 +47,11 @@ impl Token {
         self.tables.contains_key(table)
     }
 
+    /// Forgets the tables that `is_kept` denies. The feed will not drop them.
+    pub fn retain(&mut self, is_kept: impl Fn(&str) -> bool) {
+        self.tables.retain(|name, _| is_kept(name));
+    }
+
     /// Has the feed send all rows of the tables that `is_intact` denies.
     pub fn keep_intact(&mut self, is_intact: impl Fn(&str) -> bool) {
         for (name, number) in &mut self.tables {

@@ -1,5 +1,8 @@
 //! A manifest as bytes.
 
+use std::collections::BTreeMap;
+
+use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
@@ -30,6 +33,21 @@ struct Envelope<'a> {
 
 fn malformed(error: &serde_json::Error) -> ManifestError {
     ManifestError::Malformed { reason: error.to_string() }
+}
+
+/// Whether this is another program's JSON. What does not parse may be a damaged manifest.
+pub(crate) fn is_foreign(bytes: &[u8]) -> bool {
+    if serde_json::from_slice::<IgnoredAny>(bytes).is_err() {
+        return false;
+    }
+    let fields: BTreeMap<String, &RawValue> = serde_json::from_slice(bytes).unwrap_or_default();
+    let is_named = fields.get("format").is_some_and(|format| format.get().trim_matches('"') == MAGIC);
+    !is_named && !["version", "checksum", "content"].iter().all(|name| fields.contains_key(*name))
+}
+
+/// Whether these can be the first bytes of a manifest.
+pub(crate) fn may_begin_manifest(bytes: &[u8]) -> bool {
+    bytes.iter().zip(format!(r#"{{"format":"{MAGIC}""#).bytes()).all(|(one, other)| *one == other)
 }
 
 /// Writes a manifest.

@@ -21,8 +21,12 @@ fn is_zero(number: &u64) -> bool {
 pub struct Content {
     /// Its name, which is its file's name too.
     pub name: CheckpointName,
-    /// When it was cut: milliseconds since 1970, by the clock of who made it.
+    /// When its files were complete: milliseconds since 1970, by the clock of who made it.
     pub created_ms: u64,
+    /// When its state was current: the time of the cut, or of a replay's point. 0 up to release 0.3.0. Compare checkpoints by
+    /// [`Content::rank`].
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub state_ms: u64,
     /// The cluster that it is of.
     pub cluster: String,
     /// Which version of replicated behaviour that had.
@@ -49,6 +53,9 @@ pub struct Content {
     pub hold_ms: f64,
     /// How long was waited for workers to arrive, and for replicas that write. Milliseconds.
     pub wait_ms: f64,
+    /// The URL to which its cluster archived the log, if that is known.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub archive: String,
 }
 
 /// A table as of the cut.
@@ -89,6 +96,9 @@ pub struct JobEntry {
     /// Its `v1::LocalStates`, encoded. Empty unless its workers keep local state.
     #[serde(default, with = "text::base64", skip_serializing_if = "Vec::is_empty")]
     pub local_states: Vec<u8>,
+    /// The cluster in which it began, if it was restored since.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub first_cluster: String,
 }
 
 /// A worker as of the cut.
@@ -148,6 +158,12 @@ impl Content {
     #[must_use]
     pub fn sum_of_bytes(&self) -> u64 {
         self.files().iter().map(|file| file.bytes).sum()
+    }
+
+    /// The cluster in which one of its jobs began.
+    #[must_use]
+    pub fn first_cluster_of<'a>(&'a self, job: &'a JobEntry) -> &'a str {
+        if job.first_cluster.is_empty() { &self.cluster } else { &job.first_cluster }
     }
 
     /// The table of this number.

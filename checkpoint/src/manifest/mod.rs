@@ -21,24 +21,28 @@ mod check;
 mod codec;
 mod content;
 mod error;
+mod order;
 mod part;
 #[cfg(test)]
 mod tests;
 mod text;
 
 pub use codec::{decode, encode};
+pub(crate) use codec::{is_foreign, may_begin_manifest};
 pub use content::{Content, JobEntry, Standing, TableEntry, WorkerEntry};
 pub use error::ManifestError;
+pub(crate) use order::Start;
+pub use order::{REPLAYED_SINCE, Rank};
 pub use part::{FileEntry, FileKind, Link, LinkKind, RunEntry, ShardEntry, StateEntry};
 #[cfg(test)]
 pub(crate) use tests::sample;
 
 /// Bytes of a manifest.
-pub const MANIFEST_BYTES_MAX: usize = 512 << 20;
+pub const MANIFEST_BYTES_MAX: usize = 1 << 30;
 /// Links of a chain. Who writes begins anew long before.
 pub const LINKS_MAX: usize = 1000;
-/// Runs of a checkpoint: 32 TiB.
-pub const RUNS_MAX: usize = 1 << 20;
+/// Runs of a checkpoint: one for every table on every shard, and as many again for 8 TiB of rows.
+pub const RUNS_MAX: usize = 2 * evershard_proto::limits::TABLE_SHARDS_MAX;
 /// Entries of user metadata.
 pub const METADATA_ENTRIES_MAX: usize = 1000;
 /// Bytes of user metadata, names and values together.

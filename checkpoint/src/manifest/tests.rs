@@ -84,7 +84,10 @@ pub(crate) fn sample() -> Content {
         bytes_total: 350,
         bytes_added: 150,
         parent: Some("day-0".parse().expect("a name")),
+        state_ms: 0,
+        archive: String::new(),
         jobs: vec![JobEntry {
+            first_cluster: String::new(),
             data: Vec::new(),
             local_states: Vec::new(),
             name: "ml".into(),

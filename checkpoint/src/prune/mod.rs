@@ -22,21 +22,20 @@ use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 use std::time::Duration;
 
-use futures_util::{StreamExt, TryStreamExt, stream};
+use futures_util::{StreamExt, stream};
 
 use crate::hash::FileHash;
 use crate::manifest::{Content, FileKind};
 use crate::name::CheckpointName;
 use crate::target::directory::{remove_staged, sync_folder};
 use crate::target::manifests::{manifest_names, remove_manifest};
-use crate::target::{Mark, MarkKind, StoreTime, Target, TargetError, Unneeded};
+use crate::target::{Mark, MarkKind, StoreTime, Target, TargetError, Unneeded, remove_stale};
 pub use plan::{Keep, KeepError};
 
 /// What a put left that died is no longer written to after this long, whatever the grace.
 const STAGED_GRACE_MIN: Duration = Duration::from_secs(60 * 60);
-/// Files that are removed before the mark's age is looked at, and how many at a time.
-const REMOVED_BETWEEN_LOOKS: usize = 64;
-const REMOVED_AT_ONCE: usize = 16;
+/// Files that are removed at a time. The mark's age is looked at before each such batch.
+const REMOVED_AT_ONCE: usize = 32;
 
 /// How a target is pruned.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -87,37 +86,42 @@ pub enum FilesLeft {
     Stopped,
 }
 
-/// Reads all manifests, one at a time, and gives each to `take`, or why it cannot be read. `false`: it was told to stop.
+/// Reads all manifests, one at a time, and gives each to `take`, or why it cannot be read. `take` may stop that.
 async fn read(
     target: &Target,
     mark: &mut Option<&mut Mark>,
-    mut take: impl FnMut(CheckpointName, Result<Content, String>),
-) -> Result<bool, TargetError> {
+    mut take: impl FnMut(CheckpointName, Result<Content, String>) -> Result<(), FilesLeft>,
+) -> Result<Result<(), FilesLeft>, TargetError> {
     for name in manifest_names(target).await? {
         if let Some(mark) = mark
             && !mark.keep_young(target).await?
         {
-            return Ok(false);
+            return Ok(Err(FilesLeft::Paused));
         }
-        match target.get_manifest(&name).await {
-            Ok(content) => take(name, Ok(content)),
-            // Somebody else removed it since.
-            Err(TargetError::Unknown { .. }) => {}
+        let taken = match target.get_manifest(&name).await {
+            Err(error) if error.is_no_checkpoint() => Ok(()),
             Err(error) if error.is_of_the_store() => return Err(error),
-            Err(error) => take(name, Err(error.to_string())),
+            read => take(name, read.map_err(|error| error.to_string())),
+        };
+        if taken.is_err() {
+            return Ok(taken);
         }
     }
-    Ok(true)
+    Ok(Ok(()))
 }
 
 /// What the rules say of the checkpoints that are there.
 async fn decide(target: &Target, keep: Keep) -> Result<PruneReport, TargetError> {
     let (mut whole, mut broken) = (Vec::new(), Vec::new());
-    read(target, &mut None, |name, content| match content {
-        Ok(content) => whole.push((content.created_ms, name)),
-        Err(why) => broken.push((name, why)),
-    })
-    .await?;
+    let take = |name, content: Result<Content, String>| {
+        match content {
+            Ok(content) => whole.push((content.rank(), name)),
+            Err(why) => broken.push((name, why)),
+        }
+        Ok(())
+    };
+    // Without a marker, nothing stops it.
+    let _ = read(target, &mut None, take).await?;
     let (kept, removed) = keep.part(whole);
     Ok(PruneReport { kept, removed, broken, ..PruneReport::default() })
 }
@@ -127,20 +131,18 @@ async fn needed(
     target: &Target,
     mut mark: Option<&mut Mark>,
     but: &[CheckpointName],
+    mut watch: impl FnMut() -> ControlFlow<()>,
 ) -> Result<Result<BTreeSet<(FileKind, FileHash)>, FilesLeft>, TargetError> {
     let but: BTreeSet<&CheckpointName> = but.iter().collect();
-    let (mut needed, mut is_broken) = (BTreeSet::new(), false);
-    let is_read = read(target, &mut mark, |name, content| match content {
-        Ok(_) if but.contains(&name) => {}
-        Ok(content) => needed.extend(content.files().iter().map(|file| (file.kind, file.hash))),
-        Err(_) => is_broken = true,
-    })
-    .await?;
-    Ok(match (is_read, is_broken) {
-        (false, _) => Err(FilesLeft::Paused),
-        (true, true) => Err(FilesLeft::Broken),
-        (true, false) => Ok(needed),
-    })
+    let mut needed = BTreeSet::new();
+    let take = |name, content: Result<Content, String>| {
+        let content = content.or(Err(FilesLeft::Broken))?;
+        if !but.contains(&name) {
+            needed.extend(content.files().iter().map(|file| (file.kind, file.hash)));
+        }
+        watch().continue_value().ok_or(FilesLeft::Stopped)
+    };
+    Ok(read(target, &mut mark, take).await?.map(|()| needed))
 }
 
 /// What a prune would do. Changes nothing.
@@ -155,15 +157,14 @@ pub async fn plan(target: &Target, options: &PruneOptions) -> Result<PruneReport
         report.files_left = Some(FilesLeft::Writing { mark });
         return Ok(report);
     }
-    let needed = match needed(target, None, &report.removed).await? {
+    let needed = match needed(target, None, &report.removed, || ControlFlow::Continue(())).await? {
         Ok(needed) => needed,
         Err(left) => {
             report.files_left = Some(left);
             return Ok(report);
         }
     };
-    let mut files = Unneeded::list(target, needed, now, options.grace);
-    while let Some(file) = files.try_next().await? {
+    for file in Unneeded::list(target, &needed, now, options.grace).await? {
         report.files += 1;
         report.bytes += file.bytes;
     }
@@ -230,12 +231,12 @@ async fn collect(
         return Ok(Err(FilesLeft::Writing { mark }));
     }
     // Whoever wrote and ended since has its manifest there by now: marks are looked at first.
-    let needed = match needed(target, Some(mark), &[]).await? {
+    let needed = match needed(target, Some(mark), &[], || watch(report)).await? {
         Ok(needed) => needed,
         Err(left) => return Ok(Err(left)),
     };
-    let mut files = Unneeded::list(target, needed, now, grace).try_chunks(REMOVED_BETWEEN_LOOKS);
-    while let Some(some) = files.try_next().await.map_err(|error| error.1)? {
+    let files = Unneeded::list(target, &needed, now, grace).await?;
+    for some in files.chunks(REMOVED_AT_ONCE) {
         // Whoever finds the mark stale begins to write. So nothing is removed with one that is not young.
         if !mark.keep_young(target).await? {
             return Ok(Err(FilesLeft::Paused));
@@ -245,13 +246,15 @@ async fn collect(
         }
         report.files += some.len() as u64;
         report.bytes += some.iter().map(|file| file.bytes).sum::<u64>();
-        let removals =
-            stream::iter(some).map(|Unneeded { path, .. }| async move { target.remove(&path).await });
-        removals.buffer_unordered(REMOVED_AT_ONCE).try_collect::<()>().await?;
+        let removals = stream::iter(some.to_vec())
+            .map(|Unneeded { path, .. }| async move { target.remove(&path).await });
+        // All are awaited: one that arrived after the marker is gone could delete a new checkpoint's file.
+        let removed: Vec<_> = removals.buffer_unordered(REMOVED_AT_ONCE).collect().await;
+        removed.into_iter().collect::<Result<(), _>>()?;
     }
     let (_, stopped) = MarkKind::Pruning.marks(target, now).await?;
     for path in died.iter().chain(&stopped) {
-        target.remove(path).await?;
+        remove_stale(target, path).await?;
     }
     remove_staged(target, grace.max(STAGED_GRACE_MIN)).await?;
     Ok(Ok(()))

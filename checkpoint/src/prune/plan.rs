@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use crate::manifest::Rank;
 use crate::name::CheckpointName;
 
 const HOUR_MS: u64 = 60 * 60 * 1000;
@@ -30,10 +31,10 @@ impl Keep {
         if last == 0 && hourly == 0 && daily == 0 { Err(KeepError) } else { Ok(Keep { last, hourly, daily }) }
     }
 
-    /// Parts checkpoints, by the time at which they were cut, into those that stay and those that go: each the newest first.
+    /// Parts checkpoints, by the time of their states, into those that stay and those that go: each the newest first.
     pub(super) fn part(
         self,
-        mut checkpoints: Vec<(u64, CheckpointName)>,
+        mut checkpoints: Vec<(Rank, CheckpointName)>,
     ) -> (Vec<CheckpointName>, Vec<CheckpointName>) {
         checkpoints.sort_by(|a, b| b.cmp(a));
         let (mut hours, mut days) = (BTreeSet::new(), BTreeSet::new());
@@ -41,10 +42,10 @@ impl Keep {
             periods.len() < most && periods.insert(period)
         };
         let (mut stay, mut go) = (Vec::new(), Vec::new());
-        for (place, (created_ms, name)) in checkpoints.into_iter().enumerate() {
+        for (place, (rank, name)) in checkpoints.into_iter().enumerate() {
             // Both are asked: a checkpoint counts for its hour and for its day.
-            let is_hourly = is_newest_of(&mut hours, created_ms / HOUR_MS, self.hourly);
-            let is_daily = is_newest_of(&mut days, created_ms / DAY_MS, self.daily);
+            let is_hourly = is_newest_of(&mut hours, rank.state_ms / HOUR_MS, self.hourly);
+            let is_daily = is_newest_of(&mut days, rank.state_ms / DAY_MS, self.daily);
             let stays = place < self.last.max(1) || is_hourly || is_daily;
             if stays { stay.push(name) } else { go.push(name) }
         }
@@ -60,7 +61,8 @@ mod tests {
 
     fn part(keep: (usize, usize, usize), minutes: &[u64]) -> Vec<u64> {
         let keep = Keep::new(keep.0, keep.1, keep.2).expect("a rule");
-        let name = |minute: &u64| (minute * 60_000, format!("m{minute:09}").parse().expect("a name"));
+        let name =
+            |minute: &u64| (Rank::at_most(minute * 60_000), format!("m{minute:09}").parse().expect("a name"));
         let (stay, _) = keep.part(minutes.iter().map(name).collect());
         stay.iter().map(|name| name.as_str()[1..].parse().expect("a number")).collect()
     }

@@ -20,7 +20,7 @@ async fn link(target: &Target, cut: u64, runs: &[&[(u64, u64, u32)]]) -> Link {
             let floats = vec![*version as f32; SHAPE.floats(&head)];
             run.push(*key, head, &floats).expect("it goes in");
         }
-        entries.push(target.put_run(&run.finish().expect("rows")).await.expect("put").0);
+        entries.push(target.put_run(&run.finish().expect("rows")).await.expect("put"));
     }
     let kind = if cut == 10 { LinkKind::Base } else { LinkKind::Delta };
     Link { group: None, kind, cut, runs: entries, floors: BTreeMap::new() }

@@ -29,12 +29,12 @@ async fn put(target: &Target, rows: &Rows, bytes_max: usize, twice: bool) -> Vec
         for (key, (head, floats)) in rows.iter().filter(|(key, _)| wanted(**key)) {
             if run.is_full() {
                 let full = std::mem::replace(&mut run, writer()).finish().expect("rows");
-                entries.push(target.put_run(&full).await.expect("put").0);
+                entries.push(target.put_run(&full).await.expect("put"));
             }
             run.push(*key, *head, floats).expect("it goes in");
         }
         if !run.is_empty() {
-            entries.push(target.put_run(&run.finish().expect("rows")).await.expect("put").0);
+            entries.push(target.put_run(&run.finish().expect("rows")).await.expect("put"));
         }
     }
     entries
@@ -70,7 +70,7 @@ proptest! {
             let mut content = sample();
             let mut shard = content.shards[0].clone();
             (shard.first_key, shard.last_key, shard.links) = (0, u64::MAX, Vec::new());
-            shard.state = target.put_state(&Bytes::from_static(b"small")).await.expect("put").0;
+            shard.state = target.put_state(&Bytes::from_static(b"small")).await.expect("put");
             let (mut expected, mut version) = (Rows::new(), 0);
             for (number, (changes, clears, twice)) in links.iter().enumerate() {
                 let (mut changed, mut floors) = (Rows::new(), BTreeMap::new());

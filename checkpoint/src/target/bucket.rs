@@ -2,11 +2,7 @@
 //!
 //! What they need to be reached comes from the environment, under the names that each cloud's own tools have for it, and is in no URL.
 //!
-//! Invariants:
-//! - a request that fails in passing is made again, and gives up within a bound;
-//! - no request lasts longer than the marks of a target stay young (`super::marks`).
-//!
-//! Not here: what is asked of a store (`put`, `get`), leaving credentials out of texts (`redact`).
+//! Not here: retries (`retry`), what is asked of a store (`put`, `get`), leaving credentials out of texts (`redact`).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,52 +11,60 @@ use object_store::aws::AmazonS3Builder;
 use object_store::azure::MicrosoftAzureBuilder;
 use object_store::gcp::GoogleCloudStorageBuilder;
 use object_store::path::Path;
-use object_store::{BackoffConfig, ClientOptions, Error, ObjectStore, ObjectStoreScheme, RetryConfig};
+use object_store::{ClientOptions, Error, ObjectStoreScheme, RetryConfig};
 use url::Url;
 
-use super::timeouts;
+use super::credentials::{self, Settings};
+use super::failure::Failure;
+use super::redact::secrets;
+use super::retry::{Connector, Policy};
+use super::store::{Client, Objects, Store};
 
 /// The account is no part of `az://container/path`.
 const AZURE_ACCOUNT: &str = "AZURE_STORAGE_ACCOUNT_NAME";
+const CONNECT_WITHIN: Duration = Duration::from_secs(5);
 
-/// How long is waited, and for what.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct Patience {
-    /// Further tries of a request.
-    pub(super) retries: usize,
-    /// Between two tries, at first: it grows up to a hundred times that.
-    pub(super) pause: Duration,
-    /// One try, its body included: 8 MiB at most.
-    pub(super) request: Duration,
+/// Opens a bucket, and says which path in it the URL means. Blocks on the disk.
+pub(super) fn open(
+    url: &Url,
+    variables: &[(String, String)],
+    policy: Policy,
+) -> Result<(Arc<Store>, Path), String> {
+    // Whoever else uses TLS in this process may have chosen already: that is as well.
+    let _ = rustls::crypto::ring::default_provider().install_default();
+    let connector = Connector { policy, activity: Arc::default() };
+    let mut settings = Settings::read(url.scheme(), variables)?;
+    let (client, root) = connect(url, &settings, &connector)?;
+    let (url, variables, activity) = (url.clone(), variables.to_vec(), connector.activity.clone());
+    let renew = move || {
+        // A file that is being rewritten may be invalid. The next refusal reads it again.
+        let new = Settings::read(url.scheme(), &variables).ok().filter(|new| *new != settings)?;
+        let (client, _) = connect(&url, &new, &connector).ok()?;
+        settings = new;
+        Some(client)
+    };
+    Ok((Store::new(client, Some(Box::new(renew)), activity), root))
 }
 
-impl Patience {
-    pub(super) fn new(variables: &[(String, String)]) -> Self {
-        Patience { retries: 40, pause: Duration::from_millis(100), request: timeouts::request(variables) }
-    }
-
-    fn retry(self) -> RetryConfig {
-        let backoff = BackoffConfig { init_backoff: self.pause, max_backoff: self.pause * 100, base: 3.0 };
-        // The window starts with the first attempt, so it must outlast one that stalls.
-        RetryConfig {
-            backoff,
-            max_retries: self.retries,
-            retry_timeout: self.request.saturating_add(timeouts::RETRY_MARGIN),
-        }
-    }
-
-    fn client(self) -> ClientOptions {
-        ClientOptions::new().with_timeout(self.request).with_connect_timeout(Duration::from_secs(5))
+fn connect(url: &Url, settings: &Settings, connector: &Connector) -> Result<(Client, Path), String> {
+    let secrets = secrets(&settings.variables);
+    credentials::check(url.scheme(), &settings.variables)?;
+    match build(url, &settings.variables, connector) {
+        Ok((objects, root)) => Ok((Client { objects, secrets }, root)),
+        Err(error) => Err(Failure::of(&error, &secrets).reason),
     }
 }
 
 /// Sets what the variables of a cloud say; what the builder does not know is somebody else's.
 macro_rules! configured {
-    ($builder:ty, $start:literal, $url:expr, $variables:expr, $patience:expr) => {{
+    ($builder:ty, $start:literal, $url:expr, $variables:expr, $connector:expr) => {{
+        let options =
+            ClientOptions::new().with_timeout($connector.policy.timeout).with_connect_timeout(CONNECT_WITHIN);
         let builder = <$builder>::new()
             .with_url($url.as_str())
-            .with_retry($patience.retry())
-            .with_client_options($patience.client());
+            .with_retry(RetryConfig { max_retries: 0, ..RetryConfig::default() })
+            .with_http_connector($connector.clone())
+            .with_client_options(options);
         let mine = $variables.iter().filter(|(name, _)| name.starts_with($start));
         mine.fold(builder, |builder, (name, value)| match name.to_ascii_lowercase().parse() {
             Ok(key) => builder.with_config(key, value),
@@ -69,24 +73,21 @@ macro_rules! configured {
     }};
 }
 
-/// Opens a bucket, and says which path in it the URL means.
-pub(super) fn open(
+fn build(
     url: &Url,
     variables: &[(String, String)],
-    patience: Patience,
-) -> object_store::Result<(Arc<dyn ObjectStore>, Path)> {
-    // Whoever else uses TLS in this process may have chosen already: that is as well.
-    let _ = rustls::crypto::ring::default_provider().install_default();
+    connector: &Connector,
+) -> object_store::Result<(Objects, Path)> {
     let (scheme, path) = ObjectStoreScheme::parse(url)?;
-    let store: Arc<dyn ObjectStore> = match scheme {
+    let store: Objects = match scheme {
         ObjectStoreScheme::AmazonS3 => {
-            Arc::new(configured!(AmazonS3Builder, "AWS_", url, variables, patience).build()?)
+            Arc::new(configured!(AmazonS3Builder, "AWS_", url, variables, connector).build()?)
         }
         ObjectStoreScheme::GoogleCloudStorage => {
-            Arc::new(configured!(GoogleCloudStorageBuilder, "GOOGLE_", url, variables, patience).build()?)
+            Arc::new(configured!(GoogleCloudStorageBuilder, "GOOGLE_", url, variables, connector).build()?)
         }
         ObjectStoreScheme::MicrosoftAzure => {
-            let mut builder = configured!(MicrosoftAzureBuilder, "AZURE_", url, variables, patience);
+            let mut builder = configured!(MicrosoftAzureBuilder, "AZURE_", url, variables, connector);
             // Of machines that have an identity of their own.
             if let Some((_, endpoint)) = variables.iter().find(|(name, _)| name == "IDENTITY_ENDPOINT") {
                 builder = builder.with_msi_endpoint(endpoint);

@@ -9,8 +9,9 @@ use std::time::{Duration, Instant};
 use evershard_test_bucket::{Fault, TestBucket};
 use url::Url;
 
-use super::bucket::{Patience, open};
+use super::bucket::open;
 use super::put::{create_manifest, encode_manifest};
+use super::retry::Policy;
 use super::*;
 use crate::diff::{Compared, Side, diff_table};
 use crate::prune::{Keep, PruneOptions, prune};
@@ -18,12 +19,15 @@ use crate::testing::{TABLE, content_of, put_rows, rows_of};
 use crate::verify::verify;
 
 /// As users have it, but hurried.
-const PATIENCE: Patience =
-    Patience { retries: 4, pause: Duration::from_millis(2), request: Duration::from_millis(1500) };
+const POLICY: Policy = Policy {
+    timeout: Duration::from_millis(1500),
+    deadline: Duration::from_millis(2000),
+    pause: Duration::from_millis(2),
+};
 
 fn target_in(bucket: &TestBucket, variables: &[(String, String)]) -> Target {
     let url = bucket.url("one/model");
-    let (store, root) = open(&Url::parse(&url).expect("a URL"), variables, PATIENCE).expect("opened");
+    let (store, root) = open(&Url::parse(&url).expect("a URL"), variables, POLICY).expect("opened");
     let target = Target::open_in(&url, TargetOptions::default(), variables).expect("a target");
     assert_eq!(root, target.root);
     Target { store, ..target }
@@ -130,9 +134,8 @@ async fn a_long_file_goes_and_comes_in_parts() {
     bucket.fail("PUT", "partNumber=2", Fault::CutUpload, 1);
     bucket.fail("PUT", "partNumber=3", Fault::LostAnswer, 1);
     bucket.fail("POST", "uploadId", Fault::LostAnswer, 1);
-    let (entry, is_new) = target.put_state(&long).await.expect("put");
-    assert!(is_new && bucket.failures() == 4, "{} requests failed", bucket.failures());
-    assert!(!target.put_state(&long).await.expect("put").1, "it is there");
+    let entry = target.put_state(&long).await.expect("put");
+    assert_eq!(bucket.failures(), 4);
     bucket.fail("GET", "files/", Fault::CutAnswer, 2);
     assert!(target.read_state(&entry).await.expect("read") == long);
     assert_eq!(bucket.failures(), 6);
@@ -143,7 +146,7 @@ const REQUESTS: [(&str, &str); 8] = [
     ("PUT", "/files/"),
     ("PUT", "/writing/"),
     ("PUT", "/manifests/"),
-    ("HEAD", "/files/"),
+    ("HEAD", "/writing/"),
     ("HEAD", "/manifests/"),
     ("GET", "/files/"),
     ("GET", "list-type"),
@@ -156,6 +159,8 @@ async fn what_fails_in_passing_is_not_noticed() {
         Fault::Status(500),
         Fault::Status(503),
         Fault::Status(429),
+        Fault::Code(400, "RequestTimeout"),
+        Fault::Code(409, "OperationAborted"),
         Fault::CutUpload,
         Fault::CutAnswer,
         Fault::LostAnswer,
@@ -167,7 +172,9 @@ async fn what_fails_in_passing_is_not_noticed() {
         bucket.heal();
         let before = bucket.failures();
         for (method, text) in REQUESTS {
-            bucket.fail(method, text, fault, 1);
+            // The reply to HEAD has no code.
+            let is_bare = method == "HEAD" && matches!(fault, Fault::Code(..));
+            bucket.fail(method, text, if is_bare { Fault::Status(503) } else { fault }, 1);
         }
         let name = format!("c{number}");
         create(&target, &name, 100 + number as u64, 1.0)
@@ -186,7 +193,6 @@ async fn what_goes_on_failing_leaves_the_previous_checkpoint_the_latest() {
     create(&target, "before", 10, 1.0).await.expect("a checkpoint");
     let faults =
         [Fault::Status(503), Fault::Status(403), Fault::CutUpload, Fault::Silence(Duration::from_secs(5))];
-    // Files that are there are not put again: each has rows of its own.
     let mut keys = 20..;
     for fault in faults {
         for (method, text) in [("PUT", "/files/"), ("PUT", "/manifests/")] {
@@ -237,6 +243,87 @@ async fn a_manifest_whose_answer_is_lost_is_there_once() {
     assert_eq!(bucket.names("one/model/writing").len(), 1, "no prune takes its files meanwhile");
     bucket.heal();
     assert_eq!((names(&target).await.len(), rows_of(&target, "b").await.expect("whole")), (2, 1));
+}
+
+#[tokio::test]
+async fn errors_name_their_cause() {
+    let bucket = TestBucket::start();
+    let target = target(&bucket);
+    let causes = [
+        (400, "ExpiredToken", "have expired"),
+        (403, "InvalidAccessKeyId", "are not valid"),
+        (403, "AccessDenied", "a permission is missing"),
+        (404, "NoSuchBucket", "the bucket does not exist"),
+    ];
+    for (status, code, words) in causes {
+        for method in ["HEAD", "GET", "PUT"] {
+            bucket.fail(method, "", Fault::Code(status, code), usize::MAX);
+        }
+        let name = "a".parse().expect("a name");
+        let errors = [
+            target.begin(&name).await.expect_err(code),
+            target.list().await.expect_err(code),
+            target.get_manifest(&name).await.expect_err(code),
+        ];
+        for error in errors {
+            assert!(error.to_string().contains(words) && !error.is_temporary(), "{error}");
+        }
+        bucket.heal();
+    }
+}
+
+#[tokio::test]
+async fn an_open_target_gets_rotated_keys() {
+    let (bucket, file) = (TestBucket::start(), tempfile::NamedTempFile::new().expect("a file"));
+    let ([key, secret], mut variables) = (bucket.secrets(), bucket.environment());
+    variables.retain(|(name, _)| !name.contains("ACCESS_KEY"));
+    variables.push(("AWS_SHARED_CREDENTIALS_FILE".into(), file.path().display().to_string()));
+    let rotate = |key: &str| {
+        let profile = format!("[default]\naws_access_key_id = {key}\naws_secret_access_key = {secret}\n");
+        std::fs::write(&file, profile).expect("written");
+    };
+    rotate("REVOKED");
+    let target = target_in(&bucket, &variables);
+    target.list().await.expect_err("the old key");
+    rotate(key);
+    create(&target, "a", 1, 1.0).await.expect("the new key");
+}
+
+#[tokio::test]
+async fn no_setting_causes_a_panic() {
+    let bucket = TestBucket::start();
+    let with = |name: &str, value: &str| {
+        let mut variables = bucket.environment();
+        variables.retain(|(known, _)| known != name);
+        variables.push((name.into(), value.into()));
+        Target::open_in(&bucket.url("model"), TargetOptions::default(), &variables)
+    };
+    let trimmed = with("AWS_ACCESS_KEY_ID", &format!("{}\n", bucket.secrets()[0])).expect("opened");
+    trimmed.list().await.expect("the newline is dropped");
+    for (name, value) in
+        [("AWS_ENDPOINT_URL", "127.0.0.1:1"), ("AWS_SESSION_TOKEN", "a\nb"), ("AWS_REGION", "a\rb")]
+    {
+        let error = with(name, value).expect_err(name).to_string();
+        assert!(error.contains(name), "{error}");
+    }
+    let panicking: Result<(), _> = trimmed.store.call(|_| async { panic!("a bug of the client") }).await;
+    assert!(panicking.is_err_and(|failure| failure.cause == Cause::Other));
+}
+
+#[tokio::test]
+async fn a_chain_in_cold_storage_is_noticed_with_few_requests() {
+    let bucket = TestBucket::start();
+    let (target, mut runs) = (target(&bucket), Vec::new());
+    for key in 0..40 {
+        runs.push(put_rows(&target, 1, [(key, [1.0; 3])]).await.expect("put"));
+    }
+    let content = content_of(&target, "a", 1, runs).await.expect("put");
+    let before = bucket.requests();
+    target.check_chains(&content, u64::MAX).await.expect("intact");
+    assert!(bucket.requests() - before <= 4, "{} requests", bucket.requests() - before);
+    bucket.fail("GET", ".run", Fault::Code(403, "InvalidObjectState"), usize::MAX);
+    let error = target.check_chains(&content, u64::MAX).await.expect_err("cold");
+    assert!(error.is_damage() && error.to_string().contains("cold storage"), "{error}");
 }
 
 #[test]

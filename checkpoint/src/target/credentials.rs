@@ -8,9 +8,75 @@ use ini::Ini;
 
 type Variables = BTreeMap<String, String>;
 
+/// Below the home directory.
+const GCLOUD_FILE: &str = ".config/gcloud/application_default_credentials.json";
+
+/// Everything that a client is built from. It changes when a key in a file is rotated.
+#[derive(PartialEq, Eq)]
+pub(super) struct Settings {
+    pub(super) variables: Vec<(String, String)>,
+    /// The contents of the files that `object_store` reads once.
+    key_files: Vec<Option<Vec<u8>>>,
+}
+
+impl Settings {
+    /// Blocks on the disk.
+    pub(super) fn read(scheme: &str, variables: &[(String, String)]) -> Result<Self, String> {
+        let variables = resolve(scheme, variables)?;
+        let key_file = |(name, value): &(String, String)| match name.as_str() {
+            "GOOGLE_SERVICE_ACCOUNT" | "GOOGLE_SERVICE_ACCOUNT_PATH" | "GOOGLE_APPLICATION_CREDENTIALS" => {
+                Some(value.clone())
+            }
+            "HOME" => Some(format!("{value}/{GCLOUD_FILE}")),
+            _ => None,
+        };
+        let paths = variables.iter().filter(|_| scheme == "gs").filter_map(key_file);
+        Ok(Settings { key_files: paths.map(|path| std::fs::read(path).ok()).collect(), variables })
+    }
+}
+
+/// Refuses, by name, a value of which no request can be made.
+pub(super) fn check(scheme: &str, variables: &[(String, String)]) -> Result<(), String> {
+    let cloud = match scheme {
+        "s3" | "s3a" => "AWS_",
+        "gs" => "GOOGLE_",
+        "https" => return Ok(()),
+        _ => "AZURE_",
+    };
+    for (name, value) in variables {
+        let is_url = |value: &str| {
+            let url = url::Url::parse(value);
+            url.is_ok_and(|url| matches!(url.scheme(), "http" | "https")) && value.contains("://")
+        };
+        let is_plain = value.bytes().all(|byte| byte.is_ascii_graphic());
+        match name.strip_prefix(cloud).unwrap_or_default() {
+            "ENDPOINT" | "ENDPOINT_URL" | "ENDPOINT_URL_S3" | "STORAGE_ENDPOINT" | "BASE_URL"
+                if !is_url(value) || !is_plain =>
+            {
+                return Err(format!("{name} must be a URL that begins with https:// or http://"));
+            }
+            "ACCESS_KEY_ID"
+            | "SESSION_TOKEN"
+            | "REGION"
+            | "DEFAULT_REGION"
+            | "BEARER_TOKEN"
+            | "STORAGE_ACCOUNT_NAME"
+            | "STORAGE_TOKEN"
+                if value.contains(char::is_control) =>
+            {
+                return Err(format!("{name} contains a line break or another control character"));
+            }
+            _ => {}
+        }
+    }
+    Ok(())
+}
+
 /// Adds what the settings for the URL scheme imply. Explicit variables win. Blocks on the disk.
-pub(super) fn resolve(scheme: &str, variables: &[(String, String)]) -> Result<Vec<(String, String)>, String> {
-    let mut variables: Variables = variables.iter().filter(|(_, value)| !value.is_empty()).cloned().collect();
+fn resolve(scheme: &str, variables: &[(String, String)]) -> Result<Vec<(String, String)>, String> {
+    // A secret that was made with `echo` ends in a newline.
+    let trimmed = variables.iter().map(|(name, value)| (name.clone(), value.trim().to_owned()));
+    let mut variables: Variables = trimmed.filter(|(_, value)| !value.is_empty()).collect();
     let implied = match scheme {
         "s3" | "s3a" => aws(&variables)?,
         "gs" => google(&variables).map(|()| Vec::new())?,
@@ -95,8 +161,7 @@ fn google(variables: &Variables) -> Result<(), String> {
     if let Some(name) = unsupported.iter().find(|name| explicit.is_none() && variables.contains_key(**name)) {
         return Err(format!("{name} is not supported: {remedy}"));
     }
-    let default =
-        || Some(format!("{}/.config/gcloud/application_default_credentials.json", variables.get("HOME")?));
+    let default = || Some(format!("{}/{GCLOUD_FILE}", variables.get("HOME")?));
     let path = explicit.or_else(default).unwrap_or_default();
     // The store reports a file that cannot be read.
     let file: serde_json::Value =

@@ -2,12 +2,34 @@
 //!
 //! Not here: puts, which the store makes durable by itself, or says that it could not.
 
+use std::io::Read;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
-use super::{Target, TargetError};
+use super::marks::about_of;
+use super::unneeded::file_of;
+use super::{Cause, Target, TargetError};
+use crate::manifest::may_begin_manifest;
+use crate::name::CheckpointName;
 
-const FOLDERS: [&str; 4] = ["files", "manifests", "writing", "pruning"];
+/// Whether a staged file is Evershard's, by the name that it was to get and by its path.
+pub(crate) type IsOwn = fn(&str, &Path) -> bool;
+
+const FOLDERS: [(&str, IsOwn); 4] = [
+    ("files", |name, _| file_of(name).is_some()),
+    ("manifests", is_manifest),
+    ("writing", |name, _| about_of(name).is_some()),
+    ("pruning", |name, _| about_of(name).is_some()),
+];
+
+/// Many names can be a checkpoint's, so the first bytes decide.
+fn is_manifest(name: &str, path: &Path) -> bool {
+    let mut start = Vec::new();
+    name.strip_suffix(".json").is_some_and(|name| name.parse::<CheckpointName>().is_ok())
+        && std::fs::File::open(path).and_then(|file| file.take(64).read_to_end(&mut start)).is_ok()
+        && !start.is_empty()
+        && may_begin_manifest(&start)
+}
 
 /// Makes durable which files a folder has, and has no more. Of a bucket that is.
 pub(crate) async fn sync_folder(target: &Target, folder: &'static str) -> Result<(), TargetError> {
@@ -37,8 +59,8 @@ pub(crate) async fn sync_folders(target: &Target, folder: &str) -> Result<(), Ta
 
 /// Removes what puts left that died on their way (`<name>#<number>`, which no listing shows), longer ago than `age`.
 pub(crate) async fn remove_staged(target: &Target, age: Duration) -> Result<(), TargetError> {
-    for folder in FOLDERS {
-        remove_staged_in(target, folder, age).await?;
+    for (folder, is_own) in FOLDERS {
+        remove_staged_in(target, folder, is_own, age).await?;
     }
     Ok(())
 }
@@ -47,10 +69,14 @@ pub(crate) async fn remove_staged(target: &Target, age: Duration) -> Result<(), 
 pub(crate) async fn remove_staged_in(
     target: &Target,
     folder: &str,
+    is_own: IsOwn,
     age: Duration,
 ) -> Result<(), TargetError> {
     let below = folder.to_owned();
-    on_disk(target, "tidy", folder, move |directory| remove_staged_on_disk(&directory.join(below), age)).await
+    on_disk(target, "tidy", folder, move |directory| {
+        remove_staged_on_disk(&directory.join(below), is_own, age)
+    })
+    .await
 }
 
 /// The names in a folder; none of a bucket. The store's listing leaves out what it cannot look at (a stale handle, a bad sector): to
@@ -81,15 +107,17 @@ async fn on_disk<T: Default + Send + 'static>(
         action,
         path: folder.to_owned(),
         reason: error.to_string(),
+        cause: Cause::Other,
     })
 }
 
-fn is_staged(name: &str) -> bool {
-    let number = name.rsplit_once('#').map(|(_, number)| number);
-    number.is_some_and(|number| !number.is_empty() && number.bytes().all(|byte| byte.is_ascii_digit()))
+/// The name that a staged file was to get.
+fn staged_as(name: &str) -> Option<&str> {
+    let (name, number) = name.rsplit_once('#')?;
+    (!number.is_empty() && number.bytes().all(|byte| byte.is_ascii_digit())).then_some(name)
 }
 
-fn remove_staged_on_disk(folder: &Path, age: Duration) -> std::io::Result<()> {
+fn remove_staged_on_disk(folder: &Path, is_own: IsOwn, age: Duration) -> std::io::Result<()> {
     let entries = match std::fs::read_dir(folder) {
         Ok(entries) => entries,
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(()),
@@ -97,7 +125,7 @@ fn remove_staged_on_disk(folder: &Path, age: Duration) -> std::io::Result<()> {
     };
     for entry in entries {
         let entry = entry?;
-        if !entry.file_name().to_str().is_some_and(is_staged) {
+        if !entry.file_name().to_str().and_then(staged_as).is_some_and(|name| is_own(name, &entry.path())) {
             continue;
         }
         // Whoever writes it may have ended meanwhile: then it is not there, which is as well.
@@ -124,7 +152,8 @@ mod tests {
         let home = tempfile::TempDir::new().expect("a folder");
         let target = Target::create(&format!("file://{}", home.path().display())).expect("a target");
         std::fs::create_dir(home.path().join("files")).expect("created");
-        for name in ["a.run#1", "a.run#12", "a.run", "b#", "c#1x", "#mine"] {
+        let own = format!("{}.run", crate::hash::FileHash::of(b"x"));
+        for name in [&format!("{own}#1"), &format!("{own}#12"), "a.run#1", "b#", "c#1x", "#mine"] {
             std::fs::write(home.path().join("files").join(name), "x").expect("written");
         }
         let names = || {
@@ -138,6 +167,6 @@ mod tests {
         remove_staged(&target, Duration::from_secs(3600)).await.expect("removed");
         assert_eq!(names().len(), 6, "they are young");
         remove_staged(&target, Duration::ZERO).await.expect("removed");
-        assert_eq!(names(), ["#mine", "a.run", "b#", "c#1x"]);
+        assert_eq!(names(), ["#mine", "a.run#1", "b#", "c#1x"]);
     }
 }

@@ -37,9 +37,12 @@ impl Dying {
     }
 
     fn instead_of(target: &Target, changes: usize, fails_syncs: bool) -> Target {
-        let store =
-            Dying { inner: target.store.clone(), left: Arc::new(AtomicUsize::new(changes)), fails_syncs };
-        Target { store: Arc::new(store), ..target.clone() }
+        let store = Dying {
+            inner: target.store.client().objects.clone(),
+            left: Arc::new(AtomicUsize::new(changes)),
+            fails_syncs,
+        };
+        Target { store: super::Store::local(Arc::new(store)), ..target.clone() }
     }
 
     fn dead() -> Error {

@@ -1,6 +1,6 @@
 //! Why a target did not give or take what was asked.
 
-use super::redact::hide;
+use super::Cause;
 use crate::manifest::ManifestError;
 use crate::name::CheckpointName;
 use crate::run::RunError;
@@ -16,6 +16,14 @@ pub enum TargetError {
         /// What is wrong with it.
         reason: String,
     },
+    /// The URL would silently mean the same target as another one.
+    #[error("{url} is ambiguous: {reason}")]
+    Ambiguous {
+        /// Without what may be secret.
+        url: String,
+        /// Which part of it would be dropped or changed.
+        reason: &'static str,
+    },
     /// The store refused, or is not there.
     #[error("{target}: cannot {action} {path}: {reason}")]
     Store {
@@ -27,6 +35,8 @@ pub enum TargetError {
         path: String,
         /// What the store said, without what may be secret.
         reason: String,
+        /// The kind of failure.
+        cause: Cause,
     },
     /// A file that must be there is not.
     #[error("{target}: {path} is missing")]
@@ -126,6 +136,14 @@ pub enum TargetError {
         /// The target.
         target: String,
     },
+    /// A file has the name of a manifest, and is another program's.
+    #[error("{target}: manifests/{name}.json is not a checkpoint, and is left alone")]
+    Foreign {
+        /// The target.
+        target: String,
+        /// What was asked for.
+        name: CheckpointName,
+    },
     /// There is no checkpoint of this name.
     #[error("{target}: there is no checkpoint {name}")]
     Unknown {
@@ -140,58 +158,42 @@ impl TargetError {
     /// Whether the store could not be reached: another time it may be.
     #[must_use]
     pub fn is_of_the_store(&self) -> bool {
-        matches!(self, TargetError::Store { .. } | TargetError::Unsure { .. })
+        matches!(self, TargetError::Store { .. } | TargetError::Unsure { .. }) && !self.is_damage()
     }
 
-    /// Whether a checkpoint is not whole: a file is missing, cut or damaged.
+    /// Whether the same call may succeed later, without anything being repaired.
+    #[must_use]
+    pub fn is_temporary(&self) -> bool {
+        matches!(
+            self,
+            TargetError::Store { cause: Cause::Temporary, .. }
+                | TargetError::Unsure { .. }
+                | TargetError::Pruning { .. }
+        )
+    }
+
+    /// Whether a listed manifest was removed since, or is none.
+    #[must_use]
+    pub fn is_no_checkpoint(&self) -> bool {
+        matches!(self, TargetError::Unknown { .. } | TargetError::Foreign { .. })
+    }
+
+    /// Whether a checkpoint is not whole: a file is missing, cut, damaged or in cold storage.
     #[must_use]
     pub fn is_damage(&self) -> bool {
+        if let TargetError::Store { cause, .. } = self {
+            return *cause == Cause::ColdStorage;
+        }
         !matches!(
             self,
             TargetError::Url { .. }
-                | TargetError::Store { .. }
+                | TargetError::Ambiguous { .. }
+                | TargetError::Foreign { .. }
                 | TargetError::Exists { .. }
                 | TargetError::Pruning { .. }
                 | TargetError::Unsure { .. }
                 | TargetError::Unconditional { .. }
                 | TargetError::Unknown { .. }
         )
-    }
-}
-
-/// What the store said, innermost first, without what may be secret.
-pub(super) fn reason(error: &object_store::Error, secrets: &[String]) -> String {
-    let mut innermost: &dyn std::error::Error = error;
-    while let Some(source) = innermost.source() {
-        innermost = source;
-    }
-    let text = innermost.to_string();
-    hide(&without_xml(&text).unwrap_or(text), secrets)
-}
-
-/// Buckets answer with XML: their code and their message are what is to be said of it.
-fn without_xml(text: &str) -> Option<String> {
-    let (before, xml) = text.split_once('<')?;
-    let inside = |tag: &str| {
-        let (_, rest) = xml.split_once(&format!("{tag}>"))?;
-        rest.split_once(&format!("</{tag}>")).map(|(inside, _)| inside)
-    };
-    Some(format!("{before}{} ({})", inside("Code")?, inside("Message").unwrap_or("no message")))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn of_xml_the_code_and_the_message_are_said() {
-        let said = |text: &str| {
-            let source = text.to_owned().into();
-            reason(&object_store::Error::Generic { store: "S3", source }, &[])
-        };
-        let xml = "<?xml version=\"1.0\"?><Error><Code>SignatureDoesNotMatch</Code><Message>No match</Message><AWSAccessKeyId>hunter2</AWSAccessKeyId></Error>";
-        assert_eq!(said(&format!("403 Forbidden: {xml}")), "403 Forbidden: SignatureDoesNotMatch (No match)");
-        assert_eq!(said("Connection refused (os error 111)"), "Connection refused (os error 111)");
-        assert_eq!(said("a < b"), "a < b");
     }
 }

@@ -10,9 +10,10 @@ use std::sync::atomic::Ordering;
 use bytes::Bytes;
 use futures_util::stream::BoxStream;
 use futures_util::{StreamExt, future, stream};
-use object_store::{GetOptions, GetRange, GetResult, GetResultPayload, ObjectStoreExt};
+use object_store::{GetOptions, GetRange, GetResultPayload, ObjectStoreExt};
 
-use super::{Target, TargetError};
+use super::failure::Failure;
+use super::{Cause, Target, TargetError};
 use crate::hash::FileHasher;
 use crate::manifest::FileEntry;
 
@@ -29,7 +30,7 @@ const FILE_PIECE_BYTES: usize = 256 << 10;
 pub struct FileStream {
     target: Target,
     file: FileEntry,
-    pieces: BoxStream<'static, object_store::Result<Bytes>>,
+    pieces: Pieces,
     hasher: Option<FileHasher>,
 }
 
@@ -39,18 +40,15 @@ impl std::fmt::Debug for FileStream {
     }
 }
 
-async fn pieces_after(
-    target: &Target,
-    file: FileEntry,
-    first: GetResult,
-) -> object_store::Result<BoxStream<'static, object_store::Result<Bytes>>> {
+type Pieces = BoxStream<'static, Result<Bytes, Failure>>;
+
+fn pieces_after(target: &Target, file: FileEntry, first: Bytes) -> Pieces {
     let (store, path) = (target.store.clone(), target.path(&file.path()));
-    let first = first.bytes().await?;
     let next = move |at: u64| {
         let (store, path) = (store.clone(), path.clone());
         async move {
-            let piece = store.get_range(&path, at..file.bytes.min(at + PIECE_BYTES)).await?;
-            let end = at + piece.len() as u64;
+            let (path, end) = (&path, file.bytes.min(at + PIECE_BYTES));
+            let piece = store.call(|store| async move { store.get_range(path, at..end).await }).await?;
             Ok((piece, end))
         }
     };
@@ -58,11 +56,11 @@ async fn pieces_after(
         let piece = (at < file.bytes).then(|| next(at));
         async move { future::OptionFuture::from(piece).await.transpose() }
     });
-    Ok(stream::once(future::ready(Ok(first))).chain(rest).boxed())
+    stream::once(future::ready(Ok(first))).chain(rest).boxed()
 }
 
 /// The store's own stream would make a round trip to a blocking thread for every 8 KiB.
-fn pieces_of(file: File) -> BoxStream<'static, object_store::Result<Bytes>> {
+fn pieces_of(file: File) -> Pieces {
     let read = |file: File| {
         let mut piece = Vec::with_capacity(FILE_PIECE_BYTES);
         let count = (&file).take(FILE_PIECE_BYTES as u64).read_to_end(&mut piece)?;
@@ -71,7 +69,7 @@ fn pieces_of(file: File) -> BoxStream<'static, object_store::Result<Bytes>> {
     let next = move |file| async move {
         let piece =
             tokio::task::spawn_blocking(move || read(file)).await.unwrap_or_else(|error| Err(error.into()));
-        piece.map_err(|error| object_store::Error::Generic { store: "directory", source: error.into() })
+        piece.map_err(|error| Failure::new(Cause::Other, &error.to_string(), &[]))
     };
     stream::try_unfold(file, next).boxed()
 }
@@ -81,18 +79,22 @@ impl FileStream {
         let path = file.path();
         // A file that is longer or shorter than it should be says so with its first piece.
         let first = (!target.is_directory() && file.bytes > 0).then_some(GetRange::Bounded(0..PIECE_BYTES));
-        let options = GetOptions { range: first, ..GetOptions::default() };
-        let failed = |error| target.error("read", &path, &error);
-        let got = target.store.get_opts(&target.path(&path), options).await.map_err(failed)?;
-        if got.meta.size != file.bytes {
-            let (expected, found) = (file.bytes, got.meta.size);
-            return Err(TargetError::Length { target: target.url.to_string(), path, expected, found });
-        }
-        let pieces = match got.payload {
-            GetResultPayload::File(opened, _) => pieces_of(opened),
-            GetResultPayload::Stream(_) if target.is_directory() => got.into_stream(),
-            GetResultPayload::Stream(_) => pieces_after(target, file, got).await.map_err(failed)?,
-        };
+        let (options, place) = (&GetOptions { range: first, ..GetOptions::default() }, &target.path(&path));
+        let opened = target.store.call(|store| async move {
+            let got = store.get_opts(place, options.clone()).await?;
+            Ok(match got.payload {
+                _ if got.meta.size != file.bytes => Err(got.meta.size),
+                GetResultPayload::File(opened, _) => Ok(pieces_of(opened)),
+                GetResultPayload::Stream(_) => Ok(pieces_after(target, file, got.bytes().await?)),
+            })
+        });
+        let opened = opened.await.map_err(|failure| target.error("read", &path, failure))?;
+        let pieces = opened.map_err(|found| TargetError::Length {
+            target: target.url.to_string(),
+            path,
+            expected: file.bytes,
+            found,
+        })?;
         Ok(FileStream { target: target.clone(), file, pieces, hasher: Some(FileHasher::default()) })
     }
 
@@ -109,7 +111,7 @@ impl FileStream {
     pub async fn next(&mut self) -> Result<Option<Bytes>, TargetError> {
         let path = self.file.path();
         if let Some(piece) = self.pieces.next().await {
-            let piece = piece.map_err(|error| self.target.error("read", &path, &error))?;
+            let piece = piece.map_err(|error| self.target.error("read", &path, error))?;
             self.target.may_go(piece.len() as u64).await;
             self.target.bytes_read.fetch_add(piece.len() as u64, Ordering::Relaxed);
             if let Some(hasher) = &mut self.hasher {

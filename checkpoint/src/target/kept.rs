@@ -7,8 +7,10 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 
 use super::manifests::manifest_path;
-use super::{TargetError, Writing};
+use super::writing::PRUNE_WAIT_MAX;
+use super::{Cause, Target, TargetError, Writing};
 use crate::manifest::Content;
+use crate::name::CheckpointName;
 
 /// Between two renewals. Several fit in, before anybody takes the mark for stale.
 const RENEW_EVERY: Duration = Duration::from_secs(60);
@@ -25,11 +27,25 @@ pub struct KeptWriting {
 }
 
 impl KeptWriting {
-    pub(super) fn new(writing: Writing) -> Self {
-        let (finish, asked) = oneshot::channel();
-        let target = writing.target().url().to_owned();
-        tokio::spawn(keep(writing, asked, RENEW_EVERY));
-        KeptWriting { finish, target }
+    pub(super) async fn begin(target: Target, name: CheckpointName) -> Result<Self, TargetError> {
+        let ((finish, asked), (mut ready, begun)) = (oneshot::channel(), oneshot::channel());
+        let (url, path) = (target.url().to_owned(), manifest_path(&name));
+        target.tasks.clone().spawn(async move {
+            let cancelled = async {
+                ready.closed().await;
+                gone(target.url(), manifest_path(&name))
+            };
+            // If the caller is gone, `keep` notices that too.
+            match Writing::begin_unless(&target, &name, PRUNE_WAIT_MAX, cancelled).await {
+                Ok(writing) => {
+                    let _ = ready.send(Ok(()));
+                    keep(writing, asked, RENEW_EVERY).await;
+                }
+                Err(error) => drop(ready.send(Err(error))),
+            }
+        });
+        begun.await.unwrap_or_else(|_| Err(gone(&url, path)))?;
+        Ok(KeptWriting { finish, target: url })
     }
 
     /// As [`Writing::finish`]. It goes on to its end, also when nobody waits for it any more.
@@ -44,9 +60,9 @@ impl KeptWriting {
     }
 }
 
-pub(super) fn gone(target: &str, path: String) -> TargetError {
+fn gone(target: &str, path: String) -> TargetError {
     let reason = "the task that keeps the mark has ended".to_owned();
-    TargetError::Store { target: target.to_owned(), action: "write", path, reason }
+    TargetError::Store { target: target.to_owned(), action: "write", path, reason, cause: Cause::Other }
 }
 
 async fn keep(mut writing: Writing, mut asked: oneshot::Receiver<Asked>, every: Duration) {
@@ -114,11 +130,9 @@ mod tests {
             _ = target.begin_kept(&name) => panic!("somebody prunes"),
             () = tokio::time::sleep(Duration::from_millis(50)) => {}
         }
-        assert_eq!(marks(), 1);
+        target.markers_removed().await;
+        assert_eq!(marks(), 0, "a node that stops waits for these tasks, and not for the prune");
         pruning.remove(&target).await.expect("removed");
-        while marks() > 0 {
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
         let kept = target.begin_kept(&name).await.expect("begun");
         let run = put_rows(&target, 1, [(7, [7.0; 3])]).await.expect("put");
         let content = content_of(&target, "new", 9, vec![run]).await.expect("put");

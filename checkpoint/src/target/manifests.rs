@@ -33,10 +33,8 @@ pub(crate) async fn manifest_names(target: &Target) -> Result<Vec<CheckpointName
 
 /// The targets below this one that hold the checkpoints of other namespaces.
 pub(crate) async fn namespaces(target: &Target) -> Result<Vec<Target>, TargetError> {
-    let listed = target.store.list_with_delimiter(Some(&target.path(DIRECTORY))).await;
-    let folders = listed.map_err(|error| target.list_error(DIRECTORY, &error))?.common_prefixes;
     let mut names: BTreeSet<String> = names_on_disk(target, DIRECTORY).await?.into_iter().collect();
-    names.extend(folders.iter().filter_map(|folder| Some(folder.filename()?.to_owned())));
+    names.extend(target.folders(DIRECTORY).await?);
     names.retain(|name| !name.starts_with('.'));
     Ok(names.iter().map(|name| below(target, &format!("{DIRECTORY}/{name}"))).collect())
 }

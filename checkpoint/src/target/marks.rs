@@ -5,17 +5,55 @@
 //! - how old a mark is, is a difference of two times of the store's clock: the clocks of those who look do not matter;
 //! - a mark that is not renewed grows stale, and is of somebody who died.
 //!
-//! What a mark says is for people. Nobody reads it: that it is there, and how long ago it was put, is all that counts.
+//! Users may have folders of the same names. A file counts as a marker only with a marker's name and size, and is removed only
+//! if it has a marker's contents too.
 //!
 //! Not here: what is done under a mark (`writing`, `crate::prune`).
 
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
+use bytes::Bytes;
 use object_store::{ObjectMeta, ObjectStoreExt};
+use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use super::put::creates_once;
-use super::{PRUNING_STALE_AFTER, Target, TargetError, WRITING_STALE_AFTER};
+use super::{Cause, PRUNING_STALE_AFTER, Target, TargetError, WRITING_STALE_AFTER};
+use crate::name::CheckpointName;
+
+const BYTES_MAX: u64 = 128;
+/// Between two attempts to remove a marker that the store has failed to remove.
+const REMOVE_AGAIN_AFTER: Duration = Duration::from_secs(5);
+
+/// The contents of a marker.
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Text {
+    about: String,
+    process: u32,
+}
+
+/// What a marker is about, by its file's name. `None` if it is not a marker's.
+pub(super) fn about_of(name: &str) -> Option<&str> {
+    let stem = name.strip_suffix(".json")?;
+    let (about, nonce) = stem.rsplit_once('-').unwrap_or(("", stem));
+    let is_nonce = Uuid::try_parse(nonce).is_ok_and(|parsed| parsed.simple().to_string() == nonce);
+    (is_nonce && (about.is_empty() || about.parse::<CheckpointName>().is_ok())).then_some(about)
+}
+
+/// Removes a stale marker, unless the file only has the name of one.
+pub(crate) async fn remove_stale(target: &Target, path: &str) -> Result<(), TargetError> {
+    let bytes = match target.read_whole(path, BYTES_MAX).await {
+        Ok(read) => read.unwrap_or_default(),
+        Err(failure) if failure.cause == Cause::Temporary => return Err(target.error("read", path, failure)),
+        Err(_) => return Ok(()),
+    };
+    let about = path.rsplit('/').next().and_then(about_of);
+    match serde_json::from_slice::<Text>(&bytes) {
+        Ok(text) if Some(text.about.as_str()) == about => target.remove(path).await,
+        _ => Ok(()),
+    }
+}
 
 /// Whose mark it is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -49,8 +87,10 @@ impl MarkKind {
     ) -> Result<(Vec<String>, Vec<String>), TargetError> {
         let found = target.listed(self.folder()).await?;
         let (mut young, mut stale) = (Vec::new(), Vec::new());
-        for file in found {
-            let Some(name) = file.location.filename() else { continue };
+        for (name, file) in found {
+            if file.size > BYTES_MAX || about_of(&name).is_none() {
+                continue;
+            }
             let path = format!("{}/{name}", self.folder());
             if now.age(&file) < self.stale_after() { young.push(path) } else { stale.push(path) }
         }
@@ -101,8 +141,9 @@ fn new_path(kind: MarkKind, about: &str) -> String {
 }
 
 impl Mark {
-    fn text(&self) -> String {
-        serde_json::json!({ "process": std::process::id(), "about": self.about }).to_string()
+    fn text(&self) -> Bytes {
+        let text = Text { about: self.about.clone(), process: std::process::id() };
+        serde_json::to_vec(&text).unwrap_or_default().into()
     }
 
     /// How long ago it was put, at most.
@@ -119,8 +160,11 @@ impl Mark {
     pub(crate) async fn put(target: &Target, kind: MarkKind, about: &str) -> Result<Mark, TargetError> {
         let renewed = (Instant::now(), SystemTime::now());
         let mark = Mark { kind, about: about.to_owned(), path: new_path(kind, about), renewed };
-        mark.write(target).await?;
-        Ok(mark)
+        match mark.write(target).await {
+            Ok(()) => Ok(mark),
+            // Only the reply may have been lost.
+            Err(error) => Err(mark.remove_later(target, error)),
+        }
     }
 
     /// Puts a mark again: it is young then. `false`: somebody may have taken it for stale, whatever was seen before counts no more. It has
@@ -135,10 +179,7 @@ impl Mark {
                 return Ok(true);
             }
         }
-        let renewed = (Instant::now(), SystemTime::now());
-        let Mark { kind, about, .. } = &*self;
-        let new = Mark { kind: *kind, about: about.clone(), path: new_path(*kind, about), renewed };
-        new.write(target).await?;
+        let new = Mark::put(target, self.kind, &self.about).await?;
         let old = std::mem::replace(self, new);
         old.remove(target).await?;
         Ok(false)
@@ -153,8 +194,9 @@ impl Mark {
     }
 
     async fn write(&self, target: &Target) -> Result<(), TargetError> {
-        let put = target.store.put(&target.path(&self.path), self.text().into()).await;
-        put.map(drop).map_err(|error| target.store_error("write", &self.path, &error))
+        let place = &target.path(&self.path);
+        let put = target.store.call(|store| async move { store.put(place, self.text().into()).await });
+        put.await.map(drop).map_err(|failure| target.store_error("write", &self.path, failure))
     }
 
     /// That the store creates a file once, as a mark that was put shows.
@@ -175,13 +217,26 @@ impl Mark {
 
     /// Takes a mark away.
     pub(crate) async fn remove(self, target: &Target) -> Result<(), TargetError> {
-        target.remove(&self.path).await
+        target.remove(&self.path).await.map_err(|error| self.remove_later(target, error))
+    }
+
+    /// After a temporary `error`, removes the marker once the store is back. It would block others until it is stale.
+    fn remove_later(self, target: &Target, error: TargetError) -> TargetError {
+        if error.is_temporary() {
+            let (target, until) = (target.clone(), Instant::now() + self.kind.stale_after());
+            target.tasks.clone().spawn(async move {
+                while target.remove(&self.path).await.is_err() && Instant::now() < until {
+                    tokio::time::sleep(REMOVE_AGAIN_AFTER).await;
+                }
+            });
+        }
+        error
     }
 
     /// The store's clock, by the mark that was just put.
     pub(crate) async fn store_time(&self, target: &Target) -> Result<StoreTime, TargetError> {
-        let meta = target.store.head(&target.path(&self.path)).await;
-        let meta = meta.map_err(|error| target.error("inspect", &self.path, &error))?;
+        let meta =
+            target.head(&self.path).await.map_err(|error| target.error("inspect", &self.path, error))?;
         Ok(StoreTime { at_ms: meta.last_modified.timestamp_millis(), read: self.renewed.0 })
     }
 }

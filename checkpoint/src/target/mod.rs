@@ -15,7 +15,8 @@
 //!
 //! Invariants:
 //! - a manifest is created once, never changed, and only after every file that it names is there and durable;
-//! - a file has the bytes that its name is the hash of: what is there already is not put again;
+//! - a file has the bytes that its name is the hash of: putting it again repairs it;
+//! - only files with Evershard's names, directly in these folders, are listed or removed;
 //! - who writes and who collects files see each other: each makes its mark first and looks for the other's then;
 //! - credentials come from the environment, and are in no text that leaves here.
 //!
@@ -32,7 +33,9 @@ pub(crate) mod directory;
 #[cfg(test)]
 mod dying;
 mod error;
+mod failure;
 mod get;
+mod inventory;
 mod kept;
 pub(crate) mod manifests;
 mod marks;
@@ -40,6 +43,9 @@ mod open;
 pub(crate) mod put;
 mod rate;
 mod redact;
+#[cfg(feature = "clouds")]
+mod retry;
+mod store;
 #[cfg(test)]
 mod tests;
 mod timeouts;
@@ -48,31 +54,34 @@ mod writing;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use evershard_proto::namespace::Scope;
-use futures_util::TryStreamExt;
 use object_store::path::Path;
-use object_store::{ObjectMeta, ObjectStore, ObjectStoreExt};
+use object_store::{GetOptions, GetRange, ListResult, ObjectMeta, ObjectStoreExt};
+use tokio_util::task::TaskTracker;
 
 use crate::manifest::{
-    Content, FileEntry, FileKind, MANIFEST_BYTES_MAX, ManifestError, RunEntry, STATE_BYTES_MAX, StateEntry,
-    decode,
+    Content, FileEntry, FileKind, MANIFEST_BYTES_MAX, ManifestError, RunEntry, STATE_BYTES_MAX, Start,
+    StateEntry, decode, is_foreign,
 };
 use crate::name::CheckpointName;
 use crate::run::Run;
 #[cfg(test)]
 pub(crate) use dying::Dying;
 pub use error::TargetError;
+pub use failure::Cause;
+use failure::Failure;
 pub use get::FileStream;
 pub use kept::KeptWriting;
 pub use manifests::Listed;
 use manifests::{below, manifest_path};
-pub(crate) use marks::{Mark, MarkKind, StoreTime};
+pub(crate) use marks::{Mark, MarkKind, StoreTime, remove_stale};
 pub use open::TargetOptions;
-use put::{is_passing, look_at_files, put};
+use put::put;
 pub use rate::Rate;
+use store::Store;
 pub use timeouts::stall_limit;
 pub(crate) use unneeded::Unneeded;
 pub use writing::Writing;
@@ -83,21 +92,18 @@ pub const WRITING_STALE_AFTER: Duration = Duration::from_secs(10 * 60);
 /// request: what is deleted is deleted before.
 pub const PRUNING_STALE_AFTER: Duration = Duration::from_secs(10 * 60);
 
-/// How often a bucket is asked for what may be asked again.
-const TRIES: usize = 3;
-
 /// An opened target. Cheap to clone.
 #[derive(Clone)]
 pub struct Target {
-    store: Arc<dyn ObjectStore>,
+    store: Arc<Store>,
     root: Path,
     url: Arc<str>,
     /// Of a target that is one.
     directory: Option<Arc<std::path::Path>>,
     rate: Option<Arc<rate::Rate>>,
     bytes_read: Arc<AtomicU64>,
-    /// What no text may have.
-    secrets: Arc<[String]>,
+    /// The tasks that keep and remove markers.
+    tasks: TaskTracker,
 }
 
 impl std::fmt::Debug for Target {
@@ -172,14 +178,38 @@ impl Target {
         Target { rate: Some(rate), ..self }
     }
 
+    /// The same, with the tasks that keep its markers in `tasks`. A process that waits for them before it ends leaves none.
+    #[must_use]
+    pub fn tracked_by(self, tasks: TaskTracker) -> Self {
+        Target { tasks, ..self }
+    }
+
+    /// Waits until its markers are removed, or have expired.
+    pub async fn markers_removed(&self) {
+        self.tasks.close();
+        self.tasks.wait().await;
+    }
+
+    /// Why the latest request to a bucket failed, if it did. It may still be retried.
+    #[must_use]
+    pub fn last_failure(&self) -> Option<String> {
+        self.store.last_failure()
+    }
+
+    /// When a listing of several pages, or a look at many files, last advanced.
+    #[must_use]
+    pub fn advanced_at(&self) -> Option<Instant> {
+        self.store.activity.advanced_at()
+    }
+
     /// The checkpoints, in ascending order of their names. Other files in their folder are no checkpoints.
     ///
     /// # Errors
     /// [`TargetError`].
     pub async fn list(&self) -> Result<Vec<Listed>, TargetError> {
         let found = self.listed("manifests").await?;
-        let listed = |meta: &ObjectMeta| {
-            let name = meta.location.filename()?.strip_suffix(".json")?.parse().ok()?;
+        let listed = |(name, meta): &(String, ObjectMeta)| {
+            let name = name.strip_suffix(".json")?.parse().ok()?;
             let created_ms = u64::try_from(meta.last_modified.timestamp_millis()).unwrap_or(0);
             Some(Listed { name, created_ms, manifest_bytes: meta.size })
         };
@@ -203,10 +233,10 @@ impl Target {
     /// [`TargetError`].
     pub async fn has(&self, name: &CheckpointName) -> Result<bool, TargetError> {
         let path = manifest_path(name);
-        match self.store.head(&self.path(&path)).await {
+        match self.head(&path).await {
             Ok(_) => Ok(true),
-            Err(object_store::Error::NotFound { .. }) => Ok(false),
-            Err(error) => Err(self.error("inspect", &path, &error)),
+            Err(failure) if failure.cause == Cause::NotFound => Ok(false),
+            Err(failure) => Err(self.error("inspect", &path, failure)),
         }
     }
 
@@ -217,24 +247,36 @@ impl Target {
     pub async fn get_manifest(&self, name: &CheckpointName) -> Result<Content, TargetError> {
         let path = manifest_path(name);
         let target = || self.url.to_string();
-        let got = match self.store.get(&self.path(&path)).await {
-            Ok(got) => got,
-            Err(object_store::Error::NotFound { .. }) => {
+        let read = match self.read_whole(&path, MANIFEST_BYTES_MAX as u64).await {
+            Ok(read) => read,
+            Err(failure) if failure.cause == Cause::NotFound => {
                 return Err(TargetError::Unknown { target: target(), name: name.clone() });
             }
-            Err(error) => return Err(self.error("read", &path, &error)),
+            Err(failure) => return Err(self.error("read", &path, failure)),
         };
         let wrong = |source| TargetError::Manifest { target: target(), path: path.clone(), source };
-        if got.meta.size > MANIFEST_BYTES_MAX as u64 {
-            return Err(wrong(ManifestError::TooLong { bytes: got.meta.size }));
-        }
-        let bytes = got.bytes().await.map_err(|error| self.error("read", &path, &error))?;
-        let content = decode(&bytes).map_err(wrong)?;
+        let bytes = read.map_err(|bytes| wrong(ManifestError::TooLong { bytes }))?;
+        let content = decode(&bytes).map_err(|error| match is_foreign(&bytes) {
+            true => TargetError::Foreign { target: target(), name: name.clone() },
+            false => wrong(error),
+        })?;
         if content.name != *name {
             let what = format!("it is the manifest of {}", content.name);
             return Err(TargetError::Contradiction { target: target(), path, what });
         }
         Ok(content)
+    }
+
+    /// The first fields of a manifest. `None` if only reading all of it will tell.
+    pub(crate) async fn manifest_start(&self, name: &CheckpointName) -> Result<Option<Start>, TargetError> {
+        let path = manifest_path(name);
+        let place = &self.path(&path);
+        let read = self.store.call(|store| async move { store.get_range(place, 0..Start::BYTES).await });
+        match read.await {
+            Ok(bytes) => Ok(Start::parse(&bytes)),
+            Err(failure) if failure.cause == Cause::Temporary => Err(self.error("read", &path, failure)),
+            Err(_) => Ok(None),
+        }
     }
 
     /// Begins to read a run.
@@ -266,13 +308,13 @@ impl Target {
         Ok(bytes.into())
     }
 
-    /// Puts a run, and says whether its bytes were uploaded: they were not there yet.
+    /// Puts a run.
     ///
     /// # Errors
     /// [`TargetError`]. A part of the file is never seen.
-    pub async fn put_run(&self, run: &Run) -> Result<(RunEntry, bool), TargetError> {
-        let (file, is_new) = put(self, FileKind::Run, &run.bytes).await?;
-        let entry = RunEntry {
+    pub async fn put_run(&self, run: &Run) -> Result<RunEntry, TargetError> {
+        let file = put(self, FileKind::Run, &run.bytes).await?;
+        Ok(RunEntry {
             hash: file.hash,
             table: run.head.table,
             rows: run.head.rows,
@@ -280,17 +322,16 @@ impl Target {
             last_key: run.head.last_key,
             bytes: file.bytes,
             crc32: file.crc32,
-        };
-        Ok((entry, is_new))
+        })
     }
 
-    /// Puts a shard's small state, and says whether its bytes were uploaded.
+    /// Puts a shard's small state.
     ///
     /// # Errors
     /// [`TargetError`]. A part of the file is never seen.
-    pub async fn put_state(&self, state: &Bytes) -> Result<(StateEntry, bool), TargetError> {
-        let (file, is_new) = put(self, FileKind::State, state).await?;
-        Ok((StateEntry { hash: file.hash, bytes: file.bytes, crc32: file.crc32 }, is_new))
+    pub async fn put_state(&self, state: &Bytes) -> Result<StateEntry, TargetError> {
+        let file = put(self, FileKind::State, state).await?;
+        Ok(StateEntry { hash: file.hash, bytes: file.bytes, crc32: file.crc32 })
     }
 
     /// That every file of a checkpoint is there, with its length. What is in them is not looked at.
@@ -298,7 +339,16 @@ impl Target {
     /// # Errors
     /// The first that is missing or has another length; or the store fails.
     pub async fn look_at_all(&self, content: &Content) -> Result<(), TargetError> {
-        look_at_files(self, &content.files()).await
+        inventory::look_at_files(self, &content.files()).await.map(drop)
+    }
+
+    /// Checks that a delta can build on a checkpoint whose manifest was stored at `stored_ms`. Every file of rows must exist
+    /// with its length. Those that were written later are read whole, and the oldest and the largest must be readable.
+    ///
+    /// # Errors
+    /// The first that fails; or the store fails.
+    pub async fn check_chains(&self, content: &Content, stored_ms: u64) -> Result<(), TargetError> {
+        inventory::check_chains(self, content, stored_ms).await
     }
 
     /// Begins a checkpoint. Waits until files are no longer being pruned.
@@ -325,7 +375,7 @@ impl Target {
     pub async fn rename(&self, content: &Content, name: CheckpointName) -> Result<(), TargetError> {
         let renamed = Content { name, ..content.clone() };
         if self.get_manifest(&renamed.name).await.ok().as_ref() != Some(&renamed) {
-            self.finish(&renamed).await?;
+            self.begin_kept(&renamed.name).await?.finish(&renamed).await?;
         }
         manifests::remove_manifest(self, &content.name).await?;
         directory::sync_folder(self, "manifests").await
@@ -336,19 +386,47 @@ impl Target {
     /// # Errors
     /// As [`Target::begin`].
     pub async fn begin_kept(&self, name: &CheckpointName) -> Result<KeptWriting, TargetError> {
-        let (target, name) = (self.clone(), name.clone());
-        let path = manifest_path(&name);
-        let begun = tokio::spawn(async move { Ok(target.begin(&name).await?.keep_young()) });
-        begun.await.unwrap_or_else(|_| Err(kept::gone(self.url(), path)))
+        KeptWriting::begin(self.clone(), name.clone()).await
     }
 
     /// Removes a file. One that is not there is removed.
     pub(crate) async fn remove(&self, path: &str) -> Result<(), TargetError> {
-        let place = self.path(path);
-        match self.repeated(|| self.store.delete(&place)).await {
-            Ok(()) | Err(object_store::Error::NotFound { .. }) => Ok(()),
-            Err(error) => Err(self.error("remove", path, &error)),
+        let place = &self.path(path);
+        match self.store.call(|store| async move { store.delete(place).await }).await {
+            Err(failure) if failure.cause != Cause::NotFound => Err(self.error("remove", path, failure)),
+            _ => Ok(()),
         }
+    }
+
+    async fn head(&self, path: &str) -> Result<ObjectMeta, Failure> {
+        let place = &self.path(path);
+        match self.store.call(|store| async move { store.head(place).await }).await {
+            // The reply to HEAD has no body, so only GET tells expired credentials from a missing permission.
+            Err(failure) if failure.is_bare && failure.cause != Cause::Temporary => {
+                let options = &GetOptions { range: Some(GetRange::Bounded(0..1)), ..GetOptions::default() };
+                let read =
+                    self.store.call(|store| async move { store.get_opts(place, options.clone()).await });
+                read.await.map(|got| got.meta)
+            }
+            answer => answer,
+        }
+    }
+
+    /// A file's bytes, or its length if that exceeds `bytes_max`.
+    async fn read_whole(&self, path: &str, bytes_max: u64) -> Result<Result<Bytes, u64>, Failure> {
+        let place = &self.path(path);
+        let read = self.store.call(|store| async move {
+            let got = store.get(place).await?;
+            Ok(if got.meta.size > bytes_max { Err(got.meta.size) } else { Ok(got.bytes().await?) })
+        });
+        read.await
+    }
+
+    /// Reads a file only to check its hash.
+    async fn read_through(&self, file: FileEntry) -> Result<(), TargetError> {
+        let mut stream = self.read_file(file).await?;
+        while stream.next().await?.is_some() {}
+        Ok(())
     }
 
     fn is_directory(&self) -> bool {
@@ -366,48 +444,44 @@ impl Target {
         relative.split('/').fold(self.root.clone(), |path, part| path.join(part))
     }
 
-    /// Without credentials: the store's own text is not asked for them.
-    fn error(&self, action: &'static str, path: &str, error: &object_store::Error) -> TargetError {
-        if matches!(error, object_store::Error::NotFound { .. }) {
+    fn error(&self, action: &'static str, path: &str, failure: Failure) -> TargetError {
+        if failure.cause == Cause::NotFound {
             return TargetError::Missing { target: self.url.to_string(), path: path.to_owned() };
         }
-        self.store_error(action, path, error)
+        self.store_error(action, path, failure)
     }
 
-    fn store_error(&self, action: &'static str, path: &str, error: &object_store::Error) -> TargetError {
-        TargetError::Store {
-            target: self.url.to_string(),
-            action,
-            path: path.to_owned(),
-            reason: error::reason(error, &self.secrets),
-        }
+    fn store_error(&self, action: &'static str, path: &str, failure: Failure) -> TargetError {
+        let Failure { cause, reason, .. } = failure;
+        TargetError::Store { target: self.url.to_string(), action, path: path.to_owned(), reason, cause }
     }
 
-    /// Asks a bucket again when it fails in passing: for what the crate that speaks to buckets does not repeat, or not always. `ask` must be
-    /// such that doing it twice is doing it once.
-    async fn repeated<T, F>(&self, ask: impl Fn() -> F) -> object_store::Result<T>
-    where
-        F: Future<Output = object_store::Result<T>>,
-    {
-        let mut tries = 1;
-        loop {
-            match ask().await {
-                Err(error) if tries < TRIES && !self.is_directory() && is_passing(&error) => tries += 1,
-                answer => return answer,
-            }
-        }
+    /// The files directly in a folder, with their names.
+    async fn listed(&self, folder: &str) -> Result<Vec<(String, ObjectMeta)>, TargetError> {
+        let found = self.entries(folder).await?.objects;
+        Ok(children(&self.path(folder), found).collect())
     }
 
-    /// All files of a folder.
-    async fn listed(&self, folder: &str) -> Result<Vec<ObjectMeta>, TargetError> {
-        let path = self.path(folder);
-        let found = self.repeated(|| self.store.list(Some(&path)).try_collect()).await;
-        found.map_err(|error| self.list_error(folder, &error))
+    /// The names of the folders in a folder.
+    async fn folders(&self, folder: &str) -> Result<Vec<String>, TargetError> {
+        let found = self.entries(folder).await?.common_prefixes;
+        Ok(found.iter().filter_map(|path| Some(path.filename()?.to_owned())).collect())
     }
 
     /// A folder that is not there has no files. So a store that says "not found" of a listing has lost the bucket, or means something
     /// else, and nobody may take that for an empty folder: a prune would remove all files.
-    fn list_error(&self, folder: &str, error: &object_store::Error) -> TargetError {
-        self.store_error("list", folder, error)
+    async fn entries(&self, folder: &str) -> Result<ListResult, TargetError> {
+        let path = &self.path(folder);
+        let found = self.store.call(|store| async move { store.list_with_delimiter(Some(path)).await });
+        found.await.map_err(|failure| self.store_error("list", folder, failure))
     }
+}
+
+/// The files that are directly in `folder`, with their names. Those in folders below it are not this target's.
+fn children(folder: &Path, found: Vec<ObjectMeta>) -> impl Iterator<Item = (String, ObjectMeta)> {
+    found.into_iter().filter_map(move |meta| {
+        let name = meta.location.filename()?.to_owned();
+        let depth = meta.location.prefix_match(folder)?.count();
+        (depth == 1).then_some((name, meta))
+    })
 }

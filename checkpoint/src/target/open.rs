@@ -3,13 +3,13 @@
 use std::num::NonZeroU64;
 use std::sync::Arc;
 
-use object_store::ObjectStore;
 use object_store::local::LocalFileSystem;
 use object_store::path::Path;
 use url::{ParseError, Url};
 
-use super::error::reason;
+use super::failure::Failure;
 use super::redact::{environment, hide, secrets};
+use super::store::Store;
 use super::{Rate, Target, TargetError};
 
 /// How a target is used.
@@ -21,6 +21,7 @@ pub struct TargetOptions {
     pub bytes_per_second: Option<NonZeroU64>,
 }
 
+const SCHEMES: [&str; 10] = ["file", "s3", "s3a", "gs", "az", "adl", "azure", "abfs", "abfss", "https"];
 const NO_PATH: &str = "it names no absolute path";
 
 /// In `abfss://container@account...` the user part is the container.
@@ -28,19 +29,52 @@ fn has_credentials(url: &Url) -> bool {
     url.password().is_some() || !(url.username().is_empty() || matches!(url.scheme(), "abfs" | "abfss"))
 }
 
-/// A URL without credentials; or what is wrong with it.
-fn parse(text: &str, shown: &str) -> Result<Url, String> {
+fn parse(text: &str, shown: &str) -> Result<Url, TargetError> {
+    let bad = |reason: String| TargetError::Url { url: shown.to_owned(), reason };
     let url = Url::parse(text).map_err(|error| match error {
         ParseError::RelativeUrlWithoutBase if text.starts_with('/') => {
-            format!("a directory is named as file://{shown}")
+            bad(format!("a directory is named as file://{shown}"))
         }
-        ParseError::RelativeUrlWithoutBase => "it does not begin with file://, s3:// or the like".to_owned(),
-        error => error.to_string(),
+        ParseError::RelativeUrlWithoutBase => bad("it does not begin with file://, s3:// or the like".into()),
+        error => bad(error.to_string()),
     })?;
     if has_credentials(&url) || url.query().is_some() {
-        return Err("credentials and options come from the environment, not with the URL".into());
+        return Err(bad("credentials and options come from the environment, not with the URL".into()));
     }
-    Ok(url)
+    if !SCHEMES.contains(&url.scheme()) {
+        return Err(bad("the scheme must be file://, s3://, gs:// or az://".into()));
+    }
+    if url.scheme() == "file" && url.to_file_path().is_err() {
+        return Err(bad(NO_PATH.into()));
+    }
+    match ambiguity(text, &url) {
+        Some(reason) => Err(TargetError::Ambiguous { url: shown.to_owned(), reason }),
+        None => Ok(url),
+    }
+}
+
+/// Which part of `text` the URL's syntax drops or changes, so that two runs could share a target without knowing.
+fn ambiguity(text: &str, url: &Url) -> Option<&'static str> {
+    // A line that was read from a file.
+    let text = text.trim_end_matches(['\r', '\n']);
+    let (lower, is_bucket) = (text.to_ascii_lowercase(), url.scheme() != "file");
+    let is_dots = |part: &str| matches!(part.replace("%2e", ".").as_str(), "." | "..");
+    Some(match () {
+        () if text.contains('#') => "the part from '#' on would be ignored: remove it, or write '#' as %23",
+        () if text.contains(char::is_control) || text.ends_with(' ') => {
+            "control characters and trailing spaces would be ignored: remove them"
+        }
+        () if lower.contains("%2f") || (!is_bucket && text.contains('\\')) => {
+            "%2F and backslashes would be read as '/': write '/', or use another character"
+        }
+        () if is_bucket && url.port().is_some() => {
+            "the port would be ignored: set the endpoint in the environment, as with AWS_ENDPOINT_URL"
+        }
+        () if is_bucket && lower.split('/').any(is_dots) => {
+            "'.' and '..' would be removed from the key: give the path without them"
+        }
+        () => return None,
+    })
 }
 
 /// Without a password, and without what stands behind a question mark.
@@ -56,13 +90,7 @@ fn shown(url: &str, secrets: &[String]) -> String {
 }
 
 pub(super) fn check_url(text: &str) -> Result<(), TargetError> {
-    let shown = shown(text, &secrets(&environment()));
-    let bad = |reason: String| TargetError::Url { url: shown.clone(), reason };
-    let url = parse(text, &shown).map_err(bad)?;
-    if url.scheme() == "file" && url.to_file_path().is_err() {
-        return Err(bad(NO_PATH.into()));
-    }
-    Ok(())
+    parse(text, &shown(text, &secrets(&environment()))).map(drop)
 }
 
 pub(super) fn open_or_create(
@@ -72,10 +100,7 @@ pub(super) fn open_or_create(
 ) -> Result<Target, TargetError> {
     let shown = shown(text, &secrets(variables));
     let bad = |reason: String| TargetError::Url { url: shown.clone(), reason };
-    let url = parse(text, &shown).map_err(bad)?;
-    #[cfg(feature = "clouds")]
-    let variables = &super::credentials::resolve(url.scheme(), variables).map_err(bad)?;
-    let secrets = secrets(variables);
+    let url = parse(text, &shown)?;
     let of_store = |store, root, directory| Target {
         store,
         root,
@@ -83,10 +108,10 @@ pub(super) fn open_or_create(
         directory,
         rate: options.bytes_per_second.map(|rate| Arc::new(Rate::new(rate))),
         bytes_read: Arc::default(),
-        secrets: secrets.clone().into(),
+        tasks: Default::default(),
     };
     if url.scheme() != "file" {
-        let (store, root) = bucket(&url, variables, &secrets).map_err(bad)?;
+        let (store, root) = bucket(&url, variables).map_err(bad)?;
         return Ok(of_store(store, root, None));
     }
     let directory = url.to_file_path().map_err(|()| bad(NO_PATH.into()))?;
@@ -94,20 +119,17 @@ pub(super) fn open_or_create(
         std::fs::create_dir_all(&directory).map_err(|error| bad(error.to_string()))?;
     }
     let store = LocalFileSystem::new_with_prefix(&directory)
-        .map_err(|error| bad(reason(&error, &secrets)))?
+        .map_err(|error| bad(Failure::of(&error, &[]).reason))?
         .with_fsync(true);
-    Ok(of_store(Arc::new(store), Path::default(), Some(directory.into())))
+    Ok(of_store(Store::local(Arc::new(store)), Path::default(), Some(directory.into())))
 }
 
-type Bucket = (Arc<dyn ObjectStore>, Path);
-
 #[cfg(feature = "clouds")]
-fn bucket(url: &Url, variables: &[(String, String)], secrets: &[String]) -> Result<Bucket, String> {
-    super::bucket::open(url, variables, super::bucket::Patience::new(variables))
-        .map_err(|error| reason(&error, secrets))
+fn bucket(url: &Url, variables: &[(String, String)]) -> Result<(Arc<Store>, Path), String> {
+    super::bucket::open(url, variables, super::retry::Policy::new(variables))
 }
 
 #[cfg(not(feature = "clouds"))]
-fn bucket(url: &Url, _: &[(String, String)], _: &[String]) -> Result<Bucket, String> {
+fn bucket(url: &Url, _: &[(String, String)]) -> Result<(Arc<Store>, Path), String> {
     Err(format!("this build supports file:// only, and not {}:// (feature `clouds`)", url.scheme()))
 }

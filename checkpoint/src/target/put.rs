@@ -1,69 +1,66 @@
 //! Files on their way in.
 //!
-//! A bucket's answer may be lost of what was done. A file is what its name says, so whether it is there tells; a manifest is created once, so
-//! whoever cannot tell reads what is there. A directory loses no answer: what is there after an error may be gone after a power cut, because
-//! its folder was not synced.
+//! A file is written even if one of its name exists, because that one may be corrupt, in cold storage or about to expire.
+//!
+//! A bucket's answer may be lost of what was done. A manifest is created once, so whoever cannot tell reads what is there. A directory loses
+//! no answer: what is there after an error may be gone after a power cut, because its folder was not synced.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::{StreamExt, TryStreamExt, stream};
 use object_store::path::Path;
-use object_store::{ObjectStoreExt, PutMode, PutOptions, PutPayload};
+use object_store::{ObjectStoreExt, PutMode, PutPayload};
 
-use super::error::reason;
+use super::failure::Failure;
 use super::manifests::manifest_path;
-use super::{Target, TargetError};
+use super::store::Objects;
+use super::{Cause, Target, TargetError};
 use crate::hash::FileHasher;
 use crate::manifest::{Content, FileEntry, FileKind, encode};
 
-/// Files whose lengths are asked for at a time.
-const LOOKS_AT_ONCE: usize = 16;
 /// A longer file goes in parts.
 const PARTS_FROM_BYTES: usize = 16 << 20;
 /// Bytes of a part: stores take no shorter ones than 5 MiB.
 const PART_BYTES: usize = 8 << 20;
 /// Giving parts up is for the store's own sake: nobody waits for long.
 const ABORT_WITHIN: Duration = Duration::from_secs(10);
-/// How often a manifest is put of which nothing is there: a store may refuse whoever meets a removal of the same name.
-const CREATE_TRIES: usize = 3;
-/// Only the second try may begin later than this, because the first may have stalled.
-const CREATE_WITHIN: Duration = Duration::from_secs(30);
 
-pub(super) async fn put(
-    target: &Target,
-    kind: FileKind,
-    bytes: &Bytes,
-) -> Result<(FileEntry, bool), TargetError> {
+pub(super) async fn put(target: &Target, kind: FileKind, bytes: &Bytes) -> Result<FileEntry, TargetError> {
     let mut hasher = FileHasher::default();
     hasher.update(bytes);
     let found = hasher.finish();
     let file = FileEntry { kind, hash: found.hash, bytes: found.bytes, crc32: found.crc32 };
-    match look_at(target, &file).await {
-        Ok(()) => return Ok((file, false)),
-        // Not there, or what was there is cut: the right bytes take its place.
-        Err(error) if error.is_damage() => {}
-        Err(error) => return Err(error),
+    write(target, &file.path(), bytes).await?;
+    Ok(file)
+}
+
+/// Writes a file, over one that is there. When this returns it is durable.
+pub(super) async fn write(target: &Target, path: &str, bytes: &Bytes) -> Result<(), TargetError> {
+    let place = &target.path(path);
+    let written = target.store.call(|store| async move {
+        if bytes.len() > PARTS_FROM_BYTES {
+            return put_in_parts(target, store, place, bytes).await;
+        }
+        target.may_go(bytes.len() as u64).await;
+        store.put(place, PutPayload::from_bytes(bytes.clone())).await.map(drop)
+    });
+    let Err(failure) = written.await else { return Ok(()) };
+    // When the answer to the last request of a multipart upload is lost, its repetition is told that there is no such upload.
+    let may_be_there = !target.is_directory() && failure.cause != Cause::Temporary;
+    if may_be_there && is_there(target, path, bytes).await.is_ok_and(|found| found == Some(true)) {
+        return Ok(());
     }
-    let path = file.path();
-    let put = if bytes.len() > PARTS_FROM_BYTES {
-        put_in_parts(target, &target.path(&path), bytes).await
-    } else {
-        target.may_go(file.bytes).await;
-        target.store.put(&target.path(&path), PutPayload::from_bytes(bytes.clone())).await.map(drop)
-    };
-    // Whatever the error says: when the answer to the last request of an upload is lost, its repetition hears that there is no such upload.
-    if let Err(error) = put
-        && (target.is_directory() || look_at(target, &file).await.is_err())
-    {
-        return Err(target.store_error("write", &path, &error));
-    }
-    Ok((file, true))
+    Err(target.store_error("write", path, failure))
 }
 
 /// A part is one request: a slow connection repeats it, and not the whole file. The file is there after the last.
-async fn put_in_parts(target: &Target, path: &Path, bytes: &Bytes) -> object_store::Result<()> {
-    let mut upload = target.store.put_multipart(path).await?;
+async fn put_in_parts(
+    target: &Target,
+    store: Objects,
+    path: &Path,
+    bytes: &Bytes,
+) -> object_store::Result<()> {
+    let mut upload = store.put_multipart(path).await?;
     let mut put = Ok(());
     let mut at = 0;
     while put.is_ok() && at < bytes.len() {
@@ -83,30 +80,6 @@ async fn put_in_parts(target: &Target, path: &Path, bytes: &Bytes) -> object_sto
     put
 }
 
-/// That a file is there, with its length. What is in it is not looked at.
-async fn look_at(target: &Target, file: &FileEntry) -> Result<(), TargetError> {
-    let path = file.path();
-    let meta = target.store.head(&target.path(&path)).await;
-    let found = meta.map_err(|error| target.error("inspect", &path, &error))?.size;
-    if found != file.bytes {
-        return Err(TargetError::Length {
-            target: target.url.to_string(),
-            path,
-            expected: file.bytes,
-            found,
-        });
-    }
-    Ok(())
-}
-
-pub(super) async fn look_at_files(target: &Target, files: &[FileEntry]) -> Result<(), TargetError> {
-    let look = |file: FileEntry| {
-        let target = target.clone();
-        async move { look_at(&target, &file).await }
-    };
-    stream::iter(files.to_vec()).map(look).buffer_unordered(LOOKS_AT_ONCE).try_collect().await
-}
-
 /// A manifest as bytes, before anything is asked of the store.
 pub(super) fn encode_manifest(target: &Target, content: &Content) -> Result<Vec<u8>, TargetError> {
     let path = manifest_path(&content.name);
@@ -119,72 +92,44 @@ pub(crate) async fn create_manifest(
     content: &Content,
     bytes: Vec<u8>,
 ) -> Result<(), TargetError> {
-    let (path, bytes, began) = (manifest_path(&content.name), Bytes::from(bytes), Instant::now());
+    let (path, bytes) = (manifest_path(&content.name), Bytes::from(bytes));
     let (url, name) = (target.url.to_string(), content.name.clone());
-    let mut tries = 1;
-    loop {
-        let options = PutOptions::from(PutMode::Create);
-        let put = target.store.put_opts(&target.path(&path), bytes.clone().into(), options).await;
-        let Err(error) = put else { return Ok(()) };
-        // It may be this very one that is there.
-        match is_there(target, &path, &bytes).await {
-            Ok(Some(true)) if !target.is_directory() => return Ok(()),
-            Ok(Some(false)) => return Err(TargetError::Exists { target: url, name }),
-            Ok(None)
-                if tries < CREATE_TRIES
-                    && (tries == 1 || began.elapsed() < CREATE_WITHIN)
-                    && is_passing(&error) =>
-            {
-                tries += 1;
-            }
-            Ok(None) => return Err(target.store_error("write", &path, &error)),
-            Ok(Some(true)) | Err(_) => {
-                let reason = reason(&error, &target.secrets);
-                return Err(TargetError::Unsure { target: url, name, reason });
-            }
-        }
+    let Err(failure) = create(target, &path, &bytes).await else { return Ok(()) };
+    // It may be this very one that is there.
+    match is_there(target, &path, &bytes).await {
+        Ok(Some(true)) if !target.is_directory() => Ok(()),
+        Ok(Some(false)) => Err(TargetError::Exists { target: url, name }),
+        Ok(None) => Err(target.store_error("write", &path, failure)),
+        Ok(Some(true)) | Err(_) => Err(TargetError::Unsure { target: url, name, reason: failure.reason }),
     }
 }
 
+/// Writes a file unless it exists.
+async fn create(target: &Target, path: &str, bytes: &Bytes) -> Result<(), Failure> {
+    let place = &target.path(path);
+    let created = target.store.call(|store| async move {
+        store.put_opts(place, bytes.clone().into(), PutMode::Create.into()).await.map(drop)
+    });
+    created.await
+}
+
 /// Whether a file has these bytes; `None`: there is none.
-async fn is_there(target: &Target, path: &str, bytes: &Bytes) -> object_store::Result<Option<bool>> {
-    match target.store.get(&target.path(path)).await {
-        Ok(found) if found.meta.size != bytes.len() as u64 => Ok(Some(false)),
-        Ok(found) => Ok(Some(found.bytes().await? == *bytes)),
-        Err(object_store::Error::NotFound { .. }) => Ok(None),
-        Err(error) => Err(error),
+async fn is_there(target: &Target, path: &str, bytes: &Bytes) -> Result<Option<bool>, Failure> {
+    match target.read_whole(path, bytes.len() as u64).await {
+        Ok(found) => Ok(Some(found.is_ok_and(|found| found == *bytes))),
+        Err(failure) if failure.cause == Cause::NotFound => Ok(None),
+        Err(failure) => Err(failure),
     }
 }
 
 /// That the store creates a file once, seen by one that is there.
-pub(super) async fn creates_once(target: &Target, path: &str, text: &str) -> Result<(), TargetError> {
+pub(super) async fn creates_once(target: &Target, path: &str, bytes: &Bytes) -> Result<(), TargetError> {
     if target.is_directory() {
         return Ok(());
     }
-    let place = target.path(path);
-    let is_created = || async {
-        let options = PutOptions::from(PutMode::Create);
-        match target.store.put_opts(&place, text.to_owned().into(), options).await {
-            Err(object_store::Error::AlreadyExists { .. }) => Ok(false),
-            created => created.map(|_| true),
-        }
-    };
-    match target.repeated(is_created).await {
-        Ok(false) => Ok(()),
-        Ok(true) => Err(TargetError::Unconditional { target: target.url.to_string() }),
-        Err(error) => Err(target.store_error("write", path, &error)),
+    match create(target, path, bytes).await {
+        Ok(()) => Err(TargetError::Unconditional { target: target.url.to_string() }),
+        Err(failure) if failure.cause == Cause::Exists => Ok(()),
+        Err(failure) => Err(target.store_error("write", path, failure)),
     }
-}
-
-/// Whether another try may succeed.
-pub(super) fn is_passing(error: &object_store::Error) -> bool {
-    use object_store::Error;
-    !matches!(
-        error,
-        Error::NotFound { .. }
-            | Error::PermissionDenied { .. }
-            | Error::Unauthenticated { .. }
-            | Error::NotSupported { .. }
-            | Error::NotImplemented { .. }
-    )
 }

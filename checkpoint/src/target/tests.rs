@@ -25,8 +25,8 @@ fn run(keys: std::ops::Range<u64>) -> Run {
 
 async fn content(target: &Target, name: &str) -> Content {
     let mut content = crate::manifest::sample();
-    let (entry, _) = target.put_run(&run(0..9)).await.expect("put");
-    let (state, _) = target.put_state(&Bytes::from_static(b"small")).await.expect("put");
+    let entry = target.put_run(&run(0..9)).await.expect("put");
+    let state = target.put_state(&Bytes::from_static(b"small")).await.expect("put");
     let mut shard: ShardEntry = content.shards[1].clone();
     (shard.first_key, shard.state) = (0, state);
     shard.links[0].runs = vec![entry];
@@ -47,9 +47,42 @@ async fn a_checkpoint_is_there_once_its_manifest_is() {
     assert_eq!(target.get_manifest(&content.name).await.expect("there"), content);
     assert_eq!(target.list().await.expect("a list")[0].name, content.name);
     assert!(matches!(target.finish(&content).await, Err(TargetError::Exists { .. })), "never changed");
-    // The same bytes are not put again.
-    assert!(!target.put_run(&run(0..9)).await.expect("put").1);
-    assert!(target.put_run(&run(0..10)).await.expect("put").1);
+}
+
+#[tokio::test]
+async fn a_changed_file_ends_its_chain_and_is_repaired_by_a_base() {
+    let (home, target) = target();
+    let content = content(&target, "one").await;
+    target.finish(&content).await.expect("a checkpoint");
+    let stored_ms = target.list().await.expect("a list")[0].created_ms;
+    target.check_chains(&content, stored_ms).await.expect("intact");
+    let path = home.path().join("a b/ckpt").join(content.shards[0].links[0].runs[0].file().path());
+    let whole = std::fs::read(&path).expect("the run");
+    std::fs::write(&path, vec![0; whole.len()]).expect("overwritten");
+    assert!(target.check_chains(&content, stored_ms - 1000).await.expect_err("changed").is_damage());
+    target.put_run(&run(0..9)).await.expect("put");
+    assert_eq!(std::fs::read(&path).expect("the run"), whole);
+}
+
+#[test]
+fn urls_that_would_share_a_target_are_refused() {
+    let ambiguous = [
+        "file:///run#1",
+        "s3://b/run#",
+        "file:///run ",
+        "file:///r\tun",
+        "file:///a\\b",
+        "s3://b/a%2Fb",
+        "s3://b:9000/run",
+        "s3://b/a/../run",
+        "s3://b/%2E/run",
+    ];
+    for url in ambiguous {
+        assert!(matches!(Target::check_url(url), Err(TargetError::Ambiguous { .. })), "{url:?}");
+    }
+    for url in ["file:///run%231", "file:///a b/../run", "s3://b/run\n", "s3://b/..run/"] {
+        Target::check_url(url).expect(url);
+    }
 }
 
 /// A power cut may take it.
@@ -61,7 +94,6 @@ async fn what_is_there_and_could_not_be_synced_is_not_taken_for_put() {
     let unsynced = Dying::without_syncs(&target);
     let error = unsynced.put_run(&run(0..20)).await.expect_err("it may go");
     assert!(error.to_string().contains("cannot be synced"), "{error}");
-    assert!(!target.put_run(&run(0..20)).await.expect("put").1, "it is there");
     let error = create_manifest(&unsynced, &content, bytes).await.expect_err("it may go");
     assert!(matches!(&error, TargetError::Unsure { .. }), "{error}");
     assert!(target.has(&content.name).await.expect("asked"), "it is there");
@@ -83,7 +115,7 @@ async fn without_all_of_its_files_there_is_no_checkpoint() {
     assert_eq!(target.list().await.expect("a list"), []);
     // Put again, it is whole again.
     std::fs::write(&path, &whole[..20]).expect("cut");
-    assert!(target.put_run(&run(0..9)).await.expect("put").1, "what was cut is not taken for it");
+    target.put_run(&run(0..9)).await.expect("put");
     target.finish(&content).await.expect("a checkpoint");
 }
 

@@ -11,10 +11,11 @@
 use std::time::{Duration, Instant};
 
 use super::directory::sync_folder;
+use super::inventory::look_at_files;
 use super::manifests::{manifest_path, remove_manifest};
 use super::marks::{Mark, MarkKind};
-use super::put::{create_manifest, encode_manifest, look_at_files};
-use super::{KeptWriting, Target, TargetError};
+use super::put::{create_manifest, encode_manifest};
+use super::{Target, TargetError};
 use crate::manifest::{Content, FileEntry};
 use crate::name::CheckpointName;
 
@@ -22,20 +23,22 @@ use crate::name::CheckpointName;
 pub(super) const PRUNE_WAIT_MAX: Duration = Duration::from_secs(120);
 /// Between two looks at it.
 const PRUNE_LOOK_EVERY: Duration = Duration::from_millis(200);
-/// Files that are looked at before the mark's age is.
-const LOOKS_BETWEEN_RENEWALS: usize = 4096;
+/// Between two looks at the mark's age, while the files are looked at.
+const KEEP_YOUNG_EVERY: Duration = Duration::from_secs(10);
 
 /// A checkpoint that is being written: while its mark is young no prune takes files away. Files may be put by other processes too.
 ///
 /// Invariants:
-/// - a file may be taken for "there already" only while the mark is young: renew it at least every other minute, or have it kept young
-///   ([`Writing::keep_young`]);
+/// - files are safe from prunes only while the mark is young: renew it at least every other minute, or have it kept young
+///   ([`Target::begin_kept`]);
 /// - dropping it leaves the mark, which grows stale: whoever died looks the same.
 #[derive(Debug)]
 pub struct Writing {
     target: Target,
     name: CheckpointName,
     mark: Mark,
+    /// The request that creates the manifest was sent.
+    is_sent: bool,
 }
 
 impl Writing {
@@ -44,14 +47,27 @@ impl Writing {
         name: &CheckpointName,
         wait_max: Duration,
     ) -> Result<Writing, TargetError> {
+        Writing::begin_unless(target, name, wait_max, std::future::pending()).await
+    }
+
+    /// Removes its marker and returns the error of `cancelled`, if that comes first.
+    pub(super) async fn begin_unless(
+        target: &Target,
+        name: &CheckpointName,
+        wait_max: Duration,
+        cancelled: impl Future<Output = TargetError>,
+    ) -> Result<Writing, TargetError> {
         if target.has(name).await? {
             return Err(TargetError::Exists { target: target.url.to_string(), name: name.clone() });
         }
         let mark = Mark::put(target, MarkKind::Writing, name.as_str()).await?;
-        let mut writing = Writing { target: target.clone(), name: name.clone(), mark };
+        let mut writing = Writing { target: target.clone(), name: name.clone(), mark, is_sent: false };
         let begun = async {
             writing.mark.keeps_what_is_there(target).await?;
-            writing.wait_for_prunes(wait_max).await
+            tokio::select! {
+                waited = writing.wait_for_prunes(wait_max) => waited,
+                error = cancelled => Err(error),
+            }
         };
         match begun.await {
             Ok(()) => Ok(writing),
@@ -81,12 +97,6 @@ impl Writing {
     /// The store fails. The mark is as old as it was.
     pub async fn renew(&mut self) -> Result<(), TargetError> {
         self.mark.renew(&self.target).await.map(drop)
-    }
-
-    /// Has the mark kept young by a task, until it is finished or dropped.
-    #[must_use]
-    pub fn keep_young(self) -> KeptWriting {
-        KeptWriting::new(self)
     }
 
     /// The end of [`Writing::finish`] alone.
@@ -121,7 +131,7 @@ impl Writing {
     }
 
     /// Makes it a checkpoint: sees that every file is there with its length, and creates the manifest. When this returns it is
-    /// durable. The mark goes, unless a bucket failed: a request that nobody waits for any more may still be on its way.
+    /// durable. The mark goes, unless a bucket failed to create the manifest: a request that nobody waits for any more may still be on its way.
     ///
     /// # Errors
     /// The content has another name; a file is missing or has another length; there is a checkpoint of this name already; the content
@@ -129,7 +139,8 @@ impl Writing {
     pub async fn finish(mut self, content: &Content) -> Result<(), TargetError> {
         let created = self.create(content).await;
         if let Err(error) = &created
-            && error.is_of_the_store()
+            && error.is_temporary()
+            && self.is_sent
             && !self.target.is_directory()
         {
             return created;
@@ -154,8 +165,9 @@ impl Writing {
         let bytes = encode_manifest(&self.target, content)?;
         let files = content.files();
         while !self.look_at(&files).await? {}
-        // Some were found there, perhaps when whoever had put them had not synced the folder yet, or could not.
+        // Whoever put a file may have failed to sync the folder.
         sync_folder(&self.target, "files").await?;
+        self.is_sent = true;
         create_manifest(&self.target, content, bytes).await?;
         self.look_back(&files).await
     }
@@ -164,13 +176,14 @@ impl Writing {
     async fn look_at(&mut self, files: &[FileEntry]) -> Result<bool, TargetError> {
         self.renew().await?;
         self.wait_for_prunes(PRUNE_WAIT_MAX).await?;
-        for some in files.chunks(LOOKS_BETWEEN_RENEWALS) {
-            look_at_files(&self.target, some).await?;
-            if !self.mark.keep_young(&self.target).await? {
-                return Ok(false);
+        let mut looking = std::pin::pin!(look_at_files(&self.target, files));
+        loop {
+            match tokio::time::timeout(KEEP_YOUNG_EVERY, &mut looking).await {
+                Ok(looked) => return looked.map(|_| self.mark.is_young()),
+                Err(_) if self.mark.keep_young(&self.target).await? => {}
+                Err(_) => return Ok(false),
             }
         }
-        Ok(self.mark.is_young())
     }
 
     /// Whoever was paused between its look and the manifest may have created it when a prune had read the others: then the files are

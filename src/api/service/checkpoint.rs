@@ -97,7 +97,7 @@ impl CheckpointService for CheckpointDoor {
         self.view.leading_meta()?;
         let checkpointer = self.backups.checkpointer.clone();
         let events = events_of(|events| async move {
-            checkpointer.create_checkpoint_here(&tenant.scope, request, &events).await
+            checkpointer.create_checkpoint_here(&tenant.scope, request, None, &events).await
         });
         Ok(audited(audit, events, is_done))
     }

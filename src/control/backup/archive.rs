@@ -28,6 +28,7 @@ use futures_util::{StreamExt, stream};
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
+use super::target::{open, stalled};
 use crate::config::ServerConfig;
 use crate::meta::state::{META_GROUP, is_gone};
 use crate::node::peer::Liveness;
@@ -45,7 +46,9 @@ const GROUPS_AT_ONCE: usize = 4;
 /// Where this node archives to, and how far the groups are.
 #[derive(Debug, Default)]
 pub(crate) struct Archive {
-    target: Option<Target>,
+    is_on: bool,
+    /// During a round of turns: the target, and when the round last made progress.
+    running: Mutex<Option<(Target, Instant)>>,
     /// By group, the last entry that is archived, as far as this node knows.
     known: Mutex<HashMap<u64, u64>>,
     leaving: Leaving,
@@ -54,23 +57,36 @@ pub(crate) struct Archive {
 }
 
 impl Archive {
-    /// Opens the target; an empty URL is none. Blocks on the disk.
+    /// An empty URL is no archive.
     ///
     /// # Errors
-    /// The URL leads nowhere. A bucket that does not answer is no error here.
-    pub(crate) fn open(url: &str) -> Result<Self, TargetError> {
-        let target = if url.is_empty() { None } else { Some(Target::create(url)?) };
-        Ok(Archive { target, ..Archive::default() })
+    /// It is no URL of a target. Whatever else keeps the target from opening is reported by health, and stops no node.
+    pub(crate) fn new(url: &str) -> Result<Self, TargetError> {
+        match Target::check_url(url) {
+            Err(error @ TargetError::Url { .. }) if !url.is_empty() => Err(error),
+            _ => Ok(Archive { is_on: !url.is_empty(), ..Archive::default() }),
+        }
     }
 
     pub(crate) fn problem(&self) -> Option<BackupProblem> {
-        let detail = self.failures.lock().iter().find_map(std::sync::Weak::upgrade)?.to_string();
+        let failure = self.failures.lock().iter().find_map(std::sync::Weak::upgrade);
+        let detail = failure.map(|failure| failure.to_string()).or_else(|| {
+            let (target, since) = self.running.lock().clone()?;
+            stalled(Some(&target), since, Instant::now())
+        })?;
         Some(BackupProblem {
             kind: Kind::Archive.into(),
             namespace: "*".to_owned(),
             subject: String::new(),
             detail,
         })
+    }
+
+    /// A segment has reached the target.
+    fn progressed(&self) {
+        if let Some((_, since)) = &mut *self.running.lock() {
+            *since = Instant::now();
+        }
     }
 
     fn failed(&self, error: String) -> Arc<String> {
@@ -84,7 +100,7 @@ impl Archive {
     pub(super) async fn begin(&self) {
         const WITHIN: Duration = Duration::from_secs(5);
         let deadline = Instant::now() + WITHIN;
-        while self.target.is_some() && self.index(META_GROUP).is_none() {
+        while self.is_on && self.index(META_GROUP).is_none() {
             if Instant::now() >= deadline {
                 tracing::warn!("the archive does not answer, so this checkpoint may not be replayable");
                 return;
@@ -145,8 +161,11 @@ pub(crate) struct Archiver {
 impl Archiver {
     /// Runs until `stop`; ends at once when nothing is archived.
     pub(crate) async fn run(self: Arc<Self>, stop: CancellationToken) {
-        let Some(target) = self.archive.target.clone() else { return };
+        if !self.archive.is_on {
+            return;
+        }
         let pace = Pace::of(&self.config);
+        let Some(target) = stop.run_until_cancelled(self.open_target(pace.interval)).await else { return };
         // By group that is followed here: how far its archive is, since it has been behind.
         let mut behind: HashMap<u64, (Option<u64>, Instant)> = HashMap::new();
         let mut turns: HashMap<u64, GroupTurns> = HashMap::new();
@@ -187,17 +206,36 @@ impl Archiver {
                 (led.group, group)
             };
             let taken = stream::iter(begun).map(take).buffer_unordered(GROUPS_AT_ONCE).collect::<Vec<_>>();
+            *archive.running.lock() = Some((target.clone(), Instant::now()));
             tokio::select! {
                 () = stop.cancelled() => return,
                 (taken, ()) = join(taken, self.retention.look_up_left(&target)) => turns.extend(taken),
             }
+            *archive.running.lock() = None;
             self.measure_archive();
+        }
+    }
+
+    /// Tries until the target opens. The logs are retained meanwhile, as while it does not answer.
+    async fn open_target(&self, interval: Duration) -> Target {
+        let mut failure = None;
+        loop {
+            let error = match open(self.config.archive.clone(), Target::create).await {
+                Ok(target) => return target,
+                Err(error) => error,
+            };
+            if failure.replace(self.archive.failed(error.to_string())).is_none() {
+                tracing::warn!(%error, "cannot open the archive; retaining the log and retrying");
+            }
+            self.hold_logs();
+            self.measure_archive();
+            tokio::time::sleep(interval).await;
         }
     }
 
     /// Takes in how far the archive is, as another node of the cluster knows it.
     pub(crate) fn hear_archived(&self, marks: &[ArchivedGroup]) {
-        if self.archive.target.is_some() {
+        if self.archive.is_on {
             self.archive.hear(marks, &self.view.meta_state(), &self.held_groups());
         }
     }

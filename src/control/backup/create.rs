@@ -17,7 +17,7 @@ use std::time::{Duration, Instant, SystemTime};
 use derive_new::new;
 use evershard_checkpoint::manifest::Content;
 use evershard_checkpoint::name::CheckpointName;
-use evershard_checkpoint::target::{Target, TargetError};
+use evershard_checkpoint::target::Target;
 use evershard_proto::namespace::Scope;
 use evershard_proto::shard_command::CLUSTER_VERSION_CUTS;
 use evershard_proto::v1::create_checkpoint_event::Event;
@@ -31,23 +31,26 @@ use tokio::sync::{Semaphore, mpsc};
 
 use super::Archive;
 use super::lineage::split_of;
-use super::target::{create_target, target_error};
+use super::target::{Markers, create_target, target_error};
 use crate::config::ServerConfig;
 use crate::error::RequestError;
 use crate::meta::namespaces;
 use crate::meta::state::find_group;
 use crate::node::group::VersionGate;
-use crate::node::replica::{IdentityStore, MetaView};
+use crate::node::replica::MetaView;
 use crate::process::turns::Turns;
-use crate::shard::SmallState;
 use crate::telemetry::metric_definitions as metric;
 use cutting::{Cutter, Moment, shard_cuts};
+use parent::Parents;
+use turn::Turn;
 use writer::Writer;
 
 mod chains;
 pub(super) mod content;
 pub(super) mod cutting;
+mod parent;
 mod superseded;
+mod turn;
 mod writer;
 
 /// For every node to say that it knows what a cut is.
@@ -75,11 +78,13 @@ fn disconnected() -> RequestError {
 #[derive(new)]
 pub(crate) struct Checkpointer {
     config: Arc<ServerConfig>,
-    identity: Arc<IdentityStore>,
     view: Arc<MetaView>,
     versions: Arc<VersionGate>,
     cutter: Arc<Cutter>,
     archive: Arc<Archive>,
+    markers: Arc<Markers>,
+    #[new(default)]
+    parents: Parents,
     /// Of two requests for one name, the second must not set aside the checkpoint of the first.
     #[new(default)]
     renaming: Turns<Scope>,
@@ -90,7 +95,7 @@ pub(crate) struct Checkpointer {
 }
 
 impl Checkpointer {
-    /// Creates a checkpoint of a scope of the cluster that this node leads.
+    /// Creates a checkpoint of a scope of the cluster that this node leads. `target` is the scope's, if the caller has opened it.
     ///
     /// # Errors
     /// NOT_LEADER elsewhere; INVALID for a name or a target; CONFLICT when there is one of this name; UNAVAILABLE when workers, shards
@@ -99,12 +104,14 @@ impl Checkpointer {
         &self,
         scope: &Scope,
         request: CreateCheckpointRequest,
+        target: Option<Target>,
         events: &Events,
     ) -> Result<(), RequestError> {
         self.view.leading_meta()?;
         let name = request.name.clone();
         let request = CreateCheckpointRequest { url: scope.location(&request.url), ..request };
-        let created = self.create_checkpoint_of(scope, request, events).await;
+        let created =
+            self.markers.until_stop(self.create_checkpoint_of(scope, request, target, events)).await;
         match &created {
             Ok(()) => {
                 let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
@@ -120,6 +127,7 @@ impl Checkpointer {
         &self,
         scope: &Scope,
         request: CreateCheckpointRequest,
+        target: Option<Target>,
         events: &Events,
     ) -> Result<(), RequestError> {
         let name: CheckpointName = request
@@ -127,7 +135,11 @@ impl Checkpointer {
             .parse()
             .map_err(|error| RequestError::new(ErrorKind::Invalid, format!("{error}")))?;
         self.versions.require_cluster_version(CLUSTER_VERSION_CUTS, Instant::now() + RAISE_WITHIN).await?;
-        let target = create_target(&self.config, &request.url).await?;
+        let target = match target {
+            Some(target) => target,
+            None => create_target(&self.config, &request.url).await?,
+        };
+        let target = target.tracked_by(self.markers.tasks.clone());
         {
             let _renaming = self.renaming.lock(scope).await;
             let state = namespaces::view(&self.view.meta_state(), scope);
@@ -136,17 +148,22 @@ impl Checkpointer {
         // Dropped on whatever way, it takes its mark away.
         let writing = target.begin_kept(&name).await.map_err(|error| target_error(&error))?;
         self.archive.begin().await;
-        let _turn = tokio::select! {
-            turn = tokio::time::timeout(TURN_WITHIN, self.turns.acquire()) => turn.map_err(|_| {
+        let mut turn = Turn::new(&self.turns);
+        tokio::select! {
+            taken = tokio::time::timeout(TURN_WITHIN, turn.take()) => taken.map_err(|_| {
                 let what = format!("other checkpoints have been running for {TURN_WITHIN:?}: try again");
                 RequestError::new(ErrorKind::Unavailable, what)
             })?,
             () = events.closed() => return Err(disconnected()),
         };
-        let before = if request.base { None } else { self.checkpoint_before(scope, &target).await? };
-        let (moment, parts) = self.cut_and_write(scope, &request, before.as_ref(), events).await?;
+        let earlier = self.parents.find(&target, (&self.view.meta_state(), scope), request.base).await;
+        let earlier = earlier.map_err(|error| target_error(&error))?;
+        let before = earlier.parent.as_deref();
+        let (moment, parts) = self.cut_and_write(scope, &request, before, &mut turn, events).await?;
         let (wait_ms, hold_ms) = (moment.times.wait_ms, moment.times.hold_ms);
-        let content = content::content_of(&moment, (name, request), parts, before.as_ref())?;
+        let mut content = content::content_of(&moment, (name, request), parts, before)?;
+        content.archive.clone_from(&self.config.archive);
+        content.date(moment.at_ms, earlier.newest.as_deref());
         fail::fail_point!("checkpoint::written");
         writing.finish(&content).await.map_err(|error| target_error(&error))?;
         fail::fail_point!("checkpoint::finished");
@@ -167,11 +184,12 @@ impl Checkpointer {
         scope: &Scope,
         request: &CreateCheckpointRequest,
         mut before: Option<&Content>,
+        turn: &mut Turn<'_>,
         events: &Events,
     ) -> Result<(Moment, Vec<evershard_proto::v1::PartDone>), RequestError> {
         let mut restarts = 0;
         loop {
-            let mut moment = self.cutter.cut_at_one_moment(scope, request, before).await?;
+            let mut moment = self.cutter.cut_at_one_moment(scope, request, before, turn).await?;
             let (wait_ms, hold_ms) = (moment.times.wait_ms, moment.times.hold_ms);
             tell(events, Event::Held(CheckpointHeld { wait_ms })).await?;
             tell(events, Event::Cut(CheckpointCut { hold_ms, shards: shard_cuts(&moment.cuts) })).await?;
@@ -200,55 +218,6 @@ impl Checkpointer {
         let has_moved = find_group(&state, group)
             .is_some_and(|now| now.replicas.iter().all(|replica| replica.node != cut.node));
         (has_moved || split_of(&state, group).is_some()).then_some(cut.placement.shard)
-    }
-
-    /// The newest checkpoint of this cluster at the target. One that cannot be read, or lacks a file, is not built upon: it says so in the log.
-    async fn checkpoint_before(
-        &self,
-        scope: &Scope,
-        target: &Target,
-    ) -> Result<Option<Content>, RequestError> {
-        let mut listed = target.list().await.map_err(|error| target_error(&error))?;
-        listed.sort_by_key(|listed| std::cmp::Reverse(listed.created_ms));
-        let cluster = self.identity.cluster_id();
-        for listed in listed {
-            let intact = match target.get_manifest(&listed.name).await {
-                Ok(content) if content.cluster != cluster => continue,
-                Ok(content) => self.as_parent(scope, target, content).await,
-                Err(error) => Err(error),
-            };
-            match intact {
-                Ok(None) => {}
-                Ok(parent) => return Ok(parent),
-                Err(error) if error.is_of_the_store() => return Err(target_error(&error)),
-                Err(error) => {
-                    tracing::warn!(%error, "no usable previous checkpoint; writing a full one");
-                    return Ok(None);
-                }
-            }
-        }
-        Ok(None)
-    }
-
-    /// The checkpoint, unless it leaves out tables that the scope had then. It is another namespace's then, and was copied here.
-    async fn as_parent(
-        &self,
-        scope: &Scope,
-        target: &Target,
-        content: Content,
-    ) -> Result<Option<Content>, TargetError> {
-        target.look_at_all(&content).await?;
-        let state = self.view.meta_state();
-        let new: Vec<u32> = namespaces::tables(&state, scope)
-            .map(|table| table.number)
-            .filter(|number| content.table(*number).is_none())
-            .collect();
-        let Some(shard) = content.shards.first().filter(|_| !new.is_empty()) else {
-            return Ok(Some(content));
-        };
-        let then = SmallState::decode(&target.read_state(&shard.state).await?);
-        let is_own = then.is_ok_and(|then| new.iter().all(|number| !then.schemas.contains_key(number)));
-        Ok((is_own || Mutant::CopyBuiltUpon.is_on()).then_some(content))
     }
 
     async fn collect_parts(

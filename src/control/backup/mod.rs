@@ -33,6 +33,7 @@ use restore::Restorer;
 use restore::context::Context;
 use restore::filling::Filler;
 use schedule::CheckpointScheduler;
+use target::Markers;
 
 pub(crate) struct Backups {
     pub(crate) checkpointer: Arc<Checkpointer>,
@@ -45,6 +46,7 @@ pub(crate) struct Backups {
     pub(crate) archive: Arc<Archive>,
     pub(crate) archiver: Arc<Archiver>,
     pub(crate) retention: Arc<ArchiveRetention>,
+    pub(crate) markers: Arc<Markers>,
 }
 
 impl Backups {
@@ -55,18 +57,26 @@ impl Backups {
         tasks: &mut Tasks,
     ) -> Result<Arc<Self>, NodeError> {
         let NodeParts { config, peers, liveness, identity, replicas, view, proposer, versions, .. } = node;
-        let archive = Arc::new(Archive::open(&config.archive)?);
+        let archive = Arc::new(Archive::new(&config.archive)?);
+        let markers = shared!(Markers(tasks.stop));
         let rate = NonZeroU64::new(config.checkpoint_bytes_per_second).map(|rate| Arc::new(Rate::new(rate)));
         let cutter = shared!(Cutter(peers, node.recovery, jobs.holds, view, proposer));
-        let checkpointer = shared!(Checkpointer(config, identity, view, versions, cutter, archive));
+        let checkpointer = shared!(Checkpointer(config, view, versions, cutter, archive, markers));
         let filler = shared!(Filler(peers, identity, view));
         let context = shared!(Context(view, proposer, catalog, filler));
         let dispatcher = shared!(ReplayDispatcher(peers, liveness, identity, view));
         let retention = shared!(ArchiveRetention(config, replicas, archive, liveness, identity, view));
         let backups = Backups {
-            scheduler: shared!(CheckpointScheduler(config, jobs.holds, identity, view, checkpointer)),
+            scheduler: shared!(CheckpointScheduler(
+                config,
+                jobs.holds,
+                identity,
+                view,
+                checkpointer,
+                markers
+            )),
             restorer: shared!(Restorer(config, liveness, view, versions, context)),
-            replayer: shared!(Replayer(config, identity, view, dispatcher)),
+            replayer: shared!(Replayer(config, identity, view, dispatcher, markers)),
             part_writer: shared!(PartWriter(config, replicas, peers, rate, identity)),
             part_loader: shared!(PartLoader(config, replicas)),
             part_replayer: shared!(PartReplayer(config, node.storage, node.disk)),
@@ -74,6 +84,7 @@ impl Backups {
             checkpointer,
             archive,
             retention,
+            markers,
         };
         tasks.add(|stop| backups.restorer.clone().run(stop));
         tasks.add(|stop| backups.scheduler.clone().run(stop));

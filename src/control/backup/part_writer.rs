@@ -3,8 +3,8 @@
 //! Invariants:
 //! - whoever asked hears that this replica waits before the cut is proposed, so the cut cannot go by unseen;
 //! - a replica that lags writes nothing: workers would have been held for a cut that it does not come to in time;
-//! - files are put under the mark of whoever asked, who holds it for as long as it listens (`checkpoints`): what is at the target already
-//!   stays there. A part whose asker is gone is given up.
+//! - files are put under the mark of whoever asked, who holds it for as long as it listens (`checkpoints`): no prune takes them
+//!   meanwhile. A part whose asker is gone is given up.
 //!
 //! Not here: the part itself (`crate::shard::checkpoint`), who is asked (`checkpoints`).
 
@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 use derive_new::new;
 use evershard_checkpoint::manifest::{Link, LinkKind};
 use evershard_checkpoint::merge::merge;
-use evershard_checkpoint::target::{Rate, Target};
+use evershard_checkpoint::target::{Rate, Target, TargetError};
 use evershard_proto::namespace::Scope;
 use evershard_proto::v1::write_part_event::Event;
 use evershard_proto::v1::{
@@ -130,6 +130,8 @@ impl PartWriter {
         };
         let (part, merged) = written.map_err(|error| match error {
             PartError::Target(error) => target_error(&error),
+            // The coordinator then writes a base.
+            PartError::Unmerged(error) => RequestError::new(ErrorKind::Corrupt, error.to_string()),
             other => unavailable(other.to_string()),
         })?;
         fail::fail_point!("part_writer::written");
@@ -176,9 +178,10 @@ async fn merge_earlier(
             told_at = Instant::now();
         }
     };
-    let Some((mut merged, bytes_added)) = merge(target, &earlier, &tables, tell).await? else {
-        return Ok(None);
-    };
+    let merged = merge(target, &earlier, &tables, tell).await;
+    let failed =
+        |error: TargetError| if error.is_temporary() { error.into() } else { PartError::Unmerged(error) };
+    let Some((mut merged, bytes_added)) = merged.map_err(failed)? else { return Ok(None) };
     merged.runs.pop_if(|_| Mutant::MergeLosesRun.is_on());
     part.bytes_added += bytes_added;
     Ok(Some(merged))

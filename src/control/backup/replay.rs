@@ -19,6 +19,7 @@ use derive_new::new;
 use evershard_checkpoint::archive::GroupArchive;
 use evershard_checkpoint::manifest::Content;
 use evershard_checkpoint::name::CheckpointName;
+use evershard_checkpoint::newest::Newest;
 use evershard_checkpoint::target::Target;
 use evershard_checkpoint::when::when;
 use evershard_proto::namespace::Scope;
@@ -30,7 +31,7 @@ use evershard_proto::v1::{
 use tokio::sync::mpsc;
 
 use super::part_replayer::replay_error;
-use super::target::{open_archive, open_target, target_error};
+use super::target::{Markers, open_archive, open_target, target_error};
 use crate::config::ServerConfig;
 use crate::error::RequestError;
 use crate::meta::namespaces;
@@ -82,6 +83,7 @@ pub(crate) struct Replayer {
     identity: Arc<IdentityStore>,
     view: Arc<MetaView>,
     dispatcher: Arc<ReplayDispatcher>,
+    markers: Arc<Markers>,
 }
 
 impl Replayer {
@@ -97,7 +99,7 @@ impl Replayer {
         events: &ReplayEvents,
     ) -> Result<(), RequestError> {
         let name = request.name.clone();
-        let replayed = self.replay_checkpoint_of(scope, request, events).await;
+        let replayed = self.markers.until_stop(self.replay_checkpoint_of(scope, request, events)).await;
         match &replayed {
             Ok(done) => {
                 tracing::info!(name, made = done.name, existed = done.existed, "a checkpoint was replayed")
@@ -132,7 +134,7 @@ impl Replayer {
         };
         let given = std::mem::take(&mut request.url);
         request.url = scope.location(&given);
-        let target = open_target(&self.config, &request.url).await?;
+        let target = open_target(&self.config, &request.url).await?.tracked_by(self.markers.tasks.clone());
         let content =
             target.get_manifest(&named(&request.name)?).await.map_err(|error| target_error(&error))?;
         let wanted = Wanted::of(&request, &content)?;
@@ -163,13 +165,11 @@ impl Replayer {
         let (state, stops) = replay.stops(&namespaces::view(&self.view.meta_state(), scope)).await?;
         let splits = replay.splits(state.as_ref(), &self.view.meta_state()).await?;
         let parts = self.dispatcher.replay_shards(&replay, stops, &splits, events).await?;
+        // When the last of the shards' entries was proposed.
+        let latest = parts.iter().map(|(_, part)| part.time_ms).max().filter(|latest| *latest > 0);
         let state = match state {
             Some(state) => state,
-            // Of the moment at which the last of the shards' entries was proposed.
-            None => {
-                let latest = parts.iter().map(|(_, part)| part.time_ms).max().filter(|latest| *latest > 0);
-                replay.state_by(latest.unwrap_or(replay.content.created_ms)).await?
-            }
+            None => replay.state_by(latest.unwrap_or(replay.content.created_ms)).await?,
         };
         let states = replay.states_of(&parts).await?;
         outcome::expect_same_tables(scope, &state, &states)?;
@@ -177,7 +177,9 @@ impl Replayer {
         let (jobs, exact) = replay.jobs(&state, &steps).await;
         let shards =
             parts.iter().map(|(shard, part)| ShardIndex { shard: shard.shard, index: part.index }).collect();
-        let content = replay.outcome(name, &state, (jobs, &exact), &parts)?;
+        let mut content = replay.outcome(name, &state, (jobs, &exact), &parts)?;
+        let state_ms = latest.unwrap_or(0).max(replay.content.rank().state_ms.saturating_add(1));
+        content.date(state_ms, replay.newest().await?.as_deref());
         writing.finish(&content).await.map_err(|error| target_error(&error))?;
         Ok(ReplayDone { shards, ..done(&content, |job| exact.get(job).copied().unwrap_or(false)) })
     }
@@ -208,6 +210,16 @@ impl Replay {
     fn origin(&self) -> BTreeMap<String, String> {
         let from = format!("{} of {}", self.content.name, self.content.created_ms);
         [(FROM.to_owned(), from), (TO.to_owned(), self.wanted.in_words())].into()
+    }
+
+    /// The target's newest checkpoint, unless that is damaged.
+    async fn newest(&self) -> Result<Option<Arc<Content>>, RequestError> {
+        let mut known = Newest::default();
+        known.refresh(&self.target).await.map_err(|error| target_error(&error))?;
+        match known.find(&self.target, None).await {
+            Err(error) if error.is_damage() => Ok(None),
+            found => found.map_err(|error| target_error(&error)),
+        }
     }
 
     /// The checkpoint of this name, if it is of the same point: a call that is made again.

@@ -10,7 +10,7 @@ use evershard_checkpoint::manifest::Content;
 use evershard_proto::namespace::Scope;
 use evershard_proto::shard_command::{
     CLUSTER_VERSION_ELASTIC_JOBS, CLUSTER_VERSION_EXACT_COPIES, CLUSTER_VERSION_RESTORES,
-    CLUSTER_VERSION_WHOLE_JOBS,
+    CLUSTER_VERSION_SAFE_BACKUPS, CLUSTER_VERSION_WHOLE_JOBS,
 };
 use evershard_proto::v1::restore_checkpoint_event::Event;
 use evershard_proto::v1::{ErrorKind, MetaState, RestoreCheckpointRequest, RestoreDone, RestorePlan};
@@ -20,7 +20,7 @@ use tokio_util::sync::CancellationToken;
 use super::target::open_target;
 use crate::config::ServerConfig;
 use crate::error::RequestError;
-use crate::meta::{bookkeeping, jobs, namespaces, table_restore};
+use crate::meta::{bookkeeping, jobs, namespaces, staging, table_restore};
 use crate::model::needed_cluster_version;
 use crate::node::group::VersionGate;
 use crate::node::peer::Liveness;
@@ -85,7 +85,9 @@ impl Restorer {
     pub(crate) async fn run(self: Arc<Self>, stop: CancellationToken) {
         while sleep_unless(&stop, Duration::from_millis(200)).await {
             let state = self.view.meta_state();
-            let is_running = state.restore.is_some() || table_restore::running(&state).is_some();
+            let is_running = state.restore.is_some()
+                || table_restore::running(&state).is_some()
+                || staging::discard(&state).is_some();
             if !is_running || self.view.ready_term().is_none() {
                 continue;
             }
@@ -95,6 +97,10 @@ impl Restorer {
                 some_tables::abort(&self.context, id).await;
             } else if let Some(left) = &state.restore {
                 cluster::settle(&self.context, &state, left).await;
+            } else if let Some(discard) = staging::discard(&state)
+                && let Err(error) = self.context.record(discard).await
+            {
+                tracing::warn!(%error, "cannot discard the parts of an interrupted restore yet");
             }
         }
     }
@@ -179,6 +185,9 @@ impl Restorer {
         }
         let answering = self.context.filler.answering_nodes().await;
         let (begin, outline) = plan.begin(&state_for(&self.view, request), &answering, request)?;
+        if staging::is_needed_for(&begin) {
+            self.require_staging(request).await?;
+        }
         let Some(_driving) = self.announce(order, outline).await? else { return Ok(None) };
         let away = cluster::restore(&self.context, order, begin).await?;
         Ok(Some(RestoreDone { away_ms: away.as_secs_f64() * 1e3, ..plan.done(&self.view.meta_state()) }))
@@ -192,11 +201,22 @@ impl Restorer {
         let Order { request, plan, .. } = order;
         let (wanted, whole) = (Wanted::of(plan, request)?, request.tables.is_empty().then_some(scope));
         let (begin, outline) = wanted.begin(&state_for(&self.view, request), plan, whole)?;
+        if staging::is_needed_for(&begin) {
+            self.require_staging(request).await?;
+        }
         let Some(_driving) = self.announce(order, outline.clone()).await? else { return Ok(None) };
         let numbers = some_tables::restore(&self.context, order, &wanted.entries, begin).await?;
         let RestorePlan { rows, bytes, mut tables, jobs, .. } = outline;
         tables.iter_mut().zip(numbers).for_each(|(table, number)| table.number = number);
         Ok(Some(RestoreDone { rows, bytes, tables, jobs, ..plan.done(&self.view.meta_state()) }))
+    }
+
+    async fn require_staging(&self, request: &RestoreCheckpointRequest) -> Result<(), RequestError> {
+        if request.dry_run {
+            return Ok(());
+        }
+        let is_asked = |node| !request.force || self.liveness.hears_of(node);
+        self.versions.require_of(CLUSTER_VERSION_SAFE_BACKUPS, is_asked, Instant::now() + RAISE_WITHIN).await
     }
 
     /// Tells the caller what will happen. Returns the right to do it, or `None` after a dry run.

@@ -4,10 +4,10 @@
 //! far the job was. So a schedule goes on through failovers and restores without anything being kept about it.
 //!
 //! Invariants:
-//! - one checkpoint at a time per namespace;
+//! - one checkpoint at a time per namespace and target;
 //! - a job that got no further since the last one has none made;
 //! - one that fails changes nothing but the log, a metric and the time of the next try: training never waits for a target;
-//! - only checkpoints that the same schedule made are removed by it, and only after a newer one is there;
+//! - only checkpoints that the same schedule made are removed by it (`retention`), and only after a newer one is there;
 //! - a schedule is taken only when the node that is asked can write to its target: the one before stays otherwise.
 //!
 //! Not here: making a checkpoint (`checkpoints`).
@@ -20,8 +20,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use derive_new::new;
 use evershard_checkpoint::manifest::Content;
 use evershard_checkpoint::name::CheckpointName;
-use evershard_checkpoint::prune;
-use evershard_checkpoint::target::Target;
+use evershard_checkpoint::target::{Target, TargetError};
 use evershard_proto::limits::URL_BYTES_MAX;
 use evershard_proto::namespace::{Scope, split};
 use evershard_proto::v1::backup_problem::Kind;
@@ -31,10 +30,11 @@ use evershard_proto::v1::{
 };
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::sync::mpsc;
+use tokio::time::timeout_at;
 use tokio_util::sync::CancellationToken;
 
 use super::create::Checkpointer;
-use super::target::{create_target, target_error};
+use super::target::{Markers, create_target, target_error};
 use crate::config::ServerConfig;
 use crate::control::job::Holds;
 use crate::error::RequestError;
@@ -44,9 +44,12 @@ use crate::node::replica::{IdentityStore, MetaView};
 use crate::process::ticker::sleep_unless;
 use crate::telemetry::metric_definitions as metric;
 use outcomes::Outcomes;
+use retention::Owner;
+pub(super) use retention::SCHEDULED_BY;
 use retry::{Retry, with_time_held};
 
 pub(super) mod outcomes;
+mod retention;
 mod retry;
 
 const LOOK_EVERY: Duration = Duration::from_millis(500);
@@ -54,8 +57,6 @@ const LOOK_EVERY: Duration = Duration::from_millis(500);
 const TEND_EVERY: Duration = Duration::from_millis(100);
 /// For a target to be listed and to take a mark, when a schedule is set. Less than clients wait for an answer.
 const TRY_WITHIN: Duration = Duration::from_secs(4);
-/// In a manifest's metadata: the job whose schedule made it.
-pub(super) const SCHEDULED_BY: &str = "scheduled-by";
 /// Of a job's name, in those of its checkpoints.
 const SLUG_CHARACTERS_MAX: usize = 48;
 
@@ -66,7 +67,14 @@ struct Last {
     step: u64,
 }
 
-/// Of one namespace's schedules, by job.
+/// A namespace and a URL. Their schedules take turns, and wait for no others.
+type Lane = (Scope, String);
+
+fn lane_of(job: &MetaJob, schedule: &CheckpointSchedule) -> Lane {
+    (Scope::of(jobs::name_of(job)), schedule.url.clone())
+}
+
+/// Of one lane's schedules, by job.
 #[derive(Default)]
 struct Progress {
     last: HashMap<u64, Last>,
@@ -124,14 +132,30 @@ async fn numbered(target: &Target, slug: &str) -> Result<Vec<(u64, CheckpointNam
 }
 
 /// Lists a target, and puts a mark there that goes again.
-async fn try_target(config: &ServerConfig, url: &str) -> Result<(), RequestError> {
-    let target = create_target(config, url).await?;
-    target.list().await.map_err(|error| target_error(&error))?;
-    let name: CheckpointName = format!("schedule-{}", uuid::Uuid::new_v4().simple())
-        .parse()
-        .map_err(|error| RequestError::new(ErrorKind::Internal, format!("{error}")))?;
+async fn try_target(target: &Target, name: &CheckpointName) -> Result<(), TargetError> {
+    target.list().await?;
     // Dropped, it takes its mark away.
-    target.begin_kept(&name).await.map(drop).map_err(|error| target_error(&error))
+    target.begin_kept(name).await.map(drop)
+}
+
+fn named(name: &str) -> Result<CheckpointName, RequestError> {
+    name.parse().map_err(|error| RequestError::new(ErrorKind::Internal, format!("{error}")))
+}
+
+/// The newest checkpoint that the job's schedule made.
+async fn newest_scheduled(
+    target: &Target,
+    owner: &Owner,
+    made: &[(u64, CheckpointName)],
+) -> Result<Option<Content>, RequestError> {
+    for (_, name) in made.iter().rev() {
+        match target.get_manifest(name).await {
+            Ok(content) if owner.owns(&content) => return Ok(Some(content)),
+            Err(error) if error.is_of_the_store() => return Err(target_error(&error)),
+            Ok(_) | Err(_) => {}
+        }
+    }
+    Ok(None)
 }
 
 /// Runs the checkpoint schedules of jobs.
@@ -142,21 +166,22 @@ pub(crate) struct CheckpointScheduler {
     identity: Arc<IdentityStore>,
     view: Arc<MetaView>,
     checkpointer: Arc<Checkpointer>,
+    markers: Arc<Markers>,
     #[new(default)]
-    outcomes: Outcomes,
+    outcomes: Arc<Outcomes>,
 }
 
 impl CheckpointScheduler {
     /// Runs until `stop`.
     pub(crate) async fn run(self: Arc<Self>, stop: CancellationToken) {
-        // A namespace's progress is here while no round of it runs.
-        let mut idle: HashMap<Scope, Option<Progress>> = HashMap::new();
+        // A lane's progress is here while no round of it runs.
+        let mut idle: HashMap<Lane, Option<Progress>> = HashMap::new();
         let mut rounds = FuturesUnordered::new();
         loop {
             let pause = if idle.is_empty() { LOOK_EVERY } else { TEND_EVERY };
             let ended = async {
-                while let Some((scope, progress)) = rounds.next().await {
-                    idle.insert(scope, Some(progress));
+                while let Some((lane, progress)) = rounds.next().await {
+                    idle.insert(lane, Some(progress));
                 }
                 std::future::pending::<()>().await;
             };
@@ -164,36 +189,32 @@ impl CheckpointScheduler {
                 goes_on = sleep_unless(&stop, pause) => if !goes_on { return },
                 () = ended => {}
             }
-            let mut scopes = HashSet::new();
+            let mut lanes = HashSet::new();
             if self.view.leads_meta() {
-                scopes
-                    .extend(scheduled(&self.view.meta_state()).map(|(job, _)| Scope::of(jobs::name_of(job))));
+                lanes
+                    .extend(scheduled(&self.view.meta_state()).map(|(job, schedule)| lane_of(job, schedule)));
             } else {
                 self.outcomes.clear();
             }
-            idle.retain(|scope, progress| progress.is_none() || scopes.contains(scope));
-            for scope in scopes {
-                if let Some(progress) = idle.entry(scope.clone()).or_insert(Some(Progress::default())).take()
-                {
-                    rounds.push(self.tend_namespace(scope, progress));
+            idle.retain(|lane, progress| progress.is_none() || lanes.contains(lane));
+            for lane in lanes {
+                if let Some(progress) = idle.entry(lane.clone()).or_insert(Some(Progress::default())).take() {
+                    rounds.push(self.tend_lane(lane, progress));
                 }
             }
         }
     }
 
-    async fn tend_namespace(&self, scope: Scope, mut progress: Progress) -> (Scope, Progress) {
-        let state = self.view.meta_state();
-        for (job, schedule) in scheduled(&state).filter(|(job, _)| scope.contains(jobs::name_of(job))) {
+    async fn tend_lane(&self, lane: Lane, mut progress: Progress) -> (Lane, Progress) {
+        let (state, scope) = (self.view.meta_state(), &lane.0);
+        for (job, schedule) in scheduled(&state).filter(|(job, schedule)| lane_of(job, schedule) == lane) {
             let number = job.number;
-            if progress
-                .retries
-                .get(&number)
-                .is_some_and(|retry| !retry.is_due(&state, &scope, Instant::now()))
+            if progress.retries.get(&number).is_some_and(|retry| !retry.is_due(&state, scope, Instant::now()))
             {
                 continue;
             }
-            let tending = self.tend_schedule(&scope, job, schedule, progress.last.get(&number).copied());
-            match with_time_held(&self.holds, &scope, tending).await {
+            let tending = self.tend_schedule(scope, job, schedule, progress.last.get(&number).copied());
+            match with_time_held(&self.holds, scope, tending).await {
                 (Ok(last), _) => {
                     progress.last.insert(number, last);
                 }
@@ -207,25 +228,27 @@ impl CheckpointScheduler {
                     progress.retries.insert(number, Retry::after(Instant::now(), held));
                 }
             }
+            self.outcomes.rests(number);
         }
-        (scope, progress)
+        (lane, progress)
     }
 
-    /// The schedules whose last checkpoint failed, and the checkpoints that wait for a worker.
+    /// The schedules whose checkpoints or prunes fail, and the checkpoints that wait for a worker.
     pub(crate) fn problems(&self) -> Vec<BackupProblem> {
-        let failing = |(job, schedule): (&MetaJob, &CheckpointSchedule)| {
-            let known = self.outcomes.describe(job.number, &schedule.url)?;
+        let mut problems = self.holds.stalled();
+        for (job, schedule) in scheduled(&self.view.meta_state()) {
             let (namespace, name) = split(jobs::name_of(job));
-            let is_last =
-                !known.failure.is_empty() && (known.name.is_empty() || known.failure_age_ms < known.age_ms);
-            is_last.then(|| BackupProblem {
-                kind: Kind::Schedule.into(),
+            let problem = |(kind, detail): (Kind, String)| BackupProblem {
+                kind: kind.into(),
                 namespace: namespace.to_owned(),
                 subject: name.to_owned(),
-                detail: known.failure,
-            })
-        };
-        scheduled(&self.view.meta_state()).filter_map(failing).chain(self.holds.stalled()).collect()
+                detail,
+            };
+            problems.extend(
+                self.outcomes.problems(job.number, &schedule.url, Instant::now()).into_iter().map(problem),
+            );
+        }
+        problems
     }
 
     /// The definition's schedule, unless the job has it already. Every worker that starts repeats it.
@@ -251,21 +274,24 @@ impl CheckpointScheduler {
             let what = format!("the schedule of job {:?} stays as it was: {why}", definition.name);
             RequestError::new(kind, what)
         };
-        match tokio::time::timeout(
-            TRY_WITHIN,
-            try_target(&self.config, &Scope::of(&definition.name).location(&schedule.url)),
-        )
-        .await
-        {
-            // What may pass a store tries again by itself, for longer than this waits.
-            Ok(tried) => tried.map_err(|error| refused(ErrorKind::Invalid, error.to_string())),
-            Err(_) => {
-                let why = format!(
-                    "a test write to its target did not finish within {TRY_WITHIN:?}: it does not answer, \
-                     or is being pruned"
-                );
-                Err(refused(ErrorKind::Unavailable, why).retry_soon())
+        let url = Scope::of(&definition.name).location(&schedule.url);
+        let deadline = tokio::time::Instant::now() + TRY_WITHIN;
+        let late = |cause: Option<String>| {
+            let cause = cause.unwrap_or_else(|| "it does not answer, or is being pruned".into());
+            let why = format!("a test write to its target did not finish within {TRY_WITHIN:?}: {cause}");
+            refused(ErrorKind::Unavailable, why).retry_soon()
+        };
+        let target = timeout_at(deadline, create_target(&self.config, &url)).await.map_err(|_| late(None))?;
+        let target = target.map_err(|error| refused(ErrorKind::Invalid, error.to_string()))?;
+        let target = target.tracked_by(self.markers.tasks.clone());
+        let name = named(&format!("schedule-{}", uuid::Uuid::new_v4().simple()))?;
+        match timeout_at(deadline, try_target(&target, &name)).await {
+            Ok(Ok(())) => Ok(()),
+            Ok(Err(error)) if error.is_temporary() => {
+                Err(refused(ErrorKind::Unavailable, error.to_string()).retry_soon())
             }
+            Ok(Err(error)) => Err(refused(ErrorKind::Invalid, error.to_string())),
+            Err(_) => Err(late(target.last_failure())),
         }
     }
 
@@ -286,30 +312,35 @@ impl CheckpointScheduler {
         {
             return Ok(last);
         }
+        self.outcomes.progressed(job.number, &schedule.url, Kind::Schedule, None);
         let target = create_target(&self.config, &scope.location(&schedule.url)).await?;
+        let target = target.tracked_by(self.markers.tasks.clone());
+        let progressed =
+            || self.outcomes.progressed(job.number, &schedule.url, Kind::Schedule, Some(&target));
+        progressed();
         let (name, slug) = (name_of(job), slug(name_of(job)));
+        let owner =
+            Owner { cluster: self.identity.cluster_id(), job: name.to_owned(), lineage: job.lineage.clone() };
         let made = numbered(&target, &slug).await?;
         let Some(last) = known else {
-            let Some(newest) = self.newest_scheduled(&target, name, &made).await? else {
+            let Some(newest) = newest_scheduled(&target, &owner, &made).await? else {
+                self.outcomes.recovered(job.number);
                 return Ok(Last { at: Instant::now(), step: 0 });
             };
             let last = last_of(&newest, name);
             self.outcomes.made(job.number, &schedule.url, &newest, last.step);
             return Ok(not_ahead(last));
         };
-        let number = made.last().map_or(0, |(number, _)| *number) + 1;
+        let number = made.last().map_or(0, |(number, _)| *number).saturating_add(1);
         let request = CreateCheckpointRequest {
             url: schedule.url.clone(),
             name: format!("{slug}-{number:06}"),
             metadata: [(SCHEDULED_BY.to_owned(), name.to_owned())].into(),
             ..CreateCheckpointRequest::default()
         };
-        let created: CheckpointName = request
-            .name
-            .parse()
-            .map_err(|error| RequestError::new(ErrorKind::Internal, format!("{error}")))?;
+        let created = named(&request.name)?;
         let began = Instant::now();
-        self.create_unwatched(scope, request).await?;
+        self.create(scope, request, target.clone(), progressed).await?;
         metrics::counter!(metric::SCHEDULED_CHECKPOINTS_TOTAL, "result" => "created").increment(1);
         if let Ok(now) = SystemTime::now().duration_since(UNIX_EPOCH) {
             metrics::gauge!(metric::CHECKPOINT_TIMESTAMP_SECONDS).set(now.as_secs_f64());
@@ -319,76 +350,62 @@ impl CheckpointScheduler {
         let step = last_of(&content, name).step;
         self.outcomes.made(job.number, &schedule.url, &content, step);
         let last = Last { at: began, step: step.max(last.step) };
-        if schedule.keep_last > 0
-            && let Err(error) = self.remove_older(&target, name, made, schedule.keep_last as usize - 1).await
-        {
-            // There are more than asked for, and the next one tries again.
-            tracing::warn!(job = name, %error, "older checkpoints of a schedule were not removed");
+        if schedule.keep_last > 0 {
+            let made = made.into_iter().map(|(_, name)| name).collect();
+            self.prune(job.number, schedule, owner, target, made).await;
         }
         Ok(last)
     }
 
-    /// Nobody listens to how it goes.
-    async fn create_unwatched(
+    /// `progressed` is called for each event.
+    async fn create(
         &self,
         scope: &Scope,
         request: CreateCheckpointRequest,
+        target: Target,
+        progressed: impl Fn(),
     ) -> Result<(), RequestError> {
         let (events, mut heard) = mpsc::channel(16);
         let create = async {
-            let created = self.checkpointer.create_checkpoint_here(scope, request, &events).await;
+            let created =
+                self.checkpointer.create_checkpoint_here(scope, request, Some(target), &events).await;
             drop(events);
             created
         };
-        let hear = async { while heard.recv().await.is_some() {} };
+        let hear = async {
+            while heard.recv().await.is_some() {
+                progressed();
+            }
+        };
         tokio::join!(create, hear).0
     }
 
-    /// The newest checkpoint that the job's schedule made in this cluster.
-    async fn newest_scheduled(
+    /// Removes what `keep_last` no longer covers of the checkpoints that were `made` before the latest. After a failure there are
+    /// more than asked for, and the next prune tries again.
+    ///
+    /// It has a task of its own, so that a node which stops can end it between two requests, and remove its marker.
+    async fn prune(
         &self,
-        target: &Target,
-        job: &str,
-        made: &[(u64, CheckpointName)],
-    ) -> Result<Option<Content>, RequestError> {
-        for (_, name) in made.iter().rev() {
-            match target.get_manifest(name).await {
-                Ok(content) if self.is_scheduled(&content, job) => return Ok(Some(content)),
-                Err(error) if error.is_of_the_store() => return Err(target_error(&error)),
-                Ok(_) | Err(_) => {}
-            }
+        job: u64,
+        schedule: &CheckpointSchedule,
+        owner: Owner,
+        target: Target,
+        made: Vec<CheckpointName>,
+    ) {
+        let (name, keep) = (owner.job.clone(), schedule.keep_last as usize - 1);
+        let (outcomes, url, stop) = (self.outcomes.clone(), schedule.url.clone(), self.markers.stop.clone());
+        let pruning = self.markers.tasks.spawn(async move {
+            let watch = || {
+                outcomes.progressed(job, &url, Kind::Prune, Some(&target));
+                if stop.is_cancelled() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+            };
+            owner.remove_older(&target, made, keep, watch).await.map_err(|error| error.to_string())
+        });
+        let pruned = pruning.await.unwrap_or_else(|panic| Err(panic.to_string()));
+        if let Err(error) = &pruned {
+            tracing::warn!(job = name, %error, "older checkpoints of a schedule were not removed");
         }
-        Ok(None)
-    }
-
-    fn is_scheduled(&self, content: &Content, job: &str) -> bool {
-        content.cluster == self.identity.cluster_id()
-            && content.metadata.get(SCHEDULED_BY).is_some_and(|scheduled| scheduled == job)
-    }
-
-    /// Leaves the newest `keep` of those that were made before.
-    async fn remove_older(
-        &self,
-        target: &Target,
-        job: &str,
-        made: Vec<(u64, CheckpointName)>,
-        keep: usize,
-    ) -> Result<(), RequestError> {
-        let mut stay = 0;
-        let mut go = Vec::new();
-        for (_, name) in made.into_iter().rev() {
-            match target.get_manifest(&name).await {
-                Ok(content) if self.is_scheduled(&content, job) && stay < keep => stay += 1,
-                Ok(content) if self.is_scheduled(&content, job) => go.push(name),
-                // Somebody else's, or damaged: that is for people to look at.
-                Ok(_) | Err(_) => {}
-            }
-        }
-        if go.is_empty() {
-            return Ok(());
-        }
-        let removed = prune::remove(target, &go, |_| ControlFlow::Continue(())).await;
-        removed.map(|_| ()).map_err(|error| target_error(&error))
+        self.outcomes.pruned(job, &schedule.url, pruned);
     }
 
     /// Adds the outcome of a job's schedule to its description.

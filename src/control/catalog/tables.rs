@@ -24,9 +24,9 @@ use tokio_util::sync::CancellationToken;
 use crate::config::ServerConfig;
 use crate::error::RequestError;
 use crate::meta::cluster_version::definition_entries;
-use crate::meta::handover;
 use crate::meta::state::{apply_create_table, description, find_table, serving};
 use crate::meta::table_restore::name_of;
+use crate::meta::{capacity, handover};
 use crate::model::{TableSchema, needed_cluster_version};
 use crate::node::group::{Proposer, VersionGate, accepted, expect_short_name};
 use crate::node::replica::MetaView;
@@ -106,6 +106,11 @@ impl Catalog {
             return Err(RequestError::new(ErrorKind::Invalid, what));
         }
         self.expect_room(&definition.name)?;
+        let state = self.view.meta_state();
+        if find_table(&state, &definition.name).is_none() {
+            capacity::check_table_shards(&state, 1, 0)
+                .map_err(|what| RequestError::new(ErrorKind::Invalid, what))?;
+        }
         Ok(schema)
     }
 

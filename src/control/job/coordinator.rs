@@ -30,8 +30,9 @@ use tokio_util::sync::CancellationToken;
 use super::holds::Holds;
 use super::sessions::{HEARD_WITHIN, Sessions};
 use crate::error::RequestError;
+use crate::meta::capacity::WORKER_BYTES;
 use crate::meta::{jobs, steps};
-use crate::node::group::{Proposer, VersionGate, expect_short, expect_short_name};
+use crate::node::group::{Proposer, VersionGate, expect_job_room, expect_short, expect_short_name};
 use crate::node::replica::{MetaView, Replicas};
 use crate::process::ticker::sleep_unless;
 
@@ -148,6 +149,9 @@ impl JobCoordinator {
         self.view.require_cluster()?;
         expect_short_name(&definition.name)?;
         jobs::check_definition(&definition).map_err(|what| RequestError::new(ErrorKind::Invalid, what))?;
+        let state = self.view.meta_state();
+        let workers = jobs::find_job(&state, &definition.name).map_or(0, |job| job.workers.len());
+        expect_job_room(&state, workers * WORKER_BYTES, definition.workers as usize * WORKER_BYTES)?;
         check_schedule.await?;
         let raise_until = Instant::now() + RAISE_WITHIN;
         let version =
@@ -278,7 +282,7 @@ impl JobCoordinator {
         if is_new {
             let TickRequest { clock, cursor, progress, .. } = request;
             self.check_progress(&progress)?;
-            expect_short("a cursor", cursor.len(), CURSOR_BYTES_MAX)?;
+            self.check_cursor(&worker, &cursor)?;
             // A replacement may end its step without a barrier that its predecessor came to. With fewer, the tick would pass for a late one.
             let barriers = asked.max(came_to);
             let tick = Command::Tick(RecordTick { worker: Some(worker), clock, barriers, cursor, progress });
@@ -373,6 +377,14 @@ impl JobCoordinator {
             .await?
             .lease
             .unwrap_or_default())
+    }
+
+    /// Refuses a cursor that is too long by itself, or together with the state of all jobs.
+    pub(super) fn check_cursor(&self, worker: &WorkerIdentity, cursor: &[u8]) -> Result<(), RequestError> {
+        expect_short("a cursor", cursor.len(), CURSOR_BYTES_MAX)?;
+        let state = self.view.meta_state();
+        let before = |known: &v1::MetaWorker| known.cursor.len().max(known.arriving_cursor.len());
+        live(&state, worker).map_or(Ok(()), |(_, known)| expect_job_room(&state, before(known), cursor.len()))
     }
 
     /// Keeps oversized progress out of the log, and any progress that an older replica would ignore.

@@ -53,7 +53,7 @@ pub(crate) struct Holds {
 
 #[derive(Debug, Default)]
 struct State {
-    /// Their scopes do not overlap.
+    /// No job is in two of them.
     holds: HashMap<Scope, Hold>,
     /// Workers that have ended their step since the hold began (job, rank, epoch), and the barriers that they had come to.
     workers: HashMap<(u64, u32, u64), u64>,
@@ -72,6 +72,8 @@ struct Hold {
     wanted: HashSet<(u64, u32)>,
     /// What it has been waiting for, once that takes long.
     stalled: Option<String>,
+    /// While it has released all jobs that are not slow to stop: the namespaces of the slow ones.
+    narrowed_to: Option<HashSet<Scope>>,
 }
 
 /// The jobs of a scope can be held while it lives.
@@ -118,7 +120,10 @@ impl State {
     }
 
     fn overlaps(&self, scope: &Scope) -> bool {
-        self.holds.keys().any(|other| other == scope || other.is_all() || scope.is_all())
+        let claims = |hold: &Hold| hold.narrowed_to.as_ref().is_none_or(|slow| slow.contains(scope));
+        self.holds
+            .iter()
+            .any(|(other, hold)| other == scope || scope.is_all() || (other.is_all() && claims(hold)))
     }
 
     /// The barrier that workers of a job must have come to before they are held.
@@ -172,6 +177,22 @@ impl Holds {
             self.over.notify_waiters();
         }
         is_new
+    }
+
+    /// Lets other namespaces make checkpoints while one of the whole cluster waits for slow jobs.
+    fn narrow(&self, scope: &Scope, meta: &MetaState) {
+        if let Some(hold) = self.state.lock().holds.get_mut(scope) {
+            let held = meta.jobs.iter().filter(|job| hold.jobs.contains(&job.number));
+            hold.narrowed_to = Some(held.map(|job| Scope::of(jobs::name_of(job))).collect());
+        }
+    }
+
+    /// Claims the whole scope again. Returns false while another hold has a part of it.
+    fn widen(&self, scope: &Scope) -> bool {
+        let holds = &mut self.state.lock().holds;
+        let is_free = !scope.is_all() || holds.len() == 1;
+        holds.entry(scope.clone()).and_modify(|hold| drop(hold.narrowed_to.take_if(|_| is_free)));
+        is_free
     }
 
     fn release(&self, scope: &Scope, is_meant: impl Fn(&u64) -> bool) {
@@ -283,7 +304,8 @@ impl Holds {
     fn missing(&self, scope: &Scope, state: &MetaState) -> Vec<(u64, String)> {
         let holds = self.state.lock();
         let mut missing = Vec::new();
-        for job in namespaces::jobs(state, scope).filter(|job| holds.is_held(job.number)) {
+        let is_held = |job| holds.holds.get(scope).is_some_and(|hold| hold.jobs.contains(&job));
+        for job in namespaces::jobs(state, scope).filter(|job| is_held(job.number)) {
             let name = scope.local(jobs::name_of(job)).unwrap_or_default();
             if job.definition.as_ref().is_some_and(steps::sums_steps) {
                 let is_decided = state.decisions.iter().any(|decision| decision.job == job.number);
@@ -356,6 +378,7 @@ impl Holds {
             match all_until {
                 Some(_) if late.is_empty() => return Ok(state),
                 Some(until) if Instant::now() < until => {}
+                None if late.is_empty() && !self.widen(scope) => {}
                 None if late.is_empty() => {
                     wait *= 2;
                     all_until = Some(Instant::now() + wait);
@@ -369,6 +392,7 @@ impl Holds {
                     };
                     let are_uploading = late.iter().all(|job| self.is_uploading(scope, &state, *job));
                     self.release(scope, |job| !(late.contains(job) || (are_uploading && keeps_state(job))));
+                    self.narrow(scope, &state);
                 }
             }
             let missing = missing.join(", ");

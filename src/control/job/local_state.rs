@@ -9,12 +9,13 @@ use evershard_proto::v1::meta_command::Command;
 use evershard_proto::v1::{
     ErrorKind, MetaJob, SetLocalStateRequest, WatchLocalStateReply, WatchLocalStateRequest,
 };
+use prost::Message;
 
 use super::coordinator::{JobCoordinator, RECORD_WITHIN, WAIT_MAX};
 use super::holds::Holds;
 use crate::error::RequestError;
 use crate::meta::local_state;
-use crate::node::group::{Proposer, VersionGate};
+use crate::node::group::{Proposer, VersionGate, expect_job_room};
 use crate::node::replica::MetaView;
 
 #[derive(new)]
@@ -46,8 +47,11 @@ impl LocalStates {
 
     pub(crate) async fn set(&self, request: SetLocalStateRequest) -> Result<(), RequestError> {
         self.jobs.renew_worker_here(&RequestError::need_worker(request.worker)?)?;
-        local_state::check(&request.state.clone().unwrap_or_default())
-            .map_err(|what| RequestError::new(ErrorKind::Invalid, what))?;
+        let (new, state) = (request.state.clone().unwrap_or_default(), self.view.meta_state());
+        local_state::check(&new).map_err(|what| RequestError::new(ErrorKind::Invalid, what))?;
+        let job = state.jobs.iter().find(|job| Some(job.number) == request.worker.map(|worker| worker.job));
+        let known = job.and_then(|job| local_state::find(job, new.rank));
+        expect_job_room(&state, known.map_or(0, Message::encoded_len), new.encoded_len())?;
         let deadline = Instant::now() + RECORD_WITHIN;
         self.versions.require_cluster_version(CLUSTER_VERSION_WHOLE_JOBS, deadline).await?;
         self.proposer.propose_meta(Command::SetLocalState(request), deadline).await.map(drop)

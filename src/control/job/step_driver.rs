@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use derive_new::new;
-use evershard_proto::limits::CURSOR_BYTES_MAX;
 use evershard_proto::shard_command::CLUSTER_VERSION_ELASTIC_JOBS;
 use evershard_proto::v1::{
     ArriveAtStepRequest, ErrorKind, FinishStepReply, FinishStepRequest, RecordArrival, StepDecision,
@@ -21,7 +20,6 @@ use super::step_round::{Inbox, Key, Outcome, Rounds};
 use super::{JobCoordinator, StepDecider};
 use crate::error::RequestError;
 use crate::meta::steps::job_sums_steps;
-use crate::node::group::expect_short;
 use crate::node::replica::MetaView;
 use crate::process::ticker::sleep_unless;
 
@@ -56,7 +54,7 @@ impl StepDriver {
             request.arrival.unwrap_or_default();
         let identity = RequestError::need_worker(worker)?;
         self.jobs.check_progress(&progress)?;
-        expect_short("a cursor", cursor.len(), CURSOR_BYTES_MAX)?;
+        self.jobs.check_cursor(&identity, &cursor)?;
         if request
             .manifest
             .as_ref()

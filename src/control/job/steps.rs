@@ -11,7 +11,6 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use derive_new::new;
-use evershard_proto::limits::CURSOR_BYTES_MAX;
 use evershard_proto::v1::meta_command::Command;
 use evershard_proto::v1::{
     ArriveAtStepReply, ArriveAtStepRequest, CompleteStepRequest, MetaJob, RecordArrival, RecordStepDone,
@@ -23,7 +22,7 @@ use super::coordinator::{JobCoordinator, LOOK_EVERY, RECORD_WITHIN, WAIT_MAX, Wo
 use super::holds::{Holds, Recording};
 use crate::error::RequestError;
 use crate::meta::{jobs, steps};
-use crate::node::group::{Proposer, expect_short};
+use crate::node::group::Proposer;
 use crate::node::replica::MetaView;
 
 /// Whether the call of a worker that comes to the end of `step` is recorded, given whether one before was.
@@ -80,7 +79,7 @@ impl StepCoordinator {
         self.worker_leases.renew(term, &worker);
         let ArriveAtStepRequest { step, cursor, stuck, progress, .. } = request.clone();
         self.jobs.check_progress(&progress)?;
-        expect_short("a cursor", cursor.len(), CURSOR_BYTES_MAX)?;
+        self.jobs.check_cursor(&worker, &cursor)?;
         let until = Instant::now() + Duration::from_millis(request.wait_ms.into()).min(WAIT_MAX);
         let recording = if is_new { self.record_when_not_held(term, &worker, until).await } else { None };
         if is_new && recording.is_none() {

@@ -11,12 +11,13 @@ use evershard_proto::v1::{
     AwaitDemandRequest, ErrorKind, MetaJob, MetaWorker, SeekStreamRequest, SyncStreamReply,
     SyncStreamRequest, WorkerIdentity, WorkerState,
 };
+use prost::Message;
 
 use super::coordinator::{JobCoordinator, RECORD_WITHIN, WAIT_MAX, live};
 use super::{Holds, StepDriver};
 use crate::error::RequestError;
 use crate::meta::{steps, streams};
-use crate::node::group::{Proposer, VersionGate, expect_short, expect_short_name};
+use crate::node::group::{Proposer, VersionGate, expect_job_room, expect_short, expect_short_name};
 use crate::node::replica::MetaView;
 
 #[derive(new)]
@@ -48,6 +49,7 @@ impl Streams {
         if job.data.as_ref() == Some(&data) {
             return Ok(reply);
         }
+        expect_job_room(&state, job.data.as_ref().map_or(0, Message::encoded_len), data.encoded_len())?;
         let deadline = Instant::now() + RECORD_WITHIN;
         self.versions.require_cluster_version(CLUSTER_VERSION_WHOLE_JOBS, deadline).await?;
         let outcome = self.proposer.propose_meta(Command::SyncStream(request), deadline).await?;

@@ -24,8 +24,8 @@ use super::transfer::{LeaderMover, Origin};
 use crate::config::ServerConfig;
 use crate::error::RequestError;
 use crate::meta::moves::{check, is_changing};
-use crate::meta::splits;
 use crate::meta::state::serving;
+use crate::meta::{capacity, splits};
 use crate::node::group::Proposer;
 use crate::node::replica::MetaView;
 use crate::process::ticker::sleep_unless;
@@ -139,7 +139,9 @@ impl Balancer {
     /// The largest shard above the limit, if one can be split now.
     fn overgrown(&self, state: &MetaState, facts: &Facts) -> Option<u64> {
         let limit = self.config.split_above_bytes;
-        let is_free = state.pending_splits.is_empty() && serving(state).count() < SHARDS_MAX as usize;
+        let is_free = state.pending_splits.is_empty()
+            && serving(state).count() < SHARDS_MAX as usize
+            && capacity::check_table_shards(state, 0, 1).is_ok();
         if limit == 0 || !is_free || state.balance_paused || splits::obstacle(state).is_some() {
             return None;
         }

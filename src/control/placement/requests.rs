@@ -18,6 +18,7 @@ use super::survey::{Survey, Surveyor};
 use super::transfer::pin;
 use crate::config::ServerConfig;
 use crate::error::RequestError;
+use crate::meta::capacity;
 use crate::meta::moves::{self, is_draining, move_of};
 use crate::meta::state::{find_group, serving};
 use crate::node::group::{Proposer, VersionGate};
@@ -120,6 +121,7 @@ impl PlacementRequests {
             Request::Balance(is_on) => Change::Balance(is_on),
             Request::Split(group) => {
                 find_group(state, group).map_or(Ok(()), |parent| facts.check_split(parent))?;
+                capacity::check_table_shards(state, 0, 1)?;
                 Change::BeginSplit(group)
             }
             Request::CancelSplit(group) => Change::CancelSplit(group),

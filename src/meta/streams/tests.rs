@@ -53,7 +53,8 @@ impl Job {
 
     fn tick(&mut self, worker: WorkerIdentity, partition: u32, offset: u64, finished: bool) -> String {
         let clock = self.0.jobs[0].workers[worker.rank as usize].clock + 1;
-        let progress = vec![PartitionProgress { partition, offset, finished, fingerprint: fingerprint(offset) }];
+        let progress =
+            vec![PartitionProgress { partition, offset, finished, fingerprint: fingerprint(offset) }];
         self.run(Command::Tick(RecordTick { worker: Some(worker), clock, progress, ..RecordTick::default() }))
             .error
     }

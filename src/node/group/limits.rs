@@ -5,9 +5,10 @@
 //! Not here: what else names and definitions must be (`crate::model`, `crate::meta::jobs`).
 
 use evershard_proto::limits::TABLE_NAME_BYTES_MAX;
-use evershard_proto::v1::ErrorKind;
+use evershard_proto::v1::{ErrorKind, MetaState};
 
 use crate::error::RequestError;
+use crate::meta::capacity;
 
 /// Bytes of where a node is reached. The name of a host has up to 253.
 pub(crate) const ADDRESS_BYTES_MAX: usize = 512;
@@ -21,6 +22,15 @@ pub(crate) fn expect_short(what: &str, bytes: usize, most: usize) -> Result<(), 
         return Ok(());
     }
     Err(RequestError::new(ErrorKind::Invalid, format!("{what} has at most {most} bytes, not {bytes}")))
+}
+
+/// Refuses to let a part of a job's state grow from `before` to `after` bytes, if checkpoints could not hold that.
+///
+/// # Errors
+/// TOO_LARGE.
+pub(crate) fn expect_job_room(state: &MetaState, before: usize, after: usize) -> Result<(), RequestError> {
+    capacity::check_job_state(state, before, after)
+        .map_err(|what| RequestError::new(ErrorKind::TooLarge, what))
 }
 
 /// Refuses what can be the name of no table and no job.

@@ -11,7 +11,7 @@ mod read_index;
 pub(crate) use attempt::as_attempt;
 pub(crate) use cluster_version::VersionGate;
 pub(crate) use leader_call::call_leader;
-pub(crate) use limits::{ADDRESS_BYTES_MAX, expect_short, expect_short_name};
+pub(crate) use limits::{ADDRESS_BYTES_MAX, expect_job_room, expect_short, expect_short_name};
 pub(crate) use proposer::Proposer;
 pub(crate) use proposer::accepted;
 pub(crate) use read_index::{Freshness, ReadIndex};

@@ -8,7 +8,7 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use derive_new::new;
-use evershard_proto::limits::MESSAGE_BYTES_MAX;
+use evershard_proto::limits::{JOBS_REPLY_BYTES_MAX, MESSAGE_BYTES_MAX};
 use evershard_proto::v1::admin_service_client::AdminServiceClient;
 use evershard_proto::v1::checkpoint_service_client::CheckpointServiceClient;
 use evershard_proto::v1::cluster_service_client::ClusterServiceClient;
@@ -98,7 +98,7 @@ impl PeerClients {
     }
 
     pub(crate) fn jobs(&self, address: &str) -> Result<JobServiceClient<Channel>, RequestError> {
-        Ok(JobServiceClient::new(self.channel(address)?).max_decoding_message_size(64 << 20))
+        Ok(JobServiceClient::new(self.channel(address)?).max_decoding_message_size(JOBS_REPLY_BYTES_MAX))
     }
 
     pub(crate) fn cluster(&self, address: &str) -> Result<ClusterServiceClient<Channel>, RequestError> {

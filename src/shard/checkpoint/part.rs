@@ -39,7 +39,7 @@ pub(crate) struct Part {
     pub term: u64,
     /// Every table as of the cut.
     pub tables: Vec<CutTable>,
-    /// Bytes that were not at the target before.
+    /// Bytes that were uploaded.
     pub bytes_added: u64,
 }
 
@@ -64,6 +64,9 @@ pub(crate) enum PartError {
     /// The target did not take a file.
     #[error(transparent)]
     Target(#[from] TargetError),
+    /// Earlier links could not be merged, and another attempt would fail too.
+    #[error(transparent)]
+    Unmerged(TargetError),
     /// The thread that reads rows ended by itself.
     #[error("the thread that reads rows panicked")]
     Panicked,
@@ -104,8 +107,7 @@ pub(crate) async fn write_part(
         let rows = ticket.rows(&mut sink, &mut go_on);
         sink.end(rows.map(|rows| rows.tables).map_err(PartError::Skipped))
     });
-    let (mut entries, mut written, mut bytes_added): (Vec<RunEntry>, _, _) =
-        (Vec::new(), Written::default(), 0);
+    let (mut entries, mut written): (Vec<RunEntry>, _) = (Vec::new(), Written::default());
     loop {
         let run = match tokio::time::timeout(TOLD_EVERY, runs.recv()).await {
             Ok(Some(run)) => run,
@@ -118,17 +120,16 @@ pub(crate) async fn write_part(
                 continue;
             }
         };
-        let (entry, is_new) = target.put_run(&run).await?;
+        let entry = target.put_run(&run).await?;
         written.rows += entry.rows;
         written.bytes += entry.bytes;
-        bytes_added += if is_new { entry.bytes } else { 0 };
         entries.push(entry);
         tell(written);
     }
     let mut tables = reading.await.map_err(|_| PartError::Panicked)??;
     tables.retain(|table| is_wanted(&table.table));
-    let (state, is_new) = target.put_state(&begun.small_state).await?;
-    bytes_added += if is_new { state.bytes } else { 0 };
+    let state = target.put_state(&begun.small_state).await?;
+    let bytes_added = written.bytes + state.bytes;
     entries.sort_by_key(|run| (run.table, run.first_key, run.hash));
     let kind = if begun.above.is_some() { LinkKind::Delta } else { LinkKind::Base };
     let link = Link { group: None, kind, cut: begun.index, runs: entries, floors: begun.cleared };

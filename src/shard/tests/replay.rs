@@ -111,6 +111,8 @@ impl Place {
             shards: vec![shard],
             bytes_total: 0,
             bytes_added: 0,
+            state_ms: 0,
+            archive: String::new(),
             parent: None,
             jobs: Vec::new(),
             metadata: BTreeMap::new(),

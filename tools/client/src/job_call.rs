@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use evershard_proto::limits::{CURSOR_BYTES_MAX, WORKERS_MAX};
+use evershard_proto::limits::JOBS_REPLY_BYTES_MAX;
 use evershard_proto::v1::job_service_client::JobServiceClient;
 use tonic::{Response, Status};
 
@@ -12,8 +12,6 @@ use crate::context::Inner;
 
 /// How long one node is waited for, beyond what it was asked to wait.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(6);
-/// What may be said of a job with as many workers as there can be: a cursor of each, and whom it waits for.
-const REPLY_BYTES_MAX: usize = WORKERS_MAX as usize * CURSOR_BYTES_MAX * 2;
 
 /// Asks the job service of whichever node answers for it, within the client's deadline.
 pub(crate) async fn call<T, F>(
@@ -37,6 +35,7 @@ pub(crate) async fn call_within<T, F>(
 where
     F: Future<Output = Result<Response<T>, Status>>,
 {
-    let ask = |channel: Asked| ask(JobServiceClient::new(channel).max_decoding_message_size(REPLY_BYTES_MAX));
+    let ask =
+        |channel: Asked| ask(JobServiceClient::new(channel).max_decoding_message_size(JOBS_REPLY_BYTES_MAX));
     inner.jobs.ask(operation, Instant::now() + within, PATIENCE, ask).await
 }

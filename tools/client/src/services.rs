@@ -1,6 +1,6 @@
 //! The generated clients of one node, without retries. For the tools; not a stable interface.
 
-use evershard_proto::limits::MESSAGE_BYTES_MAX;
+use evershard_proto::limits::{JOBS_REPLY_BYTES_MAX, MESSAGE_BYTES_MAX};
 use evershard_proto::v1;
 use evershard_security::Channel;
 
@@ -16,12 +16,16 @@ macro_rules! clients {
 }
 
 impl Services {
+    pub fn jobs(&self) -> v1::job_service_client::JobServiceClient<Channel> {
+        v1::job_service_client::JobServiceClient::new(self.0.clone())
+            .max_decoding_message_size(JOBS_REPLY_BYTES_MAX)
+    }
+
     clients! {
         admin: admin_service_client::AdminServiceClient,
         checkpoints: checkpoint_service_client::CheckpointServiceClient,
         cluster: cluster_service_client::ClusterServiceClient,
         imports: import_service_client::ImportServiceClient,
-        jobs: job_service_client::JobServiceClient,
         monitor: monitor_service_client::MonitorServiceClient,
         namespaces: namespace_service_client::NamespaceServiceClient,
         parameters: parameter_service_client::ParameterServiceClient,

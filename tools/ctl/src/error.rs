@@ -135,7 +135,8 @@ impl CtlError {
             | CtlError::Usage { .. }
             | CtlError::NotOfThisOptimizer { .. }
             | CtlError::NotConfirmed { .. } => 2,
-            CtlError::Target(TargetError::Url { .. }) => 2,
+            CtlError::Target(TargetError::Url { .. } | TargetError::Ambiguous { .. }) => 2,
+            CtlError::Target(error) if error.is_damage() => 1,
             CtlError::Export(error) if error.is_usage() => 2,
             CtlError::Import(ImportError::NoParquet) => 2,
             CtlError::Target(

@@ -31,7 +31,7 @@ async fn put(target: &Target, table: u32, dim: u32, rows: &[(u64, Vec<f32>)]) ->
     for (key, floats) in rows {
         run.push(key, RowHead { version: 1, steps: 1, flags: 0 }, floats).unwrap();
     }
-    target.put_run(&run.finish().unwrap()).await.unwrap().0
+    target.put_run(&run.finish().unwrap()).await.unwrap()
 }
 
 /// A checkpoint of a table with rows of ids 0 to `rows`, and a dense tensor of three elements.
@@ -41,7 +41,7 @@ async fn create(target: &Target, name: &str, created_ms: u64, rows: u64, lr: f32
         put(target, ITEMS, 2, &items).await,
         put(target, BIAS, 3, &[(0, vec![1.0, -0.0, f32::MIN_POSITIVE])]).await,
     ];
-    let (state, _) = target.put_state(&Bytes::from_static(b"small")).await.unwrap();
+    let state = target.put_state(&Bytes::from_static(b"small")).await.unwrap();
     let sgd = Optimizer { kind: Some(optimizer::Kind::Sgd(Sgd { lr })), ..Default::default() };
     let definitions = [
         TableDefinition { name: "items".into(), dim: 2, optimizer: Some(sgd), ..Default::default() },
@@ -82,6 +82,8 @@ async fn create(target: &Target, name: &str, created_ms: u64, rows: u64, lr: f32
         shards: vec![shard],
         bytes_total: 0,
         bytes_added: 0,
+        state_ms: 0,
+        archive: String::new(),
         parent: None,
         jobs: Vec::new(),
         metadata: BTreeMap::new(),

@@ -166,8 +166,7 @@ impl ArchiveRetention {
     pub(crate) fn has_archived(&self, group: u64, index: u64) -> bool {
         let is_uncut =
             self.replicas.shard(group).is_ok_and(|shard| shard.machine.remembered_above().is_none());
-        let is_archived =
-            self.archive.target.is_none() || is_uncut || self.archive.index(group) >= Some(index);
+        let is_archived = !self.archive.is_on || is_uncut || self.archive.index(group) >= Some(index);
         if !is_archived {
             self.archive.leaving.news.notify_one();
         }
@@ -185,7 +184,7 @@ impl ArchiveRetention {
         let is_lost = |replica: u64| {
             self.replicas.quarantined().iter().any(|found| found.is_lost && found.listed.replica == replica)
         };
-        if self.archive.target.is_none() || !held.started || held.damaged || is_lost(held.replica) {
+        if !self.archive.is_on || !held.started || held.damaged || is_lost(held.replica) {
             return false;
         }
         let archived = self.archive.index(held.group);

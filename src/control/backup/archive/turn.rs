@@ -169,7 +169,10 @@ impl GroupTurns {
                      permissions and space"
                 );
             }
-            Err(error) => tracing::debug!(group, %error, "the log is not archived yet"),
+            Err(error) => {
+                self.failure = Some(known.failed(error.to_string()));
+                tracing::debug!(group, %error, "the log is not archived yet");
+            }
         }
     }
 
@@ -240,6 +243,7 @@ impl GroupTurns {
                 self.bytes_since_state = u64::MAX;
             }
             let bytes = self.archive.put(&segment).await?;
+            known.progressed();
             metrics::counter!(metric::ARCHIVED_BYTES_TOTAL).increment(bytes);
             self.bytes_since_state = self.bytes_since_state.saturating_add(bytes);
             next = segment.next();

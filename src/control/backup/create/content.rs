@@ -59,6 +59,8 @@ pub(super) fn content_of(
     let mut content = Content {
         name,
         created_ms: u64::try_from(created.as_millis()).unwrap_or(u64::MAX),
+        state_ms: 0,
+        archive: String::new(),
         cluster: state.cluster_id.clone(),
         cluster_version: state.cluster_version,
         recovery_epoch: moment.recovery_epoch,
@@ -166,6 +168,7 @@ pub(crate) fn job_entry(job: &MetaJob) -> JobEntry {
         step,
         workers: (0..).zip(&job.workers).map(worker).collect(),
         data: partitions::committed(job).unwrap_or_default().encode_to_vec(),
+        first_cluster: job.lineage.as_ref().map(|lineage| lineage.first_cluster.clone()).unwrap_or_default(),
         local_states: LocalStates { states: job.local_states.clone() }.encode_to_vec(),
     }
 }

@@ -11,7 +11,7 @@
 
 use std::collections::HashSet;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use derive_new::new;
 use evershard_checkpoint::manifest::{Content, ShardEntry};
@@ -26,6 +26,7 @@ use futures_util::future::try_join_all;
 
 use super::chains::Chains;
 use super::content::Times;
+use super::turn::Turn;
 use super::writer::Writer;
 use crate::control::backup::lineage::{chain_of, is_splitting, split_of};
 use crate::control::job::{Holds, places};
@@ -77,6 +78,8 @@ pub(super) struct Moment {
     pub(super) cuts: Vec<Cut>,
     pub(super) writers: Vec<Writer>,
     pub(super) times: Times,
+    /// When the jobs stood still, in milliseconds since 1970.
+    pub(super) at_ms: u64,
 }
 
 /// Why there was no moment.
@@ -85,6 +88,8 @@ enum Missed {
     Changed(&'static str),
     /// A shard no longer remembers what was removed since the checkpoint before: a base will do.
     Forgotten,
+    /// Other checkpoints took all turns while this one waited for its workers.
+    TurnLost,
     Failed(RequestError),
 }
 
@@ -125,17 +130,21 @@ impl Cutter {
         scope: &Scope,
         request: &CreateCheckpointRequest,
         mut before: Option<&Content>,
+        turn: &mut Turn<'_>,
     ) -> Result<Moment, RequestError> {
         let within = match request.hold_within_ms {
             0 => HOLD_WITHIN,
             millis => Duration::from_millis(millis.into()),
         };
         let asked_at = Instant::now();
-        let deadline = asked_at + within;
+        let mut deadline = asked_at + within;
         loop {
+            deadline += turn.take().await;
             let placed = self.view.meta_state();
-            let changed = match self.look_for_a_moment(scope, request, before, asked_at, within).await {
+            let changed = match self.look_for_a_moment(scope, request, before, turn, (asked_at, within)).await
+            {
                 Ok(moment) => return Ok(moment),
+                Err(Missed::TurnLost) => continue,
                 Err(Missed::Failed(error)) if self.is_due_to_placement(&placed, &error) => SPLIT,
                 Err(Missed::Failed(error))
                     if error.kind() == ErrorKind::Exhausted && !Mutant::CheckpointsUnqueued.is_on() =>
@@ -187,8 +196,8 @@ impl Cutter {
         scope: &Scope,
         request: &CreateCheckpointRequest,
         before: Option<&Content>,
-        asked_at: Instant,
-        within: Duration,
+        turn: &mut Turn<'_>,
+        (asked_at, within): (Instant, Duration),
     ) -> Result<Moment, Missed> {
         if self.holds.is_held(scope) {
             // No replica need be asked for nothing.
@@ -232,16 +241,17 @@ impl Cutter {
 
         let held = self.holds.begin(scope, &request.name).ok_or(Missed::Changed(ANOTHER))?;
         // Workers have all of their time, however long replicas took to open the target.
-        let held_state =
-            self.holds.wait_until_held(&self.view, &held, Instant::now() + within).await.map_err(
-                |missing| {
-                    if self.view.leading_meta().ok() != Some(term) {
-                        return Missed::Changed(LED_ELSEWHERE);
-                    }
-                    let what = format!("timed out pausing the jobs for the checkpoint: {missing}");
-                    Missed::Failed(RequestError::new(ErrorKind::Unavailable, what))
-                },
-            )?;
+        let workers = self.holds.wait_until_held(&self.view, &held, Instant::now() + within);
+        let held_state = turn.lend_during(workers).await.map_err(|missing| {
+            if self.view.leading_meta().ok() != Some(term) {
+                return Missed::Changed(LED_ELSEWHERE);
+            }
+            let what = format!("timed out pausing the jobs for the checkpoint: {missing}");
+            Missed::Failed(RequestError::new(ErrorKind::Unavailable, what))
+        })?;
+        if !turn.is_held() {
+            return Err(Missed::TurnLost);
+        }
         let held_state = namespaces::view(&held_state, scope);
         fail::fail_point!("checkpoint::held");
         if wanted.iter().any(|group| split_of(&held_state, group.group).is_some()) {
@@ -283,6 +293,7 @@ impl Cutter {
         if !stood_still {
             return Err(Missed::Changed("a worker advanced, joined or left during the cut"));
         }
+        let at_ms = UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64;
         drop(held);
         let times = Times { wait_ms: millis(arrived_at - asked_at), hold_ms: millis(arrived_at.elapsed()) };
         tracing::debug!(
@@ -301,7 +312,7 @@ impl Cutter {
             .record(scope, cuts.iter().map(|cut| (cut.placement.group, cut.above.unwrap_or(cut.index))));
         let served =
             held_state.tables.iter().filter(|table| table.active).map(|table| table.number).collect();
-        Ok(Moment { state, served, recovery_epoch, cuts, writers, times })
+        Ok(Moment { state, served, recovery_epoch, cuts, writers, times, at_ms })
     }
 
     /// Proposes the cuts, all at once, and answers when the last is committed.

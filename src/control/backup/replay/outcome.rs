@@ -75,7 +75,18 @@ impl Replay {
         metadata.extend(self.origin());
         let (name, parent) = (name.clone(), Some(before.name.clone()));
         let (created_ms, bytes_added, hold_ms, wait_ms) = (now_ms(), 0, 0.0, 0.0);
-        Some(Content { name, created_ms, bytes_added, parent, metadata, hold_ms, wait_ms, ..before.clone() })
+        let state_ms = before.rank().state_ms;
+        Some(Content {
+            name,
+            created_ms,
+            state_ms,
+            bytes_added,
+            parent,
+            metadata,
+            hold_ms,
+            wait_ms,
+            ..before.clone()
+        })
     }
 
     /// Each shard's small state.
@@ -171,6 +182,8 @@ impl Replay {
         let mut content = Content {
             name,
             created_ms: now_ms(),
+            state_ms: 0,
+            archive: before.archive.clone(),
             cluster: before.cluster.clone(),
             cluster_version: state.cluster_version,
             recovery_epoch: before.recovery_epoch,

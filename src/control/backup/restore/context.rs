@@ -16,6 +16,7 @@ use super::plan::Plan;
 use super::shards::Shards;
 use crate::control::catalog::Catalog;
 use crate::error::RequestError;
+use crate::meta::staging;
 use crate::node::group::Proposer;
 use crate::node::replica::MetaView;
 
@@ -41,7 +42,10 @@ impl Context {
     }
 
     pub(super) async fn record(&self, command: Command) -> Result<(), RequestError> {
-        self.proposer.propose_meta(command, Instant::now() + META_WITHIN).await.map(drop)
+        for entry in staging::entries(command, uuid::Uuid::new_v4().as_u128() as u64) {
+            self.proposer.propose_meta(entry, Instant::now() + META_WITHIN).await?;
+        }
+        Ok(())
     }
 
     /// This node's meta state once it `fits`, or at the deadline.

@@ -9,11 +9,13 @@ use evershard_checkpoint::manifest::{Content, Standing};
 use evershard_checkpoint::name::CheckpointName;
 use evershard_checkpoint::target::Target;
 use evershard_proto::digest::Digest;
-use evershard_proto::shard_command::{CLUSTER_VERSION_EXACT_COPIES, CLUSTER_VERSION_WHOLE_JOBS};
+use evershard_proto::shard_command::{
+    CLUSTER_VERSION_EXACT_COPIES, CLUSTER_VERSION_SAFE_BACKUPS, CLUSTER_VERSION_WHOLE_JOBS,
+};
 use evershard_proto::v1::{
-    BeginRestore, ErrorKind, JobSteps, LoadedState, LocalStates, MetaJob, MetaRestore, MetaState, MetaWorker,
-    PartTable, RestoreCheckpointRequest, RestoreDone, RestorePlan, RestoredTable, Rollback, TableClock,
-    TableDescription, WorkerState,
+    BeginRestore, ErrorKind, JobLineage, JobSteps, LoadedState, LocalStates, MetaJob, MetaRestore, MetaState,
+    MetaWorker, PartTable, RestoreCheckpointRequest, RestoreDone, RestorePlan, RestoredTable, Rollback,
+    TableClock, TableDescription, WorkerState,
 };
 
 use super::ages::Ages;
@@ -21,7 +23,7 @@ use crate::control::backup::target::target_error;
 use crate::error::RequestError;
 use crate::meta::state::serving;
 use crate::meta::steps::sums_steps;
-use crate::meta::{local_state, restore, streams};
+use crate::meta::{capacity, local_state, restore, streams};
 use crate::model::KeyRange;
 use crate::shard::SmallState;
 
@@ -117,6 +119,11 @@ impl Plan {
             nodes,
         };
         restore::check(state, &begin).map_err(|outcome| refused(&outcome))?;
+        // Only if the caller has chosen the shape: a backup is never refused as it is.
+        if request.shards > 0 {
+            capacity::check_shape(begin.tables.len(), shards as usize)
+                .map_err(|what| RequestError::new(ErrorKind::Invalid, what))?;
+        }
         let is_live = |worker: &&MetaWorker| worker.state() == WorkerState::Live;
         let fenced = state.jobs.iter().flat_map(|job| &job.workers).filter(is_live).count();
         let outline = RestorePlan {
@@ -179,8 +186,21 @@ impl Plan {
             local_states.iter().try_for_each(local_state::check).map_err(|what| corrupt(&job.name, &what))?;
             let rollback = (state.cluster_version >= CLUSTER_VERSION_WHOLE_JOBS)
                 .then_some(Rollback { step: job.step, at_unix_ms });
+            let lineage = (state.cluster_version >= CLUSTER_VERSION_SAFE_BACKUPS).then(|| JobLineage {
+                first_cluster: self.content.first_cluster_of(job).to_owned(),
+                state_ms: self.content.rank().state_ms,
+            });
             let definition = Some(definition);
-            Ok(MetaJob { definition, workers, step, data, local_states, rollback, ..MetaJob::default() })
+            Ok(MetaJob {
+                definition,
+                workers,
+                step,
+                data,
+                local_states,
+                rollback,
+                lineage,
+                ..MetaJob::default()
+            })
         };
         self.content.jobs.iter().map(job).collect()
     }

@@ -35,6 +35,9 @@ pub(super) async fn propose_once_thawed(
     }
 }
 
+/// Each table's age has an offset for every job, so those of all tables may exceed one log entry.
+const AGES_PER_ENTRY: usize = 256;
+
 /// The groups that receive a restore's rows.
 pub(super) struct Shards<'a> {
     pub(super) view: &'a MetaView,
@@ -70,11 +73,13 @@ impl Shards<'_> {
         if self.view.meta_state().cluster_version < CLUSTER_VERSION_EXACT_COPIES {
             return Ok(());
         }
-        let deadline = Instant::now() + MADE_WITHIN;
         let ages = self.groups.iter().map(|group| (group.group, ages_of(group)));
         let told = ages.filter(|(_, tables)| !tables.is_empty()).map(|(group, tables)| async move {
-            let entry = ShardCommand::Age(Change::Resume(TableAges { tables }));
-            propose_once_thawed(self.proposer, group, &entry, deadline).await
+            for tables in tables.chunks(AGES_PER_ENTRY) {
+                let entry = ShardCommand::Age(Change::Resume(TableAges { tables: tables.to_vec() }));
+                propose_once_thawed(self.proposer, group, &entry, Instant::now() + MADE_WITHIN).await?;
+            }
+            Ok::<_, RequestError>(())
         });
         let told: Vec<_> = told.collect();
         try_join_all(told).await.map(drop)
@@ -85,7 +90,6 @@ impl Shards<'_> {
         &self,
         tables: Vec<(TableDescription, bool)>,
     ) -> Result<(), RequestError> {
-        let deadline = Instant::now() + MADE_WITHIN;
         let entries: Vec<ShardCommand> = tables
             .into_iter()
             .flat_map(|(table, is_ordered)| {
@@ -95,7 +99,7 @@ impl Shards<'_> {
         let entries = &entries;
         let told = self.groups.iter().map(|group| async move {
             for entry in entries {
-                propose_once_thawed(self.proposer, group.group, entry, deadline).await?;
+                propose_once_thawed(self.proposer, group.group, entry, Instant::now() + MADE_WITHIN).await?;
             }
             Ok::<_, RequestError>(())
         });

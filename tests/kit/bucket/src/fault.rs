@@ -9,6 +9,8 @@ use std::time::Duration;
 pub enum Fault {
     /// The server answers with this status, and does nothing.
     Status(u16),
+    /// The same, with this error code.
+    Code(u16, &'static str),
     /// The connection breaks when half of the request's body has come.
     CutUpload,
     /// The connection breaks when half of the answer's body has gone.
@@ -32,6 +34,7 @@ struct Rule {
 pub(crate) struct Faults {
     rules: Mutex<Vec<Rule>>,
     count: AtomicUsize,
+    requests: AtomicUsize,
     ignores_conditions: AtomicBool,
 }
 
@@ -52,6 +55,10 @@ impl Faults {
         self.count.load(Ordering::Relaxed)
     }
 
+    pub(crate) fn requests(&self) -> usize {
+        self.requests.load(Ordering::Relaxed)
+    }
+
     pub(crate) fn ignore_conditions(&self) {
         self.ignores_conditions.store(true, Ordering::Relaxed);
     }
@@ -62,6 +69,7 @@ impl Faults {
 
     /// The fault that waits for this request.
     pub(crate) fn take(&self, method: &str, target: &str) -> Option<Fault> {
+        self.requests.fetch_add(1, Ordering::Relaxed);
         let mut rules = self.rules();
         let waits = |rule: &&mut Rule| rule.left > 0 && rule.method == method && target.contains(&rule.text);
         let rule = rules.iter_mut().find(waits)?;

@@ -124,6 +124,12 @@ impl TestBucket {
         self.faults.count()
     }
 
+    /// How many requests have come so far.
+    #[must_use]
+    pub fn requests(&self) -> usize {
+        self.faults.requests()
+    }
+
     /// From now on the server reads over `If-None-Match`, as old ones of some makers do.
     pub fn ignore_conditions(&self) {
         self.faults.ignore_conditions();

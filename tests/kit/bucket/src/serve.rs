@@ -66,13 +66,8 @@ async fn answer(server: Arc<Server>, mut request: Request<Incoming>) -> Result<R
     let target = request.uri().path_and_query().map_or("", |target| target.as_str());
     match server.faults.take(request.method().as_str(), target) {
         None => server.pass(request).await,
-        Some(Fault::Status(status)) => {
-            // Read to its end, as servers do: else the client hears of a broken connection first.
-            request.into_body().collect().await?;
-            let text =
-                format!("<Error><Code>Test{status}</Code><Message>as the test wants it</Message></Error>");
-            Ok(Response::builder().status(status).body(Body::from(text))?)
-        }
+        Some(Fault::Status(status)) => refuse(request, status, &format!("Test{status}")).await,
+        Some(Fault::Code(status, code)) => refuse(request, status, code).await,
         Some(Fault::CutUpload) => {
             let body = request.body_mut();
             let (half, mut came) = (body.size_hint().lower() / 2, 0);
@@ -99,6 +94,13 @@ async fn answer(server: Arc<Server>, mut request: Request<Incoming>) -> Result<R
             Err("nothing came".into())
         }
     }
+}
+
+async fn refuse(request: Request<Incoming>, status: u16, code: &str) -> Result<Response<Body>, Broken> {
+    // Read to its end, as servers do: else the client hears of a broken connection first.
+    request.into_body().collect().await?;
+    let text = format!("<Error><Code>{code}</Code><Message>as the test wants it</Message></Error>");
+    Ok(Response::builder().status(status).body(Body::from(text))?)
 }
 
 impl Server {

@@ -155,6 +155,9 @@ fn meta_command(payload: &[u8]) -> Words {
         Command::SetOptimizer(table) => {
             words("table", format!("{} {} gets other hyper-parameters", table.number, table.name))
         }
+        Command::Part(part) => {
+            words("restore", format!("part {} of {} of its beginning", part.index, part.count))
+        }
         Command::SetRules(table) => {
             words("table", format!("{} {} gets other rules", table.number, table.name))
         }

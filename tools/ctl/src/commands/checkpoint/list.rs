@@ -2,7 +2,8 @@
 
 use std::process::ExitCode;
 
-use evershard_checkpoint::target::{Target, TargetError};
+use evershard_checkpoint::manifest::Rank;
+use evershard_checkpoint::target::Target;
 use serde::Serialize;
 
 use super::{patience, when};
@@ -17,9 +18,11 @@ struct ListView {
     checkpoints: Vec<CheckpointView>,
 }
 
-/// The newest last. Of one that cannot be read there is a problem, and nothing else.
+/// The newest state last. Of one that cannot be read there is a problem, and nothing else.
 #[derive(Debug, Serialize)]
 struct CheckpointView {
+    #[serde(skip)]
+    rank: Rank,
     name: String,
     created_ms: u64,
     bytes_total: u64,
@@ -37,6 +40,7 @@ pub(crate) async fn run(global: &Global, target: &Target) -> Result<ExitCode, Ct
     let mut checkpoints = Vec::new();
     for listed in patience::within(global, target, "manifests", target.list()).await? {
         let mut view = CheckpointView {
+            rank: Rank::at_most(listed.created_ms),
             name: listed.name.to_string(),
             created_ms: listed.created_ms,
             bytes_total: 0,
@@ -49,20 +53,19 @@ pub(crate) async fn run(global: &Global, target: &Target) -> Result<ExitCode, Ct
         };
         match patience::manifest(global, target, &listed.name).await {
             Ok(content) => {
-                view.created_ms = content.created_ms;
+                (view.rank, view.created_ms) = (content.rank(), content.created_ms);
                 (view.bytes_total, view.bytes_added) = (content.bytes_total, content.bytes_added);
                 (view.tables, view.hold_ms) = (content.tables.len(), content.hold_ms);
                 view.rows = content.tables.iter().map(|table| table.rows).sum();
                 view.steps = content.jobs.iter().map(|job| (job.name.clone(), job.step)).collect();
             }
-            // Removed since it was listed.
-            Err(TargetError::Unknown { .. }) => continue,
+            Err(error) if error.is_no_checkpoint() => continue,
             Err(error) if error.is_of_the_store() => return Err(error.into()),
             Err(error) => view.problem = error.to_string(),
         }
         checkpoints.push(view);
     }
-    checkpoints.sort_by(|a, b| (a.created_ms, &a.name).cmp(&(b.created_ms, &b.name)));
+    checkpoints.sort_by(|a, b| (a.rank, &a.name).cmp(&(b.rank, &b.name)));
     let is_bad = checkpoints.iter().any(|view| !view.problem.is_empty());
     let view = ListView { checkpoints };
     match global.output {

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use evershard_checkpoint::manifest::Content;
 use evershard_checkpoint::name::CheckpointName;
-use evershard_checkpoint::target::{Target, TargetError};
+use evershard_checkpoint::target::{Cause, Target, TargetError};
 use indicatif::ProgressBar;
 use tokio::time::{sleep, timeout};
 
@@ -38,7 +38,11 @@ pub(super) async fn within<T>(
             target: target.url().to_owned(),
             action: "read",
             path: path.to_owned(),
-            reason: format!("no answer within {} s (--timeout)", global.timeout),
+            reason: match target.last_failure() {
+                Some(failure) => format!("{failure}; gave up after {} s (--timeout)", global.timeout),
+                None => format!("no answer within {} s (--timeout)", global.timeout),
+            },
+            cause: Cause::Temporary,
         }),
     }
 }

@@ -12,9 +12,10 @@ use evershard_checkpoint::name::CheckpointName;
 use evershard_checkpoint::prune::{
     FilesLeft, Keep, KeepError, PruneOptions, PruneReport, plan, prune, remove,
 };
-use evershard_checkpoint::target::Target;
+use evershard_checkpoint::target::{Target, TargetError};
 use indicatif::ProgressBar;
 use serde::Serialize;
+use tokio::signal::unix::{SignalKind, signal};
 
 use super::patience;
 use crate::cli::{Global, Output};
@@ -53,6 +54,9 @@ pub(crate) struct PruneArgs {
     /// Also remove archived log that no remaining checkpoint under this URL, of any namespace, can replay.
     #[arg(long)]
     archive: bool,
+    /// Do that for an archive at another URL. Checkpoints at any third URL may no longer be replayable.
+    #[arg(long, value_name = "URL")]
+    archive_url: Option<String>,
     /// Keep files written less than this many seconds ago.
     #[arg(long, value_name = "SECONDS", default_value_t = 0)]
     grace: u64,
@@ -123,24 +127,61 @@ fn question(planned: &PruneReport, archive: bool, target: &Target) -> String {
     format!("remove {} checkpoints{list} and {files}{log} from {}?", names.len(), target.url())
 }
 
-/// Set at the first Ctrl-C, so that the mark goes; the second ends the program at once.
-fn stopped_by_keyboard() -> Arc<AtomicBool> {
+/// Set at the first Ctrl-C or SIGTERM, so that the mark goes; the second ends the program at once.
+fn stopped_by_signal() -> Arc<AtomicBool> {
     let is_stopped = Arc::new(AtomicBool::new(false));
-    let set = is_stopped.clone();
-    tokio::spawn(async move {
-        while tokio::signal::ctrl_c().await.is_ok() {
-            if set.swap(true, Ordering::Relaxed) {
-                std::process::exit(130);
+    for kind in [SignalKind::interrupt(), SignalKind::terminate()] {
+        let (Ok(mut signals), set) = (signal(kind), is_stopped.clone()) else { continue };
+        tokio::spawn(async move {
+            while signals.recv().await.is_some() {
+                if set.swap(true, Ordering::Relaxed) {
+                    std::process::exit(128 + kind.as_raw_value());
+                }
+                eprintln!("evershardctl: stopping");
             }
-            eprintln!("evershardctl: stopping");
-        }
-    });
+        });
+    }
     is_stopped
+}
+
+/// Waits for `work`, and then for the removal of a marker that the store has failed to remove at once.
+async fn without_marker<T>(global: &Global, target: &Target, work: impl Future<Output = T>) -> T {
+    let done = work.await;
+    if tokio::time::timeout(global.timeout(), target.markers_removed()).await.is_err() {
+        eprintln!(
+            "evershardctl: a marker stays in {}/pruning, and blocks checkpoints for ten minutes",
+            target.url()
+        );
+    }
+    done
+}
+
+/// Returns false if the log is known to be at another URL.
+async fn trim_archive(args: &PruneArgs, archive: Option<&Target>) -> Result<bool, CtlError> {
+    let checkpoints = Target::open(&args.to)?;
+    let trimmed = trim(&checkpoints, archive, args.dry_run).await?;
+    let goes = if args.dry_run { "would go" } else { "removed" };
+    eprintln!("archived log: {} segments, {}: {goes}", trimmed.segments, bytes(trimmed.bytes));
+    if trimmed.is_found {
+        return Ok(true);
+    }
+    let here = archive.unwrap_or(&checkpoints).url();
+    let is_here = |url: &&String| url.trim_end_matches('/') == here.trim_end_matches('/');
+    let elsewhere = trimmed.elsewhere.iter().find(|url| !is_here(url));
+    eprintln!(
+        "evershardctl: {here} has no archived log of the checkpoints at {}: to prune an archive at its own URL, give \
+         the checkpoints' URL as --to, and add --archive-url {}",
+        checkpoints.url(),
+        elsewhere.map_or("URL".into(), |url| url.escape_debug().to_string()),
+    );
+    Ok(elsewhere.is_none())
 }
 
 pub(crate) async fn run(global: &Global, args: &PruneArgs) -> Result<ExitCode, CtlError> {
     let options = args.options().map_err(|error| CtlError::Usage { what: error.to_string() })?;
     let target = super::open(global, &args.to)?;
+    let archive = args.archive_url.as_deref().map(Target::open).transpose()?;
+    let trims = args.archive || archive.is_some();
     // Looking at all files may take long. Whether anybody answers does not.
     patience::within(global, &target, "manifests", target.list()).await?;
     let report = if args.dry_run {
@@ -150,14 +191,11 @@ pub(crate) async fn run(global: &Global, args: &PruneArgs) -> Result<ExitCode, C
         if !args.yes {
             let planned = plan(&target, &options).await?;
             // Of the archive something may go although no checkpoint does.
-            if (planned.removed.len(), planned.files) != (0, 0)
-                || planned.files_left.is_some()
-                || args.archive
-            {
-                confirm(&question(&planned, args.archive, &target))?;
+            if (planned.removed.len(), planned.files) != (0, 0) || planned.files_left.is_some() || trims {
+                confirm(&question(&planned, trims, &target))?;
             }
         }
-        let is_stopped = stopped_by_keyboard();
+        let is_stopped = stopped_by_signal();
         // Shown on a terminal only.
         let spinner = ProgressBar::new_spinner();
         spinner.enable_steady_tick(Duration::from_millis(100));
@@ -169,25 +207,24 @@ pub(crate) async fn run(global: &Global, args: &PruneArgs) -> Result<ExitCode, C
                 ControlFlow::Continue(())
             }
         });
-        let report = report.await?;
+        let report = without_marker(global, &target, report).await?;
         spinner.finish_and_clear();
         report
     };
     // Said first: what is gone is gone, whatever becomes of the archive.
     show(global, args.dry_run, &report)?;
     // Whoever stopped the prune wants nothing else removed.
-    if args.archive && !matches!(report.files_left, Some(FilesLeft::Stopped)) {
-        let trimmed = trim(&Target::open(&args.to)?, args.dry_run).await?;
-        let goes = if args.dry_run { "would go" } else { "removed" };
-        eprintln!("archived log: {} segments, {}: {goes}", trimmed.segments, bytes(trimmed.bytes));
-    }
+    let is_trimmed = !trims
+        || report.files_left == Some(FilesLeft::Stopped)
+        || trim_archive(args, archive.as_ref()).await?;
     for (name, problem) in &report.broken {
         eprintln!("evershardctl: checkpoint {name} cannot be read and stays: {problem}");
     }
     if let Some(left) = &report.files_left {
         eprintln!("evershardctl: {left}");
     }
-    let is_done = report.broken.is_empty()
+    let is_done = is_trimmed
+        && report.broken.is_empty()
         && !matches!(report.files_left, Some(FilesLeft::Stopped | FilesLeft::Paused | FilesLeft::Broken));
     Ok(if is_done { ExitCode::SUCCESS } else { ExitCode::from(1) })
 }
@@ -211,19 +248,27 @@ pub(crate) struct DeleteArgs {
 pub(crate) async fn delete(global: &Global, args: &DeleteArgs) -> Result<ExitCode, CtlError> {
     let target = super::open(global, &args.from)?;
     for name in &args.names {
-        if !patience::within(global, &target, "manifests", target.has(name)).await? {
-            return Err(CtlError::Usage { what: format!("{} has no checkpoint {name}", target.url()) });
+        match patience::manifest(global, &target, name).await {
+            Err(TargetError::Unknown { .. }) => {
+                return Err(CtlError::Usage { what: format!("{} has no checkpoint {name}", target.url()) });
+            }
+            Err(error @ TargetError::Foreign { .. }) => {
+                return Err(CtlError::Usage { what: error.to_string() });
+            }
+            // A damaged one can be deleted.
+            Err(error) if !error.is_damage() => return Err(error.into()),
+            _ => {}
         }
     }
     announce(global, &target);
     if !args.yes {
         confirm(&format!("delete {} checkpoints from {}?", args.names.len(), target.url()))?;
     }
-    let is_stopped = stopped_by_keyboard();
+    let is_stopped = stopped_by_signal();
     let report = remove(&target, &args.names, |_| {
         if is_stopped.load(Ordering::Relaxed) { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
-    })
-    .await?;
+    });
+    let report = without_marker(global, &target, report).await?;
     show(global, false, &report)?;
     if let Some(left) = &report.files_left {
         eprintln!("evershardctl: {left}");

@@ -1,0 +1,63 @@
+//! Which checkpoints are a schedule's own, and removing all but the newest of them.
+
+use std::ops::ControlFlow;
+
+use evershard_checkpoint::manifest::Content;
+use evershard_checkpoint::name::CheckpointName;
+use evershard_checkpoint::prune::{self, FilesLeft};
+use evershard_checkpoint::target::{Target, TargetError};
+use evershard_proto::v1::JobLineage;
+
+/// In a manifest's metadata: the job whose schedule made it.
+pub(crate) const SCHEDULED_BY: &str = "scheduled-by";
+
+/// A job with a schedule.
+#[derive(Debug, Clone)]
+pub(super) struct Owner {
+    pub(super) cluster: String,
+    /// Within its namespace.
+    pub(super) job: String,
+    pub(super) lineage: Option<JobLineage>,
+}
+
+impl Owner {
+    /// Whether the job's schedule made it, here or in a cluster that the job came from. What another cluster made after the
+    /// job's restore is not included, because that cluster may still be training.
+    pub(super) fn owns(&self, content: &Content) -> bool {
+        let is_inherited = |lineage: &JobLineage| {
+            let then = content.jobs.iter().find(|job| job.name == self.job);
+            content.rank().state_ms <= lineage.state_ms
+                && then.is_some_and(|then| content.first_cluster_of(then) == lineage.first_cluster)
+        };
+        content.metadata.get(SCHEDULED_BY) == Some(&self.job)
+            && (content.cluster == self.cluster || self.lineage.as_ref().is_some_and(is_inherited))
+    }
+
+    /// Leaves the newest `keep` of its own among `names`. Returns why unneeded files remain, if they do.
+    pub(super) async fn remove_older(
+        &self,
+        target: &Target,
+        names: Vec<CheckpointName>,
+        keep: usize,
+        mut watch: impl FnMut() -> ControlFlow<()>,
+    ) -> Result<Option<FilesLeft>, TargetError> {
+        let mut own = Vec::new();
+        for name in names {
+            if watch().is_break() {
+                return Ok(Some(FilesLeft::Stopped));
+            }
+            match target.get_manifest(&name).await {
+                Ok(content) if self.owns(&content) => own.push((content.rank(), name)),
+                Err(error) if error.is_of_the_store() => return Err(error),
+                // The prune reports a damaged one.
+                Ok(_) | Err(_) => {}
+            }
+        }
+        own.sort();
+        let older = Vec::from_iter(own.into_iter().rev().skip(keep).map(|(_, name)| name));
+        if older.is_empty() {
+            return Ok(None);
+        }
+        Ok(prune::remove(target, &older, |_| watch()).await?.files_left)
+    }
+}
