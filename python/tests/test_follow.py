@@ -312,6 +312,45 @@ def test_only_copies_are_overwritten_unless_forced(source, serving, copies):
     assert contents(serving) == {**before, **contents(source)}
 
 
+def test_a_table_under_the_name_of_a_dropped_copy_is_neither_overwritten_nor_dropped(source, serving, copies):
+    filled(source)
+    filled(source, "other")
+    copies.checkpoint()
+    copies.follow()
+    serving.drop_table("items")
+    own = by_id(*filled(serving, "items", ids=[5, 6]).export())
+    with pytest.raises(es.InvalidArgument, match="table items exists, and is not a copy"):
+        ctl.run(serving, *copies.words, "--once")
+    source.drop_table("items")
+    copies.checkpoint()
+    ctl.run(serving, *copies.words, "--once")
+    assert contents(serving) == {"items": own, **contents(source)}
+
+
+def test_a_second_source_leaves_the_copies_of_the_first(shared, name, source, serving, copies, tmp_path):
+    filled(source)
+    copies.checkpoint()
+    copies.follow()
+    with es.connect(shared.endpoints, namespace=f"{name}-second") as second:
+        filled(second, "other")
+        others = Copies(second, serving, tmp_path / "second")
+        others.checkpoint()
+        for words in (others.words, copies.words):
+            ctl.run(serving, *words, "--once")
+            assert contents(serving) == {**contents(source), **contents(second)}
+
+
+def test_a_tensor_returns_to_before_its_first_write(source, copies):
+    bias = source.create_tensor("bias", 8, optimizer=es.SGD(lr=1.0))
+    copies.checkpoint()
+    bias.push(np.ones(8, np.float32))
+    copies.checkpoint()
+    copies.follow()
+    source.restore(copies.url, "c1")
+    copies.checkpoint()
+    copies.follow()
+
+
 def test_a_converted_model_reads_the_copy(source, serving, copies):
     torch = pytest.importorskip("torch")
     from torch_models import Net, batch

@@ -117,14 +117,25 @@ impl Admin {
     /// [`Error::Refused`] with UNKNOWN_TABLE; [`Error::Unavailable`]: it may be dropped or not.
     pub async fn drop_table(&self, name: &str) -> Result<(), Error> {
         let deadline = self.deadline();
-        let ask = |number| {
-            self.call("drop a table", deadline, move |mut client| {
-                let request = DropTableRequest { name: name.into(), number };
-                async move { client.drop_table(request).await }
-            })
-        };
-        let number = ask(0).await?.number;
-        ask(number).await.map(|_| ())
+        let number = self.ask_to_drop(name, 0, deadline).await?;
+        self.ask_to_drop(name, number, deadline).await.map(drop)
+    }
+
+    /// Drops the table of this name only if it has this number.
+    ///
+    /// # Errors
+    /// As [`Self::drop_table`].
+    pub async fn drop_table_numbered(&self, name: &str, number: u32) -> Result<(), Error> {
+        self.ask_to_drop(name, number, self.deadline()).await.map(drop)
+    }
+
+    /// Number 0 drops nothing. Returns the table's number.
+    async fn ask_to_drop(&self, name: &str, number: u32, deadline: Instant) -> Result<u32, Error> {
+        let asked = self.call("drop a table", deadline, move |mut client| {
+            let request = DropTableRequest { name: name.into(), number };
+            async move { client.drop_table(request).await }
+        });
+        Ok(asked.await?.number)
     }
 
     /// Digests of all replicas of all shards.

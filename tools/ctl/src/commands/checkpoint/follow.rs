@@ -4,6 +4,7 @@
 //! that one's pushes can overwrite a newer row.
 
 mod copy;
+mod cursor;
 
 use std::process::ExitCode;
 use std::sync::Arc;
@@ -11,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use evershard::{Client, ErrorKind, JobOptions};
-use evershard_checkpoint::follow::{Feed, followed};
+use evershard_checkpoint::follow::Feed;
 use evershard_checkpoint::manifest::Content;
 use evershard_checkpoint::target::Target;
 use evershard_proto::namespace::Scope;
@@ -153,13 +154,7 @@ async fn apply(
     let job = client.job(JOB, JobOptions { staleness: None, ..JobOptions::default() }).await?;
     let mut worker = job.worker(0).await?;
     let applied = async {
-        let (mut copy, mut token) = ClusterCopy::open(&mut worker, content).await?;
-        let mut names = followed(content).map(|table| &table.name);
-        if let Some(name) = names.find(|name| !force && copy.has(name) && !token.has(name)) {
-            let what =
-                format!("table {name} exists, and is not a copy: drop it, or pass --force to overwrite it");
-            return Err(CtlError::Usage { what });
-        }
+        let (mut copy, mut token) = ClusterCopy::open(&mut worker, (feed.url(), content), force).await?;
         feed.advance(&mut token, content, &mut copy).await?;
         Ok(token.is_at(content).then_some(copy.counts()))
     };

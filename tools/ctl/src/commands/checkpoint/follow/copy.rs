@@ -1,13 +1,18 @@
 //! The tables of a cluster as the copy that a feed of checkpoints writes to.
+//!
+//! Invariant: it changes and drops only the tables whose numbers its cursor lists. A name proves nothing, because a user may
+//! drop a copy and create another table under its name.
 
 use std::collections::{BTreeMap, VecDeque};
 
-use evershard::{ErrorKind, PushHandle, Routing, ScanOptions, Table, TableDefinition, Worker};
+use evershard::{Client, ErrorKind, PushHandle, Routing, ScanOptions, Table, TableDefinition, Worker};
 use evershard_checkpoint::follow::{Changes, Sink, Token, followed};
+use evershard_checkpoint::hash::FileHash;
 use evershard_checkpoint::manifest::Content;
 use evershard_proto::key::key_of;
 use evershard_proto::limits::CURSOR_BYTES_MAX;
 
+use super::cursor::Cursor;
 use crate::error::CtlError;
 
 const PUSHES_UNDER_WAY: usize = 8;
@@ -16,12 +21,9 @@ const KEYS_MAX: usize = 32 << 20;
 
 pub(super) struct ClusterCopy<'a> {
     worker: &'a mut Worker,
-    /// By name.
-    tables: BTreeMap<String, TableDefinition>,
-    /// The highest number of a table here. It is saved with the token, to recognize tables that others have replaced.
-    last_number: u32,
-    /// Saved too, because an unsafe recovery may lose rows.
-    recovery_epoch: u64,
+    /// The copies by name, with their numbers.
+    tables: BTreeMap<String, (u32, TableDefinition)>,
+    cursor: Cursor,
     open: Option<Open>,
     counts: (u64, u64),
 }
@@ -54,37 +56,78 @@ fn fits(known: &TableDefinition, wanted: &TableDefinition) -> bool {
     *known == TableDefinition { optimizer: known.optimizer, admission: known.admission, ..wanted.clone() }
 }
 
-fn parse_cursor(cursor: &[u8]) -> Option<(u32, u64, Token)> {
-    let mut words = std::str::from_utf8(cursor).ok()?.split(' ');
-    Some((words.next()?.parse().ok()?, words.next()?.parse().ok()?, words.next()?.parse().ok()?))
+fn hash_of(text: &str) -> Option<FileHash> {
+    Some(FileHash::of(text.as_bytes()))
+}
+
+fn not_a_copy(name: &str) -> CtlError {
+    let what = format!("table {name} exists, and is not a copy: drop it, or pass --force to overwrite it");
+    CtlError::Usage { what }
+}
+
+async fn open_table(client: &Client, definition: &TableDefinition) -> Result<Table, evershard::Error> {
+    match definition.tensor {
+        None => client.table(&definition.name).await,
+        Some(_) => Ok(client.tensor(&definition.name).await?.table().clone()),
+    }
 }
 
 impl<'a> ClusterCopy<'a> {
-    /// Also returns the token that the worker's cursor has.
-    pub(super) async fn open(worker: &'a mut Worker, content: &Content) -> Result<(Self, Token), CtlError> {
-        let (saved_number, saved_epoch, mut token) = parse_cursor(worker.cursor()).unwrap_or_default();
+    /// Also returns the token that the worker's cursor has. With `force`, it takes over other tables of the checkpoint's names.
+    pub(super) async fn open(
+        worker: &'a mut Worker,
+        (url, content): (&str, &Content),
+        force: bool,
+    ) -> Result<(Self, Token), CtlError> {
+        let saved = Cursor::parse(worker.cursor()).unwrap_or_default();
         let Routing { tables: listed, recovery_epoch, .. } =
             worker.client().admin().confirmed_routing().await?;
         let last_number = listed.iter().map(|table| table.number).max().unwrap_or(0);
-        let listed: BTreeMap<String, (u32, TableDefinition)> = listed
-            .into_iter()
-            .filter_map(|table| table.definition.map(|it| (it.name.clone(), (table.number, it))))
-            .collect();
-        let wanted: BTreeMap<&str, TableDefinition> = followed(content)
-            .filter_map(|table| Some((&table.name[..], as_copy(table.decode().ok()?))))
-            .collect();
+        let source = hash_of(url.trim_end_matches('/'));
+        let mut cursor = Cursor { last_number, recovery_epoch, source, ..Cursor::default() };
+        let wanted: BTreeMap<&str, Option<TableDefinition>> =
+            followed(content).map(|table| (&table.name[..], table.decode().ok().map(as_copy))).collect();
+        let (mut tables, mut adopted) = (BTreeMap::new(), Vec::new());
+        for table in listed {
+            let Some(definition) = table.definition else { continue };
+            // A restore of the namespace gives a table a new number, and remembers its first.
+            let (name, first) =
+                (&definition.name, if table.origin > 0 { table.origin } else { table.number });
+            let is_copy = match saved.source {
+                None => saved.token.has(name) && first <= saved.last_number,
+                Some(_) => saved.copies.contains(&first),
+            };
+            if !is_copy {
+                if !wanted.contains_key(name.as_str()) {
+                    continue;
+                }
+                let is_unsaved = saved.creating == hash_of(name)
+                    && open_table(worker.client(), &definition).await?.size(ScanOptions::default()).await?
+                        == 0;
+                if !force && !is_unsaved {
+                    return Err(not_a_copy(name));
+                }
+                adopted.push(name.clone());
+            }
+            cursor.copies.insert(first);
+            tables.insert(name.clone(), (table.number, definition));
+        }
+        let mut token = saved.token;
+        if saved.source.is_some_and(|known| Some(known) != source) {
+            for name in tables.keys().filter(|name| token.has(name) && !wanted.contains_key(name.as_str())) {
+                eprintln!("table {name} is a copy of another source: it stays as it is");
+            }
+            token.retain(|name| wanted.contains_key(name));
+        }
         token.keep_intact(|name| {
-            let both = listed.get(name).zip(wanted.get(name));
-            saved_epoch == recovery_epoch
-                && both
-                    .is_some_and(|((number, known), wanted)| *number <= saved_number && fits(known, wanted))
+            let both = tables.get(name).zip(wanted.get(name).and_then(Option::as_ref));
+            saved.recovery_epoch == recovery_epoch
+                && !adopted.iter().any(|adopted| adopted == name)
+                && both.is_some_and(|((number, known), wanted)| {
+                    *number <= saved.last_number && fits(known, wanted)
+                })
         });
-        let tables = listed.into_iter().map(|(name, (_, definition))| (name, definition)).collect();
-        Ok((ClusterCopy { worker, tables, last_number, recovery_epoch, open: None, counts: (0, 0) }, token))
-    }
-
-    pub(super) fn has(&self, table: &str) -> bool {
-        self.tables.contains_key(table)
+        Ok((ClusterCopy { worker, tables, cursor, open: None, counts: (0, 0) }, token))
     }
 
     /// Rows that were written, and removed.
@@ -92,12 +135,16 @@ impl<'a> ClusterCopy<'a> {
         self.counts
     }
 
-    /// The table of this name, if its definition can be changed to the wanted one.
+    /// The copy of this name, if its definition can be changed to the wanted one.
     async fn redefined(&self, wanted: &TableDefinition) -> Result<Option<Table>, evershard::Error> {
-        let Some(known) = self.tables.get(&wanted.name).filter(|known| fits(known, wanted)) else {
+        let Some((number, known)) = self.tables.get(&wanted.name).filter(|(_, known)| fits(known, wanted))
+        else {
             return Ok(None);
         };
-        let mut table = self.create(known.clone()).await?;
+        let mut table = open_table(self.worker.client(), known).await?;
+        if table.number() != *number {
+            return Ok(None);
+        }
         if let Some(optimizer) = wanted.optimizer.filter(|_| known.optimizer != wanted.optimizer) {
             table = table.set_optimizer(optimizer).await?;
         }
@@ -111,23 +158,28 @@ impl<'a> ClusterCopy<'a> {
         Ok(Some(table).filter(|table| table.definition().optimizer == wanted.optimizer))
     }
 
-    async fn create(&self, definition: TableDefinition) -> Result<Table, evershard::Error> {
+    /// Saves the intent before and the number after, so that a follower that is killed in between knows its table.
+    async fn create(&mut self, definition: TableDefinition) -> Result<Table, CtlError> {
+        self.cursor.creating = hash_of(&definition.name);
+        self.save_cursor().await?;
         let (client, name) = (self.worker.client(), definition.name.clone());
-        match (self.has(&name), definition.tensor.is_some()) {
-            (true, false) => client.table(&name).await,
-            (true, true) => Ok(client.tensor(&name).await?.table().clone()),
-            (false, false) => client.create_table(definition).await,
-            (false, true) => Ok(client.create_tensor(definition).await?.table().clone()),
+        let table = match definition.tensor {
+            None => client.create_table(definition.clone()).await?,
+            Some(_) => client.create_tensor(definition.clone()).await?.table().clone(),
+        };
+        // A user may have created the same table since the copy was opened.
+        if table.size(ScanOptions::default()).await? > 0 {
+            return Err(not_a_copy(&name));
         }
+        self.cursor.copies.insert(table.number());
+        (self.cursor.last_number, self.cursor.creating) = (self.cursor.last_number.max(table.number()), None);
+        self.tables.insert(name, (table.number(), definition));
+        self.save_cursor().await?;
+        Ok(table)
     }
-}
 
-impl Sink for ClusterCopy<'_> {
-    type Error = CtlError;
-    const WITH_STATE: bool = true;
-
-    async fn save(&mut self, token: &Token, _: &Content) -> Result<(), CtlError> {
-        let cursor = format!("{} {} {token}", self.last_number, self.recovery_epoch);
+    async fn save_cursor(&mut self) -> Result<(), CtlError> {
+        let cursor = self.cursor.to_string();
         if cursor.len() > CURSOR_BYTES_MAX {
             let what = format!(
                 "cannot follow this many tables and shards: their list exceeds {CURSOR_BYTES_MAX} bytes"
@@ -136,10 +188,21 @@ impl Sink for ClusterCopy<'_> {
         }
         Ok(self.worker.tick(cursor.as_bytes()).await?)
     }
+}
+
+impl Sink for ClusterCopy<'_> {
+    type Error = CtlError;
+    const WITH_STATE: bool = true;
+
+    async fn save(&mut self, token: &Token, _: &Content) -> Result<(), CtlError> {
+        self.cursor.token = token.clone();
+        self.save_cursor().await
+    }
 
     async fn drop_table(&mut self, name: &str) -> Result<(), CtlError> {
-        if self.tables.remove(name).is_some() {
-            self.worker.client().drop_table(name).await?;
+        if let Some((number, _)) = self.tables.remove(name) {
+            self.worker.client().admin().drop_table_numbered(name, number).await?;
+            self.cursor.copies.remove(&number);
         }
         Ok(())
     }
@@ -155,7 +218,6 @@ impl Sink for ClusterCopy<'_> {
                 self.create(wanted).await?
             }
         };
-        self.last_number = self.last_number.max(table.number());
         let has_rows = is_whole && table.size(ScanOptions::default()).await? > 0;
         let sent = has_rows.then(|| Sent { number, from: 0, keys: Vec::new() });
         self.open = Some(Open { table, is_whole, is_changed: is_whole, under_way: VecDeque::new(), sent });
@@ -191,6 +253,12 @@ impl Sink for ClusterCopy<'_> {
         let Some(mut open) = self.open.take().filter(|open| open.is_changed) else { return Ok(true) };
         open.settle(0).await?;
         let mut size = open.table.size(ScanOptions::default()).await?;
+        let is_tensor = open.table.definition().tensor.is_some();
+        if is_tensor && open.sent.as_ref().is_some_and(|sent| (sent.keys.len() as u64) < size) {
+            // The source is back before some blocks were first written. Blocks cannot be removed, so the next pass starts over.
+            self.drop_table(open.table.name()).await?;
+            return Ok(false);
+        }
         if let Some(sent) = open.sent.as_mut().filter(|_| rows != Some(size)) {
             let removed = sent.remove_others(&open.table, u64::MAX).await?;
             (self.counts.1, size) = (self.counts.1 + removed, size.saturating_sub(removed));
