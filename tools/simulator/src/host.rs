@@ -55,6 +55,11 @@ impl Host for SimulatedHost {
         };
         fail::cfg_callback(point, spring).ok().map(|()| receiver)
     }
+
+    fn fail_at(&self, point: &str, gaps: &[u32]) -> bool {
+        let actions = String::from_iter(gaps.iter().map(|gap| format!("{gap}*off->1*return->")));
+        fail::cfg(point, &(actions + "off")).is_ok()
+    }
 }
 
 fn serve(words: Vec<OsString>, stop: CancellationToken) -> Result<(), Box<dyn std::error::Error>> {

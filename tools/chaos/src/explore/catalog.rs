@@ -58,8 +58,8 @@ const BAD_LINKS: [Fault; 4] = [Fault::Delay, Fault::Loss, Fault::Slow, Fault::Fl
 const PARTIAL: [Fault; 3] = [Fault::Mtu, Fault::CutClients, Fault::Bridge];
 const LOST_CALLS: [Fault; 4] = [Fault::CutClients, Fault::DropReplies, Fault::HalfOpen, Fault::Reset];
 
-/// The kind that only the simulator has.
-pub(super) const CRASH: &str = "crash";
+/// The kinds that only the simulator has.
+pub(super) const SIMULATED: [&str; 2] = ["crash", "target-fault"];
 
 pub(super) const KINDS: &[Kind] = &[
     kind("write", |dice| dice.write(&[Family::Plain, Family::Momentum], &ROW_CHANGES)),
@@ -119,6 +119,11 @@ pub(super) const KINDS: &[Kind] = &[
         patience_ms: dice.patience(),
     })
     .only(is_small),
+    kind("prune", |dice| Operation::Prune { keep: dice.of(&[2, 2, 3]) }).only(is_small),
+    kind("target-fault", |dice| Operation::TargetFault {
+        one_in: dice.of(&[1, 10, 40, 40]),
+        millis: dice.random.random_range(300..3000),
+    }),
     kind("namespace-use", |dice| Operation::NamespaceUse {
         namespace: dice.tenant(),
         with_plain: dice.random.random(),
@@ -190,7 +195,7 @@ pub(super) const KINDS: &[Kind] = &[
     kind("lost-calls", |dice| dice.fault(&LOST_CALLS)),
     // Long enough for leaders to yield and for clients to find a relay.
     kind("partial", |dice| dice.fault_lasting(&PARTIAL, 2500..7000)),
-    kind(CRASH, |dice| Operation::Crash {
+    kind("crash", |dice| Operation::Crash {
         point: dice.random.random_range(0..CRASH_POINTS.len()),
         victim: dice.early(),
     }),

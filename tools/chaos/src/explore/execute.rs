@@ -20,10 +20,11 @@ use super::history::{History, Step};
 use super::model::{Family, Rows, Time, Window};
 use super::operation::Operation;
 use super::operations::backups::{OLDEST, Until};
-use super::operations::tables;
+use super::operations::{tables, target};
 use super::turn::Turn;
 use super::world::{Settings, World};
 use crate::checks::Promise;
+use crate::error::ChaosError;
 
 /// A wait this long releases the faults in progress.
 const STALL: Duration = Duration::from_secs(5);
@@ -47,6 +48,11 @@ pub(super) struct Executed {
 
 /// Leaves the servers' data and logs in `dir`. Must run on the main thread, which the servers' lives are tied to.
 pub(super) async fn execute(history: &History, settings: &Settings, dir: &Path) -> Executed {
+    let path = dir.join("checkpoints");
+    if let Err(source) = target::create(dir) {
+        let stop = Some(ChaosError::File { action: "create", path, source }.into());
+        return Executed { stop, ..Executed::default() };
+    }
     let world = match World::start(&history.setup, settings, dir).await {
         Ok(world) => world,
         Err(error) => return Executed { stop: Some(error.into()), ..Executed::default() },
@@ -143,6 +149,7 @@ impl<'a> Executor<'a> {
             ("replay", Operation::Replay { checkpoint: OLDEST, until: Until::StepsBack(0) }),
             ("replay", Operation::Replay { checkpoint: OLDEST, until: Until::Percent(100) }),
             ("export-since", Operation::ExportSince { checkpoint: 0 }),
+            ("target", Operation::AuditTarget),
             ("leftovers", Operation::Leftovers),
         ];
         let checks_backups = !history.setup.is_compact || !self.world.checkpoints.borrow().is_empty();

@@ -40,7 +40,7 @@ use crate::plan::server_program;
 use crate::report::{print, remove_earlier};
 use crate::run::{Interrupts, claim};
 use crate::view::say;
-use catalog::{CRASH, KINDS, Kind};
+use catalog::{KINDS, Kind, SIMULATED};
 use execute::{Executed, execute};
 use finding::Stop;
 use history::History;
@@ -131,7 +131,8 @@ impl<'a> Exploration<'a> {
             is_simulated: args.simulate,
         };
         let is_left_out = |kind: &Kind| {
-            args.without.iter().any(|name| name == kind.name) || (kind.name == CRASH && !args.simulate)
+            args.without.iter().any(|name| name == kind.name)
+                || (SIMULATED.contains(&kind.name) && !args.simulate)
         };
         let kinds = KINDS.iter().filter(|kind| !is_left_out(kind)).collect();
         let out = std::path::absolute(&args.out).map_err(|source| ChaosError::File {

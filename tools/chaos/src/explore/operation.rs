@@ -15,7 +15,7 @@ use super::operations::placement::{self, Pick};
 use super::operations::tables::{self, Reading};
 use super::operations::tenants::jobs::Style;
 use super::operations::tenants::tables::CatalogChange;
-use super::operations::{audit, crashes, follow, losses, race, recovery, reshape, tenants};
+use super::operations::{audit, crashes, follow, losses, race, recovery, reshape, target, tenants};
 use super::turn::Turn;
 use crate::fault::Fault;
 
@@ -61,6 +61,14 @@ pub(super) enum Operation {
     Follow {
         rounds: u32,
         patience_ms: Option<u64>,
+    },
+    /// Keeps at least this many checkpoints.
+    Prune {
+        keep: usize,
+    },
+    TargetFault {
+        one_in: u32,
+        millis: u64,
     },
     NamespaceUse {
         namespace: u32,
@@ -153,6 +161,7 @@ pub(super) enum Operation {
     /// Writes the verdict of `evershardctl health` to the log of events.
     LogHealth,
     Audit,
+    AuditTarget,
     Leftovers,
 }
 
@@ -162,6 +171,7 @@ impl Operation {
         matches!(
             self,
             Self::Fault { .. }
+                | Self::TargetFault { .. }
                 | Self::Train { plan: Plan::Death { .. }, .. }
                 | Self::Move { .. }
                 | Self::Drain { .. }
@@ -177,7 +187,11 @@ impl Operation {
     pub(super) async fn run(self, turn: &Turn<'_>) -> Outcome<bool> {
         let outlasts_clients = matches!(
             self,
-            Self::Fault { .. } | Self::Outage { .. } | Self::Crash { .. } | Self::UnsafeRecover { .. }
+            Self::Fault { .. }
+                | Self::TargetFault { .. }
+                | Self::Outage { .. }
+                | Self::Crash { .. }
+                | Self::UnsafeRecover { .. }
         );
         let performing: LocalBoxFuture<'_, _> = Box::pin(self.perform(turn));
         if outlasts_clients {
@@ -202,6 +216,7 @@ impl Operation {
             | Self::Replay { .. }
             | Self::ExportSince { .. }
             | Self::Follow { .. }
+            | Self::Prune { .. }
                 if backups::is_too_large(turn.world) =>
             {
                 Ok(false)
@@ -219,6 +234,8 @@ impl Operation {
             Self::Replay { checkpoint, until } => backups::replay(turn, checkpoint, until).await,
             Self::ExportSince { checkpoint } => backups::export_since(turn, checkpoint).await,
             Self::Follow { rounds, patience_ms } => follow::run(turn, rounds, patience_ms).await,
+            Self::Prune { keep } => target::prune(turn, keep).await,
+            Self::TargetFault { one_in, millis } => target::fail(turn, one_in, millis).await,
             Self::NamespaceUse { namespace, with_plain } => {
                 tenants::tables::read_and_write(turn, namespace, with_plain).await
             }
@@ -261,6 +278,7 @@ impl Operation {
                 turn.world.log(turn.world.ctl(&["health"]).await?.stdout);
                 Ok(true)
             }
+            Self::AuditTarget => target::audit(turn).await,
             Self::Leftovers => audit::leftovers(turn).await,
             Self::AwaitHealth => audit::health(turn).await,
             Self::Audit => audit::contents(turn).await,

@@ -80,6 +80,7 @@ pub(super) struct Saved {
     pub(super) window: Window,
     pub(super) era: u64,
     pub(super) is_replayable: bool,
+    pub(super) is_replay: bool,
     /// Jobs that a replay reported as not exact.
     pub(super) inexact: Vec<String>,
 }
@@ -120,12 +121,6 @@ pub(super) struct World {
 impl World {
     /// Starts a cluster in `dir`, which must be an absolute path.
     pub(super) async fn start(setup: &Setup, settings: &Settings, dir: &Path) -> Result<Self, ChaosError> {
-        let path = dir.join("checkpoints");
-        std::fs::create_dir_all(&path).map_err(|source| ChaosError::File {
-            action: "create",
-            path,
-            source,
-        })?;
         let mut server_args = setup.server_args.clone();
         server_args.push(format!("--replace-after-seconds={}", setup.replace_after_seconds));
         server_args.push(format!("--eviction-interval-ms={}", EVICTION_INTERVAL.as_millis()));

@@ -23,6 +23,11 @@ pub trait Host: Debug + Send + Sync {
     fn set_trap(&self, _point: &str) -> Option<oneshot::Receiver<u32>> {
         None
     }
+
+    /// Makes calls at a failpoint fail, each after the next of these numbers of calls have succeeded. False if this host cannot.
+    fn fail_at(&self, _point: &str, _gaps: &[u32]) -> bool {
+        false
+    }
 }
 
 /// A program that was started.

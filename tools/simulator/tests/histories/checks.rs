@@ -83,6 +83,19 @@ fn a_copy_follows_across_a_split_and_a_merge() {
 }
 
 #[test]
+fn checkpoints_and_prunes_outlast_a_failing_target() {
+    let fault = |one_in: u32| step(4, json!({"target-fault": {"one_in": one_in, "millis": 1500}}));
+    let (prune, style) = (
+        step(0, json!({"prune": {"keep": 2}})),
+        json!({"is_wide": false, "is_scheduled": true, "is_slow": false}),
+    );
+    let schedule = step(2, json!({"namespace-train": {"namespace": 0, "steps": 4, "style": style}}));
+    let follow = step(0, json!({"follow": {"rounds": 3}}));
+    let round = |one_in| [fault(one_in), schedule.clone(), follow.clone(), prune.clone(), prune.clone()];
+    expect_valid(2, &[round(40), round(10), round(1)].concat());
+}
+
+#[test]
 fn events_count_once_while_partitions_move() {
     let job = json!({"mode": "bsp", "partitions": true, "stream": true});
     let train = |plan| step(0, json!({"train": {"job": job, "plan": plan}}));

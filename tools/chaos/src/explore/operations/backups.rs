@@ -21,6 +21,8 @@ use crate::explore::world::{EVICTION_INTERVAL, Saved, World};
 
 /// The precision that is expected of `--to-time`.
 const CLOCK_ERROR: Duration = Duration::from_millis(250);
+/// Between two attempts to read a target that fails.
+const TARGET_POLL: Duration = Duration::from_millis(200);
 /// Chooses the oldest checkpoint that fits.
 pub(crate) const OLDEST: u32 = u32::MAX;
 
@@ -87,9 +89,16 @@ fn keep(world: &World, saved: Saved) -> Rc<Saved> {
 pub(super) async fn export(world: &World, name: &str, more: &[&str]) -> Outcome<BTreeMap<String, Exported>> {
     let out = world.dir.join(world.unique_name("export"));
     let words = ["checkpoint", "export", name, "--from", &world.url, "--format", "safetensors", "--out"];
-    let reply = world.ctl(&[&words[..], &[&out.to_string_lossy()], more].concat()).await?;
-    if !reply.is_success() {
-        return Err(Stop::failed(format_args!("cannot export {name} {more:?}: {}", reply.text())));
+    loop {
+        let from = world.now();
+        let reply = world.ctl(&[&words[..], &[&out.to_string_lossy()], more].concat()).await?;
+        if reply.is_success() {
+            break;
+        }
+        if reply.code != Some(3) || !world.was_disturbed(from).await {
+            return Err(Stop::failed(format_args!("cannot export {name} {more:?}: {}", reply.text())));
+        }
+        sleep(TARGET_POLL).await;
     }
     let tables = read_export(&out.join(format!("{name}.safetensors"))).await?;
     // What is left goes with the history's directory.
@@ -111,7 +120,15 @@ async fn verify(world: &World, name: String, window: Window, step: Option<(&str,
         world.comparisons.update(|count| count + 1);
         tables.extend(seen.zip(contents).map(|both| (table, both)));
     }
-    Ok(Saved { name, tables, window, era: world.era.get(), is_replayable: false, inexact: Vec::new() })
+    Ok(Saved {
+        name,
+        tables,
+        window,
+        era: world.era.get(),
+        is_replayable: false,
+        is_replay: false,
+        inexact: Vec::new(),
+    })
 }
 
 /// The `pick`-th newest checkpoint that fits, after creating one if none does. The caller holds the catalog lock.
@@ -324,6 +341,7 @@ pub(crate) async fn replay(turn: &Turn<'_>, pick: u32, until: Until) -> Outcome<
     };
     let mut saved =
         verify(world, name, window, step.as_ref().map(|(job, step, _)| (job.as_str(), *step))).await?;
+    saved.is_replay = true;
     saved.inexact = replayed.jobs.into_iter().filter(|job| !job.exact).map(|job| job.name).collect();
     keep(world, saved);
     Ok(true)

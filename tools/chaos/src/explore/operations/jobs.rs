@@ -335,8 +335,11 @@ impl Run<'_> {
     /// or now and then by choice.
     async fn next_events(&self, worker: &Worker) -> Result<(Vec<u64>, Vec<PartitionProgress>), Error> {
         let (streams, clock) = (Streams::of(worker), worker.clock());
-        let listed =
-            |number: u64| SourcePartition { name: number.to_string(), end: (clock + 1) * BATCH, ..SourcePartition::default() };
+        let listed = |number: u64| SourcePartition {
+            name: number.to_string(),
+            end: (clock + 1) * BATCH,
+            ..SourcePartition::default()
+        };
         let seen = (0..(2 + clock / 2).min(5)).map(listed).collect();
         let held =
             streams.sync(SyncStreamRequest { clock, seen, ..SyncStreamRequest::default() }).await?.held;
@@ -352,7 +355,12 @@ impl Run<'_> {
             return Ok(Default::default());
         };
         let finished = one.surplus || clock % 4 == 3;
-        let progress = PartitionProgress { partition: one.partition, offset: one.offset + BATCH, finished, fingerprint: None };
+        let progress = PartitionProgress {
+            partition: one.partition,
+            offset: one.offset + BATCH,
+            finished,
+            fingerprint: None,
+        };
         Ok((ids(one, one.offset, BATCH), vec![progress]))
     }
 }

@@ -15,4 +15,5 @@ pub(super) mod race;
 pub(super) mod recovery;
 pub(super) mod reshape;
 pub(super) mod tables;
+pub(super) mod target;
 pub(super) mod tenants;
