@@ -3,12 +3,14 @@
 import base64
 import contextlib
 import email.utils
+import hashlib
 import hmac
 import http.client
 import http.server
 import json
 import os
 import pathlib
+import re
 import socket
 import socketserver
 import subprocess
@@ -20,6 +22,7 @@ import numpy as np
 import pytest
 
 import evershard as es
+from evershard import ctl
 
 HOST = "127.0.0.1"
 ACCOUNT = "testaccount"
@@ -88,6 +91,23 @@ def request(port, *arguments):
         connection.request(*arguments)
         response = connection.getresponse()
         return response.status, response.getheaders(), response.read()
+
+
+def signed_request(port, path, query):
+    """The body of a GET request to S3. The query's parameters must be sorted and encoded."""
+    now, empty = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime()), hashlib.sha256().hexdigest()
+    headers = {"host": f"{HOST}:{port}", "x-amz-content-sha256": empty, "x-amz-date": now}
+    scope, names = [now[:8], "us-east-1", "s3", "aws4_request"], ";".join(headers)
+    canonical = "\n".join(["GET", path, query, *map(":".join, headers.items()), "", names, empty])
+    text = "\n".join(["AWS4-HMAC-SHA256", now, "/".join(scope), hashlib.sha256(canonical.encode()).hexdigest()])
+    key = f"AWS4{SECRET}".encode()
+    for part in [*scope, text]:
+        key = hmac.digest(key, part.encode(), "sha256")
+    credential = "/".join([ACCOUNT, *scope])
+    headers["Authorization"] = f"AWS4-HMAC-SHA256 Credential={credential}, SignedHeaders={names}, Signature={key.hex()}"
+    status, _, body = request(port, "GET", f"{path}?{query}", None, headers)
+    assert status == 200, body
+    return body.decode()
 
 
 @pytest.fixture(scope="module")
@@ -163,6 +183,45 @@ def test_s3_profile(seaweedfs, tmp_path):
         f"[ml]\naws_access_key_id = {ACCOUNT}\naws_secret_access_key = {SECRET}\n"
     )
     round_trip("s3://bucket/profile", **s3(seaweedfs), HOME=str(tmp_path), AWS_PROFILE="ml")
+
+
+def test_s3_takes_a_large_object_in_parts(seaweedfs):
+    """With these cursors, the archived state of the meta group exceeds 16 MiB. A replay reads it back."""
+    url, workers, cursor = "s3://bucket/large", 1100, os.urandom(16 << 10)
+    flags = [f"--archive={url}", "--archive-interval-ms=200"]
+
+    def part_counts():
+        """The ETag of a multipart upload ends in the number of its parts."""
+        listing = signed_request(seaweedfs, "/bucket", "list-type=2&prefix=large%2Farchive%2F")
+        return [int(count) for count in re.findall(r"[0-9a-f]{32}-(\d+)(?:\"|&)", listing)]
+
+    with mock.patch.dict(os.environ, s3(seaweedfs) | AWS_KEYS), es.local(1, 1, server_args=flags) as cluster:
+        job = cluster.job("wide", workers=workers, staleness=None)
+        for rank in range(workers):
+            with job.worker(rank) as worker:
+                worker.tick(cursor)
+        # A new leader archives the whole state.
+        cluster.kill_node(1)
+        cluster.start_node(1)
+        items = cluster.create_table("items", dim=1, optimizer=es.SGD(lr=1.0))
+        cluster.checkpoint(url, "before")
+        with cluster.job("ml", workers=1).worker(0) as worker:
+            worker.push(items, [0], [[-1.0]])
+            worker.tick()
+        ctl.run(cluster, "checkpoint", "replay", "before", "--from", url, "--to-step", "ml:1", "--as", "after")
+        assert max(part_counts(), default=0) >= 3
+        cluster.restore(url, "after")
+        assert cluster.table("items").pull([0]).tolist() == [[1.0]]
+        with cluster.job("wide", workers=workers, staleness=None).worker(0) as worker:
+            assert worker.cursor == cursor
+
+
+def test_s3_errors_name_their_cause(seaweedfs):
+    wrong = AWS_KEYS | {"AWS_SECRET_ACCESS_KEY": "wrong"}
+    for keys, url, cause in [(wrong, "s3://bucket/a", "are not valid"), (AWS_KEYS, "s3://absent/a", "does not exist")]:
+        variables = mock.patch.dict(os.environ, s3(seaweedfs) | keys)
+        with variables, pytest.raises(es.EvershardError, match=cause):
+            next(es.follow(url, once=True))
 
 
 def test_azure_environment_keys(azurite):
