@@ -43,7 +43,7 @@ def test_keep_last_follows_a_job_and_spares_all_that_is_not_its_own(binary, tmp_
         second.restore(url, restored)
         own = [train(second, url, 1) for _ in range(2)]
         eventually(lambda: names(second, url) == [later, *own])
-        with pytest.raises(es.InvalidArgument, match="not a checkpoint"):
+        with pytest.raises(es.InvalidArgument, match="no checkpoint"):
             second.delete_checkpoint(url, "pod")
         with es.local(1, 1, server_args=CALM) as unrelated:
             last = train(unrelated, url, 3)
@@ -67,7 +67,7 @@ def test_a_replay_is_as_new_as_its_point_and_its_archive_can_be_pruned(binary, t
             words = ["checkpoint", "replay", "first", "--from", url, "--to-step", f"ml:{step}"]
             ctl.run(cluster, *words, "--as", f"step-{step}")
         assert names(cluster, url) == ["first", "step-3", "step-6", "step-8"]
-        assert [change.checkpoint for change in es.follow(url, once=True)][-1] == "step-8"
+        assert list(es.follow(url, once=True))[-1].checkpoint == "step-8"
 
         eventually(lambda: list(archive.glob("archive/*/1/*.log")))
         segments = set(archive.rglob("*.log"))

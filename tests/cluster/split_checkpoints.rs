@@ -120,7 +120,7 @@ async fn checkpoints_and_replays_are_exact_across_splits() {
     let end = quiet_moment().await;
     let twice = tables_now(&cluster, &place, "twice").await;
     assert_no_leftovers(&cluster).await;
-    trim(&place.target, false).await.unwrap();
+    trim(&place.target, None, false).await.unwrap();
 
     let to = |from: &str, name: &str, to: To| ReplayCheckpointRequest {
         url: place.url.clone(),
