@@ -270,6 +270,22 @@ def test_a_script_that_ends_with_break_continues_there(team, tmp_path, kind):
     assert seen == list(range(8))
 
 
+def test_the_last_loop_continues_when_its_data_has_grown(team, tmp_path):
+    def script(run, point):
+        for ids in run.batches(IDS[:count, None]):
+            backward(run, ids), step(run), seen.append(int(ids))
+
+    seen = []
+    for count in (2, 4, 4, 5):
+        train(team, tmp_path, "run", script)
+        assert seen == list(range(count))
+
+
+def test_a_run_without_a_step_warns(team, tmp_path):
+    with pytest.warns(es.LoopWarning, match="taken no step"):
+        train(team, tmp_path, "run", lambda run, point: [backward(run, ids) for ids in run.batches([IDS])])
+
+
 def test_sparse_adam_counts_only_steps(team, tmp_path):
     def script(run):
         for _ in run.epochs(3):
@@ -292,6 +308,11 @@ def test_tables_and_job_start_again_together(team, tmp_path, monkeypatch):
             patch.setenv(variable, "1")
             assert torch.equal(train(team, tmp_path, "run", over(Endless, 1), fresh=True), twice)
     assert torch.equal(train(team, tmp_path, "run", over(Endless, 1), fresh=True), once)
+    converted = est.convert(new_model(), team, RULE, name="other")
+    for model, options in ((converted, {}), (new_model(), {"convert": {"exclude": "absent"}})):
+        with pytest.raises((es.Conflict, AttributeError)):
+            est.Run(team, "run", model, RULE, local=sgd, fresh=True, **options)
+    assert torch.equal(train(team, tmp_path, "run", over(Endless, 1)), once), "a refused start discards nothing"
     team.drop_table("run.0")
     with pytest.raises(es.Conflict, match="its tables do not exist"):
         train(team, tmp_path, "run", over(Endless))

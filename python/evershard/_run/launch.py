@@ -12,8 +12,8 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
-from evershard._torch.convert import convert
-from evershard._torch.distributed import device_for, on_first_rank, world_size
+from evershard._torch.convert import before_replacing, convert
+from evershard._torch.distributed import device_for, world_size
 from evershard.cluster import Cluster
 from evershard.errors import Conflict
 from evershard.launch import from_environment
@@ -61,21 +61,23 @@ def leave_ranks() -> None:
 def open_tables(
     cluster: Cluster, name: str, model: nn.Module, rule: Any, fresh: bool, options: Mapping[str, Any], device: Any
 ) -> None:
-    """Converts the model. With `fresh`, it first removes the job."""
+    """Converts the model. With `fresh`, it removes the job just before the tables."""
     jobs = [job for job in cluster.jobs() if job["name"] == name]
     if fresh:
         # No rank joins before all have answered. A job that a restart finds was created after its tables.
         has_restarted = from_environment().restart_count or os.environ.get("SLURM_RESTART_COUNT", "0") != "0"
         fresh = not _on_any_rank(bool(has_restarted and jobs), device)
-    if fresh:
-        on_first_rank(lambda: cluster.remove_job(name) if jobs else None, device)
-    elif rule is not None and _has_lost_tables(cluster, name, jobs):
+    if not fresh and rule is not None and _has_lost_tables(cluster, name, jobs):
         raise Conflict(
             f"job {name!r} has trained, but its tables do not exist: restore a checkpoint, use another name, or start "
             "again with fresh=True"
         )
     if rule is not None:
-        convert(model, cluster, rule, name=name, if_exists="replace" if fresh else "resume", **options)
+        token = before_replacing.set(lambda: cluster.remove_job(name) if jobs else None)
+        try:
+            convert(model, cluster, rule, name=name, if_exists="replace" if fresh else "resume", **options)
+        finally:
+            before_replacing.reset(token)
 
 
 def _has_lost_tables(cluster: Cluster, name: str, jobs: list[dict[str, Any]]) -> bool:

@@ -7,10 +7,10 @@ import gc
 import itertools
 import warnings
 import zlib
-from collections.abc import Iterator
+from collections.abc import Iterator, Sized
 from typing import Any
 
-from torch.utils.data import DataLoader
+from torch.utils.data import DataLoader, IterableDataset
 
 from evershard._run.generators import KINDS, Generators, set_state, state_of
 from evershard.errors import DataWarning
@@ -21,6 +21,13 @@ _REMEMBERED_MAX = 8
 
 def is_stateful(loader: Any) -> bool:
     return hasattr(loader, "state_dict") and hasattr(loader, "load_state_dict")
+
+
+def has_grown(loader: Any, start: dict[str, Any] | None, ranks: int) -> bool:
+    """Whether it has more batches than when its loop began."""
+    if start is None or start["length"] is None or start["ranks"] != ranks:
+        return False
+    return bool((_length(loader) or 0) > start["length"])
 
 
 def set_epoch(loader: Any, epoch: int) -> None:
@@ -68,6 +75,7 @@ class Loaders:
             "own": [state_of(one) for one in own],
             "has_workers": any(one is loader for one in self._started.values()),
             "ranks": self._ranks,
+            "length": _length(loader),
         }
         self._note_start(loader, place)
         return iter(loader), start
@@ -81,6 +89,7 @@ class Loaders:
         for generator, saved in zip(self._adopt(loader), start["own"]):
             set_state(generator, saved)
         self._note_start(loader, place)
+        start["length"] = _length(loader)
         if start["ranks"] != self._ranks:
             count, state = count * start["ranks"] // self._ranks, None
             warnings.warn(
@@ -145,6 +154,15 @@ class Loaders:
         for generator, state in states:
             set_state(generator, state)
         self._note_start(loader, place)
+
+
+def _length(loader: Any) -> int | None:
+    # Asking an iterable dataset's loader for its length makes it check that length.
+    is_known = isinstance(loader, Sized) and not isinstance(getattr(loader, "dataset", None), IterableDataset)
+    try:
+        return len(loader) if is_known else None
+    except (TypeError, NotImplementedError):
+        return None
 
 
 def _generators_of(loader: Any) -> list[Any]:

@@ -107,7 +107,7 @@ class Progress:
             return
         has_stepped = self._optimizer._has_stepped()
         self.at.update(place=place or self.at["place"], moment=moment)
-        if moment in (BEFORE, AFTER):
+        if moment == BEFORE:
             self.at.update(start=None, loader=None)
         if has_stepped or is_forced:
             self.at.update(steps=self.at["steps"] + has_stepped, is_owed=has_stepped)

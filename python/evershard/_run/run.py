@@ -17,7 +17,7 @@ from torch.utils.data import DataLoader
 
 from evershard._resume.call import start
 from evershard._run import generators, launch
-from evershard._run.loaders import Loaders, is_stateful
+from evershard._run.loaders import Loaders, has_grown, is_stateful
 from evershard._run.loop import Batches, Loop, consumers, may_be_raising
 from evershard._run.progress import AFTER, BEFORE, BROKEN, INSIDE, Place, Progress
 from evershard._step.threads import AtExit
@@ -34,6 +34,7 @@ from evershard.errors import AlreadyClosed, InvalidArgument, LoopWarning
 from evershard.job import step_of
 
 T = TypeVar("T")
+_NEEDS_LOCAL = "the model has parameters that stay local: pass local= to train them, or freeze them"
 
 
 class Run:
@@ -92,7 +93,7 @@ class Run:
         for member in find_members(model):
             member._list_handles()
         if local is None and any(one.requires_grad and not isinstance(one, Remote) for one in model.parameters()):
-            raise ValueError("the model has parameters that stay local: pass local= to train them, or freeze them")
+            raise ValueError(_NEEDS_LOCAL)
         self._plain = model
         #: The model to call. With several ranks, it is wrapped in DDP.
         self.model: nn.Module = DistributedDataParallel(model, **(ddp or {})) if self.world_size > 1 else model
@@ -256,6 +257,8 @@ class Run:
     def _skips(self, progress: Progress, data: Any, place: Place) -> bool:
         """Whether an earlier start has finished this loop."""
         target, at = progress.target, progress.at
+        if place == target and at["moment"] == AFTER and has_grown(data, at["start"], self.world_size):
+            at["moment"] = INSIDE
         if target is None or place > target or (place == target and at["moment"] in (BEFORE, INSIDE)):
             return False
         self._loaders.skip(data, place)
@@ -320,6 +323,13 @@ class Run:
                 )
             return
         progress = self._between_loops()
+        if self.optimizer._has_gradients and not self.step:
+            warnings.warn(
+                f"run {self._worker.job.name!r} has computed gradients but taken no step, so its tables are not "
+                "trained: call run.optimizer.step(), and pass other optimizers as local=",
+                LoopWarning,
+                stacklevel=3,
+            )
         # A script that ends with a break continues there when it is started again.
         is_broken = progress.at["moment"] == BROKEN
         progress.commit(None, INSIDE if is_broken else progress.at["moment"], is_broken and progress.has_saved_break)
@@ -357,6 +367,10 @@ def _check_arguments(
         raise TypeError(f"Run takes a module that is not wrapped in DDP, not a {type(model).__name__}")
     if local is not None and not callable(local):
         raise TypeError("local= takes a function from the parameters to an optimizer, such as torch.optim.Adam")
+    others = (module for module in model.modules() if not isinstance(module, (nn.Embedding, nn.EmbeddingBag)))
+    parameters = (one for module in others for one in module.parameters(recurse=False))
+    if local is None and any(one.requires_grad and not isinstance(one, Remote) for one in parameters):
+        raise ValueError(_NEEDS_LOCAL)
     if unknown := sorted(job.keys() - {"lease", "aggregate", "checkpoints"}):
         raise TypeError(f"Run has no argument {unknown[0]!r}: its job is synchronous, with one worker for each rank")
     if rule is None and (converts or not find_members(model)):

@@ -178,7 +178,7 @@ class Optimizer(torch.optim.Optimizer):
                 self._local.zero_grad(set_to_none=True)
 
     def step(self, closure: Any = None) -> Any:
-        """Pushes all gradients. Without a worker, it returns when a quorum of replicas has them."""
+        """Pushes all gradients. Without a worker or a pipeline, it returns when a quorum of replicas has them."""
         with torch.enable_grad():
             loss = None if closure is None else closure()
         self._push()
@@ -356,7 +356,7 @@ class Optimizer(torch.optim.Optimizer):
         if step is not None and step == self._last_step:
             raise RuntimeError(
                 "a synchronous job applies one update per tick: call worker.tick() after step(), or in a Run, call "
-                "step() at most once per batch"
+                "step() at most once per batch of run.batches()"
             )
         if self._checks is not None:
             self._checks.before_push(self, worker)
