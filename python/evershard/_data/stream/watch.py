@@ -6,7 +6,7 @@ import contextlib
 import threading
 import time
 from collections.abc import Callable, Collection, Iterator, Mapping
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from evershard._data.stream.source import CheckedReader, Stored, StreamReader, log
 from evershard._step.threads import Thread
@@ -125,7 +125,7 @@ class Sync(_Watcher):
             round, removals = self.round, self._removals
             if self._is_stopped:
                 return
-            self._removals, held, keeps_fingerprints, current, forgotten = self._call(
+            self._removals, held, keeps_fingerprints, current, forgotten = self._handle.sync(
                 self._fingerprint, self.clock, removals, seen, gone, sorted(unavailable), returned, bool(new)
             )
             if self._removals != removals:
@@ -138,12 +138,6 @@ class Sync(_Watcher):
             self.view = View(round, list(map(Stored._make, held)), ends, unavailable, missing, [], keeps_fingerprints)
             if self._removals == removals and (not new or surveys > 1):
                 return
-
-    def _call(self, *arguments: Any) -> Any:
-        if "wants_all" in (getattr(self._handle.sync, "__text_signature__", None) or ""):
-            return self._handle.sync(*arguments)
-        removals, held = self._handle.sync(*arguments[:5])[:2]
-        return removals, [(*one, None) for one in held], False, [], []
 
     def _admit(self, names: list[str], current: list[Stored], forgotten: list[Stored]) -> None:
         self._admitted = dict.fromkeys(stored.name for stored in current)
