@@ -93,7 +93,7 @@ class Sync(_Watcher):
     def _repeat(self) -> None:
         failing_since, retried = None, OSError if self._checked else (ConnectionError, TimeoutError)
         while not self._is_stopped:
-            began, cpu = time.monotonic(), time.thread_time()
+            began, cpu, is_first = time.monotonic(), time.thread_time(), self.view is None
             try:
                 self._sync()
                 failing_since = None
@@ -103,8 +103,9 @@ class Sync(_Watcher):
                     raise
                 if is_new and not self._is_stopped:
                     log.warning("the stream retries after an error: %s", error)
-            # Thousands of partitions must not take more than a twentieth of the interpreter's time.
-            self._wake.wait(max(SYNC_SECONDS, 20 * (time.thread_time() - cpu)))
+            # Thousands of partitions must not take more than a twentieth of the interpreter's time. Only the first
+            # listing opens every file.
+            self._wake.wait(max(SYNC_SECONDS, 0 if is_first else 20 * (time.thread_time() - cpu)))
             self._wake.clear()
 
     def _sync(self) -> None:
