@@ -1,16 +1,20 @@
 """A stream's job through faults and changes of its source. Event i adds 1 to row i."""
 
+import contextlib
 import ctypes
 import itertools
+from pathlib import Path
 
 import pytest
 from brokers import QUICK, Broker, FaultyBroker
+from rolling_upgrade import Servers
 from test_partitions import counter, push
 from test_streams import (
     Log,
     LogReader,
     Stoppable,
     Team,
+    clocks,
     counts,
     frequent_syncs,  # noqa: F401
     is_trained,
@@ -88,6 +92,28 @@ def test_a_replaced_file_raises_after_a_restart_and_a_restore_until_a_seek(binar
         train(job, source, 1)
         assert is_trained(job, 1)
         assert counts(cluster.table("job"), 22)[10:] == [1] * 5 + [0] * 5 + [1, 0]
+
+
+def test_offsets_of_an_older_cluster_version_get_fingerprints_once_it_is_raised(binary, tmp_path, syncs):
+    (directory := tmp_path / "events").mkdir()
+    write(directory / "a", [0, 1])
+    with contextlib.closing(Servers(tmp_path)) as servers:
+        servers.start(1, server := Path(binary))
+        servers.endpoints = servers.urls[1]
+        options = ["--shards=1", "--replicas=1", "--cluster-version=8", f"--node=1={servers.urls[1]}"]
+        servers.ctl(server, "cluster", "init", *options)
+        with es.connect(servers.endpoints) as cluster:
+            table, job, source = counter(cluster, "job"), cluster.job("job", 1), es.Files(directory, int)
+            with Team(job, source).start(0) as team:
+                team.until(lambda: is_trained(job, 1))
+                syncs(team)
+                assert clocks(job) == [1]
+            servers.ctl(server, "cluster", "raise-version", "--yes")
+            with Team(job, source).start(0) as team:
+                team.until(lambda: clocks(job) == [2])
+            (directory / "a").write_text("2\n3\n")
+            assert "replaced" in str(train_until_error(job, source))
+            assert counts(table, 4) == [1, 1, 0, 0]
 
 
 def test_a_file_that_lost_untrained_lines_raises(small, name, tmp_path):

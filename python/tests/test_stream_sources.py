@@ -385,6 +385,17 @@ def test_a_broker_that_is_down_hides_only_its_partitions(monkeypatch):
     with contextlib.closing(opened(es.Kafka(mock.address, "split", int, QUICK))) as reader:
         monkeypatch.setattr(kafka, "REQUEST_SECONDS", 2)
         mock.send("split", [2], 0)
+        ranges = reader._lister._ranges
+
+        def silent_leader(numbers, seconds):
+            if 1 in numbers:
+                raise mock.kafka.KafkaException(mock.kafka.KafkaError(mock.kafka.KafkaError._TIMED_OUT))
+            return ranges(numbers, seconds)
+
+        # The metadata names a dead leader for a while.
+        with monkeypatch.context() as patch:
+            patch.setattr(reader._lister, "_ranges", silent_leader)
+            assert (reader.partitions(), reader.unavailable) == ({"0": (0, 2), "1": (0, 1)}, {"1"})
         mock.call("broker_set_down", 2)
         assert (reader.partitions(), reader.unavailable) == ({"0": (0, 2), "1": (0, 1)}, {"1"})
 

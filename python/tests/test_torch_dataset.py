@@ -203,3 +203,15 @@ def test_a_tick_before_the_push_is_refused(small, name):
         (model(next(batches)).sum() * torch.inf).backward()  # GradScaler would skip step().
         worker.tick()
         assert not list(batches)
+
+
+def test_drop_last_keeps_single_samples_of_loader_processes_from_batch_norm(small, name):
+    norm, seen = torch.nn.BatchNorm1d(1), []
+    with small.job(name, 1).worker(0) as worker:
+        dataset = est.PartitionDataset(worker, [range(5), range(5, 10), range(10, 13)], 4, drop_last=True)
+        for ids in DataLoader(dataset, batch_size=None, num_workers=2):
+            norm(ids[:, None].float())
+            assert len(ids) == 4
+            seen += ids.tolist()
+            worker.tick()
+    assert len(set(seen)) == len(seen) >= 8
