@@ -31,7 +31,7 @@ pub(crate) async fn put_rows(
     for (key, floats) in rows {
         run.push(key, RowHead { version, steps: 1, flags: 0 }, &floats).expect("it goes in");
     }
-    Ok(target.put_run(&run.finish().expect("rows")).await?)
+    target.put_run(&run.finish().expect("rows")).await
 }
 
 /// A checkpoint's content: a base of these runs, as of `cut`.

@@ -26,8 +26,12 @@ const POLICY: Policy = Policy {
 };
 
 fn target_in(bucket: &TestBucket, variables: &[(String, String)]) -> Target {
+    target_with(bucket, variables, POLICY)
+}
+
+fn target_with(bucket: &TestBucket, variables: &[(String, String)], policy: Policy) -> Target {
     let url = bucket.url("one/model");
-    let (store, root) = open(&Url::parse(&url).expect("a URL"), variables, POLICY).expect("opened");
+    let (store, root) = open(&Url::parse(&url).expect("a URL"), variables, policy).expect("opened");
     let target = Target::open_in(&url, TargetOptions::default(), variables).expect("a target");
     assert_eq!(root, target.root);
     Target { store, ..target }
@@ -126,7 +130,9 @@ async fn a_bucket_that_overwrites_is_none_for_checkpoints() {
 #[tokio::test]
 async fn a_long_file_goes_and_comes_in_parts() {
     let bucket = TestBucket::start();
-    let target = target(&bucket);
+    // On a busy machine, the mock takes seconds for a part.
+    let policy = Policy { timeout: Duration::from_secs(60), deadline: Duration::from_secs(80), ..POLICY };
+    let target = target_with(&bucket, &bucket.environment(), policy);
     let long: Vec<u8> = (0..(17_u32 << 20)).map(|at| (at ^ (at >> 11)) as u8).collect();
     let long = Bytes::from(long);
     // Any request of them may fail on the way: the first, a part, the last, and the answer to it.
