@@ -76,7 +76,7 @@ def main() -> None:
     with es.connect(options.endpoints) as cluster:
         rule = es.Adagrad(lr=LR, initial_accumulator=ACCUMULATOR)
         dense = functools.partial(torch.optim.Adagrad, lr=LR, initial_accumulator_value=ACCUMULATOR)
-        batches = (tuple(batch_of(step, here.rank)) for step in range(options.steps))
+        batches = [tuple(batch_of(step, here.rank)) for step in range(options.steps)]
         with est.Run(cluster, options.name, Model(), rule, local=dense, distributed="sharded") as run:
             scheduler = StepLR(run.optimizer, 10, 0.9)
 
@@ -88,7 +88,7 @@ def main() -> None:
                         os.kill(options.server_pid, signal.SIGKILL)
                     print(f"killed a server after step {run.step - 1}", flush=True)
 
-            for count, (user, item) in enumerate(run.batches(batches, read_ahead=True)):
+            for count, (user, item) in enumerate(run.batches(batches)):
                 step = run.step
                 if count == 0:
                     print(f"rank {run.rank} starts at step {step}", flush=True)

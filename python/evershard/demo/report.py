@@ -108,6 +108,7 @@ def write_picture(report: dict[str, Any], path: pathlib.Path) -> None:
     )
     above.set_ylabel("training loss")
     above.set_xlabel("step")
+    above.margins(y=0.15)  # Room for the notes.
     below.set_ylabel("thousand rows/s\n(pulled + pushed)")
     below.set_xlabel("seconds (red: kill, green: node back and caught up)")
     below.set_ylim(0, below.get_ylim()[1] * 1.4)  # Room for the legend.

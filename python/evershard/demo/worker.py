@@ -114,6 +114,16 @@ def join_ranks(options: argparse.Namespace) -> None:
     dist.init_process_group("gloo", store, datetime.timedelta(seconds=2 * LEASE_S), options.workers, options.rank)
 
 
+def await_start(rank: int) -> threading.Event:
+    """Reports `ready`, and waits for the first line on stdin. The second one sets the event."""
+    emit(kind="ready", rank=rank)
+    if not sys.stdin.readline():
+        sys.exit()
+    released = threading.Event()
+    threading.Thread(target=lambda: (sys.stdin.readline(), released.set()), daemon=True).start()
+    return released
+
+
 def main() -> None:
     """Trains until the epochs are done and the orchestrator agrees."""
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
@@ -142,14 +152,8 @@ def main() -> None:
     net = model.Recommender(tables, options.prefix, options.encoding, options.seed, local=bool(options.ddp))
     if options.ddp:
         join_ranks(options)
-    emit(kind="ready", rank=options.rank)
-    if not sys.stdin.readline():
-        return
-    released = threading.Event()
-    threading.Thread(target=lambda: (sys.stdin.readline(), released.set()), daemon=True).start()
-
     reporter = Reporter(options.rank, options.pace)
-    steps = (train_with_ddp if options.ddp else train_without_ddp)(net, cluster, ratings, reporter, released, options)
+    steps = (train_with_ddp if options.ddp else train_without_ddp)(net, cluster, ratings, reporter, options)
     reporter.flush()
     if options.ddp:
         dist.barrier()
@@ -163,7 +167,6 @@ def train_with_ddp(
     cluster: es.Cluster,
     ratings: data.Ratings,
     reporter: Reporter,
-    released: threading.Event,
     options: argparse.Namespace,
 ) -> int:
     """Continues where the job is. Returns the rank's steps, including those before a restart."""
@@ -185,6 +188,7 @@ def train_with_ddp(
     settings = {"distributed": "sharded", "directory": options.ddp, "aggregate": "sum", "lease": LEASE_S}
     with est.Run(cluster, options.prefix, net, local=local, **settings) as run:
         run.after_step(reporter.acknowledged)
+        released = await_start(run.rank)
         for batch in run.batches(loader, inputs=model.inputs_of, read_ahead=True):
             reporter.step(run.step, *model.train_step(net, batch, run.optimizer.step, reporter.acknowledged, run.model))
             run.optimizer.zero_grad()
@@ -202,10 +206,10 @@ def train_without_ddp(
     cluster: es.Cluster,
     ratings: data.Ratings,
     reporter: Reporter,
-    released: threading.Event,
     options: argparse.Namespace,
 ) -> int:
     """Trains as an independent worker, which `est.Run` does not offer. Returns the number of steps."""
+    released = await_start(options.rank)
     aggregate = "sum" if options.staleness == 0 else None
     job = cluster.job(options.prefix, options.workers, staleness=options.staleness, aggregate=aggregate, lease=LEASE_S)
     epoch = steps = 0
