@@ -410,7 +410,8 @@ class Cluster:
         """The cluster as a node describes it now.
 
         Returns:
-            ``{"cluster_id", "version", "software_version", "meta_leader", "nodes": [{"id", "address", "state"}],
+            ``{"cluster_id", "cluster_version", "version", "software_version", "meta_leader",
+            "nodes": [{"id", "address", "state"}],
             "shards": [{"id", "group", "range_start", "range_end", "leader", "replicas": [{"replica", "node"}]}],
             "tables": [{"number", "name", "kind", "dim"}]}``, a dense tensor with its ``"shape"`` and ``"dtype"``; a leader of 0
             is not known.

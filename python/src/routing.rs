@@ -56,6 +56,7 @@ pub(crate) fn describe<'py>(py: Python<'py>, routing: &Routing) -> PyResult<Boun
     }
     let all = PyDict::new(py);
     all.set_item("cluster_id", &routing.cluster_id)?;
+    all.set_item("cluster_version", routing.cluster_version)?;
     all.set_item("version", routing.version)?;
     all.set_item("software_version", &routing.software_version)?;
     all.set_item("meta_leader", routing.meta_leader_node)?;

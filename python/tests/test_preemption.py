@@ -10,6 +10,7 @@ import sys
 import time
 import uuid
 
+import numpy as np
 import pytest
 import torch
 import torch.distributed as dist
@@ -189,6 +190,32 @@ def test_hosts_share_a_directory_and_equal_tensors_are_kept_once(start, tmp_path
     for hosts, until in (("CD", 2), ("ED", 4)):
         assert exit_codes(start(train_on_hosts, 2, hosts, until)) == [0, 0]
     assert megabytes() == [4, 4, 4, 4], "two copies on each host, and none of earlier hosts"
+
+
+class Sampler:
+    def __init__(self, rank):
+        self.state = {"order": np.arange(250_000), "raw": bytes(range(250)) * 4000, "own": np.full(5000, rank)}
+
+    def state_dict(self):
+        return self.state
+
+    def load_state_dict(self, state):
+        self.state = state
+
+
+def keep_arrays(job, rank, home, clock):
+    kept, worker = Sampler(-1 if clock else rank), job.worker(rank)
+    assert est.resume(worker, kept, directory=home / "host") == clock
+    np.testing.assert_equal(kept.state, Sampler(rank).state)
+    worker.tick()
+    dist.barrier()
+    os._exit(0)
+
+
+def test_equal_arrays_are_kept_once(start, tmp_path):
+    for clock in range(2):
+        assert exit_codes(start(keep_arrays, 2, clock)) == [0, 0]
+    assert round(max(path.stat().st_size for path in tmp_path.glob("host/*/*")) / 1e6) == 3
 
 
 def train_sharded_layers(job, rank, home):

@@ -117,10 +117,11 @@ def _begin(
         # The rank that uploads first must be a writer, which can read its copies even if they are deleted.
         copies.claim(run)
     # All ranks have joined after this exchange, so no earlier worker changes the clock or the record any more.
-    starts = [json.loads(one) for one in team.gather(json.dumps([clock, run, unused]).encode())]
+    own = [clock, run, unused, worker.job.cluster.routing()["cluster_version"]]
+    starts = [json.loads(one) for one in team.gather(json.dumps(own).encode())]
     if any(start[0] != clock for start in starts):
         raise RuntimeError(f"the ranks are at the clocks {[start[0] for start in starts]}: restart all of them")
-    _, run, unused = starts[0]
+    _, run, unused, kept.cluster_version = starts[0]
     record = store.read()[1]
     before = record.run_of(clock) or unused
     data = _find(team, store, copies, record, clock) if clock else None

@@ -26,7 +26,7 @@ class Section:
 
     def __init__(self) -> None:
         self.parts: list[np.ndarray | torch.Tensor] = []
-        #: The encoded value of each part. It has the part's offset, and for a tensor the section.
+        #: The encoded value of each part. It has the part's offset, and its section unless it is an array in the second.
         self.values: list[list[Any]] = []
         self.size = 0
 
@@ -95,7 +95,7 @@ class Encoder:
         )
 
     def make_common(self, digests: dict[int, bytes]) -> None:
-        """Moves the tensors at these positions of the second section to the first, and updates the encoded values.
+        """Moves the parts at these positions of the second section to the first, and updates the encoded values.
 
         Their order is that of their digests, so ranks that move the same contents get the same first section.
         """
@@ -103,8 +103,10 @@ class Encoder:
         buffers, first = old.buffers(), {}
         for at in sorted(digests, key=digests.__getitem__):
             if digests[at] not in first:
-                first[digests[at]] = common.add(buffers[at], len(buffers[at]), old.values[at])
-            old.values[at][3:5] = 0, first[digests[at]][4]
+                first[digests[at]] = common.size
+                common.add(buffers[at], len(buffers[at]), old.values[at])
+            offset = first[digests[at]]
+            old.values[at][3:5] = (0, offset) if old.values[at][0] == "tensor" else (offset, 0)
         for at, buffer in enumerate(buffers):
             if at not in digests:
                 rest.add(buffer, len(buffer), old.values[at])
@@ -146,8 +148,8 @@ def decode(encoded: Any, sections: Sequence[memoryview], layouts: Mapping[str, A
     if kind == "bytes":
         return inner(fields[0]).tobytes()
     if kind in ("array", "scalar"):
-        dtype, shape, offset = fields
-        array = np.frombuffer(sections[1], dtype, int(np.prod(shape)), offset).reshape(shape).copy()
+        dtype, shape, offset, section = [*fields, 1][:4]
+        array = np.frombuffer(sections[section], dtype, int(np.prod(shape)), offset).reshape(shape).copy()
         return array if kind == "array" else array[()]
     if kind == "tensor":
         dtype, shape, section, offset, device = fields

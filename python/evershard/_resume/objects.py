@@ -32,6 +32,8 @@ from evershard.errors import StateWarning
 #: A smaller tensor is not worth the exchange that finds out whether it is equal on all ranks.
 _COMPARED_BYTES_MIN = 8192
 _DIGEST_BYTES = 16
+#: From this cluster version on, a state may have common NumPy arrays and the generators of devices.
+_EXTENDED_FROM = 9
 
 
 class Objects:
@@ -56,6 +58,8 @@ class Objects:
         self._objects = [_unwrapped(one) for one in objects if not isinstance(one, DenseParameters)]
         self._parameters = [p for module in modules for p in module.parameters() if not isinstance(p, Remote)]
         self.device = next((one.device for one in self._parameters), torch.device("cpu"))
+        #: Decides the format. All ranks must have the same.
+        self.cluster_version = 0
         self._trusts_ddp = True
         self._saves = 0
         self._views: Views = {}
@@ -92,10 +96,11 @@ class Objects:
         is_equal, differ = True, False
         if team.size > 1:
             text, digests = _framed(tree), [_digest([buffer]) for buffer in buffers]
+            takes_arrays = self.cluster_version >= _EXTENDED_FROM
             large = {
                 at: digests[at]
                 for at, buffer in enumerate(buffers)
-                if len(buffer) >= _COMPARED_BYTES_MIN and rest.values[at][0] == "tensor"
+                if len(buffer) >= _COMPARED_BYTES_MIN and (takes_arrays or rest.values[at][0] == "tensor")
             }
             own = [
                 _digest([_framed(common.size), *(common.buffers() if is_checked else [])]),
@@ -178,7 +183,7 @@ class Objects:
 
     def _get_generator(self, generator: torch.Generator) -> Any:
         """PyTorch's default generator stands for those of the model's devices too."""
-        if generator is not torch.default_generator or not self._devices:
+        if generator is not torch.default_generator or not self._devices or self.cluster_version < _EXTENDED_FROM:
             return generator.get_state()
         return [
             generator.get_state(),
