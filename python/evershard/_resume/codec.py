@@ -26,7 +26,7 @@ class Section:
 
     def __init__(self) -> None:
         self.parts: list[np.ndarray | torch.Tensor] = []
-        #: The encoded value of each part. It has the part's offset, and its section unless it is an array in the second.
+        #: The encoded value of each part, with its offset and section. An array names only the first section.
         self.values: list[list[Any]] = []
         self.size = 0
 
@@ -148,7 +148,8 @@ def decode(encoded: Any, sections: Sequence[memoryview], layouts: Mapping[str, A
     if kind == "bytes":
         return inner(fields[0]).tobytes()
     if kind in ("array", "scalar"):
-        dtype, shape, offset, section = [*fields, 1][:4]
+        dtype, shape, offset = fields[:3]
+        section = fields[3] if len(fields) > 3 else 1
         array = np.frombuffer(sections[section], dtype, int(np.prod(shape)), offset).reshape(shape).copy()
         return array if kind == "array" else array[()]
     if kind == "tensor":
