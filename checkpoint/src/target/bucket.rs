@@ -30,7 +30,7 @@ pub(super) fn open(
     variables: &[(String, String)],
     policy: Policy,
 ) -> Result<(Arc<Store>, Path), String> {
-    // Whoever else uses TLS in this process may have chosen already: that is as well.
+    // This fails harmlessly if the process has a TLS provider already.
     let _ = rustls::crypto::ring::default_provider().install_default();
     let connector = Connector { policy, activity: Arc::default() };
     let mut settings = Settings::read(url.scheme(), variables)?;

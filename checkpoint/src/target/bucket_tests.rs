@@ -10,7 +10,8 @@ use evershard_test_bucket::{Fault, TestBucket};
 use url::Url;
 
 use super::bucket::open;
-use super::put::{create_manifest, encode_manifest};
+use super::coding::encode_manifest;
+use super::put::create_manifest;
 use super::retry::Policy;
 use super::*;
 use crate::diff::{Compared, Side, diff_table};
@@ -99,7 +100,7 @@ async fn of_two_who_create_one_name_one_does() {
     }
     let written = &target;
     let writings = contents.iter().map(|content| async move {
-        let bytes = encode_manifest(written, content)?;
+        let bytes = encode_manifest(written, content).await?;
         create_manifest(written, content, bytes).await.map(|()| content)
     });
     let done = futures_util::future::join_all(writings).await;

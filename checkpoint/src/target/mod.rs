@@ -27,6 +27,7 @@ pub(crate) mod archived;
 mod bucket;
 #[cfg(all(test, feature = "clouds"))]
 mod bucket_tests;
+mod coding;
 #[cfg(feature = "clouds")]
 mod credentials;
 pub(crate) mod directory;
@@ -64,7 +65,7 @@ use tokio_util::task::TaskTracker;
 
 use crate::manifest::{
     Content, FileEntry, FileKind, MANIFEST_BYTES_MAX, ManifestError, RunEntry, STATE_BYTES_MAX, Start,
-    StateEntry, decode, is_foreign,
+    StateEntry,
 };
 use crate::name::CheckpointName;
 use crate::run::Run;
@@ -256,10 +257,7 @@ impl Target {
         };
         let wrong = |source| TargetError::Manifest { target: target(), path: path.clone(), source };
         let bytes = read.map_err(|bytes| wrong(ManifestError::TooLong { bytes }))?;
-        let content = decode(&bytes).map_err(|error| match is_foreign(&bytes) {
-            true => TargetError::Foreign { target: target(), name: name.clone() },
-            false => wrong(error),
-        })?;
+        let content = coding::decode_manifest(self, name, bytes).await?;
         if content.name != *name {
             let what = format!("it is the manifest of {}", content.name);
             return Err(TargetError::Contradiction { target: target(), path, what });

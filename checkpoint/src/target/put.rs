@@ -2,8 +2,8 @@
 //!
 //! A file is written even if one of its name exists, because that one may be corrupt, in cold storage or about to expire.
 //!
-//! A bucket's answer may be lost of what was done. A manifest is created once, so whoever cannot tell reads what is there. A directory loses
-//! no answer: what is there after an error may be gone after a power cut, because its folder was not synced.
+//! A bucket may create a manifest and lose its reply, so after an error the manifest is read back. In a directory that proves
+//! nothing: the folder was not synced, and a power cut can still remove the file.
 
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ use super::manifests::manifest_path;
 use super::store::Objects;
 use super::{Cause, Target, TargetError};
 use crate::hash::FileHasher;
-use crate::manifest::{Content, FileEntry, FileKind, encode};
+use crate::manifest::{Content, FileEntry, FileKind};
 
 /// A longer file goes in parts.
 const PARTS_FROM_BYTES: usize = 16 << 20;
@@ -78,12 +78,6 @@ async fn put_in_parts(
         let _ = tokio::time::timeout(ABORT_WITHIN, upload.abort()).await;
     }
     put
-}
-
-/// A manifest as bytes, before anything is asked of the store.
-pub(super) fn encode_manifest(target: &Target, content: &Content) -> Result<Vec<u8>, TargetError> {
-    let path = manifest_path(&content.name);
-    encode(content).map_err(|source| TargetError::Manifest { target: target.url.to_string(), path, source })
 }
 
 /// Creates the manifest of files that are there.

@@ -2,7 +2,8 @@
 
 use tempfile::TempDir;
 
-use super::put::{create_manifest, encode_manifest};
+use super::coding::encode_manifest;
+use super::put::create_manifest;
 use super::redact::hide;
 use super::*;
 use crate::manifest::{Content, ShardEntry};
@@ -90,7 +91,7 @@ fn urls_that_would_share_a_target_are_refused() {
 async fn what_is_there_and_could_not_be_synced_is_not_taken_for_put() {
     let (_home, target) = target();
     let content = content(&target, "one").await;
-    let bytes = encode_manifest(&target, &content).expect("encoded");
+    let bytes = encode_manifest(&target, &content).await.expect("encoded");
     let unsynced = Dying::without_syncs(&target);
     let error = unsynced.put_run(&run(0..20)).await.expect_err("it may go");
     assert!(error.to_string().contains("cannot be synced"), "{error}");

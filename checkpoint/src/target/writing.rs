@@ -10,11 +10,12 @@
 
 use std::time::{Duration, Instant};
 
+use super::coding::encode_manifest;
 use super::directory::sync_folder;
 use super::inventory::look_at_files;
 use super::manifests::{manifest_path, remove_manifest};
 use super::marks::{Mark, MarkKind};
-use super::put::{create_manifest, encode_manifest};
+use super::put::create_manifest;
 use super::{Target, TargetError};
 use crate::manifest::{Content, FileEntry};
 use crate::name::CheckpointName;
@@ -162,10 +163,10 @@ impl Writing {
             let what = format!("it would be the manifest of {}", content.name);
             return Err(TargetError::Contradiction { target: self.target.url.to_string(), path, what });
         }
-        let bytes = encode_manifest(&self.target, content)?;
+        let bytes = encode_manifest(&self.target, content).await?;
         let files = content.files();
         while !self.look_at(&files).await? {}
-        // Whoever put a file may have failed to sync the folder.
+        // A file's writer may have failed to sync the folder.
         sync_folder(&self.target, "files").await?;
         self.is_sent = true;
         create_manifest(&self.target, content, bytes).await?;

@@ -3,7 +3,7 @@
 //! Invariants:
 //! - whoever asked hears that this replica waits before the cut is proposed, so the cut cannot go by unseen;
 //! - a replica that lags writes nothing: workers would have been held for a cut that it does not come to in time;
-//! - files are put under the mark of whoever asked, who holds it for as long as it listens (`checkpoints`): no prune takes them
+//! - files are put under the marker of the coordinator, which holds it for as long as it listens (`checkpoints`): no prune takes them
 //!   meanwhile. A part whose asker is gone is given up.
 //!
 //! Not here: the part itself (`crate::shard::checkpoint`), who is asked (`checkpoints`).
