@@ -136,7 +136,8 @@ def test_examples_use_existing_commands_and_flags(program):
 
 def test_every_error_is_listed():
     documented = {name for row in rows(read("docs/reference/errors.md")) for name in quoted(row[0])}
-    assert documented == set(es.errors.__all__) - {"EvershardError"}
+    errors = {name for name in es.errors.__all__ if not issubclass(getattr(es.errors, name), Warning)}
+    assert documented == errors - {"EvershardError"}
 
 
 def anchors(page):

@@ -371,7 +371,9 @@ def test_a_retriable_fetch_error_is_outlasted_up_to_a_deadline(faulty, monkeypat
     with contextlib.closing(opened(topic)) as reader:
         assert consumed(reader, 2)[0] == [1, 2]
         monkeypatch.setattr(sources, "FAULT_SECONDS", 0)
-        faulty.fail_fetches("flaky", 0, faulty.kafka.KafkaError.REQUEST_TIMED_OUT)
+        # The client may discard a reply, so the fault lasts.
+        for _ in range(50):
+            faulty.fail_fetches("flaky", 0, faulty.kafka.KafkaError.REQUEST_TIMED_OUT)
         with pytest.raises(es.StreamError, match="offset 2: the fetch failed"):
             consumed(reader, 1)
 
