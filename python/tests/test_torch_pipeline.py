@@ -75,7 +75,7 @@ def test_expected_and_unexpected_lookups_see_both_stages_of_a_push(small, name, 
     before, windows = small.stats()["messages_acked"], torch.arange(700).unfold(0, 100, 50)
     for step, ids in enumerate(est.pipeline(module, windows)):
         if step % 3 == 2:
-            assert torch.equal(module(torch.arange(700)).flatten(), counts)
+            assert torch.equal(module(torch.arange(700).flip(0)).flatten(), counts.flip(0))
         rows = module(ids)
         assert torch.equal(rows.flatten(), counts[ids])
         (-rows).sum().backward()

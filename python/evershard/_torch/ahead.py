@@ -10,15 +10,17 @@ import contextlib
 import os
 import threading
 from collections.abc import Callable, Sequence
-from typing import Any
+from types import CodeType, FrameType
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
 
 from evershard._evershard import PendingPush, RowsAhead
 from evershard._step.threads import Lane, Task
+from evershard._torch.methods import running
 from evershard._torch.pooling import Distinct, find_distinct, gather
-from evershard._torch.prediction import Key, Prediction, Step, ids_in, key_of
+from evershard._torch.prediction import Key, Plan, Prediction, ids_in, key_of
 from evershard.errors import EvershardError
 from evershard.job import step_of
 from evershard.timing import Span
@@ -37,11 +39,21 @@ state = _State()
 os.register_at_fork(after_in_child=lambda: state.engines.clear())
 
 
-class Batch:
-    """The expected lookups of one batch."""
+class _Carried(NamedTuple):
+    """A lookup whose rows came with those of an earlier one. They are valid only in the same call of a method."""
 
-    def __init__(self, inputs: Any, plan: list[Step]):
-        self.prediction = Prediction(inputs, plan)
+    found: Distinct
+    call: FrameType
+    writes: int | None
+    progress: tuple
+
+
+class Batch:
+    """The expected lookups of one batch. Without a plan, the batch is unknown."""
+
+    def __init__(self, inputs: Any = None, plan: Plan | None = None):
+        self.prediction, self.is_known = Prediction(inputs, plan or Plan()), plan is not None
+        self.carried: dict[Key, _Carried] = {}
         self.task: Task | None = None
         self._found: dict[Key, Distinct] | None = None
 
@@ -63,10 +75,12 @@ class Batch:
 class Engine:
     """The state of one iteration over a pipeline."""
 
-    def __init__(self, members: list[Any], staleness: int):
+    def __init__(self, members: list[Any], staleness: int, methods: set[CodeType]):
         self.members, self.staleness = set(members), staleness
+        #: The model's methods, without those that run the loop itself.
+        self._methods = methods - {frame.f_code for frame in running(methods)}
         self.clusters = {table.cluster for member in members for table, _ in member._weights()}
-        self.current = Batch(None, [])
+        self.current = Batch()
         #: The next batch, if it was previewed.
         self.upcoming: Batch | None = None
         #: The BSP workers whose steps end in the background.
@@ -87,15 +101,52 @@ class Engine:
 
     def claim(self, keys: Sequence[Key]) -> list[Distinct | None]:
         """Notes lookups of the current batch, and returns the rows of those that were expected."""
-        claimed, started, learn = [], None, self.current.prediction.learn
+        claimed, started, learn, carried = [], None, self.current.prediction.learn, self.current.carried
         for key in keys:
             found = None
             if key[0] in self.members:
                 started = started or self.current.found
                 learn(key)
-                found = started.pop(key, None)
+                found = self._take_carried(key) if carried and key in carried else started.pop(key, None)
             claimed.append(found if found is not None and found.table is key[0].table else None)
         return claimed
+
+    def pull_with_rest(self, keys: Sequence[Key], claimed: Sequence[Distinct]) -> None:
+        """Pulls claimed lookups together with those that the running method of the model is expected to make."""
+        batch, cluster = self.current, claimed[0].table.cluster
+        expected, seen = batch.prediction.expected(), batch.prediction.confirmed
+        if batch.prediction.is_complete:
+            return
+        own = [found for found in claimed if found.rows is None and not found.terms]
+        call = self._running_call() if own and keys[0][0] in self.members else None
+        if call is None:
+            return
+        number = min((step.call for key in keys for step in expected.get(key, ())), default=0)
+        rest = {}
+        for key, steps in expected.items():
+            is_next = any(step.call == number and step not in seen for step in steps)
+            if is_next and key not in batch.carried and key[0].table.cluster is cluster:
+                found = batch.found.get(key) or find_distinct([(key[0], ids_in(key))])[0]
+                if found.rows is None and not found.terms:
+                    rest[key] = batch.found.pop(key, found)
+        if rest:
+            wanted = [*own, *rest.values()]
+            settle(cluster, wanted)
+            writes = write_count(cluster)
+            for found, rows in zip(wanted, read_settled(cluster, [(one.table, one.ids, one) for one in wanted])):
+                found.rows = rows
+            batch.carried.update({key: _Carried(one, call, writes, _progress(key[0])) for key, one in rest.items()})
+
+    def _running_call(self) -> FrameType | None:
+        return [None, *running(self._methods)][-1]
+
+    def _take_carried(self, key: Key) -> Distinct | None:
+        found, call, writes, progress = self.current.carried.pop(key)
+        if call is not self._running_call():
+            for step in self.current.prediction.expected()[key]:
+                step.call += 1
+            return None
+        return None if progress != _progress(key[0]) or is_stale(key[0], found, writes) else found
 
     def start_upcoming(self) -> None:
         """Starts the next batch's pulls, behind the pushes and ticks that it may not miss."""
@@ -211,18 +262,51 @@ def batch_prediction() -> Prediction | None:
     return state.engines[-1].current.prediction if state.engines else None
 
 
-def distinct(lookups: Sequence[tuple[Any, np.ndarray]]) -> list[Distinct]:
+def distinct(lookups: Sequence[tuple[Any, np.ndarray]], reads_now: bool = False) -> list[Distinct]:
     """The distinct ids of each module's lookup. The modules belong to one cluster."""
-    return claim([key_of(*lookup) for lookup in lookups]) if state.engines and lookups else find_distinct(lookups)
+    if state.engines and lookups:
+        return claim([key_of(*lookup) for lookup in lookups], reads_now)
+    return find_distinct(lookups)
 
 
-def claim(keys: Sequence[Key]) -> list[Distinct]:
-    """As `distinct`, for one or more keys."""
+def claim(keys: Sequence[Key], reads_now: bool = False) -> list[Distinct]:
+    """As `distinct`, for one or more keys. With `reads_now`, their round trip may serve later lookups too."""
     engine = engine_of(keys[0][0].table.cluster)
     claimed = [None] * len(keys) if engine is None else engine.claim(keys)
     missing = [(key[0], ids_in(key)) for key, found in zip(keys, claimed) if found is None]
     rest = iter(find_distinct(missing) if missing else ())
-    return [found or next(rest) for found in claimed]
+    complete = [found or next(rest) for found in claimed]
+    if reads_now and engine is not None:
+        engine.pull_with_rest(keys, complete)
+    return complete
+
+
+def write_count(cluster: Any) -> int | None:
+    """For `is_stale`, just before rows are read."""
+    return None if getattr(engine_of(cluster), "staleness", 0) else cluster.stats()["messages_acked"]
+
+
+def is_stale(module: Any, found: Distinct, writes: int | None) -> bool:
+    """Whether this client may have written to rows since they were read."""
+    cluster = module.table.cluster
+    # Stale steps complete at any time, and reads are allowed to miss them.
+    if getattr(engine_of(cluster), "staleness", 0):
+        return False
+    # Any other write would have settled this push first.
+    if found.urgent_in is not None and found.urgent_in is cluster._deferred.staged:
+        return False
+    if writes == cluster.stats()["messages_acked"] and not cluster._deferred.pending:
+        return False
+    return not getattr(module._current_worker(), "steps_in_flight", 0)
+
+
+def _progress(module: Any) -> tuple:
+    """Changes with each step, also with one that another rank pushes or that a tick applies."""
+    optimizer, worker = module._optimizer, module._current_worker()
+    step = None if worker is None or worker.steps_in_flight else step_of(worker)
+    # Reads may miss ticks that run in the background, and asking for the clock would wait for them.
+    clock = None if step is None or step.queue.overlaps or step.has_left or step.is_abandoned else step.handle.clock
+    return optimizer and optimizer._stamp, clock
 
 
 def settle(cluster: Any, lookups: Sequence[Distinct | None]) -> None:
@@ -265,6 +349,12 @@ def read_settled(cluster: Any, parts: Sequence[tuple[Any, np.ndarray | None, Dis
             for at, values in zip(late, cluster.pull_many([parts[at][:2] for at in late]) if late else ()):
                 rows[at] = values
     return rows
+
+
+def discard_carried() -> None:
+    """Called when rows change in a way that `is_stale` does not see."""
+    for engine in state.engines:
+        engine.current.carried.clear()
 
 
 def start_upcoming() -> None:

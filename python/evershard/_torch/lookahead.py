@@ -19,11 +19,22 @@ import numpy as np
 import torch
 from torch import nn
 
-from evershard._torch.ahead import batch_prediction, claim, distinct, engine_of, read_settled, settle, start_upcoming
+from evershard._torch.ahead import (
+    batch_prediction,
+    claim,
+    discard_carried,
+    distinct,
+    engine_of,
+    is_stale,
+    read_settled,
+    settle,
+    start_upcoming,
+    write_count,
+)
 from evershard._torch.distributed import world_size
 from evershard._torch.exchange import Tracked, hand_over, track_together
 from evershard._torch.pooling import Distinct, gather
-from evershard._torch.prediction import Key, Prediction, Step, key_of
+from evershard._torch.prediction import Key, Plan, Prediction, Step, key_of
 from evershard._torch.remote import eager
 from evershard.timing import Span
 
@@ -56,12 +67,21 @@ _state = _State()
 
 
 class Lookahead:
-    """Replaces the ``forward`` attribute of a module that contains several tables."""
+    """Replaces the ``forward`` attribute of a module that contains several tables.
 
-    def __init__(self, module: nn.Module, plan: list[tuple]):
-        self.module = module
-        #: The expected lookups, as steps of a `Prediction`.
-        self.plan = plan
+    Args:
+        known: the lookups that the first call expects, as for `Plan`.
+    """
+
+    def __init__(self, module: nn.Module, known: list[tuple]):
+        self.module, self.plan = module, Plan(known)
+
+    def __getstate__(self) -> dict[str, Any]:
+        """A copy learns its own plan."""
+        return {**vars(self), "plan": []}
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        vars(self).update(state, plan=Plan())
 
     @property
     def __wrapped__(self) -> Any:
@@ -103,7 +123,7 @@ def take_prepared(module: Any, input: Any) -> torch.Tensor | None:
         return None
     key, tracked, terms, prediction, steps = prepared
     found, _, writes = state.pulled[key]
-    if terms != module._request_terms() or _is_stale(module, found, writes):
+    if terms != module._request_terms() or is_stale(module, found, writes):
         return None
     prediction.confirmed.update(steps)
     module._check_handle()
@@ -115,7 +135,7 @@ def take_prepared(module: Any, input: Any) -> torch.Tensor | None:
 def lookup(module: Any, ids: np.ndarray) -> tuple[Distinct, np.ndarray | None]:
     """The distinct ids, and their rows if a `Lookahead` call is running."""
     if not _state.calls:
-        return distinct([(module, ids)])[0], None
+        return distinct([(module, ids)], reads_now=True)[0], None
     key, predictions = key_of(module, ids), [prediction for _, prediction in _state.calls]
     # A call that predicted the lookup keeps it; otherwise the outermost call that has the ids takes it.
     if len(predictions) > 1:
@@ -124,11 +144,18 @@ def lookup(module: Any, ids: np.ndarray) -> tuple[Distinct, np.ndarray | None]:
         if prediction.learn(key):
             break
     pulled = _state.pulled.get(key)
-    if pulled is None or _is_stale(module, pulled[0], pulled[2]):
+    if pulled is None or is_stale(module, pulled[0], pulled[2]):
         _pull([key])
         pulled = _state.pulled[key]
     _use(key)
     return pulled[:2]
+
+
+def discard_rows() -> None:
+    """Called for a write to a weight, which another rank may make for this one."""
+    _state.pulled.clear()
+    _state.prepared.clear()
+    discard_carried()
 
 
 def _use(key: Key) -> None:
@@ -136,19 +163,6 @@ def _use(key: Key) -> None:
     unused.discard(key)
     if not unused:
         start_upcoming()
-
-
-def _is_stale(module: Any, found: Distinct, writes: int | None) -> bool:
-    cluster = module.table.cluster
-    # Stale steps complete at any time, and reads are allowed to miss them.
-    if getattr(engine_of(cluster), "staleness", 0):
-        return False
-    # Any other write would have settled this push first.
-    if found.urgent_in is not None and found.urgent_in is cluster._deferred.staged:
-        return False
-    if writes == cluster.stats()["messages_acked"] and not cluster._deferred.pending:
-        return False
-    return not getattr(module._current_worker(), "steps_in_flight", 0)
 
 
 @eager
@@ -168,7 +182,7 @@ def _enter(owner: Lookahead, arguments: tuple) -> None:
 @eager
 def _leave(depth: int) -> None:
     for owner, prediction in _state.calls[depth:]:
-        owner.plan = list(prediction.confirmed)
+        owner.plan.update(prediction)
     del _state.calls[depth:]
     if not depth:
         _state.pulled.clear()
@@ -184,9 +198,9 @@ def _pull(wanted: list[Key], prediction: Prediction | None = None) -> None:
     clusters = {module.table.cluster for module, _ in wanted}
     for cluster in clusters:
         keys = wanted if len(clusters) == 1 else [key for key in wanted if key[0].table.cluster is cluster]
-        modules, found, engine = [module for module, _ in keys], claim(keys), engine_of(cluster)
+        modules, found, engine = [module for module, _ in keys], claim(keys, reads_now=True), engine_of(cluster)
         settle(cluster, found)
-        writes = None if engine is not None and engine.staleness else cluster.stats()["messages_acked"]
+        writes = write_count(cluster)
         rows = read_settled(cluster, [(one.table, one.ids, one) for one in found])
         _state.pulled.update(zip(keys, zip(found, rows, itertools.repeat(writes))))
         gather(zip(modules, found, rows))

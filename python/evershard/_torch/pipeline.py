@@ -15,12 +15,16 @@ from evershard._data.leased_batches import LeasedBatches
 from evershard._data.open_step import open_step_of
 from evershard._step.threads import AtExit
 from evershard._torch.ahead import Batch, Engine, state
-from evershard._torch.batches import Batches
+from evershard._torch.batches import Batches, log
 from evershard._torch.compat.preview import is_patient
 from evershard._torch.members import members_of
-from evershard._torch.prediction import Step
+from evershard._torch.methods import methods_of
+from evershard._torch.prediction import Plan
 from evershard._torch.stand_in import stand_in
 from evershard.job import step_of
+
+#: Ids that stay the same are recognized in fewer steps.
+_STEPS_BEFORE_HINT = 3
 
 
 def pipeline(
@@ -61,11 +65,33 @@ class Settings:
         if operator.index(staleness) < 0:
             raise ValueError(f"staleness must be at least 0, not {staleness}")
         self.members, self.inputs, self.staleness = members_of(model), inputs, staleness
+        self.methods = methods_of(model)
         #: Where the last step's ids were in its batch.
-        self.plan: list[Step] = []
+        self.plan = Plan()
+        self._is_explained = False
+
+    def __getstate__(self) -> dict[str, Any]:
+        return {"members": self.members, "inputs": self.inputs, "staleness": self.staleness}
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        vars(self).update(state, methods=set(), plan=Plan(), _is_explained=False)
 
     def expect(self, batch: Any) -> Batch:
         return Batch(batch if self.inputs is None else self.inputs(batch), self.plan)
+
+    def learn(self, batch: Batch) -> None:
+        """Follows the batch's step."""
+        plan, prediction = self.plan, batch.prediction
+        if batch.is_known and (prediction.confirmed or prediction.missed):
+            plan.update(prediction, keeps_unused=True)
+        if plan.streak >= _STEPS_BEFORE_HINT and not self._is_explained and None in plan.missed.values():
+            self._is_explained = True
+            # Not a warning: the loop is correct, and only slower.
+            log.info(
+                "pipeline() found no ids in the batch for a lookup of %s, so each step waits for those rows. Compute "
+                "the ids in the loader, or pass inputs= with a function that returns them",
+                sorted({module.table.name for (module, _), step in plan.missed.items() if step is None}),
+            )
 
 
 class Steps:
@@ -84,8 +110,8 @@ class Steps:
         overlapped = self._overlapped(workers)
         engine = self._engine or self._start()
         engine.overlap(overlapped)
-        self._learn(engine)
-        engine.current = engine.upcoming or (settings.expect(batch[0]) if batch else Batch(None, []))
+        settings.learn(engine.current)
+        engine.current = engine.upcoming or (settings.expect(batch[0]) if batch else Batch())
         engine.upcoming = None
         # Only the leased iterator itself can show a batch without binding it to the next tick.
         self._is_leased |= any(open_step_of(step_of(worker)).has_batch for worker in workers)
@@ -109,7 +135,7 @@ class Steps:
         A BSP tick goes on in the background, because the loop may be ending with the failure of another rank.
         """
         if self._engine is not None:
-            self._learn(self._engine)
+            self._settings.learn(self._engine.current)
         self._engine = None
         # A forked child has neither the threads nor the pushes.
         if self._pid == os.getpid():
@@ -139,7 +165,7 @@ class Steps:
         return found
 
     def _start(self) -> Engine:
-        engine = self._engine = Engine(self._settings.members, self._settings.staleness)
+        engine = self._engine = Engine(self._settings.members, self._settings.staleness, self._settings.methods)
         self._pid = os.getpid()
 
         def wait() -> None:
@@ -151,9 +177,6 @@ class Steps:
         self._cleanup.callback(engine.close)
         self._cleanup.callback(state.engines.remove, engine)
         return engine
-
-    def _learn(self, engine: Engine) -> None:
-        self._settings.plan = list(engine.current.prediction.confirmed) or self._settings.plan
 
 
 def _preview(upcoming: Callable[[], list[Any]], must_wait: bool) -> list[Any]:

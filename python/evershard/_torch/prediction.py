@@ -1,28 +1,24 @@
 """Predicts the ids of lookups from the inputs of a call or a batch, by what the previous one looked up.
 
-Ids are predicted if they are an input, or a slice of one along its second dimension, perhaps plus a constant and
-modulo the table's size. A lookup uses a prediction only if its ids are exactly the predicted ones.
+Ids are predicted if they are a fixed selection from the inputs (selection.py), or the same as the last time. A lookup
+uses a prediction only if its ids are exactly the predicted ones.
 """
 
 from __future__ import annotations
 
-import contextlib
-import dataclasses
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable
 from typing import Any
 
 import numpy as np
-import torch
 
-NESTING_MAX = 5
-#: With fewer samples, unrelated ids too often differ by a constant.
-SHIFTED_SAMPLES_MIN = 8
+from evershard._torch.inputs import Inputs, Path
+from evershard._torch.selection import Run, Selection, find_selection
+
 MANY_IDS_MIN = 1024
-#: Enough to tell most inputs apart.
-FIRST_IDS = 16
+#: While the same lookups stay unexpected, they are searched for this many times, and then twice in each period. A
+#: pipeline needs two searches in a row, because it predicts a batch before the previous one has run.
+FIRST_SEARCHES, SEARCH_PERIOD = 4, 64
 
-#: The embedding module, the path to an input, an index into it or None, and optionally a shift for each id of a sample.
-Step = tuple
 #: A module and the bytes of its ids.
 Key = tuple[Any, bytes]
 
@@ -41,138 +37,108 @@ def ids_in(key: Key) -> np.ndarray:
     return np.frombuffer(key[1], np.int64)
 
 
-class _Copy:
-    """The ids of one input as they were. The program may change the input itself."""
+class Step:
+    """One expected lookup: a selection, or the key of ids that stay the same."""
 
-    def __init__(self, ids: np.ndarray, shape: tuple[int, ...]):
-        self.data, self._shape = ids.tobytes(), shape
-        #: By module, column and shift. Equal keys that are one object compare without reading their bytes.
-        self.keys: dict[tuple, Key] = {}
-        self._columns: np.ndarray | None = None
+    def __init__(self, selection: Selection | None, key: Key | None = None):
+        self._selection, self._key = selection, None if selection else key
+        self.paths = [] if selection is None else selection.paths
+        self._only_path = self.paths[0] if len(self.paths) == 1 else None
+        #: In a pipeline, lookups with the same number are expected in the same call of one of the model's methods.
+        self.call = 0
 
-    def ids(self, column: int | None) -> np.ndarray:
-        return np.frombuffer(self.data, np.int64) if column is None else self.columns()[column]
+    def key_in(self, inputs: Inputs) -> Key | None:
+        selection = self._selection
+        if selection is None:
+            return self._key
+        only = None if self._only_path is None else inputs.ids[self._only_path]
+        # Equal keys that are one object compare without reading their bytes.
+        cache = {} if only is None else only.cache
+        if selection.recipe not in cache:
+            ids = selection.take(inputs)
+            cache[selection.recipe] = None if ids is None else key_of(selection.module, ids)
+        return cache[selection.recipe]
 
-    def columns(self) -> np.ndarray:
-        if self._columns is None:
-            self._columns = self.ids(None).reshape(self._shape).swapaxes(0, 1).reshape(self._shape[1], -1)
-        return self._columns
+
+class Plan:
+    """What the earlier calls or batches have shown.
+
+    Args:
+        known: modules that look up a whole input, each with the path to it.
+    """
+
+    def __init__(self, known: Iterable[tuple] = ()):
+        #: The steps, and the paths that they read. One value, because other threads may call the same module.
+        self.expected = _with_paths([Step(Selection(module, [Run(path)])) for module, path, *_ in known])
+        #: The lookups that were not expected the last time, and the steps that were found for them.
+        self.missed: dict[Key, Step | None] = {}
+        #: How many times in a row some lookups were not expected, and the most of them since the last search.
+        self.streak = self._missed_max = 0
+
+    @property
+    def searches(self) -> bool:
+        """Whether the next unexpected lookups are searched for in the inputs."""
+        return self.streak < FIRST_SEARCHES or self.streak % SEARCH_PERIOD < 2
+
+    def update(self, prediction: Prediction, keeps_unused: bool = False) -> None:
+        """Follows a call or a batch. With `keeps_unused`, one that confirmed no step leaves the steps as they are."""
+        steps, missed = list(prediction.confirmed), prediction.missed
+        if steps != self.expected[0] and (steps or not keeps_unused):
+            self.expected = _with_paths(steps)
+        is_worse = not self.searches and len(missed) > self._missed_max
+        if self.searches or is_worse:
+            self._missed_max = len(missed)
+        self.missed, self.streak = missed, self.streak + 1 if missed and not is_worse else 0
+
+
+def _with_paths(steps: list[Step]) -> tuple[list[Step], list[Path]]:
+    return steps, list({path: None for step in steps for path in step.paths})
 
 
 class Prediction:
-    """The lookups that `plan` expects for these inputs, and the plan for the next inputs.
+    """The lookups that `plan` expects for these inputs.
 
     Args:
-        earlier: shares its work on inputs that are equal, as those of a batch and of a call usually are.
+        earlier: shares its work on inputs that are equal.
     """
 
-    def __init__(self, inputs: Any, plan: list[Step], earlier: Prediction | None = None):
-        self._inputs, self._plan = dict(tensors_in(inputs)), plan
-        self._copies: dict[tuple, _Copy] = {}
-        #: By their shape and first ids.
-        self._similar: dict[tuple, _Copy] = {}
+    def __init__(self, inputs: Any, plan: Plan, earlier: Prediction | None = None):
+        self._inputs: Inputs = Inputs(inputs, None if earlier is None else earlier._inputs)
+        self._plan, (self._steps, paths) = plan, plan.expected
         self._expected: dict[Key, dict[Step, None]] | None = None
         #: An ordered set.
         self.confirmed: dict[Step, None] = {}
-        for path in {step[1] for step in plan} & self._inputs.keys():
-            self._copy(path, earlier)
-        self.is_empty = not self._copies
+        self.missed: dict[Key, Step | None] = {}
+        # The program may take an input out of its container before the lookup.
+        if plan.searches and (plan.missed or not self._steps):
+            self._inputs.arrays()
+        self._inputs.read(paths)
+        self.is_empty = not self._steps
 
     def expected(self) -> dict[Key, dict[Step, None]]:
         """Each lookup with the steps that predict it. Another thread may make the first call."""
         if self._expected is None:
             expected: dict[Key, dict[Step, None]] = {}
-            for step in self._plan:
-                copy = self._copies.get(step[1])
-                key = copy and (copy.keys.get((step[0], step[2:])) or _key_in(copy, step))
-                if key:
+            for step in self._steps:
+                if key := step.key_in(self._inputs):
                     expected.setdefault(key, {})[step] = None
             self._expected = expected
         return self._expected
 
+    @property
+    def is_complete(self) -> bool:
+        """Whether every step has been confirmed."""
+        return not set(self._steps).difference(self.confirmed)
+
     def learn(self, key: Key) -> bool:
-        """Records which inputs the ids of a lookup came from, and returns whether there are any."""
+        """Records where the ids of a lookup came from, and returns whether that is known."""
         steps = (self._expected or self.expected()).get(key)
-        if steps is None:
-            module, ids = key[0], ids_in(key)
-            steps = dict.fromkeys(self._equal(module, ids)) or dict.fromkeys(self._shifted(module, ids))
-        self.confirmed.update(steps)
-        return bool(steps)
-
-    def _copy(self, path: tuple, earlier: Prediction | None = None) -> _Copy:
-        if path not in self._copies:
-            ids, shape = _as_ids(self._inputs[path]), tuple(self._inputs[path].shape)
-            start = (shape, ids[:FIRST_IDS].tobytes())
-            copy = earlier._similar.get(start) if earlier else None
-            if copy is None or not copy.data.startswith(ids.data):
-                copy = _Copy(ids, shape)
-            self._copies[path] = self._similar[start] = copy
-        return self._copies[path]
-
-    def _candidates(self, count: int) -> Iterator[tuple[tuple, bool, np.ndarray]]:
-        """For each input with parts of `count` ids: its path, whether they are columns, and a row for each part."""
-        for path, tensor in self._inputs.items():
-            if tensor.numel() == count:
-                yield path, False, _as_ids(tensor)[None]
-            elif tensor.dim() > 1 and tensor.numel() == count * tensor.shape[1] > 0:
-                yield path, True, self._copy(path).columns()
-
-    def _equal(self, module: Any, ids: np.ndarray) -> Iterator[Step]:
-        for path, are_columns, parts in self._candidates(len(ids)):
-            for at in np.flatnonzero((parts == ids).all(1))[:1]:
-                yield module, path, int(at) if are_columns else None
-
-    def _shifted(self, module: Any, ids: np.ndarray) -> Iterator[Step]:
-        for path, are_columns, parts in self._candidates(len(ids)):
-            samples = len(self._inputs[path]) if self._inputs[path].dim() else 1
-            if samples < SHIFTED_SAMPLES_MIN or not len(ids):
-                continue
-            parts, wanted = parts.reshape(len(parts), samples, -1), ids.reshape(samples, -1)
-            # The first samples rule out most parts.
-            shifts = _wrapped(wanted[:SHIFTED_SAMPLES_MIN] - parts[:, :SHIFTED_SAMPLES_MIN], module)
-            for at in np.flatnonzero((shifts == shifts[:, :1]).all((1, 2))):
-                if np.array_equal(_wrapped(parts[at] + shifts[at, 0], module), wanted):
-                    yield module, path, int(at) if are_columns else None, *shifts[at, 0].tolist()
-                    break
-
-
-def _key_in(copy: _Copy, step: Step) -> Key | None:
-    """None if the input no longer has the shape that the step needs."""
-    module, _, column, *shift = step
-    with contextlib.suppress(IndexError, ValueError):
-        ids = copy.ids(column)
-        if shift:
-            ids = _wrapped(ids.reshape(-1, len(shift)) + shift, module).reshape(-1)
-        return copy.keys.setdefault((module, step[2:]), key_of(module, ids))
-    return None
-
-
-def _wrapped(ids: np.ndarray, module: Any) -> np.ndarray:
-    return ids % module.num_embeddings if 0 < (module.num_embeddings or 0) < 1 << 63 else ids
-
-
-def _as_ids(tensor: torch.Tensor) -> np.ndarray:
-    is_plain = tensor.dtype is torch.int64 and tensor.is_cpu
-    return (tensor if is_plain else tensor.to("cpu", torch.int64)).numpy().ravel()
-
-
-def tensors_in(value: Any, path: tuple = ()) -> Iterator[tuple[tuple, torch.Tensor]]:
-    """The tensors and arrays in a nested value that could be ids, with their paths."""
-    children: Any = ()
-    if type(value) is torch.Tensor:
-        if value.layout == torch.strided and not (value.requires_grad or value.is_nested or value.is_quantized):
-            yield path, value
-    elif isinstance(value, np.ndarray):
-        if value.dtype in (np.int32, np.int64, np.uint64, np.float32, np.float64) and value.flags.carray:
-            yield path, torch.from_numpy(value.view(np.int64) if value.dtype == np.uint64 else value)
-    elif isinstance(value, Mapping):
-        children = value.items()
-    elif isinstance(value, (list, tuple)):
-        children = enumerate(value)
-    elif dataclasses.is_dataclass(value):
-        children = ((field.name, getattr(value, field.name, None)) for field in dataclasses.fields(value))
-    elif type(value).__name__ == "KeyedJaggedTensor":
-        children = ((name, feature.values()) for name, feature in value.to_dict().items())
-    if len(path) < NESTING_MAX:
-        for name, child in children:
-            yield from tensors_in(child, (*path, name))
+        if steps is not None:
+            self.confirmed.update(steps)
+            return True
+        if key not in self.missed:
+            selection = find_selection(key[0], ids_in(key), self._inputs) if self._plan.searches else None
+            step = self.missed[key] = Step(selection, key) if selection or key in self._plan.missed else None
+            if step is not None:
+                self.confirmed[step] = None
+        return self.missed[key] is not None

@@ -11,6 +11,7 @@ import torch
 from evershard._torch.distributed import world_size
 from evershard._torch.exchange import Request, pull, run
 from evershard._torch.handle import Handle
+from evershard._torch.lookahead import discard_rows
 from evershard._torch.pooling import Distinct
 from evershard._torch.remote import Source
 from evershard._torch.upload import chunks
@@ -56,6 +57,7 @@ class _Weight(Source):
                 f"a write to {self.name} would not be part of the job's steps: write before the worker joins, "
                 "or call assign() of the table in one worker"
             )
+        discard_rows()
         ranks = None if optimizer is None else optimizer._ranks()
         if ranks is not None:
             return ranks.once(assign)
