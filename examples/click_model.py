@@ -6,7 +6,7 @@
 
 DeepFM: a weight of each value, products of their vectors in pairs, and a perceptron over the vectors and the counts. Two
 tables hold the values (one id for each value of each category), dense tensors the perceptron; the ids are too many to allocate,
-so the tables are est.Embedding modules. est.pipeline pulls the next batch while this one is computed. The data are drawn as
+so the tables are est.Embedding modules. est.Run pulls the next batch while this one is computed. The data are drawn as
 they are needed (click_data.py), so an example is seen once, and the test AUC can reach that of the hidden model.
 
 Not here: data, processes, clusters (click_data.py, common.py).
@@ -15,7 +15,7 @@ Not here: data, processes, clusters (click_data.py, common.py).
 from __future__ import annotations
 
 import argparse
-import sys
+import itertools
 
 import common  # First: it finds the server binary.
 import numpy as np
@@ -62,28 +62,24 @@ class ClickModel(nn.Module):
 def work(rank: int, say, stop, endpoints: str, options: argparse.Namespace) -> None:
     """One worker: takes its rank, goes on where it (or its predecessor) was, and says how it gets on."""
     torch.set_num_threads(1)
-    with es.connect(endpoints) as cluster:
-        model = ClickModel(cluster, options.name)
-        job = cluster.job(options.name, workers=options.workers, staleness=options.staleness, lease=common.LEASE_S)
-        with job.worker(rank) as worker:
-            optimizer = est.Optimizer(model, worker)
-            meter = common.Meter(say)
-            begin = int(worker.cursor or b"0")
-            steps = range(begin, options.steps if options.steps is not None else sys.maxsize)
-            batches = ((step, click_data.draw(options.batch, TRAIN_SEED, rank, step)) for step in steps)
-            for step, batch in est.pipeline(model, batches, staleness=options.prefetch, read_ahead=True):
-                # Summed, not averaged: what a value's gradient is does not depend on the batch that it is in.
-                loss = nn.functional.binary_cross_entropy_with_logits(
-                    model(batch), torch.from_numpy(batch.label), reduction="sum"
-                )
-                loss.backward()
-                optimizer.step()
-                optimizer.zero_grad()
-                worker.tick(b"%d" % (step + 1))  # Waits for the pushes, and for workers that are too far behind.
-                meter.step(loss.item(), 4 * len(np.unique(batch.ids)))  # Two tables, each pulled and pushed.
-                if stop.is_set():
-                    break
-            meter.tell()
+    batches = (click_data.draw(options.batch, TRAIN_SEED, rank, step) for step in itertools.count())
+    with (
+        es.connect(endpoints) as cluster,
+        est.Run(cluster, options.name, ClickModel(cluster, options.name), **common.independent(rank, options)) as run,
+    ):
+        meter = common.Meter(say)
+        for batch in run.batches(batches, staleness=options.prefetch, read_ahead=True):
+            if stop.is_set() or (options.steps is not None and run.step >= options.steps):
+                break
+            # Summed, not averaged: what a value's gradient is does not depend on the batch that it is in.
+            loss = nn.functional.binary_cross_entropy_with_logits(
+                run.model(batch), torch.from_numpy(batch.label), reduction="sum"
+            )
+            loss.backward()
+            run.optimizer.step()
+            run.optimizer.zero_grad()
+            meter.step(loss.item(), 4 * len(np.unique(batch.ids)))  # Two tables, each pulled and pushed.
+        meter.tell()
 
 
 def test_auc(model: ClickModel, test: click_data.Clicks, batch: int = 4096) -> float:

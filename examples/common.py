@@ -169,7 +169,7 @@ class Workers:
         before.kill()
         before.join()
         self._processes[rank] = self._start(rank)
-        return f"kill -9 of worker {rank}; process {self._processes[rank].pid} takes its rank and goes on at its cursor"
+        return f"kill -9 of worker {rank}; process {self._processes[rank].pid} takes its rank and continues at its step"
 
     def kill(self) -> None:
         """Kills all workers, for a loop that never ends by itself."""
@@ -208,6 +208,11 @@ def _work(target: Callable[..., None], rank: int, *arguments: Any) -> None:
         target(rank, *arguments)
     except es.EvershardError as error:
         sys.exit(f"worker {rank}: {type(error).__name__}: {error}")
+
+
+def independent(rank: int, options: argparse.Namespace) -> dict[str, Any]:
+    """The arguments of ``est.Run`` for one of the `Workers`, which have no process group and restart one at a time."""
+    return {"distributed": False, "staleness": options.staleness, "rank": rank, "workers": options.workers, "lease": LEASE_S}
 
 
 def steps_of_epoch(size: int, batch: int, workers: int) -> int:

@@ -2,12 +2,12 @@
 
     .venv/bin/python examples/dlrm.py                    # 15 seconds, 2 workers, 3 servers on this machine
     .venv/bin/python examples/dlrm.py --kill             # the busiest server is killed half-way
-    .venv/bin/python examples/dlrm.py --kill-worker      # a worker is killed half-way; another takes its rank, at its cursor
+    .venv/bin/python examples/dlrm.py --kill-worker      # a worker is killed half-way; another continues at its step
 
 Numbers go through a bottom perceptron to a vector; each category has an embedding; the products of all these vectors in pairs,
 beside the bottom's vector, go through a top perceptron to a logit (Naumov et al. 2019). The model is plain PyTorch, and
-est.convert moves its embeddings to the servers. The workers are at most 2 steps apart, and est.pipeline pulls the rows of the
-next batch while they compute this one. By the means of films and people, the test AUC is 0.760.
+est.Run moves it to the servers. The workers are at most 2 steps apart, and pull the rows of the next batch while they
+compute this one. By the means of films and people, the test AUC is 0.760.
 
 Not here: data, processes, clusters (evershard.demo.data, common.py).
 """
@@ -15,6 +15,7 @@ Not here: data, processes, clusters (evershard.demo.data, common.py).
 from __future__ import annotations
 
 import argparse
+import sys
 
 import common  # First: it finds the server binary.
 import numpy as np
@@ -30,6 +31,7 @@ CATEGORIES = {"user": 2048, "item": 2048, "age": 32, "occupation": 32, "hour": 2
 NUMBERS = 5
 DIM = 16
 DROPOUT = 0.2
+RULE, DENSE_RULE = es.Adagrad(lr=0.03, weight_decay=0.1), es.Adagrad(lr=0.01)
 
 
 class Dlrm(nn.Module):
@@ -59,9 +61,9 @@ class Dlrm(nn.Module):
 
 
 def on_cluster(cluster: es.Cluster, name: str) -> tuple[Dlrm, est.DenseParameters]:
-    """The model and its perceptrons. Workers that are steps apart cannot use DDP, so those are on the servers too."""
-    model = est.convert(Dlrm(), cluster, es.Adagrad(lr=0.03, weight_decay=0.1), name=name, if_exists="resume")
-    return model, est.DenseParameters(model, cluster, f"{name}.dense", optimizer=es.Adagrad(lr=0.01))
+    """The model and its perceptrons, under the names that est.Run gives them, for evaluation beside the workers."""
+    model = est.convert(Dlrm(), cluster, RULE, name=name, if_exists="resume")
+    return model, est.DenseParameters(model, cluster, f"{name}.dense", optimizer=DENSE_RULE)
 
 
 def inputs_of(ratings: data.Ratings, numbers: Numbers) -> tuple[torch.Tensor, dict[str, tuple[torch.Tensor, ...]]]:
@@ -91,27 +93,24 @@ def work(rank: int, say, stop, endpoints: str, options: argparse.Namespace) -> N
     torch.set_num_threads(1)
     train, _ = data.load()
     numbers = Numbers(train)
-    with es.connect(endpoints) as cluster:
-        model, _ = on_cluster(cluster, options.name)
-        job = cluster.job(options.name, workers=options.workers, staleness=options.staleness, lease=common.LEASE_S)
-        with job.worker(rank) as worker:
-            optimizer = est.Optimizer(model, worker)
-            meter = common.Meter(say)
-            begin = int(worker.cursor or b"0")
-            steps = common.shuffled(begin, options.steps, len(train), options.batch, rank, options.workers)
-            batches = ((step, inputs_of(train.take(at), numbers), torch.from_numpy(train.label[at])) for step, at in steps)
-            staleness = 0 if options.staleness == 0 else 1
-            for step, inputs, label in est.pipeline(model, batches, staleness=staleness, read_ahead=True):
-                torch.manual_seed(step * options.workers + rank)  # Dropout, the same for whoever does this step.
-                loss = nn.functional.binary_cross_entropy_with_logits(model(*inputs), label, reduction="sum")
-                loss.backward()
-                optimizer.step()
-                optimizer.zero_grad()
-                worker.tick(b"%d" % (step + 1))
-                meter.step(loss.item(), 2 * sum(len(ids.unique()) for ids, *_ in inputs[1].values()))
-                if stop.is_set():
-                    break
-            meter.tell()
+    steps = common.shuffled(0, sys.maxsize, len(train), options.batch, rank, options.workers)
+    batches = ((inputs_of(train.take(at), numbers), torch.from_numpy(train.label[at])) for _, at in steps)
+    with (
+        es.connect(endpoints) as cluster,
+        # Workers that are steps apart cannot use DDP, so dense= puts the perceptrons on the servers too.
+        est.Run(cluster, options.name, Dlrm(), RULE, dense=DENSE_RULE, **common.independent(rank, options)) as run,
+    ):
+        torch.manual_seed(rank)  # For dropout. A replacement gets its predecessor's generator instead.
+        meter = common.Meter(say)
+        for inputs, label in run.batches(batches, staleness=0 if options.staleness == 0 else 1, read_ahead=True):
+            if run.step >= options.steps or stop.is_set():
+                break
+            loss = nn.functional.binary_cross_entropy_with_logits(run.model(*inputs), label, reduction="sum")
+            loss.backward()
+            run.optimizer.step()
+            run.optimizer.zero_grad()
+            meter.step(loss.item(), 2 * sum(len(ids.unique()) for ids, *_ in inputs[1].values()))
+        meter.tell()
 
 
 def test_auc(model: Dlrm, layers: est.DenseParameters, numbers: Numbers, test: data.Ratings, batch: int = 2048) -> float:

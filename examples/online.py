@@ -38,6 +38,8 @@ CHUNK = 100
 #: The periods at whose start these happen.
 FREEZE, KILL_WORKER, KILL_SERVER = 4, 8, 14
 WAIT_SECONDS = 120
+RULE = es.Adagrad(lr=0.3, initial_accumulator=1.0)
+TABLES: dict[str, Any] = {"unbounded": True, "initializer": es.Normal(std=0.05)}
 
 
 class Model(nn.Module):
@@ -54,10 +56,10 @@ class Model(nn.Module):
 
 
 def on_cluster(cluster: es.Cluster, trains: bool) -> Any:
-    """The offset is on the servers too, so that it reaches the serving cluster and a worker has no state to resume."""
-    rule = es.Adagrad(lr=0.3, initial_accumulator=1.0) if trains else None
-    model = est.convert(Model(), cluster, rule, unbounded=True, initializer=es.Normal(std=0.05), if_exists="resume")
-    est.DenseParameters(model, cluster, "model", optimizer=rule).pull()
+    """The model under the names that est.Run gives it. This creates it for the first checkpoint, or opens a copy."""
+    rule = RULE if trains else None
+    model = est.convert(Model(), cluster, rule, name="online", if_exists="resume", **TABLES)
+    est.DenseParameters(model, cluster, "online.dense", optimizer=rule).pull()
     return model.train(trains)
 
 
@@ -66,19 +68,22 @@ def work(rank: int, say: Callable[[str], None], _stop: Any, endpoints: list[str]
     files = es.Files(directory / "ratings", json.loads)
     stream = es.Stream(files, 256, max_wait=0.1, collate=lambda events: tuple(torch.tensor(events).T))
     schedule = es.CheckpointEvery((directory / "checkpoints").as_uri(), steps=1, keep_last=3)
+    job: dict[str, Any] = {"rank": rank, "workers": WORKERS, "lease": common.LEASE_S, "checkpoints": schedule}
     with es.connect(endpoints) as cluster:
-        model, counts = on_cluster(cluster, trains=True), cluster.table("counts")
-        job = cluster.job("online", WORKERS, on_dead_worker="wait", lease=common.LEASE_S, checkpoints=schedule)
-        with job.worker(rank) as worker:
-            optimizer = est.Optimizer(model, worker)
+        model = Model()
+        model.counts = counts = est.Embedding(table=cluster.table("counts"))
+        # dense= puts the offset on the servers too, so that it reaches the serving cluster.
+        with est.Run(
+            cluster, "online", model, RULE, dense=RULE, convert=TABLES, distributed=False, directory=directory, **job
+        ) as run:
             say("ready")
-            for user, item, stars in est.pipeline(model, stream.batches(worker)):
-                logits, likes = model(user, item), (stars >= 4).float()
-                nn.functional.binary_cross_entropy_with_logits(logits, likes, reduction="sum").backward()
-                optimizer.step()
-                optimizer.zero_grad()
-                worker.push(counts, [0], [[-float(len(stars))]])  # Row 0 counts the ratings that were trained.
-                worker.tick()
+            for user, item, stars in run.batches(stream):
+                logits, likes = run.model(user, item), (stars >= 4).float()
+                loss = nn.functional.binary_cross_entropy_with_logits(logits, likes, reduction="sum")
+                # The second term adds 1 to row 0 for each rating, which shows how many were trained.
+                (loss - counts(torch.zeros_like(user)).sum()).backward()
+                run.optimizer.step()
+                run.optimizer.zero_grad()
 
 
 def trained(cluster: es.Cluster) -> int:

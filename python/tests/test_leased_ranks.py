@@ -264,7 +264,60 @@ def refusals(cluster):
             worker.tick()
 
 
-def cases(cluster):
+class Normalized(nn.Module):
+    """Training adds 1 to each sample's row. BatchNorm raises on a batch of one sample."""
+
+    def __init__(self):
+        super().__init__()
+        self.rows = nn.Embedding.from_pretrained(torch.zeros(SAMPLES, 1), freeze=False)
+        self.norm = nn.BatchNorm1d(1)
+
+    def forward(self, ids):
+        return self.norm(ids[:, None].float()).sin().mean() - dist.get_world_size() * self.rows(ids).sum()
+
+
+def train_normalized(cluster, name, data, directory, is_done=lambda seen: False, **options):
+    """Trains with `est.Run`. Returns the batches of all ranks, after checking that the table counts just their ids."""
+    seen, options = [], {"local": torch.optim.Adam, "directory": directory, **options}
+    with est.Run(cluster, name, Normalized(), es.SGD(lr=1.0), **options) as run:
+        for step in run.batches(data):
+            batches, everyone = step if isinstance(step, list) else [step], [None] * run.world_size
+            for ids in batches:
+                run.model(ids).backward()
+            run.optimizer.step()
+            run.optimizer.zero_grad()
+            dist.all_gather_object(everyone, [ids.tolist() for ids in batches])
+            seen += itertools.chain(*everyone)
+            if is_done(seen):
+                break
+    state = run.materialize().state_dict()
+    assert all(one.isfinite().all() for one in state.values())
+    assert state["rows.weight"][:, 0].tolist() == [sum(at in ids for ids in seen) for at in range(SAMPLES)]
+    assert state["rows.weight"].max() <= 1
+    return seen
+
+
+def drop_last(cluster, directory):
+    """One rank drops its last samples while the other trains, or both do, or no batch is complete."""
+    fives = [range(at, at + 5) for at in range(0, 25, 5)]
+    for at, (partitions, mode, processes, micro_batches) in enumerate(
+        [
+            ([range(1), range(1, 14)], True, 0, None),
+            (fives[:2], "sharded", 0, None),
+            ([range(1), range(1, 3)], True, 0, None),
+            (fives, True, 0, 2),
+            (fives, "sharded", 2, None),
+        ]
+    ):
+        dataset = est.PartitionDataset(None, partitions, BATCH, micro_batches=micro_batches, drop_last=True)
+        loader = DataLoader(dataset, None, num_workers=processes, multiprocessing_context="fork" if processes else None)
+        sizes = list(map(len, train_normalized(cluster, f"drop{at}", loader, directory, distributed=mode)))
+        assert set(sizes) <= {0, BATCH}
+        assert sum(map(len, partitions)) - sum(sizes) <= 2 * (processes or 1) * (BATCH - 1)
+
+
+def cases(cluster, directory):
+    drop_last(cluster, directory)
     for case in (training, interruptions, dense_parameters, late_join, local_layers, independent_workers, refusals):
         case(cluster)
     if hasattr(torch.amp, "GradScaler"):
@@ -273,7 +326,7 @@ def cases(cluster):
 
 def test_ranks_step_together(binary, tmp_path):
     with es.local(1, 1, durability="memory") as cluster:
-        assert launch(tmp_path, 2, cases, cluster.endpoints[0]) == [0, 0]
+        assert launch(tmp_path, 2, cases, cluster.endpoints[0], tmp_path) == [0, 0]
 
 
 def work(cluster, mode, processes, fate):

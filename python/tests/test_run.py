@@ -21,6 +21,7 @@ import evershard.torch as est
 ROWS = 24
 IDS = torch.arange(ROWS)
 RULE = es.SGD(lr=0.1)
+APART = {"staleness": 2, "local": None, "dense": RULE}
 
 
 class Crash(Exception):
@@ -354,12 +355,23 @@ def test_a_restart_that_differs_is_reported(team, tmp_path):
     [
         ({"local": None}, "pass local="),
         ({"local": sgd(nn.Linear(1, 1).parameters())}, "takes a function"),
-        ({"staleness": 2}, "no argument 'staleness'"),
+        ({"on_dead_worker": "abort"}, "no argument 'on_dead_worker'"),
         ({"aggregate": "apart"}, "aggregate must be"),
-        ({"distributed": False}, "distributed must be"),
+        ({"distributed": "yes"}, "distributed must be"),
+        ({"dense": RULE}, "dense= is for independent"),
+        ({"rank": 0, "workers": 2}, "rank= is for independent"),
+        ({"staleness": 2}, "replace local= by dense="),
+        ({"distributed": False, "local": None}, "pass dense="),
+        ({**APART, "staleness": -1}, "at least 0"),
+        ({**APART, "distributed": True}, "with staleness=2"),
+        ({**APART, "aggregate": "mean"}, "with staleness=2"),
+        ({**APART, "fresh": True}, "use a new name"),
+        ({**APART, "ddp": {}}, "remove ddp="),
+        ({**APART, "rank": 1}, "together"),
+        ({**APART, "rank": 2, "workers": 2}, "rank < workers"),
     ],
 )
 def test_bad_arguments_are_refused(team, tmp_path, options, match):
     with pytest.raises((TypeError, ValueError), match=match):
         train(team, tmp_path, "run", None, **options)
-    assert not team.jobs()
+    assert not team.jobs() and not team.tables()

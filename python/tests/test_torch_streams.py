@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 import torch
 import torch.distributed as dist
-from test_leased_ranks import EPOCHS, SAMPLES, Counted, count, counter, counts, join, launch
+from test_leased_ranks import EPOCHS, SAMPLES, Counted, count, counter, counts, join, launch, train_normalized
 from test_streams import SYNC_SECONDS, Log, Stop, Stoppable, frequent_syncs, is_trained, until, write  # noqa: F401
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
@@ -111,9 +111,26 @@ class Skipping(Stoppable):
         return reader
 
 
+def min_batch_size(cluster, directory):
+    """Each rank is left with one event, which waits for more. One rank gets them before the other."""
+    for at, (mode, micro_batches) in enumerate([(True, None), ("sharded", 2)]):
+        log = Log(a=range(0, 5), b=range(5, 14))
+        later = [(0.1, log.partitions["a"].extend, [[14, 15]]), (0.3, log.partitions["b"].extend, [[16, 17]])]
+
+        def is_done(seen, later=later):
+            while later and sum(map(len, seen)) >= 12:
+                threading.Timer(*later.pop()).start()
+            return all(any(event in ids for ids in seen) for event in range(14))
+
+        stream = es.Stream(log, 4, 0.01, collate=torch.tensor, micro_batches=micro_batches, min_batch_size=2)
+        seen = train_normalized(cluster, f"least{at}", stream, directory, is_done, distributed=mode)
+        assert 1 not in map(len, seen) and [] in seen
+
+
 def cases(cluster, directory):
     watch.SYNC_SECONDS = SYNC_SECONDS
     one_rank_has_events(cluster, directory)
+    min_batch_size(cluster, directory)
     quiet_for_longer_than_the_timeout(cluster)
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import operator
 import os
 import secrets
 import time
@@ -15,7 +16,7 @@ from torch import nn
 from evershard._torch.convert import before_replacing, convert
 from evershard._torch.distributed import device_for, world_size
 from evershard.cluster import Cluster
-from evershard.errors import Conflict
+from evershard.errors import Conflict, InvalidArgument
 from evershard.launch import from_environment
 
 
@@ -51,6 +52,15 @@ def _agree_on_prefix(store: Any, rank: int, size: int) -> str:
             store.set(f"answer/{store.get(f'name/{other}').decode()}", own)
         time.sleep(0.01)
     return own
+
+
+def find_rank(rank: int | None, workers: int | None) -> tuple[int, int]:
+    """The rank and the number of workers: as given, or else those of the process group or the launcher."""
+    if rank is None and workers is None:
+        return (dist.get_rank(), world_size()) if world_size() else from_environment()[:2]
+    if rank is None or workers is None or not 0 <= operator.index(rank) < operator.index(workers):
+        raise InvalidArgument(f"pass rank= and workers= together, with 0 <= rank < workers, not {rank} and {workers}")
+    return rank, workers
 
 
 def leave_ranks() -> None:

@@ -19,11 +19,27 @@ Place = tuple[int, int, int]
 BEFORE, INSIDE, BROKEN, AFTER = "before", "inside", "broken", "after"
 
 
+class OpenSteps:
+    """The optimizer's steps since the last commit."""
+
+    def __init__(self, optimizer: Optimizer, is_summed: bool):
+        self.optimizer, self._is_summed = optimizer, is_summed
+        self._stamp = optimizer._stamp
+
+    def count(self) -> int:
+        # Without ranks, each step adds 1 to the stamp.
+        return int(self.optimizer._has_stepped()) if self._is_summed else self.optimizer._stamp - self._stamp
+
+    def clear(self) -> None:
+        self._stamp = self.optimizer._stamp
+
+
 class Progress:
     """An object for ``resume``. `at` is its state, and a stored format."""
 
-    def __init__(self, worker: Worker, optimizer: Optimizer, objects: Sequence[Any], generators: Generators):
-        self._worker, self._optimizer, self._objects, self.generators = worker, optimizer, objects, generators
+    def __init__(self, worker: Worker, steps: OpenSteps, objects: Sequence[Any], generators: Generators):
+        self._worker, self._objects, self.generators = worker, objects, generators
+        self._steps, self._optimizer = steps, steps.optimizer
         self.at: dict[str, Any] = {
             "version": 1,
             "place": (0, 0, -1),
@@ -76,6 +92,7 @@ class Progress:
                 raise RuntimeError("a restart has repeated a step outside the run's loops: train inside run.batches()")
             # A step() that ends the accumulation of a skipped loop had no gradients.
             self._optimizer._last_step = None
+            self._steps.clear()
             # These buffers are pulled from the cluster, and a change to them would be pushed.
             dense = [one for one in self._optimizer._members if isinstance(one, DenseParameters)]
             pulled = [(buffer, buffer.clone()) for one in dense for buffer in one.module.buffers()]
@@ -105,12 +122,13 @@ class Progress:
         """Ends the worker's step at this moment of the script, if the optimizer has stepped or `is_forced`."""
         if self.target is not None:
             return
-        has_stepped = self._optimizer._has_stepped()
+        steps = self._steps.count()
         self.at.update(place=place or self.at["place"], moment=moment)
         if moment == BEFORE:
             self.at.update(start=None, loader=None)
-        if has_stepped or is_forced:
-            self.at.update(steps=self.at["steps"] + has_stepped, is_owed=has_stepped)
+        if steps or is_forced:
+            self.at.update(steps=self.at["steps"] + steps, is_owed=steps > 0)
+            self._steps.clear()
             self._worker.tick()
             self.has_saved_break = self.at["moment"] == BROKEN
             self._finish_step()

@@ -10,35 +10,31 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any, Literal, TypeVar
 
 import torch
-import torch.distributed as dist
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader
 
 from evershard._resume.call import start
-from evershard._run import generators, launch
+from evershard._run import arguments, generators, launch
 from evershard._run.loaders import Loaders, has_grown, is_stateful
 from evershard._run.loop import Batches, Loop, consumers, may_be_raising
-from evershard._run.progress import AFTER, BEFORE, BROKEN, INSIDE, Place, Progress
+from evershard._run.progress import AFTER, BEFORE, BROKEN, INSIDE, OpenSteps, Place, Progress
 from evershard._step.threads import AtExit
 from evershard._torch import mistakes, rules, schedulers
 from evershard._torch.dense import DenseParameters
-from evershard._torch.distributed import world_size
 from evershard._torch.materialize import materialize
 from evershard._torch.members import find_members
 from evershard._torch.optimizer import Optimizer
 from evershard._torch.pipeline import pipeline
-from evershard._torch.remote import Remote
 from evershard.cluster import Cluster
-from evershard.errors import AlreadyClosed, InvalidArgument, LoopWarning
+from evershard.errors import AlreadyClosed, LoopWarning
 from evershard.job import step_of
 
 T = TypeVar("T")
-_NEEDS_LOCAL = "the model has parameters that stay local: pass local= to train them, or freeze them"
 
 
 class Run:
-    """Trains a model in a synchronous job, and continues exactly after a restart::
+    """Trains a model in a job, and continues after a restart::
 
         with est.Run(cluster, "ranking", Model(), es.Adagrad(lr=0.05), local=torch.optim.Adam) as run:
             for epoch in run.epochs(10):
@@ -48,16 +44,23 @@ class Run:
                     run.optimizer.zero_grad()
 
     It keeps the model, the optimizer, its schedulers, the global generators and the position in the data. They are
-    loaded when the first loop starts. All ranks must run the same loops.
+    loaded when the first loop starts. DDP's ranks must run the same loops.
+
+    By default the ranks step together under DDP, and a restart ends with the bits of an undisturbed run. *Independent*
+    workers have no process group, and restart one at a time. With a `staleness` other than 0, their pushes apply on
+    arrival: results are not reproducible, and a restart may apply its interrupted step twice.
 
     Args:
         name: of the job, and the prefix of the tables.
         model: on its device, and not wrapped in DDP.
         rule: the tables' update rule. None for a model whose weights are on the cluster already.
         local: makes the optimizer of the other parameters from ``model.parameters()``.
+        dense: instead of `local` for independent workers: the update rule of those parameters on the cluster.
         fresh: discards the tables and the job of this name, unless torchrun or Slurm has restarted the script.
         convert, ddp: more arguments of `convert`, and of ``DistributedDataParallel``.
-        distributed: as for `Optimizer`.
+        staleness: of the job: how many steps a worker may be ahead of the slowest, or None for any number.
+        distributed: as for `Optimizer`. False makes workers independent, and is the default unless `staleness` is 0.
+        rank, workers: of an independent worker. By default ``$RANK`` and ``$WORLD_SIZE``.
         if_lost, directory: as for `resume`.
         job: ``lease``, ``aggregate`` and ``checkpoints`` of :meth:`evershard.Cluster.job`.
 
@@ -73,33 +76,50 @@ class Run:
         rule: Any = None,
         *,
         local: Callable[[Iterable[nn.Parameter]], torch.optim.Optimizer] | None = None,
+        dense: Any = None,
         fresh: bool = False,
         convert: Mapping[str, Any] | None = None,
         ddp: Mapping[str, Any] | None = None,
-        distributed: Literal[True, "sharded"] = True,
+        staleness: int | None = 0,
+        distributed: bool | Literal["sharded"] | None = None,
+        rank: int | None = None,
+        workers: int | None = None,
         if_lost: str = "error",
         directory: str | os.PathLike | None = None,
         **job: Any,
     ):
-        _check_arguments(model, rule, local, fresh or bool(convert), distributed, if_lost, job)
+        arguments.check_model(model, rule, local, fresh or bool(convert))
+        arguments.check_job(staleness, distributed, if_lost, job)
+        distributed = staleness == 0 if distributed is None else distributed
+        if distributed:
+            arguments.check_ranks(dense=dense, rank=rank, workers=workers)
+        else:
+            arguments.check_independent(staleness, local, fresh, ddp)
+        if local is None and dense is None:
+            arguments.require_trained(model, not distributed, is_converted=False)
         devices = [one.device for one in model.parameters() if one.device.type not in ("cpu", "meta")]
         self._device = next(iter(devices), torch.device("cpu"))
-        self._owns_group = launch.join_ranks(self._device)
+        self._owns_group = bool(distributed) and launch.join_ranks(self._device)
+        rank, workers = launch.find_rank(rank, workers)
         #: The number of ranks.
-        self.world_size = max(world_size(), 1)
+        self.world_size = workers
         #: This process's rank.
-        self.rank = dist.get_rank() if world_size() else 0
+        self.rank = rank
         launch.open_tables(cluster, name, model, rule, fresh, convert or {}, self._device)
+        if dense is not None:
+            DenseParameters(model, cluster, f"{name}.dense", optimizer=dense)
         for member in find_members(model):
             member._list_handles()
-        if local is None and any(one.requires_grad and not isinstance(one, Remote) for one in model.parameters()):
-            raise ValueError(_NEEDS_LOCAL)
+        if local is None:
+            arguments.require_trained(model, not distributed, is_converted=True)
         self._plain = model
-        #: The model to call. With several ranks, it is wrapped in DDP.
-        self.model: nn.Module = DistributedDataParallel(model, **(ddp or {})) if self.world_size > 1 else model
+        uses_ddp = distributed and workers > 1
+        #: The model to call. With several ranks that are not independent, it is wrapped in DDP.
+        self.model: nn.Module = DistributedDataParallel(model, **(ddp or {})) if uses_ddp else model
         inner = None if local is None else local(list(model.parameters()))
         #: Steps the tables and the local parameters.
         self.optimizer = Optimizer(self.model, local=inner, distributed=distributed)
+        self._steps = OpenSteps(self.optimizer, is_summed=staleness == 0)
         self._optimizers = [one for one in (self.optimizer, inner) if one is not None]
         self._options: dict[str, Any] = {"if_lost": if_lost, "directory": directory}
         self._kept: list[Any] = []
@@ -110,15 +130,15 @@ class Run:
         self._outer = 0
         self._next: Place | None = None
         self._error: BaseException | None = None
-        self._worker = cluster.job(name, self.world_size, 0, on_dead_worker="wait", **job).worker(self.rank)
+        self._worker = cluster.job(name, workers, staleness, on_dead_worker="wait", **job).worker(rank)
         self.optimizer.worker = self._worker
 
     @property
     def step(self) -> int:
-        """How many optimizer steps the run has taken, in all of its starts."""
+        """How many optimizer steps this rank has taken, in all of its starts."""
         if self._progress is None:
             raise RuntimeError("a run loads its state when its first loop starts: read step inside or after a loop")
-        return int(self._progress.at["steps"] + self.optimizer._has_stepped())
+        return int(self._progress.at["steps"] + self._steps.count())
 
     def keep(self, one: T) -> T:
         """Adds an object to the run's state, and returns it.
@@ -288,13 +308,13 @@ class Run:
         return progress
 
     def _start(self) -> Progress:
-        if self.optimizer._has_stepped():
+        if self._steps.count():
             raise RuntimeError("the optimizer has stepped before the run's first loop: train inside run.batches()")
         self._schedulers = self._current_schedulers()
         named = [one for one in self._kept if isinstance(one, generators.KINDS)]
         others = [one for one in self._kept if not isinstance(one, generators.KINDS)]
         objects = list({id(one): one for one in (self._plain, self.optimizer, *self._schedulers, *others)}.values())
-        progress = Progress(self._worker, self.optimizer, objects, generators.Generators(named, [self._device]))
+        progress = Progress(self._worker, self._steps, objects, generators.Generators(named, [self._device]))
         progress.after_step = self._after_step
         try:
             start(self._worker, [progress, *objects], warns_of_changes=False, **self._options)
@@ -313,7 +333,7 @@ class Run:
 
     def _finish(self) -> None:
         self._raise_pending()
-        if self._progress is None and not self.optimizer._has_stepped():
+        if self._progress is None and not self._steps.count():
             if step_of(self._worker).first_clock:
                 warnings.warn(
                     f"run {self._worker.job.name!r} has ended without a loop, so its local parameters were not loaded: "
@@ -357,28 +377,3 @@ class Run:
     def _raise_pending(self) -> None:
         if self._error is not None:
             raise self._error
-
-
-def _check_arguments(
-    model: Any, rule: Any, local: Any, converts: bool, distributed: Any, if_lost: str, job: Mapping[str, Any]
-) -> None:
-    """Before anything is created or discarded."""
-    if not isinstance(model, nn.Module) or isinstance(model, DistributedDataParallel):
-        raise TypeError(f"Run takes a module that is not wrapped in DDP, not a {type(model).__name__}")
-    if local is not None and not callable(local):
-        raise TypeError("local= takes a function from the parameters to an optimizer, such as torch.optim.Adam")
-    others = (module for module in model.modules() if not isinstance(module, (nn.Embedding, nn.EmbeddingBag)))
-    parameters = (one for module in others for one in module.parameters(recurse=False))
-    if local is None and any(one.requires_grad and not isinstance(one, Remote) for one in parameters):
-        raise ValueError(_NEEDS_LOCAL)
-    if unknown := sorted(job.keys() - {"lease", "aggregate", "checkpoints"}):
-        raise TypeError(f"Run has no argument {unknown[0]!r}: its job is synchronous, with one worker for each rank")
-    if rule is None and (converts or not find_members(model)):
-        raise ValueError("Run needs the tables' update rule to convert a model: pass one, such as es.Adagrad(lr=0.05)")
-    for name, value, allowed in (
-        ("distributed", distributed, (True, "sharded")),
-        ("if_lost", if_lost, ("error", "continue")),
-        ("aggregate", job.get("aggregate"), (None, "sum", "mean")),
-    ):
-        if value not in allowed:
-            raise InvalidArgument(f"{name} must be one of {allowed}, not {value!r}")

@@ -91,8 +91,8 @@ class Training:
         self._tables = model.create_tables(self._cluster, name, seed=seed, row_dtype=row_dtype)
         self._net = model.Recommender(self._tables, name, seed=seed, local=ddp)
         self._shared = scratch.absolute() / name
+        self._shared.mkdir()
         if ddp:
-            self._shared.mkdir()
             worker.publish(self._net.layers, self._shared / worker.LAYERS)
         else:
             self._net.dense.initialize()
@@ -102,7 +102,7 @@ class Training:
         common += [] if staleness is None else ["--staleness", str(staleness)]
         common += [] if row_dtype is None else ["--row-dtype", row_dtype]
         common += ["--pace", str(seconds * workers / max(self.steps_planned, 1))]
-        common += ["--ddp", str(self._shared)] if ddp else []
+        common += ["--ddp" if ddp else "--state", str(self._shared)]
         self._common, self._steps = common, steps or {}
         #: When the workers were started again.
         self._restarts: list[float] = []

@@ -1,7 +1,7 @@
 """One training process of the demo: a worker of a job that trains its share of the ratings.
 
-With `--ddp` it is a DDP rank with local dense layers, which `est.Run` brings back after a restart. Otherwise the dense
-layers are on the servers too, which works with any staleness.
+It trains with `est.Run`. With `--ddp` it is a DDP rank with local dense layers. Otherwise it is an independent worker,
+whose dense layers are on the servers too, which works with any staleness.
 
 It writes JSON lines to stdout: `ready`; `joined`, with the step at which it starts; progress about four times a second
 (each step's loss, rows, and the moment each pull and step was acknowledged); and `done`. It begins at the first line on stdin,
@@ -140,6 +140,7 @@ def main() -> None:
     parser.add_argument("--row-dtype", help="store this type, with row-wise Adagrad")
     parser.add_argument("--seed", type=int, default=model.SEED)
     parser.add_argument("--ddp", type=pathlib.Path, metavar="DIR", help="be a DDP rank; all ranks share this directory")
+    parser.add_argument("--state", type=pathlib.Path, metavar="DIR", help="for the copies of the local state")
     parser.add_argument("--attempt", type=int, default=0, help="how often the ranks were restarted")
     options = parser.parse_args()
 
@@ -153,7 +154,7 @@ def main() -> None:
     if options.ddp:
         join_ranks(options)
     reporter = Reporter(options.rank, options.pace)
-    steps = (train_with_ddp if options.ddp else train_without_ddp)(net, cluster, ratings, reporter, options)
+    steps = train(net, cluster, ratings, reporter, options)
     reporter.flush()
     if options.ddp:
         dist.barrier()
@@ -162,7 +163,7 @@ def main() -> None:
     cluster.close()
 
 
-def train_with_ddp(
+def train(
     net: model.Recommender,
     cluster: es.Cluster,
     ratings: data.Ratings,
@@ -170,67 +171,44 @@ def train_with_ddp(
     options: argparse.Namespace,
 ) -> int:
     """Continues where the job is. Returns the rank's steps, including those before a restart."""
-    # All ranks need the same number of batches.
-    per_epoch = len(ratings) // options.batch // options.workers
+    in_epoch = len(ratings) // options.batch
+    # DDP's ranks need the same number of batches.
+    per_epoch = in_epoch // options.workers if options.ddp else len(range(options.rank, in_epoch, options.workers))
+    epochs = itertools.count() if per_epoch else ()
     shares = functools.partial(batches, len(ratings), options.batch, options.rank, options.workers, seed=options.seed)
-    loader = (ratings.take(at) for epoch in itertools.count() for at in itertools.islice(shares(epoch), per_epoch))
+    loader = (ratings.take(at) for epoch in epochs for at in itertools.islice(shares(epoch), per_epoch))
 
     def is_over(steps: int) -> bool:
         if options.steps is not None:
             return steps >= options.steps
         if steps < options.epochs * per_epoch:
             return False
+        if not options.ddp:
+            return released.is_set()
         is_released = torch.tensor([int(released.is_set())])
         dist.all_reduce(is_released)  # All ranks must stop at the same step.
         return bool(is_released)
 
-    local = functools.partial(torch.optim.Adagrad, lr=model.DENSE_LR)
-    settings = {"distributed": "sharded", "directory": options.ddp, "aggregate": "sum", "lease": LEASE_S}
-    with est.Run(cluster, options.prefix, net, local=local, **settings) as run:
+    settings = {"staleness": options.staleness, "aggregate": "sum" if options.staleness == 0 else None, "lease": LEASE_S}
+    if options.ddp:
+        settings.update(distributed="sharded", local=functools.partial(torch.optim.Adagrad, lr=model.DENSE_LR))
+    else:
+        settings.update(distributed=False, rank=options.rank, workers=options.workers)
+    publishes = options.ddp and options.rank == 0
+    with est.Run(cluster, options.prefix, net, directory=options.state or options.ddp, **settings) as run:
         run.after_step(reporter.acknowledged)
         released = await_start(run.rank)
+        ddp = run.model if options.ddp else None
         for batch in run.batches(loader, inputs=model.inputs_of, read_ahead=True):
-            reporter.step(run.step, *model.train_step(net, batch, run.optimizer.step, reporter.acknowledged, run.model))
-            run.optimizer.zero_grad()
-            if run.rank == 0 and run.step % PUBLISH_EVERY_STEPS == 0:
-                publish(net.layers, options.ddp / LAYERS)
             if is_over(run.step):
                 break
-    if run.rank == 0:
+            reporter.step(run.step, *model.train_step(net, batch, run.optimizer.step, reporter.acknowledged, ddp))
+            run.optimizer.zero_grad()
+            if publishes and run.step % PUBLISH_EVERY_STEPS == 0:
+                publish(net.layers, options.ddp / LAYERS)
+    if publishes:
         publish(net.layers, options.ddp / LAYERS)
     return run.step
-
-
-def train_without_ddp(
-    net: model.Recommender,
-    cluster: es.Cluster,
-    ratings: data.Ratings,
-    reporter: Reporter,
-    options: argparse.Namespace,
-) -> int:
-    """Trains as an independent worker, which `est.Run` does not offer. Returns the number of steps."""
-    released = await_start(options.rank)
-    aggregate = "sum" if options.staleness == 0 else None
-    job = cluster.job(options.prefix, options.workers, staleness=options.staleness, aggregate=aggregate, lease=LEASE_S)
-    epoch = steps = 0
-
-    def is_over() -> bool:
-        if options.steps is not None:
-            return steps >= options.steps
-        return epoch >= options.epochs and released.is_set()
-
-    with job.worker(options.rank) as member:
-        net.group.worker = member
-        while not is_over():
-            shares = batches(len(ratings), options.batch, options.rank, options.workers, epoch, options.seed)
-            for batch in est.pipeline(net, map(ratings.take, shares), inputs=model.inputs_of, read_ahead=True):
-                tick = functools.partial(member.tick, b"%d" % (steps + 1))
-                reporter.step(steps, *model.train_step(net, batch, tick, reporter.acknowledged))
-                steps += 1
-                if is_over():
-                    break
-            epoch += 1
-    return steps
 
 
 if __name__ == "__main__":

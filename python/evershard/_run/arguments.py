@@ -1,0 +1,71 @@
+"""Checks the arguments of `Run`, before it creates or discards anything."""
+
+from __future__ import annotations
+
+import operator
+from collections.abc import Mapping
+from typing import Any
+
+from torch import nn
+from torch.nn.parallel import DistributedDataParallel
+
+from evershard._torch.distributed import world_size
+from evershard._torch.members import find_members
+from evershard._torch.remote import Remote
+from evershard.errors import InvalidArgument
+
+_INDEPENDENT = "independent workers (distributed=False, or a staleness other than 0)"
+
+
+def check_model(model: Any, rule: Any, local: Any, converts: bool) -> None:
+    if not isinstance(model, nn.Module) or isinstance(model, DistributedDataParallel):
+        raise TypeError(f"Run takes a module that is not wrapped in DDP, not a {type(model).__name__}")
+    if local is not None and not callable(local):
+        raise TypeError("local= takes a function from the parameters to an optimizer, such as torch.optim.Adam")
+    if rule is None and (converts or not find_members(model)):
+        raise ValueError("Run needs the tables' update rule to convert a model: pass one, such as es.Adagrad(lr=0.05)")
+
+
+def require_trained(model: nn.Module, is_independent: bool, is_converted: bool) -> None:
+    """For a run without `local` and `dense`. Embeddings count only once `convert` has had its turn."""
+    movable = () if is_converted else (nn.Embedding, nn.EmbeddingBag)
+    others = (module for module in model.modules() if not isinstance(module, movable))
+    parameters = (one for module in others for one in module.parameters(recurse=False))
+    if any(one.requires_grad and not isinstance(one, Remote) for one in parameters):
+        remedy = "dense= to share them through the cluster" if is_independent else "local= to train them"
+        raise ValueError(f"the model has parameters that stay local: pass {remedy}, or freeze them")
+
+
+def check_job(staleness: int | None, distributed: Any, if_lost: str, job: Mapping[str, Any]) -> None:
+    if unknown := sorted(job.keys() - {"lease", "aggregate", "checkpoints"}):
+        raise TypeError(f"Run has no argument {unknown[0]!r}: of a job's, it takes lease, aggregate and checkpoints")
+    if staleness is not None and operator.index(staleness) < 0:
+        raise InvalidArgument(f"staleness must be None or at least 0, not {staleness}")
+    condition = "" if staleness == 0 else f" with staleness={staleness}"
+    for name, value, allowed in (
+        ("distributed", distributed, (None, False) if condition else (None, False, True, "sharded")),
+        ("aggregate", job.get("aggregate"), (None,) if condition else (None, "sum", "mean")),
+    ):
+        if value not in allowed:
+            raise InvalidArgument(f"{name} must be one of {allowed}{condition}, not {value!r}")
+    if if_lost not in ("error", "continue"):
+        raise InvalidArgument(f"if_lost must be 'error' or 'continue', not {if_lost!r}")
+
+
+def check_ranks(**options: Any) -> None:
+    """Refuses the options of independent workers."""
+    for name, value in options.items():
+        if value is not None:
+            raise InvalidArgument(f"{name}= is for {_INDEPENDENT}: remove it, or pass one of these")
+
+
+def check_independent(staleness: int | None, local: Any, fresh: bool, ddp: Any) -> None:
+    """Refuses what needs ranks that step and restart together."""
+    for is_given, problem in (
+        (local is not None, "would each train their own copy of the layers: replace local= by dense="),
+        (fresh, "start at different times, so fresh=True would discard the others' training: use a new name"),
+        (ddp is not None, "do not use DDP: remove ddp="),
+        (staleness == 0 and world_size() > 1, "cannot share a process group with staleness=0: do not initialize one"),
+    ):
+        if is_given:
+            raise InvalidArgument(f"{_INDEPENDENT} {problem}")
