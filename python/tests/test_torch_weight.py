@@ -17,6 +17,12 @@ import evershard.torch as est
 
 IDS = torch.tensor([3, 7, 7, 0, 19])
 MASK = (torch.arange(ROWS) % 3 > 0)[:, None]
+
+
+def as_complex(weight):
+    return torch.view_as_complex(weight.view(len(weight), -1, 2))
+
+
 # Differentiable reads of a weight.
 READS = {
     "ids": lambda w: w[IDS],
@@ -48,6 +54,8 @@ READS = {
     "diagonal": lambda w: w[6:].diagonal(),
     "sparse": lambda w: torch.sparse.mm(torch.eye(ROWS).roll(1, 0).to_sparse(), w),
     "double": lambda w: w.double().float() + w.to("cpu"),
+    "complex": lambda w: (as_complex(w[IDS]) @ as_complex(w).conj().T).imag,
+    "complex range": lambda w: as_complex(w[3:])[2:9].imag * as_complex(w)[:7].abs(),
     "rows": lambda w: sum(row * at for at, row in enumerate(w)),
 }
 WRITES = {
@@ -65,6 +73,9 @@ WRITES = {
     "index_add": lambda w: w.index_add_(0, IDS, torch.randn(5, DIM)),
     "data": lambda w: setattr(w, "data", functional.normalize(w.data)),
     "out": lambda w: torch.tanh(w, out=w.data),
+    "complex": lambda w: as_complex(w[5:])[1:4].mul_(1j),
+    "imaginary": lambda w: as_complex(w.data)[7:].imag.zero_(),
+    "rotations": lambda w: setattr(w, "data", torch.view_as_real(as_complex(w).sgn()).view(ROWS, DIM)),
     "foreach": lambda w: torch._foreach_mul_([w], 0.9),
     "vector": lambda w: nn.utils.vector_to_parameters(nn.utils.parameters_to_vector([w]).flip(0), [w]),
 }

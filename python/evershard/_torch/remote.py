@@ -101,6 +101,24 @@ class Source:
         raise NotImplementedError
 
 
+class _Complex(Source):
+    """The values of another source, as pairs of a real and an imaginary part."""
+
+    def __init__(self, real: Source):
+        self.real, self.name, self.is_table, self.max_bytes = real, real.name, real.is_table, real.max_bytes
+        self.shape = (real.shape[0], real.width // 2) if real.is_table else (real.width // 2,)
+        self.like = torch.view_as_complex(real.like.new_empty(0, 2))
+
+    def span(self, start: int, stop: int) -> np.ndarray:
+        return self.real.span(start, stop)
+
+    def read(self, ids: np.ndarray, is_tracked: bool) -> torch.Tensor:
+        return torch.view_as_complex(self.real.read(ids, is_tracked).view(len(ids), self.width, 2))
+
+    def write(self, ids: np.ndarray, rows: torch.Tensor) -> None:
+        self.real.write(ids, torch.view_as_real(rows).flatten(1))
+
+
 class Remote:
     """The part of a tensor subclass that stands for values of `source`."""
 
@@ -321,10 +339,17 @@ class _Pull:
             return result
         if _address(result) != _address(self.values):
             return result
-        if result.dtype != self.values.dtype:
+        if result.is_conj():
+            return result.resolve_conj()
+        source, offset = self.source, self.offset
+        if isinstance(source, _Complex) and not result.is_complex():
+            source, offset = source.real, 2 * offset
+        elif result.is_complex() and not self.values.is_complex() and source.width % 2 == 0:
+            source, offset = _Complex(source), offset // 2
+        if result.dtype != source.like.dtype:
             raise RuntimeError(f"{self.source.name} cannot be viewed as another dtype: {REMEDY}")
-        geometry = (result.shape, result.stride(), result.storage_offset() + self.offset)
-        return _view(self.source, geometry, self.parent if result.requires_grad else None)
+        geometry = (result.shape, result.stride(), result.storage_offset() + offset)
+        return _view(source, geometry, self.parent if result.requires_grad else None)
 
 
 def _with_values(func: Any, name: str, args: tuple, kwargs: dict) -> Any:
