@@ -12,6 +12,7 @@ from typing import Any
 import numpy as np
 import torch
 from torch import nn
+from torch.overrides import TorchFunctionMode
 
 from evershard._torch import lookahead
 from evershard._torch.compat import private
@@ -41,10 +42,20 @@ class LocalGroup(nn.Module):
         return outputs
 
 
+class _DetachingCopies(TorchFunctionMode):
+    """Lets ``deepcopy`` copy a tensor of an autograd graph, such as an activation that a module has kept."""
+
+    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        if func is torch.Tensor.__deepcopy__ and not args[0].is_leaf:
+            return args[0].detach().clone()
+        return func(*args, **kwargs or {})
+
+
 def materialize(model: nn.Module) -> nn.Module:
     """Returns a copy of the model with the cluster's current weights as ordinary parameters.
 
     The copy needs no cluster. Tied weights stay tied. Pause training first if the copy must be consistent.
+    Activations that the modules have kept are copied without their autograd graph.
 
     An embedding without ``num_embeddings`` keeps the rows that exist: ``rows[i]`` belongs to ``ids[i]``. It takes the
     same ids as before, and reads all others as zeros.
@@ -59,7 +70,8 @@ def materialize(model: nn.Module) -> nn.Module:
     ids: dict[nn.Parameter, torch.Tensor] = {}
     token = materializing.set(functools.partial(_parameter, {}, ids))
     try:
-        plain = copy.deepcopy(model)
+        with _DetachingCopies():
+            plain = copy.deepcopy(model)
     finally:
         materializing.reset(token)
     modules: list[Any] = list(plain.modules())

@@ -83,6 +83,7 @@ class Optimizer(torch.optim.Optimizer):
             ``"sharded"``, each rank sums and pushes only a share of the ids, and ``.grad`` holds only that share.
     """
 
+    @local_optimizers.refuses_parameters
     def __init__(
         self,
         model: nn.Module,

@@ -188,7 +188,9 @@ def _from_dataset(iterator: Any) -> list[Any]:
         if iterator._auto_collation and collate is data.default_collate and type(dataset) not in (list, tuple, range):
             # One indexing operation costs a fraction of collating the samples.
             rows = dataset[np.asarray(indices, np.int64)]
-            return [list(rows) if isinstance(rows, tuple) else torch.as_tensor(rows)]
+            if isinstance(rows, np.ndarray):
+                return [torch.as_tensor(rows, device="cpu")]
+            return [list(rows) if isinstance(rows, tuple) else rows]
         samples = [dataset[at] for at in indices]
         if all(map(_is_data, samples)):
             return [collate(samples if iterator._auto_collation else samples[0])]

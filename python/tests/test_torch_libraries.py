@@ -1,0 +1,106 @@
+"""Habits of public model libraries: kept activations, optimizers that edit gradients, and rebuilt optimizers."""
+
+import types
+import warnings
+
+import pytest
+import torch
+from torch import nn
+from torch_models import Net, adagrad, assert_same, batch, pair
+
+import evershard as es
+import evershard.torch as est
+
+needs_hooks = pytest.mark.skipif(not hasattr(torch, "compile"), reason="needs the optimizer hooks of PyTorch 2")
+
+
+def test_materialize_copies_kept_activations(small, name):
+    model, _ = pair(small, name)
+    model.scores = scores = model.item(batch(0)).softmax(1)
+    model.head.cache = types.SimpleNamespace(losses=[scores, model(batch(0))], weights=model.item.weight[1:3])
+    plain = est.materialize(model)
+    assert torch.equal(plain.scores, scores) and plain.scores is plain.head.cache.losses[0]
+    assert scores.requires_grad and model.scores is scores and not plain.head.cache.losses[1].requires_grad
+    torch.testing.assert_close(plain(batch(1)), model(batch(1)))
+
+
+class Custom(torch.optim.Optimizer):
+    def __init__(self, parameters, action, **options):
+        super().__init__(parameters, options)
+        self.action = action
+
+    def step(self):
+        for weight in self.param_groups[0]["params"]:
+            self.action(weight)
+
+
+def halve(weight):
+    weight.grad = weight.grad / 2
+
+
+def steps(model, other):
+    is_converted = isinstance(model.user, est.Embedding)
+    optimizer = est.Optimizer(model, local=adagrad(model)) if is_converted else adagrad(model)
+    for step in range(3):
+        model(batch(step)).backward()
+        other.step()
+        optimizer.step()
+        optimizer.zero_grad()
+
+
+@needs_hooks
+@pytest.mark.parametrize("given", ["all", "tables", "with a rate", "before convert"])
+def test_an_optimizer_that_edits_gradients_warns_once(small, name, given):
+    model = Net() if given == "before convert" else pair(small, name)[0]
+    parameters = model.user.parameters() if given == "tables" else model.parameters()
+    editor = Custom(parameters, halve, **({"lr": 0.1} if given == "with a rate" else {}))
+    if given == "before convert":
+        est.convert(model, small, es.SGD(), name=name)
+    with pytest.warns(es.OptimizerWarning, match=f"Custom edits gradients, but not those of .*{name}.user") as said:
+        steps(model, editor)
+    assert len(said) == 1
+
+
+def test_an_editor_that_is_given_the_tables_back_matches_pytorch(small, name):
+    ours, plain = pair(small, name)
+    editor = Custom(ours.parameters(), halve)
+    editor.param_groups[0]["params"] += [ours.user.weight, ours.item.weight]
+    with warnings.catch_warnings():
+        warnings.simplefilter("error", es.OptimizerWarning)
+        steps(ours, editor)
+    steps(plain, Custom(plain.parameters(), halve))
+    assert_same(ours, plain)
+
+
+@pytest.mark.filterwarnings("error::evershard.OptimizerWarning")
+@pytest.mark.parametrize(
+    ("action", "options"),
+    [
+        (lambda weight: weight.data.sub_(weight.grad.mul_(0.1)), {}),
+        (lambda weight: weight.grad.add_(weight.data), {"lr": 0.0}),
+        (lambda weight: weight.grad.zero_(), {"lr": 0.1}),
+    ],
+    ids=["updates", "warms up", "accumulates"],
+)
+def test_an_optimizer_of_weights_does_not_warn(small, name, action, options):
+    model, _ = pair(small, name)
+    other = Custom(model.parameters(), action, **options)
+    steps(model, other)
+    assert len(other.param_groups[0]["params"]) == 2
+
+
+def test_a_wrapper_without_hooks_still_drops_the_tables(small, name):
+    class Wrapper(torch.optim.Optimizer):
+        def __init__(self):
+            self.defaults, self.state, self.param_groups = {}, {}, []
+
+    wrapper = Wrapper()
+    wrapper.add_param_group({"params": pair(small, name)[0].parameters()})
+    assert len(wrapper.param_groups[0]["params"]) == 2
+
+
+def test_a_trainer_that_rebuilds_its_optimizer_gets_advice(small, name):
+    model = est.convert(nn.Embedding(3, 2), small, es.SGD(), name=name)
+    for args, kwargs in [((), {"params": model.parameters()}), ((model.parameters(),), {})]:
+        with pytest.raises(TypeError, match="trainer rebuilds its optimizer"):
+            est.Optimizer(*args, **kwargs, lr=0.1)
