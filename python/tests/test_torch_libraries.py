@@ -5,7 +5,6 @@ import warnings
 
 import pytest
 import torch
-from torch import nn
 from torch_models import Net, adagrad, assert_same, batch, pair
 
 import evershard as es
@@ -99,8 +98,32 @@ def test_a_wrapper_without_hooks_still_drops_the_tables(small, name):
     assert len(wrapper.param_groups[0]["params"]) == 2
 
 
-def test_a_trainer_that_rebuilds_its_optimizer_gets_advice(small, name):
-    model = est.convert(nn.Embedding(3, 2), small, es.SGD(), name=name)
-    for args, kwargs in [((), {"params": model.parameters()}), ((model.parameters(),), {})]:
-        with pytest.raises(TypeError, match="trainer rebuilds its optimizer"):
-            est.Optimizer(*args, **kwargs, lr=0.1)
+def rebuilt(optimizer, model):
+    options = {key: value for key, value in optimizer.state_dict()["param_groups"][0].items() if key != "params"}
+    return type(optimizer)(params=model.parameters(), **options)
+
+
+@pytest.mark.filterwarnings("error::evershard.OptimizerWarning")
+def test_a_rebuilt_optimizer_keeps_its_options_and_matches_pytorch(small, name):
+    ours, plain = pair(small, name)
+    for model, given in ((ours, est.Optimizer(ours, local=adagrad(ours))), (plain, adagrad(plain))):
+        for group in given.param_groups:
+            group["lr"] = 0.3
+        optimizer = rebuilt(given, model)
+        for step in range(3):
+            model(batch(step)).backward()
+            optimizer.step()
+            optimizer.zero_grad()
+    assert_same(ours, plain)
+
+
+def test_an_optimizer_that_cannot_be_rebuilt_says_what_to_do(small, name):
+    model, _ = pair(small, name)
+    with pytest.raises(TypeError, match=r"Optimizer\(model, local=optimizer\).*do not belong"):
+        est.Optimizer(model.parameters(), lr=0.1)
+    with pytest.raises(TypeError, match="give it a local= optimizer"):
+        rebuilt(est.Optimizer(model), model)
+    optimizer = est.Optimizer(model, local=torch.optim.AdamW(model.parameters()))
+    with pytest.raises(TypeError, match=r"\['lr'\] differ"):
+        est.Optimizer(model.parameters(), lr=7)
+    assert rebuilt(optimizer, model).param_groups[1]["weight_decay"] == 0.01

@@ -5,10 +5,9 @@ A handle in a second optimizer would be updated twice. The positions let a state
 
 from __future__ import annotations
 
-import functools
 import gc
 import weakref
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from typing import Any
 
 import torch
@@ -52,22 +51,6 @@ def remove_handles(optimizer: Any) -> None:
                 optimizer.state.pop(one, None)
                 for key in {"params", "param_names"} & group.keys():
                     del group[key][at]
-
-
-def refuses_parameters(init: Callable[..., None]) -> Callable[..., None]:
-    """Explains the failure of a trainer that calls its optimizer's class as that of a PyTorch optimizer."""
-
-    @functools.wraps(init)
-    def checked(self: Any, /, *args: Any, **kwargs: Any) -> None:
-        if "params" in kwargs or (args and isinstance(args[0], (Iterator, list, tuple))):
-            raise TypeError(
-                "Optimizer takes the model itself, not its parameters: call Optimizer(model, local=optimizer). If a "
-                "trainer rebuilds its optimizer from the class, make it keep the one that it was given, as PyKEEN "
-                "does with continue_training=True"
-            )
-        init(self, *args, **kwargs)
-
-    return checked
 
 
 def plain_groups(optimizer: Any) -> list[list[torch.Tensor]]:

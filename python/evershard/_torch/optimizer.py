@@ -22,6 +22,7 @@ from evershard._torch.exchange import Request, eager
 from evershard._torch.handle import Handle
 from evershard._torch.members import members_of
 from evershard._torch.occurrences import Counts, Occurrences, combined, with_repeats
+from evershard._torch.rebuilding import accepts_parameters
 from evershard._torch.sharded import ShardedRanks, summary
 from evershard._torch.step_guard import StepGuard
 from evershard.catalog import CorrectedRate
@@ -83,7 +84,7 @@ class Optimizer(torch.optim.Optimizer):
             ``"sharded"``, each rank sums and pushes only a share of the ids, and ``.grad`` holds only that share.
     """
 
-    @local_optimizers.refuses_parameters
+    @accepts_parameters
     def __init__(
         self,
         model: nn.Module,
