@@ -127,6 +127,13 @@ class RowsAhead:
     @staticmethod
     def take(pulls: Sequence["RowsAhead"], refresh: bool) -> List[_Floats]: ...
 
+class KeptRows:
+    """The rows of fixed ids. Each read after the first transfers only the rows that have changed."""
+
+    @staticmethod
+    def of(table: TableHandle, ids: _Ids) -> "KeptRows": ...
+    def read(self) -> _Floats: ...
+
 class Lookups:
     """The arithmetic of embedding lookups."""
 

@@ -12,6 +12,7 @@ mod connection;
 mod definitions;
 mod driver;
 mod errors;
+mod kept_rows;
 mod local_state;
 mod lookups;
 mod parts;
@@ -47,6 +48,7 @@ fn _evershard(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_class::<streams::StreamHandle>()?;
     module.add_class::<lookups::Lookups>()?;
     module.add_class::<rows_ahead::RowsAhead>()?;
+    module.add_class::<kept_rows::KeptRows>()?;
     module.add_class::<pending::PendingPush>()?;
     module.add_class::<pending::Resume>()
 }
