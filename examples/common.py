@@ -270,10 +270,10 @@ class Meter:
         self.tell()
 
     def step(self, loss: float, rows: int = 0) -> None:
-        """A step ended."""
-        self._since = self._since.plus(Told(1, loss, rows))
+        """A step was trained. It may not have committed yet, and a replacement would repeat it, so it is reported later."""
         if time.monotonic() - self._told_at >= SAY_EVERY_S:
             self.tell()
+        self._since = self._since.plus(Told(1, loss, rows))
 
     def tell(self) -> None:
         """Says what was not said yet."""
