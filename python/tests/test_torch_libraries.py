@@ -1,16 +1,53 @@
-"""Habits of public model libraries: kept activations, optimizers that edit gradients, and rebuilt optimizers."""
+"""Habits of public model libraries: whole tables, kept activations, and optimizers that edit or are rebuilt."""
 
+import gc
 import types
 import warnings
 
 import pytest
 import torch
-from torch_models import Net, adagrad, assert_same, batch, pair
+from torch import nn
+from torch_models import DIM, ROWS, Net, adagrad, assert_same, batch, pair
 
 import evershard as es
 import evershard.torch as est
+from evershard._torch import whole_tables
 
 needs_hooks = pytest.mark.skipif(not hasattr(torch, "compile"), reason="needs the optimizer hooks of PyTorch 2")
+
+
+def rows_pulled(cluster, action):
+    before = cluster.stats()["rows_pulled"]
+    action()
+    return cluster.stats()["rows_pulled"] - before
+
+
+def test_a_whole_table_is_pulled_once_between_writes_of_any_client(small, name):
+    module, _ = pair(small, name, lambda: nn.Embedding(ROWS, DIM))
+    weight = module.weight
+    assert rows_pulled(small, lambda: (weight.T @ weight).sum() + weight.norm() + weight[1:].sum()) == ROWS
+    weight.detach().clone().zero_()
+    with es.connect(small.endpoints) as other:
+        table = other.table(module.table.name)
+        table.assign([3], torch.ones(1, DIM))
+        assert rows_pulled(small, weight.sum) == 1
+        changes = [lambda: table.push([4], torch.ones(1, DIM)), lambda: table.remove([5]), table.clear]
+        for change in (lambda: None, lambda: module(batch(0)).sum().backward(), *changes):
+            change()
+            assert weight.tolist() == table.pull(range(ROWS)).tolist()
+            assert weight[2:-1].tolist() == table.pull(range(2, ROWS - 1)).tolist()
+        other.drop_table(table.name)
+    with pytest.raises(es.UnknownTable):
+        weight.sum()
+
+
+def test_kept_tables_stay_within_the_limit_and_end_with_their_model(small, name):
+    model = nn.ModuleList(nn.Embedding(ROWS, DIM) for _ in range(3))
+    est.convert(model, small, es.SGD(), name=name, max_pull_bytes=2 * 4 * ROWS * DIM)
+    assert [rows_pulled(small, model[at].weight.sum) // ROWS for at in (0, 1, 0, 2, 0, 1)] == [1, 1, 0, 1, 0, 1]
+    del model
+    gc.collect()
+    assert not whole_tables._copies
 
 
 def test_materialize_copies_kept_activations(small, name):

@@ -15,6 +15,7 @@ from evershard._torch.lookahead import discard_rows
 from evershard._torch.pooling import Distinct
 from evershard._torch.remote import Source
 from evershard._torch.upload import chunks
+from evershard._torch.whole_tables import read_whole
 from evershard.errors import LoopWarning
 from evershard.job import step_of
 
@@ -90,7 +91,11 @@ class TableWeight(_Weight):
         return self.select(ids, np.arange(len(ids)), is_tracked)
 
     def select(self, ids: np.ndarray, inverse: np.ndarray, is_tracked: bool) -> torch.Tensor:
-        rows = self._read(ids, is_tracked, Distinct(self.table, ids, inverse, None))
+        found = Distinct(self.table, ids, inverse, None)
+        # A range such as `weight[1:]` counts as the whole table.
+        if self.fits and 2 * len(ids) > self.shape[0] and int(ids[-1] - ids[0]) + 1 == len(ids):
+            found.rows = read_whole(self, self.table, self.shape[0], self.max_bytes)[int(ids[0]) :][: len(ids)]
+        rows = self._read(ids, is_tracked, found)
         if self.member.padding_idx is None or self.member._stores_padding():
             return rows
         return rows.masked_fill(torch.from_numpy(ids.view(np.int64) == self.member.padding_idx)[:, None], 0)
