@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import collections
 import functools
-import sys
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
@@ -13,6 +12,7 @@ import torch
 
 from evershard._resume import devices
 from evershard._torch.compat import local_state
+from evershard._torch.compat.private import is_dtensor
 
 _SEQUENCES: dict[str, Any] = {kind.__name__: kind for kind in (list, tuple, set, frozenset, torch.Size)}
 _MAPPINGS: dict[str, Any] = {kind.__name__: kind for kind in (dict, collections.OrderedDict, collections.Counter)}
@@ -113,7 +113,7 @@ class Encoder:
         self.sections = (common, rest)
 
     def _tensor(self, tensor: torch.Tensor) -> list[Any]:
-        if type(tensor) is not torch.Tensor and _is_dtensor(tensor):
+        if type(tensor) is not torch.Tensor and is_dtensor(tensor):
             whole: Any = tensor.detach()
             return ["dtensor", self._tensor(whole.to_local()), _layout_of(whole), tuple(whole.shape), whole.stride()]
         if tensor.layout == torch.sparse_coo:
@@ -180,12 +180,8 @@ def decode(encoded: Any, sections: Sequence[memoryview], layouts: Mapping[str, A
 
 def layouts_of(tensors: Iterable[Any]) -> dict[str, Any]:
     """What `decode` needs to rebuild a DTensor that is laid out like one of these."""
-    found = (one for one in tensors if _is_dtensor(one))
+    found = (one for one in tensors if is_dtensor(one))
     return {_layout_of(one): (type(one).from_local, one.device_mesh, one.placements) for one in found}
-
-
-def _is_dtensor(tensor: torch.Tensor) -> bool:
-    return isinstance(tensor, getattr(sys.modules.get("torch.distributed.tensor"), "DTensor", ()))
 
 
 def _layout_of(tensor: Any) -> str:

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any
 
 import numpy as np
 import torch
+
+from evershard._torch.bus import module_of
 
 #: Each tensor in the pinned buffer starts at a multiple of this, which suits every dtype.
 _ALIGNMENT = 16
@@ -27,11 +28,6 @@ def restored(tensor: torch.Tensor, device_type: str) -> torch.Tensor:
 def with_generators(devices: Sequence[torch.device]) -> list[torch.device]:
     """The distinct devices that have a default generator of their own."""
     return [one for one in dict.fromkeys(devices) if one.type != "cpu" and hasattr(module_of(one), "get_rng_state")]
-
-
-def module_of(device: torch.device) -> Any:
-    """Such as ``torch.cuda``."""
-    return getattr(torch, device.type, None)
 
 
 class Staging:

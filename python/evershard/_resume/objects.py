@@ -22,6 +22,7 @@ from torch.nn.parallel import DistributedDataParallel
 from evershard._resume import devices
 from evershard._resume.codec import Encoder, Views, decode, layouts_of
 from evershard._resume.team import Team
+from evershard._torch.bus import module_of
 from evershard._torch.compat import local_state, private
 from evershard._torch.dense import DenseParameters
 from evershard._torch.members import find_members
@@ -187,7 +188,7 @@ class Objects:
             return generator.get_state()
         return [
             generator.get_state(),
-            *((one.type, devices.module_of(one).get_rng_state(one)) for one in self._devices),
+            *((one.type, module_of(one).get_rng_state(one)) for one in self._devices),
         ]
 
     def _set_generator(self, generator: torch.Generator, state: Any) -> None:
@@ -195,7 +196,7 @@ class Objects:
         generator.set_state(own)
         for device, (kind, saved) in zip(self._devices, others):
             if device.type == kind:
-                devices.module_of(device).set_rng_state(saved, device)
+                module_of(device).set_rng_state(saved, device)
 
     def _replicated(self) -> set[int]:
         """The addresses of the parameters that DDP keeps equal, and of their optimizer state."""

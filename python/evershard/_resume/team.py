@@ -9,7 +9,7 @@ import numpy as np
 import torch
 import torch.distributed as dist
 
-from evershard._torch.distributed import device_for
+from evershard._torch.distributed import device_for, gather
 
 
 class Team:
@@ -25,10 +25,7 @@ class Team:
         """Every rank's data, which must have the same length."""
         if self.size == 1:
             return [data]
-        own = self._tensor(data)
-        gathered = [torch.empty_like(own) for _ in range(self.size)]
-        dist.all_gather(gathered, own, self._group)
-        return [one.cpu().numpy().tobytes() for one in gathered]
+        return [one.tobytes() for one in gather(np.frombuffer(data, np.uint8).copy(), self._group, self._device)]
 
     def gather(self, data: bytes) -> list[bytes]:
         """Every rank's data."""

@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 import numpy as np
 
 from evershard._step.hooks import Tick
-from evershard._step.threads import Thread
+from evershard._step.threads import Local, Owner, Thread, owner
 from evershard.errors import AlreadyClosed
 from evershard.timing import Span
 
@@ -255,20 +255,15 @@ class PendingPush(Protocol):
     def wait(self) -> None: ...
 
 
-class _OwnQueues(threading.local):
-    def __init__(self) -> None:
-        #: Only the thread of a worker waits for its ticks, because they may be waiting for another thread's worker.
-        self.queues: weakref.WeakSet[StepQueue] = weakref.WeakSet()
-
-
 class Backlog:
     """The error of a push is raised once, in the thread that pushed."""
 
     def __init__(self) -> None:
         #: Each push with the thread that started it, oldest first.
-        self._threads: dict[PendingPush, int] = {}
+        self._threads: dict[PendingPush, Owner] = {}
         self._staged: PendingPush | None = None
-        self._own = _OwnQueues()
+        #: Only the thread of a worker waits for its ticks, because they may be waiting for another thread's worker.
+        self._own = Local(queues=weakref.WeakSet)
 
     @property
     def pending(self) -> list[PendingPush]:
@@ -289,7 +284,7 @@ class Backlog:
         self._own.queues.add(queue)
 
     def add(self, push: PendingPush, is_staged: bool) -> None:
-        self._threads[push] = threading.get_ident()
+        self._threads[push] = owner()
         if is_staged:
             self._staged = push
 
@@ -314,7 +309,7 @@ class Backlog:
                     # A signal handler may raise while the push goes on.
                     if not push.done():
                         raise
-                    if thread == threading.get_ident():
+                    if thread is owner():
                         del self._threads[push]
                         raise
                 else:

@@ -13,6 +13,52 @@ from concurrent.futures import Future, InvalidStateError
 from typing import Any
 
 
+class Owner:
+    """Identifies a thread of the program. An accelerator runs backward passes on another thread, which acts for it."""
+
+
+#: For a thread that native code has started: whom it acts for now, if that is known. `evershard.torch` sets it.
+find_owner: Callable[[], Owner | None] = lambda: None  # noqa: E731
+
+
+class _Current(threading.local):
+    def __init__(self) -> None:
+        self.owner = Owner()
+        self.is_native = isinstance(threading.current_thread(), threading._DummyThread)
+
+
+_current = _Current()
+
+
+def owner() -> Owner:
+    """Use this in place of ``threading.get_ident()`` wherever a backward pass can get."""
+    return (_current.is_native and find_owner()) or _current.owner
+
+
+class Local(threading.local):
+    """Attributes of which each `Owner` has its own. Each keyword names one and makes it. Never assign to one."""
+
+    __slots__ = ("_by_owner", "_makers")
+
+    def __new__(cls, **makers: Callable[[], Any]) -> Local:
+        # Slots are common to all threads.
+        self = super().__new__(cls, **makers)
+        self._makers, self._by_owner = makers, weakref.WeakKeyDictionary()
+        return self
+
+    def __init__(self, **makers: Callable[[], Any]):
+        self._makers: dict[str, Callable[[], Any]]
+        self._by_owner: weakref.WeakKeyDictionary[Owner, dict[str, Any]]
+
+    def __getattr__(self, name: str) -> Any:
+        if name not in self._makers:
+            raise AttributeError(name)
+        value = self._by_owner.setdefault(owner(), {}).setdefault(name, self._makers[name]())
+        if not _current.is_native:
+            setattr(self, name, value)
+        return value
+
+
 class AtExit:
     """Makes a call when the interpreter exits, unless it was cancelled or the process is a forked child.
 

@@ -17,7 +17,7 @@ import numpy as np
 import torch
 
 from evershard._evershard import PendingPush, RowsAhead
-from evershard._step.threads import Lane, Task
+from evershard._step.threads import Lane, Local, Task
 from evershard._torch.methods import running
 from evershard._torch.pooling import Distinct, find_distinct, gather
 from evershard._torch.prediction import Key, Plan, Prediction, ids_in, key_of
@@ -27,15 +27,8 @@ from evershard.timing import Span
 
 #: A smaller push takes no longer than its first stage would.
 STAGED_BYTES_MIN = 256 << 10
-
-
-class _State(threading.local):
-    def __init__(self) -> None:
-        #: Of the pipelines that this thread is iterating over, outermost first.
-        self.engines: list[Engine] = []
-
-
-state = _State()
+#: The engines of the pipelines that this thread is iterating over, outermost first.
+state = Local(engines=list)
 os.register_at_fork(after_in_child=lambda: state.engines.clear())
 
 
@@ -135,6 +128,9 @@ class Engine:
             writes = write_count(cluster)
             for found, rows in zip(wanted, read_settled(cluster, [(one.table, one.ids, one) for one in wanted])):
                 found.rows = rows
+            lookups = (*zip(keys, claimed), *rest.items())
+            sent = [(key[0], one) for key, one in lookups if not key[0]._handle.like.is_cpu]
+            gather([(module, one, one.rows) for module, one in sent if one.rows is not None])
             batch.carried.update({key: _Carried(one, call, writes, _progress(key[0])) for key, one in rest.items()})
 
     def _running_call(self) -> FrameType | None:

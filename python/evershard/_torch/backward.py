@@ -7,6 +7,7 @@ the outer pass through a hook on the nodes that follow.
 
 from __future__ import annotations
 
+import contextvars
 import sys
 import threading
 import weakref
@@ -15,9 +16,32 @@ from typing import Any
 
 from torch.autograd.function import BackwardCFunction
 
+from evershard._step.threads import Owner, owner
 from evershard._torch.compat import private
 
+#: The final callbacks of a pass run one after another, on one thread.
 _thread = threading.local()
+_starter: contextvars.ContextVar[Owner | None] = contextvars.ContextVar("starter", default=None)
+_last_starter: Owner | None = None
+
+
+def announce() -> None:
+    """Makes a device's thread act for this one in the backward passes that this one starts."""
+    global _last_starter
+    _last_starter = owner()
+    _starter.set(_last_starter)
+
+
+def find_starter() -> Owner | None:
+    """Whom a device's thread acts for. Unless PyTorch tells, that is the last thread to `announce` itself."""
+    if private.pass_number() == -1:
+        return None
+    context = private.context_of_pass()
+    if context is None:
+        return _last_starter
+    # A nested pass gets the context of this thread.
+    _starter.set(context.get(_starter))
+    return _starter.get()
 
 
 def after_backward(deliver: Callable[[list], None], values: list) -> None:

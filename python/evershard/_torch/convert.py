@@ -355,6 +355,8 @@ def _movable(model: nn.Module, excluded: set, is_unbounded: bool) -> Iterator[tu
             reason = "it has custom methods or a computed weight"
         elif not all(_is_plain(other) and other not in excluded for other in sharing):
             reason = "its weight is tied to a local module"
+        elif private.is_dtensor(module.weight) or module.weight.dim() != 2:
+            reason = "its weight is sharded (pass it to fully_shard() in ignored_params to move it)"
         elif module.weight.dtype == torch.float64:
             reason = "it is float64 and tables store float32"
         else:

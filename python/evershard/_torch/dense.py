@@ -25,14 +25,14 @@ from evershard._torch.member import NO_CONTEXT, Member
 from evershard._torch.restarts import LOADED_ROWS
 from evershard._torch.rows import Rows
 from evershard._torch.state import warn_shared
-from evershard._torch.upload import are_initialized, upload_tensors
+from evershard._torch.upload import are_initialized, refuse_sharded, upload_tensors
 from evershard._torch.weight import TensorWeight
 from evershard._torch.wrappers import tensor_names
 
 __all__ = ["DenseParameters"]
 
 _DTYPES = {torch.float32: "float32", torch.float16: "float16", torch.bfloat16: "bfloat16"}
-_FROZEN = Handle(torch.empty(0), requires_grad=False)
+_FROZEN = Handle(torch.empty(0, device="cpu"), requires_grad=False)
 
 
 class _Place(NamedTuple):
@@ -118,6 +118,7 @@ class DenseParameters(Member):
             raise ValueError("the module has no parameters to train: they are frozen, or on a cluster already")
         names = [next(place.full_name for place in places if place.number == number) for number in range(len(initial))]
         for parameter, of in zip(initial, names):
+            refuse_sharded(parameter, f"{name}.{of}")
             if parameter.dtype not in _DTYPES:
                 raise TypeError(f"parameter {of} has dtype {parameter.dtype}: cast it to float32, float16 or bfloat16")
         stored = tensor_names(cluster, name, module, names)
@@ -278,7 +279,7 @@ class DenseParameters(Member):
 
     def _plans(self) -> List[Request]:
         self._prepare()
-        plans = [Request(self, h, t, None, self.lr, partial(self._load, n)) for n, (t, h) in enumerate(self._weights())]
+        plans = [Request(self, h, t, None, self.lr, partial(self._load, n), operands=()) for n, (t, h) in enumerate(self._weights())]
         for name, tensor in self._buffers.tensors.items():
             load = partial(self._buffers.load, name, self._current_worker(), self._buffers.version)
             plans.append(Request(self, _FROZEN, tensor, None, None, load))

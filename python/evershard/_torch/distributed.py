@@ -14,6 +14,7 @@ import numpy as np
 import torch
 import torch.distributed as dist
 
+from evershard._torch import bus
 from evershard._torch.occurrences import Counts, Occurrences, combined
 from evershard.errors import EvershardError, NonFiniteGradient
 
@@ -41,7 +42,18 @@ def device_for(group: Any, weights: torch.device) -> torch.device:
     kinds = [entry.partition(":")[0] for entry in backends.split(",") if ":" in entry]
     if "cpu" in kinds or (not kinds and backends != "nccl"):
         return torch.device("cpu")
-    return weights if weights.type != "cpu" else torch.device(kinds[0] if kinds else "cuda")
+    if weights.type != "cpu":
+        return weights
+    # Without an index, it is the device that the program has selected.
+    return getattr(group or dist.group.WORLD, "bound_device_id", None) or torch.device(kinds[0] if kinds else "cuda")
+
+
+def gather(values: np.ndarray, group: Any, device: torch.device) -> list[np.ndarray]:
+    """Each rank's values, which have one shape. Through a device, that takes one wait for any number of ranks."""
+    (own,) = bus.upload([values], device)
+    gathered = [torch.empty_like(own) for _ in range(dist.get_world_size(group))]
+    dist.all_gather(gathered, own, group)
+    return [tensor.numpy() for tensor in bus.download(gathered)]
 
 
 class Ranks:
@@ -146,10 +158,7 @@ class Ranks:
         return gathered[:, 1], gathered[:, 2:]
 
     def _gather(self, values: np.ndarray) -> list[np.ndarray]:
-        own = torch.from_numpy(values).to(self._device)
-        gathered = [torch.empty_like(own) for _ in range(dist.get_world_size(self.group))]
-        dist.all_gather(gathered, own, self.group)
-        return [tensor.cpu().numpy() for tensor in gathered]
+        return gather(values, self.group, self._device)
 
 
 def on_first_rank(action: Callable[[], None], device: torch.device) -> None:

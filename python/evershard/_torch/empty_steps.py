@@ -7,23 +7,18 @@ mean gets NaN, which DDP would spread to all ranks. Autograd has no hook at the 
 
 from __future__ import annotations
 
-import threading
 import weakref
+from collections import Counter
 from typing import Any
 
 import torch
 
 from evershard._data.open_step import OpenStep
+from evershard._step.threads import Local
+from evershard._torch.backward import announce
 from evershard._torch.compat import table
 
-
-class _Thread(threading.local):
-    def __init__(self) -> None:
-        self.steps: weakref.WeakSet[OpenStep] = weakref.WeakSet()
-        self.passes = 0
-
-
-_thread = _Thread()
+_thread = Local(steps=weakref.WeakSet, counts=Counter)
 
 
 def guard(step: OpenStep) -> None:
@@ -34,11 +29,12 @@ def guard(step: OpenStep) -> None:
 
 def passes() -> int:
     """Grows with each backward pass of this thread."""
-    return _thread.passes
+    return int(_thread.counts["passes"])
 
 
 def _backward(original: Any, tensors: Any, *args: Any, **kwargs: Any) -> Any:
-    _thread.passes += 1
+    announce()
+    _thread.counts["passes"] += 1
     padded = [step.current for step in _thread.steps if step.current is not None and step.current.is_padded]
     if not padded:
         return original(tensors, *args, **kwargs)

@@ -19,6 +19,7 @@ from evershard._torch import local_layers
 from evershard._torch.accumulate import Accumulation, _added
 from evershard._torch.ahead import engine_of, read, start_upcoming
 from evershard._torch.backward import after_backward
+from evershard._torch.bus import Download, Shipment
 from evershard._torch.compat.private import unsafe_view, will_run
 from evershard._torch.distributed import world_size
 from evershard._torch.gradient import PendingSums
@@ -45,13 +46,18 @@ class Request(NamedTuple):
     #: Distinct ids; None for a whole dense tensor.
     ids: np.ndarray | None
     lr: float | None
-    #: Computes the module's output from the rows.
-    finish: Callable[[torch.Tensor], Any]
+    #: Computes the module's output from the rows and the `operands`.
+    finish: Callable[..., Any]
     #: The position in `ids` of a padding row, which is never pushed.
     padding: int | None = None
     found: Distinct | None = None
     #: Computes the same output as `finish` natively, if it can.
     pooling: Pooling | None = None
+    #: Arrays that go to the handle's device with the rows; a lookup's first is `found.inverse`. With None, `finish`
+    #: gets the rows on the host.
+    operands: tuple[np.ndarray, ...] | None = None
+    #: Changes the rows on the host, given whether they are trained.
+    adjust: Callable[[torch.Tensor, bool], None] | None = None
 
 
 class _Route(NamedTuple):
@@ -90,6 +96,7 @@ def run(
     native = {at: (request.pooling, values[at]) for at, request in enumerate(requests) if request.pooling}
     for at, output in zip(native, pool(list(native.values()))):
         values[at] = output
+    operands = _send(requests, training, values) if len(native) < len(requests) else {}
     if rows is None:
         start_upcoming()
     if torch.is_grad_enabled():
@@ -104,7 +111,35 @@ def run(
             own = [values[at].detach() for at in routes]
             for at, tracked in zip(routes, _Track.apply([*routes.values()], own, *handles)):
                 values[at] = tracked
-    return [value if request.pooling else request.finish(value) for request, value in zip(requests, values)]
+    return [
+        value if request.pooling else request.finish(value, *operands.get(at, ()))
+        for at, (request, value) in enumerate(zip(requests, values))
+    ]
+
+
+def _send(requests: Sequence[Request], training: Sequence[bool], values: list) -> dict[int, list[torch.Tensor]]:
+    """Replaces rows with those on their device, and returns the operands there. What `gather` has packed is reused."""
+    shipments: dict[torch.device, Shipment] = {}
+    places: dict[int, list[tuple[Shipment, slice]]] = {}
+    for at, request in enumerate(requests):
+        if request.pooling or request.operands is None:
+            continue
+        if request.adjust is not None:
+            request.adjust(values[at], torch.is_grad_enabled() and _is_trained(request, training[at]))
+        device, arrays = request.handle.like.device, (values[at].numpy(), *request.operands)
+        cargo = None if request.found is None or request.adjust else request.found.cargo
+        places[at] = []
+        if cargo is not None and cargo[1].device == device and np.may_share_memory(cargo[0], arrays[0]):
+            places[at], arrays = [cargo[1:]], arrays[2:]
+        if arrays:
+            shipment = shipments.setdefault(device, Shipment(device))
+            places[at].append((shipment, shipment.add(*arrays)))
+    operands = {}
+    for at, parts in places.items():
+        sent, *operands[at] = [tensor for shipment, place in parts for tensor in shipment.take(place)]
+        # A dense tensor becomes a parameter, which must not share its storage.
+        values[at] = sent if sent.is_cpu or requests[at].ids is not None else sent.clone()
+    return operands
 
 
 def track_together(requests: Sequence[Request]) -> list[Tracked]:
@@ -189,8 +224,9 @@ class _Track(torch.autograd.Function):
             if request.handle.captured is not None:
                 if request.pooling:
                     grad = _differentiable_sums(request, request.pooling, grad)
+                grad = grad.cpu()
                 if request.padding is not None:
-                    grad = grad.index_fill(0, torch.tensor(request.padding), 0)
+                    grad = grad.index_fill(0, torch.tensor(request.padding, device="cpu"), 0)
                 request.handle.captured.append((request.ids, grad))
         # DDP waits for a gradient of every parameter.
         return (None, None, *(handle.like for handle in ctx.handles))
@@ -206,43 +242,47 @@ def _differentiable_sums(request: Request, pooling: Pooling, grad: torch.Tensor)
     # Pooling is linear, so the gradient does not depend on the rows.
     rows = grad.new_zeros(pooling.rows, pooling.dim).requires_grad_()
     with torch.enable_grad():
-        output = request.finish(rows)
+        output = request.finish(rows, *map(torch.from_numpy, request.operands or ()))
     return torch.autograd.grad(output, rows, grad.reshape(output.shape), create_graph=torch.is_grad_enabled())[0]
 
 
-def _sums(gradients: list) -> list[np.ndarray]:
-    """The gradient of the rows that each route pushes."""
-    pooled = iter(sum_gradients([(route.request.pooling, grad) for route, grad in gradients if route.request.pooling]))
+def _sums(requests: list[Request], grads: Download) -> list[np.ndarray]:
+    """The gradient of the rows that each request pushes."""
+    gradients = list(zip(requests, grads.result()))
+    pooled = iter(sum_gradients([(request.pooling, grad) for request, grad in gradients if request.pooling]))
     sums = []
-    for (request, *_), grad in gradients:
+    for request, grad in gradients:
         rows = next(pooled) if request.pooling else grad.contiguous().numpy()
         sums.append(rows if request.padding is None else np.delete(rows, request.padding, 0))
     return sums
 
 
-def _start_sums(gradients: list) -> PendingSums | None:
+def _start_sums(requests: list[Request], originals: list[torch.Tensor], grads: Download) -> PendingSums | None:
     """Has a pipeline compute `_sums`, if nothing needs them yet."""
-    requests = [route.request for route, _ in gradients]
     engine = engine_of(requests[0].table.cluster) if requests and not world_size() else None
     if engine is None or [one for one in requests if one.member._optimizer is None or one.handle.hooks]:
         return None
-    memory = private_memory([grad for _, grad in gradients])
+    on_host = [grad for grad in originals if grad.is_cpu] if grads.copied else originals
+    memory = private_memory(on_host) if on_host else []
     if memory is None:
         return None
     # step() itself raises for a gradient that is not finite, so that a loop can skip the batch.
-    check = engine.writer.submit(_are_finite, memory) if engine.staleness else None
-    return PendingSums(engine.writer.submit(_sums, gradients), check)
+    check = engine.writer.submit(_are_finite, memory, grads) if engine.staleness else None
+    return PendingSums(engine.writer.submit(_sums, requests, grads), check)
 
 
-def _are_finite(memory: list[torch.Tensor]) -> bool:
-    return all(math.isfinite(values.sum()) for values in memory)
+def _are_finite(memory: list[torch.Tensor], grads: Download) -> bool:
+    arrived = grads.result()
+    return all(math.isfinite(values.sum()) for values in (*memory, *(arrived[at] for at in grads.copied)))
 
 
 def _after_hooks(gradients: list) -> Iterator[tuple]:
     """Each route with its ids, rows and counts. The gradients of a weight that has hooks are summed first."""
     hooked: dict[int, tuple] = {}
-    pending = _start_sums(gradients)
-    ready = [] if pending else _sums(gradients)
+    requests, originals = [route.request for route, _ in gradients], [grad for _, grad in gradients]
+    grads = Download(originals)
+    pending = _start_sums(requests, originals, grads)
+    ready = [] if pending else _sums(requests, grads)
     for at, ((request, worker, group, _), _) in enumerate(gradients):
         ids = request.ids if request.padding is None else np.delete(request.ids, request.padding)
         found = request.found

@@ -1,6 +1,7 @@
 """The ``.grad`` of a table: it has the table's shape, and stores only the rows that were used.
 
 Clipping, ``GradScaler`` and ``zero_grad()`` run on the stored rows, so their cost does not grow with the table.
+The rows stay on the host. The gradient reports the model's device, and so do the results of its operations.
 """
 
 from __future__ import annotations
@@ -11,8 +12,10 @@ from typing import Any
 import numpy as np
 import torch
 
-from evershard._step.threads import Task
+from evershard._step.threads import Local, Task
 from evershard._torch.accumulate import _added
+from evershard._torch.compat.private import FOREACH_NORM, UNSCALE, is_dtensor
+from evershard._torch.host_copies import HostCopies
 from evershard._torch.occurrences import Occurrences
 from evershard._torch.remote import Remote, Source, View, find, names, replace
 
@@ -32,7 +35,7 @@ _EXTREMES = names("all any max min")
 
 
 class SparseRows(Source):
-    """Rows by id. `values` has one more row at the end, which stands for all other ids."""
+    """Rows by id, on the host. `values` has one more row at the end, which stands for all other ids."""
 
     occurrences = Occurrences()
 
@@ -60,7 +63,7 @@ class SparseRows(Source):
     def of(cls, source: Source, ids: np.ndarray, rows: np.ndarray) -> SparseRows:
         """These rows, and zeros for all other ids."""
         values = np.concatenate([rows, np.zeros((1, rows.shape[1]), np.float32)])
-        return cls(source, ids, torch.from_numpy(values).to(source.like.device))
+        return cls(source, ids, torch.from_numpy(values))
 
     @classmethod
     def zeros(cls, source: Source) -> SparseRows:
@@ -87,15 +90,25 @@ class SparseRows(Source):
 
     @property
     def like(self) -> torch.Tensor:  # type: ignore[override]
-        return self.values.new_empty(0)
+        return self._weight.like.new_empty(0, dtype=self.values.dtype)
 
     def stored(self) -> tuple[np.ndarray, np.ndarray]:
         """The distinct ids and their rows, which include every row that is not zero."""
-        values = self.values.float().cpu().numpy()
+        values = self.values.float().numpy()
         if values[-1].any() and len(self.ids) < self.shape[0]:
             ids = self.span(0, self.shape[0])
-            return ids, self.read(ids, False).float().cpu().numpy()
+            return ids, self.read(ids, False).float().numpy()
         return self.ids, values[:-1]
+
+    @property
+    def is_on_device(self) -> bool:
+        return not self._weight.like.is_cpu
+
+    def reported(self, number: torch.Tensor) -> torch.Tensor:
+        """The result of a reduction, on the model's device. Filling a tensor there needs no copy."""
+        if not self.is_on_device:
+            return number
+        return torch.full(number.shape, number.item(), dtype=number.dtype, device=self._weight.like.device)
 
     def as_tensor(self) -> Gradient:
         """What ``.grad`` returns."""
@@ -178,6 +191,31 @@ class Gradient(View):
 
     @classmethod
     def operate(cls, func: Any, name: str, args: tuple, kwargs: dict) -> Any:
+        gradients = find(args[:1]) if name in IN_PLACE or name == FOREACH_NORM else []
+        if not (gradients and all(isinstance(one, Gradient) for one in gradients) and _is_mixed(gradients, args)):
+            return cls.compute(func, name, args, kwargs)
+        if name == FOREACH_NORM:
+            return tuple(torch.linalg.vector_norm(one, *args[1:2], **kwargs) for one in args[0])
+        if not has_scalar_operands(args, kwargs):
+            return cls.compute(func, name, args, kwargs)
+        if "foreach" in name:
+            # Other tensors stay where they are.
+            kinds = [isinstance(one, Gradient) for one in args[0]]
+            if not all(kinds):
+                func(*_selected(args, kinds, False), **kwargs)
+            args = _selected(args, kinds, True)
+        if name != UNSCALE:
+            return cls.compute(func, name, *with_host_operands(args, kwargs))
+        # The operation only ever sets its flag, so the flag need not be read.
+        has_overflow = torch.zeros(1, device="cpu")
+        cls.compute(func, name, *with_host_operands((args[0], has_overflow, *args[2:]), kwargs))
+        if has_overflow:
+            args[1].fill_(1)
+        return None
+
+    @classmethod
+    def compute(cls, func: Any, name: str, args: tuple, kwargs: dict) -> Any:
+        """As `operate`. An operation in place with scalar operands has only operands on the host."""
         if name in ("data", "detach", "detach_"):
             return args[0]
         if name == "data=" and args[1] is not args[0] and args[1].shape == args[0].shape:
@@ -194,12 +232,56 @@ class Gradient(View):
                 func(*replace(args, lambda one: one.source.values), **kwargs)
                 return None if "foreach" in name else args[0]
             if name in ELEMENTWISE and not source.fits:
+                args, kwargs = with_host_operands(args, kwargs)
                 return Gradient(SparseRows(source, source.ids, func(source.values, *args[1:], **kwargs)))
             if name in _EXTREMES and len(args) == 1 and not kwargs:
-                return func(source.values[: source.shape[0]])
+                return source.reported(func(source.values[: source.shape[0]]))
             if _ignores_zeros(name, args, kwargs) and not any(one.source.values[-1].any() for one in gradients):
-                return func(*replace(args, lambda one: one.source.values), **kwargs)
+                return source.reported(func(*replace(args, lambda one: one.source.values), **kwargs))
         return super().operate(func, name, args, kwargs)
+
+
+class _Scalars:
+    """The scalars of an operation that goes through the tables one by one, as clipping does."""
+
+    def __init__(self) -> None:
+        self._copies = HostCopies()
+        self._weights: set[int] = set()
+
+    def read(self, scalars: list[torch.Tensor], gradients: list[Gradient]) -> list[torch.Tensor]:
+        weights = {id(one.source._weight) for one in gradients}
+        # A table's second turn belongs to another operation.
+        if weights & self._weights:
+            self._copies, self._weights = HostCopies(), set()
+        self._weights |= weights
+        return self._copies.read(scalars)
+
+
+_thread = Local(scalars=_Scalars)
+
+
+def with_host_operands(args: tuple, kwargs: dict) -> tuple[tuple, dict]:
+    """The arguments of an operation on gradients, which `has_scalar_operands`. One read serves all tables."""
+    scalars = [one for one in find((args[1:], kwargs), torch.Tensor) if not one.is_cpu or is_dtensor(one)]
+    if not scalars:
+        return args, kwargs
+    whole = [one.full_tensor() if is_dtensor(one) else one for one in scalars]
+    read = dict(zip(map(id, scalars), _thread.scalars.read(whole, find(args[:1]))))
+    rest, kwargs = replace((args[1:], kwargs), lambda one: read.get(id(one), one), torch.Tensor)
+    return (args[0], *rest), kwargs
+
+
+def _is_mixed(gradients: list[Gradient], args: tuple) -> bool:
+    """Whether the stored rows may be unable to join the other operands in one operation."""
+    return any(one.source.is_on_device for one in gradients) or any(map(is_dtensor, find(args, torch.Tensor)))
+
+
+def _selected(args: tuple, kinds: list[bool], wanted: bool) -> tuple:
+    """The arguments of a ``foreach`` operation for its tensors of one kind."""
+    return tuple(
+        [one for one, kind in zip(value, kinds) if kind == wanted] if isinstance(value, (list, tuple)) else value
+        for value in args
+    )
 
 
 def has_scalar_operands(args: tuple, kwargs: dict) -> bool:

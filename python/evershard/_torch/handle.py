@@ -18,6 +18,7 @@ import torch
 from torch import nn
 from torch.utils.hooks import RemovableHandle
 
+from evershard._torch.bus import upload
 from evershard._torch.compat import private
 from evershard._torch.gradient import Gradient, PendingRows, SparseRows
 from evershard._torch.occurrences import Counts, Occurrences, combined
@@ -152,7 +153,7 @@ class Handle(Remote, nn.Parameter):  # type: ignore[misc]
                 return
             rows = sums.rows()[at]
         if ids is None:
-            values = torch.tensor(rows, device=self.like.device)
+            values = self._dense(rows)
             self._gradient = values if self._gradient is None else self._gradient + values
         elif self._gradient is None:
             self._gradient = SparseRows.of(self.source, ids, rows)
@@ -196,9 +197,12 @@ class Handle(Remote, nn.Parameter):  # type: ignore[misc]
     def run_hooks(self, ids: np.ndarray | None, rows: np.ndarray) -> tuple[np.ndarray | None, np.ndarray]:
         """Passes the gradient of one backward pass through the hooks."""
         if ids is None:
-            return None, self._hooked(torch.tensor(rows, device=self.like.device)).float().cpu().numpy()
+            return None, self._hooked(self._dense(rows)).float().cpu().numpy()
         grad = self._hooked(Gradient(SparseRows.of(self.source, ids, rows)))
         return SparseRows.from_tensor(self.source, grad, ids).stored()
+
+    def _dense(self, gradient: np.ndarray) -> torch.Tensor:
+        return upload([np.asarray(gradient)], self.like.device)[0].clone()
 
     def _hooked(self, grad: torch.Tensor) -> torch.Tensor:
         for hook in list(self.hooks.values()):
@@ -210,7 +214,7 @@ class Handle(Remote, nn.Parameter):  # type: ignore[misc]
         """Applies the conversion of ``Module.to()``. The handle stays off the meta device."""
         like = _empty_like(convert(self.like))
         if (like.dtype, like.device) != (self.like.dtype, self.like.device):
-            self.like = like
+            self.like, self._grad_view = like, None
             with private.no_dispatch():
                 unchanged(torch.Tensor.data.__set__, (self, like))
                 # The hidden gradient must have the parameter's dtype.
@@ -306,7 +310,7 @@ def _total(handle: Handle) -> torch.Tensor | None:
         for ids, grad in parts:
             sums.add(ids, grad.numpy())
         return handle._hooked(Gradient(sums))
-    total = torch.zeros(len(source.span(0, source.shape[0])), source.width)
+    total = torch.zeros(len(source.span(0, source.shape[0])), source.width, device="cpu")
     for ids, grad in parts:
         total = total.index_add(0, torch.from_numpy(ids.view(np.int64)), grad)
     return handle._hooked(total.to(handle.like))

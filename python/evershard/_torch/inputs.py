@@ -15,6 +15,8 @@ import numpy as np
 import torch
 from torch import nn
 
+from evershard._torch.host_copies import on_host
+
 NESTING_MAX = 6
 #: A batch may refer to its whole dataset. These limit the values that are visited in one container, and in all.
 CHILDREN_MAX, VISITS_MAX = 1 << 12, 1 << 15
@@ -74,12 +76,13 @@ class Inputs:
 
     def read(self, paths: Iterable[Path]) -> None:
         """Adds these inputs to `ids`."""
-        for path in paths:
-            if path in self.ids:
-                continue
-            value, found = self._at(path), None
-            if _could_be_ids(value):
-                ids, shape = _as_ids(value), tuple(value.shape)
+        values = {path: self._at(path) for path in paths if path not in self.ids}
+        arrays = {path: value for path, value in values.items() if _could_be_ids(value)}
+        read = dict(zip(arrays, _as_ids(list(arrays.values()))))
+        for path, value in values.items():
+            found = None
+            if path in read:
+                ids, shape = read[path], tuple(value.shape)
                 start = (shape, ids[:FIRST_IDS].tobytes())
                 found = self._earlier.get(start)
                 if found is None or not found.data.startswith(ids.data):
@@ -153,7 +156,8 @@ def _opened(value: Any) -> Any:
     values, offsets = jagged.values(), jagged.offsets()
     if not (_could_be_ids(values) and _could_be_ids(offsets)):
         return None
-    ids, bounds = _as_ids(values), _as_ids(offsets)[np.cumsum([0, *jagged.stride_per_key()])].tolist()
+    ids, starts = _as_ids([values, offsets])
+    bounds = starts[np.cumsum([0, *jagged.stride_per_key()])].tolist()
     return {name: ids[start:stop] for name, start, stop in zip(jagged.keys(), bounds, bounds[1:])}
 
 
@@ -164,9 +168,15 @@ def _could_be_ids(value: Any) -> bool:
     return value.layout == torch.strided and not (is_special or value.dtype.is_complex)
 
 
-def _as_ids(value: Any) -> np.ndarray:
+def _as_ids(values: list[Any]) -> list[np.ndarray]:
+    """Those that are on a device share one copy."""
+    remote = [one for one in values if type(one) is torch.Tensor and not one.is_cpu]
+    read = dict(zip(map(id, remote), on_host(remote))) if remote else {}
+    return [_flat_ids(read.get(id(one), one)) for one in values]
+
+
+def _flat_ids(value: Any) -> np.ndarray:
     if type(value) is not torch.Tensor:
         with np.errstate(invalid="ignore"):
             return np.asarray(value).astype(np.int64, copy=False).ravel()
-    is_plain = value.dtype is torch.int64 and value.is_cpu
-    return (value if is_plain else value.to("cpu", torch.int64)).numpy().ravel()
+    return (value if value.dtype is torch.int64 else value.long()).numpy().ravel()

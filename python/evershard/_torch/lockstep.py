@@ -6,6 +6,7 @@ import gc
 import weakref
 from typing import Any
 
+import numpy as np
 import torch
 import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
@@ -14,7 +15,7 @@ from evershard._data import leased_batches
 from evershard._data.open_step import Leased, open_step_of
 from evershard._torch import empty_steps
 from evershard._torch.compat import table
-from evershard._torch.distributed import device_for, world_size
+from evershard._torch.distributed import device_for, gather, world_size
 from evershard._torch.members import find_members
 from evershard._torch.optimizer import Optimizer
 from evershard.errors import InvalidArgument
@@ -49,9 +50,7 @@ class Lockstep:
         self._ticked: tuple[Leased | None, int, bool] = (None, empty_steps.passes(), False)
 
     def gather(self, numbers: list[int]) -> list[list[int]]:
-        own = torch.tensor(numbers, device=device_for(self._group, self._device))
-        gathered = [torch.empty_like(own) for _ in range(self.count)]
-        dist.all_gather(gathered, own, self._group)
+        gathered = gather(np.array(numbers, np.int64), self._group, device_for(self._group, self._device))
         return [one.tolist() for one in gathered]
 
     def share(self, value: Any, rank: int) -> Any:

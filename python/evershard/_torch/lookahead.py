@@ -19,6 +19,7 @@ import numpy as np
 import torch
 from torch import nn
 
+from evershard._torch import compiled_layers, host_copies
 from evershard._torch.ahead import (
     batch_prediction,
     claim,
@@ -31,6 +32,7 @@ from evershard._torch.ahead import (
     start_upcoming,
     write_count,
 )
+from evershard._torch.compat.private import is_under_compile, untraced
 from evershard._torch.distributed import world_size
 from evershard._torch.exchange import Tracked, hand_over, track_together
 from evershard._torch.pooling import Distinct, gather
@@ -73,12 +75,14 @@ class Lookahead:
         known: the lookups that the first call expects, as for `Plan`.
     """
 
+    has_exposed_layers = False
+
     def __init__(self, module: nn.Module, known: list[tuple]):
         self.module, self.plan = module, Plan(known)
 
     def __getstate__(self) -> dict[str, Any]:
         """A copy learns its own plan."""
-        return {**vars(self), "plan": []}
+        return {**vars(self), "plan": [], "has_exposed_layers": False}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         vars(self).update(state, plan=Plan())
@@ -104,7 +108,7 @@ class Lookahead:
         return forward
 
     def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
-        depth = _depth()
+        depth = _depth(self)
         try:
             _enter(self, (*args, *kwargs.values()))
             return type(self.module).forward(self.module, *args, **kwargs)
@@ -165,14 +169,19 @@ def _use(key: Key) -> None:
         start_upcoming()
 
 
-@eager
-def _depth() -> int:
+@untraced
+def _depth(owner: Lookahead) -> int:
+    if not (_state.calls or owner.has_exposed_layers) and is_under_compile():
+        owner.has_exposed_layers = True
+        eager(compiled_layers.expose)(owner.module)
     return len(_state.calls)
 
 
 @eager
 def _enter(owner: Lookahead, arguments: tuple) -> None:
     with Span("lookup"):
+        if not _state.calls:
+            host_copies.keep(True)
         prediction = Prediction(arguments, owner.plan, batch_prediction())
         _state.calls.append((owner, prediction))
         expected, pulled = prediction.expected(), _state.pulled
@@ -185,6 +194,7 @@ def _leave(depth: int) -> None:
         owner.plan.update(prediction)
     del _state.calls[depth:]
     if not depth:
+        host_copies.keep(False)
         _state.pulled.clear()
         _state.prepared.clear()
         _state.modules.clear()

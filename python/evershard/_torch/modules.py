@@ -16,6 +16,7 @@ from evershard._torch.ahead import distinct
 from evershard._torch.compat import private
 from evershard._torch.dense import DenseParameters
 from evershard._torch.exchange import Request, eager, pull, run
+from evershard._torch.host_copies import on_host
 from evershard._torch.lookahead import lookup, take_prepared
 from evershard._torch.member import NO_CONTEXT
 from evershard._torch.pooling import Distinct
@@ -33,12 +34,16 @@ class _InvalidOffsets(ValueError, RuntimeError):
 def arguments_of(value: Any, is_bag: bool) -> tuple:
     """A group's input as a member's arguments. A ``DataLoader`` turns a tuple into a list of tensors."""
     if isinstance(value, list) and value and isinstance(value[0], torch.Tensor) and value[0].dim():
-        has_weights = len(value) == 3 and (value[2] is None or torch.as_tensor(value[2]).is_floating_point())
+        has_weights = len(value) == 3 and (value[2] is None or _is_floating(value[2]))
         if (len(value) == 1 and (not is_bag or value[0].dim() == 2)) or (
             is_bag and (len(value) == 2 or has_weights)
         ):
             return tuple(value)
     return value if isinstance(value, tuple) else (value,)
+
+
+def _is_floating(values: Any) -> bool:
+    return (values if isinstance(values, torch.Tensor) else torch.as_tensor(values, device="cpu")).is_floating_point()
 
 
 def _embed(module: Any, shape: tuple, indices: torch.Tensor, weight: torch.Tensor, padding: int | None) -> torch.Tensor:
@@ -116,7 +121,7 @@ class Embedding(Rows):
             raise TypeError(f"ids must be int32 or int64, not {input.dtype}")
         return ids_and_shape
 
-    def _plan(self, input: Any) -> tuple[np.ndarray, Any, tuple | None]:
+    def _plan(self, input: Any) -> tuple[Any, ...]:
         """The flat ids, and the other arguments of `_request`."""
         ids, shape = self._flat_ids_of(input)
         return ids, functools.partial(_embed, self, shape), (shape,)
@@ -191,18 +196,22 @@ class EmbeddingBag(Rows):
         self.mode = mode
         self.include_last_offset = include_last_offset
 
-    def _plan(
-        self, input: Any, offsets: Any = None, per_sample_weights: torch.Tensor | None = None
-    ) -> tuple[np.ndarray, Any, tuple | None]:
+    def _plan(self, input: Any, offsets: Any = None, per_sample_weights: torch.Tensor | None = None) -> tuple[Any, ...]:
         """The flat ids, and the other arguments of `_request`."""
         if isinstance(input, (list, tuple)) and len(arguments_of(list(input), True)) > 1:
             raise TypeError(
                 "pass ids and offsets as separate arguments, or join equal bags with torch.stack()"
             )
         ids, shape = ids_of(input)
+        like, last_included = self._handle.like, offsets is not None and self.include_last_offset
+        # The arguments of PyTorch's function: those that go to the device with the rows, and the others.
+        sent: dict[str, np.ndarray] = {}
+        given: dict[str, torch.Tensor] = {}
         if len(shape) == 2 and offsets is None:
             starts = np.arange(shape[0], dtype=np.int64) * shape[1]
-            last_included = False
+        elif len(shape) == 1 and not like.is_cpu and _are_offsets_on(like.device, offsets):
+            # Checking them would wait for the device.
+            starts, given["offsets"] = None, offsets.to(torch.int64, copy=True)
         elif len(shape) == 1 and offsets is not None:
             starts, offsets_shape = ids_of(offsets)
             if len(offsets_shape) != 1 or (
@@ -211,32 +220,39 @@ class EmbeddingBag(Rows):
                 raise _InvalidOffsets(
                     f"offsets must be one-dimensional and ascend from 0 to at most {len(ids)}"
                 )
-            last_included = self.include_last_offset
+            starts = sent["offsets"] = np.array(starts)
         else:
             raise ValueError("give ids of shape [bags, n], or flat ids of shape [n] with offsets")
         if per_sample_weights is not None and tuple(per_sample_weights.shape) != shape:
             raise ValueError(
                 f"per_sample_weights must have the ids' shape {shape}, not {tuple(per_sample_weights.shape)}"
             )
-        starts_tensor = torch.from_numpy(np.array(starts))
         weights = None if per_sample_weights is None else per_sample_weights.reshape(-1)
+        if weights is not None and not like.is_cpu and _can_be_sent(weights):
+            sent["per_sample_weights"] = weights.numpy()
+        elif weights is not None:
+            given["per_sample_weights"] = weights
 
-        def compute(indices: torch.Tensor, weight: torch.Tensor, padding: int | None) -> torch.Tensor:
+        def compute(indices: torch.Tensor, weight: torch.Tensor, padding: int | None, *arrived: Any) -> torch.Tensor:
+            tensors = {name: one.to(weight.device) for name, one in (*given.items(), *zip(sent, arrived))}
+            if offsets is None:
+                tensors["offsets"] = torch.arange(shape[0], device=weight.device) * shape[-1]
             return functional.embedding_bag(
                 indices,
                 weight,
-                starts_tensor.to(weight.device),
                 scale_grad_by_freq=self.scale_grad_by_freq,
                 mode=self.mode,
-                per_sample_weights=weights,
                 include_last_offset=last_included,
                 padding_idx=padding,
+                **tensors,
             )
 
-        bounds = np.array(starts) if last_included else np.append(starts, len(ids))
-        if weights is not None or self.mode == "max" or len(bounds) < 2 or bounds[-1] != len(ids):
-            return ids, compute, None
-        return ids, compute, ((len(bounds) - 1,), bounds, self.mode == "mean")
+        layout = None
+        if starts is not None and weights is None and self.mode != "max":
+            bounds = starts if last_included else np.append(starts, len(ids))
+            if len(bounds) > 1 and bounds[-1] == len(ids):
+                layout = ((len(bounds) - 1,), bounds, self.mode == "mean")
+        return ids, compute, layout, *sent.values()
 
     def forward(
         self, input: Any, offsets: Any = None, per_sample_weights: torch.Tensor | None = None
@@ -251,20 +267,33 @@ class EmbeddingBag(Rows):
         return _forward(self, input, offsets, per_sample_weights)
 
 
+def _are_offsets_on(device: torch.device, offsets: Any) -> bool:
+    is_there = isinstance(offsets, torch.Tensor) and offsets.device == device
+    return is_there and offsets.dim() == 1 and offsets.dtype in _ID_DTYPES
+
+
+def _can_be_sent(weights: torch.Tensor) -> bool:
+    return weights.is_cpu and not weights.requires_grad and weights.dtype in (torch.float32, torch.float16)
+
+
 @eager
 def _forward(module: Any, *arguments: Any) -> torch.Tensor:
     output = take_prepared(module, arguments[0])
     if output is not None:
         return output
     with Span("lookup"):
-        ids, compute, layout = module._plan(*arguments)
+        ids, *rest = module._plan(*arguments)
         found, rows = lookup(module, ids)
-        request = module._request(found, compute, layout)
+        request = module._request(found, *rest)
         return run([request], [module.training], rows=None if rows is None else [torch.from_numpy(rows)])[0]
 
 
 def requests_for(lookups: Sequence[tuple[Any, tuple]]) -> list[Request]:
     """A request for each module and its arguments."""
+    ids = [arguments[0] for _, arguments in lookups if arguments and type(arguments[0]) is torch.Tensor]
+    if not all(one.is_cpu for one in ids):
+        read = dict(zip(map(id, ids), on_host(ids)))
+        lookups = [(module, (*(read.get(id(one), one) for one in given[:1]), *given[1:])) for module, given in lookups]
     plans = [(module, *module._plan(*arguments)) for module, arguments in lookups]
     found = distinct([plan[:2] for plan in plans])
     return [module._request(one, *rest) for (module, _, *rest), one in zip(plans, found)]

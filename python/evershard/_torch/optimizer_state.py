@@ -33,7 +33,7 @@ def save(optimizer: Any, saved: dict[str, Any]) -> dict[str, Any]:
             record.update(checkpoints._reference(names[checkpoints], handle.source.table))
         saved["state"][key] = {"table": state.encode(record, state.size_of(record, 96))}
         if rules.counts_steps(handle.source.table):
-            saved["state"][key]["step"] = torch.tensor(handle.steps)
+            saved["state"][key]["step"] = torch.tensor(handle.steps, device="cpu")
     return saved if optimizer._local is None else {**saved, "local": optimizer._local.state_dict()}
 
 

@@ -9,7 +9,8 @@ from typing import Any
 import torch
 
 from evershard import timing
-from evershard._torch import kept_state, local_layers, local_optimizers, rules, schedulers
+from evershard._step import threads
+from evershard._torch import backward, kept_state, local_layers, local_optimizers, rules, schedulers
 from evershard._torch.compat import private
 from evershard._torch.compat import table as patch_table
 from evershard._torch.dense_layer import layers_of
@@ -45,6 +46,7 @@ def install() -> None:
     schedulers.install()
     local_optimizers.find_existing()
     timing.profiler_range = _profiler_range
+    threads.find_owner = backward.find_starter
     Cluster.restore = _record_restore  # type: ignore[method-assign]
 
 

@@ -15,6 +15,7 @@ from evershard._data.leased_batches import LeasedBatches
 from evershard._data.open_step import open_step_of
 from evershard._step.threads import AtExit
 from evershard._torch.ahead import Batch, Engine, state
+from evershard._torch.backward import announce
 from evershard._torch.batches import Batches, log
 from evershard._torch.compat.preview import is_patient
 from evershard._torch.members import members_of
@@ -108,6 +109,7 @@ class Steps:
         """Starts a step. Its batch and the next one are each in a list, which is empty if they are unknown."""
         settings, workers = self._settings, self._workers()
         overlapped = self._overlapped(workers)
+        announce()
         engine = self._engine or self._start()
         engine.overlap(overlapped)
         settings.learn(engine.current)

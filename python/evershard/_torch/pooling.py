@@ -11,6 +11,7 @@ import numpy as np
 import torch
 
 from evershard._evershard import Lookups, PendingPush, RowsAhead
+from evershard._torch.bus import Shipment
 from evershard._torch.compat import private
 from evershard.arrays import as_ids
 
@@ -35,6 +36,8 @@ class Distinct:
     urgent_in: PendingPush | None = None
     #: The lookup's output, if it was pooled ahead. The first use takes it.
     gathered: torch.Tensor | None = None
+    #: For a module on a device: the rows that go there with those of other lookups, and their place before `inverse`.
+    cargo: tuple[np.ndarray, Shipment, slice] | None = None
 
 
 def find_distinct(lookups: Sequence[tuple[Any, np.ndarray]]) -> list[Distinct]:
@@ -98,12 +101,22 @@ def pool_ahead(lookups: Sequence[tuple[Pooling, torch.Tensor]]) -> None:
 
 
 def gather(lookups: Iterable[tuple[Any, Distinct, np.ndarray]]) -> None:
-    """Pools the expected lookups of modules ahead. Bags are pooled at their lookup, which has their offsets."""
-    plain = [
-        (Pooling(found, found.inverse.shape), rows)
-        for module, found, rows in lookups
-        if found.gathered is None and not module._has_bags and module._pools_natively()
-    ]
+    """Pools the expected lookups of modules ahead, or makes their rows share a copy to the modules' device.
+
+    Bags are pooled at their lookup, which has their offsets.
+    """
+    plain = []
+    shipments: dict[torch.device, Shipment] = {}
+    for module, found, rows in lookups:
+        if found.gathered is not None:
+            continue
+        if module._pools_natively():
+            if not module._has_bags:
+                plain.append((Pooling(found, found.inverse.shape), rows))
+        elif module.max_norm is None:
+            device = module._handle.like.device
+            shipment = shipments.setdefault(device, Shipment(device))
+            found.cargo = (rows, shipment, shipment.add(rows, found.inverse))
     for (pooling, _), output in zip(plain, _pooled(plain)):
         pooling.found.gathered = output
 

@@ -183,7 +183,7 @@ class View(Remote, torch.Tensor):  # type: ignore[misc]
         shape, like = source.shape if geometry is None else geometry[0], source.like
         # Native code that reads the memory directly gets NaN, not a null pointer.
         with torch.inference_mode(False):
-            view = private.make_subclass(cls, torch.tensor(math.nan).to(like).expand(shape))
+            view = private.make_subclass(cls, _filler(like).expand(shape))
         view.source, view.geometry = source, geometry
         return view
 
@@ -206,6 +206,11 @@ class View(Remote, torch.Tensor):  # type: ignore[misc]
 
     def __reduce_ex__(self, protocol: Any) -> Any:
         return self.detach().clone().__reduce_ex__(protocol)
+
+
+def _filler(like: torch.Tensor) -> torch.Tensor:
+    """Made on the device, because a copy would wait for it."""
+    return like.new_full((), math.nan if like.is_floating_point() or like.is_complex() else 1)
 
 
 class _Link(torch.autograd.Function):

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import secrets
 import warnings
+from functools import partial
 from typing import Any, Callable, Dict, List, Optional, Tuple
 
 import numpy as np
@@ -21,9 +22,10 @@ from evershard.errors import InvalidArgument, ModelWarning, UnknownTable
 from evershard.table import _checked_bound
 from evershard._torch.exchange import Request
 from evershard._torch.handle import Handle
+from evershard._torch.host_copies import on_host
 from evershard._torch.member import NO_CONTEXT, Member
 from evershard._torch.pooling import Distinct, Pooling
-from evershard._torch.upload import as_stored, upload_rows
+from evershard._torch.upload import as_stored, refuse_sharded, upload_rows
 from evershard._torch.weight import TableWeight
 from evershard.job import require_current, step_of
 
@@ -34,8 +36,8 @@ OPTIONS = {"max_norm": None, "norm_type": 2.0, "scale_grad_by_freq": False, "spa
 _NO_TRACING = "a model with weights on the cluster cannot be traced, scripted or exported: use evershard.torch.materialize(model)"
 _NO_WEIGHT = "this module has no weight until convert() or an evershard.torch.Optimizer has seen it: use module(ids) or module.table"
 _REPLACED = (
-    "the weight of a module on the cluster cannot be replaced, pruned or parametrized: write to it with weight.data.copy_(), "
-    "use evershard.torch.materialize(model), or keep the module local with convert(exclude=...)"
+    "the weight of a module on the cluster cannot be replaced, pruned, parametrized or sharded: write to it with "
+    "weight.data.copy_(), pass it to fully_shard() in ignored_params, use evershard.torch.materialize(model), or keep the module local with convert(exclude=...)"
 )
 
 
@@ -74,7 +76,7 @@ def ids_of(ids: Any) -> Tuple[np.ndarray, Tuple[int, ...]]:
         return array.ravel(), array.shape
     if torch.jit.is_tracing() or isinstance(ids, fx.Proxy) or type(ids).__name__ in ("FakeTensor", "FunctionalTensor"):
         raise RuntimeError(_NO_TRACING)
-    array = ids.detach().cpu().numpy() if isinstance(ids, torch.Tensor) else np.asarray(ids)
+    array = on_host([ids])[0].detach().numpy() if isinstance(ids, torch.Tensor) else np.asarray(ids)
     if array.dtype.kind not in "iu" and array.size:
         raise TypeError(f"ids must be integers, not {array.dtype}")
     if array.dtype == np.uint64:
@@ -213,11 +215,14 @@ class Rows(Member, private.OwnWeights):
         is_plain = self.max_norm is None and not self.scale_grad_by_freq
         return is_plain and like.dtype is torch.float32 and like.is_cpu
 
-    def _request(self, found: Distinct, compute: Callable[..., torch.Tensor], layout: Optional[tuple]) -> Request:
-        """`compute` takes the indices, the weight and the padding index. `layout` has the arguments of an equivalent `Pooling`."""
+    def _request(self, found: Distinct, compute: Callable[..., torch.Tensor], layout: Optional[tuple], *arrays: np.ndarray) -> Request:
+        """`compute` takes the indices, the weight, the padding index and the `arrays` as tensors on the weight's device.
+
+        `layout` has the arguments of an equivalent `Pooling`.
+        """
         self._check_id_range(found)
         self._check_handle()
-        return self._unchecked_request(found, compute, layout)
+        return self._unchecked_request(found, compute, layout, *arrays)
 
     def _check_id_range(self, found: Distinct) -> None:
         signed, limit = found.ids.view(np.int64), self.num_embeddings
@@ -234,23 +239,22 @@ class Rows(Member, private.OwnWeights):
         """What `_check_id_range` and `_unchecked_request` read, of all that a program can change."""
         return self.table, self.lr, self.num_embeddings, self._pools_natively()
 
-    def _unchecked_request(self, found: Distinct, compute: Callable[..., torch.Tensor], layout: Optional[tuple]) -> Request:
+    def _unchecked_request(self, found: Distinct, compute: Callable[..., torch.Tensor], layout: Optional[tuple], *arrays: np.ndarray) -> Request:
         distinct, padding = found.ids, found.padding
 
-        def finish(rows: torch.Tensor) -> torch.Tensor:
-            if self.max_norm is not None:
-                self._renormalize(distinct, rows, self.max_norm)
+        def finish(rows: torch.Tensor, indices: torch.Tensor, *others: torch.Tensor) -> torch.Tensor:
             if padding == len(distinct):
                 rows = torch.cat([rows, rows.new_zeros(1, self.embedding_dim)])
-            weight = rows.to(self._handle.like)
-            return compute(torch.from_numpy(found.inverse).to(weight.device), weight, padding)
+            return compute(indices, rows.to(self._handle.like), padding, *others)
 
         pooling = Pooling(found, *layout) if layout is not None and self._pools_natively() else None
-        return Request(self, self._handle, self.table, distinct, self.lr, finish, padding if padding is not None and self._stores_padding() else None, found, pooling)
+        adjust = None if self.max_norm is None else partial(self._renormalize, distinct, self.max_norm)
+        stored_padding = padding if padding is not None and self._stores_padding() else None
+        return Request(self, self._handle, self.table, distinct, self.lr, finish, stored_padding, found, pooling, (found.inverse, *arrays), adjust)
 
-    def _renormalize(self, ids: np.ndarray, rows: torch.Tensor, max_norm: float) -> None:
+    def _renormalize(self, ids: np.ndarray, max_norm: float, rows: torch.Tensor, is_trained: bool) -> None:
         """Applies ``max_norm`` to the rows, and in training also to the table."""
-        if rows.requires_grad:
+        if is_trained:
             worker = self._current_worker()
             if worker is not None and not step_of(worker).is_summed:
                 raise ValueError("max_norm would overwrite other workers' updates: use staleness=0, or normalize the output")
@@ -258,12 +262,12 @@ class Rows(Member, private.OwnWeights):
             current, exists = self.table.pull(ids, return_exists=True)
             rows.data.copy_(torch.from_numpy(current))
         before = rows.data.clone()
-        torch.embedding_renorm_(rows.data, torch.arange(len(rows)), max_norm, self.norm_type)
+        torch.embedding_renorm_(rows.data, torch.arange(len(rows), device="cpu"), max_norm, self.norm_type)
         changed = (rows.data != before).any(1)
-        if rows.requires_grad and any(self.table.cluster._catalog.get(self.table.name).layout[2:3]):
+        if is_trained and any(self.table.cluster._catalog.get(self.table.name).layout[2:3]):
             # An assignment would bypass the table's admission rule.
             changed &= torch.from_numpy(exists)
-        if rows.requires_grad and changed.any():
+        if is_trained and changed.any():
             if worker is not None:
                 require_current(worker)
             self.table.assign(ids[changed.numpy()], rows.data[changed])
@@ -300,6 +304,7 @@ class Rows(Member, private.OwnWeights):
                 hook(state, prefix, *rest)
             weight = state.pop(prefix + "weight", None)
             if weight is not None:
+                refuse_sharded(weight, self.table.name)
                 if tuple(weight.shape) != shape:
                     raise RuntimeError(f"size mismatch for {prefix}weight: the state has {tuple(weight.shape)}, the module {shape}")
                 torch_state.load(self, weight, state.get(prefix + "_extra_state"))
@@ -316,7 +321,7 @@ class Rows(Member, private.OwnWeights):
 
     def __setstate__(self, state: Dict[str, Any]) -> None:
         # Older pickles have neither options nor a handle.
-        super().__setstate__({**OPTIONS, "_handle": Handle(torch.empty(0)), **state})
+        super().__setstate__({**OPTIONS, "_handle": Handle(torch.empty(0, device="cpu")), **state})
         vars(self).pop("_copying", None)
         if not torch_state.materializing.get():
             if not isinstance(self._handle, Handle):

@@ -17,7 +17,7 @@ import numpy as np
 import torch
 import torch.distributed as dist
 
-from evershard._torch import records
+from evershard._torch import bus, records
 from evershard._torch.distributed import NON_FINITE, OUT_OF_STEP, PARTS, Ranks
 from evershard._torch.handle import Handle
 from evershard._torch.occurrences import Occurrences, combined
@@ -180,7 +180,7 @@ class ShardedRanks(Ranks):
                         low, high = min(low, 0.0), max(high, 0.0)
                     known = {order: total[POWERS]} if order else {}
                     known.update({1.0: total[ABSOLUTE], 2.0: total[SQUARES], math.inf: max(abs(low), abs(high))})
-                    values = torch.from_numpy(one.rows[start:end]).to(handle.like.device)
+                    values = torch.from_numpy(one.rows[start:end])
                     origin = (self.token + number) & 0xFFFFFFFF
                     share = Share(source, ids, values, self, origin, {**known, "min": low, "max": high})
                 handle.set_gradient(share)
@@ -224,10 +224,10 @@ class ShardedRanks(Ranks):
 
     def _swap(self, values: np.ndarray, sent: list[int] | None = None, wanted: list[int] | None = None) -> np.ndarray:
         """Sends a part of `values` to each rank, and returns the parts received. By default all have one size."""
-        own = torch.from_numpy(values).to(self._device)
+        (own,) = bus.upload([values], self._device)
         result = own.new_empty(own.shape if wanted is None else sum(wanted))
         dist.all_to_all_single(result, own, wanted, sent, self.group)
-        return result.cpu().numpy()
+        return bus.download([result])[0].numpy()
 
 
 def summary(shares: Sequence[Share | None], context: Any = None) -> list[float]:

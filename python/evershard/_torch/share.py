@@ -16,7 +16,15 @@ import numpy as np
 import torch
 
 from evershard._torch.compat.private import FOREACH_NORM, UNSCALE
-from evershard._torch.gradient import ELEMENTWISE, IN_PLACE, NORMS, Gradient, SparseRows, has_scalar_operands
+from evershard._torch.gradient import (
+    ELEMENTWISE,
+    IN_PLACE,
+    NORMS,
+    Gradient,
+    SparseRows,
+    has_scalar_operands,
+    with_host_operands,
+)
 from evershard._torch.remote import Source, find, names, replace
 
 #: Operations without their underscores and ``foreach`` prefix.
@@ -63,12 +71,12 @@ class Share(SparseRows):
 
     def owned(self) -> tuple[np.ndarray, np.ndarray]:
         """This rank's part of what `stored` returns without sharding."""
-        values = self.values.float().cpu().numpy()
+        values = self.values.float().numpy()
         if not values[-1].any():
             return self.ids, values[:-1]
         ids = self.span(0, self.shape[0])
         ids = ids[owners(ids, self.ranks.size) == self.ranks.rank]
-        return ids, self.values[self._places(ids)].float().cpu().numpy()
+        return ids, self.values[self._places(ids)].float().numpy()
 
     def add(self, ids: np.ndarray, rows: np.ndarray, keeps_zeros: bool = False) -> SparseRows:
         if self.is_zero and not self.later:
@@ -103,12 +111,12 @@ class Share(SparseRows):
         if kind not in self.known:
             total = self._poll(kind)
             if isinstance(kind, float) and 0 < abs(kind) < math.inf:
-                total = float(torch.tensor(total, dtype=torch.float64) ** (1 / kind))
+                total = float(torch.tensor(total, dtype=torch.float64, device="cpu") ** (1 / kind))
             self.known = {**self.known, kind: total}
         return self.known[kind]
 
     def _poll(self, kind: Any) -> float:
-        values = self.values.double().cpu()
+        values = self.values.double()
         if kind in ("any", "all", 0):
             values = (values != 0).double()
         elif isinstance(kind, float):
@@ -157,11 +165,11 @@ class SharedGradient(Gradient):
     source: Share
 
     @classmethod
-    def operate(cls, func: Any, name: str, args: tuple, kwargs: dict) -> Any:
+    def compute(cls, func: Any, name: str, args: tuple, kwargs: dict) -> Any:
         shares = [one.source for one in find(args[:1], SharedGradient)]
         operation = name.removeprefix("_foreach").strip("_")
         if not (shares and name in _SUPPORTED and has_scalar_operands(args, kwargs)):
-            return super().operate(func, name, args, kwargs)
+            return super().compute(func, name, args, kwargs)
         for share in shares:
             if operation == "zero":
                 share.later = []
@@ -174,6 +182,7 @@ class SharedGradient(Gradient):
                 share.reduce("min")
                 share.reduce("max")
         if name in ELEMENTWISE:
+            args, kwargs = with_host_operands(args, kwargs)
             values = func(shares[0].values, *args[1:], **kwargs)
             if values is shares[0].values:
                 return args[0]
@@ -181,7 +190,7 @@ class SharedGradient(Gradient):
             shares[0].values, shares[0].later = values, []
             result = shares[0].as_tensor()
         else:
-            result = super().operate(func, name, args, kwargs)
+            result = super().compute(func, name, args, kwargs)
         probes: list[Any] = [None] * len(shares)
         if operation in _SCALINGS | _CLAMPS and not kwargs.get("rounding_mode"):
             probes = _probed(func, args, kwargs)
@@ -216,7 +225,7 @@ def _reduce(func: Any, name: str, args: tuple, kwargs: dict) -> Any:
     total = share.reduce(kind) / (math.prod(share.shape) if name == "mean" else 1)
     # PyTorch's own result has the right dtype, device and shape.
     like = func(share.values[-1:], *args[1:], **kwargs)
-    return like.copy_(torch.tensor(total, dtype=torch.float64))
+    return share.reported(like.copy_(torch.tensor(total, dtype=torch.float64, device="cpu")))
 
 
 def _ends(one: float, other: float) -> Known:

@@ -9,6 +9,7 @@ from typing import Any
 import numpy as np
 import torch
 
+from evershard._torch.compat.private import is_dtensor
 from evershard.initialize_once import initialize_once
 
 CHUNK_VALUES = 1 << 22
@@ -18,6 +19,15 @@ def chunks(rows: int, dim: int) -> list[slice]:
     """Splits a table's rows into ranges of bounded size."""
     step = max(CHUNK_VALUES // dim, 1)
     return [slice(start, min(start + step, rows)) for start in range(0, rows, step)]
+
+
+def refuse_sharded(values: torch.Tensor, name: str) -> None:
+    """One process writes, and it would wait for the other ranks' parts."""
+    if is_dtensor(values):
+        raise TypeError(
+            f"cannot write a DTensor to {name!r}: pass its full_tensor(), or keep the parameter out of fully_shard() "
+            "with ignored_params"
+        )
 
 
 def has_row(table: Any, row: int) -> bool:
@@ -57,6 +67,7 @@ def upload_rows(table: Any, weight: torch.Tensor, first: int = 0, finish: Callab
 
     Returns whether this call wrote all rows. In that case it has also run `finish`, before others could train.
     """
+    refuse_sharded(weight, table.name)
     written = 0
 
     def write(chunk: slice) -> None:

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import contextvars
 import operator
+import sys
 from collections import OrderedDict
 from collections.abc import Callable, Iterable
 from typing import Any
@@ -21,10 +23,13 @@ SINCE = {
     "_compiled_call_impl": (2, 1),
     "_current_graph_task_id": (2, 0),
     "_disable_dynamo": (2, 1),
+    "_dynamo": (2, 0),
     "_EmptyStateDictLoadPlanner": (2, 3),
     "_forward_hooks_always_called": (2, 1),
     "_fsdp_wrapped_module": (2, 0),
+    "_get_obj_in_tls": (2, 1),
     "_in_order": (2, 6),
+    "_is_key_in_tls": (2, 1),
     "_opt_called": (2, 4),
     "_optimizer_load_state_dict_post_hooks": (2, 1),
     "_optimizer_load_state_dict_pre_hooks": (2, 1),
@@ -59,6 +64,11 @@ def storage_address(tensor: torch.Tensor) -> int:
     return int(tensor.untyped_storage()._cdata)
 
 
+def is_dtensor(value: Any) -> bool:
+    """Whether it is a tensor that is divided among the ranks, as under FSDP2."""
+    return isinstance(value, getattr(sys.modules.get("torch.distributed.tensor"), "DTensor", ()))
+
+
 def stored_values(tensor: torch.Tensor) -> torch.Tensor:
     """Also of a sparse tensor that is not coalesced."""
     return tensor._values() if tensor.is_sparse else tensor
@@ -78,6 +88,12 @@ def take_hooks(weight: torch.Tensor) -> tuple[OrderedDict, OrderedDict]:
 will_run: Callable[[Any], bool] = getattr(torch._C, "_will_engine_execute_node", lambda _: True)
 #: The number of the running backward pass, if PyTorch numbers them.
 pass_number: Callable[[], int | None] = getattr(torch._C, "_current_graph_task_id", lambda: None)
+
+
+def context_of_pass() -> contextvars.Context | None:
+    """That of the thread that started the running backward pass. Only recent versions of PyTorch pass it on."""
+    has_context = hasattr(torch._C, "_is_key_in_tls") and torch._C._is_key_in_tls("context")
+    return torch._C._get_obj_in_tls("context") if has_context else None
 
 
 def at_end_of_pass(callback: Callable[[], None]) -> None:
@@ -119,6 +135,27 @@ class OwnWeights(nn.Module):
 
     def _load_from_state_dict(self, *args: Any) -> None:
         self._load_weights(super()._load_from_state_dict, *args)
+
+
+#: True if ``torch.compile`` watches the calls of this thread, and PyTorch can tell. For `untraced` functions.
+is_under_compile: Callable[[], Any] = getattr(
+    getattr(getattr(torch._C, "_dynamo", None), "eval_frame", None), "get_eval_frame_callback", bool
+)
+
+
+def untraced(function: Callable) -> Callable:
+    """As `eager`, but ``torch.compile`` still watches the calls that the function makes."""
+    return torch._disable_dynamo(function, False) if hasattr(torch, "_disable_dynamo") else function
+
+
+def route_calls(module: nn.Module, function: Callable) -> None:
+    """Replaces the call of a module as its ``compile()`` does, unless something has."""
+    if module._compiled_call_impl is None:
+        module._compiled_call_impl = function
+
+
+def call_unrouted(module: nn.Module, args: tuple, kwargs: dict) -> Any:
+    return module._call_impl(*args, **kwargs)
 
 
 def swap_load_hooks(module: nn.Module, hooks: dict) -> dict:

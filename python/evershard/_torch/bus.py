@@ -1,0 +1,147 @@
+"""Copies between the host and an accelerator: any number of tensors in one pinned buffer, with one copy.
+
+Each copy has a new buffer. PyTorch's allocator of pinned memory reuses one only after its copy has ended.
+"""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Sequence
+from typing import Any
+
+import numpy as np
+import torch
+
+from evershard._step.threads import Local
+
+#: Vectorized kernels need aligned operands.
+_ALIGNMENT = 64
+_CHANGED = (
+    "a tensor of ids or a factor for gradients was changed on the device without PyTorch's knowledge, such as through "
+    "`.data`, so an earlier lookup or operation used its old values: change it without `.data`, or pass a clone() of it"
+)
+#: For each device, flags on it that the next `Download` reads.
+_unchecked = Local(flags=dict)
+
+
+def module_of(device: torch.device) -> Any:
+    """Such as ``torch.cuda``."""
+    return getattr(torch, device.type, None)
+
+
+def _can_pin(device: torch.device) -> bool:
+    # MPS shares the host's memory.
+    return device.type != "mps" and hasattr(module_of(device), "Event")
+
+
+@functools.cache
+def _dtype_of(dtype: np.dtype) -> torch.dtype:
+    return torch.from_numpy(np.empty(0, dtype)).dtype
+
+
+def upload(arrays: Sequence[np.ndarray], device: torch.device) -> list[torch.Tensor]:
+    """The arrays as tensors, without a wait. On the CPU they share the arrays' memory, and elsewhere one storage."""
+    if device.type == "cpu":
+        return [torch.from_numpy(array) for array in arrays]
+    starts = np.cumsum([0, *(-(-array.nbytes // _ALIGNMENT) * _ALIGNMENT for array in arrays)]).tolist()
+    # A lookup with gradients may use what was sent in inference mode.
+    with torch.inference_mode(False):
+        staged = torch.empty(max(starts[-1], _ALIGNMENT), dtype=torch.uint8, device="cpu", pin_memory=_can_pin(device))
+        memory = staged.numpy()
+        for array, start in zip(arrays, starts):
+            memory[start : start + array.nbytes].view(array.dtype).reshape(array.shape)[...] = array
+        sent = staged.to(device, non_blocking=_can_pin(device))
+        return [
+            sent[start : start + array.nbytes].view(_dtype_of(array.dtype)).view(array.shape)
+            for array, start in zip(arrays, starts)
+        ]
+
+
+class Shipment:
+    """Arrays that go to a device together, when the first is needed.
+
+    Any thread may add to it. Only the thread that computes knows the stream, so that one starts the copy.
+    """
+
+    def __init__(self, device: torch.device):
+        self.device = device
+        self._arrays: list[np.ndarray] = []
+        self._sent: list[torch.Tensor] = []
+
+    def add(self, *arrays: np.ndarray) -> slice:
+        """Returns the place for `take`."""
+        self._arrays += arrays
+        return slice(len(self._arrays) - len(arrays), len(self._arrays))
+
+    def take(self, place: slice) -> list[torch.Tensor]:
+        if len(self._sent) < place.stop:
+            self._sent += upload(self._arrays[len(self._sent) :], self.device)
+        return self._sent[place]
+
+
+class Download:
+    """Starts to copy the present values of tensors to the host. Those on the host are not copied."""
+
+    def __init__(self, tensors: Sequence[torch.Tensor]):
+        self._tensors = list(tensors)
+        #: The positions of those that are copied.
+        self.copied = [at for at, tensor in enumerate(tensors) if not tensor.is_cpu]
+        self._events: list[Any] = []
+        self._flags: list[torch.Tensor] = []
+        for device in {tensors[at].device for at in self.copied}:
+            places = [at for at in self.copied if tensors[at].device == device]
+            flags = _unchecked.flags.pop(device, [])
+            arriving = self._start([*(tensors[at] for at in places), *([torch.stack(flags)] if flags else [])], device)
+            self._flags += arriving[len(places) :]
+            for at, tensor in zip(places, arriving):
+                self._tensors[at] = tensor
+
+    def result(self) -> list[torch.Tensor]:
+        """Waits for the copy, once for each device. Any thread may call this."""
+        for event in self._events:
+            event.synchronize()
+        self._events = []
+        if any(flags.any() for flags in self._flags):
+            raise RuntimeError(_CHANGED)
+        return self._tensors
+
+    def _start(self, tensors: list[torch.Tensor], device: torch.device) -> list[torch.Tensor]:
+        # With the widest dtypes first, each tensor starts at a multiple of its element size.
+        by_dtype: dict[torch.dtype, list[int]] = {}
+        for at in sorted(range(len(tensors)), key=lambda at: -tensors[at].element_size()):
+            if tensors[at].numel():
+                by_dtype.setdefault(tensors[at].dtype, []).append(at)
+        arriving = [torch.empty(0, dtype=one.dtype, device="cpu") for one in tensors]
+        if by_dtype:
+            parts = [torch.cat([tensors[at].detach().reshape(-1) for at in places]) for places in by_dtype.values()]
+            packed = torch.cat([one.view(torch.uint8) for one in parts]) if parts[1:] else parts[0].view(torch.uint8)
+            staged = torch.empty(len(packed), dtype=torch.uint8, device="cpu", pin_memory=_can_pin(device))
+            staged.copy_(packed, non_blocking=_can_pin(device))
+            if _can_pin(device):
+                self._events.append(_recorded(device))
+            start = 0
+            for at in (at for places in by_dtype.values() for at in places):
+                end = start + tensors[at].numel() * tensors[at].element_size()
+                arriving[at], start = staged[start:end].view(tensors[at].dtype), end
+        return [values.view(tensor.shape) for values, tensor in zip(arriving, tensors)]
+
+
+def _recorded(device: torch.device) -> Any:
+    module = module_of(device)
+    event = module.Event()
+    # The device may not be the current one.
+    event.record(*([module.current_stream(device)] if hasattr(module, "current_stream") else []))
+    return event
+
+
+def download(tensors: Sequence[torch.Tensor]) -> list[torch.Tensor]:
+    """The tensors on the host."""
+    return Download(tensors).result()
+
+
+def require_unchanged(tensor: torch.Tensor, earlier: torch.Tensor) -> None:
+    """Compares two tensors on their device, without a wait. If they differ, the next `Download` from it raises."""
+    differs = tensor != earlier
+    if tensor.is_floating_point():
+        differs &= ~(tensor.isnan() & earlier.isnan())
+    _unchecked.flags.setdefault(tensor.device, []).append(differs.any())
