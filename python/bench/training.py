@@ -3,6 +3,8 @@
 A sleep stands for the accelerator. The peers run in the worker's process and are neither replicated nor durable; they
 need `pip install fbgemm-gpu-cpu torchrec`. Evershard has three replicas with fsync.
 
+`--device` puts the converted model on a real accelerator. The ids stay on the host, and the peers on the CPU.
+
 `resume` compares the step of a BSP job with and without `est.resume` of 10 MB, in alternating runs.
 
 `ranks` measures the CPU time of one DDP rank for 2 and 8 ranks, beside TorchRec. `--auc` instead
@@ -81,6 +83,10 @@ class Model(nn.Module):
         return torch.cat([table(column) for table, column in zip(self.tables, ids.T)], 1)
 
 
+def converted(cluster: Any, args: cli.Args) -> nn.Module:
+    return est.convert(Model(), cluster, es.Adagrad(lr=RATE)).to(args.device)
+
+
 def batches(count: int) -> list[torch.Tensor]:
     """Drawn in advance, so that the loader costs neither side any CPU."""
     streams = [Workload(rows=size, batch=BATCH).ids() for size in SIZES]
@@ -151,7 +157,7 @@ def speed(args: cli.Args) -> None:
         rows.append(["TorchRec", *(f"{one:.1f}" for one in run[:3]), "", f"{peer.step / run.step:.2f}", ""])
     for case, loop in LOOPS.items():
         with system.local(3) as cluster:
-            run = train(est.convert(Model(), cluster, es.Adagrad(lr=RATE)), cluster, loop, loader, args)
+            run = train(converted(cluster, args), cluster, loop, loader, args)
         ratios = ["", ""]
         if peer is not None:
             ratios = [f"{peer.step / run.step:.2f}", f"{run.thread_cpu / peer.thread_cpu:.2f}"]
@@ -164,7 +170,7 @@ def resume(args: cli.Args) -> None:
     loader, rows = batches(WARM_UP + -(-args.steps // TURNS)), []
     with system.local(3) as cluster, warnings.catch_warnings():
         warnings.filterwarnings("ignore", "the tables .* keep their optimizer state")
-        model = est.convert(Model(), cluster, es.Adagrad(lr=RATE))
+        model = converted(cluster, args)
         for case, loop in LOOPS.items():
             if loop.is_bsp:
                 steps = [0.0, 0.0]
@@ -200,6 +206,7 @@ def accuracy(epochs: int, seeds: int) -> None:
 
 def options(add: cli.Add) -> None:
     add("--accelerator-ms", type=float, default=50, help="length of the sleep in each step")
+    add("--device", default="cpu", help="of the model in `speed` and `resume`, such as cuda")
     add("--steps", type=cli.count, help="timed steps of each case (default: 200, and 100 for `ranks`)")
     add("--only", choices=["speed", "resume", "ranks"], help="run one of the cases")
     add("--auc", type=int, metavar="EPOCHS", help="measure accuracy after this many epochs")
@@ -216,5 +223,5 @@ def run(args: cli.Args) -> None:
     for case in (speed, resume):
         if args.only in (None, case.__name__):
             case(args)
-    if args.only in (None, "ranks"):
+    if args.only == "ranks" or (args.only is None and args.device == "cpu"):
         ranks.run(SIZES, rank_steps)

@@ -31,7 +31,8 @@ pytestmark = pytest.mark.filterwarnings("ignore:.*is shared with another model")
     ],
 )
 def test_options_match(small, name, kind, options):
-    weight = torch.randn(ROWS, DIM, generator=torch.Generator().manual_seed(0))
+    torch.manual_seed(0)
+    weight = torch.randn(ROWS, DIM)
     ours, plain = pair(
         small, name, lambda: getattr(nn, kind).from_pretrained(weight.clone(), False, **options)
     )
@@ -163,6 +164,31 @@ def test_compile_matches(small, name):
     penalty = {ours: torch.compile(lambda w: (w[batch(0)] @ w.T).mean(), backend="aot_eager")}
     penalty[plain] = lambda w: (w[batch(0)] @ w.T).mean()
     train(ours, plain, lambda model, step: penalty[model](model.item.weight))
+
+
+class Looping(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.tables = nn.ModuleList(nn.Embedding(ROWS, DIM) for _ in range(3))
+        self.layers = nn.ModuleList([nn.Sequential(nn.Linear(3 * DIM, 3), nn.ReLU(), nn.Linear(3, 2)), nn.Linear(2, 1)])
+
+    def forward(self, ids):
+        rows = []
+        for column, table in enumerate(self.tables):
+            rows.append(table(ids[:, column]))
+        return self.layers[1](self.layers[0](torch.cat(rows, 1))).square().mean()
+
+
+@pytest.mark.skipif(torch.__version__ < "2.6", reason="an older PyTorch does not tell whether it compiles")
+def test_lookups_in_a_loop_leave_the_layers_compiled(small, name):
+    (ours, plain), nodes = pair(small, name, Looping), []
+    compiled = {ours: torch.compile(ours, backend=lambda graph, _: nodes.extend(graph.graph.nodes) or graph.forward)}
+    train(ours, plain, lambda model, step: compiled.get(model, model)(batch(step)))
+    assert sum(node.target is nn.functional.linear for node in nodes) == 3
+    # A copy has its own layers.
+    copied = est.materialize(ours)
+    nn.init.zeros_(ours.layers[1].weight)
+    torch.testing.assert_close(copied(batch(0)), plain(batch(0)))
 
 
 def wrappers():

@@ -1,64 +1,37 @@
-"""Reentrant checkpointing on a simulated device, whose backward pass runs on another thread, as a GPU's does.
+"""Runs the checks of device/ and some of the other PyTorch tests on an accelerator, which device/on_device.py selects.
 
-A process can register only one such device, so the test runs this file.
+A process can register only one simulated device and never remove it, so they have a process of their own.
 """
 
+import os
 import subprocess
 import sys
-import threading
+from pathlib import Path
 
 import pytest
-import torch
 from torch.utils import backend_registration
-from torch.utils._pytree import tree_map
-from torch.utils.checkpoint import checkpoint
 
-import evershard as es
-import evershard.torch as est
+TESTS = Path(__file__).parent
+SELECTION = {
+    "device/check_steps.py": "",
+    "device/check_ranks.py": "",
+    "test_torch_convert.py": "options_match frozen_weights_stay dtype_follows_to wrong_predictions_and_failed_calls"
+    "_leave_no_stale_rows",
+    "test_torch_weight.py": "reads_are_differentiable writes_reach_the_table the_gradient_is_indexed_by_id "
+    "penalties_and_second_derivatives_cover_all_parameters a_large_table_is_used_by_rows_only",
+}
+#: The simulated device has neither sparse nor complex tensors, and one case adds a copy on the CPU to the weight.
+EXCLUDED = "not (sparse or complex or imaginary or rotations or double)"
 
 
-def test_a_block_that_takes_only_ids_gets_its_gradient(small, name):
-    if not hasattr(backend_registration, "_setup_privateuseone_for_python_backend"):
+def test_on_an_accelerator(binary):
+    is_real = "EVERSHARD_TEST_DEVICE" in os.environ
+    if not is_real and not hasattr(backend_registration, "_setup_privateuseone_for_python_backend"):
         pytest.skip("this PyTorch cannot simulate a device")
-    table = small.create_table(name, 1, es.SGD(lr=1.0), es.Zeros())
-    subprocess.run([sys.executable, __file__, small.endpoints[0], name], check=True, timeout=120)
-    assert table.pull([1]).item() == -3
-
-
-class OnDevice(torch.Tensor):
-    __torch_function__ = torch._C._disabled_torch_function_impl
-
-    def __new__(cls, values):
-        tensor = torch.Tensor._make_wrapper_subclass(cls, values.shape, dtype=values.dtype, device="simulated:0")
-        tensor.on_cpu = values
-        return tensor
-
-    @classmethod
-    def __torch_dispatch__(cls, func, types, args=(), kwargs=None):
-        result = func(*tree_map(lambda value: getattr(value, "on_cpu", value), args), **(kwargs or {}))
-        return tree_map(lambda value: cls(value) if isinstance(value, torch.Tensor) else value, result)
-
-
-class ToDevice(torch.autograd.Function):
-    forward = staticmethod(lambda ctx, values: OnDevice(values.detach()))
-    backward = staticmethod(lambda ctx, grad: grad.on_cpu)
-
-
-class ToCpu(torch.autograd.Function):
-    forward = staticmethod(lambda ctx, values: values.on_cpu.clone())
-    backward = staticmethod(lambda ctx, grad: OnDevice(grad))
-
-
-if __name__ == "__main__":
-    backend_registration._setup_privateuseone_for_python_backend(rename="simulated")
-    torch.simulated.get_amp_supported_dtype = lambda: [torch.float16]
-    module, threads = est.Embedding(table=es.connect(sys.argv[1]).table(sys.argv[2])), set()
-
-    def block(_):
-        threads.add(threading.get_ident())
-        return ToDevice.apply(module([1]))
-
-    for _ in range(3):
-        dummy = torch.ones(1, requires_grad=True)
-        ToCpu.apply(checkpoint(block, dummy, use_reentrant=True, preserve_rng_state=False)).sum().backward()
-    assert len(threads) == 2
+    tests = []
+    for file, names in SELECTION.items():
+        tests += [f"{TESTS / file}::test_{name}" for name in names.split()] or [str(TESTS / file)]
+    path = os.pathsep.join(filter(None, [os.environ.get("PYTHONPATH"), str(TESTS / "device")]))
+    command = [sys.executable, "-m", "pytest", "-q", "-p", "on_device", "-p", "no:cacheprovider", "--tb=short"]
+    environment = {**os.environ, "PYTHONPATH": path, "EVERSHARD_BIN": str(binary)}
+    subprocess.run([*command, "-k", EXCLUDED, *tests], env=environment, check=True, timeout=900)

@@ -39,7 +39,9 @@ class Net(nn.Module):
 
 
 def batch(seed):
-    return torch.randint(ROWS, (8, 3), generator=torch.Generator().manual_seed(seed))
+    ids = torch.randint(ROWS, (8, 3), generator=torch.Generator().manual_seed(seed), device="cpu")
+    # python/tests/device changes the default device.
+    return torch.tensor(ids.tolist())
 
 
 def repeated_ids(seed):

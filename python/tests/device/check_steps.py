@@ -1,0 +1,260 @@
+"""A step on an accelerator: its results are those of the CPU, and its copies and waits do not grow with the tables."""
+
+import contextlib
+import copy
+import threading
+
+import numpy as np
+import pytest
+import torch
+from on_device import DEVICE, traffic
+from torch import nn
+from torch.utils.checkpoint import checkpoint
+from torch_models import ADAGRAD, DIM, ROWS, on_ranks
+
+import evershard as es
+import evershard.torch as est
+from evershard._torch import ahead
+
+STEPS = 5
+counted = pytest.mark.skipif(traffic is None, reason="only the simulated device counts its copies")
+
+
+class Clicks(nn.Module):
+    def __init__(self, tables):
+        super().__init__()
+        torch.manual_seed(0)
+        self.tables = nn.ModuleList(nn.Embedding(ROWS, DIM, padding_idx=0) for _ in range(tables))
+        self.history = nn.EmbeddingBag(ROWS, DIM)
+        self.head = nn.Linear(DIM * (tables + 1), 1)
+
+    def forward(self, ids):
+        rows = [table(ids[:, column]) for column, table in enumerate(self.tables)]
+        return self.head(torch.cat([*rows, self.history(ids)], 1)).square().mean()
+
+
+def batches(tables, seed=0):
+    return list(torch.randint(ROWS, (STEPS, 8, tables), generator=torch.Generator().manual_seed(seed)))
+
+
+def weights_of(model):
+    return torch.cat([one.detach().cpu().flatten() for one in est.materialize(model).parameters()])
+
+
+def assert_equal(ours, expected):
+    """A real device rounds in other ways."""
+    tolerance = 0 if traffic is not None else 1e-4
+    torch.testing.assert_close(ours, expected, rtol=tolerance, atol=tolerance, check_device=False)
+
+
+def train(cluster, name, device, tables, options, directory=None, wrap=lambda model: model, rank=0, ranks=1):
+    """Returns the weights, and the traffic of the last step but one."""
+    model = est.convert(Clicks(tables), cluster, ADAGRAD, name=name).to(device)
+    # The native sum of a bag's gradients has another order than PyTorch's.
+    model.history._pools_natively = lambda: False
+    wrapped, loader, totals = wrap(model), batches(tables, rank), []
+    with cluster.job(name, ranks).worker(rank) if "job" in options else contextlib.nullcontext() as worker:
+        local = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.5)
+        optimizer = est.Optimizer(wrapped, worker, local=local, distributed="sharded" if "sharded" in options else True)
+        scaler = torch.amp.GradScaler(torch.device(device).type, enabled="scaler" in options)
+        if "resume" in options:
+            est.resume(worker, wrapped, optimizer, directory=directory)
+        if "pipeline" in options:
+            loader = est.pipeline(wrapped, loader, staleness=int("stale" in options))
+        for step, ids in enumerate(loader):
+            totals.append(copy.copy(traffic))
+            loss = wrapped(ids.to(device, non_blocking=True) if "moved" in options else ids)
+            if "scaler" in options and step == 1:
+                loss = loss + 1e38 * model.tables[-1](torch.tensor([1])).sum()
+            scaler.scale(loss).backward()
+            if "clip" in options:
+                scaler.unscale_(optimizer)
+                nn.utils.clip_grad_norm_(model.parameters(), 0.5, foreach="foreach" in options or None)
+            scaler.step(optimizer)
+            scaler.update()
+            optimizer.zero_grad()
+            if worker is not None:
+                worker.tick()
+    del model.history._pools_natively
+    return weights_of(model), traffic is not None and totals[-1] - totals[-2]
+
+
+@pytest.mark.parametrize(
+    ("options", "up", "waits"),
+    [
+        ("", 1, 1),
+        ("pipeline", 1, 1),
+        ("pipeline stale job", 1, 1),
+        ("pipeline moved", 2, 2),
+        ("pipeline clip foreach", 1, 2),
+        ("pipeline job clip scaler resume", 1, 5),
+    ],
+)
+def test_a_step_has_the_cpus_result_and_little_traffic(small, name, tmp_path, options, up, waits):
+    weights, step = train(small, name, DEVICE, 7, options, tmp_path)
+    assert_equal(weights, train(small, f"{name}-cpu", "cpu", 7, options, tmp_path)[0])
+    if step:
+        assert (step["up"], step["waits"]) == (up, waits)
+        assert "resume" in options or step["down"] == waits
+
+
+@counted
+def test_ids_in_separate_tensors_share_one_copy(small, name):
+    class Fields(Clicks):
+        def forward(self, fields):
+            return sum(table(fields[at]).sum() for at, table in enumerate(self.tables))
+
+    model = est.convert(Fields(5), small, ADAGRAD, name=name).to(DEVICE)
+    group = est.EmbeddingGroup({str(at): est.EmbeddingBag(table=one.table) for at, one in enumerate(model.tables)})
+    group.to(DEVICE)
+    for ids in batches(5)[:2]:
+        fields = {at: column.contiguous().to(DEVICE, torch.int32 if at else None) for at, column in enumerate(ids.T)}
+        traffic.clear()
+        model(fields).backward()
+    assert traffic == {"up": 1, "down": 2, "waits": 2}
+    traffic.clear()
+    sum(one.sum() for one in group({str(at): (ids, [0, 3]) for at, ids in fields.items()}).values()).backward()
+    assert traffic == {"up": 1, "down": 2, "waits": 2}
+
+
+@pytest.mark.parametrize("place", ["cpu", DEVICE])
+@pytest.mark.parametrize("learns", [False, True])
+def test_a_bags_offsets_and_weights_may_be_on_either_side(small, name, place, learns):
+    plain = nn.EmbeddingBag(ROWS, DIM, mode="sum", padding_idx=2, include_last_offset=True)
+    ours = est.convert(copy.deepcopy(plain), small, ADAGRAD, name=name).to(DEVICE)
+    est.Optimizer(ours)
+    results = []
+    for module, device in ((ours, place), (plain, "cpu")):
+        weights = torch.linspace(1, 2, 5).to(device).requires_grad_(learns)
+        output = module(torch.tensor([1, 2, 3, 1, 4]), torch.tensor([0, 2, 2, 5], device=device), weights)
+        output.square().sum().backward()
+        results.append([output, module.weight.grad.clone(), weights.grad])
+    assert results[0][0].device == results[0][1].device == DEVICE
+    torch.testing.assert_close(*results, check_device=False)
+
+
+class Changing(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.table = nn.Embedding(ROWS, DIM)
+
+    def forward(self, ids, change=lambda ids: None):
+        first = self.table(ids[:, 0])
+        change(ids)
+        return torch.cat([first, self.table(ids[:, 0])])
+
+
+def test_ids_that_change_on_the_device_are_read_again_or_reported(small, name):
+    plain = Changing()
+    ours = est.convert(copy.deepcopy(plain), small, ADAGRAD, name=name).to(DEVICE)
+    ids = torch.ones(3, 2, dtype=torch.int64, device=DEVICE)
+    for mode in (torch.no_grad, torch.inference_mode):
+        with mode():
+            assert_equal(ours(ids.clone(), lambda ids: ids.add_(1)), plain(ids.cpu(), lambda ids: ids.add_(1)))
+    for value in (3, 4):
+        ids.data.fill_(value)
+        assert_equal(ours(ids), plain(ids.cpu()))
+    with pytest.raises(RuntimeError, match="without PyTorch's knowledge"):
+        ours(ids, lambda ids: ids.data.add_(1)).sum().backward()
+    assert_equal(weights_of(ours), plain.table.weight.flatten())
+
+
+def test_a_factor_that_changes_between_steps_is_read_again(small, name):
+    model = est.convert(Clicks(2), small, ADAGRAD, name=name).to(DEVICE)
+    est.Optimizer(model)
+    model(batches(2)[0]).backward()
+    grads, factor = [table.weight.grad for table in model.tables], torch.ones((), device=DEVICE)
+    before = [grad.clone() for grad in grads]
+    for value in (2, 4):
+        factor.data.fill_(value)
+        for grad in grads:
+            grad.mul_(factor)
+    assert_equal([grad.clone() for grad in grads], [8 * one for one in before])
+    assert grads[0].device == grads[0].norm().device == grads[0].max().device == DEVICE
+
+
+def test_a_stale_step_refuses_a_gradient_that_is_not_finite(small, name):
+    model = est.convert(Clicks(2), small, ADAGRAD, name=name).to(DEVICE)
+    optimizer = est.Optimizer(model)
+    for ids in est.pipeline(model, batches(2)[:2], staleness=1):
+        (model(ids) * torch.inf).backward()
+        with pytest.raises(es.NonFiniteGradient):
+            optimizer.step()
+        optimizer.zero_grad()
+
+
+@pytest.mark.parametrize("is_reentrant", [False, True])
+def test_the_backward_thread_acts_for_the_thread_that_started_the_pass(small, name, is_reentrant):
+    """Two threads train at once, and each recomputation must see the pipeline of its own."""
+    seen, started = [], threading.Barrier(2, timeout=60)
+
+    def loop(number):
+        model = est.convert(Clicks(2), small, ADAGRAD, name=f"{name}-{number}").to(DEVICE)
+        for ids in est.pipeline(model, batches(2)[:2]):
+            own = (threading.get_ident(), ahead.engine_of(small))
+
+            def block(x, own=own, ids=ids):
+                seen.append((threading.get_ident() == own[0], ahead.engine_of(small) is own[1]))
+                return model(ids) * x
+
+            def outer(x, block=block):
+                return checkpoint(block, x * 1, use_reentrant=is_reentrant)
+
+            started.wait()
+            checkpoint(outer, torch.ones((), device=DEVICE, requires_grad=True), use_reentrant=is_reentrant).backward()
+
+    on_ranks(2, loop)
+    assert set(seen) == {(True, True), (False, True)}
+
+
+def test_a_checkpointed_block_that_takes_only_ids_gets_its_gradient(small, name):
+    module = est.Embedding(table=small.create_table(name, 1, es.SGD(lr=1.0), es.Zeros()), device=DEVICE)
+    for _ in range(3):
+        checkpoint(lambda _: module([1]), torch.ones(1, requires_grad=True), use_reentrant=True).cpu().sum().backward()
+    assert module.table.pull([1]).item() == -3
+
+
+def test_the_error_of_a_push_by_the_backward_thread_reaches_the_loop(small, name):
+    model = est.convert(Clicks(2), small, ADAGRAD, name=name).to(DEVICE)
+    with pytest.raises(es.UnknownTable), es.connect(small.endpoints) as other:
+        for ids in est.pipeline(model, batches(2)[:1]):
+            loss = model(ids)
+            other.drop_table(model.history.table.name)
+            loss.backward()
+            has_deferred = bool(small._deferred.pending)
+    assert has_deferred
+
+
+def test_dense_tensors_share_the_copies_of_the_rows(small, name):
+    results = []
+    for device in (DEVICE, "cpu"):
+        torch.manual_seed(0)
+        layers, title = nn.Sequential(nn.Linear(DIM, 3), nn.Linear(3, 1)).to(device), f"{name}-{len(results)}"
+        table = small.create_table(title, DIM, ADAGRAD, es.Constant(0.5))
+        dense = est.DenseParameters(layers, small, f"{title}-layers", optimizer=ADAGRAD)
+        group = est.EmbeddingGroup({"item": est.Embedding(table=table, device=device)}, dense)
+        for ids in batches(1)[:3]:
+            before = copy.copy(traffic)
+            layers(group({"item": ids})["item"]).square().mean().backward()
+        assert traffic is None or device == "cpu" or traffic - before == {"up": 1, "down": 1, "waits": 1}
+        results.append([torch.from_numpy(table.pull(np.arange(ROWS))), *dense.state_dict().values()])
+    assert_equal(*results)
+
+
+def test_resume_repeats_the_devices_dropout(small, name, tmp_path):
+    def run(title, stop):
+        torch.manual_seed(0)
+        model = nn.Sequential(nn.Embedding(ROWS, DIM), nn.Dropout(), nn.Linear(DIM, 1))
+        est.convert(model, small, ADAGRAD, name=title, if_exists="resume").to(DEVICE)
+        with small.job(title, 1).worker(0) as worker:
+            optimizer = est.Optimizer(model, worker, local=torch.optim.Adam(model.parameters()))
+            start = est.resume(worker, model, optimizer, torch.default_generator, directory=tmp_path)
+            for ids in batches(1)[start:stop]:
+                model(ids).square().mean().backward()
+                optimizer.step()
+                optimizer.zero_grad()
+                worker.tick()
+        return weights_of(model)
+
+    run(name, 2)
+    assert_equal(run(name, 4), run(f"{name}-whole", 4))

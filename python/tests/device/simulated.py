@@ -1,0 +1,296 @@
+"""An accelerator for machines without one: it computes with the CPU's kernels, and enforces the rules of a GPU.
+
+- Its tensors are plain ``torch.Tensor`` objects, which neither NumPy nor an operator with host tensors accepts.
+- Backward passes run on PyTorch's thread for the device, and random numbers come from its own generator.
+- A non-blocking copy to pinned memory arrives only when the host waits. The source of one from pinned memory must not
+  change until then.
+- The process group `BACKEND` takes only its tensors.
+
+`traffic` counts copies and waits. It has one device and one stream, no sparse tensors, and says nothing about speed.
+A process can register only one such device, before its first backward pass.
+"""
+
+import collections
+import contextlib
+import ctypes
+import functools
+import threading
+
+import torch
+import torch.distributed as dist
+from torch.utils import _device, backend_registration
+from torch.utils._pytree import tree_flatten
+
+NAME, BACKEND = "simulated", "simulated_collectives"
+#: Its keys are "up", "down" and "waits".
+traffic = collections.Counter()
+
+_aten = torch.ops.aten
+_CPU_KERNEL = torch.DispatchKeySet(torch.DispatchKey.CPU)
+#: These take indices from the host.
+_INDEXING = (_aten.index, _aten._index_put_impl_, _aten.index_put_)
+_generator = torch.Generator()
+
+
+class Stream:
+    """What the device has been given, and the host has not yet waited for."""
+
+    def __init__(self):
+        self._lock, self._queued = threading.RLock(), collections.deque()
+        self.started = self.ended = 0
+
+    def add(self, end):
+        with self._lock:
+            self._queued.append(end)
+            self.started += 1
+
+    def wait(self, position=None):
+        with self._lock:
+            traffic["waits"] += 1
+            while self.ended < (self.started if position is None else position):
+                self.ended += 1
+                self._queued.popleft()()
+
+
+_stream = Stream()
+
+
+class Event:
+    position = 0
+
+    def record(self, stream=None):
+        self.position = _stream.started
+
+    def synchronize(self):
+        _stream.wait(self.position)
+
+
+class Module(backend_registration._DummyBackendModule):
+    """``torch.simulated``, the counterpart of ``torch.cuda``."""
+
+    Event = Event
+    default_generators = (_generator,)
+
+    def synchronize(self, device=None):
+        _stream.wait()
+
+    def set_device(self, device):
+        pass
+
+    def manual_seed_all(self, seed):
+        _generator.manual_seed(seed)
+
+    def get_rng_state(self, device=None):
+        return _generator.get_state()
+
+    def set_rng_state(self, state, device=None):
+        _generator.set_state(state)
+
+    def get_amp_supported_dtype(self):
+        return [torch.float16, torch.bfloat16]
+
+
+backend_registration._setup_privateuseone_for_python_backend(NAME, Module())
+DEVICE = torch.device(NAME, 0)
+
+
+# Memory. A tensor of the device has a storage that only claims to be there.
+
+
+def _share(source, target):
+    """Gives `target` the memory and the geometry of `source`."""
+    memory = source.untyped_storage()
+    storage = torch._C._construct_storage_from_data_pointer(memory.data_ptr(), target.device, memory.nbytes())
+    storage.lender = memory
+    setter = _aten.set_.source_Storage_storage_offset
+    return setter.redispatch(_CPU_KERNEL, target, storage, source.storage_offset(), source.shape, source.stride())
+
+
+def _on_cpu(tensor):
+    return _share(tensor, _aten.empty([0], dtype=tensor.dtype, device="cpu")) if tensor.device == DEVICE else tensor
+
+
+def _on_device(tensor):
+    return _share(tensor, torch._C._acc.create_empty_tensor((0,), tensor.dtype))
+
+
+def _pinned(tensor):
+    tensor.untyped_storage().is_simulated_pinned = True
+    return tensor
+
+
+def _is_pinned(tensor, device=None):
+    return getattr(tensor.untyped_storage(), "is_simulated_pinned", False)
+
+
+def _bytes(tensor):
+    storage = tensor.untyped_storage()
+    return ctypes.string_at(storage.data_ptr(), storage.nbytes())
+
+
+def _copy(source, target, non_blocking=False):
+    if not isinstance(source, torch.Tensor):
+        _on_cpu(target).fill_(source)
+        return target
+    values, memory = _on_cpu(source).detach(), _on_cpu(target).data
+    if source.device != target.device and target.numel():
+        traffic["down" if target.is_cpu else "up"] += 1
+        if not non_blocking or (target.is_cpu and not _is_pinned(target)):
+            _stream.wait()
+        elif target.is_cpu:
+            _stream.add(functools.partial(memory.copy_, values.clone()))
+            # As bytes, this makes NaN of floats and -1 of integers.
+            memory.fill_(255 if memory.dtype is torch.uint8 else torch.nan if memory.is_floating_point() else -1)
+            return target
+        elif _is_pinned(source):
+            _stream.add(functools.partial(_require_bytes, source, _bytes(source)))
+    memory.copy_(values)
+    return target
+
+
+def _require_bytes(source, expected):
+    if _bytes(source) != expected:
+        raise RuntimeError("pinned memory changed during a non-blocking copy")
+
+
+def _to_copy(source, non_blocking=False, pin_memory=None, device=None, **options):
+    target = torch.empty_like(source, device=device or source.device, **options)
+    if non_blocking and target.is_cpu:
+        _pinned(target)
+    return _copy(source, target, non_blocking)
+
+
+# Operators.
+
+
+@contextlib.contextmanager
+def _own_generator():
+    hosts = torch.get_rng_state()
+    torch.set_rng_state(_generator.get_state())
+    try:
+        yield
+    finally:
+        _generator.set_state(torch.get_rng_state())
+        torch.set_rng_state(hosts)
+
+
+class Traits:
+    def __init__(self, operator):
+        arguments, tags, packet = operator._schema.arguments, {*operator.tags}, operator.overloadpacket
+        self.needs_no_values = operator.is_view or packet in (_aten.set_, _aten.is_set_to)
+        self.is_indexing = packet in _INDEXING
+        self.waits = not self.is_indexing and tags & {torch.Tag.data_dependent_output, torch.Tag.dynamic_output_shape}
+        self.is_random = torch.Tag.nondeterministic_seeded in tags
+        self.has_device = any(one.name == "device" for one in arguments)
+        self.tensor_places = [at for at, one in enumerate(arguments) if str(one.type) == "Tensor"]
+
+
+_traits_of = functools.cache(Traits)
+
+
+def _mapped(function, value):
+    """Applies a function to the tensors and generators in nested arguments."""
+    if isinstance(value, (torch.Tensor, torch.Generator)):
+        return function(value)
+    if type(value) in (list, tuple):
+        return type(value)([_mapped(function, one) for one in value])
+    return {key: _mapped(function, one) for key, one in value.items()} if type(value) is dict else value
+
+
+def _operate(operator, *args, **kwargs):
+    traits, pairs = _traits_of(operator), []
+    if traits.needs_no_values:
+        return operator.redispatch(_CPU_KERNEL, *args, **kwargs)
+
+    def check(one):
+        if isinstance(one, torch.Generator) or (one.is_cpu and one.dim()):
+            raise RuntimeError(f"{operator} on {DEVICE} got a {type(one).__name__} of the CPU")
+
+    def lend(tensor):
+        host = _on_cpu(tensor)
+        # Only a tensor that owns its memory can be resized.
+        if operator.overloadpacket is _aten.resize_ or not tensor.numel():
+            host = host.clone()
+        pairs.append((host, tensor))
+        return host
+
+    def take_back(host):
+        tensor = next((tensor for lent, tensor in pairs if lent is host), None)
+        if tensor is None:
+            return _on_device(host)
+        return tensor if (host.data_ptr(), host.shape) == (tensor.data_ptr(), tensor.shape) else _share(host, tensor)
+
+    _mapped(check, (args[0], args[2:]) if traits.is_indexing else (args, kwargs))
+    if traits.waits:
+        _stream.wait()
+    args, kwargs = _mapped(lend, (args, kwargs))
+    if traits.has_device:
+        kwargs["device"] = torch.device("cpu")
+    # The dispatcher has unwrapped the numbers among the tensors, so they need another overload.
+    has_number = any(at < len(args) and not isinstance(args[at], torch.Tensor) for at in traits.tensor_places)
+    with _own_generator() if traits.is_random else contextlib.nullcontext():
+        result = (operator.overloadpacket if has_number else operator)(*args, **kwargs)
+    return _mapped(take_back, result)
+
+
+def _empty(*size, pin_memory=False, **options):
+    tensor = _plain_empty(*size, **options)
+    return _pinned(tensor) if pin_memory else tensor
+
+
+def _moved_storage(storage, device=None):
+    """``deepcopy`` and ``torch.load`` would need an allocator of the device."""
+    whole = _aten.empty([0], dtype=torch.uint8, device=storage.device).set_(storage)
+    return whole.to(device or storage.device, copy=True).untyped_storage()
+
+
+# The default device applies to the functions that PyTorch has listed once.
+_device._device_constructors()
+_plain_empty, torch.empty = torch.empty, _empty
+torch.UntypedStorage.clone = _moved_storage
+torch.serialization.register_package(
+    0, lambda storage: None, lambda storage, place: _moved_storage(storage, DEVICE) if NAME in place else None
+)
+_fallbacks, _kernels = torch.library.Library("_", "IMPL"), torch.library.Library("aten", "IMPL")
+_fallbacks.fallback(_operate, "PrivateUse1")
+_fallbacks.fallback(torch.library.fallthrough_kernel, "AutocastPrivateUse1")
+_kernels.impl("_copy_from", _copy, "PrivateUse1")
+_kernels.impl("_to_copy", _to_copy, "PrivateUse1")
+_kernels.impl("mse_loss", functools.partial(_operate, _aten.mse_loss.default), "PrivateUse1")
+_kernels.impl("is_pinned", _is_pinned, "CPU")
+_kernels.impl("_pin_memory", lambda tensor, device=None: _pinned(tensor.clone()), "CPU")
+for _key in ("PrivateUse1", "AutogradPrivateUse1"):
+    # ``Module.to()`` then keeps the parameter objects, as it does for CUDA.
+    _kernels.impl("_has_compatible_shallow_copy_type", lambda one, other: one.layout == other.layout, _key)
+
+
+# Collectives.
+
+
+class Group(dist.ProcessGroup):
+    _device_types = (DEVICE,)
+
+    def __init__(self, store, rank, size, timeout):
+        super().__init__(rank, size)
+        self._transport = dist.ProcessGroupGloo(store, rank, size, timeout)
+
+    def getBackendName(self):
+        return BACKEND
+
+    def _run(self, name, *args, **kwargs):
+        tensors = [one for one in tree_flatten(args)[0] if isinstance(one, torch.Tensor)]
+        if any(one.is_cpu for one in tensors):
+            raise RuntimeError(f"{name} of {BACKEND} got a tensor of the CPU")
+        getattr(self._transport, name)(*_mapped(_on_cpu, args), *kwargs.values()).wait()
+        future = torch.futures.Future()
+        future.set_result(tensors)
+        return torch._C._distributed_c10d._create_work_from_future(future)
+
+    allgather = functools.partialmethod(_run, "allgather")
+    allreduce = functools.partialmethod(_run, "allreduce")
+    barrier = functools.partialmethod(_run, "barrier")
+    broadcast = functools.partialmethod(_run, "broadcast")
+    alltoall_base = all_to_all_single = functools.partialmethod(_run, "alltoall_base")
+
+
+dist.Backend.register_backend(BACKEND, Group, devices=[NAME])
