@@ -28,13 +28,24 @@ import evershard as es
 from evershard.demo import data
 from evershard.local import _free, find_binary
 
-multiprocessing.set_forkserver_preload(["torch", "torch._dynamo", "pytest"])
+multiprocessing.set_forkserver_preload(["torch", "torch._dynamo", "pytest", "evershard.torch", "forks"])
 
 PROTO = pathlib.Path(__file__).parents[2] / "proto"
 _numbers = itertools.count(1)
 # For clusters that lose no node: fewer heartbeats while idle, and no elections on a busy machine.
 CALM = ["--heartbeat-ms", "200", "--election-min-ms", "1000", "--election-max-ms", "1500"]
 PORTS_PER_PROCESS = 24
+
+
+def pytest_configure(config):
+    """Keeps xdist from sorting the files again."""
+    config.option.loadscopereorder = False
+
+
+def pytest_collection_modifyitems(items):
+    """Runs the files that use `cluster` last, because its nodes also take CPU time while they are idle."""
+    late = {item.path for item in items if "cluster" in item.fixturenames}
+    items.sort(key=lambda item: item.path in late)
 
 
 def pytest_collection_finish():

@@ -1,4 +1,4 @@
-"""The examples as a newcomer runs them: a few steps each, against the cluster of the session."""
+"""The examples as a newcomer runs them: a few steps each, against the single node of the session."""
 
 import os
 import pathlib
@@ -8,6 +8,7 @@ import subprocess
 import sys
 from xml.etree import ElementTree
 
+import forks
 import pytest
 
 pytest.importorskip("torch")
@@ -15,10 +16,14 @@ pytest.importorskip("torch")
 ROOT = pathlib.Path(__file__).resolve().parents[2]
 
 
+def attempt(example, *flags, **options):
+    """Forks the example and its workers. The test of Ctrl-C starts them as a user does."""
+    return forks.run(ROOT / "examples" / f"{example}.py", *flags, forks=True, **options)
+
+
 def run(example, cluster, *flags):
     """What it prints; it must end by itself, and have nothing to complain about."""
-    command = [sys.executable, str(ROOT / "examples" / f"{example}.py"), "--endpoints", ",".join(cluster.endpoints), *flags]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=120, check=False)
+    done = attempt(example, "--endpoints", ",".join(cluster.endpoints), *flags)
     assert (done.returncode, done.stderr) == (0, ""), done.stdout
     return done.stdout
 
@@ -31,49 +36,47 @@ def figure(name, output):
     return float(found.group(1))
 
 
-def test_matrix_factorization_in_step_is_the_same_each_time(cluster, name, movielens):
-    outputs = [run("matrix_factorization", cluster, "--steps", "20", "--batch", "256", "--name", f"{name}-{n}") for n in "ab"]
+def test_matrix_factorization_in_step_is_the_same_each_time(small, name, movielens):
+    outputs = [run("matrix_factorization", small, "--steps", "20", "--batch", "256", "--name", f"{name}-{n}") for n in "ab"]
     first, second = (figure("RMSE", output) for output in outputs)
     assert first == second, "in step, nothing depends on who is faster"
     assert 0.9 < first < 1.2
     assert re.search(r"means of films and people +0\.94", outputs[0])
     assert "10,240 ratings" in outputs[0]
-    again = run("matrix_factorization", cluster, "--steps", "20", "--batch", "256", "--name", f"{name}-a")
+    again = run("matrix_factorization", small, "--steps", "20", "--batch", "256", "--name", f"{name}-a")
     assert figure("RMSE", again) == first and "\n0 ratings" in again, "a job that is done has no steps left"
 
 
-def test_dlrm_prints_its_figures(cluster, name, movielens):
-    output = run("dlrm", cluster, "--steps", "20", "--name", name, "--staleness", "0")
+def test_dlrm_prints_its_figures(small, name, movielens):
+    output = run("dlrm", small, "--steps", "20", "--name", name, "--staleness", "0")
     assert 0.5 < figure("test AUC", output) < 1.0
     assert "20,480 ratings" in output
 
 
 @pytest.mark.parametrize("example", ["dlrm", "matrix_factorization"])
-def test_a_step_that_takes_more_than_there_is_is_refused_in_one_line(cluster, name, movielens, example):
-    command = [sys.executable, str(ROOT / "examples" / f"{example}.py"), "--endpoints", ",".join(cluster.endpoints)]
-    command += ["--name", name, "--workers", "2", "--batch", "60000"]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
+def test_a_step_that_takes_more_than_there_is_is_refused_in_one_line(small, name, movielens, example):
+    done = attempt(example, "--endpoints", ",".join(small.endpoints), "--name", name, "--workers", "2", "--batch", "60000")
     assert done.returncode == 1 and re.fullmatch(r"--batch 60000 .*at most 45000\n", done.stderr), done.stderr
-    assert not any(table.startswith(f"{name}.") for table in cluster.tables())
+    assert not any(table.startswith(f"{name}.") for table in small.tables())
 
 
-def test_a_worker_of_dlrm_is_replaced(cluster, name, movielens):
-    output = run("dlrm", cluster, "--steps", "60", "--name", name, "--kill-worker")
+def test_a_worker_of_dlrm_is_replaced(small, name, movielens):
+    output = run("dlrm", small, "--steps", "60", "--name", name, "--kill-worker")
     assert "kill -9 of worker 0" in output
     assert 0.5 < figure("test AUC", output) < 1.0
-    assert [worker["clock"] for worker in cluster.job(name, workers=2).describe()["workers"]] == [60, 60]
+    assert [worker["clock"] for worker in small.job(name, workers=2).describe()["workers"]] == [60, 60]
 
 
 @pytest.mark.parametrize("flags", [[], ["--staleness", "any", "--workers", "1"], ["--staleness", "0"]])
-def test_click_model_prints_its_figures(cluster, name, flags):
-    output = run("click_model", cluster, "--steps", "6", "--batch", "128", "--test", "2000", "--name", name, *flags)
+def test_click_model_prints_its_figures(small, name, flags):
+    output = run("click_model", small, "--steps", "6", "--batch", "128", "--test", "2000", "--name", name, *flags)
     assert 0.4 < figure("test AUC", output) < 0.9
     assert re.search(r"^ +\d+ +\d+ +[\d,]+ +[\d,]+ +[\d,]+ +0\.\d{4} +0\.\d{4}$", output, re.MULTILINE), output
 
 
-def test_ctrl_c_ends_an_example_with_one_line(cluster, name):
+def test_ctrl_c_ends_an_example_with_one_line(small, name):
     """To the whole process group, as a terminal sends it, once training is under way."""
-    command = [sys.executable, "-u", str(ROOT / "examples" / "click_model.py"), "--endpoints", ",".join(cluster.endpoints)]
+    command = [sys.executable, "-u", str(ROOT / "examples" / "click_model.py"), "--endpoints", ",".join(small.endpoints)]
     command += ["--name", name, "--batch", "64", "--test", "500", "--every", "0.1"]
     example = subprocess.Popen(
         command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True, start_new_session=True
@@ -87,19 +90,17 @@ def test_ctrl_c_ends_an_example_with_one_line(cluster, name):
     finally:
         example.kill()
     assert (example.returncode, errors.strip()) == (130, "interrupted")
-    described = cluster.job(name, workers=2, staleness=2).describe()
+    described = small.job(name, workers=2, staleness=2).describe()
     assert [worker["state"] for worker in described["workers"]] == ["done", "done"], "they left, and nobody waits for them"
 
 
 def test_what_the_cluster_refuses_is_one_line():
-    command = [sys.executable, str(ROOT / "examples" / "click_model.py"), "--endpoints", "localhost", "--steps", "1"]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
+    done = attempt("click_model", "--endpoints", "localhost", "--steps", "1")
     assert done.returncode == 1 and re.fullmatch(r"InvalidArgument: .*http://host:port\n", done.stderr), done.stderr
 
 
 def test_online_trains_each_rating_once_and_serves_it(binary, movielens, tmp_path):
-    command = [sys.executable, str(ROOT / "examples" / "online.py"), "--ratings", "6000", "--rate", "2000"]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=300, check=False, cwd=tmp_path)
+    done = attempt("online", "--ratings", "6000", "--rate", "2000", cwd=tmp_path)
     assert done.returncode == 0, done.stdout + done.stderr
     assert "kill -9 of worker 0" in done.stdout and "kill -9 of node" in done.stdout
     assert "6,000 ratings were written, 6,000 trained and 6,000 served" in done.stdout

@@ -1,11 +1,9 @@
 """What torchrun tells, and a real torchrun whose worker dies and is started again."""
 
-import os
 import re
-import subprocess
-import sys
 import textwrap
 
+import forks
 import numpy as np
 import pytest
 
@@ -71,12 +69,11 @@ with job.worker(here.rank) as worker:
 def test_torchrun_restarts_a_worker_that_dies_and_every_step_counts_once(cluster, sgd, tmp_path):
     script = tmp_path / "train.py"
     script.write_text(textwrap.dedent(SCRIPT))
-    command = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc_per_node", "2"]
-    command += ["--max_restarts", "2", "--monitor_interval", "0.2", str(script), ",".join(cluster.endpoints), sgd.name]
+    command = ["-m", "torch.distributed.run", "--standalone", "--nproc_per_node", "2"]
+    command += ["--max_restarts", "2", "--monitor_interval", "0.2", "--run_path", str(script), ",".join(cluster.endpoints), sgd.name]
     # Said, because torch 1.13 under Python 3.11 cannot read its own defaults of these: Std(0) is no member to it.
-    command[3:3] = ["--redirects", "1", "--tee", "1", "--log_dir", str(tmp_path / "logs")]
-    environment = {**os.environ, "OMP_NUM_THREADS": "1"}
-    done = subprocess.run(command, capture_output=True, text=True, timeout=120, check=False, env=environment)
+    command[2:2] = ["--redirects", "1", "--tee", "1", "--log_dir", str(tmp_path / "logs")]
+    done = forks.run(*command, timeout=120, forks=True)
     assert done.returncode == 0, done.stderr
     for rank in range(2):
         assert f"rank {rank} restart 0 begins at 0" in done.stdout

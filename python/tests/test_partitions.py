@@ -1,10 +1,8 @@
 """Leased data. Training adds 1 to each sample's row, so a pull shows how often each sample counted."""
 
-import ast
+import multiprocessing
 import os
 import signal
-import subprocess
-import sys
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -80,10 +78,14 @@ def work(endpoint, name, staleness, rank, fates):
 
 def run(cluster, name, staleness, *fates):
     """Runs one process for each fate."""
-    calls = [repr((cluster.endpoints[0], name, staleness, rank, fates)) for rank in range(len(fates))]
-    processes = [subprocess.Popen([sys.executable, __file__, call]) for call in calls]
+    context, shared = multiprocessing.get_context("forkserver"), (cluster.endpoints[0], name, staleness)
+    processes = [context.Process(target=work, args=(*shared, rank, fates)) for rank in range(len(fates))]
+    for process in processes:
+        process.start()
     try:
-        assert [one.wait(60) for one in processes] == [-signal.SIGKILL if fate else 0 for fate in fates]
+        for process in processes:
+            process.join(60)
+        assert [one.exitcode for one in processes] == [-signal.SIGKILL if fate else 0 for fate in fates]
     finally:
         for process in processes:
             process.kill()
@@ -246,10 +248,6 @@ def test_misuse_is_refused(small, name):
 
 def test_the_fingerprint_is_stable():
     assert es.Partitions([Path("a"), ("b", np.int64(1)), range(3)], 1, list)._fingerprint == 3426665573253889209
-
-
-if __name__ == "__main__":
-    work(*ast.literal_eval(sys.argv[1]))
 
 
 @pytest.mark.parametrize("options", [{}, {"micro_batches": 4}, {"lookahead": 1}])

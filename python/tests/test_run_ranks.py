@@ -2,11 +2,11 @@
 
 import contextlib
 import os
-import subprocess
 import sys
 import warnings
 from pathlib import Path
 
+import forks
 import torch
 from torch import nn
 from torch.utils.data import DataLoader, DistributedSampler
@@ -53,11 +53,11 @@ def main(endpoints, namespace, home):
 
 
 def test_torchrun_restarts_end_with_the_same_bits(small, name, tmp_path):
-    launcher = [sys.executable, "-m", "torch.distributed.run", "--nproc-per-node=2", "--max-restarts=1"]
+    launcher = ["-m", "torch.distributed.run", "--nproc-per-node=2", "--max-restarts=1"]
     launcher += ["--rdzv-backend=c10d", "--rdzv-endpoint=127.0.0.1:0", "--local-addr=127.0.0.1"]
     command = [*launcher, __file__, ",".join(small.endpoints), name, tmp_path]
-    environment = {**os.environ, "GLOO_SOCKET_IFNAME": "lo"}
-    done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=240)
+    # These ranks are new interpreters, so the test also covers how they exit.
+    (done,) = forks.run_together(command, [{"GLOO_SOCKET_IFNAME": "lo"}])
     assert done.returncode == 0, done.stderr
     for rank in range(2):
         is_restart, killed, calm, sharded = torch.load(tmp_path / f"{rank}.pt")

@@ -1,11 +1,10 @@
 """A small model and training loop that the PyTorch tests run with and without the cluster."""
 
 import copy
-import os
-import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
 
+import forks
 import torch
 from torch import nn
 
@@ -85,19 +84,17 @@ def on_ranks(count, function):
 
 
 def torchrun(logs, restarts, *arguments):
-    """Runs two ranks on loopback and returns their output."""
+    """Runs two ranks on loopback and returns their output. Without restarts, they need only torchrun's variables."""
     port = sys.modules["evershard.local"].free_ports(1)  # Looked up late, because conftest.py replaces it.
-    command = [
-        sys.executable,
-        "-m",
-        "torch.distributed.run",
-        "--nproc_per_node=2",
-        f"--max_restarts={restarts}",
-    ]
-    command += ["--master_addr=127.0.0.1", f"--master_port={port}", "--monitor_interval=0.2"]
-    # PyTorch 1.13 on Python 3.11 cannot parse its own defaults for these options.
-    command += ["--redirects=1", "--tee=1", f"--log_dir={logs}", *map(str, arguments)]
-    environment = {**os.environ, "GLOO_SOCKET_IFNAME": "lo"}
-    done = subprocess.run(command, capture_output=True, text=True, timeout=300, check=False, env=environment)
-    assert done.returncode == 0, done.stdout + done.stderr
-    return done.stdout
+    environments = [{"GLOO_SOCKET_IFNAME": "lo"}]
+    if restarts:
+        launcher = ["-m", "torch.distributed.run", "--nproc_per_node=2", f"--max_restarts={restarts}"]
+        launcher += ["--master_addr=127.0.0.1", f"--master_port={port}", "--monitor_interval=0.2", "--run_path"]
+        # PyTorch 1.13 on Python 3.11 cannot parse its own defaults for these options.
+        arguments = [*launcher, "--redirects=1", "--tee=1", f"--log_dir={logs}", *arguments]
+    else:
+        shared = {**environments[0], "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(port), "WORLD_SIZE": "2"}
+        environments = [{**shared, "RANK": rank, "LOCAL_RANK": rank} for rank in "01"]
+    done = forks.run_together(arguments, environments, forks=restarts > 0)
+    assert not any(one.returncode for one in done), "".join(one.stdout + one.stderr for one in done)
+    return "".join(one.stdout for one in done)
