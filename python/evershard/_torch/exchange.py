@@ -332,6 +332,7 @@ def _deliver(gradients: list) -> None:
 def _route(gradients: list) -> None:
     pushes: dict[tuple, Accumulation] = {}
     optimizers = set()
+    held: tuple = ()
     for request, worker, group, ids, rows, counts in _after_hooks(gradients):
         member, optimizer = request.member, request.member._optimizer
         if optimizer is not None and optimizer not in optimizers:
@@ -349,8 +350,10 @@ def _route(gradients: list) -> None:
             )
             sums.add(cluster, worker, [(request.table, ids, rows, request.lr)], counts)
             sums._members.add(member)
-        if isinstance(worker, Worker):
-            step_of(worker).holders.add(optimizer or sums)
+        # Most tables have the worker and the holder of the one before.
+        if worker is not None and held != (worker, optimizer or sums) and isinstance(worker, Worker):
+            held = (worker, optimizer or sums)
+            step_of(worker).holders.add(held[1])
     loss_scaling.clear()
     # All ranks must run their collectives in the same order.
     for optimizer in sorted(optimizers, key=lambda optimizer: optimizer._weights[0].table.name):

@@ -136,7 +136,7 @@ def private_memory(grads: Sequence[torch.Tensor]) -> list[torch.Tensor] | None:
     """
     if private.storage_users is None or {grad.layout for grad in grads} != {torch.strided}:
         return None
-    addresses = [private.storage_address(grad) for grad in grads]
+    addresses = private.storage_addresses(grads)
     users, memory = collections.Counter(addresses), []
     for address, grad in dict(zip(addresses, grads)).items():
         storage = grad.untyped_storage()

@@ -52,7 +52,7 @@ unsafe_view = torch.ops.aten._unsafe_view.default
 unsafe_view = getattr(unsafe_view, "_op", unsafe_view)
 #: Decorates code that ``torch.compile`` must run as it is.
 eager: Callable[[Any], Any] = getattr(torch, "_disable_dynamo", lambda function: function)
-#: How many objects refer to the storage at a `storage_address`. None if PyTorch cannot tell.
+#: How many objects refer to the storage at one of `storage_addresses`. None if PyTorch cannot tell.
 storage_users: Callable[[int], int] | None = getattr(torch._C, "_storage_Use_Count", None)
 #: Private operations that reach ``__torch_function__``.
 UNSCALE = "_amp_foreach_non_finite_check_and_unscale_"
@@ -60,8 +60,8 @@ FOREACH_NORM = "_foreach_norm"
 WITHOUT_VALUES = ("_is_view", "_has_compatible_shallow_copy_type")
 
 
-def storage_address(tensor: torch.Tensor) -> int:
-    return int(tensor.untyped_storage()._cdata)
+def storage_addresses(tensors: Iterable[torch.Tensor]) -> list[int]:
+    return [tensor.untyped_storage()._cdata for tensor in tensors]
 
 
 def is_dtensor(value: Any) -> bool:
