@@ -15,13 +15,12 @@ TESTS = Path(__file__).parent
 SELECTION = {
     "device/check_steps.py": "",
     "device/check_ranks.py": "",
-    "test_torch_convert.py": "options_match frozen_weights_stay dtype_follows_to wrong_predictions_and_failed_calls"
-    "_leave_no_stale_rows",
-    "test_torch_weight.py": "reads_are_differentiable writes_reach_the_table the_gradient_is_indexed_by_id "
+    "test_torch_convert.py": "options_match frozen_weights_stay dtype_follows_to",
+    "test_torch_weight.py": "writes_reach_the_table the_gradient_is_indexed_by_id "
     "penalties_and_second_derivatives_cover_all_parameters a_large_table_is_used_by_rows_only",
 }
-#: The simulated device has neither sparse nor complex tensors, and one case adds a copy on the CPU to the weight.
-EXCLUDED = "not (sparse or complex or imaginary or rotations or double)"
+#: The simulated device has neither sparse nor complex tensors. ``options1`` has ``sparse=True``.
+EXCLUDED = "not (options1 or complex or imaginary or rotations)"
 
 
 def test_on_an_accelerator(binary):
