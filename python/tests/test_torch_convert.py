@@ -15,6 +15,7 @@ import evershard as es
 import evershard.torch as est
 from evershard import initialize_once
 from evershard._torch import upload
+from evershard._torch.compat import private
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*is shared with another model")
 
@@ -179,7 +180,7 @@ class Looping(nn.Module):
         return self.layers[1](self.layers[0](torch.cat(rows, 1))).square().mean()
 
 
-@pytest.mark.skipif(torch.__version__ < "2.6", reason="an older PyTorch does not tell whether it compiles")
+@pytest.mark.skipif(private.is_under_compile is bool, reason="an older PyTorch does not tell whether it compiles")
 def test_lookups_in_a_loop_leave_the_layers_compiled(small, name):
     (ours, plain), nodes = pair(small, name, Looping), []
     compiled = {ours: torch.compile(ours, backend=lambda graph, _: nodes.extend(graph.graph.nodes) or graph.forward)}
