@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
-import threading
 import weakref
 from collections import deque
 from collections.abc import Callable
@@ -12,6 +11,7 @@ from typing import Any, NamedTuple, Protocol
 
 from evershard._step.hooks import Hook, Progress, Slot, Tick
 from evershard._step.step import Step
+from evershard._step.threads import Owner, owner
 from evershard.errors import InvalidArgument
 
 ONE_BATCH_PER_TICK = (
@@ -84,12 +84,12 @@ class OpenStep(Hook):
         self.iterator: Iteration | None = None
         #: The steps that the loop has taken, without their batches. Each tick records the oldest.
         self._progress: deque[Leased] = deque()
-        self._thread = 0
+        self._thread: Owner | None = None
 
     @property
     def current(self) -> Leased | None:
         """What the calling thread's next tick records."""
-        return self._progress[0] if self._thread == threading.get_ident() and self._progress else None
+        return self._progress[0] if self._thread is owner() and self._progress else None
 
     def begin_iteration(self, iteration: Iteration) -> None:
         """Replaces the previous loop. A batch that it took and did not train is yielded again."""
@@ -108,7 +108,7 @@ class OpenStep(Hook):
     def bind(self, leased: Leased) -> None:
         """Makes a tick of this thread record `leased`: the next one that has nothing else to record."""
         self._progress.append(leased._replace(batch=None))
-        self._thread = threading.get_ident()
+        self._thread = owner()
 
     def extend(self, progress: list[Progress]) -> None:
         """Adds the progress of empty partitions to the step that was bound last."""
