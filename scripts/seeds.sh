@@ -9,7 +9,7 @@ from="${FROM:-1000}"
 
 scripts/setup.sh test
 use_rocksdb
-cargo_args=(--locked --workspace --features evershard/failpoints --test simulation)
+cargo_args=("${WORKSPACE[@]}" --test simulation)
 cargo nextest run "${cargo_args[@]}" --no-run
 
 # Seeds $3 to $4 of the test $2 in the binary $1, each $5 steps long.

@@ -26,7 +26,7 @@ use std::time::Duration;
 
 use evershard_proto::shard_command::ShardCommand;
 use evershard_raft::Runtime;
-use openraft_rt_sim::SimRuntime;
+use evershard_test_runtime::{SimRuntime, Trace};
 use parking_lot::Mutex;
 use sim::client::{Client, Ledger};
 use sim::model::{CELLS, SESSIONS, SUMS, schemas};
@@ -213,16 +213,14 @@ struct Run {
     looks: u64,
     digests: u64,
     counts: Arc<Counts>,
-    /// Crc of every scheduling decision.
-    trace: u32,
+    trace: Trace,
 }
 
-/// Lives through a seed. A trace of every scheduling decision is kept only when asked for: it takes time.
-fn run(seed: u64, steps: u64, is_traced: bool) -> Run {
+/// Lives through a seed.
+fn run(seed: u64, steps: u64) -> Run {
     let _running = Running { binary: "evershard::simulation", seed, steps };
     let ledger = Arc::<Mutex<Ledger>>::default();
     let mut runtime = SimRuntime::with_seed(seed);
-    runtime.record_trace(is_traced);
     let mut run = runtime.block_on(async {
         let mut world = World::over(Shared::new(), seed);
         live_through(&mut world, &ledger, steps).await;
@@ -236,14 +234,10 @@ fn run(seed: u64, steps: u64, is_traced: bool) -> Run {
             looks: oracle.looks,
             digests: world.shared.model.lock().digests_compared,
             counts: Arc::clone(&world.shared.counts),
-            trace: 0,
+            trace: Trace::default(),
         }
     });
-    let mut hash = crc32fast::Hasher::new();
-    for event in runtime.take_trace() {
-        hash.update(event.as_bytes());
-    }
-    run.trace = hash.finalize();
+    run.trace = runtime.trace();
     run
 }
 
@@ -255,7 +249,7 @@ fn every_push_counts_once_and_replicas_are_equal() {
         let steps = steps(1_000);
         // Before it: a seed that breaks something is known by its number.
         println!("seed {seed}");
-        let run = run(seed, steps, false);
+        let run = run(seed, steps);
         println!(
             "  {} pushes, {} answered again, {} restarts, {} lease reads, {} looks, {} digests compared, {:?}",
             run.pushes, run.repeated, run.restarts, run.lease_reads, run.looks, run.digests, run.counts
@@ -291,7 +285,7 @@ fn every_push_counts_once_and_replicas_are_equal() {
 
 #[test]
 fn the_same_seed_gives_the_same_run() {
-    let (first, second) = (run(42, 150, true), run(42, 150, true));
+    let (first, second) = (run(42, 150), run(42, 150));
     assert_eq!((first.trace, first.pushes), (second.trace, second.pushes));
-    assert_ne!(first.trace, run(43, 150, true).trace, "the seed matters");
+    assert_ne!(first.trace, run(43, 150).trace, "the seed matters");
 }

@@ -9,7 +9,7 @@ use std::process::Command;
 use cargo_metadata::{DependencyKind, Metadata, MetadataCommand};
 
 /// Who may name whom (of ours). Tests may name more: see `TEST_ARROWS`.
-const ARROWS: [(&str, &[&str]); 18] = [
+const ARROWS: [(&str, &[&str]); 19] = [
     ("evershard-cli", &[]),
     ("evershard-proto", &[]),
     ("evershard-storage", &[]),
@@ -33,6 +33,7 @@ const ARROWS: [(&str, &[&str]); 18] = [
     ("evershard-client", &["evershard-proto", "evershard-security"]),
     ("evershard-formats", &[]),
     ("evershard-test-bucket", &[]),
+    ("evershard-test-runtime", &[]),
     (
         "evershardctl",
         &[
@@ -58,7 +59,7 @@ const ARROWS: [(&str, &[&str]); 18] = [
     ("evershard-python", &["evershard-client", "evershard-proto"]),
 ];
 /// The server's tests drive it as its users do; the tests of every format share their tools.
-const TEST_ARROWS: [(&str, &str); 15] = [
+const TEST_ARROWS: [(&str, &str); 17] = [
     ("evershard", "evershard-chaos"),
     ("evershard", "evershard-client"),
     ("evershard", "evershard-formats"),
@@ -74,14 +75,12 @@ const TEST_ARROWS: [(&str, &str); 15] = [
     ("evershard-checkpoint", "evershard-test-bucket"),
     ("evershardctl", "evershard-test-bucket"),
     ("evershard", "evershard-test-bucket"),
+    ("evershard-raft", "evershard-test-runtime"),
+    ("evershard", "evershard-test-runtime"),
 ];
 /// Crates that only one room may name.
-const ONLY: [(&str, &str); 4] = [
-    ("rocksdb", "evershard-storage"),
-    ("openraft", "evershard-raft"),
-    ("openraft-rt-tokio", "evershard-raft"),
-    ("pyo3", "evershard-python"),
-];
+const ONLY: [(&str, &str); 3] =
+    [("rocksdb", "evershard-storage"), ("openraft", "evershard-raft"), ("pyo3", "evershard-python")];
 /// The modules of `src/`, from the top. Each may import only from later lines. A group stands for its unlisted files.
 const LAYERS: &[&[&str]] = &[
     &["lib", "main"],

@@ -8,19 +8,20 @@
 //!
 //! Not here: what entries mean, where the log is (`log_store`), how snapshots travel (`snapshot`).
 
+use std::collections::VecDeque;
 use std::io;
-use std::marker::PhantomData;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
-use futures_util::{Stream, StreamExt};
+use futures_util::{Stream, TryStreamExt};
 use openraft::OptionalSend;
 use openraft::entry::RaftEntry as _;
 use openraft::storage::{ApplyResponder, EntryResponder, RaftSnapshotBuilder, RaftStateMachine, Snapshot};
 use parking_lot::Mutex;
 
 use crate::executor::{self, ApplyExecutor, WorkLost};
+use crate::log_store::LogStore;
 use crate::membership_codec;
 use crate::options::RaftLimits;
 use crate::snapshot::builder::LinkSource;
@@ -116,7 +117,7 @@ pub(crate) struct Applier<RT> {
     state: Arc<ApplierState>,
     links: LinkSource,
     limits: RaftLimits,
-    _runtime: PhantomData<fn() -> RT>,
+    log: LogStore<RT>,
 }
 
 /// Entries that are applied at once.
@@ -129,31 +130,42 @@ struct Batch<RT: Runtime> {
 impl<RT: Runtime> Applier<RT> {
     /// Takes over a state machine, asking it what recovery found.
     pub(crate) async fn open(
-        state_machine: Arc<dyn StateMachine>,
-        executor: Arc<dyn ApplyExecutor>,
-        lane: u64,
+        log: LogStore<RT>,
         links: LinkSource,
         limits: RaftLimits,
         state: Arc<ApplierState>,
     ) -> io::Result<Self> {
+        let LinkSource { state_machine, executor, lane, .. } = links.clone();
         let recovered = {
             let state_machine = Arc::clone(&state_machine);
             executor::run(&*executor, lane, move || state_machine.recovered()).await.map_err(lost)?
         };
         *state.applied.lock() = unpack(&recovered)?;
-        Ok(Self { state_machine, executor, lane, state, links, limits, _runtime: PhantomData })
+        Ok(Self { state_machine, executor, lane, state, links, limits, log })
     }
 
-    /// The entries that are applied at once; `None`: there are no more.
-    async fn gather<S>(&self, entries: &mut S) -> io::Result<Option<Batch<RT>>>
-    where
-        S: Stream<Item = Result<EntryResponder<TypeConfig<RT>>, io::Error>> + Unpin,
-    {
+    /// Takes the next entries to apply at once, and reads their commands from the log. `None`: there are no more.
+    async fn gather(
+        &self,
+        pending: &mut VecDeque<EntryResponder<TypeConfig<RT>>>,
+    ) -> io::Result<Option<Batch<RT>>> {
+        let Some(first) = pending.front().map(|(entry, _)| entry.log_id) else { return Ok(None) };
+        let mut count = pending.len().min(self.limits.apply_entries);
+        let is_unread =
+            |entry: &RaftEntry| matches!(&entry.payload, Payload::Normal(command) if !command.is_read());
+        if pending.range(..count).any(|(entry, _)| is_unread(entry)) {
+            let read = self.log.read_to_apply(first.index(), first.index() + count as u64).await?;
+            count = read.len();
+            let is_same = read.iter().zip(&*pending).all(|(read, (listed, _))| read.log_id == listed.log_id);
+            if read.is_empty() || !is_same {
+                return Err(self.fail(format!("the log no longer has the committed entries from {first} on")));
+            }
+            pending.iter_mut().zip(read).for_each(|((listed, _), read)| *listed = read);
+        }
         let mut batch = Batch { entries: Vec::new(), responders: Vec::new(), membership: None };
         let mut bytes = 0;
-        while bytes < self.limits.apply_bytes && batch.entries.len() < self.limits.apply_entries {
-            let Some(item) = entries.next().await else { break };
-            let (entry, responder) = item?;
+        while bytes < self.limits.apply_bytes && batch.entries.len() < count {
+            let Some((entry, responder)) = pending.pop_front() else { break };
             bytes += payload_bytes(&entry.payload);
             if let Payload::Membership(set) = &entry.payload {
                 batch.membership = Some(StoredMembership::new(Some(entry.log_id()), set.clone()));
@@ -161,7 +173,7 @@ impl<RT: Runtime> Applier<RT> {
             batch.entries.push(committed(entry));
             batch.responders.push(responder);
         }
-        Ok((!batch.entries.is_empty()).then_some(batch))
+        Ok(Some(batch))
     }
 
     async fn apply_batch(&self, batch: Batch<RT>) -> io::Result<()> {
@@ -233,7 +245,7 @@ impl<RT: Runtime> RaftStateMachine<TypeConfig<RT>> for Applier<RT> {
     where
         S: Stream<Item = Result<EntryResponder<TypeConfig<RT>>, io::Error>> + Unpin + OptionalSend,
     {
-        let mut entries = entries.fuse();
+        let mut entries = entries.try_collect().await?;
         let mut gathered = self.gather(&mut entries).await?;
         // The next batch is read, and announced, while this one is applied.
         while let Some(batch) = gathered {

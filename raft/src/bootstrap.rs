@@ -1,12 +1,9 @@
 //! Bringing a replica to life: from a state machine and a log to a running [`Group`].
 //!
 //! Order: clear leftover links of snapshots → ask the state machine what recovery found → openraft replays the log from there
-//! → shut the vote door for one leader lease, unless the replica is new → receive frames → start the tasks.
+//! → receive frames → start the tasks.
 //!
-//! Invariants:
-//! - a replica that may have promised something before a restart stands for no election and grants no vote until one
-//!   leader lease has passed;
-//! - it receives frames only once openraft runs.
+//! Invariant: a replica receives frames only once openraft runs.
 //!
 //! Not here: which replicas a node holds (`src`), many groups (`group_registry`).
 
@@ -36,7 +33,7 @@ use crate::log_store::LogStore;
 use crate::options::RaftOptions;
 use crate::proposer::{Proposal, run_proposer};
 use crate::purge::run_purger;
-use crate::quorum_clock::QuorumClock;
+use crate::role_changes;
 use crate::snapshot::builder::{LinkSource, make_folder, remove_folder};
 use crate::snapshot::installer::Installer;
 use crate::snapshot::keeper::run_keeper;
@@ -86,9 +83,12 @@ impl<RT: Runtime> GroupHost<RT> {
         let halted = |reason: String| GroupError::Halted { group, replica, reason };
         let limits = self.options.limits.clone();
         let state = Arc::new(ApplierState::default());
-        let store =
-            LogStore::<RT>::new(log.clone(), Arc::clone(&self.executor), Arc::clone(&state_machine), &limits);
-        let is_new = store.is_pristine();
+        let store = LogStore::<RT>::new(
+            log.clone(),
+            Arc::clone(&self.executor),
+            Arc::downgrade(&state_machine),
+            &limits,
+        );
         let links = LinkSource {
             state_machine: Arc::clone(&state_machine),
             executor: Arc::clone(&self.executor),
@@ -98,18 +98,10 @@ impl<RT: Runtime> GroupHost<RT> {
             hold_bytes: limits.snapshot_hold_log_bytes,
             shelf: Arc::default(),
         };
-        let applier = Applier::<RT>::open(
-            Arc::clone(&state_machine),
-            Arc::clone(&self.executor),
-            group,
-            links.clone(),
-            limits.clone(),
-            Arc::clone(&state),
-        )
-        .await
-        .map_err(|error| halted(error.to_string()))?;
+        let applier = Applier::<RT>::open(store.clone(), links.clone(), limits.clone(), Arc::clone(&state))
+            .await
+            .map_err(|error| halted(error.to_string()))?;
         let acknowledged = Arc::<Acknowledged>::default();
-        let quorum = Arc::<QuorumClock<RT>>::default();
         let activity = Arc::<Activity>::default();
         let rebuilds = Arc::new(Rebuilds::new(limits.snapshot_hold_log_bytes));
         let network = NetworkFactory::<RT> {
@@ -122,7 +114,6 @@ impl<RT: Runtime> GroupHost<RT> {
             limits: limits.clone(),
             snapshots: Arc::clone(&self.snapshots),
             acknowledged: Arc::clone(&acknowledged),
-            quorum: Arc::clone(&quorum),
             state_machine: Arc::downgrade(&state_machine),
         };
         let raft = Raft::new(replica, config, network, store, applier)
@@ -148,14 +139,10 @@ impl<RT: Runtime> GroupHost<RT> {
             Arc::clone(&self.executor),
             log.clone(),
         ));
-        if is_new {
-            endpoint.open_door();
-        }
         let leader = Arc::new(LeaderWatch::new(
             replica,
             &raft,
             Arc::clone(&state),
-            quorum,
             Arc::clone(&activity),
             &self.options.timing,
         ));
@@ -217,8 +204,10 @@ impl<RT: Runtime> GroupHost<RT> {
             let (time_ms, previous_node) = ((options.clock)(), previous.unwrap_or(0));
             (options.on_elected)(Election { time_ms, group, previous_node, failover });
         };
+        let (roles, role_watcher) = role_changes::watch(&inner.raft);
         let watch = Arc::clone(&inner.leader).follow(
             inner.raft.clone(),
+            roles.clone(),
             timing.heartbeat,
             elected,
             inner.stop.clone(),
@@ -232,30 +221,18 @@ impl<RT: Runtime> GroupHost<RT> {
             inner.stop.clone(),
         );
         let state = || Arc::clone(&inner.state);
-        let mut tasks = vec![
+        let tasks = vec![
+            RT::spawn(vital(state(), "role watcher", role_watcher)),
             RT::spawn(vital(
                 state(),
                 "timers",
-                Timers::new(Arc::clone(inner), Arc::clone(&self.transport)).run(),
+                Timers::new(Arc::clone(inner), Arc::clone(&self.transport)).run(roles),
             )),
             RT::spawn(vital(state(), "proposer", proposer)),
             RT::spawn(vital(state(), "leadership watcher", watch)),
             RT::spawn(vital(state(), "log purger", purger)),
             RT::spawn(vital(state(), "snapshot cleanup task", keeper)),
         ];
-        if !inner.endpoint.is_door_open() {
-            let endpoint = Arc::clone(&inner.endpoint);
-            let (stop, lease) = (inner.stop.clone(), timing.election_max);
-            tasks.push(RT::spawn(async move {
-                let stopped = std::pin::pin!(stop.cancelled());
-                let waited = std::pin::pin!(RT::sleep(lease));
-                if let futures_util::future::Either::Right(_) =
-                    futures_util::future::select(stopped, waited).await
-                {
-                    endpoint.open_door();
-                }
-            }));
-        }
         *inner.tasks.lock() = tasks;
     }
 

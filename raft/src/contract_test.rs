@@ -6,10 +6,10 @@ use bytes::Bytes;
 use evershard_storage::disk::RealDisk;
 use evershard_storage::log::{Driver, Log, LogOptions};
 use evershard_storage::testing::flip_cached_bit;
-use futures_util::TryStreamExt;
+use futures_util::{StreamExt, TryStreamExt};
 use openraft::StorageError;
 use openraft::entry::RaftEntry as _;
-use openraft::storage::{RaftLogReader, RaftLogStorage, RaftLogStorageExt};
+use openraft::storage::{RaftLogReader, RaftLogStorage, RaftLogStorageExt, RaftStateMachine};
 use openraft::testing::log::{StoreBuilder, Suite};
 
 use crate::applier::{Applier, ApplierState};
@@ -17,6 +17,7 @@ use crate::executor::ApplyThreads;
 use crate::log_store::LogStore;
 use crate::options::RaftLimits;
 use crate::snapshot::builder::LinkSource;
+use crate::transport::codec::payload_bytes;
 use crate::type_config::{Command, LeaderId, LogId, Payload, RaftEntry, Tokio, TypeConfig};
 
 #[path = "../tests/support/adder.rs"]
@@ -27,6 +28,7 @@ struct Builder;
 
 struct Guard {
     log: Log,
+    machine: Arc<adder::Adder>,
     _folder: tempfile::TempDir,
 }
 
@@ -47,7 +49,7 @@ impl StoreBuilder<TypeConfig<Tokio>, LogStore<Tokio>, Applier<Tokio>, Guard> for
         let executor = ApplyThreads::start(1).expect("threads");
         let machine = adder::Adder::open(&folder.path().join("state"), true, None);
         let group = log.group(1, 1).expect("group");
-        let store = LogStore::new(group, Arc::clone(&executor) as _, Arc::clone(&machine) as _, &limits);
+        let store = LogStore::new(group, Arc::clone(&executor) as _, Arc::downgrade(&machine) as _, &limits);
         let links = LinkSource {
             state_machine: Arc::clone(&machine) as _,
             executor: Arc::clone(&executor) as _,
@@ -57,10 +59,10 @@ impl StoreBuilder<TypeConfig<Tokio>, LogStore<Tokio>, Applier<Tokio>, Guard> for
             hold_bytes: limits.snapshot_hold_log_bytes,
             shelf: Arc::default(),
         };
-        let applier = Applier::open(machine, executor, 1, links, limits, Arc::new(ApplierState::default()))
+        let applier = Applier::open(store.clone(), links, limits, Arc::new(ApplierState::default()))
             .await
             .expect("opens");
-        Ok((Guard { log, _folder: folder }, store, applier))
+        Ok((Guard { log, machine, _folder: folder }, store, applier))
     }
 }
 
@@ -96,12 +98,37 @@ async fn a_committed_position_counts_only_with_the_entry_it_names() {
     drop(guard);
 }
 
+/// openraft holds all of `entries_stream` at once. For a replica that is far behind, the payloads would not fit in memory.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_long_range_is_applied_without_holding_its_payloads() {
+    let (guard, mut store, mut applier) = Builder.build().await.expect("builds");
+    let entry = |index: u64| {
+        let mut payload = vec![0; 300 << 10];
+        payload[..8].copy_from_slice(&index.to_le_bytes());
+        RaftEntry { log_id: id(1, index), payload: Payload::Normal(Command::new(1, payload.into(), None)) }
+    };
+    let entries =
+        (1..=20).map(|index| if index == 9 { RaftEntry::new_blank(id(1, 9)) } else { entry(index) });
+    store.blocking_append(entries).await.expect("appended");
+
+    let listed: Vec<RaftEntry> = store.entries_stream(1..21).await.try_collect().await.expect("readable");
+    assert_eq!(listed.iter().map(|entry| payload_bytes(&entry.payload)).sum::<usize>(), 0);
+    let listed = futures_util::stream::iter(listed).map(|entry| Ok((entry, None)));
+    applier.apply(listed).await.expect("applied");
+    let state = guard.machine.state();
+    assert_eq!((state.count, state.sum), (19, (1..=20).sum::<u64>() - 9));
+
+    let overwritten = RaftEntry { log_id: id(2, 20), payload: Payload::Normal(Command::UNREAD) };
+    let refused = applier.apply(futures_util::stream::iter([Ok((overwritten, None))])).await;
+    assert!(refused.is_err() && guard.machine.state() == state, "another entry was applied in its place");
+}
+
 /// Followers and the applier have recent entries from memory, and a bit may flip there.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_entry_that_memory_damaged_is_sent_and_applied_as_it_was_appended() {
     let (guard, mut store, _applier) = Builder.build().await.expect("builds");
     let entry = |index: u64| {
-        let command = Command { time_ms: index, payload: Bytes::from(vec![index as u8; 100]), crc: None };
+        let command = Command::new(index, Bytes::from(vec![index as u8; 100]), None);
         RaftEntry { log_id: id(1, index), payload: Payload::Normal(command) }
     };
     let appended: Vec<RaftEntry> = (1..=5).map(entry).collect();
@@ -115,7 +142,7 @@ async fn an_entry_that_memory_damaged_is_sent_and_applied_as_it_was_appended() {
     assert_eq!(sent, appended);
 
     assert_ne!(damaged(5), vec![5_u8; 100]);
-    let applied: Vec<RaftEntry> = store.entries_stream(1..6).await.try_collect().await.expect("readable");
+    let applied = store.read_to_apply(1, 6).await.expect("readable");
     assert_eq!(applied, appended);
     assert_eq!(guard.log.stats().damaged_in_memory, 2);
 }
@@ -127,7 +154,7 @@ async fn a_corrupt_cached_entry_fails_its_frame_checksum_and_the_retry_is_intact
 
     let (guard, mut store, _applier) = Builder.build().await.expect("builds");
     let entry = |index: u64| {
-        let command = Command { time_ms: index, payload: Bytes::from(vec![index as u8; 100]), crc: None };
+        let command = Command::new(index, Bytes::from(vec![index as u8; 100]), None);
         RaftEntry { log_id: id(1, index), payload: Payload::Normal(command) }
     };
     store.blocking_append((1..=4).map(entry).collect::<Vec<_>>()).await.expect("appended");

@@ -27,7 +27,7 @@ pub fn committed_in_words(bytes: &[u8]) -> String {
 #[must_use]
 pub fn has_learner(membership: Bytes) -> bool {
     membership_codec::decode(membership)
-        .is_ok_and(|stored| stored.membership().learner_ids().next().is_some())
+        .is_ok_and(|stored| stored.membership().non_write_voter_ids().next().is_some())
 }
 
 /// A membership entry.
@@ -37,7 +37,7 @@ pub fn membership_in_words(bytes: &[u8]) -> String {
         let name = |id: &u64| {
             members.get_node(id).map_or(id.to_string(), |peer| format!("{id} on node {}", peer.node))
         };
-        let learners = members.learner_ids().collect();
+        let learners = members.non_write_voter_ids().collect();
         let sets = members
             .get_joint_config()
             .iter()

@@ -1,15 +1,12 @@
 //! A replica's receiving side: what it answers to the frames of its peers.
 //!
 //! Invariants:
-//! - a replica that restarted neither votes nor says how it would vote, nor stands for election, for one leader lease:
-//!   before the restart it may have promised the leader not to, and openraft does not remember leases (design 14.9);
 //! - a received snapshot is given to openraft with the mark that was sent;
 //! - on a full disk entries are refused before openraft has them, which would take them for kept: votes and heartbeats go
 //!   on, and nothing piles up in memory. So are commands while too many are yet to be applied.
 //!
 //! Not here: order and pipelining of appends (`transport::router`), deciding anything (openraft).
 
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -44,7 +41,6 @@ pub(crate) struct Endpoint<RT: Runtime> {
     installer: Arc<Installer>,
     executor: Arc<dyn ApplyExecutor>,
     log: GroupLog,
-    door_open: AtomicBool,
     activity: Arc<Activity>,
     lags: Arc<Lags>,
     /// When pings last stopped showing a leader.
@@ -72,7 +68,6 @@ impl<RT: Runtime> Endpoint<RT> {
             installer,
             executor,
             log,
-            door_open: AtomicBool::new(false),
             activity,
             lags,
             leaderless_at: Mutex::new(RT::Instant::now()),
@@ -95,12 +90,6 @@ impl<RT: Runtime> Endpoint<RT> {
     /// For how long at the most somebody waits for an answer to a heartbeat, or to a request for a vote.
     pub(crate) fn asked_within(&self) -> Duration {
         Duration::from_millis(self.raft.config().election_timeout_max)
-    }
-
-    /// The leader lease since the start is over: vote, and stand for election.
-    pub(crate) fn open_door(&self) {
-        self.door_open.store(true, Ordering::Release);
-        self.activity.wake.notify_one();
     }
 
     /// A leader has sent it something, or it leads.
@@ -149,35 +138,23 @@ impl<RT: Runtime> Endpoint<RT> {
             || (is_learner && bytes() >= LEARNER_UNAPPLIED_BYTES_MAX)
     }
 
-    pub(crate) fn is_door_open(&self) -> bool {
-        self.door_open.load(Ordering::Acquire)
-    }
-
-    fn check_door(&self) -> Result<(), Refusal> {
-        if self.is_door_open() { Ok(()) } else { Err(Refusal::DoorShut) }
-    }
-
     /// Answers one frame. Appends that come this way (heartbeats) are not pipelined.
     pub(crate) async fn answer(&self, kind: FrameKind, body: Bytes) -> Result<Bytes, Refusal> {
         match kind {
             FrameKind::Append => self.append(body).await,
             FrameKind::Vote => {
-                self.check_door()?;
-                let request = codec::decode_vote::<RT>(body).map_err(unreadable)?;
+                let request = codec::decode_vote::<RT>(body, self.vote()).map_err(unreadable)?;
                 let reply = self.raft.vote(request).await.map_err(|error| self.stopped(&error))?;
                 Ok(codec::encode_vote_reply::<RT>(&reply))
             }
             FrameKind::PreVote => {
-                self.check_door()?;
-
-                let request = codec::decode_vote::<RT>(body).map_err(unreadable)?;
+                let request = codec::decode_vote::<RT>(body, self.vote()).map_err(unreadable)?;
                 let mut reply = self.raft.pre_vote(request).await.map_err(|error| self.stopped(&error))?;
                 // A sleeping group has no lease that would make openraft refuse.
                 reply.vote_granted &= !self.activity.is_led.get();
                 Ok(codec::encode_vote_reply::<RT>(&reply))
             }
             FrameKind::TransferLeader => {
-                self.check_door()?;
                 let request = codec::decode_transfer::<RT>(body).map_err(unreadable)?;
                 if let Err(reason) =
                     self.raft.handle_transfer_leader(request).await.map_err(|error| self.stopped(&error))?
@@ -191,7 +168,7 @@ impl<RT: Runtime> Endpoint<RT> {
             }
             FrameKind::SnapshotBegin => {
                 let begin = Begin::decode(body).map_err(unreadable)?;
-                if self.knows_higher_vote(&begin.vote) {
+                if self.vote() > begin.vote {
                     return Err(Refusal::Snapshot("the sender no longer leads".to_owned()));
                 }
                 if let Some(vote) = self.vote_if_applied(&begin) {
@@ -240,19 +217,12 @@ impl<RT: Runtime> Endpoint<RT> {
         {
             self.lags.note_received(request.vote.leader_id.term, command.time_ms);
         }
-        let previous = request.prev_log_id;
-        let last = request.entries.last().map(|entry| entry.log_id).or(previous);
         let reply = self.raft.append_entries(request).await.map_err(|error| self.stopped(&error))?;
-        if reply.is_conflict() && previous.is_none() {
-            return Err(Refusal::Unreadable("nothing cannot conflict".to_owned()));
-        }
-        Ok(codec::encode_append_reply::<RT>(&reply.into_stream_result(previous, last)))
+        Ok(codec::encode_append_reply::<RT>(&reply))
     }
 
-    fn knows_higher_vote(&self, vote: &Vote) -> bool {
-        let metrics = self.raft.server_metrics();
-        let known = openraft::async_runtime::watch::WatchReceiver::borrow_watched(&metrics).vote;
-        known.partial_cmp(vote) == Some(std::cmp::Ordering::Greater)
+    fn vote(&self) -> Vote {
+        openraft::async_runtime::watch::WatchReceiver::borrow_watched(&self.raft.server_metrics()).vote
     }
 
     /// This replica's vote, when it has applied everything that the snapshot holds: an answer was lost on the way.

@@ -5,8 +5,7 @@ use bytes::Bytes;
 use evershard_formats::golden::golden;
 use evershard_formats::{bytes_or_damaged, frugal};
 use openraft::raft::{
-    AppendEntriesRequest, StreamAppendError, StreamAppendResult, TransferLeaderRequest, VoteRequest,
-    VoteResponse,
+    AppendEntriesRequest, AppendError, AppendResult, TransferLeaderRequest, VoteRequest, VoteResponse,
 };
 use proptest::prelude::*;
 
@@ -48,7 +47,7 @@ fn stored_membership() -> StoredMembership {
 }
 
 fn append() -> AppendEntriesRequest<C> {
-    let command = Command { time_ms: 6, payload: Bytes::from_static(b"payload"), crc: None };
+    let command = Command::new(6, Bytes::from_static(b"payload"), None);
     let payloads = [Payload::Blank, Payload::Normal(command), Payload::Membership(membership())];
     let entries = (8..).zip(payloads).map(|(index, payload)| RaftEntry { log_id: log_id(index), payload });
     AppendEntriesRequest {
@@ -59,17 +58,21 @@ fn append() -> AppendEntriesRequest<C> {
     }
 }
 
-fn append_replies() -> [StreamAppendResult<C>; 3] {
+fn append_replies() -> [AppendResult<C>; 3] {
     [
         Ok(Some(log_id(9))),
-        Err(StreamAppendError::Conflict(log_id(4))),
-        Err(StreamAppendError::HigherVote(vote())),
+        Err(AppendError::Conflict { log_id: log_id(4), hint: None }),
+        Err(AppendError::HigherVote(vote())),
     ]
+}
+
+fn earlier_leader() -> Vote {
+    Vote::new_committed(vote().leader_id.term - 1, 1)
 }
 
 fn vote_request() -> VoteRequest<C> {
     let mut request = VoteRequest::<C>::new(vote(), Some(log_id(9)));
-    request.leadership_transfer = true;
+    request.leadership_transfer_from = Some(earlier_leader());
     request
 }
 
@@ -127,7 +130,7 @@ fn version_1_of_the_frames_stays_as_it_is() {
         assert_eq!(decode_append_reply::<Tokio>(bytes.into()), Ok(reply));
     }
     let bytes = golden(CRATE, "vote-request-1.bin", &encode_vote(&vote_request()));
-    assert_eq!(decode_vote::<Tokio>(bytes.into()), Ok(vote_request()));
+    assert_eq!(decode_vote::<Tokio>(bytes.into(), earlier_leader()), Ok(vote_request()));
     let reply = VoteResponse::<C>::new(vote(), Some(log_id(9)), true);
     let bytes = golden(CRATE, "vote-reply-1.bin", &encode_vote_reply(&reply));
     assert_eq!(decode_vote_reply::<Tokio>(bytes.into()), Ok(reply));
@@ -215,7 +218,7 @@ proptest! {
         frugal(bytes.len(), || {
             let _ = decode_append::<Tokio>(bytes.clone());
             let _ = decode_append_reply::<Tokio>(bytes.clone());
-            let _ = decode_vote::<Tokio>(bytes.clone());
+            let _ = decode_vote::<Tokio>(bytes.clone(), earlier_leader());
             let _ = decode_vote_reply::<Tokio>(bytes.clone());
             let _ = decode_transfer::<Tokio>(bytes.clone());
             let _ = decode_done(bytes.clone());

@@ -39,7 +39,6 @@ use crate::proposer::{Proposal, stopped};
 use crate::snapshot::builder::LinkSource;
 use crate::snapshot::rebuilds::Rebuilds;
 use crate::state_machine::StateMachine;
-use crate::stretch::real_now;
 use crate::transport::Router;
 use crate::transport::acknowledged::Acknowledged;
 use crate::type_config::{Peer, Runtime, Tokio, TypeConfig};
@@ -113,7 +112,7 @@ impl<RT: Runtime> GroupInner<RT> {
                 let matched = metrics.replication.as_ref()?.get(&replica)?.as_ref()?.index();
                 Some((replica, members.get_node(&replica)?.node, matched))
             };
-            members.learner_ids().filter_map(progress).collect()
+            members.non_write_voter_ids().filter_map(progress).collect()
         };
         self.rebuilds.adopt(&learners, |index| self.log.bytes_since(index));
     }
@@ -223,13 +222,11 @@ impl<RT: Runtime> Group<RT> {
     pub async fn read_index(&self) -> Result<u64, NotServing> {
         let leader = &self.inner.leader;
         let asked = self.inner.raft.ensure_linearizable(ReadPolicy::ReadIndex);
-        let asked = leader.while_leading(leader.term_led_now().unwrap_or_default(), asked);
-        self.confirmed(async {
-            let read = asked.await.ok_or_else(|| "this replica does not lead".to_owned())?;
-            read.map(|read| (read.committed_leader_id().term, read.index()))
-                .map_err(|error| error.to_string())
-        })
-        .await
+        match leader.while_leading(leader.term_led_now().unwrap_or_default(), asked).await {
+            Some(Ok(read)) => Ok(read.index()),
+            Some(Err(error)) => Err(self.unconfirmed(&error)),
+            None => Err(self.unconfirmed(&"this replica does not lead")),
+        }
     }
 
     /// The index of a linearizable read point, confirmed by a quorum after this was called, without waiting until it is
@@ -238,25 +235,15 @@ impl<RT: Runtime> Group<RT> {
     /// # Errors
     /// [`NotServing`] when this replica does not lead or reaches no quorum.
     pub async fn read_point(&self) -> Result<u64, NotServing> {
-        let asked = self.inner.raft.get_read_linearizer(ReadPolicy::ReadIndex);
-        let read = async { asked.await.map(|point| *point.read_log_id()) };
-        self.confirmed(async { read.await.map(|read| (read.committed_leader_id().term, read.index())) }).await
+        let point = self.inner.raft.get_read_linearizer(ReadPolicy::ReadIndex).await;
+        point.map(|point| point.read_log_id().index()).map_err(|error| self.unconfirmed(&error))
     }
 
-    /// The index of a read point that openraft gives, once a quorum has really confirmed its leader, of the term that comes with it, after
-    /// this was called (`quorum_clock`).
-    async fn confirmed<E: Display>(
-        &self,
-        asking: impl Future<Output = Result<(u64, u64), E>>,
-    ) -> Result<u64, NotServing> {
-        let (leader, asked_at) = (&self.inner.leader, real_now::<RT>());
-        match asking.await {
-            Ok((term, index)) if leader.is_confirmed(term, asked_at).await => return Ok(index),
-            Ok(_) => tracing::debug!(group = self.group(), "no quorum confirmed the read index"),
-            Err(error) => tracing::debug!(group = self.group(), %error, "cannot get a read index"),
-        }
-        self.serving_lease()?;
-        Err(NotServing::LeaseExpired { age: leader.lease_age() })
+    /// Why openraft gave no read point.
+    fn unconfirmed(&self, error: &dyn Display) -> NotServing {
+        tracing::debug!(group = self.group(), %error, "cannot get a read index");
+        let expired = || NotServing::LeaseExpired { age: self.inner.leader.lease_age() };
+        self.serving_lease().err().unwrap_or_else(expired)
     }
 
     /// Waits until the entry at `index` is applied here; false when it is not `within` that time.
@@ -402,7 +389,7 @@ impl<RT: Runtime> Group<RT> {
         inner.state.close();
         inner.router.remove(inner.replica);
         let _ending = inner.ending.lock().await;
-        if let Err(error) = inner.raft.shutdown().await {
+        if let Err(error) = inner.raft.try_shutdown().await {
             tracing::error!(
                 group = inner.group, replica = inner.replica, %error,
                 "the Raft core did not shut down cleanly"

@@ -129,8 +129,8 @@ impl GroupRegistry {
         Ok(opened)
     }
 
-    /// Where a node is reached from now on. Memberships say it too, but openraft goes on with the address it knew when it
-    /// began to lead.
+    /// Where a node is reached from now on. Memberships say it too, but a group may need that node
+    /// to commit the membership with its new address.
     pub fn learn_address(&self, node: u64, address: &str) {
         self.peers.learn_address(node, address);
         let peer = crate::Peer { node, address: address.to_owned() };

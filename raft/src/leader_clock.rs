@@ -8,9 +8,11 @@
 
 use std::collections::BTreeMap;
 
+use openraft::Instant as _;
 use parking_lot::Mutex;
 
 use crate::options::WallClock;
+use crate::stretch::real_elapsed;
 use crate::type_config::Runtime;
 
 const TERMS_KEPT: usize = 64;
@@ -80,9 +82,9 @@ impl<RT: Runtime> LeaderClock<RT> {
             // Nothing has happened in the group that could be long ago.
             return self.give(wall.max(self.last));
         }
-        let now = crate::stretch::real_now::<RT>();
+        let now = RT::Instant::now();
         let latest = |(base, at): (u64, RT::Instant)| {
-            let passed = u64::try_from((now - at).as_millis()).unwrap_or(u64::MAX);
+            let passed = u64::try_from(real_elapsed(at).as_millis()).unwrap_or(u64::MAX);
             base.saturating_add(passed)
         };
         // Not from one to the next: each would gain its second. What another leader gave out since is where this one goes on.

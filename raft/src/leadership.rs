@@ -10,7 +10,7 @@
 //! - serving ends before leadership is given away, and does not resume in that term;
 //! - a new term starts not serving.
 //!
-//! Not here: elections (openraft), when a quorum acknowledged what (`quorum_clock`), what restarted replicas may not do (`endpoint`).
+//! Not here: elections, and when a quorum acknowledged what (openraft).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -29,9 +29,9 @@ use crate::activity::Activity;
 use crate::applier::{Applier, ApplierState};
 use crate::error::NotServing;
 use crate::options::RaftTiming;
-use crate::quorum_clock::QuorumClock;
-use crate::stretch::{real_now, stretched};
-use crate::type_config::{LeaderId, Peer, Runtime, StoredMembership, TypeConfig, Vote};
+use crate::role_changes::RoleChanges;
+use crate::stretch::{real_elapsed, stretched};
+use crate::type_config::{Peer, Runtime, StoredMembership, TypeConfig, Vote};
 
 /// Who leads a group, as this replica knows it.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -52,7 +52,6 @@ pub(crate) struct LeaderWatch<RT: Runtime> {
     metrics: WatchReceiverOf<TypeConfig<RT>, RaftMetrics<TypeConfig<RT>>>,
     server: WatchReceiverOf<TypeConfig<RT>, RaftServerMetrics<TypeConfig<RT>>>,
     state: Arc<ApplierState>,
-    quorum: Arc<QuorumClock<RT>>,
     activity: Arc<Activity>,
     serve_within: Duration,
     /// One above the term that is ready; 0: none.
@@ -67,7 +66,6 @@ impl<RT: Runtime> LeaderWatch<RT> {
         replica: u64,
         raft: &Raft<TypeConfig<RT>, Applier<RT>>,
         state: Arc<ApplierState>,
-        quorum: Arc<QuorumClock<RT>>,
         activity: Arc<Activity>,
         timing: &RaftTiming,
     ) -> Self {
@@ -76,7 +74,6 @@ impl<RT: Runtime> LeaderWatch<RT> {
             metrics: raft.metrics(),
             server: raft.server_metrics(),
             state,
-            quorum,
             activity,
             serve_within: timing.election_max.saturating_sub(timing.lease_margin),
             ready: AtomicU64::new(0),
@@ -114,16 +111,18 @@ impl<RT: Runtime> LeaderWatch<RT> {
         if self.holds(age) {
             return Ok(());
         }
-        let asked_at = real_now::<RT>();
-        let is_served =
-            |now: u64, age| self.holds(age) || (now == term && self.quorum_at(term) >= Some(asked_at));
-        Box::pin(self.renew_while(|| self.leading().is_ok_and(|(now, age)| !is_served(now, age)))).await;
-        let (now, age) = self.leading()?;
-        if is_served(now, age) { Ok(()) } else { Err(NotServing::LeaseExpired { age }) }
+        let asked_at = RT::Instant::now();
+        let is_served = |age| self.holds(age) || self.acknowledged_at(term) >= Some(asked_at);
+        Box::pin(self.renew_while(|| self.leading().is_ok_and(|(_, age)| !is_served(age)))).await;
+        let (_, age) = self.leading()?;
+        if is_served(age) { Ok(()) } else { Err(NotServing::LeaseExpired { age }) }
     }
 
-    fn quorum_at(&self, term: u64) -> Option<RT::Instant> {
-        self.quorum.quorum_at(term, self.replica, &self.server.borrow_watched().membership_config)
+    /// When this replica sent the latest request that a quorum acknowledged, if it still leads `term`.
+    fn acknowledged_at(&self, term: u64) -> Option<RT::Instant> {
+        let metrics = self.metrics.borrow_watched();
+        let leads = self.led_term(&metrics.vote, metrics.state) == Some(term);
+        metrics.last_quorum_acked.filter(|_| leads).map(|at| *at)
     }
 
     /// Whether this replica leads and its lease for writes has lapsed, but can be renewed.
@@ -169,7 +168,7 @@ impl<RT: Runtime> LeaderWatch<RT> {
         if self.ready.load(Ordering::Acquire) != term + 1 {
             return Err(NotServing::Recovering);
         }
-        let age = self.age(&metrics, term);
+        let age = age_of(&metrics);
         if age.is_none_or(|age| age > self.serve_within / 2) && self.is_alone(&metrics.membership_config) {
             return Ok((term, Some(Duration::ZERO)));
         }
@@ -190,42 +189,11 @@ impl<RT: Runtime> LeaderWatch<RT> {
     /// Time since a quorum last acknowledged this leader.
     pub(crate) fn lease_age(&self) -> Option<Duration> {
         let metrics = self.metrics.borrow_watched();
-        let term = self.led_term(&metrics.vote, metrics.state)?;
+        self.led_term(&metrics.vote, metrics.state)?;
         if self.is_alone(&metrics.membership_config) {
             return Some(Duration::ZERO);
         }
-        self.age(&metrics, term)
-    }
-
-    /// Time since a quorum acknowledged this leader, as openraft counts it and as we do: the longer one.
-    fn age(&self, metrics: &RaftMetrics<TypeConfig<RT>>, term: u64) -> Option<Duration> {
-        let counted = metrics.last_quorum_acked.as_ref().map(|at| **at)?;
-        let heard = self.quorum.quorum_at(term, self.replica, &metrics.membership_config)?;
-        Some(counted.elapsed().max(real_now::<RT>().saturating_duration_since(heard)))
-    }
-
-    /// Whether a quorum acknowledges this replica as the leader of `term` after `asked_at`; waits for that, but not longer than a lease.
-    pub(crate) async fn is_confirmed(&self, term: u64, asked_at: RT::Instant) -> bool {
-        let confirmed = async {
-            loop {
-                let mut changed = std::pin::pin!(self.quorum.changed());
-                // What comes from here on is not missed.
-                changed.as_mut().enable();
-                let heard = {
-                    let server = self.server.borrow_watched();
-                    // Not whether it leads: that is shown only when its first entry is durable.
-                    if server.vote.leader_id > (LeaderId { term, node_id: self.replica }) {
-                        return false;
-                    }
-                    self.quorum.quorum_at(term, self.replica, &server.membership_config)
-                };
-                if heard.is_some_and(|at| at >= asked_at) {
-                    return true;
-                }
-                changed.await;
-            }
-        };
-        RT::timeout(self.serve_within, confirmed).await.unwrap_or(false)
+        age_of(&metrics)
     }
 
     /// Stops serving for the rest of the term that this replica leads; answers with the term.
@@ -287,16 +255,16 @@ impl<RT: Runtime> LeaderWatch<RT> {
     pub(crate) async fn follow(
         self: Arc<Self>,
         raft: Raft<TypeConfig<RT>, Applier<RT>>,
+        mut roles: RoleChanges<RT>,
         retry: Duration,
         elected: impl Fn(Option<u64>),
         stop: CancellationToken,
     ) {
-        let mut server = self.server.clone();
         let mut last_leader: Option<(u64, u64)> = None;
         loop {
             // Looked at first: a core that is gone still seems to lead, and would be asked for its new term for ever.
-            let is_gone = matches!(server.changed().now_or_never(), Some(Err(_)));
-            server.borrow_and_update();
+            let is_gone = matches!(roles.changed().now_or_never(), Some(Err(_)));
+            roles.borrow_and_update();
             self.publish();
             if let Leadership { term, leader: Some((_, peer)), is_self, .. } = self.current() {
                 let before = last_leader.replace((term, peer.node));
@@ -316,7 +284,7 @@ impl<RT: Runtime> LeaderWatch<RT> {
                         self.step_down(&raft, retry).await;
                         true
                     }
-                    _ => server.changed().await.is_ok(),
+                    _ => roles.changed().await.is_ok(),
                 }
             };
             let step = std::pin::pin!(step);
@@ -415,4 +383,9 @@ impl<RT: Runtime> LeaderWatch<RT> {
             .filter(|voter| *voter != self.replica && membership.get_node(voter).is_some_and(&fits))
             .max_by_key(|voter| replication.get(voter).copied().flatten().map(|matched| matched.index() + 1))
     }
+}
+
+/// Real time since the leader sent the latest request that a quorum acknowledged.
+fn age_of<RT: Runtime>(metrics: &RaftMetrics<TypeConfig<RT>>) -> Option<Duration> {
+    metrics.last_quorum_acked.map(|at| real_elapsed(*at))
 }

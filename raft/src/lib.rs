@@ -5,7 +5,7 @@
 //!
 //! Rooms, from the bottom: `type_config`, `cursor` and `membership_codec` (words and their bytes), `log_store` (openraft's
 //! log over ours), `executor` and `applier` (openraft's state machine over ours), `snapshot`, `transport`, `endpoint`
-//! (what a replica answers to peers), `quorum_clock`, `leadership`, `leader_clock`, `proposer`, `purge`, `membership`, `bootstrap`, `group`, `status`,
+//! (what a replica answers to peers), `role_changes`, `leadership`, `leader_clock`, `proposer`, `purge`, `membership`, `bootstrap`, `group`, `status`,
 //! `group_registry`.
 //!
 //! Not here: gradients, tables, sessions, configuration files.
@@ -38,9 +38,8 @@ mod membership_codec;
 mod options;
 mod proposer;
 mod purge;
-mod quorum_clock;
 mod reply;
-
+mod role_changes;
 mod snapshot;
 pub mod state_machine;
 mod status;

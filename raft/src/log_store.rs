@@ -20,7 +20,7 @@ use std::fmt::Debug;
 use std::io;
 use std::marker::PhantomData;
 use std::ops::{Bound, RangeBounds, RangeInclusive};
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use bytes::{BufMut, Bytes, BytesMut};
 use evershard_storage::log::{Entry, EntryId, GroupLog};
@@ -35,7 +35,7 @@ use crate::executor::{self, ApplyExecutor};
 use crate::options::RaftLimits;
 use crate::state_machine::StateMachine;
 use crate::transport::codec::{ENTRY_COMMAND, payload_crc, payload_of, payload_parts};
-use crate::type_config::{LeaderId, LogId, Payload, RaftEntry, Runtime, TypeConfig, Vote};
+use crate::type_config::{Command, LeaderId, LogId, Payload, RaftEntry, Runtime, TypeConfig, Vote};
 
 const VERSION: u8 = 1;
 
@@ -43,7 +43,8 @@ const VERSION: u8 = 1;
 pub(crate) struct LogStore<RT> {
     log: GroupLog,
     executor: Arc<dyn ApplyExecutor>,
-    state_machine: Arc<dyn StateMachine>,
+    /// A replication task outlives its group until its requests are answered, and must not keep the state open.
+    state_machine: Weak<dyn StateMachine>,
     append_bytes: u64,
     apply_bytes: u64,
     /// Where this reader's last read for a follower ended.
@@ -56,7 +57,7 @@ impl<RT> Clone for LogStore<RT> {
         Self {
             log: self.log.clone(),
             executor: Arc::clone(&self.executor),
-            state_machine: Arc::clone(&self.state_machine),
+            state_machine: Weak::clone(&self.state_machine),
             append_bytes: self.append_bytes,
             apply_bytes: self.apply_bytes,
             sent_to: None,
@@ -69,7 +70,7 @@ impl<RT: Runtime> LogStore<RT> {
     pub(crate) fn new(
         log: GroupLog,
         executor: Arc<dyn ApplyExecutor>,
-        state_machine: Arc<dyn StateMachine>,
+        state_machine: Weak<dyn StateMachine>,
         limits: &RaftLimits,
     ) -> Self {
         Self {
@@ -83,9 +84,21 @@ impl<RT: Runtime> LogStore<RT> {
         }
     }
 
-    /// Whether nothing was ever written here: such a replica cannot have promised anything to anyone.
-    pub(crate) fn is_pristine(&self) -> bool {
-        self.log.vote().is_none() && self.log.state().last.is_none()
+    /// The next entries to apply, bounded by bytes.
+    pub(crate) async fn read_to_apply(&self, start: u64, end: u64) -> io::Result<Vec<RaftEntry>> {
+        self.read_or_replay(start, end, self.apply_bytes, true).await
+    }
+
+    /// An entry, with [`Command::UNREAD`] in the place of a command.
+    async fn outline(&self, index: u64) -> io::Result<RaftEntry> {
+        if let Some((id, ENTRY_COMMAND)) = self.log.entry_header(index) {
+            return Ok(RaftEntry { log_id: log_id(&id), payload: Payload::Normal(Command::UNREAD) });
+        }
+        self.read(index, index + 1, u64::MAX).await?.pop().ok_or_else(|| self.absent(index))
+    }
+
+    fn absent(&self, index: u64) -> io::Error {
+        io::Error::new(io::ErrorKind::NotFound, format!("log entry {index} of {} is absent", self.log.key()))
     }
 
     async fn read(&self, start: u64, end: u64, bytes_max: u64) -> io::Result<Vec<RaftEntry>> {
@@ -123,9 +136,10 @@ impl<RT: Runtime> LogStore<RT> {
     }
 
     fn announce(&self, entries: &[RaftEntry]) {
+        let Some(state_machine) = self.state_machine.upgrade() else { return };
         for entry in entries {
             if let Payload::Normal(command) = &entry.payload {
-                self.state_machine.announced(&command.payload);
+                state_machine.announced(&command.payload);
             }
         }
     }
@@ -149,6 +163,8 @@ impl<RT: Runtime> LogStore<RT> {
 }
 
 impl<RT: Runtime> RaftLogReader<TypeConfig<RT>> for LogStore<RT> {
+    /// openraft collects all that is committed from this before it applies any, which after an outage is gigabytes. So the
+    /// commands stay in the log, and the applier reads them in bounded batches.
     async fn entries_stream<RB>(
         &mut self,
         range: RB,
@@ -157,23 +173,8 @@ impl<RT: Runtime> RaftLogReader<TypeConfig<RT>> for LogStore<RT> {
         RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
     {
         let (start, end) = self.clamp(&range);
-        let reader = self.clone();
-        // One bounded read at a time: a long replay never holds more than one batch.
-        let batches = futures_util::stream::unfold(Some(start), move |next| {
-            let reader = reader.clone();
-            async move {
-                let start = next.filter(|start| *start < end)?;
-                match reader.read_or_replay(start, end, reader.apply_bytes, true).await {
-                    Ok(entries) => {
-                        let last = entries.last()?.log_id.index();
-                        let items: Vec<_> = entries.into_iter().map(Ok).collect();
-                        Some((items, Some(last.saturating_add(1))))
-                    }
-                    Err(error) => Some((vec![Err(error)], None)),
-                }
-            }
-        });
-        Box::pin(batches.flat_map(futures_util::stream::iter).fuse())
+        let reader = &*self;
+        futures_util::stream::iter(start..end).then(move |index| reader.outline(index))
     }
 
     async fn try_get_log_entries<RB>(&mut self, range: RB) -> Result<Vec<RaftEntry>, io::Error>
@@ -229,12 +230,7 @@ impl<RT: Runtime> RaftLogReader<TypeConfig<RT>> for LogStore<RT> {
 
 impl<RT: Runtime> LogStore<RT> {
     fn id_at(&self, index: u64) -> io::Result<LogId> {
-        self.log.entry_id(index).map(|id| log_id(&id)).ok_or_else(|| {
-            io::Error::new(
-                io::ErrorKind::NotFound,
-                format!("log entry {index} of {} is absent", self.log.key()),
-            )
-        })
+        self.log.entry_id(index).map(|id| log_id(&id)).ok_or_else(|| self.absent(index))
     }
 }
 

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::errors::{ClientWriteError, Fatal, InitializeError, RaftError};
-use openraft::{ChangeMembers, Instant as _};
+use openraft::{ChangeMembers, Instant as _, RaftMetrics};
 
 use crate::error::GroupError;
 use crate::group::Group;
@@ -34,15 +34,12 @@ impl<RT: Runtime> Group<RT> {
     pub async fn initialize(&self, members: BTreeMap<u64, Peer>) -> Result<(), GroupError> {
         let group = self.group();
         match self.inner.raft.initialize(members).await {
-            // openraft answers once the entry is applied, which may be before it is synced.
-            Ok(()) => match self.inner.log.durable_changes().wait_for(Option::is_some).await {
-                Ok(_) => Ok(()),
-                Err(_) => Err(self.gone()),
-            },
+            Ok(()) => Ok(()),
             Err(RaftError::APIError(error)) => {
                 let reason = match &error {
                     InitializeError::NotAllowed(_) => "it has a log already".to_owned(),
                     InitializeError::NotInMembers(_) => "this replica is not among the members".to_owned(),
+                    InitializeError::InvalidMembership(error) => error.to_string(),
                 };
                 Err(GroupError::Initialize { group, reason })
             }
@@ -211,6 +208,13 @@ impl<RT: Runtime> Group<RT> {
     }
 
     async fn change(&self, change: ChangeMembers<u64, Peer>) -> Result<(), GroupError> {
+        // openraft refuses a change until the leader has committed an entry of its own term. After the wait, it says so itself.
+        let wait = self.inner.raft.wait(Some(self.inner.options.timing.append_timeout));
+        let is_settled = |metrics: &RaftMetrics<TypeConfig<RT>>| {
+            let committed_term = metrics.cluster_committed.map(|at| at.committed_leader_id().term);
+            !metrics.state.is_leader() || committed_term == Some(metrics.current_term)
+        };
+        let _ = wait.metrics(is_settled, "the leader's first commit").await;
         // openraft refuses writes without a lease, which a sleeping group lacks.
         if self.inner.leader.needs_renewal() {
             self.inner.leader.renew().await;

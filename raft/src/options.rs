@@ -228,16 +228,16 @@ impl RaftOptions {
             snapshot_policy: openraft::SnapshotPolicy::Never,
             max_in_snapshot_log_to_keep: u64::MAX,
             purge_batch_size: 1,
+            // `timers` decides when to send heartbeats and when to campaign.
             enable_tick: false,
+            enable_elect: false,
+            enable_leader_restore: Some(false),
             enable_pre_vote: Some(true),
             removed_leader_step_down: openraft::StepDownPolicy::Never,
-            // A leader that restarts may have lost an unsynced tail that followers hold: it must not write other
-            // entries under the same term and index.
-            enable_leader_restore: Some(false),
             // A disk that lied about a sync makes its node forget: it is sent again what it lacks, and `acknowledged` tells of it.
             // Else openraft would try the same entries for ever.
             allow_log_reversion: Some(true),
-            backoff: "20ms".to_owned(),
+            backoff: Some("20ms".to_owned()),
             ..openraft::Config::default()
         }
         .validate()

@@ -200,7 +200,7 @@ pub(crate) async fn run_proposer<RT: Runtime>(
             if let Some(term) = replicated.and_then(|_| leader.term_led_now()) {
                 lags.note_proposed(term, time_ms);
             }
-            let command = Command { time_ms, payload: proposal.payload, crc: proposal.crc };
+            let command = Command::new(time_ms, proposal.payload, proposal.crc);
             if raft.client_write_ff(command, Some(proposal.reply)).await.is_err() {
                 // openraft is gone; dropping the queue tells everyone who waits.
                 return;
@@ -238,8 +238,8 @@ pub(crate) fn leader_of<RT: Runtime>(forward: &ForwardToLeader<TypeConfig<RT>>) 
 
 #[cfg(test)]
 mod tests {
+    use evershard_test_runtime::SimRuntime;
     use openraft::AsyncRuntime;
-    use openraft_rt_sim::SimRuntime;
 
     use super::*;
     use crate::budget::Budget;

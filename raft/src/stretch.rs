@@ -5,8 +5,9 @@
 //! ping time.
 //!
 //! A slower clock is safe: a voter refuses other candidates for at least as long as it promised, and writes need no lease.
-//! Reads do, so their lease is measured by [`real_now`].
+//! Reads do, so their lease is measured by [`real_elapsed`].
 
+use std::any::Any;
 use std::ops::{Add, AddAssign, Sub, SubAssign};
 use std::sync::atomic::Ordering::SeqCst;
 use std::sync::atomic::{AtomicU32, AtomicU64};
@@ -95,9 +96,12 @@ pub(crate) fn stretched(duration: Duration) -> Duration {
     }
 }
 
-/// Real time, as of some moment during the call. Compare it only with other results of this function.
-pub(crate) fn real_now<RT: AsyncRuntime>() -> RT::Instant {
-    RT::Instant::now() + CLOCK.read().1
+/// Real time since a reading of a runtime's clock. Simulated clocks do not stretch.
+pub(crate) fn real_elapsed<T: openraft::Instant>(since: T) -> Duration {
+    match (&since as &dyn Any).downcast_ref::<Instant>() {
+        Some(since) => since.real.elapsed(),
+        None => since.elapsed(),
+    }
 }
 
 /// Reports how long it takes to hear from a quorum. Simulated runtimes have their own clocks.
@@ -107,14 +111,31 @@ pub(crate) fn adapt<RT: AsyncRuntime>(round_trip: Duration, election_max: Durati
     }
 }
 
-/// A reading of the stretched clock.
+/// A reading of the stretched clock, with the real time at which it was taken.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Instant(RealInstant);
+pub struct Instant {
+    stretched: RealInstant,
+    real: RealInstant,
+}
 
 impl openraft::Instant for Instant {
     fn now() -> Self {
-        let (now, behind) = CLOCK.read();
-        Instant(now - behind)
+        let (real, behind) = CLOCK.read();
+        Instant { stretched: real - behind, real }
+    }
+
+    fn checked_add(&self, duration: Duration) -> Option<Self> {
+        Some(Instant {
+            stretched: self.stretched.checked_add(duration)?,
+            real: self.real.checked_add(duration)?,
+        })
+    }
+
+    fn checked_sub(&self, duration: Duration) -> Option<Self> {
+        Some(Instant {
+            stretched: self.stretched.checked_sub(duration)?,
+            real: self.real.checked_sub(duration)?,
+        })
     }
 }
 
@@ -122,13 +143,13 @@ impl Add<Duration> for Instant {
     type Output = Self;
 
     fn add(self, duration: Duration) -> Self {
-        Instant(self.0 + duration)
+        Instant { stretched: self.stretched + duration, real: self.real + duration }
     }
 }
 
 impl AddAssign<Duration> for Instant {
     fn add_assign(&mut self, duration: Duration) {
-        self.0 += duration;
+        *self = *self + duration;
     }
 }
 
@@ -136,13 +157,13 @@ impl Sub<Duration> for Instant {
     type Output = Self;
 
     fn sub(self, duration: Duration) -> Self {
-        Instant(self.0 - duration)
+        Instant { stretched: self.stretched - duration, real: self.real - duration }
     }
 }
 
 impl SubAssign<Duration> for Instant {
     fn sub_assign(&mut self, duration: Duration) {
-        self.0 -= duration;
+        *self = *self - duration;
     }
 }
 
@@ -150,7 +171,7 @@ impl Sub for Instant {
     type Output = Duration;
 
     fn sub(self, earlier: Self) -> Duration {
-        self.0 - earlier.0
+        self.stretched - earlier.stretched
     }
 }
 
@@ -215,6 +236,15 @@ impl AsyncRuntime for Tokio {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_lease_ages_in_real_time_while_the_clock_is_stretched() {
+        // Taken a second ago, and the stretched clock has hardly moved since.
+        let now = Instant::now();
+        let taken = Instant { real: now.real - Duration::from_secs(1), ..now };
+        assert!(real_elapsed(taken) >= Duration::from_secs(1));
+        assert_eq!(now - taken, Duration::ZERO);
+    }
 
     #[test]
     fn the_clock_never_runs_backward_or_faster_than_real_time() {

@@ -1,4 +1,4 @@
-//! Decides when a replica sends heartbeats and when it campaigns. openraft's own ticks are off.
+//! Decides when a replica sends heartbeats and when it campaigns. openraft's own timers are off.
 //!
 //! While pings (`liveness`) show that leader and followers agree, a group that may sleep has no timer running. Its lease
 //! lapses, and the next request renews it with one round of heartbeats. Safety does not depend on this module: openraft
@@ -13,6 +13,7 @@ use openraft::async_runtime::watch::WatchReceiver;
 
 use crate::group::GroupInner;
 use crate::liveness::{Claim, Reachability};
+use crate::role_changes::RoleChanges;
 use crate::transport::Transport;
 use crate::type_config::{Runtime, StoredMembership, Vote};
 
@@ -51,17 +52,18 @@ impl<RT: Runtime> Timers<RT> {
     }
 
     /// Runs until the replica stops.
-    pub(crate) async fn run(mut self) {
+    pub(crate) async fn run(mut self, roles: RoleChanges<RT>) {
         let group = Arc::clone(&self.group);
-        group.stop.run_until_cancelled(self.drive(&group)).await;
+        group.stop.run_until_cancelled(self.drive(&group, roles)).await;
     }
 
-    async fn drive(&mut self, group: &GroupInner<RT>) -> Option<()> {
-        let mut server = group.raft.server_metrics();
+    async fn drive(&mut self, group: &GroupInner<RT>, mut roles: RoleChanges<RT>) -> Option<()> {
+        let server = group.raft.server_metrics();
         loop {
+            roles.borrow_and_update();
             let peers_changed = group.router.liveness().changed();
             let (vote, members) = {
-                let server = server.borrow_and_update();
+                let server = server.borrow_watched();
                 (server.vote, Arc::clone(&server.membership_config))
             };
             let now = RT::Instant::now();
@@ -97,7 +99,7 @@ impl<RT: Runtime> Timers<RT> {
             };
             tokio::select! {
                 biased;
-                changed = server.changed() => changed.ok()?,
+                changed = roles.changed() => changed.ok()?,
                 () = group.activity.wake.notified() => {}
                 () = peers_changed => {}
                 Some(()) = async { RT::sleep_until(until?).await; Some(()) } => {}
@@ -172,11 +174,7 @@ impl<RT: Runtime> Timers<RT> {
                 self.campaign_at.max(now + (timing.election_max - timing.election_min) + self.stagger());
             self.pre_votes = 0;
         }
-        if is_led
-            || activity.declines_to_stand.get()
-            || !group.endpoint.is_door_open()
-            || self.members.log_id().is_none()
-        {
+        if is_led || activity.declines_to_stand.get() || self.members.log_id().is_none() {
             return Next::Sleep;
         }
         let at = self.campaign_at.max(group.endpoint.contacted_at() + timing.election_max + self.stagger());

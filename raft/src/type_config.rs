@@ -20,7 +20,7 @@ use openraft::impls::leader_id_adv;
 use crate::reply::Reply;
 use crate::state_machine::LogPosition;
 
-/// The asynchronous runtime that drives groups: tokio in production, openraft's simulator in tests.
+/// The asynchronous runtime that drives groups: tokio in production, a simulated one in tests.
 pub use openraft::AsyncRuntime as Runtime;
 
 pub use crate::stretch::Tokio;
@@ -37,6 +37,21 @@ pub(crate) struct Command {
     pub payload: Bytes,
     /// The CRC-32 that `payload` must have, if known: saves the log and the transport a pass over it.
     pub crc: Option<u32>,
+    /// False in [`Command::UNREAD`].
+    is_read: bool,
+}
+
+impl Command {
+    /// Stands for a command that is still in the log. The applier reads it when its turn comes.
+    pub(crate) const UNREAD: Self = Self { time_ms: 0, payload: Bytes::new(), crc: None, is_read: false };
+
+    pub(crate) fn new(time_ms: u64, payload: Bytes, crc: Option<u32>) -> Self {
+        Self { time_ms, payload, crc, is_read: true }
+    }
+
+    pub(crate) fn is_read(&self) -> bool {
+        self.is_read
+    }
 }
 
 impl PartialEq for Command {
@@ -57,11 +72,11 @@ pub struct Peer {
 pub(crate) type LeaderId = leader_id_adv::LeaderId<u64, u64>;
 pub(crate) type Vote = openraft::impls::Vote<LeaderId>;
 pub(crate) type LogId = openraft::LogId<LeaderId>;
-pub(crate) type Payload = openraft::EntryPayload<Command, u64, Peer>;
+pub(crate) type Payload = openraft::EntryPayload<Command, Membership>;
 pub(crate) type RaftEntry = openraft::Entry<LeaderId, Payload>;
 pub(crate) type Membership = openraft::Membership<u64, Peer>;
-pub(crate) type StoredMembership = openraft::StoredMembership<LeaderId, u64, Peer>;
-pub(crate) type SnapshotMeta = openraft::storage::SnapshotMeta<LeaderId, u64, Peer>;
+pub(crate) type StoredMembership = openraft::StoredMembership<LeaderId, Membership>;
+pub(crate) type SnapshotMeta = openraft::storage::SnapshotMeta<LeaderId, Membership>;
 
 impl<RT: Runtime> openraft::RaftTypeConfig for TypeConfig<RT> {
     type D = Command;
@@ -71,6 +86,8 @@ impl<RT: Runtime> openraft::RaftTypeConfig for TypeConfig<RT> {
     type Term = u64;
     type LeaderId = LeaderId;
     type Vote = Vote;
+    type Membership = Membership;
+    type MembershipEdit = openraft::ChangeMembers<u64, Peer>;
     type Payload = Payload;
     type Entry = RaftEntry;
     type AsyncRuntime = RT;

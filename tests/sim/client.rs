@@ -16,7 +16,7 @@ use evershard_proto::key::key_of;
 use evershard_proto::push_body::{Encoding, Operation, PushBodyBuilder};
 use evershard_raft::{Group, Runtime};
 use evershard_server::model::PushOutcome;
-use openraft_rt_sim::SimRuntime;
+use evershard_test_runtime::SimRuntime;
 use parking_lot::Mutex;
 
 use super::model::{CELL_DIM, CELLS, CELLS_PER_SESSION, Rows, SUM_DIM, SUM_IDS, SUMS};

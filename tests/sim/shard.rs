@@ -27,7 +27,7 @@ use evershard_server::shard::ingest::SequenceDoor;
 use evershard_server::shard::{ScrubResult, ShardError, ShardMachine, ShardOptions, own_scans, warm_up};
 use evershard_storage::log::GroupLog;
 use evershard_storage::rocks::{ReplicaIdentity, ReplicaStore, RocksOptions, RocksShared, StoreError};
-use openraft_rt_sim::SimRuntime;
+use evershard_test_runtime::SimRuntime;
 use parking_lot::Mutex;
 
 use super::flush::{Cycle, Step, Stop, Word};

@@ -158,7 +158,7 @@ async fn ping<RT: Runtime>(
     timing: RaftTiming,
 ) -> Option<()> {
     loop {
-        let (sent_at, really_sent_at) = (RT::Instant::now(), stretch::real_now::<RT>());
+        let sent_at = RT::Instant::now();
         let (peer, body) = liveness
             .upgrade()?
             .peers
@@ -187,8 +187,7 @@ async fn ping<RT: Runtime>(
             liveness.record(node, outcome, &timing);
             if is_answered {
                 // One long pause, such as that of a frozen process, is not a slow machine.
-                let took =
-                    (stretch::real_now::<RT>() - really_sent_at).min(stretch::stretched(timing.election_max));
+                let took = stretch::real_elapsed(sent_at).min(stretch::stretched(timing.election_max));
                 stretch::adapt::<RT>(liveness.record_round_trip(node, took), timing.election_max);
             }
             if is_over {

@@ -188,8 +188,8 @@ impl<RT: Runtime> Rebuilds<RT> {
 mod tests {
     use std::cell::Cell;
 
+    use evershard_test_runtime::SimRuntime;
     use openraft::AsyncRuntime;
-    use openraft_rt_sim::SimRuntime;
 
     use super::*;
 

@@ -21,6 +21,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use evershard_storage::disk::forget_cached;
+use openraft::raft::{AppendEntriesRequest, AppendError};
 
 use super::builder::{LinkSet, LinkSource, LinkedFile};
 use super::message::{Begin, Begun, Chunk, Finish, Forget, Kept, decode_finished, encode_abort};
@@ -161,7 +162,7 @@ impl<RT: Runtime> SnapshotSender<RT> {
         let begun = self.call(FrameKind::SnapshotBegin, Body::ready(begin.encode()));
         let mut kept = match Begun::decode(self.answer(begun, BEGIN_WITHIN).await?)? {
             Begun::Send(kept) => kept,
-            Begun::Unneeded(vote) => return Ok(vote),
+            Begun::Unneeded(_) => return self.heartbeat().await,
         };
         if kept.len() != linked.files.len() {
             return Err(SendError::Files { found: kept.len(), expected: linked.files.len() });
@@ -193,6 +194,23 @@ impl<RT: Runtime> SnapshotSender<RT> {
         let vote = decode_finished(self.answer(finished, INSTALL_WITHIN).await?)?;
         progress.installed();
         Ok(vote)
+    }
+
+    /// openraft counts a finished transfer toward the leader's lease. A receiver that needs no snapshot has promised nothing
+    /// yet, so it must accept a heartbeat first. Answers with its vote.
+    async fn heartbeat(&self) -> Result<Vote, SendError> {
+        let request = AppendEntriesRequest {
+            vote: self.vote,
+            prev_log_id: None,
+            entries: Vec::new(),
+            leader_commit: None,
+        };
+        let body = codec::append_body::<RT>(&request);
+        let reply = self.transport.call(&self.target, Lane::Control, FrameKind::Append, body);
+        Ok(match codec::decode_append_reply::<RT>(self.answer(reply, ANSWER_WITHIN).await?)? {
+            Err(AppendError::HigherVote(vote)) => vote,
+            Ok(_) | Err(AppendError::Conflict { .. }) => self.vote,
+        })
     }
 
     /// Compares what the receiver has with the same bytes here, and has it forget what differs.

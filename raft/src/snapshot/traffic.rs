@@ -293,9 +293,9 @@ async fn wait_for_turn<RT: Runtime>(next_at: &Mutex<Option<RT::Instant>>, bytes:
 mod tests {
     use std::sync::atomic::AtomicU64;
 
+    use evershard_test_runtime::SimRuntime;
     use futures_util::FutureExt;
     use openraft::AsyncRuntime;
-    use openraft_rt_sim::SimRuntime;
 
     use super::*;
 

@@ -13,7 +13,7 @@
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use openraft::raft::{StreamAppendError, StreamAppendResult};
+use openraft::raft::{AppendError, AppendResult};
 use parking_lot::Mutex;
 
 use super::Target;
@@ -33,7 +33,7 @@ impl Acknowledged {
         &self,
         target: &Target,
         term: u64,
-        answer: &StreamAppendResult<TypeConfig<RT>>,
+        answer: &AppendResult<TypeConfig<RT>>,
     ) {
         match answer {
             Ok(Some(kept)) => {
@@ -41,7 +41,7 @@ impl Acknowledged {
                 let known = by_replica.entry(target.replica).or_default();
                 *known = (*known).max((term, kept.index()));
             }
-            Err(StreamAppendError::Conflict(lacked)) => {
+            Err(AppendError::Conflict { log_id: lacked, .. }) => {
                 let mut by_replica = self.by_replica.lock();
                 let Some(&(known_term, kept)) = by_replica.get(&target.replica) else { return };
                 if known_term != term || kept < lacked.index() {
@@ -62,7 +62,7 @@ impl Acknowledged {
                      turn off its volatile write cache"
                 );
             }
-            Ok(None) | Err(StreamAppendError::HigherVote(_)) => {}
+            Ok(None) | Err(AppendError::HigherVote(_)) => {}
         }
     }
 
@@ -89,16 +89,16 @@ mod tests {
     fn only_what_was_acknowledged_in_the_same_term_can_be_forgotten() {
         let acknowledged = Acknowledged::default();
         let learn = |term, answer| acknowledged.learn::<Tokio>(&target(), term, &answer);
-        learn(3, Err(StreamAppendError::Conflict(at(3, 9))));
+        learn(3, Err(AppendError::Conflict { log_id: at(3, 9), hint: None }));
         assert_eq!(acknowledged.forgotten(), 0, "it had acknowledged nothing");
         learn(3, Ok(Some(at(3, 9))));
         learn(3, Ok(Some(at(3, 5))));
-        learn(3, Err(StreamAppendError::Conflict(at(3, 10))));
+        learn(3, Err(AppendError::Conflict { log_id: at(3, 10), hint: None }));
         assert_eq!(acknowledged.forgotten(), 0, "10 was never there");
-        learn(5, Err(StreamAppendError::Conflict(at(3, 9))));
+        learn(5, Err(AppendError::Conflict { log_id: at(3, 9), hint: None }));
         assert_eq!(acknowledged.forgotten(), 0, "the leader of term 4 may have had it replaced");
-        learn(3, Err(StreamAppendError::Conflict(at(3, 9))));
-        learn(3, Err(StreamAppendError::Conflict(at(3, 4))));
+        learn(3, Err(AppendError::Conflict { log_id: at(3, 9), hint: None }));
+        learn(3, Err(AppendError::Conflict { log_id: at(3, 4), hint: None }));
         assert_eq!(acknowledged.forgotten(), 1, "told once");
     }
 }

@@ -12,8 +12,7 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 use openraft::raft::{
-    AppendEntriesRequest, StreamAppendError, StreamAppendResult, TransferLeaderRequest, VoteRequest,
-    VoteResponse,
+    AppendEntriesRequest, AppendError, AppendResult, TransferLeaderRequest, VoteRequest, VoteResponse,
 };
 
 use super::Body;
@@ -21,7 +20,7 @@ use crate::cursor::{
     DecodeError, LOG_ID_BYTES, Reader, VOTE_BYTES, put_log_id, put_option_log_id, put_string, put_vote,
 };
 use crate::membership_codec;
-use crate::type_config::{Command, Membership, Payload, RaftEntry, Runtime, TypeConfig};
+use crate::type_config::{Command, Membership, Payload, RaftEntry, Runtime, TypeConfig, Vote};
 
 const VERSION: u8 = 1;
 /// version, vote, previous, commit, number of entries.
@@ -93,7 +92,7 @@ pub enum Refusal {
     /// The frame is damaged, or of another version.
     #[error("the frame cannot be read: {0}")]
     Unreadable(String),
-    /// The replica restarted less than one leader lease ago: it neither votes nor says how it would.
+    /// Sent only by 0.3.0 and earlier: the replica restarted less than one leader lease ago, and does not vote yet.
     #[error("the replica restarted less than one leader lease ago")]
     DoorShut,
     /// The replica has too much to do.
@@ -184,7 +183,7 @@ pub(crate) fn payload_crc(payload: &Payload) -> Option<u32> {
 pub(crate) fn payload_of(kind: u8, time_ms: u64, payload: Bytes) -> Result<Payload, DecodeError> {
     match kind {
         ENTRY_BLANK => Ok(Payload::Blank),
-        ENTRY_COMMAND => Ok(Payload::Normal(Command { time_ms, payload, crc: None })),
+        ENTRY_COMMAND => Ok(Payload::Normal(Command::new(time_ms, payload, None))),
         ENTRY_MEMBERSHIP => {
             let membership: Membership = membership_codec::decode(payload)?.membership().clone();
             Ok(Payload::Membership(membership))
@@ -274,7 +273,7 @@ pub(crate) fn decode_append<RT: Runtime>(
     Ok(AppendEntriesRequest { vote, prev_log_id, entries, leader_commit })
 }
 
-pub(crate) fn encode_append_reply<RT: Runtime>(result: &StreamAppendResult<TypeConfig<RT>>) -> Bytes {
+pub(crate) fn encode_append_reply<RT: Runtime>(result: &AppendResult<TypeConfig<RT>>) -> Bytes {
     let mut out = BytesMut::with_capacity(2 + 1 + LOG_ID_BYTES);
     out.put_u8(VERSION);
     match result {
@@ -282,11 +281,11 @@ pub(crate) fn encode_append_reply<RT: Runtime>(result: &StreamAppendResult<TypeC
             out.put_u8(0);
             put_option_log_id(&mut out, matching.as_ref());
         }
-        Err(StreamAppendError::Conflict(log_id)) => {
+        Err(AppendError::Conflict { log_id, .. }) => {
             out.put_u8(1);
             put_log_id(&mut out, log_id);
         }
-        Err(StreamAppendError::HigherVote(vote)) => {
+        Err(AppendError::HigherVote(vote)) => {
             out.put_u8(2);
             put_vote(&mut out, vote);
         }
@@ -296,13 +295,13 @@ pub(crate) fn encode_append_reply<RT: Runtime>(result: &StreamAppendResult<TypeC
 
 pub(crate) fn decode_append_reply<RT: Runtime>(
     body: Bytes,
-) -> Result<StreamAppendResult<TypeConfig<RT>>, DecodeError> {
+) -> Result<AppendResult<TypeConfig<RT>>, DecodeError> {
     let mut reader = Reader::new(body);
     reader.version(VERSION, "append reply version")?;
     let result = match reader.u8("append reply code")? {
         0 => Ok(reader.option_log_id("append reply matching")?),
-        1 => Err(StreamAppendError::Conflict(reader.log_id("append reply conflict")?)),
-        2 => Err(StreamAppendError::HigherVote(reader.vote("append reply vote")?)),
+        1 => Err(AppendError::Conflict { log_id: reader.log_id("append reply conflict")?, hint: None }),
+        2 => Err(AppendError::HigherVote(reader.vote("append reply vote")?)),
         other => return Err(DecodeError::Invalid { what: "append reply code", value: u64::from(other) }),
     };
     reader.end("append reply")?;
@@ -314,18 +313,25 @@ pub(crate) fn encode_vote<RT: Runtime>(request: &VoteRequest<TypeConfig<RT>>) ->
     out.put_u8(VERSION);
     put_vote(&mut out, &request.vote);
     put_option_log_id(&mut out, request.last_log_id.as_ref());
-    out.put_u8(u8::from(request.leadership_transfer));
+    out.put_u8(u8::from(request.leadership_transfer_from.is_some()));
     out.freeze()
 }
 
-pub(crate) fn decode_vote<RT: Runtime>(body: Bytes) -> Result<VoteRequest<TypeConfig<RT>>, DecodeError> {
+/// The wire says that a leader asked for an election, but not which one. `followed`, the receiver's vote, is taken for that leader
+/// if the election is for the term after its own. A transfer from an earlier term then overrides no lease.
+pub(crate) fn decode_vote<RT: Runtime>(
+    body: Bytes,
+    followed: Vote,
+) -> Result<VoteRequest<TypeConfig<RT>>, DecodeError> {
     let mut reader = Reader::new(body);
     reader.version(VERSION, "vote version")?;
     let vote = reader.vote("vote")?;
     let last_log_id = reader.option_log_id("vote last log id")?;
-    let leadership_transfer = reader.flag("vote transfer")?;
+    let is_transfer = reader.flag("vote transfer")?;
     reader.end("vote")?;
-    Ok(VoteRequest { vote, last_log_id, leadership_transfer })
+    let is_next_term = followed.leader_id.term.checked_add(1) == Some(vote.leader_id.term);
+    let leadership_transfer_from = (is_transfer && followed.committed && is_next_term).then_some(followed);
+    Ok(VoteRequest { vote, last_log_id, leadership_transfer_from })
 }
 
 pub(crate) fn encode_vote_reply<RT: Runtime>(reply: &VoteResponse<TypeConfig<RT>>) -> Bytes {

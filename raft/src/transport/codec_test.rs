@@ -2,8 +2,7 @@
 
 use bytes::Bytes;
 use openraft::raft::{
-    AppendEntriesRequest, StreamAppendError, StreamAppendResult, TransferLeaderRequest, VoteRequest,
-    VoteResponse,
+    AppendEntriesRequest, AppendError, AppendResult, TransferLeaderRequest, VoteRequest, VoteResponse,
 };
 use proptest::prelude::*;
 
@@ -25,10 +24,8 @@ fn vote() -> impl Strategy<Value = Vote> {
 }
 
 fn payload() -> impl Strategy<Value = Payload> {
-    let command =
-        (any::<u64>(), proptest::collection::vec(any::<u8>(), 0..600)).prop_map(|(time_ms, raw)| {
-            Payload::Normal(Command { time_ms, payload: Bytes::from(raw), crc: None })
-        });
+    let command = (any::<u64>(), proptest::collection::vec(any::<u8>(), 0..600))
+        .prop_map(|(time_ms, raw)| Payload::Normal(Command::new(time_ms, Bytes::from(raw), None)));
     let membership =
         proptest::collection::btree_map(any::<u64>(), "[a-z:/0-9]{0,30}", 1..5).prop_map(|nodes| {
             let voters = nodes.keys().copied().collect();
@@ -76,10 +73,10 @@ proptest! {
 
     #[test]
     fn append_replies_round_trip(matching in proptest::option::of(log_id()), id in log_id(), vote in vote()) {
-        let answers: [StreamAppendResult<C>; 3] = [
+        let answers: [AppendResult<C>; 3] = [
             Ok(matching),
-            Err(StreamAppendError::Conflict(id)),
-            Err(StreamAppendError::HigherVote(vote)),
+            Err(AppendError::Conflict { log_id: id, hint: None }),
+            Err(AppendError::HigherVote(vote)),
         ];
         for answer in answers {
             prop_assert_eq!(decode_append_reply::<Tokio>(encode_append_reply::<Tokio>(&answer)).expect("decodes"), answer);
@@ -91,8 +88,11 @@ proptest! {
         vote in vote(), last in proptest::option::of(log_id()), flag in any::<bool>(), to in any::<u64>(),
     ) {
         let mut request = VoteRequest::<C>::new(vote, last);
-        request.leadership_transfer = flag;
-        prop_assert_eq!(decode_vote::<Tokio>(encode_vote(&request)).expect("decodes"), request);
+        let followed = Vote::new_committed(vote.leader_id.term.saturating_sub(1), to);
+        request.leadership_transfer_from = (flag && vote.leader_id.term > 0).then_some(followed);
+        let decoded = |followed| decode_vote::<Tokio>(encode_vote(&request), followed).expect("decodes");
+        prop_assert_eq!(&decoded(followed), &request);
+        prop_assert_eq!(decoded(Vote::new_committed(vote.leader_id.term, to)).leadership_transfer_from, None);
         let reply = VoteResponse::<C>::new(vote, last, flag);
         prop_assert_eq!(decode_vote_reply::<Tokio>(encode_vote_reply(&reply)).expect("decodes"), reply);
         let transfer = TransferLeaderRequest::<C>::new(vote, to, last);
@@ -108,7 +108,7 @@ proptest! {
         let body = Bytes::from(noise);
         let _ = decode_append::<Tokio>(body.clone());
         let _ = decode_append_reply::<Tokio>(body.clone());
-        let _ = decode_vote::<Tokio>(body.clone());
+        let _ = decode_vote::<Tokio>(body.clone(), Vote::new(1, 1));
         let _ = decode_vote_reply::<Tokio>(body.clone());
         let _ = decode_transfer::<Tokio>(body.clone());
         let _ = Refusal::decode(body.clone());
@@ -125,7 +125,7 @@ fn payloads_are_slices_of_the_frame() {
         prev_log_id: None,
         entries: vec![RaftEntry {
             log_id: LogId::new(LeaderId { term: 1, node_id: 1 }, 0),
-            payload: Payload::Normal(Command { time_ms: 5, payload: Bytes::from(vec![7; 1000]), crc: None }),
+            payload: Payload::Normal(Command::new(5, Bytes::from(vec![7; 1000]), None)),
         }],
         leader_commit: None,
     };

@@ -54,7 +54,8 @@ impl Question<'_> {
 
 fn action(kind: FrameKind) -> RPCTypes {
     match kind {
-        FrameKind::Vote | FrameKind::PreVote => RPCTypes::Vote,
+        FrameKind::Vote => RPCTypes::Vote,
+        FrameKind::PreVote => RPCTypes::PreVote,
         FrameKind::TransferLeader => RPCTypes::TransferLeader,
         FrameKind::SnapshotBegin
         | FrameKind::SnapshotChunk

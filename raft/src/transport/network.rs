@@ -16,8 +16,8 @@ use openraft::base::{BoxFuture, BoxStream};
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::{Backoff, RPCOption, RaftNetworkFactory, RaftNetworkV2};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendError, StreamAppendResult,
-    TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendResult, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse,
+    VoteRequest, VoteResponse,
 };
 
 use super::acknowledged::Acknowledged;
@@ -27,12 +27,10 @@ use super::{FrameKind, Lane, Refusal, Target, Transport, TransportError, codec};
 use crate::activity::Activity;
 use crate::applier::SnapshotData;
 use crate::options::{RaftLimits, RaftTiming};
-use crate::quorum_clock::QuorumClock;
 use crate::snapshot::rebuilds::Rebuilds;
 use crate::snapshot::stream::SnapshotSender;
 use crate::snapshot::traffic::SnapshotTraffic;
 use crate::state_machine::StateMachine;
-use crate::stretch::real_now;
 use crate::type_config::{Peer, Runtime, TypeConfig, Vote};
 
 /// Before a receiver whose disk is full is asked again.
@@ -48,7 +46,6 @@ pub(crate) struct NetworkFactory<RT: Runtime> {
     pub(crate) snapshots: Arc<SnapshotTraffic<RT>>,
     pub(crate) rebuilds: Arc<Rebuilds<RT>>,
     pub(crate) acknowledged: Arc<Acknowledged>,
-    pub(crate) quorum: Arc<QuorumClock<RT>>,
     pub(crate) activity: Arc<Activity>,
     pub(crate) state_machine: Weak<dyn StateMachine>,
 }
@@ -64,7 +61,6 @@ pub(crate) struct Network<RT: Runtime> {
     snapshots: Arc<SnapshotTraffic<RT>>,
     rebuilds: Arc<Rebuilds<RT>>,
     acknowledged: Arc<Acknowledged>,
-    quorum: Arc<QuorumClock<RT>>,
     activity: Arc<Activity>,
     state_machine: Weak<dyn StateMachine>,
 }
@@ -81,7 +77,6 @@ impl<RT: Runtime> NetworkFactory<RT> {
             snapshots: Arc::clone(&self.snapshots),
             rebuilds: Arc::clone(&self.rebuilds),
             acknowledged: Arc::clone(&self.acknowledged),
-            quorum: Arc::clone(&self.quorum),
             activity: Arc::clone(&self.activity),
             state_machine: Weak::clone(&self.state_machine),
         }
@@ -119,16 +114,12 @@ impl<RT: Runtime> Network<RT> {
         &self,
         request: &AppendEntriesRequest<TypeConfig<RT>>,
         within: Duration,
-    ) -> Result<StreamAppendResult<TypeConfig<RT>>, RPCError<TypeConfig<RT>>> {
+    ) -> Result<AppendResult<TypeConfig<RT>>, RPCError<TypeConfig<RT>>> {
         let question = Question { lane: self.lane, ..self.control(within) };
-        let (term, sent_at) = (request.vote.leader_id.term, real_now::<RT>());
         let answer = question
             .ask(FrameKind::Append, codec::encode_append(request), codec::decode_append_reply)
             .await?;
-        self.acknowledged.learn::<RT>(&self.target, term, &answer);
-        if !matches!(answer, Err(StreamAppendError::HigherVote(_))) {
-            self.quorum.note(term, self.target.replica, sent_at);
-        }
+        self.acknowledged.learn::<RT>(&self.target, request.vote.leader_id.term, &answer);
         Ok(answer)
     }
 }
@@ -140,13 +131,8 @@ impl<RT: Runtime> RaftNetworkV2<TypeConfig<RT>> for Network<RT> {
         &mut self,
         request: AppendEntriesRequest<TypeConfig<RT>>,
         option: RPCOption,
-    ) -> Result<AppendEntriesResponse<TypeConfig<RT>>, RPCError<TypeConfig<RT>>> {
-        let result = self.exchange_append(&request, option.soft_ttl()).await?;
-        Ok(match result {
-            Ok(matching) => AppendEntriesResponse::PartialSuccess(matching),
-            Err(StreamAppendError::Conflict(_)) => AppendEntriesResponse::Conflict,
-            Err(StreamAppendError::HigherVote(vote)) => AppendEntriesResponse::HigherVote(vote),
-        })
+    ) -> Result<AppendResult<TypeConfig<RT>>, RPCError<TypeConfig<RT>>> {
+        self.exchange_append(&request, option.soft_ttl()).await
     }
 
     fn stream_append<'s, S>(
@@ -156,7 +142,7 @@ impl<RT: Runtime> RaftNetworkV2<TypeConfig<RT>> for Network<RT> {
     ) -> BoxFuture<
         's,
         Result<
-            BoxStream<'s, Result<StreamAppendResult<TypeConfig<RT>>, RPCError<TypeConfig<RT>>>>,
+            BoxStream<'s, Result<AppendResult<TypeConfig<RT>>, RPCError<TypeConfig<RT>>>>,
             RPCError<TypeConfig<RT>>,
         >,
     >
@@ -170,7 +156,7 @@ impl<RT: Runtime> RaftNetworkV2<TypeConfig<RT>> for Network<RT> {
                     Arc::clone(&self.transport),
                     (self.sender, self.target.clone()),
                     Weak::clone(&self.state_machine),
-                    (Arc::clone(&self.acknowledged), Arc::clone(&self.quorum), Arc::clone(&self.activity)),
+                    (Arc::clone(&self.acknowledged), Arc::clone(&self.activity)),
                     self.limits.append_in_flight_bytes,
                     self.timing.append_timeout,
                 ))

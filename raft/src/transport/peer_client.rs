@@ -53,7 +53,7 @@ pub(crate) struct PeerPool {
     connect_timeout: Duration,
     connector: Connector,
     lanes: Mutex<HashMap<(Peer, Lane), mpsc::Sender<Call>>>,
-    /// Where nodes are, as far as this node was told: openraft keeps the address it began a replication with.
+    /// Where nodes are, as far as this node was told. That is newer than the memberships that calls take their addresses from.
     addresses: Mutex<HashMap<u64, String>>,
     tasks: Mutex<JoinSet<()>>,
     stop: CancellationToken,

@@ -18,7 +18,7 @@ use std::time::Duration;
 use evershard_storage::mutants::Mutant;
 use futures_util::{Stream, StreamExt};
 use openraft::errors::{RPCError, Timeout};
-use openraft::raft::{AppendEntriesRequest, StreamAppendError, StreamAppendResult};
+use openraft::raft::{AppendEntriesRequest, AppendResult};
 use openraft::{Instant as _, RPCTypes};
 
 use super::acknowledged::Acknowledged;
@@ -26,9 +26,8 @@ use super::codec::{append_body, append_bytes, decode_append_reply, encode_append
 use super::network::rpc_error;
 use super::{FrameKind, Lane, ReplyFuture, Target, Transport, TransportError};
 use crate::activity::Activity;
-use crate::quorum_clock::QuorumClock;
 use crate::state_machine::StateMachine;
-use crate::stretch::real_now;
+use crate::stretch::real_elapsed;
 use crate::type_config::{LogId, Payload, RaftEntry, Runtime, TypeConfig};
 
 /// Unanswered requests at most. The receiver's session queue is as long.
@@ -58,7 +57,6 @@ pub(crate) struct Pipeline<RT: Runtime, S> {
     sender: u64,
     target: Target,
     acknowledged: Arc<Acknowledged>,
-    quorum: Arc<QuorumClock<RT>>,
     activity: Arc<Activity>,
     state_machine: Weak<dyn StateMachine>,
     /// In which the sender leads: a stream ends with its leadership.
@@ -88,7 +86,7 @@ where
         transport: Arc<dyn Transport>,
         (sender, target): (u64, Target),
         state_machine: Weak<dyn StateMachine>,
-        (acknowledged, quorum, activity): (Arc<Acknowledged>, Arc<QuorumClock<RT>>, Arc<Activity>),
+        (acknowledged, activity): (Arc<Acknowledged>, Arc<Activity>),
         bytes_max: usize,
         idle_max: Duration,
     ) -> Self {
@@ -98,7 +96,6 @@ where
             sender,
             target,
             acknowledged,
-            quorum,
             activity,
             state_machine,
             round_trip: Duration::ZERO,
@@ -148,9 +145,9 @@ where
     }
 
     fn send(&mut self, request: &AppendEntriesRequest<TypeConfig<RT>>) {
-        let sent_at = real_now::<RT>();
+        let sent_at = RT::Instant::now();
         if self.unanswered.is_empty() {
-            self.progress_at = RT::Instant::now();
+            self.progress_at = sent_at;
         }
         self.term = request.vote.leader_id.term;
         if self.sent.is_none() {
@@ -195,16 +192,12 @@ where
     fn decoded(
         &self,
         answer: Result<bytes::Bytes, TransportError>,
-        sent_at: RT::Instant,
-    ) -> Result<StreamAppendResult<TypeConfig<RT>>, RPCError<TypeConfig<RT>>> {
+    ) -> Result<AppendResult<TypeConfig<RT>>, RPCError<TypeConfig<RT>>> {
         let body = answer.map_err(rpc_error)?;
         let answer = decode_append_reply(body).map_err(|error| {
             rpc_error(TransportError::Damaged { peer: self.target.peer.clone(), reason: error.to_string() })
         })?;
         self.acknowledged.learn::<RT>(&self.target, self.term, &answer);
-        if !matches!(answer, Err(StreamAppendError::HigherVote(_))) {
-            self.quorum.note(self.term, self.target.replica, sent_at);
-        }
         Ok(answer)
     }
 }
@@ -214,7 +207,7 @@ where
     RT: Runtime,
     S: Stream<Item = AppendEntriesRequest<TypeConfig<RT>>> + Send + Unpin + 'static,
 {
-    type Item = Result<StreamAppendResult<TypeConfig<RT>>, RPCError<TypeConfig<RT>>>;
+    type Item = Result<AppendResult<TypeConfig<RT>>, RPCError<TypeConfig<RT>>>;
 
     fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let this = self.get_mut();
@@ -229,9 +222,9 @@ where
                 this.unanswered_bytes -= bytes;
                 this.progress_at = RT::Instant::now();
                 if has_entries {
-                    this.round_trip = real_now::<RT>() - sent_at;
+                    this.round_trip = real_elapsed(sent_at);
                 }
-                Poll::Ready(Some(this.decoded(answer, sent_at)))
+                Poll::Ready(Some(this.decoded(answer)))
             }
             Poll::Pending => match this.poll_idle(cx) {
                 Poll::Pending => Poll::Pending,

@@ -1,4 +1,4 @@
-//! Groups of three nodes over real sockets: replication, loss of a node, snapshots, transfer, doors, replacement.
+//! Groups of three nodes over real sockets: replication, loss of a node, snapshots, transfer, replacement.
 //!
 //! Not here: timing of failover, SIGKILL, damaged disks (the root package's tests), simulated time (`../simulation`).
 
@@ -194,29 +194,6 @@ async fn leadership_moves_on_request_and_on_clean_shutdown() {
     let next = cluster.wait_leader(GROUP).await;
     assert_ne!(next, leader);
     assert_eq!(cluster.add(GROUP, 4).await, 7);
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_restarted_replica_keeps_its_vote_door_shut_for_a_lease() {
-    let mut cluster = Cluster::start(3, &[GROUP], |_| {}).await;
-    cluster.add(GROUP, 1).await;
-    let leader = cluster.wait_leader(GROUP).await;
-    let voter = cluster.nodes.keys().copied().find(|id| *id != leader).expect("three nodes");
-    cluster.kill(voter).await;
-    cluster.restart(voter, &[GROUP]).await;
-    let replica = replica_id(GROUP, voter);
-    let ask = |kind| lane_frame(replica, kind, vote_body(1_000_000, 999));
-    let door_shut = 3;
-    for kind in [FrameKind::Vote, FrameKind::PreVote] {
-        let reply =
-            exchange(&cluster.peers[&voter], "test-cluster", Lane::Control, ask(kind)).await.expect("reply");
-        assert_eq!(reply.kind, FrameKind::Refused as u32);
-        assert_eq!(reply.body[1], door_shut, "refused because it restarted");
-    }
-    assert!(cluster.group(voter, GROUP).status().term < 1_000_000);
-    tokio::time::sleep(support::cluster::slow_timing().election_max).await;
-    let reply = eventually_reply(&cluster.peers[&voter], || ask(FrameKind::PreVote)).await;
-    assert_eq!(reply.kind, FrameKind::Reply as u32);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -421,15 +398,4 @@ async fn exchange(
     let mut replies = client.lane(request).await?.into_inner();
     frames.send(frame).await.expect("open");
     Ok(replies.message().await?.expect("an answer"))
-}
-
-async fn eventually_reply(peer: &Peer, frame: impl Fn() -> LaneFrame) -> LaneFrame {
-    for _ in 0..200 {
-        let reply = exchange(peer, "test-cluster", Lane::Control, frame()).await.expect("reply");
-        if reply.kind == FrameKind::Reply as u32 {
-            return reply;
-        }
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
-    panic!("the door never opened");
 }

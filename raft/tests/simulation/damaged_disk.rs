@@ -16,7 +16,7 @@ use crate::support::world::{GROUP, log_options, peer, replica};
 use evershard_raft::Runtime;
 use evershard_storage::log::{Driver, Entry, GroupKey, Log, LogError, RecoveredGroup};
 use evershard_storage::testing::{Loss, SimDisk};
-use openraft_rt_sim::SimRuntime;
+use evershard_test_runtime::SimRuntime;
 
 /// Nothing that should happen takes this long, in simulated time.
 const PATIENCE: Duration = Duration::from_secs(60);

@@ -8,7 +8,7 @@ use crate::support::adder_world::World;
 use crate::support::watched_runtime::Watched;
 use crate::support::world::{NODES, replica};
 use evershard_raft::{Group, Runtime};
-use openraft_rt_sim::SimRuntime;
+use evershard_test_runtime::SimRuntime;
 
 fn term(world: &World, number: usize) -> u64 {
     world.nodes[number].live.as_ref().expect("it runs").group.leadership().term

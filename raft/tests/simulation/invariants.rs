@@ -12,7 +12,7 @@ use crate::support::invariants::sight::{Entries, Sight};
 use crate::support::watched_runtime::{Watched, Watcher, event, watch};
 use evershard_raft::{LogPosition, Runtime};
 use evershard_storage::log::{EntryId, GroupLogState};
-use openraft_rt_sim::SimRuntime;
+use evershard_test_runtime::SimRuntime;
 
 /// The term and the leader of each entry, from index 0 on. All of them are durable.
 struct Written(Vec<(u64, u64)>);

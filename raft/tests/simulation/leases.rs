@@ -12,7 +12,7 @@ use crate::support::adder_world::World;
 use crate::support::oracle::check_leases;
 use crate::support::world::NODES;
 use evershard_raft::{GroupError, NotServing, Runtime};
-use openraft_rt_sim::SimRuntime;
+use evershard_test_runtime::SimRuntime;
 
 const SEEDS: std::ops::Range<u64> = 1..13;
 
@@ -106,6 +106,30 @@ fn a_new_leader_does_not_serve_before_it_has_applied_what_was_acknowledged() {
     assert!(moments > SEEDS.count() / 2, "a leader had to wait for itself in {moments} runs");
 }
 
+/// A voter promises its leader to vote for nobody else for one lease, and its disk does not record when.
+#[test]
+fn a_voter_that_restarts_keeps_its_promise_to_the_leader() {
+    let moments = reached(async |world| {
+        let old = world.settled_leader(1).await;
+        SimRuntime::sleep(Duration::from_millis(100)).await;
+        let group = world.nodes[old].live.as_ref().expect("it runs").group.clone();
+        let (candidate, voter) = ((old + 1) % 3, (old + 2) % 3);
+        let ids = [old, candidate, voter].map(|number| world.nodes[number].id);
+        world.net.part(ids[0], ids[1]);
+        SimRuntime::sleep(world.dice.micros(1_400_000, 1_900_000)).await;
+        world.crash(voter).await;
+        world.net.part(ids[0], ids[2]);
+        world.start(voter).await;
+        let had_lease = group.serving_lease().is_ok();
+        while group.serving_lease().is_ok() {
+            assert_eq!(world.leaders().len(), 1, "a second leader within the lease");
+            SimRuntime::sleep(Duration::from_millis(1)).await;
+        }
+        had_lease
+    });
+    assert!(moments > SEEDS.count() / 2, "a voter restarted within the lease in {moments} runs");
+}
+
 #[test]
 fn a_leader_that_is_asked_to_hand_over_to_itself_goes_on_serving() {
     let moments = reached(async |world| {
@@ -119,8 +143,8 @@ fn a_leader_that_is_asked_to_hand_over_to_itself_goes_on_serving() {
     assert!(moments > 0);
 }
 
-/// openraft finds the request that an answer belongs to by the entry that it ends with. When the answers of before come, the first has an entry
-/// committed, a request without entries says so to the other follower, and that one's answer of before seems to be to it as well.
+/// Two requests end with the same entry when the second only announces its commit. A late answer to the first must not count as an answer
+/// to the second, as it did in openraft 0.10.0-alpha.37.
 #[test]
 fn answers_that_come_after_a_standstill_renew_no_lease_and_confirm_no_read_point() {
     let moments = reached(async |world| {

@@ -12,7 +12,7 @@ use crate::support::adder_world::World;
 use crate::support::sim_net::now;
 use evershard_raft::Runtime;
 use evershard_storage::testing::{Loss, SimDisk};
-use openraft_rt_sim::SimRuntime;
+use evershard_test_runtime::SimRuntime;
 
 #[test]
 fn a_leader_that_forgot_what_it_acknowledged_gets_it_back_from_the_others() {

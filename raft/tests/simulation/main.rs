@@ -28,7 +28,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use evershard_raft::Runtime;
-use openraft_rt_sim::SimRuntime;
+use evershard_test_runtime::{SimRuntime, Trace};
 use support::adder_world::World;
 use support::oracle::check_leases;
 use support::seeds::{Running, seeds, steps};
@@ -109,8 +109,7 @@ async fn live_through(world: &mut World, steps: u64) {
 }
 
 struct Run {
-    trace: u32,
-    events: usize,
+    trace: Trace,
     acknowledged: usize,
     restarts: u64,
     snapshots: u64,
@@ -118,26 +117,19 @@ struct Run {
     looks: u64,
 }
 
-/// Lives through a seed. A trace of every scheduling decision is kept only when asked for: it takes a third of the time.
-fn run(seed: u64, steps: u64, is_traced: bool) -> Run {
+/// Lives through a seed.
+fn run(seed: u64, steps: u64) -> Run {
     let _running = Running { binary: "evershard-raft::simulation", seed, steps };
     let mut runtime = SimRuntime::with_seed(seed);
-    runtime.record_trace(is_traced);
     let oracle = runtime.block_on(async {
         let mut world = World::new(seed);
         world.may_sleep = seed.is_multiple_of(2);
         live_through(&mut world, steps).await;
         Arc::clone(&world.oracle)
     });
-    let trace = runtime.take_trace();
-    let mut hash = crc32fast::Hasher::new();
-    for event in &trace {
-        hash.update(event.as_bytes());
-    }
     let oracle = oracle.lock();
     Run {
-        trace: hash.finalize(),
-        events: trace.len(),
+        trace: runtime.trace(),
         acknowledged: oracle.acknowledged.len(),
         restarts: oracle.restarts,
         snapshots: oracle.snapshots_installed,
@@ -151,7 +143,7 @@ fn nothing_acknowledged_is_lost_and_logs_agree() {
     let (mut lived, mut total) = (0, (0, 0, 0, 0, 0));
     for seed in seeds(1..201) {
         let steps = steps(if seed < 5 { 400 } else { 60 });
-        let run = run(seed, steps, false);
+        let run = run(seed, steps);
         println!(
             "seed {seed}: {} acknowledged, {} restarts, {} snapshots, {} lease reads, {} looks",
             run.acknowledged, run.restarts, run.snapshots, run.lease_reads, run.looks
@@ -175,8 +167,8 @@ fn nothing_acknowledged_is_lost_and_logs_agree() {
 
 #[test]
 fn the_same_seed_gives_the_same_run() {
-    let (first, second) = (run(42, 120, true), run(42, 120, true));
-    assert_eq!((first.events, first.trace), (second.events, second.trace));
-    let other = run(43, 120, true);
+    let (first, second) = (run(42, 120), run(42, 120));
+    assert_eq!(first.trace, second.trace);
+    let other = run(43, 120);
     assert_ne!(first.trace, other.trace, "the seed matters");
 }

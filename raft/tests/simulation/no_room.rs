@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use crate::support::adder_world::World;
 use evershard_raft::Runtime;
-use openraft_rt_sim::SimRuntime;
+use evershard_test_runtime::SimRuntime;
 
 #[test]
 fn a_follower_without_room_takes_no_commands_until_it_has_some() {

@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use evershard_raft::transport::Lane;
 use evershard_raft::{Group, Runtime};
-use openraft_rt_sim::SimRuntime;
+use evershard_test_runtime::SimRuntime;
 
 use crate::support::adder_world::World;
 use crate::support::sim_net::now;

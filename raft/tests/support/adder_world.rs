@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use evershard_raft::{LogPosition, Runtime};
-use openraft_rt_sim::SimRuntime;
+use evershard_test_runtime::SimRuntime;
 
 use super::adder::Adder;
 use super::oracle::check_leases;

@@ -23,7 +23,7 @@ use evershard_raft::transport::{
     TransportError,
 };
 use evershard_raft::{Peer, Runtime};
-use openraft_rt_sim::{SimInstant, SimRuntime};
+use evershard_test_runtime::{SimInstant, SimRuntime};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
@@ -32,7 +32,7 @@ use super::watched_runtime::Watched;
 
 /// The simulated time.
 pub fn now() -> SimInstant {
-    SimInstant::try_now().expect("inside a simulation")
+    SimInstant::now()
 }
 
 /// Seeded numbers for faults and delays.
@@ -80,9 +80,30 @@ struct State {
     still: BTreeSet<u64>,
     /// Frames other than pings.
     sent: u64,
-    closed_lane: Option<Lane>,
+    filter: Option<Filter>,
     links: BTreeMap<(u64, u64, Lane), Link>,
 }
+
+/// What a filter sees of a frame.
+pub struct Seen<'a> {
+    pub from: u64,
+    pub to: &'a Peer,
+    pub lane: Lane,
+    pub kind: FrameKind,
+}
+
+/// What a filter does with it.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Fate {
+    Passes,
+    Lost,
+    /// It is handled, and its sender hears that the connection broke.
+    AnswerLost,
+    /// It is handled, and the answer takes so much longer.
+    AnswerLate(Duration),
+}
+
+type Filter = Box<dyn FnMut(Seen<'_>) -> Fate + Send>;
 
 struct Link {
     queue: mpsc::UnboundedSender<Sent>,
@@ -169,12 +190,17 @@ impl SimNet {
 
     /// Refuses new frames on one lane between all nodes.
     pub fn close_lane(&self, lane: Lane) {
-        self.state.lock().closed_lane = Some(lane);
+        self.filter(move |seen| if seen.lane == lane { Fate::Lost } else { Fate::Passes });
+    }
+
+    /// Decides the fate of every new frame, until the network is mended.
+    pub fn filter(&self, filter: impl FnMut(Seen<'_>) -> Fate + Send + 'static) {
+        self.state.lock().filter = Some(Box::new(filter));
     }
 
     pub fn mend(&self) {
         let mut state = self.state.lock();
-        state.closed_lane = None;
+        state.filter = None;
         state.cut.clear();
         state.still.clear();
         self.goes_on.notify_waiters();
@@ -190,7 +216,9 @@ impl SimNet {
         let unreachable = TransportError::Unreachable { peer: peer.clone(), reason: "simulated".to_owned() };
         let mut state = self.state.lock();
         let down = !state.routers.contains_key(&from) || !state.routers.contains_key(&to);
-        let is_cut = state.cut.contains(&(from, to)) || state.closed_lane == Some(lane);
+        let seen = Seen { from, to: peer, lane, kind: frame.kind };
+        let fate = state.filter.as_mut().map_or(Fate::Passes, |filter| filter(seen));
+        let is_cut = state.cut.contains(&(from, to)) || fate == Fate::Lost;
         state.sent += u64::from(frame.kind != FrameKind::Ping);
         if self.dice.chance(400) {
             state.break_links(|f, t| (f, t) == (from, to));
@@ -213,10 +241,13 @@ impl SimNet {
         let net = Arc::clone(self);
         Box::pin(async move {
             let outcome = outcome.await;
+            if let Fate::AnswerLate(delay) = fate {
+                SimRuntime::sleep(delay).await;
+            }
             // What had been answered before comes first.
             net.wait_for(from, 1..100).await;
             match outcome {
-                Ok(answered) if !net.is_cut(to, from) => answered,
+                Ok(answered) if !net.is_cut(to, from) && fate != Fate::AnswerLost => answered,
                 // It was handled, and the answer is lost. Its sender finds out when it gives the connection up.
                 Ok(_) => {
                     SimRuntime::sleep(net.dice.micros(1_000, 200_000)).await;

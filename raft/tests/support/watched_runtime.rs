@@ -1,4 +1,4 @@
-//! openraft's simulated runtime, with somebody who watches: it is called after every event.
+//! The simulated runtime, with somebody who watches: it is called after every event.
 //!
 //! One thread polls one task at a time. So an event is one poll of a task, and there is no moment between two of them that anybody could see.
 //! Groups that run on [`Watched`] spawn all of their tasks with it. Those that other code spawns with `SimRuntime` beside them are not watched: they
@@ -16,7 +16,7 @@ use std::sync::Weak;
 use std::time::Duration;
 
 use evershard_raft::Runtime;
-use openraft_rt_sim::SimRuntime;
+use evershard_test_runtime::SimRuntime;
 
 /// Whoever wants to see every state that there is.
 pub trait Watcher {

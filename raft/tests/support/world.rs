@@ -15,7 +15,7 @@ use evershard_raft::{
 };
 use evershard_storage::log::{Driver, Log, LogOptions};
 use evershard_storage::testing::{Loss, SimDisk};
-use openraft_rt_sim::{SimInstant, SimRuntime};
+use evershard_test_runtime::{SimInstant, SimRuntime};
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 

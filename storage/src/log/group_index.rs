@@ -41,6 +41,7 @@ struct Slot {
     term: u64,
     leader: u64,
     place: Place,
+    kind: u8,
     body_len: u32,
     /// Bytes of the group's log up to and including this entry.
     bytes_through: u64,
@@ -78,6 +79,7 @@ pub(super) struct RecoveredEntry {
     pub(super) term: u64,
     pub(super) leader: u64,
     pub(super) position: Position,
+    pub(super) kind: u8,
     pub(super) body_len: u32,
 }
 
@@ -138,6 +140,7 @@ impl GroupIndex {
                 term: entry.term,
                 leader: entry.leader,
                 place: Place::At(entry.position),
+                kind: entry.kind,
                 body_len: entry.body_len,
                 bytes_through: index.bytes_total,
             });
@@ -168,6 +171,7 @@ impl GroupIndex {
                 term: entry.term,
                 leader: entry.leader,
                 place: Place::Queued(ticket),
+                kind: entry.kind,
                 body_len: entry.payload.len() as u32,
                 bytes_through: self.bytes_total,
             });
@@ -398,6 +402,10 @@ impl GroupIndex {
 
     pub(super) fn entry_id(&self, index: u64) -> Option<EntryId> {
         self.slot(index).map(|slot| EntryId { index, term: slot.term, leader: slot.leader })
+    }
+
+    pub(super) fn entry_kind(&self, index: u64) -> Option<u8> {
+        self.slot(index).map(|slot| slot.kind)
     }
 
     /// Log bytes of the entries after `index`.

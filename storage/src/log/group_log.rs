@@ -148,6 +148,12 @@ impl GroupLog {
         self.group.lock().entry_id(index)
     }
 
+    /// The id and [`Entry::kind`] of an entry, if it is there. Never reads the disk.
+    pub fn entry_header(&self, index: u64) -> Option<(EntryId, u8)> {
+        let group = self.group.lock();
+        group.entry_id(index).zip(group.entry_kind(index))
+    }
+
     /// As [`GroupLog::read`], from memory; `None` when some of it is on the disk only, or was damaged in memory: then `read`
     /// should run off the runtime.
     pub fn read_cached(&self, range: Range<u64>, bytes_max: u64) -> Option<Vec<Entry>> {

@@ -3,19 +3,19 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use evershard_raft::Runtime;
-use evershard_raft::transport::{Body, FrameKind, Lane, Target};
-use openraft_rt_sim::SimRuntime;
+use evershard_raft::transport::FrameKind;
+use evershard_test_runtime::SimRuntime;
 
 use crate::known_bugs::script::{
-    SEEDS, assert_reached, go_on, is_acknowledged, isolate, leave_behind, live, quiet, quiet_leader, until,
+    SEEDS, ask, assert_reached, go_on, is_acknowledged, isolate, leave_behind, live, quiet, quiet_leader,
+    until, vote_of,
 };
 use crate::support::adder::Adder;
 use crate::support::adder_world::World;
 use crate::support::oracle::check_leases;
 use crate::support::sim_net::now;
-use crate::support::world::{GROUP, Live, peer, replica};
+use crate::support::world::{Live, replica};
 
 /// etcd#20418: a linearizable read was answered with a read point that had been asked for before leadership changed, when its member
 /// had been paused meanwhile. (With a process that is really paused: tests/cluster/frozen_leader.rs.)
@@ -134,28 +134,6 @@ fn a_vote_that_was_only_heard_of_is_not_granted() {
         assert_eq!(answer[vote.end], 0, "granted to one that lacks acknowledged entries");
         answer[vote.clone()] == request[vote]
     });
-}
-
-/// The beginning of a vote's frame and of a transfer's (version 1).
-fn vote_of(term: u64, replica: u64, is_committed: bool) -> Vec<u8> {
-    let mut body = vec![1];
-    body.extend_from_slice(&term.to_le_bytes());
-    body.extend_from_slice(&replica.to_le_bytes());
-    body.push(u8::from(is_committed));
-    body
-}
-
-/// Asks a node in another's name, until it answers.
-async fn ask(world: &World, (from, to): (usize, usize), kind: FrameKind, body: Vec<u8>) -> Bytes {
-    let (from, to) = (world.nodes[from].id, world.nodes[to].id);
-    let target = Target { peer: peer(to), group: GROUP, replica: replica(to) };
-    let (transport, body) = (world.net.transport(from), Bytes::from(body));
-    for _ in 0..100 {
-        if let Ok(answer) = transport.call(&target, Lane::Control, kind, Body::ready(body.clone())).await {
-            return answer;
-        }
-    }
-    panic!("node {to} does not answer");
 }
 
 /// openraft#1795: when a leader could not read the entries that it was about to send, it began again from nothing, and sent what it

@@ -9,6 +9,8 @@
 
 mod frames;
 mod leaders;
+mod members;
 mod quorums;
 mod script;
 mod snapshots;
+mod stale_messages;

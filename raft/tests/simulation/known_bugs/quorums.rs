@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use evershard_raft::Runtime;
 use evershard_storage::testing::SimDisk;
-use openraft_rt_sim::SimRuntime;
+use evershard_test_runtime::SimRuntime;
 
 use crate::known_bugs::script::{SEEDS, is_acknowledged, isolate, live, propose_to, quiet_leader, until};
 use crate::support::adder_world::World;

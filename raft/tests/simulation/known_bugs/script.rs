@@ -6,14 +6,16 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
+use evershard_raft::transport::{Body, FrameKind, Lane, Target};
 use evershard_raft::{LogPosition, Runtime, StateMachine};
-use openraft_rt_sim::SimRuntime;
+use evershard_test_runtime::SimRuntime;
 
 use crate::support::adder::Adder;
 use crate::support::adder_world::World;
 use crate::support::cluster::padded;
 use crate::support::sim_net::now;
-use crate::support::world::Live;
+use crate::support::world::{GROUP, Live, peer, replica};
 
 /// Draw what a script leaves open.
 pub(crate) const SEEDS: Range<u64> = 1..5;
@@ -143,4 +145,38 @@ pub(crate) async fn leave_behind(world: &World, alone: usize, first: u64, meanwh
 pub(crate) fn snapshot_end(world: &World, alone: usize) -> LogPosition {
     let leader = leader_beside(world, alone).expect("one leads");
     live(world, leader).machine.snapshot_mark().position.expect("it was flushed")
+}
+
+/// The beginning of the frame of a vote, a transfer or an append (version 1).
+pub(crate) fn vote_of(term: u64, replica: u64, is_committed: bool) -> Vec<u8> {
+    let mut body = vec![1];
+    body.extend_from_slice(&term.to_le_bytes());
+    body.extend_from_slice(&replica.to_le_bytes());
+    body.push(u8::from(is_committed));
+    body
+}
+
+/// Asks a node in another's name, until it answers.
+pub(crate) async fn ask(world: &World, (from, to): (usize, usize), kind: FrameKind, body: Vec<u8>) -> Bytes {
+    let (from, to) = (world.nodes[from].id, world.nodes[to].id);
+    let target = Target { peer: peer(to), group: GROUP, replica: replica(to) };
+    let (transport, body) = (world.net.transport(from), Bytes::from(body));
+    for _ in 0..100 {
+        if let Ok(answer) = transport.call(&target, Lane::Control, kind, Body::ready(body.clone())).await {
+            return answer;
+        }
+    }
+    panic!("node {to} does not answer");
+}
+
+/// Appends a log id that is present to a frame.
+pub(crate) fn put_log_id(body: &mut Vec<u8>, at: LogPosition) {
+    body.push(1);
+    body.extend([at.term, at.leader, at.index].into_iter().flat_map(u64::to_le_bytes));
+}
+
+/// The last entry in a node's log.
+pub(crate) fn log_end(world: &World, number: usize) -> LogPosition {
+    let last = live(world, number).group.log().state().last.expect("entries");
+    LogPosition { term: last.term, leader: last.leader, index: last.index }
 }

@@ -4,13 +4,15 @@
 
 use std::collections::BTreeSet;
 
-use evershard_raft::Runtime;
-use openraft_rt_sim::SimRuntime;
+use evershard_raft::{ProposeError, Runtime};
+use evershard_test_runtime::SimRuntime;
 
 use crate::known_bugs::script::{
-    assert_reached, leader_beside, leave_behind, live, propose_to, quiet, quiet_leader, snapshot_end, until,
+    assert_reached, go_on, leader_beside, leave_behind, live, propose_to, quiet, quiet_leader, snapshot_end,
+    until,
 };
 use crate::support::adder_world::World;
+use crate::support::cluster::padded;
 use crate::support::world::replica;
 
 /// hashicorp/raft#697: after an install, the receiver kept its own entry at the snapshot's last index. It refused every append behind
@@ -36,7 +38,7 @@ fn a_tail_that_conflicts_with_a_snapshot_goes_when_it_is_installed() {
 /// openraft#1808: a change of members that was never committed stayed in force after a snapshot had taken its place in the log,
 /// because its index was higher than that of the snapshot's members. Such a replica counts votes of a group that does not exist.
 ///
-/// With that bug the replica goes on with half of a change: "never: it has the members of the others".
+/// With that bug the replica goes on with that change: "never: it has the members of the others".
 #[test]
 fn members_that_were_never_committed_go_when_a_snapshot_is_installed() {
     assert_reached("a change of members was in a log shorter than the snapshot", async |world| {
@@ -52,8 +54,8 @@ fn members_that_were_never_committed_go_when_a_snapshot_is_installed() {
             }));
         };
         leave_behind(world, old, 500_000, change).await;
-        let is_stale =
-            group.members().joint && group.status().last_index < Some(snapshot_end(world, old).index);
+        let is_stale = group.members().voters.len() == 2
+            && group.status().last_index < Some(snapshot_end(world, old).index);
         let committed = group.committed_members();
         assert!(
             !committed.joint && committed.voters.len() == 3,
@@ -109,4 +111,28 @@ async fn interrupted_at(io: u64) -> bool {
     world.start(old).await;
     world.settle().await;
     is_installed
+}
+
+/// openraft 0.10.0-alpha.37 could apply the entries behind a snapshot before it had failed the proposals that the snapshot replaced,
+/// and then panicked.
+#[test]
+fn proposals_that_a_snapshot_replaces_have_an_unknown_outcome() {
+    assert_reached("the proposals were in the log", async |world| {
+        let world = &*world;
+        let old = quiet_leader(world, 1).await;
+        let group = &live(world, old).group;
+        let mut answers = Vec::new();
+        let tail = || answers.extend((600_000..600_005).map(|number| group.propose(padded(number, 200))));
+        leave_behind(world, old, 500_000, tail).await;
+        let is_logged = group.status().in_flight_bytes > 0;
+        world.net.mend();
+        go_on(world, old, 700_000..700_100).await;
+        quiet(world).await;
+        for answer in answers {
+            let outcome = answer.expect("it was queued").await;
+            assert!(matches!(outcome, Err(ProposeError::OutcomeUnknown { .. })), "{outcome:?}");
+        }
+        assert_eq!(group.halted(), None);
+        is_logged && live(world, old).machine.installs() > 0
+    });
 }

@@ -130,6 +130,7 @@ impl ReplayedGroup {
             term: header.term,
             leader: header.leader,
             position: Position { segment, offset: record.offset },
+            kind: header.entry_kind,
             body_len: header.body_len,
         };
         let replayed = ReplayedEntry { entry, is_readable: record.body != Body::Bad };
