@@ -13,6 +13,7 @@ Evershard: a parameter server for distributed ML training that does not lose any
   make test-install    check each way to install (ONLY=wheel, sdist, pip or cargo for one)
   make test-upgrade    the previous release's client against new servers, and a rolling upgrade under load
   make test-buckets    checkpoint and restore against local SeaweedFS (S3) and Azurite servers (needs micromamba)
+  make test-gpu        the accelerator tests and the training benchmark on a real GPU (DEVICE=cuda)
   make test-frameworks RecBole, PyG, DeepCTR, Lightning, transformers and accelerate against plain PyTorch
   make test-monitoring the alert rules and Grafana queries against a real Prometheus
   make test-deploy     the Helm chart, the systemd unit, the server image and the Compose file (needs root)
