@@ -68,6 +68,8 @@ use_rocksdb() {
 use_development_package() {
     cp -r python/evershard "$1/"
     cp "$CARGO_TARGET_DIR/debug/lib_evershard.so" "$1/evershard/_evershard.abi3.so"
+    # Otherwise every new interpreter compiles the package again where PYTHONDONTWRITEBYTECODE is set.
+    "$VENV/bin/python" -m compileall -q "$1/evershard"
     export PYTHONPATH="$1" EVERSHARD_BIN="$CARGO_TARGET_DIR/debug/evershard"
 }
 
