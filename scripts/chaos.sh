@@ -5,7 +5,8 @@
 # memory; else such tests are skipped, and the table says so.
 source "$(dirname "$0")/common.sh"
 
-rows="${ROW:-$(cut -d " " -f 1 tests/fault-matrix.txt | grep -x "[0-9]\+" | uniq)}" # also when it is empty
+# From the manual's table, so that a row without tests fails.
+rows="${ROW:-$(awk '$1 == "|" && $2 ~ /^[0-9]+$/ { print $2 }' docs/internals/fault-matrix.md)}" # also when it is empty
 [[ "$rows" =~ ^[0-9[:space:]]+$ ]] || fail "ROW is a number, or some, not '$rows'"
 
 scripts/setup.sh test
