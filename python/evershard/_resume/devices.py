@@ -25,11 +25,6 @@ def restored(tensor: torch.Tensor, device_type: str) -> torch.Tensor:
     return tensor.to(device_type) if device_type != "cpu" and device_type == accelerator() else tensor
 
 
-def with_generators(devices: Sequence[torch.device]) -> list[torch.device]:
-    """The distinct devices that have a default generator of their own."""
-    return [one for one in dict.fromkeys(devices) if one.type != "cpu" and hasattr(module_of(one), "get_rng_state")]
-
-
 class Staging:
     """One pinned buffer, so that a state of any number of tensors costs one wait for each device."""
 

@@ -22,9 +22,9 @@ from torch.nn.parallel import DistributedDataParallel
 from evershard._resume import devices
 from evershard._resume.codec import Encoder, Views, decode, layouts_of
 from evershard._resume.team import Team
-from evershard._torch.bus import module_of
 from evershard._torch.compat import local_state, private
 from evershard._torch.dense import DenseParameters
+from evershard._torch.device_generators import generators_of
 from evershard._torch.members import find_members
 from evershard._torch.remote import Remote
 from evershard._torch.state import local_only
@@ -68,7 +68,7 @@ class Objects:
         groups = (group for one in objects if isinstance(one, torch.optim.Optimizer) for group in one.param_groups)
         tensors = [*(p for module in modules for p in module.parameters()), *(p for g in groups for p in g["params"])]
         self._layouts = layouts_of([*tensors, *(buffer for module in modules for buffer in module.buffers())])
-        self._devices = devices.with_generators([one.device for one in tensors])
+        self._of_devices = generators_of(tensors)
 
     def check(self) -> None:
         """Raises if a model, optimizer or scheduler cannot be saved.
@@ -184,19 +184,15 @@ class Objects:
 
     def _get_generator(self, generator: torch.Generator) -> Any:
         """PyTorch's default generator stands for those of the model's devices too."""
-        if generator is not torch.default_generator or not self._devices or self.cluster_version < _EXTENDED_FROM:
+        if generator is not torch.default_generator or not self._of_devices or self.cluster_version < _EXTENDED_FROM:
             return generator.get_state()
-        return [
-            generator.get_state(),
-            *((one.type, module_of(one).get_rng_state(one)) for one in self._devices),
-        ]
+        return [generator.get_state(), *(one.get_state() for one in self._of_devices)]
 
     def _set_generator(self, generator: torch.Generator, state: Any) -> None:
         own, *others = state if isinstance(state, list) else [state]
         generator.set_state(own)
-        for device, (kind, saved) in zip(self._devices, others):
-            if device.type == kind:
-                module_of(device).set_rng_state(saved, device)
+        for one, saved in zip(self._of_devices, others):
+            one.set_state(saved)
 
     def _replicated(self) -> set[int]:
         """The addresses of the parameters that DDP keeps equal, and of their optimizer state."""

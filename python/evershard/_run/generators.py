@@ -10,6 +10,8 @@ from typing import Any
 import numpy as np
 import torch
 
+from evershard._torch.device_generators import DeviceGenerator, generators_of
+
 KINDS = (torch.Generator, np.random.Generator, np.random.RandomState, random.Random)
 
 
@@ -17,6 +19,9 @@ def state_of(generator: Any) -> Any:
     """Plain values that compare with ``==``. The modules `random` and ``np.random`` stand for their generators."""
     if isinstance(generator, torch.Generator):
         return generator.get_state().numpy().tobytes()
+    if isinstance(generator, DeviceGenerator):
+        kind, values = generator.get_state()
+        return kind, values.numpy().tobytes()
     if isinstance(generator, np.random.Generator):
         return _mapped(generator.bit_generator.state, np.ndarray, _packed)
     if generator is random or isinstance(generator, random.Random):
@@ -27,7 +32,9 @@ def state_of(generator: Any) -> Any:
 
 def set_state(generator: Any, state: Any) -> None:
     if isinstance(generator, torch.Generator):
-        generator.set_state(torch.from_numpy(np.frombuffer(state, np.uint8).copy()))
+        generator.set_state(_tensor(state))
+    elif isinstance(generator, DeviceGenerator):
+        generator.set_state((state[0], _tensor(state[1])))
     elif isinstance(generator, np.random.Generator):
         generator.bit_generator.state = _mapped(state, tuple, _unpacked)
     elif generator is random or isinstance(generator, random.Random):
@@ -37,15 +44,17 @@ def set_state(generator: Any, state: Any) -> None:
 
 
 class Generators:
-    """The global generators, those of the model's CUDA devices, and those that the program has named."""
+    """The global generators, those of the model's devices, and those that the program has named."""
 
-    def __init__(self, named: Iterable[Any], devices: Iterable[torch.device]):
-        cuda = sorted({one.index for one in devices if one.type == "cuda"})
-        self.all = [torch.default_generator, np.random, random, *named]
-        self.all += [torch.cuda.default_generators[index] for index in cuda]
+    def __init__(self, named: Iterable[Any], parameters: Iterable[torch.Tensor]):
+        self._of_devices = generators_of(parameters)
+        self.all = [torch.default_generator, np.random, random, *named, *self._of_devices]
         self._initial = [state_of(one) for one in self.all]
         #: The initial states of those that the loops have drawn from. A script without a seed starts with others.
         self.drawn: dict[int, Any] = {}
+
+    def has(self, generator: Any) -> bool:
+        return any(generator is one for one in self.all) or any(one.stands_for(generator) for one in self._of_devices)
 
     def get(self) -> dict[int, Any]:
         """Leaves out those that the loops have not drawn from, which usually differ between the ranks."""
@@ -61,6 +70,10 @@ class Generators:
     def set(self, states: dict[int, Any]) -> None:
         for at, generator in enumerate(self.all):
             set_state(generator, states.get(at, self._initial[at]))
+
+
+def _tensor(state: bytes) -> torch.Tensor:
+    return torch.from_numpy(np.frombuffer(state, np.uint8).copy())
 
 
 def _mapped(value: Any, kind: type, function: Callable[[Any], Any]) -> Any:

@@ -123,7 +123,7 @@ class Loaders:
 
     def _adopt(self, loader: Any) -> list[Any]:
         """The loader's own generators. After a restart they continue from the end of their last loop."""
-        own = [one for one in _generators_of(loader) if not any(one is kept for kept in self._generators.all)]
+        own = [one for one in _generators_of(loader) if not self._generators.has(one)]
         for generator in own:
             state = state_of(generator)
             first = zlib.crc32(repr(state).encode())

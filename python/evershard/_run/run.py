@@ -314,7 +314,7 @@ class Run:
         named = [one for one in self._kept if isinstance(one, generators.KINDS)]
         others = [one for one in self._kept if not isinstance(one, generators.KINDS)]
         objects = list({id(one): one for one in (self._plain, self.optimizer, *self._schedulers, *others)}.values())
-        progress = Progress(self._worker, self._steps, objects, generators.Generators(named, [self._device]))
+        progress = Progress(self._worker, self._steps, objects, generators.Generators(named, self._plain.parameters()))
         progress.after_step = self._after_step
         try:
             start(self._worker, [progress, *objects], warns_of_changes=False, **self._options)
