@@ -17,8 +17,8 @@ from evershard._step.threads import Local
 #: Vectorized kernels need aligned operands.
 _ALIGNMENT = 64
 _CHANGED = (
-    "a tensor of ids or a factor for gradients was changed on the device without PyTorch's knowledge, such as through "
-    "`.data`, so an earlier lookup or operation used its old values: change it without `.data`, or pass a clone() of it"
+    "ids on the device were changed inside forward() by a write that PyTorch does not record, such as a collective or "
+    "a custom kernel, so a lookup used their old values: look up a clone() of them after that write"
 )
 #: For each device, flags on it that the next `Download` reads.
 _unchecked = Local(flags=dict)
@@ -141,7 +141,10 @@ def download(tensors: Sequence[torch.Tensor]) -> list[torch.Tensor]:
 
 def require_unchanged(tensor: torch.Tensor, earlier: torch.Tensor) -> None:
     """Compares two tensors on their device, without a wait. If they differ, the next `Download` from it raises."""
-    differs = tensor != earlier
-    if tensor.is_floating_point():
-        differs &= ~(tensor.isnan() & earlier.isnan())
-    _unchecked.flags.setdefault(tensor.device, []).append(differs.any())
+    _unchecked.flags.setdefault(tensor.device, []).append((tensor != earlier).any())
+
+
+def check_unchanged() -> None:
+    """Waits for the comparisons of `require_unchanged` that no `Download` has read."""
+    if _unchecked.flags:
+        download([flags[0] for flags in _unchecked.flags.values()])

@@ -14,8 +14,8 @@ import torch
 
 from evershard._step.threads import Local, Task
 from evershard._torch.accumulate import _added
-from evershard._torch.compat.private import FOREACH_NORM, UNSCALE, is_dtensor
-from evershard._torch.host_copies import HostCopies
+from evershard._torch.bus import download
+from evershard._torch.compat.private import FOREACH_NORM, UNSCALE, is_clipping, is_dtensor
 from evershard._torch.occurrences import Occurrences
 from evershard._torch.remote import Remote, Source, View, find, names, replace
 
@@ -241,32 +241,25 @@ class Gradient(View):
         return super().operate(func, name, args, kwargs)
 
 
-class _Scalars:
-    """The scalars of an operation that goes through the tables one by one, as clipping does."""
-
-    def __init__(self) -> None:
-        self._copies = HostCopies()
-        self._weights: set[int] = set()
-
-    def read(self, scalars: list[torch.Tensor], gradients: list[Gradient]) -> list[torch.Tensor]:
-        weights = {id(one.source._weight) for one in gradients}
-        # A table's second turn belongs to another operation.
-        if weights & self._weights:
-            self._copies, self._weights = HostCopies(), set()
-        self._weights |= weights
-        return self._copies.read(scalars)
+#: The scalars of clipping's last operation, and their values on the host by their ids.
+_clipping = Local(last=dict)
 
 
-_thread = Local(scalars=_Scalars)
+def _read(scalars: list[torch.Tensor]) -> dict[int, torch.Tensor]:
+    """Clipping goes through the tables with one factor, which nothing else can reach. Other scalars may change."""
+    last = _clipping.last if is_clipping() else {}
+    if list(last.get("values", ())) != list(map(id, scalars)):
+        values = download([one.full_tensor() if is_dtensor(one) else one for one in scalars])
+        last.update(scalars=scalars, values=dict(zip(map(id, scalars), values)))
+    return last["values"]
 
 
 def with_host_operands(args: tuple, kwargs: dict) -> tuple[tuple, dict]:
-    """The arguments of an operation on gradients, which `has_scalar_operands`. One read serves all tables."""
+    """The arguments of an operation on gradients, which `has_scalar_operands`."""
     scalars = [one for one in find((args[1:], kwargs), torch.Tensor) if not one.is_cpu or is_dtensor(one)]
     if not scalars:
         return args, kwargs
-    whole = [one.full_tensor() if is_dtensor(one) else one for one in scalars]
-    read = dict(zip(map(id, scalars), _thread.scalars.read(whole, find(args[:1]))))
+    read = _read(scalars)
     rest, kwargs = replace((args[1:], kwargs), lambda one: read.get(id(one), one), torch.Tensor)
     return (args[0], *rest), kwargs
 

@@ -171,7 +171,7 @@ def _could_be_ids(value: Any) -> bool:
 def _as_ids(values: list[Any]) -> list[np.ndarray]:
     """Those that are on a device share one copy."""
     remote = [one for one in values if type(one) is torch.Tensor and not one.is_cpu]
-    read = dict(zip(map(id, remote), on_host(remote))) if remote else {}
+    read = dict(zip(map(id, remote), on_host(remote, may_be_old=True))) if remote else {}
     return [_flat_ids(read.get(id(one), one)) for one in values]
 
 

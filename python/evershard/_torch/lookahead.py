@@ -35,6 +35,8 @@ from evershard._torch.ahead import (
 from evershard._torch.compat.private import is_under_compile, untraced
 from evershard._torch.distributed import world_size
 from evershard._torch.exchange import Tracked, hand_over, track_together
+from evershard._torch.inputs import Path
+from evershard._torch.operands import Operands
 from evershard._torch.pooling import Distinct, gather
 from evershard._torch.prediction import Key, Plan, Prediction, Step, key_of
 from evershard._torch.remote import eager
@@ -63,9 +65,18 @@ class _State(threading.local):
         self.prepared: dict[Key, _Prepared] = {}
         #: The modules that have had a lookup in `prepared`.
         self.modules: set[Any] = set()
+        self.operands: Operands | None = None
 
 
 _state = _State()
+
+
+class _DeviceUse:
+    """What a module's calls have shown about their inputs and its device."""
+
+    def __init__(self) -> None:
+        self.ids = host_copies.History()
+        self.operands: list[Path] = []
 
 
 class Lookahead:
@@ -78,14 +89,14 @@ class Lookahead:
     has_exposed_layers = False
 
     def __init__(self, module: nn.Module, known: list[tuple]):
-        self.module, self.plan = module, Plan(known)
+        self.module, self.plan, self.device_use = module, Plan(known), _DeviceUse()
 
     def __getstate__(self) -> dict[str, Any]:
         """A copy learns its own plan."""
-        return {**vars(self), "plan": [], "has_exposed_layers": False}
+        return {**vars(self), "plan": [], "device_use": None, "has_exposed_layers": False}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
-        vars(self).update(state, plan=Plan())
+        vars(self).update(state, plan=Plan(), device_use=_DeviceUse())
 
     @property
     def __wrapped__(self) -> Any:
@@ -155,6 +166,16 @@ def lookup(module: Any, ids: np.ndarray) -> tuple[Distinct, np.ndarray | None]:
     return pulled[:2]
 
 
+def on_device(tensor: Any, device: torch.device) -> torch.Tensor | None:
+    """A bag's offsets or weights, if they are on the host and the running call has sent them to the device."""
+    if not _state.calls or device.type == "cpu" or type(tensor) is not torch.Tensor or not tensor.is_cpu:
+        return None
+    if _state.operands is None:
+        owner, prediction = _state.calls[0]
+        _state.operands = Operands(prediction.inputs, owner.device_use.operands, device)
+    return _state.operands.find(tensor, device)
+
+
 def discard_rows() -> None:
     """Called for a write to a weight, which another rank may make for this one."""
     _state.pulled.clear()
@@ -181,7 +202,9 @@ def _depth(owner: Lookahead) -> int:
 def _enter(owner: Lookahead, arguments: tuple) -> None:
     with Span("lookup"):
         if not _state.calls:
-            host_copies.keep(True)
+            # The ids of these paths are read before `forward`, which may write to them before its first lookup.
+            mode = (owner.module.training, torch.is_grad_enabled(), *owner.plan.expected[1])
+            host_copies.begin_call(owner.device_use.ids, mode)
         prediction = Prediction(arguments, owner.plan, batch_prediction())
         _state.calls.append((owner, prediction))
         expected, pulled = prediction.expected(), _state.pulled
@@ -192,14 +215,17 @@ def _enter(owner: Lookahead, arguments: tuple) -> None:
 def _leave(depth: int) -> None:
     for owner, prediction in _state.calls[depth:]:
         owner.plan.update(prediction)
+    if not depth and _state.operands is not None:
+        _state.calls[0][0].device_use.operands, _state.operands = _state.operands.used, None
     del _state.calls[depth:]
     if not depth:
-        host_copies.keep(False)
         _state.pulled.clear()
         _state.prepared.clear()
         _state.modules.clear()
-        if _state.unused:
-            _state.unused.clear()
+        has_unused = bool(_state.unused)
+        _state.unused.clear()
+        host_copies.end_call()
+        if has_unused:
             start_upcoming()
 
 

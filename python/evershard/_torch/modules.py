@@ -17,7 +17,7 @@ from evershard._torch.compat import private
 from evershard._torch.dense import DenseParameters
 from evershard._torch.exchange import Request, eager, pull, run
 from evershard._torch.host_copies import on_host
-from evershard._torch.lookahead import lookup, take_prepared
+from evershard._torch.lookahead import lookup, on_device, take_prepared
 from evershard._torch.member import NO_CONTEXT
 from evershard._torch.pooling import Distinct
 from evershard._torch.prefetch import Prefetched
@@ -220,7 +220,11 @@ class EmbeddingBag(Rows):
                 raise _InvalidOffsets(
                     f"offsets must be one-dimensional and ascend from 0 to at most {len(ids)}"
                 )
-            starts = sent["offsets"] = np.array(starts)
+            starts = np.array(starts)
+            if (there := on_device(offsets, like.device)) is None:
+                sent["offsets"] = starts
+            else:
+                given["offsets"] = there.long()
         else:
             raise ValueError("give ids of shape [bags, n], or flat ids of shape [n] with offsets")
         if per_sample_weights is not None and tuple(per_sample_weights.shape) != shape:
@@ -229,7 +233,10 @@ class EmbeddingBag(Rows):
             )
         weights = None if per_sample_weights is None else per_sample_weights.reshape(-1)
         if weights is not None and not like.is_cpu and _can_be_sent(weights):
-            sent["per_sample_weights"] = weights.numpy()
+            if (there := on_device(per_sample_weights, like.device)) is None:
+                sent["per_sample_weights"] = weights.numpy()
+            else:
+                given["per_sample_weights"] = there.reshape(-1)
         elif weights is not None:
             given["per_sample_weights"] = weights
 

@@ -103,7 +103,7 @@ class Prediction:
     """
 
     def __init__(self, inputs: Any, plan: Plan, earlier: Prediction | None = None):
-        self._inputs: Inputs = Inputs(inputs, None if earlier is None else earlier._inputs)
+        self.inputs: Inputs = Inputs(inputs, None if earlier is None else earlier.inputs)
         self._plan, (self._steps, paths) = plan, plan.expected
         self._expected: dict[Key, dict[Step, None]] | None = None
         #: An ordered set.
@@ -111,8 +111,8 @@ class Prediction:
         self.missed: dict[Key, Step | None] = {}
         # The program may take an input out of its container before the lookup.
         if plan.searches and (plan.missed or not self._steps):
-            self._inputs.arrays()
-        self._inputs.read(paths)
+            self.inputs.arrays()
+        self.inputs.read(paths)
         self.is_empty = not self._steps
 
     def expected(self) -> dict[Key, dict[Step, None]]:
@@ -120,7 +120,7 @@ class Prediction:
         if self._expected is None:
             expected: dict[Key, dict[Step, None]] = {}
             for step in self._steps:
-                if key := step.key_in(self._inputs):
+                if key := step.key_in(self.inputs):
                     expected.setdefault(key, {})[step] = None
             self._expected = expected
         return self._expected
@@ -137,7 +137,7 @@ class Prediction:
             self.confirmed.update(steps)
             return True
         if key not in self.missed:
-            selection = find_selection(key[0], ids_in(key), self._inputs) if self._plan.searches else None
+            selection = find_selection(key[0], ids_in(key), self.inputs) if self._plan.searches else None
             step = self.missed[key] = Step(selection, key) if selection or key in self._plan.missed else None
             if step is not None:
                 self.confirmed[step] = None

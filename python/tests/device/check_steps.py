@@ -85,7 +85,7 @@ def train(cluster, name, device, tables, options, directory=None, wrap=lambda mo
         ("", 1, 1),
         ("pipeline", 1, 1),
         ("pipeline stale job", 1, 1),
-        ("pipeline moved", 2, 2),
+        ("pipeline moved", 2, 3),
         ("pipeline clip foreach", 1, 2),
         ("pipeline job clip scaler resume", 1, 5),
     ],
@@ -107,11 +107,11 @@ def test_ids_in_separate_tensors_share_one_copy(small, name):
     model = est.convert(Fields(5), small, ADAGRAD, name=name).to(DEVICE)
     group = est.EmbeddingGroup({str(at): est.EmbeddingBag(table=one.table) for at, one in enumerate(model.tables)})
     group.to(DEVICE)
-    for ids in batches(5)[:2]:
+    for ids in batches(5)[:3]:
         fields = {at: column.contiguous().to(DEVICE, torch.int32 if at else None) for at, column in enumerate(ids.T)}
         traffic.clear()
         model(fields).backward()
-    assert traffic == {"up": 1, "down": 2, "waits": 2}
+    assert traffic == {"up": 1, "down": 3, "waits": 3}
     traffic.clear()
     sum(one.sum() for one in group({str(at): (ids, [0, 3]) for at, ids in fields.items()}).values()).backward()
     assert traffic == {"up": 1, "down": 2, "waits": 2}
@@ -133,43 +133,144 @@ def test_a_bags_offsets_and_weights_may_be_on_either_side(small, name, place, le
     torch.testing.assert_close(*results, check_device=False)
 
 
+class Bags(nn.Module):
+    def __init__(self, tables):
+        super().__init__()
+        torch.manual_seed(0)
+        self.bags = nn.ModuleList(nn.EmbeddingBag(ROWS, DIM, mode="sum") for _ in range(tables))
+
+    def forward(self, ids, offsets, weights, changes=False):
+        total = 0
+        for at, bag in enumerate(self.bags):
+            total = total + bag(ids[at], offsets[at], weights[:, at]).cumsum(0).square().mean()
+            if changes and not at:
+                offsets[-1].numpy()[1:], weights.numpy()[:, 1:] = (1, 7), 0.5
+        return total
+
+
+@pytest.mark.parametrize("form", [torch.clone, torch.Tensor.int, lambda rows: list(rows.T.contiguous().T)])
+def test_the_offsets_and_weights_of_all_bags_share_one_copy(small, name, form):
+    plain = Bags(4)
+    ours = est.convert(copy.deepcopy(plain), small, es.SGD(lr=0.01), name=name).to(DEVICE)
+    optimizers = est.Optimizer(ours), torch.optim.SGD(plain.parameters(), 0.01)
+    data = [(ids.T, form(torch.randint(8, (4, 3)).sort()[0] * torch.tensor([0, 1, 1]))) for ids in batches(4)]
+    for step, (ids, offsets) in enumerate(est.pipeline(ours, data)):
+        weights, before, changes = torch.rand(8, 4), copy.copy(traffic), step == STEPS - 1
+        for model, optimizer in zip((ours, plain), optimizers):
+            optimizer.zero_grad()
+            model(ids, copy.deepcopy(offsets), weights.clone(), changes).backward()
+            optimizer.step()
+        assert traffic is None or step < 2 or changes or traffic - before == {"up": 2, "down": 1, "waits": 1}
+    torch.testing.assert_close(weights_of(ours), torch.cat([one.detach().flatten() for one in plain.parameters()]))
+
+
 class Changing(nn.Module):
     def __init__(self):
         super().__init__()
-        self.table = nn.Embedding(ROWS, DIM)
+        self.tables = nn.ModuleList(nn.Embedding(ROWS, DIM) for _ in range(2))
 
-    def forward(self, ids, change=lambda ids: None):
-        first = self.table(ids[:, 0])
-        change(ids)
-        return torch.cat([first, self.table(ids[:, 0])])
+    def forward(self, ids, between=lambda ids: None, before=lambda ids: None):
+        before(ids)
+        first = self.tables[0](ids[:, 0])
+        between(ids)
+        return torch.cat([first, self.tables[0](ids[:, 0]), self.tables[1](ids[:, 1])])
 
 
-def test_ids_that_change_on_the_device_are_read_again_or_reported(small, name):
+def changing(cluster, name):
+    """A converted model, and a function that compares one of its calls with plain PyTorch."""
     plain = Changing()
-    ours = est.convert(copy.deepcopy(plain), small, ADAGRAD, name=name).to(DEVICE)
+    ours = est.convert(copy.deepcopy(plain), cluster, ADAGRAD, name=name).to(DEVICE)
+
+    def compare(**writes):
+        ids = torch.randint(ROWS - 1, (3, 2))
+        assert_equal(ours(ids.to(DEVICE), **writes), plain(ids, **writes))
+
+    return ours, compare
+
+
+def write_to_storage(ids):
+    ids.new_empty(0).set_(ids.untyped_storage()).add_(1)
+
+
+def write_and_keep_version(ids):
+    with torch.autograd._unsafe_preserve_version_counter(ids):
+        ids.add_(1)
+
+
+@pytest.mark.parametrize("mode", [torch.no_grad, torch.inference_mode])
+@pytest.mark.parametrize(
+    "write", [lambda ids: ids.add_(1), lambda ids: ids.data.add_(1), lambda ids: ids[:, 0].data[1:].add_(1)]
+)
+def test_a_write_to_ids_or_their_data_counts_in_any_call(small, name, mode, write):
+    _, compare = changing(small, name)
+    with mode():
+        for writes in ({}, {}, {}, {"between": write}, {}, {}, {"before": write}):
+            compare(**writes)
+
+
+@pytest.mark.parametrize("is_assigned", [False, True])
+def test_a_write_through_an_earlier_alias_counts(small, name, is_assigned):
+    ours, _ = changing(small, name)
     ids = torch.ones(3, 2, dtype=torch.int64, device=DEVICE)
-    for mode in (torch.no_grad, torch.inference_mode):
-        with mode():
-            assert_equal(ours(ids.clone(), lambda ids: ids.add_(1)), plain(ids.cpu(), lambda ids: ids.add_(1)))
-    for value in (3, 4):
-        ids.data.fill_(value)
-        assert_equal(ours(ids), plain(ids.cpu()))
-    with pytest.raises(RuntimeError, match="without PyTorch's knowledge"):
-        ours(ids, lambda ids: ids.data.add_(1)).sum().backward()
-    assert_equal(weights_of(ours), plain.table.weight.flatten())
+    alias = ids.clone() if is_assigned else ids.data
+    if is_assigned:
+        ids.data = alias
+    for _ in range(3):
+        ours(ids)
+    assert_equal(ours(ids, lambda _: alias.add_(1))[3:], ours(ids)[3:])
 
 
-def test_a_factor_that_changes_between_steps_is_read_again(small, name):
+@pytest.mark.parametrize("place", ["between", "before"])
+@pytest.mark.parametrize("write", [write_to_storage, write_and_keep_version])
+def test_a_model_that_writes_in_other_unrecorded_ways_reads_at_each_lookup(small, name, write, place):
+    ours, compare = changing(small, name)
+    with torch.no_grad():
+        for _ in range(3):
+            compare()
+        ours.eval()
+        for writes in ({place: write}, {place: write}, {}, {}, {place: write}):
+            compare(**writes)
+
+
+@pytest.mark.parametrize("mode", [torch.no_grad, torch.enable_grad])
+def test_an_unrecorded_write_that_begins_late_raises_in_its_own_call(small, name, mode):
+    _, compare = changing(small, name)
+    with mode():
+        for _ in range(3):
+            compare()
+        with pytest.raises(RuntimeError, match="PyTorch does not record"):
+            compare(between=write_to_storage)
+        compare()
+
+
+def test_data_is_as_before_for_subclasses_and_the_compiler(small, name):
+    changing(small, name)
+    seen = []
+
+    class Noting(torch.Tensor):
+        @classmethod
+        def __torch_function__(cls, func, types, args=(), kwargs=None):
+            seen.append(func)
+            return super().__torch_function__(func, types, args, kwargs)
+
+    assert type(torch.ones(1).as_subclass(Noting).data) is Noting
+    assert seen[0] == torch._C.TensorBase.data.__get__
+    layer = nn.Linear(1, 1)
+    compiled = torch.compile(lambda x: x.data * layer.weight.data, fullgraph=True, backend="eager")
+    assert compiled(torch.ones(1)) == layer.weight
+
+
+@pytest.mark.parametrize("write", [lambda factor: factor.data.add_(1), write_to_storage])
+def test_a_factor_that_changes_between_tables_is_read_again(small, name, write):
     model = est.convert(Clicks(2), small, ADAGRAD, name=name).to(DEVICE)
     est.Optimizer(model)
     model(batches(2)[0]).backward()
     grads, factor = [table.weight.grad for table in model.tables], torch.ones((), device=DEVICE)
     before = [grad.clone() for grad in grads]
-    for value in (2, 4):
-        factor.data.fill_(value)
-        for grad in grads:
-            grad.mul_(factor)
-    assert_equal([grad.clone() for grad in grads], [8 * one for one in before])
+    for grad in grads:
+        write(factor)
+        grad.mul_(factor)
+    assert_equal([grad.clone() for grad in grads], [2 * before[0], 3 * before[1]])
     assert grads[0].device == grads[0].norm().device == grads[0].max().device == DEVICE
 
 
@@ -258,3 +359,21 @@ def test_resume_repeats_the_devices_dropout(small, name, tmp_path):
 
     run(name, 2)
     assert_equal(run(name, 4), run(f"{name}-whole", 4))
+
+
+def test_a_run_repeats_the_devices_dropout(small, name, tmp_path):
+    def run(title, stop=None):
+        torch.manual_seed(0)
+        model = nn.Sequential(nn.Embedding(ROWS, DIM), nn.Dropout(), nn.Linear(DIM, 1)).to(DEVICE)
+        with est.Run(small, title, model, ADAGRAD, local=torch.optim.Adam, directory=tmp_path) as run:
+            for ids in run.batches(batches(1)):
+                if run.step == stop:
+                    raise InterruptedError
+                model(ids).square().mean().backward()
+                run.optimizer.step()
+                run.optimizer.zero_grad()
+        return weights_of(model)
+
+    with pytest.raises(InterruptedError):
+        run(name, 2)
+    assert_equal(run(name), run(f"{name}-whole"))

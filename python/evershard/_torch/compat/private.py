@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextvars
+import inspect
 import operator
 import sys
 from collections import OrderedDict
@@ -62,6 +63,20 @@ WITHOUT_VALUES = ("_is_view", "_has_compatible_shallow_copy_type")
 
 def storage_addresses(tensors: Iterable[torch.Tensor]) -> list[int]:
     return [tensor.untyped_storage()._cdata for tensor in tensors]
+
+
+def lasting_storage(tensor: torch.Tensor) -> Any:
+    """The one object for a tensor's storage, which keeps its attributes. None if PyTorch makes a new one each time."""
+    storage = tensor.untyped_storage() if hasattr(tensor, "untyped_storage") else None
+    return storage if storage is not None and storage is tensor.untyped_storage() else None
+
+
+def is_clipping() -> bool:
+    """Whether this thread is inside ``clip_grad_norm_`` or one of its relatives."""
+    frame = inspect.currentframe()
+    while frame is not None and frame.f_globals is not vars(torch.nn.utils.clip_grad):
+        frame = frame.f_back
+    return frame is not None
 
 
 def is_dtensor(value: Any) -> bool:
