@@ -11,7 +11,7 @@ use std::sync::OnceLock;
 const VARIABLE: &str = "EVERSHARD_MUTANT";
 
 /// What the variable takes.
-const NAMES: [(&str, Mutant); 35] = [
+const NAMES: [(&str, Mutant); 47] = [
     ("ack-before-fsync", Mutant::AckBeforeFsync),
     ("no-dedup", Mutant::NoDedup),
     ("sessions-left-out", Mutant::SessionsLeftOut),
@@ -47,6 +47,18 @@ const NAMES: [(&str, Mutant); 35] = [
     ("release-forgets-offset", Mutant::ReleaseForgetsOffset),
     ("answer-unsettled", Mutant::AnswerUnsettled),
     ("absence-kept", Mutant::AbsenceKept),
+    ("size-of-memory", Mutant::SizeOfMemory),
+    ("spilled-counted-twice", Mutant::SpilledCountedTwice),
+    ("outdated-rule-evicts", Mutant::OutdatedRuleEvicts),
+    ("quota-needs-shard", Mutant::QuotaNeedsShard),
+    ("rebuilt-answers-early", Mutant::RebuiltAnswersEarly),
+    ("attempt-unnumbered", Mutant::AttemptUnnumbered),
+    ("key-overflow-ignored", Mutant::KeyOverflowIgnored),
+    ("rewrite-forgets-progress", Mutant::RewriteForgetsProgress),
+    ("copy-outlives-recovery", Mutant::CopyOutlivesRecovery),
+    ("local-state-unchecked", Mutant::LocalStateUnchecked),
+    ("relay-skips-tls", Mutant::RelaySkipsTls),
+    ("step-version-ignored", Mutant::StepVersionIgnored),
 ];
 
 /// A known bug.
@@ -122,6 +134,30 @@ pub enum Mutant {
     AnswerUnsettled,
     /// An id is still remembered as absent after its row has left memory.
     AbsenceKept,
+    /// A table's size is the number of its rows in memory.
+    SizeOfMemory,
+    /// An eviction counts a row twice if the row leaves memory during the scan.
+    SpilledCountedTwice,
+    /// An eviction takes effect although its rule has been replaced.
+    OutdatedRuleEvicts,
+    /// A node without shards does not know what a namespace stores.
+    QuotaNeedsShard,
+    /// A rebuilt replica answers reads before it has applied its promotion.
+    RebuiltAnswersEarly,
+    /// A command has no attempt number, so a delayed attempt takes effect again.
+    AttemptUnnumbered,
+    /// The recently written keys count as complete after they have overflowed.
+    KeyOverflowIgnored,
+    /// Each round of a follower's rewrite also removes the rows of the earlier rounds.
+    RewriteForgetsProgress,
+    /// A follower keeps its copy after an unsafe recovery.
+    CopyOutlivesRecovery,
+    /// A token can set the local state of another namespace's worker.
+    LocalStateUnchecked,
+    /// Relayed connections do not use TLS.
+    RelaySkipsTls,
+    /// A step is answered early although older nodes may be in the cluster.
+    StepVersionIgnored,
 }
 
 impl Mutant {
