@@ -16,6 +16,7 @@ use super::identity::{Identity, IdentityError};
 use super::orphans::remove_leftovers;
 use crate::config::{self, Durability, ServerConfig};
 use crate::node::disk::DiskWatch;
+use crate::process::failpoints::scaled;
 use crate::process::open_files;
 use crate::shard::flush::{Flusher, ReplayBounds};
 use crate::shard::memory::MemoryBudget;
@@ -87,6 +88,7 @@ impl Storage {
         let mut options = LogOptions::new(data.join("log"));
         options.segment_bytes = config.log_segment_bytes;
         options.cache_bytes = config.log_cache_bytes;
+        options.verified_bytes = scaled("log::verified_bytes", options.verified_bytes);
         options.durability = match config.durability {
             Durability::Fsync => LogDurability::Fsync,
             Durability::Memory => LogDurability::Memory,

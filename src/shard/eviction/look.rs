@@ -17,6 +17,7 @@ use evershard_storage::table::{RowHeader, RowRef, RowShape};
 
 use super::judge::{CutOff, Judge};
 use crate::model::TableSchema;
+use crate::process::failpoints::scaled;
 use crate::shard::state::Fetched;
 use crate::shard::{Rows, ShardError};
 
@@ -52,6 +53,7 @@ pub(crate) fn look(
         judge: Judge::new(*schema.rules(), cut_off, rows.scope().range).with_precision(schema.precision()),
         begun: Instant::now(),
         seen: 0,
+        slice: scaled("scan::slice_rows", SLICE),
     };
     if !look.memory(go_on) || !look.disk(go_on)? {
         return Ok(None);
@@ -66,6 +68,7 @@ struct Look<'a> {
     judge: Judge,
     begun: Instant,
     seen: u32,
+    slice: u32,
 }
 
 impl Look<'_> {
@@ -75,7 +78,7 @@ impl Look<'_> {
             {
                 let set = self.rows.read();
                 let Some(table) = set.table(self.number) else { return false };
-                let end = table.slots().min(next + SLICE);
+                let end = table.slots().min(next + self.slice);
                 for number in next..end {
                     if let Some((key, row)) = table.row_at(number)
                         && !row.is_tombstone()
@@ -91,7 +94,7 @@ impl Look<'_> {
             if !go_on() {
                 return false;
             }
-            self.pace(SLICE);
+            self.pace();
         }
     }
 
@@ -118,11 +121,11 @@ impl Look<'_> {
             }
             fetched.push(keys.len(), header, floats);
             keys.push(key);
-            if keys.len() < SLICE as usize {
+            if keys.len() < self.slice as usize {
                 return ControlFlow::Continue(());
             }
             self.hear_cold(&mut keys, &mut fetched);
-            self.pace(SLICE);
+            self.pace();
             if go_on() {
                 return ControlFlow::Continue(());
             }
@@ -153,8 +156,9 @@ impl Look<'_> {
         fetched.clear();
     }
 
-    fn pace(&mut self, rows: u32) {
-        self.seen = self.seen.saturating_add(rows);
+    fn pace(&mut self) {
+        fail::fail_point!("eviction::between_slices");
+        self.seen = self.seen.saturating_add(self.slice);
         let due = Duration::from_secs(1) * self.seen / ROWS_PER_SECOND;
         std::thread::sleep(due.saturating_sub(self.begun.elapsed()));
     }

@@ -3,6 +3,8 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
+use crate::process::failpoints::scaled;
+
 /// What a table takes on one replica before it has rows: its definition and its bookkeeping.
 pub(crate) const TABLE_BYTES: u64 = 1024;
 
@@ -13,6 +15,7 @@ pub(crate) const TABLE_BYTES: u64 = 1024;
 #[derive(Debug)]
 pub struct MemoryBudget {
     limit: u64,
+    hard_limit: u64,
     used: AtomicU64,
     /// Replicas that have yet to warm up.
     cold: AtomicUsize,
@@ -22,8 +25,9 @@ impl MemoryBudget {
     /// A budget of so many bytes; 0: no limit.
     #[must_use]
     pub fn new(limit: u64) -> Arc<Self> {
-        let limit = if limit == 0 { u64::MAX } else { limit };
-        Arc::new(MemoryBudget { limit, used: AtomicU64::new(0), cold: AtomicUsize::new(0) })
+        let limit = if limit == 0 { u64::MAX } else { scaled("memory::limit", limit) };
+        let hard_limit = scaled("memory::hard_limit", limit.saturating_add(limit / 32)).max(limit);
+        Arc::new(MemoryBudget { limit, hard_limit, used: AtomicU64::new(0), cold: AtomicUsize::new(0) })
     }
 
     /// Rows are never let go of.
@@ -64,7 +68,7 @@ impl MemoryBudget {
     /// Above this nothing is applied until a flush has made rows clean, so that they can go: a 32nd over the limit.
     #[must_use]
     pub fn hard_limit(&self) -> u64 {
-        self.limit.saturating_add(self.limit / 32)
+        self.hard_limit
     }
 
     /// Whether the hard limit is passed.

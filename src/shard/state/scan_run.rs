@@ -22,6 +22,7 @@ use super::error::ShardError;
 use super::rows::Rows;
 use super::scan_outcome::{ScanId, ScrubResult, SkipReason};
 use super::scans::Gathered;
+use crate::process::failpoints::scaled;
 
 /// Rows added under one taking of the lock, and rows of the store between two looks at whether to go on.
 const SLICE: usize = if cfg!(test) { 3 } else { 1024 };
@@ -78,7 +79,11 @@ pub(crate) fn scan(
     sink: Option<&mut dyn CutSink>,
 ) -> Result<Gathered, SkipReason> {
     let (go_on, taker) = (RefCell::new(go_on), RefCell::new(sink));
-    let go_on = || (*go_on.borrow_mut())();
+    let slice = scaled("scan::slice_rows", SLICE);
+    let go_on = || {
+        fail::fail_point!("scan::between_slices");
+        (*go_on.borrow_mut())()
+    };
     let (pass, stopped) = (RefCell::new(None), Cell::new(false));
     let from_memory = || {
         rows.read().scans().set_viewed(id);
@@ -88,7 +93,7 @@ pub(crate) fn scan(
                 return;
             }
             let set = rows.read();
-            match set.scans().add_unflushed(id, set.tables(), SLICE) {
+            match set.scans().add_unflushed(id, set.tables(), slice) {
                 Some(true) => {}
                 Some(false) => {
                     let gathered = set.scans().finish(id);
@@ -117,7 +122,7 @@ pub(crate) fn scan(
                 return ControlFlow::Break(());
             }
         }
-        if stopped.get() || (pass.seen.is_multiple_of(SLICE) && !go_on()) {
+        if stopped.get() || (pass.seen.is_multiple_of(slice) && !go_on()) {
             stopped.set(true);
             return ControlFlow::Break(());
         }
