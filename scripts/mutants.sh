@@ -39,6 +39,9 @@ split-unmarked evershard-simulator::histories checks::a_copy_follows_across_a_sp
 merge-loses-run evershard-simulator::histories checks::a_copy_follows_across_a_split_and_a_merge
 release-forgets-offset evershard-simulator::histories checks::events_count_once_while_partitions_move
 answer-unsettled evershard::cluster decided_steps::an_answered_step_counts_once_although_its_end_is_not_logged
+size-of-memory evershard shard::tests::cold::the_row_count_is_exact_without_a_scan_when_rows_leave_memory_and_after_a_restart
+spilled-counted-twice evershard shard::tests::rules::max_rows_evicts_only_the_excess_while_rows_leave_memory_and_return
+quota-needs-shard evershard::cluster quotas::a_node_without_shards_enforces_the_byte_quota
 absence-kept evershard shard::tests::cold::a_new_id_is_looked_up_on_disk_once_and_again_after_its_row_has_left"
 
 if [ -n "${ONLY:-}" ]; then

@@ -169,6 +169,12 @@ impl RowRules {
         self.expire_seconds > 0 || self.steps_to_live > 0 || self.min_l2 > 0.0 || self.max_rows > 0
     }
 
+    /// Whether `max_rows` is the only rule that evicts, and no ids are counted for admission.
+    #[must_use]
+    pub fn evicts_only_excess_rows(&self) -> bool {
+        self.filter_freq <= 1 && !RowRules { max_rows: 0, ..*self }.evicts()
+    }
+
     /// Whether rows record the time of their last write.
     #[must_use]
     pub fn is_timed(&self) -> bool {

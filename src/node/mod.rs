@@ -12,6 +12,7 @@ pub(crate) mod group;
 pub(crate) mod peer;
 pub mod replica;
 pub(crate) mod routing;
+mod usage;
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -26,8 +27,9 @@ use group::{Freshness, Proposer, ReadIndex, VersionGate};
 use peer::{Links, Liveness, PeerClients, RecoveryEpoch};
 use replica::{
     IdentityStore, MetaView, NodeError, Quarantine, RaftHost, ReplicaManager, Replicas, StatusReporter,
-    Storage, Usage,
+    Storage,
 };
+pub(crate) use usage::Usage;
 
 /// For the constructors of the groups above. A component keeps the handles that it uses, never this.
 pub(crate) struct NodeParts {
@@ -83,7 +85,7 @@ impl NodeParts {
             liveness: shared!(Liveness(config)),
             links: shared!(Links(config)),
             quarantine: shared!(Quarantine(storage, replicas, raft_host, identity, manager)),
-            usage: shared!(Usage(replicas)),
+            usage: shared!(Usage(config, replicas, peers)),
             versions: shared!(VersionGate(config, peers, recovery, view, proposer)),
             config,
             started,

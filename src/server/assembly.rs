@@ -76,8 +76,16 @@ pub(super) fn assemble(
     let Control { membership, backups, placement, .. } = control;
     let (fencing, probe) = (membership.fencing.clone(), shared!(ReadinessProbe(config, replicas, view)));
     let upkeep = shared!(Upkeep(replicas, readiness, node.quarantine, membership, placement, probe));
-    let poller =
-        shared!(PeerPoller(config, node.peers, node.liveness, node.identity, view, fencing, backups));
+    let poller = shared!(PeerPoller(
+        config,
+        node.peers,
+        node.liveness,
+        node.identity,
+        view,
+        fencing,
+        backups,
+        node.usage
+    ));
     tasks.add(|stop| upkeep.run(stop));
     tasks.add(|stop| poller.run(stop));
     tasks.add(|stop| shared!(LinkProber(config, node.peers, node.links, view)).run(stop));

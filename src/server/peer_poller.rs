@@ -9,6 +9,7 @@ use tokio_util::sync::CancellationToken;
 use crate::config::ServerConfig;
 use crate::control::backup::Backups;
 use crate::control::membership::Fencing;
+use crate::node::Usage;
 use crate::node::peer::{Liveness, PeerClients};
 use crate::node::replica::{IdentityStore, MetaView};
 use crate::process::ticker::sleep_unless;
@@ -25,6 +26,7 @@ pub(super) struct PeerPoller {
     view: Arc<MetaView>,
     fencing: Arc<Fencing>,
     backups: Arc<Backups>,
+    usage: Arc<Usage>,
 }
 
 impl PeerPoller {
@@ -59,7 +61,10 @@ impl PeerPoller {
                     }
                 }
             });
-            futures_util::future::join_all(asked).await;
+            let usage = tokio::time::timeout(HEARING_PAUSE, self.usage.refresh(&state));
+            if let (_, Ok(Err(error))) = tokio::join!(futures_util::future::join_all(asked), usage) {
+                tracing::trace!(%error, "cannot poll the usage of namespaces");
+            }
         }
     }
 }

@@ -119,8 +119,12 @@ pub fn warm_up(machine: &ShardMachine) -> bool {
     if !machine.ready() || !machine.warming.begin(Instant::now()) {
         return false;
     }
-    if machine.rows.read().tables().values().all(Table::is_whole) {
-        return false;
+    {
+        let mut set = machine.rows.write();
+        set.count_whole_tables();
+        if set.tables().values().all(Table::is_whole) {
+            return false;
+        }
     }
     let id = ScanId::WarmUp(machine.rows.read().generation());
     let begun = scan_begin::begin_scan_now(

@@ -65,6 +65,7 @@ mod order_and_atomicity;
 mod out_of_memory;
 mod power_cut;
 #[cfg(feature = "failpoints")]
+mod quotas;
 mod rebuild_under_load;
 mod recovery_of_copies;
 mod rejoin;

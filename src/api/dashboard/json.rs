@@ -131,6 +131,7 @@ impl Snapshot {
         for count in serving(&self.state).flat_map(|group| counts(group, statuses)) {
             let sum = sizes.entry(count.table).or_default();
             sum.rows += count.rows;
+            sum.uncounted |= count.uncounted;
             sum.memory_bytes += count.memory_bytes;
             sum.disk_bytes += count.disk_bytes;
         }
@@ -145,6 +146,7 @@ impl Snapshot {
                     "kind": kind,
                     "dim": table.dim,
                     "rows": sum.rows,
+                    "rows_counted": !sum.uncounted,
                     "memory_bytes": sum.memory_bytes,
                     "disk_bytes": sum.disk_bytes,
                 })

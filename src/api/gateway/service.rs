@@ -29,8 +29,9 @@ use crate::api::access::{Tenant, in_scope, set_subject};
 use crate::error::RequestError;
 use crate::meta::state::META_GROUP;
 use crate::model::TableSchema;
+use crate::node::Usage;
 use crate::node::peer::{Liveness, PeerClients};
-use crate::node::replica::{MetaView, Usage};
+use crate::node::replica::MetaView;
 
 /// Calls in progress on one node. More are refused.
 const CALLS_MAX: usize = 128;
@@ -179,8 +180,10 @@ impl Gateway {
         if !request.values.is_empty() && !Mutant::QuotaBypassed.is_on() {
             // A repeated request may be applied on some shards already, so its number must not be used for another.
             let kind = if own.is_some() { ErrorKind::Exhausted } else { ErrorKind::TooLarge };
+            let state = self.view.meta_state();
+            self.usage.prepare_check(&state, schema.name()).await?;
             self.usage
-                .check(&self.view.meta_state(), schema.name())
+                .check(&state, schema.name())
                 .map_err(|error| RequestError::new(kind, error.0.message))?;
         }
         let _turn = tenant.turn(size_of_val(&request.values[..])).await;

@@ -9,7 +9,8 @@ use tonic::{Request, Response, Status};
 
 use crate::api::access::Tenant;
 use crate::control::catalog::Catalog;
-use crate::node::replica::{MetaView, Usage};
+use crate::node::Usage;
+use crate::node::replica::MetaView;
 
 #[derive(new)]
 pub(crate) struct ImportHandler {
@@ -31,7 +32,9 @@ impl ImportService for ImportHandler {
         let schema = self.catalog.try_create(&definition)?;
         if !tenant.scope.is_all() {
             let bytes = rows.saturating_mul(4 * schema.shape().floats() as u64);
-            self.usage.check_growth(&self.view.meta_state(), &definition.name, bytes)?;
+            let state = self.view.meta_state();
+            self.usage.prepare_check(&state, &definition.name).await?;
+            self.usage.check_growth(&state, &definition.name, bytes)?;
         }
         Ok(Response::new(CheckImportReply {}))
     }

@@ -66,7 +66,7 @@ pub(crate) fn routes(
     let read_pool = Arc::new(ReadPool::start("read", config.read_threads)?);
     let cold_pool = Arc::new(ReadPool::start("cold", config.disk_read_threads)?);
     let consistency = wire!(ReadConsistency(node.freshness, known));
-    let writes = wire!(WriteAccess(replicas, node.push_gate, known));
+    let writes = wire!(WriteAccess(node.usage, node.push_gate, known));
     let budget = ClientBudget::new(client_bounds(config), stop.clone());
     let parameter = wire!(ParameterDoor(replicas, consistency, writes, budget, read_pool, cold_pool));
     let steps = StepHandler::new(node, writes, read_pool, tasks.clone(), stop.clone());

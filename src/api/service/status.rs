@@ -15,8 +15,9 @@ use super::non_finite::of_replica;
 use crate::api::access::Tenant;
 use crate::control::backup::Backups;
 use crate::control::catalog::TableRepair;
+use crate::node::Usage;
 use crate::node::peer::{BRIEF_METADATA, Links, Liveness, RecoveryEpoch};
-use crate::node::replica::{MetaView, Replicas, StatusReporter, Usage};
+use crate::node::replica::{MetaView, Replicas, StatusReporter};
 use crate::node::routing::routing_table;
 
 #[derive(new)]

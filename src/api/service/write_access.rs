@@ -12,8 +12,9 @@ use super::RequestError;
 use crate::api::access::{Audit, KnownCluster, Tenant};
 use crate::meta::namespace_restore::has_replaced;
 use crate::meta::state::find_group;
+use crate::node::Usage;
 use crate::node::disk::PushGate;
-use crate::node::replica::{Replicas, ShardReplica, Usage};
+use crate::node::replica::{Replicas, ShardReplica};
 
 type Pair = (u64, u64);
 
@@ -27,8 +28,8 @@ pub(crate) struct WriteAccess {
 }
 
 impl WriteAccess {
-    pub(crate) fn new(replicas: Arc<Replicas>, push_gate: Arc<PushGate>, known: KnownCluster) -> Self {
-        WriteAccess { push_gate, known, usage: Arc::new(Usage::new(replicas)), past_quota: Arc::default() }
+    pub(crate) fn new(usage: Arc<Usage>, push_gate: Arc<PushGate>, known: KnownCluster) -> Self {
+        WriteAccess { push_gate, known, usage, past_quota: Arc::default() }
     }
 
     /// Checks who owns the tables, and their quotas. `TableService` checks quotas itself, for all shards at once.

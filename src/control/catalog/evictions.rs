@@ -2,6 +2,7 @@
 //!
 //! Invariants:
 //! - one shard at a time, and one entry: rows that go do not get in the way of pushes;
+//! - no eviction is proposed once other rules are applied, and a change of rules waits for those proposed before (`tables`);
 //! - a shard that nobody pushes to has a clock all the same: where rows expire, a look begins with an entry that moves it on.
 //!
 //! Not here: looking (`crate::shard::eviction`).
@@ -14,6 +15,7 @@ use derive_new::new;
 use evershard_proto::limits::EVICTED_ROWS_MAX;
 use evershard_proto::shard_command::{CLUSTER_VERSION_ELASTIC_JOBS, ShardCommand};
 use evershard_proto::v1::ErrorKind;
+use evershard_storage::mutants::Mutant;
 use tokio_util::sync::CancellationToken;
 
 use crate::config::ServerConfig;
@@ -62,13 +64,14 @@ impl Evictor {
         if self.config.eviction_interval_ms == 0 {
             return;
         }
-        let schemas = replica.machine.rows().schemas();
-        let goes = |schema: &&Arc<TableSchema>| schema.rules().evicts() && !schema.is_loading();
-        let tables: Vec<_> = schemas.values().filter(goes).cloned().collect();
-        for schema in tables {
+        let goes = |schema: &Arc<TableSchema>| schema.rules().evicts() && !schema.is_loading();
+        let tables: Vec<u32> = replica.machine.rows().schemas().keys().copied().collect();
+        for table in tables {
+            // The looks before this one may have taken minutes.
+            let Some(schema) = replica.reader.schema(table).filter(goes) else { continue };
             if let Err(error) = self.evict_table(replica, &schema).await {
                 // Leadership moved, or the shard has enough to do: the next look is soon.
-                let (shard, table) = (replica.listed.shard, schema.number());
+                let shard = replica.listed.shard;
                 if error.kind().is_transient() {
                     tracing::debug!(shard, table, %error, "eviction postponed");
                 } else {
@@ -121,21 +124,34 @@ impl Evictor {
         let Some(found) = look_apart(replica, schema, cut_off).await? else { return Ok(()) };
         for rows in found.rows.chunks(EVICTED_ROWS_MAX) {
             let CutOff { clock_ms, step } = found.cut_off;
-            let evict = ShardCommand::Evict { table: found.table, clock_ms, step, rows: rows.to_vec() };
-            self.propose_eviction(group, &evict).await?;
+            let evict = ShardCommand::Evict { table, clock_ms, step, rows: rows.to_vec() }.encode();
+            let answer = {
+                // Under the lock, so that the entry is queued before new rules are applied, or not at all.
+                let state = replica.machine.lock_small();
+                let is_current =
+                    state.small.schemas.get(&table).is_some_and(|now| now.rules() == schema.rules());
+                if !is_current && !Mutant::OutdatedRuleEvicts.is_on() {
+                    break;
+                }
+                self.proposer.submit_here(group, evict)?
+            };
+            expect_done(group, &answer.await?)?;
             metrics::counter!(metric::EVICTIONS_TOTAL).increment(rows.len() as u64);
         }
         Ok(())
     }
 
     async fn propose_eviction(&self, group: u64, command: &ShardCommand) -> Result<(), RequestError> {
-        let answer = self.proposer.propose_here(group, command.encode()).await?;
-        match CommandOutcome::decode(&answer) {
-            Ok(CommandOutcome::Done) => Ok(()),
-            other => {
-                let what = format!("group {group} answered an eviction with {other:?}");
-                Err(RequestError::new(ErrorKind::Internal, what))
-            }
+        expect_done(group, &self.proposer.propose_here(group, command.encode()).await?)
+    }
+}
+
+fn expect_done(group: u64, answer: &[u8]) -> Result<(), RequestError> {
+    match CommandOutcome::decode(answer) {
+        Ok(CommandOutcome::Done) => Ok(()),
+        other => {
+            let what = format!("group {group} answered an eviction with {other:?}");
+            Err(RequestError::new(ErrorKind::Internal, what))
         }
     }
 }

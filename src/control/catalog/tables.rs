@@ -299,6 +299,10 @@ impl Catalog {
     /// Schema entries to all shards, then the mark that they have it.
     async fn tell_shards(&self, table: &TableDescription, deadline: Instant) -> Result<(), RequestError> {
         self.propose_definition(&self.view.meta_state(), table.clone(), false, deadline).await?;
+        // An eviction under the old rules may be queued behind that entry, but not behind a second one.
+        if table.definition_version > 0 && table.definition.as_ref().is_some_and(|it| it.eviction.is_some()) {
+            self.propose_definition(&self.view.meta_state(), table.clone(), false, deadline).await?;
+        }
         let (number, definition_version) = (table.number, table.definition_version);
         let activate = Command::ActivateTable(ActivateTable { number, dropped: false, definition_version });
         self.proposer.propose_meta(activate, deadline).await?;

@@ -97,19 +97,31 @@ impl Proposer {
     /// # Errors
     /// NOT_LEADER with a hint, or what the group said.
     pub(crate) async fn propose_here(&self, group: u64, command: Bytes) -> Result<Bytes, RequestError> {
+        self.submit_here(group, command)?.await
+    }
+
+    /// As [`Proposer::propose_here`], but the command is queued before this returns.
+    pub(crate) fn submit_here(
+        &self,
+        group: u64,
+        command: Bytes,
+    ) -> Result<impl Future<Output = Result<Bytes, RequestError>> + use<>, RequestError> {
         let raft = self.replicas.raft(group).ok_or_else(|| {
             let what = format!("group {group} is not on node {}", self.config.node_id);
             RequestError::new(ErrorKind::UnknownGroup, what).in_group(group).retry_soon()
         })?;
-        let refused = |e| RequestError::from_propose(group, &e);
+        let refused = move |e| RequestError::from_propose(group, &e);
+        let answer = raft.propose(command).map_err(refused)?;
         // A command taken in just before the quorum was lost waits for it without end; it may come to pass after all.
-        match tokio::time::timeout(ANSWER_WITHIN, raft.propose(command).map_err(refused)?).await {
-            Ok(answer) => answer.map_err(refused),
-            Err(_) => {
-                let what = format!("group {group} did not commit the command within {ANSWER_WITHIN:?}");
-                Err(RequestError::new(ErrorKind::Unavailable, what).in_group(group).retry_soon())
+        Ok(async move {
+            match tokio::time::timeout(ANSWER_WITHIN, answer).await {
+                Ok(answer) => answer.map_err(refused),
+                Err(_) => {
+                    let what = format!("group {group} did not commit the command within {ANSWER_WITHIN:?}");
+                    Err(RequestError::new(ErrorKind::Unavailable, what).in_group(group).retry_soon())
+                }
             }
-        }
+        })
     }
 
     /// Proposes a command other than a push to a shard, and reads what became of it.

@@ -15,6 +15,7 @@ use evershard_proto::v1::cluster_service_client::ClusterServiceClient;
 use evershard_proto::v1::job_service_client::JobServiceClient;
 use evershard_proto::v1::link_service_client::LinkServiceClient;
 use evershard_proto::v1::monitor_service_client::MonitorServiceClient;
+use evershard_proto::v1::namespace_service_client::NamespaceServiceClient;
 use evershard_proto::v1::node_service_client::NodeServiceClient;
 use evershard_proto::v1::parameter_service_client::ParameterServiceClient;
 use evershard_proto::v1::search_service_client::SearchServiceClient;
@@ -103,6 +104,10 @@ impl PeerClients {
 
     pub(crate) fn cluster(&self, address: &str) -> Result<ClusterServiceClient<Channel>, RequestError> {
         Ok(ClusterServiceClient::new(self.channel(address)?).max_decoding_message_size(MESSAGE_BYTES_MAX))
+    }
+
+    pub(crate) fn namespaces(&self, address: &str) -> Result<NamespaceServiceClient<Channel>, RequestError> {
+        Ok(NamespaceServiceClient::new(self.channel(address)?))
     }
 
     pub(crate) fn monitor(&self, address: &str) -> Result<MonitorServiceClient<Channel>, RequestError> {

@@ -12,7 +12,6 @@ mod registry;
 mod retries;
 mod status;
 mod storage;
-mod usage;
 
 pub use error::NodeError;
 pub(crate) use error::blocking;
@@ -27,4 +26,3 @@ pub use registry::{MetaReplica, Replicas, ShardReplica};
 pub use status::StatusReporter;
 pub(crate) use storage::REPLAYS_FOLDER;
 pub use storage::Storage;
-pub(crate) use usage::Usage;

@@ -33,6 +33,8 @@ pub(super) struct Judge {
     cut_off: CutOff,
     precision: Precision,
     going: Vec<EvictedRow>,
+    /// How many of them are live rows.
+    rows_going: u64,
     rows: Rarest,
     counting: Rarest,
 }
@@ -41,11 +43,16 @@ impl Judge {
     pub(super) fn new(rules: RowRules, cut_off: CutOff, range: KeyRange) -> Self {
         let share = share(rules.max_rows, range);
         let (rows, counting) = (Rarest::new(share), Rarest::new(share));
-        Judge { rules, cut_off, precision: Precision::F32, going: Vec::new(), rows, counting }
+        Judge { rules, cut_off, precision: Precision::F32, going: Vec::new(), rows_going: 0, rows, counting }
     }
 
     pub(super) fn with_precision(self, precision: Precision) -> Self {
         Judge { precision, ..self }
+    }
+
+    /// Whether the number of rows alone shows that no record goes.
+    pub(super) fn keeps_all(&self, live_rows: Option<u64>) -> bool {
+        self.rules.evicts_only_excess_rows() && live_rows.is_none_or(|rows| rows <= self.rows.cap)
     }
 
     /// A record that is no tombstone.
@@ -56,6 +63,7 @@ impl Judge {
         let recent = |frequency| self.rules.decayed(frequency, notes.clock, self.cut_off.step);
         if self.is_over(&notes) || (header.is_live() && self.is_small(row.weights())) {
             self.going.push(evicted);
+            self.rows_going += u64::from(header.is_live());
         } else if header.is_counting() {
             self.counting.hear(recent(header.steps), &notes, evicted);
         } else {
@@ -84,11 +92,12 @@ impl Judge {
             }
     }
 
-    /// Everything that is to go, in order of the keys.
-    pub(super) fn finish(self) -> Vec<EvictedRow> {
+    /// Everything that is to go, in order of the keys. `max_rows` goes by the table's exact count, and waits while there is none:
+    /// the rows that were heard need not have existed at the same time.
+    pub(super) fn finish(self, live_rows: Option<u64>) -> Vec<EvictedRow> {
         let mut going = self.going;
-        going.extend(self.rows.excess());
-        going.extend(self.counting.excess());
+        going.extend(self.rows.excess(live_rows.unwrap_or(0).saturating_sub(self.rows_going)));
+        going.extend(self.counting.excess(u64::MAX));
         going.sort_unstable();
         going.dedup();
         going
@@ -128,8 +137,8 @@ impl Rarest {
         }
     }
 
-    fn excess(self) -> impl Iterator<Item = EvictedRow> {
-        let excess = usize::try_from(self.heard.saturating_sub(self.cap)).unwrap_or(usize::MAX);
+    fn excess(self, existing: u64) -> impl Iterator<Item = EvictedRow> {
+        let excess = usize::try_from(self.heard.min(existing).saturating_sub(self.cap)).unwrap_or(usize::MAX);
         let rarest = self.rarest.into_sorted_vec().into_iter();
         rarest.take(excess).map(|(_, version, key)| EvictedRow { key, version })
     }
@@ -162,7 +171,7 @@ mod tests {
             let header = RowHeader { version: key * 10, ..Default::default() };
             judge.hear(*key, RowRef::from_parts(header, &floats, shape));
         }
-        let going = judge.finish();
+        let going = judge.finish(Some(records.len() as u64));
         assert!(going.iter().all(|row| row.version == row.key * 10));
         going.iter().map(|row| row.key).collect()
     }
@@ -248,7 +257,7 @@ mod tests {
             let header = RowHeader { version: 7, steps, flags: RowHeader::COUNTING };
             judge.hear(key, RowRef::from_parts(header, &[0.0], shape));
         }
-        assert_eq!(judge.finish(), [3, 4].map(|key| EvictedRow { key, version: 7 }));
+        assert_eq!(judge.finish(Some(1)), [3, 4].map(|key| EvictedRow { key, version: 7 }));
     }
 
     #[test]

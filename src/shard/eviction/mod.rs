@@ -5,7 +5,8 @@
 //! each with its version.
 //!
 //! Invariants:
-//! - nothing here is exact, and nothing has to be: a row that changed since it was looked at has another version, and stays;
+//! - a row that changed since it was looked at has another version, and stays;
+//! - `max_rows` evicts no more rows than the table's exact count exceeds it by;
 //! - decided by the replicated clock and the table's replicated step, never by a clock of this node.
 //!
 //! Not here: what an entry does (`apply::evict`), letting go of memory (`crate::shard::memory`), when to look (`catalog::evictions`).

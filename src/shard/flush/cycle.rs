@@ -245,7 +245,7 @@ impl Cycle<'_> {
             run.expect_reads();
         }
         let complete_at = run.version_max().max(dropped_at).max(self.noted.position.index);
-        self.wait_durable(log, complete_at)?;
+        self.prepare_commit(log, complete_at)?;
         let report = FlushReport { position: self.noted.position, rows: run.rows(), bytes: run.bytes() };
         let replay = FlushedState {
             replay_from: Some(store_position(self.noted.position)),
@@ -267,7 +267,7 @@ impl Cycle<'_> {
         }
         run.expect_reads();
         let (complete_at, bytes) = (run.version_max(), run.bytes());
-        self.wait_durable(log, complete_at)?;
+        self.prepare_commit(log, complete_at)?;
         let mut replay = store.state();
         if Mutant::SpillMovesReplay.is_on() {
             replay.replay_from = Some(store_position(self.noted.position));
@@ -276,10 +276,22 @@ impl Cycle<'_> {
         Ok(bytes)
     }
 
-    fn wait_durable(&self, log: &dyn DurableIndex, index: u64) -> Result<(), ShardError> {
+    /// Waits until the log has all that the run reflects, and saves the row counts for a restart from it.
+    fn prepare_commit(&self, log: &dyn DurableIndex, complete_at: u64) -> Result<(), ShardError> {
+        let counts = {
+            let _between_entries = self.machine.lock_applier();
+            self.machine.rows().counts_to_save()
+        };
+        let index = counts.as_ref().map_or(0, |counts| counts.index).max(complete_at);
         let identity = self.machine.identity();
         let (shard, group) = (identity.shard, identity.group);
-        if log.wait_durable(index) { Ok(()) } else { Err(ShardError::LogNotDurable { shard, group, index }) }
+        if !log.wait_durable(index) {
+            return Err(ShardError::LogNotDurable { shard, group, index });
+        }
+        if let Some(Err(error)) = counts.map(|counts| counts.write(self.machine.store().directory())) {
+            tracing::warn!(shard, %error, "cannot save the row counts; a restart will count the rows");
+        }
+        Ok(())
     }
 
     fn commit_tables(&self) {

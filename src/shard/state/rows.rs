@@ -5,6 +5,8 @@
 //! - `applied` is the index of the last entry whose changes to rows are all in; it is read under the lock to say what a
 //!   pull reflects, and advances only after the rows did;
 //! - a row that is not in memory is in the store as it is; what the store has below its table's floor is no row;
+//! - a table's row count is exact wherever its rows are. It is unknown only after a restart or an install, until the saved counts
+//!   or the warm-up give it;
 //! - what is in memory is counted against the node's budget.
 //!
 //! Not here: what changes a row (`apply`), how one is found (`evershard_storage::table`), reading the store (`cold`), beginning a scan
@@ -15,17 +17,20 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use arc_swap::ArcSwap;
+use evershard_storage::mutants::Mutant;
 use evershard_storage::rocks::{ReplicaStore, StoreError};
-use evershard_storage::table::{RowHeader, RowShape, Slot, Table};
+use evershard_storage::table::{RowShape, Table};
 use parking_lot::{Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use super::changes::ChangeTracker;
-use super::cold::{ColdCounts, rows_a_lock};
+use super::cold::ColdCounts;
 use super::cut::CutCopies;
 use super::digest::Digest;
 use super::error::ShardError;
+use super::saved_counts::SavedCounts;
 use super::scan_outcome::{ScanId, ScrubResult, SkipReason};
 use super::scans::{Scans, ScrubResults};
+use super::table_entry::TableEntry;
 use crate::model::{KeyRange, TableSchema};
 use crate::shard::memory::{Account, MemoryBudget, TABLE_BYTES};
 
@@ -40,8 +45,8 @@ pub type OnDamage = Arc<dyn Fn(String) + Send + Sync>;
 
 /// The `complete_at` of rows that are gone for good.
 const NEVER: u64 = u64::MAX;
-/// Rows that leave at a time, so that the next few find room; fewer of wide ones.
-const EVICTED_AT_ONCE: usize = 64;
+/// A smaller replica that is all in memory is counted quickly after a restart, so it saves no counts.
+const SAVES_COUNTS_FROM_BYTES: usize = 64 << 20;
 
 /// A replica's rows. Shared by apply, readers and scans.
 pub struct Rows {
@@ -51,6 +56,8 @@ pub struct Rows {
     schemas: ArcSwap<Schemas>,
     applied: AtomicU64,
     complete_at: AtomicU64,
+    /// As found when the replica was opened.
+    saved_counts: SavedCounts,
     scrubs: Mutex<ScrubResults>,
     store: Arc<ReplicaStore>,
     budget: Arc<MemoryBudget>,
@@ -79,69 +86,10 @@ pub(crate) struct RowSet {
     lacking: Arc<AtomicBool>,
     /// Grows when other rows take the place of all there were.
     generation: u64,
-    /// Rows of tables that are not whole, as of a scan: how many there were, and the table's `live_changes` then.
+    /// By table: how many rows it had at some moment, and its `live_changes` then.
     counted: BTreeMap<u32, (u64, i64)>,
     /// Tombstones made since the last cut, and those that the warm-up found.
     pub(crate) removed: u64,
-}
-
-/// A table to change, with the scans that must hear of it first.
-#[derive(Debug)]
-pub(crate) struct TableEntry<'a> {
-    pub(crate) table: &'a mut Table,
-    pub(crate) scans: &'a mut Scans,
-    number: u32,
-    budget: &'a MemoryBudget,
-    removed: &'a mut u64,
-}
-
-impl TableEntry<'_> {
-    /// Whether so many rows more find a place within the budget and the table, and none has to go for them.
-    pub(crate) fn has_room(&self, rows: usize) -> bool {
-        let grow = rows.saturating_sub(self.table.free_slots() as usize);
-        let bytes = grow as u64 * self.table.row_bytes() as u64;
-        grow == 0 || (self.table.can_grow(grow) && self.budget.has_room_for(bytes))
-    }
-
-    /// Lets go of rows until so many others find a place, if there are rows that can go.
-    pub(crate) fn make_room(&mut self, rows: usize) {
-        if !self.has_room(rows) {
-            let grow = rows - self.table.free_slots() as usize;
-            let at_once = grow.max(rows_a_lock(EVICTED_AT_ONCE, self.table.shape()));
-            self.evict(u32::try_from(at_once).unwrap_or(u32::MAX), u32::MAX);
-        }
-    }
-
-    /// Lets go of rows that are not used, looking at so many slots at the most.
-    pub(super) fn evict(&mut self, rows: u32, slots_max: u32) -> u32 {
-        let (scans, number) = (&mut *self.scans, self.number);
-        self.table.evict(rows, slots_max, |slot, key, row| scans.before_leave(number, slot, key, row))
-    }
-
-    /// Makes a row of zeros for an absent key.
-    pub(crate) fn insert(&mut self, key: u64) -> Slot {
-        self.scans.before_insert(self.number, key);
-        self.table.insert(key)
-    }
-
-    /// Leaves a tombstone in the place of what is there, with the version of the entry that removes it.
-    pub(crate) fn bury(&mut self, number: u32, slot: Slot, key: u64, version: u64) {
-        self.scans.before_change(number, slot, key, self.table.row(slot));
-        *self.removed += 1;
-        let mut row = self.table.row_mut(slot);
-        row.floats_mut().fill(0.0);
-        *row.header_mut() = RowHeader { version, steps: 0, flags: RowHeader::TOMBSTONE };
-    }
-
-    /// Forgets a tombstone that replay does not need any more and that the store has.
-    pub(crate) fn forget_tombstone(&mut self, key: u64) {
-        if let Some(slot) = self.table.find_slot(key)
-            && self.table.row(slot).is_tombstone()
-        {
-            self.scans.before_leave(self.number, slot, key, self.table.row(slot));
-            self.table.remove_entry(key);
-        }
-    }
 }
 
 impl RowSet {
@@ -231,17 +179,23 @@ impl RowSet {
         self.lacking.store(self.tables.values().any(|table| !table.is_whole()), Ordering::Relaxed);
     }
 
-    /// A scan counted the rows of a table: so many when `live_changes` was as given.
+    /// A table had so many rows when `live_changes` was as given.
     pub(super) fn set_counted(&mut self, number: u32, rows: u64, live_changes: i64) {
         if self.tables.contains_key(&number) {
             self.counted.insert(number, (rows, live_changes));
         }
     }
 
+    /// Counts the tables that are all in memory, so that their counts are known when rows leave. Not during a replay.
+    pub(crate) fn count_whole_tables(&mut self) {
+        let whole = self.tables.iter().filter(|(_, table)| table.is_whole());
+        self.counted.extend(whole.map(|(number, table)| (*number, (table.len(), table.live_changes()))));
+    }
+
     /// Live rows of a table, in memory and on disk; `None` until they were counted.
     pub(crate) fn live_rows(&self, number: u32) -> Option<u64> {
         let table = self.tables.get(&number)?;
-        if table.is_whole() {
+        if table.is_whole() || Mutant::SizeOfMemory.is_on() {
             return Some(table.len());
         }
         let (rows, live_changes) = self.counted.get(&number)?;
@@ -259,12 +213,13 @@ impl Rows {
         (budget, on_damage): (Arc<MemoryBudget>, Option<OnDamage>),
     ) -> Self {
         let lacking = Arc::default();
-        Rows {
+        let rows = Rows {
             scope,
             set: RwLock::new(RowSet::new(tables, &budget, &lacking)),
             schemas: ArcSwap::new(schemas),
             applied: AtomicU64::new(applied),
             complete_at: AtomicU64::new(complete_at),
+            saved_counts: SavedCounts::read(store.directory()),
             scrubs: Mutex::default(),
             store,
             budget,
@@ -273,7 +228,9 @@ impl Rows {
             on_damage,
             damaged: AtomicBool::new(false),
             changes: ChangeTracker::default(),
-        }
+        };
+        rows.use_saved_counts();
+        rows
     }
 
     /// The shard's number and range.
@@ -323,6 +280,33 @@ impl Rows {
 
     pub(crate) fn set_applied(&self, index: u64) {
         self.applied.store(index, Ordering::Release);
+        self.use_saved_counts();
+    }
+
+    fn use_saved_counts(&self) {
+        if self.saved_counts.index == self.applied() && self.ready() {
+            let mut set = self.write();
+            for (number, rows) in &self.saved_counts.tables {
+                if let Some(live_changes) = set.table(*number).map(Table::live_changes) {
+                    set.set_counted(*number, *rows, live_changes);
+                }
+            }
+        }
+    }
+
+    /// The counts that a flush should save, if any. Between two entries.
+    pub(crate) fn counts_to_save(&self) -> Option<SavedCounts> {
+        let set = self.read();
+        let is_large = self.may_lack_rows()
+            || set.tables.values().map(Table::memory_bytes).sum::<usize>() >= SAVES_COUNTS_FROM_BYTES;
+        let tables = set.tables.keys().filter_map(|number| Some((*number, set.live_rows(*number)?)));
+        (is_large && self.ready()).then(|| SavedCounts { index: self.applied(), tables: tables.collect() })
+    }
+
+    /// Whether the row count of every table is known.
+    pub(crate) fn are_counted(&self) -> bool {
+        let set = self.read();
+        set.tables.keys().all(|number| set.live_rows(*number).is_some())
     }
 
     pub(crate) fn store(&self) -> &ReplicaStore {
@@ -372,6 +356,9 @@ impl Rows {
         {
             let mut set = self.set.write();
             set.tables.insert(schema.number(), Table::new(schema.shape()));
+            if self.ready() {
+                set.set_counted(schema.number(), 0, 0);
+            }
             set.account();
         }
         self.schemas.store(Arc::clone(schemas));
@@ -407,9 +394,13 @@ impl Rows {
             let RowSet { tables, scans, floors, counted, .. } = &mut *set;
             let Some(table) = tables.get_mut(&number) else { return };
             floors.insert(number, index);
-            counted.remove(&number);
             let shape = table.shape();
             let is_replaying = self.complete_at() >= index;
+            if is_replaying {
+                counted.remove(&number);
+            } else {
+                counted.insert(number, (0, 0));
+            }
             let empty = if is_replaying { Table::on_disk(shape) } else { Table::new(shape) };
             let cleared = Arc::new(std::mem::replace(table, empty));
             for id in scans.keep_cleared(number, &cleared) {

@@ -97,6 +97,32 @@ fn a_restarted_replica_reads_rows_on_use() {
     assert!(replica.machine().rows().read().table(2).expect("it is there").is_whole());
 }
 
+#[test]
+fn the_row_count_is_exact_without_a_scan_when_rows_leave_memory_and_after_a_restart() {
+    let mut replica = flushed(20, 0);
+    let size = |replica: &Replica| replica.machine().rows().read().live_rows(2);
+    assert_eq!((replica.machine().rows().let_go(100), size(&replica)), (20, Some(20)));
+    let log = [
+        command(22, one(1, 21, 2, Operation::Gradient, &[(8, &[-1.0]), (100, &[-1.0]), (101, &[-1.0])])),
+        command(23, one(1, 22, 2, Operation::Remove, &[(3, &[]), (100, &[]), (999, &[])])),
+        command(24, one(1, 23, 2, Operation::Gradient, &[(102, &[-1.0])])),
+    ];
+    apply(replica.machine(), log[0].clone());
+    // The store gets the removal of row 100, and lacks that of row 3.
+    let mut removal = Some(log[1].clone());
+    let machine = replica.machine();
+    flush_with(machine, true, || drop(removal.take().map(|entry| apply(machine, entry)))).expect("flushed");
+    assert_eq!(size(&replica), Some(20));
+    replica.crash();
+    assert_eq!(size(&replica), None);
+    apply(replica.machine(), log[1].clone());
+    assert_eq!(size(&replica), Some(20));
+    apply(replica.machine(), log[2].clone());
+    flush(replica.machine());
+    replica.crash();
+    assert_eq!((resident(&replica), size(&replica)), (0, Some(21)));
+}
+
 /// Before, it was never tried again. Here no entry comes that would rouse the scrubber.
 #[test]
 fn a_warm_up_that_finds_no_place_is_tried_again() {

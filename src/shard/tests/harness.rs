@@ -18,7 +18,7 @@ use crate::model::KeyRange;
 use crate::shard::flush::{DurableIndex, FlushReport, flush_replica, spill_replica};
 use crate::shard::memory::MemoryBudget;
 use crate::shard::read::Digest;
-use crate::shard::{OnDamage, ShardError, ShardMachine, ShardOptions, SmallState, own_scans};
+use crate::shard::{OnDamage, ShardError, ShardMachine, ShardOptions, ShardStatus, SmallState, own_scans};
 
 /// Each case opens stores on a real disk: fewer than usual, unless PROPTEST_CASES says otherwise.
 pub(super) fn cases() -> ProptestConfig {
@@ -163,8 +163,13 @@ pub(super) struct Fingerprint {
 }
 
 pub(super) fn fingerprint(machine: &ShardMachine) -> Fingerprint {
+    let counts = || ShardStatus::of(machine).tables;
+    let kept = counts();
     machine.run_scans();
     let (_, digest) = own_scans::digest(machine).expect("ready");
+    for (kept, scanned) in kept.iter().zip(counts()).filter(|(kept, _)| kept.is_counted) {
+        assert_eq!(kept.rows, scanned.rows, "the row count of table {}", kept.table);
+    }
     let state = machine.lock_small();
     Fingerprint {
         digest,

@@ -246,6 +246,50 @@ fn a_look_finds_what_is_in_memory_and_what_is_on_disk_only() {
     assert_eq!(counted(&replica, 8), Some(1), "counted anew");
 }
 
+/// What a look over the table finds, with `between` called between its slices.
+fn going(replica: &Replica, mut between: impl FnMut()) -> Vec<EvictedRow> {
+    let (rows, cut_off) = (replica.machine().rows(), CutOff { clock_ms: 0, step: 0 });
+    let found = look(rows, &rows.schemas()[&TABLE], cut_off, &mut || {
+        between();
+        true
+    });
+    found.expect("read").expect("looked to the end").rows
+}
+
+#[test]
+fn max_rows_evicts_only_the_excess_while_rows_leave_memory_and_return() {
+    for (max_rows, excess) in [(30, 0), (28, 2)] {
+        let replica = replica(filter(2), Some(Eviction { max_rows, ..Default::default() }));
+        // Ids 0 and 1 are the rarest rows, and 100 to 127 are only counted.
+        push(&replica, 2, &(0..30).chain(0..30).chain(2..30).chain(100..128).collect::<Vec<_>>());
+        flush(replica.machine());
+        replica.machine().rows().let_go(5);
+        push(&replica, 3, &[7, 8, 9, 10, 11]);
+        let mut slices = 0;
+        let found = going(&replica, || {
+            slices += 1;
+            if slices % 2 == 1 {
+                flush(replica.machine());
+                replica.machine().rows().let_go(100);
+            } else {
+                assert!((slices..30).all(|id| weight(&replica, id).is_some()));
+            }
+        });
+        let mut rarest: Vec<u64> = (0..excess).map(|id| key_of(TABLE, id)).collect();
+        rarest.sort_unstable();
+        assert_eq!(found.iter().map(|row| row.key).collect::<Vec<_>>(), rarest);
+    }
+}
+
+#[test]
+fn rows_that_are_removed_during_a_look_make_room_under_max_rows() {
+    let replica = replica(None, Some(Eviction { max_rows: 10, ..Default::default() }));
+    push(&replica, 2, &(0..12).collect::<Vec<_>>());
+    let mut removal = Some(one(1, 2, TABLE, Operation::Remove, &[(0, &[]), (1, &[])]));
+    let found = going(&replica, || removal.take().into_iter().for_each(|body| applied(&replica, 3, body)));
+    assert_eq!(found, []);
+}
+
 #[test]
 fn the_step_of_a_table_is_the_highest_clock_of_its_pushes() {
     let mut replica = replica(None, Some(Eviction { steps_to_live: 3, ..Default::default() }));

@@ -20,6 +20,8 @@ use crate::api::service::{
 };
 use crate::error::RequestError;
 use crate::model::KeyRange;
+use crate::node::Usage;
+use crate::node::peer::PeerClients;
 use crate::node::replica::{ListedReplica, Replicas, ShardReplica};
 
 /// Nothing here takes this long unless it never comes.
@@ -69,7 +71,9 @@ fn a_push_that_is_not_applied_is_answered_and_keeps_its_place() {
     let budget = ClientBudget::new(bounds, Default::default());
     let known: KnownCluster = Arc::new(|| Arc::new(MetaState { next_session: 8, ..Default::default() }));
     let consistency = ReadConsistency::new(Arc::default(), known.clone());
-    let writes = WriteAccess::new(replicas.clone(), Arc::default(), known);
+    let peers = Arc::new(PeerClients::new(Default::default(), Default::default()));
+    let usage = Arc::new(Usage::new(Arc::default(), replicas.clone(), peers));
+    let writes = WriteAccess::new(usage, Arc::default(), known);
     let door = ParameterDoor::new(replicas, consistency, writes, budget, pool.clone(), pool);
     let push = |seq| {
         let body = one(7, seq, 2, Operation::Add, &[(5, &[1.0])]);

@@ -251,13 +251,13 @@ export function tablesPanel({ tables, shards }) {
   const isComplete = shards.every((group) => group.replicas.some(votes));
   const sorted = [...tables].sort((a, b) => b.memory_bytes - a.memory_bytes);
   const total = tables.reduce((sum, table) => sum + table.memory_bytes, 0);
-  const row = ({ name, kind, dim, rows, memory_bytes, disk_bytes }) =>
+  const row = ({ name, kind, dim, rows, rows_counted, memory_bytes, disk_bytes }) =>
     el(
       "tr",
       "",
       el("td", "name", el("b", "", name)),
       number(kind === "dense" ? "dense" : count(dim)),
-      number(isComplete && kind !== "dense" ? compact(rows) : UNKNOWN),
+      number(isComplete && rows_counted !== false && kind !== "dense" ? compact(rows) : UNKNOWN),
       number(isComplete ? [bytes(memory_bytes), bar(memory_bytes, total)] : UNKNOWN),
       number(isComplete ? bytes(disk_bytes) : UNKNOWN),
     );
