@@ -9,11 +9,12 @@ use std::process::Command;
 use cargo_metadata::{DependencyKind, Metadata, MetadataCommand};
 
 /// Who may name whom (of ours). Tests may name more: see `TEST_ARROWS`.
-const ARROWS: [(&str, &[&str]); 19] = [
+const ARROWS: [(&str, &[&str]); 20] = [
     ("evershard-cli", &[]),
     ("evershard-proto", &[]),
-    ("evershard-storage", &[]),
-    ("evershard-security", &[]),
+    ("evershard-mutants", &[]),
+    ("evershard-storage", &["evershard-mutants"]),
+    ("evershard-security", &["evershard-mutants"]),
     ("evershard-raft", &["evershard-storage", "evershard-proto", "evershard-security"]),
     ("evershard-health", &["evershard-proto"]),
     ("evershard-checkpoint", &["evershard-proto"]),
@@ -30,7 +31,7 @@ const ARROWS: [(&str, &[&str]); 19] = [
             "evershard-security",
         ],
     ),
-    ("evershard-client", &["evershard-proto", "evershard-security"]),
+    ("evershard-client", &["evershard-mutants", "evershard-proto", "evershard-security"]),
     ("evershard-formats", &[]),
     ("evershard-test-bucket", &[]),
     ("evershard-test-runtime", &[]),
@@ -42,6 +43,7 @@ const ARROWS: [(&str, &[&str]); 19] = [
             "evershard-client",
             "evershard-health",
             "evershard-import",
+            "evershard-mutants",
             "evershard-proto",
             "evershard-security",
         ],
@@ -359,7 +361,7 @@ fn what_applies_entries_is_deterministic() {
 #[test]
 fn every_mutant_is_in_the_code_and_the_script() {
     let files = tracked();
-    let list = Path::new("storage/src/mutants.rs");
+    let list = Path::new("mutants/src/lib.rs");
     let mut asked = BTreeSet::new();
     for file in with_extension(&files, "rs").filter(|file| *file != list && !is_test(file)) {
         let text = read(file).unwrap_or_default();
@@ -385,6 +387,22 @@ fn every_mutant_is_in_the_code_and_the_script() {
             "not in the script: {name}"
         );
     }
+}
+
+/// A release is built with default features, which must not reach a mutant or a failpoint.
+#[test]
+fn only_the_feature_failpoints_enables_failpoints() {
+    let mut problems = Vec::new();
+    for package in &metadata().packages {
+        let features = package.features.iter().filter(|(name, _)| *name != "failpoints");
+        let dependencies = package.dependencies.iter().map(|one| (&one.name, &one.features));
+        for (name, enabled) in features.chain(dependencies) {
+            if enabled.iter().any(|feature| feature.ends_with("failpoints")) {
+                problems.push(format!("{}: {name}", package.name));
+            }
+        }
+    }
+    assert_none(problems, "features and dependencies that enable failpoints");
 }
 
 /// Whoever upgrades a cluster finds there what each version brings.
@@ -508,6 +526,7 @@ fn named_paths(text: &str) -> BTreeSet<String> {
             "storage/",
             "raft/",
             "security/",
+            "mutants/",
             "tools/",
             "python/",
             "tests/",

@@ -1,6 +1,6 @@
 //! Evershard's bytes at rest: log segments, rows in memory, rows in RocksDB.
 //!
-//! Depends on nothing of ours. The only crate that names `rocksdb`.
+//! Of our crates, it depends only on the mutants. The only crate that names `rocksdb`.
 //!
 //! - [`disk`]: the file system behind a trait.
 //! - [`durable_file`]: a small file with a magic and a checksum that is replaced as a whole.
@@ -10,7 +10,7 @@
 //! - [`rocks`]: a replica's store: RocksDB and the meta record.
 //! - [`keyspace`]: every key and name in a replica's store.
 //! - [`codec`]: how values become bytes.
-//! - [`mutants`]: known bugs, for tests that must catch them; here because all of the server stands on this crate.
+//! - [`mutants`]: known bugs, for tests that must catch them; re-exported for the server.
 //!
 //! Not here: what a row or a log entry means (the server), agreement (the raft crate).
 
@@ -20,11 +20,12 @@ pub mod disk;
 pub mod durable_file;
 pub mod keyspace;
 pub mod log;
-pub mod mutants;
 pub mod rocks;
 pub mod scheduling;
 pub mod table;
 pub mod testing;
+
+pub use evershard_mutants as mutants;
 
 /// The name of the histogram of the log's fsync calls.
 pub const LOG_FSYNC_SECONDS: &str = "evershard_log_fsync_seconds";

@@ -3,6 +3,8 @@
 //! Built with the feature `failpoints` (never in a release), a process started with `EVERSHARD_MUTANT=no-dedup` has that bug. Each
 //! stands where the right code is, and asks [`Mutant::is_on`].
 //!
+//! This crate has no dependencies, so the clients and tools can use it.
+//!
 //! Not here: who must catch which (`scripts/mutants.sh`), crash points (the crate `fail`).
 
 use std::sync::OnceLock;
@@ -202,7 +204,7 @@ mod tests {
     fn an_unknown_name_ends_the_process_and_says_which_there_are() {
         let run = |name: &str| {
             std::process::Command::new(std::env::current_exe().unwrap())
-                .args(["--exact", "mutants::tests::only_the_chosen_one_is_on", "--nocapture"])
+                .args(["--exact", "tests::only_the_chosen_one_is_on", "--nocapture"])
                 .env(VARIABLE, name)
                 .output()
                 .unwrap()
