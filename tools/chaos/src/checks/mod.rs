@@ -82,7 +82,7 @@ impl fmt::Display for Promise {
 }
 
 /// What a run says in the end, and what is said of each promise.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Verdict {
     /// Put to the test, and held.
@@ -90,6 +90,7 @@ pub(crate) enum Verdict {
     /// Broken.
     Invalid,
     /// Not put to the test as it was to be.
+    #[default]
     Unknown,
 }
 

@@ -100,6 +100,9 @@ pub(super) async fn read_export(path: &Path) -> Outcome<BTreeMap<String, Exporte
 /// Decodes rows of equal width into `seen`.
 pub(super) fn add_rows(seen: &mut Seen, ids: &[u64], values: &[f32]) -> Result<(), String> {
     let dim = (values.len() / ids.len().max(1)).max(1);
+    if values.len() != dim * ids.len() {
+        return Err(format!("{} ids come with {} values", ids.len(), values.len()));
+    }
     for (id, row) in ids.iter().zip(values.chunks(dim)) {
         if seen.insert(*id, decode(*id, row)?).is_some() {
             return Err(format!("row {id} appears twice"));

@@ -21,6 +21,7 @@ use super::model::{Family, Rows, Time, Window};
 use super::operation::Operation;
 use super::operations::backups::{OLDEST, Until};
 use super::operations::{tables, target};
+use super::order::RowChecks;
 use super::turn::Turn;
 use super::world::{Settings, World};
 use crate::checks::Promise;
@@ -38,6 +39,9 @@ pub(super) struct Executed {
     /// How many steps were started.
     pub(super) started: usize,
     pub(super) comparisons: u64,
+    pub(super) row_checks: RowChecks,
+    /// It ended at an unsafe recovery that was refused, before the closing checks.
+    pub(super) is_cut_short: bool,
     /// From the end of the last step until the cluster was healthy.
     pub(super) healing: Duration,
     /// Identifies a simulated execution.
@@ -73,6 +77,8 @@ pub(super) async fn execute(history: &History, settings: &Settings, dir: &Path) 
         }
     }
     result.comparisons = world.comparisons.get();
+    result.row_checks = world.row_checks.take();
+    result.is_cut_short = matches!(result.stop, Some(Stop::Unrecoverable));
     world.cluster.end_all().await;
     result
 }

@@ -13,6 +13,7 @@ mod model;
 mod operation;
 mod operations;
 mod options;
+mod order;
 mod pairs;
 mod placement;
 pub(crate) mod preset;
@@ -45,7 +46,7 @@ use execute::{Executed, execute};
 use finding::Stop;
 use history::History;
 pub(crate) use options::ExploreArgs;
-use report::{Coverage, Failure, Report};
+use report::{Failure, Report};
 use world::Settings;
 
 const MINUTES: f64 = 5.0;
@@ -70,12 +71,7 @@ pub(crate) async fn explore(args: &ExploreArgs) -> Result<Verdict, ChaosError> {
     }
     let mut report = exploration.report;
     report.seconds = began.elapsed().as_secs_f64();
-    let lacks_pairs = args.require_pairs && !report.pairs.uncovered.is_empty();
-    if !report.findings.is_empty() {
-        report.verdict = Verdict::Invalid;
-    } else if report.histories > 0 && report.errors.is_empty() && !lacks_pairs {
-        report.verdict = Verdict::Valid;
-    }
+    report.conclude(args.require_pairs);
     let (text, json) =
         (report.to_string(), serde_json::to_string_pretty(&report).map_err(std::io::Error::other)?);
     for (name, content) in [("report.txt", &text), ("report.json", &json)] {
@@ -117,18 +113,9 @@ impl<'a> Exploration<'a> {
         let saved = args.history.as_deref().map(History::load).transpose()?;
         let seed = saved.as_ref().map(|saved| saved.seed).or(args.seed);
         let report = Report {
-            verdict: Verdict::Unknown,
             seed: seed.unwrap_or_else(|| rand::random_range(0..1_000_000_000)),
-            seconds: 0.0,
-            histories: 0,
-            operations: Default::default(),
-            comparisons: 0,
-            longest_healing_s: 0.0,
-            pairs: Coverage::default(),
-            findings: Vec::new(),
-            errors: Vec::new(),
-            digests: Default::default(),
             is_simulated: args.simulate,
+            ..Report::default()
         };
         let is_left_out = |kind: &Kind| {
             args.without.iter().any(|name| name == kind.name)
@@ -204,17 +191,23 @@ impl<'a> Exploration<'a> {
             *report.operations.entry(kind).or_default() += 1;
         }
         report.comparisons += executed.comparisons;
+        report.linearizability.add(history.seed, &executed.row_checks);
+        report.cut_short += u64::from(executed.is_cut_short);
         report.digests.extend(executed.digest.map(|digest| (history.seed, format!("{digest:016x}"))));
         report.longest_healing_s = report.longest_healing_s.max(executed.healing.as_secs_f64());
         report.histories += u64::from(!matches!(executed.stop, Some(Stop::Tool(_))));
         let (file, kept) = (dir.join("history.json"), dir.join("run"));
         match executed.stop {
             None | Some(Stop::Unrecoverable) => {
-                if !self.args.keep {
+                if !self.args.keep && executed.row_checks.unknown.is_empty() {
                     // A simulated history is cheap to run again, and there are thousands.
                     remove(if self.args.simulate { dir } else { &kept });
                 }
-                "valid".to_owned()
+                match executed.row_checks.unknown.len() {
+                    0 if executed.is_cut_short => "cut short: too much was lost for a recovery".to_owned(),
+                    0 => "valid".to_owned(),
+                    rows => format!("no finding, but the linearizability of {rows} rows is unknown"),
+                }
             }
             Some(Stop::Found(finding)) => {
                 let words = finding.to_string();

@@ -11,8 +11,9 @@ use std::rc::Rc;
 
 use evershard::{Client, Table};
 
-use super::model::register::{self, Call, Effect};
 use super::model::{NEVER, Time, Window};
+use super::order::RowChecks;
+use crate::linearizability::{Effect, MISSING, Operation};
 
 pub(super) const ITEMS: &str = "plain";
 /// Of the table and the job.
@@ -60,28 +61,31 @@ pub(super) struct Tenant {
     /// Other tenants' files in its directory.
     pub(super) copied: RefCell<BTreeSet<PathBuf>>,
     pub(super) has_schedule: Cell<bool>,
-    calls: RefCell<Vec<(Row, Call)>>,
+    /// `None` for a call that was refused.
+    calls: RefCell<Vec<Option<(Row, Operation)>>>,
     activities: RefCell<Vec<(Activity, Window)>>,
 }
 
 impl Tenant {
     /// Records calls whose outcome is unknown until [`Tenant::answer`] gets their numbers.
-    pub(super) fn call(&self, by: &'static str, effects: &[(Row, Effect)], now: Time) -> Vec<usize> {
+    pub(super) fn call(&self, how: &'static str, effects: &[(Row, Effect)], now: Time) -> Vec<usize> {
         let mut calls = self.calls.borrow_mut();
-        let (first, window) = (calls.len(), Window { from: now, to: NEVER });
-        calls.extend(effects.iter().map(|&(row, effect)| (row, Call { by, effect, window })));
+        let (first, call) = (calls.len(), |effect| Operation { client: None, how, effect, called: now, answered: None });
+        calls.extend(effects.iter().map(|&(row, effect)| Some((row, call(effect)))));
         (first..calls.len()).collect()
     }
 
     pub(super) fn answer(&self, numbers: &[usize], took_effect: bool, now: Time) {
         for number in numbers {
-            let call = &mut self.calls.borrow_mut()[*number].1;
-            (call.effect, call.window.to) = (if took_effect { call.effect } else { Effect::Nothing }, now);
+            match &mut self.calls.borrow_mut()[*number] {
+                Some((_, call)) if took_effect => call.answered = Some(now),
+                refused => *refused = None,
+            }
         }
     }
 
-    pub(super) fn read(&self, by: &'static str, row: Row, value: u64, window: Window) {
-        self.calls.borrow_mut().push((row, Call { by, effect: Effect::Read(value), window }));
+    pub(super) fn read(&self, how: &'static str, row: Row, value: u64, window: Window) {
+        self.answer(&self.call(how, &[(row, Effect::Read(value))], window.from), true, window.to);
     }
 
     /// It lasts until [`Tenant::end`] gets its number.
@@ -103,13 +107,12 @@ impl Tenant {
             .count()
     }
 
-    pub(super) fn check(&self) -> Result<(), String> {
-        for row in ITEM_ROWS.into_iter().chain([Row::Clock]) {
-            let calls =
-                Vec::from_iter(self.calls.borrow().iter().filter(|call| call.0 == row).map(|call| call.1));
-            register::check(&calls).map_err(|how| format!("{row:?} of {}: {how}", self.namespace))?;
-        }
-        Ok(())
+    pub(super) fn check(&self, checks: &mut RowChecks) -> Result<(), String> {
+        let calls = self.calls.borrow();
+        ITEM_ROWS.into_iter().chain([Row::Clock]).try_for_each(|row| {
+            let history = calls.iter().flatten().filter(|call| call.0 == row).map(|call| call.1).collect();
+            checks.check(format_args!("{row:?} of {}", self.namespace), MISSING, history)
+        })
     }
 }
 

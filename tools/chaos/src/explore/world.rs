@@ -22,6 +22,7 @@ use super::ctl::{self, Reply};
 use super::finding::Outcome;
 use super::history::Setup;
 use super::model::{Contents, Model, Seen, Time, Window};
+use super::order::RowChecks;
 use super::tenant::{Tenant, Tenants};
 use super::watch::Watch;
 use crate::cluster::{Cluster, Look, Shape};
@@ -111,6 +112,7 @@ pub(super) struct World {
     pub(super) connections: Cell<u64>,
     /// Tables compared with the model.
     pub(super) comparisons: Cell<u64>,
+    pub(super) row_checks: RefCell<RowChecks>,
     client: RefCell<Client>,
     locks: RefCell<BTreeMap<String, Arc<Mutex<()>>>>,
     names: Cell<u64>,
@@ -168,6 +170,7 @@ impl World {
             majority: RefCell::default(),
             connections: Cell::default(),
             comparisons: Cell::default(),
+            row_checks: RefCell::default(),
             client: RefCell::new(client),
             locks: RefCell::default(),
             names: Cell::default(),

@@ -1,18 +1,21 @@
-//! One register through a history of any length.
+//! One row through a history of any length.
 //!
 //! Invariants:
-//! - between two pieces nothing is kept but what the register may hold, and the assignments that may still take effect;
-//! - what is not known is taken for possible: a piece that was too much to search makes no later one look wrong.
+//! - between two pieces, only the possible values and the calls that may still take effect are kept;
+//! - a piece that is broken or unknown makes no later one look wrong.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use super::{Operation, excerpt, search};
+use super::search::Possible;
+use super::{Effect, Operation, excerpt};
 
-/// Configurations that are tried for one piece: a second's work at the most, and some tens of MiB.
-const WORK_MAX: usize = 100_000;
+/// Steps of the search for one piece. They take under a second, and at most about 100 MiB.
+const WORK_MAX: usize = 2_000_000;
+/// A long piece gets this many more for each operation.
+const WORK_PER_OPERATION: usize = 100;
 
-/// Cuts a history at the moments at which nobody was under way. Each piece is in the order of the calls.
+/// Cuts a history at the moments at which no call awaits its answer. Each piece is in the order of the calls.
 pub(crate) fn pieces(mut history: Vec<Operation>) -> Vec<Vec<Operation>> {
     history.sort_by_key(|operation| operation.called);
     let mut pieces: Vec<Vec<Operation>> = Vec::new();
@@ -22,92 +25,95 @@ pub(crate) fn pieces(mut history: Vec<Operation>) -> Vec<Vec<Operation>> {
             Some(piece) if operation.called <= last_answer => piece.push(operation),
             _ => pieces.push(vec![operation]),
         }
-        // Who is never answered is under way for ever: `Register::check` takes care of that.
+        // `Register` carries a call without an answer into the later pieces.
         last_answer = last_answer.max(operation.answered.unwrap_or(operation.called));
     }
     pieces
 }
 
-/// Why a piece of a history does not count as linearizable.
+/// Checks the complete history of a row that has the value `first` at the beginning.
+///
+/// # Errors
+/// The first broken piece, or else the first unknown one.
+pub(crate) fn check(first: u64, history: Vec<Operation>) -> Result<(), Flaw> {
+    let (mut register, mut verdict) = (Register::new(first), Ok(()));
+    for piece in pieces(history) {
+        match register.check(&piece) {
+            broken @ Err(Flaw::Broken(_)) => return broken,
+            other => verdict = verdict.and(other),
+        }
+    }
+    verdict
+}
+
+/// Why a history does not count as linearizable.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Flaw {
-    /// It is not.
+    /// No order explains it.
     Broken(String),
-    /// The search was given up.
+    /// The search was aborted.
     Unknown(String),
 }
 
-/// What is known of a register between two pieces.
+/// What is known of a row between two pieces.
 #[derive(Debug)]
 pub(crate) struct Register {
-    /// It holds one of these.
-    values: BTreeSet<u64>,
-    /// Where these come from, to be told when something is wrong.
-    assigned: Vec<Operation>,
-    /// Assignments that nobody has seen and of which nobody knows what became, in the order of the calls.
-    pending: Vec<Operation>,
+    possible: Possible,
+    /// For messages: the calls that set the possible values, and the unsettled ones.
+    earlier: Vec<Operation>,
 }
 
 impl Register {
     pub(crate) fn new(value: u64) -> Self {
-        Register { values: BTreeSet::from([value]), assigned: Vec::new(), pending: Vec::new() }
+        Register { possible: Possible::new([value].into(), []), earlier: Vec::new() }
     }
 
-    /// Judges the next piece, and forgets it.
+    /// Checks the next piece.
     ///
     /// # Errors
-    /// What is wrong with it. The next pieces can be judged all the same.
-    pub(crate) fn check(&mut self, piece: Vec<Operation>) -> Result<(), Flaw> {
-        let reads = piece.iter().filter(|operation| !operation.is_assignment());
-        let read: BTreeSet<u64> = reads.map(|operation| operation.value).collect();
-        // A pending assignment that was read has taken effect by then. One that was not may as well do so later, or never.
-        let has_happened =
-            |operation: &Operation| operation.answered.is_some() || read.contains(&operation.value);
-        let earlier = std::mem::take(&mut self.pending);
-        let (history, pending): (Vec<Operation>, Vec<Operation>) =
-            earlier.into_iter().chain(piece).partition(has_happened);
-        self.pending = pending;
-
-        let mut work = WORK_MAX;
-        let flaw = match search::ends(&history, &self.values, &mut work) {
-            Some(ends) if !ends.is_empty() => {
-                self.hold(ends, &history);
-                return Ok(());
+    /// What is wrong with it. The next pieces can still be checked.
+    pub(crate) fn check(&mut self, piece: &[Operation]) -> Result<(), Flaw> {
+        let budget = WORK_MAX + WORK_PER_OPERATION * piece.len();
+        let (possible, verdict) = match self.possible.after(piece, &mut { budget }) {
+            Some(after) if !after.values().is_empty() => (after, Ok(())),
+            Some(_) => {
+                let excerpt = excerpt::tell(piece, &self.possible, &self.earlier);
+                (self.guess_after(piece), Err(Flaw::Broken(excerpt)))
             }
-            Some(_) => Flaw::Broken(excerpt::tell(&history, &self.values, &self.assigned)),
-            None => Flaw::Unknown(too_much(&history)),
+            None => (self.guess_after(piece), Err(Flaw::Unknown(too_much(piece, budget)))),
         };
-        self.hold(possible_ends(&history, &self.values), &history);
-        Err(flaw)
+        let values = possible.values();
+        self.earlier.extend(piece.iter().filter(|operation| !operation.effect.is_read()));
+        self.earlier.retain(|Operation { effect, answered, .. }| {
+            values.contains(&effect.value()) || (answered.is_none() && possible.is_unsettled(*effect))
+        });
+        self.possible = possible;
+        verdict
     }
 
-    fn hold(&mut self, values: BTreeSet<u64>, history: &[Operation]) {
-        let known = std::mem::take(&mut self.assigned).into_iter().chain(history.iter().copied());
-        let is_held = |operation: &Operation| operation.is_assignment() && values.contains(&operation.value);
-        self.assigned = known.filter(is_held).collect();
-        self.values = values;
+    /// Everything that may be possible after `piece`, by its times alone.
+    fn guess_after(&self, piece: &[Operation]) -> Possible {
+        let changes = piece.iter().filter(|operation| !operation.effect.is_read());
+        let (answered, unsettled): (Vec<&Operation>, Vec<_>) =
+            changes.partition(|operation| operation.answered.is_some());
+        let overwrites = answered.iter().filter(|operation| operation.effect != Effect::Create);
+        let last_call = overwrites.map(|operation| operation.called).max();
+        let last = answered.iter().filter(|operation| Some(operation.until()) >= last_call);
+        let mut values = BTreeSet::from_iter(last.map(|operation| operation.effect.value()));
+        if last_call.is_none() {
+            values.extend(self.possible.values());
+        }
+        Possible::new(values, self.possible.unsettled().chain(unsettled.iter().map(|one| one.effect)))
     }
 }
 
-fn too_much(history: &[Operation]) -> String {
+fn too_much(piece: &[Operation], budget: usize) -> String {
     let at = |moment: Option<Duration>| moment.unwrap_or_default().as_secs_f64();
-    let from = at(history.first().map(|operation| operation.called));
-    let to = at(history.iter().filter_map(|operation| operation.answered).max());
+    let from = at(piece.first().map(|operation| operation.called));
+    let to = at(piece.iter().filter_map(|operation| operation.answered).max());
     format!(
-        "{} operations from {from:.4} to {to:.4} s: the linearizability check was inconclusive after \
-         {WORK_MAX} steps",
-        history.len()
+        "{} operations from {from:.4} to {to:.4} s: too many overlap for a linearizability check of \
+         {budget} steps",
+        piece.len()
     )
-}
-
-/// What the register may hold after `history` as far as the times alone tell: what was assigned last, or at the same time as that.
-fn possible_ends(history: &[Operation], before: &BTreeSet<u64>) -> BTreeSet<u64> {
-    let assignments = || history.iter().filter(|operation| operation.is_assignment());
-    let Some(last_call) = assignments().map(|operation| operation.called).max() else {
-        return before.clone();
-    };
-    assignments()
-        .filter(|operation| operation.until() >= last_call)
-        .map(|operation| operation.value)
-        .collect()
 }

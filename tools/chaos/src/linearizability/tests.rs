@@ -1,17 +1,18 @@
 //! Histories that are known to be linearizable or not, and many that are made up.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use proptest::prelude::*;
 
 use super::excerpt::smallest;
-use super::{Action, Flaw, Operation, Register, pieces};
+use super::search::Possible;
+use super::Effect::{Create, Read, Replace, Write};
+use super::{Effect, Flaw, MISSING, Operation, Register, check, pieces};
 
 /// Times are in milliseconds.
 fn assign(client: u64, value: u64, called: u64, answered: u64) -> Operation {
     let answered = Some(Duration::from_millis(answered));
-    Operation { client, action: Action::Assign, value, called: Duration::from_millis(called), answered }
+    Operation { client: Some(client), how: "", effect: Write(value), called: Duration::from_millis(called), answered }
 }
 
 fn lost(client: u64, value: u64, called: u64) -> Operation {
@@ -19,13 +20,25 @@ fn lost(client: u64, value: u64, called: u64) -> Operation {
 }
 
 fn read(client: u64, value: u64, called: u64, answered: u64) -> Operation {
-    Operation { action: Action::ReadByQuorum, ..assign(client, value, called, answered) }
+    Operation { how: "linearizable", effect: Read(value), ..assign(client, value, called, answered) }
 }
 
 /// Of a register that held 0.
 fn judge(history: &[Operation]) -> Result<(), Flaw> {
-    let mut register = Register::new(0);
-    pieces(history.to_vec()).into_iter().try_for_each(|piece| register.check(piece))
+    check(0, history.to_vec())
+}
+
+/// An end of 0 is an unknown outcome.
+fn timed(&(effect, from, to): &(Effect, u64, u64)) -> Operation {
+    let operation = if to == 0 { lost(0, 0, from) } else { assign(0, 0, from, to) };
+    Operation { effect, ..operation }
+}
+
+/// Whether the calls on a row without a table are linearizable. The check must be conclusive.
+fn holds(calls: &[(Effect, u64, u64)]) -> bool {
+    let verdict = check(MISSING, calls.iter().map(timed).collect());
+    assert!(!matches!(verdict, Err(Flaw::Unknown(_))), "{verdict:?}");
+    verdict.is_ok()
 }
 
 fn expect_broken(history: &[Operation]) -> String {
@@ -110,12 +123,55 @@ fn what_is_too_much_to_search_is_unknown_and_later_pieces_are_judged_all_the_sam
     let mut register = Register::new(0);
     // Any subset of them may have had its turn, with any of it last.
     let at_once: Vec<Operation> = (1..=40).map(|value| assign(value, value, 0, 100)).collect();
-    match register.check(at_once) {
+    match register.check(&at_once) {
         Err(Flaw::Unknown(what)) => assert!(what.starts_with("40 operations"), "{what}"),
         other => panic!("{other:?}"),
     }
-    assert_eq!(register.check(vec![read(1, 17, 200, 201)]), Ok(()));
-    assert!(matches!(register.check(vec![read(1, 18, 300, 301)]), Err(Flaw::Broken(_))));
+    assert_eq!(register.check(&[read(1, 17, 200, 201)]), Ok(()));
+    assert!(matches!(register.check(&[read(1, 18, 300, 301)]), Err(Flaw::Broken(_))));
+}
+
+#[test]
+fn a_row_with_an_unknown_piece_is_unknown_unless_another_is_broken() {
+    let at_once = Vec::from_iter((1..=200).map(|value| assign(value, value, 0, 100)));
+    let then = |value| judge(&[&at_once[..], &[read(1, value, 200, 201)]].concat());
+    assert!(matches!(then(17), Err(Flaw::Unknown(_))));
+    assert!(matches!(then(0), Err(Flaw::Broken(_))));
+}
+
+#[test]
+fn a_write_after_a_restore_was_seen_must_stay() {
+    let start = [(Create, 1, 2), (Write(1), 3, 4), (Replace(0), 5, 20), (Write(2), 10, 11), (Read(0), 21, 22)];
+    assert!(holds(&start));
+    assert!(!holds(&[&start[..], &[(Read(0), 6, 7)]].concat()));
+}
+
+#[test]
+fn an_unknown_call_takes_effect_once_at_most() {
+    let start =
+        [(Create, 1, 2), (Replace(MISSING), 3, 0), (Read(0), 4, 5), (Read(MISSING), 6, 7), (Create, 8, 9)];
+    assert!(holds(&start));
+    assert!(!holds(&[&start[..], &[(Read(MISSING), 10, 11)]].concat()));
+    assert!(!holds(&[(Write(1), 1, 2)]), "there is no table");
+}
+
+#[test]
+fn hundreds_of_unknown_outcomes_hide_no_stale_read() {
+    let mut calls = vec![(Create, 1, 2)];
+    for value in 1..=200 {
+        calls.extend([Write(value), Replace(1000 + value % 20), Replace(MISSING), Create].map(|one| (one, 3, 0)));
+    }
+    // Each lost write is seen late, between answered ones. Every tenth round also sees a restore and a drop.
+    for value in 1..=200 {
+        let at = 20 * value;
+        calls.extend([(Write(2000 + value), at, at + 1), (Read(value), at + 2, at + 3)]);
+        if value % 10 == 0 {
+            calls.extend([(Read(1000 + value / 10 % 20), at + 4, at + 5), (Read(MISSING), at + 6, at + 7)]);
+            calls.push((Read(0), at + 8, at + 9));
+        }
+    }
+    assert!(holds(&calls));
+    assert!(!holds(&[&calls[..], &[(Read(150), 5000, 5001)]].concat()));
 }
 
 #[test]
@@ -134,10 +190,10 @@ fn of_a_long_history_only_what_contradicts_itself_is_told() {
     assert_eq!(judge(&history), Ok(()));
     history.push(read(4, 150, 3500, 3501));
     history.sort_by_key(|operation| operation.called);
-    let excerpt = smallest(&history, &BTreeSet::from([0]));
+    let excerpt = smallest(&history, &Possible::new([0].into(), []));
     assert_eq!(excerpt.len(), 3, "{excerpt:?}");
-    assert!(excerpt[0].is_assignment() && excerpt[0].value == 150, "{excerpt:?}");
-    assert!(excerpt[1].value > 150 && excerpt[2].reads(150), "{excerpt:?}");
+    assert_eq!((excerpt[0].effect, excerpt[2].effect), (Write(150), Read(150)), "{excerpt:?}");
+    assert!(excerpt[1].effect.value() > 150, "{excerpt:?}");
 }
 
 /// A call as it is drawn: the client, whether it assigns, the time before the call, until it takes effect, and until the answer, and what
@@ -176,11 +232,9 @@ fn execute(calls: &[Call]) -> Vec<Operation> {
     effects.sort_unstable();
     let mut register = 0;
     for (_, at) in effects {
-        let operation = &mut history[at];
-        if operation.is_assignment() {
-            register = operation.value;
-        } else {
-            operation.value = register;
+        match &mut history[at].effect {
+            Read(value) => *value = register,
+            write => register = write.value(),
         }
     }
     history
@@ -189,11 +243,11 @@ fn execute(calls: &[Call]) -> Vec<Operation> {
 /// Reads, each with a value that was overwritten for good before it began.
 fn stale_reads(history: &[Operation]) -> Vec<(usize, u64)> {
     let mut stale = Vec::new();
-    for old in history.iter().filter(|operation| operation.is_assignment()) {
-        let newer = history.iter().filter(|newer| newer.is_assignment() && newer.called > old.until());
+    for old in history.iter().filter(|operation| !operation.effect.is_read()) {
+        let newer = history.iter().filter(|newer| !newer.effect.is_read() && newer.called > old.until());
         let Some(overwritten) = newer.map(Operation::until).min() else { continue };
-        let later = |(_, read): &(usize, &Operation)| !read.is_assignment() && read.called > overwritten;
-        stale.extend(history.iter().enumerate().filter(later).map(|(at, _)| (at, old.value)));
+        let later = |(_, read): &(usize, &Operation)| read.effect.is_read() && read.called > overwritten;
+        stale.extend(history.iter().enumerate().filter(later).map(|(at, _)| (at, old.effect.value())));
     }
     stale
 }
@@ -205,7 +259,7 @@ fn has_order(left: &[Operation], value: u64) -> bool {
         || left.iter().enumerate().any(|(at, next)| {
             let mut rest = left.to_vec();
             rest.remove(at);
-            may_come(next) && (next.is_assignment() || next.value == value) && has_order(&rest, next.value)
+            may_come(next) && next.effect.on(value).is_some_and(|value| has_order(&rest, value))
         })
 }
 
@@ -222,6 +276,34 @@ fn anything() -> impl Strategy<Value = Vec<Operation>> {
     })
 }
 
+/// Few operations of every kind, on so few values that these return.
+fn anything_with_tables() -> impl Strategy<Value = Vec<Operation>> {
+    let drawn = (0..8_u8, 0..4_usize, 1..14_u64, 0..6_u64, 0..3_u8);
+    let operation = |(kind, value, from, takes, fate): (u8, usize, u64, u64, u8)| {
+        let value = [0, 1, 2, MISSING][value];
+        let effect = match kind {
+            0 => Create,
+            1 | 2 => Replace(value),
+            3 | 4 => Write(value % 3),
+            _ => Read(value),
+        };
+        timed(&(effect, from, if fate == 0 { 0 } else { from + takes }))
+    };
+    proptest::collection::vec(drawn.prop_map(operation), 0..8)
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(5000))]
+
+    #[test]
+    fn with_tables_too_the_search_finds_what_trying_all_orders_finds(history in anything_with_tables(), first in 0..2_u64) {
+        let first = first * MISSING;
+        let verdict = check(first, history.clone());
+        prop_assert_eq!(matches!(verdict, Err(Flaw::Broken(_))), !has_order(&history, first), "{:?}", verdict);
+        prop_assert!(!matches!(verdict, Err(Flaw::Unknown(_))));
+    }
+}
+
 proptest! {
     #[test]
     fn what_clients_see_of_a_register_is_always_accepted(drawn in calls()) {
@@ -235,7 +317,7 @@ proptest! {
         let stale = stale_reads(&history);
         prop_assume!(!stale.is_empty());
         let (at, value) = stale[which.index(stale.len())];
-        history[at].value = value;
+        history[at].effect = Read(value);
         prop_assert!(matches!(judge(&history), Err(Flaw::Broken(_))), "read {}: {:?}", at, history);
     }
 

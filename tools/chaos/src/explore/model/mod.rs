@@ -5,7 +5,6 @@
 //! row is checked by itself.
 
 mod family;
-pub(super) mod register;
 mod rows;
 mod samples;
 #[cfg(test)]

@@ -82,8 +82,12 @@ pub(crate) async fn leftovers(turn: &Turn<'_>) -> Outcome<bool> {
     let gauges = ["evershard_scans_running", "evershard_checkpoint_holds", "evershard_sessions"];
     for gauge in &gauges[..if has_short_leases { 3 } else { 2 }] {
         for node in world.cluster.nodes() {
-            while let Some(left) = world.cluster.counter(node, gauge).await.filter(|left| *left > 0.0) {
-                turn.wait_for(format_args!("{gauge} of server {node} to fall from {left}")).await;
+            loop {
+                match world.cluster.counter(node, gauge).await {
+                    Some(left) if left <= 0.0 => break,
+                    Some(left) => turn.wait_for(format_args!("{gauge} of server {node} to fall from {left}")).await,
+                    None => turn.wait_for(format_args!("server {node} to report {gauge}")).await,
+                }
                 tokio::time::sleep(Duration::from_secs(1)).await;
             }
         }
@@ -110,8 +114,11 @@ pub(crate) async fn contents(turn: &Turn<'_>) -> Outcome<bool> {
     turn.until(is_listed).await;
     tables::check_all(turn, Reading::Scan).await?;
     tenants::audit(turn).await?;
-    let shards: Vec<_> =
-        world.look().await.shards().iter().map(|of| (of.range_start, of.range_end)).collect();
+    let ranges = async || {
+        let ranges = Vec::from_iter(world.look().await.shards().iter().map(|of| (of.range_start, of.range_end)));
+        (!ranges.is_empty()).then_some(ranges).ok_or("a server to list the shards".to_owned())
+    };
+    let shards = turn.until(ranges).await;
     let since = world.now();
     for (name, handle) in &handles {
         let Some(Contents::Rows(rows)) = world.model.borrow().current(name) else { continue };

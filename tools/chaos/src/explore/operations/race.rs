@@ -17,7 +17,7 @@ use crate::checks::Promise;
 use crate::explore::finding::{Outcome, Stop};
 use crate::explore::turn::Turn;
 use crate::explore::world::World;
-use crate::linearizability::{Action, Flaw, Operation, Register, pieces};
+use crate::linearizability::{Effect, Operation};
 
 const WRITTEN: u64 = 1;
 const MARK: u64 = 2;
@@ -123,7 +123,7 @@ impl Race<'_> {
             self.calls_begun.set(0);
             let restored = admin.restore(&self.world.url, name, options).await;
             for row in [WRITTEN, MARK] {
-                self.record(row, (0, called), Action::Assign, value, restored.is_ok());
+                self.record(row, (0, called), Effect::Write(value), restored.is_ok());
             }
             match restored {
                 Err(error) if matches!(error.kind(), ErrorKind::Corrupt | ErrorKind::Internal) => {
@@ -149,7 +149,7 @@ impl Race<'_> {
                 Role::Writer => {
                     let value = self.next_value();
                     let written = handle.assign(&[WRITTEN], &[value as f32]).await;
-                    self.record(WRITTEN, call, Action::Assign, value, written.is_ok());
+                    self.record(WRITTEN, call, Effect::Write(value), written.is_ok());
                     if written.is_err() {
                         handle = client.table(name).await?;
                     }
@@ -166,7 +166,7 @@ impl Race<'_> {
                     let written =
                         plain::call(self.world, request, async |mut node, request| node.push(request).await)
                             .await;
-                    self.record(WRITTEN, call, Action::Assign, value, written.is_ok());
+                    self.record(WRITTEN, call, Effect::Write(value), written.is_ok());
                 }
                 Role::PlainReader => {
                     let request = TablePullRequest { table: name.clone(), ids: vec![WRITTEN, MARK] };
@@ -175,7 +175,7 @@ impl Race<'_> {
                         plain::call(self.world, request, async |mut node, request| node.pull(request).await)
                             .await;
                     for (row, value) in [WRITTEN, MARK].into_iter().zip(reply.unwrap_or_default().values) {
-                        self.record(row, call, Action::ReadByLease, value as u64, true);
+                        self.record(row, call, Effect::Read(value as u64), true);
                     }
                 }
             }
@@ -186,9 +186,9 @@ impl Race<'_> {
     async fn read(&self, table: &Table, call: (u64, Duration)) -> Outcome {
         let values = table.pull_vec(&[WRITTEN, MARK]).await?;
         if self.tables.last().is_some_and(|name| name == table.name()) {
-            self.record(WRITTEN, call, Action::ReadByLease, values[0] as u64, true);
+            self.record(WRITTEN, call, Effect::Read(values[0] as u64), true);
         }
-        self.record(MARK, call, Action::ReadByLease, values[1] as u64, true);
+        self.record(MARK, call, Effect::Read(values[1] as u64), true);
         Ok(())
     }
 
@@ -201,29 +201,19 @@ impl Race<'_> {
         &self,
         row: u64,
         (client, called): (u64, Duration),
-        action: Action,
-        value: u64,
+        effect: Effect,
         is_known: bool,
     ) {
         let answered = is_known.then(|| self.world.now());
-        self.calls.borrow_mut().push((row, Operation { client, action, value, called, answered }));
+        self.calls.borrow_mut().push((row, Operation { client: Some(client), how: "", effect, called, answered }));
     }
 
     fn check(&self) -> Outcome {
         for row in [WRITTEN, MARK] {
             let calls = self.calls.borrow().iter().filter(|call| call.0 == row).map(|call| call.1).collect();
-            let mut register = Register::new(FIRST_VALUE);
-            for piece in pieces(calls) {
-                match register.check(piece) {
-                    Err(Flaw::Broken(how)) => {
-                        let message =
-                            format!("row {row} of {}, where client 0 restores: {how}", self.namespace);
-                        return Err(Stop::broken(Promise::Order, "", message));
-                    }
-                    Err(Flaw::Unknown(why)) => self.world.log(format_args!("    {why}")),
-                    Ok(()) => {}
-                }
-            }
+            let name = format!("row {row} of {}, where client 0 restores", self.namespace);
+            let checked = self.world.row_checks.borrow_mut().check(name, FIRST_VALUE, calls);
+            checked.map_err(|how| Stop::broken(Promise::Order, "", how))?;
             self.world.comparisons.update(|count| count + 1);
         }
         Ok(())

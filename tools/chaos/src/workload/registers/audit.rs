@@ -49,7 +49,7 @@ fn judge(registers: &mut [Register], history: Vec<Vec<Operation>>, checks: &Chec
     for (number, (register, operations)) in registers.iter_mut().zip(history).enumerate() {
         for piece in pieces(operations) {
             let operations = piece.len() as u64;
-            match register.check(piece) {
+            match register.check(&piece) {
                 Ok(()) => checks.held_times(Promise::Order, operations),
                 Err(Flaw::Broken(why)) => checks.broken(Promise::Order, format!("register {number}: {why}")),
                 Err(Flaw::Unknown(why)) => {
@@ -66,7 +66,7 @@ mod tests {
 
     use super::*;
     use crate::checks::Verdict;
-    use crate::linearizability::Action;
+    use crate::workload::registers::record::Action;
 
     #[tokio::test]
     async fn everything_is_judged_before_the_audit_ends() {

@@ -10,10 +10,21 @@ use std::time::Instant;
 
 use parking_lot::Mutex;
 
-use crate::linearizability::{Action, Operation};
+use crate::linearizability::{Effect, Operation};
 
 /// Of one register. Usually nobody is under way many times a second.
 const OPERATIONS_MAX: usize = 1000;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Action {
+    Assign,
+    /// Answered by a leader that trusts its lease.
+    ReadByLease,
+    /// Answered by a leader that a quorum has confirmed since.
+    ReadByQuorum,
+    /// The client had a copy, and a leader that trusts its lease sent what was newer, if anything.
+    ReadByVersion,
+}
 
 /// Of all registers.
 #[derive(Debug)]
@@ -51,10 +62,15 @@ impl Record {
             return None;
         }
         noted.under_way += 1;
-        let value = if action == Action::Assign { self.value.fetch_add(1, Ordering::Relaxed) + 1 } else { 0 };
+        let (effect, how) = match action {
+            Action::Assign => (Effect::Write(self.value.fetch_add(1, Ordering::Relaxed) + 1), ""),
+            Action::ReadByLease => (Effect::Read(0), "leader"),
+            Action::ReadByQuorum => (Effect::Read(0), "linearizable"),
+            Action::ReadByVersion => (Effect::Read(0), "if newer"),
+        };
         // Under the lock: what was over before is not called over after this.
         let called = self.since.elapsed();
-        let operation = Operation { client, action, value, called, answered: None };
+        let operation = Operation { client: Some(client), how, effect, called, answered: None };
         Some(Call { since: self.since, notes, operation })
     }
 
@@ -80,12 +96,14 @@ pub(super) struct Call<'a> {
 impl Call<'_> {
     /// What to assign.
     pub(super) fn value(&self) -> u64 {
-        self.operation.value
+        self.operation.effect.value()
     }
 
     /// `value` was assigned or read.
     pub(super) fn answer(mut self, value: u64) {
-        self.operation.value = value;
+        if let Effect::Read(read) = &mut self.operation.effect {
+            *read = value;
+        }
         self.operation.answered = Some(self.since.elapsed());
     }
 }
@@ -95,7 +113,7 @@ impl Drop for Call<'_> {
         let mut notes = self.notes.lock();
         notes.under_way -= 1;
         // A read without an answer says nothing.
-        if self.operation.answered.is_some() || self.operation.is_assignment() {
+        if self.operation.answered.is_some() || !self.operation.effect.is_read() {
             notes.operations.push(self.operation);
         }
         if notes.under_way == 0 {
@@ -131,7 +149,7 @@ mod tests {
         drop(record.call(0, 2, Action::Assign));
         let taken = record.take().concat();
         assert_eq!(taken.len(), 1);
-        assert!(taken[0].is_assignment() && taken[0].answered.is_none());
+        assert!(taken[0].effect == Effect::Write(1) && taken[0].answered.is_none());
     }
 
     #[test]

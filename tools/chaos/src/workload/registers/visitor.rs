@@ -10,10 +10,9 @@ use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
 use super::freshness::{BOUND, Freshness};
-use super::record::Record;
+use super::record::{Action, Record};
 use super::row::{FLOATS, row_of, value_of};
 use crate::checks::{Checks, Promise};
-use crate::linearizability::Action;
 use crate::workload::settle::{self, Settled};
 
 /// Between two calls: from none, so that clients meet, to one that leaves the machine to the others.

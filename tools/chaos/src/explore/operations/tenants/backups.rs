@@ -12,7 +12,7 @@ use super::jobs::COUNTED;
 use super::tables::record_missing;
 use crate::error::ChaosError;
 use crate::explore::finding::{Outcome, Stop};
-use crate::explore::model::register::{Effect, MISSING};
+use crate::linearizability::{Effect, MISSING};
 use crate::explore::operations::backups::{export, is_in_the_way};
 use crate::explore::tenant::{Activity, COUNTS, Checkpoint, ITEM_ROWS, ITEMS, Row, TENANTS, Tenant};
 use crate::explore::turn::Turn;
@@ -183,7 +183,11 @@ pub(super) async fn audit(turn: &Turn<'_>, tenant: &Tenant) -> Outcome {
     for file in
         files(&directory(world, tenant)).into_iter().filter(|file| !tenant.copied.borrow().contains(file))
     {
-        let bytes = std::fs::read(&file).unwrap_or_default();
+        let bytes = match std::fs::read(&file) {
+            // A schedule has pruned it.
+            Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
+            read => read.map_err(|source| ChaosError::File { action: "read", path: file.clone(), source })?,
+        };
         if signatures.iter().any(|signature| memchr::memmem::find(&bytes, signature).is_some()) {
             return Err(Stop::wrong(
                 "tenant",

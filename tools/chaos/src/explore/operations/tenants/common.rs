@@ -7,7 +7,7 @@ use tokio::time::timeout;
 
 use crate::explore::finding::Outcome;
 use crate::explore::model::encode;
-use crate::explore::model::register::Effect;
+use crate::linearizability::Effect;
 use crate::explore::tenant::{COUNTS, ITEM_ROWS, ITEMS, Row, Tenant};
 use crate::explore::world::World;
 

@@ -9,7 +9,7 @@ use tokio::time::sleep;
 use super::common::{COUNTS_DIM, FIRST_SIGNED, job, open, signature};
 use super::tables::{REPLACEMENTS, find};
 use crate::explore::finding::{Outcome, Stop};
-use crate::explore::model::register::Effect;
+use crate::linearizability::Effect;
 use crate::explore::model::{Time, encode};
 use crate::explore::tenant::{Activity, COUNTS, Row, Tenant};
 use crate::explore::turn::Turn;

@@ -114,7 +114,7 @@ pub(crate) async fn cancel_pushes(turn: &Turn<'_>, pick: u32) -> Outcome<bool> {
     }
     // Other operations open a session for a client and one for its worker.
     let allowed = before + LINGERING_CALLS + 2.0 * (world.connections.get() - connections) as f64;
-    let after = sessions().await.unwrap_or_default();
+    let Some(after) = sessions().await else { return Ok(false) };
     if after > allowed && !world.was_disturbed(from).await {
         return Err(Stop::broken(
             Promise::Leaks,

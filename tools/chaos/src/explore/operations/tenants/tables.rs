@@ -11,7 +11,7 @@ use tonic::Code;
 
 use super::common::{cancel_after, create_items, open};
 use crate::explore::finding::{Outcome, Stop};
-use crate::explore::model::register::{Effect, MISSING};
+use crate::linearizability::{Effect, MISSING};
 use crate::explore::model::{Time, decode, encode};
 use crate::explore::operations::plain;
 use crate::explore::tenant::{Activity, COUNTS, ITEM_ROWS, ITEMS, Row, Tenant};
