@@ -38,6 +38,12 @@ quota-bypassed evershard-simulator::histories checks::quotas_hold_through_every_
 split-unmarked evershard-simulator::histories checks::a_copy_follows_across_a_split_and_a_merge
 merge-loses-run evershard-simulator::histories checks::a_copy_follows_across_a_split_and_a_merge
 release-forgets-offset evershard-simulator::histories checks::events_count_once_while_partitions_move
+key-overflow-ignored evershard shard::recent_keys::tests::keys_beyond_the_limit_give_no_partial_set
+rewrite-forgets-progress evershardctl commands::checkpoint::follow::copy::tests::a_rewrite_in_several_rounds_removes_only_the_rows_that_were_not_sent
+copy-outlives-recovery evershard::cluster follow_after_recovery::a_copy_is_rewritten_after_an_unsafe_recovery
+local-state-unchecked evershard::cluster roles::a_scoped_token_cannot_use_the_local_state_of_another_namespace
+relay-skips-tls evershard-security connector::tests::a_relayed_connection_has_tls_up_to_the_server
+step-version-ignored evershard::cluster decided_steps::at_version_7_a_step_is_answered_only_after_its_end_is_logged
 answer-unsettled evershard::cluster decided_steps::an_answered_step_counts_once_although_its_end_is_not_logged
 size-of-memory evershard shard::tests::cold::the_row_count_is_exact_without_a_scan_when_rows_leave_memory_and_after_a_restart
 spilled-counted-twice evershard shard::tests::rules::max_rows_evicts_only_the_excess_while_rows_leave_memory_and_return
@@ -95,7 +101,7 @@ done < <(cut -d ' ' -f 2,3 <<< "$MUTANTS" | sort -u)
 passes "$all" || { cat "$output" >&2; fail "these tests fail without a mutant: they prove nothing"; }
 
 width="$(awk '{ n = length($3); if (n > w) w = n } END { print w }' <<< "$MUTANTS")"
-row() { printf "%-21s  %-${width}s  %-16s  %s\n" "$@"; }
+row() { printf "%-24s  %-${width}s  %-16s  %s\n" "$@"; }
 row mutant "caught by" after "and said"
 survivors=""
 while read -r mutant binary test; do

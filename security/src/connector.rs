@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
+use evershard_mutants::Mutant;
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::TokioIo;
 use rustls::ClientConfig;
@@ -142,7 +143,7 @@ impl Connector {
     }
 
     async fn dial(&self, uri: Uri) -> Result<Box<dyn Io>, StdError> {
-        if !self.uses_tls(&uri) {
+        if !self.uses_tls(&uri) || (Mutant::RelaySkipsTls.is_on() && self.tunnel.is_some()) {
             return self.transport(uri).await;
         }
         let (config, name) = (self.identity.config().await?, server_name(uri.host().unwrap_or_default())?);
@@ -197,5 +198,52 @@ impl Service<Uri> for Dialer {
     fn call(&mut self, uri: Uri) -> Self::Future {
         let connector = self.0.clone();
         Box::pin(async move { connector.dial(uri).await.map(TokioIo::new) })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use parking_lot::Mutex;
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    use tokio_rustls::TlsAcceptor;
+
+    use super::*;
+    use crate::{Authority, Protocol};
+
+    /// Opens once.
+    #[derive(Debug)]
+    struct Pipe(Mutex<Option<DuplexStream>>);
+
+    impl Tunnel for Pipe {
+        fn open(&self) -> BoxFuture<DuplexStream, StdError> {
+            Box::pin(std::future::ready(Ok(self.0.lock().take().unwrap())))
+        }
+    }
+
+    #[tokio::test]
+    async fn a_relayed_connection_has_tls_up_to_the_server() {
+        let dir = tempfile::tempdir().unwrap();
+        let authority = Authority::at(dir.path());
+        authority.prepare_loopback().unwrap();
+        let node = NodeTls::load(authority.node_files("127.0.0.1"), "127.0.0.1").unwrap();
+        let (near, far) = tokio::io::duplex(1 << 16);
+        let connector = Connector::for_client(authority.credentials("train"))
+            .through(Arc::new(Pipe(Mutex::new(Some(near)))));
+        let client = async {
+            let mut stream = connector.dial(Uri::from_static("https://127.0.0.1:1")).await.unwrap();
+            stream.write_all(b"a token").await.unwrap();
+            stream.flush().await.unwrap();
+            stream
+        };
+        let server = async {
+            let accepted = TlsAcceptor::from(node.server_config(Protocol::Grpc)).accept(far).await;
+            let (mut stream, mut received) = (accepted.expect("the relay carries TLS"), [0; 7]);
+            stream.read_exact(&mut received).await.unwrap();
+            received
+        };
+        let both = tokio::time::timeout(Duration::from_secs(60), async { tokio::join!(client, server) });
+        assert_eq!(&both.await.unwrap().1, b"a token");
     }
 }

@@ -2,6 +2,7 @@
 
 use std::ops::ControlFlow;
 
+use evershard_storage::mutants::Mutant;
 use evershard_storage::table::RowHeader;
 
 use super::cut;
@@ -34,7 +35,8 @@ impl RecentKeys {
     /// Adds keys that changed after the scan began.
     pub(crate) fn with(mut self, more: &ChangedKeys) -> Option<Self> {
         let mut more = more.iter().flat_map(|(table, keys)| keys.iter().map(|key| (*table, *key)));
-        more.try_for_each(|(table, key)| self.add(table, key)).is_continue().then_some(self)
+        let all_fit = more.try_for_each(|(table, key)| self.add(table, key)).is_continue();
+        (all_fit || Mutant::KeyOverflowIgnored.is_on()).then_some(self)
     }
 
     fn add(&mut self, table: u32, key: u64) -> ControlFlow<()> {
@@ -46,5 +48,19 @@ impl RecentKeys {
 impl CutSink for RecentKeys {
     fn row(&mut self, table: u32, key: u64, _: RowHeader, _: &[f32]) -> ControlFlow<()> {
         self.add(table, key)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn keys_beyond_the_limit_give_no_partial_set() {
+        let of_table = |table, count: usize| ChangedKeys::from([(table, (0..count as u64).collect())]);
+        let full = RecentKeys::default().with(&of_table(1, KEYS_MAX)).unwrap();
+        let full = full.with(&of_table(1, 10)).expect("known keys take no space");
+        assert_eq!(full.keys[&1].len(), KEYS_MAX);
+        assert!(full.with(&of_table(2, 10)).is_none(), "a split would mark only some of the changed keys");
     }
 }

@@ -253,6 +253,24 @@ async fn an_answered_step_counts_once_although_its_end_is_not_logged() {
     run.replace_and_finish(run.work.train(survivor)).await;
 }
 
+/// A meta leader of that version would report the clocks from before the step.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn at_version_7_a_step_is_answered_only_after_its_end_is_logged() {
+    let run = Run::at_version(7, DeadWorkerPolicy::Wait, SMALL, "step::answered").await;
+    run.gate.close();
+    let mut step = std::pin::pin!(run.one_step());
+    let held = async {
+        run.gate.reached().await;
+        tokio::time::sleep(Duration::from_secs(1)).await;
+    };
+    tokio::select! {
+        _ = &mut step => panic!("the workers were answered before the end of their step was logged"),
+        () = held => run.gate.open(),
+    }
+    step.await;
+    run.work.has_steps(1).await.unwrap();
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_retrained_step_takes_its_checkpoint_name_although_its_end_is_not_logged() {
     let mut run = Run::at_version(8, DeadWorkerPolicy::Wait, SMALL, "step::answered").await;

@@ -43,6 +43,7 @@ mod failpoints;
 mod filled_while_cut;
 #[cfg(feature = "failpoints")]
 mod flush_refused;
+mod follow_after_recovery;
 mod follower_reads;
 mod frozen_leader;
 mod hostile_bytes;

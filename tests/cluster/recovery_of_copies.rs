@@ -47,7 +47,7 @@ async fn returns_late(cluster: &mut Cluster, shards: usize) {
     eventually("node 1 has the new groups", || runs(cluster, 1, false)).await;
 }
 
-async fn recover(cluster: &mut Cluster) -> Result<(), tonic::Status> {
+pub(crate) async fn recover(cluster: &mut Cluster) -> Result<(), tonic::Status> {
     let cluster_id = cluster.routing(1).await.unwrap().cluster_id;
     cluster.kill(2);
     cluster.kill(3);

@@ -3,18 +3,22 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use evershard::{Credentials, definition};
+use evershard::{Client, ClientOptions, Credentials, JobOptions, definition};
 use evershard_proto::stream::{self, Incoming};
 use evershard_proto::v1::exchange_request::Request;
-use evershard_proto::v1::{ExchangeReply, ExchangeRequest, FILE_DESCRIPTORS};
+use evershard_proto::v1::local_state_service_client::LocalStateServiceClient;
+use evershard_proto::v1::{
+    ExchangeReply, ExchangeRequest, FILE_DESCRIPTORS, LocalState, SetLocalStateRequest,
+    WatchLocalStateRequest, WorkerIdentity,
+};
 use evershard_security::{Channel, Connector, NodeTls, Permissions, Role};
 use prost::Message;
 use prost_types::FileDescriptorSet;
 use tonic::Code;
 use tonic::metadata::MetadataMap;
 
-use crate::support::Options;
 use crate::support::secured::{Certs, HOST, channel};
+use crate::support::{Options, PATIENCE};
 
 /// Restated here so that opening a method to more callers takes two changes.
 const READ: &str = "AdminService/GetRouting AdminService/GetNodeStatus AdminService/GetNonFinite ClusterService/AwaitFailover
@@ -140,6 +144,43 @@ async fn every_method_confines_a_scoped_token_and_refuses_an_expired_one() {
             assert_eq!(refusal, expected, "{token} calls {path} in {namespace}");
         }
     }
+}
+
+#[tokio::test]
+async fn a_scoped_token_cannot_use_the_local_state_of_another_namespace() {
+    let certs = Certs::new();
+    for name in ["ads", "feed"] {
+        let namespaces = [(name.to_owned(), Role::Train)].into();
+        certs.authority.add_token(name, Permissions { role: None, namespaces, expires_at: None }).unwrap();
+    }
+    let cluster = certs.start(single()).await;
+    let options = ClientOptions { deadline: PATIENCE, ..ClientOptions::default() };
+    let client =
+        Client::connect_in(&cluster.endpoints(), "feed", options, certs.authority.credentials("feed"))
+            .await
+            .unwrap();
+    let job = client.job("ml", JobOptions { lease: PATIENCE, ..JobOptions::default() }).await.unwrap();
+    let joined = job.worker(0).await.unwrap();
+    let number = client.jobs(Some("ml")).await.unwrap()[0].number;
+    let worker = Some(WorkerIdentity { job: number, rank: 0, epoch: joined.epoch() });
+    let state = LocalState { version: 1, table: "evershard.state.ml".into(), ..LocalState::default() };
+    let set = SetLocalStateRequest { worker, state: Some(state) };
+    let watch = WatchLocalStateRequest { worker, rank: 0, wait_ms: 0 };
+    let [mut stranger, mut owner] = ["ads", "feed"].map(|name| {
+        let connector = Connector::for_client(certs.authority.credentials(name)).in_namespace(name);
+        LocalStateServiceClient::new(channel(&cluster.endpoints(), &connector))
+    });
+
+    let refusals = [
+        stranger.set_local_state(set.clone()).await.expect_err("it set another namespace's record"),
+        stranger.watch_local_state(watch).await.expect_err("it read another namespace's record"),
+    ];
+    for refusal in refusals {
+        assert!(refusal.message().contains("namespace ads has no job"), "{refusal}");
+    }
+    assert_eq!(owner.watch_local_state(watch).await.unwrap().into_inner().state, None);
+    owner.set_local_state(set).await.unwrap();
+    assert!(owner.watch_local_state(watch).await.unwrap().into_inner().state.is_some());
 }
 
 #[tokio::test]

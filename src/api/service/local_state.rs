@@ -7,6 +7,7 @@ use evershard_proto::v1::local_state_service_server::LocalStateService;
 use evershard_proto::v1::{
     SetLocalStateReply, SetLocalStateRequest, WatchLocalStateReply, WatchLocalStateRequest,
 };
+use evershard_storage::mutants::Mutant;
 use tonic::{Request, Response, Status};
 
 use crate::api::access::Tenant;
@@ -32,7 +33,9 @@ impl LocalStateService for LocalStateHandler {
         &self,
         request: Request<SetLocalStateRequest>,
     ) -> Result<Response<SetLocalStateReply>, Status> {
-        Tenant::of(&request).check_worker(request.get_ref().worker)?;
+        if !Mutant::LocalStateUnchecked.is_on() {
+            Tenant::of(&request).check_worker(request.get_ref().worker)?;
+        }
         self.jobs.driver.settle(request.get_ref().worker).await?;
         self.jobs.local_states.set(request.into_inner()).await?;
         Ok(Response::new(SetLocalStateReply {}))

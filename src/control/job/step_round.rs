@@ -40,6 +40,7 @@ use evershard_proto::v1::relay_step_request::Action;
 use evershard_proto::v1::{
     MetaJob, MetaState, RecordArrival, RecordStepDone, StepContributor, StepDecision, WorkerManifest,
 };
+use evershard_storage::mutants::Mutant;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 
@@ -297,7 +298,7 @@ impl Round<'_> {
         let contributors = job.and_then(|job| job.publication.clone()).unwrap_or_default().contributors;
         self.applied = Arc::new(Outcome { contributors, applied: reply.applied, error: None });
         self.inbox.is_unanswered.store(false, Ordering::SeqCst);
-        if self.state.cluster_version >= CLUSTER_VERSION_WHOLE_JOBS {
+        if self.state.cluster_version >= CLUSTER_VERSION_WHOLE_JOBS || Mutant::StepVersionIgnored.is_on() {
             self.inbox.outcome.send_replace(Arc::clone(&self.applied));
         }
         Ok(Phase::Finish)

@@ -22,7 +22,12 @@ impl RowChecks {
     ///
     /// # Errors
     /// Why no order explains its history.
-    pub(super) fn check(&mut self, name: impl Display, first: u64, history: Vec<Operation>) -> Result<(), String> {
+    pub(super) fn check(
+        &mut self,
+        name: impl Display,
+        first: u64,
+        history: Vec<Operation>,
+    ) -> Result<(), String> {
         self.rows += u64::from(!history.is_empty());
         match linearizability::check(first, history) {
             Err(Flaw::Broken(how)) => return Err(format!("{name}: {how}")),

@@ -138,7 +138,8 @@ mod tests {
 
     fn writes_at_once(count: u64) -> Vec<Operation> {
         let (called, answered) = (Duration::ZERO, Some(Duration::from_secs(1)));
-        let write = |value| Operation { client: None, how: "", effect: Effect::Write(value), called, answered };
+        let write =
+            |value| Operation { client: None, how: "", effect: Effect::Write(value), called, answered };
         (1..=count).map(write).collect()
     }
 

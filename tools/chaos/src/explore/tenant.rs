@@ -70,7 +70,8 @@ impl Tenant {
     /// Records calls whose outcome is unknown until [`Tenant::answer`] gets their numbers.
     pub(super) fn call(&self, how: &'static str, effects: &[(Row, Effect)], now: Time) -> Vec<usize> {
         let mut calls = self.calls.borrow_mut();
-        let (first, call) = (calls.len(), |effect| Operation { client: None, how, effect, called: now, answered: None });
+        let (first, call) =
+            (calls.len(), |effect| Operation { client: None, how, effect, called: now, answered: None });
         calls.extend(effects.iter().map(|&(row, effect)| Some((row, call(effect)))));
         (first..calls.len()).collect()
     }

@@ -29,8 +29,9 @@ pub(super) fn tell(history: &[Operation], before: &Possible, earlier: &[Operatio
         Effect::Write(value) => excerpt.iter().any(|operation| operation.effect == Effect::Read(value)),
         _ => true,
     };
-    let unsettled =
-        earlier.iter().filter(|one| one.answered.is_none() && before.is_unsettled(one.effect) && matters(one.effect));
+    let unsettled = earlier
+        .iter()
+        .filter(|one| one.answered.is_none() && before.is_unsettled(one.effect) && matters(one.effect));
     let lines = Vec::from_iter(unsettled.chain(&excerpt).map(Operation::to_string));
     format!("it held {}, and then no order explains\n  {}", values.join(" or "), lines.join("\n  "))
 }
@@ -48,7 +49,8 @@ pub(super) fn smallest(history: &[Operation], before: &Possible) -> Vec<Operatio
     let mut excerpt = history.to_vec();
     for value in BTreeSet::from_iter(effects.map(Effect::value)) {
         let stays = |effect: Effect| {
-            effect.value() != value || (may_be_missing && matches!(effect, Effect::Create | Effect::Replace(_)))
+            effect.value() != value
+                || (may_be_missing && matches!(effect, Effect::Create | Effect::Replace(_)))
         };
         let rest = Vec::from_iter(excerpt.iter().copied().filter(|operation| stays(operation.effect)));
         if is_wrong(&rest) {

@@ -4,15 +4,21 @@ use std::time::Duration;
 
 use proptest::prelude::*;
 
+use super::Effect::{Create, Read, Replace, Write};
 use super::excerpt::smallest;
 use super::search::Possible;
-use super::Effect::{Create, Read, Replace, Write};
 use super::{Effect, Flaw, MISSING, Operation, Register, check, pieces};
 
 /// Times are in milliseconds.
 fn assign(client: u64, value: u64, called: u64, answered: u64) -> Operation {
     let answered = Some(Duration::from_millis(answered));
-    Operation { client: Some(client), how: "", effect: Write(value), called: Duration::from_millis(called), answered }
+    Operation {
+        client: Some(client),
+        how: "",
+        effect: Write(value),
+        called: Duration::from_millis(called),
+        answered,
+    }
 }
 
 fn lost(client: u64, value: u64, called: u64) -> Operation {
@@ -141,7 +147,8 @@ fn a_row_with_an_unknown_piece_is_unknown_unless_another_is_broken() {
 
 #[test]
 fn a_write_after_a_restore_was_seen_must_stay() {
-    let start = [(Create, 1, 2), (Write(1), 3, 4), (Replace(0), 5, 20), (Write(2), 10, 11), (Read(0), 21, 22)];
+    let start =
+        [(Create, 1, 2), (Write(1), 3, 4), (Replace(0), 5, 20), (Write(2), 10, 11), (Read(0), 21, 22)];
     assert!(holds(&start));
     assert!(!holds(&[&start[..], &[(Read(0), 6, 7)]].concat()));
 }
@@ -159,7 +166,9 @@ fn an_unknown_call_takes_effect_once_at_most() {
 fn hundreds_of_unknown_outcomes_hide_no_stale_read() {
     let mut calls = vec![(Create, 1, 2)];
     for value in 1..=200 {
-        calls.extend([Write(value), Replace(1000 + value % 20), Replace(MISSING), Create].map(|one| (one, 3, 0)));
+        calls.extend(
+            [Write(value), Replace(1000 + value % 20), Replace(MISSING), Create].map(|one| (one, 3, 0)),
+        );
     }
     // Each lost write is seen late, between answered ones. Every tenth round also sees a restore and a drop.
     for value in 1..=200 {

@@ -85,7 +85,9 @@ pub(crate) async fn leftovers(turn: &Turn<'_>) -> Outcome<bool> {
             loop {
                 match world.cluster.counter(node, gauge).await {
                     Some(left) if left <= 0.0 => break,
-                    Some(left) => turn.wait_for(format_args!("{gauge} of server {node} to fall from {left}")).await,
+                    Some(left) => {
+                        turn.wait_for(format_args!("{gauge} of server {node} to fall from {left}")).await
+                    }
                     None => turn.wait_for(format_args!("server {node} to report {gauge}")).await,
                 }
                 tokio::time::sleep(Duration::from_secs(1)).await;
@@ -115,7 +117,8 @@ pub(crate) async fn contents(turn: &Turn<'_>) -> Outcome<bool> {
     tables::check_all(turn, Reading::Scan).await?;
     tenants::audit(turn).await?;
     let ranges = async || {
-        let ranges = Vec::from_iter(world.look().await.shards().iter().map(|of| (of.range_start, of.range_end)));
+        let ranges =
+            Vec::from_iter(world.look().await.shards().iter().map(|of| (of.range_start, of.range_end)));
         (!ranges.is_empty()).then_some(ranges).ok_or("a server to list the shards".to_owned())
     };
     let shards = turn.until(ranges).await;

@@ -197,15 +197,11 @@ impl Race<'_> {
         self.last_value.get()
     }
 
-    fn record(
-        &self,
-        row: u64,
-        (client, called): (u64, Duration),
-        effect: Effect,
-        is_known: bool,
-    ) {
+    fn record(&self, row: u64, (client, called): (u64, Duration), effect: Effect, is_known: bool) {
         let answered = is_known.then(|| self.world.now());
-        self.calls.borrow_mut().push((row, Operation { client: Some(client), how: "", effect, called, answered }));
+        self.calls
+            .borrow_mut()
+            .push((row, Operation { client: Some(client), how: "", effect, called, answered }));
     }
 
     fn check(&self) -> Outcome {

@@ -12,11 +12,11 @@ use super::jobs::COUNTED;
 use super::tables::record_missing;
 use crate::error::ChaosError;
 use crate::explore::finding::{Outcome, Stop};
-use crate::linearizability::{Effect, MISSING};
 use crate::explore::operations::backups::{export, is_in_the_way};
 use crate::explore::tenant::{Activity, COUNTS, Checkpoint, ITEM_ROWS, ITEMS, Row, TENANTS, Tenant};
 use crate::explore::turn::Turn;
 use crate::explore::world::World;
+use crate::linearizability::{Effect, MISSING};
 
 /// Takes checkpoints of `count` tenants at once.
 pub(crate) async fn checkpoint(

@@ -7,9 +7,9 @@ use tokio::time::timeout;
 
 use crate::explore::finding::Outcome;
 use crate::explore::model::encode;
-use crate::linearizability::Effect;
 use crate::explore::tenant::{COUNTS, ITEM_ROWS, ITEMS, Row, Tenant};
 use crate::explore::world::World;
+use crate::linearizability::Effect;
 
 pub(super) const COUNTS_DIM: usize = 64;
 /// Rows of [`COUNTS`] from here on hold the tenant's signature.

@@ -9,11 +9,11 @@ use tokio::time::sleep;
 use super::common::{COUNTS_DIM, FIRST_SIGNED, job, open, signature};
 use super::tables::{REPLACEMENTS, find};
 use crate::explore::finding::{Outcome, Stop};
-use crate::linearizability::Effect;
 use crate::explore::model::{Time, encode};
 use crate::explore::tenant::{Activity, COUNTS, Row, Tenant};
 use crate::explore::turn::Turn;
 use crate::explore::world::World;
+use crate::linearizability::Effect;
 
 /// Each step adds 1 to these.
 pub(super) const COUNTED: [u64; 8] = [0, 1, 2, 3, 4, 5, 6, 7];

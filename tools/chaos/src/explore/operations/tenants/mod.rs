@@ -27,7 +27,9 @@ pub(super) async fn audit(turn: &Turn<'_>) -> Outcome {
 
 pub(super) fn check(world: &World) -> Outcome {
     for tenant in world.tenants.borrow().used.values() {
-        tenant.check(&mut world.row_checks.borrow_mut()).map_err(|how| Stop::broken(Promise::Order, "tenant", how))?;
+        tenant
+            .check(&mut world.row_checks.borrow_mut())
+            .map_err(|how| Stop::broken(Promise::Order, "tenant", how))?;
         world.comparisons.update(|count| count + 1);
     }
     Ok(())

@@ -11,12 +11,12 @@ use tonic::Code;
 
 use super::common::{cancel_after, create_items, open};
 use crate::explore::finding::{Outcome, Stop};
-use crate::linearizability::{Effect, MISSING};
 use crate::explore::model::{Time, decode, encode};
 use crate::explore::operations::plain;
 use crate::explore::tenant::{Activity, COUNTS, ITEM_ROWS, ITEMS, Row, Tenant};
 use crate::explore::turn::Turn;
 use crate::explore::world::World;
+use crate::linearizability::{Effect, MISSING};
 
 const CALLS_MIN: u64 = 3;
 const PAUSE_MICROS_MAX: u64 = 12_000;

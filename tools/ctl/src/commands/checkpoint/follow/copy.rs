@@ -9,6 +9,7 @@ use evershard::{Client, ErrorKind, PushHandle, Routing, ScanOptions, Table, Tabl
 use evershard_checkpoint::follow::{Changes, Sink, Token, followed};
 use evershard_checkpoint::hash::FileHash;
 use evershard_checkpoint::manifest::Content;
+use evershard_mutants::Mutant;
 use evershard_proto::key::key_of;
 use evershard_proto::limits::CURSOR_BYTES_MAX;
 
@@ -121,7 +122,7 @@ impl<'a> ClusterCopy<'a> {
         }
         token.keep_intact(|name| {
             let both = tables.get(name).zip(wanted.get(name).and_then(Option::as_ref));
-            saved.recovery_epoch == recovery_epoch
+            (saved.recovery_epoch == recovery_epoch || Mutant::CopyOutlivesRecovery.is_on())
                 && !adopted.iter().any(|adopted| adopted == name)
                 && both.is_some_and(|((number, known), wanted)| {
                     *number <= saved.last_number && fits(known, wanted)
@@ -284,18 +285,47 @@ impl Sent {
     async fn remove_others(&mut self, table: &Table, last: u64) -> Result<u64, evershard::Error> {
         let (mut scan, mut removed) = (table.scan(ScanOptions::default()), 0);
         while let Some(mut piece) = scan.next_piece().await? {
-            piece.ids.retain(|id| {
-                let key = key_of(self.number, *id);
-                (self.from..=last).contains(&key) && self.keys.binary_search(&key).is_err()
-            });
+            piece.ids.retain(|id| self.is_other(*id, last));
             if !piece.ids.is_empty() {
                 table.remove(&piece.ids).await?;
                 removed += piece.ids.len() as u64;
             }
         }
+        self.move_to(last);
+        Ok(removed)
+    }
+
+    /// Whether the row belongs to the round that ends at the key `last`, and was not sent.
+    fn is_other(&self, id: u64, last: u64) -> bool {
+        let key = key_of(self.number, id);
+        (self.from..=last).contains(&key) && self.keys.binary_search(&key).is_err()
+    }
+
+    /// Ends a round, and forgets its keys.
+    fn move_to(&mut self, last: u64) {
         // The last key stays, in case it is the highest of all.
         self.keys.drain(..self.keys.len().saturating_sub(1));
-        self.from = last;
-        Ok(removed)
+        if !Mutant::RewriteForgetsProgress.is_on() {
+            self.from = last;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use evershard_proto::key::id_of;
+
+    use super::*;
+
+    #[test]
+    fn a_rewrite_in_several_rounds_removes_only_the_rows_that_were_not_sent() {
+        let mut sent = Sent { number: 7, from: 0, keys: Vec::new() };
+        let mut copy = Vec::from_iter((0..10).chain([u64::MAX]));
+        for (keys, last) in [(&[1, 3][..], 3), (&[4, 6], 6), (&[8], u64::MAX)] {
+            sent.keys.extend(keys);
+            copy.retain(|key| !sent.is_other(id_of(7, *key), last));
+            sent.move_to(last);
+        }
+        assert_eq!(copy, [1, 3, 4, 6, 8]);
     }
 }
