@@ -37,6 +37,7 @@ session-not-returned evershard-simulator::histories checks::cancelled_pushes_lea
 quota-bypassed evershard-simulator::histories checks::quotas_hold_through_every_node
 split-unmarked evershard-simulator::histories checks::a_copy_follows_across_a_split_and_a_merge
 merge-loses-run evershard-simulator::histories checks::a_copy_follows_across_a_split_and_a_merge
+outdated-rule-evicts evershard-simulator::histories beyond_memory::sizes_are_exact_and_only_the_rule_in_force_evicts
 release-forgets-offset evershard-simulator::histories checks::events_count_once_while_partitions_move
 key-overflow-ignored evershard shard::recent_keys::tests::keys_beyond_the_limit_give_no_partial_set
 rewrite-forgets-progress evershardctl commands::checkpoint::follow::copy::tests::a_rewrite_in_several_rounds_removes_only_the_rows_that_were_not_sent

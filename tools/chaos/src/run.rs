@@ -122,6 +122,7 @@ async fn begin(args: &RunArgs, plan: Plan) -> Result<(Drill, Option<TempDir>), C
         replicas: args.replicas,
         server_args: plan.server_args.clone(),
         tls: args.tls,
+        cluster_version: None,
     };
     say(format_args!("evershard-chaos: starting {} servers in {}", plan.nodes, home.path().display()));
     let begun = async {

@@ -6,9 +6,11 @@ use std::io;
 use std::net::SocketAddr;
 use std::os::fd::IntoRawFd;
 use std::os::unix::process::ExitStatusExt;
+use std::path::Path;
 use std::process::{Command, ExitStatus};
 
 use clap::{Args, FromArgMatches};
+use evershard_chaos::explore::simulation::Scarcity;
 use evershard_chaos::host::{Host, Process};
 use evershard_server::config::{self, ServerArgs};
 use evershard_server::server;
@@ -18,19 +20,50 @@ use tokio_util::sync::CancellationToken;
 
 use crate::kernel::{self, ProcessId};
 use crate::recorders;
+use crate::system::power;
+
+/// Where memory is scarce, scans pause after this many rows.
+const SLICE_ROWS: u64 = 2;
 
 #[derive(Debug)]
-pub(crate) struct SimulatedHost;
+pub(crate) struct SimulatedHost {
+    is_scarce: bool,
+}
+
+impl SimulatedHost {
+    /// The failpoints that scale the servers down apply to the whole simulation.
+    pub(crate) fn new(scarcity: Option<Scarcity>) -> Result<Self, String> {
+        if let Some(Scarcity { memory_bytes, waits_for_flushes, eviction_pause_ms }) = scarcity {
+            let hard_limit = if waits_for_flushes { memory_bytes } else { u64::MAX };
+            for (point, action, number) in [
+                ("memory::limit", "return", memory_bytes),
+                ("memory::hard_limit", "return", hard_limit),
+                ("log::verified_bytes", "return", 1 << 20),
+                ("scan::slice_rows", "return", SLICE_ROWS),
+                ("scan::between_slices", "sleep", 1),
+                ("eviction::between_slices", "sleep", eviction_pause_ms),
+            ] {
+                fail::cfg(point, &format!("{action}({number})"))?;
+            }
+        }
+        Ok(SimulatedHost { is_scarce: scarcity.is_some() })
+    }
+}
 
 impl Host for SimulatedHost {
     fn spawn(&self, command: &mut Command, output: [File; 2]) -> io::Result<Box<dyn Process>> {
         let words: Vec<OsString> = command.get_args().map(OsString::from).collect();
         let (id, stop) = (kernel::create_process(output.map(File::into_raw_fd)), CancellationToken::new());
         let process = SimulatedProcess { id, stop: stop.clone() };
+        let is_scarce = self.is_scarce;
         let main = move || {
             kernel::move_to(id);
             let code = if words.first().is_some_and(|word| word == "server") {
-                u8::from(serve(words, stop).inspect_err(|error| eprintln!("evershard: {error}")).is_err())
+                u8::from(
+                    serve(words, is_scarce, stop)
+                        .inspect_err(|error| eprintln!("evershard: {error}"))
+                        .is_err(),
+                )
             } else {
                 evershardctl::run([OsString::from("evershardctl")].into_iter().chain(words))
             };
@@ -60,11 +93,26 @@ impl Host for SimulatedHost {
         let actions = String::from_iter(gaps.iter().map(|gap| format!("{gap}*off->1*return->")));
         fail::cfg(point, &(actions + "off")).is_ok()
     }
+
+    fn stall_syncs(&self, directory: &Path) -> bool {
+        power::stall(directory)
+    }
+
+    fn drop_unsynced(&self, directory: &Path) -> io::Result<usize> {
+        power::cut(directory)
+    }
 }
 
-fn serve(words: Vec<OsString>, stop: CancellationToken) -> Result<(), Box<dyn std::error::Error>> {
+fn serve(
+    words: Vec<OsString>,
+    is_scarce: bool,
+    stop: CancellationToken,
+) -> Result<(), Box<dyn std::error::Error>> {
     let matches = ServerArgs::augment_args(clap::Command::new("server")).try_get_matches_from(words)?;
     let mut config = config::load(&ServerArgs::from_arg_matches(&matches)?)?;
+    if is_scarce {
+        (config.direct_reads_above_bytes, config.log_cache_bytes) = (0, 64 << 10);
+    }
     // RocksDB remembers the paths that a killed server had open, so each start uses a new name for its directory.
     if let (Some(parent), Some(name)) = (config.data.parent(), config.data.file_name()) {
         let alias = parent.join(format!("as-{}", kernel::process()));

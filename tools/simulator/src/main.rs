@@ -44,5 +44,9 @@ fn simulate() -> Result<(), Box<dyn std::error::Error>> {
     std::thread::spawn(|| {});
     // RocksDB's thread pools are global. Started here, they outlive every server.
     RocksShared::new(RocksOptions::default())?;
-    Ok(order.carry_out(Arc::new(host::SimulatedHost), kernel::digest)?)
+    if order.cuts_power() {
+        system::power::track_writes();
+    }
+    let host = host::SimulatedHost::new(order.scarcity())?;
+    Ok(order.carry_out(Arc::new(host), kernel::digest)?)
 }

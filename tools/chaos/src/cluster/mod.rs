@@ -54,6 +54,8 @@ pub(crate) struct Shape {
     pub(crate) replicas: u32,
     pub(crate) server_args: Vec<String>,
     pub(crate) tls: bool,
+    /// To start with; `None` is the latest.
+    pub(crate) cluster_version: Option<u32>,
 }
 
 #[derive(Debug)]
@@ -113,7 +115,7 @@ impl Cluster {
                 nodes: addresses.map(|(id, address)| NodeAddress { id, address }).collect(),
                 shards: shape.shards,
                 replicas: shape.replicas,
-                cluster_version: None,
+                cluster_version: shape.cluster_version,
             })
             .await?;
         Ok(cluster)

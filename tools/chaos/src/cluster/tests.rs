@@ -15,8 +15,16 @@ async fn scripted(script: &str) -> (Cluster, TempDir) {
     std::fs::write(&program, format!("#!/bin/sh\n{script}\n")).unwrap();
     std::fs::set_permissions(&program, std::fs::Permissions::from_mode(0o755)).unwrap();
     let host = Arc::new(crate::host::ThisMachine);
-    let shape =
-        Shape { host, program, nodes: 1, shards: 1, replicas: 1, server_args: Vec::new(), tls: false };
+    let shape = Shape {
+        host,
+        program,
+        nodes: 1,
+        shards: 1,
+        replicas: 1,
+        server_args: Vec::new(),
+        tls: false,
+        cluster_version: None,
+    };
     let cluster = Cluster::empty(shape, home.path());
     cluster.add_node().await.unwrap();
     let log = home.path().join("node-1/log");

@@ -12,6 +12,7 @@ use super::history::Setup;
 use super::model::{Change, Family};
 use super::operation::{CRASH_POINTS, Operation};
 use super::operations::backups::Until;
+use super::operations::edges::Edge;
 use super::operations::faults::Target;
 use super::operations::jobs::{Job, Mode, Plan, Point};
 use super::operations::tables::Reading;
@@ -59,7 +60,7 @@ const PARTIAL: [Fault; 3] = [Fault::Mtu, Fault::CutClients, Fault::Bridge];
 const LOST_CALLS: [Fault; 4] = [Fault::CutClients, Fault::DropReplies, Fault::HalfOpen, Fault::Reset];
 
 /// The kinds that only the simulator has.
-pub(super) const SIMULATED: [&str; 2] = ["crash", "target-fault"];
+pub(super) const SIMULATED: [&str; 3] = ["crash", "power-cut", "target-fault"];
 
 pub(super) const KINDS: &[Kind] = &[
     kind("write", |dice| dice.write(&[Family::Plain, Family::Momentum], &ROW_CHANGES)),
@@ -75,7 +76,15 @@ pub(super) const KINDS: &[Kind] = &[
     kind("min-l2", |dice| dice.write(&[Family::MinL2], &ROW_CHANGES)),
     kind("max-rows", |dice| dice.write(&[Family::MaxRows], &[Change::Push])),
     kind("decay", |dice| dice.write(&[Family::Decay], &[Change::Push])),
+    kind("change-max-rows", |dice| dice.change_rules(&[Family::MaxRows])),
+    kind("change-rules", |dice| dice.change_rules(&[Family::Expiry, Family::StepsToLive, Family::MinL2])),
     kind("read", |dice| Operation::Read(dice.of(&READINGS))),
+    kind("read-any", |dice| Operation::ReadAny { node: dice.pick() }).only(is_small),
+    kind("near-limit", |dice| Operation::NearLimit {
+        edge: dice.of(&Edge::ALL),
+        excess: dice.of(&[-1, 0, 0, 1]),
+    })
+    .only(is_small),
     kind("create-tables", |dice| {
         let counts: &[u32] = match is_small(dice.setup) {
             _ if dice.setup.is_compact => &[2, 3, 5],
@@ -96,6 +105,7 @@ pub(super) const KINDS: &[Kind] = &[
         job: Job { partitions: true, stream: true, ..dice.job() },
         plan: Plan::Steps(dice.random.random_range(2..=8)),
     }),
+    kind("seek", |dice| Operation::Seek { salt: dice.pick().into(), is_delayed: dice.random.random() }),
     kind("resize", |dice| Operation::Train { job: dice.job(), plan: Plan::Resize(dice.pick()) }),
     kind("death-before-push", |dice| dice.death(Point::BeforePush)),
     kind("death-in-push", |dice| dice.death(Point::InPush)),
@@ -116,6 +126,7 @@ pub(super) const KINDS: &[Kind] = &[
     kind("export-since", |dice| Operation::ExportSince { checkpoint: dice.early() }),
     kind("follow", |dice| Operation::Follow {
         rounds: dice.of(&[1, 2, 2, 3, 3, 18]),
+        beside_foreign: dice.random.random_bool(0.3),
         patience_ms: dice.patience(),
     })
     .only(is_small),
@@ -169,6 +180,7 @@ pub(super) const KINDS: &[Kind] = &[
         tables: dice.of(if dice.setup.is_compact { &[1, 2, 3] } else { &[1, 4, 24] }),
     })
     .only(is_small),
+    kind("raise-version", |_| Operation::RaiseVersion).only(|setup| setup.cluster_version.is_some()),
     kind("add-node", |_| Operation::AddNode).only(is_small),
     kind("drain", |dice| Operation::Drain { node: dice.pick() }).only(is_small),
     kind("move", |dice| Operation::Move { shard: dice.pick(), from: dice.pick(), to: dice.pick() })
@@ -183,11 +195,15 @@ pub(super) const KINDS: &[Kind] = &[
         lags: dice.random.random(),
     })
     .only(is_replicated),
-    kind("wipe", |dice| Operation::Wipe { node: dice.pick() }).only(is_replicated),
+    kind("wipe", |dice| Operation::Wipe { node: dice.pick(), is_read: dice.random.random() })
+        .only(is_replicated),
     kind("lose", |dice| Operation::Lose { node: dice.pick() }).only(repairs_soon),
     kind("outage", |dice| Operation::Outage { first: dice.early() }).only(repairs_soon),
     kind("kill", |dice| dice.fault(&[Fault::Kill])),
     kind("kill-all", |dice| dice.fault(&[Fault::KillAll])),
+    kind("power-cut", |dice| Operation::PowerCut {
+        server: dice.random.random_bool(0.4).then(|| dice.pick()),
+    }),
     kind("restart", |dice| dice.fault(&[Fault::Restart])),
     kind("pause", |dice| dice.fault(&[Fault::Pause])),
     kind("partition", |dice| dice.fault(&PARTITIONS)).only(is_replicated),
@@ -236,6 +252,11 @@ impl Dice<'_> {
     fn write(&mut self, tables: &[Family], changes: &[Change]) -> Operation {
         let times = self.random.random_range(1..=4);
         Operation::Write { table: self.of(tables), change: self.of(changes), times, salt: self.pick().into() }
+    }
+
+    fn change_rules(&mut self, tables: &[Family]) -> Operation {
+        let times = self.random.random_range(2..=5);
+        Operation::ChangeRules { table: self.of(tables), times, salt: self.random.random::<u32>().into() }
     }
 
     /// BSP has the strongest guarantees, so it gets the most turns.

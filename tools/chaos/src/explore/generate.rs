@@ -3,17 +3,20 @@
 //! Each history uses a small random subset of the kinds, so that the same few meet often and in many orders (swarm
 //! testing: Groce et al., ISSTA 2012). Given the coverage so far, most steps instead aim at pairs that have not met.
 
+use evershard_proto::shard_command::CLUSTER_VERSION_WHOLE_JOBS;
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, SliceRandom};
 use rand::{Rng, SeedableRng};
 
 use super::catalog::{Dice, Kind};
-use super::history::{History, Setup, Step};
+use super::history::{History, Scarcity, Setup, Step};
 use super::pairs::Pairs;
 
 /// The share of steps that aim at an uncovered pair, if there is one within reach.
 const AIMED: f64 = 0.75;
 const NAMESPACED: f64 = 0.3;
+/// The share of clusters that start at the version before the latest.
+const OLD_VERSION: f64 = 0.2;
 /// A cluster with this many shards is slow, so its histories are short.
 const WIDE_SHARDS: u32 = 128;
 const WIDE_STEPS: usize = 5;
@@ -54,6 +57,7 @@ pub(super) fn generate(
         "steps-to-live",
         "min-l2",
         "max-rows",
+        "change-max-rows",
     ];
     let mut opening = vec![if is_wide { "create-tables" } else { "bulk-write" }];
     opening.extend(data.choose_multiple(random, if is_compact { 1 } else { 3 }));
@@ -66,11 +70,16 @@ pub(super) fn generate(
         add(&mut history, random, kind, false);
     }
     let mut covered = covered.cloned();
-    for _ in 0..if is_wide { steps.min(WIDE_STEPS) } else { steps } {
-        let Some(mut kind) = swarm.choose(random).copied() else { break };
+    let steps = if is_wide { steps.min(WIDE_STEPS) } else { steps };
+    // It fits only a cluster of an older version, and every such cluster is raised.
+    let raise = kinds.iter().copied().find(|kind| kind.name == "raise-version");
+    let raise_at = random.random_range(0..steps.max(1));
+    for at in 0..steps {
+        let due = raise.filter(|_| at == raise_at);
+        let Some(mut kind) = due.or_else(|| swarm.choose(random).copied()) else { break };
         if let Some(covered) = &mut covered {
             let met = neighbors(&history.steps);
-            if random.random_bool(AIMED) {
+            if due.is_none() && random.random_bool(AIMED) {
                 kind = aim(covered, &kinds, &met).unwrap_or(kind);
             }
             for (earlier, overlap) in met {
@@ -131,6 +140,16 @@ fn draw_setup(random: &mut StdRng, is_compact: bool) -> Setup {
     }
     let archive_intervals = ["--archive-interval-ms=300", "--archive-interval-ms=3000"];
     server_args.push(of(random, &archive_intervals));
+    let scarcity = (is_compact && random.random_ratio(1, 3)).then(|| Scarcity {
+        memory_bytes: of(random, &[8 << 10, 16 << 10, 32 << 10]),
+        waits_for_flushes: random.random_ratio(1, 4),
+        eviction_pause_ms: of(random, &[5, 20, 50]),
+    });
+    let bulk_rows: &[u64] = match scarcity {
+        Some(_) => &[128],
+        None if is_compact => &[16, 16, 128],
+        None => &[256, 2048, 4096],
+    };
     Setup {
         nodes,
         shards,
@@ -138,11 +157,13 @@ fn draw_setup(random: &mut StdRng, is_compact: bool) -> Setup {
         server_args: server_args.into_iter().map(str::to_owned).collect(),
         archive: random.random_bool(if is_compact { 0.4 } else { 0.7 }),
         replace_after_seconds: of(random, &[3, 3, 5, 300]),
-        bulk_rows: of(random, if is_compact { &[16, 16, 128] } else { &[256, 2048, 4096] }),
+        bulk_rows: of(random, bulk_rows),
         workers: of(random, &[1, 2, 2, 3, 3]),
         lease_seconds: of(random, &[2, 4, 6]),
         waits_for_dead_workers: random.random_bool(0.4),
         is_compact,
+        cluster_version: random.random_bool(OLD_VERSION).then_some(CLUSTER_VERSION_WHOLE_JOBS),
+        scarcity,
     }
 }
 
@@ -163,10 +184,29 @@ mod tests {
     }
 
     #[test]
-    fn aiming_plans_every_pair_within_a_hundred_histories() {
+    fn a_third_of_simulated_histories_exceed_memory_and_old_clusters_are_raised() {
+        let kinds: Vec<&Kind> = KINDS.iter().collect();
+        let histories = Vec::from_iter((0..600).map(|seed| generate(seed, &kinds, (8, true), None)));
+        let exceeds =
+            |setup: &Setup| setup.scarcity.is_some_and(|it| setup.bulk_rows << 10 >= 4 * it.memory_bytes);
+        assert!((160..240).contains(&histories.iter().filter(|history| exceeds(&history.setup)).count()));
+        for History { setup, steps, .. } in &histories {
+            assert_eq!(
+                setup.cluster_version.is_some(),
+                steps.iter().any(|step| step.kind == "raise-version")
+            );
+        }
+    }
+
+    #[test]
+    fn aiming_plans_every_pair_within_150_histories() {
         let kinds: Vec<&Kind> = KINDS.iter().collect();
         let mut covered = Pairs::default();
-        for seed in 0..100 {
+        let names = Vec::from_iter(KINDS.iter().map(|kind| kind.name));
+        for seed in 0..150 {
+            if covered.uncovered(&names).is_empty() {
+                break;
+            }
             let steps = generate(seed, &kinds, (24, false), Some(&covered)).steps;
             for (at, step) in steps.iter().enumerate() {
                 for (earlier, overlap) in neighbors(&steps[..at]) {
@@ -174,6 +214,6 @@ mod tests {
                 }
             }
         }
-        assert_eq!(covered.uncovered(&KINDS.iter().map(|kind| kind.name).collect::<Vec<_>>()), []);
+        assert_eq!(covered.uncovered(&names), []);
     }
 }

@@ -37,6 +37,22 @@ pub(super) struct Setup {
     /// It has few rows and tables and light loads, so that many histories can run.
     #[serde(default)]
     pub(super) is_compact: bool,
+    /// To start with; `None` is the latest.
+    #[serde(default)]
+    pub(super) cluster_version: Option<u32>,
+    #[serde(default)]
+    pub(super) scarcity: Option<Scarcity>,
+}
+
+/// Scales the servers down until a history's tables exceed their memory. Only the simulator applies it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Scarcity {
+    /// Each server's memory budget.
+    pub memory_bytes: u64,
+    /// Above the budget, entries wait for a flush. Otherwise unflushed rows may exceed it.
+    pub waits_for_flushes: bool,
+    /// How long an eviction scan pauses after every few rows.
+    pub eviction_pause_ms: u64,
 }
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]

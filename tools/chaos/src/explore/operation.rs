@@ -9,13 +9,16 @@ use tokio::time::sleep;
 use super::finding::Outcome;
 use super::model::{Change, Family};
 use super::operations::backups::{self, Until};
+use super::operations::edges::{self, Edge};
 use super::operations::faults::{self, Target};
 use super::operations::jobs::{self, Job, Mode, Plan};
 use super::operations::placement::{self, Pick};
 use super::operations::tables::{self, Reading};
 use super::operations::tenants::jobs::Style;
 use super::operations::tenants::tables::CatalogChange;
-use super::operations::{audit, crashes, follow, losses, race, recovery, reshape, target, tenants};
+use super::operations::{
+    any_reads, audit, crashes, follow, losses, race, recovery, reshape, rules, seeks, target, tenants,
+};
 use super::turn::Turn;
 use crate::fault::Fault;
 
@@ -29,7 +32,24 @@ pub(super) enum Operation {
         times: u64,
         salt: u64,
     },
+    ChangeRules {
+        table: Family,
+        times: u64,
+        salt: u64,
+    },
     Read(Reading),
+    ReadAny {
+        node: u32,
+    },
+    /// Uses a size of the limit plus `excess`.
+    NearLimit {
+        edge: Edge,
+        excess: isize,
+    },
+    Seek {
+        salt: u64,
+        is_delayed: bool,
+    },
     CreateTables {
         count: u32,
     },
@@ -60,6 +80,8 @@ pub(super) enum Operation {
     },
     Follow {
         rounds: u32,
+        #[serde(default)]
+        beside_foreign: bool,
         patience_ms: Option<u64>,
     },
     /// Keeps at least this many checkpoints.
@@ -111,6 +133,7 @@ pub(super) enum Operation {
     Race {
         tables: u32,
     },
+    RaiseVersion,
     AddNode,
     Drain {
         node: u32,
@@ -137,6 +160,8 @@ pub(super) enum Operation {
     },
     Wipe {
         node: u32,
+        #[serde(default)]
+        is_read: bool,
     },
     Lose {
         node: u32,
@@ -156,6 +181,10 @@ pub(super) enum Operation {
     Crash {
         point: usize,
         victim: u32,
+    },
+    /// Of one server, or of all.
+    PowerCut {
+        server: Option<u32>,
     },
     AwaitHealth,
     /// Writes the verdict of `evershardctl health` to the log of events.
@@ -191,6 +220,7 @@ impl Operation {
                 | Self::TargetFault { .. }
                 | Self::Outage { .. }
                 | Self::Crash { .. }
+                | Self::PowerCut { .. }
                 | Self::UnsafeRecover { .. }
         );
         let performing: LocalBoxFuture<'_, _> = Box::pin(self.perform(turn));
@@ -225,6 +255,10 @@ impl Operation {
                 tables::write(turn, table, change, times, salt).await
             }
             Self::Read(reading) => tables::read(turn, reading).await,
+            Self::ChangeRules { table, times, salt } => rules::change(turn, table, times, salt).await,
+            Self::ReadAny { node } => any_reads::read(turn, node).await,
+            Self::NearLimit { edge, excess } => edges::probe(turn, edge, excess).await,
+            Self::Seek { salt, is_delayed } => seeks::run(turn, salt, is_delayed).await,
             Self::CreateTables { count } => tables::create_many(turn, count).await,
             Self::DropTable { table } => tables::drop_one(turn, table).await,
             Self::Train { job, plan } => jobs::train(turn, job, plan).await,
@@ -233,7 +267,9 @@ impl Operation {
             Self::RestoreTable { checkpoint, table } => backups::restore_table(turn, checkpoint, table).await,
             Self::Replay { checkpoint, until } => backups::replay(turn, checkpoint, until).await,
             Self::ExportSince { checkpoint } => backups::export_since(turn, checkpoint).await,
-            Self::Follow { rounds, patience_ms } => follow::run(turn, rounds, patience_ms).await,
+            Self::Follow { rounds, beside_foreign, patience_ms } => {
+                follow::run(turn, rounds, beside_foreign, patience_ms).await
+            }
             Self::Prune { keep } => target::prune(turn, keep).await,
             Self::TargetFault { one_in, millis } => target::fail(turn, one_in, millis).await,
             Self::NamespaceUse { namespace, with_plain } => {
@@ -256,6 +292,7 @@ impl Operation {
             Self::ProbeQuotas => tenants::limits::probe_quotas(turn).await,
             Self::CancelPushes { namespace } => tenants::limits::cancel_pushes(turn, namespace).await,
             Self::Race { tables } => race::run(turn, tables).await,
+            Self::RaiseVersion => placement::raise_version(turn).await,
             Self::AddNode => placement::add_node(turn).await,
             Self::Drain { node } => placement::drain(turn, Pick::Nth(node)).await,
             Self::Move { shard, from, to } => placement::move_one(turn, shard, Pick::Nth(from), to).await,
@@ -263,7 +300,7 @@ impl Operation {
             Self::SetReplicas { count } => placement::set_replicas(turn, count).await,
             Self::TransferLeader { shard, to } => placement::transfer_leader(turn, shard, to).await,
             Self::UnsafeRecover { survivor, lags } => recovery::unsafe_recover(turn, survivor, lags).await,
-            Self::Wipe { node } => losses::wipe(turn, node).await,
+            Self::Wipe { node, is_read } => losses::wipe(turn, node, is_read).await,
             Self::Lose { node } => losses::lose(turn, Pick::Nth(node)).await,
             Self::Outage { first } => faults::outage(turn, first).await,
             Self::Fault { fault, target, shard, millis, after_ms } => {
@@ -274,6 +311,7 @@ impl Operation {
                 let (point, cause) = CRASH_POINTS[point % CRASH_POINTS.len()];
                 crashes::at_point(turn, point, victim, Box::pin(cause.run(turn))).await
             }
+            Self::PowerCut { server } => crashes::cut_power(turn, server, Box::pin(WRITE.run(turn))).await,
             Self::LogHealth => {
                 turn.world.log(turn.world.ctl(&["health"]).await?.stdout);
                 Ok(true)
@@ -286,6 +324,7 @@ impl Operation {
     }
 }
 
+const WRITE: Operation = Operation::Write { table: Family::Plain, change: Change::Push, times: 4, salt: 0 };
 const SPLIT: Operation = Operation::Split { shard: 0 };
 const MOVE: Operation = Operation::Move { shard: 0, from: 0, to: 0 };
 const DRAIN: Operation = Operation::Drain { node: 0 };

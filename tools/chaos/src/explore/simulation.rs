@@ -15,7 +15,8 @@ use tokio::time::timeout;
 use super::execute::{Executed, execute};
 use super::finding::{Finding, Stop};
 use super::history::History;
-use super::operation::CRASH_POINTS;
+pub use super::history::Scarcity;
+use super::operation::{CRASH_POINTS, Operation};
 use super::world::Settings;
 use crate::error::ChaosError;
 use crate::host::Host;
@@ -64,6 +65,16 @@ impl Order {
     /// Decides everything in the simulation.
     pub fn seed(&self) -> u64 {
         self.history.seed
+    }
+
+    /// How to scale the servers down, if at all.
+    pub fn scarcity(&self) -> Option<Scarcity> {
+        self.history.setup.scarcity
+    }
+
+    /// Whether the simulator has to track unsynced writes.
+    pub fn cuts_power(&self) -> bool {
+        self.history.steps.iter().any(|step| matches!(step.operation, Operation::PowerCut { .. }))
     }
 
     /// Runs the history, and answers on stdout. `digest` identifies the execution.

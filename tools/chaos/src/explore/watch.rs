@@ -27,6 +27,8 @@ pub(super) struct Watch {
     pub(super) has_lost_entries: bool,
     /// When each added server joined.
     pub(super) joined: BTreeMap<u64, Time>,
+    /// When each server last lost its disk.
+    pub(super) wiped: BTreeMap<u64, Time>,
     look: Look,
     last_poll: Time,
     /// The commit indexes by group that replicas are to reach, and when they were read.

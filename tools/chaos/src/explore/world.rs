@@ -132,9 +132,10 @@ impl World {
         let is_same_flag = |own: &str, given: &str| own.split('=').next() == given.split('=').next();
         server_args.retain(|own| !settings.server_args.iter().any(|given| is_same_flag(own, given)));
         server_args.extend(settings.server_args.iter().cloned());
-        let Setup { nodes, shards, replicas, .. } = *setup;
+        let Setup { nodes, shards, replicas, cluster_version, .. } = *setup;
         let (host, program) = (Arc::clone(&settings.host), settings.server.clone());
-        let shape = Shape { host, program, nodes, shards, replicas, server_args, tls: false };
+        let shape =
+            Shape { host, program, nodes, shards, replicas, server_args, tls: false, cluster_version };
         let cluster = Cluster::start(&shape, dir).await?;
         cluster.await_leaders().await?;
         Self::over(Arc::new(cluster), setup, settings, dir, None).await

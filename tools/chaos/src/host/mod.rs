@@ -6,6 +6,7 @@ use std::fmt::Debug;
 use std::fs::File;
 use std::io;
 use std::net::SocketAddr;
+use std::path::Path;
 use std::process::{Child, Command, ExitStatus, Stdio};
 
 use evershard_cli::launch::{send_signal, tie_to_this_thread};
@@ -27,6 +28,16 @@ pub trait Host: Debug + Send + Sync {
     /// Makes calls at a failpoint fail, each after the next of these numbers of calls have succeeded. False if this host cannot.
     fn fail_at(&self, _point: &str, _gaps: &[u32]) -> bool {
         false
+    }
+
+    /// From now on no sync of a log under `directory` ends. False if this host cannot.
+    fn stall_syncs(&self, _directory: &Path) -> bool {
+        false
+    }
+
+    /// Ends the stall as a power cut would, once the server is dead. Returns the number of writes that were lost.
+    fn drop_unsynced(&self, _directory: &Path) -> io::Result<usize> {
+        Ok(0)
     }
 }
 

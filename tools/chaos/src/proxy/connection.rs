@@ -11,7 +11,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::net::tcp::{ReadHalf, WriteHalf};
 use tokio::sync::mpsc;
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until};
 
 use super::conditions::{Conditions, Flow};
 use super::covered::first_covered;
@@ -22,6 +22,8 @@ const PIECE_BYTES: usize = 16 << 10;
 const PIPE_PIECES: usize = 16;
 /// How long TCP waits before it sends again what was lost, the first time and the second. It is not lost a third time.
 const SENT_AGAIN_AFTER: [Duration; 2] = [Duration::from_millis(200), Duration::from_millis(400)];
+/// How long a server has for a request that was snared, before it learns that the caller gave up.
+const SNARED_HEAD_START: Duration = Duration::from_millis(200);
 
 /// Why a connection ends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -159,6 +161,10 @@ async fn collect(
             wire.meet();
             wire.until(|now| now.packet_bytes_max == 0).await;
         }
+        let snare = wire.snare.lock().clone().filter(|snare| snare.catches(&bytes));
+        if let Some(snare) = &snare {
+            snare.release.cancelled().await;
+        }
         unflipped_bytes += length;
         if now.flip_every_bytes > 0
             && unflipped_bytes >= now.flip_every_bytes
@@ -178,6 +184,9 @@ async fn collect(
         due = due.max(free + now.delay + now.jitter.mul_f64(rand::random()) + lost);
         if pipe.send(Piece { bytes, due }).await.is_err() {
             return End::Closed;
+        }
+        if snare.is_some() {
+            sleep(SNARED_HEAD_START).await;
         }
     }
 }

@@ -14,6 +14,7 @@ mod connection;
 mod covered;
 mod recorder;
 mod replay;
+mod snare;
 #[cfg(test)]
 mod tests;
 mod wire;
@@ -31,6 +32,7 @@ use tokio::task::JoinHandle;
 use crate::host::{Host, ThisMachine};
 pub use conditions::{Conditions, Flow};
 use recorder::Recorder;
+use snare::Snare;
 use wire::Wire;
 
 /// Who talks to whom.
@@ -149,6 +151,15 @@ impl Network {
         for way in ways {
             self.wire(*way).set(conditions);
         }
+    }
+
+    /// Holds back the next bytes from a client to one of `nodes` that contain `marker`. It replaces an earlier snare.
+    pub(crate) fn set_snare(&self, nodes: &[u64], marker: &[u8]) -> Arc<Snare> {
+        let snare = Arc::new(Snare::new(marker));
+        for node in nodes {
+            *self.wire((Party::Clients, Party::Node(*node))).snare.lock() = Some(Arc::clone(&snare));
+        }
+        snare
     }
 
     /// How often connections and their bytes met what these wires did to them.

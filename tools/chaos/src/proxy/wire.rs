@@ -1,16 +1,20 @@
 //! One direction between two parties: its conditions, and how often somebody met them.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::conditions::Conditions;
+use super::snare::Snare;
 
 /// Changes reach living connections at once.
 #[derive(Debug, Default)]
 pub(crate) struct Wire {
     conditions: watch::Sender<Conditions>,
     met: AtomicU64,
+    pub(super) snare: Mutex<Option<Arc<Snare>>>,
 }
 
 impl Wire {

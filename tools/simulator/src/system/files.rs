@@ -1,11 +1,12 @@
 //! Calls on descriptors. Files are real, but syncs only take simulated time, so a kill keeps what was written.
+//! A power cut does not: see `power`.
 
 use std::slice;
 
 use libc::{c_char, c_int, iovec};
 
 use super::time::to_timespec;
-use super::{raw, returned};
+use super::{power, raw, returned};
 use crate::kernel::clock::{self, BOOTED_AT};
 use crate::kernel::network::{Fd, is_simulated};
 use crate::kernel::{self, with_network};
@@ -95,7 +96,7 @@ extern "C" fn flock(fd: Fd, operation: c_int) -> c_int {
 extern "C" fn fsync(fd: Fd) -> c_int {
     let path = std::fs::read_link(format!("/proc/self/fd/{fd}")).unwrap_or_default();
     if !path.iter().rev().take(2).any(|name| name.as_encoded_bytes().starts_with(b"rocks")) {
-        kernel::sync();
+        power::sync(fd);
     }
     0
 }

@@ -5,7 +5,9 @@
 //! manual page says. Variadic functions are declared with their longest list of arguments, which x86-64 and AArch64 Linux
 //! pass in the same registers.
 
+mod direct_reads;
 mod files;
+pub(crate) mod power;
 pub(crate) mod raw;
 mod sockets;
 mod threads;

@@ -10,7 +10,7 @@ use libc::{
 };
 
 use super::time::{deadline, getrandom, nanos};
-use super::{raw, returned};
+use super::{direct_reads, raw, returned};
 use crate::kernel::clock::{self, MICROSECOND, MILLISECOND, Nanos};
 use crate::kernel::context::{Context, await_parked};
 use crate::kernel::{self, HARNESS, Signal, ThreadId};
@@ -174,7 +174,8 @@ unsafe extern "C" fn syscall(
                 });
                 kernel::wait(Signal::Address(a), until).then_some(0).ok_or(libc::ETIMEDOUT)
             }
-            _ => raw::call(number, [a, b, c, d, e, f]),
+            _ => direct_reads::call(number, [a, b, c, d])
+                .unwrap_or_else(|| raw::call(number, [a, b, c, d, e, f])),
         }
     })
 }

@@ -105,3 +105,19 @@ fn events_count_once_while_partitions_move() {
         &[train(json!({"steps": 6})), train(death), train(json!({"resize": 0})), train(json!({"steps": 6}))],
     );
 }
+
+#[test]
+fn a_late_seek_does_not_undo_a_later_one() {
+    expect_valid(1, &[step(0, json!({"seek": {"salt": 1, "is_delayed": true}}))]);
+}
+
+#[test]
+fn limits_hold_to_the_byte_before_and_after_an_upgrade() {
+    let edges = ["dim", "message-rows", "table-name", "top-k", "cursor", "partition-name"];
+    let probes =
+        |excess: i32| edges.map(|edge| step(0, json!({"near-limit": {"edge": edge, "excess": excess}})));
+    let mut history =
+        history(SEED, 3, 1, &[&probes(0)[..], &[step(0, json!("raise-version"))], &probes(1)].concat());
+    history["setup"]["cluster_version"] = json!(8);
+    assert_eq!(Run::of(&history).expect_valid()["operations"]["near-limit"], 12);
+}

@@ -40,3 +40,17 @@ fn operations_survive_crashes_at_even_points() {
 fn operations_survive_crashes_at_odd_points() {
     crash_at_points(1);
 }
+
+#[test]
+fn a_power_cut_loses_only_what_was_not_acknowledged() {
+    let write = step(0, json!({"write": {"table": "plain", "change": "push", "times": 1, "salt": 1}}));
+    let cut = |server: Option<u32>| step(0, json!({"power-cut": {"server": server}}));
+    let mut run = Run::of(&history(1, 3, 1, &[write, cut(None), cut(Some(0)), cut(None)]));
+    run.expect_valid();
+    let events = run.events(1);
+    let losses =
+        events.lines().filter_map(|line| line.split_once("loses its power and ")?.1.split(' ').next());
+    let losses = Vec::from_iter(losses.map(|count| count.parse::<u32>().unwrap()));
+    assert_eq!(losses.len(), 7, "{events}");
+    assert!(losses.iter().sum::<u32>() > 0, "{events}");
+}

@@ -72,6 +72,18 @@ impl Family {
         }
     }
 
+    /// Its rule with about `percent` of the usual room. For `max_rows`, that is the room that its `rows` take now.
+    pub(crate) fn eviction_scaled(self, percent: u64, rows: usize) -> Eviction {
+        let (none, part) = (Eviction::default(), |whole: u64| (whole * percent / 100).max(1));
+        match self {
+            // Every history waits for the last expiry.
+            Family::Expiry => Eviction { expire_seconds: part(EXPIRE_SECONDS).min(9), ..none },
+            Family::StepsToLive => Eviction { steps_to_live: part(STEPS_TO_LIVE), ..none },
+            Family::MinL2 => Eviction { min_l2: MIN_L2 * 100.0 / percent as f32, ..none },
+            _ => Eviction { max_rows: part(rows as u64), ..none },
+        }
+    }
+
     pub(crate) fn definition(self, name: &str) -> TableDefinition {
         let sparse = |dim| definition::sparse(name, dim, definition::sgd(1.0));
         match self {

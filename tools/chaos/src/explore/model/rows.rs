@@ -5,11 +5,13 @@
 //! also records from when it may be absent. Writes to one table must not overlap each other.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
 
+use evershard::Eviction;
 use evershard_proto::key::key_of;
 use serde::{Deserialize, Serialize};
 
-use super::family::{ADMIT_AT, EXPIRE_SECONDS, Family, MAX_ROWS, MIN_L2, MOMENTUM, STEPS_TO_LIVE};
+use super::family::{ADMIT_AT, Family, MOMENTUM};
 use super::{KeyRange, NEVER, Seen, Time, Window};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -40,11 +42,19 @@ struct Candidate {
     from: Time,
     until: Time,
     evictable_from: Time,
+    /// When its write began. It is negative for a row that is older than its restored table.
+    written_ms: i64,
 }
 
 impl Candidate {
-    const ABSENT: Self =
-        Candidate { row: None, write: 0, from: Time::ZERO, until: NEVER, evictable_from: NEVER };
+    const ABSENT: Self = Candidate {
+        row: None,
+        write: 0,
+        from: Time::ZERO,
+        until: NEVER,
+        evictable_from: NEVER,
+        written_ms: 0,
+    };
 
     fn value(&self) -> Option<f32> {
         self.row.filter(|row| row.is_admitted).map(|row| row.value)
@@ -52,6 +62,20 @@ impl Candidate {
 
     fn is_open(&self) -> bool {
         self.until == NEVER
+    }
+
+    /// Lets a rule that is in force from `now` evict it, in a table at `step`. [`Rows::apply_cap`] does so for `max_rows`.
+    fn submit_to(&mut self, rule: Eviction, step: u64, now: Time) {
+        let Some(row) = self.row else { return };
+        let is_stale = rule.steps_to_live > 0 && row.step + rule.steps_to_live < step;
+        let due = if is_stale || row.value.abs() < rule.min_l2 || rule.half_life_steps > 0 {
+            now
+        } else if rule.expire_seconds > 0 {
+            Time::from_millis((1000 * rule.expire_seconds).saturating_add_signed(self.written_ms)).max(now)
+        } else {
+            NEVER
+        };
+        self.evictable_from = self.evictable_from.min(due);
     }
 
     /// `max_rows` evicts the lowest first.
@@ -68,11 +92,16 @@ pub(crate) struct Rows {
     pub(super) writes: u64,
     /// It was restored into the same shards. Each writer then continues from the table's step, so clocks do not say when a row is due.
     pub(crate) is_transplanted: bool,
+    /// The strictest eviction rule that may be in force.
+    rule: Eviction,
+    /// The strictest one that it ever had, once it was changed. A restore or a recovery may bring back any of them.
+    strictest: Option<Eviction>,
 }
 
 impl Rows {
     pub(crate) fn new(family: Family) -> Self {
-        Rows { family, rows: BTreeMap::new(), writes: 0, is_transplanted: false }
+        let rule = family.eviction().unwrap_or_default();
+        Rows { family, rows: BTreeMap::new(), writes: 0, is_transplanted: false, rule, strictest: None }
     }
 
     /// Every id that was ever written.
@@ -83,7 +112,7 @@ impl Rows {
     /// Records that a write with this clock begins. A restored table can be ahead of it.
     pub(super) fn begin_at(&mut self, clock: u64, change: Change, ids: &[u64], number: f32, now: Time) {
         self.writes = clock.max(self.writes + 1);
-        let (family, write) = (self.family, self.writes);
+        let (family, write, rule) = (self.family, self.writes, self.rule);
         for id in if change == Change::Clear { self.ids() } else { ids.to_vec() } {
             let candidates = self.rows.entry(id).or_insert_with(|| vec![Candidate::ABSENT]);
             let open = candidates.iter().filter(|candidate| candidate.is_open());
@@ -91,26 +120,50 @@ impl Rows {
             let mut successors: Vec<Candidate> = Vec::new();
             for (start, from) in starts.filter(|(_, from)| *from != NEVER) {
                 let row = apply(family, start, change, number, write);
-                let evictable_from = match (family, row) {
-                    (Family::Expiry, Some(_)) => now + Time::from_secs(EXPIRE_SECONDS),
-                    (Family::MinL2, Some(row)) if row.value.abs() < MIN_L2 => now,
-                    (Family::Decay, Some(_)) => now,
-                    _ => NEVER,
-                };
+                let mut successor =
+                    Candidate { row, write, from, written_ms: millis(now), ..Candidate::ABSENT };
+                successor.submit_to(rule, write, now);
                 match successors.iter_mut().find(|known| known.row == row) {
                     Some(known) => known.from = known.from.min(from),
-                    None => successors.push(Candidate { row, write, from, until: NEVER, evictable_from }),
+                    None => successors.push(successor),
                 }
             }
             candidates.extend(successors);
         }
         if family == Family::StepsToLive {
-            for candidate in self.rows.values_mut().flatten().filter(|candidate| candidate.is_open()) {
-                if candidate.row.is_some_and(|row| row.step + STEPS_TO_LIVE < write) {
-                    candidate.evictable_from = candidate.evictable_from.min(now);
-                }
-            }
+            self.enforce(rule, now);
         }
+    }
+
+    /// Records that `rule` may be in force from `now`, as may the earlier ones.
+    fn enforce(&mut self, rule: Eviction, now: Time) {
+        self.rule = stricter(self.rule, rule);
+        for candidate in self.rows.values_mut().flatten().filter(|candidate| candidate.is_open()) {
+            candidate.submit_to(self.rule, self.writes, now);
+        }
+    }
+
+    /// Records that a change of the eviction rule begins. It must not overlap a write.
+    pub(crate) fn begin_rule(&mut self, rule: Eviction, now: Time) {
+        self.strictest = Some(stricter(self.strictest.unwrap_or(self.rule), rule));
+        self.enforce(rule, now);
+    }
+
+    /// Records a read that began after the change was acknowledged. Only the new rule may evict the rows that it found.
+    pub(crate) fn end_rule(&mut self, rule: Eviction, read: Window, seen: &Seen) {
+        for (id, candidates) in &mut self.rows {
+            let (found, mut kept) = (seen.get(id).copied(), Vec::new());
+            for old in candidates.iter_mut().filter(|candidate| candidate.is_open()) {
+                if found.is_some() && old.value() == found {
+                    kept.push(Candidate { from: read.from, evictable_from: NEVER, ..*old });
+                }
+                old.until = read.to;
+            }
+            kept.extend(found.is_none().then_some(Candidate { from: read.from, ..Candidate::ABSENT }));
+            candidates.extend(kept);
+        }
+        self.rule = rule;
+        self.enforce(rule, read.from);
     }
 
     /// Records that the last write was acknowledged. If it `may_be_undone` by the restore that creates this table, the
@@ -138,7 +191,7 @@ impl Rows {
                 for candidate in candidates.iter_mut().filter(|candidate| candidate.rank().is_some()) {
                     let rivals =
                         best.iter().filter(|(other, rank)| other != *id && *rank >= candidate.rank());
-                    if rivals.count() >= share(range) {
+                    if rivals.count() >= share(self.rule, range) {
                         candidate.evictable_from = candidate.evictable_from.min(now);
                     }
                 }
@@ -151,6 +204,19 @@ impl Rows {
         for candidate in self.rows.values_mut().flatten().filter(|candidate| candidate.until >= since) {
             candidate.until = NEVER;
         }
+        if let Some(rule) = self.strictest {
+            self.enforce(rule, since);
+        }
+    }
+
+    /// How many rows a count during `window` can find.
+    pub(crate) fn sizes(&self, window: Window) -> RangeInclusive<u64> {
+        let (mut least, mut most) = (0, 0);
+        for possible in self.rows.keys().map(|id| self.possible(*id, window)) {
+            least += u64::from(possible.iter().all(|candidate| candidate.value().is_some()));
+            most += u64::from(possible.iter().any(|candidate| candidate.value().is_some()));
+        }
+        least..=most
     }
 
     /// Checks the whole table as it was seen during `window`. Returns that state, with the window's end as time zero.
@@ -199,7 +265,8 @@ impl Rows {
                 from if self.family == Family::Expiry && from != NEVER => from - window.to,
                 _ => NEVER,
             };
-            possible.push(Candidate { row: candidate.row, evictable_from, ..Candidate::ABSENT });
+            let written_ms = candidate.written_ms - millis(window.to) - 1;
+            possible.push(Candidate { row: candidate.row, evictable_from, written_ms, ..Candidate::ABSENT });
         }
         possible.extend(may_be_evicted.then_some(Candidate::ABSENT));
         possible
@@ -212,20 +279,25 @@ impl Rows {
             self.rows.entry(id).or_insert_with(|| vec![Candidate::ABSENT]).extend(more);
         }
         self.writes = self.writes.max(other.writes);
+        self.strictest = self.strictest.into_iter().chain(other.strictest).reduce(stricter);
     }
 
     /// Continues a resolved state at `now`. The time in between does not age its rows.
     pub(super) fn resume(&mut self, now: Time) {
         for candidate in self.rows.values_mut().flatten() {
             candidate.evictable_from = candidate.evictable_from.saturating_add(now);
+            candidate.written_ms += millis(now);
+        }
+        if let Some(rule) = self.strictest {
+            self.enforce(rule, now);
         }
     }
 
-    /// Names a row that eviction has yet to remove, given that nothing was written after `since`.
+    /// Names a row that `rule` has yet to remove, given that nothing was written after `since`.
     pub(crate) fn overdue(
         &self,
         seen: &Seen,
-        table: u32,
+        (table, rule): (u32, Eviction),
         shards: &[KeyRange],
         since: Time,
     ) -> Option<String> {
@@ -238,10 +310,11 @@ impl Rows {
             let ids: Vec<u64> = seen.keys().copied().filter(|id| holds(range, table, *id)).collect();
             let shard_step = ids.iter().filter_map(|id| steps(*id).min()).max().unwrap_or(0);
             let is_due = |id: &&u64| match self.family {
-                Family::MaxRows | Family::Decay => ids.len() > share(range),
+                Family::MaxRows | Family::Decay => ids.len() > share(rule, range),
                 Family::StepsToLive => {
-                    !self.is_transplanted && steps(**id).all(|step| step + STEPS_TO_LIVE < shard_step)
+                    !self.is_transplanted && steps(**id).all(|step| step + rule.steps_to_live < shard_step)
                 }
+                Family::MinL2 => seen[*id].abs() < rule.min_l2,
                 _ => matching(**id).all(|candidate| candidate.evictable_from <= since),
             };
             ids.iter()
@@ -255,9 +328,24 @@ fn holds(range: &KeyRange, table: u32, id: u64) -> bool {
     (range.0..=range.1).contains(&key_of(table, id))
 }
 
+fn millis(time: Time) -> i64 {
+    time.as_millis() as i64
+}
+
+/// Evicts whatever either of two rules of one family does.
+fn stricter(one: Eviction, other: Eviction) -> Eviction {
+    Eviction {
+        max_rows: one.max_rows.min(other.max_rows),
+        expire_seconds: one.expire_seconds.min(other.expire_seconds),
+        steps_to_live: one.steps_to_live.min(other.steps_to_live),
+        min_l2: one.min_l2.max(other.min_l2),
+        ..one
+    }
+}
+
 /// A shard's part of `max_rows`.
-fn share(range: &KeyRange) -> usize {
-    (u128::from(MAX_ROWS) * (u128::from(range.1 - range.0) + 1)).div_ceil(1 << 64) as usize
+fn share(rule: Eviction, range: &KeyRange) -> usize {
+    (u128::from(rule.max_rows) * (u128::from(range.1 - range.0) + 1)).div_ceil(1 << 64) as usize
 }
 
 fn apply(family: Family, row: Option<Row>, change: Change, number: f32, step: u64) -> Option<Row> {

@@ -74,8 +74,44 @@ fn max_rows_evicts_only_the_oldest_of_equally_frequent_rows() {
         |gone| (0..=family::MAX_ROWS).filter(|id| *id != gone).map(|id| (id, 1.0)).collect::<Seen>();
     assert!(rows.resolve(during(90, 91), &without(0)).is_ok());
     assert!(rows.resolve(during(90, 91), &without(1)).is_err());
-    assert!(rows.overdue(&without(0), 1, &whole, at(90)).is_none());
-    assert!(rows.overdue(&without(99), 1, &whole, at(90)).is_some());
+    let table = (1, Family::MaxRows.eviction().unwrap());
+    assert!(rows.overdue(&without(0), table, &whole, at(90)).is_none());
+    assert!(rows.overdue(&without(99), table, &whole, at(90)).is_some());
+}
+
+#[test]
+fn a_row_that_outlived_a_rule_is_safe_from_it_until_a_restore() {
+    for family in [Family::MaxRows, Family::MinL2, Family::Expiry] {
+        let (mut rows, whole) = (Rows::new(family), [(0, u64::MAX)].into());
+        write(&mut rows, Change::Add, &[0, 1], 3.0, 0);
+        let (all, without) = (Seen::from([(0, 3.0), (1, 3.0)]), Seen::from([(1, 3.0)]));
+        let may_evict = |rows: &mut Rows, now| {
+            rows.apply_cap(1, &whole, at(now));
+            rows.resolve(during(now, now), &without).is_ok()
+        };
+        assert!(!may_evict(&mut rows, 3), "{family:?}");
+        for (percent, now) in [(50, 4), (150, 6)] {
+            let rule = family.eviction_scaled(percent, 2);
+            rows.begin_rule(rule, at(now));
+            assert!(may_evict(&mut rows, now), "{family:?}");
+            rows.end_rule(rule, during(now, now + 1), &all);
+        }
+        assert!(!may_evict(&mut rows, 8), "{family:?}");
+        let mut restored = rows.resolve(during(8, 8), &all).unwrap();
+        restored.resume(at(100));
+        assert!(may_evict(&mut restored, 100), "{family:?}");
+    }
+}
+
+#[test]
+fn a_size_is_exact_unless_a_write_is_in_flight() {
+    let mut rows = Rows::new(Family::Plain);
+    write(&mut rows, Change::Add, &[0, 1, 2], 1.0, 10);
+    write(&mut rows, Change::Remove, &[2, 3], 1.0, 20);
+    assert_eq!(
+        [5, 10, 15, 20, 25].map(|now| rows.sizes(during(now, now))),
+        [0..=0, 0..=3, 3..=3, 2..=3, 2..=2]
+    );
 }
 
 #[test]

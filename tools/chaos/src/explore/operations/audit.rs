@@ -122,12 +122,16 @@ pub(crate) async fn contents(turn: &Turn<'_>) -> Outcome<bool> {
         (!ranges.is_empty()).then_some(ranges).ok_or("a server to list the shards".to_owned())
     };
     let shards = turn.until(ranges).await;
-    let since = world.now();
+    let (since, listed) = (world.now(), world.client().admin().confirmed_routing().await?.tables);
     for (name, handle) in &handles {
         let Some(Contents::Rows(rows)) = world.model.borrow().current(name) else { continue };
+        let listed = listed.iter().find(|table| table.number == handle.number());
+        let rule = listed.and_then(|table| table.definition.as_ref()?.eviction).unwrap_or_default();
         while rows.borrow().family.evicts() {
             let seen = tables::check(world, name, Reading::Scan).await?;
-            let Some(overdue) = rows.borrow().overdue(&seen, handle.number(), &shards, since) else { break };
+            let Some(overdue) = rows.borrow().overdue(&seen, (handle.number(), rule), &shards, since) else {
+                break;
+            };
             turn.wait_for(format_args!("{overdue}, in table {name}")).await;
         }
     }

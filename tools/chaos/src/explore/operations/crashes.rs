@@ -1,10 +1,11 @@
-//! Kills a server at the moment when one reaches a failpoint. Only the simulator can do that.
+//! Faults that only the simulator has: a kill at the moment when a server reaches a failpoint, and a power cut.
 
 use std::time::Duration;
 
 use tokio::time::sleep;
 
 use super::faults::Faulty;
+use crate::error::ChaosError;
 use crate::explore::finding::Outcome;
 use crate::explore::turn::Turn;
 use crate::explore::world::POWER;
@@ -12,6 +13,8 @@ use crate::explore::world::POWER;
 /// Some points come after the operation has returned, such as the deletion of a replica.
 const REACHED_WITHIN: Duration = Duration::from_secs(4);
 const DOWN_FOR: Duration = Duration::from_millis(200);
+/// Syncs hang for this long before a power cut, so that it has writes to lose.
+const STALL: Duration = Duration::from_millis(100);
 
 /// Runs `cause`. Victim 0 is the server that reaches the point, and any other number counts on from that one.
 pub(crate) async fn at_point(
@@ -57,4 +60,42 @@ pub(crate) async fn at_point(
         Ok(true)
     };
     Ok(tokio::try_join!(cause, crash)?.1)
+}
+
+/// Kills one server or all during `load`. Their logs lose writes that were not synced.
+pub(crate) async fn cut_power(
+    turn: &Turn<'_>,
+    server: Option<u32>,
+    load: impl Future<Output = Outcome<bool>>,
+) -> Outcome<bool> {
+    let (world, host) = (turn.world, &turn.world.settings.host);
+    let directory = |node: &u64| world.dir.join(format!("node-{node}"));
+    let cut = async {
+        let (_faulty, power) = (Faulty::new(world), world.lock(POWER).await);
+        let all = world.cluster.nodes();
+        let victims = server.map_or_else(|| all.clone(), |pick| vec![all[pick as usize % all.len()]]);
+        if !victims.iter().all(|node| host.stall_syncs(&directory(node))) {
+            return Ok(false);
+        }
+        turn.begin();
+        sleep(STALL).await;
+        for node in &victims {
+            world.cluster.kill(*node).await?;
+            let path = directory(node);
+            let lost = host.drop_unsynced(&path).map_err(|source| ChaosError::File {
+                action: "undo writes in",
+                path,
+                source,
+            })?;
+            world.log(format_args!("    server {node} loses its power and {lost} writes"));
+        }
+        drop(power);
+        sleep(DOWN_FOR).await;
+        let _power = world.lock(POWER).await;
+        for node in victims {
+            world.cluster.start_node(node).await?;
+        }
+        Outcome::Ok(true)
+    };
+    Ok(tokio::try_join!(load, cut)?.1)
 }

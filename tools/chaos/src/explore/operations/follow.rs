@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use evershard::ScanOptions;
+use evershard::{ScanOptions, Table, definition};
 use serde::Deserialize;
 use tokio::time::timeout;
 
@@ -15,6 +15,8 @@ use crate::explore::turn::Turn;
 use crate::explore::world::World;
 
 const COPY: &str = "copy";
+/// A user's table beside the copies, whose row 0 is 1.
+const FOREIGN: &str = "foreign";
 
 #[derive(Deserialize)]
 struct Followed {
@@ -23,7 +25,12 @@ struct Followed {
 
 /// Changes a few rows and takes a checkpoint, `rounds` times. The copy follows some of them, and must then equal their exports.
 /// With `patience_ms`, a follower is killed after that time before each one that finishes.
-pub(crate) async fn run(turn: &Turn<'_>, rounds: u32, patience_ms: Option<u64>) -> Outcome<bool> {
+pub(crate) async fn run(
+    turn: &Turn<'_>,
+    rounds: u32,
+    beside_foreign: bool,
+    patience_ms: Option<u64>,
+) -> Outcome<bool> {
     let world = turn.world;
     let words = ["--namespace", COPY, "checkpoint", "follow", "--once", "--output=json"];
     let words = [&words[..], &["--from", &world.url, "--from-namespace", "default"]].concat();
@@ -38,6 +45,7 @@ pub(crate) async fn run(turn: &Turn<'_>, rounds: u32, patience_ms: Option<u64>) 
         }
         // The copy has one writer, and the comparison needs it to stand still.
         let _copy = world.lock("/copy").await;
+        let foreign = if beside_foreign { Some(create_foreign(world).await?) } else { None };
         if let Some(millis) = patience_ms {
             timeout(Duration::from_millis(millis), world.ctl(&words)).await.ok().transpose()?;
         }
@@ -55,10 +63,33 @@ pub(crate) async fn run(turn: &Turn<'_>, rounds: u32, patience_ms: Option<u64>) 
                 _ => return Err(Stop::failed(format_args!("cannot follow: {}", reply.text()))),
             }
         };
+        if let Some(foreign) = foreign {
+            expect_untouched(&foreign).await?;
+        }
         expect_equal(world, &checkpoint).await?;
         turn.progress();
     }
     Ok(true)
+}
+
+async fn create_foreign(world: &World) -> Outcome<Table> {
+    let table = world.connect_to(COPY).await?.create_table(definition::sparse(FOREIGN, 1, None)).await?;
+    table.assign(&[0], &[1.0]).await?;
+    Ok(table)
+}
+
+/// Also drops the table.
+async fn expect_untouched(foreign: &Table) -> Outcome {
+    let (client, found) = (foreign.client(), foreign.pull_vec(&[0]).await);
+    if !found.as_ref().is_ok_and(|row| *row == [1.0]) {
+        return Err(Stop::wrong(
+            FOREIGN,
+            format_args!("a follower left {found:?} of a table that is no copy"),
+        ));
+    }
+    client.drop_table(FOREIGN).await?;
+    client.close().await;
+    Ok(())
 }
 
 async fn expect_equal(world: &World, checkpoint: &str) -> Outcome {

@@ -366,6 +366,6 @@ impl Run<'_> {
 }
 
 /// A fault can make a live worker miss its lease. It then joins again, as a user's would.
-fn is_fenced(error: &Error) -> bool {
+pub(super) fn is_fenced(error: &Error) -> bool {
     matches!(error.kind(), ErrorKind::Fenced | ErrorKind::SessionExpired)
 }

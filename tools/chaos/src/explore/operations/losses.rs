@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use evershard_proto::v1::Placement;
 
+use super::any_reads;
 use super::faults::{Faulty, hold};
 use super::placement::{Pick, await_known_successor, await_placement, current, ensure_spare, remove};
 use crate::explore::finding::Outcome;
@@ -37,13 +38,15 @@ async fn choose_victim(turn: &Turn<'_>, pick: Pick) -> Option<u64> {
     if placement.replicas >= 3 { pick.among(turn, &used).await } else { None }
 }
 
-/// Restarts a server with an empty disk.
-pub(crate) async fn wipe(turn: &Turn<'_>, pick: u32) -> Outcome<bool> {
+/// Restarts a server with an empty disk. If it `is_read`, clients ask it for rows at once.
+pub(crate) async fn wipe(turn: &Turn<'_>, pick: u32, is_read: bool) -> Outcome<bool> {
     let world = turn.world;
-    let _topology = world.lock(TOPOLOGY).await;
+    let topology = world.lock(TOPOLOGY).await;
     let Some(node) = choose_victim(turn, Pick::Nth(pick)).await else { return Ok(false) };
     let (faulty, power) = (Faulty::new(world), world.lock(POWER).await);
+    let before = world.now();
     world.cluster.wipe(node).await?;
+    world.watch.borrow_mut().wiped.insert(node, before);
     drop(power);
     world.log(format_args!("    server {node} is wiped"));
     hold(turn, Duration::ZERO).await;
@@ -51,6 +54,10 @@ pub(crate) async fn wipe(turn: &Turn<'_>, pick: u32) -> Outcome<bool> {
     world.cluster.start_node(node).await?;
     drop((faulty, power));
     world.note_topology_change();
+    drop(topology);
+    if is_read {
+        any_reads::check_rebuilt(world, node).await?;
+    }
     Ok(true)
 }
 

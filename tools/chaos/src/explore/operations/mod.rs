@@ -2,9 +2,11 @@
 //!
 //! An operation calls `Turn::begin` when it starts to take effect, and returns false if it found nothing to do.
 
+pub(super) mod any_reads;
 pub(super) mod audit;
 pub(super) mod backups;
 pub(super) mod crashes;
+pub(super) mod edges;
 pub(super) mod faults;
 pub(super) mod follow;
 pub(super) mod jobs;
@@ -14,6 +16,8 @@ mod plain;
 pub(super) mod race;
 pub(super) mod recovery;
 pub(super) mod reshape;
+pub(super) mod rules;
+pub(super) mod seeks;
 pub(super) mod tables;
 pub(super) mod target;
 pub(super) mod tenants;

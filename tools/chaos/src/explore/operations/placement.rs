@@ -207,3 +207,15 @@ pub(crate) async fn transfer_leader(turn: &Turn<'_>, shard: u32, to: u32) -> Out
     };
     Ok(matches!(timeout(ACCEPTED_WITHIN, transfer).await, Ok(Some(_))))
 }
+
+/// Ends an upgrade. The command needs an answer from every server.
+pub(crate) async fn raise_version(turn: &Turn<'_>) -> Outcome<bool> {
+    turn.begin();
+    loop {
+        let reply = turn.world.ctl(&["cluster", "raise-version", "--yes"]).await?;
+        if reply.is_success() {
+            return Ok(true);
+        }
+        turn.wait_for(format_args!("a higher cluster version: {}", reply.text())).await;
+    }
+}

@@ -14,7 +14,7 @@ use tokio::time::sleep;
 
 use crate::explore::ctl::add_rows;
 use crate::explore::finding::{Outcome, Stop};
-use crate::explore::model::{BLOCK, BLOCKS, Change, Contents, Family, Rows, Seen, encode};
+use crate::explore::model::{BLOCK, BLOCKS, Change, Contents, Family, Rows, Seen, Time, encode};
 use crate::explore::turn::Turn;
 use crate::explore::world::{Handle, World};
 
@@ -26,6 +26,8 @@ const TABLES_AT_ONCE: usize = 16;
 const PAUSE: Duration = Duration::from_millis(40);
 /// Each write to a row that may be evicted adds a candidate to the model.
 const EVICTING_WRITES_MAX: u64 = 30;
+/// Where memory is scarce, a write has at most this many rows, so that earlier ones have to make room.
+const SCARCE_WRITE_ROWS: usize = 32;
 const STALENESS_MS: u32 = 300;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -92,27 +94,37 @@ pub(crate) async fn write(
     };
     let mut contested = 0;
     for round in (0..most).take_while(|round| *round < times || turn.repeats()) {
-        let random = mix64(salt << 32 | round);
-        let ids: Vec<u64> = match family {
-            Family::Tensor => (random % BLOCKS..BLOCKS).collect(),
-            Family::Bulk => {
-                (0..turn.world.setup.bulk_rows).filter(|id| round == 0 || id % 32 == round).collect()
+        let (ids, number) = draw(turn.world, family, salt, round);
+        if family == Family::Bulk && turn.world.setup.scarcity.is_some() {
+            for ids in ids.chunks(SCARCE_WRITE_ROWS) {
+                write_once(turn, family.name(), family, change, ids, number).await?;
+                sleep(PAUSE).await;
             }
-            _ => (0..IDS).filter(|id| mix64(random ^ id).is_multiple_of(4)).collect(),
-        };
-        let numbers: &[f32] = if family == Family::Half {
-            &[-2.0, -1.0, 1.0, 2.0]
         } else {
-            &[-3.0, -2.0, -1.0, 1.0, 2.0, 4.0, 7.0]
-        };
-        let number = numbers[(random >> 32) as usize % numbers.len()];
-        write_once(turn, family.name(), family, change, &ids, number).await?;
+            write_once(turn, family.name(), family, change, &ids, number).await?;
+        }
         // Each write during a restore adds to the states that the model must allow.
         let is_contested = turn.world.model.borrow().changed_since(family.name(), turn.world.now());
         contested = if is_contested { contested + 1 } else { 0 };
         sleep(turn.world.pause(PAUSE, round).max(PAUSE * contested / 4)).await;
     }
     Ok(true)
+}
+
+/// The ids and the number of a write.
+pub(super) fn draw(world: &World, family: Family, salt: u64, round: u64) -> (Vec<u64>, f32) {
+    let random = mix64(salt << 32 | round);
+    let ids = match family {
+        Family::Tensor => (random % BLOCKS..BLOCKS).collect(),
+        Family::Bulk => (0..world.setup.bulk_rows).filter(|id| round == 0 || id % 32 == round).collect(),
+        _ => (0..IDS).filter(|id| mix64(random ^ id).is_multiple_of(4)).collect(),
+    };
+    let numbers: &[f32] = if family == Family::Half {
+        &[-2.0, -1.0, 1.0, 2.0]
+    } else {
+        &[-3.0, -2.0, -1.0, 1.0, 2.0, 4.0, 7.0]
+    };
+    (ids, numbers[(random >> 32) as usize % numbers.len()])
 }
 
 pub(super) async fn write_once(
@@ -262,20 +274,24 @@ pub(super) async fn check(world: &World, name: &str, reading: Reading) -> Outcom
             Consistency::Bounded
         }
     };
+    let options = ScanOptions { consistency, max_staleness_ms: STALENESS_MS, ..ScanOptions::default() };
+    // Before the read, which brings rows to memory.
+    if let Handle::Sparse(table) = &handle {
+        check_size(world, table, options, from).await?;
+    }
     let read = match &handle {
         Handle::Dense(tensor) => tensor.pull_vec().await.map(|values| ((0..BLOCKS).collect(), values)),
         Handle::Sparse(table) if reading == Reading::Scan || name.starts_with("job-") => {
-            scan(table, consistency).await
+            scan(table, options).await
         }
         Handle::Sparse(table) => {
-            let ids = if name == Family::Bulk.name() { world.setup.bulk_rows } else { SMALL_TABLE_ROWS };
-            if reading == Reading::Leader && ids == SMALL_TABLE_ROWS {
+            if reading == Reading::Leader && name != Family::Bulk.name() {
                 let compared = check_cached(world, table).await.and(check_top_k(table).await);
                 if !world.model.borrow().changed_since(name, from) {
                     compared?;
                 }
             }
-            pull(table, consistency, (0..ids).collect()).await
+            pull(world, table, options).await
         }
     };
     let is_contested = world.model.borrow().changed_since(name, from);
@@ -297,6 +313,20 @@ pub(super) async fn check(world: &World, name: &str, reading: Reading) -> Outcom
     };
     resolved.map_err(|error| Stop::wrong(name, format_args!("in a read ({reading:?}), {error}")))?;
     Ok(seen.unwrap_or_default())
+}
+
+/// The size must be one that the table had since `from`, when the handle was current.
+async fn check_size(world: &World, table: &Table, options: ScanOptions, from: Time) -> Outcome {
+    let (name, size) = (table.name(), table.size(options).await);
+    let model = world.model.borrow();
+    let Some(Contents::Rows(rows)) = model.current(name).filter(|_| !model.changed_since(name, from)) else {
+        return Ok(());
+    };
+    let (size, sizes) = (size?, rows.borrow().sizes(world.since(from)));
+    if sizes.contains(&size) {
+        return Ok(());
+    }
+    Err(Stop::wrong(name, format_args!("its size ({:?}) is {size}, expected {sizes:?}", options.consistency)))
 }
 
 /// Refreshes rows that were cached by an earlier check. They must equal a plain pull, unless an entry was applied
@@ -347,9 +377,8 @@ async fn check_top_k(table: &Table) -> Outcome {
     Ok(())
 }
 
-async fn scan(table: &Table, consistency: Consistency) -> Result<(Vec<u64>, Vec<f32>), Error> {
-    let mut scan =
-        table.scan(ScanOptions { consistency, max_staleness_ms: STALENESS_MS, ..ScanOptions::default() });
+pub(super) async fn scan(table: &Table, options: ScanOptions) -> Result<(Vec<u64>, Vec<f32>), Error> {
+    let mut scan = table.scan(options);
     let (mut ids, mut values) = (Vec::new(), Vec::new());
     while let Some(piece) = scan.next_piece().await? {
         ids.extend(piece.ids);
@@ -358,14 +387,16 @@ async fn scan(table: &Table, consistency: Consistency) -> Result<(Vec<u64>, Vec<
     Ok((ids, values))
 }
 
-/// Returns the rows that exist.
-async fn pull(table: &Table, consistency: Consistency, ids: Vec<u64>) -> Result<(Vec<u64>, Vec<f32>), Error> {
-    let options = PullOptions {
-        consistency,
-        max_staleness_ms: STALENESS_MS,
-        want_exists: true,
-        ..PullOptions::default()
-    };
+/// Pulls every id that can have been written, from the replicas that a scan would ask. Returns the rows that exist.
+pub(super) async fn pull(
+    world: &World,
+    table: &Table,
+    terms: ScanOptions,
+) -> Result<(Vec<u64>, Vec<f32>), Error> {
+    let count = if table.name() == Family::Bulk.name() { world.setup.bulk_rows } else { SMALL_TABLE_ROWS };
+    let (ids, ScanOptions { consistency, max_staleness_ms, node, .. }) = (Vec::from_iter(0..count), terms);
+    let options =
+        PullOptions { consistency, max_staleness_ms, node, want_exists: true, ..PullOptions::default() };
     let mut values = vec![0.0; ids.len() * table.dim()];
     let exists = table.pull_with(&ids, options, &mut values).await?.exists;
     let rows = ids.into_iter().zip(values.chunks(table.dim())).zip(exists).filter(|(_, exists)| *exists != 0);

@@ -1,0 +1,33 @@
+//! Histories on servers with 16 KiB for rows, direct reads and slow scans.
+
+use serde_json::{Value, json};
+
+use crate::support::{Run, history, step};
+
+fn scarce(seed: u64, nodes: u64, steps: &[Value]) -> Value {
+    let mut history = history(seed, nodes, 1, steps);
+    history["setup"]["replicas"] = json!(nodes);
+    history["setup"]["scarcity"] =
+        json!({"memory_bytes": 16 << 10, "waits_for_flushes": false, "eviction_pause_ms": 20});
+    history
+}
+
+fn write_bulk() -> Value {
+    step(0, json!({"write": {"table": "bulk", "change": "push", "times": 1, "salt": 1}}))
+}
+
+#[test]
+fn sizes_are_exact_and_only_the_rule_in_force_evicts() {
+    for seed in 1..=2 {
+        println!("seed {seed}");
+        let change =
+            |salt: u64| step(0, json!({"change-rules": {"table": "max-rows", "times": 10, "salt": salt}}));
+        Run::of(&scarce(seed, 1, &[write_bulk(), change(seed), change(seed + 10)])).expect_valid();
+    }
+}
+
+#[test]
+fn a_rebuilt_replica_answers_with_all_older_rows() {
+    let wipe = step(0, json!({"wipe": {"node": 1, "is_read": true}}));
+    Run::of(&scarce(1, 3, &[write_bulk(), wipe, step(0, json!({"read-any": {"node": 1}}))])).expect_valid();
+}
