@@ -30,6 +30,8 @@ __all__ = ["Table"]
 class Table:
     """Made by :meth:`evershard.Cluster.create_table` or :meth:`evershard.Cluster.table`. May be pickled."""
 
+    _pickled_binding: Tuple[int, bool]
+
     def __init__(self, cluster: "Owner", handle: "_evershard.TableHandle", native: "_evershard.Connection"):
         #: The cluster it belongs to.
         self.cluster: Any = cluster
@@ -336,13 +338,18 @@ class Table:
         return f"evershard.Table({self.name!r}, dim={self.dim})"
 
     def __reduce__(self) -> Any:
-        return _unpickle, (self.cluster, self.name, self.dim, self.number, self.encoding)
+        own = (self.cluster, self.name, self.dim, self.number, self.encoding)
+        return _unpickle, own, {"dtype": getattr(self, "dtype", None), "_pickled_binding": self._binding()}
 
     def __copy__(self) -> "Table":
         return self
 
     def __deepcopy__(self, memo: Any) -> "Table":
         return self
+
+    def _binding(self) -> Tuple[int, bool]:
+        """The number of the table that this handle means now, and whether it has written."""
+        return self._pickled_binding if self._handle is None else self._handle.binding
 
     def _in(self, cluster: "Owner", native: "_evershard.Connection") -> "_evershard.TableHandle":
         """The native handle on this connection: looked up again after a fork or unpickling."""
@@ -352,11 +359,12 @@ class Table:
             )
         if self._native is not native:
             handle = native.table(self.name)
-            if handle.number != self.number or handle.dim != self.dim:
+            if handle.dim != self.dim or not handle.continues(*self._binding()):
                 raise UnknownTable(
                     f"table {self.name!r} was dropped or replaced by another: reopen it with cluster.table()"
                 )
             self._handle, self._native = handle.with_encoding(self.encoding), native
+            self.dtype = handle.dtype
         return self._handle
 
     def _encoded(self, native: "_evershard.Connection", encoding: Optional[str]) -> "_evershard.TableHandle":
@@ -415,4 +423,6 @@ def _unpickle(cluster: "Owner", name: str, dim: int, number: int, encoding: str)
     table.cluster, table.name, table.dim, table.number = cluster, name, dim, number
     table.encoding = encoding
     table._handle = table._native = None
+    # Older pickles do not say whether the handle has written. Newer ones replace this.
+    table._pickled_binding = (number, True)
     return table

@@ -50,6 +50,8 @@ def dtype_name(dtype: Any) -> str:
 class Tensor:
     """Made by :meth:`evershard.Cluster.create_tensor` or :meth:`evershard.Cluster.tensor`. May be pickled."""
 
+    _pickled_binding: Tuple[int, bool]
+
     def __init__(self, cluster: "Owner", handle: "_evershard.TensorHandle", native: "_evershard.Connection"):
         #: The cluster it belongs to.
         self.cluster: Any = cluster
@@ -193,7 +195,7 @@ class Tensor:
 
     def __reduce__(self) -> Any:
         own = ("cluster", "name", "shape", "dtype", "number", "blocks", "aligned_rows", "encoding")
-        return _unpickle, ({field: getattr(self, field) for field in own},)
+        return _unpickle, ({field: getattr(self, field) for field in own},), {"_pickled_binding": self._binding()}
 
     def __copy__(self) -> "Tensor":
         return self
@@ -254,6 +256,10 @@ class Tensor:
         if not out.flags.c_contiguous or not out.flags.writeable:
             raise InvalidArgument("out must be C-contiguous and writeable")
 
+    def _binding(self) -> Tuple[int, bool]:
+        """The number of the tensor that this handle means now, and whether it has written."""
+        return self._pickled_binding if self._handle is None else self._handle.binding
+
     def _in(self, cluster: "Owner", native: "_evershard.Connection") -> "_evershard.TensorHandle":
         """The native handle on this connection: looked up again after a fork or unpickling."""
         if cluster is not self.cluster:
@@ -262,7 +268,7 @@ class Tensor:
             )
         if self._native is not native:
             handle = native.tensor(self.name)
-            if handle.number != self.number:
+            if (tuple(handle.shape), handle.dtype) != (self.shape, self.dtype) or not handle.continues(*self._binding()):
                 raise UnknownTable(
                     f"tensor {self.name!r} was dropped or replaced by another: reopen it with cluster.tensor()"
                 )
@@ -280,4 +286,6 @@ def _float32(values: Any) -> Any:
 def _unpickle(fields: Dict[str, Any]) -> Tensor:
     tensor = Tensor.__new__(Tensor)
     tensor.__dict__.update(fields, _handle=None, _native=None)
+    # Older pickles do not say whether the handle has written. Newer ones replace this.
+    tensor._pickled_binding = (tensor.number, True)
     return tensor

@@ -2,7 +2,9 @@
 //!
 //! Not here: operations, which all go through a connection.
 
-use evershard::{Encoding, Table};
+use std::sync::Arc;
+
+use evershard::{Binding, Encoding, Table};
 use evershard_proto::precision::Precision;
 use pyo3::prelude::*;
 
@@ -25,6 +27,7 @@ pub(crate) struct TableHandle {
     /// How the servers store its weights.
     #[pyo3(get)]
     dtype: &'static str,
+    binding: Arc<Binding>,
     table: ProcessBound<Table>,
 }
 
@@ -33,6 +36,17 @@ impl TableHandle {
     #[getter]
     fn needs_steps(&self) -> PyResult<bool> {
         Ok(crate::definitions::needs_steps(self.table()?.definition()))
+    }
+
+    /// The origin of the table that it means now, and whether it has written. Works in a forked child too.
+    #[getter]
+    fn binding(&self) -> (u32, bool) {
+        (self.binding.origin(), self.binding.has_written())
+    }
+
+    /// Whether it can replace a handle of another connection that has this `binding`.
+    fn continues(&self, origin: u32, has_written: bool) -> PyResult<bool> {
+        Ok(self.table()?.continues(origin, has_written))
     }
 
     /// The same table; gradients pushed through this handle travel as `encoding`.
@@ -54,6 +68,7 @@ impl TableHandle {
             number: table.origin(),
             encoding: Encoding::F32.name(),
             dtype: Precision::of(table.definition()).name(),
+            binding: table.binding(),
             table: ProcessBound::new(table),
         }
     }

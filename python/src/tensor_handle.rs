@@ -2,7 +2,9 @@
 //!
 //! Not here: operations, which all go through a connection.
 
-use evershard::{Encoding, Tensor, TensorDtype, TensorVersion};
+use std::sync::Arc;
+
+use evershard::{Binding, Encoding, Tensor, TensorDtype, TensorVersion};
 use pyo3::prelude::*;
 
 use crate::errors::{InvalidArgument, exception};
@@ -29,6 +31,7 @@ pub(crate) struct TensorHandle {
     /// How gradients pushed through it travel.
     #[pyo3(get)]
     encoding: &'static str,
+    binding: Arc<Binding>,
     tensor: ProcessBound<Tensor>,
 }
 
@@ -37,6 +40,17 @@ impl TensorHandle {
     #[getter]
     fn needs_steps(&self) -> PyResult<bool> {
         Ok(crate::definitions::needs_steps(self.tensor()?.definition()))
+    }
+
+    /// The origin of the table that it means now, and whether it has written. Works in a forked child too.
+    #[getter]
+    fn binding(&self) -> (u32, bool) {
+        (self.binding.origin(), self.binding.has_written())
+    }
+
+    /// Whether it can replace a handle of another connection that has this `binding`.
+    fn continues(&self, origin: u32, has_written: bool) -> PyResult<bool> {
+        Ok(self.tensor()?.table().continues(origin, has_written))
     }
 
     /// The same tensor; gradients pushed through this handle travel as `encoding`.
@@ -59,6 +73,7 @@ impl TensorHandle {
             blocks: tensor.layout().blocks(),
             aligned_rows: tensor.layout().aligned_rows(),
             encoding: tensor.encoding().name(),
+            binding: tensor.table().binding(),
             tensor: ProcessBound::new(tensor),
         }
     }

@@ -1,5 +1,8 @@
 """What a restore does to readers, to the package's bookkeeping and to the names of later checkpoints."""
 
+import multiprocessing
+import pickle
+
 import numpy as np
 import pytest
 
@@ -52,6 +55,50 @@ def test_a_handle_that_has_written_or_whose_table_was_dropped_does_not_follow(ho
     home.create_table("items", 1)
     with pytest.raises(es.UnknownTable):
         reader.pull([7])
+
+
+def _exit_with_row(table):
+    raise SystemExit(int(table.pull([7])[0, 0]))
+
+
+def test_a_copy_follows_the_name_unless_its_handle_has_written(small, name, tmp_path):
+    with es.connect(small.endpoints, namespace=name) as home:
+        url, writers = tmp_path.as_uri(), (home.create_table("items", 1), home.create_tensor("bias", 1))
+        writers[0].assign([7], [[5.0]])
+        writers[1].assign([5.0])
+        home.checkpoint(url, "five")
+        readers = home.table("items"), home.tensor("bias")
+        early = pickle.dumps(readers)
+        writers[0].assign([7], [[6.0]])
+        home.restore(url, "five", tables=["items", "bias"])
+
+        def read(handle):
+            return (handle.pull([7]) if isinstance(handle, es.Table) else handle.pull()).item()
+
+        child = multiprocessing.get_context("fork").Process(target=_exit_with_row, args=readers[:1])
+        child.start()
+        child.join(60)
+        assert child.exitcode == 5
+        unused = pickle.dumps(pickle.loads(early))
+        assert [read(reader) for reader in readers] == [5, 5]
+        for copies in map(pickle.loads, (early, unused, pickle.dumps(readers))):
+            assert (copies[0].dtype, [read(copy) for copy in copies]) == (readers[0].dtype, [5, 5])
+        for copy in pickle.loads(pickle.dumps(writers)):
+            with pytest.raises(es.UnknownTable):
+                read(copy)
+
+        # An older pickle has no state. It means its own table only.
+        for handle in home.table("items"), home.tensor("bias"):
+            load, arguments, _ = handle.__reduce__()
+            assert read(load(*arguments)) == 5
+            home.restore(url, "five", tables=[handle.name])
+            with pytest.raises(es.UnknownTable):
+                read(load(*arguments))
+
+        home.drop_table("items")
+        home.create_table("items", 1)
+        with pytest.raises(es.UnknownTable):
+            read(pickle.loads(early)[0])
 
 
 def test_bookkeeping_does_not_block_a_restore(home, tmp_path):

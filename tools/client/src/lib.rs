@@ -65,6 +65,8 @@ mod unary;
 mod worker;
 
 pub use admin::Admin;
+#[doc(hidden)]
+pub use binding::Binding;
 pub use cached_rows::CachedRows;
 pub use checkpoint::{
     CheckpointDone, CheckpointOptions, CheckpointSchedule, RestoreDone, RestoreOptions, RestorePlan,

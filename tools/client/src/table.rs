@@ -85,6 +85,22 @@ impl Table {
         self.bound.binding.origin()
     }
 
+    /// Which table the handle means, and whether it has written.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn binding(&self) -> Arc<Binding> {
+        self.bound.binding.clone()
+    }
+
+    /// Whether this is the table that a handle of another client, with this [`Binding`], means by now.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn continues(&self, origin: u32, has_written: bool) -> bool {
+        let routing = self.bound.inner.routing.known();
+        let is_restored = routing.is_some_and(|known| known.routing.restored_tables.contains(&self.number()));
+        self.origin() == origin || (is_restored && !has_written)
+    }
+
     /// How it was defined when this handle was made. See [`Table::set_optimizer`].
     #[must_use]
     pub fn definition(&self) -> &TableDefinition {
