@@ -64,6 +64,11 @@ impl ApplierState {
         self.is_halted.load(Ordering::Acquire)
     }
 
+    /// Whether the last membership that was applied has this voter.
+    pub(crate) fn has_voter(&self, replica: u64) -> bool {
+        self.applied.lock().1.voter_ids().any(|voter| voter == replica)
+    }
+
     /// The group is being shut down: nothing more is applied, though openraft may still ask.
     pub(crate) fn close(&self) {
         self.closed.store(true, Ordering::Release);
@@ -179,6 +184,7 @@ impl<RT: Runtime> Applier<RT> {
     async fn apply_batch(&self, batch: Batch<RT>) -> io::Result<()> {
         let Batch { entries: batch, responders, membership } = batch;
         let Some(last) = batch.last().map(|entry| entry.position) else { return Ok(()) };
+        fail::fail_point!("apply::before_batch");
         self.check_open()?;
         let expected = batch.len();
         let state_machine = Arc::clone(&self.state_machine);

@@ -77,6 +77,13 @@ impl<RT: Runtime> Group<RT> {
         metrics.borrow_watched().membership_config.voter_ids().any(|voter| voter == self.replica())
     }
 
+    /// Whether this replica has applied the entry that made it a voter, and so everything from before it joined.
+    /// [`Group::votes`] is true as soon as that entry is in its log.
+    #[must_use]
+    pub fn has_applied_promotion(&self) -> bool {
+        self.inner.state.has_voter(self.replica())
+    }
+
     /// The index of the entry that set [`Group::members`].
     #[must_use]
     pub fn membership_index(&self) -> u64 {

@@ -5,7 +5,7 @@
 //! | leader | the lease | |
 //! | linearizable | a quorum confirms, then the replica applies as far | |
 //! | bounded | the replica can show that it is fresh enough, or waits for that a moment | it still can: by the clock after its rows were read |
-//! | any | | |
+//! | any | the replica votes, and has the rows from before it joined | |
 //!
 //! Whoever asks for an index besides (its own last push, or where a scan is) waits for it a moment.
 //!
@@ -19,6 +19,7 @@ use std::time::{Duration, Instant};
 
 use derive_new::new;
 use evershard_proto::v1::{Consistency, ErrorKind, PullRequest};
+use evershard_storage::mutants::Mutant;
 
 use super::RequestError;
 use crate::api::access::{KnownCluster, Tenant};
@@ -88,18 +89,7 @@ impl ReadConsistency {
         let group = replica.listed.group;
         tenant.check_table(table)?;
         replica.expect_unsealed()?;
-        if matches!(terms.consistency, Consistency::Any | Consistency::Bounded)
-            && replica.reader.schema(table).is_none()
-            && (self.known)().tables.iter().any(|known| known.number == table && !known.dropped)
-        {
-            let what =
-                format!("group {group}: this replica has not applied the creation of table {table} yet");
-            return Err(RequestError::new(ErrorKind::Unavailable, what).in_group(group).retry_soon());
-        }
-        if terms.consistency == Consistency::Any && !(replica.is_complete() && replica.raft.votes()) {
-            let what = format!("group {group}: this replica is still being copied");
-            return Err(RequestError::new(ErrorKind::Unavailable, what).in_group(group).retry_soon());
-        }
+        self.check_copied(replica, table, terms.consistency)?;
         let refused = |error| RequestError::from_not_serving(group, &error);
         let until = Instant::now() + FRESH_WITHIN;
         // The slow paths are boxed to keep the future of every ordinary pull small.
@@ -122,6 +112,33 @@ impl ReadConsistency {
             Consistency::Bounded => Box::pin(self.wait_fresh(replica, terms)).await,
             Consistency::Any => wait_index(replica, terms.min_index, until).await,
         }
+    }
+
+    /// A follower's rows may be old, but it must not answer from a copy that is still being made.
+    fn check_copied(
+        &self,
+        replica: &ShardReplica,
+        table: u32,
+        consistency: Consistency,
+    ) -> Result<(), RequestError> {
+        if !matches!(consistency, Consistency::Any | Consistency::Bounded) {
+            return Ok(());
+        }
+        let is_listed = || (self.known)().tables.iter().any(|known| known.number == table && !known.dropped);
+        let what = match replica.reader.schema(table) {
+            None if is_listed() => format!("has not applied the creation of table {table} yet"),
+            Some(schema) if schema.is_loading() => {
+                format!("is still loading table {table} from a checkpoint")
+            }
+            // A bounded read proves more, by its read index.
+            _ if consistency == Consistency::Any && !has_old_rows(replica) => {
+                "is still being copied".to_owned()
+            }
+            _ => return Ok(()),
+        };
+        let group = replica.listed.group;
+        let what = format!("group {group}: this replica {what}");
+        Err(RequestError::new(ErrorKind::Unavailable, what).in_group(group).retry_soon())
     }
 
     async fn wait_fresh(&self, replica: &ShardReplica, terms: &ReadTerms) -> Result<(), RequestError> {
@@ -185,6 +202,13 @@ impl ReadConsistency {
             None => Err(too_stale(group, "this replica has no recent read index from its leader".into())),
         }
     }
+}
+
+/// Whether the replica is a member that has applied everything from before its rebuild, move, split or restore.
+fn has_old_rows(replica: &ShardReplica) -> bool {
+    replica.is_complete()
+        && replica.raft.votes()
+        && (replica.raft.has_applied_promotion() || Mutant::RebuiltAnswersEarly.is_on())
 }
 
 fn check_index(replica: &ShardReplica, min_index: u64, index: u64) -> Result<(), RequestError> {
