@@ -10,6 +10,8 @@ no-dedup evershard::simulation every_push_counts_once_and_replicas_are_equal
 sessions-left-out evershard::simulation every_push_counts_once_and_replicas_are_equal
 version-ignored evershard::simulation every_push_counts_once_and_replicas_are_equal
 purge-past-flush evershard::simulation every_push_counts_once_and_replicas_are_equal
+attempt-unnumbered evershard::cluster late_attempts::every_command_refuses_an_attempt_that_its_retry_has_overtaken
+rebuilt-answers-early evershard::cluster reads_of_copies::a_new_voter_answers_only_with_the_rows_from_before_its_promotion
 stale-lease evershard-raft::simulation leases::a_leader_that_is_cut_off_does_not_serve_past_its_lease
 fsync-retried evershard-storage::log basics::the_first_failed_sync_stops_the_log
 commit-without-quorum evershard::simulation every_push_counts_once_and_replicas_are_equal

@@ -125,6 +125,8 @@ impl RequestError {
     pub fn from_status(status: &Status) -> Self {
         match evershard_proto::failure::detail_of(status) {
             Some(detail) => RequestError(Box::new(detail)),
+            // gRPC's own refusal of a message above the size limit.
+            _ if status.code() == Code::OutOfRange => Self::new(ErrorKind::TooLarge, status.message()),
             _ => Self::new(ErrorKind::Unavailable, status.message().to_string()).retry_soon(),
         }
     }
@@ -186,5 +188,11 @@ mod tests {
         let status = Status::from(error.clone());
         assert_eq!(status.code(), Code::Unavailable);
         assert_eq!(RequestError::from_status(&status), error);
+    }
+
+    #[test]
+    fn an_oversized_message_to_another_node_is_not_retried() {
+        let error = RequestError::from_status(&Status::out_of_range("message length too large"));
+        assert_eq!((error.kind(), error.kind().is_transient()), (ErrorKind::TooLarge, false));
     }
 }

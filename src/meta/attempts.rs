@@ -3,6 +3,7 @@
 //! Creating a table twice is harmless only if nothing happens in between. A request that a partition held back could bring back
 //! a dropped table, or undo a later change of the learning rate.
 
+use evershard_proto::shard_command::{CLUSTER_VERSION_SAFE_BACKUPS, CLUSTER_VERSION_WHOLE_JOBS};
 use evershard_proto::v1::meta_command::Command;
 use evershard_proto::v1::{AttemptedCommand, ErrorKind, MetaOutcome, MetaState};
 
@@ -11,11 +12,12 @@ use super::state::refused;
 /// Older calls are forgotten.
 const RETRIED_CALLS_MAX: usize = 512;
 
-/// Whether a late duplicate of this command could undo a later one. The others name a number, an epoch or a step.
-pub(crate) fn needs_attempt(command: &Command) -> bool {
-    matches!(
-        command,
-        Command::CreateTable(_)
+/// Whether a command is logged with its attempt at this cluster version, because a late duplicate could undo a later change.
+/// The others name an epoch or a step. No command stands for a call whose effect is outside the meta state.
+pub(crate) fn needs_attempt(command: Option<&Command>, cluster_version: u32) -> bool {
+    let since = match command {
+        Some(
+            Command::CreateTable(_)
             | Command::CreateTensor(_)
             | Command::SetOptimizer(_)
             | Command::SetRules(_)
@@ -23,14 +25,28 @@ pub(crate) fn needs_attempt(command: &Command) -> bool {
             | Command::SetQuota(_)
             | Command::CreateJob(_)
             | Command::ResizeJob(_)
-            | Command::JoinJob(_)
-    )
+            | Command::JoinJob(_),
+        ) => CLUSTER_VERSION_WHOLE_JOBS,
+        // A removal names a number, but a restore can bring that back.
+        Some(Command::RemoveTable(_) | Command::RemoveJob(_) | Command::Placement(_)) | None => {
+            CLUSTER_VERSION_SAFE_BACKUPS
+        }
+        Some(_) => return false,
+    };
+    cluster_version >= since
 }
 
 /// Records the attempt and returns its command, unless a later attempt came first.
-pub(super) fn admit(state: &mut MetaState, attempted: AttemptedCommand) -> Result<Command, Box<MetaOutcome>> {
-    let command = attempted.command.and_then(|inner| inner.command).filter(needs_attempt);
-    let (Some(attempt), Some(command)) = (attempted.attempt, command) else {
+pub(super) fn admit(
+    state: &mut MetaState,
+    attempted: AttemptedCommand,
+) -> Result<Option<Command>, Box<MetaOutcome>> {
+    let is_known = attempted.command.as_ref().is_none_or(|inner| inner.command.is_some());
+    let command = attempted.command.and_then(|inner| inner.command);
+    // Older builds accept their commands at any version.
+    let version = state.cluster_version.max(CLUSTER_VERSION_WHOLE_JOBS);
+    let Some(attempt) = attempted.attempt.filter(|_| is_known && needs_attempt(command.as_ref(), version))
+    else {
         return Err(refused("an attempt needs a number, and a command that can be retried").into());
     };
     let calls = &mut state.retried_calls;
@@ -77,5 +93,19 @@ mod tests {
             set_tables(state, (call, 1), 30);
         }
         assert_eq!((state.retried_calls.len(), state.retried_calls[0].call), (RETRIED_CALLS_MAX, 100));
+    }
+
+    #[test]
+    fn an_attempt_without_a_command_is_recorded_from_version_9_on() {
+        let record = |state: &mut MetaState, number| {
+            let attempted =
+                AttemptedCommand { attempt: Some(CallAttempt { call: 7, number }), command: None };
+            apply(state, MetaCommand { command: Some(Command::Attempted(Box::new(attempted))) }).error
+        };
+        let state = &mut MetaState { cluster_version: 8, ..MetaState::default() };
+        assert!(!record(state, 1).is_empty() && state.retried_calls.is_empty(), "as older builds do");
+        state.cluster_version = 9;
+        assert_eq!(record(state, 1), "");
+        assert!(record(state, 0).contains("a later attempt"));
     }
 }

@@ -41,7 +41,8 @@ pub fn apply(state: &mut MetaState, command: MetaCommand) -> MetaOutcome {
     }
     let outcome = match command {
         Command::Attempted(attempted) => match attempts::admit(state, *attempted) {
-            Ok(command) => apply(state, MetaCommand { command: Some(command) }),
+            Ok(None) => MetaOutcome::default(),
+            Ok(command) => apply(state, MetaCommand { command }),
             Err(refusal) => *refusal,
         },
         Command::Part(part) => super::staging::apply_part(state, part),

@@ -54,6 +54,7 @@ mod import;
 mod in_flight;
 mod jobs;
 mod kill_leader;
+mod late_attempts;
 mod lying_disk;
 mod many_tables;
 #[cfg(feature = "failpoints")]
@@ -67,6 +68,8 @@ mod out_of_memory;
 mod power_cut;
 #[cfg(feature = "failpoints")]
 mod quotas;
+mod reads_of_copies;
+#[cfg(feature = "failpoints")]
 mod rebuild_under_load;
 mod recovery_of_copies;
 mod rejoin;

@@ -2,8 +2,10 @@
 
 use std::pin::Pin;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use derive_new::new;
+use evershard_checkpoint::manifest::{METADATA_BYTES_MAX, METADATA_ENTRIES_MAX};
 use evershard_proto::namespace::Scope;
 use evershard_proto::v1::checkpoint_service_server::CheckpointService;
 use evershard_proto::v1::{
@@ -21,11 +23,14 @@ use super::RequestError;
 use crate::api::access::policy::Need;
 use crate::api::access::{Audit, Tenant, in_scope, set_subject};
 use crate::control::backup::Backups;
+use crate::node::group::{Proposer, with_attempt};
 use crate::node::peer::PeerClients;
 use crate::node::replica::MetaView;
 
 /// Events that wait for the caller.
 const EVENTS_WAITING: usize = 16;
+/// Shorter than a forwarding node waits for the stream to open.
+const ADMIT_WITHIN: Duration = Duration::from_secs(4);
 
 pub(super) type Events<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
@@ -64,11 +69,26 @@ fn audited<T: 'static>(
     })))
 }
 
+/// Refuses metadata that a manifest cannot hold, before workers are paused and rows are written.
+fn check_metadata(request: &CreateCheckpointRequest) -> Result<(), RequestError> {
+    let entries = request.metadata.len();
+    let bytes: usize = request.metadata.iter().map(|(key, value)| key.len() + value.len()).sum();
+    if entries <= METADATA_ENTRIES_MAX && bytes <= METADATA_BYTES_MAX {
+        return Ok(());
+    }
+    let what = format!(
+        "a checkpoint's metadata has at most {METADATA_ENTRIES_MAX} entries of {METADATA_BYTES_MAX} bytes \
+         together, not {entries} of {bytes}"
+    );
+    Err(RequestError::new(ErrorKind::TooLarge, what))
+}
+
 /// The checkpoint service.
 #[derive(Clone, new)]
 pub(super) struct CheckpointDoor {
     peers: Arc<PeerClients>,
     view: Arc<MetaView>,
+    proposer: Arc<Proposer>,
     backups: Arc<Backups>,
 }
 
@@ -85,16 +105,18 @@ impl CheckpointService for CheckpointDoor {
         Tenant::check_url(&request.get_ref().url)?;
         self.view.require_cluster()?;
         let mut request = request.into_inner();
+        check_metadata(&request)?;
         let is_done =
             |it: &CreateCheckpointEvent| matches!(it.event, Some(create_checkpoint_event::Event::Done(_)));
         if let Some(leader) = self.view.meta_leader_elsewhere().filter(|_| !request.forwarded) {
             request.forwarded = true;
-            let asked =
-                self.peers.checkpoints(&leader)?.create_checkpoint(in_scope(&tenant.scope, request)).await?;
+            let request = with_attempt(in_scope(&tenant.scope, request));
+            let asked = self.peers.checkpoints(&leader)?.create_checkpoint(request).await?;
             return Ok(audited(audit, Box::pin(asked.into_inner()), is_done));
         }
         // Before the stream opens: until then, clients try another node.
         self.view.leading_meta()?;
+        self.proposer.admit_attempt(Instant::now() + ADMIT_WITHIN).await?;
         let checkpointer = self.backups.checkpointer.clone();
         let events = events_of(|events| async move {
             checkpointer.create_checkpoint_here(&tenant.scope, request, None, &events).await
@@ -132,11 +154,14 @@ impl CheckpointService for CheckpointDoor {
         };
         if let Some(leader) = self.view.meta_leader_elsewhere().filter(|_| !request.forwarded) {
             request.forwarded = true;
-            let asked =
-                self.peers.checkpoints(&leader)?.restore_checkpoint(in_scope(&tenant.scope, request)).await?;
+            let request = with_attempt(in_scope(&tenant.scope, request));
+            let asked = self.peers.checkpoints(&leader)?.restore_checkpoint(request).await?;
             return Ok(audited(audit, Box::pin(asked.into_inner()), is_done));
         }
         self.view.leading_meta()?;
+        if !is_dry_run {
+            self.proposer.admit_attempt(Instant::now() + ADMIT_WITHIN).await?;
+        }
         let restorer = self.backups.restorer.clone();
         let events = events_of(|events| async move {
             restorer.restore_checkpoint_here((&source, &tenant.scope), request, &events).await

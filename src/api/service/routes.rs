@@ -103,7 +103,7 @@ pub(crate) fn routes(
     let job = JobServiceServer::new(wire!(JobDoor(jobs, backups)));
     let local_state = LocalStateServiceServer::new(wire!(LocalStateHandler(jobs)));
     let stream = StreamServiceServer::new(wire!(StreamHandler(jobs)));
-    let checkpoint = CheckpointServiceServer::new(wire!(CheckpointDoor(node.peers, view, backups)));
+    let checkpoint = CheckpointServiceServer::new(wire!(CheckpointDoor(node.peers, view, proposer, backups)));
     let cluster = wire!(ClusterHandler(recovery, liveness, node.links, raft_host, view, placement.requests));
     let gateway = TableServiceServer::new(wire!(Gateway(view, node.peers, liveness, node.usage)));
     let monitor = wire!(MonitorHandler(exporter, node.readiness, raft_host.elections));

@@ -70,6 +70,9 @@ impl PlacementRequests {
 
     /// Records a change, or refuses it and changes nothing.
     pub(crate) async fn change(&self, request: Request) -> Result<(), RequestError> {
+        self.view.leading_meta()?;
+        // A request that is already fulfilled, or is refused here, logs no change.
+        self.proposer.admit_attempt(Instant::now() + RECORD_WITHIN).await?;
         let (state, Survey { facts, .. }) = self.look().await?;
         let removes = matches!(request, Request::Drain(exit) if exit.remove);
         let invalid = |why| RequestError::new(ErrorKind::Invalid, why);

@@ -12,7 +12,7 @@ use super::survey::now_unix_ms;
 use crate::config::ServerConfig;
 use crate::error::RequestError;
 use crate::meta::state::serving;
-use crate::node::group::Proposer;
+use crate::node::group::{Proposer, with_attempt};
 use crate::node::peer::PeerClients;
 use crate::node::replica::{MetaView, Replicas};
 
@@ -21,7 +21,7 @@ pub(crate) const FORWARDED_METADATA: &str = "evershard-forwarded";
 const TRANSFER_WITHIN: Duration = Duration::from_secs(5);
 /// How long balancing leaves alone what an operator placed.
 const PIN_FOR: Duration = Duration::from_secs(600);
-/// A transfer goes ahead without its pin, because it may be needed while the meta group is down.
+/// A transfer goes ahead without its pin and the check of its attempt, because it may be needed while the meta group is down.
 const PIN_WITHIN: Duration = Duration::from_secs(1);
 
 /// Moves leaderships.
@@ -60,6 +60,8 @@ impl LeaderMover {
             }
         }
         if let Some(raft) = self.replicas.raft(group.group).filter(|raft| raft.leadership().is_self) {
+            let admitted = self.proposer.admit_attempt(Instant::now() + TRANSFER_WITHIN);
+            tokio::time::timeout(PIN_WITHIN, admitted).await.unwrap_or(Ok(()))?;
             if raft.replica() == to.replica {
                 return Ok(());
             }
@@ -69,7 +71,7 @@ impl LeaderMover {
         let leader = self.view.leaders().get(&group.group).copied().filter(|_| origin != Origin::Peer);
         let leader = state.nodes.iter().find(|node| Some(node.id) == leader);
         let leader = leader.ok_or_else(|| RequestError::not_leader(group.group, None))?;
-        let mut forwarded = tonic::Request::new(request);
+        let mut forwarded = with_attempt(tonic::Request::new(request));
         forwarded.metadata_mut().insert(FORWARDED_METADATA, 1.into());
         let moved = self.peers.admin(&leader.address)?.transfer_leader(forwarded).await;
         moved.map(drop).map_err(|status| RequestError::from_status(&status))

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use derive_new::new;
-use evershard_proto::shard_command::{CLUSTER_VERSION_WHOLE_JOBS, ShardCommand};
+use evershard_proto::shard_command::ShardCommand;
 use evershard_proto::v1::meta_command::Command;
 use evershard_proto::v1::placement_command::Change;
 use evershard_proto::v1::{
@@ -18,7 +18,7 @@ use evershard_proto::v1::{
 };
 use prost::Message;
 
-use super::attempt::next_attempt;
+use super::attempt::{current_attempt, next_attempt};
 use super::call_leader;
 use crate::config::ServerConfig;
 use crate::error::RequestError;
@@ -184,6 +184,18 @@ impl Proposer {
             .map(drop)
     }
 
+    /// Records the attempt that this task serves, so that the call's earlier attempts have no effect any more. For calls that
+    /// may take effect, or succeed, without a meta command.
+    ///
+    /// # Errors
+    /// UNAVAILABLE if a later attempt came first, or at the deadline.
+    pub(crate) async fn admit_attempt(&self, deadline: Instant) -> Result<(), RequestError> {
+        if current_attempt().is_none() || !needs_attempt(None, self.view.meta_state().cluster_version) {
+            return Ok(());
+        }
+        self.log_meta(None, deadline).await.map(drop)
+    }
+
     /// Proposes a meta command and gives its outcome.
     ///
     /// # Errors
@@ -193,13 +205,21 @@ impl Proposer {
         command: Command,
         deadline: Instant,
     ) -> Result<MetaOutcome, RequestError> {
-        let is_numbered =
-            needs_attempt(&command) && self.view.meta_state().cluster_version >= CLUSTER_VERSION_WHOLE_JOBS;
-        let command = MetaCommand { command: Some(command) };
+        self.log_meta(Some(command), deadline).await
+    }
+
+    async fn log_meta(
+        &self,
+        command: Option<Command>,
+        deadline: Instant,
+    ) -> Result<MetaOutcome, RequestError> {
+        let is_numbered = needs_attempt(command.as_ref(), self.view.meta_state().cluster_version);
+        let command = MetaCommand { command };
         let encode = || match is_numbered.then(next_attempt).flatten() {
             None => command.encode_to_vec().into(),
             attempt => {
-                let attempted = AttemptedCommand { attempt, command: Some(Box::new(command.clone())) };
+                let command = command.command.is_some().then(|| Box::new(command.clone()));
+                let attempted = AttemptedCommand { attempt, command };
                 MetaCommand { command: Some(Command::Attempted(Box::new(attempted))) }.encode_to_vec().into()
             }
         };

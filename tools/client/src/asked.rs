@@ -9,16 +9,17 @@ use tonic::service::Interceptor;
 use tonic::service::interceptor::InterceptedService;
 use tonic::{Request, Status};
 
+use crate::retry::Attempt;
+
 /// A channel whose calls say under which recovery epoch they are made.
-pub(crate) type Asked = InterceptedService<Channel, AskUnder>;
+pub type Asked = InterceptedService<Channel, AskUnder>;
 
 /// Says the recovery epoch that a call is made under: a node that has not heard of it refuses. Also declares that
 /// this client follows splits.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct AskUnder {
+pub struct AskUnder {
     pub(crate) epoch: u64,
-    /// The call and its number of earlier attempts.
-    pub(crate) attempt: Option<(u64, u32)>,
+    pub(crate) attempt: Option<Attempt>,
 }
 
 impl AskUnder {
@@ -30,7 +31,7 @@ impl AskUnder {
 impl Interceptor for AskUnder {
     fn call(&mut self, mut request: Request<()>) -> Result<Request<()>, Status> {
         request.metadata_mut().insert(RECOVERY_METADATA, MetadataValue::from(self.epoch));
-        if let Some(Ok(attempt)) = self.attempt.map(|(call, number)| format!("{call}:{number}").parse()) {
+        if let Some(Ok(attempt)) = self.attempt.map(|it| format!("{}:{}", it.call, it.abandoned).parse()) {
             request.metadata_mut().insert(ATTEMPT_METADATA, attempt);
         }
         request.metadata_mut().insert(SPLITS_METADATA, MetadataValue::from_static("1"));

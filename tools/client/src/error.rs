@@ -142,13 +142,22 @@ impl Error {
     }
 }
 
-/// What a gRPC status says; a status that is not the server's own is a passing failure.
+/// What a gRPC status says; most that are not the server's own are passing failures.
 pub(crate) fn detail_of(status: &tonic::Status) -> ErrorDetail {
     match evershard_proto::failure::detail_of(status) {
         Some(detail) => detail,
         _ if status.code() == Code::PermissionDenied => ErrorDetail {
             kind: ErrorKind::Invalid as i32,
             message: status.message().into(),
+            ..Default::default()
+        },
+        // gRPC's own refusal of a message above the size limit.
+        _ if status.code() == Code::OutOfRange => ErrorDetail {
+            kind: ErrorKind::TooLarge as i32,
+            message: format!(
+                "a message exceeds the size limit; send less in one call ({})",
+                status.message()
+            ),
             ..Default::default()
         },
         // Retried: one node may have a bad certificate, or not know a new token yet.

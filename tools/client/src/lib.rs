@@ -50,6 +50,8 @@ mod push;
 mod push_lane;
 mod replica_call;
 mod residuals;
+#[doc(hidden)]
+pub mod retry;
 mod routing_cache;
 mod scan;
 #[doc(hidden)]

@@ -30,7 +30,9 @@ impl Streams {
     pub async fn sync(&self, request: SyncStreamRequest) -> Result<SyncStreamReply, Error> {
         let request = SyncStreamRequest { worker: Some(self.worker), ..request };
         let (inner, ask) = (&self.client.inner, |channel| {
-            let mut client = StreamServiceClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
+            // A reply may list every partition twice: as held, and as open.
+            let mut client =
+                StreamServiceClient::new(channel).max_decoding_message_size(2 * MESSAGE_BYTES_MAX);
             let request = request.clone();
             async move { client.sync_stream(request).await }
         });

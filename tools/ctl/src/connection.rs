@@ -1,33 +1,35 @@
-//! Talks to the nodes of a cluster: finds one that answers, asks each, and tries again elsewhere while time is left.
+//! Talks to the nodes of a cluster, with the client's retry policy.
 
 use std::future::Future;
+use std::sync::OnceLock;
 use std::time::Duration;
 
-use evershard::services::Services;
+use evershard::retry::{Attempt, Retries, Round};
+use evershard::services::{Asked, Services};
 use evershard_proto::shard_command::CLUSTER_VERSION_NAMESPACES;
-use evershard_proto::v1::{GetRoutingRequest, Routing};
-use evershard_security::Connector;
+use evershard_proto::v1::{ErrorDetail, ErrorKind, GetRoutingRequest, Routing};
+use evershard_security::{Channel, Connector};
 use futures_util::future::select_all;
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, sleep, timeout};
 use tonic::transport::Endpoint;
 use tonic::{Code, Response, Status};
 
 use crate::cli::Global;
-use crate::error::{CtlError, is_not_initialized, is_transient, words};
+use crate::error::{CtlError, detail_of, is_transient, words};
 
 const CONNECT_MAX: Duration = Duration::from_secs(2);
 /// A process that stands still accepts connections and answers nothing: then the next node is asked.
 const KEEP_ALIVE_EVERY: Duration = Duration::from_secs(3);
 const KEEP_ALIVE_WITHIN: Duration = Duration::from_secs(5);
 const NEXT_ENDPOINT_AFTER: Duration = Duration::from_millis(500);
-const BACKOFF_FIRST: Duration = Duration::from_millis(50);
-const BACKOFF_MAX: Duration = Duration::from_secs(1);
+const NO_ANSWER: &str = "no answer";
 
 /// One node's services.
 #[derive(Debug, Clone)]
 pub(crate) struct Node {
     pub(crate) address: String,
-    services: Services,
+    channel: Channel,
+    services: Services<Asked>,
 }
 
 impl Node {
@@ -44,14 +46,23 @@ impl Node {
             .tcp_nodelay(true)
             .http2_keep_alive_interval(KEEP_ALIVE_EVERY)
             .keep_alive_timeout(KEEP_ALIVE_WITHIN);
-        Ok(Node { address: address.to_owned(), services: Services(connector.lazy(&endpoint)) })
+        let channel = connector.lazy(&endpoint);
+        Ok(Node {
+            address: address.to_owned(),
+            services: Services::for_attempt(channel.clone(), None),
+            channel,
+        })
+    }
+
+    fn for_attempt(self, attempt: Attempt) -> Self {
+        Node { services: Services::for_attempt(self.channel.clone(), Some(attempt)), ..self }
     }
 }
 
 impl std::ops::Deref for Node {
-    type Target = Services;
+    type Target = Services<Asked>;
 
-    fn deref(&self) -> &Services {
+    fn deref(&self) -> &Services<Asked> {
         &self.services
     }
 }
@@ -81,9 +92,17 @@ impl Connection {
         let ask = |skipped: usize| {
             let mut endpoints = endpoints.clone();
             endpoints.rotate_left(skipped);
+            let connector = &connector;
             async move {
                 sleep(NEXT_ENDPOINT_AFTER * skipped as u32).await;
-                first(&endpoints, deadline, global.timeout, "return its routing table", routing_of).await
+                first(
+                    &endpoints,
+                    connector,
+                    (deadline, global.timeout),
+                    "return its routing table",
+                    routing_of,
+                )
+                .await
             }
         };
         let attempts = (0..endpoints.len().max(1)).map(|skipped| Box::pin(ask(skipped)));
@@ -158,7 +177,7 @@ impl Connection {
         let mut nodes: Vec<_> = self.routing.nodes.iter().zip(&self.nodes).collect();
         nodes.sort_by_key(|(node, _)| (node.state == "down", node.id != self.routing.meta_leader_node));
         let nodes: Vec<Node> = nodes.into_iter().map(|(_, node)| node.clone()).collect();
-        first(&nodes, self.deadline, self.seconds, action, ask).await
+        first(&nodes, &self.connector, (self.deadline, self.seconds), action, ask).await
     }
 
     /// Asks any node, those known to be down last; on trouble that may pass the next one, until one answers or time is up.
@@ -175,7 +194,7 @@ impl Connection {
             self.routing.nodes.iter().any(|node| node.address == own.address && node.state == "down")
         };
         nodes.sort_by_key(is_down);
-        first(&nodes, self.deadline, self.seconds, action, ask).await
+        first(&nodes, &self.connector, (self.deadline, self.seconds), action, ask).await
     }
 }
 
@@ -185,70 +204,84 @@ async fn routing_of(node: Node) -> Result<Response<Routing>, Status> {
 }
 
 fn not_initialized() -> Status {
-    use evershard_proto::v1::{ErrorDetail, ErrorKind};
     let detail = ErrorDetail { kind: ErrorKind::NotInitialized.into(), ..Default::default() };
     let bytes = prost::Message::encode_to_vec(&detail);
     Status::with_details(tonic::Code::FailedPrecondition, "no cluster yet", bytes.into())
 }
 
+/// What a failed attempt means for the retry policy.
+fn failure_of(status: &Status) -> ErrorDetail {
+    let detail = detail_of(status).unwrap_or_default();
+    let kind = match detail.kind() {
+        // Another node may have a good certificate.
+        _ if status.code() == Code::Unauthenticated => ErrorKind::Unavailable,
+        ErrorKind::Unspecified if is_transient(status) => ErrorKind::Unavailable,
+        kind => kind,
+    };
+    ErrorDetail { kind: kind.into(), message: words(status), ..detail }
+}
+
+/// The first reply of any of `nodes`, or of a leader that they name, and its address.
 async fn first<T, F>(
     nodes: &[Node],
-    deadline: Instant,
-    seconds: u64,
+    connector: &Connector,
+    (deadline, seconds): (Instant, u64),
     action: &'static str,
     ask: impl Fn(Node) -> F,
 ) -> Result<(T, String), CtlError>
 where
     F: Future<Output = Result<Response<T>, Status>>,
 {
-    let mut backoff = BACKOFF_FIRST;
-    let mut tried: Vec<(String, String)> = Vec::new();
+    let (ask, denied) = (&ask, &OnceLock::new());
+    let attempt = move |address: String, attempt: Attempt, left: Duration| async move {
+        let unanswered =
+            |message| ErrorDetail { kind: ErrorKind::Unavailable.into(), message, ..Default::default() };
+        let known = nodes.iter().find(|node| node.address == address).cloned();
+        let node = known.map_or_else(|| Node::new(&address, connector), Ok);
+        let node = node.map_err(|error| unanswered(error.to_string()))?;
+        let reply = timeout(left, ask(node.for_attempt(attempt))).await;
+        reply.map_err(|_| unanswered(NO_ANSWER.into()))?.map_err(|status| {
+            if status.code() == Code::Unauthenticated {
+                denied.get_or_init(|| (address, words(&status)));
+            }
+            failure_of(&status)
+        })
+    };
+    let addresses: Vec<String> = nodes.iter().map(|node| node.address.clone()).collect();
+    let mut retries = Retries::until(deadline.into_std());
     loop {
-        let (mut empty, mut denied) = (None, None);
-        let mut transient = 0;
-        for node in nodes {
-            let problem = match timeout_at(deadline, ask(node.clone())).await {
-                Ok(Ok(reply)) => return Ok((reply.into_inner(), node.address.clone())),
-                Ok(Err(status)) if is_not_initialized(&status) => {
-                    empty.get_or_insert_with(|| node.address.clone());
-                    continue;
-                }
-                // Another node may have a good certificate.
-                Ok(Err(status)) if status.code() == Code::Unauthenticated => {
-                    denied = Some((node.address.clone(), words(&status)));
-                    continue;
-                }
-                Ok(Err(status)) if is_transient(&status) => words(&status),
-                Ok(Err(status)) => {
-                    return Err(CtlError::Refused {
-                        address: node.address.clone(),
-                        action,
-                        message: words(&status),
-                    });
-                }
-                Err(_) => "no answer".to_owned(),
-            };
-            transient += 1;
-            tried.retain(|(address, _)| *address != node.address);
-            tried.push((node.address.clone(), problem));
+        match retries.round(addresses.clone(), &attempt).await {
+            Round::Answered(reply, address) => return Ok((reply.into_inner(), address)),
+            Round::Refused(detail, address) => {
+                return Err(CtlError::Refused { address, action, message: detail.message });
+            }
+            Round::Failed => {}
         }
-        if let Some((address, message)) = denied {
+        if let Some((address, message)) = denied.get().cloned() {
             return Err(CtlError::Refused { address, action, message });
         }
         // Nodes that are not up yet may know a cluster; one that answers and knows none is the best there is.
-        if let Some(address) = empty
-            && (transient == 0 || Instant::now() >= deadline)
+        let is_empty = |(_, detail): &(String, ErrorDetail)| detail.kind() == ErrorKind::NotInitialized;
+        if let Some((address, _)) = retries.failures().iter().find(|failure| is_empty(failure))
+            && (retries.failures().iter().all(is_empty) || Instant::now() >= deadline)
         {
-            return Err(CtlError::NotInitialized { address });
+            return Err(CtlError::NotInitialized { address: address.clone() });
         }
-        if Instant::now() + backoff >= deadline {
-            let tried: Vec<String> =
-                tried.iter().map(|(address, problem)| format!("  {address}: {problem}")).collect();
-            return Err(CtlError::Unavailable { seconds, tried: tried.join("\n") });
-        }
-        sleep(backoff).await;
-        backoff = (backoff * 2).min(BACKOFF_MAX);
+        let Some(pause) = retries.pause() else {
+            return Err(CtlError::Unavailable {
+                seconds,
+                tried: list_failures(&addresses, retries.failures()),
+            });
+        };
+        sleep(pause).await;
     }
+}
+
+/// A line for each address, also for those that there was no time to ask.
+fn list_failures(addresses: &[String], failures: &[(String, ErrorDetail)]) -> String {
+    let asked = failures.iter().map(|(address, detail)| format!("  {address}: {}", detail.message));
+    let others = addresses.iter().filter(|address| failures.iter().all(|(asked, _)| asked != *address));
+    asked.chain(others.map(|address| format!("  {address}: {NO_ANSWER}"))).collect::<Vec<_>>().join("\n")
 }
 
 #[cfg(test)]

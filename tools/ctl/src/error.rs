@@ -193,11 +193,6 @@ fn is_plain_http(status: &Status) -> bool {
     status.message().starts_with("grpc-status header missing")
 }
 
-/// True when the node belongs to no cluster yet.
-pub(crate) fn is_not_initialized(status: &Status) -> bool {
-    detail_of(status).is_some_and(|detail| detail.kind() == ErrorKind::NotInitialized)
-}
-
 /// A status in words.
 pub(crate) fn words(status: &Status) -> String {
     let message = status.message();

@@ -206,6 +206,11 @@ impl AdminService for FakeNode {
         asked: Request<pb::DropTableRequest>,
     ) -> Result<Response<pb::DropTableReply>, Status> {
         assert_eq!((&*asked.get_ref().name, asked.get_ref().number), ("items", 3));
+        match asked.metadata().get(evershard_proto::ATTEMPT_METADATA).map(|attempt| attempt.as_bytes()) {
+            None => return Err(Status::invalid_argument("the attempt has no number")),
+            Some([.., b':', b'0']) => return Err(Status::unavailable("the first attempt is lost")),
+            Some(_) => {}
+        }
         Ok(Response::new(pb::DropTableReply { number: 3 }))
     }
 

@@ -75,6 +75,12 @@ async fn status_has_the_stable_shape_and_shows_dead_nodes() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_retry_has_a_higher_attempt_number() {
+    let output = ctl(&fake(true, true).await, &["table", "drop", "items", "--yes"]).await;
+    assert_eq!(output.status.code(), Some(0), "{}", stderr(&output));
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn one_living_endpoint_is_enough() {
     let node = fake(true, true).await;
     let output = ctl(&format!("{},{node}", dead()), &["status"]).await;

@@ -136,7 +136,10 @@ fn meta_command(payload: &[u8]) -> Words {
         Err(error) => return words("unknown", error.to_string()),
     };
     match command {
-        Command::Attempted(attempted) => meta_command(&attempted.command.unwrap_or_default().encode_to_vec()),
+        Command::Attempted(attempted) => match attempted.command {
+            Some(command) => meta_command(&command.encode_to_vec()),
+            None => words("attempt", "earlier attempts of its call are refused".to_owned()),
+        },
         Command::Init(init) => {
             words("cluster", format!("{} begins with {} nodes", init.cluster_id, init.nodes.len()))
         }
