@@ -13,7 +13,7 @@ use std::sync::OnceLock;
 const VARIABLE: &str = "EVERSHARD_MUTANT";
 
 /// What the variable takes.
-const NAMES: [(&str, Mutant); 47] = [
+const NAMES: [(&str, Mutant); 48] = [
     ("ack-before-fsync", Mutant::AckBeforeFsync),
     ("no-dedup", Mutant::NoDedup),
     ("sessions-left-out", Mutant::SessionsLeftOut),
@@ -47,6 +47,7 @@ const NAMES: [(&str, Mutant); 47] = [
     ("split-unmarked", Mutant::SplitUnmarked),
     ("merge-loses-run", Mutant::MergeLosesRun),
     ("release-forgets-offset", Mutant::ReleaseForgetsOffset),
+    ("full-stream-refuses", Mutant::FullStreamRefuses),
     ("answer-unsettled", Mutant::AnswerUnsettled),
     ("absence-kept", Mutant::AbsenceKept),
     ("size-of-memory", Mutant::SizeOfMemory),
@@ -132,6 +133,8 @@ pub enum Mutant {
     MergeLosesRun,
     /// A step that releases a stream's partition does not commit its offset.
     ReleaseForgetsOffset,
+    /// A full stream refuses new partitions, although the removal of deleted ones would make room.
+    FullStreamRefuses,
     /// Calls do not wait for the end of a BSP step whose workers were answered.
     AnswerUnsettled,
     /// An id is still remembered as absent after its row has left memory.

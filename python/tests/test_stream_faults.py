@@ -39,6 +39,17 @@ def train(job, source, events):
                 return
 
 
+@contextlib.contextmanager
+def one_node(binary, directory, version):
+    """A cluster at this cluster version."""
+    with contextlib.closing(Servers(directory)) as servers:
+        servers.start(1, Path(binary))
+        servers.endpoints = servers.urls[1]
+        options = ["--shards=1", "--replicas=1", f"--cluster-version={version}", f"--node=1={servers.urls[1]}"]
+        servers.ctl(Path(binary), "cluster", "init", *options)
+        yield servers
+
+
 @pytest.fixture
 def syncs(monkeypatch):
     """Waits for a few more exchanges with the job."""
@@ -97,23 +108,18 @@ def test_a_replaced_file_raises_after_a_restart_and_a_restore_until_a_seek(binar
 def test_offsets_of_an_older_cluster_version_get_fingerprints_once_it_is_raised(binary, tmp_path, syncs):
     (directory := tmp_path / "events").mkdir()
     write(directory / "a", [0, 1])
-    with contextlib.closing(Servers(tmp_path)) as servers:
-        servers.start(1, server := Path(binary))
-        servers.endpoints = servers.urls[1]
-        options = ["--shards=1", "--replicas=1", "--cluster-version=8", f"--node=1={servers.urls[1]}"]
-        servers.ctl(server, "cluster", "init", *options)
-        with es.connect(servers.endpoints) as cluster:
-            table, job, source = counter(cluster, "job"), cluster.job("job", 1), es.Files(directory, int)
-            with Team(job, source).start(0) as team:
-                team.until(lambda: is_trained(job, 1))
-                syncs(team)
-                assert clocks(job) == [1]
-            servers.ctl(server, "cluster", "raise-version", "--yes")
-            with Team(job, source).start(0) as team:
-                team.until(lambda: clocks(job) == [2])
-            (directory / "a").write_text("2\n3\n")
-            assert "replaced" in str(train_until_error(job, source))
-            assert counts(table, 4) == [1, 1, 0, 0]
+    with one_node(binary, tmp_path, 8) as servers, es.connect(servers.endpoints) as cluster:
+        table, job, source = counter(cluster, "job"), cluster.job("job", 1), es.Files(directory, int)
+        with Team(job, source).start(0) as team:
+            team.until(lambda: is_trained(job, 1))
+            syncs(team)
+            assert clocks(job) == [1]
+        servers.ctl(Path(binary), "cluster", "raise-version", "--yes")
+        with Team(job, source).start(0) as team:
+            team.until(lambda: clocks(job) == [2])
+        (directory / "a").write_text("2\n3\n")
+        assert "replaced" in str(train_until_error(job, source))
+        assert counts(table, 4) == [1, 1, 0, 0]
 
 
 def test_a_file_that_lost_untrained_lines_raises(small, name, tmp_path):
@@ -207,21 +213,36 @@ def test_a_directory_may_be_away_for_a_while(small, name, tmp_path, syncs):
         team.until(lambda: counts(table, 2) == [1, 1])
 
 
-def test_a_full_stream_resumes_after_its_partitions_were_replaced(small, name, monkeypatch):
+@pytest.mark.parametrize("version", [8, 9])
+def test_a_full_stream_resumes_after_its_partitions_were_replaced(binary, tmp_path, monkeypatch, version):
     def read(reader, count):
         names = [name for name, offset in reader.offsets.items() if not offset][:count]
         reader.offsets.update(dict.fromkeys(names, 10))
         return names, dict.fromkeys(names, 10)
 
     monkeypatch.setattr(LogReader, "read", read)
-    for prefix, count in [("old", 400), ("new", 16_000)]:
-        log, seen = Log(**{f"{prefix}{at}": [0] for at in range(count)}), []
-        with small.job(name, 1).worker(0) as worker:
-            for batch in es.Stream(Stoppable(log), count, 0).batches(worker):
-                worker.tick()
-                if len(seen := seen + batch) >= count:
-                    break
-        assert sorted(seen) == sorted(log.partitions)
+    with one_node(binary, tmp_path, version) as servers, es.connect(servers.endpoints) as cluster:
+        for prefix, count in [("old", 400), ("new", watch.PARTITIONS_MAX)]:
+            log, seen = Log(**{f"{prefix}{at}": [0] for at in range(count)}), []
+            with cluster.job("job", 1).worker(0) as worker:
+                for batch in es.Stream(Stoppable(log), count, 0).batches(worker):
+                    worker.tick()
+                    if len(seen := seen + batch) >= count:
+                        break
+            assert sorted(seen) == sorted(log.partitions)
+
+
+def test_a_stream_restarts_at_its_limits_and_is_refused_past_them(small, name):
+    table, job = counter(small, name), small.job(name, 1)
+    log = Log(**{f"{at:0255}": [] for at in range(watch.PARTITIONS_MAX)})
+    for event in (0, 1):
+        log.partitions["0" * 255].append(event)
+        train(job, log, 1)
+    assert counts(table, 2) == [1, 1]
+    # This listing exceeds the size of a request too.
+    log.partitions.update({f"{at:0255}": [] for at in range(40_000)})
+    with pytest.raises(es.InvalidArgument, match="at most 16384 partitions, and its source lists 40000"):
+        train(job, log, 1)
     es.ctl.run(small, "job", "remove", name, "--yes")
 
 

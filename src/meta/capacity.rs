@@ -4,7 +4,7 @@
 //! checked when a request arrives and never in apply, so concurrent requests can pass them a little. The manifest has room for that.
 
 use evershard_proto::limits::{JOB_STATE_BYTES_MAX, TABLE_SHARDS_MAX};
-use evershard_proto::v1::{MetaJob, MetaState};
+use evershard_proto::v1::{JobData, MetaJob, MetaState, PartitionLease};
 use prost::Message;
 
 use super::state::serving;
@@ -25,7 +25,24 @@ pub(crate) fn check_job_state(state: &MetaState, before: usize, after: usize) ->
     if after <= before {
         return Ok(());
     }
-    let needed = state.jobs.iter().map(bytes_of).sum::<usize>() + (after - before);
+    check_replacement(state, before, after)
+}
+
+/// Refuses to add partitions to a stream, if all jobs together would then exceed the limit.
+///
+/// Any other change passes, because a worker must lease a partition and report its end before it can remove it. The stream's
+/// forgotten partitions do not count, because additions are what drops them.
+pub(super) fn check_partitions(state: &MetaState, before: &JobData, after: &JobData) -> Result<(), String> {
+    if after.next == before.next {
+        return Ok(());
+    }
+    // Each has a tag and a length.
+    let bytes = |leases: &[PartitionLease]| leases.iter().map(|lease| 2 + lease.encoded_len()).sum::<usize>();
+    check_replacement(state, bytes(&before.open) + bytes(&before.forgotten), bytes(&after.open))
+}
+
+fn check_replacement(state: &MetaState, before: usize, after: usize) -> Result<(), String> {
+    let needed = (state.jobs.iter().map(bytes_of).sum::<usize>() + after).saturating_sub(before);
     if needed <= JOB_STATE_BYTES_MAX {
         return Ok(());
     }

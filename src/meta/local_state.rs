@@ -80,6 +80,12 @@ pub(crate) fn check(state: &LocalState) -> Result<(), String> {
     Ok(())
 }
 
+/// The bytes of the records that `new` takes the place of.
+pub(crate) fn replaced_bytes(job: &MetaJob, new: &LocalState) -> usize {
+    let replaced = job.local_states.iter().filter(|other| new.shared || other.rank == new.rank);
+    replaced.map(Message::encoded_len).sum()
+}
+
 pub(super) fn apply_set(state: &mut MetaState, set: SetLocalStateRequest) -> MetaOutcome {
     let (Some(worker), Some(new)) = (set.worker, set.state) else {
         return refused("the request to set a local state lacks its worker or the state");
@@ -199,6 +205,18 @@ mod tests {
         assert_eq!(lacking(&state), [0]);
         assert_eq!(run(&mut state, set(second, true, 2, &[7])).error, "");
         assert!(lacking(&state).is_empty());
+    }
+
+    #[test]
+    fn a_shared_record_frees_the_bytes_of_every_rank() {
+        let (mut state, workers) = job();
+        for worker in workers {
+            run(&mut state, set(worker, false, 1, &[7]));
+        }
+        let (job, own) = (&state.jobs[0], &state.jobs[0].local_states[0]);
+        assert_eq!(replaced_bytes(job, own), own.encoded_len());
+        let both = own.encoded_len() + job.local_states[1].encoded_len();
+        assert_eq!(replaced_bytes(job, &LocalState { shared: true, ..own.clone() }), both);
     }
 
     #[test]

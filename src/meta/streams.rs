@@ -11,7 +11,9 @@ use evershard_proto::v1::{
     ErrorKind, JobData, JobStream, MetaJob, MetaOutcome, MetaState, MetaWorker, PartitionLease,
     SeekStreamRequest, SourcePartition, StreamPartition, SyncStreamReply, SyncStreamRequest, WorkerState,
 };
+use evershard_storage::mutants::Mutant;
 
+use super::capacity::check_partitions;
 use super::jobs::{counts, live_worker, name_of, of_kind, policy};
 use super::partitions::{holder_of, is_finished, is_free, repeats_step};
 use super::state::{conflict, refused};
@@ -54,7 +56,7 @@ pub(super) fn describe(job: &MetaJob) -> Vec<StreamPartition> {
 }
 
 /// Leaves out what the job knows, and the ends that other workers report, so that little of a request is logged.
-pub(crate) fn keep_news(job: &MetaJob, request: &mut SyncStreamRequest) {
+fn keep_news(job: &MetaJob, request: &mut SyncStreamRequest) {
     let own = request.worker.as_ref().map(holder_of);
     let open = job.data.iter().flat_map(|data| &data.open);
     let known: HashMap<&str, &PartitionLease> = open.map(|lease| (lease.name.as_str(), lease)).collect();
@@ -66,11 +68,53 @@ pub(crate) fn keep_news(job: &MetaJob, request: &mut SyncStreamRequest) {
     });
 }
 
-/// The job's data after a request, and the reply.
+/// Cuts a request down to what the meta leader has to log. Returns the reply instead if the request changes nothing.
+///
+/// New partitions that do not fit are left out while the job has partitions that the source no longer lists. Workers remove
+/// those only after a reply, and report the new ones again. Replicas only see what remains, so this holds at every cluster
+/// version.
 ///
 /// # Errors
-/// CONFLICT if the job has other data; INVALID past a limit.
-pub(crate) fn synced(
+/// CONFLICT if the job has other data; INVALID or TOO_LARGE if the listing itself is past a limit.
+pub(crate) fn prepare(
+    state: &MetaState,
+    job: &MetaJob,
+    request: &mut SyncStreamRequest,
+) -> Result<Option<SyncStreamReply>, Refusal> {
+    let count = request.seen.len().max(request.gone.len()).max(request.returned.len());
+    if count > OPEN_PARTITIONS_MAX {
+        let what = format!(
+            "a stream has at most {OPEN_PARTITIONS_MAX} partitions, and its source lists {count}: remove those that \
+             were trained, or use fewer and larger ones"
+        );
+        return Err((ErrorKind::Invalid, what));
+    }
+    let none = JobData::default();
+    let before = job.data.as_ref().unwrap_or(&none);
+    let known: HashSet<&str> = before.open.iter().map(|lease| lease.name.as_str()).collect();
+    let listed = request.seen.iter().filter(|seen| known.contains(seen.name.as_str())).count();
+    let may_shrink = listed < known.len() && !Mutant::FullStreamRefuses.is_on();
+    let limit_additions = |request: &mut SyncStreamRequest, most: usize| {
+        let mut slots = 0..most;
+        request.seen.retain(|seen| known.contains(seen.name.as_str()) || slots.next().is_some());
+    };
+    keep_news(job, request);
+    if may_shrink {
+        limit_additions(request, OPEN_PARTITIONS_MAX.saturating_sub(known.len()));
+    }
+    let (mut after, mut reply) = synced(job, request, state.cluster_version)?;
+    if let Err(what) = check_partitions(state, before, &after) {
+        if !may_shrink {
+            return Err((ErrorKind::TooLarge, what));
+        }
+        limit_additions(request, 0);
+        (after, reply) = synced(job, request, state.cluster_version)?;
+    }
+    Ok((after == *before).then_some(reply))
+}
+
+/// The job's data after a request, and the reply.
+fn synced(
     job: &MetaJob,
     request: &SyncStreamRequest,
     cluster_version: u32,

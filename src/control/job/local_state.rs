@@ -50,8 +50,11 @@ impl LocalStates {
         let (new, state) = (request.state.clone().unwrap_or_default(), self.view.meta_state());
         local_state::check(&new).map_err(|what| RequestError::new(ErrorKind::Invalid, what))?;
         let job = state.jobs.iter().find(|job| Some(job.number) == request.worker.map(|worker| worker.job));
-        let known = job.and_then(|job| local_state::find(job, new.rank));
-        expect_job_room(&state, known.map_or(0, Message::encoded_len), new.encoded_len())?;
+        expect_job_room(
+            &state,
+            job.map_or(0, |job| local_state::replaced_bytes(job, &new)),
+            new.encoded_len(),
+        )?;
         let deadline = Instant::now() + RECORD_WITHIN;
         self.versions.require_cluster_version(CLUSTER_VERSION_WHOLE_JOBS, deadline).await?;
         self.proposer.propose_meta(Command::SetLocalState(request), deadline).await.map(drop)

@@ -4,20 +4,19 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use derive_new::new;
-use evershard_proto::limits::{OPEN_PARTITIONS_MAX, PARTITION_NAME_BYTES_MAX};
+use evershard_proto::limits::PARTITION_NAME_BYTES_MAX;
 use evershard_proto::shard_command::CLUSTER_VERSION_WHOLE_JOBS;
 use evershard_proto::v1::meta_command::Command;
 use evershard_proto::v1::{
     AwaitDemandRequest, ErrorKind, MetaJob, MetaWorker, SeekStreamRequest, SyncStreamReply,
     SyncStreamRequest, WorkerIdentity, WorkerState,
 };
-use prost::Message;
 
 use super::coordinator::{JobCoordinator, RECORD_WITHIN, WAIT_MAX, live};
 use super::{Holds, StepDriver};
 use crate::error::RequestError;
 use crate::meta::{steps, streams};
-use crate::node::group::{Proposer, VersionGate, expect_job_room, expect_short, expect_short_name};
+use crate::node::group::{Proposer, VersionGate, expect_short, expect_short_name};
 use crate::node::replica::MetaView;
 
 #[derive(new)]
@@ -34,26 +33,27 @@ impl Streams {
     /// A request that changes nothing is not logged, so a quiet stream writes nothing.
     pub(crate) async fn sync(&self, mut request: SyncStreamRequest) -> Result<SyncStreamReply, RequestError> {
         let worker = RequestError::need_worker(request.worker)?;
-        if request.seen.len().max(request.gone.len()).max(request.returned.len()) > OPEN_PARTITIONS_MAX {
-            let what = format!("a stream has at most {OPEN_PARTITIONS_MAX} partitions");
-            return Err(RequestError::new(ErrorKind::Invalid, what));
-        }
         // A deposed leader could return a partition that the worker has released.
         self.view.expect_current().await?;
         self.jobs.renew_worker_here(&worker)?;
         let state = self.view.meta_state();
         let (job, _) = live(&state, &worker)?;
-        streams::keep_news(job, &mut request);
-        let (data, reply) = streams::synced(job, &request, state.cluster_version)
-            .map_err(|(kind, what)| RequestError::new(kind, what))?;
-        if job.data.as_ref() == Some(&data) {
+        let prepared = streams::prepare(&state, job, &mut request);
+        if let Some(reply) = prepared.map_err(|(kind, what)| RequestError::new(kind, what))? {
             return Ok(reply);
         }
-        expect_job_room(&state, job.data.as_ref().map_or(0, Message::encoded_len), data.encoded_len())?;
         let deadline = Instant::now() + RECORD_WITHIN;
         self.versions.require_cluster_version(CLUSTER_VERSION_WHOLE_JOBS, deadline).await?;
-        let outcome = self.proposer.propose_meta(Command::SyncStream(request), deadline).await?;
-        Ok(outcome.stream.unwrap_or_default())
+        match self.proposer.propose_meta(Command::SyncStream(request), deadline).await {
+            Ok(outcome) => Ok(outcome.stream.unwrap_or_default()),
+            // Below cluster version 9, apply refuses if another worker's request took the free places first. A retry is
+            // prepared anew.
+            Err(error) if error.kind() == ErrorKind::Invalid => {
+                let what = format!("the stream changed during the request: {error}");
+                Err(RequestError::new(ErrorKind::Unavailable, what).retry_soon())
+            }
+            Err(error) => Err(error),
+        }
     }
 
     /// Waits until an idle worker has to end an empty step. Otherwise it ends none, because steps age rows and schedules.

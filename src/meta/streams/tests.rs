@@ -1,12 +1,15 @@
 //! A stream's partitions through the commands of a job.
 
+use evershard_proto::limits::JOB_STATE_BYTES_MAX;
 use evershard_proto::v1::meta_command::Command;
 use evershard_proto::v1::{
     CreateJob, DataPass, EndWorker, JobDefinition, JoinMetaJob, LeasePartitionRequest, MetaCommand,
     PartitionFingerprint, PartitionProgress, RecordTick, WorkerIdentity,
 };
+use prost::Message;
 
 use super::*;
+use crate::meta::capacity::WORKER_BYTES;
 use crate::meta::state::apply;
 
 struct Job(MetaState);
@@ -49,6 +52,23 @@ impl Job {
     fn sync(&mut self, request: SyncStreamRequest) -> Vec<(String, u64, bool)> {
         let held = self.run(Command::SyncStream(request)).stream.unwrap().held;
         held.into_iter().map(|one| (one.name, one.offset, one.surplus)).collect()
+    }
+
+    /// Like the meta leader. Returns the names of the partitions that the worker holds afterwards.
+    fn serve(&mut self, mut request: SyncStreamRequest) -> Result<Vec<String>, Refusal> {
+        request.removals =
+            self.0.jobs[0].data.as_ref().and_then(|data| data.stream).map_or(0, |it| it.removals);
+        let unlogged = prepare(&self.0, &self.0.jobs[0], &mut request)?;
+        let reply = unlogged.unwrap_or_else(|| self.run(Command::SyncStream(request)).stream.unwrap());
+        Ok(reply.held.into_iter().map(|one| one.name).collect())
+    }
+
+    /// Adds a job whose cursor leaves about this many bytes of the limit on all jobs.
+    fn leave_bytes(&mut self, free: usize) {
+        let used = self.data().encoded_len() + 3 * WORKER_BYTES;
+        let cursor = vec![0; JOB_STATE_BYTES_MAX - used - free].into();
+        let workers = vec![MetaWorker { cursor, ..MetaWorker::default() }];
+        self.0.jobs.push(MetaJob { number: 99, workers, ..MetaJob::default() });
     }
 
     fn tick(&mut self, worker: WorkerIdentity, partition: u32, offset: u64, finished: bool) -> String {
@@ -198,6 +218,46 @@ fn a_full_stream_adds_partitions_once_others_are_removed() {
     assert_eq!(job.data().forgotten.len(), 1);
     let after = job.sync(SyncStreamRequest { removals: 1, ..listing(worker, &["a"]) });
     assert_eq!((after.last(), job.data().forgotten.len()), (Some(&held("a", 0, false)), 0));
+}
+
+#[test]
+fn a_full_stream_restarts_at_every_cluster_version() {
+    for mut job in [Job::new(), Job::with_fingerprints()] {
+        let workers = [job.join(0), job.join(1)];
+        for worker in workers {
+            job.serve(numbered(worker, 0..OPEN_PARTITIONS_MAX - 1, 0)).unwrap();
+            assert_eq!(job.tick(worker, worker.rank, 10, false), "");
+        }
+        // The first two are replaced by three, and each worker can remove one.
+        let workers = [job.join(0), job.join(1)];
+        let replaced = |worker| numbered(worker, 2..OPEN_PARTITIONS_MAX + 2, 0);
+        for worker in workers {
+            assert_eq!(job.serve(replaced(worker)).unwrap()[0], worker.rank.to_string());
+            job.serve(SyncStreamRequest { gone: vec![worker.rank], ..replaced(worker) }).unwrap();
+        }
+        let held: HashSet<String> = workers.iter().flat_map(|it| job.serve(replaced(*it)).unwrap()).collect();
+        assert!(held == replaced(workers[0]).seen.into_iter().map(|seen| seen.name).collect());
+        let (kind, what) = job.serve(numbered(workers[0], 1..OPEN_PARTITIONS_MAX + 2, 0)).unwrap_err();
+        assert!(kind == ErrorKind::Invalid && what.contains("its source lists 16385"), "{what}");
+    }
+}
+
+#[test]
+fn a_stream_restarts_while_all_jobs_together_are_at_their_limit() {
+    for mut job in [Job::new(), Job::with_fingerprints()] {
+        let [old, new, more] = ["a".repeat(200), "b".repeat(150), "c".repeat(150)];
+        let worker = job.join(0);
+        job.serve(listing(worker, &[&old])).unwrap();
+        job.tick(worker, 0, 10, false);
+        // As after a restore: leasing the partition takes bytes.
+        job.0.jobs[0].data = crate::meta::partitions::committed(&job.0.jobs[0]);
+        job.leave_bytes(0);
+        let worker = job.join(0);
+        assert_eq!(job.serve(listing(worker, &[&new])).unwrap(), std::slice::from_ref(&old));
+        job.serve(SyncStreamRequest { gone: vec![0], ..listing(worker, &[]) }).unwrap();
+        assert_eq!(job.serve(listing(worker, &[&new])).unwrap(), std::slice::from_ref(&new));
+        assert_eq!(job.serve(listing(worker, &[&new, &more])).unwrap_err().0, ErrorKind::TooLarge);
+    }
 }
 
 #[test]

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from evershard._data.stream.source import CheckedReader, Stored, StreamReader, log
 from evershard._step.threads import Thread
+from evershard.errors import InvalidArgument
 
 if TYPE_CHECKING:
     from evershard._evershard import StreamHandle
@@ -19,6 +20,8 @@ SYNC_SECONDS = 1.0
 START_SECONDS, OUTAGE_SECONDS = 10.0, 300.0
 #: The process cannot exit during a poll.
 POLL_SECONDS = 1.0
+#: The cluster's limit. It cannot check a listing that exceeds the size of a request.
+PARTITIONS_MAX = 16_384
 
 
 class View(NamedTuple):
@@ -113,6 +116,11 @@ class Sync(_Watcher):
         surveys = 0
         while not self._is_stopped:
             listing, view = self._reader.partitions(), self.view
+            if len(listing) > PARTITIONS_MAX:
+                raise InvalidArgument(
+                    f"a stream has at most {PARTITIONS_MAX} partitions, and its source lists {len(listing)}: remove "
+                    "those that were trained, or use fewer and larger ones"
+                )
             unavailable = set(self._checked.unavailable if self._checked else ())
             # A partition that is new in the reply may be younger than the listing.
             missing = {held.number for held in view.held if held.name not in listing} if view else set()
