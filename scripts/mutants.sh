@@ -48,6 +48,7 @@ local-state-unchecked evershard::cluster roles::a_scoped_token_cannot_use_the_lo
 relay-skips-tls evershard-security connector::tests::a_relayed_connection_has_tls_up_to_the_server
 step-version-ignored evershard::cluster decided_steps::at_version_7_a_step_is_answered_only_after_its_end_is_logged
 full-stream-refuses evershard meta::streams::tests::a_full_stream_restarts_at_every_cluster_version
+loss-unnoticed evershard node::peer::loss::tests::a_tenth_is_noticed_within_twenty_seconds_and_until_it_ends
 answer-unsettled evershard::cluster decided_steps::an_answered_step_counts_once_although_its_end_is_not_logged
 size-of-memory evershard shard::tests::cold::the_row_count_is_exact_without_a_scan_when_rows_leave_memory_and_after_a_restart
 spilled-counted-twice evershard shard::tests::rules::max_rows_evicts_only_the_excess_while_rows_leave_memory_and_return

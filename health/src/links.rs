@@ -3,8 +3,8 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use evershard_proto::v1::NodeStatus;
 use evershard_proto::v1::peer_link::State;
+use evershard_proto::v1::{NodeStatus, PeerLink};
 
 use crate::finding::{list, subject};
 use crate::{Finding, Verdict};
@@ -16,31 +16,50 @@ pub struct LinkFault {
     pub node: u64,
     /// The other ends.
     pub peers: Vec<u64>,
-    state: State,
+    kind: Kind,
+}
+
+/// From the mildest to the worst.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Kind {
+    Slow,
+    Lossy,
+    SmallOnly,
+    Cut,
 }
 
 /// Explains the bad links among these nodes by as few nodes as a greedy choice finds.
 #[must_use]
 pub fn link_faults<'a>(nodes: impl IntoIterator<Item = &'a NodeStatus>) -> Vec<LinkFault> {
     let nodes: BTreeMap<u64, &NodeStatus> = nodes.into_iter().map(|status| (status.node, status)).collect();
-    let mut bad: BTreeMap<u64, BTreeMap<u64, State>> = BTreeMap::new();
-    for (node, status) in &nodes {
-        let links = status.links.iter().filter(|link| link.state() != State::Working);
-        for link in links.filter(|link| nodes.contains_key(&link.node)) {
-            for (from, to) in [(*node, link.node), (link.node, *node)] {
-                let state = bad.entry(from).or_default().entry(to).or_default();
-                *state = link.state().max(*state);
-            }
+    let links = nodes.values().flat_map(|status| status.links.iter().map(move |link| (status.node, link)));
+    let links: Vec<(u64, &PeerLink)> = links.filter(|(_, link)| nodes.contains_key(&link.node)).collect();
+    let lossy = links.iter().filter(|(_, link)| link.state() == State::Slow && link.loss_percent > 0);
+    let lossy_ends: BTreeSet<u64> = lossy.flat_map(|(node, link)| [*node, link.node]).collect();
+    let mut bad: BTreeMap<u64, BTreeMap<u64, Kind>> = BTreeMap::new();
+    for (node, link) in links {
+        // Lesser losses next to a lossy link show which of its ends is at fault.
+        let has_lossy_end = lossy_ends.contains(&node) || lossy_ends.contains(&link.node);
+        let kind = match link.state() {
+            State::Cut => Kind::Cut,
+            State::SmallOnly => Kind::SmallOnly,
+            _ if link.loss_percent > 0 && has_lossy_end => Kind::Lossy,
+            State::Slow => Kind::Slow,
+            State::Working => continue,
+        };
+        for (from, to) in [(node, link.node), (link.node, node)] {
+            let worst = bad.entry(from).or_default().entry(to).or_insert(kind);
+            *worst = kind.max(*worst);
         }
     }
     let mut faults = Vec::new();
     while let Some((&node, _)) = bad.iter().max_by_key(|(node, links)| (links.len(), Reverse(**node))) {
         let links = bad.remove(&node).unwrap_or_default();
-        let Some(&state) = links.values().max() else { break };
+        let Some(&kind) = links.values().max() else { break };
         for others in bad.values_mut() {
             others.remove(&node);
         }
-        faults.push(LinkFault { node, peers: links.into_keys().collect(), state });
+        faults.push(LinkFault { node, peers: links.into_keys().collect(), kind });
     }
     faults
 }
@@ -52,16 +71,21 @@ impl LinkFault {
     }
 
     pub(crate) fn finding(&self) -> Finding {
-        let (of_link, of_node, remedy) = match self.state {
-            State::SmallOnly => (
+        let (of_link, of_node, remedy) = match self.kind {
+            Kind::SmallOnly => (
                 "loses large messages",
                 "cannot exchange large messages with",
                 "check the MTU along the path",
             ),
-            State::Slow => {
+            Kind::Lossy => (
+                "loses packets",
+                "loses packets on its links to",
+                "check the network cards, cables and switch ports on the path, and their load",
+            ),
+            Kind::Slow => {
                 ("is too slow", "has slow links to", "check the path for congestion and packet loss")
             }
-            State::Cut | State::Working => {
+            Kind::Cut => {
                 ("is cut", "is cut off from", "check the network and the firewall rules between them")
             }
         };

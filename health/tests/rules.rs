@@ -235,7 +235,7 @@ fn with_links(state: peer_link::State, links: &[(u64, u64)]) -> Survey {
     let mut survey = cluster(3, 3);
     for &(from, node) in links {
         survey.node(from).ready = false;
-        survey.node(from).links.push(PeerLink { node, state: state.into() });
+        survey.node(from).links.push(PeerLink { node, state: state.into(), loss_percent: 0 });
     }
     survey
 }
@@ -254,10 +254,30 @@ fn the_node_or_link_at_fault_is_named() {
 }
 
 #[test]
+fn a_node_that_loses_packets_is_named_and_its_peers_are_not() {
+    use peer_link::State::{Slow, Working};
+    let losing = |links: &[(u64, u64, peer_link::State)]| {
+        let mut survey = cluster(3, 3);
+        for &(from, node, state) in links {
+            survey.node(from).links.push(PeerLink { node, state: state.into(), loss_percent: 4 });
+        }
+        survey
+    };
+    for other in [Slow, Working] {
+        let survey = losing(&[(1, 2, Slow), (2, 3, other)]);
+        survey.expect(Verdict::Degraded, &["node 2 loses packets on its links to nodes 1, 3"]);
+        assert_eq!(Vec::from_iter(judge(&survey).nodes.into_keys()), [2]);
+    }
+    losing(&[(1, 2, Slow)]).expect(Verdict::Degraded, &["the link between nodes 1 and 2 loses packets"]);
+    losing(&[(1, 2, Working), (2, 3, Working)]).expect(Verdict::Healthy, &[]);
+    with_links(Slow, &[(1, 2), (3, 2)]).expect(Verdict::Degraded, &["node 2 has slow links to nodes 1, 3"]);
+}
+
+#[test]
 fn links_to_a_dead_node_are_not_listed() {
     let mut survey = cluster(3, 3);
     survey.answers.remove(&3);
-    survey.node(1).links.push(PeerLink { node: 3, state: peer_link::State::Cut.into() });
+    survey.node(1).links.push(PeerLink { node: 3, state: peer_link::State::Cut.into(), loss_percent: 0 });
     survey.expect(Verdict::Degraded, &["node 3 is down", "the meta group and shard 0 have 2 of 3 voters"]);
 }
 

@@ -13,7 +13,7 @@ use std::sync::OnceLock;
 const VARIABLE: &str = "EVERSHARD_MUTANT";
 
 /// What the variable takes.
-const NAMES: [(&str, Mutant); 48] = [
+const NAMES: [(&str, Mutant); 49] = [
     ("ack-before-fsync", Mutant::AckBeforeFsync),
     ("no-dedup", Mutant::NoDedup),
     ("sessions-left-out", Mutant::SessionsLeftOut),
@@ -48,6 +48,7 @@ const NAMES: [(&str, Mutant); 48] = [
     ("merge-loses-run", Mutant::MergeLosesRun),
     ("release-forgets-offset", Mutant::ReleaseForgetsOffset),
     ("full-stream-refuses", Mutant::FullStreamRefuses),
+    ("loss-unnoticed", Mutant::LossUnnoticed),
     ("answer-unsettled", Mutant::AnswerUnsettled),
     ("absence-kept", Mutant::AbsenceKept),
     ("size-of-memory", Mutant::SizeOfMemory),
@@ -135,6 +136,8 @@ pub enum Mutant {
     ReleaseForgetsOffset,
     /// A full stream refuses new partitions, although the removal of deleted ones would make room.
     FullStreamRefuses,
+    /// A link that keeps losing packets counts as working.
+    LossUnnoticed,
     /// Calls do not wait for the end of a BSP step whose workers were answered.
     AnswerUnsettled,
     /// An id is still remembered as absent after its row has left memory.

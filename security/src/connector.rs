@@ -28,6 +28,12 @@ pub trait Tunnel: std::fmt::Debug + Send + Sync {
     fn open(&self) -> BoxFuture<DuplexStream, StdError>;
 }
 
+/// Sees the TCP connections of a channel.
+pub trait SocketObserver: std::fmt::Debug + Send + Sync {
+    /// Called for each new connection, before its first byte.
+    fn connected(&self, socket: &TcpStream);
+}
+
 /// Cheap to clone. The default has no credentials.
 #[derive(Debug, Clone)]
 pub struct Connector {
@@ -35,6 +41,7 @@ pub struct Connector {
     resolver: Resolver,
     namespace: Option<Arc<str>>,
     tunnel: Option<Arc<dyn Tunnel>>,
+    observer: Option<Arc<dyn SocketObserver>>,
 }
 
 #[derive(Debug, Clone)]
@@ -58,6 +65,7 @@ impl Connector {
             resolver: Resolver::default(),
             namespace: None,
             tunnel: None,
+            observer: None,
         }
     }
 
@@ -70,6 +78,7 @@ impl Connector {
             resolver: Resolver::default(),
             namespace: None,
             tunnel: None,
+            observer: None,
         }
     }
 
@@ -86,6 +95,12 @@ impl Connector {
     #[must_use]
     pub fn through(self, tunnel: Arc<dyn Tunnel>) -> Self {
         Connector { tunnel: Some(tunnel), ..self }
+    }
+
+    /// Shows its TCP connections to `observer`.
+    #[must_use]
+    pub fn observed_by(self, observer: Arc<dyn SocketObserver>) -> Self {
+        Connector { observer: Some(observer), ..self }
     }
 
     /// A channel that connects on first use, and again after a failure.
@@ -119,7 +134,11 @@ impl Connector {
             HttpConnector::new_with_resolver(AnsweringFirst { resolver: self.resolver.clone(), port });
         tcp.enforce_http(false);
         tcp.set_nodelay(true);
-        Ok(tcp.call(uri).await?.into_inner())
+        let socket = tcp.call(uri).await?.into_inner();
+        if let Some(observer) = &self.observer {
+            observer.connected(&socket);
+        }
+        Ok(socket)
     }
 
     fn uses_tls(&self, uri: &Uri) -> bool {

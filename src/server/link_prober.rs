@@ -1,4 +1,6 @@
 //! Probes the link to each other node with full-size messages. Pings are small, and pass where entries may not.
+//!
+//! The probes are also a steady flow of packets, of which the kernel counts how many are lost.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -6,23 +8,24 @@ use std::time::Duration;
 
 use derive_new::new;
 use evershard_proto::link::{full_size_probe, is_answer};
-use evershard_proto::v1::ProbeRequest;
 use evershard_proto::v1::link_service_client::LinkServiceClient;
 use evershard_proto::v1::peer_link::State;
+use evershard_proto::v1::{ProbeReply, ProbeRequest};
 use evershard_security::Channel;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::config::ServerConfig;
-use crate::node::peer::{Links, PeerClients};
+use crate::node::peer::{Links, PeerClients, PeerReport, TcpCounters};
 use crate::node::replica::MetaView;
 use crate::process::ticker::sleep_unless;
 
 const PROBE_EVERY: Duration = Duration::from_millis(400);
 
-/// The nodes that a peer does not reach. An older build does not say.
-type Report = Option<Vec<u64>>;
+/// An older build gives none.
+type Report = Option<PeerReport>;
+type Connection = (LinkServiceClient<Channel>, Arc<TcpCounters>);
 
 #[derive(new)]
 pub(super) struct LinkProber {
@@ -50,21 +53,26 @@ impl LinkProber {
     async fn watch(self: Arc<Self>, node: u64, address: String) -> u64 {
         let is_listed =
             || self.view.meta_state().nodes.iter().any(|it| it.id == node && it.address == address);
-        let mut client = None;
+        let mut connection = None;
         while is_listed() {
             let began = Instant::now();
-            let (state, unreached) = match self.probe(&mut client, &address, full_size_probe()).await {
-                Some(unreached) => (State::Working, unreached),
+            let (state, report) = match self.probe(&mut connection, &address, full_size_probe()).await {
+                Some(report) => {
+                    if let Some(segments) = connection.as_ref().and_then(|(_, counters)| counters.take()) {
+                        self.links.record_segments(node, segments);
+                    }
+                    (State::Working, report)
+                }
                 None => {
                     self.links.record_failure(node);
-                    match self.probe(&mut client, &address, ProbeRequest::default()).await {
-                        Some(unreached) => (State::SmallOnly, unreached),
+                    match self.probe(&mut connection, &address, ProbeRequest::default()).await {
+                        Some(report) => (State::SmallOnly, report),
                         None if self.view.reaches(node) => (State::Slow, None),
                         None => (State::Cut, None),
                     }
                 }
             };
-            self.links.record_round(node, state, unreached);
+            self.links.record_round(node, state, report);
             sleep_until(began + PROBE_EVERY).await;
         }
         self.links.forget(node);
@@ -74,17 +82,20 @@ impl LinkProber {
     /// `None` without an answer, which also ends the connection.
     async fn probe(
         &self,
-        kept: &mut Option<LinkServiceClient<Channel>>,
+        kept: &mut Option<Connection>,
         address: &str,
         request: ProbeRequest,
     ) -> Option<Report> {
-        let mut client = kept.take().or_else(|| self.peers.link(address).ok())?;
-        let unreached = match timeout(self.links.probe_within(), client.probe(request)).await.ok()? {
-            Ok(reply) => Some(reply.into_inner().unreached),
+        let (mut client, counters) = kept.take().or_else(|| self.peers.link(address).ok())?;
+        let report = match timeout(self.links.probe_within(), client.probe(request)).await.ok()? {
+            Ok(reply) => {
+                let ProbeReply { unreached, lossy, .. } = reply.into_inner();
+                Some(PeerReport { unreached, lossy })
+            }
             Err(status) if is_answer(&status) => None,
             Err(_) => return None,
         };
-        *kept = Some(client);
-        Some(unreached)
+        *kept = Some((client, counters));
+        Some(report)
     }
 }

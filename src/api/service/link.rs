@@ -33,7 +33,11 @@ impl LinkService for LinkHandler {
 
     async fn probe(&self, request: Request<ProbeRequest>) -> Result<Response<ProbeReply>, Status> {
         let padding = request.into_inner().padding;
-        Ok(Response::new(ProbeReply { padding, unreached: self.links.unreached() }))
+        Ok(Response::new(ProbeReply {
+            padding,
+            unreached: self.links.unreached(),
+            lossy: self.links.lossy(),
+        }))
     }
 
     async fn tunnel(

@@ -9,7 +9,8 @@
 //! A node whose certificate has expired avoids leading like a full one, because no client can connect to it.
 //!
 //! A node that cannot send full-size messages to a quorum hands over and does not stand, while another voter can. One
-//! that only has more failing links than another voter hands over and still stands (`LinkMap::better_than`).
+//! that only has more failing links than another voter, or needs lossy links for a quorum, hands over and still stands
+//! (`LinkMap::better_than`).
 //!
 //! A leader also refuses pushes when so many of its followers' disks are below their marks that only they could make the
 //! quorum: what those have left is for what a group needs to live.
@@ -105,7 +106,7 @@ impl DiskKeeper {
             || view.is_stalled
             || self.liveness.hears_of_full()
             || !unflushed.is_empty()
-            || links.failures(self.config.node_id) > 0;
+            || links.is_impaired(self.config.node_id);
         if !is_troubled && !std::mem::replace(&mut memory.was_troubled, is_troubled) {
             return;
         }

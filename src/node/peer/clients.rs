@@ -5,6 +5,7 @@
 //! Not here: the lanes of the raft crate (they have connections of their own).
 
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use derive_new::new;
@@ -28,6 +29,7 @@ use tonic::service::interceptor::InterceptedService;
 use tonic::transport::Endpoint;
 
 use super::epoch::RecoveryEpoch;
+use super::tcp_counters::TcpCounters;
 use crate::error::RequestError;
 
 /// Asks `GetNodeStatus` to leave out the state of the replicas. Older builds ignore it.
@@ -115,8 +117,13 @@ impl PeerClients {
     }
 
     /// On a new connection, which a lost probe may block without harm to other calls.
-    pub(crate) fn link(&self, address: &str) -> Result<LinkServiceClient<Channel>, RequestError> {
-        Ok(LinkServiceClient::new(self.connector.lazy(&endpoint(address)?)))
+    pub(crate) fn link(
+        &self,
+        address: &str,
+    ) -> Result<(LinkServiceClient<Channel>, Arc<TcpCounters>), RequestError> {
+        let counters = Arc::new(TcpCounters::default());
+        let connector = self.connector.clone().observed_by(counters.clone());
+        Ok((LinkServiceClient::new(connector.lazy(&endpoint(address)?)), counters))
     }
 
     /// A bare connection to `address`.

@@ -11,10 +11,18 @@ use evershard_proto::v1::{PeerLink, RelayedClient};
 use parking_lot::Mutex;
 
 use super::link_map::LinkMap;
+use super::loss::{Loss, Segments};
 use crate::config::ServerConfig;
 
 const PROBE_WITHIN_MIN: Duration = Duration::from_millis(700);
 const TUNNELS_MAX: usize = 2048;
+
+/// What a peer says of its own links. An older build lists no lossy ones.
+#[derive(Debug)]
+pub(crate) struct PeerReport {
+    pub(crate) unreached: Vec<u64>,
+    pub(crate) lossy: Vec<u64>,
+}
 
 #[derive(Debug, Default)]
 struct Link {
@@ -22,8 +30,9 @@ struct Link {
     fails: bool,
     /// The outcome of the last rounds, and how many in a row had it.
     outcome: (State, u32),
-    /// The nodes that the peer does not reach, and when it said so.
-    report: Option<(Instant, Vec<u64>)>,
+    loss: Loss,
+    /// The peer's last report, and when it came.
+    report: Option<(Instant, PeerReport)>,
 }
 
 #[derive(new)]
@@ -60,12 +69,17 @@ impl Links {
         self.peers.lock().entry(node).or_default().fails = true;
     }
 
-    pub(crate) fn record_round(&self, node: u64, state: State, unreached: Option<Vec<u64>>) {
+    /// Adds the segments of a full-size probe that was answered.
+    pub(crate) fn record_segments(&self, node: u64, segments: Segments) {
+        self.peers.lock().entry(node).or_default().loss.record(segments);
+    }
+
+    pub(crate) fn record_round(&self, node: u64, state: State, report: Option<PeerReport>) {
         let mut peers = self.peers.lock();
         let link = peers.entry(node).or_default();
         link.fails = state != State::Working;
         link.outcome = (state, if link.outcome.0 == state { link.outcome.1.saturating_add(1) } else { 1 });
-        link.report = unreached.map(|nodes| (Instant::now(), nodes)).or(link.report.take());
+        link.report = report.map(|report| (Instant::now(), report)).or(link.report.take());
     }
 
     pub(crate) fn forget(&self, node: u64) {
@@ -77,12 +91,17 @@ impl Links {
         self.peers.lock().iter().filter(|(_, link)| link.fails).map(|(node, _)| *node).collect()
     }
 
+    /// The nodes to which probes keep losing packets.
+    pub(crate) fn lossy(&self) -> Vec<u64> {
+        self.peers.lock().iter().filter(|(_, link)| link.loss.is_lossy()).map(|(node, _)| *node).collect()
+    }
+
     pub(crate) fn map(&self) -> LinkMap {
         let (mut map, fresh_for) = (LinkMap::default(), 3 * self.probe_within());
-        map.add(self.config.node_id, self.unreached());
+        map.add(self.config.node_id, &self.unreached(), &self.lossy());
         for (node, link) in self.peers.lock().iter() {
-            if let Some((_, unreached)) = link.report.as_ref().filter(|(at, _)| at.elapsed() < fresh_for) {
-                map.add(*node, unreached.iter().copied());
+            if let Some((_, report)) = link.report.as_ref().filter(|(at, _)| at.elapsed() < fresh_for) {
+                map.add(*node, &report.unreached, &report.lossy);
             }
         }
         map
@@ -94,9 +113,10 @@ impl Links {
             let state = match link.outcome {
                 (State::Cut, _) if !answers_pings(node) => State::Cut,
                 (state @ State::SmallOnly, 2..) | (state @ State::Slow, 3..) => state,
+                _ if link.loss.is_lossy() => State::Slow,
                 _ => State::Working,
             };
-            PeerLink { node, state: state.into() }
+            PeerLink { node, state: state.into(), loss_percent: link.loss.percent() }
         };
         self.peers.lock().iter().map(describe).collect()
     }
