@@ -68,6 +68,7 @@ mod out_of_memory;
 mod power_cut;
 #[cfg(feature = "failpoints")]
 mod quotas;
+#[cfg(feature = "failpoints")]
 mod reads_of_copies;
 #[cfg(feature = "failpoints")]
 mod rebuild_under_load;
