@@ -17,7 +17,7 @@ use evershard_storage::mutants::Mutant;
 use parking_lot::Mutex;
 
 use super::peer::PeerClients;
-use super::replica::Replicas;
+use super::replica::{Replicas, ShardReplica};
 use crate::config::ServerConfig;
 use crate::error::RequestError;
 use crate::meta::namespaces;
@@ -95,7 +95,7 @@ impl Usage {
         let is_counted = |group: &GroupPlacement| {
             self.replicas
                 .shard(group.group)
-                .is_ok_and(|it| it.is_complete() && it.machine.rows().are_counted())
+                .is_ok_and(|it| has_all_rows(it.as_ref()) && it.machine.rows().are_counted())
         };
         if serving(state).any(is_counted) { Ok(()) } else { self.ask_another_node(state).await }
     }
@@ -158,7 +158,7 @@ impl Usage {
     fn count<'a>(&self, state: &MetaState, tables: impl Iterator<Item = &'a MetaTable>) -> Option<u64> {
         let tables: Vec<u32> = tables.map(|table| table.number).collect();
         let of_shard = |group: &GroupPlacement| {
-            let replica = self.replicas.shard(group.group).ok().filter(|it| it.is_complete())?;
+            let replica = self.replicas.shard(group.group).ok().filter(|it| has_all_rows(it))?;
             let share = (group.range_end - group.range_start) as f64 / u64::MAX as f64;
             let (schemas, set) = (replica.machine.rows().schemas(), replica.machine.rows().read());
             let mut bytes = 0.0;
@@ -176,6 +176,11 @@ impl Usage {
             serving(state).filter_map(of_shard).reduce(|sum, shard| (sum.0 + shard.0, sum.1 + shard.1))?;
         Some((bytes / covered).round() as u64)
     }
+}
+
+/// False while a split, a restore, a move or a rebuild is still filling it.
+fn has_all_rows(replica: &ShardReplica) -> bool {
+    replica.is_complete() && replica.raft.has_applied_promotion()
 }
 
 fn byte_quota(state: &MetaState, namespace: &str) -> Option<u64> {

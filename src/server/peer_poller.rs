@@ -18,6 +18,7 @@ const HEARING_PAUSE: Duration = Duration::from_secs(1);
 
 /// Passes the status of peers to the components that need it.
 #[derive(new)]
+#[allow(clippy::too_many_arguments)] // One per handle.
 pub(super) struct PeerPoller {
     config: Arc<ServerConfig>,
     peers: Arc<PeerClients>,

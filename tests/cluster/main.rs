@@ -66,7 +66,6 @@ mod optimizer_state;
 mod order_and_atomicity;
 mod out_of_memory;
 mod power_cut;
-#[cfg(feature = "failpoints")]
 mod quotas;
 #[cfg(feature = "failpoints")]
 mod reads_of_copies;
