@@ -12,8 +12,8 @@ fn scarce(seed: u64, nodes: u64, steps: &[Value]) -> Value {
     history
 }
 
-fn write_bulk() -> Value {
-    step(0, json!({"write": {"table": "bulk", "change": "push", "times": 1, "salt": 1}}))
+fn write_bulk(times: u64) -> Value {
+    step(0, json!({"write": {"table": "bulk", "change": "push", "times": times, "salt": 1}}))
 }
 
 #[test]
@@ -22,12 +22,17 @@ fn sizes_are_exact_and_only_the_rule_in_force_evicts() {
         println!("seed {seed}");
         let change =
             |salt: u64| step(0, json!({"change-rules": {"table": "max-rows", "times": 10, "salt": salt}}));
-        Run::of(&scarce(seed, 1, &[write_bulk(), change(seed), change(seed + 10)])).expect_valid();
+        Run::of(&scarce(seed, 1, &[write_bulk(1), change(seed), change(seed + 10)])).expect_valid();
     }
 }
 
 #[test]
 fn a_rebuilt_replica_answers_with_all_older_rows() {
     let wipe = step(0, json!({"wipe": {"node": 1, "is_read": true}}));
-    Run::of(&scarce(1, 3, &[write_bulk(), wipe, step(0, json!({"read-any": {"node": 1}}))])).expect_valid();
+    let mut history = scarce(1, 3, &[write_bulk(12), wipe, step(0, json!({"read-any": {"node": 1}}))]);
+    // The replica is rebuilt from the log, which it receives faster than it can apply it.
+    history["setup"]["scarcity"]["waits_for_flushes"] = json!(true);
+    let flags = history["setup"]["server_args"].as_array_mut().unwrap();
+    flags.retain(|flag| !flag.as_str().unwrap().starts_with("--log-retain-bytes"));
+    Run::of(&history).expect_valid();
 }
