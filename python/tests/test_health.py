@@ -42,7 +42,8 @@ def page(cluster, node, path):
 
 
 def eventually(check):
-    deadline = time.monotonic() + 40
+    # A starved node measures its tables only once a minute.
+    deadline = time.monotonic() + 90
     while time.monotonic() < deadline:
         try:
             return check()
