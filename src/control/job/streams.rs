@@ -47,7 +47,7 @@ impl Streams {
         match self.proposer.propose_meta(Command::SyncStream(request), deadline).await {
             Ok(outcome) => Ok(outcome.stream.unwrap_or_default()),
             // Below cluster version 9, apply refuses if another worker's request took the free places first. A retry is
-            // prepared anew.
+            // prepared again.
             Err(error) if error.kind() == ErrorKind::Invalid => {
                 let what = format!("the stream changed during the request: {error}");
                 Err(RequestError::new(ErrorKind::Unavailable, what).retry_soon())
