@@ -17,8 +17,8 @@ from evershard._step.threads import Local
 #: Vectorized kernels need aligned operands.
 _ALIGNMENT = 64
 _CHANGED = (
-    "ids on the device were changed inside forward() by a write that PyTorch does not record, such as a collective or "
-    "a custom kernel, so a lookup used their old values: look up a clone() of them after that write"
+    "ids on the device changed while forward() was running, by a write from outside it, so a lookup used their old "
+    "values: finish the writes of other threads and streams before the call, or pass it a clone() of the ids"
 )
 #: For each device, flags on it that the next `Download` reads.
 _unchecked = Local(flags=dict)

@@ -21,7 +21,6 @@ from torch.utils.hooks import RemovableHandle
 from evershard._torch.bus import upload
 from evershard._torch.compat import private
 from evershard._torch.gradient import Gradient, PendingRows, SparseRows
-from evershard._torch.host_copies import watch_aliases
 from evershard._torch.occurrences import Counts, Occurrences, combined
 from evershard._torch.remote import MAX_PULL_BYTES, REMEDY, Remote, find, unchanged
 
@@ -216,8 +215,6 @@ class Handle(Remote, nn.Parameter):  # type: ignore[misc]
         like = _empty_like(convert(self.like))
         if (like.dtype, like.device) != (self.like.dtype, self.like.device):
             self.like, self._grad_view = like, None
-            if not like.is_cpu:
-                watch_aliases()
             with private.no_dispatch():
                 unchanged(torch.Tensor.data.__set__, (self, like))
                 # The hidden gradient must have the parameter's dtype.

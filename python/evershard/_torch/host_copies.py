@@ -1,18 +1,12 @@
 """Reads ids from an accelerator once in a model's call, however many views of them are used.
 
 Each read waits for the device. A view such as ``ids[:, 3]`` is recognized by its storage and version, and comes from
-an earlier read. Some writes leave the version as it is, and three rules cover them:
-
-- Ids whose ``.data`` the program has used are read at each lookup.
-- So are all ids in a model's first calls. If they differ from the earlier read, as after a collective or a custom
-  kernel, that holds for all its calls.
-- In later calls the device compares the ids with the earlier read. If they differ, the call raises.
+an earlier read. Some writes leave the version as it is, so lookups share a read only in a call that cannot make such
+a write (reach.py). The device still compares the ids, so that a race with another thread gives no wrong rows.
 """
 
 from __future__ import annotations
 
-import collections
-import contextlib
 import threading
 from collections.abc import Sequence
 from typing import NamedTuple
@@ -21,14 +15,9 @@ import torch
 
 from evershard._torch import bus
 from evershard._torch.compat import private
-from evershard._torch.compat.table import watch_data
 
 #: A read includes other elements of the storage up to this total, because a batch may be part of a whole dataset.
 _SPAN_MAX = 1 << 20
-_MODES_MAX = 64
-_INTEGERS = (torch.int64, torch.int32, torch.int16, torch.int8, torch.uint8)
-#: An attribute of a storage that has tensors with separate versions.
-_SHARED = "has_unversioned_alias"
 
 
 class _Copy(NamedTuple):
@@ -50,42 +39,40 @@ class _Copy(NamedTuple):
         return flat.as_strided(tensor.shape, tensor.stride(), flat.storage_offset() + _span(tensor)[0] - self.start)
 
 
-class History:
-    """What the calls of one model have shown."""
-
-    def __init__(self) -> None:
-        #: The last modes in which a call has read its ids again.
-        self.checked: collections.deque[tuple] = collections.deque(maxlen=_MODES_MAX)
-        self.has_unversioned_writes = False
-
-
 class HostCopies:
-    """What one call has read. Calls with an equal `mode` probably read and write in the same order."""
+    """What one call has read.
 
-    def __init__(self, history: History, mode: tuple) -> None:
+    Args:
+        reachable: the result of `reach.tensors_of`. With None, each lookup reads its ids.
+    """
+
+    def __init__(self, reachable: list[torch.Tensor] | None) -> None:
         self._copies: dict[tuple, _Copy] = {}
-        self._history, self._mode = history, mode
-        self._reads_again = history.has_unversioned_writes or mode not in history.checked
+        self._reachable, self._versions = reachable, list(map(private.version_of, reachable or ()))
+        #: Whether a lookup had its ids on a device.
+        self.has_ids = False
 
     def read(self, tensors: Sequence[torch.Tensor], may_be_old: bool) -> list[torch.Tensor]:
         """The tensors on the host, with at most one copy. The results must not be changed."""
         results = list(tensors)
         missing: dict[tuple, list[int]] = {}
-        alone, earlier = [], {}
+        alone = []
+        # Tensors may share their memory and not their version.
+        versions = list(map(private.version_of, self._reachable or ()))
+        if versions != self._versions:
+            self._copies, self._versions = {}, versions
         for at, tensor in enumerate(tensors):
             if tensor.is_cpu:
                 continue
+            self.has_ids |= not may_be_old
             # An inference tensor has no version.
-            if tensor.is_inference() or not tensor.numel() or not (may_be_old or _is_watched(tensor)):
+            if tensor.is_inference() or not tensor.numel() or (self._reachable is None and not may_be_old):
                 alone.append(at)
                 continue
             key = (tensor.device, tensor.dtype, tensor.data_ptr() - tensor.storage_offset() * tensor.element_size())
             copy = self._copies.get(key)
             if copy is None or not copy.has(tensor):
                 missing.setdefault(key, []).append(at)
-            elif self._reads_again and not may_be_old:
-                alone.append(at)
-                earlier[at] = copy.part(copy.values, tensor)
             else:
                 results[at] = copy.part(copy.values, tensor)
                 if not may_be_old:
@@ -106,30 +93,7 @@ class HostCopies:
                 results[at] = copy.part(values, tensors[at])
         for at, values in zip(alone, read[len(started) :]):
             results[at] = values
-        if earlier and self._mode not in self._history.checked:
-            self._history.checked.append(self._mode)
-        for at, values in earlier.items():
-            self._history.has_unversioned_writes |= not torch.equal(values, results[at])
         return results
-
-
-def watch_aliases() -> None:
-    """From now on, notes the ids whose ``.data`` is used. Programs without a device never call this."""
-    watch_data(_note_alias)
-
-
-def _note_alias(alias: torch.Tensor) -> None:
-    if type(alias) is torch.Tensor and alias.dtype in _INTEGERS and not alias.is_cpu:
-        # Sparse tensors and those of `torch.func` have no storage.
-        with contextlib.suppress(RuntimeError, AttributeError):
-            setattr(alias.untyped_storage(), _SHARED, True)
-
-
-def _is_watched(tensor: torch.Tensor) -> bool:
-    """Whether it has ids, and ``.data`` cannot have changed them."""
-    watch_aliases()
-    storage = private.lasting_storage(tensor) if tensor.dtype in _INTEGERS else None
-    return storage is not None and not hasattr(storage, _SHARED)
 
 
 def _span(tensor: torch.Tensor) -> tuple[int, int]:
@@ -155,15 +119,16 @@ class _Call(threading.local):
 _call = _Call()
 
 
-def begin_call(history: History, mode: tuple) -> None:
+def begin_call(reachable: list[torch.Tensor] | None) -> None:
     """A buffer of ids may be filled in any way between two calls."""
-    _call.copies = HostCopies(history, mode)
+    _call.copies = HostCopies(reachable)
 
 
-def end_call() -> None:
-    """Raises if a lookup has used old ids."""
-    _call.copies = None
+def end_call() -> bool:
+    """Returns whether a lookup had its ids on a device. Raises if one has used old ids."""
+    copies, _call.copies = _call.copies, None
     bus.check_unchanged()
+    return copies is not None and copies.has_ids
 
 
 def on_host(tensors: Sequence[torch.Tensor], may_be_old: bool = False) -> list[torch.Tensor]:

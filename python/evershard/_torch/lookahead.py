@@ -19,7 +19,7 @@ import numpy as np
 import torch
 from torch import nn
 
-from evershard._torch import compiled_layers, host_copies
+from evershard._torch import compiled_layers, host_copies, reach
 from evershard._torch.ahead import (
     batch_prediction,
     claim,
@@ -75,7 +75,7 @@ class _DeviceUse:
     """What a module's calls have shown about their inputs and its device."""
 
     def __init__(self) -> None:
-        self.ids = host_copies.History()
+        self.has_ids = False
         self.operands: list[Path] = []
 
 
@@ -124,7 +124,7 @@ class Lookahead:
             _enter(self, (*args, *kwargs.values()))
             return type(self.module).forward(self.module, *args, **kwargs)
         finally:
-            _leave(depth)
+            _leave(self, depth)
 
 
 def take_prepared(module: Any, input: Any) -> torch.Tensor | None:
@@ -202,9 +202,7 @@ def _depth(owner: Lookahead) -> int:
 def _enter(owner: Lookahead, arguments: tuple) -> None:
     with Span("lookup"):
         if not _state.calls:
-            # The ids of these paths are read before `forward`, which may write to them before its first lookup.
-            mode = (owner.module.training, torch.is_grad_enabled(), *owner.plan.expected[1])
-            host_copies.begin_call(owner.device_use.ids, mode)
+            host_copies.begin_call(reach.tensors_of(owner.module, arguments) if owner.device_use.has_ids else None)
         prediction = Prediction(arguments, owner.plan, batch_prediction())
         _state.calls.append((owner, prediction))
         expected, pulled = prediction.expected(), _state.pulled
@@ -212,11 +210,11 @@ def _enter(owner: Lookahead, arguments: tuple) -> None:
 
 
 @eager
-def _leave(depth: int) -> None:
+def _leave(caller: Lookahead, depth: int) -> None:
     for owner, prediction in _state.calls[depth:]:
         owner.plan.update(prediction)
     if not depth and _state.operands is not None:
-        _state.calls[0][0].device_use.operands, _state.operands = _state.operands.used, None
+        caller.device_use.operands, _state.operands = _state.operands.used, None
     del _state.calls[depth:]
     if not depth:
         _state.pulled.clear()
@@ -224,7 +222,7 @@ def _leave(depth: int) -> None:
         _state.modules.clear()
         has_unused = bool(_state.unused)
         _state.unused.clear()
-        host_copies.end_call()
+        caller.device_use.has_ids |= host_copies.end_call()
         if has_unused:
             start_upcoming()
 

@@ -2,6 +2,7 @@
 
 import contextlib
 import copy
+import ctypes
 import threading
 
 import numpy as np
@@ -14,7 +15,7 @@ from torch_models import ADAGRAD, DIM, ROWS, on_ranks
 
 import evershard as es
 import evershard.torch as est
-from evershard._torch import ahead
+from evershard._torch import ahead, reach
 
 STEPS = 5
 counted = pytest.mark.skipif(traffic is None, reason="only the simulated device counts its copies")
@@ -222,42 +223,34 @@ def test_a_write_through_an_earlier_alias_counts(small, name, is_assigned):
 
 @pytest.mark.parametrize("place", ["between", "before"])
 @pytest.mark.parametrize("write", [write_to_storage, write_and_keep_version])
-def test_a_model_that_writes_in_other_unrecorded_ways_reads_at_each_lookup(small, name, write, place):
-    ours, compare = changing(small, name)
-    with torch.no_grad():
-        for _ in range(3):
-            compare()
-        ours.eval()
-        for writes in ({place: write}, {place: write}, {}, {}, {place: write}):
+@pytest.mark.parametrize("mode", [torch.no_grad, torch.enable_grad])
+def test_an_unrecorded_write_counts_in_any_call(small, name, mode, write, place):
+    _, compare = changing(small, name)
+    with mode():
+        for writes in ({}, {}, {}, {place: write}, {}, {place: write}):
             compare(**writes)
 
 
-@pytest.mark.parametrize("mode", [torch.no_grad, torch.enable_grad])
-def test_an_unrecorded_write_that_begins_late_raises_in_its_own_call(small, name, mode):
+@counted
+def test_a_kernel_that_has_only_the_address_of_the_ids_counts(small, name):
+    """On the simulated device, a function of the C library is a custom kernel."""
+    ours, _ = changing(small, name)
+    ids = torch.ones(3, 2, dtype=torch.int64, device=DEVICE)
+    address, size = ids.data_ptr(), ids.nbytes
+    for _ in range(3):
+        old = ours(ids)
+    new = ours(ids, lambda _: ctypes.memset(address, 0, size))
+    assert_equal(new, torch.cat([old[:3], ours(torch.zeros_like(ids))[3:]]))
+
+
+def test_a_write_that_the_call_cannot_foresee_raises_instead_of_giving_old_rows(small, name, monkeypatch):
+    """As a write of another thread would."""
+    monkeypatch.setattr(reach, "tensors_of", lambda module, arguments: [])
     _, compare = changing(small, name)
-    with mode():
-        for _ in range(3):
-            compare()
-        with pytest.raises(RuntimeError, match="PyTorch does not record"):
-            compare(between=write_to_storage)
-        compare()
-
-
-def test_data_is_as_before_for_subclasses_and_the_compiler(small, name):
-    changing(small, name)
-    seen = []
-
-    class Noting(torch.Tensor):
-        @classmethod
-        def __torch_function__(cls, func, types, args=(), kwargs=None):
-            seen.append(func)
-            return super().__torch_function__(func, types, args, kwargs)
-
-    assert type(torch.ones(1).as_subclass(Noting).data) is Noting
-    assert seen[0] == torch._C.TensorBase.data.__get__
-    layer = nn.Linear(1, 1)
-    compiled = torch.compile(lambda x: x.data * layer.weight.data, fullgraph=True, backend="eager")
-    assert compiled(torch.ones(1)) == layer.weight
+    compare()
+    with pytest.raises(RuntimeError, match="changed while forward"):
+        compare(between=write_to_storage)
+    compare()
 
 
 @pytest.mark.parametrize("write", [lambda factor: factor.data.add_(1), write_to_storage])

@@ -16,7 +16,6 @@ import torch
 import torch.distributed as dist
 import torch.library
 
-from evershard._torch.compat.private import eager
 from evershard.errors import ModelWarning
 
 VERSION = tuple(map(int, re.findall(r"\d+", torch.__version__)[:2]))
@@ -111,32 +110,6 @@ def watch_aliases(check: Callable[[torch.Tensor, torch.Tensor], None]) -> None:
     if "aliases" not in installed and hasattr(operator, "decompose"):
         installed.add("aliases")
         _kernels.impl("_has_compatible_shallow_copy_type", kernel, "PythonTLSSnapshot")
-
-
-def watch_data(note: Callable[[Any], None]) -> None:
-    """Calls `note` with each result of ``tensor.data``, and each value that is assigned to it."""
-    if "data" in installed:
-        return
-    installed.add("data")
-    original: Any = torch.Tensor.data
-
-    class Data:
-        @eager
-        def __get__(self, tensor: Any, kind: Any = None) -> Any:
-            # `__torch_function__` must still get PyTorch's own accessors, which it finds through the class.
-            if tensor is None:
-                return original
-            note(alias := original.__get__(tensor))
-            return alias
-
-        @eager
-        def __set__(self, tensor: Any, values: Any) -> None:
-            original.__set__(tensor, values)
-            note(values)
-
-    # The first call of an `eager` function imports the compiler, which must not meet the wrapper.
-    Data().__get__(None)
-    torch.Tensor.data = Data()  # type: ignore[assignment]
 
 
 def _inherited(owner: Any, attribute: str) -> Callable[..., Any]:
