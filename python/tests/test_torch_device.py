@@ -31,6 +31,6 @@ def test_on_an_accelerator(binary):
     for file, names in SELECTION.items():
         tests += [f"{TESTS / file}::test_{name}" for name in names.split()] or [str(TESTS / file)]
     path = os.pathsep.join(filter(None, [os.environ.get("PYTHONPATH"), str(TESTS / "device")]))
-    command = [sys.executable, "-m", "pytest", "-q", "-p", "on_device", "-p", "no:cacheprovider", "--tb=short"]
+    command = [sys.executable, "-m", "pytest", "-qrs", "-p", "on_device", "-p", "no:cacheprovider", "--tb=short"]
     environment = {**os.environ, "PYTHONPATH": path, "EVERSHARD_BIN": str(binary)}
     subprocess.run([*command, "-k", EXCLUDED, *tests], env=environment, check=True, timeout=900)
