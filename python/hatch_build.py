@@ -14,8 +14,8 @@ from typing import Any
 from hatchling.builders.hooks.plugin import interface  # type: ignore[import-not-found, unused-ignore]
 
 PROGRAMS = ("evershard", "evershardctl", "evershard-doctor", "evershard-chaos")
-# `make build` also needs evershard-bench. A separate cargo command would select other features and recompile.
-PACKAGES = (*PROGRAMS, "evershard-bench", "evershard-python")
+# scripts/build.sh names further packages. A separate cargo command would select other features and recompile.
+PACKAGES = (*PROGRAMS, "evershard-python", *os.environ.get("EVERSHARD_WHEEL_ALSO", "").split())
 MODULE = "evershard/_evershard.abi3.so"
 NOTICES = "THIRD-PARTY-NOTICES"
 
@@ -24,9 +24,8 @@ def compile_release(root: Path) -> Path:
     """Runs cargo and returns the directory that holds its output."""
     if sys.platform != "linux":
         sys.exit("Evershard builds only on Linux.")
-    for tool, source in (("cargo", "Rust (https://rustup.rs)"), ("strip", "binutils")):
-        if not shutil.which(tool):
-            sys.exit(f"Building Evershard from source needs `{tool}` on PATH: install {source}.")
+    if subprocess.call(["bash", "scripts/check-tools.sh"], cwd=root):
+        sys.exit(1)
     target = root / (os.environ.get("CARGO_TARGET_DIR") or "target")
     # An abi3 module needs no interpreter. Without one, PyO3 is not recompiled for each environment.
     env = {**os.environ, "CARGO_TARGET_DIR": str(target), "PYO3_NO_PYTHON": "1"}
@@ -37,7 +36,7 @@ def compile_release(root: Path) -> Path:
         packages = [word for name in PACKAGES for word in ("-p", name)]
         subprocess.check_call(["cargo", "build", "--release", "--locked", *packages], cwd=root, env=env)
     except subprocess.CalledProcessError as error:
-        sys.exit(f"`{' '.join(error.cmd)}` failed; see above. The build needs Rust, g++ and libclang.")
+        sys.exit(f"`{' '.join(error.cmd)}` failed; see above.")
     return target / "release"
 
 

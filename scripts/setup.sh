@@ -35,26 +35,11 @@ if command -v dpkg-query > /dev/null && command -v apt-get > /dev/null; then
         "${as_root[@]}" env DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends "${missing[@]}" > /dev/null
     fi
 else
-    # Not a Debian-like system: nothing is installed behind anybody's back.
-    absent=()
-    command -v g++ > /dev/null || absent+=("a C++20 compiler (g++)")
-    command -v flock > /dev/null || absent+=("flock (util-linux)")
-    "${PYTHON:-python3}" -c 'import venv, ensurepip' 2> /dev/null || absent+=("Python 3.9 or newer with venv and pip (or set PYTHON)")
-    if [ -z "${LIBCLANG_PATH:-}" ] && ! ldconfig -p 2> /dev/null | grep -q libclang; then
-        absent+=("libclang (or set LIBCLANG_PATH)")
-    fi
-    if [ "${#absent[@]}" -gt 0 ]; then
-        say "this is not a Debian-like system, so nothing is installed for you. Please install:"
-        printf '  - %s\n' "${absent[@]}" >&2
-        exit 1
-    fi
+    "${PYTHON:-python3}" -c 'import venv, ensurepip' 2> /dev/null ||
+        fail "please install Python 3.9 or newer with venv and pip, or set PYTHON"
 fi
 
-command -v cargo > /dev/null || fail "Rust is missing: install Rust 1.95 or newer with rustup (https://rustup.rs), then run this again"
-needed="$(sed -n 's/^rust-version = "\(.*\)"/\1/p' Cargo.toml | head -1)"
-have="$(rustc --version | awk '{print $2}')"
-[ "$(printf '%s\n%s\n' "$needed" "$have" | sort -V | head -1)" = "$needed" ] ||
-    fail "Rust $have is too old, $needed or newer is needed: rustup update"
+scripts/check-tools.sh
 [ "$(uname -m)" = x86_64 ] || say "note: only x86-64 is tested"
 
 for purpose in "$@"; do
