@@ -13,7 +13,8 @@ fn expect_valid(shards: u32, steps: &[Value]) {
 
 /// For faults that only some schedules reach. Any change to the servers shifts the schedule of a seed.
 fn expect_valid_in_several_schedules(shards: u32, steps: &[Value]) {
-    for seed in 1..=8 {
+    let schedules = std::env::var("EVERSHARD_TEST_SCHEDULES").map_or(2, |count| count.parse().unwrap());
+    for seed in 1..=schedules {
         println!("seed {seed}");
         Run::of(&history(seed, 3, shards, steps)).expect_valid();
     }

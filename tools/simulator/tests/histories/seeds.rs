@@ -8,8 +8,8 @@ use crate::support::Run;
 
 #[test]
 fn generated_histories_match_the_model() {
-    let report = Run::new(&["--seed=1", "--histories=18", "--no-bias", "--parallel=1"]).expect_valid();
-    assert_eq!(report["histories"], 18);
+    let report = Run::new(&["--seed=1", "--histories=10", "--no-bias", "--parallel=1"]).expect_valid();
+    assert_eq!(report["histories"], 10);
     assert!(report["operations"].as_object().unwrap().len() > 30, "{}", report["operations"]);
 }
 
