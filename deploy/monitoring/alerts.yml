@@ -166,6 +166,11 @@ groups:
           max by (cluster, training_job) (evershard_job_checkpoint_interval_seconds)
           or max by (cluster, training_job) (last_over_time(evershard_job_checkpoint_interval_seconds[3m]))
 
+      - record: training_job:evershard_job_stream_lag:max
+        expr: |
+          max by (cluster, training_job) (evershard_job_stream_lag)
+          or max by (cluster, training_job) (last_over_time(evershard_job_stream_lag[3m]))
+
       # The live workers of each running job. Finished, crashed and aborted jobs have no series.
       - record: training_job:evershard_job_workers:running
         expr: |
@@ -178,12 +183,28 @@ groups:
           (training_job:evershard_job_step:advancing_since or timestamp(training_job:evershard_job_step:max))
           and changes(training_job:evershard_job_step:max[10m]) > 0
 
+      # A job that has trained all events of its stream waits for more, and is not stalled.
       - alert: EvershardJobStalled
-        expr: changes(training_job:evershard_job_step:max[2m]) == 0 and training_job:evershard_job_workers:running
+        expr: |
+          changes(training_job:evershard_job_step:max[2m]) == 0
+          and training_job:evershard_job_workers:running
+          unless training_job:evershard_job_stream_lag:max == 0
         for: 8m
         labels: {severity: warning}
         annotations:
           summary: Job {{ $labels.training_job }} has live workers but does not advance.
+
+      # Lag has no common unit, so this compares a job with itself. Bursts and a shrinking backlog do not match.
+      - alert: EvershardStreamLagGrowing
+        expr: |
+          min_over_time(training_job:evershard_job_stream_lag:max[10m])
+            > max_over_time(training_job:evershard_job_stream_lag:max[10m] offset 30m)
+          and changes(training_job:evershard_job_step:max[10m]) > 0
+          and training_job:evershard_job_workers:running
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: Job {{ $labels.training_job }} trains more slowly than its events arrive.
 
       - alert: EvershardJobWorkersDead
         expr: |

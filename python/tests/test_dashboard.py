@@ -130,6 +130,21 @@ def test_it_shows_namespaces_and_bsp_pushes(binary, browser):
         expect(browser, "#verdict", "(?s)Degraded.*namespace ads has reached its quota")
 
 
+def test_it_charts_the_lag_of_a_stream(binary, browser, tmp_path):
+    (tmp_path / "a.txt").write_text("1\n2\n3\n")
+    with es.local(1, 1) as cluster:
+        browser.get(dashboard(cluster, 1))
+        expect(browser, "figure[hidden]", "Stream lag")
+        with cluster.job("online", workers=1).worker(0) as worker:
+            batches = iter(es.Stream(es.Files(tmp_path), batch_size=3).batches(worker))
+            assert len(next(batches)) == 3
+            expect(browser, "#jobs .heading", "stream lag 6 offsets")
+            expect(browser, "figure:not([hidden])", r"Stream lag.*online6")
+            worker.tick()
+            expect(browser, "#jobs .heading", "stream lag 0 offsets, waiting for events")
+        assert browser.get_log("browser") == []
+
+
 def test_names_stay_text(binary, browser):
     with es.local(1, 1) as cluster:
         table = cluster.create_table(TABLE, dim=4, optimizer=es.SGD(lr=0.1))
@@ -200,6 +215,14 @@ VERDICTS = {
     "ASP straggler": (lambda t: job(9 * t, t, 9 * t), DEGRADED, "job “j”: worker 1 straggling"),
     "stalled worker": (lambda t: job(t, 3, t), DEGRADED, "job “j”: worker 1 stalled"),
     "stalled job": (lambda t: job(3, 3, waits=[1]), STOPPED, "job “j”: no step for 60 s, waiting for worker 1"),
+    "quiet stream": (lambda t: job(3, 3, stream_lag=0), HEALTHY, None),
+    "events after a quiet period": (lambda t: job(3, stream_lag=9 * (t > 50)), HEALTHY, None),
+    "stalled stream": (lambda t: job(3, stream_lag=9 * (t > 20)), STOPPED, "job “j”: no step for 40 s"),
+    "hung step of a stream": (
+        lambda t: job(3, 3, waits=[1], stream_lag=0),
+        STOPPED,
+        "job “j”: no step for 60 s, waiting for worker 1",
+    ),
     "dead worker": (lambda t: job(t, 3, states={1: "dead"}), DEGRADED, "job “j”: worker 1 dead"),
     "paused": (lambda t: job(min(t, 50), 3, states={1: "dead"}), "Degraded", "job “j”: worker 1 dead"),
     "all dead": (lambda t: job(3, states={0: "dead"}), STOPPED, "job “j”: worker 0 dead, and none is live"),

@@ -23,6 +23,45 @@ tests:
             exp_annotations: {summary: Job ml has live workers but does not advance.}
       - {eval_time: 15m, alertname: EvershardJobStalled}
 
+  - name: a quiet stream is no stall, but a stream with lag is
+    interval: 1m
+    input_series:
+      - {series: 'evershard_job_step{cluster="a", training_job="ml"}', values: 7x40}
+      - {series: 'evershard_job_workers{cluster="a", training_job="ml", state="live"}', values: 2x40}
+      - {series: 'evershard_job_stream_lag{cluster="a", instance="1", training_job="ml"}', values: 0x5 stale}
+      - {series: 'evershard_job_stream_lag{cluster="a", instance="2", training_job="ml"}', values: _x8 0x11 30x20}
+    alert_rule_test:
+      - {eval_time: 19m, alertname: EvershardJobStalled}
+      - {eval_time: 25m, alertname: EvershardJobStalled}
+      - eval_time: 30m
+        alertname: EvershardJobStalled
+        exp_alerts:
+          - exp_labels: {severity: warning, cluster: a, training_job: ml}
+            exp_annotations: {summary: Job ml has live workers but does not advance.}
+
+  - name: lag that keeps growing fires; a burst, a backlog that shrinks and a stalled job do not
+    interval: 1m
+    input_series:
+      - {series: 'evershard_job_stream_lag{cluster="a", training_job="slow"}', values: 0+100x90}
+      - {series: 'evershard_job_step{cluster="a", training_job="slow"}', values: 0+5x90}
+      - {series: 'evershard_job_workers{cluster="a", training_job="slow", state="live"}', values: 2x90}
+      - {series: 'evershard_job_stream_lag{cluster="a", training_job="burst"}', values: 10x34 9000-300x29 10x25}
+      - {series: 'evershard_job_step{cluster="a", training_job="burst"}', values: 0+5x90}
+      - {series: 'evershard_job_workers{cluster="a", training_job="burst", state="live"}', values: 2x90}
+      - {series: 'evershard_job_stream_lag{cluster="a", training_job="backlog"}', values: 9000-50x90}
+      - {series: 'evershard_job_step{cluster="a", training_job="backlog"}', values: 0+5x90}
+      - {series: 'evershard_job_workers{cluster="a", training_job="backlog", state="live"}', values: 2x90}
+      - {series: 'evershard_job_stream_lag{cluster="a", training_job="stalled"}', values: 0+100x90}
+      - {series: 'evershard_job_step{cluster="a", training_job="stalled"}', values: 5x90}
+      - {series: 'evershard_job_workers{cluster="a", training_job="stalled", state="live"}', values: 2x90}
+    alert_rule_test:
+      - {eval_time: 55m, alertname: EvershardStreamLagGrowing}
+      - eval_time: 76m
+        alertname: EvershardStreamLagGrowing
+        exp_alerts:
+          - exp_labels: {severity: warning, cluster: a, training_job: slow}
+            exp_annotations: {summary: Job slow trains more slowly than its events arrive.}
+
   - name: a worker dies, the leader changes, and the others finish without it
     interval: 1m
     input_series:

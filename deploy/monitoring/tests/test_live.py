@@ -37,6 +37,7 @@ EXPECTED = {
     "Workers": (2, 2),
     "Checkpoint age": (30, 300),
     "Scheduled checkpoints": (5, 100),
+    "Stream lag": (0, 0),
     "Rows pulled": (ROWS, 60 * ROWS),
     "Gradients received": (GRADIENTS.nbytes / 2, 100 * GRADIENTS.nbytes),
     "Requests": (SHARDS, 60 * SHARDS),
@@ -58,6 +59,14 @@ def train(job, rank, table, stop):
             worker.pull(table, IDS)
             worker.push(table, IDS, GRADIENTS)
             worker.tick()
+
+
+def follow(job, folder):
+    with job.worker(0) as worker:
+        for events in es.Stream(es.Files(folder), batch_size=1).batches(worker):
+            worker.tick()
+            if events == [b"last"]:
+                return
 
 
 def die(worker):
@@ -108,12 +117,17 @@ def run(tmp_path_factory):
         die(crashing)
 
         stop = threading.Event()
-        pool = stack.enter_context(concurrent.futures.ThreadPoolExecutor(4))
+        pool = stack.enter_context(concurrent.futures.ThreadPoolExecutor(5))
         stack.callback(stop.set)
         bsp = cluster.job("bsp", workers=2, checkpoints=schedule("bsp"))
         asp = cluster.job("asp", workers=3, staleness=None, lease=5, checkpoints=schedule("asp"))
         die(asp.worker(2))
         training = [pool.submit(train, job, rank, table, stop) for job in (bsp, asp) for rank in (0, 1)]
+        events = scratch / "events"
+        events.mkdir()
+        (events / "a.txt").write_text("1\n2\n")
+        training.append(pool.submit(follow, cluster.job("quiet", workers=1), events))
+        stack.callback((events / "b.txt").write_text, "last\n")
         wait_for("all checkpoints", lambda: prometheus.query("count(evershard_job_checkpoint_age_seconds) == 3"))
         # A file in place of its directory makes the target fail.
         (scratch / "asp").rename(scratch / "asp-moved")
@@ -135,6 +149,7 @@ def run(tmp_path_factory):
             prometheus=prometheus, killed=killed, before=before, after=alerts(prometheus), at=time.time()
         )
         stop.set()
+        (events / "b.txt").write_text("last\n")
         for future in training:
             future.result(60)
         yield result

@@ -81,12 +81,18 @@ export function stepRates(before, after) {
 
 const line = (label, compute) => ({ label, value: (sample) => sample.increases && compute(sample.increases) });
 
-/** Lines for the jobs that ran most recently. */
-function jobLines(samples) {
-  const names = new Set([...samples].reverse().flatMap((sample) => [...sample.steps.keys()]));
-  const shown = [...names].slice(0, JOB_LINES_MAX).sort();
-  return shown.map((name) => ({ label: name, value: (sample) => sample.steps.get(name) ?? null }));
+/** By job, for those that read a stream. */
+function streamLags({ jobs }) {
+  const streaming = (jobs ?? []).filter((job) => Number.isFinite(job.stream_lag));
+  return new Map(streaming.map((job) => [job.name, job.stream_lag]));
 }
+
+/** Lines for the jobs that most recently had a value in this field of the samples. */
+const jobLines = (field) => (samples) => {
+  const names = new Set([...samples].reverse().flatMap((sample) => [...sample[field].keys()]));
+  const shown = [...names].slice(0, JOB_LINES_MAX).sort();
+  return shown.map((name) => ({ label: name, value: (sample) => sample[field].get(name) ?? null }));
+};
 
 const latencyChart = (title, name) => ({
   title,
@@ -98,7 +104,7 @@ const latencyChart = (title, name) => ({
 const rateChart = (title, format, label, ...names) => ({ title, format, lines: () => [line(label, rate(...names))] });
 
 const CHARTS = [
-  { title: "Steps per second", format: compact, lines: jobLines, empty: "No steps seen" },
+  { title: "Steps per second", format: compact, lines: jobLines("steps"), empty: "No steps seen" },
   rateChart("Pushes per second", compact, "pushes", "pushes_total", "step_pushes_total"),
   rateChart("Bytes pushed per second", bytes, "bytes", "push_bytes_total", "step_bytes_total"),
   rateChart("Pulls per second", compact, "pulls", "pulls_total"),
@@ -106,6 +112,7 @@ const CHARTS = [
   { ...latencyChart("Pull latency", "pull_seconds"), empty: "No pulls seen" },
   { ...latencyChart("Push latency", "push_seconds"), empty: "None outside BSP steps" },
   { ...latencyChart("Log fsync latency", "log_fsync_seconds"), empty: "No fsync seen" },
+  { title: "Stream lag in offsets (Kafka messages or bytes of files)", format: compact, lines: jobLines("lags") },
 ];
 
 const color = (name) => getComputedStyle(document.documentElement).getPropertyValue(`--${name}`);
@@ -116,10 +123,12 @@ class Chart {
   #failovers = [];
   #legend = el("div", "legend");
   #area = el("div", "plot");
+  #figure;
 
   constructor(parent, definition) {
     this.definition = definition;
-    parent.append(el("figure", "", el("figcaption", "", definition.title), this.#legend, this.#area));
+    this.#figure = el("figure", "", el("figcaption", "", definition.title), this.#legend, this.#area);
+    parent.append(this.#figure);
     new ResizeObserver(() => this.#plot?.setSize(this.#size())).observe(this.#area);
     // Colors are functions, so a redraw picks up the new scheme.
     matchMedia("(prefers-color-scheme: dark)").addEventListener("change", () => this.#plot?.redraw(false, true));
@@ -127,6 +136,7 @@ class Chart {
 
   show(samples, failovers) {
     const lines = this.definition.lines(samples);
+    this.#figure.hidden = lines.length === 0 && !this.definition.empty;
     const values = lines.map((line) => samples.map(line.value));
     const isRebuilt = !this.#plot || lines.length !== this.#lines.length;
     this.#lines = lines;
@@ -238,6 +248,7 @@ export class Charts {
       seconds,
       increases: isComparable ? increases(previous, cluster) : null,
       steps: isComparable ? stepRates(previous, cluster) : new Map(),
+      lags: streamLags(cluster),
     });
     for (const chart of this.#charts) chart.show(this.#samples, failovers);
   }

@@ -45,7 +45,9 @@ class JobWatch {
     const live = job.workers.filter(isLive);
     const waiters = new Map();
     for (const rank of live.flatMap((worker) => worker.waits_for)) waiters.set(rank, (waiters.get(rank) ?? 0) + 1);
-    this.#record(live, waiters, now);
+    // Without events there are no steps, so only time with lag counts toward a stall.
+    const isQuiet = job.stream_lag === 0 && waiters.size === 0;
+    this.#record(live, waiters, isQuiet, now);
 
     const stepMs = median(this.#stepTimes);
     const stallMs = Math.max(STALL_MS, STALL_STEPS * (stepMs ?? 0));
@@ -69,16 +71,17 @@ class JobWatch {
         isAwaited: waiters.has(worker.rank),
       })),
       isRunning: live.length > 0 && !job.aborted,
+      isQuiet,
       step: live.length > 0 ? Math.min(...clocks) : Math.max(0, ...clocks),
     };
     judged.isOverdue = this.#isOverdue(judged, now);
     const jobIdleMs = Math.min(...live.map(idleMs));
-    judged.isAdvancing = stepMs !== undefined && jobIdleMs <= Math.max(PAUSE_MS, 2 * stepMs);
+    judged.isAdvancing = isQuiet || (stepMs !== undefined && jobIdleMs <= Math.max(PAUSE_MS, 2 * stepMs));
     judged.findings = jobFindings(judged, live.length > 0 && jobIdleMs > stallMs ? jobIdleMs : null);
     return judged;
   }
 
-  #record(live, waiters, now) {
+  #record(live, waiters, isQuiet, now) {
     const previous = this.#workers;
     const stepTimes = [];
     this.#workers = new Map();
@@ -91,6 +94,7 @@ class JobWatch {
         stepTimes.push(now - watched.movedAt);
         watched.movedAt = now;
       }
+      if (isQuiet) watched.movedAt = now;
       const isAwaited = waiters.has(rank) && waiters.get(rank) * 2 >= live.length - 1;
       watched.polls = [...watched.polls, { clock, isAwaited }].slice(-WINDOW_POLLS);
       this.#workers.set(rank, watched);

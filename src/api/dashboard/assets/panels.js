@@ -118,7 +118,8 @@ function jobView(job) {
   const present = Object.keys(CONDITIONS).filter((condition) => byCondition.has(condition));
   const tallies = present.map((condition) => `${count(byCondition.get(condition).length)} ${condition}`);
   const mode = job.mode === "SSP" ? `SSP, staleness ${job.staleness}` : job.mode;
-  const lag = Number.isFinite(job.stream_lag) && `stream lag ${count(job.stream_lag)}`;
+  const waiting = job.isRunning && job.isQuiet ? ", waiting for events" : "";
+  const lag = Number.isFinite(job.stream_lag) && `stream lag ${plural(job.stream_lag, "offset")}${waiting}`;
   return el(
     "article",
     "",
