@@ -11,7 +11,9 @@ use std::time::{Duration, Instant};
 use derive_new::new;
 use evershard_proto::v1::meta_command::Command;
 use evershard_proto::v1::placement_command::Change;
-use evershard_proto::v1::{FinishReplacement, GroupPlacement, MetaState, MoveStep, ReplicaPlacement};
+use evershard_proto::v1::{
+    FinishReplacement, GroupPlacement, MetaState, MoveReason, MoveStep, ReplicaPlacement,
+};
 use evershard_raft::{Group, GroupError, Members, Peer};
 use futures_util::future::join_all;
 use parking_lot::Mutex;
@@ -184,10 +186,13 @@ impl VoterReconciler {
         raft: &Group,
     ) -> bool {
         let (index, patience) = (raft.membership_index(), self.retention.patience());
+        // The node of a replica that moves by plan may be out of reach for only a moment.
+        let is_planned = successor
+            .is_none_or(|new| new.moving.is_some_and(|moving| moving.reason() != MoveReason::Repair));
         let is_useful = placement.replicas.iter().any(|placed| {
             placed.replica == old
                 && successor.is_none_or(|new| new.node != placed.node)
-                && self.view.reaches(placed.node)
+                && (is_planned || self.view.reaches(placed.node))
         });
         let is_complete =
             successor.is_none_or(|new| raft.has_entry(new.replica, index) || !self.view.reaches(new.node));

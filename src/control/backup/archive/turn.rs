@@ -1,7 +1,8 @@
 //! Archiving one group: whatever its replica here has applied since the last turn.
 //!
 //! That is the leader's job. A leader that was built from a snapshot lacks the entries before it, so it waits for a
-//! follower to archive those before it records a gap.
+//! follower to archive those before it records a gap. A replica that has left the group waits less, because the entries
+//! that it has are about to be deleted.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
@@ -265,7 +266,12 @@ impl GroupTurns {
         self.lacking = Some((next, since));
         // Then every replica has had to purge them.
         let has_overflowed = led.raft.log().bytes_since(0) >= self.pace.hold_bytes;
-        led.leads() && (has_overflowed || since.elapsed() >= self.pace.gap_after)
+        if led.leads() {
+            return has_overflowed || since.elapsed() >= self.pace.gap_after;
+        }
+        // The followers began to help when this replica did, and have had a turn since.
+        let has_left = led.raft.members().peer(led.raft.replica()).is_none();
+        has_left && since.elapsed() >= self.pace.help_after - self.pace.interval
     }
 
     /// Answers the index behind the state.
