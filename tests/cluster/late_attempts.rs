@@ -1,4 +1,4 @@
-//! An attempt of an operator's command that arrives after its retry is refused.
+//! An attempt of an operator's command that arrives after its retry is refused, and so is the retry of a restore that is done.
 
 use evershard::services::Services;
 use evershard_proto::ATTEMPT_METADATA;
@@ -71,4 +71,32 @@ async fn every_command_refuses_an_attempt_that_its_retry_has_overtaken() {
     let restore =
         RestoreCheckpointRequest { url: place.url.clone(), name: "day-1".into(), ..Default::default() };
     retry_first(restore, async |it| follower.checkpoints().restore_checkpoint(it).await).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_retry_of_a_committed_restore_keeps_the_pushes_since() {
+    let (cluster, place) = (Cluster::with_shards(1).await, Place::new());
+    let client = Trainer::connect(&cluster.endpoints()).await.client;
+    let items = evershard::definition::sparse("items", 1, None);
+    client.create_table(items).await.unwrap().assign(&[1], &[1.0]).await.unwrap();
+    client.checkpoint(&place.url, "day-1", Default::default()).await.unwrap();
+    let node = Services(cluster.channel(1));
+    for (call, tables) in [(1, vec![]), (2, vec!["items".to_owned()])] {
+        let restore = async |attempt: u32| {
+            let (url, name, tables) = (place.url.clone(), "day-1".into(), tables.clone());
+            let mut request =
+                Request::new(RestoreCheckpointRequest { url, name, tables, ..Default::default() });
+            request.metadata_mut().insert(ATTEMPT_METADATA, format!("{call}:{attempt}").parse().unwrap());
+            let mut events = node.checkpoints().restore_checkpoint(request).await.unwrap().into_inner();
+            while events.message().await?.is_some() {}
+            Ok::<_, Status>(())
+        };
+        restore(0).await.unwrap();
+        let table = Trainer::connect(&cluster.endpoints()).await.client.table("items").await.unwrap();
+        assert_eq!(table.pull_vec(&[1]).await.unwrap(), [1.0]);
+        table.assign(&[1], &[2.0]).await.unwrap();
+        let retried = restore(1).await.unwrap_err();
+        assert!(retried.message().contains("has committed the restore"), "{retried}");
+        assert_eq!(table.pull_vec(&[1]).await.unwrap(), [2.0]);
+    }
 }

@@ -23,7 +23,7 @@ use super::RequestError;
 use crate::api::access::policy::Need;
 use crate::api::access::{Audit, Tenant, in_scope, set_subject};
 use crate::control::backup::Backups;
-use crate::node::group::{Proposer, with_attempt};
+use crate::node::group::{Proposer, in_attempt, with_attempt};
 use crate::node::peer::PeerClients;
 use crate::node::replica::MetaView;
 
@@ -67,6 +67,13 @@ fn audited<T: 'static>(
         Ok(_) => {}
         Err(status) => audit.ended(status.code()),
     })))
+}
+
+/// Ends a retry as its earlier attempt would have ended if the stream had broken after the commit. Clients do not retry that.
+fn committed_earlier(refusal: &RequestError) -> Events<RestoreCheckpointEvent> {
+    let event = Some(restore_checkpoint_event::Event::Committed(Default::default()));
+    let error = RequestError::new(ErrorKind::Unavailable, refusal.to_string());
+    Box::pin(stream::iter([Ok(RestoreCheckpointEvent { event }), Err(error.into())]))
 }
 
 /// Refuses metadata that a manifest cannot hold, before workers are paused and rows are written.
@@ -159,12 +166,17 @@ impl CheckpointService for CheckpointDoor {
             return Ok(audited(audit, Box::pin(asked.into_inner()), is_done));
         }
         self.view.leading_meta()?;
-        if !is_dry_run {
-            self.proposer.admit_attempt(Instant::now() + ADMIT_WITHIN).await?;
+        if !is_dry_run && let Err(error) = self.proposer.admit_attempt(Instant::now() + ADMIT_WITHIN).await {
+            if error.kind() != ErrorKind::Conflict {
+                return Err(error.into());
+            }
+            return Ok(audited(audit, committed_earlier(&error), is_done));
         }
         let restorer = self.backups.restorer.clone();
-        let events = events_of(|events| async move {
-            restorer.restore_checkpoint_here((&source, &tenant.scope), request, &events).await
+        let events = events_of(|events| {
+            in_attempt(async move {
+                restorer.restore_checkpoint_here((&source, &tenant.scope), request, &events).await
+            })
         });
         Ok(audited(audit, events, is_done))
     }

@@ -20,6 +20,11 @@ pub(crate) fn as_attempt<F: Future>(
     NEXT.scope(Cell::new(attempt), handler)
 }
 
+/// Makes work that outlives a handler a part of the attempt that this task serves.
+pub(crate) fn in_attempt<F: Future>(work: F) -> impl Future<Output = F::Output> + use<F> {
+    NEXT.scope(Cell::new(current_attempt()), work)
+}
+
 /// Reads `CALL:RETRIES` from a client, or `CALL:RETRIES:PROPOSALS` from a node that has forwarded the call.
 fn parse(header: &str) -> Option<CallAttempt> {
     let (call, counts) = header.split_once(':')?;

@@ -8,7 +8,7 @@ mod limits;
 mod proposer;
 mod read_index;
 
-pub(crate) use attempt::{as_attempt, with_attempt};
+pub(crate) use attempt::{as_attempt, in_attempt, with_attempt};
 pub(crate) use cluster_version::VersionGate;
 pub(crate) use leader_call::call_leader;
 pub(crate) use limits::{ADDRESS_BYTES_MAX, expect_job_room, expect_short, expect_short_name};
