@@ -149,3 +149,12 @@ impl Process for SimulatedProcess {
         kernel::wait_status(self.id).map(ExitStatus::from_raw)
     }
 }
+
+/// As on a real host, a program is killed when its caller stops waiting for it.
+impl Drop for SimulatedProcess {
+    fn drop(&mut self) {
+        if self.ended().is_none() {
+            self.signal(libc::SIGKILL);
+        }
+    }
+}

@@ -158,7 +158,15 @@ async fn apply(
         feed.advance(&mut token, content, &mut copy).await?;
         Ok(token.is_at(content).then_some(copy.counts()))
     };
-    let applied = applied.await;
+    let applied = applied.await.map_err(|error| match error {
+        // A worker's session ends only when the worker is fenced.
+        CtlError::Client(error) if error.kind() == ErrorKind::SessionExpired => {
+            let what =
+                format!("another follower has joined, or this one's lease ended, so it is fenced: {error}");
+            evershard::Error::SessionExpired(what).into()
+        }
+        other => other,
+    });
     // A live worker would delay the checkpoints of this cluster.
     let left = worker.leave().await;
     applied.and_then(|applied| Ok(left.map(|()| applied)?))
