@@ -134,6 +134,7 @@ def test_it_charts_the_lag_of_a_stream(binary, browser, tmp_path):
     (tmp_path / "a.txt").write_text("1\n2\n3\n")
     with es.local(1, 1) as cluster:
         browser.get(dashboard(cluster, 1))
+        browser.get_log("browser")  # The previous page has polled a cluster that is gone.
         expect(browser, "figure[hidden]", "Stream lag")
         with cluster.job("online", workers=1).worker(0) as worker:
             batches = iter(es.Stream(es.Files(tmp_path), batch_size=3).batches(worker))
