@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use evershard_test_bucket::{Fault, TestBucket};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use crate::support::audited::Audited;
 use crate::support::checkpoint::Place;
@@ -35,7 +35,13 @@ async fn what_is_listed_is_whole_though_nodes_die_and_the_bucket_fails() {
         }
         let victim = 1 + round % 3;
         let name = format!("round-{round}");
+        let failures = bucket.failures();
         let strike = async {
+            // On a busy machine, every kill would otherwise come before the first upload.
+            let deadline = Instant::now() + Duration::from_secs(10);
+            while round % 2 == 0 && bucket.failures() == failures && Instant::now() < deadline {
+                sleep(Duration::from_millis(5)).await;
+            }
             sleep(Duration::from_millis(rand::random_range(0..200))).await;
             run.cluster.node(victim).strike();
         };
