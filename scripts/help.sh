@@ -25,6 +25,7 @@ Evershard: a parameter server for distributed ML training that does not lose any
   make bench-storage   restart time by table size, space after removing rows, snapshot transfer
   make bench-failover  the longest step of a worker when a leader is killed
   make bench-scale     hundreds of shards and workers, killed and silent leaders, checkpoint pauses, BSP memory, TLS
+  make bench-scale ARGS="size --job ranks=64 nodes=8"    a job's computed step time, bottleneck, memory and disk (ARGS=--help)
   make bench-elastic   a worker's longest wait in a leader transfer, move and split; its rate during a rebuild
   make bench-training  step time and worker CPU of a 26-table PyTorch model, beside FBGEMM's fused kernel
   make bench-top-k     top-k search beside NumPy, and the push rate meanwhile

@@ -43,14 +43,17 @@ def parse_metrics(text: str) -> dict[str, float]:
     return sums
 
 
+def metrics_page(endpoint: str) -> str:
+    """`evershard dev` serves a node's metrics on the port after its gRPC port."""
+    host, port = endpoint.rsplit(":", 1)
+    direct = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+    with direct.open(f"{host}:{int(port) + 1}/metrics", timeout=30) as page:
+        return page.read().decode()
+
+
 def metrics(cluster: es.LocalCluster) -> dict[str, float]:
-    """Metrics summed over all nodes. `evershard dev` serves them on the port after the gRPC port."""
-    pages, direct = [], urllib.request.build_opener(urllib.request.ProxyHandler({}))
-    for endpoint in cluster.endpoints:
-        host, port = endpoint.rsplit(":", 1)
-        with direct.open(f"{host}:{int(port) + 1}/metrics", timeout=30) as page:
-            pages.append(page.read().decode())
-    return parse_metrics("\n".join(pages))
+    """Metrics summed over all nodes."""
+    return parse_metrics("\n".join(map(metrics_page, cluster.endpoints)))
 
 
 def state(cluster: es.LocalCluster, live_bytes: int) -> dict[str, float | None]:

@@ -7,6 +7,20 @@ pause      how long checkpoints hold the workers of a BSP job
 memory     peak memory when the gradients of one BSP step exceed step_buffer_bytes
 tls        the rate of steps of 4096 ids x 64 with TLS and tokens, over that in plaintext
 stability  term changes under saturating load (not run by default; needs grpcio from `make setup`)
+
+These cases size the job of --job, and run only on request:
+
+size           its computed step time by phase, bottleneck, and memory and disk per node
+check          the same calculation for a small job, against that job's measured step time
+slices         all of the following
+one-rank       CPU time of one rank's step
+one-shard      CPU time of one shard with three replicas, under all ranks
+apply-threads  how many of a node's eight apply threads work
+flushes        bytes flushed and compacted per logged byte, for a replicated shard in memory
+resends        how often a plain push to a busy shard is sent
+
+The keys of --job, with their defaults:
+
 """
 
 from __future__ import annotations
@@ -28,9 +42,11 @@ from statistics import median, mode
 from typing import Any
 
 import cli
+import job_shape
 import monitor
 import numpy as np
 import runner
+import sizing
 import system_evershard as system
 import usage
 from report import spread
@@ -40,6 +56,7 @@ from workload import Workload
 
 import evershard as es
 
+__doc__ = (__doc__ or "") + job_shape.keys_help()
 NODES = 3
 UNIFORM = Workload(rows=100_000, zipf=0)
 
@@ -281,10 +298,11 @@ def options(add: cli.Add) -> None:
     add("--checkpoints", type=cli.count, default=5, help="checkpoints in pause")
     add("--minutes", type=cli.positive, default=10, help="length of stability")
     add("--processes", type=cli.count, default=4, help="worker processes in stability")
+    sizing.options(add)
 
 
-CASES = {case.__name__: case for case in (shards, workers, failover, pause, memory, tls, stability)}
-OPTIONAL = ["stability"]
+CASES = {case.__name__: case for case in (shards, workers, failover, pause, memory, tls, stability)} | sizing.CASES
+OPTIONAL = ["stability", *sizing.CASES]
 
 
 if __name__ == "__main__":

@@ -1,0 +1,231 @@
+"""Computes a job's step time, memory and disk space from its shape and from CPU costs. Nothing here measures.
+
+The ranks move in step, so phases follow each other. Within a phase all resources work at once, and the slowest sets its
+time. Flushes run beside the phases, and count only if a node's disk or cores cannot do all the work of a step in that
+time. Figures per node are for the node with the most shards. Times are in ms.
+"""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+
+from job_shape import Job
+from popularity import Popularity
+
+MIB = 1 << 20
+ID_BYTES = 8
+#: Network round trips of a BSP step and of a plain one, as `make bench-network` measures them.
+ROUND_TRIPS = {True: 7.5, False: 3.0}
+#: By default, a replicated shard is flushed when its log has this multiple of its rows' bytes,
+LOG_OVER_ROWS = 2
+#: or when the node's log fills this share of the disk.
+LOG_DISK_SHARE = 1 / 4
+#: Otherwise `restart_seconds` governs, at the prices of src/shard/flush/due.rs.
+RESTART_SECONDS, REPLAY_BYTES_PER_S, REPLAY_BYTES_PER_ROW = 10, 320 * MIB, 2048
+#: A store is rewritten when 40% of it is obsolete, so a flushed byte causes 1.5 more.
+WRITES_PER_FLUSHED_BYTE = 2.5
+
+THREAD_KINDS = ("runtime", "read", "apply", "log")
+#: CPU time by kind of server thread.
+Cpu = dict[str, float]
+#: The time that each resource needs.
+Limits = dict[str, float]
+
+
+@dataclass(frozen=True)
+class Costs:
+    """CPU time per step, from the slices."""
+
+    #: Of one rank.
+    rank_pull: float
+    rank_push: float
+    rank_tick: float
+    #: Of one shard's leader, to serve the pulls and to receive the BSP pushes of all ranks.
+    pull: Cpu
+    receive: Cpu
+    #: Of one replica, to sum, replicate, log and apply. For a plain job, all the work of its pushes.
+    leader: Cpu
+    follower: Cpu
+    #: Of the whole cluster, for the ticks of all ranks.
+    ticks: float
+    #: The elapsed time of one rank's step with one row: commits and syncs.
+    small_step: float
+    flush_per_mb: float
+
+
+@dataclass(frozen=True)
+class Traffic:
+    """Rows per step."""
+
+    pulled_by_rank: float
+    pushed_by_rank: float
+    logged_by_shard: float
+
+
+@dataclass(frozen=True)
+class Estimate:
+    phases: dict[str, Limits]
+    #: The time that a whole step's work takes on a resource, flushes included.
+    totals: Limits
+    #: Bytes per node.
+    log_per_step: float
+    flushes_per_step: float
+    rows: float
+    memory: float
+    memory_for_default_budget: float
+    stores: float
+    log: float
+
+    @property
+    def phases_ms(self) -> float:
+        return sum(max(limits.values()) for limits in self.phases.values())
+
+    @property
+    def step_ms(self) -> float:
+        return max(self.phases_ms, *self.totals.values())
+
+    @property
+    def bottleneck(self) -> str:
+        """The resource that cannot keep up with the phases, or else the one that sets most of their time."""
+        if self.step_ms > self.phases_ms:
+            return slowest(self.totals)
+        shares: Limits = {}
+        for limits in self.phases.values():
+            shares[slowest(limits)] = shares.get(slowest(limits), 0.0) + max(limits.values())
+        return slowest(shares)
+
+
+def slowest(limits: Limits) -> str:
+    return max(limits, key=limits.__getitem__)
+
+
+def traffic(job: Job) -> Traffic:
+    ids = Popularity.zipf(job.table_rows, job.zipf)
+    own, summed = (job.tables * ids.distinct(ranks * job.batch) for ranks in (1, job.ranks))
+    pushed = summed / job.ranks if job.mode == "sharded" else own
+    return Traffic(own, pushed, (summed if job.is_bsp else own * job.ranks) / job.shards)
+
+
+def logged_row_bytes(job: Job) -> int:
+    return ID_BYTES + job.dim * (2 if job.sums == "bf16" else 4)
+
+
+def pool_threads(cores: float) -> int:
+    """The default size of a node's pools of apply and read threads."""
+    return max(2, int(cores) // 2)
+
+
+def replicas_per_node(job: Job) -> int:
+    return math.ceil(job.shards * job.replicas / job.nodes)
+
+
+def flush_cycle(job: Job) -> tuple[float, float]:
+    """The bytes that a replica logs from one flush to the next, and those that it flushes and compacts for them."""
+    ids, hosted = Popularity.zipf(job.table_rows, job.zipf), replicas_per_node(job)
+    shard_bytes = job.rows / job.shards * job.row_bytes
+    step_bytes = traffic(job).logged_by_shard * logged_row_bytes(job)
+
+    def dirty_rows(log: float) -> float:
+        return job.tables * ids.distinct(log / step_bytes * job.ranks * job.batch) / job.shards
+
+    if job.replicas > 1 and not job.restart_seconds:
+        log = min(LOG_OVER_ROWS * shard_bytes, LOG_DISK_SHARE * job.disk_gb * 1e9 / hosted)
+    else:
+        of_replica = (job.restart_seconds or RESTART_SECONDS) * REPLAY_BYTES_PER_S
+        of_node = min(of_replica * pool_threads(job.cores), max(job.disk_gb * 1e9 / 8, 2048 * MIB))
+        allowed = min(of_replica, of_node / hosted)
+        low, log = 0.0, allowed
+        for _ in range(40):
+            middle = (low + log) / 2
+            low, log = (middle, log) if middle + REPLAY_BYTES_PER_ROW * dirty_rows(middle) < allowed else (low, middle)
+    return log, min(shard_bytes, WRITES_PER_FLUSHED_BYTE * dirty_rows(log) * job.row_bytes)
+
+
+def combined(*terms: tuple[float, Cpu]) -> Cpu:
+    """The sum of multiples of CPU times."""
+    kinds = dict.fromkeys(kind for _, cpu in terms for kind in cpu)
+    return {kind: sum(count * cpu.get(kind, 0.0) for count, cpu in terms) for kind in kinds}
+
+
+@dataclass(frozen=True)
+class Hardware:
+    """Converts work to time. With `is_shared`, all nodes and ranks run on one machine with the job's cores and disk."""
+
+    job: Job
+    is_shared: bool
+
+    def cpu(self, node: Cpu, rank: float = 0.0) -> Limits:
+        job = self.job
+        cores = job.cores / job.nodes if self.is_shared else job.cores
+        pool = pool_threads(cores)
+        threads = {"runtime": max(1, int(cores) // 2), "read": pool, "apply": pool, "log": 1}
+        limits = {f"{kind} thread{'s' * (kind != 'log')}": node.get(kind, 0.0) / threads[kind] for kind in threads}
+        if self.is_shared:
+            limits["shared cores"] = (job.nodes * sum(node.values()) + job.ranks * rank) / job.cores
+        else:
+            limits["node's cores"] = sum(node.values()) / cores
+        return {**limits, "rank's CPU": rank}
+
+    def network(self, node_bytes: float, rank_bytes: float = 0.0) -> Limits:
+        if self.is_shared:
+            return {}  # Loopback costs only CPU.
+        return {
+            "node's network": node_bytes * 8 / self.job.network_gbit / 1e6,
+            "rank's network": rank_bytes * 8 / self.job.rank_gbit / 1e6,
+        }
+
+    def disk(self, node_bytes: float) -> Limits:
+        return {"disk writes": node_bytes * (self.job.nodes if self.is_shared else 1) / self.job.disk_mb_per_s / 1e3}
+
+
+def estimate(job: Job, costs: Costs, is_shared: bool = False) -> Estimate:
+    on, rows, hosted = Hardware(job, is_shared), traffic(job), replicas_per_node(job)
+    led: float = math.ceil(job.shards / job.nodes)
+    followed = hosted - led
+    if is_shared:
+        # The sum over the nodes matters, not the busiest one.
+        led = job.shards / job.nodes
+        followed = led * (job.replicas - 1)
+    ranks_served = job.ranks * led / job.shards
+    pulled, pushed = rows.pulled_by_rank * 4 * job.dim, rows.pushed_by_rank * (4 * job.dim + ID_BYTES)
+    entry = rows.logged_by_shard * logged_row_bytes(job)
+    log, sent, received = entry * (led + followed), entry * led * (job.replicas - 1), entry * followed
+    pull, receive = combined((led, costs.pull)), combined((led, costs.receive))
+    commit = combined((led, costs.leader), (followed, costs.follower))
+    # A group's entries apply in sequence.
+    one_replica = {"one shard's apply": costs.leader.get("apply", 0.0)}
+    ticks = {"runtime": costs.ticks / (job.nodes if is_shared else 1)}
+
+    phases = {"Pull": on.cpu(pull, costs.rank_pull) | on.network(ranks_served * pulled, pulled)}
+    if job.is_bsp:
+        phases["Push"] = on.cpu(receive, costs.rank_push) | on.network(ranks_served * pushed, pushed)
+        phases["Ticks"] = on.cpu(ticks, costs.rank_tick)
+        phases["Sum and log"] = on.cpu({**commit, "apply": 0.0}) | on.network(max(sent, received)) | on.disk(log)
+        phases["Apply"] = on.cpu({"apply": commit.get("apply", 0.0)}) | one_replica
+    else:
+        network = on.network(max(sent, received + ranks_served * pushed), pushed)
+        phases["Push, log and apply"] = on.cpu(commit, costs.rank_push) | network | on.disk(log) | one_replica
+    phases["Commits"] = {"latency": costs.small_step + (0 if is_shared else ROUND_TRIPS[job.is_bsp] * job.rtt_ms)}
+
+    cycle_log, cycle_writes = flush_cycle(job)
+    flushes = log * cycle_writes / cycle_log
+    work = combined((1, pull), (1, receive), (1, commit), (1, ticks), (flushes / 1e6, {"flush": costs.flush_per_mb}))
+    totals = on.cpu(work, costs.rank_pull + costs.rank_push + costs.rank_tick) | on.disk(log + flushes)
+    totals |= on.network(max(ranks_served * pulled + sent, ranks_served * pushed + received))
+
+    # The bounds of docs/operations/sizing.md.
+    shard_bytes = job.rows / job.shards * job.row_bytes
+    budget = hosted * (shard_bytes + 1024 * job.tables)
+    memory = 1.2 * budget + (500 + 512 + 512) * MIB
+    return Estimate(
+        phases,
+        totals,
+        log_per_step=log,
+        flushes_per_step=flushes,
+        rows=budget,
+        memory=memory,
+        memory_for_default_budget=max(memory, budget / 0.6 + 512 * MIB),
+        stores=(2 * hosted * 9 / 8 + 1) * shard_bytes,
+        log=hosted * cycle_log,
+    )
