@@ -47,6 +47,7 @@ copy-outlives-recovery evershard::cluster follow_after_recovery::a_copy_is_rewri
 local-state-unchecked evershard::cluster roles::a_scoped_token_cannot_use_the_local_state_of_another_namespace
 relay-skips-tls evershard-security connector::tests::a_relayed_connection_has_tls_up_to_the_server
 step-version-ignored evershard::cluster decided_steps::at_version_7_a_step_is_answered_only_after_its_end_is_logged
+lane-on-two-threads evershard-raft apply_queue::tests::any_thread_takes_any_lane_but_no_lane_runs_twice
 full-stream-refuses evershard meta::streams::tests::a_full_stream_restarts_at_every_cluster_version
 loss-unnoticed evershard node::peer::loss::tests::a_tenth_is_noticed_within_twenty_seconds_and_until_it_ends
 answer-unsettled evershard::cluster decided_steps::an_answered_step_counts_once_although_its_end_is_not_logged

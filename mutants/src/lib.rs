@@ -13,7 +13,7 @@ use std::sync::OnceLock;
 const VARIABLE: &str = "EVERSHARD_MUTANT";
 
 /// What the variable takes.
-const NAMES: [(&str, Mutant); 49] = [
+const NAMES: [(&str, Mutant); 50] = [
     ("ack-before-fsync", Mutant::AckBeforeFsync),
     ("no-dedup", Mutant::NoDedup),
     ("sessions-left-out", Mutant::SessionsLeftOut),
@@ -63,6 +63,7 @@ const NAMES: [(&str, Mutant); 49] = [
     ("local-state-unchecked", Mutant::LocalStateUnchecked),
     ("relay-skips-tls", Mutant::RelaySkipsTls),
     ("step-version-ignored", Mutant::StepVersionIgnored),
+    ("lane-on-two-threads", Mutant::LaneOnTwoThreads),
 ];
 
 /// A known bug.
@@ -166,6 +167,8 @@ pub enum Mutant {
     RelaySkipsTls,
     /// A step is answered early although older nodes may be in the cluster.
     StepVersionIgnored,
+    /// Two apply threads run the work of one group at once.
+    LaneOnTwoThreads,
 }
 
 impl Mutant {

@@ -1,6 +1,6 @@
 //! Threads for work that may block: applying entries, linking and installing snapshots; reading logs and files.
 //!
-//! A group is pinned to one apply thread, so that work runs in the order given and one at a time; reads have threads of
+//! Any apply thread takes any group that has work (`apply_queue`); reads have threads of
 //! their own, so that no replay waits behind an apply; snapshots' files are read and written on others, so that no read of the
 //! log waits behind those; and installing a snapshot has its own, so that no other group's apply waits for that. A simulation runs everything inline.
 //!
@@ -18,6 +18,8 @@ use std::thread::JoinHandle;
 
 use crossbeam_channel::Sender;
 use tokio::sync::oneshot;
+
+use crate::apply_queue::ApplyQueue;
 
 /// A piece of blocking work.
 pub type Work = Box<dyn FnOnce() + Send>;
@@ -44,8 +46,7 @@ const FILE_WORKERS: usize = 2;
 
 /// A fixed pool of named threads. Ends its threads, after what is queued, when dropped.
 pub struct ApplyThreads {
-    /// Unlike crossbeam's, these receivers sleep at once instead of yielding the core back and forth first.
-    queues: Vec<std::sync::mpsc::Sender<Work>>,
+    queue: Arc<ApplyQueue<Work>>,
     reads: Option<Sender<Work>>,
     files: Option<Sender<Work>>,
     long: Option<Sender<Work>>,
@@ -62,16 +63,14 @@ impl ApplyThreads {
         let (files, file_work) = crossbeam_channel::unbounded::<Work>();
         let (long, long_work) = crossbeam_channel::unbounded::<Work>();
         let mut pool = Self {
-            queues: Vec::new(),
+            queue: ApplyQueue::new(),
             reads: Some(reads),
             files: Some(files),
             long: Some(long),
             threads: Vec::new(),
         };
         for number in 0..threads.max(1) {
-            let (queue, work) = std::sync::mpsc::channel::<Work>();
-            pool.threads.push(spawn(format!("apply-{number}"), work)?);
-            pool.queues.push(queue);
+            pool.threads.push(spawn(format!("apply-{number}"), pool.queue.for_thread())?);
         }
         for number in 0..READERS {
             pool.threads.push(spawn(format!("raft-read-{number}"), read_work.clone())?);
@@ -86,11 +85,7 @@ impl ApplyThreads {
 
 impl ApplyExecutor for ApplyThreads {
     fn execute(&self, lane: u64, work: Work) {
-        let number = (lane % self.queues.len().max(1) as u64) as usize;
-        if let Some(queue) = self.queues.get(number) {
-            // Only fails when the thread is gone; the work is dropped and its caller sees that.
-            let _ = queue.send(work);
-        }
+        self.queue.push(lane, work);
     }
 
     fn execute_read(&self, work: Work) {
@@ -126,7 +121,7 @@ fn spawn(
 
 impl Drop for ApplyThreads {
     fn drop(&mut self) {
-        self.queues.clear();
+        self.queue.close();
         self.reads = None;
         self.files = None;
         self.long = None;

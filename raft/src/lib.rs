@@ -15,6 +15,7 @@ extern crate self as evershard_raft;
 
 mod activity;
 mod applier;
+mod apply_queue;
 mod archived;
 mod bootstrap;
 mod budget;
