@@ -69,6 +69,7 @@ impl Names<'_> {
 #[derive(Debug)]
 pub struct PushBodyBuilder {
     bytes: BytesMut,
+    /// Of its sections, ascending.
     tables: Vec<u32>,
 }
 
@@ -174,7 +175,7 @@ impl PushBodyBuilder {
         for occurrences in occurrences {
             self.bytes.put_u32_le(*occurrences);
         }
-        self.tables.push(table);
+        self.tables.insert(self.tables.partition_point(|other| *other <= table), table);
         let at = self.bytes.len();
         self.bytes.put_bytes(0, payload_bytes);
         &mut self.bytes[at..]
@@ -201,7 +202,7 @@ impl PushBodyBuilder {
     /// True when there is a section of `table`: a message has one section a table.
     #[must_use]
     pub fn has_table(&self, table: u32) -> bool {
-        self.tables.contains(&table)
+        self.tables.binary_search(&table).is_ok()
     }
 
     /// Seals the body under its exactly-once identity.

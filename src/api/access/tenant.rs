@@ -159,11 +159,10 @@ impl Tenant {
 
     pub(crate) fn check_table(&self, number: u32) -> Result<(), RequestError> {
         self.check(ErrorKind::UnknownTable, "table", number.into(), |state| {
-            let table = state
-                .tables
-                .iter()
-                .find(|table| table.number == number)
-                .and_then(|it| it.definition.as_ref());
+            // Tables are nearly always in order. A miss proves nothing, and would let the call pass.
+            let at = state.tables.binary_search_by_key(&number, |table| table.number).ok();
+            let at = at.or_else(|| state.tables.iter().position(|table| table.number == number));
+            let table = at.and_then(|at| state.tables[at].definition.as_ref());
             (number < state.next_table).then(|| table.is_none_or(|it| self.scope.contains(&it.name)))
         })
     }

@@ -43,10 +43,10 @@ pub(crate) fn validate_push_except(
     }
     let mut tables = Vec::new();
     for section in body.sections().filter(|section| !is_skipped(section.table)) {
-        if tables.contains(&section.table) {
+        let Err(at) = tables.binary_search(&section.table) else {
             return Err(PushRefusal::RepeatedTable { shard: scope.shard, table: section.table });
-        }
-        tables.push(section.table);
+        };
+        tables.insert(at, section.table);
         let schema = schemas
             .get(&section.table)
             .ok_or(PushRefusal::UnknownTable { shard: scope.shard, table: section.table })?;

@@ -5,6 +5,7 @@ pub(crate) mod cold;
 mod cut;
 mod digest;
 mod error;
+mod footprint;
 pub(crate) mod hot_rows;
 mod journal;
 mod offence_journal;

@@ -27,12 +27,13 @@ use super::cold::ColdCounts;
 use super::cut::CutCopies;
 use super::digest::Digest;
 use super::error::ShardError;
+use super::footprint::Footprint;
 use super::saved_counts::SavedCounts;
 use super::scan_outcome::{ScanId, ScrubResult, SkipReason};
 use super::scans::{Scans, ScrubResults};
 use super::table_entry::TableEntry;
 use crate::model::{KeyRange, TableSchema};
-use crate::shard::memory::{Account, MemoryBudget, TABLE_BYTES};
+use crate::shard::memory::{Account, MemoryBudget};
 
 /// Schemas by table number.
 pub(crate) type Schemas = BTreeMap<u32, Arc<TableSchema>>;
@@ -82,6 +83,7 @@ pub(crate) struct RowSet {
     /// As in the small state.
     floors: Floors,
     account: Account,
+    footprint: Footprint,
     /// Whether some table is not whole: as of the last [`RowSet::account`].
     lacking: Arc<AtomicBool>,
     /// Grows when other rows take the place of all there were.
@@ -99,6 +101,7 @@ impl RowSet {
         lacking: &Arc<AtomicBool>,
     ) -> Self {
         let mut set = RowSet {
+            footprint: Footprint::of(&tables),
             tables,
             floors,
             scans: Scans::default(),
@@ -162,7 +165,7 @@ impl RowSet {
     }
 
     pub(crate) fn table_mut(&mut self, number: u32) -> Option<TableEntry<'_>> {
-        let table = self.tables.get_mut(&number)?;
+        let table = self.footprint.lend(&mut self.tables, number)?;
         Some(TableEntry {
             table,
             scans: &mut self.scans,
@@ -174,9 +177,9 @@ impl RowSet {
 
     /// Counts what is in memory now: after rows or tables came or went.
     pub(crate) fn account(&mut self) {
-        let tables: u64 = self.tables.values().map(|table| table.memory_bytes() as u64 + TABLE_BYTES).sum();
-        self.account.set(tables + self.scans.journal_bytes());
-        self.lacking.store(self.tables.values().any(|table| !table.is_whole()), Ordering::Relaxed);
+        let total = self.footprint.total(&self.tables);
+        self.account.set(total.bytes + self.scans.journal_bytes());
+        self.lacking.store(total.partial > 0, Ordering::Relaxed);
     }
 
     /// A table had so many rows when `live_changes` was as given.
@@ -359,6 +362,7 @@ impl Rows {
             if self.ready() {
                 set.set_counted(schema.number(), 0, 0);
             }
+            set.footprint = Footprint::of(&set.tables);
             set.account();
         }
         self.schemas.store(Arc::clone(schemas));
@@ -379,6 +383,7 @@ impl Rows {
             if let Some(table) = &table {
                 set.scans.keep_dropped(number, table);
             }
+            set.footprint = Footprint::of(&set.tables);
             set.account();
             table
         };
@@ -406,6 +411,7 @@ impl Rows {
             for id in scans.keep_cleared(number, &cleared) {
                 self.scrubs.lock().put(id, ScrubResult::Skipped(SkipReason::Cleared));
             }
+            set.footprint = Footprint::of(&set.tables);
             set.account();
             cleared
         };
