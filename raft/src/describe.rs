@@ -30,6 +30,14 @@ pub fn has_learner(membership: Bytes) -> bool {
         .is_ok_and(|stored| stored.membership().non_write_voter_ids().next().is_some())
 }
 
+/// The number of voters in a stored membership.
+#[must_use]
+pub fn voters(membership: Bytes) -> usize {
+    let smallest = |sets: &[std::collections::BTreeSet<u64>]| sets.iter().map(|set| set.len()).min();
+    let stored = membership_codec::decode(membership).ok();
+    stored.and_then(|stored| smallest(stored.membership().get_joint_config())).unwrap_or(0)
+}
+
 /// A membership entry.
 pub fn membership_in_words(bytes: &[u8]) -> String {
     or_unreadable(membership_codec::decode(Bytes::copy_from_slice(bytes)).map(|stored| {

@@ -8,6 +8,8 @@ use serde::{Deserialize, Serialize};
 
 use super::{Durability, HostShare, size, sources};
 
+pub(super) const FLUSH_INTERVAL_MS: u64 = 2000;
+
 /// Generates [`ServerConfig`], its defaults and [`ServerArgs`], in which an absent flag overrides nothing.
 ///
 /// A setting's doc comment is its help. `#[arg(skip)]` means that it has no flag. With the type `A => B`,
@@ -139,16 +141,20 @@ settings! { |host|
     #[serde(deserialize_with = "size::deserialize")]
     compaction_bytes_per_s: u64 = host.compaction_bytes_per_s(),
     /// Log retained per group while a replica is rebuilt. Pushes are slowed if they would exceed it
-    /// [default: 1/16 of the disk, at least 256MiB].
+    /// [default: 1/8 of the disk, or 1/16 with --flush-log-factor 0; at least 256MiB].
     #[arg(long, value_name = "BYTES", value_parser = size::parse)]
     #[serde(deserialize_with = "size::deserialize")]
     log_hold_bytes: u64 = 2 << 30,
-    /// How long a restart may replay the log. A longer time allows fewer and larger flushes.
+    /// Do not flush a replicated shard that is all in memory until its log has this multiple of its rows' bytes (0: disabled)
+    /// [default: 2, or 0 with --restart-seconds or a shorter --flush-interval-ms].
+    #[arg(long, value_name = "N")]
+    flush_log_factor: u32 = 2,
+    /// How long a restart may replay the log of any other shard. A longer time allows fewer and larger flushes.
     #[arg(long, value_name = "SECONDS")]
     restart_seconds: u32 = 10,
     /// Time between flushes of a shard; longer under load and with many shards [default: 2000].
     #[arg(long, value_name = "MS")]
-    flush_interval_ms: u64 = 2000,
+    flush_interval_ms: u64 = FLUSH_INTERVAL_MS,
     /// Dirty bytes per shard that trigger an immediate flush [default: half the memory budget, at least 256MiB].
     #[arg(long, value_name = "BYTES", value_parser = size::parse)]
     #[serde(deserialize_with = "size::deserialize")]
@@ -156,14 +162,14 @@ settings! { |host|
     /// Threads that apply log entries [default: half the cores, at least 2].
     #[arg(long, value_name = "N")]
     apply_threads: usize = host.pool_threads(),
-    /// Threads that serve large pulls [default: half the cores, at least 2].
+    /// Threads that serve large pulls and sum BSP steps [default: half the cores, at least 2].
     #[arg(long, value_name = "N")]
     read_threads: usize = host.pool_threads(),
     /// Threads that read cold rows for pulls, and as many for pushes [default: --read-threads if that is given,
     /// else twice the cores, at least 16].
     #[arg(long, value_name = "N")]
     disk_read_threads: usize = host.disk_read_threads(),
-    /// Proposed and not yet applied bytes, per group: above it pushes are answered EXHAUSTED.
+    /// Proposed and not yet applied bytes, per group. Near it pushes wait, and are answered EXHAUSTED after two seconds.
     #[arg(skip)]
     #[serde(deserialize_with = "size::deserialize")]
     group_in_flight_bytes: u64 = 8 << 20,

@@ -16,6 +16,8 @@ use crate::shard::state::Fetched;
 const SCAN_ADVANTAGE: u64 = 8;
 /// A shorter replay is quick either way.
 const REPLAY_BYTES_MIN: u64 = 4 << 20;
+/// A longer one is worth all the memory that is free.
+const LONG_REPLAY_BYTES_MIN: u64 = 256 << 20;
 /// A smaller snapshot arrives before much log has piled up behind it.
 const SNAPSHOT_BYTES_MIN: u64 = if cfg!(test) { 1 } else { 256 << 20 };
 /// Each scans a part of the keys. Inserting is serial, so more would gain little.
@@ -29,8 +31,13 @@ const BATCH_BYTES: usize = if cfg!(test) { 64 } else { 128 << 10 };
 /// The store cannot be read.
 pub(crate) fn preload(machine: &ShardMachine, replay_bytes: u64) -> Result<(), ShardError> {
     let stored = machine.store().metrics().disk_bytes;
+    // Such a log touches most rows, so it would bring them to memory anyway.
+    let budget = machine.rows().budget();
+    if replay_bytes >= LONG_REPLAY_BYTES_MIN.max(stored / 2) && budget.has_room_for(stored / 2) {
+        return load(machine, || !budget.is_crowded());
+    }
     // The margin is for the node's other replicas.
-    let fits = || machine.rows().budget().has_room_for(stored.saturating_mul(4));
+    let fits = || budget.has_room_for(stored.saturating_mul(4));
     if replay_bytes < REPLAY_BYTES_MIN.max(stored / SCAN_ADVANTAGE) || !fits() {
         return Ok(());
     }

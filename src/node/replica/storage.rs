@@ -7,7 +7,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use evershard_storage::disk::{DirectDisk, Disk, RealDisk};
+use evershard_storage::disk::{DirectDisk, Disk, FreeSpace, RealDisk};
 use evershard_storage::log::{Driver, Durability as LogDurability, GroupKey, Log, LogError, LogOptions};
 use evershard_storage::rocks::{RocksOptions, RocksShared};
 
@@ -18,7 +18,7 @@ use crate::config::{self, Durability, ServerConfig};
 use crate::node::disk::DiskWatch;
 use crate::process::failpoints::scaled;
 use crate::process::open_files;
-use crate::shard::flush::{Flusher, ReplayBounds};
+use crate::shard::flush::{DiskUse, Flusher, LongLog, ReplayBounds};
 use crate::shard::memory::MemoryBudget;
 use crate::shard::{Prefetcher, Scrubber, Sweeper};
 use crate::telemetry::Stopwatch;
@@ -49,6 +49,15 @@ fn rocks_options(config: &ServerConfig, disk_size: u64) -> RocksOptions {
         direct_reads_above_bytes: if is_large { 0 } else { config.direct_reads_above_bytes },
         ..defaults
     }
+}
+
+fn long_log(config: &ServerConfig, log: &Log) -> LongLog {
+    let (data, log) = (config.data.clone(), log.clone());
+    let disk = move || {
+        let space = FreeSpace::of(&data).ok()?;
+        Some(DiskUse { total: space.bytes_total, free: space.bytes, log: log.stats().disk_bytes })
+    };
+    LongLog { factor: config.flush_log_factor, hold_bytes: config.log_hold_bytes, disk: Some(Arc::new(disk)) }
 }
 
 /// Ignores what it cannot read.
@@ -146,7 +155,10 @@ impl Storage {
         let flusher = Flusher::with_threads(
             Duration::from_millis(config.flush_interval_ms),
             config.flush_dirty_bytes,
-            ReplayBounds::new(config.restart_seconds, config.apply_threads, log_bytes_max),
+            (
+                ReplayBounds::new(config.restart_seconds, config.apply_threads, log_bytes_max),
+                long_log(config, &log),
+            ),
             config.apply_threads.div_ceil(4),
         )
         .map_err(io_error)?;

@@ -85,7 +85,7 @@ pub(super) struct Unflushed {
     pub(super) took: Duration,
     /// It came to nothing, and is to be tried again.
     pub(super) put_off: bool,
-    /// It was flushed in this round: the others come first.
+    /// It was flushed in this round, or `long_log` postpones its flush.
     pub(super) had_turn: bool,
     /// The [`replay_cost`] of the applied log behind the last flush: what a restart would replay, and not after another flush.
     pub(super) replay_cost: u64,

@@ -2,7 +2,7 @@
 //!
 //! A replica is due when its last cycle is old, when it has many dirty bytes, or when a restart of the node would take
 //! too long. `due` decides that and the order; in a round each replica has at most one turn. `pacer` limits how fast a
-//! cycle writes.
+//! cycle writes. `long_log` exempts a large replicated shard in memory.
 //!
 //! Now and then, and at its end, the thread also has each replica remember which rows are hot.
 //!
@@ -22,6 +22,7 @@ use parking_lot::{Condvar, Mutex};
 use tokio::sync::Notify;
 
 use super::due::{self, ReplayBounds, Touched, Unflushed};
+use super::long_log::{Activity, LongLog};
 use super::pacer::{self, Paced};
 use super::{DurableIndex, flush_replica, spill_replica};
 use crate::shard::{ShardError, ShardMachine, status, warm_up};
@@ -68,6 +69,9 @@ struct ReplicaState {
     spilled: u64,
     /// The replica's [`growth`] when the last run began.
     growth: i64,
+    /// What [`LongLog::postpones`] last said, and what it remembers.
+    is_postponed: bool,
+    peak_bytes: u64,
 }
 
 #[derive(Default)]
@@ -77,6 +81,7 @@ struct Shared {
     interval: Duration,
     dirty_bytes_max: u64,
     replay: ReplayBounds,
+    long_log: LongLog,
 }
 
 #[derive(Default)]
@@ -104,16 +109,16 @@ impl Flusher {
     /// # Errors
     /// When the system has no thread to give.
     pub fn start(interval: Duration, dirty_bytes_max: u64) -> std::io::Result<Self> {
-        Self::with_threads(interval, dirty_bytes_max, ReplayBounds::default(), 1)
+        Self::with_threads(interval, dirty_bytes_max, Default::default(), 1)
     }
 
     pub(crate) fn with_threads(
         interval: Duration,
         dirty_bytes_max: u64,
-        replay: ReplayBounds,
+        (replay, long_log): (ReplayBounds, LongLog),
         threads: usize,
     ) -> std::io::Result<Self> {
-        let shared = Arc::new(Shared { interval, dirty_bytes_max, replay, ..Shared::default() });
+        let shared = Arc::new(Shared { interval, dirty_bytes_max, replay, long_log, ..Shared::default() });
         let flusher = Flusher { shared, threads: Mutex::default() };
         for _ in 0..threads {
             let shared = Arc::clone(&flusher.shared);
@@ -144,6 +149,8 @@ impl Flusher {
             remember_at: Instant::now() + REMEMBER,
             spilled: 0,
             growth: 0,
+            is_postponed: false,
+            peak_bytes: 0,
         };
         self.shared.state.lock().replicas.push(Arc::new(Replica {
             machine,
@@ -259,10 +266,9 @@ fn run(shared: &Shared) {
 
 /// One round: whoever is due has a turn.
 fn flush_due(shared: &Shared, replicas: &[Arc<Replica>]) {
-    let dirty = replicas.iter().map(|replica| status::dirty_bytes(replica.machine.rows())).sum();
-    let rate = pacer::rate(dirty, shared.interval);
     let mut unflushed: Vec<_> =
         replicas.iter().map(|replica| shared.look(replica, false, replicas.len())).collect();
+    let rate = pacer::rate(unflushed.iter().map(|look| look.dirty_bytes).sum(), shared.interval);
     let mut looked_at = Instant::now();
     while !shared.is_stopping() {
         let Some(place) = due::next(&unflushed, shared.interval, shared.replay) else { return };
@@ -289,22 +295,37 @@ fn flush_due(shared: &Shared, replicas: &[Arc<Replica>]) {
 
 impl Shared {
     fn look(&self, replica: &Replica, had_turn: bool, replicas: usize) -> Unflushed {
-        let (age, idle, took, put_off) = {
+        let (age, idle, took, put_off, grown, mut peak) = {
             let mut state = replica.state.lock();
             let applied = replica.machine.rows().applied();
             if state.applied.0 != applied {
                 state.applied = (applied, Instant::now());
             }
-            (state.ended.elapsed(), state.applied.1.elapsed(), state.took, state.put_off)
+            (
+                state.ended.elapsed(),
+                state.applied.1.elapsed(),
+                state.took,
+                state.put_off,
+                state.growth,
+                state.peak_bytes,
+            )
         };
+        let dirty_bytes = status::dirty_bytes(replica.machine.rows());
+        let new_rows = (growth(&replica.machine) - grown).max(0) as u64;
+        let activity = Activity { idle, interval: self.interval, new_rows, replicas };
+        let is_postponed = dirty_bytes < self.dirty_bytes_max
+            && self.long_log.postpones((&replica.machine, &*replica.log), activity, &mut peak);
+        let mut state = replica.state.lock();
+        (state.is_postponed, state.peak_bytes) = (is_postponed, peak);
+        drop(state);
         Unflushed {
             age,
             idle,
             took,
             put_off,
-            had_turn,
+            had_turn: had_turn || is_postponed,
             replay_cost: replica.replay_cost(),
-            dirty_bytes: status::dirty_bytes(replica.machine.rows()),
+            dirty_bytes: if is_postponed { 0 } else { dirty_bytes },
             dirty_bytes_max: self.dirty_bytes_max.min(replica.dirty_share(replicas)),
             waits_for_room: replica.machine.waits_for_flush(),
         }
@@ -357,7 +378,7 @@ impl Replica {
     /// Work that a flush would spare a restart. Entries that are not applied yet do not count, because no flush helps against
     /// them: else a replica that replays a long log would be flushed over and over meanwhile.
     fn replay_cost(&self) -> u64 {
-        self.cost_of(self.touched())
+        if self.state.lock().is_postponed { 0 } else { self.cost_of(self.touched()) }
     }
 
     fn touched(&self) -> Touched {
@@ -444,7 +465,7 @@ impl Replica {
             state.took = began.elapsed().saturating_sub(log.paused());
             state.put_off = result.is_err();
             if result.is_ok() {
-                (state.spilled, state.growth) = (0, grown);
+                (state.spilled, state.growth, state.peak_bytes) = (0, grown, 0);
             }
         }
         match result {

@@ -17,6 +17,7 @@ mod cycle;
 mod due;
 mod durable_index;
 mod flusher;
+mod long_log;
 mod pacer;
 mod space;
 
@@ -24,3 +25,4 @@ pub use cycle::{FlushReport, flush_replica, spill_replica};
 pub(crate) use due::ReplayBounds;
 pub use durable_index::DurableIndex;
 pub use flusher::{Flusher, OnFailed, OnFlushed};
+pub(crate) use long_log::{DiskUse, LongLog};

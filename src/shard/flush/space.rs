@@ -66,7 +66,12 @@ pub(super) fn needs_tombstones(debts: &Debts, kept_above: Option<u64>) -> bool {
 
 /// By how many bytes a table's live rows have grown since it was opened.
 pub(super) fn growth(table: &Table) -> i64 {
-    table.live_changes() * (STORED_HEAD_BYTES as i64 + table.shape().floats() as i64 * 4)
+    table.live_changes() * row_bytes(table) as i64
+}
+
+/// What a row takes on disk.
+pub(super) fn row_bytes(table: &Table) -> u64 {
+    STORED_HEAD_BYTES + table.shape().floats() as u64 * 4
 }
 
 /// Accounts for a committed run: whatever it added beyond the growth of the live rows made as many bytes obsolete.

@@ -28,7 +28,11 @@ pub(super) fn generate(
     covered: Option<&Pairs>,
 ) -> History {
     let random = &mut StdRng::seed_from_u64(seed);
-    let setup = draw_setup(random, is_compact);
+    let mut setup = draw_setup(random, is_compact);
+    // The factor makes up for the few rows of a compact history.
+    if is_compact && seed.is_multiple_of(3) {
+        setup.server_args.push("--flush-log-factor=16".to_owned());
+    }
     let mut kinds: Vec<&Kind> = kinds.iter().copied().filter(|kind| (kind.fits)(&setup)).collect();
     kinds.shuffle(random);
     let swarm = random.random_range(if is_compact { 4..=9 } else { 7..=14 }).min(kinds.len());
