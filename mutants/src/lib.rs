@@ -13,7 +13,7 @@ use std::sync::OnceLock;
 const VARIABLE: &str = "EVERSHARD_MUTANT";
 
 /// What the variable takes.
-const NAMES: [(&str, Mutant); 50] = [
+const NAMES: [(&str, Mutant); 54] = [
     ("ack-before-fsync", Mutant::AckBeforeFsync),
     ("no-dedup", Mutant::NoDedup),
     ("sessions-left-out", Mutant::SessionsLeftOut),
@@ -64,6 +64,10 @@ const NAMES: [(&str, Mutant); 50] = [
     ("relay-skips-tls", Mutant::RelaySkipsTls),
     ("step-version-ignored", Mutant::StepVersionIgnored),
     ("lane-on-two-threads", Mutant::LaneOnTwoThreads),
+    ("range-sums-every-key", Mutant::RangeSumsEveryKey),
+    ("sections-share-index", Mutant::SectionsShareIndex),
+    ("waiting-push-overtaken", Mutant::WaitingPushOvertaken),
+    ("splits-share-number", Mutant::SplitsShareNumber),
 ];
 
 /// A known bug.
@@ -169,6 +173,14 @@ pub enum Mutant {
     StepVersionIgnored,
     /// Two apply threads run the work of one group at once.
     LaneOnTwoThreads,
+    /// Each key range of a parallel sum also adds the other ranges' keys.
+    RangeSumsEveryKey,
+    /// All tables of a pull are compared with the log index of its first table.
+    SectionsShareIndex,
+    /// A push does not wait for the earlier pushes of its stream to its shard.
+    WaitingPushOvertaken,
+    /// Concurrent splits give their upper halves the same shard number.
+    SplitsShareNumber,
 }
 
 impl Mutant {

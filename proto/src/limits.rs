@@ -10,6 +10,10 @@ pub const STEP_BODY_BYTES_HARD_MAX: usize = 7 * 1024 * 1024;
 pub const PULL_PART_BYTES: usize = 512 * 1024;
 /// Bytes of rows in one pull reply.
 pub const PULL_REPLY_BYTES_MAX: usize = 1024 * 1024;
+/// Shards in one pull request.
+pub const PULL_SHARDS_MAX: usize = 256;
+/// Sections in one pull request, over all its shards.
+pub const PULL_SECTIONS_MAX: usize = 16_384;
 /// Floats in a row.
 pub const DIM_MAX: u32 = 64 * 1024;
 /// Bytes of one gRPC message, either way.

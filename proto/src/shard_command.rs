@@ -71,6 +71,8 @@ pub const CLUSTER_VERSION_RELAYS: u32 = 8;
 pub const CLUSTER_VERSION_SAFE_BACKUPS: u32 = 9;
 /// The cluster version from which a stream stores fingerprints, and remembers removed partitions.
 pub const CLUSTER_VERSION_STREAM_FINGERPRINTS: u32 = 9;
+/// The cluster version that adds pulls of many shards, bf16 sums, concurrent splits, and table restores on all nodes.
+pub const CLUSTER_VERSION_LARGE_JOBS: u32 = 9;
 /// The version of all of the above.
 pub const SHARD_COMMAND_VERSION: u8 = 1;
 /// Of a schema entry with a definition that was changed: builds that know no changes must halt, and not refuse it.

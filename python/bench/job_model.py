@@ -129,7 +129,7 @@ def flush_cycle(job: Job) -> tuple[float, float]:
     def dirty_rows(log: float) -> float:
         return job.tables * ids.distinct(log / step_bytes * job.ranks * job.batch) / job.shards
 
-    if job.replicas > 1 and not job.restart_seconds:
+    if job.replicas >= 3 and not job.restart_seconds:
         log = min(LOG_OVER_ROWS * shard_bytes, LOG_DISK_SHARE * job.disk_gb * 1e9 / hosted)
     else:
         of_replica = (job.restart_seconds or RESTART_SECONDS) * REPLAY_BYTES_PER_S

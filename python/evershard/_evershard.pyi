@@ -229,6 +229,7 @@ class Connection:
         dead_worker: str,
         lease: float,
         aggregate: Optional[str],
+        sums: str,
         checkpoints: Optional[Tuple[str, int, int, int]],
     ) -> "WorkerHandle": ...
     def checkpoint(self, url: str, name: str, metadata: Dict[str, str], base: bool) -> Dict[str, Any]: ...

@@ -295,6 +295,7 @@ class Cluster:
         on_dead_worker: str = "continue",
         lease: float = 10.0,
         aggregate: Optional[str] = None,
+        sums: str = "f32",
         checkpoints: Optional[CheckpointEvery] = None,
     ) -> Job:
         """A training run of several workers; made with its first worker, or found as defined.
@@ -310,13 +311,15 @@ class Cluster:
             aggregate: with a staleness of 0, ``"sum"`` (the default) applies the sum of the workers' gradients, ``"mean"`` that
                 sum over their number, workers with an empty batch included, ``"apart"`` each push when it comes, as
                 with other stalenesses.
+            sums: ``"bf16"`` rounds each step's summed gradients to bfloat16 before they are logged and applied, which nearly
+                halves the servers' log and replication traffic.
             checkpoints: has the servers make checkpoints of the namespace while the job gets on; with its first worker. None leaves
                 the schedule that the job has, ``CheckpointEvery("")`` ends it.
 
         Raises:
             Conflict: by the first worker, when the job exists with another definition, or must be resized and has live workers.
         """
-        return Job(self, name, workers, staleness, on_dead_worker, lease, aggregate, checkpoints)
+        return Job(self, name, workers, staleness, on_dead_worker, lease, aggregate, checkpoints, sums)
 
     def jobs(self) -> List[Dict[str, Any]]:
         """All jobs, each as :meth:`Job.describe` tells it."""

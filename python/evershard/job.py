@@ -36,6 +36,9 @@ __all__ = ["Job", "Worker"]
 class Job:
     """Made by :meth:`evershard.Cluster.job`. May be pickled."""
 
+    # For jobs that an earlier release pickled.
+    _sums = "f32"
+
     def __init__(
         self,
         cluster: "Owner",
@@ -46,6 +49,7 @@ class Job:
         lease: float,
         aggregate: Optional[str] = None,
         checkpoints: Optional[CheckpointEvery] = None,
+        sums: str = "f32",
     ):
         #: The cluster it belongs to.
         self.cluster: Any = cluster
@@ -59,6 +63,7 @@ class Job:
         self._lease = lease
         self._aggregate = aggregate
         self._checkpoints = checkpoints
+        self._sums = sums
 
     @property
     def _sums_steps(self) -> bool:
@@ -90,9 +95,8 @@ class Job:
             raise InvalidArgument(f"steps_in_flight must be at least 0, not {steps_in_flight}")
         native = self.cluster._connection()
         schedule = None if self._checkpoints is None else self._checkpoints.numbers()
-        handle = native.join_job(
-            self.name, rank, self.workers, self.staleness, self._on_dead_worker, self._lease, self._aggregate, schedule
-        )
+        definition = self.workers, self.staleness, self._on_dead_worker, self._lease, self._aggregate, self._sums
+        handle = native.join_job(self.name, rank, *definition, schedule)
         return Worker(self, handle, 0 if self.staleness == 0 else steps_in_flight)
 
     def describe(self) -> Dict[str, Any]:

@@ -48,7 +48,9 @@ class Table:
         self.encoding: str = handle.encoding
 
     def with_encoding(self, encoding: str) -> "Table":
-        """The same table; gradients pushed through the handle returned travel and are logged as ``encoding``.
+        """The same table; gradients pushed through the handle returned travel as ``encoding``.
+
+        They are also logged so, except in a synchronous job, which logs their sum: see ``sums`` of :meth:`Cluster.job`.
 
         Args:
             encoding: ``"f32"``; ``"bf16"`` or ``"f16"``: half the bytes, rounded to nearest, ties to even; ``"int8"``: about a

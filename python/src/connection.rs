@@ -382,7 +382,7 @@ impl Connection {
     }
 
     /// A worker of a job, which is made when it is not there.
-    #[pyo3(signature = (job, rank, workers, staleness, dead_worker, lease, aggregate, checkpoints))]
+    #[pyo3(signature = (job, rank, workers, staleness, dead_worker, lease, aggregate, sums, checkpoints))]
     #[allow(clippy::too_many_arguments)] // As Python calls it.
     fn join_job(
         &self,
@@ -394,12 +394,13 @@ impl Connection {
         dead_worker: &str,
         lease: f64,
         aggregate: Option<&str>,
+        sums: &str,
         checkpoints: Option<(String, u64, u64, u32)>,
     ) -> PyResult<WorkerHandle> {
         let lease = seconds("lease", lease)?;
         let options = worker::options(workers, staleness, dead_worker, lease, aggregate)?;
         let client = self.client.get()?;
-        let job = self.run(py, client.job(job, options))?;
+        let job = self.run(py, client.job_with_sums(job, options, worker::sums(sums)?))?;
         if let Some((url, every_ms, every_steps, keep_last)) = checkpoints {
             let schedule = CheckpointSchedule { url, every_ms, every_steps, keep_last };
             self.run(py, job.set_checkpoints(schedule))?;

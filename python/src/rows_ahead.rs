@@ -3,11 +3,10 @@
 use std::sync::{Mutex, PoisonError};
 
 use evershard::{CachedRows, Error};
-use futures_util::FutureExt;
-use futures_util::future::{join_all, try_join_all};
+use futures_util::future::join_all;
 use numpy::PyArray1;
 use pyo3::prelude::*;
-use tokio::task::JoinHandle;
+use tokio::sync::oneshot;
 
 use crate::errors::{InvalidArgument, exception};
 use crate::parts::{Ids, Rows};
@@ -17,7 +16,7 @@ use crate::runtime::{transfer, wait};
 use crate::table_handle::TableHandle;
 
 /// Yields the rows and whether their pull succeeded. It ends by the client's deadline, also if nobody takes them.
-type Pull = JoinHandle<(CachedRows, bool)>;
+type Pull = oneshot::Receiver<(CachedRows, bool)>;
 
 /// A pull of one table that was started early.
 #[pyclass(frozen, module = "evershard._evershard")]
@@ -37,22 +36,27 @@ impl RowsAhead {
         after: Vec<Py<PendingPush>>,
     ) -> PyResult<Vec<Self>> {
         let pushes = after.iter().map(|push| push.get().outcome()).collect::<PyResult<Vec<_>>>()?;
-        let pushed = join_all(pushes).map(drop).shared();
-        let mut wanted = Vec::with_capacity(requests.len());
+        let (mut all, mut senders, mut pulls) = (Vec::new(), Vec::new(), Vec::new());
         for (table, ids) in &requests {
             let (table, ids) = (table.get().table()?, ids.as_slice()?);
-            wanted.push((ids.len() * table.dim(), CachedRows::new(table.clone(), ids.to_vec())));
-        }
-        let start = |(floats, mut rows): (usize, CachedRows)| {
-            let pushed = pushed.clone();
-            let pull = tokio::spawn(async move {
-                pushed.await;
-                let is_complete = rows.refresh().await.is_ok();
-                (rows, is_complete)
+            let (sender, pull) = oneshot::channel();
+            all.push(CachedRows::new(table.clone(), ids.to_vec()));
+            senders.push(sender);
+            pulls.push(RowsAhead {
+                floats: ids.len() * table.dim(),
+                pull: ProcessBound::new(Mutex::new(Some(pull))),
             });
-            RowsAhead { floats, pull: ProcessBound::new(Mutex::new(Some(pull))) }
+        }
+        let pull = async move {
+            join_all(pushes).await;
+            let is_complete = CachedRows::refresh_all(&mut Vec::from_iter(&mut all)).await.is_ok();
+            for (sender, rows) in senders.into_iter().zip(all) {
+                // Nobody may want these rows any more.
+                let _ = sender.send((rows, is_complete));
+            }
         };
-        wait(py, async { wanted.into_iter().map(start).collect() })
+        wait(py, async { drop(tokio::spawn(pull)) })?;
+        Ok(pulls)
     }
 
     /// The rows of each pull. With `refresh`, or if the pull failed, they are first brought up to date.
@@ -61,17 +65,22 @@ impl RowsAhead {
         let mut taken = Vec::with_capacity(pulls.len());
         for ahead in &pulls {
             let pull = ahead.get().pull.get()?.lock().unwrap_or_else(PoisonError::into_inner).take();
-            let pull = pull.ok_or_else(|| InvalidArgument::new_err("these rows were already taken"))?;
-            taken.push(async move {
-                let (mut rows, is_complete) = pull.await.map_err(|_| Error::Closed)?;
-                if refresh || !is_complete {
-                    rows.refresh().await?;
-                }
-                Ok(rows.into_rows())
-            });
+            taken.push(pull.ok_or_else(|| InvalidArgument::new_err("these rows were already taken"))?);
         }
+        let current = async move {
+            let mut all = Vec::with_capacity(taken.len());
+            for pull in taken {
+                all.push(pull.await.map_err(|_| Error::Closed)?);
+            }
+            let mut due = Vec::new();
+            for (rows, is_complete) in &mut all {
+                due.extend((refresh || !*is_complete).then_some(rows));
+            }
+            CachedRows::refresh_all(&mut due).await?;
+            Ok::<_, Error>(all)
+        };
         let floats = pulls.iter().map(|ahead| ahead.get().floats).sum();
-        let all = transfer(py, floats, try_join_all(taken))?.map_err(|error| exception(py, error))?;
-        Ok(all.into_iter().map(|rows| PyArray1::from_vec(py, rows)).collect())
+        let all = transfer(py, floats, current)?.map_err(|error| exception(py, error))?;
+        Ok(all.into_iter().map(|(rows, _)| PyArray1::from_vec(py, rows.into_rows())).collect())
     }
 }

@@ -13,8 +13,8 @@ use std::thread::ThreadId;
 use evershard::local_state::LocalStates;
 use evershard::streams::Streams;
 use evershard::{
-    Aggregation, DataPass, DeadWorkerPolicy, Error, Job, JobDescription, JobOptions, PartitionProgress,
-    Worker, WorkerState,
+    Aggregation, DataPass, DeadWorkerPolicy, Encoding, Error, Job, JobDescription, JobOptions,
+    PartitionProgress, Worker, WorkerState,
 };
 use numpy::PyReadonlyArray1;
 use pyo3::exceptions::PyRuntimeError;
@@ -61,6 +61,14 @@ pub(crate) fn options(
         }
     };
     Ok(JobOptions { workers, staleness, dead_worker, lease, aggregation })
+}
+
+pub(crate) fn sums(name: &str) -> PyResult<Encoding> {
+    match name {
+        "f32" => Ok(Encoding::F32),
+        "bf16" => Ok(Encoding::Bf16),
+        other => Err(InvalidArgument::new_err(format!("sums is 'f32' or 'bf16', not {other:?}"))),
+    }
 }
 
 /// Ends a while after the flag is set. A summed step waits for other workers without looking at it.

@@ -17,7 +17,7 @@ use evershard_proto::limits::{
     CURSOR_BYTES_MAX, JOBS_MAX, TABLE_NAME_BYTES_MAX, WORKER_NAME_BYTES_MAX, WORKERS_MAX,
 };
 use evershard_proto::namespace::Scope;
-use evershard_proto::shard_command::CLUSTER_VERSION_RESTORES;
+use evershard_proto::shard_command::{CLUSTER_VERSION_LARGE_JOBS, CLUSTER_VERSION_RESTORES};
 use evershard_proto::v1::{
     self, Aggregation, DeadWorkerPolicy, ErrorKind, JobDefinition, MetaJob, MetaOutcome, MetaState,
     MetaWorker, WorkerIdentity, WorkerState,
@@ -78,6 +78,9 @@ pub fn check_definition(definition: &JobDefinition) -> Result<(), String> {
     if sums_steps(definition) && (definition.asynchronous || definition.staleness != 0) {
         return Err(format!("job {name:?}: aggregating gradients over workers needs staleness 0"));
     }
+    if definition.bf16_sums && !sums_steps(definition) {
+        return Err(format!("job {name:?}: bf16 sums need staleness 0, and the aggregation sum or mean"));
+    }
     if DeadWorkerPolicy::try_from(definition.dead_worker).is_err() {
         return Err(format!("job {name:?}: dead_worker {} is not known", definition.dead_worker));
     }
@@ -93,6 +96,9 @@ pub fn check_definition(definition: &JobDefinition) -> Result<(), String> {
 /// The cluster version that a job's definition needs: builds that know no restores know no schedules either.
 #[must_use]
 pub fn needed_cluster_version(definition: &JobDefinition) -> u32 {
+    if definition.bf16_sums {
+        return CLUSTER_VERSION_LARGE_JOBS;
+    }
     if !Scope::default().contains(&definition.name) {
         return evershard_proto::shard_command::CLUSTER_VERSION_NAMESPACES;
     }
@@ -262,7 +268,8 @@ fn in_words(definition: &JobDefinition) -> String {
     let mode = if definition.asynchronous {
         "no bound".to_owned()
     } else if definition.aggregation() != Aggregation::Apart {
-        format!("staleness 0, {}", definition.aggregation().as_str_name().to_lowercase())
+        let sums = if definition.bf16_sums { " in bf16" } else { "" };
+        format!("staleness 0, {}{sums}", definition.aggregation().as_str_name().to_lowercase())
     } else {
         format!("staleness {}", definition.staleness)
     };

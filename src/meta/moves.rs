@@ -129,7 +129,10 @@ pub(crate) fn check(state: &MetaState, next: &ReplicaMove) -> Result<(), String>
         next.reason() == MoveReason::Repair && state.cluster_version >= CLUSTER_VERSION_EXACT_COPIES;
     Err(if is_changing(group) && !supersedes {
         format!("a replica of {name} is already moving")
-    } else if !interrupts && state.pending_splits.first().is_some_and(|split| split.group == group.group) {
+    } else if !interrupts
+        && splits::is_pending(state, group.group)
+        && splits::turns(state).contains(&group.group)
+    {
         format!("{name} is being split")
     } else if from != 0 && !has(from) {
         format!("{name} has no replica on node {from}")

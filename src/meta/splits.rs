@@ -1,14 +1,17 @@
 //! Splits in the meta state: two new groups are filled beside the one that serves, and then take its place.
 //!
 //! Each attempt has groups of its own. An attempt whose groups are gone while its parent still serves can never finish,
-//! which is what allows the parent to thaw.
+//! which is what allows the parent to thaw. Each node takes part in one split at a time.
+
+use std::collections::BTreeSet;
 
 use evershard_proto::limits::SHARDS_MAX;
-use evershard_proto::shard_command::CLUSTER_VERSION_EXACT_COPIES;
+use evershard_proto::shard_command::{CLUSTER_VERSION_EXACT_COPIES, CLUSTER_VERSION_LARGE_JOBS};
 use evershard_proto::v1::{
     ClaimSplit, FinishedSplit, GroupPlacement, GroupStanding, MetaState, PendingSplit, ReplicaPlacement,
     SessionOutcome, WorkerState,
 };
+use evershard_storage::mutants::Mutant;
 
 use super::moves::is_changing;
 use super::state::{find_group, group_name, serving};
@@ -41,10 +44,70 @@ pub fn is_pending(state: &MetaState, group: u64) -> bool {
     state.pending_splits.iter().any(|split| split.group == group)
 }
 
+/// How many splits may run at once. Their outcomes must stay until the clients have asked for them.
+fn running_max(state: &MetaState) -> usize {
+    if state.cluster_version < CLUSTER_VERSION_LARGE_JOBS {
+        return 1;
+    }
+    (OUTCOMES_MAX / 2 / state.sessions.len().max(1)).max(1)
+}
+
+fn nodes_of(state: &MetaState, group: u64) -> Vec<u64> {
+    find_group(state, group).iter().flat_map(|group| &group.replicas).map(|placed| placed.node).collect()
+}
+
+/// The groups whose split runs or may be claimed: the claimed ones, and then in order those on nodes that are free.
+#[must_use]
+pub fn turns(state: &MetaState) -> Vec<u64> {
+    let (claimed, waiting): (Vec<&PendingSplit>, Vec<_>) =
+        state.pending_splits.iter().partition(|split| split.claim.is_some());
+    let mut turns = Vec::from_iter(claimed.iter().map(|split| split.group));
+    let mut busy = BTreeSet::from_iter(turns.iter().flat_map(|group| nodes_of(state, *group)));
+    for split in waiting {
+        if turns.len() >= running_max(state) {
+            break;
+        }
+        let nodes = nodes_of(state, split.group);
+        if nodes.iter().all(|node| !busy.contains(node)) {
+            busy.extend(nodes);
+            turns.push(split.group);
+        }
+    }
+    turns
+}
+
+/// Whether a new split of this shard would run at once.
+#[must_use]
+pub fn would_run(state: &MetaState, shard: &GroupPlacement) -> bool {
+    let shares_a_node = |split: &PendingSplit| {
+        nodes_of(state, split.group)
+            .iter()
+            .any(|node| shard.replicas.iter().any(|placed| placed.node == *node))
+    };
+    state.pending_splits.len() < running_max(state) && !state.pending_splits.iter().any(shares_a_node)
+}
+
+/// The shard numbers that no serving shard and no half has, ascending. A cancelled split can leave a gap, which the next fills.
+pub fn free_shards(state: &MetaState) -> impl Iterator<Item = u32> + use<> {
+    let mut taken = BTreeSet::from_iter(serving(state).map(|group| group.shard));
+    if state.cluster_version < CLUSTER_VERSION_LARGE_JOBS {
+        taken = (0..serving(state).count() as u32).collect();
+    }
+    let halves = state.pending_splits.iter().filter_map(|split| upper_shard(state, split));
+    taken.extend(halves.filter(|_| !Mutant::SplitsShareNumber.is_on()));
+    (0..).filter(move |shard| !taken.contains(shard))
+}
+
+/// The shard number of a running split's upper half.
+#[must_use]
+pub fn upper_shard(state: &MetaState, split: &PendingSplit) -> Option<u32> {
+    split.claim.and_then(|_| find_group(state, split.low + 1)).map(|half| half.shard)
+}
+
 /// Whether a group is being filled by a split.
 #[must_use]
 pub fn is_half(state: &MetaState, group: u64) -> bool {
-    state.pending_splits.first().is_some_and(|split| is_half_of(split, group))
+    state.pending_splits.iter().any(|split| is_half_of(split, group))
 }
 
 /// The groups that a group descends from by splits, its parent first.
@@ -104,15 +167,17 @@ pub(super) fn cancel(state: &mut MetaState, is_meant: impl Fn(u64) -> bool) {
 
 /// Ends the running attempt to split a group. The split stays pending.
 pub(super) fn interrupt(state: &mut MetaState, group: u64) {
-    let Some(split) = state.pending_splits.first_mut().filter(|split| split.group == group) else { return };
+    let Some(split) = state.pending_splits.iter_mut().find(|split| split.group == group) else { return };
     let ended = std::mem::replace(split, PendingSplit { group, ..Default::default() });
     state.groups.retain(|group| !is_half_of(&ended, group.group));
 }
 
 pub(super) fn claim(state: &mut MetaState, claim: ClaimSplit) -> Result<(), String> {
-    let split = state.pending_splits.first().copied().filter(|split| split.group == claim.group);
-    let (split, parent) =
-        split.zip(find_group(state, claim.group).cloned()).ok_or("it is not this split's turn")?;
+    let at = state.pending_splits.iter().position(|split| split.group == claim.group);
+    let at = at.filter(|_| turns(state).contains(&claim.group));
+    let (at, parent) =
+        at.zip(find_group(state, claim.group).cloned()).ok_or("it is not this split's turn")?;
+    let split = state.pending_splits[at];
     if split.claim.is_some_and(|last| (last.term, last.attempt) >= (claim.term, claim.attempt)) {
         return if split.claim == Some(claim) { Ok(()) } else { Err("a later attempt has begun".into()) };
     }
@@ -123,9 +188,9 @@ pub(super) fn claim(state: &mut MetaState, claim: ClaimSplit) -> Result<(), Stri
     }
     // A move may have begun while the split waited for its turn. The halves go where the voters are.
     state.groups.retain(|group| !is_half_of(&split, group.group));
-    state.pending_splits[0] = PendingSplit { claim: Some(claim), low: state.next_group, ..split };
+    let new_shard = free_shards(state).next().unwrap_or_default();
+    state.pending_splits[at] = PendingSplit { claim: Some(claim), low: state.next_group, ..split };
     let middle = parent.range_start + (parent.range_end - parent.range_start) / 2;
-    let new_shard = serving(state).count() as u32;
     for (shard, range_start, range_end) in
         [(parent.shard, parent.range_start, middle), (new_shard, middle + 1, parent.range_end)]
     {
@@ -152,11 +217,10 @@ pub(super) fn finish(state: &mut MetaState, finished: FinishedSplit) -> Result<(
     if state.finished_splits.iter().any(|split| (split.group, split.low) == key) {
         return Ok(());
     }
-    let split = state.pending_splits.first().copied();
-    let split = split.filter(|split| split.claim.is_some() && (split.group, split.low) == key);
-    let split = split.ok_or("the attempt was aborted")?;
-    cancel_if_blocked(state, split.group)?;
-    state.pending_splits.remove(0);
+    let is_meant = |split: &PendingSplit| split.claim.is_some() && (split.group, split.low) == key;
+    let at = state.pending_splits.iter().position(is_meant).ok_or("the attempt was aborted")?;
+    cancel_if_blocked(state, finished.group)?;
+    let split = state.pending_splits.remove(at);
     let mut halves: Vec<_> = state.groups.extract_if(.., |group| is_half_of(&split, group.group)).collect();
     halves.iter_mut().for_each(|half| half.set_standing(GroupStanding::Serving));
     if let Some(at) = state.groups.iter().position(|group| group.group == split.group) {
@@ -216,6 +280,34 @@ mod tests {
         let (quarter, half) = (1 << 62, 1 << 63);
         assert_eq!(shards, [(5, 0, 0, quarter - 1), (6, 2, quarter, half - 1), (2, 1, half, u64::MAX)]);
         assert!(state.pending_splits.is_empty() && !has_failed(&state, 1, 5));
+    }
+
+    #[test]
+    fn splits_on_different_nodes_run_together_from_version_9() {
+        let claim = |state: &mut MetaState, group| {
+            change(state, Change::ClaimSplit(ClaimSplit { group, term: 1, attempt: 1 }))
+        };
+        let finish = |state: &mut MetaState, group, low| {
+            change(state, Change::FinishSplit(FinishedSplit { group, low, ..Default::default() }))
+        };
+        // Group n is on the nodes n, n + 1 and n + 2.
+        let mut state = cluster(6, 6, 3);
+        for group in [1, 2, 4] {
+            assert_eq!(change(&mut state, Change::BeginSplit(group)), "");
+        }
+        assert_eq!(turns(&state), [1]);
+        assert!(claim(&mut state, 4).contains("turn"));
+        state.cluster_version = CLUSTER_VERSION_LARGE_JOBS;
+        assert_eq!(claim(&mut state, 1) + &claim(&mut state, 4), "");
+        assert!(claim(&mut state, 2).contains("turn") && (7..=10).all(|half| is_half(&state, half)));
+        assert!(serving(&state).all(|shard| !would_run(&state, shard)));
+
+        // The later one finishes, the earlier one is cancelled, and the next fills the gap in the numbers.
+        assert_eq!(finish(&mut state, 4, 9) + &change(&mut state, Change::CancelSplit(1)), "");
+        let numbers = |state: &MetaState| Vec::from_iter(serving(state).map(|group| group.shard));
+        assert_eq!(numbers(&state), [0, 1, 2, 3, 7, 4, 5]);
+        assert_eq!(claim(&mut state, 2) + &finish(&mut state, 2, 11), "");
+        assert_eq!(numbers(&state), [0, 1, 6, 2, 3, 7, 4, 5]);
     }
 
     #[test]

@@ -118,7 +118,9 @@ pub(super) fn publish(job: &mut MetaJob, contributors: Vec<StepContributor>) {
 #[must_use]
 pub fn publication_of(job: &MetaJob, contributors: Vec<StepContributor>) -> StepPublication {
     let aggregation = job.definition.as_ref().map_or(0, |definition| definition.aggregation);
-    StepPublication { job: job.number, step: job.step, number: job.publications, contributors, aggregation }
+    let bf16_sums = job.definition.as_ref().is_some_and(|definition| definition.bf16_sums);
+    let (step, number) = (job.step, job.publications);
+    StepPublication { job: job.number, step, number, contributors, aggregation, bf16_sums }
 }
 
 pub(super) fn apply_arrive(state: &mut MetaState, arrive: v1::RecordArrival) -> MetaOutcome {

@@ -191,6 +191,7 @@ async fn a_reader_cannot_write_inside_its_stream() {
     let push = evershard_proto::v1::PushRequest { group: 1, body: Bytes::new() };
     for (request, is_allowed) in [
         (Request::Pull(Default::default()), true),
+        (Request::PullMany(Default::default()), true),
         (Request::Scan(Default::default()), true),
         (Request::Size(Default::default()), true),
         (Request::Push(push), false),

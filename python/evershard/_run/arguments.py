@@ -37,14 +37,16 @@ def require_trained(model: nn.Module, is_independent: bool, is_converted: bool) 
 
 
 def check_job(staleness: int | None, distributed: Any, if_lost: str, job: Mapping[str, Any]) -> None:
-    if unknown := sorted(job.keys() - {"lease", "aggregate", "checkpoints"}):
-        raise TypeError(f"Run has no argument {unknown[0]!r}: of a job's, it takes lease, aggregate and checkpoints")
+    if unknown := sorted(job.keys() - {"lease", "aggregate", "sums", "checkpoints"}):
+        known = "lease, aggregate, sums and checkpoints"
+        raise TypeError(f"Run has no argument {unknown[0]!r}: of a job's, it takes {known}")
     if staleness is not None and operator.index(staleness) < 0:
         raise InvalidArgument(f"staleness must be None or at least 0, not {staleness}")
     condition = "" if staleness == 0 else f" with staleness={staleness}"
     for name, value, allowed in (
         ("distributed", distributed, (None, False) if condition else (None, False, True, "sharded")),
         ("aggregate", job.get("aggregate"), (None,) if condition else (None, "sum", "mean")),
+        ("sums", job.get("sums", "f32"), ("f32",) if condition else ("f32", "bf16")),
     ):
         if value not in allowed:
             raise InvalidArgument(f"{name} must be one of {allowed}{condition}, not {value!r}")

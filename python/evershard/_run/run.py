@@ -62,7 +62,7 @@ class Run:
         distributed: as for `Optimizer`. False makes workers independent, and is the default unless `staleness` is 0.
         rank, workers: of an independent worker. By default ``$RANK`` and ``$WORLD_SIZE``.
         if_lost, directory: as for `resume`.
-        job: ``lease``, ``aggregate`` and ``checkpoints`` of :meth:`evershard.Cluster.job`.
+        job: ``lease``, ``aggregate``, ``sums`` and ``checkpoints`` of :meth:`evershard.Cluster.job`.
 
     Raises:
         Conflict: the tables or the job exist with other settings, or the job has lost its tables.

@@ -29,13 +29,17 @@ def main() -> int:
     """Trains every encoding with every seed; gives the exit code."""
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--encodings", nargs="+", default=["f32", "bf16", "int8"], choices=["f32", *AUC_AWAY_MAX])
-    parser.add_argument("--rows", action="store_true", help="compare stored dtypes instead, with row-wise Adagrad")
+    instead = parser.add_mutually_exclusive_group()
+    instead.add_argument("--rows", action="store_true", help="compare stored dtypes instead, with row-wise Adagrad")
+    instead.add_argument("--sums", action="store_true", help="compare f32 and bf16 for the steps' sums instead")
     parser.add_argument("--seeds", nargs="+", type=int, default=[7, 8, 9])
     parser.add_argument("--epochs", type=int, default=6)
     parser.add_argument("--batch", type=int, default=128)
     options = parser.parse_args()
     if options.rows:
         options.encodings = [encoding for encoding in options.encodings if encoding != "int8"] or ["f32"]
+    if options.sums:
+        options.encodings = ["f32", "bf16"]
     if options.encodings[0] != "f32":
         options.encodings.insert(0, "f32")
 
@@ -61,7 +65,7 @@ def train(cluster: es.Cluster, scratch: pathlib.Path, encoding: str, seed: int, 
     """One training: its figures."""
     name = f"{encoding}-{seed}"
     endpoints = ",".join(cluster.endpoints)
-    variant = {"row_dtype" if options.rows else "encoding": encoding}
+    variant = {"row_dtype" if options.rows else "sums" if options.sums else "encoding": encoding}
     training = Training(name, endpoints, WORKERS, options.epochs, options.batch, 0, scratch, seed=seed, **variant)
     training.complete()
     if training.failure:

@@ -55,6 +55,7 @@ class Training:
         seconds: float = 0.0,
         row_dtype: Optional[str] = None,
         ddp: bool = False,
+        sums: str = "f32",
     ):
         """`steps` says how many each rank trains; by default whole epochs, and on until :meth:`release`.
 
@@ -99,6 +100,7 @@ class Training:
         self._audit = Audit(clients, f"{name}.audit", self._fail)
         self._errors = [scratch / f"{name}-{rank}.err" for rank in range(workers)]
         common = ["--epochs", str(epochs), "--batch", str(batch), "--encoding", encoding, "--seed", str(seed)]
+        common += ["--sums", sums]
         common += [] if staleness is None else ["--staleness", str(staleness)]
         common += [] if row_dtype is None else ["--row-dtype", row_dtype]
         common += ["--pace", str(seconds * workers / max(self.steps_planned, 1))]

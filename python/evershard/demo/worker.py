@@ -137,6 +137,7 @@ def main() -> None:
     parser.add_argument("--steps", type=int, help="train this many, in place of whole epochs")
     parser.add_argument("--pace", type=float, default=0.0, help="least average seconds per step")
     parser.add_argument("--encoding", default="f32", help="how gradients travel")
+    parser.add_argument("--sums", default="f32", help="how the servers log a step's sums")
     parser.add_argument("--row-dtype", help="store this type, with row-wise Adagrad")
     parser.add_argument("--seed", type=int, default=model.SEED)
     parser.add_argument("--ddp", type=pathlib.Path, metavar="DIR", help="be a DDP rank; all ranks share this directory")
@@ -190,6 +191,7 @@ def train(
         return bool(is_released)
 
     settings = {"staleness": options.staleness, "aggregate": "sum" if options.staleness == 0 else None, "lease": LEASE_S}
+    settings["sums"] = options.sums
     if options.ddp:
         settings.update(distributed="sharded", local=functools.partial(torch.optim.Adagrad, lr=model.DENSE_LR))
     else:

@@ -71,7 +71,10 @@ pub(crate) fn of_page(path: &str) -> Need {
 
 /// For one message of an `Exchange` stream.
 pub(crate) fn of_exchange(request: &ExchangeRequest) -> Need {
-    let reads = matches!(request.request, Some(Request::Pull(_) | Request::Scan(_) | Request::Size(_)));
+    let reads = matches!(
+        request.request,
+        Some(Request::Pull(_) | Request::PullMany(_) | Request::Scan(_) | Request::Size(_))
+    );
     Need::Token(if reads { Role::Read } else { Role::Train })
 }
 

@@ -32,6 +32,8 @@ pub(crate) struct ClientBudget {
     /// What pulls that wait for the disk may take of it, over all clients: half of what one client may have, so that a slow disk
     /// leaves room for all that needs none, in the same stream too.
     cold_budget: Arc<Semaphore>,
+    /// What pushes that wait for a busy shard may take of it, so that the other shards stay reachable.
+    waiting_budget: Arc<Semaphore>,
     stop: CancellationToken,
 }
 
@@ -39,7 +41,8 @@ impl ClientBudget {
     pub(crate) fn new(bounds: ClientBounds, stop: CancellationToken) -> Self {
         let node_budget = Arc::new(Semaphore::new(bounds.node_bytes));
         let cold_budget = Arc::new(Semaphore::new(cold_bytes(&bounds)));
-        ClientBudget { bounds, node_budget, cold_budget, stop }
+        let waiting_budget = Arc::new(Semaphore::new(bounds.node_bytes / 4 * 3));
+        ClientBudget { bounds, node_budget, cold_budget, waiting_budget, stop }
     }
 
     /// Waits, for a while, until the node has room for a single call: such a call has no stream that could stand still instead.
@@ -71,6 +74,11 @@ impl ClientBudget {
             () = self.stop.cancelled() => None,
             admitted = admitted => admitted.ok(),
         }
+    }
+
+    /// Lets a push wait for its shard, unless too many wait already.
+    pub(super) fn admit_waiting(&self, bytes: usize) -> Option<OwnedSemaphorePermit> {
+        Arc::clone(&self.waiting_budget).try_acquire_many_owned(permits(bytes, self.bounds.node_bytes)).ok()
     }
 
     /// Room for a pull that must wait for the disk.

@@ -1,5 +1,6 @@
 //! Reads the cold rows of one pull on several threads, because each thread has only one disk read in flight.
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use futures_util::future::try_join_all;
@@ -11,31 +12,55 @@ use crate::shard::state::Fetched;
 
 /// Fewer keys are not worth another thread.
 const PART_KEYS_MIN: usize = 32;
+/// Per table, as far as the pool has threads.
 const PARTS_MAX: usize = 8;
 
-/// Fetches the rows and runs `finish` with them, on the pool. The permit is held until all of that has ended, even if
-/// the caller goes away.
+/// Fetches the rows of each table and runs `finish` with them, on the pool. The permit is held until all of that has ended,
+/// even if the caller goes away.
 pub(super) async fn read<R: Send + 'static>(
     pool: &ReadPool,
-    pull: (ColdPull, OwnedSemaphorePermit),
-    finish: impl FnOnce(&ColdPull, &Fetched) -> Result<R, ReadError> + Send + 'static,
+    pull: (Vec<ColdPull>, OwnedSemaphorePermit),
+    finish: impl FnOnce(&[ColdPull], &[Fetched]) -> Result<R, ReadError> + Send + 'static,
 ) -> Result<Result<R, ReadError>, ReadPoolError> {
-    let (keys, pull) = (pull.0.len(), Arc::new(pull));
-    let parts = (keys / PART_KEYS_MIN).min(PARTS_MAX);
-    if parts < 2 {
-        return pool.run(move || finish(&pull.0, &pull.0.fetch(0..keys)?)).await;
+    let (keys, pull) = (pull.0.iter().map(ColdPull::len).sum::<usize>(), Arc::new(pull));
+    let parts = (keys / PART_KEYS_MIN).min((PARTS_MAX * pull.0.len()).min(pool.threads().max(PARTS_MAX)));
+    let mut fetches = Vec::new();
+    if parts >= 2 {
+        for part in 0..parts {
+            let (pull, keys) = (Arc::clone(&pull), keys * part / parts..keys * (part + 1) / parts);
+            fetches.push(pool.run(move || fetch(&pull.0, keys)));
+        }
     }
-    let fetches = (0..parts).map(|part| {
-        let (pull, first, end) = (Arc::clone(&pull), keys * part / parts, keys * (part + 1) / parts);
-        pool.run(move || (first, pull.0.fetch(first..end)))
-    });
-    let fetched = try_join_all(fetches).await?;
+    let mut fetched = try_join_all(fetches).await?;
     pool.run(move || {
-        let mut all = Fetched::default();
-        for (first, part) in fetched {
-            all.append(first, &part?);
+        if fetched.is_empty() {
+            fetched.push(fetch(&pull.0, 0..keys));
+        }
+        let mut all = Vec::from_iter(pull.0.iter().map(|_| Fetched::default()));
+        for part in fetched {
+            for (table, first, rows) in part? {
+                if first == 0 {
+                    all[table] = rows;
+                } else {
+                    all[table].append(first, &rows);
+                }
+            }
         }
         finish(&pull.0, &all)
     })
     .await
+}
+
+/// Fetches a range of the tables' keys, counted through all of them. Returns for each table in the range its position, that
+/// of its first key there, and the rows.
+fn fetch(tables: &[ColdPull], keys: Range<usize>) -> Result<Vec<(usize, usize, Fetched)>, ReadError> {
+    let (mut fetched, mut before) = (Vec::new(), 0);
+    for (at, table) in tables.iter().enumerate() {
+        let own = keys.start.saturating_sub(before)..keys.end.saturating_sub(before).min(table.len());
+        if !own.is_empty() {
+            fetched.push((at, own.start, table.fetch(own)?));
+        }
+        before += table.len();
+    }
+    Ok(fetched)
 }

@@ -18,7 +18,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use derive_new::new;
-use evershard_proto::v1::{Consistency, ErrorKind, PullRequest};
+use evershard_proto::v1::{Consistency, ErrorKind};
 use evershard_storage::mutants::Mutant;
 
 use super::RequestError;
@@ -40,11 +40,6 @@ pub(super) struct ReadTerms {
 }
 
 impl ReadTerms {
-    /// Of a pull.
-    pub(super) fn of(request: &PullRequest) -> Result<Self, RequestError> {
-        Self::new(request.group, request.consistency, request.max_staleness_ms, request.min_index)
-    }
-
     /// As they came.
     ///
     /// # Errors
@@ -83,13 +78,13 @@ impl ReadConsistency {
         &self,
         tenant: &Tenant,
         replica: &ShardReplica,
-        table: u32,
+        tables: &[u32],
         terms: &ReadTerms,
     ) -> Result<(), RequestError> {
         let group = replica.listed.group;
-        tenant.check_table(table)?;
+        tables.iter().try_for_each(|table| tenant.check_table(*table))?;
         replica.expect_unsealed()?;
-        self.check_copied(replica, table, terms.consistency)?;
+        tables.iter().try_for_each(|table| self.check_copied(replica, *table, terms.consistency))?;
         let refused = |error| RequestError::from_not_serving(group, &error);
         let until = Instant::now() + FRESH_WITHIN;
         // The slow paths are boxed to keep the future of every ordinary pull small.

@@ -1,7 +1,7 @@
 //! One client's stream: requests are taken in order, answered as they finish.
 //!
 //! Invariants:
-//! - pushes of a stream are proposed in the order they came; their answers are waited for apart;
+//! - pushes of a stream to one shard are proposed in the order they came; their answers are waited for apart;
 //! - the bytes of requests being answered and of their replies, until the transport has taken them, are bounded for each stream
 //!   and for the node: above the bound the stream is not read (back-pressure by HTTP/2 flow control);
 //! - a client that leaves its replies lying is cut off (`replies`): what is held for it is wanted by others;
@@ -28,6 +28,7 @@ use tonic::Status;
 
 use super::client_budget::permits;
 use super::parameter::ParameterDoor;
+use super::push_order::PushOrder;
 use super::replies::{Held, Permits, Replies, replies};
 use super::step::StepHandler;
 use super::{RequestError, scan};
@@ -63,7 +64,7 @@ pub(super) fn serve(
         let mut stuck = std::pin::pin!(stuck);
         let budget = Arc::new(Semaphore::new(door.budget.bounds.stream_bytes));
         let mut answers = JoinSet::new();
-        let mut begun_bytes = 0;
+        let (mut begun_bytes, mut order) = (0, PushOrder::default());
         loop {
             // Lets replies leave, and pushes reach the log, while they are still in the CPU cache.
             if begun_bytes >= BATCH_BYTES {
@@ -75,7 +76,9 @@ pub(super) fn serve(
             let next = async {
                 match requests.try_next().await {
                     Ok(Some(request)) => {
-                        return admit(&door, &request, &budget).await.map(|permits| (request, permits));
+                        let rows = reply_bytes(&door, &request);
+                        let permits = admit(&door, &request, rows, &budget).await;
+                        return permits.map(|permits| (request, rows, permits));
                     }
                     Ok(None) => {}
                     Err(status) => {
@@ -99,7 +102,7 @@ pub(super) fn serve(
                 }
                 next = next => next,
             };
-            let Some((request, mut permits)) = next else { break };
+            let Some((request, rows, mut permits)) = next else { break };
             begun_bytes += permits.0.num_permits();
             let replies = sender.clone();
             let door = door.clone();
@@ -111,37 +114,36 @@ pub(super) fn serve(
             }
             match request.request {
                 Some(Request::Push(push)) => {
-                    let begun = door.begin_push(&push);
-                    drop(push);
-                    answers.spawn(async move {
-                        let reply = match begun {
-                            Ok(begun) => ParameterDoor::finish_push(begun).await.map(Reply::Push),
-                            Err(error) => Err(error),
-                        };
-                        send(&replies, id, reply, permits).await;
-                    });
+                    let place = order.next(push.group);
+                    let answer = async move {
+                        send(&replies, id, door.push_in_order(push, place).await.map(Reply::Push), permits)
+                            .await;
+                    };
+                    run_or_spawn(&mut answers, answer).await;
                 }
                 Some(Request::Pull(pull)) => {
                     let is_small = permits.0.num_permits() <= SMALL_PULL_BYTES;
                     let answer = async move {
-                        send(&replies, id, door.pull_rows(pull).await.map(Reply::Pull), permits).await;
+                        let reply = door.puller.pull(&door.tenant, pull).await;
+                        send(&replies, id, reply.map(Reply::Pull), permits).await;
                     };
-                    if is_small {
-                        run_or_spawn(&mut answers, answer).await;
-                    } else {
-                        answers.spawn(answer);
-                    }
+                    run_if(is_small, &mut answers, answer).await;
+                }
+                Some(Request::PullMany(pull)) => {
+                    let is_small = permits.0.num_permits() <= SMALL_PULL_BYTES;
+                    let answer = async move {
+                        let reply = door.puller.pull_many(&door.tenant, pull.shards, rows).await;
+                        send(&replies, id, reply.map(Reply::PullMany), permits).await;
+                    };
+                    run_if(is_small, &mut answers, answer).await;
                 }
                 Some(Request::PushPull(both)) => {
-                    // Waits for the rows before the next request is taken, so that the push keeps its place.
-                    let begun = door.begin_push_pull(both).await;
-                    answers.spawn(async move {
-                        let reply = match begun {
-                            Ok(begun) => door.finish_push_pull(begun).await.map(Reply::PushPull),
-                            Err(error) => Err(error),
-                        };
-                        send(&replies, id, reply, permits).await;
-                    });
+                    let place = order.next(both.push.as_ref().map_or(0, |push| push.group));
+                    let answer = async move {
+                        let reply = door.push_pull_in_order(both, place).await;
+                        send(&replies, id, reply.map(Reply::PushPull), permits).await;
+                    };
+                    run_or_spawn(&mut answers, answer).await;
                 }
                 Some(Request::Contribute(part)) => {
                     let taken = streams.steps.contribute(&door.tenant, &part).await.map(Reply::Contribute);
@@ -192,11 +194,12 @@ pub(super) fn serve(
     receiver
 }
 
-/// Waits until the stream and the node have room for a request and its reply; `None` when the node is shutting down.
-async fn admit(door: &ParameterDoor, request: &ExchangeRequest, stream: &Arc<Semaphore>) -> Option<Permits> {
-    let reply_bytes = match &request.request {
-        Some(Request::Pull(pull)) => door.reply_bytes(pull),
-        Some(Request::PushPull(both)) => both.pull.as_ref().map_or(0, |pull| door.reply_bytes(pull)),
+/// The bytes of rows that a request asks for.
+fn reply_bytes(door: &ParameterDoor, request: &ExchangeRequest) -> usize {
+    match &request.request {
+        Some(Request::Pull(pull)) => door.puller.reply_bytes(pull),
+        Some(Request::PullMany(pull)) => door.puller.asked_bytes(&pull.shards),
+        Some(Request::PushPull(both)) => both.pull.as_ref().map_or(0, |pull| door.puller.reply_bytes(pull)),
         Some(Request::Scan(_)) => PULL_REPLY_BYTES_MAX,
         Some(
             Request::Push(_)
@@ -206,8 +209,17 @@ async fn admit(door: &ParameterDoor, request: &ExchangeRequest, stream: &Arc<Sem
             | Request::Size(_),
         )
         | None => 0,
-    };
-    let cost = request.encoded_len() + reply_bytes;
+    }
+}
+
+/// Waits until the stream and the node have room for a request and its reply; `None` when the node is shutting down.
+async fn admit(
+    door: &ParameterDoor,
+    request: &ExchangeRequest,
+    reply_bytes: usize,
+    stream: &Arc<Semaphore>,
+) -> Option<Permits> {
+    let cost = request.encoded_len() + reply_bytes.min(PULL_REPLY_BYTES_MAX);
     let turn = match request.request {
         // These wait for other workers.
         Some(Request::Step(_) | Request::FinishStep(_)) => Turn::default(),
@@ -222,6 +234,18 @@ async fn admit(door: &ParameterDoor, request: &ExchangeRequest, stream: &Arc<Sem
 async fn run_or_spawn(answers: &mut JoinSet<()>, answer: impl Future<Output = ()> + Send + 'static) {
     let mut answer = Box::pin(answer);
     if std::future::poll_fn(|context| Poll::Ready(answer.as_mut().poll(context))).await.is_pending() {
+        answers.spawn(answer);
+    }
+}
+
+async fn run_if(
+    is_small: bool,
+    answers: &mut JoinSet<()>,
+    answer: impl Future<Output = ()> + Send + 'static,
+) {
+    if is_small {
+        run_or_spawn(answers, answer).await;
+    } else {
         answers.spawn(answer);
     }
 }

@@ -12,7 +12,7 @@ use evershard_proto::limits::NON_FINITE_REPORT_COUNT_MAX;
 use evershard_proto::push_body::PushBodyBuilder;
 use evershard_proto::shard_command::ShardCommand;
 use evershard_proto::v1::{
-    Consistency, MetaCommand, NonFiniteReport, NonFiniteRows, PullRequest, RecordStepDone, ScanRequest,
+    Consistency, MetaCommand, NonFiniteReport, NonFiniteRows, RecordStepDone, ScanRequest, ShardPull,
     StepContributor, StepPublication, StepRequest, WorkerIdentity, meta_command::Command,
 };
 use proptest::prelude::*;
@@ -24,6 +24,7 @@ use super::RequestError;
 use super::consistency::ReadTerms;
 use super::node::check_command;
 use super::non_finite::checked_rows;
+use super::pull_reply::check_sections;
 use super::step::is_of;
 use crate::shard::ingest::{StepBuffer, StepPart};
 
@@ -37,7 +38,14 @@ fn step() -> StepRequest {
         worker: Some(WORKER),
         step: 5,
         parts: vec![7, 8, 9],
-        publication: Some(StepPublication { job: 1, step: 5, number: 3, contributors, aggregation: 1 }),
+        publication: Some(StepPublication {
+            job: 1,
+            step: 5,
+            number: 3,
+            contributors,
+            aggregation: 1,
+            bf16_sums: false,
+        }),
         wait_ms: 500,
     }
 }
@@ -50,7 +58,8 @@ fn report() -> NonFiniteReport {
 
 fn requests() -> impl Strategy<Value = Vec<u8>> {
     let consistency = Consistency::Bounded.into();
-    let pull = PullRequest { group: 1, table: 2, consistency, max_staleness_ms: 50, ..Default::default() };
+    let (tables, counts, keys) = (vec![2, 3], vec![1, 2], Bytes::from_static(&[7; 24]));
+    let pull = ShardPull { group: 1, tables, counts, keys, newer_than: vec![0, 5], ..Default::default() };
     let scan = ScanRequest { group: 1, table: 2, consistency, min_index: 7, ..Default::default() };
     let done =
         MetaCommand { command: Some(Command::StepDone(RecordStepDone { job: 1, step: 2, ballot: 0 })) };
@@ -100,8 +109,11 @@ proptest! {
                 }
             }
         }
-        if let Ok(request) = PullRequest::decode(bytes.as_slice()) {
-            let _ = ReadTerms::of(&request);
+        if let Ok(pull) = ShardPull::decode(bytes.as_slice())
+            && check_sections(&pull).is_ok()
+        {
+            prop_assert_eq!(pull.counts.len(), pull.tables.len());
+            prop_assert!(pull.counts.iter().map(|count| *count as usize * 8).sum::<usize>() <= pull.keys.len());
         }
         let (consistency, max_staleness_ms, min_index) = terms;
         let _ = ReadTerms::new(1, consistency, max_staleness_ms, min_index);

@@ -127,8 +127,13 @@ impl NodeService for NodeDoor {
     ) -> Result<Response<Self::LoadPartStream>, Status> {
         let request = request.into_inner();
         self.check_cluster(&request.cluster_id)?;
-        let part_loader = self.backups.part_loader.clone();
-        let events = events_of(|events| async move { part_loader.load_part_here(request, &events).await });
+        let backups = self.backups.clone();
+        let events = events_of(|events| async move {
+            match &request.move_rows {
+                Some(share) => backups.row_mover.move_here(&request, share, &events).await,
+                None => backups.part_loader.load_part_here(request, &events).await,
+            }
+        });
         Ok(Response::new(events))
     }
 

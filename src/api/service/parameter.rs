@@ -1,22 +1,19 @@
 //! The parameter door: pulls and pushes, one by one or many on one stream.
 //!
 //! A push walks: the group's replica here -> is it the leader, and serving, with room on its disk? -> the body's checksum and lengths -> the
-//! schemas -> the order of its session -> the log -> the answer of apply. A pull walks: the replica -> consistency ->
-//! the table -> the disk, for rows that are not in memory.
+//! schemas -> the order of its session -> the log -> the answer of apply. Before all that, it waits if the shard is busy.
 //!
 //! Invariants:
 //! - nothing is proposed that was not checked whole;
-//! - a push is proposed in [`ParameterDoor::begin_push`], which never waits: pushes of one stream enter the log in the
-//!   order they came;
+//! - the pushes of one stream to one shard enter the log in the order they came (`push_order.rs`);
 //! - a refused request leaves nothing behind.
 //!
-//! Not here: the stream itself (`exchange.rs`).
+//! Not here: the stream itself (`exchange.rs`), reading rows (`pull.rs`).
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use derive_new::new;
-use evershard_proto::limits::PULL_REPLY_BYTES_MAX;
 use evershard_proto::push_body::{
     CLUSTER_VERSION_IDS, PUSH_VERSION_IDS, PUSH_VERSION_REPLACE, PushBody, PushBodyError,
     checksum_with_header,
@@ -30,26 +27,23 @@ use evershard_proto::v1::{
 use evershard_raft::Answer;
 use evershard_storage::mutants::Mutant;
 use prost::Message;
+use tokio::sync::OwnedSemaphorePermit;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::cold_reads;
-use super::consistency::ReadTerms;
 use super::non_finite::{self, note_refusal, source_of};
-use super::pull_reply::{read_error, read_resident};
+use super::push_order::Place;
 use super::replies::Replies;
 use super::write_access::{self, leading};
-use super::{ClientBudget, ReadConsistency, ReadPool, ReadPoolError, RequestError, WriteAccess};
+use super::{ClientBudget, Puller, ReadConsistency, ReadPool, RequestError, WriteAccess};
 use crate::api::access::{Audit, Tenant};
 use crate::model::PushOutcome;
 use crate::node::replica::{Replicas, ShardReplica};
 use crate::shard::apply::{PushRefusal, validate_push_except};
 use crate::shard::ingest::OutOfOrder;
-use crate::shard::read::ColdPull;
-use crate::shard::state::Fetched;
 use crate::telemetry::metric_definitions as metric;
 
-/// A pull whose reply is at most this long is answered on the runtime's own thread.
-const INLINE_PULL_BYTES_MAX: usize = 256 * 1024;
+/// For room on a busy shard. Shorter than a client's default attempt, after which the push would be sent again.
+const ROOM_WITHIN: Duration = Duration::from_secs(2);
 /// For a push in the log to be applied, which without a quorum may take for ever. Its client has asked again long since, and what it holds
 /// of the bounds is wanted by others.
 const ANSWER_WITHIN: Duration = if cfg!(test) { Duration::from_millis(50) } else { Duration::from_secs(60) };
@@ -61,8 +55,7 @@ pub(crate) struct ParameterDoor {
     pub(super) consistency: ReadConsistency,
     writes: WriteAccess,
     pub(super) budget: ClientBudget,
-    /// For large pulls.
-    read_pool: Arc<ReadPool>,
+    pub(super) puller: Puller,
     /// For what must be read from disk.
     pub(super) cold_pool: Arc<ReadPool>,
     /// Of the call that this clone serves.
@@ -71,26 +64,46 @@ pub(crate) struct ParameterDoor {
 }
 
 /// A push on its way into the log.
-pub(super) struct BegunPush {
+struct BegunPush {
     /// The answer to come and the session, or a refusal that has yet to be confirmed.
     proposed: Result<(Answer, u64), RequestError>,
     replica: Arc<ShardReplica>,
     term: u64,
     since: Instant,
     audits: Vec<Audit>,
+    room: Option<OwnedSemaphorePermit>,
 }
 
 impl ParameterDoor {
-    /// Checks a push and hands it to the log, without waiting.
-    pub(super) fn begin_push(&self, request: &PushRequest) -> Result<BegunPush, RequestError> {
+    /// Applies a push once its place is reached.
+    pub(super) async fn push_in_order(
+        &self,
+        request: PushRequest,
+        place: Place,
+    ) -> Result<PushReply, RequestError> {
+        Self::finish_push(self.begin_push(request, place).await?).await
+    }
+
+    /// Waits for its place and for room, checks the push, and hands it to the log.
+    async fn begin_push(&self, request: PushRequest, mut place: Place) -> Result<BegunPush, RequestError> {
         metrics::counter!(metric::PUSH_BYTES_TOTAL).increment(request.body.len() as u64);
-        let since = Instant::now();
-        let (replica, term) =
-            leading(&self.replicas, request.group).inspect_err(|_| count_push("refused"))?;
+        let (since, bytes) = (Instant::now(), request.body.len());
+        let leader = || leading(&self.replicas, request.group).inspect_err(|_| count_push("refused"));
+        let waiting = place.is_behind().then(|| self.budget.admit_waiting(bytes));
+        place.reached().await;
+        let (mut replica, mut term) = leader()?;
+        let mut room = replica.push_room.take_now(bytes);
+        if room.is_none()
+            && let Some(_waiting) = waiting.unwrap_or_else(|| self.budget.admit_waiting(bytes))
+        {
+            // Without room it is tried all the same, and refused if the log is full too.
+            room = replica.push_room.take(bytes, since + ROOM_WITHIN).await;
+            (replica, term) = leader()?;
+        }
         let mut audits = Vec::new();
         let proposed =
-            self.propose_push(&replica, term, request, &mut audits).inspect_err(|_| count_push("refused"));
-        Ok(BegunPush { proposed, replica, term, since, audits })
+            self.propose_push(&replica, term, &request, &mut audits).inspect_err(|_| count_push("refused"));
+        Ok(BegunPush { proposed, replica, term, since, audits, room })
     }
 
     fn propose_push(
@@ -140,7 +153,7 @@ impl ParameterDoor {
     }
 
     /// Waits for what became of a begun push.
-    pub(super) async fn finish_push(mut begun: BegunPush) -> Result<PushReply, RequestError> {
+    async fn finish_push(mut begun: BegunPush) -> Result<PushReply, RequestError> {
         let audits = std::mem::take(&mut begun.audits);
         let reply = Self::await_push(begun).await;
         for audit in audits {
@@ -150,7 +163,7 @@ impl ParameterDoor {
     }
 
     async fn await_push(begun: BegunPush) -> Result<PushReply, RequestError> {
-        let BegunPush { proposed, replica, term, since, .. } = begun;
+        let BegunPush { proposed, replica, term, since, room: _room, .. } = begun;
         let (answer, session) = replica.confirm_refusal(term, proposed).await?;
         let group = replica.listed.group;
         let Ok(answered) = tokio::time::timeout(ANSWER_WITHIN, answer).await else {
@@ -180,97 +193,25 @@ impl ParameterDoor {
         reply
     }
 
-    /// About how long a pull's reply is.
-    pub(super) fn reply_bytes(&self, pull: &PullRequest) -> usize {
-        let row_bytes =
-            self.replicas.shard(pull.group).ok().and_then(|replica| {
-                replica.reader.schema(pull.table).map(|schema| schema.dim() as usize * 4)
-            });
-        (pull.keys.len() / 8).saturating_mul(row_bytes.unwrap_or(0)).min(PULL_REPLY_BYTES_MAX)
-    }
-
-    /// Reads rows.
-    pub(super) async fn pull_rows(&self, request: PullRequest) -> Result<PullReply, RequestError> {
-        let since = Instant::now();
-        let rows = request.keys.len() as u64 / 8;
-        let reply = self.pull_unmeasured(request).await;
-        let outcome = match &reply {
-            Ok(_) => "ok",
-            Err(error) if error.kind() == ErrorKind::Internal => "failed",
-            Err(_) => "refused",
-        };
-        metrics::counter!(metric::PULLS_TOTAL, "outcome" => outcome).increment(1);
-        metrics::counter!(metric::PULL_ROWS_TOTAL).increment(if reply.is_ok() { rows } else { 0 });
-        metrics::histogram!(metric::PULL_SECONDS).record(since.elapsed().as_secs_f64());
-        reply
-    }
-
-    async fn pull_unmeasured(&self, request: PullRequest) -> Result<PullReply, RequestError> {
-        let group = request.group;
-        let replica = self.replicas.shard(group)?;
-        let terms = ReadTerms::of(&request)?;
-        self.consistency.before_read(&self.tenant, &replica, request.table, &terms).await?;
-        let row_bytes = replica.reader.schema(request.table).map_or(0, |schema| schema.dim() as usize * 4);
-        let lost = |error| ReadPoolError::in_group(error, group);
-        let mut read = if request.keys.len() / 8 * row_bytes <= INLINE_PULL_BYTES_MAX {
-            read_resident(&replica, &request)?
-        } else {
-            let replica = Arc::clone(&replica);
-            self.read_pool.run(move || read_resident(&replica, &request)).await.map_err(lost)??
-        };
-        let reply = match read.cold.take() {
-            None => read.reply(),
-            Some(cold) => {
-                // Room and threads of their own: no pull of rows in memory waits for the disk behind this one.
-                let room = self.budget.admit_cold(read.rows.len(), group)?;
-                metrics::counter!(metric::PULL_COLD_ROWS_TOTAL).increment(cold.len() as u64);
-                let finish = move |cold: &ColdPull, fetched: &Fetched| {
-                    cold.place(fetched, read.marks.as_mut(), &mut read.rows).map(|()| read.reply())
-                };
-                cold_reads::read(&self.cold_pool, (cold, room), finish)
-                    .await
-                    .map_err(lost)?
-                    .map_err(|error| read_error(group, &error))?
-            }
-        };
-        self.consistency.after_read(&replica, &terms, reply.index)?;
-        Ok(reply)
-    }
-
-    /// Begins the push of a combined request. Reads the rows first, unless the updated ones are wanted.
-    pub(super) async fn begin_push_pull(
+    /// Reads rows before or after a push.
+    pub(super) async fn push_pull_in_order(
         &self,
         request: PushPullRequest,
-    ) -> Result<(CombinedPull, BegunPush), RequestError> {
+        mut place: Place,
+    ) -> Result<PushPullReply, RequestError> {
         let (Some(pull), Some(push)) = (request.pull, request.push) else {
+            place.reached().await;
             return Err(RequestError::new(ErrorKind::Invalid, "push_pull needs both a pull and a push"));
         };
-        let pull = if request.updated {
-            CombinedPull::After(pull)
-        } else {
-            CombinedPull::Before(self.pull_rows(pull).await?)
-        };
-        Ok((pull, self.begin_push(&push)?))
-    }
-
-    pub(super) async fn finish_push_pull(
-        &self,
-        (pull, push): (CombinedPull, BegunPush),
-    ) -> Result<PushPullReply, RequestError> {
-        let push = Some(Self::finish_push(push).await?);
-        let pull = match pull {
-            CombinedPull::Before(rows) => Some(rows),
+        if request.updated {
+            let push = Some(self.push_in_order(push, place).await?);
             // An error would tell the client that its push was not applied.
-            CombinedPull::After(request) => self.pull_rows(request).await.ok(),
-        };
-        Ok(PushPullReply { pull, push })
+            return Ok(PushPullReply { push, pull: self.puller.pull(&self.tenant, pull).await.ok() });
+        }
+        place.reached().await;
+        let pull = Some(self.puller.pull(&self.tenant, pull).await?);
+        Ok(PushPullReply { pull, push: Some(self.push_in_order(push, place).await?) })
     }
-}
-
-/// The pull of a combined request, by its order relative to the push.
-pub(super) enum CombinedPull {
-    Before(PullReply),
-    After(PullRequest),
 }
 
 fn count_push(outcome: &'static str) {
@@ -352,25 +293,22 @@ impl ParameterService for ParameterDoor {
 
     async fn pull(&self, request: Request<PullRequest>) -> Result<Response<PullReply>, Status> {
         let request = request.into_inner();
-        let _admitted =
-            self.budget.admit_call(&self.tenant, request.encoded_len() + self.reply_bytes(&request)).await?;
-        Ok(Response::new(self.pull_rows(request).await?))
+        let cost = request.encoded_len() + self.puller.reply_bytes(&request);
+        let _admitted = self.budget.admit_call(&self.tenant, cost).await?;
+        Ok(Response::new(self.puller.pull(&self.tenant, request).await?))
     }
 
     async fn push(&self, request: Request<PushRequest>) -> Result<Response<PushReply>, Status> {
         let request = request.into_inner();
         let _admitted = self.budget.admit_call(&self.tenant, request.encoded_len()).await?;
-        let begun = self.begin_push(&request)?;
-        drop(request);
-        Ok(Response::new(Self::finish_push(begun).await?))
+        Ok(Response::new(self.push_in_order(request, Place::default()).await?))
     }
 
     async fn push_pull(&self, request: Request<PushPullRequest>) -> Result<Response<PushPullReply>, Status> {
         let request = request.into_inner();
-        let reply_bytes = request.pull.as_ref().map_or(0, |pull| self.reply_bytes(pull));
+        let reply_bytes = request.pull.as_ref().map_or(0, |pull| self.puller.reply_bytes(pull));
         let _admitted = self.budget.admit_call(&self.tenant, request.encoded_len() + reply_bytes).await?;
-        let begun = self.begin_push_pull(request).await?;
-        Ok(Response::new(self.finish_push_pull(begun).await?))
+        Ok(Response::new(self.push_pull_in_order(request, Place::default()).await?))
     }
 
     async fn report_non_finite(

@@ -1,70 +1,145 @@
-//! Reads the rows of a pull that are in memory, and makes the reply.
+//! Reads the rows of a shard's pull that are in memory, and makes the reply.
 
-use bytes::{Bytes, BytesMut};
+use bytes::BytesMut;
+use evershard_proto::limits::PULL_REPLY_BYTES_MAX;
 use evershard_proto::precision::Precision;
-use evershard_proto::v1::{ErrorKind, PullReply, PullRequest};
+use evershard_proto::v1::{ErrorKind, ShardPull, ShardRows};
+use evershard_storage::mutants::Mutant;
 
 use super::RequestError;
-use crate::node::replica::ShardReplica;
-use crate::shard::read::{ColdPull, Marks, PullInfo, ReadError};
+use crate::shard::read::{ColdPull, Marks, PullInfo, ReadError, Reader};
+use crate::shard::state::Fetched;
+
+/// Refuses sections that do not fit together. Stray bytes after the last key are left to the reader, which names the table.
+pub(super) fn check_sections(pull: &ShardPull) -> Result<(), RequestError> {
+    let refuse = |kind, what: &str| Err(RequestError::new(kind, what).in_group(pull.group));
+    let (sections, keys) =
+        (pull.tables.len(), pull.counts.iter().map(|count| u64::from(*count)).sum::<u64>());
+    if pull.counts.len() != sections || ![0, sections].contains(&pull.newer_than.len()) {
+        return refuse(ErrorKind::LengthMismatch, "a pull's tables, counts and newer_than differ in length");
+    }
+    if keys != pull.keys.len() as u64 / 8 {
+        let what =
+            format!("a pull's sections have {keys} keys, but it has {} bytes of keys", pull.keys.len());
+        return refuse(ErrorKind::LengthMismatch, &what);
+    }
+    if pull.want_exists && !pull.newer_than.is_empty() {
+        return refuse(ErrorKind::Invalid, "a pull asks which rows exist or which are newer, not both");
+    }
+    Ok(())
+}
 
 /// A pull whose rows in memory were read.
 pub(super) struct ResidentRead {
-    info: PullInfo,
-    pub(super) rows: BytesMut,
-    pub(super) marks: Option<Marks>,
-    /// Of the request: only rows that are marked are answered.
-    is_partial: bool,
-    accepts_half: bool,
-    pub(super) cold: Option<ColdPull>,
+    pull: ShardPull,
+    index: u64,
+    sections: Vec<PullInfo>,
+    rows: BytesMut,
+    marks: Option<Marks>,
+    /// The rows that are not in memory, and the section of each such pull.
+    cold: Vec<ColdPull>,
+    cold_sections: Vec<usize>,
 }
 
 impl ResidentRead {
-    pub(super) fn reply(self) -> PullReply {
-        let (precision, dim) = (self.info.precision, self.info.dim as usize);
-        let stored = match &self.marks {
-            Some(marks) if self.is_partial => marks.marked(&self.rows, precision.words(dim) * 4),
-            _ => self.rows,
+    /// `pull` has passed [`check_sections`], and asks for `bytes` of rows.
+    pub(super) fn of(reader: &Reader, pull: ShardPull, bytes: usize) -> Result<Self, RequestError> {
+        let sections = pull.tables.len();
+        // A single section has this limit in the reader.
+        if bytes > PULL_REPLY_BYTES_MAX && sections > 1 {
+            let what =
+                format!("a pull asks for {bytes} bytes of rows, and the limit is {PULL_REPLY_BYTES_MAX}");
+            return Err(RequestError::new(ErrorKind::TooLarge, what).in_group(pull.group));
+        }
+        let mut read = ResidentRead {
+            index: reader.applied(),
+            sections: Vec::with_capacity(sections),
+            rows: BytesMut::with_capacity(bytes.min(PULL_REPLY_BYTES_MAX)),
+            marks: (pull.want_exists || !pull.newer_than.is_empty()).then(Marks::exists),
+            cold: Vec::new(),
+            cold_sections: Vec::new(),
+            pull,
         };
-        let (rows, encoding) = if precision.is_half() && !self.accepts_half {
-            (precision.widen_rows(&stored, dim).into(), Precision::F32)
-        } else {
-            (stored.freeze(), precision)
-        };
-        let marks = self.marks.map(|marks| marks.into_bytes().freeze()).unwrap_or_default();
-        let (exists, changed) = if self.is_partial { (Bytes::new(), marks) } else { (marks, Bytes::new()) };
-        let rows_crc32 = crc32fast::hash(&rows);
-        PullReply {
-            index: self.info.index,
-            rows,
-            exists,
-            rows_crc32,
-            changed,
-            encoding: encoding.dtype().into(),
+        let (mut tables, mut start) = (reader.tables(), 0);
+        for section in 0..sections {
+            read.choose_marks(section);
+            let ShardPull { group, tables: numbers, counts, keys, .. } = &read.pull;
+            let end = if section + 1 == sections { keys.len() } else { start + counts[section] as usize * 8 };
+            let found = tables.pull(numbers[section], &keys[start..end], read.marks.as_mut(), &mut read.rows);
+            let (info, cold) = found.map_err(|error| read_error(*group, &error))?;
+            read.index = if section == 0 { info.index } else { read.index.min(info.index) };
+            read.sections.push(info);
+            if let Some(cold) = cold {
+                read.cold.push(cold);
+                read.cold_sections.push(section);
+            }
+            start = end;
+        }
+        Ok(read)
+    }
+
+    fn choose_marks(&mut self, section: usize) {
+        let section = if Mutant::SectionsShareIndex.is_on() { 0 } else { section };
+        if let Some((marks, index)) = self.marks.as_mut().zip(self.pull.newer_than.get(section)) {
+            marks.mark_newer_than(*index, self.pull.absent_is_newer);
         }
     }
-}
 
-pub(super) fn read_resident(
-    replica: &ShardReplica,
-    request: &PullRequest,
-) -> Result<ResidentRead, RequestError> {
-    let is_partial = request.newer_than > 0 || request.changed_since > 0;
-    if is_partial && request.want_exists {
-        let what = "a pull asks which rows exist or which are newer, not both";
-        return Err(RequestError::new(ErrorKind::Invalid, what).in_group(request.group));
+    pub(super) fn bytes(&self) -> usize {
+        self.rows.len()
     }
-    let mut rows = BytesMut::new();
-    let mut marks = if request.changed_since > 0 {
-        Some(Marks::changed_since(request.changed_since))
-    } else if is_partial {
-        Some(Marks::newer_than(request.newer_than))
-    } else {
-        request.want_exists.then(Marks::exists)
-    };
-    let read = replica.reader.pull_resident(request.table, &request.keys, marks.as_mut(), &mut rows);
-    let (info, cold) = read.map_err(|e| read_error(request.group, &e))?;
-    Ok(ResidentRead { info, rows, marks, is_partial, accepts_half: request.accepts_half, cold })
+
+    /// What is still to be fetched and given to [`ResidentRead::place`].
+    pub(super) fn take_cold(&mut self) -> Vec<ColdPull> {
+        std::mem::take(&mut self.cold)
+    }
+
+    pub(super) fn place(&mut self, cold: &[ColdPull], fetched: &[Fetched]) -> Result<(), ReadError> {
+        for (at, (cold, fetched)) in cold.iter().zip(fetched).enumerate() {
+            self.choose_marks(self.cold_sections[at]);
+            cold.place(fetched, self.marks.as_mut(), &mut self.rows)?;
+        }
+        Ok(())
+    }
+
+    pub(super) fn reply(mut self, accepts_half: bool) -> ShardRows {
+        let marks = self.marks.take().map(|marks| marks.into_bytes().freeze()).unwrap_or_default();
+        if !self.pull.newer_than.is_empty() {
+            self.keep_marked(&marks);
+        }
+        let rows = match &mut self.sections[..] {
+            // Only a request for one table can ask for this.
+            [only] if only.precision.is_half() && !accepts_half => {
+                let stored = std::mem::replace(&mut only.precision, Precision::F32);
+                stored.widen_rows(&self.rows, only.dim as usize).into()
+            }
+            _ => self.rows.freeze(),
+        };
+        let encodings = self.sections.iter().map(|section| section.precision.dtype().into()).collect();
+        ShardRows {
+            index: self.index,
+            rows_crc32: crc32fast::hash(&rows),
+            rows,
+            marks,
+            encodings,
+            error: None,
+        }
+    }
+
+    fn keep_marked(&mut self, marks: &[u8]) {
+        let (mut marks, mut from, mut to) = (marks.iter(), 0, 0);
+        for (section, count) in self.sections.iter().zip(&self.pull.counts) {
+            let row_bytes = section.precision.words(section.dim as usize) * 4;
+            for mark in marks.by_ref().take(*count as usize) {
+                if *mark != 0 {
+                    self.rows.copy_within(from..from + row_bytes, to);
+                    to += row_bytes;
+                }
+                from += row_bytes;
+            }
+        }
+        self.rows.truncate(to);
+    }
 }
 
 pub(super) fn read_error(group: u64, error: &ReadError) -> RequestError {

@@ -63,6 +63,10 @@ impl ReadPool {
         Ok(ReadPool { queue: Some(queue), threads })
     }
 
+    pub(super) fn threads(&self) -> usize {
+        self.threads.len()
+    }
+
     /// Runs `work` on one of the threads.
     ///
     /// # Errors

@@ -42,7 +42,7 @@ use super::search::SearchHandler;
 use super::status::StatusHandler;
 use super::step::StepHandler;
 use super::stream::StreamHandler;
-use super::{ClientBounds, ClientBudget, ParameterDoor, ReadConsistency, ReadPool, WriteAccess};
+use super::{ClientBounds, ClientBudget, ParameterDoor, Puller, ReadConsistency, ReadPool, WriteAccess};
 use crate::api::access::{Fairness, KnownCluster, with_tenants};
 use crate::api::gateway::Gateway;
 use crate::config::ServerConfig;
@@ -68,7 +68,8 @@ pub(crate) fn routes(
     let consistency = wire!(ReadConsistency(node.freshness, known));
     let writes = wire!(WriteAccess(node.usage, node.push_gate, known));
     let budget = ClientBudget::new(client_bounds(config), stop.clone());
-    let parameter = wire!(ParameterDoor(replicas, consistency, writes, budget, read_pool, cold_pool));
+    let puller = wire!(Puller(replicas, consistency, budget, read_pool, cold_pool));
+    let parameter = wire!(ParameterDoor(replicas, consistency, writes, budget, puller, cold_pool));
     let steps = StepHandler::new(node, writes, read_pool, tasks.clone(), stop.clone());
     let streams = shared!(Streams(steps, jobs.driver, recovery, tasks, stop));
     let fairness = Arc::new(Fairness::new(config.apply_threads, config.heavy_namespace_rest));

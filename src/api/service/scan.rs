@@ -17,7 +17,7 @@ pub(super) async fn scan(door: &ParameterDoor, request: ScanRequest) -> Result<S
     let ScanRequest { group, table, consistency, max_staleness_ms, min_index, from_key, rows_max } = request;
     let replica = door.replicas.shard(group)?;
     let terms = ReadTerms::new(group, consistency, max_staleness_ms, min_index)?;
-    door.consistency.before_read(&door.tenant, &replica, table, &terms).await?;
+    door.consistency.before_read(&door.tenant, &replica, &[table], &terms).await?;
     let room = door.budget.admit_cold(PULL_REPLY_BYTES_MAX, group)?;
     let scanning = Arc::clone(&replica);
     let piece = door.cold_pool.run_in(room, move || scanning.reader.scan(table, from_key, rows_max)).await;
@@ -40,7 +40,7 @@ pub(super) async fn size(door: &ParameterDoor, request: SizeRequest) -> Result<S
     let SizeRequest { group, table, consistency, max_staleness_ms, min_index } = request;
     let replica = door.replicas.shard(group)?;
     let terms = ReadTerms::new(group, consistency, max_staleness_ms, min_index)?;
-    door.consistency.before_read(&door.tenant, &replica, table, &terms).await?;
+    door.consistency.before_read(&door.tenant, &replica, &[table], &terms).await?;
     let Some((rows, index)) = replica.reader.size(table).map_err(|e| read_error(group, &e))? else {
         let what = format!(
             "group {group}: this replica started recently and is still counting the rows of table \

@@ -68,7 +68,7 @@ impl SearchHandler {
             })?;
         let replica = self.replicas.shard(group)?;
         let terms = ReadTerms::new(group, consistency, max_staleness_ms, min_index)?;
-        self.consistency.before_read(&tenant, &replica, table, &terms).await?;
+        self.consistency.before_read(&tenant, &replica, &[table], &terms).await?;
         // Rows only get newer from here on.
         self.consistency.after_read(&replica, &terms, replica.reader.applied())?;
         let failed = |error: ReadError| read_error(group, &error);

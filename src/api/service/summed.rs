@@ -9,13 +9,15 @@ use bytes::Bytes;
 use evershard_proto::shard_command::ShardCommand;
 use evershard_proto::v1::{Aggregation, ErrorKind, StepPublication};
 use evershard_raft::{Answer, ProposeError};
+use futures_util::future::try_join_all;
 use tokio_util::sync::CancellationToken;
 
 use super::non_finite::note_step;
 use super::{ReadPool, ReadPoolError, RequestError};
 use crate::model::CommandOutcome;
 use crate::node::replica::ShardReplica;
-use crate::shard::apply::StepSum;
+use crate::process::failpoints::scaled;
+use crate::shard::apply::{Division, EqualRanges, StepParts, StepSum};
 use crate::shard::ingest::StepPart;
 
 /// A waiting call checks this often whether its node still leads.
@@ -28,13 +30,17 @@ pub(super) const PARTS_AT_ONCE: u32 = 16;
 const PAUSE: Duration = Duration::from_millis(5);
 /// A shard's step of up to this size is summed and cut on the runtime, which takes no longer than a pull of that size.
 const SMALL_BYTES_MAX: usize = 512 << 10;
+/// A step is summed in one key range per this many bytes.
+const RANGE_BYTES: usize = 2 << 20;
+/// Every range reads the keys of all contributions, so more would gain little.
+const RANGES_MAX: usize = 8;
 
 /// A shard's sum, not logged yet.
 pub(super) struct Summed<'a> {
     pool: &'a ReadPool,
     replica: &'a ShardReplica,
     publication: &'a StepPublication,
-    sum: Arc<StepSum>,
+    sum: Arc<StepParts>,
     is_small: bool,
     /// The number of entries that it needs.
     pub(super) parts: u32,
@@ -52,25 +58,34 @@ impl<'a> Summed<'a> {
             .then(|| u32::try_from(publication.contributors.len()).unwrap_or(u32::MAX));
         let bytes: Option<usize> = contributions.iter().flatten().map(StepPart::bytes_in_memory).sum();
         let is_small = bytes.is_some_and(|bytes| bytes <= SMALL_BYTES_MAX);
-        let rows = Arc::clone(replica.machine.rows());
-        let add = move || {
-            let sum =
-                StepSum::of(&contributions, StepPart::read, mean_over, &rows.schemas(), rows.scope().range)?;
-            let parts = sum.parts();
-            Ok((Arc::new(sum), parts))
-        };
+        let (schemas, keys) = (replica.machine.rows().schemas(), replica.machine.rows().scope().range);
+        let wanted = bytes.map_or(RANGES_MAX, |bytes| bytes / scaled("step::range_bytes", RANGE_BYTES));
+        let count = wanted.min(pool.threads()).clamp(1, RANGES_MAX) as u32;
+        let (ranges, contributions) = (EqualRanges::new(keys, count), Arc::new(contributions));
+        let mut adding = Vec::new();
+        for number in 0..count {
+            let (contributions, schemas) = (Arc::clone(&contributions), Arc::clone(&schemas));
+            let add =
+                move || StepSum::of(&contributions, StepPart::read, mean_over, &schemas, (ranges, number));
+            adding.push(pool.run_unless(is_small, add));
+        }
+        drop(contributions);
         let lost = |error| ReadPoolError::in_group(error, replica.listed.group);
-        let added: io::Result<_> = pool.run_unless(is_small, add).await.map_err(lost)?;
-        let (sum, parts) = added.map_err(|error| {
+        let sums: io::Result<Vec<StepSum>> = try_join_all(adding).await.map_err(lost)?.into_iter().collect();
+        let sums = sums.map_err(|error| {
             replica.steps.discard(job);
             RequestError::new(ErrorKind::Unavailable, format!("a part of step {step} of job {job}: {error}"))
         })?;
+        let sum = Arc::new(StepParts::new(sums, keys, publication.bf16_sums));
+        let counted = Arc::clone(&sum);
+        let parts = pool.run_unless(is_small, move || counted.count()).await.map_err(lost)?;
         Ok(Summed { pool, replica, publication, sum, is_small, parts })
     }
 
     /// The whole sum as a single part, unless it exceeds `bytes_max`.
     pub(super) fn whole(&self, bytes_max: usize) -> Option<Bytes> {
-        (self.sum.bytes() <= bytes_max).then(|| self.sum.cut(1, 0, 1, self.publication.step).pop()).flatten()
+        let cut = || self.sum.cut(&self.sum.divide(1), 0..1, self.publication.step).pop();
+        (self.sum.bytes() <= bytes_max).then(cut).flatten()
     }
 
     /// Cuts the sum into `parts.end` parts and logs those in `parts`. Returns false if the shard refused one as out of order.
@@ -79,20 +94,31 @@ impl<'a> Summed<'a> {
         parts: Range<u32>,
         entry: impl Fn(u32, Bytes) -> ShardCommand + Copy + Send + 'static,
     ) -> Result<bool, RequestError> {
-        let (of, step) = (parts.end, self.publication.step);
+        let (of, step, sum) = (parts.end, self.publication.step, Arc::clone(&self.sum));
+        let division: Arc<Division> = self.run(move || Arc::new(sum.divide(of))).await?;
+        let mut ready = Vec::new();
         for from in parts.step_by(PARTS_AT_ONCE as usize) {
-            let sum = Arc::clone(&self.sum);
+            let (sum, division) = (Arc::clone(&self.sum), Arc::clone(&division));
             let commands = move || {
-                let bodies = (from..).zip(sum.cut(of, from, from + PARTS_AT_ONCE, step));
+                let bodies = (from..).zip(sum.cut(&division, from..of.min(from + PARTS_AT_ONCE), step));
                 bodies.map(|(part, body)| entry(part, body).encode()).collect::<Vec<_>>()
             };
-            let lost = |error| ReadPoolError::in_group(error, self.replica.listed.group);
-            let commands = self.pool.run_unless(self.is_small, commands).await.map_err(lost)?;
-            if !propose_all(self.replica, commands).await? {
+            // One batch is cut while the one before it is logged.
+            let (next, is_in_order) = tokio::join!(self.run(commands), propose_all(self.replica, ready));
+            if !is_in_order? {
                 return Ok(false);
             }
+            ready = next?;
         }
-        Ok(true)
+        propose_all(self.replica, ready).await
+    }
+
+    async fn run<R: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> R + Send + 'static,
+    ) -> Result<R, RequestError> {
+        let done = self.pool.run_unless(self.is_small, work).await;
+        done.map_err(|error| error.in_group(self.replica.listed.group))
     }
 
     /// Counts the gradients that a table's policy skipped or clipped.

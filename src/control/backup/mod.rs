@@ -32,6 +32,7 @@ use replay::parts::ReplayDispatcher;
 use restore::Restorer;
 use restore::context::Context;
 use restore::filling::Filler;
+use restore::row_mover::RowMover;
 use schedule::CheckpointScheduler;
 use target::Markers;
 
@@ -42,6 +43,7 @@ pub(crate) struct Backups {
     pub(crate) replayer: Arc<Replayer>,
     pub(crate) part_writer: Arc<PartWriter>,
     pub(crate) part_loader: Arc<PartLoader>,
+    pub(crate) row_mover: Arc<RowMover>,
     pub(crate) part_replayer: Arc<PartReplayer>,
     pub(crate) archive: Arc<Archive>,
     pub(crate) archiver: Arc<Archiver>,
@@ -79,6 +81,7 @@ impl Backups {
             replayer: shared!(Replayer(config, identity, view, dispatcher, markers)),
             part_writer: shared!(PartWriter(config, replicas, peers, rate, identity)),
             part_loader: shared!(PartLoader(config, replicas)),
+            row_mover: shared!(RowMover(config, proposer)),
             part_replayer: shared!(PartReplayer(config, node.storage, node.disk)),
             archiver: shared!(Archiver(config, replicas, archive, liveness, identity, view, retention)),
             checkpointer,

@@ -18,6 +18,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use derive_new::new;
+use evershard_checkpoint::manifest::Content;
 use evershard_checkpoint::name::CheckpointName;
 use evershard_checkpoint::reader::{Batch, Selection, TableRows};
 use evershard_checkpoint::target::{Target, TargetError};
@@ -110,6 +111,22 @@ impl PartLoader {
     }
 }
 
+/// The checkpoint that a request names, unless it was replaced since.
+pub(super) async fn open_checkpoint(
+    config: &ServerConfig,
+    request: &LoadPartRequest,
+) -> Result<(Target, Content), RequestError> {
+    let name: CheckpointName =
+        request.name.parse().map_err(|error| RequestError::new(ErrorKind::Invalid, format!("{error}")))?;
+    let target = open_target(config, &request.url).await?;
+    let content = target.get_manifest(&name).await.map_err(|error| target_error(&error))?;
+    if content.created_ms != request.created_ms {
+        let what = format!("checkpoint {name} was replaced during the restore: try again");
+        return Err(RequestError::new(ErrorKind::Conflict, what));
+    }
+    Ok((target, content))
+}
+
 fn send(events: &LoadEvents, progress: PartProgress) {
     // Who does not take them in time does without.
     let _ = events.try_send(Ok(LoadPartEvent { event: Some(Event::Progress(progress)) }));
@@ -151,16 +168,7 @@ impl Loader {
         request: LoadPartRequest,
         events: &LoadEvents,
     ) -> Result<(), RequestError> {
-        let name: CheckpointName = request
-            .name
-            .parse()
-            .map_err(|error| RequestError::new(ErrorKind::Invalid, format!("{error}")))?;
-        let target = open_target(config, &request.url).await?;
-        let content = target.get_manifest(&name).await.map_err(|error| target_error(&error))?;
-        if content.created_ms != request.created_ms {
-            let what = format!("checkpoint {name} was replaced during the restore: try again");
-            return Err(RequestError::new(ErrorKind::Conflict, what));
-        }
+        let (target, content) = open_checkpoint(config, &request).await?;
         if let Some(state) = request.state {
             self.put(ShardCommand::LoadState(state)).await?;
         }

@@ -9,8 +9,8 @@ use derive_new::new;
 use evershard_checkpoint::manifest::Content;
 use evershard_proto::namespace::Scope;
 use evershard_proto::shard_command::{
-    CLUSTER_VERSION_ELASTIC_JOBS, CLUSTER_VERSION_EXACT_COPIES, CLUSTER_VERSION_RESTORES,
-    CLUSTER_VERSION_SAFE_BACKUPS, CLUSTER_VERSION_WHOLE_JOBS,
+    CLUSTER_VERSION_ELASTIC_JOBS, CLUSTER_VERSION_EXACT_COPIES, CLUSTER_VERSION_LARGE_JOBS,
+    CLUSTER_VERSION_RESTORES, CLUSTER_VERSION_SAFE_BACKUPS, CLUSTER_VERSION_WHOLE_JOBS,
 };
 use evershard_proto::v1::restore_checkpoint_event::Event;
 use evershard_proto::v1::{ErrorKind, MetaState, RestoreCheckpointRequest, RestoreDone, RestorePlan};
@@ -34,10 +34,13 @@ use wanted::Wanted;
 mod ages;
 mod cluster;
 pub(super) mod context;
+mod copying;
 pub(super) mod filling;
 pub(super) mod moved_rows;
 mod namespace;
+mod per_node;
 mod plan;
+pub(super) mod row_mover;
 mod shards;
 mod some_tables;
 mod wanted;
@@ -165,6 +168,10 @@ impl Restorer {
             self.versions.require_of(version, is_asked, until).await?;
             self.view.wait_for_meta(until, |state| state.cluster_version >= version).await;
         }
+        let rounds_sums = plan.content.jobs.iter().any(|job| job.decode().is_ok_and(|job| job.bf16_sums));
+        if rounds_sums && request.tables.is_empty() {
+            self.require_version(CLUSTER_VERSION_LARGE_JOBS, &request).await?;
+        }
         let order = Order { request: &request, target: &target, plan: &plan, events };
         let done = if request.tables.is_empty() && is_cluster {
             self.restore_cluster(order).await?
@@ -186,7 +193,7 @@ impl Restorer {
         let answering = self.context.filler.answering_nodes().await;
         let (begin, outline) = plan.begin(&state_for(&self.view, request), &answering, request)?;
         if staging::is_needed_for(&begin) {
-            self.require_staging(request).await?;
+            self.require_version(CLUSTER_VERSION_SAFE_BACKUPS, request).await?;
         }
         let Some(_driving) = self.announce(order, outline).await? else { return Ok(None) };
         let away = cluster::restore(&self.context, order, begin).await?;
@@ -202,7 +209,7 @@ impl Restorer {
         let (wanted, whole) = (Wanted::of(plan, request)?, request.tables.is_empty().then_some(scope));
         let (begin, outline) = wanted.begin(&state_for(&self.view, request), plan, whole)?;
         if staging::is_needed_for(&begin) {
-            self.require_staging(request).await?;
+            self.require_version(CLUSTER_VERSION_SAFE_BACKUPS, request).await?;
         }
         let Some(_driving) = self.announce(order, outline.clone()).await? else { return Ok(None) };
         let numbers = some_tables::restore(&self.context, order, &wanted.entries, begin).await?;
@@ -211,12 +218,16 @@ impl Restorer {
         Ok(Some(RestoreDone { rows, bytes, tables, jobs, ..plan.done(&self.view.meta_state()) }))
     }
 
-    async fn require_staging(&self, request: &RestoreCheckpointRequest) -> Result<(), RequestError> {
+    async fn require_version(
+        &self,
+        version: u32,
+        request: &RestoreCheckpointRequest,
+    ) -> Result<(), RequestError> {
         if request.dry_run {
             return Ok(());
         }
         let is_asked = |node| !request.force || self.liveness.hears_of(node);
-        self.versions.require_of(CLUSTER_VERSION_SAFE_BACKUPS, is_asked, Instant::now() + RAISE_WITHIN).await
+        self.versions.require_of(version, is_asked, Instant::now() + RAISE_WITHIN).await
     }
 
     /// Tells the caller what will happen. Returns the right to do it, or `None` after a dry run.

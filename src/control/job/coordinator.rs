@@ -154,8 +154,11 @@ impl JobCoordinator {
         expect_job_room(&state, workers * WORKER_BYTES, definition.workers as usize * WORKER_BYTES)?;
         check_schedule.await?;
         let raise_until = Instant::now() + RAISE_WITHIN;
-        let version =
-            if resize { CLUSTER_VERSION_ELASTIC_JOBS } else { jobs::needed_cluster_version(&definition) };
+        let version = jobs::needed_cluster_version(&definition).max(if resize {
+            CLUSTER_VERSION_ELASTIC_JOBS
+        } else {
+            0
+        });
         self.versions.require_cluster_version(version, raise_until).await?;
         let create = v1::CreateJob { definition: Some(definition) };
         let create = if resize { Command::ResizeJob(create) } else { Command::CreateJob(create) };

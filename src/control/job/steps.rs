@@ -165,7 +165,8 @@ mod tests {
         };
         let contributors: Vec<_> =
             contributors.iter().map(|(rank, epoch)| StepContributor { rank: *rank, epoch: *epoch }).collect();
-        let publication = StepPublication { job: 1, step: 3, number: 1, contributors, aggregation: 1 };
+        let publication =
+            StepPublication { job: 1, step: 3, number: 1, contributors, aggregation: 1, bf16_sums: false };
         MetaJob {
             number: 1,
             step: 3,

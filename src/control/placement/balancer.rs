@@ -139,8 +139,7 @@ impl Balancer {
     /// The largest shard above the limit, if one can be split now.
     fn overgrown(&self, state: &MetaState, facts: &Facts) -> Option<u64> {
         let limit = self.config.split_above_bytes;
-        let is_free = state.pending_splits.is_empty()
-            && serving(state).count() < SHARDS_MAX as usize
+        let is_free = serving(state).count() + state.pending_splits.len() < SHARDS_MAX as usize
             && capacity::check_table_shards(state, 0, 1).is_ok();
         if limit == 0 || !is_free || state.balance_paused || splits::obstacle(state).is_some() {
             return None;
@@ -149,7 +148,9 @@ impl Balancer {
         let limit =
             split_limit(limit, total, u64::from(self.config.shards_per_node) * state.nodes.len() as u64);
         let large = serving(state).filter(|shard| facts.bytes_of(shard.group) > limit);
-        let ready = large.filter(|shard| !is_changing(shard) && facts.check_split(shard).is_ok());
+        let ready = large.filter(|shard| {
+            !is_changing(shard) && splits::would_run(state, shard) && facts.check_split(shard).is_ok()
+        });
         ready.map(|shard| shard.group).max_by_key(|group| facts.bytes_of(*group))
     }
 

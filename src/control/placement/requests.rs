@@ -20,6 +20,7 @@ use crate::config::ServerConfig;
 use crate::error::RequestError;
 use crate::meta::capacity;
 use crate::meta::moves::{self, is_draining, move_of};
+use crate::meta::splits::{free_shards, upper_shard};
 use crate::meta::state::{find_group, serving};
 use crate::node::group::{Proposer, VersionGate};
 use crate::node::replica::MetaView;
@@ -45,12 +46,11 @@ impl PlacementRequests {
         let plan = plan(Arc::clone(&state), facts.clone()).await;
         let running =
             state.groups.iter().flat_map(|g| g.replicas.iter().filter_map(|placed| move_of(g, placed)));
-        let splits = state.pending_splits.iter().filter_map(|split| find_group(&state, split.group));
-        let splits = splits.zip(serving(&state).count() as u32..).map(|(parent, new_shard)| ShardSplit {
-            shard: parent.shard,
-            group: parent.group,
-            new_shard,
-            bytes: facts.bytes_of(parent.group),
+        let mut free = free_shards(&state);
+        let splits = state.pending_splits.iter().filter_map(|split| {
+            let (parent, group) = (find_group(&state, split.group)?, split.group);
+            let new_shard = upper_shard(&state, split).or_else(|| free.next())?;
+            Some(ShardSplit { shard: parent.shard, group, new_shard, bytes: facts.bytes_of(group) })
         });
         let waits = plan.waits_for.map(|node| format!("nothing is balanced while node {node} is down"));
         let is_up = |node| facts.health(node) == Health::Up;

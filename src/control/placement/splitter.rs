@@ -18,7 +18,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::error::RequestError;
 use crate::meta::moves::is_changing;
-use crate::meta::splits::has_failed;
+use crate::meta::splits::{has_failed, turns};
 use crate::meta::state::find_group;
 use crate::model::KeyRange;
 use crate::node::group::{Proposer, VersionGate};
@@ -52,8 +52,7 @@ impl Splitter {
     async fn split_in_turn(&self, stop: &CancellationToken) {
         let (mut attempt, mut pause, mut retry_at) = (0, TICK, Instant::now());
         while sleep_unless(stop, TICK).await {
-            let next = self.view.meta_state().pending_splits.first().map(|split| split.group);
-            let Some(parent) = next.and_then(|group| self.replicas.shard(group).ok()) else {
+            let Some(parent) = self.next_parent() else {
                 (pause, retry_at) = (TICK, Instant::now());
                 continue;
             };
@@ -69,6 +68,13 @@ impl Splitter {
                 retry_at = Instant::now() + pause;
             }
         }
+    }
+
+    /// The shard on this node whose turn it is. A replica that has moved away can still be here, so one that leads comes first.
+    fn next_parent(&self) -> Option<Arc<ShardReplica>> {
+        let here =
+            turns(&self.view.meta_state()).into_iter().filter_map(|group| self.replicas.shard(group).ok());
+        here.min_by_key(|parent| !parent.raft.leadership().is_self)
     }
 
     async fn thaw_failed(&self, stop: &CancellationToken) {
@@ -125,7 +131,7 @@ impl Splitter {
         }
         self.proposer.change_placement(Change::ClaimSplit(claim), deadline).await?;
         let claimed = |state: &MetaState| {
-            let split = state.pending_splits.first().filter(|split| split.claim == Some(claim))?;
+            let split = state.pending_splits.iter().find(|split| split.claim == Some(claim))?;
             Some((split.low, find_group(state, split.low)?.range_end))
         };
         self.view.wait_for_meta(deadline, |state| claimed(state).is_some()).await;

@@ -36,7 +36,7 @@ use crate::config::ServerConfig;
 use crate::meta::state::{META_GROUP, is_gone};
 use crate::meta::{MetaMachine, MetaRecordError};
 use crate::model::{CLUSTER_VERSION_MAX, KeyRange};
-use crate::shard::ingest::{SequenceDoor, StepBuffer};
+use crate::shard::ingest::{PushRoom, SequenceDoor, StepBuffer};
 use crate::shard::{ShardMachine, ShardOptions};
 use crate::telemetry::Stopwatch;
 
@@ -276,6 +276,7 @@ impl ReplicaManager {
             machine,
             reader,
             door: SequenceDoor::default(),
+            push_room: PushRoom::new(self.config.group_in_flight_bytes),
             steps: StepBuffer::default(),
             counted_compaction: AtomicU64::default(),
             is_left: AtomicBool::new(is_gone(&self.view.meta_state(), listed.group)),

@@ -22,7 +22,7 @@ use crate::meta::MetaMachine;
 use crate::meta::splits::ancestors;
 use crate::meta::state::{META_GROUP, begins_empty};
 use crate::shard::ShardMachine;
-use crate::shard::ingest::{SequenceDoor, StepBuffer};
+use crate::shard::ingest::{PushRoom, SequenceDoor, StepBuffer};
 use crate::shard::read::Reader;
 
 /// A shard's replica on this node.
@@ -37,6 +37,8 @@ pub struct ShardReplica {
     pub reader: Reader,
     /// The order of its sessions' pushes, when it leads.
     pub door: SequenceDoor,
+    /// What its pushes wait for, when it leads.
+    pub push_room: PushRoom,
     /// What workers contribute to their steps, when it leads.
     pub steps: StepBuffer,
     /// Bytes of its compaction that the node's metric has.

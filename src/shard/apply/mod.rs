@@ -33,6 +33,7 @@ mod seal;
 mod sessions;
 mod split;
 mod step;
+mod step_parts;
 mod step_sum;
 
 use bytes::Bytes;
@@ -51,7 +52,8 @@ use crate::shard::state::{AppliedState, AwaitedCuts, OffenceJournal, Rows, Shard
 pub(crate) use crate::shard::state::ShardScope;
 pub(crate) use push_check::{validate_push, validate_push_except};
 pub(crate) use push_refusal::PushRefusal;
-pub(crate) use step_sum::{StepOffence, StepSum};
+pub(crate) use step_parts::{Division, StepParts};
+pub(crate) use step_sum::{EqualRanges, StepOffence, StepSum};
 
 /// Applies one shard's commands; keeps the buffers that pushes need.
 #[derive(Debug, Default)]

@@ -2,10 +2,12 @@
 //!
 //! Not here: checks of the message itself (`apply::validate`), what it does (`apply`).
 
+mod push_room;
 mod sequence_door;
 mod step_buffer;
 mod step_part;
 
+pub use push_room::PushRoom;
 pub use sequence_door::{OutOfOrder, SequenceDoor};
 pub use step_buffer::{StepBuffer, StepRefusal};
 pub(crate) use step_part::Spill;

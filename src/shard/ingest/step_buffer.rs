@@ -387,7 +387,7 @@ mod tests {
     fn publication(contributors: &[(u32, u64)]) -> StepPublication {
         let contributors =
             contributors.iter().map(|(rank, epoch)| StepContributor { rank: *rank, epoch: *epoch }).collect();
-        StepPublication { job: 1, step: 5, number: 1, contributors, aggregation: 0 }
+        StepPublication { job: 1, step: 5, number: 1, contributors, aggregation: 0, bf16_sums: false }
     }
 
     #[test]

@@ -18,17 +18,10 @@ impl Marks {
         Marks { newer_than: None, marks_absent: false, bytes: BytesMut::new() }
     }
 
-    /// Marks rows that an entry behind this log index changed. A row that does not exist is as the initialiser makes it, at every
-    /// index.
-    #[must_use]
-    pub fn newer_than(index: u64) -> Self {
-        Marks { newer_than: Some(index), ..Marks::exists() }
-    }
-
-    /// Marks every row that may differ from what it was at this log index: also those that do not exist.
-    #[must_use]
-    pub fn changed_since(index: u64) -> Self {
-        Marks { marks_absent: true, ..Marks::newer_than(index) }
+    /// From here on, marks the rows that an entry after this log index changed. With `and_absent` it also marks those that do
+    /// not exist, which may have been removed since. Index 0 marks every row.
+    pub fn mark_newer_than(&mut self, index: u64, and_absent: bool) {
+        (self.newer_than, self.marks_absent) = ((index > 0).then_some(index), and_absent || index == 0);
     }
 
     /// The marks, in the order of the keys.
@@ -41,16 +34,6 @@ impl Marks {
     #[must_use]
     pub fn into_bytes(self) -> BytesMut {
         self.bytes
-    }
-
-    /// The rows that are marked, of `rows` that have `row_bytes` each, one for each mark.
-    #[must_use]
-    pub fn marked(&self, rows: &[u8], row_bytes: usize) -> BytesMut {
-        let all = rows.chunks_exact(row_bytes.max(1)).zip(&self.bytes);
-        let marked = || all.clone().filter(|(_, mark)| **mark != 0).map(|(row, _)| row);
-        let mut kept = BytesMut::with_capacity(marked().count() * row_bytes);
-        marked().for_each(|row| kept.extend_from_slice(row));
-        kept
     }
 
     pub(super) fn len(&self) -> usize {
@@ -85,14 +68,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_marked_rows_are_kept() {
-        let mut marks = Marks::newer_than(5);
+    fn rows_are_marked_by_their_versions() {
+        let mut marks = Marks::exists();
+        marks.mark_newer_than(5, false);
         (0..3).for_each(|_| marks.push(None));
         marks.found(0, 5);
         marks.found(2, 6);
         assert_eq!(marks.bytes(), [0, 0, 1]);
-        assert_eq!(&marks.marked(&[1, 1, 2, 2, 3, 3], 2)[..], [3, 3]);
-        let mut changed = Marks::changed_since(5);
+        let mut changed = Marks::exists();
+        changed.mark_newer_than(5, true);
         (0..3).for_each(|_| changed.push(None));
         changed.found(0, 5);
         changed.found(2, 6);

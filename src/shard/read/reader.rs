@@ -11,7 +11,7 @@ use evershard_storage::table::{RowHeader, Table};
 
 use super::{Marks, ReadError};
 use crate::model::{KeyRange, TableSchema};
-use crate::shard::state::{Absent, Fetched, RowSet, Rows, cold};
+use crate::shard::state::{Absent, Fetched, RowSet, Rows, Schemas, cold};
 
 /// Keys read under one taking of the lock: long pulls let apply in between.
 const KEYS_PER_LOCK: usize = 8 * Table::BATCH;
@@ -80,56 +80,20 @@ impl Reader {
         &self,
         table: u32,
         keys: &[u8],
-        mut marks: Option<&mut Marks>,
+        marks: Option<&mut Marks>,
         rows: &mut BytesMut,
     ) -> Result<(PullInfo, Option<ColdPull>), ReadError> {
-        let schema = self.check(table, keys)?;
-        let dim = schema.shape().dim as usize;
-        let start = rows.len();
-        let marks_start = marks.as_ref().map_or(0, |marks| marks.len());
-        rows.reserve(keys.len() / 8 * dim * 4);
-        let mut pull = Pull {
-            keys: Vec::with_capacity(KEYS_PER_LOCK.min(keys.len() / 8)),
-            initial: Vec::new(),
-            cold: Vec::new(),
-            absent: None,
-            done: 0,
-        };
-        let mut index = None;
-        for chunk in keys.chunks(KEYS_PER_LOCK * 8) {
-            pull.keys.clear();
-            pull.keys.extend(chunk.chunks_exact(8).map(key_of_bytes));
-            let set = self.rows.read();
-            index.get_or_insert_with(|| self.rows.applied());
-            let found = self.ready_table(&set, table).inspect_err(|_| {
-                rows.truncate(start);
-                if let Some(marks) = marks.as_deref_mut() {
-                    marks.truncate(marks_start);
-                }
-            })?;
-            if !found.is_whole() && pull.absent.is_none() {
-                pull.absent = Some(Absent::new(&set, table));
-            }
-            pull.gather(found, rows, marks.as_deref_mut());
+        self.tables().pull(table, keys, marks, rows)
+    }
+
+    /// For pulls of several tables in a row.
+    pub(crate) fn tables(&self) -> TablePulls<'_> {
+        TablePulls {
+            reader: self,
+            schemas: self.rows.schemas(),
+            pull: Pull::default(),
+            values: Default::default(),
         }
-        let mut initial = vec![0.0; if pull.initial.is_empty() { 0 } else { dim }];
-        let mut wide = Vec::new();
-        for (position, key) in pull.initial {
-            schema.fill_new_words(id_of(table, key), &mut initial, &mut wide);
-            let at = start + position * dim * 4;
-            write_floats(&initial, &mut rows[at..at + dim * 4]);
-        }
-        let index = index.unwrap_or_else(|| self.rows.applied());
-        let info = PullInfo { index, dim: schema.dim(), precision: schema.precision() };
-        let cold = pull.absent.filter(|absent| !absent.keys.is_empty()).map(|absent| ColdPull {
-            rows: Arc::clone(&self.rows),
-            schema,
-            absent,
-            positions: pull.cold,
-            start,
-            marks_start,
-        });
-        Ok((info, cold))
     }
 
     /// The table's schema, if it is known here.
@@ -162,12 +126,21 @@ impl Reader {
     }
 
     pub(crate) fn check(&self, table: u32, keys: &[u8]) -> Result<Arc<TableSchema>, ReadError> {
+        self.check_in(&self.rows.schemas(), table, keys).cloned()
+    }
+
+    fn check_in<'a>(
+        &self,
+        schemas: &'a Schemas,
+        table: u32,
+        keys: &[u8],
+    ) -> Result<&'a Arc<TableSchema>, ReadError> {
         let scope = self.rows.scope();
         let shard = scope.shard;
         if !self.rows.ready() {
             return Err(self.not_ready());
         }
-        let schema = self.schema(table).ok_or(ReadError::UnknownTable { shard, table })?;
+        let schema = schemas.get(&table).ok_or(ReadError::UnknownTable { shard, table })?;
         if !keys.len().is_multiple_of(8) {
             return Err(ReadError::KeyBytes { shard, table, bytes: keys.len() });
         }
@@ -196,6 +169,68 @@ impl Reader {
             }
         }
         Ok(schema)
+    }
+}
+
+/// Pulls of one table after another, which share the schemas and their buffers.
+pub(crate) struct TablePulls<'a> {
+    reader: &'a Reader,
+    schemas: Arc<Schemas>,
+    pull: Pull,
+    /// A new row as it is stored, and as f32.
+    values: (Vec<f32>, Vec<f32>),
+}
+
+impl TablePulls<'_> {
+    /// See [`Reader::pull_resident`]. Must not be called again after an error.
+    pub(crate) fn pull(
+        &mut self,
+        table: u32,
+        keys: &[u8],
+        mut marks: Option<&mut Marks>,
+        rows: &mut BytesMut,
+    ) -> Result<(PullInfo, Option<ColdPull>), ReadError> {
+        let TablePulls { reader, schemas, pull, values: (initial, wide) } = self;
+        let schema = reader.check_in(schemas, table, keys)?;
+        let dim = schema.shape().dim as usize;
+        let start = rows.len();
+        let marks_start = marks.as_ref().map_or(0, |marks| marks.len());
+        rows.reserve(keys.len() / 8 * dim * 4);
+        pull.done = 0;
+        let mut index = None;
+        for chunk in keys.chunks(KEYS_PER_LOCK * 8) {
+            pull.keys.clear();
+            pull.keys.extend(chunk.chunks_exact(8).map(key_of_bytes));
+            let set = reader.rows.read();
+            index.get_or_insert_with(|| reader.rows.applied());
+            let found = reader.ready_table(&set, table).inspect_err(|_| {
+                rows.truncate(start);
+                if let Some(marks) = marks.as_deref_mut() {
+                    marks.truncate(marks_start);
+                }
+            })?;
+            if !found.is_whole() && pull.absent.is_none() {
+                pull.absent = Some(Absent::new(&set, table));
+            }
+            pull.gather(found, rows, marks.as_deref_mut());
+        }
+        for (position, key) in pull.initial.drain(..) {
+            initial.resize(dim, 0.0);
+            schema.fill_new_words(id_of(table, key), initial, wide);
+            let at = start + position * dim * 4;
+            write_floats(initial, &mut rows[at..at + dim * 4]);
+        }
+        let index = index.unwrap_or_else(|| reader.rows.applied());
+        let info = PullInfo { index, dim: schema.dim(), precision: schema.precision() };
+        let cold = pull.absent.take().filter(|absent| !absent.keys.is_empty()).map(|absent| ColdPull {
+            rows: Arc::clone(&reader.rows),
+            schema: Arc::clone(schema),
+            absent,
+            positions: std::mem::take(&mut pull.cold),
+            start,
+            marks_start,
+        });
+        Ok((info, cold))
     }
 }
 
@@ -289,6 +324,7 @@ impl ColdPull {
 }
 
 /// One pull under way.
+#[derive(Default)]
 struct Pull {
     /// Of the batch in hand.
     keys: Vec<u64>,

@@ -110,7 +110,8 @@ fn marks_tell_which_blocks_changed() {
     let mut replica = with_tensor();
     let keys: Vec<u8> = (0..2).flat_map(|block| key_of(TABLE, block).to_le_bytes()).collect();
     let newer_than = |replica: &Replica, index: u64| {
-        let (mut marks, mut rows) = (Marks::newer_than(index), BytesMut::new());
+        let (mut marks, mut rows) = (Marks::exists(), BytesMut::new());
+        marks.mark_newer_than(index, false);
         replica.machine().reader().pull(TABLE, &keys, Some(&mut marks), &mut rows).expect("a pull");
         marks.bytes().to_vec()
     };

@@ -16,13 +16,14 @@ use super::harness::{Replica, pull, wait_until};
 use super::script::{one, schema};
 use crate::api::access::KnownCluster;
 use crate::api::service::{
-    ClientBounds, ClientBudget, ParameterDoor, ReadConsistency, ReadPool, WriteAccess,
+    ClientBounds, ClientBudget, ParameterDoor, Puller, ReadConsistency, ReadPool, WriteAccess,
 };
 use crate::error::RequestError;
 use crate::model::KeyRange;
 use crate::node::Usage;
 use crate::node::peer::PeerClients;
 use crate::node::replica::{ListedReplica, Replicas, ShardReplica};
+use crate::shard::ingest::PushRoom;
 
 /// Nothing here takes this long unless it never comes.
 const PATIENCE: Duration = Duration::from_secs(20);
@@ -61,6 +62,7 @@ fn a_push_that_is_not_applied_is_answered_and_keeps_its_place() {
         machine: machine.clone(),
         reader: machine.reader(),
         door: Default::default(),
+        push_room: PushRoom::new(8 << 20),
         steps: Default::default(),
         counted_compaction: Default::default(),
         is_left: Default::default(),
@@ -74,7 +76,9 @@ fn a_push_that_is_not_applied_is_answered_and_keeps_its_place() {
     let peers = Arc::new(PeerClients::new(Default::default(), Default::default()));
     let usage = Arc::new(Usage::new(Arc::default(), replicas.clone(), peers));
     let writes = WriteAccess::new(usage, Arc::default(), known);
-    let door = ParameterDoor::new(replicas, consistency, writes, budget, pool.clone(), pool);
+    let puller =
+        Puller::new(replicas.clone(), consistency.clone(), budget.clone(), pool.clone(), pool.clone());
+    let door = ParameterDoor::new(replicas, consistency, writes, budget, puller, pool);
     let push = |seq| {
         let body = one(7, seq, 2, Operation::Add, &[(5, &[1.0])]);
         let request = tonic::Request::new(PushRequest { group: 1, body });

@@ -30,12 +30,23 @@ impl Bound {
 
     /// Whether a call that used the number `used` failed because of a restore, and should be repeated.
     pub(crate) async fn was_renumbered(&self, used: u32, error: &Error) -> bool {
-        if error.kind() != ErrorKind::UnknownTable || self.inner.refresh_numbers().await.is_err() {
+        Self::any_renumbered(&[(self, used)], error).await
+    }
+
+    /// The same for a call on several tables of one client, each with the number that it used.
+    pub(crate) async fn any_renumbered(tables: &[(&Bound, u32)], error: &Error) -> bool {
+        let Some((Bound { inner, .. }, _)) = tables.first() else { return false };
+        if error.kind() != ErrorKind::UnknownTable || inner.refresh_numbers().await.is_err() {
             return false;
         }
-        if let Some(routing) = self.inner.routing.known() {
-            self.binding.follow_name(&routing, &self.definition);
+        if let Some(routing) = inner.routing.known() {
+            tables.iter().for_each(|(table, _)| table.binding.follow_name(&routing, &table.definition));
         }
-        self.number() != used
+        tables.iter().any(|(table, used)| table.number() != *used)
+    }
+
+    /// Whether one call can pull both.
+    pub(crate) fn shares_client(&self, other: &Bound) -> bool {
+        Arc::ptr_eq(&self.inner, &other.inner)
     }
 }

@@ -1,8 +1,12 @@
 //! A copy of some rows that is brought up to date by pulling only those that changed.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use futures_util::future::try_join_all;
 
 use crate::batch::get_row;
+use crate::bound::Bound;
 use crate::pull::{PullOptions, Wanted, pull_each};
 use crate::{Error, Table};
 
@@ -14,7 +18,7 @@ pub struct CachedRows {
     rows: Vec<f32>,
     /// By group: the log index that `rows` reflect at least. An unsafe recovery can reuse indexes, so they are valid
     /// only for one recovery epoch and table number.
-    indexes: BTreeMap<u64, u64>,
+    indexes: Arc<BTreeMap<u64, u64>>,
     valid_for: (u64, u32),
 }
 
@@ -22,7 +26,7 @@ impl CachedRows {
     /// Pulls nothing yet.
     #[must_use]
     pub fn new(table: Table, ids: Vec<u64>) -> Self {
-        CachedRows { table, ids, rows: Vec::new(), indexes: BTreeMap::new(), valid_for: (0, 0) }
+        CachedRows { table, ids, rows: Vec::new(), indexes: Arc::default(), valid_for: (0, 0) }
     }
 
     /// Makes the rows equal to what [`Table::pull`] would return now, and returns how many were transferred. Rows that do
@@ -31,26 +35,19 @@ impl CachedRows {
     /// # Errors
     /// As [`Table::pull`].
     pub async fn refresh(&mut self) -> Result<usize, Error> {
-        let CachedRows { table, ids, rows, indexes, valid_for } = self;
-        let (inner, dim) = (&table.bound.inner, table.dim());
-        rows.resize(ids.len() * dim, 0.0);
-        loop {
-            let (epoch, number) = (inner.routing.recovery_epoch(), table.number());
-            if std::mem::replace(valid_for, (epoch, number)) != (epoch, number) {
-                indexes.clear();
-            }
-            let all = Wanted::all((number, table.name()), dim, ids);
-            let wanted = Wanted { newer_than: Some(indexes), may_be_removed: true, ..all };
-            let take = |place: usize, row: &[u8]| get_row(&mut rows[place * dim..][..dim], row);
-            let pulled = match pull_each(inner, wanted, PullOptions::default(), take).await {
-                Err(error) if table.bound.was_renumbered(number, &error).await => continue,
-                pulled => pulled?,
-            };
-            if inner.routing.recovery_epoch() == epoch {
-                *indexes = pulled.indexes;
-                return Ok(pulled.rows);
-            }
+        refresh_together(&mut [self]).await
+    }
+
+    /// Refreshes several copies with shared requests, and returns how many rows were transferred in all.
+    ///
+    /// # Errors
+    /// As [`Table::pull`], for any of them.
+    pub async fn refresh_all(copies: &mut [&mut CachedRows]) -> Result<usize, Error> {
+        let mut refreshes = Vec::new();
+        for copies in copies.chunk_by_mut(|one, next| one.table.bound.shares_client(&next.table.bound)) {
+            refreshes.push(refresh_together(copies));
         }
+        Ok(try_join_all(refreshes).await?.into_iter().sum())
     }
 
     /// `ids.len() x dim` floats. They are valid once [`CachedRows::refresh`] has succeeded.
@@ -63,5 +60,39 @@ impl CachedRows {
     #[must_use]
     pub fn into_rows(self) -> Vec<f32> {
         self.rows
+    }
+}
+
+/// `copies` are of one client, and not empty.
+async fn refresh_together(copies: &mut [&mut CachedRows]) -> Result<usize, Error> {
+    let inner = Arc::clone(&copies[0].table.bound.inner);
+    loop {
+        let epoch = inner.routing.recovery_epoch();
+        let (mut used, mut wanted, mut outputs) = (Vec::new(), Vec::new(), Vec::new());
+        for copy in copies.iter_mut() {
+            let CachedRows { table, ids, rows, indexes, valid_for } = &mut **copy;
+            let number = table.number();
+            if std::mem::replace(valid_for, (epoch, number)) != (epoch, number) {
+                *indexes = Arc::default();
+            }
+            rows.resize(ids.len() * table.dim(), 0.0);
+            let all = Wanted::all((number, table.name()), table.dim(), ids);
+            wanted.push(Wanted { newer_than: Some(&**indexes), may_be_removed: true, ..all });
+            used.push((&table.bound, number));
+            outputs.push(rows);
+        }
+        let take = |position: usize, place: usize, row: &[u8]| {
+            let dim = row.len() / 4;
+            get_row(&mut outputs[position][place * dim..][..dim], row);
+        };
+        let pulled = match pull_each(&inner, &wanted, PullOptions::default(), take).await {
+            Err(error) if Bound::any_renumbered(&used, &error).await => continue,
+            pulled => pulled?,
+        };
+        if inner.routing.recovery_epoch() == epoch {
+            let indexes = Arc::new(pulled.indexes);
+            copies.iter_mut().for_each(|copy| copy.indexes = Arc::clone(&indexes));
+            return Ok(pulled.rows);
+        }
     }
 }

@@ -8,7 +8,7 @@ use std::time::Instant;
 
 use evershard_proto::limits::TABLE_NAME_BYTES_MAX;
 use evershard_proto::namespace;
-use evershard_proto::push_body::Operation;
+use evershard_proto::push_body::{Encoding, Operation};
 use evershard_proto::v1::{ErrorKind, JobDescription, Optimizer, Routing, TableDefinition, TableDescription};
 use evershard_security::{Connector, Credentials};
 use tokio::sync::Semaphore;
@@ -217,8 +217,11 @@ impl Client {
     /// # Errors
     /// As [`Table::pull`].
     pub async fn pull_many(&self, pulls: &mut [(&Table, &[u64], &mut [f32])]) -> Result<(), Error> {
-        let all = pulls.iter_mut().map(|(table, ids, out)| table.pull(ids, out));
-        futures_util::future::try_join_all(all).await.map(|_| ())
+        let mut parts = Vec::with_capacity(pulls.len());
+        for (table, ids, out) in pulls {
+            parts.push(PullPart::Rows { table, ids, out });
+        }
+        parts::pull_all(&mut parts).await
     }
 
     /// Begins a push to several tables and tensors at once: one message a shard where they fit.
@@ -268,14 +271,16 @@ impl Client {
             .iter()
             .map(|(parts, options)| (parts.iter().map(|part| part.content(*options)).collect(), *options))
             .collect();
+        let routing = self.inner.routing.known();
+        let mut by_number: BTreeMap<u32, &[u64]> = BTreeMap::new();
+        for (key, ids) in urgent {
+            let successor = routing.as_ref().and_then(|routing| routing.successor(*key));
+            for number in successor.map(|table| table.number).into_iter().chain([*key]) {
+                by_number.entry(number).or_insert(ids);
+            }
+        }
         for content in contents.iter_mut().flat_map(|(contents, _)| contents) {
-            let is_meant = |key: u32| {
-                key == content.table
-                    || self.inner.routing.known().is_some_and(|routing| {
-                        routing.successor(key).is_some_and(|table| table.number == content.table)
-                    })
-            };
-            content.urgent = urgent.iter().find(|(key, _)| is_meant(**key)).map(|(_, ids)| ids.as_slice());
+            content.urgent = by_number.get(&content.table).copied();
         }
         push::begin_all(&self.inner, &contents).await
     }
@@ -302,7 +307,16 @@ impl Client {
     /// # Errors
     /// [`Error::Refused`]: CONFLICT when it exists with another definition, INVALID for one that makes no sense.
     pub async fn job(&self, name: &str, options: JobOptions) -> Result<Job, Error> {
-        job::create(self, name, options).await
+        self.job_with_sums(name, options, Encoding::F32).await
+    }
+
+    /// As [`Client::job`]. With [`Encoding::Bf16`], the servers round each step's sum before they log and apply it, which
+    /// nearly halves the log and the replication traffic. That needs cluster version 9, and a job that sums its steps.
+    ///
+    /// # Errors
+    /// As [`Client::job`]; INVALID for an encoding other than f32 and bf16.
+    pub async fn job_with_sums(&self, name: &str, options: JobOptions, sums: Encoding) -> Result<Job, Error> {
+        job::create(self, name, options, sums).await
     }
 
     /// The jobs there are, or the one of a name.

@@ -138,6 +138,13 @@ impl GroupCall {
         let reply =
             failover::unless_replaced(&inner.routing, (self.group, address), left, std::pin::pin!(exchanged))
                 .await;
-        reply.unwrap_or_else(|| Err(passing(format!("{address}: no answer within {left:.1?}"))))
+        match reply {
+            // A request for this group alone fails with it.
+            Some(Ok(Reply::PullMany(mut many))) if many.shards.len() == 1 => {
+                many.shards[0].error.take().map_or(Ok(Reply::PullMany(many)), Err)
+            }
+            Some(reply) => reply,
+            None => Err(passing(format!("{address}: no answer within {left:.1?}"))),
+        }
     }
 }

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use evershard_proto::JOB_NUMBER_METADATA;
 use evershard_proto::limits::TABLE_NAME_BYTES_MAX;
+use evershard_proto::push_body::Encoding;
 use evershard_proto::v1::{
     CheckpointSchedule, CreateJobRequest, ErrorKind, JobDefinition, JobDescription, JoinJobRequest,
     ListJobsRequest, RemoveJobRequest,
@@ -58,8 +59,17 @@ pub struct Job {
     definition: JobDefinition,
 }
 
-pub(crate) async fn create(client: &Client, name: &str, options: JobOptions) -> Result<Job, Error> {
+pub(crate) async fn create(
+    client: &Client,
+    name: &str,
+    options: JobOptions,
+    sums: Encoding,
+) -> Result<Job, Error> {
     let inner = &*client.inner;
+    let bf16_sums = sums == Encoding::Bf16;
+    if !bf16_sums && sums != Encoding::F32 {
+        return Err(Error::invalid(format!("sums are f32 or bf16, not {}", sums.name())));
+    }
     let lease_ms = u32::try_from(options.lease.as_millis())
         .map_err(|_| Error::invalid(format!("a lease of {:?} is too long", options.lease)))?;
     let by_default = if options.staleness == Some(0) { Aggregation::Sum } else { Aggregation::Apart };
@@ -72,6 +82,7 @@ pub(crate) async fn create(client: &Client, name: &str, options: JobOptions) -> 
         lease_ms,
         aggregation: options.aggregation.unwrap_or(by_default) as i32,
         checkpoints: None,
+        bf16_sums,
     };
     let create = |resize| {
         let request = CreateJobRequest { definition: Some(definition.clone()), resize };
@@ -91,6 +102,14 @@ pub(crate) async fn create(client: &Client, name: &str, options: JobOptions) -> 
         }
     }
     created?;
+    if bf16_sums {
+        let known = list(inner, Some(name)).await?.pop().and_then(|job| job.definition);
+        if known.is_some_and(|known| !known.bf16_sums) {
+            let what = "the job was created without bf16 sums, because a node runs an older build. Upgrade all \
+                 nodes, then remove the job and create it again";
+            return Err(Error::invalid(what));
+        }
+    }
     Ok(Job { client: client.clone(), definition })
 }
 

@@ -25,8 +25,7 @@ pub struct ClientOptions {
     pub push_bytes_in_flight: usize,
     /// Memory for what int8 gradients left out and the id's next ones make up for. The ids pushed longest ago are forgotten.
     pub residual_bytes: usize,
-    /// Pull requests sent and not yet answered, per operation: each answer has at most 512 KiB.
-    /// Requests below the full size of 512 KiB count in proportion.
+    /// Rows that a pull has requested and not yet received, in units of 512 KiB per table.
     pub pulls_in_flight: usize,
 }
 

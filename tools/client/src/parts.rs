@@ -8,7 +8,11 @@ use std::borrow::Cow;
 use std::ops::Range;
 
 use evershard_proto::push_body::Operation;
+use futures_util::future::{try_join, try_join_all};
 
+use crate::batch::get_row;
+use crate::bound::Bound;
+use crate::pull::{PullOptions, Wanted, check_output, pull_each};
 use crate::push::{Content, PushOptions};
 use crate::tensor::Blocks;
 use crate::{Error, Table, Tensor, TensorVersion};
@@ -151,7 +155,47 @@ impl<'a> Prepared<'a> {
     }
 }
 
+/// Rows of a table, and where they go.
+type Rows<'a> = (&'a Bound, &'a [u64], &'a mut [f32]);
+
+/// The tables of one client share their requests.
 pub(crate) async fn pull_all(parts: &mut [PullPart<'_>]) -> Result<(), Error> {
-    let all = parts.iter_mut().map(PullPart::pull);
-    futures_util::future::try_join_all(all).await.map(|_| ())
+    let (mut by_client, mut tensors) = (Vec::<Vec<Rows<'_>>>::new(), Vec::new());
+    for part in parts {
+        match part {
+            PullPart::Rows { table, ids, out } => {
+                check_output(ids, table.dim(), out)?;
+                let rows: Rows<'_> = (&table.bound, ids, out);
+                match by_client.iter_mut().find(|tables| tables[0].0.shares_client(rows.0)) {
+                    Some(tables) => tables.push(rows),
+                    None => by_client.push(vec![rows]),
+                }
+            }
+            tensor => tensors.push(tensor.pull()),
+        }
+    }
+    let mut tables = Vec::new();
+    for own in by_client {
+        tables.push(pull_tables(own));
+    }
+    try_join(try_join_all(tables), try_join_all(tensors)).await.map(drop)
+}
+
+async fn pull_tables(mut tables: Vec<Rows<'_>>) -> Result<(), Error> {
+    loop {
+        let (mut used, mut wanted) = (Vec::with_capacity(tables.len()), Vec::with_capacity(tables.len()));
+        for &(table, ids, _) in &tables {
+            let number = table.number();
+            used.push((table, number));
+            wanted.push(Wanted::all((number, table.name()), table.dim(), ids));
+        }
+        let take = |position: usize, place: usize, row: &[u8]| {
+            let dim = row.len() / 4;
+            get_row(&mut tables[position].2[place * dim..][..dim], row);
+        };
+        match pull_each(&used[0].0.inner, &wanted, PullOptions::default(), take).await {
+            Err(error) if Bound::any_renumbered(&used, &error).await => {}
+            pulled => return pulled.map(drop),
+        }
+    }
 }

@@ -12,22 +12,22 @@ use evershard_proto::digest::Digest;
 use evershard_proto::v1::load_part_event::Event as PartEvent;
 use evershard_proto::v1::restore_checkpoint_event::Event;
 use evershard_proto::v1::{
-    ErrorKind, GroupPlacement, LoadDone, LoadPartEvent, LoadPartRequest, MetaRestore, PartTable,
+    ErrorKind, GroupPlacement, LoadDone, LoadPartEvent, LoadPartRequest, MetaRestore, MoveRows, PartTable,
     RestoreCheckpointEvent, RestoreCheckpointRequest, RestoreProgress,
 };
 use futures_util::future::join_all;
-use futures_util::{StreamExt, TryStreamExt, stream};
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
 
+use super::moved_rows::Moved;
+use super::per_node;
 use super::plan::Plan;
+use super::row_mover::{digest_of, moved_of};
 use crate::error::RequestError;
 use crate::node::group::call_leader;
 use crate::node::peer::PeerClients;
 use crate::node::replica::{IdentityStore, MetaView};
 
-/// Groups that are filled at once: each reads a few files at a time.
-const FILLED_AT_ONCE: usize = 4;
 const ANSWER_WITHIN: Duration = Duration::from_secs(2);
 /// Between two tries.
 const PAUSE: Duration = Duration::from_millis(200);
@@ -39,6 +39,10 @@ pub(crate) type RestoreEvents = mpsc::Sender<Result<RestoreCheckpointEvent, toni
 
 /// Rows and bytes of each group so far, and whether it is done.
 type Progress = Mutex<Vec<(u64, u64, bool)>>;
+
+fn nodes_of(group: &GroupPlacement) -> Vec<u64> {
+    group.replicas.iter().map(|placed| placed.node).collect()
+}
 
 fn summed(progress: &Progress) -> RestoreProgress {
     let all = progress.lock();
@@ -82,13 +86,10 @@ impl Filler {
         let (state, progress) = (plan.loaded_state(restore), &progress);
         let tables = restore.begun.as_ref().map_or(Vec::new(), |begun| begun.tables.clone());
         let ask = |group: u64| LoadPartRequest {
-            cluster_id: self.identity.cluster_id(),
             group,
-            url: request.url.clone(),
-            name: request.name.clone(),
-            created_ms: plan.content.created_ms,
             state: Some(state.clone()),
             tables: tables.clone(),
+            ..self.request_for(plan, request)
         };
         let filled = groups.iter().enumerate().map(|(number, group)| {
             let ask = ask(group.group);
@@ -107,9 +108,8 @@ impl Filler {
                 Ok::<_, RequestError>(done.tables)
             }
         });
-        let filled: Vec<_> = filled.collect();
-        let filled: Vec<Vec<PartTable>> =
-            stream::iter(filled).buffer_unordered(FILLED_AT_ONCE).try_collect().await?;
+        let filled: Vec<_> = groups.iter().map(nodes_of).zip(filled).collect();
+        let filled: Vec<Vec<PartTable>> = per_node::run(filled).await?;
         Ok(filled.into_iter().flatten().collect())
     }
 
@@ -120,27 +120,41 @@ impl Filler {
         plan: &Plan,
         request: &RestoreCheckpointRequest,
     ) -> Result<BTreeMap<u32, (u64, Digest)>, RequestError> {
-        let ask = |group: u64| LoadPartRequest {
+        let mut counts = Vec::new();
+        for group in groups {
+            let ask = LoadPartRequest { group: group.group, ..self.request_for(plan, request) };
+            counts.push((nodes_of(group), self.fill_one(ask, &|_, _, _| ())));
+        }
+        let counted = per_node::run(counts).await?;
+        let mut sums: BTreeMap<u32, (u64, Digest)> = BTreeMap::new();
+        for part in counted.iter().flat_map(|done| &done.tables) {
+            let (rows, digest) = sums.entry(part.table).or_default();
+            *rows += part.rows;
+            *digest = digest.merge(digest_of(part)?);
+        }
+        Ok(sums)
+    }
+
+    /// Has the node at `address` move a share of a table restore. It is asked once.
+    pub(super) async fn move_on(
+        &self,
+        address: String,
+        (plan, request): (&Plan, &RestoreCheckpointRequest),
+        share: &MoveRows,
+        tell: &(dyn Fn(u64, u64) + Sync),
+    ) -> Result<Vec<Moved>, RequestError> {
+        let ask = LoadPartRequest { move_rows: Some(share.clone()), ..self.request_for(plan, request) };
+        moved_of(&self.ask_to_fill(address, ask, tell).await?)
+    }
+
+    fn request_for(&self, plan: &Plan, request: &RestoreCheckpointRequest) -> LoadPartRequest {
+        LoadPartRequest {
             cluster_id: self.identity.cluster_id(),
-            group,
             url: request.url.clone(),
             name: request.name.clone(),
             created_ms: plan.content.created_ms,
             ..LoadPartRequest::default()
-        };
-        let counts: Vec<_> =
-            groups.iter().map(|group| self.fill_one(ask(group.group), &|_, _, _| ())).collect();
-        let counted: Vec<_> = stream::iter(counts).buffer_unordered(FILLED_AT_ONCE).try_collect().await?;
-        let mut sums: BTreeMap<u32, (u64, Digest)> = BTreeMap::new();
-        for part in counted.iter().flat_map(|done| &done.tables) {
-            let raw: [u8; 16] = part.digest[..]
-                .try_into()
-                .map_err(|_| RequestError::new(ErrorKind::Internal, "a digest has the wrong length"))?;
-            let (rows, digest) = sums.entry(part.table).or_default();
-            *rows += part.rows;
-            *digest = digest.merge(Digest::from_u128(u128::from_le_bytes(raw)));
         }
-        Ok(sums)
     }
 
     /// Has a group filled by whoever leads it, and hears what is in it then.

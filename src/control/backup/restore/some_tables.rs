@@ -19,24 +19,20 @@ use std::time::Instant;
 
 use evershard_checkpoint::manifest::TableEntry;
 use evershard_proto::v1::meta_command::Command;
-use evershard_proto::v1::restore_checkpoint_event::Event;
 use evershard_proto::v1::{
     AbortTables, BeginTables, ErrorKind, FinishTables, GroupPlacement, MetaJob, MetaState, MetaTable,
-    RestoreCheckpointEvent, RestoreProgress, TableAge, TableDescription,
+    TableAge, TableDescription,
 };
-use futures_util::{StreamExt, TryStreamExt, stream};
 
 use super::context::{ABORT_WITHIN, Context, Order, aborted_by_leader, aborted_early};
-use super::moved_rows::{Moved, Source, move_rows};
+use super::copying::copy_tables;
+use super::moved_rows::Moved;
 use super::shards::MADE_WITHIN;
 use crate::control::phases::{Next, Protocol, drive};
 use crate::error::RequestError;
 use crate::meta::state::serving;
 use crate::meta::table_restore::{RESTORED_VERSION, running};
 use crate::model::KeyRange;
-
-/// Shards of the checkpoint that are read at once.
-const READ_AT_ONCE: usize = 4;
 
 #[derive(Debug, Clone, Copy)]
 enum Phase {
@@ -187,33 +183,9 @@ impl TableRestore<'_> {
     }
 
     async fn copy(&self) -> Result<Vec<Moved>, RequestError> {
-        let Order { target, plan, events, .. } = self.order;
-        let shards = plan.content.shards.len() as u32;
-        let progress = parking_lot::Mutex::new(RestoreProgress { shards, ..RestoreProgress::default() });
-        let told = &|rows: u64, bytes: u64| {
-            let mut known = progress.lock();
-            known.rows += rows;
-            known.bytes += bytes;
-            // A slow caller misses some.
-            let _ = events.try_send(Ok(RestoreCheckpointEvent { event: Some(Event::Progress(*known)) }));
-        };
-        let mut moves = Vec::new();
-        for (at, (entry, table)) in self.entries.iter().zip(&self.tables).enumerate() {
-            for shard in &plan.content.shards {
-                let source = Source::new((target, &plan.content), entry.number, table.number, &self.groups)
-                    .of_keys(shard.first_key..=shard.last_key);
-                moves.push(async move {
-                    move_rows(&self.context.proposer, source, told).await.map(|moved| (at, moved))
-                });
-            }
-        }
-        let moved: Vec<(usize, Moved)> =
-            stream::iter(moves).buffer_unordered(READ_AT_ONCE).try_collect().await?;
-        let mut sums = vec![Moved::default(); self.tables.len()];
-        for (at, part) in moved {
-            sums[at].merge(&part);
-        }
-        Ok(sums)
+        let old = Vec::from_iter(self.entries.iter().map(|entry| entry.number));
+        let new = Vec::from_iter(self.tables.iter().map(|table| table.number));
+        copy_tables(self.context, self.order, (&old, &new), &self.groups).await
     }
 
     /// Compares what was read with the manifest, and what the shards have with what was sent.

@@ -417,7 +417,7 @@ impl Tensor {
         self.check_length(&elements, out.len())?;
         let ids: Vec<u64> = self.layout.blocks_of(&elements).collect();
         let dim = u64::from(self.layout.dim());
-        let mut take = |place: usize, row: &[u8]| {
+        let mut take = |_: usize, place: usize, row: &[u8]| {
             let block = ids[place] * dim..(ids[place] + 1) * dim;
             let (start, end) = (block.start.max(elements.start), block.end.min(elements.end));
             // All fit: `out` has as many elements as are asked for.
@@ -430,7 +430,8 @@ impl Tensor {
                 newer_than,
                 ..Wanted::all((self.number(), self.table.name()), self.table.dim(), &ids)
             };
-            match pull::pull_each(&self.table.bound.inner, wanted, PullOptions::default(), &mut take).await {
+            match pull::pull_each(&self.table.bound.inner, &[wanted], PullOptions::default(), &mut take).await
+            {
                 Err(error) if self.table.bound.was_renumbered(wanted.table, &error).await => {}
                 pulled => return pulled,
             }

@@ -15,6 +15,9 @@ pub(crate) struct JobView {
     pub(crate) staleness: Option<u32>,
     /// "sum" or "mean" of the workers' gradients is applied at the end of a step; null: each when it comes.
     pub(crate) aggregation: Option<&'static str>,
+    /// "bf16" if each step's sum is rounded, and absent otherwise.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) sums: Option<&'static str>,
     /// "continue", "wait" or "abort".
     pub(crate) dead_worker: &'static str,
     pub(crate) lease_ms: u32,
@@ -104,6 +107,7 @@ impl JobView {
                     Aggregation::Mean => Some("mean"),
                 }
             },
+            sums: definition.bf16_sums.then_some("bf16"),
             dead_worker: match definition.dead_worker() {
                 DeadWorkerPolicy::Continue => "continue",
                 DeadWorkerPolicy::Wait => "wait",
@@ -127,7 +131,10 @@ impl JobView {
     pub(crate) fn mode(&self) -> String {
         match self.staleness {
             None => "asynchronous".to_owned(),
-            Some(0) => format!("synchronous, {}", self.aggregation.unwrap_or("apart")),
+            Some(0) => {
+                let sums = self.sums.map(|sums| format!(" in {sums}")).unwrap_or_default();
+                format!("synchronous, {}{sums}", self.aggregation.unwrap_or("apart"))
+            }
             Some(staleness) => format!("staleness {staleness}"),
         }
     }

@@ -1,22 +1,27 @@
-//! Pulling rows: one request per shard and 512 KiB, each tried again until it is answered or the deadline is over.
+//! Pulls rows of one or more tables. `piece` cuts a pull by shard, and `requests` sends the pieces until they are answered or the
+//! deadline is over.
 //!
 //! Invariant: a row of the output is written from one reply, whole.
+
+mod piece;
+mod requests;
 
 use std::collections::BTreeMap;
 use std::time::Instant;
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::Bytes;
 use evershard_proto::limits::PULL_PART_BYTES;
 use evershard_proto::precision::Precision;
-use evershard_proto::v1::exchange_reply::Reply;
-use evershard_proto::v1::exchange_request::Request;
-use evershard_proto::v1::{Consistency, ErrorKind, PullReply, PullRequest};
+use evershard_proto::shard_command::CLUSTER_VERSION_LARGE_JOBS;
+use evershard_proto::v1::{Consistency, ErrorKind, PullReply};
 use futures_util::stream::{FuturesUnordered, StreamExt};
 
 use crate::Error;
-use crate::batch::{Batch, Part, check_count, get_row};
+use crate::batch::{Batch, check_count, get_row};
 use crate::context::Inner;
-use crate::replica_call::{AskedTerms, ReadTerms, ReplicaCall};
+use crate::replica_call::ReadTerms;
+use piece::{Answer, Cutter, Marking, Piece, Section};
+use requests::{Asking, Bundle};
 
 /// What a row that does not exist reads as.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -77,7 +82,8 @@ impl<'a> Wanted<'a> {
 /// What came beside the rows, and how current they are.
 #[derive(Debug, Default)]
 pub(crate) struct Pulled {
-    pub(crate) info: PullInfo,
+    /// As [`PullInfo::exists`], for each table.
+    pub(crate) exists: Vec<Vec<u8>>,
     /// By group: every row of the group reflects at least this log index.
     pub(crate) indexes: BTreeMap<u64, u64>,
     /// Distinct rows that travelled.
@@ -93,8 +99,9 @@ pub(crate) async fn pull(
 ) -> Result<PullInfo, Error> {
     let dim = wanted.dim;
     check_output(wanted.ids, dim, out)?;
-    let take = |place: usize, row: &[u8]| get_row(&mut out[place * dim..(place + 1) * dim], row);
-    pull_each(inner, wanted, options, take).await.map(|pulled| pulled.info)
+    let take = |_: usize, place: usize, row: &[u8]| get_row(&mut out[place * dim..(place + 1) * dim], row);
+    let Pulled { mut exists, indexes, .. } = pull_each(inner, &[wanted], options, take).await?;
+    Ok(PullInfo { exists: exists.pop().unwrap_or_default(), indexes })
 }
 
 pub(crate) fn check_output(ids: &[u64], dim: usize, out: &[f32]) -> Result<(), Error> {
@@ -110,13 +117,14 @@ pub(crate) fn check_output(ids: &[u64], dim: usize, out: &[f32]) -> Result<(), E
     Ok(())
 }
 
-/// Pulls rows; `take` is given the place among the ids and the little-endian floats of each that travels. When groups turn out to be no
-/// more, it begins anew with those that took their place, and what was taken is taken again.
+/// Pulls rows of several tables. For each row that travels, `take` is given its table's position, its place among the ids, and its
+/// little-endian floats. When groups turn out to be no more, it begins anew with those that took their place, and what was taken
+/// is taken again.
 pub(crate) async fn pull_each(
     inner: &Inner,
-    wanted: Wanted<'_>,
+    wanted: &[Wanted<'_>],
     options: PullOptions,
-    mut take: impl FnMut(usize, &[u8]),
+    mut take: impl FnMut(usize, usize, &[u8]),
 ) -> Result<Pulled, Error> {
     let deadline = inner.deadline();
     loop {
@@ -129,84 +137,112 @@ pub(crate) async fn pull_each(
 
 async fn pull_once(
     inner: &Inner,
-    wanted: Wanted<'_>,
+    wanted: &[Wanted<'_>],
     options: PullOptions,
     deadline: Instant,
-    take: &mut impl FnMut(usize, &[u8]),
+    take: &mut impl FnMut(usize, usize, &[u8]),
 ) -> Result<Pulled, Error> {
     let terms = options.terms();
     terms.check()?;
-    let Wanted { table, name, dim, ids, newer_than, may_be_removed } = wanted;
-    check_count(ids)?;
     let mut pulled = Pulled::default();
-    pulled.info.exists = vec![0; if options.want_exists { ids.len() } else { 0 }];
-    if ids.is_empty() {
+    for table in wanted {
+        check_count(table.ids)?;
+        pulled.exists.push(vec![0; if options.want_exists { table.ids.len() } else { 0 }]);
+    }
+    if wanted.iter().all(|table| table.ids.is_empty()) {
         return Ok(pulled);
     }
     let (since, mut taken) = (Instant::now(), 0);
     let routing = inner.routing.table(deadline).await?;
-    routing.check_table(table, name)?;
-    let batch = Batch::new(table, ids);
-    let mut parts = batch.split(&routing, dim * 4, PULL_PART_BYTES).into_iter();
-    let zeros = vec![0; if options.absent == Absent::Zeros { dim * 4 } else { 0 }];
-    let mut asked = FuturesUnordered::new();
+    // Followers are chosen shard by shard.
+    let shares_requests = routing.routing.cluster_version >= CLUSTER_VERSION_LARGE_JOBS
+        && matches!(terms.consistency, Consistency::Leader | Consistency::Linearizable);
+    let (mut cutter, mut batches) =
+        (Cutter::new(&routing, shares_requests), Vec::with_capacity(wanted.len()));
+    for (position, &Wanted { table, name, dim, ids, newer_than, .. }) in wanted.iter().enumerate() {
+        if !ids.is_empty() {
+            routing.check_table(table, name)?;
+        }
+        let index = |group| newer_than.and_then(|indexes| indexes.get(&group)).copied().unwrap_or(0);
+        batches.push(Batch::new(table, ids));
+        cutter.add(&batches[position], |group| Section {
+            position,
+            table,
+            dim,
+            count: 0,
+            newer_than: index(group),
+        });
+    }
+    let marking = Marking {
+        want_exists: options.want_exists || options.absent == Absent::Zeros,
+        absent_is_newer: wanted.iter().any(|table| table.may_be_removed),
+    };
+    let asking = Asking { inner, terms, marking, deadline };
+    let (mut pieces, mut asked) = (cutter.finish().into_iter(), FuturesUnordered::new());
     // Counted in bytes, so that a batch over many shards still takes one round trip.
-    let (mut in_flight, window) = (0, inner.options.pulls_in_flight.saturating_mul(PULL_PART_BYTES));
-    let cost = |part: &Part| (part.distinct.len() * dim * 4).min(PULL_PART_BYTES);
+    let window = inner.options.pulls_in_flight.saturating_mul(PULL_PART_BYTES * wanted.len());
+    let mut in_flight = 0;
     loop {
+        let mut round = Vec::new();
         while in_flight + PULL_PART_BYTES <= window
-            && let Some(part) = parts.next()
+            && let Some(piece) = pieces.next()
         {
-            in_flight += cost(&part);
-            let mut request = lay_out(&batch, &part, table, options);
-            let since = if may_be_removed { &mut request.changed_since } else { &mut request.newer_than };
-            *since = newer_than.and_then(|indexes| indexes.get(&part.group)).copied().unwrap_or_default();
-            asked.push(async move { (ask(inner, request, terms, dim, deadline).await, part) });
+            in_flight += piece.bytes;
+            round.push(piece);
         }
-        let Some((reply, part)) = asked.next().await else { break };
-        let reply = reply?;
-        in_flight -= cost(&part);
-        let index = pulled.info.indexes.entry(part.group).or_insert(reply.index);
-        *index = reply.index.min(*index);
-        let mut rows = reply.rows.chunks_exact(dim * 4);
-        for (at, distinct) in part.distinct.iter().enumerate() {
-            if !reply.changed.is_empty() && reply.changed[at] == 0 {
-                continue;
-            }
-            let Some(row) = rows.next() else { break };
-            let is_zeros = options.absent == Absent::Zeros && reply.exists[at] == 0;
-            let row = if is_zeros { &zeros[..] } else { row };
-            pulled.rows += 1;
-            for place in batch.rows(*distinct) {
-                take(place, row);
-                taken += 1;
-                if options.want_exists {
-                    pulled.info.exists[place] = reply.exists[at];
-                }
-            }
+        let bundles = if shares_requests && round.len() > 1 {
+            Bundle::by_leader(round, |group| inner.routing.leader(group))
+        } else {
+            round.into_iter().map(Bundle::alone).collect()
+        };
+        asked.extend(bundles.into_iter().map(|bundle| asking.ask(bundle)));
+        let Some(answers) = asked.next().await else { break };
+        for (piece, answer) in answers? {
+            in_flight -= piece.bytes;
+            taken += scatter((&piece, &answer), &batches, options, &mut pulled, take);
         }
-        let index = pulled.indexes.entry(part.group).or_insert(reply.index);
-        *index = reply.index.min(*index);
     }
     inner.stats.pulled(taken);
     inner.stats.answered(since);
     Ok(pulled)
 }
 
-fn lay_out(batch: &Batch, part: &Part, table: u32, options: PullOptions) -> PullRequest {
-    let mut keys = BytesMut::with_capacity(part.distinct.len() * 8);
-    for distinct in &part.distinct {
-        keys.put_u64_le(batch.key(*distinct));
+/// Gives each row of an answer to every place of its id, and returns the number of places.
+fn scatter(
+    (piece, answer): (&Piece, &Answer),
+    batches: &[Batch],
+    options: PullOptions,
+    pulled: &mut Pulled,
+    take: &mut impl FnMut(usize, usize, &[u8]),
+) -> u64 {
+    let index = pulled.indexes.entry(piece.group).or_insert(answer.index);
+    *index = answer.index.min(*index);
+    let (mut keys, mut rest, mut taken) = (piece.distinct.iter().enumerate(), &answer.rows[..], 0);
+    for (&Section { position, dim, count, .. }, &(precision, bytes)) in
+        piece.sections.iter().zip(&answer.sections)
+    {
+        let stored;
+        (stored, rest) = rest.split_at(bytes);
+        let widened = precision.is_half().then(|| precision.widen_rows(stored, dim));
+        let mut rows = widened.as_deref().unwrap_or(stored).chunks_exact(dim * 4);
+        let zeros = (options.absent == Absent::Zeros).then(|| vec![0; dim * 4]);
+        for (at, distinct) in keys.by_ref().take(count) {
+            let is_marked = answer.marks.get(at).is_none_or(|mark| *mark != 0);
+            let Some(row) = (is_marked || !answer.is_partial).then(|| rows.next()).flatten() else {
+                continue;
+            };
+            let row = zeros.as_deref().filter(|_| !is_marked).unwrap_or(row);
+            pulled.rows += 1;
+            for place in batches[position].rows(*distinct) {
+                take(position, place, row);
+                taken += 1;
+                if options.want_exists {
+                    pulled.exists[position][place] = u8::from(is_marked);
+                }
+            }
+        }
     }
-    PullRequest {
-        group: part.group,
-        table,
-        keys: keys.freeze(),
-        want_exists: options.want_exists || options.absent == Absent::Zeros,
-        accepts_half: true,
-        // Who is asked makes a difference: `ask`.
-        ..Default::default()
-    }
+    taken
 }
 
 impl PullOptions {
@@ -226,37 +262,4 @@ pub(crate) fn checked_rows(reply: &PullReply, count: usize, dim: usize) -> Resul
         return Err("rows were corrupted in transit".into());
     }
     Ok(if precision.is_half() { precision.widen_rows(&reply.rows, dim).into() } else { reply.rows.clone() })
-}
-
-async fn ask(
-    inner: &Inner,
-    request: PullRequest,
-    terms: ReadTerms,
-    dim: usize,
-    deadline: Instant,
-) -> Result<PullReply, Error> {
-    let (group, keys, want_exists) = (request.group, request.keys.len() / 8, request.want_exists);
-    let call = ReplicaCall { operation: "pull from", group, terms, deadline };
-    let under = |asked: AskedTerms| {
-        let AskedTerms { consistency, max_staleness_ms, min_index } = asked;
-        Request::Pull(PullRequest { consistency, max_staleness_ms, min_index, ..request.clone() })
-    };
-    let may_be_partial = request.newer_than > 0 || request.changed_since > 0;
-    call.ask(inner, under, |reply| {
-        let Reply::Pull(mut reply) = reply else { return Err("the reply does not match the request".into()) };
-        // A node that knows of no partial replies sends every row.
-        let rows = match reply.changed.len() {
-            0 => keys,
-            marks if may_be_partial && marks == keys => {
-                reply.changed.iter().filter(|mark| **mark != 0).count()
-            }
-            marks => return Err(format!("{marks} row flags for {keys} keys")),
-        };
-        if want_exists && reply.exists.len() != keys {
-            return Err(format!("{} flags for {keys} keys", reply.exists.len()));
-        }
-        reply.rows = checked_rows(&reply, rows, dim)?;
-        Ok(reply)
-    })
-    .await
 }

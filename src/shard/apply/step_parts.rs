@@ -1,0 +1,351 @@
+//! Cuts a step's sums into the bodies of log entries.
+//!
+//! Parts are key ranges of equal width. A key's part therefore depends only on the number of parts, so another leader can
+//! finish a step that is partly logged.
+
+use std::ops::Range;
+
+use bytes::Bytes;
+use evershard_proto::limits::{PUSH_BODY_BYTES_MAX, STEP_BODY_BYTES_HARD_MAX};
+use evershard_proto::push_body::{
+    Encoding, HEADER_BYTES, KEY_BYTES, Operation, PushBodyBuilder, SECTION_BYTES,
+};
+use half::bf16;
+
+use super::step_sum::{EqualRanges, StepOffence, StepSum, TableSum};
+use crate::model::KeyRange;
+
+/// Entries of a step, at the most.
+const PARTS_MAX: u32 = 1 << 20;
+
+/// A shard's whole sum of a step.
+#[derive(Debug)]
+pub(crate) struct StepParts {
+    /// Ascending by table. A table comes once for each key range that has rows of it.
+    tables: Vec<(u32, TableSum)>,
+    keys: KeyRange,
+    encoding: Encoding,
+    offences: Vec<StepOffence>,
+}
+
+/// The rows of each part, as a position in [`StepParts::tables`] and a place in that sum.
+#[derive(Debug)]
+pub(crate) struct Division(Vec<Vec<(u32, u32)>>);
+
+impl StepParts {
+    /// Joins the sums of all ranges of `keys`.
+    pub(crate) fn new(sums: Vec<StepSum>, keys: KeyRange, is_bf16: bool) -> Self {
+        let (mut tables, mut offences) = (Vec::new(), Vec::new());
+        for sum in sums {
+            tables.extend(sum.tables.into_iter().filter(|(_, table)| !table.keys.is_empty()));
+            offences.extend(sum.offences);
+        }
+        tables.sort_by_key(|(number, _)| *number);
+        StepParts { tables, keys, encoding: if is_bf16 { Encoding::Bf16 } else { Encoding::F32 }, offences }
+    }
+
+    /// What the tables' policies took out of the gradients before they were added.
+    pub(crate) fn offences(&self) -> &[StepOffence] {
+        &self.offences
+    }
+
+    fn row_bytes(&self, table: &TableSum) -> usize {
+        KEY_BYTES + self.encoding.row_bytes(table.dim) + usize::from(!table.occurrences.is_empty()) * 4
+    }
+
+    /// About how many bytes it takes as a single part.
+    pub(crate) fn bytes(&self) -> usize {
+        self.tables.iter().map(|(_, table)| SECTION_BYTES + table.keys.len() * self.row_bytes(table)).sum()
+    }
+
+    /// The number of parts that makes an entry about as long as a push, and none too long. A step without rows has one.
+    pub(crate) fn count(&self) -> u32 {
+        let bytes = self.bytes();
+        let mut of = (bytes.div_ceil(PUSH_BODY_BYTES_MAX) as u32).clamp(1, PARTS_MAX);
+        while of < PARTS_MAX && bytes > STEP_BODY_BYTES_HARD_MAX / 4 {
+            let (ranges, mut sizes) = (EqualRanges::new(self.keys, of), vec![0usize; of as usize]);
+            for (_, table) in &self.tables {
+                let row_bytes = self.row_bytes(table);
+                table.keys.iter().for_each(|key| sizes[ranges.number_of(*key) as usize] += row_bytes);
+            }
+            // Far below what an entry may have: another set of contributors may be cut as this one.
+            if sizes.iter().all(|size| *size <= STEP_BODY_BYTES_HARD_MAX / 4) {
+                break;
+            }
+            of = (of * 2).min(PARTS_MAX);
+        }
+        of
+    }
+
+    /// Assigns every row to one of `of` parts.
+    pub(crate) fn divide(&self, of: u32) -> Division {
+        let rows: usize = self.tables.iter().map(|(_, table)| table.keys.len()).sum();
+        let mut parts = Vec::from_iter((0..of).map(|_| Vec::with_capacity(rows / of as usize * 9 / 8)));
+        let ranges = EqualRanges::new(self.keys, of);
+        for (at, (_, table)) in (0..).zip(&self.tables) {
+            for (place, key) in (0..).zip(&table.keys) {
+                parts[ranges.number_of(*key) as usize].push((at, place));
+            }
+        }
+        Division(parts)
+    }
+
+    /// Lays out some parts of a division. `step` is the clock that schedules go by.
+    pub(crate) fn cut(&self, division: &Division, parts: Range<u32>, step: u64) -> Vec<Bytes> {
+        // Some parts are fuller than others.
+        let capacity =
+            HEADER_BYTES + self.tables.len() * SECTION_BYTES + self.bytes() / division.0.len() * 9 / 8;
+        let number = |(at, _): &(u32, u32)| self.tables[*at as usize].0;
+        let mut scratch = (Vec::new(), Vec::new());
+        let lay_out = |part: u32| {
+            let mut body = PushBodyBuilder::new(capacity);
+            for rows in division.0[part as usize].chunk_by(|row, next| number(row) == number(next)) {
+                self.add_section(&mut body, rows, &mut scratch);
+            }
+            body.finish(0, u64::from(part) + 1, step)
+        };
+        parts.map(lay_out).collect()
+    }
+
+    /// `rows` are of one table, and not empty.
+    fn add_section(
+        &self,
+        body: &mut PushBodyBuilder,
+        rows: &[(u32, u32)],
+        scratch: &mut (Vec<u64>, Vec<u32>),
+    ) {
+        let (keys, occurrences) = scratch;
+        keys.clear();
+        occurrences.clear();
+        for (at, place) in rows {
+            let table = &self.tables[*at as usize].1;
+            keys.push(table.keys[*place as usize]);
+            occurrences.extend(table.occurrences.get(*place as usize));
+        }
+        let (number, TableSum { dim, .. }) = &self.tables[rows[0].0 as usize];
+        let mut payload = if occurrences.is_empty() {
+            body.section(*number, Operation::Gradient, self.encoding, *dim as u32, None, keys)
+        } else {
+            body.counted_section(*number, self.encoding, *dim as u32, None, keys, occurrences)
+        };
+        for run in rows.chunk_by(|(at, place), next| (*at, place + 1) == *next) {
+            let (at, first) = run[0];
+            let sums = &self.tables[at as usize].1.sums[first as usize * dim..][..run.len() * dim];
+            let to;
+            (to, payload) = payload.split_at_mut(self.encoding.row_bytes(sums.len()));
+            if self.encoding == Encoding::Bf16 {
+                let to = to.as_chunks_mut().0.iter_mut();
+                to.zip(sums).for_each(|(raw, value)| *raw = bf16::from_f32(*value).to_le_bytes());
+            } else {
+                to.as_chunks_mut().0.iter_mut().zip(sums).for_each(|(raw, value)| *raw = value.to_le_bytes());
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+    use std::sync::Arc;
+
+    use evershard_proto::encoding::decode_row;
+    use evershard_proto::key::key_of;
+    use evershard_proto::push_body::PushBody;
+    use evershard_proto::v1::{NonFinitePolicy, TableDefinition};
+
+    use super::*;
+    use crate::model::{Action, TableSchema};
+
+    const DIM: u32 = 2;
+
+    fn schemas() -> BTreeMap<u32, Arc<TableSchema>> {
+        let schema = |number| {
+            let name = format!("table {number}");
+            let definition = TableDefinition { name, dim: DIM, ..Default::default() };
+            (number, Arc::new(TableSchema::new(number, &definition).expect("valid")))
+        };
+        [1, 2].map(schema).into()
+    }
+
+    fn part(table: u32, rows: &[(u64, [f32; 2])]) -> Bytes {
+        let mut builder = PushBodyBuilder::new(0);
+        let keys: Vec<u64> = rows.iter().map(|row| key_of(table, row.0)).collect();
+        let payload: Vec<u8> = rows.iter().flat_map(|row| row.1).flat_map(f32::to_le_bytes).collect();
+        builder
+            .section(table, Operation::Gradient, Encoding::F32, DIM, None, &keys)
+            .copy_from_slice(&payload);
+        builder.finish(0, 1, 0)
+    }
+
+    fn sum_in(
+        count: u32,
+        contributions: &[Vec<Bytes>],
+        mean_over: Option<u32>,
+        schemas: &BTreeMap<u32, Arc<TableSchema>>,
+    ) -> StepParts {
+        let ranges = EqualRanges::new(KeyRange::ALL, count);
+        let sum = |number| {
+            StepSum::of(contributions, |part| Ok(part.clone()), mean_over, schemas, (ranges, number))
+        };
+        StepParts::new(
+            (0..count).map(|number| sum(number).expect("our own parts")).collect(),
+            KeyRange::ALL,
+            false,
+        )
+    }
+
+    fn sum(contributions: &[Vec<Bytes>], mean_over: Option<u32>) -> StepParts {
+        sum_in(3, contributions, mean_over, &schemas())
+    }
+
+    fn cut(sum: &StepParts, of: u32, parts: Range<u32>) -> Vec<Bytes> {
+        sum.cut(&sum.divide(of), parts, 9)
+    }
+
+    /// Every row of the parts, by table and key.
+    fn rows(bodies: &[Bytes]) -> BTreeMap<(u32, u64), Vec<u32>> {
+        let mut rows = BTreeMap::new();
+        for body in bodies {
+            for section in PushBody::parse_step(body).expect("our own").sections() {
+                for (row, key) in section.keys().enumerate() {
+                    let mut values = [0.0; 2];
+                    decode_row(section.encoding, section.row(row), &mut values);
+                    let bits = values.map(f32::to_bits).to_vec();
+                    assert_eq!(rows.insert((section.table, key), bits), None, "a key in two parts");
+                }
+            }
+        }
+        rows
+    }
+
+    #[test]
+    fn contributions_are_added_in_their_order() {
+        // In f32, 1e8 + 1 - 1e8 depends on the order.
+        let contributions = [
+            vec![part(1, &[(7, [1e8, -0.0])]), part(1, &[(7, [1.0, 0.0])])],
+            vec![],
+            vec![part(1, &[(7, [-1e8, 0.0]), (8, [1.0, -0.0])]), part(2, &[(7, [5.0, 5.0])])],
+        ];
+        let all = rows(&cut(&sum(&contributions, None), 1, 0..1));
+        let expected = ((1e8f32 + 1.0) + -1e8).to_bits();
+        assert_eq!(all[&(1, key_of(1, 7))], [expected, 0]);
+        assert_eq!(all[&(1, key_of(1, 8))][1], (-0.0f32).to_bits(), "a value that stands alone is itself");
+        assert_eq!(all.len(), 3);
+        let mean = rows(&cut(&sum(&contributions, Some(4)), 1, 0..1));
+        assert_eq!(mean[&(2, key_of(2, 7))], [1.25f32.to_bits(); 2]);
+    }
+
+    #[test]
+    fn gradients_that_are_not_finite_are_taken_out_before_they_are_added_and_told_by_contributor() {
+        let policies = [NonFinitePolicy::SkipRow, NonFinitePolicy::Clip];
+        let schemas: BTreeMap<u32, Arc<TableSchema>> = schemas()
+            .into_iter()
+            .zip(policies)
+            .map(|((number, known), policy)| {
+                let definition = TableDefinition {
+                    non_finite: policy.into(),
+                    ..known.description().definition.expect("one")
+                };
+                (number, Arc::new(TableSchema::new(number, &definition).expect("valid")))
+            })
+            .collect();
+        let (nan, inf) = (f32::NAN, f32::INFINITY);
+        let contributions = [
+            vec![part(1, &[(7, [1.0, 1.0]), (8, [nan, 1.0])]), part(2, &[(7, [1.0, nan])])],
+            vec![part(1, &[(7, [2.0, 2.0])])],
+            vec![part(1, &[(7, [-inf, 1.0]), (9, [inf, 1.0])]), part(2, &[(7, [1.0, -inf])])],
+        ];
+        let sum = sum_in(3, &contributions, None, &schemas);
+        let all = rows(&cut(&sum, 1, 0..1));
+        let bits = |values: [f32; 2]| values.map(f32::to_bits).to_vec();
+        assert_eq!(all[&(1, key_of(1, 7))], bits([3.0, 3.0]));
+        assert_eq!(all[&(2, key_of(2, 7))], bits([2.0, -f32::MAX]));
+        assert_eq!(all.len(), 2, "rows 8 and 9 are left out");
+        let told: Vec<_> = sum
+            .offences()
+            .iter()
+            .map(|o| (o.contributor, o.table, o.action, o.rows.count, o.rows.first.id, o.rows.first.column))
+            .collect();
+        let (skipped, clipped) = (Action::Skipped, Action::Clipped);
+        assert_eq!(
+            told,
+            [
+                (0, 1, skipped, 1, 8, 0),
+                (0, 2, clipped, 1, 7, 1),
+                (2, 1, skipped, 2, 7, 0),
+                (2, 2, clipped, 1, 7, 1)
+            ]
+        );
+    }
+
+    #[test]
+    fn rows_that_fall_together_are_cut_until_they_fit() {
+        // Neighbours in the space of keys: 3 MiB of rows in a thousandth of the range.
+        let part = |from: u64| {
+            let mut builder = PushBodyBuilder::new(0);
+            let keys: Vec<u64> = (from..from + 100_000).map(|at| at << 37).collect();
+            builder.section(1, Operation::Gradient, Encoding::F32, DIM, None, &keys);
+            builder.finish(0, 1, 0)
+        };
+        let whole = sum(&[vec![part(0), part(100_000)]], None);
+        let of = whole.count();
+        let bodies = cut(&whole, of, 0..of);
+        assert!(bodies.iter().all(|body| body.len() <= STEP_BODY_BYTES_HARD_MAX / 2), "{of} parts");
+        assert_eq!(rows(&bodies).len(), 200_000);
+    }
+
+    #[test]
+    fn parts_are_disjoint_and_whoever_goes_on_cuts_them_alike() {
+        let many: Vec<(u64, [f32; 2])> = (0..40_000u64).map(|id| (id, [id as f32, 1.0])).collect();
+        let whole = sum(&[vec![part(1, &many)], vec![part(2, &many[..10])]], None);
+        let of = whole.count();
+        assert!((3..=6).contains(&of), "{of} parts of 640 kB");
+        let bodies = cut(&whole, of, 0..of);
+        assert!(bodies.iter().all(|body| body.len() <= PUSH_BODY_BYTES_MAX));
+        assert_eq!(rows(&bodies).len(), 40_010);
+        assert_eq!(cut(&whole, of, 2..of), bodies[2..]);
+        assert_eq!(cut(&whole, of, 1..2), bodies[1..2]);
+        // Another set of contributors: no key changes its part.
+        let fewer = cut(&sum(&[vec![part(1, &many[5..100])]], None), of, 0..of);
+        for (one, other) in bodies.iter().zip(&fewer) {
+            let (one, other) = (rows(std::slice::from_ref(one)), rows(std::slice::from_ref(other)));
+            assert!(other.keys().all(|key| one.contains_key(key)));
+        }
+        assert_eq!(sum(&[vec![], vec![]], None).count(), 1);
+        assert_eq!(cut(&sum(&[vec![], vec![]], None), 1, 0..1).len(), 1, "an empty step is a step");
+    }
+
+    #[test]
+    fn any_number_of_ranges_gives_the_same_rows_in_the_same_parts() {
+        let of_rank = |rank: u64| {
+            let rows = Vec::from_iter(
+                (0..500).map(|at| (at * rank % 701, [1.0 / (at + rank) as f32, 1e7 / rank as f32])),
+            );
+            vec![part(2, &rows), part(1, &rows[..99])]
+        };
+        let contributions = Vec::from_iter((1..6).map(of_rank));
+        let parts = |count| {
+            let bodies = cut(&sum_in(count, &contributions, Some(5), &schemas()), 5, 0..5);
+            assert!(
+                bodies
+                    .iter()
+                    .all(|body| PushBody::parse_step(body).expect("our own").sections().count() == 2)
+            );
+            Vec::from_iter(bodies.chunks(1).map(rows))
+        };
+        for count in 2..=8 {
+            assert_eq!(parts(count), parts(1), "{count} ranges");
+        }
+    }
+
+    #[test]
+    fn a_bf16_sum_is_rounded_once_to_the_nearest_value() {
+        // Alone, each small term would be rounded away. The second column is a tie, which goes to the even value.
+        let small = part(1, &[(7, [3.0 / 1024.0, 1.0 / 512.0])]);
+        let contributions = [vec![part(1, &[(7, [1.0, 1.0])])], vec![small.clone()], vec![small]];
+        let rounded = StepParts { encoding: Encoding::Bf16, ..sum(&contributions, None) };
+        let bodies = cut(&rounded, 1, 0..1);
+        assert_eq!(rows(&bodies)[&(1, key_of(1, 7))], [1.0 + 1.0 / 128.0, 1.0].map(f32::to_bits));
+        assert_eq!(bodies[0].len(), HEADER_BYTES + SECTION_BYTES + KEY_BYTES + 4);
+    }
+}
