@@ -33,6 +33,9 @@ pub(crate) struct SimulatedHost {
 impl SimulatedHost {
     /// The failpoints that scale the servers down apply to the whole simulation.
     pub(crate) fn new(scarcity: Option<Scarcity>) -> Result<Self, String> {
+        // Every history sums in several key ranges, and can postpone flushes.
+        fail::cfg("step::range_bytes", "return(64)")?;
+        fail::cfg("flush::long_log_row_bytes", "return(1)")?;
         if let Some(Scarcity { memory_bytes, waits_for_flushes, eviction_pause_ms }) = scarcity {
             let hard_limit = if waits_for_flushes { memory_bytes } else { u64::MAX };
             for (point, action, number) in [
@@ -100,6 +103,11 @@ impl Host for SimulatedHost {
 
     fn drop_unsynced(&self, directory: &Path) -> io::Result<usize> {
         power::cut(directory)
+    }
+
+    fn messages(&self) -> Option<u64> {
+        // A proxy repeats each one.
+        Some(kernel::with_network(|network| network.writes) / 2)
     }
 }
 

@@ -23,6 +23,7 @@ use super::operations::backups::{OLDEST, Until};
 use super::operations::{tables, target};
 use super::order::RowChecks;
 use super::turn::Turn;
+use super::whole_job;
 use super::world::{Settings, World};
 use crate::checks::Promise;
 use crate::error::ChaosError;
@@ -62,9 +63,12 @@ pub(super) async fn execute(history: &History, settings: &Settings, dir: &Path) 
         Err(error) => return Executed { stop: Some(error.into()), ..Executed::default() },
     };
     let mut executor = Executor::new(&world);
-    let outcome = tokio::select! {
-        outcome = executor.run(history) => outcome,
-        fallen = watch(&world) => Err(fallen),
+    let outcome = match history.setup.whole_job_steps {
+        0 => tokio::select! {
+            outcome = executor.run(history) => outcome,
+            fallen = watch(&world) => Err(fallen),
+        },
+        steps => whole_job::run(&world, steps).await,
     };
     let mut result = std::mem::take(&mut executor.result);
     drop(executor);

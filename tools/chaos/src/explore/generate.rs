@@ -168,6 +168,7 @@ fn draw_setup(random: &mut StdRng, is_compact: bool) -> Setup {
         is_compact,
         cluster_version: random.random_bool(OLD_VERSION).then_some(CLUSTER_VERSION_WHOLE_JOBS),
         scarcity,
+        whole_job_steps: 0,
     }
 }
 

@@ -42,6 +42,9 @@ pub(super) struct Setup {
     pub(super) cluster_version: Option<u32>,
     #[serde(default)]
     pub(super) scarcity: Option<Scarcity>,
+    /// Unless it is 0, `whole_job` runs instead of the history's steps, with this many BSP steps per phase.
+    #[serde(default)]
+    pub(super) whole_job_steps: u64,
 }
 
 /// Scales the servers down until a history's tables exceed their memory. Only the simulator applies it.

@@ -23,6 +23,7 @@ pub mod simulation;
 mod tenant;
 mod turn;
 mod watch;
+mod whole_job;
 mod world;
 
 use std::cell::{Cell, RefCell};

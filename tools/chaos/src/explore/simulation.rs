@@ -28,6 +28,7 @@ const ORDER: &str = "order.json";
 const DIRECTORY: &str = "/proc/self/cwd";
 /// In real time.
 const TIME_LIMIT: Duration = Duration::from_secs(600);
+const WHOLE_JOB_TIME_LIMIT: Duration = Duration::from_secs(3600);
 /// jemalloc's own threads and timers would run outside the simulation. Huge pages save page faults.
 const ALLOCATOR_OPTIONS: &str =
     "background_thread:false,narenas:1,dirty_decay_ms:-1,muzzy_decay_ms:-1,thp:always";
@@ -111,7 +112,8 @@ pub(super) async fn simulate(
         // Memory is much faster than a disk for a server's many small files.
         let scratch = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir())?;
         std::fs::write(scratch.path().join(ORDER), serde_json::to_vec(&order)?)?;
-        let answer = run(&program, scratch.path(), lane).await;
+        let within = if history.setup.whole_job_steps > 0 { WHOLE_JOB_TIME_LIMIT } else { TIME_LIMIT };
+        let answer = run(&program, scratch.path(), lane, within).await;
         if keep || !matches!(answer, Ok(Answer { finding: None, .. })) {
             copy(scratch.path(), dir)?;
         }
@@ -131,7 +133,7 @@ pub(super) async fn simulate(
     }
 }
 
-async fn run(program: &Path, scratch: &Path, lane: usize) -> io::Result<Answer> {
+async fn run(program: &Path, scratch: &Path, lane: usize, within: Duration) -> io::Result<Answer> {
     let mut command =
         Command::new(if program.exists() { std::path::absolute(program)? } else { program.into() });
     let passed_on = PASSED_ON.into_iter().filter_map(|name| Some((name, std::env::var_os(name)?)));
@@ -140,7 +142,7 @@ async fn run(program: &Path, scratch: &Path, lane: usize) -> io::Result<Answer> 
     tie_to_this_thread(command.as_std_mut());
     // SAFETY: `prepare` makes only system calls, and does not allocate.
     unsafe { command.as_std_mut().pre_exec(move || prepare(lane)) };
-    let output = timeout(TIME_LIMIT, command.output()).await??;
+    let output = timeout(within, command.output()).await??;
     serde_json::from_slice(&output.stdout).map_err(|_| {
         io::Error::other(format!("{}: {}", output.status, String::from_utf8_lossy(&output.stderr).trim()))
     })

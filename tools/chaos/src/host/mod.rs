@@ -39,6 +39,11 @@ pub trait Host: Debug + Send + Sync {
     fn drop_unsynced(&self, _directory: &Path) -> io::Result<usize> {
         Ok(0)
     }
+
+    /// The number of TCP writes that servers and clients have made so far. `None` if this host cannot count them.
+    fn messages(&self) -> Option<u64> {
+        None
+    }
 }
 
 /// A program that was started.

@@ -84,6 +84,8 @@ pub(crate) struct Network {
     delays: Delays,
     /// Epolls that have new events.
     pub(super) woken: Vec<Fd>,
+    /// Writes to connections so far.
+    pub(crate) writes: u64,
 }
 
 fn index(fd: Fd) -> usize {
@@ -99,6 +101,7 @@ impl Network {
             in_flight: BinaryHeap::new(),
             delays,
             woken: Vec::new(),
+            writes: 0,
         }
     }
 
@@ -209,6 +212,7 @@ impl Network {
         if written == 0 && peer.is_peer_blocked {
             return Err(EAGAIN);
         }
+        self.writes += 1;
         self.send(fd, Packet::Bytes(written))?;
         Ok(written)
     }

@@ -33,3 +33,15 @@ fn saved_histories_match_the_model() {
         Run::of(&serde_json::from_slice(&std::fs::read(file).unwrap()).unwrap()).expect_valid();
     }
 }
+
+#[test]
+fn the_whole_job_has_exact_sums_on_a_small_cluster() {
+    let mut history: serde_json::Value = serde_json::from_str(include_str!("../../whole-job.json")).unwrap();
+    for (name, count) in [("nodes", 4), ("shards", 8), ("workers", 6)] {
+        history["setup"][name] = count.into();
+    }
+    let mut run = Run::of(&history);
+    assert_eq!(run.expect_valid()["comparisons"], 6);
+    let events = run.events(1);
+    assert!(events.contains("per step") && events.contains("on each of 3 servers"), "{events}");
+}
