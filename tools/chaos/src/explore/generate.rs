@@ -154,6 +154,7 @@ fn draw_setup(random: &mut StdRng, is_compact: bool) -> Setup {
         None if is_compact => &[16, 16, 128],
         None => &[256, 2048, 4096],
     };
+    let is_old = random.random_bool(OLD_VERSION);
     Setup {
         nodes,
         shards,
@@ -166,7 +167,8 @@ fn draw_setup(random: &mut StdRng, is_compact: bool) -> Setup {
         lease_seconds: of(random, &[2, 4, 6]),
         waits_for_dead_workers: random.random_bool(0.4),
         is_compact,
-        cluster_version: random.random_bool(OLD_VERSION).then_some(CLUSTER_VERSION_WHOLE_JOBS),
+        cluster_version: is_old.then_some(CLUSTER_VERSION_WHOLE_JOBS),
+        has_bf16_sums: !is_old && random.random_ratio(1, 3),
         scarcity,
         whole_job_steps: 0,
     }

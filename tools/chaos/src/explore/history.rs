@@ -40,6 +40,9 @@ pub(super) struct Setup {
     /// To start with; `None` is the latest.
     #[serde(default)]
     pub(super) cluster_version: Option<u32>,
+    /// BSP jobs log their sums in bf16. Their gradients are powers of two, so the sums stay exact.
+    #[serde(default)]
+    pub(super) has_bf16_sums: bool,
     #[serde(default)]
     pub(super) scarcity: Option<Scarcity>,
     /// Unless it is 0, `whole_job` runs instead of the history's steps, with this many BSP steps per phase.

@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use evershard::streams::{SourcePartition, StreamPartition, Streams, SyncStreamRequest};
 use evershard::{
-    Client, DataPass, DeadWorkerPolicy, Error, ErrorKind, JobOptions, PartitionProgress, Table, Worker,
+    Client, DataPass, DeadWorkerPolicy, Encoding, Error, ErrorKind, JobOptions, PartitionProgress, Table,
+    Worker,
 };
 use futures_util::future::try_join_all;
 use serde::{Deserialize, Serialize};
@@ -179,8 +180,10 @@ impl Run<'_> {
             lease: Duration::from_secs(setup.lease_seconds),
             aggregation: None,
         };
+        let sums =
+            if setup.has_bf16_sums && self.job.mode == Mode::Bsp { Encoding::Bf16 } else { Encoding::F32 };
         loop {
-            match client.job(&self.job.name(), options).await {
+            match client.job_with_sums(&self.job.name(), options, sums).await {
                 // A new meta leader restarts the lease of a dead worker, which delays a resize.
                 Err(error) if error.kind() == ErrorKind::Conflict => self.turn.wait_for(error).await,
                 job => return Ok(job?),
