@@ -58,18 +58,18 @@ pub fn int8_scale(row: &[u8]) -> f32 {
 pub fn zip_row(encoding: Encoding, row: &[u8], out: &mut [f32], step: impl Fn(&mut f32, f32)) {
     match encoding {
         Encoding::F32 => {
-            for (place, raw) in out.iter_mut().zip(row.chunks_exact(4)) {
-                step(place, f32::from_le_bytes([raw[0], raw[1], raw[2], raw[3]]));
+            for (place, raw) in out.iter_mut().zip(row.as_chunks().0) {
+                step(place, f32::from_le_bytes(*raw));
             }
         }
         Encoding::Bf16 => {
-            for (place, raw) in out.iter_mut().zip(row.chunks_exact(2)) {
-                step(place, bf16_to_f32(u16::from_le_bytes([raw[0], raw[1]])));
+            for (place, raw) in out.iter_mut().zip(row.as_chunks().0) {
+                step(place, bf16_to_f32(u16::from_le_bytes(*raw)));
             }
         }
         Encoding::F16 => {
-            for (place, raw) in out.iter_mut().zip(row.chunks_exact(2)) {
-                step(place, f16_to_f32(u16::from_le_bytes([raw[0], raw[1]])));
+            for (place, raw) in out.iter_mut().zip(row.as_chunks().0) {
+                step(place, f16_to_f32(u16::from_le_bytes(*raw)));
             }
         }
         Encoding::Int8 => {

@@ -2,6 +2,7 @@
 //!
 //! Each shard checks its consistency once, reads its rows in memory, and then those on disk. Shards succeed or fail alone.
 
+use std::collections::btree_map::{BTreeMap, Entry};
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -15,7 +16,7 @@ use super::consistency::ReadTerms;
 use super::pull_reply::{ResidentRead, check_sections, read_error};
 use super::{ClientBudget, ReadConsistency, ReadPool, ReadPoolError, RequestError, cold_reads};
 use crate::api::access::Tenant;
-use crate::node::replica::{Replicas, ShardReplica};
+use crate::node::replica::Replicas;
 use crate::telemetry::metric_definitions as metric;
 
 /// A shard's pull whose reply is at most this long is read on the runtime's own thread.
@@ -44,8 +45,17 @@ impl Puller {
 
     /// The bytes of the rows that these pulls ask for.
     pub(super) fn asked_bytes(&self, shards: &[ShardPull]) -> usize {
-        let of_shard = |pull: &ShardPull| Some(asked_bytes(&*self.replicas.shard(pull.group).ok()?, pull));
-        shards.iter().filter_map(of_shard).fold(0, usize::saturating_add)
+        // Each shard has its own copy of a schema. Reading only one of them saves cache misses.
+        let (mut dims, mut bytes) = (BTreeMap::new(), 0usize);
+        for pull in shards {
+            let Ok(replica) = self.replicas.shard(pull.group) else { continue };
+            let schemas = replica.machine.rows().schemas();
+            bytes = bytes.saturating_add(asked_bytes(pull, |table| match dims.entry(table) {
+                Entry::Occupied(known) => Some(*known.get()),
+                Entry::Vacant(new) => Some(*new.insert(schemas.get(&table)?.dim())),
+            }));
+        }
+        bytes
     }
 
     pub(super) async fn pull(
@@ -143,7 +153,8 @@ impl Puller {
         check_sections(&pull)?;
         self.consistency.before_read(tenant, &replica, &pull.tables, &terms).await?;
         let lost = |error| ReadPoolError::in_group(error, group);
-        let bytes = asked_bytes(&replica, &pull);
+        let schemas = replica.machine.rows().schemas();
+        let bytes = asked_bytes(&pull, move |table| Some(schemas.get(&table)?.dim()));
         let mut read = if bytes <= INLINE_BYTES_MAX {
             ResidentRead::of(&replica.reader, pull, bytes)?
         } else {
@@ -169,9 +180,7 @@ impl Puller {
 }
 
 /// As f32. Unknown tables count as nothing.
-fn asked_bytes(replica: &ShardReplica, pull: &ShardPull) -> usize {
-    let schemas = replica.machine.rows().schemas();
-    let of_section =
-        |(table, count): (&u32, &u32)| Some(schemas.get(table)?.dim() as usize * 4 * *count as usize);
+fn asked_bytes(pull: &ShardPull, mut dim_of: impl FnMut(u32) -> Option<u32>) -> usize {
+    let of_section = |(table, count): (&u32, &u32)| Some(dim_of(*table)? as usize * 4 * *count as usize);
     pull.tables.iter().zip(&pull.counts).filter_map(of_section).fold(0, usize::saturating_add)
 }

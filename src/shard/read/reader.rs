@@ -385,7 +385,7 @@ fn put_floats(values: &[f32], out: &mut BytesMut) {
 }
 
 fn write_floats(values: &[f32], out: &mut [u8]) {
-    for (raw, value) in out.chunks_exact_mut(4).zip(values) {
-        raw.copy_from_slice(&value.to_le_bytes());
+    for (raw, value) in out.as_chunks_mut().0.iter_mut().zip(values) {
+        *raw = value.to_le_bytes();
     }
 }

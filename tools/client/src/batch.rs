@@ -96,13 +96,15 @@ impl Batch {
 
     /// The rows of a distinct id, in order of appearance.
     pub(crate) fn rows(&self, distinct: u32) -> impl Iterator<Item = usize> + '_ {
-        let mut row = self.first[distinct as usize];
+        // Without repeated ids the chains need not be read, which saves two cache misses per row.
+        let repeats = self.keys.len() < self.next.len();
+        let mut row = if repeats { self.first[distinct as usize] } else { distinct };
         std::iter::from_fn(move || {
             let current = row;
             if current == END {
                 return None;
             }
-            row = self.next[current as usize];
+            row = if repeats { self.next[current as usize] } else { END };
             Some(current as usize)
         })
     }
@@ -145,15 +147,15 @@ pub(crate) fn add_row(to: &mut [u8], from: &[f32]) {
 
 /// Writes the row `from` as little-endian floats.
 pub(crate) fn put_row(to: &mut [u8], from: &[f32]) {
-    for (raw, value) in to.chunks_exact_mut(4).zip(from) {
-        raw.copy_from_slice(&value.to_le_bytes());
+    for (raw, value) in to.as_chunks_mut().0.iter_mut().zip(from) {
+        *raw = value.to_le_bytes();
     }
 }
 
 /// Reads little-endian floats.
 pub(crate) fn get_row(to: &mut [f32], from: &[u8]) {
-    for (value, raw) in to.iter_mut().zip(from.chunks_exact(4)) {
-        *value = f32::from_le_bytes([raw[0], raw[1], raw[2], raw[3]]);
+    for (value, raw) in to.iter_mut().zip(from.as_chunks().0) {
+        *value = f32::from_le_bytes(*raw);
     }
 }
 

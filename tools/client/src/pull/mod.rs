@@ -14,13 +14,14 @@ use evershard_proto::limits::PULL_PART_BYTES;
 use evershard_proto::precision::Precision;
 use evershard_proto::shard_command::CLUSTER_VERSION_LARGE_JOBS;
 use evershard_proto::v1::{Consistency, ErrorKind, PullReply};
+use futures_util::FutureExt;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 
 use crate::Error;
 use crate::batch::{Batch, check_count, get_row};
 use crate::context::Inner;
 use crate::replica_call::ReadTerms;
-use piece::{Answer, Cutter, Marking, Piece, Section};
+use piece::{Cutter, Marking, Run, Section};
 use requests::{Asking, Bundle};
 
 /// What a row that does not exist reads as.
@@ -196,10 +197,22 @@ async fn pull_once(
             round.into_iter().map(Bundle::alone).collect()
         };
         asked.extend(bundles.into_iter().map(|bundle| asking.ask(bundle)));
-        let Some(answers) = asked.next().await else { break };
-        for (piece, answer) in answers? {
+        let Some(first) = asked.next().await else { break };
+        let mut answers = first?;
+        while let Some(more) = asked.next().now_or_never().flatten() {
+            answers.extend(more?);
+        }
+        let mut runs = Vec::new();
+        for (piece, answer) in &answers {
             in_flight -= piece.bytes;
-            taken += scatter((&piece, &answer), &batches, options, &mut pulled, take);
+            let index = pulled.indexes.entry(piece.group).or_insert(answer.index);
+            *index = answer.index.min(*index);
+            runs.extend(piece.runs(answer));
+        }
+        // One table's output fits the processor's cache, while those of all tables do not.
+        runs.sort_by_key(|run| run.section.position);
+        for run in runs {
+            taken += scatter(&run, &batches[run.section.position], options, &mut pulled, take);
         }
     }
     inner.stats.pulled(taken);
@@ -207,38 +220,28 @@ async fn pull_once(
     Ok(pulled)
 }
 
-/// Gives each row of an answer to every place of its id, and returns the number of places.
+/// Gives each row of a run to every place of its id, and returns the number of places.
 fn scatter(
-    (piece, answer): (&Piece, &Answer),
-    batches: &[Batch],
+    run: &Run<'_>,
+    batch: &Batch,
     options: PullOptions,
     pulled: &mut Pulled,
     take: &mut impl FnMut(usize, usize, &[u8]),
 ) -> u64 {
-    let index = pulled.indexes.entry(piece.group).or_insert(answer.index);
-    *index = answer.index.min(*index);
-    let (mut keys, mut rest, mut taken) = (piece.distinct.iter().enumerate(), &answer.rows[..], 0);
-    for (&Section { position, dim, count, .. }, &(precision, bytes)) in
-        piece.sections.iter().zip(&answer.sections)
-    {
-        let stored;
-        (stored, rest) = rest.split_at(bytes);
-        let widened = precision.is_half().then(|| precision.widen_rows(stored, dim));
-        let mut rows = widened.as_deref().unwrap_or(stored).chunks_exact(dim * 4);
-        let zeros = (options.absent == Absent::Zeros).then(|| vec![0; dim * 4]);
-        for (at, distinct) in keys.by_ref().take(count) {
-            let is_marked = answer.marks.get(at).is_none_or(|mark| *mark != 0);
-            let Some(row) = (is_marked || !answer.is_partial).then(|| rows.next()).flatten() else {
-                continue;
-            };
-            let row = zeros.as_deref().filter(|_| !is_marked).unwrap_or(row);
-            pulled.rows += 1;
-            for place in batches[position].rows(*distinct) {
-                take(position, place, row);
-                taken += 1;
-                if options.want_exists {
-                    pulled.exists[position][place] = u8::from(is_marked);
-                }
+    let (Section { position, dim, .. }, mut taken) = (*run.section, 0);
+    let widened = run.precision.is_half().then(|| run.precision.widen_rows(run.rows, dim));
+    let mut rows = widened.as_deref().unwrap_or(run.rows).chunks_exact(dim * 4);
+    let zeros = (options.absent == Absent::Zeros).then(|| vec![0; dim * 4]);
+    for (at, distinct) in run.distinct.iter().enumerate() {
+        let is_marked = run.marks.get(at).is_none_or(|mark| *mark != 0);
+        let Some(row) = (is_marked || !run.is_partial).then(|| rows.next()).flatten() else { continue };
+        let row = zeros.as_deref().filter(|_| !is_marked).unwrap_or(row);
+        pulled.rows += 1;
+        for place in batch.rows(*distinct) {
+            take(position, place, row);
+            taken += 1;
+            if options.want_exists {
+                pulled.exists[position][place] = u8::from(is_marked);
             }
         }
     }

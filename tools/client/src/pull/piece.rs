@@ -175,6 +175,18 @@ impl Piece {
         }
         Ok(Answer { index: answer.index, rows: answer.rows, marks: answer.marks, is_partial, sections })
     }
+
+    /// Divides its checked answer by section.
+    pub(super) fn runs<'a>(&'a self, answer: &'a Answer) -> impl Iterator<Item = Run<'a>> {
+        let (mut first, mut start) = (0, 0);
+        self.sections.iter().zip(&answer.sections).map(move |(section, &(precision, bytes))| {
+            let (keys, rows) = (first..first + section.count, &answer.rows[start..start + bytes]);
+            (first, start) = (keys.end, start + bytes);
+            let (distinct, marks) =
+                (&self.distinct[keys.clone()], answer.marks.get(keys).unwrap_or_default());
+            Run { section, distinct, marks, is_partial: answer.is_partial, precision, rows }
+        })
+    }
 }
 
 /// The checked rows of a piece.
@@ -188,6 +200,16 @@ pub(super) struct Answer {
     pub(super) is_partial: bool,
     /// How each section's rows are encoded, and their bytes.
     pub(super) sections: Vec<(Precision, usize)>,
+}
+
+/// The part of a [`Piece`] and of its [`Answer`] that belongs to one section.
+pub(super) struct Run<'a> {
+    pub(super) section: &'a Section,
+    pub(super) distinct: &'a [u32],
+    pub(super) marks: &'a [u8],
+    pub(super) is_partial: bool,
+    pub(super) precision: Precision,
+    pub(super) rows: &'a [u8],
 }
 
 /// The reply to a [`Piece::plain_request`], in the general form.
