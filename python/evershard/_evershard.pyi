@@ -150,6 +150,24 @@ class Lookups:
     @staticmethod
     def sum_gradients(lookups: Sequence[Tuple[Any, _Floats]]) -> List[_Floats]: ...
 
+class Records:
+    """The gradient exchange of sharded ranks."""
+
+    @staticmethod
+    def owners(ids: _Ids, ranks: int) -> NDArray[np.uintp]: ...
+    @staticmethod
+    def split(
+        groups: Sequence[Tuple[int, Sequence[Tuple[int, _Ids, _Floats]]]], tails: _Floats
+    ) -> Tuple[_Floats, NDArray[np.uintp]]: ...
+    @staticmethod
+    def average(
+        received: _Floats,
+        spans: Sequence[Sequence[int]],
+        held: Sequence[Tuple[int, _Ids, _Floats]],
+        shape: Tuple[int, int],
+        order: float,
+    ) -> Tuple[List[Tuple[_Ids, _Floats]], NDArray[np.float64]]: ...
+
 def _top_k(
     table: TableHandle, queries: _Floats, k: int, metric: str, exclude: Sequence[_Ids], terms: Tuple[str, int, Optional[int]]
 ) -> Tuple[_Ids, _Floats]: ...

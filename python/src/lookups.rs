@@ -117,12 +117,12 @@ fn sum_gradients(lookups: &[(Pooling<'_>, ArrayView2<'_, f32>)]) -> Vec<Vec<f32>
 }
 
 #[inline(always)]
-fn add(sum: &mut [f32], row: &[f32]) {
+pub(crate) fn add(sum: &mut [f32], row: &[f32]) {
     sum.iter_mut().zip(row).for_each(|(sum, value)| *sum += value);
 }
 
 /// The distinct ids in ascending order as signed integers, and the position of each id among them.
-fn distinct(ids: &[u64], seen: &mut FxHashMap<u64, usize>) -> (Vec<i64>, Vec<i64>) {
+pub(crate) fn distinct(ids: &[u64], seen: &mut FxHashMap<u64, usize>) -> (Vec<i64>, Vec<i64>) {
     seen.clear();
     let mut found = Vec::new();
     let number = |id: &u64| {

@@ -60,10 +60,10 @@ class ShardedRanks(Ranks):
         """Replaces each table's gradient with this rank's share of the mean."""
         held = [share if share is not None and not share.is_zero else None for share in self.shares()]
         with np.errstate(all="ignore"):
-            outgoing = [records.split(_new_records(tables, dim), self.size) for dim, tables in self._by_dim.items()]
-            lookups = records.pack_counts([handle.occurrences.local for handle in self._tables])
-            outgoing.append(records.split(lookups, self.size))
-            counts = np.array([[len(part) for part in parts] for parts in outgoing]).reshape(-1, self.size).T
+            groups = [(dim, _parts(tables, _new_parts)) for dim, tables in self._by_dim.items()]
+            groups.append((1, records.count_parts([handle.occurrences.local for handle in self._tables])))
+            dense, is_present = self._dense_slices()
+            message, counts = records.split(groups, dense)
             common = [self.wanted_order, *summary(held)]
             joined, numbers = self.meet(_SHARDED_BACKWARD, has_joined, np.c_[np.tile(common, (self.size, 1)), counts])
             self.poll.restart(self.token)
@@ -78,7 +78,10 @@ class ShardedRanks(Ranks):
                 return
             require_equal(summaries)
             self.active = None
-            self._reduce(outgoing, numbers[:, len(common) :].astype(np.int64), float(numbers[:, 0].max()))
+            widths, tails = [HEAD + dim for dim, _ in groups], np.full(self.size, dense.shape[1])
+            sent, sizes = (np.c_[one * widths, tails].astype(np.int64) for one in (counts, numbers[:, len(common) :]))
+            received = self._swap(message, sent.sum(1).tolist(), sizes.sum(1).tolist())
+            self._reduce(received, sizes, is_present, float(numbers[:, 0].max()))
 
     def shares(self) -> list[Share | None]:
         """That of each table, if its gradient is one."""
@@ -131,59 +134,51 @@ class ShardedRanks(Ranks):
         self.token = int(answers[0, 2])
         return answers[:, 1].astype(int), answers[:, _FIELDS:end]
 
-    def _reduce(self, outgoing: list[list[np.ndarray]], counts: np.ndarray, order: float) -> None:
-        """Exchanges the gradients, sums this rank's, and shares their statistics and the dense tensors.
+    def _reduce(self, received: np.ndarray, sizes: np.ndarray, is_present: np.ndarray, order: float) -> None:
+        """Sums this rank's gradients, and shares their statistics and the dense tensors.
 
-        `outgoing` has the records of each dim, and then those of the ids' counts.
+        `sizes` has a row for each rank's message: the words of each dim, of the ids' counts, and of the dense slice.
         """
-        dense, is_present = self._dense_slices()
-        pieces = [piece.reshape(-1) for pieces in zip(*outgoing, dense) for piece in pieces]
-        widths = [HEAD + dim for dim in (*self._by_dim, 1)]
-        sizes = np.c_[counts * widths, np.full(self.size, dense.shape[1])].astype(np.int64)
-        sent = np.reshape([len(piece) for piece in pieces], sizes.shape).sum(1)
-        data = self._swap(np.concatenate(pieces), sent.tolist(), sizes.sum(1).tolist())
-        ends = np.cumsum(sizes).tolist()
-        received = [data[start:end] for start, end in zip([0, *ends], ends)]
-        sums = []
-        for at, (dim, tables) in enumerate(self._by_dim.items()):
-            parts = [part.reshape(-1, HEAD + dim) for part in received[at :: len(widths) + 1]]
-            sums.append(records.Sums(parts, _held_records(tables, dim), len(tables)))
-        mean = np.zeros(dense.shape[1], np.float32)
-        for part in received[len(widths) :: len(widths) + 1] if self._dense else ():
-            mean += part / np.float32(self.size)
-        statistics = np.concatenate([*(one.statistics(order).reshape(-1) for one in sums), is_present])
+        ends = np.cumsum(sizes).reshape(sizes.shape)
+        *spans, count_spans, dense_spans = np.stack([ends - sizes, ends], 2).swapaxes(0, 1)
+        means: list[tuple[Handle, records.Mean]] = []
+        own = []
+        for (dim, tables), span in zip(self._by_dim.items(), spans):
+            found, statistics = records.average(received, span, _parts(tables, _held_parts), (len(tables), dim), order)
+            means += zip(tables, found)
+            own.append(statistics)
+        mean = np.zeros(sizes[0, -1], np.float32)
+        for start, end in dense_spans.tolist() if self._dense else ():
+            mean += received[start:end] / np.float32(self.size)
+        statistics = np.concatenate([*own, is_present])
         message = np.concatenate([statistics.view(np.float32), mean])
         answers = self._swap(np.tile(message, (self.size, 1)))
         statistics = answers[:, : 2 * len(statistics)].copy().view(np.float64)
         tables_end = statistics.shape[1] - len(self._dense)
         earlier = [handle.occurrences.agreed for handle in self._tables]
-        self._set_shares(sums, statistics[:, :tables_end].reshape(self.size, -1, POWERS + 1), order)
-        lookups = records.unpack_counts(received[len(widths) - 1 :: len(widths) + 1])
+        self._set_shares(means, statistics[:, :tables_end].reshape(self.size, -1, POWERS + 1), order)
+        lookups = records.unpack_counts(received, count_spans)
         for at, handle in enumerate(self._tables):
             handle.occurrences = Occurrences((), combined(earlier[at], lookups.get(at, ())))
         self._set_dense(answers[:, len(message) - len(mean) :].reshape(-1), statistics[:, tables_end:].any(0))
 
-    def _set_shares(self, sums: list[records.Sums], statistics: np.ndarray, order: float) -> None:
+    def _set_shares(self, means: list[tuple[Handle, records.Mean]], statistics: np.ndarray, order: float) -> None:
         totals = statistics.sum(0)
         self._saw_non_finite = not np.isfinite(totals[:, ABSOLUTE]).all()
         totals[:, MIN], totals[:, MAX] = statistics[:, :, MIN].min(0), statistics[:, :, MAX].max(0)
         totals[:, SQUARES] **= 0.5
         totals[:, POWERS] **= 1 / (order or 1)
-        numbered = enumerate(totals.tolist())
-        for one, tables in zip(sums, self._by_dim.values()):
-            starts = one.starts.tolist()
-            for handle, ids, start, end, (number, total) in zip(tables, one.ids, starts, starts[1:], numbered):
-                share, source, low, high = None, handle.source, total[MIN], total[MAX]
-                if total[COUNT]:
-                    if total[COUNT] != source.shape[0]:
-                        # A NaN stays, as the first argument.
-                        low, high = min(low, 0.0), max(high, 0.0)
-                    known = {order: total[POWERS]} if order else {}
-                    known.update({1.0: total[ABSOLUTE], 2.0: total[SQUARES], math.inf: max(abs(low), abs(high))})
-                    values = torch.from_numpy(one.rows[start:end])
-                    origin = (self.token + number) & 0xFFFFFFFF
-                    share = Share(source, ids, values, self, origin, {**known, "min": low, "max": high})
-                handle.set_gradient(share)
+        for number, ((handle, (ids, rows)), total) in enumerate(zip(means, totals.tolist())):
+            share, source, low, high = None, handle.source, total[MIN], total[MAX]
+            if total[COUNT]:
+                if total[COUNT] != source.shape[0]:
+                    # A NaN stays, as the first argument.
+                    low, high = min(low, 0.0), max(high, 0.0)
+                known = {order: total[POWERS]} if order else {}
+                known.update({1.0: total[ABSOLUTE], 2.0: total[SQUARES], math.inf: max(abs(low), abs(high))})
+                origin = (self.token + number) & 0xFFFFFFFF
+                share = Share(source, ids, torch.from_numpy(rows), self, origin, {**known, "min": low, "max": high})
+            handle.set_gradient(share)
 
     def _dense_slices(self) -> tuple[np.ndarray, np.ndarray]:
         """The gradients of all dense tensors as one slice for each rank, and which tensors have one."""
@@ -261,9 +256,10 @@ def _held(handle: Handle) -> Any:
     return share.owned() if isinstance(share, Share) and not share.is_zero else None
 
 
-def _new_records(tables: list[Handle], dim: int) -> np.ndarray:
-    return records.pack([(at, ids, rows) for at, one in enumerate(tables) for ids, rows in _new_parts(one)], dim)
+def _held_parts(handle: Handle) -> list[Any]:
+    held = _held(handle)
+    return [held] if held else []
 
 
-def _held_records(tables: list[Handle], dim: int) -> np.ndarray:
-    return records.pack([(at, held[0], held[1]) for at, held in enumerate(map(_held, tables)) if held], dim)
+def _parts(tables: list[Handle], parts_of: Callable[[Handle], list[Any]]) -> list[records.Part]:
+    return [(at, ids, rows) for at, handle in enumerate(tables) for ids, rows in parts_of(handle)]

@@ -15,6 +15,7 @@ from typing import Any, NoReturn
 import numpy as np
 import torch
 
+from evershard._evershard import Records
 from evershard._torch.compat.private import FOREACH_NORM, UNSCALE
 from evershard._torch.gradient import (
     ELEMENTWISE,
@@ -41,8 +42,7 @@ Known = dict[Any, float]
 
 def owners(ids: np.ndarray, ranks: int) -> np.ndarray:
     """The rank that owns each id."""
-    mixed = (ids * np.uint64(0x9E3779B97F4A7C15)) >> np.uint64(32)
-    return ((mixed * np.uint64(ranks)) >> np.uint64(32)).astype(np.uint16)
+    return Records.owners(ids, ranks)
 
 
 class Share(SparseRows):
