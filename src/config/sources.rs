@@ -12,7 +12,7 @@ use serde::{Deserialize, Deserializer};
 use super::{ConfigError, HostShare, ServerArgs, ServerConfig, derived, settings};
 
 /// `EVERSHARD_*` variables that are not fields of the server's configuration.
-const OTHER_VARIABLES: [&str; 13] = [
+const OTHER_VARIABLES: [&str; 17] = [
     "CACHE",
     "CONFIG",
     "CONTEXT",
@@ -23,7 +23,11 @@ const OTHER_VARIABLES: [&str; 13] = [
     "BIN",
     "KILLS",
     "LOG",
+    "NAMESPACE",
     "OUTPUT",
+    "PROGRESS_LINES",
+    "STOP_WAIT_SECONDS",
+    "WHEEL",
     "TEST",
     "BENCH",
 ];
@@ -43,11 +47,9 @@ pub fn load(args: &ServerArgs) -> Result<ServerConfig, ConfigError> {
     let fields = field_names();
     for (name, value) in std::env::vars_os() {
         let Some(name) = name.to_str().and_then(|n| n.strip_prefix("EVERSHARD_")) else { continue };
-        let known = fields.iter().any(|field| field.eq_ignore_ascii_case(name));
-        let other = OTHER_VARIABLES.iter().any(|o| name == *o || name.starts_with(&format!("{o}_")));
         // A known bug, in builds that have some: `evershard_storage::mutants`.
         let is_mutant = cfg!(feature = "failpoints") && name == "MUTANT";
-        if !known && !other && !is_mutant && !is_service_link(name, &value) {
+        if !is_known(name, &fields) && !is_mutant && !is_service_link(name, &value) {
             return Err(ConfigError::UnknownEnvironment { name: format!("EVERSHARD_{name}") });
         }
     }
@@ -59,6 +61,12 @@ pub fn load(args: &ServerArgs) -> Result<ServerConfig, ConfigError> {
     let disk_bytes = derived::disk_bytes(&config.data) / args.nodes_on_host.map_or(1, u64::from);
     derived::derive(&mut config, disk_bytes, |name| given.contains(name));
     Ok(config)
+}
+
+/// Whether `EVERSHARD_` and `name` is a setting, or the variable of another program.
+fn is_known(name: &str, fields: &[String]) -> bool {
+    fields.iter().any(|field| field.eq_ignore_ascii_case(name))
+        || OTHER_VARIABLES.iter().any(|other| name == *other || name.starts_with(&format!("{other}_")))
 }
 
 /// Kubernetes tells each container where the services beside it are, in variables that begin with their names. When one of them is called
@@ -130,6 +138,35 @@ mod tests {
 
         args.config = Some(directory.path().join("absent.toml"));
         assert!(matches!(load(&args), Err(ConfigError::NoFile { .. })));
+    }
+
+    #[test]
+    fn every_variable_that_a_client_or_the_manual_names_is_known() {
+        let folders = [
+            "python/evershard",
+            "python/src",
+            "tools/client/src",
+            "tools/ctl/src",
+            "tools/doctor/src",
+            "tools/bench/src",
+            "security/src",
+            "cli/src",
+            "docs/guide",
+            "docs/operations",
+            "docs/reference",
+        ];
+        let mut paths =
+            folders.map(|folder| std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join(folder)).to_vec();
+        let (fields, mut seen) = (field_names(), 0);
+        while let Some(path) = paths.pop() {
+            paths.extend(path.read_dir().into_iter().flatten().map(|entry| entry.expect("listed").path()));
+            for rest in std::fs::read_to_string(&path).unwrap_or_default().split("EVERSHARD_").skip(1) {
+                let name = rest.split(|c: char| !c.is_ascii_uppercase() && c != '_').next().unwrap_or("");
+                assert!(name.is_empty() || is_known(name, &fields), "{name} in {}", path.display());
+                seen += 1;
+            }
+        }
+        assert!(seen > 20, "only {seen} variables were found");
     }
 
     #[test]
