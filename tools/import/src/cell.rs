@@ -99,6 +99,16 @@ pub(crate) fn id(cell: Cell<'_>) -> Result<u64, String> {
     }
 }
 
+/// Differs for keys that [`id`] reads as one, such as `007` and `7`, or -1 and 2^64 - 1.
+pub(crate) fn spelling(cell: Cell<'_>) -> Result<u64, String> {
+    let number = match cell {
+        Cell::Text(_) => return hashed_id(cell),
+        Cell::Int(value) => value,
+        Cell::Float(value, _) => value as i128,
+    };
+    hashed_id(Cell::Text(number.to_string().as_bytes()))
+}
+
 /// Spreadsheets write 1000 as `1.000`, and long ids as `1.23457E+15`.
 fn is_exact(text: &[u8], value: f64) -> bool {
     let mantissa = text.iter().take_while(|byte| !byte.eq_ignore_ascii_case(&b'e'));

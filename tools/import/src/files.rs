@@ -9,7 +9,7 @@ use super::cell::quoted;
 use super::directory::{self, BINARY, TEXT};
 use super::error::{failed, malformed};
 use super::field::InputFile;
-use super::format::{Format, SPREADSHEET};
+use super::format::{Format, SPARSE, SPREADSHEET};
 use super::names::{has_extension, name_of, natural_order};
 use super::unread::Unread;
 use super::{ImportError, ImportOptions, archive, arrow, index, npy, safetensors, text, torch, word2vec};
@@ -167,6 +167,13 @@ impl Opener<'_> {
         let mut members = archive::members(blob)?;
         if members.iter().any(|member| ["[Content_Types].xml", "mimetype"].contains(&&*member.name)) {
             return Err(malformed(&blob.path, SPREADSHEET));
+        }
+        let has = |name: &str| members.iter().any(|member| member.name.strip_suffix(".npy") == Some(name));
+        if ["data", "shape"].into_iter().all(has)
+            && ["format", "indptr"].into_iter().any(has)
+            && ["indptr", "row", "coords", "offsets"].into_iter().any(has)
+        {
+            return Err(malformed(&blob.path, SPARSE));
         }
         if let Some(pickle) = members.iter().find(|member| member.name.ends_with("/data.pkl")) {
             let file = torch::open_zip(blob, pickle, &members, self.options);

@@ -10,8 +10,10 @@ const HEAD_BYTES: u64 = 4096;
 pub(crate) const JSON_DOCUMENT: &str = "it is one JSON document: write JSON Lines, with one object for each row, as pandas does with to_json(orient='records', lines=True)";
 pub(crate) const PICKLE: &str = "it is a Python pickle, which import does not execute: load it in Python, and write it with numpy.savez or gensim's save_word2vec_format";
 pub(crate) const SPREADSHEET: &str = "it is an Excel or other office document: save the sheet as CSV";
+pub(crate) const SPARSE: &str = "it is a SciPy sparse matrix: read it with scipy.sparse.load_npz, and write its toarray() with numpy.save";
 const HTML: &str = "it is an HTML page, perhaps of a failed download: download the data again";
-const FOREIGN: [(&[u8], &str); 13] = [
+const R_DATA: &str = "it is an R data file: load it in R, and write it with write.csv";
+const FOREIGN: [(&[u8], &str); 19] = [
     (b"version https://git-lfs", "it is a Git LFS pointer, not the data: run `git lfs pull`"),
     (b"\x89HDF\r\n", "it is an HDF5 file: read it with h5py, and write it with numpy.savez"),
     (b"\xd0\xcf\x11\xe0", SPREADSHEET),
@@ -21,6 +23,15 @@ const FOREIGN: [(&[u8], &str); 13] = [
     (b"GGUF\x03\0", "it is a GGUF model: convert it to safetensors"),
     (b"FEA1\0", "it is a Feather 1 file: write it with version=2"),
     (b"7z\xbc\xaf", "it is a 7-Zip archive: unpack it first"),
+    (
+        b"%%MatrixMarket",
+        "it is a Matrix Market file: read it with scipy.io.mmread, and write a dense array with numpy.save",
+    ),
+    (b"MATLAB 5.0 MAT", "it is a MATLAB file: read it with scipy.io.loadmat, and write it with numpy.savez"),
+    (b"MATLAB 7.3 MAT", "it is a MATLAB file in HDF5: read it with h5py, and write it with numpy.savez"),
+    (b"X\n\0\0\0", R_DATA),
+    (b"RDX2\nX\n", R_DATA),
+    (b"RDX3\nX\n", R_DATA),
     (b"(dp0\n", PICKLE),
     (b"(lp0\n", PICKLE),
     (b"<!DOCTYPE ", HTML),

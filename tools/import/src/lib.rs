@@ -21,6 +21,7 @@ mod directory;
 mod error;
 mod field;
 mod files;
+mod flattened;
 mod format;
 mod index;
 mod joining;

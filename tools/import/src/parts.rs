@@ -1,7 +1,7 @@
 //! Groups the input into parts. A part's ids come from the file of its vectors, or from a file paired with it by name.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use super::choose_ids::is_default_index;
 use super::chunks::{self, Chunks};
@@ -14,6 +14,8 @@ use super::{ImportError, ImportOptions, choose_ids, choose_vectors, joining, lis
 /// Consecutive rows of the table.
 #[derive(Debug, Clone)]
 pub(crate) struct Part {
+    /// The file of its vectors.
+    pub(crate) path: PathBuf,
     pub(crate) ids: Option<Field>,
     /// One array, or one column per dimension.
     pub(crate) vectors: Vec<Field>,
@@ -344,6 +346,7 @@ fn part_of(
         }
     }
     let part = Part {
+        path: owner.path.clone(),
         ids: ids.cloned(),
         vectors,
         others: others.into_iter().cloned().collect(),

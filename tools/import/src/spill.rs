@@ -103,17 +103,24 @@ pub(crate) fn sort_rows(
     }))
 }
 
-/// An id that occurs more than once among `count` ids.
-pub(crate) fn find_duplicate(ids: Chunks<u64>, count: u64) -> Result<Option<u64>, ImportError> {
+/// What [`count_distinct`] found.
+#[derive(Debug, Default)]
+pub(crate) struct Distinct {
+    pub(crate) count: u64,
+    /// An id that occurs more than once.
+    pub(crate) repeated: Option<u64>,
+}
+
+/// Counts the distinct ones among `count` ids.
+pub(crate) fn count_distinct(ids: Chunks<u64>, count: u64) -> Result<Distinct, ImportError> {
     let buckets = count.div_ceil(BUCKET_IDS).clamp(1, BUCKETS_MAX);
     let files = (0..buckets).map(|_| tempfile::tempfile().map(BufWriter::new));
     let mut files = files.collect::<Result<Vec<_>, _>>().map_err(spill_error)?;
+    let mut found = Distinct::default();
     for chunk in ids {
         let mut chunk = chunk?;
         // This also keeps one frequent id from filling a bucket.
-        if let Some(id) = duplicate(&mut chunk) {
-            return Ok(Some(id));
-        }
+        found.repeated = found.repeated.or(remove_repeats(&mut chunk));
         for id in chunk {
             files[(key_of(0, id) % buckets) as usize].write_all(&id.to_le_bytes()).map_err(spill_error)?;
         }
@@ -122,15 +129,16 @@ pub(crate) fn find_duplicate(ids: Chunks<u64>, count: u64) -> Result<Option<u64>
         let mut bytes = Vec::new();
         file.rewind().and_then(|()| file.get_mut().read_to_end(&mut bytes)).map_err(spill_error)?;
         let mut ids: Vec<u64> = bytes.as_chunks().0.iter().map(|raw| u64::from_le_bytes(*raw)).collect();
-        if let Some(id) = duplicate(&mut ids) {
-            return Ok(Some(id));
-        }
+        found.repeated = found.repeated.or(remove_repeats(&mut ids));
+        found.count += ids.len() as u64;
     }
-    Ok(None)
+    Ok(found)
 }
 
-/// Sorts the ids and returns one that repeats.
-fn duplicate(ids: &mut [u64]) -> Option<u64> {
+/// Returns one of the ids that repeated.
+fn remove_repeats(ids: &mut Vec<u64>) -> Option<u64> {
     ids.sort_unstable();
-    ids.windows(2).find(|pair| pair[0] == pair[1]).map(|pair| pair[0])
+    let repeated = ids.windows(2).find(|pair| pair[0] == pair[1]).map(|pair| pair[0]);
+    ids.dedup();
+    repeated
 }

@@ -5,13 +5,15 @@ use std::path::{Path, PathBuf};
 use evershard_proto::limits::DIM_MAX;
 use evershard_proto::v1::TableDefinition;
 
+use super::cell::Convert;
 use super::choose_vectors::{describe, find, is_unnamed_index};
 use super::chunks::{self, Chunks, Reader};
 use super::error::{listed, malformed};
 use super::field::Field;
 use super::parts::{self, Assembly, Part};
 use super::rows::State;
-use super::{ImportError, ImportOptions, ImportRows, cell, files, spill};
+use super::spill::Distinct;
+use super::{ImportError, ImportOptions, ImportRows, cell, files, flattened, spill};
 use evershard_proto::slots::slots_of;
 
 /// What was found for a table, before its rows are read.
@@ -22,6 +24,8 @@ pub struct Import {
     options: ImportOptions,
     notes: Vec<String>,
     if_overlapping: Option<String>,
+    /// Why they cannot make a new table of width 1.
+    if_new: Option<String>,
 }
 
 impl Import {
@@ -74,6 +78,7 @@ impl Import {
         if shape.iter().try_fold(4_u64, |bytes, size| bytes.checked_mul(*size.max(&1))).is_none() {
             return Err(ImportError::Input(format!("the input declares the impossible shape {shape:?}")));
         }
+        let if_new = flattened::doubt(&parts, &options);
         match &parts[0].ids {
             None if options.hash_ids => {
                 return Err(ImportError::Input(
@@ -86,7 +91,7 @@ impl Import {
             }
             _ => {}
         }
-        Ok(Import { parts, shape, options, notes, if_overlapping })
+        Ok(Import { parts, shape, options, notes, if_overlapping, if_new })
     }
 
     /// The sizes of the values.
@@ -109,6 +114,14 @@ impl Import {
                 wanted: format!("rows of 1 to {DIM_MAX} values"),
             }),
         }
+    }
+
+    /// [`Import::dim`] for a new table, which has no width of its own to confirm it.
+    ///
+    /// # Errors
+    /// Also if what looks like rows of one value may be vectors.
+    pub fn new_dim(&self) -> Result<u32, ImportError> {
+        self.if_new.clone().map_or_else(|| self.dim(), |doubt| Err(ImportError::Input(doubt)))
     }
 
     /// Whether ids come with the rows. Otherwise a row's number is its id.
@@ -135,9 +148,17 @@ impl Import {
     /// An id is invalid; or it repeats, in a tensor or in a field that may not be ids at all.
     pub fn review(&self, table: &TableDefinition) -> Result<Vec<String>, ImportError> {
         let mut notes = self.notes.clone();
-        if let Some((ids, name)) = self.ids().zip(self.id_source())
-            && let Some(id) = spill::find_duplicate(ids, self.shape.first().copied().unwrap_or(1))?
+        let rows = self.shape.first().copied().unwrap_or(1);
+        if let Some((ids, name)) = self.ids(self.to_id()).zip(self.id_source())
+            && let Distinct { count, repeated: Some(id) } = spill::count_distinct(ids, rows)?
         {
+            if let Some(spellings) = self.ids(cell::spelling).filter(|_| !self.options.hash_ids)
+                && spill::count_distinct(spellings, rows)?.count > count
+            {
+                return Err(ImportError::Input(format!(
+                    "different keys in '{name}' are the same number, as \"007\" and \"7\" are: pass --hash-ids to keep strings apart, or write each id in one way"
+                )));
+            }
             let shown = self
                 .key_of(id)
                 .map_or_else(|| format!("id {id}"), |key| format!("key {}", cell::quoted(&key)));
@@ -185,7 +206,7 @@ impl Import {
         fields.filter(|field| field.source.ids(self.to_id()).is_ok_and(has_it)).count()
     }
 
-    fn to_id(&self) -> cell::Convert<u64> {
+    fn to_id(&self) -> Convert<u64> {
         if self.options.hash_ids { cell::hashed_id } else { cell::id }
     }
 
@@ -247,8 +268,7 @@ impl Import {
         Some(State { slots, steps, steps_per_element })
     }
 
-    fn ids(&self) -> Option<Chunks<u64>> {
-        let convert = self.to_id();
+    fn ids(&self, convert: Convert<u64>) -> Option<Chunks<u64>> {
         let fields: Vec<Field> = self.parts.iter().map(|part| part.ids.clone()).collect::<Option<_>>()?;
         Some(chunks::concat(fields.into_iter().map(move |field| field.source.ids(convert))))
     }
@@ -267,7 +287,7 @@ impl Import {
     /// # Errors
     /// A file cannot be read, or the ids are not the rows of the tensor.
     pub fn rows_for(&self, table: &TableDefinition) -> Result<ImportRows, ImportError> {
-        let (mut ids, elements) = (self.ids(), self.shape.iter().product::<u64>());
+        let (mut ids, elements) = (self.ids(self.to_id()), self.shape.iter().product::<u64>());
         let mut values = chunks::concat(self.parts.clone().into_iter().map(Part::weights));
         if let Some(ids) = ids.take_if(|_| table.tensor.is_some()) {
             let rows = self.shape.first().copied().unwrap_or(1);

@@ -1,5 +1,7 @@
 //! What others wrote comes in to the bit, what is damaged is an error, and nothing is taken by a length that was only read.
 
+mod refusals;
+
 use std::collections::BTreeMap;
 use std::io::Write;
 use std::path::{Path, PathBuf};

@@ -16,6 +16,8 @@ use crate::{ImportOptions, list};
 const SEPARATORS: [(&str, u8); 6] =
     [("tab", b'\t'), ("semicolon", b';'), ("pipe", b'|'), ("comma", b','), ("space", b' '), ("none", NONE)];
 
+const ROW_NAMES: &str = "the header has one name fewer than the rows have cells, as when R writes row names: write it with write.csv, or add a name for the first column";
+
 /// The value of [`ImportOptions::separator`] for a name such as `tab`, or for one ASCII character.
 #[must_use]
 pub fn separator(text: &str) -> Option<u8> {
@@ -42,6 +44,8 @@ pub(super) struct Reading {
     stray_digits: usize,
     /// Each list starts with an integer, which may be the end of a key, as in `user 7,0.5,0.25`.
     may_split_keys: bool,
+    /// The header has no name for the first column.
+    has_row_names: bool,
 }
 
 fn split(text: &[u8], is_cut: bool, dialect: Dialect) -> io::Result<Vec<Record>> {
@@ -80,8 +84,13 @@ impl Reading {
         widths.sort_unstable();
         let width = widths.get(widths.len() / 2).copied().unwrap_or(0);
         let mut preamble = Preamble::find(&sample, width, separator, options);
-        let width = preamble.names.as_ref().map_or(width, Vec::len);
         let rows = &sample[preamble.records..];
+        let ends_with_numbers =
+            |row: &Record| row.used() == width && (width - 2..width).all(|at| is_numeric(row.get(at)));
+        let has_row_names =
+            preamble.names.as_ref().is_some_and(|names| names.len() > 1 && names.len() + 1 == width)
+                && rows.iter().all(ends_with_numbers);
+        let width = preamble.names.as_ref().map_or(width, Vec::len);
         let fits = |row: &&Record| row.cells.len() >= width && row.used() <= width;
         let fitting: Vec<&Record> = rows.iter().filter(fits).collect();
         let is_text = |cell: &[u8]| !is_numeric(cell) && !is_missing(cell);
@@ -132,7 +141,11 @@ impl Reading {
                     .into(),
             );
         }
+        if has_row_names {
+            preamble.doubt = Some(ROW_NAMES.into());
+        }
         Ok(Reading {
+            has_row_names,
             dialect,
             first: rows.first().cloned(),
             rank: SEPARATORS.iter().position(|(_, byte)| *byte == separator).unwrap_or(0),
@@ -212,8 +225,10 @@ impl Reading {
             readings.into_iter().partition(|reading| reading.competes);
         if rivals.is_empty() {
             // Without numbers it is a table of keys, a header, or a list of words and phrases.
-            let table =
-                others.into_iter().find(|reading| reading.splits && reading.dialect.separator != b' ');
+            let is_table = |reading: &Reading| {
+                reading.has_row_names || (reading.splits && reading.dialect.separator != b' ')
+            };
+            let table = others.into_iter().find(is_table);
             let is_quoted = text.starts_with(b"\"") && text.trim_ascii_end().ends_with(b"\"");
             return table.map_or_else(|| Reading::new(text, is_cut, NONE, is_csv || is_quoted, options), Ok);
         }

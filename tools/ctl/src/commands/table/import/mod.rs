@@ -194,7 +194,7 @@ fn new_definition(args: &ImportArgs, import: &Import) -> Result<TableDefinition,
         return Ok(definition::dense(&args.table, import.shape(), optimizer));
     }
     let dtype = args.dtype.map_or(TensorDtype::F32, TensorDtype::from).into();
-    Ok(TableDefinition { dtype, ..definition::sparse(&args.table, import.dim()?, optimizer) })
+    Ok(TableDefinition { dtype, ..definition::sparse(&args.table, import.new_dim()?, optimizer) })
 }
 
 /// That the files can be this table, and nothing else is asked of it.
