@@ -171,6 +171,13 @@ groups:
           max by (cluster, training_job) (evershard_job_stream_lag)
           or max by (cluster, training_job) (last_over_time(evershard_job_stream_lag[3m]))
 
+      # Servers up to 0.3.0 report only the whole lag.
+      - record: training_job:evershard_job_stream_ready_lag:max
+        expr: |
+          max by (cluster, training_job) (evershard_job_stream_ready_lag)
+          or max by (cluster, training_job) (last_over_time(evershard_job_stream_ready_lag[3m]))
+          or training_job:evershard_job_stream_lag:max
+
       # The live workers of each running job. Finished, crashed and aborted jobs have no series.
       - record: training_job:evershard_job_workers:running
         expr: |
@@ -183,12 +190,12 @@ groups:
           (training_job:evershard_job_step:advancing_since or timestamp(training_job:evershard_job_step:max))
           and changes(training_job:evershard_job_step:max[10m]) > 0
 
-      # A job that has trained all events of its stream waits for more, and is not stalled.
+      # A job that has trained all it can of its stream waits for more, and is not stalled.
       - alert: EvershardJobStalled
         expr: |
           changes(training_job:evershard_job_step:max[2m]) == 0
           and training_job:evershard_job_workers:running
-          unless training_job:evershard_job_stream_lag:max == 0
+          unless training_job:evershard_job_stream_ready_lag:max == 0
         for: 8m
         labels: {severity: warning}
         annotations:

@@ -87,6 +87,7 @@ class StreamHandle:
         unavailable: Sequence[str] = ...,
         returned: Sequence[int] = ...,
         wants_all: bool = False,
+        held_back: int = 0,
     ) -> Tuple[int, list[Any], bool, list[Any], list[Any]]: ...
     def await_demand(self, clock: int, seconds: float) -> bool: ...
 

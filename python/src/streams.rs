@@ -52,7 +52,7 @@ pub(crate) struct StreamHandle(pub(crate) ProcessBound<Streams>);
 #[pymethods]
 impl StreamHandle {
     /// `seen` has each partition's name, first offset and end, and `unavailable` the names of partitions without them.
-    #[pyo3(signature = (fingerprint, clock, removals, seen, gone, unavailable=Vec::new(), returned=Vec::new(), wants_all=false))]
+    #[pyo3(signature = (fingerprint, clock, removals, seen, gone, unavailable=Vec::new(), returned=Vec::new(), wants_all=false, held_back=0))]
     #[allow(clippy::too_many_arguments)]
     fn sync(
         &self,
@@ -65,6 +65,7 @@ impl StreamHandle {
         unavailable: Vec<String>,
         returned: Vec<u32>,
         wants_all: bool,
+        held_back: u64,
     ) -> PyResult<Reply> {
         let listed = seen.into_iter().map(|(name, first, end)| SourcePartition {
             name,
@@ -75,8 +76,17 @@ impl StreamHandle {
         let unlisted =
             unavailable.into_iter().map(|name| SourcePartition { name, first: 0, end: 0, unavailable: true });
         let seen = listed.chain(unlisted).collect();
-        let request =
-            SyncStreamRequest { worker: None, clock, fingerprint, removals, seen, gone, returned, wants_all };
+        let request = SyncStreamRequest {
+            worker: None,
+            clock,
+            fingerprint,
+            removals,
+            seen,
+            gone,
+            returned,
+            wants_all,
+            held_back,
+        };
         let reply = wait(py, self.0.get()?.sync(request))?.map_err(|error| exception(py, error))?;
         let (held, open, forgotten) = (tuples(reply.held), tuples(reply.open), tuples(reply.forgotten));
         Ok((reply.removals, held, reply.keeps_fingerprints, open, forgotten))

@@ -192,13 +192,16 @@ def answer(second, **fields):
     }
 
 
-def job(*clocks, waits=None, states=None, **fields):
+def job(*clocks, waits=None, states=None, lags=(), **fields):
     workers = [
         {"rank": rank, "clock": clock, "state": (states or {}).get(rank, "live"), "waits_for": waits or []}
         for rank, clock in enumerate(clocks)
     ]
     for rank in waits or []:
         workers[rank]["waits_for"] = []
+    for worker, lag in zip(workers, lags):
+        worker["ready_lag"] = lag
+        fields["ready_lag"] = sum(lags)
     return {"jobs": [{"name": "j", "aborted": None, "checkpoint": None, "workers": workers, **fields}]}
 
 
@@ -216,11 +219,15 @@ VERDICTS = {
     "ASP straggler": (lambda t: job(9 * t, t, 9 * t), DEGRADED, "job “j”: worker 1 straggling"),
     "stalled worker": (lambda t: job(t, 3, t), DEGRADED, "job “j”: worker 1 stalled"),
     "stalled job": (lambda t: job(3, 3, waits=[1]), STOPPED, "job “j”: no step for 60 s, waiting for worker 1"),
-    "quiet stream": (lambda t: job(3, 3, stream_lag=0), HEALTHY, None),
-    "events after a quiet period": (lambda t: job(3, stream_lag=9 * (t > 50)), HEALTHY, None),
-    "stalled stream": (lambda t: job(3, stream_lag=9 * (t > 20)), STOPPED, "job “j”: no step for 40 s"),
+    "quiet stream": (lambda t: job(3, 3, lags=[0, 0]), HEALTHY, None),
+    "events that are held back": (lambda t: job(3, lags=[0], stream_lag=9), HEALTHY, None),
+    "ASP worker without events": (lambda t: job(9 * t, 3, 9 * t, lags=[9, 9 * (t > 55), 9]), HEALTHY, None),
+    "ASP worker with events": (lambda t: job(t, 3, t, lags=[9, 9 * (t > 20), 9]), DEGRADED, "job “j”: worker 1 stalled"),
+    "BSP worker without events": (lambda t: job(t, t, t, waits=[2], lags=[9, 9, 0]), HEALTHY, None),
+    "events after a quiet period": (lambda t: job(3, lags=[9 * (t > 50)]), HEALTHY, None),
+    "stalled stream": (lambda t: job(3, lags=[9 * (t > 20)]), STOPPED, "job “j”: no step for 40 s"),
     "hung step of a stream": (
-        lambda t: job(3, 3, waits=[1], stream_lag=0),
+        lambda t: job(3, 3, waits=[1], lags=[0, 0]),
         STOPPED,
         "job “j”: no step for 60 s, waiting for worker 1",
     ),

@@ -3,7 +3,6 @@
 import base64
 import contextlib
 import itertools
-import json
 import multiprocessing
 import os
 import pickle
@@ -11,7 +10,6 @@ import random
 import signal
 import threading
 import time
-import urllib.request
 import weakref
 from concurrent.futures import ThreadPoolExecutor
 
@@ -206,19 +204,6 @@ def test_an_idle_worker_does_not_block_a_barrier(small, name):
         met = pool.submit(lambda: (other.barrier(), other.tick()))
         team.until(met.done)
         met.result()
-
-
-def test_lag_shows_in_the_tool_the_metrics_and_the_dashboard(apart, name):
-    def page(path):
-        return urllib.request.build_opener(urllib.request.ProxyHandler({})).open(apart.dashboard + path).read().decode()
-
-    with apart.job(name, 1).worker(0) as worker:
-        for _ in es.Stream(Log(a=range(10)), 4).batches(worker):
-            worker.tick()
-            break
-    assert [one["lag"] for one in ctl.run(apart, "job", "show", name)["stream"]] == [60]
-    until(lambda: f'evershard_job_stream_lag{{training_job="{name}"}} 60' in page("metrics"))
-    until(lambda: any(job["stream_lag"] == 60 for job in json.loads(page("api/cluster"))["jobs"] or ()))
 
 
 def test_a_short_batch_does_not_wait_for_max_wait_while_a_peer_waits(small, name):

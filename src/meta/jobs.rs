@@ -454,6 +454,8 @@ pub fn describe(job: &MetaJob, with_cursors: bool) -> v1::JobDescription {
         cursor: if with_cursors { worker.cursor.clone() } else { Default::default() },
         name: worker.name.clone(),
         waits_for: if worker.state() == WorkerState::Live { waits_for(job, rank) } else { Vec::new() },
+        // Not in the state: the meta leader adds it.
+        held_back: 0,
     };
     v1::JobDescription {
         definition: job.definition.clone(),

@@ -60,10 +60,10 @@ pub(super) fn assemble(
     let control = Control::new(&node, &mut tasks)?;
     let mut gauges =
         wire!(Gauges(node.storage, node.replicas, node.raft_host, node.view, control.jobs.holds));
-    let (view, backups) = (node.view.clone(), control.backups.clone());
+    let (view, backups, jobs) = (node.view.clone(), control.backups.clone(), control.jobs.clone());
     let exporter = Exporter::new(recorder, move || {
         gauges.sample();
-        cluster_gauges::sample(&view, &backups)
+        cluster_gauges::sample(&view, &backups, &jobs.streams)
     });
     let (routes, relayed_steps) = api::routes(&node, &control, &exporter, streams, doors_stop)?;
     let health = wire!(HealthGauges(node.peers, node.view));

@@ -5,12 +5,13 @@ use metrics::gauge;
 
 use super::labels::label_of;
 use crate::control::backup::Backups;
+use crate::control::job::Streams;
 use crate::meta::jobs;
 use crate::node::replica::MetaView;
 use crate::telemetry::{metric_definitions as metric, render_once};
 
 /// Returns the series of jobs, which only the meta leader has.
-pub(super) fn sample(view: &MetaView, backups: &Backups) -> String {
+pub(super) fn sample(view: &MetaView, backups: &Backups, streams: &Streams) -> String {
     let state = view.meta_state();
     render_once(|| {
         metric::describe_jobs();
@@ -18,6 +19,7 @@ pub(super) fn sample(view: &MetaView, backups: &Backups) -> String {
         let known = if view.leads_meta() { &state.jobs[..] } else { &[] };
         for mut job in known.iter().map(|job| jobs::describe(job, false)) {
             backups.scheduler.annotate(&mut job);
+            streams.annotate(&mut job);
             let name = job.definition.as_ref().map_or("", |definition| &definition.name);
             record(&job, &label_of(name, known.iter().map(jobs::name_of)));
         }
@@ -43,8 +45,9 @@ fn record(job: &JobDescription, job_name: &str) {
     gauge!(metric::JOB_STEP, &label).set(step as f64);
     gauge!(metric::JOB_STEP_SPREAD, &label).set(live().max().map_or(0, |fastest| fastest - step) as f64);
     gauge!(metric::JOB_ABORTED, &label).set(u8::from(!job.aborted.is_empty()));
-    if let Some(lag) = job.stream_lag() {
+    if let Some((lag, ready)) = job.stream_lag().zip(job.ready_lag()) {
         gauge!(metric::JOB_STREAM_LAG, &label).set(lag as f64);
+        gauge!(metric::JOB_STREAM_READY_LAG, &label).set(ready as f64);
     }
     if let Some(schedule) = definition.checkpoints.as_ref().filter(|schedule| !schedule.url.is_empty()) {
         gauge!(metric::JOB_CHECKPOINT_INTERVAL_SECONDS, &label).set(schedule.every_ms as f64 / 1e3);

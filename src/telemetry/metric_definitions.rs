@@ -143,6 +143,8 @@ define! { describe_jobs:
     JOB_ABORTED = gauge("evershard_job_aborted"), "1 if the job was aborted";
     JOB_STREAM_LAG = gauge("evershard_job_stream_lag"),
         "Offsets of the stream that are not trained yet, over all partitions";
+    JOB_STREAM_READY_LAG = gauge("evershard_job_stream_ready_lag"),
+        "The part of the stream's lag that can be trained without further events";
     JOB_CHECKPOINT_INTERVAL_SECONDS = gauge("evershard_job_checkpoint_interval_seconds"),
         "Time between scheduled checkpoints; 0 if scheduled by steps only";
     JOB_CHECKPOINT_AGE_SECONDS = gauge("evershard_job_checkpoint_age_seconds"),

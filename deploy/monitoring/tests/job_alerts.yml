@@ -39,6 +39,21 @@ tests:
           - exp_labels: {severity: warning, cluster: a, training_job: ml}
             exp_annotations: {summary: Job ml has live workers but does not advance.}
 
+  - name: lag that the workers hold back is no stall
+    interval: 1m
+    input_series:
+      - {series: 'evershard_job_step{cluster="a", training_job="ml"}', values: 7x40}
+      - {series: 'evershard_job_workers{cluster="a", training_job="ml", state="live"}', values: 2x40}
+      - {series: 'evershard_job_stream_lag{cluster="a", training_job="ml"}', values: 1x19 31x20}
+      - {series: 'evershard_job_stream_ready_lag{cluster="a", training_job="ml"}', values: 0x19 30x20}
+    alert_rule_test:
+      - {eval_time: 19m, alertname: EvershardJobStalled}
+      - eval_time: 30m
+        alertname: EvershardJobStalled
+        exp_alerts:
+          - exp_labels: {severity: warning, cluster: a, training_job: ml}
+            exp_annotations: {summary: Job ml has live workers but does not advance.}
+
   - name: lag that keeps growing fires; a burst, a backlog that shrinks and a stalled job do not
     interval: 1m
     input_series:

@@ -245,6 +245,7 @@ fn job(job: &JobDescription) -> Value {
             "failure": text(&last.failure).filter(|_| !is_made || last.failure_age_ms < last.age_ms),
         })
     });
+    let ready_lags = job.ready_lags();
     let worker = |worker: &WorkerDescription| {
         json!({
             "rank": worker.rank,
@@ -252,6 +253,7 @@ fn job(job: &JobDescription) -> Value {
             "clock": worker.clock,
             "name": worker.name,
             "waits_for": worker.waits_for,
+            "ready_lag": ready_lags.get(worker.rank as usize),
         })
     };
     let mode = match definition.staleness {
@@ -267,6 +269,7 @@ fn job(job: &JobDescription) -> Value {
         "workers": list(&job.workers, worker),
         "checkpoint": checkpoint,
         "stream_lag": job.stream_lag(),
+        "ready_lag": job.ready_lag(),
     })
 }
 

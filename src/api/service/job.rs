@@ -129,7 +129,10 @@ impl JobService for JobDoor {
         self.jobs.driver.settle_all().await;
         let mut jobs = self.jobs.coordinator.jobs_here(&tenant.scope, &name, with_cursors).await?;
         jobs.retain_mut(|job| job.definition.as_mut().is_some_and(|it| tenant.localize(&mut it.name)));
-        jobs.iter_mut().for_each(|job| self.backups.scheduler.annotate(job));
+        for job in &mut jobs {
+            self.backups.scheduler.annotate(job);
+            self.jobs.streams.annotate(job);
+        }
         Ok(Response::new(ListJobsReply { jobs }))
     }
 

@@ -25,7 +25,7 @@ use sessions::Sessions;
 pub(crate) use step_driver::StepDriver;
 use step_round::Rounds;
 use steps::StepCoordinator;
-use streams::Streams;
+pub(crate) use streams::Streams;
 
 pub(crate) struct Jobs {
     pub(crate) sessions: Arc<Sessions>,

@@ -1,5 +1,6 @@
 //! Serves the workers of jobs that train on a stream, on the meta leader. `meta::streams` has the commands.
 
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -8,9 +9,10 @@ use evershard_proto::limits::PARTITION_NAME_BYTES_MAX;
 use evershard_proto::shard_command::CLUSTER_VERSION_WHOLE_JOBS;
 use evershard_proto::v1::meta_command::Command;
 use evershard_proto::v1::{
-    AwaitDemandRequest, ErrorKind, MetaJob, MetaWorker, SeekStreamRequest, SyncStreamReply,
-    SyncStreamRequest, WorkerIdentity, WorkerState,
+    AwaitDemandRequest, ErrorKind, JobDescription, MetaJob, MetaState, MetaWorker, SeekStreamRequest,
+    SyncStreamReply, SyncStreamRequest, WorkerIdentity, WorkerState,
 };
+use parking_lot::Mutex;
 
 use super::coordinator::{JobCoordinator, RECORD_WITHIN, WAIT_MAX, live};
 use super::{Holds, StepDriver};
@@ -27,6 +29,9 @@ pub(crate) struct Streams {
     versions: Arc<VersionGate>,
     jobs: Arc<JobCoordinator>,
     driver: Arc<StepDriver>,
+    /// What workers last reported, unless it is 0. They repeat it every second, so a new leader soon has it too.
+    #[new(default)]
+    held_back: Mutex<HashMap<WorkerIdentity, u64>>,
 }
 
 impl Streams {
@@ -38,6 +43,7 @@ impl Streams {
         self.jobs.renew_worker_here(&worker)?;
         let state = self.view.meta_state();
         let (job, _) = live(&state, &worker)?;
+        self.note_held_back(&state, worker, std::mem::take(&mut request.held_back));
         let prepared = streams::prepare(&state, job, &mut request);
         if let Some(reply) = prepared.map_err(|(kind, what)| RequestError::new(kind, what))? {
             return Ok(reply);
@@ -53,6 +59,24 @@ impl Streams {
                 Err(RequestError::new(ErrorKind::Unavailable, what).retry_soon())
             }
             Err(error) => Err(error),
+        }
+    }
+
+    fn note_held_back(&self, state: &MetaState, worker: WorkerIdentity, offsets: u64) {
+        let mut reports = self.held_back.lock();
+        if offsets == 0 {
+            reports.remove(&worker);
+        } else if reports.insert(worker, offsets).is_none() {
+            reports.retain(|other, _| live(state, other).is_ok());
+        }
+    }
+
+    /// Adds what the live workers hold back.
+    pub(crate) fn annotate(&self, job: &mut JobDescription) {
+        let reports = self.held_back.lock();
+        for worker in job.workers.iter_mut().filter(|worker| worker.state() == WorkerState::Live) {
+            let identity = WorkerIdentity { job: job.number, rank: worker.rank, epoch: worker.epoch };
+            worker.held_back = reports.get(&identity).copied().unwrap_or(0);
         }
     }
 

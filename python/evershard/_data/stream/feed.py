@@ -175,6 +175,7 @@ class Feed:
                 raise RuntimeError("the stream is closed")
             self._follow_job()
             self._fill()
+            self._sync.held_back = self._held_back() if len(self._events) < self._size else 0
         except BaseException as error:
             # Also SystemExit from `decode` on the helper's thread, after which events are missing.
             self._error = error
@@ -202,6 +203,10 @@ class Feed:
             self._events, self._progress, self._short = events, progress, short
             self._positions.update(read.positions)
             self._deadline = min(self._deadline, deadline)
+
+    def _held_back(self) -> int:
+        short = sum(at.offset - self._positions[name].offset for name, at in self._short.positions.items())
+        return short + (self._guarded.checked.unfinished() if self._guarded.checked else 0)
 
     def _read(self, wanted: int) -> tuple[list[Any], dict[str, Position]]:
         """Returns events, and the positions that have advanced or got their first fingerprint."""

@@ -165,6 +165,10 @@ class _Reader(CheckedReader):
         self._listing = listing
         return {name: (0, file.version.size) for name, file in listing.items()}
 
+    def unfinished(self) -> int:
+        sizes = ((self._positions.get(name), size) for name, (size, _) in self._unfinished.items())
+        return sum(max(size - at.offset, 0) for at, size in sizes if at is not None)
+
     def recognize(self, names: list[str], current: list[Stored], forgotten: list[Stored]) -> dict[str, Stored | None]:
         namesakes = {stored.name: stored for stored in forgotten if stored.fingerprint is not None}
         # By the length and the checksum of their first bytes.

@@ -72,6 +72,8 @@ class Sync(_Watcher):
         self.round = 0
         #: The job grants nothing to a worker whose clock is behind, because it may repeat its predecessor's step.
         self.clock = clock
+        #: The lag that cannot be trained until more arrives. The job reports no stall for it.
+        self.held_back = 0
         self._handle, self._fingerprint, self._reader, self._close = handle, fingerprint, reader, close
         self._checked = reader if isinstance(reader, CheckedReader) else None
         self._removals = 0
@@ -134,8 +136,9 @@ class Sync(_Watcher):
             round, removals = self.round, self._removals
             if self._is_stopped:
                 return
+            report = (seen, gone, sorted(unavailable), returned, bool(new))
             self._removals, held, keeps_fingerprints, current, forgotten = self._handle.sync(
-                self._fingerprint, self.clock, removals, seen, gone, sorted(unavailable), returned, bool(new)
+                self._fingerprint, self.clock, removals, *report, self.held_back
             )
             if self._removals != removals:
                 self._admitted = {}

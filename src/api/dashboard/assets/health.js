@@ -35,7 +35,7 @@ function clusterFindings({ health }, jobs) {
 
 /** Follows one job across polls, because a single answer shows neither stalls nor stragglers. */
 class JobWatch {
-  /** By rank, for live workers: when the clock last changed, and the most recent polls. */
+  /** By rank, for live workers: when the clock last changed, when it last had nothing to do, and the most recent polls. */
   #workers = new Map();
   /** Recent times between two clock changes of a worker. */
   #stepTimes = [];
@@ -45,8 +45,8 @@ class JobWatch {
     const live = job.workers.filter(isLive);
     const waiters = new Map();
     for (const rank of live.flatMap((worker) => worker.waits_for)) waiters.set(rank, (waiters.get(rank) ?? 0) + 1);
-    // Without events there are no steps, so only time with lag counts toward a stall.
-    const isQuiet = job.stream_lag === 0 && waiters.size === 0;
+    // Without events there are no steps, so only time with lag that can be trained counts toward a stall.
+    const isQuiet = job.ready_lag === 0 && waiters.size === 0;
     this.#record(live, waiters, isQuiet, now);
 
     const stepMs = median(this.#stepTimes);
@@ -56,8 +56,10 @@ class JobWatch {
     const usual = median([...this.#workers.values()].map(progress).filter((steps) => steps !== null));
     const condition = (worker) => {
       if (!isLive(worker) || job.aborted || worker.waits_for.length > 0) return worker.state;
-      if (idleMs(worker) > stallMs) return "stalled";
       const watched = this.#workers.get(worker.rank);
+      if (now - watched.excusedAt > stallMs && idleMs(worker) > stallMs) return "stalled";
+      // A worker without events ticks only after the others, so they wait for it and it trails them.
+      if (watched.polls.some((poll) => poll.isIdle)) return "live";
       const isSlow = usual >= 10 && (progress(watched) ?? usual) < usual / 2;
       const isAwaited = watched.polls.filter((poll) => poll.isAwaited).length >= AWAITED_POLLS;
       return isSlow || isAwaited ? "straggling" : "live";
@@ -85,18 +87,20 @@ class JobWatch {
     const previous = this.#workers;
     const stepTimes = [];
     this.#workers = new Map();
-    for (const { rank, clock } of live) {
+    for (const { rank, clock, ready_lag } of live) {
       let watched = previous.get(rank);
       // A restore moves clocks back.
       if (!watched || clock < watched.polls.at(-1).clock) {
-        watched = { movedAt: now, polls: [] };
+        watched = { movedAt: now, excusedAt: now, polls: [] };
       } else if (clock > watched.polls.at(-1).clock) {
         stepTimes.push(now - watched.movedAt);
         watched.movedAt = now;
       }
       if (isQuiet) watched.movedAt = now;
+      const isIdle = ready_lag === 0;
+      if (isIdle && !waiters.has(rank)) watched.excusedAt = now;
       const isAwaited = waiters.has(rank) && waiters.get(rank) * 2 >= live.length - 1;
-      watched.polls = [...watched.polls, { clock, isAwaited }].slice(-WINDOW_POLLS);
+      watched.polls = [...watched.polls, { clock, isAwaited, isIdle }].slice(-WINDOW_POLLS);
       this.#workers.set(rank, watched);
     }
     if (stepTimes.length > 0) this.#stepTimes = [...this.#stepTimes, median(stepTimes)].slice(-WINDOW_POLLS);
