@@ -16,8 +16,26 @@ from hatchling.builders.hooks.plugin import interface  # type: ignore[import-not
 PROGRAMS = ("evershard", "evershardctl", "evershard-doctor", "evershard-chaos")
 # scripts/build.sh names further packages. A separate cargo command would select other features and recompile.
 PACKAGES = (*PROGRAMS, "evershard-python", *os.environ.get("EVERSHARD_WHEEL_ALSO", "").split())
+# A profile of Cargo.toml. scripts/build.sh chooses `release`.
+PROFILE = os.environ.get("EVERSHARD_WHEEL_PROFILE") or "pip"
 MODULE = "evershard/_evershard.abi3.so"
 NOTICES = "THIRD-PARTY-NOTICES"
+
+
+def rocksdb_variables(root: Path) -> dict[str, str]:
+    """Provides RocksDB, and returns the variables that make cargo link it."""
+    source = os.environ.get("EVERSHARD_WHEEL_ROCKSDB") or "source"
+    if source == "source":
+        directory = subprocess.check_output(["bash", "scripts/rocksdb.sh"], cwd=root, text=True).strip()
+        return {"ROCKSDB_LIB_DIR": directory, "ROCKSDB_STATIC": "1"}
+    if source != "conda-forge":
+        sys.exit(f"EVERSHARD_WHEEL_ROCKSDB is 'source' or 'conda-forge', not {source!r}.")
+    if not shutil.which("micromamba"):
+        sys.exit("EVERSHARD_WHEEL_ROCKSDB=conda-forge needs micromamba on the PATH.")
+    command = ["bash", "-c", "source scripts/common.sh && conda_rocksdb"]
+    directory = subprocess.check_output(command, cwd=root, text=True).strip()
+    flags = f"{os.environ.get('RUSTFLAGS', '')} -Clink-arg=-Wl,-rpath,{directory}"
+    return {"ROCKSDB_LIB_DIR": directory, "RUSTFLAGS": flags}
 
 
 def compile_release(root: Path) -> Path:
@@ -31,13 +49,12 @@ def compile_release(root: Path) -> Path:
     env = {**os.environ, "CARGO_TARGET_DIR": str(target), "PYO3_NO_PYTHON": "1"}
     try:
         if not env.get("ROCKSDB_LIB_DIR"):
-            rocksdb = subprocess.check_output(["bash", "scripts/rocksdb.sh"], cwd=root, text=True)
-            env.update(ROCKSDB_LIB_DIR=rocksdb.strip(), ROCKSDB_STATIC="1")
+            env.update(rocksdb_variables(root))
         packages = [word for name in PACKAGES for word in ("-p", name)]
-        subprocess.check_call(["cargo", "build", "--release", "--locked", *packages], cwd=root, env=env)
+        subprocess.check_call(["cargo", "build", "--profile", PROFILE, "--locked", *packages], cwd=root, env=env)
     except subprocess.CalledProcessError as error:
         sys.exit(f"`{' '.join(error.cmd)}` failed; see above.")
-    return target / "release"
+    return target / PROFILE
 
 
 class CargoHook(interface.BuildHookInterface):  # type: ignore[misc, type-arg, unused-ignore]

@@ -16,7 +16,8 @@ use_static_rocksdb
 say "building the binaries and the wheel (release)"
 rm -rf "$VENV/wheel"
 # python/hatch_build.py runs cargo. The wheel gets stripped copies; those in bin/ keep their symbols.
-EVERSHARD_WHEEL_ALSO=evershard-bench "$VENV/bin/python" -m hatchling build --target wheel --directory "$VENV/wheel"
+EVERSHARD_WHEEL_PROFILE=release EVERSHARD_WHEEL_ALSO=evershard-bench \
+    "$VENV/bin/python" -m hatchling build --target wheel --directory "$VENV/wheel"
 mkdir -p bin
 for binary in evershard evershardctl evershard-doctor evershard-bench evershard-chaos; do
     built="$CARGO_TARGET_DIR/release/$binary"

@@ -52,13 +52,18 @@ use_portable_toolchain() {
     PORTABLE_TAG="manylinux_2_28_$machine"
 }
 
-# For development builds: conda-forge's build of the version in Cargo.lock, unless ROCKSDB_STATIC is set.
-use_rocksdb() {
+# Prints the directory of conda-forge's shared RocksDB, in the version of Cargo.lock.
+conda_rocksdb() {
     local version prefix
     version="$(sed -n '/^name = "librocksdb-sys"/{n;s/.*+\(.*\)"/\1/p}' Cargo.lock)"
-    if [ -z "${ROCKSDB_STATIC:-}" ] &&
-        prefix="$(conda_environment "rocksdb-$version" "25 MB" "rocksdb=$version=*_default")"; then
-        export ROCKSDB_LIB_DIR="$prefix/lib" RUSTFLAGS="${RUSTFLAGS:-} -Clink-arg=-Wl,-rpath,$prefix/lib"
+    prefix="$(conda_environment "rocksdb-$version" "25 MB" "rocksdb=$version=*_default")" && echo "$prefix/lib"
+}
+
+# For development builds: conda-forge's RocksDB, unless ROCKSDB_STATIC is set.
+use_rocksdb() {
+    local directory
+    if [ -z "${ROCKSDB_STATIC:-}" ] && directory="$(conda_rocksdb)"; then
+        export ROCKSDB_LIB_DIR="$directory" RUSTFLAGS="${RUSTFLAGS:-} -Clink-arg=-Wl,-rpath,$directory"
     else
         use_static_rocksdb
     fi
