@@ -222,7 +222,7 @@ VERDICTS = {
     "quiet stream": (lambda t: job(3, 3, lags=[0, 0]), HEALTHY, None),
     "events that are held back": (lambda t: job(3, lags=[0], stream_lag=9), HEALTHY, None),
     "ASP worker without events": (lambda t: job(9 * t, 3, 9 * t, lags=[9, 9 * (t > 55), 9]), HEALTHY, None),
-    "ASP worker with events": (lambda t: job(t, 3, t, lags=[9, 9 * (t > 20), 9]), DEGRADED, "job “j”: worker 1 stalled"),
+    "hung ASP worker": (lambda t: job(t, 3, t, lags=[9, 9 * (t > 20), 9]), DEGRADED, "job “j”: worker 1 stalled"),
     "BSP worker without events": (lambda t: job(t, t, t, waits=[2], lags=[9, 9, 0]), HEALTHY, None),
     "events after a quiet period": (lambda t: job(3, lags=[9 * (t > 50)]), HEALTHY, None),
     "stalled stream": (lambda t: job(3, lags=[9 * (t > 20)]), STOPPED, "job “j”: no step for 40 s"),
