@@ -3,14 +3,17 @@
 Each archive in released/ holds the data directories of three nodes killed with SIGKILL, a base and an incremental
 checkpoint, and the values that the release computed. That of 0.1.0 also has a log archive and row counts. That of
 0.1.1 has neither, but a shard was split between its checkpoints. That of 0.2.0 has both, and a second namespace.
+That of 0.3.0 adds a job that trains on a stream, with the local state of `est.resume`.
 
-To record a release as 0.2.0 was recorded, use its own build, never a later one:
+To record a release as 0.3.0 was recorded, use its own build, never a later one:
 
     release=$EVERSHARD_CACHE/release-COMMIT    # built by scripts/test-upgrade.sh
     PYTHONPATH=$release EVERSHARD_BIN=$release/bin/evershard python python/tests/test_released_data.py VERSION
 """
 
+import itertools
 import json
+import lzma
 import subprocess
 import sys
 import tarfile
@@ -20,12 +23,14 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+import torch
 
 import evershard as es
+import evershard.torch as est
 
 FIXTURES = Path(__file__).parent / "released"
 # Data directories store the nodes' addresses, so only one test can open them at a time. No other test uses these ports.
-BASE_PORT = 19100  # The nodes of 0.1.0 start at 19700, and those of 0.1.1 at 19400.
+BASE_PORT = 18800  # The nodes of earlier releases start at 19100, 19400 and 19700.
 FLAGS = ["--log-segment-bytes", str(1 << 20)]
 IDS = np.array([0, 2**64 - 1, *range(1, 200)], np.uint64)
 TABLES = {
@@ -65,9 +70,62 @@ def train_namespace(cluster):
         return table.pull(IDS).view(np.uint32)
 
 
-@pytest.fixture(params=["0.1.0", "0.1.1", "0.2.0"])
+class Numbers:
+    """A stream and its reader. Event n is at offset n."""
+
+    identity = "numbers"
+
+    def open(self):
+        self.offsets = {}
+        return self
+
+    def partitions(self):
+        return {"all": (0, 100)}
+
+    def assign(self, offsets):
+        self.offsets = dict(offsets)
+
+    def read(self, count):
+        events = list(range(self.offsets.get("all", 100), 100)[:count])
+        if events:
+            self.offsets["all"] += len(events)
+        return events, dict(self.offsets)
+
+    def close(self):
+        pass
+
+
+def train_online(cluster):
+    """Takes two steps on the stream. Returns the first step, a local weight and its momentum, and a table's rows."""
+    layer = torch.nn.Linear(1, 1, bias=False)
+    torch.nn.init.zeros_(layer.weight)
+    optimizer = torch.optim.SGD(layer.parameters(), lr=1.0, momentum=0.5)
+    table = cluster.create_table("events", 1, es.SGD(lr=1.0), es.Zeros())
+    # The directory is empty, so the state comes from the cluster.
+    with tempfile.TemporaryDirectory() as copies, cluster.job("online", workers=1, staleness=0).worker(0) as worker:
+        first = est.resume(worker, layer, optimizer, directory=copies)
+        for events in itertools.islice(es.Stream(Numbers(), 2).batches(worker), 2):
+            worker.push(table, events, -np.ones((2, 1)))
+            layer.weight.grad = torch.full((1, 1), float(sum(events)))
+            optimizer.step()
+            worker.tick()
+    momentum = optimizer.state[layer.weight]["momentum_buffer"]
+    return first, layer.weight.item(), momentum.item(), table.pull(np.arange(14)).ravel().tolist()
+
+
+def assert_continues_online(cluster):
+    weight = momentum = 0.0
+    for step in range(6):
+        momentum = momentum / 2 + 4 * step + 1
+        weight -= momentum
+    assert train_online(cluster) == (4, weight, momentum, [1] * 12 + [0] * 2)
+
+
+@pytest.fixture(params=["0.1.0", "0.1.1", "0.2.0", "0.3.0"])
 def released(request, binary, tmp_path):
-    subprocess.run(["tar", "-xf", FIXTURES / f"{request.param}.tar.xz", "-C", tmp_path], check=True)
+    # A minimal Debian has no xz program.
+    archive = lzma.decompress((FIXTURES / f"{request.param}.tar.xz").read_bytes())
+    subprocess.run(["tar", "-x", "-C", tmp_path], input=archive, check=True)
     return tmp_path
 
 
@@ -92,7 +150,16 @@ def test_an_incremental_checkpoint(released):
         assert_continues(cluster, released)
 
 
-@pytest.mark.parametrize("released", ["0.1.0", "0.2.0"], indirect=True)
+@pytest.mark.parametrize("released", ["0.3.0"], indirect=True)
+def test_local_state_and_stream_offsets(released):
+    with es.local(dir=released / "cluster", server_args=FLAGS) as cluster:
+        assert_continues_online(cluster)
+    with es.local(1, 3, server_args=FLAGS) as cluster:
+        cluster.restore((released / "checkpoints").as_uri(), "increment")
+        assert_continues_online(cluster)
+
+
+@pytest.mark.parametrize("released", ["0.1.0", "0.2.0", "0.3.0"], indirect=True)
 def test_a_base_checkpoint_and_the_log_archive(binary, released):
     with es.local(1, 2, server_args=FLAGS) as cluster:
         checkpoints = (released / "checkpoints").as_uri()
@@ -111,6 +178,7 @@ def record(work, version):
             cluster.create_table(name, dim=4, **definition)
         cluster.create_tensor("dense", (5, 4), optimizer=es.SGD(lr=0.1, momentum=0.9))
         train(cluster, 3)
+        train_online(cluster)
         cluster.checkpoint(checkpoints, "base")
         time.sleep(12)  # Every replica flushes. After the restart none does, so the changes stay in the log.
     with es.local(dir=work / "cluster", server_args=[*flags, "--flush-interval-ms", "3600000"]) as cluster:
@@ -118,6 +186,7 @@ def record(work, version):
         cluster.table("adam").push(IDS[20:30], np.ones((10, 4)), encoding="bf16")
         np.save(work / "stored.npy", train(cluster, 2))
         train_namespace(cluster)
+        train_online(cluster)
         time.sleep(2)  # For the archive.
         for node in (1, 2, 3):
             cluster.kill_node(node)
@@ -136,6 +205,7 @@ def record(work, version):
             cluster.checkpoint(checkpoints, "increment")
             np.save(work / "continued.npy", train(cluster, 3))
             np.save(work / "namespace.npy", train_namespace(cluster))
+            assert_continues_online(cluster)
         for name in ("checkpoints", "stored.npy", "continued.npy", "namespace.npy"):
             archive.add(work / name, name)
 
