@@ -133,6 +133,6 @@ def summary(results: dict[str, list[tuple[float, float]]]) -> str:
 def run(sizes: Sequence[int], steps: int) -> None:
     cases = [PEER, *MODES]
     if not importlib.util.find_spec("torchrec"):
-        print(f"skipping {cases.pop(0)}: see docs/guide/pytorch.md for its installation")
+        print(f"skipping {cases.pop(0)}: {report.INSTALL_PEERS}")
     capped = [min(size, ROWS_MAX) for size in sizes]
     print(summary({case: [measure(case, capped, steps, ranks) for ranks in (FEW, MANY)] for case in cases}))

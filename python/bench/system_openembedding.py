@@ -15,13 +15,11 @@ from multiprocessing.connection import Connection
 from typing import Any
 
 import numpy as np
+import report
 import runner
 from workload import LEARNING_RATE, Workload
 
-INSTALL = (
-    "run `pip install wheel && pip download --no-deps --no-binary :all: --no-build-isolation openembedding`, "
-    "unpack the archive, and set OPENEMBEDDING_LIB to the libcexb_pack.so in it"
-)
+INSTALL = f"OPENEMBEDDING_LIB names no file; {report.INSTALL_PEERS}"
 HOST = b"127.0.0.1"
 
 

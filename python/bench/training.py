@@ -1,7 +1,7 @@
 """Step time of a click model with 26 tables, beside FBGEMM and TorchRec: `make bench-training`.
 
-A sleep stands for the accelerator. The peers run in the worker's process and are neither replicated nor durable; they
-need `pip install fbgemm-gpu-cpu torchrec`. Evershard has three replicas with fsync.
+A sleep stands for the accelerator. The peers run in the worker's process and are neither replicated nor durable;
+docs/reference/performance.md says how to install them. Evershard has three replicas with fsync.
 
 `--device` puts the converted model on a real accelerator. The ids stay on the host, and the peers on the CPU.
 
@@ -151,10 +151,12 @@ def speed(args: cli.Args) -> None:
         peer = measure(fused_kernel(), loader, [], [], args)
         rows.append(["FBGEMM", *(f"{one:.1f}" for one in peer[:3]), "", "", ""])
     else:
-        print("skipping the peer: pip install fbgemm-gpu-cpu")
+        print(f"skipping FBGEMM: {report.INSTALL_PEERS}")
     if peer is not None and importlib.util.find_spec("torchrec"):
         run = torchrec_step(loader, args)
         rows.append(["TorchRec", *(f"{one:.1f}" for one in run[:3]), "", f"{peer.step / run.step:.2f}", ""])
+    else:
+        print(f"skipping TorchRec: {report.INSTALL_PEERS}")
     for case, loop in LOOPS.items():
         with system.local(3) as cluster:
             run = train(converted(cluster, args), cluster, loop, loader, args)
