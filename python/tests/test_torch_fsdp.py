@@ -14,7 +14,6 @@ from torch_models import ADAGRAD, Net, adagrad, batch
 
 import evershard as es
 import evershard.torch as est
-from evershard._torch.reach import tensors_of
 
 STEPS = 4
 
@@ -57,8 +56,6 @@ def train(cluster, name, directory, rank, stop, distributed, foreach):
         optimizer = est.Optimizer(model, worker, local=adagrad(model), distributed=distributed)
         start = est.resume(worker, model, optimizer, directory=directory)
         for ids in est.pipeline(model, [batch(2 * step + rank) for step in range(start, stop)]):
-            # FSDP2 moves the ids, and its hooks must not cost a read of them for each table.
-            assert tensors_of(model, (ids,)) is not None
             model(ids).backward()
             norms.append(nn.utils.clip_grad_norm_(model.parameters(), 0.2, foreach=foreach).full_tensor())
             optimizer.step()

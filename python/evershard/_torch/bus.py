@@ -12,16 +12,8 @@ from typing import Any
 import numpy as np
 import torch
 
-from evershard._step.threads import Local
-
 #: Vectorized kernels need aligned operands.
 _ALIGNMENT = 64
-_CHANGED = (
-    "ids on the device changed while forward() was running, by a write from outside it, so a lookup used their old "
-    "values: finish the writes of other threads and streams before the call, or pass it a clone() of the ids"
-)
-#: For each device, flags on it that the next `Download` reads.
-_unchecked = Local(flags=dict)
 
 
 def module_of(device: torch.device) -> Any:
@@ -87,13 +79,9 @@ class Download:
         #: The positions of those that are copied.
         self.copied = [at for at, tensor in enumerate(tensors) if not tensor.is_cpu]
         self._events: list[Any] = []
-        self._flags: list[torch.Tensor] = []
         for device in {tensors[at].device for at in self.copied}:
             places = [at for at in self.copied if tensors[at].device == device]
-            flags = _unchecked.flags.pop(device, [])
-            arriving = self._start([*(tensors[at] for at in places), *([torch.stack(flags)] if flags else [])], device)
-            self._flags += arriving[len(places) :]
-            for at, tensor in zip(places, arriving):
+            for at, tensor in zip(places, self._start([tensors[at] for at in places], device)):
                 self._tensors[at] = tensor
 
     def result(self) -> list[torch.Tensor]:
@@ -101,8 +89,6 @@ class Download:
         for event in self._events:
             event.synchronize()
         self._events = []
-        if any(flags.any() for flags in self._flags):
-            raise RuntimeError(_CHANGED)
         return self._tensors
 
     def _start(self, tensors: list[torch.Tensor], device: torch.device) -> list[torch.Tensor]:
@@ -137,14 +123,3 @@ def _recorded(device: torch.device) -> Any:
 def download(tensors: Sequence[torch.Tensor]) -> list[torch.Tensor]:
     """The tensors on the host."""
     return Download(tensors).result()
-
-
-def require_unchanged(tensor: torch.Tensor, earlier: torch.Tensor) -> None:
-    """Compares two tensors on their device, without a wait. If they differ, the next `Download` from it raises."""
-    _unchecked.flags.setdefault(tensor.device, []).append((tensor != earlier).any())
-
-
-def check_unchanged() -> None:
-    """Waits for the comparisons of `require_unchanged` that no `Download` has read."""
-    if _unchecked.flags:
-        download([flags[0] for flags in _unchecked.flags.values()])

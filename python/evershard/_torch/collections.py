@@ -8,9 +8,9 @@ import numpy as np
 import torch
 import torchrec  # type: ignore
 
+from evershard._torch.bus import download
 from evershard._torch.convert import move
 from evershard._torch.exchange import eager, run
-from evershard._torch.host_copies import on_host
 from evershard._torch.modules import requests_for
 from evershard._torch.rows import ids_of
 from evershard.timing import Span
@@ -46,7 +46,7 @@ class EmbeddingBagCollection(torchrec.EmbeddingBagCollection):
 
     @eager
     def forward(self, features: Any) -> Any:
-        values, offsets = (ids_of(one)[0] for one in on_host([features.values(), features.offsets()]))
+        values, offsets = (ids_of(one)[0] for one in download([features.values(), features.offsets()]))
         positions = {key: at for at, key in enumerate(features.keys())}
         bounds = np.cumsum([0, *features.stride_per_key()])
         lookups, training, names = [], [], []

@@ -19,7 +19,7 @@ import numpy as np
 import torch
 from torch import nn
 
-from evershard._torch import compiled_layers, host_copies, reach
+from evershard._torch import compiled_layers
 from evershard._torch.ahead import (
     batch_prediction,
     claim,
@@ -71,14 +71,6 @@ class _State(threading.local):
 _state = _State()
 
 
-class _DeviceUse:
-    """What a module's calls have shown about their inputs and its device."""
-
-    def __init__(self) -> None:
-        self.has_ids = False
-        self.operands: list[Path] = []
-
-
 class Lookahead:
     """Replaces the ``forward`` attribute of a module that contains several tables.
 
@@ -89,14 +81,16 @@ class Lookahead:
     has_exposed_layers = False
 
     def __init__(self, module: nn.Module, known: list[tuple]):
-        self.module, self.plan, self.device_use = module, Plan(known), _DeviceUse()
+        self.module, self.plan = module, Plan(known)
+        #: The inputs that the last call used as offsets or weights on a device.
+        self.operands: list[Path] = []
 
     def __getstate__(self) -> dict[str, Any]:
         """A copy learns its own plan."""
-        return {**vars(self), "plan": [], "device_use": None, "has_exposed_layers": False}
+        return {**vars(self), "plan": [], "operands": [], "has_exposed_layers": False}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
-        vars(self).update(state, plan=Plan(), device_use=_DeviceUse())
+        vars(self).update(state, plan=Plan(), operands=[])
 
     @property
     def __wrapped__(self) -> Any:
@@ -172,7 +166,7 @@ def on_device(tensor: Any, device: torch.device) -> torch.Tensor | None:
         return None
     if _state.operands is None:
         owner, prediction = _state.calls[0]
-        _state.operands = Operands(prediction.inputs, owner.device_use.operands, device)
+        _state.operands = Operands(prediction.inputs, owner.operands, device)
     return _state.operands.find(tensor, device)
 
 
@@ -201,8 +195,6 @@ def _depth(owner: Lookahead) -> int:
 @eager
 def _enter(owner: Lookahead, arguments: tuple) -> None:
     with Span("lookup"):
-        if not _state.calls:
-            host_copies.begin_call(reach.tensors_of(owner.module, arguments) if owner.device_use.has_ids else None)
         prediction = Prediction(arguments, owner.plan, batch_prediction())
         _state.calls.append((owner, prediction))
         expected, pulled = prediction.expected(), _state.pulled
@@ -214,7 +206,7 @@ def _leave(caller: Lookahead, depth: int) -> None:
     for owner, prediction in _state.calls[depth:]:
         owner.plan.update(prediction)
     if not depth and _state.operands is not None:
-        caller.device_use.operands, _state.operands = _state.operands.used, None
+        caller.operands, _state.operands = _state.operands.used, None
     del _state.calls[depth:]
     if not depth:
         _state.pulled.clear()
@@ -222,7 +214,6 @@ def _leave(caller: Lookahead, depth: int) -> None:
         _state.modules.clear()
         has_unused = bool(_state.unused)
         _state.unused.clear()
-        caller.device_use.has_ids |= host_copies.end_call()
         if has_unused:
             start_upcoming()
 

@@ -13,10 +13,10 @@ from torch.nn import functional
 
 from evershard._torch.accumulate import Accumulating
 from evershard._torch.ahead import distinct
+from evershard._torch.bus import download
 from evershard._torch.compat import private
 from evershard._torch.dense import DenseParameters
 from evershard._torch.exchange import Request, eager, pull, run
-from evershard._torch.host_copies import on_host
 from evershard._torch.lookahead import lookup, on_device, take_prepared
 from evershard._torch.member import NO_CONTEXT
 from evershard._torch.pooling import Distinct
@@ -299,7 +299,7 @@ def requests_for(lookups: Sequence[tuple[Any, tuple]]) -> list[Request]:
     """A request for each module and its arguments."""
     ids = [arguments[0] for _, arguments in lookups if arguments and type(arguments[0]) is torch.Tensor]
     if not all(one.is_cpu for one in ids):
-        read = dict(zip(map(id, ids), on_host(ids)))
+        read = dict(zip(map(id, ids), download(ids)))
         lookups = [(module, (*(read.get(id(one), one) for one in given[:1]), *given[1:])) for module, given in lookups]
     plans = [(module, *module._plan(*arguments)) for module, arguments in lookups]
     found = distinct([plan[:2] for plan in plans])

@@ -22,7 +22,7 @@ from evershard.errors import InvalidArgument, ModelWarning, UnknownTable
 from evershard.table import _checked_bound
 from evershard._torch.exchange import Request
 from evershard._torch.handle import Handle
-from evershard._torch.host_copies import on_host
+from evershard._torch.bus import download
 from evershard._torch.member import NO_CONTEXT, Member
 from evershard._torch.pooling import Distinct, Pooling
 from evershard._torch.upload import as_stored, refuse_sharded, upload_rows
@@ -76,7 +76,7 @@ def ids_of(ids: Any) -> Tuple[np.ndarray, Tuple[int, ...]]:
         return array.ravel(), array.shape
     if torch.jit.is_tracing() or isinstance(ids, fx.Proxy) or type(ids).__name__ in ("FakeTensor", "FunctionalTensor"):
         raise RuntimeError(_NO_TRACING)
-    array = on_host([ids])[0].detach().numpy() if isinstance(ids, torch.Tensor) else np.asarray(ids)
+    array = download([ids])[0].detach().numpy() if isinstance(ids, torch.Tensor) else np.asarray(ids)
     if array.dtype.kind not in "iu" and array.size:
         raise TypeError(f"ids must be integers, not {array.dtype}")
     if array.dtype == np.uint64:

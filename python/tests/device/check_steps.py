@@ -15,7 +15,7 @@ from torch_models import ADAGRAD, DIM, ROWS, on_ranks
 
 import evershard as es
 import evershard.torch as est
-from evershard._torch import ahead, reach
+from evershard._torch import ahead
 
 STEPS = 5
 counted = pytest.mark.skipif(traffic is None, reason="only the simulated device counts its copies")
@@ -30,6 +30,7 @@ class Clicks(nn.Module):
         self.head = nn.Linear(DIM * (tables + 1), 1)
 
     def forward(self, ids):
+        ids = ids.cpu()
         rows = [table(ids[:, column]) for column, table in enumerate(self.tables)]
         return self.head(torch.cat([*rows, self.history(ids)], 1)).square().mean()
 
@@ -100,7 +101,7 @@ def test_a_step_has_the_cpus_result_and_little_traffic(small, name, tmp_path, op
 
 
 @counted
-def test_ids_in_separate_tensors_share_one_copy(small, name):
+def test_ids_on_the_device_take_a_wait_for_each_lookup_or_group(small, name):
     class Fields(Clicks):
         def forward(self, fields):
             return sum(table(fields[at]).sum() for at, table in enumerate(self.tables))
@@ -112,7 +113,8 @@ def test_ids_in_separate_tensors_share_one_copy(small, name):
         fields = {at: column.contiguous().to(DEVICE, torch.int32 if at else None) for at, column in enumerate(ids.T)}
         traffic.clear()
         model(fields).backward()
-    assert traffic == {"up": 1, "down": 3, "waits": 3}
+    # The prediction, five lookups and the gradients.
+    assert traffic == {"up": 1, "down": 7, "waits": 7}
     traffic.clear()
     sum(one.sum() for one in group({str(at): (ids, [0, 3]) for at, ids in fields.items()}).values()).backward()
     assert traffic == {"up": 1, "down": 2, "waits": 2}
@@ -243,14 +245,10 @@ def test_a_kernel_that_has_only_the_address_of_the_ids_counts(small, name):
     assert_equal(new, torch.cat([old[:3], ours(torch.zeros_like(ids))[3:]]))
 
 
-def test_a_write_that_the_call_cannot_foresee_raises_instead_of_giving_old_rows(small, name, monkeypatch):
-    """As a write of another thread would."""
-    monkeypatch.setattr(reach, "tensors_of", lambda module, arguments: [])
+def test_a_write_by_another_thread_counts(small, name):
     _, compare = changing(small, name)
-    compare()
-    with pytest.raises(RuntimeError, match="changed while forward"):
-        compare(between=write_to_storage)
-    compare()
+    for writes in ({}, {}, {"between": lambda ids: on_ranks(1, lambda _: write_to_storage(ids))}):
+        compare(**writes)
 
 
 @pytest.mark.parametrize("write", [lambda factor: factor.data.add_(1), write_to_storage])

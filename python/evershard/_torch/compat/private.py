@@ -14,7 +14,6 @@ import torch
 import torch.distributed as dist
 from torch import nn
 from torch.autograd import Variable
-from torch.utils import _python_dispatch
 from torch.utils._mode_utils import no_dispatch as no_dispatch
 from torch.utils._pytree import tree_unflatten as tree_unflatten
 from torch.utils.data import DataLoader
@@ -60,9 +59,6 @@ storage_users: Callable[[int], int] | None = getattr(torch._C, "_storage_Use_Cou
 UNSCALE = "_amp_foreach_non_finite_check_and_unscale_"
 FOREACH_NORM = "_foreach_norm"
 WITHOUT_VALUES = ("_is_view", "_has_compatible_shallow_copy_type")
-#: The modules of the methods of tensors that are written in Python, and of the native functions that ``torch`` lacks.
-TENSOR_METHODS = ("torch._tensor.",)
-NATIVE_OPERATIONS = ("torch._C._nn", "torch._C._linalg", "torch._C._special", "torch._C._fft")
 
 
 def storage_addresses(tensors: Iterable[torch.Tensor]) -> list[int]:
@@ -128,22 +124,6 @@ COMPILED = "_orig_mod"
 WRAPPED = (COMPILED, "_checkpoint_wrapped_module", "_fsdp_wrapped_module")
 #: The state of a copy must not call the original's compiled code.
 NOT_COMPILED = {"_compiled_call_impl": None}
-
-
-def used_by_call(module: nn.Module) -> list[Any]:
-    """What PyTorch's own code may use in a module's call: children, buffers, hooks and activation functions."""
-    own = vars(module)
-    functions = [value for name, value in own.items() if name[0] != "_" and callable(value)]
-    stores = ("_modules", "_buffers", "_forward_pre_hooks", "_forward_hooks")
-    return functions + [value for store in stores for value in own[store].values()]
-
-
-def ambient_code() -> list[Any]:
-    """The hooks of all modules, and the modes that see each operation, except for that of a default device."""
-    modules = nn.modules.module
-    modes = [*torch.overrides._get_current_function_mode_stack(), *_python_dispatch._get_current_dispatch_mode_stack()]
-    hooks = [*modules._global_forward_pre_hooks.values(), *modules._global_forward_hooks.values()]
-    return hooks + [mode for mode in modes if type(mode).__module__ != "torch.utils._device"]
 
 
 class OwnWeights(nn.Module):
