@@ -210,9 +210,9 @@ def test_pytorch_has_each_private_name():
             names = {getattr(node, "attr", None) or getattr(node, "value", None) for node in nodes}
             own = {node.attr for node in nodes if isinstance(node, ast.Attribute) and ast.unparse(node.value) == "self"}
             used |= set(filter(is_private, names - own))
-    root, known = Path(torch.__file__).parent, set(pytorch_names())
+    root, known = Path(torch.__file__).parent, {*pytorch_names(), table.PATCHES["dispatch"].attribute}
     paths = ["_dynamo/eval_frame.py", "distributed/algorithms/_checkpoint/checkpoint_wrapper.py", "_ops.py"]
-    for path in (*paths, "overrides.py", "utils/_python_dispatch.py"):
+    for path in (*paths, "nn/utils/clip_grad.py"):
         known.update(re.findall(r"\w+", (root / path).read_text(encoding="utf-8")))
     for path in (root / "distributed/fsdp").glob("*.py"):
         known.update(re.findall(r"\w+", path.read_text(encoding="utf-8")))

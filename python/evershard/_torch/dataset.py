@@ -7,7 +7,6 @@ here, and runs the lanes (_data/partition_lane.py) in a second ``DataLoader`` wi
 from __future__ import annotations
 
 import functools
-import sys
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any, NoReturn
 
@@ -125,17 +124,22 @@ def _run(loader: DataLoader, requests: Iterator[Request]) -> Iterator[Reply]:
             private.stop_workers(replies)
 
 
+def _refuse_dispatch(original: Any, dispatcher: Any, *args: Any, **kwargs: Any) -> Any:
+    if isinstance(dispatcher.dataset, PartitionDataset) and dispatcher.state.num_processes > 1:
+        raise RuntimeError(
+            "accelerate would send rank 0's leased batches to all ranks, but each rank leases its own: "
+            "do not pass this loader to accelerator.prepare()"
+        )
+    return original(dispatcher, *args, **kwargs)
+
+
 def _iterate(original: Any, loader: DataLoader) -> Any:
     dataset = loader.dataset
     if isinstance(dataset, PartitionDataset):
         if dataset._data._lookahead and (loader.batch_size or 1) > 1:
             raise RuntimeError(f"this DataLoader would join several leased batches: {_USE_DIRECTLY}")
-        caller: Any = sys._getframe(2).f_locals.get("self")
-        if type(caller).__name__ == "DataLoaderDispatcher" and caller.state.num_processes > 1:
-            raise RuntimeError(
-                "accelerate would send rank 0's leased batches to all ranks, but each rank leases its own: "
-                "do not pass this loader to accelerator.prepare()"
-            )
+        # accelerate may be imported late. Its dispatcher gets here before it fetches a batch.
+        table.wrap("dispatch", _refuse_dispatch)
         is_plain = private.has_plain_iterator(loader) and loader.batch_size is None
         if is_plain and type(dataset).__iter__ is PartitionDataset.__iter__:
             return dataset._batches(Lanes(functools.partial(_run, loader), loader.num_workers))

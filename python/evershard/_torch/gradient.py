@@ -7,15 +7,16 @@ The rows stay on the host. The gradient reports the model's device, and so do th
 from __future__ import annotations
 
 import functools
+from contextvars import ContextVar
 from typing import Any
 
 import numpy as np
 import torch
 
-from evershard._step.threads import Local, Task
+from evershard._step.threads import Task
 from evershard._torch.accumulate import _added
 from evershard._torch.bus import download
-from evershard._torch.compat.private import FOREACH_NORM, UNSCALE, is_clipping, is_dtensor
+from evershard._torch.compat.private import FOREACH_NORM, UNSCALE, is_compiling, is_dtensor
 from evershard._torch.occurrences import Occurrences
 from evershard._torch.remote import Remote, Source, View, find, names, replace
 
@@ -241,13 +242,23 @@ class Gradient(View):
         return super().operate(func, name, args, kwargs)
 
 
-#: The scalars of clipping's last operation, and their values on the host by their ids.
-_clipping = Local(last=dict)
+#: While clipping runs: the scalars of its last operation, and their values on the host by their ids.
+_clipping: ContextVar[dict] = ContextVar("clipping")
+
+
+def clip_with_one_read(original: Any, *args: Any, **kwargs: Any) -> Any:
+    """Wraps clipping, which scales all tables by one factor that nothing else can reach. Other scalars may change."""
+    if is_compiling():
+        return original(*args, **kwargs)
+    token = _clipping.set({})
+    try:
+        return original(*args, **kwargs)
+    finally:
+        _clipping.reset(token)
 
 
 def _read(scalars: list[torch.Tensor]) -> dict[int, torch.Tensor]:
-    """Clipping goes through the tables with one factor, which nothing else can reach. Other scalars may change."""
-    last = _clipping.last if is_clipping() else {}
+    last = _clipping.get({})
     if list(last.get("values", ())) != list(map(id, scalars)):
         values = download([one.full_tensor() if is_dtensor(one) else one for one in scalars])
         last.update(scalars=scalars, values=dict(zip(map(id, scalars), values)))

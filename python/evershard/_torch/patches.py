@@ -15,6 +15,7 @@ from evershard._torch.compat import private
 from evershard._torch.compat import table as patch_table
 from evershard._torch.dense_layer import layers_of
 from evershard._torch.exchange import loss_scaling
+from evershard._torch.gradient import clip_with_one_read
 from evershard._torch.members import find_members
 from evershard._torch.optimizer import Optimizer
 from evershard._torch.remote import REMEDY, Remote
@@ -31,6 +32,8 @@ def install() -> None:
         return
     wrappers: dict[str, Any] = {
         "scale loss": _record_scale,
+        "clip": clip_with_one_read,
+        "clip by norm": clip_with_one_read,
         "add group": _add_local_parameters,
         "load optimizer": _load_plain_state,
         "step scheduler": _step_all_groups,

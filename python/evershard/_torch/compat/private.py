@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextvars
-import inspect
 import operator
 import sys
 from collections import OrderedDict
@@ -21,6 +20,7 @@ from torch.utils.data import DataLoader
 #: The names with a fallback, each with a version of PyTorch from which on it must exist.
 SINCE = {
     "_checkpoint_wrapped_module": (2, 0),
+    "_clip_grads_with_norm_": (2, 6),
     "_compiled_call_impl": (2, 1),
     "_current_graph_task_id": (2, 0),
     "_disable_dynamo": (2, 1),
@@ -53,6 +53,8 @@ unsafe_view = torch.ops.aten._unsafe_view.default
 unsafe_view = getattr(unsafe_view, "_op", unsafe_view)
 #: Decorates code that ``torch.compile`` must run as it is.
 eager: Callable[[Any], Any] = getattr(torch, "_disable_dynamo", lambda function: function)
+#: True in code that ``torch.compile`` is tracing, from PyTorch 2.3 on.
+is_compiling: Callable[[], bool] = getattr(getattr(torch, "compiler", None), "is_compiling", bool)
 #: How many objects refer to the storage at one of `storage_addresses`. None if PyTorch cannot tell.
 storage_users: Callable[[int], int] | None = getattr(torch._C, "_storage_Use_Count", None)
 #: Private operations that reach ``__torch_function__``.
@@ -63,14 +65,6 @@ WITHOUT_VALUES = ("_is_view", "_has_compatible_shallow_copy_type")
 
 def storage_addresses(tensors: Iterable[torch.Tensor]) -> list[int]:
     return [tensor.untyped_storage()._cdata for tensor in tensors]
-
-
-def is_clipping() -> bool:
-    """Whether this thread is inside ``clip_grad_norm_`` or one of its relatives."""
-    frame = inspect.currentframe()
-    while frame is not None and frame.f_globals is not vars(torch.nn.utils.clip_grad):
-        frame = frame.f_back
-    return frame is not None
 
 
 def is_dtensor(value: Any) -> bool:

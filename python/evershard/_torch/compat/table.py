@@ -1,4 +1,4 @@
-"""The functions of PyTorch that the package wraps, because they have no hooks. Nothing else changes PyTorch.
+"""The functions of PyTorch and accelerate that the package wraps, because they have no hooks.
 
 Each wrapper lives with its topic, and leaves models without weights on a cluster as they were.
 """
@@ -8,6 +8,7 @@ from __future__ import annotations
 import functools
 import importlib
 import re
+import sys
 import warnings
 from collections.abc import Callable
 from typing import Any, NamedTuple
@@ -32,6 +33,8 @@ class Patch(NamedTuple):
 
     @property
     def applies(self) -> bool:
+        if not self.module.startswith("torch"):
+            return self.module in sys.modules
         return self.since <= VERSION and (dist.is_available() or not re.search("distributed|parallel", self.module))
 
     def owner(self) -> Any:
@@ -47,6 +50,9 @@ _DDP = ("torch.nn.parallel", "DistributedDataParallel")
 _SCHEDULERS = "torch.optim.lr_scheduler"
 PATCHES = {
     "scale loss": Patch("torch.amp" if hasattr(torch.amp, "GradScaler") else "torch.cuda.amp", "GradScaler", "scale"),
+    # ``clip_grad_norm_`` calls the first, also in a program that imported it before this package.
+    "clip": Patch("torch.nn.utils.clip_grad", "", "_clip_grads_with_norm_", (2, 6)),
+    "clip by norm": Patch("torch.nn.utils", "", "clip_grads_with_norm_", (2, 6)),
     "add group": Patch("torch.optim", "Optimizer", "add_param_group"),
     "load optimizer": Patch("torch.optim", "Optimizer", "load_state_dict"),
     "step scheduler": Patch(_SCHEDULERS, "LRScheduler _LRScheduler", "step"),
@@ -65,6 +71,7 @@ PATCHES = {
     "iterate loader": Patch("torch.utils.data", "DataLoader", "__iter__"),
     # Installed with the first loop over leased data.
     "backward": Patch("torch.autograd", "", "backward"),
+    "dispatch": Patch("accelerate.data_loader", "DataLoaderDispatcher", "_fetch_batches"),
     # Installed with the first state of a table, because the import is slow.
     "plan load": Patch("torch.distributed.checkpoint.default_planner", "DefaultLoadPlanner", "set_up_planner", (2, 0)),
 }
@@ -82,7 +89,7 @@ def wrap(name: str, wrapper: Callable[..., Any]) -> None:
         owner = patch.owner()
     except (AttributeError, ImportError):
         warnings.warn(
-            f"PyTorch {torch.__version__} lacks {patch.attribute} of {patch.classes or patch.module}, which "
+            f"the installed {patch.module} lacks {patch.attribute} of {patch.classes or patch.module}, which "
             "evershard.torch adapts to weights on a cluster: use a version that the PyTorch guide lists",
             ModelWarning,
             stacklevel=1,
