@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import contextlib
-import gc
 import inspect
 import logging
 import random
 import warnings
-from collections.abc import Iterator
+from collections import deque
+from collections.abc import Iterator, MappingView
+from types import MappingProxyType
 from typing import Any
 
 import numpy as np
@@ -16,11 +17,13 @@ import torch
 
 from evershard._torch.compat import private
 from evershard._torch.compat.preview import NoPreview, is_inert, preview
+from evershard._torch.inputs import attributes_of
 from evershard.errors import PerformanceWarning
 
 #: Of a larger array, evenly spaced elements are compared.
 COMPARED_ELEMENTS_MAX = 1 << 17
 
+_COLLECTIONS: Any = (list, tuple, set, frozenset, deque, MappingView)
 log = logging.getLogger("evershard")
 
 
@@ -142,8 +145,19 @@ def _contents(batch: Any) -> list[Any]:
             if isinstance(value, np.ndarray):
                 stack.extend(value.flat if value.dtype == object else ())
             elif not isinstance(value, (torch.Tensor, Iterator)):
-                stack.extend(value.items() if type(value) is dict else gc.get_referents(value))
+                stack.extend(_parts(value))
     return contents
+
+
+def _parts(value: Any) -> list[Any]:
+    """The items and attributes that a value stores."""
+    # pandas keeps its arrays in native objects.
+    if type(value).__module__.startswith("pandas") and hasattr(value, "to_numpy"):
+        return [value.to_numpy()]
+    parts = list(attributes_of(value).values())
+    if isinstance(value, (dict, MappingProxyType)):
+        return [*parts, *(dict.items(value) if isinstance(value, dict) else value.items())]
+    return [*parts, *value] if isinstance(value, _COLLECTIONS) else parts
 
 
 def _memory(value: Any) -> Any:

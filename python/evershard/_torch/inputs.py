@@ -114,7 +114,7 @@ class Inputs:
                 if type(parent) is dict or isinstance(parent, _SEQUENCES):
                     child = parent[path[-1]]
                 else:
-                    child = (parent if isinstance(parent, Mapping) else _attributes(parent)).get(path[-1])
+                    child = (parent if isinstance(parent, Mapping) else attributes_of(parent)).get(path[-1])
             except Exception:
                 # The inputs have another structure this time.
                 pass
@@ -127,12 +127,12 @@ def _children(value: Any) -> list[tuple[Any, Any]]:
         return list(enumerate(itertools.islice(value, CHILDREN_MAX)))
     # A mapping of the program's own may fail, which must cost only the prediction.
     with contextlib.suppress(Exception):
-        items = (value if isinstance(value, Mapping) else _attributes(value)).items()
+        items = (value if isinstance(value, Mapping) else attributes_of(value)).items()
         return list(itertools.islice(items, CHILDREN_MAX))
     return []
 
 
-def _attributes(value: Any) -> dict[str, Any]:
+def attributes_of(value: Any) -> dict[str, Any]:
     """What an object stores. Its properties and its ``__getattr__`` do not run."""
     found: dict[str, Any] = {}
     if isinstance(value, _OPAQUE) or inspect.ismodule(value):

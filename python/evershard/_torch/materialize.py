@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
 import copy
 import functools
-import gc
 import types
 from collections.abc import Mapping
 from typing import Any
@@ -169,9 +169,12 @@ def _holds(value: Any, live: set[int], seen: set[int], is_shared: bool) -> bool:
         return is_shared and id(value) in live
     seen.add(id(value))
     parts: list[Any] = []
-    if isinstance(value, types.FunctionType) and value.__code__.co_filename != lookahead.__file__:
+    if isinstance(value, types.FunctionType) and value.__globals__ is not vars(lookahead):
         is_shared = True
-        parts = [*(value.__defaults__ or ()), *gc.get_referents(*(value.__closure__ or ()))]
+        parts = list(value.__defaults__ or ())
+        for cell in value.__closure__ or ():
+            with contextlib.suppress(ValueError):  # The variable is unbound.
+                parts.append(cell.cell_contents)
     elif isinstance(value, types.MethodType):
         parts = [value.__self__, value.__func__]
     elif isinstance(value, functools.partial):
