@@ -1,6 +1,8 @@
 """Which ids are predicted, what that costs, and that a prediction never changes a row."""
 
 import copy
+import inspect
+import itertools
 import pickle
 import types
 import weakref
@@ -176,7 +178,9 @@ def test_each_call_of_a_method_sees_other_clients_writes_and_pulls_only_its_rows
             table.assign(range(ROWS), np.full((ROWS, 2), pulled[-1]))
             return pulled[-1]
 
-        assert all((rows == value).all() for _, value, rows in model.fit(ids(6, 2, 8), write))
+        # Inside another pipeline, the method that runs the loop is itself wrapped.
+        for _ in itertools.chain([0], est.pipeline(model, [0])):
+            assert all((rows == value).all() for _, value, rows in model.fit(ids(6, 2, 8), write))
 
 
 @pytest.mark.parametrize("change", ["assign", "step", "tick", "other rank"])
@@ -200,6 +204,19 @@ def test_a_method_sees_changes_between_its_lookups(small, name, change, monkeypa
             if change == "tick":
                 worker.push(table, range(ROWS), -everything)
             assert (model.rows(user, item, between)[1] == step + 1).all()
+
+
+@pytest.mark.filterwarnings("ignore:.*shares its weights")
+def test_the_wrappers_of_methods_stay_out_of_copies_and_end_with_the_loop(small, name):
+    model = est.convert(Ranker(), small, es.SGD(), name=name)
+    before = set(vars(model))
+    for _ in est.pipeline(model, ids(2, 8)):
+        assert "rows" in vars(model) and list(inspect.signature(model.rows).parameters) == ["user", "item", "between"]
+        copies = [copy.copy(model), copy.deepcopy(model), pickle.loads(pickle.dumps(model)), est.materialize(model)]
+        model.loss = print
+        break
+    assert all(set(vars(one)) <= before for one in copies)
+    assert set(vars(model)) == {*before, "loss"} and model.loss is print
 
 
 def test_a_finished_method_keeps_no_activations(small, name):

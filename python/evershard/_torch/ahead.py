@@ -10,7 +10,6 @@ import contextlib
 import os
 import threading
 from collections.abc import Callable, Sequence
-from types import CodeType, FrameType
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -18,7 +17,7 @@ import torch
 
 from evershard._evershard import PendingPush, RowsAhead
 from evershard._step.threads import Lane, Local, Task
-from evershard._torch.methods import running
+from evershard._torch.methods import Methods
 from evershard._torch.pooling import Distinct, find_distinct, gather
 from evershard._torch.prediction import Key, Plan, Prediction, ids_in, key_of
 from evershard.errors import EvershardError
@@ -36,7 +35,7 @@ class _Carried(NamedTuple):
     """A lookup whose rows came with those of an earlier one. They are valid only in the same call of a method."""
 
     found: Distinct
-    call: FrameType
+    call: object
     writes: int | None
     progress: tuple
 
@@ -68,10 +67,9 @@ class Batch:
 class Engine:
     """The state of one iteration over a pipeline."""
 
-    def __init__(self, members: list[Any], staleness: int, methods: set[CodeType]):
+    def __init__(self, members: list[Any], staleness: int, modules: Sequence[torch.nn.Module]):
         self.members, self.staleness = set(members), staleness
-        #: The model's methods, without those that run the loop itself.
-        self._methods = methods - {frame.f_code for frame in running(methods)}
+        self._methods = Methods(modules)
         self.clusters = {table.cluster for member in members for table, _ in member._weights()}
         self.current = Batch()
         #: The next batch, if it was previewed.
@@ -88,6 +86,7 @@ class Engine:
             self.workers, self.upcoming = workers, None
 
     def close(self) -> None:
+        self._methods.close()
         self.overlap(set())
         self._reader.close()
         self.writer.close()
@@ -111,7 +110,7 @@ class Engine:
         if batch.prediction.is_complete:
             return
         own = [found for found in claimed if found.rows is None and not found.terms]
-        call = self._running_call() if own and keys[0][0] in self.members else None
+        call = self._methods.running_call() if own and keys[0][0] in self.members else None
         if call is None:
             return
         number = min((step.call for key in keys for step in expected.get(key, ())), default=0)
@@ -133,12 +132,9 @@ class Engine:
             gather([(module, one, one.rows) for module, one in sent if one.rows is not None])
             batch.carried.update({key: _Carried(one, call, writes, _progress(key[0])) for key, one in rest.items()})
 
-    def _running_call(self) -> FrameType | None:
-        return [None, *running(self._methods)][-1]
-
     def _take_carried(self, key: Key) -> Distinct | None:
         found, call, writes, progress = self.current.carried.pop(key)
-        if call is not self._running_call():
+        if call is not self._methods.running_call():
             for step in self.current.prediction.expected()[key]:
                 step.call += 1
             return None

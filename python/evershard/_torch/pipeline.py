@@ -18,8 +18,7 @@ from evershard._torch.ahead import Batch, Engine, state
 from evershard._torch.backward import announce
 from evershard._torch.batches import Batches, log
 from evershard._torch.compat.preview import is_patient
-from evershard._torch.members import members_of
-from evershard._torch.methods import methods_of
+from evershard._torch.members import find_members, members_of
 from evershard._torch.prediction import Plan
 from evershard._torch.stand_in import stand_in
 from evershard.job import step_of
@@ -66,7 +65,8 @@ class Settings:
         if operator.index(staleness) < 0:
             raise ValueError(f"staleness must be at least 0, not {staleness}")
         self.members, self.inputs, self.staleness = members_of(model), inputs, staleness
-        self.methods = methods_of(model)
+        #: Those whose methods may look up rows.
+        self.modules = [module for module in model.modules() if find_members(module)]
         #: Where the last step's ids were in its batch.
         self.plan = Plan()
         self._is_explained = False
@@ -75,7 +75,7 @@ class Settings:
         return {"members": self.members, "inputs": self.inputs, "staleness": self.staleness}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
-        vars(self).update(state, methods=set(), plan=Plan(), _is_explained=False)
+        vars(self).update(state, modules=[], plan=Plan(), _is_explained=False)
 
     def expect(self, batch: Any) -> Batch:
         return Batch(batch if self.inputs is None else self.inputs(batch), self.plan)
@@ -167,7 +167,7 @@ class Steps:
         return found
 
     def _start(self) -> Engine:
-        engine = self._engine = Engine(self._settings.members, self._settings.staleness, self._settings.methods)
+        engine = self._engine = Engine(self._settings.members, self._settings.staleness, self._settings.modules)
         self._pid = os.getpid()
 
         def wait() -> None:
