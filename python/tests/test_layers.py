@@ -101,6 +101,17 @@ def own_threads(tree):
             yield ast.unparse(node)
 
 
+def inspections(tree):
+    """Uses of frames, bytecode and the heap."""
+    names = [f"{owner}.{name}" for owner, name, _ in members_used(tree)]
+    for node in ast.walk(tree):
+        if isinstance(node, ast.ImportFrom):
+            names += [f"{node.module}.{alias.name}" for alias in node.names]
+    functions = r"dis\.|gc\.get_|traceback\.(walk|extract)|inspect\.(stack|trace|\w*frame|getsource)"
+    members = r"(co|gi|cr|tb)_\w+|f_(back|code|globals|lasti|locals)|_getframe|_current_frames|getrefcount|settrace"
+    return [name for name in names if re.match(rf"{functions}|.*\.({members})$", name)]
+
+
 def plain_warnings(tree):
     for node in ast.walk(tree):
         if isinstance(node, ast.Call) and re.search(r"(^|\.)warn(_once)?$", ast.unparse(node.func)):
@@ -167,6 +178,11 @@ def pytorch_intrusions(tree):
         (worker_intrusions, ("job.py",), ["worker._step", "self._worker.job._lease", "worker.tick = guard"]),
         # These two only run other processes.
         (own_threads, ("_step/threads.py", "local.py", "ctl.py"), ["threading.Thread()", "atexit.register(end)"]),
+        (
+            inspections,
+            ("_torch/compat/",),
+            ["sys._getframe()", "inspect.currentframe()", "from gc import get_objects", "code.co_names", "dis.opname"],
+        ),
         (plain_warnings, (), ["warnings.warn('text')", "warnings.warn('text', UserWarning)"]),
         (
             pytorch_intrusions,

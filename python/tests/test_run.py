@@ -17,6 +17,7 @@ from torch.utils.data import DataLoader, DistributedSampler
 
 import evershard as es
 import evershard.torch as est
+from evershard._torch.compat import interpreter
 
 ROWS = 24
 IDS = torch.arange(ROWS)
@@ -232,6 +233,48 @@ def test_an_error_inside_a_generator_does_not_pass_for_break(team, tmp_path):
 
     train(team, tmp_path, "run", lambda run, point: list(steps(run, point)), 1)
     assert team.jobs()[0]["workers"][0]["clock"] == 1
+
+
+@pytest.mark.parametrize("is_known", {interpreter.IS_KNOWN, False})
+def test_reads_see_the_step_before_a_break_and_an_error_commits_nothing(team, tmp_path, monkeypatch, is_known):
+    def script(run, point):
+        table, kept = run.model[0], []
+        run.after_step(lambda: commits.append(run.step))
+        reads = [lambda: table.table.pull(IDS), lambda: table(IDS), table.weight.clone, lambda: run.model.eval()(IDS)]
+        for count, read in enumerate(reads):
+            before = read().tolist()
+            for ids in run.batches([IDS] * 2):
+                backward(run, ids), step(run)
+                try:
+                    raise Crash
+                except Crash as error:
+                    kept.append(error)
+                break
+            assert len(commits) == count + is_known
+            assert before != read().tolist() == read().tolist() and len(commits) == count + 1
+        try:
+            for ids in run.batches([IDS]):
+                backward(run, ids), step(run), point()
+        finally:
+            table.table.pull(IDS)
+
+    commits = []
+    monkeypatch.setattr(interpreter, "IS_KNOWN", is_known)
+    train(team, tmp_path, "run", script, 0)
+    assert commits == [1, 2, 3, 4] and team.jobs()[0]["workers"][0]["clock"] == 4
+
+
+def test_a_loader_that_an_epoch_builds_starts_afresh_after_a_restart(team, tmp_path):
+    def script(run, point):
+        early = Endless()
+        for epoch in run.epochs(3):
+            point()
+            for ids in run.batches(early if epoch < 2 else Endless()):
+                backward(run, ids), step(run)
+        return weights(run.materialize())
+
+    assert train(team, tmp_path, "run", script, 2) is None
+    torch.testing.assert_close(train(team, tmp_path, "run", script), plain(script))
 
 
 def test_the_sampler_gets_the_epoch_and_more_epochs_continue(team, tmp_path):

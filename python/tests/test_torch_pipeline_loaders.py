@@ -19,7 +19,7 @@ from torch.utils.data import DataLoader
 
 import evershard as es
 import evershard.torch as est
-from evershard._torch import preview
+from evershard._torch.compat import interpreter, preview
 
 pytestmark = pytest.mark.filterwarnings("ignore:This process .* is multi-threaded", "ignore:This DataLoader will")
 
@@ -382,6 +382,17 @@ def test_a_saved_position_is_never_read_past(module):
     with pytest.warns(UserWarning, match="saved position"):
         for step, _ in zip(range(5), est.pipeline(module, loader, read_ahead=True)):
             assert loader.state_dict() == {"position": step + 1}
+
+
+def test_an_unknown_interpreter_loses_no_batch_and_waits_for_the_step(module, monkeypatch):
+    class Counter(itertools.count):
+        def __iter__(self):
+            return self
+
+    monkeypatch.setattr(interpreter, "IS_KNOWN", False)
+    loader = est.pipeline(module, Counter(), read_ahead=True)
+    assert [one for _ in range(2) for one in itertools.islice(loader, 4)] == list(range(8))
+    assert not preview.is_inert(enumerate(BATCHES))
 
 
 def test_bad_arguments(module):

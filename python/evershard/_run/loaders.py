@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import copy
-import gc
 import itertools
 import warnings
 import zlib
@@ -13,6 +12,7 @@ from typing import Any
 from torch.utils.data import DataLoader, IterableDataset
 
 from evershard._run.generators import KINDS, Generators, set_state, state_of
+from evershard._torch.compat.interpreter import live_objects
 from evershard.errors import DataWarning
 
 #: How many generators and loaders are remembered from one loop to a later one.
@@ -48,7 +48,7 @@ class Loaders:
         self._loops: dict[tuple, tuple] = memory.setdefault("loaders", {})
         self._unclaimed = {*self._ends, *self._loops}
         #: A loader that the script has built before its loops is taken to be the one of the earlier epochs.
-        self._early = {id(one): one for one in gc.get_objects() if _may_carry(one)} if self._loops else {}
+        self._early = live_objects(_may_carry) if self._loops else {}
         self._known: dict[int, Any] = {}
         self._started: dict[tuple, Any] = {}
 
@@ -60,7 +60,7 @@ class Loaders:
         self._unclaimed.remove(key)
         epoch, state = self._loops[key]
         # After gc.freeze(), no list has the objects that existed by then.
-        if epoch == place[1] or id(loader) in self._early or not any(one is loader for one in gc.get_objects()):
+        if epoch == place[1] or id(loader) in self._early or not live_objects(lambda one: one is loader):
             if state is not None and is_stateful(loader):
                 loader.load_state_dict(state)
             if isinstance(loader, DataLoader):

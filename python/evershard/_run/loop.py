@@ -3,10 +3,6 @@
 from __future__ import annotations
 
 import copy
-import gc
-import inspect
-import sys
-import types
 from collections.abc import Callable, Iterator
 from typing import Any
 
@@ -90,12 +86,15 @@ class Loop:
 
     def stop(self) -> None:
         """Stops reading."""
-        source, batches, self._source, self._batches = self._source, self._batches, None, None
-        self.is_open = False
-        if batches is not None:
-            batches.close()
+        source, self._source, self.is_open = self._source, None, False
+        self.stop_pipeline()
         if isinstance(source, LeasedBatches):
             source.close()
+
+    def stop_pipeline(self) -> None:
+        batches, self._batches = self._batches, None
+        if batches is not None:
+            batches.close()
 
     def _count_batch(self) -> None:
         at = self.progress.at
@@ -120,29 +119,6 @@ class Batches:
 
     def __len__(self) -> int:
         return len(self._data)
-
-
-def consumers() -> list[types.FrameType]:
-    """The frames that drive the calling generator: other generators, such as a progress bar, and then a function."""
-    frames, frame = [], sys._getframe(1).f_back
-    while frame is not None:
-        frames.append(frame)
-        frame = frame.f_back if frame.f_code.co_flags & inspect.CO_GENERATOR else None
-    return frames
-
-
-def may_be_raising(frames: list[types.FrameType]) -> bool:
-    """Python closes a loop's generator in the same way for ``break`` and for an exception, which has a traceback."""
-
-    def has_traceback() -> bool:
-        found = [one for one in gc.get_referrers(*frames) if isinstance(one, types.TracebackType)]
-        return any(not any(isinstance(error, GeneratorExit) for error in gc.get_referrers(one)) for one in found)
-
-    if not has_traceback():
-        return False
-    # An earlier exception may have left garbage, and only on some ranks.
-    gc.collect()
-    return has_traceback()
 
 
 def _leased_data(data: Any) -> Any:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 import operator
 import os
+import sys
 import warnings
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any, Literal, TypeVar
@@ -17,10 +18,11 @@ from torch.utils.data import DataLoader
 from evershard._resume.call import start
 from evershard._run import arguments, generators, launch
 from evershard._run.loaders import Loaders, has_grown, is_stateful
-from evershard._run.loop import Batches, Loop, consumers, may_be_raising
+from evershard._run.loop import Batches, Loop
 from evershard._run.progress import AFTER, BEFORE, BROKEN, INSIDE, OpenSteps, Place, Progress
 from evershard._step.threads import AtExit
 from evershard._torch import mistakes, rules, schedulers
+from evershard._torch.compat import interpreter
 from evershard._torch.dense import DenseParameters
 from evershard._torch.materialize import materialize
 from evershard._torch.members import find_members
@@ -246,7 +248,7 @@ class Run:
         if not is_in_epoch:
             progress.begin_outer()
         loop = self._loop = Loop(progress, self._loaders, data, place)
-        driver = [id(frame) for frame in consumers()[-1:]]
+        driver, handled = [id(frame) for frame in interpreter.consumers()[-1:]], sys.exc_info()[1]
         try:
             loop.start(self._worker, place[1] if is_in_epoch else None, pipelined)
             while True:
@@ -261,9 +263,11 @@ class Run:
                 self._check_schedulers()
                 loop.commit()
         except GeneratorExit:
+            frames = interpreter.consumers()
             # Otherwise the next boundary commits the step, unless the exception ends the run.
-            frames = consumers()
-            if loop.is_open and frames and [id(frames[-1])] == driver and not may_be_raising(frames):
+            if loop.is_open and not interpreter.IS_KNOWN:
+                self._break_at_next_use(loop, handled)
+            elif loop.is_open and frames and [id(frames[-1])] == driver and not interpreter.is_raising(frames):
                 self._break(loop)
             raise
         except BaseException as error:
@@ -297,6 +301,17 @@ class Run:
         except BaseException as error:
             # Python ignores the errors of a generator that it closes.
             self._error = error
+
+    def _break_at_next_use(self, loop: Loop, handled: BaseException | None) -> None:
+        """A script that uses the cluster again, and is handling no new exception, has left the loop on purpose."""
+
+        def commit() -> None:
+            if loop.is_open and sys.exc_info()[1] in (None, handled):
+                self._break(loop)
+                self._raise_pending()
+
+        loop.stop_pipeline()
+        self._worker.job.cluster._deferred.before_next_use(commit)
 
     def _between_loops(self) -> Progress:
         """Loads the state the first time, and ends a loop that was left without notice."""

@@ -263,7 +263,7 @@ class Backlog:
         self._threads: dict[PendingPush, Owner] = {}
         self._staged: PendingPush | None = None
         #: Only the thread of a worker waits for its ticks, because they may be waiting for another thread's worker.
-        self._own = Local(queues=weakref.WeakSet)
+        self._own = Local(queues=weakref.WeakSet, due=list)
 
     @property
     def pending(self) -> list[PendingPush]:
@@ -288,8 +288,17 @@ class Backlog:
         if is_staged:
             self._staged = push
 
+    def before_next_use(self, call: Callable[[], None]) -> None:
+        """Has this thread's next `settle` or `run_due` make the call."""
+        self._own.due.append(call)
+
+    def run_due(self) -> None:
+        while self._own.due:
+            self._own.due.pop()()
+
     def settle(self, keep: int = 0) -> None:
         """Waits for all but the last `keep` pushes, and raises the first error of this thread's."""
+        self.run_due()
         if not keep and self._own.queues:
             with Span("tick"):
                 for queue in self._own.queues:

@@ -8,7 +8,6 @@ the outer pass through a hook on the nodes that follow.
 from __future__ import annotations
 
 import contextvars
-import sys
 import threading
 import weakref
 from collections.abc import Callable
@@ -17,7 +16,7 @@ from typing import Any
 from torch.autograd.function import BackwardCFunction
 
 from evershard._step.threads import Owner, owner
-from evershard._torch.compat import private
+from evershard._torch.compat import interpreter, private
 
 #: The final callbacks of a pass run one after another, on one thread.
 _thread = threading.local()
@@ -69,7 +68,7 @@ class _Batch:
 
     def finish(self) -> None:
         _thread.batch = None
-        (node, caller), thread = _enclosing_node(), threading.get_ident()
+        (node, caller), thread = interpreter.enclosing_node(BackwardCFunction), threading.get_ident()
         if node is None:
             self.deliver(self.values)
             return
@@ -80,7 +79,7 @@ class _Batch:
             if task is not None and self.task is not None:
                 is_outer = task < self.task
             elif thread == threading.get_ident():
-                is_outer = sys._getframe().f_back is caller
+                is_outer = interpreter.caller() is caller
             else:
                 raise RuntimeError("reentrant checkpointing across devices needs PyTorch 2: use use_reentrant=False")
             if is_outer:
@@ -91,15 +90,3 @@ class _Batch:
 
         following = {successor for successor, _ in node.next_functions if successor is not None}
         hooks = [successor.register_hook(resume) for successor in following]
-
-
-def _enclosing_node() -> tuple[Any, Any]:
-    """The autograd node that started this pass, if any, and the frame that started that node's pass."""
-    frame: Any = sys._getframe()
-    while frame is not None:
-        if frame.f_code.co_name.startswith("apply") and isinstance(
-            frame.f_locals.get("self"), BackwardCFunction
-        ):
-            return frame.f_locals["self"], frame.f_back
-        frame = frame.f_back
-    return None, None

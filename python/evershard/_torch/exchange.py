@@ -188,6 +188,8 @@ def _worker_of(request: Request, group: Any) -> Any:
                 f"job {worker.job.name!r} allows: train with consistency='leader', or in a job with staleness=None"
             )
         step = step_of(worker)
+        if step.stepped:
+            request.table.cluster._deferred.run_due()
         if step.awaits_lookup and torch.is_grad_enabled():
             local_layers.before_lookup(worker)
         if step.stepped:

@@ -5,7 +5,6 @@ A handle in a second optimizer would be updated twice. The positions let a state
 
 from __future__ import annotations
 
-import gc
 import weakref
 from collections.abc import Iterator
 from typing import Any
@@ -13,6 +12,7 @@ from typing import Any
 import torch
 
 from evershard._torch import gradient_editors
+from evershard._torch.compat.interpreter import live_objects
 from evershard._torch.handle import Handle
 
 _known: weakref.WeakValueDictionary = weakref.WeakValueDictionary()
@@ -20,7 +20,7 @@ _known: weakref.WeakValueDictionary = weakref.WeakValueDictionary()
 
 def find_existing() -> None:
     """Records the optimizers that were created before this package was imported."""
-    _known.update({id(one): one for one in gc.get_objects() if issubclass(type(one), torch.optim.Optimizer)})
+    _known.update(live_objects(lambda one: issubclass(type(one), torch.optim.Optimizer)))
 
 
 def holding(parameter: torch.Tensor) -> Iterator[Any]:

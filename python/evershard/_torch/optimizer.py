@@ -264,6 +264,7 @@ class Optimizer(torch.optim.Optimizer):
 
     def _warn_of_early_read(self) -> None:
         """Precedes a read of whole weights."""
+        self._cluster._deferred.run_due()
         if self._has_stepped():
             self._cluster._catalog.warn_once(
                 "weights were read after step() and before the job's step ended, so their rows lack this step while "

@@ -17,6 +17,7 @@ from evershard._step.threads import AtExit
 from evershard._torch.ahead import Batch, Engine, state
 from evershard._torch.backward import announce
 from evershard._torch.batches import Batches, log
+from evershard._torch.compat.interpreter import may_reset
 from evershard._torch.compat.preview import is_patient
 from evershard._torch.members import find_members, members_of
 from evershard._torch.prediction import Plan
@@ -203,12 +204,12 @@ class _Loops:
         self._kept: Batches | None = None
 
     def __iter__(self) -> Iterator[Any]:
-        loader = self._loader
-        batches = self._kept or Batches(iter(loader), self._read_ahead, hasattr(loader, "state_dict"))
-        # An `__iter__` that uses no attribute cannot reset anything.
-        code = getattr(getattr(type(loader), "__iter__", None), "__code__", None)
-        if batches.iterator is loader and not (code and code.co_names):
-            self._kept = batches
+        loader, batches = self._loader, self._kept
+        if batches is None:
+            iterator = iter(loader)
+            resets = iterator is not loader or may_reset(loader)
+            batches = Batches(iterator, self._read_ahead and resets is not None, hasattr(loader, "state_dict"))
+            self._kept = batches if resets is False else None
         return _Loop(batches, Steps(self._settings))
 
 

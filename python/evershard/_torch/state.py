@@ -12,8 +12,6 @@ from __future__ import annotations
 
 import contextlib
 import json
-import sys
-import traceback
 import warnings
 from collections.abc import Iterator
 from contextvars import ContextVar
@@ -23,6 +21,7 @@ import numpy as np
 import torch
 
 from evershard._torch import in_place, restarts
+from evershard._torch.compat.interpreter import is_exporting
 from evershard._torch.handle import materializing
 from evershard._torch.rules import has_state
 from evershard._torch.upload import chunks, read_rows
@@ -101,7 +100,7 @@ def save(module: Any, state: dict[str, Any], prefix: str) -> None:
     worker = module._current_worker()
     if checkpoints is not None:
         checkpoints.refuse_jobs()
-    elif ((worker is not None and not step_of(worker).has_left) or not module._is_converted) and not _is_export():
+    elif ((worker is not None and not step_of(worker).has_left) or not module._is_converted) and not is_exporting():
         return
     if module._saves_rows:
         try:
@@ -117,7 +116,7 @@ def save(module: Any, state: dict[str, Any], prefix: str) -> None:
     if record:
         record = {**_identity(table), "namespace": table.cluster.namespace, **record}
         state[prefix + "_extra_state"] = encode(record, size_of(record, 192))
-    elif _is_export():
+    elif is_exporting():
         warnings.warn(
             f"save_pretrained() writes no rows of table {table.name!r}, so the model will load with random ones: save "
             "evershard.torch.materialize(model), or export a checkpoint of the cluster",
@@ -176,14 +175,6 @@ def assign(table: Any, weight: torch.Tensor) -> None:
     else:
         for chunk in chunks(len(weight), table.dim):
             table.assign(np.r_[chunk], weight[chunk].detach().clone())
-
-
-def _is_export() -> bool:
-    """Whether the state is for the ``save_pretrained()`` of a Hugging Face library, which has no hook.
-
-    Its loader fills in missing weights at random, where ``load_state_dict()`` raises.
-    """
-    return any(frame.f_code.co_name == "save_pretrained" for frame, _ in traceback.walk_stack(sys._getframe()))
 
 
 def _identity(table: Any) -> dict[str, Any]:

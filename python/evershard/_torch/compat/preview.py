@@ -1,7 +1,8 @@
 """Looks at an iterator's next batch without advancing it and without running any of the program's code.
 
 A preview is only a hint: the program can still change a list or a sampler before the batch's turn. The private
-attributes of other libraries are only read, so a version that lacks them costs the preview and nothing else.
+attributes of other libraries and the frames of their generators are only read, so a version of a library or of Python
+that lacks them costs the preview and nothing else. Loaders have no public way to show a batch early.
 """
 
 from __future__ import annotations
@@ -23,6 +24,7 @@ from torch.utils import data
 from torch.utils.data import dataloader
 from torch.utils.data._utils.worker import _IterableDatasetStopIteration
 
+from evershard._torch.compat import interpreter
 from evershard.errors import DataWarning
 
 #: Seconds to wait for a DataLoader's workers.
@@ -71,7 +73,8 @@ def is_inert(iterator: Any) -> bool:
         return all(map(is_inert, set(iterator.__reduce__()[1])))
     is_known = _module_of(iterator).startswith(("torch.utils.data.", _ACCELERATE))
     is_known |= kind in (enumerate, itertools.islice, itertools.cycle)
-    return is_known and all(map(is_inert, _iterators_in(iterator)))
+    # An unknown interpreter may hide an inner iterator.
+    return is_known and interpreter.IS_KNOWN and all(map(is_inert, _iterators_in(iterator)))
 
 
 def _module_of(iterator: Any) -> str:
