@@ -13,8 +13,28 @@ _NAMES = (
     "accumulate backward buffers collections convert dataset dense dense_layer distributed exchange handle "
     "lookahead materialize member modules optimizer patches prefetch rows state upload weight"
 )
-MOVED = {f"evershard.torch_{name}": f"evershard._torch.{name}" for name in _NAMES.split()}
-MOVED["evershard._torch.preview"] = "evershard._torch.compat.preview"
+#: The modules that were directly in ``evershard._torch``, by their layer.
+_LAYERS = {
+    "compat": "preview",
+    "device": "bus device_generators inputs operands pooling",
+    "tables": "occurrences rules table_copy upload whole_tables wrappers",
+    "ranks": "distributed loading_ranks poll records",
+    "pull": "ahead methods prediction prefetch selection",
+    "grad": "accumulate backward empty_steps exchange gradient gradient_editors handle local_layers "
+    "local_optimizers member remote sharded share step_guard",
+    "layers": "buffers compiled_layers dense dense_layer in_place lookahead members modules restarts rows state "
+    "weight",
+    "model": "collections convert mapped materialize opening plain_models pruning saving",
+    "optim": "kept_state mistakes optimizer optimizer_state patches rebuilding schedulers",
+    "data": "batches dataset lockstep pipeline stand_in trainers",
+}
+_RENAMED = {"convert": "conversion", "materialize": "materialization", "pipeline": "pipelining"}
+MOVED = {
+    f"evershard._torch.{name}": f"evershard._torch.{layer}.{_RENAMED.get(name, name)}"
+    for layer, names in _LAYERS.items()
+    for name in names.split()
+}
+MOVED.update({f"evershard.torch_{name}": MOVED[f"evershard._torch.{name}"] for name in _NAMES.split()})
 MOVED["evershard.steps_in_flight"] = MOVED["evershard.deferred"] = "evershard._step.queue"
 for _name in ("empty_batch", "leased_batches", "open_step", "partition_lane", "partition_source"):
     MOVED[f"evershard.{_name}"] = f"evershard._data.{_name}"

@@ -32,22 +32,16 @@ from __future__ import annotations
 
 from typing import Any
 
-from evershard._torch import patches
+from evershard._torch.optim import patches, Optimizer
 from evershard.launch import Launch, from_environment, job_from_environment
 from evershard._resume.call import resume
 from evershard._run.run import Run
-from evershard._torch.accumulate import Accumulating, Accumulation, send  # noqa: F401 - existing import paths
-from evershard._torch.convert import convert
-from evershard._torch.dataset import PartitionDataset
-from evershard._torch.dense import DenseParameters
-from evershard._torch.materialize import materialize
-from evershard._torch.modules import Embedding, EmbeddingBag, EmbeddingGroup
-from evershard._torch.optimizer import Optimizer
-from evershard._torch.pipeline import pipeline
-from evershard._torch.prefetch import Prefetch, Prefetched
-from evershard._torch.rows import Rows, ids_of  # noqa: F401 - existing import paths
-from evershard._torch.saving import TableCheckpoints, include_tables
-from evershard._torch.trainers import pipeline_trainer
+from evershard._torch.grad import Accumulating, Accumulation, send  # noqa: F401 - existing import paths
+from evershard._torch.model import convert, materialize, TableCheckpoints, include_tables
+from evershard._torch.data import PartitionDataset, pipeline, pipeline_trainer
+from evershard._torch.layers import DenseParameters, Embedding, EmbeddingBag, EmbeddingGroup
+from evershard._torch.pull import Prefetch, Prefetched
+from evershard._torch.layers import Rows, ids_of  # noqa: F401 - existing import paths
 from evershard.timing import timings
 
 __all__ = [
@@ -79,7 +73,7 @@ patches.install()
 
 def __getattr__(name: str) -> Any:
     if name in ("EmbeddingBagCollection", "EmbeddingCollection"):
-        from evershard._torch import collections
+        from evershard._torch.model import collections
 
         return getattr(collections, name)
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

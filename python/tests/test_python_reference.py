@@ -41,7 +41,7 @@ def collections() -> dict[str, Any]:
     names = ("EmbeddingBagCollection", "EmbeddingCollection")
     with pytest.MonkeyPatch.context() as patch:
         patch.setitem(sys.modules, "torchrec", SimpleNamespace(**dict.fromkeys(names, object)))
-        path = Path(es.__file__).parent / "_torch/collections.py"
+        path = Path(es.__file__).parent / "_torch/model/collections.py"
         module = runpy.run_path(str(path), run_name="evershard_collections")
     return {name: module[name] for name in names}
 

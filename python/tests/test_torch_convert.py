@@ -14,8 +14,8 @@ from torch_models import ADAGRAD, DIM, ROWS, Net, assert_same, batch, on_ranks, 
 import evershard as es
 import evershard.torch as est
 from evershard import initialize_once
-from evershard._torch import upload
 from evershard._torch.compat import private
+from evershard._torch.tables import upload
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*is shared with another model")
 

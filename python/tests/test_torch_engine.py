@@ -14,7 +14,8 @@ from torch_models import ADAGRAD, DIM, ROWS
 
 import evershard as es
 import evershard.torch as est
-from evershard._torch import ahead, exchange
+from evershard._torch.grad import exchange
+from evershard._torch.pull import ahead
 
 
 class Fields(nn.Module):

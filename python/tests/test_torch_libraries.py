@@ -11,7 +11,7 @@ from torch_models import DIM, ROWS, Net, adagrad, assert_same, batch, pair
 
 import evershard as es
 import evershard.torch as est
-from evershard._torch import whole_tables
+from evershard._torch.tables import whole_tables
 
 needs_hooks = pytest.mark.skipif(not hasattr(torch, "compile"), reason="needs the optimizer hooks of PyTorch 2")
 

@@ -14,7 +14,7 @@ from torch_models import ADAGRAD, Net, adagrad, assert_same, batch, torchrun
 
 import evershard as es
 import evershard.torch as est
-from evershard._torch import loading_ranks
+from evershard._torch.ranks import loading_ranks
 
 
 def test_ranks_match_pytorch(binary, tmp_path):

@@ -2,7 +2,6 @@
 
 import importlib
 import pickle
-import re
 
 import pytest
 import torch
@@ -23,6 +22,9 @@ def test_an_old_name_is_the_same_module(old):
 def test_a_pickle_with_the_old_names_loads(small, name):
     ours, plain = pair(small, name)
     est.DenseParameters(ours, small, name, optimizer=ADAGRAD).initialize()
-    old, count = re.subn(rb"evershard\._torch\.", b"evershard.torch_", pickle.dumps(ours, protocol=2))
-    assert count > 4
+    old = pickle.dumps(ours, protocol=2)
+    for former, module in MOVED.items():
+        if former.startswith("evershard.torch_"):
+            old = old.replace(f"{module}\n".encode(), f"{former}\n".encode())
+    assert old.count(b"evershard.torch_") > 4
     torch.testing.assert_close(pickle.loads(old)(batch(0)), plain(batch(0)))

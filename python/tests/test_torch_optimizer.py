@@ -14,7 +14,7 @@ from torch_models import ADAGRAD, Net, adagrad, assert_same, batch, on_ranks, pa
 
 import evershard as es
 import evershard.torch as est
-from evershard._torch.distributed import device_for
+from evershard._torch.ranks.distributed import device_for
 
 STEPS = 100
 CLIPS = {

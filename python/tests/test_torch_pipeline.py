@@ -13,7 +13,7 @@ from torch_models import ADAGRAD, DIM, ROWS, Net, adagrad, batch, on_ranks, pair
 
 import evershard as es
 import evershard.torch as est
-from evershard._torch import ahead
+from evershard._torch.pull import ahead
 
 STEPS = 12
 

@@ -16,10 +16,10 @@ from torch_models import pair, train
 
 import evershard as es
 import evershard.torch as est
-from evershard._torch import prediction
-from evershard._torch.inputs import Inputs
-from evershard._torch.lookahead import Lookahead
-from evershard._torch.selection import find_selection
+from evershard._torch.device.inputs import Inputs
+from evershard._torch.layers.lookahead import Lookahead
+from evershard._torch.pull import prediction
+from evershard._torch.pull.selection import find_selection
 
 ROWS = 300
 

@@ -3,8 +3,8 @@
 import numpy as np
 import pytest
 
-from evershard._torch import records
-from evershard._torch.share import owners
+from evershard._torch.grad.share import owners
+from evershard._torch.ranks import records
 
 TABLES = 3
 

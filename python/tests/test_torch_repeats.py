@@ -12,7 +12,7 @@ from torch_models import ADMISSION, admitted, repeated_ids
 
 import evershard as es
 import evershard.torch as est
-from evershard._torch import occurrences
+from evershard._torch.tables import occurrences
 
 RULE = es.SGD(lr=1.0)
 

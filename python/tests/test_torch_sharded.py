@@ -20,8 +20,9 @@ from torch_models import ADAGRAD, ADMISSION, ROWS, Net, adagrad, admitted, batch
 import evershard as es
 import evershard.torch as est
 from evershard._step.hooks import Hook, Slot
-from evershard._torch import optimizer as optimizer_module
-from evershard._torch import poll, state
+from evershard._torch.layers import state
+from evershard._torch.optim import optimizer as optimizer_module
+from evershard._torch.ranks import poll
 
 RANKS = 3
 numbers = itertools.count()

@@ -20,7 +20,9 @@ from torch_models import Net, on_ranks
 
 import evershard as es
 import evershard.torch as est
-from evershard._torch import preview
+from evershard._torch.compat import preview
+from evershard._torch.grad import accumulate
+from evershard._torch.pull import ahead
 
 ROW = torch.zeros(1, dtype=torch.long)
 #: The steps that each step sees. The first learns where the ids are, so the second is not pulled early.
@@ -43,7 +45,7 @@ def count(module, worker, loader=(ROW,) * 10, after_step=lambda step: None, **op
 
 @pytest.mark.parametrize("slow", ["_pull", "summed"])
 def test_rows_lack_exactly_one_step(small, name, monkeypatch, slow):
-    module, calls = sys.modules["evershard._torch." + ("ahead" if slow == "_pull" else "accumulate")], itertools.count()
+    module, calls = ahead if slow == "_pull" else accumulate, itertools.count()
     original = getattr(module, slow)
     monkeypatch.setattr(module, slow, lambda *args: time.sleep(0.1 * (next(calls) % 3 == 0)) or original(*args))
 

@@ -21,9 +21,9 @@ from evershard._resume.store import Record, Store
 from evershard._resume.team import Team, TickRanks
 from evershard._resume.tracker import Tracker
 from evershard._step.hooks import Slot
-from evershard._torch import mistakes
 from evershard._torch.compat import local_state
-from evershard._torch.distributed import world_size
+from evershard._torch.optim import mistakes
+from evershard._torch.ranks import world_size
 from evershard.errors import InvalidArgument, LocalStateLost, StateWarning
 from evershard.job import Worker, step_of
 

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 import numpy as np
 import torch
 
-from evershard._torch.bus import module_of
+from evershard._torch.device import module_of
 
 #: Each tensor in the pinned buffer starts at a multiple of this, which suits every dtype.
 _ALIGNMENT = 16

@@ -23,11 +23,9 @@ from evershard._resume import devices
 from evershard._resume.codec import Encoder, Views, decode, layouts_of
 from evershard._resume.team import Team
 from evershard._torch.compat import local_state, private
-from evershard._torch.dense import DenseParameters
-from evershard._torch.device_generators import generators_of
-from evershard._torch.members import find_members
-from evershard._torch.remote import Remote
-from evershard._torch.state import local_only
+from evershard._torch.device import generators_of
+from evershard._torch.grad import Remote
+from evershard._torch.layers import DenseParameters, find_members, local_only
 from evershard.errors import StateWarning
 
 #: A smaller tensor is not worth the exchange that finds out whether it is equal on all ranks.

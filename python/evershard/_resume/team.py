@@ -9,7 +9,7 @@ import numpy as np
 import torch
 import torch.distributed as dist
 
-from evershard._torch.distributed import device_for, gather
+from evershard._torch.ranks import device_for, gather
 
 
 class Team:

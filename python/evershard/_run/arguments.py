@@ -9,9 +9,9 @@ from typing import Any
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
-from evershard._torch.distributed import world_size
-from evershard._torch.members import find_members
-from evershard._torch.remote import Remote
+from evershard._torch.grad import Remote
+from evershard._torch.layers import find_members
+from evershard._torch.ranks import world_size
 from evershard.errors import InvalidArgument
 
 _INDEPENDENT = "independent workers (distributed=False, or a staleness other than 0)"

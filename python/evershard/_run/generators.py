@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 import torch
 
-from evershard._torch.device_generators import DeviceGenerator, generators_of
+from evershard._torch.device import DeviceGenerator, generators_of
 
 KINDS = (torch.Generator, np.random.Generator, np.random.RandomState, random.Random)
 

@@ -13,8 +13,8 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
-from evershard._torch.convert import before_replacing, convert
-from evershard._torch.distributed import device_for, world_size
+from evershard._torch.model import before_replacing, convert
+from evershard._torch.ranks import device_for, world_size
 from evershard.cluster import Cluster
 from evershard.errors import Conflict, InvalidArgument
 from evershard.launch import from_environment

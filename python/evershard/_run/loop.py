@@ -11,7 +11,7 @@ from torch.utils.data import DataLoader
 from evershard._data.leased_batches import LeasedBatches
 from evershard._run import loaders
 from evershard._run.progress import AFTER, BEFORE, BROKEN, INSIDE, Place, Progress
-from evershard._torch.dataset import PartitionDataset
+from evershard._torch.data import PartitionDataset
 from evershard.job import Worker
 from evershard.partitions import Partitions
 from evershard.streams import Stream

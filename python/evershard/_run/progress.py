@@ -8,9 +8,8 @@ from typing import Any
 
 from evershard._run.generators import Generators
 from evershard._torch.compat import private
-from evershard._torch.dense import DenseParameters
-from evershard._torch.optimizer import Optimizer
-from evershard._torch.state import only_local
+from evershard._torch.layers import DenseParameters, only_local
+from evershard._torch.optim import Optimizer
 from evershard.job import Worker, step_of
 
 #: The number of the outermost loop, the epoch, and the number of the loop in that epoch, or -1 before the first.

@@ -21,13 +21,12 @@ from evershard._run.loaders import Loaders, has_grown, is_stateful
 from evershard._run.loop import Batches, Loop
 from evershard._run.progress import AFTER, BEFORE, BROKEN, INSIDE, OpenSteps, Place, Progress
 from evershard._step.threads import AtExit
-from evershard._torch import mistakes, rules, schedulers
 from evershard._torch.compat import interpreter
-from evershard._torch.dense import DenseParameters
-from evershard._torch.materialize import materialize
-from evershard._torch.members import find_members
-from evershard._torch.optimizer import Optimizer
-from evershard._torch.pipeline import pipeline
+from evershard._torch.data import pipeline
+from evershard._torch.layers import DenseParameters, find_members
+from evershard._torch.model import materialize
+from evershard._torch.optim import Optimizer, mistakes, schedulers
+from evershard._torch.tables import rules
 from evershard.cluster import Cluster
 from evershard.errors import AlreadyClosed, LoopWarning
 from evershard.job import step_of

@@ -15,7 +15,7 @@ from torch_models import ADAGRAD, DIM, ROWS, on_ranks
 
 import evershard as es
 import evershard.torch as est
-from evershard._torch import ahead
+from evershard._torch.pull import ahead
 
 STEPS = 5
 counted = pytest.mark.skipif(traffic is None, reason="only the simulated device counts its copies")

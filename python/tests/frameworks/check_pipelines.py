@@ -18,7 +18,7 @@ from torch_models import ADAGRAD, adagrad, torchrun
 
 import evershard as es
 import evershard.torch as est
-from evershard._torch import ahead
+from evershard._torch.pull import ahead
 
 SAMPLES = 98
 _names = itertools.count()

@@ -1,1 +1,5 @@
-"""Every patch of PyTorch, and every use of its private API. A new version of PyTorch needs a review of only this."""
+"""Everything that depends on the version of PyTorch or Python. A new version needs a review of only this layer.
+
+`table` lists the patches. `private` and `local_state` name PyTorch's private API, `preview` reads its loaders, and
+`interpreter` reads frames, bytecode and the heap. Other layers import these modules directly.
+"""

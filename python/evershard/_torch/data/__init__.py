@@ -1,0 +1,9 @@
+"""Loops over data.
+
+`pipeline` and `pipeline_trainer` preview a loader's next batch and give it to the engine of the pull layer.
+`PartitionDataset` yields leased data, and keeps ranks that share collectives at the same step.
+"""
+
+from evershard._torch.data.dataset import PartitionDataset
+from evershard._torch.data.pipelining import pipeline
+from evershard._torch.data.trainers import pipeline_trainer

@@ -1,0 +1,254 @@
+"""`pipeline`: overlaps the pulls and pushes of a loop with the rest of its steps."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import operator
+import os
+from collections.abc import Callable, Iterable, Iterator
+from typing import Any
+
+from torch import nn
+
+from evershard._data.leased_batches import LeasedBatches
+from evershard._data.open_step import open_step_of
+from evershard._step.threads import AtExit
+from evershard._torch.compat.interpreter import may_reset
+from evershard._torch.compat.preview import is_patient
+from evershard._torch.data.batches import Batches, log
+from evershard._torch.data.stand_in import stand_in
+from evershard._torch.grad import announce
+from evershard._torch.layers import find_members, members_of
+from evershard._torch.pull import Batch, Engine, Plan, state
+from evershard.job import step_of
+
+#: Ids that stay the same are recognized in fewer steps.
+_STEPS_BEFORE_HINT = 3
+
+
+def pipeline(
+    model: nn.Module,
+    loader: Iterable[Any],
+    *,
+    inputs: Callable[[Any], Any] | None = None,
+    staleness: int = 0,
+    read_ahead: bool = False,
+) -> Iterable[Any]:
+    """Yields the batches of `loader` unchanged, and pulls the rows of the next one while the model computes.
+
+    The loader advances exactly as in the plain loop. The next batch is previewed, which works for sequences,
+    for a `DataLoader` with workers or over tensors, and for accelerate's loaders. The result has the loader's
+    length and attributes.
+
+    Args:
+        model: contains the embedding modules.
+        inputs: returns the ids of a batch, in any nesting. By default they are looked for in the batch itself.
+        staleness: with 0, results are those of the plain loop. Otherwise rows may lack this many of the last steps.
+            In a BSP job it can be 1: the rows that were pulled early then lack exactly one step.
+        read_ahead: for a loader without a preview, such as a generator. True runs it one batch early, which is
+            correct only if it shares no state with the step. Otherwise no rows are pulled early, and the logger
+            ``evershard`` gives the reason at level INFO.
+
+    Raises:
+        ValueError: `staleness` is negative, above 1 in a BSP job, or positive in one with ``aggregate="apart"``.
+    """
+    if not isinstance(read_ahead, bool):
+        raise TypeError(f"read_ahead must be True or False, not {read_ahead!r}")
+    return stand_in(loader, functools.partial(_Loops, Settings(model, inputs, staleness), read_ahead))
+
+
+class Settings:
+    """What all loops of a pipeline share."""
+
+    def __init__(self, model: nn.Module, inputs: Callable[[Any], Any] | None, staleness: int):
+        if operator.index(staleness) < 0:
+            raise ValueError(f"staleness must be at least 0, not {staleness}")
+        self.members, self.inputs, self.staleness = members_of(model), inputs, staleness
+        #: Those whose methods may look up rows.
+        self.modules = [module for module in model.modules() if find_members(module)]
+        #: Where the last step's ids were in its batch.
+        self.plan = Plan()
+        self._is_explained = False
+
+    def __getstate__(self) -> dict[str, Any]:
+        return {"members": self.members, "inputs": self.inputs, "staleness": self.staleness}
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        vars(self).update(state, modules=[], plan=Plan(), _is_explained=False)
+
+    def expect(self, batch: Any) -> Batch:
+        return Batch(batch if self.inputs is None else self.inputs(batch), self.plan)
+
+    def learn(self, batch: Batch) -> None:
+        """Follows the batch's step."""
+        plan, prediction = self.plan, batch.prediction
+        if batch.is_known and (prediction.confirmed or prediction.missed):
+            plan.update(prediction, keeps_unused=True)
+        if plan.streak >= _STEPS_BEFORE_HINT and not self._is_explained and None in plan.missed.values():
+            self._is_explained = True
+            # Not a warning: the loop is correct, and only slower.
+            log.info(
+                "pipeline() found no ids in the batch for a lookup of %s, so each step waits for those rows. Compute "
+                "the ids in the loader, or pass inputs= with a function that returns them",
+                sorted({module.table.name for (module, _), step in plan.missed.items() if step is None}),
+            )
+
+
+class Steps:
+    """The pulls and pushes of one loop. Pushes are deferred from `begin` until `stop`."""
+
+    def __init__(self, settings: Settings):
+        self._settings = settings
+        self._engine: Engine | None = None
+        self._cleanup = contextlib.ExitStack()
+        self._is_leased = False
+        self._pid = os.getpid()
+
+    def begin(self, batch: list[Any], upcoming: Callable[[], list[Any]], can_peek: bool = False) -> None:
+        """Starts a step. Its batch and the next one are each in a list, which is empty if they are unknown."""
+        settings, workers = self._settings, self._workers()
+        overlapped = self._overlapped(workers)
+        announce()
+        engine = self._engine or self._start()
+        engine.overlap(overlapped)
+        settings.learn(engine.current)
+        engine.current = engine.upcoming or (settings.expect(batch[0]) if batch else Batch())
+        engine.upcoming = None
+        # Only the leased iterator itself can show a batch without binding it to the next tick.
+        self._is_leased |= any(open_step_of(step_of(worker)).has_batch for worker in workers)
+        for following in () if self._is_leased and not can_peek else _preview(upcoming, bool(overlapped)):
+            # An error is raised again in that batch's turn.
+            with contextlib.suppress(Exception):
+                engine.upcoming = settings.expect(following)
+
+    def preview(self, upcoming: Callable[[], list[Any]]) -> list[Any]:
+        """For a caller that previews a batch before `begin`."""
+        return _preview(upcoming, bool(self._overlapped(self._workers())))
+
+    def wait(self) -> None:
+        """Makes the steps so far visible to other clients, unless stale rows are allowed."""
+        if self._engine is not None and not self._settings.staleness:
+            _wait(self._engine)
+
+    def stop(self) -> None:
+        """Waits for the pushes, and leaves their errors to the next use of the cluster.
+
+        A BSP tick goes on in the background, because the loop may be ending with the failure of another rank.
+        """
+        if self._engine is not None:
+            self._settings.learn(self._engine.current)
+        self._engine = None
+        # A forked child has neither the threads nor the pushes.
+        if self._pid == os.getpid():
+            self._cleanup.close()
+
+    def finish(self) -> None:
+        """Waits for the pushes and ticks, and raises their errors."""
+        clusters, workers = ((), ()) if self._engine is None else (self._engine.clusters, self._engine.workers)
+        self.stop()
+        for cluster in clusters:
+            cluster._deferred.settle()
+        for worker in workers:
+            step_of(worker).drain()
+
+    def _workers(self) -> set[Any]:
+        return {member._current_worker() for member in self._settings.members} - {None}
+
+    def _overlapped(self, workers: set[Any]) -> set[Any]:
+        """The BSP workers whose steps end in the background."""
+        staleness = self._settings.staleness
+        found = {one for one in workers if staleness and one.job.staleness == 0 and not step_of(one).has_left}
+        if found and (staleness > 1 or not all(step_of(worker).is_summed for worker in found)):
+            raise ValueError(
+                "in a job with a staleness of 0, stale rows lack exactly one summed step: use pipeline(staleness=1) "
+                "with aggregate='sum' or 'mean', or pipeline(staleness=0)"
+            )
+        return found
+
+    def _start(self) -> Engine:
+        engine = self._engine = Engine(self._settings.members, self._settings.staleness, self._settings.modules)
+        self._pid = os.getpid()
+
+        def wait() -> None:
+            _wait(engine)
+
+        state.engines.append(engine)
+        self._cleanup.callback(wait)
+        self._cleanup.callback(AtExit(wait).cancel)
+        self._cleanup.callback(engine.close)
+        self._cleanup.callback(state.engines.remove, engine)
+        return engine
+
+
+def _preview(upcoming: Callable[[], list[Any]], must_wait: bool) -> list[Any]:
+    token = is_patient.set(must_wait)
+    try:
+        return upcoming()
+    finally:
+        is_patient.reset(token)
+
+
+def _wait(engine: Engine) -> None:
+    for cluster in engine.clusters:
+        cluster._deferred.wait()
+
+
+class _Loops:
+    """Starts each loop over a pipeline."""
+
+    def __init__(self, settings: Settings, read_ahead: bool, loader: Iterable[Any]):
+        self._settings, self._read_ahead, self._loader = settings, read_ahead, loader
+        #: Of a loader that cannot start again, so that the next loop gets a batch that was read ahead.
+        self._kept: Batches | None = None
+
+    def __iter__(self) -> Iterator[Any]:
+        loader, batches = self._loader, self._kept
+        if batches is None:
+            iterator = iter(loader)
+            resets = iterator is not loader or may_reset(loader)
+            batches = Batches(iterator, self._read_ahead and resets is not None, hasattr(loader, "state_dict"))
+            self._kept = batches if resets is False else None
+        return _Loop(batches, Steps(self._settings))
+
+
+class _Loop:
+    """Not a generator, because the loader's iterator may continue after an error."""
+
+    def __init__(self, batches: Batches, steps: Steps):
+        self._batches, self._steps = batches, steps
+
+    def __iter__(self) -> _Loop:
+        return self
+
+    def __next__(self) -> Any:
+        try:
+            if self._batches.may_depend_on_step:
+                self._steps.wait()
+            batch = next(self._batches)
+            if isinstance(self._batches.iterator, LeasedBatches):
+                self._steps.begin([batch], self._batches.iterator.peek, can_peek=True)
+            else:
+                self._steps.begin([batch], self._batches.upcoming)
+        except StopIteration:
+            self._steps.finish()
+            raise
+        except BaseException:
+            self._steps.stop()
+            # A traceback that outlives the loop must not keep a later `break` from ending it.
+            del self
+            raise
+        return batch
+
+    def __getattr__(self, name: str) -> Any:
+        if name.startswith("_"):
+            raise AttributeError(name)
+        return getattr(self._batches.iterator, name)
+
+    def close(self) -> None:
+        """Ends the loop, as a `break` does."""
+        self._batches = Batches(iter(()))
+        self._steps.stop()
+
+    def __del__(self) -> None:
+        self._steps.stop()

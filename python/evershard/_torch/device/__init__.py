@@ -1,0 +1,21 @@
+"""Tensors on the host and on accelerators, and the arithmetic of a lookup.
+
+`upload` and `download` move any number of tensors in one copy. `Inputs` finds the arrays in a batch. `find_distinct`
+removes repeated ids, `pool` makes outputs from rows, and `sum_gradients` does the reverse. Nothing here calls a server.
+"""
+
+from evershard._torch.device import bus
+from evershard._torch.device.bus import Download, Shipment, download, module_of, upload
+from evershard._torch.device.device_generators import DeviceGenerator, generators_of
+from evershard._torch.device.inputs import WHOLE, Axes, Inputs, Path, attributes_of, split
+from evershard._torch.device.operands import Operands
+from evershard._torch.device.pooling import (
+    Distinct,
+    Pooling,
+    find_distinct,
+    gather,
+    pool,
+    pool_ahead,
+    private_memory,
+    sum_gradients,
+)

@@ -1,0 +1,366 @@
+"""Connects pulled rows to autograd, and routes their gradients at the end of the backward pass.
+
+A gradient goes to the module's `Optimizer`, else to an open ``accumulate()`` block, else into one summed push.
+"""
+
+from __future__ import annotations
+
+import itertools
+import math
+import threading
+import weakref
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any, NamedTuple
+
+import numpy as np
+import torch
+
+from evershard._torch.compat.private import eager, unsafe_view, will_run
+from evershard._torch.device import Distinct, Download, Pooling, Shipment, pool, private_memory, sum_gradients
+from evershard._torch.grad import local_layers
+from evershard._torch.grad.accumulate import Accumulation, _added
+from evershard._torch.grad.backward import after_backward
+from evershard._torch.grad.gradient import PendingSums
+from evershard._torch.grad.handle import Handle
+from evershard._torch.grad.member import Member
+from evershard._torch.pull import engine_of, read, start_upcoming
+from evershard._torch.ranks import world_size
+from evershard._torch.tables import combined, count
+from evershard.errors import LoopWarning
+from evershard.job import Worker, step_of
+from evershard.timing import Span
+
+#: Set from when an enabled ``GradScaler`` scales a loss until the next gradients are delivered.
+loss_scaling = threading.Event()
+_calls = itertools.count()
+
+
+class Request(NamedTuple):
+    """The rows that a module needs for one lookup."""
+
+    member: Member
+    handle: Handle
+    table: Any
+    #: Distinct ids; None for a whole dense tensor.
+    ids: np.ndarray | None
+    lr: float | None
+    #: Computes the module's output from the rows and the `operands`.
+    finish: Callable[..., Any]
+    #: The position in `ids` of a padding row, which is never pushed.
+    padding: int | None = None
+    found: Distinct | None = None
+    #: Computes the same output as `finish` natively, if it can.
+    pooling: Pooling | None = None
+    #: Arrays that go to the handle's device with the rows; a lookup's first is `found.inverse`. With None, `finish`
+    #: gets the rows on the host.
+    operands: tuple[np.ndarray, ...] | None = None
+    #: Changes the rows on the host, given whether they are trained.
+    adjust: Callable[[torch.Tensor, bool], None] | None = None
+
+
+class _Route(NamedTuple):
+    """Where the gradient of one lookup goes."""
+
+    request: Request
+    worker: Any
+    group: Any
+    #: Grows with each call of a module. Gradients are added in descending order, however they share autograd nodes.
+    call: int
+
+
+#: A request with its flat output, the routes of a shared autograd node, and its position in them.
+Tracked = tuple[Request, torch.Tensor, list, int]
+
+
+def pull(requests: Sequence[Request]) -> list[torch.Tensor]:
+    """Reads the rows of all requests in one round trip."""
+    if not requests:
+        return []
+    cluster = requests[0].table.cluster
+    if any(request.table.cluster is not cluster for request in requests):
+        raise ValueError("the tables of an EmbeddingGroup must belong to one cluster")
+    return read(cluster, [(request.table, request.ids, request.found) for request in requests])
+
+
+def run(
+    requests: Sequence[Request],
+    training: Sequence[bool],
+    group: Any = None,
+    rows: Sequence[torch.Tensor] | None = None,
+) -> list[Any]:
+    """Returns each request's output, pulling the rows unless they are given."""
+    workers = [_worker_of(request, group) for request in requests]
+    values = list(pull(requests) if rows is None else rows)
+    native = {at: (request.pooling, values[at]) for at, request in enumerate(requests) if request.pooling}
+    for at, output in zip(native, pool(list(native.values()))):
+        values[at] = output
+    operands = _send(requests, training, values) if len(native) < len(requests) else {}
+    if rows is None:
+        start_upcoming()
+    if torch.is_grad_enabled():
+        call = next(_calls)
+        routes = {
+            at: _Route(request, workers[at], group, call)
+            for at, request in enumerate(requests)
+            if _is_trained(request, training[at])
+        }
+        if routes:
+            handles = [route.request.handle for route in routes.values()]
+            own = [values[at].detach() for at in routes]
+            for at, tracked in zip(routes, _Track.apply([*routes.values()], own, *handles)):
+                values[at] = tracked
+    return [
+        value if request.pooling else request.finish(value, *operands.get(at, ()))
+        for at, (request, value) in enumerate(zip(requests, values))
+    ]
+
+
+def _send(requests: Sequence[Request], training: Sequence[bool], values: list) -> dict[int, list[torch.Tensor]]:
+    """Replaces rows with those on their device, and returns the operands there. What `gather` has packed is reused."""
+    shipments: dict[torch.device, Shipment] = {}
+    places: dict[int, list[tuple[Shipment, slice]]] = {}
+    for at, request in enumerate(requests):
+        if request.pooling or request.operands is None:
+            continue
+        if request.adjust is not None:
+            request.adjust(values[at], torch.is_grad_enabled() and _is_trained(request, training[at]))
+        device, arrays = request.handle.like.device, (values[at].numpy(), *request.operands)
+        cargo = None if request.found is None or request.adjust else request.found.cargo
+        places[at] = []
+        if cargo is not None and cargo[1].device == device and np.may_share_memory(cargo[0], arrays[0]):
+            places[at], arrays = [cargo[1:]], arrays[2:]
+        if arrays:
+            shipment = shipments.setdefault(device, Shipment(device))
+            places[at].append((shipment, shipment.add(*arrays)))
+    operands = {}
+    for at, parts in places.items():
+        sent, *operands[at] = [tensor for shipment, place in parts for tensor in shipment.take(place)]
+        # A dense tensor becomes a parameter, which must not share its storage.
+        values[at] = sent if sent.is_cpu or requests[at].ids is not None else sent.clone()
+    return operands
+
+
+def track_together(requests: Sequence[Request]) -> list[Tracked]:
+    """Gives the gathered outputs of lookups that are still to come one autograd node."""
+    routes: list[_Route | None] = [None] * len(requests)
+    found: list[Any] = [request.found for request in requests]
+    outputs = _Track.apply(routes, [one.gathered for one in found], *[request.handle for request in requests])
+    for one in found:
+        one.gathered = None
+    # With a node of its own, an output's hooks run only if it has a gradient. It is not a view.
+    own = [unsafe_view(output, (len(one.inverse), one.table.dim)) for one, output in zip(found, outputs)]
+    return list(zip(requests, own, itertools.repeat(routes), itertools.count()))
+
+
+def hand_over(tracked: Tracked, training: bool, shape: tuple) -> torch.Tensor | None:
+    """The output for ids of this shape. None if the lookup takes no gradient after all, and must use `run`."""
+    request, output, routes, at = tracked
+    if torch.is_grad_enabled() and _is_trained(request, training):
+        routes[at] = _Route(request, _worker_of(request, None), None, next(_calls))
+        return output if len(shape) == 1 else unsafe_view(output, (*shape, request.table.dim))
+    request.found.gathered = output.detach()  # type: ignore[union-attr]
+    return None
+
+
+def _is_trained(request: Request, training: bool) -> bool:
+    """With an Optimizer, ``eval()`` does not stop gradients, as in PyTorch."""
+    return (training or request.member._optimizer is not None) and request.handle.is_trained
+
+
+def _worker_of(request: Request, group: Any) -> Any:
+    worker = getattr(group, "worker", None) or request.member._current_worker()
+    if worker is not None:
+        if request.lr is not None and request.member._optimizer is None:
+            raise ValueError(
+                f"a worker cannot push to {request.table.name!r} with lr=: remove it, and give the table a schedule"
+            )
+        if worker.job.cluster is not request.table.cluster:
+            raise ValueError(
+                f"table {request.table.name!r} and the worker use different connections: call job() of the cluster "
+                "object that opened the table"
+            )
+        level = request.found and request.found.terms and request.found.terms["consistency"]
+        if level in ("bounded", "any") and worker.job.staleness is not None and not step_of(worker).has_left:
+            raise ValueError(
+                f"with consistency={level!r}, the rows of {request.table.name!r} may be older than the staleness of "
+                f"job {worker.job.name!r} allows: train with consistency='leader', or in a job with staleness=None"
+            )
+        step = step_of(worker)
+        if step.stepped:
+            request.table.cluster._deferred.run_due()
+        if step.awaits_lookup and torch.is_grad_enabled():
+            local_layers.before_lookup(worker)
+        if step.stepped:
+            step.before_stale_lookup()
+    return worker
+
+
+class _Track(torch.autograd.Function):
+    """The identity on pulled rows or on natively pooled outputs, as a function of their handles.
+
+    The tensors of `outputs` become the node's outputs, so nothing else may use them.
+    """
+
+    @staticmethod
+    def forward(ctx: Any, routes: list, outputs: list, *handles: Handle) -> tuple:
+        ctx.routes, ctx.handles = routes, handles
+        ctx.set_materialize_grads(False)
+        ctx.tensors = {at: weakref.ref(outputs[at]) for at, one in enumerate(routes) if one and one.request.ids is None}
+        return tuple(outputs)
+
+    @staticmethod
+    def backward(ctx: Any, *grads: torch.Tensor | None) -> tuple:
+        routes = ctx.routes
+        if not [handle for handle in ctx.handles if handle.captured is not None]:
+            wanted = [
+                (routes[at], grad.detach())
+                for at, (grad, (node, _)) in enumerate(zip(grads, ctx.next_functions))
+                if grad is not None and (will_run(node) or _is_retained(ctx, at))
+            ]
+            after_backward(_deliver, wanted)
+            if not world_size():
+                return (None,) * (2 + len(ctx.handles))
+        for request, grad in [(route.request, grad) for route, grad in zip(routes, grads) if grad is not None]:
+            if request.handle.captured is not None:
+                if request.pooling:
+                    grad = _differentiable_sums(request, request.pooling, grad)
+                grad = grad.cpu()
+                if request.padding is not None:
+                    grad = grad.index_fill(0, torch.tensor(request.padding, device="cpu"), 0)
+                request.handle.captured.append((request.ids, grad))
+        # DDP waits for a gradient of every parameter.
+        return (None, None, *(handle.like for handle in ctx.handles))
+
+
+def _is_retained(ctx: Any, at: int) -> bool:
+    """Whether ``backward(inputs=...)`` names the dense tensor that was pulled for a handle."""
+    pulled = ctx.tensors[at]() if at in ctx.tensors else None
+    return pulled is not None and pulled.retains_grad
+
+
+def _differentiable_sums(request: Request, pooling: Pooling, grad: torch.Tensor) -> torch.Tensor:
+    # Pooling is linear, so the gradient does not depend on the rows.
+    rows = grad.new_zeros(pooling.rows, pooling.dim).requires_grad_()
+    with torch.enable_grad():
+        output = request.finish(rows, *map(torch.from_numpy, request.operands or ()))
+    return torch.autograd.grad(output, rows, grad.reshape(output.shape), create_graph=torch.is_grad_enabled())[0]
+
+
+def _sums(requests: list[Request], grads: Download) -> list[np.ndarray]:
+    """The gradient of the rows that each request pushes."""
+    gradients = list(zip(requests, grads.result()))
+    pooled = iter(sum_gradients([(request.pooling, grad) for request, grad in gradients if request.pooling]))
+    sums = []
+    for request, grad in gradients:
+        rows = next(pooled) if request.pooling else grad.contiguous().numpy()
+        sums.append(rows if request.padding is None else np.delete(rows, request.padding, 0))
+    return sums
+
+
+def _start_sums(requests: list[Request], originals: list[torch.Tensor], grads: Download) -> PendingSums | None:
+    """Has a pipeline compute `_sums`, if nothing needs them yet."""
+    engine = engine_of(requests[0].table.cluster) if requests and not world_size() else None
+    if engine is None or [one for one in requests if one.member._optimizer is None or one.handle.hooks]:
+        return None
+    on_host = [grad for grad in originals if grad.is_cpu] if grads.copied else originals
+    memory = private_memory(on_host) if on_host else []
+    if memory is None:
+        return None
+    # step() itself raises for a gradient that is not finite, so that a loop can skip the batch.
+    check = engine.writer.submit(_are_finite, memory, grads) if engine.staleness else None
+    return PendingSums(engine.writer.submit(_sums, requests, grads), check)
+
+
+def _are_finite(memory: list[torch.Tensor], grads: Download) -> bool:
+    arrived = grads.result()
+    return all(math.isfinite(values.sum()) for values in (*memory, *(arrived[at] for at in grads.copied)))
+
+
+def _after_hooks(gradients: list) -> Iterator[tuple]:
+    """Each route with its ids, rows and counts. The gradients of a weight that has hooks are summed first."""
+    hooked: dict[int, tuple] = {}
+    requests, originals = [route.request for route, _ in gradients], [grad for _, grad in gradients]
+    grads = Download(originals)
+    pending = _start_sums(requests, originals, grads)
+    ready = [] if pending else _sums(requests, grads)
+    for at, ((request, worker, group, _), _) in enumerate(gradients):
+        ids = request.ids if request.padding is None else np.delete(request.ids, request.padding)
+        found = request.found
+        rows: Any = (pending, at) if pending else ready[at]
+        counts = () if found is None else count(request.table, found.ids, found.inverse, request.padding)
+        if not request.handle.hooks:
+            yield request, worker, group, ids, rows, counts
+            continue
+        if id(request.handle) in hooked:
+            earlier, sums, counted = hooked[id(request.handle)][3:]
+            ids, rows = (None, sums + rows) if ids is None else _added(earlier, sums, ids, rows)
+            counts = combined(counted, counts)
+        hooked[id(request.handle)] = (request, worker, group, ids, rows, counts)
+    for request, worker, group, ids, rows, counts in hooked.values():
+        yield (request, worker, group, *request.handle.run_hooks(ids, rows), counts)
+
+
+def _warn_before_push(request: Request, worker: Any) -> None:
+    """Warns if a push by ``backward()`` is probably not what the program expects."""
+    warn = request.table.cluster._catalog.warn_once
+    if loss_scaling.is_set():
+        warn(
+            "backward() pushes gradients before GradScaler can unscale them: "
+            "create an evershard.torch.Optimizer and pass it to scaler.step()",
+            LoopWarning,
+        )
+    elif request.member._is_reader:
+        warn(
+            "backward() trains the tables of a model that was converted without an optimizer: call "
+            "requires_grad_(False) or eval() to only read them, or create an evershard.torch.Optimizer to train them",
+            LoopWarning,
+        )
+    elif request.handle.is_in_local_optimizer or (worker is None and request.member._is_listed and world_size() > 1):
+        warn(
+            "backward() updates the tables at once, so clipping, accumulation, schedulers and averaging over ranks "
+            "skip them: use evershard.torch.Optimizer(model, local=optimizer) in place of the optimizer",
+            LoopWarning,
+        )
+
+
+@eager
+def _deliver(gradients: list) -> None:
+    with Span("gradients"):
+        _route(sorted(gradients, key=lambda gradient: -gradient[0].call))
+
+
+def _route(gradients: list) -> None:
+    pushes: dict[tuple, Accumulation] = {}
+    optimizers = set()
+    held: tuple = ()
+    for request, worker, group, ids, rows, counts in _after_hooks(gradients):
+        member, optimizer = request.member, request.member._optimizer
+        if optimizer is not None and optimizer not in optimizers:
+            optimizers.add(optimizer)
+            optimizer._before_gradients()
+        if ids is not None and not len(ids):
+            continue
+        if optimizer is not None:
+            optimizer._accumulate(request, ids, rows, counts)
+        else:
+            cluster = request.table.cluster
+            _warn_before_push(request, worker)
+            sums = member._current_accumulation(group) or pushes.setdefault(
+                (cluster, worker), Accumulation(member)
+            )
+            sums.add(cluster, worker, [(request.table, ids, rows, request.lr)], counts)
+            sums._members.add(member)
+        # Most tables have the worker and the holder of the one before.
+        if worker is not None and held != (worker, optimizer or sums) and isinstance(worker, Worker):
+            held = (worker, optimizer or sums)
+            step_of(worker).holders.add(held[1])
+    loss_scaling.clear()
+    # All ranks must run their collectives in the same order.
+    for optimizer in sorted(optimizers, key=lambda optimizer: optimizer._weights[0].table.name):
+        optimizer._after_backward()
+    for sums in pushes.values():
+        sums._send()
+    hooked = [route.request.handle for route, _ in gradients if route.request.handle.post_hooks]
+    for handle in {id(handle): handle for handle in hooked}.values():
+        for hook in list(handle.post_hooks.values()):
+            hook(handle)

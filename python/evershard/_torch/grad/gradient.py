@@ -1,0 +1,307 @@
+"""The ``.grad`` of a table: it has the table's shape, and stores only the rows that were used.
+
+Clipping, ``GradScaler`` and ``zero_grad()`` run on the stored rows, so their cost does not grow with the table.
+The rows stay on the host. The gradient reports the model's device, and so do the results of its operations.
+"""
+
+from __future__ import annotations
+
+import functools
+from contextvars import ContextVar
+from typing import Any
+
+import numpy as np
+import torch
+
+from evershard._step.threads import Task
+from evershard._torch.compat.private import FOREACH_NORM, UNSCALE, is_compiling, is_dtensor
+from evershard._torch.device import download
+from evershard._torch.grad.accumulate import _added
+from evershard._torch.grad.remote import Remote, Source, View, find, names, replace
+from evershard._torch.tables import Occurrences
+
+#: The nominal row count of the gradient of a table that takes any id.
+_ANY_ID = 1 << 40
+ELEMENTWISE = names(
+    "abs add clamp clamp_max clamp_min clip clone div double float isfinite isinf isnan logical_not mul nan_to_num "
+    "neg pow sign sqrt square sub true_divide __mul__ __rmul__ __truediv__ __pow__ __invert__"
+)
+IN_PLACE = names(
+    "clamp_ clamp_max_ clamp_min_ clip_ div_ mul_ nan_to_num_ neg_ sign_ true_divide_ zero_ __imul__ __idiv__ "
+    "__itruediv__ _foreach_clamp_max_ _foreach_clamp_min_ _foreach_div_ _foreach_mul_ _foreach_zero_ "
+    "_amp_foreach_non_finite_check_and_unscale_"
+)
+NORMS = names("norm linalg_vector_norm _foreach_norm")
+_EXTREMES = names("all any max min")
+
+
+class SparseRows(Source):
+    """Rows by id, on the host. `values` has one more row at the end, which stands for all other ids."""
+
+    occurrences = Occurrences()
+
+    def __init__(self, of: Source, ids: np.ndarray, values: torch.Tensor):
+        self._weight: Source = of._weight if isinstance(of, SparseRows) else of
+        self.ids, self.values = ids, values
+
+    @property
+    def name(self) -> str:  # type: ignore[override]
+        return f"the gradient of {self._weight.name}"
+
+    @property
+    def shape(self) -> tuple[int, ...]:  # type: ignore[override]
+        return self._weight.shape if self.is_bounded else (_ANY_ID, self._weight.width)
+
+    @property
+    def is_bounded(self) -> bool:  # type: ignore[override]
+        return self._weight.is_bounded
+
+    @property
+    def max_bytes(self) -> int:  # type: ignore[override]
+        return self._weight.max_bytes
+
+    @classmethod
+    def of(cls, source: Source, ids: np.ndarray, rows: np.ndarray) -> SparseRows:
+        """These rows, and zeros for all other ids."""
+        values = np.concatenate([rows, np.zeros((1, rows.shape[1]), np.float32)])
+        return cls(source, ids, torch.from_numpy(values))
+
+    @classmethod
+    def zeros(cls, source: Source) -> SparseRows:
+        """No rows."""
+        return cls.of(source, np.empty(0, np.uint64), np.empty((0, source.width), np.float32))
+
+    @classmethod
+    def from_tensor(cls, source: Source, tensor: torch.Tensor, keep: np.ndarray | None) -> SparseRows:
+        """The rows of a full-size gradient that are not zero, and those in `keep`."""
+        if isinstance(tensor, Gradient) and tensor.source.shape == cls.zeros(source).shape:
+            return tensor.source
+        if tuple(tensor.shape) != source.shape:
+            raise RuntimeError(f"the gradient of {source.name} needs the shape {source.shape}, not {tensor.shape}")
+        if tensor.is_sparse:
+            tensor = tensor.detach().coalesce().cpu()
+            if tensor.sparse_dim() == 1:
+                return cls.of(source, tensor.indices()[0].numpy().view(np.uint64), tensor.values().float().numpy())
+            tensor = tensor.to_dense()
+        rows = tensor.detach().to("cpu", torch.float32, copy=isinstance(tensor, Remote)).numpy()
+        used = rows.any(1)
+        if keep is not None:
+            used[keep] = True
+        return cls.of(source, np.flatnonzero(used).view(np.uint64), rows[used])
+
+    @property
+    def like(self) -> torch.Tensor:  # type: ignore[override]
+        return self._weight.like.new_empty(0, dtype=self.values.dtype)
+
+    def stored(self) -> tuple[np.ndarray, np.ndarray]:
+        """The distinct ids and their rows, which include every row that is not zero."""
+        values = self.values.float().numpy()
+        if values[-1].any() and len(self.ids) < self.shape[0]:
+            ids = self.span(0, self.shape[0])
+            return ids, self.read(ids, False).float().numpy()
+        return self.ids, values[:-1]
+
+    @property
+    def is_on_device(self) -> bool:
+        return not self._weight.like.is_cpu
+
+    def reported(self, number: torch.Tensor) -> torch.Tensor:
+        """The result of a reduction, on the model's device. Filling a tensor there needs no copy."""
+        if not self.is_on_device:
+            return number
+        return torch.full(number.shape, number.item(), dtype=number.dtype, device=self._weight.like.device)
+
+    def as_tensor(self) -> Gradient:
+        """What ``.grad`` returns."""
+        return Gradient(self)
+
+    def replaced_by(self, tensor: torch.Tensor) -> SparseRows:
+        """The gradient after an assignment to ``.grad``. The present ids stay in the step."""
+        return SparseRows.from_tensor(self, tensor, self.ids)
+
+    def add(self, ids: np.ndarray, rows: np.ndarray, keeps_zeros: bool = False) -> SparseRows:
+        """Accumulates a gradient, and returns the object that holds the sum."""
+        # zero_grad(set_to_none=False) leaves rows of zeros, which must not join the next step.
+        if keeps_zeros or self.values.any():
+            ids, rows = _added(*self.stored(), ids, rows)
+        else:
+            self.occurrences = Occurrences()
+        self.ids, self.values = ids, SparseRows.of(self, ids, rows).values
+        return self
+
+    def read(self, ids: np.ndarray, is_tracked: bool) -> torch.Tensor:
+        return self.values[self._places(ids)]
+
+    def write(self, ids: np.ndarray, rows: torch.Tensor) -> None:
+        merged = np.union1d(self.ids, ids)
+        self.values = torch.cat([self.read(merged, False), self.values[-1:]])
+        self.ids = merged
+        self.values[self._places(ids)] = rows
+
+    def _places(self, ids: np.ndarray) -> torch.Tensor:
+        places = np.full(len(ids), len(self.ids))
+        _, wanted, found = np.intersect1d(ids, self.ids, assume_unique=True, return_indices=True)
+        places[wanted] = found
+        return torch.from_numpy(places)
+
+
+class PendingSums:
+    """The gradients of one backward pass, while another thread sums them.
+
+    Args:
+        check: whether they are finite; None if their push does not start in the background.
+    """
+
+    def __init__(self, sums: Task, check: Task | None):
+        self._sums, self._check = sums, check
+        self._rows: list[np.ndarray] | None = None
+
+    def rows(self) -> list[np.ndarray]:
+        if self._rows is None:
+            self._rows = self._sums.result()
+        return self._rows
+
+    def passes_check(self) -> bool:
+        if self._check is not None and self._check.result():
+            self._check = None
+        return self._check is None
+
+
+class PendingRows(SparseRows):
+    """One of `PendingSums`. Only a use of its values waits for the sums, and works on a copy."""
+
+    def __init__(self, weight: Source, ids: np.ndarray, of: PendingSums, at: int):
+        self._weight, self.ids, self._of, self._at = weight, ids, of, at
+
+    def sums(self) -> np.ndarray:
+        return self._of.rows()[self._at]
+
+    @functools.cached_property
+    def values(self) -> torch.Tensor:  # type: ignore[override]
+        return SparseRows.of(self._weight, self.ids, self.sums()).values
+
+    def may_push_later(self) -> bool:
+        """Whether `sums` is still the gradient, and no error of its push is expected."""
+        return "values" not in self.__dict__ and self._of.passes_check()
+
+
+class Gradient(View):
+    """All of a `SparseRows`."""
+
+    source: SparseRows
+
+    @classmethod
+    def operate(cls, func: Any, name: str, args: tuple, kwargs: dict) -> Any:
+        gradients = find(args[:1]) if name in IN_PLACE or name == FOREACH_NORM else []
+        if not (gradients and all(isinstance(one, Gradient) for one in gradients) and _is_mixed(gradients, args)):
+            return cls.compute(func, name, args, kwargs)
+        if name == FOREACH_NORM:
+            return tuple(torch.linalg.vector_norm(one, *args[1:2], **kwargs) for one in args[0])
+        if not has_scalar_operands(args, kwargs):
+            return cls.compute(func, name, args, kwargs)
+        if "foreach" in name:
+            # Other tensors stay where they are.
+            kinds = [isinstance(one, Gradient) for one in args[0]]
+            if not all(kinds):
+                func(*_selected(args, kinds, False), **kwargs)
+            args = _selected(args, kinds, True)
+        if name != UNSCALE:
+            return cls.compute(func, name, *with_host_operands(args, kwargs))
+        # The operation only ever sets its flag, so the flag need not be read.
+        has_overflow = torch.zeros(1, device="cpu")
+        cls.compute(func, name, *with_host_operands((args[0], has_overflow, *args[2:]), kwargs))
+        if has_overflow:
+            args[1].fill_(1)
+        return None
+
+    @classmethod
+    def compute(cls, func: Any, name: str, args: tuple, kwargs: dict) -> Any:
+        """As `operate`. An operation in place with scalar operands has only operands on the host."""
+        if name in ("data", "detach", "detach_"):
+            return args[0]
+        if name == "data=" and args[1] is not args[0] and args[1].shape == args[0].shape:
+            args[0].copy_(args[1].detach())
+            return None
+        gradients = find(args[:1])
+        if not gradients or not all(isinstance(one, Gradient) for one in gradients):
+            return super().operate(func, name, args, kwargs)
+        source = gradients[0].source
+        if has_scalar_operands(args, kwargs):
+            if name in IN_PLACE:
+                for one in gradients if name.endswith("zero_") else ():
+                    one.source.occurrences = Occurrences()
+                func(*replace(args, lambda one: one.source.values), **kwargs)
+                return None if "foreach" in name else args[0]
+            if name in ELEMENTWISE and not source.fits:
+                args, kwargs = with_host_operands(args, kwargs)
+                return Gradient(SparseRows(source, source.ids, func(source.values, *args[1:], **kwargs)))
+            if name in _EXTREMES and len(args) == 1 and not kwargs:
+                return source.reported(func(source.values[: source.shape[0]]))
+            if _ignores_zeros(name, args, kwargs) and not any(one.source.values[-1].any() for one in gradients):
+                return source.reported(func(*replace(args, lambda one: one.source.values), **kwargs))
+        return super().operate(func, name, args, kwargs)
+
+
+#: While clipping runs: the scalars of its last operation, and their values on the host by their ids.
+_clipping: ContextVar[dict] = ContextVar("clipping")
+
+
+def clip_with_one_read(original: Any, *args: Any, **kwargs: Any) -> Any:
+    """Wraps clipping, which scales all tables by one factor that nothing else can reach. Other scalars may change."""
+    if is_compiling():
+        return original(*args, **kwargs)
+    token = _clipping.set({})
+    try:
+        return original(*args, **kwargs)
+    finally:
+        _clipping.reset(token)
+
+
+def _read(scalars: list[torch.Tensor]) -> dict[int, torch.Tensor]:
+    last = _clipping.get({})
+    if list(last.get("values", ())) != list(map(id, scalars)):
+        values = download([one.full_tensor() if is_dtensor(one) else one for one in scalars])
+        last.update(scalars=scalars, values=dict(zip(map(id, scalars), values)))
+    return last["values"]
+
+
+def with_host_operands(args: tuple, kwargs: dict) -> tuple[tuple, dict]:
+    """The arguments of an operation on gradients, which `has_scalar_operands`."""
+    scalars = [one for one in find((args[1:], kwargs), torch.Tensor) if not one.is_cpu or is_dtensor(one)]
+    if not scalars:
+        return args, kwargs
+    read = _read(scalars)
+    rest, kwargs = replace((args[1:], kwargs), lambda one: read.get(id(one), one), torch.Tensor)
+    return (args[0], *rest), kwargs
+
+
+def _is_mixed(gradients: list[Gradient], args: tuple) -> bool:
+    """Whether the stored rows may be unable to join the other operands in one operation."""
+    return any(one.source.is_on_device for one in gradients) or any(map(is_dtensor, find(args, torch.Tensor)))
+
+
+def _selected(args: tuple, kinds: list[bool], wanted: bool) -> tuple:
+    """The arguments of a ``foreach`` operation for its tensors of one kind."""
+    return tuple(
+        [one for one, kind in zip(value, kinds) if kind == wanted] if isinstance(value, (list, tuple)) else value
+        for value in args
+    )
+
+
+def has_scalar_operands(args: tuple, kwargs: dict) -> bool:
+    """Whether all operands after the first are scalars."""
+    return kwargs.get("out") is None and all(map(_is_scalar, find((args[1:], kwargs), torch.Tensor)))
+
+
+def _is_scalar(tensor: torch.Tensor) -> bool:
+    return not isinstance(tensor, Remote) and tensor.numel() == 1 and tensor.dim() < 2 and not tensor.requires_grad
+
+
+def _ignores_zeros(name: str, args: tuple, kwargs: dict) -> bool:
+    """Whether it reduces the whole tensor to a number that rows of zeros do not change."""
+    if kwargs.get("dim", kwargs.get("axis")) is not None:
+        return False
+    if name in NORMS and len(args) <= 2:
+        order = (*args[1:], kwargs.get("p", kwargs.get("ord", 2)))[0]
+        return order in (None, "fro") or (not isinstance(order, str) and order >= 0)
+    return name in ("sum", "count_nonzero") and len(args) == 1

@@ -1,0 +1,67 @@
+"""Warns when a worker continues a job with local parameters that have started afresh."""
+
+from __future__ import annotations
+
+import warnings
+import weakref
+from collections.abc import Iterable
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import nn
+
+from evershard._step.hooks import Slot
+from evershard._torch.grad import local_optimizers
+from evershard._torch.ranks import world_size
+from evershard.errors import StateWarning
+from evershard.job import step_of
+
+#: By id, the parameters that were loaded since `convert`, or that an earlier worker has trained.
+_continued: weakref.WeakValueDictionary[int, torch.Tensor] = weakref.WeakValueDictionary()
+_checked: weakref.WeakSet[Any] = weakref.WeakSet()
+
+
+def record_load(parameters: Iterable[torch.Tensor]) -> None:
+    _continued.update({id(one): one for one in parameters})
+
+
+def forget_loads(model: nn.Module) -> None:
+    """What a model loads before it is converted are pretrained weights, and not the job's."""
+    for one in model.parameters():
+        _continued.pop(id(one), None)
+
+
+def before_lookup(worker: Any) -> None:
+    """Precedes the first lookup with gradients of each step."""
+    step = step_of(worker)
+    step.before_lookup()
+    if worker in _checked:
+        return
+    _checked.add(worker)
+    groups = local_optimizers.parameters()
+    fresh = [one for group in groups if not any(id(one) in _continued for one in group) for one in group]
+    record_load(fresh)
+    # The first rank may have loaded for all.
+    if step.first_clock and not step.hooks.get(Slot.STATE) and not (world_size() and dist.get_rank()):
+        _warn_at_gradient(weakref.ref(worker), fresh)
+
+
+def _warn_at_gradient(reference: weakref.ref[Any], parameters: list[torch.Tensor]) -> None:
+    """Only a gradient shows that a parameter is part of the worker's model."""
+
+    def warn(_: torch.Tensor) -> None:
+        while hooks:
+            hooks.pop().remove()
+        worker = reference()
+        if worker is not None and not step_of(worker).has_left and not step_of(worker).hooks.get(Slot.STATE):
+            warnings.warn(
+                f"job {worker.job.name!r} continues at clock {step_of(worker).first_clock}, but its local parameters "
+                "start afresh: call evershard.torch.resume(worker, model, optimizer) before the first step of every "
+                "run",
+                StateWarning,
+                stacklevel=1,
+            )
+
+    trained = (one for one in parameters if one.requires_grad and not isinstance(one, nn.UninitializedParameter))
+    hooks = [one.register_hook(warn) for one in trained]

@@ -1,0 +1,112 @@
+"""Keeps the persistent buffers of a `DenseParameters` module, such as BatchNorm's statistics, on the cluster.
+
+Changed buffers are written with the gradients. In a synchronous (BSP) step each worker pushes its change to
+a tensor with plain SGD at rate 1, so the step applies the workers' mean change exactly once. In all other
+modes the last writer wins.
+"""
+
+from __future__ import annotations
+
+import warnings
+from typing import Any
+
+import torch
+from torch import nn
+
+from evershard._torch.compat import private
+from evershard._torch.tables import tensor_names
+from evershard.definitions import SGD
+from evershard.errors import StateWarning, UnknownTable
+from evershard.job import step_of
+
+
+class Buffers:
+    """The buffers of one module. A buffer is the float32 tensor ``<prefix>.<buffer name>``."""
+
+    def __init__(self, module: nn.Module, prefix: str):
+        self.module = module
+        self.prefix = prefix
+        self.tensors: dict[str, Any] = {}
+        self.names: list[str] = []
+        #: The last value pulled, and the value from which the next change is measured.
+        self._pulled: dict[str, torch.Tensor] = {}
+        self._base: dict[str, torch.Tensor] = {}
+        #: Counts the calls of `publish`. Values that were prefetched before the last one are outdated.
+        self.version = 0
+        self._incarnation: tuple | None = None
+        for name, buffer in module.named_buffers():
+            path, _, attribute = name.rpartition(".")
+            owner = module.get_submodule(path)
+            # Of several DenseParameters over one module, the first takes the buffers.
+            taken = vars(owner).setdefault("_cluster_buffers", [])
+            is_free = attribute not in (*taken, *private.unsaved_buffers_of(owner))
+            if is_free and buffer.numel() and self._fits(name, buffer):
+                taken.append(attribute)
+                self.names.append(name)
+
+    def open(self, cluster: Any, create: bool) -> None:
+        """Finds or creates the tensors."""
+        stored = tensor_names(cluster, self.prefix, self.module, self.names)
+        shapes = {of: self.module.get_buffer(name).shape for of, name in zip(stored, self.names)}
+        try:
+            tensors = [
+                cluster.create_tensor(name, shape, optimizer=SGD(lr=1.0)) if create else cluster.tensor(name)
+                for name, shape in shapes.items()
+            ]
+        except UnknownTable:
+            warnings.warn(
+                f"the buffers of {self.prefix!r} are not on the cluster and stay local: "
+                "train it with DenseParameters(optimizer=...) to store them",
+                StateWarning,
+                stacklevel=2,
+            )
+        else:
+            self.tensors = dict(zip(self.names, tensors))
+
+    def cast(self, name: str, values: torch.Tensor) -> torch.Tensor:
+        """Pulled values in the buffer's dtype."""
+        buffer = self.module.get_buffer(name)
+        return (values if buffer.is_floating_point() else values.round()).to(buffer.dtype)
+
+    def load(self, name: str, worker: Any, version: int, values: torch.Tensor) -> None:
+        """Takes pulled values if they are new, so that changes of an unfinished step survive a pull."""
+        if version != self.version or not self._fits(name, self.module.get_buffer(name)):
+            return
+        incarnation = None if worker is None else (worker.job.name, worker.epoch)
+        if incarnation != self._incarnation:
+            self._incarnation, self._pulled = incarnation, {}
+        if name not in self._pulled or not torch.equal(self._pulled[name], values):
+            self._pulled[name] = self._base[name] = values
+            self.module.get_buffer(name).data.copy_(self.cast(name, values))
+
+    def publish(self, worker: Any) -> None:
+        """Writes the buffers that changed."""
+        self.version += 1
+        changes = []
+        for name, base in self._base.items():
+            buffer = self.module.get_buffer(name).detach().cpu()
+            if torch.equal(buffer, self.cast(name, base)) or not self._fits(name, buffer):
+                continue
+            values = self._base[name] = buffer.to(torch.float32, copy=True)
+            if worker is not None and step_of(worker).is_summed:
+                divisor = 1 if step_of(worker).is_mean else worker.job.workers
+                changes.append((self.tensors[name], (base - values) / divisor))
+            else:
+                self.tensors[name].assign(values)
+                self._pulled[name] = values
+        if changes:
+            worker.push_many_async(changes)
+
+    def _fits(self, name: str, buffer: torch.Tensor) -> bool:
+        has_shape = name not in self.tensors or self.tensors[name].shape == buffer.shape
+        if has_shape and buffer.layout == torch.strided and not buffer.is_complex():
+            values = buffer.float()
+            if buffer.is_meta or (values.isfinite().all() and torch.equal(values.to(buffer.dtype), buffer)):
+                return True
+        warnings.warn(
+            f"buffer {self.prefix}.{name} does not fit a finite float32 tensor of fixed shape and stays local: "
+            "save it with state_dict(), or register it with persistent=False if it is a constant",
+            StateWarning,
+            stacklevel=2,
+        )
+        return False

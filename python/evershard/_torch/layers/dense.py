@@ -1,0 +1,356 @@
+"""The ordinary parameters of a PyTorch module, on the cluster: see :mod:`evershard.torch`, which has what is here.
+
+Not here: embeddings, and how pulls and pushes go together with autograd.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import copy
+import warnings
+from functools import partial
+from typing import Any, Dict, Iterable, List, Mapping, NamedTuple, Optional, Tuple
+
+import torch
+from torch import nn
+
+from evershard._torch.compat import private
+from evershard.errors import AlreadyClosed, ModelWarning, UnknownTable
+from evershard.tensor import Tensor
+from evershard._torch.layers.buffers import Buffers
+from evershard._torch.layers.dense_layer import DenseLayer
+from evershard._torch.grad import Request, run, Handle, NO_CONTEXT, Member
+from evershard._torch.compat.private import eager
+from evershard._torch.layers.restarts import LOADED_ROWS
+from evershard._torch.layers.rows import Rows
+from evershard._torch.layers.state import warn_shared
+from evershard._torch.tables import are_initialized, refuse_sharded, upload_tensors, tensor_names
+from evershard._torch.layers.weight import TensorWeight
+
+__all__ = ["DenseParameters"]
+
+_DTYPES = {torch.float32: "float32", torch.float16: "float16", torch.bfloat16: "bfloat16"}
+_FROZEN = Handle(torch.empty(0, device="cpu"), requires_grad=False)
+
+
+class _Place(NamedTuple):
+    """Where the module has a parameter."""
+
+    owner: nn.Module
+    name: str
+    full_name: str
+    #: Its number among the distinct parameters.
+    number: int
+
+
+class DenseParameters(Member):
+    """The parameters of a module, each kept on the cluster as a tensor, so that all workers train the same ones.
+
+    The module's trainable ``Parameter`` objects are taken out (frozen ones and empty ones stay; shared ones stay shared);
+    before each use the values come from the cluster as plain tensors (:meth:`pull`, or together with an
+    :class:`EmbeddingGroup`), all in one round trip, and ``backward()`` pushes their gradients together. A parameter is the
+    tensor ``<name>.<its name in module.named_parameters()>``, of its own shape and dtype (``float32``, ``float16`` or
+    ``bfloat16``; the servers keep ``float32``, so that small steps are not lost).
+
+    After a push, calling one of the layers pulls first, unless :meth:`pull` or a group has done so.
+
+    A reader's values follow its rows. Until it pushes, and without a worker or an :class:`Optimizer`, each call of a module
+    that contains embeddings pulls first, and so does a layer that is called by itself after a lookup. With ``optimizer``,
+    that applies only in eval mode or without gradients. Tensors are always read from the leaders.
+
+    Persistent buffers, such as BatchNorm's statistics, are pulled with the parameters and written with the gradients.
+
+    If an ``optimizer`` is given and all tensors are still zero, the first pull publishes the module's initial values. One
+    process writes them while the others wait, so this is safe on all ranks and after a restart.
+
+    Args:
+        module: loses its trainable parameters to the cluster.
+        cluster: an :class:`evershard.Cluster`.
+        name: of the model: what its tensors' names begin with.
+        optimizer: create the tensors (idempotent), as :meth:`evershard.Cluster.create_tensor`. None: they exist.
+        lr: learning rate of every push, in place of the tensors'; may be changed between steps.
+        gradient_encoding: how gradients travel, as for :meth:`evershard.Tensor.with_encoding`.
+        worker: as for :class:`Embedding`.
+
+    Example::
+
+        dense = DenseParameters(net, cluster, "net", optimizer=es.Adam(lr=1e-3))
+        with job.worker(rank) as worker:
+            dense.worker = worker
+            ...
+            dense.pull()
+            loss_of(net(batch)).backward()      # one push
+            worker.tick()
+    """
+
+    #: Whether the module's values are older than this process's last push.
+    _is_stale = True
+    #: Whether the last pull was implicit, and its values have no gradient.
+    _lacks_graph = False
+    _has_pushed = False
+    #: Whether a call of the whole module is running.
+    _is_running = False
+    #: For a reader: the layers called since the last pull, and the client's count of pulled rows after it.
+    _called: frozenset = frozenset()
+    _rows_pulled = 0
+
+    def __init__(
+        self,
+        module: nn.Module,
+        cluster: Any,
+        name: str,
+        *,
+        optimizer: Any = None,
+        lr: Optional[float] = None,
+        gradient_encoding: Optional[str] = None,
+        worker: Any = None,
+    ):
+        self.module = module
+        self.cluster = cluster
+        self.name = name
+        self.lr = lr
+        #: As for :class:`Embedding`.
+        self.worker: Any = worker
+        places, initial = _take_out(module)
+        if not initial:
+            raise ValueError("the module has no parameters to train: they are frozen, or on a cluster already")
+        names = [next(place.full_name for place in places if place.number == number) for number in range(len(initial))]
+        for parameter, of in zip(initial, names):
+            refuse_sharded(parameter, f"{name}.{of}")
+            if parameter.dtype not in _DTYPES:
+                raise TypeError(f"parameter {of} has dtype {parameter.dtype}: cast it to float32, float16 or bfloat16")
+        stored = tensor_names(cluster, name, module, names)
+        if optimizer is None:
+            try:
+                tensors = [cluster.tensor(of) for of in stored]
+            except UnknownTable as error:
+                raise UnknownTable(f"{error}: pass optimizer= to create the tensors") from None
+            for tensor, parameter in zip(tensors, initial):
+                if tensor.shape != tuple(parameter.shape) or tensor.dtype != _DTYPES[parameter.dtype]:
+                    raise ValueError(
+                        f"cannot open {tensor!r}, because the module has the shape {list(parameter.shape)} and dtype "
+                        f"{parameter.dtype}: build the module that was trained, or use another name"
+                    )
+        else:
+            tensors = cluster._create_tensors(
+                [(of, p.shape, p.dtype, optimizer, None) for p, of in zip(initial, stored)]
+            )
+        if gradient_encoding is not None:
+            tensors = [tensor.with_encoding(gradient_encoding) for tensor in tensors]
+        #: By parameter name; a shared one under its first name.
+        self.tensors: Dict[str, Tensor] = dict(zip(names, tensors))
+        self._places = places
+        self._initial = initial
+        for place in places:
+            # A module that is in several places has several names, and one parameter.
+            private.parameters_of(place.owner).pop(place.name, None)
+            setattr(place.owner, place.name, initial[place.number])
+        self._creates = optimizer is not None
+        self._attach()
+
+    def _attach(self) -> None:
+        self._is_prepared = False
+        #: The values of the last pull, and their version counters then.
+        self._loaded: Dict[int, tuple] = {}
+        self._buffers = Buffers(self.module, self.name)
+        self._handles = [Handle(torch.empty(0, device="cpu")) for _ in self._initial]
+        for handle, values in zip(self._handles, self._initial):
+            handle.follow(lambda _, values=values: values)
+        self._bind()
+        owners: Dict[nn.Module, Dict[str, int]] = {}
+        for place in self._places:
+            owners.setdefault(place.owner, {})[place.name] = place.number
+        self._layers = [DenseLayer(self, owner, numbers) for owner, numbers in owners.items()]
+        if self.module not in owners:
+            # The module may use a layer's weight without calling the layer.
+            self._layers.append(DenseLayer(self, self.module, {}))
+
+    def _bind(self) -> None:
+        for key, handle in zip(self.tensors, self._handles):
+            if isinstance(handle, Handle):
+                handle.source = TensorWeight(self, handle, key)
+
+    @property
+    def training(self) -> bool:
+        """The module's mode."""
+        return self.module.training
+
+    def _pull_if_stale(self, owner: nn.Module) -> None:
+        """Called before a layer's ``forward``."""
+        if owner is self.module and self._groups:
+            # Its `forward` is about to pull through the group.
+            return
+        trains = torch.is_grad_enabled() and (self.training or self._optimizer is not None)
+        is_reader = self._is_only_read(trains)
+        try:
+            if self._is_stale or (self._lacks_graph and trains):
+                self.pull()
+                self._lacks_graph = not trains
+            elif is_reader and self._lags_rows(owner):
+                self._refresh(trains)
+        except AlreadyClosed:
+            return
+        if is_reader:
+            self._called |= {owner}
+            self._is_running |= owner is self.module
+
+    def _is_only_read(self, trains: bool) -> bool:
+        """False in a group too, which pulls the values with its rows."""
+        is_trained = self._has_pushed or self._optimizer is not None or self.worker is not None
+        return not (is_trained or self._groups or (trains and self._creates))
+
+    def _lags_rows(self, owner: nn.Module) -> bool:
+        """Whether a call of this layer may meet rows that are newer than the values."""
+        if self._is_running and owner is not self.module:
+            return False
+        if self._rows_pulled != self.cluster.stats()["rows_pulled"]:
+            return True
+        # The lookups of a new pass may come after the layer.
+        is_new_pass = owner is self.module or owner in self._called
+        return is_new_pass and any(isinstance(module, Rows) for module in self.module.modules())
+
+    def _refresh(self, trains: bool) -> None:
+        """Pulls. Values that have a graph get one again, because a first step may still follow."""
+        has_graph = any(values is not None and values.requires_grad for values, _ in self._loaded.values())
+        with torch.inference_mode(False) if has_graph else contextlib.nullcontext():
+            with torch.set_grad_enabled(has_graph or trains):
+                self._pull(has_graph or trains)
+        self._lacks_graph = not (has_graph or trains)
+
+    @property
+    def numel(self) -> int:
+        """Values on the cluster."""
+        return sum(tensor.size for tensor in self.tensors.values())
+
+    def initialize(self) -> None:
+        """Publishes the values that the module was constructed with. Overwrites what is there: call it in one worker."""
+        self._prepare(overwrite=True)
+
+    @eager
+    def pull(self) -> None:
+        """Loads the values now on the cluster into the module."""
+        self._pull(self.module.training)
+
+    def _pull(self, is_training: bool) -> None:
+        plans = self._plans()
+        run(plans, [is_training] * len(plans))
+        self._called, self._rows_pulled = frozenset(), self.cluster.stats()["rows_pulled"]
+
+    def state_dict(self) -> Dict[str, torch.Tensor]:
+        """A copy of the parameters and buffers on the cluster, by name; fits the module as it was before."""
+        self._prepare()
+        buffers = self._buffers
+        pulled = [torch.from_numpy(p) for p in self.cluster.pull_many([*self.tensors.values(), *buffers.tensors.values()])]
+        state = {p.full_name: pulled[p.number].to(self._initial[p.number].dtype, copy=True) for p in self._places}
+        return {**state, **{name: buffers.cast(name, v) for name, v in zip(buffers.tensors, pulled[len(self.tensors) :])}}
+
+    def load_state_dict(self, state: Mapping[str, torch.Tensor]) -> None:
+        """Overwrites the parameters and buffers on the cluster, and pulls them. Optimizer state is kept."""
+        self._prepare()
+        tensors = {**self.tensors, **self._buffers.tensors}
+        for name, tensor in tensors.items():
+            if name not in state or tuple(state[name].shape) != tensor.shape:
+                raise ValueError(f"the state needs {name!r} with the shape {list(tensor.shape)}")
+        for name, tensor in tensors.items():
+            tensor.assign(state[name])
+        self._begins_with = LOADED_ROWS
+        self.pull()
+
+    def _prepare(self, overwrite: bool = False) -> None:
+        """Opens the buffers' tensors and publishes initial values, on first use."""
+        if not hasattr(self, "_layers"):
+            # An older pickle. Its module may still be incomplete while this object is unpickled.
+            self._creates = False
+            self._attach()
+        if self._is_prepared and not overwrite:
+            return
+        tensors, buffers = list(self.tensors.values()), self._buffers
+        buffers.open(self.cluster, create=self._creates or overwrite)
+        if self._creates or overwrite:
+            upload_tensors(list(buffers.tensors.values()), [self.module.get_buffer(name) for name in buffers.tensors], overwrite)
+            upload_tensors(tensors, self._initial, overwrite)
+        elif not are_initialized(tensors, self._initial):
+            warnings.warn(
+                f"all weights of {self.name!r} are zero: call initialize() in one process first", ModelWarning, stacklevel=2
+            )
+        self._is_prepared = True
+
+    def _plans(self) -> List[Request]:
+        self._prepare()
+        plans = [Request(self, h, t, None, self.lr, partial(self._load, n), operands=()) for n, (t, h) in enumerate(self._weights())]
+        for name, tensor in self._buffers.tensors.items():
+            load = partial(self._buffers.load, name, self._current_worker(), self._buffers.version)
+            plans.append(Request(self, _FROZEN, tensor, None, None, load))
+        return plans
+
+    def _load(self, number: int, values: torch.Tensor) -> None:
+        self._is_stale = self._lacks_graph = False
+        previous, version = self._loaded.get(number, (None, 0))
+        if previous is not None and private.version_of(previous) != version:
+            warnings.warn(
+                f"a write to a parameter of {self.name!r} is lost at the next pull: use DenseParameters.load_state_dict()",
+                ModelWarning,
+                stacklevel=2,
+            )
+        for place in self._places:
+            if place.number == number:
+                values = values.to(getattr(place.owner, place.name))
+                setattr(place.owner, place.name, values)
+        self._loaded[number] = (None, 0) if values.is_inference() else (values, private.version_of(values))
+
+    def _reopen(self, numbers: Iterable[int]) -> None:
+        """Looks up these parameters and all buffers by name again, since ``restore(tables=...)`` replaces them."""
+        entries = list(self.tensors.items())
+        for name, tensor in (entries[number] for number in numbers):
+            self.tensors[name] = self.cluster.tensor(tensor.name).with_encoding(tensor.encoding)
+        self._is_prepared = False
+
+    def _reopen_all(self) -> None:
+        self._reopen(range(len(self.tensors)))
+
+    def _weights(self) -> List[Tuple[Tensor, Handle]]:
+        return list(zip(self.tensors.values(), self._handles))
+
+    def _list_handles(self) -> None:
+        for layer in self._layers:
+            private.parameters_of(layer.owner).update(layer.handles)
+
+    def _after_push(self, worker: Any) -> None:
+        self._is_stale = self._has_pushed = True
+        self._buffers.publish(worker)
+        super()._after_push(worker)
+
+    def __getstate__(self) -> Dict[str, Any]:
+        warn_shared()
+        return {**vars(self), **NO_CONTEXT, "_loaded": {}, "_called": frozenset(), "_has_pushed": False, "_is_running": False}
+
+    def __setstate__(self, state: Dict[str, Any]) -> None:
+        vars(self).update(state, _is_stale=True, _loaded={})
+        if "_handles" in state:
+            self._bind()
+
+    def __deepcopy__(self, memo: Dict[int, Any]) -> "DenseParameters":
+        # PyTorch refuses to copy tensors that have a graph. A layer's hooks lead here before its values are copied.
+        for place in self._places:
+            values = getattr(place.owner, place.name)
+            memo.setdefault(id(values), values.detach().clone())
+        clone = memo[id(self)] = object.__new__(type(self))
+        clone.__setstate__(copy.deepcopy(self.__getstate__(), memo))
+        return clone
+
+
+def _take_out(module: nn.Module) -> Tuple[List[_Place], List[torch.Tensor]]:
+    """The places of the module's trainable parameters, and the distinct ones' values."""
+    places: List[_Place] = []
+    values: List[torch.Tensor] = []
+    seen: Dict[int, int] = {}
+    for prefix, owner in module.named_modules(remove_duplicate=False):
+        for name, parameter in private.parameters_of(owner).items():
+            if parameter is None or isinstance(parameter, Handle) or not parameter.requires_grad or not parameter.numel():
+                continue
+            # A parameter that two modules share (tied weights) stays one: its gradients are summed.
+            number = seen.setdefault(id(parameter), len(values))
+            if number == len(values):
+                values.append(parameter.detach().clone())
+            places.append(_Place(owner, name, f"{prefix}.{name}" if prefix else name, number))
+    return places, values

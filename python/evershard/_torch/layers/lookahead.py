@@ -1,0 +1,248 @@
+"""Batches the lookups of an unchanged ``forward`` into one round trip.
+
+A call pulls the rows of the lookups that it expects (prediction.py) before ``forward`` starts. A wrong prediction
+costs a round trip and never changes a result. Rows are discarded when the outermost ``forward`` ends, and whenever
+this client has written since.
+
+In a pipeline, a call also prepares the outputs of its lookups, with one autograd node. A lookup then only compares its
+ids and its module's settings with the expected ones, and takes its output.
+"""
+
+from __future__ import annotations
+
+import functools
+import itertools
+import threading
+from typing import Any, NamedTuple
+
+import numpy as np
+import torch
+from torch import nn
+
+from evershard._torch.compat.private import eager, is_under_compile, untraced
+from evershard._torch.device import Distinct, Operands, Path, gather
+from evershard._torch.grad import Tracked, hand_over, track_together
+from evershard._torch.layers import compiled_layers
+from evershard._torch.pull import (
+    Key,
+    Plan,
+    Prediction,
+    Step,
+    batch_prediction,
+    claim,
+    discard_carried,
+    distinct,
+    engine_of,
+    is_stale,
+    key_of,
+    read_settled,
+    settle,
+    start_upcoming,
+    write_count,
+)
+from evershard._torch.ranks import world_size
+from evershard.timing import Span
+
+
+class _Prepared(NamedTuple):
+    """An expected lookup that has its output."""
+
+    #: The object that the other collections hold, which they find without comparing the ids again.
+    key: Key
+    tracked: Tracked
+    #: The module's ``_request_terms()`` at the start of the call.
+    terms: tuple
+    prediction: Prediction
+    steps: dict[Step, None]
+
+
+class _State(threading.local):
+    def __init__(self) -> None:
+        #: The running calls, outermost first.
+        self.calls: list[tuple[Lookahead, Prediction]] = []
+        #: The distinct ids, their rows, and the client's write count.
+        self.pulled: dict[Key, tuple[Distinct, np.ndarray, int | None]] = {}
+        self.unused: set[Key] = set()
+        self.prepared: dict[Key, _Prepared] = {}
+        #: The modules that have had a lookup in `prepared`.
+        self.modules: set[Any] = set()
+        self.operands: Operands | None = None
+
+
+_state = _State()
+
+
+class Lookahead:
+    """Replaces the ``forward`` attribute of a module that contains several tables.
+
+    Args:
+        known: the lookups that the first call expects, as for `Plan`.
+    """
+
+    has_exposed_layers = False
+
+    def __init__(self, module: nn.Module, known: list[tuple]):
+        self.module, self.plan = module, Plan(known)
+        #: The inputs that the last call used as offsets or weights on a device.
+        self.operands: list[Path] = []
+
+    def __getstate__(self) -> dict[str, Any]:
+        """A copy learns its own plan."""
+        return {**vars(self), "plan": [], "operands": [], "has_exposed_layers": False}
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        vars(self).update(state, plan=Plan(), operands=[])
+
+    @property
+    def __wrapped__(self) -> Any:
+        return type(self.module).forward.__get__(self.module)
+
+    @property
+    def __code__(self) -> Any:
+        return self.__wrapped__.__code__
+
+    @property
+    def __func__(self) -> Any:
+        """For libraries that wrap a method and bind it again, so that a copy of the module calls itself."""
+
+        @functools.wraps(type(self.module).forward)
+        def forward(module: nn.Module, /, *args: Any, **kwargs: Any) -> Any:
+            if module is self.module:
+                return self(*args, **kwargs)
+            return type(module).forward(module, *args, **kwargs)
+
+        return forward
+
+    def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
+        depth = _depth(self)
+        try:
+            _enter(self, (*args, *kwargs.values()))
+            return type(self.module).forward(self.module, *args, **kwargs)
+        finally:
+            _leave(self, depth)
+
+
+def take_prepared(module: Any, input: Any) -> torch.Tensor | None:
+    """The output of a lookup, if a running call has prepared it and it is still valid."""
+    state = _state
+    if module not in state.modules:
+        return None
+    ids, shape = module._flat_ids_of(input)
+    prepared = state.prepared.pop(key_of(module, ids), None)
+    if prepared is None:
+        return None
+    key, tracked, terms, prediction, steps = prepared
+    found, _, writes = state.pulled[key]
+    if terms != module._request_terms() or is_stale(module, found, writes):
+        return None
+    prediction.confirmed.update(steps)
+    module._check_handle()
+    output = hand_over(tracked, module.training, shape)
+    _use(key)
+    return output
+
+
+def lookup(module: Any, ids: np.ndarray) -> tuple[Distinct, np.ndarray | None]:
+    """The distinct ids, and their rows if a `Lookahead` call is running."""
+    if not _state.calls:
+        return distinct([(module, ids)], reads_now=True)[0], None
+    key, predictions = key_of(module, ids), [prediction for _, prediction in _state.calls]
+    # A call that predicted the lookup keeps it; otherwise the outermost call that has the ids takes it.
+    if len(predictions) > 1:
+        predictions = [one for one in predictions if key in one.expected()] or predictions
+    for prediction in predictions:
+        if prediction.learn(key):
+            break
+    pulled = _state.pulled.get(key)
+    if pulled is None or is_stale(module, pulled[0], pulled[2]):
+        _pull([key])
+        pulled = _state.pulled[key]
+    _use(key)
+    return pulled[:2]
+
+
+def on_device(tensor: Any, device: torch.device) -> torch.Tensor | None:
+    """A bag's offsets or weights, if they are on the host and the running call has sent them to the device."""
+    if not _state.calls or device.type == "cpu" or type(tensor) is not torch.Tensor or not tensor.is_cpu:
+        return None
+    if _state.operands is None:
+        owner, prediction = _state.calls[0]
+        _state.operands = Operands(prediction.inputs, owner.operands, device)
+    return _state.operands.find(tensor, device)
+
+
+def discard_rows() -> None:
+    """Called for a write to a weight, which another rank may make for this one."""
+    _state.pulled.clear()
+    _state.prepared.clear()
+    discard_carried()
+
+
+def _use(key: Key) -> None:
+    unused = _state.unused
+    unused.discard(key)
+    if not unused:
+        start_upcoming()
+
+
+@untraced
+def _depth(owner: Lookahead) -> int:
+    if not (_state.calls or owner.has_exposed_layers) and is_under_compile():
+        owner.has_exposed_layers = True
+        eager(compiled_layers.expose)(owner.module)
+    return len(_state.calls)
+
+
+@eager
+def _enter(owner: Lookahead, arguments: tuple) -> None:
+    with Span("lookup"):
+        prediction = Prediction(arguments, owner.plan, batch_prediction())
+        _state.calls.append((owner, prediction))
+        expected, pulled = prediction.expected(), _state.pulled
+        _pull([key for key in expected if key not in pulled] if pulled else list(expected), prediction)
+
+
+@eager
+def _leave(caller: Lookahead, depth: int) -> None:
+    for owner, prediction in _state.calls[depth:]:
+        owner.plan.update(prediction)
+    if not depth and _state.operands is not None:
+        caller.operands, _state.operands = _state.operands.used, None
+    del _state.calls[depth:]
+    if not depth:
+        _state.pulled.clear()
+        _state.prepared.clear()
+        _state.modules.clear()
+        has_unused = bool(_state.unused)
+        _state.unused.clear()
+        if has_unused:
+            start_upcoming()
+
+
+def _pull(wanted: list[Key], prediction: Prediction | None = None) -> None:
+    _state.unused.update(wanted)
+    clusters = {module.table.cluster for module, _ in wanted}
+    for cluster in clusters:
+        keys = wanted if len(clusters) == 1 else [key for key in wanted if key[0].table.cluster is cluster]
+        modules, found, engine = [module for module, _ in keys], claim(keys, reads_now=True), engine_of(cluster)
+        settle(cluster, found)
+        writes = write_count(cluster)
+        rows = read_settled(cluster, [(one.table, one.ids, one) for one in found])
+        _state.pulled.update(zip(keys, zip(found, rows, itertools.repeat(writes))))
+        gather(zip(modules, found, rows))
+        # DDP takes every input of a node for used, and an expected lookup may never come.
+        if prediction and len(keys) > 1 and engine is not None and torch.is_grad_enabled() and not world_size():
+            _prepare(keys, found, prediction)
+
+
+def _prepare(keys: list[Key], found: list[Distinct], prediction: Prediction) -> None:
+    gathered = [(key, one) for key, one in zip(keys, found) if one.gathered is not None and key[0]._handle.is_trained]
+    # The module may have changed since another thread gathered its output.
+    requests = {
+        key: request for key, one in gathered if (request := key[0]._expected_request(one)) and request.pooling
+    }
+    if requests:
+        expected = prediction.expected()
+        for key, tracked in zip(requests, track_together(list(requests.values()))):
+            _state.prepared[key] = _Prepared(key, tracked, key[0]._request_terms(), prediction, expected[key])
+        _state.modules.update([module for module, _ in requests])

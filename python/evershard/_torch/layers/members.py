@@ -1,0 +1,33 @@
+"""Finds the parts of a model that have weights on the cluster."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from torch import nn
+
+from evershard._torch.layers import restarts
+from evershard._torch.layers.dense_layer import layers_of
+from evershard._torch.layers.modules import EmbeddingGroup
+from evershard._torch.layers.rows import Rows
+
+
+def find_members(model: nn.Module) -> list[Any]:
+    """The model's embedding modules and `DenseParameters`."""
+    members: list[Any] = []
+    for module in model.modules():
+        if isinstance(module, Rows):
+            members.append(module)
+        elif isinstance(module, EmbeddingGroup) and module.dense is not None:
+            members.append(module.dense)
+        members.extend(layer.dense for layer in layers_of(module))
+    return list(dict.fromkeys(members))
+
+
+def members_of(model: nn.Module) -> list[Any]:
+    """As `find_members`, for a model that is about to be trained. There must be some."""
+    members = find_members(model)
+    if not members:
+        raise ValueError("the model has no weights on a cluster: call evershard.torch.convert() first")
+    restarts.watch(model, members)
+    return members

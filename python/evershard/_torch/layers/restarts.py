@@ -1,0 +1,139 @@
+"""Warns when a script starts from the beginning on rows that an earlier run of it has trained.
+
+Rows that differ from the model's prove nothing, since another rank may just have uploaded its own. So the first step
+of a run records its start in the table `STARTS`, in one row for each table, rank and set of local parameters. The row
+has a fingerprint of how often those parameters were written. A run that loads them, even before `convert`, has another
+one, while the random seed does not matter.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import warnings
+import weakref
+import zlib
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Any
+
+import torch.distributed as dist
+from torch import nn
+
+from evershard._torch.compat import private
+from evershard._torch.grad import Handle
+from evershard._torch.ranks import world_size
+from evershard.errors import EvershardError, StateWarning, UnknownTable
+from evershard.hashing import hash_ids
+
+STARTS = "evershard.starts"
+#: The values of ``Member._begins_with``, which is None while nothing explains the table's rows.
+NEW_ROWS, LOADED_ROWS = "new rows", "loaded rows"
+#: The fingerprint of a run that began with a loaded state. It matches every run that does not.
+_ANY = 0
+
+
+def watch(model: nn.Module, members: Sequence[Any]) -> None:
+    """Makes the first step of the members check how the model has started."""
+    earlier = {member._start for member in members} - {None}
+    start = Start(
+        [model, *(other for one in earlier for other in one.models)],
+        [*members, *(other for one in earlier for other in one.members)],
+    )
+    for member in start.members:
+        member._start = start
+
+
+@contextlib.contextmanager
+def loading(members: Sequence[Any]) -> Iterator[None]:
+    """Surrounds the load of a state that the members resume from, unless it raises."""
+    before = [member._begins_with for member in members]
+    for member in members:
+        member._begins_with = LOADED_ROWS
+    try:
+        yield
+    except BaseException:
+        for member, begins_with in zip(members, before):
+            member._begins_with = begins_with
+        raise
+
+
+class Start:
+    """The start of one model's training. `models` are the modules by which it is known, such as its DDP wrapper."""
+
+    def __init__(self, models: Iterable[nn.Module], members: Iterable[Any]):
+        self.models = weakref.WeakSet(models)
+        self.members = list(dict.fromkeys(members))
+        self._is_over = False
+
+    def after_push(self, member: Any, worker: Any) -> None:
+        """Checks and records the start, at the first step."""
+        # torch.distributed.checkpoint takes a step without gradients before it loads.
+        if self._is_over or (member._optimizer is not None and not any(h.steps for _, h in member._weights())):
+            return
+        self._is_over = True
+        ranks = None if member._optimizer is None else member._optimizer._ranks()
+        # The first rank may have loaded for all.
+        is_checked = (ranks is None or ranks.is_first) and (worker is None or not worker.clock)
+        mixed = self.record(self.members, worker) if is_checked else []
+        for one in self.members:
+            one._begins_with = LOADED_ROWS
+        if mixed:
+            warnings.warn(
+                f"this run has loaded no checkpoint, but an earlier run has trained the tables {mixed}, so it mixes "
+                "their rows with a fresh start: load a checkpoint before the first step, or start again with new "
+                "tables, for example by convert(if_exists='replace')",
+                StateWarning,
+                stacklevel=1,
+            )
+
+    def record(self, members: Sequence[Any], worker: Any = None) -> list[str]:
+        """Records that the members' tables are trained. Returns those on which this run repeats an earlier start."""
+        local = {
+            one
+            for model in self.models
+            for one in model.parameters()
+            if one.requires_grad and not isinstance(one, (Handle, nn.UninitializedParameter))
+        }
+        by_cluster: dict[Any, dict[Any, Any]] = {}
+        for member in members:
+            # Otherwise everything continues from the cluster, or `convert` has warned.
+            if member._checkpoints is not None or (member._may_resume and local):
+                for table, handle in member._weights():
+                    if handle.requires_grad:
+                        by_cluster.setdefault(table.cluster, {})[table] = member._begins_with
+        mixed = set()
+        for cluster, tables in by_cluster.items():
+            # Raises the error of a pipeline's push, which must not be suppressed.
+            cluster._connection()
+            # A token or a quota that forbids the record must not stop training.
+            with contextlib.suppress(EvershardError):
+                mixed.update(_record(cluster, tables, local, worker))
+        return sorted(mixed)
+
+
+def _record(cluster: Any, tables: dict[Any, Any], local: set[nn.Parameter], worker: Any) -> list[str]:
+    rank = worker.rank if worker is not None else dist.get_rank() if world_size() else 0
+    shapes = sorted(tuple(one.shape) for one in local)
+    fingerprint = _number(sorted(private.version_of(one) for one in local))
+    job, epoch = (0, 0) if worker is None else (_number(worker.job.name), worker.epoch)
+    try:
+        starts = cluster.table(STARTS)
+    except UnknownTable:
+        starts = cluster.create_table(STARTS, 3)
+    ids = hash_ids([repr((table.name, table.number, rank, shapes)) for table in tables])
+    rows, exist = starts.pull(ids, return_exists=True)
+    mixed = []
+    for (table, begins_with), row, exists in zip(tables.items(), rows, exist):
+        # A worker that repeats the first step of its job resumes. A recreated job counts epochs from 1.
+        is_same_job = worker is not None and row[1] == job and row[2] < epoch
+        if not exists or begins_with == NEW_ROWS:
+            row[0] = _ANY if begins_with == LOADED_ROWS else fingerprint
+        elif begins_with is None and row[0] in (_ANY, fingerprint) and not is_same_job:
+            mixed.append(table.name)
+        row[1:] = job, epoch
+    starts.assign(ids, rows)
+    return mixed
+
+
+def _number(value: Any) -> int:
+    """A positive hash that float32 holds exactly."""
+    return 1 + zlib.crc32(repr(value).encode()) % (1 << 23)

@@ -1,0 +1,330 @@
+"""What the modules of :mod:`evershard.torch` have in common: a table, and ids to distinct rows of it.
+
+Not here: pulling and pushing (exchange.py).
+"""
+
+from __future__ import annotations
+
+import secrets
+import warnings
+from functools import partial
+from typing import Any, Callable, Dict, List, Optional, Tuple
+
+import numpy as np
+import torch
+from torch import fx, nn
+
+from evershard._torch.compat import private
+from evershard._torch.layers import in_place, state as torch_state
+from evershard.definitions import FTRL
+from evershard.errors import InvalidArgument, ModelWarning, UnknownTable
+from evershard.table import _checked_bound
+from evershard._torch.grad import Request, Handle, NO_CONTEXT, Member
+from evershard._torch.device import download, Distinct, Pooling
+from evershard._torch.tables import as_stored, refuse_sharded, upload_rows
+from evershard._torch.layers.weight import TableWeight
+from evershard.job import require_current, step_of
+
+__all__ = ["Rows", "ids_of"]
+
+#: Options of PyTorch's embeddings, with their defaults.
+OPTIONS = {"max_norm": None, "norm_type": 2.0, "scale_grad_by_freq": False, "sparse": False}
+_NO_TRACING = "a model with weights on the cluster cannot be traced, scripted or exported: use evershard.torch.materialize(model)"
+_NO_WEIGHT = "this module has no weight until convert() or an evershard.torch.Optimizer has seen it: use module(ids) or module.table"
+_REPLACED = (
+    "the weight of a module on the cluster cannot be replaced, pruned, parametrized or sharded: write to it with "
+    "weight.data.copy_(), pass it to fully_shard() in ignored_params, use evershard.torch.materialize(model), or keep the module local with convert(exclude=...)"
+)
+
+
+def _table(table, cluster, dim, optimizer, initializer):
+    """The table given, or the one of that name: created when an optimizer is given, else looked up."""
+    if isinstance(table, str):
+        if cluster is None:
+            raise ValueError(f"cannot open table {table!r} by name without cluster=: pass it, or an evershard.Table")
+        if optimizer is None:
+            try:
+                table = cluster.table(table)
+            except UnknownTable as error:
+                raise UnknownTable(f"{error}: pass optimizer= to create it") from None
+        else:
+            if dim is None:
+                raise ValueError(f"creating table {table!r} needs embedding_dim")
+            table = cluster.create_table(table, dim=dim, optimizer=optimizer, initializer=initializer)
+    elif optimizer is not None or initializer is not None:
+        raise ValueError("optimizer= and initializer= do not apply to an open Table: omit them, or pass its name")
+    if dim is not None and dim != table.dim:
+        raise ValueError(f"embedding_dim is {dim}, but table {table.name!r} has dim {table.dim}")
+    return table
+
+
+def check_consistency(consistency: str, max_staleness_ms: Optional[int]) -> None:
+    """Raises what a pull with these arguments would."""
+    if consistency not in ("leader", "linearizable", "bounded", "any"):
+        raise InvalidArgument(f"consistency must be 'leader', 'linearizable', 'bounded' or 'any', not {consistency!r}")
+    _checked_bound(consistency, max_staleness_ms)
+
+
+def ids_of(ids: Any) -> Tuple[np.ndarray, Tuple[int, ...]]:
+    """Ids as ``int64[n]`` (a u64 id keeps its bits) and their shape."""
+    if type(ids) is torch.Tensor and ids.dtype is torch.int64 and ids.is_cpu and not private.is_tracing():
+        array = ids.numpy()
+        return array.ravel(), array.shape
+    if torch.jit.is_tracing() or isinstance(ids, fx.Proxy) or type(ids).__name__ in ("FakeTensor", "FunctionalTensor"):
+        raise RuntimeError(_NO_TRACING)
+    array = download([ids])[0].detach().numpy() if isinstance(ids, torch.Tensor) else np.asarray(ids)
+    if array.dtype.kind not in "iu" and array.size:
+        raise TypeError(f"ids must be integers, not {array.dtype}")
+    if array.dtype == np.uint64:
+        return np.ascontiguousarray(array).view(np.int64).reshape(-1), array.shape
+    return np.ascontiguousarray(array, np.int64).reshape(-1), array.shape
+
+
+class Rows(Member, private.OwnWeights):
+    """What `Embedding` and `EmbeddingBag` share: a table, and ids to distinct rows."""
+
+    #: Made from a module or the weights of PyTorch: id tensors must be int32 or int64, unless any id is valid.
+    _is_converted = False
+    #: The arguments of `convert`, if they make rows come and go.
+    _dynamic: Any = None
+    #: Whether ``state_dict()`` has the rows themselves.
+    _saves_rows = False
+    _has_bags = False
+    consistency = "leader"
+    max_staleness_ms: Optional[int] = None
+    _handle: Handle
+    max_norm: Optional[float]
+    norm_type: float
+    scale_grad_by_freq: bool
+
+    def __init__(
+        self, num_embeddings, embedding_dim, padding_idx, table, cluster, optimizer, initializer, lr, encoding,
+        device=None, dtype=torch.float32, **options,
+    ):
+        super().__init__()
+        if num_embeddings is not None and num_embeddings < 0:
+            raise ValueError(f"num_embeddings must be at least 0, or None for any id, not {num_embeddings}")
+        if None not in (padding_idx, num_embeddings) and not -num_embeddings <= padding_idx < num_embeddings:
+            raise ValueError(f"padding_idx {padding_idx} must be within num_embeddings {num_embeddings}")
+        vars(self).update(OPTIONS, **options, _handle=Handle(torch.empty(0, device="cpu")))
+        check_consistency(self.consistency, self.max_staleness_ms)
+        self._handle.source = TableWeight(self, self._handle)
+        self.to(device=device, dtype=dtype or torch.float32)
+        self.table = _table(table, cluster, embedding_dim, optimizer, initializer)
+        if encoding is not None:
+            self.table = self.table.with_encoding(encoding)
+        self.num_embeddings = num_embeddings
+        self.embedding_dim = self.table.dim
+        if padding_idx is not None and padding_idx < 0 and num_embeddings is not None:
+            padding_idx += num_embeddings
+        if padding_idx is not None and padding_idx >= 1 << 63:
+            # As `ids_of` gives it.
+            padding_idx = int(padding_idx) - (1 << 64)
+        self.padding_idx = padding_idx
+        self.lr = lr
+        #: The :class:`evershard.Worker` whose steps the gradients are part of; None: each push counts by itself.
+        self.worker: Any = None
+        catalog = self.table.cluster._catalog
+        rule, start, layout = catalog.get(self.table.name)
+        if layout and start is None and rule is not None and not isinstance(rule, FTRL) and not self.table.size():
+            catalog.warn_once(
+                f"the rows of table {self.table.name!r} start as zeros, unlike PyTorch's: create it with "
+                "initializer=es.Normal(std=1.0, seed=...), or with es.Zeros() if zeros are intended",
+                ModelWarning,
+                key="zero rows",
+            )
+
+    @classmethod
+    def from_pretrained(
+        cls, embeddings: torch.Tensor, freeze: bool = True, *, table: Any, cluster: Any = None, optimizer: Any = None, **options: Any
+    ) -> Any:
+        """As in PyTorch; `options` go to the constructor. Rows that the table already has are kept, as with `convert`."""
+        if embeddings.dim() != 2 or not embeddings.numel():
+            raise ValueError(f"embeddings must have the shape [rows, dim], not {list(embeddings.shape)}")
+        rows, dim = embeddings.shape
+        if freeze and optimizer is None and isinstance(table, str) and cluster is not None and table not in cluster.tables():
+            cluster.create_table(table, dim)
+        table = _table(table, cluster, dim, optimizer, options.pop("initializer", None))
+        upload_rows(table, embeddings)
+        sample = np.linspace(0, rows - 1, min(rows, 1024), dtype=np.int64)
+        if not np.array_equal(table.pull(sample), as_stored(table, embeddings.detach()[sample])):
+            warnings.warn(
+                f"table {table.name!r} keeps its existing rows, which differ from the pretrained ones: "
+                "to replace them, call table.clear() first",
+                ModelWarning,
+                stacklevel=2,
+            )
+        module = cls(rows, dim, table=table, **{"device": embeddings.device, "dtype": embeddings.dtype, **options})
+        module._is_converted = True
+        module._saves_rows, module._origins = module._handle.source.fits, (secrets.randbits(62),)
+        module._list_handles()
+        return module.requires_grad_(not freeze)
+
+    def _stores_padding(self) -> bool:
+        """Whether the padding row is read from the table. Otherwise it is zeros."""
+        return self._is_converted and self._dynamic is None
+
+    def _weights(self) -> List[Tuple[Any, Handle]]:
+        return [(self.table, self._handle)]
+
+    def _list_handles(self) -> None:
+        """Adds the handle to ``parameters()``. Until then the module has none, and saved optimizer states fit."""
+        private.parameters_of(self)["weight"] = self._handle
+        self._is_listed = True
+
+    def _reopen_all(self) -> None:
+        """Looks up the table by name again, since ``restore(tables=...)`` replaces it."""
+        current = self.table.cluster.table(self.table.name)
+        if current.number != self.table.number:
+            self.table = current.with_encoding(self.table.encoding)
+
+    def __getattr__(self, name: str) -> Any:
+        if name == "weight" and name not in private.parameters_of(self):
+            raise AttributeError(_NO_WEIGHT)
+        return super().__getattr__(name)
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        if name == "weight" and self._is_listed and value is not self._handle:
+            raise AttributeError(_REPLACED)
+        super().__setattr__(name, value)
+
+    def _convert_weights(self, inherited: Any, fn: Any, *args: Any, **kwargs: Any) -> Any:
+        self._handle.follow(fn)
+        if private.parameters_of(self).get("weight") is not self._handle:
+            return inherited(fn, *args, **kwargs)
+        private.parameters_of(self)["weight"] = None
+        try:
+            return inherited(fn, *args, **kwargs)
+        finally:
+            self._list_handles()
+
+    def __prepare_scriptable__(self) -> Any:
+        raise RuntimeError(_NO_TRACING)
+
+    def _read_terms(self) -> Optional[Dict[str, Any]]:
+        if self.consistency == "leader":
+            return None
+        return {"consistency": self.consistency, "max_staleness_ms": self.max_staleness_ms}
+
+    def _pools_natively(self) -> bool:
+        like = self._handle.like
+        is_plain = self.max_norm is None and not self.scale_grad_by_freq
+        return is_plain and like.dtype is torch.float32 and like.is_cpu
+
+    def _request(self, found: Distinct, compute: Callable[..., torch.Tensor], layout: Optional[tuple], *arrays: np.ndarray) -> Request:
+        """`compute` takes the indices, the weight, the padding index and the `arrays` as tensors on the weight's device.
+
+        `layout` has the arguments of an equivalent `Pooling`.
+        """
+        self._check_id_range(found)
+        self._check_handle()
+        return self._unchecked_request(found, compute, layout, *arrays)
+
+    def _check_id_range(self, found: Distinct) -> None:
+        signed, limit = found.ids.view(np.int64), self.num_embeddings
+        if limit is not None and len(signed) and (signed.item(0) < 0 or signed.item(-1) >= limit):
+            raise IndexError(f"id out of range for {limit} embeddings: {signed[(signed < 0) | (signed >= limit)][0]}")
+
+    def _check_handle(self) -> None:
+        if self._is_listed and private.parameters_of(self).get("weight") is not self._handle:
+            raise RuntimeError(_REPLACED)
+        if in_place.unloaded:
+            in_place.warn_unloaded(self.table.name)
+
+    def _request_terms(self) -> tuple:
+        """What `_check_id_range` and `_unchecked_request` read, of all that a program can change."""
+        return self.table, self.lr, self.num_embeddings, self._pools_natively()
+
+    def _unchecked_request(self, found: Distinct, compute: Callable[..., torch.Tensor], layout: Optional[tuple], *arrays: np.ndarray) -> Request:
+        distinct, padding = found.ids, found.padding
+
+        def finish(rows: torch.Tensor, indices: torch.Tensor, *others: torch.Tensor) -> torch.Tensor:
+            if padding == len(distinct):
+                rows = torch.cat([rows, rows.new_zeros(1, self.embedding_dim)])
+            return compute(indices, rows.to(self._handle.like), padding, *others)
+
+        pooling = Pooling(found, *layout) if layout is not None and self._pools_natively() else None
+        adjust = None if self.max_norm is None else partial(self._renormalize, distinct, self.max_norm)
+        stored_padding = padding if padding is not None and self._stores_padding() else None
+        return Request(self, self._handle, self.table, distinct, self.lr, finish, stored_padding, found, pooling, (found.inverse, *arrays), adjust)
+
+    def _renormalize(self, ids: np.ndarray, max_norm: float, rows: torch.Tensor, is_trained: bool) -> None:
+        """Applies ``max_norm`` to the rows, and in training also to the table."""
+        if is_trained:
+            worker = self._current_worker()
+            if worker is not None and not step_of(worker).is_summed:
+                raise ValueError("max_norm would overwrite other workers' updates: use staleness=0, or normalize the output")
+            # Prefetched rows are too old to be written back.
+            current, exists = self.table.pull(ids, return_exists=True)
+            rows.data.copy_(torch.from_numpy(current))
+        before = rows.data.clone()
+        torch.embedding_renorm_(rows.data, torch.arange(len(rows), device="cpu"), max_norm, self.norm_type)
+        changed = (rows.data != before).any(1)
+        if is_trained and any(self.table.cluster._catalog.get(self.table.name).layout[2:3]):
+            # An assignment would bypass the table's admission rule.
+            changed &= torch.from_numpy(exists)
+        if is_trained and changed.any():
+            if worker is not None:
+                require_current(worker)
+            self.table.assign(ids[changed.numpy()], rows.data[changed])
+
+    def get_extra_state(self) -> Any:
+        """For ``state_dict()``: which table the weights are in."""
+        return torch_state.describe(self)
+
+    def set_extra_state(self, state: Any) -> None:
+        """For ``load_state_dict()``: reopens the table that was saved, and restores its rows or warns.
+
+        Raises:
+            ValueError: it is another table, one of another dim, or this client dropped it and it is empty.
+        """
+        if state is not self:
+            torch_state.load(self, None, state)
+
+    def _save_weights(self, inherited: Any, destination: Any, prefix: str, keep_vars: bool) -> None:
+        inherited(destination, prefix, keep_vars)
+        if self._is_listed:
+            destination.pop(prefix + "weight", None)
+        if not keep_vars:
+            torch_state.save(self, destination, prefix)
+
+    def _load_weights(self, inherited: Any, state: Any, prefix: str, *rest: Any) -> None:
+        if not self._is_listed:
+            return inherited(state, prefix, *rest)
+        state, shape = dict(state), (self.num_embeddings, self.embedding_dim)
+        # PyTorch would run the hooks later, after the rows have been loaded.
+        hooks = private.swap_load_hooks(self, {})
+        private.parameters_of(self)["weight"] = None
+        try:
+            for hook in hooks.values():
+                hook(state, prefix, *rest)
+            weight = state.pop(prefix + "weight", None)
+            if weight is not None:
+                refuse_sharded(weight, self.table.name)
+                if tuple(weight.shape) != shape:
+                    raise RuntimeError(f"size mismatch for {prefix}weight: the state has {tuple(weight.shape)}, the module {shape}")
+                torch_state.load(self, weight, state.get(prefix + "_extra_state"))
+                # Leaves nothing for `set_extra_state` to do.
+                state[prefix + "_extra_state"] = self
+            inherited(state, prefix, *rest)
+        finally:
+            private.swap_load_hooks(self, hooks)
+            self._list_handles()
+
+    def __getstate__(self) -> Dict[str, Any]:
+        torch_state.warn_shared()
+        return {**vars(self), **NO_CONTEXT, **private.NOT_COMPILED, "_copying": self._handle.copy_with_module()}
+
+    def __setstate__(self, state: Dict[str, Any]) -> None:
+        # Older pickles have neither options nor a handle.
+        super().__setstate__({**OPTIONS, "_handle": Handle(torch.empty(0, device="cpu")), **state})
+        vars(self).pop("_copying", None)
+        if not torch_state.materializing.get():
+            if not isinstance(self._handle, Handle):
+                raise RuntimeError("a weight was copied before its module: copy evershard.torch.materialize(model) instead")
+            self._is_listed = private.parameters_of(self).get("weight") is self._handle
+            self._handle.source, self._handle.is_copy = TableWeight(self, self._handle), True
+
+    def extra_repr(self) -> str:
+        padding = "" if self.padding_idx is None else f", padding_idx={self.padding_idx}"
+        return f"{self.num_embeddings or 'any id'}, {self.embedding_dim}, table={self.table.name!r}{padding}"

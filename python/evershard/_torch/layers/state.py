@@ -1,0 +1,199 @@
+"""``state_dict()`` and copies of an embedding module.
+
+A state names its table in ``_extra_state``. It also has the rows, as ``weight``, if the model's tables are small,
+or else the name of a server-side checkpoint if `include_tables` was called. In a running job it has neither, because
+workers save it as their local state.
+
+A table may have other users, so a state of the module's own table rolls it back only if this module saved it, or
+after `include_tables`.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import warnings
+from collections.abc import Iterator
+from contextvars import ContextVar
+from typing import Any
+
+import numpy as np
+import torch
+
+from evershard._torch.compat.interpreter import is_exporting
+from evershard._torch.grad import materializing
+from evershard._torch.layers import in_place, restarts
+from evershard._torch.tables import chunks, has_state, read_rows
+from evershard.errors import AlreadyClosed, ModelWarning, StateWarning
+from evershard.job import step_of
+from evershard.tensor import Tensor
+
+REMEDY = "call evershard.torch.include_tables(model, url) before saving and loading"
+#: While set, saving and loading a state skip everything that is on the cluster.
+local_only = ContextVar("local_only", default=False)
+_NAMES = ("table", "namespace", "path", "initializer")
+
+
+@contextlib.contextmanager
+def only_local() -> Iterator[None]:
+    """Sets `local_only`."""
+    token = local_only.set(True)
+    try:
+        yield
+    finally:
+        local_only.reset(token)
+
+
+def warn_shared() -> None:
+    """Warns that a deep copy or pickle is not a snapshot."""
+    if not materializing.get():
+        warnings.warn(
+            "a copied or pickled model shares its weights on the cluster with the original, and has no worker "
+            "or Optimizer: use evershard.torch.materialize(model) for an independent copy",
+            ModelWarning,
+            stacklevel=1,
+        )
+
+
+def encode(record: dict[str, Any], size: int = 0) -> torch.Tensor:
+    """JSON as a tensor, for formats that store only tensors. Those that load in place need a fixed size."""
+    in_place.install()
+    return torch.tensor(list(json.dumps(record).encode().ljust(size)), dtype=torch.uint8, device="cpu")
+
+
+def decode(saved: Any) -> Any:
+    """The inverse of `encode`. Frameworks may have cast the tensor."""
+    if not isinstance(saved, torch.Tensor):
+        return saved
+    try:
+        return json.loads(bytes(saved.double().round().int().tolist()))
+    except (TypeError, ValueError):
+        raise ValueError(
+            "the entry that names a table was changed: compute with the states of evershard.torch.materialize(model)"
+        ) from None
+
+
+def names_table(record: Any) -> bool:
+    """Whether a decoded ``_extra_state`` is one of these modules'."""
+    return isinstance(record, dict) and {"table", "number", "dim"} <= record.keys()
+
+
+def size_of(record: dict[str, Any], rest: int) -> int:
+    """A size for `encode` that all ranks agree on. `rest` bounds what the record has apart from these names."""
+    return rest + sum(len(json.dumps({key: record[key]})) for key in _NAMES if key in record)
+
+
+def describe(module: Any) -> Any:
+    """Identifies a module's table."""
+    if local_only.get():
+        return None
+    record = _identity(module.table)
+    return encode(record) if module._is_listed or module._checkpoints is not None else record
+
+
+def save(module: Any, state: dict[str, Any], prefix: str) -> None:
+    """Adds the rows, or a reference to them, to a state that names the table."""
+    if local_only.get():
+        return
+    table, checkpoints, record = module.table, module._checkpoints, {}
+    worker = module._current_worker()
+    if checkpoints is not None:
+        checkpoints.refuse_jobs()
+    elif ((worker is not None and not step_of(worker).has_left) or not module._is_converted) and not is_exporting():
+        return
+    if module._saves_rows:
+        try:
+            state[prefix + "weight"] = read_rows(table, module.num_embeddings)
+        except AlreadyClosed:
+            warnings.warn(
+                "state_dict() lacks the weights on the cluster: call it before close()", StateWarning, stacklevel=1
+            )
+            return
+        record["origin"] = module._origins[-1] if module._origins else 0
+    if checkpoints is not None and (not record or (module._optimizer is None and has_state(table))):
+        record.update(checkpoints._reference(checkpoints.save(module, module._optimizer), table))
+    if record:
+        record = {**_identity(table), "namespace": table.cluster.namespace, **record}
+        state[prefix + "_extra_state"] = encode(record, size_of(record, 192))
+    elif is_exporting():
+        warnings.warn(
+            f"save_pretrained() writes no rows of table {table.name!r}, so the model will load with random ones: save "
+            "evershard.torch.materialize(model), or export a checkpoint of the cluster",
+            StateWarning,
+            stacklevel=1,
+        )
+    else:
+        reason = "the tables are large" if module._dynamic is None else "they come and go"
+        table.cluster._catalog.warn_once(f"state_dict() has no rows, because {reason}: {REMEDY}", StateWarning)
+
+
+def load(module: Any, weight: torch.Tensor | None, saved: Any) -> None:
+    """Loads the entries ``weight`` and ``_extra_state``, either of which may be None."""
+    if local_only.get():
+        return
+    record, checkpoints = decode(saved), module._checkpoints
+    in_place.unloaded.discard(module.table.name)
+    if saved is not None and not names_table(record):
+        raise ValueError(
+            f"the _extra_state for table {module.table.name!r} is not what evershard.torch saves: load an unchanged "
+            f"state_dict(), not {record!r}"
+        )
+    # Rows beside a record of neither kind were added by the caller, and load like those of a plain state.
+    is_ours = saved is not None and record["table"] == module.table.name and record.keys() & {"origin", "checkpoint"}
+    namespace = module.table.cluster.namespace
+    if is_ours and checkpoints is None and record.get("namespace", namespace) != namespace:
+        # This is another table of the same name. Readers and workers may still be using a fork of it.
+        is_ours = module._is_reader or module._current_worker() is not None
+    if is_ours or (saved is not None and weight is None):
+        has_rows = weight is not None or "checkpoint" in record
+        is_own = record.get("origin") in module._origins and module._current_worker() is None
+        may_write = checkpoints is not None or is_own
+        # Frameworks load a state straight back, which resumes nothing.
+        with restarts.loading([] if record.get("origin") in module._origins else [module]):
+            _reopen(module, record, must_have_rows=not (has_rows and may_write))
+            if checkpoints is not None and "checkpoint" in record:
+                checkpoints.restore({module.table.name: record}, module, module._optimizer)
+            elif not (weight is not None and may_write):
+                reason = "the tables may have other users" if has_rows else "the state only names the tables"
+                warnings.warn(
+                    f"load_state_dict() restored no rows, because {reason}: {REMEDY}", StateWarning, stacklevel=1
+                )
+                return
+    if weight is not None:
+        with contextlib.nullcontext() if checkpoints is None else checkpoints.writing([module.table]):
+            # A handle that has written does not follow a restore by another rank.
+            assign(module.table if checkpoints is None else module.table.cluster.table(module.table.name), weight)
+        if not has_state(module.table):
+            module._begins_with = module._begins_with or restarts.NEW_ROWS
+
+
+def assign(table: Any, weight: torch.Tensor) -> None:
+    """Overwrites a tensor, or the first rows of a table. Optimizer state is kept, as in PyTorch."""
+    if isinstance(table, Tensor):
+        table.assign(weight)
+    else:
+        for chunk in chunks(len(weight), table.dim):
+            table.assign(np.r_[chunk], weight[chunk].detach().clone())
+
+
+def _identity(table: Any) -> dict[str, Any]:
+    return {"table": table.name, "number": table.number, "dim": table.dim}
+
+
+def _reopen(module: Any, record: dict[str, Any], must_have_rows: bool) -> None:
+    """Checks that the record is of the module's table, and opens the table that has the name now.
+
+    ``restore(tables=...)`` gives a table a new number, so a different number alone is not an error.
+    """
+    if record["table"] != module.table.name and must_have_rows:
+        raise ValueError(
+            f"the state is of table {record['table']!r}, but the module has table {module.table.name!r}: build the "
+            f"module with the saved name, or {REMEDY}"
+        )
+    module._reopen_all()
+    table = module.table
+    if record["dim"] != table.dim:
+        raise ValueError(f"table {table.name!r} has dim {table.dim}, but had {record['dim']} in the saved state")
+    is_new = record["number"] != table.number and table.name in table.cluster._catalog.dropped
+    if must_have_rows and is_new and not table.size():
+        raise ValueError(f"table {table.name!r} was dropped and made anew: load its rows with cluster.restore()")

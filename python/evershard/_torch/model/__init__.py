@@ -1,0 +1,9 @@
+"""Operations on a whole model.
+
+`convert` moves its embeddings to the cluster, `materialize` makes a plain copy, and `include_tables` ties its tables to
+a framework's checkpoints. The module `collections` imports TorchRec, so it is loaded only on request.
+"""
+
+from evershard._torch.model.conversion import before_replacing, convert
+from evershard._torch.model.materialization import materialize
+from evershard._torch.model.saving import TableCheckpoints, include_tables

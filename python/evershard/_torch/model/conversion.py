@@ -1,0 +1,399 @@
+"""Moves the embeddings of a PyTorch model to the cluster.
+
+A module is converted by changing its class, so its hooks, its options and every reference to it stay valid.
+"""
+
+from __future__ import annotations
+
+import secrets
+import warnings
+import weakref
+from collections.abc import Callable, Iterable, Iterator
+from contextvars import ContextVar
+from typing import Any
+
+import torch
+from torch import nn
+from torch.nn.parallel import DistributedDataParallel
+
+from evershard._torch.compat import private
+from evershard._torch.grad import MAX_PULL_BYTES, Handle, local_layers, local_optimizers
+from evershard._torch.layers import (
+    Embedding,
+    EmbeddingBag,
+    EmbeddingGroup,
+    Lookahead,
+    Rows,
+    TableWeight,
+    check_consistency,
+    restarts,
+)
+from evershard._torch.model import plain_models
+from evershard._torch.model.opening import Dynamic, open_table
+from evershard._torch.ranks import on_first_rank
+from evershard._torch.tables import has_values, plain_path, rules, table_names
+from evershard.definitions import SGD, Adagrad, Adam, Admission, Eviction, Initializer, SparseAdam
+from evershard.errors import Conflict, ModelWarning, OptimizerWarning, StateWarning
+from evershard.job import step_of
+from evershard.tensor import table_dtype_name
+
+#: The converted modules of this process, by cluster and table number.
+_converted: weakref.WeakValueDictionary = weakref.WeakValueDictionary()
+#: Runs on the first rank when the arguments have passed all checks, before any table is replaced.
+before_replacing: ContextVar[Callable[[], None]] = ContextVar("before_replacing", default=lambda: None)
+
+plain_models.install()
+
+
+class _Converted:
+    _is_converted = True
+    table: Any
+    consistency: str
+    max_staleness_ms: int | None
+    _dynamic: Any
+    #: The path, table name and seed of the conversion, and the paths of the embeddings that it excluded.
+    _settings: tuple = (None,)
+    _excluded: frozenset = frozenset()
+    #: The ``reset_parameters`` of the module's original class.
+    _reset: Any = None
+
+    def reset_parameters(self) -> None:
+        (self._reset or super().reset_parameters.__func__)(self)  # type: ignore[misc]
+
+
+class ConvertedEmbedding(_Converted, Embedding, nn.Embedding):  # type: ignore[misc]
+    """Remains an ``nn.Embedding`` for code that selects modules by type."""
+
+
+class ConvertedEmbeddingBag(_Converted, EmbeddingBag, nn.EmbeddingBag):  # type: ignore[misc]
+    """Remains an ``nn.EmbeddingBag`` for code that selects modules by type."""
+
+
+def convert(
+    model: nn.Module,
+    cluster: Any,
+    optimizer: Any = None,
+    *,
+    name: str = "model",
+    seed: int = 0,
+    exclude: Iterable[str] = (),
+    if_exists: str | None = None,
+    max_pull_bytes: int = MAX_PULL_BYTES,
+    table_dtype: Any = "f32",
+    admission: Admission | None = None,
+    eviction: Eviction | None = None,
+    unbounded: bool = False,
+    initializer: Initializer | None = None,
+    consistency: str = "leader",
+    max_staleness_ms: int | None = None,
+) -> nn.Module:
+    """Turns every ``nn.Embedding`` and ``nn.EmbeddingBag`` of a model into a table, in place.
+
+    New tables get the current weights. All ranks may call this at the same time.
+    Weights on the meta device are not uploaded: the servers generate PyTorch's initial distribution.
+    An embedding that cannot move, such as one tied to an ``nn.Linear``, stays local with a warning.
+    A later call applies its settings to the embeddings that are still local.
+
+    With `admission`, `eviction` or `unbounded`, rows come and go. No weights are uploaded then: the servers generate
+    each row, the padding id reads as zeros, and ``state_dict()`` has no rows.
+
+    Args:
+        model: not yet wrapped in ``DistributedDataParallel``.
+        cluster: an :class:`evershard.Cluster`.
+        optimizer: the tables' update rule, such as ``es.Adagrad(lr=0.05)``. None opens existing tables.
+        name: a table is called ``<name>.<module path>``, without wrappers such as ``torch.compile``.
+            Different models need different names.
+        seed: combined with each table's name to seed weights on the meta device.
+        exclude: paths of modules that stay local, together with their children.
+        if_exists: what to do with an existing table. ``"resume"`` keeps its rows, ``"replace"`` drops it first,
+            and ``"error"`` raises. The default resumes, and warns if that discards the model's weights.
+        max_pull_bytes: the most that one operation on a whole ``weight``, or ``state_dict()``, may pull.
+        table_dtype: how the tables store weights, as ``dtype`` of :meth:`evershard.Cluster.create_table`.
+        admission, eviction: the tables' rules, as for :meth:`evershard.Cluster.create_table`.
+        unbounded: makes every 64-bit id valid. ``num_embeddings`` becomes None.
+        initializer: with one of these three, replaces PyTorch's initial distribution. Its seed is combined with
+            `seed` and each table's name.
+        consistency, max_staleness_ms: of the lookups, as for :class:`Embedding`.
+
+    Returns:
+        The same model.
+
+    Raises:
+        Conflict: a table exists with another dim, optimizer, dtype, seed or rule, or nothing is left to convert
+            and the model was converted with other settings.
+    """
+    if any(isinstance(module, DistributedDataParallel) for module in model.modules()):
+        raise ValueError("convert the model before wrapping it in DistributedDataParallel")
+    if if_exists not in (None, "resume", "replace", "error"):
+        raise ValueError(f"if_exists must be 'resume', 'replace' or 'error', not {if_exists!r}")
+    if optimizer is None and if_exists in ("replace", "error"):
+        raise ValueError(f"if_exists={if_exists!r} creates tables, so it needs an optimizer")
+    if max_pull_bytes < 0:
+        raise ValueError(f"max_pull_bytes must be at least 0, not {max_pull_bytes}")
+    if not isinstance(unbounded, bool):
+        raise TypeError(f"unbounded must be True or False, not {unbounded!r}: select modules with exclude=")
+    dynamic = None
+    if admission is not None or eviction is not None or unbounded:
+        dynamic = Dynamic(admission, eviction, unbounded, initializer)
+    elif initializer is not None:
+        raise ValueError("initializer= needs admission=, eviction= or unbounded=: other tables get the model's weights")
+    paths = [exclude] if isinstance(exclude, str) else exclude
+    excluded = {module for path in paths for module in model.get_submodule(path).modules()}
+
+    def name_of(path: str) -> str:
+        return ".".join(filter(None, (name, path)))
+
+    terms = (consistency, max_staleness_ms)
+    move(model, cluster, optimizer, name_of, seed, excluded, if_exists, terms, max_pull_bytes, table_dtype, dynamic)
+    return model
+
+
+def move(
+    model: nn.Module,
+    cluster: Any,
+    optimizer: Any,
+    name_of: Callable[[str], str],
+    seed: int,
+    excluded: set,
+    if_exists: str | None,
+    terms: tuple[str, int | None],
+    max_pull_bytes: int = MAX_PULL_BYTES,
+    table_dtype: Any = "f32",
+    dynamic: Dynamic | None = None,
+) -> None:
+    """`convert` with a function from module path to table name. The model is unchanged if this raises.
+
+    `terms` are the consistency and its bound.
+    """
+    check_consistency(*terms)
+    dtype = table_dtype_name(table_dtype)
+    paths = {
+        module: plain_path(model, path)
+        for path, module in model.named_modules()
+        if isinstance(module, (nn.Embedding, nn.EmbeddingBag))
+    }
+    excluded_paths = frozenset(path for module, path in paths.items() if module in excluded)
+    movable = list(_movable(model, excluded, dynamic is not None and dynamic.unbounded))
+    # The modules that keep the settings of an earlier call.
+    settled = [module for module in paths if isinstance(module, _Converted)]
+    if not movable:
+        problems = {}
+        for module in (module for module in settled if module._settings[0] == paths[module]):
+            is_new = module in excluded or if_exists in ("replace", "error")
+            is_new |= optimizer is not None and dtype != table_dtype_name(module.table.dtype)
+            is_new |= terms != (module.consistency, module.max_staleness_ms)
+            is_new |= dynamic != module._dynamic and (optimizer is not None or dynamic is not None)
+            settings = (paths[module], name_of(paths[module]), seed)
+            problems[module] = _difference(module, cluster, optimizer, settings, is_new)
+        settled = [module for module, problem in problems.items() if problem]
+        # Repeating one of several calls changes nothing, although the others had other settings.
+        if settled and not any(not problems[module] and module._excluded == excluded_paths for module in problems):
+            raise Conflict(problems[settled[0]])
+    names = table_names(cluster, name_of, model, [path for path, _ in movable])
+    if movable and if_exists in ("replace", "error"):
+        device = movable[0][1][0].weight.device
+        device = torch.device("cpu") if device.type == "meta" else device
+        on_first_rank(lambda: _make_room(cluster, names, if_exists), device)
+    configs = {module: config for parent in model.modules() for module, config in _torchrec_tables(parent)}
+    opened, discarded = [], []
+    for name, (_, modules) in zip(names, movable):
+        path, weight = paths[modules[0]], modules[0].weight
+        config = configs.get(modules[0])
+        table, is_uploaded, kind = open_table(cluster, name, modules[0], optimizer, config, seed, dtype, dynamic)
+        is_generated = weight.is_meta or kind is not None
+        if if_exists is None and optimizer is not None and not (is_uploaded or is_generated):
+            discarded += [] if has_values(table, weight) else [name]
+        earlier = _converted.get((cluster, table.number))
+        if earlier is None or _has_ended(getattr(earlier, "worker", None)):
+            _converted[cluster, table.number] = modules[0]
+        elif earlier is not modules[0]:
+            warnings.warn(
+                f"table {name!r} is shared with another model of this process: use name= to separate them",
+                ModelWarning,
+                stacklevel=3,
+            )
+        is_empty = is_generated and table.size() <= (kind is None and modules[0].padding_idx is not None)
+        attributes = {
+            "_settings": (path, name_of(path), seed),
+            "_excluded": excluded_paths,
+            "consistency": terms[0],
+            "max_staleness_ms": terms[1],
+            "_dynamic": kind,
+            "_may_resume": if_exists is not None or is_generated,
+            "_begins_with": restarts.NEW_ROWS if is_uploaded or is_empty else None,
+        }
+        opened.append((table, modules, attributes))
+    if discarded:
+        warnings.warn(
+            f"convert() keeps the rows of the existing tables {discarded} and discards the model's weights: pass "
+            "if_exists='resume' to confirm that, or if_exists='replace' to start from the model's weights",
+            StateWarning,
+            stacklevel=3,
+        )
+    if dynamic is not None and dynamic.initializer is None and optimizer is not None:
+        unused = [table.name for table, (first, *_), _ in opened if first.weight.numel() and not first.weight.is_meta]
+        if unused:
+            warnings.warn(
+                f"the rows of {unused} start from the modules' default distribution, because admission=, eviction= "
+                "and unbounded= upload no weights: pass initializer=, or build the embeddings on the meta device",
+                ModelWarning,
+                stacklevel=3,
+            )
+    if any(modules[0].sparse for _, modules, _ in opened) and isinstance(optimizer, Adam):
+        cluster._catalog.warn_once(
+            "es.Adam corrects its bias by each row's own number of updates, while torch.optim.SparseAdam counts all "
+            "steps, so rarely used rows take other steps: use es.SparseAdam for equal results",
+            OptimizerWarning,
+        )
+    if any(not modules[0].sparse for _, modules, _ in opened) and _moves_unused_rows(optimizer):
+        cluster._catalog.warn_once(
+            f"{type(optimizer).__name__} with these options updates only the rows of each batch, while PyTorch "
+            "updates all rows of a dense embedding: use plain SGD or Adagrad for equal results, or accept the "
+            "difference with sparse=True",
+            OptimizerWarning,
+        )
+    for table, modules, attributes in opened:
+        _take_over(modules, table, attributes, is_reader=optimizer is None)
+    for module in model.modules():
+        if isinstance(module, Rows):
+            module._list_handles()
+            if module not in settled:
+                module._handle.max_bytes = max_pull_bytes
+        elif _batches_lookups(module):
+            tables = [
+                (child, config) for child, config in _torchrec_tables(module) if isinstance(child, Rows)
+            ]
+            plan = [
+                (child, (0, feature), None) for child, config in tables for feature in config.feature_names
+            ]
+            module.forward = Lookahead(module, plan)
+    converted: list[Any] = [module for module in model.modules() if isinstance(module, _Converted)]
+    complete = [module for module in converted if module._dynamic is None]
+    size = sum(4 * module.num_embeddings * module.embedding_dim for module in complete)
+    for module in complete:
+        module._saves_rows = size <= module._handle.max_bytes
+    restarts.watch(model, converted)
+    local_layers.forget_loads(model)
+
+
+def _has_ended(worker: Any) -> bool:
+    """A new model then continues the job of the earlier one."""
+    return worker is not None and (step_of(worker).has_left or step_of(worker).is_abandoned)
+
+
+def _difference(module: Any, cluster: Any, optimizer: Any, settings: tuple, is_new: bool) -> str | None:
+    """Why a second conversion of the module asks for something else than the first, if it does."""
+    table = module.table
+    if is_new or cluster is not table.cluster or settings != module._settings:
+        return (
+            f"the model is already converted, with table {table.name!r}: to use other settings, convert "
+            "evershard.torch.materialize(model)"
+        )
+    if optimizer is not None and optimizer != rules.rule_of(table):
+        return (
+            f"the model is already converted, and table {table.name!r} was not opened with {optimizer!r}: change "
+            "options with table.set_optimizer(), or convert evershard.torch.materialize(model) with if_exists='replace'"
+        )
+    return None
+
+
+def _make_room(cluster: Any, names: list[str], if_exists: str | None) -> None:
+    existing = sorted(set(names) & set(cluster.tables()))
+    if existing and if_exists == "error":
+        raise Conflict(f"the tables {existing} exist: use another name=, or if_exists='resume' or 'replace'")
+    before_replacing.get()()
+    for name in existing:
+        cluster.drop_table(name)
+
+
+def _take_over(modules: list[Any], table: Any, attributes: dict[str, Any], is_reader: bool) -> None:
+    """Turns the modules that share a weight, and the weight itself, into their counterparts on the cluster."""
+    weight = modules[0].weight
+    grad, optimizers = weight.grad, list(local_optimizers.holding(weight))
+    handle = Handle.take_over(weight)
+    handle.source = TableWeight(modules[0], handle)
+    for module in modules:
+        del module.weight
+        if type(module).reset_parameters not in (nn.Embedding.reset_parameters, nn.EmbeddingBag.reset_parameters):
+            module._reset = type(module).reset_parameters
+        module.__class__ = ConvertedEmbedding if isinstance(module, nn.Embedding) else ConvertedEmbeddingBag
+        vars(module).update(attributes, table=table, lr=None, _handle=handle, _is_reader=is_reader)
+        module._origins = () if is_reader else (secrets.randbits(62),)
+        if module._dynamic is not None and module._dynamic.unbounded:
+            module.num_embeddings = None
+    # The gradient of a weight that was not uploaded is discarded with it.
+    handle.grad = grad if modules[0]._dynamic is None else None
+    for optimizer in optimizers:
+        local_optimizers.remove_handles(optimizer)
+
+
+def _moves_unused_rows(optimizer: Any) -> bool:
+    if isinstance(optimizer, (SGD, Adagrad)):
+        return bool(optimizer.weight_decay or getattr(optimizer, "momentum", 0))
+    return hasattr(torch.optim, type(optimizer).__name__) and not isinstance(optimizer, SparseAdam)
+
+
+def _batches_lookups(module: nn.Module) -> bool:
+    if "forward" in vars(module) or isinstance(module, (EmbeddingGroup, nn.ModuleDict, nn.ModuleList)):
+        return False
+    return any(isinstance(child, Rows) for child in module.modules())
+
+
+def _movable(model: nn.Module, excluded: set, is_unbounded: bool) -> Iterator[tuple[str, list[Any]]]:
+    """For each embedding weight that can move: the first path to it, and the modules that share it."""
+    users: dict[int, list[Any]] = {}
+    for module in model.modules():
+        for parameter in module.parameters(recurse=False):
+            users.setdefault(id(parameter), []).append(module)
+    for path, module in model.named_modules():
+        if (
+            not isinstance(module, (nn.Embedding, nn.EmbeddingBag))
+            or isinstance(module, Rows)
+            or module in excluded
+        ):
+            continue
+        if isinstance(module.weight, Handle):
+            continue
+        sharing = users.get(id(module.weight), [module])
+        if not _is_plain(module):
+            reason = "it has custom methods or a computed weight"
+        elif not all(_is_plain(other) and other not in excluded for other in sharing):
+            reason = "its weight is tied to a local module"
+        elif private.is_dtensor(module.weight) or module.weight.dim() != 2:
+            reason = "its weight is sharded (pass it to fully_shard() in ignored_params to move it)"
+        elif module.weight.dtype == torch.float64:
+            reason = "it is float64 and tables store float32"
+        else:
+            if module is sharing[0] and module.weight.shape[1] and (len(module.weight) or is_unbounded):
+                yield path, sharing
+            continue
+        warnings.warn(
+            f"embedding {path!r} stays local because {reason}: train it with the local optimizer, "
+            "and list it in exclude= to silence this warning",
+            ModelWarning,
+            stacklevel=4,
+        )
+
+
+def _is_plain(module: nn.Module) -> bool:
+    """Whether it is an embedding that differs from PyTorch's only in how it is initialized."""
+    if list(private.parameters_of(module)) != ["weight"] or "forward" in vars(module):
+        return False
+    for kind in type(module).__mro__:
+        if kind in (nn.Embedding, nn.EmbeddingBag):
+            return True
+        if any(key == "__call__" or not key.startswith(("__", "reset_parameters")) for key in vars(kind)):
+            break
+    return False
+
+
+def _torchrec_tables(module: Any) -> list[tuple[Any, Any]]:
+    """The embedding modules of a TorchRec collection, with their configs."""
+    for children, configs in (
+        ("embedding_bags", "_embedding_bag_configs"),
+        ("embeddings", "_embedding_configs"),
+    ):
+        modules = private.children_of(module)
+        if isinstance(modules.get(children), nn.ModuleDict) and configs in vars(module):
+            return [(modules[children][config.name], config) for config in vars(module)[configs]]
+    return []

@@ -1,0 +1,188 @@
+"""Turns a model with weights on the cluster into an independent PyTorch model."""
+
+from __future__ import annotations
+
+import contextlib
+import copy
+import functools
+import types
+from collections.abc import Mapping
+from typing import Any
+
+import numpy as np
+import torch
+from torch import nn
+from torch.overrides import TorchFunctionMode
+
+from evershard._torch.compat import private
+from evershard._torch.grad import NO_CONTEXT, Handle, materializing
+from evershard._torch.layers import (
+    DenseParameters,
+    Embedding,
+    EmbeddingBag,
+    EmbeddingGroup,
+    Lookahead,
+    Rows,
+    arguments_of,
+    layers_of,
+    lookahead,
+)
+from evershard._torch.model.mapped import MappedEmbedding, MappedEmbeddingBag
+from evershard._torch.tables import read_rows, read_tensor
+
+
+class LocalGroup(nn.Module):
+    """An `EmbeddingGroup` after `materialize`."""
+
+    embeddings: nn.ModuleDict
+
+    def forward(self, inputs: Mapping[str, Any]) -> dict[str, torch.Tensor]:
+        outputs = {}
+        for name, value in inputs.items():
+            arguments = arguments_of(value, isinstance(self.embeddings[name], (nn.EmbeddingBag, MappedEmbeddingBag)))
+            outputs[name] = self.embeddings[name](
+                *(a if a is None else torch.as_tensor(a) for a in arguments)
+            )
+        return outputs
+
+
+class _DetachingCopies(TorchFunctionMode):
+    """Lets ``deepcopy`` copy a tensor of an autograd graph, such as an activation that a module has kept."""
+
+    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        if func is torch.Tensor.__deepcopy__ and not args[0].is_leaf:
+            return args[0].detach().clone()
+        return func(*args, **kwargs or {})
+
+
+def materialize(model: nn.Module) -> nn.Module:
+    """Returns a copy of the model with the cluster's current weights as ordinary parameters.
+
+    The copy needs no cluster. Tied weights stay tied. Pause training first if the copy must be consistent.
+    Activations that the modules have kept are copied without their autograd graph.
+
+    An embedding without ``num_embeddings`` keeps the rows that exist: ``rows[i]`` belongs to ``ids[i]``. It takes the
+    same ids as before, and reads all others as zeros.
+
+    Raises:
+        ValueError: a module overrides an embedding's ``forward``, or its ``forward`` was replaced by a function that
+            calls the original model, or it has the weight of an embedding without ``num_embeddings``.
+    """
+    _refuse_closures(model)
+    for dense in {layer.dense for module in model.modules() for layer in layers_of(module)}:
+        dense._prepare()
+    ids: dict[nn.Parameter, torch.Tensor] = {}
+    token = materializing.set(functools.partial(_parameter, {}, ids))
+    try:
+        with _DetachingCopies():
+            plain = copy.deepcopy(model)
+    finally:
+        materializing.reset(token)
+    modules: list[Any] = list(plain.modules())
+    for dense in {layer.dense for module in modules for layer in layers_of(module)}:
+        for name, tensor in dense._buffers.tensors.items():
+            dense._buffers.load(name, None, dense._buffers.version, read_tensor(tensor))
+    for module in modules:
+        for layer in layers_of(module):
+            layer.remove()
+            for name, parameter in zip(layer.numbers, layer.handles.values()):
+                setattr(module, name, parameter)
+        for name, value in list(vars(module).items()):
+            if isinstance(value, (Lookahead, DenseParameters)) or name == "_cluster_buffers":
+                delattr(module, name)
+        if isinstance(module, Rows):
+            _restore_embedding(module, ids.get(module._handle))
+        elif any(parameter in ids for parameter in module.parameters(recurse=False)):
+            raise ValueError(
+                f"a {type(module).__name__} has the weight of an embedding without num_embeddings, whose rows a copy "
+                "stores in another order: look ids up by calling the embedding"
+            )
+        elif type(module) is EmbeddingGroup:
+            module.__class__ = LocalGroup  # type: ignore[assignment]
+        elif "_plain_class" in vars(type(module)):
+            module.__class__ = module._plain_class
+    return plain
+
+
+def _parameter(made: dict[tuple, nn.Parameter], ids: dict[nn.Parameter, torch.Tensor], handle: Handle) -> nn.Parameter:
+    """The ordinary parameter that replaces every reference to a handle. That of an unbounded table goes into `ids`."""
+    source: Any = handle.source
+    module, table = source.member, source.table
+    module._before_whole_read()
+    if not source.is_table:
+        return nn.Parameter(read_tensor(table).to(handle.like), handle.requires_grad)
+    zero_row = None if module._stores_padding() or not source.is_bounded else module.padding_idx
+    key = (table.cluster, table.number, module.num_embeddings, zero_row, handle.dtype, handle.device)
+    if key not in made and not source.is_bounded:
+        existing, values = _export(table)
+        made[key] = nn.Parameter(values.to(handle.like), handle.requires_grad)
+        ids[made[key]] = existing.to(handle.device)
+    elif key not in made:
+        values = read_rows(table, module.num_embeddings).to(handle.like)
+        if zero_row is not None:
+            values[zero_row] = 0
+        made[key] = nn.Parameter(values, handle.requires_grad)
+    return made[key]
+
+
+def _export(table: Any) -> tuple[torch.Tensor, torch.Tensor]:
+    """The ids and rows of a table, as `Mapped` has them."""
+    ids, rows = table.export()
+    order, values = np.argsort(ids.view(np.int64)), np.zeros((len(ids) + 2, table.dim), np.float32)
+    rows.take(order, 0, out=values[:-2], mode="clip")
+    return torch.from_numpy(ids.view(np.int64)[order]), torch.from_numpy(values)
+
+
+def _restore_embedding(module: Any, ids: torch.Tensor | None) -> None:
+    if type(module).forward not in (Embedding.forward, EmbeddingBag.forward):
+        raise ValueError(
+            f"the module of table {module.table.name!r} has a custom forward, so PyTorch has no equivalent: read its "
+            "rows with table.export()"
+        )
+    weight = module._handle
+    own: tuple = ("table", "lr", "_handle", "_checkpoints", "_saves_rows", "_settings", "_excluded", "_reset")
+    own += ("_dynamic", "consistency", "max_staleness_ms")
+    for name in (*own, "_is_converted", "_is_listed", "_is_reader", "_begins_with", "_may_resume", *NO_CONTEXT):
+        vars(module).pop(name, None)
+    if ids is None:
+        module.__class__ = nn.Embedding if isinstance(module, Embedding) else nn.EmbeddingBag
+        module.weight = weight
+    else:
+        module.__class__ = MappedEmbedding if isinstance(module, Embedding) else MappedEmbeddingBag
+        private.parameters_of(module).pop("weight", None)
+        module.rows = weight
+        module.register_buffer("ids", ids)
+
+
+def _refuse_closures(model: nn.Module) -> None:
+    """Functions are not copied, so a ``forward`` that holds the original would keep calling it."""
+    live = {id(module) for module in model.modules() if any(isinstance(one, Rows) for one in module.modules())}
+    for path, module in model.named_modules():
+        # torch.compile's wrapper builds a new forward when it is copied.
+        is_compiled = private.COMPILED in private.children_of(module)
+        if not is_compiled and _holds(vars(module).get("forward"), live, set(), False):
+            raise ValueError(
+                f"forward of module {path!r} was replaced by a function that calls the original model, so a copy "
+                "would not be independent: unwrap the model first, or bind the function with types.MethodType"
+            )
+
+
+def _holds(value: Any, live: set[int], seen: set[int], is_shared: bool) -> bool:
+    """Whether a deep copy of a callable still refers to a live module."""
+    if id(value) in seen or isinstance(value, nn.Module):
+        return is_shared and id(value) in live
+    seen.add(id(value))
+    parts: list[Any] = []
+    if isinstance(value, types.FunctionType) and value.__globals__ is not vars(lookahead):
+        is_shared = True
+        parts = list(value.__defaults__ or ())
+        for cell in value.__closure__ or ():
+            with contextlib.suppress(ValueError):  # The variable is unbound.
+                parts.append(cell.cell_contents)
+    elif isinstance(value, types.MethodType):
+        parts = [value.__self__, value.__func__]
+    elif isinstance(value, functools.partial):
+        parts = [value.func, *value.args, *value.keywords.values()]
+    elif callable(value) and not isinstance(value, (type, types.FunctionType)):
+        parts = list(getattr(value, "__dict__", {}).values())
+    return any(_holds(part, live, seen, is_shared) for part in parts)

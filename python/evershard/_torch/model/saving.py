@@ -1,0 +1,268 @@
+"""Makes the tables follow a framework's checkpoints, through server-side checkpoints that its files name."""
+
+from __future__ import annotations
+
+import multiprocessing.context
+import os
+import secrets
+import warnings
+import zlib
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, nullcontext, suppress
+from pathlib import Path
+from typing import Any
+from urllib.parse import urlsplit
+
+import torch.distributed as dist
+from torch import nn
+
+from evershard import ctl
+from evershard._torch.layers import LOADED_ROWS, assign, members_of
+from evershard._torch.model.pruning import Pruner
+from evershard._torch.ranks import load_once, world_size
+from evershard._torch.tables import copy_table, former_name, read_rows, read_tensor, rule_of
+from evershard.errors import Conflict, EvershardError, InvalidArgument, StateWarning
+from evershard.job import step_of
+from evershard.tensor import Tensor
+
+
+def include_tables(
+    model: nn.Module, url: str | os.PathLike, *, prune_with: str | os.PathLike | None = None
+) -> TableCheckpoints:
+    """Makes ``state_dict()`` and ``load_state_dict()`` of the model and its `Optimizer` cover the tables.
+
+    Loading then rolls the tables back for all their users. Call this in every run, before saving or loading.
+
+    Args:
+        model: has weights on one cluster.
+        url: a directory or bucket for server-side checkpoints, as every server sees it.
+        prune_with: the directory of the framework's checkpoints. When the last file in it that refers to a
+            server-side checkpoint is gone, a later save deletes that checkpoint.
+    """
+    members = members_of(model)
+    clusters = {table.cluster for member in members for table, _ in member._weights()}
+    if len(clusters) > 1:
+        raise ValueError("the model's tables belong to several clusters: call include_tables() for each part")
+    url = str(url) if "://" in str(url) else Path(url).absolute().as_uri()
+    directory, target = None if prune_with is None else Path(prune_with).resolve(), ctl.directory_of(url)
+    if directory is not None and target is not None and directory.is_relative_to(target.resolve()):
+        raise ValueError("prune_with= needs url to be a directory of its own, which may be inside prune_with")
+    checkpoints = TableCheckpoints(clusters.pop(), members, url, directory)
+    for member in members:
+        member._checkpoints = checkpoints
+    return checkpoints
+
+
+class TableCheckpoints:
+    """The server-side checkpoints of one model. Made by `include_tables`."""
+
+    def __init__(self, cluster: Any, members: list[Any], url: str, directory: Path | None):
+        self.url = url
+        self._cluster, self._members, self._directory = cluster, members, directory
+        self._pruner = None if directory is None else Pruner(cluster, url, directory)
+        #: The last checkpoint made, who has been given its name, and the `_progress` at that time.
+        self._name, self._made_at = "", (0, 0)
+        self._users: set[int] = set()
+        #: For each table: the checkpoints that it equals while the client's write count is `_writes`, each
+        #: with the users that cannot rely on this. Other clients may write, so an entry serves a user only once.
+        self._equals: dict[str, dict[str, set[int]]] = {}
+        self._writes = 0
+        #: Tables whose rows an optimizer state has brought back, although no model state asked for them.
+        self._unasked: set[str] = set()
+
+    def prune(self, unsaved: bool = False) -> list[str]:
+        """Deletes the checkpoints whose files have left ``prune_with``, and returns their names.
+
+        Args:
+            unsaved: also delete those that no file there has ever referred to. States in memory or in other
+                directories, and other runs that use the same target, then lose their tables.
+        """
+        if self._pruner is None or (world_size() and dist.get_rank()):
+            return []
+        deleted = self._pruner.prune(unsaved)
+        self._name = "" if self._name in deleted else self._name
+        return deleted
+
+    def save(self, user: Any, optimizer: Any) -> str:
+        """The name of a checkpoint of the current tables. The parts of one framework checkpoint share it."""
+        self.refuse_jobs()
+        ranks = None if optimizer is None else optimizer._ranks()
+        progress = (self._count(), 0 if ranks is None else ranks.stamp)
+        if not self._name or id(user) in self._users or progress != self._made_at:
+            # Ranks save without a collective, since some frameworks save on one rank and others on all.
+            is_shared = ranks is not None and ranks.stamp != 0
+            name = f"torch-{progress[1]:024x}"
+            if ranks is None or not is_shared or ranks.is_first:
+                if not is_shared or progress[1] == self._made_at[1]:
+                    name = f"torch-{secrets.token_hex(12)}"
+                self._prune_or_warn()
+                # Another `include_tables` of these ranks may have made it.
+                with suppress(Conflict) if is_shared else nullcontext():
+                    self._cluster.checkpoint(self.url, name)
+            self._name, self._made_at, self._users = name, progress, set()
+        self._users.add(id(user))
+        if user is optimizer:
+            # accelerate loads an optimizer's state straight back.
+            if progress[0] != self._writes:
+                self._equals, self._writes = {}, progress[0]
+            for table in self._tables():
+                self._equals.setdefault(table.name, {})[self._name] = set(map(id, self._members))
+        return self._name
+
+    def _reference(self, name: str, table: Any) -> dict[str, Any]:
+        """What a state records of a table in the checkpoint `name`, so that another model can load it too."""
+        place = {"checkpoint": name, "namespace": self._cluster.namespace, "path": urlsplit(self.url).path}
+        return {**place, "table": table.name, "initializer": _initializer_of(table)}
+
+    def restore(self, references: dict[str, dict[str, Any]], user: Any, optimizer: Any) -> None:
+        """Restores tables with their optimizer state. If the optimizer asks, small ones keep their weights.
+
+        Args:
+            references: by table name, all to one checkpoint. Those of version 0.2.0 have only its name.
+        """
+        self.refuse_jobs()
+        names, place = set(references), next(iter(references.values()))
+        name = place["checkpoint"]
+
+        def is_stale(table: str) -> bool:
+            served = self._equals.get(table, {}).get(name)
+            return served is None or id(user) in served
+
+        def run(is_alone: bool) -> None:
+            # A restore replaces the tables, and only ranks that have not pushed follow it.
+            in_place = is_alone and optimizer is not None and optimizer._distributed == "sharded"
+            in_place = in_place and bool(optimizer._ranks().stamp)
+            with self.writing(()):
+                stale = set(filter(is_stale, names))
+                kept = self._small_weights(stale) if user is optimizer else {}
+                if stale:
+                    self._replace(place, {table: references[table] for table in stale}, kept, in_place)
+                self._equals.update({table: {name: set()} for table in stale})
+                for table in names:
+                    self._equals[table][name].add(id(user))
+                self._equals = {table: entry for table, entry in self._equals.items() if table not in kept}
+                self._unasked = self._unasked | (stale - kept.keys()) if user is optimizer else self._unasked - names
+
+        device = self._members[0]._weights()[0][1].like.device
+        # Before the first step, each rank that saves makes a checkpoint of its own.
+        is_own = name == self._name and not self._made_at[1]
+        load_once(run, optimizer, device, f"{user is optimizer} {min(names)}", name, is_own)
+        self._reopen()
+
+    @contextmanager
+    def writing(self, tables: Sequence[Any]) -> Iterator[None]:
+        """Surrounds a write that changes only these tables, so that the others need no second restore."""
+        if self._count() != self._writes:
+            self._equals = {}
+        for table in tables:
+            self._equals.pop(table.name, None)
+        self._name = ""
+        yield
+        self._writes = self._count()
+
+    def warn_unasked(self) -> None:
+        """Called before a step."""
+        if self._unasked:
+            names, self._unasked = sorted(self._unasked), set()
+            warnings.warn(
+                f"loading the optimizer state also restored the rows of {names}, which are too large to keep "
+                "apart from it: load the model state of the same checkpoint",
+                StateWarning,
+                stacklevel=2,
+            )
+
+    def refuse_jobs(self) -> None:
+        """Raises if the model trains in a job."""
+        workers = (member._current_worker() for member in self._members)
+        if any(worker is not None and not step_of(worker).has_left for worker in workers):
+            raise ValueError(
+                "include_tables() is not for the workers of a job, whose clocks must be saved with the rows: "
+                "use cluster.checkpoint() or cluster.job(checkpoints=...), and cluster.restore()"
+            )
+
+    def _replace(self, place: dict, tables: dict[str, dict], kept: dict[str, Any], in_place: bool) -> None:
+        # A state may choose another directory of the target, but never another server.
+        parts = urlsplit(self.url)
+        path = place.get("path", parts.path)
+        try:
+            self._read(self.url, place, tables, in_place)
+        except InvalidArgument:
+            if "path" not in place:
+                self._read(self.url, place, self._wrapped_names(place["checkpoint"], tables), in_place)
+            elif path != parts.path and path.startswith("/"):
+                self._read(parts._replace(path=path).geturl(), place, tables, in_place)
+            else:
+                raise
+        self._reopen()
+        for member in self._members:
+            is_loaded = member._start is not None and member._begins_with == LOADED_ROWS
+            if is_loaded and any(table.name in tables for table, _ in member._weights()):
+                member._start.record([member])
+        for table in (table for table in self._tables() if table.name in tables):
+            # The checkpoint has the definition of its time, which a scheduler may have changed.
+            if rule_of(table) is not None:
+                self._cluster._set_optimizer(table, rule_of(table))
+            if table.name in kept:
+                assign(table, kept[table.name])
+
+    def _read(self, url: str, place: dict, tables: dict[str, dict], in_place: bool) -> None:
+        name, namespace = place["checkpoint"], place.get("namespace", self._cluster.namespace)
+        sources = {table: reference.get("table", table) for table, reference in tables.items()}
+        same = sorted(table for table, source in sources.items() if source == table and not in_place)
+        if same:
+            other = None if namespace == self._cluster.namespace else namespace
+            self._cluster.restore(url, name, tables=same, from_namespace=other)
+        weights = {table.name: (table, member) for member in self._members for table, _ in member._weights()}
+        for key in sorted(tables.keys() - set(same)):
+            (table, member), source = weights[key], sources[key]
+            copy_table(url, name, namespace, source, table)
+            is_complete = isinstance(table, Tensor) or table.size() == member.num_embeddings
+            if source != key and not is_complete and tables[key].get("initializer") != _initializer_of(table):
+                warnings.warn(
+                    f"the rows that {source!r} never trained have other initial values in {key!r}: for equal ones, "
+                    "give both models the same name and seed, in different namespaces",
+                    StateWarning,
+                    stacklevel=1,
+                )
+
+    def _wrapped_names(self, name: str, tables: dict[str, dict[str, Any]]) -> dict[str, dict[str, Any]]:
+        """Completes the references of version 0.2.0, in whose checkpoints the names include wrappers."""
+        shown = ctl.run(self._cluster, "checkpoint", "show", f"--from={self.url}", "--", name)
+        saved = [table["name"] for table in shown["tables"]]
+        return {table: {"table": former_name(table, saved), **reference} for table, reference in tables.items()}
+
+    def _small_weights(self, names: set[str]) -> dict[str, Any]:
+        weights = {}
+        for member in self._members:
+            for table in (table for table, _ in member._weights() if table.name in names):
+                if isinstance(table, Tensor):
+                    weights[table.name] = read_tensor(table)
+                elif member._saves_rows:
+                    weights[table.name] = read_rows(table, member.num_embeddings)
+        return weights
+
+    def _reopen(self) -> None:
+        for member in self._members:
+            member._reopen_all()
+
+    def _tables(self) -> list[Any]:
+        return list({table.name: table for member in self._members for table, _ in member._weights()}.values())
+
+    def _count(self) -> int:
+        return int(self._cluster.stats()["messages_acked"])
+
+    def _prune_or_warn(self) -> None:
+        try:
+            self.prune()
+        except (EvershardError, OSError, ValueError) as error:
+            warnings.warn(f"old checkpoints in {self.url} were not pruned: {error}", StateWarning, stacklevel=2)
+
+    def __reduce__(self) -> Any:
+        # A trainer may send the model to the processes that it spawns. Other copies must not roll tables back.
+        if multiprocessing.context.get_spawning_popen() is None:
+            return type(None), ()
+        return TableCheckpoints, (self._cluster, [], self.url, self._directory), {"_members": self._members}
+
+
+def _initializer_of(table: Any) -> int:
+    return zlib.crc32(repr(table.cluster._catalog.get(table.name).initializer).encode())

@@ -1,0 +1,8 @@
+"""The `Optimizer`, which pushes the gradients that handles have accumulated.
+
+Its parameter groups stand for the tables' update rules, which run on the servers. `mistakes` warns of loops that a
+restart would change, and `patches` adapts PyTorch's optimizers, schedulers and DDP to handles.
+"""
+
+from evershard._torch.optim import mistakes, patches, schedulers
+from evershard._torch.optim.optimizer import Optimizer

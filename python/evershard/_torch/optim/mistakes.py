@@ -1,0 +1,220 @@
+"""Warns of mistakes in a loop that `resume` keeps. Each check waits for a fact that no correct program produces."""
+
+from __future__ import annotations
+
+import warnings
+import weakref
+import zlib
+from collections.abc import Sequence
+from typing import Any
+
+import torch
+from torch import nn
+
+from evershard._step.hooks import Hook, Slot
+from evershard._torch.grad import Remote, SparseRows
+from evershard._torch.layers import NEW_ROWS, find_members
+from evershard._torch.optim import schedulers
+from evershard._torch.optim.optimizer import Optimizer
+from evershard._torch.ranks import world_size
+from evershard.errors import LoopWarning, StateWarning
+from evershard.job import Worker, step_of
+
+#: A job's first steps identify the start of its data if their ids differ, and are at least this many.
+_OPENING_STEPS, _OPENING_IDS_MIN = 4, 16
+
+
+def watch(worker: Worker, objects: Sequence[Any], is_run: bool = False) -> None:
+    """Follows the load of the objects' state."""
+    checks = Checks(worker, objects, is_run)
+    step_of(worker).hooks.add(Slot.CHECKS, checks)
+    if step_of(worker).first_clock or worker.epoch > 1:
+        # They belong to an interrupted step, which is repeated.
+        for parameter in checks.parameters:
+            parameter.grad = None
+    checks.check_tables()
+
+
+class Checks(Hook):
+    """Those of one worker. Each warns once."""
+
+    def __init__(self, worker: Worker, objects: Sequence[Any], is_run: bool):
+        self._step, self._job = weakref.proxy(step_of(worker)), worker.job.name
+        self._objects, self._is_run = objects, is_run
+        modules = [one for one in objects if isinstance(one, nn.Module)]
+        self.parameters = {one for module in modules for one in module.parameters() if not isinstance(one, Remote)}
+        members = [member for module in modules for member in find_members(module)]
+        members += [member for one in objects if isinstance(one, Optimizer) for member in one._members]
+        self._members = list(dict.fromkeys(members))
+        self._optimizers: list[Optimizer] = []
+        self._find_optimizers()
+        #: The schedulers that existed before the load, and so should have their state.
+        self._schedulers = {one: weakref.WeakSet(one._schedulers()) for one in self._optimizers}
+        self._steps_at_start = {one: one._history["steps"] for one in self._optimizers}
+        self._recent: dict[Optimizer, list[int]] = {}
+        #: The optimizers that had gradients at the last tick, and those that have added to such gradients.
+        self._had_gradients: set[Optimizer] = set()
+        self._carries: set[Optimizer] = set()
+        self._ticks = 0
+        self._warned: set[str] = set()
+
+    def check_tables(self) -> None:
+        trained = [one for one in self._members if any(handle.is_trained for _, handle in one._weights())]
+        if self._step.first_clock and trained and all(map(_is_new, trained)):
+            names = sorted({table.name for one in trained for table, _ in one._weights()})
+            self._warn(
+                f"job {self._job!r} continues at clock {self._step.first_clock} with its trained local state, but the "
+                f"tables {names} are new: keep their name and pass if_exists='resume', or start a job of another name",
+                StateWarning,
+            )
+
+    def before_lookup(self) -> None:
+        for optimizer, found in self._schedulers.items():
+            for scheduler in found:
+                kind = type(scheduler).__name__
+                saved = [count for name, count in optimizer._history["schedulers"] if name == kind]
+                if saved and min(saved) > 0 and getattr(scheduler, "last_epoch", None) == 0:
+                    self._warn(
+                        f"the {kind} had taken {min(saved)} steps before job {self._job!r} restarted, and now starts "
+                        "again: advance it, and pass it to resume() from the start of a job",
+                        StateWarning,
+                    )
+        self._schedulers = {}
+
+    def before_stale_lookup(self) -> None:
+        if self._is_run:
+            self._warn(
+                "the model was called after optimizer.step() and before the step was committed, so it read rows that "
+                "lack this step: call it in a function of run.after_step(), or after the loop"
+            )
+
+    def before_gradients(self, optimizer: Optimizer) -> None:
+        """Precedes the gradients of a backward pass, and their push."""
+        if optimizer in self._had_gradients:
+            self._had_gradients.remove(optimizer)
+            if any(_is_unapplied(weight.handle) for weight in optimizer._weights):
+                self._carries.add(optimizer)
+
+    def after_zero_grad(self, optimizer: Optimizer) -> None:
+        self._carries.discard(optimizer)
+
+    def before_push(self, optimizer: Optimizer, worker: Any) -> None:
+        self.before_gradients(optimizer)
+        if optimizer in self._carries:
+            remedy = "call step() last in a batch" if self._is_run else "call worker.tick() only after step()"
+            self._warn(f"step() pushes gradients of an earlier step of the job, which a restart would lose: {remedy}")
+        if worker is None and self._step.is_summed:
+            self._warn(
+                f"the Optimizer pushes outside job {self._job!r}, so a restart applies a step to the tables twice: "
+                "create it with Optimizer(model, worker)"
+            )
+
+    def after_push(self, optimizer: Optimizer) -> None:
+        """Notices a loop that starts again from the first batch, as soon as that cannot be a new epoch."""
+        history, before = optimizer._history, self._steps_at_start.get(optimizer, 0)
+        number, opening = history["steps"] - 1, history["opening"]
+        # Only then do the ranks have the same ids.
+        if self._is_run or (world_size() > 1 and optimizer._distributed is not True):
+            return
+        if number == len(opening) < _OPENING_STEPS:
+            opening.append(_ids_of(optimizer))
+        elif before >= _OPENING_STEPS == len({checksum for checksum, _ in opening}) and (
+            number < 3 * before and number % before < _OPENING_STEPS
+        ):
+            recent = self._recent.setdefault(optimizer, [])
+            recent.append(_ids_of(optimizer)[0])
+            expected = [checksum for checksum, _ in opening]
+            # If the restart fell on the end of an epoch, the data would start again after as many steps.
+            has_restarted = recent[:_OPENING_STEPS] == expected and len(recent) == 2 * _OPENING_STEPS
+            is_certain = sum(count for _, count in opening) >= _OPENING_IDS_MIN
+            if has_restarted and is_certain and not {*recent[_OPENING_STEPS:]} & {*expected}:
+                self._warn(
+                    f"job {self._job!r} was restarted after {before} steps, and has trained its first batches again: "
+                    "start the loop at the clock that resume() returns"
+                )
+
+    def after_tick(self, clock: int | None) -> None:
+        self._ticks += 1
+        if self._ticks & (self._ticks - 1) == 0:
+            self._find_optimizers()
+            self._check_objects()
+        self._had_gradients = {one for one in self._optimizers if one._has_gradients}
+
+    def before_leave(self) -> None:
+        if self._step.needs_tick and not self._step.is_summed:
+            self._warn(
+                f"the worker leaves job {self._job!r} without a tick after its last pushes, so the kept state lacks "
+                "steps that the tables have: call worker.tick() after each step"
+            )
+
+    def on_leave(self, has_left: bool) -> None:
+        for optimizer in self._optimizers:
+            if optimizer._checks is self:
+                optimizer._checks = None
+
+    def _find_optimizers(self) -> None:
+        found = [*(member._optimizer for member in self._members), *self._step.holders]
+        current = (one for one in found if isinstance(one, Optimizer) and one._members[0]._optimizer is one)
+        self._optimizers = list(dict.fromkeys(current))
+        for optimizer in self._optimizers:
+            optimizer._checks = self
+
+    def _check_objects(self) -> None:
+        """An object of the program's own class may hold anything, and then nothing is known to be missing."""
+        if not all(map(_is_transparent, self._objects)):
+            return
+        given = {id(one) for one in self._objects}
+        for optimizer in (one for one in self._optimizers if one._history["steps"]):
+            local, missing = optimizer._local, []
+            trained = [] if local is None else [one for group in local.param_groups for one in group["params"]]
+            if any(one.requires_grad and one not in self.parameters for one in trained):
+                missing.append("the model's local parameters")
+            if id(optimizer) not in given:
+                slots = (slot for state in optimizer.state.values() for slot in state.values())
+                if id(local) not in given and any(isinstance(slot, torch.Tensor) for slot in slots):
+                    missing.append("the state of the local optimizer")
+                if any(id(one) in given for one in schedulers.of(optimizer)):
+                    missing.append("the scheduled learning rates")
+            if missing:
+                self._warn(
+                    f"a restart of job {self._job!r} would lose {' and '.join(missing)}: pass the model and the "
+                    "evershard.torch.Optimizer to resume()",
+                    StateWarning,
+                )
+
+    def _warn(self, message: str, category: type[Warning] = LoopWarning) -> None:
+        if message not in self._warned:
+            self._warned.add(message)
+            warnings.warn(message, category, stacklevel=2)
+
+
+def _is_transparent(one: Any) -> bool:
+    """Whether its state is known to have no more than its own parameters and settings."""
+    if isinstance(one, nn.Module):
+        kind = type(one)
+        is_plain = kind.state_dict is nn.Module.state_dict and kind.get_extra_state is nn.Module.get_extra_state
+        return is_plain or kind.__module__.startswith(("torch", "evershard"))
+    return hasattr(one, "last_epoch") or type(one).__module__.startswith(("torch", "evershard"))
+
+
+def _is_new(member: Any) -> bool:
+    """A table with rules can be empty although it was trained."""
+    rules = getattr(member, "_dynamic", None)
+    return member._begins_with == NEW_ROWS and not (rules and (rules.admission or rules.eviction))
+
+
+def _is_unapplied(handle: Any) -> bool:
+    gradient = handle._gradient
+    if gradient is None or handle.is_applied:
+        return False
+    return bool((gradient.values if isinstance(gradient, SparseRows) else gradient).any())
+
+
+def _ids_of(optimizer: Optimizer) -> tuple[int, int]:
+    """A checksum of the step's ids, and their number."""
+    checksum = count = 0
+    for weight in optimizer._weights:
+        gradient = weight.handle._gradient
+        if isinstance(gradient, SparseRows):
+            checksum, count = zlib.crc32(gradient.ids.tobytes(), checksum), count + len(gradient.ids)
+    return checksum, count

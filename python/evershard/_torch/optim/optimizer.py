@@ -1,0 +1,533 @@
+"""The ``torch.optim.Optimizer`` for weights on the cluster. The update rules run on the servers."""
+
+from __future__ import annotations
+
+import dataclasses
+import secrets
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any, Literal
+
+import numpy as np
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.nn.parallel import DistributedDataParallel
+
+from evershard._torch.compat import private
+from evershard._torch.compat.private import eager
+from evershard._torch.grad import Handle, Request, ShardedRanks, StepGuard, local_optimizers, send, summary
+from evershard._torch.layers import members_of
+from evershard._torch.optim import kept_state, optimizer_state, schedulers
+from evershard._torch.optim.rebuilding import accepts_parameters
+from evershard._torch.ranks import Ranks, world_size
+from evershard._torch.tables import Counts, Occurrences, combined, rules, with_repeats
+from evershard.catalog import CorrectedRate
+from evershard.definitions import FTRL, SparseAdam
+from evershard.errors import LoopWarning, OptimizerWarning, PerformanceWarning
+from evershard.job import require_current, step_of
+
+#: A table's rate must be positive. This one stands for 0: it updates only the optimizer state.
+_RATE_MIN = float(np.finfo(np.float32).tiny)
+#: With more ranks, averaging without sharding warns.
+_UNSHARDED_RANKS_MAX = 8
+#: The default of ``zero_grad()``, which changed in PyTorch 2.
+_SETS_TO_NONE = not torch.__version__.startswith("1.")
+
+
+@dataclasses.dataclass
+class _Weight:
+    """A table or dense tensor, however many modules use it."""
+
+    handle: Handle
+    #: The ``lr=`` of its modules, and the rate in its definition if that is known.
+    module_lr: float | None
+    table_lr: float | None
+    #: The other options of its definition, as a parameter group has them. Equal ones are one object.
+    options: dict[str, Any]
+    #: The worker, table number and changes for which the definition was last updated.
+    published: tuple | None = None
+
+    @property
+    def table(self) -> Any:
+        return self.handle.source.table  # type: ignore[attr-defined]
+
+
+class _Group(dict):
+    """A parameter group that explains a missing rate."""
+
+    def __missing__(self, key: str) -> Any:
+        raise KeyError(_UNKNOWN_RATE if key == "lr" else key)
+
+
+_UNKNOWN_RATE = (
+    "the optimizer of a table that was opened by name is unknown, so its rate cannot be scheduled: "
+    "open it with cluster.create_table() or with optimizer="
+)
+
+
+class Optimizer(torch.optim.Optimizer):
+    """Makes ``backward()`` accumulate the gradients of a model's tables, and ``step()`` push them together.
+
+    It also covers the model's `DenseParameters`. There is one parameter group for each initial learning rate.
+    As in PyTorch, gradients stay until ``zero_grad()``, and ``eval()`` does not stop them.
+
+    Args:
+        model: contains the modules; may be wrapped in ``DistributedDataParallel``.
+        worker: makes each ``step()`` part of this worker's step. Call ``worker.tick()`` after it.
+        local: the optimizer of the model's local parameters. This optimizer then steps, clears, schedules
+            and saves both, and a ``GradScaler`` overflow in either skips both.
+        distributed: whether to average gradients over the ranks if ``torch.distributed`` is initialized. With
+            ``"sharded"``, each rank sums and pushes only a share of the ids, and ``.grad`` holds only that share.
+    """
+
+    @accepts_parameters
+    def __init__(
+        self,
+        model: nn.Module,
+        worker: Any = None,
+        *,
+        local: torch.optim.Optimizer | None = None,
+        distributed: bool | Literal["sharded"] = True,
+    ):
+        if not isinstance(model, nn.Module):
+            raise TypeError(f"Optimizer takes the model itself, not a {type(model).__name__}")
+        if isinstance(distributed, str) and distributed != "sharded":
+            raise ValueError(f"distributed must be True, False or 'sharded', not {distributed!r}")
+        self._members = members_of(model)
+        self._by_name = _weights_of(self._members)
+        self._weights = list(self._by_name.values())
+        self._cluster = self._weights[0].table.cluster
+        self._ddp = next((m for m in model.modules() if isinstance(m, DistributedDataParallel)), None)
+        self._distributed, self._is_averaged = distributed, True
+        self._last_step: tuple | None = None
+        self._collectives: Ranks | None = None
+        #: Whether a backward pass has run since the last ``step()`` or ``zero_grad()``.
+        self._has_gradients = False
+        #: For mistakes.py: its checks, and what `resume` keeps for them.
+        self._checks: Any = None
+        self._history: dict[str, Any] = {"steps": 0, "opening": [], "schedulers": []}
+        self._local_rates = _rates_of(local)
+        #: Changes with each push, so that a loaded state shows whether the tables have moved on.
+        earlier = self._members[0]._optimizer
+        self._stamp: int = secrets.randbits(62) if earlier is None else earlier._stamp
+        by_rate: dict[float | None, list[_Weight]] = {}
+        for weight in self._weights:
+            by_rate.setdefault(weight.table_lr if weight.module_lr is None else weight.module_lr, []).append(weight)
+        groups = [_group_of(rate, weights, local) for rate, weights in by_rate.items()]
+        self._local, self._own_groups = None, len(groups)
+        super().__init__(groups, {})
+        self._local = local
+        # Schedulers look here to see whether there is a momentum to cycle.
+        self.defaults = {k: v for k, v in (groups[0] if local is None else local.defaults).items() if k != "params"}
+        if local is not None:
+            self._warn_of_groups_without_effect(local)
+        for member in self._members:
+            member._optimizer = self
+            member._list_handles()
+        if worker is not None:
+            self.worker = worker
+
+    @property
+    def param_groups(self) -> list[dict[str, Any]]:
+        """The tables' groups, then the current ones of the `local` optimizer."""
+        if self._local is not None:
+            self._all_groups[self._own_groups :] = self._local.param_groups
+        return self._all_groups
+
+    @param_groups.setter
+    def param_groups(self, groups: list[dict[str, Any]]) -> None:
+        self._all_groups = groups
+
+    @property
+    def state(self) -> Any:
+        """The state of the `local` optimizer. That of the tables is on the servers."""
+        return self._no_state if self._local is None else self._local.state
+
+    @state.setter
+    def state(self, value: Any) -> None:
+        self._no_state = value
+        if self._local is not None:
+            self._local.state = value
+
+    @property
+    def worker(self) -> Any:
+        """The worker of the model's modules and groups. Assign a new one after joining a job again."""
+        workers = {member._current_worker() for member in self._members} - {None}
+        if len(workers) > 1:
+            raise ValueError("the model's modules have different workers: assign one to Optimizer.worker")
+        return next(iter(workers), None)
+
+    @worker.setter
+    def worker(self, worker: Any) -> None:
+        is_rejoining = any(member.worker not in (None, worker) for member in self._members)
+        for member in self._members:
+            for owner in (member, *member._groups):
+                owner.worker = worker
+        if worker is not None:
+            step_of(worker).holders.add(self)
+            if self._distributed == "sharded" and step_of(worker).is_summed:
+                StepGuard.of(worker)
+        # The new worker repeats the unfinished step.
+        for weight in self._weights:
+            weight.handle.grad = None
+        if is_rejoining:
+            self._has_gradients, self._last_step = False, None
+            if self._local is not None:
+                self._local.zero_grad(set_to_none=True)
+
+    def step(self, closure: Any = None) -> Any:
+        """Pushes all gradients. Without a worker or a pipeline, it returns when a quorum of replicas has them."""
+        with torch.enable_grad():
+            loss = None if closure is None else closure()
+        self._push()
+        if self._local is not None:
+            self._local.step()
+        return loss
+
+    def zero_grad(self, set_to_none: bool = _SETS_TO_NONE) -> None:
+        """As in PyTorch."""
+        # PyTorch would first build each table's `.grad`.
+        for weight in self._weights if set_to_none else ():
+            weight.handle.set_gradient(None)
+        super().zero_grad(set_to_none)
+        self._has_gradients = False
+        if self._checks is not None:
+            self._checks.after_zero_grad(self)
+
+    def add_param_group(self, param_group: dict[str, Any]) -> None:
+        """Adds local parameters to the `local` optimizer."""
+        if isinstance(param_group, _Group):
+            super().add_param_group(param_group)
+        elif self._local is None:
+            raise ValueError("this Optimizer updates only weights on the cluster: give it local= for others")
+        else:
+            self._local.add_param_group(param_group)
+
+    def state_dict(self) -> dict[str, Any]:
+        """The groups and the `local` optimizer's state. After `include_tables`, also that of the tables."""
+        return optimizer_state.save(self, super().state_dict())
+
+    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+        """Loads the result of `state_dict`, or the state of a plain PyTorch optimizer of the same model."""
+        before, after = private.load_hooks_of(self)
+        for hook in before:
+            state_dict = hook(self, dict(state_dict)) or state_dict
+        optimizer_state.load(self, state_dict)
+        for weight in self._weights:
+            weight.handle.trainer = None
+        for hook in after:
+            hook(self)
+
+    def _warn_of_groups_without_effect(self, local: torch.optim.Optimizer) -> None:
+        for group, parameters in zip(local.param_groups, local_optimizers.plain_groups(local)):
+            special = {key: group[key] for key, value in local.defaults.items() if group.get(key, value) != value}
+            for weight in self._weights:
+                known = {"lr": weight.table_lr, **weight.options}
+                ignored = {key: value for key, value in special.items() if key in known and known[key] != value}
+                if ignored and any(weight.handle is one for one in parameters):
+                    self._cluster._catalog.warn_once(
+                        f"the options {ignored} of a local parameter group do not apply to {weight.table.name!r}: "
+                        "set them in the table's update rule, or in this Optimizer's param_groups",
+                        OptimizerWarning,
+                        key=f"group options {ignored}",
+                    )
+
+    def _warn_of_local_scheduler(self, local: torch.optim.Optimizer) -> None:
+        """In plain PyTorch, a scheduler of `local` would also cover the tables that were given to it."""
+        before, self._local_rates = self._local_rates, _rates_of(local)
+        if not schedulers.of(local) or schedulers.of(self):
+            return
+        groups = zip(local_optimizers.plain_groups(local), before, self._local_rates)
+        scheduled = {id(one) for parameters, old, new in groups if old != new for one in parameters}
+        rates = {id(handle): group.get("lr") for group in self.param_groups for handle in group["params"]}
+        for weight in self._weights:
+            is_constant = rates[id(weight.handle)] in (weight.table_lr, weight.module_lr)
+            is_constant &= getattr(rules.rule_of(weight.table), "schedule", None) is None
+            if id(weight.handle) in scheduled and weight.handle.is_trained and is_constant:
+                self._cluster._catalog.warn_once(
+                    f"a scheduler of the local optimizer does not change the rate of {weight.table.name!r}: give the "
+                    "scheduler the evershard.torch.Optimizer, or give the local optimizer only the local parameters",
+                    LoopWarning,
+                    key="local scheduler",
+                )
+
+    def _schedulers(self) -> list[Any]:
+        return schedulers.of(self) + ([] if self._local is None else schedulers.of(self._local))
+
+    def _has_stepped(self) -> bool:
+        """Whether a synchronous job has a step of this optimizer that only the next tick applies."""
+        return self._last_step is not None and id(self) in step_of(self._last_step[0]).stepped
+
+    def _warn_of_early_read(self) -> None:
+        """Precedes a read of whole weights."""
+        self._cluster._deferred.run_due()
+        if self._has_stepped():
+            self._cluster._catalog.warn_once(
+                "weights were read after step() and before the job's step ended, so their rows lack this step while "
+                "the local parameters have it: read them after worker.tick(), or in a function of Run.after_step()",
+                LoopWarning,
+            )
+
+    def _before_gradients(self) -> None:
+        self._has_gradients = True
+        if self._checks is not None:
+            self._checks.before_gradients(self)
+
+    def _accumulate(self, request: Request, ids: np.ndarray | None, rows: Any, counts: Counts) -> None:
+        weight = self._by_name[request.table.name]
+        if request.lr != weight.module_lr:
+            raise ValueError(
+                f"lr of {request.table.name!r} was changed: set it in the Optimizer's param_groups"
+            )
+        weight.handle.accumulate(ids, rows)
+        if counts:
+            weight.handle.add_counts(counts)
+
+    def _ranks(self) -> Ranks | None:
+        if not (self._distributed and world_size()):
+            return None
+        group = dist.group.WORLD if self._ddp is None else self._ddp.process_group
+        if self._collectives is None or self._collectives.group is not group:
+            kind = ShardedRanks if self._distributed == "sharded" else Ranks
+            self._collectives = kind(group, self._weights, self._weights[0].handle.like.device)
+            if kind is Ranks and dist.get_world_size(group) > _UNSHARDED_RANKS_MAX:
+                self._cluster._catalog.warn_once(
+                    f"each of the {dist.get_world_size(group)} ranks sums the table gradients of all ranks, so a step "
+                    "gets slower with every rank: pass distributed='sharded' to evershard.torch.Optimizer",
+                    PerformanceWarning,
+                )
+        return self._collectives
+
+    def _extend_join(self, ddp: DistributedDataParallel, hook: Any) -> None:
+        """Makes a rank that has run out of data take part in the others' averaging, as DDP's hook does."""
+        self._ddp = ddp
+        ranks = self._ranks()
+        if ranks is None:
+            return
+        if self.worker is not None:
+            raise RuntimeError("the workers of a job must all tick, so they cannot use join(): use PartitionDataset")
+        main_hook, post_hook = hook.main_hook, hook.post_hook
+
+        def shadow() -> None:
+            main_hook()
+            if ddp.require_forward_param_sync:
+                ranks.average(has_joined=True)
+
+        def end(is_last_joiner: bool) -> None:
+            post_hook(is_last_joiner)
+            ranks.active = None
+            ranks.once(lambda: None)
+
+        hook.main_hook, hook.post_hook = shadow, end
+
+    def _check_leased_step(self) -> None:
+        handles = [weight.handle for weight in self._weights]
+        if any(not one.is_applied and one.grad is not None and one.grad.any() for one in handles):
+            grads = [one.grad for group in self.param_groups for one in group["params"] if one.grad is not None]
+            # After an overflow, GradScaler skips step() on purpose.
+            if all(private.stored_values(grad).isfinite().all() for grad in grads):
+                raise RuntimeError(
+                    "gradients are not pushed yet: call step() before worker.tick(), or zero_grad() to discard "
+                    "them; micro_batches= gives a step several batches"
+                )
+
+    def _after_backward(self) -> None:
+        ranks = self._ranks()
+        if ranks is not None:
+            # Skipped only if both the forward and the backward pass ran under no_sync().
+            ddp = self._ddp
+            self._is_averaged = (
+                ddp is None or ddp.require_forward_param_sync or ddp.require_backward_grad_sync
+            )
+            if self._is_averaged:
+                ranks.average(counts_joined=private.counts_joined_ranks(ddp))
+                if isinstance(ranks, ShardedRanks) and (worker := self.worker) and step_of(worker).is_summed:
+                    StepGuard.of(worker).expect(ranks)
+
+    @eager
+    def _push(self) -> None:
+        if any(member._optimizer is not self for member in self._members):
+            raise RuntimeError("a newer Optimizer has taken over modules of this one: step the newer one")
+        if not self._is_averaged:
+            raise RuntimeError("the last backward pass ran under no_sync(): run one outside it before step()")
+        worker, ranks = self.worker, self._ranks()
+        step = (worker, step_of(worker).open_clock) if worker is not None and step_of(worker).is_summed else None
+        if step is not None and step == self._last_step:
+            raise RuntimeError(
+                "a synchronous job applies one update per tick: call worker.tick() after step(), or in a Run, call "
+                "step() at most once per batch of run.batches()"
+            )
+        if self._checks is not None:
+            self._checks.before_push(self, worker)
+        if self._local is not None and _rates_of(self._local) != self._local_rates:
+            self._warn_of_local_scheduler(self._local)
+        for checkpoints in {member._checkpoints for member in self._members} - {None}:
+            checkpoints.warn_unasked()
+        if ranks is None:
+            self._send(worker, 1)
+            self._stamp += 1
+        else:
+            # Each row of the mean is pushed by one rank, and the job must not divide it again.
+            factor = worker.job.workers if worker is not None and step_of(worker).is_mean else 1
+            if isinstance(ranks, ShardedRanks) and ranks.active is None:
+                self._send_share(ranks, worker, factor)
+            else:
+                ranks.once(lambda: self._send(worker, factor))
+            self._stamp = ranks.stamp
+            # The ranks train as one, so each may load what another has saved.
+            for member in self._members:
+                if len(member._origins) == 1:
+                    member._origins += (ranks.stamp,)
+        self._last_step, self._has_gradients = step, False
+        if step is not None:
+            step_of(worker).stepped.add(id(self))
+        trained, no_lookups = [], Occurrences()
+        for weight in self._weights:
+            handle = weight.handle
+            handle.is_applied, handle.occurrences = True, no_lookups
+            if handle._gradient is not None and not handle._is_blank:
+                follows_clock = worker is not None and rules.counts_steps(weight.table)
+                handle.steps = (step_of(worker).open_clock if follows_clock else handle.steps) + 1
+                trained.append(weight)
+        kept_state.record_step(self, trained, worker)
+        for member in self._members:
+            member._after_push(worker)
+        if self._checks is not None:
+            self._history["steps"] += 1
+            self._checks.after_push(self)
+
+    def _send(self, worker: Any, factor: int) -> None:
+        items, changed = self._plan(worker, factor, Handle.pending_later if factor == 1 else Handle.pending)
+        self._publish(worker, changed)
+        send(self._cluster, worker, items)
+
+    def _send_share(self, ranks: ShardedRanks, worker: Any, factor: int) -> None:
+        items: list[tuple] = []
+        ranks.require_finite()
+
+        def prepare() -> None:
+            items[:], changed = self._plan(worker, factor, ranks.pending)
+            if ranks.is_first:
+                self._publish(worker, changed)
+            self._cluster._catalog.scheduled.update(weight.table.name for weight, _ in changed)
+
+        rates = [float(group.get("lr", 0)) for group in self.param_groups[: self._own_groups]]
+        is_synchronous = worker is not None and step_of(worker).is_summed
+        clock = is_synchronous and step_of(worker).open_clock
+        state = summary(ranks.shares(), (rates, worker and worker.job.name, clock))
+        if is_synchronous:
+            # Nothing applies before the tick, so the ranks meet only there.
+            prepare()
+            StepGuard.of(worker).push(ranks, items, state)
+        else:
+            ranks.push(state, prepare, lambda: send(self._cluster, worker, items))
+        ranks.stamp = ranks.token
+
+    def _plan(self, worker: Any, factor: int, pending_of: Callable[[Handle], Any]) -> tuple[list[Any], list[Any]]:
+        """The items to push, and the weights whose definitions must change first."""
+        catalog = self._cluster._catalog
+        groups = {id(handle): group for group in self.param_groups for handle in group["params"]}
+        items, changed = [], []
+        # Most weights share their group and options.
+        changes_of: dict[tuple, dict[str, Any]] = {}
+        for weight in self._weights:
+            handle = weight.handle
+            table, group, rate = handle.source.table, groups[id(handle)], None
+            rule, is_scheduled = catalog.get(table.name).optimizer, table.name in catalog.scheduled
+            kind = (id(group), id(weight.options), rule is None)
+            changes = changes_of.get(kind)
+            if changes is None:
+                changes = changes_of[kind] = rules.changes_in(group, weight.options, table)
+            # Schedulers add "initial_lr".
+            if "lr" in group and (group["lr"] != weight.table_lr or "initial_lr" in group or is_scheduled or changes):
+                rate = float(group["lr"])
+                if not rate >= 0:
+                    raise ValueError(f"the learning rate of {table.name!r} must be at least 0, not {rate}")
+                if rate == 0 and isinstance(rule, FTRL):
+                    continue
+                # A worker's push carries no rate, so the rate goes into the table's definition too.
+                if worker is not None:
+                    changes = {**changes, "lr": max(rate, _RATE_MIN)}
+            if (changes or is_scheduled) and weight.published != (wanted := (worker, table.number, changes)):
+                changed.append((weight, wanted))
+            pending = pending_of(handle)
+            if pending is not None:
+                if isinstance(rule, SparseAdam):
+                    rate = self._rate_at_step(weight, group, worker)
+                ids, rows = pending if factor == 1 else (pending[0], pending[1] * np.float32(factor))
+                if any(occurrences := handle.occurrences):
+                    ids, rows = with_repeats(table, ids, rows, combined(*occurrences))
+                items.append((table, ids, rows, rate if worker is None else None))
+        return items, changed
+
+    def _rate_at_step(self, weight: _Weight, group: dict[str, Any], worker: Any) -> float | None:
+        """For SparseAdam. The servers correct the rate by the push's clock, which outside a job is that of step 1."""
+        if worker is None:
+            betas, step = group.get("betas", weight.options["betas"]), weight.handle.steps + 1
+            factor = rules.bias_correction(betas, step) / rules.bias_correction(betas, 1)
+            return CorrectedRate(float(group["lr"]) * factor)
+        if weight.handle.steps and weight.handle.steps != step_of(worker).open_clock:
+            self._cluster._catalog.warn_once(
+                f"SparseAdam corrects {weight.table.name!r} by the job's clock, which differs from the number of "
+                "steps in which it had a gradient: train without a worker for PyTorch's result",
+                OptimizerWarning,
+            )
+        return None
+
+    def _publish(self, worker: Any, changed: list[tuple[_Weight, tuple]]) -> None:
+        """Writes the options that the groups have changed into the tables' definitions."""
+        if not changed:
+            return
+        if any(rules.rule_of(weight.table) is None for weight, _ in changed):
+            raise ValueError(_UNKNOWN_RATE)
+        if worker is not None:
+            require_current(worker)
+        self._cluster._catalog.mark_scheduled([weight.table for weight, _ in changed])
+
+        def publish(weight: _Weight, wanted: tuple) -> None:
+            self._cluster._send_optimizer(weight.table, dataclasses.replace(rules.rule_of(weight.table), **wanted[2]))
+            weight.published = wanted
+
+        with ThreadPoolExecutor(32) as pool:
+            list(pool.map(publish, *zip(*changed)))
+
+
+def _rates_of(local: Any) -> list[Any]:
+    """Reading a rate that is a tensor would wait for its device."""
+    rates = () if local is None else (group.get("lr") for group in local.param_groups)
+    return [rate if isinstance(rate, float) else None for rate in rates]
+
+
+def _group_of(rate: float | None, weights: list[_Weight], local: Any) -> _Group:
+    """A group with the options on which the weights agree."""
+    group = _Group(params=[weight.handle for weight in weights], **({} if rate is None else {"lr": rate}))
+    for key in {key: None for weight in weights for key in weight.options}:
+        values = {weight.options.get(key) for weight in weights}
+        if len(values) == 1:
+            group[key] = values.pop()
+    # A scheduler that cycles the local optimizer's betas reads them from every group.
+    if local is not None and "betas" in local.defaults:
+        betas = {weight.options["betas"] for weight in weights if "betas" in weight.options}
+        if len(betas) <= 1:
+            group["betas"] = next(iter(betas), local.defaults["betas"])
+    return group
+
+
+def _weights_of(members: list[Any]) -> dict[str, _Weight]:
+    weights: dict[str, _Weight] = {}
+    shared: dict[tuple, dict[str, Any]] = {}
+    for member in members:
+        for table, handle in member._weights():
+            rule = rules.rule_of(table)
+            options = rules.options_of(rule)
+            options = shared.setdefault(tuple(options.items()), options)
+            new = _Weight(handle, member.lr, getattr(rule, "lr", None), options)
+            weight = weights.setdefault(table.name, new)
+            if table.cluster is not next(iter(weights.values())).table.cluster:
+                raise ValueError("the model's tables belong to several clusters: use one Optimizer for each")
+            if weight.module_lr != member.lr:
+                raise ValueError(
+                    f"the modules of table {table.name!r} differ in lr=: give them the same rate"
+                )
+    return weights

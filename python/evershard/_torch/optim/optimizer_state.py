@@ -1,0 +1,137 @@
+"""The ``state_dict()`` of an `Optimizer`.
+
+It has PyTorch's layout: the tables' groups, then those of the local optimizer. A table's entry in ``state`` is
+a record that names a server-side checkpoint, or in a state of plain PyTorch, the tensors to import.
+"""
+
+from __future__ import annotations
+
+import copy
+import warnings
+from typing import Any
+
+import torch
+
+from evershard._torch.grad import local_optimizers
+from evershard._torch.layers import restarts, state
+from evershard._torch.ranks import load_once
+from evershard._torch.tables import rules
+from evershard.errors import StateWarning
+
+_LISTS = ("params", "param_names")
+
+
+def save(optimizer: Any, saved: dict[str, Any]) -> dict[str, Any]:
+    """Completes what PyTorch's method returned."""
+    keys = [key for group in saved["param_groups"][: optimizer._own_groups] for key in group["params"]]
+    if state.local_only.get():
+        saved["state"].update({key: {"step": handle.steps} for key, handle in zip(keys, _handles(optimizer))})
+        counts = [(type(one).__name__, getattr(one, "last_epoch", 0)) for one in optimizer._schedulers()]
+        return {**saved, "history": {**optimizer._history, "schedulers": sorted(set(counts))}}
+    names = {one: one.save(optimizer, optimizer) for one in _stateful(optimizer) if one is not None}
+    for key, handle in zip(keys, _handles(optimizer)):
+        record, checkpoints = {"stamp": optimizer._stamp, "checkpoint": None}, handle.source.member._checkpoints
+        if checkpoints in names:
+            record.update(checkpoints._reference(names[checkpoints], handle.source.table))
+        saved["state"][key] = {"table": state.encode(record, state.size_of(record, 96))}
+        if rules.counts_steps(handle.source.table):
+            saved["state"][key]["step"] = torch.tensor(handle.steps, device="cpu")
+    return saved if optimizer._local is None else {**saved, "local": optimizer._local.state_dict()}
+
+
+def load(optimizer: Any, saved: dict[str, Any]) -> None:
+    """Loads a state of this class, of plain PyTorch, or of the local optimizer alone."""
+    groups, entries, local = _split(optimizer, saved)
+    by_handle = dict(zip(_handles(optimizer), entries))
+    plain = {h: entry for h, entry in by_handle.items() if rules.slots_in(_without_record(entry), h.source.table)}
+    if optimizer._local is not None:
+        optimizer._local.load_state_dict(local)
+    for group, options in zip(optimizer.param_groups, groups):
+        # Older states have only the rate.
+        for key in group.keys() - {"params", "lr", "betas", *rules.OPTIONS}:
+            del group[key]
+        group.update({key: copy.deepcopy(value) for key, value in options.items() if key not in _LISTS})
+    for handle, loaded in by_handle.items():
+        handle.steps = int(loaded.get("step", 0))
+    if state.local_only.get():
+        optimizer._history = saved.get("history", optimizer._history)
+        return
+
+    def import_all(_: bool) -> None:
+        for handle, entry in plain.items():
+            rules.import_state(handle.source.table, entry)
+
+    if plain:
+        first = next(iter(plain))
+        steps = repr([int(entry.get("step", 0)) for entry in plain.values()])
+        load_once(import_all, optimizer, first.like.device, f"plain {first.source.table.name}", steps)
+    records = {h: state.decode(entry["table"]) for h, entry in by_handle.items() if entry.get("table") is not None}
+    # Frameworks load a state straight back, which resumes nothing.
+    is_own = any(record["stamp"] == optimizer._stamp for record in records.values())
+    with restarts.loading([] if is_own else optimizer._members):
+        _restore(optimizer, by_handle, records, plain)
+
+
+def _restore(optimizer: Any, by_handle: dict[Any, dict], records: dict[Any, dict], plain: dict[Any, dict]) -> None:
+    """Restores the tables' state from the checkpoints that the records name, or warns."""
+    for checkpoints, handles in _stateful(optimizer).items():
+        entry, record = by_handle.get(handles[0]), records.get(handles[0], {})
+        if checkpoints is not None and record.get("checkpoint"):
+            checkpoints.restore({h.source.table.name: records.get(h, {}) for h in handles}, optimizer, optimizer)
+        elif record:
+            _warn_unless(record["stamp"] == optimizer._stamp or optimizer.worker is not None)
+        elif entry is None:
+            _warn_unless(all(handle.has_carried_state for handle in handles))
+        else:
+            _warn_unless(checkpoints is None or any(handle in plain for handle in handles))
+
+
+def _split(optimizer: Any, saved: dict[str, Any]) -> tuple[list[dict], list[dict], dict[str, Any]]:
+    """A state as the tables' groups, each table's entry, and the state of the local optimizer."""
+    groups, own, local = saved["param_groups"], optimizer.param_groups[: optimizer._own_groups], optimizer._local
+    if _sizes(groups) == _sizes(optimizer.param_groups):
+        keys = [key for group in groups[: len(own)] for key in group["params"]]
+        rest = {key: entry for key, entry in saved["state"].items() if key not in keys}
+        rest = saved.get("local", {"state": rest, "param_groups": groups[len(own) :]})
+        return groups[: len(own)], [saved["state"].get(key, {}) for key in keys], rest
+    if local is not None and _sizes(groups) == _sizes(local.param_groups):
+        return [], [], saved
+    rest, tables = (saved, {}) if local is None else local_optimizers.split_plain(local, saved)
+    if not all(handle in tables for handle in _handles(optimizer)):
+        raise ValueError(
+            "the state does not match this Optimizer's groups: to load one of plain PyTorch, pass local= an "
+            "optimizer with the same groups of model.parameters() as that run had"
+        )
+    options = [tables[group["params"][0]][0] for group in own]
+    if any(tables[handle][0] != first for group, first in zip(own, options) for handle in group["params"]):
+        raise ValueError(
+            "the state has different options for tables that share a group here: convert them separately, "
+            "with different learning rates"
+        )
+    return options, [tables[handle][1] for handle in _handles(optimizer)], rest
+
+
+def _handles(optimizer: Any) -> list[Any]:
+    return [handle for group in optimizer.param_groups[: optimizer._own_groups] for handle in group["params"]]
+
+
+def _stateful(optimizer: Any) -> dict[Any, list[Any]]:
+    """The handles whose tables have optimizer state, by their `TableCheckpoints` or None."""
+    found: dict[Any, list[Any]] = {}
+    for handle in _handles(optimizer):
+        if rules.has_state(handle.source.table):
+            found.setdefault(handle.source.member._checkpoints, []).append(handle)
+    return found
+
+
+def _without_record(entry: dict[str, Any]) -> dict[str, Any]:
+    return {key: value for key, value in entry.items() if key != "table"}
+
+
+def _sizes(groups: list[dict[str, Any]]) -> list[int]:
+    return [len(group["params"]) for group in groups]
+
+
+def _warn_unless(is_restored: bool) -> None:
+    if not is_restored:
+        warnings.warn(f"the optimizer state of the tables was not restored: {state.REMEDY}", StateWarning, stacklevel=5)

@@ -1,0 +1,153 @@
+"""What the wrappers of compat/table.py do for converted models, optimizers and DDP."""
+
+from __future__ import annotations
+
+import functools
+import warnings
+from typing import Any
+
+import torch
+
+from evershard import timing
+from evershard._step import threads
+from evershard._torch.compat import private
+from evershard._torch.compat import table as patch_table
+from evershard._torch.grad import (
+    REMEDY,
+    Remote,
+    backward,
+    clip_with_one_read,
+    local_layers,
+    local_optimizers,
+    loss_scaling,
+)
+from evershard._torch.layers import Rows, find_members, layers_of
+from evershard._torch.optim import kept_state, schedulers
+from evershard._torch.optim.optimizer import Optimizer
+from evershard._torch.tables import rules
+from evershard.cluster import Cluster
+from evershard.errors import OptimizerWarning
+
+_WRAPPED_RESTORE = Cluster.restore
+
+
+def install() -> None:
+    """Installs the wrappers; idempotent."""
+    if Cluster.restore is _record_restore:
+        return
+    wrappers: dict[str, Any] = {
+        "scale loss": _record_scale,
+        "clip": clip_with_one_read,
+        "clip by norm": clip_with_one_read,
+        "add group": _add_local_parameters,
+        "load optimizer": _load_plain_state,
+        "step scheduler": _step_all_groups,
+        "requires grad": _requires_grad_with_handles,
+        "load module": _record_load,
+        "broadcast": _broadcast_local,
+        "DDP parameters": _expect_dense_handles,
+        "DDP join": _join_with_tables,
+    }
+    for name, wrapper in wrappers.items():
+        patch_table.wrap(name, wrapper)
+    patch_table.watch_aliases(_refuse_aliases)
+    schedulers.install()
+    local_optimizers.find_existing()
+    timing.profiler_range = _profiler_range
+    threads.find_owner = backward.find_starter
+    Cluster.restore = _record_restore  # type: ignore[method-assign]
+
+
+def _profiler_range(name: str) -> Any:
+    return torch.profiler.record_function(name).__enter__() if private.is_profiling() else None
+
+
+def _refuse_aliases(target: torch.Tensor, values: torch.Tensor) -> None:
+    if isinstance(values, Remote) and not isinstance(target, Remote):
+        raise RuntimeError(f"a local tensor cannot share memory with {values.source.name}: {REMEDY}")
+
+
+def _add_local_parameters(original: Any, self: Any, param_group: Any) -> None:
+    original(self, param_group)
+    if not isinstance(self, Optimizer):
+        local_optimizers.remove_handles(self)
+
+
+def _load_plain_state(original: Any, self: Any, state_dict: Any) -> None:
+    if "_plain_groups" not in vars(self):
+        return original(self, state_dict)
+    state_dict, tables = local_optimizers.split_plain(self, state_dict)
+    for handle, (_, state) in tables.items():
+        rules.slots_in(state, handle.source.table)
+    original(self, state_dict)
+    for handle, (group, state) in tables.items():
+        table = handle.source.table
+        rules.import_state(table, state)
+        if group.get("lr") != getattr(rules.rule_of(table), "lr", None):
+            warnings.warn(
+                f"the saved learning rate {group.get('lr')} does not apply to {table.name!r}: load the state into "
+                "evershard.torch.Optimizer(model, local=optimizer)",
+                OptimizerWarning,
+                stacklevel=3,
+            )
+    return None
+
+
+def _step_all_groups(original: Any, self: Any, *args: Any, **kwargs: Any) -> Any:
+    # A scheduler state of plain PyTorch lacks the rates of the tables' groups.
+    optimizer = getattr(self, "optimizer", None)
+    if isinstance(optimizer, Optimizer) and hasattr(self, "base_lrs"):
+        groups = optimizer.param_groups
+        if len(self.base_lrs) == len(groups) - optimizer._own_groups:
+            self.base_lrs = [*(group["initial_lr"] for group in groups[: optimizer._own_groups]), *self.base_lrs]
+    return original(self, *args, **kwargs)
+
+
+def _requires_grad_with_handles(original: Any, self: Any, requires_grad: bool = True) -> Any:
+    # Without convert() or an Optimizer, handles are not among the parameters that PyTorch visits.
+    for module in self.modules():
+        if isinstance(module, Rows):
+            module._handle.requires_grad_(requires_grad)
+        for layer in layers_of(module):
+            for handle in layer.handles.values():
+                handle.requires_grad_(requires_grad)
+    return original(self, requires_grad)
+
+
+def _record_load(original: Any, self: Any, *args: Any, **kwargs: Any) -> Any:
+    result = original(self, *args, **kwargs)
+    local_layers.record_load(self.parameters())
+    return result
+
+
+@functools.wraps(_WRAPPED_RESTORE)
+def _record_restore(*args: Any, **kwargs: Any) -> Any:
+    report = _WRAPPED_RESTORE(*args, **kwargs)
+    kept_state.record_restore()
+    return report
+
+
+def _record_scale(original: Any, self: Any, outputs: Any) -> Any:
+    if self.is_enabled():
+        loss_scaling.set()
+    return original(self, outputs)
+
+
+def _broadcast_local(original: Any, group: Any, tensors: list, *args: Any, **kwargs: Any) -> Any:
+    # DDP copies one rank's weights to the others, but the ranks already share those on the cluster.
+    local = [tensor for tensor in tensors if not isinstance(tensor, Remote)]
+    return original(group, local or [torch.empty(0, device=one.device) for one in tensors], *args, **kwargs)
+
+
+def _expect_dense_handles(original: Any, self: Any) -> Any:
+    # The empty gradient that DDP gets for a table is dense, also for sparse=True.
+    parameters, are_sparse = original(self)
+    return parameters, [sparse and not isinstance(one, Remote) for one, sparse in zip(parameters, are_sparse)]
+
+
+def _join_with_tables(original: Any, self: Any, **kwargs: Any) -> Any:
+    hook = original(self, **kwargs)
+    optimizers = {member._optimizer for member in find_members(self)} - {None}
+    for optimizer in sorted(optimizers, key=lambda optimizer: optimizer._weights[0].table.name):
+        optimizer._extend_join(self, hook)
+    return hook

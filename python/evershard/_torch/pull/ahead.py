@@ -1,0 +1,355 @@
+"""The path of every lookup to its rows, and the engine that does the sparse work of a pipeline in the background.
+
+One thread finds the next batch's distinct ids, and pulls and pools their rows. Another sums gradients and starts their
+pushes. A stale pull of a BSP job runs after one tick and before the next, so it lacks exactly one step.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import threading
+from collections.abc import Callable, Sequence
+from typing import Any, NamedTuple
+
+import numpy as np
+import torch
+
+from evershard._evershard import PendingPush, RowsAhead
+from evershard._step.threads import Lane, Local, Task
+from evershard._torch.device import Distinct, find_distinct, gather
+from evershard._torch.pull.methods import Methods
+from evershard._torch.pull.prediction import Key, Plan, Prediction, ids_in, key_of
+from evershard.errors import EvershardError
+from evershard.job import step_of
+from evershard.timing import Span
+
+#: A smaller push takes no longer than its first stage would.
+STAGED_BYTES_MIN = 256 << 10
+#: The engines of the pipelines that this thread is iterating over, outermost first.
+state = Local(engines=list)
+os.register_at_fork(after_in_child=lambda: state.engines.clear())
+
+
+class _Carried(NamedTuple):
+    """A lookup whose rows came with those of an earlier one. They are valid only in the same call of a method."""
+
+    found: Distinct
+    call: object
+    writes: int | None
+    progress: tuple
+
+
+class Batch:
+    """The expected lookups of one batch. Without a plan, the batch is unknown."""
+
+    def __init__(self, inputs: Any = None, plan: Plan | None = None):
+        self.prediction, self.is_known = Prediction(inputs, plan or Plan()), plan is not None
+        self.carried: dict[Key, _Carried] = {}
+        self.task: Task | None = None
+        self._found: dict[Key, Distinct] | None = None
+
+    @property
+    def found(self) -> dict[Key, Distinct]:
+        """Those that were started and not yet claimed. An error of the background work is raised once."""
+        if self._found is None:
+            if self.task is None:
+                return {}
+            with Span("pull"):
+                try:
+                    self._found = self.task.result()
+                except Exception:
+                    self._found = {}
+                    raise
+        return self._found
+
+
+class Engine:
+    """The state of one iteration over a pipeline."""
+
+    def __init__(self, members: list[Any], staleness: int, modules: Sequence[torch.nn.Module]):
+        self.members, self.staleness = set(members), staleness
+        self._methods = Methods(modules)
+        self.clusters = {table.cluster for member in members for table, _ in member._weights()}
+        self.current = Batch()
+        #: The next batch, if it was previewed.
+        self.upcoming: Batch | None = None
+        #: The BSP workers whose steps end in the background.
+        self.workers: set[Any] = set()
+        self._reader = Lane("evershard-reader")
+        self.writer = Lane("evershard-writer")
+
+    def overlap(self, workers: set[Any]) -> None:
+        if workers != self.workers:
+            for worker in workers ^ self.workers:
+                step_of(worker).queue.overlap(worker in workers)
+            self.workers, self.upcoming = workers, None
+
+    def close(self) -> None:
+        self._methods.close()
+        self.overlap(set())
+        self._reader.close()
+        self.writer.close()
+
+    def claim(self, keys: Sequence[Key]) -> list[Distinct | None]:
+        """Notes lookups of the current batch, and returns the rows of those that were expected."""
+        claimed, started, learn, carried = [], None, self.current.prediction.learn, self.current.carried
+        for key in keys:
+            found = None
+            if key[0] in self.members:
+                started = started or self.current.found
+                learn(key)
+                found = self._take_carried(key) if carried and key in carried else started.pop(key, None)
+            claimed.append(found if found is not None and found.table is key[0].table else None)
+        return claimed
+
+    def pull_with_rest(self, keys: Sequence[Key], claimed: Sequence[Distinct]) -> None:
+        """Pulls claimed lookups together with those that the running method of the model is expected to make."""
+        batch, cluster = self.current, claimed[0].table.cluster
+        expected, seen = batch.prediction.expected(), batch.prediction.confirmed
+        if batch.prediction.is_complete:
+            return
+        own = [found for found in claimed if found.rows is None and not found.terms]
+        call = self._methods.running_call() if own and keys[0][0] in self.members else None
+        if call is None:
+            return
+        number = min((step.call for key in keys for step in expected.get(key, ())), default=0)
+        rest = {}
+        for key, steps in expected.items():
+            is_next = any(step.call == number and step not in seen for step in steps)
+            if is_next and key not in batch.carried and key[0].table.cluster is cluster:
+                found = batch.found.get(key) or find_distinct([(key[0], ids_in(key))])[0]
+                if found.rows is None and not found.terms:
+                    rest[key] = batch.found.pop(key, found)
+        if rest:
+            wanted = [*own, *rest.values()]
+            settle(cluster, wanted)
+            writes = write_count(cluster)
+            for found, rows in zip(wanted, read_settled(cluster, [(one.table, one.ids, one) for one in wanted])):
+                found.rows = rows
+            lookups = (*zip(keys, claimed), *rest.items())
+            sent = [(key[0], one) for key, one in lookups if not key[0]._handle.like.is_cpu]
+            gather([(module, one, one.rows) for module, one in sent if one.rows is not None])
+            batch.carried.update({key: _Carried(one, call, writes, _progress(key[0])) for key, one in rest.items()})
+
+    def _take_carried(self, key: Key) -> Distinct | None:
+        found, call, writes, progress = self.current.carried.pop(key)
+        if call is not self._methods.running_call():
+            for step in self.current.prediction.expected()[key]:
+                step.call += 1
+            return None
+        return None if progress != _progress(key[0]) or is_stale(key[0], found, writes) else found
+
+    def start_upcoming(self) -> None:
+        """Starts the next batch's pulls, behind the pushes and ticks that it may not miss."""
+        batch = self.upcoming
+        if batch is None or batch.task is not None or batch.prediction.is_empty:
+            return
+        ticks = [step_of(worker).queue.marker(self._reader.closed) for worker in self.workers]
+        pushes = [push for cluster in self.clusters for push in cluster._deferred.older_than(self.staleness - 1)]
+        pulled = threading.Event()
+        batch.task = self._reader.submit(_fetch, batch.prediction, self.staleness, pushes, ticks, pulled)
+        for worker in self.workers:
+            step_of(worker).queue.hold(pulled)
+            worker.job.cluster._deferred.add_queue(step_of(worker).queue)
+
+    def push(self, cluster: Any, items: list[tuple]) -> None:
+        """Starts a push. The rows that the next batch reads go first, so that its lookups wait only for those."""
+        native, deferred = cluster._unsettled(), cluster._deferred
+        deferred.settle(self.staleness)
+        if self.staleness and not has_non_finite(items):
+            own = owned(items)
+            task = self.writer.submit(lambda: native.push_begin(cluster._groups(native, summed(own), None)))
+            deferred.add(_LaterPush(task), is_staged=False)
+            return
+        items, wanted = summed(items), []
+        if self.staleness:
+            # The writer may not have started an earlier push yet.
+            deferred.settle()
+        elif self.upcoming and sum(item[2].nbytes for item in items) >= STAGED_BYTES_MIN:
+            wanted = [found for found in self.upcoming.found.values() if found.table.cluster is cluster]
+        urgent = [(found.table.number, found.ids) for found in wanted]
+        push = native.push_begin(cluster._groups(native, items, None), urgent)
+        deferred.add(push, is_staged=bool(wanted))
+        for found in wanted:
+            found.urgent_in = push
+
+
+class _LaterPush:
+    """A `PendingPush` that the writer thread has yet to start."""
+
+    def __init__(self, task: Task):
+        self._task = task
+
+    def done(self) -> bool:
+        return self._task.done() and (self._task.exception() is not None or self._task.result().done())
+
+    def wait(self) -> None:
+        self._task.result().wait()
+
+
+def has_non_finite(items: list[tuple]) -> bool:
+    """Such a push starts on the training thread, which may catch its error. Pending sums have been checked."""
+    return not all(callable(rows) or np.isfinite(rows).all() for _, _, rows, _ in items)
+
+
+def owned(items: list[tuple]) -> list[tuple]:
+    """Items of a push that another thread may read later."""
+    return [(table, ids, rows if callable(rows) else rows.copy(), lr) for table, ids, rows, lr in items]
+
+
+def summed(items: list[tuple]) -> list[tuple]:
+    """Waits for the rows of those items that have a function in their place."""
+    return [(table, ids, rows() if callable(rows) else rows, lr) for table, ids, rows, lr in items]
+
+
+def _fetch(
+    prediction: Prediction,
+    staleness: int,
+    pushes: list[PendingPush],
+    ticks: list[Callable[[], bool]],
+    pulled: threading.Event,
+) -> dict[Key, Distinct]:
+    """Runs on the reader thread."""
+    try:
+        keys = list(prediction.expected())
+        found = find_distinct([(key[0], ids_in(key)) for key in keys])
+        for push in pushes:
+            # The training thread raises this.
+            with contextlib.suppress(Exception):
+                push.wait()
+        if not all(wait() for wait in ticks):
+            return {}
+        for cluster in {one.table.cluster for one in found}:
+            # The lookup repeats a pull that failed, unless the fresher rows would change the bits of a BSP job.
+            with contextlib.suppress(*(() if ticks else (EvershardError,))):
+                _pull(cluster, [one for one in found if one.table.cluster is cluster and not one.terms], staleness)
+    finally:
+        pulled.set()
+    gather([(module, one, one.rows) for (module, _), one in zip(keys, found) if one.rows is not None])
+    return dict(zip(keys, found))
+
+
+def _pull(cluster: Any, wanted: list[Distinct], staleness: int) -> None:
+    native = cluster._unsettled()
+    requests = [(found.table._in(cluster, native), found.ids) for found in wanted]
+    if staleness:
+        for found, rows in zip(wanted, native.pull_many(requests)):
+            found.rows = rows.reshape(-1, found.table.dim)
+    else:
+        for found, pull in zip(wanted, RowsAhead.start(requests, [])):
+            found.ahead = pull
+
+
+def engine_of(cluster: Any) -> Engine | None:
+    """That of this thread's innermost pipeline on the cluster."""
+    for engine in reversed(state.engines):
+        if cluster in engine.clusters:
+            return engine
+    return None
+
+
+def batch_prediction() -> Prediction | None:
+    """That of the current batch of this thread's innermost pipeline."""
+    return state.engines[-1].current.prediction if state.engines else None
+
+
+def distinct(lookups: Sequence[tuple[Any, np.ndarray]], reads_now: bool = False) -> list[Distinct]:
+    """The distinct ids of each module's lookup. The modules belong to one cluster."""
+    if state.engines and lookups:
+        return claim([key_of(*lookup) for lookup in lookups], reads_now)
+    return find_distinct(lookups)
+
+
+def claim(keys: Sequence[Key], reads_now: bool = False) -> list[Distinct]:
+    """As `distinct`, for one or more keys. With `reads_now`, their round trip may serve later lookups too."""
+    engine = engine_of(keys[0][0].table.cluster)
+    claimed = [None] * len(keys) if engine is None else engine.claim(keys)
+    missing = [(key[0], ids_in(key)) for key, found in zip(keys, claimed) if found is None]
+    rest = iter(find_distinct(missing) if missing else ())
+    complete = [found or next(rest) for found in claimed]
+    if reads_now and engine is not None:
+        engine.pull_with_rest(keys, complete)
+    return complete
+
+
+def write_count(cluster: Any) -> int | None:
+    """For `is_stale`, just before rows are read."""
+    return None if getattr(engine_of(cluster), "staleness", 0) else cluster.stats()["messages_acked"]
+
+
+def is_stale(module: Any, found: Distinct, writes: int | None) -> bool:
+    """Whether this client may have written to rows since they were read."""
+    cluster = module.table.cluster
+    # Stale steps complete at any time, and reads are allowed to miss them.
+    if getattr(engine_of(cluster), "staleness", 0):
+        return False
+    # Any other write would have settled this push first.
+    if found.urgent_in is not None and found.urgent_in is cluster._deferred.staged:
+        return False
+    if writes == cluster.stats()["messages_acked"] and not cluster._deferred.pending:
+        return False
+    return not getattr(module._current_worker(), "steps_in_flight", 0)
+
+
+def _progress(module: Any) -> tuple:
+    """Changes with each step, also with one that another rank pushes or that a tick applies."""
+    optimizer, worker = module._optimizer, module._current_worker()
+    step = None if worker is None or worker.steps_in_flight else step_of(worker)
+    # Reads may miss ticks that run in the background, and asking for the clock would wait for them.
+    clock = None if step is None or step.queue.overlaps or step.has_left or step.is_abandoned else step.handle.clock
+    return optimizer and optimizer._stamp, clock
+
+
+def settle(cluster: Any, lookups: Sequence[Distinct | None]) -> None:
+    """Waits for the deferred pushes that the lookups may not miss."""
+    engine = engine_of(cluster)
+    # A forked child drops its parent's pushes here.
+    cluster._unsettled()
+    push = cluster._deferred.staged
+    if push is not None and all(found is not None and found.urgent_in is push for found in lookups):
+        with Span("wait_for_push"):
+            if push._wait_for_urgent_rows():
+                return
+    cluster._deferred.settle(0 if engine is None else engine.staleness)
+
+
+def read(cluster: Any, parts: Sequence[tuple[Any, np.ndarray | None, Distinct | None]]) -> list[torch.Tensor]:
+    """The rows of each table's ids, or each whole tensor."""
+    settle(cluster, [found for _, _, found in parts])
+    return [torch.from_numpy(rows) for rows in read_settled(cluster, parts)]
+
+
+def read_settled(cluster: Any, parts: Sequence[tuple[Any, np.ndarray | None, Distinct | None]]) -> list[np.ndarray]:
+    """As `read`, after `settle`."""
+    rows: list[Any] = [None] * len(parts)
+    early, late = {}, []
+    for at, (table, ids, found) in enumerate(parts):
+        if found is not None and found.terms:
+            with Span("pull"):
+                rows[at] = table.pull(ids, **found.terms)
+        elif found is not None and found.rows is not None:
+            rows[at], found.rows = found.rows, None
+        elif found is not None and found.ahead is not None:
+            early[at], found.ahead = found.ahead, None
+        else:
+            late.append(at)
+    if early or late:
+        with Span("pull"):
+            for at, flat in zip(early, RowsAhead.take(list(early.values()), True) if early else ()):
+                rows[at] = flat.reshape(-1, parts[at][0].dim)
+            for at, values in zip(late, cluster.pull_many([parts[at][:2] for at in late]) if late else ()):
+                rows[at] = values
+    return rows
+
+
+def discard_carried() -> None:
+    """Called when rows change in a way that `is_stale` does not see."""
+    for engine in state.engines:
+        engine.current.carried.clear()
+
+
+def start_upcoming() -> None:
+    """Called when the pulled rows have been used, so that the background work does not compete with lookups."""
+    for engine in state.engines:
+        engine.start_upcoming()

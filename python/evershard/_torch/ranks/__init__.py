@@ -1,0 +1,20 @@
+"""Communication between the ranks of ``torch.distributed``.
+
+`Ranks` averages the tables' gradients and runs an action on one rank for all. `Poll` and `load_once` use the key-value
+store instead of a collective, for calls that some ranks may not make. Every wait has a deadline.
+"""
+
+from evershard._torch.ranks import records
+from evershard._torch.ranks.distributed import (
+    NON_FINITE,
+    OUT_OF_STEP,
+    PARTS,
+    Ranks,
+    device_for,
+    gather,
+    on_first_rank,
+    world_size,
+)
+from evershard._torch.ranks.loading_ranks import load_once
+from evershard._torch.ranks.poll import Poll
+from evershard._torch.ranks.records import ABSOLUTE, COUNT, HEAD, MAX, MIN, POWERS, SQUARES

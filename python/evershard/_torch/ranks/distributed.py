@@ -1,0 +1,169 @@
+"""Averages the gradients of tables over a ``torch.distributed`` process group, as DDP does for local weights.
+
+Every rank ends up with the same gradient, so clipping and overflow checks agree across ranks. Each wait is
+bounded by the process group's timeout.
+"""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import numpy as np
+import torch
+import torch.distributed as dist
+
+from evershard._torch.device import bus
+from evershard._torch.tables import Counts, Occurrences, combined
+from evershard.errors import EvershardError, NonFiniteGradient
+
+BACKWARD, _ONCE = 1, 2
+#: What a rank sends of each weight: ids, rows and counts.
+PARTS = 3
+OUT_OF_STEP = (
+    "the ranks ran different numbers of backward passes, writes or loads on the tables: use a table in "
+    "every pass, with empty ids if necessary, or pass distributed=False to the Optimizer"
+)
+NON_FINITE = "the ranks' gradient has NaN or an infinity, so no rank has pushed it: call zero_grad() to skip the batch"
+#: In place of a stamp.
+_NON_FINITE = -1
+
+
+def world_size() -> int:
+    """The number of ranks; 0 without ``torch.distributed``."""
+    return dist.get_world_size() if dist.is_available() and dist.is_initialized() else 0
+
+
+def device_for(group: Any, weights: torch.device) -> torch.device:
+    """Where the group's collectives need their tensors."""
+    # get_backend() is "undefined" after a plain init_process_group(). PyTorch 1.13 has only that function.
+    backends = str(getattr(dist, "get_backend_config", dist.get_backend)(group))
+    kinds = [entry.partition(":")[0] for entry in backends.split(",") if ":" in entry]
+    if "cpu" in kinds or (not kinds and backends != "nccl"):
+        return torch.device("cpu")
+    if weights.type != "cpu":
+        return weights
+    # Without an index, it is the device that the program has selected.
+    return getattr(group or dist.group.WORLD, "bound_device_id", None) or torch.device(kinds[0] if kinds else "cuda")
+
+
+def gather(values: np.ndarray, group: Any, device: torch.device) -> list[np.ndarray]:
+    """Each rank's values, which have one shape. Through a device, that takes one wait for any number of ranks."""
+    (own,) = bus.upload([values], device)
+    gathered = [torch.empty_like(own) for _ in range(dist.get_world_size(group))]
+    dist.all_gather(gathered, own, group)
+    return [tensor.numpy() for tensor in bus.download(gathered)]
+
+
+class Ranks:
+    """The collectives of one `Optimizer`. Each weight has a `table` and a `handle`."""
+
+    def __init__(self, group: Any, weights: Sequence[Any], device: torch.device):
+        self.group = group
+        self._weights = weights
+        self._device = device_for(group, device)
+        #: Inside DDP's ``join()``, once a rank has run out of data: the ranks that still have some.
+        self.active: list[int] | None = None
+        #: A random number that the ranks agreed on in the last call of `once`.
+        self.stamp = 0
+
+    @property
+    def is_first(self) -> bool:
+        """Whether this rank runs the actions of `once`."""
+        return bool(dist.get_rank(self.group) == (self.active or [0])[0])
+
+    def average(self, has_joined: bool = False, counts_joined: bool = True) -> None:
+        """Replaces each handle's gradient with the mean over the ranks. A rank that has joined adds nothing."""
+        gradients = [None if has_joined else weight.handle.pending() for weight in self._weights]
+        before = [Occurrences() if has_joined else weight.handle.occurrences for weight in self._weights]
+        self.sum(gradients, before, has_joined, lambda joined: len(joined) - (0 if counts_joined else joined.sum()))
+
+    def sum(
+        self,
+        gradients: Sequence[Any],
+        occurrences: Sequence[Occurrences],
+        has_joined: bool,
+        divisor_of: Callable[[np.ndarray], int],
+    ) -> None:
+        """Gives each handle the sum of the ranks' ids, rows and local counts.
+
+        The divisor may depend on which ranks have joined.
+        """
+        parts = []
+        agreed: list[Counts] = [one.agreed for one in occurrences]
+        for weight, gradient, (local, _) in zip(self._weights, gradients, occurrences):
+            ids, rows = gradient or (None, None)
+            parts += [b"" if array is None else array.tobytes() for array in (ids, rows)]
+            parts.append(b"".join(pairs.tobytes() for pairs in local))
+            weight.handle.grad = None
+        joined, sizes = self.meet(BACKWARD, has_joined, [len(part) for part in parts])
+        sizes = sizes.astype(np.int64)
+        self.active = np.flatnonzero(joined == 0).tolist() if joined.any() else None
+        payload = bytearray().join(parts).ljust(max(int(sizes.sum(1).max()), 1), b"\0")
+        gathered = self._gather(np.frombuffer(payload, np.uint8))
+        divisor = np.float32(divisor_of(joined))
+        for lengths, data in zip(sizes, () if has_joined else gathered):
+            pieces = np.split(data, np.cumsum(lengths))
+            for at, weight in enumerate(self._weights):
+                ids, rows, counts = pieces[PARTS * at : PARTS * (at + 1)]
+                if len(counts):
+                    agreed[at] = combined(agreed[at], (counts.copy().view(np.uint64).reshape(-1, 2),))
+                share = rows.copy().view(np.float32) / divisor
+                if len(ids):
+                    share = share.reshape(-1, weight.table.dim)
+                    weight.handle.accumulate(ids.copy().view(np.uint64), share, keeps_zeros=True)
+                elif len(rows):
+                    weight.handle.accumulate(None, share.reshape(weight.table.shape))
+        for weight, total in zip(self._weights, agreed):
+            weight.handle.occurrences = Occurrences((), total)
+
+    def once(self, action: Callable[[], None]) -> None:
+        """Runs `action` on the first rank, after all ranks have finished reading and before any continues."""
+        if self.active is None:
+            self.meet(_ONCE, False, [0] * (PARTS * len(self._weights)))
+        else:
+            self._exchange(0, to_first=True)
+        stamp = 0
+        try:
+            if self.is_first:
+                action()
+                stamp = 1 + secrets.randbits(62)
+        except NonFiniteGradient:
+            stamp = _NON_FINITE
+            raise
+        finally:
+            if self.active is None:
+                self.stamp = int(self._gather(np.array([stamp], np.int64))[0][0])
+            else:
+                self.stamp = self._exchange(stamp, to_first=False)
+        if self.stamp == _NON_FINITE:
+            raise NonFiniteGradient(NON_FINITE)
+        if not self.stamp:
+            raise EvershardError("the first rank could not update the tables: see its error")
+
+    def _exchange(self, number: int, to_first: bool) -> int:
+        """Sends a number between the first active rank and the others. Ranks that have joined take no part."""
+        first, *others = (r if self.group is None else dist.get_global_rank(self.group, r) for r in self.active or ())
+        message = torch.tensor([number], device=self._device)
+        for peer in others if self.is_first else [first]:
+            (dist.recv if self.is_first == to_first else dist.send)(message, peer, self.group)
+        return int(message)
+
+    def meet(self, phase: int, has_joined: bool, numbers: Any) -> tuple[np.ndarray, np.ndarray]:
+        """Whether each rank has joined, and its numbers. Raises unless all ranks are in this phase."""
+        gathered = np.stack(self._gather(np.array([phase, has_joined, *numbers], np.int64)))
+        if (gathered[:, 0] != phase).any():
+            raise RuntimeError(OUT_OF_STEP)
+        return gathered[:, 1], gathered[:, 2:]
+
+    def _gather(self, values: np.ndarray) -> list[np.ndarray]:
+        return gather(values, self.group, self._device)
+
+
+def on_first_rank(action: Callable[[], None], device: torch.device) -> None:
+    """Runs `action` once. With ``torch.distributed``, all ranks must call this."""
+    if world_size() > 1:
+        Ranks(None, (), device).once(action)
+    else:
+        action()
