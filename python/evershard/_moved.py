@@ -1,4 +1,4 @@
-"""Keeps the former names of modules, such as ``evershard.torch_rows``, importable for programs and pickles."""
+"""Keeps former names working for programs and pickles: modules such as ``evershard.torch_rows``, and attributes."""
 
 from __future__ import annotations
 
@@ -40,6 +40,28 @@ for _name in ("empty_batch", "leased_batches", "open_step", "partition_lane", "p
     MOVED[f"evershard.{_name}"] = f"evershard._data.{_name}"
 for _name in ("", ".batches", ".feed", ".files", ".kafka", ".source", ".watch"):
     MOVED[f"evershard._stream{_name}"] = f"evershard._data.stream{_name}"
+#: The attributes of a `Member` in pickles up to version 0.4.0.
+_ATTRIBUTES = {
+    "_optimizer": "table_optimizer",
+    "_checkpoints": "table_checkpoints",
+    "_groups": "member_of",
+    "_origins": "state_origins",
+    "_start": "start_check",
+    "_begins_with": "rows_begin_with",
+    "_may_resume": "may_resume_rows",
+    "_is_listed": "lists_handles",
+    "_is_reader": "is_table_reader",
+    "_handle": "weight_handle",
+    "_dynamic": "dynamic_rows",
+    "_saves_rows": "saves_rows",
+    "_is_converted": "is_from_pytorch",
+}
+
+
+def renamed_attributes(state: dict[str, Any], **more: str) -> dict[str, Any]:
+    """A member's pickled state with the current names. In a current state, the former names are the program's own."""
+    names = {**_ATTRIBUTES, **more} if "_optimizer" in state and "table_optimizer" not in state else {}
+    return {names.get(name, name): value for name, value in state.items()}
 
 
 class _Aliases(importlib.abc.MetaPathFinder, importlib.abc.Loader):

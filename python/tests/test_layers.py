@@ -1,10 +1,12 @@
 """The boundaries inside the package.
 
 Imports go one way; those inside functions and under TYPE_CHECKING count too. Only job.py uses private members of a
-worker, only _step/threads.py makes threads, and only _torch/compat/ patches PyTorch or uses its private names.
+worker, only _step/threads.py makes threads, and only _torch/compat/ patches PyTorch, uses its private names or
+inspects the interpreter. A layer uses only what earlier layers export, and none of their private members.
 """
 
 import ast
+import collections
 import functools
 import graphlib
 import importlib.util
@@ -20,6 +22,13 @@ import evershard as es
 from evershard._torch.compat import private, table
 
 PACKAGE = Path(__file__).resolve().parents[1] / "evershard"
+LAYERS = ["compat", "device", "tables", "ranks", "pull", "grad", "layers", "model", "optim", "data"]
+#: The client is the rest of the package, which works without PyTorch.
+ORDER = ["client", *LAYERS, "_resume", "_run", "torch.py"]
+#: What the client's public classes offer to the layers, and hide from programs.
+CLIENT_INTERFACE = {"_another", "_catalog", "_connection", "_create_tensors", "_deferred", "_groups", "_in"}
+CLIENT_INTERFACE |= {"_lookahead", "_recipe", "_send_optimizer", "_set_optimizer", "_source", "_unsettled"}
+CLIENT_INTERFACE |= {"_wait_for_urgent_rows"}
 
 
 def import_graph(package):
@@ -76,14 +85,17 @@ def is_private(name):
     return isinstance(name, str) and re.fullmatch(r"_[A-Za-z]\w*", name) is not None
 
 
+@functools.cache
 def members_used(tree):
     """Each attribute, also of ``getattr`` and its relatives: the source of its owner, its name, and if it is set."""
+    found = []
     for node in ast.walk(tree):
         if isinstance(node, ast.Attribute):
-            yield ast.unparse(node.value), node.attr, not isinstance(node.ctx, ast.Load)
+            found.append((ast.unparse(node.value), node.attr, not isinstance(node.ctx, ast.Load)))
         elif isinstance(node, ast.Call) and re.fullmatch(r"(get|has|set|del)attr", ast.unparse(node.func)):
-            name = getattr(node.args[1], "value", None)
-            yield ast.unparse(node.args[0]), name if isinstance(name, str) else "", node.func.id[:3] in ("set", "del")
+            name, is_set = getattr(node.args[1], "value", None), node.func.id[:3] in ("set", "del")
+            found.append((ast.unparse(node.args[0]), name if isinstance(name, str) else "", is_set))
+    return found
 
 
 def worker_intrusions(tree):
@@ -120,19 +132,98 @@ def plain_warnings(tree):
                 yield ast.unparse(node)[:60]
 
 
+def part_of(path):
+    first = path.removeprefix("_torch/").partition("/")[0]
+    return first if first in ORDER else "client"
+
+
+@functools.cache
+def trees():
+    return {path: ast.parse(text) for path, text in sources().items()}
+
+
+@functools.cache
+def definitions():
+    """For each member of a class, the parts of the package that define one of that name."""
+    parts = collections.defaultdict(set)
+    for path, tree in trees().items():
+        names = {name for owner, name, is_set in members_used(tree) if is_set and owner == "self"}
+        for member in (member for node in ast.walk(tree) if isinstance(node, ast.ClassDef) for member in node.body):
+            targets = getattr(member, "targets", [getattr(member, "target", None)])
+            names |= {getattr(member, "name", ""), *(getattr(one, "id", "") for one in targets)}
+        for name in names:
+            parts[name].add(part_of(path))
+    return dict(parts)
+
+
+def imports(tree):
+    """Each import from the package: the path below it, and the name."""
+    for node in ast.walk(tree):
+        for alias in node.names if isinstance(node, (ast.Import, ast.ImportFrom)) else ():
+            assert not getattr(node, "level", 0), "imports are absolute"
+            parts = f"{getattr(node, 'module', '')}.{alias.name}".strip(".").split(".")
+            if parts[0] == "evershard":
+                yield "/".join(parts[1:-1]), parts[-1]
+
+
+@functools.cache
+def exports(layer):
+    lazy = {"collections"} if layer == "model" else set()
+    return {name for _, name in imports(trees()[f"_torch/{layer}/__init__.py"])} | lazy
+
+
+def layer_intrusions(part, tree):
+    imported = set()
+    for path, name in imports(tree):
+        other = part_of(f"{path}/{name}")
+        if other == part or (other == "client" and not path.startswith("_torch")):
+            continue
+        imported.add(name)
+        is_exported = other in LAYERS and path == f"_torch/{other}" and name in exports(other)
+        is_open = other in ("compat", "_resume", "_run")
+        if ORDER.index(other) > ORDER.index(part) or is_private(name) or not (is_exported or is_open):
+            yield f"{path}: {name}"
+    # The private names in compat are PyTorch's, a collection's are TorchRec's, and `_replace` is a named tuple's.
+    for owner, name, _ in () if part == "compat" else members_used(tree):
+        is_foreign = owner in imported or part not in definitions().get(name, {part})
+        if is_private(name) and is_foreign and owner != "collection" and name not in (*CLIENT_INTERFACE, "_replace"):
+            yield f"{owner}.{name}"
+
+
+def test_a_layer_uses_only_the_interfaces_of_earlier_layers():
+    assert {path.split("/")[1] for path in trees() if path.startswith("_torch/")} == {*LAYERS, "__init__.py"}
+    assert [f"{path}: {one}" for path, tree in trees().items() for one in layer_intrusions(part_of(path), tree)] == []
+
+
+@pytest.mark.parametrize(
+    "source",
+    [
+        "from evershard._torch.optim import Optimizer",
+        "import evershard._run.run",
+        "from evershard._torch.grad.handle import Handle",
+        "from evershard._torch.handle import Handle",
+        "from evershard._torch.grad import share",
+        "from evershard._torch.pull import ahead\nahead._fetch",
+        "optimizer._own_groups",
+        "getattr(handle, '_grad_view')",
+        "self._current_accumulation()",
+        "cluster._native",
+    ],
+)
+def test_an_intrusion_into_a_layer_is_found(source):
+    assert list(layer_intrusions("layers", ast.parse(source)))
+
+
+def test_each_export_is_used_by_another_layer():
+    used = {one for path, tree in trees().items() for one in imports(tree) if part_of(one[0]) != part_of(path)}
+    assert {(f"_torch/{layer}", name) for layer in LAYERS for name in exports(layer)} - used == set()
+
+
 @functools.cache
 def own_names():
     """The private names that the package defines, or stores on objects of PyTorch."""
-    names = {"_cluster_buffers", "_cluster_layers", "_plain_class", "_plain_groups"}
-    for path, text in sources().items():
-        for node in () if path.startswith("_torch/compat/") else ast.walk(ast.parse(text)):
-            if isinstance(node, ast.ClassDef):
-                for member in node.body:
-                    targets = getattr(member, "targets", [getattr(member, "target", None)])
-                    names |= {getattr(member, "name", ""), *(getattr(one, "id", "") for one in targets)}
-            elif isinstance(node, ast.Attribute) and isinstance(node.ctx, ast.Store):
-                names |= {node.attr} if ast.unparse(node.value) == "self" else set()
-    return names
+    stored = {"_cluster_buffers", "_cluster_layers", "_plain_class", "_plain_groups"}
+    return stored | {name for name, parts in definitions().items() if parts != {"compat"}}
 
 
 @functools.cache
@@ -200,7 +291,7 @@ def pytorch_intrusions(tree):
 )
 def test_a_boundary_holds(find, allowed, examples):
     assert [example for example in examples if not list(find(ast.parse(example)))] == []
-    checked = {path: ast.parse(text) for path, text in sources().items() if not path.startswith(allowed)}
+    checked = {path: tree for path, tree in trees().items() if not path.startswith(allowed)}
     assert [f"{path}: {found}" for path, tree in checked.items() for found in find(tree)] == []
 
 
@@ -226,7 +317,7 @@ def test_pytorch_has_each_private_name():
             names = {getattr(node, "attr", None) or getattr(node, "value", None) for node in nodes}
             own = {node.attr for node in nodes if isinstance(node, ast.Attribute) and ast.unparse(node.value) == "self"}
             used |= set(filter(is_private, names - own))
-    root, known = Path(torch.__file__).parent, {*pytorch_names(), table.PATCHES["dispatch"].attribute}
+    root, known = Path(torch.__file__).parent, {*pytorch_names(), *dir(sys), table.PATCHES["dispatch"].attribute}
     paths = ["_dynamo/eval_frame.py", "distributed/algorithms/_checkpoint/checkpoint_wrapper.py", "_ops.py"]
     for path in (*paths, "nn/utils/clip_grad.py"):
         known.update(re.findall(r"\w+", (root / path).read_text(encoding="utf-8")))

@@ -207,7 +207,7 @@ def late_join(cluster):
                 ticks.append(arguments)
                 worker._step.queue.handle = handle
 
-        optimizer._last_step = None
+        optimizer.last_job_step = None
         if worker.rank == 1:
             worker._step.queue.handle = Behind()
         next(data.batches(worker))

@@ -16,12 +16,18 @@ import pytest
 
 import evershard as es
 import evershard.torch as est
+from evershard._torch.device.pooling import Embedder
+from evershard._torch.grad.member import Checkpoints, Member, TableOptimizer
 
 REFERENCE = Path(__file__).resolve().parents[2] / "docs/reference"
 # Members without an underscore that only the package or PyTorch calls.
 INTERNAL = re.compile(
     r"\w+\.(numbers|extra_repr|[gs]et_extra_state)|Accumulation\.add|Prefetched\.(rows_for|requests)"
-    r"|TableCheckpoints\.(save|restore|writing|warn_unasked|refuse_jobs)"
+    r"|EmbeddingGroup\.(plan|pull)_requests|DenseParameters\.prepare_tensors|Accumulation\.check_leased_step"
+    r"|Optimizer\.(attached_schedulers|awaits_tick|has_unpushed_gradients|push_stamp)"
+    # The interfaces between the layers of the package.
+    rf"|(Embedding(Bag)?|DenseParameters)\.(?!worker)({'|'.join([*vars(Member), *vars(Embedder)])})"
+    rf"|Optimizer\.({'|'.join(dir(TableOptimizer))})|TableCheckpoints\.({'|'.join(vars(Checkpoints))})"
 )
 # Protocols, and classes that other calls return. Their constructors are not public.
 RETURNED = {"Cluster", "LocalCluster", "Table", "Tensor", "TensorVersion", "PendingPush", "Job", "Worker"}

@@ -192,7 +192,7 @@ def test_a_method_sees_changes_between_its_lookups(small, name, change, monkeypa
         optimizer = est.Optimizer(model, worker if change == "tick" else None)
         if change == "other rank":
             once = lambda _: other.table(table.name).push(range(ROWS), -everything)  # noqa: E731
-            monkeypatch.setattr(optimizer, "_ranks", lambda: types.SimpleNamespace(once=once))
+            monkeypatch.setattr(optimizer, "table_ranks", lambda: types.SimpleNamespace(once=once))
         between = {
             "assign": lambda: table.assign(range(ROWS), everything * (step + 1)),
             "step": optimizer.step,

@@ -21,7 +21,6 @@ from torch_models import Net, on_ranks
 import evershard as es
 import evershard.torch as est
 from evershard._torch.compat import preview
-from evershard._torch.grad import accumulate
 from evershard._torch.pull import ahead
 
 ROW = torch.zeros(1, dtype=torch.long)
@@ -45,9 +44,8 @@ def count(module, worker, loader=(ROW,) * 10, after_step=lambda step: None, **op
 
 @pytest.mark.parametrize("slow", ["_pull", "summed"])
 def test_rows_lack_exactly_one_step(small, name, monkeypatch, slow):
-    module, calls = ahead if slow == "_pull" else accumulate, itertools.count()
-    original = getattr(module, slow)
-    monkeypatch.setattr(module, slow, lambda *args: time.sleep(0.1 * (next(calls) % 3 == 0)) or original(*args))
+    original, calls = getattr(ahead, slow), itertools.count()
+    monkeypatch.setattr(ahead, slow, lambda *args: time.sleep(0.1 * (next(calls) % 3 == 0)) or original(*args))
 
     def work(rank):
         # The workers share a connection, and only one of them looks at it between steps.

@@ -169,5 +169,5 @@ class OpenStep(Hook):
     def _is_trained(self, iteration: Iteration) -> bool:
         """Raises if it is trained in part."""
         for holder in self._step.holders:
-            holder._check_leased_step()
+            holder.check_leased_step()
         return (iteration.ranks is not None and iteration.ranks.has_pushed()) or self.needs_tick

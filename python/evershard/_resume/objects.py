@@ -46,10 +46,10 @@ class Objects:
                 raise TypeError(f"resume() takes objects with state_dict() and load_state_dict(), not a {kind}")
         modules = [one for one in objects if isinstance(one, nn.Module)]
         members = [member for module in modules for member in find_members(module)]
-        optimizers = [*objects, *(member._optimizer for member in members)]
+        optimizers = [*objects, *(member.table_optimizer for member in members)]
         wrappers = [
             *(m for module in modules for m in module.modules()),
-            *(getattr(one, "_ddp", None) for one in optimizers),
+            *(getattr(one, "ddp_wrapper", None) for one in optimizers),
         ]
         self.ddps = list(dict.fromkeys(one for one in wrappers if isinstance(one, DistributedDataParallel)))
         self._dense = [member for member in members if isinstance(member, DenseParameters)]

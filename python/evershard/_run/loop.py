@@ -11,7 +11,7 @@ from torch.utils.data import DataLoader
 from evershard._data.leased_batches import LeasedBatches
 from evershard._run import loaders
 from evershard._run.progress import AFTER, BEFORE, BROKEN, INSIDE, Place, Progress
-from evershard._torch.data import PartitionDataset
+from evershard._torch.data import PartitionDataset, partitions_of
 from evershard.job import Worker
 from evershard.partitions import Partitions
 from evershard.streams import Stream
@@ -130,7 +130,7 @@ def _lease(data: Any, worker: Worker, epoch: int) -> Iterator[Any]:
     source = _leased_data(data)
     if isinstance(source, Stream):
         return source.batches(worker)
-    if (source if isinstance(source, Partitions) else source._data)._lookahead:
+    if partitions_of(source)._lookahead:
         raise ValueError("Run trains each leased batch before it takes the next: remove lookahead=")
     if isinstance(source, Partitions):
         return source.batches(worker, epoch)

@@ -23,14 +23,14 @@ class OpenSteps:
 
     def __init__(self, optimizer: Optimizer, is_summed: bool):
         self.optimizer, self._is_summed = optimizer, is_summed
-        self._stamp = optimizer._stamp
+        self._stamp = optimizer.push_stamp
 
     def count(self) -> int:
         # Without ranks, each step adds 1 to the stamp.
-        return int(self.optimizer._has_stepped()) if self._is_summed else self.optimizer._stamp - self._stamp
+        return int(self.optimizer.awaits_tick()) if self._is_summed else self.optimizer.push_stamp - self._stamp
 
     def clear(self) -> None:
-        self._stamp = self.optimizer._stamp
+        self._stamp = self.optimizer.push_stamp
 
 
 class Progress:
@@ -90,10 +90,10 @@ class Progress:
             if step_of(self._worker).needs_tick:
                 raise RuntimeError("a restart has repeated a step outside the run's loops: train inside run.batches()")
             # A step() that ends the accumulation of a skipped loop had no gradients.
-            self._optimizer._last_step = None
+            self._optimizer.last_job_step = None
             self._steps.clear()
             # These buffers are pulled from the cluster, and a change to them would be pushed.
-            dense = [one for one in self._optimizer._members if isinstance(one, DenseParameters)]
+            dense = [one for one in self._optimizer.table_members if isinstance(one, DenseParameters)]
             pulled = [(buffer, buffer.clone()) for one in dense for buffer in one.module.buffers()]
             with only_local():
                 for one, state in zip(self._objects, self._loaded):

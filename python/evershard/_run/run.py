@@ -25,7 +25,7 @@ from evershard._torch.compat import interpreter
 from evershard._torch.data import pipeline
 from evershard._torch.layers import DenseParameters, find_members
 from evershard._torch.model import materialize
-from evershard._torch.optim import Optimizer, mistakes, schedulers
+from evershard._torch.optim import Optimizer, mistakes
 from evershard._torch.tables import rules
 from evershard.cluster import Cluster
 from evershard.errors import AlreadyClosed, LoopWarning
@@ -110,7 +110,7 @@ class Run:
         if dense is not None:
             DenseParameters(model, cluster, f"{name}.dense", optimizer=dense)
         for member in find_members(model):
-            member._list_handles()
+            member.list_handles()
         if local is None:
             arguments.require_trained(model, not distributed, is_converted=True)
         self._plain = model
@@ -121,7 +121,6 @@ class Run:
         #: Steps the tables and the local parameters.
         self.optimizer = Optimizer(self.model, local=inner, distributed=distributed)
         self._steps = OpenSteps(self.optimizer, is_summed=staleness == 0)
-        self._optimizers = [one for one in (self.optimizer, inner) if one is not None]
         self._options: dict[str, Any] = {"if_lost": if_lost, "directory": directory}
         self._kept: list[Any] = []
         self._after_step: list[Callable[[], Any]] = []
@@ -324,7 +323,7 @@ class Run:
     def _start(self) -> Progress:
         if self._steps.count():
             raise RuntimeError("the optimizer has stepped before the run's first loop: train inside run.batches()")
-        self._schedulers = self._current_schedulers()
+        self._schedulers = self.optimizer.attached_schedulers()
         named = [one for one in self._kept if isinstance(one, generators.KINDS)]
         others = [one for one in self._kept if not isinstance(one, generators.KINDS)]
         objects = list({id(one): one for one in (self._plain, self.optimizer, *self._schedulers, *others)}.values())
@@ -357,7 +356,7 @@ class Run:
                 )
             return
         progress = self._between_loops()
-        if self.optimizer._has_gradients and not self.step:
+        if self.optimizer.has_unpushed_gradients and not self.step:
             warnings.warn(
                 f"run {self._worker.job.name!r} has computed gradients but taken no step, so its tables are not "
                 "trained: call run.optimizer.step(), and pass other optimizers as local=",
@@ -370,15 +369,12 @@ class Run:
 
     def _may_commit_end(self) -> bool:
         """Whether a tick without a step changes nothing. Otherwise a restart repeats the code since the last step."""
-        tables = [weight.table for weight in self.optimizer._weights]
+        tables = [weight.table for weight in self.optimizer.table_weights]
         counts = any(rules.counts_steps(one) or getattr(rules.rule_of(one), "schedule", None) for one in tables)
-        return not counts and not self.optimizer._has_gradients
-
-    def _current_schedulers(self) -> list[Any]:
-        return [one for optimizer in self._optimizers for one in schedulers.of(optimizer)]
+        return not counts and not self.optimizer.has_unpushed_gradients
 
     def _check_schedulers(self) -> None:
-        if len(self._current_schedulers()) != len(self._schedulers):
+        if len(self.optimizer.attached_schedulers()) != len(self._schedulers):
             raise RuntimeError(
                 "a scheduler was created after the run's first loop began, so a restart would lose its state: create "
                 "it before, and join phases with SequentialLR"

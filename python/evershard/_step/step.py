@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 class GradientHolder(Protocol):
     """Keeps gradients between ``backward()`` and their push."""
 
-    def _check_leased_step(self) -> None:
+    def check_leased_step(self) -> None:
         """Raises if a tick now would record samples without their gradients."""
 
 

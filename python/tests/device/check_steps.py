@@ -53,7 +53,7 @@ def train(cluster, name, device, tables, options, directory=None, wrap=lambda mo
     """Returns the weights, and the traffic of the last step but one."""
     model = est.convert(Clicks(tables), cluster, ADAGRAD, name=name).to(device)
     # The native sum of a bag's gradients has another order than PyTorch's.
-    model.history._pools_natively = lambda: False
+    model.history.pools_natively = lambda: False
     wrapped, loader, totals = wrap(model), batches(tables, rank), []
     with cluster.job(name, ranks).worker(rank) if "job" in options else contextlib.nullcontext() as worker:
         local = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.5)
@@ -77,7 +77,7 @@ def train(cluster, name, device, tables, options, directory=None, wrap=lambda mo
             optimizer.zero_grad()
             if worker is not None:
                 worker.tick()
-    del model.history._pools_natively
+    del model.history.pools_natively
     return weights_of(model), traffic is not None and totals[-1] - totals[-2]
 
 

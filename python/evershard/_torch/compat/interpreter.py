@@ -14,7 +14,7 @@ from types import FrameType, TracebackType
 from typing import Any
 
 #: Add a version when python/tests/test_interpreter.py passes on it.
-IS_KNOWN = sys.implementation.name == "cpython" and sys.version_info[:2] <= (3, 14)
+IS_KNOWN = sys.implementation.name == "cpython" and sys.version_info[:2] <= (3, 15)
 #: Instructions that raise an exception again, and add nothing to its traceback.
 _RERAISING = ("RERAISE", "RAISE_VARARGS", "END_ASYNC_FOR", "CLEANUP_THROW")
 

@@ -4,6 +4,6 @@
 `PartitionDataset` yields leased data, and keeps ranks that share collectives at the same step.
 """
 
-from evershard._torch.data.dataset import PartitionDataset
+from evershard._torch.data.dataset import PartitionDataset, partitions_of
 from evershard._torch.data.pipelining import pipeline
 from evershard._torch.data.trainers import pipeline_trainer

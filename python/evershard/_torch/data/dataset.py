@@ -83,6 +83,10 @@ class PartitionDataset(IterableDataset):
         return LeasedBatches(begin, lambda: setattr(self, "_finished", current))
 
 
+def partitions_of(data: Partitions | PartitionDataset) -> Partitions:
+    return data if isinstance(data, Partitions) else data._data
+
+
 class _LoaderLane(Lane):
     def __getitem__(self, request: Request) -> Reply:
         process = get_worker_info()

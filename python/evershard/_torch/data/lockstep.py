@@ -16,7 +16,7 @@ from evershard._data.open_step import Leased, open_step_of
 from evershard._torch.compat import table
 from evershard._torch.grad import empty_steps
 from evershard._torch.layers import find_members
-from evershard._torch.optim import Optimizer
+from evershard._torch.optim import Optimizer, current_optimizers
 from evershard._torch.ranks import device_for, gather, world_size
 from evershard.errors import InvalidArgument
 from evershard.job import Worker, step_of
@@ -62,7 +62,7 @@ class Lockstep:
     def has_pushed(self) -> bool:
         optimizers = _sharing(self._worker)
         self._check(optimizers)
-        return any(one._last_step == (self._worker, step_of(self._worker).open_clock) for one in optimizers)
+        return any(one.last_job_step == (self._worker, step_of(self._worker).open_clock) for one in optimizers)
 
     def check_tick(self, leased: Leased) -> None:
         last, passes, was_trained = self._ticked
@@ -96,16 +96,9 @@ class Lockstep:
             )
 
 
-def _optimizers(worker: Worker) -> list[Optimizer]:
-    """In the same order on all ranks."""
-    found = [one for one in step_of(worker).holders if isinstance(one, Optimizer)]
-    current = [one for one in found if one._members[0]._optimizer is one]
-    return sorted(current, key=lambda optimizer: optimizer._weights[0].table.name)
-
-
 def _sharing(worker: Worker) -> list[Optimizer]:
     """The optimizers through which one rank pushes the gradients of another."""
-    ranks = [(one, one._ranks()) for one in _optimizers(worker)]
+    ranks = [(one, one.table_ranks()) for one in current_optimizers(step_of(worker).holders)]
     return [one for one, found in ranks if found is not None and dist.get_world_size(found.group) > 1]
 
 
@@ -117,12 +110,12 @@ def _find_group(worker: Worker) -> tuple[Any, torch.device]:
         gc.collect()
     models = [(model, find_members(model)) for model in _models]
     for member in (member for _, members in models for member in members):
-        if member._optimizer is not None and member._current_worker() is worker:
-            step_of(worker).holders.add(member._optimizer)
+        if member.table_optimizer is not None and member.effective_worker() is worker:
+            step_of(worker).holders.add(member.table_optimizer)
     for optimizer in _sharing(worker):
-        return optimizer._ranks().group, optimizer._weights[0].handle.like.device  # type: ignore[union-attr]
+        return optimizer.table_ranks().group, optimizer.table_weights[0].handle.like.device  # type: ignore[union-attr]
     for model, members in models:
-        workers = {member._current_worker() for member in members} - {None}
+        workers = {member.effective_worker() for member in members} - {None}
         # Nothing ties local layers to a worker, so a model in training whose ranks fit the job is taken to be its own.
         fits = step_of(worker).is_summed and worker.job.workers == dist.get_world_size(model.process_group)
         if worker in workers or (not workers and model.training and fits):

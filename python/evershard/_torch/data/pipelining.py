@@ -18,9 +18,9 @@ from evershard._torch.compat.interpreter import may_reset
 from evershard._torch.compat.preview import is_patient
 from evershard._torch.data.batches import Batches, log
 from evershard._torch.data.stand_in import stand_in
-from evershard._torch.grad import announce
+from evershard._torch.grad import backward
 from evershard._torch.layers import find_members, members_of
-from evershard._torch.pull import Batch, Engine, Plan, state
+from evershard._torch.pull import Plan, ahead
 from evershard.job import step_of
 
 #: Ids that stay the same are recognized in fewer steps.
@@ -77,10 +77,10 @@ class Settings:
     def __setstate__(self, state: dict[str, Any]) -> None:
         vars(self).update(state, modules=[], plan=Plan(), _is_explained=False)
 
-    def expect(self, batch: Any) -> Batch:
-        return Batch(batch if self.inputs is None else self.inputs(batch), self.plan)
+    def expect(self, batch: Any) -> ahead.Batch:
+        return ahead.Batch(batch if self.inputs is None else self.inputs(batch), self.plan)
 
-    def learn(self, batch: Batch) -> None:
+    def learn(self, batch: ahead.Batch) -> None:
         """Follows the batch's step."""
         plan, prediction = self.plan, batch.prediction
         if batch.is_known and (prediction.confirmed or prediction.missed):
@@ -100,7 +100,7 @@ class Steps:
 
     def __init__(self, settings: Settings):
         self._settings = settings
-        self._engine: Engine | None = None
+        self._engine: ahead.Engine | None = None
         self._cleanup = contextlib.ExitStack()
         self._is_leased = False
         self._pid = os.getpid()
@@ -109,11 +109,11 @@ class Steps:
         """Starts a step. Its batch and the next one are each in a list, which is empty if they are unknown."""
         settings, workers = self._settings, self._workers()
         overlapped = self._overlapped(workers)
-        announce()
+        backward.announce()
         engine = self._engine or self._start()
         engine.overlap(overlapped)
         settings.learn(engine.current)
-        engine.current = engine.upcoming or (settings.expect(batch[0]) if batch else Batch())
+        engine.current = engine.upcoming or (settings.expect(batch[0]) if batch else ahead.Batch())
         engine.upcoming = None
         # Only the leased iterator itself can show a batch without binding it to the next tick.
         self._is_leased |= any(open_step_of(step_of(worker)).has_batch for worker in workers)
@@ -153,7 +153,7 @@ class Steps:
             step_of(worker).drain()
 
     def _workers(self) -> set[Any]:
-        return {member._current_worker() for member in self._settings.members} - {None}
+        return {member.effective_worker() for member in self._settings.members} - {None}
 
     def _overlapped(self, workers: set[Any]) -> set[Any]:
         """The BSP workers whose steps end in the background."""
@@ -166,18 +166,18 @@ class Steps:
             )
         return found
 
-    def _start(self) -> Engine:
-        engine = self._engine = Engine(self._settings.members, self._settings.staleness, self._settings.modules)
+    def _start(self) -> ahead.Engine:
+        engine = self._engine = ahead.Engine(self._settings.members, self._settings.staleness, self._settings.modules)
         self._pid = os.getpid()
 
         def wait() -> None:
             _wait(engine)
 
-        state.engines.append(engine)
+        ahead.state.engines.append(engine)
         self._cleanup.callback(wait)
         self._cleanup.callback(AtExit(wait).cancel)
         self._cleanup.callback(engine.close)
-        self._cleanup.callback(state.engines.remove, engine)
+        self._cleanup.callback(ahead.state.engines.remove, engine)
         return engine
 
 
@@ -189,7 +189,7 @@ def _preview(upcoming: Callable[[], list[Any]], must_wait: bool) -> list[Any]:
         is_patient.reset(token)
 
 
-def _wait(engine: Engine) -> None:
+def _wait(engine: ahead.Engine) -> None:
     for cluster in engine.clusters:
         cluster._deferred.wait()
 

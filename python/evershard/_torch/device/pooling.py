@@ -5,7 +5,7 @@ from __future__ import annotations
 import collections
 import dataclasses
 from collections.abc import Iterable, Sequence
-from typing import Any
+from typing import Any, Protocol
 
 import numpy as np
 import torch
@@ -14,6 +14,20 @@ from evershard._evershard import Lookups, PendingPush, RowsAhead
 from evershard._torch.compat import private
 from evershard._torch.device.bus import Shipment
 from evershard.arrays import as_ids
+
+
+class Embedder(Protocol):
+    """What this layer needs of an embedding module."""
+
+    table: Any
+    weight_handle: Any
+    padding_idx: int | None
+    max_norm: float | None
+    has_bags: bool
+
+    def stores_padding(self) -> bool: ...
+    def pools_natively(self) -> bool: ...
+    def read_terms(self) -> dict[str, Any] | None: ...
 
 
 @dataclasses.dataclass
@@ -40,7 +54,7 @@ class Distinct:
     cargo: tuple[np.ndarray, Shipment, slice] | None = None
 
 
-def find_distinct(lookups: Sequence[tuple[Any, np.ndarray]]) -> list[Distinct]:
+def find_distinct(lookups: Sequence[tuple[Embedder, np.ndarray]]) -> list[Distinct]:
     """Removes the repeated ids of each module's lookup."""
     results = []
     for (module, _), (ids, inverse) in zip(lookups, Lookups.distinct([as_ids(ids)[0] for _, ids in lookups])):
@@ -49,11 +63,11 @@ def find_distinct(lookups: Sequence[tuple[Any, np.ndarray]]) -> list[Distinct]:
             at = int(np.searchsorted(ids, module.padding_idx))
             if at < len(ids) and ids[at] == module.padding_idx:
                 padding = at
-                if not module._stores_padding():
+                if not module.stores_padding():
                     ids = np.delete(ids, at)
                     padding = len(ids)
                     inverse = np.where(inverse == at, padding, inverse - (inverse > at))
-        terms = module._read_terms() if hasattr(module, "consistency") else None
+        terms = module.read_terms() if hasattr(module, "consistency") else None
         results.append(Distinct(module.table, ids.view(np.uint64), inverse, padding, terms))
     return results
 
@@ -100,7 +114,7 @@ def pool_ahead(lookups: Sequence[tuple[Pooling, torch.Tensor]]) -> None:
         pooling.found.gathered = output
 
 
-def gather(lookups: Iterable[tuple[Any, Distinct, np.ndarray]]) -> None:
+def gather(lookups: Iterable[tuple[Embedder, Distinct, np.ndarray]]) -> None:
     """Pools the expected lookups of modules ahead, or makes their rows share a copy to the modules' device.
 
     Bags are pooled at their lookup, which has their offsets.
@@ -110,11 +124,11 @@ def gather(lookups: Iterable[tuple[Any, Distinct, np.ndarray]]) -> None:
     for module, found, rows in lookups:
         if found.gathered is not None:
             continue
-        if module._pools_natively():
-            if not module._has_bags:
+        if module.pools_natively():
+            if not module.has_bags:
                 plain.append((Pooling(found, found.inverse.shape), rows))
         elif module.max_norm is None:
-            device = module._handle.like.device
+            device = module.weight_handle.like.device
             shipment = shipments.setdefault(device, Shipment(device))
             found.cargo = (rows, shipment, shipment.add(rows, found.inverse))
     for (pooling, _), output in zip(plain, _pooled(plain)):

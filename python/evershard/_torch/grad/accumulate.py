@@ -20,7 +20,7 @@ from typing import Any, Dict, List, Optional, Tuple
 
 import numpy as np
 
-from evershard._torch.pull import engine_of, has_non_finite, owned, summed
+from evershard._torch.pull import ahead
 from evershard._torch.ranks import world_size
 from evershard._torch.tables import Counts, combined, with_repeats
 from evershard.job import push_later, step_of
@@ -36,20 +36,20 @@ def send(cluster: Any, worker: Any, items: List[_Item]) -> None:
     """Pushes: as part of the worker's step when there is one, else at once, returning when a quorum has them or a pipeline will wait."""
     if not items:
         return
-    engine = engine_of(cluster)
+    engine = ahead.engine_of(cluster)
     with Span("push"):
-        if worker is not None and step_of(worker).queue.overlaps and has_non_finite(items):
-            worker.push_many(summed(items))
+        if worker is not None and step_of(worker).queue.overlaps and ahead.has_non_finite(items):
+            worker.push_many(ahead.summed(items))
         elif worker is not None and step_of(worker).queue.overlaps:
-            own = owned(items)
-            push_later(worker, lambda: summed(own))
+            own = ahead.owned(items)
+            push_later(worker, lambda: ahead.summed(own))
         elif worker is not None:
-            worker.push_many_async(summed(items))
+            worker.push_many_async(ahead.summed(items))
         # Other ranks may read as soon as this one has passed its next collective.
         elif engine is not None and world_size() <= 1:
             engine.push(cluster, items)
         else:
-            cluster.push_many(summed(items))
+            cluster.push_many(ahead.summed(items))
 
 
 class Accumulating:
@@ -106,7 +106,7 @@ class Accumulation:
             self._send()
         self._sums, self._counts = {}, {}
 
-    def _check_leased_step(self) -> None:
+    def check_leased_step(self) -> None:
         if self._sums:
             raise RuntimeError("end the accumulate() block before worker.tick(); micro_batches= gives a step several batches")
 
@@ -116,7 +116,7 @@ class Accumulation:
             items = [(table, *with_repeats(table, ids, rows, counts[key]), lr) for key, (table, ids, rows, lr) in sums.items()]
             send(*self._target, items)
             for member in self._members:
-                member._after_push(self._target[1])
+                member.after_table_push(self._target[1])
 
 
 def _added(ids: np.ndarray, sums: np.ndarray, more_ids: np.ndarray, more: np.ndarray) -> Tuple[np.ndarray, np.ndarray]:

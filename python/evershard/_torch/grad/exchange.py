@@ -23,7 +23,7 @@ from evershard._torch.grad.backward import after_backward
 from evershard._torch.grad.gradient import PendingSums
 from evershard._torch.grad.handle import Handle
 from evershard._torch.grad.member import Member
-from evershard._torch.pull import engine_of, read, start_upcoming
+from evershard._torch.pull import ahead
 from evershard._torch.ranks import world_size
 from evershard._torch.tables import combined, count
 from evershard.errors import LoopWarning
@@ -79,7 +79,7 @@ def pull(requests: Sequence[Request]) -> list[torch.Tensor]:
     cluster = requests[0].table.cluster
     if any(request.table.cluster is not cluster for request in requests):
         raise ValueError("the tables of an EmbeddingGroup must belong to one cluster")
-    return read(cluster, [(request.table, request.ids, request.found) for request in requests])
+    return ahead.read(cluster, [(request.table, request.ids, request.found) for request in requests])
 
 
 def run(
@@ -96,7 +96,7 @@ def run(
         values[at] = output
     operands = _send(requests, training, values) if len(native) < len(requests) else {}
     if rows is None:
-        start_upcoming()
+        ahead.start_upcoming()
     if torch.is_grad_enabled():
         call = next(_calls)
         routes = {
@@ -164,13 +164,13 @@ def hand_over(tracked: Tracked, training: bool, shape: tuple) -> torch.Tensor | 
 
 def _is_trained(request: Request, training: bool) -> bool:
     """With an Optimizer, ``eval()`` does not stop gradients, as in PyTorch."""
-    return (training or request.member._optimizer is not None) and request.handle.is_trained
+    return (training or request.member.table_optimizer is not None) and request.handle.is_trained
 
 
 def _worker_of(request: Request, group: Any) -> Any:
-    worker = getattr(group, "worker", None) or request.member._current_worker()
+    worker = getattr(group, "worker", None) or request.member.effective_worker()
     if worker is not None:
-        if request.lr is not None and request.member._optimizer is None:
+        if request.lr is not None and request.member.table_optimizer is None:
             raise ValueError(
                 f"a worker cannot push to {request.table.name!r} with lr=: remove it, and give the table a schedule"
             )
@@ -259,8 +259,8 @@ def _sums(requests: list[Request], grads: Download) -> list[np.ndarray]:
 
 def _start_sums(requests: list[Request], originals: list[torch.Tensor], grads: Download) -> PendingSums | None:
     """Has a pipeline compute `_sums`, if nothing needs them yet."""
-    engine = engine_of(requests[0].table.cluster) if requests and not world_size() else None
-    if engine is None or [one for one in requests if one.member._optimizer is None or one.handle.hooks]:
+    engine = ahead.engine_of(requests[0].table.cluster) if requests and not world_size() else None
+    if engine is None or [one for one in requests if one.member.table_optimizer is None or one.handle.hooks]:
         return None
     on_host = [grad for grad in originals if grad.is_cpu] if grads.copied else originals
     memory = private_memory(on_host) if on_host else []
@@ -309,13 +309,13 @@ def _warn_before_push(request: Request, worker: Any) -> None:
             "create an evershard.torch.Optimizer and pass it to scaler.step()",
             LoopWarning,
         )
-    elif request.member._is_reader:
+    elif request.member.is_table_reader:
         warn(
             "backward() trains the tables of a model that was converted without an optimizer: call "
             "requires_grad_(False) or eval() to only read them, or create an evershard.torch.Optimizer to train them",
             LoopWarning,
         )
-    elif request.handle.is_in_local_optimizer or (worker is None and request.member._is_listed and world_size() > 1):
+    elif request.handle.is_in_local_optimizer or (worker is None and request.member.lists_handles and world_size() > 1):
         warn(
             "backward() updates the tables at once, so clipping, accumulation, schedulers and averaging over ranks "
             "skip them: use evershard.torch.Optimizer(model, local=optimizer) in place of the optimizer",
@@ -334,14 +334,14 @@ def _route(gradients: list) -> None:
     optimizers = set()
     held: tuple = ()
     for request, worker, group, ids, rows, counts in _after_hooks(gradients):
-        member, optimizer = request.member, request.member._optimizer
+        member, optimizer = request.member, request.member.table_optimizer
         if optimizer is not None and optimizer not in optimizers:
             optimizers.add(optimizer)
-            optimizer._before_gradients()
+            optimizer.before_table_gradients()
         if ids is not None and not len(ids):
             continue
         if optimizer is not None:
-            optimizer._accumulate(request, ids, rows, counts)
+            optimizer.add_table_gradient(request, ids, rows, counts)
         else:
             cluster = request.table.cluster
             _warn_before_push(request, worker)
@@ -356,8 +356,8 @@ def _route(gradients: list) -> None:
             step_of(worker).holders.add(held[1])
     loss_scaling.clear()
     # All ranks must run their collectives in the same order.
-    for optimizer in sorted(optimizers, key=lambda optimizer: optimizer._weights[0].table.name):
-        optimizer._after_backward()
+    for optimizer in sorted(optimizers, key=lambda optimizer: optimizer.table_weights[0].table.name):
+        optimizer.after_table_gradients()
     for sums in pushes.values():
         sums._send()
     hooked = [route.request.handle for route, _ in gradients if route.request.handle.post_hooks]

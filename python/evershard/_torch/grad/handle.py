@@ -48,8 +48,8 @@ class Handle(Remote, nn.Parameter):  # type: ignore[misc]
     max_bytes = MAX_PULL_BYTES
     #: During ``torch.autograd.grad``: the ids and gradients that would otherwise be delivered.
     captured: list | None = None
-    _gradient: Any = None
-    _is_blank = False
+    stored_gradient: Any = None
+    is_blank = False
     _copying: Any = None
     _grad_view: Gradient | None = None
 
@@ -84,10 +84,10 @@ class Handle(Remote, nn.Parameter):  # type: ignore[misc]
     @property
     def grad(self) -> torch.Tensor | None:
         """The gradient, in float32 and with the weight's shape."""
-        if not isinstance(self._gradient, SparseRows):
-            return self._gradient
+        if not isinstance(self.stored_gradient, SparseRows):
+            return self.stored_gradient
         if self._grad_view is None:
-            self._grad_view = self._gradient.as_tensor()
+            self._grad_view = self.stored_gradient.as_tensor()
         return self._grad_view
 
     @grad.setter
@@ -96,14 +96,14 @@ class Handle(Remote, nn.Parameter):  # type: ignore[misc]
             return
         # Assigned zeros are not pushed: PyTorch's checkpointing steps with them to create optimizer state.
         self.is_applied = False
-        self._is_blank = value is not None and not value.is_sparse and self._gradient is None and not value.any()
+        self.is_blank = value is not None and not value.is_sparse and self.stored_gradient is None and not value.any()
         gradient: Any = value
-        if value is not None and isinstance(self._gradient, SparseRows):
-            gradient = self._gradient.replaced_by(value)
+        if value is not None and isinstance(self.stored_gradient, SparseRows):
+            gradient = self.stored_gradient.replaced_by(value)
             gradient.occurrences = self.occurrences if any(self.occurrences) else gradient.occurrences
         elif value is not None and self.source.is_table:
             gradient = SparseRows.from_tensor(self.source, value, None)
-        self._gradient, self._grad_view = gradient, None
+        self.stored_gradient, self._grad_view = gradient, None
 
     @grad.deleter
     def grad(self) -> None:
@@ -117,17 +117,17 @@ class Handle(Remote, nn.Parameter):  # type: ignore[misc]
     @property
     def ids(self) -> np.ndarray | None:
         """The distinct ids that have a gradient; None for a dense tensor."""
-        return self._gradient.stored()[0] if isinstance(self._gradient, SparseRows) else None
+        return self.stored_gradient.stored()[0] if isinstance(self.stored_gradient, SparseRows) else None
 
     @property
     def occurrences(self) -> Occurrences:
         """How often the ids of the gradient were looked up. They are discarded with it."""
-        return self._gradient.occurrences if isinstance(self._gradient, SparseRows) else Occurrences()
+        return self.stored_gradient.occurrences if isinstance(self.stored_gradient, SparseRows) else Occurrences()
 
     @occurrences.setter
     def occurrences(self, value: Occurrences) -> None:
-        if isinstance(self._gradient, SparseRows):
-            self._gradient.occurrences = value
+        if isinstance(self.stored_gradient, SparseRows):
+            self.stored_gradient.occurrences = value
 
     def add_counts(self, counts: Counts) -> None:
         """Follows `accumulate`, for the gradient of a lookup."""
@@ -137,44 +137,44 @@ class Handle(Remote, nn.Parameter):  # type: ignore[misc]
 
     def set_gradient(self, rows: SparseRows | None) -> None:
         """Replaces `grad` without the checks of an assignment."""
-        self.is_applied = self._is_blank = False
-        self._gradient, self._grad_view = rows, None
+        self.is_applied = self.is_blank = False
+        self.stored_gradient, self._grad_view = rows, None
 
     def accumulate(self, ids: np.ndarray | None, rows: Any, keeps_zeros: bool = False) -> None:
         """Adds a gradient: an array, or `PendingSums` and a position in them.
 
         Unless `keeps_zeros`, a `grad` of zeros loses its ids.
         """
-        self.is_applied = self._is_blank = False
+        self.is_applied = self.is_blank = False
         if isinstance(rows, tuple):
             sums, at = rows
-            if ids is not None and self._gradient is None:
-                self._gradient = PendingRows(self.source, ids, sums, at)
+            if ids is not None and self.stored_gradient is None:
+                self.stored_gradient = PendingRows(self.source, ids, sums, at)
                 return
             rows = sums.rows()[at]
         if ids is None:
             values = self._dense(rows)
-            self._gradient = values if self._gradient is None else self._gradient + values
-        elif self._gradient is None:
-            self._gradient = SparseRows.of(self.source, ids, rows)
+            self.stored_gradient = values if self.stored_gradient is None else self.stored_gradient + values
+        elif self.stored_gradient is None:
+            self.stored_gradient = SparseRows.of(self.source, ids, rows)
         else:
-            total = self._gradient.add(ids, rows, keeps_zeros)
-            if total is not self._gradient:
+            total = self.stored_gradient.add(ids, rows, keeps_zeros)
+            if total is not self.stored_gradient:
                 self.set_gradient(total)
 
     def pending(self) -> tuple[np.ndarray | None, np.ndarray] | None:
         """The ids and the gradient that the next step pushes, if any."""
-        if self._gradient is None:
+        if self.stored_gradient is None:
             return None
-        if isinstance(self._gradient, SparseRows):
-            ids, rows = self._gradient.stored()
+        if isinstance(self.stored_gradient, SparseRows):
+            ids, rows = self.stored_gradient.stored()
             return (ids, rows) if len(ids) and (not self.is_applied or rows.any()) else None
-        rows = self._gradient.detach().float().cpu().numpy()
-        return None if self._is_blank and not rows.any() else (None, rows)
+        rows = self.stored_gradient.detach().float().cpu().numpy()
+        return None if self.is_blank and not rows.any() else (None, rows)
 
     def pending_later(self) -> tuple[np.ndarray | None, Any] | None:
         """As `pending`, but rows that may still be being summed are a function that waits for them."""
-        gradient = self._gradient
+        gradient = self.stored_gradient
         if isinstance(gradient, PendingRows) and not self.is_applied and gradient.may_push_later():
             return gradient.ids, gradient.sums
         return self.pending()

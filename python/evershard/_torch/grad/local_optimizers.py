@@ -42,7 +42,7 @@ def remove_handles(optimizer: Any) -> None:
     for number, group in enumerate(optimizer.param_groups):
         if not any(isinstance(one, Handle) for one in group["params"]):
             continue
-        if "_plain_groups" not in vars(optimizer):
+        if not had_handles(optimizer):
             gradient_editors.watch(optimizer)
         vars(optimizer).setdefault("_plain_groups", {}).setdefault(number, list(group["params"]))
         for at, one in reversed(list(enumerate(group["params"]))):
@@ -51,6 +51,10 @@ def remove_handles(optimizer: Any) -> None:
                 optimizer.state.pop(one, None)
                 for key in {"params", "param_names"} & group.keys():
                     del group[key][at]
+
+
+def had_handles(optimizer: Any) -> bool:
+    return "_plain_groups" in vars(optimizer)
 
 
 def plain_groups(optimizer: Any) -> list[list[torch.Tensor]]:

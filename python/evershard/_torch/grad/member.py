@@ -1,58 +1,126 @@
-"""The training context of an embedding module or `DenseParameters`: its own, or that of its groups."""
+"""The interface between a module with weights on the cluster and the objects that train and save it.
+
+Programs subclass the modules and the optimizer, so these names must be unlikely to collide with their own.
+"""
 
 from __future__ import annotations
 
 import weakref
-from typing import Any
+from collections.abc import Sequence
+from contextlib import AbstractContextManager
+from typing import Any, Protocol
+
+import numpy as np
 
 from evershard._torch.grad.accumulate import Accumulating, Accumulation
-from evershard.job import step_of
+from evershard._torch.grad.handle import Handle
+from evershard._torch.ranks import HasRanks
+from evershard._torch.tables import Counts
+from evershard.job import Worker, step_of
+from evershard.table import Table
+from evershard.tensor import Tensor
 
 #: Attributes that belong to one process and are not copied or pickled.
-NO_CONTEXT = {"worker": None, "accumulation": None, "_optimizer": None, "_groups": (), "_origins": (), "_start": None}
+NO_CONTEXT: dict[str, Any] = dict.fromkeys(("worker", "accumulation", "table_optimizer", "start_check"))
+NO_CONTEXT.update(member_of=(), state_origins=())
+
+
+class TableOptimizer(HasRanks, Protocol):
+    """`evershard.torch.Optimizer`. The end of a backward pass calls the first three methods, in their order."""
+
+    push_stamp: int
+    table_weights: list
+
+    def before_table_gradients(self) -> None: ...
+    def add_table_gradient(self, request: Any, ids: np.ndarray | None, rows: Any, counts: Counts) -> None: ...
+    def after_table_gradients(self) -> None: ...
+    def warn_of_early_read(self) -> None: ...
+    def check_leased_step(self) -> None: ...
+
+
+class Checkpoints(Protocol):
+    """`evershard.torch.TableCheckpoints`."""
+
+    def save(self, user: object, optimizer: TableOptimizer | None) -> str: ...
+    def reference(self, name: str, table: Table | Tensor) -> dict[str, Any]: ...
+    def restore(self, references: dict[str, dict], user: object, optimizer: TableOptimizer | None) -> None: ...
+    def writing(self, tables: Sequence[Table | Tensor]) -> AbstractContextManager[None]: ...
+    def refuse_jobs(self) -> None: ...
+    def warn_unasked(self) -> None: ...
+
+
+class StartCheck(Protocol):
+    """`Start` of layers/restarts.py."""
+
+    def after_push(self, member: Member, worker: Worker | None) -> None: ...
+    def record(self, members: Sequence[Member]) -> list[str]: ...
 
 
 class Member(Accumulating):
     """Has weights on the cluster, and may belong to any number of `EmbeddingGroup` objects."""
 
-    worker: Any = None
-    _optimizer: Any = None
-    _groups: Any = ()
+    lr: float | None
+    worker: Worker | None = None
+    table_optimizer: TableOptimizer | None = None
+    member_of: weakref.WeakSet | tuple[()] = ()
     #: Set by `include_tables`.
-    _checkpoints: Any = None
+    table_checkpoints: Checkpoints | None = None
     #: Whether the handles are among the module's parameters.
-    _is_listed = False
+    lists_handles = False
     #: Converted without an update rule, as an evaluator is.
-    _is_reader = False
+    is_table_reader = False
     #: Random numbers that mark the states that this object has saved; the last one is current.
-    _origins: tuple = ()
+    state_origins: tuple[int, ...] = ()
     #: For restarts.py: the check of the first step, what is known of the rows, and whether `convert` keeps
     #: trained rows without a warning.
-    _start: Any = None
-    _begins_with: str | None = None
-    _may_resume = False
+    start_check: StartCheck | None = None
+    rows_begin_with: str | None = None
+    may_resume_rows = False
 
-    def _join(self, group: Any) -> None:
-        if group not in self._groups:
-            self._groups = weakref.WeakSet([*self._groups, group])
+    def cluster_weights(self) -> Sequence[tuple[Table | Tensor, Handle]]:
+        raise NotImplementedError
 
-    def _current_worker(self) -> Any:
-        if self.worker is not None or not self._groups:
+    def list_handles(self) -> None:
+        """Adds the handles to the module's ``parameters()``."""
+        raise NotImplementedError
+
+    def reopen_tables(self) -> None:
+        """Opens the tables by name again, after a restore has replaced them."""
+        raise NotImplementedError
+
+    def join_group(self, group: Any) -> None:
+        if group not in self.member_of:
+            self.member_of = weakref.WeakSet([*self.member_of, group])
+
+    def effective_worker(self) -> Worker | None:
+        """Its own, or that of its groups."""
+        if self.worker is not None or not self.member_of:
             return self.worker
-        workers = [g.worker for g in self._groups if g.worker is not None and not step_of(g.worker).has_left]
+        workers = [g.worker for g in self.member_of if g.worker is not None and not step_of(g.worker).has_left]
         if len({(worker.job.name, worker.rank) for worker in workers}) > 1:
             raise ValueError("this module is in groups with different workers: call it through one group")
         return max(workers, key=lambda worker: worker.epoch, default=None)
 
+    def is_in_job(self) -> bool:
+        return (worker := self.effective_worker()) is not None and not step_of(worker).has_left
+
+    def step_marker(self) -> tuple:
+        """Changes with each step, also with one that another rank pushes or that a tick applies."""
+        optimizer, worker = self.table_optimizer, self.effective_worker()
+        step = None if worker is None or worker.steps_in_flight else step_of(worker)
+        # Reads may miss ticks that run in the background, and asking for the clock would wait for them.
+        clock = None if step is None or step.queue.overlaps or step.has_left or step.is_abandoned else step.handle.clock
+        return optimizer and optimizer.push_stamp, clock
+
     def _current_accumulation(self, group: Any) -> Accumulation | None:
-        owners = (self, *self._groups) if group is None else (group, self, *self._groups)
+        owners = (self, *self.member_of) if group is None else (group, self, *self.member_of)
         return next((owner.accumulation for owner in owners if owner.accumulation is not None), None)
 
-    def _before_whole_read(self) -> None:
-        if self._optimizer is not None:
-            self._optimizer._warn_of_early_read()
+    def before_whole_read(self) -> None:
+        if self.table_optimizer is not None:
+            self.table_optimizer.warn_of_early_read()
 
-    def _after_push(self, worker: Any) -> None:
+    def after_table_push(self, worker: Worker | None) -> None:
         """Called when the member's gradients have been sent."""
-        if self._start is not None:
-            self._start.after_push(self, worker)
+        if self.start_check is not None:
+            self.start_check.after_push(self, worker)

@@ -20,21 +20,7 @@ import torch.distributed as dist
 from evershard._torch.device import bus
 from evershard._torch.grad.handle import Handle
 from evershard._torch.grad.share import Share, owners
-from evershard._torch.ranks import (
-    ABSOLUTE,
-    COUNT,
-    HEAD,
-    MAX,
-    MIN,
-    NON_FINITE,
-    OUT_OF_STEP,
-    PARTS,
-    POWERS,
-    SQUARES,
-    Poll,
-    Ranks,
-    records,
-)
+from evershard._torch.ranks import NON_FINITE, OUT_OF_STEP, PARTS, Poll, Ranks, records
 from evershard._torch.tables import Occurrences, combined
 from evershard.errors import EvershardError, NonFiniteGradient
 
@@ -90,18 +76,18 @@ class ShardedRanks(Ranks):
                 return
             require_equal(summaries)
             self.active = None
-            widths, tails = [HEAD + dim for dim, _ in groups], np.full(self.size, dense.shape[1])
+            widths, tails = [records.HEAD + dim for dim, _ in groups], np.full(self.size, dense.shape[1])
             sent, sizes = (np.c_[one * widths, tails].astype(np.int64) for one in (counts, numbers[:, len(common) :]))
             received = self._swap(message, sent.sum(1).tolist(), sizes.sum(1).tolist())
             self._reduce(received, sizes, is_present, float(numbers[:, 0].max()))
 
     def shares(self) -> list[Share | None]:
         """That of each table, if its gradient is one."""
-        return [handle._gradient if isinstance(handle._gradient, Share) else None for handle in self._tables]
+        return [one.stored_gradient if isinstance(one.stored_gradient, Share) else None for one in self._tables]
 
     def pending(self, handle: Handle) -> tuple[np.ndarray | None, np.ndarray] | None:
         """What this rank pushes. A gradient that is whole on every rank goes through the first."""
-        share = handle._gradient
+        share = handle.stored_gradient
         if not isinstance(share, Share):
             return handle.pending() if self.is_first else None
         if handle.is_applied and share.is_zero:
@@ -112,7 +98,7 @@ class ShardedRanks(Ranks):
     def require_finite(self) -> None:
         """Raises on all ranks if one could not push its share. They meet only if the backward pass gave a reason."""
         is_suspect = self._saw_non_finite or not all(math.isfinite(one.scale) for one in self.shares() if one)
-        dense = [handle._gradient for handle in self._dense if handle._gradient is not None]
+        dense = [handle.stored_gradient for handle in self._dense if handle.stored_gradient is not None]
         # These are equal on all ranks.
         is_finite = all(math.isfinite(one.sum()) or one.isfinite().all() for one in dense)
         if is_suspect:
@@ -138,7 +124,7 @@ class ShardedRanks(Ranks):
     def meet(self, phase: int, has_joined: bool, numbers: Any) -> tuple[np.ndarray, np.ndarray]:
         """`numbers` may have a row for each rank. All meetings have one size, so a wrong phase is noticed."""
         end = _FIELDS + np.shape(numbers)[-1]
-        message = np.zeros((self.size, _FIELDS + 3 + PARTS * len(self._weights)))
+        message = np.zeros((self.size, _FIELDS + 3 + PARTS * len(self.weights)))
         message[:, :_FIELDS], message[:, _FIELDS:end] = (phase, has_joined, 1 + secrets.randbits(52)), numbers
         answers = self._swap(message)
         if (answers[:, 0] != phase).any():
@@ -168,7 +154,7 @@ class ShardedRanks(Ranks):
         statistics = answers[:, : 2 * len(statistics)].copy().view(np.float64)
         tables_end = statistics.shape[1] - len(self._dense)
         earlier = [handle.occurrences.agreed for handle in self._tables]
-        self._set_shares(means, statistics[:, :tables_end].reshape(self.size, -1, POWERS + 1), order)
+        self._set_shares(means, statistics[:, :tables_end].reshape(self.size, -1, records.POWERS + 1), order)
         lookups = records.unpack_counts(received, count_spans)
         for at, handle in enumerate(self._tables):
             handle.occurrences = Occurrences((), combined(earlier[at], lookups.get(at, ())))
@@ -176,18 +162,20 @@ class ShardedRanks(Ranks):
 
     def _set_shares(self, means: list[tuple[Handle, records.Mean]], statistics: np.ndarray, order: float) -> None:
         totals = statistics.sum(0)
-        self._saw_non_finite = not np.isfinite(totals[:, ABSOLUTE]).all()
-        totals[:, MIN], totals[:, MAX] = statistics[:, :, MIN].min(0), statistics[:, :, MAX].max(0)
-        totals[:, SQUARES] **= 0.5
-        totals[:, POWERS] **= 1 / (order or 1)
+        self._saw_non_finite = not np.isfinite(totals[:, records.ABSOLUTE]).all()
+        totals[:, records.MIN] = statistics[:, :, records.MIN].min(0)
+        totals[:, records.MAX] = statistics[:, :, records.MAX].max(0)
+        totals[:, records.SQUARES] **= 0.5
+        totals[:, records.POWERS] **= 1 / (order or 1)
         for number, ((handle, (ids, rows)), total) in enumerate(zip(means, totals.tolist())):
-            share, source, low, high = None, handle.source, total[MIN], total[MAX]
-            if total[COUNT]:
-                if total[COUNT] != source.shape[0]:
+            share, source, low, high = None, handle.source, total[records.MIN], total[records.MAX]
+            if total[records.COUNT]:
+                if total[records.COUNT] != source.shape[0]:
                     # A NaN stays, as the first argument.
                     low, high = min(low, 0.0), max(high, 0.0)
-                known = {order: total[POWERS]} if order else {}
-                known.update({1.0: total[ABSOLUTE], 2.0: total[SQUARES], math.inf: max(abs(low), abs(high))})
+                known = {order: total[records.POWERS]} if order else {}
+                known.update({1.0: total[records.ABSOLUTE], 2.0: total[records.SQUARES]})
+                known[math.inf] = max(abs(low), abs(high))
                 origin = (self.token + number) & 0xFFFFFFFF
                 share = Share(source, ids, torch.from_numpy(rows), self, origin, {**known, "min": low, "max": high})
             handle.set_gradient(share)
@@ -214,7 +202,7 @@ class ShardedRanks(Ranks):
 
     def _make_whole(self, has_joined: bool) -> None:
         """Gives the ranks that have data the gradients that they would have without sharding."""
-        handles = [weight.handle for weight in self._weights]
+        handles = [weight.handle for weight in self.weights]
         later = [_new_parts(handle) for handle in handles]
         before = [handle.occurrences for handle in handles]
         owned = [tuple(pairs[owners(pairs[:, 0], self.size) == self.rank] for pairs in one.agreed) for one in before]
@@ -231,7 +219,7 @@ class ShardedRanks(Ranks):
 
     def _swap(self, values: np.ndarray, sent: list[int] | None = None, wanted: list[int] | None = None) -> np.ndarray:
         """Sends a part of `values` to each rank, and returns the parts received. By default all have one size."""
-        (own,) = bus.upload([values], self._device)
+        (own,) = bus.upload([values], self.device)
         result = own.new_empty(own.shape if wanted is None else sum(wanted))
         dist.all_to_all_single(result, own, wanted, sent, self.group)
         return bus.download([result])[0].numpy()
@@ -256,15 +244,15 @@ def require_equal(summaries: np.ndarray) -> None:
 
 def _new_parts(handle: Handle) -> list[Any]:
     """The ids and rows that this rank has added since the ranks last summed."""
-    if isinstance(handle._gradient, Share):
-        return handle._gradient.later
+    if isinstance(handle.stored_gradient, Share):
+        return handle.stored_gradient.later
     pending = handle.pending()
     return [] if pending is None else [pending]
 
 
 def _held(handle: Handle) -> Any:
     """The ids and rows of this rank's share of the earlier mean, if there is one."""
-    share = handle._gradient
+    share = handle.stored_gradient
     return share.owned() if isinstance(share, Share) and not share.is_zero else None
 
 

@@ -5,12 +5,11 @@ They implement `Member`, turn their arguments into requests, and save and load t
 """
 
 from evershard._torch.layers import lookahead, restarts, state
+from evershard._torch.layers.buffers import TAKEN_BUFFERS
 from evershard._torch.layers.dense import DenseParameters
 from evershard._torch.layers.dense_layer import layers_of
-from evershard._torch.layers.lookahead import Lookahead
 from evershard._torch.layers.members import find_members, members_of
 from evershard._torch.layers.modules import Embedding, EmbeddingBag, EmbeddingGroup, arguments_of, requests_for
-from evershard._torch.layers.restarts import LOADED_ROWS, NEW_ROWS
 from evershard._torch.layers.rows import Rows, check_consistency, ids_of
 from evershard._torch.layers.state import assign, decode, local_only, names_table, only_local
 from evershard._torch.layers.weight import TableWeight

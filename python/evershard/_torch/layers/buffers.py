@@ -19,6 +19,8 @@ from evershard.definitions import SGD
 from evershard.errors import StateWarning, UnknownTable
 from evershard.job import step_of
 
+TAKEN_BUFFERS = "_cluster_buffers"
+
 
 class Buffers:
     """The buffers of one module. A buffer is the float32 tensor ``<prefix>.<buffer name>``."""
@@ -38,7 +40,7 @@ class Buffers:
             path, _, attribute = name.rpartition(".")
             owner = module.get_submodule(path)
             # Of several DenseParameters over one module, the first takes the buffers.
-            taken = vars(owner).setdefault("_cluster_buffers", [])
+            taken = vars(owner).setdefault(TAKEN_BUFFERS, [])
             is_free = attribute not in (*taken, *private.unsaved_buffers_of(owner))
             if is_free and buffer.numel() and self._fits(name, buffer):
                 taken.append(attribute)

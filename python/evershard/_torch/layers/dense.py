@@ -14,6 +14,7 @@ from typing import Any, Dict, Iterable, List, Mapping, NamedTuple, Optional, Tup
 import torch
 from torch import nn
 
+from evershard._moved import renamed_attributes
 from evershard._torch.compat import private
 from evershard.errors import AlreadyClosed, ModelWarning, UnknownTable
 from evershard.tensor import Tensor
@@ -24,7 +25,7 @@ from evershard._torch.compat.private import eager
 from evershard._torch.layers.restarts import LOADED_ROWS
 from evershard._torch.layers.rows import Rows
 from evershard._torch.layers.state import warn_shared
-from evershard._torch.tables import are_initialized, refuse_sharded, upload_tensors, tensor_names
+from evershard._torch.tables import tensor_names, upload
 from evershard._torch.layers.weight import TensorWeight
 
 __all__ = ["DenseParameters"]
@@ -116,7 +117,7 @@ class DenseParameters(Member):
             raise ValueError("the module has no parameters to train: they are frozen, or on a cluster already")
         names = [next(place.full_name for place in places if place.number == number) for number in range(len(initial))]
         for parameter, of in zip(initial, names):
-            refuse_sharded(parameter, f"{name}.{of}")
+            upload.refuse_sharded(parameter, f"{name}.{of}")
             if parameter.dtype not in _DTYPES:
                 raise TypeError(f"parameter {of} has dtype {parameter.dtype}: cast it to float32, float16 or bfloat16")
         stored = tensor_names(cluster, name, module, names)
@@ -152,7 +153,7 @@ class DenseParameters(Member):
         self._is_prepared = False
         #: The values of the last pull, and their version counters then.
         self._loaded: Dict[int, tuple] = {}
-        self._buffers = Buffers(self.module, self.name)
+        self.shared_buffers = Buffers(self.module, self.name)
         self._handles = [Handle(torch.empty(0, device="cpu")) for _ in self._initial]
         for handle, values in zip(self._handles, self._initial):
             handle.follow(lambda _, values=values: values)
@@ -177,10 +178,10 @@ class DenseParameters(Member):
 
     def _pull_if_stale(self, owner: nn.Module) -> None:
         """Called before a layer's ``forward``."""
-        if owner is self.module and self._groups:
+        if owner is self.module and self.member_of:
             # Its `forward` is about to pull through the group.
             return
-        trains = torch.is_grad_enabled() and (self.training or self._optimizer is not None)
+        trains = torch.is_grad_enabled() and (self.training or self.table_optimizer is not None)
         is_reader = self._is_only_read(trains)
         try:
             if self._is_stale or (self._lacks_graph and trains):
@@ -196,8 +197,8 @@ class DenseParameters(Member):
 
     def _is_only_read(self, trains: bool) -> bool:
         """False in a group too, which pulls the values with its rows."""
-        is_trained = self._has_pushed or self._optimizer is not None or self.worker is not None
-        return not (is_trained or self._groups or (trains and self._creates))
+        is_trained = self._has_pushed or self.table_optimizer is not None or self.worker is not None
+        return not (is_trained or self.member_of or (trains and self._creates))
 
     def _lags_rows(self, owner: nn.Module) -> bool:
         """Whether a call of this layer may meet rows that are newer than the values."""
@@ -224,7 +225,7 @@ class DenseParameters(Member):
 
     def initialize(self) -> None:
         """Publishes the values that the module was constructed with. Overwrites what is there: call it in one worker."""
-        self._prepare(overwrite=True)
+        self.prepare_tensors(overwrite=True)
 
     @eager
     def pull(self) -> None:
@@ -238,25 +239,25 @@ class DenseParameters(Member):
 
     def state_dict(self) -> Dict[str, torch.Tensor]:
         """A copy of the parameters and buffers on the cluster, by name; fits the module as it was before."""
-        self._prepare()
-        buffers = self._buffers
+        self.prepare_tensors()
+        buffers = self.shared_buffers
         pulled = [torch.from_numpy(p) for p in self.cluster.pull_many([*self.tensors.values(), *buffers.tensors.values()])]
         state = {p.full_name: pulled[p.number].to(self._initial[p.number].dtype, copy=True) for p in self._places}
         return {**state, **{name: buffers.cast(name, v) for name, v in zip(buffers.tensors, pulled[len(self.tensors) :])}}
 
     def load_state_dict(self, state: Mapping[str, torch.Tensor]) -> None:
         """Overwrites the parameters and buffers on the cluster, and pulls them. Optimizer state is kept."""
-        self._prepare()
-        tensors = {**self.tensors, **self._buffers.tensors}
+        self.prepare_tensors()
+        tensors = {**self.tensors, **self.shared_buffers.tensors}
         for name, tensor in tensors.items():
             if name not in state or tuple(state[name].shape) != tensor.shape:
                 raise ValueError(f"the state needs {name!r} with the shape {list(tensor.shape)}")
         for name, tensor in tensors.items():
             tensor.assign(state[name])
-        self._begins_with = LOADED_ROWS
+        self.rows_begin_with = LOADED_ROWS
         self.pull()
 
-    def _prepare(self, overwrite: bool = False) -> None:
+    def prepare_tensors(self, overwrite: bool = False) -> None:
         """Opens the buffers' tensors and publishes initial values, on first use."""
         if not hasattr(self, "_layers"):
             # An older pickle. Its module may still be incomplete while this object is unpickled.
@@ -264,22 +265,22 @@ class DenseParameters(Member):
             self._attach()
         if self._is_prepared and not overwrite:
             return
-        tensors, buffers = list(self.tensors.values()), self._buffers
+        tensors, buffers = list(self.tensors.values()), self.shared_buffers
         buffers.open(self.cluster, create=self._creates or overwrite)
         if self._creates or overwrite:
-            upload_tensors(list(buffers.tensors.values()), [self.module.get_buffer(name) for name in buffers.tensors], overwrite)
-            upload_tensors(tensors, self._initial, overwrite)
-        elif not are_initialized(tensors, self._initial):
+            upload.upload_tensors(list(buffers.tensors.values()), [self.module.get_buffer(name) for name in buffers.tensors], overwrite)
+            upload.upload_tensors(tensors, self._initial, overwrite)
+        elif not upload.are_initialized(tensors, self._initial):
             warnings.warn(
                 f"all weights of {self.name!r} are zero: call initialize() in one process first", ModelWarning, stacklevel=2
             )
         self._is_prepared = True
 
     def _plans(self) -> List[Request]:
-        self._prepare()
-        plans = [Request(self, h, t, None, self.lr, partial(self._load, n), operands=()) for n, (t, h) in enumerate(self._weights())]
-        for name, tensor in self._buffers.tensors.items():
-            load = partial(self._buffers.load, name, self._current_worker(), self._buffers.version)
+        self.prepare_tensors()
+        plans = [Request(self, h, t, None, self.lr, partial(self._load, n), operands=()) for n, (t, h) in enumerate(self.cluster_weights())]
+        for name, tensor in self.shared_buffers.tensors.items():
+            load = partial(self.shared_buffers.load, name, self.effective_worker(), self.shared_buffers.version)
             plans.append(Request(self, _FROZEN, tensor, None, None, load))
         return plans
 
@@ -305,27 +306,27 @@ class DenseParameters(Member):
             self.tensors[name] = self.cluster.tensor(tensor.name).with_encoding(tensor.encoding)
         self._is_prepared = False
 
-    def _reopen_all(self) -> None:
+    def reopen_tables(self) -> None:
         self._reopen(range(len(self.tensors)))
 
-    def _weights(self) -> List[Tuple[Tensor, Handle]]:
+    def cluster_weights(self) -> List[Tuple[Tensor, Handle]]:
         return list(zip(self.tensors.values(), self._handles))
 
-    def _list_handles(self) -> None:
+    def list_handles(self) -> None:
         for layer in self._layers:
             private.parameters_of(layer.owner).update(layer.handles)
 
-    def _after_push(self, worker: Any) -> None:
+    def after_table_push(self, worker: Any) -> None:
         self._is_stale = self._has_pushed = True
-        self._buffers.publish(worker)
-        super()._after_push(worker)
+        self.shared_buffers.publish(worker)
+        super().after_table_push(worker)
 
     def __getstate__(self) -> Dict[str, Any]:
         warn_shared()
         return {**vars(self), **NO_CONTEXT, "_loaded": {}, "_called": frozenset(), "_has_pushed": False, "_is_running": False}
 
     def __setstate__(self, state: Dict[str, Any]) -> None:
-        vars(self).update(state, _is_stale=True, _loaded={})
+        vars(self).update(renamed_attributes(state, _buffers="shared_buffers"), _is_stale=True, _loaded={})
         if "_handles" in state:
             self._bind()
 

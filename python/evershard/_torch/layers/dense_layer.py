@@ -64,14 +64,14 @@ class DenseLayer:
         }
 
     def _save(self, module: nn.Module, state: dict, prefix: str, metadata: Any) -> None:
-        if self.dense._checkpoints is not None:
-            self.dense._checkpoints.refuse_jobs()
+        if self.dense.table_checkpoints is not None:
+            self.dense.table_checkpoints.refuse_jobs()
         for name in self.handles:
             state.pop(prefix + name, None)
         if local_only.get():
             return
         try:
-            self.dense._prepare()
+            self.dense.prepare_tensors()
             state.update({prefix + name: values for name, values in self.pull().items()})
         except AlreadyClosed:
             warnings.warn(
@@ -84,7 +84,7 @@ class DenseLayer:
         state.update({prefix + name: h for name, h in self.handles.items() if name in listed})
         if local_only.get():
             return None
-        if self.dense._checkpoints is not None:
+        if self.dense.table_checkpoints is not None:
             return self._load(state, prefix)
         # A restarted worker that loads its local state must not roll back the weights that all workers share.
         self.dense._reopen(self.numbers.values())
@@ -102,17 +102,18 @@ class DenseLayer:
     def _load(self, state: dict, prefix: str) -> None:
         """After `include_tables`: writes the saved parameters, and the module's buffers, to the cluster."""
         dense = self.dense
-        dense._checkpoints.refuse_jobs()
+        dense.table_checkpoints.refuse_jobs()
         dense._reopen(self.numbers.values())
-        dense._prepare()
+        dense.prepare_tensors()
         tensors = list(dense.tensors.values())
         saved = [(tensors[n], state.pop(prefix + name)) for name, n in self.numbers.items() if prefix + name in state]
         if self.owner is dense.module:
-            saved += [(t, state[prefix + name]) for name, t in dense._buffers.tensors.items() if prefix + name in state]
-        with dense._checkpoints.writing([tensor for tensor, _ in saved]):
+            buffers = dense.shared_buffers.tensors
+            saved += [(t, state[prefix + name]) for name, t in buffers.items() if prefix + name in state]
+        with dense.table_checkpoints.writing([tensor for tensor, _ in saved]):
             for tensor, values in saved:
                 tensor.assign(values)
-        dense._begins_with = LOADED_ROWS
+        dense.rows_begin_with = LOADED_ROWS
         dense._is_stale = True
 
 

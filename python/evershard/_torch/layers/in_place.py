@@ -13,7 +13,7 @@ from typing import Any
 import torch
 
 from evershard._torch.compat import private, table
-from evershard._torch.tables import OPTIONS
+from evershard._torch.tables import rules
 from evershard.errors import StateWarning
 
 #: The names of the tables whose state was filled from a file, but not given to ``load_state_dict()`` yet.
@@ -85,7 +85,7 @@ def _fit_optimizer(planner: Any, root: tuple) -> None:
         first, last = paths[key][0], paths[key][-1]
         if first == "state" and last == "table":
             _leave_out(planner, key)
-        elif (first == "state" and has_local) or (first == "param_groups" and last in ("betas", *OPTIONS)):
+        elif (first == "state" and has_local) or (first == "param_groups" and last in ("betas", *rules.OPTIONS)):
             del planner.state_dict[key]
 
 

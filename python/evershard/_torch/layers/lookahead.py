@@ -23,23 +23,7 @@ from evershard._torch.compat.private import eager, is_under_compile, untraced
 from evershard._torch.device import Distinct, Operands, Path, gather
 from evershard._torch.grad import Tracked, hand_over, track_together
 from evershard._torch.layers import compiled_layers
-from evershard._torch.pull import (
-    Key,
-    Plan,
-    Prediction,
-    Step,
-    batch_prediction,
-    claim,
-    discard_carried,
-    distinct,
-    engine_of,
-    is_stale,
-    key_of,
-    read_settled,
-    settle,
-    start_upcoming,
-    write_count,
-)
+from evershard._torch.pull import Key, Plan, Prediction, Step, ahead, key_of
 from evershard._torch.ranks import world_size
 from evershard.timing import Span
 
@@ -133,7 +117,7 @@ def take_prepared(module: Any, input: Any) -> torch.Tensor | None:
         return None
     key, tracked, terms, prediction, steps = prepared
     found, _, writes = state.pulled[key]
-    if terms != module._request_terms() or is_stale(module, found, writes):
+    if terms != module._request_terms() or ahead.is_stale(module, found, writes):
         return None
     prediction.confirmed.update(steps)
     module._check_handle()
@@ -145,7 +129,7 @@ def take_prepared(module: Any, input: Any) -> torch.Tensor | None:
 def lookup(module: Any, ids: np.ndarray) -> tuple[Distinct, np.ndarray | None]:
     """The distinct ids, and their rows if a `Lookahead` call is running."""
     if not _state.calls:
-        return distinct([(module, ids)], reads_now=True)[0], None
+        return ahead.distinct([(module, ids)], reads_now=True)[0], None
     key, predictions = key_of(module, ids), [prediction for _, prediction in _state.calls]
     # A call that predicted the lookup keeps it; otherwise the outermost call that has the ids takes it.
     if len(predictions) > 1:
@@ -154,7 +138,7 @@ def lookup(module: Any, ids: np.ndarray) -> tuple[Distinct, np.ndarray | None]:
         if prediction.learn(key):
             break
     pulled = _state.pulled.get(key)
-    if pulled is None or is_stale(module, pulled[0], pulled[2]):
+    if pulled is None or ahead.is_stale(module, pulled[0], pulled[2]):
         _pull([key])
         pulled = _state.pulled[key]
     _use(key)
@@ -175,14 +159,14 @@ def discard_rows() -> None:
     """Called for a write to a weight, which another rank may make for this one."""
     _state.pulled.clear()
     _state.prepared.clear()
-    discard_carried()
+    ahead.discard_carried()
 
 
 def _use(key: Key) -> None:
     unused = _state.unused
     unused.discard(key)
     if not unused:
-        start_upcoming()
+        ahead.start_upcoming()
 
 
 @untraced
@@ -196,7 +180,7 @@ def _depth(owner: Lookahead) -> int:
 @eager
 def _enter(owner: Lookahead, arguments: tuple) -> None:
     with Span("lookup"):
-        prediction = Prediction(arguments, owner.plan, batch_prediction())
+        prediction = Prediction(arguments, owner.plan, ahead.batch_prediction())
         _state.calls.append((owner, prediction))
         expected, pulled = prediction.expected(), _state.pulled
         _pull([key for key in expected if key not in pulled] if pulled else list(expected), prediction)
@@ -216,7 +200,7 @@ def _leave(caller: Lookahead, depth: int) -> None:
         has_unused = bool(_state.unused)
         _state.unused.clear()
         if has_unused:
-            start_upcoming()
+            ahead.start_upcoming()
 
 
 def _pull(wanted: list[Key], prediction: Prediction | None = None) -> None:
@@ -224,23 +208,22 @@ def _pull(wanted: list[Key], prediction: Prediction | None = None) -> None:
     clusters = {module.table.cluster for module, _ in wanted}
     for cluster in clusters:
         keys = wanted if len(clusters) == 1 else [key for key in wanted if key[0].table.cluster is cluster]
-        modules, found, engine = [module for module, _ in keys], claim(keys, reads_now=True), engine_of(cluster)
-        settle(cluster, found)
-        writes = write_count(cluster)
-        rows = read_settled(cluster, [(one.table, one.ids, one) for one in found])
+        found, engine = ahead.claim(keys, reads_now=True), ahead.engine_of(cluster)
+        ahead.settle(cluster, found)
+        writes = ahead.write_count(cluster)
+        rows = ahead.read_settled(cluster, [(one.table, one.ids, one) for one in found])
         _state.pulled.update(zip(keys, zip(found, rows, itertools.repeat(writes))))
-        gather(zip(modules, found, rows))
+        gather(zip([module for module, _ in keys], found, rows))
         # DDP takes every input of a node for used, and an expected lookup may never come.
         if prediction and len(keys) > 1 and engine is not None and torch.is_grad_enabled() and not world_size():
             _prepare(keys, found, prediction)
 
 
 def _prepare(keys: list[Key], found: list[Distinct], prediction: Prediction) -> None:
-    gathered = [(key, one) for key, one in zip(keys, found) if one.gathered is not None and key[0]._handle.is_trained]
+    gathered = [(key, one) for key, one in zip(keys, found) if one.gathered is not None]
+    trained = [(key, one) for key, one in gathered if key[0].weight_handle.is_trained]
     # The module may have changed since another thread gathered its output.
-    requests = {
-        key: request for key, one in gathered if (request := key[0]._expected_request(one)) and request.pooling
-    }
+    requests = {key: request for key, one in trained if (request := key[0]._expected_request(one)) and request.pooling}
     if requests:
         expected = prediction.expected()
         for key, tracked in zip(requests, track_together(list(requests.values()))):

@@ -2,19 +2,18 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 from torch import nn
 
+from evershard._torch.grad import Member
 from evershard._torch.layers import restarts
 from evershard._torch.layers.dense_layer import layers_of
 from evershard._torch.layers.modules import EmbeddingGroup
 from evershard._torch.layers.rows import Rows
 
 
-def find_members(model: nn.Module) -> list[Any]:
+def find_members(model: nn.Module) -> list[Member]:
     """The model's embedding modules and `DenseParameters`."""
-    members: list[Any] = []
+    members: list[Member] = []
     for module in model.modules():
         if isinstance(module, Rows):
             members.append(module)
@@ -24,7 +23,7 @@ def find_members(model: nn.Module) -> list[Any]:
     return list(dict.fromkeys(members))
 
 
-def members_of(model: nn.Module) -> list[Any]:
+def members_of(model: nn.Module) -> list[Member]:
     """As `find_members`, for a model that is about to be trained. There must be some."""
     members = find_members(model)
     if not members:

@@ -18,7 +18,7 @@ from evershard._torch.grad import NO_CONTEXT, Accumulating, Request, pull, run
 from evershard._torch.layers.dense import DenseParameters
 from evershard._torch.layers.lookahead import lookup, on_device, take_prepared
 from evershard._torch.layers.rows import Rows, ids_of
-from evershard._torch.pull import Prefetched, distinct
+from evershard._torch.pull import Prefetched, ahead
 from evershard.timing import Span
 
 _ID_DTYPES = (torch.int64, torch.int32)
@@ -112,7 +112,7 @@ class Embedding(Rows):
         if (
             isinstance(input, torch.Tensor)
             and input.dtype not in _ID_DTYPES
-            and self._is_converted
+            and self.is_from_pytorch
             and self.num_embeddings is not None
         ):
             raise TypeError(f"ids must be int32 or int64, not {input.dtype}")
@@ -144,7 +144,7 @@ class EmbeddingBag(Rows):
     :class:`Embedding`; ids equal to ``padding_idx`` do not count in the mean.
     """
 
-    _has_bags = True
+    has_bags = True
 
     def __init__(
         self,
@@ -200,7 +200,7 @@ class EmbeddingBag(Rows):
                 "pass ids and offsets as separate arguments, or join equal bags with torch.stack()"
             )
         ids, shape = ids_of(input)
-        like, last_included = self._handle.like, offsets is not None and self.include_last_offset
+        like, last_included = self.weight_handle.like, offsets is not None and self.include_last_offset
         # The arguments of PyTorch's function: those that go to the device with the rows, and the others.
         sent: dict[str, np.ndarray] = {}
         given: dict[str, torch.Tensor] = {}
@@ -299,7 +299,7 @@ def requests_for(lookups: Sequence[tuple[Any, tuple]]) -> list[Request]:
         read = dict(zip(map(id, ids), download(ids)))
         lookups = [(module, (*(read.get(id(one), one) for one in given[:1]), *given[1:])) for module, given in lookups]
     plans = [(module, *module._plan(*arguments)) for module, arguments in lookups]
-    found = distinct([plan[:2] for plan in plans])
+    found = ahead.distinct([plan[:2] for plan in plans])
     return [module._request(one, *rest) for (module, _, *rest), one in zip(plans, found)]
 
 
@@ -334,7 +334,7 @@ class EmbeddingGroup(Accumulating, nn.Module):
         """Returns the members, and links those that were added since the last call."""
         members: list[Any] = [part for part in (*self.embeddings.values(), self.dense) if part is not None]
         for member in members:
-            member._join(self)
+            member.join_group(self)
         return members
 
     def __setattr__(self, name: str, value: Any) -> None:
@@ -358,7 +358,7 @@ class EmbeddingGroup(Accumulating, nn.Module):
             rows, requests = inputs.rows_for(self), inputs.requests
             inputs = inputs.inputs
         else:
-            requests = self._plan(inputs)
+            requests = self.plan_requests(inputs)
         trains = [self.training and self.embeddings[name].training for name in inputs]
         if self.dense is not None:
             trains.extend([self.training] * (len(requests) - len(trains)))
@@ -367,7 +367,7 @@ class EmbeddingGroup(Accumulating, nn.Module):
             return {}
         return dict(zip(inputs, run(requests, trains, self, rows)))
 
-    def _plan(self, inputs: Mapping[str, Any]) -> list[Request]:
+    def plan_requests(self, inputs: Mapping[str, Any]) -> list[Request]:
         """What a forward pass pulls, in the order of `inputs`; the dense parameters last."""
         for part in self._members():
             if part.worker is not None and part.worker is not self.worker:
@@ -384,6 +384,6 @@ class EmbeddingGroup(Accumulating, nn.Module):
             requests.extend(self.dense._plans())
         return requests
 
-    def _pull(self, requests: list[Request]) -> list[torch.Tensor]:
+    def pull_requests(self, requests: list[Request]) -> list[torch.Tensor]:
         """The rows that a forward pass with these requests needs."""
         return pull(requests)

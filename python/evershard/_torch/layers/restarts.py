@@ -19,63 +19,63 @@ import torch.distributed as dist
 from torch import nn
 
 from evershard._torch.compat import private
-from evershard._torch.grad import Handle
+from evershard._torch.grad import Handle, Member
 from evershard._torch.ranks import world_size
 from evershard.errors import EvershardError, StateWarning, UnknownTable
 from evershard.hashing import hash_ids
 
 STARTS = "evershard.starts"
-#: The values of ``Member._begins_with``, which is None while nothing explains the table's rows.
+#: The values of ``Member.rows_begin_with``, which is None while nothing explains the table's rows.
 NEW_ROWS, LOADED_ROWS = "new rows", "loaded rows"
 #: The fingerprint of a run that began with a loaded state. It matches every run that does not.
 _ANY = 0
 
 
-def watch(model: nn.Module, members: Sequence[Any]) -> None:
+def watch(model: nn.Module, members: Sequence[Member]) -> None:
     """Makes the first step of the members check how the model has started."""
-    earlier = {member._start for member in members} - {None}
+    earlier = {member.start_check for member in members if isinstance(member.start_check, Start)}
     start = Start(
         [model, *(other for one in earlier for other in one.models)],
         [*members, *(other for one in earlier for other in one.members)],
     )
     for member in start.members:
-        member._start = start
+        member.start_check = start
 
 
 @contextlib.contextmanager
-def loading(members: Sequence[Any]) -> Iterator[None]:
+def loading(members: Sequence[Member]) -> Iterator[None]:
     """Surrounds the load of a state that the members resume from, unless it raises."""
-    before = [member._begins_with for member in members]
+    before = [member.rows_begin_with for member in members]
     for member in members:
-        member._begins_with = LOADED_ROWS
+        member.rows_begin_with = LOADED_ROWS
     try:
         yield
     except BaseException:
         for member, begins_with in zip(members, before):
-            member._begins_with = begins_with
+            member.rows_begin_with = begins_with
         raise
 
 
 class Start:
     """The start of one model's training. `models` are the modules by which it is known, such as its DDP wrapper."""
 
-    def __init__(self, models: Iterable[nn.Module], members: Iterable[Any]):
+    def __init__(self, models: Iterable[nn.Module], members: Iterable[Member]):
         self.models = weakref.WeakSet(models)
         self.members = list(dict.fromkeys(members))
         self._is_over = False
 
-    def after_push(self, member: Any, worker: Any) -> None:
+    def after_push(self, member: Member, worker: Any) -> None:
         """Checks and records the start, at the first step."""
         # torch.distributed.checkpoint takes a step without gradients before it loads.
-        if self._is_over or (member._optimizer is not None and not any(h.steps for _, h in member._weights())):
+        if self._is_over or (member.table_optimizer and not any(h.steps for _, h in member.cluster_weights())):
             return
         self._is_over = True
-        ranks = None if member._optimizer is None else member._optimizer._ranks()
+        ranks = None if member.table_optimizer is None else member.table_optimizer.table_ranks()
         # The first rank may have loaded for all.
         is_checked = (ranks is None or ranks.is_first) and (worker is None or not worker.clock)
         mixed = self.record(self.members, worker) if is_checked else []
         for one in self.members:
-            one._begins_with = LOADED_ROWS
+            one.rows_begin_with = LOADED_ROWS
         if mixed:
             warnings.warn(
                 f"this run has loaded no checkpoint, but an earlier run has trained the tables {mixed}, so it mixes "
@@ -85,7 +85,7 @@ class Start:
                 stacklevel=1,
             )
 
-    def record(self, members: Sequence[Any], worker: Any = None) -> list[str]:
+    def record(self, members: Sequence[Member], worker: Any = None) -> list[str]:
         """Records that the members' tables are trained. Returns those on which this run repeats an earlier start."""
         local = {
             one
@@ -96,10 +96,10 @@ class Start:
         by_cluster: dict[Any, dict[Any, Any]] = {}
         for member in members:
             # Otherwise everything continues from the cluster, or `convert` has warned.
-            if member._checkpoints is not None or (member._may_resume and local):
-                for table, handle in member._weights():
+            if member.table_checkpoints is not None or (member.may_resume_rows and local):
+                for table, handle in member.cluster_weights():
                     if handle.requires_grad:
-                        by_cluster.setdefault(table.cluster, {})[table] = member._begins_with
+                        by_cluster.setdefault(table.cluster, {})[table] = member.rows_begin_with
         mixed = set()
         for cluster, tables in by_cluster.items():
             # Raises the error of a pipeline's push, which must not be suppressed.

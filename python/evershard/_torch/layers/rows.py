@@ -14,6 +14,7 @@ import numpy as np
 import torch
 from torch import fx, nn
 
+from evershard._moved import renamed_attributes
 from evershard._torch.compat import private
 from evershard._torch.layers import in_place, state as torch_state
 from evershard.definitions import FTRL
@@ -21,7 +22,7 @@ from evershard.errors import InvalidArgument, ModelWarning, UnknownTable
 from evershard.table import _checked_bound
 from evershard._torch.grad import Request, Handle, NO_CONTEXT, Member
 from evershard._torch.device import download, Distinct, Pooling
-from evershard._torch.tables import as_stored, refuse_sharded, upload_rows
+from evershard._torch.tables import upload
 from evershard._torch.layers.weight import TableWeight
 from evershard.job import require_current, step_of
 
@@ -84,15 +85,15 @@ class Rows(Member, private.OwnWeights):
     """What `Embedding` and `EmbeddingBag` share: a table, and ids to distinct rows."""
 
     #: Made from a module or the weights of PyTorch: id tensors must be int32 or int64, unless any id is valid.
-    _is_converted = False
+    is_from_pytorch = False
     #: The arguments of `convert`, if they make rows come and go.
-    _dynamic: Any = None
+    dynamic_rows: Any = None
     #: Whether ``state_dict()`` has the rows themselves.
-    _saves_rows = False
-    _has_bags = False
+    saves_rows = False
+    has_bags = False
     consistency = "leader"
     max_staleness_ms: Optional[int] = None
-    _handle: Handle
+    weight_handle: Handle
     max_norm: Optional[float]
     norm_type: float
     scale_grad_by_freq: bool
@@ -106,9 +107,9 @@ class Rows(Member, private.OwnWeights):
             raise ValueError(f"num_embeddings must be at least 0, or None for any id, not {num_embeddings}")
         if None not in (padding_idx, num_embeddings) and not -num_embeddings <= padding_idx < num_embeddings:
             raise ValueError(f"padding_idx {padding_idx} must be within num_embeddings {num_embeddings}")
-        vars(self).update(OPTIONS, **options, _handle=Handle(torch.empty(0, device="cpu")))
+        vars(self).update(OPTIONS, **options, weight_handle=Handle(torch.empty(0, device="cpu")))
         check_consistency(self.consistency, self.max_staleness_ms)
-        self._handle.source = TableWeight(self, self._handle)
+        self.weight_handle.source = TableWeight(self, self.weight_handle)
         self.to(device=device, dtype=dtype or torch.float32)
         self.table = _table(table, cluster, embedding_dim, optimizer, initializer)
         if encoding is not None:
@@ -145,9 +146,9 @@ class Rows(Member, private.OwnWeights):
         if freeze and optimizer is None and isinstance(table, str) and cluster is not None and table not in cluster.tables():
             cluster.create_table(table, dim)
         table = _table(table, cluster, dim, optimizer, options.pop("initializer", None))
-        upload_rows(table, embeddings)
+        upload.upload_rows(table, embeddings)
         sample = np.linspace(0, rows - 1, min(rows, 1024), dtype=np.int64)
-        if not np.array_equal(table.pull(sample), as_stored(table, embeddings.detach()[sample])):
+        if not np.array_equal(table.pull(sample), upload.as_stored(table, embeddings.detach()[sample])):
             warnings.warn(
                 f"table {table.name!r} keeps its existing rows, which differ from the pretrained ones: "
                 "to replace them, call table.clear() first",
@@ -155,24 +156,24 @@ class Rows(Member, private.OwnWeights):
                 stacklevel=2,
             )
         module = cls(rows, dim, table=table, **{"device": embeddings.device, "dtype": embeddings.dtype, **options})
-        module._is_converted = True
-        module._saves_rows, module._origins = module._handle.source.fits, (secrets.randbits(62),)
-        module._list_handles()
+        module.is_from_pytorch = True
+        module.saves_rows, module.state_origins = module.weight_handle.source.fits, (secrets.randbits(62),)
+        module.list_handles()
         return module.requires_grad_(not freeze)
 
-    def _stores_padding(self) -> bool:
+    def stores_padding(self) -> bool:
         """Whether the padding row is read from the table. Otherwise it is zeros."""
-        return self._is_converted and self._dynamic is None
+        return self.is_from_pytorch and self.dynamic_rows is None
 
-    def _weights(self) -> List[Tuple[Any, Handle]]:
-        return [(self.table, self._handle)]
+    def cluster_weights(self) -> List[Tuple[Any, Handle]]:
+        return [(self.table, self.weight_handle)]
 
-    def _list_handles(self) -> None:
+    def list_handles(self) -> None:
         """Adds the handle to ``parameters()``. Until then the module has none, and saved optimizer states fit."""
-        private.parameters_of(self)["weight"] = self._handle
-        self._is_listed = True
+        private.parameters_of(self)["weight"] = self.weight_handle
+        self.lists_handles = True
 
-    def _reopen_all(self) -> None:
+    def reopen_tables(self) -> None:
         """Looks up the table by name again, since ``restore(tables=...)`` replaces it."""
         current = self.table.cluster.table(self.table.name)
         if current.number != self.table.number:
@@ -184,30 +185,30 @@ class Rows(Member, private.OwnWeights):
         return super().__getattr__(name)
 
     def __setattr__(self, name: str, value: Any) -> None:
-        if name == "weight" and self._is_listed and value is not self._handle:
+        if name == "weight" and self.lists_handles and value is not self.weight_handle:
             raise AttributeError(_REPLACED)
         super().__setattr__(name, value)
 
     def _convert_weights(self, inherited: Any, fn: Any, *args: Any, **kwargs: Any) -> Any:
-        self._handle.follow(fn)
-        if private.parameters_of(self).get("weight") is not self._handle:
+        self.weight_handle.follow(fn)
+        if private.parameters_of(self).get("weight") is not self.weight_handle:
             return inherited(fn, *args, **kwargs)
         private.parameters_of(self)["weight"] = None
         try:
             return inherited(fn, *args, **kwargs)
         finally:
-            self._list_handles()
+            self.list_handles()
 
     def __prepare_scriptable__(self) -> Any:
         raise RuntimeError(_NO_TRACING)
 
-    def _read_terms(self) -> Optional[Dict[str, Any]]:
+    def read_terms(self) -> Optional[Dict[str, Any]]:
         if self.consistency == "leader":
             return None
         return {"consistency": self.consistency, "max_staleness_ms": self.max_staleness_ms}
 
-    def _pools_natively(self) -> bool:
-        like = self._handle.like
+    def pools_natively(self) -> bool:
+        like = self.weight_handle.like
         is_plain = self.max_norm is None and not self.scale_grad_by_freq
         return is_plain and like.dtype is torch.float32 and like.is_cpu
 
@@ -226,14 +227,14 @@ class Rows(Member, private.OwnWeights):
             raise IndexError(f"id out of range for {limit} embeddings: {signed[(signed < 0) | (signed >= limit)][0]}")
 
     def _check_handle(self) -> None:
-        if self._is_listed and private.parameters_of(self).get("weight") is not self._handle:
+        if self.lists_handles and private.parameters_of(self).get("weight") is not self.weight_handle:
             raise RuntimeError(_REPLACED)
         if in_place.unloaded:
             in_place.warn_unloaded(self.table.name)
 
     def _request_terms(self) -> tuple:
         """What `_check_id_range` and `_unchecked_request` read, of all that a program can change."""
-        return self.table, self.lr, self.num_embeddings, self._pools_natively()
+        return self.table, self.lr, self.num_embeddings, self.pools_natively()
 
     def _unchecked_request(self, found: Distinct, compute: Callable[..., torch.Tensor], layout: Optional[tuple], *arrays: np.ndarray) -> Request:
         distinct, padding = found.ids, found.padding
@@ -241,17 +242,17 @@ class Rows(Member, private.OwnWeights):
         def finish(rows: torch.Tensor, indices: torch.Tensor, *others: torch.Tensor) -> torch.Tensor:
             if padding == len(distinct):
                 rows = torch.cat([rows, rows.new_zeros(1, self.embedding_dim)])
-            return compute(indices, rows.to(self._handle.like), padding, *others)
+            return compute(indices, rows.to(self.weight_handle.like), padding, *others)
 
-        pooling = Pooling(found, *layout) if layout is not None and self._pools_natively() else None
+        pooling = Pooling(found, *layout) if layout is not None and self.pools_natively() else None
         adjust = None if self.max_norm is None else partial(self._renormalize, distinct, self.max_norm)
-        stored_padding = padding if padding is not None and self._stores_padding() else None
-        return Request(self, self._handle, self.table, distinct, self.lr, finish, stored_padding, found, pooling, (found.inverse, *arrays), adjust)
+        stored_padding = padding if padding is not None and self.stores_padding() else None
+        return Request(self, self.weight_handle, self.table, distinct, self.lr, finish, stored_padding, found, pooling, (found.inverse, *arrays), adjust)
 
     def _renormalize(self, ids: np.ndarray, max_norm: float, rows: torch.Tensor, is_trained: bool) -> None:
         """Applies ``max_norm`` to the rows, and in training also to the table."""
         if is_trained:
-            worker = self._current_worker()
+            worker = self.effective_worker()
             if worker is not None and not step_of(worker).is_summed:
                 raise ValueError("max_norm would overwrite other workers' updates: use staleness=0, or normalize the output")
             # Prefetched rows are too old to be written back.
@@ -283,13 +284,13 @@ class Rows(Member, private.OwnWeights):
 
     def _save_weights(self, inherited: Any, destination: Any, prefix: str, keep_vars: bool) -> None:
         inherited(destination, prefix, keep_vars)
-        if self._is_listed:
+        if self.lists_handles:
             destination.pop(prefix + "weight", None)
         if not keep_vars:
             torch_state.save(self, destination, prefix)
 
     def _load_weights(self, inherited: Any, state: Any, prefix: str, *rest: Any) -> None:
-        if not self._is_listed:
+        if not self.lists_handles:
             return inherited(state, prefix, *rest)
         state, shape = dict(state), (self.num_embeddings, self.embedding_dim)
         # PyTorch would run the hooks later, after the rows have been loaded.
@@ -300,7 +301,7 @@ class Rows(Member, private.OwnWeights):
                 hook(state, prefix, *rest)
             weight = state.pop(prefix + "weight", None)
             if weight is not None:
-                refuse_sharded(weight, self.table.name)
+                upload.refuse_sharded(weight, self.table.name)
                 if tuple(weight.shape) != shape:
                     raise RuntimeError(f"size mismatch for {prefix}weight: the state has {tuple(weight.shape)}, the module {shape}")
                 torch_state.load(self, weight, state.get(prefix + "_extra_state"))
@@ -309,21 +310,21 @@ class Rows(Member, private.OwnWeights):
             inherited(state, prefix, *rest)
         finally:
             private.swap_load_hooks(self, hooks)
-            self._list_handles()
+            self.list_handles()
 
     def __getstate__(self) -> Dict[str, Any]:
         torch_state.warn_shared()
-        return {**vars(self), **NO_CONTEXT, **private.NOT_COMPILED, "_copying": self._handle.copy_with_module()}
+        return {**vars(self), **NO_CONTEXT, **private.NOT_COMPILED, "_copying": self.weight_handle.copy_with_module()}
 
     def __setstate__(self, state: Dict[str, Any]) -> None:
         # Older pickles have neither options nor a handle.
-        super().__setstate__({**OPTIONS, "_handle": Handle(torch.empty(0, device="cpu")), **state})
+        super().__setstate__({**OPTIONS, "weight_handle": Handle(torch.empty(0, device="cpu")), **renamed_attributes(state)})
         vars(self).pop("_copying", None)
         if not torch_state.materializing.get():
-            if not isinstance(self._handle, Handle):
+            if not isinstance(self.weight_handle, Handle):
                 raise RuntimeError("a weight was copied before its module: copy evershard.torch.materialize(model) instead")
-            self._is_listed = private.parameters_of(self).get("weight") is self._handle
-            self._handle.source, self._handle.is_copy = TableWeight(self, self._handle), True
+            self.lists_handles = private.parameters_of(self).get("weight") is self.weight_handle
+            self.weight_handle.source, self.weight_handle.is_copy = TableWeight(self, self.weight_handle), True
 
     def extra_repr(self) -> str:
         padding = "" if self.padding_idx is None else f", padding_idx={self.padding_idx}"

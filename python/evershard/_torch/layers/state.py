@@ -23,9 +23,8 @@ import torch
 from evershard._torch.compat.interpreter import is_exporting
 from evershard._torch.grad import materializing
 from evershard._torch.layers import in_place, restarts
-from evershard._torch.tables import chunks, has_state, read_rows
+from evershard._torch.tables import rules, upload
 from evershard.errors import AlreadyClosed, ModelWarning, StateWarning
-from evershard.job import step_of
 from evershard.tensor import Tensor
 
 REMEDY = "call evershard.torch.include_tables(model, url) before saving and loading"
@@ -88,30 +87,29 @@ def describe(module: Any) -> Any:
     if local_only.get():
         return None
     record = _identity(module.table)
-    return encode(record) if module._is_listed or module._checkpoints is not None else record
+    return encode(record) if module.lists_handles or module.table_checkpoints is not None else record
 
 
 def save(module: Any, state: dict[str, Any], prefix: str) -> None:
     """Adds the rows, or a reference to them, to a state that names the table."""
     if local_only.get():
         return
-    table, checkpoints, record = module.table, module._checkpoints, {}
-    worker = module._current_worker()
+    table, checkpoints, record = module.table, module.table_checkpoints, {}
     if checkpoints is not None:
         checkpoints.refuse_jobs()
-    elif ((worker is not None and not step_of(worker).has_left) or not module._is_converted) and not is_exporting():
+    elif (module.is_in_job() or not module.is_from_pytorch) and not is_exporting():
         return
-    if module._saves_rows:
+    if module.saves_rows:
         try:
-            state[prefix + "weight"] = read_rows(table, module.num_embeddings)
+            state[prefix + "weight"] = upload.read_rows(table, module.num_embeddings)
         except AlreadyClosed:
             warnings.warn(
                 "state_dict() lacks the weights on the cluster: call it before close()", StateWarning, stacklevel=1
             )
             return
-        record["origin"] = module._origins[-1] if module._origins else 0
-    if checkpoints is not None and (not record or (module._optimizer is None and has_state(table))):
-        record.update(checkpoints._reference(checkpoints.save(module, module._optimizer), table))
+        record["origin"] = module.state_origins[-1] if module.state_origins else 0
+    if checkpoints is not None and (not record or (module.table_optimizer is None and rules.has_state(table))):
+        record.update(checkpoints.reference(checkpoints.save(module, module.table_optimizer), table))
     if record:
         record = {**_identity(table), "namespace": table.cluster.namespace, **record}
         state[prefix + "_extra_state"] = encode(record, size_of(record, 192))
@@ -123,7 +121,7 @@ def save(module: Any, state: dict[str, Any], prefix: str) -> None:
             stacklevel=1,
         )
     else:
-        reason = "the tables are large" if module._dynamic is None else "they come and go"
+        reason = "the tables are large" if module.dynamic_rows is None else "they come and go"
         table.cluster._catalog.warn_once(f"state_dict() has no rows, because {reason}: {REMEDY}", StateWarning)
 
 
@@ -131,7 +129,7 @@ def load(module: Any, weight: torch.Tensor | None, saved: Any) -> None:
     """Loads the entries ``weight`` and ``_extra_state``, either of which may be None."""
     if local_only.get():
         return
-    record, checkpoints = decode(saved), module._checkpoints
+    record, checkpoints = decode(saved), module.table_checkpoints
     in_place.unloaded.discard(module.table.name)
     if saved is not None and not names_table(record):
         raise ValueError(
@@ -143,16 +141,16 @@ def load(module: Any, weight: torch.Tensor | None, saved: Any) -> None:
     namespace = module.table.cluster.namespace
     if is_ours and checkpoints is None and record.get("namespace", namespace) != namespace:
         # This is another table of the same name. Readers and workers may still be using a fork of it.
-        is_ours = module._is_reader or module._current_worker() is not None
+        is_ours = module.is_table_reader or module.effective_worker() is not None
     if is_ours or (saved is not None and weight is None):
         has_rows = weight is not None or "checkpoint" in record
-        is_own = record.get("origin") in module._origins and module._current_worker() is None
+        is_own = record.get("origin") in module.state_origins and module.effective_worker() is None
         may_write = checkpoints is not None or is_own
         # Frameworks load a state straight back, which resumes nothing.
-        with restarts.loading([] if record.get("origin") in module._origins else [module]):
+        with restarts.loading([] if record.get("origin") in module.state_origins else [module]):
             _reopen(module, record, must_have_rows=not (has_rows and may_write))
             if checkpoints is not None and "checkpoint" in record:
-                checkpoints.restore({module.table.name: record}, module, module._optimizer)
+                checkpoints.restore({module.table.name: record}, module, module.table_optimizer)
             elif not (weight is not None and may_write):
                 reason = "the tables may have other users" if has_rows else "the state only names the tables"
                 warnings.warn(
@@ -163,8 +161,8 @@ def load(module: Any, weight: torch.Tensor | None, saved: Any) -> None:
         with contextlib.nullcontext() if checkpoints is None else checkpoints.writing([module.table]):
             # A handle that has written does not follow a restore by another rank.
             assign(module.table if checkpoints is None else module.table.cluster.table(module.table.name), weight)
-        if not has_state(module.table):
-            module._begins_with = module._begins_with or restarts.NEW_ROWS
+        if not rules.has_state(module.table):
+            module.rows_begin_with = module.rows_begin_with or restarts.NEW_ROWS
 
 
 def assign(table: Any, weight: torch.Tensor) -> None:
@@ -172,7 +170,7 @@ def assign(table: Any, weight: torch.Tensor) -> None:
     if isinstance(table, Tensor):
         table.assign(weight)
     else:
-        for chunk in chunks(len(weight), table.dim):
+        for chunk in upload.chunks(len(weight), table.dim):
             table.assign(np.r_[chunk], weight[chunk].detach().clone())
 
 
@@ -190,7 +188,7 @@ def _reopen(module: Any, record: dict[str, Any], must_have_rows: bool) -> None:
             f"the state is of table {record['table']!r}, but the module has table {module.table.name!r}: build the "
             f"module with the saved name, or {REMEDY}"
         )
-    module._reopen_all()
+    module.reopen_tables()
     table = module.table
     if record["dim"] != table.dim:
         raise ValueError(f"table {table.name!r} has dim {table.dim}, but had {record['dim']} in the saved state")

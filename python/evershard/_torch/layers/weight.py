@@ -12,9 +12,8 @@ from evershard._torch.device import Distinct
 from evershard._torch.grad import Handle, Request, Source, pull, run
 from evershard._torch.layers.lookahead import discard_rows
 from evershard._torch.ranks import world_size
-from evershard._torch.tables import chunks, read_whole
+from evershard._torch.tables import read_whole, upload
 from evershard.errors import LoopWarning
-from evershard.job import step_of
 
 
 class _Weight(Source):
@@ -43,20 +42,19 @@ class _Weight(Source):
 
     def _write(self, assign: Callable[[], None]) -> None:
         """Runs a write that was computed from the current values, so it must happen once."""
-        optimizer = self.member._optimizer
+        optimizer = self.member.table_optimizer
         if self.handle.is_copy and optimizer is None:
             raise RuntimeError(
                 f"a copied model shares {self.name} with the original, and cannot write to it: "
                 "use evershard.torch.materialize(model) for an independent copy"
             )
-        worker = self.member._current_worker()
-        if worker is not None and not step_of(worker).has_left:
+        if self.member.is_in_job():
             raise RuntimeError(
                 f"a write to {self.name} would not be part of the job's steps: write before the worker joins, "
                 "or call assign() of the table in one worker"
             )
         discard_rows()
-        ranks = None if optimizer is None else optimizer._ranks()
+        ranks = None if optimizer is None else optimizer.table_ranks()
         if ranks is not None:
             return ranks.once(assign)
         if optimizer is None and world_size() > 1:
@@ -84,7 +82,7 @@ class TableWeight(_Weight):
         return self.member.num_embeddings is not None
 
     def read(self, ids: np.ndarray, is_tracked: bool) -> torch.Tensor:
-        self.member._before_whole_read()
+        self.member.before_whole_read()
         return self.select(ids, np.arange(len(ids)), is_tracked)
 
     def select(self, ids: np.ndarray, inverse: np.ndarray, is_tracked: bool) -> torch.Tensor:
@@ -93,13 +91,13 @@ class TableWeight(_Weight):
         if self.fits and 2 * len(ids) > self.shape[0] and int(ids[-1] - ids[0]) + 1 == len(ids):
             found.rows = read_whole(self, self.table, self.shape[0], self.max_bytes)[int(ids[0]) :][: len(ids)]
         rows = self._read(ids, is_tracked, found)
-        if self.member.padding_idx is None or self.member._stores_padding():
+        if self.member.padding_idx is None or self.member.stores_padding():
             return rows
         return rows.masked_fill(torch.from_numpy(ids.view(np.int64) == self.member.padding_idx)[:, None], 0)
 
     def write(self, ids: np.ndarray, rows: torch.Tensor) -> None:
         def assign() -> None:
-            for chunk in chunks(len(ids), self.width):
+            for chunk in upload.chunks(len(ids), self.width):
                 self.table.assign(ids[chunk], rows[chunk])
 
         self._write(assign)
@@ -123,8 +121,8 @@ class TensorWeight(_Weight):
         return self.table.shape
 
     def read(self, ids: np.ndarray, is_tracked: bool) -> torch.Tensor:
-        self.member._before_whole_read()
-        self.member._prepare()
+        self.member.before_whole_read()
+        self.member.prepare_tensors()
         return self._read(None, is_tracked).float().view(1, -1)
 
     def write(self, ids: np.ndarray, rows: torch.Tensor) -> None:

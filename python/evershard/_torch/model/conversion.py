@@ -22,16 +22,16 @@ from evershard._torch.layers import (
     Embedding,
     EmbeddingBag,
     EmbeddingGroup,
-    Lookahead,
     Rows,
     TableWeight,
     check_consistency,
+    lookahead,
     restarts,
 )
 from evershard._torch.model import plain_models
 from evershard._torch.model.opening import Dynamic, open_table
 from evershard._torch.ranks import on_first_rank
-from evershard._torch.tables import has_values, plain_path, rules, table_names
+from evershard._torch.tables import plain_path, rules, table_names, upload
 from evershard.definitions import SGD, Adagrad, Adam, Admission, Eviction, Initializer, SparseAdam
 from evershard.errors import Conflict, ModelWarning, OptimizerWarning, StateWarning
 from evershard.job import step_of
@@ -46,11 +46,11 @@ plain_models.install()
 
 
 class _Converted:
-    _is_converted = True
+    is_from_pytorch = True
     table: Any
     consistency: str
     max_staleness_ms: int | None
-    _dynamic: Any
+    dynamic_rows: Any
     #: The path, table name and seed of the conversion, and the paths of the embeddings that it excluded.
     _settings: tuple = (None,)
     _excluded: frozenset = frozenset()
@@ -182,7 +182,7 @@ def move(
             is_new = module in excluded or if_exists in ("replace", "error")
             is_new |= optimizer is not None and dtype != table_dtype_name(module.table.dtype)
             is_new |= terms != (module.consistency, module.max_staleness_ms)
-            is_new |= dynamic != module._dynamic and (optimizer is not None or dynamic is not None)
+            is_new |= dynamic != module.dynamic_rows and (optimizer is not None or dynamic is not None)
             settings = (paths[module], name_of(paths[module]), seed)
             problems[module] = _difference(module, cluster, optimizer, settings, is_new)
         settled = [module for module, problem in problems.items() if problem]
@@ -202,7 +202,7 @@ def move(
         table, is_uploaded, kind = open_table(cluster, name, modules[0], optimizer, config, seed, dtype, dynamic)
         is_generated = weight.is_meta or kind is not None
         if if_exists is None and optimizer is not None and not (is_uploaded or is_generated):
-            discarded += [] if has_values(table, weight) else [name]
+            discarded += [] if upload.has_values(table, weight) else [name]
         earlier = _converted.get((cluster, table.number))
         if earlier is None or _has_ended(getattr(earlier, "worker", None)):
             _converted[cluster, table.number] = modules[0]
@@ -218,9 +218,9 @@ def move(
             "_excluded": excluded_paths,
             "consistency": terms[0],
             "max_staleness_ms": terms[1],
-            "_dynamic": kind,
-            "_may_resume": if_exists is not None or is_generated,
-            "_begins_with": restarts.NEW_ROWS if is_uploaded or is_empty else None,
+            "dynamic_rows": kind,
+            "may_resume_rows": if_exists is not None or is_generated,
+            "rows_begin_with": restarts.NEW_ROWS if is_uploaded or is_empty else None,
         }
         opened.append((table, modules, attributes))
     if discarded:
@@ -256,9 +256,9 @@ def move(
         _take_over(modules, table, attributes, is_reader=optimizer is None)
     for module in model.modules():
         if isinstance(module, Rows):
-            module._list_handles()
+            module.list_handles()
             if module not in settled:
-                module._handle.max_bytes = max_pull_bytes
+                module.weight_handle.max_bytes = max_pull_bytes
         elif _batches_lookups(module):
             tables = [
                 (child, config) for child, config in _torchrec_tables(module) if isinstance(child, Rows)
@@ -266,12 +266,12 @@ def move(
             plan = [
                 (child, (0, feature), None) for child, config in tables for feature in config.feature_names
             ]
-            module.forward = Lookahead(module, plan)
+            module.forward = lookahead.Lookahead(module, plan)
     converted: list[Any] = [module for module in model.modules() if isinstance(module, _Converted)]
-    complete = [module for module in converted if module._dynamic is None]
+    complete = [module for module in converted if module.dynamic_rows is None]
     size = sum(4 * module.num_embeddings * module.embedding_dim for module in complete)
     for module in complete:
-        module._saves_rows = size <= module._handle.max_bytes
+        module.saves_rows = size <= module.weight_handle.max_bytes
     restarts.watch(model, converted)
     local_layers.forget_loads(model)
 
@@ -317,12 +317,12 @@ def _take_over(modules: list[Any], table: Any, attributes: dict[str, Any], is_re
         if type(module).reset_parameters not in (nn.Embedding.reset_parameters, nn.EmbeddingBag.reset_parameters):
             module._reset = type(module).reset_parameters
         module.__class__ = ConvertedEmbedding if isinstance(module, nn.Embedding) else ConvertedEmbeddingBag
-        vars(module).update(attributes, table=table, lr=None, _handle=handle, _is_reader=is_reader)
-        module._origins = () if is_reader else (secrets.randbits(62),)
-        if module._dynamic is not None and module._dynamic.unbounded:
+        vars(module).update(attributes, table=table, lr=None, weight_handle=handle, is_table_reader=is_reader)
+        module.state_origins = () if is_reader else (secrets.randbits(62),)
+        if module.dynamic_rows is not None and module.dynamic_rows.unbounded:
             module.num_embeddings = None
     # The gradient of a weight that was not uploaded is discarded with it.
-    handle.grad = grad if modules[0]._dynamic is None else None
+    handle.grad = grad if modules[0].dynamic_rows is None else None
     for optimizer in optimizers:
         local_optimizers.remove_handles(optimizer)
 

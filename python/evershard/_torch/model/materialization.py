@@ -17,18 +17,23 @@ from torch.overrides import TorchFunctionMode
 from evershard._torch.compat import private
 from evershard._torch.grad import NO_CONTEXT, Handle, materializing
 from evershard._torch.layers import (
+    TAKEN_BUFFERS,
     DenseParameters,
     Embedding,
     EmbeddingBag,
     EmbeddingGroup,
-    Lookahead,
     Rows,
     arguments_of,
     layers_of,
     lookahead,
 )
 from evershard._torch.model.mapped import MappedEmbedding, MappedEmbeddingBag
-from evershard._torch.tables import read_rows, read_tensor
+from evershard._torch.tables import upload
+
+_CLUSTER_ATTRIBUTES = (
+    "table lr consistency max_staleness_ms weight_handle table_checkpoints saves_rows dynamic_rows is_from_pytorch "
+    "lists_handles is_table_reader rows_begin_with may_resume_rows _settings _excluded _reset"
+)
 
 
 class LocalGroup(nn.Module):
@@ -70,7 +75,7 @@ def materialize(model: nn.Module) -> nn.Module:
     """
     _refuse_closures(model)
     for dense in {layer.dense for module in model.modules() for layer in layers_of(module)}:
-        dense._prepare()
+        dense.prepare_tensors()
     ids: dict[nn.Parameter, torch.Tensor] = {}
     token = materializing.set(functools.partial(_parameter, {}, ids))
     try:
@@ -80,18 +85,18 @@ def materialize(model: nn.Module) -> nn.Module:
         materializing.reset(token)
     modules: list[Any] = list(plain.modules())
     for dense in {layer.dense for module in modules for layer in layers_of(module)}:
-        for name, tensor in dense._buffers.tensors.items():
-            dense._buffers.load(name, None, dense._buffers.version, read_tensor(tensor))
+        for name, tensor in dense.shared_buffers.tensors.items():
+            dense.shared_buffers.load(name, None, dense.shared_buffers.version, upload.read_tensor(tensor))
     for module in modules:
         for layer in layers_of(module):
             layer.remove()
             for name, parameter in zip(layer.numbers, layer.handles.values()):
                 setattr(module, name, parameter)
         for name, value in list(vars(module).items()):
-            if isinstance(value, (Lookahead, DenseParameters)) or name == "_cluster_buffers":
+            if isinstance(value, (lookahead.Lookahead, DenseParameters)) or name == TAKEN_BUFFERS:
                 delattr(module, name)
         if isinstance(module, Rows):
-            _restore_embedding(module, ids.get(module._handle))
+            _restore_embedding(module, ids.get(module.weight_handle))
         elif any(parameter in ids for parameter in module.parameters(recurse=False)):
             raise ValueError(
                 f"a {type(module).__name__} has the weight of an embedding without num_embeddings, whose rows a copy "
@@ -108,17 +113,17 @@ def _parameter(made: dict[tuple, nn.Parameter], ids: dict[nn.Parameter, torch.Te
     """The ordinary parameter that replaces every reference to a handle. That of an unbounded table goes into `ids`."""
     source: Any = handle.source
     module, table = source.member, source.table
-    module._before_whole_read()
+    module.before_whole_read()
     if not source.is_table:
-        return nn.Parameter(read_tensor(table).to(handle.like), handle.requires_grad)
-    zero_row = None if module._stores_padding() or not source.is_bounded else module.padding_idx
+        return nn.Parameter(upload.read_tensor(table).to(handle.like), handle.requires_grad)
+    zero_row = None if module.stores_padding() or not source.is_bounded else module.padding_idx
     key = (table.cluster, table.number, module.num_embeddings, zero_row, handle.dtype, handle.device)
     if key not in made and not source.is_bounded:
         existing, values = _export(table)
         made[key] = nn.Parameter(values.to(handle.like), handle.requires_grad)
         ids[made[key]] = existing.to(handle.device)
     elif key not in made:
-        values = read_rows(table, module.num_embeddings).to(handle.like)
+        values = upload.read_rows(table, module.num_embeddings).to(handle.like)
         if zero_row is not None:
             values[zero_row] = 0
         made[key] = nn.Parameter(values, handle.requires_grad)
@@ -139,10 +144,8 @@ def _restore_embedding(module: Any, ids: torch.Tensor | None) -> None:
             f"the module of table {module.table.name!r} has a custom forward, so PyTorch has no equivalent: read its "
             "rows with table.export()"
         )
-    weight = module._handle
-    own: tuple = ("table", "lr", "_handle", "_checkpoints", "_saves_rows", "_settings", "_excluded", "_reset")
-    own += ("_dynamic", "consistency", "max_staleness_ms")
-    for name in (*own, "_is_converted", "_is_listed", "_is_reader", "_begins_with", "_may_resume", *NO_CONTEXT):
+    weight = module.weight_handle
+    for name in (*NO_CONTEXT, *_CLUSTER_ATTRIBUTES.split()):
         vars(module).pop(name, None)
     if ids is None:
         module.__class__ = nn.Embedding if isinstance(module, Embedding) else nn.EmbeddingBag

@@ -11,7 +11,7 @@ from torch import nn
 
 from evershard._torch.grad import local_optimizers
 from evershard._torch.layers import Embedding
-from evershard._torch.tables import has_row, rules, upload_rows
+from evershard._torch.tables import rules, upload
 from evershard.definitions import Constant, Normal, Uniform
 from evershard.errors import Conflict, OptimizerWarning
 from evershard.hashing import hash_ids
@@ -57,7 +57,7 @@ def open_table(
         table = Embedding(None, dim, table=name, cluster=cluster).table
         is_generated = dynamic is None and bool(table.pull([-1]).any())
         # Only a dynamic table lacks this row, and a reader must not add it.
-        if is_generated and module.padding_idx is not None and not has_row(table, module.padding_idx):
+        if is_generated and module.padding_idx is not None and not upload.has_row(table, module.padding_idx):
             dynamic = Dynamic()
         if dynamic is not None:
             return Opened(table, False, dynamic)
@@ -88,10 +88,10 @@ def open_table(
                 ) from None
     if is_generated:
         if module.padding_idx is not None:
-            upload_rows(table, torch.zeros(1, dim, device="cpu"), module.padding_idx)
+            upload.upload_rows(table, torch.zeros(1, dim, device="cpu"), module.padding_idx)
     elif optimizer is not None and not weight.is_meta:
-        is_uploaded = upload_rows(table, weight, finish=lambda: _carry_state(table, module.weight))
-    elif not has_row(table, rows - 1):
+        is_uploaded = upload.upload_rows(table, weight, finish=lambda: _carry_state(table, module.weight))
+    elif not upload.has_row(table, rows - 1):
         raise Conflict(
             f"table {name!r} lacks some of its {rows} rows: convert the model with the weights first, or pass the "
             "admission=, eviction= or unbounded= that the table was converted with"

@@ -17,12 +17,12 @@ import torch.distributed as dist
 from torch import nn
 
 from evershard import ctl
-from evershard._torch.layers import LOADED_ROWS, assign, members_of
+from evershard._torch.grad import ShardedRanks, TableOptimizer
+from evershard._torch.layers import assign, members_of, restarts
 from evershard._torch.model.pruning import Pruner
 from evershard._torch.ranks import load_once, world_size
-from evershard._torch.tables import copy_table, former_name, read_rows, read_tensor, rule_of
+from evershard._torch.tables import copy_table, former_name, rules, upload
 from evershard.errors import Conflict, EvershardError, InvalidArgument, StateWarning
-from evershard.job import step_of
 from evershard.tensor import Tensor
 
 
@@ -40,7 +40,7 @@ def include_tables(
             server-side checkpoint is gone, a later save deletes that checkpoint.
     """
     members = members_of(model)
-    clusters = {table.cluster for member in members for table, _ in member._weights()}
+    clusters = {table.cluster for member in members for table, _ in member.cluster_weights()}
     if len(clusters) > 1:
         raise ValueError("the model's tables belong to several clusters: call include_tables() for each part")
     url = str(url) if "://" in str(url) else Path(url).absolute().as_uri()
@@ -49,7 +49,7 @@ def include_tables(
         raise ValueError("prune_with= needs url to be a directory of its own, which may be inside prune_with")
     checkpoints = TableCheckpoints(clusters.pop(), members, url, directory)
     for member in members:
-        member._checkpoints = checkpoints
+        member.table_checkpoints = checkpoints
     return checkpoints
 
 
@@ -83,10 +83,10 @@ class TableCheckpoints:
         self._name = "" if self._name in deleted else self._name
         return deleted
 
-    def save(self, user: Any, optimizer: Any) -> str:
+    def save(self, user: Any, optimizer: TableOptimizer | None) -> str:
         """The name of a checkpoint of the current tables. The parts of one framework checkpoint share it."""
         self.refuse_jobs()
-        ranks = None if optimizer is None else optimizer._ranks()
+        ranks = None if optimizer is None else optimizer.table_ranks()
         progress = (self._count(), 0 if ranks is None else ranks.stamp)
         if not self._name or id(user) in self._users or progress != self._made_at:
             # Ranks save without a collective, since some frameworks save on one rank and others on all.
@@ -109,12 +109,12 @@ class TableCheckpoints:
                 self._equals.setdefault(table.name, {})[self._name] = set(map(id, self._members))
         return self._name
 
-    def _reference(self, name: str, table: Any) -> dict[str, Any]:
+    def reference(self, name: str, table: Any) -> dict[str, Any]:
         """What a state records of a table in the checkpoint `name`, so that another model can load it too."""
         place = {"checkpoint": name, "namespace": self._cluster.namespace, "path": urlsplit(self.url).path}
         return {**place, "table": table.name, "initializer": _initializer_of(table)}
 
-    def restore(self, references: dict[str, dict[str, Any]], user: Any, optimizer: Any) -> None:
+    def restore(self, references: dict[str, dict[str, Any]], user: Any, optimizer: TableOptimizer | None) -> None:
         """Restores tables with their optimizer state. If the optimizer asks, small ones keep their weights.
 
         Args:
@@ -130,8 +130,8 @@ class TableCheckpoints:
 
         def run(is_alone: bool) -> None:
             # A restore replaces the tables, and only ranks that have not pushed follow it.
-            in_place = is_alone and optimizer is not None and optimizer._distributed == "sharded"
-            in_place = in_place and bool(optimizer._ranks().stamp)
+            ranks = optimizer.table_ranks() if is_alone and optimizer is not None else None
+            in_place = isinstance(ranks, ShardedRanks) and bool(ranks.stamp)
             with self.writing(()):
                 stale = set(filter(is_stale, names))
                 kept = self._small_weights(stale) if user is optimizer else {}
@@ -143,7 +143,7 @@ class TableCheckpoints:
                 self._equals = {table: entry for table, entry in self._equals.items() if table not in kept}
                 self._unasked = self._unasked | (stale - kept.keys()) if user is optimizer else self._unasked - names
 
-        device = self._members[0]._weights()[0][1].like.device
+        device = self._members[0].cluster_weights()[0][1].like.device
         # Before the first step, each rank that saves makes a checkpoint of its own.
         is_own = name == self._name and not self._made_at[1]
         load_once(run, optimizer, device, f"{user is optimizer} {min(names)}", name, is_own)
@@ -173,8 +173,7 @@ class TableCheckpoints:
 
     def refuse_jobs(self) -> None:
         """Raises if the model trains in a job."""
-        workers = (member._current_worker() for member in self._members)
-        if any(worker is not None and not step_of(worker).has_left for worker in workers):
+        if any(member.is_in_job() for member in self._members):
             raise ValueError(
                 "include_tables() is not for the workers of a job, whose clocks must be saved with the rows: "
                 "use cluster.checkpoint() or cluster.job(checkpoints=...), and cluster.restore()"
@@ -195,13 +194,13 @@ class TableCheckpoints:
                 raise
         self._reopen()
         for member in self._members:
-            is_loaded = member._start is not None and member._begins_with == LOADED_ROWS
-            if is_loaded and any(table.name in tables for table, _ in member._weights()):
-                member._start.record([member])
+            is_loaded = member.start_check is not None and member.rows_begin_with == restarts.LOADED_ROWS
+            if is_loaded and any(table.name in tables for table, _ in member.cluster_weights()):
+                member.start_check.record([member])
         for table in (table for table in self._tables() if table.name in tables):
             # The checkpoint has the definition of its time, which a scheduler may have changed.
-            if rule_of(table) is not None:
-                self._cluster._set_optimizer(table, rule_of(table))
+            if rules.rule_of(table) is not None:
+                self._cluster._set_optimizer(table, rules.rule_of(table))
             if table.name in kept:
                 assign(table, kept[table.name])
 
@@ -212,7 +211,7 @@ class TableCheckpoints:
         if same:
             other = None if namespace == self._cluster.namespace else namespace
             self._cluster.restore(url, name, tables=same, from_namespace=other)
-        weights = {table.name: (table, member) for member in self._members for table, _ in member._weights()}
+        weights = {table.name: (table, member) for member in self._members for table, _ in member.cluster_weights()}
         for key in sorted(tables.keys() - set(same)):
             (table, member), source = weights[key], sources[key]
             copy_table(url, name, namespace, source, table)
@@ -234,19 +233,19 @@ class TableCheckpoints:
     def _small_weights(self, names: set[str]) -> dict[str, Any]:
         weights = {}
         for member in self._members:
-            for table in (table for table, _ in member._weights() if table.name in names):
+            for table in (table for table, _ in member.cluster_weights() if table.name in names):
                 if isinstance(table, Tensor):
-                    weights[table.name] = read_tensor(table)
-                elif member._saves_rows:
-                    weights[table.name] = read_rows(table, member.num_embeddings)
+                    weights[table.name] = upload.read_tensor(table)
+                elif member.saves_rows:
+                    weights[table.name] = upload.read_rows(table, member.num_embeddings)
         return weights
 
     def _reopen(self) -> None:
         for member in self._members:
-            member._reopen_all()
+            member.reopen_tables()
 
     def _tables(self) -> list[Any]:
-        return list({table.name: table for member in self._members for table, _ in member._weights()}.values())
+        return list({table.name: table for member in self._members for table, _ in member.cluster_weights()}.values())
 
     def _count(self) -> int:
         return int(self._cluster.stats()["messages_acked"])

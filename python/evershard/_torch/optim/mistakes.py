@@ -12,10 +12,10 @@ import torch
 from torch import nn
 
 from evershard._step.hooks import Hook, Slot
-from evershard._torch.grad import Remote, SparseRows
-from evershard._torch.layers import NEW_ROWS, find_members
+from evershard._torch.grad import Member, Remote, SparseRows
+from evershard._torch.layers import find_members, restarts
 from evershard._torch.optim import schedulers
-from evershard._torch.optim.optimizer import Optimizer
+from evershard._torch.optim.optimizer import Optimizer, current_optimizers
 from evershard._torch.ranks import world_size
 from evershard.errors import LoopWarning, StateWarning
 from evershard.job import Worker, step_of
@@ -44,12 +44,12 @@ class Checks(Hook):
         modules = [one for one in objects if isinstance(one, nn.Module)]
         self.parameters = {one for module in modules for one in module.parameters() if not isinstance(one, Remote)}
         members = [member for module in modules for member in find_members(module)]
-        members += [member for one in objects if isinstance(one, Optimizer) for member in one._members]
+        members += [member for one in objects if isinstance(one, Optimizer) for member in one.table_members]
         self._members = list(dict.fromkeys(members))
         self._optimizers: list[Optimizer] = []
         self._find_optimizers()
         #: The schedulers that existed before the load, and so should have their state.
-        self._schedulers = {one: weakref.WeakSet(one._schedulers()) for one in self._optimizers}
+        self._schedulers = {one: weakref.WeakSet(one.attached_schedulers()) for one in self._optimizers}
         self._steps_at_start = {one: one._history["steps"] for one in self._optimizers}
         self._recent: dict[Optimizer, list[int]] = {}
         #: The optimizers that had gradients at the last tick, and those that have added to such gradients.
@@ -59,9 +59,9 @@ class Checks(Hook):
         self._warned: set[str] = set()
 
     def check_tables(self) -> None:
-        trained = [one for one in self._members if any(handle.is_trained for _, handle in one._weights())]
+        trained = [one for one in self._members if any(handle.is_trained for _, handle in one.cluster_weights())]
         if self._step.first_clock and trained and all(map(_is_new, trained)):
-            names = sorted({table.name for one in trained for table, _ in one._weights()})
+            names = sorted({table.name for one in trained for table, _ in one.cluster_weights()})
             self._warn(
                 f"job {self._job!r} continues at clock {self._step.first_clock} with its trained local state, but the "
                 f"tables {names} are new: keep their name and pass if_exists='resume', or start a job of another name",
@@ -92,7 +92,7 @@ class Checks(Hook):
         """Precedes the gradients of a backward pass, and their push."""
         if optimizer in self._had_gradients:
             self._had_gradients.remove(optimizer)
-            if any(_is_unapplied(weight.handle) for weight in optimizer._weights):
+            if any(_is_unapplied(weight.handle) for weight in optimizer.table_weights):
                 self._carries.add(optimizer)
 
     def after_zero_grad(self, optimizer: Optimizer) -> None:
@@ -138,7 +138,7 @@ class Checks(Hook):
         if self._ticks & (self._ticks - 1) == 0:
             self._find_optimizers()
             self._check_objects()
-        self._had_gradients = {one for one in self._optimizers if one._has_gradients}
+        self._had_gradients = {one for one in self._optimizers if one.has_unpushed_gradients}
 
     def before_leave(self) -> None:
         if self._step.needs_tick and not self._step.is_summed:
@@ -153,9 +153,8 @@ class Checks(Hook):
                 optimizer._checks = None
 
     def _find_optimizers(self) -> None:
-        found = [*(member._optimizer for member in self._members), *self._step.holders]
-        current = (one for one in found if isinstance(one, Optimizer) and one._members[0]._optimizer is one)
-        self._optimizers = list(dict.fromkeys(current))
+        found = [*(member.table_optimizer for member in self._members), *self._step.holders]
+        self._optimizers = current_optimizers(found)
         for optimizer in self._optimizers:
             optimizer._checks = self
 
@@ -197,14 +196,14 @@ def _is_transparent(one: Any) -> bool:
     return hasattr(one, "last_epoch") or type(one).__module__.startswith(("torch", "evershard"))
 
 
-def _is_new(member: Any) -> bool:
+def _is_new(member: Member) -> bool:
     """A table with rules can be empty although it was trained."""
-    rules = getattr(member, "_dynamic", None)
-    return member._begins_with == NEW_ROWS and not (rules and (rules.admission or rules.eviction))
+    rules = getattr(member, "dynamic_rows", None)
+    return member.rows_begin_with == restarts.NEW_ROWS and not (rules and (rules.admission or rules.eviction))
 
 
 def _is_unapplied(handle: Any) -> bool:
-    gradient = handle._gradient
+    gradient = handle.stored_gradient
     if gradient is None or handle.is_applied:
         return False
     return bool((gradient.values if isinstance(gradient, SparseRows) else gradient).any())
@@ -213,8 +212,8 @@ def _is_unapplied(handle: Any) -> bool:
 def _ids_of(optimizer: Optimizer) -> tuple[int, int]:
     """A checksum of the step's ids, and their number."""
     checksum = count = 0
-    for weight in optimizer._weights:
-        gradient = weight.handle._gradient
+    for weight in optimizer.table_weights:
+        gradient = weight.handle.stored_gradient
         if isinstance(gradient, SparseRows):
             checksum, count = zlib.crc32(gradient.ids.tobytes(), checksum), count + len(gradient.ids)
     return checksum, count

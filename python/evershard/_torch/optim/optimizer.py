@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import secrets
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any, Literal
 
@@ -16,7 +16,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from evershard._torch.compat import private
 from evershard._torch.compat.private import eager
-from evershard._torch.grad import Handle, Request, ShardedRanks, StepGuard, local_optimizers, send, summary
+from evershard._torch.grad import Handle, Member, Request, ShardedRanks, StepGuard, local_optimizers, send, summary
 from evershard._torch.layers import members_of
 from evershard._torch.optim import kept_state, optimizer_state, schedulers
 from evershard._torch.optim.rebuilding import accepts_parameters
@@ -94,25 +94,25 @@ class Optimizer(torch.optim.Optimizer):
             raise TypeError(f"Optimizer takes the model itself, not a {type(model).__name__}")
         if isinstance(distributed, str) and distributed != "sharded":
             raise ValueError(f"distributed must be True, False or 'sharded', not {distributed!r}")
-        self._members = members_of(model)
-        self._by_name = _weights_of(self._members)
-        self._weights = list(self._by_name.values())
-        self._cluster = self._weights[0].table.cluster
-        self._ddp = next((m for m in model.modules() if isinstance(m, DistributedDataParallel)), None)
+        self.table_members = members_of(model)
+        self._by_name = _weights_of(self.table_members)
+        self.table_weights = list(self._by_name.values())
+        self._cluster = self.table_weights[0].table.cluster
+        self.ddp_wrapper = next((m for m in model.modules() if isinstance(m, DistributedDataParallel)), None)
         self._distributed, self._is_averaged = distributed, True
-        self._last_step: tuple | None = None
+        self.last_job_step: tuple | None = None
         self._collectives: Ranks | None = None
         #: Whether a backward pass has run since the last ``step()`` or ``zero_grad()``.
-        self._has_gradients = False
+        self.has_unpushed_gradients = False
         #: For mistakes.py: its checks, and what `resume` keeps for them.
         self._checks: Any = None
         self._history: dict[str, Any] = {"steps": 0, "opening": [], "schedulers": []}
         self._local_rates = _rates_of(local)
         #: Changes with each push, so that a loaded state shows whether the tables have moved on.
-        earlier = self._members[0]._optimizer
-        self._stamp: int = secrets.randbits(62) if earlier is None else earlier._stamp
+        earlier = self.table_members[0].table_optimizer
+        self.push_stamp: int = secrets.randbits(62) if earlier is None else earlier.push_stamp
         by_rate: dict[float | None, list[_Weight]] = {}
-        for weight in self._weights:
+        for weight in self.table_weights:
             by_rate.setdefault(weight.table_lr if weight.module_lr is None else weight.module_lr, []).append(weight)
         groups = [_group_of(rate, weights, local) for rate, weights in by_rate.items()]
         self._local, self._own_groups = None, len(groups)
@@ -122,9 +122,9 @@ class Optimizer(torch.optim.Optimizer):
         self.defaults = {k: v for k, v in (groups[0] if local is None else local.defaults).items() if k != "params"}
         if local is not None:
             self._warn_of_groups_without_effect(local)
-        for member in self._members:
-            member._optimizer = self
-            member._list_handles()
+        for member in self.table_members:
+            member.table_optimizer = self
+            member.list_handles()
         if worker is not None:
             self.worker = worker
 
@@ -153,26 +153,26 @@ class Optimizer(torch.optim.Optimizer):
     @property
     def worker(self) -> Any:
         """The worker of the model's modules and groups. Assign a new one after joining a job again."""
-        workers = {member._current_worker() for member in self._members} - {None}
+        workers = {member.effective_worker() for member in self.table_members} - {None}
         if len(workers) > 1:
             raise ValueError("the model's modules have different workers: assign one to Optimizer.worker")
         return next(iter(workers), None)
 
     @worker.setter
     def worker(self, worker: Any) -> None:
-        is_rejoining = any(member.worker not in (None, worker) for member in self._members)
-        for member in self._members:
-            for owner in (member, *member._groups):
+        is_rejoining = any(member.worker not in (None, worker) for member in self.table_members)
+        for member in self.table_members:
+            for owner in (member, *member.member_of):
                 owner.worker = worker
         if worker is not None:
             step_of(worker).holders.add(self)
             if self._distributed == "sharded" and step_of(worker).is_summed:
                 StepGuard.of(worker)
         # The new worker repeats the unfinished step.
-        for weight in self._weights:
+        for weight in self.table_weights:
             weight.handle.grad = None
         if is_rejoining:
-            self._has_gradients, self._last_step = False, None
+            self.has_unpushed_gradients, self.last_job_step = False, None
             if self._local is not None:
                 self._local.zero_grad(set_to_none=True)
 
@@ -188,10 +188,10 @@ class Optimizer(torch.optim.Optimizer):
     def zero_grad(self, set_to_none: bool = _SETS_TO_NONE) -> None:
         """As in PyTorch."""
         # PyTorch would first build each table's `.grad`.
-        for weight in self._weights if set_to_none else ():
+        for weight in self.table_weights if set_to_none else ():
             weight.handle.set_gradient(None)
         super().zero_grad(set_to_none)
-        self._has_gradients = False
+        self.has_unpushed_gradients = False
         if self._checks is not None:
             self._checks.after_zero_grad(self)
 
@@ -214,7 +214,7 @@ class Optimizer(torch.optim.Optimizer):
         for hook in before:
             state_dict = hook(self, dict(state_dict)) or state_dict
         optimizer_state.load(self, state_dict)
-        for weight in self._weights:
+        for weight in self.table_weights:
             weight.handle.trainer = None
         for hook in after:
             hook(self)
@@ -222,7 +222,7 @@ class Optimizer(torch.optim.Optimizer):
     def _warn_of_groups_without_effect(self, local: torch.optim.Optimizer) -> None:
         for group, parameters in zip(local.param_groups, local_optimizers.plain_groups(local)):
             special = {key: group[key] for key, value in local.defaults.items() if group.get(key, value) != value}
-            for weight in self._weights:
+            for weight in self.table_weights:
                 known = {"lr": weight.table_lr, **weight.options}
                 ignored = {key: value for key, value in special.items() if key in known and known[key] != value}
                 if ignored and any(weight.handle is one for one in parameters):
@@ -241,7 +241,7 @@ class Optimizer(torch.optim.Optimizer):
         groups = zip(local_optimizers.plain_groups(local), before, self._local_rates)
         scheduled = {id(one) for parameters, old, new in groups if old != new for one in parameters}
         rates = {id(handle): group.get("lr") for group in self.param_groups for handle in group["params"]}
-        for weight in self._weights:
+        for weight in self.table_weights:
             is_constant = rates[id(weight.handle)] in (weight.table_lr, weight.module_lr)
             is_constant &= getattr(rules.rule_of(weight.table), "schedule", None) is None
             if id(weight.handle) in scheduled and weight.handle.is_trained and is_constant:
@@ -252,29 +252,29 @@ class Optimizer(torch.optim.Optimizer):
                     key="local scheduler",
                 )
 
-    def _schedulers(self) -> list[Any]:
+    def attached_schedulers(self) -> list[Any]:
         return schedulers.of(self) + ([] if self._local is None else schedulers.of(self._local))
 
-    def _has_stepped(self) -> bool:
+    def awaits_tick(self) -> bool:
         """Whether a synchronous job has a step of this optimizer that only the next tick applies."""
-        return self._last_step is not None and id(self) in step_of(self._last_step[0]).stepped
+        return self.last_job_step is not None and id(self) in step_of(self.last_job_step[0]).stepped
 
-    def _warn_of_early_read(self) -> None:
+    def warn_of_early_read(self) -> None:
         """Precedes a read of whole weights."""
         self._cluster._deferred.run_due()
-        if self._has_stepped():
+        if self.awaits_tick():
             self._cluster._catalog.warn_once(
                 "weights were read after step() and before the job's step ended, so their rows lack this step while "
                 "the local parameters have it: read them after worker.tick(), or in a function of Run.after_step()",
                 LoopWarning,
             )
 
-    def _before_gradients(self) -> None:
-        self._has_gradients = True
+    def before_table_gradients(self) -> None:
+        self.has_unpushed_gradients = True
         if self._checks is not None:
             self._checks.before_gradients(self)
 
-    def _accumulate(self, request: Request, ids: np.ndarray | None, rows: Any, counts: Counts) -> None:
+    def add_table_gradient(self, request: Request, ids: np.ndarray | None, rows: Any, counts: Counts) -> None:
         weight = self._by_name[request.table.name]
         if request.lr != weight.module_lr:
             raise ValueError(
@@ -284,13 +284,13 @@ class Optimizer(torch.optim.Optimizer):
         if counts:
             weight.handle.add_counts(counts)
 
-    def _ranks(self) -> Ranks | None:
+    def table_ranks(self) -> Ranks | None:
         if not (self._distributed and world_size()):
             return None
-        group = dist.group.WORLD if self._ddp is None else self._ddp.process_group
+        group = dist.group.WORLD if self.ddp_wrapper is None else self.ddp_wrapper.process_group
         if self._collectives is None or self._collectives.group is not group:
             kind = ShardedRanks if self._distributed == "sharded" else Ranks
-            self._collectives = kind(group, self._weights, self._weights[0].handle.like.device)
+            self._collectives = kind(group, self.table_weights, self.table_weights[0].handle.like.device)
             if kind is Ranks and dist.get_world_size(group) > _UNSHARDED_RANKS_MAX:
                 self._cluster._catalog.warn_once(
                     f"each of the {dist.get_world_size(group)} ranks sums the table gradients of all ranks, so a step "
@@ -301,8 +301,8 @@ class Optimizer(torch.optim.Optimizer):
 
     def _extend_join(self, ddp: DistributedDataParallel, hook: Any) -> None:
         """Makes a rank that has run out of data take part in the others' averaging, as DDP's hook does."""
-        self._ddp = ddp
-        ranks = self._ranks()
+        self.ddp_wrapper = ddp
+        ranks = self.table_ranks()
         if ranks is None:
             return
         if self.worker is not None:
@@ -321,8 +321,8 @@ class Optimizer(torch.optim.Optimizer):
 
         hook.main_hook, hook.post_hook = shadow, end
 
-    def _check_leased_step(self) -> None:
-        handles = [weight.handle for weight in self._weights]
+    def check_leased_step(self) -> None:
+        handles = [weight.handle for weight in self.table_weights]
         if any(not one.is_applied and one.grad is not None and one.grad.any() for one in handles):
             grads = [one.grad for group in self.param_groups for one in group["params"] if one.grad is not None]
             # After an overflow, GradScaler skips step() on purpose.
@@ -332,11 +332,11 @@ class Optimizer(torch.optim.Optimizer):
                     "them; micro_batches= gives a step several batches"
                 )
 
-    def _after_backward(self) -> None:
-        ranks = self._ranks()
+    def after_table_gradients(self) -> None:
+        ranks = self.table_ranks()
         if ranks is not None:
             # Skipped only if both the forward and the backward pass ran under no_sync().
-            ddp = self._ddp
+            ddp = self.ddp_wrapper
             self._is_averaged = (
                 ddp is None or ddp.require_forward_param_sync or ddp.require_backward_grad_sync
             )
@@ -347,13 +347,13 @@ class Optimizer(torch.optim.Optimizer):
 
     @eager
     def _push(self) -> None:
-        if any(member._optimizer is not self for member in self._members):
+        if any(member.table_optimizer is not self for member in self.table_members):
             raise RuntimeError("a newer Optimizer has taken over modules of this one: step the newer one")
         if not self._is_averaged:
             raise RuntimeError("the last backward pass ran under no_sync(): run one outside it before step()")
-        worker, ranks = self.worker, self._ranks()
+        worker, ranks = self.worker, self.table_ranks()
         step = (worker, step_of(worker).open_clock) if worker is not None and step_of(worker).is_summed else None
-        if step is not None and step == self._last_step:
+        if step is not None and step == self.last_job_step:
             raise RuntimeError(
                 "a synchronous job applies one update per tick: call worker.tick() after step(), or in a Run, call "
                 "step() at most once per batch of run.batches()"
@@ -362,11 +362,11 @@ class Optimizer(torch.optim.Optimizer):
             self._checks.before_push(self, worker)
         if self._local is not None and _rates_of(self._local) != self._local_rates:
             self._warn_of_local_scheduler(self._local)
-        for checkpoints in {member._checkpoints for member in self._members} - {None}:
+        for checkpoints in {one.table_checkpoints for one in self.table_members if one.table_checkpoints}:
             checkpoints.warn_unasked()
         if ranks is None:
             self._send(worker, 1)
-            self._stamp += 1
+            self.push_stamp += 1
         else:
             # Each row of the mean is pushed by one rank, and the job must not divide it again.
             factor = worker.job.workers if worker is not None and step_of(worker).is_mean else 1
@@ -374,25 +374,25 @@ class Optimizer(torch.optim.Optimizer):
                 self._send_share(ranks, worker, factor)
             else:
                 ranks.once(lambda: self._send(worker, factor))
-            self._stamp = ranks.stamp
+            self.push_stamp = ranks.stamp
             # The ranks train as one, so each may load what another has saved.
-            for member in self._members:
-                if len(member._origins) == 1:
-                    member._origins += (ranks.stamp,)
-        self._last_step, self._has_gradients = step, False
+            for member in self.table_members:
+                if len(member.state_origins) == 1:
+                    member.state_origins += (ranks.stamp,)
+        self.last_job_step, self.has_unpushed_gradients = step, False
         if step is not None:
             step_of(worker).stepped.add(id(self))
         trained, no_lookups = [], Occurrences()
-        for weight in self._weights:
+        for weight in self.table_weights:
             handle = weight.handle
             handle.is_applied, handle.occurrences = True, no_lookups
-            if handle._gradient is not None and not handle._is_blank:
+            if handle.stored_gradient is not None and not handle.is_blank:
                 follows_clock = worker is not None and rules.counts_steps(weight.table)
                 handle.steps = (step_of(worker).open_clock if follows_clock else handle.steps) + 1
                 trained.append(weight)
         kept_state.record_step(self, trained, worker)
-        for member in self._members:
-            member._after_push(worker)
+        for member in self.table_members:
+            member.after_table_push(worker)
         if self._checks is not None:
             self._history["steps"] += 1
             self._checks.after_push(self)
@@ -431,7 +431,7 @@ class Optimizer(torch.optim.Optimizer):
         items, changed = [], []
         # Most weights share their group and options.
         changes_of: dict[tuple, dict[str, Any]] = {}
-        for weight in self._weights:
+        for weight in self.table_weights:
             handle = weight.handle
             table, group, rate = handle.source.table, groups[id(handle)], None
             rule, is_scheduled = catalog.get(table.name).optimizer, table.name in catalog.scheduled
@@ -493,6 +493,12 @@ class Optimizer(torch.optim.Optimizer):
             list(pool.map(publish, *zip(*changed)))
 
 
+def current_optimizers(objects: Iterable[object]) -> list[Optimizer]:
+    """The optimizers among them that no newer one has replaced, in the same order on all ranks."""
+    found = {one: one.table_members[0].table_optimizer for one in objects if isinstance(one, Optimizer)}
+    return sorted((one for one in found if found[one] is one), key=lambda one: one.table_weights[0].table.name)
+
+
 def _rates_of(local: Any) -> list[Any]:
     """Reading a rate that is a tensor would wait for its device."""
     rates = () if local is None else (group.get("lr") for group in local.param_groups)
@@ -514,11 +520,11 @@ def _group_of(rate: float | None, weights: list[_Weight], local: Any) -> _Group:
     return group
 
 
-def _weights_of(members: list[Any]) -> dict[str, _Weight]:
+def _weights_of(members: list[Member]) -> dict[str, _Weight]:
     weights: dict[str, _Weight] = {}
     shared: dict[tuple, dict[str, Any]] = {}
     for member in members:
-        for table, handle in member._weights():
+        for table, handle in member.cluster_weights():
             rule = rules.rule_of(table)
             options = rules.options_of(rule)
             options = shared.setdefault(tuple(options.items()), options)

@@ -26,13 +26,14 @@ def save(optimizer: Any, saved: dict[str, Any]) -> dict[str, Any]:
     keys = [key for group in saved["param_groups"][: optimizer._own_groups] for key in group["params"]]
     if state.local_only.get():
         saved["state"].update({key: {"step": handle.steps} for key, handle in zip(keys, _handles(optimizer))})
-        counts = [(type(one).__name__, getattr(one, "last_epoch", 0)) for one in optimizer._schedulers()]
+        counts = [(type(one).__name__, getattr(one, "last_epoch", 0)) for one in optimizer.attached_schedulers()]
         return {**saved, "history": {**optimizer._history, "schedulers": sorted(set(counts))}}
     names = {one: one.save(optimizer, optimizer) for one in _stateful(optimizer) if one is not None}
     for key, handle in zip(keys, _handles(optimizer)):
-        record, checkpoints = {"stamp": optimizer._stamp, "checkpoint": None}, handle.source.member._checkpoints
+        record = {"stamp": optimizer.push_stamp, "checkpoint": None}
+        checkpoints = handle.source.member.table_checkpoints
         if checkpoints in names:
-            record.update(checkpoints._reference(names[checkpoints], handle.source.table))
+            record.update(checkpoints.reference(names[checkpoints], handle.source.table))
         saved["state"][key] = {"table": state.encode(record, state.size_of(record, 96))}
         if rules.counts_steps(handle.source.table):
             saved["state"][key]["step"] = torch.tensor(handle.steps, device="cpu")
@@ -67,8 +68,8 @@ def load(optimizer: Any, saved: dict[str, Any]) -> None:
         load_once(import_all, optimizer, first.like.device, f"plain {first.source.table.name}", steps)
     records = {h: state.decode(entry["table"]) for h, entry in by_handle.items() if entry.get("table") is not None}
     # Frameworks load a state straight back, which resumes nothing.
-    is_own = any(record["stamp"] == optimizer._stamp for record in records.values())
-    with restarts.loading([] if is_own else optimizer._members):
+    is_own = any(record["stamp"] == optimizer.push_stamp for record in records.values())
+    with restarts.loading([] if is_own else optimizer.table_members):
         _restore(optimizer, by_handle, records, plain)
 
 
@@ -79,7 +80,7 @@ def _restore(optimizer: Any, by_handle: dict[Any, dict], records: dict[Any, dict
         if checkpoints is not None and record.get("checkpoint"):
             checkpoints.restore({h.source.table.name: records.get(h, {}) for h in handles}, optimizer, optimizer)
         elif record:
-            _warn_unless(record["stamp"] == optimizer._stamp or optimizer.worker is not None)
+            _warn_unless(record["stamp"] == optimizer.push_stamp or optimizer.worker is not None)
         elif entry is None:
             _warn_unless(all(handle.has_carried_state for handle in handles))
         else:
@@ -120,7 +121,7 @@ def _stateful(optimizer: Any) -> dict[Any, list[Any]]:
     found: dict[Any, list[Any]] = {}
     for handle in _handles(optimizer):
         if rules.has_state(handle.source.table):
-            found.setdefault(handle.source.member._checkpoints, []).append(handle)
+            found.setdefault(handle.source.member.table_checkpoints, []).append(handle)
     return found
 
 

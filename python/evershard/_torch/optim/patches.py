@@ -74,7 +74,7 @@ def _add_local_parameters(original: Any, self: Any, param_group: Any) -> None:
 
 
 def _load_plain_state(original: Any, self: Any, state_dict: Any) -> None:
-    if "_plain_groups" not in vars(self):
+    if not local_optimizers.had_handles(self):
         return original(self, state_dict)
     state_dict, tables = local_optimizers.split_plain(self, state_dict)
     for handle, (_, state) in tables.items():
@@ -107,7 +107,7 @@ def _requires_grad_with_handles(original: Any, self: Any, requires_grad: bool = 
     # Without convert() or an Optimizer, handles are not among the parameters that PyTorch visits.
     for module in self.modules():
         if isinstance(module, Rows):
-            module._handle.requires_grad_(requires_grad)
+            module.weight_handle.requires_grad_(requires_grad)
         for layer in layers_of(module):
             for handle in layer.handles.values():
                 handle.requires_grad_(requires_grad)
@@ -147,7 +147,7 @@ def _expect_dense_handles(original: Any, self: Any) -> Any:
 
 def _join_with_tables(original: Any, self: Any, **kwargs: Any) -> Any:
     hook = original(self, **kwargs)
-    optimizers = {member._optimizer for member in find_members(self)} - {None}
-    for optimizer in sorted(optimizers, key=lambda optimizer: optimizer._weights[0].table.name):
+    optimizers = {one for member in find_members(self) if isinstance(one := member.table_optimizer, Optimizer)}
+    for optimizer in sorted(optimizers, key=lambda optimizer: optimizer.table_weights[0].table.name):
         optimizer._extend_join(self, hook)
     return hook

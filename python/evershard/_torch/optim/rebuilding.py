@@ -10,7 +10,7 @@ from typing import Any
 
 import torch
 
-from evershard._torch.grad import Handle, plain_groups
+from evershard._torch.grad import Handle, local_optimizers
 
 _NOT_OPTIONS = ("params", "param_names", "initial_lr")
 _ADVICE = (
@@ -39,7 +39,7 @@ def accepts_parameters(init: Callable[..., None]) -> Callable[..., None]:
 
 
 def _earlier(parameters: list[Any], options: dict[str, Any]) -> Any:
-    found = {one.source.member._optimizer for one in parameters if isinstance(one, Handle)}
+    found = {one.source.member.table_optimizer for one in parameters if isinstance(one, Handle)}
     earlier = found.pop() if len(found) == 1 else None
     if earlier is None or earlier._model() is None:
         raise TypeError(_ADVICE.format("these parameters do not belong to one Optimizer"))
@@ -62,5 +62,6 @@ def _options(group: dict[str, Any]) -> dict[str, Any]:
 def _restarted(local: Any) -> torch.optim.Optimizer:
     """An optimizer of the same class, groups and options, without state."""
     accepted = inspect.signature(type(local)).parameters
-    groups = [{**_options(group), "params": list(some)} for group, some in zip(local.param_groups, plain_groups(local))]
+    given = local_optimizers.plain_groups(local)
+    groups = [{**_options(group), "params": list(some)} for group, some in zip(local.param_groups, given)]
     return type(local)(groups, **{key: value for key, value in _options(groups[0]).items() if key in accepted})

@@ -10,7 +10,7 @@ import contextlib
 import os
 import threading
 from collections.abc import Callable, Sequence
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, Protocol
 
 import numpy as np
 import torch
@@ -21,7 +21,7 @@ from evershard._torch.device import Distinct, find_distinct, gather
 from evershard._torch.pull.methods import Methods
 from evershard._torch.pull.prediction import Key, Plan, Prediction, ids_in, key_of
 from evershard.errors import EvershardError
-from evershard.job import step_of
+from evershard.job import Worker, step_of
 from evershard.timing import Span
 
 #: A smaller push takes no longer than its first stage would.
@@ -29,6 +29,14 @@ STAGED_BYTES_MIN = 256 << 10
 #: The engines of the pipelines that this thread is iterating over, outermost first.
 state = Local(engines=list)
 os.register_at_fork(after_in_child=lambda: state.engines.clear())
+
+
+class Reader(Protocol):
+    """What this layer needs of a `Member`."""
+
+    def cluster_weights(self) -> Sequence[tuple[Any, object]]: ...
+    def effective_worker(self) -> Worker | None: ...
+    def step_marker(self) -> tuple: ...
 
 
 class _Carried(NamedTuple):
@@ -67,10 +75,10 @@ class Batch:
 class Engine:
     """The state of one iteration over a pipeline."""
 
-    def __init__(self, members: list[Any], staleness: int, modules: Sequence[torch.nn.Module]):
+    def __init__(self, members: Sequence[Reader], staleness: int, modules: Sequence[torch.nn.Module]):
         self.members, self.staleness = set(members), staleness
         self._methods = Methods(modules)
-        self.clusters = {table.cluster for member in members for table, _ in member._weights()}
+        self.clusters = {table.cluster for member in members for table, _ in member.cluster_weights()}
         self.current = Batch()
         #: The next batch, if it was previewed.
         self.upcoming: Batch | None = None
@@ -128,9 +136,9 @@ class Engine:
             for found, rows in zip(wanted, read_settled(cluster, [(one.table, one.ids, one) for one in wanted])):
                 found.rows = rows
             lookups = (*zip(keys, claimed), *rest.items())
-            sent = [(key[0], one) for key, one in lookups if not key[0]._handle.like.is_cpu]
+            sent = [(key[0], one) for key, one in lookups if not key[0].weight_handle.like.is_cpu]
             gather([(module, one, one.rows) for module, one in sent if one.rows is not None])
-            batch.carried.update({key: _Carried(one, call, writes, _progress(key[0])) for key, one in rest.items()})
+            batch.carried.update({key: _Carried(one, call, writes, key[0].step_marker()) for key, one in rest.items()})
 
     def _take_carried(self, key: Key) -> Distinct | None:
         found, call, writes, progress = self.current.carried.pop(key)
@@ -138,7 +146,7 @@ class Engine:
             for step in self.current.prediction.expected()[key]:
                 step.call += 1
             return None
-        return None if progress != _progress(key[0]) or is_stale(key[0], found, writes) else found
+        return None if progress != key[0].step_marker() or is_stale(key[0], found, writes) else found
 
     def start_upcoming(self) -> None:
         """Starts the next batch's pulls, behind the pushes and ticks that it may not miss."""
@@ -278,9 +286,9 @@ def write_count(cluster: Any) -> int | None:
     return None if getattr(engine_of(cluster), "staleness", 0) else cluster.stats()["messages_acked"]
 
 
-def is_stale(module: Any, found: Distinct, writes: int | None) -> bool:
+def is_stale(module: Reader, found: Distinct, writes: int | None) -> bool:
     """Whether this client may have written to rows since they were read."""
-    cluster = module.table.cluster
+    cluster = found.table.cluster
     # Stale steps complete at any time, and reads are allowed to miss them.
     if getattr(engine_of(cluster), "staleness", 0):
         return False
@@ -289,16 +297,7 @@ def is_stale(module: Any, found: Distinct, writes: int | None) -> bool:
         return False
     if writes == cluster.stats()["messages_acked"] and not cluster._deferred.pending:
         return False
-    return not getattr(module._current_worker(), "steps_in_flight", 0)
-
-
-def _progress(module: Any) -> tuple:
-    """Changes with each step, also with one that another rank pushes or that a tick applies."""
-    optimizer, worker = module._optimizer, module._current_worker()
-    step = None if worker is None or worker.steps_in_flight else step_of(worker)
-    # Reads may miss ticks that run in the background, and asking for the clock would wait for them.
-    clock = None if step is None or step.queue.overlaps or step.has_left or step.is_abandoned else step.handle.clock
-    return optimizer and optimizer._stamp, clock
+    return not getattr(module.effective_worker(), "steps_in_flight", 0)
 
 
 def settle(cluster: Any, lookups: Sequence[Distinct | None]) -> None:

@@ -45,8 +45,8 @@ class Methods:
 @functools.lru_cache(256)
 def _wrappers_of(kind: type) -> dict[str, Any]:
     """By name, for all methods except special ones and those of PyTorch and this package."""
-    wrappers = {}
-    for name, base in {name: base for base in reversed(kind.__mro__) for name in vars(base)}.items():
+    wrappers: dict[str, Any] = {}
+    for name, base in {key: one for one in reversed(kind.__mro__) for key in vars(one)}.items():
         is_own = base.__module__.partition(".")[0] not in ("torch", "evershard") and not name.startswith("__")
         if is_own and isinstance(vars(base)[name], FunctionType):
             wrappers[name] = functools.wraps(vars(base)[name])(_wrapper(name))

@@ -212,8 +212,8 @@ class _Source:
         inputs: Dict[str, Any] = dict(batch if self._inputs is None else self._inputs(batch))
         if self._ahead:
             _refuse_what_learns(inputs)
-        requests = self._group._plan(inputs)
-        rows = self._group._pull(requests)
+        requests = self._group.plan_requests(inputs)
+        rows = self._group.pull_requests(requests)
         if self._ahead:
             pool_ahead([(request.pooling, values) for request, values in zip(requests, rows) if request.pooling])
         return Prefetched(self._group, batch, inputs, requests, rows, self._ahead)

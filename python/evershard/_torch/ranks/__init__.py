@@ -9,6 +9,7 @@ from evershard._torch.ranks.distributed import (
     NON_FINITE,
     OUT_OF_STEP,
     PARTS,
+    HasRanks,
     Ranks,
     device_for,
     gather,
@@ -17,4 +18,3 @@ from evershard._torch.ranks.distributed import (
 )
 from evershard._torch.ranks.loading_ranks import load_once
 from evershard._torch.ranks.poll import Poll
-from evershard._torch.ranks.records import ABSOLUTE, COUNT, HEAD, MAX, MIN, POWERS, SQUARES

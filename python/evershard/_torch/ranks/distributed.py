@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import secrets
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import Any, Protocol
 
 import numpy as np
 import torch
@@ -61,8 +61,8 @@ class Ranks:
 
     def __init__(self, group: Any, weights: Sequence[Any], device: torch.device):
         self.group = group
-        self._weights = weights
-        self._device = device_for(group, device)
+        self.weights = weights
+        self.device = device_for(group, device)
         #: Inside DDP's ``join()``, once a rank has run out of data: the ranks that still have some.
         self.active: list[int] | None = None
         #: A random number that the ranks agreed on in the last call of `once`.
@@ -75,8 +75,8 @@ class Ranks:
 
     def average(self, has_joined: bool = False, counts_joined: bool = True) -> None:
         """Replaces each handle's gradient with the mean over the ranks. A rank that has joined adds nothing."""
-        gradients = [None if has_joined else weight.handle.pending() for weight in self._weights]
-        before = [Occurrences() if has_joined else weight.handle.occurrences for weight in self._weights]
+        gradients = [None if has_joined else weight.handle.pending() for weight in self.weights]
+        before = [Occurrences() if has_joined else weight.handle.occurrences for weight in self.weights]
         self.sum(gradients, before, has_joined, lambda joined: len(joined) - (0 if counts_joined else joined.sum()))
 
     def sum(
@@ -92,7 +92,7 @@ class Ranks:
         """
         parts = []
         agreed: list[Counts] = [one.agreed for one in occurrences]
-        for weight, gradient, (local, _) in zip(self._weights, gradients, occurrences):
+        for weight, gradient, (local, _) in zip(self.weights, gradients, occurrences):
             ids, rows = gradient or (None, None)
             parts += [b"" if array is None else array.tobytes() for array in (ids, rows)]
             parts.append(b"".join(pairs.tobytes() for pairs in local))
@@ -105,7 +105,7 @@ class Ranks:
         divisor = np.float32(divisor_of(joined))
         for lengths, data in zip(sizes, () if has_joined else gathered):
             pieces = np.split(data, np.cumsum(lengths))
-            for at, weight in enumerate(self._weights):
+            for at, weight in enumerate(self.weights):
                 ids, rows, counts = pieces[PARTS * at : PARTS * (at + 1)]
                 if len(counts):
                     agreed[at] = combined(agreed[at], (counts.copy().view(np.uint64).reshape(-1, 2),))
@@ -115,13 +115,13 @@ class Ranks:
                     weight.handle.accumulate(ids.copy().view(np.uint64), share, keeps_zeros=True)
                 elif len(rows):
                     weight.handle.accumulate(None, share.reshape(weight.table.shape))
-        for weight, total in zip(self._weights, agreed):
+        for weight, total in zip(self.weights, agreed):
             weight.handle.occurrences = Occurrences((), total)
 
     def once(self, action: Callable[[], None]) -> None:
         """Runs `action` on the first rank, after all ranks have finished reading and before any continues."""
         if self.active is None:
-            self.meet(_ONCE, False, [0] * (PARTS * len(self._weights)))
+            self.meet(_ONCE, False, [0] * (PARTS * len(self.weights)))
         else:
             self._exchange(0, to_first=True)
         stamp = 0
@@ -145,7 +145,7 @@ class Ranks:
     def _exchange(self, number: int, to_first: bool) -> int:
         """Sends a number between the first active rank and the others. Ranks that have joined take no part."""
         first, *others = (r if self.group is None else dist.get_global_rank(self.group, r) for r in self.active or ())
-        message = torch.tensor([number], device=self._device)
+        message = torch.tensor([number], device=self.device)
         for peer in others if self.is_first else [first]:
             (dist.recv if self.is_first == to_first else dist.send)(message, peer, self.group)
         return int(message)
@@ -158,7 +158,12 @@ class Ranks:
         return gathered[:, 1], gathered[:, 2:]
 
     def _gather(self, values: np.ndarray) -> list[np.ndarray]:
-        return gather(values, self.group, self._device)
+        return gather(values, self.group, self.device)
+
+
+class HasRanks(Protocol):
+    def table_ranks(self) -> Ranks | None:
+        """The ranks over which an optimizer averages, if any."""
 
 
 def on_first_rank(action: Callable[[], None], device: torch.device) -> None:

@@ -16,7 +16,7 @@ import torch
 import torch.distributed as dist
 
 from evershard._torch.compat import private
-from evershard._torch.ranks.distributed import on_first_rank, world_size
+from evershard._torch.ranks.distributed import HasRanks, on_first_rank, world_size
 from evershard.errors import EvershardError
 
 #: How long the first rank waits for the others before it loads alone. A rank that comes later takes its result.
@@ -27,7 +27,12 @@ _alone_at: weakref.WeakKeyDictionary = weakref.WeakKeyDictionary()
 
 
 def load_once(
-    action: Callable[[bool], None], optimizer: Any, device: torch.device, target: str, source: str, is_own: bool = False
+    action: Callable[[bool], None],
+    optimizer: HasRanks | None,
+    device: torch.device,
+    target: str,
+    source: str,
+    is_own: bool = False,
 ) -> None:
     """Runs `action` on the first rank. Other ranks that call this return when it has ended.
 
@@ -38,7 +43,7 @@ def load_once(
         source: identifies the state, so that a rank does not take an earlier load of the first rank for its own.
         is_own: each rank has saved a state of its own, so their sources differ.
     """
-    ranks = None if optimizer is None else optimizer._ranks()
+    ranks = None if optimizer is None else optimizer.table_ranks()
     if ranks is None and (optimizer is not None or world_size() <= 1):
         return action(False)
     group, stamp = (dist.group.WORLD, 0) if ranks is None else (ranks.group, ranks.stamp)

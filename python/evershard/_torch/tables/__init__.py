@@ -4,21 +4,8 @@ This layer names tables, copies weights to and from them, and translates their u
 PyTorch's optimizers. It also counts lookups for admission and eviction. It knows nothing of a training step.
 """
 
-from evershard._torch.tables import rules
+from evershard._torch.tables import rules, upload
 from evershard._torch.tables.occurrences import Counts, Occurrences, combined, count, with_repeats
-from evershard._torch.tables.rules import OPTIONS, has_state, rule_of
 from evershard._torch.tables.table_copy import copy_table
-from evershard._torch.tables.upload import (
-    are_initialized,
-    as_stored,
-    chunks,
-    has_row,
-    has_values,
-    read_rows,
-    read_tensor,
-    refuse_sharded,
-    upload_rows,
-    upload_tensors,
-)
 from evershard._torch.tables.whole_tables import read_whole
 from evershard._torch.tables.wrappers import former_name, plain_path, table_names, tensor_names
