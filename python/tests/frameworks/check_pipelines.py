@@ -7,6 +7,7 @@ import contextlib
 import itertools
 import os
 import sys
+import types
 import warnings
 from pathlib import Path
 
@@ -224,6 +225,31 @@ def test_accelerate_prepares_a_pipeline(cluster, caplog, recwarn):
         loader = Accelerator(cpu=True).prepare(est.pipeline(net, LOADERS["data"]()))
     assert "drops the pipeline" in caplog.text and not any("pipeline" in str(one.message) for one in recwarn)
     assert [loader.end_of_dataloader for _ in loader] == [False] * 24 + [True]
+
+
+def test_accelerate_may_not_dispatch_leased_batches(cluster):
+    from accelerate import Accelerator
+    from accelerate.data_loader import DataLoaderDispatcher
+
+    Accelerator(cpu=True)
+    with cluster.job("dispatched", 1).worker(0) as worker:
+        loader = DataLoaderDispatcher(est.PartitionDataset(worker, [range(4)], 2))
+        loader.state = types.SimpleNamespace(num_processes=2, process_index=0)
+        with pytest.raises(RuntimeError, match="each rank leases its own"):
+            next(iter(loader))
+
+
+def test_reading_ahead_notices_an_overwritten_data_frame(cluster):
+    import pandas
+
+    def loader():
+        for step in range(4):
+            frame.iloc[0, 0] = step
+            yield frame
+
+    frame, net = pandas.DataFrame({"ids": [0]}), est.convert(Net(), cluster, ADAGRAD, name="frames")
+    with pytest.warns(es.PerformanceWarning, match="overwrites its previous batch"):
+        assert [one.iloc[0, 0] for one in est.pipeline(net, loader(), read_ahead=True)] == [0, 1, 2, 3]
 
 
 def test_two_ranks(cluster, tmp_path, monkeypatch):
