@@ -19,7 +19,7 @@ from evershard._torch.compat.preview import is_patient
 from evershard._torch.data.batches import Batches, log
 from evershard._torch.data.stand_in import stand_in
 from evershard._torch.grad import backward
-from evershard._torch.layers import find_members, members_of
+from evershard._torch.layers import Rows, members_of
 from evershard._torch.pull import Plan, ahead
 from evershard.job import step_of
 
@@ -66,7 +66,7 @@ class Settings:
             raise ValueError(f"staleness must be at least 0, not {staleness}")
         self.members, self.inputs, self.staleness = members_of(model), inputs, staleness
         #: Those whose methods may look up rows.
-        self.modules = [module for module in model.modules() if find_members(module)]
+        self.modules = [one for one in model.modules() if any(isinstance(part, Rows) for part in one.modules())]
         #: Where the last step's ids were in its batch.
         self.plan = Plan()
         self._is_explained = False

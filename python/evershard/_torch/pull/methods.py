@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import functools
+import weakref
 from collections.abc import Sequence
-from types import FunctionType, MethodType, SimpleNamespace
+from types import FunctionType, MethodType
 from typing import Any
 
 from torch import nn
@@ -12,7 +13,7 @@ from torch import nn
 from evershard._step.threads import Local
 from evershard._torch.compat.private import is_compiling
 
-#: The running calls of wrapped methods, outermost first.
+#: The running calls of wrapped methods, outermost first: the id of the module, and a token.
 _thread = Local(calls=list)
 
 
@@ -20,25 +21,23 @@ class Methods:
     """Until `close`, the modules have a wrapper of each method as an attribute. Their classes do not change."""
 
     def __init__(self, modules: Sequence[nn.Module]):
-        self._modules = {id(module): module for module in modules}
+        # A discarded model that holds its own pipeline must still end it.
+        self._modules = weakref.WeakValueDictionary({id(module): module for module in modules})
         #: The calls that run the loop itself.
-        self._enclosing = {id(call): call for call in _thread.calls}
-        self._added: list[tuple[dict, str, MethodType]] = []
-        for module in modules:
-            for name, function in _wrappers_of(type(module)).items():  # type: ignore[arg-type]
-                if name not in vars(module):
-                    vars(module)[name] = MethodType(function, module)
-                    self._added.append((vars(module), name, vars(module)[name]))
+        self._enclosing = list(_thread.calls)
+        self._added = {id(one): _wrappers_of(one.__class__).keys() - vars(one).keys() for one in modules}
+        for one in modules:
+            vars(one).update({key: MethodType(_wrappers_of(one.__class__)[key], one) for key in self._added[id(one)]})
 
     def running_call(self) -> object | None:
         """Identifies this thread's outermost call inside the loop."""
-        own = (call for call in _thread.calls if id(call.module) in self._modules)
-        return next((call for call in own if id(call) not in self._enclosing), None)
+        return next((call for call in _thread.calls if call[0] in self._modules and call not in self._enclosing), None)
 
     def close(self) -> None:
-        for attributes, name, method in self._added:
-            if attributes.get(name) is method:
-                del attributes[name]
+        for key, module in self._modules.items():
+            for name in self._added[key]:
+                if _is_wrapper(vars(module).get(name)):
+                    del vars(module)[name]
 
 
 # With new functions for each loop, torch.compile would compile their callers again.
@@ -50,14 +49,18 @@ def _wrappers_of(kind: type) -> dict[str, Any]:
         is_own = base.__module__.partition(".")[0] not in ("torch", "evershard") and not name.startswith("__")
         if is_own and isinstance(vars(base)[name], FunctionType):
             wrappers[name] = functools.wraps(vars(base)[name])(_wrapper(name))
-    return wrappers and {**wrappers, "__getstate__": _state_without_wrappers}
+    wrappers.update({"__getstate__": _getstate} if wrappers else {})
+    for name, wrapper in wrappers.items():
+        # A custom `__reduce__` may still pickle one, which stores this name.
+        wrapper.__name__ = name
+    return wrappers
 
 
 def _wrapper(name: str) -> Any:
     def call(module: nn.Module, /, *args: Any, **kwargs: Any) -> Any:
         if is_compiling():
             return getattr(type(module), name)(module, *args, **kwargs)
-        _thread.calls.append(SimpleNamespace(module=module))
+        _thread.calls.append((id(module), object()))
         try:
             return getattr(type(module), name)(module, *args, **kwargs)
         finally:
@@ -68,9 +71,11 @@ def _wrapper(name: str) -> Any:
     return call
 
 
-def _state_without_wrappers(module: Any) -> Any:
-    """Keeps them out of copies and pickles."""
-    state, wrappers = getattr(type(module), "__getstate__", vars)(module), _wrappers_of(module.__class__)
-    if not isinstance(state, dict):
-        return state
-    return {key: one for key, one in state.items() if type(one) is not MethodType or one.__func__ != wrappers.get(key)}
+def _is_wrapper(value: Any) -> bool:
+    return type(value) is MethodType and getattr(value.__func__, "__globals__", None) is globals()
+
+
+def _getstate(module: nn.Module) -> Any:
+    """Keeps the wrappers out of copies and pickles."""
+    state = getattr(type(module), "__getstate__", vars)(module)
+    return {key: one for key, one in state.items() if not _is_wrapper(one)} if isinstance(state, dict) else state
