@@ -99,7 +99,7 @@ const LAYERS: &[&[&str]] = &[
     &["node"],
     &["node::group"],
     &["node::replica"],
-    &["node::peer", "node::disk", "node::routing"],
+    &["node::peer", "node::disk", "node::routing", "node::incarnation"],
     &["shard::flush", "shard::eviction", "shard::checkpoint"],
     &["shard"],
     &["shard::apply", "shard::read"],

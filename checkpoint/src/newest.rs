@@ -108,6 +108,44 @@ impl Newest {
         }
     }
 
+    /// A rank that no checkpoint exceeds, as of the last [`Self::find`].
+    #[must_use]
+    pub fn highest(&self) -> Option<Rank> {
+        self.known.values().filter(|known| known.rank < Rank::MAX).map(|known| known.rank).max()
+    }
+
+    /// Gives a new checkpoint its date and its place in the order. It follows all up to the rank `follows`, whatever the
+    /// date is, and the log decides about the others.
+    ///
+    /// # Errors
+    /// The store fails.
+    pub async fn place(
+        &mut self,
+        target: &Target,
+        content: &mut Content,
+        date_ms: u64,
+        follows: Option<Rank>,
+    ) -> Result<(), TargetError> {
+        self.refresh(target).await?;
+        let mut others = Vec::from_iter(self.known.values().filter(|known| !known.is_skipped));
+        others.sort_by_key(|known| std::cmp::Reverse(known.rank));
+        let (mut before, mut after) = (follows, u64::MAX);
+        for known in others {
+            if Some(known.rank) <= before {
+                break;
+            }
+            match target.get_manifest(&known.listed.name).await {
+                Ok(other) if Some(other.rank()) <= before => {}
+                Ok(other) if content.is_after(&other) => before = Some(other.rank()),
+                Ok(other) => after = after.min(other.rank().state_ms),
+                Err(error) if error.is_temporary() => return Err(error),
+                Err(_) => {}
+            }
+        }
+        content.place(date_ms, (before.map_or(0, |rank| rank.state_ms), after));
+        Ok(())
+    }
+
     /// Leaves a checkpoint out from now on.
     pub fn skip(&mut self, name: &CheckpointName) {
         self.known.entry(name.clone()).and_modify(|known| known.is_skipped = true);

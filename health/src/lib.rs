@@ -5,6 +5,7 @@
 mod certificates;
 mod finding;
 mod groups;
+mod identity;
 mod links;
 mod namespaces;
 mod nodes;
@@ -54,6 +55,7 @@ pub fn judge(survey: &Survey) -> Report {
         findings.extend(groups::findings(survey, &groups, has_cause));
     }
     findings.extend(nodes::findings(survey, &nodes, |problem| problem == NodeProblem::NotReady));
+    findings.extend(identity::findings(survey));
     findings.extend(links::relay_findings(&survey.answers));
     findings.extend(namespaces::findings(survey));
     findings.extend(certificates::findings(survey));

@@ -76,6 +76,10 @@ fn backup(problem: &BackupProblem) -> Finding {
             format!("older checkpoints of job {subject:?}{place} are not removed: {detail}"),
             "fix the cause; the schedule prunes again after its next checkpoint",
         ),
+        Kind::Paused => (
+            format!("the checkpoint schedule of job {subject:?}{place} is paused: {detail}"),
+            "give the job a target of its own, or turn its schedule off",
+        ),
         Kind::Archive => (
             format!("the log cannot be archived: {detail}"),
             "check the archive's credentials, permissions and space on every node",

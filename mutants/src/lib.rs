@@ -13,7 +13,7 @@ use std::sync::OnceLock;
 const VARIABLE: &str = "EVERSHARD_MUTANT";
 
 /// What the variable takes.
-const NAMES: [(&str, Mutant); 54] = [
+const NAMES: [(&str, Mutant); 62] = [
     ("ack-before-fsync", Mutant::AckBeforeFsync),
     ("no-dedup", Mutant::NoDedup),
     ("sessions-left-out", Mutant::SessionsLeftOut),
@@ -68,6 +68,14 @@ const NAMES: [(&str, Mutant); 54] = [
     ("sections-share-index", Mutant::SectionsShareIndex),
     ("waiting-push-overtaken", Mutant::WaitingPushOvertaken),
     ("splits-share-number", Mutant::SplitsShareNumber),
+    ("copy-admitted", Mutant::CopyAdmitted),
+    ("rollback-unnoticed", Mutant::RollbackUnnoticed),
+    ("any-cluster-answers", Mutant::AnyClusterAnswers),
+    ("delta-on-any-history", Mutant::DeltaOnAnyHistory),
+    ("owned-by-name", Mutant::OwnedByName),
+    ("schedule-without-lease", Mutant::ScheduleWithoutLease),
+    ("ordered-by-clock", Mutant::OrderedByClock),
+    ("archive-never-forks", Mutant::ArchiveNeverForks),
 ];
 
 /// A known bug.
@@ -181,6 +189,22 @@ pub enum Mutant {
     WaitingPushOvertaken,
     /// Concurrent splits give their upper halves the same shard number.
     SplitsShareNumber,
+    /// A copy of a node is admitted while its original answers.
+    CopyAdmitted,
+    /// A disk that has gone back in time votes.
+    RollbackUnnoticed,
+    /// A node answers the clients of any cluster, and all clusters count groups and sessions alike.
+    AnyClusterAnswers,
+    /// A delta builds on a cut that a rollback has undone.
+    DeltaOnAnyHistory,
+    /// A schedule deletes the checkpoints of any job with its name.
+    OwnedByName,
+    /// A restored schedule runs while another cluster runs it.
+    ScheduleWithoutLease,
+    /// The checkpoint with the latest wall-clock time is the newest.
+    OrderedByClock,
+    /// After a rollback, the log is appended to the abandoned archive.
+    ArchiveNeverForks,
 }
 
 impl Mutant {

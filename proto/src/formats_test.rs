@@ -341,7 +341,8 @@ fn what_checkpoints_brought_stays_as_it_is() {
     let age = v1::TableAge { table: 9, time_ms: 5, step: 6, offsets: state.steps.clone() };
     let ages = v1::TableAges { tables: vec![age] };
     for (name, command) in [
-        ("shard-cut-1.bin", ShardCommand::Cut { checkpoint: 7, above: 8 }),
+        ("shard-cut-1.bin", ShardCommand::Cut { checkpoint: 7, above: 8, is_recorded: false }),
+        ("shard-cut-2.bin", ShardCommand::Cut { checkpoint: 7, above: 8, is_recorded: true }),
         ("shard-load-1.bin", load_command()),
         ("shard-load-state-1.bin", ShardCommand::LoadState(state)),
         ("shard-age-1.bin", ShardCommand::Age(v1::age_entry::Change::Resume(ages))),

@@ -3,6 +3,7 @@
 //! Both ends of every wire use this crate, so it holds layouts, maximums and framing. It knows nothing of
 //! storage, of Raft or of optimizers.
 
+pub mod ancestry;
 pub mod checksum;
 pub mod digest;
 pub mod encoding;
@@ -26,6 +27,13 @@ pub mod top_k;
 
 /// Metadata of gRPC calls: the recovery epoch of whoever asks (see `Routing` in `admin.proto`).
 pub const RECOVERY_METADATA: &str = "evershard-recovery";
+/// Metadata of gRPC calls: the id of the caller's cluster. Nodes of any other refuse the call with WRONG_CLUSTER.
+pub const CLUSTER_METADATA: &str = "evershard-cluster";
+
+/// Metadata of replies to such calls: the latest [`v1::HistoryPoint`] of the cluster. A client repeats the latest that it
+/// has seen, and is refused with WRONG_CLUSTER if a rollback has undone it.
+pub const HISTORY_METADATA: &str = "evershard-history";
+
 /// Metadata of `OpenSession` and `JoinJob`: the client carries its pushes over a split. No shard is split while a session
 /// or a worker without it is live.
 pub const SPLITS_METADATA: &str = "evershard-splits";

@@ -18,6 +18,8 @@ pub const PULL_SECTIONS_MAX: usize = 16_384;
 pub const DIM_MAX: u32 = 64 * 1024;
 /// Bytes of one gRPC message, either way.
 pub const MESSAGE_BYTES_MAX: usize = 8 * 1024 * 1024;
+/// Messages and strings in all lists of one request. Each takes far more memory than its two bytes on the wire.
+pub const REQUEST_ELEMENTS_MAX: usize = 1 << 17;
 /// Push messages a client may have unacknowledged per shard; the session table keeps as many results.
 pub const PUSHES_IN_FLIGHT_MAX: usize = 64;
 /// Sizes in a dense tensor's shape.

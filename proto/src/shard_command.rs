@@ -73,6 +73,8 @@ pub const CLUSTER_VERSION_SAFE_BACKUPS: u32 = 9;
 pub const CLUSTER_VERSION_STREAM_FINGERPRINTS: u32 = 9;
 /// The cluster version that adds pulls of many shards, bf16 sums, concurrent splits, and table restores on all nodes.
 pub const CLUSTER_VERSION_LARGE_JOBS: u32 = 9;
+/// From this cluster version on, jobs have ids, session numbers are random, and backups record their ancestry.
+pub const CLUSTER_VERSION_IDENTITY: u32 = 10;
 /// The version of all of the above.
 pub const SHARD_COMMAND_VERSION: u8 = 1;
 /// Of a schema entry with a definition that was changed: builds that know no changes must halt, and not refuse it.
@@ -82,6 +84,8 @@ pub const SCHEMA_VERSION_CHANGED: u8 = 2;
 pub const SCHEMA_VERSION_RULES_OR_TENSOR: u8 = 4;
 /// Of a step whose sums have occurrences.
 pub const STEP_VERSION_COUNTED: u8 = 2;
+/// Of a cut that enters the shard's ancestry.
+const CUT_VERSION_RECORDED: u8 = 2;
 const HEADER_BYTES: usize = 8;
 /// Job, step, part, of.
 const STEP_HEAD_BYTES: usize = 24;
@@ -152,6 +156,8 @@ pub enum ShardCommand {
         checkpoint: u64,
         /// The cut that it builds upon: rows and removals of higher versions are written; 0: all rows.
         above: u64,
+        /// It enters the shard's ancestry. From [`CLUSTER_VERSION_IDENTITY`] on.
+        is_recorded: bool,
     },
     /// Rows of a checkpoint, put into a shard that does not serve yet.
     Load(LoadBody),
@@ -239,8 +245,11 @@ impl ShardCommand {
                     bytes.put_u64_le(row.version);
                 }
             }
-            ShardCommand::Cut { checkpoint, above } => {
+            ShardCommand::Cut { checkpoint, above, is_recorded } => {
                 bytes[0] = KIND_CUT;
+                if *is_recorded {
+                    bytes[1] = CUT_VERSION_RECORDED;
+                }
                 bytes.put_u64_le(*checkpoint);
                 bytes.put_u64_le(*above);
             }
@@ -304,6 +313,7 @@ impl ShardCommand {
                 )
             }
             KIND_STEP => matches!(version, SHARD_COMMAND_VERSION | STEP_VERSION_COUNTED),
+            KIND_CUT => matches!(version, SHARD_COMMAND_VERSION | CUT_VERSION_RECORDED),
             _ => version == SHARD_COMMAND_VERSION,
         };
         if !(KIND_SCHEMA..=KIND_AGE).contains(&kind) || !is_known {
@@ -368,7 +378,7 @@ impl ShardCommand {
                 let (Some(checkpoint), Some(above), 16) = (word(0), word(8), body.len()) else {
                     return Err(malformed("wrong length for a checkpoint cut"));
                 };
-                Ok(ShardCommand::Cut { checkpoint, above })
+                Ok(ShardCommand::Cut { checkpoint, above, is_recorded: version == CUT_VERSION_RECORDED })
             }
             KIND_LOAD => LoadBody::decode(body).map(ShardCommand::Load).map_err(malformed),
             KIND_LOAD_STATE => {
@@ -452,8 +462,8 @@ mod tests {
             ShardCommand::Sessions { floor: 0, live: vec![] },
             ShardCommand::Step { job: 1, step: 2, part: 3, of: 4, body: Bytes::from_static(b"sums") },
             ShardCommand::Evict { table: 3, clock_ms: 4, step: 5, rows: vec![] },
-            ShardCommand::Cut { checkpoint: u64::MAX, above: 0 },
-            ShardCommand::Cut { checkpoint: 1, above: 9 },
+            ShardCommand::Cut { checkpoint: u64::MAX, above: 0, is_recorded: false },
+            ShardCommand::Cut { checkpoint: 1, above: 9, is_recorded: true },
             ShardCommand::LoadState(v1::LoadedState { clock_ms: 5, ..Default::default() }),
             ShardCommand::Seal,
             ShardCommand::RelativeClocks,

@@ -27,7 +27,7 @@ impl Statistics {
         Statistics { rows: values.len() / dim - 1, min, max, absolute, squares, powers }
     }
 
-    /// In the order that `_torch/records.py` names.
+    /// In the order that `_torch/ranks/records.py` names.
     pub(crate) fn columns(&self) -> [f64; 6] {
         [self.rows as f64, self.min.into(), self.max.into(), self.absolute, self.squares, self.powers]
     }

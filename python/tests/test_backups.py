@@ -69,7 +69,7 @@ def test_a_replay_is_as_new_as_its_point_and_its_archive_can_be_pruned(binary, t
         assert names(cluster, url) == ["first", "step-3", "step-6", "step-8"]
         assert list(es.follow(url, once=True))[-1].checkpoint == "step-8"
 
-        eventually(lambda: list(archive.glob("archive/*/1/*.log")))
+        eventually(lambda: list(archive.glob("archive/*/*1/*.log")))
         segments = set(archive.rglob("*.log"))
         cluster.checkpoint(url, "last")
         prune = ["checkpoint", "prune", "--to", url, "--keep-last", "1", "--yes"]

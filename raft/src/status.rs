@@ -74,6 +74,11 @@ pub struct GroupStatus {
 }
 
 impl<RT: Runtime> Group<RT> {
+    /// Adds to [`GroupStatus::forgotten`] a follower whose loss was noticed before it was opened.
+    pub fn count_forgotten(&self) {
+        self.inner.acknowledged.count_forgotten();
+    }
+
     /// Everything there is to show.
     #[must_use]
     pub fn status(&self) -> GroupStatus {

@@ -19,6 +19,18 @@ use crate::{Credentials, DENIED, SecurityError, pem};
 pub const NAMESPACE_METADATA: &str = "evershard-namespace";
 const REREAD_AFTER: Duration = Duration::from_secs(1);
 
+/// Says in each call who is calling, and checks who has answered.
+pub trait IdentityCheck: std::fmt::Debug + Send + Sync {
+    /// Adds headers to a call of the method `path`.
+    fn introduce(&self, path: &str, headers: &mut http::HeaderMap);
+
+    /// Sees the headers of each reply.
+    ///
+    /// # Errors
+    /// The reply must not be used.
+    fn check(&self, headers: &http::HeaderMap) -> Result<(), Status>;
+}
+
 /// Produces the `authorization` header.
 #[derive(Debug)]
 pub(crate) struct Bearer {
@@ -70,6 +82,7 @@ pub struct Channel {
     pub(crate) host: Option<Arc<(Resolver, String)>>,
     pub(crate) namespace: Option<Arc<str>>,
     pub(crate) failures: Option<Arc<Notify>>,
+    pub(crate) identity_check: Option<Arc<dyn IdentityCheck>>,
 }
 
 impl Channel {
@@ -92,7 +105,8 @@ impl Service<http::Request<Body>> for Channel {
     fn call(&mut self, mut request: http::Request<Body>) -> Self::Future {
         // The original holds the slot that `poll_ready` reserved.
         let spare = self.clone();
-        let Channel { mut inner, bearer, host, namespace, failures } = std::mem::replace(self, spare);
+        let Channel { mut inner, bearer, host, namespace, failures, identity_check } =
+            std::mem::replace(self, spare);
         Box::pin(async move {
             let report = |status: Status| {
                 if let Some(failures) = &failures {
@@ -112,12 +126,18 @@ impl Service<http::Request<Body>> for Channel {
             {
                 request.headers_mut().insert(AUTHORIZATION, header);
             }
-            let Some(namespace) = namespace else { return inner.call(request).await.map_err(failed) };
-            let header = HeaderValue::from_str(&namespace)
-                .map_err(|_| Status::invalid_argument(format!("{namespace:?} is not a namespace")))?;
-            request.headers_mut().insert(NAMESPACE_METADATA, header);
+            if let Some(check) = &identity_check {
+                let uri = request.uri().clone();
+                check.introduce(uri.path(), request.headers_mut());
+            }
+            if let Some(namespace) = &namespace {
+                let header = HeaderValue::from_str(namespace)
+                    .map_err(|_| Status::invalid_argument(format!("{namespace:?} is not a namespace")))?;
+                request.headers_mut().insert(NAMESPACE_METADATA, header);
+            }
             let response = inner.call(request).await.map_err(failed)?;
-            check_echo(&namespace, &response)?;
+            namespace.map_or(Ok(()), |namespace| check_echo(&namespace, &response))?;
+            identity_check.map_or(Ok(()), |check| check.check(response.headers()))?;
             Ok(response)
         })
     }

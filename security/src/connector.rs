@@ -15,7 +15,7 @@ use tonic::codegen::{BoxFuture, Service, StdError};
 use tonic::transport::{Endpoint, Uri};
 
 use crate::addresses::AnsweringFirst;
-use crate::channel::{Bearer, status_of};
+use crate::channel::{Bearer, IdentityCheck, status_of};
 use crate::node_tls::server_name;
 use crate::resolver::Resolver;
 use crate::{
@@ -42,6 +42,7 @@ pub struct Connector {
     namespace: Option<Arc<str>>,
     tunnel: Option<Arc<dyn Tunnel>>,
     observer: Option<Arc<dyn SocketObserver>>,
+    identity_check: Option<Arc<dyn IdentityCheck>>,
 }
 
 #[derive(Debug, Clone)]
@@ -66,6 +67,7 @@ impl Connector {
             namespace: None,
             tunnel: None,
             observer: None,
+            identity_check: None,
         }
     }
 
@@ -79,6 +81,7 @@ impl Connector {
             namespace: None,
             tunnel: None,
             observer: None,
+            identity_check: None,
         }
     }
 
@@ -101,6 +104,12 @@ impl Connector {
     #[must_use]
     pub fn observed_by(self, observer: Arc<dyn SocketObserver>) -> Self {
         Connector { observer: Some(observer), ..self }
+    }
+
+    /// Passes the headers of all calls and replies through `check`.
+    #[must_use]
+    pub fn checked_by(self, check: Arc<dyn IdentityCheck>) -> Self {
+        Connector { identity_check: Some(check), ..self }
     }
 
     /// A channel that connects on first use, and again after a failure.
@@ -151,7 +160,14 @@ impl Connector {
             Identity::Client(bearer) if self.uses_tls(endpoint.uri()) => Some(bearer.clone()),
             Identity::Client(_) | Identity::Node { .. } => None,
         };
-        Channel { inner, bearer, host: None, namespace: self.namespace.clone(), failures: None }
+        Channel {
+            inner,
+            bearer,
+            host: None,
+            namespace: self.namespace.clone(),
+            failures: None,
+            identity_check: self.identity_check.clone(),
+        }
     }
 
     async fn transport(&self, uri: Uri) -> Result<Box<dyn Io>, StdError> {

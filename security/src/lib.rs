@@ -16,7 +16,7 @@ mod resolver;
 
 pub use access_list::{AccessList, Grant, Role, hash_token};
 pub use authority::{Authority, DEFAULT_DAYS, Permissions};
-pub use channel::{Channel, NAMESPACE_METADATA};
+pub use channel::{Channel, IdentityCheck, NAMESPACE_METADATA};
 pub use connector::{Connector, SocketObserver, Tunnel};
 pub use credentials::{CA_VARIABLE, Credentials, TOKEN_FILE_VARIABLE, TOKEN_VARIABLE};
 pub use error::{DENIED, SecurityError};

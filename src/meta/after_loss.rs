@@ -28,6 +28,13 @@ pub(super) fn apply(state: &mut MetaState, raise: &RaiseClusterVersion) -> MetaO
     skip(&mut state.next_replica);
     skip(&mut state.next_session);
     skip(&mut state.next_job);
+    if let Some(ancestry) = &mut state.ancestry {
+        // No number is reused, so clients that saw the lost entries can continue.
+        ancestry.forgotten = ancestry.count().saturating_add(SKIPPED.into());
+        ancestry.ends.clear();
+        // Lost sessions had random gaps between their numbers.
+        state.next_session = state.next_session.saturating_add(u64::from(SKIPPED) << 26);
+    }
     // Older builds have no such counter.
     if state.cluster_version >= CLUSTER_VERSION_DECIDED_STEPS {
         skip(&mut state.last_ballot);

@@ -234,8 +234,8 @@ pub(super) fn apply_create(state: &mut MetaState, create: v1::CreateJob) -> Meta
     if let Err(error) = check_definition(&definition) {
         return refused(error);
     }
-    if let Some(known) = state.jobs.iter_mut().find(|job| name_of(job) == definition.name) {
-        let known = known.definition.get_or_insert_default();
+    if let Some(job) = state.jobs.iter_mut().find(|job| name_of(job) == definition.name) {
+        let known = job.definition.get_or_insert_default();
         // Its schedule is no part of what it is.
         let asked = JobDefinition { checkpoints: known.checkpoints.clone(), ..definition.clone() };
         if *known != asked {
@@ -246,7 +246,10 @@ pub(super) fn apply_create(state: &mut MetaState, create: v1::CreateJob) -> Meta
                 in_words(&definition)
             ));
         }
-        if definition.checkpoints.is_some() {
+        if let Some(schedule) = &definition.checkpoints {
+            if schedule.url != job.paused_url {
+                job.paused_url.clear();
+            }
             known.checkpoints = definition.checkpoints;
         }
         return MetaOutcome::default();

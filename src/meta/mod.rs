@@ -14,6 +14,7 @@ pub mod decisions;
 #[cfg(test)]
 mod fuzz;
 pub(crate) mod handover;
+pub(crate) mod identity;
 pub mod jobs;
 pub(crate) mod local_state;
 mod machine;

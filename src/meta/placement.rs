@@ -7,6 +7,19 @@ use evershard_proto::v1::{self, GroupPlacement, ReplicaPlacement};
 use super::moves::META_REPLICAS_MAX;
 use super::state::{META_GROUP, META_SHARD};
 
+/// A cluster numbers its groups from a multiple of this.
+pub(super) const GROUP_BLOCK: u64 = 10_000_000;
+/// How many multiples there are to choose from. All numbers stay exact in JSON.
+const BLOCKS: u64 = 9_000_000;
+
+/// Moves the shards' groups to a random block. Clients that do not name their cluster still name a group in each pull and
+/// push, so another cluster refuses those.
+pub fn renumber_groups(init: &mut v1::InitMeta, random: u64) {
+    for group in init.groups.iter_mut().filter(|group| group.group != META_GROUP) {
+        group.group += (1 + random % BLOCKS) * GROUP_BLOCK;
+    }
+}
+
 /// The first entry of a cluster: the meta group on the first five nodes, the shards' key ranges equal, each shard's
 /// replicas on consecutive nodes.
 #[must_use]
@@ -40,7 +53,7 @@ pub fn plan_cluster(
 /// restore.
 #[must_use]
 pub fn begins_empty(group: u64, shard: u32) -> bool {
-    group == u64::from(shard) + 1
+    group % GROUP_BLOCK == u64::from(shard) + 1
 }
 
 /// Groups for shards whose key ranges are equal, each one's replicas on consecutive nodes; from these numbers on.

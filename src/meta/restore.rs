@@ -306,6 +306,8 @@ pub(super) fn job_of(job: MetaJob, number: u64, known: Option<&MetaJob>) -> Meta
             .collect(),
         rollback: job.rollback,
         lineage: job.lineage,
+        id: job.id,
+        paused_url: known.map(|known| known.paused_url.clone()).unwrap_or_default(),
         // Publications are told from each other by their numbers: they go on.
         publications: known.map_or(0, |known| known.publications),
         ..MetaJob::default()

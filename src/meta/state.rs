@@ -21,7 +21,7 @@ use super::{
     streams, table_restore,
 };
 
-pub use super::placement::{begins_empty, plan_cluster};
+pub use super::placement::{begins_empty, plan_cluster, renumber_groups};
 use crate::model::TableSchema;
 
 /// The shard number that stands for the meta group in a placement.
@@ -45,6 +45,9 @@ pub fn apply(state: &mut MetaState, command: MetaCommand) -> MetaOutcome {
             Ok(command) => apply(state, MetaCommand { command }),
             Err(refusal) => *refusal,
         },
+        Command::Identified(identified) => super::identity::apply_identified(state, *identified),
+        Command::AdoptClone(clone) => super::identity::apply_clone(state, clone),
+        Command::ForkArchive(fork) => super::identity::apply_fork(state, fork),
         Command::Part(part) => super::staging::apply_part(state, part),
         Command::Placement(change) => moves::apply(state, change),
         Command::SetQuota(quota) => namespaces::apply_set_quota(state, quota),

@@ -9,6 +9,7 @@
 
 pub(crate) mod disk;
 pub(crate) mod group;
+pub mod incarnation;
 pub(crate) mod peer;
 pub mod replica;
 pub(crate) mod routing;
@@ -19,6 +20,8 @@ use std::time::Instant;
 
 use evershard_security::Connector;
 
+use self::incarnation::Incarnations;
+use self::replica::IdentityError;
 use crate::config::ServerConfig;
 use crate::process::wiring::{Tasks, shared};
 use crate::telemetry::Readiness;
@@ -45,6 +48,7 @@ pub(crate) struct NodeParts {
     pub(crate) links: Arc<Links>,
     pub(crate) raft_host: Arc<RaftHost>,
     pub(crate) identity: Arc<IdentityStore>,
+    pub(crate) incarnations: Arc<Incarnations>,
     pub(crate) replicas: Arc<Replicas>,
     pub(crate) view: Arc<MetaView>,
     pub(crate) manager: Arc<ReplicaManager>,
@@ -65,12 +69,17 @@ impl NodeParts {
         readiness: Readiness,
         tasks: &mut Tasks,
     ) -> Result<Self, NodeError> {
+        if let Ok(original) = std::fs::read_to_string(config.data.join(incarnation::REFUSED_FILE)) {
+            return Err(NodeError::Copy { path: config.data.clone(), node: config.node_id, original });
+        }
         let (storage, disk, found) = Storage::open(&config)?;
         let (storage, disk, started) = (Arc::new(storage), Arc::new(disk), Instant::now());
         let (replicas, recovery, freshness): (Arc<Replicas>, RecoveryEpoch, Arc<Freshness>) =
             Default::default();
+        let incarnations = Arc::new(Incarnations::begin(&config).map_err(IdentityError::File)?);
+        let connector = connector.checked_by(incarnations.clone());
         let peers = shared!(PeerClients(recovery, connector));
-        let raft_host = shared!(RaftHost(config, storage, connector));
+        let raft_host = shared!(RaftHost(config, storage, connector, incarnations));
         let identity = shared!(IdentityStore(config, recovery, raft_host));
         found.map_or(Ok(()), |found| identity.resume(found))?;
         let view = shared!(MetaView(config, replicas, raft_host));
@@ -96,9 +105,9 @@ impl NodeParts {
             peers,
             raft_host,
             identity,
+            incarnations,
             replicas,
             view,
-
             manager,
             reporter,
             proposer,

@@ -23,7 +23,7 @@ use crate::api::access::IsElsewhere;
 use crate::api::{self, dashboard};
 use crate::config::ServerConfig;
 use crate::control::Control;
-use crate::control::membership::Fencing;
+use crate::control::membership::{Fencing, Greeter};
 use crate::node::NodeParts;
 use crate::node::disk::DiskWatch;
 use crate::node::replica::ReplicaManager;
@@ -35,6 +35,7 @@ pub(super) struct Assembly {
     pub(super) routes: Routes,
     pub(super) is_elsewhere: IsElsewhere,
     pub(super) fencing: Arc<Fencing>,
+    pub(super) greeter: Arc<Greeter>,
     pub(super) manager: Arc<ReplicaManager>,
     pub(super) disk: Arc<DiskWatch>,
     pub(super) pages: axum::Router,
@@ -91,6 +92,7 @@ pub(super) fn assemble(
     tasks.add(|stop| shared!(LinkProber(config, node.peers, node.links, view)).run(stop));
     tasks.add(|stop| exporter.run(stop));
     let (agents, replaying) = (tasks.futures, backups.part_replayer.replaying.clone());
+    let greeter = membership.greeter.clone();
     let markers = backups.markers.clone();
     let is_elsewhere: IsElsewhere = Arc::new(move |dialled| view.is_another_node(dialled));
 
@@ -106,5 +108,5 @@ pub(super) fn assemble(
         storage.close().await;
     };
     let shutdown = shutdown.boxed();
-    Ok(Assembly { routes, is_elsewhere, fencing, manager, disk, pages, agents, uploads, shutdown })
+    Ok(Assembly { routes, is_elsewhere, fencing, greeter, manager, disk, pages, agents, uploads, shutdown })
 }

@@ -133,7 +133,7 @@ pub async fn run_with(
         let connector = keyring.as_deref().map(Keyring::connector).unwrap_or_default();
         move || assemble(config, connector, recorder, readiness, tasks, doors_stop, agents_stop)
     });
-    let Assembly { routes, is_elsewhere, fencing, manager, disk, pages, agents, uploads, shutdown } =
+    let Assembly { routes, is_elsewhere, fencing, greeter, manager, disk, pages, agents, uploads, shutdown } =
         assembled.await.map_err(|_| NodeError::Unfinished { what: "opening the data directory" })??;
     steps.ended("opening the data directory");
 
@@ -146,9 +146,12 @@ pub async fn run_with(
         readiness.clone(),
         doors_stop.clone(),
     ));
-    fencing.ask_for_recoveries().await;
+    let addresses = fencing.remembered_addresses().await;
+    let (admitted, ()) =
+        tokio::join!(Box::pin(greeter.introduce(addresses.clone())), fencing.ask_for_recoveries(addresses));
     steps.ended("asking the other nodes for recoveries");
-    if let Err(error) = manager.start_listed().await {
+    let started = if admitted.is_ok() { manager.start_listed().await } else { admitted };
+    if let Err(error) = started {
         shutdown.await;
         doors_stop.cancel();
         return Err(error.into());

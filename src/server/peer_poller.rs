@@ -54,7 +54,7 @@ impl PeerPoller {
                             this.fencing.heed(&status).await;
                             // Another cluster's node may have the address by now, and the same number.
                             if status.cluster_id == this.identity.cluster_id() {
-                                this.backups.archiver.hear_archived(&status.archived);
+                                this.backups.archiver.hear_archived(&status);
                                 this.liveness.hear(status);
                             }
                         }

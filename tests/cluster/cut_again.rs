@@ -239,7 +239,7 @@ async fn a_base_that_another_cut_first_makes_this_one_a_base() {
         let other = ProposeRequest {
             cluster_id: routing.cluster_id,
             group: routing.shards[0].group,
-            command: ShardCommand::Cut { checkpoint: 1, above: 0 }.encode(),
+            command: ShardCommand::Cut { checkpoint: 1, above: 0, is_recorded: false }.encode(),
         };
         NodeServiceClient::new(cluster.channel(1)).propose(other).await.unwrap();
         held.open();

@@ -154,7 +154,7 @@ impl Run {
         let victims = match fault {
             Fault::Transfer => return self.cluster.transfer(0, 3).await,
             Fault::Split => {
-                change(&self.cluster, Change::Split(1)).await;
+                change(&self.cluster, Change::Split(self.cluster.first_group().await)).await;
                 settled(&self.cluster, "the split", |routing| routing.shards.len() == 3).await;
                 self.cluster.options.shards = 3;
                 return;
@@ -313,7 +313,7 @@ async fn a_split_waits_for_a_prepared_step() {
     let mut run = Run::start(DeadWorkerPolicy::Wait, LARGE, "step::published").await;
     let [victim, survivor] = run.train_to_gate().await;
     kill(victim).await;
-    change(&run.cluster, Change::Split(1)).await;
+    change(&run.cluster, Change::Split(run.cluster.first_group().await)).await;
     // Time for a split that does not wait to finish.
     tokio::time::sleep(Duration::from_secs(4)).await;
     run.gate.open();

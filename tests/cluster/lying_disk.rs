@@ -83,6 +83,6 @@ async fn a_follower_whose_disk_lied_gets_back_what_it_forgot_and_is_told_of() {
     })
     .await;
     let (cluster, _) = run.finish().await;
-    let leader = cluster.node(OTHER);
-    assert!(leader.log_contains("lost entries that it had acknowledged"), "{}", leader.log_tail());
+    let liar = cluster.node(LIAR);
+    assert!(liar.log_contains("its disk was rolled back"), "{}", liar.log_tail());
 }

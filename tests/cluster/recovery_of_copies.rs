@@ -95,7 +95,7 @@ async fn a_recovery_cancels_a_split_and_thaws_its_shard() {
     let (mut cluster, _held) = start(&[&gate]).await;
     cluster.transfer(0, 2).await;
     gate.close();
-    change(&cluster, Change::Split(1)).await;
+    change(&cluster, Change::Split(cluster.first_group().await)).await;
     gate.reached().await;
     recover(&mut cluster).await.unwrap();
     gate.open();

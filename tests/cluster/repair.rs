@@ -25,7 +25,7 @@ async fn repairs_during_a_split(cluster_version: u32, shards_at_the_end: usize) 
     table.set(&[1, 2, 3], &[7.0; 3]).await.unwrap();
     cluster.transfer(0, 1).await;
     gate.close();
-    change(&cluster, Change::Split(1)).await;
+    change(&cluster, Change::Split(cluster.first_group().await)).await;
     gate.reached().await;
     cluster.kill(3);
     eventually("the repair", || async {

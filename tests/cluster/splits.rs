@@ -48,7 +48,7 @@ async fn nothing_is_split_under_a_client_that_cannot_follow() {
     let open = OpenSessionRequest { nonce: vec![1; 16].into(), worker: None };
     cluster.admin(1).open_session(open).await.unwrap();
     eventually("the refusal", || async {
-        let refusal = ask(&cluster, Some(Change::Split(1))).await;
+        let refusal = ask(&cluster, Some(Change::Split(cluster.first_group().await))).await;
         refusal.err().filter(|why| why.contains("cannot follow")).ok_or_else(|| "not refused".to_owned())
     })
     .await;
@@ -79,7 +79,7 @@ mod crashes {
     }
 
     async fn split_until_held(run: &Audited, hold: &std::path::Path) {
-        change(&run.cluster, Change::Split(1)).await;
+        change(&run.cluster, Change::Split(run.cluster.first_group().await)).await;
         let waits =
             || async { hold.with_extension("waits").exists().then_some(()).ok_or("not yet".to_owned()) };
         eventually("the split reaches the point", waits).await;
@@ -91,7 +91,7 @@ mod crashes {
         let hold = home.path().join("hold");
         let run = held_at("before_finish", &hold).await;
         split_until_held(&run, &hold).await;
-        change(&run.cluster, Change::CancelSplit(1)).await;
+        change(&run.cluster, Change::CancelSplit(run.cluster.first_group().await)).await;
         std::fs::remove_file(&hold).unwrap();
         run.goes_on(10).await;
         settled(&run.cluster, "one shard", |routing| routing.shards.len() == 1).await;

@@ -214,14 +214,14 @@ async fn a_survivor_goes_on_alone_when_told_and_its_peers_come_back() {
 /// Of one shard two of three replicas are damaged, on nodes that live: nothing else of theirs is given up.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn one_shard_that_lost_its_majority_on_living_nodes_goes_on_alone() {
-    const GROUP: u64 = 1;
     let mut run = Run::start_with_old_disks().await;
+    let first = run.cluster.routing(SURVIVOR).await.unwrap().shards[0].group;
     let cluster_id = run.cluster_id().await;
     for id in LOST {
         let replicas = std::fs::read_dir(run.cluster.node(id).data().join("replicas")).unwrap();
         let replicas = replicas.map(|entry| entry.unwrap().path());
         let is_of_group =
-            |path: &PathBuf| path.file_name().unwrap().to_string_lossy().starts_with(&format!("{GROUP}-"));
+            |path: &PathBuf| path.file_name().unwrap().to_string_lossy().starts_with(&format!("{first}-"));
         let damaged: Vec<PathBuf> = replicas.filter(is_of_group).collect();
         assert_eq!(damaged.len(), 1, "{damaged:?}");
         std::fs::remove_file(damaged[0].join("meta")).unwrap();
@@ -234,14 +234,14 @@ async fn one_shard_that_lost_its_majority_on_living_nodes_goes_on_alone() {
                 status.replicas.iter().any(|r| r.group == group && roles.contains(&r.role.as_str()))
             };
             let is_there = |group| role_is(group, &["leader", "follower"]);
-            if !role_is(GROUP, &["quarantined"]) || !is_there(0) || !is_there(2) {
+            if !role_is(first, &["quarantined"]) || !is_there(0) || !is_there(first + 1) {
                 return Err(format!("{status:?}"));
             }
         }
         Ok(())
     })
     .await;
-    assert_eq!(run.recover(&cluster_id, &LOST).await.unwrap(), [GROUP]);
+    assert_eq!(run.recover(&cluster_id, &LOST).await.unwrap(), [first]);
     let given_up = run.cluster.status(SURVIVOR).await.unwrap().given_up;
     run.wait_three_voters(&given_up).await;
     run.cluster.wait_caught_up().await;

@@ -103,13 +103,13 @@ impl Entries {
     /// # Errors
     /// Entries are missing, or of another history; a segment cannot be read; the store fails.
     pub async fn next(&mut self) -> Result<Option<Batch>, ArchiveError> {
-        if let Some(found) = self.take_next() {
-            return self.read(&found).await.map(Some);
+        if let Some(segment) = self.take_next().await? {
+            return self.take(segment).map(Some);
         }
         let segments = self.archive.list(self.next, None).await?;
         self.found = segments.into_iter().filter(|found| found.kind == SegmentKind::Entries).collect();
-        if let Some(found) = self.take_next() {
-            return self.read(&found).await.map(Some);
+        if let Some(segment) = self.take_next().await? {
+            return self.take(segment).map(Some);
         }
         let Some(behind) = self.found.front().cloned() else { return Ok(None) };
         let (group, first, last) = (self.archive.group(), self.next, behind.first - 1);
@@ -122,21 +122,31 @@ impl Entries {
     }
 
     /// Of the segments that have the next entry, the one that reaches farthest.
-    fn take_next(&mut self) -> Option<Found> {
-        let mut best: Option<Found> = None;
-        while let Some(found) = self.found.front()
-            && found.first <= self.next
-        {
-            let is_better =
-                found.last >= self.next && best.as_ref().is_none_or(|best| best.last < found.last);
-            let found = self.found.pop_front();
-            best = if is_better { found } else { best };
+    /// The others must agree with it.
+    async fn take_next(&mut self) -> Result<Option<Segment>, ArchiveError> {
+        let begun = self.found.partition_point(|found| found.first <= self.next);
+        let mut all: Vec<Found> = self.found.drain(..begun).filter(|found| found.last >= self.next).collect();
+        all.sort_by_key(|found| std::cmp::Reverse(found.last));
+        let Some((best, others)) = all.split_first() else { return Ok(None) };
+        let best = self.archive.read(best).await?;
+        for other in others {
+            let other = match self.archive.read(other).await {
+                Err(ArchiveError::Target(error)) if error.is_temporary() => return Err(error.into()),
+                // A damaged duplicate is not needed.
+                Err(_) => continue,
+                Ok(other) => other,
+            };
+            let differs =
+                |index: &u64| best.entry(*index).zip(other.entry(*index)).is_some_and(|(a, b)| !a.is_same(b));
+            if let Some(index) = (self.next..other.next()).find(differs) {
+                return Err(ArchiveError::History { group: self.archive.group(), index: index - 1 });
+            }
         }
-        best
+        Ok(Some(best))
     }
 
-    async fn read(&mut self, found: &Found) -> Result<Batch, ArchiveError> {
-        let Segment { first, before, lag_ms, until_ms, entries, .. } = self.archive.read(found).await?;
+    fn take(&mut self, segment: Segment) -> Result<Batch, ArchiveError> {
+        let Segment { first, before, lag_ms, until_ms, entries, .. } = segment;
         let mut entries = VecDeque::from(entries);
         let known = usize::try_from(self.next - first).unwrap_or(usize::MAX).min(entries.len());
         let before = match known.checked_sub(1).and_then(|last| entries.get(last)) {

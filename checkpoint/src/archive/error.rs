@@ -83,7 +83,7 @@ pub enum ArchiveError {
     /// The log went on another way than what is archived before: an unsafe recovery lost committed entries.
     #[error(
         "after entry {index} the archive of group {group} has another history: entries were lost in an \
-         unsafe recovery; replay a later checkpoint"
+         unsafe recovery or a rollback, or a copy of the cluster has written to it; replay a later checkpoint"
     )]
     History {
         /// The group.

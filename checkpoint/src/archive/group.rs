@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::entries::Entries;
 use super::error::{ArchiveError, SegmentFault};
 use super::segment::{Segment, SegmentKind};
-use super::{SEGMENT_BYTES_MAX, segment};
+use super::{Entry, SEGMENT_BYTES_MAX, segment};
 use crate::hash::FileHash;
 use crate::target::archived::{get_archived, list_archived, put_archived};
 use crate::target::directory::{remove_staged_in, sync_folders};
@@ -60,7 +60,7 @@ impl Found {
 }
 
 impl GroupArchive {
-    /// The archive of a group of this cluster.
+    /// The archive of a group. `cluster` is a [`crate::manifest::log_name`].
     #[must_use]
     pub fn new(target: &Target, cluster: &str, group: u64) -> Self {
         GroupArchive { target: target.clone(), folder: format!("archive/{cluster}/{group}"), group }
@@ -136,6 +136,65 @@ impl GroupArchive {
         }
         found.sort_by_key(|segment| (segment.first, segment.last));
         Ok(found)
+    }
+
+    /// The segments from shortly before `index` on, without listing weeks of earlier ones.
+    ///
+    /// # Errors
+    /// The store fails.
+    pub async fn list_around(&self, index: u64) -> Result<Vec<Found>, TargetError> {
+        let mut window = 1 << 12;
+        loop {
+            let begin = index.checked_sub(window).filter(|begin| *begin > 0);
+            let found = self.list(0, begin).await?;
+            if begin.is_none()
+                || found.iter().any(|found| found.kind == SegmentKind::Entries && found.first <= index)
+            {
+                return Ok(found);
+            }
+            window = window.saturating_mul(32);
+        }
+    }
+
+    /// The entry at `index`, if it is archived.
+    ///
+    /// # Errors
+    /// As [`Self::read`].
+    pub async fn entry(&self, index: u64) -> Result<Option<Entry>, ArchiveError> {
+        let has_it =
+            |found: &Found| found.kind == SegmentKind::Entries && (found.first..=found.last).contains(&index);
+        let Some(found) = self.list_around(index).await?.into_iter().find(has_it) else { return Ok(None) };
+        Ok(self.read(&found).await?.entry(index).cloned())
+    }
+
+    /// How far the log after `index` is archived without a gap: the last entry, and a wall-clock time until which the group
+    /// had acknowledged no later one, or 0.
+    ///
+    /// # Errors
+    /// As [`Self::read`].
+    pub async fn end_after(&self, mut index: u64) -> Result<(u64, u64), ArchiveError> {
+        /// Segments that a follower has uploaded may have no time.
+        const READ_MAX: usize = 8;
+        let mut segments = self.list(index, None).await?;
+        segments.retain(|found| {
+            let continues =
+                found.kind == SegmentKind::Entries && found.first <= index + 1 && found.last >= index;
+            index = if continues { found.last } else { index };
+            continues
+        });
+        let mut until_ms = self.reach(index + 1).await?;
+        for found in segments.iter().rev().take(READ_MAX) {
+            if until_ms > 0 {
+                break;
+            }
+            let segment = self.read(found).await?;
+            let last_ms =
+                segment.entries.iter().map(|entry| entry.time_ms).max().and_then(|ms| ms.checked_sub(1));
+            until_ms = segment
+                .until_ms
+                .max(last_ms.zip(segment.lag_ms).map_or(0, |(ms, lag)| ms.saturating_add(lag)));
+        }
+        Ok((index, until_ms))
     }
 
     /// Makes durable what is listed: whoever put a segment may have died, or failed, before its folder was synced.

@@ -49,6 +49,15 @@ pub struct Entry {
     pub payload: Bytes,
 }
 
+impl Entry {
+    /// Whether both can be the entry at one index of one log. Only commands have a time, and the same bytes on every replica.
+    #[must_use]
+    pub fn is_same(&self, other: &Entry) -> bool {
+        (self.term, self.leader, self.time_ms) == (other.term, other.leader, other.time_ms)
+            && (self.time_ms == 0 || self.payload == other.payload)
+    }
+}
+
 /// A piece of a group's log.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Segment {
@@ -75,6 +84,12 @@ impl Segment {
     #[must_use]
     pub fn next(&self) -> u64 {
         self.first.saturating_add(self.entries.len() as u64)
+    }
+
+    /// The entry at an index, if it has that.
+    #[must_use]
+    pub fn entry(&self, index: u64) -> Option<&Entry> {
+        self.entries.get(usize::try_from(index.checked_sub(self.first)?).ok()?)
     }
 
     /// Lays it out.

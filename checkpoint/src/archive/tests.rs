@@ -199,6 +199,44 @@ async fn halves_keep_their_whole_log_while_a_checkpoint_has_their_parent() {
 }
 
 #[tokio::test]
+async fn the_halves_of_a_split_that_was_still_running_keep_their_log() {
+    // Group 2 was split into 5 and 6, while 1 was being split into 3 and 4.
+    let recorded = crate::manifest::History { horizon: 3, ..Default::default() };
+    for (history, trimmed) in [(Some(recorded), 1), (None, 0)] {
+        let (_home, target) = directory();
+        let mut content = crate::testing::content_of(&target, "between", 1, Vec::new()).await.expect("put");
+        let shard = |(shard, (group, first_key, last_key))| crate::manifest::ShardEntry {
+            shard,
+            group,
+            first_key,
+            last_key,
+            ..content.shards[0].clone()
+        };
+        content.shards = (0..).zip([(1, 0, 9), (5, 10, 19), (6, 20, u64::MAX)]).map(shard).collect();
+        (content.history, content.cluster_version) = (history, 9);
+        target.finish(&content).await.expect("a checkpoint");
+        for group in 2..=4 {
+            GroupArchive::new(&target, &content.cluster, group)
+                .put(&Segment { group, ..segment(1, 20) })
+                .await
+                .expect("put");
+        }
+        assert_eq!(trim(&target, None, true).await.expect("trimmed").segments, trimmed);
+    }
+}
+
+#[tokio::test]
+async fn segments_that_disagree_are_not_replayed() {
+    let (_home, target) = directory();
+    let (archive, mut other) = (GroupArchive::new(&target, "c", GROUP), segment(1, 5));
+    other.entries[3].time_ms += 1;
+    for segment in [segment(1, 9), other] {
+        archive.put(&segment).await.expect("put");
+    }
+    assert!(matches!(archive.entries_after(0).next().await, Err(ArchiveError::History { index: 3, .. })));
+}
+
+#[tokio::test]
 async fn what_no_checkpoint_needs_is_trimmed() {
     const DAY_MS: u64 = 24 * 60 * 60 * 1000;
     let (home, target) = directory();

@@ -14,6 +14,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use evershard_proto::shard_command::CLUSTER_VERSION_LARGE_JOBS;
 use futures_util::{StreamExt, TryStreamExt, stream};
 
 use super::error::ArchiveError;
@@ -55,7 +56,9 @@ struct Needed {
     shards: BTreeSet<(u64, u64, u64)>,
     /// A lower group that no checkpoint has was replaced before all of them.
     horizon: u64,
-    /// When the oldest was made.
+    /// The meta group's last entry at the earliest cut.
+    meta_index: u64,
+    /// When the oldest was made, of those that do not record that.
     since_ms: u64,
     archives: BTreeSet<String>,
 }
@@ -68,11 +71,15 @@ impl Needed {
             *cut = shard.cut.min(*cut);
             self.shards.insert((shard.group, shard.first_key, shard.last_key));
         }
-        // Splits run one at a time, so groups start to serve in the order of their numbers. The shards of a replayed checkpoint may be of
-        // different moments.
+        if let Some(history) = content.history {
+            self.horizon = self.horizon.min(history.horizon);
+            self.meta_index = self.meta_index.min(history.meta_index);
+            return;
+        }
+        // Older manifests record neither. While splits ran one at a time, groups began to serve in the order of their numbers.
+        let is_in_order = content.cluster_version < CLUSTER_VERSION_LARGE_JOBS && !content.is_replayed();
         let groups = content.shards.iter().map(|shard| shard.group);
-        let horizon = if content.is_replayed() { groups.min() } else { groups.max() };
-        self.horizon = self.horizon.min(horizon.unwrap_or(0));
+        self.horizon = self.horizon.min(if is_in_order { groups.max() } else { groups.min() }.unwrap_or(0));
         // One that cannot be read may be of any time.
         let since_ms = content.metadata.get(REPLAYED_SINCE).map(|since_ms| since_ms.parse().unwrap_or(0));
         self.since_ms = self.since_ms.min(since_ms.unwrap_or(content.created_ms));
@@ -108,8 +115,13 @@ pub async fn trim(
         for name in manifest_names(scope).await? {
             match scope.get_manifest(&name).await {
                 Ok(content) => {
-                    let first = || Needed { since_ms: u64::MAX, horizon: u64::MAX, ..Needed::default() };
-                    clusters.entry(content.cluster.clone()).or_insert_with(first).add(&content);
+                    let first = || Needed {
+                        since_ms: u64::MAX,
+                        horizon: u64::MAX,
+                        meta_index: u64::MAX,
+                        ..Needed::default()
+                    };
+                    clusters.entry(content.log_name()).or_insert_with(first).add(&content);
                 }
                 Err(error) if error.is_no_checkpoint() => {}
                 Err(error) => return Err(error.into()),
@@ -130,7 +142,7 @@ pub async fn trim(
             }
             let found = archive.list(0, None).await?;
             let up_to = match needed.cuts.get(&group) {
-                _ if group == META_GROUP => state_before(&archive, &found, needed.since_ms).await?,
+                _ if group == META_GROUP => state_before(&archive, &found, &needed).await?,
                 Some(_) if needed.may_be_split_off(group) => None,
                 Some(cut) => Some(*cut),
                 None => (group < needed.horizon).then_some(u64::MAX),
@@ -160,10 +172,12 @@ pub async fn trim(
 async fn state_before(
     archive: &GroupArchive,
     found: &[Found],
-    since_ms: u64,
+    needed: &Needed,
 ) -> Result<Option<u64>, ArchiveError> {
-    for found in found.iter().rev().filter(|found| found.kind == SegmentKind::State) {
-        if archive.read(found).await?.until_ms.saturating_add(UPLOAD_MAX_MS) <= since_ms {
+    for found in
+        found.iter().rev().filter(|found| found.kind == SegmentKind::State && found.last <= needed.meta_index)
+    {
+        if archive.read(found).await?.until_ms.saturating_add(UPLOAD_MAX_MS) <= needed.since_ms {
             return Ok(Some(found.last));
         }
     }

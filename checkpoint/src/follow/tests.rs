@@ -61,7 +61,7 @@ impl Source {
         let start = shard.links.len().saturating_sub(count);
         let links = shard.links[start..].to_vec();
         if start == 0 || links.iter().all(|link| link.group == links[0].group) {
-            let part = ShardEntry { links, ..*shard };
+            let part = ShardEntry { links, ..shard.clone() };
             let merged = merge(&target, &part, &BTreeSet::from([TABLE]), || ()).await.unwrap();
             shard.links.splice(start.., merged.map(|(link, _)| link));
         }
@@ -218,4 +218,20 @@ async fn a_copy_continues_when_its_checkpoint_is_pruned() {
     assert!(!copy.follow(&mut feed, &pruned).await.unwrap());
     assert!(copy.follow(&mut feed, &newest).await.unwrap());
     assert_eq!((copy.rows, copy.is_whole, copy.received), (source.rows(), false, 1));
+}
+
+#[tokio::test]
+async fn a_position_leads_only_to_its_descendants() {
+    let (_home, target) = directory();
+    let mut source = Source::new(&target).await;
+    let mut cut = async |histories: &[u64]| {
+        let mut ancestry = evershard_proto::v1::Ancestry::default();
+        histories.iter().for_each(|history| ancestry.record(*history));
+        source.write(1, Some(1.0));
+        source.shard().ancestry = prost::Message::encode_to_vec(&ancestry);
+        source.checkpoint().await
+    };
+    let (shared, abandoned, current) = (cut(&[7]).await, cut(&[7, 7]).await, cut(&[7, 8, 8]).await);
+    assert!(Position::of(&shared).leads_to(&current));
+    assert!(!Position::of(&abandoned).leads_to(&current));
 }

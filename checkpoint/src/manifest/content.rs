@@ -16,6 +16,13 @@ fn is_zero(number: &u64) -> bool {
     *number == 0
 }
 
+/// The folder of a cluster's archived log. A cluster that has lost archived entries, as in a rollback, draws a `fork` and
+/// continues in a new folder. So each folder holds one history.
+#[must_use]
+pub fn log_name(cluster: &str, fork: u64) -> String {
+    if fork == 0 { cluster.to_owned() } else { format!("{cluster}.{fork:016x}") }
+}
+
 /// What a checkpoint is.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Content {
@@ -23,8 +30,8 @@ pub struct Content {
     pub name: CheckpointName,
     /// When its files were complete: milliseconds since 1970, by the clock of who made it.
     pub created_ms: u64,
-    /// When its state was current: the time of the cut, or of a replay's point. 0 up to release 0.3.0. Compare checkpoints by
-    /// [`Content::rank`].
+    /// Its place in the order of its target: a sequence number that stays near the wall-clock time of its state, because
+    /// older builds take it for that. 0 up to release 0.3.0. Use [`Content::rank`] and [`Content::date_ms`].
     #[serde(default, skip_serializing_if = "is_zero")]
     pub state_ms: u64,
     /// The cluster that it is of.
@@ -56,6 +63,26 @@ pub struct Content {
     /// The URL to which its cluster archived the log, if that is known.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub archive: String,
+    /// Where it stands in its cluster's history. From cluster version 10 on.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub history: Option<History>,
+}
+
+/// Where a checkpoint stands in its cluster's history. A replayed one has the last three fields of its source.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct History {
+    /// The wall-clock time of its state, in milliseconds since 1970. Only for calendars.
+    pub date_ms: u64,
+    /// The random id in the shards' `Cut` entries; 0 if it was replayed beyond them.
+    #[serde(with = "text::key")]
+    pub cut: u64,
+    /// See [`log_name`].
+    #[serde(with = "text::key")]
+    pub archive_fork: u64,
+    /// The last entry of the meta group's log at the cut.
+    pub meta_index: u64,
+    /// Every lower group had been replaced by then, unless it served.
+    pub horizon: u64,
 }
 
 /// A table as of the cut.
@@ -99,6 +126,12 @@ pub struct JobEntry {
     /// The cluster in which it began, if it was restored since.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub first_cluster: String,
+    /// Random, and preserved by restores. 0 if it was created below cluster version 10.
+    #[serde(default, with = "text::key", skip_serializing_if = "is_zero")]
+    pub id: u64,
+    /// Of a job with an id: identifies its latest restore, if it had one.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub restore: u64,
 }
 
 /// A worker as of the cut.
@@ -158,6 +191,12 @@ impl Content {
     #[must_use]
     pub fn sum_of_bytes(&self) -> u64 {
         self.files().iter().map(|file| file.bytes).sum()
+    }
+
+    /// The name of the archived log that continues it.
+    #[must_use]
+    pub fn log_name(&self) -> String {
+        log_name(&self.cluster, self.history.map_or(0, |history| history.archive_fork))
     }
 
     /// The cluster in which one of its jobs began.

@@ -29,7 +29,7 @@ mod text;
 
 pub use codec::{decode, encode};
 pub(crate) use codec::{is_foreign, may_begin_manifest};
-pub use content::{Content, JobEntry, Standing, TableEntry, WorkerEntry};
+pub use content::{Content, History, JobEntry, Standing, TableEntry, WorkerEntry, log_name};
 pub use error::ManifestError;
 pub(crate) use order::Start;
 pub use order::{REPLAYED_SINCE, Rank};

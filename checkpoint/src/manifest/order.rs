@@ -47,19 +47,33 @@ impl Content {
         self.metadata.contains_key(REPLAYED_SINCE)
     }
 
-    /// Sets `state_ms` to the wall-clock time of its state, corrected so that it is on the right side of `newest`, the newest
-    /// other checkpoint of its target. Within a cluster the log decides that, because the nodes' clocks may differ.
-    pub fn date(&mut self, state_ms: u64, newest: Option<&Content>) {
-        let is_after = |newest: &Content| match newest.cluster == self.cluster {
-            true => self.log_position() > newest.log_position(),
-            false => !self.is_replayed() || state_ms > newest.rank().state_ms,
-        };
-        self.state_ms = match newest {
-            None => state_ms,
-            Some(newest) if is_after(newest) => state_ms.max(newest.rank().state_ms.saturating_add(1)),
-            Some(newest) => state_ms.min(newest.rank().state_ms.saturating_sub(1)),
+    /// The wall-clock time of its state, in milliseconds since 1970. Only for calendars.
+    #[must_use]
+    pub fn date_ms(&self) -> u64 {
+        // After a checkpoint with a clock that was ahead, `state_ms` stays ahead.
+        self.history.map_or(self.rank().state_ms.min(self.created_ms), |history| history.date_ms)
+    }
+
+    /// Whether it follows a checkpoint that appeared while it was written, or after the one that it was replayed from.
+    pub(crate) fn is_after(&self, other: &Content) -> bool {
+        if self.log_name() == other.log_name() {
+            self.log_position() > other.log_position()
+        } else {
+            !self.is_replayed()
         }
-        .max(1);
+    }
+
+    /// Sets its date, and a `state_ms` between those of its neighbours.
+    pub(crate) fn place(&mut self, date_ms: u64, (before, after): (u64, u64)) {
+        /// Leaves room for replayed checkpoints.
+        const GAP: u64 = 16;
+        let gap = (after.saturating_sub(before) / 2).min(GAP);
+        let fits = before < date_ms && date_ms < after;
+        self.state_ms =
+            if fits { date_ms } else { date_ms.min(after - gap).max(before.saturating_add(gap.max(1))) };
+        if let Some(history) = &mut self.history {
+            history.date_ms = date_ms;
+        }
     }
 
     /// Grows with the history of a cluster: splits and full restores create groups with higher numbers.
@@ -105,17 +119,19 @@ mod tests {
 
     #[test]
     fn the_log_overrules_a_wrong_clock() {
-        let newest = Content { state_ms: 1000, ..sample() };
-        let dated = |cut_by: i64, state_ms| {
-            let mut content = sample();
-            content.shards[0].cut = content.shards[0].cut.checked_add_signed(cut_by).unwrap();
-            content.date(state_ms, Some(&newest));
+        let placed = |date_ms, between| {
+            let mut content = Content { history: Some(Default::default()), ..sample() };
+            content.place(date_ms, between);
+            assert_eq!(content.date_ms(), date_ms);
             content.state_ms
         };
-        assert_eq!([dated(1, 2000), dated(1, 500), dated(-1, 500), dated(-1, 2000)], [2000, 1001, 500, 999]);
-        let mut moved = Content { cluster: "another".into(), ..sample() };
-        moved.date(500, Some(&newest));
-        assert!(moved.rank() > newest.rank(), "a new cluster with a slow clock");
+        assert_eq!([2000, 500].map(|date| placed(date, (1000, u64::MAX))), [2000, 1016]);
+        assert_eq!([500, 1010, 2000].map(|date| placed(date, (1000, 1016))), [1008, 1010, 1008]);
+
+        let mut later = sample();
+        later.shards[0].cut += 1;
+        assert!(later.is_after(&sample()) && !sample().is_after(&later));
+        assert!(Content { cluster: "another".into(), ..sample() }.is_after(&later));
     }
 
     #[test]

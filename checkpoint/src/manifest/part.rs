@@ -2,6 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use evershard_proto::v1::Ancestry;
+use prost::Message;
 use serde::{Deserialize, Serialize};
 
 use super::text;
@@ -28,6 +30,9 @@ pub struct ShardEntry {
     pub links: Vec<Link>,
     /// Clocks, steps and definitions as of the cut.
     pub state: StateEntry,
+    /// The `v1::Ancestry` of its cut, encoded. Empty below cluster version 10.
+    #[serde(default, with = "text::base64", skip_serializing_if = "Vec::is_empty")]
+    pub ancestry: Vec<u8>,
 }
 
 /// What a chain is made of.
@@ -141,6 +146,12 @@ impl StateEntry {
 }
 
 impl ShardEntry {
+    /// The cuts that led to this one, which is the last.
+    #[must_use]
+    pub fn ancestry(&self) -> Ancestry {
+        Ancestry::decode(&self.ancestry[..]).unwrap_or_default()
+    }
+
     /// The group and the cut of one of its links. They ascend along the chain, because a half has a higher number than its parent.
     #[must_use]
     pub fn place_of(&self, link: &Link) -> (u64, u64) {

@@ -61,6 +61,7 @@ pub(crate) fn sample() -> Content {
         shards: vec![
             ShardEntry {
                 shard: 0,
+                ancestry: Vec::new(),
                 group: 1,
                 cut: 20,
                 term: 2,
@@ -71,6 +72,7 @@ pub(crate) fn sample() -> Content {
             },
             ShardEntry {
                 shard: 1,
+                ancestry: Vec::new(),
                 group: 2,
                 cut: 9,
                 term: 1,
@@ -86,8 +88,11 @@ pub(crate) fn sample() -> Content {
         parent: Some("day-0".parse().expect("a name")),
         state_ms: 0,
         archive: String::new(),
+        history: None,
         jobs: vec![JobEntry {
             first_cluster: String::new(),
+            id: 0,
+            restore: 0,
             data: Vec::new(),
             local_states: Vec::new(),
             name: "ml".into(),

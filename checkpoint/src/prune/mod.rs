@@ -29,7 +29,7 @@ use crate::manifest::{Content, FileKind};
 use crate::name::CheckpointName;
 use crate::target::directory::{remove_staged, sync_folder};
 use crate::target::manifests::{manifest_names, remove_manifest};
-use crate::target::{Mark, MarkKind, StoreTime, Target, TargetError, Unneeded, remove_stale};
+use crate::target::{BRIEF, Mark, MarkKind, StoreTime, Target, TargetError, Unneeded, remove_stale};
 pub use plan::{Keep, KeepError};
 
 /// What a put left that died is no longer written to after this long, whatever the grace.
@@ -61,6 +61,8 @@ pub struct PruneReport {
     pub files_left: Option<FilesLeft>,
     /// Manifests that cannot be read, and why. They stay.
     pub broken: Vec<(CheckpointName, String)>,
+    /// Those of `kept` whose date is in the future.
+    pub misdated: Vec<CheckpointName>,
 }
 
 /// Why no file was touched, or not all.
@@ -79,7 +81,7 @@ pub enum FilesLeft {
     #[error("a manifest cannot be read: no file is touched until it is removed or repaired")]
     Broken,
     /// This process stood still for so long that its mark may have been taken for stale.
-    #[error("this prune was paused for too long: the other files are left to the next")]
+    #[error("this prune or its target was paused for too long: the other files are left to the next")]
     Paused,
     /// Whoever prunes was told to stop.
     #[error("this prune was stopped: the other files are left to the next")]
@@ -89,15 +91,10 @@ pub enum FilesLeft {
 /// Reads all manifests, one at a time, and gives each to `take`, or why it cannot be read. `take` may stop that.
 async fn read(
     target: &Target,
-    mark: &mut Option<&mut Mark>,
+
     mut take: impl FnMut(CheckpointName, Result<Content, String>) -> Result<(), FilesLeft>,
 ) -> Result<Result<(), FilesLeft>, TargetError> {
     for name in manifest_names(target).await? {
-        if let Some(mark) = mark
-            && !mark.keep_young(target).await?
-        {
-            return Ok(Err(FilesLeft::Paused));
-        }
         let taken = match target.get_manifest(&name).await {
             Err(error) if error.is_no_checkpoint() => Ok(()),
             Err(error) if error.is_of_the_store() => return Err(error),
@@ -115,21 +112,21 @@ async fn decide(target: &Target, keep: Keep) -> Result<PruneReport, TargetError>
     let (mut whole, mut broken) = (Vec::new(), Vec::new());
     let take = |name, content: Result<Content, String>| {
         match content {
-            Ok(content) => whole.push((content.rank(), name)),
+            Ok(content) => whole.push((content.rank(), name, content.date_ms())),
             Err(why) => broken.push((name, why)),
         }
         Ok(())
     };
-    // Without a marker, nothing stops it.
-    let _ = read(target, &mut None, take).await?;
-    let (kept, removed) = keep.part(whole);
-    Ok(PruneReport { kept, removed, broken, ..PruneReport::default() })
+    // This `take` never stops it.
+    let _ = read(target, take).await?;
+    let now_ms = std::time::UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64;
+    Ok(PruneReport { broken, ..keep.part(whole, now_ms) })
 }
 
 /// The files that checkpoints need, those in `but` left out; or why that cannot be known.
 async fn needed(
     target: &Target,
-    mut mark: Option<&mut Mark>,
+
     but: &[CheckpointName],
     mut watch: impl FnMut() -> ControlFlow<()>,
 ) -> Result<Result<BTreeSet<(FileKind, FileHash)>, FilesLeft>, TargetError> {
@@ -142,7 +139,7 @@ async fn needed(
         }
         watch().continue_value().ok_or(FilesLeft::Stopped)
     };
-    Ok(read(target, &mut mark, take).await?.map(|()| needed))
+    Ok(read(target, take).await?.map(|()| needed))
 }
 
 /// What a prune would do. Changes nothing.
@@ -157,7 +154,7 @@ pub async fn plan(target: &Target, options: &PruneOptions) -> Result<PruneReport
         report.files_left = Some(FilesLeft::Writing { mark });
         return Ok(report);
     }
-    let needed = match needed(target, None, &report.removed, || ControlFlow::Continue(())).await? {
+    let needed = match needed(target, &report.removed, || ControlFlow::Continue(())).await? {
         Ok(needed) => needed,
         Err(left) => {
             report.files_left = Some(left);
@@ -209,9 +206,11 @@ async fn carry_out(
     }
     // Before a file goes: a manifest that came back after a crash of the machine would be of files that are not there.
     sync_folder(target, "manifests").await?;
-    let mut mark = Mark::put(target, MarkKind::Pruning, "").await?;
+    let mut mark = Mark::put(target, MarkKind::Pruning, BRIEF).await?;
     let collected = collect(target, &mut mark, grace, &mut report, &mut watch).await;
-    let removed = mark.remove(target).await;
+    // A removal that was cancelled may still be on its way, so the marker is left to expire.
+    let is_cancelled = collected.as_ref().is_ok_and(|left| *left == Err(FilesLeft::Paused));
+    let removed = if is_cancelled { Ok(()) } else { mark.remove(target).await };
     report.files_left = collected?.err();
     removed?;
     Ok(report)
@@ -231,26 +230,29 @@ async fn collect(
         return Ok(Err(FilesLeft::Writing { mark }));
     }
     // Whoever wrote and ended since has its manifest there by now: marks are looked at first.
-    let needed = match needed(target, Some(mark), &[], || watch(report)).await? {
-        Ok(needed) => needed,
+    let unneeded = async {
+        match needed(target, &[], || watch(report)).await? {
+            Ok(needed) => Unneeded::list(target, &needed, now, grace).await.map(Ok),
+            Err(left) => Ok(Err(left)),
+        }
+    };
+    let files = match mark.covering(target, unneeded).await.unwrap_or(Ok(Err(FilesLeft::Paused)))? {
+        Ok(files) => files,
         Err(left) => return Ok(Err(left)),
     };
-    let files = Unneeded::list(target, &needed, now, grace).await?;
     for some in files.chunks(REMOVED_AT_ONCE) {
-        // Whoever finds the mark stale begins to write. So nothing is removed with one that is not young.
-        if !mark.keep_young(target).await? {
-            return Ok(Err(FilesLeft::Paused));
-        }
         if watch(report).is_break() {
             return Ok(Err(FilesLeft::Stopped));
         }
-        report.files += some.len() as u64;
-        report.bytes += some.iter().map(|file| file.bytes).sum::<u64>();
+
         let removals = stream::iter(some.to_vec())
             .map(|Unneeded { path, .. }| async move { target.remove(&path).await });
         // All are awaited: one that arrived after the marker is gone could delete a new checkpoint's file.
-        let removed: Vec<_> = removals.buffer_unordered(REMOVED_AT_ONCE).collect().await;
+        let removals = removals.buffer_unordered(REMOVED_AT_ONCE).collect::<Vec<_>>();
+        let Some(removed) = mark.covering(target, removals).await else { return Ok(Err(FilesLeft::Paused)) };
         removed.into_iter().collect::<Result<(), _>>()?;
+        report.files += some.len() as u64;
+        report.bytes += some.iter().map(|file| file.bytes).sum::<u64>();
     }
     let (_, stopped) = MarkKind::Pruning.marks(target, now).await?;
     for path in died.iter().chain(&stopped) {

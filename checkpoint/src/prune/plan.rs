@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use super::PruneReport;
 use crate::manifest::Rank;
 use crate::name::CheckpointName;
 
@@ -31,25 +32,28 @@ impl Keep {
         if last == 0 && hourly == 0 && daily == 0 { Err(KeepError) } else { Ok(Keep { last, hourly, daily }) }
     }
 
-    /// Parts checkpoints, by the time of their states, into those that stay and those that go: each the newest first.
-    pub(super) fn part(
-        self,
-        mut checkpoints: Vec<(Rank, CheckpointName)>,
-    ) -> (Vec<CheckpointName>, Vec<CheckpointName>) {
+    /// Decides which checkpoints stay. Each comes with its date. A date well after `now_ms` is wrong, so the calendar rules
+    /// keep its checkpoint without counting it.
+    pub(super) fn part(self, mut checkpoints: Vec<(Rank, CheckpointName, u64)>, now_ms: u64) -> PruneReport {
         checkpoints.sort_by(|a, b| b.cmp(a));
         let (mut hours, mut days) = (BTreeSet::new(), BTreeSet::new());
         let is_newest_of = |periods: &mut BTreeSet<u64>, period: u64, most: usize| {
             periods.len() < most && periods.insert(period)
         };
-        let (mut stay, mut go) = (Vec::new(), Vec::new());
-        for (place, (rank, name)) in checkpoints.into_iter().enumerate() {
+        let mut report = PruneReport::default();
+        for (place, (_, name, date_ms)) in checkpoints.into_iter().enumerate() {
+            if date_ms > now_ms.saturating_add(HOUR_MS) && (self.hourly > 0 || self.daily > 0) {
+                report.misdated.push(name.clone());
+                report.kept.push(name);
+                continue;
+            }
             // Both are asked: a checkpoint counts for its hour and for its day.
-            let is_hourly = is_newest_of(&mut hours, rank.state_ms / HOUR_MS, self.hourly);
-            let is_daily = is_newest_of(&mut days, rank.state_ms / DAY_MS, self.daily);
+            let is_hourly = is_newest_of(&mut hours, date_ms / HOUR_MS, self.hourly);
+            let is_daily = is_newest_of(&mut days, date_ms / DAY_MS, self.daily);
             let stays = place < self.last.max(1) || is_hourly || is_daily;
-            if stays { stay.push(name) } else { go.push(name) }
+            if stays { report.kept.push(name) } else { report.removed.push(name) }
         }
-        (stay, go)
+        report
     }
 }
 
@@ -61,9 +65,14 @@ mod tests {
 
     fn part(keep: (usize, usize, usize), minutes: &[u64]) -> Vec<u64> {
         let keep = Keep::new(keep.0, keep.1, keep.2).expect("a rule");
-        let name =
-            |minute: &u64| (Rank::at_most(minute * 60_000), format!("m{minute:09}").parse().expect("a name"));
-        let (stay, _) = keep.part(minutes.iter().map(name).collect());
+        let name = |minute: &u64| {
+            (
+                Rank::at_most(minute * 60_000),
+                format!("m{minute:09}").parse().expect("a name"),
+                minute * 60_000,
+            )
+        };
+        let stay = keep.part(minutes.iter().map(name).collect(), 20 * DAY_MS).kept;
         stay.iter().map(|name| name.as_str()[1..].parse().expect("a number")).collect()
     }
 
@@ -78,6 +87,7 @@ mod tests {
         assert_eq!(part((0, 0, 9), &minutes), [3 * day, day + 5, 180]);
         assert_eq!(part((2, 0, 3), &minutes), [3 * day, day + 5, 180]);
         assert_eq!(part((99, 0, 0), &minutes).len(), minutes.len());
+        assert_eq!(part((0, 0, 1), &[0, day, 365 * day]), [365 * day, day], "a future date takes no place");
         assert_eq!(part((1, 1, 1), &[]), [0_u64; 0]);
         assert_eq!(Keep::new(0, 0, 0), Err(KeepError));
     }

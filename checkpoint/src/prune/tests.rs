@@ -141,7 +141,7 @@ async fn a_prune_that_was_paused_removes_nothing_more() {
     let (_home, target) = directory();
     checkpoints(&target, 2).await;
     remove_manifest(&target, &"c1".parse().expect("a name")).await.expect("removed");
-    let mut mark = Mark::put(&target, MarkKind::Pruning, "").await.expect("a mark");
+    let mut mark = Mark::put(&target, MarkKind::Pruning, BRIEF).await.expect("a mark");
     mark.make_old(&target, PRUNING_STALE_AFTER / 2);
     let mut report = PruneReport::default();
     let mut watch = |_: &PruneReport| ControlFlow::Continue(());
@@ -263,7 +263,7 @@ async fn while_somebody_writes_no_file_goes_and_the_dead_do_not_count() {
 async fn who_begins_waits_for_a_prune_and_not_for_a_dead_one() {
     let (_home, target) = directory();
     let name: CheckpointName = "new".parse().expect("a name");
-    let mut mark = Mark::put(&target, MarkKind::Pruning, "").await.expect("a mark");
+    let mut mark = Mark::put(&target, MarkKind::Pruning, BRIEF).await.expect("a mark");
     let error =
         Writing::begin_within(&target, &name, Duration::from_millis(300)).await.expect_err("it prunes");
     assert!(matches!(error, TargetError::Pruning { .. }), "{error}");
@@ -275,7 +275,7 @@ async fn who_begins_waits_for_a_prune_and_not_for_a_dead_one() {
     assert!(!waiting.is_finished());
     mark.remove(&target).await.expect("removed");
     waiting.await.expect("no panic").expect("begun");
-    mark = Mark::put(&target, MarkKind::Pruning, "").await.expect("a mark");
+    mark = Mark::put(&target, MarkKind::Pruning, BRIEF).await.expect("a mark");
     mark.make_old(&target, 2 * PRUNING_STALE_AFTER);
     Writing::begin_within(&target, &name, Duration::from_millis(300)).await.expect("begun");
 }

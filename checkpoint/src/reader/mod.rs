@@ -129,7 +129,8 @@ impl TableRows {
                 floors: BTreeMap::new(),
                 ..*link
             };
-            let part = ShardEntry { links: links.clone().map(of_table).collect(), ..*shard };
+            let part =
+                ShardEntry { links: links.clone().map(of_table).collect(), ancestry: Vec::new(), ..*shard };
             (!links.into_iter().any(clears)).then_some((part, Some(since)))
         };
         Some(TableRows {

@@ -21,6 +21,9 @@ use super::put::creates_once;
 use super::{Cause, PRUNING_STALE_AFTER, Target, TargetError, WRITING_STALE_AFTER};
 use crate::name::CheckpointName;
 
+/// In the name of a prune's marker that expires after [`PRUNING_STALE_AFTER`]. Those of releases up to 0.4.0 lack it, and
+/// last as long as a writer's.
+pub(crate) const BRIEF: &str = "brief";
 const BYTES_MAX: u64 = 128;
 /// Between two attempts to remove a marker that the store has failed to remove.
 const REMOVE_AGAIN_AFTER: Duration = Duration::from_secs(5);
@@ -92,7 +95,8 @@ impl MarkKind {
                 continue;
             }
             let path = format!("{}/{name}", self.folder());
-            if now.age(&file) < self.stale_after() { young.push(path) } else { stale.push(path) }
+            let lasts = if about_of(&name) == Some(BRIEF) { self.stale_after() } else { WRITING_STALE_AFTER };
+            if now.age(&file) < lasts { young.push(path) } else { stale.push(path) }
         }
         Ok((young, stale))
     }
@@ -191,6 +195,25 @@ impl Mark {
             return Ok(true);
         }
         Ok(self.is_young() && self.renew(target).await?)
+    }
+
+    /// Runs `work` while the marker is young, and renews it meanwhile. Otherwise cancels `work` and returns `None`.
+    pub(crate) async fn covering<T>(&mut self, target: &Target, work: impl Future<Output = T>) -> Option<T> {
+        let (mut work, every) = (std::pin::pin!(work), self.kind.stale_after() / 8);
+        while self.is_young() {
+            // After a failure, the marker's age decides.
+            if matches!(tokio::time::timeout(every, self.keep_young(target)).await, Ok(Ok(false)))
+                || !self.is_young()
+            {
+                break;
+            }
+            tokio::select! {
+                biased;
+                () = tokio::time::sleep(every / 4) => {}
+                done = &mut work => return Some(done),
+            }
+        }
+        None
     }
 
     async fn write(&self, target: &Target) -> Result<(), TargetError> {

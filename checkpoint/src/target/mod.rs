@@ -6,6 +6,7 @@
 //! files/<hash>.state              a shard's small state
 //! writing/<name>-<nonce>.json     a checkpoint in the making
 //! pruning/<nonce>.json            files are being collected
+//! schedules/<hash>.json           the jobs whose schedules a cluster runs here
 //! archive/...                     the log behind checkpoints: `crate::archive`
 //! ```
 //!
@@ -38,6 +39,7 @@ mod failure;
 mod get;
 mod inventory;
 mod kept;
+mod lease;
 pub(crate) mod manifests;
 mod marks;
 mod open;
@@ -76,9 +78,10 @@ pub use failure::Cause;
 use failure::Failure;
 pub use get::FileStream;
 pub use kept::KeptWriting;
+pub use lease::{LEASE_RENEWED_EVERY, Lease, Standing};
 pub use manifests::Listed;
 use manifests::{below, manifest_path};
-pub(crate) use marks::{Mark, MarkKind, StoreTime, remove_stale};
+pub(crate) use marks::{BRIEF, Mark, MarkKind, StoreTime, remove_stale};
 pub use open::TargetOptions;
 use put::put;
 pub use rate::Rate;
@@ -89,9 +92,9 @@ pub use writing::Writing;
 
 /// A mark of who writes, when it was not renewed for so long, is of somebody who died.
 pub const WRITING_STALE_AFTER: Duration = Duration::from_secs(10 * 60);
-/// A mark of who collects files, when it was not renewed for so long, is of somebody who died. Longer than the store repeats one
-/// request: what is deleted is deleted before.
-pub const PRUNING_STALE_AFTER: Duration = Duration::from_secs(10 * 60);
+/// A mark of who collects files, when it was not renewed for so long, is of somebody who died. A prune sends no request in the
+/// second half of this time.
+pub const PRUNING_STALE_AFTER: Duration = Duration::from_secs(40);
 
 /// An opened target. Cheap to clone.
 #[derive(Clone)]

@@ -33,7 +33,7 @@ services! {
     ArriveAtStepReply ArriveAtStepRequest CompleteStepReply CompleteStepRequest CreateCheckpointEvent CreateCheckpointRequest
     CreateJobRequest CreateReplicaReply CreateReplicaRequest CreateTableRequest DropTableReply DropTableRequest ExchangeReply
     ExchangeRequest GetNodeStatusRequest GetNonFiniteReply GetNonFiniteRequest GetRoutingRequest InitClusterReply
-    InitClusterRequest JobDescription JoinJobReply JoinJobRequest JoinReply JoinRequest LaneFrame LeaveJobReply LeaveJobRequest
+    InitClusterRequest JobDescription JoinJobReply JoinJobRequest JoinReply JoinRequest Greeting GreetReply Reach LaneFrame LeaveJobReply LeaveJobRequest
     LeasePartitionReply LeasePartitionRequest
     ListJobsReply ListJobsRequest LoadPartEvent LoadPartRequest NodeStatus NonFiniteReport NonFiniteReportReply OpenSessionReply
     OpenSessionRequest ProposeReply ProposeRequest PullReply PullRequest PushPullReply PushPullRequest PushReply PushRequest

@@ -50,7 +50,7 @@ impl Acknowledged {
                 // Said once: it lacks whatever it is asked for until it is sent again.
                 by_replica.remove(&target.replica);
                 drop(by_replica);
-                self.forgotten.fetch_add(1, Ordering::Relaxed);
+                self.count_forgotten();
                 tracing::error!(
                     group = target.group,
                     replica = target.replica,
@@ -64,6 +64,10 @@ impl Acknowledged {
             }
             Ok(None) | Err(AppendError::HigherVote(_)) => {}
         }
+    }
+
+    pub(crate) fn count_forgotten(&self) {
+        self.forgotten.fetch_add(1, Ordering::Relaxed);
     }
 
     /// How often a replica lacked what it had acknowledged.

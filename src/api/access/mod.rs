@@ -3,21 +3,26 @@
 //! `listener` terminates TLS, `guard` identifies the caller of each request and checks it against `policy`, and
 //! `keyring` reloads certificates and tokens. A node without TLS has no keyring and no guard. With or without it,
 //! `tenant` gives each gRPC call its namespace, and `fairness` shares the node between namespaces.
+//! `strangers` refuses callers of another cluster or history, and `elements` requests that would take too much memory.
 
 mod audit;
 mod caller;
+mod elements;
 mod fairness;
 mod guard;
 mod keyring;
 mod listener;
 mod misdirected;
 pub(crate) mod policy;
+mod strangers;
 mod tenant;
 
 pub(crate) use audit::{Audit, set_subject};
+pub(crate) use elements::with_element_limit;
 pub(crate) use fairness::{Fairness, Turn};
 pub(crate) use guard::guarded;
 pub(crate) use keyring::Keyring;
 pub(crate) use listener::{Listener, Origin};
 pub(crate) use misdirected::{IsElsewhere, refuse_misdirected};
+pub(crate) use strangers::refuse_strangers;
 pub(crate) use tenant::{KnownCluster, Tenant, in_scope, with_tenants};

@@ -49,7 +49,7 @@ pub(crate) fn of_method(path: &str) -> Need {
         | ("TableService", "CreateTable" | "OpenSession" | "RenewSession" | "Push") => Role::Train,
         ("AdminService", "InitCluster" | "DropTable" | "Scrub" | "TransferLeader")
         | ("AdminService", "RaiseVersion" | "UnsafeRecover")
-        | ("CheckpointService", "RestoreCheckpoint" | "ReplayCheckpoint")
+        | ("CheckpointService", "RestoreCheckpoint" | "ReplayCheckpoint" | "GetReach")
         | ("NamespaceService", "SetQuota")
         | ("ClusterService", "ChangePlacement") => Role::Admin,
         _ => return Need::Node,
@@ -58,8 +58,9 @@ pub(crate) fn of_method(path: &str) -> Need {
 
 /// Whether a method needs its role on the whole cluster, instead of in the call's namespace.
 pub(super) fn is_cluster_wide(path: &str) -> bool {
-    let is_within =
-        ["/DropTable", "/RestoreCheckpoint", "/ReplayCheckpoint"].iter().any(|method| path.ends_with(method));
+    let is_within = ["/DropTable", "/RestoreCheckpoint", "/ReplayCheckpoint", "/GetReach"]
+        .iter()
+        .any(|method| path.ends_with(method));
     (of_method(path) >= Need::Token(Role::Admin) && !is_within) || path.ends_with("/GetActivity")
 }
 

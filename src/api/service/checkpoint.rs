@@ -9,7 +9,7 @@ use evershard_checkpoint::manifest::{METADATA_BYTES_MAX, METADATA_ENTRIES_MAX};
 use evershard_proto::namespace::Scope;
 use evershard_proto::v1::checkpoint_service_server::CheckpointService;
 use evershard_proto::v1::{
-    CreateCheckpointEvent, CreateCheckpointRequest, ErrorKind, ReplayCheckpointEvent,
+    CreateCheckpointEvent, CreateCheckpointRequest, ErrorKind, Reach, ReplayCheckpointEvent,
     ReplayCheckpointRequest, RestoreCheckpointEvent, RestoreCheckpointRequest, create_checkpoint_event,
     replay_checkpoint_event, restore_checkpoint_event,
 };
@@ -179,6 +179,20 @@ impl CheckpointService for CheckpointDoor {
             })
         });
         Ok(audited(audit, events, is_done))
+    }
+
+    type GetReachStream = Events<Reach>;
+
+    async fn get_reach(
+        &self,
+        request: Request<ReplayCheckpointRequest>,
+    ) -> Result<Response<Events<Reach>>, Status> {
+        set_subject(&request, |asked| asked.name.clone());
+        let (tenant, audit) = (Tenant::of(&request), Audit::of_stream(&request));
+        Tenant::check_url(&request.get_ref().url)?;
+        let replayer = self.backups.replayer.clone();
+        let reach = async move { Ok(replayer.reach(&tenant.scope, request.into_inner()).await?) };
+        Ok(audited(audit, Box::pin(reach.into_stream()), |_| true))
     }
 
     type ReplayCheckpointStream = Events<ReplayCheckpointEvent>;

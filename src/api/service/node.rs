@@ -10,10 +10,10 @@ use evershard_proto::shard_command::ShardCommand;
 use evershard_proto::v1::meta_command::Command;
 use evershard_proto::v1::node_service_server::NodeService;
 use evershard_proto::v1::{
-    CreateReplicaReply, CreateReplicaRequest, ErrorKind, JoinReply, JoinRequest, LoadPartEvent,
-    LoadPartRequest, MetaCommand, PlacementCommand, ProposeReply, ProposeRequest, QuarantineReplicaReply,
-    QuarantineReplicaRequest, ReadPointsReply, ReadPointsRequest, ReplayPartEvent, ReplayPartRequest,
-    WritePartEvent, WritePartRequest,
+    CreateReplicaReply, CreateReplicaRequest, ErrorKind, GreetReply, Greeting, JoinReply, JoinRequest,
+    LoadPartEvent, LoadPartRequest, MetaCommand, PlacementCommand, ProposeReply, ProposeRequest,
+    QuarantineReplicaReply, QuarantineReplicaRequest, ReadPointsReply, ReadPointsRequest, ReplayPartEvent,
+    ReplayPartRequest, WritePartEvent, WritePartRequest,
 };
 use prost::Message;
 use tonic::{Request, Response, Status};
@@ -25,6 +25,7 @@ use crate::control::backup::Backups;
 use crate::control::membership::Membership;
 use crate::control::scrub::Scrubs;
 use crate::meta::state::META_GROUP;
+use crate::node::group::{ADDRESS_BYTES_MAX, expect_short};
 use crate::node::group::{Proposer, ReadIndex};
 use crate::node::peer::RecoveryEpoch;
 use crate::node::replica::{IdentityStore, MetaView};
@@ -84,6 +85,14 @@ impl NodeService for NodeDoor {
             cluster_id: state.cluster_id.clone(),
             meta_state: state.encode_to_vec().into(),
         }))
+    }
+
+    async fn greet(&self, request: Request<Greeting>) -> Result<Response<GreetReply>, Status> {
+        let cluster =
+            request.metadata().get(evershard_proto::CLUSTER_METADATA).and_then(|id| id.to_str().ok());
+        self.check_cluster(cluster.unwrap_or_default())?;
+        expect_short("an address", request.get_ref().address.len(), ADDRESS_BYTES_MAX)?;
+        Ok(Response::new(self.membership.greeter.answer(request.get_ref()).await))
     }
 
     async fn propose(&self, request: Request<ProposeRequest>) -> Result<Response<ProposeReply>, Status> {

@@ -18,7 +18,7 @@ use evershard_proto::push_body::{
     CLUSTER_VERSION_IDS, PUSH_VERSION_IDS, PUSH_VERSION_REPLACE, PushBody, PushBodyError,
     checksum_with_header,
 };
-use evershard_proto::shard_command::CLUSTER_VERSION_ELASTIC_JOBS;
+use evershard_proto::shard_command::{CLUSTER_VERSION_ELASTIC_JOBS, CLUSTER_VERSION_IDENTITY};
 use evershard_proto::v1::parameter_service_server::ParameterService;
 use evershard_proto::v1::{
     ContributeRequest, ErrorKind, ExchangeRequest, NonFiniteReport, NonFiniteReportReply, PullReply,
@@ -133,6 +133,12 @@ impl ParameterDoor {
             // that is given it one day. Before the door notes it: another push of it would pass while this one is refused.
             let what = format!("session {session} is not known here yet: sessions are opened by OpenSession");
             return Err(RequestError::new(ErrorKind::Unavailable, what).in_group(group).retry_soon());
+        }
+        let is_open = || known.sessions.binary_search_by_key(&session, |open| open.session).is_ok();
+        if known.cluster_version >= CLUSTER_VERSION_IDENTITY && !is_open() && applied() == 0 {
+            let what =
+                format!("session {session} has ended, or is of another cluster or a rolled-back history");
+            return Err(RequestError::new(ErrorKind::SessionExpired, what).in_group(group));
         }
         if let Err(refused) = replica.door.admit(term, session, body.seq, applied) {
             // An expired session has no next number: it is refused by name.

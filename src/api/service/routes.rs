@@ -43,7 +43,7 @@ use super::status::StatusHandler;
 use super::step::StepHandler;
 use super::stream::StreamHandler;
 use super::{ClientBounds, ClientBudget, ParameterDoor, Puller, ReadConsistency, ReadPool, WriteAccess};
-use crate::api::access::{Fairness, KnownCluster, with_tenants};
+use crate::api::access::{Fairness, KnownCluster, refuse_strangers, with_element_limit, with_tenants};
 use crate::api::gateway::Gateway;
 use crate::config::ServerConfig;
 use crate::control::Control;
@@ -85,7 +85,8 @@ pub(crate) fn routes(
         node.reporter,
         node.usage,
         backups,
-        table_repair
+        table_repair,
+        node.incarnations
     ));
     let admin = AdminServiceServer::new(wire!(AdminDoor(
         config, versions, membership, catalog, jobs, scrubs, placement, status
@@ -130,7 +131,8 @@ pub(crate) fn routes(
         .add_service(InterceptedService::new(stream.max_decoding_message_size(bounded), admit.clone()))
         .add_service(InterceptedService::new(checkpoint.max_decoding_message_size(bounded), admit.clone()))
         .add_service(InterceptedService::new(peer.max_decoding_message_size(bounded), admit));
-    Ok((with_tenants(routes, known, fairness), relayed_steps))
+    let routes = with_element_limit(with_tenants(routes, known, fairness)).map_err(std::io::Error::other)?;
+    Ok((refuse_strangers(routes, node.incarnations.clone(), view.clone()), relayed_steps))
 }
 
 fn client_bounds(config: &ServerConfig) -> ClientBounds {

@@ -16,6 +16,7 @@ use crate::api::access::Tenant;
 use crate::control::backup::Backups;
 use crate::control::catalog::TableRepair;
 use crate::node::Usage;
+use crate::node::incarnation::Incarnations;
 use crate::node::peer::{BRIEF_METADATA, Links, Liveness, RecoveryEpoch};
 use crate::node::replica::{MetaView, Replicas, StatusReporter};
 use crate::node::routing::routing_table;
@@ -32,6 +33,7 @@ pub(crate) struct StatusHandler {
     usage: Arc<Usage>,
     backups: Arc<Backups>,
     table_repair: Arc<TableRepair>,
+    incarnations: Arc<Incarnations>,
 }
 
 impl StatusHandler {
@@ -81,8 +83,11 @@ impl StatusHandler {
             false => this.complete(this.reporter.status(&request), &tenant),
         });
         let status = status.await.map_err(|_| Status::internal("the status could not be read"))?;
+        let (check, archived) = self.backups.archive.report();
         Ok(Response::new(NodeStatus {
-            archived: self.backups.archive.marks(),
+            archived,
+            archive_check: Some(check),
+            incarnation: self.incarnations.id,
             meta_version: self.view.meta_state().version,
             ..status
         }))
@@ -98,6 +103,7 @@ impl StatusHandler {
         status.backup_problems.retain(|problem| tenant.may_read(&problem.namespace));
         status.missing_tables = self.table_repair.missing(&state);
         status.missing_tables.retain(|table| tenant.may_read(split(&table.name).0));
+        status.identity_problems = self.incarnations.peers.read().problems();
         status.links = self.links.describe(|node| self.view.reaches(node));
         if tenant.may_read("*") {
             status.relayed = self.links.relayed();

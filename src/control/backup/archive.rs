@@ -20,28 +20,38 @@ use std::time::{Duration, Instant};
 
 use derive_new::new;
 use evershard_checkpoint::target::{Target, TargetError};
-use evershard_proto::v1::BackupProblem;
 use evershard_proto::v1::backup_problem::Kind;
+use evershard_proto::v1::{ArchiveCheck, BackupProblem, ForkArchive, NodeStatus};
 use evershard_proto::v1::{ArchivedGroup, MetaState};
 use futures_util::future::join;
 use futures_util::{StreamExt, stream};
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
+use self::history::{Checked, End};
+use super::lineage::log_of;
 use super::target::{open, stalled};
 use crate::config::ServerConfig;
 use crate::meta::state::{META_GROUP, is_gone};
-use crate::node::peer::Liveness;
+use crate::node::group::Proposer;
+use crate::node::peer::{Liveness, RecoveryEpoch};
 use crate::node::replica::{IdentityStore, MetaView, Replicas};
+use crate::process::random_id;
 use crate::telemetry::metric_definitions as metric;
+use evershard_checkpoint::archive::GroupArchive;
+use evershard_proto::v1::meta_command::Command;
 use leaving::{ArchiveRetention, Leaving};
 use turn::{GroupTurns, Led, Pace};
 
+mod history;
 pub(super) mod leaving;
 mod turn;
 
 /// Groups that are archived at a time: each has a segment or two in memory.
 const GROUPS_AT_ONCE: usize = 4;
+/// How soon a new leader compares its log with the archive.
+const CHECK_EVERY: Duration = Duration::from_millis(250);
+const FORK_WITHIN: Duration = Duration::from_secs(5);
 
 /// Where this node archives to, and how far the groups are.
 #[derive(Debug, Default)]
@@ -51,6 +61,10 @@ pub(crate) struct Archive {
     running: Mutex<Option<(Target, Instant)>>,
     /// By group, the last entry that is archived, as far as this node knows.
     known: Mutex<HashMap<u64, u64>>,
+    /// When `known` last grew.
+    advanced_at: Mutex<Option<Instant>>,
+    /// Locked before `known`, which is of the same fork.
+    checked: Mutex<Checked>,
     leaving: Leaving,
     /// The errors of the groups whose last upload failed. Each lives as long as its group's turn keeps it.
     failures: Mutex<Vec<std::sync::Weak<String>>>,
@@ -73,7 +87,8 @@ impl Archive {
         let detail = failure.map(|failure| failure.to_string()).or_else(|| {
             let (target, since) = self.running.lock().clone()?;
             stalled(Some(&target), since, Instant::now())
-        })?;
+        });
+        let detail = detail.or_else(|| self.checked.lock().problem())?;
         Some(BackupProblem {
             kind: Kind::Archive.into(),
             namespace: "*".to_owned(),
@@ -97,10 +112,15 @@ impl Archive {
     }
 
     /// On the meta leader, starts the archive unless it has begun. An earlier checkpoint could not be replayed.
-    pub(super) async fn begin(&self) {
+    /// `under` gives the archive's fork and the recovery epoch.
+    pub(super) async fn begin(&self, under: impl Fn() -> (u64, u64)) {
         const WITHIN: Duration = Duration::from_secs(5);
         let deadline = Instant::now() + WITHIN;
-        while self.is_on && self.index(META_GROUP).is_none() {
+        let has_begun = || {
+            let checked = self.checked.lock();
+            checked.under == under() && checked.is_open() && self.index(META_GROUP).is_some()
+        };
+        while self.is_on && !has_begun() {
             if Instant::now() >= deadline {
                 tracing::warn!("the archive does not answer, so this checkpoint may not be replayable");
                 return;
@@ -116,12 +136,30 @@ impl Archive {
 
     fn note(&self, group: u64, index: u64) {
         let mut known = self.known.lock();
-        let at = known.entry(group).or_insert(index);
-        *at = index.max(*at);
+        if known.get(&group) < Some(&index) {
+            known.insert(group, index);
+            *self.advanced_at.lock() = Some(Instant::now());
+        }
     }
 
-    /// How far the groups are, for other nodes.
-    pub(crate) fn marks(&self) -> Vec<ArchivedGroup> {
+    /// Follows the cluster's state. Returns whether the archive has moved to a new folder.
+    fn update(&self, state: &MetaState, recovery_epoch: u64) -> bool {
+        let mut checked = self.checked.lock();
+        let has_forked = checked.under.0 != state.archive_fork;
+        if has_forked {
+            self.known.lock().clear();
+        }
+        checked.update(state, recovery_epoch);
+        has_forked
+    }
+
+    /// Which groups are checked, and how far they are, for other nodes.
+    pub(crate) fn report(&self) -> (ArchiveCheck, Vec<ArchivedGroup>) {
+        let checked = self.checked.lock();
+        (checked.report(), self.marks())
+    }
+
+    fn marks(&self) -> Vec<ArchivedGroup> {
         let known = self.known.lock();
         let mut marks: Vec<_> =
             known.iter().map(|(group, index)| ArchivedGroup { group: *group, index: *index }).collect();
@@ -148,6 +186,7 @@ impl Archive {
 
 /// Archives the logs of the groups that this node leads.
 #[derive(new)]
+#[allow(clippy::too_many_arguments)] // One per handle.
 pub(crate) struct Archiver {
     config: Arc<ServerConfig>,
     replicas: Arc<Replicas>,
@@ -156,6 +195,8 @@ pub(crate) struct Archiver {
     identity: Arc<IdentityStore>,
     view: Arc<MetaView>,
     retention: Arc<ArchiveRetention>,
+    proposer: Arc<Proposer>,
+    recovery: RecoveryEpoch,
 }
 
 impl Archiver {
@@ -169,18 +210,47 @@ impl Archiver {
         // By group that is followed here: how far its archive is, since it has been behind.
         let mut behind: HashMap<u64, (Option<u64>, Instant)> = HashMap::new();
         let mut turns: HashMap<u64, GroupTurns> = HashMap::new();
+        let (mut due_at, mut failure) = (Instant::now() + pace.interval, None);
         loop {
+            let pause = if failure.is_some() {
+                pace.interval
+            } else {
+                due_at.saturating_duration_since(Instant::now()).min(CHECK_EVERY)
+            };
             tokio::select! {
                 () = stop.cancelled() => return,
-                () = tokio::time::sleep(pace.interval) => {}
-                () = self.archive.leaving.has_news() => {}
+                () = tokio::time::sleep(pause) => {}
+                () = self.archive.leaving.has_news() => due_at = Instant::now(),
+            }
+            let (epoch, state) = (self.recovery.get(), self.view.meta_state());
+            if state.cluster_id.is_empty() {
+                due_at = due_at.max(Instant::now() + CHECK_EVERY);
+                continue;
+            }
+            if self.archive.update(&state, epoch) {
+                turns.clear();
+            }
+            let Some(checked) = stop.run_until_cancelled(self.check(&target, &state)).await else { return };
+            if let (Err(error), None) = (&checked, &failure) {
+                tracing::warn!(error, "cannot archive the log; retaining it and retrying");
+            }
+            failure = checked.err().map(|error| self.archive.failed(error));
+            self.archive.update(&state, epoch);
+            if Instant::now() < due_at {
+                continue;
             }
             self.hold_logs();
             self.forget_gone_groups();
             // Only a leader with a lease can state that its archive is complete up to now.
             futures_util::future::join_all(self.replicas.shards().iter().map(|replica| replica.raft.lease()))
                 .await;
-            let (cluster, mut led) = (self.identity.cluster_id(), self.groups());
+            let (cluster, mut led) = (log_of(&state), self.groups());
+            let all = led.len();
+            led.retain(|led| {
+                let checked = self.archive.checked.lock();
+                checked.is_open() && !checked.is_due(led) && epoch == self.recovery.get()
+            });
+            let pause = if led.len() < all { pace.interval.min(CHECK_EVERY) } else { pace.interval };
             let was_behind = std::mem::take(&mut behind);
             led.retain(|led| {
                 let archived = self.archive.index(led.group);
@@ -209,11 +279,45 @@ impl Archiver {
             *archive.running.lock() = Some((target.clone(), Instant::now()));
             tokio::select! {
                 () = stop.cancelled() => return,
-                (taken, ()) = join(taken, self.retention.look_up_left(&target)) => turns.extend(taken),
+                (taken, ()) = join(taken, self.retention.look_up_left(&target, &cluster)) => turns.extend(taken),
             }
             *archive.running.lock() = None;
+            due_at = Instant::now() + pause;
             self.measure_archive();
         }
+    }
+
+    /// Compares the groups that this node has begun to lead with the archive, and forks it if one has lost entries.
+    async fn check(&self, target: &Target, state: &MetaState) -> Result<(), String> {
+        let (archive, mut due) = (&self.archive, self.groups());
+        due.retain(|led| archive.checked.lock().is_due(led));
+        let end = |led: Led| async move {
+            let end = history::end_of(&GroupArchive::new(target, &log_of(state), led.group), &led).await;
+            (led.group, end)
+        };
+        *archive.running.lock() = Some((target.clone(), Instant::now()));
+        let ends: Vec<_> = stream::iter(due).map(end).buffer_unordered(GROUPS_AT_ONCE).collect().await;
+        *archive.running.lock() = None;
+        let mut outcome = Ok(());
+        for (group, end) in ends {
+            match end {
+                Ok(End::Unknown) => {}
+                Ok(End::Abandoned) => {
+                    tracing::error!(
+                        group,
+                        "the archive has entries that this cluster has lost, and continues in a new folder. \
+                         Create a checkpoint: earlier ones replay along the lost history"
+                    );
+                    let fork =
+                        Command::ForkArchive(ForkArchive { from: state.archive_fork, to: random_id() });
+                    let forked = self.proposer.propose_meta(fork, Instant::now() + FORK_WITHIN).await;
+                    return forked.map(drop).map_err(|error| error.to_string());
+                }
+                Ok(end) => archive.checked.lock().pass(state, group, end),
+                Err(error) => outcome = Err(error.to_string()),
+            }
+        }
+        outcome
     }
 
     /// Tries until the target opens. The logs are retained meanwhile, as while it does not answer.
@@ -234,9 +338,12 @@ impl Archiver {
     }
 
     /// Takes in how far the archive is, as another node of the cluster knows it.
-    pub(crate) fn hear_archived(&self, marks: &[ArchivedGroup]) {
-        if self.archive.is_on {
-            self.archive.hear(marks, &self.view.meta_state(), &self.held_groups());
+    pub(crate) fn hear_archived(&self, status: &NodeStatus) {
+        let (mut checked, other) =
+            (self.archive.checked.lock(), status.archive_check.clone().unwrap_or_default());
+        if self.archive.is_on && other.fork == checked.under.0 {
+            checked.hear(&other);
+            self.archive.hear(&status.archived, &self.view.meta_state(), &self.held_groups());
         }
     }
 

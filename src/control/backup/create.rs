@@ -37,6 +37,7 @@ use crate::error::RequestError;
 use crate::meta::namespaces;
 use crate::meta::state::find_group;
 use crate::node::group::VersionGate;
+use crate::node::peer::RecoveryEpoch;
 use crate::node::replica::MetaView;
 use crate::process::turns::Turns;
 use crate::telemetry::metric_definitions as metric;
@@ -83,11 +84,15 @@ pub(crate) struct Checkpointer {
     cutter: Arc<Cutter>,
     archive: Arc<Archive>,
     markers: Arc<Markers>,
+    recovery: RecoveryEpoch,
     #[new(default)]
     parents: Parents,
     /// Of two requests for one name, the second must not set aside the checkpoint of the first.
     #[new(default)]
     renaming: Turns<Scope>,
+    /// By target: one checkpoint at a time takes its place in the order.
+    #[new(default)]
+    placing: Turns<String>,
     #[new(
         value = "Semaphore::new(if Mutant::CheckpointsUnqueued.is_on() { 100 } else { CHECKPOINTS_AT_ONCE })"
     )]
@@ -147,7 +152,7 @@ impl Checkpointer {
         }
         // Dropped on whatever way, it takes its mark away.
         let writing = target.begin_kept(&name).await.map_err(|error| target_error(&error))?;
-        self.archive.begin().await;
+        self.archive.begin(|| (self.view.meta_state().archive_fork, self.recovery.get())).await;
         let mut turn = Turn::new(&self.turns);
         tokio::select! {
             taken = tokio::time::timeout(TURN_WITHIN, turn.take()) => taken.map_err(|_| {
@@ -163,9 +168,14 @@ impl Checkpointer {
         let (wait_ms, hold_ms) = (moment.times.wait_ms, moment.times.hold_ms);
         let mut content = content::content_of(&moment, (name, request), parts, before)?;
         content.archive.clone_from(&self.config.archive);
-        content.date(moment.at_ms, earlier.newest.as_deref());
+
         fail::fail_point!("checkpoint::written");
-        writing.finish(&content).await.map_err(|error| target_error(&error))?;
+        let finished = async {
+            let _placing = self.placing.lock(&target.url().to_owned()).await;
+            self.parents.place(&target, &mut content, moment.at_ms, &earlier).await?;
+            writing.finish(&content).await
+        };
+        finished.await.map_err(|error| target_error(&error))?;
         fail::fail_point!("checkpoint::finished");
         let done = CheckpointDone {
             name: content.name.to_string(),

@@ -1,9 +1,20 @@
 //! What became of a group. A split continues its history in two new groups, and a full restore ends it.
 
-use evershard_checkpoint::manifest::{Content, ShardEntry};
-use evershard_proto::v1::{FinishedSplit, GroupPlacement, MetaState};
+use evershard_checkpoint::manifest::{Content, ShardEntry, log_name};
+use evershard_proto::v1::{FinishedSplit, GroupPlacement, GroupStanding, MetaState};
 
 use crate::meta::state::{is_gone, serving};
+
+/// The name of the archived log that the cluster writes.
+pub(super) fn log_of(state: &MetaState) -> String {
+    log_name(&state.cluster_id, state.archive_fork)
+}
+
+/// The lowest group that may begin to serve later. Splits run concurrently, and finish in any order.
+pub(super) fn horizon(state: &MetaState) -> u64 {
+    let building = state.groups.iter().filter(|group| group.standing() == GroupStanding::Building);
+    building.map(|group| group.group).fold(state.next_group, u64::min)
+}
 
 /// The split that replaced a group, unless a full restore came since.
 pub(super) fn split_of(state: &MetaState, group: u64) -> Option<&FinishedSplit> {

@@ -14,6 +14,7 @@ mod target;
 use std::num::NonZeroU64;
 use std::sync::Arc;
 
+use self::schedule::leases::Leases;
 use crate::control::catalog::Catalog;
 use crate::control::job::Jobs;
 use crate::node::NodeParts;
@@ -63,11 +64,13 @@ impl Backups {
         let markers = shared!(Markers(tasks.stop));
         let rate = NonZeroU64::new(config.checkpoint_bytes_per_second).map(|rate| Arc::new(Rate::new(rate)));
         let cutter = shared!(Cutter(peers, node.recovery, jobs.holds, view, proposer));
-        let checkpointer = shared!(Checkpointer(config, view, versions, cutter, archive, markers));
+        let checkpointer =
+            shared!(Checkpointer(config, view, versions, cutter, archive, markers, node.recovery));
         let filler = shared!(Filler(peers, identity, view));
         let context = shared!(Context(view, proposer, catalog, filler));
         let dispatcher = shared!(ReplayDispatcher(peers, liveness, identity, view));
         let retention = shared!(ArchiveRetention(config, replicas, archive, liveness, identity, view));
+        let leases = shared!(Leases(config, view, markers));
         let backups = Backups {
             scheduler: shared!(CheckpointScheduler(
                 config,
@@ -75,15 +78,26 @@ impl Backups {
                 identity,
                 view,
                 checkpointer,
-                markers
+                markers,
+                leases
             )),
             restorer: shared!(Restorer(config, liveness, view, versions, context)),
-            replayer: shared!(Replayer(config, identity, view, dispatcher, markers)),
+            replayer: shared!(Replayer(config, view, dispatcher, markers)),
             part_writer: shared!(PartWriter(config, replicas, peers, rate, identity)),
             part_loader: shared!(PartLoader(config, replicas)),
             row_mover: shared!(RowMover(config, proposer)),
             part_replayer: shared!(PartReplayer(config, node.storage, node.disk)),
-            archiver: shared!(Archiver(config, replicas, archive, liveness, identity, view, retention)),
+            archiver: shared!(Archiver(
+                config,
+                replicas,
+                archive,
+                liveness,
+                identity,
+                view,
+                retention,
+                proposer,
+                node.recovery
+            )),
             checkpointer,
             archive,
             retention,

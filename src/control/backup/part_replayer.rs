@@ -11,11 +11,12 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use derive_new::new;
-use evershard_checkpoint::archive::GroupArchive;
+use evershard_checkpoint::archive::{ArchiveError, GroupArchive};
 use evershard_checkpoint::manifest::{Content, LinkKind, ShardEntry};
 use evershard_checkpoint::name::CheckpointName;
 use evershard_checkpoint::target::Target;
 use evershard_proto::namespace::Scope;
+use evershard_proto::shard_command::ShardCommand;
 use evershard_proto::v1::replay_part_event::Event;
 use evershard_proto::v1::{ErrorKind, ReplayPartDone, ReplayPartEvent, ReplayPartRequest, ReplayedTable};
 use tokio::sync::{OwnedMutexGuard, mpsc};
@@ -167,7 +168,10 @@ impl PartReplayer {
         let (source, shard) = shards_of(&request, &content)?;
         let mut scratch = self.begin_replay(&shard, source.files().map(|file| file.bytes).sum())?;
         content.shards = vec![source];
-        let archive = GroupArchive::new(&archive, &content.cluster, shard.group);
+        let archive = GroupArchive::new(&archive, &content.log_name(), shard.group);
+        if let Some(history) = content.history.filter(|history| history.cut != 0 && request.half.is_none()) {
+            expect_cut(&archive, shard.cut, history.cut).await.map_err(|error| replay_error(error.into()))?;
+        }
         let entries = match request.half {
             Some(_) => archive.entries_after(shard.cut),
             None => archive.entries(shard.cut, shard.term),
@@ -350,4 +354,15 @@ fn done(
         term: part.term,
         time_ms: reached.time_ms,
     })
+}
+
+/// A checkpoint that was made after a rollback, while the archive was unreachable, names the abandoned history's log.
+async fn expect_cut(archive: &GroupArchive, index: u64, id: u64) -> Result<(), ArchiveError> {
+    match archive.entry(index).await.map(|entry| entry.map(|entry| ShardCommand::decode(&entry.payload))) {
+        Ok(Some(Ok(ShardCommand::Cut { checkpoint, .. }))) if checkpoint == id => Ok(()),
+        Ok(Some(_)) => Err(ArchiveError::History { group: archive.group(), index: index - 1 }),
+        Err(ArchiveError::Target(error)) if error.is_temporary() => Err(error.into()),
+        // The replay itself does not need that entry, and a prune may delete it.
+        Ok(None) | Err(_) => Ok(()),
+    }
 }

@@ -18,8 +18,8 @@ use evershard_checkpoint::target::{Rate, Target, TargetError};
 use evershard_proto::namespace::Scope;
 use evershard_proto::v1::write_part_event::Event;
 use evershard_proto::v1::{
-    ErrorKind, PartBegun, PartDone, PartProgress, PartReady, PartTable, ReadPointsRequest, WritePartEvent,
-    WritePartRequest,
+    Ancestry, ErrorKind, PartBegun, PartDone, PartProgress, PartReady, PartTable, ReadPointsRequest,
+    WritePartEvent, WritePartRequest,
 };
 use evershard_storage::mutants::Mutant;
 use tokio::sync::mpsc;
@@ -30,7 +30,7 @@ use crate::error::RequestError;
 use crate::node::peer::PeerClients;
 use crate::node::replica::{IdentityStore, Replicas, ShardReplica};
 use crate::shard::checkpoint::{Part, PartError, Written, write_part};
-use crate::shard::{SkipReason, cut, warm_up};
+use crate::shard::{SkipReason, SmallState, cut, warm_up};
 
 /// From the time that the replica is ready until it has applied the cut: workers are waited for meanwhile, for a day if somebody says so.
 /// Whoever asked is gone before, if anything is wrong.
@@ -69,7 +69,7 @@ impl PartWriter {
         request: WritePartRequest,
         events: &PartEvents,
     ) -> Result<(), RequestError> {
-        let WritePartRequest { group, checkpoint, url, name, namespace, above, merge, .. } = request;
+        let WritePartRequest { group, checkpoint, url, name, namespace, above, merge, parent, .. } = request;
         let scope = namespace.parse::<Scope>().ok();
         let replica = self.replicas.shard(group)?;
         let unavailable = |what: String| {
@@ -86,7 +86,15 @@ impl PartWriter {
             Some(rate) => target.at_rate(Arc::clone(rate)),
             None => target,
         };
-        let builds_upon = replica.machine.remembered_above().unwrap_or(0);
+        let descends = parent.is_none_or(|cut| replica.machine.lock_small().small.ancestry.contains(cut))
+            || Mutant::DeltaOnAnyHistory.is_on();
+        if !descends {
+            tracing::warn!(
+                group,
+                "the previous checkpoint is not in this shard's ancestry; writing all rows"
+            );
+        }
+        let builds_upon = replica.machine.remembered_above().filter(|_| descends).unwrap_or(0);
         let mut ticket = match scope {
             // The coordinator comes to the same decision.
             Some(_) => cut::await_cut_above(
@@ -114,6 +122,8 @@ impl PartWriter {
                 RequestError::new(kind, format!("group {group}: the replica {reason}")).in_group(group)
             })?;
         tell(events, Event::Begun(PartBegun { index: begun.index })).await?;
+        let ancestry =
+            SmallState::decode(&begun.small_state).map_err(|error| unavailable(error.to_string()))?.ancestry;
         let progress = |written: Written| {
             let progress = PartProgress { rows: written.rows, bytes: written.bytes };
             // Who does not take them in time does without, and who is gone is noticed below.
@@ -135,7 +145,7 @@ impl PartWriter {
             other => unavailable(other.to_string()),
         })?;
         fail::fail_point!("part_writer::written");
-        tell(events, Event::Done(done(part, merged)?)).await
+        tell(events, Event::Done(done(part, merged, ancestry)?)).await
     }
 
     /// Whether this replica lacks what its group had a while ago: it is being filled, or was away. When nobody can say how far the group is, it
@@ -187,7 +197,7 @@ async fn merge_earlier(
     Ok(Some(merged))
 }
 
-fn done(part: Part, merged: Option<Link>) -> Result<PartDone, RequestError> {
+fn done(part: Part, merged: Option<Link>, ancestry: Ancestry) -> Result<PartDone, RequestError> {
     let json = |encoded: Result<Vec<u8>, serde_json::Error>| {
         encoded.map_err(|error| {
             RequestError::new(
@@ -207,6 +217,7 @@ fn done(part: Part, merged: Option<Link>) -> Result<PartDone, RequestError> {
         bytes_added: part.bytes_added,
         tables: part.tables.iter().map(table).collect(),
         term: part.term,
+        ancestry: Some(ancestry),
         merged: merged.map(|link| json(serde_json::to_vec(&link))).transpose()?.unwrap_or_default().into(),
     })
 }

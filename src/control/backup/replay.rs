@@ -25,11 +25,12 @@ use evershard_checkpoint::when::when;
 use evershard_proto::namespace::Scope;
 use evershard_proto::v1::replay_checkpoint_event::Event;
 use evershard_proto::v1::{
-    ErrorKind, JobSteps, MetaState, ReplayCheckpointEvent, ReplayCheckpointRequest, ReplayDone, ReplayStop,
-    ReplayedJob, ShardIndex,
+    ErrorKind, JobSteps, MetaState, Reach, ReplayCheckpointEvent, ReplayCheckpointRequest, ReplayDone,
+    ReplayStop, ReplayedJob, ShardIndex,
 };
 use tokio::sync::mpsc;
 
+use super::lineage::log_of;
 use super::part_replayer::replay_error;
 use super::target::{Markers, open_archive, open_target, target_error};
 use crate::config::ServerConfig;
@@ -37,7 +38,7 @@ use crate::error::RequestError;
 use crate::meta::namespaces;
 use crate::meta::state::META_GROUP;
 use crate::meta::steps::sums_steps;
-use crate::node::replica::{IdentityStore, MetaView};
+use crate::node::replica::MetaView;
 use parts::ReplayDispatcher;
 use point::{Point, job_of};
 use wanted::Wanted;
@@ -45,6 +46,7 @@ use wanted::Wanted;
 mod outcome;
 pub(super) mod parts;
 mod point;
+mod reach;
 mod run;
 mod splits;
 mod wanted;
@@ -80,7 +82,7 @@ async fn tell(events: &ReplayEvents, event: Event) -> Result<(), RequestError> {
 #[derive(new)]
 pub(crate) struct Replayer {
     config: Arc<ServerConfig>,
-    identity: Arc<IdentityStore>,
+
     view: Arc<MetaView>,
     dispatcher: Arc<ReplayDispatcher>,
     markers: Arc<Markers>,
@@ -99,7 +101,14 @@ impl Replayer {
         events: &ReplayEvents,
     ) -> Result<(), RequestError> {
         let name = request.name.clone();
-        let replayed = self.markers.until_stop(self.replay_checkpoint_of(scope, request, events)).await;
+        let mut replayed =
+            self.markers.until_stop(self.replay_checkpoint_of(scope, request.clone(), events)).await;
+        if let Err(error) = &mut replayed
+            && error.kind() == ErrorKind::Invalid
+            && let Ok(reach) = self.reach(scope, request).await
+        {
+            error.0.message += &format!("; {}", reach::in_words(&name, &reach));
+        }
         match &replayed {
             Ok(done) => {
                 tracing::info!(name, made = done.name, existed = done.existed, "a checkpoint was replayed")
@@ -113,7 +122,7 @@ impl Replayer {
     async fn find_archive(&self, url: String, content: &Content) -> String {
         let began = async {
             let target = open_archive(&self.config, &url).await.ok()?;
-            point::began_ms(&GroupArchive::new(&target, &content.cluster, META_GROUP)).await.ok()?
+            point::beginning(&GroupArchive::new(&target, &content.log_name(), META_GROUP)).await.ok()?
         };
         if self.config.archive.is_empty() || began.await.is_some() {
             url.clone()
@@ -122,40 +131,61 @@ impl Replayer {
         }
     }
 
+    /// The steps and times to which a checkpoint can be replayed.
+    pub(crate) async fn reach(
+        &self,
+        scope: &Scope,
+        mut request: ReplayCheckpointRequest,
+    ) -> Result<Reach, RequestError> {
+        let (_, content, archive) = self.open(scope, &mut request).await?;
+        expect_archive(
+            &GroupArchive::new(&archive, &content.log_name(), META_GROUP),
+            &content,
+            &request.archive,
+        )
+        .await?;
+        Box::pin(reach::of(&archive, &content, scope)).await.map_err(replay_error)
+    }
+
+    /// The request's target, checkpoint and archive. Completes its URLs.
+    async fn open(
+        &self,
+        scope: &Scope,
+        request: &mut ReplayCheckpointRequest,
+    ) -> Result<(Target, Content, Target), RequestError> {
+        let given = std::mem::take(&mut request.url);
+        request.url = scope.location(&given);
+        let target = open_target(&self.config, &request.url).await?.tracked_by(self.markers.tasks.clone());
+        let content =
+            target.get_manifest(&named(&request.name)?).await.map_err(|error| target_error(&error))?;
+        if request.archive.is_empty() {
+            request.archive = self.find_archive(given, &content).await;
+        }
+        Ok((target, content, open_archive(&self.config, &request.archive).await?))
+    }
+
     async fn replay_checkpoint_of(
         &self,
         scope: &Scope,
         mut request: ReplayCheckpointRequest,
         events: &ReplayEvents,
     ) -> Result<ReplayDone, RequestError> {
-        let named = |text: &str| {
-            let name: Result<CheckpointName, _> = text.parse();
-            name.map_err(|error| RequestError::new(ErrorKind::Invalid, format!("{error}")))
-        };
-        let given = std::mem::take(&mut request.url);
-        request.url = scope.location(&given);
-        let target = open_target(&self.config, &request.url).await?.tracked_by(self.markers.tasks.clone());
-        let content =
-            target.get_manifest(&named(&request.name)?).await.map_err(|error| target_error(&error))?;
+        let (target, content, archive) = self.open(scope, &mut request).await?;
         let wanted = Wanted::of(&request, &content)?;
         let name = if request.as_name.is_empty() {
             wanted.name_after(&content.name)?
         } else {
             named(&request.as_name)?
         };
-        if request.archive.is_empty() {
-            request.archive = self.find_archive(given, &content).await;
-        }
-        let archive = open_archive(&self.config, &request.archive).await?;
-        let is_own = content.cluster == self.identity.cluster_id() && !self.config.archive.is_empty();
+        let is_own = content.log_name() == log_of(&self.view.meta_state()) && !self.config.archive.is_empty();
         let deadline = Instant::now() + if is_own { ARCHIVED_WITHIN } else { Duration::ZERO };
-        let meta = GroupArchive::new(&archive, &content.cluster, META_GROUP);
+        let meta = GroupArchive::new(&archive, &content.log_name(), META_GROUP);
         let replay = Replay { scope: scope.clone(), target, request, content, wanted, meta, deadline };
         replay.expect_one_such_step(&namespaces::view(&self.view.meta_state(), scope)).await?;
         if let Some(known) = replay.known(&name).await? {
             return Ok(known);
         }
-        replay.expect_archive().await?;
+        expect_archive(&replay.meta, &replay.content, &replay.request.archive).await?;
         // Dropped on whatever way, it takes its mark away.
         let writing = replay.target.begin_kept(&name).await.map_err(|error| target_error(&error))?;
         if let Some(content) = replay.unchanged(&name) {
@@ -178,11 +208,40 @@ impl Replayer {
         let shards =
             parts.iter().map(|(shard, part)| ShardIndex { shard: shard.shard, index: part.index }).collect();
         let mut content = replay.outcome(name, &state, (jobs, &exact), &parts)?;
-        let state_ms = latest.unwrap_or(0).max(replay.content.rank().state_ms.saturating_add(1));
-        content.date(state_ms, replay.newest().await?.as_deref());
+        let (date_ms, follows) =
+            (latest.unwrap_or(0).max(replay.content.date_ms()), Some(replay.content.rank()));
+        Newest::default()
+            .place(&replay.target, &mut content, date_ms, follows)
+            .await
+            .map_err(|error| target_error(&error))?;
         writing.finish(&content).await.map_err(|error| target_error(&error))?;
         Ok(ReplayDone { shards, ..done(&content, |job| exact.get(job).copied().unwrap_or(false)) })
     }
+}
+
+/// A checkpoint from before the archive began may be of a build that did not keep which pushes were sent before its cut.
+async fn expect_archive(meta: &GroupArchive, content: &Content, url: &str) -> Result<(), RequestError> {
+    let (name, created_ms) = (&content.name, content.created_ms);
+    let what = match point::beginning(meta).await.map_err(replay_error)? {
+        Some((index, _)) if content.history.is_some_and(|history| index <= history.meta_index) => {
+            return Ok(());
+        }
+        Some((_, began_ms)) if began_ms <= created_ms => return Ok(()),
+        Some((_, began_ms)) => format!(
+            "checkpoint {name}, of {} UTC, is older than the archive of its cluster, which begins at {} UTC: take a later one",
+            when(created_ms),
+            when(began_ms)
+        ),
+        None => format!(
+            "there is no archive of cluster {} at {}: pass --archive with the URL that its nodes archived to",
+            content.cluster, url
+        ),
+    };
+    Err(RequestError::new(ErrorKind::Invalid, what))
+}
+
+fn named(text: &str) -> Result<CheckpointName, RequestError> {
+    text.parse().map_err(|error| RequestError::new(ErrorKind::Invalid, format!("{error}")))
 }
 
 fn done(content: &Content, is_exact: impl Fn(&str) -> bool) -> ReplayDone {
@@ -212,16 +271,6 @@ impl Replay {
         [(FROM.to_owned(), from), (TO.to_owned(), self.wanted.in_words())].into()
     }
 
-    /// The target's newest checkpoint, unless that is damaged.
-    async fn newest(&self) -> Result<Option<Arc<Content>>, RequestError> {
-        let mut known = Newest::default();
-        known.refresh(&self.target).await.map_err(|error| target_error(&error))?;
-        match known.find(&self.target, None).await {
-            Err(error) if error.is_damage() => Ok(None),
-            found => found.map_err(|error| target_error(&error)),
-        }
-    }
-
     /// The checkpoint of this name, if it is of the same point: a call that is made again.
     async fn known(&self, name: &CheckpointName) -> Result<Option<ReplayDone>, RequestError> {
         let has = self.target.has(name).await.map_err(|error| target_error(&error))?;
@@ -238,24 +287,6 @@ impl Replay {
         }
         let is_exact = |job: &str| !outcome::is_inexact(&known, job);
         Ok(Some(ReplayDone { existed: true, ..done(&known, is_exact) }))
-    }
-
-    /// A checkpoint from before the archive began may be of a build that did not keep which pushes were sent before its cut.
-    async fn expect_archive(&self) -> Result<(), RequestError> {
-        let (name, created_ms) = (&self.content.name, self.content.created_ms);
-        let what = match point::began_ms(&self.meta).await.map_err(replay_error)? {
-            Some(began_ms) if began_ms <= created_ms => return Ok(()),
-            Some(began_ms) => format!(
-                "checkpoint {name}, of {} UTC, is older than the archive of its cluster, which begins at {} UTC: take a later one",
-                when(created_ms),
-                when(began_ms)
-            ),
-            None => format!(
-                "there is no archive of cluster {} at {}: pass --archive with the URL that its nodes archived to",
-                self.content.cluster, self.request.archive
-            ),
-        };
-        Err(RequestError::new(ErrorKind::Invalid, what))
     }
 
     /// Where each shard stops, and the meta group's state as of there, if that is known before. `now` is the cluster's that is asked.
@@ -299,7 +330,7 @@ impl Replay {
     fn number_of(&self, name: &str, now: &MetaState) -> Result<u64, RequestError> {
         let known = self.content.jobs.iter().find(|job| job.name == name).map(|job| job.number);
         let since = || {
-            let is_own = now.cluster_id == self.content.cluster;
+            let is_own = log_of(now) == self.content.log_name();
             crate::meta::jobs::find_job(now, name).filter(|_| is_own).map(|job| job.number)
         };
         known.or_else(since).ok_or_else(|| {

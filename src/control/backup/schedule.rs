@@ -5,6 +5,7 @@
 //!
 //! Invariants:
 //! - one checkpoint at a time per namespace and target;
+//! - a schedule runs in one cluster at a time (`leases`);
 //! - a job that got no further since the last one has none made;
 //! - one that fails changes nothing but the log, a metric and the time of the next try: training never waits for a target;
 //! - only checkpoints that the same schedule made are removed by it (`retention`), and only after a newer one is there;
@@ -33,6 +34,7 @@ use tokio::sync::mpsc;
 use tokio::time::timeout_at;
 use tokio_util::sync::CancellationToken;
 
+use self::leases::{Leases, Obstacle};
 use super::create::Checkpointer;
 use super::target::{Markers, create_target, target_error};
 use crate::config::ServerConfig;
@@ -43,11 +45,13 @@ use crate::node::group::expect_short;
 use crate::node::replica::{IdentityStore, MetaView};
 use crate::process::ticker::sleep_unless;
 use crate::telemetry::metric_definitions as metric;
+use evershard_checkpoint::prune;
 use outcomes::Outcomes;
 use retention::Owner;
 pub(super) use retention::SCHEDULED_BY;
 use retry::{Retry, with_time_held};
 
+pub(super) mod leases;
 pub(super) mod outcomes;
 mod retention;
 mod retry;
@@ -79,6 +83,8 @@ fn lane_of(job: &MetaJob, schedule: &CheckpointSchedule) -> Lane {
 struct Progress {
     last: HashMap<u64, Last>,
     retries: HashMap<u64, Retry>,
+    /// The last attempt failed, and may have left files.
+    has_leftovers: bool,
 }
 
 fn scheduled(state: &MetaState) -> impl Iterator<Item = (&MetaJob, &CheckpointSchedule)> {
@@ -167,6 +173,7 @@ pub(crate) struct CheckpointScheduler {
     view: Arc<MetaView>,
     checkpointer: Arc<Checkpointer>,
     markers: Arc<Markers>,
+    leases: Arc<Leases>,
     #[new(default)]
     outcomes: Arc<Outcomes>,
 }
@@ -191,6 +198,7 @@ impl CheckpointScheduler {
             }
             let mut lanes = HashSet::new();
             if self.view.leads_meta() {
+                self.leases.follow(&self.view.meta_state());
                 lanes
                     .extend(scheduled(&self.view.meta_state()).map(|(job, schedule)| lane_of(job, schedule)));
             } else {
@@ -213,7 +221,21 @@ impl CheckpointScheduler {
             {
                 continue;
             }
-            let tending = self.tend_schedule(scope, job, schedule, progress.last.get(&number).copied());
+            let lease = match self.leases.check(job, schedule) {
+                Ok(()) => Ok(()),
+                Err(Obstacle::Failed(why)) => Err(RequestError::new(ErrorKind::Unavailable, why)),
+                Err(Obstacle::Pending | Obstacle::Paused(_)) => continue,
+            };
+            // After a failure of the lease, the target is read again, which clears the failure.
+            let known = if lease.is_ok() {
+                progress.last.get(&number).copied()
+            } else {
+                progress.last.remove(&number)
+            };
+            let tending = async {
+                lease?;
+                self.tend_schedule(scope, job, schedule, known, &mut progress.has_leftovers).await
+            };
             match with_time_held(&self.holds, scope, tending).await {
                 (Ok(last), _) => {
                     progress.last.insert(number, last);
@@ -244,6 +266,10 @@ impl CheckpointScheduler {
                 subject: name.to_owned(),
                 detail,
             };
+            if let Err(Obstacle::Paused(why)) = self.leases.check(job, schedule) {
+                problems.push(problem((Kind::Paused, why)));
+                continue;
+            }
             problems.extend(
                 self.outcomes.problems(job.number, &schedule.url, Instant::now()).into_iter().map(problem),
             );
@@ -302,6 +328,7 @@ impl CheckpointScheduler {
         job: &MetaJob,
         schedule: &CheckpointSchedule,
         known: Option<Last>,
+        has_leftovers: &mut bool,
     ) -> Result<Last, RequestError> {
         let steps = steps_of(job);
         // A restore may have taken the job back.
@@ -319,8 +346,12 @@ impl CheckpointScheduler {
             || self.outcomes.progressed(job.number, &schedule.url, Kind::Schedule, Some(&target));
         progressed();
         let (name, slug) = (name_of(job), slug(name_of(job)));
-        let owner =
-            Owner { cluster: self.identity.cluster_id(), job: name.to_owned(), lineage: job.lineage.clone() };
+        let owner = Owner {
+            cluster: self.identity.cluster_id(),
+            job: name.to_owned(),
+            id: job.id,
+            lineage: job.lineage.clone(),
+        };
         let made = numbered(&target, &slug).await?;
         let Some(last) = known else {
             let Some(newest) = newest_scheduled(&target, &owner, &made).await? else {
@@ -339,8 +370,14 @@ impl CheckpointScheduler {
             ..CreateCheckpointRequest::default()
         };
         let created = named(&request.name)?;
+        if std::mem::replace(has_leftovers, true) {
+            // Not at the failure, when other shards were still uploading.
+            self.prune(job, schedule, target.clone(), None).await;
+            progressed();
+        }
         let began = Instant::now();
         self.create(scope, request, target.clone(), progressed).await?;
+        *has_leftovers = false;
         metrics::counter!(metric::SCHEDULED_CHECKPOINTS_TOTAL, "result" => "created").increment(1);
         if let Ok(now) = SystemTime::now().duration_since(UNIX_EPOCH) {
             metrics::gauge!(metric::CHECKPOINT_TIMESTAMP_SECONDS).set(now.as_secs_f64());
@@ -350,9 +387,9 @@ impl CheckpointScheduler {
         let step = last_of(&content, name).step;
         self.outcomes.made(job.number, &schedule.url, &content, step);
         let last = Last { at: began, step: step.max(last.step) };
-        if schedule.keep_last > 0 {
+        if schedule.keep_last > 0 && self.leases.check(job, schedule).is_ok() {
             let made = made.into_iter().map(|(_, name)| name).collect();
-            self.prune(job.number, schedule, owner, target, made).await;
+            self.prune(job, schedule, target, Some((owner, made))).await;
         }
         Ok(last)
     }
@@ -381,37 +418,49 @@ impl CheckpointScheduler {
     }
 
     /// Removes what `keep_last` no longer covers of the checkpoints that were `made` before the latest. After a failure there are
-    /// more than asked for, and the next prune tries again.
+    /// more than asked for, and the next prune tries again. Without `made`, removes only the files that no checkpoint needs.
     ///
     /// It has a task of its own, so that a node which stops can end it between two requests, and remove its marker.
     async fn prune(
         &self,
-        job: u64,
+        job: &MetaJob,
         schedule: &CheckpointSchedule,
-        owner: Owner,
         target: Target,
-        made: Vec<CheckpointName>,
+        made: Option<(Owner, Vec<CheckpointName>)>,
     ) {
-        let (name, keep) = (owner.job.clone(), schedule.keep_last as usize - 1);
+        let (name, job, keep) = (name_of(job), job.number, (schedule.keep_last as usize).saturating_sub(1));
+        let is_retention = made.is_some();
         let (outcomes, url, stop) = (self.outcomes.clone(), schedule.url.clone(), self.markers.stop.clone());
         let pruning = self.markers.tasks.spawn(async move {
             let watch = || {
                 outcomes.progressed(job, &url, Kind::Prune, Some(&target));
                 if stop.is_cancelled() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
             };
-            owner.remove_older(&target, made, keep, watch).await.map_err(|error| error.to_string())
+            let pruned = match made {
+                Some((owner, made)) => owner.remove_older(&target, made, keep, watch).await,
+                None => prune::remove(&target, &[], |_| watch()).await.map(|report| report.files_left),
+            };
+            pruned.map_err(|error| error.to_string())
         });
         let pruned = pruning.await.unwrap_or_else(|panic| Err(panic.to_string()));
         if let Err(error) = &pruned {
             tracing::warn!(job = name, %error, "older checkpoints of a schedule were not removed");
         }
-        self.outcomes.pruned(job, &schedule.url, pruned);
+        if is_retention {
+            self.outcomes.pruned(job, &schedule.url, pruned);
+        }
     }
 
     /// Adds the outcome of a job's schedule to its description.
     pub(crate) fn annotate(&self, job: &mut JobDescription) {
         let schedule = job.definition.as_ref().and_then(|definition| definition.checkpoints.as_ref());
         job.scheduled = schedule.and_then(|schedule| self.outcomes.describe(job.number, &schedule.url));
+        let state = self.view.meta_state();
+        if let Some((known, schedule)) = scheduled(&state).find(|(known, _)| known.number == job.number)
+            && let Err(Obstacle::Paused(why)) = self.leases.check(known, schedule)
+        {
+            job.scheduled.get_or_insert_default().paused = why;
+        }
     }
 }
 

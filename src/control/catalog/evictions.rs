@@ -87,7 +87,7 @@ impl Evictor {
     async fn release_tombstones(&self, replica: &ShardReplica) {
         let (machine, shard) = (&replica.machine, replica.listed.shard);
         if machine.remembered_above().is_some() && machine.rows().read().is_mostly_removed() {
-            let cut = ShardCommand::Cut { checkpoint: 0, above: 0 };
+            let cut = ShardCommand::Cut { checkpoint: 0, above: 0, is_recorded: false };
             let outcome = self.propose_eviction(replica.listed.group, &cut).await;
             tracing::info!(
                 shard,

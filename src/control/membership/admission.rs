@@ -2,7 +2,7 @@
 //!
 //! Invariant: whether a replica is lost is decided by what the node itself says when it is called back at its address, not
 //! by what a request says that may be old: a replica is never replaced while its node holds it, and nothing is registered
-//! before. Of two servers with one id, the one that holds the replicas stays.
+//! before. Of two servers with one id, the one at the registered address stays.
 //!
 //! When all nodes have moved at once, nobody leads who could take in where they are. So a node that was called back is spoken to there from then
 //! on, registered or not.
@@ -17,8 +17,9 @@ use derive_new::new;
 use evershard_proto::role::ReplicaRole;
 use evershard_proto::v1::meta_command::Command;
 use evershard_proto::v1::{
-    ErrorKind, GroupPlacement, JoinRequest, NodeAddress, RegisterNode, ReplaceReplica,
+    ErrorKind, GroupPlacement, JoinRequest, NodeAddress, NodeStatus, RegisterNode, ReplaceReplica,
 };
+use evershard_storage::mutants::Mutant;
 use parking_lot::Mutex;
 
 use crate::config::ServerConfig;
@@ -101,13 +102,16 @@ impl Admission {
         let holds = |replica: u64| {
             status.replicas.iter().any(|r| r.replica == replica && r.role() != ReplicaRole::Quarantined)
         };
+        // Two addresses may lead to one server. Of older builds, which have no incarnation, only the replicas tell.
+        let is_another = |answer: NodeStatus| {
+            let differs = answer.incarnation != status.incarnation && !Mutant::CopyAdmitted.is_on();
+            answer.node == request.node
+                && answer.cluster_id == state.cluster_id
+                && (differs
+                    || (status.incarnation == 0 && !placed.iter().all(|(_, replica)| holds(*replica))))
+        };
         if let Some(before) = known.filter(|n| n.address != request.address)
-            && !placed.iter().all(|(_, replica)| holds(*replica))
-            && self
-                .peers
-                .status_of(&before.address, ASK_WITHIN)
-                .await
-                .is_ok_and(|answer| answer.node == request.node)
+            && self.peers.status_of(&before.address, ASK_WITHIN).await.is_ok_and(is_another)
         {
             let what = format!(
                 "node {} answers at {} and is not lost: give the server at {} an id of its own",

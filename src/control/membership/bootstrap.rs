@@ -12,20 +12,24 @@ use std::time::{Duration, Instant};
 
 use derive_new::new;
 use evershard_proto::limits::{REPLICAS_MAX, SHARDS_MAX};
+use evershard_proto::shard_command::CLUSTER_VERSION_IDENTITY;
 use evershard_proto::v1::meta_command::Command;
 use evershard_proto::v1::{
-    CreateReplicaRequest, ErrorKind, InitClusterRequest, NodeAddress, NodeStatus, ReplicaStatus,
+    CreateReplicaRequest, ErrorKind, InitClusterRequest, InitMeta, MetaCommand, NodeAddress, NodeStatus,
+    ReplicaStatus,
 };
 use evershard_raft::Peer;
+use evershard_storage::mutants::Mutant;
 use futures_util::future::join_all;
 
 use crate::config::ServerConfig;
 use crate::error::RequestError;
-use crate::meta::state::{META_GROUP, META_SHARD, plan_cluster};
+use crate::meta::state::{META_GROUP, META_SHARD, plan_cluster, renumber_groups};
 use crate::model::CLUSTER_VERSION_MAX;
 use crate::node::group::{ADDRESS_BYTES_MAX, Proposer, VersionGate, expect_short};
 use crate::node::peer::PeerClients;
 use crate::node::replica::{IdentityStore, ListedReplica, MetaView, NodeError, ReplicaManager, Replicas};
+use crate::process::random_id;
 
 const DEADLINE: Duration = Duration::from_secs(30);
 /// For another node's answer before anything is begun.
@@ -89,9 +93,10 @@ impl Bootstrap {
         if !meta.raft.is_initialized() {
             meta.raft.initialize(members).await.map_err(|e| RequestError::from_group(META_GROUP, &e))?;
         }
-        self.proposer.propose_meta(Command::Init(init), deadline).await?;
-        self.view.wait_for_meta(deadline, |state| !state.cluster_id.is_empty()).await;
         let version = request.cluster_version.unwrap_or(CLUSTER_VERSION_MAX);
+        self.proposer.propose_meta(self.first_command(init, version).await, deadline).await?;
+        self.view.wait_for_meta(deadline, |state| !state.cluster_id.is_empty()).await;
+
         if let Err(error) = self.versions.require_cluster_version(version, deadline).await {
             // There is a cluster all the same, and it may be raised at any time.
             tracing::warn!(
@@ -100,6 +105,18 @@ impl Bootstrap {
             );
         }
         Ok(cluster_id)
+    }
+
+    /// If all nodes support it, the cluster has random numbers from its first entry on.
+    async fn first_command(&self, mut init: InitMeta, version: u32) -> Command {
+        let asked = init.nodes.iter().map(|node| self.versions.expect_to_know(node, version));
+        if version < CLUSTER_VERSION_IDENTITY || join_all(asked).await.iter().any(Result::is_err) {
+            return Command::Init(init);
+        }
+        if !Mutant::AnyClusterAnswers.is_on() {
+            renumber_groups(&mut init, random_id());
+        }
+        self.proposer.identify(MetaCommand { command: Some(Command::Init(init)) })
     }
 
     /// A node that holds nothing may have lost its disk: to begin anew, under the ids of then, would make a voter that

@@ -121,10 +121,9 @@ impl Fencing {
 
     /// Asks the peers for recoveries, before any replica starts: this node may have been given up while it was away. One
     /// that does not answer cannot be waited for: perhaps the whole cluster is starting.
-    pub(crate) async fn ask_for_recoveries(self: &Arc<Self>) {
+    pub(crate) async fn ask_for_recoveries(self: &Arc<Self>, mut addresses: Vec<String>) {
         self.identity.follow_recoveries();
-        let mut addresses = self.config.peers.clone();
-        addresses.extend(self.remembered_addresses().await);
+        addresses.extend(self.config.peers.iter().cloned());
         addresses.retain(|address| *address != self.config.advertise);
         addresses.sort();
         addresses.dedup();
@@ -144,7 +143,7 @@ impl Fencing {
     }
 
     /// The nodes as the meta group's replica here last wrote them down.
-    async fn remembered_addresses(self: &Arc<Self>) -> Vec<String> {
+    pub(crate) async fn remembered_addresses(self: &Arc<Self>) -> Vec<String> {
         let Some(listed) =
             self.identity.listed().into_iter().find(|r| r.group == META_GROUP && r.started && !r.damaged)
         else {
@@ -155,6 +154,7 @@ impl Fencing {
             Ok(MetaMachine::open(&this.identity.directory_of(listed))?.state())
         });
         match read.await {
+            Ok(state) if self.raft_host.is_other_cluster(&state.cluster_id) => Vec::new(),
             Ok(state) => state.nodes.iter().map(|n| n.address.clone()).collect(),
             // It is found again, and treated, when the replica starts.
             Err(error) => {

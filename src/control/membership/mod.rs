@@ -1,26 +1,31 @@
 //! How nodes create, join and recover a cluster.
 
 mod admission;
+mod adoption;
 mod bootstrap;
 mod fencing;
 mod founder;
+mod greeter;
 mod join;
 mod unsafe_recovery;
 
 use std::sync::Arc;
 
+use self::adoption::Adoption;
 use crate::node::NodeParts;
 use crate::process::wiring::{Tasks, shared, wire};
 use admission::Admission;
 use bootstrap::Bootstrap;
 pub(crate) use fencing::Fencing;
 use founder::Founder;
+pub(crate) use greeter::Greeter;
 pub(crate) use join::Joiner;
 use unsafe_recovery::UnsafeRecovery;
 
 pub(crate) struct Membership {
     pub(crate) bootstrap: Arc<Bootstrap>,
     pub(crate) fencing: Arc<Fencing>,
+    pub(crate) greeter: Arc<Greeter>,
     pub(crate) joiner: Arc<Joiner>,
     pub(crate) admission: Arc<Admission>,
     pub(crate) unsafe_recovery: Arc<UnsafeRecovery>,
@@ -34,11 +39,33 @@ impl Membership {
             shared!(Bootstrap(config, replicas, peers, identity, view, manager, proposer, versions));
         let fencing = shared!(Fencing(config, storage, peers, raft_host, identity, view, manager));
         tasks.add(|stop| wire!(Founder(config, peers, identity, view, bootstrap)).run(stop));
+        let found = storage.log_ends();
+        let greeter = shared!(Greeter(
+            config,
+            storage,
+            replicas,
+            peers,
+            identity,
+            node.incarnations,
+            view,
+            manager,
+            raft_host,
+            found
+        ));
+        tasks.add(|stop| greeter.clone().run(stop));
+        tasks.add(|stop| greeter.clone().keep_saved(stop));
+        let admission = shared!(Admission(config, peers, raft_host, view, proposer));
+        let adoption = wire!(Adoption(identity, view, proposer));
+        if adoption.prepare() {
+            admission.learn_addresses();
+            tasks.add(|stop| adoption.run(stop));
+        }
         Arc::new(Membership {
             joiner: shared!(Joiner(
                 config, replicas, peers, recovery, liveness, identity, view, proposer, fencing
             )),
-            admission: shared!(Admission(config, peers, raft_host, view, proposer)),
+            admission,
+            greeter,
             unsafe_recovery: shared!(UnsafeRecovery(
                 config, storage, replicas, peers, raft_host, identity, view, manager, proposer, versions,
                 fencing

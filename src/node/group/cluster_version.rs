@@ -107,7 +107,8 @@ impl VersionGate {
         Some(Command::RaiseAfterLoss(RaiseClusterVersion { version }))
     }
 
-    async fn expect_to_know(&self, node: &NodeAddress, version: u32) -> Result<(), RequestError> {
+    /// Checks that the build of a node supports `version`.
+    pub(crate) async fn expect_to_know(&self, node: &NodeAddress, version: u32) -> Result<(), RequestError> {
         let known = if node.id == self.config.node_id {
             CLUSTER_VERSION_MAX
         } else {

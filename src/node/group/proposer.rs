@@ -5,17 +5,20 @@
 //! Invariant: only commands that may be applied twice without harm are proposed here, because a try whose outcome is
 //! unknown is tried again.
 
+use std::borrow::Cow;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use derive_new::new;
-use evershard_proto::shard_command::ShardCommand;
+use evershard_proto::shard_command::{CLUSTER_VERSION_IDENTITY, ShardCommand};
 use evershard_proto::v1::meta_command::Command;
 use evershard_proto::v1::placement_command::Change;
 use evershard_proto::v1::{
-    AttemptedCommand, ErrorKind, MetaCommand, MetaOutcome, PlacementCommand, ProposeRequest,
+    AttemptedCommand, ErrorKind, IdentifiedCommand, MetaCommand, MetaOutcome, PlacementCommand,
+    ProposeRequest,
 };
+use evershard_storage::mutants::Mutant;
 use prost::Message;
 
 use super::attempt::{current_attempt, next_attempt};
@@ -23,10 +26,12 @@ use super::call_leader;
 use crate::config::ServerConfig;
 use crate::error::RequestError;
 use crate::meta::attempts::needs_attempt;
+use crate::meta::identity;
 use crate::meta::state::META_GROUP;
 use crate::model::CommandOutcome;
 use crate::node::peer::PeerClients;
 use crate::node::replica::{IdentityStore, MetaView, Replicas};
+use crate::process::random_id;
 
 const PAUSE: Duration = Duration::from_millis(25);
 /// For the answer of a group that this node leads.
@@ -40,6 +45,9 @@ pub(crate) struct Proposer {
     peers: Arc<PeerClients>,
     identity: Arc<IdentityStore>,
     view: Arc<MetaView>,
+    /// Names this process in the meta group's ancestry.
+    #[new(value = "random_id()")]
+    history: u64,
 }
 
 impl Proposer {
@@ -208,20 +216,35 @@ impl Proposer {
         self.log_meta(Some(command), deadline).await
     }
 
+    /// Adds the random numbers that [`identity`] needs.
+    pub(crate) fn identify(&self, command: MetaCommand) -> Command {
+        let (history, random, command) = (self.history, random_id(), Some(Box::new(command)));
+        Command::Identified(Box::new(IdentifiedCommand { history, random, command }))
+    }
+
     async fn log_meta(
         &self,
         command: Option<Command>,
         deadline: Instant,
     ) -> Result<MetaOutcome, RequestError> {
-        let is_numbered = needs_attempt(command.as_ref(), self.view.meta_state().cluster_version);
+        let version = self.view.meta_state().cluster_version;
+        let is_numbered = needs_attempt(command.as_ref(), version);
+        let is_identified = version >= CLUSTER_VERSION_IDENTITY
+            && command.as_ref().is_some_and(identity::creates)
+            && !Mutant::AnyClusterAnswers.is_on();
         let command = MetaCommand { command };
-        let encode = || match is_numbered.then(next_attempt).flatten() {
-            None => command.encode_to_vec().into(),
-            attempt => {
+        let encode = || {
+            let mut logged = Cow::Borrowed(&command);
+            if let attempt @ Some(_) = is_numbered.then(next_attempt).flatten() {
                 let command = command.command.is_some().then(|| Box::new(command.clone()));
-                let attempted = AttemptedCommand { attempt, command };
-                MetaCommand { command: Some(Command::Attempted(Box::new(attempted))) }.encode_to_vec().into()
+                logged = Cow::Owned(MetaCommand {
+                    command: Some(Command::Attempted(Box::new(AttemptedCommand { attempt, command }))),
+                });
             }
+            if is_identified {
+                logged = Cow::Owned(MetaCommand { command: Some(self.identify(logged.into_owned())) });
+            }
+            logged.encode_to_vec().into()
         };
         let answer = self.propose_anew(META_GROUP, encode, deadline).await?;
         let outcome = MetaOutcome::decode(answer).map_err(|e| {

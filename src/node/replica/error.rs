@@ -52,6 +52,39 @@ pub enum NodeError {
         /// The other.
         asked: String,
     },
+    /// The data directory is a copy of a running node's.
+    #[error(
+        "{path} is a copy of node {node}, which was running at {original} when the copy was started. To use \
+         it in a separate cluster, run `evershard-doctor clone`. If the original is gone for good, delete the \
+         file `refused-copy` there (docs/operations/copies.md)"
+    )]
+    Copy {
+        /// The data directory.
+        path: std::path::PathBuf,
+        /// This node.
+        node: u64,
+        /// The original's address.
+        original: String,
+    },
+    /// The disk has gone back in time, and cannot be rebuilt.
+    #[error(
+        "node {witness} remembers a later state of {path}, and no intact majority is left to rebuild it. \
+         Choose the history to keep (docs/operations/copies.md)"
+    )]
+    Diverged {
+        /// The data directory.
+        path: std::path::PathBuf,
+        /// The peer that says so.
+        witness: u64,
+    },
+    /// The data directory cannot become part of a clone.
+    #[error("cannot clone {path}: {reason}; nothing was changed")]
+    NotCloned {
+        /// The data directory.
+        path: std::path::PathBuf,
+        /// What is wrong.
+        reason: String,
+    },
     /// The request is for another node.
     #[error("this is node {own}, the request is for node {asked}")]
     WrongNode {

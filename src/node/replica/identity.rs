@@ -8,7 +8,7 @@
 //!   one, and never starts again under its old id;
 //! - which replicas were given up by unsafe recoveries is never forgotten.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -26,7 +26,9 @@ const MAGIC: [u8; 8] = *b"EVIDENTY";
 const VERSION_PLAIN: u32 = 1;
 /// With it. Written only when there is something in it, so that an older build reads all others, and none of these: it would
 /// start what was given up.
-const VERSION: u32 = 2;
+const VERSION_GIVEN_UP: u32 = 2;
+/// Of a clone, which an older build would take for its original.
+const VERSION: u32 = 3;
 
 /// The data directory cannot be used by this node.
 #[derive(Debug, thiserror::Error)]
@@ -108,6 +110,9 @@ pub struct Identity {
     /// Replicas of the cluster, here or elsewhere, that were given up by unsafe recoveries.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub given_up: BTreeSet<u64>,
+    /// Of a clone: its nodes' first addresses, which replace those in the meta state that it was copied with.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub cloned: BTreeMap<u64, String>,
 }
 
 impl ListedReplica {
@@ -208,7 +213,8 @@ impl Identity {
         let path = data.join(FILE_NAME);
         let body = serde_json::to_vec(self)
             .map_err(|e| IdentityError::Malformed { path: path.clone(), what: e.to_string() })?;
-        let version = if self.given_up.is_empty() { VERSION_PLAIN } else { VERSION };
+        let version = if self.given_up.is_empty() { VERSION_PLAIN } else { VERSION_GIVEN_UP };
+        let version = if self.cloned.is_empty() { version } else { VERSION };
         Ok(durable_file::write(&path, MAGIC, version, &body)?)
     }
 
@@ -274,7 +280,13 @@ mod tests {
             making: 99,
             damaged: false,
         };
-        Identity { cluster_id: "c".into(), node: 1, replicas: vec![listed], given_up: BTreeSet::new() }
+        Identity {
+            cluster_id: "c".into(),
+            node: 1,
+            replicas: vec![listed],
+            given_up: BTreeSet::new(),
+            cloned: BTreeMap::new(),
+        }
     }
 
     fn recovered() -> Identity {
@@ -286,6 +298,13 @@ mod tests {
         let encoded = serde_json::to_vec(&example()).expect("json");
         let bytes = golden("identity-1.json", &encoded);
         assert_eq!(Identity::decode(&bytes).expect("of version 1"), example());
+    }
+
+    #[test]
+    fn version_3_stays_as_it_is() {
+        let clone = Identity { cloned: [(1, "http://staging-1".into())].into(), ..example() };
+        let bytes = golden("identity-3.json", &serde_json::to_vec(&clone).expect("json"));
+        assert_eq!(Identity::decode(&bytes).expect("of version 3"), clone);
     }
 
     #[test]
@@ -340,8 +359,13 @@ mod tests {
         let directory = tempfile::tempdir().expect("tempdir");
         let data = directory.path();
         assert_eq!(Identity::read(data, "", 1).expect("new"), None);
-        let identity =
-            Identity { cluster_id: "c".into(), node: 1, replicas: vec![], given_up: BTreeSet::new() };
+        let identity = Identity {
+            cluster_id: "c".into(),
+            node: 1,
+            replicas: vec![],
+            given_up: BTreeSet::new(),
+            cloned: BTreeMap::new(),
+        };
         identity.write(data).expect("write");
         assert_eq!(Identity::read(data, "c", 1).expect("ours"), Some(identity));
         let error = Identity::read(data, "d", 1).expect_err("another cluster").to_string();

@@ -1,10 +1,11 @@
 //! The node's identity in memory and on disk. The cluster id is set once and never changes.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::Arc;
 
 use derive_new::new;
+use evershard_proto::v1::NodeAddress;
 use parking_lot::Mutex;
 
 use super::error::NodeError;
@@ -61,6 +62,7 @@ impl IdentityStore {
             node: self.config.node_id,
             replicas: Vec::new(),
             given_up: BTreeSet::new(),
+            cloned: BTreeMap::new(),
         };
         adopted.write(&self.config.data)?;
         self.raft_host.open_registry(cluster_id)?;
@@ -79,6 +81,12 @@ impl IdentityStore {
     #[must_use]
     pub fn listed(&self) -> Vec<ListedReplica> {
         self.identity.lock().as_ref().map_or(Vec::new(), |i| i.replicas.clone())
+    }
+
+    /// See [`Identity::cloned`].
+    pub(crate) fn cloned(&self) -> Vec<NodeAddress> {
+        let cloned = self.identity.lock().as_ref().map(|identity| identity.cloned.clone());
+        cloned.into_iter().flatten().map(|(id, address)| NodeAddress { id, address }).collect()
     }
 
     pub(crate) fn change_identity(

@@ -460,7 +460,8 @@ mod tests {
         let (storage, replicas) =
             (Arc::new(Storage::open(&config).expect("opened").0), Arc::<Replicas>::default());
         let config = Arc::new(config);
-        let host = Arc::new(RaftHost::new(config.clone(), storage.clone(), Default::default()));
+        let incarnations = Arc::new(crate::node::incarnation::Incarnations::begin(&config).expect("stored"));
+        let host = Arc::new(RaftHost::new(config.clone(), storage.clone(), Default::default(), incarnations));
         let identity = Arc::new(IdentityStore::new(config.clone(), Default::default(), host.clone()));
         let view = Arc::new(MetaView::new(config.clone(), replicas.clone(), host.clone()));
         let node = Arc::new(ReplicaManager::new(config, storage, replicas, host, identity.clone(), view));

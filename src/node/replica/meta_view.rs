@@ -48,7 +48,14 @@ impl MetaView {
         let mirrored = self.mirrored_state();
         // A local replica that is new, or was moved away, knows less than the mirror.
         let local = self.replicas.meta().map(|meta| meta.machine.state());
+        // A clone has its original's state until it has logged its new id.
+        let local = local.filter(|local| !self.raft_host.is_other_cluster(&local.cluster_id));
         local.filter(|local| local.version >= mirrored.version).unwrap_or(mirrored)
+    }
+
+    /// The last entry that the local meta replica has applied, or 0.
+    pub(crate) fn applied_index(&self) -> u64 {
+        self.replicas.meta().map_or(0, |meta| meta.machine.applied_index())
     }
 
     /// Whether the meta state comes from the mirror.

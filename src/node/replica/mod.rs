@@ -1,5 +1,6 @@
 //! The replicas on this node: their storage, identity and lifecycle.
 
+pub mod clone;
 mod error;
 mod identity;
 mod identity_store;

@@ -106,7 +106,13 @@ mod tests {
             damaged: group == groups[1],
         };
         let replicas = groups.map(listed).to_vec();
-        Identity { cluster_id: "c".into(), node: 1, replicas, given_up: BTreeSet::new() }
+        Identity {
+            cluster_id: "c".into(),
+            node: 1,
+            replicas,
+            given_up: BTreeSet::new(),
+            cloned: Default::default(),
+        }
     }
 
     #[test]

@@ -12,6 +12,7 @@ use evershard_security::Connector;
 use super::error::NodeError;
 use super::storage::Storage;
 use crate::config::ServerConfig;
+use crate::node::incarnation::Incarnations;
 use crate::node::peer::LateRaftService;
 use crate::telemetry::Elections;
 
@@ -29,6 +30,7 @@ pub struct RaftHost {
     #[new(default)]
     pub(crate) lanes: LanesDoor,
     connector: Connector,
+    incarnations: Arc<Incarnations>,
     #[new(default)]
     pub(crate) elections: Arc<Elections>,
     #[new(default)]
@@ -39,6 +41,7 @@ pub struct RaftHost {
 
 impl RaftHost {
     pub(super) fn open_registry(&self, cluster_id: &str) -> Result<(), NodeError> {
+        self.incarnations.cluster_id.get_or_init(|| cluster_id.to_owned());
         let config = &self.config;
         let mut options = RaftOptions::new(cluster_id, config.node_id, config.data.clone());
         options.timing = RaftTiming {
@@ -72,6 +75,11 @@ impl RaftHost {
             tracing::error!("the node's groups were set up twice");
         }
         Ok(())
+    }
+
+    /// Whether `id` names a cluster, and not this node's.
+    pub(crate) fn is_other_cluster(&self, id: &str) -> bool {
+        !id.is_empty() && self.incarnations.cluster_id.get().is_some_and(|own| own != id)
     }
 
     pub(crate) fn registry(&self) -> Result<Arc<GroupRegistry>, NodeError> {

@@ -117,15 +117,10 @@ impl StatusReporter {
             zone: self.config.zone.clone(),
             http: self.config.http.to_string(),
             disk: Some(self.disk.status(self.config.node_id)),
-            // The admin service adds these.
-            archived: Vec::new(),
-            meta_version: 0,
-            namespaces: Vec::new(),
-            backup_problems: Vec::new(),
-            missing_tables: Vec::new(),
-            links: Vec::new(),
-            relayed: Vec::new(),
+
             uptime_ms: u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX),
+            // The admin service adds the rest.
+            ..NodeStatus::default()
         }
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! A directory with an identity but no log is refused, because the node would forget acknowledged pushes. So is one with data but no identity.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -83,6 +83,15 @@ pub struct Storage {
 }
 
 impl Storage {
+    /// By replica whose log was found at the start, the last entry of that log.
+    pub(crate) fn log_ends(&self) -> BTreeMap<u64, u64> {
+        let ends = self.found_logs.iter().filter_map(|key| {
+            let state = self.log.group(key.group, key.replica).ok()?.state();
+            Some((key.replica, state.last.or(state.last_purged).map_or(0, |last| last.index)))
+        });
+        ends.collect()
+    }
+
     /// Opens the data directory: checks whose it is, recovers the log. Blocks on the disk.
     ///
     /// # Errors

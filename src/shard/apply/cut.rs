@@ -19,6 +19,7 @@ use crate::shard::state::{CutBegun, SkipReason, SmallState, cleared_above, scan_
 pub(super) struct Cut {
     pub(super) checkpoint: u64,
     pub(super) above: u64,
+    pub(super) is_recorded: bool,
 }
 
 /// Applies one cut.
@@ -34,6 +35,9 @@ pub(super) fn apply(target: &Target<'_>, cut: Cut) -> CommandOutcome {
             return CommandOutcome::CutTooOld;
         }
         state.small.kept_above = Some(above.unwrap_or(index));
+        if cut.is_recorded {
+            state.small.record_cut(target.term, cut.checkpoint);
+        }
         // With its sessions: a restore ends them, but a replay of the log behind the cut must know what was sent before.
         SmallState { clock_ms: state.small.clock_ms.max(target.clock_ms), ..state.small.clone() }
     };

@@ -158,7 +158,9 @@ impl Applier {
             }
             ShardCommand::Prepared(entry) => step::apply_prepared(target, &mut self.push, entry),
             ShardCommand::Evict { table, rows, .. } => evict::apply(target, &mut self.push, table, &rows),
-            ShardCommand::Cut { checkpoint, above } => Ok(cut::apply(target, cut::Cut { checkpoint, above })),
+            ShardCommand::Cut { checkpoint, above, is_recorded } => {
+                Ok(cut::apply(target, cut::Cut { checkpoint, above, is_recorded }))
+            }
             ShardCommand::Load(body) => load::apply(target, &mut self.push, &body),
             ShardCommand::LoadState(state) => Ok(load::apply_state(target, &state)),
             ShardCommand::RelativeClocks => {

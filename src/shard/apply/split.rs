@@ -77,6 +77,7 @@ fn begin_round(target: &Target<'_>, entry: &SplitState) -> CommandOutcome {
         (small.steps, small.clocks, small.clock_offsets) =
             (parent.steps, parent.clocks, parent.clock_offsets);
         small.kept_above = parent.kept_above.map(|_| target.index);
+        small.ancestry = parent.ancestry;
     }
     begun(small)
 }

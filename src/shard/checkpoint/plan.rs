@@ -80,7 +80,17 @@ mod tests {
         let links: Vec<Link> = bytes.iter().enumerate().map(link).collect();
         let cut = links.last().map_or(0, |link| link.cut);
         let state = StateEntry { hash, bytes: 1, crc32: 0 };
-        ShardEntry { shard: 1, group: 7, cut, term: 1, first_key: 0, last_key: u64::MAX, links, state }
+        ShardEntry {
+            shard: 1,
+            ancestry: Vec::new(),
+            group: 7,
+            cut,
+            term: 1,
+            first_key: 0,
+            last_key: u64::MAX,
+            links,
+            state,
+        }
     }
 
     #[test]

@@ -2,7 +2,7 @@
 //! checksum is that of the record around it.
 //!
 //! ```text
-//! version u8 = 1 to 7 | clock_ms u64
+//! version u8 = 1 to 9 | clock_ms u64
 //! sessions:  floor u64 | live: count u32, number u64 each, ascending
 //!            count u32, each: number u64 | last u64 | results u8, each: code u8 (0 applied) | table u32 when code is not 0
 //! schemas:   count u32, each: length u32 | TableDescription (protobuf)
@@ -14,7 +14,8 @@
 //! kept:      index u64 (version 4); present u8 | index u64 if present (from version 5 on)
 //! split:     filled round u64 | frozen for u64 (from version 6 on)
 //! prepared:  count u32, each: job u64 | ballot u64 | step u64 | of u32 | count u32, each: length u32 | body (from version 7 on)
-//! ages:      count u32, each: table u32 | offset_ms i64 | ordered u8 | transplanted u8 (version 8)
+//! ages:      count u32, each: table u32 | offset_ms i64 | ordered u8 | transplanted u8 (from version 8 on)
+//! ancestry:  term u64 | forgotten u64 | count u32, each: history u64 | count u64 (version 9)
 //! ```
 //!
 //! A state without steps and changed definitions is of version 1, and one where no table was cleared, none admits or evicts rows,
@@ -52,6 +53,8 @@ const VERSION_SPLIT: u8 = 6;
 const VERSION_PREPARED: u8 = 7;
 /// With tables whose rows age by their own time, or record when they were written.
 const VERSION_AGES: u8 = 8;
+/// With the ancestry of its cuts.
+const VERSION_ANCESTRY: u8 = 9;
 
 /// Bytes that are not a small state of a version this build knows.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -67,7 +70,7 @@ impl SmallState {
     /// Whether the bytes are of a version that this build does not know.
     #[must_use]
     pub fn is_other_version(bytes: &[u8]) -> bool {
-        bytes.first().is_some_and(|version| !(VERSION..=VERSION_AGES).contains(version))
+        bytes.first().is_some_and(|version| !(VERSION..=VERSION_ANCESTRY).contains(version))
     }
 
     /// Lays out the state.
@@ -165,6 +168,15 @@ impl SmallState {
                 bytes.put_slice(&[aging.is_ordered.into(), aging.is_transplanted.into()]);
             }
         }
+        if version >= VERSION_ANCESTRY {
+            bytes.put_u64_le(self.cut_term);
+            bytes.put_u64_le(self.ancestry.forgotten);
+            bytes.put_u32_le(self.ancestry.ends.len() as u32);
+            for end in &self.ancestry.ends {
+                bytes.put_u64_le(end.history);
+                bytes.put_u64_le(end.count);
+            }
+        }
         bytes.freeze()
     }
 
@@ -173,7 +185,9 @@ impl SmallState {
     fn version_needed(&self, sessions: &[(u64, &Session)]) -> u8 {
         let is_refused =
             |result: &Option<Refusal>| result.is_some_and(|refusal| refusal.kind.is_of_tensors());
-        if !self.ages.is_empty() {
+        if !self.ancestry.ends.is_empty() {
+            VERSION_ANCESTRY
+        } else if !self.ages.is_empty() {
             VERSION_AGES
         } else if !self.steps.prepared().is_empty() {
             VERSION_PREPARED
@@ -242,6 +256,11 @@ impl SmallState {
                 *schema = Arc::new(TableSchema::clone(schema).ordered(aging.is_ordered));
             }
         }
+        let (cut_term, ancestry) = if version >= VERSION_ANCESTRY {
+            (reader.u64()?, reader.ancestry()?)
+        } else {
+            Default::default()
+        };
         if !reader.rest.is_empty() {
             return Err(reader.error("bytes after the end"));
         }
@@ -259,6 +278,8 @@ impl SmallState {
             filled_round,
             frozen_for,
             ages,
+            ancestry,
+            cut_term,
         };
         let needed = state.version_needed(&state.sessions.sorted());
         if version != needed {
@@ -320,6 +341,14 @@ impl<'a> Reader<'a> {
             ages.insert(table, Aging { offset_ms, is_ordered: self.flag()?, is_transplanted: self.flag()? });
         }
         Ok(ages)
+    }
+
+    fn ancestry(&mut self) -> Result<v1::Ancestry, SmallStateError> {
+        let (forgotten, mut ends) = (self.u64()?, Vec::new());
+        for _ in 0..self.u32()? {
+            ends.push(v1::HistoryPoint { history: self.u64()?, count: self.u64()? });
+        }
+        Ok(v1::Ancestry { ends, forgotten })
     }
 
     fn take(&mut self, count: usize) -> Result<&'a [u8], SmallStateError> {
@@ -561,6 +590,19 @@ mod tests {
         state.ages.insert(9, Aging { offset_ms: 5, is_ordered: false, is_transplanted: true });
         state.ages.insert(10, Aging { offset_ms: -86_400_000, is_ordered: true, is_transplanted: false });
         state
+    }
+
+    #[test]
+    fn version_9_is_stable() {
+        let mut state = sample_with_ages();
+        for (term, checkpoint) in [(1, 70), (1, 71), (2, 72)] {
+            state.record_cut(term, checkpoint);
+        }
+        assert_eq!(
+            Vec::from_iter(state.ancestry.ends.iter().map(|end| (end.history, end.count))),
+            [(70, 2), (72, 3)]
+        );
+        assert_eq!(SmallState::decode(&golden("small-state-9.bin", &state.encode())), Ok(state));
     }
 
     #[test]

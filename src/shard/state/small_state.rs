@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use evershard_proto::v1::Ancestry;
 use evershard_raft::state_machine::LogPosition;
 
 use crate::model::{SessionTable, StepTable, TableSchema, Writer, needed_cluster_version};
@@ -37,6 +38,10 @@ pub struct SmallState {
     pub frozen_for: u64,
     /// By table, where its rows age differently from the default.
     pub ages: BTreeMap<u32, Aging>,
+    /// Its events are the cuts of checkpoints. The first cut of each term gives a new history its id.
+    pub ancestry: Ancestry,
+    /// The term of the latest of those cuts, or 0 if it was in the log of the shard's parent.
+    pub cut_term: u64,
 }
 
 /// How the rows of a table age on one shard.
@@ -54,6 +59,13 @@ pub struct Aging {
 pub const LAST_ROUND: u64 = u64::MAX;
 
 impl SmallState {
+    /// Adds a cut to the ancestry. A copy of the log can continue only in a new term, and so gets another id.
+    pub(crate) fn record_cut(&mut self, term: u64, checkpoint: u64) {
+        let continued = self.ancestry.latest().filter(|_| self.cut_term == term);
+        self.ancestry.record(continued.map_or(checkpoint, |point| point.history));
+        self.cut_term = term;
+    }
+
     /// Whether the shard is frozen or still being filled, and so serves nothing.
     pub(crate) fn is_paused(&self) -> bool {
         self.frozen_for != 0 || (1..LAST_ROUND).contains(&self.filled_round)

@@ -63,7 +63,7 @@ impl Chain {
 }
 
 fn cut(index: u64, checkpoint: u64, above: u64) -> CommittedEntry {
-    command(index, ShardCommand::Cut { checkpoint, above }.encode())
+    command(index, ShardCommand::Cut { checkpoint, above, is_recorded: false }.encode())
 }
 
 fn begun(ticket: &mut CutTicket) -> Result<CutBegun, SkipReason> {

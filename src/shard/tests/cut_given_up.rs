@@ -75,6 +75,6 @@ fn a_ticket_that_goes_waits_for_no_cut_any_more_when_it_looks_for_its_scan() {
         still_waits
     });
     assert!(!still_waits, "it looks for its scan first");
-    apply(machine, command(2, ShardCommand::Cut { checkpoint: 1, above: 0 }.encode()));
+    apply(machine, command(2, ShardCommand::Cut { checkpoint: 1, above: 0, is_recorded: false }.encode()));
     assert_eq!(scans(machine), 0);
 }

@@ -40,8 +40,8 @@ fn of_restores() -> Vec<Bytes> {
     [
         ShardCommand::Load(rows.finish()),
         ShardCommand::LoadState(state),
-        ShardCommand::Cut { checkpoint: 7, above: 0 },
-        ShardCommand::Cut { checkpoint: 8, above: 9 },
+        ShardCommand::Cut { checkpoint: 7, above: 0, is_recorded: false },
+        ShardCommand::Cut { checkpoint: 8, above: 9, is_recorded: false },
         ShardCommand::Seal,
     ]
     .iter()

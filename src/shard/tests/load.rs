@@ -32,7 +32,10 @@ impl CutSink for CutOut {
 fn cut_out(machine: &ShardMachine) -> (CutOut, Vec<CutTable>) {
     let index = machine.applied().map_or(1, |position| position.index + 1);
     let mut ticket = cut::await_cut(machine, 9);
-    apply(machine, command(index, ShardCommand::Cut { checkpoint: 9, above: 0 }.encode()));
+    apply(
+        machine,
+        command(index, ShardCommand::Cut { checkpoint: 9, above: 0, is_recorded: false }.encode()),
+    );
     ticket.begun().now_or_never().expect("told by the entry").expect("begun");
     let mut rows = CutOut::default();
     let tables = ticket.rows(&mut rows, &mut || true).expect("all rows").tables;
@@ -183,7 +186,7 @@ fn a_sealed_shard_takes_nothing_for_ever() {
     }
     assert_eq!(outcome(machine, schema(3, false)), CommandOutcome::Closed);
     assert_eq!(
-        outcome(machine, ShardCommand::Cut { checkpoint: 1, above: 0 }.encode()),
+        outcome(machine, ShardCommand::Cut { checkpoint: 1, above: 0, is_recorded: false }.encode()),
         CommandOutcome::Closed
     );
     let step = ShardCommand::Step { job: 1, step: 0, part: 0, of: 1, body: Bytes::new() };

@@ -85,6 +85,7 @@ impl Place {
         let last = parts[parts.len() - 1];
         let shard = ShardEntry {
             shard: 3,
+            ancestry: Vec::new(),
             group: GROUP,
             cut: last.link.cut,
             term: last.term,
@@ -113,6 +114,7 @@ impl Place {
             bytes_added: 0,
             state_ms: 0,
             archive: String::new(),
+            history: None,
             parent: None,
             jobs: Vec::new(),
             metadata: BTreeMap::new(),
@@ -184,7 +186,7 @@ proptest! {
         entries[..at].iter().for_each(|entry| drop(apply(machine, entry.clone())));
         // From the first cut on removed rows are remembered.
         let cut = entries[at - 1].position.index + 1;
-        apply(machine, command(cut, ShardCommand::Cut { checkpoint: 1, above: 0 }.encode()));
+        apply(machine, command(cut, ShardCommand::Cut { checkpoint: 1, above: 0, is_recorded: false }.encode()));
         if flushed {
             flush(machine);
         }
@@ -249,7 +251,7 @@ fn shard() -> (Place, Content) {
     for entry in [at(1, 100, schema(TABLE, false)), at(2, 200, row(8, 1, 7)), at(3, 300, part(0, 0, 1))] {
         apply(machine, entry);
     }
-    apply(machine, at(4, 400, ShardCommand::Cut { checkpoint: 1, above: 0 }.encode()));
+    apply(machine, at(4, 400, ShardCommand::Cut { checkpoint: 1, above: 0, is_recorded: false }.encode()));
     let base = place.cut(machine, None);
     let behind = [
         // Sent before the cut, and again: its answer was lost.
@@ -345,7 +347,7 @@ fn a_prepared_sum_counts_from_its_commit_also_across_a_cut() {
     let machine = replica.machine();
     apply(machine, at(1, 100, schema(TABLE, false)));
     apply(machine, at(2, 200, prepare(0)));
-    apply(machine, at(3, 300, ShardCommand::Cut { checkpoint: 1, above: 0 }.encode()));
+    apply(machine, at(3, 300, ShardCommand::Cut { checkpoint: 1, above: 0, is_recorded: false }.encode()));
     let base = place.cut(machine, None);
     let behind = [
         at(4, 400, entry(0, Action::Commit(0))),

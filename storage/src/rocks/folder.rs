@@ -57,3 +57,13 @@ pub(super) fn remove_leftovers(directory: &Path, generation: u64) -> Result<(), 
     }
     Ok(())
 }
+
+/// Makes the closed store in `directory`, if there is one, that of another cluster.
+///
+/// # Errors
+/// Its meta record cannot be read or written.
+pub fn set_cluster(disk: &dyn Disk, directory: &Path, cluster: &str) -> Result<(), StoreError> {
+    let Some(mut record) = MetaRecord::read(disk, directory)? else { return Ok(()) };
+    cluster.clone_into(&mut record.identity.cluster);
+    record.write(disk, directory)
+}

@@ -35,6 +35,7 @@ mod store;
 mod tests;
 
 pub use error::StoreError;
+pub use folder::set_cluster;
 pub use inspection::StoreInspection;
 pub use install::Installed;
 pub use metrics::{StoreMetrics, table_bytes};

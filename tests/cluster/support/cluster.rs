@@ -194,6 +194,16 @@ impl Cluster {
         &self.proxies[&id]
     }
 
+    /// The group that shard 0 began with.
+    pub(crate) async fn first_group(&self) -> u64 {
+        let ask = || async {
+            let mut answers =
+                join_all(self.ids().into_iter().map(|id| self.routing(id))).await.into_iter().flatten();
+            answers.find_map(|routing| Some(routing.shards.first()?.group)).ok_or("no answer".to_owned())
+        };
+        eventually("the routing table", ask).await / 1_000_000 * 1_000_000 + 1
+    }
+
     pub(crate) fn ids(&self) -> Vec<u64> {
         self.nodes.keys().copied().collect()
     }

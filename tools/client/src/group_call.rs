@@ -5,9 +5,9 @@
 use std::time::{Duration, Instant};
 
 use evershard_proto::failure::Action;
-use evershard_proto::v1::ErrorDetail;
 use evershard_proto::v1::exchange_reply::Reply;
 use evershard_proto::v1::exchange_request::Request;
+use evershard_proto::v1::{ErrorDetail, ErrorKind};
 
 use crate::Error;
 use crate::backoff::Backoff;
@@ -117,7 +117,11 @@ impl GroupCall {
             }
             if action != Action::BackOff && detail.leader_address.is_empty() {
                 // Whoever answers knows more than we do; nobody answering is known at the next try.
-                let _ = Box::pin(inner.routing.refresh(self.deadline)).await;
+                if let Err(error) = Box::pin(inner.routing.refresh(self.deadline)).await
+                    && error.kind() == ErrorKind::WrongCluster
+                {
+                    return Err(Error::refused(error.kind(), error.message));
+                }
             }
         }
     }

@@ -28,6 +28,7 @@ mod bound;
 mod cached_rows;
 mod checkpoint;
 mod client;
+mod cluster_pin;
 mod context;
 mod contribution;
 pub mod definition;

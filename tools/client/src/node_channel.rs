@@ -26,6 +26,7 @@ use tokio_util::task::TaskTracker;
 use tonic::metadata::MetadataMap;
 use tonic::transport::Endpoint;
 
+use crate::cluster_pin::ClusterPin;
 use crate::paths::{Path, Paths};
 
 /// Requests queued for a node.
@@ -41,6 +42,7 @@ struct Outgoing {
 pub(crate) struct NodeChannels {
     connect_timeout: Duration,
     pub(crate) paths: Arc<Paths>,
+    pub(crate) pin: Arc<ClusterPin>,
     queues: Mutex<HashMap<String, mpsc::Sender<Outgoing>>>,
     recovery: Arc<AtomicU64>,
     tasks: TaskTracker,
@@ -57,8 +59,11 @@ impl NodeChannels {
         tasks: TaskTracker,
         stop: CancellationToken,
     ) -> Arc<Self> {
+        let pin = Arc::new(ClusterPin::default());
+        let connector = connector.checked_by(pin.clone());
         Arc::new(NodeChannels {
             connect_timeout,
+            pin,
             paths: Paths::new(connect_timeout, connector, tasks.clone(), stop.clone()),
             queues: Mutex::default(),
             recovery: Arc::default(),
@@ -178,7 +183,13 @@ impl NodeChannels {
         let replies = opened
             .await
             .map_err(|_| passing(format!("{address}: no stream within {:?}", self.connect_timeout)))?
-            .map_err(|status| crate::error::detail_of(&status))?;
+            .map_err(|status| match crate::error::detail_of(&status) {
+                // Another cluster may have taken only this address. The next refresh asks all nodes.
+                detail if detail.kind() == ErrorKind::WrongCluster => {
+                    passing(format!("{address}: {}", detail.message))
+                }
+                detail => detail,
+            })?;
         Ok((requests, replies))
     }
 }

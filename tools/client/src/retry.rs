@@ -70,6 +70,7 @@ impl Retries {
     {
         self.asked_ms = 0;
         let (mut at, mut hints) = (0, 0);
+        let (mut foreign, mut has_other_failure) = (None, false);
         while let Some(address) = addresses.get(at).cloned() {
             // Once a round: it may have asked for a pause.
             let was_asked = addresses[..at].contains(&address);
@@ -83,6 +84,8 @@ impl Retries {
             }
             let detail = match ask(address.clone(), self.next, left).await {
                 Ok(reply) => return Round::Answered(reply, address),
+                // Another cluster may have taken only this address.
+                Err(detail) if detail.kind() == ErrorKind::WrongCluster => detail,
                 Err(detail) if !detail.kind().action().retries() => return Round::Refused(detail, address),
                 Err(detail) => detail,
             };
@@ -92,17 +95,31 @@ impl Retries {
                 hints += 1;
                 addresses.insert(at, detail.leader_address.clone());
             }
+            match detail.kind() {
+                ErrorKind::WrongCluster => foreign = Some(Round::Refused(detail.clone(), address.clone())),
+                _ => has_other_failure = true,
+            }
             self.record(address, detail);
         }
-        Round::Failed
+        foreign.filter(|_| !has_other_failure).unwrap_or(Round::Failed)
     }
 
     fn record(&mut self, address: String, detail: ErrorDetail) {
         self.asked_ms = self.asked_ms.max(detail.retry_after_ms);
-        self.last = format!("{address}: {}", detail.message);
+        // A node's own reason says more than a failed connection to the next one.
+        let is_reason = |detail: &ErrorDetail| {
+            detail.kind() == ErrorKind::WrongCluster
+                || (detail.retry_after_ms > 0 && detail.kind() != ErrorKind::NotLeader)
+        };
+        let is_late = Instant::now() >= self.deadline;
+        let has_reason =
+            self.failures.iter().any(|(known, failure)| (is_late || *known != address) && is_reason(failure));
+        if is_reason(&detail) || !has_reason {
+            self.last = format!("{address}: {}", detail.message);
+        }
         match self.failures.iter_mut().find(|(known, _)| *known == address) {
             // An attempt that the deadline cut short says less than the one before it.
-            Some(_) if Instant::now() >= self.deadline => {}
+            Some(_) if is_late => {}
             Some((_, known)) => *known = detail,
             None => self.failures.push((address, detail)),
         }
@@ -124,7 +141,7 @@ impl Retries {
         &self.failures
     }
 
-    /// The last failure, with its address.
+    /// The latest reason that a node gave, or else the last failure, with its address.
     pub(crate) fn last(&self) -> &str {
         &self.last
     }

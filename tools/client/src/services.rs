@@ -2,12 +2,13 @@
 
 use evershard_proto::limits::{JOBS_REPLY_BYTES_MAX, MESSAGE_BYTES_MAX};
 use evershard_proto::v1;
-use evershard_security::Channel;
+use evershard_security::{Channel, Connector};
 use tonic::client::GrpcService;
 use tonic::codegen::{Body, Bytes, StdError};
 use tonic::service::interceptor::InterceptedService;
 
 pub use crate::asked::{AskUnder, Asked};
+use crate::cluster_pin::ClusterPin;
 use crate::retry::Attempt;
 
 #[derive(Debug, Clone)]
@@ -18,6 +19,13 @@ impl Services<Asked> {
     pub fn for_attempt(channel: Channel, attempt: Option<Attempt>) -> Self {
         Services(InterceptedService::new(channel, AskUnder { epoch: 0, attempt }))
     }
+}
+
+/// A connector whose calls only the cluster with this id accepts.
+pub fn pinned(connector: Connector, cluster_id: &str) -> Connector {
+    let pin = ClusterPin::default();
+    pin.set(cluster_id);
+    connector.checked_by(std::sync::Arc::new(pin))
 }
 
 macro_rules! clients {

@@ -107,6 +107,7 @@ impl Connection {
         };
         let attempts = (0..endpoints.len().max(1)).map(|skipped| Box::pin(ask(skipped)));
         let (routing, _) = select_all(attempts).await.0?;
+        let connector = evershard::services::pinned(connector, &routing.cluster_id);
         // The node that answered stands for its own address; the cluster knows the others.
         let mut nodes = Vec::with_capacity(routing.nodes.len());
         for node in &routing.nodes {

@@ -64,6 +64,7 @@ async fn create(target: &Target, name: &str, created_ms: u64, rows: u64, lr: f32
     let link = Link { group: None, kind: LinkKind::Base, cut: 9, runs, floors: BTreeMap::new() };
     let shard = ShardEntry {
         shard: 0,
+        ancestry: Vec::new(),
         group: 1,
         cut: 9,
         term: 1,
@@ -84,6 +85,7 @@ async fn create(target: &Target, name: &str, created_ms: u64, rows: u64, lr: f32
         bytes_added: 0,
         state_ms: 0,
         archive: String::new(),
+        history: None,
         parent: None,
         jobs: Vec::new(),
         metadata: BTreeMap::new(),

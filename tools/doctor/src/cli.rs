@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use clap::{Args, Parser, Subcommand, ValueEnum};
 
-use crate::commands::{log, row, set_aside};
+use crate::commands::{clone, log, row, set_aside};
 
 /// Inspect the data directory of a stopped node. Only `set-aside` modifies it, after confirmation.
 #[derive(Debug, Parser)]
@@ -71,6 +71,8 @@ Example:
     Row(row::RowCommand),
     /// Move a node's data aside so that it starts empty and is rebuilt from its peers.
     SetAside(set_aside::SetAsideArgs),
+    /// Make a copy of a node's data part of a separate cluster, such as one for staging.
+    Clone(clone::CloneArgs),
 }
 
 #[cfg(test)]

@@ -26,6 +26,8 @@ pub(crate) enum DoctorError {
         "cannot set {path} aside: {source}; nothing is lost, and running the command again moves the rest"
     )]
     NotSetAside { path: PathBuf, source: std::io::Error },
+    #[error(transparent)]
+    NotCloned(#[from] evershard_server::node::replica::NodeError),
     /// The user did not say yes.
     #[error("not confirmed: {hint}")]
     NotConfirmed { hint: &'static str },

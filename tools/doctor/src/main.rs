@@ -2,8 +2,8 @@
 //! a row.
 //!
 //! Invariants:
-//! - it writes nothing, neither in the directory nor elsewhere: files are opened for reading only. `set-aside` alone renames, once that is
-//!   confirmed;
+//! - it writes nothing, neither in the directory nor elsewhere: files are opened for reading only. Only `set-aside` and `clone` change
+//!   the directory;
 //! - it refuses while a node runs there, and no node starts there while it looks.
 //!
 //! Data goes to stdout, talk to stderr. Exit codes: 0 all is whole, 1 damage was found or the command failed, 2 wrong usage or not

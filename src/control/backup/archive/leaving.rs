@@ -228,16 +228,16 @@ impl ArchiveRetention {
 
     /// Asks the target for the end of groups that stay, that this node does not lead, and of which it hears nothing: the other nodes may have
     /// archived it, let their replicas go, and forgotten it since. Who is left alone takes the last leader for one for ever.
-    pub(super) async fn look_up_left(&self, target: &Target) {
+    pub(super) async fn look_up_left(&self, target: &Target, log: &str) {
         let (archive, now) = (&self.archive, Instant::now());
         let is_led_here =
             |group: u64| self.replicas.raft(group).is_some_and(|replica| replica.leadership().is_self);
         let held = self.identity.listed().into_iter().map(|held| held.group);
         let groups: Vec<u64> =
             held.filter(|group| archive.leaving.is_overdue(*group, now) && !is_led_here(*group)).collect();
-        let cluster = self.identity.cluster_id();
+
         let ask = |group: u64| {
-            let of_group = GroupArchive::new(target, &cluster, group);
+            let of_group = GroupArchive::new(target, log, group);
             async move {
                 match last_archived(&of_group, archive.index(group)).await {
                     Ok(Some(last)) => archive.note(group, last),

@@ -185,6 +185,7 @@ impl GroupTurns {
             (self.term, self.bytes_since_state) = (Some(led.term), u64::MAX);
         }
         if self.next.is_some_and(|next| next > led.applied + 1) {
+            // Below cluster version 10, the archive does not fork.
             // An unsafe recovery lost entries that are archived. Others take their numbers: until they are through, nothing can be said that
             // fits behind what is there, neither a state nor that nothing came since.
             return Ok(());
@@ -252,7 +253,12 @@ impl GroupTurns {
             known.note(led.group, next - 1);
             (is_idle, self.reached_at) = (false, Instant::now());
         }
-        if is_idle && led.until_ms > 0 && self.reached_at.elapsed() >= self.pace.interval * REACH_INTERVALS {
+        // A replay gets only as far as the group that reaches least.
+        let is_overtaken = *known.advanced_at.lock() > Some(self.reached_at);
+        if is_idle
+            && led.until_ms > 0
+            && (is_overtaken || self.reached_at.elapsed() >= self.pace.interval * REACH_INTERVALS)
+        {
             self.archive.put_reach(next, led.until_ms).await?;
             self.reached_at = Instant::now();
         }
@@ -352,13 +358,7 @@ async fn read(led: &Led, next: u64, follows: bool) -> Option<Segment> {
     let term = entries.first()?.term;
     entries.truncate(entries.partition_point(|entry| entry.term == term));
     let lag_ms = led.raft.clock_lag_ms(term);
-    let entry = |entry: evershard_storage::log::Entry| Entry {
-        term: entry.term,
-        leader: entry.leader,
-        time_ms: entry.time_ms,
-        kind: entry.kind,
-        payload: entry.payload,
-    };
+
     let is_all = first + entries.len() as u64 > applied;
     Some(Segment {
         kind: SegmentKind::Entries,
@@ -368,8 +368,13 @@ async fn read(led: &Led, next: u64, follows: bool) -> Option<Segment> {
         missing_from: (follows && first > next).then_some(next),
         lag_ms,
         until_ms: if is_all { led.until_ms } else { 0 },
-        entries: entries.into_iter().map(entry).collect(),
+        entries: entries.into_iter().map(archived_form).collect(),
     })
+}
+
+pub(super) fn archived_form(entry: evershard_storage::log::Entry) -> Entry {
+    let evershard_storage::log::Entry { term, leader, time_ms, kind, payload, .. } = entry;
+    Entry { term, leader, time_ms, kind, payload }
 }
 
 /// Term and leader of the entry before this one; `None` when the log does not say so any more.

@@ -61,6 +61,7 @@ pub(super) fn content_of(
         created_ms: u64::try_from(created.as_millis()).unwrap_or(u64::MAX),
         state_ms: 0,
         archive: String::new(),
+        history: moment.history,
         cluster: state.cluster_id.clone(),
         cluster_version: state.cluster_version,
         recovery_epoch: moment.recovery_epoch,
@@ -143,6 +144,7 @@ fn shard_entry(cut: &Cut, part: &PartDone) -> Result<ShardEntry, RequestError> {
         last_key: cut.placement.range_end,
         links,
         state: serde_json::from_slice(&part.state).map_err(malformed)?,
+        ancestry: part.ancestry.as_ref().map(Message::encode_to_vec).unwrap_or_default(),
     })
 }
 
@@ -164,6 +166,8 @@ pub(crate) fn job_entry(job: &MetaJob) -> JobEntry {
     JobEntry {
         name: definition.name.clone(),
         number: job.number,
+        id: job.id,
+        restore: job.rollback.filter(|_| job.id != 0).map_or(0, |rollback| rollback.at_unix_ms),
         definition: definition.encode_to_vec(),
         step,
         workers: (0..).zip(&job.workers).map(worker).collect(),

@@ -14,10 +14,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use derive_new::new;
-use evershard_checkpoint::manifest::{Content, ShardEntry};
+use evershard_checkpoint::manifest::{Content, History, ShardEntry};
 use evershard_proto::limits::MESSAGE_BYTES_MAX;
 use evershard_proto::namespace::Scope;
-use evershard_proto::shard_command::{CLUSTER_VERSION_NAMESPACES, ShardCommand};
+use evershard_proto::shard_command::{CLUSTER_VERSION_IDENTITY, CLUSTER_VERSION_NAMESPACES, ShardCommand};
 use evershard_proto::v1::{
     CreateCheckpointRequest, ErrorKind, GroupPlacement, MetaState, ShardCut, WritePartRequest,
 };
@@ -28,7 +28,7 @@ use super::chains::Chains;
 use super::content::Times;
 use super::turn::Turn;
 use super::writer::Writer;
-use crate::control::backup::lineage::{chain_of, is_splitting, split_of};
+use crate::control::backup::lineage::{chain_of, horizon, is_splitting, split_of};
 use crate::control::job::{Holds, places};
 use crate::error::RequestError;
 use crate::meta::state::{find_group, serving};
@@ -80,6 +80,7 @@ pub(super) struct Moment {
     pub(super) times: Times,
     /// When the jobs stood still, in milliseconds since 1970.
     pub(super) at_ms: u64,
+    pub(super) history: Option<History>,
 }
 
 /// Why there was no moment.
@@ -232,6 +233,7 @@ impl Cutter {
                 namespace: chained.map(Scope::to_string).unwrap_or_default(),
                 above: builds_upon(chain.as_ref(), Some(0)).unwrap_or(0),
                 merge: merged.and_then(merge_order).unwrap_or_default().into(),
+                parent: chain.as_ref().and_then(|chain| chain.ancestry().latest()),
             };
             Writer::begin(&self.view, &self.peers, &state, group, ask)
         });
@@ -294,6 +296,13 @@ impl Cutter {
             return Err(Missed::Changed("a worker advanced, joined or left during the cut"));
         }
         let at_ms = UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64;
+        let history = (held_state.cluster_version >= CLUSTER_VERSION_IDENTITY).then(|| History {
+            date_ms: at_ms,
+            cut: checkpoint,
+            archive_fork: state.archive_fork,
+            meta_index: self.view.applied_index(),
+            horizon: horizon(&state),
+        });
         drop(held);
         let times = Times { wait_ms: millis(arrived_at - asked_at), hold_ms: millis(arrived_at.elapsed()) };
         tracing::debug!(
@@ -312,7 +321,7 @@ impl Cutter {
             .record(scope, cuts.iter().map(|cut| (cut.placement.group, cut.above.unwrap_or(cut.index))));
         let served =
             held_state.tables.iter().filter(|table| table.active).map(|table| table.number).collect();
-        Ok(Moment { state, served, recovery_epoch, cuts, writers, times, at_ms })
+        Ok(Moment { state, served, recovery_epoch, cuts, writers, times, at_ms, history })
     }
 
     /// Proposes the cuts, all at once, and answers when the last is committed.
@@ -333,8 +342,11 @@ impl Cutter {
             let others = chained.and_then(|scope| {
                 self.chains.oldest_of_others((scope, &present), (group.group, term), writer.remembered())
             });
-            let command =
-                ShardCommand::Cut { checkpoint, above: above.into_iter().chain(others).min().unwrap_or(0) };
+            let command = ShardCommand::Cut {
+                checkpoint,
+                above: above.into_iter().chain(others).min().unwrap_or(0),
+                is_recorded: state.cluster_version >= CLUSTER_VERSION_IDENTITY,
+            };
             let node = writer.node();
             async move {
                 self.proposer.propose_to_shard(placement.group, &command, deadline).await?;
@@ -368,6 +380,6 @@ fn merging(chains: &[(&GroupPlacement, Option<ShardEntry>)]) -> HashSet<u64> {
 /// The links that a writer is to merge. Without it a chain grows until the shard writes a base.
 fn merge_order(chain: &ShardEntry) -> Option<Vec<u8>> {
     let links = chain.links[to_merge(&chain.links)?].to_vec();
-    let json = serde_json::to_vec(&ShardEntry { links, ..*chain }).ok()?;
+    let json = serde_json::to_vec(&ShardEntry { links, ancestry: Vec::new(), ..*chain }).ok()?;
     (json.len() <= MESSAGE_BYTES_MAX / 4).then_some(json)
 }

@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use evershard_checkpoint::manifest::{Content, RUNS_MAX};
+use evershard_checkpoint::manifest::{Content, RUNS_MAX, Rank};
 use evershard_checkpoint::newest::Newest;
 use evershard_checkpoint::target::{Target, TargetError};
 use evershard_proto::namespace::Scope;
@@ -22,7 +22,7 @@ const TARGETS_MAX: usize = 512;
 #[derive(Default)]
 pub(super) struct Earlier {
     /// Of any cluster.
-    pub(super) newest: Option<Arc<Content>>,
+    pub(super) newest: Option<Rank>,
     pub(super) parent: Option<Arc<Content>>,
 }
 
@@ -43,7 +43,9 @@ impl Parents {
             (self.0.lock().remove(target.url()).unwrap_or_default(), Earlier::default());
         known.refresh(target).await?;
         let found = async {
-            earlier.newest = known.find(target, None).await?;
+            let newest = known.find(target, None).await;
+            earlier.newest = known.highest();
+            newest?;
             if !is_base {
                 earlier.parent = parent(&mut known, target, state, scope).await?;
             }
@@ -54,13 +56,34 @@ impl Parents {
             Err(error) if error.is_temporary() => return Err(error),
             Err(error) => tracing::warn!(%error, "no usable previous checkpoint; writing a full one"),
         }
+        self.keep(target, known);
+        Ok(earlier)
+    }
+
+    /// Orders a new checkpoint after the `earlier` ones. See [`Newest::place`].
+    pub(super) async fn place(
+        &self,
+        target: &Target,
+        content: &mut Content,
+        date_ms: u64,
+        earlier: &Earlier,
+    ) -> Result<(), TargetError> {
+        let mut known = self.0.lock().remove(target.url()).unwrap_or_default();
+        known.place(target, content, date_ms, earlier.newest).await?;
+        if Mutant::OrderedByClock.is_on() {
+            content.state_ms = date_ms;
+        }
+        self.keep(target, known);
+        Ok(())
+    }
+
+    fn keep(&self, target: &Target, mut known: Newest) {
         known.shrink();
         let mut all = self.0.lock();
         if all.len() >= TARGETS_MAX {
             all.clear();
         }
         all.insert(target.url().to_owned(), known);
-        Ok(earlier)
     }
 }
 

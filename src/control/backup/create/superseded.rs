@@ -39,8 +39,13 @@ fn is_superseded(earlier: &Content, state: &MetaState) -> bool {
         // Workers are answered before the end of a decided step is logged, and the cut comes after it.
         now.step +=
             u64::from(state.decisions.iter().any(|one| (one.job, one.step) == (job.number, now.step)));
-        job.rollback.is_some_and(|back| back.step < now.step && earlier.created_ms < back.at_unix_ms)
-            && earlier.jobs.iter().any(|then| (&then.name, then.step) == (&now.name, now.step))
+        let Some(back) = job.rollback.filter(|back| back.step < now.step) else { return false };
+        earlier.jobs.iter().any(|then| {
+            // Without an id, only the clock tells.
+            let is_earlier =
+                if now.id == 0 { earlier.created_ms < back.at_unix_ms } else { then.restore != now.restore };
+            is_earlier && (&then.name, then.id, then.step) == (&now.name, now.id, now.step)
+        })
     };
     earlier.cluster == state.cluster_id && state.jobs.iter().any(has_returned)
 }

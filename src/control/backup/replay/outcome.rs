@@ -4,11 +4,12 @@ use std::collections::BTreeMap;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use evershard_checkpoint::archive::REPLAYED_SINCE;
-use evershard_checkpoint::manifest::{Content, JobEntry, Link, LinkKind, ShardEntry, StateEntry};
+use evershard_checkpoint::manifest::{Content, History, JobEntry, Link, LinkKind, ShardEntry, StateEntry};
 use evershard_checkpoint::name::CheckpointName;
 use evershard_proto::digest::Digest;
 use evershard_proto::namespace::Scope;
 use evershard_proto::v1::{ErrorKind, MetaState, ReplayPartDone, WorkerState};
+use prost::Message;
 
 use super::Replay;
 use super::point::job_of;
@@ -20,6 +21,7 @@ use crate::control::backup::target::target_error;
 use crate::error::RequestError;
 use crate::meta::steps::sums_steps;
 use crate::model::StepTable;
+use crate::process::random_id;
 use crate::shard::SmallState;
 
 /// Jobs that are not exact, one a line, in the checkpoint's metadata.
@@ -184,6 +186,7 @@ impl Replay {
             created_ms: now_ms(),
             state_ms: 0,
             archive: before.archive.clone(),
+            history: before.history.map(|history| History { cut: 0, ..history }),
             cluster: before.cluster.clone(),
             cluster_version: state.cluster_version,
             recovery_epoch: before.recovery_epoch,
@@ -222,7 +225,19 @@ pub(super) fn shard_entry(before: &ShardEntry, part: &ReplayPartDone) -> Result<
     let link: Link = serde_json::from_slice(&part.link).map_err(malformed)?;
     let mut links = if link.kind == LinkKind::Delta { before.links.clone() } else { Vec::new() };
     links.push(link);
-    Ok(ShardEntry { cut: part.index, term: part.term, links, state, ..before.clone() })
+    // No cut of the cluster descends from this state.
+    let mut ancestry = before.ancestry();
+    if ancestry.latest().is_some() {
+        ancestry.record(random_id());
+    }
+    Ok(ShardEntry {
+        cut: part.index,
+        term: part.term,
+        links,
+        state,
+        ancestry: ancestry.encode_to_vec(),
+        ..before.clone()
+    })
 }
 
 #[cfg(test)]

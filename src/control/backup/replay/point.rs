@@ -179,11 +179,11 @@ async fn begin(archive: &GroupArchive, point: Point) -> Result<(LogPosition, Met
     Err(ReplayError::Begins { wanted: point.in_words() })
 }
 
-/// When the archive began: its first state.
-pub(super) async fn began_ms(archive: &GroupArchive) -> Result<Option<u64>, ReplayError> {
+/// Where the archive begins: the index and the time of its first state.
+pub(super) async fn beginning(archive: &GroupArchive) -> Result<Option<(u64, u64)>, ReplayError> {
     let found = archive.list(0, None).await?;
     match found.iter().find(|found| found.kind == SegmentKind::State) {
-        Some(first) => Ok(Some(archive.read(first).await?.until_ms)),
+        Some(first) => Ok(Some((first.last, archive.read(first).await?.until_ms))),
         None => Ok(None),
     }
 }

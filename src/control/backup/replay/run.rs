@@ -15,7 +15,7 @@ use evershard_proto::v1::{ErrorKind, MetaState};
 use super::Replay;
 use super::point::{Point, job_of, state_at};
 use super::wanted::Wanted;
-use crate::control::backup::lineage::{has_ended, is_current};
+use crate::control::backup::lineage::{has_ended, is_current, log_of};
 use crate::control::backup::part_replayer::replay_error;
 use crate::error::RequestError;
 use crate::meta::namespaces::view;
@@ -90,7 +90,7 @@ impl Replay {
 
     /// The last state of the checkpoint's run, if it can be found. `now` is the state of the cluster that is asked.
     pub(super) async fn last_of_run(&self, now: &MetaState) -> Option<MetaState> {
-        if now.cluster_id == self.content.cluster && is_current(now, self.group()) {
+        if log_of(now) == self.content.log_name() && is_current(now, self.group()) {
             return Some(now.clone());
         }
         let (last, _) = state_at(&self.meta, Point::Last, Instant::now()).await.ok()?;
@@ -101,7 +101,7 @@ impl Replay {
     pub(super) async fn expect_one_such_step(&self, now: &MetaState) -> Result<(), RequestError> {
         let Wanted::Step { job, steps } = &self.wanted else { return Ok(()) };
         let number = self.number_of(job, now)?;
-        let latest = if now.cluster_id == self.content.cluster {
+        let latest = if log_of(now) == self.content.log_name() {
             now.clone()
         } else {
             // Whoever looks for the step says what is wrong with the archive.

@@ -64,6 +64,7 @@ fn halves(
             last_key,
             links: Vec::new(),
             state: parent.state,
+            ancestry: parent.ancestry.clone(),
         };
         let half = ReplayHalf { parent: json(parent)?.into(), shard: json(&shard)?.into() };
         Ok::<_, RequestError>(Task::new(shard, ReplayStop { began_at, ..stop.clone() }, Some(half), splits))

@@ -10,12 +10,13 @@ use evershard_checkpoint::name::CheckpointName;
 use evershard_checkpoint::target::Target;
 use evershard_proto::digest::Digest;
 use evershard_proto::shard_command::{
-    CLUSTER_VERSION_EXACT_COPIES, CLUSTER_VERSION_SAFE_BACKUPS, CLUSTER_VERSION_WHOLE_JOBS,
+    CLUSTER_VERSION_EXACT_COPIES, CLUSTER_VERSION_IDENTITY, CLUSTER_VERSION_SAFE_BACKUPS,
+    CLUSTER_VERSION_WHOLE_JOBS,
 };
 use evershard_proto::v1::{
-    BeginRestore, ErrorKind, JobLineage, JobSteps, LoadedState, LocalStates, MetaJob, MetaRestore, MetaState,
-    MetaWorker, PartTable, RestoreCheckpointRequest, RestoreDone, RestorePlan, RestoredTable, Rollback,
-    TableClock, TableDescription, WorkerState,
+    BeginRestore, ErrorKind, JobDefinition, JobLineage, JobSteps, LoadedState, LocalStates, MetaJob,
+    MetaRestore, MetaState, MetaWorker, PartTable, RestoreCheckpointRequest, RestoreDone, RestorePlan,
+    RestoredTable, Rollback, TableClock, TableDescription, WorkerState,
 };
 
 use super::ages::Ages;
@@ -45,7 +46,12 @@ impl Plan {
             .name
             .parse()
             .map_err(|error| RequestError::new(ErrorKind::Invalid, format!("{error}")))?;
-        let content = target.get_manifest(&name).await.map_err(|error| target_error(&error))?;
+        let mut content = target.get_manifest(&name).await.map_err(|error| target_error(&error))?;
+        for job in content.jobs.iter_mut().filter(|_| request.no_schedules) {
+            let definition = job.decode().map_err(|error| corrupt(&job.name, &error))?;
+            job.definition =
+                prost::Message::encode_to_vec(&JobDefinition { checkpoints: None, ..definition });
+        }
         let (mut clock_ms, mut clocks, mut ages) = (0, BTreeMap::new(), Ages::default());
         for shard in &content.shards {
             let bytes = target.read_state(&shard.state).await.map_err(|error| target_error(&error))?;
@@ -199,6 +205,7 @@ impl Plan {
                 local_states,
                 rollback,
                 lineage,
+                id: if state.cluster_version >= CLUSTER_VERSION_IDENTITY { job.id } else { 0 },
                 ..MetaJob::default()
             })
         };

@@ -7,6 +7,7 @@ use evershard_checkpoint::name::CheckpointName;
 use evershard_checkpoint::prune::{self, FilesLeft};
 use evershard_checkpoint::target::{Target, TargetError};
 use evershard_proto::v1::JobLineage;
+use evershard_storage::mutants::Mutant;
 
 /// In a manifest's metadata: the job whose schedule made it.
 pub(crate) const SCHEDULED_BY: &str = "scheduled-by";
@@ -17,6 +18,8 @@ pub(super) struct Owner {
     pub(super) cluster: String,
     /// Within its namespace.
     pub(super) job: String,
+    /// 0 if it was created below cluster version 10. Its name must do then.
+    pub(super) id: u64,
     pub(super) lineage: Option<JobLineage>,
 }
 
@@ -24,12 +27,13 @@ impl Owner {
     /// Whether the job's schedule made it, here or in a cluster that the job came from. What another cluster made after the
     /// job's restore is not included, because that cluster may still be training.
     pub(super) fn owns(&self, content: &Content) -> bool {
+        let then = content.jobs.iter().find(|job| job.name == self.job);
         let is_inherited = |lineage: &JobLineage| {
-            let then = content.jobs.iter().find(|job| job.name == self.job);
             content.rank().state_ms <= lineage.state_ms
                 && then.is_some_and(|then| content.first_cluster_of(then) == lineage.first_cluster)
         };
         content.metadata.get(SCHEDULED_BY) == Some(&self.job)
+            && (then.map_or(0, |then| then.id) == self.id || Mutant::OwnedByName.is_on())
             && (content.cluster == self.cluster || self.lineage.as_ref().is_some_and(is_inherited))
     }
 

@@ -151,6 +151,7 @@ impl RoutingCache {
             return Ok(old.clone());
         }
         let table = Arc::new(RoutingTable::new(routing)?);
+        self.channels.pin.set(&table.routing.cluster_id);
         self.channels.paths.learn_nodes(&table.routing);
         if let Some(old) = known.as_ref() {
             self.splits.record(old, &table);

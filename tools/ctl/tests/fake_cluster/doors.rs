@@ -120,6 +120,7 @@ impl JobService for FakeNode {
             ..Default::default()
         };
         let scheduled = pb::ScheduledCheckpoints {
+            paused: String::new(),
             name: "ml-000003".into(),
             step: 5,
             age_ms: 300_000,
@@ -208,6 +209,15 @@ impl JobService for FakeNode {
 
 #[tonic::async_trait]
 impl CheckpointService for FakeNode {
+    type GetReachStream = tonic::codegen::BoxStream<pb::Reach>;
+
+    async fn get_reach(
+        &self,
+        _: Request<pb::ReplayCheckpointRequest>,
+    ) -> Result<tonic::Response<Self::GetReachStream>, tonic::Status> {
+        Err(tonic::Status::unimplemented("no archive"))
+    }
+
     type CreateCheckpointStream = Events<pb::CreateCheckpointEvent>;
     type RestoreCheckpointStream = Events<pb::RestoreCheckpointEvent>;
     type ReplayCheckpointStream = Events<pb::ReplayCheckpointEvent>;

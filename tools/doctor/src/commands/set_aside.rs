@@ -16,6 +16,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use clap::Args;
 use evershard_cli::terminal::confirm;
+use evershard_server::node::incarnation::{INCARNATIONS_FILE, REFUSED_FILE};
 use evershard_storage::disk::{Disk, RealDisk};
 use evershard_storage::durable_file::DurableFileError;
 use serde_json::json;
@@ -27,8 +28,18 @@ use crate::formats::Identity;
 use crate::output;
 
 /// What a node makes in its data directory, in the order in which it is renamed.
-const CONTENT: [&str; 7] =
-    ["log", "incoming", "outgoing", "replays", "identity.tmp", "replicas", Identity::FILE_NAME];
+const CONTENT: [&str; 10] = [
+    "log",
+    INCARNATIONS_FILE,
+    "incarnations.tmp",
+    REFUSED_FILE,
+    "incoming",
+    "outgoing",
+    "replays",
+    "identity.tmp",
+    "replicas",
+    Identity::FILE_NAME,
+];
 
 const WHAT_FOLLOWS: &str = "\
 All of it is renamed, and nothing deleted. Started again as before, the node is empty: it joins through its --peers, and gets a successor for

@@ -97,7 +97,7 @@ fn shard_command(payload: &[u8]) -> Words {
         Ok(ShardCommand::Evict { table, rows, .. }) => {
             words("evict", format!("{} rows of table {table} go, unless they changed", rows.len()))
         }
-        Ok(ShardCommand::Cut { checkpoint, above }) => {
+        Ok(ShardCommand::Cut { checkpoint, above, .. }) => {
             words("cut", format!("checkpoint {checkpoint:016x}, of what changed after entry {above}"))
         }
         Ok(ShardCommand::Load(body)) => {
@@ -140,6 +140,11 @@ fn meta_command(payload: &[u8]) -> Words {
             Some(command) => meta_command(&command.encode_to_vec()),
             None => words("attempt", "earlier attempts of its call are refused".to_owned()),
         },
+        Command::Identified(identified) => {
+            meta_command(&identified.command.unwrap_or_default().encode_to_vec())
+        }
+        Command::AdoptClone(clone) => words("clone", format!("the cluster becomes {}", clone.cluster_id)),
+        Command::ForkArchive(fork) => words("archive", format!("continues in fork {:016x}", fork.to)),
         Command::Init(init) => {
             words("cluster", format!("{} begins with {} nodes", init.cluster_id, init.nodes.len()))
         }

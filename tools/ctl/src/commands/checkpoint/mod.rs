@@ -1,4 +1,4 @@
-//! `evershardctl checkpoint ...`. All but `create`, `follow`, `replay` and `restore` use the target alone: they need no cluster.
+//! `evershardctl checkpoint ...`. All but `create`, `follow`, `reach`, `replay` and `restore` use the target alone: they need no cluster.
 
 mod changes;
 mod create;
@@ -10,6 +10,7 @@ mod list;
 mod patience;
 mod point;
 mod prune;
+mod reach;
 mod replay;
 mod restore;
 mod show;
@@ -35,6 +36,8 @@ pub(crate) enum CheckpointCommand {
     Restore(restore::RestoreArgs),
     /// Roll a checkpoint forward with the archived log, for example to just before a NaN.
     Replay(replay::ReplayArgs),
+    /// Show the steps and times to which the archived log can take a checkpoint.
+    Reach(reach::ReachArgs),
     /// Keep the tables equal to the newest checkpoint of another cluster or namespace.
     Follow(follow::FollowArgs),
     /// Write the changes of new checkpoints for the Python package.
@@ -87,6 +90,7 @@ pub(crate) async fn run(global: &Global, command: &CheckpointCommand) -> Result<
         CheckpointCommand::Create(args) => create::run(global, args).await,
         CheckpointCommand::Restore(args) => restore::run(global, args).await,
         CheckpointCommand::Replay(args) => replay::run(global, args).await,
+        CheckpointCommand::Reach(args) => reach::run(global, args).await,
         CheckpointCommand::Follow(args) => follow::run(global, args).await,
         CheckpointCommand::Changes(args) => changes::run(global, args).await,
         CheckpointCommand::List { from } => list::run(global, &open(global, from)?).await,

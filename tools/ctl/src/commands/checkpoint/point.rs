@@ -18,10 +18,13 @@ pub(super) struct PointArgs {
     /// Last log index to replay for each shard. Unlisted shards stay at the checkpoint.
     #[arg(long, value_name = "SHARD:INDEX", value_delimiter = ',', value_parser = shard_index)]
     to_index: Vec<ShardIndex>,
+    /// Replay to the last time that every shard has archived (see `checkpoint reach`).
+    #[arg(long)]
+    pub(super) to_latest: bool,
 }
 
 impl PointArgs {
-    /// The point; `None` when none was given.
+    /// The point; `None` when none was given, or only the archive can tell it.
     pub(super) fn to(&self) -> Option<To> {
         if let Some(step) = &self.to_step {
             return Some(To::Step(step.clone()));

@@ -87,6 +87,8 @@ struct PruneView {
     #[serde(skip_serializing_if = "String::is_empty")]
     files_left: String,
     broken: Vec<BrokenView>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    misdated: Vec<String>,
 }
 
 #[derive(Debug, Serialize)]
@@ -104,6 +106,7 @@ fn view(dry_run: bool, report: &PruneReport) -> PruneView {
     PruneView {
         dry_run,
         kept: names(&report.kept),
+        misdated: names(&report.misdated),
         removed: names(&report.removed),
         files: report.files,
         bytes: report.bytes,
@@ -283,7 +286,9 @@ fn show(global: &Global, dry_run: bool, report: &PruneReport) -> Result<(), CtlE
     }
     let (goes, go) = if dry_run { ("would go", "would go") } else { ("removed", "removed") };
     let row = |name: &CheckpointName, what: &str| [name.to_string(), what.to_owned()];
-    let kept = report.kept.iter().map(|name| row(name, "stays"));
+    let stays =
+        |name| if report.misdated.contains(name) { "stays: its date is in the future" } else { "stays" };
+    let kept = report.kept.iter().map(|name| row(name, stays(name)));
     let removed = report.removed.iter().map(|name| row(name, goes));
     let broken = report.broken.iter().map(|(name, _)| row(name, "stays: cannot be read"));
     output::print(&output::table(["name", "checkpoint"], kept.chain(removed).chain(broken)))?;
@@ -305,6 +310,7 @@ mod tests {
             bytes: 0,
             files_left: None,
             broken: Vec::new(),
+            misdated: Vec::new(),
         };
         assert!(question(&planned, true, &target).contains("archived log"));
         assert!(!question(&planned, false, &target).contains("archived log"));
@@ -319,6 +325,7 @@ mod tests {
             files: 2,
             bytes: 9,
             files_left: None,
+            misdated: Vec::new(),
             broken: vec![(name("x"), "why".into())],
         };
         let json = serde_json::to_string(&view(true, &report)).unwrap();

@@ -7,6 +7,7 @@ use clap::{ArgGroup, Args};
 use evershard_checkpoint::name::CheckpointName;
 use evershard_checkpoint::target::Target;
 use evershard_proto::v1::replay_checkpoint_event::Event;
+use evershard_proto::v1::replay_checkpoint_request::To;
 use evershard_proto::v1::{ReplayCheckpointRequest, ReplayDone};
 use indicatif::ProgressBar;
 use serde::Serialize;
@@ -26,7 +27,7 @@ const WORK: Work = Work {
 /// Take a checkpoint to a later point with the archived log. The result is another checkpoint.
 #[derive(Debug, Args)]
 #[command(
-    group = ArgGroup::new("needed").args(["to_step", "to_time", "to_index"]).required(true),
+    group = ArgGroup::new("needed").args(["to_step", "to_time", "to_index", "to_latest"]).required(true),
     after_help = "\
 Creates a new checkpoint without changing the cluster. You can inspect, compare, export and restore it like
 any other. The servers must have been archiving their log since before the source checkpoint (`evershard
@@ -103,7 +104,7 @@ impl From<ReplayDone> for ReplayedView {
 
 pub(crate) async fn run(global: &Global, args: &ReplayArgs) -> Result<ExitCode, CtlError> {
     let done = make(global, (&args.name, &args.from), &args.point, &args.made).await?;
-    let view = ReplayedView::from(done);
+    let Some(view) = done.map(ReplayedView::from) else { return Ok(ExitCode::from(1)) };
     match global.output {
         Output::Json => output::json(&view)?,
         Output::Table => {
@@ -124,23 +125,33 @@ pub(crate) async fn run(global: &Global, args: &ReplayArgs) -> Result<ExitCode, 
 }
 
 /// Has the cluster make the checkpoint of a point, and says on stderr what is not exact about it.
+/// `None` if the checkpoint itself is the latest point.
 pub(super) async fn make(
     global: &Global,
     (name, url): (&CheckpointName, &str),
     point: &PointArgs,
     made: &MadeArgs,
-) -> Result<ReplayDone, CtlError> {
+) -> Result<Option<ReplayDone>, CtlError> {
     for url in [Some(url), made.archive.as_deref()].into_iter().flatten() {
         Target::check_url(url)?;
     }
-    let connection = super::connect(global).await?;
-    let request = ReplayCheckpointRequest {
+    let mut connection = super::connect(global).await?;
+    let mut request = ReplayCheckpointRequest {
         url: url.to_owned(),
         name: name.to_string(),
         archive: made.archive.clone().unwrap_or_default(),
         as_name: made.as_name.as_ref().map(ToString::to_string).unwrap_or_default(),
         to: point.to(),
     };
+    if point.to_latest {
+        let reach = super::reach::ask(&connection, &request).await?;
+        if reach.last_ms == reach.first_ms {
+            eprintln!("the archive has nothing after checkpoint {name}");
+            return Ok(None);
+        }
+        request.to = Some(To::TimeMs(reach.last_ms));
+        connection.begin_anew();
+    }
     // Shown on a terminal only.
     let spinner = ProgressBar::new_spinner().with_message("looking for the point in the archive");
     spinner.enable_steady_tick(Duration::from_millis(100));
@@ -170,7 +181,7 @@ pub(super) async fn make(
             job.name, job.steps
         );
     }
-    Ok(done)
+    Ok(Some(done))
 }
 
 #[cfg(test)]

@@ -7,6 +7,7 @@ use clap::Args;
 use evershard_checkpoint::name::CheckpointName;
 use evershard_checkpoint::target::Target;
 use evershard_proto::namespace::Scope;
+use evershard_proto::shard_command::CLUSTER_VERSION_IDENTITY;
 use evershard_proto::v1::restore_checkpoint_event::Event;
 use evershard_proto::v1::{RestoreCheckpointEvent, RestoreCheckpointRequest, RestoreDone, RestorePlan};
 use indicatif::ProgressBar;
@@ -41,8 +42,8 @@ Until then training continues, and a failure changes nothing. The namespace's pu
 lost, and its workers are fenced: they rejoin and resume from their cursors. Other namespaces are unaffected.
 --shards, --replicas and --force replace all shards, so they need --namespace '*', or a cluster that uses only
 the default namespace.
-With --to-step, --to-time or --to-index, the log after the checkpoint is first replayed to that point (see
-`checkpoint replay`).
+With --to-step, --to-time, --to-index or --to-latest, the log after the checkpoint is first replayed to that
+point (see `checkpoint replay`).
 Nodes temporarily need memory and disk for both copies. First drop any table or job that is not in the
 checkpoint.
 With --tables, only the named tables are loaded and replaced. Training on other tables continues and no worker
@@ -81,6 +82,9 @@ pub(crate) struct RestoreArgs {
     /// Continue even if a shard cannot be sealed because a majority of its replicas is lost.
     #[arg(long)]
     force: bool,
+    /// Restore the jobs without their checkpoint schedules, as in a drill. Needs cluster version 10.
+    #[arg(long)]
+    no_schedules: bool,
     /// Skip the confirmation prompt.
     #[arg(long)]
     yes: bool,
@@ -152,11 +156,12 @@ impl From<RestoreDone> for RestoredView {
 }
 
 pub(crate) async fn run(global: &Global, args: &RestoreArgs) -> Result<ExitCode, CtlError> {
-    if args.point.to().is_some() {
+    if args.point.to().is_some() || args.point.to_latest {
         // Nothing in the cluster changes by that: the question comes behind it.
         let namespace = args.from_namespace.as_ref().unwrap_or(&global.namespace).clone();
         let source = Global { namespace, ..global.clone() };
         let made = replay::make(&source, (&args.name, &args.from), &args.point, &args.made).await?;
+        let Some(made) = made else { return restore(global, args).await };
         let name = made.name.parse().map_err(|_| CtlError::BadReply {
             address: "the cluster".into(),
             what: format!("a checkpoint called {:?}", made.name),
@@ -171,6 +176,12 @@ pub(crate) async fn run(global: &Global, args: &RestoreArgs) -> Result<ExitCode,
 async fn restore(global: &Global, args: &RestoreArgs) -> Result<ExitCode, CtlError> {
     Target::check_url(&args.from)?;
     let mut connection = super::connect(global).await?;
+    if args.no_schedules && connection.routing.cluster_version < CLUSTER_VERSION_IDENTITY {
+        // An older node would ignore the flag.
+        let what = "--no-schedules needs cluster version 10: upgrade all nodes, then run `evershardctl cluster \
+                    raise-version`";
+        return Err(CtlError::Usage { what: what.into() });
+    }
     if args.from_namespace.is_some() {
         connection.require_namespaces()?;
     }
@@ -240,6 +251,7 @@ async fn ask(
         dry_run,
         force: args.force,
         forwarded: false,
+        no_schedules: args.no_schedules,
         from_namespace: args.from_namespace.as_ref().map(Scope::to_string).unwrap_or_default(),
         tables: args.tables.clone(),
     };
@@ -373,6 +385,7 @@ mod tests {
     #[test]
     fn the_question_says_what_goes_and_who_is_fenced() {
         let args = |tables: &[&str]| RestoreArgs {
+            no_schedules: false,
             name: "a".parse().unwrap(),
             from: String::new(),
             from_namespace: None,

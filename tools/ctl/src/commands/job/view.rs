@@ -59,6 +59,9 @@ pub(crate) struct ScheduleView {
     pub(crate) last: Option<MadeView>,
     /// Null when none failed since the node leads that makes them.
     pub(crate) last_failure: Option<FailureView>,
+    /// Why it does not run in this cluster.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub(crate) paused: String,
 }
 
 /// One that is there.
@@ -151,7 +154,7 @@ impl JobView {
 
 impl ScheduleView {
     fn of(schedule: CheckpointSchedule, lately: ScheduledCheckpoints) -> Self {
-        let ScheduledCheckpoints { name, step, age_ms, failure, failure_age_ms } = lately;
+        let ScheduledCheckpoints { name, step, age_ms, failure, failure_age_ms, paused } = lately;
         ScheduleView {
             to: schedule.url,
             every_ms: schedule.every_ms,
@@ -160,6 +163,7 @@ impl ScheduleView {
             last: (!name.is_empty()).then_some(MadeView { name, step, age_ms }),
             last_failure: (!failure.is_empty())
                 .then_some(FailureView { error: failure, age_ms: failure_age_ms }),
+            paused,
         }
     }
 
@@ -179,6 +183,9 @@ impl ScheduleView {
             }
             None => "\n  last made: none that is known".to_owned(),
         };
+        if !self.paused.is_empty() {
+            text += &format!("\n  paused: {}", self.paused);
+        }
         text += &match &self.last_failure {
             Some(failure) => format!("\n  last failure: {}: {}", ago(failure.age_ms), failure.error),
             None => "\n  last failure: none since the present leader leads".to_owned(),

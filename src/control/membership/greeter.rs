@@ -1,0 +1,272 @@
+//! Decides which server is a node. Nodes greet each other before they open a replica, and then every second.
+//!
+//! | The server is not the remembered incarnation, and | It is |
+//! |---|---|
+//! | another one answers at the remembered address | a copy, and refused |
+//! | its disk continues the remembered one, or has none of its replicas | admitted, at any address |
+//! | its disk is older | admitted once it has given up its replicas, which are then rebuilt |
+//! | the same, but a group would have no intact majority | refused |
+//!
+//! A node acts only on the verdict of a peer that it has admitted itself, so a copy cannot accuse its original.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use derive_new::new;
+use evershard_proto::v1::identity_problem::Kind;
+use evershard_proto::v1::{GreetReply, Greeting, IntactReplica};
+use evershard_storage::mutants::Mutant;
+use futures_util::StreamExt;
+use futures_util::future::join_all;
+use futures_util::stream::FuturesUnordered;
+use tokio::time::{sleep, timeout};
+use tokio_util::sync::CancellationToken;
+
+use crate::config::ServerConfig;
+use crate::node::incarnation::{Incarnations, REFUSED_FILE, running};
+use crate::node::peer::PeerClients;
+use crate::node::replica::{IdentityStore, MetaView, NodeError, RaftHost, ReplicaManager, Replicas, Storage};
+use crate::process::ticker::sleep_unless;
+use crate::process::turns::Turns;
+
+const GREET_EVERY: Duration = Duration::from_secs(1);
+const RETRY_AFTER: Duration = Duration::from_millis(100);
+/// For the remembered address to answer. A greeting includes this.
+const ASK_WITHIN: Duration = Duration::from_secs(1);
+const GREET_WITHIN: Duration = Duration::from_millis(1500);
+/// An incarnation that does not answer counts as stopped once it has not greeted for this long.
+const SILENT_AFTER: Duration = Duration::from_secs(3);
+/// A starting node retries a refusal for this long. A predecessor still answers briefly after it has released the disk.
+const REFUSED_AFTER: Duration = Duration::from_secs(4);
+
+#[derive(new)]
+#[allow(clippy::too_many_arguments)] // One per handle.
+pub(crate) struct Greeter {
+    config: Arc<ServerConfig>,
+    storage: Arc<Storage>,
+    replicas: Arc<Replicas>,
+    peers: Arc<PeerClients>,
+    identity: Arc<IdentityStore>,
+    incarnations: Arc<Incarnations>,
+    view: Arc<MetaView>,
+    manager: Arc<ReplicaManager>,
+    raft_host: Arc<RaftHost>,
+    /// By replica, the last entry of its log when the node started.
+    found: BTreeMap<u64, u64>,
+    #[new(default)]
+    has_started: AtomicBool,
+    /// By node.
+    #[new(default)]
+    judging: Turns<u64>,
+}
+
+impl Greeter {
+    /// Greets the peers before any replica is opened. One that does not answer cannot be awaited: it may be starting too.
+    ///
+    /// # Errors
+    /// This server is a copy, or its disk was rolled back and cannot be rebuilt.
+    pub(crate) async fn introduce(&self, mut addresses: Vec<String>) -> Result<(), NodeError> {
+        addresses.push(self.incarnations.former_address.clone());
+        let (addresses, began) = (self.addresses(addresses), Instant::now());
+        let objections = loop {
+            let replies = join_all(addresses.iter().map(|address| self.greet(address))).await;
+            let objections: Vec<(u64, GreetReply)> = replies.into_iter().flatten().collect();
+            if objections.is_empty() || began.elapsed() >= REFUSED_AFTER {
+                break objections;
+            }
+            if objections.iter().all(|(_, reply)| reply.original.is_empty() && !reply.diverged) {
+                for (witness, reply) in &objections {
+                    self.give_up(*witness, &reply.rebuild).await?;
+                }
+            }
+            sleep(RETRY_AFTER).await;
+        };
+        let path = self.config.data.clone();
+        if let Some((_, reply)) = objections.iter().find(|(_, reply)| !reply.original.is_empty()) {
+            if let Err(error) = tokio::fs::write(path.join(REFUSED_FILE), &reply.original).await {
+                tracing::error!(%error, "cannot record that this data directory is a copy");
+            }
+            return Err(NodeError::Copy {
+                path,
+                node: self.config.node_id,
+                original: reply.original.clone(),
+            });
+        }
+        if let Some((witness, _)) = objections.iter().find(|(_, reply)| reply.diverged) {
+            return Err(NodeError::Diverged { path, witness: *witness });
+        }
+        for (witness, reply) in &objections {
+            self.give_up(*witness, &reply.rebuild).await?;
+        }
+        self.has_started.store(true, Ordering::Relaxed);
+        Ok(())
+    }
+
+    /// Keeps greeting. A node that already serves is never stopped: a peer that refuses it reports that.
+    pub(super) async fn run(self: Arc<Self>, stop: CancellationToken) {
+        let (mut asked, mut calls, this) = (BTreeSet::new(), FuturesUnordered::new(), &*self);
+        loop {
+            let removed = self.view.meta_state().removed_nodes.clone();
+            self.incarnations.peers.write().known.retain(|node, _| !removed.contains(node));
+            for address in self.addresses(Vec::new()).into_iter().filter(|it| asked.insert(it.clone())) {
+                calls.push(async move {
+                    if let Some((witness, reply)) = this.greet(&address).await
+                        && let Err(error) = this.give_up(witness, &reply.rebuild).await
+                    {
+                        tracing::error!(%error, "cannot quarantine a rolled-back replica; retrying");
+                    }
+                    address
+                });
+            }
+            let pause = async {
+                sleep(RETRY_AFTER).await;
+                let _ = timeout(GREET_EVERY - RETRY_AFTER, self.incarnations.met_stranger.notified()).await;
+            };
+            let mut pause = std::pin::pin!(pause);
+            loop {
+                tokio::select! {
+                    () = stop.cancelled() => return,
+                    () = &mut pause => break,
+                    Some(address) = calls.next() => drop(asked.remove(&address)),
+                }
+            }
+        }
+    }
+
+    /// Stores this node's progress and what it knows of its peers, every second and at `stop`.
+    pub(super) async fn keep_saved(self: Arc<Self>, stop: CancellationToken) {
+        let (mut written, mut is_stopping) = (0, false);
+        loop {
+            let before = std::mem::replace(&mut written, self.storage.log.stats().written_bytes);
+            let this = self.clone();
+            let save = move || this.incarnations.save(&this.config.advertise, written != before, is_stopping);
+            if let Ok(Err(error)) = tokio::task::spawn_blocking(save).await {
+                tracing::debug!(%error, "cannot store the node's progress; retrying");
+            }
+            if is_stopping {
+                return;
+            }
+            is_stopping = !sleep_unless(&stop, GREET_EVERY).await;
+        }
+    }
+
+    /// Answers a greeting.
+    pub(crate) async fn answer(&self, other: &Greeting) -> GreetReply {
+        let verdict = self.judge(other).await;
+        GreetReply { greeting: Some(self.greeting()), ..verdict }
+    }
+
+    /// Every address at which a peer may be.
+    fn addresses(&self, mut all: Vec<String>) -> BTreeSet<String> {
+        all.extend(self.config.peers.iter().cloned());
+        all.extend(self.view.meta_state().nodes.iter().map(|node| node.address.clone()));
+        all.extend(self.incarnations.peers.read().known.values().map(|peer| peer.greeting.address.clone()));
+        let has_cluster = self.incarnations.cluster_id.get().is_some();
+        all.into_iter().filter(|it| has_cluster && !it.is_empty() && *it != self.config.advertise).collect()
+    }
+
+    fn greeting(&self) -> Greeting {
+        // A replica that was given up counts until it has stopped voting.
+        let registry = self.raft_host.registry().ok();
+        let open = |group| registry.as_ref()?.group(group).map(|raft| raft.replica());
+        let intact =
+            self.identity.listed().into_iter().filter(|it| !it.damaged || open(it.group) == Some(it.replica));
+        let replicas = intact.map(|listed| IntactReplica {
+            group: listed.group,
+            replica: listed.replica,
+            found_index: self.found.get(&listed.replica).copied(),
+            voters: self.replicas.raft(listed.group).map_or(0, |raft| raft.members().voters.len() as u32),
+        });
+        Greeting {
+            node: self.config.node_id,
+            address: self.config.advertise.clone(),
+            incarnations: self.incarnations.own(),
+            replicas: replicas.collect(),
+        }
+    }
+
+    /// Returns the node at `address` and its objection, if it has one and is to be believed.
+    async fn greet(&self, address: &str) -> Option<(u64, GreetReply)> {
+        let mut client = self.peers.node(address).ok()?;
+        let mut reply = timeout(GREET_WITHIN, client.greet(self.greeting())).await.ok()?.ok()?.into_inner();
+        let (other, admitted) = (reply.greeting.take()?, GreetReply::default());
+        let is_believed = !self.is_removed(other.node) && self.judge(&other).await == admitted;
+        (is_believed && reply != admitted).then_some((other.node, reply))
+    }
+
+    fn is_removed(&self, node: u64) -> bool {
+        self.view.meta_state().removed_nodes.contains(&node)
+    }
+
+    async fn judge(&self, other: &Greeting) -> GreetReply {
+        let (node, id, peers) = (other.node, running(other).id, &self.incarnations.peers);
+        let copy_of = |original| {
+            peers.write().report(Kind::Copy, other, 0);
+            GreetReply { original, ..GreetReply::default() }
+        };
+        let refuses_copies = !Mutant::CopyAdmitted.is_on();
+        if self.is_removed(node) {
+            return GreetReply::default();
+        }
+        if node == self.config.node_id {
+            let is_copy =
+                id != self.incarnations.id && self.has_started.load(Ordering::Relaxed) && refuses_copies;
+            return if is_copy { copy_of(self.config.advertise.clone()) } else { GreetReply::default() };
+        }
+        let remembered = || {
+            let peers = peers.read();
+            let peer = peers.known.get(&node)?;
+            Some((running(&peer.greeting).id, peer.greeting.address.clone(), peer.greeted_at))
+        };
+        let registered = || {
+            let state = self.view.meta_state();
+            state.nodes.iter().find(|it| it.id == node).map(|it| (0, it.address.clone(), None))
+        };
+        let _one_at_a_time = self.judging.lock(&node).await;
+        let replaced = remembered().or_else(registered).filter(|(known, ..)| *known != id);
+        let acknowledged = if replaced.is_some() { self.acknowledged() } else { BTreeMap::new() };
+        if let Some((_, address, greeted_at)) = replaced.filter(|_| refuses_copies) {
+            match self.peers.brief_status_of(&address, ASK_WITHIN).await {
+                Ok(there)
+                    if there.node == node
+                        && there.cluster_id == self.identity.cluster_id()
+                        && there.incarnation != id =>
+                {
+                    return copy_of(address);
+                }
+                Err(_) if greeted_at.is_some_and(|at| at.elapsed() < SILENT_AFTER) => {
+                    return GreetReply { undecided: true, ..GreetReply::default() };
+                }
+                _ => {}
+            }
+        }
+        let own = self.greeting().replicas;
+        let verdict = peers.write().judge(other, &own, &acknowledged);
+        let rebuilt = other.replicas.iter().filter(|it| verdict.rebuild.contains(&it.replica));
+        let led = rebuilt.filter(|it| acknowledged.contains_key(&it.replica));
+        led.filter_map(|it| self.replicas.raft(it.group)).for_each(|raft| raft.count_forgotten());
+        verdict
+    }
+
+    /// By follower of the groups that this node leads, the last committed entry that it has acknowledged.
+    fn acknowledged(&self) -> BTreeMap<u64, u64> {
+        let groups = self.identity.listed().into_iter().filter_map(|listed| self.replicas.raft(listed.group));
+        let followers = groups.map(|raft| raft.status()).flat_map(|status| {
+            let matched = status.replicated.into_iter();
+            matched.filter_map(move |(replica, index)| Some((replica, index.min(status.committed)?)))
+        });
+        followers.collect()
+    }
+
+    async fn give_up(&self, witness: u64, replicas: &[u64]) -> Result<(), NodeError> {
+        for listed in
+            self.identity.listed().into_iter().filter(|it| !it.damaged && replicas.contains(&it.replica))
+        {
+            let reason = format!("its disk was rolled back: node {witness} remembers a later state");
+            self.manager.lose_for(listed, reason).await?;
+        }
+        Ok(())
+    }
+}
