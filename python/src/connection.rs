@@ -447,6 +447,12 @@ impl Connection {
         jobs.iter().map(|job| worker::describe(py, job)).collect()
     }
 
+    /// The clock of a job's rank 0, and the opaque part of its record of local state.
+    fn local_state(&self, py: Python<'_>, job: &str, wanted: u64) -> PyResult<(u64, Option<Vec<u8>>)> {
+        let reply = self.run(py, evershard::local_state::read(self.client.get()?, job, wanted))?;
+        Ok((reply.clock, reply.state.map(|state| state.record.to_vec())))
+    }
+
     fn remove_job(&self, py: Python<'_>, name: &str) -> PyResult<()> {
         let client = self.client.get()?;
         self.run(py, client.remove_job(name))

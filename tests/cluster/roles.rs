@@ -23,7 +23,7 @@ use crate::support::{Options, PATIENCE};
 /// Restated here so that opening a method to more callers takes two changes.
 const READ: &str = "AdminService/GetRouting AdminService/GetNodeStatus AdminService/GetNonFinite ClusterService/AwaitFailover
     ClusterService/GetPlacement JobService/ListJobs LinkService/Probe LinkService/Tunnel MonitorService/GetActivity
-    ParameterService/Pull ParameterService/Exchange
+    ParameterService/Pull ParameterService/Exchange LocalStateService/ReadLocalState
     NamespaceService/ListNamespaces SearchService/SearchShard TableService/TopK TableService/Pull ServerReflection/ServerReflectionInfo";
 const ADMIN: &str = "AdminService/InitCluster AdminService/DropTable AdminService/Scrub AdminService/TransferLeader
     AdminService/RaiseVersion AdminService/UnsafeRecover CheckpointService/RestoreCheckpoint CheckpointService/ReplayCheckpoint

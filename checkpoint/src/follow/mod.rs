@@ -16,6 +16,7 @@ use std::sync::Arc;
 use evershard_proto::key::id_of;
 use evershard_proto::namespace::split;
 use evershard_proto::push_body::steps_to_floats;
+use evershard_proto::shard_command::CLUSTER_VERSION_IDENTITY;
 use evershard_proto::v1::TableDefinition;
 
 use crate::manifest::{Content, TableEntry};
@@ -59,9 +60,16 @@ pub trait Sink {
     async fn end(&mut self, rows: Option<u64>) -> Result<bool, Self::Error>;
 }
 
-/// The tables of a checkpoint that a copy gets. Those with the local state of jobs are of no use without the jobs.
+/// Whether the table of this stored name has the local state of a job.
+#[must_use]
+pub fn is_local_state(name: &str) -> bool {
+    split(name).1.starts_with("evershard.state.")
+}
+
+/// The tables of a checkpoint that a copy gets. The local state of an older cluster cannot be read without its job.
 pub fn followed(content: &Content) -> impl Iterator<Item = &TableEntry> {
-    content.tables.iter().filter(|table| !split(&table.name).1.starts_with("evershard.state."))
+    let with_states = content.cluster_version >= CLUSTER_VERSION_IDENTITY;
+    content.tables.iter().filter(move |table| with_states || !is_local_state(&table.name))
 }
 
 /// The checkpoints of a target.

@@ -45,7 +45,7 @@ services! {
     ListNamespacesReply ListNamespacesRequest Quota SearchShardEvent SearchShardRequest TableTopKRequest TopKReply
     AwaitFailoverReply AwaitFailoverRequest CheckImportReply CheckImportRequest
     ChangePlacementRequest GetPlacementRequest GetSplitOutcomeReply GetSplitOutcomeRequest Placement GetActivityRequest NodeActivity
-    SetLocalStateReply SetLocalStateRequest WatchLocalStateReply WatchLocalStateRequest
+    SetLocalStateReply SetLocalStateRequest WatchLocalStateReply WatchLocalStateRequest ReadLocalStateReply ReadLocalStateRequest
     AwaitDemandReply AwaitDemandRequest SeekStreamReply SeekStreamRequest SetRulesRequest SyncStreamReply SyncStreamRequest
     UnsafeRecoverReply UnsafeRecoverRequest WritePartEvent WritePartRequest ProbeReply ProbeRequest TunnelBytes
 }

@@ -32,6 +32,7 @@ pub(crate) fn of_method(path: &str) -> Need {
         | ("ClusterService", "AwaitFailover" | "GetPlacement")
         | ("JobService", "ListJobs")
         | ("LinkService", "Probe" | "Tunnel")
+        | ("LocalStateService", "ReadLocalState")
         | ("NamespaceService", "ListNamespaces")
         | ("MonitorService", "GetActivity")
         | ("ParameterService", "Pull" | "Exchange")

@@ -5,7 +5,8 @@ use std::sync::Arc;
 use derive_new::new;
 use evershard_proto::v1::local_state_service_server::LocalStateService;
 use evershard_proto::v1::{
-    SetLocalStateReply, SetLocalStateRequest, WatchLocalStateReply, WatchLocalStateRequest,
+    ReadLocalStateReply, ReadLocalStateRequest, SetLocalStateReply, SetLocalStateRequest,
+    WatchLocalStateReply, WatchLocalStateRequest,
 };
 use evershard_storage::mutants::Mutant;
 use tonic::{Request, Response, Status};
@@ -27,6 +28,17 @@ impl LocalStateService for LocalStateHandler {
         Tenant::of(&request).check_worker(request.get_ref().worker)?;
         self.jobs.driver.settle(request.get_ref().worker).await?;
         Ok(Response::new(self.jobs.local_states.watch(request.into_inner()).await?))
+    }
+
+    async fn read_local_state(
+        &self,
+        request: Request<ReadLocalStateRequest>,
+    ) -> Result<Response<ReadLocalStateReply>, Status> {
+        let tenant = Tenant::of(&request);
+        let ReadLocalStateRequest { mut job, wanted_clock } = request.into_inner();
+        tenant.qualify(&mut job)?;
+        self.jobs.driver.settle_all().await;
+        Ok(Response::new(self.jobs.local_states.read(&job, wanted_clock).await?))
     }
 
     async fn set_local_state(

@@ -50,6 +50,7 @@ mod chains;
 pub(super) mod content;
 pub(super) mod cutting;
 mod parent;
+mod repeated;
 mod superseded;
 mod turn;
 mod writer;
@@ -149,6 +150,9 @@ impl Checkpointer {
             let _renaming = self.renaming.lock(scope).await;
             let state = namespaces::view(&self.view.meta_state(), scope);
             superseded::set_aside(&target, &name, &state).await.map_err(|error| target_error(&error))?;
+        }
+        if let Some(done) = repeated::find(&target, &name, &request).await {
+            return tell(events, Event::Done(done)).await;
         }
         // Dropped on whatever way, it takes its mark away.
         let writing = target.begin_kept(&name).await.map_err(|error| target_error(&error))?;

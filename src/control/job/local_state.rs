@@ -1,22 +1,29 @@
 //! Reads and changes the records of local state, on the meta leader. See `meta::local_state` for the protocol.
 
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use derive_new::new;
+use evershard_proto::namespace::{Scope, split};
 use evershard_proto::shard_command::CLUSTER_VERSION_WHOLE_JOBS;
 use evershard_proto::v1::meta_command::Command;
 use evershard_proto::v1::{
-    ErrorKind, MetaJob, SetLocalStateRequest, WatchLocalStateReply, WatchLocalStateRequest,
+    ErrorKind, MetaJob, ReadLocalStateReply, SetLocalStateRequest, WatchLocalStateReply,
+    WatchLocalStateRequest,
 };
+use parking_lot::Mutex;
 use prost::Message;
 
 use super::coordinator::{JobCoordinator, RECORD_WITHIN, WAIT_MAX};
 use super::holds::Holds;
 use crate::error::RequestError;
-use crate::meta::local_state;
-use crate::node::group::{Proposer, VersionGate, expect_job_room};
+use crate::meta::{jobs, local_state};
+use crate::node::group::{Proposer, VersionGate, expect_job_room, expect_short_name};
 use crate::node::replica::MetaView;
+
+/// A reader that still waits repeats its request within this time.
+const REQUEST_LASTS: Duration = Duration::from_secs(5);
 
 #[derive(new)]
 pub(crate) struct LocalStates {
@@ -25,10 +32,13 @@ pub(crate) struct LocalStates {
     proposer: Arc<Proposer>,
     versions: Arc<VersionGate>,
     jobs: Arc<JobCoordinator>,
+    /// By job: the highest clock that a reader waits for, and when it last asked.
+    #[new(default)]
+    requests: Mutex<HashMap<u64, (u64, Instant)>>,
 }
 
 impl LocalStates {
-    /// Returns a rank's record when a checkpoint waits for its state, or after the time that the worker asked for.
+    /// Returns a rank's record when a checkpoint or reader waits for its state, or after the time that the worker asked for.
     pub(crate) async fn watch(
         &self,
         request: WatchLocalStateRequest,
@@ -37,12 +47,41 @@ impl LocalStates {
         self.view.expect_current().await?;
         let until = Instant::now() + Duration::from_millis(request.wait_ms.into()).min(WAIT_MAX);
         let look = |job: &MetaJob| {
-            let wanted = self.holds.wants_local_state(job.number, rank)
+            let has_reader = rank == 0 && self.has_reader(job);
+            let wanted = (has_reader || self.holds.wants_local_state(job.number, rank))
                 && local_state::unsaved(job).any(|unsaved| unsaved == rank);
             let state = local_state::find(job, rank).cloned();
             (wanted, WatchLocalStateReply { state, clock: local_state::clock_of(job, rank), wanted })
         };
         self.jobs.watch_job(&worker, until, look).await
+    }
+
+    /// The record of rank 0. Unless `wanted` is 0, the workers are asked for the state of that clock or a later one.
+    pub(crate) async fn read(&self, name: &str, wanted: u64) -> Result<ReadLocalStateReply, RequestError> {
+        expect_short_name(name)?;
+        self.view.expect_current().await?;
+        self.view.await_handover(&Scope::of(name)).await?;
+        let state = self.view.meta_state();
+        let Some(job) = jobs::find_job(&state, name) else {
+            let what = format!("job {:?} does not exist", split(name).1);
+            return Err(RequestError::new(ErrorKind::UnknownJob, what));
+        };
+        let clock = local_state::clock_of(job, 0);
+        if wanted > 0 {
+            let mut requests = self.requests.lock();
+            requests.retain(|_, (_, asked)| asked.elapsed() < REQUEST_LASTS);
+            let earlier = requests.get(&job.number).map_or(0, |request| request.0);
+            requests.insert(job.number, (wanted.max(earlier).min(clock), Instant::now()));
+        }
+        Ok(ReadLocalStateReply { state: local_state::find(job, 0).cloned(), clock })
+    }
+
+    /// Whether a reader waits for a newer state than the cluster has.
+    fn has_reader(&self, job: &MetaJob) -> bool {
+        let Some((wanted, asked)) = self.requests.lock().get(&job.number).copied() else { return false };
+        let usable = wanted..=local_state::clock_of(job, 0);
+        let mut stored = local_state::find(job, 0).into_iter().flat_map(|state| &state.clocks);
+        asked.elapsed() < REQUEST_LASTS && !stored.any(|clock| usable.contains(clock))
     }
 
     pub(crate) async fn set(&self, request: SetLocalStateRequest) -> Result<(), RequestError> {

@@ -3,11 +3,22 @@
 use std::time::Duration;
 
 use evershard_proto::v1::local_state_service_client::LocalStateServiceClient;
-pub use evershard_proto::v1::{LocalState, WatchLocalStateReply};
-use evershard_proto::v1::{SetLocalStateRequest, WatchLocalStateRequest, WorkerIdentity};
+pub use evershard_proto::v1::{LocalState, ReadLocalStateReply, WatchLocalStateReply};
+use evershard_proto::v1::{
+    ReadLocalStateRequest, SetLocalStateRequest, WatchLocalStateRequest, WorkerIdentity,
+};
 
 use crate::job_call::PATIENCE;
 use crate::{Client, Error, Worker};
+
+/// The record of a job's rank 0. Unless `wanted_clock` is 0, the workers are asked to upload that state or a later one.
+pub async fn read(client: &Client, job: &str, wanted_clock: u64) -> Result<ReadLocalStateReply, Error> {
+    let (inner, ask) = (&client.inner, |channel| {
+        let request = ReadLocalStateRequest { job: job.to_owned(), wanted_clock };
+        async move { LocalStateServiceClient::new(channel).read_local_state(request).await }
+    });
+    inner.jobs.ask("read a job's local state", inner.deadline(), PATIENCE, ask).await
+}
 
 /// Makes calls for a worker, also while that worker waits in a tick.
 #[derive(Debug, Clone)]

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::colour;
 use crate::commands::{
-    certs, checkpoint, cluster, completions, context, health, job, man, namespace, node, scrub, shard,
+    certs, checkpoint, cluster, completions, context, health, job, man, namespace, node, runs, scrub, shard,
     status, table, top,
 };
 use crate::settings::TIMEOUT_MAX;
@@ -140,6 +140,9 @@ pub(crate) enum Command {
     /// Manage training jobs and inspect their workers, clocks and waits.
     #[command(subcommand)]
     Job(job::JobCommand),
+    /// List and remove the runs of `evershard.torch.Run`.
+    #[command(subcommand)]
+    Run(runs::RunCommand),
     /// Manage checkpoints in a directory or bucket.
     #[command(subcommand)]
     Checkpoint(checkpoint::CheckpointCommand),

@@ -84,6 +84,9 @@ pub(crate) enum CtlError {
     /// A checkpoint that cannot be copied as it is.
     #[error("row {id} of table {table} is not finite: repair it, and create another checkpoint")]
     NotFinite { table: String, id: u64 },
+    /// A run that cannot be removed yet.
+    #[error("run {name} has live workers: stop them, or wait for their leases to end")]
+    RunIsLive { name: String },
     /// A second writer.
     #[error("table {table} changed while it was copied: nothing else may write to a copy")]
     CopyChanged { table: String },
@@ -153,6 +156,7 @@ impl CtlError {
             | CtlError::Export(_)
             | CtlError::Import(_)
             | CtlError::OtherShape { .. }
+            | CtlError::RunIsLive { .. }
             | CtlError::Client(_)
             | CtlError::NotWritten(_)
             | CtlError::NotWhole { .. }

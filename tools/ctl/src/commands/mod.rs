@@ -10,6 +10,7 @@ pub(crate) mod job;
 pub(crate) mod man;
 pub(crate) mod namespace;
 pub(crate) mod node;
+pub(crate) mod runs;
 pub(crate) mod scrub;
 pub(crate) mod shard;
 pub(crate) mod status;
@@ -49,6 +50,7 @@ async fn ask(global: &Global, command: &Command) -> Result<ExitCode, CtlError> {
         Command::Namespace(command) => namespace::run(global, command).await,
         Command::Table(command) => table::run(global, command).await,
         Command::Job(command) => job::run(global, command).await,
+        Command::Run(command) => runs::run(global, command).await,
         Command::Checkpoint(command) => checkpoint::run(global, command).await,
         Command::Scrub(args) => scrub::run(global, args).await,
         Command::Cluster(command) => cluster::run(global, command).await,

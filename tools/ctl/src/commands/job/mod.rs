@@ -1,7 +1,7 @@
 //! `evershardctl job ...`.
 
 pub(crate) mod list;
-mod remove;
+pub(crate) mod remove;
 mod schedule;
 mod seek;
 mod show;

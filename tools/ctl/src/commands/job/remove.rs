@@ -22,8 +22,16 @@ pub(crate) async fn run(global: &Global, name: &str, yes: bool) -> Result<ExitCo
         confirm("remove it?")?;
         connection.begin_anew();
     }
-    // With the number, a retry cannot remove a new job of the same name.
-    let number = job.number;
+    remove(&connection, name, job.number).await?;
+    match global.output {
+        Output::Json => output::json(&json!({ "removed": name }))?,
+        Output::Table => eprintln!("job {name} is removed"),
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+/// With the number, a retry cannot remove a new job of the same name.
+pub(crate) async fn remove(connection: &Connection, name: &str, number: u64) -> Result<(), CtlError> {
     connection
         .call("remove a job", |node| async move {
             let mut request = Request::new(RemoveJobRequest { name: name.to_owned() });
@@ -31,9 +39,5 @@ pub(crate) async fn run(global: &Global, name: &str, yes: bool) -> Result<ExitCo
             node.jobs().remove_job(request).await
         })
         .await?;
-    match global.output {
-        Output::Json => output::json(&json!({ "removed": name }))?,
-        Output::Table => eprintln!("job {name} is removed"),
-    }
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }

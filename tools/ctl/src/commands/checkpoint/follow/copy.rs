@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use evershard::{Client, ErrorKind, PushHandle, Routing, ScanOptions, Table, TableDefinition, Worker};
-use evershard_checkpoint::follow::{Changes, Sink, Token, followed};
+use evershard_checkpoint::follow::{Changes, Sink, Token, followed, is_local_state};
 use evershard_checkpoint::hash::FileHash;
 use evershard_checkpoint::manifest::Content;
 use evershard_mutants::Mutant;
@@ -24,6 +24,8 @@ pub(super) struct ClusterCopy<'a> {
     worker: &'a mut Worker,
     /// The copies by name, with their numbers.
     tables: BTreeMap<String, (u32, TableDefinition)>,
+    /// The local states of this cluster's own jobs that have the names of the source's. They stay as they are.
+    spared: Vec<String>,
     cursor: Cursor,
     open: Option<Open>,
     counts: (u64, u64),
@@ -88,7 +90,7 @@ impl<'a> ClusterCopy<'a> {
         let mut cursor = Cursor { last_number, recovery_epoch, source, ..Cursor::default() };
         let wanted: BTreeMap<&str, Option<TableDefinition>> =
             followed(content).map(|table| (&table.name[..], table.decode().ok().map(as_copy))).collect();
-        let (mut tables, mut adopted) = (BTreeMap::new(), Vec::new());
+        let (mut tables, mut adopted, mut spared) = (BTreeMap::new(), Vec::new(), Vec::new());
         for table in listed {
             let Some(definition) = table.definition else { continue };
             // A restore of the namespace gives a table a new number, and remembers its first.
@@ -106,6 +108,10 @@ impl<'a> ClusterCopy<'a> {
                     && open_table(worker.client(), &definition).await?.size(ScanOptions::default()).await?
                         == 0;
                 if !force && !is_unsaved {
+                    if is_local_state(name) {
+                        spared.push(name.clone());
+                        continue;
+                    }
                     return Err(not_a_copy(name));
                 }
                 adopted.push(name.clone());
@@ -128,7 +134,7 @@ impl<'a> ClusterCopy<'a> {
                     *number <= saved.last_number && fits(known, wanted)
                 })
         });
-        Ok((ClusterCopy { worker, tables, cursor, open: None, counts: (0, 0) }, token))
+        Ok((ClusterCopy { worker, tables, spared, cursor, open: None, counts: (0, 0) }, token))
     }
 
     /// Rows that were written, and removed.
@@ -209,6 +215,9 @@ impl Sink for ClusterCopy<'_> {
     }
 
     async fn begin(&mut self, number: u32, table: TableDefinition, is_whole: bool) -> Result<(), CtlError> {
+        if self.spared.contains(&table.name) {
+            return Ok(());
+        }
         let wanted = as_copy(table);
         let table = match self.redefined(&wanted).await {
             Ok(Some(table)) => table,

@@ -1,0 +1,93 @@
+//! Finds the runs of a namespace. Each describes itself in the table of its local state, in the layout of
+//! `python/evershard/_resume/store.py`.
+
+use evershard::{Client, ErrorKind};
+use evershard_checkpoint::follow::is_local_state;
+use serde::{Deserialize, Serialize};
+
+use crate::cli::Global;
+use crate::commands::job::{self, JobView};
+use crate::connection::Connection;
+use crate::error::CtlError;
+
+/// The ids of a description: JSON that ends at a zero byte, with three bytes in each float.
+const ROWS: std::ops::Range<u64> = 0xffff_ffff_ffff_0100..0xffff_ffff_ffff_0200;
+pub(super) const RUNNING: &str = "running";
+
+#[derive(Debug, Deserialize)]
+struct Description {
+    name: String,
+    stage: Option<String>,
+    tables: Vec<String>,
+}
+
+/// The JSON of `run list`.
+#[derive(Debug, Serialize)]
+pub(super) struct RunView {
+    pub(super) name: String,
+    /// "running", "finished", "stopped", or "no job" before its first loop and on a following cluster.
+    pub(super) state: &'static str,
+    pub(super) stage: Option<String>,
+    pub(super) workers: usize,
+    /// The commits of its fastest worker.
+    pub(super) clock: u64,
+    pub(super) tables: Vec<String>,
+    #[serde(skip)]
+    pub(super) job: Option<u64>,
+    #[serde(skip)]
+    pub(super) state_table: String,
+}
+
+/// In the order of their names.
+pub(super) async fn gather(global: &Global, connection: &Connection) -> Result<Vec<RunView>, CtlError> {
+    let jobs: Vec<JobView> = job::gather(connection).await?.iter().map(JobView::of).collect();
+    let client = global.client(&global.endpoints.join(",")).await?;
+    let mut runs = Vec::new();
+    for table in &connection.routing.tables {
+        let Some(table) = table.definition.as_ref().filter(|it| is_local_state(&it.name)) else { continue };
+        match describe(&client, &table.name).await {
+            Ok(found) => runs.extend(found.map(|found| view(found, &table.name, &jobs))),
+            Err(error) if error.kind() == ErrorKind::UnknownTable => {}
+            Err(error) => return Err(error.into()),
+        }
+    }
+    client.close().await;
+    runs.sort_by(|one: &RunView, other: &RunView| one.name.cmp(&other.name));
+    Ok(runs)
+}
+
+/// `None` for the state of a job that is not a run.
+async fn describe(client: &Client, table: &str) -> Result<Option<Description>, evershard::Error> {
+    let (table, mut text) = (client.table(table).await?, Vec::<u8>::new());
+    for id in ROWS {
+        for value in table.pull_vec(&[id]).await? {
+            text.extend_from_slice(&(value as u32).to_le_bytes()[..3]);
+        }
+        if text.last() == Some(&0) {
+            break;
+        }
+    }
+    text.retain(|byte| *byte != 0);
+    Ok(serde_json::from_slice(&text).ok())
+}
+
+fn view(Description { name, stage, tables }: Description, state_table: &str, jobs: &[JobView]) -> RunView {
+    let job = jobs.iter().find(|job| job.name == name);
+    let workers = job.map(|job| job.workers.as_slice()).unwrap_or_default();
+    let state = match job {
+        None => "no job",
+        Some(_) if workers.iter().any(|worker| worker.state == "live") => RUNNING,
+        Some(_) if workers.iter().all(|worker| worker.state == "done") => "finished",
+        Some(_) => "stopped",
+    };
+    RunView {
+        name,
+        state,
+        stage,
+        workers: workers.len(),
+        clock: workers.iter().map(|worker| worker.clock).max().unwrap_or(0),
+        tables,
+        job: job.map(|job| job.number),
+        state_table: state_table.to_owned(),
+    }
+}
