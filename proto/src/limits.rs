@@ -44,8 +44,10 @@ pub const SHARDS_MAX: u32 = 4096;
 pub const TABLE_SHARDS_MAX: usize = 1 << 20;
 /// Replicas of a shard in a new cluster: each is one more that every push is sent to.
 pub const REPLICAS_MAX: u32 = 15;
-/// Jobs in a cluster.
+/// Jobs with a live worker. Below cluster version 10, all jobs count.
 pub const JOBS_MAX: usize = 256;
+/// Jobs in a cluster, stopped ones included. A shard remembers the steps of as many.
+pub const STORED_JOBS_MAX: usize = 1024;
 /// Workers in a job.
 pub const WORKERS_MAX: u32 = 4096;
 /// Bytes of a worker's cursor.

@@ -14,10 +14,12 @@
 //! Not here: leases, waiting, telling the shards of ended sessions (`job::coordinator`).
 
 use evershard_proto::limits::{
-    CURSOR_BYTES_MAX, JOBS_MAX, TABLE_NAME_BYTES_MAX, WORKER_NAME_BYTES_MAX, WORKERS_MAX,
+    CURSOR_BYTES_MAX, JOBS_MAX, STORED_JOBS_MAX, TABLE_NAME_BYTES_MAX, WORKER_NAME_BYTES_MAX, WORKERS_MAX,
 };
 use evershard_proto::namespace::Scope;
-use evershard_proto::shard_command::{CLUSTER_VERSION_LARGE_JOBS, CLUSTER_VERSION_RESTORES};
+use evershard_proto::shard_command::{
+    CLUSTER_VERSION_IDENTITY, CLUSTER_VERSION_LARGE_JOBS, CLUSTER_VERSION_RESTORES,
+};
 use evershard_proto::v1::{
     self, Aggregation, DeadWorkerPolicy, ErrorKind, JobDefinition, MetaJob, MetaOutcome, MetaState,
     MetaWorker, WorkerIdentity, WorkerState,
@@ -254,8 +256,8 @@ pub(super) fn apply_create(state: &mut MetaState, create: v1::CreateJob) -> Meta
         }
         return MetaOutcome::default();
     }
-    if state.jobs.len() >= JOBS_MAX {
-        return refused(format!("the cluster has {JOBS_MAX} jobs already: remove some"));
+    if state.jobs.len() >= stored_max(state) {
+        return refused(format!("the cluster has {} jobs already: remove some", stored_max(state)));
     }
     if let Some(refused) = super::namespaces::check_one_more_job(state, &definition.name) {
         return refused;
@@ -293,6 +295,10 @@ pub(super) fn apply_join(state: &mut MetaState, join: v1::JoinMetaJob) -> MetaOu
         return refused(format!(
             "a worker has a nonce of 16 bytes and a name of at most {WORKER_NAME_BYTES_MAX}"
         ));
+    }
+    let runs = |job: &MetaJob| job.workers.iter().any(|worker| worker.state() == WorkerState::Live);
+    if !runs(&state.jobs[at]) && state.jobs.iter().filter(|job| runs(job)).count() >= JOBS_MAX {
+        return refused(format!("{JOBS_MAX} jobs are running already: wait until one has stopped"));
     }
     let job = &mut state.jobs[at];
     if !job.aborted.is_empty() {
@@ -469,6 +475,11 @@ pub fn describe(job: &MetaJob, with_cursors: bool) -> v1::JobDescription {
         scheduled: None,
         stream: super::streams::describe(job),
     }
+}
+
+/// How many jobs the cluster may have, running or not.
+pub(super) fn stored_max(state: &MetaState) -> usize {
+    if state.cluster_version >= CLUSTER_VERSION_IDENTITY { STORED_JOBS_MAX } else { JOBS_MAX }
 }
 
 #[cfg(test)]

@@ -3,7 +3,6 @@
 //! The jobs get new numbers, because shards apply each step of a job number only once. They replace the old jobs in the entry
 //! that gives the new tables their names, which also fences the old workers.
 
-use evershard_proto::limits::JOBS_MAX;
 use evershard_proto::namespace::Scope;
 use evershard_proto::v1::meta_command::Command;
 use evershard_proto::v1::{MetaOutcome, MetaState, NamespaceRestore, TableDefinition};
@@ -53,8 +52,9 @@ pub(super) fn check(
             return Some(refused(error));
         }
     }
-    if state.jobs.len() - namespaces::jobs(state, &scope).count() + restore.jobs.len() > JOBS_MAX {
-        return Some(refused(format!("the cluster would have more than {JOBS_MAX} jobs: remove some")));
+    let most = jobs::stored_max(state);
+    if state.jobs.len() - namespaces::jobs(state, &scope).count() + restore.jobs.len() > most {
+        return Some(refused(format!("the cluster would have more than {most} jobs: remove some")));
     }
     let lacks = |what: &str, name: &str, verb: &str| {
         let name = scope.local(name).unwrap_or(name);

@@ -15,7 +15,7 @@
 
 use std::collections::BTreeSet;
 
-use evershard_proto::limits::{JOBS_MAX, SHARDS_MAX, TABLES_MAX};
+use evershard_proto::limits::{SHARDS_MAX, TABLES_MAX};
 use evershard_proto::shard_command::{
     CLUSTER_VERSION_EXACT_COPIES, CLUSTER_VERSION_RESTORES, CLUSTER_VERSION_WHOLE_JOBS,
 };
@@ -118,7 +118,7 @@ pub(crate) fn check(state: &MetaState, begin: &BeginRestore) -> Result<(), Box<M
     if begin.replicas == 0 || begin.nodes.is_empty() || !are_known {
         return no(refused("a shard has at least one replica, on nodes of the cluster"));
     }
-    if begin.tables.len() > TABLES_MAX || begin.jobs.len() > JOBS_MAX {
+    if begin.tables.len() > TABLES_MAX || begin.jobs.len() > super::jobs::stored_max(state) {
         return no(refused("the checkpoint has more tables or jobs than a cluster allows"));
     }
     let (mut numbers, mut names) = (BTreeSet::new(), BTreeSet::new());

@@ -308,3 +308,23 @@ fn a_schedule_waits_for_the_cluster_version_that_knows_it() {
     assert_eq!(run(&mut state, create).error, "");
     assert_eq!(state.jobs[0].definition, Some(scheduled));
 }
+
+#[test]
+fn only_running_jobs_count_toward_the_lower_limit() {
+    let definition = definition(1, 0, DeadWorkerPolicy::Wait);
+    let mut state = with_job(definition.clone());
+    for (cluster_version, most) in
+        [(CLUSTER_VERSION_IDENTITY - 1, JOBS_MAX), (CLUSTER_VERSION_IDENTITY, STORED_JOBS_MAX)]
+    {
+        state.cluster_version = cluster_version;
+        for number in 0..=most {
+            let definition = Some(JobDefinition { name: format!("trial-{number}"), ..definition.clone() });
+            run(&mut state, Command::CreateJob(v1::CreateJob { definition }));
+        }
+        assert_eq!(state.jobs.len(), most);
+    }
+    state.jobs[1..=JOBS_MAX].iter_mut().for_each(|job| job.workers[0].set_state(WorkerState::Live));
+    assert!(join(&mut state, 0, 1).error.contains("256 jobs are running"));
+    state.jobs[1].workers[0].set_state(WorkerState::Done);
+    assert_eq!([1, 2].map(|nonce| join(&mut state, 0, nonce).error), ["", ""]);
+}
