@@ -58,7 +58,15 @@ answer-unsettled evershard::cluster decided_steps::an_answered_step_counts_once_
 size-of-memory evershard shard::tests::cold::the_row_count_is_exact_without_a_scan_when_rows_leave_memory_and_after_a_restart
 spilled-counted-twice evershard shard::tests::rules::max_rows_evicts_only_the_excess_while_rows_leave_memory_and_return
 quota-needs-shard evershard::cluster quotas::a_node_without_shards_enforces_the_byte_quota
-absence-kept evershard shard::tests::cold::a_new_id_is_looked_up_on_disk_once_and_again_after_its_row_has_left"
+absence-kept evershard shard::tests::cold::a_new_id_is_looked_up_on_disk_once_and_again_after_its_row_has_left
+copy-admitted evershard-simulator::histories operator::copies_of_running_servers_are_refused
+rollback-unnoticed evershard-simulator::histories operator::a_rolled_back_disk_does_not_vote
+any-cluster-answers evershard-simulator::histories operator::an_old_client_does_not_reach_a_new_cluster
+delta-on-any-history evershard-simulator::histories operator::backups_do_not_join_the_histories_of_a_rollback
+archive-never-forks evershard-simulator::histories operator::a_replay_after_a_rollback_follows_the_new_history
+owned-by-name evershard-simulator::histories operator::a_job_keeps_the_checkpoints_of_its_namesake
+schedule-without-lease evershard-simulator::histories operator::a_drill_leaves_the_original_checkpoints_alone
+ordered-by-clock evershard-simulator::histories operator::checkpoints_keep_their_order_when_the_clock_steps"
 
 if [ -n "${ONLY:-}" ]; then
     MUTANTS="$(grep "^$ONLY " <<< "$MUTANTS")" || fail "ONLY is the name of a mutant, not '$ONLY'"

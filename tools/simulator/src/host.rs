@@ -1,4 +1,4 @@
-//! Starts `evershard server` and `evershardctl` as simulated processes.
+//! Starts `evershard server`, `evershardctl` and `evershard-doctor clone` as simulated processes.
 
 use std::ffi::OsString;
 use std::fs::File;
@@ -6,13 +6,14 @@ use std::io;
 use std::net::SocketAddr;
 use std::os::fd::IntoRawFd;
 use std::os::unix::process::ExitStatusExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Command, ExitStatus};
 
-use clap::{Args, FromArgMatches};
+use clap::{Args, FromArgMatches, Parser};
 use evershard_chaos::explore::simulation::Scarcity;
 use evershard_chaos::host::{Host, Process};
 use evershard_server::config::{self, ServerArgs};
+use evershard_server::node::replica::clone::make_clone;
 use evershard_server::server;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
@@ -24,6 +25,8 @@ use crate::system::power;
 
 /// Where memory is scarce, scans pause after this many rows.
 const SLICE_ROWS: u64 = 2;
+
+type Fallible = Result<(), Box<dyn std::error::Error>>;
 
 #[derive(Debug)]
 pub(crate) struct SimulatedHost {
@@ -61,14 +64,13 @@ impl Host for SimulatedHost {
         let is_scarce = self.is_scarce;
         let main = move || {
             kernel::move_to(id);
-            let code = if words.first().is_some_and(|word| word == "server") {
-                u8::from(
-                    serve(words, is_scarce, stop)
-                        .inspect_err(|error| eprintln!("evershard: {error}"))
-                        .is_err(),
-                )
-            } else {
-                evershardctl::run([OsString::from("evershardctl")].into_iter().chain(words))
+            let code_of = |result: Fallible| {
+                u8::from(result.inspect_err(|error| eprintln!("evershard: {error}")).is_err())
+            };
+            let code = match words.first().and_then(|word| word.to_str()) {
+                Some("server") => code_of(serve(words, is_scarce, stop)),
+                Some("clone") => code_of(clone(words)),
+                _ => evershardctl::run([OsString::from("evershardctl")].into_iter().chain(words)),
             };
             kernel::end_process(id, i32::from(code) << 8);
         };
@@ -92,6 +94,18 @@ impl Host for SimulatedHost {
         fail::cfg_callback(point, spring).ok().map(|()| receiver)
     }
 
+    fn resume(&self, process: u32) {
+        kernel::resume(process);
+    }
+
+    fn is_simulated(&self) -> bool {
+        true
+    }
+
+    fn offset_wall_clock(&self, process: Option<u32>, seconds: i64) {
+        kernel::clock::offset_wall(process, seconds);
+    }
+
     fn fail_at(&self, point: &str, gaps: &[u32]) -> bool {
         let actions = String::from_iter(gaps.iter().map(|gap| format!("{gap}*off->1*return->")));
         fail::cfg(point, &(actions + "off")).is_ok()
@@ -111,11 +125,24 @@ impl Host for SimulatedHost {
     }
 }
 
-fn serve(
-    words: Vec<OsString>,
-    is_scarce: bool,
-    stop: CancellationToken,
-) -> Result<(), Box<dyn std::error::Error>> {
+#[derive(Parser)]
+struct CloneArgs {
+    data: PathBuf,
+    #[arg(long)]
+    cluster_id: String,
+    #[arg(long, value_delimiter = ',')]
+    peers: Vec<String>,
+}
+
+fn clone(words: Vec<OsString>) -> Fallible {
+    let CloneArgs { data, cluster_id, peers } = CloneArgs::try_parse_from(words)?;
+    let parse =
+        |peer: &String| peer.split_once('=').and_then(|(id, url)| Some((id.parse().ok()?, url.to_owned())));
+    let peers = peers.iter().map(parse).collect::<Option<_>>().ok_or("each peer must be ID=URL")?;
+    Ok(make_clone(&data, &cluster_id, &peers)?)
+}
+
+fn serve(words: Vec<OsString>, is_scarce: bool, stop: CancellationToken) -> Fallible {
     let matches = ServerArgs::augment_args(clap::Command::new("server")).try_get_matches_from(words)?;
     let mut config = config::load(&ServerArgs::from_arg_matches(&matches)?)?;
     if is_scarce {

@@ -130,6 +130,16 @@ impl Look {
         self.nodes.keys().copied().collect()
     }
 
+    /// The servers that take requests.
+    pub(crate) fn ready(&self) -> Vec<u64> {
+        self.nodes.values().filter(|status| status.ready).map(|status| status.node).collect()
+    }
+
+    /// The ids of a server's replicas that vote.
+    pub(crate) fn voting_replicas(&self, node: u64) -> Vec<u64> {
+        self.replicas(node).iter().filter(|one| one.role().votes()).map(|one| one.replica).collect()
+    }
+
     /// The term of every voter, by group and node.
     pub(crate) fn voters(&self) -> BTreeMap<(u64, u64), u64> {
         let all =

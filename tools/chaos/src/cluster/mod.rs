@@ -6,6 +6,7 @@
 //! started it again.
 
 mod dev;
+mod disks;
 mod look;
 mod members;
 mod own;
@@ -33,6 +34,7 @@ use crate::host::Host;
 use crate::proxy::Network;
 use crate::resources::Resources;
 use dev::DevCluster;
+pub(crate) use disks::{Snapshot, copy_tree};
 pub(crate) use look::Look;
 use look::Observer;
 use own::OwnServers;
@@ -108,16 +110,7 @@ impl Cluster {
         for node in cluster.nodes() {
             cluster.start_node(node).await?;
         }
-        let endpoints = cluster.endpoints();
-        let addresses = cluster.nodes().into_iter().zip(endpoints.split(',').map(str::to_owned));
-        cluster
-            .create(InitClusterRequest {
-                nodes: addresses.map(|(id, address)| NodeAddress { id, address }).collect(),
-                shards: shape.shards,
-                replicas: shape.replicas,
-                cluster_version: shape.cluster_version,
-            })
-            .await?;
+        cluster.init(shape.shards, shape.replicas, shape.cluster_version).await?;
         Ok(cluster)
     }
 
@@ -153,7 +146,16 @@ impl Cluster {
         }
     }
 
-    async fn create(&self, request: InitClusterRequest) -> Result<(), ChaosError> {
+    /// Makes a cluster of the running, empty servers.
+    pub(crate) async fn init(
+        &self,
+        shards: u32,
+        replicas: u32,
+        cluster_version: Option<u32>,
+    ) -> Result<(), ChaosError> {
+        let nodes =
+            self.nodes().into_iter().map(|id| NodeAddress { id, address: self.endpoint(id) }).collect();
+        let request = InitClusterRequest { nodes, shards, replicas, cluster_version };
         let deadline = Instant::now() + READY_WITHIN;
         let Some(mut first) = self.observers.lock().values().next().map(Observer::admin) else {
             return Ok(());

@@ -68,6 +68,11 @@ impl OwnServers {
         Ok((node, server))
     }
 
+    /// Makes `node` the id of the next server.
+    pub(super) fn skip_to(&self, node: u64) {
+        self.state.lock().last_id = node - 1;
+    }
+
     pub(super) fn get(&self, node: u64) -> Option<Arc<Server>> {
         self.state.lock().servers.get(&node).cloned()
     }

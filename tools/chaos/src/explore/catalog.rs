@@ -15,6 +15,7 @@ use super::operations::backups::Until;
 use super::operations::edges::Edge;
 use super::operations::faults::Target;
 use super::operations::jobs::{Job, Mode, Plan, Point};
+use super::operations::operator::Action;
 use super::operations::tables::Reading;
 use super::operations::tenants::jobs::Style;
 use super::operations::tenants::tables::CatalogChange;
@@ -60,7 +61,20 @@ const PARTIAL: [Fault; 3] = [Fault::Mtu, Fault::CutClients, Fault::Bridge];
 const LOST_CALLS: [Fault; 4] = [Fault::CutClients, Fault::DropReplies, Fault::HalfOpen, Fault::Reset];
 
 /// The kinds that only the simulator has.
-pub(super) const SIMULATED: [&str; 3] = ["crash", "power-cut", "target-fault"];
+pub(super) const SIMULATED: [&str; 12] = [
+    "crash",
+    "power-cut",
+    "target-fault",
+    "copy-nodes",
+    "clone-cluster",
+    "roll-back-one",
+    "roll-back-all",
+    "redeploy",
+    "drill",
+    "take-over",
+    "reuse-name",
+    "step-clock",
+];
 
 pub(super) const KINDS: &[Kind] = &[
     kind("write", |dice| dice.write(&[Family::Plain, Family::Momentum], &ROW_CHANGES)),
@@ -201,9 +215,7 @@ pub(super) const KINDS: &[Kind] = &[
     kind("outage", |dice| Operation::Outage { first: dice.early() }).only(repairs_soon),
     kind("kill", |dice| dice.fault(&[Fault::Kill])),
     kind("kill-all", |dice| dice.fault(&[Fault::KillAll])),
-    kind("power-cut", |dice| Operation::PowerCut {
-        server: dice.random.random_bool(0.4).then(|| dice.pick()),
-    }),
+    kind("power-cut", |dice| Operation::PowerCut { server: dice.one_or_all() }),
     kind("restart", |dice| dice.fault(&[Fault::Restart])),
     kind("pause", |dice| dice.fault(&[Fault::Pause])),
     kind("partition", |dice| dice.fault(&PARTITIONS)).only(is_replicated),
@@ -214,6 +226,23 @@ pub(super) const KINDS: &[Kind] = &[
     kind("crash", |dice| Operation::Crash {
         point: dice.random.random_range(0..CRASH_POINTS.len()),
         victim: dice.early(),
+    }),
+    kind("copy-nodes", |dice| Operation::Operator(Action::CopyNodes { node: dice.one_or_all() })),
+    kind("clone-cluster", |_| Operation::Operator(Action::CloneCluster)),
+    kind("roll-back-one", |dice| {
+        Operation::Operator(Action::RollBackOne { node: dice.pick(), restarts: dice.random.random() })
+    })
+    .only(is_replicated),
+    kind("roll-back-all", |dice| Operation::Operator(Action::RollBackAll { saves: dice.random.random() })),
+    kind("redeploy", |_| Operation::Operator(Action::Redeploy)),
+    kind("drill", |_| Operation::Operator(Action::Drill)),
+    kind("take-over", |_| Operation::Operator(Action::TakeOver)),
+    kind("reuse-name", |_| Operation::Operator(Action::ReuseName)),
+    kind("step-clock", |dice| {
+        Operation::Operator(Action::StepClock {
+            node: dice.one_or_all(),
+            seconds: dice.of(&[-1, 1]) * dice.of(&[5, 3600, 400 * 86_400]),
+        })
     }),
 ];
 
@@ -232,6 +261,11 @@ impl Dice<'_> {
     /// Uniform modulo any count up to six.
     fn pick(&mut self) -> u32 {
         self.random.random_range(0..60)
+    }
+
+    /// A server, or `None` for all.
+    fn one_or_all(&mut self) -> Option<u32> {
+        self.random.random_bool(0.4).then(|| self.pick())
     }
 
     /// 0 half of the time.

@@ -1,4 +1,4 @@
-//! Runs `evershardctl`, and reads the files that it exports.
+//! Runs the admin tools, and reads the files that `evershardctl` exports.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -43,19 +43,10 @@ pub(super) struct Exported {
 }
 
 /// Its output passes through unnamed files in `scratch`.
-pub(super) async fn run(
-    host: &dyn Host,
-    program: &Path,
-    scratch: &Path,
-    endpoints: &str,
-    words: &[&str],
-) -> Outcome<Reply> {
+pub(super) async fn run(host: &dyn Host, command: &mut Command, scratch: &Path) -> Outcome<Reply> {
     let run = async {
         let (stdout, stderr) = (tempfile::tempfile_in(scratch)?, tempfile::tempfile_in(scratch)?);
-        let mut command = Command::new(program);
-        // The user's contexts and credentials are for other clusters.
-        command.env_clear().args(["--endpoints", endpoints]).args(words);
-        let mut process = host.spawn(&mut command, [stdout.try_clone()?, stderr.try_clone()?])?;
+        let mut process = host.spawn(command, [stdout.try_clone()?, stderr.try_clone()?])?;
         let status = loop {
             match process.ended() {
                 Some(status) => break status,
@@ -65,7 +56,11 @@ pub(super) async fn run(
         let text = |mut file: File| file.rewind().and_then(|()| io::read_to_string(file));
         Ok(Reply { code: status.code(), stdout: text(stdout)?, stderr: text(stderr)? })
     };
-    Ok(run.await.map_err(|source| ChaosError::File { action: "run", path: program.to_path_buf(), source })?)
+    Ok(run.await.map_err(|source| ChaosError::File {
+        action: "run",
+        path: command.get_program().into(),
+        source,
+    })?)
 }
 
 /// Reads the tables of an export in safetensors format.

@@ -41,7 +41,7 @@ pub(super) struct Executed {
     pub(super) started: usize,
     pub(super) comparisons: u64,
     pub(super) row_checks: RowChecks,
-    /// It ended at an unsafe recovery that was refused, before the closing checks.
+    /// It ended with [`Stop::Unrecoverable`], before the closing checks.
     pub(super) is_cut_short: bool,
     /// From the end of the last step until the cluster was healthy.
     pub(super) healing: Duration,

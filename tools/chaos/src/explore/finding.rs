@@ -33,7 +33,7 @@ pub(super) enum Stop {
     Found(Finding),
     /// The tool itself failed, which says nothing about the cluster.
     Tool(ChaosError),
-    /// Too much was lost for an unsafe recovery, and the cluster said so.
+    /// Too much was lost for an unsafe recovery, and the cluster said so. Or a copy started while its original was frozen.
     Unrecoverable,
 }
 

@@ -3,7 +3,7 @@
 //! Each history uses a small random subset of the kinds, so that the same few meet often and in many orders (swarm
 //! testing: Groce et al., ISSTA 2012). Given the coverage so far, most steps instead aim at pairs that have not met.
 
-use evershard_proto::shard_command::CLUSTER_VERSION_WHOLE_JOBS;
+use evershard_proto::shard_command::{CLUSTER_VERSION_SAFE_BACKUPS, CLUSTER_VERSION_WHOLE_JOBS};
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, SliceRandom};
 use rand::{Rng, SeedableRng};
@@ -15,7 +15,7 @@ use super::pairs::Pairs;
 /// The share of steps that aim at an uncovered pair, if there is one within reach.
 const AIMED: f64 = 0.75;
 const NAMESPACED: f64 = 0.3;
-/// The share of clusters that start at the version before the latest.
+/// The share of clusters that start at an older version.
 const OLD_VERSION: f64 = 0.2;
 /// A cluster with this many shards is slow, so its histories are short.
 const WIDE_SHARDS: u32 = 128;
@@ -167,7 +167,8 @@ fn draw_setup(random: &mut StdRng, is_compact: bool) -> Setup {
         lease_seconds: of(random, &[2, 4, 6]),
         waits_for_dead_workers: random.random_bool(0.4),
         is_compact,
-        cluster_version: is_old.then_some(CLUSTER_VERSION_WHOLE_JOBS),
+        cluster_version: is_old
+            .then(|| of(random, &[CLUSTER_VERSION_WHOLE_JOBS, CLUSTER_VERSION_SAFE_BACKUPS])),
         has_bf16_sums: !is_old && random.random_ratio(1, 3),
         scarcity,
         whole_job_steps: 0,

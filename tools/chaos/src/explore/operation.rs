@@ -12,6 +12,7 @@ use super::operations::backups::{self, Until};
 use super::operations::edges::{self, Edge};
 use super::operations::faults::{self, Target};
 use super::operations::jobs::{self, Job, Mode, Plan};
+use super::operations::operator::Action;
 use super::operations::placement::{self, Pick};
 use super::operations::tables::{self, Reading};
 use super::operations::tenants::jobs::Style;
@@ -186,6 +187,7 @@ pub(super) enum Operation {
     PowerCut {
         server: Option<u32>,
     },
+    Operator(Action),
     AwaitHealth,
     /// Writes the verdict of `evershardctl health` to the log of events.
     LogHealth,
@@ -202,6 +204,7 @@ impl Operation {
             Self::Fault { .. }
                 | Self::TargetFault { .. }
                 | Self::Train { plan: Plan::Death { .. }, .. }
+                | Self::Operator(_)
                 | Self::Move { .. }
                 | Self::Drain { .. }
                 | Self::SetReplicas { .. }
@@ -222,6 +225,7 @@ impl Operation {
                 | Self::Crash { .. }
                 | Self::PowerCut { .. }
                 | Self::UnsafeRecover { .. }
+                | Self::Operator(Action::RollBackAll { .. } | Action::Redeploy)
         );
         let performing: LocalBoxFuture<'_, _> = Box::pin(self.perform(turn));
         if outlasts_clients {
@@ -312,6 +316,7 @@ impl Operation {
                 crashes::at_point(turn, point, victim, Box::pin(cause.run(turn))).await
             }
             Self::PowerCut { server } => crashes::cut_power(turn, server, Box::pin(WRITE.run(turn))).await,
+            Self::Operator(action) => Box::pin(action.perform(turn)).await,
             Self::LogHealth => {
                 turn.world.log(turn.world.ctl(&["health"]).await?.stdout);
                 Ok(true)

@@ -93,7 +93,7 @@ impl fmt::Display for Report {
         )?;
         let RowChecks { rows, unknown } = &self.linearizability;
         let counts = [
-            ("histories cut short by a refused recovery", self.cut_short.to_string()),
+            ("histories cut short", self.cut_short.to_string()),
             ("operations that took effect", self.operations.values().sum::<u64>().to_string()),
             ("tables compared with the model", self.comparisons.to_string()),
             ("rows checked for linearizability", rows.to_string()),

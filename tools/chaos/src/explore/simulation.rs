@@ -18,6 +18,7 @@ use super::history::History;
 pub use super::history::Scarcity;
 use super::operation::{CRASH_POINTS, Operation};
 use super::world::Settings;
+use crate::cluster::copy_tree;
 use crate::error::ChaosError;
 use crate::host::Host;
 
@@ -115,7 +116,7 @@ pub(super) async fn simulate(
         let within = if history.setup.whole_job_steps > 0 { WHOLE_JOB_TIME_LIMIT } else { TIME_LIMIT };
         let answer = run(&program, scratch.path(), lane, within).await;
         if keep || !matches!(answer, Ok(Answer { finding: None, .. })) {
-            copy(scratch.path(), dir)?;
+            copy_tree(scratch.path(), dir)?;
         }
         answer
     };
@@ -161,21 +162,6 @@ fn prepare(lane: usize) -> io::Result<()> {
         if let Some(core) = cores.nth(lane) {
             libc::CPU_SET(core, &mut chosen);
             libc::sched_setaffinity(0, size, &raw const chosen);
-        }
-    }
-    Ok(())
-}
-
-/// Leaves out links.
-fn copy(from: &Path, to: &Path) -> io::Result<()> {
-    std::fs::create_dir_all(to)?;
-    for entry in std::fs::read_dir(from)? {
-        let entry = entry?;
-        let (kind, target) = (entry.file_type()?, to.join(entry.file_name()));
-        if kind.is_dir() {
-            copy(&entry.path(), &target)?;
-        } else if kind.is_file() {
-            std::fs::copy(entry.path(), target)?;
         }
     }
     Ok(())

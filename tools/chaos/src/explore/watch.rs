@@ -23,12 +23,16 @@ pub(super) struct Watch {
     pub(super) last_topology_change: Time,
     /// Lost servers whose replicas are not rebuilt yet.
     pub(super) repairs: usize,
-    /// An unsafe recovery may have lost entries that were archived.
+    /// An unsafe recovery before cluster version 10 may have lost entries that were archived.
     pub(super) has_lost_entries: bool,
     /// When each added server joined.
     pub(super) joined: BTreeMap<u64, Time>,
     /// When each server last lost its disk.
     pub(super) wiped: BTreeMap<u64, Time>,
+    /// When a copy of a server was last started.
+    pub(super) last_copy: Option<Time>,
+    /// All wall clocks have been right since this time.
+    pub(super) clock_wrong_until: Time,
     look: Look,
     last_poll: Time,
     /// The commit indexes by group that replicas are to reach, and when they were read.

@@ -9,6 +9,7 @@ use std::fmt::{Debug, Display};
 use std::fs::File;
 use std::io::Write;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
@@ -102,7 +103,7 @@ pub(super) struct World {
     pub(super) checkpoints: RefCell<Vec<Rc<Saved>>>,
     pub(super) tenants: RefCell<Tenants>,
     pub(super) watch: RefCell<Watch>,
-    /// Counts full restores and unsafe recoveries.
+    /// Counts full restores, unsafe recoveries, rollbacks of all disks and redeployments.
     pub(super) era: Cell<u64>,
     /// A full restore holds it exclusively. Whatever adds, removes or saves tables and jobs shares it; reads and writes do not.
     pub(super) catalog: RwLock<()>,
@@ -224,8 +225,10 @@ impl World {
     }
 
     pub(super) async fn ctl(&self, words: &[&str]) -> Outcome<Reply> {
-        let program = self.settings.server.with_file_name("evershardctl");
-        ctl::run(&*self.settings.host, &program, &self.dir, &self.cluster.endpoints(), words).await
+        let mut command = Command::new(self.settings.server.with_file_name("evershardctl"));
+        // The user's contexts and credentials are for other clusters.
+        command.env_clear().args(["--endpoints", &self.cluster.endpoints()]).args(words);
+        ctl::run(&*self.settings.host, &mut command, &self.dir).await
     }
 
     pub(super) async fn lock(&self, name: &str) -> OwnedMutexGuard<()> {
@@ -274,7 +277,7 @@ fn url_in(dir: &Path) -> String {
     format!("file://{}/checkpoints", dir.display())
 }
 
-async fn connect(
+pub(super) async fn connect(
     cluster: &Cluster,
     settings: &Settings,
     namespace: &str,

@@ -25,6 +25,17 @@ pub trait Host: Debug + Send + Sync {
         None
     }
 
+    /// Continues a process that a trap has suspended.
+    fn resume(&self, _process: u32) {}
+
+    /// Whether programs run only while the caller waits.
+    fn is_simulated(&self) -> bool {
+        false
+    }
+
+    /// Sets how far the wall clock of one simulated process, or of all, is ahead. It replaces the previous offset.
+    fn offset_wall_clock(&self, _process: Option<u32>, _seconds: i64) {}
+
     /// Makes calls at a failpoint fail, each after the next of these numbers of calls have succeeded. False if this host cannot.
     fn fail_at(&self, _point: &str, _gaps: &[u32]) -> bool {
         false

@@ -2,8 +2,10 @@
 //!
 //! Both are atomics outside the kernel's state, because the allocator reads them while that state is in use.
 
-use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicI64, AtomicU32, AtomicU64};
+
+use super::{HARNESS, ProcessId};
 
 /// Since the simulated machine booted.
 pub(crate) type Nanos = u64;
@@ -21,6 +23,9 @@ const READS_PER_TURN: u64 = 20_000;
 static NOW: AtomicU64 = AtomicU64::new(0);
 static READS: AtomicU64 = AtomicU64::new(READS_PER_TURN);
 static ENTROPY: AtomicU64 = AtomicU64::new(0);
+static OFFSET_SECONDS: AtomicI64 = AtomicI64::new(0);
+/// The process whose wall clock has the offset. [`HARNESS`] stands for all other processes.
+static OFFSET_PROCESS: AtomicU32 = AtomicU32::new(HARNESS);
 
 pub(super) fn start(seed: u64) {
     ENTROPY.store(seed, Relaxed);
@@ -42,6 +47,19 @@ pub(crate) fn read() -> Nanos {
         NOW.fetch_add(20 * MICROSECOND, Relaxed);
     }
     now()
+}
+
+pub(crate) fn offset_wall(process: Option<ProcessId>, seconds: i64) {
+    OFFSET_PROCESS.store(process.unwrap_or(HARNESS), Relaxed);
+    OFFSET_SECONDS.store(seconds, Relaxed);
+}
+
+/// The calling process's wall clock. File times and RocksDB's timers, which all servers share, have no offset.
+pub(crate) fn read_wall() -> Nanos {
+    let own = super::process();
+    let is_offset = own != HARNESS && [own, HARNESS].contains(&OFFSET_PROCESS.load(Relaxed));
+    let seconds = if is_offset { OFFSET_SECONDS.load(Relaxed) } else { 0 };
+    (BOOTED_AT + read()).saturating_add_signed(seconds.saturating_mul(SECOND.cast_signed()))
 }
 
 /// Fills `bytes` with SplitMix64.

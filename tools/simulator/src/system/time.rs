@@ -21,7 +21,7 @@ pub(super) fn to_timespec(time: Nanos) -> timespec {
 #[unsafe(no_mangle)]
 extern "C" fn clock_gettime(id: clockid_t, time: &mut timespec) -> c_int {
     let is_wall_clock = matches!(id, libc::CLOCK_REALTIME | libc::CLOCK_REALTIME_COARSE);
-    *time = to_timespec(clock::read() + if is_wall_clock { BOOTED_AT } else { 0 });
+    *time = to_timespec(if is_wall_clock { clock::read_wall() } else { clock::read() });
     0
 }
 

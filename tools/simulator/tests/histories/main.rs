@@ -3,6 +3,7 @@
 mod beyond_memory;
 mod checks;
 mod crashes;
+mod operator;
 mod partial_failures;
 mod seeds;
 mod support;

@@ -18,6 +18,8 @@ use crate::explore::turn::Turn;
 
 /// A replica of a replaced group waits this long for the end of the group's archive.
 const ARCHIVE_WAIT: Duration = Duration::from_secs(120);
+/// `health` reports a refused copy for this long.
+const COPY_REPORTED_FOR: Duration = Duration::from_secs(60);
 
 /// All servers are ready, no placement work is left, all replicas are current, and `evershardctl health` agrees.
 pub(crate) async fn health(turn: &Turn<'_>) -> Outcome<bool> {
@@ -36,6 +38,11 @@ pub(crate) async fn health(turn: &Turn<'_>) -> Outcome<bool> {
             return Ok(true);
         }
         turn.wait_for(format_args!("health: {}", reply.text())).await;
+        let reported_until = world.watch.borrow().last_copy.map(|at| at + COPY_REPORTED_FOR);
+        if let Some(left) = reported_until.and_then(|until| until.checked_sub(world.now())) {
+            tokio::time::sleep(left.min(COPY_REPORTED_FOR / 6)).await;
+            turn.progress();
+        }
     }
 }
 

@@ -319,6 +319,10 @@ pub(crate) async fn replay(turn: &Turn<'_>, pick: u32, until: Until) -> Outcome<
         let from = world.now();
         let reply = world.ctl(&words).await?;
         let problem = format!("the replay of {} {flag} {point}: {}", base.name, reply.text());
+        if step.is_none() && world.watch.borrow().clock_wrong_until > base.window.from {
+            world.log(format_args!("    not judged, because a wall clock was wrong: {problem}"));
+            return Ok(false);
+        }
         // The archive can lag while a fault lasts.
         let may_fail = reply.code == Some(3) || world.was_disturbed(from).await;
         match serde_json::from_str(&reply.stdout) {
@@ -333,6 +337,14 @@ pub(crate) async fn replay(turn: &Turn<'_>, pick: u32, until: Until) -> Outcome<
             _ if problem.contains("restarted before they archived")
                 && world.was_disturbed(Time::ZERO).await =>
             {
+                return Ok(false);
+            }
+            // A group that was created under a fast clock keeps that time.
+            _ if !world.watch.borrow().clock_wrong_until.is_zero()
+                && step.is_none()
+                && (problem.contains("dated in the future") || problem.contains("at a later point")) =>
+            {
+                world.log(format_args!("    not judged, because a wall clock was wrong: {problem}"));
                 return Ok(false);
             }
             _ if may_fail => turn.wait_for(problem).await,

@@ -46,6 +46,8 @@ pub(crate) async fn at_point(
         let Some(at) =
             all.iter().position(|node| process.is_some() && world.cluster.process(*node) == process)
         else {
+            // It belongs to a clone or a drill.
+            process.into_iter().for_each(|process| world.settings.host.resume(process));
             return Ok(false);
         };
         let (_faulty, power) = (Faulty::new(world), world.lock(POWER).await);

@@ -32,8 +32,6 @@ pub(crate) async fn run(
     patience_ms: Option<u64>,
 ) -> Outcome<bool> {
     let world = turn.world;
-    let words = ["--namespace", COPY, "checkpoint", "follow", "--once", "--output=json"];
-    let words = [&words[..], &["--from", &world.url, "--from-namespace", "default"]].concat();
     for round in 0..rounds {
         let change = if round % 3 == 1 { Change::Remove } else { Change::Push };
         tables::write_once(turn, Family::Plain.name(), Family::Plain, change, &[(round / 2).into()], 1.0)
@@ -43,33 +41,42 @@ pub(crate) async fn run(
         if round >= 2 && round % 5 != 2 {
             continue;
         }
-        // The copy has one writer, and the comparison needs it to stand still.
-        let _copy = world.lock("/copy").await;
-        let foreign = if beside_foreign { Some(create_foreign(world).await?) } else { None };
-        if let Some(millis) = patience_ms {
-            timeout(Duration::from_millis(millis), world.ctl(&words)).await.ok().transpose()?;
-        }
-        let Followed { checkpoint } = loop {
-            let from = world.now();
-            let reply = world.ctl(&words).await?;
-            match serde_json::from_str(&reply.stdout) {
-                Ok(followed) if reply.is_success() => break followed,
-                _ if reply.code == Some(3)
-                    || reply.text().contains("fenced")
-                    || world.was_disturbed(from).await =>
-                {
-                    turn.wait_for(format_args!("the follower: {}", reply.text())).await;
-                }
-                _ => return Err(Stop::failed(format_args!("cannot follow: {}", reply.text()))),
-            }
-        };
-        if let Some(foreign) = foreign {
-            expect_untouched(&foreign).await?;
-        }
-        expect_equal(world, &checkpoint).await?;
-        turn.progress();
+        catch_up(turn, beside_foreign, patience_ms).await?;
     }
     Ok(true)
+}
+
+/// Brings the copy to the newest checkpoint, and compares the two.
+pub(super) async fn catch_up(turn: &Turn<'_>, beside_foreign: bool, patience_ms: Option<u64>) -> Outcome {
+    let world = turn.world;
+    let words = ["--namespace", COPY, "checkpoint", "follow", "--once", "--output=json"];
+    let words = [&words[..], &["--from", &world.url, "--from-namespace", "default"]].concat();
+    // The copy has one writer, and the comparison needs it to stand still.
+    let _copy = world.lock("/copy").await;
+    let foreign = if beside_foreign { Some(create_foreign(world).await?) } else { None };
+    if let Some(millis) = patience_ms {
+        timeout(Duration::from_millis(millis), world.ctl(&words)).await.ok().transpose()?;
+    }
+    let Followed { checkpoint } = loop {
+        let from = world.now();
+        let reply = world.ctl(&words).await?;
+        match serde_json::from_str(&reply.stdout) {
+            Ok(followed) if reply.is_success() => break followed,
+            _ if reply.code == Some(3)
+                || reply.text().contains("fenced")
+                || world.was_disturbed(from).await =>
+            {
+                turn.wait_for(format_args!("the follower: {}", reply.text())).await;
+            }
+            _ => return Err(Stop::failed(format_args!("cannot follow: {}", reply.text()))),
+        }
+    };
+    if let Some(foreign) = foreign {
+        expect_untouched(&foreign).await?;
+    }
+    expect_equal(world, &checkpoint).await?;
+    turn.progress();
+    Ok(())
 }
 
 async fn create_foreign(world: &World) -> Outcome<Table> {

@@ -31,7 +31,7 @@ pub(super) async fn await_whole(turn: &Turn<'_>) -> Placement {
 }
 
 /// A server that hosts a shard, if the cluster can afford to lose its disk. The caller holds the topology lock.
-async fn choose_victim(turn: &Turn<'_>, pick: Pick) -> Option<u64> {
+pub(super) async fn choose_victim(turn: &Turn<'_>, pick: Pick) -> Option<u64> {
     let placement = await_whole(turn).await;
     let is_used = |node: &u64| shards(&placement).iter().any(|shard| hosts(shard, *node));
     let used: Vec<u64> = turn.world.cluster.nodes().into_iter().filter(is_used).collect();

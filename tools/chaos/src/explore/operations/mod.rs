@@ -11,6 +11,7 @@ pub(super) mod faults;
 pub(super) mod follow;
 pub(super) mod jobs;
 pub(super) mod losses;
+pub(super) mod operator;
 pub(super) mod placement;
 mod plain;
 pub(super) mod race;

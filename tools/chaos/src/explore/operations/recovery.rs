@@ -21,7 +21,7 @@ use crate::explore::finding::{Outcome, Stop};
 use crate::explore::model::{Family, Rows, Time};
 use crate::explore::placement::hosts;
 use crate::explore::turn::Turn;
-use crate::explore::world::{POWER, TOPOLOGY};
+use crate::explore::world::{POWER, TOPOLOGY, World};
 use crate::fault::Fault;
 use crate::strike::Strike;
 
@@ -84,19 +84,16 @@ pub(crate) async fn unsafe_recover(turn: &Turn<'_>, pick: u32, lags: bool) -> Ou
     for node in &lost {
         world.cluster.kill(*node).await?;
     }
-    world.era.update(|era| era + 1);
-    world.watch.borrow_mut().has_lost_entries = true;
-    world.model.borrow_mut().may_lose(synced);
-    tenants::check(world)?;
-    world.tenants.borrow_mut().retire();
-    world.client().close().await;
+    let routing = placement.routing.unwrap_or_default();
+    // The survivor may lack a recent upgrade.
+    world.watch.borrow_mut().has_lost_entries |= world.setup.cluster_version.is_some();
+    abandon(world, synced).await?;
     for node in &lost {
         world.cluster.wipe(*node).await?;
     }
     drop((faulty, power));
     turn.begin();
-    recover(turn, survivor, &lost, &placement.routing.map(|routing| routing.cluster_id).unwrap_or_default())
-        .await?;
+    recover(turn, survivor, &lost, &routing.cluster_id).await?;
     // What the cut held back arrives now, when its senders are fenced.
     if let Some(cut) = cut {
         cut.end(&world.cluster, &world.client()).await?;
@@ -108,9 +105,18 @@ pub(crate) async fn unsafe_recover(turn: &Turn<'_>, pick: u32, lags: bool) -> Ou
     drop(power);
     world.reconnect().await?;
     start_over(turn, synced).await?;
-    world.note_topology_change();
-    world.majority.replace(CancellationToken::new());
     Ok(true)
+}
+
+/// Ends the operations in progress and their clients. Whatever happened after `since` may be lost.
+pub(super) async fn abandon(world: &World, since: Time) -> Outcome {
+    world.majority.borrow().cancel();
+    world.era.update(|era| era + 1);
+    world.model.borrow_mut().may_lose(since);
+    tenants::check(world)?;
+    world.tenants.borrow_mut().retire();
+    world.client().close().await;
+    Ok(())
 }
 
 fn hosts_all(look: &Look, node: u64) -> bool {
@@ -134,8 +140,8 @@ async fn recover(turn: &Turn<'_>, survivor: u64, lost: &[u64], cluster_id: &str)
     }
 }
 
-/// Checks what the cluster has now, and removes what the model cannot know.
-async fn start_over(turn: &Turn<'_>, synced: Time) -> Outcome {
+/// Checks what the cluster has now, removes what the model cannot know, and lets operations start again.
+pub(super) async fn start_over(turn: &Turn<'_>, synced: Time) -> Outcome {
     let (world, client) = (turn.world, turn.world.client());
     // A restore of the cluster that is still in progress makes this wait.
     client.create_table(definition::sparse("recovered", 1, None)).await?;
@@ -172,5 +178,8 @@ async fn start_over(turn: &Turn<'_>, synced: Time) -> Outcome {
     tables::ensure(world, Family::Bulk.name(), Family::Bulk, Rows::new(Family::Bulk).into()).await?;
     tables::apply_cap(world, synced);
     turn.waiting_for.replace("the rows of the survivor".to_owned());
-    tables::check_all(turn, Reading::Scan).await
+    tables::check_all(turn, Reading::Scan).await?;
+    world.note_topology_change();
+    world.majority.replace(CancellationToken::new());
+    Ok(())
 }

@@ -1,6 +1,6 @@
 //! The checkpoint target as users have it: it fails now and then, is pruned, and also holds other programs' files.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -17,7 +17,6 @@ use super::backups::{self, is_in_the_way};
 use super::faults::{Faulty, hold};
 use crate::explore::finding::{Outcome, Stop};
 use crate::explore::turn::Turn;
-use crate::explore::world::World;
 
 /// Each resembles a file of Evershard's in its folder, name or contents.
 const FOREIGN: [(&str, &str); 9] = [
@@ -92,6 +91,7 @@ pub(crate) async fn prune(turn: &Turn<'_>, keep: usize) -> Outcome<bool> {
     for name in &names {
         let is_gone = |text: &str| text.contains("no checkpoint");
         run(turn, &["checkpoint", "delete", name, "--from", &world.url, "--yes"], is_gone).await?;
+        turn.progress();
     }
     drop(copy);
     let words = ["checkpoint", "prune", "--to", &world.url, "--keep-last=100000", "--archive", "--yes"];
@@ -105,7 +105,6 @@ async fn run(turn: &Turn<'_>, words: &[&str], is_done: impl Fn(&str) -> bool) ->
         let from = world.now();
         let reply = world.ctl(words).await?;
         if reply.is_success() || is_done(&reply.text()) {
-            turn.progress();
             return Ok(reply.stdout);
         }
         if reply.code != Some(3) || !world.was_disturbed(from).await {
@@ -121,16 +120,22 @@ struct Listing {
 }
 
 #[derive(Deserialize)]
-struct Listed {
-    name: String,
+pub(super) struct Listed {
+    pub(super) name: String,
+    /// By job.
+    pub(super) steps: BTreeMap<String, u64>,
 }
 
 /// The newest last.
-async fn list(turn: &Turn<'_>, namespace: &str) -> Outcome<Vec<String>> {
+pub(super) async fn listing(turn: &Turn<'_>, namespace: &str) -> Outcome<Vec<Listed>> {
     let words = ["--namespace", namespace, "checkpoint", "list", "--from", &turn.world.url, "--output=json"];
     let listing: Listing = serde_json::from_str(&run(turn, &words, |_| false).await?)
         .map_err(|error| Stop::failed(format_args!("cannot read the list of checkpoints: {error}")))?;
-    Ok(listing.checkpoints.into_iter().map(|listed| listed.name).collect())
+    Ok(listing.checkpoints)
+}
+
+async fn list(turn: &Turn<'_>, namespace: &str) -> Outcome<Vec<String>> {
+    Ok(listing(turn, namespace).await?.into_iter().map(|listed| listed.name).collect())
 }
 
 /// The foreign files remain, every checkpoint that succeeded is listed in the order of its state, and every listed one restores.
@@ -144,14 +149,11 @@ pub(crate) async fn audit(turn: &Turn<'_>) -> Outcome<bool> {
     if backups::is_too_large(world) {
         return Ok(true);
     }
+    expect_order(turn).await?;
     let tenants = world.tenants.borrow().used.clone();
     let copied = BTreeSet::from_iter(tenants.values().flat_map(|tenant| tenant.copied.borrow().clone()));
     for namespace in tenants.values().map(|tenant| tenant.namespace.as_str()).chain([DEFAULT]) {
-        let names = list(turn, namespace).await?;
-        if namespace == DEFAULT {
-            expect_order(world, &names)?;
-        }
-        for name in names {
+        for name in list(turn, namespace).await? {
             // The history has copied it there, perhaps while its files were pruned.
             if !copied.contains(&directory(&world.dir, namespace).join(format!("manifests/{name}.json"))) {
                 expect_restorable(turn, namespace, &name).await?;
@@ -161,8 +163,10 @@ pub(crate) async fn audit(turn: &Turn<'_>) -> Outcome<bool> {
     Ok(true)
 }
 
-fn expect_order(world: &World, names: &[String]) -> Outcome {
-    let all = world.checkpoints.borrow();
+/// Every checkpoint of the default namespace is listed, and the last one has the newest state.
+pub(super) async fn expect_order(turn: &Turn<'_>) -> Outcome {
+    let (world, all) = (turn.world, turn.world.checkpoints.borrow().clone());
+    let names = list(turn, DEFAULT).await?;
     let place = |name: &String| {
         let found = names.iter().position(|listed| listed == name);
         found.ok_or_else(|| Stop::wrong("target", format_args!("{name} succeeded, and is not in {names:?}")))
@@ -170,7 +174,7 @@ fn expect_order(world: &World, names: &[String]) -> Outcome {
     let Some(newest) = all.iter().find(|saved| Some(&saved.name) == names.last()) else {
         return all.iter().try_for_each(|saved| place(&saved.name).map(drop));
     };
-    for saved in all.iter() {
+    for saved in &all {
         place(&saved.name)?;
         // A replay may also end after the checkpoints that it has no change beyond.
         if !saved.is_replay && saved.window.from > newest.window.to && !world.watch.borrow().has_lost_entries

@@ -1,0 +1,64 @@
+//! What an operator does that can make a copy, an older state or a namesake look like the original.
+//!
+//! These operations need the simulator, which takes atomic snapshots of running servers and sets their clocks.
+
+mod clock;
+mod copies;
+mod moment;
+mod rollbacks;
+mod schedules;
+mod survivors;
+
+use evershard_proto::shard_command::CLUSTER_VERSION_IDENTITY;
+use serde::{Deserialize, Serialize};
+
+use super::placement::current;
+use super::{backups, target};
+use crate::explore::finding::Outcome;
+use crate::explore::turn::Turn;
+
+/// Where `node` is optional, `None` means all nodes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub(crate) enum Action {
+    CopyNodes { node: Option<u32> },
+    CloneCluster,
+    RollBackOne { node: u32, restarts: bool },
+    RollBackAll { saves: bool },
+    Redeploy,
+    Drill,
+    TakeOver,
+    ReuseName,
+    StepClock { node: Option<u32>, seconds: i64 },
+}
+
+impl Action {
+    /// Returns whether it took effect.
+    pub(crate) async fn perform(self, turn: &Turn<'_>) -> Outcome<bool> {
+        match self {
+            _ if !turn.world.settings.host.is_simulated() => Ok(false),
+            Self::CopyNodes { node } => copies::expect_refused(turn, node).await,
+            Self::CloneCluster => copies::clone_cluster(turn).await,
+            Self::RollBackOne { node, restarts } => rollbacks::one(turn, node, restarts).await,
+            Self::Redeploy => rollbacks::redeploy(turn).await,
+            // Older cluster versions do not give the guarantees that the others check.
+            _ if !records_identity(turn).await => Ok(false),
+            Self::RollBackAll { saves } => rollbacks::all(turn, saves).await,
+            Self::Drill => schedules::drill(turn).await,
+            Self::TakeOver => schedules::take_over(turn).await,
+            Self::ReuseName => schedules::reuse_name(turn).await,
+            Self::StepClock { node, seconds } => clock::step(turn, node, seconds).await,
+        }
+    }
+}
+
+/// Takes a checkpoint, and checks the order at the target.
+async fn save(turn: &Turn<'_>) -> Outcome {
+    let _catalog = turn.world.catalog.read().await;
+    backups::create(turn, false, false).await?;
+    target::expect_order(turn).await
+}
+
+async fn records_identity(turn: &Turn<'_>) -> bool {
+    current(turn).await.routing.is_some_and(|routing| routing.cluster_version >= CLUSTER_VERSION_IDENTITY)
+}

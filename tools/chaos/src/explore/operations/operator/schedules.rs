@@ -1,0 +1,170 @@
+//! Two jobs of one name whose schedules share a target: a job and its restored copy, or a job and its successor.
+//!
+//! Each schedule saves every step and keeps only its last checkpoint, so a checkpoint's step identifies its job.
+
+use std::time::Duration;
+
+use evershard::{CheckpointSchedule, Client, JobOptions, RestoreOptions, definition};
+
+use crate::cluster::Cluster;
+use crate::explore::finding::{Outcome, Stop};
+use crate::explore::operations::backups::is_in_the_way;
+use crate::explore::operations::faults::hold;
+use crate::explore::operations::target::listing;
+use crate::explore::operations::tenants::limits::drop_all;
+use crate::explore::turn::Turn;
+use crate::explore::world::connect;
+
+/// Of the job and its table.
+const NAME: &str = "model";
+/// Outlasts every fault.
+const WORKER_LEASE: Duration = Duration::from_secs(600);
+/// A schedule that is not paused takes its checkpoint within this time.
+const DRILL_LASTS: Duration = Duration::from_secs(2);
+/// A schedule's lease can pass to another cluster after an outage of this length.
+const LEASE_LOST_AFTER: Duration = Duration::from_secs(25);
+
+/// A namespace that only one operation uses.
+struct Project<'a> {
+    turn: &'a Turn<'a>,
+    namespace: String,
+}
+
+impl<'a> Project<'a> {
+    /// Also returns a client of the history's cluster.
+    async fn new(turn: &'a Turn<'a>) -> Outcome<(Self, Client)> {
+        let namespace = turn.world.unique_name("project");
+        let client = turn.world.connect_to(&namespace).await?;
+        Ok((Project { turn, namespace }, client))
+    }
+
+    async fn start_other_cluster(&self) -> Outcome<(Cluster, Client)> {
+        let world = self.turn.world;
+        let cluster = world.cluster.start_another(&world.dir.join(&self.namespace)).await?;
+        let client = connect(&cluster, &world.settings, &self.namespace).await?;
+        Ok((cluster, client))
+    }
+
+    /// Creates or continues the job, which must be at step `from`.
+    async fn train(&self, client: &Client, from: u64, to: u64) -> Outcome {
+        let table = client.create_table(definition::sparse(NAME, 1, definition::sgd(1.0))).await?;
+        let job = client.job(NAME, JobOptions { lease: WORKER_LEASE, ..JobOptions::default() }).await?;
+        if from == 0 {
+            let url = self.turn.world.url.clone();
+            job.set_checkpoints(CheckpointSchedule { url, every_ms: 0, every_steps: 1, keep_last: 1 })
+                .await?;
+        }
+        let (mut worker, mut row) = (job.worker(0).await?, [0.0]);
+        for step in from..to {
+            worker.pull(&table, &[0], &mut row).await?;
+            if (worker.clock(), row) != (step, [step as f32]) {
+                let what = format_args!("expected step {step}, found {row:?} at step {}", worker.clock());
+                return Err(Stop::wrong("schedule", what));
+            }
+            worker.push(&table, &[0], &[-1.0]).await?;
+            worker.tick(&[]).await?;
+        }
+        self.turn.progress();
+        Ok(worker.leave().await?)
+    }
+
+    /// The names and steps of the checkpoints, the newest last.
+    async fn saved(&self) -> Outcome<(Vec<String>, Vec<u64>)> {
+        let listed = listing(self.turn, &self.namespace).await?.into_iter();
+        Ok(listed.filter_map(|one| Some((one.name, *one.steps.get(NAME)?))).unzip())
+    }
+
+    /// Waits until the newest checkpoint is of `step`, and returns its name.
+    async fn await_saved(&self, step: u64) -> Outcome<String> {
+        loop {
+            let (mut names, steps) = self.saved().await?;
+            if let Some(name) = names.pop().filter(|_| steps.last() == Some(&step)) {
+                self.turn.progress();
+                return Ok(name);
+            }
+            self.turn
+                .wait_for(format_args!("a checkpoint of step {step} after {steps:?} in {}", self.namespace))
+                .await;
+        }
+    }
+
+    async fn restore(&self, client: &Client, step: u64) -> Outcome {
+        let world = self.turn.world;
+        loop {
+            let (from, name) = (world.now(), self.await_saved(step).await?);
+            match client.restore(&world.url, &name, RestoreOptions::default()).await {
+                Ok(_) => return Ok(()),
+                Err(error) if is_in_the_way(&error) || world.was_disturbed(from).await => {
+                    self.turn.wait_for(format_args!("the restore of {name}: {error}")).await;
+                }
+                Err(error) => return Err(error.into()),
+            }
+        }
+    }
+
+    async fn remove(&self, client: &Client) {
+        self.turn.until(async || drop_all(client).await.map_err(|error| error.to_string())).await;
+    }
+}
+
+/// Another cluster restores a running job and trains it further. Only the original may write checkpoints.
+pub(super) async fn drill(turn: &Turn<'_>) -> Outcome<bool> {
+    let (world, from) = (turn.world, turn.world.now());
+    let (project, production) = Project::new(turn).await?;
+    project.train(&production, 0, 1).await?;
+    let (other, drill) = project.start_other_cluster().await?;
+    project.restore(&drill, 1).await?;
+    turn.begin();
+    project.train(&drill, 1, 3).await?;
+    hold(turn, DRILL_LASTS).await;
+    let (_, steps) = project.saved().await?;
+    drop((drill, other));
+    let is_untouched = steps.iter().max() == Some(&1);
+    if is_untouched {
+        project.train(&production, 1, 2).await?;
+        project.await_saved(2).await?;
+    } else if world.now() > from + LEASE_LOST_AFTER && world.was_disturbed(from).await {
+        world.log("    the drill is not judged: a long outage looks like a disaster");
+    } else {
+        let what = format_args!("production saved step 1, but after a drill its target has {steps:?}");
+        return Err(Stop::wrong("schedule", what));
+    }
+    project.remove(&production).await;
+    Ok(is_untouched)
+}
+
+/// Restores the job of a cluster that was killed. Its schedule must continue without a command.
+pub(super) async fn take_over(turn: &Turn<'_>) -> Outcome<bool> {
+    let (project, successor) = Project::new(turn).await?;
+    let (other, lost) = project.start_other_cluster().await?;
+    project.train(&lost, 0, 1).await?;
+    project.await_saved(1).await?;
+    drop((lost, other));
+    turn.begin();
+    project.restore(&successor, 1).await?;
+    project.train(&successor, 1, 2).await?;
+    project.await_saved(2).await?;
+    project.remove(&successor).await;
+    Ok(true)
+}
+
+/// Removes a finished job, and trains another under its name. The first one's last checkpoint must remain.
+pub(super) async fn reuse_name(turn: &Turn<'_>) -> Outcome<bool> {
+    let (project, client) = Project::new(turn).await?;
+    project.train(&client, 0, 4).await?;
+    project.await_saved(4).await?;
+    turn.begin();
+    project.remove(&client).await;
+    // The second checkpoint begins after the first one's prune.
+    for step in 0..2 {
+        project.train(&client, step, step + 1).await?;
+        project.await_saved(step + 1).await?;
+    }
+    let (_, steps) = project.saved().await?;
+    if !steps.contains(&4) {
+        let what = format_args!("a removed job saved step 4, but its namesake left only {steps:?}");
+        return Err(Stop::wrong("schedule", what));
+    }
+    project.remove(&client).await;
+    Ok(true)
+}

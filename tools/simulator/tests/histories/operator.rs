@@ -1,0 +1,75 @@
+//! One short history for each action of the operator. `scripts/mutants.sh` names the faults that they reach.
+
+use serde_json::{Value, json};
+
+use crate::support::{Run, history, step};
+
+fn expect_valid(nodes: u64, action: &Value) {
+    let write = step(0, json!({"write": {"table": "plain", "change": "push", "times": 2, "salt": 1}}));
+    let mut history = history(1, nodes, 1, &[write, step(0, json!({"operator": action}))]);
+    history["setup"]["replicas"] = nodes.into();
+    assert_eq!(Run::of(&history).expect_valid()["operations"]["operator"], 1, "the action was skipped");
+}
+
+#[test]
+fn copies_of_running_servers_are_refused() {
+    expect_valid(1, &json!({"copy-nodes": {}}));
+}
+
+#[test]
+fn a_clone_has_the_rows_and_leaves_its_original_alone() {
+    expect_valid(3, &json!("clone-cluster"));
+}
+
+#[test]
+fn a_rolled_back_disk_does_not_vote() {
+    expect_valid(3, &json!({"roll-back-one": {"node": 0, "restarts": true}}));
+}
+
+#[test]
+fn an_old_client_does_not_reach_a_new_cluster() {
+    expect_valid(1, &json!("redeploy"));
+}
+
+#[test]
+fn backups_do_not_join_the_histories_of_a_rollback() {
+    expect_valid(1, &json!({"roll-back-all": {"saves": true}}));
+}
+
+#[test]
+fn a_job_keeps_the_checkpoints_of_its_namesake() {
+    expect_valid(1, &json!("reuse-name"));
+}
+
+#[test]
+fn a_drill_leaves_the_original_checkpoints_alone() {
+    expect_valid(1, &json!("drill"));
+}
+
+#[test]
+fn a_schedule_continues_after_a_disaster() {
+    expect_valid(1, &json!("take-over"));
+}
+
+#[test]
+fn checkpoints_keep_their_order_when_the_clock_steps() {
+    expect_valid(1, &json!({"step-clock": {"seconds": 3600}}));
+}
+
+#[test]
+fn a_replay_after_a_rollback_follows_the_new_history() {
+    let write = |times: u64| {
+        step(0, json!({"write": {"table": "plain", "change": "push", "times": times, "salt": times}}))
+    };
+    let rollback = step(2, json!({"operator": {"roll-back-all": {"saves": false}}}));
+    let checkpoint = step(0, json!({"checkpoint": {"base": false}}));
+    let replay = step(0, json!({"replay": {"checkpoint": 0, "until": {"percent": 100}}}));
+    let mut history = history(
+        1,
+        1,
+        1,
+        &[write(1), checkpoint.clone(), rollback, write(12), replay.clone(), checkpoint, write(2), replay],
+    );
+    (history["setup"]["replicas"], history["setup"]["archive"]) = (1.into(), true.into());
+    assert_eq!(Run::of(&history).expect_valid()["operations"]["replay"], 2);
+}
