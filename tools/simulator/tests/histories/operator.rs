@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 use crate::support::{Run, history, step};
 
 fn expect_valid(nodes: u64, action: &Value) {
-    let write = step(0, json!({"write": {"table": "plain", "change": "push", "times": 2, "salt": 1}}));
+    let write = step(0, json!({"write": {"table": "bulk", "change": "push", "times": 1, "salt": 1}}));
     let mut history = history(1, nodes, 1, &[write, step(0, json!({"operator": action}))]);
     history["setup"]["replicas"] = nodes.into();
     assert_eq!(Run::of(&history).expect_valid()["operations"]["operator"], 1, "the action was skipped");

@@ -83,7 +83,8 @@ pub(super) async fn all(turn: &Turn<'_>, saves: bool) -> Outcome<bool> {
     let _topology = world.lock(TOPOLOGY).await;
     let early = survivors::open(world, "early").await?;
     if saves {
-        // Shards write deltas only after their first checkpoint.
+        // Both histories then have the table, and write deltas.
+        write(turn, 2).await?;
         save(turn).await?;
     }
     let (moment, snapshot) = Moment::capture(turn).await?;
