@@ -183,3 +183,17 @@ def test_a_schedule_touches_only_its_own_job_in_one_cluster(ctl, tmp_path):
         for expected in ([4, 1], [4, 2]):
             train(requeued, 1, checkpoints=schedule)
             until(lambda expected=expected: steps(requeued) == expected)
+
+
+def test_a_schedule_deletes_the_files_of_its_failed_attempt(ctl, tmp_path):
+    url, files = tmp_path.as_uri(), tmp_path / "files"
+    files.touch()
+    with es.local(1, 1) as cluster:
+        train(cluster, 1, checkpoints=es.CheckpointEvery(url, steps=1))
+        until(lambda: "failed" in ctl(cluster, "health", check=False))
+        files.unlink()
+        files.mkdir()
+        leftover = files / f"{'0' * 32}.run"
+        leftover.touch()
+        until(lambda: cluster.checkpoints(url))
+    assert not leftover.exists()

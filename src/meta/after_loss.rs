@@ -12,7 +12,7 @@
 //! Not here: whether every build knows the command (`group/cluster_version.rs`), and putting it into the log before anything else
 //! (`membership/unsafe_recovery.rs`).
 
-use evershard_proto::shard_command::CLUSTER_VERSION_DECIDED_STEPS;
+use evershard_proto::shard_command::{CLUSTER_VERSION_DECIDED_STEPS, CLUSTER_VERSION_IDENTITY};
 use evershard_proto::v1::{MetaOutcome, MetaState, RaiseClusterVersion};
 
 use super::cluster_version;
@@ -28,7 +28,8 @@ pub(super) fn apply(state: &mut MetaState, raise: &RaiseClusterVersion) -> MetaO
     skip(&mut state.next_replica);
     skip(&mut state.next_session);
     skip(&mut state.next_job);
-    if let Some(ancestry) = &mut state.ancestry {
+    if state.cluster_version >= CLUSTER_VERSION_IDENTITY {
+        let ancestry = state.ancestry.get_or_insert_default();
         // No number is reused, so clients that saw the lost entries can continue.
         ancestry.forgotten = ancestry.count().saturating_add(SKIPPED.into());
         ancestry.ends.clear();

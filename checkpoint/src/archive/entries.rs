@@ -19,6 +19,8 @@ pub struct Batch {
 
 /// A lag below this can vanish under the next leader. Larger ones only grow.
 const RECOVERABLE_LAG_MS: u64 = 1000;
+/// How far the clocks of two leaders may differ.
+const SKEW_MAX_MS: u64 = 60_000;
 
 /// Entries of a term whose lag no replica remembered. They were proposed no earlier than the former lag says.
 #[derive(Debug, Clone, Copy)]
@@ -46,13 +48,25 @@ pub struct Entries {
     undated: Vec<Undated>,
     /// Of the last segment that was read.
     until_ms: u64,
+    /// Its entries have a later time than their upload. A group's time never falls, so a clock was once ahead.
+    is_postdated: bool,
 }
 
 impl Entries {
     pub(super) fn new(archive: GroupArchive, index: u64, term: Option<u64>) -> Self {
         let (next, before) = (index.saturating_add(1), (term, None));
         let (found, undated) = Default::default();
-        Entries { archive, next, before, found, lag_ms: 0, lag_term: None, undated, until_ms: 0 }
+        Entries {
+            archive,
+            next,
+            before,
+            found,
+            lag_ms: 0,
+            lag_term: None,
+            undated,
+            until_ms: 0,
+            is_postdated: false,
+        }
     }
 
     /// The index of the next entry.
@@ -92,6 +106,9 @@ impl Entries {
     /// # Errors
     /// The archive does not tell.
     pub fn expect_proposed_by(&self, index: u64, time_ms: u64) -> Result<(), ArchiveError> {
+        if self.is_postdated && time_ms > 0 {
+            return Err(ArchiveError::Postdated { group: self.archive.group() });
+        }
         match self.undated.iter().find(|some| some.first <= index && some.proposed_by_ms > time_ms) {
             Some(some) => Err(ArchiveError::Undated { group: self.archive.group(), first: some.first }),
             None => Ok(()),
@@ -164,6 +181,10 @@ impl Entries {
         }
         self.next += entries.len() as u64;
         self.until_ms = until_ms;
+        if until_ms > 0 {
+            self.is_postdated =
+                entries.iter().any(|entry| entry.time_ms.saturating_sub(SKEW_MAX_MS) > until_ms);
+        }
         self.date(first, &entries, lag_ms);
         Ok(Batch { first, lag_ms: self.lag_ms, entries })
     }

@@ -80,6 +80,15 @@ pub enum ArchiveError {
         /// The first entry in doubt.
         first: u64,
     },
+    /// A wall clock was ahead when the group began, or has been set back.
+    #[error(
+        "the entries of group {group} are dated in the future, because a server's clock was wrong; use \
+         --to-step or --to-index"
+    )]
+    Postdated {
+        /// The group.
+        group: u64,
+    },
     /// The log went on another way than what is archived before: an unsafe recovery lost committed entries.
     #[error(
         "after entry {index} the archive of group {group} has another history: entries were lost in an \

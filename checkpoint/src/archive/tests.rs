@@ -226,6 +226,17 @@ async fn the_halves_of_a_split_that_was_still_running_keep_their_log() {
 }
 
 #[tokio::test]
+async fn entries_that_are_dated_after_their_upload_tell_no_time() {
+    let (_home, target) = directory();
+    let (archive, mut segment) = (GroupArchive::new(&target, "c", GROUP), segment(1, 5));
+    (segment.until_ms, segment.entries[4].time_ms) = (1000, 86_400_000);
+    archive.put(&segment).await.expect("put");
+    let mut entries = archive.entries_after(0);
+    entries.next().await.expect("read");
+    assert!(matches!(entries.expect_proposed_by(4, 900), Err(ArchiveError::Postdated { .. })));
+}
+
+#[tokio::test]
 async fn segments_that_disagree_are_not_replayed() {
     let (_home, target) = directory();
     let (archive, mut other) = (GroupArchive::new(&target, "c", GROUP), segment(1, 5));

@@ -184,4 +184,19 @@ mod tests {
         let Round::Refused(detail, address) = round else { panic!("{round:?}") };
         assert_eq!((detail.kind(), address.as_str()), (ErrorKind::TooLarge, "a"));
     }
+
+    #[test]
+    fn the_reason_of_a_node_outlasts_a_failed_connection_to_the_next() {
+        let mut retries = Retries::until(Instant::now() + Duration::from_secs(3600));
+        for (address, message, retry_after_ms) in
+            [("a", "node 3 is needed", 10), ("b", "tcp connect error", 0)]
+        {
+            let kind = ErrorKind::Unavailable.into();
+            retries.record(
+                address.into(),
+                ErrorDetail { kind, message: message.into(), retry_after_ms, ..Default::default() },
+            );
+        }
+        assert_eq!(retries.last(), "a: node 3 is needed");
+    }
 }

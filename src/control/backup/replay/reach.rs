@@ -39,8 +39,15 @@ pub(super) async fn of(archive: &Target, content: &Content, scope: &Scope) -> Re
 async fn last_time(archive: &Target, content: &Content) -> Result<u64, ReplayError> {
     let log = |group| GroupArchive::new(archive, &content.log_name(), group);
     let (meta, group) = (log(META_GROUP), content.shards.first().map_or(0, |shard| shard.group));
-    let last_state = meta.list(0, None).await?.into_iter().rfind(|found| found.kind == SegmentKind::State);
-    let (_, mut last_ms) = meta.end_after(last_state.map_or(0, |found| found.last)).await?;
+    // A state may have been uploaded without the entries before it.
+    let last = meta
+        .list(0, None)
+        .await?
+        .into_iter()
+        .max_by_key(|found| (found.kind == SegmentKind::Entries, found.last));
+    let after =
+        last.map_or(0, |found| found.first.saturating_sub((found.kind == SegmentKind::Entries).into()));
+    let (_, mut last_ms) = meta.end_after(after).await?;
     let (mut state, _) = state_at(&meta, Point::Last, Instant::now()).await?;
     if has_ended(&state, group) || state.restore.as_ref().is_some_and(|restore| restore.committed) {
         let (at_restore, restored_ms) = state_at(&meta, Point::Replaced { group }, Instant::now()).await?;
