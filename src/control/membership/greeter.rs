@@ -70,11 +70,18 @@ impl Greeter {
     pub(crate) async fn introduce(&self, mut addresses: Vec<String>) -> Result<(), NodeError> {
         addresses.push(self.incarnations.former_address.clone());
         let (addresses, began) = (self.addresses(addresses), Instant::now());
-        let objections = loop {
+        let (objections, answering) = loop {
             let replies = join_all(addresses.iter().map(|address| self.greet(address))).await;
-            let objections: Vec<(u64, GreetReply)> = replies.into_iter().flatten().collect();
+            let answering = Vec::from_iter(
+                addresses
+                    .iter()
+                    .zip(&replies)
+                    .filter_map(|(address, reply)| reply.as_ref().and(Some(address))),
+            );
+            let mut objections: Vec<(u64, GreetReply)> = replies.into_iter().flatten().collect();
+            objections.retain(|(_, reply)| *reply != GreetReply::default());
             if objections.is_empty() || began.elapsed() >= REFUSED_AFTER {
-                break objections;
+                break (objections, answering);
             }
             if objections.iter().all(|(_, reply)| reply.original.is_empty() && !reply.diverged) {
                 for (witness, reply) in &objections {
@@ -101,6 +108,8 @@ impl Greeter {
             self.give_up(*witness, &reply.rebuild).await?;
         }
         self.has_started.store(true, Ordering::Relaxed);
+        // Only now do they remember this incarnation, and accept its calls.
+        join_all(answering.into_iter().map(|address| self.greet(address))).await;
         Ok(())
     }
 
@@ -177,23 +186,28 @@ impl Greeter {
             group: listed.group,
             replica: listed.replica,
             found_index: self.found.get(&listed.replica).copied(),
-            voters: self.replicas.raft(listed.group).map_or(0, |raft| raft.members().voters.len() as u32),
+            voters: self
+                .replicas
+                .raft(listed.group)
+                .filter(|raft| raft.votes())
+                .map_or(0, |raft| raft.members().voters.len() as u32),
         });
         Greeting {
             node: self.config.node_id,
             address: self.config.advertise.clone(),
             incarnations: self.incarnations.own(),
             replicas: replicas.collect(),
+            starting: !self.has_started.load(Ordering::Relaxed),
         }
     }
 
-    /// Returns the node at `address` and its objection, if it has one and is to be believed.
+    /// Returns the node at `address` and its verdict, if it is to be believed.
     async fn greet(&self, address: &str) -> Option<(u64, GreetReply)> {
         let mut client = self.peers.node(address).ok()?;
         let mut reply = timeout(GREET_WITHIN, client.greet(self.greeting())).await.ok()?.ok()?.into_inner();
         let (other, admitted) = (reply.greeting.take()?, GreetReply::default());
         let is_believed = !self.is_removed(other.node) && self.judge(&other).await == admitted;
-        (is_believed && reply != admitted).then_some((other.node, reply))
+        is_believed.then_some((other.node, reply))
     }
 
     fn is_removed(&self, node: u64) -> bool {

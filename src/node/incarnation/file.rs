@@ -45,6 +45,7 @@ mod tests {
             address: format!("http://node-{node}"),
             incarnations: vec![Incarnation { id: 7 + node, number: 2, progress: 3 }],
             replicas,
+            starting: false,
         };
         let replica = IntactReplica { group: 4, replica: 5, found_index: Some(6), voters: 3 };
         StoredIncarnations { own: Some(greeting(1, vec![])), peers: vec![greeting(2, vec![replica])] }

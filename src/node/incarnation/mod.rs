@@ -96,7 +96,7 @@ impl Incarnations {
             node: self.node,
             address: address.to_owned(),
             incarnations: self.own(),
-            replicas: Vec::new(),
+            ..Greeting::default()
         };
         if let Some(running) = own.incarnations.last_mut() {
             running.progress += u64::from(has_written);

@@ -66,10 +66,10 @@ impl Peers {
         if !stale.is_empty() {
             self.report(Kind::RolledBack, greeting, sole_replicas);
         }
-        if reply.rebuild.is_empty() {
-            self.admit(greeting.clone());
-        } else {
+        if !reply.rebuild.is_empty() {
             self.known.entry(greeting.node).and_modify(|peer| peer.is_rolled_back = true);
+        } else if !greeting.starting {
+            self.admit(greeting.clone());
         }
         reply
     }
@@ -101,18 +101,18 @@ impl Peers {
 
     /// A group's voters, and its intact replicas on other nodes than `node`.
     fn count(&self, group: u64, node: u64, own: &[IntactReplica]) -> (u32, u32) {
-        let peers = self
-            .known
-            .iter()
-            .map(|(id, peer)| (&peer.greeting.replicas[..], *id != node && !peer.is_rolled_back));
-        let (mut voters, mut replicas, mut intact) = (0, 0, 0);
-        for (held, is_intact) in peers.chain([(own, true)]) {
-            if let Some(replica) = held.iter().find(|replica| replica.group == group) {
-                (voters, replicas, intact) =
-                    (voters.max(replica.voters), replicas + 1, intact + u32::from(is_intact));
-            }
-        }
-        (if voters == 0 { replicas } else { voters }, intact)
+        let of_group = |held: &[IntactReplica]| held.iter().find(|it| it.group == group).map(|it| it.voters);
+        let own = of_group(own);
+        let others = Vec::from_iter(
+            self.known.values().filter_map(|peer| Some((of_group(&peer.greeting.replicas)?, peer))),
+        );
+        let voters = others.iter().map(|(voters, _)| *voters).chain(own).max().unwrap_or(0);
+        // A successor that is still being filled has no vote. In a new group, no replica has reported one yet.
+        let is_intact = |(seen, peer): &&(u32, &Peer)| {
+            (*seen > 0 || voters == 0) && peer.greeting.node != node && !peer.is_rolled_back
+        };
+        let (own, intact) = (u32::from(own.is_some()), others.iter().filter(is_intact).count() as u32);
+        (if voters == 0 { own + others.len() as u32 } else { voters }, own + intact)
     }
 
     fn admit(&mut self, mut greeting: Greeting) {
@@ -166,6 +166,7 @@ mod tests {
                 .map(|&(number, id, progress)| Incarnation { id, number, progress })
                 .collect(),
             replicas: groups.iter().map(replica).collect(),
+            starting: false,
         }
     }
 
@@ -210,10 +211,19 @@ mod tests {
     }
 
     #[test]
+    fn a_copy_that_never_started_does_not_make_its_original_look_rolled_back() {
+        let (mut peers, copy) = (peers(), greeting(2, &[(5, 205, 9), (6, 906, 0)], &[3]));
+        assert_eq!(judge(&mut peers, &Greeting { starting: true, ..copy }), GreetReply::default());
+        assert_eq!(judge(&mut peers, &greeting(2, &[(5, 205, 12)], &[3])), GreetReply::default());
+    }
+
+    #[test]
     fn the_second_of_three_keeps_its_data_and_is_refused() {
         let (mut peers, second) = (peers(), greeting(3, &[(5, 305, 1), (6, 907, 0)], &[3]));
-        for groups in [&[3][..], &[]] {
-            judge(&mut peers, &greeting(2, &[(5, 205, 1), (6, 906, 0)], groups));
+        let first = greeting(2, &[(5, 205, 1), (6, 906, 0)], &[3]);
+        let successor = IntactReplica { group: 3, replica: 99, found_index: None, voters: 0 };
+        for replicas in [first.replicas.clone(), vec![], vec![successor]] {
+            judge(&mut peers, &Greeting { replicas, ..first.clone() });
             assert_eq!(judge(&mut peers, &second), GreetReply { diverged: true, ..Default::default() });
         }
     }
