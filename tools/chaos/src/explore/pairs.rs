@@ -2,7 +2,7 @@
 //!
 //! Two operations meet if both took effect, and they overlapped or one was the next to begin after the other.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashMap, HashSet};
 
 use serde::Serialize;
 
@@ -14,6 +14,9 @@ pub(super) struct Pairs {
     overlapped: BTreeSet<(String, String)>,
     /// The earlier operation is first.
     followed: BTreeSet<(String, String)>,
+    /// By kind, those that it has met in any way. Generation looks up every pair at each step.
+    #[serde(skip)]
+    partners: HashMap<String, HashSet<String>>,
 }
 
 fn pair(first: &str, second: &str) -> (String, String) {
@@ -36,6 +39,9 @@ impl Pairs {
     }
 
     pub(super) fn add(&mut self, first: &str, second: &str, overlap: bool) {
+        for (one, other) in [pair(first, second), pair(second, first)] {
+            self.partners.entry(one).or_default().insert(other);
+        }
         if overlap {
             self.overlapped.insert(pair(first.min(second), first.max(second)));
         } else {
@@ -43,17 +49,8 @@ impl Pairs {
         }
     }
 
-    /// Whether they have met in this particular way.
-    pub(super) fn has(&self, first: &str, second: &str, overlap: bool) -> bool {
-        if overlap {
-            self.overlapped.contains(&pair(first.min(second), first.max(second)))
-        } else {
-            self.followed.contains(&pair(first, second))
-        }
-    }
-
     pub(super) fn covers(&self, one: &str, other: &str) -> bool {
-        self.has(one, other, true) || self.has(one, other, false) || self.has(other, one, false)
+        self.partners.get(one).is_some_and(|partners| partners.contains(other))
     }
 
     /// The pairs of `kinds` that have not met, a kind with itself included.
@@ -89,7 +86,8 @@ mod tests {
             during("c", 6, 7),
             during("d", 8, 9),
         ]);
-        assert!(pairs.has("b", "a", true) && pairs.has("a", "c", false) && !pairs.has("c", "a", false));
+        assert!(pairs.overlapped.contains(&pair("a", "b")));
+        assert!(pairs.followed.contains(&pair("a", "c")) && !pairs.followed.contains(&pair("c", "a")));
         let uncovered = [("a", "a"), ("a", "d"), ("b", "b"), ("b", "d"), ("d", "d")];
         assert_eq!(pairs.uncovered(&["a", "b", "c", "d"]), uncovered);
     }
