@@ -33,17 +33,20 @@ pub(crate) async fn health(turn: &Turn<'_>) -> Outcome<bool> {
     loop {
         turn.until(is_current).await;
         await_placement(turn, "placement work to end", is_settled).await;
-        let reply = world.ctl(&["health"]).await?;
-        if reply.is_success() {
+        let reply = world.ctl(&["health", "--output=json"]).await?;
+        let had_copy = world.watch.borrow().last_copy.is_some_and(|at| world.now() < at + COPY_REPORTED_FOR);
+        if reply.is_success() || (had_copy && reports_only_copies(&reply.stdout)) {
             return Ok(true);
         }
         turn.wait_for(format_args!("health: {}", reply.text())).await;
-        let reported_until = world.watch.borrow().last_copy.map(|at| at + COPY_REPORTED_FOR);
-        if let Some(left) = reported_until.and_then(|until| until.checked_sub(world.now())) {
-            tokio::time::sleep(left.min(COPY_REPORTED_FOR / 6)).await;
-            turn.progress();
-        }
     }
+}
+
+fn reports_only_copies(health: &str) -> bool {
+    let health: serde_json::Value = serde_json::from_str(health).unwrap_or_default();
+    let is_copy =
+        |reason: &serde_json::Value| reason.as_str().is_some_and(|it| it.starts_with("a copy of node"));
+    health["reasons"].as_array().is_some_and(|reasons| !reasons.is_empty() && reasons.iter().all(is_copy))
 }
 
 /// A cluster that reports healthy serves every table that it lists. Returns the namespaces other than the default one.
