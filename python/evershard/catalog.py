@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import re
 import warnings
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
 from evershard.definitions import Admission, Eviction
@@ -45,8 +45,14 @@ class Catalog:
         self.definitions: dict[str, Definition] = {}
         #: Tables whose rate on the servers may differ from that in `definitions`.
         self.scheduled: set[str] = set()
+        #: Those that `accept_options` has accepted, until their `Run` trains.
+        self.retuned: set[str] = set()
         #: Tables that this client has dropped.
         self.dropped: set[str] = set()
+        #: Set by a `Run` while it opens its tables: it accepts other options of their rules, and sets its own later.
+        self.accepts_options = False
+        #: Set by a `Run`: the metadata by which the servers recognize a checkpoint that it repeats.
+        self.checkpoint_mark: Callable[[], dict[str, str]] = dict
         self._warned: set[str] = set()
 
     def get(self, name: str) -> Definition:
@@ -110,6 +116,14 @@ class Catalog:
         if all(not by_number and by_name in (0, records.number) for by_number, by_name in rows):
             return False
         self.scheduled.add(name)
+        return True
+
+    def accept_options(self, conflict: Exception, names: Sequence[str]) -> bool:
+        """Whether `accepts_options` applies: the tables differ only in the options of their update rule."""
+        fields = re.findall(r"[:;] (\w+) is (\w*)[^;]*?, not (\w*)", str(conflict))
+        if not (self.accepts_options and len(fields) == 1 and fields[0][:2] == ("optimizer", fields[0][2])):
+            return False
+        self.retuned.update(names)
         return True
 
     def check_push_outside_job(self, table: Any, rate: float | None) -> None:

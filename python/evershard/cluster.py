@@ -132,7 +132,8 @@ class Cluster:
             handle = native.create_table(name, dim, kinds, rules, non_finite, dtype)
         except Conflict as conflict:
             if names_other_rules(conflict) or not self._catalog.accept_scheduled(self, name, definition):
-                raise
+                if not self._catalog.accept_options(conflict, [name]):
+                    raise
             handle = native.table(name)
         self._catalog.add(name, definition)
         return Table(self, handle, native)
@@ -182,9 +183,10 @@ class Cluster:
             known[name] = Definition(optimizer, initializer, (sizes, dtype_name(dtype)))
         try:
             handles = native.create_tensors(definitions)
-        except Conflict:
+        except Conflict as conflict:
             if not all(self._catalog.accept_scheduled(self, *entry) for entry in known.items()):
-                raise
+                if not self._catalog.accept_options(conflict, list(known)):
+                    raise
             handles = [native.tensor(name) for name in known]
         for entry in known.items():
             self._catalog.add(*entry)
@@ -354,10 +356,10 @@ class Cluster:
             ``hold_ms``.
 
         Raises:
-            Conflict: there is one of that name.
+            Conflict: there is one of that name, unless a restarted ``evershard.torch.Run`` repeats the call that made it.
             Unavailable: workers, shards or the target did not answer. There is no checkpoint then.
         """
-        return self._connection().checkpoint(str(url), name, dict(metadata or {}), base)
+        return self._connection().checkpoint(str(url), name, {**self._catalog.checkpoint_mark(), **dict(metadata or {})}, base)
 
     def restore(
         self,

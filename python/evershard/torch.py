@@ -6,7 +6,7 @@
     sparse = evershard.torch.Optimizer(model)       # worker=w inside a job
     loss.backward(); sparse.step(); sparse.zero_grad()
 
-* :class:`Run` is a whole training loop that continues after a restart. It is built from the calls below.
+* :class:`Run` is a whole training loop that continues after a restart. :func:`load` reads its model.
 * :func:`convert` turns a model's embeddings into tables; :func:`materialize` returns a plain PyTorch copy.
 * :func:`pipeline` overlaps pulls and pushes with the rest of a step; :func:`timings` shows where its time goes.
   :func:`pipeline_trainer` does the same for a ``Trainer`` of Lightning or transformers.
@@ -35,6 +35,7 @@ from typing import Any
 from evershard._torch.optim import patches, Optimizer
 from evershard.launch import Launch, from_environment, job_from_environment
 from evershard._resume.call import resume
+from evershard._run.reading import load
 from evershard._run.run import Run
 from evershard._torch.grad import Accumulating, Accumulation, send  # noqa: F401 - existing import paths
 from evershard._torch.model import convert, materialize, TableCheckpoints, include_tables
@@ -61,6 +62,7 @@ __all__ = [
     "from_environment",
     "include_tables",
     "job_from_environment",
+    "load",
     "materialize",
     "pipeline",
     "pipeline_trainer",

@@ -24,7 +24,8 @@ def attempt(example, *flags, **options):
 def run(example, cluster, *flags):
     """What it prints; it must end by itself, and have nothing to complain about."""
     done = attempt(example, "--endpoints", ",".join(cluster.endpoints), *flags)
-    assert (done.returncode, done.stderr) == (0, ""), done.stdout
+    complaints = re.sub(r"run '.*' continues at step .*\n", "", done.stderr)
+    assert (done.returncode, complaints) == (0, ""), done.stdout
     return done.stdout
 
 
@@ -105,3 +106,12 @@ def test_online_trains_each_rating_once_and_serves_it(binary, movielens, tmp_pat
     assert "kill -9 of worker 0" in done.stdout and "kill -9 of node" in done.stdout
     assert "6,000 ratings were written, 6,000 trained and 6,000 served" in done.stdout
     assert ElementTree.parse(tmp_path / "online.svg").findall("{*}polyline")
+
+
+def test_the_ranker_serves_the_best_epoch_of_each_day(small, name, movielens, tmp_path):
+    flags = ["--name", name, "--directory", tmp_path, "--epochs", "2"]
+    run("ranker", small, "pretrain", *flags)
+    run("ranker", small, "train", "monday", *flags)
+    done = attempt("ranker", "train", "tuesday", "--endpoints", ",".join(small.endpoints), *flags)
+    assert done.stderr == f"run '{name}' starts stage 'tuesday' at step 36\n" and "ends at step 72" in done.stdout
+    assert figure("RMSE", run("ranker", small, "evaluate", "tuesday", *flags)) == figure("RMSE", done.stdout) < 1.05

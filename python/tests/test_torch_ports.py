@@ -136,7 +136,7 @@ def test_the_torchrun_example_survives_the_death_of_a_rank_and_a_server(doomed, 
 def test_the_code_of_the_guide_runs(binary, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     names = {}
-    pages = ("pytorch", "training-loop", "pipelining", "many-ranks", "leased-data")
+    pages = ("pytorch", "training-loop", "run-life", "pipelining", "many-ranks", "leased-data")
     text = "".join((ROOT / f"docs/guide/{page}.md").read_text() for page in pages)
     try:
         for code in re.findall(r"```python\n(.*?)```", text, re.DOTALL):

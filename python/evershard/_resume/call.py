@@ -18,6 +18,7 @@ from evershard._resume.copies import Copies
 from evershard._resume.keeper import Keeper
 from evershard._resume.objects import Objects
 from evershard._resume.store import Record, Store
+from evershard._resume.table import Stored
 from evershard._resume.team import Team, TickRanks
 from evershard._resume.tracker import Tracker
 from evershard._step.hooks import Slot
@@ -44,28 +45,28 @@ def resume(worker: Worker, *objects: Any, if_lost: str = "error", directory: str
     Raises:
         LocalStateLost: neither a host of the job nor the cluster has the state of the job's clock.
     """
-    clock = start(worker, objects, if_lost=if_lost, directory=directory, warns_of_changes=True)
+    if not isinstance(worker, Worker):
+        raise TypeError(f"resume() takes the job's worker first, not a {type(worker).__name__}")
+    if if_lost not in ("error", "continue"):
+        raise InvalidArgument(f"if_lost is 'error' or 'continue', not {if_lost!r}")
+    clock = start(worker, Objects(objects), None, if_lost=if_lost, directory=directory).clock
     mistakes.watch(worker, objects)
     return clock
 
 
 def start(
-    worker: Worker, objects: Sequence[Any], *, if_lost: str, directory: str | os.PathLike | None, warns_of_changes: bool
-) -> int:
-    """As `resume`. Without `warns_of_changes`, the caller repeats what it changes after a tick when it restarts."""
-    if not isinstance(worker, Worker):
-        raise TypeError(f"resume() takes the job's worker first, not a {type(worker).__name__}")
-    if if_lost not in ("error", "continue"):
-        raise InvalidArgument(f"if_lost is 'error' or 'continue', not {if_lost!r}")
+    worker: Worker, kept: Objects, attached: Sequence[Stored] | None, if_lost: str, directory: str | os.PathLike | None
+) -> Tracker:
+    """As `resume`. Only a `Run` passes `attached`. It repeats what it changes after a tick when it restarts."""
     clock, step = worker.clock, step_of(worker)
     if step.hooks.get(Slot.STATE) or clock != step.first_clock or step.needs_tick:
         raise RuntimeError("call resume() once for each worker, with all objects, before its first step")
-    kept = Objects(objects)
     team = _team_of(worker, kept)
     for ddp in kept.ddps:
         _fix_buckets(ddp)
     cluster, is_shared = worker.job.cluster, team.size > 1
     store = Store(cluster, worker.job.name, step.handle.local_states(), 0 if is_shared else worker.rank, is_shared)
+    store.attached = attached
     try:
         identity = [cluster.routing()["cluster_id"], cluster.namespace, worker.job.name, store.rank]
         copies = Copies(hashlib.blake2b(json.dumps(identity).encode(), digest_size=12).hexdigest(), directory)
@@ -75,12 +76,11 @@ def start(
         raise
     keeper = Keeper(store, copies, (run, before), team.rank, is_writer)
     slots = worker.steps_in_flight + 2
-    step.hooks.add(
-        Slot.STATE, Tracker(kept, team, copies if is_writer else None, keeper, clock, slots, warns_of_changes)
-    )
+    tracker = Tracker(kept, team, copies if is_writer else None, keeper, clock, slots, attached is None)
+    step.hooks.add(Slot.STATE, tracker)
     step.tick_ranks = TickRanks(team) if is_shared else None
     weakref.finalize(worker, keeper.stop).atexit = False
-    return clock
+    return tracker
 
 
 def _fix_buckets(ddp: Any) -> None:
@@ -138,7 +138,7 @@ def _begin(
     if is_writer:
         copies.prune(run, before)
     if team.rank == 0:
-        store.begin(record, run, clock, before)
+        store.begin(record, run, clock, before, worker.job.workers)
     # No rank may upload before the record names this run.
     team.gather_fixed(b"\0")
     return run, before, is_writer

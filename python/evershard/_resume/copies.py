@@ -116,6 +116,10 @@ class Copies:
         return {*found, *self._maps.copy()}
 
     def _find(self, run: str, clock: int) -> Path | None:
+        # While the job trains, the copy may be replaced in the time that listing the directory takes.
+        for path in self._maps.copy():
+            if _run_of(path) == run and (self._header(path) or (None,))[0] == clock:
+                return path
         return next((path for path, (at, _) in self._headers().items() if (_run_of(path), at) == (run, clock)), None)
 
     def _headers(self) -> dict[Path, tuple[int, int]]:
@@ -167,7 +171,7 @@ class Copies:
                 os.close(descriptor)
         places = " or ".join(map(str, self._directories))
         raise EvershardError(
-            f"no space for a copy of the local state ({size} bytes) in {places}: free some, or give resume() directory="
+            f"no space for a copy of the local state ({size} bytes) in {places}: free some, or pass directory="
         )
 
 
@@ -198,5 +202,5 @@ def _private(directory: Path) -> Path:
     directory.mkdir(0o700, parents=True, exist_ok=True)
     found = directory.lstat()
     if not stat.S_ISDIR(found.st_mode) or found.st_uid != os.getuid() or found.st_mode & 0o022:
-        raise EvershardError(f"other users can write to {directory}: remove it, or give resume() directory=")
+        raise EvershardError(f"other users can write to {directory}: remove it, or pass directory=")
     return directory

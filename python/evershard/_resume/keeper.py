@@ -1,4 +1,4 @@
-"""Moves the local state from this host's copies to the cluster: for a checkpoint, and when the worker stops."""
+"""Moves the local state from this host's copies to the cluster: on request, and when the worker stops."""
 
 from __future__ import annotations
 
@@ -80,6 +80,9 @@ class Keeper:
         self._store.close()
         self._signal_store.close()
 
+    def read_copy(self, run: str, clock: int) -> bytes | None:
+        return self._copies.read(run, clock)
+
     def save_before_death(self) -> None:
         if not self._stopped.is_set():
             with _reporting():
@@ -111,6 +114,9 @@ class Keeper:
             if not at or label in self._wanted(store, ahead):
                 self._upload(store, *label)
         clock, record = store.read()
+        if len(wanted) > 1:
+            # The tick in flight may have ended since the last upload.
+            store.index(clock, record)
         is_needed = clock == self._copies.last_clock and not record.find(clock)
         if is_needed and (record.run_of(clock), clock) not in self._copies.list():
             raise LocalStateLost(

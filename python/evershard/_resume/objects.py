@@ -8,9 +8,8 @@ their own rank.
 from __future__ import annotations
 
 import hashlib
-import json
 import warnings
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
 
@@ -21,6 +20,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from evershard._resume import devices
 from evershard._resume.codec import Encoder, Views, decode, layouts_of
+from evershard._resume.snapshot import Snapshot, framed
 from evershard._resume.team import Team
 from evershard._torch.compat import local_state, private
 from evershard._torch.device import generators_of
@@ -59,7 +59,10 @@ class Objects:
         self.device = next((one.device for one in self._parameters), torch.device("cpu"))
         #: Decides the format. All ranks must have the same.
         self.cluster_version = 0
-        self._trusts_ddp = True
+        #: Replaces the pairing by position: turns the saved states into pairs of an object and its state.
+        self.fit: Callable[[list[Any]], list[Any]] | None = None
+        #: False once the parameters under DDP were found to differ between the ranks.
+        self.trusts_ddp = True
         self._saves = 0
         self._views: Views = {}
         self._staging = devices.Staging()
@@ -94,7 +97,7 @@ class Objects:
         rest.parts[:] = buffers = rest.buffers()
         is_equal, differ = True, False
         if team.size > 1:
-            text, digests = _framed(tree), [_digest([buffer]) for buffer in buffers]
+            text, digests = framed(tree), [_digest([buffer]) for buffer in buffers]
             takes_arrays = self.cluster_version >= _EXTENDED_FROM
             large = {
                 at: digests[at]
@@ -102,14 +105,14 @@ class Objects:
                 if len(buffer) >= _COMPARED_BYTES_MIN and (takes_arrays or rest.values[at][0] == "tensor")
             }
             own = [
-                _digest([_framed(common.size), *(common.buffers() if is_checked else [])]),
+                _digest([framed(common.size), *(common.buffers() if is_checked else [])]),
                 _digest([text, *(digest for digest, is_sent in zip(digests, are_sent) if not is_sent)]),
                 _digest([text, *digests]),
                 bytes([bool(large)]) * _DIGEST_BYTES,
             ]
             trusted, lasting, whole, has_large = map(set, zip(*map(_split, team.gather_fixed(b"".join(own)))))
             if len(trusted) > 1:
-                self._trusts_ddp = False
+                self.trusts_ddp = False
                 return self.save(team, is_writer)
             is_equal, differ = len(whole) == 1, len(lasting) > 1
             if not is_equal and all(map(any, has_large)):
@@ -117,7 +120,7 @@ class Objects:
                 encoder.make_common({at: digest for at, digest in large.items() if digest in everywhere})
         if is_equal and not is_writer:
             return []
-        parts: list[Any] = [_framed(tree), *(buffer.data for buffer in encoder.sections[1].buffers())]
+        parts: list[Any] = [framed(tree), *(buffer.data for buffer in encoder.sections[1].buffers())]
         versions = [b"".join(parts)] * team.size if is_equal else team.gather(b"".join(parts))
         if not is_writer:
             return []
@@ -125,42 +128,44 @@ class Objects:
         sizes = [common.size, *map(len, distinct)]
         header = {"ranks": [distinct[one] for one in versions], "differ": differ, "sizes": sizes}
         return [
-            np.frombuffer(_framed(header), np.uint8),
+            np.frombuffer(framed(header), np.uint8),
             *common.buffers(self._views),
             *(np.frombuffer(one, np.uint8) for one in distinct),
         ]
 
     def load(self, data: bytes, team: Team) -> None:
-        header, body = _unframed(memoryview(data))
-        ends = np.cumsum([0, *header["sizes"]]).tolist()
-        common, *versions = (body[start:end] for start, end in zip(ends, ends[1:]))
-        ranks = header["ranks"]
-        tree, rest = _unframed(versions[ranks[team.rank % len(ranks)]])
-        if len(tree) != len(self._objects):
+        snapshot = Snapshot(data)
+        tree, sections = snapshot.encoded(team.rank)
+        if len(tree) != len(self._objects) and self.fit is None:
             raise ValueError(
                 f"the job's state is of {len(tree)} objects, but resume() got {len(self._objects)}: pass the same "
                 "ones in the same order"
             )
-        if header["differ"] and len(ranks) != team.size:
+        if snapshot.do_ranks_differ and snapshot.ranks != team.size:
             warnings.warn(
-                f"the job's {len(ranks)} ranks differed in their state, such as a generator: each of the "
-                f"{team.size} now continues with that of its rank modulo {len(ranks)}",
+                f"the job's {snapshot.ranks} ranks differed in their state, such as a generator: each of the "
+                f"{team.size} now continues with that of its rank modulo {snapshot.ranks}",
                 StateWarning,
                 stacklevel=5,
             )
+        states = (decode(encoded, sections, self._layouts) for encoded in tree)
         generators = [one for one in self._objects if isinstance(one, torch.Generator)]
         # These buffers are pulled from the cluster, and a change to them would be pushed.
         pulled = [(buffer, buffer.clone()) for dense in self._dense for buffer in dense.module.buffers()]
         with _local():
-            for one, encoded in zip(self._objects, tree):
+            for one, state in zip(self._objects, states) if self.fit is None else self.fit(list(states)):
                 if not isinstance(one, torch.Generator):
-                    one.load_state_dict(decode(encoded, (common, rest), self._layouts))
+                    _unwrapped(one).load_state_dict(state)
                     local_state.spare_generators(one, generators)
         for one, encoded in zip(self._objects, tree):
             if isinstance(one, torch.Generator):
-                self._set_generator(one, decode(encoded, (common, rest)))
+                self._set_generator(one, decode(encoded, sections))
         for buffer, before in pulled:
             buffer.copy_(before)
+
+    def compare_soon(self) -> None:
+        """Makes the next saves compare the ranks' parameters. All ranks must call this."""
+        self._saves = 0
 
     def fingerprint(self) -> list[Any]:
         """Changes when a scheduler steps or a parameter is written."""
@@ -196,7 +201,7 @@ class Objects:
         """The addresses of the parameters that DDP keeps equal, and of their optimizer state."""
         parameters = [
             parameter
-            for ddp in self.ddps * self._trusts_ddp
+            for ddp in self.ddps * self.trusts_ddp
             for name, parameter in ddp.module.named_parameters()
             if name not in ddp.parameters_to_ignore and not isinstance(parameter, Remote)
         ]
@@ -229,16 +234,6 @@ def _local() -> Iterator[None]:
         yield
     finally:
         local_only.reset(token)
-
-
-def _framed(value: Any) -> bytes:
-    text = json.dumps(value, separators=(",", ":")).encode()
-    return len(text).to_bytes(8, "little") + text
-
-
-def _unframed(data: memoryview) -> tuple[Any, memoryview]:
-    end = 8 + int.from_bytes(data[:8], "little")
-    return json.loads(bytes(data[8:end])), data[end:]
 
 
 def _digest(buffers: Sequence[Any]) -> bytes:

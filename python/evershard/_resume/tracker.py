@@ -27,6 +27,14 @@ class Tracker(Hook):
         self._at_tick: list[Any] | None = None
         self._warns = warns
 
+    @property
+    def clock(self) -> int:
+        return self._clock
+
+    def last_copy(self) -> bytes | None:
+        """The state of `clock`, while this host has it."""
+        return self.keeper.read_copy(self._run if self._copy_count else self._before, self._clock)
+
     def before_tick(self, tick: Tick) -> None:
         # A repeated tick may have succeeded already, and its copy may be the only valid one.
         if self._copied == self._clock:

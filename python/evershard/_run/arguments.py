@@ -9,6 +9,7 @@ from typing import Any
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
+from evershard._run.layers import is_sharded
 from evershard._torch.grad import Remote
 from evershard._torch.layers import find_members
 from evershard._torch.ranks import world_size
@@ -24,6 +25,17 @@ def check_model(model: Any, rule: Any, local: Any, converts: bool) -> None:
         raise TypeError("local= takes a function from the parameters to an optimizer, such as torch.optim.Adam")
     if rule is None and (converts or not find_members(model)):
         raise ValueError("Run needs the tables' update rule to convert a model: pass one, such as es.Adagrad(lr=0.05)")
+
+
+def check_life(name: str, model: nn.Module, start_from: Any, stage: Any, ddp: Any) -> None:
+    if not isinstance(stage, (str, type(None))):
+        raise TypeError(f"stage= takes a string, not a {type(stage).__name__}")
+    if not isinstance(start_from, (str, Mapping, type(None))):
+        raise TypeError(f"start_from= takes a state dict or the name of a run, not a {type(start_from).__name__}")
+    if isinstance(start_from, str) and start_from == name:
+        raise InvalidArgument(f"run {name!r} cannot start from itself: pass stage= to continue it on new data")
+    if ddp and is_sharded(model):
+        raise InvalidArgument("a model that FSDP2 has sharded is not wrapped in DDP: remove ddp=")
 
 
 def require_trained(model: nn.Module, is_independent: bool, is_converted: bool) -> None:

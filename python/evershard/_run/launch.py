@@ -1,4 +1,4 @@
-"""Gives a run its process group, and makes its tables and its job start or resume together."""
+"""Gives a run its process group, its rank and its device."""
 
 from __future__ import annotations
 
@@ -6,17 +6,14 @@ import operator
 import os
 import secrets
 import time
-from collections.abc import Mapping
 from typing import Any
 
 import torch
 import torch.distributed as dist
 from torch import nn
 
-from evershard._torch.model import before_replacing, convert
 from evershard._torch.ranks import device_for, world_size
-from evershard.cluster import Cluster
-from evershard.errors import Conflict, InvalidArgument
+from evershard.errors import InvalidArgument
 from evershard.launch import from_environment
 
 
@@ -68,34 +65,21 @@ def leave_ranks() -> None:
         dist.destroy_process_group()
 
 
-def open_tables(
-    cluster: Cluster, name: str, model: nn.Module, rule: Any, fresh: bool, options: Mapping[str, Any], device: Any
-) -> None:
-    """Converts the model. With `fresh`, it removes the job just before the tables."""
-    jobs = [job for job in cluster.jobs() if job["name"] == name]
-    if fresh:
-        # No rank joins before all have answered. A job that a restart finds was created after its tables.
-        has_restarted = from_environment().restart_count or os.environ.get("SLURM_RESTART_COUNT", "0") != "0"
-        fresh = not _on_any_rank(bool(has_restarted and jobs), device)
-    if not fresh and rule is not None and _has_lost_tables(cluster, name, jobs):
-        raise Conflict(
-            f"job {name!r} has trained, but its tables do not exist: restore a checkpoint, use another name, or start "
-            "again with fresh=True"
-        )
-    if rule is not None:
-        token = before_replacing.set(lambda: cluster.remove_job(name) if jobs else None)
-        try:
-            convert(model, cluster, rule, name=name, if_exists="replace" if fresh else "resume", **options)
-        finally:
-            before_replacing.reset(token)
+def find_device(model: nn.Module, device: Any) -> torch.device:
+    """As given, or else the model's. ``"cuda"`` stands for the GPU of the local rank."""
+    if device is None:
+        devices = (one.device for one in model.parameters() if one.device.type not in ("cpu", "meta"))
+        return next(devices, torch.device("cpu"))
+    found = torch.device(device)
+    if found.type == "cuda":
+        if found.index is None and "LOCAL_RANK" in os.environ and torch.cuda.device_count() > 1:
+            found = torch.device("cuda", from_environment().local_rank)
+        found = torch.device("cuda", torch.cuda.current_device()) if found.index is None else found
+        torch.cuda.set_device(found)
+    return found
 
 
-def _has_lost_tables(cluster: Cluster, name: str, jobs: list[dict[str, Any]]) -> bool:
-    has_trained = any(worker["clock"] for job in jobs for worker in job["workers"])
-    return has_trained and not any(table == name or table.startswith(f"{name}.") for table in cluster.tables())
-
-
-def _on_any_rank(value: bool, device: torch.device) -> bool:
+def on_any_rank(value: bool, device: torch.device) -> bool:
     if world_size() <= 1:
         return value
     total = torch.tensor([int(value)], device=device_for(None, device))

@@ -6,11 +6,14 @@ import copy
 import itertools
 import warnings
 import zlib
-from collections.abc import Iterator, Sized
+from collections.abc import Iterator, Sequence, Sized
 from typing import Any
 
+import numpy as np
+import torch
 from torch.utils.data import DataLoader, IterableDataset
 
+from evershard._run.checksums import checksum
 from evershard._run.generators import KINDS, Generators, set_state, state_of
 from evershard._torch.compat.interpreter import live_objects
 from evershard.errors import DataWarning
@@ -24,10 +27,16 @@ def is_stateful(loader: Any) -> bool:
 
 
 def has_grown(loader: Any, start: dict[str, Any] | None, ranks: int) -> bool:
-    """Whether it has more batches than when its loop began."""
+    """Whether it has more batches of the same size than when its loop began."""
     if start is None or start["length"] is None or start["ranks"] != ranks:
         return False
-    return bool((_length(loader) or 0) > start["length"])
+    size = _batch_size(loader)
+    return bool((_length(loader) or 0) > start["length"]) and start.get("batch_size", size) == size
+
+
+def note_batch(start: dict[str, Any], index: int, batch: Any) -> None:
+    """Only the first batch is worth a wait for its device."""
+    start["last" if index else "first"] = (index, checksum(batch, reads_device=not index))
 
 
 def set_epoch(loader: Any, epoch: int) -> None:
@@ -39,8 +48,8 @@ def set_epoch(loader: Any, epoch: int) -> None:
 class Loaders:
     """What the loaders of one run carry from loop to loop. `memory` is part of the run's state."""
 
-    def __init__(self, generators: Generators, memory: dict[str, Any], ranks: int):
-        self._generators, self._ranks = generators, ranks
+    def __init__(self, generators: Generators, memory: dict[str, Any], ranks: int, name: str):
+        self._generators, self._ranks, self._name, self._memory = generators, ranks, name, memory
         #: By a checksum of the state in which a loader's generator was first seen: its state after the last loop. None
         #: if the program sets that first state again.
         self._ends: dict[int, Any] = memory.setdefault("generators", {})
@@ -69,6 +78,8 @@ class Loaders:
     def begin(self, loader: Any, place: tuple) -> tuple[Iterator[Any], dict[str, Any]]:
         """The iterator, and what `resume` needs of this moment."""
         self.skip(loader, place)
+        earlier, self._memory["ranks"] = self._memory.get("ranks", self._ranks), self._ranks
+        self._report([("the number of ranks", earlier, self._ranks)])
         own = self._adopt(loader)
         start = {
             "generators": self._generators.get(),
@@ -76,6 +87,7 @@ class Loaders:
             "has_workers": any(one is loader for one in self._started.values()),
             "ranks": self._ranks,
             "length": _length(loader),
+            "batch_size": _batch_size(loader),
         }
         self._note_start(loader, place)
         return iter(loader), start
@@ -85,11 +97,11 @@ class Loaders:
         self._unclaimed.discard(place[::2])
         if start["has_workers"] and state is None:
             self._prime(loader, place)
-        self._generators.set(start["generators"])
-        for generator, saved in zip(self._adopt(loader), start["own"]):
-            set_state(generator, saved)
+        self._rewind(start, self._adopt(loader))
         self._note_start(loader, place)
-        start["length"] = _length(loader)
+        facts = _sizes(loader, start)
+        start.update(length=_length(loader), batch_size=_batch_size(loader))
+        self._memory["ranks"] = self._ranks
         if start["ranks"] != self._ranks:
             count, state = count * start["ranks"] // self._ranks, None
             warnings.warn(
@@ -98,20 +110,73 @@ class Loaders:
                 DataWarning,
                 stacklevel=1,
             )
-            start["ranks"] = self._ranks
+            start.update(ranks=self._ranks, first=None, last=None)
+            facts = []
         if state is not None:
+            self._report(facts)
             loader.load_state_dict(state)
             return iter(loader), count
-        iterator = iter(loader)
-        found = sum(1 for _ in itertools.islice(iterator, count))
+        iterator, found, sums = self._replay(loader, start, count)
+        if start["has_workers"] and any(old != new for _, old, new in sums):
+            # Persistent workers keep generators of their own. Data that they draw differs between any two passes.
+            self._rewind(start, self._own(loader))
+            iterator, found, again = self._replay(loader, start, count)
+            sums = sums if sums == again else []
         if found < count:
             warnings.warn(
                 f"the run had trained {count} batches of this loop, but its loader now ends after {found}: give "
-                "batches() the same data after a restart",
+                "batches() the same data after a restart, or pass a new stage=",
                 DataWarning,
                 stacklevel=1,
             )
+        else:
+            self._report(facts + sums)
         return iterator, count
+
+    def compare_finished(self, loader: Any, start: dict[str, Any] | None) -> None:
+        """Compares as much of a finished loop's data as can be read without an effect. This changes the generators."""
+        if start is None or start["ranks"] != self._ranks:
+            return
+        facts, marks = _sizes(loader, start), [one for one in map(start.get, ("first", "last")) if one]
+        if type(loader) in (list, tuple, range, np.ndarray, torch.Tensor):
+            facts += [_compared(mark, loader[mark[0]]) for mark in marks if mark[0] < len(loader)]
+        elif marks and _is_repeatable(loader) and not start["has_workers"]:
+            own, spare = self._own(loader), copy.copy(loader)
+            states = [state_of(one) for one in own]
+            vars(spare)["persistent_workers"] = False
+            self._rewind(start, own)
+            facts += self._replay(spare, start, 1)[2]
+            for generator, state in zip(own, states):
+                set_state(generator, state)
+        self._report(facts)
+
+    def _rewind(self, start: dict[str, Any], own: list[Any]) -> None:
+        self._generators.set(start["generators"])
+        for generator, saved in zip(own, start["own"]):
+            set_state(generator, saved)
+
+    def _replay(self, loader: Any, start: dict[str, Any], count: int) -> tuple[Iterator[Any], int, list[tuple]]:
+        """An iterator after `count` batches, how many it had, and their comparison with those that were trained."""
+        marks = {one[0]: one for one in map(start.get, ("first", "last")) if one}
+        iterator, found, sums, drawn = iter(loader), 0, [], None
+        for found, batch in enumerate(itertools.islice(iterator, count), 1):
+            drawn = self._generators.get() if found == 1 else drawn
+            # If the loader draws from these generators, the draws of the steps in between are missing now.
+            if found - 1 in marks and drawn == self._generators.get():
+                sums.append(_compared(marks[found - 1], batch))
+        return iterator, found, sums
+
+    def _report(self, facts: Sequence[tuple]) -> None:
+        if changes := [f"{what} was {old} and is now {new}" for what, old, new in facts if old != new]:
+            warnings.warn(
+                f"the data of run {self._name!r} differs from that of its last start ({'; '.join(changes)}), and it "
+                "continues at its stored position: give it the same data, or pass a new stage= to train all of this",
+                DataWarning,
+                stacklevel=1,
+            )
+
+    def _own(self, loader: Any) -> list[Any]:
+        return [one for one in _generators_of(loader) if not self._generators.has(one)]
 
     def end(self, loader: Any, place: tuple) -> None:
         for first, generator in self._known.items():
@@ -123,7 +188,7 @@ class Loaders:
 
     def _adopt(self, loader: Any) -> list[Any]:
         """The loader's own generators. After a restart they continue from the end of their last loop."""
-        own = [one for one in _generators_of(loader) if not self._generators.has(one)]
+        own = self._own(loader)
         for generator in own:
             state = state_of(generator)
             first = zlib.crc32(repr(state).encode())
@@ -154,6 +219,32 @@ class Loaders:
         for generator, state in states:
             set_state(generator, state)
         self._note_start(loader, place)
+
+
+def _compared(mark: tuple[int, int], batch: Any) -> tuple[str, str, str]:
+    return f"the checksum of batch {mark[0]}", f"{mark[1]:08x}", f"{checksum(batch, reads_device=not mark[0]):08x}"
+
+
+def _sizes(loader: Any, start: dict[str, Any]) -> list[tuple]:
+    """Appended batches are no difference. The length of another loader with a state may depend on that state."""
+    size, length = _batch_size(loader), _length(loader)
+    facts: list[tuple] = [("the batch size", start.get("batch_size", size), size)]
+    is_fixed = isinstance(loader, DataLoader) or not is_stateful(loader)
+    if is_fixed and length is not None and length < (start["length"] or 0):
+        facts.append(("the number of batches", start["length"], length))
+    return facts
+
+
+def _batch_size(loader: Any) -> int | None:
+    sizes = (getattr(part, "batch_size", None) for part in _parts(loader))
+    return next((size for size in sizes if type(size) is int), None)
+
+
+def _is_repeatable(loader: Any) -> bool:
+    """Whether starting a pass over it changes nothing but generators."""
+    if type(loader) is not DataLoader or isinstance(loader.dataset, IterableDataset) or is_stateful(loader.dataset):
+        return False
+    return all(one is loader.dataset or type(one).__module__.startswith("torch.") for one in _parts(loader))
 
 
 def _length(loader: Any) -> int | None:

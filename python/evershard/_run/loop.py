@@ -34,13 +34,17 @@ class Loop:
         """Also before a restart."""
         return bool(self.progress.at["steps"] > self._steps_before)
 
+    @property
+    def has_batch(self) -> bool:
+        return self._has_batch and self.is_open
+
     def start(self, worker: Worker, epoch: int | None, pipelined: Callable[[Iterator[Any]], Iterator[Any]]) -> None:
         progress, at, data = self.progress, self.progress.at, self._data
         is_resumed = progress.target == self.place and at["moment"] == INSIDE
         if not is_resumed or self._is_leased:
             progress.arrive()
             progress.commit(self.place, BEFORE)
-            at["batches"], self._steps_before = 0, -1 if is_resumed else at["steps"]
+            at["batches"], self._steps_before = (at["batches"], -1) if is_resumed else (0, at["steps"])
         if self._is_leased:
             self._source = _lease(data, worker, at["leased_epochs"])
         else:
@@ -68,6 +72,8 @@ class Loop:
     def next(self) -> Any:
         batch = next(self._batches)
         self._has_batch = True
+        if not self._is_leased and not loaders.is_stateful(self._data):
+            loaders.note_batch(self.progress.at["start"], self.progress.at["batches"], batch)
         return batch
 
     def close(self, is_exhausted: bool) -> None:

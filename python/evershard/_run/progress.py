@@ -6,6 +6,7 @@ import copy
 from collections.abc import Callable, Sequence
 from typing import Any
 
+from evershard._run.extras import Extras
 from evershard._run.generators import Generators
 from evershard._torch.compat import private
 from evershard._torch.layers import DenseParameters, only_local
@@ -36,7 +37,10 @@ class OpenSteps:
 class Progress:
     """An object for ``resume``. `at` is its state, and a stored format."""
 
-    def __init__(self, worker: Worker, steps: OpenSteps, objects: Sequence[Any], generators: Generators):
+    def __init__(
+        self, worker: Worker, steps: OpenSteps, objects: Sequence[Any], generators: Generators, extras: Extras
+    ):
+        self.extras = extras
         self._worker, self._objects, self.generators = worker, objects, generators
         self._steps, self._optimizer = steps, steps.optimizer
         self.at: dict[str, Any] = {
@@ -56,8 +60,20 @@ class Progress:
             "between": {},
             "leased_epochs": 0,
             "carried": {},
+            # Release 0.4.0 lacks the following entries, and passes them on unread. The first two are JSON.
+            "stages": "[null]",
+            "settings": "{}",
+            # The positions of the schedulers among the objects.
+            "schedulers": [],
+            # The start of the workers that has made the last commit.
+            "committer": "",
         }
         self.after_step: list[Callable[[], Any]] = []
+        self.before_step_commit: list[Callable[[], None]] = []
+        self.after_commit: list[Callable[[], None]] = []
+        #: Identifies this start of the workers.
+        self.token = ""
+        self.is_committing = False
         #: After a restart, until the script arrives there: where the state was saved.
         self.target: Place | None = None
         self._loaded: list[Any] = []
@@ -65,24 +81,43 @@ class Progress:
         self.has_saved_break = False
         self._left_off: dict[int, Any] = {}
 
+    @property
+    def has_open_step(self) -> bool:
+        """Whether the layers may have a step that the tables lack."""
+        is_training = self._steps.count() or self._optimizer.has_unpushed_gradients
+        return bool(is_training or self.is_committing or step_of(self._worker).queue.thread)
+
+    @property
+    def held_model(self) -> Any:
+        """The model's state at the target."""
+        return self._loaded[0]
+
+    def position(self) -> str:
+        at = self.at
+        text = f"step {at['steps']}" + (f", epoch {at['place'][1]}" if -1 in at["marks"] or at["place"][1] else "")
+        if at["moment"] == BEFORE:
+            return text
+        length = (at["start"] or {}).get("length")
+        return f"{text}, after batch {at['batches']}" + (f" of {length}" if length else "")
+
     def state_dict(self) -> dict[str, Any]:
-        return {**self.at, "generators": self.generators.get(), "drawn": self.generators.drawn}
+        generators = {"generators": self.generators.get(), "drawn": self.generators.drawn}
+        return {**self.at, **generators, "extras": self.extras.state_dict()}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        if not isinstance(state, dict) or state.get("version") != self.at["version"]:
-            raise ValueError(
-                f"job {self._worker.job.name!r} was not trained by this version of Run: use another name, or fresh=True"
-            )
         self.generators.load_drawn(state.pop("drawn"))
-        self.at, self.target, self.has_saved_break = state, state["place"], state["moment"] == BROKEN
+        self.at.update(state)
+        self.target, self.has_saved_break = state["place"], state["moment"] == BROKEN
+        if "extras" in state:
+            self.extras.load_state_dict(copy.deepcopy(state["extras"]))
 
     def hold(self) -> None:
         """Follows the load. Copies the state, because the script may change it on its way to the target."""
         if self.target is not None:
             with only_local():
                 self._loaded = [copy.deepcopy(one.state_dict()) for one in self._objects]
-            if self.at["steps"]:
-                private.mark_stepped(self._optimizer)
+            for optimizer in self.extras.optimizers if self.at["steps"] else ():
+                private.mark_stepped(optimizer)
 
     def arrive(self) -> None:
         """Undoes what the script has done since the load, and finishes the last step."""
@@ -100,10 +135,13 @@ class Progress:
                     one.load_state_dict(state)
             for buffer, values in pulled:
                 buffer.copy_(values)
+            if "extras" in self.at:
+                self.extras.load_state_dict(self.at.pop("extras"))
+            self.extras.arrive()
             self._left_off = self.at.pop("generators")
             self.generators.set(self._left_off)
             self.target, self._loaded = None, []
-            self._finish_step()
+        self._finish_step()
 
     def begin_outer(self) -> None:
         if self.target is None:
@@ -126,9 +164,17 @@ class Progress:
         if moment == BEFORE:
             self.at.update(start=None, loader=None)
         if steps or is_forced:
-            self.at.update(steps=self.at["steps"] + steps, is_owed=steps > 0)
+            if self._optimizer.is_half_stepped:
+                raise RuntimeError("step() was interrupted between the tables and the layers: start the run again")
+            for function in self.before_step_commit if steps else ():
+                function()
+            self.is_committing = True
+            self.at.update(steps=self.at["steps"] + steps, is_owed=steps > 0, committer=self.token)
             self._steps.clear()
             self._worker.tick()
+            self.is_committing = False
+            for function in self.after_commit:
+                function()
             self.has_saved_break = self.at["moment"] == BROKEN
             self._finish_step()
 

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
+import json
 import operator
 import os
 import sys
@@ -16,16 +18,23 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader
 
 from evershard._resume.call import start
-from evershard._run import arguments, generators, launch
-from evershard._run.loaders import Loaders, has_grown, is_stateful
+from evershard._resume.objects import Objects
+from evershard._resume.table import Note
+from evershard._run import arguments, description, generators, launch, layers, opening, settings, stages
+from evershard._run.extras import Extras, can_keep
+from evershard._run.loaders import Loaders, has_grown, is_stateful, set_epoch
 from evershard._run.loop import Batches, Loop
+from evershard._run.membership import Membership
 from evershard._run.progress import AFTER, BEFORE, BROKEN, INSIDE, OpenSteps, Place, Progress
+from evershard._run.ranks import Agreement
+from evershard._run.warm import WarmStart
+from evershard._run.weights import Weights
 from evershard._step.threads import AtExit
 from evershard._torch.compat import interpreter
 from evershard._torch.data import pipeline
 from evershard._torch.layers import DenseParameters, find_members
-from evershard._torch.model import materialize
-from evershard._torch.optim import Optimizer, mistakes
+from evershard._torch.model import materialize, materialize_on_host
+from evershard._torch.optim import Optimizer, mistakes, schedulers
 from evershard._torch.tables import rules
 from evershard.cluster import Cluster
 from evershard.errors import AlreadyClosed, LoopWarning
@@ -53,11 +62,15 @@ class Run:
 
     Args:
         name: of the job, and the prefix of the tables.
-        model: on its device, and not wrapped in DDP.
+        model: not wrapped in DDP. FSDP2 may have sharded it.
         rule: the tables' update rule. None for a model whose weights are on the cluster already.
         local: makes the optimizer of the other parameters from ``model.parameters()``.
         dense: instead of `local` for independent workers: the update rule of those parameters on the cluster.
         fresh: discards the tables and the job of this name, unless torchrun or Slurm has restarted the script.
+        start_from: the weights of a new run: a plain state dict, or the name of a stopped run, which is copied.
+        stage: a label for the data and settings. A new one keeps the weights, the optimizer's state and `step`. Loops,
+            schedulers, rates and `state` start as the script sets them.
+        device: where the layers go once the embeddings have become tables. By default they stay where they are.
         convert, ddp: more arguments of `convert`, and of ``DistributedDataParallel``.
         staleness: of the job: how many steps a worker may be ahead of the slowest, or None for any number.
         distributed: as for `Optimizer`. False makes workers independent, and is the default unless `staleness` is 0.
@@ -66,7 +79,7 @@ class Run:
         job: ``lease``, ``aggregate``, ``sums`` and ``checkpoints`` of :meth:`evershard.Cluster.job`.
 
     Raises:
-        Conflict: the tables or the job exist with other settings, or the job has lost its tables.
+        Conflict: the tables or the job exist with other settings, the job has lost its tables, or `stage` is over.
     """
 
     def __init__(
@@ -79,6 +92,9 @@ class Run:
         local: Callable[[Iterable[nn.Parameter]], torch.optim.Optimizer] | None = None,
         dense: Any = None,
         fresh: bool = False,
+        start_from: str | Mapping[str, Any] | None = None,
+        stage: str | None = None,
+        device: torch.device | str | int | None = None,
         convert: Mapping[str, Any] | None = None,
         ddp: Mapping[str, Any] | None = None,
         staleness: int | None = 0,
@@ -90,6 +106,7 @@ class Run:
         **job: Any,
     ):
         arguments.check_model(model, rule, local, fresh or bool(convert))
+        arguments.check_life(name, model, start_from, stage, ddp)
         arguments.check_job(staleness, distributed, if_lost, job)
         distributed = staleness == 0 if distributed is None else distributed
         if distributed:
@@ -98,28 +115,36 @@ class Run:
             arguments.check_independent(staleness, local, fresh, ddp)
         if local is None and dense is None:
             arguments.require_trained(model, not distributed, is_converted=False)
-        devices = [one.device for one in model.parameters() if one.device.type not in ("cpu", "meta")]
-        self._device = next(iter(devices), torch.device("cpu"))
+        self._device, self._has_moved = launch.find_device(model, device), device is not None
         self._owns_group = bool(distributed) and launch.join_ranks(self._device)
         rank, workers = launch.find_rank(rank, workers)
         #: The number of ranks.
         self.world_size = workers
         #: This process's rank.
         self.rank = rank
-        launch.open_tables(cluster, name, model, rule, fresh, convert or {}, self._device)
-        if dense is not None:
-            DenseParameters(model, cluster, f"{name}.dense", optimizer=dense)
-        for member in find_members(model):
-            member.list_handles()
-        if local is None:
-            arguments.require_trained(model, not distributed, is_converted=True)
-        self._plain = model
-        uses_ddp = distributed and workers > 1
-        #: The model to call. With several ranks that are not independent, it is wrapped in DDP.
-        self.model: nn.Module = DistributedDataParallel(model, **(ddp or {})) if uses_ddp else model
-        inner = None if local is None else local(list(model.parameters()))
-        #: Steps the tables and the local parameters.
-        self.optimizer = Optimizer(self.model, local=inner, distributed=distributed)
+        #: The model without DDP.
+        self.module = model
+        #: This rank's values, such as the best score. They are kept, and those before the first loop are initial.
+        self.state: dict[Any, Any] = {}
+        self._stage, self._is_distributed = stage, bool(distributed)
+        self._member = Membership(cluster.job(name, workers, staleness, on_dead_worker="wait", **job), rank)
+        has_ranks = bool(distributed) and workers > 1
+        with opening.leaving_nothing(self._member, bool(distributed)):
+            self._open(rule, dense, fresh, start_from, convert or {})
+            if local is None:
+                arguments.require_trained(model, not distributed, is_converted=True)
+            uses_ddp = has_ranks and not layers.is_sharded(model)
+            #: The model to call. With several ranks it is wrapped in DDP, unless they are independent or use FSDP2.
+            self.model: nn.Module = DistributedDataParallel(model, **(ddp or {})) if uses_ddp else model
+            self._inner = None if local is None else local(list(model.parameters()))
+            #: Steps the tables and the local parameters.
+            self.optimizer = Optimizer(self.model, local=self._inner, distributed=distributed)
+            self.optimizer.worker = self._member.join() if self._member.is_rank_unused else None
+            if self._member.worker is not None:
+                self._member.identify(is_new=True)
+                self._member.describe(description.describe(name, model))
+        self._weights = Weights(self._member, model, self.optimizer, is_exclusive=bool(distributed))
+        self._agreement = Agreement(cluster, name, self.model) if has_ranks else None
         self._steps = OpenSteps(self.optimizer, is_summed=staleness == 0)
         self._options: dict[str, Any] = {"if_lost": if_lost, "directory": directory}
         self._kept: list[Any] = []
@@ -130,15 +155,17 @@ class Run:
         self._outer = 0
         self._next: Place | None = None
         self._error: BaseException | None = None
-        self._worker = cluster.job(name, workers, staleness, on_dead_worker="wait", **job).worker(rank)
-        self.optimizer.worker = self._worker
+        self._is_resumed = self._has_committed = False
 
     @property
     def step(self) -> int:
         """How many optimizer steps this rank has taken, in all of its starts."""
-        if self._progress is None:
-            raise RuntimeError("a run loads its state when its first loop starts: read step inside or after a loop")
-        return int(self._progress.at["steps"] + self._steps.count())
+        return int(self._started("step").at["steps"] + self._steps.count())
+
+    @property
+    def batch(self) -> int:
+        """The index of the current or last batch in its loop. Unlike ``enumerate``, it continues after a restart."""
+        return int(self._started("batch").at["batches"]) - (self._loop is None or not self._loop.has_batch)
 
     def keep(self, one: T) -> T:
         """Adds an object to the run's state, and returns it.
@@ -162,10 +189,10 @@ class Run:
         return function
 
     def materialize(self) -> nn.Module:
-        """An independent PyTorch copy of the model, without DDP."""
+        """An independent PyTorch copy of the model, without DDP. After ``device=``, it is on the CPU."""
         if not isinstance(self._error, AlreadyClosed):
             self._raise_pending()
-        return materialize(self._plain)
+        return materialize_on_host(self.module) if self._has_moved else materialize(self.module)
 
     def epochs(self, count: int) -> Iterator[int]:
         """Yields the unfinished epochs below `count`, and commits the end of each."""
@@ -215,24 +242,65 @@ class Run:
         return Batches(data, functools.partial(self._batches, data, pipelined))
 
     def __enter__(self) -> Run:
+        self._member.cluster._catalog.checkpoint_mark = self._checkpoint_mark
         return self
 
-    def __exit__(self, kind: Any, *rest: Any) -> None:
+    def __exit__(self, kind: Any, error: Any = None, *rest: Any) -> None:
+        is_finished = False
         try:
             if kind is None:
-                self._finish()
-        except BaseException as error:
-            kind, rest = type(error), (error, error.__traceback__)
+                is_finished = self._finish()
+            elif isinstance(error, SystemExit) and not error.code and not self._is_in_loop():
+                self._weights.confirm()
+        except BaseException as raised:
+            kind, error = type(raised), raised
             raise
         finally:
             self._error = AlreadyClosed("the run has ended: train inside its with block")
-            try:
+            self._weights.is_over, self._member.cluster._catalog.checkpoint_mark = True, dict
+            with contextlib.ExitStack() as cleanup:
+                if self._agreement is not None:
+                    cleanup.callback(self._agreement.close)
+                cleanup.callback(self._leave, is_finished, error)
                 if self._loop is not None:
                     self._loop.stop()
-            finally:
-                self._worker.__exit__(kind, *rest)
         if kind is None and self._owns_group:
             AtExit(launch.leave_ranks)
+
+    def _leave(self, is_finished: bool, error: BaseException | None) -> None:
+        worker = self._member.worker
+        if worker is not None and is_finished:
+            worker.__exit__(None)
+        elif worker is not None:
+            with self._weights.rolling_back(error):
+                step_of(worker).abandon()
+
+    def _open(self, rule: Any, dense: Any, fresh: bool, start_from: Any, options: Mapping[str, Any]) -> None:
+        """Moves the model's weights to the cluster, and its layers to their device."""
+        member, model, catalog = self._member, self.module, self._member.cluster._catalog
+        fresh = fresh and opening.starts_afresh(member, self._device)
+        if member.found and not fresh:
+            stages.require_open(member.name, self._stage, member.table.read(Note.DESCRIPTION).get("stages", []))
+        own = member.found if self._is_distributed else member.found[self.rank :][:1] or member.found
+        is_new = fresh or not any(worker["clock"] for worker in own)
+        warm = WarmStart(member.cluster, start_from, model) if start_from is not None and is_new else None
+        if member.is_rank_unused and self._is_distributed and not fresh:
+            # If the job is refused, no table is left, even for a token that cannot drop one.
+            member.join()
+        catalog.accepts_options = self._stage is not None
+        try:
+            if rule is not None:
+                opening.open_tables(member, model, rule, fresh, options)
+            if warm is not None:
+                opening.start_warm(member, warm, self._is_distributed, self._device)
+            if self._has_moved:
+                model.to(self._device)
+            if dense is not None:
+                DenseParameters(model, member.cluster, f"{member.name}.dense", optimizer=dense)
+        finally:
+            catalog.accepts_options = False
+        for one in find_members(model):
+            one.list_handles()
 
     def _batches(self, data: Any, pipelined: Callable[[Iterator[Any]], Iterator[Any]]) -> Iterator[Any]:
         progress, is_in_epoch = self._between_loops(), self._next is not None
@@ -248,7 +316,9 @@ class Run:
         loop = self._loop = Loop(progress, self._loaders, data, place)
         driver, handled = [id(frame) for frame in interpreter.consumers()[-1:]], sys.exc_info()[1]
         try:
-            loop.start(self._worker, place[1] if is_in_epoch else None, pipelined)
+            loop.start(self._member.join(), place[1] if is_in_epoch else None, pipelined)
+            if self._agreement is not None:
+                self._agreement.begin_loop()
             while True:
                 try:
                     batch = loop.next()
@@ -274,18 +344,28 @@ class Run:
                 self._error = RuntimeError(f"a loop of this run has failed with {error!r}: start the run again")
             raise
         loop.close(is_exhausted=True)
-        progress.commit(place, AFTER, not is_in_epoch and loop.has_trained and self._may_commit_end())
+        have_all_ended = self._agreement is None or self._agreement.end_loop(is_exhausted=True)
+        is_last = have_all_ended and not is_in_epoch and loop.has_trained
+        progress.commit(place, AFTER, is_last and self._may_commit_end())
 
     def _skips(self, progress: Progress, data: Any, place: Place) -> bool:
         """Whether an earlier start has finished this loop."""
         target, at = progress.target, progress.at
-        if place == target and at["moment"] == AFTER and has_grown(data, at["start"], self.world_size):
-            at["moment"] = INSIDE
+        if place == target and at["moment"] == AFTER:
+            has_more = has_grown(data, at["start"], self.world_size)
+            if launch.on_any_rank(has_more, self._device) if self._agreement else has_more:
+                at["moment"] = INSIDE
         if target is None or place > target or (place == target and at["moment"] in (BEFORE, INSIDE)):
             return False
         self._loaders.skip(data, place)
         if place == target:
+            if self._next is not None and at["start"] is not None:
+                set_epoch(data, place[1])
+            self._loaders.compare_finished(data, at["start"])
             progress.arrive()
+            if self._agreement is not None:
+                self._agreement.begin_loop()
+                self._agreement.end_loop(is_exhausted=at["moment"] == AFTER)
         elif self._next is not None:
             progress.generators.set(at["marks"][place[2]])
         else:
@@ -296,7 +376,12 @@ class Run:
         try:
             loop.close(is_exhausted=False)
             loop.progress.commit(loop.place, BROKEN)
+            if self._agreement is not None:
+                self._agreement.end_loop(is_exhausted=False)
         except BaseException as error:
+            if self._agreement is not None:
+                # The script's next collective may wait before the run can raise this.
+                print(f"run {self._member.name!r} has failed at a break: {error!r}", file=sys.stderr, flush=True)
             # Python ignores the errors of a generator that it closes.
             self._error = error
 
@@ -309,7 +394,7 @@ class Run:
                 self._raise_pending()
 
         loop.stop_pipeline()
-        self._worker.job.cluster._deferred.before_next_use(commit)
+        self._member.cluster._deferred.before_next_use(commit)
 
     def _between_loops(self) -> Progress:
         """Loads the state the first time, and ends a loop that was left without notice."""
@@ -317,48 +402,84 @@ class Run:
         progress = self._progress or self._start()
         if self._loop is not None and self._loop.is_open:
             self._loop.close(is_exhausted=False)
+            if self._agreement is not None:
+                self._agreement.abandon_loop()
         self._check_schedulers()
         return progress
 
     def _start(self) -> Progress:
         if self._steps.count():
             raise RuntimeError("the optimizer has stepped before the run's first loop: train inside run.batches()")
+        member, worker = self._member, self.optimizer.worker
         self._schedulers = self.optimizer.attached_schedulers()
         named = [one for one in self._kept if isinstance(one, generators.KINDS)]
         others = [one for one in self._kept if not isinstance(one, generators.KINDS)]
-        objects = list({id(one): one for one in (self._plain, self.optimizer, *self._schedulers, *others)}.values())
-        progress = Progress(self._worker, self._steps, objects, generators.Generators(named, self._plain.parameters()))
-        progress.after_step = self._after_step
-        try:
-            start(self._worker, [progress, *objects], warns_of_changes=False, **self._options)
-        except ValueError as error:
-            if " objects" in str(error):
-                raise ValueError(
-                    f"run {self._worker.job.name!r} had other schedulers or kept objects, or was not trained by Run: "
-                    "create the same ones in the same order, or start again with fresh=True"
-                ) from error
-            raise
+        objects = list({id(one): one for one in (self.module, self.optimizer, *self._schedulers, *others)}.values())
+        optimizers = [one for one in objects[2:] if isinstance(one, torch.optim.Optimizer)]
+        unlisted = [one for of in optimizers for one in schedulers.of(of) if id(one) not in map(id, objects)]
+        unlisted = list(filter(can_keep, unlisted))
+        extras = Extras(self.state, objects, self._inner, unlisted)
+        random = generators.Generators(named, self.module.parameters())
+        progress = Progress(worker, self._steps, objects, random, extras)
+        listed = {at: one for at, one in enumerate(objects) if stages.is_scheduler(one)}
+        asked = settings.describe(self.optimizer, self._inner, optimizers, [*listed.values(), *unlisted])
+        progress.at.update(stages=json.dumps([self._stage]), settings=asked, schedulers=list(listed))
+        kept = Objects([progress, *objects])
+        kept.fit = functools.partial(stages.fit, member.name, self._stage, progress, objects)
+        tracker = start(worker, kept, self._weights.recover(worker.clock), **self._options)
+        has_loaded = self._weights.start(progress, tracker)
+        progress.token, progress.after_step = tracker.keeper.runs[0], self._after_step
+        progress.after_commit += [self._weights.after_commit, self._note_stage]
+        if self._agreement is not None:
+            self._agreement.start(progress.token, kept)
+            progress.before_step_commit.append(self._agreement.before_step_commit)
+            progress.after_commit.append(self._agreement.after_commit)
         progress.hold()
-        mistakes.watch(self._worker, objects, is_run=True)
-        self._loaders = Loaders(progress.generators, progress.at["carried"], self.world_size)
-        self._progress = progress
+        member.identify(is_new=False)
+        member.describe(description.describe(member.name, self.module))
+        # The first step then gives these tables the script's rule.
+        catalog, tables = member.cluster._catalog, [weight.table for weight in self.optimizer.table_weights]
+        catalog.mark_scheduled([one for one in tables if one.name in catalog.retuned])
+        mistakes.watch(worker, objects, is_run=True)
+        self._loaders = Loaders(progress.generators, progress.at["carried"], self.world_size, member.name)
+        self._progress, self._is_resumed = progress, progress.target is not None
+        if self._is_resumed:
+            self._say(f"continues at {progress.position()}" + ", with loaded weights" * has_loaded)
+        elif tracker.clock and self._stage is not None:
+            self._say(f"starts stage {self._stage!r} at step {self.step}")
+        if self._weights.has_loaded_early:
+            self._say("keeps its trained weights, and ignores those that the script loaded before the first loop")
+        settings.compare(member.name, progress.at["settings"], asked)
         return progress
 
-    def _finish(self) -> None:
+    def _finish(self) -> bool:
+        """Returns whether the worker's part is done."""
         self._raise_pending()
+        member = self._member
         if self._progress is None and not self._steps.count():
-            if step_of(self._worker).first_clock:
+            if member.has_trained:
                 warnings.warn(
-                    f"run {self._worker.job.name!r} has ended without a loop, so its local parameters were not loaded: "
-                    "iterate over epochs() or batches(), which skip what is finished",
+                    f"run {member.name!r} has ended without a loop, so its local parameters were not loaded: iterate "
+                    "over epochs() or batches(), which skip what is finished, or read it with evershard.torch.load()",
                     LoopWarning,
                     stacklevel=3,
                 )
-            return
+            # Other independent workers would wait for this one.
+            if not self._is_distributed and any(one["state"] != "live" for one in member.found[self.rank :][:1]):
+                self._weights.join()
+            return True
         progress = self._between_loops()
+        if progress.target is not None and (not member.had_finished or self._weights.has_discarded):
+            warnings.warn(
+                f"the script has ended before the point where run {member.name!r} continues, at step {self.step}, so "
+                "it has changed nothing: loop over run.epochs(), and keep what ends a loop in run.state",
+                LoopWarning,
+                stacklevel=3,
+            )
+            return member.had_finished or not self._is_distributed
         if self.optimizer.has_unpushed_gradients and not self.step:
             warnings.warn(
-                f"run {self._worker.job.name!r} has computed gradients but taken no step, so its tables are not "
+                f"run {member.name!r} has computed gradients but taken no step, so its tables are not "
                 "trained: call run.optimizer.step(), and pass other optimizers as local=",
                 LoopWarning,
                 stacklevel=3,
@@ -366,6 +487,35 @@ class Run:
         # A script that ends with a break continues there when it is started again.
         is_broken = progress.at["moment"] == BROKEN
         progress.commit(None, INSIDE if is_broken else progress.at["moment"], is_broken and progress.has_saved_break)
+        self._weights.confirm()
+        if self._is_resumed and not self._has_committed:
+            self._say(f"has nothing left to train at step {self.step}: for new data, pass a new stage=")
+        return True
+
+    def _say(self, text: str) -> None:
+        if not (self._is_distributed and self.rank):
+            print(f"run {self._member.name!r} {text}", file=sys.stderr, flush=True)
+
+    def _note_stage(self) -> None:
+        if not self._has_committed and self._stage is not None:
+            self._member.describe({"stage": self._stage, "stages": json.loads(self._started("stage").at["stages"])})
+        self._has_committed = True
+
+    def _checkpoint_mark(self) -> dict[str, str]:
+        """The run and its stage, and once a restart has arrived, its state. The servers compare by prefix."""
+        identity, progress = self._member.table.read(Note.IDENTITY).get("id"), self._progress
+        mark = f"{identity}/{self._stage!r}/"
+        if progress is not None and progress.target is None:
+            mark += f"{progress.at['committer']}/{progress.at['steps']}/{self._weights.loads}/"
+        return {"evershard.run": mark} if identity else {}
+
+    def _is_in_loop(self) -> bool:
+        return self._loop is not None and self._loop.is_open
+
+    def _started(self, what: str) -> Progress:
+        if self._progress is None:
+            raise RuntimeError(f"a run loads its state when its first loop starts: read {what} inside or after a loop")
+        return self._progress
 
     def _may_commit_end(self) -> bool:
         """Whether a tick without a step changes nothing. Otherwise a restart repeats the code since the last step."""

@@ -3,6 +3,7 @@
 import contextlib
 import copy
 import ctypes
+import pathlib
 import threading
 
 import numpy as np
@@ -368,3 +369,24 @@ def test_a_run_repeats_the_devices_dropout(small, name, tmp_path):
     with pytest.raises(InterruptedError):
         run(name, 2)
     assert_equal(run(name), run(f"{name}-whole"))
+
+
+def test_the_script_of_the_guide_keeps_its_tables_off_the_device(small, name, monkeypatch):
+    def to(tensor, *args, **kwargs):
+        moved = original(tensor, *args, **kwargs)
+        assert moved.is_cpu or moved.shape[:1] != (10_000,)
+        return moved
+
+    original, page = torch.Tensor.to, pathlib.Path(__file__).parents[3] / "docs/guide/gpu.md"
+    monkeypatch.setattr(torch.Tensor, "to", to)
+    code = page.read_text().split("```python\n")[1].split("```")[0]
+    results = []
+    with es.connect(small.endpoints, namespace=name) as cluster:
+        for title, device in (("host", "cpu"), ("device", DEVICE), ("device", DEVICE)):
+            names = {"cluster": cluster}
+            exec(code.replace('"cuda"', f'"{device}"').replace('"gpu"', f'"{title}"'), names)
+            assert names["run"].module[1].weight.device == torch.device(device) and names["plain"][1].weight.is_cpu
+            results.append(weights_of(names["plain"]))
+        results.append(weights_of(est.load(cluster, "device", names["plain"])))
+    for result in results[1:]:
+        torch.testing.assert_close(result, results[0])

@@ -40,3 +40,10 @@ def spare_generators(loader: Any, generators: Sequence[torch.Generator]) -> None
         return iterator
 
     loader._get_iterator = rebuild  # type: ignore[method-assign]
+
+
+def broadcast_buffers(ddp: Any) -> None:
+    """Gives all ranks the first one's buffers, if DDP is set to do so."""
+    ddp.require_forward_param_sync = True
+    if ddp.will_sync_module_buffers():
+        ddp._sync_buffers()

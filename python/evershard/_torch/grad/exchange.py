@@ -164,7 +164,8 @@ def hand_over(tracked: Tracked, training: bool, shape: tuple) -> torch.Tensor | 
 
 def _is_trained(request: Request, training: bool) -> bool:
     """With an Optimizer, ``eval()`` does not stop gradients, as in PyTorch."""
-    return (training or request.member.table_optimizer is not None) and request.handle.is_trained
+    member = request.member
+    return (training or member.table_optimizer is not None) and request.handle.is_trained and not member.is_read_only
 
 
 def _worker_of(request: Request, group: Any) -> Any:
@@ -192,6 +193,8 @@ def _worker_of(request: Request, group: Any) -> Any:
             local_layers.before_lookup(worker)
         if step.stepped:
             step.before_stale_lookup()
+    else:
+        request.member.before_lookup_without_worker()
     return worker
 
 

@@ -1,10 +1,10 @@
-"""Warns when a worker continues a job with local parameters that have started afresh."""
+"""Warns when a worker or a reader uses a job's trained tables with local parameters that have started afresh."""
 
 from __future__ import annotations
 
 import warnings
 import weakref
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import Any
 
 import torch
@@ -12,7 +12,9 @@ import torch.distributed as dist
 from torch import nn
 
 from evershard._step.hooks import Slot
+from evershard._torch.compat import private
 from evershard._torch.grad import local_optimizers
+from evershard._torch.grad.remote import Remote
 from evershard._torch.ranks import world_size
 from evershard.errors import StateWarning
 from evershard.job import step_of
@@ -20,10 +22,41 @@ from evershard.job import step_of
 #: By id, the parameters that were loaded since `convert`, or that an earlier worker has trained.
 _continued: weakref.WeakValueDictionary[int, torch.Tensor] = weakref.WeakValueDictionary()
 _checked: weakref.WeakSet[Any] = weakref.WeakSet()
+#: Objects with a method ``after_load``, which gets the ids of a module's parameters after its ``load_state_dict()``.
+listeners: weakref.WeakSet[Any] = weakref.WeakSet()
 
 
 def record_load(parameters: Iterable[torch.Tensor]) -> None:
     _continued.update({id(one): one for one in parameters})
+
+
+def after_load(module: nn.Module) -> None:
+    parameters = list(module.parameters())
+    record_load(parameters)
+    for listener in list(listeners):
+        listener.after_load(set(map(id, parameters)))
+
+
+def reader_check(model: nn.Module, name: str) -> Callable[[], None]:
+    """For a model that opens the tables of a job with local state. The result warns unless it has loaded layers."""
+    local = [one for one in model.parameters() if not isinstance(one, (Remote, nn.UninitializedParameter))]
+    local = [] if any(id(one) in _continued or one.is_inference() for one in local) else local
+    reference, versions = weakref.ref(model), {id(one): private.version_of(one) for one in local}
+
+    def check() -> None:
+        if versions and (module := reference()) is not None:
+            found = [private.version_of(one) == versions[id(one)] for one in module.parameters() if id(one) in versions]
+            is_fresh = len(found) == len(versions) and all(found)
+            versions.clear()
+            if is_fresh:
+                warnings.warn(
+                    f"convert() has opened the trained tables of {name!r}, but the model's other layers are untrained: "
+                    "read a Run with evershard.torch.load(cluster, name, model)",
+                    StateWarning,
+                    stacklevel=1,
+                )
+
+    return check
 
 
 def forget_loads(model: nn.Module) -> None:

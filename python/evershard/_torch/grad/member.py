@@ -6,7 +6,7 @@ Programs subclass the modules and the optimizer, so these names must be unlikely
 from __future__ import annotations
 
 import weakref
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
 from typing import Any, Protocol
 
@@ -21,8 +21,22 @@ from evershard.table import Table
 from evershard.tensor import Tensor
 
 #: Attributes that belong to one process and are not copied or pickled.
-NO_CONTEXT: dict[str, Any] = dict.fromkeys(("worker", "accumulation", "table_optimizer", "start_check"))
+NO_CONTEXT: dict[str, Any] = dict.fromkeys(("worker", "accumulation", "table_optimizer", "start_check", "read_check"))
 NO_CONTEXT.update(member_of=(), state_origins=())
+
+
+class TableRun(Protocol):
+    """`Weights` of an `evershard.torch.Run`."""
+
+    is_over: bool
+    is_exclusive: bool
+
+    @property
+    def lacks_layers(self) -> bool: ...
+    def join(self) -> None: ...
+    def before_lookup(self) -> None: ...
+    def before_whole_read(self) -> None: ...
+    def load_rows(self, table: Table, weight: Any, lacks_layers: bool) -> None: ...
 
 
 class TableOptimizer(HasRanks, Protocol):
@@ -30,6 +44,7 @@ class TableOptimizer(HasRanks, Protocol):
 
     push_stamp: int
     table_weights: list
+    table_run: TableRun | None
 
     def before_table_gradients(self) -> None: ...
     def add_table_gradient(self, request: Any, ids: np.ndarray | None, rows: Any, counts: Counts) -> None: ...
@@ -69,6 +84,10 @@ class Member(Accumulating):
     lists_handles = False
     #: Converted without an update rule, as an evaluator is.
     is_table_reader = False
+    #: Opened by `evershard.torch.load`.
+    is_read_only = False
+    #: Precedes a reader's use of the rows.
+    read_check: Callable[[], None] | None = None
     #: Random numbers that mark the states that this object has saved; the last one is current.
     state_origins: tuple[int, ...] = ()
     #: For restarts.py: the check of the first step, what is known of the rows, and whether `convert` keeps
@@ -101,7 +120,19 @@ class Member(Accumulating):
             raise ValueError("this module is in groups with different workers: call it through one group")
         return max(workers, key=lambda worker: worker.epoch, default=None)
 
+    def effective_run(self) -> TableRun | None:
+        return None if self.table_optimizer is None else self.table_optimizer.table_run
+
+    def require_writable(self) -> None:
+        if self.is_read_only:
+            raise RuntimeError(
+                "the weights that evershard.torch.load() opens belong to their run, and are read-only: use "
+                "evershard.torch.materialize(model), or start_from= of a new Run"
+            )
+
     def is_in_job(self) -> bool:
+        if (run := self.effective_run()) is not None and not run.is_over:
+            return True
         return (worker := self.effective_worker()) is not None and not step_of(worker).has_left
 
     def step_marker(self) -> tuple:
@@ -119,6 +150,14 @@ class Member(Accumulating):
     def before_whole_read(self) -> None:
         if self.table_optimizer is not None:
             self.table_optimizer.warn_of_early_read()
+        elif self.read_check is not None:
+            self.read_check()
+
+    def before_lookup_without_worker(self) -> None:
+        if (run := self.effective_run()) is not None:
+            run.before_lookup()
+        elif self.read_check is not None and self.table_optimizer is None:
+            self.read_check()
 
     def after_table_push(self, worker: Worker | None) -> None:
         """Called when the member's gradients have been sent."""

@@ -80,7 +80,7 @@ class Start:
             warnings.warn(
                 f"this run has loaded no checkpoint, but an earlier run has trained the tables {mixed}, so it mixes "
                 "their rows with a fresh start: load a checkpoint before the first step, or start again with new "
-                "tables, for example by convert(if_exists='replace')",
+                "tables, by convert(if_exists='replace') or Run(fresh=True)",
                 StateWarning,
                 stacklevel=1,
             )

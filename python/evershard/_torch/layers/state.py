@@ -2,7 +2,7 @@
 
 A state names its table in ``_extra_state``. It also has the rows, as ``weight``, if the model's tables are small,
 or else the name of a server-side checkpoint if `include_tables` was called. In a running job it has neither, because
-workers save it as their local state.
+workers save it as their local state. A `Run` keeps that state itself, so there it has the rows, and the run loads them.
 
 A table may have other users, so a state of the module's own table rolls it back only if this module saved it, or
 after `include_tables`.
@@ -27,7 +27,6 @@ from evershard._torch.tables import rules, upload
 from evershard.errors import AlreadyClosed, ModelWarning, StateWarning
 from evershard.tensor import Tensor
 
-REMEDY = "call evershard.torch.include_tables(model, url) before saving and loading"
 #: While set, saving and loading a state skip everything that is on the cluster.
 local_only = ContextVar("local_only", default=False)
 _NAMES = ("table", "namespace", "path", "initializer")
@@ -41,6 +40,13 @@ def only_local() -> Iterator[None]:
         yield
     finally:
         local_only.reset(token)
+
+
+def remedy_for(member: Any) -> str:
+    """How to save and load the rows that a state lacks."""
+    if member.effective_run() is None:
+        return "call evershard.torch.include_tables(model, url) before saving and loading"
+    return "in a Run, use cluster.checkpoint() and cluster.restore(), or run.materialize() if the tables fit in memory"
 
 
 def warn_shared() -> None:
@@ -95,8 +101,12 @@ def save(module: Any, state: dict[str, Any], prefix: str) -> None:
     if local_only.get():
         return
     table, checkpoints, record = module.table, module.table_checkpoints, {}
+    run = module.effective_run()
     if checkpoints is not None:
         checkpoints.refuse_jobs()
+    elif run is not None:
+        if module.saves_rows:
+            module.before_whole_read()
     elif (module.is_in_job() or not module.is_from_pytorch) and not is_exporting():
         return
     if module.saves_rows:
@@ -108,6 +118,8 @@ def save(module: Any, state: dict[str, Any], prefix: str) -> None:
             )
             return
         record["origin"] = module.state_origins[-1] if module.state_origins else 0
+        if run is not None and run.lacks_layers:
+            record["lacks_layers"] = True
     if checkpoints is not None and (not record or (module.table_optimizer is None and rules.has_state(table))):
         record.update(checkpoints.reference(checkpoints.save(module, module.table_optimizer), table))
     if record:
@@ -122,7 +134,8 @@ def save(module: Any, state: dict[str, Any], prefix: str) -> None:
         )
     else:
         reason = "the tables are large" if module.dynamic_rows is None else "they come and go"
-        table.cluster._catalog.warn_once(f"state_dict() has no rows, because {reason}: {REMEDY}", StateWarning)
+        reason, remedy = reason if module.is_from_pytorch else "it only names these tables", remedy_for(module)
+        table.cluster._catalog.warn_once(f"state_dict() has no rows, because {reason}: {remedy}", StateWarning)
 
 
 def load(module: Any, weight: torch.Tensor | None, saved: Any) -> None:
@@ -136,6 +149,12 @@ def load(module: Any, weight: torch.Tensor | None, saved: Any) -> None:
             f"the _extra_state for table {module.table.name!r} is not what evershard.torch saves: load an unchanged "
             f"state_dict(), not {record!r}"
         )
+    run = module.effective_run()
+    if weight is not None:
+        module.require_writable()
+        if run is not None and checkpoints is None and (run.is_exclusive or saved is None or "origin" not in record):
+            run.load_rows(module.table, weight, saved is not None and "lacks_layers" in record)
+            return
     # Rows beside a record of neither kind were added by the caller, and load like those of a plain state.
     is_ours = saved is not None and record["table"] == module.table.name and record.keys() & {"origin", "checkpoint"}
     namespace = module.table.cluster.namespace
@@ -154,7 +173,9 @@ def load(module: Any, weight: torch.Tensor | None, saved: Any) -> None:
             elif not (weight is not None and may_write):
                 reason = "the tables may have other users" if has_rows else "the state only names the tables"
                 warnings.warn(
-                    f"load_state_dict() restored no rows, because {reason}: {REMEDY}", StateWarning, stacklevel=1
+                    f"load_state_dict() restored no rows, because {reason}: {remedy_for(module)}",
+                    StateWarning,
+                    stacklevel=1,
                 )
                 return
     if weight is not None:
@@ -186,7 +207,7 @@ def _reopen(module: Any, record: dict[str, Any], must_have_rows: bool) -> None:
     if record["table"] != module.table.name and must_have_rows:
         raise ValueError(
             f"the state is of table {record['table']!r}, but the module has table {module.table.name!r}: build the "
-            f"module with the saved name, or {REMEDY}"
+            f"module with the saved name, or {remedy_for(module)}"
         )
     module.reopen_tables()
     table = module.table

@@ -43,6 +43,7 @@ class _Weight(Source):
     def _write(self, assign: Callable[[], None]) -> None:
         """Runs a write that was computed from the current values, so it must happen once."""
         optimizer = self.member.table_optimizer
+        self.member.require_writable()
         if self.handle.is_copy and optimizer is None:
             raise RuntimeError(
                 f"a copied model shares {self.name} with the original, and cannot write to it: "
@@ -51,7 +52,7 @@ class _Weight(Source):
         if self.member.is_in_job():
             raise RuntimeError(
                 f"a write to {self.name} would not be part of the job's steps: write before the worker joins, "
-                "or call assign() of the table in one worker"
+                "or call assign() of the table in one worker. In a Run, use load_state_dict()"
             )
         discard_rows()
         ranks = None if optimizer is None else optimizer.table_ranks()

@@ -144,8 +144,32 @@ def convert(
         return ".".join(filter(None, (name, path)))
 
     terms = (consistency, max_staleness_ms)
-    move(model, cluster, optimizer, name_of, seed, excluded, if_exists, terms, max_pull_bytes, table_dtype, dynamic)
+    options = (max_pull_bytes, table_dtype, dynamic)
+    move(model, cluster, optimizer, name_of, seed, excluded, if_exists, terms, *options, job=name)
     return model
+
+
+def open_for_reading(model: nn.Module, cluster: Any, tables: dict[str, Any], terms: tuple[str, int | None]) -> None:
+    """Converts the embeddings at these paths. Each has its ``table``, its ``rows`` and whether it ``is_dynamic``."""
+    modules = {plain_path(model, path): module for path, module in model.named_modules(remove_duplicate=False)}
+    kinds: dict[Dynamic | None, set] = {}
+    for path, one in tables.items():
+        module = modules.get(path)
+        if isinstance(module, Rows):
+            if (module.table.name, module.table.cluster.namespace) != (one["table"], cluster.namespace):
+                raise ValueError(f"{path!r} has table {module.table.name!r}, not {one['table']!r}: pass a new model")
+            module.reopen_tables()
+        elif isinstance(module, (nn.Embedding, nn.EmbeddingBag)):
+            kinds.setdefault(Dynamic(unbounded=one["rows"] is None) if one["is_dynamic"] else None, set()).add(module)
+        else:
+            raise ValueError(f"the model has no embedding {path!r} for table {one['table']!r}: build the same model")
+
+    def name_of(path: str) -> str:
+        return str((tables.get(path) or tables[plain_path(model, path)])["table"])
+
+    for dynamic, chosen in kinds.items():
+        others = set(model.modules()) - chosen
+        move(model, cluster, None, name_of, 0, others, None, terms, dynamic=dynamic, is_shared=True)
 
 
 def move(
@@ -160,10 +184,13 @@ def move(
     max_pull_bytes: int = MAX_PULL_BYTES,
     table_dtype: Any = "f32",
     dynamic: Dynamic | None = None,
+    job: str = "",
+    is_shared: bool = False,
 ) -> None:
     """`convert` with a function from module path to table name. The model is unchanged if this raises.
 
-    `terms` are the consistency and its bound.
+    `terms` are the consistency and its bound. `job` is the name of a job that may have trained the model. With
+    `is_shared`, the caller means to read the tables of another model.
     """
     check_consistency(*terms)
     dtype = table_dtype_name(table_dtype)
@@ -204,9 +231,9 @@ def move(
         if if_exists is None and optimizer is not None and not (is_uploaded or is_generated):
             discarded += [] if upload.has_values(table, weight) else [name]
         earlier = _converted.get((cluster, table.number))
-        if earlier is None or _has_ended(getattr(earlier, "worker", None)):
+        if not is_shared and (earlier is None or _has_ended(earlier)):
             _converted[cluster, table.number] = modules[0]
-        elif earlier is not modules[0]:
+        elif not is_shared and earlier is not modules[0]:
             warnings.warn(
                 f"table {name!r} is shared with another model of this process: use name= to separate them",
                 ModelWarning,
@@ -273,11 +300,18 @@ def move(
     for module in complete:
         module.saves_rows = size <= module.weight_handle.max_bytes
     restarts.watch(model, converted)
+    if optimizer is None and job and opened and f"evershard.state.{job}" in cluster.tables():
+        check = local_layers.reader_check(model, job)
+        for module in converted:
+            module.read_check = check
     local_layers.forget_loads(model)
 
 
-def _has_ended(worker: Any) -> bool:
+def _has_ended(module: Any) -> bool:
     """A new model then continues the job of the earlier one."""
+    if isinstance(module, Rows) and (run := module.effective_run()) is not None:
+        return run.is_over
+    worker = getattr(module, "worker", None)
     return worker is not None and (step_of(worker).has_left or step_of(worker).is_abandoned)
 
 

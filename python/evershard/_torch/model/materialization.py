@@ -32,7 +32,7 @@ from evershard._torch.tables import upload
 
 _CLUSTER_ATTRIBUTES = (
     "table lr consistency max_staleness_ms weight_handle table_checkpoints saves_rows dynamic_rows is_from_pytorch "
-    "lists_handles is_table_reader rows_begin_with may_resume_rows _settings _excluded _reset"
+    "lists_handles is_table_reader rows_begin_with may_resume_rows _settings _excluded _reset is_read_only"
 )
 
 
@@ -73,11 +73,20 @@ def materialize(model: nn.Module) -> nn.Module:
         ValueError: a module overrides an embedding's ``forward``, or its ``forward`` was replaced by a function that
             calls the original model, or it has the weight of an embedding without ``num_embeddings``.
     """
+    return _copy(model, None)
+
+
+def materialize_on_host(model: nn.Module) -> nn.Module:
+    """As `materialize`, but no table passes through the model's device."""
+    return _copy(model, torch.device("cpu")).cpu()
+
+
+def _copy(model: nn.Module, device: torch.device | None) -> nn.Module:
     _refuse_closures(model)
     for dense in {layer.dense for module in model.modules() for layer in layers_of(module)}:
         dense.prepare_tensors()
     ids: dict[nn.Parameter, torch.Tensor] = {}
-    token = materializing.set(functools.partial(_parameter, {}, ids))
+    token = materializing.set(functools.partial(_parameter, {}, ids, device))
     try:
         with _DetachingCopies():
             plain = copy.deepcopy(model)
@@ -109,21 +118,24 @@ def materialize(model: nn.Module) -> nn.Module:
     return plain
 
 
-def _parameter(made: dict[tuple, nn.Parameter], ids: dict[nn.Parameter, torch.Tensor], handle: Handle) -> nn.Parameter:
+def _parameter(
+    made: dict[tuple, nn.Parameter], ids: dict[nn.Parameter, torch.Tensor], device: torch.device | None, handle: Handle
+) -> nn.Parameter:
     """The ordinary parameter that replaces every reference to a handle. That of an unbounded table goes into `ids`."""
     source: Any = handle.source
     module, table = source.member, source.table
     module.before_whole_read()
+    like = (device or handle.like.device, handle.like.dtype)
     if not source.is_table:
-        return nn.Parameter(upload.read_tensor(table).to(handle.like), handle.requires_grad)
+        return nn.Parameter(upload.read_tensor(table).to(*like), handle.requires_grad)
     zero_row = None if module.stores_padding() or not source.is_bounded else module.padding_idx
     key = (table.cluster, table.number, module.num_embeddings, zero_row, handle.dtype, handle.device)
     if key not in made and not source.is_bounded:
         existing, values = _export(table)
-        made[key] = nn.Parameter(values.to(handle.like), handle.requires_grad)
-        ids[made[key]] = existing.to(handle.device)
+        made[key] = nn.Parameter(values.to(*like), handle.requires_grad)
+        ids[made[key]] = existing.to(like[0])
     elif key not in made:
-        values = upload.read_rows(table, module.num_embeddings).to(handle.like)
+        values = upload.read_rows(table, module.num_embeddings).to(*like)
         if zero_row is not None:
             values[zero_row] = 0
         made[key] = nn.Parameter(values, handle.requires_grad)

@@ -16,6 +16,8 @@ from evershard.definitions import Constant, Normal, Uniform
 from evershard.errors import Conflict, OptimizerWarning
 from evershard.hashing import hash_ids
 
+CONVERT_AGAIN = "Convert with the table's settings, another name= or if_exists='replace'"
+
 
 class Dynamic(NamedTuple):
     """The arguments of `convert` for tables whose rows come and go. The servers generate all their initial rows."""
@@ -118,7 +120,7 @@ def _explain(*conflicts: Conflict) -> Conflict:
     message = min(map(str, conflicts), key=lambda text: "initializer is " in text)
     if "initializer is " in message:
         message += ". The initializer of a converted table follows from seed=, initializer= and the weight's device"
-    return Conflict(f"{message}. Convert with the table's settings, another name= or if_exists='replace'")
+    return Conflict(f"{message}. {CONVERT_AGAIN}")
 
 
 def _carry_state(table: Any, weight: torch.Tensor) -> None:

@@ -62,9 +62,10 @@ class Checks(Hook):
         trained = [one for one in self._members if any(handle.is_trained for _, handle in one.cluster_weights())]
         if self._step.first_clock and trained and all(map(_is_new, trained)):
             names = sorted({table.name for one in trained for table, _ in one.cluster_weights()})
+            remedy = "" if self._is_run else " and pass if_exists='resume'"
             self._warn(
                 f"job {self._job!r} continues at clock {self._step.first_clock} with its trained local state, but the "
-                f"tables {names} are new: keep their name and pass if_exists='resume', or start a job of another name",
+                f"tables {names} are new: keep their name{remedy}, or start a job of another name",
                 StateWarning,
             )
 

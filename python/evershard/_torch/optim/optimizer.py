@@ -16,7 +16,17 @@ from torch.nn.parallel import DistributedDataParallel
 
 from evershard._torch.compat import private
 from evershard._torch.compat.private import eager
-from evershard._torch.grad import Handle, Member, Request, ShardedRanks, StepGuard, local_optimizers, send, summary
+from evershard._torch.grad import (
+    Handle,
+    Member,
+    Request,
+    ShardedRanks,
+    StepGuard,
+    TableRun,
+    local_optimizers,
+    send,
+    summary,
+)
 from evershard._torch.layers import members_of
 from evershard._torch.optim import kept_state, optimizer_state, schedulers
 from evershard._torch.optim.rebuilding import accepts_parameters
@@ -81,6 +91,10 @@ class Optimizer(torch.optim.Optimizer):
             ``"sharded"``, each rank sums and pushes only a share of the ids, and ``.grad`` holds only that share.
     """
 
+    table_run: TableRun | None = None
+    #: Whether ``step()`` has pushed, and has not finished with the local parameters.
+    is_half_stepped = False
+
     @accepts_parameters
     def __init__(
         self,
@@ -95,6 +109,8 @@ class Optimizer(torch.optim.Optimizer):
         if isinstance(distributed, str) and distributed != "sharded":
             raise ValueError(f"distributed must be True, False or 'sharded', not {distributed!r}")
         self.table_members = members_of(model)
+        for member in self.table_members:
+            member.require_writable()
         self._by_name = _weights_of(self.table_members)
         self.table_weights = list(self._by_name.values())
         self._cluster = self.table_weights[0].table.cluster
@@ -153,6 +169,8 @@ class Optimizer(torch.optim.Optimizer):
     @property
     def worker(self) -> Any:
         """The worker of the model's modules and groups. Assign a new one after joining a job again."""
+        if self.table_run is not None:
+            self.table_run.join()
         workers = {member.effective_worker() for member in self.table_members} - {None}
         if len(workers) > 1:
             raise ValueError("the model's modules have different workers: assign one to Optimizer.worker")
@@ -182,7 +200,9 @@ class Optimizer(torch.optim.Optimizer):
             loss = None if closure is None else closure()
         self._push()
         if self._local is not None:
+            self.is_half_stepped = True
             self._local.step()
+            self.is_half_stepped = False
         return loss
 
     def zero_grad(self, set_to_none: bool = _SETS_TO_NONE) -> None:
@@ -262,10 +282,13 @@ class Optimizer(torch.optim.Optimizer):
     def warn_of_early_read(self) -> None:
         """Precedes a read of whole weights."""
         self._cluster._deferred.run_due()
+        if self.table_run is not None:
+            self.table_run.before_whole_read()
         if self.awaits_tick():
+            remedy = "after worker.tick()" if self.table_run is None else "in a function of run.after_step()"
             self._cluster._catalog.warn_once(
                 "weights were read after step() and before the job's step ended, so their rows lack this step while "
-                "the local parameters have it: read them after worker.tick(), or in a function of Run.after_step()",
+                f"the local parameters have it: read them {remedy}",
                 LoopWarning,
             )
 
@@ -294,7 +317,7 @@ class Optimizer(torch.optim.Optimizer):
             if kind is Ranks and dist.get_world_size(group) > _UNSHARDED_RANKS_MAX:
                 self._cluster._catalog.warn_once(
                     f"each of the {dist.get_world_size(group)} ranks sums the table gradients of all ranks, so a step "
-                    "gets slower with every rank: pass distributed='sharded' to evershard.torch.Optimizer",
+                    "gets slower with every rank: pass distributed='sharded' to the Run or the Optimizer",
                     PerformanceWarning,
                 )
         return self._collectives
@@ -328,7 +351,7 @@ class Optimizer(torch.optim.Optimizer):
             # After an overflow, GradScaler skips step() on purpose.
             if all(private.stored_values(grad).isfinite().all() for grad in grads):
                 raise RuntimeError(
-                    "gradients are not pushed yet: call step() before worker.tick(), or zero_grad() to discard "
+                    "gradients are not pushed yet: call step() before the batch ends, or zero_grad() to discard "
                     "them; micro_batches= gives a step several batches"
                 )
 

@@ -80,11 +80,11 @@ def _restore(optimizer: Any, by_handle: dict[Any, dict], records: dict[Any, dict
         if checkpoints is not None and record.get("checkpoint"):
             checkpoints.restore({h.source.table.name: records.get(h, {}) for h in handles}, optimizer, optimizer)
         elif record:
-            _warn_unless(record["stamp"] == optimizer.push_stamp or optimizer.worker is not None)
+            _warn_unless(optimizer, record["stamp"] == optimizer.push_stamp or optimizer.worker is not None)
         elif entry is None:
-            _warn_unless(all(handle.has_carried_state for handle in handles))
+            _warn_unless(optimizer, all(handle.has_carried_state for handle in handles))
         else:
-            _warn_unless(checkpoints is None or any(handle in plain for handle in handles))
+            _warn_unless(optimizer, checkpoints is None or any(handle in plain for handle in handles))
 
 
 def _split(optimizer: Any, saved: dict[str, Any]) -> tuple[list[dict], list[dict], dict[str, Any]]:
@@ -133,6 +133,7 @@ def _sizes(groups: list[dict[str, Any]]) -> list[int]:
     return [len(group["params"]) for group in groups]
 
 
-def _warn_unless(is_restored: bool) -> None:
+def _warn_unless(optimizer: Any, is_restored: bool) -> None:
     if not is_restored:
-        warnings.warn(f"the optimizer state of the tables was not restored: {state.REMEDY}", StateWarning, stacklevel=5)
+        remedy = state.remedy_for(optimizer.table_members[0])
+        warnings.warn(f"the optimizer state of the tables was not restored: {remedy}", StateWarning, stacklevel=5)

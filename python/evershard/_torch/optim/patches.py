@@ -116,7 +116,7 @@ def _requires_grad_with_handles(original: Any, self: Any, requires_grad: bool = 
 
 def _record_load(original: Any, self: Any, *args: Any, **kwargs: Any) -> Any:
     result = original(self, *args, **kwargs)
-    local_layers.record_load(self.parameters())
+    local_layers.after_load(self)
     return result
 
 

@@ -1,5 +1,5 @@
 //! Finds the runs of a namespace. Each describes itself in the table of its local state, in the layout of
-//! `python/evershard/_resume/store.py`.
+//! `python/evershard/_resume/table.py`.
 
 use evershard::{Client, ErrorKind};
 use evershard_checkpoint::follow::is_local_state;

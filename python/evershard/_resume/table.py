@@ -1,0 +1,149 @@
+"""The table that holds a job's local state as bytes.
+
+It has the uploaded states. A `Run` adds notes, which are JSON at fixed ids, and attachments, which notes refer to. So
+all of them are saved, restored, followed and dropped together. Release 0.4.0 deletes both kinds when it starts.
+"""
+
+from __future__ import annotations
+
+import enum
+import hashlib
+import json
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+import numpy as np
+
+from evershard.errors import UnknownTable
+
+if TYPE_CHECKING:
+    from evershard.cluster import Cluster
+
+_DIM = 4096
+#: Each float holds three bytes as an integer, which is exact and finite.
+_ROW_BYTES = 3 * _DIM
+_ROWS_PER_CALL = 512
+#: An id is the rank, part of the digest, and the row's position in this many bits.
+_POSITION_BITS, _DIGEST_BITS = 24, 28
+_NAME_BYTES_MAX = 128
+#: Takes the place of the rank in the ids of notes and attachments.
+ATTACHED = 0xFFF
+_FIRST_NOTE, _NOTE_ROWS = 0xFFFF_FFFF_FFFF_0000, 256
+
+
+class Note(enum.IntEnum):
+    """A stored format. Writing a note of up to 12 KiB is atomic."""
+
+    #: The run's random id, and the launch that has joined it last.
+    IDENTITY = 0
+    #: Its name, stages and tables. ``evershardctl run`` reads this one.
+    DESCRIPTION = 1
+    #: The uploaded states, for a reader that cannot ask the job.
+    INDEX = 2
+    #: What ``load_state_dict()`` has changed since the last commit.
+    LOADS = 3
+    #: Set once independent workers have applied ``start_from``.
+    WARM = 4
+
+
+class Stored(NamedTuple):
+    """One state or attachment in the table."""
+
+    run: str
+    clock: int
+    size: int
+    digest: str
+
+
+class StateTable:
+    """Reading needs only a read token. Writing creates the table."""
+
+    def __init__(self, cluster: Cluster, job: str):
+        self._cluster = cluster
+        self.name = f"evershard.state.{job}"
+        if len(self.name.encode()) > _NAME_BYTES_MAX:
+            self.name = f"evershard.state.{_digest(job.encode())}"
+
+    def create(self) -> Any:
+        return self._cluster.create_table(self.name, _DIM)
+
+    def put(self, rank: int, run: str, clock: int, data: bytes) -> Stored:
+        stored = Stored(run, clock, len(data), _digest(data, f"{run}/{clock}"))
+        self._assign(_ids(rank, stored), data)
+        return stored
+
+    def get(self, rank: int, stored: Stored) -> bytes | None:
+        """None if its rows are missing or changed."""
+        data = self._pull(_ids(rank, stored))[: stored.size]
+        return data if _digest(data, f"{stored.run}/{stored.clock}") == stored.digest else None
+
+    def remove(self, rank: int, stored: Stored) -> None:
+        self.create().remove(_ids(rank, stored))
+
+    def remove_strays(self, ranks: Sequence[int], states: Sequence[Stored], attached: Sequence[Stored] | None) -> None:
+        """Removes the rows of these ranks, except for rank 0's `states`. With `attached`, notes stay too."""
+        table, parts = self.create(), [_ids(0, one) for one in states]
+        parts += [_ids(ATTACHED, one) for one in attached or ()]
+        for note in () if attached is None else Note:
+            text = self._text(note)
+            parts.append(_note_ids(note)[: len(text) // _ROW_BYTES + bool(text)])
+        kept = np.concatenate([np.empty(0, np.uint64), *parts])
+        if table.size() > len(kept):
+            for ids, _ in table.scan():
+                is_ours = np.isin(ids >> np.uint64(_POSITION_BITS + _DIGEST_BITS), ranks)
+                is_ours &= (attached is None) | (ids < np.uint64(_FIRST_NOTE))
+                table.remove(ids[is_ours & ~np.isin(ids, kept)])
+
+    def read(self, note: Note) -> dict[str, Any]:
+        """Empty if it is absent or partly written."""
+        try:
+            return dict(json.loads(self._text(note)))
+        except json.JSONDecodeError:
+            return {}
+
+    def write(self, note: Note, fields: dict[str, Any]) -> None:
+        text = json.dumps(fields).encode()
+        self._assign(_note_ids(note)[: len(text) // _ROW_BYTES + 1], text)
+
+    def _text(self, note: Note) -> bytes:
+        text = b""
+        for row in _note_ids(note)[:, None]:
+            text += self._pull(row) or b"\0"
+            if text.endswith(b"\0"):
+                break
+        return text.rstrip(b"\0")
+
+    def _assign(self, ids: np.ndarray, data: bytes) -> None:
+        table, view = self.create(), np.frombuffer(data, np.uint8)
+        for start in range(0, len(ids), _ROWS_PER_CALL):
+            some = ids[start : start + _ROWS_PER_CALL]
+            triples = np.zeros(len(some) * _ROW_BYTES, np.uint8)
+            part = view[start * _ROW_BYTES :][: len(triples)]
+            triples[: len(part)] = part
+            words = np.zeros((len(triples) // 3, 4), np.uint8)
+            words[:, :3] = triples.reshape(-1, 3)
+            table.assign(some, words.view("<u4").astype(np.float32).reshape(-1, _DIM))
+
+    def _pull(self, ids: np.ndarray) -> bytes:
+        parts = []
+        try:
+            table = self._cluster.table(self.name)
+            for start in range(0, len(ids), _ROWS_PER_CALL):
+                words = np.asarray(table.pull(ids[start : start + _ROWS_PER_CALL]), "<u4")
+                parts.append(words.view(np.uint8).reshape(-1, 4)[:, :3].tobytes())
+        except UnknownTable:
+            return b""
+        return b"".join(parts)
+
+
+def _ids(rank: int, stored: Stored) -> np.ndarray:
+    first = (rank << _DIGEST_BITS | int(stored.digest[: _DIGEST_BITS // 4], 16)) << _POSITION_BITS
+    return np.uint64(first) + np.arange(-(-stored.size // _ROW_BYTES), dtype=np.uint64)
+
+
+def _note_ids(note: Note) -> np.ndarray:
+    return np.uint64(_FIRST_NOTE + note * _NOTE_ROWS) + np.arange(_NOTE_ROWS, dtype=np.uint64)
+
+
+def _digest(data: bytes, label: str = "") -> str:
+    return hashlib.blake2b(data, digest_size=16, key=label.encode()).hexdigest()

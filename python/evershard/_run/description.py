@@ -1,0 +1,45 @@
+"""Which weights of a run's model are on the cluster, and under which names. This is a stored format."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from torch import nn
+
+from evershard._resume.table import Note, StateTable
+from evershard._run.layers import key_of, plain_key
+from evershard._torch.layers import DenseParameters, Rows, find_members
+from evershard.cluster import Cluster
+
+
+def describe(name: str, model: nn.Module) -> dict[str, Any]:
+    paths = {module: plain_key(path) for path, module in model.named_modules()}
+    embeddings = {
+        plain_key(path): {"table": one.table.name, "rows": one.num_embeddings, "is_dynamic": not one.stores_padding()}
+        for path, one in model.named_modules(remove_duplicate=False)
+        if isinstance(one, Rows)
+    }
+    dense, tensors = {}, {}
+    for one in find_members(model):
+        if isinstance(one, DenseParameters) and one.module in paths:
+            dense[paths[one.module]] = one.name
+            stored = {key: f"{one.name}.{plain_key(key)}" for key in one.shared_buffers.names}
+            stored.update({key: tensor.name for key, tensor in one.tensors.items()})
+            tensors.update({key_of(paths[one.module], key): tensor for key, tensor in stored.items()})
+    tables = sorted({*(one["table"] for one in embeddings.values()), *tensors.values()})
+    return {"name": name, "tables": tables, "embeddings": embeddings, "dense": dense, "tensors": tensors}
+
+
+def read(cluster: Cluster, name: str, model: nn.Module, layers: Mapping[str, Any]) -> dict[str, Any]:
+    """Release 0.4.0 stored none, so that of its runs follows from `model` and the default names."""
+    if found := StateTable(cluster, name).read(Note.DESCRIPTION):
+        return found
+    embeddings = {
+        plain_key(path): {"table": key_of(name, path).rstrip("."), "rows": one.num_embeddings, "is_dynamic": False}
+        for path, one in model.named_modules(remove_duplicate=False)
+        if isinstance(one, (nn.Embedding, nn.EmbeddingBag, Rows)) and key_of(path, "weight") not in layers
+    }
+    tables = set(cluster.tables()) - {one["table"] for one in embeddings.values()}
+    tensors = {one.removeprefix(f"{name}.dense."): one for one in tables if one.startswith(f"{name}.dense.")}
+    return {"embeddings": embeddings, "dense": {"": f"{name}.dense"} if tensors else {}, "tensors": tensors}

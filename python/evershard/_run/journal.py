@@ -1,0 +1,101 @@
+"""Records on the cluster what ``load_state_dict()`` has changed since a run's last commit.
+
+A load overwrites rows at once, while layers are kept only at commits. So the journal first saves the rows, and a
+restart puts them back. The next commit makes the journal obsolete. If the script ends instead, the journal keeps the
+loaded layers, which then replace those of the last commit. Only the first rank writes.
+"""
+
+from __future__ import annotations
+
+import secrets
+from typing import Any
+
+import numpy as np
+
+from evershard._resume.snapshot import pack, unpack
+from evershard._resume.table import ATTACHED, Note, StateTable, Stored
+from evershard._torch.tables import upload
+from evershard.cluster import Cluster
+from evershard.errors import LocalStateLost
+
+
+class Journal:
+    """That of one clock. Each of its three entries lists attachments:
+
+    * ``undo``: the list of the saved rows;
+    * ``pending``: the layers that belong to the rows as they are, unless a load is in progress;
+    * ``final``: the layers with which a script has ended.
+    """
+
+    def __init__(self, cluster: Cluster, name: str, clock: int):
+        self._cluster, self._name, self.clock, self._table = cluster, name, clock, StateTable(cluster, name)
+        note = self._table.read(Note.LOADS)
+        note = note if note.get("clock") == clock else {}
+        self._entries = {key: [Stored(*one) for one in note.get(key, ())] for key in ("undo", "pending", "final")}
+
+    @property
+    def attached(self) -> list[Stored]:
+        """What remains after `undo`."""
+        return self._entries["final"]
+
+    @property
+    def is_loading(self) -> bool:
+        return bool(self._entries["undo"] and not self._entries["pending"])
+
+    def layers(self, with_pending: bool = False) -> dict[str, Any] | None:
+        found = (with_pending and self._entries["pending"]) or self._entries["final"]
+        return dict(self._read(found[0])) if found else None
+
+    def save_rows(self, table: Any, count: int) -> None:
+        """Precedes a write to the table's first `count` rows."""
+        saved = self._saved_rows()
+        if table.name not in saved:
+            chunks = (np.r_[chunk] for chunk in upload.chunks(count, table.dim))
+            saved[table.name] = [tuple(self._attach((ids, *table.pull(ids, return_exists=True)))) for ids in chunks]
+        self._replace(undo=[self._attach(saved)], pending=[])
+
+    def save_layers(self, layers: dict[str, Any]) -> None:
+        """Follows a load."""
+        self._replace(pending=[self._attach(layers)])
+
+    def confirm(self) -> None:
+        """Makes the loads permanent, unless the last one has failed."""
+        if self._entries["pending"]:
+            self._close(self._entries["pending"])
+
+    def undo(self) -> None:
+        for name, chunks in self._saved_rows().items():
+            table = self._cluster.table(name)
+            for ids, rows, exists in map(self._read, chunks):
+                table.assign(ids[exists], rows[exists])
+                table.remove(ids[~exists])
+        self._close(self._entries["final"])
+
+    def clear(self) -> None:
+        self._close([])
+
+    def _close(self, final: list[Stored]) -> None:
+        chunks = [Stored(*one) for chunks in self._saved_rows().values() for one in chunks]
+        self._replace(undo=[], pending=[], final=final)
+        for chunk in chunks:
+            self._table.remove(ATTACHED, chunk)
+
+    def _replace(self, **changes: list[Stored]) -> None:
+        old, new = self._entries, {**self._entries, **changes}
+        if new != old:
+            self._table.write(Note.LOADS, {"clock": self.clock, **new})
+            self._entries = new
+            for unused in set().union(*old.values()).difference(*new.values()):
+                self._table.remove(ATTACHED, unused)
+
+    def _saved_rows(self) -> dict[str, list[Any]]:
+        return dict(self._read(self._entries["undo"][0])) if self._entries["undo"] else {}
+
+    def _attach(self, value: Any) -> Stored:
+        return self._table.put(ATTACHED, secrets.token_hex(4), self.clock, pack(value))
+
+    def _read(self, stored: Any) -> Any:
+        data = self._table.get(ATTACHED, Stored(*stored))
+        if data is None:
+            raise LocalStateLost(f"the weights that run {self._name!r} has loaded are missing: restore a checkpoint")
+        return unpack(data)

@@ -1,0 +1,79 @@
+"""Makes the tables and the job of a run start or resume together."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+import torch
+from torch import nn
+
+from evershard._resume.table import Note
+from evershard._run import launch, saved
+from evershard._run.membership import Membership
+from evershard._run.warm import WarmStart
+from evershard._torch.model import CONVERT_AGAIN, before_replacing, convert
+from evershard._torch.ranks import on_first_rank
+from evershard.errors import Conflict, EvershardError, Unavailable
+from evershard.initialize_once import initialize_once
+from evershard.job import step_of
+
+
+def starts_afresh(job: Membership, device: torch.device) -> bool:
+    """For ``fresh=True``. No rank joins before all have answered."""
+    return not launch.on_any_rank(job.is_own_restart(), device)
+
+
+def open_tables(job: Membership, model: nn.Module, rule: Any, fresh: bool, options: Mapping[str, Any]) -> None:
+    """Converts the model. With `fresh`, it removes the job just before the tables."""
+    if not fresh and job.has_trained and not _tables_of(job):
+        raise Conflict(
+            f"job {job.name!r} has trained, but its tables do not exist: restore a checkpoint, use another name, or "
+            "start again with fresh=True"
+        )
+    token = before_replacing.set(lambda: job.cluster.remove_job(job.name) if job.found else None)
+    try:
+        convert(model, job.cluster, rule, name=job.name, if_exists="replace" if fresh else "resume", **options)
+    except Conflict as error:
+        remedy = "Give Run the table's settings, another name or fresh=True. A new stage= can change the rule's options"
+        raise Conflict(str(error).replace(CONVERT_AGAIN, remedy)) from None
+    finally:
+        before_replacing.reset(token)
+    if fresh:
+        job.found.clear()
+
+
+def start_warm(job: Membership, warm: WarmStart, is_distributed: bool, device: torch.device) -> None:
+    warm.load_layers()
+    if is_distributed:
+        on_first_rank(warm.write_rows, device)
+    elif not job.has_trained:
+        # Another worker may already be in its first step.
+        done = functools.partial(job.table.write, Note.WARM, {"is_done": True})
+        initialize_once(job.table.create(), lambda: bool(job.table.read(Note.WARM)), [warm.write_rows, done])
+
+
+@contextlib.contextmanager
+def leaving_nothing(job: Membership, is_distributed: bool) -> Iterator[None]:
+    """If a new run is refused, this removes the job and the tables that it has made, as far as its token may."""
+    before = set(job.cluster.tables())
+    try:
+        yield
+    except BaseException as error:
+        if job.worker is not None:
+            step_of(job.worker).abandon()
+        if job.is_rank_unused and isinstance(error, Exception) and not isinstance(error, Unavailable):
+            with contextlib.suppress(EvershardError):
+                if job.worker is not None and is_distributed and not job.rank:
+                    job.cluster.remove_job(job.name)
+                if not saved.workers_of(job.cluster, job.name):
+                    made = _tables_of(job) & job.cluster._catalog.definitions.keys()
+                    for table in (made | {job.table.name} & {*job.cluster.tables()}) - before:
+                        job.cluster.drop_table(table)
+        raise
+
+
+def _tables_of(job: Membership) -> set[str]:
+    return {table for table in job.cluster.tables() if table == job.name or table.startswith(f"{job.name}.")}

@@ -1,0 +1,91 @@
+"""Fetches the layers of a run from the cluster, without joining its job."""
+
+from __future__ import annotations
+
+import time
+from typing import Any
+
+from evershard._resume.codec import decode
+from evershard._resume.snapshot import Snapshot
+from evershard._resume.store import Record
+from evershard._resume.table import Note, StateTable, Stored
+from evershard._run.journal import Journal
+from evershard._run.layers import plain_key
+from evershard.cluster import Cluster
+from evershard.errors import DeadlineExceeded, InvalidArgument, LocalStateLost, UnknownJob
+
+#: From this cluster version on, a reader can ask for a job's record and for an upload.
+_READABLE_FROM = 10
+_POLL_SECONDS = 0.05
+#: The position of the model among a run's objects.
+MODEL = 1
+
+
+def workers_of(cluster: Cluster, name: str) -> list[dict[str, Any]]:
+    """Empty if the job does not exist."""
+    return [worker for job in cluster._connection().jobs(name) if job["name"] == name for worker in job["workers"]]
+
+
+def is_live(workers: list[dict[str, Any]]) -> bool:
+    return any(worker["state"] == "live" for worker in workers)
+
+
+def fetch_layers(cluster: Cluster, name: str, timeout: float, rank: int = 0) -> dict[str, Any]:
+    """Those of the last commit before the call, or of a later one."""
+    table, deadline, wanted = StateTable(cluster, name), time.monotonic() + timeout, 0
+    can_ask = cluster.routing()["cluster_version"] >= _READABLE_FROM
+    while True:
+        workers = workers_of(cluster, name)
+        if workers and can_ask:
+            clock, record = cluster._connection().local_state(name, wanted)
+            states = Record.parse(record).valid() if record else []
+        else:
+            clock, states = _indexed(table, name, workers)
+        if not clock:
+            raise LocalStateLost(f"run {name!r} has committed no step yet, so it has no layers: load it later")
+        # A restore can set the clock back.
+        wanted = min(wanted or clock, clock)
+        newest = max((one for one in states if wanted <= one.clock <= clock), key=lambda one: one.clock, default=None)
+        if newest is not None and (layers := _layers(cluster, name, newest, rank)) is not None:
+            return {plain_key(key): one for key, one in layers.items()}
+        if workers and not is_live(workers):
+            raise LocalStateLost(
+                f"run {name!r} has stopped at clock {clock} without uploading the layers that belong to its rows: "
+                "start it again on one of its hosts, or restore a checkpoint"
+            )
+        if workers and newest is None and not can_ask:
+            raise LocalStateLost(
+                f"reading run {name!r} while it trains needs cluster version {_READABLE_FROM}: stop it, or upgrade "
+                "the cluster and run `evershardctl cluster raise-version`"
+            )
+        if time.monotonic() > deadline:
+            source = "its first rank" if workers else "`evershardctl checkpoint follow`"
+            raise DeadlineExceeded(f"the layers of run {name!r} did not arrive within {timeout:g} s: check {source}")
+        time.sleep(_POLL_SECONDS)
+
+
+def _indexed(table: StateTable, name: str, workers: list[dict[str, Any]]) -> tuple[int, list[Stored]]:
+    index = table.read(Note.INDEX)
+    if not workers and not index:
+        raise UnknownJob(f"run {name!r} does not exist in this namespace: see `evershardctl run list`")
+    return (workers[0] if workers else index)["clock"], [Stored(*one) for one in index.get("stored", ())]
+
+
+def _layers(cluster: Cluster, name: str, stored: Stored, rank: int) -> dict[str, Any] | None:
+    """None if they are being replaced."""
+    journal = Journal(cluster, name, stored.clock)
+    try:
+        loaded = journal.layers(with_pending=True)
+    except LocalStateLost:
+        return None
+    if journal.is_loading or loaded is not None:
+        return None if journal.is_loading else loaded
+    data = StateTable(cluster, name).get(0, stored)
+    if data is None:
+        return None
+    snapshot = Snapshot(data)
+    tree, sections = snapshot.encoded(rank)
+    progress = decode(tree[0], sections) if tree else None
+    if not isinstance(progress, dict) or "place" not in progress:
+        raise InvalidArgument(f"job {name!r} was not trained by Run: load its state with resume()")
+    return dict(snapshot.whole(MODEL, rank))

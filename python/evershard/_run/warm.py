@@ -1,0 +1,77 @@
+"""``start_from=``: the initial weights of a new run."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+import numpy as np
+from torch import nn
+
+from evershard._run import description, layers, saved
+from evershard._torch.layers import DenseParameters, Rows, assign, find_members
+from evershard._torch.tables import upload
+from evershard.cluster import Cluster
+from evershard.errors import Conflict
+
+_FETCH_SECONDS = 60.0
+
+
+class WarmStart:
+    """Reads the source and compares it with the model. That precedes any change to the cluster."""
+
+    def __init__(self, cluster: Cluster, source: str | Mapping[str, Any], model: nn.Module):
+        self._cluster, self._source, self._model = cluster, source, model
+        if any(isinstance(one, DenseParameters) for one in find_members(model)):
+            raise ValueError("start_from= cannot fill the model's own DenseParameters: use dense= instead")
+        #: The source's tables, by the key of their weight.
+        self._tables: dict[str, Any] = {}
+        own, given = layers.shapes_of(layers.state_of(model)), {}
+        own.update({key: one.num_embeddings and list(one.weight_handle.shape) for key, one in self._embeddings()})
+        if isinstance(source, str):
+            self._workers = saved.workers_of(cluster, source)
+            self._require_stopped()
+            self._state = saved.fetch_layers(cluster, source, _FETCH_SECONDS)
+            layout = description.read(cluster, source, model, self._state)
+            self._state.update({key: upload.read_tensor(cluster.tensor(of)) for key, of in layout["tensors"].items()})
+            for path, one in layout["embeddings"].items():
+                table = self._tables[layers.key_of(path, "weight")] = cluster.table(one["table"])
+                given[layers.key_of(path, "weight")] = one["rows"] and [one["rows"], table.dim]
+        else:
+            self._state = {layers.plain_key(key): one for key, one in source.items()}
+        layers.require_fit(own, {**given, **layers.shapes_of(self._state)}, "start_from")
+
+    def load_layers(self) -> None:
+        """Follows the conversion. An embedding may be local here, and a table in the source."""
+        local = layers.shapes_of(layers.state_of(self._model))
+        rows = {key: upload.read_rows(table, local[key][0]) for key, table in self._tables.items() if key in local}
+        layers.put(self._model, {**self._state, **rows})
+
+    def write_rows(self) -> None:
+        for key, module in {one.table.name: (key, one) for key, one in self._embeddings()}.values():
+            # A handle that has written does not follow a restore by another rank.
+            source, target = self._tables.get(key), self._cluster.table(module.table.name)
+            if source is None:
+                upload.refuse_sharded(self._state[key], target.name)
+                assign(target, self._state[key])
+            elif module.stores_padding():
+                # Rows that the source has never written have initial values of their own.
+                for chunk in upload.chunks(module.num_embeddings, target.dim):
+                    target.assign(np.r_[chunk], source.pull(np.r_[chunk]))
+            else:
+                for ids, rows in source.scan():
+                    target.assign(ids, rows)
+        self._require_stopped()
+
+    def _embeddings(self) -> Iterator[tuple[str, Any]]:
+        modules = self._model.named_modules(remove_duplicate=False)
+        return ((layers.key_of(path, "weight"), one) for path, one in modules if isinstance(one, Rows))
+
+    def _require_stopped(self) -> None:
+        if isinstance(self._source, str):
+            workers = saved.workers_of(self._cluster, self._source)
+            if saved.is_live(workers) or workers != self._workers:
+                raise Conflict(
+                    f"run {self._source!r} has live workers, so a copy would mix its steps: stop them, and wait for "
+                    "their leases to end"
+                )

@@ -1,0 +1,196 @@
+"""Keeps the rows and the layers of a run together through ``load_state_dict()`` and exceptions."""
+
+from __future__ import annotations
+
+import contextlib
+import warnings
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+import torch
+from torch import nn
+
+from evershard._resume.snapshot import Snapshot
+from evershard._resume.table import Stored
+from evershard._resume.tracker import Tracker
+from evershard._run import layers, saved
+from evershard._run.journal import Journal
+from evershard._run.membership import Membership
+from evershard._run.progress import Progress
+from evershard._torch.grad import local_layers
+from evershard._torch.layers import assign, local_only
+from evershard._torch.optim import Optimizer
+from evershard._torch.ranks import load_once
+from evershard._torch.tables import upload
+from evershard.errors import EvershardError, Fenced, LoopWarning, StateWarning, Unavailable
+from evershard.job import require_current, step_of
+
+
+class Weights:
+    """The `TableRun` of a run's optimizer. With `is_exclusive`, no independent worker trains the same tables."""
+
+    def __init__(self, job: Membership, model: nn.Module, optimizer: Optimizer, is_exclusive: bool):
+        self._job, self._model, self._optimizer, self.is_exclusive = job, model, optimizer, is_exclusive
+        self._has_layers = bool(layers.shapes_of(layers.state_of(model)))
+        self._is_sharded = layers.is_sharded(model)
+        self._progress: Progress | None = None
+        self._journal: Journal | None = None
+        #: The layers before the first commit.
+        self._initial: dict[str, Any] | None = None
+        #: How many tables were loaded since the last commit.
+        self.loads = 0
+        #: Whether a restart has ignored a load before its first loop, and one of other rows after it.
+        self.has_loaded_early = self.has_discarded = False
+        self.is_over = self._is_discarding = self._is_mixed = self._has_warned = False
+        optimizer.table_run = self
+        local_layers.listeners.add(self)
+
+    @property
+    def lacks_layers(self) -> bool:
+        return self._progress is None and self._job.has_trained and self._has_layers
+
+    def join(self) -> None:
+        if self._job.worker is None and not self.is_over:
+            self._optimizer.worker = self._job.join()
+
+    def recover(self, clock: int) -> Sequence[Stored]:
+        """Precedes the load of the local state. Returns the attachments that are still needed."""
+        journal = self._journal = Journal(self._job.cluster, self._job.name, clock)
+        if not self._job.rank:
+            journal.undo()
+        return journal.attached
+
+    def start(self, progress: Progress, tracker: Tracker) -> bool:
+        """Follows it. Returns whether the weights are those of a load."""
+        self._progress, self._tracker = progress, tracker
+        final = None if self._journal is None else self._journal.layers()
+        if final is not None:
+            layers.put(self._model, final)
+        elif not tracker.clock:
+            self._initial = layers.copy_of(self._model)
+        return final is not None
+
+    def after_commit(self) -> None:
+        journal, has_loaded = self._journal, self.loads > 0
+        self._journal, self._initial, self.loads = None, None, 0
+        if journal is not None and not self._job.rank and (has_loaded or journal.attached):
+            step_of(self._job.join()).drain()
+            journal.clear()
+
+    def before_lookup(self) -> None:
+        if self.lacks_layers and not self._has_warned:
+            self._has_warned = True
+            warnings.warn(
+                f"the model of run {self._job.name!r} was called before the first loop, so its rows are trained and "
+                "its layers are not loaded: call it inside or after a loop, or use evershard.torch.load()",
+                LoopWarning,
+                stacklevel=1,
+            )
+
+    def before_whole_read(self) -> None:
+        if self._is_mixed:
+            warnings.warn(
+                f"run {self._job.name!r} has failed, and its layers could not return to the commit that its rows "
+                "belong to: start it again, or use evershard.torch.load()",
+                StateWarning,
+                stacklevel=1,
+            )
+
+    def load_rows(self, table: Any, weight: torch.Tensor, lacks_layers: bool) -> None:
+        job, progress = self._job, self._progress
+        job.cluster._deferred.run_due()
+        if not self.is_over and (job.has_trained if progress is None else progress.target is not None):
+            self.has_loaded_early |= progress is None
+            self._is_discarding = progress is not None
+            self.has_discarded |= self._is_discarding and not upload.has_values(table, weight)
+            return
+        if lacks_layers:
+            warnings.warn(
+                f"this state was saved before the first loop of the restarted run {job.name!r}, so it has trained rows "
+                "and untrained layers: save states inside a loop, to a file or in run.state",
+                StateWarning,
+                stacklevel=1,
+            )
+        if self._optimizer.awaits_tick():
+            warnings.warn(
+                "load_state_dict() ran between step() and its commit, so that step will still change the loaded rows: "
+                "load in a function of run.after_step(), or after the loop",
+                LoopWarning,
+                stacklevel=1,
+            )
+
+        def write(_: bool) -> None:
+            if job.worker is not None and not self.is_over:
+                require_current(job.worker)
+            if (journal := self._open_journal()) is not None:
+                journal.save_rows(table, len(weight))
+            assign(table, weight)
+
+        self.loads += 1
+        if progress is None or self.is_over or not self.is_exclusive:
+            return write(False)
+        load_once(write, self._optimizer, torch.device("cpu"), f"{self._tracker.keeper.runs[0]}/{table.name}", "", True)
+
+    def after_load(self, loaded: set[int]) -> None:
+        """Follows the ``load_state_dict()`` of any module, whose parameters have these ids."""
+        if local_only.get() or not (self.loads or self._is_discarding) or self._progress is None:
+            return
+        if loaded.isdisjoint(map(id, self._model.parameters())):
+            return
+        if self._is_discarding:
+            self._is_discarding = False
+            return layers.put(self._model, self._progress.held_model)
+        state = layers.gather(self._model) if self._is_sharded else None
+        if self._journal is not None and not self._job.rank and self.is_exclusive:
+            self._journal.save_layers(state or layers.state_of(self._model))
+            if self.is_over:
+                self.confirm()
+
+    def confirm(self) -> None:
+        """The script ends with the weights that it has loaded."""
+        if self.loads and self._journal is not None and not self._job.rank:
+            self._journal.confirm()
+        self.loads = 0
+
+    @contextlib.contextmanager
+    def rolling_back(self, error: BaseException | None) -> Iterator[None]:
+        """Surrounds the end of a worker that has failed, and returns the weights to the last commit."""
+        progress, job = self._progress, self._job
+        if progress is None or not self.is_exclusive or not (self.loads or progress.has_open_step):
+            yield
+            return
+        self._is_mixed, state = self._has_layers or self.loads > 0, None
+        may_ask = self._is_mixed and not isinstance(error, (Unavailable, Fenced))
+        try:
+            # Otherwise only the cluster knows whether the last tick has ended.
+            if may_ask and not progress.is_committing and step_of(job.join()).queue.thread is None:
+                with contextlib.suppress(EvershardError, OSError, ValueError):
+                    state = self._undo()
+        finally:
+            yield
+        with contextlib.suppress(EvershardError, RuntimeError, ValueError):
+            if state is None and may_ask:
+                has_committed = any(worker["clock"] for worker in saved.workers_of(job.cluster, job.name))
+                state = saved.fetch_layers(job.cluster, job.name, 0, job.rank) if has_committed else self._initial
+            if state is not None:
+                layers.put(self._model, state)
+                self._is_mixed = False
+        self.loads = 0
+
+    def _undo(self) -> dict[str, Any] | None:
+        """Restores the rows. Returns their layers, unless another rank has deleted this host's copy."""
+        if self.loads and self._journal is not None and not self._job.rank:
+            require_current(self._job.join())
+            self._journal.undo()
+        known = (self._journal.layers() if self._journal else None) or self._initial
+        data = self._tracker.last_copy() if known is None else None
+        return known if data is None else Snapshot(data).whole(saved.MODEL, self._job.rank)
+
+    def _open_journal(self) -> Journal | None:
+        job = self._job
+        if job.rank or not self.is_exclusive or self._progress is None:
+            return None
+        # After the run's end, the job may have been continued or removed.
+        workers = saved.workers_of(job.cluster, job.name)
+        self._journal = Journal(job.cluster, job.name, workers[0]["clock"]) if workers else None
+        return self._journal
