@@ -1,0 +1,150 @@
+"""Seeded scripts that combine users' habits. Interrupted anywhere, they end like plain PyTorch, and never warn.
+
+HABIT_SEEDS sets how many scripts run.
+"""
+
+import contextlib
+import copy
+import math
+import os
+import random
+
+import pytest
+import torch
+from test_run import IDS, ROWS, Crash, team, weights  # noqa: F401
+from torch import nn
+from torch.optim.lr_scheduler import CosineAnnealingLR, StepLR
+from torch.utils.data import DataLoader
+
+import evershard as es
+import evershard.torch as est
+
+HABITS = "start_from load days shuffle noise accumulate unfreeze group second schedule swap best rewind limit patience"
+HABITS = [*HABITS.split(), "checkpoint"]
+SEEDS = int(os.environ.get("HABIT_SEEDS", 4))
+
+
+def new_model(seed):
+    torch.manual_seed(seed)
+    return nn.Sequential(nn.Embedding(ROWS, 3), nn.Dropout(0.2), nn.Linear(3, 3), nn.Tanh(), nn.Linear(3, 1))
+
+
+def adagrad(parameters, rate):
+    return torch.optim.Adagrad(parameters, lr=rate, initial_accumulator_value=0.1)
+
+
+def first_group(model, habits):
+    apart = [model[4].weight] * ("group" in habits) + [model[4].bias] * ("second" in habits)
+    return [one for one in model.parameters() if not any(one is other for other in apart)]
+
+
+def loss_of(model, ids):
+    return (model(ids) - ids[:, None] % 3).pow(2).mean()
+
+
+def script(run, habits, day, point, checkpoint):
+    """One day of training. `point` may crash."""
+    model, state = run.module, run.state
+    torch.manual_seed(day)
+    collate = (lambda ids: (torch.stack(ids) + torch.randint(2, ())) % ROWS) if "noise" in habits else None
+    loader = DataLoader(IDS.roll(day), 8 - 2 * day, shuffle="shuffle" in habits, collate_fn=collate)
+    model[2].requires_grad_("unfreeze" not in habits)
+    second = [run.keep(adagrad([model[4].bias], 0.05))] if "second" in habits else []
+    schedulers = [CosineAnnealingLR(one, 4) for one in second]
+    schedulers += [StepLR(run.optimizer, 1, 0.7) for _ in range((1 + day) * ("schedule" in habits))]
+    state.update(best=math.inf, bad=0)
+    scores = state["scores"] = []
+    for epoch in run.epochs(3):
+        if "patience" in habits and state["bad"]:
+            break
+        if epoch == 1 and "unfreeze" in habits:
+            model[2].requires_grad_(True)
+        if epoch == 1 and "group" in habits:
+            run.optimizer.add_param_group({"params": [model[4].weight], "lr": 0.02})
+        if epoch == 2 and "rewind" in habits:
+            model.load_state_dict(state["weights"])
+        state["sum"] = 0.0
+        model.train(), point()
+        for ids in run.batches(loader):
+            loss = loss_of(run.model, ids)
+            loss.backward(), point()
+            state["sum"] += loss.item()
+            if "accumulate" not in habits or run.batch % 2 or run.batch + 1 == len(loader):
+                for optimizer in (run.optimizer, *second):
+                    optimizer.step(), point()
+                model.zero_grad(), run.optimizer.zero_grad()
+                if "limit" in habits and run.batch == 1:
+                    break
+        for scheduler in schedulers:
+            scheduler.step()
+        if "checkpoint" in habits:
+            checkpoint(f"day-{day}-epoch-{epoch}"), point()
+        trained = copy.deepcopy(model.state_dict())
+        if "swap" in habits:
+            model.load_state_dict({key: 0.9 * one for key, one in run.materialize().state_dict().items()}), point()
+        with torch.no_grad():
+            # The first epoch is the best, so loading it changes something.
+            scores += [group["lr"] for one in (run.optimizer, *second) for group in one.param_groups[-1:]]
+            scores += [state["sum"], loss_of(model.eval(), IDS).item() + 10 * epoch]
+        if "swap" in habits:
+            model.load_state_dict(trained)
+        state["bad"] += scores[-1] >= state["best"]
+        if scores[-1] < state["best"]:
+            state.update(best=scores[-1], weights=trained)
+        point()
+    if "best" in habits:
+        model.load_state_dict(state["weights"]), point()
+    return scores
+
+
+class Plain:
+    """The members of `Run` in plain PyTorch. `slots` carries the optimizers' state from day to day."""
+
+    epochs = range
+
+    def __init__(self, model, habits, rate, slots):
+        self.model, self.module, self.state, self._slots = model, model, {}, slots
+        self.optimizer = self.keep(adagrad(first_group(model, habits), rate))
+
+    def keep(self, optimizer):
+        optimizer.state.update({one: self._slots.setdefault(one, own) for one, own in optimizer.state.items()})
+        return optimizer
+
+    def batches(self, loader):
+        for at, batch in enumerate(loader):
+            self.batch = at
+            yield batch
+
+    def materialize(self):
+        return self.module
+
+
+@pytest.mark.parametrize("seed", range(SEEDS))
+def test_an_interrupted_script_ends_like_plain_pytorch(team, tmp_path, seed):  # noqa: F811
+    def point():
+        if dice.random() < 0.15:
+            raise dice.choice([Crash, KeyboardInterrupt])
+
+    def start(day, rate, point):
+        model, rule = new_model(0), es.Adagrad(lr=rate, initial_accumulator=0.1)
+        options = {"directory": tmp_path, "local": lambda _: adagrad(first_group(model, habits), rate)}
+        options.update(start_from=pretrained if "start_from" in habits else None, stage="later" if day else None)
+        own = es.connect(team.endpoints, namespace=team.namespace)
+        with own, contextlib.suppress(Crash, KeyboardInterrupt), est.Run(own, "run", model, rule, **options) as run:
+            if "load" in habits:
+                model.load_state_dict(pretrained)
+            point()
+            return script(run, habits, day, point, lambda name: own.checkpoint(f"file://{tmp_path}/saved", name))
+
+    # Each pair of seeds covers all habits.
+    habits = set(random.Random(seed // 2).sample(HABITS, len(HABITS))[seed % 2 :: 2])
+    if torch.__version__.startswith("1."):
+        habits.discard("group")  # Its Adagrad has no state for an added group.
+    dice, pretrained, slots = random.Random(seed), new_model(1).state_dict(), {}
+    expected = new_model(bool(habits & {"load", "start_from"}))
+    for day, rate in enumerate([0.1, 0.03][: 1 + ("days" in habits)]):
+        scores = script(Plain(expected.train(), habits, rate, slots), habits, day, lambda: None, lambda name: None)
+        found = next(filter(None, (start(day, rate, point) for _ in range(200))))
+        assert found == pytest.approx(scores, abs=1e-4), sorted(habits)
+        assert start(day, rate, lambda: None) == found, "a finished script changes nothing"
+        torch.testing.assert_close(weights(est.materialize(est.load(team, "run", new_model(2)))), weights(expected))

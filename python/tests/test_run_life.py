@@ -1,0 +1,197 @@
+"""A run whose script changes: other data or settings, stages, warm starts, loaded weights and refusals."""
+
+import contextlib
+import copy
+import functools
+import sys
+
+import pytest
+import torch
+from test_run import APART, IDS, ROWS, RULE, Crash, sgd, team, weights  # noqa: F401
+from torch import nn
+from torch.utils.data import DataLoader
+
+import evershard as es
+import evershard.torch as est
+from evershard import ctl
+from evershard._run.journal import Journal
+
+# ruff: noqa: F811
+
+
+def new_model(seed=0, dim=3, device="cpu"):
+    torch.manual_seed(seed)
+    return nn.Sequential(nn.Embedding(ROWS, dim, device=device), nn.Linear(dim, 1))
+
+
+def open_run(cluster, name="run", model=None, rule=RULE, **options):
+    return est.Run(cluster, name, model or new_model(), rule, **{"local": sgd, **options})
+
+
+def loop(run, data=(IDS, IDS), crash_at=None):
+    for ids in run.batches(data):
+        run.model(ids).pow(2).mean().backward()
+        run.optimizer.step(), run.optimizer.zero_grad()
+        if run.step == crash_at:
+            raise Crash
+
+
+def train(cluster, data=(IDS, IDS), crash_at=None, **options):
+    with contextlib.suppress(Crash), open_run(cluster, **options) as run:
+        loop(run, data, crash_at)
+    return run
+
+
+def stored(cluster, name="run"):
+    return weights(est.materialize(est.load(cluster, name, new_model(9))))
+
+
+@pytest.mark.parametrize("crash_at", [3, None])
+@pytest.mark.parametrize(
+    "data, match",
+    [
+        (DataLoader(IDS.flip(0), 4), r"checksum of batch 0 was \w{8} and is now \w{8}"),
+        (DataLoader(IDS, 2), "batch size was 4 and is now 2"),
+        (DataLoader(IDS[:16], 4), "number of batches was 6 and is now 4"),
+        ([IDS[:4]] * 6, "checksum of batch [15] was"),
+    ],
+)
+def test_other_data_warns_with_both_values(team, data, match, crash_at):
+    train(team, DataLoader(IDS, 4), crash_at)
+    with pytest.warns(es.DataWarning, match=match):
+        train(team, data)
+
+
+def test_other_settings_warn_until_a_stage_applies_them(team, capsys):
+    slow = {"local": functools.partial(torch.optim.SGD, lr=0.01), "rule": es.SGD(lr=0.01)}
+    train(team, crash_at=2)
+    with pytest.warns(es.OptimizerWarning, match=r"lr of group 1 of run.optimizer was 0.1 and is now 0.01"):
+        train(team, local=slow["local"])
+    assert capsys.readouterr().err == "run 'run' continues at step 1, after batch 1 of 2\n"
+    with pytest.raises(es.Conflict, match=r"fresh=True\. A new stage="):
+        train(team, **slow)
+    for options in ({"rule": es.Adagrad(lr=0.1)}, {"model": new_model(dim=4), **slow}):
+        with pytest.raises(es.Conflict):
+            train(team, stage="slow", **options)
+    assert [train(team, stage=stage, **slow).step for stage in ("slow", "slow", "last")] == [4, 4, 6]
+    assert "nothing left to train at step 4" in capsys.readouterr().err
+    for stage in ("slow", None):
+        with pytest.raises(es.Conflict, match="is in stage 'last'"):
+            open_run(team, stage=stage, **slow)
+
+
+def test_a_script_that_ends_before_its_resume_point_warns_each_time(team):
+    with contextlib.suppress(Crash), open_run(team) as run:
+        loop(run), loop(run, crash_at=4)
+    for _ in range(2):
+        with pytest.warns(es.LoopWarning, match="ended before the point"):
+            train(team)
+
+
+@pytest.mark.parametrize("steps", [0, 2])
+def test_an_exception_returns_the_layers_to_the_last_commit(team, steps):
+    expected = train(team, [IDS] * steps, name="calm").materialize()
+    assert torch.equal(weights(train(team, [IDS] * 4, steps + 1).materialize()), weights(expected))
+
+
+@pytest.mark.parametrize("has_ended", [False, True])
+def test_an_interrupted_commit_leaves_whole_steps(team, monkeypatch, has_ended):
+    def interrupted(worker):
+        is_second = (worker.job.name, worker.clock) == ("run", 1)
+        if has_ended or not is_second:
+            tick(worker)
+        if is_second:
+            raise Crash
+
+    expected, tick = train(team, [IDS] * (1 + has_ended), name="calm").materialize(), es.Worker.tick
+    monkeypatch.setattr(es.Worker, "tick", interrupted)
+    assert torch.equal(weights(train(team).materialize()), weights(expected))
+
+
+def test_a_restart_undoes_a_load_that_a_kill_has_left(team, monkeypatch):
+    expected = weights(train(team).materialize())
+    with monkeypatch.context() as patch, contextlib.suppress(Crash), open_run(team) as run:
+        loop(run), run.model.load_state_dict(new_model(1).state_dict())
+        patch.setattr(Journal, "undo", lambda self: None)
+        raise Crash
+    assert torch.equal(stored(team), weights(new_model(1)))
+    assert torch.equal(weights(train(team).materialize()), expected) and torch.equal(stored(team), expected)
+    assert team.table("evershard.state.run").size() <= 5, "the saved rows are removed"
+
+
+@pytest.mark.parametrize("ending", ["exit", "outside"])
+def test_the_last_load_is_kept(team, ending):
+    with contextlib.suppress(SystemExit), open_run(team) as run:
+        first = copy.deepcopy(run.model.state_dict())
+        loop(run)
+        if ending == "exit":
+            run.model.load_state_dict(first), sys.exit()
+    if ending == "outside":
+        run.model.load_state_dict(first)
+    assert torch.equal(weights(train(team).materialize()), weights(new_model()))
+
+
+def test_states_that_would_mix_steps_warn(team):
+    with open_run(team, convert={"max_pull_bytes": 8}) as run:
+        loop(run)
+        with pytest.warns(es.StateWarning, match=r"tables are large: in a Run, use cluster.checkpoint\(\)"):
+            run.model.state_dict()
+    with open_run(team) as run:
+        with pytest.warns(es.LoopWarning, match="called before the first loop"):
+            run.model(IDS)
+        early = copy.deepcopy(run.model.state_dict())
+        loop(run)
+        with pytest.warns(es.StateWarning, match="trained rows and untrained layers"):
+            run.model.load_state_dict(early)
+
+
+@pytest.mark.parametrize("source", [{}, APART])
+@pytest.mark.parametrize("target", [{}, APART, {"convert": {"unbounded": True}}])
+def test_a_run_starts_from_a_copy_of_another_once(team, source, target):
+    first = train(team, name="first", **source).materialize()
+    with open_run(team, model=new_model(1, device="meta"), start_from="first", **target) as run:
+        torch.testing.assert_close(run.model(IDS), first(IDS))
+        loop(run)
+    trained = run.materialize()(IDS)
+    assert torch.equal(stored(team, "first"), weights(first)) and not torch.equal(trained, first(IDS))
+    train(team, model=new_model(device="meta"), start_from="removed", **target)
+    torch.testing.assert_close(est.load(team, "run", new_model(2))(IDS), trained)
+
+
+def test_a_bad_source_discards_nothing(team):
+    expected = weights(train(team).materialize())
+    with open_run(team, "live") as live:
+        loop(live)
+        wide = new_model(dim=4).state_dict()
+        for source, error in (("live", es.Conflict), ("absent", es.UnknownJob), (wide, ValueError), (1, TypeError)):
+            with pytest.raises(error):
+                open_run(team, start_from=source, fresh=True)
+    assert torch.equal(stored(team), expected)
+
+
+def test_fresh_resumes_only_its_own_launch(team, monkeypatch):
+    monkeypatch.setenv("SLURM_RESTART_COUNT", "1")
+    for job, stage, steps in (("1", "a", 2), ("1", "b", 4), ("2", "b", 2)):
+        monkeypatch.setenv("SLURM_JOB_ID", job)
+        assert train(team, fresh=True, stage=stage).step == steps
+
+
+@pytest.mark.parametrize("options", [{}, {"fresh": True}, APART])
+def test_a_refused_run_leaves_no_table(team, options):
+    ctl.run(team, "namespace", "set-quota", team.namespace, "--jobs=1")
+    with team.job("other", 1).worker(0), pytest.raises(es.EvershardError, match="quota"):
+        train(team, **options)
+    assert not team.tables() and len(team.jobs()) == 1
+
+
+def test_only_a_repeated_checkpoint_may_reuse_its_name(team, tmp_path):
+    url = f"file://{tmp_path}"
+    for _ in range(2):
+        with open_run(team) as run:
+            for epoch in range(2):
+                loop(run), team.checkpoint(url, f"epoch-{epoch}")
+            with pytest.raises(es.Conflict):
+                team.checkpoint(url, "epoch-0")
+    with pytest.raises(es.Conflict), open_run(team, fresh=True):
+        team.checkpoint(url, "epoch-0")
+    assert [one["name"] for one in team.checkpoints(url)] == ["epoch-0", "epoch-1"]

@@ -1,0 +1,110 @@
+"""`est.load` and ``evershardctl run``: reading and removing a run without being its worker."""
+
+import copy
+import itertools
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+import torch
+from test_run import IDS, team, weights  # noqa: F401
+from test_run_life import loop, new_model, open_run, stored, train
+
+import evershard as es
+import evershard.torch as est
+from evershard import ctl
+from evershard._resume.store import Store
+
+# ruff: noqa: F811
+
+
+def test_a_read_token_gets_the_layers_of_a_recent_commit_while_the_run_trains(binary):
+    def read():
+        before = len(history)
+        return before, weights(est.load(reader, "run", new_model(1), timeout=60)[1])
+
+    with es.local(1, 1, tls=True, durability="memory") as cluster, ThreadPoolExecutor(1) as pool:
+        certs, history = cluster.dir / "certs", []
+        reader = es.connect(cluster.endpoints, tls_ca=certs / "ca.crt", token_file=certs / "read.token")
+        with reader, open_run(cluster) as run:
+            run.after_step(lambda: history.append(weights(run.module[1])))
+            loop(run)
+            assert torch.equal(stored(reader), weights(run.materialize()))
+            loop(run)
+            reading = pool.submit(read)
+            loop(run, itertools.takewhile(lambda _: not reading.done(), itertools.repeat(IDS)))
+        before, layers = reading.result()
+        assert any(torch.equal(layers, one) for one in history[before - 1 :])
+
+
+def test_a_restored_run_and_a_follower_have_the_model_of_their_checkpoint(team, tmp_path):
+    url, saved, served = f"file://{tmp_path}", [], new_model(1)
+    with es.connect(team.endpoints, namespace=f"{team.namespace}-copy") as follower, open_run(team) as run:
+        for at in range(3):
+            loop(run) if at < 2 else run.model.load_state_dict(new_model(3).state_dict())
+            team.checkpoint(url, f"at-{at}"), saved.append(weights(run.materialize()))
+            ctl.run(follower, "checkpoint", "follow", f"--from={url}", f"--from-namespace={team.namespace}", "--once")
+            assert torch.equal(weights(est.materialize(est.load(follower, "run", served))), saved[-1])
+    changes = es.follow(url, once=True, namespace=team.namespace)
+    assert {one.table for one in changes if hasattr(one, "table")} == {"run.0"}
+    team.restore(url, "at-0")
+    assert torch.equal(stored(team), saved[0])
+
+
+def test_a_loaded_model_cannot_change_its_run(team):
+    expected, model = weights(train(team).materialize()), est.load(team, "run", new_model(1, device="meta"))
+    assert not model.training
+    model.train().requires_grad_()(IDS).sum().backward()
+    state = new_model().state_dict()
+    for write in (lambda: model.load_state_dict(state), model[0].weight.data.zero_, lambda: est.Optimizer(model)):
+        with pytest.raises(RuntimeError, match="read-only"):
+            write()
+    assert torch.equal(stored(team), expected)
+
+
+def test_what_cannot_be_read_raises(team, tmp_path, monkeypatch):
+    with pytest.raises(es.UnknownJob):
+        stored(team)
+    with open_run(team), pytest.raises(es.LocalStateLost, match="no step yet"):
+        stored(team)
+    train(team)
+    with pytest.raises(ValueError, match=r"'2\.bias' is absent"):
+        est.load(team, "run", new_model().append(torch.nn.Linear(1, 1)))
+    monkeypatch.setattr(Store, "upload", lambda *_: None)
+    train(team, [IDS] * 3, directory=tmp_path)
+    with pytest.raises(es.LocalStateLost, match="without uploading"):
+        stored(team)
+
+
+def test_other_readers_warn_and_leave_the_trainer_alone(team):
+    with open_run(team) as run:
+        loop(run)
+        with es.connect(team.endpoints, namespace=team.namespace) as other, torch.no_grad():
+            with pytest.warns(es.LoopWarning, match="without a loop"), open_run(other):
+                pass
+            with pytest.warns(es.StateWarning, match=r"evershard\.torch\.load"):
+                est.convert(new_model(), other, name="run")(IDS)
+        with es.connect(team.endpoints, namespace=team.namespace) as other, torch.no_grad():
+            model = est.convert(new_model(), other, name="run")
+            model[1].load_state_dict(copy.deepcopy(run.module[1].state_dict()))
+            assert torch.equal(model(IDS), run.model(IDS))
+        loop(run)
+    assert run.step == 4
+
+
+def test_runs_are_listed_and_removed(team):
+    team.create_table("run.other", 1), train(team, name="run.2")
+    with open_run(team, stage="monday") as run:
+        loop(run)
+        runs = ctl.run(team, "run", "list")["runs"]
+        assert [[one[key] for key in ("name", "state", "stage", "tables")] for one in runs] == [
+            ["run", "running", "monday", ["run.0"]],
+            ["run.2", "finished", None, ["run.2.0"]],
+        ]
+        with pytest.raises(es.EvershardError, match="has live workers"):
+            ctl.run(team, "run", "remove", "run", "--yes")
+    before = set(team.tables())
+    ctl.run(team, "run", "remove", "run", "--yes")
+    assert before - set(team.tables()) == {"run.0", "evershard.state.run"}
+    assert [job["name"] for job in team.jobs()] == ["run.2"]
+    train(team, name="user", model=est.Embedding(table=team.table("run.2.0")), rule=None, local=None)
+    assert ctl.run(team, "run", "remove", "run.2", "--yes")["kept"] == ["run.2.0"] and "run.2.0" in team.tables()
