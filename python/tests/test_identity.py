@@ -151,7 +151,8 @@ def test_backups_keep_the_two_histories_of_a_rollback_apart(ctl, tmp_path):
         until(lambda: last_step("current") == 23)
     for name, expected in (("shared", 5), ("current", 221)):
         with es.local(1, 1) as cluster:
-            assert "steps 1 to 5" in ctl(cluster, "checkpoint", "replay", "shared", "--from", url, "--to-step=ml:9", check=False)
+            refusal = ctl(cluster, "checkpoint", "replay", "shared", "--from", url, "--to-step=ml:9", check=False)
+            assert "steps 1 to 5" in refusal
             ctl(cluster, "checkpoint", "restore", name, "--from", url, "--to-latest", f"--as={name}-end", "--yes")
             assert value(cluster) == expected
             order = [entry["name"] for entry in cluster.checkpoints(url)]
