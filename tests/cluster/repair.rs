@@ -71,7 +71,7 @@ async fn a_repair_takes_the_place_of_an_operators_move() {
     cluster.kill(3);
     eventually("the repair runs", || async {
         let running = ask(&cluster, None).await?.running;
-        let is_repair = |next: &ReplicaMove| (next.group, next.from_node, next.to_node) == (1, 3, 4);
+        let is_repair = |next: &ReplicaMove| (next.shard, next.from_node, next.to_node) == (0, 3, 4);
         if running.iter().any(is_repair) { Ok(()) } else { Err(format!("{running:?}")) }
     })
     .await;

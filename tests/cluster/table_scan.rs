@@ -153,7 +153,8 @@ async fn rows_that_stay_come_once_while_others_come_and_go() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn who_only_reads_needs_no_session_and_no_optimizer() {
-    let cluster = Cluster::with_shards(2).await;
+    // At this version, session numbers count the sessions.
+    let cluster = Cluster::start(Options { shards: 2, cluster_version: Some(9), ..Options::default() }).await;
     let trainer = Trainer::connect(&cluster.endpoints()).await;
     let plain = definition::sparse("plain", u32::try_from(DIM).unwrap(), None);
     let initializer = definition::normal(0.0, 1.0, 7);
