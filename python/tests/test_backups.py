@@ -40,6 +40,7 @@ def test_keep_last_follows_a_job_and_spares_all_that_is_not_its_own(binary, tmp_
         first.create_table("items", dim=1).assign([1], [[1.0]])
         restored = train(first, url, 1)
         later = train(first, url, 1)
+        first.close()  # While it runs, the restored schedule is paused.
         second.restore(url, restored)
         own = [train(second, url, 1) for _ in range(2)]
         eventually(lambda: names(second, url) == [later, *own])

@@ -82,15 +82,17 @@ def test_copied_disks_are_refused_rebuilt_or_cloned(binary, ctl, tmp_path):
             shards = cluster.routing()["shards"]
             return {replica["replica"] for shard in shards for replica in shard["replicas"] if replica["node"] == 3}
 
+        # The peers remember the new start once it is ready.
+        until(lambda: '"status": "healthy"' in ctl(cluster, "health", check=False))
         before = replicas()
         roll_back(cluster, 3, tmp_path)
-        assert "was rolled back" in ctl(cluster, "health", check=False)
+        until(lambda: "was rolled back" in ctl(cluster, "health", check=False))
 
         port = free_ports(6)
         copy = [binary, "server", "--node-id=2", f"--data={tmp_path / '2'}", f"--listen=127.0.0.1:{port}"]
         refused = subprocess.run([*copy, f"--http=127.0.0.1:{port + 1}"], capture_output=True, text=True, timeout=60)
         assert refused.returncode != 0 and "is a copy of node 2" in refused.stderr
-        assert "a copy of node 2" in ctl(cluster, "health", check=False)
+        until(lambda: "a copy of node 2" in ctl(cluster, "health", check=False))
         until(lambda: before.isdisjoint(replicas()))
 
         script = re.search(r"```sh\n(.*?)```", RUNBOOK.read_text(), re.S)[1]

@@ -136,7 +136,7 @@ def test_a_long_dictionary_of_values(ctl):
 def test_huge_lists_in_a_small_page(ctl, offsets):
     column = pa.ListArray.from_arrays(offsets, np.zeros(20 << 20))
     write("a.parquet", {"v": column}, **{**ONE_PAGE, "use_dictionary": True})
-    assert "millions of values" in dry_run(ctl, "a.parquet", code=1, mebibytes=150)
+    assert "millions of values" in dry_run(ctl, "a.parquet", code=1, seconds=10, mebibytes=150)
 
 
 @pytest.mark.parametrize(("encoding", "array"), [("LENGTH_BYTE_ARRAY", 0), ("BYTE_ARRAY", 0), ("BYTE_ARRAY", 1)])

@@ -64,10 +64,11 @@ def test_numbers_of_another_namespace_do_not_exist(world):
     call, number = world.call, world.table.number
     theirs, own = (call("TableService/OpenSession", who).session for who in ("secret", "ads"))
     worker = call("JobService/JoinJob", "secret", job="secret", nonce=bytes(16)).worker
-    read, by_worker = {"group": 1, "table": number}, {"worker": worker}
-    pushes = [{"group": 1, "body": body} for body in (clear(own, number), clear(theirs, world.own.number))]
+    group = call("AdminService/GetRouting").shards[0].group
+    read, by_worker = {"group": group, "table": number}, {"worker": worker}
+    pushes = [{"group": group, "body": body} for body in (clear(own, number), clear(theirs, world.own.number))]
     streamed = [{kind: read} for kind in ("pull", "scan", "size")] + [{"push": push} for push in pushes]
-    streamed += [{kind: {"group": 1, **by_worker}} for kind in ("contribute", "step")]
+    streamed += [{kind: {"group": group, **by_worker}} for kind in ("contribute", "step")]
     streamed += [{"finish_step": {"arrival": by_worker}}, {"push_pull": {"pull": read, "push": pushes[0]}}]
     job_calls = ("Tick", "ArriveAtStep", "CompleteStep", "LeasePartition", "RenewWorker", "LeaveJob")
     for path, fields in [
@@ -78,7 +79,7 @@ def test_numbers_of_another_namespace_do_not_exist(world):
         *((f"{service}Service/RenewSession", {"session": theirs}) for service in ("Admin", "Table")),
         ("ParameterService/Pull", read),
         ("ParameterService/PushPull", {"pull": read, "push": pushes[0], "updated": True}),
-        ("ParameterService/ReportNonFinite", {"group": 1, "rows": [{"table": number}]}),
+        ("ParameterService/ReportNonFinite", {"group": group, "rows": [{"table": number}]}),
         ("SearchService/SearchShard", read),
         ("AdminService/GetNonFinite", {"table": number}),
         ("AdminService/SetOptimizer", {"name": "own", "number": number}),
