@@ -17,6 +17,8 @@ use crate::hash::FileHash;
 /// How often to call [`Lease::renew`].
 pub const LEASE_RENEWED_EVERY: Duration = Duration::from_secs(5);
 const EXPIRES_AFTER: Duration = Duration::from_secs(30);
+/// For the next meta leader to renew a claim. Shorter than the time between two renewals.
+const HANDED_OVER_WITHIN: Duration = Duration::from_secs(4);
 const FOLDER: &str = "schedules";
 const BYTES_MAX: u64 = 1 << 20;
 
@@ -26,6 +28,14 @@ struct Claim {
     jobs: BTreeSet<String>,
     /// Differs at each renewal.
     nonce: String,
+    /// Its writer has stopped, and does not know whether the rest of its cluster continues.
+    is_ending: bool,
+}
+
+impl Claim {
+    fn lasts(&self) -> Duration {
+        if self.is_ending { HANDED_OVER_WITHIN } else { EXPIRES_AFTER }
+    }
 }
 
 /// Who runs a job's schedule.
@@ -78,12 +88,12 @@ impl Lease {
         self.held.retain(|_| began < self.held_until);
         self.read_others().await?;
         let mut claimed = self.available(jobs);
-        self.write(&claimed).await?;
+        self.write(&claimed, false).await?;
         if !claimed.is_subset(&self.held) {
             self.read_others().await?;
             let uncontested = self.available(&claimed);
             if uncontested != claimed {
-                self.write(&uncontested).await?;
+                self.write(&uncontested, false).await?;
                 claimed = uncontested;
             }
         }
@@ -95,12 +105,14 @@ impl Lease {
         Ok(jobs.iter().filter_map(|job| Some((job.clone(), standing(job)?))).collect())
     }
 
-    /// Lets a cluster that is restored later continue at once.
+    /// Lets a cluster that is restored later continue at once, or after a few seconds if another node
+    /// `may_continue` this claim.
     ///
     /// # Errors
     /// The store fails. The claim expires then.
-    pub async fn release(self) -> Result<(), TargetError> {
-        self.write(&BTreeSet::new()).await
+    pub async fn release(mut self, may_continue: bool) -> Result<(), TargetError> {
+        self.held.retain(|_| may_continue);
+        self.write(&self.held, true).await
     }
 
     /// See [`Target::last_failure`].
@@ -131,12 +143,12 @@ impl Lease {
             };
             if let Ok(claim) = serde_json::from_slice::<Claim>(&bytes)
                 && path == path_of(&claim.cluster)
-                && self.others.get(&path).is_none_or(|(known, _)| *known != claim)
+                && self.others.get(&path).is_none_or(|(known, _)| *known != claim && !claim.is_ending)
             {
                 self.others.insert(path, (claim, Instant::now()));
             }
         }
-        let dead = self.others.iter().filter(|(_, (_, changed))| *changed + EXPIRES_AFTER <= began);
+        let dead = self.others.iter().filter(|(_, (claim, changed))| *changed + claim.lasts() <= began);
         for path in Vec::from_iter(dead.map(|(path, _)| path.clone())) {
             target.remove(&path).await?;
             self.others.remove(&path);
@@ -144,7 +156,7 @@ impl Lease {
         Ok(())
     }
 
-    async fn write(&self, jobs: &BTreeSet<String>) -> Result<(), TargetError> {
+    async fn write(&self, jobs: &BTreeSet<String>, is_ending: bool) -> Result<(), TargetError> {
         let (target, path) = (&self.target, path_of(&self.cluster));
         if jobs.is_empty() {
             return target.remove(&path).await;
@@ -153,6 +165,7 @@ impl Lease {
             cluster: self.cluster.clone(),
             jobs: jobs.clone(),
             nonce: uuid::Uuid::new_v4().to_string(),
+            is_ending,
         };
         let (place, bytes) = (&target.path(&path), &serde_json::to_vec(&claim).unwrap_or_default());
         let put = target.store.call(|store| async move { store.put(place, bytes.clone().into()).await });
@@ -189,7 +202,12 @@ mod tests {
         let_expire(&mut production);
         assert!(!holds(&mut production, "job").await);
 
-        drill.release().await.unwrap();
+        drill.release(true).await.unwrap();
+        let mut late = lease("late");
+        assert!(!holds(&mut late, "job").await, "another node may lead in a moment");
+        late.others.values_mut().for_each(|(_, changed)| *changed -= HANDED_OVER_WITHIN);
+        assert!(holds(&mut late, "job").await);
+        late.release(false).await.unwrap();
         assert!(!holds(&mut production, "job").await, "it may only be restarting");
         assert!(holds(&mut lease("requeued"), "job").await);
 

@@ -132,8 +132,9 @@ impl Leases {
             }
         }
         self.places.lock().insert(url.clone(), Place::default());
+        let may_continue = stop.is_cancelled() && self.view.meta_state().nodes.len() > 1;
         if let Some(lease) = lease
-            && !matches!(timeout(RELEASE_WITHIN, lease.release()).await, Ok(Ok(())))
+            && !matches!(timeout(RELEASE_WITHIN, lease.release(may_continue)).await, Ok(Ok(())))
         {
             tracing::warn!("cannot release the lease of a checkpoint schedule; it expires by itself");
         }
