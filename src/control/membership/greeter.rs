@@ -221,13 +221,13 @@ impl Greeter {
             GreetReply { original, ..GreetReply::default() }
         };
         let refuses_copies = !Mutant::CopyAdmitted.is_on();
-        if self.is_removed(node) {
-            return GreetReply::default();
-        }
         if node == self.config.node_id {
             let is_copy =
                 id != self.incarnations.id && self.has_started.load(Ordering::Relaxed) && refuses_copies;
             return if is_copy { copy_of(self.config.advertise.clone()) } else { GreetReply::default() };
+        }
+        if self.is_removed(node) {
+            return GreetReply::default();
         }
         let remembered = || {
             let peers = peers.read();
