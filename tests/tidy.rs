@@ -55,7 +55,14 @@ const ARROWS: [(&str, &[&str]); 20] = [
     ("evershard-bench", &["evershard-client", "evershard-proto"]),
     (
         "evershard-chaos",
-        &["evershard-cli", "evershard-health", "evershard-client", "evershard-proto", "evershard-security"],
+        &[
+            "evershard-checkpoint",
+            "evershard-cli",
+            "evershard-health",
+            "evershard-client",
+            "evershard-proto",
+            "evershard-security",
+        ],
     ),
     ("evershard-simulator", &["evershard", "evershard-chaos", "evershard-storage", "evershardctl"]),
     ("evershard-python", &["evershard-client", "evershard-proto"]),
