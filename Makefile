@@ -73,7 +73,7 @@ simulate:
 	@HISTORIES="$(HISTORIES)" scripts/simulate.sh $(ARGS)
 
 soak:
-	@HOURS="$(HOURS)" scripts/soak.sh
+	@HOURS="$(HOURS)" STEPS="$(STEPS)" scripts/soak.sh $(ARGS)
 
 seeds:
 	@SEEDS="$(SEEDS)" FROM="$(FROM)" scripts/seeds.sh

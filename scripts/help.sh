@@ -39,6 +39,7 @@ Evershard: a parameter server for distributed ML training that does not lose any
   make explore  generated histories of every operation and fault for MINUTES=45 minutes, checked against a model (ARGS=--help)
   make simulate HISTORIES=10000 small histories of the same kind in simulated time, where each repeats exactly (ARGS=--help)
   make soak     the demo's model trained under every fault for HOURS=8 hours, with curves of what the servers take (docs/operations/chaos-testing.md)
+                with STEPS=300000: tiny steps, checkpoints and worker restarts; fails on growth (docs/internals/testing.md)
   make seeds    the simulations with SEEDS=20000 seeds that no test run has seen
   make fuzz     every decoder against damaged bytes for MINUTES=10 minutes (ONLY=name for some of them)
   make mutants  known bugs, switched on one at a time: each must make a test fail (ONLY=name for one of them)

@@ -3,7 +3,10 @@
 # with the bits of one that was left alone, which is made first. The report (servers killed, pushes lost or doubled, replicas that differ,
 # what servers take) and the curves of memory, descriptors and threads go to chaos-report/.
 # Arguments are those of `evershard-chaos run`.
+# With STEPS, it runs that many tiny steps instead and fails on growth. Arguments are then those of `python/bench ageing`.
 source "$(dirname "$0")/common.sh"
+
+[ -z "${STEPS:-}" ] || exec scripts/bench.sh ageing --steps "$STEPS" "$@"
 
 hours="${HOURS:-8}" # also when it is empty
 [[ "$hours" =~ ^[0-9]+(\.[0-9]+)?$ ]] || fail "HOURS is a number of hours, not '$hours'"
