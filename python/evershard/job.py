@@ -250,6 +250,11 @@ def step_of(worker: Worker) -> Step:
     return worker._step
 
 
+def silence_seconds(job: Job) -> float:
+    """After this long without an answer of the servers, a worker's call has failed and its lease has ended."""
+    return float(job.cluster._options.get("timeout", 30.0) + job._lease)
+
+
 def push_later(worker: Worker, items: Callable[[], Sequence[tuple]]) -> None:
     """Under a stale pipeline: the thread of the worker's queue asks for the items, and pushes them."""
     cluster = worker.job.cluster

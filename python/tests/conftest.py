@@ -21,6 +21,8 @@ import sys
 os.environ.update(OMP_NUM_THREADS="1", MKL_NUM_THREADS="1", OPENBLAS_NUM_THREADS="1")
 # Zeroing log segments of the default size would take much of a short test.
 os.environ["EVERSHARD_LOG_SEGMENT_BYTES"] = "8MiB"
+# In a pod, fresh=True warns.
+os.environ.pop("KUBERNETES_SERVICE_HOST", None)
 
 import pytest
 

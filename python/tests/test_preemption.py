@@ -1,6 +1,7 @@
 """The local state of `est.resume` in processes that get real signals, and on several simulated hosts."""
 
 import datetime
+import faulthandler
 import multiprocessing
 import os
 import pathlib
@@ -115,19 +116,21 @@ def wait_in_a_collective(job, rank, home, waiting, has_handler):
         time.sleep(90)
 
 
-@pytest.mark.parametrize(("waiting", "has_handler"), [(1, False), (0, True)])
-def test_sigterm_inside_a_collective(start, team, tmp_path, waiting, has_handler):
+@pytest.mark.parametrize(
+    "waiting, has_handler, number", [(1, False, signal.SIGTERM), (0, True, signal.SIGTERM), (0, False, signal.SIGUSR1)]
+)
+def test_a_signal_inside_a_collective(start, team, tmp_path, waiting, has_handler, number):
     process = start(wait_in_a_collective, 2, waiting, has_handler)[waiting]
     eventually((tmp_path / "ready").exists)
     time.sleep(0.2)
-    process.terminate()
+    os.kill(process.pid, number)
     if has_handler:
         eventually(lambda: team.table("evershard.state.job").size() > 4e6 / (3 * 4096))
         # The record follows the rows.
         time.sleep(1)
         assert process.is_alive()
     else:
-        assert exit_codes([process]) == [-signal.SIGTERM]
+        assert exit_codes([process]) == [-number]
     assert_resumes_on_a_new_host(team, tmp_path, 2, 3)
 
 
@@ -149,6 +152,10 @@ def fork_and_signal(job, rank, home):
         assert reader.recv(9) == bytes([signal.SIGUSR1])
     assert signal.set_wakeup_fd(-1) == writer.fileno()
     assert signal.getsignal(signal.SIGTERM) == signal.SIG_DFL
+    signal.signal(signal.SIGUSR1, signal.SIG_DFL), faulthandler.register(signal.SIGUSR1)
+    with job.worker(rank) as worker:
+        est.resume(worker, nn.Linear(1, 1), directory=home)
+        signal.raise_signal(signal.SIGUSR1)
 
 
 def test_children_and_event_loops_keep_their_signals(start):
@@ -186,7 +193,7 @@ def test_hosts_share_a_directory_and_equal_tensors_are_kept_once(start, tmp_path
     assert exit_codes(start(train_on_hosts, 2, "AB", 1)) == [0, 0]
     assert megabytes() == [3, 3]
     assert exit_codes(start(train_on_hosts, 2, "CB", 1)) == [0, 0]
-    assert megabytes() == [3, 3, 3], "a host leaves the copies of the others, which it cannot read"
+    assert megabytes() == [3, 3, 3], "a host leaves the copies of the others"
     for hosts, until in (("CD", 2), ("ED", 4)):
         assert exit_codes(start(train_on_hosts, 2, hosts, until)) == [0, 0]
     assert megabytes() == [4, 4, 4, 4], "two copies on each host, and none of earlier hosts"

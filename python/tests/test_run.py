@@ -186,6 +186,23 @@ def test_it_matches_pytorch_wherever_it_crashes(team, tmp_path, script):
     torch.testing.assert_close(assert_restarts_exactly(team, tmp_path, script), plain(script))
 
 
+def test_the_state_does_not_grow_with_the_loops_of_an_epoch(team, tmp_path):
+    def script(run, point):
+        for _ in run.epochs(1):
+            for at in range(40):
+                if at == 10:
+                    order = torch.randperm(ROWS)
+                for ids in run.batches([IDS if at < 15 else order[torch.randint(ROWS, (4,))]] * 2):
+                    backward(run, ids), step(run), point()
+                sizes.append(max((path.stat().st_size for path in tmp_path.glob("*/*")), default=0))
+        return weights(run.materialize())
+
+    sizes = []
+    assert train(team, tmp_path, "run", script, 77) is None
+    assert sizes[-1] < sizes[25] + 8192
+    torch.testing.assert_close(train(team, tmp_path, "run", script), plain(script))
+
+
 def test_a_stateful_data_loader_continues(team, tmp_path):
     warnings.filterwarnings("ignore", module="torch")
     stateful = pytest.importorskip("torchdata.stateful_dataloader")
@@ -399,6 +416,10 @@ def test_a_restart_that_differs_is_reported(team, tmp_path):
         ({"local": None}, "pass local="),
         ({"local": sgd(nn.Linear(1, 1).parameters())}, "takes a function"),
         ({"on_dead_worker": "abort"}, "no argument 'on_dead_worker'"),
+        ({"launch_id": ""}, "is empty"),
+        ({"launch_id": 1}, "takes a string"),
+        ({"step_timeout": float("nan")}, "above 0"),
+        ({"step_timeout": "1"}, "takes seconds"),
         ({"aggregate": "apart"}, "aggregate must be"),
         ({"distributed": "yes"}, "distributed must be"),
         ({"dense": RULE}, "dense= is for independent"),

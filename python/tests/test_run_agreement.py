@@ -15,7 +15,7 @@ from test_run_life import loop, new_model, open_run, stored, train
 from torch import nn
 
 import evershard as es
-from evershard._run import ranks
+from evershard._run import ranks, watchdog
 from evershard._torch.ranks import loading_ranks
 
 # ruff: noqa: F811
@@ -69,18 +69,33 @@ def a_layer_is_unfrozen(cluster):
 
 
 def ddp_is_bypassed(cluster):
-    with pytest.warns(es.LoopWarning, match="have different layers"), open_run(cluster, "bypassed") as run:
-        loop(run, own_batches(4))
+    with pytest.raises(RuntimeError, match="have different layers"), open_run(cluster, "bypassed") as run:
+        loop(run, own_batches(2))
         run.model = run.module
+        loop(run, [IDS] * 2)  # Equal data keeps the layers equal.
         loop(run, own_batches(1))
+    torch.testing.assert_close(weights(run.materialize()), weights(plain(4)))
+    torch.testing.assert_close(stored(cluster, "bypassed"), weights(plain(4)))
 
 
 def one_loads_and_trains_on(cluster):
-    with pytest.warns(es.LoopWarning, match="have different layers"), open_run(cluster, "loaded") as run:
-        loop(run, own_batches(3))
+    with pytest.raises(RuntimeError, match="have different layers"), open_run(cluster, "loaded") as run:
+        other = new_model(1)[1].state_dict()
+        run.after_step(lambda: (run.rank, run.step) == (1, 4) and run.module[1].load_state_dict(other))
+        loop(run, own_batches(6))
+    torch.testing.assert_close(stored(cluster, "loaded"), weights(plain(4)))
+
+
+def the_second_loads_rows_alone(cluster):
+    loading_ranks.GRACE_SECONDS = 0
+    with open_run(cluster, "second") as run:
+        loop(run, own_batches())
         if run.rank:
-            run.module[1].load_state_dict(new_model(1)[1].state_dict())
-        loop(run, own_batches(1))
+            with pytest.raises(es.EvershardError, match="load on all ranks"):
+                run.module.load_state_dict(new_model(1).state_dict())
+        loop(run, own_batches())
+    loading_ranks.GRACE_SECONDS = 5
+    torch.testing.assert_close(weights(run.materialize()), weights(plain(4)))
 
 
 def weights_are_swapped_and_the_first_loads_the_best(cluster):
@@ -123,12 +138,13 @@ def main(endpoints, namespace, home):
     warnings.simplefilter("error", es.EvershardWarning)
     dist.init_process_group("gloo", f"file://{home}/store", rank=int(os.environ["RANK"]), world_size=2)
     cluster = es.connect(endpoints, namespace=namespace)
-    ranks.STALL_SECONDS = 0.5
+    ranks.STALL_SECONDS, watchdog.GRACE_SECONDS = 0.5, 60
     one_validates(cluster)
     each_skips_the_others_batches(cluster)
     a_layer_is_unfrozen(cluster)
     ddp_is_bypassed(cluster)
     one_loads_and_trains_on(cluster)
+    the_second_loads_rows_alone(cluster)
     weights_are_swapped_and_the_first_loads_the_best(cluster)
     the_model_is_sharded(cluster)
     one_has_more_batches(cluster)

@@ -3,18 +3,24 @@
 import contextlib
 import copy
 import functools
+import json
+import random
 import sys
+import types
+import warnings
 
 import pytest
 import torch
 from test_run import APART, IDS, ROWS, RULE, Crash, sgd, team, weights  # noqa: F401
+from test_stream_faults import one_node
 from torch import nn
-from torch.utils.data import DataLoader
+from torch.utils.data import DataLoader, Subset
 
 import evershard as es
 import evershard.torch as est
 from evershard import ctl
 from evershard._run.journal import Journal
+from evershard.job import step_of
 
 # ruff: noqa: F811
 
@@ -60,6 +66,71 @@ def test_other_data_warns_with_both_values(team, data, match, crash_at):
     train(team, DataLoader(IDS, 4), crash_at)
     with pytest.warns(es.DataWarning, match=match):
         train(team, data)
+
+
+class Shuffled:
+    """Has an unseeded order for each epoch. A loaded state applies to its next pass only."""
+
+    def __init__(self, ids, noise=0):
+        self.ids, self.noise, self.is_loaded = ids, noise, False
+        self.seed, self.at = random.SystemRandom().getrandbits(30), 0
+
+    def __iter__(self):
+        if not self.is_loaded:
+            self.seed, self.at = self.seed + 1, 0
+        self.is_loaded = False
+        for part in torch.randperm(ROWS, generator=torch.Generator().manual_seed(self.seed)).view(2, -1)[self.at :]:
+            self.at += 1
+            yield (self.ids[part] + self.noise * torch.tensor(random.SystemRandom().choices(range(9), k=12))) % ROWS
+
+    def state_dict(self):
+        return {"seed": self.seed, "at": self.at}
+
+    def load_state_dict(self, state):
+        vars(self).update(state, is_loaded=True)
+
+
+def of_torchdata(ids, **options):
+    warnings.filterwarnings("ignore", module="torch")
+    return pytest.importorskip("torchdata.stateful_dataloader").StatefulDataLoader(ids, 12, shuffle=True, **options)
+
+
+def two_epochs(cluster, data, crash_at=None, wrap=lambda data: data, **options):
+    holder, unused = types.SimpleNamespace(train=data), [random.SystemRandom().random()]  # noqa: F841
+    del data
+    with contextlib.suppress(Crash), open_run(cluster, **options) as run:
+        for _ in run.epochs(2):
+            loop(run, wrap(holder.train), crash_at)
+
+
+@pytest.mark.parametrize("make", [Shuffled, of_torchdata])
+@pytest.mark.parametrize("crash_at", [2, 4])
+def test_a_loader_with_a_state_warns_only_of_other_data(team, make, crash_at):
+    two_epochs(team, make(IDS), crash_at), two_epochs(team, make(IDS), crash_at)
+    with pytest.warns(es.DataWarning, match=r"checksum of batch 0 was \w{8} and is now \w{8}"):
+        two_epochs(team, make(IDS.flip(0)))
+
+
+def test_a_loader_with_a_state_and_random_batches_does_not_warn(team):
+    two_epochs(team, Shuffled(IDS, noise=1), 4), two_epochs(team, Shuffled(IDS, noise=1))
+    assert team.jobs()[0]["workers"][0]["state"] == "done"
+
+
+@pytest.mark.parametrize(
+    "make, wrap",
+    [
+        (lambda ids: DataLoader(ids, 12, shuffle=True), lambda data: data),
+        (lambda ids: list(ids.split(8)), lambda data: data.append(data.pop(0)) or data),
+        (lambda ids: Subset(ids, range(20)), lambda data: DataLoader(data, 12)),
+        (Shuffled, lambda data: data),
+    ],
+)
+def test_finished_epochs_warn_only_of_other_data(team, make, wrap):
+    two_epochs(team, make(IDS), wrap=wrap), two_epochs(team, make(IDS), wrap=wrap)
+    with pytest.warns(es.DataWarning, match=r"holder.train had .*\w{8} and now has .*trained none"):
+        two_epochs(team, make(IDS // 2), wrap=wrap)
+    for _ in range(2):
+        two_epochs(team, make(IDS // 2), wrap=wrap, stage="next")
 
 
 def test_other_settings_warn_until_a_stage_applies_them(team, capsys):
@@ -131,6 +202,68 @@ def test_the_last_load_is_kept(team, ending):
     assert torch.equal(weights(train(team).materialize()), weights(new_model()))
 
 
+def test_release_0_4_is_refused_only_a_state_that_it_would_misread(binary, tmp_path):
+    def record_format():
+        with cluster.job("run", 1, on_dead_worker="wait").worker(0) as worker:
+            return json.loads(step_of(worker).handle.local_states().get(0)[1][2])["format"]
+
+    other = new_model(1).state_dict()
+    with one_node(binary, tmp_path, 9) as servers, es.connect(servers.endpoints) as cluster:
+        with open_run(cluster) as run:
+            loop(run), run.model.load_state_dict(other)
+        assert record_format() == 2
+        train(cluster)
+        assert record_format() == 2
+        run = train(cluster, [IDS] * 3)
+        assert record_format() == 1
+        run.model.load_state_dict(other)
+        assert record_format() == 2 and torch.equal(stored(cluster), weights(new_model(1)))
+        ctl.run(cluster, "cluster", "raise-version", "--yes")
+        train(cluster, [IDS] * 4)
+        assert record_format() == 2
+
+
+@pytest.mark.parametrize("workers", [1, 2])
+def test_an_independent_worker_loads_no_rows_without_their_layers(team, workers):
+    with open_run(team, rank=0, workers=workers, **{**APART, "staleness": None}) as run:
+        first = copy.deepcopy(run.model.state_dict())
+        loop(run)
+        trained = weights(run.materialize())
+        for state in (first, new_model(1).state_dict()):
+            with pytest.raises(RuntimeError, match=r"changed nothing.*dense="):
+                run.model.load_state_dict(state)
+        if workers > 1:
+            with pytest.raises(RuntimeError, match="other independent workers"):
+                run.model[0].load_state_dict(run.model[0].state_dict())
+    assert torch.equal(stored(team), trained)
+
+
+def test_a_crash_undoes_the_load_of_the_only_independent_worker(team):
+    with contextlib.suppress(Crash), open_run(team, **APART) as run:
+        loop(run)
+        trained = weights(run.materialize())
+        run.model[0].load_state_dict(new_model(1)[0].state_dict())
+        assert torch.equal(run.materialize()[0].weight, new_model(1)[0].weight)
+        raise Crash
+    assert torch.equal(weights(train(team, **APART).materialize()), trained)
+
+
+@pytest.mark.parametrize("mode", [{}, {"staleness": 0, "distributed": False}])
+def test_batch_norm_counts_beyond_the_integers_of_float32(team, mode):
+    def aged():
+        model = new_model().append(nn.BatchNorm1d(1))
+        model[2].num_batches_tracked += 2**24 - 2
+        return model
+
+    for name, steps, total, source in (("run", 5, 3, None), ("run", 7, 5, None), ("copy", 2, 7, "run")):
+        run = train(team, [IDS] * steps, name=name, model=aged(), start_from=source, **{**APART, **mode})
+        for model in (run.module, est.load(team, name, aged())):
+            assert est.materialize(model)[2].num_batches_tracked.item() == 2**24 + total
+        if name == "copy":
+            ctl.run(team, "run", "remove", name, "--yes")
+    assert not [one for one in team.tables() if "copy" in one]
+
+
 def test_states_that_would_mix_steps_warn(team):
     with open_run(team, convert={"max_pull_bytes": 8}) as run:
         loop(run)
@@ -174,6 +307,30 @@ def test_fresh_resumes_only_its_own_launch(team, monkeypatch):
     for job, stage, steps in (("1", "a", 2), ("1", "b", 4), ("2", "b", 2)):
         monkeypatch.setenv("SLURM_JOB_ID", job)
         assert train(team, fresh=True, stage=stage).step == steps
+
+
+def test_fresh_discards_once_for_each_launch_id(team, monkeypatch):
+    monkeypatch.setenv("KUBERNETES_SERVICE_HOST", "127.0.0.1")
+    with pytest.warns(es.StateWarning, match="pass launch_id="):
+        train(team, fresh=True)
+    launches = enumerate(["a", "a", None, "a", "b", "a"])
+    steps = [train(team, fresh=bool(one), launch_id=one, stage=str(at)).step for at, one in launches]
+    assert steps == [2, 4, 6, 8, 2, 4]
+
+
+def test_a_refused_fresh_start_changes_nothing(binary, tmp_path):
+    (tmp_path / "file").touch()
+    with es.local(1, 1, tls=True, durability="memory") as admin:
+        certs = admin.dir / "certs"
+        with es.connect(admin.endpoints, tls_ca=certs / "ca.crt", token_file=certs / "train.token") as trainer:
+            expected = weights(train(trainer, fresh=True).materialize())
+            with pytest.raises(es.AccessDenied, match="unchanged"):
+                train(trainer, fresh=True)
+        schedule = es.CheckpointEvery("nowhere", steps=1)
+        for options in ({"lease": 1e-3}, {"rule": "sgd"}, {"checkpoints": schedule}, {"directory": tmp_path / "file"}):
+            with pytest.raises((ValueError, TypeError, OSError)):
+                train(admin, fresh=True, **options)
+            assert torch.equal(stored(admin), expected), options
 
 
 @pytest.mark.parametrize("options", [{}, {"fresh": True}, APART])

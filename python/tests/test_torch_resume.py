@@ -5,17 +5,20 @@ import contextlib
 import os
 import random
 import shutil
+import threading
 import types
+import uuid
 import warnings
 
 import numpy as np
 import pytest
 import torch
+from teams import eventually
 from torch import nn
 
 import evershard as es
 import evershard.torch as est
-from evershard._resume import codec, copies
+from evershard._resume import codec, copies, seals
 from evershard._step.hooks import Slot, Tick
 from evershard.job import step_of
 
@@ -256,10 +259,65 @@ def test_leaving_without_a_copy_to_upload_raises(team, tmp_path):
         worker.tick()
 
 
+def reboot(monkeypatch):
+    monkeypatch.setattr(copies, "uuid", types.SimpleNamespace(UUID=lambda _: uuid.UUID(int=7)))
+
+
+def test_a_volume_moves_to_another_host_and_group(team, tmp_path, monkeypatch):
+    count(team, tmp_path, 3, crash)
+    (directory,) = tmp_path.iterdir()
+    directory.chmod(0o2770), reboot(monkeypatch)
+    assert count(team, tmp_path, 5) == [0, 1, 2]
+    assert directory.stat().st_mode & 0o777 == 0o700 and not list(directory.iterdir())
+
+
+def test_a_restart_names_a_damaged_copy(team, tmp_path):
+    count(team, tmp_path, 3, crash)
+    for path in tmp_path.glob("*/*"):
+        path.write_bytes(path.read_bytes().replace(b"[0,1,2]", b"[0,1,7]"))
+    with pytest.raises(es.LocalStateLost, match=f"The copy {tmp_path}.* is damaged"):
+        count(team, tmp_path, 3)
+
+
+@pytest.mark.parametrize("has_moved", [False, True])
+def test_no_changed_or_missing_byte_of_a_copy_goes_unnoticed(tmp_path, monkeypatch, has_moved):
+    copies.Copies("key", tmp_path).write("run", 0, 7, [np.arange(16, dtype=np.uint8)])
+    if has_moved:
+        reboot(monkeypatch)
+    (path,), reader = tmp_path.glob("*/*"), copies.Copies("key", tmp_path)
+    intact = path.read_bytes()
+    assert reader.read("run", 7) == bytes(range(16))
+    for at in range(32 + 16 + 8):
+        for damaged in (intact[:at], intact[:at] + bytes([intact[at] ^ 1]) + intact[at + 1 :]):
+            path.write_bytes(damaged)
+            assert reader.read("run", 7) is reader.read("run", 6) is None and not reader.adopt("run", 7)
+
+
+def test_a_write_does_not_wait_for_the_checksum_of_a_large_copy(tmp_path, monkeypatch):
+    def slow(*parts):
+        seal = seal_of(*parts)
+        has_begun.set()
+        assert may_end.wait(30)
+        return seal
+
+    seal_of, has_begun, may_end = seals.seal_of, threading.Event(), threading.Event()
+    monkeypatch.setattr(seals, "seal_of", slow)
+    writer = copies.Copies("key", tmp_path)
+    for clock in range(10):
+        writer.write("run", 0, clock, [np.full(1 << 20, clock, np.uint8)])
+        assert has_begun.wait(30)
+    reboot(monkeypatch)
+    other = copies.Copies("key", tmp_path)
+    assert writer.read("run", 9) and other.read("run", 9) is None
+    may_end.set()
+    assert eventually(lambda: other.read("run", 9)) == bytes([9]) * (1 << 20)
+
+
 def test_files_with_the_names_of_version_0_3_load(team, tmp_path):
     count(team, tmp_path, 3, crash)
     for path in list(tmp_path.glob("*/*")):
-        path.rename(path.with_name(path.name.rpartition("-")[0]))
+        path.write_bytes(path.read_bytes().partition(b"crc:")[0])
+        path.rename(path.with_name(path.name.rpartition("-")[0].removesuffix(".crc")))
     assert count(team, tmp_path, 3) == [0, 1, 2]
     assert not list(tmp_path.glob("*/*"))
 

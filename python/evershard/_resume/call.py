@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
 import json
 import os
@@ -83,6 +84,26 @@ def start(
     return tracker
 
 
+def load_alone(worker: Worker, kept: Objects) -> None:
+    """Loads one rank's part of a shared state from the cluster. The worker must not tick."""
+    with _first_store(worker) as store:
+        data = _download(store, store.read()[1], worker.clock)
+    if data is None:
+        raise LocalStateLost(f"the cluster lacks the local state of job {worker.job.name!r}: start all of its ranks")
+    kept.load(data, worker.rank, worker.job.workers)
+
+
+def set_extended(worker: Worker, is_extended: bool) -> None:
+    """Sets whether release 0.4.0 refuses a state that all of the job's workers share."""
+    with _first_store(worker) as store:
+        store.set_extended(is_extended)
+
+
+def _first_store(worker: Worker) -> contextlib.closing[Store]:
+    job = worker.job
+    return contextlib.closing(Store(job.cluster, job.name, step_of(worker).handle.local_states(), 0, job.workers > 1))
+
+
 def _fix_buckets(ddp: Any) -> None:
     """Makes DDP lay out its buckets now, and not after a run's first step.
 
@@ -128,7 +149,7 @@ def _begin(
     if clock and data is None:
         before, data = unused, _older(worker, team, store, copies, record, if_lost)
     if data is not None:
-        kept.load(data, team)
+        kept.load(data, team.rank, team.size)
     kept.check()
     is_writer = team.rank == 0 or copies.claim(run)
     if clock:
@@ -138,7 +159,7 @@ def _begin(
     if is_writer:
         copies.prune(run, before)
     if team.rank == 0:
-        store.begin(record, run, clock, before, worker.job.workers)
+        store.begin(record, run, clock, before, worker.job.workers, kept.is_extended or bool(store.attached))
     # No rank may upload before the record names this run.
     team.gather_fixed(b"\0")
     return run, before, is_writer
@@ -166,16 +187,17 @@ def _download(store: Store, record: Record, clock: int) -> bytes | None:
 
 def _older(worker: Worker, team: Team, store: Store, copies: Copies, record: Record, if_lost: str) -> bytes | None:
     clock, job = worker.clock, worker.job.name
-    on_host = [at for run, at in copies.list() if at < clock and run == record.run_of(at)]
+    on_host = [at for run, at in copies.list(on_all_hosts=True) if at < clock and run == record.run_of(at)]
     in_cluster = [one for one in record.stored if one.clock < clock]
     newest = max([0, *on_host, *(one.clock for one in in_cluster)])
     newest = max(int(one) for one in team.gather(str(newest).encode()))
     fallback = f"the state of clock {newest}" if newest else "the objects as they are"
     if if_lost == "error":
+        damage = "".join(f". The copy {path} is damaged or incomplete" for path in sorted(copies.rejected))
         raise LocalStateLost(
             f"job {job!r} is at clock {clock}, but neither its hosts nor the cluster have the local state of that "
             f"clock. Restore the newest checkpoint with cluster.restore(), or pass if_lost='continue' to go on with "
-            f"the trained tables and {fallback}"
+            f"the trained tables and {fallback}{damage}"
         )
     data = team.first(copies.read(record.run_of(newest) or "", newest))
     stored = next((one for one in in_cluster if one.clock == newest), None)

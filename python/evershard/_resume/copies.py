@@ -1,7 +1,8 @@
 """Copies of the local state in files that outlive the process.
 
 A file has a header with its clock and size, which is blank while the rest is being written. Other threads may read
-while one writes, and take no lock.
+while one writes, and take no lock. A checksum follows the state. Files are not synced, so a copy that has no checksum
+yet counts only on the host that wrote it, until that reboots.
 """
 
 from __future__ import annotations
@@ -15,15 +16,18 @@ import stat
 import struct
 import tempfile
 import uuid
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 import numpy as np
 
+from evershard._resume.seals import PENDING, Sealer, place_after, seal_of
 from evershard.errors import EvershardError
 
-#: The host's boot id, the clock and the size. Files are not synced, so those from before a reboot may be torn.
+#: The host's boot id, the clock and the size.
 _HEADER = struct.Struct("<16sQQ")
+#: Ends the slot in the name of a file that has a checksum. Release 0.4.0 reads such files, but writes none.
+_SEALED = ".crc"
 _SHARED_MEMORY = Path("/dev/shm")
 #: DataLoaders and NCCL need shared memory too. Copies leave this share of it free, or this many bytes if that is less.
 _FREE_SHARE, _FREE_BYTES = 0.75, 1 << 30
@@ -45,6 +49,9 @@ class Copies:
         self._boot = uuid.UUID(Path("/proc/sys/kernel/random/boot_id").read_text().strip()).bytes
         #: The clock of the newest copy that this process has written or adopted.
         self.last_clock: int | None = None
+        #: The files that failed their checksum, or lack one that they need.
+        self.rejected: set[Path] = set()
+        self.sealer = Sealer()
 
     def claim(self, run: str) -> bool:
         """True for the first of the run's processes that share these files."""
@@ -56,39 +63,38 @@ class Copies:
 
     def adopt(self, run: str, clock: int) -> bool:
         """Keeps an earlier run's copy like one that this process has written. False if there is none."""
-        path = self._find(run, clock)
-        if path is not None:
-            with contextlib.suppress(FileNotFoundError), path.open("r+b") as file:
-                self._maps[path], self.last_clock = np.frombuffer(mmap.mmap(file.fileno(), 0), np.uint8), clock
-        return path in self._maps
+        for path in filter(self._owns, self._find(run, clock)):
+            if (data := self._verified(path, clock)) is not None:
+                with contextlib.suppress(FileNotFoundError), path.open("r+b") as file:
+                    self._maps[path], self.last_clock = np.frombuffer(mmap.mmap(file.fileno(), 0), np.uint8), clock
+                    self._seal(path, len(data))
+                    return True
+        return False
 
     def write(self, run: str, slot: int | str, clock: int, buffers: Sequence[np.ndarray]) -> None:
         """Replaces the copy in one of the run's slots."""
-        size, name = sum(map(len, buffers)), self._name(run, slot)
+        size, name = sum(map(len, buffers)), self._name(run, f"{slot}{_SEALED}")
         path = next((path for path in list(self._maps) if path.name == name), None)
-        if path is None or len(self._maps[path]) < _HEADER.size + size or not path.exists():
+        if path is None or len(self._maps[path]) < place_after(_HEADER.size + size).stop or not path.exists():
             self._delete([directory / name for directory in self._directories])
             self._recreate()
             # The size of the JSON varies a little from step to step.
             path = self._allocate(name, _HEADER.size + size + 4096)
-        _fill(self._maps[path], _HEADER.pack(self._boot, clock, size), buffers)
+        self.sealer.cancel(self._maps[path])
+        ending = np.frombuffer(bytes(-size % len(PENDING)) + PENDING, np.uint8)
+        _fill(self._maps[path], _HEADER.pack(self._boot, clock, size), [*buffers, ending])
+        self.sealer.add(self._maps[path], _HEADER.size + size)
         self.last_clock = clock
 
-    def list(self) -> dict[tuple[str, int], int]:
+    def list(self, on_all_hosts: bool = False) -> dict[tuple[str, int], int]:
         """The sizes of the complete copies, by run and clock."""
-        return {(_run_of(path), clock): size for path, (clock, size) in self._headers().items()}
+        found = ((path, self._header(path)) for path in self._paths() if on_all_hosts or self._owns(path))
+        return {(_run_of(path), header[1]): header[2] for path, header in found if header is not None}
 
     def read(self, run: str, clock: int) -> bytes | None:
-        """A copy, if it is there and was not replaced while it was read."""
-        # Recreating a deleted file may move it.
-        for _ in range(2):
-            path = self._find(run, clock)
-            header = None if path is None else self._header(path)
-            if path is not None and header is not None and header[0] == clock:
-                data = self._bytes(path, _HEADER.size, header[1])
-                if len(data) == header[1] and self._header(path) == header:
-                    return data
-        return None
+        """A copy, if it is intact and was not replaced while it was read."""
+        found = (self._verified(path, clock) for path in self._find(run, clock))
+        return next((data for data in found if data is not None), None)
 
     def remove(self, runs: Sequence[str], on_all_hosts: bool = False) -> None:
         """Deletes the files of these runs. On NFS, that would crash another host that still writes to them."""
@@ -113,23 +119,42 @@ class Copies:
 
     def _paths(self) -> set[Path]:
         found = [path for directory in self._directories for path in directory.glob(f"{self._key}-*")]
-        return {*found, *self._maps.copy()}
+        return {*filter(_is_own_file, found), *self._maps.copy()}
 
-    def _find(self, run: str, clock: int) -> Path | None:
+    def _find(self, run: str, clock: int) -> Iterator[Path]:
+        def matches(path: Path) -> bool:
+            return _run_of(path) == run and (header := self._header(path)) is not None and header[1] == clock
+
         # While the job trains, the copy may be replaced in the time that listing the directory takes.
-        for path in self._maps.copy():
-            if _run_of(path) == run and (self._header(path) or (None,))[0] == clock:
-                return path
-        return next((path for path, (at, _) in self._headers().items() if (_run_of(path), at) == (run, clock)), None)
+        yield from filter(matches, self._maps.copy())
+        yield from filter(matches, sorted(self._paths(), key=self._owns, reverse=True))
 
-    def _headers(self) -> dict[Path, tuple[int, int]]:
-        found = {path: self._header(path) for path in self._paths() if self._owns(path)}
-        return {path: header for path, header in found.items() if header is not None}
+    def _verified(self, path: Path, clock: int) -> bytes | None:
+        header = self._header(path)
+        if header is None or header[1] != clock:
+            return None
+        boot, _, size = header
+        data = self._bytes(path, _HEADER.size, size)
+        seal = self._seal_in(path, len(data)) if _SEALED in path.name else PENDING
+        if self._header(path) != header:
+            return None
+        is_intact = boot == self._boot if seal == PENDING else seal == seal_of(_HEADER.pack(*header), data)
+        if is_intact and len(data) == size:
+            return data
+        self.rejected.add(path)
+        return None
 
-    def _header(self, path: Path) -> tuple[int, int] | None:
-        """The clock and size of a complete copy."""
+    def _seal_in(self, path: Path, size: int) -> bytes:
+        return self._bytes(path, place_after(_HEADER.size + size).start, len(PENDING))
+
+    def _seal(self, path: Path, size: int) -> None:
+        if self._seal_in(path, size) == PENDING:
+            self.sealer.add(self._maps[path], _HEADER.size + size)
+
+    def _header(self, path: Path) -> tuple[bytes, int, int] | None:
+        """That of a complete copy."""
         header = self._bytes(path, 0, _HEADER.size)
-        return _HEADER.unpack(header)[1:] if len(header) == _HEADER.size and header.startswith(self._boot) else None
+        return _HEADER.unpack(header) if len(header) == _HEADER.size and any(header[:16]) else None
 
     def _bytes(self, path: Path, offset: int, size: int) -> bytes:
         mapped = self._maps.get(path)
@@ -142,14 +167,19 @@ class Copies:
 
     def _delete(self, paths: Sequence[Path]) -> None:
         for path in paths:
-            self._maps.pop(path, None)
+            if (mapped := self._maps.pop(path, None)) is not None:
+                self.sealer.cancel(mapped)
             path.unlink(missing_ok=True)
 
     def _recreate(self) -> None:
         """Writes the files again that a clean-up, such as systemd's RemoveIPC, has deleted."""
         for path, old in self._maps.copy().items():
-            if not path.exists() and self._allocate(path.name, len(old), old) != path:
-                del self._maps[path]
+            if not path.exists():
+                new = self._allocate(path.name, len(old), old)
+                if new != path:
+                    del self._maps[path]
+                if (header := self._header(new)) is not None:
+                    self._seal(new, header[2])
 
     def _allocate(self, name: str, size: int, content: np.ndarray | None = None) -> Path:
         for directory in sorted(map(_private, self._directories), key=lambda one: _is_crowded(one, size)):
@@ -198,9 +228,21 @@ def _is_crowded(directory: Path, size: int) -> bool:
     return is_limited and space.free - size < min(_FREE_SHARE * space.total, _FREE_BYTES)
 
 
+def _is_own_file(path: Path) -> bool:
+    """Others may have added files while the directory was open to them."""
+    with contextlib.suppress(FileNotFoundError):
+        return path.lstat().st_uid == os.getuid()
+    return False
+
+
 def _private(directory: Path) -> Path:
     directory.mkdir(0o700, parents=True, exist_ok=True)
     found = directory.lstat()
-    if not stat.S_ISDIR(found.st_mode) or found.st_uid != os.getuid() or found.st_mode & 0o022:
-        raise EvershardError(f"other users can write to {directory}: remove it, or pass directory=")
+    is_own = stat.S_ISDIR(found.st_mode) and found.st_uid == os.getuid()
+    if is_own and found.st_mode & 0o022:
+        # Kubernetes opens a volume to the pod's fsGroup at each mount.
+        with contextlib.suppress(PermissionError):
+            directory.chmod(0o700)
+    if not is_own or directory.lstat().st_mode & 0o022:
+        raise EvershardError(f"other users can write to {directory}: make it private, or pass another directory=")
     return directory

@@ -45,7 +45,7 @@ class Keeper:
         self._thread = Thread("evershard-state", self._serve_checkpoints, self.stop)
         if not turn:
             self._thread.start()
-        sigterm.register(self)
+        sigterm.register(self, owns_loop=store.attached is not None)
         self._at_exit = AtExit(self.close)
 
     def save(self, ahead: float = math.inf) -> None:
@@ -76,6 +76,7 @@ class Keeper:
         self._at_exit.cancel()
         self._store.handle.stop()
         self._thread.finish()
+        self._copies.sealer.close()
         sigterm.unregister(self)
         self._store.close()
         self._signal_store.close()
@@ -88,6 +89,14 @@ class Keeper:
             with _reporting():
                 self._save(self._signal_store, math.inf)
                 self._remove_copies()
+            self._copies.sealer.finish()
+
+    def save_before_restart(self, can_upload: bool) -> None:
+        """The copies stay, because the main thread may still end a step."""
+        self._copies.sealer.finish()
+        if can_upload and not self._stopped.is_set():
+            with _reporting():
+                self._save(self._signal_store, math.inf)
 
     def save_if_stuck(self) -> None:
         # The worker reports errors when it stops.
@@ -118,7 +127,7 @@ class Keeper:
             # The tick in flight may have ended since the last upload.
             store.index(clock, record)
         is_needed = clock == self._copies.last_clock and not record.find(clock)
-        if is_needed and (record.run_of(clock), clock) not in self._copies.list():
+        if is_needed and self._copies.read(record.run_of(clock) or "", clock) is None:
             raise LocalStateLost(
                 f"this host's copy of the local state of clock {clock} was overwritten, and the cluster lacks it: save "
                 "the objects yourself, and restart with if_lost='continue'"

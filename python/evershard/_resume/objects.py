@@ -63,6 +63,12 @@ class Objects:
         self.fit: Callable[[list[Any]], list[Any]] | None = None
         #: False once the parameters under DDP were found to differ between the ranks.
         self.trusts_ddp = True
+        #: Whether release 0.4.0 would misread the state.
+        self.is_extended = False
+        #: If any rank has a doubt that those parameters are equal, all call `on_doubt` in `save`. That may raise, and
+        #: returns whether a difference is temporary, so that one version is still enough.
+        self.has_doubt = False
+        self.on_doubt: Callable[[], bool] = bool
         self._saves = 0
         self._views: Views = {}
         self._staging = devices.Staging()
@@ -105,13 +111,17 @@ class Objects:
                 if len(buffer) >= _COMPARED_BYTES_MIN and (takes_arrays or rest.values[at][0] == "tensor")
             }
             own = [
-                _digest([framed(common.size), *(common.buffers() if is_checked else [])]),
+                common.size.to_bytes(_DIGEST_BYTES, "little"),
+                _digest(common.buffers() if is_checked else []),
                 _digest([text, *(digest for digest, is_sent in zip(digests, are_sent) if not is_sent)]),
                 _digest([text, *digests]),
                 bytes([bool(large)]) * _DIGEST_BYTES,
+                bytes([self.has_doubt]) * _DIGEST_BYTES,
             ]
-            trusted, lasting, whole, has_large = map(set, zip(*map(_split, team.gather_fixed(b"".join(own)))))
-            if len(trusted) > 1:
+            gathered = map(set, zip(*map(_split, team.gather_fixed(b"".join(own)))))
+            lengths, trusted, lasting, whole, has_large, doubts = gathered
+            is_temporary = any(map(any, doubts)) and self.on_doubt()
+            if len(lengths) > 1 or (len(trusted) > 1 and not is_temporary):
                 self.trusts_ddp = False
                 return self.save(team, is_writer)
             is_equal, differ = len(whole) == 1, len(lasting) > 1
@@ -133,18 +143,18 @@ class Objects:
             *(np.frombuffer(one, np.uint8) for one in distinct),
         ]
 
-    def load(self, data: bytes, team: Team) -> None:
+    def load(self, data: bytes, rank: int, ranks: int) -> None:
         snapshot = Snapshot(data)
-        tree, sections = snapshot.encoded(team.rank)
+        tree, sections = snapshot.encoded(rank)
         if len(tree) != len(self._objects) and self.fit is None:
             raise ValueError(
                 f"the job's state is of {len(tree)} objects, but resume() got {len(self._objects)}: pass the same "
                 "ones in the same order"
             )
-        if snapshot.do_ranks_differ and snapshot.ranks != team.size:
+        if snapshot.do_ranks_differ and snapshot.ranks != ranks:
             warnings.warn(
                 f"the job's {snapshot.ranks} ranks differed in their state, such as a generator: each of the "
-                f"{team.size} now continues with that of its rank modulo {snapshot.ranks}",
+                f"{ranks} now continues with that of its rank modulo {snapshot.ranks}",
                 StateWarning,
                 stacklevel=5,
             )
@@ -163,9 +173,12 @@ class Objects:
         for buffer, before in pulled:
             buffer.copy_(before)
 
-    def compare_soon(self) -> None:
-        """Makes the next saves compare the ranks' parameters. All ranks must call this."""
-        self._saves = 0
+    def differing_ranks(self, team: Team) -> list[int]:
+        """Those whose parameters under DDP differ from the first one's. All ranks must call this."""
+        encoder = Encoder(lambda tensor: True)
+        encoder.encode(self._under_ddp())
+        digests = team.gather_fixed(_digest(encoder.sections[0].buffers()))
+        return [rank for rank, digest in enumerate(digests) if digest != digests[0]]
 
     def fingerprint(self) -> list[Any]:
         """Changes when a scheduler steps or a parameter is written."""
@@ -197,14 +210,17 @@ class Objects:
         for one, saved in zip(self._of_devices, others):
             one.set_state(saved)
 
-    def _replicated(self) -> set[int]:
-        """The addresses of the parameters that DDP keeps equal, and of their optimizer state."""
-        parameters = [
+    def _under_ddp(self) -> list[torch.Tensor]:
+        return [
             parameter
-            for ddp in self.ddps * self.trusts_ddp
+            for ddp in self.ddps
             for name, parameter in ddp.module.named_parameters()
             if name not in ddp.parameters_to_ignore and not isinstance(parameter, Remote)
         ]
+
+    def _replicated(self) -> set[int]:
+        """The addresses of the parameters that DDP keeps equal, and of their optimizer state."""
+        parameters = self._under_ddp() if self.trusts_ddp else []
         states = [one.state for one in self._objects if isinstance(one, torch.optim.Optimizer)]
         slots = [slot for state in states for one in parameters for slot in state.get(one, {}).values()]
         dense = (one for one in (*parameters, *slots) if isinstance(one, torch.Tensor) and one.layout == torch.strided)

@@ -1,4 +1,4 @@
-"""Uploads the local state on SIGTERM.
+"""Uploads the local state on SIGTERM, and on SIGUSR1, by which Slurm can warn of a preemption.
 
 Python runs a signal handler only between the main thread's bytecodes, so not inside a collective, and the handler for
 a dead DataLoader worker raises inside it. A thread therefore does the upload. ``signal.set_wakeup_fd`` wakes it, and
@@ -14,15 +14,19 @@ import os
 import select
 import signal
 import socket
+import sys
 import threading
 import time
 from typing import Any, NoReturn, Protocol
 
 from evershard._step.threads import Thread
 
-#: The handler sends this, in case other code has taken the wakeup descriptor. No signal has this number.
-_TERMINATE = b"\0"
-#: After a SIGTERM that the program handles itself: how often, and for how long, to check that it is not stuck.
+_SIGNALS = (signal.SIGTERM, signal.SIGUSR1)
+#: The handler sends its signal plus this, in case other code has taken the wakeup descriptor.
+_TERMINATE = 128
+#: Unlike ``signal.getsignal``, this sees the handlers of native code, such as that of ``faulthandler.register``.
+_native_handler = ctypes.PYFUNCTYPE(ctypes.c_void_p, ctypes.c_int)(("PyOS_getsig", ctypes.pythonapi))
+#: After a signal that the program handles itself: how often, and for how long, to check that it is not stuck.
 _CHECK_SECONDS, _WATCH_SECONDS = 1.0, 300.0
 
 
@@ -45,9 +49,9 @@ class _Listener:
         self._previous = signal.set_wakeup_fd(self._writer.fileno(), warn_on_full_buffer=False)
         self.thread.start()
 
-    def terminate(self) -> None:
+    def terminate(self, number: int) -> None:
         with contextlib.suppress(OSError):
-            self._writer.send(_TERMINATE, socket.MSG_NOSIGNAL)
+            self._writer.send(bytes([_TERMINATE + number]), socket.MSG_NOSIGNAL)
 
     def close(self, is_forked: bool = False) -> None:
         current = signal.set_wakeup_fd(self._previous if self._is_previous_open() else -1)
@@ -80,14 +84,14 @@ class _Listener:
             number = self._reader.recv(1)
             if not number:
                 return
-            is_sigterm = number[0] == signal.SIGTERM
-            if number == _TERMINATE or (is_sigterm and signal.getsignal(signal.SIGTERM) is _handle):
+            is_watched = number[0] in _SIGNALS
+            if number[0] > _TERMINATE or (is_watched and signal.getsignal(number[0]) is _handle):
                 try:
                     for saver in list(_savers):
                         saver.save_before_death()
                 finally:
-                    _die()
-            if is_sigterm:
+                    _die(number[0] % _TERMINATE)
+            if is_watched:
                 watched_until = time.monotonic() + _WATCH_SECONDS
             if self._previous >= 0:
                 with contextlib.suppress(OSError):
@@ -96,17 +100,24 @@ class _Listener:
 
 _savers: list[Saver] = []
 _listener: _Listener | None = None
+#: The native handlers that stand for `_handle`.
+_installed: dict[int, int] = {}
 _forking = threading.local()
 
 
-def register(saver: Saver) -> None:
+def register(saver: Saver, owns_loop: bool) -> None:
     """Signals can be set up only on the main thread. A handler of the program stays in place."""
     global _listener
     _savers.append(saver)
     if threading.current_thread() is threading.main_thread():
         _listener = _listener or _Listener()
-        if signal.getsignal(signal.SIGTERM) == signal.SIG_DFL:
-            signal.signal(signal.SIGTERM, _handle)
+        # Lightning requeues a job on SIGUSR1, but only if it finds no other handler.
+        is_reserved = not owns_loop and ("lightning" in sys.modules or "pytorch_lightning" in sys.modules)
+        for number in _SIGNALS:
+            is_free = number == signal.SIGTERM or not (is_reserved or _native_handler(number))
+            if is_free and signal.getsignal(number) == signal.SIG_DFL:
+                signal.signal(number, _handle)
+                _installed[number] = _native_handler(number)
 
 
 def unregister(saver: Saver) -> None:
@@ -120,38 +131,42 @@ def _uninstall(is_forked: bool = False) -> None:
     if _listener is not None:
         _listener.close(is_forked)
         _listener = None
-        if signal.getsignal(signal.SIGTERM) is _handle:
-            signal.signal(signal.SIGTERM, signal.SIG_DFL)
+        for number, native in _installed.items():
+            if signal.getsignal(number) is _handle and (number == signal.SIGTERM or _native_handler(number) == native):
+                signal.signal(number, signal.SIG_DFL)
 
 
-def _handle(number: int, frame: Any) -> NoReturn:
+def _handle(number: int, frame: Any) -> None:
+    if number == signal.SIGUSR1 and signal.getsignal(number) is not _handle:
+        # The program's own handler calls the one that it has replaced.
+        return
     listener, is_waiting = _listener, True
     try:
         while listener is not None and is_waiting:
             # Other handlers raise here, such as that for the DataLoader's workers, which got the same signal.
             with contextlib.suppress(Exception):
                 while listener.thread.is_alive():
-                    listener.terminate()
+                    listener.terminate(number)
                     time.sleep(0.1)
                 is_waiting = False
     finally:
-        _die()
+        _die(number)
 
 
-def _die() -> NoReturn:
-    """Ends the process as SIGTERM does without a handler. Unlike ``signal.signal``, this works on any thread."""
+def _die(number: int) -> NoReturn:
+    """Ends the process as the signal does without a handler. Unlike ``signal.signal``, this works on any thread."""
     try:
-        ctypes.CDLL(None).signal(int(signal.SIGTERM), None)
-        signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])
-        signal.raise_signal(signal.SIGTERM)
+        ctypes.CDLL(None).signal(int(number), None)
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, [number])
+        signal.raise_signal(number)
     finally:
         # The first process of a container survives that.
-        os._exit(128 + signal.SIGTERM)
+        os._exit(128 + number)
 
 
 def _before_fork() -> None:
     """Until a child has dropped the wakeup descriptor, a SIGTERM to it would end the parent."""
-    _forking.mask = None if _listener is None else signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
+    _forking.mask = None if _listener is None else signal.pthread_sigmask(signal.SIG_BLOCK, _SIGNALS)
 
 
 def _after_fork() -> None:

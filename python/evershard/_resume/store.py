@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import json
 from collections.abc import Sequence
@@ -14,7 +15,8 @@ if TYPE_CHECKING:
     from evershard import _evershard
     from evershard.cluster import Cluster
 
-_FORMAT = 1
+#: The second has the same fields. It stops release 0.4.0, which would misread the state or delete its attachments.
+_FORMAT, _EXTENDED_FORMAT = 1, 2
 _ATTEMPTS = 16
 
 
@@ -28,14 +30,16 @@ class Record:
     stored: list[Stored] = dataclasses.field(default_factory=list)
     version: int = 0
     is_shared: bool = False
+    is_extended: bool = False
 
     @classmethod
     def parse(cls, encoded: bytes) -> Record:
         fields = json.loads(encoded)
-        if fields.pop("format") != _FORMAT:
+        found = fields.pop("format")
+        if found not in (_FORMAT, _EXTENDED_FORMAT):
             raise EvershardError("the job's local state has a newer format: upgrade the evershard package")
         stored = [Stored(*one) for one in fields.pop("stored")]
-        return cls(**fields, stored=stored)
+        return cls(**fields, stored=stored, is_extended=found == _EXTENDED_FORMAT)
 
     def valid(self) -> list[Stored]:
         return [one for one in self.stored if self.run_of(one.clock) == one.run]
@@ -76,10 +80,10 @@ class Store:
             return clock, Record()
         return clock, dataclasses.replace(Record.parse(found[2]), version=found[0], is_shared=found[1])
 
-    def begin(self, previous: Record, run: str, clock: int, before: str, workers: int) -> None:
+    def begin(self, previous: Record, run: str, clock: int, before: str, workers: int, is_extended: bool) -> None:
         """Records a new run, and removes what failed uploads have left."""
         self._table.create()
-        record = Record(run, clock, before, version=previous.version)
+        record = Record(run, clock, before, version=previous.version, is_extended=is_extended)
         usable = [one for one in previous.stored if one.clock < clock or (one.clock, one.run) == (clock, before)]
         record.stored = sorted(usable, key=lambda one: one.clock)[-1:]
         self._write(clock, record)
@@ -108,6 +112,15 @@ class Store:
             return
         raise Conflict("other workers keep changing the record of the job's local state")
 
+    def set_extended(self, is_extended: bool) -> None:
+        for _ in range(_ATTEMPTS):
+            clock, record = self.read()
+            with contextlib.suppress(Conflict):
+                if record.version and record.is_extended != is_extended:
+                    self._write(clock, dataclasses.replace(record, is_extended=is_extended))
+                return
+        raise Conflict("other workers keep changing the record of the job's local state")
+
     def download(self, rank: int, stored: Stored) -> bytes | None:
         """None if its rows are missing or changed."""
         return self._table.get(rank, stored)
@@ -122,5 +135,5 @@ class Store:
         self.index(clock, record)
         fields = {name: getattr(record, name) for name in ("run", "since", "before", "stored")}
         clocks = [one.clock for one in record.valid()]
-        encoded = json.dumps({"format": _FORMAT, **fields}).encode()
+        encoded = json.dumps({"format": _EXTENDED_FORMAT if record.is_extended else _FORMAT, **fields}).encode()
         self.handle.set((self.rank, self.is_shared, self._table.name), record.version + 1, clocks, encoded)

@@ -34,7 +34,7 @@ _FIRST_NOTE, _NOTE_ROWS = 0xFFFF_FFFF_FFFF_0000, 256
 class Note(enum.IntEnum):
     """A stored format. Writing a note of up to 12 KiB is atomic."""
 
-    #: The run's random id, and the launch that has joined it last.
+    #: The run's random id, the launch that has joined it last, and digests of its ``launch_id`` values.
     IDENTITY = 0
     #: Its name, stages and tables. ``evershardctl run`` reads this one.
     DESCRIPTION = 1
@@ -44,6 +44,8 @@ class Note(enum.IntEnum):
     LOADS = 3
     #: Set once independent workers have applied ``start_from``.
     WARM = 4
+    #: The start of the ranks in which one has left its ``with`` block by an exception.
+    LEFT = 5
 
 
 class Stored(NamedTuple):

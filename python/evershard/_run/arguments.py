@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import inspect
+import numbers
 import operator
 from collections.abc import Mapping
 from typing import Any
@@ -9,6 +11,7 @@ from typing import Any
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
+from evershard._resume.copies import Copies
 from evershard._run.layers import is_sharded
 from evershard._torch.grad import Remote
 from evershard._torch.layers import find_members
@@ -36,6 +39,23 @@ def check_life(name: str, model: nn.Module, start_from: Any, stage: Any, ddp: An
         raise InvalidArgument(f"run {name!r} cannot start from itself: pass stage= to continue it on new data")
     if ddp and is_sharded(model):
         raise InvalidArgument("a model that FSDP2 has sharded is not wrapped in DDP: remove ddp=")
+
+
+def check_recovery(launch_id: Any, step_timeout: Any) -> None:
+    if not isinstance(launch_id, (str, type(None))):
+        raise TypeError(f"launch_id= takes a string, not a {type(launch_id).__name__}")
+    if launch_id == "":
+        raise InvalidArgument("launch_id= is empty: pass a value that is new for each launch, such as the Job's uid")
+    if isinstance(step_timeout, bool) or not isinstance(step_timeout, (numbers.Real, type(None))):
+        raise TypeError(f"step_timeout= takes seconds, not a {type(step_timeout).__name__}")
+    if step_timeout is not None and not float(step_timeout) > 0:
+        raise InvalidArgument(f"step_timeout must be None or above 0, not {step_timeout}")
+
+
+def check_fresh(ddp: Mapping[str, Any] | None, directory: Any) -> None:
+    """These would otherwise fail only after the run is discarded."""
+    inspect.signature(DistributedDataParallel).bind(None, **(ddp or {}))
+    Copies("", directory)
 
 
 def require_trained(model: nn.Module, is_independent: bool, is_converted: bool) -> None:

@@ -9,7 +9,7 @@ from torch import nn
 
 from evershard._resume.table import Note, StateTable
 from evershard._run.layers import key_of, plain_key
-from evershard._torch.layers import DenseParameters, Rows, find_members
+from evershard._torch.layers import DenseParameters, Rows, counters, find_members
 from evershard.cluster import Cluster
 
 
@@ -20,14 +20,15 @@ def describe(name: str, model: nn.Module) -> dict[str, Any]:
         for path, one in model.named_modules(remove_duplicate=False)
         if isinstance(one, Rows)
     }
-    dense, tensors = {}, {}
+    dense, tensors, excess = {}, {}, set()
     for one in find_members(model):
         if isinstance(one, DenseParameters) and one.module in paths:
             dense[paths[one.module]] = one.name
             stored = {key: f"{one.name}.{plain_key(key)}" for key in one.shared_buffers.names}
+            excess |= {of + counters.SUFFIX for of in stored.values()} & {*one.cluster.tables()}
             stored.update({key: tensor.name for key, tensor in one.tensors.items()})
             tensors.update({key_of(paths[one.module], key): tensor for key, tensor in stored.items()})
-    tables = sorted({*(one["table"] for one in embeddings.values()), *tensors.values()})
+    tables = sorted({*(one["table"] for one in embeddings.values()), *tensors.values(), *excess})
     return {"name": name, "tables": tables, "embeddings": embeddings, "dense": dense, "tensors": tensors}
 
 

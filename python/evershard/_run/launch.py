@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import datetime
 import operator
 import os
 import secrets
@@ -16,14 +17,27 @@ from evershard._torch.ranks import device_for, world_size
 from evershard.errors import InvalidArgument
 from evershard.launch import from_environment
 
+#: How long a rank waits for others that have probably finished without it.
+ALONE_SECONDS = 20.0
 
-def join_ranks(device: torch.device) -> bool:
-    """Initializes the process group under a launcher, unless the script has. Returns whether this call did."""
-    if world_size() or from_environment().world_size == 1:
-        return False
+
+def lacks_group() -> bool:
+    """Whether a launcher has started several ranks, and the script has not initialized their process group."""
+    return not world_size() and from_environment().world_size > 1
+
+
+def join_ranks(device: torch.device, may_be_alone: bool) -> bool:
+    """Initializes the process group. With `may_be_alone`, it returns False if the other ranks do not come soon."""
     if device.type == "cuda":
         torch.cuda.set_device(device)
-    store, rank, size = next(dist.rendezvous("env://", timeout=dist.default_pg_timeout))
+    timeout = datetime.timedelta(seconds=ALONE_SECONDS) if may_be_alone else dist.default_pg_timeout
+    try:
+        store, rank, size = next(dist.rendezvous("env://", timeout=timeout))
+    except (RuntimeError, TimeoutError):
+        if may_be_alone:
+            return False
+        raise
+    store.set_timeout(dist.default_pg_timeout)
     store = dist.PrefixStore(_agree_on_prefix(dist.PrefixStore("evershard/start", store), rank, size), store)
     dist.init_process_group("nccl" if device.type == "cuda" else "gloo", store=store, rank=rank, world_size=size)
     return True

@@ -2,24 +2,30 @@
 
 from __future__ import annotations
 
+import contextlib
 import copy
 import itertools
 import warnings
 import zlib
-from collections.abc import Iterator, Sequence, Sized
+from collections.abc import Callable, Iterator, Sequence, Sized
 from typing import Any
 
 import numpy as np
 import torch
 from torch.utils.data import DataLoader, IterableDataset
 
+from evershard._resume.snapshot import pack, unpack
 from evershard._run.checksums import checksum
 from evershard._run.generators import KINDS, Generators, set_state, state_of
+from evershard._run.spares import spare_of
+from evershard._torch.compat import local_state
 from evershard._torch.compat.interpreter import live_objects
 from evershard.errors import DataWarning
 
 #: How many generators and loaders are remembered from one loop to a later one.
 _REMEMBERED_MAX = 8
+#: Each commit copies the state with which a loader began its loop, unless it is larger.
+_FIRST_STATE_BYTES_MAX = 1 << 20
 
 
 def is_stateful(loader: Any) -> bool:
@@ -48,7 +54,8 @@ def set_epoch(loader: Any, epoch: int) -> None:
 class Loaders:
     """What the loaders of one run carry from loop to loop. `memory` is part of the run's state."""
 
-    def __init__(self, generators: Generators, memory: dict[str, Any], ranks: int, name: str):
+    def __init__(self, generators: Generators, memory: dict[str, Any], ranks: int, name: str, beat: Callable[[], None]):
+        self._beat = beat
         self._generators, self._ranks, self._name, self._memory = generators, ranks, name, memory
         #: By a checksum of the state in which a loader's generator was first seen: its state after the last loop. None
         #: if the program sets that first state again.
@@ -88,6 +95,7 @@ class Loaders:
             "ranks": self._ranks,
             "length": _length(loader),
             "batch_size": _batch_size(loader),
+            "state": _first_state(loader),
         }
         self._note_start(loader, place)
         return iter(loader), start
@@ -113,7 +121,7 @@ class Loaders:
             start.update(ranks=self._ranks, first=None, last=None)
             facts = []
         if state is not None:
-            self._report(facts)
+            self._report(facts + self._compare_stateful(loader, start))
             loader.load_state_dict(state)
             return iter(loader), count
         iterator, found, sums = self._replay(loader, start, count)
@@ -140,6 +148,8 @@ class Loaders:
         facts, marks = _sizes(loader, start), [one for one in map(start.get, ("first", "last")) if one]
         if type(loader) in (list, tuple, range, np.ndarray, torch.Tensor):
             facts += [_compared(mark, loader[mark[0]]) for mark in marks if mark[0] < len(loader)]
+        elif is_stateful(loader):
+            facts += self._compare_stateful(loader, start)
         elif marks and _is_repeatable(loader) and not start["has_workers"]:
             own, spare = self._own(loader), copy.copy(loader)
             states = [state_of(one) for one in own]
@@ -149,6 +159,41 @@ class Loaders:
             for generator, state in zip(own, states):
                 set_state(generator, state)
         self._report(facts)
+
+    def _compare_stateful(self, loader: Any, start: dict[str, Any]) -> list[tuple]:
+        """Reads the loop's first batch from copies of the loader.
+
+        Loaders differ in what a state from between two passes means, so it is enough that one meaning gives the batch.
+        """
+        if not start.get("first") or start.get("state") is None:
+            return []
+        own = self._own(loader)
+        shared = [*self._generators.all, *own]
+
+        def passes(loads: bool) -> Iterator[tuple | None]:
+            spare = spare_of(loader, shared)
+            for part, state in zip(_with_state(spare), unpack(start["state"]) if loads else ()):
+                part.load_state_dict(state)
+            if start["has_workers"]:
+                iter(spare)
+            for _ in range(1 + loads):
+                self._rewind(start, own)
+                yield next(iter(self._replay(spare, start, 1)[2]), None)
+
+        states, found = [state_of(one) for one in shared], []
+        try:
+            for fact in itertools.chain(passes(True), passes(False)):
+                if fact is not None and fact[1] == fact[2]:
+                    return []
+                found.append(fact)
+            is_repeatable = list(passes(True)) == found[:2] and (not start["has_workers"] or found[0] == found[1])
+            return [one for one in found[:2] if one][:1] if is_repeatable else []
+        except Exception:
+            # The script has not asked for these reads, so they must not fail it.
+            return []
+        finally:
+            for generator, state in zip(shared, states):
+                set_state(generator, state)
 
     def _rewind(self, start: dict[str, Any], own: list[Any]) -> None:
         self._generators.set(start["generators"])
@@ -160,6 +205,7 @@ class Loaders:
         marks = {one[0]: one for one in map(start.get, ("first", "last")) if one}
         iterator, found, sums, drawn = iter(loader), 0, [], None
         for found, batch in enumerate(itertools.islice(iterator, count), 1):
+            self._beat()
             drawn = self._generators.get() if found == 1 else drawn
             # If the loader draws from these generators, the draws of the steps in between are missing now.
             if found - 1 in marks and drawn == self._generators.get():
@@ -219,6 +265,20 @@ class Loaders:
         for generator, state in states:
             set_state(generator, state)
         self._note_start(loader, place)
+
+
+def _with_state(loader: Any) -> list[Any]:
+    """Asking a DataLoader for its state would start its workers."""
+    return list(filter(is_stateful, _parts(loader)[1:])) if isinstance(loader, DataLoader) else [loader]
+
+
+def _first_state(loader: Any) -> bytes | None:
+    if is_stateful(loader) and not local_state.has_prepared_pass(loader):
+        # Some loaders have no state before their first batch.
+        with contextlib.suppress(Exception):
+            packed = pack([part.state_dict() for part in _with_state(loader)])
+            return packed if len(packed) <= _FIRST_STATE_BYTES_MAX else None
+    return None
 
 
 def _compared(mark: tuple[int, int], batch: Any) -> tuple[str, str, str]:

@@ -24,7 +24,7 @@ class Loop:
         self.progress, self.place, self.is_open = progress, place, True
         self._loaders, self._data = memory, data
         self._is_leased = _leased_data(data) is not None
-        self._has_batch = False
+        self._has_batch = self._is_reading = False
         self._source: Any = None
         self._batches: Any = None
         self._steps_before = -1
@@ -38,11 +38,16 @@ class Loop:
     def has_batch(self) -> bool:
         return self._has_batch and self.is_open
 
+    @property
+    def awaits_events(self) -> bool:
+        return self._is_reading and isinstance(self._data, Stream)
+
     def start(self, worker: Worker, epoch: int | None, pipelined: Callable[[Iterator[Any]], Iterator[Any]]) -> None:
         progress, at, data = self.progress, self.progress.at, self._data
         is_resumed = progress.target == self.place and at["moment"] == INSIDE
         if not is_resumed or self._is_leased:
             progress.arrive()
+            progress.trim_marks(self.place[2])
             progress.commit(self.place, BEFORE)
             at["batches"], self._steps_before = (at["batches"], -1) if is_resumed else (0, at["steps"])
         if self._is_leased:
@@ -70,9 +75,10 @@ class Loop:
             self.progress.commit(self.place, INSIDE, is_forced=self._is_leased)
 
     def next(self) -> Any:
+        self._is_reading = True
         batch = next(self._batches)
-        self._has_batch = True
-        if not self._is_leased and not loaders.is_stateful(self._data):
+        self._has_batch, self._is_reading = True, False
+        if not self._is_leased and not (self.progress.at["batches"] and loaders.is_stateful(self._data)):
             loaders.note_batch(self.progress.at["start"], self.progress.at["batches"], batch)
         return batch
 

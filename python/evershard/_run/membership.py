@@ -2,27 +2,48 @@
 
 from __future__ import annotations
 
+import contextlib
+import hashlib
 import os
 import secrets
 from typing import Any
 
+from evershard._resume.call import set_extended
 from evershard._resume.table import Note, StateTable
 from evershard._run import saved
-from evershard.job import Job, Worker
+from evershard.errors import Conflict, JobAborted
+from evershard.job import Job, Worker, silence_seconds, step_of
 from evershard.launch import from_environment
+
+#: From this cluster version on, release 0.4.0 need not be able to continue a run.
+_EXTENDED_FROM = 10
+#: This many digests fit into a note that is written atomically.
+_LAUNCH_IDS_MAX = 400
 
 
 class Membership:
     """Joining fences the rank's current worker, so it waits until the script trains, unless the rank is unused."""
 
-    def __init__(self, job: Job, rank: int):
-        self._definition, self.rank = job, rank
+    def __init__(self, job: Job, rank: int, launch_id: str | None, stage: str | None):
+        self._definition, self.rank, self.size = job, rank, job.workers
         self.cluster, self.name = job.cluster, job.name
         self.table = StateTable(self.cluster, self.name)
         self.worker: Worker | None = None
         #: The job's workers before this start.
         self.found = saved.workers_of(self.cluster, self.name)
         self._launch = os.environ.get("SLURM_JOB_ID") or os.environ.get("TORCHELASTIC_RUN_ID")
+        self.launch_id = launch_id and hashlib.blake2b(launch_id.encode(), digest_size=10).hexdigest()
+        #: Read here, because ``fresh=True`` drops the note.
+        self._launch_ids: list[str] = self.table.read(Note.IDENTITY).get("launch_ids", []) if self.found else []
+        #: Whether release 0.4.0 must refuse the run's state, even without a journal.
+        self.is_extended = stage is not None or self.cluster.routing()["cluster_version"] >= _EXTENDED_FROM
+        #: Whether this rank has restarted without the others, which had finished.
+        self.is_alone = False
+        self.silence_seconds = silence_seconds(job)
+
+    def note_meeting(self, is_alone: bool) -> None:
+        """The job may have changed during the wait for the other ranks."""
+        self.is_alone, self.found = is_alone, saved.workers_of(self.cluster, self.name)
 
     @property
     def has_trained(self) -> bool:
@@ -39,6 +60,8 @@ class Membership:
 
     def is_own_restart(self) -> bool:
         """Whether the launcher has restarted this script, and the job is that of its earlier attempt."""
+        if self.launch_id:
+            return self.launch_id in self._launch_ids
         has_restarted = from_environment().restart_count or os.environ.get("SLURM_RESTART_COUNT", "0") != "0"
         if not (has_restarted and self.found):
             return False
@@ -49,6 +72,27 @@ class Membership:
             self.worker = self._definition.worker(self.rank)
         return self.worker
 
+    def check_definition(self) -> None:
+        """Raises if the servers would refuse the job's settings. Otherwise it may fence the rank's current worker."""
+        with contextlib.suppress(Conflict, JobAborted):
+            step_of(self._definition.worker(self.rank)).abandon()
+
+    def note_journal(self, is_used: bool) -> None:
+        """Release 0.4.0 would ignore the journal of a load, so it must refuse the run while there is one."""
+        if self.is_extended:
+            return
+        own, step = self.join(), step_of(self.join())
+        if not (step.has_left or step.is_abandoned):
+            return set_extended(own, is_used)
+        # Only a worker can change the record.
+        first = saved.workers_of(self.cluster, self.name)[0]
+        if first["state"] != "live" or first["epoch"] == own.epoch:
+            worker = self._definition.worker(self.rank)
+            try:
+                set_extended(worker, is_used)
+            finally:
+                worker.leave() if step.has_left else step_of(worker).abandon()
+
     def identify(self, is_new: bool) -> None:
         """Records the launch. The state table of a new job may be left from an earlier one."""
         if not self.rank:
@@ -56,6 +100,8 @@ class Membership:
             for note in (Note.LOADS, Note.INDEX, Note.DESCRIPTION) if is_new and known else ():
                 self.table.write(note, {})
             identity = {"id": secrets.token_hex(8) if is_new or not known else known["id"], "launch": self._launch}
+            if ids := list(filter(None, dict.fromkeys([*self._launch_ids, self.launch_id]))):
+                identity["launch_ids"] = ids[-_LAUNCH_IDS_MAX:]
             if identity != known:
                 self.table.write(Note.IDENTITY, identity)
 

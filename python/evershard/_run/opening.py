@@ -4,6 +4,10 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import os
+import secrets
+import sys
+import warnings
 from collections.abc import Iterator, Mapping
 from typing import Any
 
@@ -16,13 +20,36 @@ from evershard._run.membership import Membership
 from evershard._run.warm import WarmStart
 from evershard._torch.model import CONVERT_AGAIN, before_replacing, convert
 from evershard._torch.ranks import on_first_rank
-from evershard.errors import Conflict, EvershardError, Unavailable
+from evershard.errors import AccessDenied, Conflict, EvershardError, StateWarning, Unavailable, UnknownTable
 from evershard.initialize_once import initialize_once
 from evershard.job import step_of
 
 
+def meet_ranks(job: Membership, stage: str | None, fresh: bool, device: torch.device) -> bool:
+    """Initializes the process group and returns True, unless the other ranks have finished and do not come back."""
+    # torchrun starts all ranks or none.
+    has_ended = "TORCHELASTIC_RUN_ID" not in os.environ and job.has_trained and (not fresh or job.is_own_restart())
+    has_ended &= any(one["state"] == "done" for one in job.found[: job.size] if one["rank"] != job.rank)
+    has_ended = has_ended and job.table.read(Note.DESCRIPTION).get("stage") == stage
+    # Otherwise this may be a new launch with more epochs, whose other ranks are slow to start.
+    may_be_alone = has_ended and (job.is_own_restart() if job.launch_id else not job.had_finished)
+    if has_ended:
+        limit = f"for {launch.ALONE_SECONDS:g} s" if may_be_alone else "as a new launch; see launch_id="
+        text = f"run {job.name!r} had finished, and rank {job.rank} waits for the other ranks {limit}"
+        print(text, file=sys.stderr, flush=True)
+    job.note_meeting(is_alone=not launch.join_ranks(device, may_be_alone))
+    return not job.is_alone
+
+
 def starts_afresh(job: Membership, device: torch.device) -> bool:
     """For ``fresh=True``. No rank joins before all have answered."""
+    if "KUBERNETES_SERVICE_HOST" in os.environ and not (job.launch_id or job.rank or "SLURM_JOB_ID" in os.environ):
+        warnings.warn(
+            f"fresh=True will discard run {job.name!r} again if Kubernetes replaces or restarts this pod: pass "
+            "launch_id=, such as the uid of the Job",
+            StateWarning,
+            stacklevel=4,
+        )
     return not launch.on_any_rank(job.is_own_restart(), device)
 
 
@@ -33,7 +60,7 @@ def open_tables(job: Membership, model: nn.Module, rule: Any, fresh: bool, optio
             f"job {job.name!r} has trained, but its tables do not exist: restore a checkpoint, use another name, or "
             "start again with fresh=True"
         )
-    token = before_replacing.set(lambda: job.cluster.remove_job(job.name) if job.found else None)
+    token = before_replacing.set(functools.partial(_discard_job, job, rule, options))
     try:
         convert(model, job.cluster, rule, name=job.name, if_exists="replace" if fresh else "resume", **options)
     except Conflict as error:
@@ -43,6 +70,24 @@ def open_tables(job: Membership, model: nn.Module, rule: Any, fresh: bool, optio
         before_replacing.reset(token)
     if fresh:
         job.found.clear()
+
+
+def _discard_job(job: Membership, rule: Any, options: Mapping[str, Any], tables: list[str]) -> None:
+    """Precedes the drop of `tables`. It first asks the servers what they would refuse afterwards."""
+    if tables:
+        try:
+            # They check the role before the name.
+            with contextlib.suppress(UnknownTable):
+                job.cluster.drop_table(f"absent-{secrets.token_hex(16)}")
+        except AccessDenied as error:
+            remedy = "use another name, or a token that may drop tables"
+            raise AccessDenied(f"fresh=True has left run {job.name!r} unchanged: {remedy} ({error})") from None
+        rules = {key: options[key] for key in ("admission", "eviction") if key in options}
+        with job.cluster._another() as other, contextlib.suppress(Conflict):
+            other.create_table(tables[0], 1, rule, options.get("initializer"), **rules)
+    if job.found:
+        job.check_definition()
+        job.cluster.remove_job(job.name)
 
 
 def start_warm(job: Membership, warm: WarmStart, is_distributed: bool, device: torch.device) -> None:

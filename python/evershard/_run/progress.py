@@ -17,6 +17,8 @@ from evershard.job import Worker, step_of
 Place = tuple[int, int, int]
 #: When a state was saved: before its place, after one of its steps, at a ``break``, or at the end of its data.
 BEFORE, INSIDE, BROKEN, AFTER = "before", "inside", "broken", "after"
+#: An epoch keeps this many of its first marks, and as many of its last.
+_MARKS_KEPT = 4
 
 
 class OpenSteps:
@@ -54,7 +56,7 @@ class Progress:
             "batches": 0,
             "start": None,
             "loader": None,
-            # The generators where the epoch, and each of its loops so far, left off.
+            # The generators where the epoch, and its loops so far, left off. See `trim_marks`.
             "marks": {},
             # The same for the outermost loop before this one.
             "between": {},
@@ -69,11 +71,14 @@ class Progress:
             "committer": "",
         }
         self.after_step: list[Callable[[], Any]] = []
-        self.before_step_commit: list[Callable[[], None]] = []
+        #: These are told whether the optimizer has stepped.
+        self.before_commit: list[Callable[[bool], None]] = []
         self.after_commit: list[Callable[[], None]] = []
         #: Identifies this start of the workers.
         self.token = ""
         self.is_committing = False
+        #: Release 0.4.0 needs all marks.
+        self.may_trim = False
         #: After a restart, until the script arrives there: where the state was saved.
         self.target: Place | None = None
         self._loaded: list[Any] = []
@@ -143,6 +148,15 @@ class Progress:
             self.target, self._loaded = None, []
         self._finish_step()
 
+    def trim_marks(self, loop: int) -> None:
+        """Precedes a loop. A mark lets a restart repeat the draws after a skipped loop, so others are not needed."""
+        if self.may_trim and loop:
+            marks = self.at["marks"]
+            if marks.get(loop - 1) == self.generators.get():
+                del marks[loop - 1]
+            for old in sorted(marks)[1 + _MARKS_KEPT : -_MARKS_KEPT]:
+                del marks[old]
+
     def begin_outer(self) -> None:
         if self.target is None:
             self.at["between"] = self._left_off
@@ -166,8 +180,8 @@ class Progress:
         if steps or is_forced:
             if self._optimizer.is_half_stepped:
                 raise RuntimeError("step() was interrupted between the tables and the layers: start the run again")
-            for function in self.before_step_commit if steps else ():
-                function()
+            for check in self.before_commit:
+                check(steps > 0)
             self.is_committing = True
             self.at.update(steps=self.at["steps"] + steps, is_owed=steps > 0, committer=self.token)
             self._steps.clear()

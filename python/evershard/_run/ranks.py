@@ -7,9 +7,11 @@ ranks meet there at the end of a loop. One that stalls in a pass that another wi
 
 from __future__ import annotations
 
+import contextlib
 import time
 import warnings
 import weakref
+from collections.abc import Callable
 from typing import Any
 
 import torch
@@ -18,49 +20,63 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 from evershard._resume.objects import Objects
-from evershard._run.launch import on_any_rank
-from evershard._run.saved import workers_of
+from evershard._resume.team import Team
 from evershard._torch.compat import local_state, private
 from evershard._torch.grad import Remote, local_layers
 from evershard._torch.layers import local_only
-from evershard.cluster import Cluster
 from evershard.errors import LoopWarning
 
 #: How long a rank must stay in an extra pass to count as waiting.
 STALL_SECONDS = 5.0
+#: How long a rank that has bypassed DDP waits to learn whether the others have too.
+_BYPASS_SECONDS = 30.0
 #: A meeting's counter has three fields: the ranks that have come, those with data left, and those that do not wait.
 _FIELD = 1 << 20
 #: The hook finds its object here, so that the model can still be copied and pickled.
 _of_model: weakref.WeakKeyDictionary[nn.Module, Agreement] = weakref.WeakKeyDictionary()
 
 
-class Agreement:
+class Agreement(local_layers.Listener):
     """For a model under DDP or FSDP2. All ranks make the same calls."""
 
-    def __init__(self, cluster: Cluster, name: str, model: nn.Module):
-        self._cluster, self._name, self._model = cluster, name, model
+    def __init__(self, name: str, model: nn.Module, local: Any, team: Team, lost_peers: Callable[[], str]):
+        self._name, self._model, self._team, self._lost_peers = name, model, team, lost_peers
         self._ddp: Any = model if isinstance(model, DistributedDataParallel) else None
         self._rank, self._size = dist.get_rank(), dist.get_world_size()
         #: DDP ignores the parameters that were frozen when it wrapped the model.
         self._frozen = [one for one in model.parameters() if not one.requires_grad and not isinstance(one, Remote)]
         self._store: Any = None
         self._passes = self._committed_passes = self._meetings = 0
-        self._is_in_loop = self._is_suspect = self._has_warned = self._has_loaded = self._owes_sync = False
-        self._last_evaluation = ""
+        #: The commits and meetings that this rank has begun.
+        self._boundaries = 0
+        self._is_in_loop = self._has_stepped = self._has_warned = self._owes_sync = self.is_meeting = False
+        #: Whether the layers may have come to differ since they were compared, and whether each step may cause that.
+        self._has_doubt = self._lacks_mean = False
+        self._evaluations: list[str] = []
+        self._checks_bypass = self._ddp is not None
         local_layers.listeners.add(self)
         first: dict[str, Any] = {"prepend": True} if self._ddp is None else {}
         self._hooks = [model.register_forward_pre_hook(_before_forward, **first)]
+        if hasattr(local, "register_load_state_dict_post_hook"):
+            self._hooks.append(local.register_load_state_dict_post_hook(lambda _: self._note_load()))
         _of_model[model] = self
+
+    @property
+    def has_open_pass(self) -> bool:
+        return self._passes > self._committed_passes
 
     def start(self, token: str, objects: Objects) -> None:
         """`token` identifies this start of the ranks."""
-        self._objects = objects
+        self._objects, objects.on_doubt = objects, self._compare
         # This backend has no store.
         if dist.get_backend() != "mpi":
             self._store = dist.PrefixStore(f"evershard/{token}", private.default_store())
             self._post()
+            self.pass_boundary()
 
     def close(self) -> None:
+        # The model outlives the run, and must not keep the store of a destroyed process group open.
+        self._store = None
         _of_model.pop(self._model, None)
         for hook in self._hooks:
             hook.remove()
@@ -99,30 +115,67 @@ class Agreement:
             elif ddp.will_sync_module_buffers() and not self._do_all_evaluate():
                 ddp.require_forward_param_sync, self._owes_sync = False, True
         if ddp is not None and self._is_in_loop and (thawed := [one for one in self._frozen if one.requires_grad]):
-            self._frozen, self._is_suspect = [one for one in self._frozen if not one.requires_grad], True
-            self._objects.compare_soon()
+            self._frozen, self._has_doubt = [one for one in self._frozen if not one.requires_grad], True
+            self._lacks_mean = ddp.find_unused_parameters
             # A rank that does not use the parameter would not join the collective.
             self._hooks += [] if ddp.find_unused_parameters else [one.register_hook(self._mean) for one in thawed]
 
-    def after_load(self, loaded: set[int]) -> None:
-        """Perhaps only this rank has called ``load_state_dict()``."""
-        self._has_loaded |= not local_only.get() and not loaded.isdisjoint(map(id, self._model.parameters()))
+    def before_average(self) -> None:
+        """Ends a backward pass. If only some ranks have bypassed DDP, their collectives would wait for each other."""
+        if self.has_open_pass or not (self._checks_bypass and self._is_in_loop) or self._store is None:
+            return
+        self._has_doubt, count, began = True, self._store.add("bypassed", 1), time.monotonic()
+        while self._checks_bypass and self._store.add("bypassed", 0) < count + -count % self._size:
+            waited = time.monotonic() - began
+            if waited > STALL_SECONDS and any(self._posted(rank)[2] == self._boundaries for rank in range(self._size)):
+                raise RuntimeError(
+                    f"rank {self._rank} of run {self._name!r} has bypassed DDP, and another rank has not: train "
+                    "through run.model on all ranks"
+                )
+            self._checks_bypass = waited < _BYPASS_SECONDS
+            time.sleep(min(max(waited / 4, 1e-4), 0.1))
 
-    def before_step_commit(self) -> None:
-        if self._ddp is not None and self._passes == self._committed_passes and not self._is_suspect:
-            self._is_suspect = True
-            self._objects.compare_soon()
-        self._committed_passes = self._passes
+    def before_load(self, module: nn.Module, state: Any) -> None:
+        """Perhaps only this rank calls ``load_state_dict()``."""
+        if not {*map(id, module.parameters())}.isdisjoint(map(id, self._model.parameters())):
+            self._note_load()
 
-    def after_commit(self) -> None:
-        if self._is_suspect and not self._objects.trusts_ddp and not self._has_warned:
+    def before_commit(self, has_stepped: bool) -> None:
+        if has_stepped:
+            self._has_doubt |= self._lacks_mean or not self.has_open_pass
+            self._committed_passes = self._passes
+        self._has_stepped, self._objects.has_doubt = has_stepped, self._has_doubt and self._ddp is not None
+        self.pass_boundary()
+
+    def pass_boundary(self) -> None:
+        self._boundaries += 1
+        if self._store is not None and not self._rank:
+            self._store.set("boundaries", str(self._boundaries))
+
+    def has_first_passed(self) -> bool:
+        """Whether the first rank is beyond this rank's point of the script."""
+        own = (self._meetings, self._passes * self._is_in_loop)
+        return int(self._store.get("boundaries")) > self._boundaries or self._posted(0)[:2] > own
+
+    def _note_load(self) -> None:
+        self._has_doubt |= not local_only.get()
+
+    def _compare(self) -> bool:
+        """Refuses the commit of a step. Until the next step, one rank may have other weights, as for validation."""
+        if not self._has_stepped:
+            return True
+        self._has_doubt = False
+        if self._has_warned or local_state.uses_local_sgd(self._ddp):
+            return False
+        if ranks := self._objects.differing_ranks(self._team):
+            who = f"the ranks {ranks} of run {self._name!r}"
+            remedy = "train through run.model, load states on all ranks, and freeze layers only after Run wraps them"
+            if self._objects.trusts_ddp:
+                raise RuntimeError(f"{who} have different layers than rank 0, so this step is not committed: {remedy}")
+            # They differed already without any of these causes, so the script may intend it.
             self._has_warned = True
-            warnings.warn(
-                f"the ranks of run {self._name!r} have different layers: train through run.model, load states on all "
-                "ranks, and freeze layers only after Run has wrapped them",
-                LoopWarning,
-                stacklevel=1,
-            )
+            warnings.warn(f"{who} have different layers than rank 0: {remedy}", LoopWarning, stacklevel=1)
+        return False
 
     def _mean(self, gradient: torch.Tensor) -> torch.Tensor:
         share = gradient / dist.get_world_size(self._ddp.process_group)
@@ -135,9 +188,11 @@ class Agreement:
         store, key = self._store, f"evaluating/{self._meetings}/{self._passes}"
         if store is None:
             return True
-        if key != self._last_evaluation:
-            waits = not self._last_evaluation or store.add(self._last_evaluation, 0) == self._size
-            self._last_evaluation, deadline = key, time.monotonic() + STALL_SECONDS * waits
+        if key not in self._evaluations:
+            waits = not self._evaluations or store.add(self._evaluations[-1], 0) == self._size
+            for old in self._evaluations[:-1]:
+                self._delete(old, f"{old}/answer")
+            self._evaluations, deadline = [*self._evaluations[-1:], key], time.monotonic() + STALL_SECONDS * waits
             store.add(key, 1)
             while store.add(key, 0) < self._size and time.monotonic() < deadline:
                 time.sleep(0.002)
@@ -145,23 +200,34 @@ class Agreement:
 
     def _post(self) -> None:
         if self._store is not None:
-            self._store.set(f"passes/{self._rank}", f"{self._meetings} {self._passes}")
+            self._store.set(f"passes/{self._rank}", f"{self._meetings} {self._passes} {self._boundaries}")
+
+    def _posted(self, rank: int) -> tuple[int, ...]:
+        return tuple(map(int, self._store.get(f"passes/{rank}").split()))
+
+    def _delete(self, *keys: str) -> None:
+        # Some stores cannot delete.
+        with contextlib.suppress(RuntimeError):
+            for key in keys:
+                self._store.delete_key(key)
 
     def _meet(self, own: int, waits: bool) -> int:
         if self._store is None:
             return own
+        self.is_meeting = True
+        self.pass_boundary()
         key, began = f"ended/{self._meetings}", time.monotonic()
         total, checked, ahead = self._store.add(key, own), began, None
         is_first = total % _FIELD == 1
         # A rank that waits is not stalled, whatever its count.
-        self._store.set(f"passes/{self._rank}", f"{self._meetings} 0")
+        self._store.set(f"passes/{self._rank}", f"{self._meetings} 0 0")
         while waits and total % _FIELD < self._size:
             now = time.monotonic()
             if now - began > dist.default_pg_timeout.total_seconds():
                 raise TimeoutError(f"other ranks of run {self._name!r} have not ended this loop: see their errors")
+            if lost := self._lost_peers():
+                raise RuntimeError(f"run {self._name!r} cannot end this loop, because {lost}: restart all ranks")
             if now - checked > (STALL_SECONDS if ahead else STALL_SECONDS / 5):
-                if dead := [one["rank"] for one in workers_of(self._cluster, self._name) if one["state"] == "dead"]:
-                    raise RuntimeError(f"the ranks {dead} of run {self._name!r} have stopped: see their errors")
                 earlier, ahead, checked = ahead, self._rank_ahead() if is_first else None, now
                 if ahead and ahead == earlier:
                     raise RuntimeError(
@@ -173,14 +239,16 @@ class Agreement:
             total = self._store.add(key, 0)
         self._meetings += 1
         # The store may end with the first rank's process, so no rank leaves while another polls it.
-        if total < _FIELD**2 and on_any_rank(self._has_loaded, self._objects.device) and self._ddp is not None:
-            self._has_loaded, self._is_suspect = False, True
-            self._objects.compare_soon()
+        if total < _FIELD**2:
+            self._team.gather_fixed(b"\0")
+            if not self._rank:
+                self._delete(key)
+        self.is_meeting = False
         return int(total)
 
     def _rank_ahead(self) -> tuple[int, int] | None:
         for rank in range(self._size):
-            meetings, passes = map(int, self._store.get(f"passes/{rank}").split())
+            meetings, passes, _ = self._posted(rank)
             if meetings == self._meetings and passes > self._passes:
                 return rank, passes
         return None

@@ -17,17 +17,21 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader
 
-from evershard._resume.call import start
+from evershard._resume.call import load_alone, start
 from evershard._resume.objects import Objects
 from evershard._resume.table import Note
+from evershard._resume.team import Team
 from evershard._run import arguments, description, generators, launch, layers, opening, settings, stages
 from evershard._run.extras import Extras, can_keep
+from evershard._run.inventory import Inventory
 from evershard._run.loaders import Loaders, has_grown, is_stateful, set_epoch
 from evershard._run.loop import Batches, Loop
 from evershard._run.membership import Membership
+from evershard._run.peers import Peers
 from evershard._run.progress import AFTER, BEFORE, BROKEN, INSIDE, OpenSteps, Place, Progress
 from evershard._run.ranks import Agreement
 from evershard._run.warm import WarmStart
+from evershard._run.watchdog import Watchdog
 from evershard._run.weights import Weights
 from evershard._step.threads import AtExit
 from evershard._torch.compat import interpreter
@@ -67,6 +71,8 @@ class Run:
         local: makes the optimizer of the other parameters from ``model.parameters()``.
         dense: instead of `local` for independent workers: the update rule of those parameters on the cluster.
         fresh: discards the tables and the job of this name, unless torchrun or Slurm has restarted the script.
+        launch_id: is equal in all restarts of one launch, like a Kubernetes Job's uid. `fresh` discards once for each.
+        step_timeout: seconds for one batch. After that the rank prints its stacks, saves its state and exits with 1.
         start_from: the weights of a new run: a plain state dict, or the name of a stopped run, which is copied.
         stage: a label for the data and settings. A new one keeps the weights, the optimizer's state and `step`. Loops,
             schedulers, rates and `state` start as the script sets them.
@@ -92,6 +98,8 @@ class Run:
         local: Callable[[Iterable[nn.Parameter]], torch.optim.Optimizer] | None = None,
         dense: Any = None,
         fresh: bool = False,
+        launch_id: str | None = None,
+        step_timeout: float | None = None,
         start_from: str | Mapping[str, Any] | None = None,
         stage: str | None = None,
         device: torch.device | str | int | None = None,
@@ -107,6 +115,7 @@ class Run:
     ):
         arguments.check_model(model, rule, local, fresh or bool(convert))
         arguments.check_life(name, model, start_from, stage, ddp)
+        arguments.check_recovery(launch_id, step_timeout)
         arguments.check_job(staleness, distributed, if_lost, job)
         distributed = staleness == 0 if distributed is None else distributed
         if distributed:
@@ -116,7 +125,6 @@ class Run:
         if local is None and dense is None:
             arguments.require_trained(model, not distributed, is_converted=False)
         self._device, self._has_moved = launch.find_device(model, device), device is not None
-        self._owns_group = bool(distributed) and launch.join_ranks(self._device)
         rank, workers = launch.find_rank(rank, workers)
         #: The number of ranks.
         self.world_size = workers
@@ -127,8 +135,13 @@ class Run:
         #: This rank's values, such as the best score. They are kept, and those before the first loop are initial.
         self.state: dict[Any, Any] = {}
         self._stage, self._is_distributed = stage, bool(distributed)
-        self._member = Membership(cluster.job(name, workers, staleness, on_dead_worker="wait", **job), rank)
-        has_ranks = bool(distributed) and workers > 1
+        definition = cluster.job(name, workers, staleness, on_dead_worker="wait", **job)
+        self._member = Membership(definition, rank, launch_id, stage)
+        if fresh:
+            arguments.check_fresh(ddp if workers > 1 else None, directory)
+        lacks_group = bool(distributed) and launch.lacks_group()
+        self._owns_group = lacks_group and opening.meet_ranks(self._member, stage, fresh, self._device)
+        has_ranks = bool(distributed) and workers > 1 and not self._member.is_alone
         with opening.leaving_nothing(self._member, bool(distributed)):
             self._open(rule, dense, fresh, start_from, convert or {})
             if local is None:
@@ -143,8 +156,16 @@ class Run:
             if self._member.worker is not None:
                 self._member.identify(is_new=True)
                 self._member.describe(description.describe(name, model))
-        self._weights = Weights(self._member, model, self.optimizer, is_exclusive=bool(distributed))
-        self._agreement = Agreement(cluster, name, self.model) if has_ranks else None
+        self._weights = Weights(self._member, model, self.optimizer, bool(distributed))
+        self._peers: Peers | None = None
+        self._agreement: Agreement | None = None
+        if has_ranks:
+            team = Team(torch.distributed.group.WORLD, self._device)
+            peers = self._peers = Peers(self._member, team)
+            self._agreement = Agreement(name, self.model, self._inner, team, lambda: peers.lost)
+            self._weights.agreement = self._agreement
+        self._watchdog = Watchdog(self._member, self._peers, step_timeout)
+        self._inventory: Inventory | None = None
         self._steps = OpenSteps(self.optimizer, is_summed=staleness == 0)
         self._options: dict[str, Any] = {"if_lost": if_lost, "directory": directory}
         self._kept: list[Any] = []
@@ -199,6 +220,10 @@ class Run:
         count = operator.index(count)
         if self._next is not None:
             raise RuntimeError("epochs() does not nest: end the other loop over epochs first")
+        if self._progress is None and not self.rank and (frames := interpreter.consumers()):
+            self._inventory = Inventory(self._member, interpreter.variables_of(frames[-1]))
+            # A reference to the script's frame would keep this generator open after an exception.
+            del frames
         progress = self._between_loops()
         outer, self._outer, target = self._outer, self._outer + 1, progress.target
         if target is not None and outer < target[0]:
@@ -243,6 +268,7 @@ class Run:
 
     def __enter__(self) -> Run:
         self._member.cluster._catalog.checkpoint_mark = self._checkpoint_mark
+        self._watchdog.start(self._is_timed, self._needs_peers)
         return self
 
     def __exit__(self, kind: Any, error: Any = None, *rest: Any) -> None:
@@ -262,6 +288,7 @@ class Run:
                 if self._agreement is not None:
                     cleanup.callback(self._agreement.close)
                 cleanup.callback(self._leave, is_finished, error)
+                cleanup.callback(self._watchdog.stop, error)
                 if self._loop is not None:
                     self._loop.stop()
         if kind is None and self._owns_group:
@@ -309,6 +336,9 @@ class Run:
             self._next = (*place[:2], place[2] + 1)
         else:
             self._outer += 1
+        if self._inventory is not None:
+            self._inventory.note(data)
+        self._watchdog.beat()
         if self._skips(progress, data, place):
             return
         if not is_in_epoch:
@@ -325,6 +355,7 @@ class Run:
                 except StopIteration:
                     break
                 yield batch
+                self._watchdog.beat()
                 if not loop.is_open:
                     self._raise_pending()
                     raise RuntimeError("a later loop has ended this one: use one loop over batches() at a time")
@@ -367,7 +398,8 @@ class Run:
                 self._agreement.begin_loop()
                 self._agreement.end_loop(is_exhausted=at["moment"] == AFTER)
         elif self._next is not None:
-            progress.generators.set(at["marks"][place[2]])
+            if place[2] in at["marks"]:
+                progress.generators.set(at["marks"][place[2]])
         else:
             progress.skip_outer(place[0])
         return True
@@ -411,6 +443,8 @@ class Run:
         if self._steps.count():
             raise RuntimeError("the optimizer has stepped before the run's first loop: train inside run.batches()")
         member, worker = self._member, self.optimizer.worker
+        if self._peers is not None:
+            self._peers.note_joined()
         self._schedulers = self.optimizer.attached_schedulers()
         named = [one for one in self._kept if isinstance(one, generators.KINDS)]
         others = [one for one in self._kept if not isinstance(one, generators.KINDS)]
@@ -426,14 +460,21 @@ class Run:
         progress.at.update(stages=json.dumps([self._stage]), settings=asked, schedulers=list(listed))
         kept = Objects([progress, *objects])
         kept.fit = functools.partial(stages.fit, member.name, self._stage, progress, objects)
-        tracker = start(worker, kept, self._weights.recover(worker.clock), **self._options)
-        has_loaded = self._weights.start(progress, tracker)
-        progress.token, progress.after_step = tracker.keeper.runs[0], self._after_step
+        kept.is_extended = progress.may_trim = member.is_extended
+        attached, tracker = self._weights.recover(worker.clock), None
+        if member.is_alone:
+            load_alone(worker, kept)
+            progress.before_commit.append(self._refuse_alone)
+        else:
+            tracker = start(worker, kept, attached, **self._options)
+            progress.token, self._watchdog.keeper = tracker.keeper.runs[0], tracker.keeper
+        has_loaded, progress.after_step = self._weights.start(progress, tracker), self._after_step
         progress.after_commit += [self._weights.after_commit, self._note_stage]
+        if self._inventory is not None:
+            progress.after_commit.append(self._inventory.after_commit)
         if self._agreement is not None:
             self._agreement.start(progress.token, kept)
-            progress.before_step_commit.append(self._agreement.before_step_commit)
-            progress.after_commit.append(self._agreement.after_commit)
+            progress.before_commit.append(self._agreement.before_commit)
         progress.hold()
         member.identify(is_new=False)
         member.describe(description.describe(member.name, self.module))
@@ -441,11 +482,11 @@ class Run:
         catalog, tables = member.cluster._catalog, [weight.table for weight in self.optimizer.table_weights]
         catalog.mark_scheduled([one for one in tables if one.name in catalog.retuned])
         mistakes.watch(worker, objects, is_run=True)
-        self._loaders = Loaders(progress.generators, progress.at["carried"], self.world_size, member.name)
+        self._loaders = Loaders(random, progress.at["carried"], self.world_size, member.name, self._watchdog.beat)
         self._progress, self._is_resumed = progress, progress.target is not None
         if self._is_resumed:
             self._say(f"continues at {progress.position()}" + ", with loaded weights" * has_loaded)
-        elif tracker.clock and self._stage is not None:
+        elif worker.clock and self._stage is not None:
             self._say(f"starts stage {self._stage!r} at step {self.step}")
         if self._weights.has_loaded_early:
             self._say("keeps its trained weights, and ignores those that the script loaded before the first loop")
@@ -487,13 +528,42 @@ class Run:
         # A script that ends with a break continues there when it is started again.
         is_broken = progress.at["moment"] == BROKEN
         progress.commit(None, INSIDE if is_broken else progress.at["moment"], is_broken and progress.has_saved_break)
+        step_of(member.join()).drain()
         self._weights.confirm()
+        if self._agreement is not None:
+            self._agreement.pass_boundary()
+        elif not self._is_distributed:
+            # A counter may have gained a tensor.
+            member.describe(description.describe(member.name, self.module))
         if self._is_resumed and not self._has_committed:
             self._say(f"has nothing left to train at step {self.step}: for new data, pass a new stage=")
+            if self._inventory is not None:
+                self._inventory.compare()
         return True
 
+    def _refuse_alone(self, has_stepped: bool) -> None:
+        raise RuntimeError(
+            f"run {self._member.name!r} has more to train, but only rank {self.rank} has started: start all ranks, "
+            "with a new launch_id="
+        )
+
+    def _is_exchanging(self) -> bool:
+        is_meeting = self._agreement is not None and self._agreement.is_meeting
+        return is_meeting or (self._progress is not None and self._progress.is_committing)
+
+    def _is_timed(self) -> bool:
+        loop = self._loop
+        return self._is_exchanging() or (loop is not None and loop.is_open and not loop.awaits_events)
+
+    def _needs_peers(self) -> bool:
+        """False in the script's own code before a forward pass, after ``step()`` and between loops."""
+        loop, agreement, worker = self._loop, self._agreement, self._member.worker
+        if loop is None or not loop.is_open or agreement is None or worker is None:
+            return self._is_exchanging()
+        return not loop.has_batch or (agreement.has_open_pass and not step_of(worker).stepped)
+
     def _say(self, text: str) -> None:
-        if not (self._is_distributed and self.rank):
+        if self._member.is_alone or not (self._is_distributed and self.rank):
             print(f"run {self._member.name!r} {text}", file=sys.stderr, flush=True)
 
     def _note_stage(self) -> None:

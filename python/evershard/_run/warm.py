@@ -9,7 +9,7 @@ import numpy as np
 from torch import nn
 
 from evershard._run import description, layers, saved
-from evershard._torch.layers import DenseParameters, Rows, assign, find_members
+from evershard._torch.layers import DenseParameters, Rows, assign, counters, find_members
 from evershard._torch.tables import upload
 from evershard.cluster import Cluster
 from evershard.errors import Conflict
@@ -33,7 +33,9 @@ class WarmStart:
             self._require_stopped()
             self._state = saved.fetch_layers(cluster, source, _FETCH_SECONDS)
             layout = description.read(cluster, source, model, self._state)
-            self._state.update({key: upload.read_tensor(cluster.tensor(of)) for key, of in layout["tensors"].items()})
+            for key, of in layout["tensors"].items():
+                tensor = cluster.tensor(of)
+                self._state[key] = counters.completed(tensor, upload.read_tensor(tensor))
             for path, one in layout["embeddings"].items():
                 table = self._tables[layers.key_of(path, "weight")] = cluster.table(one["table"])
                 given[layers.key_of(path, "weight")] = one["rows"] and [one["rows"], table.dim]

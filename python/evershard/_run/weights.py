@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import warnings
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 import torch
@@ -13,24 +13,28 @@ from torch import nn
 from evershard._resume.snapshot import Snapshot
 from evershard._resume.table import Stored
 from evershard._resume.tracker import Tracker
-from evershard._run import layers, saved
+from evershard._run import independent, layers, saved
 from evershard._run.journal import Journal
 from evershard._run.membership import Membership
 from evershard._run.progress import Progress
+from evershard._run.ranks import Agreement
 from evershard._torch.grad import local_layers
-from evershard._torch.layers import assign, local_only
+from evershard._torch.layers import assign, find_members, local_only
 from evershard._torch.optim import Optimizer
 from evershard._torch.ranks import load_once
 from evershard._torch.tables import upload
-from evershard.errors import EvershardError, Fenced, LoopWarning, StateWarning, Unavailable
+from evershard.errors import AlreadyClosed, EvershardError, Fenced, LoopWarning, StateWarning, Unavailable
 from evershard.job import require_current, step_of
 
 
-class Weights:
-    """The `TableRun` of a run's optimizer. With `is_exclusive`, no independent worker trains the same tables."""
+class Weights(local_layers.Listener):
+    """The `TableRun` of a run's optimizer."""
 
-    def __init__(self, job: Membership, model: nn.Module, optimizer: Optimizer, is_exclusive: bool):
-        self._job, self._model, self._optimizer, self.is_exclusive = job, model, optimizer, is_exclusive
+    def __init__(self, job: Membership, model: nn.Module, optimizer: Optimizer, is_distributed: bool):
+        self._job, self._model, self._optimizer, self._is_distributed = job, model, optimizer, is_distributed
+        #: Whether no other independent worker trains the same tables.
+        self.is_exclusive = is_distributed or job.size == 1
+        self.agreement: Agreement | None = None
         self._has_layers = bool(layers.shapes_of(layers.state_of(model)))
         self._is_sharded = layers.is_sharded(model)
         self._progress: Progress | None = None
@@ -60,13 +64,13 @@ class Weights:
             journal.undo()
         return journal.attached
 
-    def start(self, progress: Progress, tracker: Tracker) -> bool:
+    def start(self, progress: Progress, tracker: Tracker | None) -> bool:
         """Follows it. Returns whether the weights are those of a load."""
         self._progress, self._tracker = progress, tracker
         final = None if self._journal is None else self._journal.layers()
         if final is not None:
             layers.put(self._model, final)
-        elif not tracker.clock:
+        elif tracker is not None and not tracker.clock:
             self._initial = layers.copy_of(self._model)
         return final is not None
 
@@ -76,6 +80,7 @@ class Weights:
         if journal is not None and not self._job.rank and (has_loaded or journal.attached):
             step_of(self._job.join()).drain()
             journal.clear()
+            self._job.note_journal(is_used=False)
 
     def before_lookup(self) -> None:
         if self.lacks_layers and not self._has_warned:
@@ -87,6 +92,10 @@ class Weights:
                 stacklevel=1,
             )
 
+    def before_average(self) -> None:
+        if self.agreement is not None and not self.is_over:
+            self.agreement.before_average()
+
     def before_whole_read(self) -> None:
         if self._is_mixed:
             warnings.warn(
@@ -96,10 +105,22 @@ class Weights:
                 stacklevel=1,
             )
 
+    def before_load(self, module: nn.Module, state: Any) -> None:
+        if self._is_distributed or local_only.get() or self._ignores_loads() or not isinstance(state, Mapping):
+            return
+        if any(member.effective_run() is self for member in find_members(module)):
+            is_shared = not self.is_exclusive and self._progress is not None
+            with contextlib.suppress(AlreadyClosed):
+                independent.check_load(self._job.name, module, state, is_shared)
+
+    def _ignores_loads(self) -> bool:
+        progress = self._progress
+        return not self.is_over and (self._job.has_trained if progress is None else progress.target is not None)
+
     def load_rows(self, table: Any, weight: torch.Tensor, lacks_layers: bool) -> None:
         job, progress = self._job, self._progress
         job.cluster._deferred.run_due()
-        if not self.is_over and (job.has_trained if progress is None else progress.target is not None):
+        if self._ignores_loads():
             self.has_loaded_early |= progress is None
             self._is_discarding = progress is not None
             self.has_discarded |= self._is_discarding and not upload.has_values(table, weight)
@@ -123,13 +144,18 @@ class Weights:
             if job.worker is not None and not self.is_over:
                 require_current(job.worker)
             if (journal := self._open_journal()) is not None:
+                job.note_journal(is_used=True)
                 journal.save_rows(table, len(weight))
             assign(table, weight)
 
+        if job.is_alone and job.rank:
+            return
         self.loads += 1
         if progress is None or self.is_over or not self.is_exclusive:
             return write(False)
-        load_once(write, self._optimizer, torch.device("cpu"), f"{self._tracker.keeper.runs[0]}/{table.name}", "", True)
+        target = f"{progress.token}/{table.name}"
+        has_passed = None if self.agreement is None else self.agreement.has_first_passed
+        load_once(write, self._optimizer, torch.device("cpu"), target, "", True, has_passed)
 
     def after_load(self, loaded: set[int]) -> None:
         """Follows the ``load_state_dict()`` of any module, whose parameters have these ids."""
@@ -156,7 +182,7 @@ class Weights:
     def rolling_back(self, error: BaseException | None) -> Iterator[None]:
         """Surrounds the end of a worker that has failed, and returns the weights to the last commit."""
         progress, job = self._progress, self._job
-        if progress is None or not self.is_exclusive or not (self.loads or progress.has_open_step):
+        if progress is None or not self.is_exclusive or not (self.loads or self._has_open_step(progress)):
             yield
             return
         self._is_mixed, state = self._has_layers or self.loads > 0, None
@@ -177,13 +203,17 @@ class Weights:
                 self._is_mixed = False
         self.loads = 0
 
+    def _has_open_step(self, progress: Progress) -> bool:
+        """Independent workers train no local layers."""
+        return self._is_distributed and progress.has_open_step
+
     def _undo(self) -> dict[str, Any] | None:
         """Restores the rows. Returns their layers, unless another rank has deleted this host's copy."""
         if self.loads and self._journal is not None and not self._job.rank:
             require_current(self._job.join())
             self._journal.undo()
         known = (self._journal.layers() if self._journal else None) or self._initial
-        data = self._tracker.last_copy() if known is None else None
+        data = self._tracker.last_copy() if known is None and self._tracker is not None else None
         return known if data is None else Snapshot(data).whole(saved.MODEL, self._job.rank)
 
     def _open_journal(self) -> Journal | None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Sequence
 from typing import Any
 
@@ -40,6 +41,23 @@ def spare_generators(loader: Any, generators: Sequence[torch.Generator]) -> None
         return iterator
 
     loader._get_iterator = rebuild  # type: ignore[method-assign]
+
+
+def has_prepared_pass(loader: Any) -> bool:
+    """Whether the next pass of a ``StatefulDataLoader`` has begun, or continues from a loaded state."""
+    return any(getattr(loader, name, None) for name in ("next_iter_state", "_initial_iter_for_state_dict"))
+
+
+def without_pass(loader: DataLoader) -> DataLoader:
+    """A shallow copy whose next pass is its first."""
+    spare = copy.copy(loader)
+    vars(spare).update(_iterator=None, next_iter_state=None, _initial_iter_for_state_dict=False)
+    return spare
+
+
+def uses_local_sgd(ddp: Any) -> bool:
+    """Whether a communication hook lets the ranks' parameters differ on purpose."""
+    return "localSGD" in ddp._get_ddp_logging_data().get("comm_hook", "")
 
 
 def broadcast_buffers(ddp: Any) -> None:

@@ -22,12 +22,26 @@ from evershard.job import step_of
 #: By id, the parameters that were loaded since `convert`, or that an earlier worker has trained.
 _continued: weakref.WeakValueDictionary[int, torch.Tensor] = weakref.WeakValueDictionary()
 _checked: weakref.WeakSet[Any] = weakref.WeakSet()
-#: Objects with a method ``after_load``, which gets the ids of a module's parameters after its ``load_state_dict()``.
-listeners: weakref.WeakSet[Any] = weakref.WeakSet()
+listeners: weakref.WeakSet[Listener] = weakref.WeakSet()
+
+
+class Listener:
+    """Is told of the ``load_state_dict()`` of any module."""
+
+    def before_load(self, module: nn.Module, state: Any) -> None:
+        """Raises to refuse it."""
+
+    def after_load(self, loaded: set[int]) -> None:
+        """Gets the ids of the module's parameters."""
 
 
 def record_load(parameters: Iterable[torch.Tensor]) -> None:
     _continued.update({id(one): one for one in parameters})
+
+
+def before_load(module: nn.Module, state: Any) -> None:
+    for listener in list(listeners):
+        listener.before_load(module, state)
 
 
 def after_load(module: nn.Module) -> None:

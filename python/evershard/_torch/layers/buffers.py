@@ -14,6 +14,7 @@ import torch
 from torch import nn
 
 from evershard._torch.compat import private
+from evershard._torch.layers import counters
 from evershard._torch.tables import tensor_names
 from evershard.definitions import SGD
 from evershard.errors import StateWarning, UnknownTable
@@ -30,6 +31,9 @@ class Buffers:
         self.prefix = prefix
         self.tensors: dict[str, Any] = {}
         self.names: list[str] = []
+        #: The second tensors of large counters, and their values in the current pull.
+        self.excess: dict[str, Any] = {}
+        self.pulled_excess: dict[str, torch.Tensor] = {}
         #: The last value pulled, and the value from which the next change is measured.
         self._pulled: dict[str, torch.Tensor] = {}
         self._base: dict[str, torch.Tensor] = {}
@@ -45,6 +49,9 @@ class Buffers:
             if is_free and buffer.numel() and self._fits(name, buffer):
                 taken.append(attribute)
                 self.names.append(name)
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        vars(self).update(state, excess={}, pulled_excess={})
 
     def open(self, cluster: Any, create: bool) -> None:
         """Finds or creates the tensors."""
@@ -63,7 +70,17 @@ class Buffers:
                 stacklevel=2,
             )
         else:
-            self.tensors = dict(zip(self.names, tensors))
+            self.tensors, self.excess = dict(zip(self.names, tensors)), {}
+
+    def stored(self, name: str, values: torch.Tensor) -> list[tuple[Any, torch.Tensor]]:
+        """The tensors that hold a buffer with these values, and the part of each."""
+        tensor = self.tensors[name]
+        if not counters.is_counter(name, values) or (name not in self.excess and float(values) < counters.LIMIT):
+            return [(tensor, values)]
+        if name not in self.excess:
+            of, shape = tensor.name + counters.SUFFIX, (counters.ELEMENTS,)
+            self.excess[name] = tensor.cluster.create_tensor(of, shape, optimizer=SGD(lr=1.0))
+        return list(zip((tensor, self.excess[name]), counters.split(values)))
 
     def cast(self, name: str, values: torch.Tensor) -> torch.Tensor:
         """Pulled values in the buffer's dtype."""
@@ -72,12 +89,17 @@ class Buffers:
 
     def load(self, name: str, worker: Any, version: int, values: torch.Tensor) -> None:
         """Takes pulled values if they are new, so that changes of an unfinished step survive a pull."""
+        excess = self.pulled_excess.pop(name, None)
         if version != self.version or not self._fits(name, self.module.get_buffer(name)):
             return
+        if excess is None and (found := counters.find_excess(self.tensors[name], values)) is not None:
+            self.excess[name], excess = found, found.pull()
+        if excess is not None and float(values) >= counters.LIMIT:
+            values = counters.join(values, excess)
         incarnation = None if worker is None else (worker.job.name, worker.epoch)
         if incarnation != self._incarnation:
             self._incarnation, self._pulled = incarnation, {}
-        if name not in self._pulled or not torch.equal(self._pulled[name], values):
+        if name not in self._pulled or not torch.equal(self._pulled[name].to(values.dtype), values):
             self._pulled[name] = self._base[name] = values
             self.module.get_buffer(name).data.copy_(self.cast(name, values))
 
@@ -89,18 +111,23 @@ class Buffers:
             buffer = self.module.get_buffer(name).detach().cpu()
             if torch.equal(buffer, self.cast(name, base)) or not self._fits(name, buffer):
                 continue
-            values = self._base[name] = buffer.to(torch.float32, copy=True)
+            is_large = counters.is_counter(name, buffer) and float(buffer) >= counters.LIMIT
+            values = self._base[name] = buffer.to(torch.float64 if is_large else torch.float32, copy=True)
+            parts = self.stored(name, values)
             if worker is not None and step_of(worker).is_summed:
                 divisor = 1 if step_of(worker).is_mean else worker.job.workers
-                changes.append((self.tensors[name], (base - values) / divisor))
+                changes += [(to, (old - new) / divisor) for (to, new), (_, old) in zip(parts, self.stored(name, base))]
             else:
-                self.tensors[name].assign(values)
+                for tensor, part in parts:
+                    tensor.assign(part)
                 self._pulled[name] = values
         if changes:
             worker.push_many_async(changes)
 
     def _fits(self, name: str, buffer: torch.Tensor) -> bool:
         has_shape = name not in self.tensors or self.tensors[name].shape == buffer.shape
+        if has_shape and counters.is_counter(name, buffer) and 0 <= int(buffer) <= counters.LIMIT * counters.ELEMENTS:
+            return True
         if has_shape and buffer.layout == torch.strided and not buffer.is_complex():
             values = buffer.float()
             if buffer.is_meta or (values.isfinite().all() and torch.equal(values.to(buffer.dtype), buffer)):

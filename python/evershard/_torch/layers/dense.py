@@ -19,6 +19,7 @@ from evershard._torch.compat import private
 from evershard.errors import AlreadyClosed, ModelWarning, UnknownTable
 from evershard.tensor import Tensor
 from evershard._torch.layers.buffers import Buffers
+from evershard._torch.layers.counters import completed
 from evershard._torch.layers.dense_layer import DenseLayer
 from evershard._torch.grad import Request, run, Handle, NO_CONTEXT, Member
 from evershard._torch.compat.private import eager
@@ -243,7 +244,9 @@ class DenseParameters(Member):
         buffers = self.shared_buffers
         pulled = [torch.from_numpy(p) for p in self.cluster.pull_many([*self.tensors.values(), *buffers.tensors.values()])]
         state = {p.full_name: pulled[p.number].to(self._initial[p.number].dtype, copy=True) for p in self._places}
-        return {**state, **{name: buffers.cast(name, v) for name, v in zip(buffers.tensors, pulled[len(self.tensors) :])}}
+        for (name, tensor), values in zip(buffers.tensors.items(), pulled[len(self.tensors) :]):
+            state[name] = buffers.cast(name, completed(tensor, values))
+        return state
 
     def load_state_dict(self, state: Mapping[str, torch.Tensor]) -> None:
         """Overwrites the parameters and buffers on the cluster, and pulls them. Optimizer state is kept."""
@@ -252,8 +255,11 @@ class DenseParameters(Member):
         for name, tensor in tensors.items():
             if name not in state or tuple(state[name].shape) != tensor.shape:
                 raise ValueError(f"the state needs {name!r} with the shape {list(tensor.shape)}")
-        for name, tensor in tensors.items():
+        for name, tensor in self.tensors.items():
             tensor.assign(state[name])
+        for name in self.shared_buffers.tensors:
+            for tensor, values in self.shared_buffers.stored(name, torch.as_tensor(state[name])):
+                tensor.assign(values)
         self.rows_begin_with = LOADED_ROWS
         self.pull()
 
@@ -268,7 +274,8 @@ class DenseParameters(Member):
         tensors, buffers = list(self.tensors.values()), self.shared_buffers
         buffers.open(self.cluster, create=self._creates or overwrite)
         if self._creates or overwrite:
-            upload.upload_tensors(list(buffers.tensors.values()), [self.module.get_buffer(name) for name in buffers.tensors], overwrite)
+            parts = [part for name in buffers.tensors for part in buffers.stored(name, self.module.get_buffer(name))]
+            upload.upload_tensors([tensor for tensor, _ in parts], [values for _, values in parts], overwrite)
             upload.upload_tensors(tensors, self._initial, overwrite)
         elif not upload.are_initialized(tensors, self._initial):
             warnings.warn(
@@ -279,6 +286,9 @@ class DenseParameters(Member):
     def _plans(self) -> List[Request]:
         self.prepare_tensors()
         plans = [Request(self, h, t, None, self.lr, partial(self._load, n), operands=()) for n, (t, h) in enumerate(self.cluster_weights())]
+        for name, tensor in self.shared_buffers.excess.items():
+            keep = partial(self.shared_buffers.pulled_excess.__setitem__, name)
+            plans.append(Request(self, _FROZEN, tensor, None, None, keep))
         for name, tensor in self.shared_buffers.tensors.items():
             load = partial(self.shared_buffers.load, name, self.effective_worker(), self.shared_buffers.version)
             plans.append(Request(self, _FROZEN, tensor, None, None, load))

@@ -108,8 +108,8 @@ class DenseLayer:
         tensors = list(dense.tensors.values())
         saved = [(tensors[n], state.pop(prefix + name)) for name, n in self.numbers.items() if prefix + name in state]
         if self.owner is dense.module:
-            buffers = dense.shared_buffers.tensors
-            saved += [(t, state[prefix + name]) for name, t in buffers.items() if prefix + name in state]
+            for name in dense.shared_buffers.tensors:
+                saved += dense.shared_buffers.stored(name, state[prefix + name]) if prefix + name in state else []
         with dense.table_checkpoints.writing([tensor for tensor, _ in saved]):
             for tensor, values in saved:
                 tensor.assign(values)

@@ -152,7 +152,7 @@ def load(module: Any, weight: torch.Tensor | None, saved: Any) -> None:
     run = module.effective_run()
     if weight is not None:
         module.require_writable()
-        if run is not None and checkpoints is None and (run.is_exclusive or saved is None or "origin" not in record):
+        if run is not None and checkpoints is None:
             run.load_rows(module.table, weight, saved is not None and "lacks_layers" in record)
             return
     # Rows beside a record of neither kind were added by the caller, and load like those of a plain state.

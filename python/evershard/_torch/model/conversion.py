@@ -39,8 +39,8 @@ from evershard.tensor import table_dtype_name
 
 #: The converted modules of this process, by cluster and table number.
 _converted: weakref.WeakValueDictionary = weakref.WeakValueDictionary()
-#: Runs on the first rank when the arguments have passed all checks, before any table is replaced.
-before_replacing: ContextVar[Callable[[], None]] = ContextVar("before_replacing", default=lambda: None)
+#: Runs on the first rank when the arguments have passed all checks, before the given tables are replaced.
+before_replacing: ContextVar[Callable[[list[str]], None]] = ContextVar("before_replacing", default=lambda _: None)
 
 plain_models.install()
 
@@ -335,7 +335,7 @@ def _make_room(cluster: Any, names: list[str], if_exists: str | None) -> None:
     existing = sorted(set(names) & set(cluster.tables()))
     if existing and if_exists == "error":
         raise Conflict(f"the tables {existing} exist: use another name=, or if_exists='resume' or 'replace'")
-    before_replacing.get()()
+    before_replacing.get()(existing)
     for name in existing:
         cluster.drop_table(name)
 

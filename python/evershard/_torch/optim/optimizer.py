@@ -364,6 +364,8 @@ class Optimizer(torch.optim.Optimizer):
                 ddp is None or ddp.require_forward_param_sync or ddp.require_backward_grad_sync
             )
             if self._is_averaged:
+                if self.table_run is not None:
+                    self.table_run.before_average()
                 ranks.average(counts_joined=private.counts_joined_ranks(ddp))
                 if isinstance(ranks, ShardedRanks) and (worker := self.worker) and step_of(worker).is_summed:
                     StepGuard.of(worker).expect(ranks)

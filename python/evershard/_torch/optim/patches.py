@@ -115,6 +115,7 @@ def _requires_grad_with_handles(original: Any, self: Any, requires_grad: bool = 
 
 
 def _record_load(original: Any, self: Any, *args: Any, **kwargs: Any) -> Any:
+    local_layers.before_load(self, args[0] if args else kwargs.get("state_dict"))
     result = original(self, *args, **kwargs)
     local_layers.after_load(self)
     return result

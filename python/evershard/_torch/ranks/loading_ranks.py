@@ -33,6 +33,7 @@ def load_once(
     target: str,
     source: str,
     is_own: bool = False,
+    has_first_passed: Callable[[], bool] | None = None,
 ) -> None:
     """Runs `action` on the first rank. Other ranks that call this return when it has ended.
 
@@ -42,6 +43,7 @@ def load_once(
         target: identifies what is loaded.
         source: identifies the state, so that a rank does not take an earlier load of the first rank for its own.
         is_own: each rank has saved a state of its own, so their sources differ.
+        has_first_passed: whether the first rank is beyond this point of the script.
     """
     ranks = None if optimizer is None else optimizer.table_ranks()
     if ranks is None and (optimizer is not None or world_size() <= 1):
@@ -56,6 +58,8 @@ def load_once(
     elif dist.get_rank() == first:
         is_together = _lead(_store(prefix), group, stamp, action, source)
     else:
+        if has_first_passed is not None:
+            _await_first(_store(prefix), first, has_first_passed)
         is_together = _follow(_store(prefix), None if is_own else source)
     if is_together:
         on_first_rank(lambda: action(False), device) if ranks is None else ranks.once(lambda: action(False))
@@ -83,6 +87,18 @@ def _lead(store: Any, group: Any, stamp: int, action: Callable[[bool], None], so
     _alone_at.pop(group, None)
     store.set(f"outcome {turn}", _TOGETHER)
     return True
+
+
+def _await_first(store: Any, first: int, has_passed: Callable[[], bool]) -> None:
+    turns, began = store.add(f"turns of {dist.get_rank()}", 0), time.monotonic()
+    while True:
+        waited = time.monotonic() - began
+        is_over = (waited > GRACE_SECONDS and has_passed()) or waited > dist.default_pg_timeout.total_seconds()
+        if store.add(f"turns of {first}", 0) > turns:
+            return
+        if is_over:
+            raise EvershardError(f"rank {dist.get_rank()} loads a state that rank {first} has not: load on all ranks")
+        time.sleep(min(max(waited / 4, 1e-3), 0.1))
 
 
 def _follow(store: Any, source: str | None) -> bool:

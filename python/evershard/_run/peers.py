@@ -1,0 +1,83 @@
+"""Watches the leases of the ranks that have started together."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import secrets
+import socket
+import threading
+from typing import Any
+
+from evershard._resume.table import Note, StateTable
+from evershard._resume.team import Team
+from evershard._run.membership import Membership
+from evershard._run.saved import workers_of
+from evershard._step.threads import Thread
+from evershard.errors import EvershardError
+
+POLL_SECONDS = 1.0
+
+
+class Peers:
+    """All ranks create one together. It asks only the servers, because the ranks' store may be on a frozen host."""
+
+    def __init__(self, job: Membership, team: Team):
+        self._job, self._team = job, team
+        # A connection of its own does not wait for the training's pushes.
+        self._cluster = job.cluster._another()
+        self._table = StateTable(self._cluster, job.name)
+        former = sum(one["epoch"] for one in job.found[job.rank :][:1])
+        self._hosts, self._former, tokens = zip(*self._gather([socket.gethostname(), former, secrets.token_hex(8)]))
+        self._note = {"start": tokens[0]}
+        #: By rank, the epochs of this start's workers, as far as they are known.
+        self._epochs: dict[int, int] = {}
+        #: Which ranks have lost their lease, as a clause.
+        self.lost = ""
+        #: Whether a rank has left by an exception, which may be how the script ends.
+        self.has_one_left = False
+        self.answers = 0
+        self._stopped = threading.Event()
+        self._thread = Thread("evershard-peers", self._run, self._stopped.set)
+
+    def start(self) -> None:
+        self._thread.start()
+
+    def note_joined(self) -> None:
+        """All ranks must call this."""
+        self._epochs = dict(enumerate(self._gather(self._job.join().epoch)))
+
+    def stop(self, error: BaseException | None) -> None:
+        """Precedes the end of this rank's lease."""
+        self._stopped.set()
+        is_own = error is not None and not isinstance(error, EvershardError) and not self.lost
+        if is_own and self._job.worker is not None:
+            with contextlib.suppress(EvershardError):
+                if not self._describe_lost():
+                    self._table.write(Note.LEFT, self._note)
+        if self._thread.is_alive():
+            self._thread.join(POLL_SECONDS)
+        self._cluster.close()
+
+    def _gather(self, value: Any) -> list[Any]:
+        return [json.loads(one) for one in self._team.gather(json.dumps(value).encode())]
+
+    def _run(self) -> None:
+        while not self._stopped.wait(POLL_SECONDS):
+            with contextlib.suppress(EvershardError):
+                lost = self._describe_lost() if self._job.worker is not None else ""
+                if lost and not self.lost:
+                    self.has_one_left = self._table.read(Note.LEFT) == self._note
+                self.lost, self.answers = lost, self.answers + 1
+
+    def _describe_lost(self) -> str:
+        # An answer must not be compared with epochs that are newer than it.
+        epochs = self._epochs
+        workers, lost = workers_of(self._cluster, self._job.name), []
+        for rank, (worker, former, host) in enumerate(zip(workers, self._former, self._hosts)):
+            if worker["state"] == "live" and worker["epoch"] != former:
+                epochs.setdefault(rank, worker["epoch"])
+            is_current = worker["state"] == "live" and worker["epoch"] == epochs.get(rank)
+            if rank in epochs and not is_current and worker["state"] != "done":
+                lost.append(f"rank {rank} on host {host} has lost its lease")
+        return ", and ".join(lost) if workers else "its job was removed"

@@ -1,0 +1,108 @@
+"""Turns a hang into an exit, so that the launcher restarts the ranks.
+
+Nothing can interrupt a thread that waits in a collective, so another thread saves the state and ends the process.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import faulthandler
+import os
+import socket
+import sys
+import threading
+import time
+from collections.abc import Callable
+from typing import NoReturn
+
+from evershard._resume.keeper import Keeper
+from evershard._run.membership import Membership
+from evershard._run.peers import Peers
+from evershard._step.threads import Thread
+
+_CHECK_SECONDS = 0.25
+#: A longer gap between two checks is a pause of the whole process, and counts only this much.
+_GAP_SECONDS_MAX = 1.0
+#: Lets the training thread raise an error by itself, and the other ranks see the loss before this one exits.
+GRACE_SECONDS = 1.25
+_PRINT_SECONDS = 1.0
+
+
+class Watchdog:
+    """Runs a thread only for a rank that has peers or a `step_timeout`."""
+
+    def __init__(self, job: Membership, peers: Peers | None, step_timeout: float | None):
+        self._job, self._peers, self._step_timeout = job, peers, step_timeout
+        self.keeper: Keeper | None = None
+        self._beats = 0
+        self._is_exiting = False
+        self._stopped = threading.Event()
+        self._thread: Thread | None = None
+
+    def start(self, is_timed: Callable[[], bool], needs_peers: Callable[[], bool]) -> None:
+        """The functions say whether `step_timeout` applies now, and whether the rank may be waiting for another."""
+        if self._thread is None and (self._peers is not None or self._step_timeout is not None):
+            self._thread = Thread("evershard-watchdog", lambda: self._run(is_timed, needs_peers), self._stopped.set)
+            self._thread.start()
+            if self._peers is not None:
+                self._peers.start()
+
+    def beat(self) -> None:
+        """Reports progress. Once the exit has begun, this keeps the training thread from outrunning the upload."""
+        self._beats += 1
+        if self._is_exiting and self._thread is not None:
+            self._thread.finish()
+
+    def stop(self, error: BaseException | None) -> None:
+        self._stopped.set()
+        if self._thread is not None:
+            self._thread.finish()
+        if self._peers is not None:
+            # A collective that fails does not say which rank is missing.
+            if error is not None and self._peers.lost and not self._peers.has_one_left:
+                self._report(self._peers.lost)
+            self._peers.stop(error)
+
+    def _run(self, is_timed: Callable[[], bool], needs_peers: Callable[[], bool]) -> None:
+        peers, checked, beats, answers = self._peers, time.monotonic(), 0, 0
+        stuck = lost = silent = 0.0
+        while not self._stopped.wait(_CHECK_SECONDS):
+            now = time.monotonic()
+            gap, checked = min(now - checked, _GAP_SECONDS_MAX), now
+            is_still, beats = beats == self._beats, self._beats
+            stuck = stuck + gap if is_still and is_timed() else 0.0
+            if self._step_timeout is not None and stuck > self._step_timeout:
+                self._end_process(f"it has finished no batch within step_timeout={self._step_timeout:g} s")
+            if peers is None:
+                continue
+            reason, is_waiting = peers.lost, needs_peers()
+            lost = lost + gap if reason and (is_waiting or not peers.has_one_left) else 0.0
+            if lost > GRACE_SECONDS:
+                self._end_process(reason)
+            silent = silent + gap if is_still and is_waiting and answers == peers.answers else 0.0
+            answers = peers.answers
+            if silent > self._job.silence_seconds:
+                self._end_process(f"the servers have not answered for {silent:.0f} s", can_upload=False)
+
+    def _end_process(self, reason: str, can_upload: bool = True) -> NoReturn:
+        self._is_exiting = True
+        try:
+            # The output may be what the rank is stuck on.
+            printer = Thread("evershard-report", lambda: self._report(reason), lambda: None)
+            printer.start()
+            if self.keeper is not None:
+                self.keeper.save_before_restart(can_upload)
+            printer.join(_PRINT_SECONDS)
+            if self._step_timeout is not None and self._peers is not None and not self._peers.lost:
+                # The rank that is really stuck must print its stack before the launcher ends it.
+                time.sleep(GRACE_SECONDS)
+        finally:
+            os._exit(1)
+
+    def _report(self, reason: str) -> None:
+        who = f"run {self._job.name!r} stops its rank {self._job.rank} on host {socket.gethostname()}"
+        with contextlib.suppress(OSError, ValueError):
+            os.write(2, f"{who}, because {reason}: start the run again to continue\n".encode())
+            if self._step_timeout is not None and self._is_exiting:
+                faulthandler.dump_traceback(2)
+            sys.stdout.flush()
