@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use tokio::task::JoinSet;
 
 use crate::summed_steps::{IDS, WORKERS, tables, train};
-use crate::support::placement::{ctl_ok, is_even, loads, settled};
+use crate::support::placement::{ctl, ctl_ok, is_even, loads, settled};
 use crate::support::trainer::{Trainer, in_step};
 use crate::support::{Cluster, Options, eventually};
 
@@ -68,7 +68,13 @@ async fn training_outlives_every_original_node_bit_for_bit() {
     cluster.add_node();
     settled(&cluster, "five nodes", |routing| routing.nodes.len() == 5).await;
     for shard in 0..4 {
-        ctl_ok(&cluster, &format!("shard split {shard}")).await;
+        // The balancer may move the shard at any time, and a split is refused meanwhile.
+        eventually("the split is accepted", || async {
+            let answer = ctl(&cluster, &format!("shard split {shard}")).await;
+            assert!(answer.code == 0 || answer.stderr.contains("is moving"), "{answer:?}");
+            if answer.code == 0 { Ok(()) } else { Err(answer.stderr) }
+        })
+        .await;
         settled(&cluster, "the split", |_| true).await;
     }
     for original in 1..=3 {

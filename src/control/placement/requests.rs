@@ -102,8 +102,13 @@ impl PlacementRequests {
 
     async fn look(&self) -> Result<(Arc<MetaState>, Survey), RequestError> {
         let term = self.view.leading_meta()?;
-        let survey = self.surveyor.take(&self.view.meta_state(), term).await;
-        Ok((self.view.meta_state(), survey))
+        let before = self.view.meta_state();
+        let survey = self.surveyor.take(&before, term).await;
+        let state = self.view.meta_state();
+        // A node that joined meanwhile was not asked, and would count as down.
+        let survey =
+            if state.nodes == before.nodes { survey } else { self.surveyor.take(&state, term).await };
+        Ok((state, survey))
     }
 
     fn translate(&self, state: &MetaState, facts: &Facts, request: Request) -> Result<Vec<Change>, String> {
