@@ -348,6 +348,7 @@ fn what_checkpoints_brought_stays_as_it_is() {
         ("shard-age-1.bin", ShardCommand::Age(v1::age_entry::Change::Resume(ages))),
         ("shard-seal-1.bin", ShardCommand::Seal),
         ("shard-relative-clocks-1.bin", ShardCommand::RelativeClocks),
+        ("shard-long-run-1.bin", ShardCommand::LongRun),
         ("shard-split-1.bin", ShardCommand::Split(v1::split_entry::Step::Freeze(9))),
     ] {
         let bytes = golden(CRATE, name, &command.encode());

@@ -42,6 +42,8 @@ pub const KIND_SPLIT: u8 = 12;
 pub const KIND_PREPARED: u8 = 13;
 /// Sets how a table's rows age. From [`CLUSTER_VERSION_EXACT_COPIES`] on.
 pub const KIND_AGE: u8 = 14;
+/// Changes the arithmetic of updates. From [`CLUSTER_VERSION_IDENTITY`] on.
+pub const KIND_LONG_RUN: u8 = 15;
 /// The cluster version from which on checkpoints are cut: every node's build knows the entry.
 pub const CLUSTER_VERSION_CUTS: u32 = 3;
 /// The cluster version from which on checkpoints are restored: every node's build knows the three entries, and the meta group's.
@@ -167,6 +169,8 @@ pub enum ShardCommand {
     Seal,
     /// From here on, `steps_to_live` counts each writer's clock from the step at which it first wrote the table.
     RelativeClocks,
+    /// From here on, update counts never saturate, long sums round stochastically, and subnormal moments become 0.
+    LongRun,
     /// Announces a table whose rows record when they were written, or continues the time of restored tables.
     Age(v1::age_entry::Change),
     /// Freezes or thaws a shard that is being split, or fills one of its halves.
@@ -267,6 +271,7 @@ impl ShardCommand {
             }
             ShardCommand::Seal => bytes[0] = KIND_SEAL,
             ShardCommand::RelativeClocks => bytes[0] = KIND_RELATIVE_CLOCKS,
+            ShardCommand::LongRun => bytes[0] = KIND_LONG_RUN,
             ShardCommand::Split(step) => {
                 bytes[0] = KIND_SPLIT;
                 step.encode(&mut bytes);
@@ -316,7 +321,7 @@ impl ShardCommand {
             KIND_CUT => matches!(version, SHARD_COMMAND_VERSION | CUT_VERSION_RECORDED),
             _ => version == SHARD_COMMAND_VERSION,
         };
-        if !(KIND_SCHEMA..=KIND_AGE).contains(&kind) || !is_known {
+        if !(KIND_SCHEMA..=KIND_LONG_RUN).contains(&kind) || !is_known {
             return Err(ShardCommandError::Unknown { kind, version });
         }
         let malformed = |what: &str| ShardCommandError::Malformed { kind, what: what.into() };
@@ -403,7 +408,8 @@ impl ShardCommand {
             }
             KIND_SEAL if body.is_empty() => Ok(ShardCommand::Seal),
             KIND_RELATIVE_CLOCKS if body.is_empty() => Ok(ShardCommand::RelativeClocks),
-            KIND_SEAL | KIND_RELATIVE_CLOCKS => Err(malformed("unexpected body")),
+            KIND_LONG_RUN if body.is_empty() => Ok(ShardCommand::LongRun),
+            KIND_SEAL | KIND_RELATIVE_CLOCKS | KIND_LONG_RUN => Err(malformed("unexpected body")),
             KIND_SCRUB => {
                 Ok(ShardCommand::Scrub { scrub_id: word(0).ok_or_else(|| malformed("cut short"))? })
             }
@@ -467,6 +473,7 @@ mod tests {
             ShardCommand::LoadState(v1::LoadedState { clock_ms: 5, ..Default::default() }),
             ShardCommand::Seal,
             ShardCommand::RelativeClocks,
+            ShardCommand::LongRun,
             ShardCommand::Age(v1::age_entry::Change::Order(3)),
             ShardCommand::Evict {
                 table: u32::MAX,

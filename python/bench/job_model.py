@@ -19,9 +19,11 @@ ID_BYTES = 8
 ROUND_TRIPS = {True: 7.5, False: 3.0}
 #: By default, a replicated shard is flushed when its log has this multiple of its rows' bytes,
 LOG_OVER_ROWS = 2
+#: when its replay would take half of the default `replace_after_seconds`,
+LONG_REPLAY_SECONDS = 150
 #: or when the node's log fills this share of the disk.
 LOG_DISK_SHARE = 1 / 4
-#: Otherwise `restart_seconds` governs, at the prices of src/shard/flush/due.rs.
+#: Otherwise `restart_seconds` governs. Servers measure their replay rate; this is a planning rate.
 RESTART_SECONDS, REPLAY_BYTES_PER_S, REPLAY_BYTES_PER_ROW = 10, 320 * MIB, 2048
 #: A store is rewritten when 40% of it is obsolete, so a flushed byte causes 1.5 more.
 WRITES_PER_FLUSHED_BYTE = 2.5
@@ -131,9 +133,10 @@ def flush_cycle(job: Job) -> tuple[float, float]:
 
     if job.replicas >= 3 and not job.restart_seconds:
         log = min(LOG_OVER_ROWS * shard_bytes, LOG_DISK_SHARE * job.disk_gb * 1e9 / hosted)
+        log = min(log, LONG_REPLAY_SECONDS * REPLAY_BYTES_PER_S * min(1, pool_threads(job.cores) / hosted))
     else:
         of_replica = (job.restart_seconds or RESTART_SECONDS) * REPLAY_BYTES_PER_S
-        of_node = min(of_replica * pool_threads(job.cores), max(job.disk_gb * 1e9 / 8, 2048 * MIB))
+        of_node = min(of_replica * pool_threads(job.cores), LOG_DISK_SHARE * job.disk_gb * 1e9)
         allowed = min(of_replica, of_node / hosted)
         low, log = 0.0, allowed
         for _ in range(40):

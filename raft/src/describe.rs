@@ -38,6 +38,13 @@ pub fn voters(membership: Bytes) -> usize {
     stored.and_then(|stored| smallest(stored.membership().get_joint_config())).unwrap_or(0)
 }
 
+/// How many voters of a stored membership have a lower id than `replica`.
+#[must_use]
+pub fn voter_position(membership: Bytes, replica: u64) -> usize {
+    membership_codec::decode(membership)
+        .map_or(0, |stored| stored.voter_ids().filter(|id| *id < replica).count())
+}
+
 /// A membership entry.
 pub fn membership_in_words(bytes: &[u8]) -> String {
     or_unreadable(membership_codec::decode(Bytes::copy_from_slice(bytes)).map(|stored| {

@@ -4,8 +4,8 @@ use std::path::Path;
 
 use evershard_storage::disk::FreeSpace;
 
-use super::ServerConfig;
 use super::settings::FLUSH_INTERVAL_MS;
+use super::{Durability, ServerConfig};
 
 /// The size of the file system that holds `data`, or will hold it. 0 if it is unknown.
 pub(crate) fn disk_bytes(data: &Path) -> u64 {
@@ -27,6 +27,10 @@ pub(super) fn derive(config: &mut ServerConfig, disk_bytes: u64, is_given: impl 
     }
     if !is_given("log_hold_bytes") && disk_bytes > 0 {
         config.log_hold_bytes = (disk_bytes / if has_long_logs { 8 } else { 16 }).max(256 << 20);
+    }
+    // Such a log survives a reboot only if it is closed before the supervisor kills the process.
+    if config.durability == Durability::Memory && !is_given("stop_flush_seconds") {
+        config.stop_flush_seconds = 3;
     }
     // These two settings alone decide what they always have.
     if is_given("read_threads") && !is_given("disk_read_threads") {

@@ -27,6 +27,9 @@ macro_rules! settings {
         #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
         #[serde(deny_unknown_fields)]
         pub struct ServerConfig {
+            /// The flag of that name, which is no key of the file.
+            #[serde(skip)]
+            pub nodes_on_host: Option<NonZeroU64>,
             $(
                 $(#[doc = $doc])+
                 $(#[serde $serde])?
@@ -35,7 +38,7 @@ macro_rules! settings {
         }
 
         pub(super) fn defaults($host: HostShare) -> ServerConfig {
-            ServerConfig { $($name: $default,)+ }
+            ServerConfig { nodes_on_host: None, $($name: $default,)+ }
         }
 
         /// Flags of `evershard server`.
@@ -49,7 +52,7 @@ macro_rules! settings {
             #[arg(long)]
             #[serde(skip)]
             pub print_config: bool,
-            /// Number of nodes on this host. Divides the default memory budget and thread counts [default: 1].
+            /// Number of nodes on this host. Divides the disk, and the default memory budget and thread counts [default: 1].
             #[arg(long, value_name = "N")]
             #[serde(skip)]
             pub nodes_on_host: Option<NonZeroU64>,
@@ -208,6 +211,10 @@ settings! { |host|
     /// cluster lacks (0: stop at once).
     #[arg(long, value_name = "SECONDS")]
     stop_wait_seconds: u32 = 20,
+    /// On SIGTERM or SIGINT, flush for up to this long once leadership has moved, so that the next start replays little
+    /// [default: 25, or 3 with --durability memory].
+    #[arg(long, value_name = "SECONDS")]
+    stop_flush_seconds: u32 = 25,
     /// Interval between eviction scans on each leader (0: disabled).
     #[arg(long, value_name = "MS")]
     eviction_interval_ms: u64 = 10_000,

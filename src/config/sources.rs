@@ -58,6 +58,7 @@ pub fn load(args: &ServerArgs) -> Result<ServerConfig, ConfigError> {
     let given = figment.merge(Serialized::defaults(args));
     let defaults = Serialized::defaults(settings::defaults(HostShare::detect(args.nodes_on_host)));
     let mut config = read(&super::network::resolve_names(Figment::from(defaults).merge(given.clone()))?)?;
+    config.nodes_on_host = args.nodes_on_host;
     let disk_bytes = derived::disk_bytes(&config.data) / args.nodes_on_host.map_or(1, u64::from);
     derived::derive(&mut config, disk_bytes, |name| given.contains(name));
     Ok(config)

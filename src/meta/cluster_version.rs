@@ -9,7 +9,7 @@
 //! Not here: finding out what the nodes' builds know (`group/cluster_version.rs`).
 
 use evershard_proto::shard_command::{
-    CLUSTER_VERSION_ELASTIC_JOBS, CLUSTER_VERSION_EXACT_COPIES, ShardCommand,
+    CLUSTER_VERSION_ELASTIC_JOBS, CLUSTER_VERSION_EXACT_COPIES, CLUSTER_VERSION_IDENTITY, ShardCommand,
 };
 use evershard_proto::v1::age_entry::Change;
 use evershard_proto::v1::meta_command::Command;
@@ -59,6 +59,9 @@ pub fn definition_entries(
     enable
         .then_some(ShardCommand::RelativeClocks)
         .into_iter()
+        .chain(
+            (state.cluster_version >= CLUSTER_VERSION_IDENTITY && !dropped).then_some(ShardCommand::LongRun),
+        )
         .chain((is_ordered && !dropped).then_some(ShardCommand::Age(Change::Order(table.number))))
         .chain([ShardCommand::Schema { table, dropped }])
         .collect()

@@ -13,9 +13,16 @@ pub struct Adagrad {
 
 /// Updates one row; `sums` are the sums of squared gradients.
 #[multiversion::multiversion(targets("x86_64+avx2"))]
-pub(super) fn step(weights: &mut [f32], sums: &mut [f32], gradient: &[f32], lr: f32, eps: f32) {
+pub(super) fn step<A: Fn(f32, f32) -> f32>(
+    weights: &mut [f32],
+    sums: &mut [f32],
+    gradient: &[f32],
+    lr: f32,
+    eps: f32,
+    add: A,
+) {
     for ((weight, sum), gradient) in weights.iter_mut().zip(sums).zip(gradient) {
-        *sum += *gradient * *gradient;
+        *sum = add(*sum, *gradient * *gradient);
         *weight -= (lr * *gradient) / (sum.sqrt() + eps);
     }
 }

@@ -23,7 +23,14 @@ pub struct Ftrl {
 
 /// Updates one row. A rate that is not above 0 leaves it as it is: the rule divides by it.
 #[multiversion::multiversion(targets("x86_64+avx2"))]
-pub(super) fn step(weights: &mut [f32], state: &mut [f32], gradient: &[f32], lr: f32, rule: &Ftrl) {
+pub(super) fn step<A: Fn(f32, f32) -> f32>(
+    weights: &mut [f32],
+    state: &mut [f32],
+    gradient: &[f32],
+    lr: f32,
+    rule: &Ftrl,
+    add: A,
+) {
     if lr <= 0.0 {
         return;
     }
@@ -33,7 +40,7 @@ pub(super) fn step(weights: &mut [f32], state: &mut [f32], gradient: &[f32], lr:
     for (((weight, z), n), gradient) in weights.iter_mut().zip(zs).zip(ns).zip(gradient) {
         let gradient = *gradient;
         // Held at the largest finite values, so that no gradient makes an infinity less an infinity.
-        let more = held(*n + gradient * gradient);
+        let more = held(add(*n, gradient * gradient));
         let root = more.sqrt();
         let sigma = held((root - n.sqrt()) / lr);
         *z = held(*z + (gradient - held(sigma * *weight)));

@@ -16,6 +16,7 @@
 
 mod adagrad;
 mod adam;
+mod arithmetic;
 mod clipping;
 mod ftrl;
 mod initializer;
@@ -36,6 +37,7 @@ mod tests;
 
 pub(crate) use adagrad::Adagrad;
 pub(crate) use adam::Adam;
+pub(crate) use arithmetic::Arithmetic;
 pub(crate) use clipping::Clipping;
 pub(crate) use ftrl::Ftrl;
 pub(crate) use initializer::{Distribution, Initializer};
@@ -157,6 +159,7 @@ impl Optimizer {
             clipping: self.clipping,
             lr,
             correction: adam::Correction::default(),
+            arithmetic: Arithmetic::Plain,
         }
     }
 }
@@ -169,15 +172,56 @@ pub struct Stepper {
     clipping: Clipping,
     lr: f32,
     correction: adam::Correction,
+    arithmetic: Arithmetic,
 }
 
 impl Stepper {
+    /// The same with a shard's arithmetic.
+    #[must_use]
+    pub fn with(self, arithmetic: Arithmetic) -> Self {
+        Stepper { arithmetic, ..self }
+    }
+
     /// Updates one row. `steps` counts this update too: it is 1 at a row's first. `gradient` is scratch: it is
     /// clipped, and weight decay added to it, in place.
     ///
     /// The slices are as long as the table's shape says (the caller allocated them by it); a shorter one updates only
     /// what all of them have.
     pub fn step(&mut self, weights: &mut [f32], state: &mut [f32], gradient: &mut [f32], steps: u32) {
+        match self.arithmetic.long_addition(steps) {
+            Some(add) => self.update(weights, state, gradient, steps, add),
+            None => self.update(weights, state, gradient, steps, |sum, term| sum + term),
+        }
+        if self.arithmetic == Arithmetic::LongRun {
+            self.drop_vanishing(weights, state);
+        }
+    }
+
+    /// Without gradients, decaying values become subnormal, where rounding keeps them. Many processors are slow there.
+    fn drop_vanishing(&self, weights: &mut [f32], state: &mut [f32]) {
+        let has_moments = match self.rule {
+            Rule::Adam(rule) | Rule::AdamW(rule) | Rule::SparseAdam(rule) => rule.eps >= arithmetic::EPS_MIN,
+            Rule::RmsProp(rule) => rule.eps >= arithmetic::EPS_MIN,
+            Rule::Momentum(_) => true,
+            Rule::Sgd(_) | Rule::Adagrad(_) | Rule::RowwiseAdagrad(_) | Rule::Ftrl(_) => false,
+        };
+        if has_moments {
+            arithmetic::zero_below(state, f32::MIN_POSITIVE);
+        }
+        if self.weight_decay != 0.0 {
+            arithmetic::zero_below(weights, arithmetic::DECAYED_WEIGHT_MIN);
+        }
+    }
+
+    /// `add` extends a sum of squared gradients.
+    fn update(
+        &mut self,
+        weights: &mut [f32],
+        state: &mut [f32],
+        gradient: &mut [f32],
+        steps: u32,
+        add: impl Fn(f32, f32) -> f32,
+    ) {
         self.clipping.clip(gradient);
         let decoupled = matches!(self.rule, Rule::AdamW(_));
         if self.weight_decay != 0.0 && !decoupled {
@@ -185,7 +229,7 @@ impl Stepper {
         }
         match self.rule {
             Rule::Sgd(_) => sgd::step(weights, gradient, self.lr),
-            Rule::Adagrad(rule) => adagrad::step(weights, state, gradient, self.lr, rule.eps),
+            Rule::Adagrad(rule) => adagrad::step(weights, state, gradient, self.lr, rule.eps, add),
             Rule::Adam(rule) => {
                 let rates = self.correction.rates(&rule, self.lr, steps);
                 adam::step(weights, state, gradient, &rates);
@@ -203,10 +247,10 @@ impl Stepper {
             }
             Rule::Momentum(rule) => momentum::step(weights, state, gradient, self.lr, &rule, steps),
             Rule::RowwiseAdagrad(rule) => {
-                rowwise_adagrad::step(weights, state, gradient, self.lr, rule.eps);
+                rowwise_adagrad::step(weights, state, gradient, self.lr, rule.eps, add);
             }
             Rule::RmsProp(rule) => rms_prop::step(weights, state, gradient, self.lr, &rule),
-            Rule::Ftrl(rule) => ftrl::step(weights, state, gradient, self.lr, &rule),
+            Rule::Ftrl(rule) => ftrl::step(weights, state, gradient, self.lr, &rule, add),
         }
         make_nan_one(weights);
         make_nan_one(state);

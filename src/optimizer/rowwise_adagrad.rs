@@ -14,9 +14,16 @@ pub struct RowwiseAdagrad {
 }
 
 /// Updates one row; `sums` holds its one sum. Squares that overflow make the sum infinite and the row rest, as in Adagrad.
-pub(super) fn step(weights: &mut [f32], sums: &mut [f32], gradient: &[f32], lr: f32, eps: f32) {
+pub(super) fn step(
+    weights: &mut [f32],
+    sums: &mut [f32],
+    gradient: &[f32],
+    lr: f32,
+    eps: f32,
+    add: impl Fn(f32, f32) -> f32,
+) {
     let Some(sum) = sums.first_mut() else { return };
-    *sum += sum_of_squares(gradient, 1.0) / gradient.len() as f32;
+    *sum = add(*sum, sum_of_squares(gradient, 1.0) / gradient.len() as f32);
     let denominator = sum.sqrt() + eps;
     for (weight, gradient) in weights.iter_mut().zip(gradient) {
         *weight -= (lr * *gradient) / denominator;

@@ -182,3 +182,52 @@ fn ftrl_follows_the_recurrence_of_its_paper() {
     assert!(worst < 5e-6, "off by {worst:e}");
     assert!(zeros > 0, "l1 makes zeros");
 }
+
+/// Updates a row `count` times with one gradient.
+fn repeat(row: &mut Row, (optimizer, arithmetic): (&Optimizer, Arithmetic), gradient: f32, count: u32) {
+    let mut stepper = optimizer.stepper(None, 0).with(arithmetic);
+    for _ in 0..count {
+        row.steps = arithmetic.next_step(row.steps);
+        stepper.step(&mut row.weights, &mut row.state, &mut [gradient], row.steps);
+    }
+}
+
+#[test]
+fn long_runs_keep_young_bits_and_leave_no_subnormal_moments() {
+    for (name, rule) in rules() {
+        let optimizer = plain(rule);
+        let [before, after] = [Arithmetic::Plain, Arithmetic::LongRun].map(|arithmetic| {
+            let mut row = Row::new(&optimizer, 1);
+            repeat(&mut row, (&optimizer, arithmetic), 0.3, 100);
+            let young = row.bits();
+            repeat(&mut row, (&optimizer, arithmetic), 0.0, 2000);
+            (young, row.weights, row.state.iter().any(|value| value.is_subnormal()))
+        });
+        assert_eq!(before.2, !matches!(name, "sgd" | "adagrad" | "rowwise adagrad" | "ftrl"), "{name}");
+        assert_eq!(after, (before.0, before.1, false), "{name}");
+    }
+}
+
+#[test]
+fn a_decaying_weight_reaches_zero() {
+    let optimizer = Optimizer { weight_decay: 0.5, ..plain(Rule::Sgd(Sgd { lr: 0.1 })) };
+    let mut row = Row::new(&optimizer, 1);
+    repeat(&mut row, (&optimizer, Arithmetic::LongRun), 0.0, 3000);
+    assert_eq!(row.weights, [0.0]);
+}
+
+#[test]
+fn sums_of_squares_keep_growing_across_the_end_of_the_update_count() {
+    const OLD: f32 = (1 << 26) as f32;
+    for (name, rule) in rules().into_iter().filter(|(name, _)| name.ends_with("adagrad") || *name == "ftrl") {
+        let optimizer = plain(rule);
+        let [before, after] = [Arithmetic::Plain, Arithmetic::LongRun].map(|arithmetic| {
+            let mut row = Row { steps: u32::MAX - 100, ..Row::new(&optimizer, 1) };
+            let sum = row.state.len() - 1;
+            row.state[sum] = OLD;
+            repeat(&mut row, (&optimizer, arithmetic), 1.0, 20_000);
+            row.state[sum] - OLD
+        });
+        assert!(before == 0.0 && (after - 20_000.0).abs() < 1500.0, "{name}: {before}, {after}");
+    }
+}

@@ -63,14 +63,14 @@ pub(super) fn assemble(
         wire!(Gauges(node.storage, node.replicas, node.raft_host, node.view, control.jobs.holds));
     let (view, backups, jobs) = (node.view.clone(), control.backups.clone(), control.jobs.clone());
     let exporter = Exporter::new(recorder, move || {
-        gauges.sample();
-        cluster_gauges::sample(&view, &backups, &jobs.streams)
+        gauges.sample() + &cluster_gauges::sample(&view, &backups, &jobs.streams)
     });
     let (routes, relayed_steps) = api::routes(&node, &control, &exporter, streams, doors_stop)?;
     let health = wire!(HealthGauges(node.peers, node.view));
     let pages =
         http::routes(node.readiness.clone(), exporter.clone(), health).merge(dashboard::routes(&node));
     let stop_wait = Duration::from_secs(node.config.stop_wait_seconds.into());
+    let flush_within = Duration::from_secs(node.config.stop_flush_seconds.into());
     let uploads = wait_for_uploads(node.view.clone(), stop_wait).boxed();
 
     let NodeParts { config, readiness, storage, disk, raft_host, replicas, view, manager, .. } = node;
@@ -105,7 +105,7 @@ pub(super) fn assemble(
         };
         tokio::join!(groups, replaying.end(), markers.await_removed());
         drop(relayed_steps);
-        storage.close().await;
+        storage.close(flush_within).await;
     };
     let shutdown = shutdown.boxed();
     Ok(Assembly { routes, is_elsewhere, fencing, greeter, manager, disk, pages, agents, uploads, shutdown })

@@ -8,10 +8,10 @@ use derive_new::new;
 use crate::control::job::Holds;
 use crate::meta::state::serving;
 use crate::model::Action;
-use crate::node::replica::{MetaView, RaftHost, Replicas, Storage};
+use crate::node::replica::{MetaView, RaftHost, Replicas, ShardReplica, Storage};
 use crate::shard::ShardStatus;
 use crate::shard::memory::Allocated;
-use crate::telemetry::metric_definitions as metric;
+use crate::telemetry::{metric_definitions as metric, render_once};
 
 /// Of replicas, as the metric has them.
 const ROLES: [&str; 5] = ["leader", "follower", "learner", "candidate", "stopped"];
@@ -30,16 +30,16 @@ pub(super) struct Gauges {
 }
 
 impl Gauges {
-    /// May block on the disk.
-    pub(super) fn sample(&mut self) {
+    /// Returns the series of tables. May block on the disk.
+    pub(super) fn sample(&mut self) -> String {
         self.count_snapshots();
-        self.count_replicas();
         let scans =
             self.replicas.shards().into_iter().map(|it| it.machine.rows().read().scans().running().len());
         metrics::gauge!(metric::SCANS_RUNNING).set(scans.sum::<usize>() as f64);
         metrics::gauge!(metric::SESSIONS).set(self.view.meta_state().sessions.len() as f64);
         metrics::gauge!(metric::CHECKPOINT_HOLDS).set(self.holds.count() as f64);
         metrics::gauge!(metric::TIMER_STRETCH).set(evershard_raft::timer_stretch());
+        self.count_replicas()
     }
 
     fn count_snapshots(&self) {
@@ -62,7 +62,7 @@ impl Gauges {
         metrics::gauge!(metric::SNAPSHOT_BYTES_PER_SECOND).set(figures.bytes_per_second as f64);
     }
 
-    fn count_replicas(&mut self) {
+    fn count_replicas(&mut self) -> String {
         metrics::gauge!(metric::MEMORY_USED_BYTES).set(self.storage.budget.used() as f64);
         metrics::gauge!(metric::MEMORY_BUDGET_BYTES).set(self.storage.budget.limit().unwrap_or(0) as f64);
         if let Some(allocated) = Allocated::now() {
@@ -86,7 +86,7 @@ impl Gauges {
         // What was said last would stay: that it leads, of a replica that is quarantined or gone.
         self.measured.difference(&running).for_each(|shard| no_replica(*shard));
         self.measured = running;
-        for replica in replicas {
+        for replica in &replicas {
             let shard = replica.listed.shard.to_string();
             let raft = replica.raft.status();
             metrics::gauge!(metric::REPLICA_IN_FLIGHT_BYTES, "shard" => shard.clone())
@@ -105,20 +105,27 @@ impl Gauges {
                 .set(status.flushed as f64);
             let rows: u64 = status.tables.iter().map(|t| t.rows).sum();
             metrics::gauge!(metric::REPLICA_ROWS, "shard" => shard.clone()).set(rows as f64);
-            for (table, counts) in replica.machine.offences().totals() {
-                let Some(schema) = replica.reader.schema(table) else {
-                    // Told while the table was dropped, or it was not in a snapshot any more.
-                    replica.machine.offences().forget(table);
-                    continue;
-                };
-                for action in Action::ALL.into_iter().filter(|action| counts.of(*action) > 0) {
-                    let all = replica.machine.rows().schemas();
-                    let table =
-                        super::labels::label_of(schema.name(), all.values().map(|other| other.name()));
-                    metrics::counter!(metric::NON_FINITE_TOTAL, "shard" => shard.clone(), "table" => table, "action" => action.name())
-                        .absolute(counts.of(action));
-                }
-            }
+        }
+        render_once(|| {
+            metric::describe_tables();
+            replicas.iter().for_each(|replica| count_non_finite(replica));
+        })
+    }
+}
+
+fn count_non_finite(replica: &ShardReplica) {
+    let shard = replica.listed.shard.to_string();
+    for (table, counts) in replica.machine.offences().totals() {
+        let Some(schema) = replica.reader.schema(table) else {
+            // Told while the table was dropped, or it was not in a snapshot any more.
+            replica.machine.offences().forget(table);
+            continue;
+        };
+        for action in Action::ALL.into_iter().filter(|action| counts.of(*action) > 0) {
+            let all = replica.machine.rows().schemas();
+            let table = super::labels::label_of(schema.name(), all.values().map(|other| other.name()));
+            metrics::counter!(metric::NON_FINITE_TOTAL, "shard" => shard.clone(), "table" => table, "action" => action.name())
+                .absolute(counts.of(action));
         }
     }
 }

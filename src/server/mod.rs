@@ -1,7 +1,7 @@
 //! The server: builds the rooms of a node in order, runs them, and shuts them down in reverse.
 //!
-//! Order: ports (so that a taken one is said before anything is touched) -> data directory and log -> replicas -> doors ->
-//! agent. Down: agents end, leadership moves, groups end, flusher ends, log closes, doors close. Each step up is told with the time that it took.
+//! Order: ports (so that a taken one is said before anything is touched) -> data directory and log -> doors -> meta replica ->
+//! agents -> shard replicas. Down: agents end, leadership moves, groups end, flusher ends, log closes, doors close. Each step up is told with the time that it took.
 //!
 //! Invariant: a node does all of its work or none. When a door or an agent ends by a bug, so does the process, at once.
 
@@ -133,8 +133,18 @@ pub async fn run_with(
         let connector = keyring.as_deref().map(Keyring::connector).unwrap_or_default();
         move || assemble(config, connector, recorder, readiness, tasks, doors_stop, agents_stop)
     });
-    let Assembly { routes, is_elsewhere, fencing, greeter, manager, disk, pages, agents, uploads, shutdown } =
-        assembled.await.map_err(|_| NodeError::Unfinished { what: "opening the data directory" })??;
+    let Assembly {
+        routes,
+        is_elsewhere,
+        fencing,
+        greeter,
+        manager,
+        disk,
+        pages,
+        agents: unstarted,
+        uploads,
+        shutdown,
+    } = assembled.await.map_err(|_| NodeError::Unfinished { what: "opening the data directory" })??;
     steps.ended("opening the data directory");
 
     let mut http = tasks.spawn(http::serve(pages, http, keyring.clone(), doors_stop.clone()));
@@ -146,20 +156,31 @@ pub async fn run_with(
         readiness.clone(),
         doors_stop.clone(),
     ));
-    let addresses = fencing.remembered_addresses().await;
-    let (admitted, ()) =
-        tokio::join!(Box::pin(greeter.introduce(addresses.clone())), fencing.ask_for_recoveries(addresses));
-    steps.ended("asking the other nodes for recoveries");
-    let started = if admitted.is_ok() { manager.start_listed().await } else { admitted };
-    if let Err(error) = started {
-        shutdown.await;
-        doors_stop.cancel();
-        return Err(error.into());
+    let mut agents = JoinSet::new();
+    let starting = async {
+        let addresses = fencing.remembered_addresses().await;
+        let (admitted, ()) = tokio::join!(
+            Box::pin(greeter.introduce(addresses.clone())),
+            fencing.ask_for_recoveries(addresses)
+        );
+        steps.ended("asking the other nodes for recoveries");
+        admitted?;
+        // While shards replay, the node can already lead the meta group and the shards that are open.
+        let start_agents = || {
+            agents.extend(unstarted);
+            agents.extend(keyring.map(|keyring| keyring.run(readiness.clone(), agents_stop.clone())));
+        };
+        manager.start_listed(start_agents).await?;
+        steps.ended("opening the replicas");
+        tracing::info!(node = config.node_id, listen = %address, http = %config.http, seconds = steps.seconds(), "started");
+        Ok::<_, NodeError>(())
+    };
+    let started = stop.run_until_cancelled(Box::pin(starting)).await;
+    let has_started = matches!(started, Some(Ok(())));
+    if !has_started {
+        // They would open the remaining replicas.
+        agents.shutdown().await;
     }
-    steps.ended("opening the replicas");
-    let mut agents = JoinSet::from_iter(agents);
-    agents.extend(keyring.map(|keyring| keyring.run(readiness.clone(), agents_stop.clone())));
-    tracing::info!(node = config.node_id, listen = %address, http = %config.http, seconds = steps.seconds(), "started");
 
     let stopped = async {
         tokio::select! {
@@ -169,7 +190,8 @@ pub async fn run_with(
         uploads.await;
     };
     tokio::select! {
-        () = stopped => {}
+        () = stopped, if has_started => {}
+        () = async {}, if !has_started => {}
         panic = first_panic(&mut agents) => end_process("a background task", &panic.to_string()),
         ended = &mut grpc => end_process("the gRPC server", &problem(ended).unwrap_or_default()),
         ended = &mut http => end_process("the HTTP server", &problem(ended).unwrap_or_default()),
@@ -201,7 +223,7 @@ pub async fn run_with(
             tracing::error!(error, "{what} server failed");
         }
     }
-    Ok(())
+    Ok(started.unwrap_or(Ok(()))?)
 }
 
 async fn join<E: std::fmt::Display>(door: tokio::task::JoinHandle<Result<(), E>>) -> Option<String> {

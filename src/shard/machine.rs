@@ -26,6 +26,7 @@ use super::scrubber::ScrubWaker;
 use super::snapshot;
 use super::warm_up::{self, WarmUp};
 use super::warm_up_pacer::{ApplyCounts, WarmUpPacer};
+use super::work::Work;
 use crate::model::{Admission, PushOutcome, StepProgress};
 use crate::shard::apply::{Applier, PushRefusal, ShardScope, Target, validate_push};
 use crate::shard::read::{Marks, ReadError, Reader};
@@ -51,6 +52,7 @@ pub struct ShardMachine {
     waits_in_vain: AtomicBool,
     waits_for_flush: AtomicBool,
     pub(crate) backlog: Mutex<Backlog>,
+    pub(crate) work: Work,
     offences: OffenceJournal,
     pub(super) awaited_cuts: AwaitedCuts,
     pub(super) local_scans: AtomicU64,
@@ -105,6 +107,7 @@ impl ShardMachine {
             waits_in_vain: AtomicBool::new(false),
             waits_for_flush: AtomicBool::new(false),
             backlog: Mutex::default(),
+            work: Work::default(),
             offences: OffenceJournal::default(),
             awaited_cuts: AwaitedCuts::default(),
             local_scans: AtomicU64::new(0),
@@ -408,7 +411,9 @@ impl ShardMachine {
             EntryContent::Blank | EntryContent::Membership(_) => Bytes::new(),
             EntryContent::Command { command, time_ms } => {
                 let clock_ms = self.clock_ms().max(*time_ms);
+                let arithmetic = self.small.lock().small.arithmetic;
                 let target = Target {
+                    arithmetic,
                     small: &self.small,
                     rows: &self.rows,
                     offences: &self.offences,
@@ -446,7 +451,9 @@ impl StateMachine for ShardMachine {
         let mut answers = Vec::with_capacity(entries.len());
         for entry in entries {
             self.wait_for_room();
+            let began = Instant::now();
             answers.push(self.apply_entry(entry)?);
+            self.work.record(&entry.content, began.elapsed());
         }
         // For a warm-up only when a replay ends: one that finds no place is tried again without this.
         if let Some(waker) = &self.scrub_waker

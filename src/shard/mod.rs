@@ -37,6 +37,7 @@ mod sweeper;
 #[cfg(test)]
 mod tests;
 mod warm_up_pacer;
+mod work;
 
 pub use machine::ShardMachine;
 pub use options::ShardOptions;

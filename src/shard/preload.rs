@@ -25,19 +25,23 @@ const THREADS: u64 = 4;
 /// Bytes of rows that are loaded under one lock.
 const BATCH_BYTES: usize = if cfg!(test) { 64 } else { 128 << 10 };
 
-/// Loads all rows if that speeds up replaying `replay_bytes` of log after a restart.
+/// Loads all rows if that speeds up replaying `replay_bytes` of log after a restart, while `is_wanted`.
 ///
 /// # Errors
 /// The store cannot be read.
-pub(crate) fn preload(machine: &ShardMachine, replay_bytes: u64) -> Result<(), ShardError> {
+pub(crate) fn preload(
+    machine: &ShardMachine,
+    replay_bytes: u64,
+    is_wanted: &(dyn Fn() -> bool + Sync),
+) -> Result<(), ShardError> {
     let stored = machine.store().metrics().disk_bytes;
     // Such a log touches most rows, so it would bring them to memory anyway.
     let budget = machine.rows().budget();
     if replay_bytes >= LONG_REPLAY_BYTES_MIN.max(stored / 2) && budget.has_room_for(stored / 2) {
-        return load(machine, || !budget.is_crowded());
+        return load(machine, || is_wanted() && !budget.is_crowded());
     }
     // The margin is for the node's other replicas.
-    let fits = || budget.has_room_for(stored.saturating_mul(4));
+    let fits = || is_wanted() && budget.has_room_for(stored.saturating_mul(4));
     if replay_bytes < REPLAY_BYTES_MIN.max(stored / SCAN_ADVANTAGE) || !fits() {
         return Ok(());
     }

@@ -17,12 +17,6 @@ define! { describe_node:
     PUSHES_TOTAL = counter("evershard_pushes_total", Count), "Pushes answered, by outcome";
     PUSH_BYTES_TOTAL = counter("evershard_push_bytes_total", Bytes), "Bytes of push bodies that arrived";
     PUSH_SECONDS = histogram("evershard_push_seconds", Seconds), "From a push's arrival to its answer";
-    /// What was done about values that are not finite since the process started, by `shard`, `table` and `action` (`rejected`: pushes;
-    /// `skipped`, `clipped`: rows). Of tables that had such values alone. Every replica counts what is in the log, so it is taken
-    /// from one of them (`max by (shard, table, action)`); workers are no label, since there is no bound to them. A counter never
-    /// falls: that of a replica or table that begins anew under its old name stands still until it is overtaken.
-    NON_FINITE_TOTAL = counter("evershard_non_finite_total", Count),
-        "Pushes rejected, rows skipped or clipped for values that are not finite";
     STEP_PUSHES_TOTAL = counter("evershard_step_pushes_total", Count), "Pushes contributed to BSP steps";
     STEP_BYTES_TOTAL = counter("evershard_step_bytes_total", Bytes), "Bytes contributed to steps that are summed";
     /// Pulls answered, by `outcome` (`ok`, `refused`, `failed`).
@@ -135,6 +129,14 @@ define! { describe_node:
 }
 
 // These are rebuilt for each scrape.
+define! { describe_tables:
+    /// What was done about values that are not finite since the process started, by `shard`, `table` and `action` (`rejected`: pushes;
+    /// `skipped`, `clipped`: rows). Of tables that had such values alone. Every replica counts what is in the log, so it is taken
+    /// from one of them (`max by (shard, table, action)`); workers are no label, since there is no bound to them.
+    NON_FINITE_TOTAL = counter("evershard_non_finite_total", Count),
+        "Pushes rejected, rows skipped or clipped for values that are not finite";
+}
+
 define! { describe_jobs:
     JOB_STEP = gauge("evershard_job_step"),
         "Steps done by the slowest live worker, or by the fastest worker if none is live";

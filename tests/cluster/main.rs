@@ -78,6 +78,8 @@ mod renewal;
 mod repair;
 mod repeated_calls;
 mod replay;
+#[cfg(feature = "failpoints")]
+mod replaying_node;
 mod reply_dropped;
 mod restore;
 #[cfg(feature = "failpoints")]

@@ -1,4 +1,5 @@
-//! Brings the tables of a shard back in line with the catalog after an unsafe recovery.
+//! Brings the tables of a shard back in line with the catalog after an unsafe recovery, and its arithmetic with the
+//! cluster version after an upgrade.
 //!
 //! The survivor may lack entries that created, changed or dropped tables, and the meta group considers those delivered. So each
 //! leader compares its shard with the meta state. Its copy of that may lag, which is safe: a shard ignores older definitions,
@@ -8,7 +9,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use derive_new::new;
-use evershard_proto::shard_command::ShardCommand;
+use evershard_proto::shard_command::{CLUSTER_VERSION_IDENTITY, ShardCommand};
 use evershard_proto::v1::{MetaState, MetaTable, MissingTable};
 use evershard_storage::mutants::Mutant;
 use tokio_util::sync::CancellationToken;
@@ -19,6 +20,7 @@ use crate::meta::table_restore::name_of;
 use crate::node::group::Proposer;
 use crate::node::peer::RecoveryEpoch;
 use crate::node::replica::{MetaView, Replicas, ShardReplica};
+use crate::optimizer::Arithmetic;
 use crate::process::ticker::sleep_unless;
 
 const LOOK_EVERY: Duration = Duration::from_millis(500);
@@ -37,6 +39,7 @@ impl TableRepair {
     pub(super) async fn run(self: Arc<Self>, stop: CancellationToken) {
         while sleep_unless(&stop, LOOK_EVERY).await {
             let state = self.view.meta_state();
+            stop.run_until_cancelled(self.upgrade_arithmetic(&state)).await;
             for replica in self.led(&state) {
                 for entry in entries_for(&state, &replica) {
                     let (group, deadline) = (replica.listed.group, Instant::now() + PROPOSE_WITHIN);
@@ -48,6 +51,28 @@ impl TableRepair {
                         _ => break,
                     }
                 }
+            }
+        }
+    }
+
+    /// For shards whose tables were all created below the cluster version that changes the arithmetic.
+    async fn upgrade_arithmetic(&self, state: &MetaState) {
+        if state.cluster_version < CLUSTER_VERSION_IDENTITY {
+            return;
+        }
+        for replica in serving(state).filter_map(|group| self.replicas.shard(group.group).ok()) {
+            let (machine, group) = (&replica.machine, replica.listed.group);
+            let is_due = replica.raft.leadership().is_ready
+                && !machine.is_paused()
+                && !machine.is_sealed()
+                && !machine.rows().schemas().is_empty()
+                && machine.lock_small().small.arithmetic == Arithmetic::Plain;
+            let deadline = Instant::now() + PROPOSE_WITHIN;
+            if is_due
+                && let Err(error) =
+                    self.proposer.propose_to_shard(group, &ShardCommand::LongRun, deadline).await
+            {
+                tracing::debug!(group, %error, "cannot upgrade the shard's arithmetic; retrying");
             }
         }
     }
@@ -89,7 +114,7 @@ fn entries_for(state: &MetaState, replica: &ShardReplica) -> Vec<ShardCommand> {
         // If the meta group has lost entries too, an unlisted table may be the only copy of rows that were restored.
         let is_replaced = || find_table(state, schema.name()).is_some_and(|current| current.number > number);
         number < state.next_table
-            && state.tables.iter().all(|table| table.number != number)
+            && state.tables.numbered(number.into()).is_none()
             && (state.skipped_groups.is_empty() || is_replaced())
     });
     let dropped = unlisted.map(|schema| ShardCommand::Schema { table: schema.description(), dropped: true });

@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 use derive_new::new;
 use evershard_proto::namespace::Scope;
 use evershard_proto::shard_command::CLUSTER_VERSION_WHOLE_JOBS;
+use evershard_proto::shard_command::ShardCommand;
 use evershard_proto::v1::meta_command::Command;
 use evershard_proto::v1::{
     ActivateTable, CreateTable, ErrorKind, MetaState, MetaTable, RemoveTable, SetOptimizerRequest,
@@ -289,7 +290,10 @@ impl Catalog {
     ) -> Result<(), RequestError> {
         // Only the meta state says how the rows are laid out.
         let is_ordered = state.tables.iter().any(|known| known.number == table.number && known.ordered);
-        for entry in definition_entries(state, table, is_ordered, dropped) {
+        // A learning rate may change in every step, which must cost only one entry.
+        let is_change = table.definition_version > 0;
+        let entries = definition_entries(state, table, is_ordered, dropped);
+        for entry in entries.into_iter().filter(|entry| !is_change || *entry != ShardCommand::LongRun) {
             try_join_all(serving(state).map(|g| self.proposer.propose_to_shard(g.group, &entry, deadline)))
                 .await?;
         }
@@ -331,7 +335,7 @@ impl Catalog {
         };
         for table in state.tables.iter().filter(is_incomplete) {
             let now = self.view.meta_state();
-            if now.restore.is_some() || !now.tables.contains(table) {
+            if now.restore.is_some() || now.tables.numbered(table.number.into()) != Some(table) {
                 continue;
             }
             let deadline = Instant::now() + Duration::from_secs(2);

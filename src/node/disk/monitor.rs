@@ -149,6 +149,15 @@ impl DiskWatch {
         DiskView { free, mark, is_low, room: self.log.room(), log_stalled, stalled, is_stalled }
     }
 
+    /// Returns a reader of the free bytes above the low-water mark. It gives 0 while the disk is low, and never waits.
+    pub(crate) fn spare_bytes(&self) -> impl Fn() -> u64 + use<> {
+        let seen = Arc::clone(&self.seen);
+        move || {
+            let Seen { free, mark, is_low } = **seen.load();
+            if is_low { 0 } else { free.bytes.saturating_sub(mark.bytes) }
+        }
+    }
+
     /// For `evershardctl status` and the other nodes.
     #[must_use]
     pub fn status(&self, node: u64) -> DiskStatus {

@@ -128,12 +128,12 @@ impl ReplicaManager {
         self.start_locked(listed).await
     }
 
-    /// Starts replicas of distinct groups concurrently, so that their replays use all apply threads.
+    /// Starts replicas of distinct groups concurrently, so that their replays use all apply threads. The caller holds
+    /// `changing`.
     async fn start_replicas(
         self: &Arc<Self>,
         listed: Vec<ListedReplica>,
     ) -> Vec<(ListedReplica, Result<(), NodeError>)> {
-        let _one_at_a_time = self.changing.lock().await;
         let starts = futures_util::stream::iter(listed)
             .map(|listed| async move { (listed, self.start_locked(listed).await) });
         starts.buffer_unordered(2 * self.config.apply_threads).collect().await
@@ -236,7 +236,9 @@ impl ReplicaManager {
             let machine = ShardMachine::open(options, store)?;
             let log = this.storage.log.group(listed.group, listed.replica)?;
             expect_no_gap(listed, &directory, machine.flushed_index(), &log)?;
-            crate::shard::preload(&machine, log.bytes_since(machine.flushed_index()))?;
+            fail::fail_point!("replica_start::before_replay");
+            let is_wanted = || !this.storage.flusher.is_stopping();
+            crate::shard::preload(&machine, log.bytes_since(machine.flushed_index()), &is_wanted)?;
             Ok((Arc::new(machine), log))
         })
         .await?;
@@ -377,17 +379,29 @@ impl ReplicaManager {
     }
 
     /// Starts the replicas that took part before: they need nobody's leave. One that cannot be opened now is tried again by the
-    /// agent, and does not keep the others down.
+    /// agent, and does not keep the others down. `before_replay` runs between the meta group and the shards.
     ///
     /// # Errors
     /// That one is of a version that this build does not know. It is whole, so it gets no successor, and the node would be without it for ever.
-    pub(crate) async fn start_listed(self: &Arc<Self>) -> Result<(), NodeError> {
+    pub(crate) async fn start_listed(
+        self: &Arc<Self>,
+        before_replay: impl FnOnce(),
+    ) -> Result<(), NodeError> {
         let started: Vec<_> = self.identity.listed().into_iter().filter(|r| r.started).collect();
         let (mut outcomes, mut shards) = (Vec::new(), Vec::new());
-        for listed in &started {
-            // Shards read the meta group's state when they open, and a replica must not race with its successor.
-            if listed.group == META_GROUP || started.iter().filter(|r| r.group == listed.group).count() > 1 {
-                outcomes.push((*listed, self.start_replica(*listed).await));
+        let _one_at_a_time = self.changing.lock().await;
+        // Shards read the meta group's state when they open.
+        for listed in started.iter().filter(|listed| listed.group == META_GROUP) {
+            match self.start_locked(*listed).await {
+                Err(error) if error.is_other_version() => return Err(error),
+                outcome => outcomes.push((*listed, outcome)),
+            }
+        }
+        before_replay();
+        for listed in started.iter().filter(|listed| listed.group != META_GROUP) {
+            // A replica must not race with its successor.
+            if started.iter().filter(|r| r.group == listed.group).count() > 1 {
+                outcomes.push((*listed, self.start_locked(*listed).await));
             } else {
                 shards.push(*listed);
             }

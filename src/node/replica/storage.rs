@@ -7,7 +7,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use evershard_storage::disk::{DirectDisk, Disk, FreeSpace, RealDisk};
+use evershard_storage::disk::{DirectDisk, Disk, RealDisk};
 use evershard_storage::log::{Driver, Durability as LogDurability, GroupKey, Log, LogError, LogOptions};
 use evershard_storage::rocks::{RocksOptions, RocksShared};
 
@@ -18,7 +18,7 @@ use crate::config::{self, Durability, ServerConfig};
 use crate::node::disk::DiskWatch;
 use crate::process::failpoints::scaled;
 use crate::process::open_files;
-use crate::shard::flush::{DiskUse, Flusher, LongLog, ReplayBounds};
+use crate::shard::flush::{DiskShare, Flusher, Limits};
 use crate::shard::memory::MemoryBudget;
 use crate::shard::{Prefetcher, Scrubber, Sweeper};
 use crate::telemetry::Stopwatch;
@@ -51,13 +51,24 @@ fn rocks_options(config: &ServerConfig, disk_size: u64) -> RocksOptions {
     }
 }
 
-fn long_log(config: &ServerConfig, log: &Log) -> LongLog {
-    let (data, log) = (config.data.clone(), log.clone());
-    let disk = move || {
-        let space = FreeSpace::of(&data).ok()?;
-        Some(DiskUse { total: space.bytes_total, free: space.bytes, log: log.stats().disk_bytes })
+fn start_flusher(config: &ServerConfig, disk: &DiskWatch, disk_size: u64) -> std::io::Result<Flusher> {
+    let replay = Duration::from_secs(config.restart_seconds.into());
+    let limits = Limits {
+        interval: Duration::from_millis(config.flush_interval_ms),
+        dirty_bytes: config.flush_dirty_bytes,
+        replay,
+        long_replay: match config.replace_after_seconds {
+            0 => Duration::MAX,
+            seconds => replay.max(Duration::from_secs(seconds.into()) / 2),
+        },
+        apply_threads: config.apply_threads,
+        log_factor: config.flush_log_factor,
+        long_log_row_bytes: scaled("flush::long_log_row_bytes", 4 << 20),
+        hold_bytes: config.log_hold_bytes,
     };
-    LongLog { factor: config.flush_log_factor, hold_bytes: config.log_hold_bytes, disk: Some(Arc::new(disk)) }
+    let (nodes, spare) = (config.nodes_on_host.map_or(1, u64::from), disk.spare_bytes());
+    let total = if disk_size == 0 { u64::MAX } else { disk_size / nodes };
+    Flusher::with_limits(limits, Box::new(move || DiskShare { total, spare: spare() / nodes }))
 }
 
 /// Ignores what it cannot read.
@@ -160,17 +171,7 @@ impl Storage {
         .map_err(io_error)?;
         let disk_size = config::disk_bytes(data);
         let rocks = RocksShared::new(rocks_options(config, disk_size))?;
-        let log_bytes_max = (disk_size / 8).max(1920 << 20);
-        let flusher = Flusher::with_threads(
-            Duration::from_millis(config.flush_interval_ms),
-            config.flush_dirty_bytes,
-            (
-                ReplayBounds::new(config.restart_seconds, config.apply_threads, log_bytes_max),
-                long_log(config, &log),
-            ),
-            config.apply_threads.div_ceil(4),
-        )
-        .map_err(io_error)?;
+        let flusher = start_flusher(config, &disk, disk_size).map_err(io_error)?;
         let budget = MemoryBudget::new(config.memory_budget);
         let sweeper = Sweeper::start(&budget).map_err(io_error)?;
         let prefetcher = Prefetcher::with_threads(config.disk_read_threads).map_err(io_error)?;
@@ -202,10 +203,12 @@ impl Storage {
         outcome
     }
 
-    /// Stops the flusher, then the log. The groups must have ended.
-    pub async fn close(self: Arc<Self>) {
+    /// Flushes for up to `flush_within`, then closes the log. The groups must have ended.
+    pub async fn close(self: Arc<Self>, flush_within: Duration) {
+        // A replay may have been interrupted.
+        self.rocks.pause().set(false);
         let ended = tokio::task::spawn_blocking(move || {
-            self.flusher.stop();
+            self.flusher.finish(flush_within);
             self.log.close()
         });
         match ended.await {

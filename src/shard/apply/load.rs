@@ -104,6 +104,10 @@ pub(super) fn apply_state(target: &Target<'_>, loaded: &v1::LoadedState) -> Comm
             *known = (*known).max(*clock);
         }
     }
+    // Only cluster version 10 restores this many jobs.
+    if loaded.steps.len() > evershard_proto::limits::JOBS_MAX {
+        small.steps.keep_more();
+    }
     for v1::JobSteps { job, steps } in &loaded.steps {
         let is_behind = small.steps.progress(*job).is_none_or(|known| known.steps < *steps);
         if let Some(last) = steps.checked_sub(1)

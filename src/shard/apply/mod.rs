@@ -47,6 +47,7 @@ use evershard_storage::table::{RowHeader, RowShape};
 use parking_lot::Mutex;
 
 use crate::model::{CommandOutcome, RowUse, TableSchema, Writer};
+use crate::optimizer::Arithmetic;
 use crate::shard::state::{AppliedState, AwaitedCuts, OffenceJournal, Rows, ShardError};
 
 pub(crate) use crate::shard::state::ShardScope;
@@ -72,6 +73,8 @@ pub(crate) struct Target<'a> {
     pub(crate) offences: &'a OffenceJournal,
     /// Who waits for cuts: no state, and nothing depends on it.
     pub(crate) cuts: &'a AwaitedCuts,
+    /// As in the small state before the entry.
+    pub(crate) arithmetic: Arithmetic,
     /// The entry's index.
     pub(crate) index: u64,
     /// The entry's term.
@@ -165,6 +168,10 @@ impl Applier {
             ShardCommand::LoadState(state) => Ok(load::apply_state(target, &state)),
             ShardCommand::RelativeClocks => {
                 target.small.lock().small.clock_offsets.get_or_insert_default();
+                Ok(CommandOutcome::Done)
+            }
+            ShardCommand::LongRun => {
+                target.small.lock().small.arithmetic = Arithmetic::LongRun;
                 Ok(CommandOutcome::Done)
             }
             ShardCommand::Split(step) => split::apply(target, &mut self.push, &step),

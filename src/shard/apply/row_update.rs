@@ -21,7 +21,7 @@ use super::duplicates::Distinct;
 use super::offences::add_row;
 use super::{Target, finite};
 use crate::model::{BadRows, NonFinite, RowUse, TableSchema};
-use crate::optimizer::Stepper;
+use crate::optimizer::{Arithmetic, Stepper};
 use crate::shard::state::TableEntry;
 
 /// Buffers of a row update.
@@ -39,6 +39,7 @@ pub(super) struct RowUpdate<'a> {
     schema: &'a TableSchema,
     policy: NonFinite,
     index: u64,
+    arithmetic: Arithmetic,
     stepper: Option<Stepper>,
     /// What rows note of this push; how often their ids came is each row's own.
     happened: RowUse,
@@ -53,12 +54,22 @@ impl<'a> RowUpdate<'a> {
         happened: RowUse,
     ) -> Self {
         let stepper = match section.operation {
-            Operation::Gradient => schema.optimizer().map(|optimizer| optimizer.stepper(section.lr, clock)),
+            Operation::Gradient => schema
+                .optimizer()
+                .map(|optimizer| optimizer.stepper(section.lr, clock).with(target.arithmetic)),
             Operation::Set | Operation::Replace | Operation::Add | Operation::Remove | Operation::Clear => {
                 None
             }
         };
-        RowUpdate { section, schema, policy, index: target.index, stepper, happened }
+        RowUpdate {
+            section,
+            schema,
+            policy,
+            index: target.index,
+            arithmetic: target.arithmetic,
+            stepper,
+            happened,
+        }
     }
 
     /// Changes every distinct row of the section. Answers those whose values, each of them finite, have a sum that is not.
@@ -172,7 +183,9 @@ impl<'a> RowUpdate<'a> {
                 note.to_bits()
             }
             None => {
-                row.header_mut().steps = row.header().steps.saturating_add(is_added);
+                if operation == Operation::Add {
+                    row.header_mut().steps = self.arithmetic.next_step(row.header().steps);
+                }
                 0
             }
         };
@@ -194,7 +207,7 @@ impl<'a> RowUpdate<'a> {
     fn update(&mut self, header: &mut RowHeader, weights: &mut [f32], state: &mut [f32], values: &mut [f32]) {
         match (self.section.operation, &mut self.stepper) {
             (Operation::Gradient, Some(stepper)) => {
-                header.steps = header.steps.saturating_add(1);
+                header.steps = self.arithmetic.next_step(header.steps);
                 stepper.step(weights, state, values, header.steps);
             }
             (Operation::Set, _) => weights.copy_from_slice(values),

@@ -27,6 +27,7 @@ pub(super) fn answer(target: &Target<'_>, command: &ShardCommand) -> Option<Comm
         // A row that goes changes what nobody reads.
         ShardCommand::Evict { .. } | ShardCommand::RelativeClocks => refuse(target, CommandOutcome::Done),
         ShardCommand::Age(_)
+        | ShardCommand::LongRun
         | ShardCommand::Schema { .. }
         | ShardCommand::Step { .. }
         | ShardCommand::Prepared(_)

@@ -78,6 +78,7 @@ fn begin_round(target: &Target<'_>, entry: &SplitState) -> CommandOutcome {
             (parent.steps, parent.clocks, parent.clock_offsets);
         small.kept_above = parent.kept_above.map(|_| target.index);
         small.ancestry = parent.ancestry;
+        small.arithmetic = parent.arithmetic;
     }
     begun(small)
 }

@@ -50,6 +50,10 @@ pub(super) fn apply_prepared(
             steps.discard(job, attempt);
             true
         }
+        Some(Action::KeepMoreJobs(_)) => {
+            steps.keep_more();
+            true
+        }
         Some(Action::Commit(part)) => {
             let parts = steps.prepared_parts(job, attempt).unwrap_or_default();
             if let Some(body) = parts.get(part as usize).cloned() {

@@ -211,7 +211,7 @@ impl Cycle<'_> {
         let mut run = store.begin_run().map_err(|error| self.store_error(error))?;
         let mut dropped_at = 0;
         for number in self.noted.tables.clone() {
-            self.write_table(&mut run, number, log).map_err(|error| self.store_error(error))?;
+            self.write_table(&mut run, number, log)?;
         }
         for number in &self.noted.unsettled {
             run.drop_table(*number);
@@ -263,7 +263,7 @@ impl Cycle<'_> {
         let store = self.machine.store();
         let mut run = store.begin_run().map_err(|error| self.store_error(error))?;
         for number in self.noted.tables.clone() {
-            self.write_table(&mut run, number, log).map_err(|error| self.store_error(error))?;
+            self.write_table(&mut run, number, log)?;
         }
         run.expect_reads();
         let (complete_at, bytes) = (run.version_max(), run.bytes());
@@ -308,7 +308,7 @@ impl Cycle<'_> {
         run: &mut RunWriter<'_>,
         number: u32,
         log: &dyn DurableIndex,
-    ) -> Result<(), StoreError> {
+    ) -> Result<(), ShardError> {
         let dirty = self.dirty_rows(number);
         // No build that lacks the compact format can hold a 16-bit table.
         let is_half = self.machine.rows().schemas().get(&number).is_some_and(|it| it.precision().is_half());
@@ -318,12 +318,15 @@ impl Cycle<'_> {
         let at_once = shape.map_or(ROWS_PER_LOCK, |shape| rows_a_lock(ROWS_PER_LOCK, shape));
         for batch in dirty.chunks(at_once) {
             log.pace(run.bytes());
+            if log.is_abandoned() {
+                return Err(ShardError::FlushAbandoned { shard: self.machine.identity().shard });
+            }
             copies.clear();
             if let Some(table) = self.machine.rows().read().table(number) {
                 table.flush_rows(batch, |key, header, floats| copies.push(key, header, floats));
             }
             for (key, header, floats) in copies.iter() {
-                run.put(number, key, header, floats)?;
+                run.put(number, key, header, floats).map_err(|error| self.store_error(error))?;
                 if header.is_tombstone() {
                     self.tombstones.push(((number, key), header.version));
                 }

@@ -21,6 +21,11 @@ pub trait DurableIndex: Send + Sync {
     /// Called between two batches of rows, with no lock of the rows held: the place to hold a flush back, and, in tests, to
     /// apply entries in the middle of one. The cycle has written so many bytes by then.
     fn pace(&self, _written: u64) {}
+
+    /// Whether the cycle must end without committing. Checked between batches of rows.
+    fn is_abandoned(&self) -> bool {
+        false
+    }
 }
 
 /// How long a cycle waits for the log before it is put off.

@@ -1,8 +1,7 @@
 //! The threads that flush a node's replicas. A replica runs one cycle at a time.
 //!
-//! A replica is due when its last cycle is old, when it has many dirty bytes, or when a restart of the node would take
-//! too long. `due` decides that and the order; in a round each replica has at most one turn. `pacer` limits how fast a
-//! cycle writes. `long_log` exempts a large replicated shard in memory.
+//! `meter` measures each replica, `policy` chooses the next one, and `pacer` limits how fast its cycle writes. In a round,
+//! each replica has at most one turn.
 //!
 //! Now and then, and at its end, the thread also has each replica remember which rows are hot.
 //!
@@ -16,16 +15,14 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use evershard_raft::describe::has_learner;
-use evershard_storage::table::Table;
 use parking_lot::{Condvar, Mutex};
 use tokio::sync::Notify;
 
-use super::due::{self, ReplayBounds, Touched, Unflushed};
-use super::long_log::{Activity, LongLog};
+use super::meter::{Counters, Meter};
 use super::pacer::{self, Paced};
+use super::policy::{self, Backlog, Decision, DiskShare, Limits, Node};
 use super::{DurableIndex, flush_replica, spill_replica};
-use crate::shard::{ShardError, ShardMachine, status, warm_up};
+use crate::shard::{ShardMachine, status, warm_up};
 use crate::telemetry::metric_definitions as metric;
 
 /// How often a replica remembers which of its rows are hot, and how many times as long as that took it rests at least.
@@ -51,42 +48,28 @@ struct Replica {
     /// Set while the thread works on it or when it is no longer wanted.
     state: Mutex<ReplicaState>,
     idle: Notify,
+    meter: Mutex<Meter>,
 }
 
 #[derive(Debug)]
 struct ReplicaState {
     busy: bool,
     removed: bool,
-    /// When the last cycle ended, how long it took, and whether it was put off.
-    ended: Instant,
-    took: Duration,
-    put_off: bool,
-    /// The applied index, and when it was first seen.
-    applied: (u64, Instant),
     /// When the hot rows are to be remembered next.
     remember_at: Instant,
-    /// The rows that were spilled since the last flush.
-    spilled: u64,
-    /// The replica's [`growth`] when the last run began.
-    growth: i64,
-    /// What [`LongLog::postpones`] last said, and what it remembers.
-    is_postponed: bool,
-    peak_bytes: u64,
 }
 
-#[derive(Default)]
 struct Shared {
     state: Mutex<State>,
     roused: Condvar,
-    interval: Duration,
-    dirty_bytes_max: u64,
-    replay: ReplayBounds,
-    long_log: LongLog,
+    limits: Limits,
+    disk: Box<dyn Fn() -> DiskShare + Send + Sync>,
 }
 
 #[derive(Default)]
 struct State {
-    stopping: bool,
+    /// Once the flusher is stopping: when its last flushes are abandoned.
+    deadline: Option<Instant>,
     replicas: Vec<Arc<Replica>>,
 }
 
@@ -109,18 +92,27 @@ impl Flusher {
     /// # Errors
     /// When the system has no thread to give.
     pub fn start(interval: Duration, dirty_bytes_max: u64) -> std::io::Result<Self> {
-        Self::with_threads(interval, dirty_bytes_max, Default::default(), 1)
+        let limits = Limits {
+            interval,
+            dirty_bytes: dirty_bytes_max,
+            replay: Duration::MAX,
+            long_replay: Duration::MAX,
+            apply_threads: 1,
+            log_factor: 0,
+            long_log_row_bytes: u64::MAX,
+            hold_bytes: u64::MAX,
+        };
+        Self::with_limits(limits, Box::new(|| DiskShare { total: u64::MAX, spare: u64::MAX }))
     }
 
-    pub(crate) fn with_threads(
-        interval: Duration,
-        dirty_bytes_max: u64,
-        (replay, long_log): (ReplayBounds, LongLog),
-        threads: usize,
+    /// Starts a thread for every four apply threads. `disk` must not block.
+    pub(crate) fn with_limits(
+        limits: Limits,
+        disk: Box<dyn Fn() -> DiskShare + Send + Sync>,
     ) -> std::io::Result<Self> {
-        let shared = Arc::new(Shared { interval, dirty_bytes_max, replay, long_log, ..Shared::default() });
+        let shared = Arc::new(Shared { state: Mutex::default(), roused: Condvar::new(), limits, disk });
         let flusher = Flusher { shared, threads: Mutex::default() };
-        for _ in 0..threads {
+        for _ in 0..limits.apply_threads.div_ceil(4) {
             let shared = Arc::clone(&flusher.shared);
             flusher
                 .threads
@@ -139,19 +131,7 @@ impl Flusher {
         on_flushed: OnFlushed,
         on_failed: OnFailed,
     ) {
-        let state = ReplicaState {
-            busy: false,
-            removed: false,
-            ended: Instant::now(),
-            took: Duration::ZERO,
-            put_off: false,
-            applied: (0, Instant::now()),
-            remember_at: Instant::now() + REMEMBER,
-            spilled: 0,
-            growth: 0,
-            is_postponed: false,
-            peak_bytes: 0,
-        };
+        let state = ReplicaState { busy: false, removed: false, remember_at: Instant::now() + REMEMBER };
         self.shared.state.lock().replicas.push(Arc::new(Replica {
             machine,
             log: Box::new(log),
@@ -159,6 +139,7 @@ impl Flusher {
             on_failed,
             state: Mutex::new(state),
             idle: Notify::new(),
+            meter: Mutex::new(Meter::new()),
         }));
     }
 
@@ -205,9 +186,18 @@ impl Flusher {
         metrics::gauge!(metric::COMPACTION_PENDING_BYTES).set(sum(|r| super::space::backlog(&r.machine)));
     }
 
-    /// Ends the thread after its running cycle. Fine when it has ended.
+    pub(crate) fn is_stopping(&self) -> bool {
+        self.shared.is_stopping()
+    }
+
+    /// Abandons running cycles, and ends the threads. Fine when they have ended.
     pub fn stop(&self) {
-        self.shared.state.lock().stopping = true;
+        self.finish(Duration::ZERO);
+    }
+
+    /// Flushes for up to `within`, so that the next start replays little, and ends the threads.
+    pub(crate) fn finish(&self, within: Duration) {
+        self.shared.state.lock().deadline = Some(Instant::now() + within);
         self.shared.roused.notify_all();
         for thread in self.threads.lock().drain(..) {
             if thread.join().is_err() {
@@ -228,13 +218,13 @@ fn run(shared: &Shared) {
     loop {
         let replicas = {
             let mut state = shared.state.lock();
-            if !state.stopping {
+            if state.deadline.is_none() {
                 shared.roused.wait_for(&mut state, LOOK);
             }
             state.replicas.clone()
         };
         let waited = looked_at.elapsed();
-        let is_time = waited >= IDLE_LOOK.min(shared.interval)
+        let is_time = waited >= IDLE_LOOK.min(shared.limits.interval)
             || replicas.iter().any(|replica| replica.machine.waits_for_flush())
             || (waited >= LOOK * (replicas.len() as u32 / REPLICAS_PER_LOOK)
                 && replicas.iter().any(|replica| replica.has_work()));
@@ -253,12 +243,13 @@ fn run(shared: &Shared) {
             }
         }
         if shared.is_stopping() {
-            for replica in replicas {
+            for replica in &replicas {
                 if replica.begin() {
                     replica.remember_hottest();
                     replica.end();
                 }
             }
+            flush_due(shared, &replicas);
             return;
         }
     }
@@ -266,16 +257,22 @@ fn run(shared: &Shared) {
 
 /// One round: whoever is due has a turn.
 fn flush_due(shared: &Shared, replicas: &[Arc<Replica>]) {
-    let mut unflushed: Vec<_> =
-        replicas.iter().map(|replica| shared.look(replica, false, replicas.len())).collect();
-    let rate = pacer::rate(unflushed.iter().map(|look| look.dirty_bytes).sum(), shared.interval);
+    let Some(budget) = replicas.first().map(|replica| replica.machine.rows().budget()) else { return };
+    let mut backlogs: Vec<_> = replicas.iter().map(|replica| replica.backlog(false)).collect();
+    let rate = pacer::rate(backlogs.iter().map(|backlog| backlog.dirty_bytes).sum(), shared.limits.interval);
     let mut looked_at = Instant::now();
-    while !shared.is_stopping() {
-        let Some(place) = due::next(&unflushed, shared.interval, shared.replay) else { return };
-        unflushed[place].had_turn = true;
-        let replica = &replicas[place];
+    while !shared.is_out_of_time() {
+        let node = Node {
+            limits: shared.limits,
+            disk: (shared.disk)(),
+            memory_used: budget.used(),
+            memory_limit: budget.limit().unwrap_or(u64::MAX),
+            is_stopping: shared.is_stopping(),
+        };
+        let Some(decision) = policy::next(&node, &backlogs) else { return };
+        let replica = &replicas[decision.replica];
         if replica.begin() {
-            let failed = replica.flush(shared, replicas, rate);
+            let failed = replica.flush(shared, decision, rate);
             replica.state.lock().removed |= failed;
             replica.end();
             if failed {
@@ -283,119 +280,37 @@ fn flush_due(shared: &Shared, replicas: &[Arc<Replica>]) {
             }
         }
         // The node may be within its budget again, and after a long flush the others' logs have grown.
-        unflushed[place] = shared.look(replica, true, replicas.len());
+        backlogs[decision.replica] = replica.backlog(true);
         if looked_at.elapsed() >= LOOK {
             looked_at = Instant::now();
-            for (look, replica) in unflushed.iter_mut().zip(replicas) {
-                *look = shared.look(replica, look.had_turn, replicas.len());
+            for (backlog, replica) in backlogs.iter_mut().zip(replicas) {
+                *backlog = replica.backlog(backlog.had_turn);
             }
         }
     }
 }
 
 impl Shared {
-    fn look(&self, replica: &Replica, had_turn: bool, replicas: usize) -> Unflushed {
-        let (age, idle, took, put_off, grown, mut peak) = {
-            let mut state = replica.state.lock();
-            let applied = replica.machine.rows().applied();
-            if state.applied.0 != applied {
-                state.applied = (applied, Instant::now());
-            }
-            (
-                state.ended.elapsed(),
-                state.applied.1.elapsed(),
-                state.took,
-                state.put_off,
-                state.growth,
-                state.peak_bytes,
-            )
-        };
-        let dirty_bytes = status::dirty_bytes(replica.machine.rows());
-        let new_rows = (growth(&replica.machine) - grown).max(0) as u64;
-        let activity = Activity { idle, interval: self.interval, new_rows, replicas };
-        let is_postponed = dirty_bytes < self.dirty_bytes_max
-            && self.long_log.postpones((&replica.machine, &*replica.log), activity, &mut peak);
-        let mut state = replica.state.lock();
-        (state.is_postponed, state.peak_bytes) = (is_postponed, peak);
-        drop(state);
-        Unflushed {
-            age,
-            idle,
-            took,
-            put_off,
-            had_turn: had_turn || is_postponed,
-            replay_cost: replica.replay_cost(),
-            dirty_bytes: if is_postponed { 0 } else { dirty_bytes },
-            dirty_bytes_max: self.dirty_bytes_max.min(replica.dirty_share(replicas)),
-            waits_for_room: replica.machine.waits_for_flush(),
-        }
+    fn is_stopping(&self) -> bool {
+        self.state.lock().deadline.is_some()
     }
 
-    fn is_stopping(&self) -> bool {
-        self.state.lock().stopping
+    fn is_out_of_time(&self) -> bool {
+        self.state.lock().deadline.is_some_and(|deadline| deadline <= Instant::now())
     }
 
     /// Waits, at most until the flusher is to end.
     fn wait(&self, pause: Duration) {
         let mut state = self.state.lock();
-        if !state.stopping {
+        if state.deadline.is_none() {
             self.roused.wait_for(&mut state, pause);
         }
     }
-
-    /// Whether a replica's flush has no time to lose: half way to where it would be due at once, or the node has more log to
-    /// replay than it should, or its end is waited for. `replicas` are all of the node.
-    fn is_pressed(&self, replica: &Replica, replicas: &[Arc<Replica>]) -> bool {
-        self.is_stopping()
-            || replica.state.lock().removed
-            || replica.machine.waits_for_flush()
-            || status::dirty_bytes(replica.machine.rows())
-                >= self.dirty_bytes_max.min(replica.dirty_share(replicas.len())) / 2
-            || self.log_presses(replica, replicas)
-    }
-
-    fn log_presses(&self, replica: &Replica, replicas: &[Arc<Replica>]) -> bool {
-        let flushing = replicas.iter().filter(|other| !other.state.lock().put_off);
-        due::log_presses(replica.replay_cost(), flushing.map(|other| other.replay_cost()).sum(), self.replay)
-    }
-}
-
-/// By how many rows a replica has grown since it was opened.
-fn growth(machine: &ShardMachine) -> i64 {
-    machine.rows().read().tables().values().map(Table::live_changes).sum()
 }
 
 impl Replica {
-    /// Dirty rows cannot leave memory: no replica may let them grow to more than this part of the node's budget.
-    /// The part is larger while memory is free.
-    fn dirty_share(&self, replicas: usize) -> u64 {
-        let (budget, parts) = (self.machine.rows().budget(), 2 * replicas as u64);
-        let Some(limit) = budget.limit() else { return u64::MAX };
-        let free = limit.saturating_sub(budget.used());
-        (limit / parts.max(16)).max(limit.min(free.saturating_mul(2)) / parts.max(2))
-    }
-
-    /// Work that a flush would spare a restart. Entries that are not applied yet do not count, because no flush helps against
-    /// them: else a replica that replays a long log would be flushed over and over meanwhile.
-    fn replay_cost(&self) -> u64 {
-        if self.state.lock().is_postponed { 0 } else { self.cost_of(self.touched()) }
-    }
-
-    fn touched(&self) -> Touched {
-        let dirty = |is_whole| -> u64 {
-            let set = self.machine.rows().read();
-            set.tables().values().filter(|table| table.is_whole() == is_whole).map(Table::dirty_rows).sum()
-        };
-        let (resident, cold, growth) = (dirty(true), dirty(false), growth(&self.machine));
-        let state = self.state.lock();
-        Touched { resident, cold: cold + state.spilled, new: (growth - state.growth).max(0) as u64 }
-    }
-
-    fn cost_of(&self, rows: Touched) -> u64 {
-        let (flushed, applied) = (self.machine.flushed_index(), self.machine.rows().applied());
-        let bytes = self.log.bytes_since(flushed).saturating_sub(self.log.bytes_since(applied));
-        let cost = due::replay_cost(bytes, applied.saturating_sub(flushed), rows);
-        due::discounted(cost, || has_learner(self.machine.lock_small().membership.clone()))
+    fn backlog(&self, had_turn: bool) -> Backlog {
+        Backlog { had_turn, ..self.meter.lock().read(&self.machine, &*self.log) }
     }
 
     fn has_work(&self) -> bool {
@@ -421,58 +336,33 @@ impl Replica {
         self.state.lock().remember_at = Instant::now() + REMEMBER.max(began.elapsed() * REMEMBER_REST);
     }
 
-    /// Writes only the cold rows, if nothing but memory makes the replica due.
-    fn spill(
-        &self,
-        shared: &Shared,
-        replicas: &[Arc<Replica>],
-        log: &dyn DurableIndex,
-    ) -> Result<Option<u64>, ShardError> {
-        let dirty = status::dirty_bytes(self.machine.rows());
-        let is_for_memory = (self.dirty_share(replicas.len())..shared.dirty_bytes_max).contains(&dirty)
-            && self.machine.rows().may_lack_rows();
-        if !is_for_memory || shared.log_presses(self, replicas) || self.state.lock().put_off {
-            return Ok(None);
-        }
-        // A replay would have to read the new rows too, once they are in a file.
-        if due::log_presses(self.cost_of(Touched { new: 0, ..self.touched() }), 0, shared.replay) {
-            return Ok(None);
-        }
-        let before = status::dirty_rows(self.machine.rows());
-        let bytes = spill_replica(&self.machine, log)?;
-        self.state.lock().spilled += bytes.map_or(0, |bytes| before.min(before * bytes / dirty.max(1)));
-        Ok(bytes)
-    }
-
     /// One cycle; true when it is the last.
-    fn flush(&self, shared: &Shared, replicas: &[Arc<Replica>], rate: f64) -> bool {
-        let began = Instant::now();
-        let (hurry, wait) = (|| shared.is_pressed(self, replicas), |pause| shared.wait(pause));
-        let log = Paced::new(&*self.log, rate, &hurry, &wait);
-        let grown = growth(&self.machine);
-        let result = match self.spill(shared, replicas, &log) {
+    fn flush(&self, shared: &Shared, decision: Decision, rate: f64) -> bool {
+        let (began, counters, rows) = (Instant::now(), Counters::of(&self.machine), self.machine.rows());
+        let hurry = || decision.is_urgent || self.state.lock().removed || self.machine.waits_for_flush();
+        let (wait, is_abandoned) = (|pause| shared.wait(pause), || shared.is_out_of_time());
+        let log = Paced::new(&*self.log, rate, &hurry, &wait).until(&is_abandoned);
+        let (dirty_rows, dirty_bytes) = (status::dirty_rows(rows), status::dirty_bytes(rows));
+        let spilled = if decision.may_spill { spill_replica(&self.machine, &log) } else { Ok(None) };
+        let result = match spilled {
             Ok(Some(bytes)) => {
-                self.state.lock().growth = grown;
+                let row_bytes = dirty_bytes.checked_div(dirty_rows).unwrap_or(0).max(1);
+                self.meter.lock().spilled(counters, dirty_rows.min(bytes / row_bytes));
                 metrics::counter!(metric::DISK_WRITTEN_BYTES_TOTAL, "part" => "flush").increment(bytes);
                 return false;
             }
             Ok(None) => flush_replica(&self.machine, &log),
             Err(error) => Err(error),
         };
-        {
-            let mut state = self.state.lock();
-            state.ended = Instant::now();
-            state.took = began.elapsed().saturating_sub(log.paused());
-            state.put_off = result.is_err();
-            if result.is_ok() {
-                (state.spilled, state.growth, state.peak_bytes) = (0, grown, 0);
-            }
+        self.meter.lock().ended(began.elapsed().saturating_sub(log.paused()), result.is_err());
+        if matches!(result, Ok(Some(_))) || !self.has_work() {
+            self.meter.lock().flushed(counters, decision.cause, shared.limits.interval);
         }
         match result {
             Ok(Some(report)) => {
                 let group = self.machine.identity().group;
                 let index = report.position.index;
-                tracing::debug!(group, index, rows = report.rows, bytes = report.bytes, "flushed");
+                tracing::debug!(group, index, rows = report.rows, bytes = report.bytes, cause = ?decision.cause, "flushed");
                 metrics::counter!(metric::DISK_WRITTEN_BYTES_TOTAL, "part" => "flush")
                     .increment(report.bytes);
                 (self.on_flushed)();

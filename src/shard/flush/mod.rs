@@ -14,15 +14,14 @@
 //! Not here: the steps on disk and their crash points (`evershard_storage::rocks`), purging (the raft crate).
 
 mod cycle;
-mod due;
 mod durable_index;
 mod flusher;
-mod long_log;
+mod meter;
 mod pacer;
+mod policy;
 mod space;
 
 pub use cycle::{FlushReport, flush_replica, spill_replica};
-pub(crate) use due::ReplayBounds;
 pub use durable_index::DurableIndex;
 pub use flusher::{Flusher, OnFailed, OnFlushed};
-pub(crate) use long_log::{DiskUse, LongLog};
+pub(crate) use policy::{DiskShare, Limits};

@@ -6,7 +6,7 @@
 //!   interval. So it makes no burst that the log's syncs wait behind, and still ends in time.
 //! - A flush that is late (dirty rows that fill their part of the memory, or a long log behind the last flush): no pause.
 //!
-//! Not here: when a cycle is due (`flusher`), what it writes (`cycle`). Compaction has a limit of its own
+//! Not here: when a cycle is due (`policy`), what it writes (`cycle`). Compaction has a limit of its own
 //! (`evershard_storage::rocks`).
 
 use std::time::{Duration, Instant};
@@ -46,6 +46,7 @@ pub(super) struct Paced<'a> {
     hurry: &'a (dyn Fn() -> bool + Sync),
     /// Waits so long, or less when the flusher is to end.
     wait: &'a (dyn Fn(Duration) + Sync),
+    is_abandoned: &'a (dyn Fn() -> bool + Sync),
     state: Mutex<State>,
 }
 
@@ -66,7 +67,11 @@ impl<'a> Paced<'a> {
     ) -> Self {
         let (looked, disk_time) = (Instant::now(), log.disk_time());
         let state = Mutex::new(State { looked, written: 0, disk_time, paused: Duration::ZERO });
-        Paced { log, rate, hurry, wait, state }
+        Paced { log, rate, hurry, wait, is_abandoned: &|| false, state }
+    }
+
+    pub(super) fn until(self, is_abandoned: &'a (dyn Fn() -> bool + Sync)) -> Self {
+        Paced { is_abandoned, ..self }
     }
 
     /// How long the cycle has paused.
@@ -86,6 +91,10 @@ impl DurableIndex for Paced<'_> {
 
     fn disk_time(&self) -> Duration {
         self.log.disk_time()
+    }
+
+    fn is_abandoned(&self) -> bool {
+        (self.is_abandoned)()
     }
 
     fn pace(&self, written: u64) {

@@ -60,6 +60,14 @@ pub enum ShardError {
         /// What the flush waited for.
         index: u64,
     },
+    /// The node stopped before the flush ended. Nothing was committed.
+    #[error(
+        "shard {shard}: the flush did not end within stop_flush_seconds, so the next start replays its log"
+    )]
+    FlushAbandoned {
+        /// The shard.
+        shard: u32,
+    },
 }
 
 impl ShardError {
@@ -68,7 +76,7 @@ impl ShardError {
     #[must_use]
     pub fn is_damage(&self) -> bool {
         match self {
-            ShardError::LogNotDurable { .. } => false,
+            ShardError::LogNotDurable { .. } | ShardError::FlushAbandoned { .. } => false,
             ShardError::Store { source, .. } => source.is_damage(),
             ShardError::SmallState { .. } | ShardError::RowShape { .. } => true,
         }

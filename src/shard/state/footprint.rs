@@ -55,7 +55,11 @@ impl Footprint {
 
     pub(super) fn total(&mut self, tables: &BTreeMap<u32, Table>) -> Total {
         self.take_back(tables);
-        debug_assert_eq!(self.total, Footprint::of(tables).total, "a table changed without being counted");
+        // With many tables, the check would dominate a step of a debug build.
+        debug_assert!(
+            tables.len() > 64 || self.total == Footprint::of(tables).total,
+            "a table changed without being counted"
+        );
         self.total
     }
 

@@ -2,7 +2,7 @@
 //! checksum is that of the record around it.
 //!
 //! ```text
-//! version u8 = 1 to 9 | clock_ms u64
+//! version u8 = 1 to 10 | clock_ms u64
 //! sessions:  floor u64 | live: count u32, number u64 each, ascending
 //!            count u32, each: number u64 | last u64 | results u8, each: code u8 (0 applied) | table u32 when code is not 0
 //! schemas:   count u32, each: length u32 | TableDescription (protobuf)
@@ -15,7 +15,7 @@
 //! split:     filled round u64 | frozen for u64 (from version 6 on)
 //! prepared:  count u32, each: job u64 | ballot u64 | step u64 | of u32 | count u32, each: length u32 | body (from version 7 on)
 //! ages:      count u32, each: table u32 | offset_ms i64 | ordered u8 | transplanted u8 (from version 8 on)
-//! ancestry:  term u64 | forgotten u64 | count u32, each: history u64 | count u64 (version 9)
+//! ancestry:  term u64 | forgotten u64 | count u32, each: history u64 | count u64 (from version 9 on)
 //! ```
 //!
 //! A state without steps and changed definitions is of version 1, and one where no table was cleared, none admits or evicts rows,
@@ -36,6 +36,7 @@ use crate::model::{
     PreparedSum, Refusal, Session, SessionTable, StepAttempt, StepProgress, StepTable, TableSchema, Writer,
     refusal_kind,
 };
+use crate::optimizer::Arithmetic;
 
 const VERSION: u8 = 1;
 /// With steps, or with definitions that were changed.
@@ -55,6 +56,8 @@ const VERSION_PREPARED: u8 = 7;
 const VERSION_AGES: u8 = 8;
 /// With the ancestry of its cuts.
 const VERSION_ANCESTRY: u8 = 9;
+/// The same layout, of a shard with [`Arithmetic::LongRun`].
+const VERSION_LONG_RUN: u8 = 10;
 
 /// Bytes that are not a small state of a version this build knows.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -70,7 +73,7 @@ impl SmallState {
     /// Whether the bytes are of a version that this build does not know.
     #[must_use]
     pub fn is_other_version(bytes: &[u8]) -> bool {
-        bytes.first().is_some_and(|version| !(VERSION..=VERSION_ANCESTRY).contains(version))
+        bytes.first().is_some_and(|version| !(VERSION..=VERSION_LONG_RUN).contains(version))
     }
 
     /// Lays out the state.
@@ -185,7 +188,9 @@ impl SmallState {
     fn version_needed(&self, sessions: &[(u64, &Session)]) -> u8 {
         let is_refused =
             |result: &Option<Refusal>| result.is_some_and(|refusal| refusal.kind.is_of_tensors());
-        if !self.ancestry.ends.is_empty() {
+        if self.arithmetic == Arithmetic::LongRun {
+            VERSION_LONG_RUN
+        } else if !self.ancestry.ends.is_empty() {
             VERSION_ANCESTRY
         } else if !self.ages.is_empty() {
             VERSION_AGES
@@ -280,6 +285,7 @@ impl SmallState {
             ages,
             ancestry,
             cut_term,
+            arithmetic: if version >= VERSION_LONG_RUN { Arithmetic::LongRun } else { Arithmetic::Plain },
         };
         let needed = state.version_needed(&state.sessions.sorted());
         if version != needed {
@@ -590,6 +596,12 @@ mod tests {
         state.ages.insert(9, Aging { offset_ms: 5, is_ordered: false, is_transplanted: true });
         state.ages.insert(10, Aging { offset_ms: -86_400_000, is_ordered: true, is_transplanted: false });
         state
+    }
+
+    #[test]
+    fn version_10_is_stable() {
+        let state = SmallState { arithmetic: Arithmetic::LongRun, ..sample_with_ages() };
+        assert_eq!(SmallState::decode(&golden("small-state-10.bin", &state.encode())), Ok(state));
     }
 
     #[test]

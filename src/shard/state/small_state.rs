@@ -9,6 +9,7 @@ use evershard_proto::v1::Ancestry;
 use evershard_raft::state_machine::LogPosition;
 
 use crate::model::{SessionTable, StepTable, TableSchema, Writer, needed_cluster_version};
+use crate::optimizer::Arithmetic;
 
 /// What a replica's state holds besides rows. Everything in it follows from the log.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -42,6 +43,8 @@ pub struct SmallState {
     pub ancestry: Ancestry,
     /// The term of the latest of those cuts, or 0 if it was in the log of the shard's parent.
     pub cut_term: u64,
+    /// How rows are updated.
+    pub arithmetic: Arithmetic,
 }
 
 /// How the rows of a table age on one shard.

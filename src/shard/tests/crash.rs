@@ -225,7 +225,7 @@ proptest! {
         live_through(&mut replica, &entries, events);
         replica.crash();
         if preloads {
-            crate::shard::preload(replica.machine(), u64::MAX).expect("readable");
+            crate::shard::preload(replica.machine(), u64::MAX, &|| true).expect("readable");
         }
         while next(replica.machine(), &entries) {}
         prop_assert!(replica.machine().ready());

@@ -109,6 +109,7 @@ impl Reference {
             | ShardCommand::LoadState(_)
             | ShardCommand::Age(_)
             | ShardCommand::Seal
+            | ShardCommand::LongRun
             | ShardCommand::Split(_)
             | ShardCommand::Prepared(_)
             | ShardCommand::RelativeClocks => {

@@ -90,6 +90,7 @@ fn shard_command(payload: &[u8]) -> Words {
             let what = match entry.action {
                 Some(Action::Prepare(part)) => format!("part {} of {} is prepared", part.part, part.of),
                 Some(Action::Commit(part)) => format!("part {part} is applied"),
+                Some(Action::KeepMoreJobs(_)) => "the shard remembers more jobs".to_owned(),
                 Some(Action::Discard(_)) | None => "its parts are discarded".to_owned(),
             };
             words("step", format!("job {} step {}, ballot {}: {what}", entry.job, entry.step, entry.ballot))
@@ -105,6 +106,7 @@ fn shard_command(payload: &[u8]) -> Words {
         }
         Ok(ShardCommand::LoadState(_)) => words("load", "clocks and steps from a checkpoint"),
         Ok(ShardCommand::Age(_)) => words("clocks", "how the rows of a table age"),
+        Ok(ShardCommand::LongRun) => words("arithmetic", "updates use the arithmetic for long runs"),
         Ok(ShardCommand::RelativeClocks) => words("clocks", "table steps continue across jobs"),
         Ok(ShardCommand::Split(step)) => words(
             "split",

@@ -1,0 +1,35 @@
+//! Counts the work of applying entries, which a replay of them would repeat.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use evershard_proto::push_body::KIND_PUSH;
+use evershard_proto::shard_command::{KIND_LOAD, KIND_PREPARED, KIND_SPLIT, KIND_STEP};
+use evershard_raft::state_machine::EntryContent;
+
+/// Totals since the replica was opened.
+#[derive(Debug, Default)]
+pub(crate) struct Work {
+    nanos: AtomicU64,
+    writes: AtomicU64,
+}
+
+impl Work {
+    pub(super) fn record(&self, entry: &EntryContent, took: Duration) {
+        self.nanos.fetch_add(took.as_nanos() as u64, Ordering::Relaxed);
+        if let EntryContent::Command { command, .. } = entry
+            && matches!(command[..], [KIND_PUSH | KIND_STEP | KIND_PREPARED | KIND_LOAD | KIND_SPLIT, ..])
+        {
+            self.writes.fetch_add(1, Ordering::Relaxed);
+        }
+    }
+
+    pub(crate) fn time(&self) -> Duration {
+        Duration::from_nanos(self.nanos.load(Ordering::Relaxed))
+    }
+
+    /// Entries that brought rows or gradients. Evictions, scrubs and cuts continue while a job is paused.
+    pub(crate) fn writes(&self) -> u64 {
+        self.writes.load(Ordering::Relaxed)
+    }
+}
