@@ -22,11 +22,41 @@ const FILES: [&str; 17] = [
     "evershard/v1/link.proto",
 ];
 
+/// Repeated fields that get a collection of `crate::persistent` instead of a `Vec`: the message, the field and its type.
+const PERSISTENT: [(&str, &str, &str); 8] = [
+    ("MetaState", "groups", "List<GroupPlacement>"),
+    ("MetaState", "tables", "List<MetaTable>"),
+    ("MetaState", "sessions", "List<MetaSession>"),
+    ("MetaState", "jobs", "List<MetaJob>"),
+    ("MetaState", "finished_splits", "List<FinishedSplit>"),
+    ("MetaState", "decisions", "List<StepDecision>"),
+    ("JobData", "open", "Leases"),
+    ("JobData", "forgotten", "Leases"),
+];
+
+/// prost has no option for the type of a repeated field, so this edits the generated code.
+fn make_persistent(mut code: String) -> Option<String> {
+    const CODEC: &str = "#[prost(prost_path = \"crate::persistent::codec\")]\n";
+    for (message, field, collection) in PERSISTENT {
+        let at = code.find(&format!("pub struct {message} {{"))?;
+        let from = at + code[at..].find(&format!("pub {field}: "))?;
+        let to = from + code[from..].find(',')?;
+        code.replace_range(from..to, &format!("pub {field}: crate::persistent::{collection}"));
+        if !code[..at].ends_with(CODEC) {
+            code.insert_str(at, CODEC);
+        }
+    }
+    Some(code)
+}
+
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     println!("cargo:rerun-if-changed=evershard");
     let descriptors = protox::compile(FILES, ["."])?;
     let out = PathBuf::from(std::env::var("OUT_DIR")?);
     std::fs::write(out.join("evershard_descriptors.bin"), prost::Message::encode_to_vec(&descriptors))?;
     tonic_prost_build::configure().bytes(".").compile_fds(descriptors)?;
+    let generated = out.join("evershard.v1.rs");
+    let code = make_persistent(std::fs::read_to_string(&generated)?);
+    std::fs::write(generated, code.ok_or("a field of PERSISTENT is not in the generated code")?)?;
     Ok(())
 }

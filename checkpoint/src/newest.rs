@@ -5,15 +5,20 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use futures_util::{StreamExt, TryStreamExt, stream};
 
 use crate::manifest::{Content, Rank, Start};
 use crate::name::CheckpointName;
-use crate::target::{Listed, Target, TargetError};
+use crate::target::{Listed, Target, TargetError, hint};
 
 /// Requests at a time.
 const READ_AT_ONCE: usize = 16;
+/// A target with at most this many checkpoints is listed in every poll.
+const FEW: usize = 100;
+/// The time between the listings of a larger one, per checkpoint. Their cost per second is therefore constant.
+const PAUSE_PER_CHECKPOINT: Duration = Duration::from_millis(2);
 
 /// What is known of one manifest.
 #[derive(Debug)]
@@ -33,15 +38,64 @@ pub struct Newest {
     known: BTreeMap<CheckpointName, Known>,
     /// The manifest that was read last.
     last: Option<Arc<Content>>,
+    /// The result of the last poll of a large target, and when the next listing is due.
+    polled: Option<(Arc<Content>, Instant)>,
 }
 
 impl Newest {
+    /// Whether followers rely on [`Target::announce`] to find a new checkpoint at once.
+    #[must_use]
+    pub fn is_large(&self) -> bool {
+        self.known.len() > FEW
+    }
+
+    /// The newest checkpoint, at a cost that does not grow with their number. In a large target, one that was not announced
+    /// is found only by the next listing.
+    ///
+    /// # Errors
+    /// As [`Self::find`]. The next poll then lists the target.
+    pub async fn poll(&mut self, target: &Target, now: Instant) -> Result<Option<Arc<Content>>, TargetError> {
+        if let Some((before, due)) = self.polled.take().filter(|(_, due)| now < *due)
+            && let Some(newest) = self.follow_hint(target, before).await?
+        {
+            self.polled = Some((Arc::clone(&newest), due));
+            return Ok(Some(newest));
+        }
+        self.refresh(target).await?;
+        let newest = self.find(target, None).await?;
+        let due = now + PAUSE_PER_CHECKPOINT * self.known.len() as u32;
+        self.polled = newest.clone().filter(|_| self.is_large()).map(|newest| (newest, due));
+        Ok(newest)
+    }
+
+    /// `None` if only a listing can tell, because a checkpoint was removed, replaced or written out of order.
+    async fn follow_hint(
+        &mut self,
+        target: &Target,
+        before: Arc<Content>,
+    ) -> Result<Option<Arc<Content>>, TargetError> {
+        if let Some(name) = hint::read(target).await.filter(|name| !self.known.contains_key(name))
+            && let Some(listed) = hint::look_up(target, &name).await?
+        {
+            let content = target.get_manifest(&name).await.ok().filter(|it| it.rank() > before.rank());
+            let Some(content) = content else { return Ok(None) };
+            let (rank, cluster) = (content.rank(), Some(content.cluster.clone()));
+            self.known.insert(name, Known { listed, rank, cluster, is_skipped: false });
+            self.last = Some(Arc::new(content));
+            return Ok(self.last.clone());
+        }
+        let version = |listed: &Listed| (listed.created_ms / 1000, listed.manifest_bytes);
+        let found = hint::look_up(target, &before.name).await?.as_ref().map(version);
+        Ok((found == self.known.get(&before.name).map(|known| version(&known.listed))).then_some(before))
+    }
+
     /// Lists the target, and reads the start of each new manifest.
     ///
     /// # Errors
     /// The store fails.
     pub async fn refresh(&mut self, target: &Target) -> Result<(), TargetError> {
         let (listed, mut before) = (target.list().await?, std::mem::take(&mut self.known));
+        self.polled = None;
         let mut new = Vec::new();
         for listed in listed {
             match before.remove(&listed.name).filter(|known| known.listed == listed) {
@@ -165,7 +219,7 @@ impl Newest {
 
 #[cfg(test)]
 mod tests {
-    use std::time::{Duration, SystemTime};
+    use std::time::SystemTime;
 
     use super::*;
     use crate::manifest::REPLAYED_SINCE;
@@ -174,6 +228,33 @@ mod tests {
     async fn newest(target: &Target, known: &mut Newest) -> Result<String, TargetError> {
         known.refresh(target).await?;
         Ok(known.find(target, None).await?.expect("a checkpoint").name.to_string())
+    }
+
+    #[tokio::test]
+    async fn a_large_target_is_listed_seldom_and_still_followed() {
+        let ((home, target), mut known, start) = (directory(), Newest::default(), Instant::now());
+        let write = async |number: u64| {
+            let content = content_of(&target, &number.to_string(), number, Vec::new()).await.unwrap();
+            target.finish(&content).await.unwrap();
+            content.name
+        };
+        let mut poll = async |seconds: u64| {
+            let newest = known.poll(&target, start + Duration::from_secs(seconds)).await.unwrap();
+            newest.unwrap().created_ms
+        };
+        for number in 1..=FEW as u64 + 1 {
+            write(number).await;
+            assert_eq!(poll(0).await, number);
+        }
+        // As an older release writes it.
+        write(200).await;
+        assert_eq!([poll(0).await, poll(1).await], [FEW as u64 + 1, 200]);
+        for number in [300, 250] {
+            target.announce(&write(number).await).await;
+            assert_eq!(poll(1).await, 300);
+        }
+        std::fs::remove_file(home.path().join("manifests/300.json")).unwrap();
+        assert_eq!(poll(1).await, 250);
     }
 
     #[tokio::test]

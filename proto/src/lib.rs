@@ -16,6 +16,7 @@ pub mod limits;
 pub mod link;
 pub mod load_body;
 pub mod namespace;
+pub mod persistent;
 pub mod precision;
 pub mod push_body;
 pub mod role;

@@ -46,8 +46,8 @@ pub const TABLE_SHARDS_MAX: usize = 1 << 20;
 pub const REPLICAS_MAX: u32 = 15;
 /// Jobs with a live worker. Below cluster version 10, all jobs count.
 pub const JOBS_MAX: usize = 256;
-/// Jobs in a cluster, stopped ones included. A shard remembers the steps of as many.
-pub const STORED_JOBS_MAX: usize = 1024;
+/// Jobs in a cluster, stopped ones included.
+pub const STORED_JOBS_MAX: usize = 4096;
 /// Workers in a job.
 pub const WORKERS_MAX: u32 = 4096;
 /// Bytes of a worker's cursor.
@@ -63,8 +63,10 @@ pub const URL_BYTES_MAX: usize = 2 * 1024;
 /// Bytes of what a worker calls itself.
 pub const WORKER_NAME_BYTES_MAX: usize = 128;
 
-/// Partitions of one job that may be started and unfinished.
+/// Partitions of one job that may be started and unfinished, and partitions of a stream in one list of a message.
 pub const OPEN_PARTITIONS_MAX: usize = 16_384;
+/// Partitions of a stream. Below cluster version 10, [`OPEN_PARTITIONS_MAX`] applies.
+pub const STREAM_PARTITIONS_MAX: usize = 1 << 19;
 /// Bytes of the name of a stream's partition.
 pub const PARTITION_NAME_BYTES_MAX: usize = 255;
 

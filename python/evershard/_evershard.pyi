@@ -84,12 +84,16 @@ class StreamHandle:
         removals: int,
         seen: Sequence[Tuple[str, int, int]],
         gone: Sequence[int],
-        unavailable: Sequence[str] = ...,
-        returned: Sequence[int] = ...,
-        wants_all: bool = False,
-        held_back: int = 0,
-    ) -> Tuple[int, list[Any], bool, list[Any], list[Any]]: ...
+        unavailable: Sequence[str],
+        returned: Sequence[int],
+        held_back: int,
+        incremental: Tuple[int, int, bool, bool],
+    ) -> Tuple[Any, ...]: ...
     def await_demand(self, clock: int, seconds: float) -> bool: ...
+
+class Directory:
+    def __init__(self, root: str) -> None: ...
+    def changes(self) -> list[Tuple[str, Optional[Tuple[int, int, int]]]]: ...
 
 class WorkerHandle:
     """An incarnation of a rank of a job."""

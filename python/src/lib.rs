@@ -10,6 +10,7 @@
 mod checkpoints;
 mod connection;
 mod definitions;
+mod directory;
 mod driver;
 mod errors;
 mod kept_rows;
@@ -48,6 +49,7 @@ fn _evershard(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_class::<worker::WorkerHandle>()?;
     module.add_class::<local_state::LocalStateHandle>()?;
     module.add_class::<streams::StreamHandle>()?;
+    module.add_class::<directory::Directory>()?;
     module.add_class::<lookups::Lookups>()?;
     module.add_class::<records::Records>()?;
     module.add_class::<rows_ahead::RowsAhead>()?;

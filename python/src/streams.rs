@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use evershard::PartitionProgress;
 use evershard::streams::{
-    PartitionFingerprint, SourcePartition, StreamPartition, Streams, SyncStreamRequest,
+    IncrementalSync, PartitionFingerprint, SourcePartition, StreamPartition, Streams, SyncStreamRequest,
 };
 use pyo3::prelude::*;
 
@@ -14,8 +14,8 @@ use crate::runtime::{wait, wait_apart};
 
 /// A partition's number, name, offset and end, whether it is due to another worker, and its fingerprint.
 type Partition = (u32, String, u64, u64, bool, Option<(u64, u64)>);
-/// The fields of `SyncStreamReply`, in their order.
-type Reply = (u64, Vec<Partition>, bool, Vec<Partition>, Vec<Partition>);
+/// The fields of `SyncStreamReply` and then of `StreamChanges`, in their order.
+type Reply = (u64, Vec<Partition>, bool, Vec<Partition>, Vec<Partition>, u64, bool, bool, Vec<u32>, Vec<u32>);
 
 fn tuples(partitions: Vec<StreamPartition>) -> Vec<Partition> {
     let tuple = |it: StreamPartition| {
@@ -52,7 +52,7 @@ pub(crate) struct StreamHandle(pub(crate) ProcessBound<Streams>);
 #[pymethods]
 impl StreamHandle {
     /// `seen` has each partition's name, first offset and end, and `unavailable` the names of partitions without them.
-    #[pyo3(signature = (fingerprint, clock, removals, seen, gone, unavailable=Vec::new(), returned=Vec::new(), wants_all=false, held_back=0))]
+    /// `incremental` has the fields of `IncrementalSync`.
     #[allow(clippy::too_many_arguments)]
     fn sync(
         &self,
@@ -64,9 +64,11 @@ impl StreamHandle {
         gone: Vec<u32>,
         unavailable: Vec<String>,
         returned: Vec<u32>,
-        wants_all: bool,
         held_back: u64,
+        incremental: (u64, u64, bool, bool),
     ) -> PyResult<Reply> {
+        let (token, listed, may_shrink, omits_firsts) = incremental;
+        let incremental = Some(IncrementalSync { token, listed, may_shrink, omits_firsts });
         let listed = seen.into_iter().map(|(name, first, end)| SourcePartition {
             name,
             first,
@@ -84,12 +86,26 @@ impl StreamHandle {
             seen,
             gone,
             returned,
-            wants_all,
+            // An older server gives no token, and answers in full.
+            wants_all: token == 0,
+            incremental,
             held_back,
         };
         let reply = wait(py, self.0.get()?.sync(request))?.map_err(|error| exception(py, error))?;
         let (held, open, forgotten) = (tuples(reply.held), tuples(reply.open), tuples(reply.forgotten));
-        Ok((reply.removals, held, reply.keeps_fingerprints, open, forgotten))
+        let changes = reply.changes.unwrap_or_default();
+        Ok((
+            reply.removals,
+            held,
+            reply.keeps_fingerprints,
+            open,
+            forgotten,
+            changes.token,
+            changes.continues,
+            changes.has_more,
+            changes.closed,
+            changes.dropped,
+        ))
     }
 
     /// Whether another worker or a checkpoint waits for the tick at `clock`. Returns false after `seconds`, or 3 at most.

@@ -41,7 +41,7 @@ pub(super) fn apply(state: &mut MetaState, raise: &RaiseClusterVersion) -> MetaO
         skip(&mut state.last_ballot);
     }
     state.next_table = state.next_table.saturating_add(SKIPPED);
-    for job in &mut state.jobs {
+    for job in state.jobs.iter_mut() {
         skip(&mut job.next_epoch);
         skip(&mut job.publications);
     }

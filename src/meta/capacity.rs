@@ -4,7 +4,7 @@
 //! checked when a request arrives and never in apply, so concurrent requests can pass them a little. The manifest has room for that.
 
 use evershard_proto::limits::{JOB_STATE_BYTES_MAX, TABLE_SHARDS_MAX};
-use evershard_proto::v1::{JobData, MetaJob, MetaState, PartitionLease};
+use evershard_proto::v1::{JobData, MetaJob, MetaState};
 use prost::Message;
 
 use super::state::serving;
@@ -36,9 +36,11 @@ pub(super) fn check_partitions(state: &MetaState, before: &JobData, after: &JobD
     if after.next == before.next {
         return Ok(());
     }
-    // Each has a tag and a length.
-    let bytes = |leases: &[PartitionLease]| leases.iter().map(|lease| 2 + lease.encoded_len()).sum::<usize>();
-    check_replacement(state, bytes(&before.open) + bytes(&before.forgotten), bytes(&after.open))
+    check_replacement(
+        state,
+        before.open.encoded_bytes() + before.forgotten.encoded_bytes(),
+        after.open.encoded_bytes(),
+    )
 }
 
 fn check_replacement(state: &MetaState, before: usize, after: usize) -> Result<(), String> {
@@ -84,7 +86,7 @@ mod tests {
     fn one_job_may_reach_its_limits_and_several_may_not() {
         let worker = MetaWorker { cursor: vec![0; CURSOR_BYTES_MAX].into(), ..Default::default() };
         let job = MetaJob { workers: vec![worker; WORKERS_MAX as usize], ..Default::default() };
-        let mut state = MetaState { jobs: vec![job.clone()], ..Default::default() };
+        let mut state = MetaState { jobs: vec![job.clone()].into(), ..Default::default() };
         assert_eq!(check_job_state(&state, 0, 16 << 20), Ok(()));
         state.jobs.push(job);
         assert!(check_job_state(&state, 10, 11).unwrap_err().contains("remove finished jobs"));
@@ -94,7 +96,7 @@ mod tests {
     #[test]
     fn tables_and_shards_are_limited_together() {
         let (tables, groups) = (vec![MetaTable::default(); 1024], vec![GroupPlacement::default(); 1024]);
-        let state = MetaState { tables, groups, ..Default::default() };
+        let state = MetaState { tables: tables.into(), groups: groups.into(), ..Default::default() };
         let admits = |tables, shards| check_table_shards(&state, tables, shards).is_ok();
         assert_eq!([admits(0, 0), admits(1, 0), admits(0, 1)], [true, false, false]);
     }

@@ -38,16 +38,16 @@ pub fn sum_for(decision: &StepDecision, key: u64) -> Option<&ShardSum> {
     decision.sums.iter().find(|sum| (sum.first_key..=sum.last_key).contains(&key))
 }
 
-/// Whether no shard will ever need a sum that it prepared under `ballot`. Safe to ask of a stale state.
+/// Whether no shard will ever need a sum that it prepared for a job under `ballot`. Safe to ask of a stale state.
 #[must_use]
-pub fn is_abandoned(state: &MetaState, ballot: u64) -> bool {
+pub fn is_abandoned(state: &MetaState, job: u64, ballot: u64) -> bool {
     ballot <= state.last_ballot
-        && state.jobs.iter().all(|job| job.ballot != ballot)
+        && state.jobs.numbered(job).is_none_or(|job| job.ballot != ballot)
         && state.decisions.iter().all(|decision| decision.ballot != ballot)
 }
 
 pub(super) fn apply_claim(state: &mut MetaState, number: u64) -> MetaOutcome {
-    let job = state.jobs.iter_mut().find(|job| job.number == number && job_sums_steps(job));
+    let job = state.jobs.numbered_mut(number).filter(|job| job_sums_steps(job));
     match job {
         Some(job) if job.publication.is_none() && state.cluster_version >= CLUSTER_VERSION_DECIDED_STEPS => {
             state.last_ballot += 1;
@@ -61,8 +61,8 @@ pub(super) fn apply_claim(state: &mut MetaState, number: u64) -> MetaOutcome {
 pub(super) fn apply_decide(state: &mut MetaState, decide: DecideStep) -> MetaOutcome {
     let DecideStep { decision, contributors: prepared, arrivals } = decide;
     let decision = decision.unwrap_or_default();
-    let attempt = (decision.job, decision.step, decision.ballot);
-    let at = state.jobs.iter().position(|job| (job.number, job.step, job.ballot) == attempt);
+    let is_current = |job: &MetaJob| (job.step, job.ballot) == (decision.step, decision.ballot);
+    let at = state.jobs.position_of(decision.job).filter(|at| is_current(&state.jobs[*at]));
     let Some(at) = at.filter(|_| decision.ballot != 0) else {
         return refused(format!("ballot {} of step {} is out of date", decision.ballot, decision.step));
     };

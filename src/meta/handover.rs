@@ -65,7 +65,7 @@ mod tests {
             table(3, "users", true),
             table(4, " ads/items", false),
         ];
-        let mut state = MetaState { tables, ..Default::default() };
+        let mut state = MetaState { tables: tables.into(), ..Default::default() };
         let numbers = |state: &MetaState| visible(state).map(|table| table.number).collect::<Vec<_>>();
         assert_eq!(numbers(&state), [2, 1]);
         assert!(is_pending(&state, &"ads".parse().expect("a name")) && is_pending(&state, &Scope::all()));

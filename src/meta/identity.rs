@@ -42,7 +42,7 @@ pub(super) fn apply_identified(state: &mut MetaState, identified: IdentifiedComm
         // Like its groups, its jobs have numbers that the workers of an earlier cluster do not use.
         state.next_job = state.next_group / GROUP_BLOCK * GROUP_BLOCK;
     }
-    if let Some(created) = state.jobs.iter_mut().find(|job| job.number > before.2) {
+    if let Some(created) = state.jobs.find_mut(|job| job.number > before.2) {
         created.id = random;
     }
     if before != (state.version, state.next_table, state.next_job) || outcome.worker.is_some() {
@@ -60,10 +60,10 @@ pub(super) fn apply_clone(state: &mut MetaState, clone: AdoptClone) -> MetaOutco
         let copied = clone.nodes.iter().find(|copied| copied.id == node.id);
         node.address = copied.map_or(NOWHERE, |copied| &copied.address).to_owned();
     }
-    for session in &mut state.sessions {
+    for session in state.sessions.iter_mut() {
         session.ending = true;
     }
-    for job in &mut state.jobs {
+    for job in state.jobs.iter_mut() {
         let schedule = job.definition.as_ref().and_then(|definition| definition.checkpoints.as_ref());
         (job.paused_url, job.lineage) = (schedule.map(|it| it.url.clone()).unwrap_or_default(), None);
     }

@@ -126,7 +126,7 @@ pub fn live_worker<'a>(
     state: &'a MetaState,
     identity: &WorkerIdentity,
 ) -> Result<(&'a MetaJob, &'a MetaWorker), (ErrorKind, String)> {
-    let Some(job) = state.jobs.iter().find(|job| job.number == identity.job) else {
+    let Some(job) = state.jobs.numbered(identity.job) else {
         if super::namespace_restore::has_replaced(state, identity.job) {
             let what =
                 format!("worker {} is fenced, because its namespace was restored: join again", identity.rank);
@@ -236,7 +236,7 @@ pub(super) fn apply_create(state: &mut MetaState, create: v1::CreateJob) -> Meta
     if let Err(error) = check_definition(&definition) {
         return refused(error);
     }
-    if let Some(job) = state.jobs.iter_mut().find(|job| name_of(job) == definition.name) {
+    if let Some(job) = state.jobs.find_mut(|job| name_of(job) == definition.name) {
         let known = job.definition.get_or_insert_default();
         // Its schedule is no part of what it is.
         let asked = JobDefinition { checkpoints: known.checkpoints.clone(), ..definition.clone() };
@@ -262,11 +262,24 @@ pub(super) fn apply_create(state: &mut MetaState, create: v1::CreateJob) -> Meta
     if let Some(refused) = super::namespaces::check_one_more_job(state, &definition.name) {
         return refused;
     }
+    // Its first worker would be refused, and leave the job behind.
+    if let Some(refused) = check_one_more_running(state) {
+        return refused;
+    }
     state.next_job += 1;
     let workers = vec![MetaWorker::default(); definition.workers as usize];
     let job = MetaJob { number: state.next_job, definition: Some(definition), workers, ..Default::default() };
     state.jobs.push(job);
     MetaOutcome::default()
+}
+
+fn runs(job: &MetaJob) -> bool {
+    job.workers.iter().any(|worker| worker.state() == WorkerState::Live)
+}
+
+fn check_one_more_running(state: &MetaState) -> Option<MetaOutcome> {
+    (state.jobs.iter().filter(|job| runs(job)).count() >= JOBS_MAX)
+        .then(|| refused(format!("{JOBS_MAX} jobs are running already: wait until one has stopped")))
 }
 
 fn in_words(definition: &JobDefinition) -> String {
@@ -296,9 +309,10 @@ pub(super) fn apply_join(state: &mut MetaState, join: v1::JoinMetaJob) -> MetaOu
             "a worker has a nonce of 16 bytes and a name of at most {WORKER_NAME_BYTES_MAX}"
         ));
     }
-    let runs = |job: &MetaJob| job.workers.iter().any(|worker| worker.state() == WorkerState::Live);
-    if !runs(&state.jobs[at]) && state.jobs.iter().filter(|job| runs(job)).count() >= JOBS_MAX {
-        return refused(format!("{JOBS_MAX} jobs are running already: wait until one has stopped"));
+    if !runs(&state.jobs[at])
+        && let Some(refused) = check_one_more_running(state)
+    {
+        return refused;
     }
     let job = &mut state.jobs[at];
     if !job.aborted.is_empty() {
@@ -346,7 +360,7 @@ pub(super) fn apply_join(state: &mut MetaState, join: v1::JoinMetaJob) -> MetaOu
 
 /// Marks the sessions of a worker as ending.
 fn end_sessions(state: &mut MetaState, worker: &WorkerIdentity) {
-    for session in &mut state.sessions {
+    for session in state.sessions.iter_mut() {
         session.ending |= session.worker.as_ref() == Some(worker);
     }
 }
@@ -359,7 +373,7 @@ pub(super) fn apply_tick(state: &mut MetaState, tick: v1::RecordTick) -> MetaOut
     if tick.cursor.len() > CURSOR_BYTES_MAX {
         return refused(format!("a cursor has at most {CURSOR_BYTES_MAX} bytes, not {}", tick.cursor.len()));
     }
-    let Some(job) = state.jobs.iter_mut().find(|job| job.number == identity.job) else {
+    let Some(job) = state.jobs.numbered_mut(identity.job) else {
         return refused("the job no longer exists");
     };
     let mut tick = tick;
@@ -405,7 +419,7 @@ pub(super) fn apply_tick(state: &mut MetaState, tick: v1::RecordTick) -> MetaOut
 
 pub(super) fn apply_end_worker(state: &mut MetaState, end: &v1::EndWorker) -> MetaOutcome {
     let Some(identity) = end.worker else { return refused("the request to end a worker names no worker") };
-    let Some(job) = state.jobs.iter_mut().find(|job| job.number == identity.job) else {
+    let Some(job) = state.jobs.numbered_mut(identity.job) else {
         return MetaOutcome::default();
     };
     let policy = policy(job);
@@ -430,7 +444,7 @@ pub(super) fn apply_end_worker(state: &mut MetaState, end: &v1::EndWorker) -> Me
 }
 
 pub(super) fn apply_remove(state: &mut MetaState, remove: &v1::RemoveMetaJob) -> MetaOutcome {
-    if remove.number != 0 && state.jobs.iter().all(|job| job.number != remove.number) {
+    if remove.number != 0 && state.jobs.numbered(remove.number).is_none() {
         return MetaOutcome::default();
     }
     let is_meant = |job: &MetaJob| name_of(job) == remove.name && [0, job.number].contains(&remove.number);
@@ -445,7 +459,7 @@ pub(super) fn apply_remove(state: &mut MetaState, remove: &v1::RemoveMetaJob) ->
 /// Removes the job at this position, and ends the sessions of its workers.
 pub(super) fn take(state: &mut MetaState, at: usize) -> MetaJob {
     let job = state.jobs.remove(at);
-    for session in &mut state.sessions {
+    for session in state.sessions.iter_mut() {
         session.ending |= session.worker.as_ref().is_some_and(|worker| worker.job == job.number);
     }
     job

@@ -102,7 +102,7 @@ pub(super) fn apply_set(state: &mut MetaState, set: SetLocalStateRequest) -> Met
     if !new.shared && new.rank != worker.rank {
         return refused(format!("worker {} cannot set the local state of worker {}", worker.rank, new.rank));
     }
-    let Some(job) = state.jobs.iter_mut().find(|job| job.number == worker.job) else {
+    let Some(job) = state.jobs.numbered_mut(worker.job) else {
         return refused("the job no longer exists");
     };
     let (known, new) = (find(job, new.rank), LocalState { epoch: job.next_epoch, ..new });

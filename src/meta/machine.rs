@@ -7,6 +7,7 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::Bytes;
 use evershard_proto::v1::{MetaCommand, MetaOutcome, MetaState};
@@ -31,6 +32,18 @@ fn make_folder(directory: &Path) -> std::io::Result<()> {
     directory.parent().map_or(Ok(()), sync_folder_or_stop)
 }
 
+/// While only steps change the state, a call of [`MetaMachine::flush`] writes this much on average, plus what was logged.
+const FLUSH_BYTES_PER_CALL: usize = 64 << 10;
+
+/// What an entry adds to the bytes that a flush may write. Any change but a job's progress is written at once.
+fn flush_credit(entry: &CommittedEntry) -> usize {
+    let EntryContent::Command { command, .. } = &entry.content else { return usize::MAX };
+    // The field numbers of `Tick`, `Arrive`, `StepDone`, `LeasePartition`, `ArriveAll`, `DecideStep` and `SyncStream`.
+    let is_progress =
+        matches!(prost::encoding::decode_key(&mut &command[..]), Ok((22 | 25 | 26 | 28 | 29 | 39 | 43, _)));
+    if is_progress { command.len() } else { usize::MAX }
+}
+
 /// The state machine of group 0 on this node.
 #[derive(Debug)]
 pub struct MetaMachine {
@@ -39,6 +52,10 @@ pub struct MetaMachine {
     current: Mutex<MetaRecord>,
     flushed: Mutex<SnapshotMark>,
     published: watch::Sender<Arc<MetaState>>,
+    /// The bytes that the next flush may write.
+    credit: Mutex<usize>,
+    /// The bytes that the last one wrote.
+    written: AtomicUsize,
 }
 
 impl MetaMachine {
@@ -60,6 +77,8 @@ impl MetaMachine {
             flushed: Mutex::new(record.mark.clone()),
             published: watch::Sender::new(Arc::new(record.state.clone())),
             current: Mutex::new(record),
+            credit: Mutex::default(),
+            written: AtomicUsize::new(0),
         })
     }
 
@@ -96,18 +115,33 @@ impl MetaMachine {
 
     /// Writes the state to disk if it changed since the last time; blocks on the disk. `wait_durable` is asked to wait
     /// until the local log is durable up to an index and to say whether it is: state beyond it must not be written.
-    /// Answers whether the state on disk moved.
+    /// Answers whether the state on disk moved. A large state is written less often; the log has the rest.
     ///
     /// # Errors
     /// [`MetaRecordError`]: the state on disk is the old one.
     pub fn flush(&self, wait_durable: impl Fn(u64) -> bool) -> Result<bool, MetaRecordError> {
+        let credit = std::mem::take(&mut *self.credit.lock()).saturating_add(FLUSH_BYTES_PER_CALL);
+        let is_due = credit >= self.written.load(Ordering::Relaxed);
+        let result = if is_due { self.write(wait_durable) } else { Ok(false) };
+        if !matches!(result, Ok(true)) {
+            self.add_credit(credit);
+        }
+        result
+    }
+
+    fn add_credit(&self, bytes: usize) {
+        let mut credit = self.credit.lock();
+        *credit = credit.saturating_add(bytes);
+    }
+
+    fn write(&self, wait_durable: impl Fn(u64) -> bool) -> Result<bool, MetaRecordError> {
         let record = self.current.lock().clone();
         let Some(position) = record.mark.position else { return Ok(false) };
         let mut flushed = self.flushed.lock();
         if flushed.position >= record.mark.position || !wait_durable(position.index) {
             return Ok(false);
         }
-        record.write(&self.directory)?;
+        self.written.store(record.write(&self.directory)?, Ordering::Relaxed);
         *flushed = record.mark;
         Ok(true)
     }
@@ -147,6 +181,7 @@ impl StateMachine for MetaMachine {
         let mut answers = Vec::with_capacity(entries.len());
         let mut halted = None;
         for entry in entries {
+            self.add_credit(flush_credit(entry));
             match Self::apply_one(&mut record, entry) {
                 Ok(outcome) => answers.push(Bytes::from(outcome.encode_to_vec())),
                 Err(halt) => {
@@ -155,6 +190,7 @@ impl StateMachine for MetaMachine {
                 }
             }
         }
+        // The copy shares its collections: see `evershard_proto::persistent`.
         let state = Arc::new(record.state.clone());
         drop(record);
         self.published.send_replace(state);
@@ -249,6 +285,22 @@ mod tests {
         other.install_snapshot(&mark, &links).expect("install");
         assert_eq!(*other.state(), *machine.state());
         assert_eq!(other.snapshot_mark(), mark);
+    }
+
+    #[test]
+    fn steps_do_not_rewrite_a_large_state_at_every_flush() {
+        static LARGE: [u8; 4 * FLUSH_BYTES_PER_CALL + 1000] = [0; _];
+        let directory = tempfile::tempdir().expect("tempdir");
+        let machine = MetaMachine::open(directory.path()).expect("open");
+        let is_written = |entry| machine.apply(&[entry]).is_ok() && machine.flush(|_| true).expect("flush");
+        let tick = |index| {
+            let command = MetaCommand { command: Some(Command::Tick(Default::default())) };
+            let content = EntryContent::Command { time_ms: 0, command: command.encode_to_vec().into() };
+            CommittedEntry { content, ..open_session(index, b"") }
+        };
+        assert!(is_written(open_session(1, &LARGE)));
+        assert_eq!(Vec::from_iter((2..13).filter(|index| is_written(tick(*index)))), [6, 11]);
+        assert!(is_written(open_session(13, b"x")));
     }
 
     #[test]

@@ -32,6 +32,7 @@ pub mod splits;
 pub(crate) mod staging;
 pub mod state;
 pub mod steps;
+pub(crate) mod stream_changes;
 pub(crate) mod streams;
 pub(crate) mod table_restore;
 

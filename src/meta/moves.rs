@@ -186,7 +186,7 @@ fn move_state<'a>(state: &'a mut MetaState, step: &MoveStep) -> Option<&'a mut M
 }
 
 fn cancel(state: &mut MetaState, is_meant: impl Fn(&GroupPlacement, &ReplicaMove) -> bool) {
-    for group in &mut state.groups {
+    for group in state.groups.iter_mut() {
         let meant = group.replicas.iter().position(|placed| {
             placed.moving.is_some_and(|moving| !moving.irrevocable)
                 && move_of(group, placed).is_some_and(|running| is_meant(group, &running))

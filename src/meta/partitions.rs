@@ -10,6 +10,7 @@ use evershard_proto::v1::{
     PartitionProgress, StepContributor, WorkerIdentity, WorkerState,
 };
 use evershard_storage::mutants::Mutant;
+use prost::Message;
 
 use super::jobs::{live_worker, of_kind};
 use super::state::{conflict, refused};
@@ -32,13 +33,21 @@ pub(super) fn repeats_step(job: &MetaJob, worker: StepContributor, clock: u64) -
         || (clock < job.step && job.last_contributors.contains(&worker.rank))
 }
 
-pub(super) fn is_free(job: &MetaJob, lease: &PartitionLease) -> bool {
-    lease.holder.is_none_or(|holder| {
+pub(super) fn is_free(job: &MetaJob, holder: Option<StepContributor>) -> bool {
+    holder.is_none_or(|holder| {
         let worker = job.workers.get(holder.rank as usize);
         let is_live =
             worker.is_some_and(|worker| worker.epoch == holder.epoch && worker.state() == WorkerState::Live);
         !is_live && !published(job).contains(&holder)
     })
+}
+
+/// The numbers of the partitions that a worker may lease.
+pub(super) fn free<'a>(job: &'a MetaJob, data: &'a JobData) -> impl Iterator<Item = u32> {
+    data.open
+        .holders()
+        .filter(move |holder| is_free(job, *holder))
+        .flat_map(move |holder| data.open.held_by(holder))
 }
 
 pub(super) fn apply_lease(state: &mut MetaState, request: &LeasePartitionRequest) -> MetaOutcome {
@@ -82,30 +91,26 @@ pub(super) fn apply_lease(state: &mut MetaState, request: &LeasePartitionRequest
     if is_finished(&data) || repeats_step(job, holder, request.clock) {
         return reply(None, is_finished(&data));
     }
-    let reply_was_lost =
-        |lease: &PartitionLease| lease.holder == Some(holder) && !request.held.contains(&lease.partition);
-    let found = data
-        .open
-        .iter()
-        .position(reply_was_lost)
-        .or_else(|| data.open.iter().position(|lease| is_free(job, lease)));
-    let at = match found {
-        Some(at) => at,
+    let reply_was_lost = data.open.held_by(Some(holder)).find(|number| !request.held.contains(number));
+    let found = reply_was_lost.or_else(|| free(job, &data).min());
+    let partition = match found {
+        Some(partition) => partition,
         None if data.next < pass.partitions && data.open.len() < OPEN_PARTITIONS_MAX => {
             data.open.push(PartitionLease { partition: data.next, ..PartitionLease::default() });
             data.next += 1;
-            data.open.len() - 1
+            data.next - 1
         }
         None => return reply(None, false),
     };
-    let lease = &mut data.open[at];
     // A delayed duplicate of a request must not discard what its worker has staged since.
-    if lease.holder.replace(holder) != Some(holder) {
-        lease.pending = None;
-    }
-    let (partition, offset) = (lease.partition, lease.offset);
+    data.open.update(partition, |lease| {
+        if lease.holder.replace(holder) != Some(holder) {
+            lease.pending = None;
+        }
+    });
+    let offset = data.open.numbered(partition).map_or(0, |lease| lease.offset);
     let leased = PartitionProgress { partition, offset, ..PartitionProgress::default() };
-    if let Some(job) = state.jobs.iter_mut().find(|job| job.number == worker.job) {
+    if let Some(job) = state.jobs.numbered_mut(worker.job) {
         job.data = Some(data);
     }
     reply(Some(leased), false)
@@ -120,21 +125,23 @@ pub(super) fn stage(
     // A seek may have overtaken the worker.
     let is_stream = data.as_ref().is_some_and(|data| data.stream.is_some());
     let is_kept = data.as_ref().and_then(|data| data.stream).is_some_and(|stream| stream.keeps_fingerprints);
-    let open = data.as_mut().map_or(&mut [][..], |data| &mut data.open);
-    let place = |&PartitionProgress { partition, offset, .. }| match open
-        .iter()
-        .position(|lease| lease.partition == partition && lease.holder == Some(holder))
-    {
-        Some(at) if offset >= open[at].offset || is_stream => Ok(at),
-        Some(at) => {
-            Err(format!("partition {partition} cannot go back from offset {} to {offset}", open[at].offset))
+    for &PartitionProgress { partition, offset, .. } in progress {
+        let lease = data.as_ref().and_then(|data| data.open.numbered(partition));
+        let Some(lease) = lease.filter(|lease| lease.holder == Some(holder)) else {
+            return Err(format!("worker {} does not hold partition {partition}", holder.rank));
+        };
+        if offset < lease.offset && !is_stream {
+            return Err(format!(
+                "partition {partition} cannot go back from offset {} to {offset}",
+                lease.offset
+            ));
         }
-        None => Err(format!("worker {} does not hold partition {partition}", holder.rank)),
-    };
-    let places = progress.iter().map(place).collect::<Result<Vec<_>, _>>()?;
-    for (at, progress) in places.into_iter().zip(progress) {
-        let fingerprint = progress.fingerprint.filter(|_| is_kept);
-        open[at].pending = Some(PartitionProgress { fingerprint, ..*progress });
+    }
+    let Some(data) = data else { return Ok(()) };
+    for progress in progress {
+        let pending =
+            PartitionProgress { fingerprint: progress.fingerprint.filter(|_| is_kept), ..*progress };
+        data.open.update(progress.partition, |lease| lease.pending = Some(pending));
     }
     Ok(())
 }
@@ -142,28 +149,44 @@ pub(super) fn stage(
 /// Ends a step: the contributors' staged progress takes effect, and any other is discarded.
 pub(super) fn commit(data: &mut Option<JobData>, contributors: &[StepContributor]) {
     let Some(data) = data else { return };
-    let is_stream = data.stream.is_some();
-    data.open.retain_mut(|lease| match lease.pending.take() {
-        Some(progress) if lease.holder.is_some_and(|holder| contributors.contains(&holder)) => {
+    for number in data.open.pending() {
+        let mut is_finished = false;
+        data.open.update(number, |lease| {
+            let counts = lease.holder.is_some_and(|holder| contributors.contains(&holder));
+            let Some(progress) = lease.pending.take().filter(|_| counts) else { return };
             let is_lost = progress.finished && Mutant::ReleaseForgetsOffset.is_on();
             if progress.offset >= lease.offset && !is_lost {
                 (lease.offset, lease.fingerprint) = (progress.offset, progress.fingerprint);
             }
             lease.holder.take_if(|_| progress.finished);
-            is_stream || !progress.finished
+            is_finished = progress.finished;
+        });
+        if is_finished && data.stream.is_none() {
+            data.open.remove(number);
         }
-        _ => true,
-    });
+    }
 }
 
-/// The job's position as a checkpoint stores it: committed offsets, without holders.
+/// The job's position as a checkpoint stores it: a `JobData` with committed offsets, without holders.
 #[must_use]
-pub fn committed(job: &MetaJob) -> Option<JobData> {
-    let mut data = job.data.clone()?;
-    for lease in &mut data.open {
-        (lease.holder, lease.pending) = (None, None);
+pub fn encode_committed(job: &MetaJob) -> Vec<u8> {
+    let JobData { pass, next, open, stream, forgotten } = job.data.clone().unwrap_or_default();
+    // Field by field, because changing every lease would rebuild their indexes.
+    let mut bytes = JobData { pass, next, ..JobData::default() }.encode_to_vec();
+    for lease in &open {
+        prost::encoding::message::encode(
+            3,
+            &PartitionLease { holder: None, pending: None, ..lease.clone() },
+            &mut bytes,
+        );
     }
-    Some(data)
+    bytes.extend(JobData { stream, forgotten, ..JobData::default() }.encode_to_vec());
+    bytes
+}
+
+#[cfg(test)]
+pub(super) fn committed(job: &MetaJob) -> Option<JobData> {
+    job.data.as_ref().and(JobData::decode(&encode_committed(job)[..]).ok())
 }
 
 #[cfg(test)]

@@ -61,8 +61,11 @@ pub struct MetaRecord {
 }
 
 impl MetaRecord {
-    pub(super) fn write(&self, directory: &Path) -> Result<(), MetaRecordError> {
-        Ok(durable_file::write(&directory.join(FILE_NAME), MAGIC, self.version(), &self.encode())?)
+    /// Returns its size in bytes.
+    pub(super) fn write(&self, directory: &Path) -> Result<usize, MetaRecordError> {
+        let body = self.encode();
+        durable_file::write(&directory.join(FILE_NAME), MAGIC, self.version(), &body)?;
+        Ok(body.len())
     }
 
     fn version(&self) -> u32 {
@@ -166,7 +169,7 @@ mod tests {
         let tensor = Some(TensorDefinition { shape: vec![3, 5], dtype: 1 });
         let definition = TableDefinition { name: "w".into(), kind: 1, dim: 15, tensor, ..Default::default() };
         record.state.tables =
-            vec![MetaTable { number: 4, definition: Some(definition), ..Default::default() }];
+            vec![MetaTable { number: 4, definition: Some(definition), ..Default::default() }].into();
         record
     }
 
@@ -175,7 +178,7 @@ mod tests {
         record.state.cluster_version = CLUSTER_VERSION_RESTORES;
         let mut group = GroupPlacement { group: 7, range_end: u64::MAX, ..Default::default() };
         group.set_standing(GroupStanding::Building);
-        record.state.groups = vec![group];
+        record.state.groups = vec![group].into();
         let begun =
             BeginRestore { id: 5, name: "day-1".into(), shards: 1, replicas: 3, ..Default::default() };
         let restore =

@@ -36,7 +36,7 @@ fn apply(
     expected_version: Option<u64>,
     change: impl FnOnce(&TableDefinition) -> Result<TableDefinition, String>,
 ) -> MetaOutcome {
-    let Some(table) = state.tables.iter_mut().find(|table| is_meant(table, name, number)) else {
+    let Some(table) = state.tables.find_mut(|table| is_meant(table, name, number)) else {
         let which = match number {
             0 => format!("there is no table {name:?}"),
             number => format!("table {name:?} (number {number}) was dropped"),

@@ -12,7 +12,7 @@ pub(super) fn apply(state: &mut MetaState, resize: CreateJob) -> MetaOutcome {
     let Some(asked) = resize.definition.as_ref().filter(|asked| check_definition(asked).is_ok()) else {
         return apply_create(state, resize);
     };
-    for job in &mut state.jobs {
+    for job in state.jobs.iter_mut() {
         let Some(known) = job.definition.as_mut().filter(|known| differs_in_size(known, asked)) else {
             continue;
         };

@@ -226,7 +226,7 @@ pub(super) fn apply_finish(state: &mut MetaState, finish: &v1::FinishRestore) ->
     let stays =
         |group: &v1::GroupPlacement| group.shard == META_SHARD || group.standing() == GroupStanding::Building;
     state.groups.retain(stays);
-    for group in &mut state.groups {
+    for group in state.groups.iter_mut() {
         group.set_standing(GroupStanding::Serving);
     }
     if !begun.keeps_replica_count {
@@ -241,7 +241,7 @@ pub(super) fn apply_finish(state: &mut MetaState, finish: &v1::FinishRestore) ->
     let jobs = begun.jobs.into_iter().zip(job_numbers);
     state.jobs = jobs
         .map(|(job, number)| {
-            let known = former.iter().find(|known| known.number == number);
+            let known = former.numbered(number);
             job_of(job, number, known)
         })
         .collect();

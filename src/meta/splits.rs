@@ -221,11 +221,13 @@ pub(super) fn finish(state: &mut MetaState, finished: FinishedSplit) -> Result<(
     let at = state.pending_splits.iter().position(is_meant).ok_or("the attempt was aborted")?;
     cancel_if_blocked(state, finished.group)?;
     let split = state.pending_splits.remove(at);
-    let mut halves: Vec<_> = state.groups.extract_if(.., |group| is_half_of(&split, group.group)).collect();
+    let (mut halves, mut groups): (Vec<_>, Vec<_>) =
+        state.groups.iter().cloned().partition(|group| is_half_of(&split, group.group));
     halves.iter_mut().for_each(|half| half.set_standing(GroupStanding::Serving));
-    if let Some(at) = state.groups.iter().position(|group| group.group == split.group) {
-        state.groups.splice(at..=at, halves);
+    if let Some(at) = groups.iter().position(|group| group.group == split.group) {
+        groups.splice(at..=at, halves);
     }
+    state.groups = groups.into();
     let mut kept = finished.sessions.len();
     for earlier in state.finished_splits.iter_mut().rev() {
         kept += earlier.sessions.len();

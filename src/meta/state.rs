@@ -118,7 +118,7 @@ fn apply_init(state: &mut MetaState, init: v1::InitMeta) -> MetaOutcome {
     state.next_table = 1;
     state.cluster_id = init.cluster_id;
     state.nodes = init.nodes;
-    state.groups = init.groups;
+    state.groups = init.groups.into();
     state.replicas = init.replicas;
     state.version += 1;
     MetaOutcome::default()
@@ -237,7 +237,7 @@ fn apply_remove_table(state: &mut MetaState, remove: &v1::RemoveTable) -> MetaOu
         };
     }
     // Gone already: an earlier try was applied after all.
-    let Some(table) = state.tables.iter_mut().find(|t| t.number == remove.number) else {
+    let Some(table) = state.tables.find_mut(|t| t.number == remove.number) else {
         return MetaOutcome::default();
     };
     let changed = !table.dropped;
@@ -284,7 +284,7 @@ pub fn is_gone(state: &MetaState, group: u64) -> bool {
 /// A group's placement.
 #[must_use]
 pub fn find_group(state: &MetaState, group: u64) -> Option<&GroupPlacement> {
-    state.groups.iter().find(|g| g.group == group)
+    state.groups.numbered(group)
 }
 
 /// What messages call a group.
@@ -302,7 +302,7 @@ pub fn gave_away(state: &MetaState, group: u64, replica: u64) -> bool {
 }
 
 pub(super) fn find_group_mut(state: &mut MetaState, group: u64) -> Option<&mut GroupPlacement> {
-    state.groups.iter_mut().find(|g| g.group == group)
+    state.groups.numbered_mut(group)
 }
 
 fn apply_mark_created(state: &mut MetaState, mark: &v1::MarkReplicaCreated) -> MetaOutcome {

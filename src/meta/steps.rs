@@ -134,7 +134,7 @@ pub(super) fn apply_arrive(state: &mut MetaState, arrive: v1::RecordArrival) -> 
             arrive.cursor.len()
         ));
     }
-    let Some(job) = state.jobs.iter_mut().find(|job| job.number == identity.job) else {
+    let Some(job) = state.jobs.numbered_mut(identity.job) else {
         return refused("the job no longer exists");
     };
     if !job_sums_steps(job) {
@@ -179,7 +179,7 @@ pub(crate) fn expected_arrivals(job: &MetaJob, rank: u32) -> usize {
 
 pub(super) fn apply_step_done(state: &mut MetaState, done: &v1::RecordStepDone) -> MetaOutcome {
     state.decisions.retain(|one| (one.job, one.step, one.ballot) != (done.job, done.step, done.ballot));
-    let Some(job) = state.jobs.iter_mut().find(|job| job.number == done.job) else {
+    let Some(job) = state.jobs.numbered_mut(done.job) else {
         return MetaOutcome::default();
     };
     if done.step < job.step {

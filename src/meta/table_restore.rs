@@ -52,10 +52,6 @@ pub(super) fn keeps_waiting(state: &MetaState, command: &Command) -> Option<Meta
     if namespace_restore::blocks(state, command) {
         return Some(busy());
     }
-    let waiting = restoring(state);
-    if waiting.is_empty() {
-        return None;
-    }
     let of_number =
         |number: u32| state.tables.iter().find(|table| table.number == number).map_or("", name_of);
     let name = match command {
@@ -65,10 +61,10 @@ pub(super) fn keeps_waiting(state: &MetaState, command: &Command) -> Option<Meta
         Command::SetRules(set) if set.number > 0 => of_number(set.number),
         Command::SetRules(set) => &set.name,
         Command::RemoveTable(remove) if remove.number > 0 => of_number(remove.number),
-        Command::BeginRestore(_) => return Some(busy()),
+        Command::BeginRestore(_) => return (!restoring(state).is_empty()).then(busy),
         _ => return None,
     };
-    waiting.contains(name).then(busy)
+    restoring(state).contains(name).then(busy)
 }
 
 fn busy() -> MetaOutcome {
@@ -158,7 +154,7 @@ pub(super) fn apply_finish(state: &mut MetaState, finish: &FinishTables) -> Meta
     if names.is_empty() {
         return MetaOutcome::default();
     }
-    for table in &mut state.tables {
+    for table in state.tables.iter_mut() {
         if is_ours(table) {
             table.restoring = 0;
             table.active = true;
@@ -177,7 +173,7 @@ pub(super) fn apply_finish(state: &mut MetaState, finish: &FinishTables) -> Meta
 
 pub(super) fn apply_abort(state: &mut MetaState, abort: &AbortTables) -> MetaOutcome {
     state.namespace_restore.take_if(|restore| restore.id == abort.id);
-    for table in &mut state.tables {
+    for table in state.tables.iter_mut() {
         if abort.id > 0 && table.restoring == abort.id {
             table.restoring = 0;
             table.dropped = true;

@@ -16,11 +16,17 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use evershard_proto::limits::JOBS_MAX;
-use evershard_proto::v1::PreparedPart;
+use evershard_proto::limits::{JOBS_MAX, STORED_JOBS_MAX};
+use evershard_proto::shard_command::ShardCommand;
+use evershard_proto::v1::prepared_entry::Action;
+use evershard_proto::v1::{PreparedEntry, PreparedPart};
 
 /// Jobs that are remembered: removed ones, too, for a while.
 const JOBS_KEPT: usize = 4 * JOBS_MAX;
+/// The same after [`StepTable::keep_more`].
+const MORE_JOBS_KEPT: usize = 4 * STORED_JOBS_MAX;
+/// No job has this number. An entry for it stores that the higher limit applies.
+const KEEPS_MORE: u64 = 0;
 
 /// How far a job is on this shard.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
@@ -128,11 +134,33 @@ impl StepTable {
         if self.prepared.get(&job).is_some_and(|sum| progress.has(sum.attempt.step)) {
             self.prepared.remove(&job);
         }
-        if self.jobs.len() > JOBS_KEPT
+        let kept = if self.jobs.contains_key(&KEEPS_MORE) { MORE_JOBS_KEPT } else { JOBS_KEPT };
+        if self.jobs.len() > kept
             && let Some(oldest) = self.oldest()
         {
             self.jobs.remove(&oldest);
         }
+    }
+
+    /// Raises the number of jobs that are remembered. Replicas must agree on it, so only a log entry may cause this.
+    pub fn keep_more(&mut self) {
+        // A job in the middle of a step is never forgotten.
+        self.jobs.insert(KEEPS_MORE, StepProgress { of: 1, ..StepProgress::default() });
+    }
+
+    /// That entry. It needs cluster version 10.
+    #[must_use]
+    pub fn keep_more_entry() -> ShardCommand {
+        ShardCommand::Prepared(PreparedEntry {
+            action: Some(Action::KeepMoreJobs(true)),
+            ..Default::default()
+        })
+    }
+
+    /// Whether the lower limit applies, and is near enough to be raised.
+    #[must_use]
+    pub fn should_keep_more(&self) -> bool {
+        self.jobs.len() > JOBS_MAX && !self.jobs.contains_key(&KEEPS_MORE)
     }
 
     /// Stores the next part of an attempt's sum. Returns false if the part is out of order or a later attempt is stored.
@@ -227,6 +255,17 @@ mod tests {
         table.record(1, 9, 0, 1, 20);
         assert_eq!(table.admit(1, 8, 0, 1), StepAdmission::Before, "and comes no more");
         assert_eq!(table.admit(2, 9, 0, 1), StepAdmission::Next, "another job");
+    }
+
+    #[test]
+    fn the_raised_limit_is_stored_and_outlasts_the_oldest_job() {
+        let mut table = StepTable::default();
+        table.keep_more();
+        let mut table = StepTable::restore(table.iter().collect());
+        for job in 1..=MORE_JOBS_KEPT as u64 {
+            table.record(job, 0, 0, 1, job);
+        }
+        assert!(table.progress(1).is_none() && table.progress(2).is_some() && !table.should_keep_more());
     }
 
     #[test]

@@ -16,7 +16,7 @@ pub(super) fn sample(view: &MetaView, backups: &Backups, streams: &Streams) -> S
     render_once(|| {
         metric::describe_jobs();
         // Not by lease, which lapses on a busy node: the series would flicker.
-        let known = if view.leads_meta() { &state.jobs[..] } else { &[] };
+        let known = if view.leads_meta() { state.jobs.clone() } else { Default::default() };
         for mut job in known.iter().map(|job| jobs::describe(job, false)) {
             backups.scheduler.annotate(&mut job);
             streams.annotate(&mut job);

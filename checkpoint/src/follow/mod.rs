@@ -12,6 +12,7 @@ mod tests;
 mod token;
 
 use std::sync::Arc;
+use std::time::Instant;
 
 use evershard_proto::key::id_of;
 use evershard_proto::namespace::split;
@@ -102,13 +103,12 @@ impl Feed {
         self.target.url()
     }
 
-    /// The newest checkpoint.
+    /// The newest checkpoint. See [`Newest::poll`].
     ///
     /// # Errors
     /// The store fails, or a manifest that may be the newest cannot be read.
     pub async fn newest(&mut self) -> Result<Option<Arc<Content>>, TargetError> {
-        self.newest.refresh(&self.target).await?;
-        self.newest.find(&self.target, None).await
+        self.newest.poll(&self.target, Instant::now()).await
     }
 
     /// Applies a checkpoint. If that is pruned meanwhile, it continues with a newer one, and the token is then at neither.

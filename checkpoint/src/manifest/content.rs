@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use evershard_proto::precision::Precision;
-use evershard_proto::v1::{JobData, JobDefinition, TableDefinition};
+use evershard_proto::v1::{JobDefinition, JobStream, TableDefinition};
 use prost::Message;
 use serde::{Deserialize, Serialize};
 
@@ -239,7 +239,13 @@ impl JobEntry {
     /// Whether it trains on a stream.
     #[must_use]
     pub fn has_stream(&self) -> bool {
-        JobData::decode(&self.data[..]).is_ok_and(|data| data.stream.is_some())
+        /// `JobData` without its partitions, which take long to decode.
+        #[derive(prost::Message)]
+        struct Head {
+            #[prost(message, optional, tag = "4")]
+            stream: Option<JobStream>,
+        }
+        Head::decode(&self.data[..]).is_ok_and(|data| data.stream.is_some())
     }
 
     /// The definition, as far as this build knows its fields.

@@ -19,6 +19,13 @@ pub struct Listed {
     pub manifest_bytes: u64,
 }
 
+impl Listed {
+    pub(super) fn of(name: CheckpointName, meta: &object_store::ObjectMeta) -> Self {
+        let created_ms = u64::try_from(meta.last_modified.timestamp_millis()).unwrap_or(0);
+        Listed { name, created_ms, manifest_bytes: meta.size }
+    }
+}
+
 pub(super) fn manifest_path(name: &CheckpointName) -> String {
     format!("manifests/{name}.json")
 }

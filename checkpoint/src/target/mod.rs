@@ -7,6 +7,7 @@
 //! writing/<name>-<nonce>.json     a checkpoint in the making
 //! pruning/<nonce>.json            files are being collected
 //! schedules/<hash>.json           the jobs whose schedules a cluster runs here
+//! evershard-latest                the name of the last checkpoint, once there are many
 //! archive/...                     the log behind checkpoints: `crate::archive`
 //! ```
 //!
@@ -37,6 +38,7 @@ mod dying;
 mod error;
 mod failure;
 mod get;
+pub(crate) mod hint;
 mod inventory;
 mod kept;
 mod lease;
@@ -213,9 +215,7 @@ impl Target {
     pub async fn list(&self) -> Result<Vec<Listed>, TargetError> {
         let found = self.listed("manifests").await?;
         let listed = |(name, meta): &(String, ObjectMeta)| {
-            let name = name.strip_suffix(".json")?.parse().ok()?;
-            let created_ms = u64::try_from(meta.last_modified.timestamp_millis()).unwrap_or(0);
-            Some(Listed { name, created_ms, manifest_bytes: meta.size })
+            Some(Listed::of(name.strip_suffix(".json")?.parse().ok()?, meta))
         };
         let mut checkpoints: Vec<Listed> = found.iter().filter_map(listed).collect();
         checkpoints.sort_by(|a, b| a.name.cmp(&b.name));
@@ -236,12 +236,7 @@ impl Target {
     /// # Errors
     /// [`TargetError`].
     pub async fn has(&self, name: &CheckpointName) -> Result<bool, TargetError> {
-        let path = manifest_path(name);
-        match self.head(&path).await {
-            Ok(_) => Ok(true),
-            Err(failure) if failure.cause == Cause::NotFound => Ok(false),
-            Err(failure) => Err(self.error("inspect", &path, failure)),
-        }
+        Ok(hint::look_up(self, name).await?.is_some())
     }
 
     /// The manifest of a checkpoint.
@@ -367,6 +362,13 @@ impl Target {
     /// As [`Writing::finish`], and as [`Target::begin`].
     pub async fn finish(&self, content: &Content) -> Result<(), TargetError> {
         self.begin(&content.name).await?.finish(content).await
+    }
+
+    /// Points followers to a new checkpoint. If that fails, they find it in their next listing.
+    pub async fn announce(&self, name: &CheckpointName) {
+        if let Err(error) = hint::write(self, name).await {
+            tracing::warn!(%error, "cannot announce a checkpoint; followers will find it later");
+        }
     }
 
     /// Gives a checkpoint another name. An interrupted call leaves it under both, and can be repeated.

@@ -32,19 +32,22 @@ pub(super) fn meta_state() -> v1::MetaState {
                 ..Default::default()
             }],
             standing: 0,
-        }],
+        }]
+        .into(),
         tables: vec![v1::MetaTable {
             number: 3,
             definition: Some(v1::TableDefinition { name: "items".to_owned(), dim: 4, ..Default::default() }),
             active: true,
             dropped: false,
             ..Default::default()
-        }],
+        }]
+        .into(),
         sessions: vec![v1::MetaSession {
             session: 9,
             nonce: bytes::Bytes::from_static(b"nonce"),
             ..Default::default()
-        }],
+        }]
+        .into(),
         next_session: 10,
         next_table: 4,
         next_group: 2,
@@ -85,7 +88,8 @@ pub(super) fn meta_state_with_job() -> v1::MetaState {
         next_epoch: 6,
         aborted: "why".to_owned(),
         ..Default::default()
-    }];
+    }]
+    .into();
     state.next_job = 1;
     state
 }

@@ -159,18 +159,18 @@ impl Tenant {
 
     pub(crate) fn check_table(&self, number: u32) -> Result<(), RequestError> {
         self.check(ErrorKind::UnknownTable, "table", number.into(), |state| {
-            // Tables are nearly always in order. A miss proves nothing, and would let the call pass.
-            let at = state.tables.binary_search_by_key(&number, |table| table.number).ok();
-            let at = at.or_else(|| state.tables.iter().position(|table| table.number == number));
-            let table = at.and_then(|at| state.tables[at].definition.as_ref());
+            let table = state.tables.numbered(number.into()).and_then(|it| it.definition.as_ref());
             (number < state.next_table).then(|| table.is_none_or(|it| self.scope.contains(&it.name)))
         })
     }
 
     pub(crate) fn check_job(&self, number: u64) -> Result<(), RequestError> {
         self.check(ErrorKind::UnknownJob, "job", number, |state| {
-            let mut jobs =
-                state.jobs.iter().chain(state.namespace_restore.iter().flat_map(|restore| &restore.jobs));
+            let mut jobs = state
+                .jobs
+                .numbered(number)
+                .into_iter()
+                .chain(state.namespace_restore.iter().flat_map(|restore| &restore.jobs));
             let job = jobs.find(|job| job.number == number).and_then(|it| it.definition.as_ref());
             (number <= state.next_job).then(|| job.is_none_or(|it| self.scope.contains(&it.name)))
         })
@@ -183,7 +183,7 @@ impl Tenant {
     pub(crate) fn check_session(&self, number: u64) -> Result<(), RequestError> {
         self.check(ErrorKind::SessionExpired, "session", number, |state| {
             let own = if self.scope.is_default() { "" } else { self.scope.as_str() };
-            let session = state.sessions.iter().find(|session| session.session == number);
+            let session = state.sessions.numbered(number);
             (number < state.next_session).then(|| session.is_none_or(|it| it.namespace == own))
         })
     }

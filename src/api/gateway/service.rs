@@ -104,8 +104,7 @@ impl Gateway {
             .await
     }
 
-    async fn renew(&self, session: u64) -> Result<RenewSessionReply, RequestError> {
-        let request = RenewSessionRequest { session };
+    async fn renew(&self, request: RenewSessionRequest) -> Result<RenewSessionReply, RequestError> {
         self.router
             .call(META_GROUP, |to| async move { self.peers.admin(&to)?.renew_session(request).await })
             .await
@@ -118,7 +117,7 @@ impl Gateway {
         shards: &[ShardDescription],
     ) -> Result<(u64, u64), RequestError> {
         if session.number != 0 {
-            match self.renew(session.number).await {
+            match self.renew(RenewSessionRequest { session: session.number, close: false }).await {
                 Err(error) if error.kind() == ErrorKind::SessionExpired => *session = Session::unopened(),
                 renewed => drop(renewed?),
             }
@@ -199,7 +198,9 @@ impl Gateway {
         let mut bodies = lay_out(shards.clone()).await?;
         let mut pooled = None;
         let numbers = match own {
-            Some(own) => self.renew(own.0).await.map(|_| own)?,
+            Some(own) => {
+                self.renew(RenewSessionRequest { session: own.0, close: false }).await.map(|_| own)?
+            }
             None => self.prepare(&mut pooled.insert(self.sessions.borrow()).session, &shards).await?,
         };
         while let Some(error) = self.push_to(&shards, bodies, numbers).await.into_iter().next() {
@@ -333,7 +334,7 @@ impl TableService for Gateway {
         request: Request<RenewSessionRequest>,
     ) -> Result<Response<RenewSessionReply>, Status> {
         Tenant::of(&request).check_session(request.get_ref().session).map_err(standard_status)?;
-        self.serve(self.renew(request.get_ref().session)).await
+        self.serve(self.renew(request.into_inner())).await
     }
 
     async fn pull(&self, request: Request<TablePullRequest>) -> Result<Response<TablePullReply>, Status> {

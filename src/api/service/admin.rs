@@ -136,7 +136,7 @@ impl AdminService for AdminDoor {
         request: Request<RenewSessionRequest>,
     ) -> Result<Response<RenewSessionReply>, Status> {
         Tenant::of(&request).check_session(request.get_ref().session)?;
-        self.jobs.sessions.renew(request.get_ref().session).await?;
+        self.jobs.sessions.renew(request.into_inner()).await?;
         Ok(Response::new(RenewSessionReply { lease_seconds: self.config.session_lease_seconds }))
     }
 

@@ -81,6 +81,10 @@ impl NodeService for NodeDoor {
         let mut state = self.view.meta_state().as_ref().clone();
         // Only the meta leader needs them, and they could exceed the message limit.
         state.decisions.iter_mut().for_each(|decision| decision.sums.clear());
+        state.staged = None;
+        let restored = state.restore.iter_mut().flat_map(|it| &mut it.begun).flat_map(|it| &mut it.jobs);
+        let restored = restored.chain(state.namespace_restore.iter_mut().flat_map(|it| &mut it.jobs));
+        state.jobs.iter_mut().chain(restored).for_each(|job| job.data = None);
         Ok(Response::new(JoinReply {
             cluster_id: state.cluster_id.clone(),
             meta_state: state.encode_to_vec().into(),

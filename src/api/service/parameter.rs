@@ -134,7 +134,7 @@ impl ParameterDoor {
             let what = format!("session {session} is not known here yet: sessions are opened by OpenSession");
             return Err(RequestError::new(ErrorKind::Unavailable, what).in_group(group).retry_soon());
         }
-        let is_open = || known.sessions.binary_search_by_key(&session, |open| open.session).is_ok();
+        let is_open = || known.sessions.numbered(session).is_some();
         if known.cluster_version >= CLUSTER_VERSION_IDENTITY && !is_open() && applied() == 0 {
             let what =
                 format!("session {session} has ended, or is of another cluster or a rolled-back history");

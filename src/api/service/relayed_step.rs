@@ -53,7 +53,7 @@ impl RelayedSteps {
 
     fn scope_of(&self, job: u64) -> Option<Scope> {
         let state = (self.handler.writes.known)();
-        let definition = state.jobs.iter().find(|known| known.number == job)?.definition.as_ref()?;
+        let definition = state.jobs.numbered(job)?.definition.as_ref()?;
         split(&definition.name).0.parse().ok()
     }
 

@@ -132,7 +132,7 @@ impl StepHandler {
             let what = format!("group {group} does not serve yet: a checkpoint is being restored");
             return Err(RequestError::new(ErrorKind::UnknownGroup, what).in_group(group).retry_soon());
         }
-        let job = state.jobs.iter().find(|job| job.number == worker.job);
+        let job = state.jobs.numbered(worker.job);
         let known = job.and_then(|job| job.workers.get(worker.rank as usize));
         match known {
             Some(known) if known.epoch > worker.epoch => {
@@ -158,7 +158,7 @@ impl StepHandler {
         let group = replica.listed.group;
         self.writes.push_gate.check(group)?;
         let state = (self.writes.known)();
-        let Some(job) = state.jobs.iter().find(|job| job.number == worker.job) else { return Ok(()) };
+        let Some(job) = state.jobs.numbered(worker.job) else { return Ok(()) };
         if job.workers.get(worker.rank as usize).is_none_or(|known| known.epoch < worker.epoch) {
             // Then what was published before it joined may not be known either.
             let what = format!("epoch {} of worker {} is not known here yet", worker.epoch, worker.rank);

@@ -64,7 +64,7 @@ impl WriteAccess {
         {
             let state = (self.known)();
             past_quota.retain(|(group, job), _| {
-                find_group(&state, *group).is_some() && state.jobs.iter().any(|known| known.number == *job)
+                find_group(&state, *group).is_some() && state.jobs.numbered(*job).is_some()
             });
             past_quota.insert(key, now);
             return Ok(());
@@ -106,13 +106,10 @@ pub(super) fn check_not_replaced(state: &MetaState, body: &PushBody<'_>) -> Resu
     let is_filled = |number| state.tables.iter().any(|table| table.number == number && table.restoring > 0);
     let is_early =
         state.namespace_restore.is_some() && body.sections().any(|section| is_filled(section.table));
-    let session = state
-        .sessions
-        .binary_search_by_key(&body.session, |known| known.session)
-        .map(|at| &state.sessions[at]);
+    let session = state.sessions.numbered(body.session);
     if is_early
         || session
-            .is_ok_and(|it| it.ending && it.worker.is_some_and(|worker| has_replaced(state, worker.job)))
+            .is_some_and(|it| it.ending && it.worker.is_some_and(|worker| has_replaced(state, worker.job)))
     {
         return Err(RequestError::new(ErrorKind::Unavailable, "the namespace is being restored").retry_soon());
     }

@@ -397,7 +397,7 @@ mod tests {
         const GONE: u64 = 2;
         const SERVES: u64 = 3;
         let serves = GroupPlacement { group: SERVES, ..GroupPlacement::default() };
-        let state = MetaState { groups: vec![serves], next_group: 4, ..MetaState::default() };
+        let state = MetaState { groups: vec![serves].into(), next_group: 4, ..MetaState::default() };
         let marks = [META_GROUP, GONE, SERVES].map(|group| ArchivedGroup { group, index: 9 });
         let (archive, held, none) = (Archive::default(), HashSet::from([GONE]), HashSet::new());
         let known = || archive.marks().iter().map(|mark| mark.group).collect::<Vec<_>>();

@@ -177,7 +177,11 @@ impl Checkpointer {
         let finished = async {
             let _placing = self.placing.lock(&target.url().to_owned()).await;
             self.parents.place(&target, &mut content, moment.at_ms, &earlier).await?;
-            writing.finish(&content).await
+            let finished = writing.finish(&content).await;
+            if finished.is_ok() && earlier.are_many {
+                target.announce(&content.name).await;
+            }
+            finished
         };
         finished.await.map_err(|error| target_error(&error))?;
         fail::fail_point!("checkpoint::finished");

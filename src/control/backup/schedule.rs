@@ -13,7 +13,7 @@
 //!
 //! Not here: making a checkpoint (`checkpoints`).
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
@@ -69,6 +69,8 @@ const SLUG_CHARACTERS_MAX: usize = 48;
 struct Last {
     at: Instant,
     step: u64,
+    /// In its name, if this process made it.
+    number: Option<u64>,
 }
 
 /// A namespace and a URL. Their schedules take turns, and wait for no others.
@@ -88,10 +90,12 @@ struct Progress {
 }
 
 fn scheduled(state: &MetaState) -> impl Iterator<Item = (&MetaJob, &CheckpointSchedule)> {
-    state.jobs.iter().filter_map(|job| {
-        let schedule = job.definition.as_ref()?.checkpoints.as_ref()?;
-        (!schedule.url.is_empty()).then_some((job, schedule))
-    })
+    state.jobs.iter().filter_map(with_schedule)
+}
+
+fn with_schedule(job: &MetaJob) -> Option<(&MetaJob, &CheckpointSchedule)> {
+    let schedule = job.definition.as_ref()?.checkpoints.as_ref()?;
+    (!schedule.url.is_empty()).then_some((job, schedule))
 }
 
 /// Within its namespace.
@@ -196,27 +200,29 @@ impl CheckpointScheduler {
                 goes_on = sleep_unless(&stop, pause) => if !goes_on { return },
                 () = ended => {}
             }
-            let mut lanes = HashSet::new();
+            let mut lanes: HashMap<Lane, Vec<u64>> = HashMap::new();
             if self.view.leads_meta() {
                 self.leases.follow(&self.view.meta_state());
-                lanes
-                    .extend(scheduled(&self.view.meta_state()).map(|(job, schedule)| lane_of(job, schedule)));
+                for (job, schedule) in scheduled(&self.view.meta_state()) {
+                    lanes.entry(lane_of(job, schedule)).or_default().push(job.number);
+                }
             } else {
                 self.outcomes.clear();
             }
-            idle.retain(|lane, progress| progress.is_none() || lanes.contains(lane));
-            for lane in lanes {
+            idle.retain(|lane, progress| progress.is_none() || lanes.contains_key(lane));
+            for (lane, jobs) in lanes {
                 if let Some(progress) = idle.entry(lane.clone()).or_insert(Some(Progress::default())).take() {
-                    rounds.push(self.tend_lane(lane, progress));
+                    rounds.push(self.tend_lane(lane, jobs, progress));
                 }
             }
         }
     }
 
-    async fn tend_lane(&self, lane: Lane, mut progress: Progress) -> (Lane, Progress) {
+    async fn tend_lane(&self, lane: Lane, jobs: Vec<u64>, mut progress: Progress) -> (Lane, Progress) {
         let (state, scope) = (self.view.meta_state(), &lane.0);
-        for (job, schedule) in scheduled(&state).filter(|(job, schedule)| lane_of(job, schedule) == lane) {
-            let number = job.number;
+        for number in jobs {
+            let found = state.jobs.numbered(number).and_then(with_schedule);
+            let Some((job, schedule)) = found.filter(|(job, it)| lane_of(job, it) == lane) else { continue };
             if progress.retries.get(&number).is_some_and(|retry| !retry.is_due(&state, scope, Instant::now()))
             {
                 continue;
@@ -352,20 +358,28 @@ impl CheckpointScheduler {
             id: job.id,
             lineage: job.lineage.clone(),
         };
-        let made = numbered(&target, &slug).await?;
+        let numbered_name = |number: u64| format!("{slug}-{number:06}");
+        // A schedule that keeps all checkpoints needs only a free number, and its listing would grow without end.
+        let mut next = known.and_then(|last| last.number?.checked_add(1)).filter(|_| schedule.keep_last == 0);
+        if let Some(number) = next
+            && target.has(&named(&numbered_name(number))?).await.map_err(|error| target_error(&error))?
+        {
+            next = None;
+        }
+        let made = if next.is_some() { Vec::new() } else { numbered(&target, &slug).await? };
         let Some(last) = known else {
             let Some(newest) = newest_scheduled(&target, &owner, &made).await? else {
                 self.outcomes.recovered(job.number);
-                return Ok(Last { at: Instant::now(), step: 0 });
+                return Ok(Last { at: Instant::now(), step: 0, number: None });
             };
             let last = last_of(&newest, name);
             self.outcomes.made(job.number, &schedule.url, &newest, last.step);
             return Ok(not_ahead(last));
         };
-        let number = made.last().map_or(0, |(number, _)| *number).saturating_add(1);
+        let number = next.unwrap_or(made.last().map_or(0, |(number, _)| *number).saturating_add(1));
         let request = CreateCheckpointRequest {
             url: schedule.url.clone(),
-            name: format!("{slug}-{number:06}"),
+            name: numbered_name(number),
             metadata: [(SCHEDULED_BY.to_owned(), name.to_owned())].into(),
             ..CreateCheckpointRequest::default()
         };
@@ -386,7 +400,7 @@ impl CheckpointScheduler {
         let content = target.get_manifest(&created).await.map_err(|error| target_error(&error))?;
         let step = last_of(&content, name).step;
         self.outcomes.made(job.number, &schedule.url, &content, step);
-        let last = Last { at: began, step: step.max(last.step) };
+        let last = Last { at: began, step: step.max(last.step), number: Some(number) };
         if schedule.keep_last > 0 && self.leases.check(job, schedule).is_ok() {
             let made = made.into_iter().map(|(_, name)| name).collect();
             self.prune(job, schedule, target, Some((owner, made))).await;
@@ -456,7 +470,7 @@ impl CheckpointScheduler {
         let schedule = job.definition.as_ref().and_then(|definition| definition.checkpoints.as_ref());
         job.scheduled = schedule.and_then(|schedule| self.outcomes.describe(job.number, &schedule.url));
         let state = self.view.meta_state();
-        if let Some((known, schedule)) = scheduled(&state).find(|(known, _)| known.number == job.number)
+        if let Some((known, schedule)) = state.jobs.numbered(job.number).and_then(with_schedule)
             && let Err(Obstacle::Paused(why)) = self.leases.check(known, schedule)
         {
             job.scheduled.get_or_insert_default().paused = why;
@@ -469,7 +483,7 @@ fn last_of(content: &Content, job: &str) -> Last {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let age = now.saturating_sub(Duration::from_millis(content.created_ms));
     let step = content.jobs.iter().find(|entry| entry.name == job).map_or(0, |entry| entry.step);
-    Last { at: Instant::now().checked_sub(age).unwrap_or_else(Instant::now), step }
+    Last { at: Instant::now().checked_sub(age).unwrap_or_else(Instant::now), step, number: None }
 }
 
 #[cfg(test)]
@@ -482,7 +496,12 @@ mod tests {
         let schedule =
             |every_ms, every_steps| CheckpointSchedule { every_ms, every_steps, ..Default::default() };
         let due = |schedule: &CheckpointSchedule, from: u64, steps: u64, after_s: u64| {
-            is_due(schedule, Last { at: start, step: from }, steps, start + Duration::from_secs(after_s))
+            is_due(
+                schedule,
+                Last { at: start, step: from, number: None },
+                steps,
+                start + Duration::from_secs(after_s),
+            )
         };
         let by_time = schedule(60_000, 0);
         assert!(!due(&by_time, 5, 9, 59) && due(&by_time, 5, 9, 60) && !due(&by_time, 9, 9, 600));

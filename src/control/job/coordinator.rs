@@ -31,7 +31,7 @@ use super::holds::Holds;
 use super::sessions::{HEARD_WITHIN, Sessions};
 use crate::error::RequestError;
 use crate::meta::capacity::WORKER_BYTES;
-use crate::meta::{jobs, steps};
+use crate::meta::{jobs, steps, streams};
 use crate::node::group::{Proposer, VersionGate, expect_job_room, expect_short, expect_short_name};
 use crate::node::replica::{MetaView, Replicas};
 use crate::process::ticker::sleep_unless;
@@ -52,6 +52,7 @@ pub(super) const LOOK_EVERY: Duration = Duration::from_millis(250);
 
 /// Of what tells one incarnation of a worker from another.
 const NONCE_BYTES: usize = 16;
+const CURSOR_ALLOWANCE_BYTES: usize = 64 << 10;
 
 /// When each worker was last heard of, on the meta leader.
 #[derive(Debug, Default)]
@@ -119,6 +120,9 @@ pub(crate) struct JobCoordinator {
     proposer: Arc<Proposer>,
     versions: Arc<VersionGate>,
     sessions: Arc<Sessions>,
+    /// By how many bytes cursors may grow before the sizes of all jobs are summed again.
+    #[new(default)]
+    cursor_allowance: Mutex<usize>,
 }
 
 impl JobCoordinator {
@@ -179,7 +183,7 @@ impl JobCoordinator {
         if state.cluster_version < CLUSTER_VERSION_PLACEMENT && number != 0 {
             // Older builds would ignore the number in the log, so it is compared here.
             self.view.confirm_meta_state().await?;
-            if self.view.meta_state().jobs.iter().all(|job| job.number != number) {
+            if self.view.meta_state().jobs.numbered(number).is_none() {
                 return Ok(());
             }
             number = 0;
@@ -386,14 +390,24 @@ impl JobCoordinator {
     pub(super) fn check_cursor(&self, worker: &WorkerIdentity, cursor: &[u8]) -> Result<(), RequestError> {
         expect_short("a cursor", cursor.len(), CURSOR_BYTES_MAX)?;
         let state = self.view.meta_state();
-        let before = |known: &v1::MetaWorker| known.cursor.len().max(known.arriving_cursor.len());
-        live(&state, worker).map_or(Ok(()), |(_, known)| expect_job_room(&state, before(known), cursor.len()))
+        let Ok((_, known)) = live(&state, worker) else { return Ok(()) };
+        let growth = cursor.len().saturating_sub(known.cursor.len().max(known.arriving_cursor.len()));
+        let mut allowance = self.cursor_allowance.lock();
+        if growth > *allowance {
+            if expect_job_room(&state, 0, CURSOR_ALLOWANCE_BYTES).is_err() {
+                return expect_job_room(&state, 0, growth);
+            }
+            *allowance = CURSOR_ALLOWANCE_BYTES;
+        }
+        *allowance -= growth;
+        Ok(())
     }
 
     /// Keeps oversized progress out of the log, and any progress that an older replica would ignore.
     pub(super) fn check_progress(&self, progress: &[v1::PartitionProgress]) -> Result<(), RequestError> {
-        let is_supported = self.view.meta_state().cluster_version >= CLUSTER_VERSION_ELASTIC_JOBS;
-        let limit = if is_supported { OPEN_PARTITIONS_MAX } else { 0 };
+        let version = self.view.meta_state().cluster_version;
+        let limit =
+            if version >= CLUSTER_VERSION_ELASTIC_JOBS { streams::partitions_max(version) } else { 0 };
         if progress.len() > limit { Err(not_leased()) } else { Ok(()) }
     }
 
@@ -415,7 +429,7 @@ impl JobCoordinator {
     pub(crate) async fn leave_job_here(&self, worker: WorkerIdentity) -> Result<(), RequestError> {
         self.view.leading_meta()?;
         let state = self.view.meta_state();
-        let job = state.jobs.iter().find(|job| job.number == worker.job);
+        let job = state.jobs.numbered(worker.job);
         let own = job.and_then(|job| job.workers.get(worker.rank as usize));
         // A call that is made again.
         if own.is_some_and(|own| own.epoch == worker.epoch && own.state() == WorkerState::Done) {
@@ -485,7 +499,7 @@ mod tests {
         let workers = vec![worker(epoch, WorkerState::Live), worker(9, WorkerState::Dead)];
         let definition = JobDefinition { lease_ms, ..Default::default() };
         let job = v1::MetaJob { number: 1, definition: Some(definition), workers, ..Default::default() };
-        MetaState { jobs: vec![job], ..Default::default() }
+        MetaState { jobs: vec![job].into(), ..Default::default() }
     }
 
     #[test]

@@ -52,7 +52,7 @@ impl StepDecider {
     }
 
     pub(super) fn forget_removed(&self, state: &MetaState) {
-        self.ballots.lock().retain(|number, _| state.jobs.iter().any(|job| job.number == *number));
+        self.ballots.lock().retain(|number, _| state.jobs.numbered(*number).is_some());
     }
 
     /// Makes one attempt to decide the job's step. `arrivals` are those not logged yet, and `workers` includes their manifests.
@@ -100,7 +100,7 @@ impl StepDecider {
         prepare: &Action,
     ) -> Result<Vec<ShardSum>, RequestError> {
         let (began, mut failing_since) = (Instant::now(), None);
-        while self.view.leads_meta() && !is_abandoned(&self.view.meta_state(), job.ballot) {
+        while self.view.leads_meta() && !is_abandoned(&self.view.meta_state(), job.number, job.ballot) {
             match self.relay.send(state, job.step, workers, Some(prepare)).await {
                 Ok(Some(reply)) => return Ok(reply.sums),
                 Ok(None) => (workers, failing_since) = (&[], None),

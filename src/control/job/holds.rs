@@ -266,7 +266,7 @@ impl Holds {
     /// Whether the hold waits for the local state of a live worker of this job.
     fn is_uploading(&self, scope: &Scope, state: &MetaState, job: u64) -> bool {
         let holds = self.state.lock();
-        let workers = state.jobs.iter().filter(|known| known.number == job).flat_map(|known| &known.workers);
+        let workers = state.jobs.numbered(job).into_iter().flat_map(|known| &known.workers);
         (0..).zip(workers).any(|(rank, worker)| {
             worker.state() == WorkerState::Live
                 && holds.holds.get(scope).is_some_and(|hold| hold.wanted.contains(&(job, rank)))
@@ -329,7 +329,7 @@ impl Holds {
                 missing.push((job.number, who));
             }
         }
-        let is_removed = |number| state.jobs.iter().all(|job| job.number != number);
+        let is_removed = |number| state.jobs.numbered(number).is_none();
         if state.decisions.iter().any(|decision| is_removed(decision.job)) {
             missing.push((0, "a step of a removed job".into()));
         }
@@ -442,7 +442,7 @@ mod tests {
             publication: published.then(StepPublication::default),
             ..Default::default()
         };
-        MetaState { jobs: vec![job], ..Default::default() }
+        MetaState { jobs: vec![job].into(), ..Default::default() }
     }
 
     #[test]

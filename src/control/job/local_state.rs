@@ -88,7 +88,7 @@ impl LocalStates {
         self.jobs.renew_worker_here(&RequestError::need_worker(request.worker)?)?;
         let (new, state) = (request.state.clone().unwrap_or_default(), self.view.meta_state());
         local_state::check(&new).map_err(|what| RequestError::new(ErrorKind::Invalid, what))?;
-        let job = state.jobs.iter().find(|job| Some(job.number) == request.worker.map(|worker| worker.job));
+        let job = request.worker.and_then(|worker| state.jobs.numbered(worker.job));
         expect_job_room(
             &state,
             job.map_or(0, |job| local_state::replaced_bytes(job, &new)),

@@ -26,20 +26,21 @@ use crate::node::replica::{MetaView, Replicas};
 /// What was said to a process that stood still is heard within this, once it goes on.
 pub(super) const HEARD_WITHIN: Duration = Duration::from_millis(500);
 
-/// When each session was last heard of, on the meta leader.
+/// When each session was last heard of, on the meta leader. `None` once its client has closed it.
 #[derive(Debug, Default)]
 struct Leases {
-    heard: Mutex<(u64, HashMap<u64, Instant>)>,
+    heard: Mutex<(u64, HashMap<u64, Option<Instant>>)>,
 }
 
 impl Leases {
     /// Hears of `session` in the meta leader's term `term`.
-    fn renew(&self, term: u64, session: u64) {
+    fn renew(&self, term: u64, session: u64, is_closed: bool) {
         let mut heard = self.heard.lock();
         if heard.0 != term {
             *heard = (term, HashMap::new());
         }
-        heard.1.insert(session, Instant::now());
+        let is_closed = is_closed || heard.1.get(&session) == Some(&None);
+        heard.1.insert(session, (!is_closed).then(Instant::now));
     }
 
     /// Those of `sessions`, which are all there are, not heard of for `lease`; one seen for the first time in this term is
@@ -55,7 +56,9 @@ impl Leases {
         heard.1.retain(|session, _| sessions.contains(session));
         let mut expired: Vec<u64> = sessions
             .into_iter()
-            .filter(|s| now.duration_since(*heard.1.entry(*s).or_insert(now)) > lease)
+            .filter(|s| {
+                heard.1.entry(*s).or_insert(Some(now)).is_none_or(|at| now.duration_since(at) > lease)
+            })
             .collect();
         expired.sort_unstable();
         expired
@@ -78,9 +81,9 @@ pub(crate) struct Sessions {
 }
 
 impl Sessions {
-    /// Renews a session here, or on the meta leader.
-    pub(crate) async fn renew(&self, session: u64) -> Result<(), RequestError> {
-        let error = match self.renew_session_here(session) {
+    /// Renews or closes a session here, or on the meta leader.
+    pub(crate) async fn renew(&self, request: RenewSessionRequest) -> Result<(), RequestError> {
+        let error = match self.renew_session_here(request) {
             Ok(()) => return Ok(()),
             Err(error) => error,
         };
@@ -89,7 +92,7 @@ impl Sessions {
             return Err(error);
         }
         let mut client = self.peers.admin(&leader)?;
-        match client.renew_session(RenewSessionRequest { session }).await {
+        match client.renew_session(request).await {
             Ok(_) => Ok(()),
             Err(status) => Err(RequestError::from_status(&status)),
         }
@@ -126,7 +129,8 @@ impl Sessions {
     ///
     /// # Errors
     /// NOT_LEADER elsewhere; SESSION_EXPIRED when it ended.
-    pub(crate) fn renew_session_here(&self, session: u64) -> Result<(), RequestError> {
+    pub(crate) fn renew_session_here(&self, request: RenewSessionRequest) -> Result<(), RequestError> {
+        let RenewSessionRequest { session, close } = request;
         let meta = self.replicas.meta();
         let leadership = meta.as_ref().map(|m| m.raft.leadership()).unwrap_or_default();
         // One that was cut off would take a renewal that the next leader never hears of.
@@ -135,12 +139,12 @@ impl Sessions {
             let leader = leadership.leader.filter(|_| !leadership.is_self);
             return Err(RequestError::not_leader(0, leader.as_ref()));
         }
-        if !self.view.meta_state().sessions.iter().any(|s| s.session == session && !s.ending) {
+        if self.view.meta_state().sessions.numbered(session).is_none_or(|s| s.ending) {
             let what =
                 format!("session {session} has ended: the outcome of its unacknowledged pushes is unknown");
             return Err(RequestError::new(ErrorKind::SessionExpired, what));
         }
-        self.leases.renew(leadership.term, session);
+        self.leases.renew(leadership.term, session, close);
         Ok(())
     }
 
@@ -163,7 +167,7 @@ impl Sessions {
             if meta.raft.read_index().await.is_err() || meta.raft.leadership().term != term {
                 return;
             }
-            tracing::info!(?expired, "closing sessions whose leases expired");
+            tracing::info!(?expired, "closing sessions whose leases expired or were given up");
         }
         let deadline = Instant::now() + Duration::from_secs(5);
         if let Err(error) = self.end_sessions(expired, deadline).await {
@@ -208,7 +212,7 @@ mod tests {
     fn what_ended_is_not_remembered() {
         let leases = Leases::default();
         for session in 0..1000 {
-            leases.renew(3, session);
+            leases.renew(3, session, false);
         }
         assert!(leases.expired(3, 990..1000, LEASE).is_empty());
         assert_eq!(leases.heard.lock().1.len(), 10);
@@ -219,10 +223,10 @@ mod tests {
     #[test]
     fn a_session_ends_when_it_was_not_heard_of_in_this_term() {
         let leases = Leases::default();
-        leases.renew(3, 7);
+        leases.renew(3, 7, false);
         assert!(leases.expired(3, [7, 8].into_iter(), LEASE).is_empty(), "8 is heard of now");
         std::thread::sleep(Duration::from_millis(2));
-        leases.renew(3, 8);
+        leases.renew(3, 8, false);
         assert_eq!(leases.expired(3, [7, 8].into_iter(), Duration::from_millis(1)).first(), Some(&7));
         assert!(leases.expired(4, [7, 8].into_iter(), Duration::ZERO).is_empty(), "a new term knows nobody");
     }

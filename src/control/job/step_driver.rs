@@ -5,9 +5,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use derive_new::new;
+use evershard_proto::limits::JOBS_MAX;
 use evershard_proto::shard_command::CLUSTER_VERSION_ELASTIC_JOBS;
 use evershard_proto::v1::{
-    ArriveAtStepRequest, ErrorKind, FinishStepReply, FinishStepRequest, RecordArrival, StepDecision,
+    ArriveAtStepRequest, ErrorKind, FinishStepReply, FinishStepRequest, MetaJob, RecordArrival, StepDecision,
     WorkerIdentity, WorkerManifest,
 };
 use evershard_storage::mutants::Mutant;
@@ -91,7 +92,7 @@ impl StepDriver {
     /// every call that depends on the job's clocks, cursors or offsets.
     pub(crate) async fn settle(self: &Arc<Self>, worker: Option<WorkerIdentity>) -> Result<(), RequestError> {
         let number = RequestError::need_worker(worker)?.job;
-        if self.view.meta_state().jobs.iter().any(|job| job.number == number && !job_sums_steps(job)) {
+        if self.view.meta_state().jobs.numbered(number).is_some_and(|job| !job_sums_steps(job)) {
             return Ok(());
         }
         self.settle_where(|job| job == number).await
@@ -158,8 +159,10 @@ impl StepDriver {
             let Some(term) = self.view.ready_term() else { continue };
             let state = self.view.meta_state();
             self.decider.forget_removed(&state);
-            let unsettled =
-                state.jobs.iter().filter(|job| job.ballot != 0 && !self.decider.holds_ballot(job));
+            let is_unsettled = |job: &&MetaJob| {
+                job.ballot != 0 && job.publication.is_none() && !self.decider.holds_ballot(job)
+            };
+            let unsettled = state.jobs.iter().filter(is_unsettled).take(JOBS_MAX);
             let decided = state.decisions.iter().map(|decision| (decision.job, decision.step));
             for (job, step) in decided.chain(unsettled.map(|job| (job.number, job.step))) {
                 self.join(Key { term, job, step }, None);

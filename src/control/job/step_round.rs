@@ -206,7 +206,7 @@ impl Protocol for Round<'_> {
 }
 
 fn find_job(state: &MetaState, key: Key) -> Option<&MetaJob> {
-    state.jobs.iter().find(|job| (job.number, job.step) == (key.job, key.step))
+    state.jobs.numbered(key.job).filter(|job| job.step == key.step)
 }
 
 fn find_decision(state: &MetaState, key: Key) -> Option<&StepDecision> {

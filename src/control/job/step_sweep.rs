@@ -3,13 +3,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use evershard_proto::shard_command::ShardCommand;
+use evershard_proto::shard_command::{CLUSTER_VERSION_IDENTITY, ShardCommand};
 use evershard_proto::v1::PreparedEntry;
 use evershard_proto::v1::prepared_entry::Action;
 use tokio_util::sync::CancellationToken;
 
 use crate::meta::decisions::is_abandoned;
-use crate::model::StepAttempt;
+use crate::model::{StepAttempt, StepTable};
 use crate::node::replica::{MetaView, Replicas, ShardReplica};
 use crate::process::ticker::sleep_unless;
 
@@ -26,8 +26,17 @@ pub(super) async fn run(replicas: Arc<Replicas>, view: Arc<MetaView>, stop: Canc
             replica.steps.sweep(leadership.is_self.then_some(leadership.term), is_over, IDLE);
             if leadership.is_self {
                 discard_abandoned(&view, &replica);
+                keep_more_jobs(&view, &replica);
             }
         }
+    }
+}
+
+fn keep_more_jobs(view: &MetaView, replica: &ShardReplica) {
+    let is_needed = replica.machine.lock_small().small.steps.should_keep_more();
+    if is_needed && view.meta_state().cluster_version >= CLUSTER_VERSION_IDENTITY {
+        // If this fails, the next sweep repeats it.
+        let _ = replica.raft.propose(StepTable::keep_more_entry().encode());
     }
 }
 
@@ -37,7 +46,7 @@ fn discard_abandoned(view: &MetaView, replica: &ShardReplica) {
         state.small.steps.prepared().iter().map(|(job, sum)| (*job, sum.attempt)).collect()
     };
     for (job, StepAttempt { ballot, step }) in prepared {
-        if is_abandoned(&view.meta_state(), ballot) {
+        if is_abandoned(&view.meta_state(), job, ballot) {
             let entry = PreparedEntry { job, step, ballot, action: Some(Action::Discard(true)) };
             // If this fails, the next sweep finds the sum again.
             let _ = replica.raft.propose(ShardCommand::Prepared(entry).encode());

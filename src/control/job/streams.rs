@@ -17,6 +17,7 @@ use parking_lot::Mutex;
 use super::coordinator::{JobCoordinator, RECORD_WITHIN, WAIT_MAX, live};
 use super::{Holds, StepDriver};
 use crate::error::RequestError;
+use crate::meta::stream_changes::Sent;
 use crate::meta::{steps, streams};
 use crate::node::group::{Proposer, VersionGate, expect_short, expect_short_name};
 use crate::node::replica::MetaView;
@@ -32,12 +33,39 @@ pub(crate) struct Streams {
     /// What workers last reported, unless it is 0. They repeat it every second, so a new leader soon has it too.
     #[new(default)]
     held_back: Mutex<HashMap<WorkerIdentity, u64>>,
+    /// By this leader's term and by worker.
+    #[new(default)]
+    sent: Mutex<HashMap<(u64, WorkerIdentity), Sent>>,
 }
 
 impl Streams {
+    pub(crate) async fn sync(&self, request: SyncStreamRequest) -> Result<SyncStreamReply, RequestError> {
+        let (worker, incremental) = (RequestError::need_worker(request.worker)?, request.incremental);
+        let term = self.view.leading_meta()?;
+        let reply = self.record(worker, request).await?;
+        let Some(incremental) = incremental else { return Ok(reply) };
+        let state = self.view.meta_state();
+        // Otherwise another leader may have applied the request, and this state may lack it.
+        if self.view.leading_meta()? != term {
+            return Err(RequestError::not_leader(0, None));
+        }
+        let known = self.sent.lock().remove(&(term, worker));
+        if known.is_none() {
+            self.sent.lock().retain(|(of_term, other), _| *of_term == term && live(&state, other).is_ok());
+        }
+        let mut sent = known.unwrap_or_default();
+        let reply =
+            sent.reply(live(&state, &worker)?.0, &worker, incremental.token, crate::process::random_id());
+        self.sent.lock().insert((term, worker), sent);
+        Ok(reply)
+    }
+
     /// A request that changes nothing is not logged, so a quiet stream writes nothing.
-    pub(crate) async fn sync(&self, mut request: SyncStreamRequest) -> Result<SyncStreamReply, RequestError> {
-        let worker = RequestError::need_worker(request.worker)?;
+    async fn record(
+        &self,
+        worker: WorkerIdentity,
+        mut request: SyncStreamRequest,
+    ) -> Result<SyncStreamReply, RequestError> {
         // A deposed leader could return a partition that the worker has released.
         self.view.expect_current().await?;
         self.jobs.renew_worker_here(&worker)?;

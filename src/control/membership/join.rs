@@ -240,7 +240,7 @@ mod tests {
         assert_eq!(whom_to_ask(&MetaState::default(), &peers), peers, "nobody else is known yet");
         let nodes: Vec<NodeAddress> =
             (1..=7).map(|id| NodeAddress { id, address: format!("http://n{id}:1") }).collect();
-        let groups = plan_cluster("c".into(), nodes.clone(), 1, 3).groups;
+        let groups = plan_cluster("c".into(), nodes.clone(), 1, 3).groups.into();
         let asked = whom_to_ask(&MetaState { nodes, groups, ..MetaState::default() }, &peers);
         assert_eq!(asked, [1, 2, 3, 4, 5, 7, 8, 6].map(|id| format!("http://n{id}:1")));
     }

@@ -440,7 +440,7 @@ mod tests {
         let placed = |replica, replaces| ReplicaPlacement { replica, replaces, ..Default::default() };
         let replicas = vec![placed(11, 0), placed(12, 0), placed(15, 0), placed(17, 15)];
         let groups = vec![GroupPlacement { group: 3, replicas, ..Default::default() }];
-        let state = MetaState { groups, ..Default::default() };
+        let state = MetaState { groups: groups.into(), ..Default::default() };
         let known = members(&[(11, 1), (12, 2), (13, 3)]);
         assert_eq!(others_of(&state, 3, 11, &known), BTreeSet::from([12, 13, 15, 17]));
         assert_eq!(others_of(&state, 4, 11, &known), BTreeSet::from([12, 13]));

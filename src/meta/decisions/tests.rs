@@ -331,7 +331,7 @@ impl Protocol {
             }
             Action::Discard => {
                 let attempt = world.shards[0].table.prepared().get(&JOB)?.attempt;
-                is_abandoned(&world.meta.0, attempt.ballot)
+                is_abandoned(&world.meta.0, JOB, attempt.ballot)
                     .then(|| world.shards[0].table.discard(JOB, attempt))?;
             }
             Action::Done => {

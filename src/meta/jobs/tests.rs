@@ -323,8 +323,11 @@ fn only_running_jobs_count_toward_the_lower_limit() {
         }
         assert_eq!(state.jobs.len(), most);
     }
-    state.jobs[1..=JOBS_MAX].iter_mut().for_each(|job| job.workers[0].set_state(WorkerState::Live));
+    state.jobs.iter_mut().skip(1).take(JOBS_MAX).for_each(|job| job.workers[0].set_state(WorkerState::Live));
     assert!(join(&mut state, 0, 1).error.contains("256 jobs are running"));
+    state.jobs.remove(STORED_JOBS_MAX - 1);
+    let definition = Some(JobDefinition { name: "late".into(), ..definition });
+    assert!(run(&mut state, Command::CreateJob(v1::CreateJob { definition })).error.contains("are running"));
     state.jobs[1].workers[0].set_state(WorkerState::Done);
     assert_eq!([1, 2].map(|nonce| join(&mut state, 0, nonce).error), ["", ""]);
 }

@@ -1,16 +1,19 @@
 //! A stream's partitions through the commands of a job.
 
+use std::collections::HashSet;
+
 use evershard_proto::limits::JOB_STATE_BYTES_MAX;
 use evershard_proto::v1::meta_command::Command;
 use evershard_proto::v1::{
-    CreateJob, DataPass, EndWorker, JobDefinition, JoinMetaJob, LeasePartitionRequest, MetaCommand,
-    PartitionFingerprint, PartitionProgress, RecordTick, WorkerIdentity,
+    CreateJob, DataPass, EndWorker, IncrementalSync, JobDefinition, JoinMetaJob, LeasePartitionRequest,
+    MetaCommand, PartitionFingerprint, PartitionProgress, RecordTick, WorkerIdentity,
 };
 use prost::Message;
 
 use super::*;
 use crate::meta::capacity::WORKER_BYTES;
 use crate::meta::state::apply;
+use crate::meta::stream_changes::Sent;
 
 struct Job(MetaState);
 
@@ -173,17 +176,20 @@ fn a_fingerprint_commits_with_its_offset_and_a_seek_clears_it() {
     let worker = job.join(0);
     job.sync(listing(worker, &["a"]));
     job.tick(worker, 0, 6, false);
-    assert_eq!(job.data().open[0].fingerprint, fingerprint(6));
+    assert_eq!(job.data().open.first().unwrap().fingerprint, fingerprint(6));
     job.seek(8);
     job.tick(worker, 0, 7, false);
-    assert_eq!((job.data().open[0].offset, job.data().open[0].fingerprint), (8, None));
+    assert_eq!(
+        (job.data().open.first().unwrap().offset, job.data().open.first().unwrap().fingerprint),
+        (8, None)
+    );
     // Only the first report after the seek lowers the end.
     for end in [9, 8] {
         let mut shorter = listing(worker, &["a"]);
         shorter.seen[0].end = end;
         keep_news(&job.0.jobs[0], &mut shorter);
         job.sync(shorter);
-        assert_eq!(job.data().open[0].end, 9);
+        assert_eq!(job.data().open.first().unwrap().end, 9);
     }
 }
 
@@ -198,7 +204,10 @@ fn a_forgotten_partition_returns_at_its_offset_until_many_others_were_added() {
     assert_eq!((reply.open.len(), reply.forgotten[0].fingerprint), (0, fingerprint(10)));
     let returned = SyncStreamRequest { removals: 1, returned: vec![0], ..listing(worker, &["a"]) };
     assert_eq!(job.sync(returned), [held("a", 10, false)]);
-    assert_eq!((job.data().open[0].fingerprint, job.data().forgotten.len()), (fingerprint(10), 0));
+    assert_eq!(
+        (job.data().open.first().unwrap().fingerprint, job.data().forgotten.len()),
+        (fingerprint(10), 0)
+    );
     job.sync(SyncStreamRequest { gone: vec![1], ..listing(worker, &[]) });
     let additions = REMEMBERED_FOR_ADDITIONS as usize;
     job.sync(numbered(worker, 1..additions, 2));
@@ -287,4 +296,35 @@ fn an_older_cluster_stores_nothing_new() {
     assert_ne!(&restored, old.data());
     fit_to_version(&mut restored, CLUSTER_VERSION_STREAM_FINGERPRINTS - 1);
     assert_eq!(&restored, old.data());
+}
+
+#[test]
+fn a_large_stream_is_sent_in_pages_and_then_only_its_changes() {
+    let (mut job, mut sent) = (Job::new(), Sent::default());
+    job.0.cluster_version = CLUSTER_VERSION_IDENTITY;
+    let (worker, page) = (job.join(0), OPEN_PARTITIONS_MAX);
+    let request = |numbers, listed: usize, omits_firsts| {
+        let incremental = IncrementalSync { listed: listed as u64, omits_firsts, ..Default::default() };
+        SyncStreamRequest { incremental: Some(incremental), ..numbered(worker, numbers, 0) }
+    };
+    assert!(
+        job.serve(request(0..1, STREAM_PARTITIONS_MAX + 1, false)).unwrap_err().1.contains("lists 524289")
+    );
+    assert!(job.serve(request(0..1, page + 2, true)).unwrap_err().1.contains("first offset"));
+    job.serve(request(0..page, page + 2, false)).unwrap();
+    job.serve(request(page..page + 2, page + 2, false)).unwrap();
+    let mut reply = |job: &Job, since: u64| {
+        let reply = sent.reply(&job.0.jobs[0], &worker, since, since + 1);
+        let changes = reply.changes.unwrap();
+        (reply.held.len(), changes.continues, changes.has_more)
+    };
+    assert_eq!(
+        [0, 1, 2].map(|since| reply(&job, since)),
+        [(page, false, true), (2, true, false), (0, true, false)]
+    );
+    job.tick(worker, 7, 10, false);
+    assert_eq!(reply(&job, 3), (1, true, false));
+    job.join(1);
+    assert_eq!(reply(&job, 4), (page / 2 + 1, true, false), "these are now due to the other worker");
+    assert_eq!(reply(&job, 4), (page, false, true), "the last reply was lost");
 }

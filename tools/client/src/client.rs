@@ -399,8 +399,9 @@ impl Client {
         self.inner.stats.snapshot(reset_gap)
     }
 
-    /// Ends the client's tasks and waits for them. Pushes begun and not awaited may stay unsent.
+    /// Ends the client's sessions and tasks, and waits for the tasks. Pushes begun and not awaited may stay unsent.
     pub async fn close(&self) {
+        self.inner.sessions.close().await;
         self.inner.stop.cancel();
         self.inner.tasks.close();
         self.inner.tasks.wait().await;

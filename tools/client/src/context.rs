@@ -38,6 +38,7 @@ pub(crate) struct Inner {
     pub(crate) residuals: Mutex<Residuals>,
     /// Tells of values that are not finite.
     pub(crate) reports: Reports,
+    pub(crate) sessions: Arc<Sessions>,
     pub(crate) tasks: TaskTracker,
     pub(crate) stop: CancellationToken,
     /// The client whose connections these are.
@@ -85,10 +86,10 @@ impl Inner {
             stop.clone(),
         );
         let reports = Reports::new(shared.routing.clone(), shared.channels.clone(), sessions.clone(), worker);
-        tasks.spawn(sessions.renew(stop.clone()));
+        tasks.spawn(sessions.clone().renew(stop.clone()));
         let residuals = Mutex::new(Residuals::new(shared.options.residual_bytes));
         let renumbered_at_join = worker.map(|_| shared.routing.last_renumbered());
-        Inner { shared, lanes, residuals, reports, tasks, stop, of: None, renumbered_at_join }
+        Inner { shared, lanes, residuals, reports, sessions, tasks, stop, of: None, renumbered_at_join }
     }
 
     /// A client over the same connections whose pushes are a worker's: they end when it is fenced.

@@ -20,6 +20,9 @@ use tokio_util::sync::CancellationToken;
 use crate::Error;
 use crate::admin::Admin;
 
+/// Closing a client waits no longer for the cluster.
+const CLOSE_WITHIN: Duration = Duration::from_millis(250);
+
 /// A session that is kept alive.
 #[derive(Debug, Clone, Copy)]
 struct Lease {
@@ -125,6 +128,20 @@ impl Sessions {
         self.live.lock().remove(&session);
     }
 
+    /// Asks the cluster to end the sessions. If that fails, they end with their leases. A worker's end with the worker.
+    pub(crate) async fn close(&self) {
+        if self.worker.is_some() {
+            return;
+        }
+        let (live, deadline) = (std::mem::take(&mut *self.live.lock()), Instant::now() + CLOSE_WITHIN);
+        let close = |session: u64| {
+            self.admin.call("close a session", deadline, move |mut client| async move {
+                client.renew_session(RenewSessionRequest { session, close: true }).await
+            })
+        };
+        let _ = tokio::time::timeout(CLOSE_WITHIN, join_all(live.into_keys().map(close))).await;
+    }
+
     /// Renews leases until `stop`.
     pub(crate) async fn renew(self: Arc<Self>, stop: CancellationToken) {
         loop {
@@ -160,7 +177,7 @@ impl Sessions {
         let asked_at = Instant::now();
         let renewed =
             self.admin.call("renew a session", asked_at + lease.length / 2, move |mut client| async move {
-                client.renew_session(RenewSessionRequest { session }).await
+                client.renew_session(RenewSessionRequest { session, close: false }).await
             });
         let renewed = renewed.await;
         let mut live = self.live.lock();

@@ -6,7 +6,8 @@ use evershard_proto::limits::MESSAGE_BYTES_MAX;
 use evershard_proto::v1::stream_service_client::StreamServiceClient;
 use evershard_proto::v1::{AwaitDemandRequest, WorkerIdentity};
 pub use evershard_proto::v1::{
-    PartitionFingerprint, SourcePartition, StreamPartition, SyncStreamReply, SyncStreamRequest,
+    IncrementalSync, PartitionFingerprint, SourcePartition, StreamPartition, SyncStreamReply,
+    SyncStreamRequest,
 };
 
 use crate::job_call::PATIENCE;

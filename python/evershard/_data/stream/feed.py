@@ -20,7 +20,7 @@ from evershard._data.open_step import Leased
 from evershard._data.partition_lane import Recipe
 from evershard._data.stream import source as sources
 from evershard._data.stream.source import CheckedReader, Faults, Position, Stored, StreamReader, StreamSource, failure
-from evershard._data.stream.watch import Demand, Helper, Sync, View
+from evershard._data.stream.watch import PARTITIONS_MAX, Demand, Helper, Sync, View
 from evershard._step.hooks import Progress
 from evershard.errors import StreamError, Unavailable
 from evershard.job import Worker, step_of
@@ -82,7 +82,9 @@ class Feed:
         self._size = settings.recipe.batch_size * (settings.recipe.micro_batches or 1)
         self._pid = os.getpid()
         self._view: View | None = None
-        #: By name: the job's number and the position of each partition that is held and not being released.
+        #: By number: the held partitions. One that is trained to its end may be left out until it changes.
+        self._held: dict[int, Stored] = {}
+        #: By name: the job's number and the position of each of those that is not being released.
         self._numbers: dict[str, int] = {}
         self._positions: dict[str, Position] = {}
         self._assigned: set[str] = set()
@@ -185,6 +187,10 @@ class Feed:
     def _fill(self) -> None:
         batch_size, least = self._settings.recipe.batch_size, self._settings.min_batch_size
         while (count := len(self._events) + len(self._short.events)) < self._size:
+            if len(self._progress) >= 2 * PARTITIONS_MAX:
+                # The offsets of a step must fit into one request.
+                self._deadline = 0.0
+                return
             # Offsets are known only between reads, so a read must not pass a point at which the step may end.
             events, moved = self._read(self._size - count if least == 1 else batch_size - count % batch_size)
             if not moved:
@@ -244,11 +250,12 @@ class Feed:
     def _follow_job(self) -> None:
         if self._sync.error is not None:
             raise self._sync.error
-        view = self._sync.view
-        if view is None or view is self._view or view.round != self._sync.round:
+        if (taken := self._sync.take(self._view)) is None:
             return
+        view, updates = taken
+        self._held = {number: held for number, held in {**self._held, **updates}.items() if held is not None}
         self._view, numbers, positions, assigned, has_moved = view, {}, {}, set(), False
-        for held in view.held:
+        for held in list(self._held.values()):
             if held.number in self._releasing:
                 continue
             is_known = self._numbers.get(held.name) == held.number
@@ -256,8 +263,11 @@ class Feed:
             # The job's offset is ahead for a partition that is new here, and after a seek.
             if position.offset < held.committed:
                 position, has_moved = Position(held.committed, held.fingerprint), True
-            if held.is_surplus:
+            if held.is_surplus and len(self._progress) < PARTITIONS_MAX:
                 self._release(held.number, position)
+                continue
+            if self._is_settled(held, position, view):
+                del self._held[held.number]
                 continue
             numbers[held.name], positions[held.name] = held.number, position
             if held.number in view.missing:
@@ -265,13 +275,20 @@ class Feed:
                 continue
             self._watch(held, position.offset, view)
             # Until a request has reported a partition, the job may not have its first offset.
-            if held.name in view.ends or (is_known and held.name in self._assigned):
+            if view.end(held.name) is not None or (is_known and held.name in self._assigned):
                 assigned.add(held.name)
         if has_moved or assigned != self._assigned:
             self._short = _Short([], {})
             self._guarded.resume({name: at for name, at in positions.items() if name in assigned})
         self._numbers, self._positions, self._assigned = numbers, positions, assigned
         self._faults.keep_only(numbers)
+
+    def _is_settled(self, held: Stored, position: Position, view: View) -> bool:
+        """Whether the job has all that this worker knows of a partition, and the source has no more."""
+        if held.is_surplus or position != (held.committed, held.fingerprint) or position.offset < held.end:
+            return False
+        checked = self._guarded.checked
+        return view.keeps_fingerprints and checked is not None and checked.is_settled(held.name, position)
 
     def _release(self, number: int, position: Position) -> None:
         self._releasing.add(number)
@@ -280,7 +297,7 @@ class Feed:
 
     def _watch(self, held: Stored, offset: int, view: View) -> None:
         """Raises if a partition stays unavailable, or shorter than it was."""
-        source, end = self._settings.source.identity, view.ends.get(held.name)
+        source, end = self._settings.source.identity, view.end(held.name)
         if held.name in view.unavailable:
             if self._faults.note(held.name, "it has no leader that answers") >= sources.FAULT_SECONDS:
                 raise Unavailable(f"partition {held.name} of {source} has no leader that answers: check the brokers")

@@ -7,18 +7,19 @@ import contextlib
 import fnmatch
 import os
 import re
-import stat
 import time
 import warnings
 import zlib
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection
 from typing import Any, NamedTuple
 
+from evershard import _evershard
 from evershard._data.stream import source as sources
 from evershard._data.stream.source import (
     CheckedReader,
     Faults,
+    Position,
     Stored,
     StreamReader,
     decode_all,
@@ -130,8 +131,14 @@ class _Reader(CheckedReader):
         super().__init__()
         self._source = source
         self._listing: dict[str, _File] = {}
-        #: The listing from which `_turns` was filled.
-        self._planned: dict[str, _File] | None = None
+        self._directory = _evershard.Directory(source._directory)
+        #: The directory's changes that `_listing` lacks, because they raised an error.
+        self._found: dict[str, tuple[int, int, int] | None] = {}
+        #: What `partitions` and `changed` return.
+        self._ends: dict[str, tuple[int, int]] = {}
+        self._changed: list[str] = []
+        #: Whether `_turns` was filled since the last listing.
+        self._is_planned = False
         #: Each file's name and listed size, and whether its turn has yet to begin.
         self._turns: deque[tuple[str, int, bool]] = deque()
         #: The version of each file that was last compared with its fingerprint.
@@ -149,9 +156,15 @@ class _Reader(CheckedReader):
         self._error: StreamError | None = None
 
     def partitions(self) -> dict[str, tuple[int, int]]:
-        before, listing = self._listing, {}
-        for name, status in self._walk(""):
-            known, version = before.get(name), _Version.of(status)
+        self._found.update(self._directory.changes())
+        listing, deleted = {}, []
+        for name, found in self._found.items():
+            known = self._listing.get(name)
+            if found is None and known is not None:
+                deleted.append(name)
+            if found is None or not fnmatch.fnmatchcase(name.rpartition("/")[2], self._source._pattern):
+                continue
+            version = _Version(*found)
             if known is not None and version.size < known.version.size:
                 log.warning("%s shrank from %d to %d bytes", self._path(name), known.version.size, version.size)
             is_same = known is not None and known.version.inode == version.inode
@@ -161,9 +174,22 @@ class _Reader(CheckedReader):
                 raise InvalidArgument(f"the name of {self._path(name)!r} is not UTF-8: rename the file")
             else:
                 listing[name] = _File(version, self._head(name, _SAMPLE_BYTES))
-        self._refuse_second_names(before, listing)
-        self._listing = listing
-        return {name: (0, file.version.size) for name, file in listing.items()}
+        self._refuse_second_names(self._listing, listing)
+        self._listing.update(listing)
+        self._ends.update((name, (0, file.version.size)) for name, file in listing.items())
+        for name in deleted:
+            del self._listing[name], self._ends[name]
+        self._changed, self._found, self._is_planned = [*listing, *deleted], {}, False
+        return self._ends.copy()
+
+    def changed(self) -> Collection[str]:
+        return self._changed
+
+    def is_settled(self, name: str, position: Position) -> bool:
+        file = self._listing.get(name)
+        if file is None or self._positions.get(name) != position or position.offset != file.version.size:
+            return False
+        return not position.offset or self._checked.get(name) == file.version
 
     def unfinished(self) -> int:
         sizes = ((self._positions.get(name), size) for name, (size, _) in self._unfinished.items())
@@ -177,6 +203,8 @@ class _Reader(CheckedReader):
             if stored.fingerprint is not None and stored.committed:
                 of_length = alike.setdefault(min(stored.committed, _SAMPLE_BYTES), {})
                 of_length.setdefault(stored.fingerprint[1] >> 32, []).append(stored)
+        if not alike and not namesakes:
+            return dict.fromkeys(names)
         found: dict[str, Stored | None] = {}
         undecided, self._undecided = self._undecided, {}
         for name in names:
@@ -225,21 +253,11 @@ class _Reader(CheckedReader):
         self._checked = {name: version for name, version in self._checked.items() if name in unchanged}
         self._unfinished = {name: state for name, state in self._unfinished.items() if name in unchanged}
         self._turns = deque((name, size, True) for name, size, _ in self._turns if name in self._positions)
-        self._planned, self._lines, self._taken = None, [], 0
+        self._is_planned, self._lines, self._taken = False, [], 0
         self._faults.keep_only(self._positions)
 
     def _path(self, name: str) -> str:
         return os.path.join(self._source._directory, name)
-
-    def _walk(self, prefix: str) -> Iterator[tuple[str, os.stat_result]]:
-        for entry in sorted(os.listdir(self._path(prefix))):
-            if not entry.startswith((".", "_")):
-                with contextlib.suppress(FileNotFoundError):
-                    status = os.stat(self._path(prefix + entry))
-                    if stat.S_ISDIR(status.st_mode):
-                        yield from self._walk(f"{prefix}{entry}/")
-                    elif stat.S_ISREG(status.st_mode) and fnmatch.fnmatchcase(entry, self._source._pattern):
-                        yield prefix + entry, status
 
     def _head(self, name: str, length: int) -> tuple[int, int]:
         head = b""
@@ -249,8 +267,10 @@ class _Reader(CheckedReader):
 
     def _refuse_second_names(self, before: dict[str, _File], listing: dict[str, _File]) -> None:
         """A new file can reuse the inode of a deleted one, so the contents must match too."""
-        added = sorted(listing.keys() - before.keys())
-        known = {file.version.inode: (name, file) for name, file in before.items()} if added else {}
+        added = sorted(name for name in listing if name not in before)
+        inodes = {listing[name].version.inode for name in added}
+        files = before.items() if added else ()
+        known = {file.version.inode: (name, file) for name, file in files if file.version.inode in inodes}
         for new in added:
             size, inode, _ = listing[new].version
             name, old = known.setdefault(inode, (new, listing[new]))
@@ -301,15 +321,14 @@ class _Reader(CheckedReader):
         return False
 
     def _plan(self) -> bool:
-        listing = self._listing
-        if listing is not self._planned:
-            self._planned = listing
-            for name, (version, _) in listing.items():
-                if name in self._positions:
-                    offset = self._positions[name].offset
-                    has_more = offset != version.size and not self._is_unfinished(name, version.size)
-                    if has_more or (offset and self._checked.get(name) != version):
-                        self._turns.append((name, version.size, True))
+        if not self._is_planned:
+            self._is_planned, turns = True, []
+            for name, (offset, _) in self._positions.items():
+                if (file := self._listing.get(name)) is not None:
+                    has_more = offset != file.version.size and not self._is_unfinished(name, file.version.size)
+                    if has_more or (offset and self._checked.get(name) != file.version):
+                        turns.append((name, file.version.size, True))
+            self._turns.extend(sorted(turns, key=lambda turn: turn[0].split("/")))
         return bool(self._turns)
 
     def _is_unfinished(self, name: str, size: int) -> bool:

@@ -102,6 +102,14 @@ class CheckedReader:
         fingerprints, self._fingerprints = self._fingerprints, {}
         return fingerprints
 
+    def changed(self) -> Collection[str] | None:
+        """The names that the last call of `partitions` found new, changed or deleted, if the reader tracks them."""
+        return None
+
+    def is_settled(self, name: str, position: Position) -> bool:
+        """Whether a partition is at `position`, with nothing to read or check until `changed` names it."""
+        return False
+
     def unfinished(self) -> int:
         """The offsets of events whose writing has begun but not ended, over all assigned partitions."""
         return 0

@@ -8,30 +8,31 @@ import time
 from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import TYPE_CHECKING, NamedTuple
 
+from evershard._data.stream.ledger import Ledger, Reply
 from evershard._data.stream.source import CheckedReader, Stored, StreamReader, log
 from evershard._step.threads import Thread
-from evershard.errors import InvalidArgument
 
 if TYPE_CHECKING:
     from evershard._evershard import StreamHandle
 
 SYNC_SECONDS = 1.0
+#: Between the syncs of a large stream. Two must fit into the time for which a partition may be late.
+PAUSE_SECONDS_MAX = 20.0
 #: For how long the source or the cluster may be unreachable: at the start of a loop, and later.
 START_SECONDS, OUTAGE_SECONDS = 10.0, 300.0
 #: The process cannot exit during a poll.
 POLL_SECONDS = 1.0
-#: The cluster's limit. It cannot check a listing that exceeds the size of a request.
+#: In one request. Below cluster version 10, also in a stream.
 PARTITIONS_MAX = 16_384
 
 
 class View(NamedTuple):
-    """One reply of the job."""
+    """The result of a sync."""
 
     #: The value of `Sync.round` when its request was sent.
     round: int
-    held: list[Stored]
-    #: By name: the ends that the request reported, and the partitions for which the source could give none.
-    ends: Mapping[str, int]
+    #: By name: the first offsets and ends, and the partitions for which the source could give none.
+    listing: Mapping[str, tuple[int, int]]
     unavailable: Collection[str]
     #: Numbers of the partitions that the source has stopped listing.
     missing: Collection[int]
@@ -39,6 +40,9 @@ class View(NamedTuple):
     gone: list[int]
     #: False below cluster version 9.
     keeps_fingerprints: bool
+
+    def end(self, name: str) -> int | None:
+        return self.listing[name][1] if name in self.listing and name not in self.unavailable else None
 
 
 class _Watcher:
@@ -76,9 +80,17 @@ class Sync(_Watcher):
         self.held_back = 0
         self._handle, self._fingerprint, self._reader, self._close = handle, fingerprint, reader, close
         self._checked = reader if isinstance(reader, CheckedReader) else None
-        self._removals = 0
-        #: The names that may be reported while `_removals` holds, each with the forgotten partition that it continues.
-        self._admitted: dict[str, Stored | None] = {}
+        self._ledger = Ledger()
+        self._lock = threading.Lock()
+        self._updates: dict[int, Stored | None] = {}
+
+    def take(self, last: View | None) -> tuple[View, dict[int, Stored | None]] | None:
+        """A current view after `last`, if there is one, with the updates since. See `Ledger.take_updates`."""
+        with self._lock:
+            if self.view is None or self.view is last or self.view.round != self.round:
+                return None
+            updates, self._updates = self._updates, {}
+            return self.view, updates
 
     def renew(self) -> None:
         """Outdates the replies to all requests so far, and sends another."""
@@ -97,8 +109,9 @@ class Sync(_Watcher):
 
     def _repeat(self) -> None:
         failing_since, retried = None, OSError if self._checked else (ConnectionError, TimeoutError)
+        cost = 0.0
         while not self._is_stopped:
-            began, cpu, is_first = time.monotonic(), time.thread_time(), self.view is None
+            began, cpu = time.monotonic(), time.thread_time()
             try:
                 self._sync()
                 failing_since = None
@@ -108,54 +121,67 @@ class Sync(_Watcher):
                     raise
                 if is_new and not self._is_stopped:
                     log.warning("the stream retries after an error: %s", error)
-            # Thousands of partitions must not take more than a twentieth of the interpreter's time. Only the first
-            # listing opens every file.
-            self._wake.wait(max(SYNC_SECONDS, 0 if is_first else 20 * (time.thread_time() - cpu)))
+            # Thousands of partitions must not take more than a twentieth of a core. A single costly sync, such as the
+            # first, does not count.
+            before, cost = cost, time.thread_time() - cpu
+            self._wake.wait(max(SYNC_SECONDS, min(20 * min(before, cost), PAUSE_SECONDS_MAX)))
             self._wake.clear()
 
     def _sync(self) -> None:
         """A name that may be new is first compared with all of the job's partitions, and reported in a second round."""
-        surveys = 0
+        ledger, checked = self._ledger, self._checked
         while not self._is_stopped:
-            listing, view = self._reader.partitions(), self.view
-            if len(listing) > PARTITIONS_MAX:
-                raise InvalidArgument(
-                    f"a stream has at most {PARTITIONS_MAX} partitions, and its source lists {len(listing)}: remove "
-                    "those that were trained, or use fewer and larger ones"
-                )
-            unavailable = set(self._checked.unavailable if self._checked else ())
-            # A partition that is new in the reply may be younger than the listing.
-            missing = {held.number for held in view.held if held.name not in listing} if view else set()
-            gone = list(missing.intersection(view.gone)) if view else []
-            admitted = self._admitted = {name: former for name, former in self._admitted.items() if name in listing}
+            listing = self._reader.partitions()
+            ledger.note_listing(listing, checked.unavailable if checked else (), checked.changed() if checked else None)
+            # A partition that is new in a reply may be younger than the listing.
+            round, removals, missing = self.round, ledger.removals, ledger.unlisted()
+            gone = sorted(missing.intersection(self.view.gone)) if self.view else []
             # The job takes first offsets only from its first request, so those cannot wait.
-            new = {name for name, (first, _) in listing.items() if not first and name not in admitted} - unavailable
-            new = new if view is None or view.keeps_fingerprints else set()
-            seen = [(name, *ends) for name, ends in listing.items() if name not in new and name not in unavailable]
-            returned = [former.number for former in admitted.values() if former is not None]
-            round, removals = self.round, self._removals
+            names = [name for name in ledger.unknown() if ledger.listing[name][0] or name in ledger.unavailable]
+            first: dict[str, Stored | None] = dict.fromkeys(names + ledger.news())
+            self._report(first, gone, removals)
+            second = self._admit(ledger.unknown()) if ledger.removals == removals and ledger.is_complete else {}
+            second.update((name, None) for name in ledger.news() if name not in first)
+            if second:
+                self._report(second, [], removals)
             if self._is_stopped:
                 return
-            report = (seen, gone, sorted(unavailable), returned, bool(new))
-            self._removals, held, keeps_fingerprints, current, forgotten = self._handle.sync(
-                self._fingerprint, self.clock, removals, *report, self.held_back
-            )
-            if self._removals != removals:
-                self._admitted = {}
-            if new:
-                names = [name for name in listing if name in new]
-                self._admit(names, list(map(Stored._make, current)), list(map(Stored._make, forgotten)))
-                surveys += 1
-            ends = {name: end for name, _, end in seen}
-            self.view = View(round, list(map(Stored._make, held)), ends, unavailable, missing, [], keeps_fingerprints)
-            if self._removals == removals and (not new or surveys > 1):
+            updates = ledger.take_updates()
+            with self._lock:
+                self._updates.update(updates)
+                self.view = View(round, ledger.listing, ledger.unavailable, missing, [], ledger.keeps_fingerprints)
+            if ledger.removals == removals:
                 return
 
-    def _admit(self, names: list[str], current: list[Stored], forgotten: list[Stored]) -> None:
-        self._admitted = dict.fromkeys(stored.name for stored in current)
-        names = [name for name in names if name not in self._admitted]
-        found = self._checked.recognize(names, current, forgotten) if self._checked and names else dict.fromkeys(names)
-        self._admitted.update(found)
+    def _report(self, formers: dict[str, Stored | None], gone: list[int], removals: int) -> None:
+        """Sends these partitions, each with the forgotten one that it continues, and brings the ledger up to date."""
+        ledger = self._ledger
+        # Additions make the job drop forgotten partitions, so those that return go first.
+        names = sorted(formers, key=lambda name: formers[name] is None)
+        may_shrink = not ledger.is_complete or bool(ledger.unlisted())
+        while not self._is_stopped:
+            page, names = names[:PARTITIONS_MAX], names[PARTITIONS_MAX:]
+            reply = self._handle.sync(
+                self._fingerprint,
+                self.clock,
+                removals,
+                [(name, *ledger.listing[name]) for name in page if name not in ledger.unavailable],
+                gone[:PARTITIONS_MAX],
+                [name for name in page if name in ledger.unavailable],
+                [former.number for name in page if (former := formers[name]) is not None],
+                self.held_back,
+                (ledger.token, len(ledger.listing), may_shrink, bool(names) and not ledger.token),
+            )
+            ledger.note_reply(Reply._make(reply))
+            gone = gone[PARTITIONS_MAX:]
+            if ledger.is_complete and not names and not gone:
+                return
+
+    def _admit(self, names: list[str]) -> dict[str, Stored | None]:
+        if not names:
+            return {}
+        current, forgotten = list(self._ledger.open.values()), list(self._ledger.forgotten.values())
+        found = self._checked.recognize(names, current, forgotten) if self._checked else dict.fromkeys(names)
         unchecked = {stored.name: stored for stored in forgotten if stored.fingerprint is None}
         for name, former in found.items():
             if former is not None:
@@ -163,6 +189,7 @@ class Sync(_Watcher):
             elif name in unchecked:
                 message = "the stream's partition %s was trained up to offset %d and deleted. Its name is back, at 0"
                 log.warning(message, name, unchecked[name].committed)
+        return found
 
 
 class Helper(_Watcher):

@@ -171,7 +171,7 @@ pub(crate) fn job_entry(job: &MetaJob) -> JobEntry {
         definition: definition.encode_to_vec(),
         step,
         workers: (0..).zip(&job.workers).map(worker).collect(),
-        data: partitions::committed(job).unwrap_or_default().encode_to_vec(),
+        data: partitions::encode_committed(job),
         first_cluster: job.lineage.as_ref().map(|lineage| lineage.first_cluster.clone()).unwrap_or_default(),
         local_states: LocalStates { states: job.local_states.clone() }.encode_to_vec(),
     }

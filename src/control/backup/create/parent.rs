@@ -24,6 +24,8 @@ pub(super) struct Earlier {
     /// Of any cluster.
     pub(super) newest: Option<Rank>,
     pub(super) parent: Option<Arc<Content>>,
+    /// See [`Newest::is_large`].
+    pub(super) are_many: bool,
 }
 
 /// By URL. It saves reading each manifest again for every checkpoint.
@@ -42,6 +44,7 @@ impl Parents {
         let (mut known, mut earlier) =
             (self.0.lock().remove(target.url()).unwrap_or_default(), Earlier::default());
         known.refresh(target).await?;
+        earlier.are_many = known.is_large();
         let found = async {
             let newest = known.find(target, None).await;
             earlier.newest = known.highest();

@@ -33,7 +33,7 @@ pub(super) enum Point {
 
 /// A job by its number.
 pub(super) fn job_of(state: &MetaState, number: u64) -> Option<&MetaJob> {
-    state.jobs.iter().find(|job| job.number == number)
+    state.jobs.numbered(number)
 }
 
 /// Whether a restore is committed that puts another group into the place of this one, which takes nothing any more.
@@ -197,9 +197,9 @@ mod tests {
     /// While this group served, and the job was at this step.
     fn state(group: u64, step: u64) -> MetaState {
         MetaState {
-            groups: vec![GroupPlacement { group, shard: 0, ..Default::default() }],
+            groups: vec![GroupPlacement { group, shard: 0, ..Default::default() }].into(),
             next_group: group + 1,
-            jobs: vec![MetaJob { number: 1, step, ..Default::default() }],
+            jobs: vec![MetaJob { number: 1, step, ..Default::default() }].into(),
             next_job: 1,
             ..Default::default()
         }
@@ -223,7 +223,7 @@ mod tests {
     #[test]
     fn a_split_does_not_end_a_run() {
         let finished_splits = vec![FinishedSplit { group: 5, low: 8, ..Default::default() }];
-        let split = |step| MetaState { finished_splits: finished_splits.clone(), ..state(8, step) };
+        let split = |step| MetaState { finished_splits: finished_splits.clone().into(), ..state(8, step) };
         let step = Point::Steps { job: 1, steps: 47, group: 5 };
         assert!(step.is_not_behind(&split(46), 0) && !step.is_over(&split(46)));
         assert!(step.is_reached(&split(47)) && !Point::Time(9).is_behind(&split(47), 5));

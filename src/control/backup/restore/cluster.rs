@@ -293,7 +293,7 @@ mod tests {
             standing: standing.into(),
             ..GroupPlacement::default()
         };
-        let state = |groups| MetaState { groups, ..MetaState::default() };
+        let state = |groups: Vec<_>| MetaState { groups: groups.into(), ..MetaState::default() };
         let old = group(1, GroupStanding::Serving);
         let filled = state(vec![old.clone(), group(2, GroupStanding::Building)]);
         let built = building(&filled);

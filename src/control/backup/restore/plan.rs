@@ -186,6 +186,14 @@ impl Plan {
                 data.transpose().map_err(|error| corrupt(&job.name, &error))?;
             if let Some(data) = &mut data {
                 streams::fit_to_version(data, state.cluster_version);
+                let most = streams::partitions_max(state.cluster_version);
+                if data.open.len() + data.forgotten.len() > most {
+                    let what = format!(
+                        "job {:?} has more than {most} partitions: run `evershardctl cluster raise-version` first",
+                        job.name
+                    );
+                    return Err(RequestError::new(ErrorKind::Invalid, what));
+                }
             }
             let LocalStates { states: local_states } =
                 prost::Message::decode(&job.local_states[..]).map_err(|error| corrupt(&job.name, &error))?;

@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use evershard_proto::limits::JOBS_MAX;
 use evershard_proto::push_body::PushBodyBuilder;
 use evershard_proto::shard_command::{CLUSTER_VERSION_EXACT_COPIES, ShardCommand};
 use evershard_proto::v1::age_entry::Change;
@@ -10,6 +11,7 @@ use futures_util::future::try_join_all;
 
 use crate::error::RequestError;
 use crate::meta::cluster_version::definition_entries;
+use crate::model::StepTable;
 use crate::node::group::Proposer;
 use crate::node::replica::MetaView;
 
@@ -48,13 +50,15 @@ pub(super) struct Shards<'a> {
 impl Shards<'_> {
     /// Records on every shard how many steps each restored job has done, with an empty last step.
     pub(super) async fn resume_steps(&self, jobs: &[MetaJob]) -> Result<(), RequestError> {
+        // Only cluster version 10 restores this many jobs.
+        let mut entries = Vec::from_iter((jobs.len() > JOBS_MAX).then(StepTable::keep_more_entry));
         for job in jobs {
             let Some(step) = job.step.checked_sub(1) else { continue };
             let body = PushBodyBuilder::new(0).finish(0, 1, step);
-            let (entry, deadline) = (
-                ShardCommand::Step { job: job.number, step, part: 0, of: 1, body },
-                Instant::now() + MADE_WITHIN,
-            );
+            entries.push(ShardCommand::Step { job: job.number, step, part: 0, of: 1, body });
+        }
+        for entry in entries {
+            let deadline = Instant::now() + MADE_WITHIN;
             try_join_all(
                 self.groups
                     .iter()

@@ -231,7 +231,7 @@ impl TableRestore<'_> {
         finished.map_err(|error| unknown(error.kind(), &error))?;
         let state = self.context.state_when(|state| running(state) != Some(id)).await;
         let find = |new: &MetaTable| state.tables.iter().find(|table| table.number == new.number);
-        let has_job = |new: &MetaJob| state.jobs.iter().any(|job| job.number == new.number);
+        let has_job = |new: &MetaJob| state.jobs.numbered(new.number).is_some();
         // Tables and jobs take their names in one entry, and may have been dropped since.
         let is_named =
             |new: &MetaTable| find(new).is_some_and(|table| table.definition_version >= RESTORED_VERSION);

@@ -67,8 +67,10 @@ mod tests {
         let start = Instant::now();
         let is_due = |worker: WorkerState, after_s: u64| {
             let workers = vec![MetaWorker { state: worker.into(), ..MetaWorker::default() }];
-            let state =
-                MetaState { jobs: vec![MetaJob { workers, ..MetaJob::default() }], ..MetaState::default() };
+            let state = MetaState {
+                jobs: vec![MetaJob { workers, ..MetaJob::default() }].into(),
+                ..MetaState::default()
+            };
             let now = start + Duration::from_secs(after_s);
             Retry::after(start, Duration::from_secs(10)).is_due(&state, &Scope::all(), now)
         };

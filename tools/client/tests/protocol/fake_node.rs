@@ -336,7 +336,8 @@ impl AdminService for Service {
         &self,
         request: Request<RenewSessionRequest>,
     ) -> Result<Response<RenewSessionReply>, Status> {
-        self.0.renewed.lock().push(request.into_inner().session);
+        let RenewSessionRequest { session, close } = request.into_inner();
+        self.0.renewed.lock().extend((!close).then_some(session));
         let lease_seconds = self.0.lease_seconds.load(Ordering::SeqCst);
         Ok(Response::new(RenewSessionReply { lease_seconds }))
     }
