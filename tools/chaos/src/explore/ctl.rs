@@ -40,6 +40,8 @@ impl Reply {
 pub(super) struct Exported {
     pub(super) rows: Seen,
     pub(super) removed: Vec<u64>,
+    /// Update counts by id, in an export with slots.
+    pub(super) updates: BTreeMap<u64, u64>,
 }
 
 /// Its output passes through unnamed files in `scratch`.
@@ -81,6 +83,10 @@ pub(super) async fn read_export(path: &Path) -> Outcome<BTreeMap<String, Exporte
             "dense" => (0..(data(name).len() / 4 / BLOCK) as u64).collect(),
             "removed" => {
                 exported.removed = ids(name);
+                continue;
+            }
+            "steps" => {
+                exported.updates = ids(&format!("{table}.ids")).into_iter().zip(ids(name)).collect();
                 continue;
             }
             _ => continue,

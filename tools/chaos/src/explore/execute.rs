@@ -151,6 +151,11 @@ impl<'a> Executor<'a> {
     async fn run(&mut self, history: &History) -> Outcome {
         // An export needs a table, so this one always exists.
         tables::ensure(self.world, Family::Bulk.name(), Family::Bulk, Rows::new(Family::Bulk).into()).await?;
+        if history.setup.age.is_some() {
+            self.start(0, Step { kind: "age".to_owned(), spans: 0, operation: Operation::Age });
+            self.finish(|_| true).await?;
+            self.result.operations.clear();
+        }
         self.run_steps(&history.steps).await?;
         let (ended, operations) = (self.world.now(), self.result.operations.len());
         let closing = [
@@ -160,11 +165,13 @@ impl<'a> Executor<'a> {
             ("replay", Operation::Replay { checkpoint: OLDEST, until: Until::Percent(100) }),
             ("export-since", Operation::ExportSince { checkpoint: 0 }),
             ("target", Operation::AuditTarget),
+            ("age", Operation::AuditAge),
             ("leftovers", Operation::Leftovers),
         ];
         let checks_backups = !history.setup.is_compact || !self.world.checkpoints.borrow().is_empty();
         let closing = closing
             .into_iter()
+            .filter(|(kind, _)| *kind != "age" || history.setup.age.is_some())
             .filter(|(kind, _)| checks_backups || !matches!(*kind, "replay" | "export-since"));
         for ((kind, operation), number) in closing.zip(history.steps.len() + 1..) {
             self.start(number, Step { kind: kind.to_owned(), spans: 0, operation });

@@ -9,7 +9,9 @@ use rand::seq::{IndexedRandom, SliceRandom};
 use rand::{Rng, SeedableRng};
 
 use super::catalog::{Dice, Kind};
-use super::history::{History, Scarcity, Setup, Step};
+use super::history::{Age, History, Scarcity, Setup, Step};
+use super::model::{Change, Family};
+use super::operation::Operation;
 use super::pairs::Pairs;
 
 /// The share of steps that aim at an uncovered pair, if there is one within reach.
@@ -95,6 +97,39 @@ pub(super) fn generate(
     history
 }
 
+/// Whether the simulated history of this seed starts from an aged cluster.
+pub(super) fn is_aged(seed: u64) -> bool {
+    seed % 20 >= 17
+}
+
+/// Starts a history from an aged cluster, and adds steps that take its counters past their limits.
+pub(super) fn age(history: &mut History, kinds: &[&'static Kind]) {
+    let random = &mut StdRng::seed_from_u64(!history.seed);
+    history.setup.age = Some(Age {
+        // The limits of f32, i32 and u32.
+        clock: of(random, &[1 << 24, 1 << 31, 1 << 32, 1 << 32]) - of(random, &[1, 2]),
+        // Older versions count stopped jobs toward the limit of 256.
+        stopped_jobs: of(
+            random,
+            if history.setup.cluster_version.is_some() { &[40] } else { &[40, 40, 300] },
+        ),
+        stream_files: of(random, &[200, 200, 2000]),
+        checkpoints: of(random, &[20, 20, 100]),
+    });
+    let training = of(random, &["bsp", "bsp", "ssp", "asp", "partitions", "stream"]);
+    let push = |table| Operation::Write { table, change: Change::Push, times: 4, salt: 0 };
+    for kind in kinds {
+        let operation = match kind.name {
+            "write" => push(Family::Momentum),
+            "half-write" => push(Family::Half),
+            name if name == training => (kind.draw)(&mut Dice { random, setup: &history.setup }),
+            _ => continue,
+        };
+        let step = Step { kind: kind.name.to_owned(), spans: of(random, &[0, 1, 2]), operation };
+        history.steps.insert(random.random_range(0..=history.steps.len() / 2), step);
+    }
+}
+
 /// The kinds that the next step will meet, and whether by overlap.
 fn neighbors(steps: &[Step]) -> Vec<(&str, bool)> {
     let near = steps.iter().rev().enumerate().filter(|(back, step)| step.spans >= *back);
@@ -172,6 +207,7 @@ fn draw_setup(random: &mut StdRng, is_compact: bool) -> Setup {
         has_bf16_sums: !is_old && random.random_ratio(1, 3),
         scarcity,
         whole_job_steps: 0,
+        age: None,
     }
 }
 

@@ -48,6 +48,18 @@ pub(super) struct Setup {
     /// Unless it is 0, `whole_job` runs instead of the history's steps, with this many BSP steps per phase.
     #[serde(default)]
     pub(super) whole_job_steps: u64,
+    #[serde(default)]
+    pub(super) age: Option<Age>,
+}
+
+/// The past of a cluster that is old when its history begins.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Age {
+    /// Where the clocks of jobs and pushes start.
+    pub(super) clock: u64,
+    pub(super) stopped_jobs: u64,
+    pub(super) stream_files: u64,
+    pub(super) checkpoints: u64,
 }
 
 /// Scales the servers down until a history's tables exceed their memory. Only the simulator applies it.

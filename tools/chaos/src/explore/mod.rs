@@ -146,7 +146,13 @@ impl<'a> Exploration<'a> {
             self.args.steps.map_or(if self.args.simulate { 8 } else { 24 }, usize::from),
             self.args.simulate,
         );
-        self.saved.clone().unwrap_or_else(|| generate::generate(seed, &self.kinds, size, covered))
+        self.saved.clone().unwrap_or_else(|| {
+            let mut history = generate::generate(seed, &self.kinds, size, covered);
+            if self.args.aged || (self.args.simulate && generate::is_aged(seed)) {
+                generate::age(&mut history, &self.kinds);
+            }
+            history
+        })
     }
 
     async fn run(&mut self) -> Result<(), ChaosError> {

@@ -18,7 +18,8 @@ use super::operations::tables::{self, Reading};
 use super::operations::tenants::jobs::Style;
 use super::operations::tenants::tables::CatalogChange;
 use super::operations::{
-    any_reads, audit, crashes, follow, losses, race, recovery, reshape, rules, seeks, target, tenants,
+    aged, ageing, any_reads, audit, crashes, follow, losses, race, recovery, reshape, rules, seeks, target,
+    tenants,
 };
 use super::turn::Turn;
 use crate::fault::Fault;
@@ -193,6 +194,9 @@ pub(super) enum Operation {
     LogHealth,
     Audit,
     AuditTarget,
+    /// Gives a new cluster the age of its setup.
+    Age,
+    AuditAge,
     Leftovers,
 }
 
@@ -322,6 +326,8 @@ impl Operation {
                 Ok(true)
             }
             Self::AuditTarget => target::audit(turn).await,
+            Self::Age => Box::pin(ageing::run(turn)).await,
+            Self::AuditAge => Box::pin(aged::audit(turn)).await,
             Self::Leftovers => audit::leftovers(turn).await,
             Self::AwaitHealth => audit::health(turn).await,
             Self::Audit => audit::contents(turn).await,

@@ -29,6 +29,9 @@ pub(crate) struct ExploreArgs {
     /// the server binary.
     #[arg(long)]
     pub(super) simulate: bool,
+    /// Start every simulated history from an aged cluster, instead of 3 in 20.
+    #[arg(long, requires = "simulate", conflicts_with = "history")]
+    pub(super) aged: bool,
     /// Start new histories for this long [default: 5, or no limit with --histories].
     #[arg(long, value_name = "M")]
     pub(super) minutes: Option<f64>,

@@ -105,6 +105,8 @@ pub(super) struct World {
     pub(super) watch: RefCell<Watch>,
     /// Counts full restores, unsafe recoveries, rollbacks of all disks and redeployments.
     pub(super) era: Cell<u64>,
+    /// When the cluster was first replaced with an empty one.
+    pub(super) redeployed: Cell<Option<Time>>,
     /// A full restore holds it exclusively. Whatever adds, removes or saves tables and jobs shares it; reads and writes do not.
     pub(super) catalog: RwLock<()>,
     /// Cancelled when the majority is lost, which ends the clients. Replaced when the recovery is over.
@@ -168,6 +170,7 @@ impl World {
             tenants: RefCell::default(),
             watch: RefCell::default(),
             era: Cell::default(),
+            redeployed: Cell::default(),
             catalog: RwLock::default(),
             majority: RefCell::default(),
             connections: Cell::default(),

@@ -1,5 +1,6 @@
 //! Histories of whole clusters in simulated time. They need the workspace's other binaries and `evershard/failpoints`.
 
+mod aged;
 mod beyond_memory;
 mod checks;
 mod crashes;

@@ -14,6 +14,9 @@ use serde::{Deserialize, Serialize};
 use super::family::{ADMIT_AT, Family, MOMENTUM};
 use super::{KeyRange, NEVER, Seen, Time, Window};
 
+/// A row's update count continues at 2^31 after this.
+const UPDATES_MAX: u64 = u32::MAX as u64;
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum Change {
@@ -32,6 +35,8 @@ struct Row {
     occurrences: u32,
     /// The number of the last write, which is also its clock.
     step: u64,
+    /// How many updates it has had. Only aged rows count them.
+    updates: Option<u64>,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -107,6 +112,30 @@ impl Rows {
     /// Every id that was ever written.
     pub(crate) fn ids(&self) -> Vec<u64> {
         self.rows.keys().copied().collect()
+    }
+
+    /// Records that the rows were given these update counts, by id.
+    pub(crate) fn set_updates(&mut self, count: impl Fn(u64) -> u32) {
+        for (id, candidates) in &mut self.rows {
+            for row in candidates.iter_mut().filter_map(|candidate| candidate.row.as_mut()) {
+                row.updates = Some(count(*id).into());
+            }
+        }
+    }
+
+    /// Checks the update counts of a resolved state, by id. They `may_stall` at the limit until cluster version 10.
+    pub(crate) fn check_updates(&self, counts: &BTreeMap<u64, u64>, may_stall: bool) -> Result<(), String> {
+        let stands_for = |count: u64, updates: u64| {
+            let least = if may_stall { updates.min(UPDATES_MAX) } else { updates };
+            (least..=updates).any(|all| count == if all > UPDATES_MAX { all - (1 << 31) } else { all })
+        };
+        let wrong = self.rows.iter().filter_map(|(id, candidates)| {
+            let possible: Vec<u64> = candidates.iter().map(|one| one.row?.updates).collect::<Option<_>>()?;
+            let found = counts.get(id);
+            let fits = found.is_some_and(|count| possible.iter().any(|updates| stands_for(*count, *updates)));
+            (!fits).then(|| format!("row {id} has the count {found:?} after one of {possible:?} updates"))
+        });
+        super::complain(&Vec::from_iter(wrong), self.rows.len())
     }
 
     /// Records that a write with this clock begins. A restored table can be ahead of it.
@@ -351,6 +380,8 @@ fn share(rule: Eviction, range: &KeyRange) -> usize {
 fn apply(family: Family, row: Option<Row>, change: Change, number: f32, step: u64) -> Option<Row> {
     let mut row = Row { step, ..row.unwrap_or_default() };
     row.occurrences += 1;
+    let is_update = change == Change::Push || (change == Change::Add && family == Family::Half);
+    row.updates = row.updates.map(|count| count + u64::from(is_update));
     row.is_admitted |= change != Change::Push || family != Family::Admission || row.occurrences >= ADMIT_AT;
     match change {
         Change::Remove | Change::Clear => return None,

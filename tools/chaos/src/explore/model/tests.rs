@@ -147,3 +147,16 @@ fn a_table_exists_from_its_creation_to_its_drop() {
         [[true, false], [true, true], [false, true], [true, true], [true, false]]
     );
 }
+
+#[test]
+fn an_update_count_neither_stalls_nor_returns_to_zero() {
+    let mut rows = Rows::new(Family::Half);
+    rows.begin_at(1, Change::Assign, &[7], 1.0, at(1));
+    rows.set_updates(|_| u32::MAX);
+    rows.begin_at(2, Change::Push, &[7], -2.0, at(2));
+    let rows = rows.resolve(Window { from: at(3), to: at(3) }, &[(7, 3.0)].into()).unwrap();
+    let counts: [u64; 4] = [1 << 31, u32::MAX.into(), 0, (1 << 31) + 1];
+    let allowed = |may_stall| counts.map(|count| rows.check_updates(&[(7, count)].into(), may_stall).is_ok());
+    assert_eq!(allowed(false), [true, false, false, false]);
+    assert_eq!(allowed(true), [true, true, false, false]);
+}

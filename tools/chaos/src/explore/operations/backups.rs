@@ -11,6 +11,7 @@ use evershard::{CheckpointOptions, Error, ErrorKind, RestoreDone, RestoreOptions
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
+use super::aged;
 use super::jobs::Job;
 use super::tables::{self, Reading};
 use crate::explore::ctl::{Exported, read_export};
@@ -80,7 +81,7 @@ pub(super) async fn create(turn: &Turn<'_>, base: bool, begins_turn: bool) -> Ou
     }
 }
 
-fn keep(world: &World, saved: Saved) -> Rc<Saved> {
+pub(super) fn keep(world: &World, saved: Saved) -> Rc<Saved> {
     let saved = Rc::new(saved);
     world.checkpoints.borrow_mut().push(Rc::clone(&saved));
     saved
@@ -107,16 +108,27 @@ pub(super) async fn export(world: &World, name: &str, more: &[&str]) -> Outcome<
 }
 
 /// Compares a checkpoint with the model. `step` names the BSP job and the step that it was replayed to.
-async fn verify(world: &World, name: String, window: Window, step: Option<(&str, u64)>) -> Outcome<Saved> {
+pub(super) async fn verify(
+    world: &World,
+    name: String,
+    window: Window,
+    step: Option<(&str, u64)>,
+) -> Outcome<Saved> {
     world.log(format_args!("    {name} is of {window:.2?}, step {step:?}"));
-    let mut exported = export(world, &name, &[]).await?;
+    let flags = world.setup.age.map(|_| "--with-slots");
+    let mut exported = export(world, &name, flags.as_slice()).await?;
     let model = world.model.borrow();
     let mut tables = BTreeMap::new();
     for table in model.names().into_iter().chain(exported.keys().cloned()).collect::<BTreeSet<String>>() {
-        let seen = exported.remove(&table).map(|exported| exported.rows);
+        let (seen, updates) =
+            exported.remove(&table).map(|exported| (exported.rows, exported.updates)).unzip();
         let step = step.filter(|(job, _)| *job == table).map(|(_, step)| step);
         let resolved = model.resolve(&table, window, step, seen.as_ref());
-        let contents = resolved.map_err(|error| Stop::wrong(&table, format_args!("in {name}, {error}")))?;
+        let wrong = |error: String| Stop::wrong(&table, format_args!("in {name}, {error}"));
+        let contents = resolved.map_err(wrong)?;
+        if let (Some(Contents::Rows(rows)), Some(updates)) = (&contents, updates) {
+            rows.borrow().check_updates(&updates, world.setup.cluster_version.is_some()).map_err(wrong)?;
+        }
         world.comparisons.update(|count| count + 1);
         tables.extend(seen.zip(contents).map(|both| (table, both)));
     }
@@ -171,6 +183,7 @@ pub(crate) async fn restore(turn: &Turn<'_>, pick: u32, shards: u32) -> Outcome<
         world.note_topology_change();
     }
     adopt(turn, &done, from).await?;
+    aged::check_jobs(world, &world.client(), saved.window.to).await?;
     for job in &saved.inexact {
         remove_with_job(world, job).await?;
     }
@@ -230,8 +243,8 @@ async fn run_restore(
         }
         // The checkpoint can have a job's table from just before the job was created.
         if error.kind() == ErrorKind::Conflict && options.tables.is_empty() {
-            for job in Job::all() {
-                remove_job(world, &job.name()).await?;
+            for job in Job::all().map(Job::name).chain(aged::jobs_lost_by(world, saved.window.to)) {
+                remove_job(world, &job).await?;
             }
         }
         turn.wait_for(format_args!("the restore of {}: {error}", saved.name)).await;
@@ -381,7 +394,7 @@ pub(crate) async fn export_since(turn: &Turn<'_>, pick: u32) -> Outcome<bool> {
     let later = create(turn, false, true).await?;
     let mut changes = export(world, &later.name, &["--since", &earlier.name]).await?;
     for table in later.tables.keys().chain(changes.keys()).cloned().collect::<BTreeSet<String>>() {
-        let patched = changes.remove(&table).map(|Exported { rows, removed }| {
+        let patched = changes.remove(&table).map(|Exported { rows, removed, .. }| {
             let mut all = earlier.tables.get(&table).map(|(seen, _)| seen.clone()).unwrap_or_default();
             for id in removed {
                 all.remove(&id);

@@ -63,6 +63,38 @@ impl Job {
         };
         format!("job-{:?}-{source}", self.mode).to_lowercase()
     }
+
+    pub(super) async fn open(
+        self,
+        turn: &Turn<'_>,
+        client: &Client,
+        workers: u32,
+    ) -> Outcome<evershard::Job> {
+        let setup = &turn.world.setup;
+        let options = JobOptions {
+            workers,
+            staleness: match self.mode {
+                Mode::Bsp => Some(0),
+                Mode::Ssp => Some(2),
+                Mode::Asp => None,
+            },
+            dead_worker: if setup.waits_for_dead_workers {
+                DeadWorkerPolicy::Wait
+            } else {
+                DeadWorkerPolicy::Continue
+            },
+            lease: Duration::from_secs(setup.lease_seconds),
+            aggregation: None,
+        };
+        let sums = if setup.has_bf16_sums && self.mode == Mode::Bsp { Encoding::Bf16 } else { Encoding::F32 };
+        loop {
+            match client.job_with_sums(&self.name(), options, sums).await {
+                // A new meta leader restarts the lease of a dead worker, which delays a resize.
+                Err(error) if error.kind() == ErrorKind::Conflict => turn.wait_for(error).await,
+                job => return Ok(job?),
+            }
+        }
+    }
 }
 
 /// Where in a step a worker dies. Except with `InCommit`, its peers do not tick until the operation is released.
@@ -115,7 +147,7 @@ pub(crate) async fn train(turn: &Turn<'_>, job: Job, plan: Plan) -> Outcome<bool
     };
     let mut run = Run { turn, job, plan, workers: before, table, samples, era: world.era.get() };
     if workers != before {
-        run.open(&world.client()).await?;
+        job.open(turn, &world.client(), before).await?;
         run.workers = workers;
         turn.begin();
     }
@@ -163,38 +195,10 @@ fn sample_ids(group: u64, first: u64, count: u64) -> Vec<u64> {
 }
 
 impl Run<'_> {
-    async fn open(&self, client: &Client) -> Outcome<evershard::Job> {
-        let setup = &self.turn.world.setup;
-        let options = JobOptions {
-            workers: self.workers,
-            staleness: match self.job.mode {
-                Mode::Bsp => Some(0),
-                Mode::Ssp => Some(2),
-                Mode::Asp => None,
-            },
-            dead_worker: if setup.waits_for_dead_workers {
-                DeadWorkerPolicy::Wait
-            } else {
-                DeadWorkerPolicy::Continue
-            },
-            lease: Duration::from_secs(setup.lease_seconds),
-            aggregation: None,
-        };
-        let sums =
-            if setup.has_bf16_sums && self.job.mode == Mode::Bsp { Encoding::Bf16 } else { Encoding::F32 };
-        loop {
-            match client.job_with_sums(&self.job.name(), options, sums).await {
-                // A new meta leader restarts the lease of a dead worker, which delays a resize.
-                Err(error) if error.kind() == ErrorKind::Conflict => self.turn.wait_for(error).await,
-                job => return Ok(job?),
-            }
-        }
-    }
-
     /// The caller holds the catalog lock.
     async fn join(&self, rank: u32) -> Outcome<Member> {
         let client = self.turn.world.connect().await?;
-        let worker = self.open(&client).await?.worker(rank).await?;
+        let worker = self.job.open(self.turn, &client, self.workers).await?.worker(rank).await?;
         let cursor = worker.cursor().try_into().map_or(0, u64::from_le_bytes);
         let mut samples = self.samples.borrow_mut();
         samples.commit(&sample_ids(rank.into(), 0, cursor * BATCH), self.turn.world.now());

@@ -2,6 +2,8 @@
 //!
 //! An operation calls `Turn::begin` when it starts to take effect, and returns false if it found nothing to do.
 
+pub(super) mod aged;
+pub(super) mod ageing;
 pub(super) mod any_reads;
 pub(super) mod audit;
 pub(super) mod backups;

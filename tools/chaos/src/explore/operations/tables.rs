@@ -19,7 +19,7 @@ use crate::explore::turn::Turn;
 use crate::explore::world::{Handle, World};
 
 /// Writes choose among this many ids, so that they meet.
-const IDS: u64 = 96;
+pub(super) const IDS: u64 = 96;
 /// Enough for a row on almost every one of 128 shards.
 const SMALL_TABLE_ROWS: u64 = 400;
 const TABLES_AT_ONCE: usize = 16;
@@ -144,6 +144,7 @@ pub(super) async fn write_once(
     let Some(handle) = world.handle(name) else { return Ok(()) };
     turn.begin();
     let clock = world.model.borrow_mut().begin_write(name, change, ids, number, world.now());
+    let clock = clock + world.setup.age.map_or(0, |age| age.clock);
     if family == Family::MaxRows {
         apply_cap(world, world.now());
     }

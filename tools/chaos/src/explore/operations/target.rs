@@ -13,6 +13,7 @@ use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use serde::Deserialize;
 
+use super::aged;
 use super::backups::{self, is_in_the_way};
 use super::faults::{Faulty, hold};
 use crate::explore::finding::{Outcome, Stop};
@@ -153,7 +154,13 @@ pub(crate) async fn audit(turn: &Turn<'_>) -> Outcome<bool> {
     let tenants = world.tenants.borrow().used.clone();
     let copied = BTreeSet::from_iter(tenants.values().flat_map(|tenant| tenant.copied.borrow().clone()));
     for namespace in tenants.values().map(|tenant| tenant.namespace.as_str()).chain([DEFAULT]) {
-        for name in list(turn, namespace).await? {
+        let mut names = list(turn, namespace).await?;
+        if namespace == DEFAULT {
+            // The old checkpoints share all their files, so one restore stands for all.
+            let old = aged::check_listing(world, &names)?;
+            names.drain(..old.saturating_sub(1));
+        }
+        for name in names {
             // The history has copied it there, perhaps while its files were pruned.
             if !copied.contains(&directory(&world.dir, namespace).join(format!("manifests/{name}.json"))) {
                 expect_restorable(turn, namespace, &name).await?;
@@ -209,8 +216,14 @@ async fn expect_restorable(turn: &Turn<'_>, namespace: &str, name: &str) -> Outc
         }
         turn.wait_for(format_args!("the restore of {name}: {error}")).await;
     };
+    let saved_at =
+        world.checkpoints.borrow().iter().find(|saved| saved.name == name).map(|saved| saved.window.to);
+    if let Some(time) = saved_at.filter(|_| namespace == DEFAULT) {
+        aged::check_jobs(world, &client, time).await?;
+    }
     for job in done.iter().flat_map(|done| &done.jobs) {
         client.remove_job(job).await?;
+        turn.progress();
     }
     for table in done.iter().flat_map(|done| &done.tables) {
         client.drop_table(&table.name).await?;

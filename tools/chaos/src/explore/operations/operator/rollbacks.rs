@@ -120,6 +120,7 @@ pub(super) async fn redeploy(turn: &Turn<'_>) -> Outcome<bool> {
     let _topology = world.lock(TOPOLOGY).await;
     let (old, replicas) = (survivors::open(world, "early").await?, current(turn).await.replicas);
     let (power, faulty) = (world.lock(POWER).await, Faulty::new(world));
+    world.redeployed.update(|first| first.or(Some(world.now())));
     abandon(world, Time::ZERO).await?;
     for node in world.cluster.nodes() {
         world.cluster.wipe(node).await?;
