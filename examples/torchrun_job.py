@@ -66,6 +66,11 @@ def main() -> None:
     parser.add_argument("--endpoints", required=True, help="comma-separated server addresses")
     parser.add_argument("--name", default="torchrun-example", help="name of the job and prefix of its tables")
     parser.add_argument("--steps", type=int, default=100, help="number of training steps")
+    parser.add_argument("--checkpoints", help="URL for checkpoints, to which the job returns if it loses all its hosts")
+    parser.add_argument("--checkpoint-steps", type=int, default=50, help="steps between two checkpoints")
+    parser.add_argument("--step-timeout", type=float, help="seconds after which a stuck rank exits")
+    parser.add_argument("--fresh", action="store_true", help="discard an earlier run of this name")
+    parser.add_argument("--launch-id", help="equal in all restarts, so that --fresh discards only once")
     parser.add_argument("--kill-at", type=int, help="the last rank kills itself once, during this step")
     parser.add_argument("--kill-server-at", type=int, help="rank 0 kills a server once, after this step")
     parser.add_argument("--server-pid", type=int, help="the process id of that server, on the host of rank 0")
@@ -73,11 +78,16 @@ def main() -> None:
     if options.kill_server_at is not None and (options.server_pid or 0) <= 0:
         parser.error("--kill-server-at needs a server's process id in --server-pid")
 
+    restarts = {"fresh": options.fresh, "launch_id": options.launch_id, "step_timeout": options.step_timeout}
+    if options.checkpoints:
+        every = es.CheckpointEvery(options.checkpoints, steps=options.checkpoint_steps, keep_last=3)
+        restarts.update(checkpoints=every, if_lost="restore")
+
     with es.connect(options.endpoints) as cluster:
         rule = es.Adagrad(lr=LR, initial_accumulator=ACCUMULATOR)
         dense = functools.partial(torch.optim.Adagrad, lr=LR, initial_accumulator_value=ACCUMULATOR)
         batches = [tuple(batch_of(step, here.rank)) for step in range(options.steps)]
-        with est.Run(cluster, options.name, Model(), rule, local=dense, distributed="sharded") as run:
+        with est.Run(cluster, options.name, Model(), rule, local=dense, distributed="sharded", **restarts) as run:
             scheduler = StepLR(run.optimizer, 10, 0.9)
 
             @run.after_step

@@ -99,6 +99,10 @@ class ControlPlane:
         volume = {"capacity": {"storage": "100Gi"}, "accessModes": ["ReadWriteOnce"], "hostPath": {"path": "/unused"}}
         for number in range(10):
             self._create("persistentvolumes", f"volume-{number}", spec=volume)
+        shared = {"accessModes": ["ReadWriteMany"]}
+        self._create("persistentvolumes", "shared", spec=volume | shared)
+        claim = shared | {"resources": {"requests": volume["capacity"]}}
+        self._create(f"namespaces/{NAMESPACE}/persistentvolumeclaims", "checkpoints", spec=claim)
 
 
 @contextlib.contextmanager

@@ -71,6 +71,7 @@ class Host:
         """Cuts the link first, so that peers see silence instead of closed connections."""
         self._network.hosts.remove(self)
         run("ip", "link", "delete", self.link)
+        run("sh", "-c", 'kill -KILL $(ip netns pids "$0")', self.link, check=False)
         for process in self._processes:
             process.kill()
             process.wait(30)

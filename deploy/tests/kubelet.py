@@ -11,12 +11,13 @@ import pathlib
 import re
 import shlex
 import shutil
+import signal
 import sys
 import tempfile
 
 from control_plane import NAMESPACE
 from hosts import Host
-from support import BIN, ROOT, request
+from support import BIN, ROOT, request, run
 
 import evershard as es
 
@@ -54,8 +55,9 @@ def project(directory, files, mode, group):
 
 
 class Pod:
-    def __init__(self, network, manifest, api):
+    def __init__(self, network, manifest, api, may_fail):
         self.metadata, self.spec = manifest["metadata"], manifest["spec"]
+        self.may_fail = may_fail
         (self.container,) = self.spec["containers"]
         self.host = Host(network, self.metadata["name"])
         self.process, self.reported, self.is_stopping = None, None, False
@@ -96,7 +98,20 @@ class Pod:
 
     def start(self):
         user = "{runAsUser}:{runAsGroup}".format(**self.spec["securityContext"])
-        self.process = self.host.start(self.container["command"], self._environment, user)
+        command = self.container["command"]
+        for name, value in self._environment.items():
+            command = [word.replace(f"$({name})", str(value)) for word in command]
+        self.process = self.host.start(command, self._environment, user)
+
+    def kill_and_restart(self):
+        """Kills all processes of the container at once, and starts it again with the pod's volumes."""
+        assert self.spec["restartPolicy"] != "Never"
+        pids = run("ip", "netns", "pids", self.host.link).stdout.split()
+        for number in (signal.SIGSTOP, signal.SIGKILL):
+            for pid in pids:
+                os.kill(int(pid), number)
+        self.process.wait(30)
+        self.start()
 
     def passes(self, probe):
         if probe not in self.container:
@@ -106,10 +121,12 @@ class Pod:
         return request(self.host.ip, port, get["path"])[0] == 200
 
     def state(self):
-        """The phase, and whether the pod is ready. A server is not restarted: its exit fails the test."""
+        """The phase, and whether the pod is ready. A server's exit fails the test, unless it may fail."""
         if self.process.poll() is None:
             return "Running", self.passes("startupProbe") and self.passes("readinessProbe")
-        assert self.spec["restartPolicy"] == "Never", f"{self.host.name} exited:\n{self.host.log.read_text()[-2000:]}"
+        if self.spec["restartPolicy"] == "Always":
+            assert self.may_fail, f"{self.host.name} exited:\n{self.host.log.read_text()[-2000:]}"
+            return "Running", False
         return "Failed" if self.process.returncode else "Succeeded", False
 
 
@@ -120,6 +137,8 @@ class Kubelet:
         self.pods = {}
         #: Names of pods that are not started for now.
         self.held = set()
+        #: Whether the servers that start from now on may exit.
+        self.may_fail = False
         self._api, self._network = api, network
 
     def sync(self):
@@ -133,7 +152,7 @@ class Kubelet:
                 self._stop(name, manifest["metadata"]["uid"])
             elif "nodeName" in manifest["spec"] and name not in self.held:
                 if name not in self.pods:
-                    self.pods[name] = Pod(self._network, manifest, self._api)
+                    self.pods[name] = Pod(self._network, manifest, self._api, self.may_fail)
                 self.pods[name].update_volumes(*sources)
                 self._run(name, self.pods[name])
         self._network.publish(self._names())
@@ -152,7 +171,10 @@ class Kubelet:
     def _stop(self, name, uid):
         pod = self.pods.get(name)
         if pod is None or pod.process.poll() is not None:
-            assert pod is None or not pod.is_stopping or pod.process.returncode == 0, f"{name} did not stop cleanly"
+            if pod is not None and pod.spec["restartPolicy"] != "Always":
+                self._run(name, pod)  # The Job waits for the pod's last phase.
+            else:
+                assert not (pod and pod.is_stopping and pod.process.returncode), f"{name} did not stop cleanly"
             self._api.call("DELETE", f"{PODS}/{name}", {"gracePeriodSeconds": 0, "preconditions": {"uid": uid}})
         elif not pod.is_stopping:
             pod.is_stopping = True

@@ -17,6 +17,8 @@ from support import CHART, run
 Objects = dict[str, Any]
 
 TEMPLATE = ("helm", "template", "es", CHART, "--set=image=server:1")
+#: What a pod's command adds to the settings.
+POD_FLAGS = ("--advertise=https://es-0:7400", "--peers=https://es-0:7400,https://es-1:7400,https://es-2:7400")
 KINDS = {
     "api/v1": ["ConfigMap", "Service"],
     "apis/apps/v1": ["StatefulSet"],
@@ -39,6 +41,12 @@ def render(*flags: str) -> Objects:
     return {f"{found['kind']}/{found['metadata']['name']}": found for found in objects}
 
 
+def settings_map(objects: Objects) -> Any:
+    """The ConfigMap from which the pods read their settings."""
+    volumes = objects["StatefulSet/es"]["spec"]["template"]["spec"]["volumes"]
+    return next(objects[f"ConfigMap/{one['configMap']['name']}"] for one in volumes if one["name"] == "config")
+
+
 def api_replies(objects: Objects) -> dict[str, Any]:
     """The replies, by path, that Helm needs to discover the chart's kinds and to look up `objects`."""
     names = ("apps", "policy")
@@ -54,6 +62,8 @@ def api_replies(objects: Objects) -> dict[str, Any]:
         for found in objects.values():
             if found["kind"] in kinds:
                 replies[f"{path}/namespaces/default/{found['kind'].lower()}s/{found['metadata']['name']}"] = found
+    maps = [found for found in objects.values() if found["kind"] == "ConfigMap"]
+    replies["api/v1/namespaces/default/configmaps"] = {"apiVersion": "v1", "kind": "ConfigMapList", "items": maps}
     return replies
 
 

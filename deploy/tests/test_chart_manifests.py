@@ -7,8 +7,8 @@ import re
 from typing import Any
 
 import pytest
-from rendering import TEMPLATE, Objects, render
-from support import BIN, run
+from rendering import POD_FLAGS, TEMPLATE, Objects, render, settings_map
+from support import BIN, CHART, ROOT, run
 
 
 def container(objects: Objects) -> Any:
@@ -23,7 +23,7 @@ def threads(directory: pathlib.Path, values: str, *environment: str) -> list[int
     stub.chmod(0o755)
     variables = [f"PATH={directory}:/usr/bin:/bin", "POD_NAME=es-0", "DOMAIN=es", "ZONE=", *environment]
     runtime = run("env", "-i", *variables, *container(objects)["command"]).stdout.strip()
-    settings = dict(re.findall(r"(?m)^(\w+) = (.*)", objects["ConfigMap/es"]["data"]["evershard.toml"]))
+    settings = dict(re.findall(r"(?m)^(\w+) = (.*)", settings_map(objects)["data"]["evershard.toml"]))
     return [int(n) if n else None for n in (settings.get("apply_threads"), settings.get("read_threads"), runtime)]
 
 
@@ -56,8 +56,8 @@ def test_the_server_accepts_the_settings_for_a_request(
     tmp_path: pathlib.Path, cpu: int, pool: int, mebibytes: int
 ) -> None:
     config = tmp_path / "evershard.toml"
-    config.write_text(render(f"--set=resources.requests.cpu={cpu}")["ConfigMap/es"]["data"]["evershard.toml"])
-    flags = ["--config", config, "--advertise=https://es-0.es.default.svc.cluster.local:7400", "--print-config"]
+    config.write_text(settings_map(render(f"--set=resources.requests.cpu={cpu}"))["data"]["evershard.toml"])
+    flags = ["--config", config, *POD_FLAGS, "--print-config"]
     printed = run(BIN / "evershard", "server", *flags).stdout.splitlines()
     assert f"apply_threads = {pool}" in printed and f"read_threads = {pool}" in printed
     assert f"snapshot_busy_bytes_per_second = {mebibytes << 20}" in printed
@@ -91,4 +91,36 @@ def test_a_pod_label_of_the_selector_is_refused() -> None:
 
 def test_the_values_of_an_older_chart_are_enough() -> None:
     """With `--reuse-values`, Helm does not add the defaults of newer values."""
-    assert render("--set=podLabels=null,removedNodes=null") == render()
+    assert render("--set=podLabels=null,removedNodes=null,monitoring=null,checkpointClaim=null") == render()
+
+
+@pytest.mark.parametrize(
+    ("values", "target"),
+    [
+        ("nodes=3", None),
+        ("checkpointClaim=shared", "file:///checkpoints"),
+        ("checkpointClaim=shared,checkpointPrefixes={file:///checkpoints-2}", None),
+        ("checkpointPrefixes={file:///checkpoints,s3://bucket/models/}", "s3://bucket/models"),
+        ("extraVolumeMounts[0].mountPath=/checkpoints/nfs", "file:///checkpoints/nfs"),
+        ("extraVolumeMounts[0].mountPath=/checkpoints,extraVolumeMounts[0].readOnly=true", None),
+    ],
+)
+def test_the_notes_and_the_example_use_a_writable_target(values: str, target: str | None) -> None:
+    flag = f"--set=image=server:1,example.image=worker:1,{values}"
+    notes = run("helm", "install", "es", CHART, "--dry-run=client", flag).stdout.split("NOTES:")[1]
+    assert (f"written under {target}." if target else "checkpoints will fail") in notes
+    command = render(flag)["Job/es-example"]["spec"]["template"]["spec"]["containers"][0]["command"]
+    assert re.findall(r"--checkpoints=(\S+)/example", " ".join(command)) == ([target] if target else [])
+
+
+def test_the_monitor_selects_the_pods_and_has_every_alert() -> None:
+    objects = render("--set=monitoring.podMonitor=true,monitoring.alerts=true,monitoring.labels.release=prometheus")
+    monitor, rules = objects.pop("PodMonitor/es"), objects.pop("PrometheusRule/es")
+    assert objects == render()
+    assert monitor["metadata"]["labels"]["release"] == rules["metadata"]["labels"]["release"] == "prometheus"
+    assert monitor["spec"]["selector"] == objects["StatefulSet/es"]["spec"]["selector"]
+    (endpoint,) = monitor["spec"]["podMetricsEndpoints"]
+    assert {"name": endpoint["port"], "containerPort": 7401} in container(objects)["ports"]
+    assert {"job", "cluster"} <= {rule["targetLabel"] for rule in endpoint["relabelings"]}
+    alerts = [rule["alert"] for group in rules["spec"]["groups"] for rule in group["rules"] if "alert" in rule]
+    assert alerts == re.findall(r"- alert: (\w+)", (ROOT / "deploy/monitoring/alerts.yml").read_text())

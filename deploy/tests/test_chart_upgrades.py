@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 
 import pytest
-from rendering import TEMPLATE, Objects, installed, render
+from rendering import TEMPLATE, Objects, installed, render, settings_map
 from support import ROOT, run
 
 
@@ -44,6 +44,17 @@ def test_orphaned_pods_are_protected_too(five_nodes: Objects) -> None:
     del five_nodes["StatefulSet/es"]
     assert "from 5 to 3" in refusal(five_nodes)
     assert refusal(five_nodes, "--set=nodes=5") == ""
+
+
+@pytest.mark.parametrize("name", ["es", "es-settings-1"], ids=["chart 0.4.0", "later charts"])
+def test_an_upgrade_leaves_the_settings_of_old_pods_alone(name: str) -> None:
+    old, foreign = settings_map(render()), settings_map(render("--set=config.memory_budget=1GiB"))
+    old["metadata"]["name"] = name
+    foreign["metadata"]["labels"]["app.kubernetes.io/instance"] = "other"
+    with installed({"old": old, "foreign": foreign}) as cluster:
+        objects = render(*cluster, "--set=config.misspelled=1")
+    assert objects.pop(f"ConfigMap/{name}") == old
+    assert objects == render("--namespace=default", "--set=config.misspelled=1")
 
 
 def test_a_first_install_is_accepted() -> None:

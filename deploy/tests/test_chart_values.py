@@ -3,6 +3,7 @@
 import re
 
 import pytest
+from rendering import POD_FLAGS
 from support import BIN, CHART, ROOT, run
 
 
@@ -38,7 +39,7 @@ def test_settings_reach_the_server_with_their_types(tmp_path):
     rendered = run("helm", "template", "es", CHART, "-f", values, "--show-only=templates/configmap.yaml").stdout
     config = tmp_path / "evershard.toml"
     config.write_text(rendered.split("evershard.toml: |")[1])
-    flags = ["--config", config, "--advertise=https://es-0.es.default.svc.cluster.local:7400", "--print-config"]
+    flags = ["--config", config, *POD_FLAGS, "--print-config"]
     printed = run(BIN / "evershard", "server", *flags).stdout
     for expected in ("flush_dirty_bytes = 134217728", "auto_balance = false", 'file:///a "b" $c'):
         assert expected in printed

@@ -28,7 +28,7 @@ class Release:
         self.pods, self.pushes = self.kubelet.pods, 0
         run(BIN / "evershardctl", "certs", "init", "--dir", certs, "--node", NAMES)
         self.apply_secrets()
-        values = "--set=image=server:1,minReadySeconds=1"
+        values = "--set=image=server:1,minReadySeconds=1,checkpointClaim=checkpoints"
         installed = run("helm", "install", "evershard", CHART, values)
         assert "PodSecurity" not in installed.stderr and NAMES in installed.stdout
         self.wait_ready()
@@ -140,17 +140,41 @@ def test_the_cluster_is_secured(release):
     assert stored == {"tls.crt", "tls.key", "ca.crt", "access.toml", "token", "release"}
 
 
-def test_the_example_job_trains(release):
-    only = "--show-only=templates/example-job.yaml"
-    job = run("helm", "template", "evershard", CHART, "--set=image=server:1,example.image=worker:1", only).stdout
+def test_the_example_job_survives_a_kill_an_eviction_and_a_lost_machine(release):
+    values = "--set=image=server:1,example.image=worker:1,example.steps=400,checkpointClaim=checkpoints"
+    job = run("helm", "template", "evershard", CHART, values, "--show-only=templates/example-job.yaml").stdout
     assert "PodSecurity" not in run("kubectl", "apply", "-f", "-", stdin=job).stderr
 
-    def ended():
-        return [pod for pod in release.pods.values() if pod.reported[0] != "Running"]
+    def trainer():
+        pods = [pod for name, pod in release.pods.items() if "example" in name and not pod.is_stopping]
+        assert all(pod.reported[0] != "Failed" for pod in pods), pods[0].host.log.read_text()
+        return pods[0] if pods else None
 
-    (pod,) = release.wait("the job", ended, 240)
-    log = pod.host.log.read_text()
-    assert pod.reported[0] == "Succeeded", log
+    def clock():
+        return max((job["workers"][0]["clock"] for job in cluster.jobs()), default=0)
+
+    def train_until(step):
+        release.wait(f"step {step}", lambda: trainer() and clock() >= step, 240)
+        return trainer(), clock()
+
+    def first_step(pod):
+        return int(re.findall(r"rank 0 starts at step (\d+)", pod.host.log.read_text())[-1])
+
+    with release.connect() as cluster:
+        pod, killed_at = train_until(10)
+        pod.kill_and_restart()
+        pod, evicted_at = train_until(clock() + 10)
+        assert first_step(pod) >= killed_at
+        run("kubectl", "delete", "pod", pod.host.name, "--wait=false")
+        release.wait("the pod to stop", lambda: pod.process.poll() is not None)
+        pod, _ = train_until(max(clock() + 10, 120))
+        assert first_step(pod) >= evicted_at
+    release.pods.pop(pod.host.name).host.destroy()
+    run("kubectl", "patch", "pod", pod.host.name, "--subresource=status", '--patch={"status": {"phase": "Failed"}}')
+    run("kubectl", "delete", "pod", pod.host.name, "--force", "--wait=false")
+    release.wait("the job", lambda: trainer() and trainer().reported[0] == "Succeeded", 300)
+    log = trainer().host.log.read_text()
+    assert first_step(trainer()) >= 50, log
     assert float(re.search(r"largest difference from plain PyTorch: (\S+)", log)[1]) < 1e-4
 
 
@@ -213,6 +237,23 @@ def test_a_changed_setting_restarts_one_pod_at_a_time(release):
         release.wait("the rolling update", replaced, 180)
     release.assert_intact()
     assert release.zones() == ["east", "west", "north"]
+
+
+def test_a_misspelled_setting_spares_the_old_pods_and_is_rolled_back(release):
+    def has_failed():
+        pod = release.pods.get("evershard-2")
+        return pod and pod.process.poll() and "memory_budgett" in pod.host.log.read_text()
+
+    release.kubelet.may_fail = True
+    release.upgrade("config.memory_budgett=1GiB")
+    release.wait("the first new pod to fail", has_failed)
+    release.kubelet.may_fail = False
+    old = release.pods["evershard-0"]
+    old.kill_and_restart()
+    release.wait("the old container", lambda: old.passes("readinessProbe"))
+    run("helm", "rollback", "evershard")
+    run("kubectl", "delete", "pod", "evershard-2", "--wait=false", "--ignore-not-found")
+    release.assert_intact()
 
 
 def test_new_secrets_reach_running_pods(release):

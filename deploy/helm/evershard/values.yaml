@@ -17,9 +17,18 @@ secrets:
   tls: evershard-tls        # tls.crt, tls.key, ca.crt
   access: evershard-access  # access.toml
 
-# Checkpoints are read and written only under these URLs. The default needs a shared volume at /checkpoints.
+# Checkpoints are read and written only under these URLs. The default needs checkpointClaim.
 checkpointPrefixes:
   - file:///checkpoints
+# An existing ReadWriteMany claim, which every pod mounts at /checkpoints.
+checkpointClaim: ""
+
+# Objects for the Prometheus operator.
+monitoring:
+  podMonitor: false
+  secret: evershard-read  # ca.crt, token
+  alerts: false           # The rules cover every cluster that a Prometheus scrapes, so one release is enough.
+  labels: {}              # Those by which your Prometheus selects monitors and rules.
 
 # More server settings, by their TOML keys, such as `memory_budget: 12GiB`.
 config: {}
@@ -52,7 +61,7 @@ priorityClassName: ""
 minReadySeconds: 30
 clusterDomain: cluster.local
 
-# For bucket credentials and shared checkpoint volumes.
+# For bucket credentials and further volumes.
 serviceAccountName: ""
 envFrom: []
 extraVolumes: []
@@ -66,3 +75,5 @@ example:
   secret: evershard-train  # ca.crt, token
   workers: 2
   steps: 100
+  backoffLimit: 100  # Counts container restarts and evictions.
+  fresh: false       # Each new Job discards the earlier training, once. The token then needs the admin role.

@@ -63,6 +63,33 @@ app.kubernetes.io/component: server
 {{- end }}
 {{- end }}
 
+{{- define "evershard.settingsName" -}}
+{{ .Release.Name }}-settings-{{ include "evershard.settings" . | sha256sum | trunc 12 }}
+{{- end }}
+
+{{- define "evershard.keep" -}}
+helm.sh/resource-policy: keep
+argocd.argoproj.io/sync-options: Prune=false
+argocd.argoproj.io/compare-options: IgnoreExtraneous
+{{- end }}
+
+{{/* The first allowed URL that is in a bucket or on a writable volume, or nothing. */}}
+{{- define "evershard.checkpointTarget" -}}
+{{- $mounts := .Values.extraVolumeMounts | default list }}
+{{- if .Values.checkpointClaim }}{{ $mounts = append $mounts (dict "mountPath" "/checkpoints") }}{{ end }}
+{{- $targets := list }}
+{{- range .Values.checkpointPrefixes }}
+  {{- $prefix := printf "%s/" (trimSuffix "/" .) }}
+  {{- if not (hasPrefix "file://" $prefix) }}{{ $targets = append $targets $prefix }}{{ end }}
+  {{- range $mounts }}
+    {{- $volume := printf "file://%s/" (trimSuffix "/" .mountPath) }}
+    {{- if and (not .readOnly) (hasPrefix $volume $prefix) }}{{ $targets = append $targets $prefix }}{{ end }}
+    {{- if and (not .readOnly) (hasPrefix $prefix $volume) }}{{ $targets = append $targets $volume }}{{ end }}
+  {{- end }}
+{{- end }}
+{{- first $targets | default "" | trimSuffix "/" }}
+{{- end }}
+
 {{- define "evershard.podSecurity" -}}
 automountServiceAccountToken: false
 # A service named evershard would add EVERSHARD_* variables.

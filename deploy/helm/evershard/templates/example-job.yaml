@@ -5,12 +5,17 @@ metadata:
   name: {{ .Release.Name }}-example
   namespace: {{ .Release.Namespace | quote }}
 spec:
-  # A pod that gets SIGTERM saves its dense layers to the cluster, and its replacement resumes there. If the job's
-  # only pod is lost without that, est.resume() raises LocalStateLost.
-  backoffLimit: 3
+  # Evictions count too. A podFailurePolicy could exempt them, but it excludes OnFailure.
+  backoffLimit: {{ dig "backoffLimit" 100 .Values.example | int }}
+  {{- if semverCompare ">=1.28.0-0" .Capabilities.KubeVersion.Version }}
+  # An evicted pod uploads its dense layers before its replacement starts.
+  podReplacementPolicy: Failed
+  {{- end }}
   template:
     spec:
-      restartPolicy: Never
+      # A killed container restarts in its pod, and finds its dense layers in /dev/shm.
+      restartPolicy: OnFailure
+      terminationGracePeriodSeconds: 60
       {{- include "evershard.podSecurity" . | nindent 6 }}
       {{- with .Values.imagePullSecrets }}
       imagePullSecrets: {{ toJson . }}
@@ -26,7 +31,19 @@ spec:
             - /opt/evershard/torchrun_job.py
             - --endpoints=https://{{ include "evershard.clientHost" . }}:7400
             - --steps={{ int .Values.example.steps }}
+            - --launch-id=$(JOB_UID)
+            - --step-timeout=300
+            {{- with include "evershard.checkpointTarget" . }}
+            - {{ printf "--checkpoints=%s/example" . | quote }}
+            {{- end }}
+            {{- if .Values.example.fresh }}
+            - --fresh
+            {{- end }}
           env:
+            - name: JOB_UID
+              valueFrom:
+                fieldRef:
+                  fieldPath: metadata.labels['batch.kubernetes.io/controller-uid']
             - {name: EVERSHARD_TLS_CA, value: /etc/evershard/client/ca.crt}
             - {name: EVERSHARD_TOKEN_FILE, value: /etc/evershard/client/token}
             # PyTorch names its cache after the user, who is not in /etc/passwd.
@@ -38,6 +55,7 @@ spec:
           volumeMounts:
             - {name: client, mountPath: /etc/evershard/client, readOnly: true}
             - {name: tmp, mountPath: /tmp}
+            - {name: shm, mountPath: /dev/shm}
       volumes:
         - name: client
           secret:
@@ -45,4 +63,6 @@ spec:
             defaultMode: 0440
         - name: tmp
           emptyDir: {}
+        - name: shm
+          emptyDir: {medium: Memory}
 {{- end }}

@@ -20,9 +20,9 @@ spec:
         {{- end }}
         {{ quote $key }}: {{ quote $value }}
         {{- end }}
-      annotations:
-        checksum/settings: {{ include "evershard.settings" . | sha256sum | quote }}
-        {{- with .Values.podAnnotations }}{{ toYaml . | nindent 8 }}{{ end }}
+      {{- with .Values.podAnnotations }}
+      annotations: {{ toJson . }}
+      {{- end }}
     spec:
       {{- include "evershard.podSecurity" . | nindent 6 }}
       {{- range $key := list "imagePullSecrets" "nodeSelector" "priorityClassName" "serviceAccountName" "tolerations" }}
@@ -53,12 +53,13 @@ spec:
             - -euc
             - |
               ordinal=${POD_NAME##*-}
-              listed=/etc/evershard/config/zone-$ordinal
+              listed=/etc/evershard/nodes/zone-$ordinal
               if [ -f "$listed" ]; then read -r ZONE < "$listed" || true; fi
               {{- with int (include "evershard.cores" .) }}
               export TOKIO_WORKER_THREADS="${TOKIO_WORKER_THREADS:-{{ div (add1 .) 2 }}}"
               {{- end }}
               exec evershard server --config /etc/evershard/config/evershard.toml \
+                --peers "$(cat /etc/evershard/nodes/peers)" \
                 --node-id "$((ordinal + 1))" --advertise "https://$POD_NAME.$DOMAIN:7400" --zone "$ZONE"
           env:
             - name: POD_NAME
@@ -100,13 +101,20 @@ spec:
           volumeMounts:
             - {name: data, mountPath: /var/lib/evershard}
             - {name: config, mountPath: /etc/evershard/config, readOnly: true}
+            - {name: nodes, mountPath: /etc/evershard/nodes, readOnly: true}
             - {name: tls, mountPath: /etc/evershard/tls, readOnly: true}
             - {name: access, mountPath: /etc/evershard/access, readOnly: true}
+            {{- if .Values.checkpointClaim }}
+            - {name: checkpoints, mountPath: /checkpoints}
+            {{- end }}
             {{- with .Values.extraVolumeMounts }}{{ toYaml . | nindent 12 }}{{ end }}
       volumes:
         - name: config
           configMap:
-            name: {{ .Release.Name | quote }}
+            name: {{ include "evershard.settingsName" . }}
+        - name: nodes
+          configMap:
+            name: {{ .Release.Name }}-nodes
         - name: tls
           secret:
             secretName: {{ quote .Values.secrets.tls }}
@@ -121,6 +129,11 @@ spec:
             defaultMode: 0440
             items:
               - {key: access.toml, path: access.toml}
+        {{- with .Values.checkpointClaim }}
+        - name: checkpoints
+          persistentVolumeClaim:
+            claimName: {{ quote . }}
+        {{- end }}
         {{- with .Values.extraVolumes }}{{ toYaml . | nindent 8 }}{{ end }}
   volumeClaimTemplates:
     - apiVersion: v1

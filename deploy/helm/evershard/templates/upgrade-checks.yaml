@@ -13,8 +13,10 @@
   {{- end }}
 {{- else }}
   {{- /* While the volumes grow, the pods run without a StatefulSet. The list of peers still counts them. */}}
+  {{- $peers := lookup "v1" "ConfigMap" .Release.Namespace (print .Release.Name "-nodes") | dig "data" "peers" "" }}
+  {{- /* Chart 0.4.0 has it among the settings. */}}
   {{- $config := lookup "v1" "ConfigMap" .Release.Namespace .Release.Name | dig "data" "evershard.toml" "" }}
-  {{- $installed = len (regexFindAll "https://" (regexFind "^peers = .*" $config) -1) }}
+  {{- $installed = len (regexFindAll "https://" ($peers | default (regexFind "^peers = .*" $config)) -1) }}
 {{- end }}
 
 {{- $removed := list }}
