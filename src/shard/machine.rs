@@ -276,11 +276,7 @@ impl ShardMachine {
 
     /// Runs one of the scans that are pending, asking between its slices whether to go on. False when none is.
     pub fn run_scan(&self, go_on: &mut dyn FnMut() -> bool) -> bool {
-        let cold = self.rows.cold_counts();
-        let counts = || ApplyCounts {
-            index: self.rows.applied(),
-            cold_reads: cold.prefetched() + cold.read_by_apply(),
-        };
+        let counts = || ApplyCounts::of(&self.rows);
         let mut pacer = WarmUpPacer::new(counts());
         scan_run::run_scan(&self.rows, &mut |id| {
             if matches!(id, ScanId::WarmUp(_)) && self.warming.follows_snapshot() {
@@ -451,9 +447,7 @@ impl StateMachine for ShardMachine {
         let mut answers = Vec::with_capacity(entries.len());
         for entry in entries {
             self.wait_for_room();
-            let began = Instant::now();
-            answers.push(self.apply_entry(entry)?);
-            self.work.record(&entry.content, began.elapsed());
+            answers.push(self.work.record(&entry.content, || self.apply_entry(entry))?);
         }
         // For a warm-up only when a replay ends: one that finds no place is tried again without this.
         if let Some(waker) = &self.scrub_waker

@@ -5,6 +5,8 @@
 
 use std::time::{Duration, Instant};
 
+use super::state::Rows;
+
 /// The shard is busy if it applied an entry within this time.
 const BUSY_FOR: Duration = Duration::from_millis(200);
 /// Pauses are this many times as long as the work, which leaves the warm-up a fifth of a core.
@@ -19,6 +21,13 @@ const SUSPENDED_MAX: Duration = Duration::from_secs(1);
 pub(super) struct ApplyCounts {
     pub(super) index: u64,
     pub(super) cold_reads: u64,
+}
+
+impl ApplyCounts {
+    pub(super) fn of(rows: &Rows) -> Self {
+        let cold = rows.cold_counts();
+        ApplyCounts { index: rows.applied(), cold_reads: cold.prefetched() + cold.read_by_apply() }
+    }
 }
 
 pub(super) struct WarmUpPacer {

@@ -1,7 +1,7 @@
 //! Counts the work of applying entries, which a replay of them would repeat.
 
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use evershard_proto::push_body::KIND_PUSH;
 use evershard_proto::shard_command::{KIND_LOAD, KIND_PREPARED, KIND_SPLIT, KIND_STEP};
@@ -15,13 +15,16 @@ pub(crate) struct Work {
 }
 
 impl Work {
-    pub(super) fn record(&self, entry: &EntryContent, took: Duration) {
-        self.nanos.fetch_add(took.as_nanos() as u64, Ordering::Relaxed);
+    pub(super) fn record<T>(&self, entry: &EntryContent, apply: impl FnOnce() -> T) -> T {
+        let began = Instant::now();
+        let answer = apply();
+        self.nanos.fetch_add(began.elapsed().as_nanos() as u64, Ordering::Relaxed);
         if let EntryContent::Command { command, .. } = entry
             && matches!(command[..], [KIND_PUSH | KIND_STEP | KIND_PREPARED | KIND_LOAD | KIND_SPLIT, ..])
         {
             self.writes.fetch_add(1, Ordering::Relaxed);
         }
+        answer
     }
 
     pub(crate) fn time(&self) -> Duration {

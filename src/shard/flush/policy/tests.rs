@@ -158,9 +158,15 @@ fn a_long_log_is_kept_until_something_needs_a_flush() {
 
 #[test]
 fn the_interval_stretches_with_the_cost_of_a_flush() {
-    let seconds = |replica: Backlog, count| {
-        (0..200).find(|age| next(&NODE, &vec![Backlog { age: SECOND * *age, ..replica }; count]).is_some())
-    };
+    fn seconds(mut replica: Backlog, count: usize) -> Option<u32> {
+        for age in 0..200_u32 {
+            replica.age = SECOND * age;
+            if next(&NODE, &vec![replica; count]).is_some() {
+                return Some(age);
+            }
+        }
+        None
+    }
     let busy = Backlog { apply_time: SECOND / 100, ..flushed(1) };
     assert_eq!(seconds(busy, 1), Some(2));
     assert_eq!(seconds(flushed(1), 1), Some(10));
